@@ -73,7 +73,8 @@ COMMANDS_BY_TASK: Final = {
         "replicas": ("cli.admin.replicas", "replicas"),
         "lead": ("cli.admin.replicas", "lead"),
         "replace": ("cli.admin.replicas", "replace"),
-        "shrink": ("cli.backups.shrink", "shrink"),
+        "shrink": ("cli.backups.cold_history", "shrink"),
+        "repair-cold": ("cli.backups.cold_history", "repair_cold"),
         "upgrade": ("cli.cluster.upgrade", "upgrade"),
     },
     "Backup and recovery": {

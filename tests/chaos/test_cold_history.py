@@ -96,6 +96,7 @@ async def test_a_new_group_and_a_backup_have_the_cold_history(tmp_path: Path) ->
         await post_more(caller, 1000)
         await wait_for_metric(list_metrics_addresses(cluster), "cold_dropped_rows", 800)
         cluster.stop("a", "router")
+        old_objects = sorted(cluster.folder.glob("cold/*/group-0/*.zst"))
         cluster.name_group(1, splits=0)
         enable_cold_history(cluster, move_rows_min=100)
         cluster.start(*cluster.nodes, "router")
@@ -106,6 +107,11 @@ async def test_a_new_group_and_a_backup_have_the_cold_history(tmp_path: Path) ->
         await wait_for_metric(list_metrics_addresses(cluster), "cold_dropped_rows", copied_count + 200)
         backup = run("backup", "--server", cluster.router, str(tmp_path / "archive"))
         assert backup.returncode == 0, backup.stderr
+        old_objects[0].write_bytes(old_objects[0].read_bytes()[:-1])
+        for path in old_objects[1:]:
+            path.unlink()
+        repair = run("repair-cold", str(tmp_path / "archive"), "--config", str(cluster.path))
+        assert repair.returncode == 0 and old_objects[0].name in repair.stdout, repair.stdout + repair.stderr
         await require_complete(cluster, caller)
     shutil.rmtree(cluster.folder / "cold")
     with restored(tmp_path / "archive", tmp_path / "restored") as copy:

@@ -70,6 +70,9 @@ class ReplicaPair:
                 self.log_change(change)
             self.log_change(ReleaseCopies(state.end, state.last_thaw_index))
             drop_released(self.follower)
+            journal, self.objects.behavior = self.follower.store.journal, "fails"
+            assert list(journal.raw_blocks_after(*journal.hot_start)), "hot compact blocks need no cold storage"
+            self.objects.repair()
         while chunks := find_chunks_to_thaw(self.leader, decode_request(record)):
             self.thawed_chunks += 1
             for piece in split_into_pieces(chunks[0], self.storage.fetch(chunks[:1])[0]):

@@ -73,12 +73,12 @@ class HistoryMover:
             try:
                 delay_s = 0.0 if await step() else interval_s
                 self.storage.problems.pop(activity, None)
-            except (ColdStorageFailed, CallFailed, JournalDamaged) as error:
+            except Exception as error:  # Even after a bug, the alert must fire instead of the disk filling silently.
                 if isinstance(error, JournalDamaged):
                     self._replica.handle_journal_damage(error)
                 problem = f"{activity} is delayed: {error}"
                 if activity not in self.storage.problems:
-                    LOG.warning("%s", problem)
+                    LOG.warning("%s", problem, exc_info=not isinstance(error, ColdStorageFailed | CallFailed))
                 self.storage.problems[activity] = problem
                 delay_s = min(2 * delay_s + POLL_INTERVAL_S, RETRY_DELAY_S_MAX)
 

@@ -244,6 +244,8 @@ def _scan_changes(
     Also returns the position before which the backward scan must continue, or 0 if it is done. The scan can stop at a
     row stored before `moment_ns`, because no row is booked later than it is stored. Runs on the apply thread.
     """
+    if (hot_position := machine.store.journal.hot_start.position) < end:
+        first = max(first, hot_position)  # The hot rows may already end the scan.
     loader, positions = machine.loader, np.arange(first, end, dtype=np.uint64)
     rows, id_low_words = loader.stored_rows_at(positions).rows, ids_to_words([*accounts])[:, 0]
     is_later = rows[:, TIMESTAMP] > np.uint64(moment_ns)

@@ -9,7 +9,6 @@ and underfunded buckets, because open transactions are in the log and every step
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Sequence, Set
-from functools import partial
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -20,6 +19,7 @@ from engine.core.cross_group.states import State, Step, StepCommand, Transaction
 from engine.core.cross_group.step_record import step_time_ns
 from engine.core.records import Words
 from engine.rpc.faults import MILLISECOND_NS
+from engine.service.cold.open_references import run_on_readable
 from engine.service.recovery.outbox import (
     PROBE_COMMANDS_MAX,
     DeadlockDetector,
@@ -568,7 +568,8 @@ class OpenTransactionPager:
             chunk, remaining_references = np.split(
                 remaining_references, [min(TRANSACTIONS_PER_JOB_MAX, count - len(transactions))]
             )
-            transactions += await self._replica.applier.run(partial(self._replica.machine.describe_open, chunk))
+            machine = self._replica.machine
+            transactions += await run_on_readable(self._replica.applier, machine, machine.describe_open, chunk)
         return [
             RecoverableTransaction(transaction.position, transaction.deadline_ns, transaction.stored_state)
             for transaction in transactions

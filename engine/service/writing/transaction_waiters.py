@@ -14,6 +14,7 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.rpc.faults import CallFailed, deadline_passed, time_to_answer_s
+from engine.service.cold.open_references import run_on_readable
 from engine.service.writing.applier import Applier
 from engine.storage.cross_group.open_transactions import OpenReferences, OpenTransaction
 from engine.storage.state_machine import StateMachine
@@ -164,8 +165,8 @@ class TransactionWaiter:
         if now_s >= self._drive_at_s:
             self._drive_at_s = now_s + RECOVERY_CHECK_INTERVAL_S
             due_transactions = self._backoff.select_due(awaited_transactions, self._now_ns())
-        open_mask, transactions_to_recover = await self._applier.run(
-            partial(self._check_open, awaited_transactions, due_transactions)
+        open_mask, transactions_to_recover = await run_on_readable(
+            self._applier, self._machine, partial(self._check_open, awaited_transactions), due_transactions
         )
         ends = np.cumsum([len(waiter.transactions) for waiter in waiters])[:-1]
         for waiter, is_open in zip(waiters, np.split(open_mask, ends), strict=True):

@@ -76,7 +76,7 @@ def test_a_command_that_is_named_can_be_given(words: str) -> None:
 
 
 OF_OPERATORS = ("cli.admin.", "cli.cluster.", "cli.backups.", "cli.security.", "cli.day.day")
-ASK_NO_CLUSTER = {"init", "node", "router", "warm-up", "errors", "shrink"}
+ASK_NO_CLUSTER = {"init", "node", "router", "warm-up", "errors", "shrink", "repair-cold"}
 
 
 def test_each_command_of_operators_is_offered_in_each_state_in_words_that_it_takes(tmp_path: Path) -> None:

@@ -1,6 +1,7 @@
 """Tests what callers see of a running cluster whose history is cold, while cold storage works and while it does not."""
 
 import asyncio
+import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -12,6 +13,7 @@ import pytest
 
 from engine.config import ClusterConfig, ColdHistoryConfig
 from engine.core.outcomes import Outcome
+from engine.replication.interface import ReplicaStatus, Role
 from engine.rpc.faults import Reason, fault_from_rpc_error, fault_from_status
 from engine.service import node as node_module
 from engine.service.cold import mover
@@ -23,7 +25,7 @@ from postingengine.v1.posting_service_pb2 import GetTransfersRequest, ListEntrie
 from postingengine.v1.transfer_pb2 import TransferKind
 from tests.support.cold_history import EAGER, WAIT_S_MAX, Behavior, MemoryObjects, read_metric, wait_for_metric
 from tests.support.runbook import advised
-from tests.support.running_cluster import running, two_groups, until
+from tests.support.running_cluster import routing, running, two_groups, until
 from tests.support.running_node import Node, cluster, identity, running_node, transfer
 
 ALICE, BOB = identity(1), identity(2)
@@ -153,6 +155,18 @@ async def test_nothing_moves_while_a_backup_of_an_earlier_release_runs(site: Col
         await site.until_dropped()
 
 
+async def test_nothing_moves_while_a_replica_runs_an_earlier_release(site: ColdSite, tmp_path: Path) -> None:
+    async with running_node(with_cold(cluster(tmp_path))) as node:
+        log, storage = site.replicas[0].log, site.replicas[0].machine.store.cold_storage
+        read_status, old_peer = log.status, ReplicaStatus("b", Role.FOLLOWER, 0, 0, format_level=5)
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(log, "status", lambda: read_status()._replace(peers=(old_peer,)))
+            await post_old_transfer(node)
+            await until(lambda: "replica b" in str(storage and storage.problems), "the move is delayed")
+            assert not site.objects.objects
+        await site.until_dropped()
+
+
 async def test_young_history_moves_only_beyond_the_row_limit(site: ColdSite, tmp_path: Path) -> None:
     async with running_node(with_cold(cluster(tmp_path), hot_days=1, hot_rows_max=2)) as node:
         await post_old_transfer(node)
@@ -212,3 +226,33 @@ async def test_damage_is_reported_without_a_request_until_it_is_repaired(
         site.objects.repair()
         storage = site.replicas[1].machine.store.cold_storage
         await until(lambda: storage is not None and not (storage.problems or storage.damaged_chunks), "the alerts end")
+
+
+async def test_a_cold_overdue_reservation_does_not_delay_a_hot_one(site: ColdSite, tmp_path: Path) -> None:
+    config, reserve, offset_ns = two_groups(tmp_path), TransferKind.TRANSFER_KIND_RESERVE, [0]
+
+    def count_open() -> int:
+        return sum(replica.machine.book.open_reservation_count for replica in site.replicas)
+
+    def clock_ns() -> int:
+        return time.time_ns() + offset_ns[0]
+
+    async with running(with_cold(config)) as site_cluster:
+        payer, near, far, other = accounts = [*site_cluster.accounts(0, 2), *site_cluster.accounts(1, 2)]
+        await site_cluster.node.make_accounts(*accounts)
+        await site_cluster.post(transfer(1, payer, far, kind=reserve, timeout_s=600))
+        await until(lambda: count_open() == 2, "both groups have the reservation")
+        await site_cluster.post(transfer(2, payer, near), transfer(3, far, other))
+        await site.until_dropped()
+    site.objects.behavior, config = "fails", with_cold(config, hot_days=1)
+    async with (
+        running_node(config, clock_ns=clock_ns),
+        running_node(config, group=1, clock_ns=clock_ns),
+        routing(config) as site_cluster,
+    ):
+        await site_cluster.post(transfer(4, near, other, kind=reserve, timeout_s=600))
+        await until(lambda: count_open() == 4, "both groups have both reservations")
+        offset_ns[0] = 700 * 10**9
+        await until(lambda: count_open() == 1, "only the participant's cold reservation is left")
+        site.objects.repair()
+        await until(lambda: not count_open(), "the cold reservation expires")

@@ -19,7 +19,7 @@ from engine.storage.environment import data_file_bytes
 from engine.storage.verify.verify import verify
 from tests.support.cold_history import Behavior, MemoryObjects, apply_cold, drop_released, move_history, write_object
 from tests.support.running_node import cluster
-from tests.support.storage_histories import TINY, apply_all, make_records, opened
+from tests.support.storage_histories import ROOMY, TINY, apply_all, make_records, opened
 
 PROBLEMS = {"fails": "503 Slow Down", "lies": "is damaged in the", "forgets": "is missing"}
 
@@ -91,6 +91,16 @@ def test_the_id_index_and_the_checkpoint_are_rebuilt_from_cold_history(tmp_path:
         assert machine.book.account_rows().tolist() == accounts
         machine.close()
     assert verify(tmp_path, cold_storage=limits.cold_storage).head == machine.head
+
+
+def test_blocks_stay_until_a_start_no_longer_reads_them(tmp_path: Path) -> None:
+    with opened(tmp_path, ROOMY) as machine:
+        apply_all(machine, make_records(1, 5))
+        machine.save()
+        assert not machine.persist_past(1)
+        for _ in range(4):
+            machine.save()
+        assert machine.persist_past(1)
 
 
 def test_shrink_frees_space_and_keeps_the_store_valid(tmp_path: Path, objects: MemoryObjects) -> None:

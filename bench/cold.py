@@ -1,0 +1,93 @@
+"""`python -m bench.cold`: measures disk, memory and latencies of one replica whose history moves to a folder.
+
+The load is that of `bench.growth`. After each million transfers, the benchmark waits until the replica has dropped all
+but about a million rows. The next run with the same `--folder` continues where this one stopped.
+"""
+
+import asyncio
+import json
+import time
+from pathlib import Path
+from statistics import median
+from typing import Final
+from urllib.request import urlopen
+
+import numpy as np
+
+from apps.bench.local_cluster import BenchCluster
+from apps.bench.usage import resident_mb
+from bench.bulk import BATCH_TRANSFERS, BATCHES_PER_MILLION, CALL_S_MAX, LEDGER, create_accounts, open_stub
+from bench.cluster import run_benchmark, running_cluster
+from bench.growth import EXPECTED_BALANCES_FILE, GrowthLoad, retry_first_transfer
+from bench.options import at_least, create_parser
+from engine.config import ReplicaConfig, load_config
+from engine.storage.environment import data_file_bytes
+
+HOT_ROWS: Final = 1_000_000
+UNMOVED_ROWS_MAX: Final = 300_000
+"""Rows beyond `HOT_ROWS` that may stay hot, because they do not fill an object."""
+
+
+def main() -> None:
+    """Run the benchmark and print its JSON line."""
+    parser = create_parser("bench.cold", __doc__)
+    parser.add_argument("--folder", type=Path, required=True, help="folder that keeps the ledger between runs")
+    parser.add_argument("--millions", type=at_least(1), default=10, help="millions of transfers to post")
+    options = parser.parse_args()
+    config_path = options.folder / "cluster" / "cluster.yml"
+    if not config_path.exists():
+        (options.folder / "cold").mkdir(parents=True, exist_ok=True)
+        with running_cluster(options.folder, replicas=1), config_path.open("a") as file:
+            file.write(f"\ncold_history: {{location: ../cold, hot_rows_max: {HOT_ROWS}}}\n")
+    (options.folder / "ready.json").unlink(missing_ok=True)
+    replica, began_s = load_config(config_path).groups[0].replicas[0], time.monotonic()
+    with running_cluster(options.folder, replicas=1) as cluster:
+        start_s = round(time.monotonic() - began_s, 2)
+        report = asyncio.run(grow(cluster, replica, options.folder / EXPECTED_BALANCES_FILE, options.millions))
+    print(json.dumps({"start_s": start_s, **report}))
+
+
+async def grow(cluster: BenchCluster, replica: ReplicaConfig, expected_file: Path, millions: int) -> dict[str, float]:
+    """Post and move `millions` of transfers, and return the figures. Raises RuntimeError if a balance is wrong."""
+    load, rates, began_s = GrowthLoad(0.001), list[float](), time.monotonic()
+    channel, stub = open_stub(cluster.router, cluster.credentials)
+    async with channel:
+        if expected_file.exists():
+            saved_state = np.load(expected_file)
+            load.expected, load.batches = saved_state[:-1], int(saved_state[-1])
+        else:
+            await create_accounts(stub, load.ids, ledger=LEDGER)
+        for _ in range(millions):
+            rates.append(await load.post(stub, BATCHES_PER_MILLION))
+            np.save(expected_file, np.append(load.expected, load.batches))
+            wanted_rows = load.batches * BATCH_TRANSFERS - HOT_ROWS - UNMOVED_ROWS_MAX
+            metrics = await asyncio.to_thread(_wait_until_dropped, replica, wanted_rows)
+        elapsed_s = time.monotonic() - began_s
+        if await load.count_wrong_balances(stub):
+            raise RuntimeError("the balances do not match the posted batches")
+        return metrics | {
+            "transfers": load.batches * BATCH_TRANSFERS,
+            "posted_per_s": round(median(rates)),
+            "posted_and_moved_per_s": round(millions * BATCHES_PER_MILLION * BATCH_TRANSFERS / elapsed_s),
+            "store_bytes": data_file_bytes(Path(replica.folder) / "store"),
+            "views_bytes": data_file_bytes(Path(replica.folder) / "views"),
+            "own_mb": round(max(map(resident_mb, cluster.node_pids))[0]),
+            "first_retry_ms": await retry_first_transfer(stub),
+        }
+
+
+def _wait_until_dropped(replica: ReplicaConfig, rows: int) -> dict[str, float]:
+    """Wait until a replica has dropped `rows` rows, and return its metrics of cold history."""
+    deadline_s = time.monotonic() + CALL_S_MAX
+    while time.monotonic() < deadline_s:
+        with urlopen(f"http://{replica.metrics}/metrics", timeout=CALL_S_MAX) as response:
+            lines = [line.removeprefix("posting_engine_") for line in response.read().decode().splitlines()]
+        metrics = {line.split()[0]: float(line.split()[1]) for line in lines if line.startswith("cold_")}
+        if metrics["cold_dropped_rows"] >= rows:
+            return metrics
+        time.sleep(0.1)
+    raise RuntimeError(f"the replica has not dropped {rows} rows after {CALL_S_MAX} s: see its log")
+
+
+if __name__ == "__main__":
+    run_benchmark(main)
