@@ -202,7 +202,8 @@ class _Generator:
         if self._rounds and self._posted and self._random.random() < 0.5:
             # Paying the latest transfer back leaves a bucket with demand but no money, which needs a recall.
             latest = self._posted[-1]
-            return Batch(((Leg(Kind.POST, latest.credit, latest.debit, min(latest.amount, 12), self._new_id()),),))
+            amount = min(latest.amount, 12) or 1  # A release has no amount.
+            return Batch(((Leg(Kind.POST, latest.credit, latest.debit, amount, self._new_id()),),))
         if self._random.random() < 0.25:
             return self._command()
         leg = self._payment(self._random.choice(self._hot), is_spending=self._random.random() < 0.8, spared=1)
