@@ -315,7 +315,9 @@ class Server:
 
         `subject` describes the item.
         """
-        code = self.without_group if is_group_unavailable(fault) else ExitCode.REFUSED
+        engine_fault = fault_from_status(fault)
+        is_cold = engine_fault is not None and engine_fault.reason == Reason.COLD_HISTORY_UNAVAILABLE
+        code = self.without_group if is_cold or is_group_unavailable(fault) else ExitCode.REFUSED
         return EngineStopped(code, f"{subject}: {format_fault(fault)}")
 
     def _build_call_error(self, fault: Status) -> EngineStopped:

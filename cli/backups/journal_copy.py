@@ -373,7 +373,8 @@ class JournalCopier:
 
 
 def _build_unreachable_error(problem: str) -> EngineStopped:
-    return EngineStopped(ExitCode.UNREACHABLE, f"{problem}: start its replicas, then run this command again")
+    remedy = "repair cold storage" if "cold storage" in problem else "start its replicas"
+    return EngineStopped(ExitCode.UNREACHABLE, f"{problem}: {remedy}, then run this command again")
 
 
 def _run_step_batch(steps: Iterator[int]) -> bool:

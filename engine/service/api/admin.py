@@ -199,7 +199,7 @@ class AdminServicer:
                     else [*unopened_ledger_warnings(settings), *settings_differences(config, settings)]
                 ),
                 *([] if config.standby is None else [STANDBY_FAULT.message]),
-                *([] if cold_storage is None else cold_storage.problems.values()),
+                *([] if cold_storage is None else cold_storage.list_problems()),
             ],
             roles=encode_roles(settings.roles) if settings and principal and principal.is_member else b"",
             has_certificates=isinstance(config.security, SecurityConfig),

@@ -2,7 +2,7 @@
 
 import asyncio
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from itertools import compress
@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from engine.core.records import Words, as_words
 from engine.replication.interface import Role
 from engine.rpc.checks import spread_over_chains
-from engine.rpc.faults import CallFailed, Fault, Logged, Reason, cold_history_unavailable, unavailable
+from engine.rpc.faults import CallFailed, Fault, Logged, Reason, cold_history_unavailable, deadline_passed, unavailable
 from engine.rpc.texts import NO_TEXTS, Texts
 from engine.service.background_tasks import start_shared_task
 from engine.service.cold.fetching import FetchingApplier, fetch_chunks, require_bounded_size
@@ -145,12 +145,18 @@ class ThawingBatcher(MetadataCheckingBatcher):
         self._require_admission()
         check = partial(find_chunks_to_thaw, self._machine, request, self._releasing_through)
         is_small = len(request if isinstance(request, np.ndarray) else request.rows) <= INLINE_ROWS_MAX
-        while chunks := await self.applier.run(
-            check, is_short=is_small and catalog.saved_state.end == catalog.state.end
-        ):
+        is_short = is_small and catalog.saved_state.end == catalog.state.end  # Otherwise the check saves the store.
+        while chunks := await self._run_check(check, deadline_s, is_short=is_short):
             await self._wait_for_thaws(chunks, min(deadline_s - self._loop.time(), wait_s_max))
         if (fault := self._requests[token]) is not None:
             raise CallFailed(fault)
+
+    async def _run_check(self, check: Callable[[], list[Chunk]], deadline_s: float, *, is_short: bool) -> list[Chunk]:
+        try:
+            async with asyncio.timeout_at(deadline_s):
+                return await self.applier.run(check, is_short=is_short)
+        except TimeoutError:
+            raise CallFailed(deadline_passed("the deadline passed before the request was logged; retry")) from None
 
     async def _wait_for_thaws(self, chunks: list[Chunk], wait_s: float) -> None:
         if (status := self._replicated_log.status()).role is not Role.LEADER:

@@ -19,6 +19,7 @@ T = TypeVar("T")
 
 REQUESTS_MAX: Final = 128
 """Maximum number of unfinished requests to cold storage, including those that nobody waits for any more."""
+LISTED_OBJECTS_MAX: Final = 3
 PARALLEL_CHUNKS: Final = 8
 """Number of chunks that one reader fetches concurrently."""
 UNRESPONSIVE_TIMEOUT_S: Final = 0.05
@@ -43,6 +44,14 @@ class ColdStorage:
         """A sentence for operators about each background activity that is failing. Only the event loop uses it."""
         self.damaged_chunks: dict[str, Chunk] = {}
         """For each object that was found to be missing or wrong, a chunk that has not been read intact since."""
+
+    def list_problems(self) -> list[str]:
+        """Return sentences for operators about the failing activities and the first few damaged objects."""
+        names = sorted(self.damaged_chunks)[:LISTED_OBJECTS_MAX]
+        return [
+            *self.problems.values(),
+            *(f"the object {name} in cold storage is missing or damaged" for name in names),
+        ]
 
     def get_cached(self, chunk: Chunk) -> bytes | None:
         """Return a chunk's compressed bytes if they are in the cache. This does not block."""

@@ -34,8 +34,7 @@ class FolderStore:
 
     def write(self, name: str, data: bytes) -> None:
         """Store an object durably. The root is never created, because it may be a disk that is not mounted."""
-        if not self._root.is_dir():
-            raise NotADirectoryError("the folder does not exist: create or mount it")
+        self._require_root()
         (self._root / name).parent.mkdir(parents=True, exist_ok=True)
         try:
             write_durably(self._root / name, data)
@@ -46,9 +45,14 @@ class FolderStore:
 
     def read(self, name: str, offset: int, size: int) -> bytes:
         """Return a byte range of an object."""
+        self._require_root()
         with (self._root / name).open("rb") as file:
             file.seek(offset)
             return file.read(size)
+
+    def _require_root(self) -> None:
+        if not self._root.is_dir():
+            raise NotADirectoryError("the folder does not exist: create or mount it")
 
 
 class BucketStore:

@@ -10,9 +10,12 @@ from typing import Any
 import grpc
 import msgspec
 import pytest
+from click.testing import CliRunner
 
+from cli.main import posting_engine
 from engine.config import ClusterConfig, ColdHistoryConfig
 from engine.core.outcomes import Outcome
+from engine.exit_codes import EngineStopped, ExitCode
 from engine.replication.interface import ReplicaStatus, Role
 from engine.rpc.faults import Reason, fault_from_rpc_error, fault_from_status
 from engine.service import node as node_module
@@ -256,3 +259,32 @@ async def test_a_cold_overdue_reservation_does_not_delay_a_hot_one(site: ColdSit
         await until(lambda: count_open() == 1, "only the participant's cold reservation is left")
         site.objects.repair()
         await until(lambda: not count_open(), "the cold reservation expires")
+
+
+async def test_an_unreadable_transfer_is_not_reported_as_unknown(site: ColdSite, tmp_path: Path) -> None:
+    config = two_groups(tmp_path)
+    async with running(with_cold(config)) as site_cluster:
+        payer, payee = site_cluster.accounts(1, 2)
+        await site_cluster.node.make_accounts(payer, payee)
+        for number in (1, 2):
+            await site_cluster.post(transfer(number, payer, payee))
+        await site.until_dropped()
+    site.objects.behavior = "fails"
+    async with running(with_cold(config)) as site_cluster:
+        arguments = ["transfer", identity(1).hex(), "--server", site_cluster.node.address]
+        error = (await asyncio.to_thread(CliRunner().invoke, posting_engine, arguments)).exception
+    assert isinstance(error, EngineStopped) and error.code is ExitCode.INCOMPLETE and "cold storage" in str(error)
+
+
+async def test_balances_of_several_groups_need_no_cold_row(site: ColdSite, tmp_path: Path) -> None:
+    config = with_cold(two_groups(tmp_path))
+    async with running(config) as site_cluster:
+        payer, near, far, other = accounts = [*site_cluster.accounts(0, 2), *site_cluster.accounts(1, 2)]
+        await site_cluster.node.make_accounts(*accounts)
+        for number in (1, 3):
+            await site_cluster.post(transfer(number, payer, near), transfer(number + 1, far, other))
+        await site.until_dropped()
+    site.objects.behavior = "fails"
+    async with running(config) as site_cluster, AsyncClient(site_cluster.node.address) as client:
+        for _ in range(5):
+            assert [balance and balance.credits_posted for balance in await client.balances(accounts)] == [0, 2, 0, 2]

@@ -152,6 +152,14 @@ def test_a_damaged_block_is_not_packed(tmp_path: Path) -> None:
         pack_object(map(memoryview, blocks), Boundary(), 1000, "test")
 
 
+def test_a_missing_object_is_damage_but_a_missing_folder_is_an_outage(tmp_path: Path) -> None:
+    for folder, problem_count in ((tmp_path, 1), (tmp_path / "unmounted", 0)):
+        storage = ColdStorage(ColdHistoryConfig(str(folder)))
+        with pytest.raises(ColdStorageFailed):
+            storage.read_back([Chunk("lost", 0, 1, bytes(32), Boundary(), Boundary(1, 1), 0)])
+        assert len(storage.list_problems()) == problem_count
+
+
 def test_a_missing_folder_is_not_created(tmp_path: Path) -> None:
     with pytest.raises(ColdStorageFailed, match="create or mount it"):
         ColdStorage(ColdHistoryConfig(str(tmp_path / "unmounted"))).write_verified("group/object", b"data")
