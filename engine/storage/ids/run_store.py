@@ -23,8 +23,8 @@ from engine.exit_codes import DerivedDataDamaged, EngineStopped, ExitCode
 from engine.storage.environment import seal, translate_storage_errors, unseal, write_transaction
 from engine.storage.ids.entries import ENTRY_WORDS
 from engine.storage.ids.parts import BUCKET_WORDS, HEADER_WORDS, EncodedPart, decode_part
-from engine.storage.ids.runs import IdRun, PartDamagedError, count_keys_below
-from engine.storage.read_ahead import ValuePrefetcher
+from engine.storage.ids.runs import CACHED_ADDRESSES_MAX, IdRun, PartDamagedError, count_keys_below
+from engine.storage.read_ahead import ValuePrefetcher, read_ahead
 
 if TYPE_CHECKING:
     from lmdb import _Database
@@ -80,12 +80,19 @@ class IdRunStore:
         return unseal(sealed_manifest, IdRunManifest, self._folder)
 
     def locate_part(self, run: IdRun, part: int) -> int:
-        """Return the address of a part in LMDB's memory map, reading only its first page. Raises `PartDamagedError`."""
+        """Return the address of a part in LMDB's memory map without reading its entries. Raises `PartDamagedError`.
+
+        The part's buckets are read ahead in one request, because later searches would fetch them page by page. That is
+        skipped in a run whose addresses cannot all be cached, because most searches of such a run come here.
+        """
+        bucket_bytes = 8 * (HEADER_WORDS + BUCKET_WORDS * run.buckets)
         with self._seek(run, part) as cursor:
-            value = self._prefetcher.lazy_value(cursor)
-            if len(value) <= 8 * (HEADER_WORDS + BUCKET_WORDS * run.buckets):
-                raise PartDamagedError(run, part)
-            return np.frombuffer(value, np.uint8).ctypes.data
+            value = np.frombuffer(self._prefetcher.lazy_value(cursor), np.uint8)
+        if len(value) <= bucket_bytes:
+            raise PartDamagedError(run, part)
+        if run.parts <= CACHED_ADDRESSES_MAX:
+            read_ahead(value.ctypes.data, bucket_bytes)
+        return value.ctypes.data
 
     def read_entries(self, run: IdRun, part: int) -> Words:
         """Verify a whole part and return a copy of its live entries, shape (n, width). Raises `PartDamagedError`."""

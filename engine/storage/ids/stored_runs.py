@@ -23,10 +23,10 @@ from engine.storage.ids.run_store import IdRunManifest, IdRunStore
 from engine.storage.ids.runs import IdRun, PartDamagedError, RunDirectory, allocate_address_cache, plan_run
 
 PARTS_PER_SAVE: Final = 2
-"""Number of parts written with each batch of journal blocks. New runs and merged runs each have this limit."""
+"""Number of parts written with each batch of journal blocks. New runs and each merge have this allowance."""
 PARTS_PER_SAVE_MAX: Final = 8
 """Number of parts of merged runs written with each batch of journal blocks while merging lags."""
-MERGE_LAG_RUNS: Final = 16
+MERGE_LAG_RUNS: Final = 10
 """Merging counts as lagging if one level of a family has more runs than this."""
 UNMERGED_RUNS_MAX: Final = 24
 """If one level of a family has more runs than this, saves wait for its merge, because each run slows lookups."""
@@ -241,7 +241,8 @@ class StoredRuns:
     def _advance_merges(self) -> None:
         """Write the next parts of the merge of each full level."""
         levels = self._list_full_levels()
-        parts_left = PARTS_PER_SAVE_MAX if any(len(runs) > MERGE_LAG_RUNS for runs in levels) else PARTS_PER_SAVE
+        is_lagging = any(len(runs) > MERGE_LAG_RUNS for runs in levels)
+        parts_left = PARTS_PER_SAVE_MAX if is_lagging else min(PARTS_PER_SAVE * len(levels), PARTS_PER_SAVE_MAX)
         for runs in levels:
             number = self._ensure_merge(runs)
             while parts_left and number in self._merges:

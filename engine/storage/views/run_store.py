@@ -114,6 +114,8 @@ def fill_booking_bounds(runs: tuple[ViewRunInfo, ...]) -> tuple[ViewRunInfo, ...
     """Fill in the earliest and latest booking time of each statement index run that an old release wrote
     without them.
     """
+    if all(run.first_booked_ns != NOT_RECORDED for run in runs):
+        return runs
     completed_runs: list[ViewRunInfo] = []
     for run in runs:
         first_ns, last_ns = run.first_booked_ns, run.last_booked_ns

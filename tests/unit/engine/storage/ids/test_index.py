@@ -335,7 +335,7 @@ def test_a_merge_frees_its_sources_as_it_goes_and_continues_after_each_restart(t
         ids.add(batch)
     ids.known.flush()
     ids.save()
-    for _ in range(18):  # The merged runs have 32 parts of ids and 2 of ranges, and each save writes 2.
+    for _ in range(18):  # The merged runs have 32 parts of ids and 2 of ranges, and a save writes 2 or more.
         ids.restart()
         writes = ids.known.stored_runs.take_pending_writes()
         with ids.store.write_transaction() as transaction:
