@@ -3,6 +3,9 @@
 Bulk batches go to one group, as in `bench.smoke`. With `--folder` the data is kept, and the next run continues where
 this one stopped, so its start time is that of the grown ledger. At the end, the very first transfer is retried, and
 every balance is compared with the sum of all batches, including those of earlier runs.
+
+Continue an interrupted run with the same `--random-share`, because its last batches are sent again and must have the
+same ids.
 """
 
 import argparse
