@@ -104,6 +104,7 @@ class HistoryMover:
         chunks, data = await self._read_store(lambda store: pack_next_object(store, end, folder, term))
         if not chunks:
             return False
+        await self._require_earlier_history()
         await run_detached(partial(self.storage.write_verified, chunks[0].name, data))
         failpoints.reach(Failpoint.COLD_AFTER_OBJECT_WRITTEN)
         await self.batcher.log_cold_change(AddObject(chunks))
@@ -111,6 +112,12 @@ class HistoryMover:
         self.due_rows = max(0, due_end - chunks[-1].end.position)
         LOG.info("the journal before position %d is in cold storage", chunks[-1].end.position)
         return True
+
+    async def _require_earlier_history(self) -> None:
+        """Read the newest cold chunk, because a mistyped location or a bare mount point would accept new objects."""
+        if (end := self._replica.machine.store.cold.saved_state.end).position:
+            chunk = await self._read_store(lambda store: store.cold.find_chunk(*end))
+            await run_detached(partial(self.storage.read_back, [chunk]))
 
     def _find_due_end(self, now_ns: int, store: Store) -> int:
         """Return the position before which the saved journal is too old or too long to stay. Runs on a thread."""

@@ -170,6 +170,19 @@ async def test_nothing_moves_while_a_replica_runs_an_earlier_release(site: ColdS
         await site.until_dropped()
 
 
+async def test_nothing_moves_to_a_location_without_the_earlier_history(site: ColdSite, tmp_path: Path) -> None:
+    async with running_node(with_cold(cluster(tmp_path))) as node:
+        await post_old_transfer(node)
+        await site.until_dropped()
+        earlier_objects, site.objects.objects = site.objects.objects, {}
+        await node.post(transfer(12, ALICE, BOB))
+        storage = site.replicas[0].machine.store.cold_storage
+        await until(lambda: "is missing" in str(storage and storage.problems), "the move is delayed")
+        assert not site.objects.objects
+        site.objects.objects = earlier_objects
+        await site.until_dropped()
+
+
 async def test_young_history_moves_only_beyond_the_row_limit(site: ColdSite, tmp_path: Path) -> None:
     async with running_node(with_cold(cluster(tmp_path), hot_days=1, hot_rows_max=2)) as node:
         await post_old_transfer(node)
