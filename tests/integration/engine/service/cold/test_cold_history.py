@@ -46,7 +46,7 @@ class ColdSite:
         machines = [replica.machine for replica in self.replicas]
         await until(
             lambda: all(
-                machine.store.cold.hot_start.position + 1 == machine.head.next_position for machine in machines
+                machine.store.cold.hot_start.position + 1 == machine.book.next_position for machine in machines
             ),
             "the history is dropped",
         )
