@@ -16,3 +16,6 @@ settings.register_profile("dev", max_examples=50, derandomize=True, deadline=Non
 settings.register_profile("ci", max_examples=300, derandomize=True, deadline=None, suppress_health_check=SLOW)
 settings.register_profile("search", max_examples=3000, deadline=None, suppress_health_check=SLOW)
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "dev"))
+
+# The tests start thousands of servers, and each would spend a fraction of a second on copying its heap.
+os.environ.setdefault("POSTING_ENGINE_HUGE_PAGES", "off")
