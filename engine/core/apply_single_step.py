@@ -5,7 +5,6 @@ kernel is that of `engine.core.apply_steps`.
 """
 
 import struct
-from collections.abc import Sequence
 from typing import Final
 
 import numpy as np
@@ -82,16 +81,6 @@ def is_single_step_payload(payload: bytes) -> bool:
         and payload.startswith(_PAYLOAD_PREFIXES)
         and payload[_INCREMENT_OFFSET : _INCREMENT_OFFSET + 2] == b"\0\0"
     )
-
-
-def join_single_step_payloads(payloads: Sequence[bytes]) -> bytes:
-    """Return one payload with the steps of payloads that `is_single_step_payload` accepts, or b"" if there are none."""
-    if not payloads:
-        return b""
-    digest_start = PAYLOAD_HEADER.size + _RUN_BYTES
-    runs = [payload[PAYLOAD_HEADER.size : digest_start] for payload in payloads]
-    digests = [payload[digest_start:] for payload in payloads]
-    return b"".join((PAYLOAD_HEADER.pack(COMPACT_VERSION, 0, len(runs), len(runs), 0), *runs, *digests))
 
 
 class SingleStepBatch:

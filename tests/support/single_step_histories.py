@@ -19,12 +19,14 @@ class SingleStepHistory(StepHistory):
         return self.step()._replace(compact=True)
 
 
-def record_general_path(folder: Path, seed: int) -> list[tuple[bytes, object, bytes]]:
+def record_general_path(
+    folder: Path, seed: int, history_type: type[SingleStepHistory] = SingleStepHistory
+) -> list[tuple[bytes, object, bytes]]:
     """Apply a random history on the general path, and return each record with its results and state hash."""
     random = Random(seed)
     with short_path.using(short_path.NEVER):
         twins = StoredTwins(folder, TINY, random)
-        history = SingleStepHistory(random, twins.model)
+        history = history_type(random, twins.model)
         twins.settings(settings(), history.next_time())
         twins.apply(history.opening(), history.next_time())
         for _ in range(RECORDS):

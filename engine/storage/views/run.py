@@ -214,6 +214,8 @@ def _find_account_range(sections: RunSections, accounts_section: int, account: i
 _PREFETCH_DISTANCE: Final = 24
 """Number of entries that a loop looks ahead to prefetch their amounts or times into the CPU cache."""
 _DIGIT_BITS: Final = 11
+_ONLY_DIGIT_BITS_MAX: Final = 14
+"""Account rows with at most this many bits are sorted in one pass, because a cache line per account fits the cache."""
 _DIGIT_MASK: Final = np.uint64((1 << _DIGIT_BITS) - 1)
 _NO_TIMES: Final = np.empty(0, np.uint64)
 _NO_ACCOUNTS: Final = np.empty(0, np.uint32)
@@ -232,13 +234,15 @@ def _sort_by_account(movements: Movements, pause: Callable[[], None]) -> U64Arra
     For `n` transfers, the shape is (2n,). A key is `account << 32 | transfer index << 1 | debited`.
     """
     count = len(movements.offsets)
-    keys, spare = np.empty(2 * count, np.uint64), np.empty(2 * count, np.uint64)
-    _make_keys(movements.debited, movements.credited, keys)
-    account_row_limit = 1 + int(max(movements.debited.max(), movements.credited.max())) if count else 0
-    for digit in range(-(-account_row_limit.bit_length() // _DIGIT_BITS)):
+    account_bits = int(max(movements.debited.max(), movements.credited.max())).bit_length() if count else 0
+    first_digit_bits = account_bits if account_bits <= _ONLY_DIGIT_BITS_MAX else _DIGIT_BITS
+    keys = np.empty(2 * count, np.uint64)
+    _make_keys(movements.debited, movements.credited, np.zeros(1 << first_digit_bits, np.int64), keys)
+    for shift in range(first_digit_bits, account_bits, _DIGIT_BITS):
         pause()
-        _sort_by_digit(keys, np.uint64(32 + digit * _DIGIT_BITS), np.zeros(1 << _DIGIT_BITS, np.int64), spare)
-        keys, spare = spare, keys
+        sorted_keys = np.empty_like(keys)
+        _sort_by_digit(keys, np.uint64(32 + shift), np.zeros(1 << _DIGIT_BITS, np.int64), sorted_keys)
+        keys = sorted_keys
     return keys
 
 
@@ -288,12 +292,30 @@ def _insertion_sort_by_time(keys: U64Array, times: U64Array, unsorted_ranges: np
     return count
 
 
-@entry("void(u4[::1], u4[::1], u8[::1])")
-def _make_keys(debit_accounts: U32Array, credit_accounts: U32Array, keys: U64Array) -> None:
+@helper
+def _convert_counts_to_starts(counts: npt.NDArray[np.int64]) -> None:
+    start = 0
+    for digit in range(len(counts)):
+        counts[digit], start = start, start + counts[digit]
+
+
+@entry("void(u4[::1], u4[::1], i8[::1], u8[::1])")
+def _make_keys(
+    debit_accounts: U32Array, credit_accounts: U32Array, starts: npt.NDArray[np.int64], keys: U64Array
+) -> None:
+    """Fill `keys` in the order of the lowest digit of their accounts, which is the first pass of the radix sort.
+
+    `starts` must have one zero per value of that digit, and its length must be a power of two.
+    """
+    mask = np.uint64(len(starts) - 1)
     for index in range(len(debit_accounts)):
-        low = np.uint64(index) << ONE
-        keys[2 * index] = (np.uint64(credit_accounts[index]) << SHIFT_32) | low
-        keys[2 * index + 1] = (np.uint64(debit_accounts[index]) << SHIFT_32) | low | ONE
+        starts[np.uint64(credit_accounts[index]) & mask] += 1
+        starts[np.uint64(debit_accounts[index]) & mask] += 1
+    _convert_counts_to_starts(starts)
+    for index in range(len(debit_accounts)):
+        for account, side in ((np.uint64(credit_accounts[index]), ZERO), (np.uint64(debit_accounts[index]), ONE)):
+            keys[starts[account & mask]] = (account << SHIFT_32) | (np.uint64(index) << ONE) | side
+            starts[account & mask] += 1
 
 
 @entry("void(u8[::1], u8, i8[::1], u8[::1])")
@@ -304,11 +326,7 @@ def _sort_by_digit(keys: U64Array, shift: np.uint64, starts: npt.NDArray[np.int6
     """
     for index in range(len(keys)):
         starts[(keys[index] >> shift) & _DIGIT_MASK] += 1
-    start = 0
-    for digit in range(len(starts)):
-        count = starts[digit]
-        starts[digit] = start
-        start += count
+    _convert_counts_to_starts(starts)
     for index in range(len(keys)):
         digit = (keys[index] >> shift) & _DIGIT_MASK
         sorted_keys[starts[digit]] = keys[index]

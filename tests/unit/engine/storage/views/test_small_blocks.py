@@ -5,16 +5,27 @@ from pathlib import Path
 
 import pytest
 
+from engine.core.cross_group.states import Step
 from engine.core.ledger_state import LedgerState
 from engine.storage.journal.block import Block, decode_block
 from engine.storage.journal.rows import PackedBlock
+from engine.storage.journal.step_rows import read_row_steps
 from engine.storage.views.small_blocks import join_small_blocks
 from engine.storage.views.tail import ViewsTail
 from tests.support.core_step_histories import OURS
 from tests.support.seeds import seeds
-from tests.support.single_step_histories import record_general_path
+from tests.support.single_step_histories import SingleStepHistory, record_general_path
 from tests.support.step_histories import opened_group
 from tests.support.storage_histories import TINY
+
+
+class PastDecisionHistory(SingleStepHistory):
+    """Dates every COMMIT step in the past, as a healthy cluster does. Most HOLD steps stay ahead of the clock."""
+
+    def steps(self):
+        record = super().steps()
+        record.steps["time"][record.steps["step"] == Step.COMMIT] = self.time // 2
+        return record
 
 
 def index(blocks: Iterable[Block], book: LedgerState) -> list[bytes]:
@@ -28,7 +39,7 @@ def index(blocks: Iterable[Block], book: LedgerState) -> list[bytes]:
 @pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(1, 2))
 def test_joined_blocks_of_single_steps_are_indexed_like_separate_blocks(tmp_path: Path, seed: int) -> None:
-    log = record_general_path(tmp_path / "history", seed)
+    log = record_general_path(tmp_path / "history", seed, PastDecisionHistory)
     with opened_group(tmp_path / "store", OURS, TINY) as machine:
         for log_index, (record, _, _) in enumerate(log, 1):
             machine.apply(log_index, 1, record)
@@ -36,5 +47,8 @@ def test_joined_blocks_of_single_steps_are_indexed_like_separate_blocks(tmp_path
         joined = list(join_small_blocks(blocks, 8))
         separate = [decode_block(block.data) for block in blocks]
         assert sum(bool(block.extra) for block in joined) < sum(bool(block.extra) for block in separate)
+        separate_payloads = {block.extra for block in separate}
+        joined_rows = [block.rows for block in joined if block.extra not in separate_payloads]
+        assert any(Step.COMMIT in read_row_steps(rows) for rows in joined_rows)
         assert index(joined, machine.book) == index(separate, machine.book)
         machine.close()
