@@ -2,8 +2,13 @@
 
 `BackgroundCommits` would start a task and a timer for each transfer, and all of those tasks would wake at once and
 delay the next payment. Here one task per interval sends the steps that have collected for a pair of groups.
+
+Their log record costs a group as much as several single transfers. During a steady stream of payments, the task
+therefore collects COMMIT steps for several intervals. A request that depends on one of those transfers does not wait
+for this task, because the participant then asks the coordinator itself.
 """
 
+import asyncio
 from functools import partial
 from typing import Final, TypeAlias
 
@@ -18,6 +23,10 @@ from router.cross_group.single_transfer import SUCCESS_STATES, SenderPair, Singl
 
 STEPS_PER_REQUEST_MAX: Final = 96
 """The most steps in one request. Their log record is small enough for a follower to apply it without delay."""
+COMMIT_INTERVALS_MAX: Final = 4
+"""The most intervals for which COMMIT steps are collected."""
+STREAM_TRANSFERS_MIN: Final = 3
+"""COMMIT steps are collected for another interval if at least this many transfers arrived during the last one."""
 _NO_AMOUNTS: Final = np.empty(0, STEP_AMOUNT)
 
 _Key: TypeAlias = tuple[SenderPair, StepRequestOptions, int]
@@ -33,7 +42,7 @@ class FinalStepCollector:
         self._collecting: dict[_Key, list[SingleTransferDriver]] = {}
 
     def add(self, driver: SingleTransferDriver) -> None:
-        """Send the last step of a transfer whose outcome may be reported, at the end of the current interval."""
+        """Send the last step of a transfer whose outcome may be reported, together with those of others."""
         key = driver.senders, driver.next_options, driver.next_step
         drivers = self._collecting.get(key)
         if drivers is not None and len(drivers) < STEPS_PER_REQUEST_MAX:
@@ -46,6 +55,8 @@ class FinalStepCollector:
 
     async def _send(self, key: _Key, drivers: list[SingleTransferDriver], deadline_s: float) -> None:
         """Send the collected steps. `BackgroundCommits` itself counts only the first transfer. Raises `CallFailed`."""
+        if not drivers[0].opens_reservation:
+            await _wait_while_streaming(drivers)
         if self._collecting.get(key) is drivers:
             del self._collecting[key]
         senders, options, step = key
@@ -63,3 +74,13 @@ class FinalStepCollector:
         for driver, state in zip(drivers, replies.answers.entries["state"].tolist(), strict=True):
             if state not in SUCCESS_STATES[step]:  # The driver repeats the step, and handles any response.
                 self._background.schedule(1, driver.finish, 0.0)
+
+
+async def _wait_while_streaming(drivers: list[SingleTransferDriver]) -> None:
+    """Wait for further intervals while transfers keep joining `drivers` and the request has room for them."""
+    earlier_count = 0
+    for _ in range(COMMIT_INTERVALS_MAX - 1):
+        if not earlier_count + STREAM_TRANSFERS_MIN <= len(drivers) < STEPS_PER_REQUEST_MAX:
+            return
+        earlier_count = len(drivers)
+        await asyncio.sleep(COMMIT_INTERVAL_S)

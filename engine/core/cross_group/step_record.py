@@ -125,7 +125,6 @@ Sides = npt.NDArray[np.uint16]
 PAYLOAD_HEADER: Final = struct.Struct("<HHIII")
 _INCREMENT_SHIFT: Final = np.uint64(TIME_INCREMENT_SHIFT)
 _CLEAR_INCREMENT_MASK: Final = np.array([~0, (1 << TIME_INCREMENT_SHIFT) - 1, ~0], np.int64).view(np.uint64)
-_FIRST_INCREMENT_OFFSET: Final = PAYLOAD_HEADER.size + 8 + TIME_INCREMENT_SHIFT // 8
 _LEG_OFFSET: Final = 126
 _LOW_64_BITS: Final = (1 << 64) - 1
 
@@ -268,9 +267,8 @@ def _decode_runs(rows: Words, payload: bytes | memoryview, runs: int, amounts: i
 def read_runs(payload: bytes | memoryview, runs: int) -> Words:
     """Return the run-length encoded entries of a STEPS payload of version 2 or later, as three 64-bit words each."""
     run_words = read_words(payload, RUN_WORDS, runs, PAYLOAD_HEADER.size)
-    if runs == 1 and payload[_FIRST_INCREMENT_OFFSET : _FIRST_INCREMENT_OFFSET + 2] == b"\0\0":  # The usual case.
-        return run_words
-    if payload[0] == COMPACT_VERSION and (run_words[:, 1] >> _INCREMENT_SHIFT).any():
+    # Python checks a few runs several times faster than NumPy, and most payloads have only a few.
+    if payload[0] == COMPACT_VERSION and max(run_words[:, 1].tolist(), default=0) >> TIME_INCREMENT_SHIFT:
         run_words = run_words & _CLEAR_INCREMENT_MASK
     return run_words
 

@@ -14,7 +14,6 @@ from numba import types
 
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import (
-    COMPACT_VERSION,
     COMPACT_VERSIONS,
     PAYLOAD_HEADER,
     TIME_INCREMENT_VERSION,
@@ -23,6 +22,7 @@ from engine.core.cross_group.step_record import (
     StepsDecodeError,
     decode_steps,
     read_runs,
+    read_words,
 )
 from engine.core.jit import cached_jit
 from engine.core.kernel.step_payload import RUN_WORDS, TIME_INCREMENT_SHIFT
@@ -80,8 +80,8 @@ def summarize_steps(record: StepRecord, payload: bytes) -> StepSummary:
     runs = _read_runs_if_compact(payload)
     if runs is None:
         return StepSummary(frozenset(np.unique(record.steps["step"]).tolist()), b"")
-    kinds = frozenset(((runs[:, 0] >> _SHIFT_32) & _BYTE).tolist())
-    return StepSummary(kinds, payload if not len(record.amounts) and _is_canonical(payload, runs) else b"")
+    kinds = frozenset(runs.tobytes()[_STEP_BYTE :: 8 * RUN_WORDS])
+    return StepSummary(kinds, payload if not len(record.amounts) and _is_canonical(payload) else b"")
 
 
 def sides_of_payload(rows: Words, payload: bytes) -> Sides:
@@ -162,27 +162,28 @@ def _read_runs_if_compact(payload: bytes) -> Words | None:
     return read_runs(payload, runs)
 
 
-def _is_canonical(payload: bytes, runs: Words) -> bool:
+def _is_canonical(payload: bytes) -> bool:
     """Return whether run-length encoded steps are canonical: reserved fields are zero, and no adjacent runs could
     merge.
     """
-    version, zero, *_ = PAYLOAD_HEADER.unpack_from(payload)
-    time_increment, length = runs[:, 1] >> _INCREMENT_SHIFT, runs[:, 0] & _STEPS_MASK
-    has_increments = bool(time_increment.any())
-    if zero or (runs[:, 0] & _RESERVED_BYTE_MASK).any() or has_increments != (version == TIME_INCREMENT_VERSION):
-        return False
-    if (time_increment > np.where(length > _ONE, _ONE, np.uint64(0))).any() or _has_unexpected_increment(payload, runs):
-        return False
-    differs = (runs[1:, 0] ^ runs[:-1, 0]) >> _SHIFT_32 | (runs[1:, 1] ^ runs[:-1, 1]) & _BELOW_INCREMENT_MASK
-    time_gap = runs[1:, 2] - runs[:-1, 2]
-    continues_run = np.where(length[:-1] == _ONE, time_gap <= _ONE, time_gap == time_increment[:-1] * length[:-1])
-    return bool((differs.astype(np.bool_) | ~continues_run).all())
+    version, zero, run_count, *_ = PAYLOAD_HEADER.unpack_from(payload)
+    # `read_runs` would hide a nonzero value in the field that version 2 reserves, so the runs are read as they are.
+    runs = read_words(payload, RUN_WORDS, run_count, PAYLOAD_HEADER.size)
+    return not zero and _are_canonical_runs(runs, version == TIME_INCREMENT_VERSION)
 
 
-def _has_unexpected_increment(payload: bytes, runs: Words) -> bool:
-    """Return whether a version 2 payload has a nonzero value in the field that version 3 uses for the time
-    increment.
-    """
-    return PAYLOAD_HEADER.unpack_from(payload)[0] == COMPACT_VERSION and runs.tobytes() != bytes(
-        payload[PAYLOAD_HEADER.size : PAYLOAD_HEADER.size + runs.nbytes]
-    )
+@cached_jit(types.boolean(_READ_ONLY_WORDS, types.boolean))
+def _are_canonical_runs(runs: Words, needs_increments: bool) -> bool:
+    has_increments = False
+    for index in range(len(runs)):
+        length, increment_ns = runs[index, 0] & _STEPS_MASK, runs[index, 1] >> _INCREMENT_SHIFT
+        if runs[index, 0] & _RESERVED_BYTE_MASK or increment_ns > np.uint64(length > _ONE):
+            return False
+        has_increments |= increment_ns == _ONE
+        if index + 1 < len(runs):
+            differences = (runs[index + 1, 0] ^ runs[index, 0]) >> _SHIFT_32
+            differences |= (runs[index + 1, 1] ^ runs[index, 1]) & _BELOW_INCREMENT_MASK
+            gap_ns = runs[index + 1, 2] - runs[index, 2]
+            if not differences and (gap_ns <= _ONE if length == _ONE else gap_ns == increment_ns * length):
+                return False
+    return has_increments == needs_increments

@@ -17,6 +17,7 @@ from engine.core.cross_group.driver import DriverContext, next_steps
 from engine.core.cross_group.plan import contains_original
 from engine.core.cross_group.states import State, Step, StepCommand, TransactionState
 from engine.core.cross_group.step_record import step_time_ns
+from engine.core.kernel.arrays import TRANSACTION_HIGH_WATER
 from engine.core.records import Words
 from engine.rpc.faults import MILLISECOND_NS
 from engine.service.cold.open_references import run_on_readable
@@ -493,6 +494,8 @@ class GracePeriod:
 
 TRANSACTIONS_PER_JOB_MAX: Final = 64
 """Maximum number of transactions read per apply-thread job, so that records can be applied between jobs."""
+INLINE_SCAN_ROWS_MAX: Final = 4096
+"""The largest transaction table that is scanned on the event loop. A busy apply thread blocks the short path."""
 RESERVATION_SCAN_INTERVAL_S: Final = 0.5
 """Interval between scans for overdue reservations.
 
@@ -520,12 +523,11 @@ class OpenTransactionPager:
         `after`.
         """
         if after == FIRST_PAGE_CURSOR:
-            is_any = self._replica.machine.book.open_transaction_count
-            self._waiting = (
-                _limit_to_probes(await self._replica.applier.run(self._list_past_grace), unresponsive)
-                if is_any
-                else _NO_TRANSACTIONS
-            )
+            self._waiting, ledger_state = _NO_TRANSACTIONS, self._replica.machine.book
+            if ledger_state.open_transaction_count:
+                is_short = int(ledger_state.tables.counters[TRANSACTION_HIGH_WATER]) <= INLINE_SCAN_ROWS_MAX
+                waiting = await self._replica.applier.run(self._list_past_grace, is_short=is_short)
+                self._waiting = _limit_to_probes(waiting, unresponsive)
         return await self._load_page(self._waiting, after, count, unresponsive)
 
     async def read_overdue_reservations(
@@ -558,6 +560,8 @@ class OpenTransactionPager:
     async def _load_page(
         self, open_references: OpenReferences, after: int, count: int, unresponsive: Set[int]
     ) -> Sequence[RecoverableTransaction]:
+        if not len(open_references):
+            return []
         remaining_references = open_references[np.searchsorted(open_references[:, OPEN_POSITION], after, "right") :]
         if after != FIRST_PAGE_CURSOR and unresponsive:
             remaining_references = remaining_references[

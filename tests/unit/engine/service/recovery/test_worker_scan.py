@@ -6,6 +6,7 @@ from typing import Any, cast
 
 import numpy as np
 
+from engine.core.kernel.arrays import TRANSACTION_HIGH_WATER
 from engine.service.recovery.outbox import PROBE_COMMANDS_MAX
 from engine.service.recovery.worker import FIRST_PAGE_CURSOR, OpenTransactionPager
 from engine.storage.cross_group.open_transactions import (
@@ -27,7 +28,8 @@ class Machine:
         self.opened: OpenReferences = np.stack(
             (numbers, numbers * 10, np.where(numbers % 2, AWAY, WELL), numbers), axis=1
         )
-        self.book = SimpleNamespace(open_transaction_count=count, open_reservation_count=count)
+        tables = SimpleNamespace(counters={TRANSACTION_HIGH_WATER: count})
+        self.book = SimpleNamespace(tables=tables, open_transaction_count=count, open_reservation_count=count)
         self.looks = self.read = 0
 
     def list_open_transaction_ages(self) -> Any:
@@ -48,7 +50,7 @@ class Machine:
 
 
 def pages(machine: Machine) -> OpenTransactionPager:
-    async def run(job: Callable[[], object]) -> object:
+    async def run(job: Callable[[], object], *, is_short: bool = False) -> object:
         return job()
 
     place = SimpleNamespace(config=SimpleNamespace(limits=SimpleNamespace(courier_grace_ms=1)))
