@@ -183,7 +183,7 @@ class AsyncClient(Posting):
             await self._loop_state.endpoints.close()
 
     async def _post_single(self, record: bytes, deadline_s: float) -> Result:
-        loop_state = self._get_loop_state()
+        loop_state = self._loop_state or self._get_loop_state()  # `_deadline_s` has already checked the event loop.
         if loop_state.coalescer.is_full:
             await loop_state.coalescer.wait_for_room(deadline_s)
         result: asyncio.Future[Result] = loop_state.loop.create_future()

@@ -105,7 +105,8 @@ class Posting(ABC):
             description,
             metadata,
         )
-        require_chain_end(record, 0)
+        if flags:
+            require_chain_end(record, 0)
         result = await self._post_single(record, deadline_s)
         if flags or balances:
             await self._complete([record], [result], deadline_s, with_balances=balances)

@@ -137,7 +137,8 @@ class Reserved(Result):
 
 def result_of(id: bytes, position: int, timestamp: int, outcome: int, flags: int, group: int) -> Result:
     """Build a `Result` from an id and the fields of a packed result."""
-    return Result(IdBytes(id), OUTCOMES.get(outcome) or Outcome(outcome), timestamp, group, position, flags)
+    fields = IdBytes(id), OUTCOMES.get(outcome) or Outcome(outcome), timestamp, group, position, flags
+    return tuple.__new__(Result, fields)  # This skips the Python-level constructor of the named tuple.
 
 
 def as_reserved(result: Result) -> Reserved:
