@@ -32,6 +32,18 @@ class RowPartition(NamedTuple):
     """The groups that any of the transfers touches."""
 
 
+@cached_jit((types.Array(types.uint64, 2, "A", readonly=True, aligned=False),))
+def are_unflagged_posts(rows: Words) -> bool:
+    """Return whether every row, shape (n, 16), is a POST without flags.
+
+    Most batches are, so this one pass spares them a separate pass for each optional feature.
+    """
+    differences = np.uint64(0)
+    for row_index in range(len(rows)):
+        differences |= rows[row_index, LAST_WORD] ^ _PLAIN_POST
+    return not differences & _KIND_AND_FLAGS_MASK
+
+
 @cached_jit((_ROWS_TYPE, _SLOT_GROUPS_TYPE, types.uint64, types.uint64, types.uint16[:, ::1]), nogil=True)
 def _locate_plain_posts(
     rows: Words,

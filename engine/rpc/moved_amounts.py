@@ -12,8 +12,9 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.batch_routing import are_unflagged_posts
 from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX
-from engine.core.records import AMOUNT_ALL, LAST_WORD, Flag, Kind, Words
+from engine.core.records import AMOUNT_ALL, Flag, Kind, Words
 from postingengine.v1.transfer_pb2 import StoredTransfer
 
 ItemIndexes = npt.NDArray[np.intp]
@@ -47,10 +48,9 @@ def mask_open_amounts(rows: Words) -> npt.NDArray[np.bool_] | None:
     if len(rows) <= _SMALL_BATCH_ROWS_MAX:
         marks = [has_open_amount(row.tobytes()) for row in rows]
         return np.array(marks) if any(marks) else None
-    row_bytes = rows.view(np.uint8)
-    kinds_and_flags = rows[:, LAST_WORD] >> np.uint64(16) & np.uint64(_OPEN_FLAGS << 8 | 0xFF)
-    if (kinds_and_flags == np.uint64(Kind.POST)).all():  # Bulk traffic, in which `AMOUNT_ALL` is never posted.
+    if are_unflagged_posts(rows):  # A post of `AMOUNT_ALL` never takes effect.
         return None
+    row_bytes = rows.view(np.uint8)
     is_open: npt.NDArray[np.bool_] = (
         _IS_OPEN_KIND[row_bytes[:, _KIND_OFFSET]]
         | (row_bytes[:, _FLAGS_OFFSET] & _OPEN_FLAGS != 0)

@@ -29,6 +29,8 @@ _PACKED_RESULTS_TAG: Final = b"\x12"
 _SINGLE_RESULT_PREFIX: Final = _PACKED_RESULTS_TAG + encode_varint(RESULT_DTYPE.itemsize)
 _LOG_INDEXES_TAG: Final = b"\x22"
 _PACKED_MOVED_TAG: Final = b"\x2a"
+_REPLAYED: Final = int(ResultFlag.REPLAYED)
+_IN_FLIGHT: Final = int(ResultFlag.IN_FLIGHT)
 _EMPTY_RESULT: Final = bytearray(np.array([(NO_POSITION, 0, 0, 0, 0)], RESULT_DTYPE).tobytes())
 
 
@@ -110,8 +112,8 @@ def transfer_results(batch_result: BatchResponse, moved: Words | None = None) ->
         if fault is not None
         else TransferResult(
             outcome=cast("Outcome", outcome),
-            replayed=bool(flags & ResultFlag.REPLAYED),
-            in_flight=bool(flags & ResultFlag.IN_FLIGHT),
+            replayed=bool(flags & _REPLAYED),
+            in_flight=bool(flags & _IN_FLIGHT),
             timestamp=timestamp,
             group=group,
             position=None if position == NO_POSITION else position,
@@ -147,7 +149,7 @@ def account_results(batch_result: BatchResponse) -> list[AccountResult]:
         if fault is not None
         else AccountResult(
             outcome=cast("Outcome", _LIMIT_CONFLICT_OUTCOMES.get(outcome, outcome)),
-            replayed=bool(flags & ResultFlag.REPLAYED),
+            replayed=bool(flags & _REPLAYED),
             timestamp=timestamp,
             group=group,
             position=None if position == NO_POSITION else position,

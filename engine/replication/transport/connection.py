@@ -9,6 +9,8 @@ import socket
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, Protocol, cast
 
+import numpy as np
+
 from engine.replication.transport.frames import (
     FRAME_BYTES_MAX,
     HELLO_BYTES_MAX,
@@ -200,7 +202,7 @@ class PeerConnection(asyncio.BufferedProtocol):
         return None
 
     def _begin_large(self, start: int, end: int) -> None:
-        self._large_frame = memoryview(bytearray(end - start))
+        self._large_frame = np.empty(end - start, np.uint8).data  # A bytearray would be filled with zeros first.
         self._large_filled = self._filled - start
         self._large_frame[: self._large_filled] = self._receive_buffer[start : self._filled]
         self._filled = 0

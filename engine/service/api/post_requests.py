@@ -8,6 +8,7 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.batch_io import NO_POSITION
+from engine.core.batch_routing import are_unflagged_posts
 from engine.core.records import Words, find_adjustments
 from engine.core.variable_legs import find_variable_legs, has_variable_leg
 from engine.core.velocity_limits import find_exempt_rows, has_exempt_row
@@ -153,7 +154,7 @@ async def post(
     refer to. Raises `CallFailed` if the batch was not admitted or no item got a result.
     """
     all_faults = find_item_faults(rows, faults)
-    for feature, format_level, is_used, find_rows in _GATED_FEATURES:
+    for feature, format_level, is_used, find_rows in () if are_unflagged_posts(rows) else _GATED_FEATURES:
         if not is_used(rows) or not (version_fault := upgrade_fault(replica, feature, format_level)):
             continue
         items = np.flatnonzero(spread_over_chains(rows, find_rows(rows))).tolist()

@@ -15,6 +15,7 @@ import msgspec
 import numpy as np
 
 from engine.config import LimitsConfig
+from engine.core.batch_routing import are_unflagged_posts
 from engine.core.bounds import IDENTITY_BYTES_MAX, LOG_RECORD_BYTES_MAX, LOG_RECORD_CALLERS_MAX
 from engine.core.log_record import (
     CALLER,
@@ -439,7 +440,9 @@ class TransferQueue:
         )
         if self._is_in_order and any(call_slice.is_in_order for call_slice in parts):
             version = RULES_6
-        if has_exempt_row(as_words(rows)):
+        words = as_words(rows)
+        may_use_features = not are_unflagged_posts(words)
+        if may_use_features and has_exempt_row(words):
             version = RULES_7
         ordered_callers = [call_slice.submission.caller for call_slice in parts if call_slice.is_in_order]
         # A router of an earlier release would not resend the transfers that wait behind an underfunded bucket.
@@ -447,9 +450,9 @@ class TransferQueue:
             version = RULES_9
         if any(caller.is_tentative for caller in ordered_callers):
             version = RULES_11
-        if has_variable_leg(as_words(rows)):
+        if may_use_features and has_variable_leg(words):
             version = RULES_14
-        if find_adjustments(as_words(rows)).any():
+        if may_use_features and find_adjustments(words).any():
             version = RULES_15
         return encode_log_record(
             RecordKind.EVENTS,

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from engine.core.batch_routing import locate_plain_posts, partition_unlinked
+from engine.core.batch_routing import are_unflagged_posts, locate_plain_posts, partition_unlinked
 from engine.core.bounds import GROUPS_MAX, SLOTS
 from engine.core.cross_group.plan import locate_accounts
 from engine.core.records import CREDIT, DEBIT, LAST_WORD, Flag, Kind, Words
@@ -54,3 +54,12 @@ def test_the_partition_keeps_the_order_within_each_group(count: int, groups: lis
     }
     assert cross_group.tolist() == np.flatnonzero(sides[:, 0] != sides[:, 1]).tolist()
     assert touched == set(sides.reshape(-1).tolist())
+
+
+def test_any_other_kind_or_flag_makes_a_batch_more_than_unflagged_posts() -> None:
+    for row in range(3):
+        for bit in range(32):
+            rows = np.zeros((3, 16), np.uint64)
+            rows[:, LAST_WORD] = Kind.POST << 16
+            rows[row, LAST_WORD] ^= np.uint64(1 << bit)
+            assert are_unflagged_posts(rows) == (bit < 16)  # The lowest 16 bits hold the transfer's code.
