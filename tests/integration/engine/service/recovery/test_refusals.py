@@ -137,7 +137,7 @@ def test_of_too_many_refusals_the_newest_are_kept_and_one_that_took_a_place_is_n
 def test_a_coordinator_that_is_silent_keeps_no_other_one_from_being_asked_again() -> None:
     async def story() -> None:
         replica, groups, asked = MagicMock(), MagicMock(), list[int]()
-        replica.machine.head.next_position = 0
+        replica.machine.head.next_position = replica.machine.store.journal.hot_start.position = 0
         due = np.arange(2), np.zeros((2, unreported_refusals.ENTRY_WORDS), np.uint64), np.array([1, 2])
         replica.applier.run = AsyncMock(return_value=due)
 
