@@ -1,11 +1,13 @@
-"""Shared test set-up: Hypothesis profiles.
+"""Shared test set-up: Hypothesis profiles, and the memory of the servers that tests start.
 
 `dev` (default) tries a few examples, `ci` (`make test-long`) more; both the same ones for the same commit, which passes
 or fails for ever. `search` tries many new ones, for as long as it takes: HYPOTHESIS_PROFILE=search pytest -m hypothesis
 """
 
+import gc
 import os
 
+import pytest
 from hypothesis import HealthCheck, settings
 
 pytest_plugins = ["tests.support.fixtures"]
@@ -19,3 +21,17 @@ settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "dev"))
 
 # The tests start thousands of servers, and each would spend a fraction of a second on copying its heap.
 os.environ.setdefault("POSTING_ENGINE_HUGE_PAGES", "off")
+
+
+@pytest.fixture(scope="session", autouse=True)
+def keep_stopped_servers_collectable():
+    """Freeze the imported modules once, and ignore later calls of `gc.freeze`.
+
+    A server freezes all objects after its start. Inside a test process, each stopped server would then keep tens of
+    megabytes until the end of the run.
+    """
+    gc.collect()
+    gc.freeze()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(gc, "freeze", lambda: None)
+        yield
