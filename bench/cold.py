@@ -12,8 +12,6 @@ from statistics import median
 from typing import Final
 from urllib.request import urlopen
 
-import numpy as np
-
 from apps.bench.local_cluster import BenchCluster
 from apps.bench.usage import resident_mb
 from bench.bulk import BATCH_TRANSFERS, BATCHES_PER_MILLION, CALL_S_MAX, LEDGER, create_accounts, open_stub
@@ -52,14 +50,11 @@ async def grow(cluster: BenchCluster, replica: ReplicaConfig, expected_file: Pat
     load, rates, began_s = GrowthLoad(0.001), list[float](), time.monotonic()
     channel, stub = open_stub(cluster.router, cluster.credentials)
     async with channel:
-        if expected_file.exists():
-            saved_state = np.load(expected_file)
-            load.expected, load.batches = saved_state[:-1], int(saved_state[-1])
-        else:
+        if not load.restore_progress(expected_file):
             await create_accounts(stub, load.ids, ledger=LEDGER)
         for _ in range(millions):
             rates.append(await load.post(stub, BATCHES_PER_MILLION))
-            np.save(expected_file, np.append(load.expected, load.batches))
+            load.save_progress(expected_file)
             wanted_rows = load.batches * BATCH_TRANSFERS - HOT_ROWS - UNMOVED_ROWS_MAX
             metrics = await asyncio.to_thread(_wait_until_dropped, replica, wanted_rows)
         elapsed_s = time.monotonic() - began_s

@@ -69,6 +69,18 @@ class GrowthLoad(BulkLoad):
         rows[is_random, 0] = rng.integers(0, 1 << 64, len(rows), np.uint64)[is_random]
         return rows
 
+    def save_progress(self, file: Path) -> None:
+        """Save the expected balances and the number of posted batches, so that a later run can continue."""
+        np.save(file, np.append(self.expected, self.batches))
+
+    def restore_progress(self, file: Path) -> bool:
+        """Continue from a file that `save_progress` wrote, or return False if the file does not exist."""
+        if not file.exists():
+            return False
+        saved_state = np.load(file)
+        self.expected, self.batches = saved_state[:-1], int(saved_state[-1])
+        return True
+
 
 class GrowthSample(NamedTuple):
     """Measurements taken after each million transfers."""
@@ -114,18 +126,15 @@ async def grow(cluster: BenchCluster, expected_file: Path, options: argparse.Nam
     load, until_s = GrowthLoad(options.random_share), time.monotonic() + options.seconds
     channel, stub = open_stub(cluster.router, cluster.credentials)
     async with channel:
-        if expected_file.exists():
-            saved_state = np.load(expected_file)
-            load.expected, load.batches = saved_state[:-1], int(saved_state[-1])
-        else:
+        if not load.restore_progress(expected_file):
             await create_accounts(stub, load.ids, ledger=LEDGER)
             # From here on, an interrupted run can be continued.
-            np.save(expected_file, np.append(load.expected, load.batches))
+            load.save_progress(expected_file)
         samples: list[GrowthSample] = []
         while len(samples) < options.millions and time.monotonic() < until_s:
             cpu_before_s = cluster.node_cpu_s()
             per_s = await load.post(stub, BATCHES_PER_MILLION)
-            np.save(expected_file, np.append(load.expected, load.batches))
+            load.save_progress(expected_file)
             samples.append(_take_sample(cluster, round(per_s), cluster.node_cpu_s() - cpu_before_s, load.batches))
             template = "million {}: {:,} per second; a replica uses {} ns each, {} MB and {} MB of files; disks {} MB"
             print(template.format(*samples[-1]), file=sys.stderr)
