@@ -18,7 +18,7 @@ from engine.storage.cold.records import Chunk
 T = TypeVar("T")
 
 REQUESTS_MAX: Final = 128
-"""Maximum number of unfinished requests to cold storage, including those that nobody waits for any more."""
+"""Maximum number of unfinished requests to cold storage, including those whose callers have timed out."""
 LISTED_OBJECTS_MAX: Final = 3
 PARALLEL_CHUNKS: Final = 8
 """Number of chunks that one reader fetches concurrently."""
