@@ -19,13 +19,7 @@ _LEGACY_GRPC_LISTENER: Final = {"GRPC_EXPERIMENTS": "-event_engine_listener"}
 That listener passes each message through two more threads, which doubled the wakeups per post and cost a router a fifth
 more CPU. Versions from 1.86 on do not recognize the setting.
 """
-SERVER_ENVIRONMENT: Final = {
-    # By default glibc maps and unmaps memory for every 1 MiB message. Keeping it in the heap halves the cost of a gRPC
-    # call.
-    "MALLOC_MMAP_THRESHOLD_": str(16 << 20),
-    "MALLOC_TRIM_THRESHOLD_": str(256 << 20),
-    **(_LEGACY_GRPC_LISTENER if version("grpcio").startswith("1.85.") else {}),
-}
+SERVER_ENVIRONMENT: Final = _LEGACY_GRPC_LISTENER if version("grpcio").startswith("1.85.") else {}
 """Default environment variables for nodes and routers. The supervisor's own environment overrides them."""
 BACK_OFF_S_MIN: Final = 0.1
 BACK_OFF_S_MAX: Final = 10.0

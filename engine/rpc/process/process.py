@@ -19,6 +19,7 @@ import uvloop
 from engine import failpoints, short_path
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.process import logs as log_file
+from engine.rpc.process.allocator import configure_allocator
 from engine.rpc.process.huge_pages import move_heap_to_huge_pages
 
 
@@ -110,6 +111,7 @@ def run_process(main: Coroutine[object, object, None]) -> NoReturn:
     """
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     raise_open_files_limit()
+    configure_allocator()
     move_heap_to_huge_pages()  # This comes first, because it would stall heartbeats and requests.
     try:
         failpoints.arm()
