@@ -376,7 +376,8 @@ def _build_sections(keys: U64Array, movements: Movements, order: int) -> RunSect
 
     `keys` must be sorted in that order. A key is `account << 32 | transfer index << 1 | debited`.
     """
-    accounts, starts = np.empty(len(keys), np.uint32), np.empty(len(keys) + 1, np.uint32)
+    accounts_max = min(len(keys), int(keys[-1] >> SHIFT_32) + 1) if len(keys) else 0
+    accounts, starts = np.empty(accounts_max, np.uint32), np.empty(accounts_max + 1, np.uint32)
     entries = np.empty(len(keys), np.uint32)
     account_count = _list_entries(keys, movements.offsets, accounts, starts, entries)
     accounts, starts = accounts[:account_count].copy(), starts[: account_count + 1].copy()

@@ -266,11 +266,9 @@ class SearchIndexTail:
     One thread appends, and other threads read snapshots.
     """
 
-    def __init__(self, rows: int) -> None:
-        """Reserve space for the entries of `rows` journal rows. Pages that are never written use no memory."""
-        self._entries = SearchEntries(
-            np.empty(ENTRIES_PER_ROW_MAX * rows, np.uint64), np.empty(ENTRIES_PER_ROW_MAX * rows, np.uint64)
-        )
+    def __init__(self) -> None:
+        """Start empty. The arrays grow with the entries, because a plain post without a reference has none."""
+        self._entries = SearchEntries(np.empty(0, np.uint64), np.empty(0, np.uint64))
         self._count = 0
 
     def append(self, block: Block, offset: int, book: LedgerState, sides: Sides | None, times: U64Array | None) -> None:

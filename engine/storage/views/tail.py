@@ -255,7 +255,10 @@ class ViewsTail:
     """
 
     def __init__(self, first_position: int, rows: int = RUN_ROWS) -> None:
-        """Allocate space to index `rows` journal rows in memory. The arrays grow if a block needs more."""
+        """Prepare to index about `rows` journal rows in memory.
+
+        The first block allocates the arrays, so that they can reuse the memory of the tail that this one replaces.
+        """
         self.first_position = first_position
         self.end_position = first_position
         self.first_ns = NEVER_NS
@@ -265,8 +268,8 @@ class ViewsTail:
 
         Releases that would ignore booking ranges cannot read such a block either.
         """
-        self._movements = allocate_movements(rows + rows // _SPARE_ROWS_DIVISOR)
-        self._search_entries = SearchIndexTail(rows)
+        self._movements, self._capacity_min = allocate_movements(0), rows + rows // _SPARE_ROWS_DIVISOR
+        self._search_entries = SearchIndexTail()
         self._count = 0
 
     def append(self, block: Block, book: LedgerState) -> bool:
@@ -307,7 +310,7 @@ class ViewsTail:
         capacity = len(self._movements.offsets)
         if self._count + rows <= capacity:
             return
-        grown_movements = allocate_movements(max(2 * capacity, self._count + rows))
+        grown_movements = allocate_movements(max(self._capacity_min, 2 * capacity, self._count + rows))
         columns = (
             cast("tuple[npt.NDArray[Any], ...]", self.snapshot_movements()),
             cast("tuple[npt.NDArray[Any], ...]", grown_movements),

@@ -38,9 +38,9 @@ def hash_pairs(encoded_pairs: Iterable[bytes], seed: int) -> U64Array:
 class TextIndexTail(SearchIndexTail):
     """The search index entries of the newest journal rows, including the entries that come from their texts."""
 
-    def __init__(self, rows: int, texts: StoredTexts) -> None:
-        """Reserve space for the entries of `rows` journal rows."""
-        super().__init__(rows)
+    def __init__(self, texts: StoredTexts) -> None:
+        """Start empty. `texts` holds the descriptions, text references and metadata of the rows."""
+        super().__init__()
         self._texts = texts
 
     def append(self, block: Block, offset: int, book: LedgerState, sides: Sides | None, times: U64Array | None) -> None:
@@ -51,7 +51,7 @@ class TextIndexTail(SearchIndexTail):
         pairs = {row: extract_encoded_pairs(value) for row, value in values.items() if value[0] == FIRST_METADATA_KIND}
         if pairs:
             # As stored, each of these rows has a reference: the key of its text.
-            stored_entries = SearchIndexTail(len(block.rows))
+            stored_entries = SearchIndexTail()
             stored_entries.append(block, offset, book, sides, times)
             self._extend(_build_pair_entries(stored_entries.snapshot(), block.rows, offset, pairs, book.hash_seed))
 
@@ -66,9 +66,9 @@ class ViewsTailWithTexts(ViewsTail):
     """The in-memory part of the statement and search indexes, for blocks whose rows may have texts."""
 
     def __init__(self, first_position: int, texts: StoredTexts, rows: int = RUN_ROWS) -> None:
-        """Allocate space to index `rows` journal rows in memory."""
+        """Prepare to index about `rows` journal rows in memory."""
         super().__init__(first_position, rows)
-        self._search_entries = TextIndexTail(rows, texts)
+        self._search_entries = TextIndexTail(texts)
 
 
 def _build_pair_entries(

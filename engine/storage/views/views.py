@@ -584,7 +584,7 @@ class Views:
         unindexed_runs = [run_index for run_index, run in enumerate(self._manifest.runs) if not has_search_index(run)]
         if not unindexed_runs:
             return False
-        run, tail = self._manifest.runs[unindexed_runs[-1]], TextIndexTail(self._run_rows, self._texts)
+        run, tail = self._manifest.runs[unindexed_runs[-1]], TextIndexTail(self._texts)
         with contextlib.closing(self._journal.blocks_from(run.first_position)) as blocks:
             for block in blocks:
                 if block.header.first_position >= run.end_position:
