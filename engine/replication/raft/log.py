@@ -620,12 +620,14 @@ class RaftLog:
         """Allow records up to `log_index` to be discarded, unless a follower still needs them.
 
         Records for slow followers are retained up to `retained_bytes_max`. Records that follow a snapshot are retained
-        until its recipient has caught up.
+        until its recipient has caught up. Records that this replica has applied and that no follower needs leave the
+        cache at once, so that new records reuse their memory.
         """
         self._synced_index = max(self._synced_index, log_index)
-        limit = min(self._synced_index, self._core.applied_index)
+        limit, match_index = min(self._synced_index, self._core.applied_index), self._lowest_match_index()
+        self._wal.segmented_log.uncache_through(min(self._core.applied_index, match_index))
         if self._wal.log_bytes <= self._settings.retained_bytes_max:
-            limit = min(limit, self._lowest_match_index())
+            limit = min(limit, match_index)
         pinned_indexes = (self._snapshots_out.pinned_index(), self._catch_up_retention.pinned_index())
         self._wal.discard_through(
             min([limit, *(index for index in pinned_indexes if index is not None)]), self._settings.retained_bytes_min

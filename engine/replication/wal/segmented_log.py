@@ -422,6 +422,10 @@ class SegmentedLog:
         self._tail.batch.recycle_below = self._oldest_needed_segment(index)
         self.start_sync()
 
+    def uncache_through(self, index: int) -> None:
+        """Free the cached copies of the durable entries up to `index`. They can still be read from disk."""
+        self._cache.discard_through(min(index, self.durable_index))
+
     def frees_segments(self, index: int) -> bool:
         """Return whether `discard_through(index)` would free at least one segment."""
         return self.base_index < index <= self.last_index and self._oldest_needed_segment(index) > self._oldest_number

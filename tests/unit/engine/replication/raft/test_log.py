@@ -589,6 +589,21 @@ def test_who_is_told_to_campaign_needs_no_pre_vote(make_bench):
     assert {request.term for request in bench.told(VoteRequest)} == {4}
 
 
+def test_a_record_leaves_the_cache_after_it_is_applied_and_every_follower_has_it(leader):
+    wal = leader.log._wal.segmented_log
+    leader.log.propose(bytes(1000), lambda _: None)
+    leader.run()
+    leader.acknowledge("b", 2)
+    leader.run()
+    assert leader.applied[-1][0] == 2
+    leader.log.truncate_below(0)
+    assert wal.cached_bytes >= 1000
+    leader.acknowledge("c", 2)
+    leader.log.truncate_below(0)
+    assert wal.cached_bytes == 0
+    assert wal.entry_at(2).record == bytes(1000)
+
+
 # Snapshots.
 
 
