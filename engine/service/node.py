@@ -492,6 +492,7 @@ def _make_recovery_worker(replica: Replica, group_clients: PeerGroupClients) -> 
             )
 
     replica.transaction_waiter.drive = drive_on
+    replica.refusal_prover.get_sender = group_clients.get_sender
     replica.recalls.connect(Connections(group_clients.client, partial(read_for_recall, replica)))
     return worker
 

@@ -28,7 +28,8 @@ from engine.service.health_monitors import ClockMonitor, QuorumMonitor
 from engine.service.hot_accounts.statistics import HotAccountStatistics
 from engine.service.metadata_gate import MetadataCheckingBatcher, require_metadata_support
 from engine.service.recall.recalls import Recalls
-from engine.service.recovery.outbox import DeadlockDetector
+from engine.service.recovery.deadlocks import DeadlockDetector
+from engine.service.recovery.refusal_proofs import RefusalProver
 from engine.service.replica_identity import GroupAddresses, ReplicaIdentity
 from engine.service.reused_ids.checker import IdChecker
 from engine.service.reused_ids.findings import ReusedIdFindings
@@ -112,6 +113,7 @@ class Replica:
         self.batcher, self.applier = self._build_write_path(failed)
         self.transaction_waiter = TransactionWaiter(machine, self.applier, self.now_ns)
         self.deadlock_detector = DeadlockDetector(self.now_ns)
+        self.refusal_prover = RefusalProver(machine, self.applier, self.now_ns)
         self.recalls = Recalls(
             self, BucketRules(machine, log.status, lambda: self._loop.time() < self.outdated_backup_until_s)
         )
@@ -240,6 +242,7 @@ class Replica:
             if task is not None:
                 task.cancel()
         self.recalls.stop()
+        self.refusal_prover.stop()
         await self.log.stop()
         await self.applier.stop()
 

@@ -6,12 +6,14 @@ import asyncio
 
 import pytest
 
+from engine.core.cross_group.states import Step
 from engine.service.api import transaction_steps
 from router.cross_group import coordinator_choice
 from tests.equality.acts import read_lines
-from tests.equality.cluster import Layout, cluster
+from tests.equality.cluster import OTHER_ROUTER, ROUTER, Layout, cluster
 from tests.equality.play import LATE, Player, play
 from tests.equality.scripts import places
+from tests.support.split_cluster import SplitCluster, run_scenario
 
 
 @pytest.fixture(autouse=True)
@@ -68,6 +70,25 @@ def test_of_chains_that_wait_for_each_others_money_one_ends(text, chains, weathe
     assert "POSTED, POSTED" in told
     assert not any("no answer" in one for one in told)
     assert not any("reserved" in one or "no answer" in one for one in answers[-chains:])
+
+
+def test_a_chain_is_aborted_rather_than_a_single_transfer() -> None:
+    history = """
+    account pool limit=credits
+    account ann
+    account bob
+    account fund limit=debits
+    post pool ann 5 id=room
+    post bob fund 5 id=in
+    """
+
+    async def scenario(running: SplitCluster) -> list[str]:
+        running.before(lambda call: call.has_step(Step.DECIDE, "single"), lambda: asyncio.sleep(0.5))
+        requests = "post fund pool 5 id=single", "post ann pool 5 id=c1 + post fund bob 5 id=c2"
+        return list(await asyncio.gather(*map(running.send_with_retries, requests, (ROUTER, OTHER_ROUTER))))
+
+    responses = run_scenario({"pool": 0, "ann": 0, "bob": 1, "fund": 1}, history, scenario)
+    assert responses == ["POSTED", "CHAIN_ABORTED, CHAIN_FAILED"]
 
 
 BESIDE = """

@@ -1,4 +1,4 @@
-"""Past faults of split accounts, each of which can be planted again to show that the checker would find it.
+"""Past faults across groups, each of which can be planted again to show that the checker would find it.
 
 Each entry reverts one fix, and has a script of the same name in `planted/` that then fails. To search for the fault
 with random scenarios, run `python -m tests.interleavings --plant NAME --brief`.
@@ -56,10 +56,11 @@ PLANTED_FAULTS: Final[Mapping[str, Mapping[str, object]]] = {
         "engine.service.writing.transfer_queue.encode_log_record": _encode_without_bucket_rules(RULES_6)
     },
     "chains-wait-for-each-other": {
-        "engine.service.recovery.outbox.DeadlockDetector.is_deadlock_victim": lambda *_: False,
+        "engine.service.recovery.deadlocks.DeadlockDetector.is_deadlock_victim": lambda *_: False,
         "engine.core.cross_group.prepare_order.is_ordered": lambda _: False,
         "router.cross_group.coordinator_choice._rank_coordinators": lambda chain: [chain.coordinator],
     },
+    "deadlock-hides-refusal": {"engine.service.recovery.refusal_proofs.RefusalProver.request_proof": lambda *_: None},
     "retry-ignores-recorded-plan": {"engine.core.cross_group.driver._plans_to_drive": lambda own, _: [own]},
     "closing-sees-one-bucket": {"engine.service.recall.rounds.Rounds._guard_closing": _hide_other_buckets},
     "ids-are-not-claimed": {"router.id_claims.IdClaimer.claim": _claim_nothing},

@@ -67,6 +67,16 @@ _UNDECIDED_STATES: Final = (State.RESERVED, State.REFUSED)
 """States in which a participant does not know the coordinator's decision."""
 
 
+class AbortReason(NamedTuple):
+    """The `Outcome` with which a recovery worker has a transaction refused, and the index of the leg that gets it."""
+
+    reason: int
+    leg: int
+
+
+UNEXPLAINED_ABORT: Final = AbortReason(Outcome.CHAIN_ABORTED, 0)
+
+
 class DriverContext(NamedTuple):
     """Says whether a router or a recovery worker drives a cross-group transaction, and why a worker may abort it."""
 
@@ -89,6 +99,8 @@ class DriverContext(NamedTuple):
     - The transaction has stayed blocked past its deadline while the worker's group has yet to log a cutover.
     - The transaction is overdue, and a group reports that its original transfer has a different plan.
     """
+    abort_reason: AbortReason = UNEXPLAINED_ABORT
+    """The outcome of an abort. It is the transaction's real refusal if a group has proven one."""
 
 
 ROUTER_CONTEXT: Final = DriverContext()
@@ -221,7 +233,7 @@ def _before_decision(
         and _is_prepared(states.get(context.worker_group), transaction)
     ):
         # With two groups the deadline never causes this abort, because the worker's group is the only participant.
-        return [_abort_command(transaction, Outcome.CHAIN_ABORTED, 0)]
+        return [_abort_command(transaction, *context.abort_reason)]
     if can_decide:
         return [_decide_command(transaction, prepared_states)]
     if len(prepared_states) < len(participant_states):

@@ -70,7 +70,7 @@ from engine.service.api.underfunded_steps import (
     recall_steps,
     screen_steps,
 )
-from engine.service.recovery.outbox import BlockingTransaction
+from engine.service.recovery.deadlocks import BlockerReport, write_blocker_report
 from engine.service.replica import Replica
 from engine.service.upgrade import resolved_plans_upgrade_fault, upgrade_fault, variable_legs_upgrade_fault
 from engine.service.writing.in_doubt import accounts_in_doubt
@@ -315,8 +315,8 @@ async def _report_blockers(
     blockers = await _find_greatest_blockers(replica, distinct_ids)
     for step_index, pair_index in zip(indexes.tolist(), pair_indexes.reshape(-1).tolist(), strict=True):
         if (blocker := blockers[pair_index]) is not None:
-            answers.entries["digest"][step_index] = np.void(blocker.digest)
-            answers.entries["timestamp"][step_index] = blocker.hops
+            refusal = replica.refusal_prover.request_proof(record, step_index, answers.entries[step_index])
+            write_blocker_report(answers.entries[step_index], blocker._replace(refusal=refusal))
 
 
 async def _end_overdue(replica: Replica, accounts: Words) -> None:
@@ -330,16 +330,16 @@ async def _end_overdue(replica: Replica, accounts: Words) -> None:
     replica.transaction_waiter.drive(await replica.applier.run(overdue))
 
 
-async def _find_greatest_blockers(replica: Replica, ids: Words) -> list[BlockingTransaction | None]:
+async def _find_greatest_blockers(replica: Replica, ids: Words) -> list[BlockerReport | None]:
     """Return one blocking transaction per blocked leg, for deadlock detection.
 
     `ids` has shape (n, 6), and holds the ids of two accounts and of the leg's original transfer. The original matters
     because its coordinator can have locked it without owning either account.
 
-    Of several blocking transactions, the one with the greatest digest (hash) is chosen. Every leg is examined, because
-    a deadlock could otherwise stay hidden behind other waiters. See `engine.service.recovery.outbox`.
+    Of several blocking transactions, the one with the greatest key is chosen. Every leg is examined, because a deadlock
+    could otherwise stay hidden behind other waiters. See `engine.service.recovery.deadlocks`.
     """
-    machine, deadlocks, blockers = replica.machine, replica.deadlock_detector, list[BlockingTransaction | None]()
+    machine, deadlocks, blockers = replica.machine, replica.deadlock_detector, list[BlockerReport | None]()
 
     def blocking(legs: Words) -> list[dict[bytes, bytes]]:
         holders = machine.loader.locked_originals.find_holders()

@@ -182,7 +182,9 @@ class _RecalledSteps:
         submission = StepSubmission(self._record, self._caller, deadline_s, asyncio.get_running_loop())
         submission.marks = marks
         await self._replica.submit_steps(submission)
-        return StepBatchResult(submission.joined_responses(), submission.log_index)
+        responses = submission.joined_responses()
+        self._replica.refusal_prover.keep_marks(self._record, responses, marks)
+        return StepBatchResult(responses, submission.log_index)
 
     def _is_short_of_spread_account(self, answers: StepResponses) -> Mask:
         accounts = accounts_in_doubt(self._record, answers.entries, np.arange(len(answers.entries)))

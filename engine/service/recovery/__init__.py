@@ -8,6 +8,7 @@ stays reserved until the participant learns the coordinator's decision. The reco
    the coordinator's decision, and then commit or release. After the transaction's deadline it may request an abort.
 3. Steps for the same group are batched, so that an unavailable group delays only its own transactions (`outbox`).
 4. Refusals that never reached their coordinator are delivered separately (`refusals`).
+5. Of transactions that wait for each other, one is ended (`deadlocks`, `refusal_proofs`).
 
 The invariant is that only the coordinator's log decides a transaction, and every step is idempotent. A worker can
 therefore run concurrently with a router or another worker. It needs no durable state of its own: after a crash, the

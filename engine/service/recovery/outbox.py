@@ -1,4 +1,4 @@
-"""Batches the two-phase commit commands that the recovery worker sends to one group, and detects deadlocks.
+"""Batches the two-phase commit commands that the recovery worker sends to one group.
 
 One request per group is in flight at a time. An unresponsive group gets only a few probe commands until it responds, so
 that its transactions delay no others. Commands that reserve money never share a request with other commands, because a
@@ -9,7 +9,7 @@ is halved until that command fails alone.
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -21,127 +21,7 @@ from engine.core.cross_group.step_record import StepRecord, build_steps
 from engine.core.cross_group.step_responses import IN_DOUBT, SHORT, StepResponses, StepResponsesDecodeError, read_states
 from engine.failpoints import Failpoint
 from engine.rpc.faults import INVALID_ARGUMENT, CallFailed, Fault, Reason
-
-# Deadlock detection: finds transactions that wait for each other's reserved money, so that one of them can be aborted.
-#
-# If a group cannot validate a step because other transactions have reserved the money, it returns the greatest digest
-# among those transactions and the transactions that they wait for, as far as its own worker knows. A transaction that
-# gets back its own digest is waiting for itself, and has the greatest digest in the cycle. For example, with x < y:
-#
-# 1. Group A cannot decide x because y has reserved the money. Group B cannot decide y because x has.
-# 2. A's worker drives y and receives x from B. B's worker drives x and receives y from A.
-# 3. A's worker drives y again and receives y from B, because x waits for y. So y is aborted and x proceeds.
-#
-# Waiting for an unavailable group is not a deadlock, so such a transaction keeps waiting. The same holds for a
-# transaction that waits on one of its accounts, because the money that it releases may be enough.
-
-BLOCKER_REPORTS_MAX: Final = 4096
-"""Maximum number of waiting transactions for which the deadlock detector remembers the blocking transaction."""
-REPORT_TTL_NS_MIN: Final = 2_000_000_000
-"""Minimum time for which the deadlock detector remembers that one transaction blocks another.
-
-The recovery worker retries several times within this period.
-"""
-REPORT_TTL_LATENCY_MULTIPLIER: Final = 3
-"""How long the deadlock detector remembers a blocking transaction that a slow group reported, as a multiple of that
-group's response time.
-"""
-DEADLOCK_CONFIRMATION_NS: Final = 1_000_000_000
-"""How long a transaction must be seen in a cycle of waiting transactions before it is aborted, because a single report
-may be outdated.
-"""
-HOPS_MAX: Final = 16
-"""Maximum number of times that deadlock detection passes on a report of a blocking transaction.
-
-After more hops, that transaction may have finished long ago.
-"""
-DIGEST_BYTES: Final = 16
-
-
-class BlockingTransaction(NamedTuple):
-    """A deadlock detection probe, which names one of the transactions that a waiting transaction is blocked by.
-
-    `digest` is the greatest hash among the blocking transactions. `hops` counts how often the probe has been forwarded.
-    """
-
-    digest: bytes
-    hops: int
-
-
-class _BlockerReport(NamedTuple):
-    """The latest report of which transaction blocks a waiting transaction, and the time at which that report
-    expires.
-    """
-
-    blocker: BlockingTransaction
-    expires_ns: int
-    cycle_since_ns: int
-    """The time since which the transaction has been in a cycle of transactions that wait for each other, or 0 if it is
-    not.
-    """
-
-
-class DeadlockDetector:
-    """Detects cross-group transactions that wait for each other's reserved money.
-
-    It uses the blocking transactions that groups report to this group's recovery worker. Use it only on the event loop.
-    """
-
-    def __init__(self, clock_ns: Callable[[], int]) -> None:
-        """Start with no known blocking transactions. `clock_ns` returns the group's time."""
-        self._clock_ns = clock_ns
-        self._reports: dict[bytes, _BlockerReport] = {}
-        self.blocking_groups: Callable[[bytes], frozenset[int]] = lambda _: frozenset()
-        """Returns the unresponsive groups that a transaction is waiting for, given its id.
-
-        The recovery worker sets this callback.
-        """
-
-    def record_blocker(self, digest: bytes, blocker: BlockingTransaction, latency_ns: int = 0) -> None:
-        """Record that `blocker` blocks the transaction whose hash is `digest`.
-
-        `latency_ns` is how long the response took.
-        """
-        now_ns, previous_report = self._clock_ns(), self._get_fresh_report(digest)
-        if previous_report is None and len(self._reports) >= BLOCKER_REPORTS_MAX:
-            self._reports = {key: report for key, report in self._reports.items() if self._is_fresh(report)}
-            if len(self._reports) >= BLOCKER_REPORTS_MAX:
-                return
-        cycle_since_ns = (
-            (previous_report.cycle_since_ns if previous_report else 0) or now_ns if blocker.digest == digest else 0
-        )
-        self._reports[digest] = _BlockerReport(
-            blocker, now_ns + max(REPORT_TTL_NS_MIN, REPORT_TTL_LATENCY_MULTIPLIER * latency_ns), cycle_since_ns
-        )
-
-    def find_greatest_blocker(self, blocking: Iterable[bytes]) -> BlockingTransaction | None:
-        """Return the transaction with the greatest digest (hash) among `blocking` and the transactions that they wait
-        for.
-
-        If that transaction is in a deadlock, it is the one to abort.
-        """
-        candidates = [BlockingTransaction(digest, 0) for digest in blocking]
-        reports = (self._get_fresh_report(candidate.digest) for candidate in list(candidates))
-        indirect_blockers = (report.blocker for report in reports if report is not None)
-        candidates += [
-            BlockingTransaction(candidate.digest, candidate.hops + 1)
-            for candidate in indirect_blockers
-            if candidate.hops < HOPS_MAX
-        ]
-        return max(candidates, key=lambda candidate: (candidate.digest, -candidate.hops), default=None)
-
-    def is_deadlock_victim(self, digest: bytes) -> bool:
-        """Return whether a transaction is deadlocked and is the member of its cycle that must be aborted."""
-        report = self._get_fresh_report(digest)
-        return report is not None and 0 < report.cycle_since_ns <= self._clock_ns() - DEADLOCK_CONFIRMATION_NS
-
-    def _get_fresh_report(self, digest: bytes) -> _BlockerReport | None:
-        report = self._reports.get(digest)
-        return report if report is not None and self._is_fresh(report) else None
-
-    def _is_fresh(self, report: _BlockerReport) -> bool:
-        return report.expires_ns >= self._clock_ns()
-
+from engine.service.recovery.deadlocks import BlockerReport, read_blocker_report
 
 LOG: Final = logging.getLogger(__name__)
 
@@ -163,10 +43,8 @@ class RetryReason(NamedTuple):
 
     is_underfunded: bool
     """Whether the group's bucket of a split account is underfunded."""
-    blocker: BlockingTransaction | None
-    """The blocking transaction with the greatest digest (hash), if the transfer needs money that other transactions
-    have reserved.
-    """
+    blocker: BlockerReport | None
+    """The report for deadlock detection, if the step depends on open transactions."""
 
 
 class PendingCommand(NamedTuple):
@@ -309,7 +187,4 @@ def _parse_retry_reason(response: np.void) -> RetryReason | None:
     flags = int(response["flags"])
     if not flags & (SHORT | IN_DOUBT):
         return None
-    digest = response["digest"].tobytes()
-    return RetryReason(
-        bool(flags & SHORT), BlockingTransaction(digest, int(response["timestamp"])) if any(digest) else None
-    )
+    return RetryReason(bool(flags & SHORT), read_blocker_report(response))

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from engine.core.cross_group.driver import DriverContext, next_steps
+from engine.core.cross_group.driver import UNEXPLAINED_ABORT, DriverContext, next_steps
 from engine.core.cross_group.plan import contains_original
 from engine.core.cross_group.states import State, Step, StepCommand, TransactionState
 from engine.core.cross_group.step_record import step_time_ns
@@ -21,9 +21,9 @@ from engine.core.kernel.arrays import TRANSACTION_HIGH_WATER
 from engine.core.records import Words
 from engine.rpc.faults import MILLISECOND_NS
 from engine.service.cold.open_references import run_on_readable
+from engine.service.recovery.deadlocks import DeadlockDetector
 from engine.service.recovery.outbox import (
     PROBE_COMMANDS_MAX,
-    DeadlockDetector,
     Outbox,
     PendingCommand,
     RetryReason,
@@ -288,16 +288,14 @@ class RecoveryWorker:
         )
 
     def _start_attempt(self, transaction: RecoverableTransaction) -> None:
-        now_ns, is_deadlocked = (
-            self._clock_ns(),
-            self._deadlocks.is_deadlock_victim(transaction.logged.transaction.digest),
-        )
-        attempt = _RecoveryAttempt(
-            transaction,
-            DriverContext(self._group, 0 < transaction.deadline_ns <= now_ns, is_deadlocked),
+        now_ns, digest = self._clock_ns(), transaction.logged.transaction.digest
+        context = DriverContext(
             self._group,
-            now_ns,
+            0 < transaction.deadline_ns <= now_ns,
+            self._deadlocks.is_deadlock_victim(digest),
+            self._deadlocks.find_refusal(digest) or UNEXPLAINED_ABORT,
         )
+        attempt = _RecoveryAttempt(transaction, context, self._group, now_ns)
         self._active[transaction.logged.transaction.transaction_id] = attempt
         queries = attempt.status_queries()
         attempt.unheard = {query.group for query in queries if self._outbox(query.group).is_responsive}
@@ -334,8 +332,9 @@ class RecoveryWorker:
         if must_abort or (has_plan_mismatch and attempt.facts.is_overdue):
             attempt.facts = attempt.facts._replace(is_underfunded=True)
         if blocker is not None and blocker.blocker is not None:
+            transaction, latency_ns = pending.command.transaction, self._clock_ns() - attempt.begun_ns
             self._deadlocks.record_blocker(
-                pending.command.transaction.digest, blocker.blocker, self._clock_ns() - attempt.begun_ns
+                transaction.digest, blocker.blocker, is_chain=transaction.leg_count > 1, latency_ns=latency_ns
             )
         attempt.waits_for.discard(pending.command.group)
         if logged is not None and not has_plan_mismatch:

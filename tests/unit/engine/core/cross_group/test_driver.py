@@ -1,6 +1,13 @@
 """Tests that the cross-group transaction driver chooses the right steps and outcome for each known state."""
 
-from engine.core.cross_group.driver import ROUTER_CONTEXT, DriverContext, leg_outcomes, next_steps, reportable_decision
+from engine.core.cross_group.driver import (
+    ROUTER_CONTEXT,
+    AbortReason,
+    DriverContext,
+    leg_outcomes,
+    next_steps,
+    reportable_decision,
+)
 from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.cross_group.states import ReservationState, State, Step, StepCommand, TransactionState
 from engine.core.outcomes import Outcome
@@ -99,6 +106,12 @@ def test_only_the_courier_of_a_reservation_aborts_by_deadline() -> None:
     assert steps(WIDE, states, DriverContext(None, is_overdue=True)) == [(Step.RESERVE, C)]
     assert steps(WIDE, states | {C: refused(WIDE)}, DriverContext(C, is_overdue=True)) == [(Step.ABORT, B)]
     assert steps(WIDE, {A: logged(State.RESERVED, WIDE)}, DriverContext(C, is_overdue=True)) == [(Step.RESERVE, C)]
+
+
+def test_a_recovery_worker_aborts_with_the_refusal_that_a_group_has_proven() -> None:
+    context = DriverContext(A, is_underfunded=True, abort_reason=AbortReason(Outcome.CREDIT_LIMIT_EXCEEDED, 1))
+    (command,) = next_steps(WIDE, {A: logged(State.RESERVED, WIDE)}, context)
+    assert (command.step, command.reason, command.leg) == (Step.ABORT, Outcome.CREDIT_LIMIT_EXCEEDED, 1)
 
 
 def test_two_groups_always_end_forward() -> None:
