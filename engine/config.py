@@ -680,7 +680,7 @@ def _find_config_problems(config: ClusterConfig) -> Iterator[str]:
     yield from _limit_problems(config.limits)
     yield from _hot_accounts_problems(config.hot_accounts)
     if isinstance(config.cold_history, ColdHistoryConfig):
-        yield from (f"cold_history: {problem}" for problem in _cold_history_problems(config.cold_history))
+        yield from (f"cold_history: {problem}" for problem in list_cold_history_problems(config.cold_history))
 
 
 def _ledger_problems(ledgers: tuple[Ledger, ...]) -> Iterator[str]:
@@ -797,7 +797,8 @@ def _hot_accounts_problems(hot: HotAccountsConfig) -> Iterator[str]:
         yield f"hot_accounts: window_s must be at most {HOT_WINDOW_S_MAX}"
 
 
-def _cold_history_problems(cold: ColdHistoryConfig) -> Iterator[str]:
+def list_cold_history_problems(cold: ColdHistoryConfig) -> Iterator[str]:
+    """Yield a sentence for each invalid value in a `cold_history` section."""
     is_bucket = _BUCKET_LOCATION.fullmatch(cold.location)
     if not is_bucket and (":/" in cold.location or not cold.location.strip() or _needs_shell_expansion(cold.location)):
         yield f"location must be s3://BUCKET/PREFIX, or a folder's path without ~ or $; got {cold.location!r}"

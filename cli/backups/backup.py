@@ -22,6 +22,7 @@ from cli.options import archive_argument, server_options
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.storage.archive.manifest import (
     ARCHIVE_NAME_FORMAT,
+    COLD_LOCATION_FILE,
     NS_PER_S,
     is_archive,
     is_secure,
@@ -68,12 +69,22 @@ A new archive starts with complete journals, so it needs more disk space and mor
     help="Keep several archives in ARCHIVE. Start a new one after this many days, and permanently delete "
     "those that ended that long ago.",
 )
+@click.option(
+    "--complete",
+    is_flag=True,
+    help="Also copy the history that is already in cold storage, so that a new archive does not depend on it.",
+)
 @server_options
-def backup(target: ClusterTarget, archive: Path, follow: bool, check: bool, keep_days: int | None) -> None:
+def backup(
+    target: ClusterTarget, archive: Path, follow: bool, check: bool, keep_days: int | None, complete: bool
+) -> None:
     """Back up a running cluster to an archive.
 
     Copies everything that the cluster has logged into the folder ARCHIVE. A later run copies only the new data.
     `restore` can then create a cluster as of any time that the archive covers.
+
+    If the cluster has cold history, a new archive refers to the objects in cold storage instead of copying them, and
+    `restore` needs those objects.
 
     The command reads from followers and checks every byte as it writes. The archive keeps its previous contents until
     the copy completes. With --follow, the command also slowly rechecks the existing files.
@@ -113,9 +124,11 @@ def backup(target: ClusterTarget, archive: Path, follow: bool, check: bool, keep
         with open_archive(
             archive, description.cluster_id, secure=certificate is not None or description.has_certificates
         ) as writer:
+            message = f"{archive} was begun without --complete, and refers to cold storage: name a new folder"
+            require(not (complete and writer.manifest.refers_to_cold_storage), ExitCode.REFUSED, message)
 
             async def run() -> "BackupResult":
-                copier = JournalCopier(description, describe, target.deadline, credentials)
+                copier = JournalCopier(description, describe, target.deadline, credentials, copies_cold=complete)
                 try:
                     return await (_copy_continuously(copier, writer, describe) if follow else copier.copy(writer))
                 finally:
@@ -177,7 +190,8 @@ async def _copy_continuously(
             next_tls_check_s = time.monotonic() + TLS_CHECK_INTERVAL_S
         try:
             result = await copier.copy(archive)
-            status = explain_shortfall(result) or f"Following into {archive.folder}. Ctrl-C ends it."
+            cold_note = _explain_cold_reference(archive.folder, result)
+            status = explain_shortfall(result) or f"Following into {archive.folder}. Ctrl-C ends it.{cold_note}"
             has_leaders = not result.without_leader
         except EngineStopped as error:
             if not last_status or error.code not in RETRIED_EXIT_CODES:
@@ -230,7 +244,14 @@ def _summarize_backup(archive: Path, result: "BackupResult") -> str:
     manifest = result.manifest
     size = sum(archive_part.bytes for group in manifest.groups for archive_part in group.parts)
     last_ns = manifest.last_consistent_time(manifest.last_ns)
-    return f"The archive {archive} is complete up to {format_timestamp(last_ns)} ({decimal_size(size)})."
+    summary = f"The archive {archive} is complete up to {format_timestamp(last_ns)} ({decimal_size(size)})."
+    return summary + _explain_cold_reference(archive, result)
+
+
+def _explain_cold_reference(archive: Path, result: "BackupResult") -> str:
+    if not result.manifest.refers_to_cold_storage:
+        return ""
+    return f" A restore also needs the cold storage that {archive / COLD_LOCATION_FILE} names (see --complete)."
 
 
 def explain_shortfall(result: "BackupResult") -> str:

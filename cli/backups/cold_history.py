@@ -37,11 +37,12 @@ def repair_cold(archive: Path, config: Path) -> None:
     """Check cold storage, and repair it from a backup.
 
     Reads every object that had been moved when ARCHIVE was last updated, and writes the missing and damaged objects
-    again. The cluster may keep running.
+    again. The cluster may keep running. Objects that were already cold when ARCHIVE began are included only if it was
+    begun with `backup --complete`.
     """
     cluster = load_config(config)
     compile_with_progress()
-    from engine.storage.archive.manifest import newest_archive
+    from engine.storage.archive.manifest import newest_archive, read_manifest
     from engine.storage.cold.cold_storage import open_cold_storage
     from engine.storage.cold.repair import repair_objects
 
@@ -53,3 +54,6 @@ def repair_cold(archive: Path, config: Path) -> None:
         if was_repaired:
             click.echo(f"repaired {name}")
     click.echo(f"objects checked: {checked_count}; repaired: {repaired_count}")
+    if read_manifest(newest_archive(archive)).refers_to_cold_storage:
+        message = f"{archive} has no copy of the objects that were cold when it began, so they were not checked"
+        raise EngineStopped(ExitCode.INCOMPLETE, f"{message}: use an older or complete archive, or `verify` this one")

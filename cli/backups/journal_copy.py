@@ -1,7 +1,7 @@
 """Copies the journals of a running cluster into an archive, up to a point in time that all groups have reached.
 
 1. Ask each group's leader to log a time mark.
-2. Copy each journal up to its mark, preferably from a follower.
+2. Copy each journal up to its mark, preferably from a follower. A new archive only lists the cold objects.
 3. Copy any group that the journals show was added by resharding.
 4. For a group without a leader, also copy the log records that follow its journal.
 5. Commit the manifest. Until then, readers see the archive's previous contents.
@@ -15,12 +15,14 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 import grpc
+import msgspec
 
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.replication.interface import FORMAT_LEVEL
 from engine.rpc.batch import read_fields
 from engine.rpc.faults import UNAVAILABLE, CallFailed, fault_from_rpc_error
 from engine.rpc.group_client import GroupClient
+from engine.storage.archive.cold_prefix import ColdObject, ColdPrefix
 from engine.storage.archive.manifest import ArchiveManifest
 from engine.storage.archive.tail import TailRecord, log_progress
 from engine.storage.archive.writer import ArchiveWriter, GroupArchiveWriter, build_diverged_error
@@ -83,12 +85,16 @@ class JournalCopier:
         describe: DescribeClusterCall,
         deadline_s: float,
         credentials: Callable[[], grpc.ChannelCredentials | None] = lambda: None,
+        *,
+        copies_cold: bool = False,
     ) -> None:
         """Create a client for each group that owns accounts.
 
         `describe` runs on a thread to locate groups that are added later. `deadline_s` is how long a group may go
-        without sending new data. `credentials` returns the current credentials for new connections.
+        without sending new data. `credentials` returns the current credentials for new connections. With
+        `copies_cold`, a new archive gets a copy of cold history instead of a reference to it.
         """
+        self._copies_cold = copies_cold
         self._cluster_id, self._describe = description.cluster_id, describe
         self._deadline_s, self._credentials = deadline_s, credentials
         self._groups: list[GroupDescription] = []
@@ -114,6 +120,8 @@ class JournalCopier:
 
     async def copy(self, archive: ArchiveWriter) -> BackupResult:
         """Append everything that the groups have logged so far, and commit the archive. Raises `EngineStopped`."""
+        if archive.manifest.groups:  # A complete archive must stay independent of cold storage.
+            self._copies_cold = not archive.manifest.refers_to_cold_storage
         failures = await self._copy_groups(archive, self._groups)
         while new_groups := archive.groups - {description.group for description in self._groups} - failures.keys():
             await self._start_added_groups(archive)
@@ -321,6 +329,8 @@ class JournalCopier:
         The next page is fetched while the current page is written.
         """
         writer.discard_partial_block()
+        if not writer.cursor.log_index and not self._copies_cold:
+            await self._refer_to_cold_objects(address, group, writer)
         page = await self._prefetch_page(address, group, writer, 0, until_index)
         while page.blocks:
             next_page = self._prefetch_page(address, group, writer, len(page.blocks), until_index)
@@ -335,7 +345,23 @@ class JournalCopier:
             raise build_diverged_error(
                 f"group {group} has fewer journal rows at log index {until_index} than its archive has"
             )
-        return writer.cursor.log_index >= until_index
+        has_only_cold_prefix = writer.archived.cold is not None and not writer.archived.parts
+        return writer.cursor.log_index >= until_index and not has_only_cold_prefix
+
+    async def _refer_to_cold_objects(self, address: str, group: int, writer: GroupArchiveWriter) -> None:
+        """Start a group's empty archive after the objects that a replica has in cold storage, if there are any."""
+        objects = list[ColdObject]()
+        request = ReadJournalRequest(cluster_id=self._cluster_id, group=group, list_cold=True)
+        while data := ReadJournalResponse.FromString(
+            await self._call_read_journal(address, group, request)
+        ).cold_objects:
+            page = msgspec.msgpack.decode(data, type=ColdPrefix)
+            objects += page.objects
+            if page.hash:
+                # This stays on the event loop, because all groups write the same file of the objects' location.
+                writer.start_after(msgspec.structs.replace(page, objects=tuple(objects)))
+                return
+            request.position, request.after_log_index = objects[-1].end
 
     def _prefetch_page(
         self, address: str, group: int, writer: GroupArchiveWriter, pending_bytes: int, until_index: int

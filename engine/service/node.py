@@ -64,6 +64,7 @@ from engine.service.recovery.worker import RecoverableTransaction, RecoveryWorke
 from engine.service.replica import Replica
 from engine.service.replica_identity import DirectPostRecorder, GroupAddresses, ReplicaIdentity
 from engine.service.resharding.peer_clients import build_resharding_tasks
+from engine.service.resharding.source_snapshot import SnapshotExporter
 from engine.service.reused_ids.announcer import IdAnnouncer
 from engine.service.reused_ids.checker import IdChecker
 from engine.service.reused_ids.fingerprint_store import FingerprintStore
@@ -352,7 +353,7 @@ async def _serve(
         CallerLimits(replica_identity.config.limits),
     )
     store_size = StoreSizeWatch(folder.path, machine.store.map_bytes_max)
-    mover = build_history_mover(replica, statements)
+    mover, exporter = build_history_mover(replica, statements), SnapshotExporter(replica, snapshots)
     metrics = _make_metrics(replica, statements, disk, rules, store_size, mover)
     feed = JournalFeed(replica)
     subscriptions = Subscriptions(EventPublisher(replica, feed).publish)
@@ -374,7 +375,14 @@ async def _serve(
         lambda: machine.applied_index,
     )
     server, *_ = servers = _make_servers(
-        replica, posting, (admin, JournalServicer(replica, feed)), subscriptions, calls, rules, traces
+        replica,
+        posting,
+        PeerServicer(replica, exporter),
+        (admin, JournalServicer(replica, feed)),
+        subscriptions,
+        calls,
+        rules,
+        traces,
     )
     groups = RpcGroupLookup(replica, statements, group_clients, folder.path)
     background_tasks: tuple[BackgroundTask, ...] = (
@@ -385,7 +393,8 @@ async def _serve(
         DataFolderMonitor(replica, folder.path),
         store_size,
         *(() if mover is None else (mover,)),
-        *_make_tracking_tasks(replica, group_clients),
+        exporter,
+        *_make_tracking_tasks(replica, group_clients, snapshots),
     )
     for listener in servers:
         await listener.start()
@@ -428,7 +437,9 @@ async def _step_down(replica: Replica) -> None:
         LOG.warning("this replica is stopping while still the leader, because it timed out waiting for %s", waits_for)
 
 
-def _make_tracking_tasks(replica: Replica, group_clients: PeerGroupClients) -> Sequence[BackgroundTask]:
+def _make_tracking_tasks(
+    replica: Replica, group_clients: PeerGroupClients, snapshots: StoreSnapshots
+) -> Sequence[BackgroundTask]:
     """Build the background tasks that follow data outside this group.
 
     A standby follows the backup archive. Any other replica tracks the addresses of other groups and takes part in
@@ -436,7 +447,7 @@ def _make_tracking_tasks(replica: Replica, group_clients: PeerGroupClients) -> S
     """
     archive = replica.identity.config.standby
     if archive is None or not isinstance(replica.log, ArchiveLog):
-        return group_clients, *build_resharding_tasks(replica, group_clients)
+        return group_clients, *build_resharding_tasks(replica, group_clients, snapshots=snapshots)
     return [ArchiveFollower(replica, replica.log, Path(archive))]
 
 
@@ -517,6 +528,7 @@ def _make_reused_id_tasks(replica: Replica, groups: RpcGroupLookup, folder: Path
 def _make_servers(
     replica: Replica,
     posting_servicer: PostingServicer,
+    peer_servicer: PeerServicer,
     admin_servicers: tuple[AdminServicer, JournalServicer],
     subscriptions: Subscriptions,
     calls: CallLimiter,
@@ -529,7 +541,7 @@ def _make_servers(
         Service(ADMIN_SERVICE, admin_servicers[0]),
         Service(ADMIN_SERVICE, admin_servicers[1], RAW_JOURNAL_METHODS),
     )
-    peer = Service(PEER_SERVICE, PeerServicer(replica), RAW_PEER_METHODS)
+    peer = Service(PEER_SERVICE, peer_servicer, RAW_PEER_METHODS)
     binary_handlers = {
         POST_TRANSFERS: wrap(POST_TRANSFERS, build_bytes_handler(posting, "PostTransfers")),
         STEP: wrap(STEP, build_bytes_handler(peer, "Step")),

@@ -47,6 +47,8 @@ MAP_BYTES_PER_JOURNAL_BYTE: Final = 4
 
 The id index is smaller than the journal, and doubles during a merge.
 """
+COLD_ROW_BYTES_MAX: Final = 1024
+"""A generous size of a cold journal row with its share of a block, because an archive knows only the number of rows."""
 
 
 def restore(
@@ -247,11 +249,9 @@ def _tail_until(records: Sequence[TailRecord], until_ns: int) -> list[TailRecord
 
 def _store_limits(group: ArchivedGroup) -> StoreLimits:
     """Return store limits large enough for a group's archived journal. They reserve address space, not disk."""
-    return StoreLimits(
-        map_bytes_max=max(
-            MAP_BYTES_MAX, MAP_BYTES_PER_JOURNAL_BYTE * sum(block_file.bytes for block_file in group.parts)
-        )
-    )
+    held_bytes = sum(block_file.bytes for block_file in group.parts)
+    cold_bytes = 0 if group.cold is None else COLD_ROW_BYTES_MAX * group.cold.position
+    return StoreLimits(map_bytes_max=max(MAP_BYTES_MAX, MAP_BYTES_PER_JOURNAL_BYTE * held_bytes + cold_bytes))
 
 
 def _open_first_folder(layout: DataFolderLayout, cluster_id: str, group: int) -> DataFolder:

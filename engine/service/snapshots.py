@@ -4,6 +4,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Final
 
@@ -14,7 +15,7 @@ from engine.service.replica import Replica
 from engine.service.subscriptions.feed import JournalFeed
 from engine.service.writing.applier import Applier
 from engine.storage.cold.cold_blocks import limit_fetching
-from engine.storage.environment import disk_bytes_free
+from engine.storage.environment import data_file_bytes, disk_bytes_free
 from engine.storage.folder import DataFolder, FolderIdentity
 from engine.storage.recovery import StoreLimits, open_state
 from engine.storage.snapshot import SNAPSHOT_FOLDER, SnapshotInfo, install_snapshot, write_snapshot
@@ -24,6 +25,7 @@ LOG: Final = logging.getLogger(__name__)
 
 OUTGOING_FILE_PREFIX: Final = "outgoing"
 INCOMING_FILE: Final = "incoming"
+SOURCE_FILE: Final = "source"
 MEGABYTE: Final = 10**6
 START_HEADROOM_MULTIPLIER: Final = 3
 """Free disk space that a new snapshot must leave, as a multiple of the minimum that writes need."""
@@ -57,26 +59,35 @@ class StoreSnapshots:
         self._folder.mkdir(exist_ok=True)
         for leftover in self._folder.iterdir():
             leftover.unlink()
-        self._snapshot_count = 0
+        self._snapshot_count = self._install_count = 0
+        self._statements: StatementReader | None = None
         self._applier: Applier | None = None
         self._readers: tuple[StatementReader | JournalFeed, ...] = ()
 
-    def attach(self, applier: Applier, *readers: StatementReader | JournalFeed) -> None:
+    def attach(self, applier: Applier, statements: StatementReader, feed: JournalFeed) -> None:
         """Register the applier, whose thread replaces the store, and the readers that must be suspended meanwhile."""
-        self._applier, self._readers = applier, readers
+        self._applier, self._statements, self._readers = applier, statements, (statements, feed)
 
     async def make(self) -> Snapshot:
         """Write a snapshot of the store while writes continue. Raises `EngineStopped`.
 
-        Cancelling the call stops the copy, because the store cannot be closed while it is being copied.
+        Cancelling the call or installing a snapshot stops the copy, because the store cannot be closed while it is
+        being copied.
         """
-        space_advice = self._format_space_needed(self._machine.space(self._disk_bytes_spare).map_bytes_used)
+        store, install_count = self._machine.store, self._install_count
+        statements = self._statements if store.cold.hot_start.position else None
+        views_bytes = 0 if statements is None else data_file_bytes(self._data.views)
+        space_advice = self._format_space_needed(store.space().map_bytes_used + views_bytes)
         require(not space_advice, ExitCode.DISK_FULL, space_advice)
         self._snapshot_count += 1  # use a new name, because a cancelled snapshot may still be running
         path, is_wanted = self._folder / f"{OUTGOING_FILE_PREFIX}-{self._snapshot_count}", [True]
 
+        def should_continue() -> bool:
+            return is_wanted[0] and install_count == self._install_count
+
         def write() -> SnapshotInfo:
-            info = write_snapshot(self._machine.store, self._identity, path, lambda: is_wanted[0])
+            with nullcontext() if statements is None else statements.open_views_copy() as copy_views:
+                info = write_snapshot(store, self._identity, path, should_continue, copy_views)
             if not is_wanted[0]:  # cancelled after the copy, during the possibly long sync
                 path.unlink(missing_ok=True)
             return info
@@ -91,11 +102,21 @@ class StoreSnapshots:
 
     async def install(self, path: Path, index: int, term: int) -> None:
         """Replace the store with a snapshot on the apply thread, after all queued records. Raises `EngineStopped`."""
-        applier = self._applier
-        require(applier is not None, ExitCode.FAILED, "a snapshot arrived before the replica started: report this")
-        if applier is not None:
-            await applier.run(lambda: self._install(path, index, term))
-            applier.skip_to(index)
+        applier = self._require_applier()
+        await applier.run(lambda: self._install(path, index, term))
+        applier.skip_to(index)
+
+    async def install_source(self, info: SnapshotInfo, lineage: tuple[int, ...]) -> None:
+        """Start a new group's store from its source group's snapshot at `source_path`. Raises `EngineStopped`.
+
+        Nothing is installed if a snapshot of the new group itself has arrived first, because that one is newer.
+        """
+
+        def install() -> None:
+            if not self._machine.head.log_index:
+                self._install(self.source_path(), info.head.log_index, info.head.term, lineage)
+
+        await asyncio.shield(self._require_applier().run(install))
 
     def discard(self, snapshot: Snapshot) -> None:
         """Delete a snapshot file that no follower needs any more."""
@@ -118,6 +139,15 @@ class StoreSnapshots:
         """Return the path at which an incoming snapshot is assembled."""
         return self._folder / INCOMING_FILE
 
+    def source_path(self) -> Path:
+        """Return the path at which a new group's replica assembles the snapshot of its source group."""
+        return self._folder / SOURCE_FILE
+
+    def _require_applier(self) -> Applier:
+        if self._applier is None:
+            raise EngineStopped(ExitCode.FAILED, "a snapshot arrived before the replica started: report this")
+        return self._applier
+
     def _format_space_needed(self, size: int, multiplier: int = START_HEADROOM_MULTIPLIER) -> str:
         """Describe the space to free before writing `size` bytes, or return an empty string if there is enough.
 
@@ -127,12 +157,13 @@ class StoreSnapshots:
         return f"free {-(-missing_bytes // MEGABYTE):,} MB on the disk of {self._folder}" if missing_bytes > 0 else ""
 
     @limit_fetching(None)  # This job cannot be repeated.
-    def _install(self, path: Path, index: int, term: int) -> None:
+    def _install(self, path: Path, index: int, term: int, lineage: tuple[int, ...] = ()) -> None:
         started_s = time.monotonic()
+        self._install_count += 1
         for reader in self._readers:
             reader.suspend()
         self._machine.abandon()
-        info = install_snapshot(path, self._data, self._identity)
+        info = install_snapshot(path, self._data, self._identity, lineage)
         _require_announced_index(info, index, term)
         state, recovery = open_state(self._data, self._identity.group, self._limits)
         self._machine.switch_to_state(state)

@@ -7,10 +7,10 @@ synced, so a transaction survives a power failure once its `with` block ends wit
 import errno
 import os
 import resource
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Final, Generic, TypeAlias, TypeVar
 
 import lmdb
 import msgspec
@@ -31,6 +31,9 @@ DISK_FULL_THRESHOLD_BYTES: Final = 16 << 20
 STATE_DATABASE: Final = b"state"
 DATA_FILE: Final = "data.mdb"
 LOCK_FILE: Final = "lock.mdb"
+
+CopyEnvironment: TypeAlias = Callable[[int], None]
+"""A function that writes a consistent copy of an environment's data file to a file descriptor."""
 
 _DISK_FULL_ERRNOS: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 _CORRUPTION_ERRORS: Final = (

@@ -9,8 +9,16 @@ from pathlib import Path
 
 import pytest
 
+from engine.exit_codes import ExitCode
 from engine.failpoints import FAILPOINT_VARIABLE, Failpoint
-from tests.support.cold_history import WAIT_S_MAX, enable_cold_history, list_metrics_addresses, wait_for_metric
+from postingengine import Account, AsyncClient, new_id
+from tests.support.cold_history import (
+    WAIT_S_MAX,
+    enable_cold_history,
+    list_metrics_addresses,
+    read_metric,
+    wait_for_metric,
+)
 from tests.support.ports import free_address
 from tests.support.processes.backed_up_cluster import restored
 from tests.support.processes.caller import Caller
@@ -19,6 +27,7 @@ from tests.support.running_cluster import until
 from tests.support.s3_server import BUCKET, CREDENTIALS, s3_server
 
 pytestmark = pytest.mark.long
+PAYER, PAYEE, REFERENCE = (bytes([number]) * 16 for number in (1, 2, 3))
 
 
 @asynccontextmanager
@@ -37,6 +46,12 @@ async def post_more(caller: Caller, count: int, batch: int = 50) -> None:
     wanted = len(caller.books.acknowledged) + count
     async with posting(caller, batch):
         await until(lambda: len(caller.books.acknowledged) >= wanted, "the transfers are posted")
+
+
+async def wait_for_indexed_views(metrics: list[str]) -> None:
+    async with asyncio.timeout(WAIT_S_MAX):
+        while any([await read_metric(address, "read_models_lag_rows") for address in metrics]):
+            await asyncio.sleep(0.05)
 
 
 async def require_complete(cluster: Cluster, caller: Caller) -> None:
@@ -82,37 +97,58 @@ async def test_a_group_outlives_its_leader_a_replica_and_a_stalled_s3_server(tmp
             assert run("replace", "--config", str(cluster.path), "--replica", leader).returncode == 0
             cluster.start(leader, environment=CREDENTIALS)
             await until(lambda: "installed a snapshot" in cluster.output(leader), "the replica is replaced")
+            await wait_for_indexed_views(metrics)
             server.send_signal(signal.SIGCONT)
             await wait_for_metric(metrics, "cold_dropped_rows", 25_000)
             await require_complete(cluster, caller)
 
 
-async def test_a_new_group_and_a_backup_have_the_cold_history(tmp_path: Path) -> None:
+async def test_a_new_group_and_a_backup_have_the_cold_history_without_reading_it(tmp_path: Path) -> None:
     with closing(Cluster(tmp_path / "cluster", replicas=1)) as cluster:
         enable_cold_history(cluster, move_rows_min=100)
         cluster.start("a", "router")
         caller = Caller(cluster.router, seed=3)
         await caller.create_accounts()
+        async with AsyncClient(cluster.router) as client:
+            await client.create_accounts([Account(PAYER, ledger=1), Account(PAYEE, ledger=1)])
+            await client.post(PAYER, PAYEE, 1, ledger=1, id=new_id(), reference=REFERENCE)
         await post_more(caller, 1000)
         await wait_for_metric(list_metrics_addresses(cluster), "cold_dropped_rows", 800)
         cluster.stop("a", "router")
         old_objects = sorted(cluster.folder.glob("cold/*/group-0/*.zst"))
         cluster.name_group(1, splits=0)
         enable_cold_history(cluster, move_rows_min=100)
+        (cluster.folder / "cold").rename(cluster.folder / "unmounted")
         cluster.start(*cluster.nodes, "router")
         await until(lambda: "has taken over its accounts" in cluster.output("1a"), "the new group serves")
+        backup = run("backup", "--server", cluster.router, str(tmp_path / "hot"))
+        assert backup.returncode == 0 and "also needs the cold storage" in backup.stdout, backup.stderr
+        (cluster.folder / "unmounted").rename(cluster.folder / "cold")
+        async with AsyncClient(cluster.router) as client:
+            assert len([found async for found in client.find_transfers(reference=REFERENCE)]) == 1
         copied_count = len(caller.books.acknowledged)
         await post_more(caller, 2000)
         await caller.settle()
         await wait_for_metric(list_metrics_addresses(cluster), "cold_dropped_rows", copied_count + 200)
-        backup = run("backup", "--server", cluster.router, str(tmp_path / "archive"))
-        assert backup.returncode == 0, backup.stderr
+        for name, *options in (["archive", "--complete"], ["archive"], ["hot"], ["later"]):
+            backup = run("backup", "--server", cluster.router, str(tmp_path / name), *options)
+            assert backup.returncode == 0, backup.stderr
+        refused = run("backup", "--server", cluster.router, str(tmp_path / "hot"), "--complete")
+        assert refused.returncode == ExitCode.REFUSED
         old_objects[0].write_bytes(old_objects[0].read_bytes()[:-1])
         for path in old_objects[1:]:
             path.unlink()
         repair = run("repair-cold", str(tmp_path / "archive"), "--config", str(cluster.path))
         assert repair.returncode == 0 and old_objects[0].name in repair.stdout, repair.stdout + repair.stderr
+        assert (
+            run("repair-cold", str(tmp_path / "hot"), "--config", str(cluster.path)).returncode == ExitCode.INCOMPLETE
+        )
         await require_complete(cluster, caller)
+    for name in ("hot", "later"):
+        assert run("verify", str(tmp_path / name)).returncode == 0
+        with restored(tmp_path / name, tmp_path / f"restored-{name}") as copy:
+            caller.address = copy.router
+            assert await caller.differences() == []
     shutil.rmtree(cluster.folder / "cold")
     with restored(tmp_path / "archive", tmp_path / "restored") as copy:
         caller.address = copy.router

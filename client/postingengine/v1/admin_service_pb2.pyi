@@ -670,7 +670,7 @@ class MarkTimeResponse(_message.Message):
     def __init__(self, log_index: _Optional[int] = ...) -> None: ...
 
 class ReadJournalRequest(_message.Message):
-    __slots__ = ("cluster_id", "group", "after_log_index", "position", "skip_bytes", "until_log_index", "logged")
+    __slots__ = ("cluster_id", "group", "after_log_index", "position", "skip_bytes", "until_log_index", "logged", "list_cold")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
     AFTER_LOG_INDEX_FIELD_NUMBER: _ClassVar[int]
@@ -678,6 +678,7 @@ class ReadJournalRequest(_message.Message):
     SKIP_BYTES_FIELD_NUMBER: _ClassVar[int]
     UNTIL_LOG_INDEX_FIELD_NUMBER: _ClassVar[int]
     LOGGED_FIELD_NUMBER: _ClassVar[int]
+    LIST_COLD_FIELD_NUMBER: _ClassVar[int]
     cluster_id: str
     group: int
     after_log_index: int
@@ -685,7 +686,8 @@ class ReadJournalRequest(_message.Message):
     skip_bytes: int
     until_log_index: int
     logged: bool
-    def __init__(self, cluster_id: _Optional[str] = ..., group: _Optional[int] = ..., after_log_index: _Optional[int] = ..., position: _Optional[int] = ..., skip_bytes: _Optional[int] = ..., until_log_index: _Optional[int] = ..., logged: _Optional[bool] = ...) -> None: ...
+    list_cold: bool
+    def __init__(self, cluster_id: _Optional[str] = ..., group: _Optional[int] = ..., after_log_index: _Optional[int] = ..., position: _Optional[int] = ..., skip_bytes: _Optional[int] = ..., until_log_index: _Optional[int] = ..., logged: _Optional[bool] = ..., list_cold: _Optional[bool] = ...) -> None: ...
 
 class LoggedRecord(_message.Message):
     __slots__ = ("log_index", "term", "record")
@@ -698,18 +700,20 @@ class LoggedRecord(_message.Message):
     def __init__(self, log_index: _Optional[int] = ..., term: _Optional[int] = ..., record: _Optional[bytes] = ...) -> None: ...
 
 class ReadJournalResponse(_message.Message):
-    __slots__ = ("blocks", "saved_log_index", "records", "path", "saved_position")
+    __slots__ = ("blocks", "saved_log_index", "records", "path", "saved_position", "cold_objects")
     BLOCKS_FIELD_NUMBER: _ClassVar[int]
     SAVED_LOG_INDEX_FIELD_NUMBER: _ClassVar[int]
     RECORDS_FIELD_NUMBER: _ClassVar[int]
     PATH_FIELD_NUMBER: _ClassVar[int]
     SAVED_POSITION_FIELD_NUMBER: _ClassVar[int]
+    COLD_OBJECTS_FIELD_NUMBER: _ClassVar[int]
     blocks: bytes
     saved_log_index: int
     records: _containers.RepeatedCompositeFieldContainer[LoggedRecord]
     path: _containers.RepeatedScalarFieldContainer[int]
     saved_position: int
-    def __init__(self, blocks: _Optional[bytes] = ..., saved_log_index: _Optional[int] = ..., records: _Optional[_Iterable[_Union[LoggedRecord, _Mapping]]] = ..., path: _Optional[_Iterable[int]] = ..., saved_position: _Optional[int] = ...) -> None: ...
+    cold_objects: bytes
+    def __init__(self, blocks: _Optional[bytes] = ..., saved_log_index: _Optional[int] = ..., records: _Optional[_Iterable[_Union[LoggedRecord, _Mapping]]] = ..., path: _Optional[_Iterable[int]] = ..., saved_position: _Optional[int] = ..., cold_objects: _Optional[bytes] = ...) -> None: ...
 
 class NoteBackupRequest(_message.Message):
     __slots__ = ("cluster_id", "group", "as_of", "format_level")

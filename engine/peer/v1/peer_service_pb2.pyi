@@ -312,6 +312,34 @@ class ReadFingerprintsResponse(_message.Message):
     fingerprints: bytes
     def __init__(self, manifest: _Optional[_Union[FingerprintManifest, _Mapping]] = ..., offset: _Optional[int] = ..., fingerprints: _Optional[bytes] = ...) -> None: ...
 
+class ReadSnapshotRequest(_message.Message):
+    __slots__ = ("cluster_id", "group", "new_group", "digest", "offset")
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    NEW_GROUP_FIELD_NUMBER: _ClassVar[int]
+    DIGEST_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    cluster_id: str
+    group: int
+    new_group: int
+    digest: bytes
+    offset: int
+    def __init__(self, cluster_id: _Optional[str] = ..., group: _Optional[int] = ..., new_group: _Optional[int] = ..., digest: _Optional[bytes] = ..., offset: _Optional[int] = ...) -> None: ...
+
+class ReadSnapshotResponse(_message.Message):
+    __slots__ = ("refusal", "digest", "size", "piece", "lineage")
+    REFUSAL_FIELD_NUMBER: _ClassVar[int]
+    DIGEST_FIELD_NUMBER: _ClassVar[int]
+    SIZE_FIELD_NUMBER: _ClassVar[int]
+    PIECE_FIELD_NUMBER: _ClassVar[int]
+    LINEAGE_FIELD_NUMBER: _ClassVar[int]
+    refusal: str
+    digest: bytes
+    size: int
+    piece: bytes
+    lineage: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, refusal: _Optional[str] = ..., digest: _Optional[bytes] = ..., size: _Optional[int] = ..., piece: _Optional[bytes] = ..., lineage: _Optional[_Iterable[int]] = ...) -> None: ...
+
 class KeepTextsRequest(_message.Message):
     __slots__ = ("cluster_id", "group", "texts", "frees")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]

@@ -91,6 +91,11 @@ class PeerServiceStub:
                 request_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ChangeLedgersRequest.SerializeToString,
                 response_deserializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ChangeLedgersResponse.FromString,
                 _registered_method=True)
+        self.ReadSnapshot = channel.unary_unary(
+                '/engine.peer.v1.PeerService/ReadSnapshot',
+                request_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadSnapshotRequest.SerializeToString,
+                response_deserializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadSnapshotResponse.FromString,
+                _registered_method=True)
 
 
 class PeerServiceServicer:
@@ -181,6 +186,13 @@ class PeerServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ReadSnapshot(self, request, context):
+        """Reads a piece of a snapshot from which a new group can start, instead of copying this group's cold history.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_PeerServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -238,6 +250,11 @@ def add_PeerServiceServicer_to_server(servicer, server):
                     servicer.ChangeLedgers,
                     request_deserializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ChangeLedgersRequest.FromString,
                     response_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ChangeLedgersResponse.SerializeToString,
+            ),
+            'ReadSnapshot': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReadSnapshot,
+                    request_deserializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadSnapshotRequest.FromString,
+                    response_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadSnapshotResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -539,6 +556,33 @@ class PeerService:
             '/engine.peer.v1.PeerService/ChangeLedgers',
             engine_dot_peer_dot_v1_dot_peer__service__pb2.ChangeLedgersRequest.SerializeToString,
             engine_dot_peer_dot_v1_dot_peer__service__pb2.ChangeLedgersResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReadSnapshot(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/engine.peer.v1.PeerService/ReadSnapshot',
+            engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadSnapshotRequest.SerializeToString,
+            engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadSnapshotResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -23,6 +23,7 @@ class PeerServiceStub:
     ClaimIds: grpc.UnaryUnaryMultiCallable[messages.ClaimIdsRequest, messages.ClaimIdsResponse]
     KeepTexts: grpc.UnaryUnaryMultiCallable[messages.KeepTextsRequest, messages.KeepTextsResponse]
     ChangeLedgers: grpc.UnaryUnaryMultiCallable[messages.ChangeLedgersRequest, messages.ChangeLedgersResponse]
+    ReadSnapshot: grpc.UnaryUnaryMultiCallable[messages.ReadSnapshotRequest, messages.ReadSnapshotResponse]
 
 @type_check_only
 class PeerServiceAsyncStub:
@@ -37,6 +38,7 @@ class PeerServiceAsyncStub:
     ClaimIds: grpc.aio.UnaryUnaryMultiCallable[messages.ClaimIdsRequest, messages.ClaimIdsResponse]
     KeepTexts: grpc.aio.UnaryUnaryMultiCallable[messages.KeepTextsRequest, messages.KeepTextsResponse]
     ChangeLedgers: grpc.aio.UnaryUnaryMultiCallable[messages.ChangeLedgersRequest, messages.ChangeLedgersResponse]
+    ReadSnapshot: grpc.aio.UnaryUnaryMultiCallable[messages.ReadSnapshotRequest, messages.ReadSnapshotResponse]
 
 class PeerServiceServicer:
     def Step(
@@ -72,6 +74,9 @@ class PeerServiceServicer:
     def ChangeLedgers(
         self, request: messages.ChangeLedgersRequest, context: grpc.aio.ServicerContext[messages.ChangeLedgersRequest, messages.ChangeLedgersResponse]
     ) -> Awaitable[messages.ChangeLedgersResponse]: ...
+    def ReadSnapshot(
+        self, request: messages.ReadSnapshotRequest, context: grpc.aio.ServicerContext[messages.ReadSnapshotRequest, messages.ReadSnapshotResponse]
+    ) -> Awaitable[messages.ReadSnapshotResponse]: ...
 
 def add_PeerServiceServicer_to_server(
     servicer: PeerServiceServicer, server: grpc.Server | grpc.aio.Server

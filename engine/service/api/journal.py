@@ -4,6 +4,7 @@ import asyncio
 from functools import partial
 from typing import Final, NamedTuple, TypeAlias
 
+import msgspec
 from google.protobuf.message import DecodeError
 
 from engine.core.reshard_history import list_group_lineage
@@ -13,6 +14,8 @@ from engine.rpc.server import Context, deadline_s
 from engine.service.replica import Replica
 from engine.service.subscriptions.feed import JournalFeed
 from engine.service.upgrade import note_backup_release
+from engine.storage.archive.cold_prefix import list_cold_objects
+from engine.storage.cold.records import Boundary
 from engine.storage.journal.journal import Journal
 from engine.storage.journal.pages import JournalCopyCursor, open_page
 from postingengine.v1.admin_service_pb2 import (
@@ -74,6 +77,12 @@ class JournalServicer:
             ).SerializeToString()
         if self._replica.machine.book.is_source_copy:  # the journal still belongs to the source group
             self._replica.settings()  # raises
+        store = self._replica.machine.store
+        if request.list_cold and store.cold_storage is not None and store.cold.hot_start.position:
+            after, settings = Boundary(request.position, request.after_log_index), self._replica.settings()
+            list_page = partial(list_cold_objects, after=after, settings=settings, storage=store.cold_storage.config)
+            page = await self._feed.run_on_journal(list_page)
+            return ReadJournalResponse(cold_objects=msgspec.msgpack.encode(page)).SerializeToString()
         loop, deadline = asyncio.get_running_loop(), deadline_s(context, self._default_timeout_s)
         cursor = JournalCopyCursor(request.after_log_index, request.position, request.skip_bytes)
         while True:

@@ -33,6 +33,8 @@ from engine.peer.v1.peer_service_pb2 import (
     ReadFingerprintsResponse,
     ReadReusedIdsRequest,
     ReadReusedIdsResponse,
+    ReadSnapshotRequest,
+    ReadSnapshotResponse,
     StepRequest,
     StepResponse,
 )
@@ -55,6 +57,7 @@ from engine.service.api.ledgers import change_ledgers
 from engine.service.api.runs import handle_runs
 from engine.service.api.transaction_steps import handle_steps, validate_steps
 from engine.service.replica import Replica
+from engine.service.resharding.source_snapshot import SnapshotExporter
 from engine.service.reused_ids.checker import IdChecker
 from engine.service.reused_ids.worker import find_ids
 from engine.service.writing.step_queue import SingleStep, parse_single_step
@@ -69,6 +72,7 @@ _Request: TypeAlias = (
     | ReadReusedIdsRequest
     | AnnounceIdsRequest
     | ReadFingerprintsRequest
+    | ReadSnapshotRequest
     | KeepTextsRequest
     | ClaimIdsRequest
     | ChangeLedgersRequest
@@ -82,8 +86,8 @@ STEPS_MAX: Final = 8190
 class PeerServicer:
     """Serves PeerService, the cluster's internal API, for one group."""
 
-    def __init__(self, replica: Replica) -> None:
-        self._replica = replica
+    def __init__(self, replica: Replica, exporter: SnapshotExporter | None = None) -> None:
+        self._replica, self._exporter = replica, exporter
         self._directory, self._validator = BucketIndex(), SingleTransferValidator()
         self._default_timeout_s = replica.identity.config.limits.post_deadline_ms_default / 1000
 
@@ -179,6 +183,13 @@ class PeerServicer:
         self._require_same_cluster(request)
         epoch, deadline = parse_request_metadata(context).epoch, deadline_s(context, self._default_timeout_s)
         return await change_ledgers(self._replica, request, caller_identity(context), deadline, epoch)
+
+    async def ReadSnapshot(self, request: ReadSnapshotRequest, _: Context) -> ReadSnapshotResponse:  # noqa: N802
+        """Return the next piece of a snapshot to a replica of a new group."""
+        self._require_same_cluster(request)
+        if self._exporter is None:
+            return ReadSnapshotResponse(refusal="the replica has no snapshots")
+        return await self._exporter.read(request)
 
     def _require_id_checker(self) -> IdChecker:
         if not self._replica.is_leader or self._replica.id_checker is None:

@@ -46,6 +46,7 @@ from engine.service.replica import Replica
 from engine.service.store_access import StoreAccess
 from engine.storage.cold.cold_storage import ColdStorageFailed
 from engine.storage.cross_group.open_transactions import RESERVED_NS_COLUMN, OpenReferences
+from engine.storage.environment import CopyEnvironment
 from engine.storage.journal.block import decode_header
 from engine.storage.state_machine import StateMachine
 from engine.storage.store import Store
@@ -181,6 +182,12 @@ class StatementReader:
         """Return whether the read models are stored beyond `position`, and otherwise make them store it soon."""
         views = self._views
         return views is not None and views.store_past(position)
+
+    @contextlib.contextmanager
+    def open_views_copy(self) -> Iterator[CopyEnvironment | None]:
+        """Yield the result of `Views.open_copy`, or None if the read models are closed. Any thread may call this."""
+        with self._use_views() as views, contextlib.nullcontext() if views is None else views.open_copy() as copy:
+            yield copy
 
     def read_store(self, job: Callable[[Store], T]) -> T | None:
         """Run `job` on the calling thread while the store cannot be replaced.

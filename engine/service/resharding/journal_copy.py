@@ -3,6 +3,8 @@
 Each replica copies independently, from any replica of the source group that responds, and resumes after a restart. The
 new group serves nothing before the cutover. Until then it can be removed, because the source group keeps no state about
 the copy.
+
+If the source group has cold history, the copy starts from a snapshot (`source_snapshot`) instead of the first block.
 """
 
 import asyncio
@@ -80,9 +82,18 @@ Returns None if no replica responded. A repeated read of the same cursor goes to
 class JournalCopier:
     """Copies and replays the source group's journal on one replica of a new group. Use it only on the event loop."""
 
-    def __init__(self, replica: Replica, log: NewGroupLog, read: ReadJournal) -> None:
-        """Set up the copy. `log` is the new group's own log, which delivers no records until the copy is complete."""
-        self._replica, self._log, self._read = replica, log, read
+    def __init__(
+        self,
+        replica: Replica,
+        log: NewGroupLog,
+        read: ReadJournal,
+        copy_snapshot: Callable[[], Awaitable[None]] | None = None,
+    ) -> None:
+        """Set up the copy. `log` is the new group's own log, which delivers no records until the copy is complete.
+
+        `copy_snapshot` runs first, and may fill the empty store.
+        """
+        self._replica, self._log, self._read, self._copy_snapshot = replica, log, read, copy_snapshot
         self._task: asyncio.Task[None] | None = None
         self._partial_block, self._duty_cycle = b"", INITIAL_DUTY_CYCLE
         self._previous_work: tuple[int, int] | None = None
@@ -122,7 +133,11 @@ class JournalCopier:
         machine = self._replica.machine
         while not self.is_done:
             try:
-                await self._copy_next_page()
+                if self._copy_snapshot is None:
+                    await self._copy_next_page()
+                else:
+                    await self._copy_snapshot()
+                    self._copy_snapshot = None
             except EngineStopped as engine_error:
                 if engine_error.code is not ExitCode.DATA_DAMAGED:
                     self._replica.fail(engine_error)

@@ -24,6 +24,8 @@ from engine.service.resharding.cutover_driver import (
 )
 from engine.service.resharding.cutover_participant import StalledCutoverMonitor
 from engine.service.resharding.journal_copy import JournalCopier, ReadJournal, SourceJournalPage
+from engine.service.resharding.source_snapshot import SourceSnapshotCopier
+from engine.service.snapshots import StoreSnapshots
 from engine.settings.ledgers import CHANGE_LEDGERS
 from engine.storage.journal.pages import JournalCopyCursor
 from postingengine.v1.admin_service_pb2 import (
@@ -44,12 +46,15 @@ After a slow read the timeout is twice that read's duration, up to `BACKGROUND_T
 
 
 def build_resharding_tasks(
-    replica: Replica, group_clients: PeerGroupClients, read: ReadJournal | None = None
+    replica: Replica,
+    group_clients: PeerGroupClients,
+    read: ReadJournal | None = None,
+    snapshots: StoreSnapshots | None = None,
 ) -> tuple[JournalCopier | CutoverDriver | StalledCutoverMonitor, ...]:
     """Build the resharding tasks that this replica needs.
 
     Every replica gets a monitor for stalled cutovers. A replica of a new group also gets a copier and a driver. `read`
-    replaces the RPC that reads the source journal.
+    replaces the RPC that reads the source journal. `snapshots` lets a new group skip cold history.
     """
     send_change = _build_change_sender(replica, group_clients)
     monitor = StalledCutoverMonitor(replica, lambda group, change: send_change(group, change, BACKGROUND_TIMEOUT_S))
@@ -63,7 +68,10 @@ def build_resharding_tasks(
             if cutover is None
             else (monitor, CutoverDriver(replica, cutover.source, None, _build_change_sender(replica, group_clients)))
         )
-    copier = JournalCopier(replica, log, read or _build_journal_reader(replica, group_clients, source))
+    copy_snapshot = None
+    if snapshots is not None and replica.machine.store.cold_storage is not None:
+        copy_snapshot = SourceSnapshotCopier(replica, log, snapshots, group_clients, source).copy
+    copier = JournalCopier(replica, log, read or _build_journal_reader(replica, group_clients, source), copy_snapshot)
     fetch_source_index = None if read else _build_index_fetcher(replica, group_clients, source)
     return (
         monitor,

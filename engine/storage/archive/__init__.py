@@ -1,7 +1,8 @@
 """Archives are backups of a whole cluster, and this package writes, reads and restores them.
 
 The journal is the only source of truth, so an archive holds just a copy of each group's journal. Any past point in time
-can be restored from it.
+can be restored from it. If history was already cold when the archive began, the archive may refer to the cold objects
+instead (`cold_prefix`).
 
 1. `writer` appends the blocks that a group sends, verifying each against the hash of the previous block.
 2. It syncs the block files and then replaces the manifest atomically (`manifest`). Only bytes that the manifest lists

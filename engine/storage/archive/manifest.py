@@ -5,6 +5,9 @@
     archive.
 ``group-N/blocks-000001`` and so on
     The journal of group N: its blocks in sequence, exactly as in the store. Only the last file grows.
+``group-N/cold-objects`` and ``cold-history.yml``
+    The objects that precede the group's first block file, and their location (`cold_prefix.py`). A complete archive
+    has neither file.
 ``group-N/tail``
     The last log records of a group that lost its majority (`tail.py`).
 ``secure``
@@ -29,6 +32,7 @@ from engine.storage.journal.block import GENESIS_HASH
 
 MANIFEST_FILE: Final = "archive.json"
 SECURE_FILE: Final = "secure"
+COLD_LOCATION_FILE: Final = "cold-history.yml"
 MANIFEST_VERSION: Final = 1
 
 
@@ -38,6 +42,17 @@ class BlockFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     name: str
     bytes: int
     """The number of committed bytes in the file. Any bytes after them come from an interrupted backup."""
+
+
+class ColdReference(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Identifies the first part of a journal, which the archive leaves in cold storage."""
+
+    digest: str
+    """The BLAKE3 digest of the file that lists the objects."""
+    log_index: int
+    """The log index of the last cold block. `position` and `hash` describe the same block."""
+    position: int
+    hash: str
 
 
 class ArchivedGroup(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -67,6 +82,8 @@ class ArchivedGroup(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
     """
     own_ns: int = 0
     """For a group that resharding added, the time of the cutover that gave it accounts."""
+    cold: ColdReference | None = None
+    """The cold blocks that precede `parts`, if there are any. `ahead` omits their spans."""
 
 
 class ArchiveManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -86,6 +103,11 @@ class ArchiveManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def last_ns(self) -> int:
         """The latest time up to which every group's journal is archived."""
         return min((group.last_ns for group in self.groups), default=0)
+
+    @property
+    def refers_to_cold_storage(self) -> bool:
+        """Whether a restore needs objects in cold storage."""
+        return any(group.cold is not None for group in self.groups)
 
     def with_groups_serving_at(self, time_ns: int) -> "ArchiveManifest":
         """Return a copy of the backup manifest without the groups that owned no accounts yet at `time_ns`."""
@@ -174,8 +196,8 @@ def group_folder(archive: Path, group: int) -> Path:
 
 # A folder may hold several archives of one cluster, each named after the time at which it was started.
 #
-# Each archive holds the whole journal, because a restore needs all of it. An older archive therefore offers no
-# additional points in time, only an independent copy.
+# Each archive covers the whole journal, because a restore needs all of it. An older archive therefore offers no
+# additional points in time, only an independent copy of the blocks that it holds.
 
 NS_PER_S: Final = 10**9
 ARCHIVE_NAME_FORMAT: Final = "%Y-%m-%dT%H%M%SZ"

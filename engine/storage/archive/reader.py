@@ -15,6 +15,7 @@ from engine.core.log_record import RecordKind, read_record_kind
 from engine.core.records import LAST_WORD, Kind, Words, extract_kinds
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.formatting import format_timestamp
+from engine.storage.archive.cold_prefix import fetch_cold_blocks, read_prefix
 from engine.storage.archive.manifest import ArchivedGroup, ArchiveManifest, BlockFile, group_folder
 from engine.storage.archive.tail import TailRecord, Tails, decode_cutover, decode_tail_record, read_tail
 from engine.storage.journal.block import (
@@ -36,9 +37,28 @@ _USE_ANOTHER_COPY: Final = "use another copy of the archive"
 def read_blocks(archive: Path, group: ArchivedGroup, until_ns: int | None = None) -> BlockIterator:
     """Yield a group's archived journal blocks up to `until_ns`, or all if it is None, verifying each block.
 
-    Raises `EngineStopped(DATA_DAMAGED)`.
+    Any cold prefix is fetched from cold storage. Raises `EngineStopped`.
     """
-    previous_head, previous_ns = JournalHead(), 0
+    previous_head = JournalHead()
+    for name, data in fetch_cold_blocks(archive, group):
+        header = verify_next_block(data, previous_head, f"the cold object {name}")
+        if until_ns is not None:
+            if header.timestamp_ns > until_ns:
+                return
+            _require_consistent_at(data, header, until_ns)
+        previous_head = head_after_block(header)
+        yield header, data
+    require(
+        previous_head.hash == _head_before_files(group).hash,
+        ExitCode.DATA_DAMAGED,
+        f"the cold objects of group {group.group} hold another history than the archive: {_USE_ANOTHER_COPY}",
+    )
+    yield from read_held_blocks(archive, group, until_ns)
+
+
+def read_held_blocks(archive: Path, group: ArchivedGroup, until_ns: int | None = None) -> BlockIterator:
+    """Yield the blocks of `read_blocks` that follow any cold prefix. Raises `EngineStopped(DATA_DAMAGED)`."""
+    previous_head, previous_ns = _head_before_files(group), 0
     for block_file in group.parts:
         path = group_folder(archive, group.group) / block_file.name
         try:
@@ -58,6 +78,33 @@ def read_blocks(archive: Path, group: ArchivedGroup, until_ns: int | None = None
         f"the archived journal of group {group.group} ends at log index {previous_head.log_index}, the manifest says "
         f"{expected_head.log_index}: {_USE_ANOTHER_COPY}",
     )
+
+
+def _head_before_files(group: ArchivedGroup) -> JournalHead:
+    cold = group.cold
+    return JournalHead() if cold is None else JournalHead(cold.log_index, 0, cold.position, bytes.fromhex(cold.hash))
+
+
+def find_inconsistent_span(data: bytes | memoryview, header: BlockHeader) -> tuple[int, int] | None:
+    """Return the time span to which a restore would be inconsistent because of this journal block, or None.
+
+    The span runs from the block's time to the later time of another group's record that the block depends on. There is
+    no such span if the groups' clocks are within seconds of each other (`engine.service.writing.clock`).
+    """
+    steps = decode_block_steps(decode_block(data)) if header.extra_bytes else None
+    remote_ns = 0 if steps is None else int(read_remote_times(steps).max(initial=0))
+    return (header.timestamp_ns, remote_ns) if remote_ns > header.timestamp_ns else None
+
+
+def _require_consistent_at(data: bytes, header: BlockHeader, time_ns: int) -> None:
+    """Refuse a time within a cold block's inconsistent span, which the manifest cannot list."""
+    span = find_inconsistent_span(data, header)
+    if span is not None and span[0] <= time_ns < span[1]:
+        raise EngineStopped(
+            ExitCode.REFUSED,
+            f"the groups' clocks were too far apart at {format_timestamp(time_ns)} to restore that time: "
+            f"use `restore --at {format_timestamp(span[0] - 1)}` or earlier",
+        )
 
 
 def verify_next_block(data: bytes | memoryview, previous_head: JournalHead, location: object) -> BlockHeader:
@@ -134,6 +181,8 @@ class ArchivedJournalReader:
         """Start reading the group's archived journal after the block with Raft log index `log_index`."""
         self._folder, self._log_index = group_folder(archive, group), log_index
         self._file_index = self._offset = 0
+        self._archive = archive
+        self._cold_blocks: Iterator[tuple[str, bytes]] | None = None
 
     def next_blocks(self, archived_group: ArchivedGroup, until_ns: int) -> list[bytes]:
         """Return the next few megabytes of blocks up to `until_ns`, or an empty list at the end.
@@ -142,6 +191,10 @@ class ArchivedJournalReader:
         """
         blocks: list[bytes] = []
         size = 0
+        if archived_group.cold is not None and self._log_index < archived_group.cold.log_index:
+            blocks, size = self._next_cold_blocks(archived_group, until_ns)
+            if self._log_index < archived_group.cold.log_index:
+                return blocks
         while size < READ_BATCH_BYTES and self._file_index < len(archived_group.parts):
             block_file = archived_group.parts[self._file_index]
             if self._offset >= block_file.bytes:
@@ -159,6 +212,21 @@ class ArchivedJournalReader:
                 blocks.append(data)
                 size += len(data)
         return blocks
+
+    def _next_cold_blocks(self, archived_group: ArchivedGroup, until_ns: int) -> tuple[list[bytes], int]:
+        """Return the next few megabytes of the cold prefix up to `until_ns`, and their size."""
+        cold_blocks = self._cold_blocks or fetch_cold_blocks(self._archive, archived_group, self._log_index)
+        blocks, size, self._cold_blocks = list[bytes](), 0, None
+        for _, data in cold_blocks:
+            if (header := peek_header(data)).timestamp_ns > until_ns:
+                break
+            _require_consistent_at(data, header, until_ns)
+            blocks.append(data)
+            size, self._log_index = size + len(data), header.log_index
+            if size >= READ_BATCH_BYTES:
+                self._cold_blocks = cold_blocks
+                break
+        return blocks, size
 
     def _can_skip_file(self, archived_group: ArchivedGroup, file_index: int) -> bool:
         """Return whether a whole file can be skipped, because the next file starts with a block that was
@@ -203,10 +271,11 @@ class ArchivedJournalReader:
 def scrub_archive(archive: Path, manifest: ArchiveManifest) -> Iterator[int]:
     """Verify all journal blocks and unapplied log records in an archive, yielding each block's size.
 
-    Raises `EngineStopped(DATA_DAMAGED)`.
+    Cold objects are not read, because the replicas check them. Raises `EngineStopped(DATA_DAMAGED)`.
     """
     for group in manifest.groups:
-        for _, data in read_blocks(archive, group):
+        read_prefix(archive, group)
+        for _, data in read_held_blocks(archive, group):
             yield len(data)
         read_tail(archive, group)
 
@@ -299,6 +368,8 @@ def _scan_records(
                 header.row_count,
                 _record_dependencies(kind, block.extra, block.rows, steps, group.group),
             )
+        elif group.cold is not None and header.log_index <= group.cold.log_index:
+            _require_consistent_at(data, header, moment_ns)
     for tail_record in tail:
         record, steps = decode_tail_record(tail_record)
         if record.timestamp_ns > moment_ns:

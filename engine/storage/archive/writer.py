@@ -19,6 +19,7 @@ from engine.core.log_record import read_record_kind
 from engine.core.reshard_history import list_group_lineage
 from engine.core.settings import SlotCutover
 from engine.exit_codes import EngineStopped, ExitCode, require
+from engine.storage.archive.cold_prefix import ColdPrefix, read_prefix, write_prefix
 from engine.storage.archive.manifest import (
     MANIFEST_FILE,
     SECURE_FILE,
@@ -32,7 +33,7 @@ from engine.storage.archive.manifest import (
     read_manifest,
     write_manifest,
 )
-from engine.storage.archive.reader import read_blocks, verify_next_block
+from engine.storage.archive.reader import find_inconsistent_span, read_held_blocks, verify_next_block
 from engine.storage.archive.tail import TailRecord, decode_cutover, write_tail
 from engine.storage.files import folder_contents, sync_descriptor, sync_folder, sync_parent, write_durably
 from engine.storage.journal.block import (
@@ -46,7 +47,6 @@ from engine.storage.journal.block import (
 )
 from engine.storage.journal.journal import JournalHead
 from engine.storage.journal.pages import JournalCopyCursor
-from engine.storage.journal.step_rows import decode_block_steps, read_remote_times
 
 # Block files are written with direct I/O if the file system supports it.
 #
@@ -147,11 +147,29 @@ class GroupArchiveWriter:
         For a new group these are all cutovers in its history, because its journal is added in one go up to its own
         cutover.
         """
+        self.cold_cutovers: list[SlotCutover] = []
+        """The earlier cutovers, in a cold prefix that this writer has added."""
 
     @property
     def cursor(self) -> JournalCopyCursor:
         """The cursor that marks how much of the journal was received. The next data must continue from it."""
         return JournalCopyCursor(self.archived.log_index, self.archived.position, len(self._partial_block))
+
+    def start_after(self, prefix: ColdPrefix) -> None:
+        """Make this empty journal refer to cold objects, and continue after them. Raises `EngineStopped`."""
+        with translate_archive_errors(self.folder):
+            cold = write_prefix(self.folder.parent, self.archived.group, prefix)
+        self.archived = ArchivedGroup(
+            self.archived.group,
+            log_index=cold.log_index,
+            position=cold.position,
+            hash=cold.hash,
+            first_ns=prefix.first_ns,
+            cold=cold,
+        )
+        for cutover, time_ns in prefix.cutovers:
+            self.cold_cutovers.append(cutover)
+            self._note_cutover(cutover, time_ns)
 
     def add(self, data: bytes | memoryview) -> None:
         """Append a piece of the journal, which may end within a block.
@@ -209,14 +227,16 @@ class GroupArchiveWriter:
             hash=header.hash.hex(),
             first_ns=previous_state.first_ns or header.timestamp_ns,
             last_ns=header.timestamp_ns,
-            ahead=append_span(previous_state.ahead, _find_inconsistent_span(data, header)),
+            ahead=append_span(previous_state.ahead, find_inconsistent_span(data, header)),
         )
-        cutover = _find_cutover(data, header)
-        if cutover is not None:
+        if (cutover := _find_cutover(data, header)) is not None:
             self.cutovers.append(cutover)
-        if cutover is not None and cutover.group == previous_state.group:
-            lineage = list_group_lineage(self.cutovers, previous_state.group)
-            self.archived = msgspec.structs.replace(self.archived, path=lineage, own_ns=header.timestamp_ns)
+            self._note_cutover(cutover, header.timestamp_ns)
+
+    def _note_cutover(self, cutover: SlotCutover, time_ns: int) -> None:
+        if cutover.group == self.archived.group:
+            lineage = list_group_lineage(self.cold_cutovers + self.cutovers, cutover.group)
+            self.archived = msgspec.structs.replace(self.archived, path=lineage, own_ns=time_ns)
 
     def _open_block_file(self) -> DirectAppendFile:
         """Return the block file to append to, starting a new file if the last one is full."""
@@ -262,17 +282,6 @@ def build_diverged_error(problem: str) -> EngineStopped:
     return EngineStopped(ExitCode.CLUSTER_MISMATCH, message)
 
 
-def _find_inconsistent_span(data: memoryview, header: BlockHeader) -> tuple[int, int] | None:
-    """Return the time span to which a restore would be inconsistent because of this journal block, or None.
-
-    The span runs from the block's time to the later time of another group's record that the block depends on. There is
-    no such span if the groups' clocks are within seconds of each other (`engine.service.writing.clock`).
-    """
-    steps = decode_block_steps(decode_block(data)) if header.extra_bytes else None
-    remote_ns = 0 if steps is None else int(read_remote_times(steps).max(initial=0))
-    return (header.timestamp_ns, remote_ns) if remote_ns > header.timestamp_ns else None
-
-
 def _find_cutover(data: memoryview, header: BlockHeader) -> SlotCutover | None:
     """Return the resharding cutover that a journal block records, or None."""
     if header.row_count != 1 or not header.extra_bytes:
@@ -307,7 +316,8 @@ class ArchiveWriter:
     def has_group(self, group: int) -> bool:
         """Return whether a group's archived journal reaches the point at which the group started to own accounts."""
         committed_groups = {archived_group.group for archived_group in self.manifest.groups}
-        return group in committed_groups or (group in self._groups and self._groups[group].archived.own_ns > 0)
+        archived = self._groups[group].archived if group in self._groups else ArchivedGroup(group)
+        return group in committed_groups or (archived.own_ns > 0 and bool(archived.parts))
 
     def seed_new_groups(self) -> Iterator[int]:
         """Start the journal of each new group that has received accounts, and yield the size of each block copied.
@@ -339,7 +349,9 @@ class ArchiveWriter:
             self._groups.pop(group).close()
         writer = GroupArchiveWriter(self.folder, ArchivedGroup(group), self._part_bytes)
         try:
-            for _, data in read_blocks(self.folder, source.archived):
+            if source.archived.cold is not None:
+                writer.start_after(read_prefix(self.folder, source.archived))
+            for _, data in read_held_blocks(self.folder, source.archived):
                 writer.add(data)
                 yield len(data)
                 if writer.archived.own_ns:
@@ -352,7 +364,8 @@ class ArchiveWriter:
     @property
     def _cutovers(self) -> dict[int, SlotCutover]:
         """The resharding cutovers in the newly added journal blocks, keyed by the group that received the accounts."""
-        return {cutover.group: cutover for writer in self._groups.values() for cutover in writer.cutovers}
+        writers = self._groups.values()
+        return {cutover.group: cutover for writer in writers for cutover in writer.cold_cutovers + writer.cutovers}
 
     def commit(self, tails: Mapping[int, Sequence[TailRecord]] | None = None) -> ArchiveManifest:
         """Sync the added blocks and write the manifest that lists them. Raises `EngineStopped`.
@@ -425,6 +438,7 @@ def _load_or_create_manifest(folder: Path, cluster_id: str) -> ArchiveManifest:
         f"{folder} is the archive of cluster {manifest.cluster_id}, not of {cluster_id}: name another folder",
     )
     for group in manifest.groups:
+        read_prefix(folder, group)
         for block_file in group.parts:
             path = group_folder(folder, group.group) / block_file.name
             is_complete = path.is_file() and path.stat().st_size >= block_file.bytes

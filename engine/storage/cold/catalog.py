@@ -115,11 +115,7 @@ class ColdCatalog:
         for key, value in self._saving.items():
             self._put(transaction, key, value)
         if self._saving_state.thawed_through > self.saved_state.thawed_through:
-            cursor = transaction.cursor(self._database)
-            cursor.set_range(_THAWED)
-            while cursor.key()[: len(_THAWED)] == _THAWED:
-                is_released = _NUMBER.unpack_from(cursor.value())[0] <= self._saving_state.thawed_through
-                (cursor.delete if is_released else cursor.next)()
+            delete_thawed_chunks(transaction.cursor(self._database), self._saving_state.thawed_through)
         if self.saving_drop is not None:
             self._put(transaction, _HOT_START, msgspec.msgpack.encode(self.saving_drop.end))
             self.hot_start = self.saving_drop.end
@@ -205,6 +201,13 @@ class ColdCatalog:
     @staticmethod
     def _decode_chunk(value: bytes | None) -> Chunk | None:
         return None if value is None else msgspec.msgpack.decode(value, type=Chunk)
+
+
+def delete_thawed_chunks(cursor: lmdb.Cursor, through_index: int = LOG_INDEX_MAX) -> None:
+    """Delete the chunks that were thawed up to a log index, with a write cursor on the `state` database."""
+    cursor.set_range(_THAWED)
+    while cursor.key()[: len(_THAWED)] == _THAWED:
+        (cursor.delete if _NUMBER.unpack_from(cursor.value())[0] <= through_index else cursor.next)()
 
 
 def _pack_key(prefix: bytes, *numbers: int) -> bytes:

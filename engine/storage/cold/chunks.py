@@ -11,7 +11,14 @@ from blake3 import blake3
 from engine.core.records import TIMESTAMP
 from engine.exit_codes import JournalDamaged
 from engine.storage.cold.records import Boundary, Chunk
-from engine.storage.journal.block import BlockDamaged, check_block, decode_header, peek_header, view_block_rows
+from engine.storage.journal.block import (
+    BlockDamaged,
+    BlockHeader,
+    check_block,
+    decode_header,
+    peek_header,
+    view_block_rows,
+)
 
 CHUNK_BYTES: Final = 256 << 10
 """Uncompressed size at which a chunk ends. Reading one cold row fetches its whole chunk."""
@@ -25,13 +32,10 @@ class UnpackedChunk:
 
     def __init__(self, compressed: bytes) -> None:
         """Decompress a chunk whose digest the caller has verified."""
-        data = memoryview(zstandard.decompress(compressed))
-        self.headers, self.blocks = [], list[memoryview]()
-        while data:
-            header = peek_header(data)
+        self.headers, self.blocks = list[BlockHeader](), list[memoryview]()
+        for header, block in _split_blocks(zstandard.decompress(compressed)):
             self.headers.append(header)
-            self.blocks.append(data[: header.block_bytes])
-            data = data[header.block_bytes :]
+            self.blocks.append(block)
 
     def block_at(self, position: int) -> memoryview:
         """Return the block that holds `position`, which must be in the chunk."""
@@ -52,8 +56,31 @@ def pack_object(
         chunks.append(Chunk("", len(data), len(frame), blake3(frame).digest(), start, end, last_ns))
         data += frame
         start = end
-    name = f"{prefix}-{blake3(data).hexdigest(8)}.zst"
+    name = prefix + _format_suffix(data)
     return tuple(msgspec.structs.replace(chunk, name=name) for chunk in chunks), bytes(data)
+
+
+def matches_name(name: str, data: bytes) -> bool:
+    """Return whether an object's bytes have the digest in its name."""
+    return name.endswith(_format_suffix(data))
+
+
+def unpack_object(data: bytes) -> Iterator[tuple[BlockHeader, bytes]]:
+    """Yield the blocks of a whole object whose digest the caller has verified."""
+    content = zstandard.ZstdDecompressor().stream_reader(data, read_across_frames=True).readall()
+    return ((header, bytes(block)) for header, block in _split_blocks(content))
+
+
+def _format_suffix(data: bytes | bytearray) -> str:
+    return f"-{blake3(data).hexdigest(8)}.zst"
+
+
+def _split_blocks(content: bytes) -> Iterator[tuple[BlockHeader, memoryview]]:
+    data = memoryview(content)
+    while data:
+        header = peek_header(data)
+        yield header, data[: header.block_bytes]
+        data = data[header.block_bytes :]
 
 
 def _group_blocks(

@@ -74,6 +74,11 @@ class ColdStorage:
         """Read and verify consecutive chunks of one object, bypassing the cache. Raises `ColdStorageFailed`."""
         return self._wait(self._start(partial(self._read, chunks)), chunks[0].name, time.monotonic() + OBJECT_TIMEOUT_S)
 
+    def read_object(self, name: str, size: int) -> bytes:
+        """Read a whole object without verifying it. Raises `ColdStorageFailed`, caused by the store's `OSError`."""
+        request = self._start(partial(self._objects.read, name, 0, size))
+        return self._wait(request, name, time.monotonic() + OBJECT_TIMEOUT_S)
+
     def write_verified(self, name: str, data: bytes) -> None:
         """Write an object, read it back and compare it. Raises `ColdStorageFailed`."""
 

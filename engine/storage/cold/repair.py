@@ -1,4 +1,4 @@
-"""Writes missing and damaged objects of cold history again, from the complete journal in a backup archive."""
+"""Writes missing and damaged objects of cold history again, from the blocks that a backup archive holds."""
 
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -9,7 +9,7 @@ from blake3 import blake3
 from engine.core.log_record import RecordKind, read_record_kind
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.storage.archive.manifest import read_manifest
-from engine.storage.archive.reader import BlockIterator, read_blocks
+from engine.storage.archive.reader import BlockIterator, read_held_blocks
 from engine.storage.cold.chunks import COMPRESSION_LEVEL
 from engine.storage.cold.cold_storage import ColdStorage, ColdStorageFailed
 from engine.storage.cold.records import AddObject, Boundary, Chunk, decode_cold_change
@@ -19,11 +19,12 @@ from engine.storage.journal.block import HEADER_BYTES
 def repair_objects(archive: Path, storage: ColdStorage) -> Iterator[tuple[str, bool]]:
     """Check each object that the archived journals list, and yield its name and whether it was written again.
 
-    Raises `EngineStopped`.
+    Objects to which the archive only refers are skipped. Raises `EngineStopped`.
     """
     for group in read_manifest(archive).groups:
-        blocks = read_blocks(archive, group)
-        for chunks in _list_objects(read_blocks(archive, group)):
+        blocks = read_held_blocks(archive, group)
+        start = Boundary() if group.cold is None else Boundary(group.cold.position, group.cold.log_index)
+        for chunks in _list_objects(read_held_blocks(archive, group), start):
             if is_damaged := not _is_intact(storage, chunks):
                 try:
                     storage.write_verified(chunks[0].name, b"".join(_rebuild_chunk(chunk, blocks) for chunk in chunks))
@@ -32,8 +33,7 @@ def repair_objects(archive: Path, storage: ColdStorage) -> Iterator[tuple[str, b
             yield chunks[0].name, is_damaged
 
 
-def _list_objects(blocks: BlockIterator) -> Iterator[Sequence[Chunk]]:
-    end = Boundary()
+def _list_objects(blocks: BlockIterator, end: Boundary) -> Iterator[Sequence[Chunk]]:
     for header, data in blocks:
         if header.extra_bytes and read_record_kind(memoryview(data)[HEADER_BYTES:]) == RecordKind.COLD:
             change = decode_cold_change(bytes(data[header.extra_offset :]))

@@ -288,6 +288,9 @@ def _check_run(reader: ViewRunReader, run: ViewRunInfo, store: Store, book: Ledg
         sections[RunSection.MENTIONS] = sections[RunSection.MENTION_TIMES] = _EMPTY_SECTION
     expect(info == run, f"{subject} are noted as {run}, the journal gives {info}")
     stored_sections = reader.sections(run)
+    if not book.is_own_row(run.first_position):  # Searches ignore which of the source group's transfers are marked.
+        for marked_sections in (sections, stored_sections):
+            marked_sections[RunSection.MENTIONS] = marked_sections[RunSection.MENTIONS] | np.uint64(1)
     for section in RunSection:
         expect(
             np.array_equal(stored_sections[section], sections[section]), f"{subject} differ in {section.name.lower()}"

@@ -3,6 +3,7 @@
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, TypeAlias
 
@@ -17,6 +18,7 @@ from engine.storage.cold.cold_storage import ColdStorageFailed
 from engine.storage.environment import (
     DATA_FILE,
     LOCK_FILE,
+    CopyEnvironment,
     open_environment,
     seal,
     translate_storage_errors,
@@ -218,6 +220,12 @@ class ViewStore:
         transaction.put(
             _section_key(first_position, section), words.data.cast("B") if len(words) else b"", db=self._runs
         )
+
+    @contextmanager
+    def open_copy(self) -> Iterator[CopyEnvironment]:
+        """Yield a function that copies the indexes as they are stored now. Call it only inside the `with` block."""
+        with self._environment.begin() as transaction:
+            yield partial(self._environment.copyfd, compact=True, txn=transaction)
 
     @contextmanager
     def open_reader(self) -> Iterator["ViewRunReader"]:

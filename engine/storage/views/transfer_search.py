@@ -422,10 +422,12 @@ class TransferSearcher:
             if term_slice.start == term_slice.stop:
                 return _NO_CANDIDATES
             words, times = words[term_slice], preload_if_small(sections[RunSection.MENTION_TIMES][term_slice])
+        positions = ((words & LOW_32_MASK) >> ONE) + np.uint64(first_position)
         if only_reported_here:
-            is_reported = words & ONE != 0
-            words, times = words[is_reported], times[is_reported]
-        return _CandidateList(((words & LOW_32_MASK) >> ONE) + np.uint64(first_position), times)
+            # Runs from the source group's snapshot mark the transfers that the source group reports.
+            is_reported = (words & ONE != 0) & (positions >= np.uint64(self._book.first_own_position))
+            positions, times = positions[is_reported], times[is_reported]
+        return _CandidateList(positions, times)
 
     def _clip(self, candidates: _CandidateList, start_key: SearchSortKey, end: SearchSortKey) -> _CandidateList:
         """Return the candidate transfers that sort from `start_key` up to but excluding `end`."""

@@ -25,6 +25,7 @@ from engine.core.records import RECORD_BYTES, Flag, Kind, Words, to_signed
 from engine.core.reshard_history import POSITION_INFINITY
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.cold.cold_storage import ColdStorageFailed
+from engine.storage.environment import CopyEnvironment
 from engine.storage.journal.block import Block
 from engine.storage.journal.step_rows import read_block_sides, read_booking_times
 from engine.storage.store import MAP_BYTES_MAX, Store
@@ -347,6 +348,17 @@ class Views:
         """
         with self._open_searcher() as searcher:
             return searcher.find_dependents(transfer_id, limit)
+
+    @contextlib.contextmanager
+    def open_copy(self) -> Iterator[CopyEnvironment | None]:
+        """Yield a function that copies the read models as they are stored now, or None while indexing is failing."""
+        with contextlib.ExitStack() as stack:
+            try:
+                stack.enter_context(self._open_snapshot())  # This keeps the environment from being reopened.
+                copy = stack.enter_context(self._store.open_copy())
+            except EngineStopped:
+                copy = None
+            yield copy
 
     @contextlib.contextmanager
     def _open_searcher(self, account_id: bytes | None = None) -> Iterator[TransferSearcher]:

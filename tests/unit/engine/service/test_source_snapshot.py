@@ -1,0 +1,137 @@
+"""Tests the transfer of a source group's snapshot to a new group, without a network."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import grpc
+import pytest
+
+from engine.core.settings import SlotCutover
+from engine.core.settings_change import MoveSlots
+from engine.exit_codes import EngineStopped, ExitCode
+from engine.peer.v1.peer_service_pb2 import ReadSnapshotRequest, ReadSnapshotResponse
+from engine.service import snapshots
+from engine.service.resharding import source_snapshot
+from engine.service.resharding.source_snapshot import SnapshotExporter, SourceSnapshotCopier
+from engine.service.snapshots import StoreSnapshots
+from engine.storage.folder import open_folder
+from engine.storage.recovery import open_state_machine
+from engine.storage.snapshot import SnapshotInfo
+from tests.support.cold_history import MemoryObjects, move_history
+from tests.support.running_cluster import two_groups, until
+from tests.support.storage_histories import IDENTITY, ROOMY, apply_all, change_record, make_records
+
+CUTOVER = change_record(MoveSlots(SlotCutover(0, 1, ((2048, 4095),))))
+
+
+class Site:
+    """A source replica with cold history, and the parts of a new replica that receive its snapshot."""
+
+    def __init__(self, folder: Path, machine: Any, store_snapshots: StoreSnapshots) -> None:
+        self.machine, self.installed = machine, list[tuple[SnapshotInfo, tuple[int, ...]]]()
+        self.faults: dict[int, str] = {}
+        """What happens to the piece with each number."""
+        self._piece_count, self._folder = 0, folder
+        source: Any = SimpleNamespace(machine=machine, settings=lambda: machine.book.settings, identity=IDENTITY)
+        self.exporter = SnapshotExporter(source, store_snapshots)
+        replica: Any = SimpleNamespace(
+            identity=SimpleNamespace(config=two_groups(folder), group=1),
+            machine=SimpleNamespace(head=SimpleNamespace(log_index=0)),
+        )
+        parts: Any = self
+        self.copier = SourceSnapshotCopier(replica, parts, parts, parts, 0)
+
+    def client(self, _: int) -> "Site":
+        return self
+
+    async def call_replica(self, _: str, __: str, data: bytes, ___: float) -> bytes:
+        response = await self.exporter.read(ReadSnapshotRequest.FromString(data))
+        self._piece_count += bool(response.piece)
+        fault = self.faults.pop(self._piece_count, "")
+        if fault == "damaged":
+            response.piece = bytes(byte ^ 1 for byte in response.piece)
+        elif fault == "restart":
+            await self.exporter.stop()
+            apply_all(self.machine, make_records(2, 3)[2:])
+            self.machine.save()
+            self.exporter.start()
+        elif fault:
+            raise grpc.aio.AioRpcError(grpc.StatusCode[fault], grpc.aio.Metadata(), grpc.aio.Metadata(), "")
+        return response.SerializeToString()
+
+    def source_path(self) -> Path:
+        return self._folder / "received"
+
+    def explain_missing_space(self, _: int) -> str:
+        return ""
+
+    async def install_source(self, info: SnapshotInfo, lineage: tuple[int, ...]) -> None:
+        self.installed.append((info, lineage))
+
+    async def read_when_written(self) -> ReadSnapshotResponse:
+        async with asyncio.timeout(60):
+            while not (response := await self.exporter.read(ReadSnapshotRequest(new_group=1))).ByteSize():
+                await asyncio.sleep(0.01)
+        return response
+
+
+@pytest.fixture
+async def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
+    monkeypatch.setattr(source_snapshot, "POLL_INTERVAL_S", 0.01)
+    monkeypatch.setattr(source_snapshot, "PIECE_BYTES", 8192)
+    limits = ROOMY._replace(cold_storage=MemoryObjects().connect())
+    with open_folder(tmp_path / "source", IDENTITY) as folder:
+        machine, _ = open_state_machine(folder, 0, limits)
+        apply_all(machine, make_records(1, 10))
+        site = Site(tmp_path, machine, StoreSnapshots(folder, IDENTITY, machine, limits, 1))
+        assert (await site.read_when_written()).refusal == "none of it is cold"
+        move_history(machine)
+        site.exporter.start()
+        yield site
+        await site.exporter.stop()
+        machine.close()
+
+
+async def test_a_transfer_survives_a_lost_piece_and_a_restart_of_the_source(site: Site) -> None:
+    site.faults = {2: "UNAVAILABLE", 4: "restart"}
+    await site.copier.copy()
+    assert [(info.head, lineage) for info, lineage in site.installed] == [(site.machine.head, (0, 1))]
+    assert not site.faults and not site.source_path().exists()
+
+
+async def test_a_damaged_snapshot_is_fetched_again(site: Site) -> None:
+    site.faults = {2: "damaged"}
+    with pytest.raises(EngineStopped) as failure:
+        await site.copier.copy()
+    assert failure.value.code is ExitCode.DATA_DAMAGED and not site.installed
+    await site.copier.copy()
+    assert site.installed
+
+
+async def test_an_earlier_release_leaves_the_copy_to_the_journal(site: Site) -> None:
+    site.faults = {0: "UNIMPLEMENTED"}
+    await site.copier.copy()
+    assert not site.installed
+
+
+async def test_only_a_snapshot_from_before_the_cutover_is_served(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    await site.read_when_written()
+    apply_all(site.machine, [CUTOVER])
+    site.machine.save()
+    assert (await site.read_when_written()).piece
+    monkeypatch.setattr(source_snapshot, "IDLE_S_MAX", 0)
+    await until(lambda: not list(site.machine.store.folder.parent.glob("snapshots/*")), "the snapshot is deleted")
+    monkeypatch.setattr(source_snapshot, "IDLE_S_MAX", 60)
+    assert "cutover" in (await site.read_when_written()).refusal
+    async with asyncio.timeout(60):  # Another new group makes the replica write a later snapshot.
+        while not (await site.exporter.read(ReadSnapshotRequest(new_group=2))).piece:
+            await asyncio.sleep(0.01)
+    assert "cutover" in (await site.read_when_written()).refusal
+
+
+async def test_a_full_source_disk_leaves_the_copy_to_the_journal(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(snapshots, "disk_bytes_free", lambda _: 0)
+    assert "MB on the disk" in (await site.read_when_written()).refusal
