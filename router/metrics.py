@@ -51,6 +51,10 @@ class TransferCounters:
         if self._buffered_rows >= BUFFERED_ROWS_MAX or len(self._buffer) >= BUFFERED_BATCHES_MAX:
             self._flush_buffer()
 
+    def count_outcome(self, outcome: int) -> None:
+        """Count the outcome of one transfer that is not a retry."""
+        self._outcomes[outcome] += 1
+
     def count_failed_batch(self, fault: Fault, transfers: int) -> None:
         """Count the transfers of a batch that failed as a whole."""
         self._without_outcome[fault.reason] += transfers

@@ -27,13 +27,14 @@ import numpy as np
 
 from engine import failpoints, short_path
 from engine.core.batch_io import RESULT_DTYPE
-from engine.core.batch_routing import locate_plain_posts
+from engine.core.batch_routing import AccountPairLocator
 from engine.core.id_tables import RecentIds
 from engine.core.outcomes import Outcome
-from engine.core.records import RECORD_BYTES, Kind, Words, as_words
+from engine.core.records import RECORD_BYTES, Kind, as_words
 from engine.core.validation import SingleTransferValidator
 from engine.peer.v1.peer_service_pb2 import StepResponse
 from engine.rpc.batch import SINGLE_RECORD_PREFIX
+from engine.rpc.deadlines import DeadlineWatch
 from engine.rpc.faults import CALLER_CANCELLED, CallFailed, Fault, after_unknown
 from engine.rpc.responses import serialize_log_index, serialize_single_result
 from engine.rpc.security.callers import denied_transfers, may_post_anything
@@ -41,7 +42,6 @@ from engine.rpc.server import Context
 from engine.rpc.short_calls import CallContinuation, Reply
 from engine.rpc.steps import StepRequestOptions
 from engine.rpc.tcp_transport.client import StartedCall
-from engine.rpc.tcp_transport.frames import Metadata
 from router.cross_group.background_work import BackgroundWork
 from router.cross_group.claims import IdClaim, IdClaimRegistry
 from router.cross_group.dispatch import ABORT_DELAY_S_MIN, NS_PER_S
@@ -65,11 +65,12 @@ _ROW_END: Final = _ROW_START + RECORD_BYTES
 _FIRST_ATTEMPTS: Final = (b"\x18\x01", b"\x18\x01\x20\x01")
 """The rest of a request that has no texts and is not a retry, without and with the field `shared`."""
 _DEBIT, _CREDIT, _ACCOUNTS, _KIND_AND_FLAGS = slice(16, 32), slice(32, 48), slice(16, 48), slice(122, 124)
-_PLAIN_POST: Final = bytes((Kind.POST, 0))
-_ACCEPTED_KINDS: Final = (_PLAIN_POST, bytes((Kind.RESERVE, 0)))
+_ACCEPTED_KINDS: Final = (bytes((Kind.POST, 0)), bytes((Kind.RESERVE, 0)))
 _RESULT: Final = struct.Struct("<QQHHI")
 _POSTED: Final = int(Outcome.POSTED)
 _ONLY_ROW: Final = np.zeros(1, np.int64)
+_FAILURE_MESSAGE: Final = "a single cross-group post failed on the short path"
+_parse_response: Final = StepResponse.FromString
 
 if np.frombuffer(_RESULT.pack(1, 2, 3, 4, 5), RESULT_DTYPE).tolist() != [(1, 2, 3, 4, 5)]:
     raise AssertionError("the two layouts of a result differ")
@@ -96,11 +97,8 @@ class ShortCrossGroupHandler:
     def __init__(self, state: PostingState) -> None:
         self.state, self.final_steps = state, FinalStepCollector(state.buckets.background)
         self.loop = asyncio.get_running_loop()
-        self._validator = SingleTransferValidator()
-        self._probe = bytearray(RECORD_BYTES)
-        """A plain post that receives the accounts of each transfer, because a reservation is placed like a post."""
-        self._probe[_KIND_AND_FLAGS] = _PLAIN_POST
-        self._probe_words = as_words(self._probe)
+        self.handovers = DeadlineWatch[ShortCrossGroupPost](self.loop, lambda post: post.hand_over())
+        self._validator, self._locator = SingleTransferValidator(), AccountPairLocator()
 
     def accept(self, data: bytes, context: Context) -> "ShortCrossGroupPost | None":
         """Accept the first attempt of one packed post or reservation without flags. Implements `ShortHandler`."""
@@ -116,11 +114,10 @@ class ShortCrossGroupHandler:
             and not (state.needs_claims() or failpoints.is_armed())
         ):
             return None
-        self._probe[_ACCOUNTS] = row[_ACCOUNTS]
-        homes = locate_plain_posts(
-            self._probe_words, placement.group_of_slot, placement.hash_seed, placement.placement_hash
+        homes = self._locator.locate(
+            row[_ACCOUNTS], placement.group_of_slot, placement.hash_seed, placement.placement_hash
         )
-        senders = None if homes is None else self._find_quiet_senders(*homes.tolist()[0])
+        senders = None if homes is None else self._find_quiet_senders(*homes)
         if senders is None or not self._validator.is_valid(row) or not short_path.is_taken():
             return None
         return ShortCrossGroupPost(self, data, context, senders)
@@ -143,19 +140,42 @@ class ShortCrossGroupHandler:
 class ShortCrossGroupPost:
     """One accepted request. Implements `ShortCall`. Use it only on the event loop."""
 
-    _continuation: CallContinuation | None = None
-    _timer: asyncio.TimerHandle | None = None
-    _claim: IdClaim | None = None
+    __slots__ = (
+        "_caller_deadline_s",
+        "_calls",
+        "_claim",
+        "_context",
+        "_continuation",
+        "_data",
+        "_driver",
+        "_handler",
+        "_is_claim_postponed",
+        "_reply",
+        "_senders",
+        "_transfers",
+        "deadline_s",
+    )
+    deadline_s: float
+    """The event loop time at which the post is handed over to the general path."""
 
     def __init__(self, handler: ShortCrossGroupHandler, data: bytes, context: Context, senders: SenderPair) -> None:
-        self._handler, self._data, self._context, self._senders = handler, data, context, senders
+        self._handler, self._data, self._senders = handler, data, senders
+        self._context: ServerContext = context
         self._calls: list[tuple[ImmediateStepSender, int, StartedCall]] = []
         """The sender, the step and the call of each request that was sent."""
+        self._continuation: CallContinuation | None = None
+        self._claim: IdClaim | None = None
+        self._is_claim_postponed = False
 
     def start(self, deadline_s: float, reply: Reply) -> None:
         """Claim the transfer's id and send its RESERVE step."""
-        self._deadline_s, self._reply = deadline_s, reply
-        self._run(self._begin)
+        self._caller_deadline_s, self._reply = deadline_s, reply
+        try:
+            if self._begin():
+                return
+        except Exception:  # The transport that called back must keep serving its other calls.
+            LOG.exception(_FAILURE_MESSAGE)
+        self.hand_over()
 
     def cancel(self) -> None:
         """End the call. A recovery worker finishes the transfer if its RESERVE step was logged."""
@@ -165,45 +185,56 @@ class ShortCrossGroupPost:
             self._stop_waiting()
             self._end_after_handover(self._reply, CALLER_CANCELLED)
 
-    def _run(self, stage: Callable[[], bool]) -> None:
-        """Run a stage of the post, and hand the post over to the general path unless the stage returns True."""
-        try:
-            if stage():
-                return
-        except Exception:  # The transport that called back must keep serving its other calls.
-            LOG.exception("a single cross-group post failed on the short path")
-        self._hand_over()
-
     def _begin(self) -> bool:
-        state, loop = self._handler.state, self._handler.loop
-        left_s, transfers = self._deadline_s - loop.time(), as_words(bytearray(self._data[_ROW_START:_ROW_END]))
-        caller: Metadata = caller_metadata(cast(ServerContext, self._context))
-        sent_as = StepRequestOptions(caller, state.directory.placement.epoch)
+        """Send the RESERVE step, or return False if the general path must post the transfer."""
+        handler, state, now_s = self._handler, self._handler.state, self._handler.loop.time()
+        left_s = self._caller_deadline_s - now_s
+        self._transfers = transfers = as_words(bytearray(self._data[_ROW_START:_ROW_END]))
+        sent_as = StepRequestOptions(caller_metadata(self._context), state.directory.placement.epoch)
         abort_ns = time.time_ns() + int(max(left_s, ABORT_DELAY_S_MIN) * NS_PER_S)
         self._driver = driver = SingleTransferDriver(transfers, self._senders, sent_as, abort_ns)
-        sides = driver.sides.copy()  # The compiled loops accept only writable arrays.
-        if left_s < TIME_LEFT_S_MIN or self._is_denied(transfers) or state.recent.check_and_record(transfers, sides):
+        if left_s < TIME_LEFT_S_MIN or not (may_post_anything(self._context) or self._is_allowed()):
+            return False
+        if state.recent.check_and_record_single(transfers, driver.sides):
             return False
         state.background_work.find_running(transfers, 1)  # This marks any background work on the id as a replay.
-        self._claim, conflicts = state.claims.claim(transfers, sides)
-        if conflicts or not self._send_next_step():
-            self._claim.release()
-            self._claim = None
+        claims = state.claims
+        if not claims.open and claims.postponed is None:
+            claims.postponed, self._is_claim_postponed = self._claim_id, True
+        if not ((self._is_claim_postponed or self._claim_id()) and self._send_next_step()):
+            self._release_id()
             return False
-        self._timer = loop.call_later(HANDOVER_S, self._hand_over)
+        self.deadline_s = now_s + HANDOVER_S
+        handler.handovers.add(self)
         return True
 
-    def _is_denied(self, transfers: Words) -> bool:
+    def _is_allowed(self) -> bool:
         try:
-            return not may_post_anything(self._context) and bool(denied_transfers(self._context, transfers))
+            return not denied_transfers(self._context, self._transfers)
         except CallFailed:
-            return True
+            return False
+
+    def _claim_id(self) -> bool:
+        """Claim the transfer's id now, and return whether no other transfer in progress conflicts with it."""
+        claims = self._handler.state.claims
+        if self._is_claim_postponed:
+            claims.postponed, self._is_claim_postponed = None, False
+        # The compiled loops accept only writable arrays.
+        self._claim, conflicts = claims.claim(self._transfers, self._driver.sides.copy())
+        return not conflicts
+
+    def _release_id(self) -> None:
+        if self._is_claim_postponed:
+            self._handler.state.claims.postponed, self._is_claim_postponed = None, False
+        elif self._claim is not None:
+            self._claim.release()
+            self._claim = None
 
     def _send_next_step(self) -> bool:
         driver = self._driver
         step = driver.next_step
         sender = cast(ImmediateStepSender, driver.sender_for(step))
-        call = sender.start_now(driver.row, driver.encode_payload(step), driver.next_options, self._deadline_s)
+        call = sender.start_now(driver.row, driver.encode_payload(step), driver.next_options, self._caller_deadline_s)
         if call is None:
             return False
         call.on_end = self._on_response
@@ -211,59 +242,61 @@ class ShortCrossGroupPost:
         return True
 
     def _on_response(self) -> None:
-        self._run(self._continue)
-
-    def _continue(self) -> bool:
         driver, (sender, step, call) = self._driver, self._calls[-1]
-        sender.end_now(call)
-        if not isinstance(call.outcome, bytes) or not driver.record_response(
-            step, StepResponse.FromString(call.outcome)
-        ):
-            return False
-        if not driver.can_respond:
-            return short_path.is_taken() and self._send_next_step()
-        self._respond()
-        return True
+        try:
+            sender.end_now(call)
+            if isinstance(call.outcome, bytes) and driver.record_response(step, _parse_response(call.outcome)):
+                if driver.can_respond:
+                    self._respond()
+                    return
+                if short_path.is_taken() and self._send_next_step():
+                    return
+        except Exception:  # The transport that called back must keep serving its other calls.
+            LOG.exception(_FAILURE_MESSAGE)
+        self.hand_over()
 
     def _respond(self) -> None:
         handler, driver, (participant, coordinator) = self._handler, self._driver, self._senders
         result = _RESULT.pack(driver.position, driver.timestamp, _POSTED, 0, coordinator.group)
-        first_index, second_index = sorted(
-            (group, driver.log_indexes[group]) for group in (participant.group, coordinator.group)
-        )
-        reply = self._reply
+        low, high = participant.group, coordinator.group
+        if low > high:
+            low, high = high, low
+        log_indexes, reply = driver.log_indexes, self._reply
+        response = serialize_single_result(result, low, log_indexes[low]) + serialize_log_index(high, log_indexes[high])
         del self._reply  # It refers to this object, and a reference cycle per post would need garbage collections.
         try:
-            reply(serialize_single_result(result, *first_index) + serialize_log_index(*second_index))
+            reply(response)
         finally:
-            cast(asyncio.TimerHandle, self._timer).cancel()
-            cast(IdClaim, self._claim).release()
+            handler.handovers.discard(self)
+            self._release_id()
             handler.final_steps.add(driver)
-            handler.state.counters.count_results(np.frombuffer(result, RESULT_DTYPE), ())
+            handler.state.counters.count_outcome(_POSTED)
 
     # The handover to the general path.
 
     def _stop_waiting(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
+        self._handler.handovers.discard(self)
+        if self._is_claim_postponed:
+            self._claim_id()
         if self._calls:
             sender, _, call = self._calls[-1]
             sender.end_now(call)
 
-    def _hand_over(self) -> None:
+    def hand_over(self) -> None:
+        """Post the request from the start on the general path, which takes over the calls that were sent."""
         if not hasattr(self, "_reply"):  # The failure came after the response.
             return
         self._stop_waiting()
         reply = partial(self._end_after_handover, self._reply)
         del self._reply
-        self._continuation = CallContinuation(self._post_on_general_path(), self._deadline_s, reply)
+        self._continuation = CallContinuation(self._post_on_general_path(), self._caller_deadline_s, reply)
 
     async def _post_on_general_path(self) -> bytes:
         for sender, step, call in self._calls:
             sender.started_calls[self._driver.digest, step] = call
         # The claim on the id is held until the end. It does not block the general path, which posts the same transfer.
         try:
-            response = await self._handler.state.post(self._data, self._deadline_s, cast(ServerContext, self._context))
+            response = await self._handler.state.post(self._data, self._caller_deadline_s, self._context)
         except CallFailed as error:
             raise CallFailed(after_unknown(error.fault) if self._has_unused_calls else error.fault) from error
         return mark_faults_in_doubt(response) if self._has_unused_calls else response

@@ -9,9 +9,10 @@ import numpy as np
 import numpy.typing as npt
 from numba import types
 
+from engine.core.direct_calls import skip_type_checks
 from engine.core.jit import cached_jit
 from engine.core.placement import hash_id, slot_from_hash
-from engine.core.records import CREDIT, DEBIT, LAST_WORD, Kind, Words
+from engine.core.records import CREDIT, DEBIT, LAST_WORD, RECORD_WORDS, Kind, Words
 
 _KIND_AND_FLAGS_MASK: Final = np.uint64(0xFFFF << 16)
 _PLAIN_POST: Final = np.uint64(Kind.POST << 16)
@@ -74,6 +75,24 @@ def locate_plain_posts(
     homes = np.empty((len(rows), 2), np.uint16)
     is_plain = _locate_plain_posts(rows, group_of_slot, np.uint64(seed), np.uint64(placement_hash), homes)
     return homes if is_plain else None
+
+
+class AccountPairLocator:
+    """Finds the home groups of one transfer's accounts, in arrays that are allocated once. Use it on one thread."""
+
+    def __init__(self) -> None:
+        self._row, self._homes = np.zeros((1, RECORD_WORDS), np.uint64), np.zeros((1, 2), np.uint16)
+        self._row[0, LAST_WORD] = _PLAIN_POST
+        self._accounts, self._groups = self._row[0, DEBIT : CREDIT + 2].data.cast("B"), self._homes[0].data
+        self._locate = skip_type_checks(_locate_plain_posts)
+
+    def locate(
+        self, accounts: bytes, group_of_slot: npt.NDArray[np.uint16], seed: int, placement_hash: int
+    ) -> list[int] | None:
+        """Return the groups of a debit and a credit account, given as 32 bytes, or None if one is system-owned."""
+        self._accounts[:] = accounts
+        is_plain = self._locate(self._row, group_of_slot, seed, placement_hash, self._homes)
+        return self._groups.tolist() if is_plain else None
 
 
 @cached_jit((_SIDES_TYPE,), nogil=True)

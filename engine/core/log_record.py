@@ -150,6 +150,7 @@ class RecordKind(IntEnum):
 
 
 _EVENTS: Final = int(RecordKind.EVENTS)
+_STEPS: Final = int(RecordKind.STEPS)
 _SINGLE_CALLER_HEADER: Final = struct.Struct("<" + HEADER.format[2:] + CALLER.format[1:])
 """The header without its checksum, followed by one entry of the caller table."""
 _KINDS: Final = {int(kind): kind for kind in RecordKind}
@@ -275,6 +276,25 @@ def encode_single_transfer(row: bytes, identity: str, attempt: int, time_ns: int
         *(0, 1, min(attempt, 0xFFFF), len(name), 0, time_ns),
     )
     body = b"".join((header, name, bytes(padding), row))
+    return xxhash.xxh3_64_intdigest(body).to_bytes(8, "little") + body
+
+
+def encode_single_step(
+    row: bytes, payload: bytes, caller: tuple[str, int, int], time_ns: int, version: int, duplicates: bytes
+) -> bytes:
+    """Return the same bytes as `encode_log_record`, for a STEPS record of one transfer.
+
+    `caller` holds the caller's identity, its attempt number and the time at which the step was first seen.
+    """
+    identity, attempt, first_seen_ns = caller
+    name = identity.encode()
+    size = len(name)
+    padding = -size % 8
+    header = _SINGLE_CALLER_HEADER.pack(
+        *(version, _STEPS, 1, time_ns, 1, size, padding, len(payload), 0, duplicates),
+        *(0, 1, min(attempt, 0xFFFF), size, 0, first_seen_ns),
+    )
+    body = b"".join((header, name, bytes(padding), row, payload))
     return xxhash.xxh3_64_intdigest(body).to_bytes(8, "little") + body
 
 

@@ -33,9 +33,14 @@ def encode_varint(number: int) -> bytes:
     return varint_bytes + _BYTES[number]
 
 
+def encode_field_header(number: int, size: int) -> bytes:
+    """Return the tag and the length that precede the `bytes` field `number`, which holds `size` bytes."""
+    return encode_varint(number << 3 | _LENGTH_DELIMITED) + encode_varint(size)
+
+
 def prepend_field(number: int, array: npt.NDArray[Any], other_fields: bytes) -> MessageParts:
     """Return a message that holds an array's bytes in the field `number`, followed by the serialized `other_fields`."""
-    header = encode_varint(number << 3 | _LENGTH_DELIMITED) + encode_varint(array.nbytes)
+    header = encode_field_header(number, array.nbytes)
     if array.nbytes <= JOINED_FIELD_BYTES_MAX:
         return header + array.tobytes() + other_fields
     return header, np.ascontiguousarray(array).reshape(-1).view(np.uint8).data, other_fields

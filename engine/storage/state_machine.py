@@ -410,7 +410,7 @@ class StateMachine:
         Call `finish_apply_single` next. Returns None, having applied nothing, if the record needs `begin_apply`.
         """
         single = self._single
-        if log_index <= self._head.log_index or self._failed:
+        if log_index <= self._head.log_index or self._failed or record is self._single_step.record:
             return None
         if (single.record is not record or self._single_head is not self._head) and (
             (self._preloaded is not None and self._preloaded.data is record) or not single.load(record)

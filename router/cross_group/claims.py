@@ -8,7 +8,7 @@ unrelated groups waits for that outcome, and those groups are then queried for t
 import asyncio
 import os
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -54,9 +54,17 @@ class IdClaimRegistry:
         self.retained_rows = 0
         self.open: dict[int, IdClaim] = {}
         """The claims on transfer ids that batches have not yet released, keyed by each claim's Python `id()`."""
+        self.postponed: Callable[[], object] | None = None
+        """Makes the claim of a transfer that started while no id was claimed. It is called before the next claim.
+
+        Such a transfer cannot conflict with an earlier one, and often ends before another transfer starts.
+        """
 
     def claim(self, transfers: Words, sides: Sides) -> ClaimResult:
         """Mark the ids of these transfers, shape (n, 16), as in use in the groups in `sides`, and report conflicts."""
+        if self.postponed is not None:
+            make_claim, self.postponed = self.postponed, None
+            make_claim()
         hashes, refused_count = self.ids.claim(transfers, sides)
         claim = IdClaim(self, transfers, sides, hashes)
         self.open[id(claim)] = claim

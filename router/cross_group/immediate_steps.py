@@ -4,10 +4,12 @@
 router that only adds latency, twice per transfer. The request on the wire is the same on both paths.
 """
 
+from functools import lru_cache
 from typing import Final
 
 from engine.peer.v1.peer_service_pb2 import StepRequest, StepResponse
 from engine.rpc.group_client import GroupClient
+from engine.rpc.message_parts import encode_field_header
 from engine.rpc.steps import StepRequestOptions
 from engine.rpc.tcp_transport.client import StartedCall
 from engine.rpc.tcp_transport.frames import STEP
@@ -15,6 +17,8 @@ from router.cross_group.step_sender import DEADLINE_MARGIN_S, StepSender, StepSe
 
 BUSY_S: Final = 0.05
 """After steps have overlapped, all steps are queued for this long, because they are then likely to share requests."""
+ENVELOPES_MAX: Final = 1024
+"""Size of the cache of encoded request fields. Each group usually needs two entries."""
 
 
 class ImmediateStepSender(StepSender):
@@ -67,14 +71,22 @@ class ImmediateStepSender(StepSender):
         self._is_sending, call.on_end = False, None
 
     def _encode_request(self, row: bytes, payload: bytes, sent_as: StepRequestOptions) -> bytes:
-        return StepRequest(
-            cluster_id=self._cluster_id,
-            group=self.group,
-            placement_epoch=sent_as.placement_epoch,
-            rows=row,
-            steps=payload,
-            attempt=sent_as.attempt,
-        ).SerializeToString()
+        _, epoch, attempt = sent_as
+        head, middle, tail = _encode_envelope(self._cluster_id, self.group, epoch, attempt, len(row), len(payload))
+        return b"".join((head, row, middle, payload, tail))
+
+
+@lru_cache(ENVELOPES_MAX)
+def _encode_envelope(
+    cluster_id: str, group: int, epoch: int, attempt: int, row_bytes: int, payload_bytes: int
+) -> tuple[bytes, bytes, bytes]:
+    """Return the parts of a serialized `StepRequest` before its rows, before its steps and after its steps."""
+    head = StepRequest(cluster_id=cluster_id, group=group, placement_epoch=epoch).SerializeToString()
+    return (
+        head + encode_field_header(StepRequest.ROWS_FIELD_NUMBER, row_bytes),
+        encode_field_header(StepRequest.STEPS_FIELD_NUMBER, payload_bytes),
+        StepRequest(attempt=attempt).SerializeToString(),
+    )
 
 
 class ImmediateStepSenders(StepSenders):

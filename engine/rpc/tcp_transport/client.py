@@ -46,6 +46,7 @@ This is checked only when a call times out.
 """
 _METHOD_NUMBERS: Final = {name: number for number, name in enumerate(METHODS)}
 _READS: Final = frozenset(READ_METHODS)
+_ANSWER: Final = ResponseKind.ANSWER
 _CALL_NUMBER_MODULUS: Final = 1 << 32
 
 
@@ -127,7 +128,7 @@ class ReplicaConnectionPool:
         self._tls = tls
         self._warned: dict[str, str] = {}
         self._greeting, self._addresses = greets_with, dict(addresses)
-        self._links: dict[ConnectionKey, _ReplicaConnection] = {}
+        self._links: dict[tuple[str, bool], _ReplicaConnection] = {}
         self._connect_tasks: dict[ConnectionKey, asyncio.Task[None]] = {}
 
     def get_ready_connection(self, address: str, method: str) -> "_ReplicaConnection | None":
@@ -137,10 +138,9 @@ class ReplicaConnectionPool:
         """
         if address not in self._addresses or method not in _METHOD_NUMBERS:
             return None
-        key = ConnectionKey(address, method in _READS)
-        connection = self._links.get(key)
+        connection = self._links.get((address, method in _READS))  # A plain tuple is cheaper than an equal key.
         if connection is None:
-            self._dial_soon(key)
+            self._dial_soon(ConnectionKey(address, method in _READS))
             return None
         return connection if _METHOD_NUMBERS[method] < connection.method_count and not connection.paused else None
 
@@ -264,7 +264,7 @@ class _ReplicaConnection(FrameProtocol):
         pending_call = self._pending_calls.pop(response.call, None)
         if pending_call is None or pending_call.done():
             return
-        if response.kind is ResponseKind.ANSWER:
+        if response.kind is _ANSWER:
             pending_call.set_result(response.data)
         else:
             pending_call.set_exception(TransportCallFailed(fault_from_status(Status.FromString(response.data))))

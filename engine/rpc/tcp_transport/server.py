@@ -10,7 +10,7 @@ from engine.config import split_address
 from engine.rpc import sockets
 from engine.rpc.faults import CallFailed, Fault, Reason, fault_to_status, invalid, outcome_unknown, time_to_answer_s
 from engine.rpc.security.certificates import Security, certificate_uris
-from engine.rpc.server import CallLimiter, Context, UnaryHandler
+from engine.rpc.server import CallLimiter, UnaryHandler
 from engine.rpc.short_calls import ShortCall, ShortHandler
 from engine.rpc.tcp_transport.frames import (
     ANNOUNCEMENT_CALL,
@@ -34,6 +34,7 @@ PEER_CONNECTIONS_MAX: Final = 256
 RESPONSE_BYTES_MAX: Final = FRAME_BYTES_MAX - 64
 GREETING_S_MAX: Final = 2.0
 PACKED_FIELD_HEADER_BYTES: Final = 4
+_ANSWER: Final = ResponseKind.ANSWER
 
 
 class TransportCallContext:
@@ -58,6 +59,7 @@ class TransportCallContext:
 
 
 _Method: TypeAlias = Callable[[memoryview, TransportCallContext], Awaitable[bytes]]
+_ShortMethod: TypeAlias = Callable[[memoryview, TransportCallContext], ShortCall | None]
 
 
 class ReplicaTransportServer:
@@ -78,10 +80,10 @@ class ReplicaTransportServer:
         `short_handlers`.
         """
         self._address, self.greets_with, self.calls, self.security = address, greets_with, calls, security
-        # The cast is safe because the handlers accept a memoryview for bytes and use only what `TransportCallContext`
+        # The casts are safe because the handlers accept a memoryview for bytes and use only what `TransportCallContext`
         # provides.
         self.methods = tuple(cast(_Method, methods[name]) for name in METHODS)
-        self.short_handlers = tuple((short_handlers or {}).get(name) for name in METHODS)
+        self.short_handlers = tuple(cast(_ShortMethod | None, (short_handlers or {}).get(name)) for name in METHODS)
         self.links: set[_PeerConnection] = set()
         self._server: sockets.Listener | None = None
 
@@ -225,7 +227,7 @@ class _PeerConnection(FrameProtocol):
         handler = self._server.short_handlers[request.method]
         if handler is None or self._unstarted_count:
             return False
-        call = handler(cast(bytes, request.data), cast(Context, context))
+        call = handler(request.data, context)
         if call is None or not self._server.calls.try_enter():
             return False
         self._short_calls[request.call] = call
@@ -240,7 +242,7 @@ class _PeerConnection(FrameProtocol):
             return
         del self._short_calls[number]
         if isinstance(response, bytes):
-            self._respond(number, ResponseKind.ANSWER, response)
+            self._respond(number, _ANSWER, response)
         else:
             self._respond(number, ResponseKind.FAULT, fault_to_status(response).SerializeToString())
 

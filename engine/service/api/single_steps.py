@@ -6,6 +6,7 @@ the ordinary code.
 """
 
 import logging
+from functools import lru_cache, partial
 from typing import Final
 
 from google.protobuf.message import DecodeError
@@ -16,6 +17,7 @@ from engine.core.records import Flag, Kind
 from engine.core.validation import SingleTransferValidator
 from engine.peer.v1.peer_service_pb2 import StepRequest, StepResponse
 from engine.rpc.faults import CALLER_CANCELLED, INTERNAL_ERROR, CallFailed, Fault
+from engine.rpc.message_parts import encode_field_header, encode_varint
 from engine.rpc.server import Context
 from engine.rpc.short_calls import CallContinuation, Reply
 from engine.service.api.peers import check_step_request
@@ -38,6 +40,9 @@ _ACCEPTED_KINDS: Final = frozenset(
 )
 _FLAGS_OFFSET: Final = 17
 """The offset of the first response's flags in what `encode_step_responses` returns."""
+_LOG_INDEX_TAG: Final = encode_varint(StepResponse.LOG_INDEX_FIELD_NUMBER << 3)
+_encode_answers_header: Final = lru_cache(partial(encode_field_header, StepResponse.ANSWERS_FIELD_NUMBER))
+_parse_request: Final = StepRequest.FromString
 
 
 class SingleStepHandler:
@@ -55,7 +60,7 @@ class SingleStepHandler:
         if len(data) > REQUEST_BYTES_MAX or not self._replica.can_step_single() or not short_path.is_taken():
             return None
         try:
-            request = StepRequest.FromString(bytes(data))
+            request = _parse_request(bytes(data))
         except DecodeError:
             return None
         step = parse_single_step(request.rows, request.steps, request.group, self._validator)
@@ -103,7 +108,9 @@ class SingleStepCall(SingleStepSubmission):
         elif (answers := encode_step_responses(outcome))[_FLAGS_OFFSET]:
             self._continuation = CallContinuation(self._resolve_flags(outcome), self.deadline_s, reply)
         else:
-            reply(StepResponse(answers=answers, log_index=self.log_index).SerializeToString())
+            reply(
+                b"".join((_encode_answers_header(len(answers)), answers, _LOG_INDEX_TAG, encode_varint(self.log_index)))
+            )
 
     async def _resolve_flags(self, responses: StepResponses) -> bytes:
         answers, log_index = await resolve_step_flags(

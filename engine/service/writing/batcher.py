@@ -23,11 +23,11 @@ from engine.core.log_record import RecordKind, encode_log_record
 from engine.core.records import RECORD_BYTES, Words
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.replication.interface import NotProposed, ReplicatedLog
+from engine.rpc.deadlines import DeadlineWatch
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, invalid, overloaded, stale_placement, unavailable
 from engine.rpc.texts import NO_TEXTS, Texts
 from engine.service.writing.claim_queue import ClaimQueue
 from engine.service.writing.clock import TimestampSource
-from engine.service.writing.deadlines import DeadlineWatch
 from engine.service.writing.map_budget import MapBudget
 from engine.service.writing.run_queue import RunQueue, RunSubmission
 from engine.service.writing.step_queue import SingleStepSubmission, StepQueue, StepSubmission

@@ -26,6 +26,7 @@ from engine.core.cross_group.batched_transactions import single_digest
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import (
     COMPACT_VERSION,
+    PAYLOAD_HEADER,
     STEP,
     STEP_AMOUNT,
     STEPS_VERSION,
@@ -52,6 +53,7 @@ from engine.core.log_record import (
     RULES_15,
     RecordKind,
     encode_log_record,
+    encode_single_step,
 )
 from engine.core.log_record import Caller as RecordCaller
 from engine.core.records import LAST_WORD, RECORD_BYTES, Flag, Kind, as_words, extract_flags, find_adjustments
@@ -82,17 +84,24 @@ LOG: Final = logging.getLogger(__name__)
 # The result equals what `engine.core.cross_group.step_record` and `engine.service.api.transaction_steps` produce from
 # the same bytes. Any other input falls back to those modules, which also report errors.
 
-_WIRE_LAYOUT: Final = struct.Struct("<HHIII16s16sQIHHHHHBBQHH4x")
+_WIRE_LAYOUT: Final = struct.Struct("<16s16s16sQ6sH6sB9sHH4x")
 """Binary layout of a request payload with a single two-phase commit step and no amounts.
 
-It holds the header, the `STEP` entry, the debit and credit group numbers, and padding.
+It holds the header, the `STEP` entry, the debit and credit group numbers, and padding. Neighboring fields that must
+have fixed values are read as one string.
 """
+_FIXED_FIELDS: Final = (
+    PAYLOAD_HEADER.pack(STEPS_VERSION, 0, 1, 1, 0),
+    struct.pack("<IH", 0, 1),
+    struct.pack("<HHH", 0, 0, 1),
+    bytes(9),
+)
+"""The header, the first row with the row count, the reason with the leg numbers, and the unused fields."""
 _LOG_LAYOUT: Final = struct.Struct("<HHIIIIBBHHHHHQ16s")
 """Binary layout in the log of a payload with a single two-phase commit step.
 
 It holds the header, the step as a run-length encoded entry of length one, and the transaction's digest.
 """
-_HEADER: Final = (STEPS_VERSION, 0, 1, 1, 0)
 _SINGLE_RESERVE, _DECIDE = int(Step.RESERVE), int(Step.DECIDE)
 
 
@@ -121,24 +130,10 @@ def parse_single_step(row: bytes, payload: bytes, group: int, validator: SingleT
     """
     if len(row) != RECORD_BYTES or len(payload) != _WIRE_LAYOUT.size:
         return None
-    (
-        *header,
-        chain_id,
-        digest,
-        time_ns,
-        first_row,
-        rows,
-        coordinator,
-        reason,
-        leg,
-        legs,
-        step,
-        zero,
-        reserved_field,
-        debit,
-        credit,
-    ) = _WIRE_LAYOUT.unpack(payload)
-    if tuple(header) != _HEADER or (first_row, rows, reason, leg, legs, zero, reserved_field) != (0, 1, 0, 0, 1, 0, 0):
+    header, chain_id, digest, time_ns, rows, coordinator, legs, step, unused, debit, credit = _WIRE_LAYOUT.unpack(
+        payload
+    )
+    if (header, rows, legs, unused) != _FIXED_FIELDS:
         return None
     if step != (_DECIDE if coordinator == group else _SINGLE_RESERVE) or group not in (coordinator, debit, credit):
         return None
@@ -542,23 +537,17 @@ class StepQueue:
     def _encode_single(self, single_step: SingleStep, submission: StepSubmission) -> bytes:
         """Encode a STEPS log record that holds just one two-phase commit step, without building arrays."""
         timestamp_ns, caller = self._clock_ns(single_step.remote_time_ns), submission.caller
-        callers = [RecordCaller(0, 1, caller.identity, submission.first_seen_ns, caller.attempt)]
         duplicate_summary = self._duplicates.take()
         version = RULES_7 if validates_exempt_transfer(single_step) else FORMAT_VERSION
-        if single_step.step == Step.RESERVE and self._uses_bucket_rules():
+        if single_step.step == _RESERVE and self._uses_bucket_rules():
             version = RULES_9
         if single_step.row[_FLAGS_BYTE] & _BALANCING and self._needs_mark_rules():
             version = RULES_12
         if has_adjustment(single_step):
             version = RULES_15
-        return encode_log_record(
-            RecordKind.STEPS,
-            single_step.row,
-            timestamp_ns=timestamp_ns,
-            callers=callers,
-            extra=single_step.payload,
-            version=version,
-            duplicates=duplicate_summary,
+        sender = caller.identity, caller.attempt, submission.first_seen_ns
+        return encode_single_step(
+            single_step.row, single_step.payload, sender, timestamp_ns, version, duplicate_summary
         )
 
     def _encode(self, parts: list[_StepRun]) -> bytes:
@@ -645,7 +634,7 @@ def validates_exempt_transfer(steps: StepRecord | SingleStep) -> bool:
 def has_adjustment(steps: StepRecord | SingleStep) -> bool:
     """Return whether any two-phase commit step carries an adjustment, which earlier releases do not know."""
     if isinstance(steps, SingleStep):
-        return steps.row[_FLAGS_BYTE - 1] == Kind.ADJUST
+        return steps.row[_FLAGS_BYTE - 1] == _ADJUST
     return bool(find_adjustments(steps.rows).any())
 
 
@@ -653,6 +642,7 @@ _FLAGS_BYTE: Final = 123
 """The byte offset of the flags in a 128-byte transfer row."""
 _BALANCING: Final = int(Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT)
 _LIMIT_EXEMPT: Final = int(Flag.LIMIT_EXEMPT)
+_ADJUST: Final = int(Kind.ADJUST)
 
 
 def _makes_few_runs(record: StepRecord) -> bool:

@@ -13,7 +13,7 @@ import pytest
 
 from engine.core.batch_io import RESULT_DTYPE
 from engine.core.outcomes import Outcome, ResultFlag
-from engine.core.records import Kind
+from engine.core.records import AMOUNT, Kind
 from engine.rpc.faults import CALLER_CANCELLED, CallFailed, Fault, Logged, overloaded
 from engine.rpc.message_codec import transfers_to_rows
 from engine.rpc.short_calls import ShortCall
@@ -84,7 +84,7 @@ async def caller(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
     async with running(two_groups(tmp_path)) as cluster:
         short = ShortCaller(cluster)
         await cluster.node.make_accounts(short.payer, short.payee)
-        count_stage(ShortCrossGroupPost, "_hand_over")
+        count_stage(ShortCrossGroupPost, "hand_over")
         count_stage(SingleStepCall, "on_end")
         yield short
         await cluster.buckets.background.drain()
@@ -100,13 +100,41 @@ async def test_posts_and_reservations_finish_on_the_short_path(
     transfers = [cluster.pay(caller.payer, caller.payee, next(amounts)) for _ in range(7)]
     transfers.append(cluster.pay(caller.payer, caller.payee, 100, kind=Kind.RESERVE))
     results = [await caller.post(transfer) for transfer in transfers]
-    assert caller.stages["on_end"] > 0 and not caller.stages["_hand_over"]
-    assert not cluster.router._posting._claims.open
+    assert caller.stages["on_end"] > 0 and not caller.stages["hand_over"]
+    assert not cluster.router._posting._claims.open and cluster.router._posting._claims.postponed is None
     assert (await cluster.balance(caller.payer), await cluster.balance(caller.payee)) == (-28, 28)
     for transfer, result in zip(transfers, results, strict=True):
         (retry,) = await cluster.node.post(transfer)
         assert retry.replayed
         assert result.item() == (retry.position, retry.timestamp, retry.outcome, 0, retry.group)
+
+
+async def test_the_id_of_a_post_in_progress_conflicts_with_a_later_claim_for_other_groups(caller: ShortCaller) -> None:
+    claims, transfer = caller.cluster.router._posting._claims, caller.cluster.pay(caller.payer, caller.payee)
+    _, response = await caller.start(transfer)
+    other_transfer = transfers_to_rows([transfer], Texts())[0]
+    other_transfer[0, AMOUNT] += 1
+    claim, conflicts = claims.claim(other_transfer, np.array([[2, 3]], np.uint16))
+    claim.release()
+    assert conflicts == {0: {0, 1}}
+    assert read_result(await response)["outcome"] == Outcome.POSTED
+    assert not claims.open and not claims.ids.claim_count
+
+
+async def test_an_id_that_recently_went_to_other_groups_takes_the_general_path(caller: ShortCaller) -> None:
+    transfer, earlier_groups = caller.cluster.pay(caller.payer, caller.payee), np.array([[2, 3]], np.uint16)
+    caller.cluster.router._posting._recent.check_and_record(transfers_to_rows([transfer], Texts())[0], earlier_groups)
+    call, _ = await caller.start(transfer)
+    assert caller.stages["hand_over"] == 1
+    call.cancel()
+
+
+async def test_a_post_without_an_outcome_is_handed_over_by_the_timer(
+    caller: ShortCaller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(short_cross_group, "HANDOVER_S", 0.0)
+    assert (await caller.post(caller.cluster.pay(caller.payer, caller.payee)))["outcome"] == Outcome.POSTED
+    assert caller.stages["hand_over"] == 1
 
 
 async def test_refusals_and_retries_are_reported_as_on_the_general_path(caller: ShortCaller) -> None:
@@ -119,7 +147,7 @@ async def test_refusals_and_retries_are_reported_as_on_the_general_path(caller: 
         for flags in (0, ResultFlag.REPLAYED):
             result = await caller.post(transfer)
             assert (result["outcome"], result["flags"]) == (outcome, flags)
-    assert caller.stages["_hand_over"] == 5
+    assert caller.stages["hand_over"] == 5
     assert await caller.cluster.balance(caller.payee) == 5
     assert caller.offer(caller.cluster.pay(caller.payer, caller.payee, 0)) is None
     assert caller.offer(caller.cluster.pay(caller.payer, caller.missing_payer)) is None
@@ -128,7 +156,7 @@ async def test_refusals_and_retries_are_reported_as_on_the_general_path(caller: 
 async def test_a_slow_lost_or_cancelled_step_moves_the_money_once(caller: ShortCaller) -> None:
     cluster = caller.cluster
     call, response = await caller.start(cluster.pay(caller.payer, caller.payee, 1))
-    cast(ShortCrossGroupPost, call)._hand_over()  # The timer fires while the RESERVE step is pending.
+    cast(ShortCrossGroupPost, call).hand_over()  # The timer fires while the RESERVE step is pending.
     assert read_result(await response).item()[2:4] == (Outcome.POSTED, 0)
 
     _, response = await caller.start(cluster.pay(caller.payer, caller.payee, 10))
@@ -151,6 +179,6 @@ async def test_a_fault_says_that_a_step_which_the_general_path_did_not_use_may_b
 
     call, response = await caller.start(caller.cluster.pay(caller.payer, caller.payee))
     monkeypatch.setattr(caller.cluster.router._posting, "_post_over_groups", reject)
-    cast(ShortCrossGroupPost, call)._hand_over()
+    cast(ShortCrossGroupPost, call).hand_over()
     fault = await response
     assert isinstance(fault, Fault) and fault.logged is Logged.UNKNOWN

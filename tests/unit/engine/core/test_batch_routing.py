@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from engine.core.batch_routing import are_unflagged_posts, locate_plain_posts, partition_unlinked
+from engine.core.batch_routing import AccountPairLocator, are_unflagged_posts, locate_plain_posts, partition_unlinked
 from engine.core.bounds import GROUPS_MAX, SLOTS
 from engine.core.cross_group.plan import locate_accounts
 from engine.core.records import CREDIT, DEBIT, LAST_WORD, Flag, Kind, Words
@@ -25,6 +25,15 @@ def test_plain_posts_are_located_like_any_other_transfers(version: int) -> None:
     rows.flags.writeable = False
     homes = locate_plain_posts(rows, GROUP_OF_SLOT, SEED, version)
     assert homes is not None and homes.tolist() == locate_accounts(rows, GROUP_OF_SLOT, SEED, version).tolist()
+
+
+@pytest.mark.parametrize("version", [LEGACY_HASH_VERSION, LEGACY_HASH_VERSION + 1])
+def test_a_pair_of_accounts_is_located_like_those_of_a_batch(version: int) -> None:
+    rows, locator = draw_posts(), AccountPairLocator()
+    expected = locate_accounts(rows, GROUP_OF_SLOT, SEED, version).tolist()
+    rows[0, DEBIT] = rows[1, CREDIT] = (1 << 64) - 1  # These two accounts are system-owned.
+    homes = [locator.locate(row.tobytes()[16:48], GROUP_OF_SLOT, SEED, version) for row in rows]
+    assert homes == [None, None, *expected[2:]]
 
 
 @pytest.mark.parametrize(

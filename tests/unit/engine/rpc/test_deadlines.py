@@ -3,7 +3,7 @@
 import asyncio
 from typing import Any, NamedTuple
 
-from engine.service.writing.deadlines import DeadlineWatch
+from engine.rpc.deadlines import DeadlineWatch
 from tests.simulation.virtual_loop import VirtualLoop
 
 

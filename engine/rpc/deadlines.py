@@ -7,10 +7,10 @@ from typing import Generic, Protocol, TypeVar
 
 
 class HasDeadline(Protocol):
-    """A submission of transfers or steps."""
+    """A submission of transfers or steps, or a request that a router is serving."""
 
     deadline_s: float
-    """The event loop time by which the caller needs a response."""
+    """The event loop time at which the submission expires."""
 
 
 Submission = TypeVar("Submission", bound=HasDeadline)
