@@ -24,6 +24,8 @@ from apps.gateway.schema_types import (
 
 TRANSFERS_PER_REQUEST_MAX: Final = 1000
 """Most transfers in a batch or chain, because other callers wait while the gateway converts them."""
+OTHER_CHAINS_MAX: Final = 15
+"""Most further chains in one refund, because each costs a lookup."""
 PAGE_ITEMS_MAX: Final = 1000
 STREAM_S_MAX: Final = 86_400
 
@@ -216,7 +218,8 @@ class NewPayment(TransferInput, kw_only=True):
     """A payment or hold that takes its amount from several accounts in order. The other fields apply to every leg."""
 
     sources: Annotated[list[Id], Meta(min_length=1, max_length=TRANSFERS_PER_REQUEST_MAX)]
-    """The accounts that pay, in order. A source without a `limit` pays all that is still unpaid."""
+    """The accounts that pay, in order. Each pays at most its available balance, even if it has no `limit`. The last
+    source pays the rest, so it goes below zero unless it has a `limit`."""
     credit: Id
     """The account that receives."""
     amount: Amount
@@ -229,13 +232,8 @@ class NewPayment(TransferInput, kw_only=True):
     """For `reserve`: seconds until the holds expire. 0 means never."""
 
 
-class NewPaymentRelease(Input, kw_only=True):
-    """A request to end a hold from several accounts."""
-
-    id: Id | None = None
-    """The id of this request, which makes it safe to resend. Required unless the `Idempotency-Key` header is sent."""
-    balances: bool = False
-    """Also return both accounts' balances right after each leg."""
+class NewPaymentRelease(TransferInput, kw_only=True):
+    """A request to end a hold from several accounts. The fields apply to every leg."""
 
 
 class NewPaymentCommit(NewPaymentRelease, kw_only=True):
@@ -271,17 +269,15 @@ class NewSplit(TransferInput, kw_only=True):
     """The account that receives the rest if the percentages add up to less than 100."""
 
 
-class NewRefund(Input, kw_only=True):
-    """A request to reverse every leg of a chain in the same proportion."""
+class NewRefund(TransferInput, kw_only=True):
+    """A request to reverse every leg of a chain in the same proportion. The other fields apply to every reversal."""
 
-    id: Id | None = None
-    """The id of this refund, which makes it safe to resend. Required unless the `Idempotency-Key` header is sent."""
     amount: Amount
     """The part to refund of the money that entered the chain."""
     refunded_before: Amount = "0"
     """The sum of the chain's earlier refunds. Send it so that rounding differences do not add up."""
-    balances: bool = False
-    """Also return both accounts' balances right after each reversal."""
+    other_chains: Annotated[list[Id], Meta(max_length=OTHER_CHAINS_MAX)] = []
+    """Any leg of each further chain of the same order, such as the split that followed a capture."""
 
 
 class PageQuery(Input, kw_only=True):

@@ -42,15 +42,38 @@ func (c *Client) ReserveFrom(ctx context.Context, sources []ID, reservation Tran
 // A source whose reservation has ended is skipped, but the commit is refused if it needs money that expired or was
 // released. For a source that pays nothing, Moved is the amount released, so do not add up Moved for a receipt.
 func (c *Client) CommitFrom(ctx context.Context, id, hold ID, amount Amount) ([]Result, error) {
-	if amount == nil {
-		return nil, invalid("amount", "amount is required; to commit the entire hold, pass All")
+	ctx, cancel := c.withDeadline(ctx)
+	defer cancel()
+	legs, err := c.NewCommitFrom(ctx, id, hold, amount)
+	if err != nil {
+		return nil, err
 	}
-	return c.endHold(ctx, id, hold, amount)
+	return c.PostChain(ctx, legs...)
 }
 
 // ReleaseFrom releases the open reservations of a hold from ReserveFrom. id is the release's own id.
 func (c *Client) ReleaseFrom(ctx context.Context, id, hold ID) ([]Result, error) {
-	return c.endHold(ctx, id, hold, nil)
+	ctx, cancel := c.withDeadline(ctx)
+	defer cancel()
+	legs, err := c.NewReleaseFrom(ctx, id, hold)
+	if err != nil {
+		return nil, err
+	}
+	return c.PostChain(ctx, legs...)
+}
+
+// NewCommitFrom looks up a hold and builds the legs of CommitFrom, but posts nothing. Set fields such as Metadata or
+// WithBalances on the legs, and pass them to PostChain. For a retry, call it again with the same id.
+func (c *Client) NewCommitFrom(ctx context.Context, id, hold ID, amount Amount) ([]Transfer, error) {
+	if amount == nil {
+		return nil, invalid("amount", "amount is required; to commit the entire hold, pass All")
+	}
+	return c.buildEnding(ctx, id, hold, amount)
+}
+
+// NewReleaseFrom is like NewCommitFrom, but builds the legs of ReleaseFrom.
+func (c *Client) NewReleaseFrom(ctx context.Context, id, hold ID) ([]Transfer, error) {
+	return c.buildEnding(ctx, id, hold, nil)
 }
 
 // holdPart is a reservation and the minor units to commit. Zero releases the reservation.
@@ -62,8 +85,9 @@ type holdPart struct {
 // allUnits stands for All in a holdPart. It must never be modified.
 var allUnits = new(big.Int).Sub(new(big.Int).Lsh(big.NewInt(1), 128), big.NewInt(1))
 
-// endHold commits an amount, or nothing if amount is nil. The Python client's sources.py explains the method.
-func (c *Client) endHold(ctx context.Context, id, hold ID, amount Amount) ([]Result, error) {
+// buildEnding returns the legs that commit an amount, or nothing if amount is nil, and release the rest. The Python
+// client's sources.py explains the method.
+func (c *Client) buildEnding(ctx context.Context, id, hold ID, amount Amount) ([]Transfer, error) {
 	ctx, cancel := c.withDeadline(ctx)
 	defer cancel()
 	reservations, err := c.GetChain(ctx, hold)
@@ -105,7 +129,7 @@ func (c *Client) endHold(ctx context.Context, id, hold ID, amount Amount) ([]Res
 			legs[index] = part.reservation.NewCommit(legID, Money{part.units, scale})
 		}
 	}
-	return c.PostChain(ctx, legs...)
+	return legs, nil
 }
 
 func checkHold(hold []*StoredTransfer) error {

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
 from contextlib import aclosing, suppress
+from dataclasses import replace
 from functools import partial
 from typing import Final, Unpack
 
@@ -240,6 +241,10 @@ class AsyncClient(Posting):
         amount: Amount = AMOUNT_ALL,
         *,
         id: Id | None = None,
+        code: int = 0,
+        reference: Reference = NO_ID,
+        description: str = "",
+        metadata: Mapping[str, str] = NO_METADATA,
         balances: bool = False,
         timeout_s: float | None = None,
     ) -> list[Result]:
@@ -251,25 +256,40 @@ class AsyncClient(Posting):
         A source that pays nothing is released, and its `Result.moved` is the amount released. Do not add up `moved`
         for a receipt: the captured amount is `amount`, or the sum over the COMMIT legs of `chain(results[0].id)`.
 
-        The method first looks the hold up, which needs the role `read`. Raises `NotFound` if it is unknown. A retry is
-        safe only with the same `id`.
+        `code`, `reference`, `description` and `metadata` apply to every leg. The method first looks the hold up, which
+        needs the role `read`. Raises `NotFound` if it is unknown. A retry is safe only with the same `id`.
         """
         deadline_s = self._deadline_s(timeout_s)
         reservations, earlier_attempt = await self._read_hold(hold, id, deadline_s)
         minor, _ = await self._resolve_amount(amount, reservations[0].transfer.ledger, deadline_s)
         legs = commit_legs(reservations, minor, id=id, earlier_attempt=earlier_attempt)
+        legs = [
+            replace(leg, code=code, reference=reference, description=description, metadata=metadata) for leg in legs
+        ]
         return await self.post_chain(legs, balances=balances, timeout_s=self._time_left_s(deadline_s))
 
     async def release_from(
-        self, hold: Id, *, id: Id | None = None, balances: bool = False, timeout_s: float | None = None
+        self,
+        hold: Id,
+        *,
+        id: Id | None = None,
+        code: int = 0,
+        reference: Reference = NO_ID,
+        description: str = "",
+        metadata: Mapping[str, str] = NO_METADATA,
+        balances: bool = False,
+        timeout_s: float | None = None,
     ) -> list[Result]:
         """Release a hold that `reserve_from` made, and return one `Result` per source that was still open.
 
-        The release is refused if no source is open. Raises as `commit_from`.
+        The release is refused if no source is open. The other arguments and the errors are those of `commit_from`.
         """
         deadline_s = self._deadline_s(timeout_s)
         reservations, earlier_attempt = await self._read_hold(hold, id, deadline_s)
         legs = release_legs(reservations, id=id, earlier_attempt=earlier_attempt)
+        legs = [
+            replace(leg, code=code, reference=reference, description=description, metadata=metadata) for leg in legs
+        ]
         return await self.post_chain(legs, balances=balances, timeout_s=self._time_left_s(deadline_s))
 
     async def _read_hold(

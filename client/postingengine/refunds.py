@@ -36,14 +36,16 @@ def refund_in_proportion(
     """Return the reversals that refund `amount` of a posted chain, for `post_chain`. Nothing is posted yet.
 
     `legs` are the chain's posts and commits in their original order, as you sent them or as `chain` returns them.
-    Releases are skipped. `amount` is part of the money that entered the chain, and every leg is reversed in that
-    proportion.
+    They may come from several chains, such as an order's capture and its later split. Releases are skipped. `amount` is
+    part of the money that entered the chain, and every leg is reversed in that proportion.
 
     The first reversal has `id`, and the other ids derive from it. A retry with the same arguments therefore refunds
     once, another refund under this id is a conflict, and `chain(id)` finds the refund.
 
     Pass the sum of the chain's earlier refunds as `refunded_before`, so that rounding differences do not add up.
     `Decimal` amounts need the ledger's number of decimal places as `scale`. Raises `InvalidItem`.
+
+    Each reversal has the reference of its original. To add metadata or flags, use `dataclasses.replace` on it.
     """
     originals = [original for leg in legs if (original := _read_original(leg, scale))]
     if len({original.ledger for original, _ in originals}) != 1:
@@ -71,7 +73,8 @@ def _read_original(leg: Transfer | StoredTransfer, scale: int | None) -> tuple[T
     """Return a leg's transfer and the minor units that it moved, or None for a release, which paid nothing."""
     transfer = leg.transfer if isinstance(leg, StoredTransfer) else leg
     if not isinstance(transfer, Transfer):
-        raise invalid(f"legs must be transfers or stored transfers; got a {type(leg).__name__}", "legs")
+        problem = f"legs must be transfers or stored transfers; got a {type(leg).__name__}"
+        raise invalid(f"{problem}. Pass the result of `chain` or `transfers`", "legs")
     if transfer.kind == Kind.RELEASE:
         return None
     if transfer.kind not in (Kind.POST, Kind.COMMIT):

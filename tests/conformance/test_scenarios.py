@@ -591,6 +591,55 @@ def test_a_capture_is_refunded_once_per_id_although_it_has_a_release(
     check_balance(driver, accounts.shop, "5.99")
 
 
+@pytest.mark.parametrize(
+    ("op", "fields", "debit_balances"),
+    [
+        ("commit_from", {}, ["0.00", "0.00", "5.00"]),
+        ("commit_from", {"amount": "4.00"}, ["0.00", "0.00", "9.00"]),
+        ("release_from", {}, ["3.00", "0.00", "10.00"]),
+    ],
+    ids=["commit-all", "commit-part", "release"],
+)
+def test_the_end_of_a_hold_carries_metadata_and_returns_balances(
+    driver: Driver,
+    accounts: Accounts,
+    sources: list[str],
+    observer: Client,
+    op: str,
+    fields: Json,
+    debit_balances: list[str],
+) -> None:
+    first, *_ = reserve_in_python(observer, sources, accounts.shop)
+    metadata = {"order": accounts.shop}
+    ending = {"id": str(new_id()), "hold": str(first.id), "balances": True, **fields}
+    for replayed in (False, True):
+        expected = [{"replayed": replayed, "debit_balance": balance} for balance in debit_balances]
+        check(driver.call(op, **ending, metadata=metadata), {"results": expected})
+    found = {stored.transfer.id for stored in observer.find_transfers(metadata=metadata)}
+    assert found == {leg.transfer.id for leg in observer.chain(uuid.UUID(ending["id"]))}
+    other_metadata = driver.call(op, **ending, metadata={"order": "another"})
+    assert list_outcomes(other_metadata) == {"ID_REUSED_WITH_DIFFERENT_REFERENCE"}
+
+
+def test_one_refund_covers_a_capture_and_its_later_split(
+    driver: Driver, accounts: Accounts, sources: list[str], observer: Client
+) -> None:
+    first, *_ = reserve_in_python(observer, sources, accounts.shop)
+    capture, *_ = observer.commit_from(first.id)
+    sellers = [new_id(), new_id()]
+    observer.create_accounts(Account(seller, "EUR") for seller in sellers).results()
+    escrow = uuid.UUID(accounts.shop)
+    _, share = observer.post_chain([Transfer(escrow, sellers[0], 600, "EUR"), Transfer(escrow, sellers[1], 200, "EUR")])
+    metadata = {"order": accounts.shop}
+    refund = {"id": str(new_id()), "leg": str(capture.id), "amount": "2.00", "refunded_before": "0"}
+    for replayed in (False, True):
+        response = driver.call("refund", **refund, other_chains=[str(share.id)], metadata=metadata)
+        expected = [{"replayed": replayed, "moved": moved} for moved in ("0.50", "1.50", "1.25", "0.75")]
+        check(response, {"results": expected})
+    assert [balance.posted for balance in observer.balances([escrow, *sellers])] == [0, 450, 150]
+    assert len(list(observer.find_transfers(metadata=metadata))) == len(expected)
+
+
 def test_searches_and_statements_continue_on_the_next_page(driver: Driver, accounts: Accounts) -> None:
     payments = [transfer(accounts.bank, accounts.alice, "0.01") for _ in range(MORE_THAN_A_PAGE)]
     for batch in (payments[:500], payments[500:]):

@@ -14,6 +14,7 @@ from apps.gateway.values import format_amount, format_id, parse_amount, parse_id
 from postingengine import (
     InvalidItem,
     Kind,
+    NotFound,
     Outcome,
     StoredTransfer,
     as_id,
@@ -48,16 +49,16 @@ async def refund_chain(call: Call, body: inputs.NewRefund) -> outputs.ChainRecei
     """Refund part of a chain in proportion.
 
     The id in the path can be that of any leg. Every leg is reversed in the same proportion, atomically and in reverse
-    order. Releases are skipped. The first reversal gets the request's id, from which the other ids derive. The request
-    also needs the `read` role.
+    order. Releases are skipped. If the order was paid and split in separate steps, name the other steps in
+    `other_chains`. The first reversal gets the request's id, from which the other ids derive. The request also needs
+    the `read` role.
     """
-    id, legs = call.choose_id(body.id), await read_decided_chain(call)
-    _require_refundable(legs)
+    id, legs = call.choose_id(body.id), await _read_order(call, body.other_chains)
     ledger = await call.session.ledger_by_number(int(legs[0].transfer.ledger))
     amount = parse_amount(body.amount, ledger, "amount")
     refunded_before = parse_amount(body.refunded_before, ledger, "refunded_before")
     reversals = refund_in_proportion(legs, amount, id=id, refunded_before=refunded_before)
-    postings = [Posting.from_transfer(reversal, ledger, wants_balances=body.balances) for reversal in reversals]
+    postings = [Posting.from_leg(reversal, ledger, body) for reversal in reversals]
     return await post_chain(call, postings, has_listed_legs=False)
 
 
@@ -80,16 +81,34 @@ def _divide(body: inputs.NewSplit, debit: bytes, amount: int) -> dict[bytes, int
         raise invalid_field("parts", f"cannot be used: {fault.message}") from None
 
 
-def _require_refundable(legs: list[StoredTransfer]) -> None:
+async def _read_order(call: Call, other_chains: list[str]) -> list[StoredTransfer]:
+    """Return the legs of the chain in the path and of the other chains, each leg once and in booking order."""
+    legs = await read_decided_chain(call, call.path_id)
+    _require_refundable(legs, legs[0], "transfer")
+    if not other_chains:
+        return legs
+    legs_by_id = {leg.transfer.id: leg for leg in legs}
+    for index, text in enumerate(other_chains):
+        field = f"other_chains[{index}]"
+        try:
+            other_legs = await read_decided_chain(call, parse_id(text, field))
+        except NotFound:
+            raise invalid_field(field, f"must be the id of a stored transfer; got {text!r}") from None
+        _require_refundable(other_legs, legs[0], field)
+        legs_by_id |= {leg.transfer.id: leg for leg in other_legs}
+    return sorted(legs_by_id.values(), key=lambda leg: leg.timestamp)
+
+
+def _require_refundable(legs: list[StoredTransfer], first_leg: StoredTransfer, field: str) -> None:
     for leg in legs:
         transfer = leg.transfer
         is_payment = leg.outcome is Outcome.POSTED and transfer.kind in (Kind.POST, Kind.COMMIT, Kind.RELEASE)
-        if not is_payment or transfer.ledger != legs[0].transfer.ledger:
+        if not is_payment or transfer.ledger != first_leg.transfer.ledger:
             message = (
                 "must belong to a chain of successful payments and commits in one ledger, but the leg "
                 f"{format_id(as_id(transfer.id))} is not: refund the legs with /v1/chains instead"
             )
-            raise invalid_field("transfer", message)
+            raise invalid_field(field, message)
 
 
 OPERATIONS: Final = (

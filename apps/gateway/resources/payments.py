@@ -35,7 +35,7 @@ async def create_payment(call: Call, body: inputs.NewPayment) -> outputs.ChainRe
     parties = Parties(sources[0], credit, await call.session.ledger_by_code(body.ledger))
     payment = prepare_posting(id, Kind[body.kind.upper()], parties, body, body.amount, expires_s=body.expires_after_s)
     legs = legs_from_sources(sources, payment.to_transfer())
-    return await _post_legs(call, legs, parties.ledger, wants_balances=body.balances)
+    return await _post_legs(call, legs, parties.ledger, body)
 
 
 async def commit_payment(call: Call, body: inputs.NewPaymentCommit) -> outputs.ChainReceipt:
@@ -48,7 +48,7 @@ async def commit_payment(call: Call, body: inputs.NewPaymentCommit) -> outputs.C
     id, (hold, ledger) = call.choose_id(body.id), await _read_hold(call)
     amount = AMOUNT_ALL if body.amount is None else parse_amount(body.amount, ledger, "amount")
     legs = commit_legs(hold, amount, id=id, earlier_attempt=await _read_earlier_attempt(call, id, hold))
-    return await _post_legs(call, legs, ledger, wants_balances=body.balances)
+    return await _post_legs(call, legs, ledger, body)
 
 
 async def release_payment(call: Call, body: inputs.NewPaymentRelease) -> outputs.ChainReceipt:
@@ -58,11 +58,11 @@ async def release_payment(call: Call, body: inputs.NewPaymentRelease) -> outputs
     """
     id, (hold, ledger) = call.choose_id(body.id), await _read_hold(call)
     legs = release_legs(hold, id=id, earlier_attempt=await _read_earlier_attempt(call, id, hold))
-    return await _post_legs(call, legs, ledger, wants_balances=body.balances)
+    return await _post_legs(call, legs, ledger, body)
 
 
 async def _read_hold(call: Call) -> tuple[list[StoredTransfer], Ledger]:
-    hold = await read_decided_chain(call)
+    hold = await read_decided_chain(call, call.path_id)
     first = hold[0].transfer
     if any(leg.transfer.kind is not Kind.RESERVE or leg.transfer.ledger != first.ledger for leg in hold):
         raise invalid_field("payment", 'must have been created with "kind": "reserve"')
@@ -77,8 +77,10 @@ async def _read_earlier_attempt(call: Call, id: bytes, hold: list[StoredTransfer
     return []
 
 
-async def _post_legs(call: Call, legs: list[Transfer], ledger: Ledger, *, wants_balances: bool) -> outputs.ChainReceipt:
-    postings = [Posting.from_transfer(leg, ledger, wants_balances=wants_balances) for leg in legs]
+async def _post_legs(
+    call: Call, legs: list[Transfer], ledger: Ledger, body: inputs.TransferInput
+) -> outputs.ChainReceipt:
+    postings = [Posting.from_leg(leg, ledger, body) for leg in legs]
     return await post_chain(call, postings, has_listed_legs=False)
 
 

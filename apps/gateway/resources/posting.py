@@ -78,22 +78,22 @@ class Posting(NamedTuple):
     wants_balances: bool
 
     @classmethod
-    def from_transfer(cls, transfer: Transfer, ledger: Ledger, *, wants_balances: bool) -> "Posting":
-        """Convert a transfer that the client has built from minor units."""
+    def from_leg(cls, transfer: Transfer, ledger: Ledger, body: inputs.TransferInput) -> "Posting":
+        """Convert a leg that the client has built from minor units, and add the request's optional fields to it."""
         return cls(
             as_id(transfer.id),
             transfer.kind,
             Parties(as_id(transfer.debit), as_id(transfer.credit), ledger),
             int(transfer.amount),
-            transfer.flags,
+            transfer.flags | _parse_flags(body),
             as_id(transfer.followed),
-            cast(bytes | str, transfer.reference),
-            transfer.code,
+            cast(bytes | str, transfer.reference) if body.reference is None else parse_reference(body.reference),
+            body.code,
             transfer.expires_after_s,
-            cast(int, transfer.effective_at),
-            transfer.description,
-            transfer.metadata,
-            wants_balances,
+            parse_time(body.effective_at, "effective_at"),
+            body.description or "",
+            body.metadata or _NO_METADATA,
+            body.balances,
         )
 
     def to_transfer(self) -> Transfer:
@@ -224,9 +224,9 @@ async def post_chain(call: Call, postings: list[Posting], *, has_listed_legs: bo
     return outputs.ChainReceipt(receipts, all(result.replayed for result in results))
 
 
-async def read_decided_chain(call: Call) -> list[StoredTransfer]:
-    """Read the chain in the path. Only a decided chain has final amounts, from which a retry derives the same legs."""
-    legs = await call.session.client.chain(call.path_id)
+async def read_decided_chain(call: Call, any_leg: bytes) -> list[StoredTransfer]:
+    """Read a leg's chain. Only a decided chain has final amounts, from which a retry derives the same legs."""
+    legs = await call.session.client.chain(any_leg)
     if any(leg.chain_state is ChainState.OPEN for leg in legs):
         raise request_error(503, "NOT_READY", "the chain has no outcome yet: resend the request later with the same id")
     return legs
@@ -384,9 +384,7 @@ def prepare_posting(
         raise invalid_field("amount", "is required", "FIELD_MISSING")
     else:
         amount = 0 if kind is Kind.RELEASE else AMOUNT_ALL
-    flags = Flag.KEEP_REST if keep_rest else Flag.NONE
-    for name in set(body.flags):
-        flags |= Flag[name.upper()]
+    flags = _parse_flags(body) | (Flag.KEEP_REST if keep_rest else Flag.NONE)
     return Posting(
         id,
         kind,
@@ -402,6 +400,13 @@ def prepare_posting(
         body.metadata or _NO_METADATA,
         body.balances,
     )
+
+
+def _parse_flags(body: inputs.TransferInput) -> Flag:
+    flags = Flag.NONE
+    for name in set(body.flags):
+        flags |= Flag[name.upper()]
+    return flags
 
 
 async def _post(call: Call, posting: Posting) -> outputs.Receipt:

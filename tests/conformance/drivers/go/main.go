@@ -42,13 +42,14 @@ type command struct {
 	}
 	RemainderTo        *pe.ID     `json:"remainder_to"`
 	RefundedBefore     pe.Decimal `json:"refunded_before"`
+	OtherChains        []pe.ID    `json:"other_chains"`
 	Servers            []string
 	Transfer, Original transferFields
 	Transfers          []transferFields
 	Count              int
 	Code               uint16
 	Since, At          time.Time
-	Refusals           bool
+	Refusals, Balances bool
 	Description        *string
 	Metadata           *pe.Metadata
 	AmountMin          string `json:"amount_min"`
@@ -134,8 +135,14 @@ func (c command) run(ctx context.Context) (object, error) {
 	case "reserve_from":
 		return formatChain(client.ReserveFrom(ctx, c.Sources, c.Transfer.parse()))
 	case "commit_from":
+		if c.Metadata != nil || c.Balances {
+			return c.postLegs(ctx)(client.NewCommitFrom(ctx, c.ID, c.Hold, c.amountOrAll()))
+		}
 		return formatChain(client.CommitFrom(ctx, c.ID, c.Hold, c.amountOrAll()))
 	case "release_from":
+		if c.Metadata != nil || c.Balances {
+			return c.postLegs(ctx)(client.NewReleaseFrom(ctx, c.ID, c.Hold))
+		}
 		return formatChain(client.ReleaseFrom(ctx, c.ID, c.Hold))
 	case "split":
 		return c.split(ctx)
@@ -168,15 +175,28 @@ func (c command) split(ctx context.Context) (object, error) {
 }
 
 func (c command) refund(ctx context.Context) (object, error) {
-	legs, err := client.GetChain(ctx, c.Leg)
-	if err != nil {
-		return nil, err
+	var legs []*pe.StoredTransfer
+	for _, anyLeg := range append([]pe.ID{c.Leg}, c.OtherChains...) {
+		chain, err := client.GetChain(ctx, anyLeg)
+		if err != nil {
+			return nil, err
+		}
+		legs = append(legs, chain...)
 	}
-	reversals, err := pe.RefundInProportion(c.ID, legs, pe.Decimal(c.Amount), c.RefundedBefore)
-	if err != nil {
-		return nil, err
+	return c.postLegs(ctx)(pe.RefundInProportion(c.ID, legs, pe.Decimal(c.Amount), c.RefundedBefore))
+}
+
+// postLegs returns a function that posts the result of a builder with the command's optional fields.
+func (c command) postLegs(ctx context.Context) func([]pe.Transfer, error) (object, error) {
+	return func(legs []pe.Transfer, err error) (object, error) {
+		if err != nil {
+			return nil, err
+		}
+		for index := range legs {
+			legs[index].Metadata, legs[index].WithBalances = c.metadata(), c.Balances
+		}
+		return formatChain(client.PostChain(ctx, legs...))
 	}
-	return formatChain(client.PostChain(ctx, reversals...))
 }
 
 func (c command) read(ctx context.Context) (object, error) {

@@ -143,16 +143,16 @@ class Commands:
     def reserve_from(self, transfer: Json, sources: list[str]) -> Json:
         return self.post_from(transfer, sources=sources, kind="reserve")
 
-    def commit_from(self, hold: str, **fields: str) -> Json:
+    def commit_from(self, hold: str, **fields: object) -> Json:
         return {"results": self._call(f"/v1/payments/{quote(hold, safe='')}/commit", fields)["transfers"]}
 
-    def release_from(self, hold: str, **fields: str) -> Json:
+    def release_from(self, hold: str, **fields: object) -> Json:
         return {"results": self._call(f"/v1/payments/{quote(hold, safe='')}/release", fields)["transfers"]}
 
     def split(self, **fields: object) -> Json:
         return {"results": self._call("/v1/splits", fields)["transfers"]}
 
-    def refund(self, leg: str, **fields: str) -> Json:
+    def refund(self, leg: str, **fields: object) -> Json:
         return {"results": self._call(f"/v1/transfers/{quote(leg, safe='')}/refunds", fields)["transfers"]}
 
     def commit(self, original: Json, **fields: str) -> Json:

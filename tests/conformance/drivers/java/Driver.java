@@ -73,7 +73,8 @@ public class Driver {
     TransferFields transfer, original;
     List<TransferFields> transfers;
     int count, code;
-    boolean refusals;
+    boolean refusals, balances;
+    @SerializedName("other_chains") List<String> otherChains = List.of();
     @SerializedName("amount_min") BigDecimal amountMin;
     @SerializedName("expires_after_s") long expiresAfterS;
     @SerializedName("timeout_ms") long timeoutMs;
@@ -110,12 +111,12 @@ public class Driver {
         case "chain" -> formatChain(() -> client.postChain(parseTransfers()));
         case "post_from" -> formatChain(() -> client.postFrom(sources, transfer.parse()));
         case "reserve_from" -> formatChain(() -> client.reserveFrom(sources, transfer.parse(), Duration.ZERO));
-        case "commit_from" -> formatChain(() ->
-            amount == null ? client.commitFrom(Ids.parse(id), hold) : client.commitFrom(Ids.parse(id), hold, amount));
-        case "release_from" -> formatChain(() -> client.releaseFrom(Ids.parse(id), hold));
+        case "commit_from" -> formatChain(this::commitFrom);
+        case "release_from" -> formatChain(() -> metadata != null || balances
+            ? postLegs(client.newReleaseFrom(Ids.parse(id), hold))
+            : client.releaseFrom(Ids.parse(id), hold));
         case "split" -> formatChain(() -> client.postChain(split()));
-        case "refund" -> formatChain(() -> client.postChain(
-            Refunds.inProportion(Ids.parse(id), client.getChain(Ids.parse(leg)), amount, refundedBefore)));
+        case "refund" -> formatChain(this::refund);
         case "balance" -> object("balance", client.getAccount(Ids.parse(account))
             .map(state -> object("posted", state.balance(), "available", state.available())).orElse(null));
         case "lookup" -> object("transfer", client.getTransfer(Ids.parse(id)).map(Driver::formatStored).orElse(null));
@@ -173,6 +174,27 @@ public class Driver {
         legs.add(Transfer.of(legId, Ids.parse(debit), Ids.parse(credit), part, ledger));
       });
       return legs;
+    }
+
+    List<Result> commitFrom() {
+      UUID ownId = Ids.parse(id);
+      if (metadata != null || balances) {
+        return postLegs(amount == null ? client.newCommitFrom(ownId, hold) : client.newCommitFrom(ownId, hold, amount));
+      }
+      return amount == null ? client.commitFrom(ownId, hold) : client.commitFrom(ownId, hold, amount);
+    }
+
+    List<Result> refund() {
+      List<StoredTransfer> legs = Stream.concat(Stream.of(leg), otherChains.stream())
+          .flatMap(anyLeg -> client.getChain(Ids.parse(anyLeg)).stream()).toList();
+      return postLegs(Refunds.inProportion(Ids.parse(id), legs, amount, refundedBefore));
+    }
+
+    /** Posts the legs of a builder with the command's optional fields. */
+    List<Result> postLegs(List<Transfer> legs) {
+      return client.postChain(legs.stream()
+          .map(built -> metadata == null ? built : built.withMetadata(metadata))
+          .map(built -> balances ? built.withBalances() : built).toList());
     }
 
     Map<String, Object> formatChain(Supplier<List<Result>> call) {

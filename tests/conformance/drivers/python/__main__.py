@@ -4,6 +4,7 @@ import json
 import sys
 import uuid
 from contextlib import closing
+from dataclasses import replace
 from datetime import UTC, datetime
 from decimal import Decimal
 from itertools import islice
@@ -122,12 +123,12 @@ class Commands:
         del transfer["debit"]
         return format_results(method([parse_id(source) for source in sources], **parse_transfer(transfer)))
 
-    def commit_from(self, id: str, hold: str, amount: str | None = None) -> Json:
+    def commit_from(self, id: str, hold: str, amount: str | None = None, **fields: Any) -> Json:
         part = Decimal(amount) if amount else AMOUNT_ALL
-        return format_results(self.client.commit_from(parse_id(hold), part, id=parse_id(id)))
+        return format_results(self.client.commit_from(parse_id(hold), part, id=parse_id(id), **fields))
 
-    def release_from(self, id: str, hold: str) -> Json:
-        return format_results(self.client.release_from(parse_id(hold), id=parse_id(id)))
+    def release_from(self, id: str, hold: str, **fields: Any) -> Json:
+        return format_results(self.client.release_from(parse_id(hold), id=parse_id(id), **fields))
 
     def split(self, id: str, debit: str, amount: str, ledger: str, parts: list[Json], **options: str) -> Json:
         order, shares = parse_id(id), {parse_id(part["credit"]): Decimal(part["share"]) for part in parts}
@@ -142,11 +143,12 @@ class Commands:
         ]
         return self._post_chain(legs)
 
-    def refund(self, id: str, leg: str, amount: str, refunded_before: str) -> Json:
-        legs, before = self.client.chain(parse_id(leg)), Decimal(refunded_before)
-        return self._post_chain(
-            refund_in_proportion(legs, Decimal(amount), id=parse_id(id), refunded_before=before, scale=SCALE)
-        )
+    def refund(self, id: str, leg: str, amount: str, refunded_before: str, **fields: Any) -> Json:
+        chains = [leg, *fields.pop("other_chains", ())]
+        legs = [stored for any_leg in chains for stored in self.client.chain(parse_id(any_leg))]
+        before = Decimal(refunded_before)
+        reversals = refund_in_proportion(legs, Decimal(amount), id=parse_id(id), refunded_before=before, scale=SCALE)
+        return self._post_chain([replace(reversal, **fields) for reversal in reversals])
 
     def _post_chain(self, legs: list[Transfer], **options: bool) -> Json:
         return format_results(self.client.post_chain(legs, **options))

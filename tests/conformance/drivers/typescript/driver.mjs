@@ -96,8 +96,10 @@ const commands = {
   chain: async ({ transfers }) => ({ results: await client.postChain(transfers.map(parseTransfer)) }),
   post_from: async ({ sources, transfer }) => ({ results: await client.postFrom(sources, parseTransfer(transfer)) }),
   reserve_from: async ({ sources, transfer }) => ({ results: await client.reserveFrom(sources, parseTransfer(transfer)) }),
-  commit_from: async ({ id, hold, amount }) => ({ results: await client.commitFrom(hold, { id, amount: amount && minorUnits(amount, SCALE) }) }),
-  release_from: async ({ id, hold }) => ({ results: await client.releaseFrom(hold, { id }) }),
+  async commit_from({ id, hold, amount, metadata, balances }) {
+    return { results: await client.commitFrom(hold, { id, amount: amount && minorUnits(amount, SCALE), metadata, balances }) };
+  },
+  release_from: async ({ id, hold, metadata, balances }) => ({ results: await client.releaseFrom(hold, { id, metadata, balances }) }),
   async split({ id, debit, amount, ledger, parts, by, remainder_to }) {
     const shares = parts.map(({ credit, share }) => [credit, share]);
     const amounts = (by === "shares" ? splitByShares : splitByPercentages)(minorUnits(amount, SCALE), shares, { remainderTo: remainder_to });
@@ -106,9 +108,11 @@ const commands = {
     });
     return { results: await client.postChain(legs) };
   },
-  async refund({ id, leg, amount, refunded_before }) {
+  async refund({ id, leg, amount, refunded_before, other_chains = [], metadata }) {
     const options = { id, refundedBefore: minorUnits(refunded_before, SCALE) };
-    return { results: await client.postChain(refundInProportion(await client.chain(leg), minorUnits(amount, SCALE), options)) };
+    const chains = await Promise.all([leg, ...other_chains].map((anyLeg) => client.chain(anyLeg)));
+    const reversals = refundInProportion(chains.flat(), minorUnits(amount, SCALE), options);
+    return { results: await client.postChain(reversals.map((reversal) => ({ ...reversal, metadata }))) };
   },
   async balance({ account }) {
     const [balance] = await client.balances([parseId(account)]);

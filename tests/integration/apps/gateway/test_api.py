@@ -308,6 +308,26 @@ def test_a_changed_split_or_refund_conflicts_and_errors_name_the_field(books: Bo
     assert books.balances() == ("95.00", "95.00")
 
 
+def test_a_refund_of_several_chains_takes_each_leg_once_and_in_booking_order(books: Books) -> None:
+    for id, debit, credit, amount in (("paid", "customer", "shop", "10"), ("passed-on", "shop", "bank", "8")):
+        accounts = {"debit": books.id(debit), "credit": books.id(credit)}
+        payment = {"id": books.id(id), "amount": amount, "ledger": "EUR", "reference": "order 7", **accounts}
+        books.post("/v1/transfers", payment)
+    path, refund = f"/v1/transfers/{books.id('passed-on')}/refunds", {"id": books.id("refund"), "amount": "5"}
+    unknown = books.post(path, refund | {"other_chains": [books.id("paid"), books.id("missing")]}, 400)
+    assert unknown["field"] == "other_chains[1]"
+
+    fields = {"code": 9, "description": "Returned goods", "flags": ["force"]}
+    chains = {"other_chains": [books.id("paid"), books.id("passed-on"), books.id("paid")]}
+    reversals = books.post(path, refund | fields | chains)["transfers"]
+    assert [leg["amount"] for leg in reversals] == ["4.00", "5.00"]
+    stored = books.get(f"/v1/transfers/{reversals[-1]['id']}")
+    assert {name: stored[name] for name in (*fields, "reference")} == fields | {"reference": "order 7"}
+
+    books.post(path, {"id": books.id("dispute"), "amount": "1", "reference": "dispute 3"})
+    assert books.get(f"/v1/transfers/{books.id('dispute')}")["reference"] == "dispute 3"
+
+
 def test_a_hold_from_several_sources_is_not_mistaken_for_its_first_source(books: Books) -> None:
     sources, hold = [books.id("customer"), books.id("bank")], books.id("hold")
     payment = {"id": hold, "kind": "reserve", "sources": sources, "credit": books.id("shop"), "ledger": "EUR"}

@@ -157,15 +157,32 @@ public final class PostingClient implements AutoCloseable {
    * released. A source that pays nothing reports the amount released as moved, so do not add up the results.
    */
   public List<Result> commitFrom(UUID id, UUID hold, BigDecimal part) {
-    if (Fields.required("amount", part).signum() <= 0) {
-      throw Fields.invalid("amount", "must be above zero", part);
-    }
-    return endHold(id, hold, part);
+    return endHold(id, hold, requireAboveZero(part));
   }
 
   /** Looks up a hold from {@link #reserveFrom}, and releases its open reservations. The id is the release's own id. */
   public List<Result> releaseFrom(UUID id, UUID hold) {
     return endHold(id, hold, BigDecimal.ZERO);
+  }
+
+  /**
+   * Looks up a hold and builds the legs of {@link #commitFrom(UUID, UUID)}, but posts nothing.
+   *
+   * <p>Add metadata or {@link Transfer#withBalances} to the legs, and pass them to {@link #postChain}. For a retry, call
+   * this method again with the same id.
+   */
+  public List<Transfer> newCommitFrom(UUID id, UUID hold) {
+    return buildEnding(id, hold, null, routers.newDeadline());
+  }
+
+  /** Like {@link #newCommitFrom(UUID, UUID)}, but the legs post only a part of the hold and release the rest. */
+  public List<Transfer> newCommitFrom(UUID id, UUID hold, BigDecimal part) {
+    return buildEnding(id, hold, requireAboveZero(part), routers.newDeadline());
+  }
+
+  /** Like {@link #newCommitFrom(UUID, UUID)}, but builds the legs of {@link #releaseFrom}. */
+  public List<Transfer> newReleaseFrom(UUID id, UUID hold) {
+    return buildEnding(id, hold, BigDecimal.ZERO, routers.newDeadline());
   }
 
   /** Reads an account with its balances. */
@@ -243,9 +260,20 @@ public final class PostingClient implements AutoCloseable {
 
   private List<Result> endHold(UUID id, UUID hold, BigDecimal amount) {
     Deadline deadline = routers.newDeadline();
+    return writes.postChain(buildEnding(id, hold, amount, deadline), deadline);
+  }
+
+  private List<Transfer> buildEnding(UUID id, UUID hold, BigDecimal amount, Deadline deadline) {
     List<StoredTransfer> reservations = reads.getChain(hold, deadline);
     List<StoredTransfer> earlierAttempt = Sources.hasChanged(reservations) ? findChain(id, deadline) : List.of();
-    return writes.postChain(Sources.buildEnding(id, reservations, amount, earlierAttempt), deadline);
+    return Sources.buildEnding(id, reservations, amount, earlierAttempt);
+  }
+
+  private static BigDecimal requireAboveZero(BigDecimal part) {
+    if (Fields.required("amount", part).signum() <= 0) {
+      throw Fields.invalid("amount", "must be above zero", part);
+    }
+    return part;
   }
 
   /** Returns the legs of a chain, or none for an unused id. */
