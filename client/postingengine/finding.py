@@ -90,7 +90,7 @@ def accounts_request(search: AccountSearch, ledger: int) -> ListAccountsRequest:
     require_known(search, AccountSearch, "a search for accounts")
     return ListAccountsRequest(
         ledger=whole(ledger, "ledger", LEDGER_MAX),
-        codes=[whole(code, "codes", CODE_MAX) for code in search.get("codes", ())],
+        codes=_check_codes(search.get("codes", ())),
         reference=_reference_filter(search.get("reference")),
         reference_text=_reference_text(search.get("reference")),
         name=search.get("name", ""),
@@ -111,7 +111,7 @@ def transfers_request(search: Search, ledger: int) -> ListTransfersRequest:
         ledger=whole(ledger, "ledger", LEDGER_MAX),
         metadata=check_metadata(search.get("metadata", NO_METADATA)),
         kinds=[f"TRANSFER_KIND_{Kind(kind).name}" for kind in search.get("kinds", ())],
-        codes=[whole(code, "codes", CODE_MAX) for code in search.get("codes", ())],
+        codes=_check_codes(search.get("codes", ())),
         from_time=time_ns(search.get("from_time", 0), "from_time"),
         to_time=time_ns(search.get("to_time", 0), "to_time"),
         amount_min=uint128(whole(amount_min, "amount_min", AMOUNT_MAX)),
@@ -126,6 +126,13 @@ def transfers_request(search: Search, ledger: int) -> ListTransfersRequest:
     if "side" in search:
         request.side = Side(search["side"])  # type: ignore[assignment]
     return request
+
+
+def _check_codes(codes: Iterable[int]) -> list[int]:
+    """Return the codes of a filter as a list. Raise `InvalidItem` unless they are a collection of valid codes."""
+    if not isinstance(codes, Iterable):
+        raise invalid(f"codes must be a list, such as [7]; got {codes!r}", "codes")
+    return [whole(code, "codes", CODE_MAX) for code in codes]
 
 
 def _reference_filter(reference: Reference | None) -> bytes:

@@ -226,6 +226,12 @@ def test_a_filter_that_there_is_not_is_no_filter_in_silence(client: Client, shop
         next(client.find_accounts(code=7))  # type: ignore[call-arg]
 
 
+def test_a_single_code_in_place_of_a_list_is_explained(client: Client) -> None:
+    for search in (client.find_transfers, client.find_accounts):
+        with pytest.raises(ValueError, match=r"codes must be a list, such as \[7\]; got 210"):
+            next(search(codes=210))  # type: ignore[arg-type]
+
+
 @pytest.mark.parametrize(
     "words",
     [
