@@ -39,6 +39,8 @@ from postingengine.v1.history_pb2 import GetTransferHistoryRequest, GetTransferH
 from postingengine.v1.posting_service_pb2 import (
     GetAccountsRequest,
     GetAccountsResponse,
+    GetChainRequest,
+    GetChainResponse,
     GetTransfersRequest,
     GetTransfersResponse,
     ListEntriesRequest,
@@ -274,7 +276,11 @@ class TransferDetails(NamedTuple):
     An element is None unless the transfer was refused for insufficient funds and those funds explain the refusal.
     """
     accounts: dict[bytes, AccountMessage]
-    """The payer and payee accounts that could be read, by id."""
+    """The payers and payees of the transfer and of the legs in `chain` that could be read, by id."""
+    chain: list[StoredTransfer]
+    """The first `SEARCH_RESULTS_MAX` legs of the transfer's chain, or none if it has no chain that could be read."""
+    chain_length: int
+    """The number of legs in the whole chain."""
     is_partial: bool
 
 
@@ -329,8 +335,7 @@ class PageQueries:
             if account.state.account.name
         ]
         accounts_by_id = {account.state.account.id: account for account in matches}
-        transfers_shown = [record.transfer for record in (*stored_transfers, *by_reference[0], *with_metadata)]
-        sides = {side for transfer in transfers_shown for side in (transfer.debit_account, transfer.credit_account)}
+        sides = _list_parties([*stored_transfers, *by_reference[0], *with_metadata])
         parties = readable_by(visitor, self.read_accounts(server, sides, is_partial=calls.is_partial))
         results = SearchResults(
             stored_transfers,
@@ -368,7 +373,7 @@ class PageQueries:
     def read_transfer(
         self, visitor: Visitor, server: Server, transfer_id: bytes, consistency: Consistency | None
     ) -> TransferDetails:
-        """Read a transfer and its history in each group."""
+        """Read a transfer, its chain and its history in each group."""
         calls = _ConcurrentCalls(self._pool, server, visitor, is_partial=consistency is not None)
         request = GetTransferHistoryRequest(id=transfer_id, consistency=consistency)
         wait_for_history = calls("GetTransferHistory", request, GetTransferHistoryResponse())
@@ -376,17 +381,16 @@ class PageQueries:
         stored_transfers = calls.extract_transfers(calls("GetTransfers", transfer_request, GetTransfersResponse())())
         if not stored_transfers and not calls.is_partial:
             raise NothingFound("nothing is stored under this id: the transfer never arrived")
-        sides = {
-            side
-            for record in stored_transfers
-            for side in (record.transfer.debit_account, record.transfer.credit_account)
-        }
+        is_leg = any(record.chain_state for record in stored_transfers)
+        legs = _read_chain(calls, transfer_id, consistency) if is_leg else []
+        shown_legs, sides = legs[:SEARCH_RESULTS_MAX], _list_parties(stored_transfers)
         history = wait_for_history()
         calls.is_partial |= bool(history.missing)
         funds = [funds_at_refusal(server, record, history, consistency) for record in stored_transfers]
-        return TransferDetails(
-            stored_transfers, history, funds, calls.read_accounts([side] for side in sides), calls.is_partial
-        )
+        accounts = calls.read_accounts([side] for side in sides)
+        if other_parties := _list_parties(shown_legs) - sides:
+            accounts |= readable_by(visitor, self.read_accounts(server, other_parties, is_partial=calls.is_partial))
+        return TransferDetails(stored_transfers, history, funds, accounts, shown_legs, len(legs), calls.is_partial)
 
     def read_account(
         self, visitor: Visitor, server: Server, account_id: bytes, until_ns: int, consistency: Consistency | None
@@ -493,6 +497,23 @@ class _ConcurrentCalls:
         """Return the accounts in a response, and record any unavailable group."""
         self.is_partial |= any(is_group_unavailable(result.fault) for result in response.accounts)
         return [result for result in response.accounts if result.HasField("state")]
+
+
+def _list_parties(records: Iterable[StoredTransfer]) -> set[bytes]:
+    return {side for record in records for side in (record.transfer.debit_account, record.transfer.credit_account)}
+
+
+def _read_chain(calls: _ConcurrentCalls, any_leg: bytes, consistency: Consistency | None) -> list[StoredTransfer]:
+    """Return the legs of a chain, or none if they cannot be read.
+
+    A failure must not hide the leg itself, which the visitor may read even if another leg is in a forbidden ledger.
+    """
+    request = GetChainRequest(id=any_leg, consistency=consistency)
+    try:
+        response = calls("GetChain", request, GetChainResponse())(NAME_LOOKUP_TIMEOUT_S if calls.is_partial else None)
+    except EngineStopped:
+        return []
+    return list(response.legs)
 
 
 def _find_by_word(

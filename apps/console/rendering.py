@@ -166,6 +166,17 @@ def _describe_outcome(stored: StoredTransfer) -> tuple[str, str]:
     return ENDED_RESERVATION_TEXTS.get(reservation_state_name(stored)) or POSTED_TEXTS[kind_name(stored)]
 
 
+def _get_payer_and_payee(stored: StoredTransfer) -> tuple[bytes, bytes]:
+    """Return a transfer's accounts in the direction of its money. A reversal stores them in the original's order."""
+    debit, credit = stored.transfer.debit_account, stored.transfer.credit_account
+    return (credit, debit) if kind_name(stored) == "REVERSE" else (debit, credit)
+
+
+def _name_account_roles(event: TransferEvent) -> tuple[str, str]:
+    """Return the roles of the debit account and of the credit account in a step of a transfer's history."""
+    return ("payee", "payer") if event.kind == EventKind.EVENT_KIND_REVERSE else ("payer", "payee")
+
+
 def _humanize(name: str) -> str:
     return name.replace("_", " ").lower()
 
@@ -184,7 +195,9 @@ def _describe_step(event: TransferEvent) -> str:
 
 
 def _format_time(time_ns: int) -> str:
-    return format_timestamp(time_ns - time_ns % (1000 * NS_PER_US)).replace("T", " ").replace("000Z", "")
+    """Format a time in UTC with milliseconds, or as a date if it is midnight."""
+    text = format_timestamp(time_ns - time_ns % (1000 * NS_PER_US)).replace("T", " ")
+    return text.removesuffix("000Z") if "." in text else text.replace("Z", ".000")
 
 
 def _format_measurement(value: float, unit: str) -> str:
@@ -206,6 +219,7 @@ FILTERS: Final = {
     "number": format_number,
     "on_side": lambda balance, side: on_side(to_minor_units(balance), side),
     "outcome": _event_outcome_label,
+    "payer_and_payee": _get_payer_and_payee,
     "peer": lambda name: name.removeprefix("ipv4:"),
     "percent": lambda value: _format_measurement(value, " %"),
     "rate": lambda value: _format_measurement(value, "/s"),
@@ -213,6 +227,7 @@ FILTERS: Final = {
     "reservation": lambda one: _humanize(reservation_state_name(one)),
     "reserved_in": reserved_amounts,
     "reversed_not_told": explain_unknown_reversed_amount,
+    "roles": _name_account_roles,
     "seconds": format_duration,
     "sentence": lambda text: text[:1].upper() + text[1:],
     "time": _format_time,
