@@ -718,9 +718,8 @@ def _group_problems(groups: tuple[GroupConfig, ...]) -> Iterator[str]:
         yield f"slots: {error}"
 
 
-def _address_problems(config: ClusterConfig) -> Iterator[str]:
-    if len(config.routers) > ROUTERS_MAX:
-        yield f"routers must list at most {ROUTERS_MAX} routers"
+def list_listening_addresses(config: ClusterConfig) -> list[str]:
+    """Return every address on which a router or replica listens, including duplicates."""
     router_addresses = ((router.grpc, router.link, metrics_address(router), router.tokens) for router in config.routers)
     addresses = [
         address for process_addresses in router_addresses for address in process_addresses if address is not None
@@ -729,6 +728,13 @@ def _address_problems(config: ClusterConfig) -> Iterator[str]:
         for replica in group.replicas:
             process_addresses = (replica.peer, replica.grpc, replica.link, replica.callers, metrics_address(replica))
             addresses += [address for address in process_addresses if address is not None]
+    return addresses
+
+
+def _address_problems(config: ClusterConfig) -> Iterator[str]:
+    if len(config.routers) > ROUTERS_MAX:
+        yield f"routers must list at most {ROUTERS_MAX} routers"
+    addresses = list_listening_addresses(config)
     for address in addresses:
         try:
             split_address(address)

@@ -14,7 +14,7 @@ from cli.cluster.children import SupervisedProcess
 from cli.cluster.fork_server.client import Host
 from cli.cluster.supervisor import POLL_INTERVAL_S, READY_S_MAX, Announce, Supervisor
 from cli.gateway import find_routers
-from engine.config import ClusterConfig, split_address
+from engine.config import ClusterConfig, list_listening_addresses, split_address
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.process.new_groups import only_adds_groups
 from engine.rpc.security.certificates import CONSOLE, certificate_paths
@@ -38,6 +38,7 @@ class GatewaySupervisor(Supervisor):
         """Prepare the cluster and a gateway on `port`. Raises `EngineStopped` if the gateway could not serve."""
         super().__init__(config, config_path, logs, announce, hosts)
         self._gateway_address = f"{LOOPBACK}:{port}"
+        self._require_own_port(config)
         self._gateway = self._build_gateway(config)
 
     @property
@@ -73,7 +74,14 @@ class GatewaySupervisor(Supervisor):
 
     async def _validate_new_config(self, config: ClusterConfig) -> None:
         find_routers(config)
+        self._require_own_port(config)
         await super()._validate_new_config(config)
+
+    def _require_own_port(self, config: ClusterConfig) -> None:
+        """Raise `EngineStopped` if cluster.yml uses the gateway's address, which may still be free at this point."""
+        if self._gateway_address in list_listening_addresses(config):
+            message = f"cluster.yml gives {self._gateway_address} to a router or replica: pass another port to --http"
+            raise EngineStopped(ExitCode.ADDRESS_IN_USE, message)
 
     async def _apply_config(self, config: ClusterConfig) -> SupervisedProcess | None:
         """Apply a configuration, and then restart the gateway with the new routers and the installed version."""
