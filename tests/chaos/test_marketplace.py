@@ -52,7 +52,7 @@ def plan_order(number: int) -> Order:
     rng = random.Random(number)
     sales = {"seller:ann": rng.randint(500, 5000), "seller:ben": rng.randint(4, 3000)}
     authorized, tip = sum(sales.values()) + rng.randint(0, 900), rng.randint(1, 700)
-    promo = (1, rng.randint(2, 500), authorized + 50)[number % 3]
+    promo = (1, rng.randint(2, 500), authorized + 350)[number % 3]
     shortfall = max(authorized - promo, 0)
     cash = max({0: shortfall - 1, 1: shortfall + tip - 1}.get(number % 8, shortfall + tip + rng.randint(0, 900)), 1)
     refund, extra_purchase = rng.randint(1, sum(sales.values())), rng.randint(1, 3000)
@@ -152,3 +152,7 @@ def test_the_recipe_gives_identical_results_on_one_group_and_on_three_although_a
         from_promo = min(order.promo, order.authorized)
         parts = [from_promo, order.authorized - from_promo] if order.promo + order.cash >= order.authorized else [0, 0]
         assert [moved for _, _, moved, _ in steps["authorize"]] == parts
+        if any(parts):
+            spare_amounts = order.promo - parts[0], order.cash - parts[1]
+            assert (steps["tip"][0][1] is Outcome.POSTED) == (max(spare_amounts) >= order.tip), order
+    assert any(order.cash < order.tip <= order.promo - order.authorized for order in orders), "credit paid no tip"
