@@ -36,7 +36,13 @@ from engine.core.apply_steps import StagedSteps, apply_staged_steps, build_step_
 from engine.core.batch_io import RESULT_DTYPE, BatchResult, StepBatchResult
 from engine.core.cross_group.states import State, Step
 from engine.core.cross_group.step_record import STEP_AMOUNT, StepRecord, StepsDecodeError, decode_steps
-from engine.core.cross_group.step_responses import ON_RECORD, STEP_RESERVATION, STEP_RESPONSE, StepResponses
+from engine.core.cross_group.step_responses import (
+    ON_RECORD,
+    OTHER_TRANSACTION,
+    STEP_RESERVATION,
+    STEP_RESPONSE,
+    StepResponses,
+)
 from engine.core.cross_group.step_summary import StepSummary, summarize_steps
 from engine.core.id_claims import ClaimResults, decode_claims
 from engine.core.ledger_state import LedgerState
@@ -868,11 +874,14 @@ class StateMachine:
         return applied.results
 
     def _report_retried_steps(self, steps: npt.NDArray[np.void], responses: StepResponses, log_index: int) -> None:
-        """Notify the retry callbacks of the prepare (RESERVE) and DECIDE requests that were given a stored outcome."""
+        """Notify the retry callbacks of the prepare (RESERVE) and DECIDE requests that were given a stored outcome.
+
+        A response that reports another transaction, such as the chain of an original transfer, is not a retry.
+        """
         step_responses = responses.entries
         is_retry = (
             np.isin(steps["step"], _OPENING_STEPS)
-            & (step_responses["flags"] & ON_RECORD != 0)
+            & (step_responses["flags"] & (ON_RECORD | OTHER_TRANSACTION) == ON_RECORD)
             & (step_responses["state"] != State.NONE)
         )
         if is_retry.any():

@@ -156,6 +156,24 @@ async def test_retries_are_told_with_who_asked_again_and_when(cluster: Running) 
         assert "REPEATED" not in [step for _, _, step in named(unasked)], "an older caller does not know it"
 
 
+async def test_a_commit_of_a_leg_is_not_listed_as_a_retry_of_its_chain(cluster: Running) -> None:
+    """The router first assumes that the leg is unlinked, and a group corrects it by returning the stored chain."""
+    (alice, shop), (bob,) = cluster.accounts(0, 2), cluster.accounts(1, 1)
+    holds = [
+        cluster.pay(alice, bob, 5, kind=RESERVE, flags=[TransferFlag.TRANSFER_FLAG_LINKED]),
+        cluster.pay(bob, shop, 7, kind=RESERVE),
+    ]
+    assert await cluster.post(*holds) == [1, 1]
+    for hold in holds:
+        commit = cluster.pay(hold.debit_account, hold.credit_account, 2, kind=COMMIT, followed=hold.id)
+        assert await cluster.post(commit) == [1]
+    for hold in holds:
+        await history(cluster, hold.id, 6)
+        request = GetTransferHistoryRequest(id=hold.id, with_repeats=True)
+        response = await cluster.node.posting.GetTransferHistory(request, timeout=WAIT_S)
+        assert "REPEATED" not in [step for _, _, step in named(response)]
+
+
 async def test_what_is_told_is_proven_by_the_journal_offline(tmp_path: Path) -> None:
     alice, bob = identity(1), identity(2)
     async with running_node(one_group(tmp_path)) as node:
