@@ -22,7 +22,7 @@ from engine.service.metadata_gate import MetadataCheckingBatcher
 from engine.service.writing.batcher import AnyStepSubmission
 from engine.service.writing.submission import Caller, Submission
 from engine.storage.cold.cold_storage import PARALLEL_CHUNKS, ColdStorage
-from engine.storage.cold.needs import Request, find_chunks_to_thaw, is_independent_of_journal, mask_cold_rows
+from engine.storage.cold.needs import Request, SingleTransferCheck, find_chunks_to_thaw, mask_cold_rows
 from engine.storage.cold.records import Chunk, ColdChange, ReleaseCopies, encode_cold_record, split_into_pieces
 from engine.storage.state_machine import StateMachine
 
@@ -47,7 +47,7 @@ class ThawingBatcher(MetadataCheckingBatcher):
     def __init__(self, storage: ColdStorage, machine: StateMachine, *arguments: Any, **options: Any) -> None:
         """Take the arguments of `Batcher` after `machine`."""
         super().__init__(*arguments, **options)
-        self._storage, self._machine = storage, machine
+        self._storage, self._machine, self._single_check = storage, machine, SingleTransferCheck(machine)
         self._thaws: dict[Chunk, asyncio.Task[None]] = {}
         self._thaw_slots = asyncio.Semaphore(PARALLEL_CHUNKS)
         self._requests: dict[object, Fault | None] = {}
@@ -97,10 +97,9 @@ class ThawingBatcher(MetadataCheckingBatcher):
 
     def may_need_thaw(self, row: bytes) -> bool:
         """Return whether a single transfer may need a cold chunk, and must therefore avoid the short path."""
-        machine = self._machine
-        if not machine.store.cold.state.end.position:
+        if not self._machine.store.cold.state.end.position:
             return False
-        return not self.applier.check_at_once(partial(is_independent_of_journal, machine, row))
+        return not self.applier.check_at_once(partial(self._single_check.is_independent_of_journal, row))
 
     def fail_queued(self, fault: Fault) -> None:
         """Fail the queued requests, and those that wait for a thaw, whose earlier checks are just as outdated."""

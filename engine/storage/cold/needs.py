@@ -15,6 +15,7 @@ from engine.core.records import (
     FOLLOWED,
     ID,
     LAST_WORD,
+    RECORD_BYTES,
     Kind,
     Words,
     as_words,
@@ -61,11 +62,19 @@ def find_chunks_to_thaw(machine: StateMachine, request: Request, thawed_after: i
     return []
 
 
-def is_independent_of_journal(machine: StateMachine, row: bytes) -> bool:
-    """Return whether a single transfer has a new id and no original. Call this on the apply thread."""
-    if row[_KIND_OFFSET] in DEPENDENT_KINDS:
-        return False
-    return not len(machine.loader.ids.find_ids(as_words(bytearray(row))[:, ID : ID + 2]).key_indexes)
+class SingleTransferCheck:
+    """Recognizes the single transfers that need no journal row, without allocating arrays."""
+
+    def __init__(self, machine: StateMachine) -> None:
+        self._machine, self._buffer, self._keys = machine, bytearray(RECORD_BYTES), np.zeros(1, np.uint64)
+        self._rows = as_words(self._buffer)
+
+    def is_independent_of_journal(self, row: bytes) -> bool:
+        """Return true only if a transfer has a new id and no original. Call this on the apply thread."""
+        self._buffer[:] = row
+        return row[_KIND_OFFSET] not in DEPENDENT_KINDS and self._machine.loader.ids.is_certainly_new(
+            self._rows, self._keys
+        )
 
 
 def mask_cold_rows(machine: StateMachine, rows: Words, thawed_after: int) -> npt.NDArray[np.bool_]:
