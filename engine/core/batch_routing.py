@@ -3,6 +3,7 @@
 Each loop replaces a dozen NumPy calls, whose overhead would otherwise dominate the cost of a small batch.
 """
 
+from collections.abc import Callable
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -84,7 +85,7 @@ class AccountPairLocator:
         self._row, self._homes = np.zeros((1, RECORD_WORDS), np.uint64), np.zeros((1, 2), np.uint16)
         self._row[0, LAST_WORD] = _PLAIN_POST
         self._accounts, self._groups = self._row[0, DEBIT : CREDIT + 2].data.cast("B"), self._homes[0].data
-        self._locate = skip_type_checks(_locate_plain_posts)
+        self._locate: Callable[..., bool] = skip_type_checks(_locate_plain_posts)  # Converts the Python integers.
 
     def locate(
         self, accounts: bytes, group_of_slot: npt.NDArray[np.uint16], seed: int, placement_hash: int
