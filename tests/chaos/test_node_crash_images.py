@@ -9,6 +9,7 @@ import asyncio
 import os
 import random
 import shutil
+import signal
 import time
 from collections.abc import Iterator
 from functools import partial
@@ -23,8 +24,10 @@ from engine.core.bounds import BATCH_TRANSFERS_MAX
 from engine.core.outcomes import Outcome
 from engine.core.records import Kind, as_records
 from engine.exit_codes import EngineStopped
+from engine.failpoints import FAILPOINT_VARIABLE, Failpoint
 from engine.replication.single_replica_log import SingleLogLimits, SingleReplicaLog
 from engine.replication.wal.segment_format import LogOwner as LogIdentity
+from engine.service.background_tasks import cancel_and_wait
 from engine.storage.batch_loader import BatchLoader
 from engine.storage.cold.cold_storage import ColdStorage
 from engine.storage.folder import FolderIdentity, open_folder
@@ -32,7 +35,7 @@ from engine.storage.recovery import StoreLimits, open_state_machine
 from engine.storage.state_machine import StateMachine
 from engine.storage.verify.verify import verify
 from tests.chaos.mixed_cluster import MixedCluster
-from tests.support.cold_history import enable_cold_history, list_metrics_addresses, wait_for_metric
+from tests.support.cold_history import WAIT_S_MAX, enable_cold_history, list_metrics_addresses, wait_for_metric
 from tests.support.processes.caller import Books, Caller
 from tests.support.processes.calls import HEAL_S_MAX
 from tests.support.processes.cluster import Cluster
@@ -71,6 +74,32 @@ async def test_a_power_cut_while_history_moves_loses_nothing(cluster: Cluster, t
     cluster.read()
     enable_cold_history(cluster, location=str(cluster.folder / "cold"))
     await check_power_cuts(cluster, tmp_path, is_single=True, images=3 * IMAGES)
+
+
+@pytest.mark.parametrize("point", [point for point in Failpoint if point.startswith("cold")])
+async def test_a_power_cut_after_each_step_of_a_move_loses_nothing(
+    cluster: Cluster, tmp_path: Path, point: str
+) -> None:
+    """Cold storage is a folder on the disk that fails, so an object that was not synced is lost too."""
+    (replica,), recorder = cluster.replicas, build_recorder(tmp_path)
+    disk, image = cluster.data_folder(replica).parent, tmp_path / "image"
+    (disk / "cold").mkdir(parents=True)
+    cluster.read()
+    enable_cold_history(cluster, location=str(disk / "cold"), move_rows_min=200)
+    cluster.start(replica, environment=recorder.environment(disk) | {FAILPOINT_VARIABLE: f"{point}:2"})
+    cluster.start("router")
+    process, caller = cluster.running[replica], Caller(cluster.router, seed=SEED)
+    await caller.create_accounts()
+    load = asyncio.create_task(caller.post_until(asyncio.Event(), tasks=1, batch=2))
+    assert await asyncio.to_thread(process.wait, WAIT_S_MAX) == -signal.SIGKILL
+    await cancel_and_wait(load)
+    recording = recorder.read(process.pid, disk)
+    config, cut_ns = cluster.config | {"cold_history": {"location": str(image / "cold")}}, recording.ended_ns + 1
+    for seed in range(IMAGES // 2):
+        (image / "cold").mkdir(parents=True)
+        recording.rebuild(image, cut_ns, seed)
+        assert await start_and_check(image / replica, config, replica, caller.books, cut_ns, f"image {seed}")
+        shutil.rmtree(image)
 
 
 async def test_a_short_write_without_a_sync_is_found(cluster: MixedCluster, tmp_path: Path) -> None:
