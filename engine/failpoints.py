@@ -53,6 +53,8 @@ class Failpoint(StrEnum):
     COLD_AFTER_RELEASE_LOGGED = "cold-after-release-logged"
     COLD_BEFORE_BLOCKS_DROPPED = "cold-before-blocks-dropped"
     COLD_AFTER_BLOCKS_DROPPED = "cold-after-blocks-dropped"
+    COLD_AFTER_RUN_WRITTEN = "cold-after-run-written"
+    COLD_AFTER_RUN_DROPPED = "cold-after-run-dropped"
 
 
 class _ArmedFailpoint:

@@ -22,7 +22,7 @@ def shrink(folder: Path) -> None:
     from engine.storage.snapshot import shrink_store
 
     old_bytes, new_bytes = shrink_store(folder)
-    click.echo(f"the store had {old_bytes / 1e6:,.1f} MB, and now has {new_bytes / 1e6:,.1f} MB")
+    click.echo(f"the store and read models had {old_bytes / 1e6:,.1f} MB, and now have {new_bytes / 1e6:,.1f} MB")
 
 
 @click.command("repair-cold")

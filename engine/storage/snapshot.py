@@ -13,7 +13,7 @@ import contextlib
 import logging
 import os
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import IO, Final, NamedTuple
@@ -29,12 +29,14 @@ from engine.storage.environment import (
     DATABASES_MAX,
     STATE_DATABASE,
     CopyEnvironment,
+    data_file_bytes,
     translate_storage_errors,
 )
 from engine.storage.files import sync_descriptor, sync_folder
 from engine.storage.folder import DataFolder, FolderIdentity, open_existing
 from engine.storage.journal.journal import JournalHead, StoreOrigin, read_head, write_origin
 from engine.storage.store import MAP_BYTES_SPARE, Store
+from engine.storage.views.run_store import ViewStore
 
 LOG: Final = logging.getLogger(__name__)
 
@@ -203,6 +205,7 @@ def _install_views(snapshot: IO[bytes], info: SnapshotInfo, folder: DataFolder, 
             views.write(snapshot.read())
             snapshot.truncate(store_bytes + offset)
         views.flush()
+        _copy_ownership(os.fstat(snapshot.fileno()), temporary_path)
         sync_descriptor(views.fileno(), temporary_path)
     folder.views.mkdir(exist_ok=True)
     temporary_path.replace(folder.views / DATA_FILE)
@@ -224,7 +227,7 @@ def _assign_to_new_group(data_file: Path, lineage: tuple[int, ...]) -> None:
 
 
 def shrink_store(path: Path) -> tuple[int, int]:
-    """Replace a stopped replica's store with its own snapshot, and return the store's sizes before and after.
+    """Replace a stopped replica's store and read models with their own snapshot, and return the old and new size.
 
     Raises `EngineStopped`.
     """
@@ -232,15 +235,31 @@ def shrink_store(path: Path) -> tuple[int, int]:
         if folder.identity is None or not (folder.store / DATA_FILE).exists():
             raise EngineStopped(ExitCode.DATA_MISSING, f"{path} holds no store: name the data folder of one replica")
         old_file, copy = (folder.store / DATA_FILE).stat(), path / SNAPSHOT_FOLDER / "shrunk"
-        with Store(folder.store, readonly=True) as store:
+        with Store(folder.store, readonly=True) as store, _open_views_copy(folder.views) as copy_views:
             message = f"no history has left {path} for cold storage yet, so there is no space to free"
             require(store.cold.hot_start.position > 0, ExitCode.REFUSED, message)
             copy.parent.mkdir(exist_ok=True)
-            write_snapshot(store, folder.identity, copy)
-        copy.chmod(old_file.st_mode)
-        if not os.geteuid():  # The replica could not open a file that belongs to root.
-            os.chown(copy, old_file.st_uid, old_file.st_gid)
-        return old_file.st_size, install_snapshot(copy, folder, folder.identity).data_bytes
+            write_snapshot(store, folder.identity, copy, copy_views=copy_views)
+        _copy_ownership(old_file, copy)
+        old_bytes = data_file_bytes(folder.store) + data_file_bytes(folder.views)
+        install_snapshot(copy, folder, folder.identity)
+        return old_bytes, data_file_bytes(folder.store) + data_file_bytes(folder.views)
+
+
+@contextlib.contextmanager
+def _open_views_copy(folder: Path) -> Iterator[CopyEnvironment | None]:
+    if not (size := data_file_bytes(folder)):
+        yield None
+        return
+    views = ViewStore(folder, map_bytes_max=size + MAP_BYTES_SPARE, readonly=True)
+    with contextlib.closing(views), views.open_copy() as copy_views:
+        yield copy_views
+
+
+def _copy_ownership(original: os.stat_result, path: Path) -> None:
+    path.chmod(original.st_mode)
+    if not os.geteuid():  # The replica could not open a file that belongs to root.
+        os.chown(path, original.st_uid, original.st_gid)
 
 
 _DAMAGED_MESSAGE: Final = "snapshot {} is damaged: discard it and fetch another"

@@ -4,6 +4,7 @@ import asyncio
 import json
 import re
 import shutil
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -13,9 +14,9 @@ from engine.core.log_record import read_format_version
 from engine.storage.archive.manifest import read_manifest
 from engine.storage.archive.reader import read_blocks
 from engine.storage.journal.block import decode_block
-from postingengine import AccountUpdate, Client, Outcome
+from postingengine import AccountUpdate, Client, Outcome, new_id
 from tests.release import requests, second, third
-from tests.support.cold_history import enable_cold_history, list_metrics_addresses, wait_for_metric
+from tests.support.cold_history import WAIT_S_MAX, enable_cold_history, list_metrics_addresses, wait_for_metric
 from tests.support.ports import LOOPBACK, free_address
 from tests.support.processes.backed_up_cluster import restored
 from tests.support.processes.cluster import Cluster
@@ -39,11 +40,22 @@ def opened(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Opened]:
         found[0].start(*found[0].nodes, "router")
         if request.param == "cold":
             asyncio.run(wait_for_metric(list_metrics_addresses(found[0]), "cold_dropped_rows", 10))
+            move_read_models(found[0])
         return found[0]
 
     yield start
     for one in found:
         one.close()
+
+
+def move_read_models(cluster: Cluster) -> None:
+    """Append refused transfers until the view run with the release's entries has moved, which needs a later row."""
+    deadline_s = time.monotonic() + WAIT_S_MAX
+    with Client(cluster.router) as client:
+        while not any(cluster.folder.glob("cold/*/group-0/views/*/*.zst")):
+            assert time.monotonic() < deadline_s, cluster.outputs()
+            assert not client.post(new_id(), new_id(), 1, ledger=1, id=new_id()).posted
+            time.sleep(0.1)
 
 
 def require_sound(cluster: Cluster) -> None:

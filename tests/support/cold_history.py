@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+import time
 from collections.abc import Iterable
 from typing import Any, Literal
 
@@ -12,6 +13,7 @@ from engine.storage.cold.cold_storage import ColdStorage
 from engine.storage.cold.moves import find_movable_end, list_droppable_chunks, pack_next_object, plan_drop
 from engine.storage.cold.records import AddObject, ColdChange, ReleaseCopies, encode_cold_record
 from engine.storage.state_machine import StateMachine
+from engine.storage.views.views import Views
 from tests.support.metrics_scrape import figures
 from tests.support.ports import free_address
 from tests.support.processes.cluster import Cluster
@@ -28,6 +30,8 @@ class MemoryObjects:
     def __init__(self) -> None:
         self.objects: dict[str, bytes] = {}
         self.behavior: Behavior = "works"
+        self.garbled_folder: str | None = None
+        """A part of the names of the objects that are returned with a wrong bit."""
         self.reads = 0
         self._resumed = threading.Event()
 
@@ -46,7 +50,8 @@ class MemoryObjects:
         if self.behavior == "forgets" or name not in self.objects:
             raise FileNotFoundError(name)
         data = self.objects[name][offset : offset + size]
-        return data[:-1] + bytes([data[-1] ^ 1]) if self.behavior == "lies" else data
+        is_garbled = self.behavior == "lies" or (self.garbled_folder is not None and self.garbled_folder in name)
+        return data[:-1] + bytes([data[-1] ^ 1]) if is_garbled else data
 
     def _respond(self) -> None:
         if self.behavior == "fails":
@@ -94,6 +99,26 @@ def move_history(machine: StateMachine, end: int = 1 << 62, chunk_bytes: int = 1
     for change in write_object(machine, end, chunk_bytes):
         apply_cold(machine, change)
     drop_released(machine)
+
+
+def carry_past(views: Views, position: int) -> None:
+    """Wait until the stored runs and carried totals cover `position`."""
+    deadline_s = time.monotonic() + WAIT_S_MAX
+    while not views.store_past(position):
+        assert time.monotonic() < deadline_s and views.failure is None
+        time.sleep(0.01)
+
+
+def move_view_runs(machine: StateMachine, views: Views) -> int:
+    """Move every droppable view run, as each replica does, and return their number."""
+    assert machine.store.cold_storage is not None
+    count = 0
+    while (packed := views.pack_droppable_run("views")) is not None:
+        if packed.data:
+            machine.store.cold_storage.write_verified(packed.cold_run.chunks[0].name, packed.data)
+        views.drop_run(packed)
+        count += 1
+    return count
 
 
 def enable_cold_history(cluster: Cluster, **settings: Any) -> None:

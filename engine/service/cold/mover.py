@@ -21,6 +21,7 @@ from engine.storage.cold.cold_storage import ColdStorage, ColdStorageFailed
 from engine.storage.cold.moves import find_movable_end, list_droppable_chunks, pack_next_object, plan_drop
 from engine.storage.cold.records import AddObject
 from engine.storage.store import Store
+from engine.storage.views.views import PackedRun, Views
 
 T = TypeVar("T")
 LOG: Final = logging.getLogger(__name__)
@@ -31,6 +32,7 @@ THAWED_LIFETIME_S: Final = 60.0
 """How long thawed chunks stay on the replicas if no move releases them earlier."""
 SCRUB_INTERVAL_S: Final = 30.0
 """Interval at which a replica reads one random chunk, so that an outage or damage is found before a caller needs it."""
+VIEWS_FOLDER: Final = "views"
 DAY_NS: Final = 86_400 * 10**9
 
 
@@ -57,6 +59,7 @@ class HistoryMover:
                 ("moving history to cold storage", self._move_object, POLL_INTERVAL_S),
                 ("releasing cold history", self._release_copies, POLL_INTERVAL_S),
                 ("dropping cold history from this replica", self._drop_object, POLL_INTERVAL_S),
+                ("moving read models to cold storage", self._move_view_run, POLL_INTERVAL_S),
                 ("checking cold storage", self._scrub_chunk, SCRUB_INTERVAL_S),
             )
         ]
@@ -86,6 +89,10 @@ class HistoryMover:
     def _is_writing(self) -> bool:
         return self._replica.is_leader and self._replica.identity.config.standby is None
 
+    @property
+    def _folder(self) -> str:
+        return f"{self._replica.identity.config.cluster_id}/group-{self._replica.identity.group}"
+
     async def _move_object(self) -> bool:
         replica, self.due_rows = self._replica, self.due_rows if self._is_writing else 0
         rows_min, start = self.storage.config.move_rows_min, replica.machine.store.cold.state.end.position
@@ -99,9 +106,8 @@ class HistoryMover:
             raise CallFailed(fault)
         await replica.barrier()
         end = min(due_end, await replica.applier.run(partial(find_movable_end, replica.machine)))
-        folder = f"{replica.identity.config.cluster_id}/group-{replica.identity.group}"
         term = replica.log.status().term
-        chunks, data = await self._read_store(lambda store: pack_next_object(store, end, folder, term))
+        chunks, data = await self._read_store(lambda store: pack_next_object(store, end, self._folder, term))
         if not chunks:
             return False
         await self._require_earlier_history()
@@ -157,10 +163,42 @@ class HistoryMover:
         failpoints.reach(Failpoint.COLD_AFTER_BLOCKS_DROPPED)
         return True
 
+    async def _move_view_run(self) -> bool:
+        """Move the oldest droppable view run, after rebuilding any run whose object is damaged.
+
+        Each replica moves its own runs without a log record, because runs end at other positions on each replica.
+        """
+        if not self._replica.machine.store.cold.hot_start.position:
+            return False
+        folder = f"{self._folder}/{VIEWS_FOLDER}/replica-{self._replica.identity.replica.id}"
+        for name, chunk in list(self.storage.damaged_chunks.items()):
+            if f"/{VIEWS_FOLDER}/" in name:
+                await self._require_earlier_history()  # A rebuild is pointless while all objects are unreadable.
+                if await self._store_run(partial(Views.repack_run, chunk=chunk, folder=folder)):
+                    LOG.warning("the read models in the damaged object %s were rebuilt from the journal", name)
+                self.storage.damaged_chunks.pop(name, None)
+        return await self._store_run(partial(Views.pack_droppable_run, folder=folder))
+
+    async def _store_run(self, pack: Callable[[Views], PackedRun | None]) -> bool:
+        """Write the run that `pack` returns, read it back and drop the local copy. Return whether there was a run."""
+        if (packed := await asyncio.to_thread(self._statements.run_on_views, pack)) is None:
+            return False
+        if packed.data:
+            await self._require_earlier_history()
+            await run_detached(partial(self.storage.write_verified, packed.cold_run.chunks[0].name, packed.data))
+        failpoints.reach(Failpoint.COLD_AFTER_RUN_WRITTEN)
+        await asyncio.to_thread(self._statements.run_on_views, partial(Views.drop_run, packed=packed))
+        failpoints.reach(Failpoint.COLD_AFTER_RUN_DROPPED)
+        return True
+
     async def _scrub_chunk(self) -> bool:
         if end := self._replica.machine.store.cold.saved_state.end.position:
-            random_chunk = await self._read_store(lambda store: store.cold.find_chunk(random.randrange(end)))
-            for chunk in (random_chunk, *self.storage.damaged_chunks.values()):
+            position = random.randrange(end)
+            chunks = [await self._read_store(lambda store: store.cold.find_chunk(position))]
+            find_slices = partial(Views.find_cold_chunks, position=position)
+            if slices := await asyncio.to_thread(self._statements.run_on_views, find_slices):
+                chunks.append(random.choice(slices))
+            for chunk in (*chunks, *self.storage.damaged_chunks.values()):
                 await run_detached(partial(self.storage.read_back, [chunk]))
         return False
 

@@ -200,6 +200,11 @@ class StatementReader:
             except ColdStorageFailed as error:
                 raise CallFailed(cold_history_unavailable(str(error))) from error
 
+    def run_on_views(self, job: Callable[[Views], T]) -> T | None:
+        """Run `job` on the calling thread, or return None if the read models are closed or indexing is failing."""
+        with self._use_views() as views:
+            return None if views is None or views.failure is not None else job(views)
+
     # -- Reads
 
     async def list_entries(self, request: ListEntriesRequest, deadline_s: float) -> ListEntriesResponse:

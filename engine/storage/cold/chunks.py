@@ -56,13 +56,13 @@ def pack_object(
         chunks.append(Chunk("", len(data), len(frame), blake3(frame).digest(), start, end, last_ns))
         data += frame
         start = end
-    name = prefix + _format_suffix(data)
+    name = prefix + format_name_suffix(data)
     return tuple(msgspec.structs.replace(chunk, name=name) for chunk in chunks), bytes(data)
 
 
 def matches_name(name: str, data: bytes) -> bool:
     """Return whether an object's bytes have the digest in its name."""
-    return name.endswith(_format_suffix(data))
+    return name.endswith(format_name_suffix(data))
 
 
 def unpack_object(data: bytes) -> Iterator[tuple[BlockHeader, bytes]]:
@@ -71,7 +71,8 @@ def unpack_object(data: bytes) -> Iterator[tuple[BlockHeader, bytes]]:
     return ((header, bytes(block)) for header, block in _split_blocks(content))
 
 
-def _format_suffix(data: bytes | bytearray) -> str:
+def format_name_suffix(data: bytes | bytearray) -> str:
+    """Return the end of an object's name, which holds a digest of the object's bytes."""
     return f"-{blake3(data).hexdigest(8)}.zst"
 
 

@@ -76,7 +76,7 @@ class Journal:
         self._cold = ColdBlocks(self.cold_catalog, cold_storage)
         self._database = environment.open_db(DATABASE, create=not environment.flags()["readonly"])
         self._saved = SavedBlocks(environment, self._database, folder, self._cold)
-        self.may_drop_blocks = cold_storage is not None
+        self.cold_storage, self.may_drop_blocks = cold_storage, cold_storage is not None
         self.recent = RecentBlocks(1 << 63, 1 << 63)
         """The in-memory cache of the newest blocks. It stays empty unless a state machine appends to this journal."""
 

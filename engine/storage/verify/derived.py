@@ -6,6 +6,7 @@ from typing import Final
 
 import numpy as np
 import numpy.typing as npt
+import zstandard
 from msgspec import structs
 
 from engine.core.batch_io import ReservationEnd
@@ -17,6 +18,7 @@ from engine.core.log_record import RULES_10, RecordKind, read_format_version, re
 from engine.core.outcomes import took_effect
 from engine.core.records import COUNTER_MODULUS, DEPENDENT_KINDS, Kind, Words, as_records
 from engine.storage.checkpoint import Checkpoints
+from engine.storage.cold.cold_storage import ColdStorageFailed
 from engine.storage.ids.entries import EntryFamily
 from engine.storage.ids.index import IdempotencyIndex, find_non_first_legs, read_later_steps
 from engine.storage.journal.block import Block
@@ -25,11 +27,11 @@ from engine.storage.journal.step_rows import IS_LATER_STEP, read_row_steps
 from engine.storage.store import Store
 from engine.storage.verify.report import build_mismatch_error, expect
 from engine.storage.views.carried_totals import add_run
-from engine.storage.views.run import RunSection
-from engine.storage.views.run_store import NOT_RECORDED, ViewRunInfo, ViewRunReader, ViewsManifest, ViewStore
-from engine.storage.views.text_index import ViewsTailWithTexts
+from engine.storage.views.cold_runs import LOCAL_SECTIONS, ColdRun, encode_slices
+from engine.storage.views.run import RunSection, RunSections
+from engine.storage.views.run_store import ViewRunInfo, ViewRunReader, ViewsManifest, ViewStore
 from engine.storage.views.transfer_search import has_search_index
-from engine.storage.views.views import make_run
+from engine.storage.views.views import rebuild_run
 
 _KINDS_WITH_ID: Final = np.array([*range(Kind.POST, Kind.ADJUST + 1), Kind.UPDATE_ACCOUNT])
 _ENDED_BY_KIND: Final = {
@@ -248,10 +250,10 @@ def check_views(views: ViewStore, store: Store, book: LedgerState) -> int:
     with views.open_reader() as reader:
         for run in manifest.runs:
             expect(run.first_position == expected_first, f"the views have a gap at position {expected_first}")
-            _check_run(reader, run, store, book)
+            sections = _check_run(reader, run, store, book)
             expected_first = run.end_position
             if carried_position := reader.find_totals_around(run.first_position)[1]:
-                totals = add_run(totals, run, reader.sections(run), store.journal)
+                totals = add_run(totals, run, sections, store.journal)
                 expect(
                     carried_position > run.end_position or np.array_equal(totals, reader.read_totals(run.end_position)),
                     f"the views carry other totals to position {carried_position} than the journal gives",
@@ -268,21 +270,10 @@ def _check_origin(manifest: ViewsManifest, journal: Journal) -> None:
         )
 
 
-def _check_run(reader: ViewRunReader, run: ViewRunInfo, store: Store, book: LedgerState) -> None:
+def _check_run(reader: ViewRunReader, run: ViewRunInfo, store: Store, book: LedgerState) -> RunSections:
+    """Compare a stored run with the journal, and return the arrays that the journal gives."""
     subject = f"the views of positions {run.first_position} to {run.end_position - 1}"
-    tail, last_ns = ViewsTailWithTexts(run.first_position, store.texts), 0
-    for block in store.journal.blocks_from(run.first_position):
-        if block.header.first_position >= run.end_position:
-            break
-        if block.header.row_count:
-            expect(tail.append(block, book), f"{subject} name an account that is not there")
-            last_ns = int(block.rows[-1, 13])
-    info, sections = make_run(tail, last_ns)
-    if run.first_booked_ns == NOT_RECORDED:
-        info = structs.replace(info, first_booked_ns=NOT_RECORDED, last_booked_ns=NOT_RECORDED)
-        sections |= dict.fromkeys(
-            (section for section in RunSection if section.name.startswith("BOOKED")), _EMPTY_SECTION
-        )
+    info, sections = rebuild_run(run, store.journal, store.texts, book)
     if not has_search_index(run):
         info = structs.replace(info, mentions=run.mentions, first_mentioned_ns=run.first_mentioned_ns)
         sections[RunSection.MENTIONS] = sections[RunSection.MENTION_TIMES] = _EMPTY_SECTION
@@ -291,7 +282,22 @@ def _check_run(reader: ViewRunReader, run: ViewRunInfo, store: Store, book: Ledg
     if not book.is_own_row(run.first_position):  # Searches ignore which of the source group's transfers are marked.
         for marked_sections in (sections, stored_sections):
             marked_sections[RunSection.MENTIONS] = marked_sections[RunSection.MENTIONS] | np.uint64(1)
-    for section in RunSection:
+    for section in LOCAL_SECTIONS if reader.is_cold(run) else RunSection:
         expect(
             np.array_equal(stored_sections[section], sections[section]), f"{subject} differ in {section.name.lower()}"
         )
+    if reader.is_cold(run):
+        _check_slices(reader.read_cold_run(run), sections, store, subject)
+    return sections
+
+
+def _check_slices(cold_run: ColdRun, sections: RunSections, store: Store, subject: str) -> None:
+    if store.cold_storage is None:
+        raise ColdStorageFailed(f"{subject} are in cold storage")
+    frames = store.cold_storage.read_back(cold_run.chunks) if cold_run.chunks else []
+    has_all_accounts = list(cold_run.first_accounts[:1]) == sections[RunSection.ACCOUNTS][:1].tolist()
+    expected_slices = list(encode_slices(sections, cold_run.first_accounts))
+    expect(
+        has_all_accounts and list(map(zstandard.decompress, frames)) == expected_slices,
+        f"{subject} differ in cold storage",
+    )

@@ -1,6 +1,7 @@
 """Stores the statement and search indexes in their own LMDB environment, as immutable runs listed in a manifest."""
 
 import logging
+from bisect import bisect_right
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -14,7 +15,7 @@ import numpy.typing as npt
 
 from engine.core.records import Words
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.storage.cold.cold_storage import ColdStorageFailed
+from engine.storage.cold.cold_storage import ColdStorage, ColdStorageFailed
 from engine.storage.environment import (
     DATA_FILE,
     LOCK_FILE,
@@ -29,6 +30,7 @@ from engine.storage.jit import COPIED_BYTES_MAX
 from engine.storage.journal.block import GENESIS_HASH
 from engine.storage.journal.journal import Journal
 from engine.storage.read_ahead import ValuePrefetcher
+from engine.storage.views.cold_runs import EMPTY_SLICE, LOCAL_SECTIONS, SECTION_DTYPES, ColdRun, unpack_slice
 from engine.storage.views.run import RunSection, RunSections
 
 LOG: Final = logging.getLogger(__name__)
@@ -42,10 +44,8 @@ SEARCH_INDEX_VERSION: Final = 2
 
 Indexes of an older version are rebuilt.
 """
-_U64_SECTIONS: Final = frozenset(
-    section for section in RunSection if section.name.endswith(("SUMS", "TIMES", "MENTIONS"))
-)
-"""The arrays of a statement index run whose elements are u64. All others are u32."""
+_COLD_RUN_SECTION: Final = 0
+"""The number that takes the place of a `RunSection` in the key of a `ColdRun`."""
 OWN_TRANSACTION_BYTES_MIN: Final = 1 << 20
 """An array of the statement index that is larger than this is written in its own LMDB transaction.
 
@@ -62,7 +62,8 @@ SectionCache: TypeAlias = dict[tuple[int, RunSection], npt.NDArray[Any]]
 """Cache of the statement index's large memory-mapped arrays, keyed by their run's first position and `RunSection`.
 
 The addresses stay valid (`engine.storage.jit`), because each array is written once. An outdated search index is not
-read until it has been rebuilt. A search touches only the few pages that it needs.
+read until it has been rebuilt. The addresses of arrays that have moved to cold storage are not used again, because a
+later transaction finds the run's `ColdRun` first. A search touches only the few pages that it needs.
 """
 
 
@@ -128,11 +129,13 @@ def fill_booking_bounds(runs: tuple[ViewRunInfo, ...]) -> tuple[ViewRunInfo, ...
 
 
 class ViewStore:
-    """The LMDB environment that stores the statement and search indexes. One thread writes, and any thread may read."""
+    """The LMDB environment that stores the statement and search indexes. Any thread may read or move a run."""
 
-    def __init__(self, folder: Path, *, map_bytes_max: int, readonly: bool = False) -> None:
+    def __init__(
+        self, folder: Path, *, map_bytes_max: int, readonly: bool = False, cold_storage: ColdStorage | None = None
+    ) -> None:
         """Open or create the environment in `folder`. Offline tools pass `readonly`. Raises `EngineStopped`."""
-        self._folder = folder
+        self._folder, self._cold_storage = folder, cold_storage
         self._environment = open_environment(folder, map_bytes_max=map_bytes_max, readonly=readonly)
         self._prefetcher = ValuePrefetcher(self._environment)
         self._section_cache: SectionCache = {}
@@ -214,6 +217,13 @@ class ViewStore:
             transaction.delete(_totals_key(replaced_position), db=self._runs)
             transaction.put(_totals_key(position), totals.reshape(-1).view(np.uint8).data, db=self._runs)
 
+    def write_cold_run(self, first_position: int, cold_run: ColdRun) -> None:
+        """Replace a run's entries with their description, after their object was read back. Raises `EngineStopped`."""
+        with write_transaction(self._environment, self._folder) as transaction:
+            for section in set(RunSection) - LOCAL_SECTIONS:
+                transaction.delete(_section_key(first_position, section), db=self._runs)
+            transaction.put(_section_key(first_position, _COLD_RUN_SECTION), seal(cold_run), db=self._runs)
+
     def _put(
         self, transaction: lmdb.Transaction, first_position: int, section: RunSection, words: npt.NDArray[Any]
     ) -> None:
@@ -231,19 +241,58 @@ class ViewStore:
     def open_reader(self) -> Iterator["ViewRunReader"]:
         """Open an LMDB read transaction on the statement index. Its arrays are valid only inside the `with` block."""
         with self._environment.begin(db=self._runs, buffers=True) as transaction:
-            yield ViewRunReader(transaction, self._prefetcher, self._section_cache)
+            yield ViewRunReader(transaction, self._prefetcher, self._section_cache, self._folder, self._cold_storage)
 
 
 class ViewRunReader:
     """Reads the arrays of the statement index's stored runs within one LMDB read transaction."""
 
-    def __init__(self, transaction: lmdb.Transaction, prefetcher: ValuePrefetcher, cache: SectionCache) -> None:
+    def __init__(
+        self,
+        transaction: lmdb.Transaction,
+        prefetcher: ValuePrefetcher,
+        cache: SectionCache,
+        folder: Path,
+        cold_storage: ColdStorage | None,
+    ) -> None:
         """Read from an LMDB `transaction` on the statement index. `cache` holds the large arrays mapped earlier."""
         self._transaction, self._prefetcher, self._section_cache = transaction, prefetcher, cache
+        self._folder, self._cold_storage = folder, cold_storage
 
     def sections(self, run: ViewRunInfo) -> RunSections:
-        """Return the read-only arrays of one statement index run. Each is loaded when it is first accessed."""
+        """Return the read-only arrays of one statement index run. Each is loaded when it is first accessed.
+
+        If the run is cold, only its `LOCAL_SECTIONS` may be accessed.
+        """
         return _LazySections(self._transaction.cursor(), self._prefetcher, run.first_position, self._section_cache)
+
+    def read_account_sections(self, run: ViewRunInfo, account: int, from_ns: int = 0) -> RunSections:
+        """Return a run's arrays with at least one account's entries, hot or cold. Raises `ColdStorageFailed`.
+
+        The entries may be omitted if all of their booking and value times precede `from_ns`. One transfer with a
+        future value date therefore does not make the current statements of other accounts fetch its run.
+        """
+        sections = self.sections(run)
+        if self._cold_storage is None or not self.is_cold(run):
+            return sections
+        accounts = sections[RunSection.VALUE_ACCOUNTS if run.last_booked_ns < from_ns else RunSection.ACCOUNTS]
+        index = int(accounts.searchsorted(np.uint32(account)))
+        if index == len(accounts) or accounts[index] != account:
+            sections.update(EMPTY_SLICE)
+            return sections
+        cold_run = self.read_cold_run(run)
+        (frame,) = self._cold_storage.fetch([cold_run.chunks[bisect_right(cold_run.first_accounts, account) - 1]])
+        sections.update(unpack_slice(frame))
+        return sections
+
+    def is_cold(self, run: ViewRunInfo) -> bool:
+        """Return whether a run's entries have moved to cold storage. Runs move in journal order."""
+        return self._transaction.cursor().set_key(_section_key(run.first_position, _COLD_RUN_SECTION))
+
+    def read_cold_run(self, run: ViewRunInfo) -> ColdRun:
+        """Return the description of a cold run's slices. Raises `DerivedDataDamaged`."""
+        sealed = self._transaction.get(_section_key(run.first_position, _COLD_RUN_SECTION))
+        return unseal(bytes(sealed or b""), ColdRun, self._folder)
 
     def find_totals_around(self, position: int) -> tuple[int, int]:
         """Return the positions of the last carried totals up to `position` and of the next ones. 0 means none."""
@@ -279,7 +328,7 @@ class _LazySections(dict[RunSection, npt.NDArray[Any]]):
         if words is None:
             exists = self._cursor.set_key(_section_key(self._first_position, section))
             value = self._prefetcher.lazy_value(self._cursor) if exists else b""
-            dtype = np.uint64 if section in _U64_SECTIONS else np.uint32
+            dtype = SECTION_DTYPES[section]
             if len(value) <= COPIED_BYTES_MAX:  # Copy a small value, because it may move and may be unaligned.
                 words = np.frombuffer(bytes(value), dtype)
             else:
@@ -306,7 +355,7 @@ def open_views(folder: Path, journal: Journal, map_bytes_max: int) -> tuple[View
 
 
 def _open_and_validate(folder: Path, journal: Journal, map_bytes_max: int) -> tuple[ViewStore, ViewsManifest]:
-    store = ViewStore(folder, map_bytes_max=map_bytes_max)
+    store = ViewStore(folder, map_bytes_max=map_bytes_max, cold_storage=journal.cold_storage)
     try:
         return store, store.load_manifest_for(journal)
     except BaseException:
@@ -320,7 +369,7 @@ def delete_views(folder: Path) -> None:
         (folder / name).unlink(missing_ok=True)
 
 
-def _section_key(first_position: int, section: RunSection) -> bytes:
+def _section_key(first_position: int, section: int) -> bytes:
     return first_position.to_bytes(8, "big") + section.to_bytes(1, "big")
 
 

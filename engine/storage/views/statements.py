@@ -302,7 +302,7 @@ class StatementReader:
         first_ns, last_ns = time_basis.bounds(run)
         if first_ns >= time_ns:
             return
-        sections = self._reader.sections(run)
+        sections = self._reader.read_account_sections(run, account)
         account_entries = self._find_timed_entries(sections, account, time_basis) if last_ns >= time_ns else None
         if account_entries is not None:
             sums.add_first(run, account_entries, int(np.searchsorted(account_entries.times, np.uint64(time_ns))))
@@ -323,7 +323,7 @@ class StatementReader:
         self, sums: BalanceAccumulator, run: ViewRunInfo, account: int, time_basis: _TimeBasis, time_ns: int
     ) -> None:
         """Add the entries of a run that `_add_run` would leave out."""
-        sections = self._reader.sections(run)
+        sections = self._reader.read_account_sections(run, account, time_ns)
         account_entries = find_account_entries(sections, account, JOURNAL_ORDER)
         if time_basis.bounds(run)[0] >= time_ns or not len(account_entries.entries):
             sums.add_last(run, account_entries, 0)
@@ -361,7 +361,7 @@ class StatementReader:
 
         `after` is a (time, journal position) pair.
         """
-        sections = self._reader.sections(run)
+        sections = self._reader.read_account_sections(run, query.account, after[0])
         account_entries = self._find_timed_entries(sections, query.account, time_basis)
         if account_entries is None:
             account_entries = find_booked_entries(sections, query.account)

@@ -397,7 +397,7 @@ class TransferSearcher:
             return _CandidateList(
                 tail.offsets[indexes] + np.uint64(self._snapshot.tail_position), tail.booked_ns[indexes]
             )
-        sections = self._reader.sections(segment.run)
+        sections = self._reader.read_account_sections(segment.run, account_row)
         account_entries, times = find_booked_entries(sections, account_row), None
         if len(account_entries.entries):
             times = account_entries.times

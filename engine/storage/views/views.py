@@ -7,10 +7,12 @@ import contextlib
 import logging
 import threading
 import time
+from bisect import bisect_left
 from collections.abc import Callable, Generator, Iterable, Iterator
-from itertools import islice
+from itertools import islice, takewhile
+from operator import attrgetter
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 import numpy as np
@@ -23,13 +25,17 @@ from engine.core.outcomes import took_effect
 from engine.core.record_objects import Event, unpack
 from engine.core.records import RECORD_BYTES, Flag, Kind, Words, to_signed
 from engine.core.reshard_history import POSITION_INFINITY
-from engine.exit_codes import EngineStopped, ExitCode
+from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.storage.cold.cold_storage import ColdStorageFailed
+from engine.storage.cold.records import Chunk
 from engine.storage.environment import CopyEnvironment
 from engine.storage.journal.block import Block
+from engine.storage.journal.journal import Journal
 from engine.storage.journal.step_rows import read_block_sides, read_booking_times
+from engine.storage.journal.texts import StoredTexts
 from engine.storage.store import MAP_BYTES_MAX, Store
 from engine.storage.views.carried_totals import TotalsCarrier
+from engine.storage.views.cold_runs import ColdRun, pack_run
 from engine.storage.views.journal_scan import scan_journal
 from engine.storage.views.query_types import (
     SideTotals,
@@ -42,6 +48,7 @@ from engine.storage.views.query_types import (
 )
 from engine.storage.views.run import RunSection, RunSections, U64Array, build_run
 from engine.storage.views.run_store import (
+    NOT_RECORDED,
     SEARCH_INDEX_VERSION,
     ViewRunInfo,
     ViewRunReader,
@@ -360,6 +367,43 @@ class Views:
                 copy = None
             yield copy
 
+    # Moving runs to cold storage, which one other thread at a time may do.
+
+    def pack_droppable_run(self, folder: str) -> "PackedRun | None":
+        """Pack the oldest run that is not cold yet, if all of its journal rows have left this replica.
+
+        The carried totals no longer need such a run, because rows leave only after totals are stored beyond them.
+        """
+        end = min(self._journal.hot_start.position, self._carrier.stored_position if self._carrier else 0)
+        with self._open_snapshot() as (snapshot, reader):
+            index = bisect_left(snapshot.runs, True, key=lambda run: not reader.is_cold(run))
+            if index == len(snapshot.runs) or (run := snapshot.runs[index]).end_position > end:
+                return None
+            return PackedRun(run, *pack_run(reader.sections(run), run.first_position, run.end_position, folder))
+
+    def repack_run(self, chunk: Chunk, folder: str) -> "PackedRun | None":
+        """Rebuild the run with a damaged `chunk` from the journal, or return None if no run refers to that chunk."""
+        with self._open_snapshot() as (snapshot, reader):
+            run = _find_run(snapshot.runs, chunk.start.position)
+            if run is None or not reader.is_cold(run) or chunk not in reader.read_cold_run(run).chunks:
+                return None
+        stored_run = _find_run(self._manifest.runs, run.first_position) or run  # Its booking bounds are not filled in.
+        _, sections = rebuild_run(stored_run, self._journal, self._texts, self._book)
+        return PackedRun(run, *pack_run(sections, run.first_position, run.end_position, folder))
+
+    def drop_run(self, packed: "PackedRun") -> None:
+        """Read a run from its object from now on. The caller must have read that object back."""
+        with self._open_snapshot() as (snapshot, _):
+            # A snapshot or a rebuild may have replaced the runs during the upload.
+            if _find_run(snapshot.runs, packed.run.first_position) is packed.run:
+                self._store.write_cold_run(packed.run.first_position, packed.cold_run)
+
+    def find_cold_chunks(self, position: int) -> tuple[Chunk, ...]:
+        """Return the slices of the run that covers a journal position, or none if that run is not cold."""
+        with self._open_snapshot() as (snapshot, reader):
+            run = _find_run(snapshot.runs, position)
+            return reader.read_cold_run(run).chunks if run is not None and reader.is_cold(run) else ()
+
     @contextlib.contextmanager
     def _open_searcher(self, account_id: bytes | None = None) -> Iterator[TransferSearcher]:
         with self._open_snapshot(account_id) as (snapshot, reader):
@@ -612,6 +656,15 @@ class Views:
         return True
 
 
+class PackedRun(NamedTuple):
+    """A run whose entries are ready to be written to cold storage."""
+
+    run: ViewRunInfo
+    cold_run: ColdRun
+    data: bytes
+    """The bytes of the object, which are empty if the run has no entries."""
+
+
 class SearchIndexNotReady(Exception):
     """Raised if a search arrives while the search index for an earlier release's data is still being built."""
 
@@ -662,6 +715,29 @@ def make_run(
     run, search_entries = add_search_index(run, tail.snapshot_search_entries())
     pause()
     return run, build_run(movements, pause, tail.is_system_owned) | search_entries
+
+
+def rebuild_run(
+    run: ViewRunInfo, journal: Journal, texts: StoredTexts, book: LedgerState
+) -> tuple[ViewRunInfo, RunSections]:
+    """Build a stored run again from the journal. Raises `EngineStopped(CHECK_FAILED)` if an account is unknown."""
+    tail, last_ns = ViewsTailWithTexts(run.first_position, texts), 0
+    with contextlib.closing(journal.blocks_from(run.first_position)) as blocks:
+        for block in takewhile(lambda block: block.header.first_position < run.end_position, blocks):
+            if block.header.row_count:
+                message = f"the block at position {block.header.first_position} names an account that is not there"
+                require(tail.append(block, book), ExitCode.CHECK_FAILED, message)
+                last_ns = int(block.rows[-1, 13])
+    info, sections = make_run(tail, last_ns)
+    if run.first_booked_ns == NOT_RECORDED:
+        info = msgspec.structs.replace(info, first_booked_ns=NOT_RECORDED, last_booked_ns=NOT_RECORDED)
+        sections |= {section: words[:0] for section, words in sections.items() if section.name.startswith("BOOKED")}
+    return info, sections
+
+
+def _find_run(runs: tuple[ViewRunInfo, ...], position: int) -> ViewRunInfo | None:
+    index = bisect_left(runs, position + 1, key=attrgetter("end_position"))
+    return runs[index] if index < len(runs) else None
 
 
 def add_search_index(run: ViewRunInfo, search_entries: SearchEntries) -> tuple[ViewRunInfo, RunSections]:

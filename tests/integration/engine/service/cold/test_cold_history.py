@@ -4,25 +4,31 @@ import asyncio
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import grpc
 import msgspec
+import numpy as np
 import pytest
 from click.testing import CliRunner
 
 from cli.main import posting_engine
 from engine.config import ClusterConfig, ColdHistoryConfig
 from engine.core.outcomes import Outcome
+from engine.core.records import RECORD_DTYPE, Kind
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.replication.interface import ReplicaStatus, Role
 from engine.rpc.faults import Reason, fault_from_rpc_error, fault_from_status
 from engine.service import node as node_module
 from engine.service.cold import mover
+from engine.service.reading.statements import StatementReader
 from engine.service.replica import Replica
 from engine.service.upgrade import note_backup_release
+from engine.service.writing import applier
 from engine.storage.cold import cold_storage
+from engine.storage.views.views import Views
 from postingengine import AsyncClient
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest, ListEntriesRequest, PostTransfersRequest
 from postingengine.v1.transfer_pb2 import TransferKind
@@ -40,6 +46,12 @@ class ColdSite:
 
     def __init__(self) -> None:
         self.objects, self.replicas = MemoryObjects(), list[Replica]()
+        self.readers: dict[int, StatementReader] = {}
+
+    async def until_runs_moved(self) -> None:
+        """Wait until no replica has a view run left that may move."""
+        pack = partial(Views.pack_droppable_run, folder="unused")
+        await until(lambda: not any(reader.run_on_views(pack) for reader in self.readers.values()), "the runs move")
 
     async def until_dropped(self) -> None:
         """Wait until only the last journal row of each replica is hot."""
@@ -68,6 +80,7 @@ def site(monkeypatch: pytest.MonkeyPatch) -> ColdSite:
 
     def build_mover(replica: Replica, statements: Any) -> Any:
         site.replicas = [other for other in site.replicas if other.identity.group != replica.identity.group] + [replica]
+        site.readers[replica.identity.group] = statements
         return mover.build_history_mover(replica, statements)
 
     monkeypatch.setattr(cold_storage, "open_object_store", lambda _: site.objects)
@@ -174,6 +187,7 @@ async def test_nothing_moves_to_a_location_without_the_earlier_history(site: Col
     async with running_node(with_cold(cluster(tmp_path))) as node:
         await post_old_transfer(node)
         await site.until_dropped()
+        await site.until_runs_moved()
         earlier_objects, site.objects.objects = site.objects.objects, {}
         await node.post(transfer(12, ALICE, BOB))
         storage = site.replicas[0].machine.store.cold_storage
@@ -242,6 +256,49 @@ async def test_damage_is_reported_without_a_request_until_it_is_repaired(
         site.objects.repair()
         storage = site.replicas[1].machine.store.cold_storage
         await until(lambda: storage is not None and not (storage.problems or storage.damaged_chunks), "the alerts end")
+
+
+async def test_read_models_move_after_a_read_back_and_are_rebuilt_after_damage(site: ColdSite, tmp_path: Path) -> None:
+    def list_view_objects() -> list[str]:
+        return [name for name in site.objects.objects if "/views/" in name]
+
+    async def read_amounts() -> list[int]:
+        response = await node.posting.ListEntries(ListEntriesRequest(account=BOB))
+        return [entry.amount.low for entry in response.entries]
+
+    async with running_node(with_cold(cluster(tmp_path))) as node:
+        site.objects.garbled_folder, storage = "/views/", site.replicas[0].machine.store.cold_storage
+        assert storage is not None
+        await post_old_transfer(node)
+        await site.until_dropped()
+        await node.post(transfer(12, ALICE, BOB))
+        await until(lambda: "other bytes than were just written" in str(storage.problems), "the read back fails")
+        assert await read_amounts() == [70, 1, 1]
+        site.objects.garbled_folder = None
+        await site.until_runs_moved()
+        del site.objects.objects[name := min(list_view_objects())]
+        with pytest.raises(grpc.aio.AioRpcError) as failure:
+            await read_amounts()
+        fault = fault_from_rpc_error(failure.value)
+        assert fault and fault.reason == Reason.COLD_HISTORY_UNAVAILABLE and name in fault.message
+        await until(lambda: name in site.objects.objects and not storage.damaged_chunks, "the object is rebuilt")
+        assert await read_amounts() == [70, 1, 1]
+
+
+async def test_only_single_posts_with_new_ids_take_the_short_path(site: ColdSite, tmp_path: Path) -> None:
+    def may_need_thaw(number: int, kind: Kind = Kind.POST) -> bool:
+        row = np.zeros(1, RECORD_DTYPE)
+        row["id"], row["kind"], row["followed"] = identity(number), kind, OLD.id if kind != Kind.POST else bytes(16)
+        return replica.batcher.may_need_thaw(row.tobytes())
+
+    async with site.node_with_old_transfer(tmp_path, "fails") as node:
+        replica = site.replicas[0]
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(applier, "PACK_DELAY_S_MAX", WAIT_S_MAX)
+            patch.setattr(applier, "SAVE_DELAY_S_MAX", WAIT_S_MAX)
+            await node.post(transfer(20, ALICE, BOB), transfer(21, ALICE, BOB))
+            await until(lambda: not may_need_thaw(22), "a new id passes while the last record is still unpacked")
+        assert may_need_thaw(10) and may_need_thaw(21) and may_need_thaw(22, Kind.REVERSE)
 
 
 async def test_a_cold_overdue_reservation_does_not_delay_a_hot_one(site: ColdSite, tmp_path: Path) -> None:

@@ -1,6 +1,5 @@
 """Tests that balances computed from carried totals are exact, and that hot times need no cold storage."""
 
-import time
 from pathlib import Path
 
 import numpy as np
@@ -11,8 +10,7 @@ from engine.exit_codes import EngineStopped
 from engine.storage.state_machine import StateMachine
 from engine.storage.verify.verify import verify
 from engine.storage.views.query_types import StatementBasis
-from engine.storage.views.views import Views
-from tests.support.cold_history import WAIT_S_MAX, MemoryObjects, move_history
+from tests.support.cold_history import MemoryObjects, carry_past, move_history
 from tests.support.step_histories import opened_group, world
 from tests.support.storage_histories import GENESIS_NS, TINY, apply_all, number_id, opened, record_of, settings_record
 from tests.support.views import covering, lines_of, posted, views_of
@@ -33,13 +31,6 @@ def post_history(machine: StateMachine) -> None:
         rows["amount_low"], rows["amount_high"] = rng.integers(1, 1 << 64, ROWS, np.uint64), 1
         rows["effective_at"][:3] = GENESIS_NS + rng.integers(1, 1000 * number, 3)
         apply_all(machine, [record_of(rows, GENESIS_NS + 1000 * number)])
-
-
-def carry_past(views: Views, position: int) -> None:
-    deadline_s = time.monotonic() + WAIT_S_MAX
-    while not views.store_past(position):
-        assert time.monotonic() < deadline_s and views.failure is None
-        time.sleep(0.01)
 
 
 @pytest.mark.parametrize("cold_end", [1500, 3800])
