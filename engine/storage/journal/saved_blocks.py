@@ -66,7 +66,10 @@ A larger read prefetches whole blocks, because its rows are likely to be close t
 """
 
 SOURCE_SEARCH_BLOCKS: Final = 4096
-"""Number of large or compact blocks after the cold boundary that are searched for source rows before the boundary."""
+"""Number of large or compact blocks after the cold boundary that are searched for source rows before the boundary.
+
+A block whose source rows are further back is stored in full, because reading it must not need cold storage.
+"""
 
 _CHAIN_BITS: Final = LINKED_BIT | LEG_MASK << LEG_SHIFT
 """The bits of a row's last word of which at least one is set if the row is a leg of a chain."""
@@ -104,16 +107,20 @@ class SavedBlocks:
         """Append blocks in order, within the caller's transaction. `cached` holds the journal's newest blocks."""
         for block in blocks:
             key = KEY.pack(block.first_position, block.log_index)
-            value = memoryview(self._encode_value(block, blocks, cached))
+            value = memoryview(self._encode_value(block, blocks, cached, transaction))
             transaction.put(key, value, db=self._database, append=True)
             if len(value) > COPIED_BYTES_MAX or is_compact(value):
                 self.page_checksums.append(transaction, key, value)
 
     def _encode_value(
-        self, block: PackedBlock, new_blocks: Sequence[PackedBlock], cached: CachedBlocks
+        self, block: PackedBlock, new_blocks: Sequence[PackedBlock], cached: CachedBlocks, writer: lmdb.Transaction
     ) -> bytes | memoryview:
         """Return the compact form of a block if that saves space and loses nothing, and otherwise the block itself."""
         if block.settled_ranges is None or not len(block.settled_ranges) or not saves_space(block.settled_ranges):
+            return block.data
+        firsts, counts = block.settled_ranges.T
+        source_key = KEY.pack(int(firsts[counts > 0].min(initial=block.first_position)), 0)
+        if len(self.page_checksums.list_keys_from(writer, source_key, SOURCE_SEARCH_BLOCKS)) == SOURCE_SEARCH_BLOCKS:
             return block.data
         with self._environment.begin(db=self._database, buffers=True) as transaction:
 

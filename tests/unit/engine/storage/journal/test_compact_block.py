@@ -17,8 +17,9 @@ from engine.core.log_record import RecordKind, encode_log_record
 from engine.core.outcomes import Outcome
 from engine.core.records import LINKED_BIT, Kind, Words
 from engine.exit_codes import EngineStopped, ExitCode, JournalDamaged
+from engine.storage.cold.records import Boundary
 from engine.storage.environment import open_environment, write_transaction
-from engine.storage.journal import compact_block
+from engine.storage.journal import compact_block, saved_blocks
 from engine.storage.journal.block import GENESIS_HASH, Block, BlockDamaged, decode_header, encode_block
 from engine.storage.journal.compact_block import SAVED_BYTES_MIN, decode_compact_block, is_compact
 from engine.storage.journal.journal import DATABASE, Journal
@@ -334,6 +335,23 @@ def test_a_block_is_stored_in_full_if_its_source_rows_are_omitted_rows(save: Sav
     history.add(settled=[(0, 10)])
     block = history.add(settled=[(10, 10)])
     assert save(history.blocks).value(block) == block.data
+
+
+@pytest.mark.parametrize("blocks_between", [1, 2])
+def test_a_block_is_compact_only_if_a_drop_would_keep_its_source_rows(
+    save: Save, monkeypatch: pytest.MonkeyPatch, blocks_between: int
+) -> None:
+    monkeypatch.setattr(saved_blocks, "SOURCE_SEARCH_BLOCKS", 2)
+    history = History(12)
+    history.add(local=1)
+    source = history.add(local=1, reserved=10)
+    for _ in range(blocks_between):
+        history.add(local=1100)
+    block = history.add(settled=[(2, 10)])
+    saved = save(history.blocks)
+    first_kept_key = saved.journal.find_first_needed_key(Boundary(12, source.log_index))
+    keeps_source = first_kept_key == KEY.pack(source.first_position, source.log_index)
+    assert is_compact(memoryview(saved.value(block))) == keeps_source == (blocks_between == 1)
 
 
 def test_a_block_is_stored_in_full_if_it_has_requested_amounts(save: Save) -> None:
