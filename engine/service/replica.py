@@ -26,7 +26,7 @@ from engine.service.cold.fetching import FetchingApplier
 from engine.service.cold.thawing import ThawingBatcher
 from engine.service.health_monitors import ClockMonitor, QuorumMonitor
 from engine.service.hot_accounts.statistics import HotAccountStatistics
-from engine.service.metadata_gate import MetadataCheckingBatcher, require_metadata_support
+from engine.service.metadata_gate import require_metadata_support
 from engine.service.recall.recalls import Recalls
 from engine.service.recovery.deadlocks import DeadlockDetector
 from engine.service.recovery.refusal_proofs import RefusalProver
@@ -163,9 +163,10 @@ class Replica:
     def _build_write_path(self, failed: Callable[[EngineStopped], None]) -> tuple[Batcher, Applier]:
         machine, log, limits = self.machine, self.log, self.identity.config.limits
         storage = machine.store.cold_storage
-        build_batcher = MetadataCheckingBatcher if storage is None else partial(ThawingBatcher, storage, machine)
         build_applier = Applier if storage is None else partial(FetchingApplier, storage)
-        batcher: Batcher = build_batcher(
+        batcher = ThawingBatcher(
+            storage,
+            machine,
             log,
             replace(limits, store_map_bytes_max=machine.store.map_bytes_max),
             clock_ns=self.clock.stamp_ns,
@@ -181,8 +182,7 @@ class Replica:
             failed=failed,
             group_records_max=limits.apply_group_records_max,
         )
-        if isinstance(batcher, ThawingBatcher) and isinstance(applier, FetchingApplier):
-            batcher.applier = applier
+        batcher.applier = applier
         applier.set_single_result_receiver(batcher.deliver_single_result)
         batcher.set_preloader(applier.prepare)
         return batcher, applier

@@ -12,7 +12,7 @@ from engine.exit_codes import JournalDamaged
 from engine.failpoints import Failpoint
 from engine.rpc.faults import CallFailed, Reason, unavailable
 from engine.service.background_tasks import cancel_and_wait, start_background_task
-from engine.service.cold.fetching import run_detached
+from engine.service.cold.fetching import FetchingApplier, run_detached
 from engine.service.cold.thawing import THAWED_BYTES_MAX, ThawingBatcher
 from engine.service.reading.statements import StatementReader
 from engine.service.replica import Replica
@@ -40,9 +40,14 @@ class HistoryMover:
     """Runs the steps of `docs/internals/cold-history.md` on one replica. Use it only on the event loop."""
 
     def __init__(
-        self, replica: Replica, batcher: ThawingBatcher, statements: StatementReader, storage: ColdStorage
+        self,
+        replica: Replica,
+        batcher: ThawingBatcher,
+        applier: FetchingApplier,
+        statements: StatementReader,
+        storage: ColdStorage,
     ) -> None:
-        self._replica, self._statements = replica, statements
+        self._replica, self._applier, self._statements = replica, applier, statements
         self.batcher, self.storage = batcher, storage
         self._loop = asyncio.get_running_loop()
         self._tasks: list[asyncio.Task[None]] = []
@@ -145,7 +150,7 @@ class HistoryMover:
         return False
 
     async def _drop_object(self) -> bool:
-        machine, applier = self._replica.machine, self.batcher.applier
+        machine, applier = self._replica.machine, self._applier
         catalog = machine.store.cold
         if catalog.hot_start >= catalog.saved_state.released:
             return False
@@ -211,7 +216,7 @@ class HistoryMover:
 
 def build_history_mover(replica: Replica, statements: StatementReader) -> HistoryMover | None:
     """Return the replica's mover, or None if cluster.yml has no `cold_history` section."""
-    storage, batcher = replica.machine.store.cold_storage, replica.batcher
-    if storage is None or not isinstance(batcher, ThawingBatcher):
+    storage, batcher, applier = replica.machine.store.cold_storage, replica.batcher, replica.applier
+    if storage is None or not isinstance(batcher, ThawingBatcher) or not isinstance(applier, FetchingApplier):
         return None
-    return HistoryMover(replica, batcher, statements, storage)
+    return HistoryMover(replica, batcher, applier, statements, storage)

@@ -19,6 +19,7 @@ from engine.rpc.texts import NO_TEXTS, Texts
 from engine.service.background_tasks import start_shared_task
 from engine.service.cold.fetching import FetchingApplier, fetch_chunks, require_bounded_size
 from engine.service.metadata_gate import MetadataCheckingBatcher
+from engine.service.writing.applier import Applier
 from engine.service.writing.batcher import AnyStepSubmission
 from engine.service.writing.submission import Caller, Submission
 from engine.storage.cold.cold_storage import PARALLEL_CHUNKS, ColdStorage
@@ -36,16 +37,24 @@ RELEASE_POLL_INTERVAL_S: Final = 0.01
 _STILL_FETCHING: Final = cold_history_unavailable(
     "an old transfer is still being fetched from cold storage; retry with the same ids"
 )
+_NOT_CONFIGURED: Final = cold_history_unavailable(
+    "the request needs cold history, but the leader's cluster.yml has no `cold_history` section; restart the leader "
+    "with that section, and retry with the same ids"
+)
 
 
 class ThawingBatcher(MetadataCheckingBatcher):
     """A batcher that thaws cold chunks before it queues a request. Use it only on the event loop."""
 
-    applier: FetchingApplier
+    applier: Applier
     """The replica's applier, which the owner must set before the first request."""
 
-    def __init__(self, storage: ColdStorage, machine: StateMachine, *arguments: Any, **options: Any) -> None:
-        """Take the arguments of `Batcher` after `machine`."""
+    def __init__(self, storage: ColdStorage | None, machine: StateMachine, *arguments: Any, **options: Any) -> None:
+        """Take the arguments of `Batcher` after `machine`.
+
+        `storage` is None while this replica's cluster.yml has no `cold_history` section. An earlier leader may have
+        moved history all the same, so requests that need that history are then refused instead of logged.
+        """
         super().__init__(*arguments, **options)
         self._storage, self._machine, self._single_check = storage, machine, SingleTransferCheck(machine)
         self._thaws: dict[Chunk, asyncio.Task[None]] = {}
@@ -58,6 +67,8 @@ class ThawingBatcher(MetadataCheckingBatcher):
 
     async def post(self, rows: Words, caller: Caller, deadline_s: float, texts: Texts = NO_TEXTS) -> Submission:
         """Thaw what the rows need, and then post them. Raises `CallFailed`."""
+        if self._storage is None and not self._machine.store.cold.state.end.position:
+            return await super().post(rows, caller, deadline_s, texts)
         with self._track_request() as token:
             wait_s = 0.0 if caller.is_merged else SHARED_WAIT_S_MAX if caller.is_shared else math.inf
             try:
@@ -86,6 +97,8 @@ class ThawingBatcher(MetadataCheckingBatcher):
 
     async def step(self, submission: AnyStepSubmission) -> AnyStepSubmission:
         """Thaw what the steps, runs or marked transfers need, and then log them. Raises `CallFailed`."""
+        if self._storage is None and not self._machine.store.cold.state.end.position:
+            return await super().step(submission)
         request = (
             as_words(submission.rows_bytes(0, submission.count))
             if isinstance(submission, Submission)
@@ -99,7 +112,8 @@ class ThawingBatcher(MetadataCheckingBatcher):
         """Return whether a single transfer may need a cold chunk, and must therefore avoid the short path."""
         if not self._machine.store.cold.state.end.position:
             return False
-        return not self.applier.check_at_once(partial(self._single_check.is_independent_of_journal, row))
+        check = partial(self._single_check.is_independent_of_journal, row)
+        return not (isinstance(self.applier, FetchingApplier) and self.applier.check_at_once(check))
 
     def fail_queued(self, fault: Fault) -> None:
         """Fail the queued requests, and those that wait for a thaw, whose earlier checks are just as outdated."""
@@ -178,6 +192,8 @@ class ThawingBatcher(MetadataCheckingBatcher):
 
     async def _thaw(self, chunk: Chunk) -> None:
         try:
+            if self._storage is None:
+                raise CallFailed(_NOT_CONFIGURED)
             async with self._thaw_slots:
                 if self._machine.store.cold.state.thawed_bytes >= THAWED_BYTES_MAX:
                     raise CallFailed(_STILL_FETCHING)

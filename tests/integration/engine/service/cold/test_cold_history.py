@@ -197,6 +197,21 @@ async def test_nothing_moves_to_a_location_without_the_earlier_history(site: Col
         await site.until_dropped()
 
 
+async def test_a_leader_without_the_section_logs_no_request_that_needs_cold_history(
+    site: ColdSite, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(mover, "list_droppable_chunks", lambda _: [])  # Only the other replicas drop their blocks.
+    async with running_node(with_cold(cluster(tmp_path))) as node:
+        await post_old_transfer(node)
+        await until(lambda: site.replicas[0].machine.store.cold.state.released.position == 4, "the rows are released")
+    async with running_node(cluster(tmp_path)) as node:
+        with pytest.raises(grpc.aio.AioRpcError) as failure:
+            await node.post(OLD)
+        fault = fault_from_rpc_error(failure.value)
+        assert fault and fault.reason == Reason.COLD_HISTORY_UNAVAILABLE and "no `cold_history`" in fault.message
+        assert (await node.post(transfer(12, ALICE, BOB)))[0].outcome == Outcome.POSTED
+
+
 async def test_young_history_moves_only_beyond_the_row_limit(site: ColdSite, tmp_path: Path) -> None:
     async with running_node(with_cold(cluster(tmp_path), hot_days=1, hot_rows_max=2)) as node:
         await post_old_transfer(node)
