@@ -1,18 +1,17 @@
 """Claims the ids of a batch in their claim groups before the batch is posted. See `engine.core.id_claims`."""
 
 import asyncio
-from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final
 
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.cross_group.plan import LegGroups, TransactionPlan, build_transaction, chain_starts, locate_accounts
+from engine.core.cross_group.plan import LegGroups, chain_starts, locate_accounts
 from engine.core.id_claims import build_claims
 from engine.core.outcomes import Outcome
 from engine.core.placement import compute_account_slots
-from engine.core.records import LAST_WORD, LINKED_BIT, Words
+from engine.core.records import Words
 from engine.peer.v1.peer_service_pb2 import ClaimIdsRequest, ClaimIdsResponse
 from engine.rpc.batch import SHARED_BATCH_WAIT_S
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, unavailable
@@ -20,9 +19,9 @@ from engine.rpc.steps import ANY_PLACEMENT, StepRequestOptions
 from engine.rpc.tcp_transport.frames import CLAIM_IDS, Metadata
 from router.cross_group.background_work import UNRESPONSIVE_RETRY_MS
 from router.cross_group.batch_results import BatchResults
-from router.cross_group.claims import find_logged_chains
+from router.cross_group.claims import find_logged_chains, record_unused_ids
 from router.cross_group.classify import RowIndexes, expand_to_chains, split_by_key
-from router.cross_group.general_driver import GeneralDriver, SenderLookup
+from router.cross_group.general_driver import SenderLookup
 from router.directory import ClusterDirectory
 
 STALE_PAUSE_S: Final = 0.02
@@ -154,31 +153,15 @@ class IdClaimer:
         outcomes = np.where(conflicts[rows], conflicts[rows], Outcome.CHAIN_FAILED)
         unused_rows = rows[conflicts[rows] == 0]
         chain_numbers = np.searchsorted(chain_starts(transfers), unused_rows, side="right")
-        await self._record_unused_ids(
-            transfers, split_by_key(unused_rows, chain_numbers), results, sender_of, sent_as, deadline_s
-        )
+        placement = self._directory.placement
+        for legs in split_by_key(unused_rows, chain_numbers):
+            homes = locate_accounts(
+                transfers[legs], placement.group_of_slot, placement.hash_seed, placement.placement_hash
+            )
+            sides = [LegGroups(*side) for side in homes.tolist()]
+            await record_unused_ids(results, legs, transfers[legs], sides, sender_of, sent_as, deadline_s)
         results.results["outcome"][rows] = outcomes
         return rows
-
-    async def _record_unused_ids(
-        self,
-        transfers: Words,
-        legs_by_chain: Iterable[RowIndexes],
-        results: BatchResults,
-        sender_of: SenderLookup,
-        sent_as: StepRequestOptions,
-        deadline_s: float,
-    ) -> None:
-        """Record the other legs of conflicting chains as refused, so that lookups find them as they do on one group."""
-        placement = self._directory.placement
-        for rows in legs_by_chain:
-            legs = transfers[rows]
-            legs[-1, LAST_WORD] &= ~LINKED_BIT
-            homes = locate_accounts(legs, placement.group_of_slot, placement.hash_seed, placement.placement_hash)
-            sides = tuple(LegGroups(*side) for side in homes.tolist())
-            transaction = build_transaction(legs.tobytes(), TransactionPlan(sides, sides[-1].credit))
-            driver = GeneralDriver(transaction, sender_of, sent_as, 0)
-            results.store_refused_ids(rows, transaction, await driver.refuse_unused_ids(deadline_s))
 
 
 def _unresponsive_fault(group: int) -> Fault:

@@ -44,7 +44,7 @@ import numpy as np
 
 from engine.core.batch_dependencies import BLOCKED, BatchDependencies, Integers, Mask
 from engine.core.cross_group.plan import chain_starts
-from engine.core.records import CREDIT, DEBIT, LAST_WORD, LINKED_BIT, Kind, Words, extract_kinds
+from engine.core.records import LAST_WORD, LINKED_BIT, Kind, Words, extract_kinds
 from engine.core.runs.routing import Phase, assign_first_phases
 from engine.core.split.pools import AccountSide
 from engine.rpc.faults import FAILED_PRECONDITION, INVALID_ARGUMENT, CallFailed, Reason
@@ -55,6 +55,7 @@ from router.cross_group.classify import (
     classify_batch,
     expand_to_chains,
     find_balancing_rows,
+    list_accounts,
     split_by_group_pair,
     split_by_key,
 )
@@ -147,7 +148,7 @@ def _list_known_limits(context: BatchContext) -> AccountLimits:
     if context.routed_by_map is None or not _is_small(context.transfers):
         return {}
     splits = context.network.splits.map
-    accounts = _list_accounts(context.transfers[context.routed_by_map])
+    accounts = list_accounts(context.transfers[context.routed_by_map])
     sides = {account: splits.limited_side(account) for account in accounts if account in splits}
     return {account: (side is AccountSide.DEBIT, side is AccountSide.CREDIT) for account, side in sides.items()}
 
@@ -307,7 +308,7 @@ class DeferredPoster:
         Only their own groups are queried, so that a transfer for an unavailable group delays no others.
         """
         context, blockers = self._context._replace(deadline_s=self._read_deadline_s()), self._find_blockers()
-        accounts = _list_accounts(context.transfers[rows]) & _list_accounts(context.transfers[blockers])
+        accounts = set(list_accounts(context.transfers[rows])).intersection(list_accounts(context.transfers[blockers]))
         is_payment = extract_kinds(context.transfers[:, LAST_WORD]) <= Kind.RESERVE
         payments = np.flatnonzero(
             blockers & is_payment & ~self._has_funds & np.isin(context.sides[:, 0], context.sides[rows])
@@ -395,10 +396,6 @@ class DeferredPoster:
             results.fail_stale_rows(blocked_rows, results.faults[int(is_failed.argmax())])
             is_waiting[blocked_rows] = False
         results.stale, results.is_deferred[:] = np.flatnonzero(is_waiting).tolist(), False
-
-
-def _list_accounts(transfers: Words) -> set[bytes]:
-    return {account.tobytes() for account in transfers[:, DEBIT : CREDIT + 2].reshape(-1, 2)}
 
 
 def _choose_stages(dependencies: BatchDependencies, is_prepared: Mask) -> Integers:

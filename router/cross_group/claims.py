@@ -9,6 +9,8 @@ import asyncio
 import os
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
+from functools import partial
+from itertools import pairwise
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -18,23 +20,22 @@ from engine.core.cross_group.batched_transactions import batched_digests
 from engine.core.cross_group.move_legs import read_caller_rows
 from engine.core.cross_group.plan import LegGroups, TransactionPlan, build_transaction, chain_starts
 from engine.core.cross_group.states import REFUSED_STATES, Step, TransactionState
-from engine.core.cross_group.step_record import build_batched_steps
+from engine.core.cross_group.step_record import Sides, build_batched_steps
 from engine.core.cross_group.step_responses import OTHER_TRANSACTION, StepResponses, read_state
 from engine.core.id_tables import CLAIM_REFUSED, ClaimedIds
 from engine.core.outcomes import is_conflict
 from engine.core.records import LINKED_BIT, RECORD_BYTES, Words
 from engine.rpc.steps import ANY_PLACEMENT, StepRequestOptions
+from router.cross_group.batch_results import BatchResults
 from router.cross_group.classify import RowIndexes
-from router.cross_group.general_driver import SenderLookup
+from router.cross_group.general_driver import GeneralDriver, SenderLookup
 from router.cross_group.network import BatchContext
+from router.cross_group.step_sender import Sender
 
 IN_DOUBT_CLAIM_S: Final = 5.0
 """How long a transfer id stays claimed after an unknown outcome, because the request may still reach its group."""
 IN_DOUBT_CLAIMS_MAX: Final = 1 << 16
 """The maximum number of transfer ids that stay claimed after an unknown outcome. Further ids are released at once."""
-
-Sides = npt.NDArray[np.uint16]
-"""The debit group and credit group of each of `n` transfers, shape (n, 2)."""
 
 
 class ClaimResult(NamedTuple):
@@ -197,11 +198,13 @@ async def find_id_conflicts(context: BatchContext, groups_by_row: Mapping[int, I
 
     `groups_by_row` maps a transfer's index in the batch to the groups to query. Raises `CallFailed`.
     """
-    in_other_groups = await _look_up_ids(context, groups_by_row)
-    other_states = {
-        row: _choose_id_owner(logged_states) for row, logged_states in in_other_groups.items() if logged_states
-    }
-    in_own_groups = await _look_up_ids(context, {row: set(context.sides[row].tolist()) for row in other_states})
+    look_up = partial(_look_up_ids, context.transfers, context.network.sender_of, context.sent_as, context.deadline_s)
+    in_other_groups, other_states = await look_up(groups_by_row), dict[int, TransactionState]()
+    for row, states in in_other_groups.items():
+        transfer = context.transfers[row].tobytes()
+        if rivals := [state for state in states if state and transfer not in _split_rows(state.transaction.rows)]:
+            other_states[row] = _choose_id_owner(rivals)
+    in_own_groups = await look_up({row: set(context.sides[row].tolist()) for row in other_states})
     # If a row's own groups know its id, they detect the conflict themselves.
     owner_by_row = {row: state for row, state in other_states.items() if row not in in_own_groups}
     ends = np.append(chain_starts(context.transfers), len(context.transfers)) if owner_by_row else np.empty(0, np.int64)
@@ -224,56 +227,57 @@ async def find_known_rows(context: BatchContext, rows: RowIndexes, *, is_debit_o
         )
         return np.concatenate(halves)
     transfers, sides = context.transfers.take(rows, axis=0), context.sides.take(rows, axis=0)
-    transfers[:, 15] &= ~LINKED_BIT
-    record = build_batched_steps(transfers, sides, batched_digests(transfers, sides), Step.ASK)
-    sent_as = context.sent_as._replace(placement_epoch=ANY_PLACEMENT)
     senders = [context.network.sender_of(group) for group in sorted(set(sides[0, : 2 - is_debit_only].tolist()))]
-    replies = await asyncio.gather(
-        *(sender.send_with_retries(record, sent_as, context.deadline_s) for sender in senders)
-    )
-    is_known: npt.NDArray[np.bool_] = np.logical_or.reduce([reply.answers.entries["state"] != 0 for reply in replies])
+    responses = await _request_states(transfers, sides, senders, context.sent_as, context.deadline_s)
+    is_known: npt.NDArray[np.bool_] = np.logical_or.reduce([response.entries["state"] != 0 for response in responses])
     return rows[is_known]
 
 
 async def find_logged_chains(
-    transfers: Words, groups: Iterable[int], sender_of: SenderLookup, sent_as: StepRequestOptions, deadline_s: float
+    transfers: Words, groups: Sequence[int], sender_of: SenderLookup, sent_as: StepRequestOptions, deadline_s: float
 ) -> list[int]:
     """Return the indexes of the transfers, shape (n, 16), whose whole chain one of `groups` has logged.
 
     Raises `CallFailed`.
     """
-    starts = chain_starts(transfers)
-    ends, logged_rows = np.append(starts[1:], len(transfers)), set[int]()
+    starts, logged_rows = chain_starts(transfers).tolist(), list[int]()
+    states_by_row = await _look_up_ids(transfers, sender_of, sent_as, deadline_s, dict.fromkeys(starts, groups))
+    for start, end in pairwise([*starts, len(transfers)]):
+        chain = transfers[start:end].tobytes()
+        if any(state is None or read_caller_rows(state.transaction) == chain for state in states_by_row.get(start, ())):
+            logged_rows += range(start, end)
+    return logged_rows
 
-    async def query(group: int) -> None:
-        for first_chain in range(0, len(starts), LOOKUP_IDS_MAX):
-            first_legs = transfers[starts[first_chain : first_chain + LOOKUP_IDS_MAX]]
-            responses = await _request_states(first_legs, group, sender_of, sent_as, deadline_s)
-            for index in np.flatnonzero(responses.entries["state"]).tolist():
-                start, end = starts[first_chain + index], ends[first_chain + index]
-                state = _read_single_state(responses, index, first_legs[index], group)
-                if state is not None and read_caller_rows(state.transaction) == transfers[start:end].tobytes():
-                    logged_rows.update(range(start, end))
 
-    await asyncio.gather(*map(query, groups))
-    return sorted(logged_rows)
+async def record_unused_ids(
+    results: BatchResults,
+    rows: RowIndexes,
+    legs: Words,
+    sides: Sequence[LegGroups],
+    sender_of: SenderLookup,
+    sent_as: StepRequestOptions,
+    deadline_s: float,
+) -> None:
+    """Record the other legs of a chain with an id conflict as refused, so that lookups find them as on one group.
+
+    `legs` is a copy of the transfers at the indexes `rows`, and `sides` holds their groups. Raises `CallFailed`.
+    """
+    legs[-1, 15] &= ~LINKED_BIT
+    refused = build_transaction(legs.tobytes(), TransactionPlan(tuple(sides), sides[-1].credit))
+    reply = await GeneralDriver(refused, sender_of, sent_as, 0).refuse_unused_ids(deadline_s)
+    results.store_refused_ids(rows, refused, reply)
 
 
 async def _request_states(
-    transfers: Words, group: int, sender_of: SenderLookup, sent_as: StepRequestOptions, deadline_s: float
-) -> StepResponses:
-    """Query one group for the state under each transfer's id. This clears the LINKED flags in `transfers`."""
+    transfers: Words, sides: Sides, senders: Sequence[Sender], sent_as: StepRequestOptions, deadline_s: float
+) -> list[StepResponses]:
+    """Query each sender's group for the state under each transfer's id. This clears the LINKED flags in `transfers`."""
     transfers[:, 15] &= ~LINKED_BIT
-    sides = np.full((len(transfers), 2), group, np.uint16)
     record = build_batched_steps(transfers, sides, batched_digests(transfers, sides), Step.ASK)
     # Skip the epoch check, because stale rows are posted again without repeating this lookup.
     sent_as = sent_as._replace(placement_epoch=ANY_PLACEMENT)
-    return (await sender_of(group).send_with_retries(record, sent_as, deadline_s)).answers
-
-
-def _read_single_state(responses: StepResponses, index: int, transfer: Words, group: int) -> TransactionState | None:
-    transaction = build_transaction(transfer.tobytes(), TransactionPlan((LegGroups(group, group),), group))
-    return read_state(responses, index, transaction, group)
+    replies = await asyncio.gather(*(sender.send_with_retries(record, sent_as, deadline_s) for sender in senders))
+    return [reply.answers for reply in replies]
 
 
 def _choose_id_owner(logged: Sequence[TransactionState]) -> TransactionState:
@@ -287,48 +291,43 @@ def _choose_id_owner(logged: Sequence[TransactionState]) -> TransactionState:
 
 
 async def _look_up_ids(
-    context: BatchContext, groups_by_row: Mapping[int, Iterable[int]]
-) -> dict[int, list[TransactionState]]:
-    """Query the listed groups for each transfer's id, and return the ids that they have logged, by batch index.
+    transfers: Words,
+    sender_of: SenderLookup,
+    sent_as: StepRequestOptions,
+    deadline_s: float,
+    groups_by_row: Mapping[int, Iterable[int]],
+) -> dict[int, list[TransactionState | None]]:
+    """Query the listed groups for each transfer's id, and return the states that they have logged, by batch index.
 
-    Each value lists the states of different transfers with that id. It is empty if only the same transfer was found.
+    None stands for the same unlinked transfer, logged within one group. That usual case of a retry is not decoded.
     """
     rows_by_group = defaultdict[int, list[int]](list)
     for row, groups in groups_by_row.items():
         for group in groups:
             rows_by_group[group].append(row)
-    lookups = [
-        (group, np.array(rows[start_index : start_index + LOOKUP_IDS_MAX]))
+
+    async def query(group: int, rows: list[int]) -> Iterator[tuple[int, TransactionState | None]]:
+        probes, plan = transfers[rows], TransactionPlan((LegGroups(group, group),), group)
+        sides = np.full((len(rows), 2), group, np.uint16)
+        (responses,) = await _request_states(probes, sides, [sender_of(group)], sent_as, deadline_s)
+
+        def decode(index: int) -> TransactionState | None:
+            if responses.entries["flags"][index] & OTHER_TRANSACTION or transfers[rows[index], 15] & LINKED_BIT:
+                return read_state(responses, index, build_transaction(probes[index].tobytes(), plan), group)
+            return None
+
+        return ((rows[index], decode(index)) for index in np.flatnonzero(responses.entries["state"]).tolist())
+
+    queries = (
+        query(group, rows[start : start + LOOKUP_IDS_MAX])
         for group, rows in sorted(rows_by_group.items())
-        for start_index in range(0, len(rows), LOOKUP_IDS_MAX)
-    ]
-    states_by_row = defaultdict[int, list[TransactionState]](list)
-    for lookup_result in await asyncio.gather(*(_query_group(context, group, rows) for group, rows in lookups)):
-        for row, other_state in lookup_result:
-            states_by_row[row] += () if other_state is None else (other_state,)
+        for start in range(0, len(rows), LOOKUP_IDS_MAX)
+    )
+    states_by_row = defaultdict[int, list[TransactionState | None]](list)
+    for matches in await asyncio.gather(*queries):
+        for row, state in matches:
+            states_by_row[row].append(state)
     return states_by_row
-
-
-async def _query_group(
-    context: BatchContext, group: int, rows: RowIndexes
-) -> list[tuple[int, TransactionState | None]]:
-    """Query one group for transfer ids, and return a pair (batch index, state) for each id that it has logged.
-
-    The state is that of a different transfer with the id, or None if the group has logged the same transfer.
-    """
-    transfers = context.transfers[rows]
-    responses = await _request_states(transfers, group, context.network.sender_of, context.sent_as, context.deadline_s)
-    matches = list[tuple[int, TransactionState | None]]()
-    for index in np.flatnonzero(responses.entries["state"]).tolist():
-        other_state = None
-        if responses.entries["flags"][index] & OTHER_TRANSACTION or context.transfers[rows[index], 15] & LINKED_BIT:
-            other_state = _read_single_state(responses, index, transfers[index], group)
-            if other_state is not None and context.transfers[rows[index]].tobytes() in _split_rows(
-                other_state.transaction.rows
-            ):
-                other_state = None
-        matches.append((int(rows[index]), other_state))
-    return matches
 
 
 def _split_rows(rows: bytes) -> list[bytes]:

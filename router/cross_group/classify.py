@@ -13,7 +13,7 @@ import numpy.typing as npt
 
 from engine.core.batch_routing import partition_unlinked
 from engine.core.cross_group.plan import chain_starts
-from engine.core.records import AMOUNT, AMOUNT_ALL, LAST_WORD, Flag, Kind, Words, extract_kinds
+from engine.core.records import AMOUNT, AMOUNT_ALL, CREDIT, DEBIT, LAST_WORD, Flag, Kind, Words, extract_kinds
 
 _BALANCING_BITS: Final = int(Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT) << 24
 _AMOUNT_HIGH_WORD: Final = AMOUNT + 1
@@ -117,6 +117,11 @@ def find_full_reversals(transfers: Words) -> RowIndexes:
     rows = np.flatnonzero(transfers[:, _AMOUNT_HIGH_WORD] == np.uint64(_AMOUNT_ALL_HIGH))
     reversals: RowIndexes = rows[extract_kinds(transfers[rows, LAST_WORD]) == np.uint64(Kind.REVERSE)]
     return reversals
+
+
+def list_accounts(transfers: Words) -> list[bytes]:
+    """Return the ids of the debit and credit accounts of transfers, shape (n, 16), sorted and without repetitions."""
+    return sorted({account.tobytes() for account in transfers[:, DEBIT : CREDIT + 2].reshape(-1, 2)})
 
 
 def expand_to_chains(transfers: Words, rows: RowIndexes) -> RowIndexes:

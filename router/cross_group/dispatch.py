@@ -18,9 +18,10 @@ from engine.core.cross_group.driver import leg_outcomes
 from engine.core.cross_group.move_legs import has_same_transfers, list_caller_legs
 from engine.core.cross_group.plan import LegGroups, PlanFault, PlannedTransaction, TransactionPlan, build_transaction
 from engine.core.cross_group.states import TransactionState
+from engine.core.cross_group.step_record import Sides
 from engine.core.id_tables import RecentIds
 from engine.core.outcomes import Outcome
-from engine.core.records import LINKED_BIT, Words, as_words
+from engine.core.records import Words, as_words
 from engine.core.variable_legs import find_variable_legs, has_variable_leg
 from engine.rpc.faults import CallFailed, Fault, Reason, outcome_unknown, unavailable
 from engine.rpc.responses import Results
@@ -34,7 +35,7 @@ from router.cross_group.background_work import (
 from router.cross_group.batch_order import DeferredPoster, plan_tentative_pass
 from router.cross_group.batch_results import BatchResults
 from router.cross_group.bucket_chains import drive_on_buckets
-from router.cross_group.claims import IdClaim, IdClaimRegistry, Sides, find_id_conflicts
+from router.cross_group.claims import IdClaim, IdClaimRegistry, find_id_conflicts, record_unused_ids
 from router.cross_group.classify import (
     ClassifiedBatch,
     RowIndexes,
@@ -43,6 +44,7 @@ from router.cross_group.classify import (
     expand_to_chains,
     find_balancing_rows,
     find_full_reversals,
+    list_accounts,
     split_by_group_pair,
 )
 from router.cross_group.coordinator_choice import choose_coordinator
@@ -51,10 +53,10 @@ from router.cross_group.general_driver import (
     VARIABLE_LEGS_UNSUPPORTED,
     GeneralDriver,
     OriginalElsewhere,
+    StepReply,
     TransactionPlanner,
-    find_earlier_attempt,
-    look_up_originals,
     plan_fault_to_error,
+    query_group,
     start_resolved_plan,
 )
 from router.cross_group.local_driver import LocalDriver
@@ -427,7 +429,7 @@ class BatchDispatcher:
                 transaction = build_transaction(
                     self._transfers[conflict.rows].tobytes(), TransactionPlan(sides, sides[-1].credit)
                 )
-                driver = GeneralDriver(transaction, self._network.sender_of, self._sent_as, self._deadline_ns)
+                driver = self._build_driver(transaction)
                 self._results.store_general(conflict.rows, driver, conflict.logged, replayed=False)
                 await self._refuse_unused_ids(conflict.rows, driver, conflict.logged)
         except CallFailed as error:  # The lookup or the refusal is incomplete, so post none of these.
@@ -450,7 +452,7 @@ class BatchDispatcher:
         """
         checked_rows = np.intersect1d(rows, self._variable_rows)
         try:
-            await self._network.splits.require_recalls(_list_accounts(self._transfers[checked_rows]), self._deadline_s)
+            await self._network.splits.require_recalls(list_accounts(self._transfers[checked_rows]), self._deadline_s)
         except CallFailed as error:
             chains = expand_to_chains(self._transfers, checked_rows)
             self._results.fail(failed_rows := rows[rows >= chains[0]] if in_order else chains, error.fault)
@@ -543,7 +545,7 @@ class BatchDispatcher:
 
         The mask is all false if this batch's own map is still the newest. Raises `CallFailed`.
         """
-        newest_map = await self._network.splits.fetch_map(_list_accounts(transfers), self._deadline_s)
+        newest_map = await self._network.splits.fetch_map(list_accounts(transfers), self._deadline_s)
         if newest_map is self._network.splits.map:
             return np.zeros(len(transfers), np.bool_)
         homes = self._network.home_groups(transfers)
@@ -570,7 +572,7 @@ class BatchDispatcher:
         )
         splits = self._network.splits
         if planner.original_ids and (redirected or planner.leg_count > 1):
-            await look_up_originals(planner, self._network.sender_of, self._sent_as, self._deadline_s)
+            await planner.look_up_originals(self._query_group)
         for _ in range(PLAN_ATTEMPTS_MAX):
             await self._move_legs_to_original_buckets(rows, planner)
             driver = await self._create_driver(planner, redirected)
@@ -579,7 +581,7 @@ class BatchDispatcher:
                 redirected = await self._local.post_chain(rows, driver.own)
                 if not redirected:
                     return
-                await look_up_originals(planner, self._network.sender_of, self._sent_as, self._deadline_s)
+                await planner.look_up_originals(self._query_group)
                 continue
             try:
                 if planner.original_ids and driver.own.is_cross_group:
@@ -645,28 +647,18 @@ class BatchDispatcher:
             leg for leg, outcome in enumerate(leg_outcomes(driver.own, decided)) if outcome is Outcome.CHAIN_FAILED
         ]
         if unused_legs:
-            planned_legs = list_caller_legs(driver.own)
-            sides = tuple(driver.own.plan.sides[planned_legs[leg]] for leg in unused_legs)
-            transfers = self._transfers[rows[unused_legs]]
-            transfers[-1, 15] &= ~LINKED_BIT
-            unused_transaction = build_transaction(transfers.tobytes(), TransactionPlan(sides, sides[-1].credit))
-            refusal_driver = GeneralDriver(
-                unused_transaction, self._network.sender_of, self._sent_as, self._deadline_ns
-            )
-            self._results.store_refused_ids(
-                rows[unused_legs], unused_transaction, await refusal_driver.refuse_unused_ids(self._deadline_s)
-            )
+            planned_legs, rows = list_caller_legs(driver.own), rows[unused_legs]
+            sides = [driver.own.plan.sides[planned_legs[leg]] for leg in unused_legs]
+            sending = self._network.sender_of, self._sent_as, self._deadline_s
+            await record_unused_ids(self._results, rows, self._transfers[rows], sides, *sending)
 
     async def _create_driver(self, planner: TransactionPlanner, redirected: bool) -> GeneralDriver:
-        transaction, network = planner.build_plan(), self._network
-        create = partial(
-            GeneralDriver, sender_of=network.sender_of, sent_as=self._sent_as, deadline_ns=self._deadline_ns
-        )
+        transaction, splits = planner.build_plan(), self._network.splits
         if isinstance(transaction, PlanFault):
             return await self._find_earlier_driver(planner, plan_fault_to_error(transaction))
-        choose = partial(choose_coordinator, read_flags=network.splits.read_flags, deadline_s=self._deadline_s)
+        choose = partial(choose_coordinator, read_flags=splits.read_flags, deadline_s=self._deadline_s)
         if transaction.plan.resolved:
-            driver = await start_resolved_plan(planner, network.splits.read_remaining, create, self._deadline_s)
+            driver = await start_resolved_plan(planner, splits.read_remaining, self._build_driver, self._deadline_s)
             if driver is not None and not driver.states and await choose(driver.own, is_fixed=True) is None:
                 raise CallFailed(ENTANGLED_AMOUNTS)
             return driver or await self._create_driver(planner, redirected)
@@ -675,7 +667,7 @@ class BatchDispatcher:
             if chosen_transaction is None:
                 return await self._find_earlier_driver(planner, ENTANGLED_AMOUNTS)
             transaction = chosen_transaction
-        driver = create(transaction)
+        driver = self._build_driver(transaction)
         driver.mismatched_leg = planner.mismatched_leg
         needs_new_groups = transaction.is_cross_group and has_variable_leg(as_words(planner.rows))
         if needs_new_groups and not await driver.query_groups(self._deadline_s):
@@ -689,16 +681,18 @@ class BatchDispatcher:
 
         That attempt may have been planned when less was known, or before accounts moved or got limits.
         """
-        driver = await find_earlier_attempt(
-            planner, self._network.sender_of, self._sent_as, self._deadline_s, self._deadline_ns
-        )
-        if driver is None:
+        if (attempt := await planner.find_earlier_attempt(self._query_group)) is None:
             raise CallFailed(fault)
+        group, logged = attempt
+        driver = self._build_driver(logged.transaction)
+        driver.replayed, driver.states[group] = True, logged
         return driver
 
+    def _build_driver(self, transaction: PlannedTransaction) -> GeneralDriver:
+        return GeneralDriver(transaction, self._network.sender_of, self._sent_as, self._deadline_ns)
 
-def _list_accounts(transfers: Words) -> list[bytes]:
-    return sorted({id_words.tobytes() for id_words in transfers[:, 2:6].reshape(-1, 2)})
+    async def _query_group(self, group: int, transaction: PlannedTransaction) -> StepReply:
+        return await query_group(self._network.sender_of, self._sent_as, self._deadline_s, group, transaction)
 
 
 def _find_groups(sides: Sides) -> list[int]:

@@ -113,6 +113,15 @@ class StepReply(NamedTuple):
     log_index: int
 
 
+async def query_group(
+    sender_of: SenderLookup, sent_as: StepRequestOptions, deadline_s: float, group: int, transaction: PlannedTransaction
+) -> StepReply:
+    """Return the state that a group has logged under a transaction's id. Raises `CallFailed`."""
+    record = build_steps([StepCommand(Step.ASK, group, transaction)])
+    replies = await sender_of(group).send_with_retries(record, sent_as, deadline_s)
+    return StepReply(read_state(replies.answers, 0, transaction, group), True, replies.log_index)
+
+
 class GeneralDriver:
     """Drives the two-phase commit of one transfer or chain, and stores the states that its groups report."""
 
@@ -176,15 +185,12 @@ class GeneralDriver:
         """
 
         async def query(group: int) -> StepReply | None:
-            record = build_steps([StepCommand(Step.ASK, group, self.own)])
             try:
-                replies = await self._sender_of(group).send_with_retries(record, self._sent_as, deadline_s)
+                return await query_group(self._sender_of, self._sent_as, deadline_s, group, self.own)
             except CallFailed as error:
                 if error.fault.reason in _OUTDATED_GROUP_REASONS:
                     return None
                 raise
-            logged_state = self._intern_transaction(read_state(replies.answers, 0, self.own, group))
-            return StepReply(logged_state, True, replies.log_index)
 
         replies = await asyncio.gather(*map(query, self.own.groups))
         for group, reply in zip(self.own.groups, replies, strict=True):
@@ -354,7 +360,7 @@ class GeneralDriver:
             if contains_original(other_transaction, self.own):
                 raise OriginalElsewhere(other_transaction)
         logged_state = read_state(responses, 0, command.transaction, command.group)
-        return StepReply(self._intern_transaction(logged_state), bool(response["flags"] & ON_RECORD), replies.log_index)
+        return StepReply(logged_state, bool(response["flags"] & ON_RECORD), replies.log_index)
 
     async def _refuse_for_credit_limit(self, decide: StepCommand, deadline_s: float) -> StepCommand | None:
         """Return an ABORT to replace `decide` if a full reversal exceeds only the credited account's limit.
@@ -386,19 +392,12 @@ class GeneralDriver:
             return None
         return StepCommand(Step.ABORT, transaction.coordinator, transaction, reason=Outcome.CREDIT_LIMIT_EXCEEDED)
 
-    def _intern_transaction(self, logged: TransactionState | None) -> TransactionState | None:
-        """Return the group's state with one shared object per distinct transaction, because they compare by
-        identity.
-        """
-        if logged is None:
-            return None
-        transaction = self._transactions_by_digest.setdefault(logged.transaction.digest, logged.transaction)
-        return logged._replace(transaction=transaction)
-
     def _record_reply(self, group: int, reply: StepReply) -> None:
-        if reply.logged is not None:
+        if (logged := reply.logged) is not None:
             self.replayed = reply.on_record if self.replayed is None else self.replayed
-            self.states[group] = reply.logged
+            # Keep one object per distinct transaction, because transactions compare by identity.
+            transaction = self._transactions_by_digest.setdefault(logged.transaction.digest, logged.transaction)
+            self.states[group] = logged._replace(transaction=transaction)
         if reply.log_index:
             self.log_indexes[group] = max(reply.log_index, self.log_indexes.get(group, 0))
 
@@ -413,6 +412,9 @@ class GeneralDriver:
         return self.mark_in_doubt(next((error for error in faults if error.fault.logged is Logged.UNKNOWN), faults[0]))
 
 
+QueryGroup = Callable[[int, PlannedTransaction], Awaitable[StepReply]]
+"""`query_group` with its first three arguments bound."""
+_STATES_WITHOUT_ORIGINAL: Final = REFUSED_STATES | {State.RELEASED}
 _RESOLVABLE_FAULTS: Final = (PlanFault.CHAIN_OF_SEVERAL_DECIDERS, PlanFault.BALANCING_IN_CHAIN)
 
 
@@ -577,30 +579,35 @@ class TransactionPlanner:
             default=None,
         )
 
-    def earlier_attempt_queries(self) -> list[tuple[int, PlannedTransaction]]:
-        """Return the (group, transaction) queries that find an earlier attempt to post the same transfers.
+    async def find_earlier_attempt(self, query: QueryGroup) -> tuple[int, TransactionState] | None:
+        """Return a group that has logged an earlier attempt to post the same transfers, and its state, or None.
 
-        However that attempt was routed, one of these groups has logged it.
+        However that attempt was routed, one of the queried groups has logged it. Raises `CallFailed`.
         """
         originals = self._originals.values()
         groups = {group for side in (*self._sides, *(original.side for original in originals)) for group in side}
         groups.update(original.coordinator for original in originals)
-        return [
-            (group, build_transaction(self.rows, TransactionPlan((LegGroups(group, group),) * self.leg_count, group)))
-            for group in sorted(groups)
-        ]
+        for group in sorted(groups):
+            plan = TransactionPlan((LegGroups(group, group),) * self.leg_count, group)
+            logged = (await query(group, build_transaction(self.rows, plan))).logged
+            if logged is not None and read_caller_rows(logged.transaction) == self.rows:
+                return group, logged
+        return None
 
-    def original_queries(self) -> list[tuple[int, PlannedTransaction]]:
-        """Return the (group, transaction) queries that look for the original transfers that have not been found yet.
+    async def look_up_originals(self, query: QueryGroup) -> None:
+        """Find out where the original transfers ran that have not been found yet. Raises `CallFailed`.
 
         Each original is looked up in the home groups of its accounts.
         """
-        return [
-            (group, self._build_probe(leg, group))
+        queries = [
+            query(group, self._build_probe(leg, group))
             for leg in self.original_ids
             if leg not in self._originals
             for group in dict.fromkeys(self._sides[leg])
         ]
+        for logged, _, _ in await asyncio.gather(*queries):
+            if logged is not None and logged.state not in _STATES_WITHOUT_ORIGINAL:
+                self.record_originals(logged.transaction)
 
     def _build_probe(self, leg: int, group: int) -> PlannedTransaction:
         """Build a dummy transaction with the id of a leg's original transfer, in order to query a group for that id.
@@ -649,28 +656,6 @@ async def start_resolved_plan(
     return driver if planner.may_resolve else None
 
 
-async def find_earlier_attempt(
-    planner: TransactionPlanner,
-    sender_of: SenderLookup,
-    sent_as: StepRequestOptions,
-    deadline_s: float,
-    deadline_ns: int,
-) -> GeneralDriver | None:
-    """Return a driver for an earlier attempt of a transaction that cannot be planned now, or None if there was none.
-
-    Raises `CallFailed`.
-    """
-    for group, transaction in planner.earlier_attempt_queries():
-        command = StepCommand(Step.ASK, group, transaction)
-        replies = await sender_of(group).send_with_retries(build_steps([command]), sent_as, deadline_s)
-        logged_state = read_state(replies.answers, 0, transaction, group)
-        if logged_state is not None and read_caller_rows(logged_state.transaction) == planner.rows:
-            driver = GeneralDriver(logged_state.transaction, sender_of, sent_as, deadline_ns)
-            driver.replayed, driver.states[group] = True, logged_state
-            return driver
-    return None
-
-
 ENTANGLED_AMOUNTS: Final = invalid(
     PlanFault.BALANCING_IN_CHAIN,
     "later legs of this chain depend on the amounts of its balancing legs in more than one group, so nothing was "
@@ -696,30 +681,3 @@ PLAN_FAULT_MESSAGES: Final[Mapping[PlanFault, str]] = {
     ),
     PlanFault.GROUP_UNKNOWN: "an account of the chain belongs to a group that is not part of this cluster",
 }
-
-
-_STATES_WITHOUT_ORIGINAL: Final = REFUSED_STATES | {State.NONE, State.RELEASED}
-
-
-async def look_up_originals(
-    planner: TransactionPlanner, sender_of: SenderLookup, sent_as: StepRequestOptions, deadline_s: float
-) -> None:
-    """Find the transfers that a transaction commits, releases or reverses, and tell `planner` where they ran.
-
-    Each original transfer that is still unknown is looked up in its accounts' home groups. Raises `CallFailed`.
-    """
-    probes = planner.original_queries()
-    if not probes:
-        return
-    requests = [
-        sender_of(group).send_with_retries(
-            build_steps([StepCommand(Step.ASK, group, transaction)]), sent_as, deadline_s
-        )
-        for group, transaction in probes
-    ]
-    for (_, probe), replies in zip(probes, await asyncio.gather(*requests), strict=True):
-        response = replies.answers.entries[0]
-        if State(response["state"]) not in _STATES_WITHOUT_ORIGINAL:
-            planner.record_originals(
-                decode_transaction(replies.answers.transactions) if response["flags"] & OTHER_TRANSACTION else probe
-            )

@@ -13,7 +13,7 @@ from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.records import LINKED_BIT, Words
 from engine.rpc.faults import CallFailed
 from router.cross_group.batch_results import BatchResults
-from router.cross_group.classify import RowIndexes
+from router.cross_group.classify import RowIndexes, list_accounts
 from router.cross_group.general_driver import RECALL_UNAVAILABLE
 from router.cross_group.network import BatchContext, LocalPostResponse
 
@@ -101,9 +101,8 @@ class LocalDriver:
         On failure, give the transfers a fault and return False.
         """
         splits, transfers = self._context.network.splits, self._context.transfers
-        accounts = {transfers[row, word : word + 2].tobytes() for row in rows.tolist() for word in (2, 4)}
         try:
-            split_accounts = [account for account in sorted(accounts) if account in splits.map]
+            split_accounts = [account for account in list_accounts(transfers[rows]) if account in splits.map]
             await splits.ensure_buckets(group, split_accounts, self._context.deadline_s)
         except CallFailed as error:
             self.results.fail(rows, error.fault)

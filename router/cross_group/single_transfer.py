@@ -6,8 +6,8 @@ a retry, a changed amount or a fault, a `VectorizedDriver` takes over and first 
 
 import asyncio
 import struct
-from functools import lru_cache
-from typing import Final, NamedTuple, TypeAlias
+from functools import lru_cache, partial
+from typing import Final, NamedTuple
 
 import numpy as np
 
@@ -20,11 +20,10 @@ from engine.core.cross_group.step_responses import (
     decode_step_responses,
 )
 from engine.core.records import Kind, Words
-from engine.core.runs.request import RunRequest
 from engine.failpoints import is_armed
 from engine.peer.v1.peer_service_pb2 import StepResponse
 from engine.rpc.faults import CallFailed, outcome_unknown
-from engine.rpc.steps import ANY_PLACEMENT, RunReplies, StepReplies, StepRequestOptions
+from engine.rpc.steps import ANY_PLACEMENT, StepReplies, StepRequestOptions
 from router.cross_group.immediate_steps import ImmediateStepSender
 from router.cross_group.step_sender import STUCK_PAUSE_S, Sender
 from router.cross_group.vectorized_driver import RESERVE_FAMILY, RerouteCheck, VectorizedDriver
@@ -60,8 +59,6 @@ _SINGLE_RESPONSE: Final = struct.Struct("<H2xII4xBB6xQQ24x")
 It holds the version and the numbers of responses and amounts, then the first state, flags, position and timestamp.
 """
 
-_Response: TypeAlias = StepReplies | StepResponse | CallFailed
-
 if _STEP.size != STEP.itemsize:
     raise AssertionError("the two layouts of a step differ")
 
@@ -94,8 +91,8 @@ class SingleTransferDriver:
         self._participant_state = self._coordinator_state = 0
         """The last `State` that the participant and the coordinator reported."""
         self._prepared_ns = 0
-        self._responses: tuple[list[_Response], list[_Response]] = [], []
-        """The responses received so far from the participant and from the coordinator."""
+        self._responses = list[tuple[int, StepReplies | StepResponse | CallFailed]]()
+        """The responses received so far, in order, each with the group that sent it."""
         self.position = self.timestamp = 0
         """The journal position and timestamp of the coordinator's decision."""
         self.log_indexes: dict[int, int] = {}
@@ -139,20 +136,17 @@ class SingleTransferDriver:
 
         It has replayed all responses except the last, which it receives in its next round.
         """
-        senders = {
-            sender.group: _ReplayingSender(sender, responses)
-            for sender, responses in zip(self.senders, self._responses, strict=True)
-        }
         driver = VectorizedDriver(
             self._transfers,
             self.sides.copy(),
-            senders.__getitem__,
+            {sender.group: sender for sender in self.senders}.__getitem__,
             TABLE,
             self._sent_as,
             self._deadline_ns,
             self._reroutes,
         )
-        for _ in range(len(self._responses[0]) + len(self._responses[1]) - 1):
+        driver.replay([partial(_decode, *response) for response in self._responses])
+        for _ in self._responses[1:]:
             await driver.run_round(np.arange(1), deadline_s)
         return driver
 
@@ -184,7 +178,7 @@ class SingleTransferDriver:
         try:
             response = await self._send(self.sender_for(step), step, deadline_s)
         except CallFailed as error:
-            self._responses[step == _DECIDE].append(error)
+            self._responses.append((self.sender_for(step).group, error))
             return False
         return self.record_response(step, response)
 
@@ -192,7 +186,7 @@ class SingleTransferDriver:
         """Record a group's response to a step, and return whether it was the usual successful one."""
         is_decide_step = step == _DECIDE
         sender = self.senders[is_decide_step]
-        self._responses[is_decide_step].append(response)
+        self._responses.append((sender.group, response))
         state, flags, position, timestamp = _summarize(response)
         if flags or state not in SUCCESS_STATES[step]:
             return False
@@ -248,8 +242,12 @@ def _summarize(response: StepReplies | StepResponse) -> tuple[int, int, int, int
     return state if (version, count, amounts) == (STEP_RESPONSES_VERSION, 1, 0) else 0, flags, position, timestamp
 
 
-def _decode(response: StepResponse, group: int) -> StepReplies:
-    """Decode a group's response to one step. Raises `CallFailed` if it cannot be read."""
+def _decode(group: int, response: StepReplies | StepResponse | CallFailed) -> StepReplies:
+    """Decode a group's response to one step. Raises `CallFailed` if the step failed or its response cannot be read."""
+    if isinstance(response, CallFailed):
+        raise response
+    if isinstance(response, StepReplies):
+        return response
     try:
         answers = decode_step_responses(response.answers)
     except StepResponsesDecodeError as error:
@@ -257,43 +255,6 @@ def _decode(response: StepResponse, group: int) -> StepReplies:
     if len(answers.entries) != 1:
         raise CallFailed(outcome_unknown(f"group {group} gave {len(answers.entries)} answers to 1 step"))
     return StepReplies(answers, response.log_index)
-
-
-class _ReplayingSender:
-    """A sender that replays a group's recorded responses before it sends any new request."""
-
-    accepts_runs = False
-    """The recorded responses belong to ordinary steps, so the driver must continue with those."""
-
-    def __init__(self, sender: Sender, responses: list[_Response]) -> None:
-        self._sender, self._responses = sender, responses[::-1]
-        self.group = sender.group
-
-    async def send_once(self, record: StepRecord, sent_as: StepRequestOptions, deadline_s: float) -> StepReplies:
-        """Return the group's next recorded response or, if none is left, send the two-phase commit steps once."""
-        return self._replay_next() if self._responses else await self._sender.send_once(record, sent_as, deadline_s)
-
-    async def send_with_retries(
-        self, record: StepRecord, sent_as: StepRequestOptions, deadline_s: float
-    ) -> StepReplies:
-        """Return the group's next recorded response or, if none is left, send the two-phase commit steps with
-        retries.
-        """
-        return (
-            self._replay_next()
-            if self._responses
-            else await self._sender.send_with_retries(record, sent_as, deadline_s)
-        )
-
-    async def send_runs(self, request: RunRequest, sent_as: StepRequestOptions, deadline_s: float) -> RunReplies:
-        """Send runs through the wrapped sender."""
-        return await self._sender.send_runs(request, sent_as, deadline_s)
-
-    def _replay_next(self) -> StepReplies:
-        response = self._responses.pop()
-        if isinstance(response, CallFailed):
-            raise response
-        return response if isinstance(response, StepReplies) else _decode(response, self.group)
 
 
 @lru_cache(1 << 12)

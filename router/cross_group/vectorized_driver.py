@@ -190,6 +190,7 @@ class VectorizedDriver:
         """For each transfer, whether a run did not accept it and the driver, being tentative, has stopped there."""
         self.faults: dict[int, Fault] = {}
         self.log_indexes: dict[int, int] = {}
+        self._earlier_responses = list[Callable[[], StepReplies]]()
 
     # Only ordinary steps use these arrays, so most drivers never build them.
 
@@ -232,6 +233,10 @@ class VectorizedDriver:
         finally:
             for task in in_flight:
                 task.cancel()
+
+    def replay(self, responses: Sequence[Callable[[], StepReplies]]) -> None:
+        """Take over one transfer's ordinary steps. Each function gives the result of a step that was already sent."""
+        self._earlier_responses, self._plain_posts.phases[:] = list(responses), Phase.ORDINARY
 
     def abandon(self, rows: RowIndexes) -> None:
         """Stop driving those transfers in `rows` that have no outcome yet.
@@ -439,7 +444,9 @@ class VectorizedDriver:
         role = COORDINATOR if action is _Action.DECIDE else PARTICIPANT
         record = self._build_record(role, rows, self._table.step.take(self._table_index(rows)))
         try:
-            if action is _Action.BEGIN:
+            if self._earlier_responses:
+                replies = self._earlier_responses.pop(0)()
+            elif action is _Action.BEGIN:
                 replies = await self._sender_of(group).send_once(record, self._sent_as, deadline_s)
             else:
                 replies = await self._sender_of(group).send_with_retries(
