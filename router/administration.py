@@ -22,6 +22,7 @@ from router.request_context import Handler, ServerContext, caller_metadata, pars
 from router.settings import ClusterSettingsHandlers
 
 M = TypeVar("M", bound=Message)
+GroupCommand = messages.TransferLeadershipRequest | messages.ChangeReplicasRequest
 VERSION: Final = installed_version()
 """The running version. It is read once, because an upgrade changes the installed version while this process runs."""
 
@@ -45,8 +46,8 @@ class AdminHandlers:
             "ListOpen": self._wrap_handler(messages.ListOpenRequest, status_reader.list_open),
             "Audit": self._wrap_handler(messages.AuditRequest, status_reader.audit),
             "ReportHeat": self._wrap_handler(messages.ReportHeatRequest, status_reader.report_heat),
-            "TransferLeadership": self.transfer_leadership,
-            "ChangeReplicas": self.change_replicas,
+            "TransferLeadership": partial(self._forward, "TransferLeadership", messages.TransferLeadershipRequest),
+            "ChangeReplicas": partial(self._forward, "ChangeReplicas", messages.ChangeReplicasRequest),
             "AddLedger": self._wrap_handler(messages.AddLedgerRequest, settings.add_ledger),
             "RenameLedger": self._wrap_handler(messages.RenameLedgerRequest, settings.rename_ledger),
             "ReadDays": self._wrap_handler(messages.ReadDaysRequest, settings.read_days),
@@ -72,23 +73,10 @@ class AdminHandlers:
         await self._directory.refresh()
         return response.SerializeToString()
 
-    async def transfer_leadership(self, request: bytes, context: ServerContext) -> bytes:
-        """Forward a TransferLeadership request to the group's leader."""
-        group = parse_request(messages.TransferLeadershipRequest, request).group
-        client, caller = self._group_client(group), self._caller(context)
-        return await client.call(
-            ADMIN_METHOD_PREFIX + "TransferLeadership", request, caller.deadline_s, caller.metadata
-        )
-
-    async def change_replicas(self, request: bytes, context: ServerContext) -> bytes:
-        """Forward a ChangeReplicas request to the group's leader, which takes the next step of the membership
-        change.
-        """
-        client, caller = (
-            self._group_client(parse_request(messages.ChangeReplicasRequest, request).group),
-            self._caller(context),
-        )
-        return await client.call(ADMIN_METHOD_PREFIX + "ChangeReplicas", request, caller.deadline_s, caller.metadata)
+    async def _forward(self, rpc: str, query_type: type[GroupCommand], request: bytes, context: ServerContext) -> bytes:
+        """Forward a request to the leader of the group that it names."""
+        client, caller = self._group_client(parse_request(query_type, request).group), self._caller(context)
+        return await client.call(ADMIN_METHOD_PREFIX + rpc, request, caller.deadline_s, caller.metadata)
 
     def _wrap_handler(self, request_type: type[M], serve: Callable[[M, CallerContext], Awaitable[Any]]) -> Handler:
         async def handle(request: bytes, context: ServerContext) -> bytes:

@@ -7,6 +7,7 @@ groups that are missing.
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from copy import deepcopy
 from functools import partial
 from typing import Final
 
@@ -221,8 +222,7 @@ class ClusterStatusReader:
         group, token = await self._parse_page_token(position, chosen_groups, caller)
 
         def build_request(_: int) -> bytes:
-            group_request = SumEntriesRequest()
-            group_request.CopyFrom(request)
+            group_request = deepcopy(request)
             group_request.groups[:], group_request.page_token = [group], token
             return group_request.SerializeToString()
 

@@ -9,6 +9,7 @@ from functools import partial
 from typing import Final
 
 from google.protobuf.message import Message
+from google.rpc.status_pb2 import Status
 
 from engine.config import LimitsConfig
 from engine.rpc import faults
@@ -164,9 +165,7 @@ class ReadHandlers:
                 raise CallFailed(result)
             for index_in_group, item in enumerate(items_by_group[group]):
                 if isinstance(result, Fault):
-                    responses[item] = account_pb2.AccountAnswer(
-                        fault=faults.fault_to_status(faults.with_item_index(result, item))
-                    )
+                    responses[item] = account_pb2.AccountAnswer(fault=_item_status(result, item))
                     needs_snapshot = False
                 else:
                     responses[item] = result[index_in_group]
@@ -181,9 +180,7 @@ class ReadHandlers:
         # Responses from different times would look like one snapshot, so the failed group's items get the fault.
         if fault is not None and all(responses[item].HasField("read_at") for item in items):
             for item in [item for item in items if responses[item].read_at.group == fault.group] or items:
-                responses[item] = account_pb2.AccountAnswer(
-                    fault=faults.fault_to_status(faults.with_item_index(fault, item))
-                )
+                responses[item] = account_pb2.AccountAnswer(fault=_item_status(fault, item))
         return responses
 
     async def combine_into_snapshot(
@@ -215,9 +212,7 @@ class ReadHandlers:
             if error.fault.reason in MOVED_REASONS:
                 raise
             for item in (item for item in items if is_bucket(responses[item])):
-                responses[item] = account_pb2.AccountAnswer(
-                    fault=faults.fault_to_status(faults.with_item_index(error.fault, item))
-                )
+                responses[item] = account_pb2.AccountAnswer(fault=_item_status(error.fault, item))
             return error.fault
         for item, response in zip(items, combined_responses, strict=True):
             responses[item] = _raise_if_moved(response)
@@ -419,6 +414,10 @@ class ReadHandlers:
         return group_response.results
 
 
+def _item_status(fault: Fault, item: int) -> Status:
+    return faults.fault_to_status(faults.with_item_index(fault, item))
+
+
 def _raise_if_moved(response: account_pb2.AccountAnswer) -> account_pb2.AccountAnswer:
     """Return `response`, or raise `CallFailed` if it says that the account has moved to another group."""
     fault = faults.fault_from_status(response.fault) if response.WhichOneof("answer") == "fault" else None
@@ -433,7 +432,7 @@ def _result_for_item(result: account_pb2.AccountResult | Fault, item: int) -> ac
         if not result.HasField("fault") or (fault := faults.fault_from_status(result.fault)) is None:
             return result
         result = fault
-    return account_pb2.AccountResult(fault=faults.fault_to_status(faults.with_item_index(result, item)))
+    return account_pb2.AccountResult(fault=_item_status(result, item))
 
 
 def _merge_transfer_responses(
@@ -465,8 +464,8 @@ def _merge_transfer_responses(
         else:  # "Not found" proves nothing while a group is unavailable.
             best_response, waits_for = item_responses[0], None
             if fault_by_group:
-                item_fault = faults.with_item_index(next(iter(fault_by_group.values())), item)
-                best_response = posting_service_pb2.TransferAnswer(fault=faults.fault_to_status(item_fault))
+                first_fault = next(iter(fault_by_group.values()))
+                best_response = posting_service_pb2.TransferAnswer(fault=_item_status(first_fault, item))
         if waits_for is not None and not partial:
             if not is_final:
                 return None
@@ -474,8 +473,8 @@ def _merge_transfer_responses(
                 "which knows the transfer's outcome, does not answer; retry when it is back, or use a stale read"
             )
             unavailable_fault = faults.unavailable(Reason.GROUP_UNREACHABLE, f"group {waits_for}, {explanation}")
-            unavailable_fault = faults.with_item_index(unavailable_fault._replace(group=waits_for), item)
-            best_response = posting_service_pb2.TransferAnswer(fault=faults.fault_to_status(unavailable_fault))
+            status = _item_status(unavailable_fault._replace(group=waits_for), item)
+            best_response = posting_service_pb2.TransferAnswer(fault=status)
         merged_response.transfers.append(best_response)
     return merged_response
 

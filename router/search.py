@@ -7,7 +7,9 @@ outcome.
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from copy import deepcopy
 from functools import partial
+from operator import attrgetter
 from typing import Annotated, Final, NamedTuple, TypeVar
 
 import msgspec
@@ -44,6 +46,7 @@ from router.merge_responses import (
     serialize_transfer_fields,
     to_group_record,
 )
+from router.paging import PendingPage, limit_to_snapshot, merge_pages
 from router.reads import READ_BARRIER_REQUEST, ReadHandlers
 from router.request_context import Handler, ServerContext, parse_request, request_deadline_s
 from router.split.reads import is_bucket
@@ -84,8 +87,7 @@ class _TransferCursor(NamedTuple):
 
     def build_request(self, query: finding_pb2.ListTransfersRequest) -> finding_pb2.ListTransfersRequest:
         """Return the request for this group's next page."""
-        group_request = finding_pb2.ListTransfersRequest()
-        group_request.CopyFrom(query)
+        group_request = deepcopy(query)
         group_request.page_token = self.token
         if self.from_ns and query.newest_first:
             group_request.to_time = self.from_ns + 1
@@ -102,7 +104,7 @@ class _TransferCursor(NamedTuple):
             return self
         original_request, limited_request = (
             self.build_request(query),
-            self.build_request(_limit_to_snapshot(query, until_ns)),
+            self.build_request(limit_to_snapshot(query, until_ns)),
         )
         resolve_search_reference(original_request)
         resolve_search_reference(limited_request)
@@ -178,7 +180,7 @@ class SearchHandlers:
                 from_ns=await _choose_snapshot_time(dict(open_cursors), query, call_group)
             )
             open_cursors = [(group, cursor.ending_at(snapshot_cursor.from_ns, query)) for group, cursor in open_cursors]
-        query = _limit_to_snapshot(query, snapshot_cursor.from_ns)
+        query = limit_to_snapshot(query, snapshot_cursor.from_ns)
         missed_groups = [group for group, cursor in sorted(cursors.items()) if cursor.last_id == _MISSED]
         call_at_snapshot = _bind_snapshot_time(call_group, snapshot_cursor.from_ns * is_now)
         pages = await _fetch_pages(
@@ -200,7 +202,8 @@ class SearchHandlers:
         pending_by_group = {
             group: _PendingTransfers(cursor, page) for (group, cursor), page in zip(open_cursors, pages, strict=True)
         }
-        transfers = list(_merge_transfers(pending_by_group.values(), size, newest_first=query.newest_first))
+        merged = merge_pages(pending_by_group, size, attrgetter("timestamp", "group"), newest_first=query.newest_first)
+        transfers = [transfer for _, transfer in merged]
         if response.missing and not _is_search_by_account(query):  # Several groups may stand in for a coordinator.
             transfers = list(
                 {
@@ -369,8 +372,7 @@ class SearchHandlers:
             )
             while remaining_groups and len(response.accounts) < size:
                 queried_groups.add(group := min(remaining_groups))
-                group_request = finding_pb2.ListAccountsRequest()
-                group_request.CopyFrom(query)
+                group_request = deepcopy(query)
                 group_request.page_token, group_request.page_size = (
                     remaining_groups.pop(group),
                     size - len(response.accounts),
@@ -540,15 +542,6 @@ async def _choose_snapshot_time(
     return max((point.as_of for result in require_all(results).values() for point in result.read_at), default=0)
 
 
-def _limit_to_snapshot(query: finding_pb2.ListTransfersRequest, until_ns: int) -> finding_pb2.ListTransfersRequest:
-    """Return a copy of the request that is limited to transfers booked up to `until_ns`, unless that is 0."""
-    bounded_request = finding_pb2.ListTransfersRequest()
-    bounded_request.CopyFrom(query)
-    if until_ns:
-        bounded_request.to_time = min(query.to_time or until_ns + 1, until_ns + 1)
-    return bounded_request
-
-
 async def _fetch_pages(
     open_cursors: list[tuple[int, _TransferCursor]],
     query: finding_pb2.ListTransfersRequest,
@@ -571,8 +564,7 @@ async def _fetch_pages(
     missing_groups = {*missed, *(group for page in pages for group in page.missing)}
     if not missing_groups or _is_search_by_account(query) or not (query.reference or query.metadata):
         return pages
-    stand_in_query = finding_pb2.ListTransfersRequest()
-    stand_in_query.CopyFrom(query)
+    stand_in_query = deepcopy(query)
     stand_in_query.in_place_of.extend(sorted(missing_groups))
     available_indexes = [index for index, (group, _) in enumerate(open_cursors) if group not in missing_groups]
     stand_in_pages = await asyncio.gather(
@@ -637,8 +629,7 @@ async def _read_with_stale_fallback(request: Q, read: Callable[[Q], Awaitable[A]
     """
     if request.consistency.WhichOneof("level") == "stale":
         return await _none_if_unavailable(read(request)), False
-    stale_request = type(request)()
-    stale_request.CopyFrom(request)
+    stale_request = deepcopy(request)
     stale_request.consistency.CopyFrom(Consistency(stale=Consistency.Stale()))
     fresh_read = asyncio.ensure_future(_none_if_unavailable(read(request)))
     tasks = [fresh_read]
@@ -757,75 +748,38 @@ def _forward_page(
     return page.SerializeToString()
 
 
-class _PendingTransfers:
+class _PendingTransfers(PendingPage[transfer_pb2.StoredTransfer]):
     """The transfers of one group's page that have not been returned to the caller yet."""
 
     def __init__(self, cursor: _TransferCursor, page: finding_pb2.ListTransfersResponse) -> None:
-        self._cursor, self._transfers, self._next_token = cursor, page.transfers, page.next_page_token
         ids_at_restart_time = [
             transfer.transfer.id for transfer in page.transfers if transfer.timestamp == cursor.from_ns
         ]
-        self._has_last = cursor.last_id in ids_at_restart_time
+        self._cursor, self._has_last = cursor, cursor.last_id in ids_at_restart_time
         # More than a page of transfers can share one timestamp, so the last returned transfer may be on a later page.
         is_before_last = (
-            bool(cursor.last_id) and len(ids_at_restart_time) == len(page.transfers) and self.has_more_pages
+            bool(cursor.last_id) and len(ids_at_restart_time) == len(page.transfers) and bool(page.next_page_token)
         )
-        self._index = self._start_index = (
+        self._start_index = (
             ids_at_restart_time.index(cursor.last_id) + 1
             if self._has_last
             else len(ids_at_restart_time) * is_before_last
         )
-
-    @property
-    def next(self) -> transfer_pb2.StoredTransfer | None:
-        """The next transfer, or None if this page is exhausted."""
-        return self._transfers[self._index] if self._index < len(self._transfers) else None
-
-    @property
-    def has_more_pages(self) -> bool:
-        """Whether the group has another page of transfers, whose timestamps are not known yet."""
-        return bool(self._next_token)
-
-    def take(self) -> transfer_pb2.StoredTransfer:
-        """Return the next transfer and advance past it."""
-        self._index += 1
-        return self._transfers[self._index - 1]
+        super().__init__(page.transfers, page.next_page_token, self._start_index)
 
     def cursor(self) -> _TransferCursor:
         """Return the cursor for the next request, or the end cursor if the group's list is exhausted."""
-        is_at_end = self._index == len(self._transfers) and not self._next_token
-        return _END_CURSOR if is_at_end else self.resume_cursor
+        return _END_CURSOR if self.is_exhausted and not self.next_token else self.resume_cursor
 
     @property
     def resume_cursor(self) -> _TransferCursor:
         """The cursor after the last returned transfer, which stays usable if the group's list grows later."""
-        if self._index > self._start_index:
-            last_transfer = self._transfers[self._index - 1]
+        if self.index > self._start_index:
+            last_transfer = self.items[self.index - 1]
             return _TransferCursor(from_ns=last_transfer.timestamp, last_id=last_transfer.transfer.id)
-        is_page_exhausted = self.next is None and self.has_more_pages  # Advance, or the same page would repeat.
-        next_page_cursor = self._cursor._replace(
-            token=self._next_token, last_id=b"" if self._has_last else self._cursor.last_id
-        )
-        return next_page_cursor if is_page_exhausted else self._cursor
-
-
-def _merge_transfers(
-    lists: Iterable[_PendingTransfers], size: int, *, newest_first: bool
-) -> Iterable[transfer_pb2.StoredTransfer]:
-    """Yield up to `size` transfers ordered by time and then by group.
-
-    The merge stops early when a group with more pages has exhausted its current page.
-    """
-    lists = list(lists)
-    for _ in range(size):
-        nonempty_pages = [page for page in lists if page.next is not None]
-        if not nonempty_pages or any(page.next is None and page.has_more_pages for page in lists):
-            return
-        yield (max if newest_first else min)(nonempty_pages, key=_merge_key).take()
-
-
-def _merge_key(pending: _PendingTransfers) -> tuple[int, int]:
-    return (pending.next.timestamp, pending.next.group) if pending.next is not None else (0, 0)
+        if self.is_exhausted and self.next_token:  # Advance, or the same page would repeat.
+            return self._cursor._replace(token=self.next_token, last_id=b"" if self._has_last else self._cursor.last_id)
+        return self._cursor
 
 
 def _decode_cursors(token: str, arguments: tuple[object, ...]) -> dict[int, _TransferCursor]:

@@ -8,6 +8,7 @@ import asyncio
 import time
 from collections import defaultdict
 from collections.abc import Coroutine, Iterable, Sequence
+from copy import deepcopy
 from typing import Final, TypeVar
 
 import grpc
@@ -29,7 +30,7 @@ from postingengine.v1.event_pb2 import (
     SubscriptionAction,
 )
 from router.directory import ClusterDirectory
-from router.fan_out import POSTING_METHOD_PREFIX, UNAVAILABLE_CODES, gather_responses
+from router.fan_out import POSTING_METHOD_PREFIX, UNAVAILABLE_CODES, gather_responses, require_all
 from router.reads import READ_BARRIER_REQUEST, ReadHandlers
 from router.replicas import now_s
 from router.request_context import ServerContext, caller_metadata, parse_request, request_deadline_s
@@ -69,8 +70,7 @@ class CursorHandler:
         call_group = self._reading.bind_caller(context)
 
         async def send_to_group(group: int) -> KeepPlaceResponse:
-            group_request = KeepPlaceRequest()
-            group_request.CopyFrom(parsed_request)
+            group_request = deepcopy(parsed_request)
             del group_request.places[:]
             group_request.places.extend([cursors[group]] if group in cursors else [])
             response: KeepPlaceResponse = await call_group("KeepPlace", group, group_request, KeepPlaceResponse)
@@ -79,11 +79,7 @@ class CursorHandler:
         if parsed_request.action == SubscriptionAction.SUBSCRIPTION_ACTION_FORGET:
             # Delete in the first group last, because a consumer detects the deletion there and stores all cursors
             # again.
-            for result in (
-                await gather_responses({group: send_to_group(group) for group in groups[1:]}, None)
-            ).values():
-                if isinstance(result, Fault):
-                    raise CallFailed(result)
+            require_all(await gather_responses({group: send_to_group(group) for group in groups[1:]}))
             return (await send_to_group(groups[0])).SerializeToString()
         first_response = await send_to_group(groups[0])
         is_take = parsed_request.action == SubscriptionAction.SUBSCRIPTION_ACTION_TAKE
@@ -235,8 +231,7 @@ class _GroupEventStream:
         self._last_response: bytes | None = None
         """The newest response, still serialized. It is parsed only if the cursor is needed, which is rare."""
         self._client, self._caller = client, caller
-        self._request = SubscribeRequest()
-        self._request.CopyFrom(request)
+        self._request = deepcopy(request)
         del self._request.groups[:], self._request.begin[:]
         self._call: grpc.aio.UnaryStreamCall[bytes, bytes] | None = None
         self._pause_s, self._timeouts = PAUSE_S_MIN, defaultdict[str, AdaptiveTimeout](AdaptiveTimeout)

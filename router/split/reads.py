@@ -17,7 +17,9 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from copy import deepcopy
 from functools import partial
+from operator import attrgetter
 from typing import Final, NamedTuple, TypeVar
 
 from google.protobuf.message import Message
@@ -41,6 +43,7 @@ from postingengine.v1.posting_service_pb2 import (
 from postingengine.v1.statement_pb2 import Entry, EntrySide, PostedBalance
 from postingengine.v1.types_pb2 import Basis, ReadPoint
 from router.fan_out import CallGroup, gather_responses, has_passed, require_all
+from router.paging import PendingPage, limit_to_snapshot, merge_pages
 from router.split.buckets import BucketManager
 
 SNAPSHOT_ATTEMPTS_MAX: Final = 10
@@ -274,26 +277,15 @@ class SplitAccountReader:
 
         A group that has no bucket yet is left out.
         """
-        group_request, home = GetBalanceAtRequest(), self._home_group(request)
-        group_request.CopyFrom(request)
+        group_request, home = deepcopy(request), self._home_group(request)
 
         async def read(snapshot_ns: int) -> list[tuple[int, GetBalanceAtResponse]]:
             response_type = GetBalanceAtResponse
-            responses = await gather_responses(
-                {
-                    group: call_group("GetBalanceAt", group, group_request, response_type, snapshot_ns)
-                    for group in self._groups()
-                }
-            )
-            return list(
-                require_all(
-                    {
-                        group: response
-                        for group, response in responses.items()
-                        if group == home or not _is_no_bucket_fault(response)
-                    }
-                ).items()
-            )
+            requests = {
+                group: call_group("GetBalanceAt", group, group_request, response_type, snapshot_ns)
+                for group in self._groups()
+            }
+            return list((await _gather_from_buckets(requests, home)).items())
 
         if request.basis != Basis.BASIS_VALUE:
             group_request.time = min(request.time, snapshot_ns or request.time)
@@ -335,14 +327,7 @@ class SplitAccountReader:
             )
             for group, cursor in open_cursors
         }
-        responses = await gather_responses(requests)
-        pages = require_all(
-            {
-                group: response
-                for group, response in responses.items()
-                if group == home or not _is_no_bucket_fault(response)
-            }
-        )
+        pages = await _gather_from_buckets(requests, home)
         for group, page in pages.items():
             pending_by_group[group] = _PendingEntries(cursors[group], page, until_ns)
             read_at = page.read_at if read_at is None or group == home else read_at
@@ -447,18 +432,21 @@ _SNAPSHOT_KEY: Final = -1
 _NO_BUCKET_REASONS: Final = frozenset({Reason.PLACED_ELSEWHERE, Reason.ACCOUNT_NOT_FOUND})
 
 
-def _is_no_bucket_fault(answer: object) -> bool:
-    """Return whether a group's response is a fault that means the group has no bucket of the account."""
-    return isinstance(answer, Fault) and answer.reason in _NO_BUCKET_REASONS
+async def _gather_from_buckets(requests: Mapping[int, Awaitable[T]], home: int) -> dict[int, T]:
+    """Return the responses of the groups that have a bucket of an account. Raises `CallFailed` for any other fault."""
+    responses = await gather_responses(requests)
+    return require_all(
+        {
+            group: response
+            for group, response in responses.items()
+            if group == home or not (isinstance(response, Fault) and response.reason in _NO_BUCKET_REASONS)
+        }
+    )
 
 
 def _limit_to_snapshot(request: ListEntriesRequest, until_ns: int) -> ListEntriesRequest:
-    """Return a copy of the request that is limited to entries booked up to `until_ns`, unless that is 0."""
-    bounded_request = ListEntriesRequest()
-    bounded_request.CopyFrom(request)
-    if until_ns and request.basis != Basis.BASIS_VALUE:
-        bounded_request.to_time = min(request.to_time or until_ns + 1, until_ns + 1)
-    return bounded_request
+    """Return a copy of the request that ends at the snapshot time, unless its range is one of value dates."""
+    return limit_to_snapshot(request, 0 if request.basis == Basis.BASIS_VALUE else until_ns)
 
 
 def _group_token_arguments(request: ListEntriesRequest) -> tuple[object, ...]:
@@ -468,62 +456,40 @@ def _group_token_arguments(request: ListEntriesRequest) -> tuple[object, ...]:
 
 def _build_group_request(request: ListEntriesRequest, cursor: _StatementCursor, size: int) -> ListEntriesRequest:
     """Return the request for the page of one group's statement at `cursor`."""
-    group_request = ListEntriesRequest()
-    group_request.CopyFrom(request)
+    group_request = deepcopy(request)
     group_request.page_token, group_request.page_size = cursor.token, max(size, cursor.skipped + 1)
     group_request.packed = False  # The entries are merged one by one.
     return group_request
 
 
-class _PendingEntries:
+class _PendingEntries(PendingPage[Entry]):
     """The statement entries of one group's page that have not been returned to the caller yet."""
 
     def __init__(self, cursor: _StatementCursor, page: ListEntriesResponse, until_ns: int) -> None:
-        self._cursor, self._next_token = cursor, page.next_page_token
-        self._entries = [entry for entry in page.entries if entry.timestamp <= until_ns or not until_ns]
-        self._index = min(cursor.skipped, len(self._entries))
-
-    @property
-    def next(self) -> Entry | None:
-        """The next entry, or None if this page is exhausted."""
-        return self._entries[self._index] if self._index < len(self._entries) else None
-
-    @property
-    def has_more_pages(self) -> bool:
-        """Whether the group has another page of statement entries, whose timestamps are not known yet."""
-        return bool(self._next_token)
-
-    def take(self) -> Entry:
-        """Return the next entry and advance past it."""
-        self._index += 1
-        return self._entries[self._index - 1]
+        entries = [entry for entry in page.entries if entry.timestamp <= until_ns or not until_ns]
+        super().__init__(entries, page.next_page_token, cursor.skipped)
+        self._cursor = cursor
 
     def cursor(self) -> _StatementCursor:
         """Return the cursor at which the next request must continue."""
-        if self._index < len(self._entries):
-            return self._cursor._replace(skipped=self._index)
-        if not self._next_token:
+        if not self.is_exhausted:
+            return self._cursor._replace(skipped=self.index)
+        if not self.next_token:
             return _END_CURSOR
-        return _StatementCursor(self._next_token, max(0, self._cursor.skipped - len(self._entries)), 0, False)
+        return _StatementCursor(self.next_token, self.index - len(self.items), 0, False)
 
 
 def _merge_entries(
     pending: dict[int, _PendingEntries], cursors: dict[int, _StatementCursor], basis: int, size: int
 ) -> Iterable[Entry]:
-    """Yield the statement entries of all buckets in time order, with the running balance of the whole account.
+    """Yield up to `size` statement entries of all buckets in time order, with the running balance of the whole account.
 
-    `basis` selects booking time or value date, and ties are ordered by group. The merge stops after `size` entries, or
-    when a group with more pages has exhausted its current page. Each group's balance in `cursors` is updated.
+    `basis` selects booking time or value date, and ties are ordered by group. Each group's balance in `cursors` is
+    updated.
     """
     total_balance = sum(cursor.balance for cursor in cursors.values())
-    for _ in range(size):
-        next_entries = [(entry, group) for group, page in pending.items() if (entry := page.next) is not None]
-        if not next_entries or any(page.next is None and page.has_more_pages for page in pending.values()):
-            return
-        _, group = min(
-            next_entries, key=lambda candidate: (_entry_time(candidate[0], basis), candidate[1], candidate[0].position)
-        )
-        entry = pending[group].take()
+    get_time = attrgetter("effective_at" if basis == Basis.BASIS_VALUE else "timestamp")
+    for group, entry in merge_pages(pending, size, get_time):
         amount = _signed_amount(entry)
         total_balance += amount
         cursors[group] = cursors[group]._replace(balance=cursors[group].balance + amount)
@@ -533,10 +499,6 @@ def _merge_entries(
 
 def _signed_amount(entry: Entry) -> int:
     return unsigned(entry.amount) * (1 if entry.side == EntrySide.ENTRY_SIDE_CREDIT else -1)
-
-
-def _entry_time(entry: Entry, basis: int) -> int:
-    return entry.effective_at if basis == Basis.BASIS_VALUE else entry.timestamp
 
 
 def _pack_cursor(group: int, cursor: _StatementCursor) -> tuple[object, ...]:

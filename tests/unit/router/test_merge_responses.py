@@ -149,10 +149,10 @@ def test_a_group_without_a_leader_has_the_figures_of_who_has_applied_most(alive:
 async def test_a_group_that_the_cluster_has_not_is_the_callers_mistake() -> None:
     placement = SimpleNamespace(groups=[0, 1])
     directory = SimpleNamespace(
-        clients={0: None, 1: None}, placement=placement, replicas=ReplicaStatusCache(), source_group=None
+        clients={0: None, 1: None}, placement=placement, replicas=ReplicaStatusCache(), source_group=None, config=None
     )
     asked = TransferLeadershipRequest(group=7).SerializeToString()
     with pytest.raises(CallFailed, match="no group 7: the cluster's groups are 0, 1") as caught:
-        await AdminHandlers(directory, LimitsConfig()).transfer_leadership(asked, None)  # type: ignore[arg-type]
+        await AdminHandlers(directory, LimitsConfig()).handlers()["TransferLeadership"](asked, None)  # type: ignore[arg-type]
     told = caught.value.fault
     assert (told.code, told.reason, told.field) == (faults.INVALID_ARGUMENT, Reason.GROUP_UNKNOWN, "group")

@@ -1,0 +1,48 @@
+"""Merges the pages that several groups return into one page, for statements and for lists of transfers."""
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from copy import deepcopy
+from typing import Any, Generic, TypeVar
+
+from postingengine.v1.finding_pb2 import ListTransfersRequest
+from postingengine.v1.posting_service_pb2 import ListEntriesRequest
+
+T = TypeVar("T")
+Q = TypeVar("Q", ListTransfersRequest, ListEntriesRequest)
+
+
+class PendingPage(Generic[T]):
+    """One group's page, of which the items from `index` on have not been returned to the caller yet."""
+
+    def __init__(self, items: Sequence[T], next_token: str, index: int) -> None:
+        self.items, self.next_token, self.index = items, next_token, index
+
+    @property
+    def is_exhausted(self) -> bool:
+        """Whether every item of this page was returned."""
+        return self.index >= len(self.items)
+
+
+def merge_pages(
+    pages: Mapping[int, PendingPage[T]], size: int, get_key: Callable[[T], Any], *, newest_first: bool = False
+) -> Iterator[tuple[int, T]]:
+    """Take up to `size` items from the groups' pages in the order of their keys, and yield each with its group.
+
+    Equal keys keep the order of `pages`. The merge stops early after a group with more pages has exhausted its page,
+    because the keys of its next items are not known yet.
+    """
+    for _ in range(size):
+        heads = {group: page.items[page.index] for group, page in pages.items() if not page.is_exhausted}
+        if not heads or any(page.next_token for group, page in pages.items() if group not in heads):
+            return
+        group, item = (max if newest_first else min)(heads.items(), key=lambda head: get_key(head[1]))
+        pages[group].index += 1
+        yield group, item
+
+
+def limit_to_snapshot(request: Q, until_ns: int) -> Q:
+    """Return a copy of the request that is limited to items booked up to `until_ns`, unless that is 0."""
+    bounded_request = deepcopy(request)
+    if until_ns:
+        bounded_request.to_time = min(request.to_time or until_ns + 1, until_ns + 1)
+    return bounded_request
