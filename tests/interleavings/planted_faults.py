@@ -4,14 +4,14 @@ Each entry reverts one fix, and has a script of the same name in `planted/` that
 with random scenarios, run `python -m tests.interleavings --plant NAME --brief`.
 """
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from typing import Any, Final
 from unittest import mock
 
 import numpy as np
 
-from engine.core.log_record import FORMAT_VERSION, RULES_6, RULES_9, RecordKind, encode_log_record
+from engine.core.log_record import FORMAT_VERSION, RULES_6, RULES_9, RecordKind, encode_log_record, encode_single_step
 from engine.core.records import LAST_WORD, Kind, Words, as_words, extract_kinds
 from engine.core.split.marks import AccountMark, build_mark
 from engine.service.recall.needs import Need
@@ -19,16 +19,29 @@ from engine.service.recall.peers import Reading
 from engine.service.recall.rounds import Rounds
 from router.cross_group.batch_results import BatchResults
 
+_STEP_QUEUE: Final = "engine.service.writing.step_queue"
 
-def _encode_without_bucket_rules(older_version: int, *, for_reversals: bool | None = None) -> Callable[..., bytes]:
-    """Return an encoder that avoids format version 9, for records with reversals, without reversals, or for all."""
+
+def _encode_without_bucket_rules(kind: RecordKind, rows: bytes, *, version: int, **fields: Any) -> bytes:
+    return encode_log_record(kind, rows, version=RULES_6 if version == RULES_9 else version, **fields)
+
+
+def _log_steps_without_bucket_rules(*, for_reversals: bool) -> Mapping[str, object]:
+    """Return encoders of steps that avoid format version 9, for records with reversals or for those without.
+
+    The short path has an encoder of its own, and a repeated step can take either path.
+    """
+
+    def choose_version(version: int, rows: bytes) -> int:
+        return FORMAT_VERSION if version == RULES_9 and for_reversals == _has_reversal(as_words(rows)) else version
 
     def encode(kind: RecordKind, rows: bytes, *, version: int, **fields: Any) -> bytes:
-        if version == RULES_9 and (for_reversals is None or for_reversals == _has_reversal(as_words(rows))):
-            version = older_version
-        return encode_log_record(kind, rows, version=version, **fields)
+        return encode_log_record(kind, rows, version=choose_version(version, rows), **fields)
 
-    return encode
+    def encode_single(row: bytes, payload: bytes, sender: Any, time_ns: int, version: int, duplicates: bytes) -> bytes:
+        return encode_single_step(row, payload, sender, time_ns, choose_version(version, row), duplicates)
+
+    return {f"{_STEP_QUEUE}.encode_log_record": encode, f"{_STEP_QUEUE}.encode_single_step": encode_single}
 
 
 def _has_reversal(rows: Words) -> bool:
@@ -47,13 +60,11 @@ async def _claim_nothing(_: object, transfers: Words, *__: object, **___: object
     return np.arange(len(transfers)), BatchResults(len(transfers))
 
 
-_STEP_ENCODER: Final = "engine.service.writing.step_queue.encode_log_record"
-
 PLANTED_FAULTS: Final[Mapping[str, Mapping[str, object]]] = {
-    "full-reversal-sees-one-bucket": {_STEP_ENCODER: _encode_without_bucket_rules(FORMAT_VERSION, for_reversals=True)},
-    "outdated-route-is-refused": {_STEP_ENCODER: _encode_without_bucket_rules(FORMAT_VERSION, for_reversals=False)},
+    "full-reversal-sees-one-bucket": _log_steps_without_bucket_rules(for_reversals=True),
+    "outdated-route-is-refused": _log_steps_without_bucket_rules(for_reversals=False),
     "batch-overtakes-underfunded-transfer": {
-        "engine.service.writing.transfer_queue.encode_log_record": _encode_without_bucket_rules(RULES_6)
+        "engine.service.writing.transfer_queue.encode_log_record": _encode_without_bucket_rules
     },
     "chains-wait-for-each-other": {
         "engine.service.recovery.deadlocks.DeadlockDetector.is_deadlock_victim": lambda *_: False,
