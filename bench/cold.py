@@ -1,7 +1,8 @@
 """`python -m bench.cold`: measures disk, memory and latencies of one replica whose history moves to a folder.
 
-The load is that of `bench.growth`. After each million transfers, the benchmark waits until the replica has dropped all
-but about a million rows. The next run with the same `--folder` continues where this one stopped.
+The load is that of `bench.growth`, with only time-ordered ids. After each million transfers, the benchmark waits until
+the replica has dropped all but about a million rows. The next run with the same `--folder` continues where this one
+stopped.
 """
 
 import asyncio
@@ -18,6 +19,7 @@ from bench.bulk import BATCH_TRANSFERS, BATCHES_PER_MILLION, CALL_S_MAX, LEDGER,
 from bench.cluster import run_benchmark, running_cluster
 from bench.growth import EXPECTED_BALANCES_FILE, GrowthLoad, retry_first_transfer
 from bench.options import at_least, create_parser
+from cli.cluster.kernels import compile_with_progress
 from engine.config import ReplicaConfig, load_config
 from engine.storage.environment import data_file_bytes
 
@@ -38,6 +40,7 @@ def main() -> None:
         with running_cluster(options.folder, replicas=1), config_path.open("a") as file:
             file.write(f"\ncold_history: {{location: ../cold, hot_rows_max: {HOT_ROWS}}}\n")
     (options.folder / "ready.json").unlink(missing_ok=True)
+    compile_with_progress()  # Loading the kernels into this process must not count as start time.
     replica, began_s = load_config(config_path).groups[0].replicas[0], time.monotonic()
     with running_cluster(options.folder, replicas=1) as cluster:
         start_s = round(time.monotonic() - began_s, 2)
@@ -45,9 +48,9 @@ def main() -> None:
     print(json.dumps({"start_s": start_s, **report}))
 
 
-async def grow(cluster: BenchCluster, replica: ReplicaConfig, expected_file: Path, millions: int) -> dict[str, float]:
+async def grow(cluster: BenchCluster, replica: ReplicaConfig, expected_file: Path, millions: int) -> dict[str, object]:
     """Post and move `millions` of transfers, and return the figures. Raises RuntimeError if a balance is wrong."""
-    load, rates, began_s = GrowthLoad(0.001), list[float](), time.monotonic()
+    load, rates, began_s = GrowthLoad(0), list[float](), time.monotonic()
     channel, stub = open_stub(cluster.router, cluster.credentials)
     async with channel:
         if not load.restore_progress(expected_file):
@@ -60,9 +63,11 @@ async def grow(cluster: BenchCluster, replica: ReplicaConfig, expected_file: Pat
         elapsed_s = time.monotonic() - began_s
         if await load.count_wrong_balances(stub):
             raise RuntimeError("the balances do not match the posted batches")
-        return metrics | {
+        return {
+            **metrics,
             "transfers": load.batches * BATCH_TRANSFERS,
             "posted_per_s": round(median(rates)),
+            "posted_per_s_by_million": list(map(round, rates)),
             "posted_and_moved_per_s": round(millions * BATCHES_PER_MILLION * BATCH_TRANSFERS / elapsed_s),
             "store_bytes": data_file_bytes(Path(replica.folder) / "store"),
             "views_bytes": data_file_bytes(Path(replica.folder) / "views"),
