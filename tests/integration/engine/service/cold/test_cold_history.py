@@ -26,7 +26,7 @@ from engine.service.cold import mover
 from engine.service.reading.statements import StatementReader
 from engine.service.replica import Replica
 from engine.service.upgrade import note_backup_release
-from engine.service.writing import applier
+from engine.service.writing.applier import InlineApplier
 from engine.storage.cold import cold_storage
 from engine.storage.views.views import Views
 from postingengine import AsyncClient
@@ -306,14 +306,21 @@ async def test_only_single_posts_with_new_ids_take_the_short_path(site: ColdSite
         row["id"], row["kind"], row["followed"] = identity(number), kind, OLD.id if kind != Kind.POST else bytes(16)
         return replica.batcher.may_need_thaw(row.tobytes())
 
+    def check_and_deliver(inline: InlineApplier, results: Any) -> None:
+        if inline._unpacked is not None:
+            passed_while_unpacked.append(not may_need_thaw(12))
+        deliver(inline, results)
+
+    deliver, passed_while_unpacked = InlineApplier._deliver_result, list[bool]()
     async with site.node_with_old_transfer(tmp_path, "fails") as node:
         replica = site.replicas[0]
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(applier, "PACK_DELAY_S_MAX", WAIT_S_MAX)
-            patch.setattr(applier, "SAVE_DELAY_S_MAX", WAIT_S_MAX)
-            await node.post(transfer(20, ALICE, BOB), transfer(21, ALICE, BOB))
-            await until(lambda: not may_need_thaw(22), "a new id passes while the last record is still unpacked")
-        assert may_need_thaw(10) and may_need_thaw(21) and may_need_thaw(22, Kind.REVERSE)
+            patch.setattr(InlineApplier, "_deliver_result", check_and_deliver)
+            for number in range(20, 60, 2):
+                await node.post(transfer(number, ALICE, BOB), transfer(number + 1, ALICE, BOB))
+        assert any(passed_while_unpacked)
+        await until(lambda: not may_need_thaw(12), "the apply thread is idle")
+        assert may_need_thaw(10) and may_need_thaw(21) and may_need_thaw(12, Kind.REVERSE)
 
 
 async def test_a_cold_overdue_reservation_does_not_delay_a_hot_one(site: ColdSite, tmp_path: Path) -> None:
