@@ -115,14 +115,15 @@ def test_a_router_that_does_not_know_the_setting_learns_it_before_it_posts(first
 
 
 def test_a_transfer_from_before_the_setting_keeps_its_outcome_if_another_claims_its_id() -> None:
-    earlier = "post ann amy 1 id=t + post ann amy 1 id=u ; post ann cy 1 id=v"
+    earlier = "post ann amy 1 id=t + post ann amy 1 id=u ; post ann cy 1 id=v ; post ann amy 1 id=w"
 
     async def scenario(cluster: SplitCluster) -> str:
         turn_on_setting(cluster)
-        assert await cluster.send("post amy ann 1 id=t ; post amy ann 1 id=v") == f"{OTHER_PAYER}, {OTHER_PAYER}"
+        for name in "tvw":
+            assert await cluster.send(f"post amy ann 1 id={name}") == OTHER_PAYER
         return await cluster.send(earlier, OTHER_ROUTER)
 
-    assert run_scenario(HOMES, f"{ACCOUNTS}\n{earlier}", scenario).split(", ") == ["POSTED replayed"] * 3
+    assert run_scenario(HOMES, f"{ACCOUNTS}\n{earlier}", scenario).split(", ") == ["POSTED replayed"] * 4
 
 
 def test_groups_reject_transfers_whose_ids_were_not_claimed(monkeypatch: pytest.MonkeyPatch) -> None:
