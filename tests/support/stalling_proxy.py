@@ -25,6 +25,7 @@ class SilentProxy:
         self._passing: set[asyncio.Event] = set()
         """One event per connection, which is set while the connection forwards data."""
         self._tasks: set[asyncio.Task[None]] = set()
+        self._writers: list[asyncio.StreamWriter] = []
 
     async def __aenter__(self) -> "SilentProxy":
         host, port = self.address.rsplit(":", 1)
@@ -32,10 +33,17 @@ class SilentProxy:
         return self
 
     async def __aexit__(self, *_: object) -> None:
+        """Close every socket now, because a delayed close would never run if the event loop ends first.
+
+        The garbage collector would then warn about the socket, and fail whichever test is running at that time.
+        """
         self._server.close()
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
+        for writer in self._writers:
+            writer.transport.abort()
+        await asyncio.gather(*(writer.wait_closed() for writer in self._writers), return_exceptions=True)
 
     def hush(self) -> None:
         """Stall all existing connections. New connections still work."""
@@ -47,7 +55,9 @@ class SilentProxy:
         passing = asyncio.Event()
         passing.set()
         self._passing.add(passing)
+        self._writers.append(writer)
         there = await asyncio.open_connection(self._host, self._port)
+        self._writers.append(there[1])
         back = _Late(writer, lambda: self.late_s)
         for source, sink in ((reader, there[1]), (there[0], back)):
             self._tasks.add(asyncio.create_task(_pump(source, sink, passing, self._slow_s)))
@@ -63,7 +73,11 @@ class _Late:
         """Schedule a write after the current delay."""
         loop = asyncio.get_running_loop()
         self._last_s = max(self._last_s, loop.time() + self._late_s())
-        loop.call_at(self._last_s, self._writer.write, data)
+        loop.call_at(self._last_s, self._write_unless_closed, data)
+
+    def _write_unless_closed(self, data: bytes) -> None:
+        if not self._writer.is_closing():
+            self._writer.write(data)
 
     async def drain(self) -> None:
         """Do nothing, because these tests need no backpressure."""
