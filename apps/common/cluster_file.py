@@ -78,6 +78,8 @@ class ClusterShape(NamedTuple):
     """Port of the first router, or None for any free port."""
     router_processes: int = 1
     """Number of worker processes per router."""
+    http_port: int | None = None
+    """Port of the HTTP gateway, which no router or replica may get."""
 
 
 class ExistingCluster(NamedTuple):
@@ -97,9 +99,8 @@ def new_cluster_text(
         secrets.token_hex(16), secrets.randbits(64), tuple(range(shape.groups))
     )
     count = len(REPLICA_PORT_KEYS) * shape.groups * shape.replicas + 3 * shape.routers
-    addresses = map(
-        loopback_address, find_free_ports(count, () if shape.port is None else (shape.port,), after=shape.port)
-    )
+    taken_ports = [port for port in (shape.port, shape.http_port) if port is not None]
+    addresses = map(loopback_address, find_free_ports(count, taken_ports, after=shape.port))
     requested_addresses = iter([] if shape.port is None else [loopback_address(shape.port)])
     return _FILE_TEMPLATE.format(
         cluster_id=existing_cluster.cluster_id,

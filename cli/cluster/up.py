@@ -158,9 +158,8 @@ def up(
     early_reloads = list[int]()
     # Otherwise an early reload would kill this process.
     signal.signal(RELOAD, lambda signal_number, _: early_reloads.append(signal_number))
-    path, config = _load_or_create_config(
-        folder, config_path, ClusterShape(groups, replicas, routers, port, router_processes), ledgers
-    )
+    shape = ClusterShape(groups, replicas, routers, port, router_processes, http_port)
+    path, config = _load_or_create_config(folder, config_path, shape, ledgers)
     logs = folder / LOGS_FOLDER
 
     hosts = {}

@@ -26,7 +26,6 @@ from tests.support.manual_examples import (
     run_examples,
 )
 from tests.support.paths import ROOT
-from tests.support.ports import free_port
 from tests.support.postgres_server import postgres_server
 from tests.support.typescript_client import build_client, run
 
@@ -75,7 +74,7 @@ def test_page_prints_what_it_shows(page: Path, cluster: ExampleCluster) -> None:
     if any(PRINTED_HTTP_ADDRESS in example.code for example in examples):
         if shutil.which("curl") is None:
             pytest.skip("curl is not installed: `make debian` installs it")
-        cluster.http_port = free_port()
+        cluster.serves_http = True
     cluster.start()
     differences = run_examples(examples, cluster, {})
     assert not differences, "\n".join(differences)

@@ -30,8 +30,10 @@ class ExampleCluster:
         """The router's host:port, once started."""
         self.environment = os.environ | {"PATH": f"{Path(executable()).parent}{os.pathsep}{os.environ['PATH']}"}
         """The environment for the cluster and for commands that use it."""
-        self.http_port: int | None = None
+        self.serves_http = False
         """Set this before `start` to run an HTTP gateway too."""
+        self.http_port = free_port()
+        """Chosen before the router's port, because `init` gives the ports above that one to the replicas."""
         self._process: subprocess.Popen[bytes] | None = None
         command = [executable(), "init", "--groups", "2", "--replicas", "1", "--port", str(free_port())]
         subprocess.run(command, cwd=working_directory, capture_output=True, timeout=COMMAND_S_MAX, check=True)
@@ -44,7 +46,7 @@ class ExampleCluster:
         """Start the cluster and wait until it serves."""
         ready_file, log_file = self.working_directory / "ready.json", self.working_directory / "up.log"
         ready_file.unlink(missing_ok=True)
-        http_option = [] if self.http_port is None else ["--http", str(self.http_port)]
+        http_option = ["--http", str(self.http_port)] if self.serves_http else []
         with log_file.open("ab") as log:
             self._process = subprocess.Popen(
                 [executable(), "up", "--ready-file", str(ready_file), *http_option],

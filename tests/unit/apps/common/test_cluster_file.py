@@ -18,7 +18,7 @@ from apps.common.cluster_file import (
     parse_ledgers,
     write_new_cluster,
 )
-from engine.config import load_config
+from engine.config import list_listening_addresses, load_config
 from engine.core.settings import Ledger
 from engine.exit_codes import EngineStopped, ExitCode
 from tests.support.ports import LOOPBACK, free_port
@@ -99,3 +99,10 @@ def test_all_ports_stand_behind_the_one_that_was_asked_for(tmp_path: Path) -> No
     ports = {int(port) for port in re.findall(r"127\.0\.0\.1:(\d+)", (tmp_path / FILE_NAME).read_text())}
     assert written.routers[0].grpc.endswith(f":{first}")
     assert min(ports) == first and max(ports) < first + 30
+
+
+def test_no_router_or_replica_gets_the_port_of_the_gateway(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(cluster_file, "is_port_free", lambda port: True)
+    written = write_new_cluster(tmp_path, DEFAULT_LEDGERS, ClusterShape(1, 1, port=7000, http_port=7001))
+    assert written.routers[0].grpc == f"{LOOPBACK}:7000"
+    assert f"{LOOPBACK}:7001" not in list_listening_addresses(written)
