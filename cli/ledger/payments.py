@@ -266,7 +266,7 @@ def refund(submission: _Submission, amount: str, originals: tuple[bytes, ...], r
     is_first = refunded_before is None or refunded_before.strip("0.") == ""
     before = 0 if is_first else parse_amount_argument(refunded_before or "", scale, "--refunded-before")
     units = parse_amount_argument(amount, scale)
-    submission.post(refund_in_proportion(legs, units, id=submission.id, refunded_before=before))
+    submission.post(refund_in_proportion(legs, units, id=submission.id, refunded_before=before, scale=scale))
 
 
 def _fetch_chain(server: Server, transfer_id: bytes, *, is_required: bool = True) -> list[StoredTransfer]:

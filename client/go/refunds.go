@@ -15,13 +15,20 @@ func RefundInProportion(id ID, chain []*StoredTransfer, amount, refundedBefore A
 			legs = append(legs, leg)
 		}
 	}
-	isRefundable := len(legs) > 0
+	isRefundable, ids := len(legs) > 0, map[ID]bool{}
 	for _, leg := range legs {
 		isRefundable = isRefundable && leg != nil && leg.Ledger == legs[0].Ledger && (leg.Kind == KindPost || leg.Kind == KindCommit)
 	}
 	if !isRefundable {
 		return nil, invalid("legs", "legs must be one or more posts and commits of a single ledger")
 	}
+	for _, leg := range legs {
+		ids[leg.ID] = true
+	}
+	if len(ids) < len(legs) {
+		return nil, invalid("legs", "legs must not contain a transfer twice")
+	}
+	legs = sortByMoneyFlow(legs)
 	if refundedBefore == nil {
 		refundedBefore = MinorUnits(0)
 	}
@@ -83,6 +90,35 @@ func newPools(legs []*StoredTransfer) map[ID]*pool {
 		pools[leg.Debit], pools[leg.Credit] = new(pool), new(pool)
 	}
 	return pools
+}
+
+// sortByMoneyFlow moves each leg after the legs that credit its debit account. A circle is entered at its earliest leg.
+func sortByMoneyFlow(legs []*StoredTransfer) (sorted []*StoredTransfer) {
+	creditsLeft, waiting, isPlaced := map[ID]int{}, map[ID][]*StoredTransfer{}, map[ID]bool{}
+	place := func(first *StoredTransfer) {
+		for ready := []*StoredTransfer{first}; len(ready) > 0; ready = ready[1:] {
+			if leg := ready[0]; !isPlaced[leg.ID] {
+				isPlaced[leg.ID], sorted = true, append(sorted, leg)
+				if creditsLeft[leg.Credit]--; creditsLeft[leg.Credit] == 0 {
+					ready = append(ready, waiting[leg.Credit]...)
+				}
+			}
+		}
+	}
+	for _, leg := range legs {
+		creditsLeft[leg.Credit]++
+	}
+	for _, leg := range legs {
+		if creditsLeft[leg.Debit] > 0 {
+			waiting[leg.Debit] = append(waiting[leg.Debit], leg)
+		} else {
+			place(leg)
+		}
+	}
+	for _, leg := range legs {
+		place(leg)
+	}
+	return sorted
 }
 
 // listAmountsFromOutside returns the part of each leg that its debit account had not received from earlier legs.

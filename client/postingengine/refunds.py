@@ -8,21 +8,25 @@ it received, such as an escrow account, therefore ends the refund at exactly zer
 For example, a buyer pays 100 into escrow, escrow pays 60 to Ann and 40 to Ben, and Ann pays a fee of 6. A refund of 50
 reverses 3, 20, 30 and 50.
 
+The legs are first put in the order in which the money flows, so that a fee that is listed before its sale does not
+count as money from outside.
+
 No leg's refund shrinks as the total refund grows. The legs of a later refund are therefore the differences between two
 totals, and partial refunds that add up to the whole order reverse every leg exactly.
 """
 
 import uuid
-from collections import defaultdict
+from collections import Counter, defaultdict, deque
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from postingengine.amounts import AMOUNT_ALL, Amount
+from postingengine.amounts import AMOUNT_ALL, Amount, whole_units
 from postingengine.faults import invalid
 from postingengine.ids import Id, as_id
 from postingengine.shares import leg_id, to_minor_units
 from postingengine.statements import StoredTransfer
 from postingengine.transfers import Flag, Kind, Transfer
+from postingengine.v1.outcomes import Outcome
 
 
 def refund_in_proportion(
@@ -35,9 +39,10 @@ def refund_in_proportion(
 ) -> list[Transfer]:
     """Return the reversals that refund `amount` of a posted chain, for `post_chain`. Nothing is posted yet.
 
-    `legs` are the chain's posts and commits in their original order, as you sent them or as `chain` returns them.
-    They may come from several chains, such as an order's capture and its later split. Releases are skipped. `amount` is
-    part of the money that entered the chain, and every leg is reversed in that proportion.
+    `legs` are the chain's posts and commits, as you sent them or as `chain` returns them. They may come from several
+    chains, such as an order's capture and its later split. Releases are skipped. `amount` is part of the money that
+    entered the chain, and every leg is reversed in that proportion. Keep the legs in their original order, because the
+    order decides the rounding, and decides where the money entered if it flows in a circle.
 
     The first reversal has `id`, and the other ids derive from it. A retry with the same arguments therefore refunds
     once, another refund under this id is a conflict, and `chain(id)` finds the refund.
@@ -50,11 +55,16 @@ def refund_in_proportion(
     originals = [original for leg in legs if (original := _read_original(leg, scale))]
     if len({original.ledger for original, _ in originals}) != 1:
         raise invalid("legs must be one or more posts and commits of a single ledger", "legs")
+    if len({as_id(original.id) for original, _ in originals}) < len(originals):
+        raise invalid("legs must not contain a transfer twice", "legs")
+    originals = _sort_by_money_flow(originals)
     before, refund = to_minor_units(refunded_before, scale), to_minor_units(amount, scale)
     from_outside = _list_amounts_from_outside(originals)
-    if not 0 < refund <= sum(from_outside) - before:
-        message = f"amount must be above zero and at most {sum(from_outside) - before} minor units; got {refund}"
-        raise invalid(message, "amount")
+    refundable = max(sum(from_outside) - before, 0)
+    if not 0 < refund <= refundable:
+        limit = f"{refundable} minor units" if scale is None else whole_units(refundable, scale)
+        value = refund if scale is None else whole_units(refund, scale)
+        raise invalid(f"amount must be above zero and at most {limit}; got {value}", "amount")
     earlier_totals, new_totals = (_distribute(originals, from_outside, total) for total in (before, before + refund))
     reversals = [
         replace(
@@ -77,16 +87,44 @@ def _read_original(leg: Transfer | StoredTransfer, scale: int | None) -> tuple[T
         raise invalid(f"{problem}. Pass the result of `chain` or `transfers`", "legs")
     if transfer.kind == Kind.RELEASE:
         return None
+    name = f"the leg {uuid.UUID(bytes=as_id(transfer.id))}"
     if transfer.kind not in (Kind.POST, Kind.COMMIT):
-        leg_text = f"the leg {uuid.UUID(bytes=as_id(transfer.id))} has the kind {Kind(transfer.kind).name}"
-        raise invalid(f"only posts and commits can be refunded, but {leg_text}", "legs")
+        problem = f"only posts and commits can be refunded, but {name} has the kind {Kind(transfer.kind).name}"
+        advice = ". Refund the commit that captured the reservation" if transfer.kind == Kind.RESERVE else ""
+        raise invalid(problem + advice, "legs")
     if isinstance(leg, StoredTransfer):
+        if leg.outcome is not Outcome.POSTED:
+            raise invalid(f"only posted transfers can be refunded, but {name} has not taken effect", "legs")
         return transfer, leg.moved
     if transfer.amount == AMOUNT_ALL or transfer.flags & (
         Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT | Flag.REMAINDER
     ):
         raise invalid("a leg does not state the amount that it moved; pass the result of `transfers` instead", "legs")
     return transfer, to_minor_units(transfer.amount, scale)
+
+
+def _sort_by_money_flow(originals: Sequence[tuple[Transfer, int]]) -> list[tuple[Transfer, int]]:
+    """Move each leg after the legs that credit its debit account. A circle is entered at its earliest leg."""
+    credits_left = Counter(as_id(original.credit) for original, _ in originals)
+    waiting, order = defaultdict[bytes, list[int]](list), dict[int, None]()
+
+    def place(first: int) -> None:
+        ready = deque([first])
+        while ready:
+            if (index := ready.popleft()) not in order:
+                order[index], credit = None, as_id(originals[index][0].credit)
+                credits_left[credit] -= 1
+                if not credits_left[credit]:
+                    ready.extend(waiting[credit])
+
+    for index, (original, _) in enumerate(originals):
+        if credits_left[debit := as_id(original.debit)]:
+            waiting[debit].append(index)
+        else:
+            place(index)
+    for index in range(len(originals)):
+        place(index)
+    return [originals[index] for index in order]
 
 
 def _list_amounts_from_outside(originals: Sequence[tuple[Transfer, int]]) -> list[int]:

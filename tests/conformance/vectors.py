@@ -58,6 +58,16 @@ REFUNDS: Final = (
         [("promo", "seller", "0.05"), ("buyer", "seller", "0.05"), ("seller", "courier", "0.20")],
         [("0.02", ["0.02", "0.01"]), ("0.18", ["0.18", "0.05", "0.04"])],
     ),
+    # The fee is listed before the sale that pays for it.
+    RefundVector(
+        [("seller", "fees", "0.10"), ("buyer", "seller", "1.00")],
+        [("1.01", None), ("0.50", ["0.05", "0.50"]), ("0.50", ["0.05", "0.50"])],
+    ),
+    # Part of the money flows back to the buyer.
+    RefundVector(
+        [("buyer", "escrow", "1.00"), ("escrow", "ann", "0.90"), ("escrow", "buyer", "0.10")],
+        [("0.50", ["0.05", "0.45", "0.50"]), ("0.50", ["0.05", "0.45", "0.50"])],
+    ),
     RefundVector(
         [("buyer", "seller", "184467440737095516.16"), ("seller", "fees", "0.03")],
         [

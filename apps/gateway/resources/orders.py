@@ -57,7 +57,7 @@ async def refund_chain(call: Call, body: inputs.NewRefund) -> outputs.ChainRecei
     ledger = await call.session.ledger_by_number(int(legs[0].transfer.ledger))
     amount = parse_amount(body.amount, ledger, "amount")
     refunded_before = parse_amount(body.refunded_before, ledger, "refunded_before")
-    reversals = refund_in_proportion(legs, amount, id=id, refunded_before=refunded_before)
+    reversals = refund_in_proportion(legs, amount, id=id, refunded_before=refunded_before, scale=ledger.scale)
     postings = [Posting.from_leg(reversal, ledger, body) for reversal in reversals]
     return await post_chain(call, postings, has_listed_legs=False)
 
@@ -102,6 +102,8 @@ async def _read_order(call: Call, other_chains: list[str]) -> list[StoredTransfe
 def _require_refundable(legs: list[StoredTransfer], first_leg: StoredTransfer, field: str) -> None:
     for leg in legs:
         transfer = leg.transfer
+        if transfer.kind is Kind.RESERVE and all(other.transfer.kind is Kind.RESERVE for other in legs):
+            raise invalid_field(field, "is a hold: refund the commit that captured it, or release the hold")
         is_payment = leg.outcome is Outcome.POSTED and transfer.kind in (Kind.POST, Kind.COMMIT, Kind.RELEASE)
         if not is_payment or transfer.ledger != first_leg.transfer.ledger:
             message = (

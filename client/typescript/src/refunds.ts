@@ -32,9 +32,12 @@ export function refundInProportion(chain: readonly Found[], amount: bigint, opti
   refuse(unknown, "a refund");
   halvesOf(amount, "amount");
   halvesOf(refundedBefore, "refundedBefore");
-  const legs = chain.filter(({ kind }) => kind !== "RELEASE");
+  const legs = sortByMoneyFlow(chain.filter(({ kind }) => kind !== "RELEASE"));
   if (new Set(legs.map(({ ledger }) => ledger)).size !== 1 || legs.some(({ kind }) => kind !== "POST" && kind !== "COMMIT")) {
     throw new TypeError("legs must be one or more stored posts and commits of a single ledger");
+  }
+  if (new Set(legs.map((leg) => leg.id)).size < legs.length) {
+    throw new TypeError("legs must not contain a transfer twice");
   }
   const fromOutside = listAmountsFromOutside(legs);
   const refundable = sum(fromOutside) - refundedBefore;
@@ -51,6 +54,27 @@ export function refundInProportion(chain: readonly Found[], amount: bigint, opti
   const [first, ...others] = reversals.filter((reversal) => reversal.amount > 0n).reverse(); // An account gets its fee back before it returns the sale.
   // Two small refunds may reverse different legs. Without a common id, both would post under one refund id.
   return [{ ...first!, id }, ...others];
+}
+
+/** Moves each leg after the legs that credit its debit account. A circle is entered at its earliest leg. */
+function sortByMoneyFlow(legs: readonly Found[]): Found[] {
+  const creditsLeft = new Map<string, number>();
+  const waiting = new Map(legs.map(({ debit }) => [debit, [] as number[]]));
+  const order = new Set<number>();
+  const place = (first: number): void => {
+    const ready = [first];
+    for (const index of ready) {
+      if (order.has(index)) continue;
+      order.add(index);
+      const { credit } = legs[index]!;
+      creditsLeft.set(credit, creditsLeft.get(credit)! - 1);
+      if (creditsLeft.get(credit) === 0) ready.push(...(waiting.get(credit) ?? []));
+    }
+  };
+  for (const { credit } of legs) creditsLeft.set(credit, (creditsLeft.get(credit) ?? 0) + 1);
+  legs.forEach(({ debit }, index) => (creditsLeft.get(debit) ? waiting.get(debit)!.push(index) : place(index)));
+  legs.forEach((_, index) => place(index));
+  return [...order].map((index) => legs[index]!);
 }
 
 /** Returns the part of each leg that its debit account had not received from earlier legs. */

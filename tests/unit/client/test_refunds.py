@@ -1,5 +1,6 @@
 """Tests that proportional refunds follow the money of a chain, and never reverse more than a leg moved."""
 
+import itertools
 import random
 from collections import Counter
 from decimal import Decimal
@@ -22,6 +23,25 @@ def test_every_leg_is_reversed_in_proportion_and_in_reverse_order() -> None:
     assert [(leg.followed, leg.amount) for leg in reversals] == [(14, 3), (13, 20), (12, 30), (11, 50)]
     assert {leg.kind for leg in reversals} == {Kind.REVERSE}
     assert reversals[-1].reference == "order-1"
+
+
+def test_the_order_of_the_legs_does_not_change_the_refund() -> None:
+    for legs in itertools.permutations(ORDER):
+        reversals = refund_in_proportion(legs, 50, id=99)
+        assert {leg.followed: leg.amount for leg in reversals} == {14: 3, 13: 20, 12: 30, 11: 50}
+        followed = [leg.followed for leg in reversals]
+        assert followed.index(14) < followed.index(12) < followed.index(11) > followed.index(13)
+
+
+def test_money_that_flows_in_a_circle_enters_at_the_earliest_leg() -> None:
+    change = [ORDER[0], Transfer(ESCROW, ANN, 90, 1, id=12), Transfer(ESCROW, BUYER, 10, 1, id=13)]
+    reversals = refund_in_proportion(change, 50, id=99)
+    assert [(leg.followed, leg.amount) for leg in reversals] == [(13, 5), (12, 45), (11, 50)]
+
+
+def test_an_excessive_refund_is_reported_in_major_units_if_the_scale_is_known() -> None:
+    with pytest.raises(InvalidItem, match=r"at most 1\.00; got 1\.01"):
+        refund_in_proportion(ORDER, 101, id=99, scale=2)
 
 
 def test_a_retry_repeats_the_ids_and_another_refund_has_new_ids() -> None:
@@ -81,6 +101,7 @@ def test_a_refund_must_fit_in_what_remains_of_the_order(amount: int, refunded_be
     [
         [],
         [None],
+        [*ORDER, ORDER[1]],
         [ORDER[0], Transfer(ANN, BEN, 5, 2)],
         [Transfer(ANN, BEN, 5, 1, Kind.RESERVE)],
         [Transfer(ANN, BEN, 5, 1, Kind.RESERVE).commit()],

@@ -6,11 +6,17 @@ import static postingengine.v1.TransferKind.TRANSFER_KIND_RELEASE;
 
 import java.math.BigDecimal;
 import java.math.BigInteger;
+import java.util.ArrayDeque;
 import java.util.ArrayList;
 import java.util.HashMap;
+import java.util.LinkedHashSet;
 import java.util.List;
 import java.util.Map;
+import java.util.Queue;
+import java.util.Set;
 import java.util.UUID;
+import java.util.function.IntConsumer;
+import java.util.stream.IntStream;
 
 /** Builds the chain that refunds part of an earlier chain. The Python client's refunds.py explains the method. */
 public final class Refunds {
@@ -27,11 +33,15 @@ public final class Refunds {
    */
   public static List<Transfer> inProportion(
       UUID id, List<StoredTransfer> chain, BigDecimal amount, BigDecimal refundedBefore) {
-    List<StoredTransfer> legs = chain.stream().filter(leg -> leg.transfer().kind() != TRANSFER_KIND_RELEASE).toList();
+    List<StoredTransfer> legs =
+        sortByMoneyFlow(chain.stream().filter(leg -> leg.transfer().kind() != TRANSFER_KIND_RELEASE).toList());
     List<Transfer> originals = legs.stream().map(StoredTransfer::transfer).toList();
     if (originals.stream().map(Transfer::ledger).distinct().count() != 1
         || originals.stream().anyMatch(leg -> leg.kind() != TRANSFER_KIND_POST && leg.kind() != TRANSFER_KIND_COMMIT)) {
       throw Fields.invalid("legs", "must be one or more posts and commits of a single ledger", originals);
+    }
+    if (originals.stream().map(Transfer::id).distinct().count() < originals.size()) {
+      throw Fields.invalid("legs", "must not contain a transfer twice", originals);
     }
     int scale = legs.get(0).moved().scale();
     BigInteger before = Shares.toMinorUnits("refunded_before", refundedBefore, scale);
@@ -56,6 +66,34 @@ public final class Refunds {
       }
     }
     return reversals;
+  }
+
+  /** Moves each leg after the legs that credit its debit account. A circle is entered at its earliest leg. */
+  private static List<StoredTransfer> sortByMoneyFlow(List<StoredTransfer> legs) {
+    Map<UUID, Integer> creditsLeft = new HashMap<>();
+    Map<UUID, List<Integer>> waiting = new HashMap<>();
+    Set<Integer> order = new LinkedHashSet<>();
+    IntConsumer place = first -> {
+      Queue<Integer> ready = new ArrayDeque<>(List.of(first));
+      while (!ready.isEmpty()) {
+        int index = ready.remove();
+        UUID credit = legs.get(index).transfer().credit();
+        if (order.add(index) && creditsLeft.merge(credit, -1, Integer::sum) == 0) {
+          ready.addAll(waiting.getOrDefault(credit, List.of()));
+        }
+      }
+    };
+    legs.forEach(leg -> creditsLeft.merge(leg.transfer().credit(), 1, Integer::sum));
+    for (int index = 0; index < legs.size(); index++) {
+      UUID debit = legs.get(index).transfer().debit();
+      if (creditsLeft.getOrDefault(debit, 0) > 0) {
+        waiting.computeIfAbsent(debit, account -> new ArrayList<>()).add(index);
+      } else {
+        place.accept(index);
+      }
+    }
+    IntStream.range(0, legs.size()).forEach(place);
+    return order.stream().map(legs::get).toList();
   }
 
   /** Returns the part of each leg that its debit account had not received from earlier legs. */
