@@ -63,7 +63,7 @@ class ReportQuery(NamedTuple):
         query = cls(*(parameters.get(name, "") for name in cls._fields))
         if page is TRIAL_BALANCE:  # A trial balance of some accounts would not balance.
             return query._replace(prefix="", code="")
-        return query._replace(prefix=normalize("NFC", query.prefix))
+        return query._replace(prefix=normalize("NFC", query.prefix).removesuffix(WILDCARD))
 
     def link(self, path: str, **changes: object) -> str:
         """Return the URL of `path` with this query and the given changes."""

@@ -106,9 +106,8 @@ def totals(
         )
     reports = build_reports(result, grouping, chart, normalize("NFC", name).removesuffix(WILDCARD))
     if not reports:
-        click.echo(
-            "no such account existed at that time; names must match exactly, and a prefix must end in *", err=True
-        )
+        advice = "; names must match exactly, and a prefix must end in *" if name and WILDCARD not in name else ""
+        click.echo(f"no such account existed at that time{advice}", err=True)
     if as_csv:
         click.echo(render_totals_csv(reports, grouping, from_ns, result.at, basis), nl=False)
     elif as_json:

@@ -53,6 +53,7 @@ async def test_reports_follow_the_chart_and_explain_their_errors(
         assert "prefix=Sellers%3A%3Cb%3E%26co%3A" in sellers
         assert 'value="/Assets:"' in (await browser.get("/accounts?prefix=/Assets:")).text
         assert "No account matches" in (await browser.get("/accounts?prefix=sellers:")).text
+        assert "No account matches" not in (await browser.get("/accounts?prefix=Sellers:*")).text
         assert "first 2 of 3 lines" in (await browser.get("/accounts?by=account")).text
         assert len((await browser.get("/accounts.csv?by=account")).text.splitlines()) == 1 + 5
 
