@@ -47,7 +47,7 @@ from postingengine.reading import Consistency
 from postingengine.refunds import refund_in_proportion
 from postingengine.results import BatchResults, Result
 from postingengine.shares import Share, leg_id, split_by_percentages, split_by_shares
-from postingengine.sources import commit_legs, has_hold_changed, legs_from_sources, release_legs
+from postingengine.sources import commit_legs, has_hold_changed, legs_from_sources, release_legs, second_source_id
 from postingengine.statements import (
     Basis,
     ChainState,
@@ -133,6 +133,7 @@ __all__ = [
     "read_pem",
     "refund_in_proportion",
     "release_legs",
+    "second_source_id",
     "split_by_percentages",
     "split_by_shares",
     "token_credentials",

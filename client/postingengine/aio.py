@@ -50,12 +50,12 @@ from postingengine.sending.endpoints import parse_addresses
 from postingengine.sending.items import CREATE_ACCOUNTS_RPC, UPDATE_ACCOUNTS_RPC, AccountItems, PackedTransfers
 from postingengine.sending.routes import RecentPosts
 from postingengine.shared import flatten_pages
-from postingengine.sources import commit_legs, has_hold_changed, release_legs
+from postingengine.sources import commit_legs, has_hold_changed, release_legs, second_source_id
 from postingengine.statements import Basis, Entry, Listed, Page, PostedBalance, StoredTransfer
 from postingengine.texts import Reference, texts_of
 from postingengine.totals import ACCOUNTS_MAX, Totals, TotalsReader
 from postingengine.tracing import ClientTracing, Tracer
-from postingengine.transfers import Kind, Time, Transfer, follower, pack_transfer, time_ns
+from postingengine.transfers import Flag, Kind, Time, Transfer, follower, pack_transfer, time_ns
 from postingengine.v1 import posting_service_pb2 as api
 from postingengine.v1.finding_pb2 import ListAccountsResponse, ListTransfersResponse
 from postingengine.v1.history_pb2 import GetTransferHistoryRequest, GetTransferHistoryResponse
@@ -215,6 +215,9 @@ class AsyncClient(Posting):
         - `id`, `code`, `reference`, `description`, `metadata`: the reversal's own fields, as in `post`.
         - `balances`: as in `post`. `Result.debit_balance` belongs to `debit`, which receives the money.
 
+        A payment or capture from several sources has the id of its first leg. Without `debit`, such an id raises
+        `InvalidItem`, because only the first source would be refunded. Use `refund_in_proportion` to refund them all.
+
         Raises `NotFound` if the lookup finds no such transfer. Raises `Fault` if several transfers share the id and the
         arguments do not select one, or if there is no outcome. A retry is safe only with the same `id`.
         """
@@ -225,6 +228,8 @@ class AsyncClient(Posting):
                 raise not_found("transfer", transfer)
             ledger = None if ledger is None else await self._resolve_ledger(ledger, timeout_s)
             original = original_of(stored_transfer, debit, credit, ledger)
+            if debit is None and Flag.LINKED in original.flags:
+                await self._require_single_source(transfer, deadline_s)
             debit = original.debit if debit is None else debit
             credit = original.credit if credit is None else credit
             ledger = original.ledger if ledger is None else ledger
@@ -234,6 +239,14 @@ class AsyncClient(Posting):
         return await self.post_transfer(
             reversal, balances=balances, timeout_s=deadline_s - self._get_loop_state().loop.time()
         )
+
+    async def _require_single_source(self, payment: Id, deadline_s: float) -> None:
+        if await self.transfers([second_source_id(payment)], timeout_s=self._time_left_s(deadline_s)) != [None]:
+            message = (
+                "the transfer is the first leg of a payment from several sources: refund them all with"
+                " `refund_in_proportion`, or pass `debit` to reverse only this leg"
+            )
+            raise invalid(message, "transfer")
 
     async def commit_from(
         self,
@@ -257,7 +270,8 @@ class AsyncClient(Posting):
         for a receipt: the captured amount is `amount`, or the sum over the COMMIT legs of `chain(results[0].id)`.
 
         `code`, `reference`, `description` and `metadata` apply to every leg. The method first looks the hold up, which
-        needs the role `read`. Raises `NotFound` if it is unknown. A retry is safe only with the same `id`.
+        needs the role `read`. Raises `NotFound` if it is unknown. A retry is safe only with the same `id`. A retry
+        with another amount is a conflict, which may name another field because the legs then differ.
         """
         deadline_s = self._deadline_s(timeout_s)
         reservations, earlier_attempt = await self._read_hold(hold, id, deadline_s)

@@ -120,7 +120,10 @@ class InvalidRequest(Fault, ValueError):
 
 
 class InvalidItem(InvalidRequest):
-    """One item or its chain is invalid, and `field` names the cause. Nothing was logged, so the id is still unused."""
+    """One item or its chain is invalid, and `field` names the cause. Nothing was logged, so the id is still unused.
+
+    An argument of an unsupported type raises the subclass `WrongType`, which is also a TypeError.
+    """
 
     def of_item(self, item: int) -> None:
         """Set the index of the invalid item within its call."""

@@ -46,7 +46,8 @@ def as_id(value: Id, field: str = "id") -> bytes:
         if 0 <= value < 1 << 128:
             return value.to_bytes(ID_BYTES, "big")
         raise invalid(f"{field} is {value}; as an int it may be 0 to 2^128-1", field)
-    raise wrong_type(f"{field} is a {type(value).__name__}; it may be 16 bytes, a uuid.UUID or an int", field)
+    advice = ". Convert a name with id_of_name" if isinstance(value, str) else ""
+    raise wrong_type(f"{field} is a {type(value).__name__}; it may be 16 bytes, a uuid.UUID or an int{advice}", field)
 
 
 class IdSource:

@@ -30,6 +30,8 @@ def leg_id(order: Id, label: str) -> uuid.UUID:
     If a chain's legs depend on its amount, as after a split, give the first leg a fixed id such as `order`. Otherwise a
     retry with another amount may share no id with the first attempt, and both would post.
     """
+    if not isinstance(label, str):
+        raise wrong_type(f'a leg\'s label must be a str, such as "fee"; got a {type(label).__name__}', "label")
     if not label or label != label.strip():
         raise invalid(f"a leg's label must not be empty or have surrounding whitespace; got {label!r}", "label")
     return uuid.UUID(bytes=id_of_name(f"{uuid.UUID(bytes=as_id(order, 'order'))}/{label}").bytes)

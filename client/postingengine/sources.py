@@ -88,6 +88,11 @@ def has_hold_changed(hold: Sequence[StoredTransfer]) -> bool:
     )
 
 
+def second_source_id(payment: Id) -> Id:
+    """Return the id of the second leg of a payment, hold or capture. It is unused if there was only one source."""
+    return _derive_id(payment, 1)
+
+
 def _build_ending(
     hold: Sequence[StoredTransfer], amount: int, id: Id | None, earlier_attempt: Sequence[StoredTransfer]
 ) -> list[Transfer]:

@@ -86,7 +86,8 @@ async def create_account(call: Call, body: inputs.NewAccount) -> outputs.Account
 async def update_account(call: Call, body: inputs.NewAccountUpdate) -> outputs.AccountReceipt:
     """Freeze, close or change an account.
 
-    Read the account first, and send its `version` as `expected_version`.
+    Read the account first, and send its `version` as `expected_version`. Every update sets `frozen` and
+    `overdraft_limit`, so copy their current values if they should not change.
     """
     id, session = call.choose_id(body.id), call.session
     if body.ledger is None:

@@ -81,7 +81,9 @@ async def _post_legs(
     call: Call, legs: list[Transfer], ledger: Ledger, body: inputs.TransferInput
 ) -> outputs.ChainReceipt:
     postings = [Posting.from_leg(leg, ledger, body) for leg in legs]
-    return await post_chain(call, postings, has_listed_legs=False)
+    return await post_chain(
+        call, postings, has_listed_legs=False, has_listed_sources=isinstance(body, inputs.NewPayment)
+    )
 
 
 OPERATIONS: Final = (

@@ -46,6 +46,7 @@ from postingengine import (
     Transfer,
     as_id,
     original_of,
+    second_source_id,
 )
 
 _NO_METADATA: Final = Metadata()
@@ -205,8 +206,13 @@ async def create_chain(call: Call, body: inputs.NewTransfers) -> outputs.ChainRe
     return await post_chain(call, await _prepare_legs(call, body.transfers), has_listed_legs=True)
 
 
-async def post_chain(call: Call, postings: list[Posting], *, has_listed_legs: bool) -> outputs.ChainReceipt:
-    """Post a chain. `has_listed_legs` says whether the request has a list `transfers` to which errors can refer."""
+async def post_chain(
+    call: Call, postings: list[Posting], *, has_listed_legs: bool, has_listed_sources: bool = False
+) -> outputs.ChainReceipt:
+    """Post a chain. `has_listed_legs` says whether the request has a list `transfers` to which errors can refer.
+
+    `has_listed_sources` says whether the request has a list `sources` with the debit account of each leg.
+    """
     transfers, balances = _convert_all(postings)
     try:
         results = await call.session.client.post_chain(transfers, balances=balances)
@@ -219,6 +225,8 @@ async def post_chain(call: Call, postings: list[Posting], *, has_listed_legs: bo
         # A conflict comes first, because it means that an earlier request with that id may have moved money.
         cause = min(refused, key=lambda i: (not results[i].conflict, results[i].outcome in _CAUSED_BY_ANOTHER_LEG))
         (problem,) = await _describe_refusals(call, [(postings[cause], results[cause])])
+        if has_listed_sources and problem.field == "debit":
+            problem.field = f"sources[{cause}]"
         raise ProblemError(locate_in_item(problem, cause) if has_listed_legs else problem)
     receipts = [_build_receipt(call, posting, result) for posting, result in zip(postings, results, strict=True)]
     return outputs.ChainReceipt(receipts, all(result.replayed for result in results))
@@ -318,8 +326,8 @@ async def _find_parties(call: Call, body: inputs.DependentTransfer, noun: str) -
             "to skip the lookup"
         )
         raise ProblemError(call.session.describe_fault(fault, advice)) from None
-    if debit is None and noun == "hold":
-        await _require_single_source(call, stored)
+    if debit is None and Flag.LINKED in stored.transfer.flags:
+        await _require_single_source(call, stored, noun)
     original = original_of(stored, debit, credit, None if ledger is None else ledger.ledger)
     return Parties(
         debit or as_id(original.debit),
@@ -328,18 +336,23 @@ async def _find_parties(call: Call, body: inputs.DependentTransfer, noun: str) -
     )
 
 
-async def _require_single_source(call: Call, hold: StoredTransfer) -> None:
-    """Reject the id of a hold from several sources, because the request would reach only its first source."""
-    flags = hold.transfer.flags
-    if Flag.REMAINDER in flags or not flags & (Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT):
+async def _require_single_source(call: Call, stored: StoredTransfer, noun: str) -> None:
+    """Reject the id of a payment, hold or capture with several sources, which would reach only the first source."""
+    if Flag.REMAINDER in stored.transfer.flags:
         return
-    legs = await call.session.client.chain(call.path_id)
-    if any(leg.leg == hold.leg + 1 and Flag.REMAINDER in leg.transfer.flags for leg in legs):
-        message = (
-            f"has several sources: commit or release them all under /v1/payments/{format_id(call.path_id)}, or send"
-            " `debit` to change only the first source"
+    id = format_id(call.path_id)
+    next_legs = [leg.transfer for leg in await call.session.client.chain(call.path_id) if leg.leg == stored.leg + 1]
+    if any(Flag.REMAINDER in leg.flags or as_id(leg.id) == as_id(second_source_id(call.path_id)) for leg in next_legs):
+        advice = (
+            f"commit or release them all under /v1/payments/{id}"
+            if noun == "hold"
+            else f"refund them all with /v1/transfers/{id}/refunds"
         )
-        raise invalid_field("hold", message)
+        message = (
+            f"has several sources: {advice}, or send `debit` to change only the first source."
+            f" /v1/transfers/{id}/chain lists the ids of the other sources"
+        )
+        raise invalid_field(noun, message)
 
 
 async def _prepare_legs(call: Call, legs: list[inputs.Leg]) -> list[Posting]:

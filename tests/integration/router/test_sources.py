@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 import pytest
 import pytest_asyncio
 
-from postingengine import AsyncClient, Outcome, refund_in_proportion
+from postingengine import AsyncClient, InvalidItem, Outcome, refund_in_proportion
 from postingengine.v1.account_pb2 import ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CREDITS
 from tests.support.running_cluster import CALL_S, Running, running, two_groups
 from tests.support.running_node import identity
@@ -33,7 +33,7 @@ class Checkout(NamedTuple):
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[tuple[Running, list[list[bytes]]]]:
     async with running(two_groups(tmp_path_factory.mktemp("two"))) as servers:
-        yield servers, [list(servers.accounts(group, 40)) for group in (0, 1)]
+        yield servers, [list(servers.accounts(group, 80)) for group in (0, 1)]
 
 
 @pytest_asyncio.fixture(params=LAYOUTS, loop_scope="module")
@@ -94,6 +94,20 @@ async def test_a_refused_commit_is_replayed_after_its_hold_has_changed(checkout:
         assert [leg.moved for leg in await client.commit_from(hold, 22, id=capture)] == [10, 12]
     assert (await client.commit_from(hold, 21, id=capture))[0].conflict
     assert await checkout.available() == [5, 83, 32]
+
+
+@pytest.mark.parametrize("is_captured", [False, True])
+async def test_a_reversal_of_several_sources_must_name_its_source(checkout: Checkout, is_captured: bool) -> None:
+    client, sources, shop = checkout
+    if is_captured:
+        hold = await client.reserve_from(sources, shop, 50, ledger=1)
+        first, second = await client.commit_from(hold[0].id)
+    else:
+        first, second = await client.post_from(sources, shop, 50, ledger=1)
+    with pytest.raises(InvalidItem, match="several sources"):
+        await client.reverse(first.id)
+    assert (await client.reverse(first.id, sources[0])).moved == first.moved
+    assert (await client.reverse(second.id)).moved == second.moved
 
 
 async def test_a_refund_that_is_resent_with_other_amounts_is_a_conflict(checkout: Checkout) -> None:

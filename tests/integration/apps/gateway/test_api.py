@@ -339,6 +339,12 @@ def test_a_hold_from_several_sources_is_not_mistaken_for_its_first_source(books:
     books.post(f"/v1/holds/{last['id']}/adjust", {"id": books.id("raise"), "amount": "35"})
     receipt = books.post(f"/v1/payments/{hold}/commit", {"id": books.id("end")})
     assert [leg["amount"] for leg in receipt["transfers"]] == ["90.00", "35.00"]
+    problem = books.post(f"/v1/transfers/{books.id('end')}/reversals", {"id": books.id("undo")}, 400)
+    assert (problem["field"], "/refunds" in problem["detail"]) == ("transfer", True)
+    problem = books.post(f"/v1/transfers/{hold}/refunds", {"id": books.id("undo"), "amount": "1"}, 400)
+    assert "refund the commit" in problem["detail"]
+    unknown_source = {"id": books.id("other"), "sources": [sources[0], books.id("nobody")], "amount": "1"}
+    assert books.post("/v1/payments", payment | unknown_source, 422)["field"] == "sources[1]"
 
     books.post("/v1/holds", books.payment("single", "50", flags=["balancing_debit"]))
     assert books.post(f"/v1/holds/{books.id('single')}/commit", {"id": books.id("capture")})["amount"] == "10.00"
