@@ -15,13 +15,14 @@ func RefundInProportion(id ID, chain []*StoredTransfer, amount, refundedBefore A
 			legs = append(legs, leg)
 		}
 	}
-	isRefundable, ids := len(legs) > 0, map[ID]bool{}
+	isRefundable := len(legs) > 0
 	for _, leg := range legs {
 		isRefundable = isRefundable && leg != nil && leg.Ledger == legs[0].Ledger && (leg.Kind == KindPost || leg.Kind == KindCommit)
 	}
 	if !isRefundable {
 		return nil, invalid("legs", "legs must be one or more posts and commits of a single ledger")
 	}
+	ids := map[ID]bool{}
 	for _, leg := range legs {
 		ids[leg.ID] = true
 	}
@@ -92,7 +93,7 @@ func newPools(legs []*StoredTransfer) map[ID]*pool {
 	return pools
 }
 
-// sortByMoneyFlow moves each leg after the legs that credit its debit account. A circle is entered at its earliest leg.
+// sortByMoneyFlow moves each leg after the legs that credit its debit account. In a cycle, the earliest waiting leg goes first.
 func sortByMoneyFlow(legs []*StoredTransfer) (sorted []*StoredTransfer) {
 	creditsLeft, waiting, isPlaced := map[ID]int{}, map[ID][]*StoredTransfer{}, map[ID]bool{}
 	place := func(first *StoredTransfer) {

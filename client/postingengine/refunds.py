@@ -42,7 +42,7 @@ def refund_in_proportion(
     `legs` are the chain's posts and commits, as you sent them or as `chain` returns them. They may come from several
     chains, such as an order's capture and its later split. Releases are skipped. `amount` is part of the money that
     entered the chain, and every leg is reversed in that proportion. Keep the legs in their original order, because the
-    order decides the rounding, and decides where the money entered if it flows in a circle.
+    order decides the rounding, and decides where the money entered if it flows in a cycle.
 
     The first reversal has `id`, and the other ids derive from it. A retry with the same arguments therefore refunds
     once, another refund under this id is a conflict, and `chain(id)` finds the refund.
@@ -104,7 +104,7 @@ def _read_original(leg: Transfer | StoredTransfer, scale: int | None) -> tuple[T
 
 
 def _sort_by_money_flow(originals: Sequence[tuple[Transfer, int]]) -> list[tuple[Transfer, int]]:
-    """Move each leg after the legs that credit its debit account. A circle is entered at its earliest leg."""
+    """Move each leg after the legs that credit its payer. In a cycle, the earliest waiting leg goes first."""
     credits_left = Counter(as_id(original.credit) for original, _ in originals)
     waiting, order = defaultdict[bytes, list[int]](list), dict[int, None]()
 

@@ -114,13 +114,15 @@ def test_a_router_that_does_not_know_the_setting_learns_it_before_it_posts(first
     assert (set(posted.split(", ")), conflict) == ({"POSTED"}, OTHER_PAYER)
 
 
-def test_a_transfer_from_before_the_setting_keeps_its_outcome_if_another_claims_its_id() -> None:
+@pytest.mark.parametrize("batches", [["t", "v", "w"], ["tv", "w"]], ids=["alone", "in a batch"])
+def test_a_transfer_from_before_the_setting_keeps_its_outcome_if_another_claims_its_id(batches: list[str]) -> None:
     earlier = "post ann amy 1 id=t + post ann amy 1 id=u ; post ann cy 1 id=v ; post ann amy 1 id=w"
 
     async def scenario(cluster: SplitCluster) -> str:
         turn_on_setting(cluster)
-        for name in "tvw":
-            assert await cluster.send(f"post amy ann 1 id={name}") == OTHER_PAYER
+        for names in batches:
+            request = " ; ".join(f"post amy ann 1 id={name}" for name in names)
+            assert await cluster.send(request) == ", ".join([OTHER_PAYER] * len(names))
         return await cluster.send(earlier, OTHER_ROUTER)
 
     assert run_scenario(HOMES, f"{ACCOUNTS}\n{earlier}", scenario).split(", ") == ["POSTED replayed"] * 4

@@ -100,10 +100,10 @@ async def _read_order(call: Call, other_chains: list[str]) -> list[StoredTransfe
 
 
 def _require_refundable(legs: list[StoredTransfer], first_leg: StoredTransfer, field: str) -> None:
+    if all(leg.transfer.kind is Kind.RESERVE for leg in legs):
+        raise invalid_field(field, "is a hold: refund the commit that captured it, or release the hold")
     for leg in legs:
         transfer = leg.transfer
-        if transfer.kind is Kind.RESERVE and all(other.transfer.kind is Kind.RESERVE for other in legs):
-            raise invalid_field(field, "is a hold: refund the commit that captured it, or release the hold")
         is_payment = leg.outcome is Outcome.POSTED and transfer.kind in (Kind.POST, Kind.COMMIT, Kind.RELEASE)
         if not is_payment or transfer.ledger != first_leg.transfer.ledger:
             message = (

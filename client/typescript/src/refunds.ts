@@ -56,7 +56,7 @@ export function refundInProportion(chain: readonly Found[], amount: bigint, opti
   return [{ ...first!, id }, ...others];
 }
 
-/** Moves each leg after the legs that credit its debit account. A circle is entered at its earliest leg. */
+/** Moves each leg after the legs that credit its debit account. In a cycle, the earliest waiting leg goes first. */
 function sortByMoneyFlow(legs: readonly Found[]): Found[] {
   const creditsLeft = new Map<string, number>();
   const waiting = new Map(legs.map(({ debit }) => [debit, [] as number[]]));

@@ -110,6 +110,13 @@ async def test_a_reversal_of_several_sources_must_name_its_source(checkout: Chec
     assert (await client.reverse(second.id)).moved == second.moved
 
 
+async def test_a_refused_payment_cannot_be_refunded(checkout: Checkout) -> None:
+    client, sources, shop = checkout
+    first, _ = await client.post_from(sources, shop, 121, ledger=1)
+    with pytest.raises(InvalidItem, match="has not taken effect"):
+        refund_in_proportion(await client.chain(first.id), 1, id=identity(next(NUMBERS)))
+
+
 async def test_a_refund_that_is_resent_with_other_amounts_is_a_conflict(checkout: Checkout) -> None:
     client, sources, shop = checkout
     payment, refund = (identity(next(NUMBERS)) for _ in range(2))

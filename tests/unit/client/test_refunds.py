@@ -33,7 +33,7 @@ def test_the_order_of_the_legs_does_not_change_the_refund() -> None:
         assert followed.index(14) < followed.index(12) < followed.index(11) > followed.index(13)
 
 
-def test_money_that_flows_in_a_circle_enters_at_the_earliest_leg() -> None:
+def test_money_that_flows_in_a_cycle_enters_at_the_earliest_leg() -> None:
     change = [ORDER[0], Transfer(ESCROW, ANN, 90, 1, id=12), Transfer(ESCROW, BUYER, 10, 1, id=13)]
     reversals = refund_in_proportion(change, 50, id=99)
     assert [(leg.followed, leg.amount) for leg in reversals] == [(13, 5), (12, 45), (11, 50)]

@@ -343,7 +343,7 @@ def test_a_hold_from_several_sources_is_not_mistaken_for_its_first_source(books:
     assert (problem["field"], "/refunds" in problem["detail"]) == ("transfer", True)
     problem = books.post(f"/v1/transfers/{hold}/refunds", {"id": books.id("undo"), "amount": "1"}, 400)
     assert "refund the commit" in problem["detail"]
-    unknown_source = {"id": books.id("other"), "sources": [sources[0], books.id("nobody")], "amount": "1"}
+    unknown_source = {"id": books.id("other"), "sources": [sources[0], books.id("missing")], "amount": "1"}
     assert books.post("/v1/payments", payment | unknown_source, 422)["field"] == "sources[1]"
 
     books.post("/v1/holds", books.payment("single", "50", flags=["balancing_debit"]))

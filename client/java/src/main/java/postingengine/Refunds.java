@@ -68,7 +68,7 @@ public final class Refunds {
     return reversals;
   }
 
-  /** Moves each leg after the legs that credit its debit account. A circle is entered at its earliest leg. */
+  /** Moves each leg after the legs that credit its debit account. In a cycle, the earliest waiting leg goes first. */
   private static List<StoredTransfer> sortByMoneyFlow(List<StoredTransfer> legs) {
     Map<UUID, Integer> creditsLeft = new HashMap<>();
     Map<UUID, List<Integer>> waiting = new HashMap<>();
