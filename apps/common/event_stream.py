@@ -157,9 +157,9 @@ def read_batches_until(
         if not unfinished_positions:
             return
         if waited_s > timeout_s:
-            raise EngineStopped(
-                ExitCode.UNREACHABLE, f"{error_prefix}: group {min(unfinished_positions)} stopped sending events"
-            )
+            problem = f"{error_prefix}: group {min(unfinished_positions)} stopped sending events"
+            advice = "`posting-engine describe` shows whether the group or its cold storage is unavailable"
+            raise EngineStopped(ExitCode.UNREACHABLE, f"{problem}; {advice}")
         requested_s = monotonic()
 
 

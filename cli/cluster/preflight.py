@@ -13,11 +13,20 @@ from apps.common.cluster_file import is_port_free
 from apps.common.connection import check_health
 from cli.admin.describe import get_voters
 from cli.cluster.up_state import POLL_INTERVAL_S, RunningCluster
-from engine.config import ClusterConfig, GroupConfig, PlainTextMode, SecurityConfig, metrics_address, split_address
+from engine.config import (
+    ClusterConfig,
+    ColdHistoryConfig,
+    GroupConfig,
+    PlainTextMode,
+    SecurityConfig,
+    metrics_address,
+    split_address,
+)
 from engine.exit_codes import EngineStopped
 from engine.rpc.security.certificates import load_security, node_name, router_name
 from engine.rpc.server import NEEDS_REPLICA_PREFIX
 from engine.service.data_marker import has_data
+from engine.storage.cold.object_stores import open_object_store
 from engine.storage.environment import disk_bytes_free
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse
 from router.replicas import assess_voters
@@ -46,6 +55,20 @@ def find_restart_problems(
     yield from _check_certificates(config)
     yield from _check_tls_steps(config, running)
     yield from _check_folders_and_ports(config, running)
+
+
+def find_cold_history_problems(running_config: ClusterConfig, config: ClusterConfig) -> Iterator[str]:
+    """Yield each reason why a replica with this process's environment would not start with the new `cold_history`."""
+    if isinstance(config.cold_history, ColdHistoryConfig):
+        try:
+            open_object_store(config.cold_history)
+        except EngineStopped as error:
+            yield f"{error}, and then restart `up`, because the replicas inherit its environment"
+    elif isinstance(running_config.cold_history, ColdHistoryConfig):
+        yield (
+            "cluster.yml no longer has `cold_history`, which the replicas need after history has moved: put the section"
+            " back. If nothing has moved yet, stop `up` and start it again"
+        )
 
 
 def find_omitted_members(config: ClusterConfig, description: DescribeClusterResponse) -> Iterator[str]:

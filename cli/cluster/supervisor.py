@@ -35,6 +35,7 @@ from apps.common.credentials import load_operator_credentials
 from cli.cluster.children import ProcessLauncher, RepairWaiter, SupervisedProcess
 from cli.cluster.fork_server.client import ForkServers, Host
 from cli.cluster.preflight import (
+    find_cold_history_problems,
     find_omitted_members,
     find_restart_problems,
     get_tls_step,
@@ -474,6 +475,7 @@ class Supervisor:
         unchanged_groups = len(self.config.groups) if only_adds_groups(self.config, config) else 0
         running_cluster = self._snapshot_processes()
         obstacle = next(find_restart_problems(config, running_cluster, config.groups[unchanged_groups:]), "")
+        obstacle = obstacle or next(find_cold_history_problems(self.config, config), "")
         omits_nodes = not {node.name for node in self.nodes} <= _map_replicas_by_name(config).keys()
         if not obstacle and omits_nodes and running_cluster.processes:
             with contextlib.suppress(EngineStopped):  # The new file may be the fix for nodes that do not respond.

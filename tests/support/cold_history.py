@@ -35,6 +35,10 @@ class MemoryObjects:
         self.reads = 0
         self._resumed = threading.Event()
 
+    def list_history(self) -> list[str]:
+        """Return the names of the objects that hold history, which excludes the replicas' probes."""
+        return [name for name in self.objects if name.endswith(".zst")]
+
     def repair(self) -> None:
         """Work again, and end the stalled requests."""
         self.behavior = "works"

@@ -32,6 +32,7 @@ THAWED_LIFETIME_S: Final = 60.0
 """How long thawed chunks stay on the replicas if no move releases them earlier."""
 SCRUB_INTERVAL_S: Final = 30.0
 """Interval at which a replica reads one random chunk, so that an outage or damage is found before a caller needs it."""
+PROBE_TEXT: Final = b"A replica wrote this object to test its access to cold storage.\n"
 VIEWS_FOLDER: Final = "views"
 DAY_NS: Final = 86_400 * 10**9
 
@@ -53,6 +54,7 @@ class HistoryMover:
         self._tasks: list[asyncio.Task[None]] = []
         self._unthawed_s = self._loop.time()
         """The last event loop time at which no chunk was thawed."""
+        self._needs_probe = True
         self.due_rows = 0
         """On the leader, the number of rows that are old enough to move and are not cold yet."""
 
@@ -65,6 +67,7 @@ class HistoryMover:
                 ("releasing cold history", self._release_copies, POLL_INTERVAL_S),
                 ("dropping cold history from this replica", self._drop_object, POLL_INTERVAL_S),
                 ("moving read models to cold storage", self._move_view_run, POLL_INTERVAL_S),
+                ("the first test of cold storage", self._write_probe, POLL_INTERVAL_S),
                 ("checking cold storage", self._scrub_chunk, SCRUB_INTERVAL_S),
             )
         ]
@@ -97,6 +100,15 @@ class HistoryMover:
     @property
     def _folder(self) -> str:
         return f"{self._replica.identity.config.cluster_id}/group-{self._replica.identity.group}"
+
+    async def _write_probe(self) -> bool:
+        """Write and read a small object once, so that a wrong setting is reported long before history is due."""
+        identity, catalog = self._replica.identity, self._replica.machine.store.cold
+        if self._needs_probe and identity.config.standby is None and not catalog.state.end.position:
+            name = f"{self._folder}/probe-{identity.replica.id}.txt"
+            await run_detached(partial(self.storage.write_verified, name, PROBE_TEXT))
+            self._needs_probe = False
+        return False
 
     async def _move_object(self) -> bool:
         replica, self.due_rows = self._replica, self.due_rows if self._is_writing else 0

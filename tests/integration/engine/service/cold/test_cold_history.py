@@ -159,6 +159,17 @@ async def test_a_release_waits_for_a_request_that_was_checked_before_the_move(si
         await site.until_dropped()
 
 
+async def test_broken_storage_is_reported_before_any_history_is_due(site: ColdSite, tmp_path: Path) -> None:
+    site.objects.behavior = "fails"
+    async with running_node(with_cold(cluster(tmp_path), hot_days=35)):
+        storage = site.replicas[0].machine.store.cold_storage
+        assert storage is not None
+        await until(lambda: "503 Slow Down" in str(storage.list_problems()), "the failure is reported")
+        site.objects.repair()
+        await until(lambda: not storage.list_problems(), "the test succeeds")
+        assert [Path(name).name for name in site.objects.objects] == ["probe-a.txt"]
+
+
 async def test_nothing_moves_while_a_backup_of_an_earlier_release_runs(site: ColdSite, tmp_path: Path) -> None:
     async with running_node(with_cold(cluster(tmp_path))) as node:
         note_backup_release(replica := site.replicas[0], 5)
@@ -166,7 +177,7 @@ async def test_nothing_moves_while_a_backup_of_an_earlier_release_runs(site: Col
         storage = replica.machine.store.cold_storage
         assert storage is not None
         await until(lambda: "a backup of an earlier release" in str(storage.problems), "the move is delayed")
-        assert not site.objects.objects
+        assert not site.objects.list_history()
         replica.backup_without_cold_until_s = 0
         await site.until_dropped()
 
@@ -179,7 +190,7 @@ async def test_nothing_moves_while_a_replica_runs_an_earlier_release(site: ColdS
             patch.setattr(log, "status", lambda: read_status()._replace(peers=(old_peer,)))
             await post_old_transfer(node)
             await until(lambda: "replica b" in str(storage and storage.problems), "the move is delayed")
-            assert not site.objects.objects
+            assert not site.objects.list_history()
         await site.until_dropped()
 
 
@@ -192,7 +203,7 @@ async def test_nothing_moves_to_a_location_without_the_earlier_history(site: Col
         await node.post(transfer(12, ALICE, BOB))
         storage = site.replicas[0].machine.store.cold_storage
         await until(lambda: "is missing" in str(storage and storage.problems), "the move is delayed")
-        assert not site.objects.objects
+        assert not site.objects.list_history()
         site.objects.objects = earlier_objects
         await site.until_dropped()
 
@@ -265,7 +276,7 @@ async def test_damage_is_reported_without_a_request_until_it_is_repaired(
         site.objects.behavior, address = "lies", str(site_cluster.config.groups[1].replicas[0].metrics)
         await wait_for_metric([address], "cold_failing", 1)
         assert await read_metric(address, "cold_damaged_objects") == 1
-        assert min(site.objects.objects) in await site_cluster.command(
+        assert min(site.objects.list_history()) in await site_cluster.command(
             *advised("ColdStorageFailing", "ColdHistoryDamaged")
         )
         site.objects.repair()
