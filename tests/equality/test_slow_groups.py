@@ -127,6 +127,22 @@ def test_two_slow_groups_need_not_answer_at_the_same_moment(monkeypatch: pytest.
     played(f"{SPREAD}slow 1 by=1.4\nslow 2 by=2.3", "post hot a 2000 id=out => INSUFFICIENT_FUNDS")
 
 
+def test_a_payment_does_not_wait_behind_the_recall_of_another_account(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The refusal takes two round trips to the slow group, and the payment three. The caller waits for four."""
+    monkeypatch.setattr(play, "CALL_S", 4 * 1.4)
+
+    async def live(one: Cluster) -> list[str]:
+        poor_account = "account d limit=debits\nsplit d\npost c d 5 id=in3"
+        await Player(one).play(read_lines(f"{SPREAD}{poor_account}\nslow 2 by=1.4"))
+        refusal = asyncio.create_task(Player(one).play_on(read_lines("post d a 6 id=refused")))
+        await asyncio.sleep(0.05)
+        responses = await Player(one).play_on(read_lines("post hot a 1000 id=paid")) + await refusal
+        return [response.removesuffix(LATE) for response in responses]
+
+    with cluster(1, LAYOUT) as one:
+        assert one.loop.run_until_complete(live(one)) == ["POSTED", "INSUFFICIENT_FUNDS"]
+
+
 @pytest.mark.long
 def test_what_went_to_a_group_that_fell_silent_keeps_nobody_from_the_rest() -> None:
     async def falls_silent(one: Cluster) -> None:

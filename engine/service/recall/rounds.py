@@ -34,8 +34,10 @@ LOG: Final = logging.getLogger(__name__)
 
 ROUND_ACCOUNTS_MAX: Final = 64
 """The maximum number of accounts in one round, which bounds the size of a log record's marks."""
+RUNNING_ROUNDS_MAX: Final = 16
+"""The maximum number of rounds that one queue runs at once."""
 SLOW_GROUP_GRACE_S: Final = 0.1
-"""How long a round waits for a group whose money it does not need."""
+"""How long a round waits for a group whose money it does not need, and for a round of other accounts."""
 FUNDING_WAIT_S_MAX: Final = 1.0
 """How long a funding round waits for its reading, and then for its moves. Slower groups are left to judging rounds."""
 SEALED_READINGS_MAX: Final = 4
@@ -74,11 +76,17 @@ class Seat:
 
 
 class RoundQueue:
-    """Runs one round at a time, while any call is waiting. The node's limits on calls bound the queue."""
+    """Groups the waiting calls into rounds. The node's limits on calls bound the queue.
+
+    A round starts after an earlier round has ended, so that the calls that arrived in the meantime share it. If no
+    round ends within `SLOW_GROUP_GRACE_S`, the calls for other accounts start their own round, because they would
+    otherwise wait for a slow group twice. Two rounds of one queue never run for the same account at once.
+    """
 
     def __init__(self, run_round: Callable[[list[Seat]], Awaitable[None]]) -> None:
         self._run_round = run_round
         self._seats = deque[Seat]()
+        self._seats_by_round = dict[asyncio.Task[None], list[Seat]]()
         self._task: asyncio.Task[None] | None = None
 
     def join(self, needs: Needs, *, is_urgent: bool = False) -> Seat:
@@ -87,34 +95,53 @@ class RoundQueue:
             self._seats.popleft()
         self._seats.append(seat := Seat(needs, is_urgent=is_urgent))
         if self._task is None or self._task.done():
-            self._task = asyncio.create_task(self._run(), name="recall")
+            self._task = asyncio.create_task(self._start_rounds(), name="recall queue")
         return seat
 
     def stop(self) -> None:
-        """Cancel the running round."""
-        if self._task is not None:
-            self._task.cancel()
+        """Cancel the running rounds, and start no others."""
+        for task in (self._task, *self._seats_by_round):
+            if task is not None:
+                task.cancel()
 
-    async def _run(self) -> None:
-        while seats := self._take_seats():
-            try:
-                await self._run_round(seats)
-            except CallFailed as error:
-                LOG.debug("a recall failed and will be repeated: %s", error)
-            except Exception:
-                LOG.exception("a recall failed and will be repeated")
-            finally:
-                for seat in seats:
-                    seat.has_turn = False
-                    if not seat.result.done():
-                        seat.result.set_result(RoundResult())
+    async def _start_rounds(self) -> None:
+        running = self._seats_by_round
+        while True:
+            if len(running) < RUNNING_ROUNDS_MAX and (seats := self._take_seats()):
+                running[asyncio.create_task(self._run(seats), name="recall")] = seats
+            if not running:
+                return
+            ended, _ = await asyncio.wait(running, timeout=SLOW_GROUP_GRACE_S, return_when=asyncio.FIRST_COMPLETED)
+            for task in ended:
+                del running[task]
+
+    async def _run(self, seats: list[Seat]) -> None:
+        try:
+            await self._run_round(seats)
+        except CallFailed as error:
+            LOG.debug("a recall failed and will be repeated: %s", error)
+        except Exception:
+            LOG.exception("a recall failed and will be repeated")
+        finally:
+            for seat in seats:
+                seat.has_turn = False
+                if not seat.result.done():
+                    seat.result.set_result(RoundResult())
 
     def _take_seats(self) -> list[Seat]:
-        seats, accounts = list[Seat](), set[bytes]()
+        """Remove and return the seats of the next round. The seats for one account keep their order."""
+        busy_accounts = {account for seats in self._seats_by_round.values() for seat in seats for account in seat.needs}
+        seats, skipped_seats, accounts = list[Seat](), list[Seat](), set[bytes]()
         while self._seats and (not seats or len(accounts.union(self._seats[0].needs)) <= ROUND_ACCOUNTS_MAX):
-            if not (seat := self._seats.popleft()).released.done():
+            if (seat := self._seats.popleft()).released.done():
+                continue
+            if busy_accounts.isdisjoint(seat.needs):
                 seats.append(seat)
                 accounts.update(seat.needs)
+            else:
+                skipped_seats.append(seat)
+                busy_accounts.update(seat.needs)
+        self._seats.extendleft(reversed(skipped_seats))
         return seats
 
 
