@@ -38,6 +38,7 @@ from engine.core.records import (
     extract_kinds,
     extract_outcomes,
 )
+from engine.storage.cold.id_matches import narrow_to_first_rows
 from engine.storage.cross_group.locked_originals import LockedOriginals
 from engine.storage.cross_group.transaction_states import TransactionStateReader, match_rows_to_ids
 from engine.storage.ids.index import NO_MATCHES, BatchLookup, DependentTotals, IdempotencyIndex, IndexMatches
@@ -136,6 +137,10 @@ class BatchLoader:
             lookup.own_matches,
             self._find_originals(batch, lookup, reservations) if lookup.dependent_count else NO_MATCHES,
         )
+        if len(own_matches.key_indexes):
+            own_matches = narrow_to_first_rows(self._journal, batch[:, 0:2], own_matches)
+        if len(original_matches.key_indexes):
+            original_matches = narrow_to_first_rows(self._journal, batch[:, 8:10], original_matches)
         if not len(own_matches.key_indexes) and not len(original_matches.key_indexes) and not len(creates):
             return build_empty_preload(len(batch))
         positions, index = _unique_positions(

@@ -13,14 +13,15 @@ import numpy.typing as npt
 
 from engine.core.ledger_state import LedgerState
 from engine.core.log_record import LogRecordDamaged, read_record_kind
-from engine.core.records import RECORD_WORDS, Words
+from engine.core.records import Words
 from engine.exit_codes import DerivedDataDamaged, EngineStopped, ExitCode
 from engine.storage.checkpoint import CHECKPOINT_INTERVAL_BYTES, CheckpointManifest, Checkpoints, delete_checkpoint
 from engine.storage.cold.cold_blocks import NOT_CONFIGURED_MESSAGE
 from engine.storage.cold.cold_storage import ColdStorage, ColdStorageFailed
+from engine.storage.cold.id_matches import mask_stored_ids
 from engine.storage.environment import build_damaged_error, check_pages, translate_storage_errors, write_transaction
 from engine.storage.folder import DataFolder
-from engine.storage.ids.index import IdempotencyIndex, IdIndexLimits
+from engine.storage.ids.index import IdempotencyIndex, IdIndexLimits, IndexMatches
 from engine.storage.journal.block import Block, BlockDamaged, check_block, decode_block
 from engine.storage.journal.journal import Journal, JournalHead, StoreOrigin, write_head
 from engine.storage.journal.rows import RECENT_ROWS, RecentBlocks
@@ -141,7 +142,7 @@ def _recover(store: Store, group: int, limits: StoreLimits) -> tuple[StoredState
         store.runs.require_no_reported_damage()
         store.runs.check_parts(STARTUP_CHECK_BYTES)
         store.delete_unlisted_runs()
-        return IdempotencyIndex(store.runs, limits.ids, partial(_read_rows_or_zeros, store.journal))
+        return IdempotencyIndex(store.runs, limits.ids, partial(_mask_stored_if_readable, store.journal))
 
     checkpoints, book = _load_or_rebuild(store, load, lambda: delete_checkpoint(store))
     head, manifest = _read_verified_head(store), checkpoints.manifest
@@ -166,15 +167,15 @@ def _recover(store: Store, group: int, limits: StoreLimits) -> tuple[StoredState
     )
 
 
-def _read_rows_or_zeros(journal: Journal, positions: npt.NDArray[np.uint64]) -> Words:
-    """Return journal rows for the id index, or zeros if cold storage fails.
+def _mask_stored_if_readable(journal: Journal, ids: Words, matches: IndexMatches) -> npt.NDArray[np.bool_]:
+    """Return which ids are certainly stored, for the id index. If cold storage fails, no id is certain.
 
     The index reads rows only to avoid a second entry for a reused id. That saving must not prevent a start.
     """
     try:
-        return journal.rows_at(positions)
+        return mask_stored_ids(journal, ids, matches)
     except ColdStorageFailed:
-        return np.zeros((len(positions), RECORD_WORDS), np.uint64)
+        return np.zeros(len(ids), np.bool_)
 
 
 def _read_verified_head(store: Store) -> JournalHead:

@@ -1,6 +1,8 @@
 """Tests on random histories that a replica applies its log without cold storage, and reads the same journal."""
 
+from collections.abc import Callable
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -10,11 +12,15 @@ import pytest
 
 from engine.core.cross_group.step_record import decode_steps
 from engine.core.log_record import RecordKind, decode_log_record
+from engine.core.records import Words, as_records
 from engine.core.runs.request import decode_runs, is_run_payload
 from engine.storage.cold.needs import Request, find_chunks_to_thaw
 from engine.storage.cold.records import ColdChange, ReleaseCopies, encode_cold_record, split_into_pieces
+from engine.storage.ids.entries import EntryFamily
+from engine.storage.ids.index import IndexMatches
 from engine.storage.journal import compact_block
 from engine.storage.journal.journal import Journal
+from engine.storage.journal.step_rows import IS_LATER_STEP, read_row_steps
 from engine.storage.state_machine import StateMachine
 from engine.storage.verify.verify import verify
 from tests.support.cold_history import MemoryObjects, drop_released, write_object
@@ -24,7 +30,10 @@ from tests.support.storage_histories import ROOMY, TINY, make_records, scratch_f
 
 
 class ReplicaPair:
-    """A leader that drops nothing, and a follower that drops all it may and cannot fetch while it applies."""
+    """A leader that drops nothing, and a follower that drops all it may and cannot fetch while it applies.
+
+    The follower's id index reports a false match for every id, as if each fingerprint collided under its seed.
+    """
 
     def __init__(self, stack: ExitStack, folder: Path, group: int, seed: int) -> None:
         self.objects, self.random, self.folder, self.group = MemoryObjects(), Random(seed), folder, group
@@ -33,7 +42,7 @@ class ReplicaPair:
         self.leader = stack.enter_context(opened_group(folder / "leader", group, limits, self.source))
         self.follower_stack = stack.enter_context(ExitStack())
         self.log: list[tuple[bytes, Any]] = []
-        self.thawed_chunks = 0
+        self.thawed_chunks, self.collisions = 0, Random(seed)
         self.restart_follower()
 
     def restart_follower(self) -> None:
@@ -42,7 +51,31 @@ class ReplicaPair:
         limits = self.random.choice((TINY, ROOMY))._replace(cold_storage=self.storage, recent_rows=0, ids=TINY.ids)
         opened = opened_group(self.folder / "follower", self.group, limits, self.source)
         self.follower = self.follower_stack.enter_context(opened)
+        self.follower.loader.ids._search = partial(self.search_with_collisions, self.follower.loader.ids._search)
         self.catch_up()
+
+    def search_with_collisions(
+        self,
+        search: Callable[..., IndexMatches],
+        family: EntryFamily,
+        rows: Words,
+        keys: Any,
+        scopes: Any,
+        word: int = 0,
+    ) -> IndexMatches:
+        matches, end = search(family, rows, keys, scopes, word), self.follower.head.next_position
+        if family != EntryFamily.IDS or not end or not len(key_indexes := np.flatnonzero(keys)):
+            return matches
+        positions = np.array([self.collisions.randrange(end) for _ in key_indexes], np.uint64)
+        other_rows = self.leader.store.journal.rows_at(positions)
+        is_false = (other_rows[:, :2] != rows[key_indexes, word : word + 2]).any(axis=1)
+        # Only the first row of a later step has an entry.
+        is_false &= ~IS_LATER_STEP[read_row_steps(other_rows)] | (as_records(other_rows)["leg"] == 0)
+        entries = np.stack((keys[key_indexes], positions), axis=1)
+        return IndexMatches(
+            np.concatenate((key_indexes[is_false], matches.key_indexes)),
+            np.concatenate((entries[is_false], matches.entries)),
+        )
 
     def catch_up(self) -> None:
         self.objects.behavior = "fails"

@@ -105,6 +105,14 @@ def move_history(machine: StateMachine, end: int = 1 << 62, chunk_bytes: int = 1
     drop_released(machine)
 
 
+def delete_id_checks(machine: StateMachine) -> None:
+    """Make a store look as if a build without id checks had dropped its blocks."""
+    with machine.store.environment.begin(db=machine.store.state, write=True) as transaction:
+        cursor = transaction.cursor()
+        while cursor.set_range(b"cold/k") and cursor.key().startswith(b"cold/k"):
+            cursor.delete()
+
+
 def carry_past(views: Views, position: int) -> None:
     """Wait until the stored runs and carried totals cover `position`."""
     deadline_s = time.monotonic() + WAIT_S_MAX

@@ -17,8 +17,16 @@ from engine.service.cold.thawing import THAWED_BYTES_MAX, ThawingBatcher
 from engine.service.reading.statements import StatementReader
 from engine.service.replica import Replica
 from engine.service.upgrade import cold_history_upgrade_fault
+from engine.storage.cold.catalog import BlockDrop, ColdCatalog
 from engine.storage.cold.cold_storage import ColdStorage, ColdStorageFailed
-from engine.storage.cold.moves import find_movable_end, list_droppable_chunks, pack_next_object, plan_drop
+from engine.storage.cold.moves import (
+    find_movable_end,
+    list_droppable_chunks,
+    list_unchecked_chunks,
+    pack_next_object,
+    plan_drop,
+    plan_missing_checks,
+)
 from engine.storage.cold.records import AddObject
 from engine.storage.store import Store
 from engine.storage.views.views import PackedRun, Views
@@ -55,6 +63,8 @@ class HistoryMover:
         self._unthawed_s = self._loop.time()
         """The last event loop time at which no chunk was thawed."""
         self._needs_probe = True
+        self._checked_catalog: ColdCatalog | None = None
+        """The catalog that is known to have the id checks of all its dropped rows."""
         self.due_rows = 0
         """On the leader, the number of rows that are old enough to move and are not cold yet."""
 
@@ -165,7 +175,7 @@ class HistoryMover:
         machine, applier = self._replica.machine, self._applier
         catalog = machine.store.cold
         if catalog.hot_start >= catalog.saved_state.released:
-            return False
+            return await self._add_missing_checks(catalog)
         if not (chunks := await self._read_store(lambda store: list_droppable_chunks(store.cold))):
             return False
         are_views_ready = self._statements.store_views_past(chunks[-1].end.position)
@@ -174,11 +184,26 @@ class HistoryMover:
         frames = await run_detached(partial(self.storage.read_back, chunks))
         drop = await self._read_store(lambda store: plan_drop(store, chunks, frames))
         failpoints.reach(Failpoint.COLD_BEFORE_BLOCKS_DROPPED)
-        await applier.run_and_save(partial(catalog.schedule_drop, drop))
-        while catalog.pending_drop is not None and catalog is machine.store.cold:  # A snapshot replaces the catalog.
-            await asyncio.sleep(POLL_INTERVAL_S / 10)
+        await self._save_drop(catalog, drop)
         failpoints.reach(Failpoint.COLD_AFTER_BLOCKS_DROPPED)
         return True
+
+    async def _add_missing_checks(self, catalog: ColdCatalog) -> bool:
+        """Store the id checks of one object that was dropped without them. Return whether there was such an object."""
+        if not catalog.hot_start.position or catalog is self._checked_catalog:
+            return False
+        if not (chunks := await self._read_store(lambda store: list_unchecked_chunks(store.cold))):
+            self._checked_catalog = catalog
+            return False
+        frames = await run_detached(partial(self.storage.read_back, chunks))
+        await self._save_drop(catalog, await self._read_store(lambda store: plan_missing_checks(store, chunks, frames)))
+        return True
+
+    async def _save_drop(self, catalog: ColdCatalog, drop: BlockDrop) -> None:
+        await self._applier.run_and_save(partial(catalog.schedule_drop, drop))
+        # A snapshot replaces the catalog, whose drop is then never saved.
+        while catalog.pending_drop is not None and catalog is self._replica.machine.store.cold:
+            await asyncio.sleep(POLL_INTERVAL_S / 10)
 
     async def _move_view_run(self) -> bool:
         """Move the oldest droppable view run, after rebuilding any run whose object is damaged.

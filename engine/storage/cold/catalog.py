@@ -7,6 +7,7 @@ key prefix    rest of the key, big-endian     value, followed by a checksum
 `cold/hot`                                    the `Boundary` before which this replica has dropped its blocks
 `cold/c`      a chunk's end                   `Chunk`
 `cold/i`      a chunk's last log index        the key of that chunk
+`cold/k`      the last of some dropped rows   `IdChecks` of those rows
 `cold/n`      a chunk's last timestamp        the key of that chunk
 `cold/r`      a retained block's last row     that block (`retained_rows`)
 `cold/t`      a chunk's digest, an offset     the log index of a `ThawPiece`, and its data
@@ -22,15 +23,19 @@ from typing import Final, NamedTuple
 
 import lmdb
 import msgspec
+import numpy as np
+import numpy.typing as npt
 from msgspec.structs import replace
 
+from engine.core.records import Words
 from engine.exit_codes import JournalDamaged
+from engine.storage.cold.id_checks import IdChecks, compute_id_checks
 from engine.storage.cold.records import PIECE_BYTES, AddObject, Boundary, Chunk, ThawPiece, decode_cold_change
 from engine.storage.environment import CHECKSUM_BYTES, STATE_DATABASE, has_valid_checksum, with_checksum
 from engine.storage.journal.block import read_block_layout
 
 LOG_INDEX_MAX: Final = (1 << 64) - 1
-_STATE, _HOT_START = b"cold/state", b"cold/hot"
+_STATE, _HOT_START, _ID_CHECKS = b"cold/state", b"cold/hot", b"cold/k"
 _CHUNK, _BY_LOG_INDEX, _BY_TIME, _RETAINED, _THAWED = b"cold/c", b"cold/i", b"cold/n", b"cold/r", b"cold/t"
 _NUMBER: Final = struct.Struct(">Q")
 
@@ -51,13 +56,17 @@ class ColdState(msgspec.Struct, frozen=True):
 
 
 class BlockDrop(NamedTuple):
-    """A replica's plan to drop the blocks of one object, which it has read back."""
+    """A replica's plan to drop the blocks of one object, which it has read back.
+
+    If `start` equals `end`, the plan only adds the missing id checks of an object that was dropped earlier.
+    """
 
     start: Boundary
     end: Boundary
     first_stored_key: bytes
     """The key from which blocks stay in LMDB. It precedes `end` if hot compact blocks refer to earlier rows."""
     retained_blocks: Sequence[bytes]
+    id_checks: IdChecks
 
 
 class ColdCatalog:
@@ -131,7 +140,52 @@ class ColdCatalog:
         if self.pending_drop is None and drop.start == self.hot_start and drop.end <= self.saved_state.released:
             for block in drop.retained_blocks:
                 self._unsaved[_pack_key(_RETAINED, read_block_layout(block).end_position - 1)] = block
+            for checks in drop.id_checks.split():
+                self._unsaved[_pack_key(_ID_CHECKS, checks.end_position - 1)] = checks.encode()
             self.pending_drop = drop
+
+    @property
+    def dropping_end(self) -> int:
+        """The position before which rows are dropped or being dropped. Read it only on the apply thread.
+
+        Unlike `hot_start`, it cannot move between a decision and a read, because no background save changes it.
+        """
+        return (self.hot_start if self.pending_drop is None else self.pending_drop.end).position
+
+    def may_have_ids(self, positions: npt.NDArray[np.uint64], ids: Words) -> npt.NDArray[np.bool_]:
+        """Return false for each of n positions whose id check proves that the row does not have the given id.
+
+        `ids` has shape (n, 2). Call this only on the apply thread.
+        """
+        may_have, wanted_checks = np.ones(len(positions), np.bool_), compute_id_checks(ids)
+        order, index = np.argsort(positions), 0
+        sorted_positions = positions[order].astype(np.int64)
+        while index < len(order):
+            checks = self._find_id_checks(int(sorted_positions[index]))
+            if checks is None:
+                index += 1
+                continue
+            part = slice(index, int(sorted_positions.searchsorted(checks.end_position)))
+            stored_checks = checks.values[sorted_positions[part] - checks.first_position]
+            may_have[order[part]] = stored_checks == wanted_checks[order[part]]
+            index = part.stop
+        return may_have
+
+    def find_unchecked_end(self) -> int:
+        """Return the position before which dropped rows have no saved id checks, because an earlier build had none."""
+        value = self._find_next(_ID_CHECKS, 0)
+        return self.hot_start.position if value is None else IdChecks.decode(value).first_position
+
+    def mask_local_rows(self, positions: npt.NDArray[np.uint64]) -> npt.NDArray[np.bool_]:
+        """Return which positions are hot or thawed. Call this only on the apply thread."""
+        is_local = positions >= self.dropping_end
+        undecided = np.flatnonzero(~is_local)
+        while len(undecided):
+            chunk = self.find_chunk(int(positions[undecided].min()))
+            is_in_chunk = positions[undecided] < chunk.end.position
+            is_local[undecided[is_in_chunk]] = self.read_thawed(chunk) is not None
+            undecided = undecided[~is_in_chunk]
+        return is_local
 
     def find_chunk(self, position: int, log_index: int = LOG_INDEX_MAX) -> Chunk:
         """Return the chunk that holds `position`, or the first that ends at or after the given block key.
@@ -172,6 +226,13 @@ class ColdCatalog:
                 return None
             pieces.append(value[_NUMBER.size :])
         return b"".join(pieces)
+
+    def _find_id_checks(self, position: int) -> IdChecks | None:
+        checks = None if self.pending_drop is None else self.pending_drop.id_checks
+        if checks is None or not checks.first_position <= position < checks.end_position:
+            value = self._find_next(_ID_CHECKS, position)
+            checks = None if value is None else IdChecks.decode(value)
+        return checks if checks is not None and checks.first_position <= position < checks.end_position else None
 
     def _put(self, transaction: lmdb.Transaction, key: bytes, value: bytes) -> None:
         transaction.put(key, with_checksum(value), db=self._database)

@@ -3,8 +3,11 @@
 from collections.abc import Sequence
 from contextlib import closing
 
+import numpy as np
+
 from engine.storage.cold.catalog import BlockDrop, ColdCatalog
 from engine.storage.cold.chunks import CHUNK_BYTES, UnpackedChunk, pack_object
+from engine.storage.cold.id_checks import IdChecks, compute_chunk_checks
 from engine.storage.cold.records import Chunk
 from engine.storage.cold.retained_rows import list_retained_blocks
 from engine.storage.state_machine import StateMachine
@@ -46,6 +49,28 @@ def list_droppable_chunks(catalog: ColdCatalog) -> list[Chunk]:
 
 def plan_drop(store: Store, chunks: Sequence[Chunk], frames: Sequence[bytes]) -> BlockDrop:
     """Plan to drop the blocks of `chunks`, given the bytes that were read back from cold storage."""
-    retained_blocks = [block for frame in frames for block in list_retained_blocks(UnpackedChunk(frame))]
-    end = chunks[-1].end
-    return BlockDrop(chunks[0].start, end, store.journal.find_first_needed_key(end), retained_blocks)
+    retained_blocks, chunk_checks = list[bytes](), []
+    for unpacked in map(UnpackedChunk, frames):
+        retained_blocks += list_retained_blocks(unpacked)
+        chunk_checks.append(compute_chunk_checks(unpacked))
+    start, end = chunks[0].start, chunks[-1].end
+    id_checks = IdChecks(start.position, np.concatenate(chunk_checks))
+    return BlockDrop(start, end, store.journal.find_first_needed_key(end), retained_blocks, id_checks)
+
+
+def list_unchecked_chunks(catalog: ColdCatalog) -> list[Chunk]:
+    """Return the chunks with rows of the newest dropped object that has no id checks, in journal order."""
+    chunks, end = list[Chunk](), catalog.find_unchecked_end()
+    while end:
+        chunk = catalog.find_chunk(end - 1)
+        if chunks and chunk.name != chunks[0].name:
+            break
+        chunks.append(chunk)
+        end = chunk.start.position
+    return chunks[::-1]
+
+
+def plan_missing_checks(store: Store, chunks: Sequence[Chunk], frames: Sequence[bytes]) -> BlockDrop:
+    """Plan to drop nothing, and to store the id checks of `chunks`, given the bytes from cold storage."""
+    values = np.concatenate([compute_chunk_checks(UnpackedChunk(frame)) for frame in frames])
+    return BlockDrop(store.cold.hot_start, store.cold.hot_start, b"", (), IdChecks(chunks[0].start.position, values))

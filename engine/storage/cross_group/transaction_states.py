@@ -27,6 +27,7 @@ from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX, Outcome
 from engine.core.records import LEG_SHIFT, LINKED_BIT, STEP_SHIFT, Kind, Words, extract_kinds, extract_outcomes
 from engine.core.reshard_history import ReshardView
 from engine.exit_codes import EngineStopped, ExitCode, require
+from engine.storage.cold.id_matches import narrow_to_first_rows, split_local_first
 from engine.storage.ids.index import IdempotencyIndex
 from engine.storage.journal.block import Block
 from engine.storage.journal.journal import Journal
@@ -196,22 +197,23 @@ class TransactionStateReader:
 
         That is the position of its COMMIT, HOLD or RELEASE step. The ids have shape (n, 2).
         """
-        matches = self._ids.find_ids(np.ascontiguousarray(transaction_ids))
-        positions, index = np.unique(matches.entries[:, 1], return_inverse=True)
-        rows = self._journal.stored_rows_at(positions).rows
-        steps = self.read_step_details(rows, positions)
-        is_match = IS_LATER_STEP[steps.step][index] & (
-            steps.transaction_id[index] == transaction_ids[matches.key_indexes]
-        ).all(axis=1)
         result_positions = np.full(len(transaction_ids), -1, np.int64)
-        result_positions[matches.key_indexes[is_match]] = positions[index[is_match]].astype(np.int64)
+        for matches in split_local_first(self._journal, self._ids.find_ids(np.ascontiguousarray(transaction_ids))):
+            positions, index = np.unique(matches.entries[:, 1], return_inverse=True)
+            steps = self.read_step_details(self._journal.stored_rows_at(positions).rows, positions)
+            is_match = IS_LATER_STEP[steps.step][index] & (
+                steps.transaction_id[index] == transaction_ids[matches.key_indexes]
+            ).all(axis=1)
+            result_positions[matches.key_indexes[is_match]] = positions[index[is_match]].astype(np.int64)
+            if (result_positions >= 0).all():
+                break
         return result_positions
 
     def find_first_positions(self, ids: Words) -> npt.NDArray[np.int64]:
         """Return the position of the first journal row stored under each of `ids`, shape (n, 2), or -1 if there is
         none.
         """
-        matches = self._ids.find_ids(np.ascontiguousarray(ids))
+        matches = narrow_to_first_rows(self._journal, ids, self._ids.find_ids(np.ascontiguousarray(ids)))
         positions, index = np.unique(matches.entries[:, 1], return_inverse=True)
         result_positions = match_rows_to_ids(
             ids, matches.key_indexes, self._journal.stored_rows_at(positions).rows, index
@@ -346,7 +348,8 @@ class TransactionStateReader:
         """
         if self._book.find_transactions(step.transaction_id)[0] >= 0:
             return None
-        for position in self._ids.find_ids(step.transaction_id).entries[:, 1].tolist():
+        parts = split_local_first(self._journal, self._ids.find_ids(step.transaction_id))
+        for position in (position for matches in parts for position in matches.entries[:, 1].tolist()):
             block, record, row_index = self._locate_row(position)
             if record is not None and IS_LATER_STEP[read_row_steps(block.rows[row_index : row_index + 1])[0]]:
                 later_step = _extract_step(block, record, row_index)

@@ -132,8 +132,8 @@ class DependentTotals(NamedTuple):
     """
 
 
-RowReader: TypeAlias = Callable[[npt.NDArray[np.uint64]], Words]
-"""A function that returns the journal rows at the given ascending positions."""
+StoredIdCheck: TypeAlias = Callable[[Words, IndexMatches], npt.NDArray[np.bool_]]
+"""A function that takes ids, shape (n, 2), and their matches, and returns which ids are certainly in the journal."""
 _NO_FAMILY_MATCHES: Final = {
     family: IndexMatches(np.empty(0, np.int64), np.empty((0, width), np.uint64))
     for family, width in ENTRY_WORDS.items()
@@ -148,14 +148,14 @@ class IdempotencyIndex:
     """Maps every transfer id in one journal to its position. Use it only on the apply thread."""
 
     def __init__(
-        self, store: IdRunStore, limits: IdIndexLimits | None = None, rows_at: RowReader | None = None
+        self, store: IdRunStore, limits: IdIndexLimits | None = None, mask_stored: StoredIdCheck | None = None
     ) -> None:
         """Open the id index's saved sorted runs. The caller must then index the newer journal blocks with `add_blocks`.
 
-        Those start at `covered_position`. `rows_at` reads journal rows. Without it, an id that is stored a second time
-        gets a second entry.
+        Those start at `covered_position`. Without `mask_stored`, an id that is stored a second time gets a second
+        entry.
         """
-        limits, self._rows_at = limits or IdIndexLimits(), rows_at
+        limits, self._mask_stored = limits or IdIndexLimits(), mask_stored
         self.stored_runs = StoredRuns(store, limits.part_bytes, limits.unmerged_runs_max)
         self._seed = np.uint64(self.stored_runs.seed)
         self._filter, self._ranges = RecentIdFilter(limits.filter_keys), IdRanges(self._seed, self._find_old_ranges)
@@ -435,19 +435,14 @@ class IdempotencyIndex:
         each time, and every lookup of that id would read all of them.
         """
         leg_rows = find_non_first_legs(rows)
-        if not len(leg_rows) or self._rows_at is None:
+        if not len(leg_rows) or self._mask_stored is None:
             return leg_rows[:0]
         ids, first_occurrence, id_index = np.unique(rows[leg_rows, :2], axis=0, return_index=True, return_inverse=True)
         is_duplicate = first_occurrence[id_index.reshape(-1)] != np.arange(
             len(leg_rows)
         )  # Duplicates within these rows.
-        key_indexes, entries = self.find_ids(np.ascontiguousarray(ids))
-        order = np.lexsort((entries[:, 1], key_indexes))
-        matched_ids, oldest_indexes = np.unique(key_indexes[order], return_index=True)
-        positions, position_index = np.unique(entries[order[oldest_indexes], 1], return_inverse=True)
-        if len(matched_ids):
-            is_same_id = (self._rows_at(positions)[position_index.reshape(-1), :2] == ids[matched_ids]).all(axis=1)
-            is_duplicate |= np.isin(id_index.reshape(-1), matched_ids[is_same_id])
+        if len((matches := self.find_ids(np.ascontiguousarray(ids))).key_indexes):
+            is_duplicate |= self._mask_stored(ids, matches)[id_index.reshape(-1)]
         duplicate_rows: npt.NDArray[np.int64] = leg_rows[is_duplicate]
         return duplicate_rows
 

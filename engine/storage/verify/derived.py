@@ -83,6 +83,13 @@ class IdIndexChecker:
             is_first, conflicts = self._ids.add_claims(decode_claims(block.extra))
             subject = f"the id claims of log record {block.header.log_index}"
             expect(not is_first.any() and not conflicts.any(), f"the id index does not hold {subject}")
+        first_position, catalog = block.header.first_position, self._journal.cold_catalog
+        if first_position < catalog.hot_start.position:
+            row_positions = np.arange(first_position, block.header.end_position, dtype=np.uint64)
+            expect(
+                bool(catalog.may_have_ids(row_positions, block.rows[:, 0:2]).all()),
+                f"the id checks do not match the cold journal block at position {first_position}",
+            )
         records, steps = as_records(block.rows), read_row_steps(block.rows)
         indexed_rows = np.flatnonzero(np.isin(records["kind"], _KINDS_WITH_ID) & ~np.isin(steps, _NON_FIRST_STEPS))
         entry_count = self._check_lookups(

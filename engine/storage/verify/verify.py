@@ -3,6 +3,7 @@
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
 from engine.core.ledger_state import LedgerState
@@ -12,6 +13,7 @@ from engine.storage.account_metadata import MetadataByAccount, apply_metadata_ch
 from engine.storage.account_texts import AccountTexts, compute_account_texts
 from engine.storage.checkpoint import Checkpoints
 from engine.storage.cold.cold_storage import ColdStorage, ColdStorageFailed
+from engine.storage.cold.id_matches import mask_stored_ids
 from engine.storage.cross_group.open_transactions import OpenTransaction, list_open_transactions
 from engine.storage.cross_group.transaction_states import TransactionStateReader
 from engine.storage.environment import DATA_FILE, build_damaged_error, check_pages
@@ -190,7 +192,7 @@ def _verify_store(
 @contextmanager
 def _open_id_index(store: Store) -> Iterator[IdempotencyIndex]:
     store.runs.check_parts()
-    ids = IdempotencyIndex(store.runs, rows_at=store.journal.rows_at)
+    ids = IdempotencyIndex(store.runs, mask_stored=partial(mask_stored_ids, store.journal))
     try:
         yield ids
     finally:

@@ -32,7 +32,15 @@ from engine.storage.views.views import Views
 from postingengine import AsyncClient
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest, ListEntriesRequest, PostTransfersRequest
 from postingengine.v1.transfer_pb2 import TransferKind
-from tests.support.cold_history import EAGER, WAIT_S_MAX, Behavior, MemoryObjects, read_metric, wait_for_metric
+from tests.support.cold_history import (
+    EAGER,
+    WAIT_S_MAX,
+    Behavior,
+    MemoryObjects,
+    delete_id_checks,
+    read_metric,
+    wait_for_metric,
+)
 from tests.support.runbook import advised
 from tests.support.running_cluster import routing, running, two_groups, until
 from tests.support.running_node import Node, cluster, identity, running_node, transfer
@@ -128,6 +136,19 @@ async def test_only_requests_for_cold_transfers_fail(site: ColdSite, tmp_path: P
             site.objects.repair()
             assert (await retry).replayed
             assert (await client.balance(BOB)).credits_posted == 72
+
+
+async def test_a_replica_adds_the_id_checks_that_an_earlier_build_left_out(site: ColdSite, tmp_path: Path) -> None:
+    async with site.node_with_old_transfer(tmp_path, "works"):
+        machine = site.replicas[0].machine
+        site.objects.behavior = "fails"
+        await site.replicas[0].applier.run(partial(delete_id_checks, machine))
+    async with running_node(with_cold(cluster(tmp_path), hot_days=1)) as node:
+        catalog = site.replicas[0].machine.store.cold
+        assert catalog.find_unchecked_end() == catalog.hot_start.position > 0
+        site.objects.repair()
+        await until(lambda: not catalog.find_unchecked_end(), "all dropped rows have id checks")
+        assert (await node.post(OLD))[0].replayed
 
 
 async def test_payments_pass_a_retry_and_a_lookup_that_wait_for_cold_storage(site: ColdSite, tmp_path: Path) -> None:
