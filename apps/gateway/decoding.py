@@ -1,7 +1,8 @@
 """Reads a request's JSON body or query string into a type from `inputs`, with errors that name the field.
 
 The input types also limit nesting. None of them is recursive or accepts arbitrary JSON, so the decoder stops at the
-first bracket that the type does not expect, at a depth of four at most.
+first bracket that the type does not expect, at a depth of four at most. Only the search for an invalid metadata
+value skips over deeper JSON, within Python's recursion limit.
 """
 
 import json
@@ -25,6 +26,9 @@ JSON_MEDIA_TYPE: Final = "application/json"
 
 _LOCATED_ERROR: Final = re.compile(r"(.*?)(?: - at `\$\.?([\w.\[\]]*)`)?", re.DOTALL)
 _MEMBER_ERROR: Final = re.compile(r"Object (missing required|contains unknown) field `(.*)`", re.DOTALL)
+_METADATA_VALUE_ERROR: Final = re.compile(r" - at `\$\.([\w.\[\]]*metadata)\[\.\.\.\]`$")
+_RAW_MEMBERS: Final = msgspec.json.Decoder(dict[str, msgspec.Raw])
+_RAW_ITEMS: Final = msgspec.json.Decoder(list[msgspec.Raw])
 _CHOICE_ERROR: Final = "Invalid enum value "
 _AMOUNT_FIELD_ENDINGS: Final = ("amount", "overdraft_limit", "_max", "share", "refunded_before")
 
@@ -56,7 +60,7 @@ def decode_body(body: bytes, body_type: type[InputType]) -> InputType:
         decoded = msgspec.json.decode(body, type=body_type)
         _DUPLICATE_DETECTOR.decode(body.decode())
     except msgspec.ValidationError as error:
-        raise _explain(error, body_type) from None
+        raise _explain_metadata_value(error, body) or _explain(error, body_type) from None
     except ValueError as error:
         raise request_error(400, "JSON_INVALID", f"the body is not valid JSON in UTF-8: {error}") from None
     return decoded
@@ -108,6 +112,20 @@ def _repeated(name: str) -> ProblemError:
 def _body_too_large() -> ProblemError:
     message = f"the body must have at most {BODY_BYTES_MAX} bytes: send fewer transfers per request"
     return request_error(413, "BODY_TOO_LARGE", message)
+
+
+def _explain_metadata_value(error: msgspec.ValidationError, body: bytes) -> ProblemError | None:
+    """Name the key of a metadata value that is not a string, because msgspec's error has `[...]` in its place."""
+    if not (located := _METADATA_VALUE_ERROR.search(str(error))):
+        return None
+    path, value = located[1], msgspec.Raw(body)
+    try:
+        for name, index in re.findall(r"([a-z_]+)|(\d+)", path):
+            value = _RAW_MEMBERS.decode(value)[name] if name else _RAW_ITEMS.decode(value)[int(index)]
+        key = next(key for key, raw in _RAW_MEMBERS.decode(value).items() if not bytes(raw).startswith(b'"'))
+    except (ValueError, LookupError, StopIteration, RecursionError):  # The rest of the body is invalid too.
+        return None
+    return invalid_field(path, f'must have only strings as values, such as "17"; the key {quote_value(key)} does not')
 
 
 def _explain(error: msgspec.ValidationError, input_type: type[msgspec.Struct]) -> ProblemError:

@@ -26,6 +26,25 @@ def test_every_query_parameter_rejects_an_empty_value_as_the_document_says() -> 
         assert value_schema["type"] != "string" or value_schema["minLength"] == 1
 
 
+@pytest.mark.parametrize("value", [b"17", b"null", b'{"number": "17"}', b'["17"]'])
+def test_a_metadata_value_that_is_not_a_string_is_named_by_its_key(value: bytes) -> None:
+    fields = b'{"metadata": {"shop": "a", "order": %s}}' % value
+    leg = b'{"debit": "name:a", "credit": "name:b", "ledger": "EUR", "metadata": {"order": "1"}}'
+    for body, body_type, field in (
+        (fields, inputs.NewAccount, "metadata"),
+        (b'{"transfers": [%s, %s]}' % (leg, fields), inputs.NewTransfers, "transfers[1].metadata"),
+    ):
+        with pytest.raises(ProblemError, match="the key 'order'") as error:
+            decode_body(body, body_type)
+        assert error.value.problem.field == field
+
+
+@pytest.mark.parametrize("rest", [b"17", b'17}, "metadata": {}}', b"[" * 100_000], ids=["cut", "repeated", "deep"])
+def test_an_invalid_metadata_value_in_a_malformed_body_still_names_the_field(rest: bytes) -> None:
+    with pytest.raises(ProblemError, match=r"^metadata is invalid"):
+        decode_body(b'{"metadata": {"order": ' + rest, inputs.NewAccount)
+
+
 @pytest.mark.parametrize(
     ("body", "body_type", "message"),
     [
