@@ -378,6 +378,8 @@ class TotalsQuery(Input):
     """Start of a period, inclusive. Earlier entries form the opening balance."""
     basis: BasisName = "booked"
     """Whether the times refer to the booking time or the value date."""
+    by: Literal["ledger", "code"] = "ledger"
+    """With `code`, the response also has one total per account code. Without filters, that is a trial balance."""
 
 
 class EventQuery(Input):

@@ -220,6 +220,13 @@ class LedgerTotal(Struct):
     """Sum of the credits posted in the period."""
 
 
+class CodeTotal(LedgerTotal):
+    """The sums over the selected accounts of one ledger that have the same account code."""
+
+    code: int
+    """The account code."""
+
+
 class Totals(Struct):
     """The posted amounts of the selected accounts at one point in time."""
 
@@ -227,6 +234,8 @@ class Totals(Struct):
     """The time up to which entries are included."""
     ledgers: list[LedgerTotal]
     """One total for each ledger that has selected accounts."""
+    codes: list[CodeTotal] | None
+    """With `by=code`, one total for each ledger and account code, in ascending order of both. Otherwise null."""
 
 
 class Entry(Struct):

@@ -1,13 +1,17 @@
 """The operation that adds up the balances of many accounts."""
 
 import asyncio
+from itertools import groupby
+from operator import attrgetter
 from typing import Final
+
+from msgspec.structs import asdict
 
 from apps.gateway import inputs, outputs
 from apps.gateway.operations import Call, Operation
 from apps.gateway.problems import request_error
 from apps.gateway.values import format_amount, format_time, parse_time
-from postingengine import Basis, Total
+from postingengine import Basis, Total, Totals
 
 ACCOUNTS_MAX: Final = 20_000
 TIMEOUT_S: Final = 120.0
@@ -42,7 +46,17 @@ async def get_totals(call: Call, query: inputs.TotalsQuery) -> outputs.Totals:
     except TimeoutError:
         message = f"the totals took more than {TIMEOUT_S:g} s: select fewer accounts"
         raise request_error(504, "DEADLINE_EXCEEDED", message) from None
-    return outputs.Totals(format_time(totals.at), [_render_total(total) for total in totals.ledgers.values()])
+    ledgers = [_render_total(total) for total in totals.ledgers.values()]
+    return outputs.Totals(format_time(totals.at), ledgers, _add_up_by_code(totals) if query.by == "code" else None)
+
+
+def _add_up_by_code(totals: Totals) -> list[outputs.CodeTotal]:
+    ledgers = {total.ledger.ledger: total.ledger for total in totals.ledgers.values()}
+    ledger_and_code = attrgetter("ledger", "code")
+    return [
+        outputs.CodeTotal(**asdict(_render_total(Total.add_up(ledgers[ledger], list(accounts)))), code=code)
+        for (ledger, code), accounts in groupby(sorted(totals.accounts, key=ledger_and_code), ledger_and_code)
+    ]
 
 
 def _render_total(total: Total) -> outputs.LedgerTotal:

@@ -224,6 +224,11 @@ def test_an_invalid_request_names_the_field_and_leaves_the_id_unused(books: Book
     for field, values in invalid_values.items():
         for value in values:
             assert books.post("/v1/transfers", books.payment("order", "1") | {field: value}, 400)["field"] == field
+    for value in (17, "two\nlines", "x" * 2000):
+        assert (
+            "'tier'"
+            in books.post("/v1/transfers", books.payment("order", "1", metadata={"tier": value}), 400)["detail"]
+        )
     assert books.post("/v1/holds", books.payment("order", "1", flags=["limit_exempt"]), 400)["field"] == "flags"
     assert not books.post("/v1/transfers", books.payment("order", "1"))["replayed"]
 
@@ -424,6 +429,23 @@ def test_totals_add_up_the_accounts_of_a_prefix_now_and_at_a_past_time(books: Bo
     (customer,) = books.get("/v1/totals", **period)["ledgers"]
     assert (customer["opening"], customer["debits"], customer["balance"]) == ("100.00", "12.50", "87.50")
     assert books.get("/v1/totals", 400, **period, at=before["at"])["field"] == "from"
+
+
+def test_totals_can_be_grouped_by_account_code(books: Books) -> None:
+    for name, code in (("a", 70), ("b", 8), ("c", 70)):
+        account = {"id": books.id(name), "ledger": "EUR", "name": f"{books.prefix}.coded.{name}", "code": code}
+        books.post("/v1/accounts", account)
+    for debit, credit, amount in (("a", "b", "5"), ("b", "c", "2")):
+        books.post(
+            "/v1/transfers", books.payment(debit + credit, amount, debit=books.id(debit), credit=books.id(credit))
+        )
+    plain, grouped = (books.get("/v1/totals", name=f"{books.prefix}.coded.*", by=by) for by in ("ledger", "code"))
+    assert plain["codes"] is None and grouped["ledgers"] == plain["ledgers"]
+    fields = ("ledger", "code", "accounts", "debit_balance", "credit_balance")
+    assert [[total[field] for field in fields] for total in grouped["codes"]] == [
+        ["EUR", 8, 1, "0.00", "3.00"],
+        ["EUR", 70, 2, "5.00", "2.00"],
+    ]
 
 
 def test_events_resume_after_the_last_event_id(books: Books) -> None:
