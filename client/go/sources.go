@@ -113,6 +113,9 @@ func (c *Client) buildEnding(ctx context.Context, id, hold ID, amount Amount) ([
 	}
 	parts := repeatParts(reservations, units, earlierAttempt)
 	if len(parts) == 0 {
+		if conflict, ok := buildAmountConflict(reservations, amount, units, earlierAttempt); ok {
+			return []Transfer{conflict}, nil
+		}
 		parts = divideHold(reservations, units)
 	}
 	legs := make([]Transfer, len(parts))
@@ -188,6 +191,23 @@ func repeatParts(hold []*StoredTransfer, units *big.Int, earlierAttempt []*Store
 		return nil
 	}
 	return parts
+}
+
+// buildAmountConflict returns a posted commit of the earlier attempt with the new amount, if one had another amount.
+// That transfer cannot move money, and its conflict names the amount.
+func buildAmountConflict(hold []*StoredTransfer, amount Amount, units *big.Int, earlierAttempt []*StoredTransfer) (Transfer, bool) {
+	for _, leg := range earlierAttempt {
+		part, err := toPartUnits(leg.Amount, leg.Moved.Scale)
+		if amount == nil || err != nil || leg.Outcome != Posted || leg.Kind != KindCommit || part.Cmp(units) == 0 {
+			continue
+		}
+		for _, reservation := range hold {
+			if reservation.ID == leg.Original {
+				return reservation.NewCommit(leg.ID, amount), true
+			}
+		}
+	}
+	return Transfer{}, false
 }
 
 // divideHold divides an amount among the sources, and omits those that have ended and need not pay. A source whose

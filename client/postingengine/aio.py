@@ -271,7 +271,10 @@ class AsyncClient(Posting):
 
         `code`, `reference`, `description` and `metadata` apply to every leg. The method first looks the hold up, which
         needs the role `read`. Raises `NotFound` if it is unknown. A retry is safe only with the same `id`. A retry
-        with another amount is a conflict, which may name another field because the legs then differ.
+        with another amount returns one `Result`, a conflict on the amount.
+
+        The conflict names another field if the first attempt was refused, or if every source paid exactly the new
+        amount.
         """
         deadline_s = self._deadline_s(timeout_s)
         reservations, earlier_attempt = await self._read_hold(hold, id, deadline_s)

@@ -11,7 +11,10 @@ stored chain of its earlier attempt:
 
 1. Read the hold.
 2. If `has_hold_changed` is true for the hold, read the chain of the request's id, if there is one.
-3. Repeat that chain if it is the same request. Otherwise build the legs from the hold.
+3. Repeat that chain if it is the same request.
+4. If that chain captured another amount of this hold, send one of its commits again with the new amount. The engine
+   then reports a conflict on the amount. Legs built from the ended hold would differ in their accounts first.
+5. Otherwise build the legs from the hold.
 
 If step 2 misses an attempt that is still in flight, both attempts have the same first id, so at most one takes effect.
 """
@@ -26,6 +29,7 @@ from postingengine.ids import Id, as_id, new_returned_id
 from postingengine.shares import leg_id
 from postingengine.statements import ReservationState, StoredTransfer
 from postingengine.transfers import Flag, Kind, Transfer
+from postingengine.v1.outcomes import Outcome
 
 _ENDED_STATES: Final = frozenset({ReservationState.COMMITTED, ReservationState.RELEASED, ReservationState.EXPIRED})
 
@@ -101,8 +105,11 @@ def _build_ending(
         raise invalid("the hold is unknown, or has a leg that is not a reservation; check its id", "hold")
     if not all(leg.transfer.flags & Flag.REMAINDER for leg in hold[1:]):
         raise invalid("the chain has unrelated reservations; commit or release each one by its own id", "hold")
+    repeated_parts = _repeat_parts(hold, amount, earlier_attempt)
+    if amount and not repeated_parts and (conflict := _build_amount_conflict(hold, amount, earlier_attempt)):
+        return [conflict]
     chain_id, legs = new_returned_id() if id is None else id, []
-    for index, (reservation, part) in enumerate(_repeat_parts(hold, amount, earlier_attempt) or _divide(hold, amount)):
+    for index, (reservation, part) in enumerate(repeated_parts or _divide(hold, amount)):
         own_id = _derive_id(chain_id, index)
         legs.append(reservation.commit(part, id=own_id) if part else reservation.release(id=own_id))
     return legs
@@ -114,6 +121,21 @@ def _repeat_parts(hold: Sequence[StoredTransfer], amount: int, earlier_attempt: 
     parts = [(leg.transfer, amounts[id]) for leg in hold if (id := as_id(leg.transfer.id)) in amounts]
     covers_hold = all(_has_ended(leg) or as_id(leg.transfer.id) in amounts for leg in hold)
     return parts if covers_hold and min(sum(part for _, part in parts), AMOUNT_ALL) == amount else []
+
+
+def _build_amount_conflict(
+    hold: Sequence[StoredTransfer], amount: int, earlier_attempt: Sequence[StoredTransfer]
+) -> Transfer | None:
+    """Return a posted commit of the earlier attempt with `amount` as its amount, or None if none has another amount.
+
+    The result cannot move money, because its id is already posted in the groups of its accounts.
+    """
+    reservations = {as_id(leg.transfer.id): leg.transfer for leg in hold}
+    for leg in earlier_attempt:
+        commit, reservation = leg.transfer, reservations.get(as_id(leg.transfer.followed))
+        if reservation and leg.outcome is Outcome.POSTED and commit.kind == Kind.COMMIT and commit.amount != amount:
+            return reservation.commit(amount, id=commit.id)
+    return None
 
 
 def _divide(hold: Sequence[StoredTransfer], amount: int) -> _Parts:

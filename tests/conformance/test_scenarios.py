@@ -571,6 +571,23 @@ def test_a_commit_that_a_hold_cannot_cover_is_refused_and_stays_refused(
     check_balance(driver, accounts.shop, "0.00")
 
 
+@pytest.mark.parametrize(
+    ("first", "retries"),
+    [({"amount": "4.00"}, ["0.50", "3.00", "9.00", None]), ({"amount": "2.00"}, ["4.00"]), ({}, ["8.00"])],
+    ids=["two-sources", "one-source", "all"],
+)
+def test_a_capture_that_is_retried_with_another_amount_conflicts_on_the_amount(
+    driver: Driver, accounts: Accounts, sources: list[str], observer: Client, first: Json, retries: list[str | None]
+) -> None:
+    capture = {"id": str(new_id()), "hold": str(reserve_in_python(observer, sources, accounts.shop)[0].id)}
+    assert list_outcomes(driver.call("commit_from", **capture, **first)) == {"POSTED"}
+    for amount in retries:
+        retry = driver.call("commit_from", **capture, **({"amount": amount} if amount else {}))
+        assert list_outcomes(retry) == {"ID_REUSED_WITH_DIFFERENT_AMOUNT"}, amount
+    assert list_outcomes(driver.call("commit_from", **capture, **first)) == {"POSTED"}
+    check_balance(driver, accounts.shop, first.get("amount", "8.00"))
+
+
 def test_a_chain_of_unrelated_reservations_is_not_a_hold(driver: Driver, accounts: Accounts, observer: Client) -> None:
     bank, shop = uuid.UUID(accounts.bank), uuid.UUID(accounts.shop)
     first, _ = observer.post_chain([Transfer(bank, shop, amount, "EUR", Kind.RESERVE) for amount in (100, 200)])
@@ -638,6 +655,21 @@ def test_one_refund_covers_a_capture_and_its_later_split(
         check(response, {"results": expected})
     assert [balance.posted for balance in observer.balances([escrow, *sellers])] == [0, 450, 150]
     assert len(list(observer.find_transfers(metadata=metadata))) == len(expected)
+
+
+def test_a_refund_never_counts_a_leg_twice(
+    driver: Driver, accounts: Accounts, observer: Client, request: pytest.FixtureRequest
+) -> None:
+    bank, alice, shop = map(uuid.UUID, accounts)
+    first, second = observer.post_chain([Transfer(bank, shop, 600, "EUR"), Transfer(bank, alice, 200, "EUR")])
+    refund = {"id": str(new_id()), "leg": str(first.id), "amount": "4.00", "refunded_before": "0"}
+    response = driver.call("refund", **refund, other_chains=[str(second.id)])
+    if request.node.callspec.params["running_driver"] == "http":  # The gateway reads the chains, and drops repeats.
+        check(response, {"results": [{"moved": "1.00"}, {"moved": "3.00"}]})
+        check_balance(driver, accounts.shop, "3.00")
+    else:
+        check(response, {"error": "invalid"})
+        check_balance(driver, accounts.shop, "6.00")
 
 
 def test_searches_and_statements_continue_on_the_next_page(driver: Driver, accounts: Accounts) -> None:

@@ -52,7 +52,17 @@ export function endingLegs(
   if (hold.slice(1).some(({ flags }) => !flags?.includes("REMAINDER"))) {
     throw new TypeError("the chain has unrelated reservations: commit or release each one by its own id");
   }
-  return (repeatParts(hold, amount, earlierAttempt) ?? divide(hold, amount)).map(([reservation, part], index) =>
+  const repeatedParts = repeatParts(hold, amount, earlierAttempt);
+  if (amount > 0n && repeatedParts === undefined) {
+    // A posted commit that is sent again with the new amount cannot move money, and its conflict names the amount.
+    for (const leg of earlierAttempt) {
+      const reservation = hold.find((source) => source.id === leg.followed);
+      if (reservation && leg.outcome === "POSTED" && leg.kind === "COMMIT" && leg.requestedAmount !== amount) {
+        return [following("COMMIT", reservation, { ...fields, id: leg.id }, amount)];
+      }
+    }
+  }
+  return (repeatedParts ?? divide(hold, amount)).map(([reservation, part], index) =>
     following(part > 0n ? "COMMIT" : "RELEASE", reservation, { ...fields, id: deriveId(id, index) }, part),
   );
 }

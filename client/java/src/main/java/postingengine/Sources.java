@@ -7,7 +7,9 @@ import java.util.HashSet;
 import java.util.List;
 import java.util.Map;
 import java.util.Objects;
+import java.util.Optional;
 import java.util.UUID;
+import postingengine.v1.Outcome;
 import postingengine.v1.ReservationState;
 import postingengine.v1.TransferFlag;
 import postingengine.v1.TransferKind;
@@ -73,6 +75,12 @@ final class Sources {
       Shares.toMinorUnits("amount", amount, hold.get(0).moved().scale()); // Subtracting from an extreme amount is slow.
     }
     List<Part> repeated = repeatParts(hold, amount, earlierAttempt);
+    if (repeated.isEmpty() && (amount == null || amount.signum() > 0)) {
+      Optional<Transfer> conflict = buildAmountConflict(hold, amount, earlierAttempt);
+      if (conflict.isPresent()) {
+        return List.of(conflict.get());
+      }
+    }
     List<Transfer> legs = new ArrayList<>();
     for (Part part : repeated.isEmpty() ? divide(hold, amount) : repeated) {
       legs.add(part.toLeg(deriveId(id, legs.size())));
@@ -100,6 +108,25 @@ final class Sources {
     }
     BigDecimal total = parts.stream().map(Part::amount).reduce(BigDecimal.ZERO, BigDecimal::add);
     return amount != null && total.compareTo(amount) == 0 ? parts : List.of();
+  }
+
+  /**
+   * Returns a posted commit of the earlier attempt with the new amount, if one had another amount. That transfer cannot
+   * move money, and its conflict names the amount.
+   */
+  private static Optional<Transfer> buildAmountConflict(
+      List<StoredTransfer> hold, BigDecimal amount, List<StoredTransfer> earlierAttempt) {
+    for (StoredTransfer leg : earlierAttempt) {
+      Transfer commit = leg.transfer();
+      boolean isSameAmount =
+          commit.amount().map(earlier -> amount != null && earlier.compareTo(amount) == 0).orElse(amount == null);
+      boolean isCommit = commit.kind() == TransferKind.TRANSFER_KIND_COMMIT;
+      if (isCommit && leg.outcome() == Outcome.OUTCOME_POSTED && !isSameAmount) {
+        return hold.stream().filter(source -> commit.original().equals(Optional.of(source.transfer().id())))
+            .findFirst().map(source -> new Part(source, amount).toLeg(commit.id()));
+      }
+    }
+    return Optional.empty();
   }
 
   /**
