@@ -44,9 +44,11 @@ from router.merge_responses import (
     merge_hot_accounts,
     unreachable_group,
 )
-from router.replicas import REPLICA_TIMEOUT_S, ReplicaStatusCache, is_leader, now_s
+from router.replicas import REPLICA_TIMEOUT_S, ReplicaStatusCache, includes_leader, now_s
 
 IDS_PER_CALL_MAX: Final = 1000
+_PartialQuery = messages.ListOpenRequest | messages.AuditRequest | messages.ReportHeatRequest
+_GroupQuery = _PartialQuery | ReportDayRequest | SumEntriesRequest
 _INVALID_PAGE_TOKEN: Final = faults.invalid(
     Reason.PAGE_TOKEN_INVALID, "the page token was not issued for this request; start again without page_token"
 )
@@ -99,10 +101,7 @@ class ClusterStatusReader:
 
         async def query_group(group: int, timeout_s_min: float) -> dict[str, messages.DescribeClusterResponse | None]:
             description = await self._replicas.describe_group(self._clients[group], timeout_s_min, until_s - now_s())
-            if leader_wait_until_s - now_s() <= timeout_s_min or any(
-                is_leader(replica_description, group, replica_address)
-                for replica_address, replica_description in description.items()
-            ):
+            if leader_wait_until_s - now_s() <= timeout_s_min or includes_leader(group, description):
                 return description
             return await self._replicas.describe_group(self._clients[group], leader_wait_until_s - now_s())
 
@@ -134,14 +133,8 @@ class ClusterStatusReader:
         if not all(group_number.isdecimal() for group_number in added_in_token):
             raise CallFailed(_INVALID_PAGE_TOKEN)
         group, token = await self._parse_page_token(position, chosen_groups, caller)
-
-        def build_request(_: int) -> bytes:
-            group_request = messages.ListOpenRequest(groups=[group], page_size=request.page_size, page_token=token)
-            return group_request.SerializeToString()
-
-        result = (
-            await self._call_each_group("ListOpen", [group], build_request, caller, _choose_wait_policy(request))
-        )[group]
+        query = messages.ListOpenRequest(groups=[group], page_size=request.page_size, page_token=token)
+        result = (await self._call_each_group("ListOpen", query, caller, _choose_wait_policy(request)))[group]
         if isinstance(result, bytes):
             response = messages.ListOpenResponse.FromString(result)
         elif request.return_partial_success and result.code != faults.INVALID_ARGUMENT:
@@ -167,27 +160,16 @@ class ClusterStatusReader:
 
     async def audit(self, request: messages.AuditRequest, caller: CallerContext) -> messages.AuditResponse:
         """Collect an audit from each group's leader."""
-
-        def build_request(group: int) -> bytes:
-            return messages.AuditRequest(groups=[group]).SerializeToString()
-
-        results = await self._call_each_group(
-            "Audit", request.groups, build_request, caller, _choose_wait_policy(request)
-        )
+        query = messages.AuditRequest(groups=request.groups)
+        results = await self._call_each_group("Audit", query, caller, _choose_wait_policy(request))
         return merge_audits(results, self._describe_unreachable(results))
 
     async def report_heat(
         self, request: messages.ReportHeatRequest, caller: CallerContext
     ) -> messages.ReportHeatResponse:
         """Collect the hot-account statistics from each group's leader."""
-        count = request.accounts_per_group
-
-        def build_request(group: int) -> bytes:
-            return messages.ReportHeatRequest(groups=[group], accounts_per_group=count).SerializeToString()
-
-        results = await self._call_each_group(
-            "ReportHeat", request.groups, build_request, caller, _choose_wait_policy(request)
-        )
+        query = messages.ReportHeatRequest(groups=request.groups, accounts_per_group=request.accounts_per_group)
+        results = await self._call_each_group("ReportHeat", query, caller, _choose_wait_policy(request))
         return merge_hot_accounts(results, self._describe_unreachable(results))
 
     async def report_day(self, request: ReportDayRequest, caller: CallerContext) -> ReportDayResponse:
@@ -195,14 +177,8 @@ class ClusterStatusReader:
 
         Raises `CallFailed` if any group fails, because a partial report would be misleading.
         """
-
-        def build_request(group: int) -> bytes:
-            group_request = ReportDayRequest(date=request.date, known_at=request.known_at, groups=[group])
-            return group_request.SerializeToString()
-
-        results = await self._call_each_group(
-            "ReportDay", request.groups, build_request, caller, WAIT_WHILE_LED, include_added=True
-        )
+        query = ReportDayRequest(date=request.date, known_at=request.known_at, groups=request.groups)
+        results = await self._call_each_group("ReportDay", query, caller, WAIT_WHILE_LED, include_added=True)
         fault_by_group = {group: result for group, result in results.items() if isinstance(result, Fault)}
         if fault_by_group:  # Prefer the fault of the unavailable group to that of a group waiting for it.
             raise CallFailed(min(fault_by_group.items(), key=lambda failure: failure[1].group != failure[0])[1])
@@ -220,15 +196,9 @@ class ClusterStatusReader:
         epoch, _, position = request.page_token.rpartition(":")
         chosen_groups = sorted(set(request.groups))
         group, token = await self._parse_page_token(position, chosen_groups, caller)
-
-        def build_request(_: int) -> bytes:
-            group_request = deepcopy(request)
-            group_request.groups[:], group_request.page_token = [group], token
-            return group_request.SerializeToString()
-
-        data = require_all(await self._call_each_group("SumEntries", [group], build_request, caller, WAIT_WHILE_LED))[
-            group
-        ]
+        query = deepcopy(request)
+        query.groups[:], query.page_token = [group], token
+        data = require_all(await self._call_each_group("SumEntries", query, caller, WAIT_WHILE_LED))[group]
         current_epoch = self._replicas.newest_placement.epoch
         if epoch not in ("", str(current_epoch)):  # Not retryable, because this token can never become valid.
             message = "accounts have moved since the first page: begin again without page_token"
@@ -250,22 +220,25 @@ class ClusterStatusReader:
     async def _call_each_group(
         self,
         rpc: str,
-        requested_groups: Sequence[int],
-        build_request: Callable[[int], bytes],
+        query: _GroupQuery,
         caller: CallerContext,
         wait_policy: WaitPolicy,
         *,
         include_added: bool = False,
     ) -> dict[int, bytes | Fault]:
-        """Call each group's leader and return its response or fault, retrying if accounts move between groups
-        meanwhile.
+        """Send a query to the leader of each group that it names, or of all groups, and return each response or fault.
 
-        The results therefore add up. If `include_added` is true, groups that were split off from the requested groups
-        are called too.
+        The calls are repeated if accounts move between groups meanwhile, so the results add up. If `include_added` is
+        true, groups that were split off from the requested groups are called too.
         """
 
-        async def call_groups() -> dict[int, bytes | Fault]:
-            groups, epoch = list(dict.fromkeys(requested_groups)) or self._groups, self._replicas.newest_placement.epoch
+        def build_request(group: int) -> bytes:
+            group_request = deepcopy(query)
+            group_request.groups[:] = [group]
+            return group_request.SerializeToString()
+
+        async def call_leaders() -> dict[int, bytes | Fault]:
+            groups, epoch = list(dict.fromkeys(query.groups)) or self._groups, self._replicas.newest_placement.epoch
             for group in self._groups if include_added else ():  # Ascending order is the order of creation.
                 groups += [group] * (group not in groups and self._source_of(group) in groups)
             caller_with_epoch = caller.with_placement_epoch(epoch)
@@ -287,7 +260,7 @@ class ClusterStatusReader:
 
         refresh = partial(self._refresh_placement, caller)
         return await retry_on_placement_change(
-            call_groups, lambda: self._replicas.newest_placement.epoch, refresh, caller.group_deadline_s
+            call_leaders, lambda: self._replicas.newest_placement.epoch, refresh, caller.group_deadline_s
         )
 
     async def _refresh_placement(self, caller: CallerContext, group: int | None) -> None:
@@ -370,7 +343,5 @@ class ClusterStatusReader:
         ]
 
 
-def _choose_wait_policy(
-    request: messages.ListOpenRequest | messages.AuditRequest | messages.ReportHeatRequest,
-) -> WaitPolicy:
+def _choose_wait_policy(request: _PartialQuery) -> WaitPolicy:
     return ALLOW_PARTIAL if request.return_partial_success else WAIT_UNTIL_DEADLINE

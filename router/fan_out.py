@@ -7,7 +7,7 @@ for the original request until its own deadline, because cancelling and resendin
 import asyncio
 import time
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from contextvars import ContextVar
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
@@ -18,15 +18,7 @@ from engine.rpc.adaptive_timeout import unresponsive_wait_s
 from engine.rpc.faults import CallFailed, Fault, Reason
 from engine.rpc.group_client import ATTEMPT_S_MIN, SNAPSHOT_TIME_KEY, GroupClient, epoch_metadata, is_read_only
 from engine.rpc.tcp_transport.frames import Metadata
-from postingengine.v1.admin_service_pb2 import DescribeClusterResponse
-from router.replicas import (
-    REPLICA_TIMEOUT_S,
-    ReplicaStatusCache,
-    collect_self_reports,
-    is_leader,
-    no_leader_fault,
-    now_s,
-)
+from router.replicas import REPLICA_TIMEOUT_S, ReplicaStatusCache, diagnose_no_leader, includes_leader, now_s
 
 ADMIN_METHOD_PREFIX: Final = "/postingengine.v1.AdminService/"
 POSTING_METHOD_PREFIX: Final = "/postingengine.v1.PostingService/"
@@ -173,9 +165,7 @@ class GroupFanOut:
                     f"group {slowest_group} took nearly all of the time; allow a longer deadline, or retry after it "
                     "has recovered"
                 )
-                raise CallFailed(
-                    faults.unavailable(Reason.GROUP_UNREACHABLE, message)._replace(group=slowest_group)
-                ) from None
+                raise CallFailed(_unreachable_fault(slowest_group, message)) from None
             raise CallFailed(await self._explain_failure(client, fault, caller, wait_policy, started_s)) from None
         spent_s[group] += now_s() - started_s
         return response
@@ -220,7 +210,7 @@ class GroupFanOut:
         Without a leader, a replica may lack acknowledged writes.
         """
         descriptions = await self._replicas.describe_group(self.client_of(group), REPLICA_TIMEOUT_S)
-        return any(is_leader(description, group, address) for address, description in descriptions.items())
+        return includes_leader(group, descriptions)
 
     async def _explain_failure(
         self, client: GroupClient, fault: Fault, caller: CallerContext, wait_policy: WaitPolicy, started_s: float
@@ -233,7 +223,7 @@ class GroupFanOut:
             if fault.reason != Reason.FATE_UNKNOWN:
                 return fault
             message = f"group {client.group} did not answer within the deadline; retry when it is back"
-            return faults.unavailable(Reason.GROUP_UNREACHABLE, message)._replace(group=client.group)
+            return _unreachable_fault(client.group, message)
         if fault.reason == Reason.DEADLINE_PASSED and fault.group not in (None, client.group):
             return faults.unavailable(Reason.GROUP_UNREACHABLE, fault.message)._replace(group=fault.group)
         if fault.reason not in (Reason.FATE_UNKNOWN, Reason.DEADLINE_PASSED):
@@ -246,10 +236,10 @@ class GroupFanOut:
                 and last_report.received_s > started_s
             ):
                 descriptions[address] = last_report.description
-        if not any(is_leader(description, client.group, address) for address, description in descriptions.items()):
-            return _leaderless_fault(client, descriptions)
+        if not includes_leader(client.group, descriptions):
+            return diagnose_no_leader(client.group, descriptions)._replace(group=client.group)
         message = f"group {client.group} has a leader, which did not answer in time: allow a longer deadline"
-        return faults.unavailable(Reason.GROUP_UNREACHABLE, message)._replace(group=client.group)
+        return _unreachable_fault(client.group, message)
 
     async def _wait_while_led(
         self,
@@ -276,18 +266,25 @@ class GroupFanOut:
                 if descriptions is None:
                     break
                 responding_count = sum(description is not None for description in descriptions.values())
-                if any(is_leader(description, client.group, address) for address, description in descriptions.items()):
+                if includes_leader(client.group, descriptions):
                     leader_seen_s = now_s()
                 elif responding_count < len(descriptions) and check_timeout_s < check_timeout_s_max:
                     check_timeout_s *= 2
                 elif now_s() - leader_seen_s >= max(
                     leaderless_s, ELECTION_S_MAX if 2 * responding_count > len(descriptions) else 0.0
                 ):
-                    raise CallFailed(_leaderless_fault(client, descriptions))
+                    raise CallFailed(diagnose_no_leader(client.group, descriptions)._replace(group=client.group))
                 await asyncio.wait({response}, timeout=LEADER_CHECK_INTERVAL_S)
             return await response
         finally:
             response.cancel()
+
+
+async def call_groups(
+    call_group: CallGroup, rpc: str, groups: Iterable[int], request: Message, response_type: type[A]
+) -> dict[int, A | Fault]:
+    """Send one request to several groups, and return each group's response or fault. See `gather_responses`."""
+    return await gather_responses({group: call_group(rpc, group, request, response_type) for group in groups})
 
 
 async def gather_responses(
@@ -309,6 +306,16 @@ async def gather_responses(
         return _results_so_far(tasks)
     finally:
         for task in tasks.values():
+            task.cancel()
+
+
+async def gather_or_cancel(*work: Awaitable[Any]) -> list[Any]:
+    """Await concurrently and return the results in order. If one fails, cancel the rest and raise its exception."""
+    tasks = [asyncio.ensure_future(awaitable) for awaitable in work]
+    try:
+        return await asyncio.gather(*tasks)
+    finally:
+        for task in tasks:
             task.cancel()
 
 
@@ -369,19 +376,12 @@ def _results_so_far(tasks: "Mapping[int, asyncio.Future[A | Fault]]") -> dict[in
 
     Re-raises the exception of a failed task.
     """
-    return {group: task.result() if task.done() else _unresponsive_fault(group) for group, task in tasks.items()}
+    return {group: task.result() if task.done() else _unreachable_fault(group) for group, task in tasks.items()}
 
 
-def _unresponsive_fault(group: int) -> Fault:
-    message = f"group {group} does not answer; retry when it is back"
+def _unreachable_fault(group: int, message: str = "") -> Fault:
+    message = message or f"group {group} does not answer; retry when it is back"
     return faults.unavailable(Reason.GROUP_UNREACHABLE, message)._replace(group=group)
-
-
-def _leaderless_fault(client: GroupClient, descriptions: Mapping[str, DescribeClusterResponse | None]) -> Fault:
-    responded_by_address = {address: description is not None for address, description in descriptions.items()}
-    return no_leader_fault(
-        client.group, responded_by_address, collect_self_reports(client.group, descriptions)
-    )._replace(group=client.group)
 
 
 async def _check_unless_done(response: "asyncio.Task[bytes]", check: Coroutine[None, None, T]) -> T | None:

@@ -39,11 +39,10 @@ from postingengine.v1.types_pb2 import Uint128
 from router.replicas import (
     REPLICA_TIMEOUT_S,
     ReplicaReport,
-    collect_self_reports,
+    diagnose_no_leader,
     find_group,
     find_replica,
     is_leader,
-    no_leader_fault,
     read_roles,
 )
 
@@ -75,6 +74,16 @@ class ReplicaStatus(NamedTuple):
     """The replica's description of the cluster, or None if it did not respond."""
     last_report: ReplicaReport | None = None
     """The replica's most recent description, from this request or an earlier one. None if it never responded."""
+
+    @property
+    def self_report(self) -> ReplicaDescription | None:
+        """What the replica says about itself, or None if it did not respond."""
+        return None if self.description is None else find_replica(self.description, self.group, self.address)
+
+    @property
+    def last_self_report(self) -> ReplicaDescription | None:
+        """What the replica said about itself most recently, or None if it never responded."""
+        return self.last_report and find_replica(self.last_report.description, self.group, self.address)
 
 
 def merge_descriptions(statuses: Sequence[ReplicaStatus]) -> DescribeClusterResponse:
@@ -116,14 +125,7 @@ def merge_descriptions(statuses: Sequence[ReplicaStatus]) -> DescribeClusterResp
             is_leader(status.description, group_number, status.address) or _is_standby(status)
             for status in group_statuses
         ):
-            self_reports = collect_self_reports(
-                group_number, {status.address: status.description for status in group_statuses}
-            )
-            fault = no_leader_fault(
-                group_number,
-                {status.address: status.description is not None for status in group_statuses},
-                self_reports,
-            )
+            fault = diagnose_no_leader(group_number, {status.address: status.description for status in group_statuses})
             merged_description.unreachable.append(
                 unreachable_group(
                     group_number, fault, {status.address: status.last_report for status in group_statuses}
@@ -134,13 +136,12 @@ def merge_descriptions(statuses: Sequence[ReplicaStatus]) -> DescribeClusterResp
 
 def _is_standby(status: ReplicaStatus) -> bool:
     """Return whether the replica belongs to a standby cluster, whose groups need no leader."""
-    replica = None if status.description is None else find_replica(status.description, status.group, status.address)
-    return replica is not None and replica.HasField("standby")
+    return (replica := status.self_report) is not None and replica.HasField("standby")
 
 
 def _leads_established_group(status: ReplicaStatus) -> bool:
     """Return whether the replica leads a group that has its own settings, and is not still copying its source group."""
-    replica = None if status.description is None else find_replica(status.description, status.group, status.address)
+    replica = status.self_report
     return replica is not None and not replica.copying and is_leader(status.description, status.group, status.address)
 
 
@@ -196,7 +197,7 @@ def _merge_group(group: GroupDescription, statuses: Sequence[ReplicaStatus]) -> 
     for status in statuses:
         if status.description is None:
             merged_group.replicas.append(_describe_unresponsive(status, configured_by_address.get(status.address)))
-        elif (replica := find_replica(status.description, status.group, status.address)) is not None:
+        elif (replica := status.self_report) is not None:
             merged_group.replicas.append(replica)
     reports = [
         (report, status)
@@ -217,12 +218,7 @@ def _merge_group(group: GroupDescription, statuses: Sequence[ReplicaStatus]) -> 
 
 
 def _applied_index(status: ReplicaStatus) -> int:
-    replica = (
-        None
-        if status.last_report is None
-        else find_replica(status.last_report.description, status.group, status.address)
-    )
-    return 0 if replica is None else replica.applied_index
+    return 0 if (replica := status.last_self_report) is None else replica.applied_index
 
 
 def _configured_replicas(status: ReplicaStatus) -> Iterator[ReplicaDescription]:
@@ -238,12 +234,7 @@ def _describe_unresponsive(status: ReplicaStatus, in_file: ReplicaDescription | 
     replica = ReplicaDescription(address=status.address, fault=faults.fault_to_status(fault))
     if in_file is not None:
         replica.replica, replica.metrics_address = in_file.replica, in_file.metrics_address
-    last_description = (
-        None
-        if status.last_report is None
-        else find_replica(status.last_report.description, status.group, status.address)
-    )
-    if last_description is not None and status.last_report is not None:
+    if (last_description := status.last_self_report) is not None and status.last_report is not None:
         replica.last.CopyFrom(last_description)
         replica.last_heard_ms = status.last_report.age_ms
     return replica

@@ -26,6 +26,7 @@ from router.fan_out import (
     CallGroup,
     GroupFanOut,
     WaitPolicy,
+    call_groups,
     gather_responses,
 )
 from router.merge_responses import merge_transfer_records, outdated_coordinators, to_group_record
@@ -257,11 +258,8 @@ class ReadHandlers:
             ),
         )
         if not partial:
-            results |= await gather_responses(
-                {
-                    group: call_group("GetTransfers", group, query, response_type)
-                    for group in outdated_coordinators(results)
-                }
+            results |= await call_groups(
+                call_group, "GetTransfers", outdated_coordinators(results), query, response_type
             )
         merged_response = _merge_transfer_responses(results, placement, partial=partial, is_final=True)
         if merged_response is None:

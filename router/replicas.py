@@ -164,6 +164,11 @@ def is_leader(description: DescribeClusterResponse | None, group: int, address: 
     return replica is not None and replica.role == ReplicaRole.REPLICA_ROLE_LEADER
 
 
+def includes_leader(group: int, descriptions: Mapping[str, DescribeClusterResponse | None]) -> bool:
+    """Return whether a replica reports itself as the leader of `group`. `descriptions` is keyed by address."""
+    return any(is_leader(description, group, address) for address, description in descriptions.items())
+
+
 def collect_self_reports(
     group: int, descriptions: Mapping[str, DescribeClusterResponse | None]
 ) -> list[ReplicaDescription]:
@@ -198,6 +203,12 @@ def assess_voters(self_reports: Sequence[ReplicaDescription]) -> VoterStatus:
     voters = () if newest_replica is None else tuple(newest_replica.voters)
     empty_replicas = {replica.replica for replica in self_reports if replica.voters and not replica.last_log_index}
     return VoterStatus(voters, tuple(voter for voter in voters if voter in empty_replicas))
+
+
+def diagnose_no_leader(group: int, descriptions: Mapping[str, DescribeClusterResponse | None]) -> Fault:
+    """Return `no_leader_fault` for a group whose replicas gave these descriptions, by address."""
+    responded_by_address = {address: description is not None for address, description in descriptions.items()}
+    return no_leader_fault(group, responded_by_address, collect_self_reports(group, descriptions))
 
 
 def no_leader_fault(

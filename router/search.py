@@ -35,6 +35,7 @@ from router.fan_out import (
     WAIT_UNTIL_DEADLINE,
     WAIT_WHILE_LED,
     CallGroup,
+    call_groups,
     gather_responses,
     has_passed,
     require_all,
@@ -331,14 +332,9 @@ class SearchHandlers:
             self._reading.bind_caller(context, WAIT_WHILE_LED),
             history_pb2.GetTransferHistoryResponse,
         )
-        results = await gather_responses(
-            {group: call_group("GetTransferHistory", group, query, response_type) for group in self._directory.groups}
-        )
-        results |= await gather_responses(
-            {
-                group: call_group("GetTransferHistory", group, query, response_type)
-                for group in outdated_coordinators(results)
-            }
+        results = await call_groups(call_group, "GetTransferHistory", self._directory.groups, query, response_type)
+        results |= await call_groups(
+            call_group, "GetTransferHistory", outdated_coordinators(results), query, response_type
         )
         histories, missing_groups = _collect_histories(results)
         events: list[history_pb2.TransferEvent] = [event for history in histories for event in history.events]
@@ -534,9 +530,7 @@ async def _choose_snapshot_time(
     if has_passed(query.to_time - 1):
         return query.to_time - 1
     response_type = posting_service_pb2.GetTransfersResponse
-    results = await gather_responses(
-        {group: call_group("GetTransfers", group, READ_BARRIER_REQUEST, response_type) for group in groups}
-    )
+    results = await call_groups(call_group, "GetTransfers", groups, READ_BARRIER_REQUEST, response_type)
     if query.return_partial_success and any(isinstance(result, Fault) for result in results.values()):
         return 0  # The group may come back with transfers that are later than the others' time.
     return max((point.as_of for result in require_all(results).values() for point in result.read_at), default=0)

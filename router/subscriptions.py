@@ -7,9 +7,9 @@ stream continues from the same cursor at another replica. At most one response p
 import asyncio
 import time
 from collections import defaultdict
-from collections.abc import Coroutine, Iterable, Sequence
+from collections.abc import Sequence
 from copy import deepcopy
-from typing import Final, TypeVar
+from typing import Final
 
 import grpc
 import xxhash
@@ -30,7 +30,7 @@ from postingengine.v1.event_pb2 import (
     SubscriptionAction,
 )
 from router.directory import ClusterDirectory
-from router.fan_out import POSTING_METHOD_PREFIX, UNAVAILABLE_CODES, gather_responses, require_all
+from router.fan_out import POSTING_METHOD_PREFIX, UNAVAILABLE_CODES, gather_or_cancel, gather_responses, require_all
 from router.reads import READ_BARRIER_REQUEST, ReadHandlers
 from router.replicas import now_s
 from router.request_context import ServerContext, caller_metadata, parse_request, request_deadline_s
@@ -146,8 +146,6 @@ NEW_GROUP_POLL_S: Final = 0.5
 PAUSE_S_MIN: Final = 0.02
 PAUSE_S_MAX: Final = 0.5
 
-T = TypeVar("T")
-
 
 class SubscribeHandler:
     """Serves Subscribe by merging the event streams of the cluster's groups."""
@@ -188,13 +186,13 @@ class SubscribeHandler:
             source = _GroupEventStream(self._directory.client(min(new_groups)), request, caller_metadata(context))
             source.begin_at_first()
             sources.append(source)
-            await _run_concurrently([forward_events(source), follow_new_groups()])
+            await gather_or_cancel(forward_events(source), follow_new_groups())
 
         try:
             await _start_streams(sources, deadline_s)
             cursors = [source.cursor for source in sources if source.cursor is not None]
             await context.write(SubscribeResponse(next=cursors).SerializeToString())
-            await _run_concurrently([*(forward_events(source) for source in sources), follow_new_groups()])
+            await gather_or_cancel(*(forward_events(source) for source in sources), follow_new_groups())
         finally:
             for source in sources:
                 source.close()
@@ -383,13 +381,3 @@ async def _start_streams(sources: Sequence[_GroupEventStream], deadline_s: float
     await asyncio.wait(tasks)
     for source in sources:
         source.begin_at_time(now_ns)
-
-
-async def _run_concurrently(work: "Iterable[Coroutine[None, None, T]]") -> list[T]:
-    """Run coroutines concurrently, and cancel the rest if one fails."""
-    tasks = [asyncio.ensure_future(coroutine) for coroutine in work]
-    try:
-        return await asyncio.gather(*tasks)
-    finally:
-        for task in tasks:
-            task.cancel()

@@ -42,7 +42,7 @@ from postingengine.v1.posting_service_pb2 import (
 )
 from postingengine.v1.statement_pb2 import Entry, EntrySide, PostedBalance
 from postingengine.v1.types_pb2 import Basis, ReadPoint
-from router.fan_out import CallGroup, gather_responses, has_passed, require_all
+from router.fan_out import CallGroup, gather_or_cancel, gather_responses, has_passed, require_all
 from router.paging import PendingPage, limit_to_snapshot, merge_pages
 from router.split.buckets import BucketManager
 
@@ -55,7 +55,6 @@ _LINEARIZABLE_READ: Final = GetAccountsRequest()
 K = TypeVar("K")
 M = TypeVar("M", bound=Message)
 T = TypeVar("T")
-U = TypeVar("U")
 _BalanceResponse = AccountAnswer | GetBalanceAtResponse
 _ResponsesByAccount = dict[bytes, dict[int, AccountAnswer]]
 """Account responses, keyed by account id and then by group."""
@@ -90,7 +89,7 @@ class SplitAccountReader:
         """
         needs_shares = request.with_buckets and request.consistency.WhichOneof("level") != "stale"
         return BucketReading(
-            *await _run_together(
+            *await gather_or_cancel(
                 _read_from_groups(dict.fromkeys(self._groups(), accounts), request, call_group),
                 self._read_share_ids(accounts if needs_shares else (), deadline_s),
             )
@@ -171,7 +170,7 @@ class SplitAccountReader:
             return await _read_from_groups(ids_by_group, _LINEARIZABLE_READ, call_group, snapshot_ns)
 
         async def read(snapshot_ns: int) -> tuple[ListAccountsResponse, _ResponsesByAccount]:
-            page, buckets = await _run_together(list_at(snapshot_ns), read_split(expected_split, snapshot_ns))
+            page, buckets = await gather_or_cancel(list_at(snapshot_ns), read_split(expected_split, snapshot_ns))
             buckets |= await read_split(
                 [account for account in _split_ids(page) if account not in buckets], snapshot_ns
             )
@@ -620,16 +619,6 @@ async def _read_from_groups(
         for account, response in zip(ids_by_group[group], group_response.accounts, strict=True):
             responses.setdefault(account, {})[group] = response
     return responses
-
-
-async def _run_together(first: Awaitable[T], second: Awaitable[U]) -> tuple[T, U]:
-    """Await two reads concurrently. If either read fails, cancel the other read and raise the exception."""
-    first_task, second_task = asyncio.ensure_future(first), asyncio.ensure_future(second)
-    try:
-        return await asyncio.gather(first_task, second_task)
-    finally:
-        first_task.cancel()
-        second_task.cancel()
 
 
 async def _read_snapshot(
