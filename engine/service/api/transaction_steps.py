@@ -49,7 +49,10 @@ from engine.core.cross_group.step_responses import (
 from engine.core.kernel.open_transactions import DIGEST, POSITION
 from engine.core.kernel.step_payload import are_single_transfer_steps
 from engine.core.records import (
+    AMOUNT,
+    AMOUNT_ALL,
     FOLLOWED,
+    LAST_WORD,
     LINKED_BIT,
     RECORD_BYTES,
     Flag,
@@ -448,6 +451,7 @@ Every later two-phase commit step must fit in one log record, even with an amoun
 
 _BALANCING: Final = int(Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT)
 _WITHOUT_REMAINDER: Final = ~np.uint64(Flag.REMAINDER << 24)
+_AMOUNT_ALL_WORD: Final = np.uint64(AMOUNT_ALL >> 64)
 _IS_KNOWN_STEP: Final = np.zeros(256, np.bool_)
 _IS_KNOWN_STEP[[step for step in Step if step]] = True
 _CARRIES_ALL_LEGS: Final = np.zeros(256, np.bool_)
@@ -477,6 +481,8 @@ def validate_steps(record: StepRecord, group: int) -> bool:
     if is_complete.any():
         _require_valid(record, is_complete)
         _require_digests(record, is_complete)
+        if not is_batched:
+            _require_known_reversals(record)
     return is_batched
 
 
@@ -602,6 +608,25 @@ def _require_digests(record: StepRecord, is_complete: Flags) -> None:
     for step in np.flatnonzero(is_complete & ~is_batched).tolist():
         digest_matches[step] = _compute_digest(record, step) == record.steps["digest"][step].tobytes()
     _require(digest_matches, Reason.PLAN_DIFFERS, "the digest of step {} does not match its transfers and plan")
+
+
+def _require_known_reversals(record: StepRecord) -> None:
+    """Raise `CallFailed` if a RESERVE step of a chain reverses all that is left of a transfer without a resolved plan.
+
+    The group would reserve funds for the amount that it finds, but could not free them, because the decision repeats
+    only the requested amount. Routers resolve such a chain, or have it refused without preparing it.
+    """
+    is_unknown = (record.rows[:, AMOUNT] & record.rows[:, AMOUNT + 1]) == _AMOUNT_ALL_WORD
+    if not is_unknown.any():
+        return
+    is_unknown &= extract_kinds(record.rows[:, LAST_WORD]) == Kind.REVERSE
+    is_unknown[record.amounts["row"][record.amounts["original_coordinator"] != 0]] = False
+    prepares_chain = (record.steps["step"] == Step.RESERVE) & (record.steps["legs"] > 1)
+    _require(
+        ~(prepares_chain & np.logical_or.reduceat(is_unknown, record.steps["first_row"])),
+        Reason.PLAN_DIFFERS,
+        "step {} reverses all that is left of a transfer, so its plan must state the amount",
+    )
 
 
 def _has_batched_digests(record: StepRecord, batched_mask: Flags) -> Flags:

@@ -77,3 +77,12 @@ def test_a_plan_that_resolves_only_some_legs_is_rejected() -> None:
     partial = build_transaction(complete.rows, complete.plan._replace(resolved=(ResolvedLeg(0, 1, 3, 0),)))
     with pytest.raises(CallFailed, match="unresolved"):
         validate_steps(build_steps([StepCommand(Step.RESERVE, 0, partial)]), 0)
+
+
+def test_a_chain_that_reverses_all_is_not_prepared_without_a_resolved_plan() -> None:
+    resolved = plan_chain()
+    unresolved = build_transaction(resolved.rows, resolved.plan._replace(resolved=()))
+    with pytest.raises(CallFailed, match="must state the amount"):
+        validate_steps(build_steps([StepCommand(Step.RESERVE, 0, unresolved)]), 0)
+    coordinator = unresolved.coordinator
+    validate_steps(build_steps([StepCommand(Step.ABORT, coordinator, unresolved, reason=70)]), coordinator)
