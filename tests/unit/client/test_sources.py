@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from postingengine import AMOUNT_ALL, Flag, InvalidItem, Kind, ReservationState, Transfer, id_of_name, leg_id
+from postingengine import AMOUNT_ALL, Flag, InvalidItem, Kind, Outcome, ReservationState, Transfer, id_of_name, leg_id
 from postingengine.sources import commit_legs, has_hold_changed, legs_from_sources, release_legs
 
 PROMO, GIFT, CASH, SHOP, ORDER, CAPTURE = map(id_of_name, ("promo", "gift", "cash", "shop", "order", "capture"))
@@ -21,8 +21,8 @@ def stored(index: int, moved: int, state: ReservationState = OPEN, committed: in
     return SimpleNamespace(transfer=LEGS[index], reservation_state=state, **amounts)
 
 
-def as_attempt(legs: list[Transfer]) -> list[Any]:
-    return [SimpleNamespace(transfer=leg) for leg in legs]
+def as_attempt(legs: list[Transfer], outcome: Outcome = Outcome.POSTED) -> list[Any]:
+    return [SimpleNamespace(transfer=leg, outcome=outcome) for leg in legs]
 
 
 HOLD = [stored(0, 30), stored(1, 0), stored(2, 70)]
@@ -99,6 +99,14 @@ def test_only_the_same_request_repeats_the_legs_of_an_earlier_attempt(amount: in
         assert commit_legs(hold, amount, id=CAPTURE, earlier_attempt=as_attempt(first)) == first
         assert commit_legs(hold, 44, id=CAPTURE, earlier_attempt=as_attempt(first)) != first
         assert release_legs(hold, id=CAPTURE, earlier_attempt=as_attempt(first)) != first
+
+
+def test_a_retry_with_another_amount_repeats_one_commit_only_if_that_commit_was_posted() -> None:
+    first = commit_legs(HOLD, 45, id=CAPTURE)
+    after_posting = commit_legs(ENDED_HOLD, 44, id=CAPTURE, earlier_attempt=as_attempt(first))
+    assert after_posting == [LEGS[0].commit(44, id=CAPTURE)]
+    after_refusal = commit_legs(HOLD, 44, id=CAPTURE, earlier_attempt=as_attempt(first, Outcome.CHAIN_FAILED))
+    assert after_refusal == commit_legs(HOLD, 44, id=CAPTURE)
 
 
 def test_a_commit_of_one_source_is_not_an_earlier_attempt_to_commit_the_hold() -> None:
