@@ -36,6 +36,7 @@ def is_alive(pid: int) -> bool:
         return False
 
 
+@pytest.mark.long
 def test_a_killed_node_serves_again_with_all_it_had_and_the_end_is_clean(up: Up) -> None:
     state = up.state()
     server = ["--server", state["router"], "--deadline", "60"]

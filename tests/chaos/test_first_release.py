@@ -74,6 +74,7 @@ def test_what_the_first_release_stored_is_all_there(opened: Opened) -> None:
     require_sound(cluster)
 
 
+@pytest.mark.long
 def test_what_the_second_release_stored_is_all_there_and_its_archive_too(opened: Opened, tmp_path: Path) -> None:
     cluster, answers = opened("second.tar.xz"), json.loads((STORED / "second.json").read_text())
     with Client(cluster.router) as client:

@@ -13,6 +13,7 @@ KILLS = 15
 DEADLINE_S = 300
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", [1, 2])
 def test_a_store_killed_while_saving_has_lost_nothing_and_verifies(tmp_path: Path, seed: int) -> None:
     command = [sys.executable, "-m", "tests.support.processes.storage_kills", str(tmp_path), str(seed), str(KILLS)]

@@ -12,12 +12,14 @@ from tests.support.seeds import seeds
 ACTS = 30
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(2, 20, first=1))
 def test_a_group_that_is_added_changes_no_answer(seed):
     found = grown_difference(seed, ACTS, groups=1 + seed % 2)
     assert found is None, str(found)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("sources", [(0, 0), (0, 1)], ids=["the-first-again", "the-new-one"])
 @pytest.mark.parametrize("seed", seeds(1, 6, first=2))
 def test_nor_does_one_that_splits_it_again(seed, sources):
@@ -25,6 +27,7 @@ def test_nor_does_one_that_splits_it_again(seed, sources):
     assert found is None, str(found)
 
 
+@pytest.mark.long
 def test_the_past_of_split_accounts_is_told_once():
     names = "bcdefghi"
 

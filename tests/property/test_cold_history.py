@@ -176,6 +176,7 @@ class ColdWorld(SplitWorld):
 SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 4))]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", SEEDS)
 def test_local_transfers_need_only_the_chunks_that_the_leader_thawed(seed: int) -> None:
     with scratch_folder() as folder, ExitStack() as stack:

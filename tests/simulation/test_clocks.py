@@ -192,12 +192,14 @@ def test_a_log_that_bears_a_time_ahead_of_all_clocks_comes_back() -> None:
         run(world, story(world))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(1, 12, first=2))
 def test_no_reservation_ends_too_early_or_too_late_in_any_seed(seed: int) -> None:
     world = run_seed(seed)
     assert len(world.ended_s) > 20
 
 
+@pytest.mark.long
 def test_a_leader_that_follows_its_own_clock_alone_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(GroupClock, "stamp_ns", lambda clock, brought_ns=0, /: clock._wall_ns())
     for seed in range(1, SEEDS_MAX + 1):

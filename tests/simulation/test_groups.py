@@ -63,6 +63,7 @@ def test_no_fault_of_growing_groups_is_back(seed, grows):
     assert story.told and story.steps
 
 
+@pytest.mark.long
 def test_runs_reserve_decide_skip_and_settle_transfers_without_breaking_an_invariant():
     story = run_seed(RUNS_SEED, 1.0, Shape(focus="runs"))
     assert [event for event in RUN_EVENTS if not story.run_counts[event]] == []

@@ -45,6 +45,7 @@ MISSING: dict[str, Callable[[Any], list[int]]] = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("with_router", [True, False])
 async def test_a_group_that_is_down_silences_no_command(tmp_path: Path, *, with_router: bool) -> None:
     config = two_groups(tmp_path)
@@ -68,6 +69,7 @@ async def test_a_group_that_is_down_silences_no_command(tmp_path: Path, *, with_
     assert answers["audit"][0][0]["balanced"]
 
 
+@pytest.mark.long
 async def test_what_living_groups_know_is_shown_and_the_one_that_is_away_named(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -122,6 +124,7 @@ async def test_the_page_for_the_night_leads_to_the_group_that_is_down_and_shows_
             assert [one["leader"] for one in (await asked(who, *server))[0]["groups"]] == ["a", "a"]
 
 
+@pytest.mark.long
 async def test_a_payment_to_a_group_that_is_away_keeps_no_command_from_its_payer(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
     async with running(config) as cluster:

@@ -37,6 +37,7 @@ async def asked(address: str, *command: str) -> tuple[str, str, ExitCode]:
     return done.output, str(done.exception), done.exception.code
 
 
+@pytest.mark.long
 async def test_a_node_never_gives_its_part_for_the_whole(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
     node, router = config.groups[0].replicas[0].grpc, config.routers[0].grpc

@@ -240,6 +240,7 @@ async def test_a_command_that_follows_takes_over_files_that_change(config: Clust
             assert await asyncio.to_thread(client.ledgers)
 
 
+@pytest.mark.long
 async def test_so_does_who_looks_at_a_cluster_again_and_again(config: ClusterConfig, tmp_path: Path) -> None:
     files, request = Files(config, tmp_path), DescribeClusterRequest()
     shown = ClusterTarget(None, tmp_path, 1.0, *files.shown, token=None).load_identity()

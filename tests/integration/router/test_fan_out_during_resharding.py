@@ -170,6 +170,7 @@ async def test_a_router_that_has_just_started_tells_nothing_of_the_past_to_who_f
         assert begins[1] > ACCOUNTS
 
 
+@pytest.mark.long
 async def test_a_router_whose_file_lacks_the_new_group_says_so(tmp_path: Path) -> None:
     """Half of a list would look whole, and so would events."""
     async with before_joining(tmp_path) as cluster, joining(cluster.config):

@@ -199,6 +199,7 @@ async def test_who_does_not_wait_for_ever_is_told_that_nobody_answers(tmp_path: 
                     pass
 
 
+@pytest.mark.long
 async def test_a_group_that_is_away_keeps_nobody_from_following_the_others(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

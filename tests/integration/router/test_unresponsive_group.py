@@ -114,6 +114,7 @@ async def fault_in(answering: Any) -> Fault:
     return failed.value.fault
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("group", [0, 1])
 async def test_calls_name_the_group_that_is_silent_and_tell_what_the_other_one_knows(
     tmp_path: Path, group: int
@@ -185,6 +186,7 @@ async def test_what_a_silent_group_decided_is_found_by_its_reference_where_the_p
         assert found == [there]
 
 
+@pytest.mark.long
 async def test_what_was_reversed_is_not_told_as_nothing_while_the_group_that_knows_is_away(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster:
         (payer, shop), (payee,) = cluster.accounts(0, 2), cluster.accounts(1)
@@ -209,6 +211,7 @@ async def test_what_was_reversed_is_not_told_as_nothing_while_the_group_that_kno
     assert "not known: group 1, which decides that, does not answer" in told_in_text.output
 
 
+@pytest.mark.long
 async def test_what_a_silent_group_may_have_told_otherwise_is_told_by_nobody_else_but_in_a_stale_read(
     tmp_path: Path,
 ) -> None:
@@ -257,6 +260,7 @@ async def test_each_group_tells_the_same_time_of_a_transfer_between_them(tmp_pat
         assert told[0] == told[1]
 
 
+@pytest.mark.long
 async def test_a_days_report_names_the_silent_group(tmp_path: Path) -> None:
     async with without(two_groups(tmp_path), 1) as (cluster, *_):
         cut_ns = time.time_ns()

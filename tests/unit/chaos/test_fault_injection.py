@@ -100,6 +100,7 @@ async def test_a_command_that_never_ends_is_ended(monkeypatch: pytest.MonkeyPatc
     assert "it ran for more than 0.05 s, and was ended" in await fault.action(Patient())
 
 
+@pytest.mark.long
 async def test_a_command_that_runs_when_the_load_ends_is_ended_and_may_mend_what_it_broke(tmp_path: Path) -> None:
     broken, mended, told = tmp_path / "broken", tmp_path / "mended", list[str]()
     command = f"trap 'touch {mended}; exit' TERM; touch {broken}; sleep 100 & wait"

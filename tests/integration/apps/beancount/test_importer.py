@@ -92,6 +92,7 @@ async def importing(tmp_path: Path) -> AsyncIterator[Importing]:
         yield Importing(cluster, tmp_path)
 
 
+@pytest.mark.long
 async def test_an_edited_transaction_counts_once_however_often_it_is_edited(importing: Importing) -> None:
     for text in (BREAD, BREAD.replace("Backery", "Bakery"), BREAD, BREAD.replace("Backery", "Bakery"), BREAD):
         report = await importing(HOME + text)

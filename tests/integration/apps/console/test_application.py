@@ -203,6 +203,7 @@ async def test_an_account_shows_what_its_limits_leave(tmp_path: Path) -> None:
         assert "room this month" not in said
 
 
+@pytest.mark.long
 async def test_with_a_group_away_every_page_names_it_and_shows_the_rest(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
     write_cluster(config, tmp_path)

@@ -100,6 +100,7 @@ async def test_a_job_that_dies_at_any_step_pays_everybody_once_when_it_runs_agai
         assert await held(client, people()) == [AMOUNT * (step + 1)] * PEOPLE
 
 
+@pytest.mark.long
 async def test_of_runs_at_once_each_tells_what_it_paid_itself(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster, AsyncClient(cluster.node.address) as client:
         await make(client, [1, *people()])

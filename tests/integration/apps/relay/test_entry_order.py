@@ -90,6 +90,7 @@ def stated(client: Client, accounts: Iterator[IdBytes]) -> dict[IdBytes, list[An
     }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_dear", [False, True], ids=["at once", "now and then"])
 def test_copies_are_equal_and_as_statements_whatever_group_is_told_first(
     client: Client, database: PostgresServer, monkeypatch: pytest.MonkeyPatch, *, is_dear: bool

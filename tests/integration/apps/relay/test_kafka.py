@@ -62,6 +62,7 @@ def told(brokers: str, topic: str, count: int) -> list[tuple[int, bytes, dict[st
     return found
 
 
+@pytest.mark.long
 def test_events_of_one_key_stay_in_order_and_come_once(posting_engine: Engine, client: Client, brokers: str) -> None:
     payers, shop, invoice = [new_id() for _ in range(5)], new_id(), new_id()
     client.create_accounts([Account(one, 1) for one in (*payers, shop)])

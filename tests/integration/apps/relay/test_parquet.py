@@ -183,6 +183,7 @@ def test_names_of_files_are_on_disk_before_what_relies_on_them(
     assert folders <= {folder for what, folder in done[done.index(("named", files[-1])) :] if what == "synced"}
 
 
+@pytest.mark.long
 def test_events_that_come_one_by_one_take_no_more_memory_than_in_bulk(client: Client, tmp_path: Path) -> None:
     """An hour of them waits for its files."""
     alice, shop = new_id(), new_id()

@@ -57,6 +57,7 @@ def balances(client: Client, database: PostgresServer, schema: str) -> int:
     return len(rows)
 
 
+@pytest.mark.long
 def test_balances_holds_and_statements_equal_the_engines(posting_engine: Engine, database: PostgresServer) -> None:
     client = posting_engine.client()
     alice, shop, large = new_id(), new_id(), new_id()
@@ -549,6 +550,7 @@ def test_an_entry_has_the_business_day_of_its_booking_once_that_is_closed(
     assert told == [("2026-12-18",), ("2026-12-21",), (None,)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mode", ["transaction", pytest.param("session", marks=pytest.mark.long)])
 def test_behind_a_pool_one_relay_writes_and_leaves_the_connections_clean(
     clean_posting_engine: Engine, database: PostgresServer, mode: str

@@ -70,6 +70,7 @@ def shows_group_0(printed: str) -> bool:
     return bool(group["transfers_per_s"] and not group["silent"] and not timed_out)
 
 
+@pytest.mark.long
 async def test_rates_latencies_groups_and_holds_are_told_at_a_glance(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster:
         (here, near), (there,) = cluster.accounts(0, 2), cluster.accounts(1)
@@ -90,6 +91,7 @@ async def test_rates_latencies_groups_and_holds_are_told_at_a_glance(tmp_path: P
     assert "Everything answers." in text and "12.34 EUR" in text
 
 
+@pytest.mark.long
 async def test_a_silent_group_is_named_and_never_shown_as_zero(tmp_path: Path) -> None:
     async with without(two_groups(tmp_path), 1) as (cluster, _, __):
         near = cluster.accounts(0, 2)[1]

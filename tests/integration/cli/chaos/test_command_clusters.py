@@ -25,6 +25,7 @@ async def ended(*arguments: str) -> tuple[ExitCode, str]:
     return done.exception.code, str(done.exception)
 
 
+@pytest.mark.long
 async def test_neither_a_part_of_a_cluster_nor_another_one_is_judged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -73,6 +73,7 @@ def test_an_address_at_which_something_else_serves_is_refused_before_anything_st
     assert [one.name for one in (tmp_path / "logs").iterdir()] == ["up.lock"]
 
 
+@pytest.mark.long
 def test_a_reload_that_comes_while_up_compiles_is_done_once_it_serves(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -504,6 +505,7 @@ async def reloaded(
     return did, said[0]
 
 
+@pytest.mark.long
 async def test_a_reload_restarts_a_frozen_replica_before_those_that_its_group_needs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -714,6 +716,7 @@ def test_an_up_that_starts_processes_with_its_own_code_is_known(tmp_path: Path) 
     assert sole.loads_anew(tmp_path, os.getpid())
 
 
+@pytest.mark.long
 async def test_a_file_without_a_group_that_has_accounts_is_not_gone_by(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
     lacking = msgspec.structs.replace(config, groups=config.groups[:1])

@@ -15,6 +15,7 @@ from tests.support.running_cluster import running, two_groups
 from tests.support.statement_files import CAMT, camt, entry, payment
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("side", ["debits", "credits"])
 async def test_what_was_open_when_the_day_ended_is_told_for_ever(tmp_path: Path, side: str) -> None:
     first, second = tmp_path / "first.xml", tmp_path / "second.xml"

@@ -32,6 +32,7 @@ from tests.support.running_node import identity, transfer
 LATE = {"flags": [TransferFlag.TRANSFER_FLAG_LATE], "effective_at": 5}
 
 
+@pytest.mark.long
 async def test_a_report_adds_up_and_never_changes(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
     async with running(config) as cluster:
@@ -82,6 +83,7 @@ async def test_a_report_adds_up_and_never_changes(tmp_path: Path) -> None:
         assert {line["ledger"] for line in following["trial_balance"]} == {"EUX"}
 
 
+@pytest.mark.long
 async def test_reservations_are_told_that_were_open_when_the_day_ended(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster:
         alice, bob, carol = (*cluster.accounts(0, 2), *cluster.accounts(1, 1))
@@ -110,6 +112,7 @@ async def test_reservations_are_told_that_were_open_when_the_day_ended(tmp_path:
         assert await reports(cluster) == first
 
 
+@pytest.mark.long
 async def test_what_is_posted_while_accounts_are_copied_changes_no_report(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

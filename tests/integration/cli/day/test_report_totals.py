@@ -9,6 +9,8 @@ from datetime import date, timedelta
 from pathlib import Path
 from typing import Any, Final
 
+import pytest
+
 from apps.common.values import day_start_ns, id_text
 from postingengine import AsyncClient, Event, Flag, Kind, Result, Transfer
 from tests.support.business_days import close_now
@@ -117,6 +119,7 @@ def dated(items: dict[str, tuple[int, int]]) -> dict[str, tuple[int, date]]:
     return {reference: (amount, SECOND - timedelta(days=days)) for reference, (amount, days) in items.items()}
 
 
+@pytest.mark.long
 async def test_another_program_counts_the_same(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster:
         accounts = [*cluster.accounts(0, 3), *cluster.accounts(1, 3)]

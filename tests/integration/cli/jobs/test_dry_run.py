@@ -5,6 +5,7 @@ import json
 from datetime import UTC, datetime
 from pathlib import Path
 
+import pytest
 from click.testing import CliRunner, Result
 
 from cli.main import posting_engine
@@ -42,6 +43,7 @@ async def run_payroll(cluster: Running, folder: Path, lines: list[tuple[int, int
     return result
 
 
+@pytest.mark.long
 async def test_a_dry_run_reports_what_the_real_run_then_does(tmp_path: Path) -> None:
     lines = [(ANNA, 4), (FROZEN, 1), (DOLLARS, 1), (UNKNOWN, 1), (BANK, 70)]
     async with running(two_groups(tmp_path)) as cluster, AsyncClient(cluster.node.address) as client:
@@ -63,6 +65,7 @@ async def test_a_dry_run_reports_what_the_real_run_then_does(tmp_path: Path) -> 
         assert "2 paid before" in (await run_payroll(cluster, tmp_path, lines, "--dry-run")).stdout
 
 
+@pytest.mark.long
 async def test_a_dry_run_does_not_fix_the_list_and_applies_the_checks_of_a_real_run(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster, AsyncClient(cluster.node.address) as client:
         await create_accounts(client)

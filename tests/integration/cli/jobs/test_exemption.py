@@ -73,6 +73,7 @@ def older_replica() -> Iterator[None]:
         yield
 
 
+@pytest.mark.long
 async def test_fees_and_interest_are_neither_refused_nor_counted(bank: Bank) -> None:
     assert await bank.charge_fees() == (2, 0, 0, 0)
     terms = ("--percent", "10", "--from", id_text(bank.income), "--to", id_text(bank.accrued))
@@ -82,6 +83,7 @@ async def test_fees_and_interest_are_neither_refused_nor_counted(bank: Bank) -> 
     assert await bank.spent() == [(0, 0)] * 2
 
 
+@pytest.mark.long
 async def test_an_exempt_transfer_needs_the_balance_and_its_reversal_frees_nothing(bank: Bank) -> None:
     for customer in bank.customers:
         assert (await bank.client.post_transfer(Transfer(customer, bank.income, DAY_MAX, 1))).posted
@@ -93,6 +95,7 @@ async def test_an_exempt_transfer_needs_the_balance_and_its_reversal_frees_nothi
     assert await bank.spent() == [(DAY_MAX, 0)] * 2
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("posted_first", [0, 1])
 async def test_a_job_begun_without_the_flag_is_resumed_without_conflicts(bank: Bank, posted_first: int) -> None:
     state = await bank.client.account(bank.customers[posted_first])
@@ -106,6 +109,7 @@ async def test_a_job_begun_without_the_flag_is_resumed_without_conflicts(bank: B
     assert await bank.balances() == [BALANCE - FEE] * 2
 
 
+@pytest.mark.long
 async def test_the_flag_and_zones_are_refused_while_a_replica_is_older(bank: Bank) -> None:
     with older_replica():
         for customer in bank.customers:
@@ -117,6 +121,7 @@ async def test_the_flag_and_zones_are_refused_while_a_replica_is_older(bank: Ban
     assert await bank.balances() == [BALANCE] * 2
 
 
+@pytest.mark.long
 async def test_a_job_without_the_role_force_warns_and_posts_ordinary_transfers(
     bank: Bank, monkeypatch: pytest.MonkeyPatch
 ) -> None:

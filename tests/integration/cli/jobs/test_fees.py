@@ -20,6 +20,7 @@ from tests.support.running_cluster import running, two_groups
 LIMITED = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
 
 
+@pytest.mark.long
 async def test_each_account_of_the_month_pays_once_as_soon_as_it_can(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster, AsyncClient(cluster.node.address) as client:
         rich, poor, fees, bank, other = (*cluster.accounts(0, 3), *cluster.accounts(1, 2))
@@ -52,6 +53,7 @@ async def test_each_account_of_the_month_pays_once_as_soon_as_it_can(tmp_path: P
         assert (both["paid"], both["paid_before"], why) == (0, 2, ""), "nobody pays twice, whichever codes are named"
 
 
+@pytest.mark.long
 async def test_who_is_charged_interest_made_no_payment(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster, AsyncClient(cluster.node.address) as client:
         owing, shop, fees, income, accrued = (*cluster.accounts(0, 3), *cluster.accounts(1, 2))
@@ -72,6 +74,7 @@ async def test_who_is_charged_interest_made_no_payment(tmp_path: Path) -> None:
         assert (told["paid"], told["unserved"], why) == (3, 0, ""), "no notes about interest, which are frozen"
 
 
+@pytest.mark.long
 async def test_a_payment_before_the_first_close_is_charged_with_its_own_month(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -30,6 +30,7 @@ async def paid_at_8(cluster: Running, amounts: dict[date, int]) -> tuple[bytes, 
     return expense, accrued
 
 
+@pytest.mark.long
 async def test_days_that_nobody_closed_earn_interest(tmp_path: Path) -> None:
     last = datetime.now(UTC).date()
     since = last - 5 * DAY
@@ -49,6 +50,7 @@ async def test_days_that_nobody_closed_earn_interest(tmp_path: Path) -> None:
         assert await cluster.balance(accrued) == 0
 
 
+@pytest.mark.long
 async def test_what_an_older_version_left_out_is_booked_with_the_next_day(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -71,6 +73,7 @@ async def test_what_an_older_version_left_out_is_booked_with_the_next_day(
         assert "60.00 EUR earned" in booked, "50.00 of before, and the day's own"
 
 
+@pytest.mark.long
 async def test_they_are_business_days_by_the_calendar_of_the_first_close(tmp_path: Path) -> None:
     last = datetime.now(UTC).date()
     free, holiday, open_ = last - 2 * DAY, last - 3 * DAY, last - 4 * DAY

@@ -16,6 +16,7 @@ LIMITED = AccountFlag.ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CREDITS
 OF_ALL = ("--ledger", "EUR", "--code", str(CODE))
 
 
+@pytest.mark.long
 async def test_what_a_limit_refused_is_booked_once_there_is_money(tmp_path: Path) -> None:
     first = datetime.now(UTC).date()
     later = first + timedelta(days=1)

@@ -139,6 +139,7 @@ async def payer(tmp_path: Path) -> AsyncIterator[Payer]:
         yield made
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_upgraded", [False, pytest.param(True, marks=pytest.mark.long)])
 async def test_a_payroll_that_was_stopped_is_not_begun_anew_under_any_day_or_name(
     payer: Payer, monkeypatch: pytest.MonkeyPatch, is_upgraded: bool

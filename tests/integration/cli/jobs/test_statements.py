@@ -60,6 +60,7 @@ async def statements(cluster: Running, folder: Path, form: str, *more: str) -> d
     return {name.removeprefix(f"{MONTH}_").partition(".")[0]: data for name, data in found.items()}
 
 
+@pytest.mark.long
 async def test_statements_add_up_and_are_the_same_bytes_whatever_happens_later(
     cluster: Running, tmp_path: Path
 ) -> None:

@@ -258,6 +258,7 @@ async def test_a_client_learns_of_a_new_ledger_while_it_runs(tmp_path: Path) -> 
         assert held.whole(held.posted) == Decimal("1.250")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("group", [0, 1])
 async def test_a_group_put_back_from_before_the_ledger_is_named_and_gets_it_again(tmp_path: Path, group: int) -> None:
     config = two_groups(tmp_path)

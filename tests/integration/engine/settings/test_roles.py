@@ -117,6 +117,7 @@ async def test_a_change_reaches_every_group_and_its_history_says_who(config: Clu
         assert (first, first.version) == (second, 4)
 
 
+@pytest.mark.long
 async def test_what_is_asked_for_of_roles_is_what_happens_or_an_error(config: ClusterConfig) -> None:
     folder = write_cluster(config, Path(config.groups[0].replicas[0].folder).parent).parent
 

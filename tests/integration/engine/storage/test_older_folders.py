@@ -36,6 +36,7 @@ def run_numbers(folder: Path) -> set[int]:
         return {KEY.unpack(key)[1] for key in cursor.iternext(values=False)}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("former_key", "has_stale_manifest"), [(b"id runs", False), (b"runs of ids", True)])
 def test_id_runs_of_an_earlier_format_are_rebuilt(tmp_path: Path, former_key: bytes, has_stale_manifest: bool) -> None:
     """An earlier release that installs a snapshot from this release leaves this release's manifest in the store."""

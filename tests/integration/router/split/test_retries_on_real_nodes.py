@@ -78,6 +78,7 @@ class Tries:
             self.moved += 20
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("homes", [(0, 1), pytest.param((1, 0), marks=pytest.mark.long)])
 async def test_a_retry_meets_its_first_try_whatever_was_split_or_merged_between(
     tmp_path: Path, homes: tuple[int, int]

@@ -86,6 +86,7 @@ async def test_a_client_with_one_call_at_a_time_moves_to_the_router_that_it_pick
         assert len(first_fake.batches) == calls_before
 
 
+@pytest.mark.long
 async def test_a_router_that_cannot_reach_a_group_is_avoided_and_later_used_again(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

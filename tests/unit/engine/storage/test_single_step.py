@@ -14,6 +14,7 @@ from tests.support.step_histories import opened_group, plain_answer
 from tests.support.storage_histories import TINY
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(1, 8))
 def test_both_paths_give_the_same_responses_and_journal(
     tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch

@@ -49,6 +49,7 @@ def config(tmp_path: Path) -> ClusterConfig:
     return secured(two_groups(tmp_path), tmp_path)
 
 
+@pytest.mark.long
 async def test_no_port_speaks_to_strangers_and_each_does_to_its_callers(config: ClusterConfig, tmp_path: Path) -> None:
     async with running(config, shop(config).credentials) as cluster:
         before = await cluster.journal_rows()
@@ -214,6 +215,7 @@ async def test_both_sides_say_why_there_is_no_link(
         await server.wait_closed()
 
 
+@pytest.mark.long
 async def test_who_never_agrees_on_tls_is_left(config: ClusterConfig, monkeypatch: pytest.MonkeyPatch) -> None:
     for module in ("engine.rpc.sockets", "engine.rpc.server"):
         monkeypatch.setattr(f"{module}.HANDSHAKE_S_MAX", 1.0)  # long enough for those that do

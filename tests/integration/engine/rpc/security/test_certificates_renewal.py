@@ -54,6 +54,7 @@ class Load:
         await self._client.close()
 
 
+@pytest.mark.long
 async def test_an_authority_is_exchanged_under_a_running_cluster(
     config: ClusterConfig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

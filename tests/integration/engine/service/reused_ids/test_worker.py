@@ -106,6 +106,7 @@ def amounts_in_python(address: str) -> list[int]:
     return sorted(int(one.transfer.amount) for one in (found, *found.duplicates))
 
 
+@pytest.mark.long
 async def test_an_id_posted_in_two_groups_is_found_kept_and_named_until_one_of_the_two_is_reversed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -162,6 +162,7 @@ def test_this_machines_steady_clock_is_steady() -> None:
     assert 0 <= before <= since_boot_ns()
 
 
+@pytest.mark.long
 async def test_a_log_that_is_ahead_of_its_clock_is_told_by_describe_and_metrics(tmp_path: Path) -> None:
     address = free_address()
     config = with_metrics(cluster(tmp_path), address)

@@ -89,6 +89,7 @@ def test_python_logs_to_the_new_file(path: Path, monkeypatch: pytest.MonkeyPatch
     assert path.read_text() == f"{10:059}\n"
 
 
+@pytest.mark.long
 async def test_a_process_that_starts_begins_a_new_file_where_the_old_one_is_full(tmp_path: Path) -> None:
     server, output = ForkServer(tmp_path / "fork-server.log"), tmp_path / "node.log"
     with output.open("wb") as full:

@@ -131,6 +131,7 @@ def test_a_folder_in_use_or_without_a_store_is_refused(copy: Path, tmp_path: Pat
     refused(tmp_path / "nowhere", ExitCode.DATA_MISSING, "nowhere")
 
 
+@pytest.mark.long
 def test_any_byte_flipped_in_the_file_is_found_or_does_not_matter(whole: Path, copy: Path) -> None:
     """Bytes that no page refers to any more may change; nothing that verify reads may."""
     path = copy / "store" / "data.mdb"

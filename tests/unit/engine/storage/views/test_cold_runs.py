@@ -79,6 +79,7 @@ def read_account(views: Views, account: bytes, times_ns: list[int]) -> list[Any]
     return results
 
 
+@pytest.mark.long
 def test_cold_runs_give_the_same_results_and_free_their_space(tmp_path: Path, objects: MemoryObjects) -> None:
     times_ns = [0, *range(GENESIS_NS + 1090, HOT_NS, 5000)]
     with open_history(tmp_path, objects) as (machine, views):

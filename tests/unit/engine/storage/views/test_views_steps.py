@@ -97,6 +97,7 @@ def test_transit_accounts_of_two_groups_differ_by_what_is_decided_and_not_yet_ob
             ask_and_compare(lived, group, machine)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("splits", [False, True])
 def test_at_every_past_moment_the_accounts_of_all_groups_add_up_to_zero(tmp_path: Path, splits: bool) -> None:
     with a_world(tmp_path, splits) as lived, ExitStack() as stack:
