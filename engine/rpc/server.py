@@ -323,14 +323,15 @@ def wrap_unary_handler(
                     permit.release()
         except CallFailed as error:
             fault = error.fault
-            await abort(context, fault)
-            raise
         except asyncio.CancelledError:
             fault = CALLER_CANCELLED
             raise
         finally:
             if watch is not None:
                 watch(started_s, fault, data, context)
+        # The error is sent last, so that a caller that has received it also finds it in the metrics and the log.
+        await abort(context, fault)
+        raise CallFailed(fault)
 
     return call
 

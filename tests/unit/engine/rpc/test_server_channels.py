@@ -8,7 +8,7 @@ import grpc
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
-from engine.rpc import server
+from engine.rpc import faults, server
 from engine.rpc.sockets import CHANNEL_OPTIONS, open_blocking_channel, open_channel
 from postingengine.sending import endpoints
 from tests.support.certificates import certificate
@@ -137,3 +137,20 @@ async def test_health_checks_send_calls_to_a_server_from_ready_to_leave() -> Non
     await serving.stop(0)
     statuses = health_pb2.HealthCheckResponse
     assert said == [statuses.NOT_SERVING, statuses.SERVING, statuses.NOT_SERVING, statuses.NOT_SERVING]
+
+
+async def test_a_failed_call_is_observed_before_its_caller_receives_the_error() -> None:
+    events, fault = [], faults.overloaded("too many calls")
+
+    async def fail(*_):
+        raise faults.CallFailed(fault)
+
+    class RecordingContext:
+        async def abort(self, *_):
+            events.append("sent")
+            raise grpc.aio.AbortError
+
+    serve = server.wrap_unary_handler(fail, server.CallLimiter(1), lambda _, observed, *__: events.append(observed))
+    with pytest.raises(grpc.aio.AbortError):
+        await serve(b"", RecordingContext())
+    assert events == [fault, "sent"]
