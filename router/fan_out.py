@@ -224,8 +224,8 @@ class GroupFanOut:
                 return fault
             message = f"group {client.group} did not answer within the deadline; retry when it is back"
             return _unreachable_fault(client.group, message)
-        if fault.reason == Reason.DEADLINE_PASSED and fault.group not in (None, client.group):
-            return faults.unavailable(Reason.GROUP_UNREACHABLE, fault.message)._replace(group=fault.group)
+        if fault.reason == Reason.DEADLINE_PASSED and fault.group is not None and fault.group != client.group:
+            return _unreachable_fault(fault.group, fault.message)
         if fault.reason not in (Reason.FATE_UNKNOWN, Reason.DEADLINE_PASSED):
             return fault
         descriptions = await self._replicas.describe_group(client, max(0.0, caller.deadline_s - now_s()) / 2)
