@@ -77,12 +77,12 @@ class ReplicaStatus(NamedTuple):
 
     @property
     def self_report(self) -> ReplicaDescription | None:
-        """What the replica says about itself, or None if it did not respond."""
+        """The replica's description of itself in this response, or None if it did not respond."""
         return None if self.description is None else find_replica(self.description, self.group, self.address)
 
     @property
     def last_self_report(self) -> ReplicaDescription | None:
-        """What the replica said about itself most recently, or None if it never responded."""
+        """The replica's most recent description of itself, or None if it never responded."""
         return self.last_report and find_replica(self.last_report.description, self.group, self.address)
 
 

@@ -1,4 +1,4 @@
-"""Tests that a replica applies records during an outage although its id index matches cold rows that nobody thawed."""
+"""Tests that a replica applies records while cold storage is down, even if its id index matches rows stored there."""
 
 import shutil
 from collections.abc import Iterator
@@ -128,7 +128,7 @@ def test_a_reversal_and_a_leg_pass_the_fingerprint_of_a_cold_id(follower: Follow
     assert follower.objects.reads == 0
 
 
-def test_a_cold_id_that_nobody_thawed_is_never_taken_for_new(follower: Follower) -> None:
+def test_a_cold_id_that_the_leader_did_not_thaw_is_never_taken_for_new(follower: Follower) -> None:
     follower.move_all()
     follower.begin_outage()
     with pytest.raises(ColdStorageFailed):
