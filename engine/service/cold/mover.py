@@ -36,6 +36,8 @@ LOG: Final = logging.getLogger(__name__)
 
 POLL_INTERVAL_S: Final = 0.25
 RETRY_DELAY_S_MAX: Final = 15.0
+DROP_SAVE_S_MAX: Final = 60.0
+"""Timeout for the save that deletes dropped blocks. After it, the replica reports a problem and retries."""
 THAWED_LIFETIME_S: Final = 60.0
 """How long thawed chunks stay on the replicas if no move releases them earlier."""
 SCRUB_INTERVAL_S: Final = 30.0
@@ -200,10 +202,16 @@ class HistoryMover:
         return True
 
     async def _save_drop(self, catalog: ColdCatalog, drop: BlockDrop) -> None:
-        await self._applier.run_and_save(partial(catalog.schedule_drop, drop))
-        # A snapshot replaces the catalog, whose drop is then never saved.
-        while catalog.pending_drop is not None and catalog is self._replica.machine.store.cold:
-            await asyncio.sleep(POLL_INTERVAL_S / 10)
+        """Schedule a drop and wait for its save. Raises `CallFailed` at the deadline; the drop may still happen."""
+        try:
+            async with asyncio.timeout(DROP_SAVE_S_MAX):
+                await self._applier.run_and_save(partial(catalog.schedule_drop, drop))
+                # A snapshot replaces the catalog, whose drop is then never saved.
+                while catalog.pending_drop is not None and catalog is self._replica.machine.store.cold:
+                    await asyncio.sleep(POLL_INTERVAL_S / 10)
+        except TimeoutError:
+            message = f"the store was not saved within {DROP_SAVE_S_MAX:g} s: check this replica's disk"
+            raise CallFailed(unavailable(Reason.NOT_READY, message)) from None
 
     async def _move_view_run(self) -> bool:
         """Move the oldest droppable view run, after rebuilding any run whose object is damaged.

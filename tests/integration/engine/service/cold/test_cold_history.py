@@ -1,6 +1,7 @@
 """Tests what callers see of a running cluster whose history is cold, while cold storage works and while it does not."""
 
 import asyncio
+import threading
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -28,6 +29,7 @@ from engine.service.replica import Replica
 from engine.service.upgrade import note_backup_release
 from engine.service.writing.applier import InlineApplier
 from engine.storage.cold import cold_storage
+from engine.storage.state_machine import SaveBatch
 from engine.storage.views.views import Views
 from postingengine import AsyncClient
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest, ListEntriesRequest, PostTransfersRequest
@@ -178,6 +180,31 @@ async def test_a_release_waits_for_a_request_that_was_checked_before_the_move(si
         batcher._pump_soon()
         assert (await retry)[0].replayed
         await site.until_dropped()
+
+
+async def test_a_drop_whose_save_stalls_is_reported_and_completes_later(
+    site: ColdSite, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    disk_responds, write = threading.Event(), SaveBatch.write
+
+    def stall_drop(batch: SaveBatch) -> None:
+        if batch.store.cold.saving_drop is not None:
+            disk_responds.wait()
+        write(batch)
+
+    monkeypatch.setattr(SaveBatch, "write", stall_drop)
+    monkeypatch.setattr(mover, "DROP_SAVE_S_MAX", 0.1)
+    async with running_node(with_cold(cluster(tmp_path))) as node:
+        storage = site.replicas[0].machine.store.cold_storage
+        assert storage is not None
+        try:
+            await post_old_transfer(node)
+            await until(lambda: "the store was not saved within" in str(storage.problems), "the stall is reported")
+        finally:
+            disk_responds.set()
+        await site.until_dropped()
+        await until(lambda: not storage.problems, "the alert ends")
+        assert (await node.post(OLD))[0].replayed
 
 
 async def test_broken_storage_is_reported_before_any_history_is_due(site: ColdSite, tmp_path: Path) -> None:
