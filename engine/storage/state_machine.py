@@ -128,6 +128,8 @@ class SaveBatch(NamedTuple):
             write_head(transaction, store.state, self.head)
             self.runs.write(transaction)
             self.checkpoints.write(transaction)
+            if self.blocks and not store.is_map_nearly_full:
+                store.padding.fill(transaction, self.blocks[-1])
         store.resident.enforce_limit()  # Merges read all their input through the memory map.
 
 

@@ -9,6 +9,7 @@ database        contents
 `texts`         descriptions, text references and metadata (`journal/texts.py`)
 `beside`        account names (`account_metadata.py`), descriptions and metadata (`account_texts.py`)
 `checkpoint`    chunks of accounts, open reservations and open transactions (`checkpoint.py`)
+`padding`       filler for gaps in the file that no block can use (`padding.py`)
 `state`         the journal head, the store's origin, the manifests of the id runs and the checkpoint,
                 and the catalog of cold history (`cold/catalog.py`)
 ==============  ==========================================================================================
@@ -50,6 +51,7 @@ from engine.storage.journal.journal import (
 )
 from engine.storage.journal.rows import PackedBlock
 from engine.storage.journal.texts import StoredTexts
+from engine.storage.padding import GapPadding
 from engine.storage.read_ahead import advise, find_mapped_range
 
 # Limits how much of the data file counts toward the process's resident memory.
@@ -161,6 +163,7 @@ class Store:
             self.texts = StoredTexts(self.environment, folder)
             self.account_metadata = AccountMetadataStore(self.environment, folder)
             self.runs = IdRunStore(self.environment, self.state, folder)
+            self.padding = GapPadding(self.environment)
 
     def head(self) -> JournalHead:
         """Return the end of the journal on disk: its last log index, next position and last block's hash."""
@@ -203,6 +206,7 @@ class Store:
         self.cold.save(transaction)
         if self.cold.saving_drop is not None:
             self.journal.delete_before(transaction, self.cold.saving_drop.first_stored_key)
+            self.padding.delete_before(transaction, self.cold.saving_drop.first_stored_key)
 
     def note_applied_rows(self, rows: Words) -> None:
         """Update the accounts' texts in memory for newly applied journal rows, shape (n, 16)."""
