@@ -63,6 +63,9 @@ The format version also selects the rules, so that a record has the same outcome
 15. Used only for records that adjust a reservation. The rules need not test the version, because earlier leaders refuse
     that kind of transfer (`engine.core.kernel.adjustments`).
 16. Used only for COLD records, which change no rule (`engine.storage.cold.records`).
+17. Used only for STEPS records with a step of a chain. An ABORT or RELEASE that names an attempt withdraws it, and
+    lets the chain run again. A plan that may be out of date is reported as in doubt instead of being refused
+    (`engine.core.cross_group.withdrawal`).
 """
 
 import struct
@@ -92,8 +95,9 @@ RULES_13: Final = 13
 RULES_14: Final = 14
 RULES_15: Final = 15
 RULES_16: Final = 16
+RULES_17: Final = 17
 """The RULES constants are the format versions that changed the rules. The module docstring lists the changes."""
-READABLE_VERSIONS: Final = range(1, RULES_16 + 1)
+READABLE_VERSIONS: Final = range(1, RULES_17 + 1)
 """The log record format versions that this engine can read."""
 
 HEADER: Final = struct.Struct("<QHHIQIIIIQ16s")

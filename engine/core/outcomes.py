@@ -92,7 +92,9 @@ class Outcome(IntEnum):
     CHAIN_FAILED = 130
     """Another leg of the chain was refused, and that leg's outcome gives the reason."""
     CHAIN_ABORTED = 131
-    """A group could not prepare the cross-group transaction in time, or the transaction deadlocked with another."""
+    """A group could not prepare the cross-group transaction in time, or a single transfer deadlocked."""
+    WITHDRAWN = 132
+    """An attempt of a chain was withdrawn, and the chain can run again. This outcome appears only in journals."""
 
     ACCOUNT_UNKNOWN = 150
     ACCOUNT_VERSION_DIFFERS = 151

@@ -71,14 +71,16 @@ VARIABLE_LEGS_FORMAT_LEVEL: Final = 5
 METADATA_FORMAT_LEVEL: Final = 5
 ADJUSTMENTS_FORMAT_LEVEL: Final = 5
 COLD_HISTORY_FORMAT_LEVEL: Final = 6
-FORMAT_LEVEL: Final = COLD_HISTORY_FORMAT_LEVEL
+WITHDRAWALS_FORMAT_LEVEL: Final = 7
+FORMAT_LEVEL: Final = WITHDRAWALS_FORMAT_LEVEL
 """Version number that tells peer replicas which kinds of log records this release can apply.
 
 Raise it when a release logs records that would stop earlier releases. Level 1 added LIMIT_EXEMPT transfers and the time
 zones of velocity limits. Level 2 added runs and settlements (`engine.core.runs`). Level 3 added resolved plans
 (`engine.core.cross_group.resolved_plan`). Level 4 added id claims (`engine.core.id_claims`) and account marks
 (`engine.core.split.marks`). Level 5 added balancing legs in chains (`engine.core.variable_legs`), adjustments and
-metadata (`engine.core.texts`). Level 6 added cold history (`engine.storage.cold`).
+metadata (`engine.core.texts`). Level 6 added cold history (`engine.storage.cold`). Level 7 added withdrawals of chains
+(`engine.core.cross_group.withdrawal`).
 """
 
 

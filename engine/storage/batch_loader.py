@@ -4,6 +4,8 @@ The result is exact, because every match on an id's hash is compared with the fu
 rows that are applied but not yet saved, because the journal caches those in memory.
 """
 
+from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 import numpy as np
@@ -17,7 +19,7 @@ from engine.core.batch_io import (
     build_empty_preload,
     build_local_fields,
 )
-from engine.core.cross_group.states import State
+from engine.core.cross_group.states import State, Step
 from engine.core.cross_group.step_record import StepRecord, step_words
 from engine.core.kernel.arrays import WorkArrays
 from engine.core.kernel.open_transactions import mark_verifiable_rows
@@ -40,7 +42,7 @@ from engine.core.records import (
 )
 from engine.storage.cold.id_matches import narrow_to_first_rows
 from engine.storage.cross_group.locked_originals import LockedOriginals
-from engine.storage.cross_group.transaction_states import TransactionStateReader, match_rows_to_ids
+from engine.storage.cross_group.transaction_states import TransactionStateReader, find_step_of_row, match_rows_to_ids
 from engine.storage.ids.index import NO_MATCHES, BatchLookup, DependentTotals, IdempotencyIndex, IndexMatches
 from engine.storage.journal.journal import Journal
 from engine.storage.journal.rows import StoredRows
@@ -49,6 +51,7 @@ from engine.storage.journal.step_rows import FIRST_STEPS, LATER_STEPS, StepRows
 _RESERVE_META: Final = (np.uint64(Kind.RESERVE) << KIND_SHIFT) | (np.uint64(Outcome.POSTED) << OUTCOME_SHIFT)
 """The final 64-bit word of a posted reservation's journal row, with its kind and outcome but no code or flags."""
 _REGISTERED_STEPS: Final = FIRST_STEPS | LATER_STEPS
+_WITHDRAWN: Final = np.uint8(State.WITHDRAWN)
 _POSITION_WORD: Final = 15
 """Index of the 64-bit word in an account's table row that holds the journal position of the account's creation."""
 
@@ -74,11 +77,13 @@ class BatchLoader:
         """
         return self.load_from_lookup(batch, self.ids.find(batch, skipped_rows))
 
-    def load_from_lookup(self, batch: Words, lookup: BatchLookup) -> PreloadedRows:
-        """Return the journal rows that a batch of transfers, shape (n, 16), refers to, given its id index lookup."""
-        return self._load_matches(
-            batch, lookup, self._book.find_local_reservations(batch[:, 8:10]) if lookup.dependent_count else _NO_INDEXES
-        )
+    def load_from_lookup(self, batch: Words, lookup: BatchLookup, steps: StepRecord | None = None) -> PreloadedRows:
+        """Return the journal rows that a batch of transfers, shape (n, 16), refers to, given its id index lookup.
+
+        `steps` is required if the batch holds steps of chains, because withdrawals affect each step differently.
+        """
+        reservations = self._book.find_local_reservations(batch[:, 8:10]) if lookup.dependent_count else _NO_INDEXES
+        return self._load_matches(batch, lookup, reservations, steps)
 
     def load_for_events(self, batch: Words, lookup: BatchLookup) -> PreloadedRows:
         """Return the journal rows that a log record of client requests (EVENTS) refers to, given its id index lookup.
@@ -129,7 +134,9 @@ class BatchLoader:
         work.preloaded_sides[:] = work.preloaded_coordinator[:] = self._book.group
         return True
 
-    def _load_matches(self, batch: Words, lookup: BatchLookup, reservations: npt.NDArray[np.int64]) -> PreloadedRows:
+    def _load_matches(
+        self, batch: Words, lookup: BatchLookup, reservations: npt.NDArray[np.int64], steps: StepRecord | None = None
+    ) -> PreloadedRows:
         creates, created_positions = (
             self._find_existing_accounts(batch) if lookup.create_count else (_NO_INDEXES, _NO_POSITIONS)
         )
@@ -163,6 +170,18 @@ class BatchLoader:
             self._journal.verify_blocks_at(
                 positions[np.concatenate((own_index[own_unmatched], original_index[original_unmatched]))]
             )
+        fields = self._read_cross_group_fields(stored_rows.rows, positions, id_row, original_row)
+        if (is_withdrawn := fields[0] == _WITHDRAWN).any():
+            owners = np.stack(
+                (
+                    _replace_withdrawn(id_row, is_withdrawn, positions, partial(self._find_id_holder, batch, steps)),
+                    _replace_withdrawn(original_row, is_withdrawn, positions, partial(self._find_original, batch)),
+                )
+            )
+            positions = np.union1d(positions, owners[owners >= 0].astype(np.uint64))
+            id_row, original_row = np.where(owners < 0, -1, positions.astype(np.int64).searchsorted(owners))
+            stored_rows = self.stored_rows_at(positions)
+            fields = self._read_cross_group_fields(stored_rows.rows, positions, id_row, original_row)
         # The extra last element absorbs the index -1, which means no row.
         is_original = np.zeros(len(stored_rows.rows) + 1, np.bool_)
         is_original[original_row] = True
@@ -178,9 +197,28 @@ class BatchLoader:
             stored_rows.is_last_leg,
             totals.ended,
             totals.reversed,
-            *self._read_cross_group_fields(stored_rows.rows, positions, id_row, original_row),
+            *fields,
             self._read_reservation_times(stored_rows.rows, is_original[:-1]) if self._book.velocity_row_count else None,
         )
+
+    def _find_original(self, batch: Words, row: int) -> int:
+        """Return the position of a row's original transfer, of which an attempt was withdrawn, or -1."""
+        return self.transaction_states.find_owner(batch[row, FOLLOWED : FOLLOWED + 2]).position
+
+    def _find_id_holder(self, batch: Words, steps: StepRecord | None, row: int) -> int:
+        """Return the position of the stored row that keeps a row from using its id after a withdrawal, or -1.
+
+        That is the id's owner, a withdrawn prepare of another chain, or a fence that covers the row's step. The kernel
+        needs no rules for the last two, because it never uses an id that is taken.
+        """
+        states = self.transaction_states
+        owner, step = states.find_owner(batch[row, 0:2]), None if steps is None else find_step_of_row(steps, row)
+        if owner.binding_position >= 0 and (step is None or not states.is_same_chain(owner.binding_position, step)):
+            return owner.binding_position
+        if owner.fence_position >= 0 and step is not None and step["first_row"] == row and _is_fenceable(step):
+            fence_ns = states.read_fence_ns(owner.fence_position, batch[row, 0:2].tobytes())
+            return owner.fence_position if int(step["attempt"]) <= fence_ns else -1
+        return owner.position
 
     def _mark_locked_originals(
         self, batch: Words, original_row: npt.NDArray[np.int64], rows: Words, end_codes: npt.NDArray[np.uint8]
@@ -243,7 +281,7 @@ class BatchLoader:
                 self._book.tables, as_kernel_array(step_words(steps.steps), np.uint64), steps.rows, skipped_rows
             )
         if not steps.compact or not kinds <= _REGISTERED_STEPS:
-            return self.load(steps.rows, skipped_rows), None
+            return self.load_from_lookup(steps.rows, self.ids.find(steps.rows, skipped_rows), steps), None
         lookup = self.ids.find_and_register(steps.rows, skipped_rows)
         return self.load_from_lookup(steps.rows, lookup), lookup
 
@@ -410,6 +448,24 @@ def _unique_with_indexes(
         return positions, None, np.arange(len(positions))
     sorted_positions, first_indexes, index = np.unique(positions, return_index=True, return_inverse=True)
     return sorted_positions, first_indexes.astype(np.int64, copy=False), index.astype(np.int64, copy=False)
+
+
+def _is_fenceable(step: np.void) -> bool:
+    """Return whether a step, of dtype `STEP`, is a chain's DECIDE or fence, which an earlier fence can cover."""
+    return bool(step["legs"] > 1 and (step["step"] == Step.DECIDE or (step["step"] == Step.ABORT and step["attempt"])))
+
+
+def _replace_withdrawn(
+    row_indexes: npt.NDArray[np.int64],
+    is_withdrawn: npt.NDArray[np.bool_],
+    positions: npt.NDArray[np.uint64],
+    find_position: Callable[[int], int],
+) -> npt.NDArray[np.int64]:
+    """Turn each batch row's index into `positions`, or -1, into a position. Look it up if that row was withdrawn."""
+    found_positions: npt.NDArray[np.int64] = np.append(positions.astype(np.int64), -1)[row_indexes]
+    for row in np.flatnonzero((row_indexes >= 0) & is_withdrawn[row_indexes]).tolist():
+        found_positions[row] = find_position(row)
+    return found_positions
 
 
 def _unique_positions(positions: npt.NDArray[np.uint64]) -> tuple[npt.NDArray[np.uint64], npt.NDArray[np.int64]]:

@@ -223,6 +223,7 @@ class EventReader:
                 coordinators = np.repeat(record.steps["decider"], record.steps["rows"])
                 is_step_published = is_decision[len(is_decision) - len(coordinators) :]
                 is_step_published &= coordinators == self._group
+                is_step_published &= extract_outcomes(record.rows[:, LAST_WORD]) != Outcome.WITHDRAWN
                 if has_resolved_legs(record.amounts):
                     is_posted = extract_outcomes(record.rows[record.amounts["row"], LAST_WORD]) == Outcome.POSTED
                     posted = record.amounts[is_posted & (record.amounts["original_coordinator"] != 0)]

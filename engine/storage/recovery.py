@@ -21,7 +21,7 @@ from engine.storage.cold.cold_storage import ColdStorage, ColdStorageFailed
 from engine.storage.cold.id_matches import mask_stored_ids
 from engine.storage.environment import build_damaged_error, check_pages, translate_storage_errors, write_transaction
 from engine.storage.folder import DataFolder
-from engine.storage.ids.index import IdempotencyIndex, IdIndexLimits, IndexMatches
+from engine.storage.ids.index import IdempotencyIndex, IdIndexLimits, IdSearch, IndexMatches
 from engine.storage.journal.block import Block, BlockDamaged, check_block, decode_block
 from engine.storage.journal.journal import Journal, JournalHead, StoreOrigin, write_head
 from engine.storage.journal.rows import RECENT_ROWS, RecentBlocks
@@ -167,13 +167,15 @@ def _recover(store: Store, group: int, limits: StoreLimits) -> tuple[StoredState
     )
 
 
-def _mask_stored_if_readable(journal: Journal, ids: Words, matches: IndexMatches) -> npt.NDArray[np.bool_]:
+def _mask_stored_if_readable(
+    journal: Journal, ids: Words, matches: IndexMatches, find_ids: IdSearch
+) -> npt.NDArray[np.bool_]:
     """Return which ids are certainly stored, for the id index. If cold storage fails, no id is certain.
 
     The index reads rows only to avoid a second entry for a reused id. That saving must not prevent a start.
     """
     try:
-        return mask_stored_ids(journal, ids, matches)
+        return mask_stored_ids(journal, ids, matches, find_ids)
     except ColdStorageFailed:
         return np.zeros(len(ids), np.bool_)
 

@@ -47,8 +47,8 @@ unknown" and never as "not posted".
 
 The router gives each transaction an *abort deadline*, which is the request's deadline but at least 30 s away. After
 that deadline, a recovery worker aborts a transaction of three or more groups if a participant has still not prepared.
-With any number of groups, the worker aborts the victim of a deadlock. It also aborts a transaction for which a split
-account's bucket stays underfunded past the abort deadline.
+With any number of groups, the worker aborts a transaction for which a split account's bucket stays underfunded past the
+abort deadline. It also ends the victim of a deadlock: it aborts a single transfer, and withdraws a chain.
 
 **Example.** Alice has 100 in group 0 and pays 30 to Bob in group 1. RESERVE leaves her with a balance of 100, of which
 70 is available. DECIDE credits 30 to Bob against group 1's transit account, and the caller receives POSTED. COMMIT then

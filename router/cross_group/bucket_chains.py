@@ -16,7 +16,6 @@ from engine.core.cross_group.states import State, TransactionState
 from engine.core.outcomes import Outcome
 from engine.core.record_objects import unpack
 from engine.core.split.pools import AccountSide
-from engine.rpc.faults import CallFailed, stale_placement
 from router.cross_group.general_driver import BucketUnderfunded, GeneralDriver, TransactionPlanner
 from router.cross_group.network import SplitAccountServices
 
@@ -28,9 +27,11 @@ _REFUSALS: Final = {AccountSide.DEBIT: Outcome.INSUFFICIENT_FUNDS, AccountSide.C
 async def drive_on_buckets(
     driver: GeneralDriver, planner: TransactionPlanner, splits: SplitAccountServices, deadline_s: float
 ) -> TransactionState:
-    """Drive any transaction to its decision. Raises `CallFailed` or `OriginalElsewhere`."""
+    """Drive any transaction to its decision. Raises the same exceptions as `drive_to_decision`."""
     if not driver.states and planner.may_resolve and planner.mismatched_leg is None:
         await _add_move_legs(driver, planner, splits, deadline_s)
+    if driver.own.digest == planner.doubted_digest:
+        driver.context = driver.context._replace(confirmed_digest=driver.own.digest)
     for _ in range(RECALLS_MAX):
         try:
             return await driver.drive_to_decision(deadline_s)
@@ -83,12 +84,12 @@ async def _refuse_if_underfunded(
         for effect in list_effects(chain, account, limits_credits=side is AccountSide.CREDIT):
             available += effect.amount
             refusals += [(effect.leg, _REFUSALS[side])] if effect.is_checked and available < 0 else []
-    if refusals and not driver.states:
+    if refusals:
         # A remainder only shrinks, so equal amounts were also true during the readings.
         current = await planner.resolve(splits.read_remaining, deadline_s)
         if not isinstance(current, PlannedTransaction) or _list_amounts(current) != _list_amounts(chain):
-            raise CallFailed(stale_placement("the remainder of an original transfer changed; retry with the same ids"))
-    if refusals:
+            driver.context = driver.context._replace(must_withdraw=True)
+            return
         leg, reason = min(refusals)
         await driver.refuse(transaction, reason, leg, deadline_s)
 

@@ -53,6 +53,7 @@ from router.cross_group.general_driver import (
     VARIABLE_LEGS_UNSUPPORTED,
     GeneralDriver,
     OriginalElsewhere,
+    PlanWithdrawn,
     StepReply,
     TransactionPlanner,
     plan_fault_to_error,
@@ -81,7 +82,7 @@ A transfer that is alone in its pair can then take the single-transfer path, whi
 PLAN_ATTEMPTS_MAX: Final = 8
 """The maximum number of attempts to assign a transaction's legs to groups.
 
-Another attempt is needed if a group reveals that a transfer being committed, released or reversed ran elsewhere.
+Another attempt is needed if an original transfer ran elsewhere, or if a concurrent request has changed its remainder.
 """
 NS_PER_S: Final = 1_000_000_000
 CONFLICT_POLL_S_MIN: Final = 0.005
@@ -590,6 +591,9 @@ class BatchDispatcher:
                 decision = await drive_on_buckets(driver, planner, splits, self._deadline_s)
             except OriginalElsewhere as elsewhere:
                 planner.record_originals(elsewhere.transaction)
+                continue
+            except PlanWithdrawn:
+                planner.doubted_digest = driver.own.digest
                 continue
             except CallFailed as error:
                 raise driver.mark_in_doubt(error) from error

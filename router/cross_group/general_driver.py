@@ -11,7 +11,13 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from engine.core.cross_group.bounded_legs import list_variable_legs
-from engine.core.cross_group.driver import first_refusal, next_steps, reportable_decision
+from engine.core.cross_group.driver import (
+    ROUTER_CONTEXT,
+    build_reserve_step,
+    first_refusal,
+    next_steps,
+    reportable_decision,
+)
 from engine.core.cross_group.move_legs import read_caller_rows
 from engine.core.cross_group.plan import (
     NO_ORIGINALS,
@@ -35,7 +41,8 @@ from engine.core.cross_group.prepare_order import is_ordered
 from engine.core.cross_group.resolved_plan import plan_resolved, relies_on_returned_amount
 from engine.core.cross_group.states import REFUSED_STATES, State, Step, StepCommand, TransactionState
 from engine.core.cross_group.step_record import build_steps, step_time_ns
-from engine.core.cross_group.step_responses import IN_DOUBT, ON_RECORD, OTHER_TRANSACTION, SHORT, read_state
+from engine.core.cross_group.step_responses import ON_RECORD, OTHER_TRANSACTION, SHORT, doubts_plan, read_state
+from engine.core.cross_group.withdrawal import record_response
 from engine.core.outcomes import Outcome
 from engine.core.record_objects import unpack
 from engine.core.records import AMOUNT_ALL, RECORD_BYTES, Kind
@@ -83,6 +90,12 @@ _OUTDATED_GROUP_REASONS: Final = frozenset(
     )
 )
 """The reasons with which a group rejects a resolved plan or a variable leg until all of its replicas are upgraded."""
+WITHDRAWN_PAUSE_S: Final = 0.2
+"""How long the victim of a deadlock lets the other transactions go first. Recovery workers retry twice in that time."""
+
+
+class PlanWithdrawn(Exception):
+    """Raised if a chain must be planned again, because a group has doubted its amounts. No group has it prepared."""
 
 
 class OriginalElsewhere(Exception):
@@ -150,6 +163,7 @@ class GeneralDriver:
         self.read_remaining: ReadRemainingAmounts | None = None
         """Reads how much of an original transfer can still be reversed. See `_refuse_for_credit_limit`."""
         self.read_headroom: ReadHeadroom | None = None
+        self.context, self._fences = ROUTER_CONTEXT, dict[int, TransactionState]()
         self._asked_groups = set[int]()
         """The groups to which this driver has sent a RESERVE step."""
         self._transactions_by_digest = {own.digest: own}
@@ -163,11 +177,13 @@ class GeneralDriver:
     async def drive_to_decision(self, deadline_s: float) -> TransactionState:
         """Send two-phase commit steps until the coordinator's decision may be reported to the caller, and return it.
 
-        `deadline_s` is on the event loop's clock. Raises `CallFailed` or `OriginalElsewhere`.
+        `deadline_s` is on the event loop's clock. Raises `CallFailed`, `OriginalElsewhere` or `PlanWithdrawn`.
         """
         loop = asyncio.get_running_loop()
         since_s = loop.time()
         while (decision := reportable_decision(self.own, self.states)) is None:
+            if self.context.must_withdraw and not self._choose_commands():
+                raise PlanWithdrawn
             sent_s = loop.time()
             if await self._run_round(deadline_s):
                 since_s = loop.time()
@@ -242,7 +258,7 @@ class GeneralDriver:
         If a chain's groups prepare one after the other and one of them refuses, the later groups are still asked once.
         They may refuse an earlier leg, and a single group would report that refusal.
         """
-        commands = next_steps(self.own, self.states)
+        commands = next_steps(self.own, self._fences | self.states, self.context)
         is_refused = any(logged.state is State.REFUSED for logged in self.states.values())
         if not is_refused or len(commands) != 1 or commands[0].step is not Step.ABORT:
             return commands
@@ -250,7 +266,7 @@ class GeneralDriver:
         if transaction.coordinator in self.states or not is_ordered(transaction):
             return commands
         groups = sorted(set(transaction.participants) - self.states.keys() - self._asked_groups)
-        return [StepCommand(Step.RESERVE, group, transaction) for group in groups] or commands
+        return [build_reserve_step(transaction, group, self.context) for group in groups] or commands
 
     async def refuse_unused_ids(self, deadline_s: float) -> StepReply:
         """Record the transaction's unused ids as refused in all of its groups, and return the coordinator's response.
@@ -280,8 +296,8 @@ class GeneralDriver:
             pass
 
     async def _run_round(self, deadline_s: float) -> bool:
-        """Send the next two-phase commit steps concurrently, and return whether any group reported a new state."""
-        commands, states_before = self._choose_commands(), dict(self.states)
+        """Send the next two-phase commit steps concurrently, and return whether the responses brought any news."""
+        commands, known_before = self._choose_commands(), (self._fences | self.states, self.context)
         self._asked_groups.update(command.group for command in commands if command.step is Step.RESERVE)
         replies = await asyncio.gather(
             *(self._send(command, deadline_s) for command in commands), return_exceptions=True
@@ -295,12 +311,16 @@ class GeneralDriver:
                 isinstance(error, CallFailed) and error.fault.logged is Logged.UNKNOWN for error in errors
             )
             raise self._choose_error(errors)
-        return self.states != states_before
+        if not self.context.must_withdraw and any(
+            command.step is Step.RELEASE and command.attempt_ns for command in commands
+        ):
+            await asyncio.sleep(min(WITHDRAWN_PAUSE_S, (deadline_s - asyncio.get_running_loop().time()) / 2))
+        return (self._fences | self.states, self.context) != known_before
 
     @property
     def may_be_on_record(self) -> bool:
         """Whether any group has logged, or may have logged, a two-phase commit step of this transaction."""
-        return self._is_on_record or self._has_lost_response
+        return self._is_on_record or self._has_lost_response or bool(self._fences)
 
     @property
     def _is_on_record(self) -> bool:
@@ -353,8 +373,8 @@ class GeneralDriver:
             raise BucketUnderfunded(command.transaction, has_leg=bool(response["reason"]))
         if response["reason"] == Outcome.ACCOUNT_IS_SPLIT:
             raise CallFailed(stale_placement("an account of this transfer was split; retry with the same id"))
-        if response["flags"] & IN_DOUBT and response["reason"] == Outcome.CHAIN_ABORTED:
-            raise CallFailed(stale_placement("the remainder of an original transfer changed; retry with the same ids"))
+        if doubts_plan(response):
+            self.context = self.context._replace(must_withdraw=True)
         if response["flags"] & OTHER_TRANSACTION:
             other_transaction = decode_transaction(responses.transactions)
             if contains_original(other_transaction, self.own):
@@ -393,11 +413,14 @@ class GeneralDriver:
         return StepCommand(Step.ABORT, transaction.coordinator, transaction, reason=Outcome.CREDIT_LIMIT_EXCEEDED)
 
     def _record_reply(self, group: int, reply: StepReply) -> None:
-        if (logged := reply.logged) is not None:
+        if (logged := reply.logged) is not None and logged.state is State.WITHDRAWN:
+            self._fences[group], logged = logged, None
+        if logged is not None:
             self.replayed = reply.on_record if self.replayed is None else self.replayed
             # Keep one object per distinct transaction, because transactions compare by identity.
             transaction = self._transactions_by_digest.setdefault(logged.transaction.digest, logged.transaction)
-            self.states[group] = logged._replace(transaction=transaction)
+            logged = logged._replace(transaction=transaction)
+        record_response(self.states, group, logged)
         if reply.log_index:
             self.log_indexes[group] = max(reply.log_index, self.log_indexes.get(group, 0))
 
@@ -414,7 +437,7 @@ class GeneralDriver:
 
 QueryGroup = Callable[[int, PlannedTransaction], Awaitable[StepReply]]
 """`query_group` with its first three arguments bound."""
-_STATES_WITHOUT_ORIGINAL: Final = REFUSED_STATES | {State.RELEASED}
+_STATES_WITHOUT_ORIGINAL: Final = REFUSED_STATES | {State.RELEASED, State.WITHDRAWN}
 _RESOLVABLE_FAULTS: Final = (PlanFault.CHAIN_OF_SEVERAL_DECIDERS, PlanFault.BALANCING_IN_CHAIN)
 
 
@@ -443,6 +466,8 @@ class TransactionPlanner:
         """How much was left of each original transfer at the latest `read_remaining_amounts`, by id."""
         self.may_resolve = True
         """Whether the chain may get a resolved plan. It is cleared after a group has rejected one."""
+        self.doubted_digest = b""
+        """The digest of the plan that was withdrawn last. If the next plan is the same, its amounts were current."""
 
     @property
     def leg_count(self) -> int:
@@ -590,7 +615,7 @@ class TransactionPlanner:
         for group in sorted(groups):
             plan = TransactionPlan((LegGroups(group, group),) * self.leg_count, group)
             logged = (await query(group, build_transaction(self.rows, plan))).logged
-            if logged is not None and read_caller_rows(logged.transaction) == self.rows:
+            if logged and logged.state is not State.WITHDRAWN and read_caller_rows(logged.transaction) == self.rows:
                 return group, logged
         return None
 

@@ -66,13 +66,13 @@ def test_of_chains_that_wait_for_each_others_money_one_ends(text, chains, weathe
     lines = read_lines(text.strip())
     answers = play(lines, places(lines)[-1])
     told = [answer.removesuffix(LATE) for answer in answers[-2 * chains : -chains]]
-    assert "CHAIN_ABORTED, CHAIN_FAILED" in told
-    assert "POSTED, POSTED" in told
+    assert told.count("POSTED, POSTED") == 1
+    assert sum("INSUFFICIENT_FUNDS" in one for one in told) == chains - 1
     assert not any("no answer" in one for one in told)
     assert not any("reserved" in one or "no answer" in one for one in answers[-chains:])
 
 
-def test_a_chain_is_aborted_rather_than_a_single_transfer() -> None:
+def test_a_chain_makes_way_for_a_single_transfer_and_then_gets_its_real_refusal() -> None:
     history = """
     account pool limit=credits
     account ann
@@ -88,7 +88,26 @@ def test_a_chain_is_aborted_rather_than_a_single_transfer() -> None:
         return list(await asyncio.gather(*map(running.send_with_retries, requests, (ROUTER, OTHER_ROUTER))))
 
     responses = run_scenario({"pool": 0, "ann": 0, "bob": 1, "fund": 1}, history, scenario)
-    assert responses == ["POSTED", "CHAIN_ABORTED, CHAIN_FAILED"]
+    assert responses == ["POSTED", "CREDIT_LIMIT_EXCEEDED, CHAIN_FAILED"]
+
+
+def test_a_payment_and_a_reversal_that_each_hold_what_the_other_needs_end_with_one_aborted() -> None:
+    """Single transfers are not withdrawn, so this difference from one group remains (docs/concepts/groups.md)."""
+    history = """
+    account ann limit=debits
+    account pool limit=credits
+    post pool ann 5 id=original
+    """
+
+    async def scenario(running: SplitCluster) -> tuple[list[str], str]:
+        for name in ("payment", "reversal"):
+            running.before(lambda call, name=name: call.has_step(Step.DECIDE, name), lambda: asyncio.sleep(0.5))
+        requests = "post ann pool 5 id=payment", "reverse pool ann 5 id=reversal of=original"
+        responses = await asyncio.gather(*map(running.send_with_retries, requests, (ROUTER, OTHER_ROUTER)))
+        return sorted(responses), await running.send("read ann")
+
+    responses, balances = run_scenario({"ann": 0, "pool": 1}, history, scenario)
+    assert (responses, balances) == (["CHAIN_ABORTED", "POSTED"], "posted 5/5, available 0")
 
 
 BESIDE = """

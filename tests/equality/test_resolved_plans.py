@@ -87,7 +87,7 @@ def test_a_partial_commit_does_not_abort_a_chain_that_ends_its_reservation(step:
     assert (response, rival_response) == ("POSTED, POSTED", "RESERVATION_ALREADY_COMMITTED" if has_locked else "POSTED")
 
 
-def test_a_partial_commit_that_overtakes_a_chain_of_several_coordinators_aborts_it() -> None:
+def test_a_partial_commit_that_overtakes_a_chain_of_several_coordinators_makes_it_plan_again() -> None:
     async def scenario(cluster: SplitCluster) -> list[str]:
         cluster.before(
             lambda call: call.has_step(Step.RESERVE, "c1"),
@@ -96,7 +96,7 @@ def test_a_partial_commit_that_overtakes_a_chain_of_several_coordinators_aborts_
         return [await cluster.send(CAPTURE), await cluster.send("read near")]
 
     responses = run_scenario(HOMES, HISTORY, scenario)
-    assert responses == ["CHAIN_ABORTED, CHAIN_FAILED", "posted 0/2, reserved 0/7, available 2"]
+    assert responses == ["POSTED, POSTED", "posted 0/9, available 9"]
 
 
 def test_the_coordinators_of_the_originals_need_not_own_any_account_of_the_chain() -> None:
@@ -190,5 +190,5 @@ def test_a_deadlock_on_locks_is_broken_although_their_groups_own_none_of_the_acc
         return sorted(responses), cluster.simulated.loop.time() - start_s
 
     responses, virtual_duration_s = run_scenario(HOMES | {"fourth": 3}, history, scenario)
-    assert responses == ["CHAIN_ABORTED, CHAIN_FAILED, CHAIN_FAILED", "POSTED, POSTED, POSTED"]
+    assert responses == ["POSTED, POSTED, POSTED"] * 2
     assert virtual_duration_s < ABORT_DELAY_S_MIN

@@ -11,7 +11,15 @@ from unittest import mock
 
 import numpy as np
 
-from engine.core.log_record import FORMAT_VERSION, RULES_6, RULES_9, RecordKind, encode_log_record, encode_single_step
+from engine.core.log_record import (
+    FORMAT_VERSION,
+    RULES_6,
+    RULES_9,
+    RULES_15,
+    RecordKind,
+    encode_log_record,
+    encode_single_step,
+)
 from engine.core.records import LAST_WORD, Kind, Words, as_words, extract_kinds
 from engine.core.split.marks import AccountMark, build_mark
 from engine.service.recall.needs import Need
@@ -60,6 +68,8 @@ async def _claim_nothing(_: object, transfers: Words, *__: object, **___: object
     return np.arange(len(transfers)), BatchResults(len(transfers))
 
 
+_NO_WITHDRAWALS: Final = {f"{_STEP_QUEUE}.RULES_17": RULES_15}
+
 PLANTED_FAULTS: Final[Mapping[str, Mapping[str, object]]] = {
     "full-reversal-sees-one-bucket": _log_steps_without_bucket_rules(for_reversals=True),
     "outdated-route-is-refused": _log_steps_without_bucket_rules(for_reversals=False),
@@ -71,7 +81,13 @@ PLANTED_FAULTS: Final[Mapping[str, Mapping[str, object]]] = {
         "engine.core.cross_group.prepare_order.is_ordered": lambda _: False,
         "router.cross_group.coordinator_choice._rank_coordinators": lambda chain: [chain.coordinator],
     },
-    "deadlock-hides-refusal": {"engine.service.recovery.refusal_proofs.RefusalProver.request_proof": lambda *_: None},
+    "deadlock-hides-refusal": {
+        "engine.service.recovery.refusal_proofs.RefusalProver.request_proof": lambda *_: None,
+        **_NO_WITHDRAWALS,
+    },
+    "deadlock-aborts-chain": _NO_WITHDRAWALS,
+    "changed-remainder-aborts-chain": _NO_WITHDRAWALS,
+    "outdated-amount-is-refused": {"engine.core.cross_group.driver.may_refuse_wrongly": lambda *_: False},
     "retry-ignores-recorded-plan": {"engine.core.cross_group.driver._plans_to_drive": lambda own, _: [own]},
     "closing-sees-one-bucket": {"engine.service.recall.rounds.Rounds._guard_closing": _hide_other_buckets},
     "ids-are-not-claimed": {"router.id_claims.IdClaimer.claim": _claim_nothing},

@@ -12,12 +12,13 @@ EXAMPLES = Path(__file__).parent / "examples"
 REGRESSIONS = Path(__file__).parent / "regressions"
 
 
-def test_the_examples_and_the_entries_have_the_same_names() -> None:
-    assert {path.stem for path in EXAMPLES.iterdir()} == {known.name for known in KNOWN_DIFFERENCES}
+def test_every_known_difference_still_occurs_in_its_example() -> None:
+    assert {path.stem for path in EXAMPLES.glob("*.txt")} == {known.name for known in KNOWN_DIFFERENCES}
+    for known in KNOWN_DIFFERENCES:
+        require_occurrence(known)
 
 
-@pytest.mark.parametrize("known", KNOWN_DIFFERENCES, ids=lambda known: known.name)
-def test_a_known_difference_still_occurs_in_its_example(known: KnownDifference) -> None:
+def require_occurrence(known: KnownDifference) -> None:
     for verdict in sweep(parse_script((EXAMPLES / f"{known.name}.txt").read_text()), seed=1):
         assert verdict.violation is None, verdict.history.format()
         if known in verdict.known:

@@ -2,9 +2,10 @@
 
 from collections.abc import Mapping
 
-from engine.core.cross_group.driver import DriverContext, next_steps, reportable_decision
+from engine.core.cross_group.driver import DriverContext, build_reserve_step, next_steps, reportable_decision
 from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.cross_group.states import REFUSED_STATES, State, Step, StepCommand, TransactionState, took_effect
+from engine.core.cross_group.withdrawal import omit_fences
 from engine.core.outcomes import Outcome, is_conflict
 from tests.model.rules import RULES, Rules
 
@@ -21,6 +22,11 @@ def orders(rules: Rules, own: PlannedTransaction, states: States, facts: DriverC
     )
     seen = states if rules.plans_compared else {at: _taken_for(own, logged) for at, logged in states.items()}
     sent = [order for order in _list_steps(own, seen, facts) if _sends(rules, order)]
+    if not rules.released_chains_aborted and any(logged.state is State.RELEASED for logged in states.values()):
+        sent = [order for order in sent if order.step is not Step.ABORT]
+    if not rules.earliest_prepare_named:
+        latest_ns = max((logged.timestamp_ns for logged in omit_fences(states).values()), default=0)
+        sent = [order._replace(attempt_ns=latest_ns) if order.step is Step.DECIDE else order for order in sent]
     for chain in {own, *(logged.transaction for logged in states.values())}:
         sent += _faulty(rules, chain, states, facts)
     return tuple(sent)
@@ -35,7 +41,7 @@ def _list_steps(own: PlannedTransaction, states: States, facts: DriverContext) -
     for chain in [command.transaction for command in commands if command.step is Step.RESERVE]:
         is_begun = any(at in states and states[at].transaction.digest == chain.digest for at in chain.participants)
         groups = chain.participants if is_begun else chain.first_participants
-        commands |= dict.fromkeys(StepCommand(Step.RESERVE, at, chain) for at in groups if at not in states)
+        commands |= dict.fromkeys(build_reserve_step(chain, at, facts) for at in groups if at not in states)
     return tuple(commands)
 
 
@@ -44,7 +50,7 @@ def _taken_for(own: PlannedTransaction, logged: TransactionState) -> Transaction
 
 
 def _reserves(states: States, holder: int | None) -> bool:
-    return holder is not None and states[holder].state is State.RESERVED
+    return holder is not None and holder in states and states[holder].state is State.RESERVED
 
 
 def _sends(rules: Rules, order: StepCommand) -> bool:

@@ -5,11 +5,12 @@ from collections.abc import Callable
 from engine.core.cross_group.driver import ROUTER_CONTEXT, DriverContext
 from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.cross_group.states import TransactionState
+from engine.core.cross_group.withdrawal import record_response
 from tests.model.drivers import told
 from tests.model.world import Event, State, World, is_for_worker
 
 SCANS_MAX = 16
-"""More rounds than any transaction needs, because each round learns a new state and states are never forgotten."""
+"""More rounds than any transaction needs, because each round learns a state or withdraws an attempt."""
 
 Watch = Callable[[Event], None]
 
@@ -24,6 +25,10 @@ def recovery_worker(world: World, state: State, at: int, *, overdue: bool, watch
         logged = state.groups[at].states[request]
         if logged and is_for_worker(logged, at):
             state, _ = drive(world, state, request, logged.transaction, {at: logged}, DriverContext(at, overdue), watch)
+        logged = state.groups[at].states[request]
+        if logged and overdue and world.scenario.withdrawals_max:  # The chain is deadlocked or out of date.
+            context = DriverContext(at, must_withdraw=True)
+            state, _ = drive(world, state, request, logged.transaction, {at: logged}, context, watch)
     return state
 
 
@@ -53,9 +58,7 @@ def drive(
             if following is not state:
                 watch(event)
             state = following
-            answered = world.says(state.groups[order.group])[request]
-            if answered:
-                states[order.group] = answered
+            record_response(states, order.group, world.says(state.groups[order.group])[request])
         if states == before:
             break
     return state, states

@@ -2,7 +2,7 @@
 
 from typing import NamedTuple
 
-from tests.model import resolved_scenarios, run_scenarios, scenarios, splits, variable_scenarios
+from tests.model import resolved_scenarios, run_scenarios, scenarios, splits, variable_scenarios, withdrawal_scenarios
 from tests.model.rules import RULES
 from tests.model.scenarios import A, B
 from tests.model.setup import Scenario
@@ -72,6 +72,13 @@ def planted() -> tuple[Fault, ...]:
         fault("originals_locked", resolved_scenarios.two_reversals(), "I2"),
         fault("locks_delay_expiry", resolved_scenarios.two_reservations(), "I7"),
         fault("resolved_amounts_checked", resolved_scenarios.all_that_is_left(), "I7"),
+        fault("fences_checked", withdrawal_scenarios.competing_chains(), "I9"),
+        fault("earliest_prepare_named", withdrawal_scenarios.two_participants(), "I9"),
+        fault("withdrawn_time_checked", withdrawal_scenarios.competing_chains(), "I9"),
+        fault("withdrawn_ids_bound", withdrawal_scenarios.refused_chain(), "I6/I10"),
+        fault("withdrawn_ids_bound", withdrawal_scenarios.reused_id(), "I"),
+        fault("withdrawn_ids_bound", withdrawal_scenarios.other_coordinator(), "I"),
+        fault("released_chains_aborted", withdrawal_scenarios.old_participant(), "I3"),
         fault("bounds_checked", variable_scenarios.two_sources(), "I5"),
         fault("bound_reasons_checked", variable_scenarios.two_sources(), "I2"),
         fault("skipped_not_decided", run_scenarios.scarce_funds(), "I9"),

@@ -13,17 +13,21 @@ from engine.core.cross_group.states import (
     is_accepted,
     next_state,
 )
+from engine.core.outcomes import Outcome
 from engine.core.records import Kind
 from tests.model.judge import LOCKED, SHORT, Draft, judge, run_leg
 from tests.model.ledger import FROZEN, hold, reserve
-from tests.model.setup import Group, Setup, bounded_legs, find_resolved, original_coordinator, transit
+from tests.model.setup import Group, Setup, bounded_legs, find_resolved, latest_time, original_coordinator, transit
 
 
 def apply(setup: Setup, at: int, group: Group, request: int, order: StepCommand) -> Group:
     """Apply one command in group `at`. Return the same group object if nothing is logged."""
-    logged = setup.says(group, request)
-    if logged and setup.request_of[logged.transaction] != request:
-        return group  # In this group, the id belongs to a leg of another chain.
+    binding = setup.find_binding(group, order.transaction)
+    logged = binding or setup.says(group._replace(bindings=frozenset()), request)
+    if logged and logged.state is State.WITHDRAWN:
+        logged = logged if _is_fenced(setup, logged, order) else None
+    if logged and (binding or logged.state is State.WITHDRAWN or setup.request_of[logged.transaction] != request):
+        return group  # A fence covers the command, or another chain has bound or taken the id in this group.
     order = _misread(setup, logged, order)
     if _commits_again(setup, logged, order):
         draft = Draft(list(group.accounts), list(group.states), group.epoch)
@@ -34,7 +38,36 @@ def apply(setup: Setup, at: int, group: Group, request: int, order: StepCommand)
         return group
     if order.step in VALIDATED_STEPS and not _knows_its_plan(setup, group, order.transaction):
         return group
+    if order.attempt_ns and order.step is not Step.DECIDE and at not in setup.scenario.old_groups:
+        return _withdraw(setup, at, group, request, order)
     return _log(setup, at, group, request, order, before)
+
+
+def _is_fenced(setup: Setup, fence: TransactionState, order: StepCommand) -> bool:
+    """Return whether a coordinator's fence makes it ignore a command."""
+    is_checked = (
+        setup.rules.fences_checked if order.step is Step.DECIDE else order.step is Step.ABORT and order.attempt_ns
+    )
+    return bool(is_checked) and order.transaction.leg_count > 1 and order.attempt_ns <= fence.timestamp_ns
+
+
+def _withdraw(setup: Setup, at: int, group: Group, request: int, order: StepCommand) -> Group:
+    """Log a fence in the coordinator, or withdraw a prepare in a participant."""
+    entry, prepared = (request, order.attempt_ns), group.states[request]
+    if prepared is None:
+        return group._replace(fences=frozenset({*(old for old in group.fences if old[0] != request), entry}))
+    if prepared.timestamp_ns > order.attempt_ns and setup.rules.withdrawn_time_checked:
+        return group
+    draft = Draft(list(group.accounts), list(group.states), group.epoch)
+    secure(setup, at, draft, prepared.transaction, prepared.amounts, -1)
+    draft.states[request] = None
+    bindings = group.bindings | {prepared.transaction} if setup.rules.withdrawn_ids_bound else group.bindings
+    return group._replace(
+        accounts=tuple(draft.accounts),
+        states=tuple(draft.states),
+        withdrawn=group.withdrawn | {entry},
+        bindings=bindings,
+    )
 
 
 def _log(
@@ -43,15 +76,19 @@ def _log(
     draft, judged = Draft(list(group.accounts), list(group.states), group.epoch), LegValidation()
     if order.step in VALIDATED_STEPS:
         judged = judge(setup, at, draft, request, order)
-        if judged.reason in (SHORT, LOCKED):
+        is_outdated = judged.reason == Outcome.CHAIN_ABORTED and at not in setup.scenario.old_groups
+        if judged.reason in (SHORT, LOCKED) or (is_outdated and setup.scenario.withdrawals_max):
             return group
         # Discard the trial effects, because they are not what gets logged.
         if judged.reason or order.step is Step.RESERVE:
             draft = Draft(list(group.accounts), list(group.states), group.epoch)
     after = next_state(before, order, judged)
+    if after.state is State.RESERVED and setup.scenario.withdrawals_max:
+        after = after._replace(timestamp_ns=latest_time(group.withdrawn, request) + 1)
     draft.states[request] = after
     _book(setup, at, draft, before, after, order)
-    return group._replace(accounts=tuple(draft.accounts), states=tuple(draft.states))
+    bindings = frozenset(bound for bound in group.bindings if setup.request_of[bound] != request)
+    return group._replace(accounts=tuple(draft.accounts), states=tuple(draft.states), bindings=bindings)
 
 
 def _misread(setup: Setup, logged: TransactionState | None, order: StepCommand) -> StepCommand:

@@ -119,6 +119,10 @@ def _check_decision(setup: Setup, groups: Groups, request: int) -> None:
     require(len(decided) <= 1, f"I2 {name} took effect twice")
     for logged in decided:
         _check_payment(setup, name, logged)
+        for at in logged.transaction.participants if setup.scenario.withdrawals_max else ():
+            prepared = groups[at].states[request]
+            is_kept = prepared is not None and prepared.transaction is logged.transaction
+            require(is_kept, f"I9 {name} withdrawn in group {LETTERS[at]}, yet it took effect")
     for at, logged in states:
         if at == logged.transaction.coordinator:
             continue

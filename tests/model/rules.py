@@ -23,8 +23,13 @@ class Rules(NamedTuple):
     workers_ask: bool = True  # off: a recovery worker commits without asking the coordinator
     expiry_by_decider: bool = True  # off: a participant expires a reservation by its own deadline
     reservations_end_by_decider: bool = True  # off: a participant releases prepared funds by its own deadline
+    earliest_prepare_named: bool = True  # off: DECIDE names its latest prepare, so a withdrawn one passes the fence
+    released_chains_aborted: bool = True  # off: a chain waits for a group of an earlier release to prepare again
 
     # Rules for a group's log.
+    fences_checked: bool = True  # off: the coordinator accepts a DECIDE that relies on a withdrawn prepare
+    withdrawn_time_checked: bool = True  # off: a late withdrawal also frees the next prepare
+    withdrawn_ids_bound: bool = True  # off: any transaction can take the ids of a withdrawn prepare
     decision_logged: bool = True  # off: the coordinator responds POSTED without logging the decision
     tombstone_logged: bool = True  # off: an abort is acknowledged but not logged
     first_state_final: bool = True  # off: a repeated DECIDE posts again

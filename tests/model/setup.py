@@ -36,6 +36,10 @@ class Scenario(NamedTuple):
     """The plain posts that routers also send as runs, per call. "id/1" names layout 1 of the request "id"."""
     may_restore: bool = False
     """Whether the cluster may be restored once to its initial state. It needs `calls`."""
+    withdrawals_max: int = 0
+    """The latest fence that the search tries. Recovery is not bounded by it, and 0 turns withdrawals off."""
+    old_groups: tuple[int, ...] = ()
+    """The groups of an earlier release, which take a withdrawal for an ordinary ABORT or RELEASE."""
 
 
 class RunRow(NamedTuple):
@@ -54,6 +58,12 @@ class Group(NamedTuple):
     """The number of account splits that the group has logged."""
     run_rows: tuple[RunRow, ...] = ()
     """The rows that settlements can name, indexed by position."""
+    fences: frozenset[tuple[int, int]] = frozenset()
+    """The (request, time) of every fence that the group has logged as a coordinator."""
+    withdrawn: frozenset[tuple[int, int]] = frozenset()
+    """The (request, time) of every withdrawal that the group has applied. Its next prepare has a later time."""
+    bindings: frozenset[PlannedTransaction] = frozenset()
+    """The withdrawn prepares whose ids have not been used since."""
 
 
 class Setup:
@@ -124,7 +134,25 @@ class Setup:
             return group.states[request]
         name = self.requests[request].name
         states = (group.states[other.request] for other in self.by_id[name] if other.request != request)
-        return next((logged for logged in states if logged and name in self.ids[logged.transaction]), None)
+        logged = next((logged for logged in states if logged and name in self.ids[logged.transaction]), None)
+        if logged is None and group.bindings:
+            logged = next(filter(None, (self.find_binding(group, chain) for chain in self.chains[request])), None)
+        if logged is None and (fence := latest_time(group.fences, request)):
+            return TransactionState(self.chains[request][0], State.WITHDRAWN, timestamp_ns=fence)
+        return logged
+
+    def find_binding(self, group: Group, chain: PlannedTransaction) -> TransactionState | None:
+        """Return the withdrawn prepare that keeps a transaction from using its id, as that transaction sees it."""
+        for bound in group.bindings:
+            is_same_chain = (bound.transaction_id, bound.coordinator) == (chain.transaction_id, chain.coordinator)
+            if self.ids[chain][0] in self.ids[bound] and not (is_same_chain and chain.leg_count > 1):
+                return TransactionState(bound, State.RELEASED)
+        return None
+
+
+def latest_time(times: Iterable[tuple[int, int]], request: int) -> int:
+    """Return the latest time of a request among some (request, time) pairs, or 0 if it has none."""
+    return max((time for owner, time in times if owner == request), default=0)
 
 
 def find_resolved(chain: PlannedTransaction, leg: int) -> ResolvedLeg | None:

@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.model import resolved_scenarios, run_scenarios, splits, variable_scenarios
+from tests.model import resolved_scenarios, run_scenarios, splits, variable_scenarios, withdrawal_scenarios
 from tests.model.cost import costs
 from tests.model.cuts import Rules as CutRules
 from tests.model.cuts import explore_cuts
@@ -30,6 +30,7 @@ def title_of(one: Scenario | Fault) -> str:
         *run_scenarios.holding(),
         *resolved_scenarios.holding(),
         *variable_scenarios.holding(),
+        *withdrawal_scenarios.holding(),
     ],
     ids=title_of,
 )

@@ -69,7 +69,8 @@ class World:
     def events(self, state: State) -> Iterator[Event]:
         for request in range(len(self.setup.requests)):
             for order in self.sendable(state, request):
-                yield Event(order.group, request, order)
+                if order.step is not Step.ABORT or order.attempt_ns <= self.scenario.withdrawals_max:
+                    yield Event(order.group, request, order)
         for at, group in enumerate(state.groups):
             for request, order in due(self.setup, at, group):
                 yield Event(at, request, order)
@@ -117,6 +118,8 @@ class World:
     ) -> Iterator[StepCommand]:
         for own in owns:
             yield from self.orders(own, states, ROUTER_CONTEXT)
+            if self.scenario.withdrawals_max:  # Any driver may withdraw a chain at any time.
+                yield from self.orders(own, states, DriverContext(must_withdraw=True))
         for holder, logged in states.items():
             if is_for_worker(logged, holder) and self.setup.request_of[logged.transaction] == request:
                 for overdue in (False, True):
@@ -218,6 +221,7 @@ class World:
         layout = self.setup.chains[event.request].index(order.transaction)
         which = f"/layout {layout}" if layout else ""
         why = f" ({Outcome(order.reason).name})" if order.step is Step.ABORT else ""
+        why += f" (attempt {order.attempt_ns})" if order.attempt_ns else ""
         return f"{order.step.name} {name}{which}@{place}{why}"
 
 

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from engine.core.cross_group.step_record import decode_steps
-from engine.core.log_record import RecordKind, decode_log_record
+from engine.core.log_record import RULES_17, RecordKind, decode_log_record
 from engine.core.records import Words, as_records
 from engine.core.runs.request import decode_runs, is_run_payload
 from engine.storage.cold.needs import Request, find_chunks_to_thaw
@@ -24,9 +24,12 @@ from engine.storage.journal.step_rows import IS_LATER_STEP, read_row_steps
 from engine.storage.state_machine import StateMachine
 from engine.storage.verify.verify import verify
 from tests.support.cold_history import MemoryObjects, drop_released, write_object
+from tests.support.core_step_histories import OURS, run_step_history
 from tests.support.resharding_histories import NEW, SOURCE, SplitWorld
 from tests.support.step_histories import GROUPS, opened_group, plain_answer
 from tests.support.storage_histories import ROOMY, TINY, make_records, scratch_folder
+from tests.support.stored_twins import StoredTwins
+from tests.support.withdrawal_histories import WithdrawalHistory
 
 
 class ReplicaPair:
@@ -205,3 +208,17 @@ def test_steps_and_runs_need_only_the_chunks_that_the_leader_thawed(seed: int, m
         assert sum(pair.thawed_chunks for pair in pairs) > 10
         for pair in pairs:
             pair.check()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(3))
+def test_withdrawals_need_only_the_chunks_that_the_leader_thawed(seed: int) -> None:
+    with scratch_folder() as folder, ExitStack() as stack:
+        twins = StoredTwins(folder / "source", ROOMY, Random(seed))
+        stack.callback(twins.release)
+        run_step_history(Random(seed), 48, WithdrawalHistory, RULES_17, twins)
+        assert twins.events["RELEASE chain WITHDRAWN"] and twins.events["ABORT chain WITHDRAWN"]
+        pair = ReplicaPair(stack, folder, OURS, seed)
+        for record, _, _ in twins._log:
+            pair.submit(record)
+        pair.check()

@@ -19,7 +19,14 @@ RECORDS = 14
 NEVER = {Fault.NONE, Fault.BALANCING_BOTH, Fault.BALANCING_IN_CHAIN, Fault.ADJUST_IN_CHAIN}
 KINDS = CALLER_TRANSFER_KINDS - {Kind.ADJUST}
 """Adjustments have their own histories in `test_core_adjustments_model_equals_kernel.py`."""
-NOT_YET = {Outcome.UNSPECIFIED, Outcome.CHAIN_ABORTED, Outcome.SECURED, Outcome.AMOUNT_ALREADY_COMMITTED, *OF_LIMITS}
+NOT_YET = {
+    Outcome.UNSPECIFIED,
+    Outcome.CHAIN_ABORTED,
+    Outcome.SECURED,
+    Outcome.WITHDRAWN,
+    Outcome.AMOUNT_ALREADY_COMMITTED,
+    *OF_LIMITS,
+}
 EFFECTIVE = (*KINDS, Kind.CREATE_ACCOUNT, Kind.UPDATE_ACCOUNT, Kind.BUCKET, Kind.EXPIRE)
 HAPPENINGS = (
     *(f"{Kind(kind).name} took effect" for kind in EFFECTIVE),

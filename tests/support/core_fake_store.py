@@ -9,8 +9,8 @@ import numpy.typing as npt
 from engine.core.batch_io import BatchResult, PreloadedRows, ReservationEnd, StepBatchResult
 from engine.core.cross_group.batched_transactions import with_digests
 from engine.core.cross_group.states import State, Step
-from engine.core.cross_group.step_record import decode_steps, dense_amounts
-from engine.core.outcomes import took_effect
+from engine.core.cross_group.step_record import StepRecord, decode_steps, dense_amounts
+from engine.core.outcomes import Outcome, took_effect
 from engine.core.records import DEPENDENT_KINDS, Flag, Kind, Words, to_signed
 
 UNINDEXED = (Kind.CREATE_ACCOUNT, Kind.BUCKET, Kind.EXPIRE, Kind.SETTINGS)
@@ -32,6 +32,9 @@ class Chain:
     digest: bytes
     coordinator: int
     transaction_state: int
+    attempt: int = 0
+    chain_id: bytes = b""
+    """The transaction's id, if it has several legs."""
 
 
 class Row(NamedTuple):
@@ -72,6 +75,10 @@ class KnownIds:
         """The latest transaction that prepared a reversal of each transfer that this group coordinates."""
         self.left: dict[int, int] = {}
         self.by_digest: dict[bytes, Chain] = {}
+        self.fences: dict[tuple[int, int], int] = {}
+        """The position of each chain's latest fence."""
+        self.bound: dict[tuple[int, int], int] = {}
+        """The position of the withdrawn prepare that binds each id without an owner."""
 
     def add(self, applied: BatchResult | StepBatchResult, runs: bytes = b"") -> None:
         """Record the rows that one log record stored. `runs` is the journal payload if the record held runs."""
@@ -84,6 +91,23 @@ class KnownIds:
         for at, words in enumerate(applied.rows):
             last = legs[at + 1] != legs[at] + 1
             self._add(Row(words.copy(), requested[at], last, chains[at], sides[at], back[at]))
+        self.bound = {key: position for key, position in self.bound.items() if key not in self.by_id}
+        if any(chain and chain.transaction_state == State.WITHDRAWN for chain in chains):
+            for key, position in [item for item in self.by_id.items() if self._is_withdrawn(item[1])]:
+                del self.by_id[key]
+                if meta(self.rows[position].words)[3] == Step.RESERVE:
+                    self.bound[key] = position
+
+    def _find_binding(self, key: tuple[int, int], chain_id: bytes, coordinator: int) -> int | None:
+        """Return the position of the withdrawn prepare that binds an id to another chain or coordinator, or None."""
+        chain = self.rows[self.bound[key]].chain if key in self.bound else None
+        return (
+            None if chain is None or (chain.chain_id, chain.coordinator) == (chain_id, coordinator) else self.bound[key]
+        )
+
+    def _is_withdrawn(self, position: int) -> bool:
+        chain = self.rows[position].chain
+        return chain is not None and chain.transaction_state == State.WITHDRAWN
 
     def _chains(self, rows: Words, extra: bytes) -> tuple[list[Chain | None], list[tuple[int, int]], Words]:
         """Return each row's cross-group transaction, its debit and credit groups, and its released amount."""
@@ -105,17 +129,24 @@ class KnownIds:
         if step in FIRST_WORDS:
             refused = step is not Step.ABORT and not took_effect(outcome)
             state = State.REFUSED if refused else FIRST_WORDS[step]
-            self.by_digest[digest] = Chain(digest, int(entry["decider"]), state)
+            chain_id = bytes(entry["chain_id"]) if entry["legs"] > 1 else b""
+            self.by_digest[digest] = Chain(digest, int(entry["decider"]), state, int(entry["attempt"]), chain_id)
         chain = self.by_digest[digest]
         chain.transaction_state = LATER_WORDS.get(step, chain.transaction_state)
+        if outcome == Outcome.WITHDRAWN:
+            chain.transaction_state = State.WITHDRAWN
         return chain
 
     def _add(self, row: Row) -> None:
         position, (kind, flags, outcome, step) = len(self.rows), meta(row.words)
         self.rows.append(row)
+        if outcome == Outcome.WITHDRAWN and int(row.words[15]) >> 48 == Step.ABORT << 13:
+            self.fences[id_at(row.words, 0)] = position
         if kind == Kind.CREATE_ACCOUNT:
             self.creations[id_at(row.words, 0)] = position
-        if kind not in UNINDEXED and step not in LATER_WORDS:
+        identity = (row.chain.chain_id, row.chain.coordinator) if row.chain else (b"", 0)
+        is_bound = self._find_binding(id_at(row.words, 0), *identity) is not None
+        if kind not in UNINDEXED and step not in LATER_WORDS and not is_bound:
             self.by_id.setdefault(id_at(row.words, 0), position)
         if row.chain is not None and kind == Kind.RESERVE and row.chain.transaction_state == State.POSTED:
             row.chain.transaction_state = State.HELD
@@ -151,7 +182,7 @@ class KnownIds:
         else:
             self.ended.setdefault(original, ReservationEnd.RELEASED if kind == Kind.RELEASE else ReservationEnd.EXPIRED)
 
-    def known(self, batch: Words) -> PreloadedRows:
+    def known(self, batch: Words, record: StepRecord | None = None) -> PreloadedRows:
         """Build the `PreloadedRows` lookup results that the kernel needs for a batch, listing each stored row once."""
         used: dict[int, int] = {}
 
@@ -159,12 +190,25 @@ class KnownIds:
             return -1 if position is None else used.setdefault(position, len(used))
 
         id_row, followed_row = np.full(len(batch), -1, np.int64), np.full(len(batch), -1, np.int64)
+        identities = [(b"", 0)] * len(batch)
+        for step in () if record is None else record.steps[record.steps["legs"] > 1]:
+            for at in range(int(step["first_row"]), int(step["first_row"]) + int(step["rows"])):
+                identities[at] = bytes(step["chain_id"]), int(step["decider"])
         for at, words in enumerate(batch):
             kind = meta(words)[0]
             ids = self.creations if kind == Kind.CREATE_ACCOUNT else self.by_id
             id_row[at] = row_of(ids.get(id_at(words, 0)) if kind != Kind.BUCKET else None)
+            if id_row[at] < 0 and kind not in (Kind.CREATE_ACCOUNT, Kind.BUCKET):
+                id_row[at] = row_of(self._find_binding(id_at(words, 0), *identities[at]))
             if kind in DEPENDENT_KINDS:
                 followed_row[at] = row_of(self.by_id.get(id_at(words, 8)))
+        for step in () if record is None else record.steps[record.steps["legs"] > 1]:
+            at, attempt = int(step["first_row"]), int(step["attempt"])
+            key = id_at(batch[at], 0)
+            fence = None if key in self.by_id or key in self.bound else self.fences.get(key)
+            is_checked = step["step"] == Step.DECIDE or (step["step"] == Step.ABORT and attempt)
+            if is_checked and fence is not None and attempt <= self.rows[fence].chain.attempt:
+                id_row[at] = row_of(fence)
         return self._known(id_row, followed_row, list(used))
 
     def _known(self, id_row: Indexes, followed_row: Indexes, positions: list[int]) -> PreloadedRows:

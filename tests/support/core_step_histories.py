@@ -11,17 +11,22 @@ import numpy as np
 
 from engine.core.cross_group.plan import (
     LegGroups,
+    OriginalPlacement,
+    PlanFault,
     PlannedTransaction,
     TransactionPlan,
     build_transaction,
+    check_plan,
+    original_ids,
     originals_within_chain,
 )
+from engine.core.cross_group.resolved_plan import plan_resolved
 from engine.core.cross_group.states import STEPS_WITH_ALL_LEGS, State, Step, StepCommand, TransactionState
 from engine.core.cross_group.step_record import StepRecord, build_steps, join_steps, legs_carried
 from engine.core.cross_group.step_responses import requested_leg_amount
 from engine.core.log_record import FORMAT_VERSION
 from engine.core.model.steps import StepModel
-from engine.core.outcomes import Outcome
+from engine.core.outcomes import Outcome, took_effect
 from engine.core.record_objects import Event, pack, unpack
 from engine.core.records import AMOUNT_ALL, DEPENDENT_KINDS, AccountFlag, Flag, Kind, as_words
 from engine.core.split.buckets import group_of_share, share_id
@@ -82,7 +87,7 @@ class StepHistory(History):
         return chain
 
     def again_laid_out(self, chain: PlannedTransaction) -> PlannedTransaction:
-        """Return a transaction with the same transfers but a newly drawn plan."""
+        """Return a transaction with the same transfers but a newly drawn plan, if a leader would accept that plan."""
         sides, decider = chain.plan.sides, self.random.choice((OURS, *self.far))
         if self.chance(2):
             sides = tuple(self.side() for _ in chain.plan.sides)
@@ -90,7 +95,7 @@ class StepHistory(History):
             sides = tuple(sides[inner.get(leg, leg)] for leg in range(len(sides)))  # Peers reject any other plan.
             decider = self.random.choice((chain.coordinator, sides[-1].credit))
         other = build_transaction(chain.rows, TransactionPlan(sides, decider))
-        return other if OURS in other.groups else chain
+        return other if OURS in other.groups and check_plan(other.rows, other.plan) is None else chain
 
     def side(self) -> LegGroups:
         debit, credit = self.random.choice(SIDES)
@@ -285,11 +290,43 @@ class HistoryOfLives(StepHistory):
         return event
 
 
+class ResolvedHistory(HistoryOfLives):
+    """Gives most chains with dependent legs a resolved plan, whose amounts are sometimes outdated."""
+
+    def chain(self) -> PlannedTransaction:
+        chain = super().chain()
+        if chain.leg_count == 1 or chain.plan.resolved or not original_ids(chain.rows) or self.chance(6):
+            return chain
+        events, sides, originals, remaining_amounts = list(unpack(chain.rows)), list(chain.plan.sides), {}, {}
+        for leg, original_id in original_ids(chain.rows).items():
+            if events[leg].kind != Kind.RELEASE and self.chance(2):
+                events[leg] = events[leg]._replace(amount=AMOUNT_ALL)
+            if original := self.steps_model.history.get(original_id):
+                originals[leg] = OriginalPlacement(*self.steps_model._find_original_plan(original))
+                sides[leg], is_reservation = originals[leg].side, original.event.kind == Kind.RESERVE
+                left = original.remaining if is_reservation else original.moved - original.reversed
+                remaining_amounts[original_id] = (left + self.chance(10)) % (1 << 127) * took_effect(original.outcome)
+        planned = plan_resolved(b"".join(map(pack, events)), sides, originals, remaining_amounts)
+        if isinstance(planned, PlanFault):
+            return chain
+        coordinator = self.random.choice((OURS, planned.coordinator, self.far[0]))
+        resolved = tuple(
+            entry if entry.leg in originals else entry._replace(coordinator=coordinator)
+            for entry in planned.plan.resolved
+        )
+        planned = build_transaction(planned.rows, planned.plan._replace(coordinator=coordinator, resolved=resolved))
+        return planned if OURS in planned.groups else chain
+
+
 def run_step_history(
-    random: Random, records: int, drawn: type[StepHistory] = StepHistory, rules: int = FORMAT_VERSION
+    random: Random,
+    records: int,
+    drawn: type[StepHistory] = StepHistory,
+    rules: int = FORMAT_VERSION,
+    twins: Twins | None = None,
 ) -> Twins:
     """Run one random history of EVENTS and STEPS on model and kernel. Raises AssertionError if they differ."""
-    twins = Twins(expiries_per_record_max=random.choice((1, 2, 1 << 16)))
+    twins = twins or Twins(expiries_per_record_max=random.choice((1, 2, 1 << 16)))
     twins.rules = rules
     history = drawn(random, twins.model)
     twins.settings(settings(), history.next_time())

@@ -134,7 +134,7 @@ class Twins:
         self.model.rules = rules = rules or self.rules
         marks = self._set_marks()
         answer = self.model.apply_steps(record, timestamp_ns)
-        mine, known = record._replace(rows=record.rows.copy()), self.known.known(record.rows)
+        mine, known = record._replace(rows=record.rows.copy()), self.known.known(record.rows, record)
         # Covers both paths: with an outline, as on a replica, and without.
         outline = summarize_steps(mine, encode_steps(mine)) if record.compact else None
         applied = apply_staged_steps(

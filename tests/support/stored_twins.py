@@ -12,7 +12,7 @@ import numpy as np
 from engine.core.cross_group.states import Step, StepCommand, TransactionState
 from engine.core.cross_group.step_record import StepRecord, build_steps, encode_steps
 from engine.core.cross_group.step_responses import read_states
-from engine.core.log_record import FORMAT_VERSION, Caller, RecordKind, encode_log_record
+from engine.core.log_record import Caller, RecordKind, encode_log_record
 from engine.core.model.model import ModelBatchResult
 from engine.core.model.runs import ModelRunResult
 from engine.core.model.steps import ModelStepResult
@@ -42,6 +42,8 @@ class StoredTwins(Twins):
         """Each record with its results and the state hash after it."""
         self._callers: dict[int, Caller] = {}
         """The caller that sent each journal row of a run or settlement, by position."""
+        self.responses: Any = None
+        """The state machine's responses to the latest record of steps."""
         self.covered: set[str] = set()
         self.machine = self._open()
 
@@ -63,15 +65,18 @@ class StoredTwins(Twins):
         self._store(change_record(change, timestamp_ns))
 
     def _apply(self, batch: Words, timestamp_ns: int, runs: Sequence[range] = ()) -> ModelBatchResult:
-        record = encode_log_record(RecordKind.EVENTS, batch.tobytes(), timestamp_ns=timestamp_ns, callers=[])
+        record = encode_log_record(
+            RecordKind.EVENTS, batch.tobytes(), timestamp_ns=timestamp_ns, callers=[], version=self.rules
+        )
         expected = super()._apply(batch, timestamp_ns, runs)
         assert self._store(record).tolist() == [tuple(result) for result in expected.results]
         return expected
 
-    def apply_steps(self, record: StepRecord, timestamp_ns: int, rules: int = FORMAT_VERSION) -> ModelStepResult:
+    def apply_steps(self, record: StepRecord, timestamp_ns: int, rules: int | None = None) -> ModelStepResult:
         rows, extra = record.rows.tobytes(), encode_steps(record)
         expected = super().apply_steps(record, timestamp_ns, rules)
-        self._store(encode_log_record(RecordKind.STEPS, rows, timestamp_ns=timestamp_ns, callers=[], extra=extra))
+        fields = {"timestamp_ns": timestamp_ns, "callers": [], "extra": extra, "version": rules or self.rules}
+        self.responses = self._store(encode_log_record(RecordKind.STEPS, rows, **fields))
         return expected
 
     def apply_runs(self, request: RunRequest, timestamp_ns: int) -> ModelRunResult:

@@ -49,6 +49,9 @@ for two different transfers.
     (`standoffs_refused`). For example, plan A is prepared at plan B's coordinator, and plan B at plan A's. Neither can
     ever be decided, so callers would otherwise retry without end. Every driver finds the same cycle and reports the
     same refusal.
+14. Withdraw a chain that is the victim of a deadlock, or whose plan is out of date, instead of refusing it
+    (`engine.core.cross_group.withdrawal`). Rules 5 to 8 and 13 still hold, because a participant keeps the ids of a
+    withdrawn prepare for the same chain and coordinator.
 """
 
 from bisect import bisect_left
@@ -60,6 +63,13 @@ from engine.core.cross_group.move_legs import has_same_transfers, list_caller_le
 from engine.core.cross_group.plan import PlannedTransaction, conflict_outcomes
 from engine.core.cross_group.prepare_order import select_next_groups
 from engine.core.cross_group.states import REFUSED_STATES, State, Step, StepCommand, TransactionState, took_effect
+from engine.core.cross_group.withdrawal import (
+    build_fence_step,
+    find_earliest_prepare,
+    list_fenced_steps,
+    may_refuse_wrongly,
+    omit_fences,
+)
 from engine.core.outcomes import Outcome, build_precedence_ranks, is_conflict
 
 _OUTCOME_RANKS: Final = build_precedence_ranks().tolist()
@@ -95,12 +105,16 @@ class DriverContext(NamedTuple):
     Despite the name, the worker sets this flag in four cases:
 
     - A bucket of a split account has been underfunded for so long that its recall cannot finish.
-    - The transaction is the victim that was chosen to break a deadlock.
+    - The transaction is the victim of a deadlock, and is a single transfer or has a proven refusal.
     - The transaction has stayed blocked past its deadline while the worker's group has yet to log a cutover.
     - The transaction is overdue, and a group reports that its original transfer has a different plan.
     """
     abort_reason: AbortReason = UNEXPLAINED_ABORT
     """The outcome of an abort. It is the transaction's real refusal if a group has proven one."""
+    must_withdraw: bool = False
+    """Whether the driver must withdraw the chain's prepares, unless the chain is already decided or refused."""
+    confirmed_digest: bytes = b""
+    """The digest of a plan that a group has doubted, and whose amounts the router has since read again."""
 
 
 ROUTER_CONTEXT: Final = DriverContext()
@@ -116,10 +130,14 @@ def next_steps(
     transaction's id. That state may describe different transfers, or a different assignment to groups. Groups without a
     known state are left out.
     """
+    recorded_states = omit_fences(states)
+    if context.worker_group is not None and not recorded_states:
+        return ()  # The chain is withdrawn, and only a router starts it again.
     return tuple(
         command
-        for transaction in _plans_to_drive(own, states)
-        for command in _next_steps_for_plan(transaction, states, context)
+        for transaction in _plans_to_drive(own, recorded_states)
+        for command in list_fenced_steps(transaction, states)
+        or _next_steps_for_plan(transaction, recorded_states, context)
     )
 
 
@@ -234,13 +252,31 @@ def _before_decision(
     ):
         # With two groups the deadline never causes this abort, because the worker's group is the only participant.
         return [_abort_command(transaction, *context.abort_reason)]
-    if can_decide:
+    return _advance_attempt(transaction, states, prepared_states, context)
+
+
+def _advance_attempt(
+    transaction: PlannedTransaction,
+    states: Mapping[int, TransactionState],
+    prepared_states: list[TransactionState],
+    context: DriverContext,
+) -> list[StepCommand]:
+    """Return the next steps of an undecided transaction that nothing refuses."""
+    if context.must_withdraw and transaction.leg_count > 1:
+        return [build_fence_step(transaction, prepared_states)] if prepared_states else []
+    if len(prepared_states) == len(transaction.participants):
         return [_decide_command(transaction, prepared_states)]
-    if len(prepared_states) < len(participant_states):
+    if len(prepared_states) < sum(group in states for group in transaction.participants):
         return [_query_command(transaction)] if _should_query_coordinator(transaction, states, context) else []
-    groups_to_prepare = transaction.participants if same_plan else transaction.first_participants
+    groups_to_prepare = transaction.participants if prepared_states else transaction.first_participants
     next_groups = select_next_groups(transaction, [group for group in groups_to_prepare if group not in states])
-    return [StepCommand(Step.RESERVE, group, transaction) for group in next_groups]
+    return [build_reserve_step(transaction, group, context) for group in next_groups]
+
+
+def build_reserve_step(transaction: PlannedTransaction, group: int, context: DriverContext) -> StepCommand:
+    """Return a participant's RESERVE step, which is tentative if a refusal could rest on outdated amounts."""
+    is_tentative = may_refuse_wrongly(transaction, group) and transaction.digest != context.confirmed_digest
+    return StepCommand(Step.RESERVE, group, transaction, is_tentative=is_tentative)
 
 
 def _may_be_decided(chain_id: bytes, states: Mapping[int, TransactionState]) -> bool:
@@ -302,7 +338,10 @@ def _decide_command(transaction: PlannedTransaction, prepared_states: list[Trans
     given_back = list(map(max, zip(*expected_returns, strict=True)))
     for leg in list_variable_legs(transaction) if given_back else ():
         given_back[leg] = choose_bound_reason(leg, prepared_states)
-    return StepCommand(Step.DECIDE, transaction.coordinator, transaction, amounts, tuple(given_back))
+    attempt_ns = find_earliest_prepare(transaction, prepared_states)
+    return StepCommand(
+        Step.DECIDE, transaction.coordinator, transaction, amounts, tuple(given_back), attempt_ns=attempt_ns
+    )
 
 
 def _abort_command(transaction: PlannedTransaction, reason: int, leg: int) -> StepCommand:
@@ -341,6 +380,7 @@ def reportable_decision(own: PlannedTransaction, states: Mapping[int, Transactio
     different groups. An attempt that took effect wins, even if another was refused because the transfer to commit,
     release or reverse was not found.
     """
+    states = omit_fences(states)
     transactions = _plans_to_drive(own, states)
     posted_transactions = [
         transaction
@@ -369,8 +409,8 @@ def _refusal_for_plan_cycle(own: PlannedTransaction, states: Mapping[int, Transa
     """Return a refusal if attempts of one transaction with different coordinators block each other permanently.
 
     Otherwise return None. Each attempt's plan points to the plan that its coordinator has on record. A state never
-    changes its plan, so plans of the same transfers that form a cycle can never be decided. Every driver reaches the
-    same cycle, whichever plan it starts from. The reason is that of a group in the cycle that refused, or else
+    changes its coordinator, so plans of the same transfers that form a cycle can never be decided. Every driver reaches
+    the same cycle, whichever plan it starts from. The reason is that of a group in the cycle that refused, or else
     CHAIN_ABORTED.
     """
     cycle: list[TransactionState] = []

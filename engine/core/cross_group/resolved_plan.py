@@ -11,15 +11,16 @@ a concurrent partial commit could take that money after the participant has prep
 1. The router reads the remaining amounts from the originals' coordinators, and computes the plan. It then sends the
    plan to every group as a query, which finds an earlier attempt and any group that is not upgraded yet.
 2. Each original's coordinator takes part in the transaction, even if it books no leg. It validates the leg as a single
-   group would, and refuses with CHAIN_ABORTED if the planned amounts are out of date.
+   group would. If the planned amounts are out of date, it logs nothing and reports the step as in doubt. The router
+   then withdraws the chain (`engine.core.cross_group.withdrawal`) and plans again.
 3. If that group is a participant, it also *locks* the original while it is prepared. A locked reservation does not
    expire, and other commits, releases and reversals of a locked original are in doubt.
 4. Every other group treats the leg as a transfer of the planned amounts.
 5. The decision unlocks the original. If the transaction is posted, the same log record applies the leg to the original.
 
 If all originals have one coordinator, that group prepares first and another group decides. Its lock then precedes every
-other record of the transaction. If the plan is out of date, it logs nothing and reports the step as in doubt, so the
-router can plan again instead of refusing the chain (log record version 13).
+other record of the transaction, so a plan that is out of date leaves nothing to withdraw. Before log record version 17,
+only such a chain could be planned again, and any other was refused with CHAIN_ABORTED.
 
 The invariant is that the log of an original's coordinator still orders everything that happens to the original. A lock
 belongs to a prepared transaction, so the recovery worker ends it after a router crashes.

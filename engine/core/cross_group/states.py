@@ -1,7 +1,8 @@
 """The state that one group logs for a cross-group transaction, and the effect of each protocol step on that state.
 
-A group keeps one permanent `TransactionState` per transaction, which advances through `NEXT_STATE`. After the decision,
-each leg of kind RESERVE becomes a caller's reservation, which advances separately through `NEXT_RESERVATION_STATE`.
+A group keeps one `TransactionState` per transaction, which advances through `NEXT_STATE`. After the decision, each leg
+of kind RESERVE becomes a caller's reservation, which advances separately through `NEXT_RESERVATION_STATE`. Only a
+prepared chain can return to NONE (`engine.core.cross_group.withdrawal`).
 
 =========  ===========================================================  =========================================
 state      at a participant                                             at the coordinator
@@ -14,6 +15,7 @@ COMMITTED  posted as decided; final                                     never
 RELEASED   freed after a refusal or a decision for another plan; final  never
 REFUSED    failed validation; a driver tells the coordinator; final     failed validation; final
 TOMBSTONE  not known here before the refusal; ids are refused; final    aborted without validation; final
+WITHDRAWN  NONE for its next attempt; RELEASED for other transactions   has a fence; otherwise acts as NONE
 =========  ===========================================================  =========================================
 
 A caller's reservation ends as COMMITTED, RELEASED or EXPIRED. That changes the reservation's own state, and the
@@ -68,6 +70,7 @@ class State(IntEnum):
     REFUSED = 6
     TOMBSTONE = 7
     EXPIRED = 8
+    WITHDRAWN = 9
 
 
 class Step(IntEnum):
@@ -188,6 +191,7 @@ class TransactionState(NamedTuple):
     position: int = 0
     """Journal position of the record that made this state final for the caller; 0 if it is not needed."""
     timestamp_ns: int = 0
+    """The time of the state's first journal row. In the state WITHDRAWN, it is the coordinator's fence."""
 
 
 class StepCommand(NamedTuple):
@@ -216,6 +220,13 @@ class StepCommand(NamedTuple):
     """
     leg: int = 0
     """For ABORT, the index of the leg that failed. For EXPIRE, the index of the leg whose reservation expired."""
+    attempt_ns: int = 0
+    """For a chain's DECIDE, the time of the earliest prepare that it relies on.
+
+    An ABORT or RELEASE with a nonzero value only withdraws the prepares up to that time.
+    """
+    is_tentative: bool = False
+    """For RESERVE, whether the participant must report a refusal that depends on amounts instead of storing it."""
 
 
 class LegValidation(NamedTuple):

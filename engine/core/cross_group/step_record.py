@@ -81,7 +81,7 @@ STEP: Final = np.dtype(
         ("legs", "<u2"),
         ("step", "u1"),
         ("zero", "u1"),
-        ("reserved", "<u8"),
+        ("attempt", "<u8"),
     ]
 )
 """The dtype of one 64-byte two-phase commit step.
@@ -96,6 +96,9 @@ expired leg of an EXPIRE.
   time is too far in the future.
 - COMMIT and HOLD: the time of the decision, or 0 from older routers. Every group books the first leg at that time and
   each later leg one nanosecond after the previous leg. Reservation timeouts start at that time.
+
+`attempt` is used only by chains, and earlier releases ignore it. It holds `StepCommand.attempt_ns`, or 1 for a
+tentative RESERVE (`engine.core.cross_group.withdrawal`).
 
 `reason` is the refusal of an ABORT. A nonzero `reason` on RESERVE or DECIDE marks a *measured* step: a balancing
 transfer whose amount a router of an earlier release determined from all buckets of a split account. The bucket must
@@ -453,6 +456,7 @@ def _build_step(command: StepCommand, time_ns: int) -> StepRecord:
     step["time"], step["rows"], step["legs"] = time_ns, len(legs), transaction.leg_count
     step["decider"], step["step"] = transaction.coordinator, command.step
     step["reason"], step["leg"] = command.reason, command.leg
+    step["attempt"] = command.attempt_ns or command.is_tentative
     sides = np.array([transaction.plan.sides[leg] for leg in legs], np.uint16)
     rows = as_words(b"".join(_leg_row(transaction, leg, command.step not in STEPS_WITH_ALL_LEGS) for leg in legs))
     amounts = _build_amount_entries(command, legs, rows)

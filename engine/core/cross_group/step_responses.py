@@ -30,6 +30,7 @@ from engine.core.cross_group.states import (
     initial_reservations,
 )
 from engine.core.cross_group.step_record import STEP_AMOUNT, dense_amounts, join_tables
+from engine.core.outcomes import Outcome
 from engine.core.records import RECORD_BYTES, Words
 
 STEP_RESPONSES_VERSION: Final = 1
@@ -56,6 +57,9 @@ STEP_RESPONSE: Final = np.dtype(
 - `position` and `timestamp` belong to the state's first journal row.
 - `digest` is the hash that identifies the logged transaction.
 - `holds`, `amounts` and `chain_bytes` count this response's entries, or bytes, in the later sections.
+
+A coordinator reports a chain's fence as the state NONE with the reason WITHDRAWN and the fence in `timestamp`, so that
+drivers of earlier releases see no outcome (`engine.core.cross_group.withdrawal`).
 """
 
 STEP_RESERVATION: Final = np.dtype(
@@ -88,7 +92,7 @@ Nothing was logged and the state is NONE. `reason` is the refusal to log if the 
 IN_DOUBT: Final = 8
 """Response flag: whether `reason` applies to `leg` depends on open transactions, so the driver must retry.
 
-Nothing was logged and the state is NONE.
+Nothing was logged and the state is NONE. The reason CHAIN_ABORTED means that the chain's plan may be out of date.
 """
 
 _HEADER: Final = struct.Struct("<HHIII")
@@ -253,6 +257,8 @@ def _build_response(reported_state: ReportedState) -> StepResponses:
     transaction = encode_transaction(logged_state.transaction) if is_other_transaction else b""
     amounts, reservations = _amount_entries(logged_state), _reservation_entries(logged_state)
     response["state"], response["reason"], response["leg"] = logged_state.state, logged_state.reason, logged_state.leg
+    if logged_state.state is State.WITHDRAWN:
+        response["state"] = State.NONE
     response["flags"] |= OTHER_TRANSACTION if is_other_transaction else 0
     response["position"], response["timestamp"] = logged_state.position, logged_state.timestamp_ns
     response["digest"] = np.void(logged_state.transaction.digest)
@@ -261,7 +267,7 @@ def _build_response(reported_state: ReportedState) -> StepResponses:
 
 
 def _amount_entries(logged: TransactionState) -> npt.NDArray[np.void]:
-    if logged.state is State.RELEASED:
+    if logged.state in (State.RELEASED, State.WITHDRAWN):
         return np.empty(0, STEP_AMOUNT)  # No money moved.
     returned_amounts = logged.given_back or (0,) * len(logged.amounts)
     entries = [
@@ -291,6 +297,14 @@ def _reservation_entries(logged: TransactionState) -> npt.NDArray[np.void]:
         else []
     )
     return np.array(entries, STEP_RESERVATION)
+
+
+def doubts_plan(responses: npt.NDArray[np.void] | np.void) -> npt.NDArray[np.bool_]:
+    """Return which responses, of dtype `STEP_RESPONSE`, say that their chain's plan may be out of date."""
+    is_doubted: npt.NDArray[np.bool_] = (responses["flags"] & IN_DOUBT != 0) & (
+        responses["reason"] == Outcome.CHAIN_ABORTED
+    )
+    return is_doubted
 
 
 def requested_leg_amount(transaction: PlannedTransaction, leg: int) -> int:
@@ -332,7 +346,10 @@ def _decode_state(
     response = responses.entries[number]
     state = State(response["state"])
     if state is State.NONE:
-        return None
+        has_fence = response["reason"] == Outcome.WITHDRAWN
+        return (
+            TransactionState(requested, State.WITHDRAWN, timestamp_ns=int(response["timestamp"])) if has_fence else None
+        )
     transaction = (
         decode_transaction(responses.transactions[chain_bytes]) if response["flags"] & OTHER_TRANSACTION else requested
     )

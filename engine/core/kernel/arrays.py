@@ -103,6 +103,7 @@ RULES_11: Final = np.uint64(log_record.RULES_11)
 RULES_12: Final = np.uint64(log_record.RULES_12)
 RULES_13: Final = np.uint64(log_record.RULES_13)
 RULES_14: Final = np.uint64(log_record.RULES_14)
+RULES_17: Final = np.uint64(log_record.RULES_17)
 TENTATIVE: Final = np.uint64(log_record.TENTATIVE)
 
 # Word offsets in an entry of `WorkArrays.marks`.

@@ -60,6 +60,7 @@ STEP_DIGEST: Final = 2
 STEP_TIME: Final = 4
 STEP_ROWS: Final = 5
 STEP_META: Final = 6
+STEP_ATTEMPT: Final = 7
 _MASK_16: Final = np.uint64(0xFFFF)
 _SHIFT_16: Final = np.uint64(16)
 _SHIFT_48: Final = np.uint64(48)
@@ -117,6 +118,12 @@ def read_leg_count(steps: Words, step_index: I64) -> U64:
 def read_step_kind(steps: Words, step_index: I64) -> U64:
     """Return the type (`Step`) of an encoded two-phase commit step, such as RESERVE or COMMIT."""
     return (steps[step_index, STEP_META] >> _SHIFT_48) & np.uint64(0xFF)
+
+
+@helper
+def read_step_attempt(steps: Words, step_index: I64) -> U64:
+    """Return the `attempt` field of an encoded step, or 0 if its transaction is a single transfer."""
+    return steps[step_index, STEP_ATTEMPT] if read_leg_count(steps, step_index) > 1 else ZERO
 
 
 @helper

@@ -18,7 +18,7 @@ from engine.core.kernel.arrays import (
     StepArrays,
     WorkArrays,
 )
-from engine.core.kernel.constants import STATE_NONE, STEP_ABORT, STEP_DECIDE, STEP_RESERVE
+from engine.core.kernel.constants import STATE_NONE, STATE_WITHDRAWN, STEP_ABORT, STEP_DECIDE, STEP_RESERVE
 from engine.core.kernel.open_transactions import STEP_DIGEST, read_step_kind
 from engine.core.kernel.stored_records import (
     add_to_id_table,
@@ -159,7 +159,10 @@ def store_step_row(
     work.row_step[row_index] = step_index
     if step == STEP_RESERVE or step == STEP_DECIDE or step == STEP_ABORT:
         work.row_state[row_index] = state
-        add_to_id_table(work, work.hashes[record_index], row_index)
+        holder_index = work.id_row[record_index]
+        # The chain that has bound this id must still find it unused, if its next attempt is later in this batch.
+        if holder_index < 0 or work.preloaded_state[holder_index] != STATE_WITHDRAWN:
+            add_to_id_table(work, work.hashes[record_index], row_index)
     flag_amount_difference(work, steps, row_index)
 
 

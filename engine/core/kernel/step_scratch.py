@@ -19,6 +19,7 @@ from engine.core.kernel.arrays import (
     RULES_2,
     RULES_3,
     RULES_14,
+    RULES_17,
     RULES_VERSION,
     UNDO_COUNT,
     LedgerTables,
@@ -30,9 +31,12 @@ from engine.core.kernel.check_transfer import check_transfer, check_without_amou
 from engine.core.kernel.constants import (
     OUTCOME_AMOUNT_EXCEEDS_RESERVATION,
     OUTCOME_CHAIN_ABORTED,
+    OUTCOME_CREDIT_MONTH_MAX_EXCEEDED,
+    OUTCOME_DEBIT_ACCOUNT_OVERFLOW,
     OUTCOME_ID_REUSED_WITH_DIFFERENT_CHAIN,
     STEP_ABORT,
     STEP_DECIDE,
+    STEP_RESERVE,
 )
 from engine.core.kernel.in_doubt import IN_DOUBT_BIT
 from engine.core.kernel.marks import UNDERFUNDED_BIT
@@ -41,6 +45,7 @@ from engine.core.kernel.open_transactions import (
     read_coordinator,
     read_first_record,
     read_record_count,
+    read_step_attempt,
     read_step_kind,
 )
 from engine.core.kernel.prepare import can_use_return
@@ -162,7 +167,20 @@ def check_legs(
         listed_end -= 1
         remove_from_id_table(work, work.hashes[listed_end], listed_end)
     roll_back(tables, work)
+    if work.counts[RULES_VERSION] >= RULES_17 and _doubts_plan(
+        step, read_step_attempt(steps.steps, step_index), refusal
+    ):
+        refusal = OUTCOME_CHAIN_ABORTED | IN_DOUBT_BIT
     return refusal, failed_leg if refusal != ACCEPTED else np.int64(0)
+
+
+@helper
+def _doubts_plan(step: U64, attempt: U64, refusal: U64) -> bool:
+    """Return whether a chain's refusal must not be stored, because its plan is or may be out of date."""
+    if refusal == OUTCOME_CHAIN_ABORTED:  # A driver of an earlier release names no attempt, and cannot withdraw one.
+        return bool(step != STEP_DECIDE or attempt != ZERO)
+    depends_on_amounts = OUTCOME_DEBIT_ACCOUNT_OVERFLOW <= refusal <= OUTCOME_CREDIT_MONTH_MAX_EXCEEDED
+    return bool(depends_on_amounts and step == STEP_RESERVE and attempt != ZERO)
 
 
 @outlined

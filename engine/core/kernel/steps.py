@@ -32,6 +32,7 @@ from engine.core.kernel.arrays import (
     RULES_9,
     RULES_12,
     RULES_14,
+    RULES_17,
     RULES_VERSION,
     STEPS_TYPE,
     TABLES_TYPE,
@@ -52,8 +53,10 @@ from engine.core.kernel.constants import (
     OUTCOME_FOLLOWED_MISSING,
     OUTCOME_POSTED,
     OUTCOME_SECURED,
+    OUTCOME_WITHDRAWN,
     STATE_COMMITTED,
     STATE_HELD,
+    STATE_NONE,
     STATE_POSTED,
     STATE_REFUSED,
     STATE_RELEASED,
@@ -74,6 +77,7 @@ from engine.core.kernel.open_transactions import (
     FIELD_HASH,
     POSITION,
     PREPARED_AMOUNT,
+    PREPARED_AT,
     close_transaction,
     compute_stored_field_hash,
     find_transaction,
@@ -88,6 +92,7 @@ from engine.core.kernel.open_transactions import (
     read_leg_count,
     read_prepare_version,
     read_record_count,
+    read_step_attempt,
     read_step_kind,
     read_step_leg,
     read_step_reason,
@@ -784,7 +789,7 @@ def _refuse_transaction(
             step_index,
             record_index,
             row_index + leg,
-            reason if leg == failed_leg else OUTCOME_CHAIN_FAILED,
+            reason if leg == failed_leg or reason == OUTCOME_WITHDRAWN else OUTCOME_CHAIN_FAILED,
             leg,
             state,
             False,
@@ -807,12 +812,37 @@ def _apply_abort(tables: LedgerTables, work: WorkArrays, steps: StepArrays, step
         write_ignored_response(work, steps, step_index, existing_index)
         return row_index
     first_record, leg_count = read_first_record(steps.steps, step_index), read_record_count(steps.steps, step_index)
+    if is_coordinator and _withdraws(work, steps, step_index):
+        return _set_fence(tables, work, steps, step_index, row_index)
     reason = read_step_reason(steps.steps, step_index)
     if is_coordinator and (
         leg_count == 1 or _find_plan_mismatch(tables, work, steps, step_index, first_record, leg_count) < 0
     ):
         reason, failed_leg = choose_first_refusal(tables, work, steps, step_index, row_index, reason, failed_leg)
     return _refuse_transaction(tables, work, steps, step_index, row_index, STATE_TOMBSTONE, reason, failed_leg)
+
+
+@helper
+def _withdraws(work: WorkArrays, steps: StepArrays, step_index: I64) -> bool:
+    """Return whether an ABORT or RELEASE only withdraws an attempt (`engine.core.cross_group.withdrawal`).
+
+    The chain's ids stay taken until the end of the log record. Storage then hides its rows from its next attempt.
+    """
+    return bool(read_step_attempt(steps.steps, step_index) != ZERO and work.counts[RULES_VERSION] >= RULES_17)
+
+
+@outlined
+def _set_fence(tables: LedgerTables, work: WorkArrays, steps: StepArrays, step_index: I64, row_index: I64) -> I64:
+    """Store a chain's fence, and return the index of the next journal row.
+
+    Storage enforces the fence, because it loads these rows as the chain's own for the steps that the fence covers.
+    """
+    end = _refuse_transaction(
+        tables, work, steps, step_index, row_index, STATE_TOMBSTONE, OUTCOME_WITHDRAWN, np.int64(0)
+    )
+    write_changed_response(work, steps, step_index, row_index, STATE_NONE, OUTCOME_WITHDRAWN, np.int64(0))
+    steps.responses[step_index, 2] = read_step_attempt(steps.steps, step_index)
+    return end
 
 
 # ---- COMMIT, HOLD and RELEASE: the coordinator's decision ----
@@ -825,7 +855,16 @@ def _apply_decision(
     """Apply the coordinator's decision to a prepared transaction, and return the index of the next journal row."""
     first_record, leg_count = read_first_record(steps.steps, step_index), read_record_count(steps.steps, step_index)
     transaction_row = _find_step_transaction(tables, work, steps, step_index, first_record)
-    if transaction_row < 0 or not has_same_digest(tables, transaction_row, steps.steps, step_index):
+    if (
+        transaction_row < 0
+        or not has_same_digest(tables, transaction_row, steps.steps, step_index)
+        # A late withdrawal must not free the next prepare. This holds in every version, because a new leader may log
+        # an earlier one until it has heard from all replicas.
+        or (
+            step == STEP_RELEASE
+            and ZERO < read_step_attempt(steps.steps, step_index) < tables.transactions[transaction_row, PREPARED_AT]
+        )
+    ):
         write_ignored_response(work, steps, step_index, find_stored_by_id(work, first_record))
         if transaction_row >= 0:
             steps.responses[step_index, 1] = tables.transactions[transaction_row, POSITION]
@@ -839,6 +878,8 @@ def _apply_decision(
     outcome, state = OUTCOME_POSTED, STATE_COMMITTED
     if step != STEP_COMMIT:
         outcome, state = (OUTCOME_POSTED, STATE_HELD) if step == STEP_HOLD else (OUTCOME_CHAIN_FAILED, STATE_RELEASED)
+        if step == STEP_RELEASE and _withdraws(work, steps, step_index):
+            outcome = OUTCOME_WITHDRAWN
     is_single_leg = read_leg_count(steps.steps, step_index) == 1
     if is_single_leg:
         _free_single_leg(tables, work, first_record, transaction_row)
@@ -900,7 +941,8 @@ def _apply_decision(
                 tables, work, steps, record_index, row_index + record_index - first_record, step_index, since_ns
             )
     close_transaction(tables, transaction_row)
-    write_changed_response(work, steps, step_index, row_index, state, ZERO, np.int64(0))
+    reported_state = STATE_NONE if outcome == OUTCOME_WITHDRAWN else state
+    write_changed_response(work, steps, step_index, row_index, reported_state, ZERO, np.int64(0))
     return row_index + leg_count
 
 

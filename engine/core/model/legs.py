@@ -138,7 +138,9 @@ class LegRules(LedgerRules):
         if original.placement.transaction_id not in self.states:
             return True  # The original is an earlier leg of the transaction being validated.
         state = self.states[original.placement.transaction_id].state
-        return state is not State.RELEASED and (state is not State.RESERVED or event.kind == Kind.REVERSE)
+        return state not in (State.RELEASED, State.WITHDRAWN) and (
+            state is not State.RESERVED or event.kind == Kind.REVERSE
+        )
 
     def check_leg(self, leg: StepLeg, is_coordinator: bool) -> tuple[Refusal | None, int]:
         """Validate one transfer of a cross-group transaction, and return its first refusal (or None) and the amount to

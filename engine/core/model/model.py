@@ -255,7 +255,7 @@ class Model(LedgerRules):
             return [self._apply_create_account(events[0])]
         if events[0].kind == Kind.BUCKET:
             return [self._apply_bucket(events[0])]
-        stored_records = [self.history.get(event.id) for event in events]
+        stored_records = [self.bound_ids.get(event.id) or self.history.get(event.id) for event in events]
         if any(stored_records):
             return self._respond_to_known_ids(events, stored_records)
         if any(

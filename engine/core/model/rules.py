@@ -121,6 +121,8 @@ class LedgerRules:
         self.ledgers: set[int] = set()
         self.accounts: dict[bytes, ModelAccount] = {}
         self.history: dict[bytes, StoredRecord] = {}
+        self.bound_ids: dict[bytes, StoredRecord] = {}
+        """The legs of the prepares that earlier log records have withdrawn, by id, while no record owns that id."""
         self.deadlines: list[tuple[int, int, StoredRecord]] = []
         self.time = 0
         """The time of the log record that is being applied, in nanoseconds."""

@@ -105,7 +105,7 @@ class RunModel(StepModel):
         other_group = leg.side.credit if step.step is Step.RESERVE else leg.side.debit
         if step.transaction_id in earlier_ids:
             return SkipReason.ID_REPEATED
-        if step.transaction_id in self.history:
+        if self._find_id_holder(step, step.transaction_id) is not None:
             return SkipReason.ID_STORED
         if build_transit_id(other_group, leg.event.ledger) not in self.accounts:
             return SkipReason.NO_TRANSIT_ACCOUNT

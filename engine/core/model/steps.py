@@ -10,7 +10,14 @@ import numpy as np
 
 from engine.core.batch_io import NO_POSITION
 from engine.core.cross_group.bounded_legs import is_variable
-from engine.core.cross_group.plan import LegGroups, PlannedTransaction, ResolvedLeg, TransactionPlan, build_transaction
+from engine.core.cross_group.plan import (
+    LegGroups,
+    PlannedTransaction,
+    ResolvedLeg,
+    TransactionPlan,
+    build_transaction,
+    leg_ids,
+)
 from engine.core.cross_group.required_funds import can_use_return
 from engine.core.cross_group.states import (
     STEPS_WITH_ALL_LEGS,
@@ -36,7 +43,7 @@ from engine.core.cross_group.step_record import (
     split_into_words,
 )
 from engine.core.cross_group.step_responses import IN_DOUBT, SHORT, ReportedState, requested_leg_amount
-from engine.core.log_record import RULES_2, RULES_3, RULES_5, RULES_13, RULES_14
+from engine.core.log_record import RULES_2, RULES_3, RULES_5, RULES_13, RULES_14, RULES_17
 from engine.core.model.legs import StepLeg, is_share_transfer
 from engine.core.model.model import Model, ModelResult
 from engine.core.model.rules import InDoubt, Refusal, Underfunded
@@ -62,6 +69,10 @@ class DecodedStep(NamedTuple):
     reason: int
     leg: int
     legs: list[StepLeg]
+    is_chain: bool = False
+    """Whether the transaction has several legs, even if the step carries only one of them."""
+    attempt: int = 0
+    """The step's `attempt` field, or 0 if its transaction is a single transfer."""
 
 
 def decode_model_steps(record: StepRecord, rules: int) -> list[DecodedStep]:
@@ -98,6 +109,8 @@ def decode_model_steps(record: StepRecord, rules: int) -> list[DecodedStep]:
                 int(entry["reason"]),
                 int(entry["leg"]),
                 legs,
+                bool(entry["legs"] > 1),
+                int(entry["attempt"]) if entry["legs"] > 1 else 0,
             )
         )
     return steps
@@ -146,7 +159,11 @@ class StepModel(VariableLegRules, Model):
         """The time (ns) after which the recovery worker may abort each transaction, by id. 0 means never."""
         self.prepare_versions: dict[bytes, int] = {}
         """The format version of the log record that prepared each transaction, by id."""
+        self.fences: dict[bytes, TransactionState] = {}
+        """The latest fence that an earlier log record has set for each chain, by id."""
         self._row_amounts: list[tuple[int, int]] = []
+        self._withdrawn_ids: list[bytes] = []
+        """The ids of the chains that the current log record has withdrawn."""
 
     # ---- One log record ----
 
@@ -163,6 +180,7 @@ class StepModel(VariableLegRules, Model):
             positions.append(response if isinstance(response, int) else NO_POSITION)
             responses.append(_to_step_response(response))
         journal_payload = self._encode_journal_payload(record, np.array(changed_flags, np.bool_), expired_count)
+        self._forget_withdrawn()
         batch_result = self._finish_batch([])
         return ModelStepResult(
             batch_result.rows,
@@ -172,6 +190,22 @@ class StepModel(VariableLegRules, Model):
             positions,
             batch_result.timestamp_ns,
         )
+
+    def _forget_withdrawn(self) -> None:
+        """Free the ids of the chains that this log record has withdrawn. Until its end, they stay taken.
+
+        The ids of a withdrawn prepare stay bound to its chain and coordinator.
+        """
+        self.bound_ids = {leg_id: leg for leg_id, leg in self.bound_ids.items() if leg_id not in self.history}
+        while self._withdrawn_ids:
+            transaction_id = self._withdrawn_ids.pop()
+            state, chain = self.states.pop(transaction_id), self.history[transaction_id].chain
+            own_ids = [leg_id for leg_id in dict.fromkeys(leg_ids(state.transaction)) if leg_id in self.history]
+            legs = {leg_id: self.history.pop(leg_id) for leg_id in own_ids if self.history[leg_id].chain is chain}
+            if state.transaction.coordinator == self.group:
+                self.fences[transaction_id] = state
+            else:
+                self.bound_ids |= legs
 
     def _encode_journal_payload(
         self, record: StepRecord, changed: "np.ndarray[tuple[int], np.dtype[np.bool_]]", expired_count: int
@@ -203,16 +237,44 @@ class StepModel(VariableLegRules, Model):
         must be reported. If a leg depends on an undecided transaction or an underfunded bucket, return the response
         that says so.
         """
+        if (fence := self._find_fence(decoded_step)) is not None:
+            return fence.position
         if decoded_step.step in (Step.RESERVE, Step.DECIDE, Step.ABORT):
-            return self._apply_first_step(decoded_step)
+            is_unused = self._find_id_holder(decoded_step, decoded_step.transaction_id) is None
+            sets_fence = is_unused and self._withdraws(decoded_step)
+            return self._set_fence(decoded_step) if sets_fence else self._apply_first_step(decoded_step)
         if decoded_step.step in (Step.COMMIT, Step.HOLD, Step.RELEASE):
             return self._apply_decision(decoded_step)
         if decoded_step.step is Step.EXPIRE:
             return self._apply_remote_expiry(decoded_step)
-        return self._find_position(decoded_step.legs[0].event.id)
+        return self._find_position(decoded_step)
 
-    def _find_position(self, record_id: bytes) -> int:
-        return self.history[record_id].position if record_id in self.history else NO_POSITION
+    def _find_fence(self, decoded_step: DecodedStep) -> TransactionState | None:
+        """Return the fence that makes this group ignore a chain's DECIDE or another fence, or None."""
+        fence, stored = self.fences.get(decoded_step.transaction_id), self.history.get(decoded_step.transaction_id)
+        is_checked = decoded_step.step is Step.DECIDE or (decoded_step.step is Step.ABORT and decoded_step.attempt)
+        was_unused = stored is None or stored.position >= self.next_position
+        was_unused &= decoded_step.transaction_id not in self.bound_ids
+        is_fenced = fence and was_unused and len(decoded_step.legs) > 1 and decoded_step.attempt <= fence.timestamp_ns
+        return fence if is_checked and is_fenced else None
+
+    def _withdraws(self, decoded_step: DecodedStep) -> bool:
+        """Return whether a step only withdraws an attempt, although it is an ABORT or a RELEASE."""
+        is_fence = decoded_step.step is Step.ABORT and decoded_step.coordinator == self.group
+        return bool(decoded_step.attempt) and self.rules >= RULES_17 and (is_fence or decoded_step.step is Step.RELEASE)
+
+    def _find_id_holder(self, decoded_step: DecodedStep, leg_id: bytes) -> StoredRecord | None:
+        """Return the record that keeps a step from using an id: its owner, or a withdrawn prepare of another chain."""
+        if (bound := self.bound_ids.get(leg_id)) is not None and bound.placement is not None:
+            has_same_id = bound.placement.transaction_id == decoded_step.transaction_id
+            if not (has_same_id and bound.placement.coordinator == decoded_step.coordinator and decoded_step.is_chain):
+                return bound
+        return self.history.get(leg_id)
+
+    def _find_position(self, decoded_step: DecodedStep) -> int:
+        """Return the journal position of the record that holds the id of a step's first row, or `NO_POSITION`."""
+        holder = self._find_id_holder(decoded_step, decoded_step.legs[0].event.id)
+        return NO_POSITION if holder is None else holder.position
 
     def find_transaction_state(self, transaction_id: bytes) -> TransactionState | None:
         """Return a transaction's state, with the current state of its reservations, or None if the id is unknown."""
@@ -255,7 +317,7 @@ class StepModel(VariableLegRules, Model):
         if decoded_step.step is not Step.DECIDE and len(decoded_step.legs) > 1:
             decoded_step = decoded_step._replace(legs=self.mark_bounded_legs(decoded_step.legs))
         legs, validation = decoded_step.legs, LegValidation()
-        existing_position = self._find_position(legs[0].event.id)
+        existing_position = self._find_position(decoded_step)
         if existing_position == NO_POSITION and decoded_step.step in VALIDATED_STEPS:
             existing_position = self._find_plan_mismatch(decoded_step)
         is_coordinator = decoded_step.coordinator == self.group
@@ -309,6 +371,21 @@ class StepModel(VariableLegRules, Model):
         self._write_first_step_rows(decoded_step.step, transaction_state, legs)
         return transaction_state
 
+    def _set_fence(self, decoded_step: DecodedStep) -> TransactionState:
+        """Store the ABORT step that withdraws a chain's prepares up to the time that it names."""
+        fence = self.states[decoded_step.transaction_id] = TransactionState(
+            self._build_command(decoded_step).transaction,
+            State.WITHDRAWN,
+            reason=Outcome.WITHDRAWN,
+            position=self._next_row_position,
+            timestamp_ns=decoded_step.attempt,
+        )
+        self._store_legs(decoded_step, decoded_step.legs, LegValidation())
+        for leg in decoded_step.legs:
+            self._write_row(Step.ABORT, leg, Outcome.WITHDRAWN, leg.event.amount)
+        self._withdrawn_ids.append(decoded_step.transaction_id)
+        return fence
+
     def _choose_first_refusal(self, decoded_step: DecodedStep) -> DecodedStep:
         """Return an ABORT step with the refusal reason that takes precedence: the participant's or the coordinator's
         own.
@@ -350,10 +427,8 @@ class StepModel(VariableLegRules, Model):
         return NO_POSITION
 
     def _took_effect(self, original: StoredRecord) -> bool:
-        is_released = (
-            original.placement is not None and self.states[original.placement.transaction_id].state is State.RELEASED
-        )
-        return took_effect(original.outcome) and not is_released
+        state = None if original.placement is None else self.states[original.placement.transaction_id].state
+        return took_effect(original.outcome) and state not in (State.RELEASED, State.WITHDRAWN)
 
     def _find_original_plan(self, original: StoredRecord) -> tuple[LegGroups, int]:
         if original.placement is None:
@@ -375,12 +450,23 @@ class StepModel(VariableLegRules, Model):
         legs, is_abort = decoded_step.legs, decoded_step.step is Step.ABORT
         known_count = next((leg.number for leg in legs if leg.is_bounded and is_abort), len(legs))
         validation = self._check_first_legs(decoded_step, known_count)
+        if isinstance(validation, LegValidation) and self._doubts_plan(decoded_step, validation.reason):
+            return ReportedState(None, IN_DOUBT, reason=Outcome.CHAIN_ABORTED, leg=validation.leg)
         for leg in legs[known_count:] if isinstance(validation, LegValidation) and not validation.reason else ():
-            if leg.number and leg.event.id in self.history:
+            if leg.number and self._find_id_holder(decoded_step, leg.event.id) is not None:
                 return LegValidation(Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN, leg.number)
             if leg.event.kind <= Kind.RESERVE and (reason := self.check_leg_without_amount(leg)):
                 return LegValidation(reason, leg.number) if isinstance(reason, Outcome) else validation
         return validation
+
+    def _doubts_plan(self, decoded_step: DecodedStep, reason: int) -> bool:
+        """Return whether a chain's refusal must not be stored, because its plan is or may be out of date."""
+        if self.rules < RULES_17:
+            return False
+        if reason == Outcome.CHAIN_ABORTED:  # A driver of an earlier release names no attempt, and cannot withdraw one.
+            return decoded_step.step is not Step.DECIDE or decoded_step.attempt != 0
+        depends_on_amounts = Outcome.DEBIT_ACCOUNT_OVERFLOW <= reason <= Outcome.CREDIT_MONTH_MAX_EXCEEDED
+        return depends_on_amounts and decoded_step.step is Step.RESERVE and decoded_step.attempt != 0
 
     def _check_one_leg(
         self, decoded_step: DecodedStep, leg: StepLeg, wanted_amount: int
@@ -405,7 +491,7 @@ class StepModel(VariableLegRules, Model):
         unpaid_amount = 0
         with self.tentatively(decoded_step.legs):
             for leg in decoded_step.legs[:leg_count]:
-                if leg.number and leg.event.id in self.history:
+                if leg.number and self._find_id_holder(decoded_step, leg.event.id) is not None:
                     return LegValidation(Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN, leg.number)
                 wanted_amount = unpaid_amount if leg.event.flags & Flag.REMAINDER else leg.event.amount
                 refusal, amount, bound_reason = self._check_one_leg(decoded_step, leg, wanted_amount)
@@ -517,7 +603,8 @@ class StepModel(VariableLegRules, Model):
             )
             records.append(record)
             chain.legs.append(record)
-            self.history.setdefault(leg.event.id, record)
+            if self._find_id_holder(decoded_step, leg.event.id) is None:
+                self.history[leg.event.id] = record
         return records
 
     def _execute_decided_leg(self, leg: StepLeg, stored: StoredRecord, since_ns: int) -> int:
@@ -580,19 +667,21 @@ class StepModel(VariableLegRules, Model):
     def _apply_decision(self, decoded_step: DecodedStep) -> TransactionState | int:
         transaction_state, legs = self.states.get(decoded_step.transaction_id), decoded_step.legs
         if transaction_state is None or transaction_state.state is not State.RESERVED:
-            return self._find_position(legs[0].event.id)
+            return self._find_position(decoded_step)
         if transaction_state.transaction.digest != decoded_step.digest:
             return transaction_state.position
+        if decoded_step.step is Step.RELEASE and 0 < decoded_step.attempt < transaction_state.timestamp_ns:
+            return transaction_state.position  # This prepare is later than the fence.
         is_chain = transaction_state.transaction.leg_count > 1
         legs = self.mark_bounded_legs(legs) if is_chain else legs
         if not all(self._is_valid_decision(decoded_step, leg, transaction_state) for leg in legs):
-            return self._find_position(legs[0].event.id)
+            return self._find_position(decoded_step)
         if is_chain:
             legs = [self._record_unused_amount(decoded_step.step, leg, transaction_state) for leg in legs]
             decoded_step = decoded_step._replace(legs=legs)
         command = self._build_command(decoded_step, transaction_state.transaction)
         if not is_accepted(transaction_state, command):
-            return self._find_position(legs[0].event.id)
+            return self._find_position(decoded_step)
         position, timestamp_ns = self._next_row_position, self.time + len(self._rows)
         self._refund_unused_amounts(decoded_step, transaction_state)
         prepared_legs, uses_peak_need = (
@@ -604,14 +693,18 @@ class StepModel(VariableLegRules, Model):
         new_state = next_state(transaction_state, command, LegValidation())._replace(
             position=position, timestamp_ns=timestamp_ns, reservations=()
         )
+        if is_withdrawn := self._withdraws(decoded_step):
+            new_state = new_state._replace(state=State.WITHDRAWN)
+            self._withdrawn_ids.append(decoded_step.transaction_id)
         self.states[decoded_step.transaction_id] = new_state
         for leg in legs:
             if leg.event.kind == Kind.ADJUST:
                 self.history[leg.event.followed].is_being_adjusted = False
-            if new_state.state is State.RELEASED:
+            if decoded_step.step is Step.RELEASE:
                 prepared_leg = self._with_prepared_amounts([leg], transaction_state)[0]
                 returned_amount = 0 if leg.is_bounded else prepared_leg.returned
-                self._write_row(decoded_step.step, leg, Outcome.CHAIN_FAILED, leg.amount, returned_amount)
+                outcome = Outcome.WITHDRAWN if is_withdrawn else Outcome.CHAIN_FAILED
+                self._write_row(decoded_step.step, leg, outcome, leg.amount, returned_amount)
             else:
                 self._execute_committed_leg(leg, decoded_step.time_ns)
                 self._write_row(decoded_step.step, leg, Outcome.POSTED, leg.amount, leg.returned)
@@ -740,14 +833,14 @@ class StepModel(VariableLegRules, Model):
     def _apply_remote_expiry(self, decoded_step: DecodedStep) -> TransactionState | int:
         """Apply an EXPIRE step, in which the coordinator reports the amount that an expired reservation returned."""
         (leg,) = decoded_step.legs
-        stored_record = self.history.get(leg.event.id)
+        stored_record = self._find_id_holder(decoded_step, leg.event.id)
         if (
             stored_record is None
             or stored_record.placement is None
             or stored_record.reservation_start is None
             or stored_record.placement.coordinator == self.group
         ):
-            return self._find_position(leg.event.id)
+            return self._find_position(decoded_step)
         transaction_state = self.find_transaction_state(stored_record.placement.transaction_id)
         if (
             transaction_state is None
@@ -795,7 +888,8 @@ class StepModel(VariableLegRules, Model):
         A chain is redirected if another group coordinates one of its ids, or if it commits, releases or reverses a
         cross-group transfer.
         """
-        stored_records = [self.history[event.id] for event in events if event.id in self.history]
+        holders = (self.bound_ids.get(event.id) or self.history.get(event.id) for event in events)
+        stored_records = [record for record in holders if record is not None]
         coordinators = [
             record.placement.coordinator
             for record in stored_records

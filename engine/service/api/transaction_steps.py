@@ -3,8 +3,8 @@
 The group validates the steps, logs the new ones and responds in request order.
 
 If the sender marks a request as a retry, steps that are already on record are answered from applied state without being
-logged. This is safe because the digest (hash) that identifies a stored transaction never changes and its state only
-moves forward, so an old state is never wrong.
+logged. This is safe because an old state was once true. A prepare that has since been withdrawn does no harm, because
+the coordinator's fence rejects a DECIDE that relies on it.
 
 ASK, the status query, is never logged, but it waits for a read barrier. Its sender refuses transfers if no group knows
 the transaction, and a new leader may not have applied every acknowledged record yet.

@@ -181,7 +181,9 @@ def _locate_steps(machine: StateMachine, family: _TransferFamily, as_of_ns: int)
     open_transactions = open_transactions[~is_own & (open_transactions[:, RESERVED_NS_COLUMN] < last_ns)]
     if not len(prepared_indexes):
         return _StepPositions(steps, set(), open_transactions)
-    later_positions = loader.transaction_states.find_later_step_positions(step_rows.transaction_id[prepared_indexes])
+    later_positions = loader.transaction_states.find_later_step_positions(
+        step_rows.transaction_id[prepared_indexes], step_rows.first_position[prepared_indexes]
+    )
     later_positions = np.where(later_positions < end, later_positions, -1)
     prepared_ids = np.ascontiguousarray(rows[prepared_indexes, ID : ID + 2]).tobytes()
     steps += [

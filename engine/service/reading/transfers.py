@@ -375,9 +375,9 @@ def with_decisions_applied(
     )
     if not len(applied_rows):
         return rows
-    decision_positions = loader.transaction_states.find_later_step_positions(steps.transaction_id[applied_rows]).astype(
-        np.uint64
-    )
+    decision_positions = loader.transaction_states.find_later_step_positions(
+        steps.transaction_id[applied_rows], steps.first_position[applied_rows]
+    ).astype(np.uint64)
     positions, index = np.unique(decision_positions, return_inverse=True)
     decision_rows, decided_rows = loader.rows_with_booking_times(positions)[index], rows.copy()
     decided_rows[applied_rows, TIMESTAMP] = (

@@ -7,8 +7,9 @@ digest with a `VictimRank` in place of the first byte.
 1. A group that cannot validate a worker's step returns the greatest key among the blocking transactions and the
    transactions that they wait for, as far as its own worker knows.
 2. A transaction that gets back its own key is waiting for itself, and has the greatest key in the cycle.
-3. If that lasts for `DEADLOCK_CONFIRMATION_NS`, its worker asks the coordinator to abort it. The outcome is its real
-   refusal if a group has proven one (`engine.service.recovery.refusal_proofs`), and CHAIN_ABORTED otherwise.
+3. If that lasts for `DEADLOCK_CONFIRMATION_NS`, its worker ends it. It is refused if a group has proven a refusal
+   (`engine.service.recovery.refusal_proofs`). Otherwise a chain is withdrawn and runs again later
+   (`engine.core.cross_group.withdrawal`), and a single transfer gets CHAIN_ABORTED.
 
 Each group builds the keys of the transactions that it has prepared, and its own worker recognizes them. A group of an
 earlier release uses plain digests as keys, so a cycle through both kinds of group still has one greatest key.
@@ -19,7 +20,7 @@ memory, and the next leader collects them again after a crash.
 
 For example, group A cannot decide x because y has reserved the money, and group B cannot decide y because x has. The
 key of y is greater. A's worker drives y and receives x from B. B's worker drives x and receives y from A. A's worker
-drives y again and receives y from B, because x waits for y. So y is aborted and x proceeds.
+drives y again and receives y from B, because x waits for y. So y is ended and x proceeds.
 """
 
 from collections.abc import Callable, Iterable
@@ -60,7 +61,7 @@ class VictimRank(IntEnum):
     NOT_BLOCKED = 0
     SINGLE_TRANSFER = 1
     CHAIN = 2
-    """A chain ranks above a single transfer, because callers of single transfers do not expect CHAIN_ABORTED."""
+    """A chain ranks above a single transfer, because only a chain can be withdrawn."""
     REFUSED = 3
     """The transaction has a proven refusal, so ending it gives an outcome that one group could have given."""
 
@@ -153,6 +154,10 @@ class DeadlockDetector:
         """Return whether a transaction is deadlocked and is the member of its cycle that must be ended."""
         wait = self._get_fresh_wait(digest)
         return wait is not None and 0 < wait.cycle_since_ns <= self._clock_ns() - DEADLOCK_CONFIRMATION_NS
+
+    def forget(self, digest: bytes) -> None:
+        """Drop the reports about a withdrawn chain, because its next attempt can have the same digest."""
+        self._waits.pop(digest, None)
 
     def find_refusal(self, digest: bytes) -> AbortReason | None:
         """Return the refusal that a group has proven for a waiting transaction, or None."""

@@ -18,7 +18,14 @@ from engine import failpoints
 from engine.core.cross_group.plan import TransactionDecodeError
 from engine.core.cross_group.states import Step, StepCommand, TransactionState
 from engine.core.cross_group.step_record import StepRecord, build_steps
-from engine.core.cross_group.step_responses import IN_DOUBT, SHORT, StepResponses, StepResponsesDecodeError, read_states
+from engine.core.cross_group.step_responses import (
+    IN_DOUBT,
+    SHORT,
+    StepResponses,
+    StepResponsesDecodeError,
+    doubts_plan,
+    read_states,
+)
 from engine.failpoints import Failpoint
 from engine.rpc.faults import INVALID_ARGUMENT, CallFailed, Fault, Reason
 from engine.service.recovery.deadlocks import BlockerReport, read_blocker_report
@@ -45,6 +52,8 @@ class RetryReason(NamedTuple):
     """Whether the group's bucket of a split account is underfunded."""
     blocker: BlockerReport | None
     """The report for deadlock detection, if the step depends on open transactions."""
+    doubts_plan: bool = False
+    """Whether the chain's plan may be out of date, which only a router can check."""
 
 
 class PendingCommand(NamedTuple):
@@ -187,4 +196,4 @@ def _parse_retry_reason(response: np.void) -> RetryReason | None:
     flags = int(response["flags"])
     if not flags & (SHORT | IN_DOUBT):
         return None
-    return RetryReason(bool(flags & SHORT), read_blocker_report(response))
+    return RetryReason(bool(flags & SHORT), read_blocker_report(response), bool(doubts_plan(response)))

@@ -5,9 +5,10 @@ coordinator in bulk, which logs nothing there, and passes only the unknown ones 
 the same steps as a router that finds the refusal on record (`engine.core.cross_group.driver`). The check repeats until
 the coordinator knows the id.
 
-In three cases an undelivered refusal has no outcome until its caller retries:
+In four cases an undelivered refusal has no outcome until its caller retries:
 
 * The coordinator was unavailable while more than `REFUSALS_MAX` newer refusals arrived or all replicas restarted.
+* An earlier attempt of the chain was withdrawn, so the id lookup finds the coordinator's fence.
 * The id lookup returned a false positive, which affects one id in thousands.
 * The refused transfer depends on an original transfer that only the coordinator knows, because an account was split in
   between. A retry posts that transfer.

@@ -17,6 +17,7 @@ from engine.core.cross_group.driver import UNEXPLAINED_ABORT, DriverContext, nex
 from engine.core.cross_group.plan import contains_original
 from engine.core.cross_group.states import State, Step, StepCommand, TransactionState
 from engine.core.cross_group.step_record import step_time_ns
+from engine.core.cross_group.withdrawal import omit_fences, record_response
 from engine.core.kernel.arrays import TRANSACTION_HIGH_WATER
 from engine.core.records import Words
 from engine.rpc.faults import MILLISECOND_NS
@@ -58,7 +59,7 @@ step that involves the new group until then, and the transaction may be waiting 
 FIRST_PAGE_CURSOR: Final = -1
 _NS_PER_S: Final = 1_000_000_000
 
-_CommandKey = tuple[Step, int, bytes, int]
+_CommandKey = tuple[Step, int, bytes, int, int]
 
 
 class RecoverableTransaction(NamedTuple):
@@ -114,12 +115,13 @@ class _RecoveryAttempt:
         """
 
     def status_queries(self) -> list[StepCommand]:
-        """Return the status queries to send before aborting an overdue transaction.
+        """Return the status queries to send before aborting an overdue transaction, or withdrawing a chain.
 
-        If all participants have prepared, the transaction is decided normally instead.
+        If all participants of an overdue transaction have prepared, it is decided normally instead.
         """
         state = self.opened.logged
-        participants = state.transaction.participants if self.facts.is_overdue and state.state is State.RESERVED else ()
+        may_end = (self.facts.is_overdue or self.facts.must_withdraw) and state.state is State.RESERVED
+        participants = state.transaction.participants if may_end else ()
         return [StepCommand(Step.ASK, group, state.transaction) for group in participants if group not in self.states]
 
     def take_new_commands(self) -> list[StepCommand]:
@@ -128,7 +130,7 @@ class _RecoveryAttempt:
         """
         new_commands = []
         for command in () if self.unheard else next_steps(self.opened.logged.transaction, self.states, self.facts):
-            key = (command.step, command.group, command.transaction.digest, command.leg)
+            key = (command.step, command.group, command.transaction.digest, command.leg, command.attempt_ns)
             if key not in self.sent:
                 self.sent.add(key)
                 new_commands.append(command)
@@ -289,11 +291,15 @@ class RecoveryWorker:
 
     def _start_attempt(self, transaction: RecoverableTransaction) -> None:
         now_ns, digest = self._clock_ns(), transaction.logged.transaction.digest
+        is_victim, refusal = self._deadlocks.is_deadlock_victim(digest), self._deadlocks.find_refusal(digest)
+        must_withdraw = is_victim and refusal is None and transaction.logged.transaction.leg_count > 1
         context = DriverContext(
             self._group,
-            0 < transaction.deadline_ns <= now_ns,
-            self._deadlocks.is_deadlock_victim(digest),
-            self._deadlocks.find_refusal(digest) or UNEXPLAINED_ABORT,
+            # A victim is not aborted for lateness, because it has waited for transactions and not for a group.
+            is_overdue=0 < transaction.deadline_ns <= now_ns and not must_withdraw,
+            is_underfunded=is_victim and not must_withdraw,
+            abort_reason=refusal or UNEXPLAINED_ABORT,
+            must_withdraw=must_withdraw,
         )
         attempt = _RecoveryAttempt(transaction, context, self._group, now_ns)
         self._active[transaction.logged.transaction.transaction_id] = attempt
@@ -331,14 +337,20 @@ class RecoveryWorker:
         must_abort = may_stay_blocked and self._record_shortfall(pending.command.transaction.transaction_id, attempt)
         if must_abort or (has_plan_mismatch and attempt.facts.is_overdue):
             attempt.facts = attempt.facts._replace(is_underfunded=True)
-        if blocker is not None and blocker.blocker is not None:
+        if blocker is not None and blocker.doubts_plan:
+            attempt.facts = attempt.facts._replace(is_overdue=False, must_withdraw=True)
+        elif blocker is not None and blocker.blocker is not None:
             transaction, latency_ns = pending.command.transaction, self._clock_ns() - attempt.begun_ns
             self._deadlocks.record_blocker(
                 transaction.digest, blocker.blocker, is_chain=transaction.leg_count > 1, latency_ns=latency_ns
             )
         attempt.waits_for.discard(pending.command.group)
-        if logged is not None and not has_plan_mismatch:
-            attempt.states[pending.command.group] = logged
+        if not has_plan_mismatch:
+            record_response(attempt.states, pending.command.group, logged)
+        if self._group not in omit_fences(attempt.states):
+            # The victim has made way, so it must not prepare again before the transactions that waited for it.
+            attempt.facts = attempt.facts._replace(must_withdraw=True)
+            self._deadlocks.forget(attempt.opened.logged.transaction.digest)
         self._finish_command(attempt, pending)
 
     def _finish_command(self, attempt: _RecoveryAttempt, pending: PendingCommand) -> None:

@@ -24,7 +24,7 @@ import numpy.typing as npt
 
 from engine.core.cross_group.plan import chain_starts
 from engine.core.cross_group.step_record import StepRecord
-from engine.core.cross_group.step_responses import IN_DOUBT, StepResponses, blank_step_responses
+from engine.core.cross_group.step_responses import IN_DOUBT, StepResponses, blank_step_responses, doubts_plan
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.core.records import Kind, Words, extract_kinds
 from engine.replication.interface import NEVER_HEARD_S, LogStatus
@@ -393,7 +393,9 @@ class InDoubtStepCache:
         """Cache the responses to two-phase commit steps that undecided transactions block, together with those
         transactions.
         """
-        in_doubt_indexes, now_s = np.flatnonzero(answers["flags"] & IN_DOUBT), asyncio.get_running_loop().time()
+        # No transaction blocks a plan that may be out of date, and its next step may not be tentative.
+        in_doubt_indexes = np.flatnonzero((answers["flags"] & IN_DOUBT != 0) & ~doubts_plan(answers))
+        now_s = asyncio.get_running_loop().time()
         accounts: Words = np.unique(accounts_in_doubt(record, answers, in_doubt_indexes).reshape(-1, 2), axis=0)
 
         def under_way() -> OpenReferences:

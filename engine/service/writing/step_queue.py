@@ -51,6 +51,7 @@ from engine.core.log_record import (
     RULES_13,
     RULES_14,
     RULES_15,
+    RULES_17,
     RecordKind,
     encode_log_record,
     encode_single_step,
@@ -61,7 +62,7 @@ from engine.core.validation import SingleTransferValidator
 from engine.core.variable_legs import has_variable_leg
 from engine.core.velocity_limits import find_exempt_rows, has_exempt_row
 from engine.failpoints import Failpoint
-from engine.replication.interface import VARIABLE_LEGS_FORMAT_LEVEL
+from engine.replication.interface import VARIABLE_LEGS_FORMAT_LEVEL, WITHDRAWALS_FORMAT_LEVEL
 from engine.rpc.faults import CallFailed, Fault, Logged, deadline_passed, outcome_unknown, overloaded
 from engine.rpc.steps import has_reserve_step
 from engine.service.writing.bucket_rules import BucketRules
@@ -584,6 +585,9 @@ class StepQueue:
             version = RULES_14
         if has_adjustment(joined_record):
             version = RULES_15
+        has_chain_step = has_chain or (joined_record.steps["legs"] > 1).any()  # A decision may carry a single leg.
+        if has_chain_step and rules is not None and rules.is_readable(WITHDRAWALS_FORMAT_LEVEL):
+            version = RULES_17
         return encode_log_record(
             RecordKind.STEPS,
             rows,

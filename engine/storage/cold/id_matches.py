@@ -10,15 +10,24 @@ differs from the check of N, so the match is removed and N is posted. A retry of
 from the chunk that the leader thawed.
 """
 
-from collections.abc import Iterator
-
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.records import ID, Words
-from engine.storage.ids.index import IndexMatches
+from engine.core.batch_io import NO_POSITION
+from engine.core.outcomes import Outcome
+from engine.core.records import ID, LAST_WORD, LEG_SHIFT, Words, copy_word_pairs, extract_outcomes
+from engine.storage.ids.index import IdSearch, IndexMatches
 from engine.storage.journal.journal import Journal
-from engine.storage.journal.step_rows import IS_LATER_STEP, read_row_steps
+from engine.storage.journal.step_rows import IS_LATER_STEP, LEG_MASK, mask_withdrawable_rows, read_row_steps
+
+
+def narrow_by_id_checks(journal: Journal, ids: Words, matches: IndexMatches) -> IndexMatches:
+    """Remove the cold matches whose row provably has another id. `ids` has shape (n, 2)."""
+    catalog = journal.cold_catalog
+    is_cold = matches.entries[:, 1] < catalog.dropping_end
+    is_kept = ~is_cold
+    is_kept[is_cold] = catalog.may_have_ids(matches.entries[is_cold, 1], ids[matches.key_indexes[is_cold]])
+    return matches.select(is_kept)
 
 
 def narrow_to_first_rows(journal: Journal, ids: Words, matches: IndexMatches) -> IndexMatches:
@@ -26,38 +35,60 @@ def narrow_to_first_rows(journal: Journal, ids: Words, matches: IndexMatches) ->
 
     A match is removed if its row's id check differs, or if the earliest remaining match has the id.
     """
-    catalog = journal.cold_catalog
-    if not (is_cold := matches.entries[:, 1] < catalog.dropping_end).any():
+    cold_end = journal.cold_catalog.dropping_end
+    if not (matches.entries[:, 1] < cold_end).any():
         return matches
-    is_kept = ~is_cold
-    is_kept[is_cold] = catalog.may_have_ids(matches.entries[is_cold, 1], ids[matches.key_indexes[is_cold]])
-    matches, is_cold = _select(matches, is_kept), is_cold[is_kept]
-    is_later = is_cold & ~_mask_earliest(matches)
+    matches = narrow_by_id_checks(journal, ids, matches)
+    is_later = (matches.entries[:, 1] < cold_end) & ~_mask_earliest(matches)
     if not is_later.any():
         return matches
-    contested = _select(matches, np.isin(matches.key_indexes, matches.key_indexes[is_later]))
-    return _select(matches, ~(is_later & _mask_found_ids(journal, ids, contested)[matches.key_indexes]))
+    contested = matches.select(np.isin(matches.key_indexes, matches.key_indexes[is_later]))
+    return matches.select(~(is_later & _mask_found_ids(journal, ids, contested)[matches.key_indexes]))
 
 
-def mask_stored_ids(journal: Journal, ids: Words, matches: IndexMatches) -> npt.NDArray[np.bool_]:
-    """Return which of `ids`, shape (n, 2), are certainly stored. This reads at most one row per id."""
-    return _mask_found_ids(journal, ids, narrow_to_first_rows(journal, ids, matches))
+def mask_stored_ids(journal: Journal, ids: Words, matches: IndexMatches, find_ids: IdSearch) -> npt.NDArray[np.bool_]:
+    """Return which of `ids`, shape (n, 2), certainly belong to their first row, which no withdrawal has given up."""
+    matches = narrow_to_first_rows(journal, ids, matches)
+    is_stored = _mask_found_ids(journal, ids, matches)
+    key_indexes, entries = matches.select(_mask_earliest(matches) & is_stored[matches.key_indexes])
+    is_stored[key_indexes] = ~_mask_possibly_withdrawn(journal, entries[:, 1], find_ids)
+    return is_stored
 
 
-def split_local_first(journal: Journal, matches: IndexMatches) -> Iterator[IndexMatches]:
-    """Yield the matches whose rows need no fetch, and then the others. Neither part is empty.
+def mask_earlier_ends(matches: IndexMatches, ends: npt.NDArray[np.uint64]) -> npt.NDArray[np.bool_]:
+    """Return which matches may be a step that ended their transaction before its entry in `ends`.
 
-    This serves a lookup that has only one correct match, and can therefore stop after the first part.
+    `matches` are those after each transaction's prepare, and `ends` holds an ending step's position or NO_POSITION. A
+    transaction ends twice only if it is withdrawn and prepared again in between, which takes two more matches.
     """
-    is_local = journal.cold_catalog.mask_local_rows(matches.entries[:, 1])
-    return (_select(matches, is_selected) for is_selected in (is_local, ~is_local) if is_selected.any())
+    is_earlier = matches.entries[:, 1] < ends[matches.key_indexes]
+    may_end_earlier = (ends == NO_POSITION) | (np.bincount(matches.key_indexes[is_earlier], minlength=len(ends)) > 1)
+    is_possible: npt.NDArray[np.bool_] = is_earlier & may_end_earlier[matches.key_indexes]
+    return is_possible
+
+
+def _mask_possibly_withdrawn(
+    journal: Journal, positions: npt.NDArray[np.uint64], find_ids: IdSearch
+) -> npt.NDArray[np.bool_]:
+    """Return which local rows belong to a chain that was ever withdrawn, or whose steps would need a fetch."""
+    rows, may_be_withdrawn = journal.rows_at(positions), np.zeros(len(positions), np.bool_)
+    if len(indexes := np.flatnonzero(mask_withdrawable_rows(rows))):
+        first_rows = journal.rows_at(positions[indexes] - ((rows[indexes, LAST_WORD] >> LEG_SHIFT) & LEG_MASK))
+        key_indexes, entries = find_ids(copy_word_pairs(first_rows, ID))
+        is_local = journal.cold_catalog.mask_local_rows(entries[:, 1])
+        is_suspect = ~is_local
+        is_suspect[is_local] = (
+            extract_outcomes(journal.rows_at(entries[is_local, 1])[:, LAST_WORD]) == Outcome.WITHDRAWN
+        )
+        may_be_withdrawn[indexes[key_indexes[is_suspect]]] = True
+    return may_be_withdrawn
 
 
 def _mask_found_ids(journal: Journal, ids: Words, matches: IndexMatches) -> npt.NDArray[np.bool_]:
     """Return for each id whether its earliest match is a row that is stored under that id."""
     is_found = np.zeros(len(ids), np.bool_)
     if len(matches.key_indexes):
-        key_indexes, entries = _select(matches, _mask_earliest(matches))
+        key_indexes, entries = matches.select(_mask_earliest(matches))
         rows = journal.rows_at(entries[:, 1])
         has_id = (rows[:, ID : ID + 2] == ids[key_indexes]).all(axis=1)
         is_found[key_indexes] = has_id & ~IS_LATER_STEP[read_row_steps(rows)]
@@ -69,7 +100,3 @@ def _mask_earliest(matches: IndexMatches) -> npt.NDArray[np.bool_]:
     is_earliest = np.zeros(len(order), np.bool_)
     is_earliest[order[np.unique(matches.key_indexes[order], return_index=True)[1]]] = True
     return is_earliest
-
-
-def _select(matches: IndexMatches, is_selected: npt.NDArray[np.bool_]) -> IndexMatches:
-    return IndexMatches(matches.key_indexes[is_selected], matches.entries[is_selected])

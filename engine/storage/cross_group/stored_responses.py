@@ -59,11 +59,9 @@ class StoredStateResponder:
         return self.respond_by_position(steps, self._find_first_positions(steps))
 
     def _find_first_positions(self, steps: npt.NDArray[np.void]) -> npt.NDArray[np.uint64]:
-        """For each two-phase commit step, return the position of the first journal row stored under its
-        transaction id.
-        """
-        # -1 becomes NO_POSITION.
-        return self._state_reader.find_first_positions(ids_to_words(steps["chain_id"])).astype(np.uint64)
+        """For each two-phase commit step, return the position of the row that owns, binds or fences its id."""
+        ids = ids_to_words(steps["chain_id"])
+        return self._state_reader.find_first_positions(ids, include_withdrawn=True).astype(np.uint64)  # -1: NO_POSITION
 
     def complete_responses(
         self,
@@ -121,19 +119,38 @@ class StoredStateResponder:
             if is_vectorized.any()
             else blank_responses,
         )
+        is_withdrawn = states[index] == State.WITHDRAWN
+        for located in np.flatnonzero(is_withdrawn & (step_details.step[index] == Step.RESERVE)).tolist():
+            step_index = located_indexes[located]  # Other transactions see a withdrawn prepare as released.
+            is_withdrawn[located] = self._state_reader.is_same_chain(int(positions[step_index]), steps[step_index])
+        if is_withdrawn.any():
+            withdrawn_indexes = located_indexes[is_withdrawn]
+            fences = self._respond_withdrawn(steps[withdrawn_indexes], positions[withdrawn_indexes])
+            responses = merge_responses(responses, withdrawn_indexes, fences)
+        individual_indexes = located_indexes[~is_vectorized & ~is_withdrawn]
         individual_states = [
             ReportedState(
                 self._state_reader.state_at(int(positions[step_index])),
                 ON_RECORD,
                 steps["digest"][step_index].tobytes(),
             )
-            for step_index in located_indexes[~is_vectorized]
+            for step_index in individual_indexes
         ]
         return (
-            merge_responses(responses, located_indexes[~is_vectorized], build_step_responses(individual_states))
+            merge_responses(responses, individual_indexes, build_step_responses(individual_states))
             if individual_states
             else responses
         )
+
+    def _respond_withdrawn(self, steps: npt.NDArray[np.void], positions: npt.NDArray[np.uint64]) -> StepResponses:
+        """Respond to steps that met a row of a withdrawn attempt: with no state, and with their own chain's fence."""
+        responses = blank_step_responses(len(steps))
+        responses.entries["flags"] = ON_RECORD
+        for index, position in enumerate(positions.tolist()):
+            fence_ns = self._state_reader.read_fence_ns(position, steps["chain_id"][index].tobytes())
+            if fence_ns and steps["legs"][index] > 1:
+                responses.entries["reason"][index], responses.entries["timestamp"][index] = Outcome.WITHDRAWN, fence_ns
+        return responses
 
     def _respond_single_leg(
         self,
@@ -165,7 +182,7 @@ class StoredStateResponder:
             step_details.step[indexes] == Step.RESERVE
         )  # Otherwise this group decided it, possibly before a cutover.
         self._overlay_decided_amounts(
-            step_details.transaction_id[indexes], np.flatnonzero(has_decision_row), moved_amounts, released_amounts
+            step_details, indexes, np.flatnonzero(has_decision_row), moved_amounts, released_amounts
         )
         requested_amounts = stored.requested[indexes]
         moved_nothing = is_refused | (state == State.RELEASED)
@@ -176,12 +193,19 @@ class StoredStateResponder:
         return StepResponses(responses, amounts, reservations, b"")
 
     def _overlay_decided_amounts(
-        self, transaction_ids: Words, committed: npt.NDArray[np.int64], moved: Words, released_amounts: Words
+        self,
+        prepares: StepRows,
+        indexes: npt.NDArray[np.int64],
+        committed: npt.NDArray[np.int64],
+        moved: Words,
+        released_amounts: Words,
     ) -> None:
         """Overwrite the prepared amounts in `moved` and `released_amounts` with the coordinator's decided amounts."""
         if not len(committed):
             return
-        decision_positions = self._state_reader.find_later_step_positions(transaction_ids[committed])
+        decision_positions = self._state_reader.find_later_step_positions(
+            prepares.transaction_id[indexes[committed]], prepares.first_position[indexes[committed]]
+        )
         distinct_positions, index = np.unique(decision_positions.astype(np.uint64), return_inverse=True)
         rows = self._journal.stored_rows_at(distinct_positions).rows
         step_details = self._state_reader.read_step_details(rows, distinct_positions)

@@ -3,6 +3,10 @@
 The rows of the first step (RESERVE, DECIDE or ABORT) hold the transfer fields, and their block holds the plan. The
 ledger state shows whether the transaction is still open. The rows of a COMMIT, HOLD or RELEASE, found under the
 transaction id, show how a prepared transaction ended. Use this module only on the apply thread.
+
+The rows of a withdrawn attempt stay in the journal, but no longer own their ids (`engine.core.cross_group.withdrawal`).
+An id then belongs to its first row after the block that withdrew the attempt. If that attempt was a prepare, only a row
+of the same chain and coordinator counts.
 """
 
 from typing import Final, NamedTuple
@@ -10,7 +14,7 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.batch_io import ReservationEnd
+from engine.core.batch_io import NO_POSITION, ReservationEnd
 from engine.core.cross_group.plan import (
     LegGroups,
     PlannedTransaction,
@@ -22,13 +26,14 @@ from engine.core.cross_group.plan import (
 from engine.core.cross_group.states import ReservationState, State, Step, TransactionState
 from engine.core.cross_group.step_record import StepRecord, read_resolved_legs
 from engine.core.cross_group.step_responses import STEP_RESERVATION
+from engine.core.kernel.open_transactions import POSITION
 from engine.core.ledger_state import LedgerState
 from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX, Outcome
 from engine.core.records import LEG_SHIFT, LINKED_BIT, STEP_SHIFT, Kind, Words, extract_kinds, extract_outcomes
 from engine.core.reshard_history import ReshardView
-from engine.exit_codes import EngineStopped, ExitCode, require
-from engine.storage.cold.id_matches import narrow_to_first_rows, split_local_first
-from engine.storage.ids.index import IdempotencyIndex
+from engine.exit_codes import ExitCode, require
+from engine.storage.cold.id_matches import mask_earlier_ends, narrow_by_id_checks, narrow_to_first_rows
+from engine.storage.ids.index import IdempotencyIndex, IndexMatches
 from engine.storage.journal.block import Block
 from engine.storage.journal.journal import Journal
 from engine.storage.journal.rows import has_next_leg
@@ -39,6 +44,7 @@ from engine.storage.journal.step_rows import (
     decode_block_steps,
     describe_local_rows,
     ids_to_words,
+    mask_withdrawable_rows,
     read_row_steps,
 )
 
@@ -80,6 +86,18 @@ class _StoredStep(NamedTuple):
     """The digest that the block stores for the step, or None if the step was part of a run."""
     resolved: tuple[ResolvedLeg, ...]
     """The step's resolved legs, numbered by their index in `rows`."""
+    attempt_ns: int
+
+
+class IdOwner(NamedTuple):
+    """The journal rows that count for an id of which an attempt was withdrawn. A position is -1 if there is no row."""
+
+    position: int
+    """The position of the row that owns the id."""
+    fence_position: int = -1
+    """The position of the latest fence of a chain with this id, if the id is neither owned nor bound."""
+    binding_position: int = -1
+    """The position of the latest withdrawn prepare, if no row owns the id. It binds the id to its chain."""
 
 
 class TransactionStateReader:
@@ -148,6 +166,7 @@ class TransactionStateReader:
         outcomes = extract_outcomes(rows[:, 15])
         states = np.zeros(len(rows), np.uint8)
         states[steps.step == Step.ABORT] = State.TOMBSTONE
+        states[outcomes == Outcome.WITHDRAWN] = State.WITHDRAWN
         is_decided = steps.step == Step.DECIDE
         states[is_decided] = np.where(steps.has_reservation[is_decided], State.HELD, State.POSTED)
         states[(is_decided & (outcomes != Outcome.POSTED)) | (steps.step == Step.RESERVE)] = State.REFUSED
@@ -179,9 +198,11 @@ class TransactionStateReader:
         self, transaction_ids: Words, first_positions: npt.NDArray[np.int64]
     ) -> npt.NDArray[np.uint8]:
         states = np.full(len(transaction_ids), State.RESERVED, np.uint8)
-        ended_indexes = np.flatnonzero(self._book.find_transactions(transaction_ids) < 0)
+        ended_indexes = np.flatnonzero(self._mask_ended(transaction_ids, first_positions))
         if len(ended_indexes):
-            later_positions = self.find_later_step_positions(transaction_ids[ended_indexes])
+            later_positions = self.find_later_step_positions(
+                transaction_ids[ended_indexes], first_positions[ended_indexes]
+            )
             missing_indexes = np.flatnonzero(later_positions < 0)
             require(
                 not len(missing_indexes),
@@ -189,52 +210,134 @@ class TransactionStateReader:
                 _MISSING_OUTCOME_MESSAGE.format(first_positions[ended_indexes[missing_indexes[:1]]]),
             )
             rows = self._journal.stored_rows_at(later_positions.astype(np.uint64)).rows
-            states[ended_indexes] = _STATE_BY_LATER_STEP[read_row_steps(rows)]
+            states[ended_indexes] = _read_ended_states(rows)
         return states
 
-    def find_later_step_positions(self, transaction_ids: Words) -> npt.NDArray[np.int64]:
+    def _mask_ended(self, transaction_ids: Words, first_positions: npt.NDArray[np.int64]) -> npt.NDArray[np.bool_]:
+        """Return which of the prepares at `first_positions` are no longer open. A later attempt may be open."""
+        table_rows = self._book.find_transactions(transaction_ids)
+        open_positions = self._book.tables.transactions[table_rows, POSITION].astype(np.int64)
+        is_ended: npt.NDArray[np.bool_] = (table_rows < 0) | (open_positions > first_positions)
+        return is_ended
+
+    def find_later_step_positions(
+        self, transaction_ids: Words, first_positions: npt.NDArray[np.int64]
+    ) -> npt.NDArray[np.int64]:
         """Return the journal position at which each prepared transaction was committed or aborted, or -1.
 
-        That is the position of its COMMIT, HOLD or RELEASE step. The ids have shape (n, 2).
+        That is the first COMMIT, HOLD or RELEASE step after its entry in `first_positions`. The ids have shape (n, 2).
         """
-        result_positions = np.full(len(transaction_ids), -1, np.int64)
-        for matches in split_local_first(self._journal, self._ids.find_ids(np.ascontiguousarray(transaction_ids))):
+        matches = self._ids.find_ids(np.ascontiguousarray(transaction_ids))
+        matches = matches.select(matches.entries[:, 1].astype(np.int64) > first_positions[matches.key_indexes])
+        is_local = self._journal.cold_catalog.mask_local_rows(matches.entries[:, 1])
+        ends = self._find_earliest_ends(transaction_ids, matches.select(is_local))
+        if not is_local.all():
+            is_needed = ~is_local & mask_earlier_ends(matches, ends)
+            ends = np.minimum(ends, self._find_earliest_ends(transaction_ids, matches.select(is_needed)))
+        return ends.view(np.int64)  # NO_POSITION becomes -1.
+
+    def _find_earliest_ends(self, transaction_ids: Words, matches: IndexMatches) -> npt.NDArray[np.uint64]:
+        """Return the position of each transaction's first COMMIT, HOLD or RELEASE among `matches`, or NO_POSITION."""
+        ends = np.full(len(transaction_ids), NO_POSITION, np.uint64)
+        if len(matches.key_indexes):
             positions, index = np.unique(matches.entries[:, 1], return_inverse=True)
             steps = self.read_step_details(self._journal.stored_rows_at(positions).rows, positions)
             is_match = IS_LATER_STEP[steps.step][index] & (
                 steps.transaction_id[index] == transaction_ids[matches.key_indexes]
             ).all(axis=1)
-            result_positions[matches.key_indexes[is_match]] = positions[index[is_match]].astype(np.int64)
-            if (result_positions >= 0).all():
-                break
-        return result_positions
+            np.minimum.at(ends, matches.key_indexes[is_match], positions[index[is_match]])
+        return ends
 
-    def find_first_positions(self, ids: Words) -> npt.NDArray[np.int64]:
-        """Return the position of the first journal row stored under each of `ids`, shape (n, 2), or -1 if there is
-        none.
+    def find_first_positions(self, ids: Words, *, include_withdrawn: bool = False) -> npt.NDArray[np.int64]:
+        """Return the position of the journal row that owns each of `ids`, shape (n, 2), or -1 if there is none.
+
+        With `include_withdrawn`, an id without an owner gets the position of its withdrawn prepare or its fence.
         """
         matches = narrow_to_first_rows(self._journal, ids, self._ids.find_ids(np.ascontiguousarray(ids)))
         positions, index = np.unique(matches.entries[:, 1], return_inverse=True)
-        result_positions = match_rows_to_ids(
-            ids, matches.key_indexes, self._journal.stored_rows_at(positions).rows, index
-        )
-        is_stored = result_positions >= 0
-        result_positions[is_stored] = positions[result_positions[is_stored]].astype(np.int64)
+        rows = self._journal.stored_rows_at(positions).rows
+        row_indexes = match_rows_to_ids(ids, matches.key_indexes, rows, index)
+        result_positions = np.append(positions.astype(np.int64), -1)[row_indexes]
+        first_rows = np.unique(row_indexes[row_indexes >= 0])
+        withdrawn_rows = first_rows[self._find_withdrawals(rows[first_rows], positions[first_rows]) >= 0]
+        for id_index in np.flatnonzero(np.isin(row_indexes, withdrawn_rows)).tolist() if len(withdrawn_rows) else ():
+            owner = self.find_owner(ids[id_index])
+            result_positions[id_index] = max(owner) if include_withdrawn else owner.position
         return result_positions
+
+    def _find_withdrawals(self, rows: Words, positions: npt.NDArray[np.uint64]) -> npt.NDArray[np.int64]:
+        """Return the position of the step that withdrew each of the `rows` at the ascending `positions`, or -1."""
+        withdrawals, indexes = np.full(len(rows), -1, np.int64), np.flatnonzero(mask_withdrawable_rows(rows))
+        if len(indexes):
+            steps = self.read_step_details(rows[indexes], positions[indexes])
+            ends = np.where(steps.step == Step.RESERVE, -1, steps.first_position)
+            ended = np.flatnonzero((ends < 0) & self._mask_ended(steps.transaction_id, steps.first_position))
+            ends[ended] = self.find_later_step_positions(steps.transaction_id[ended], steps.first_position[ended])
+            end_rows = self._journal.stored_rows_at(ends[ends >= 0].astype(np.uint64)).rows
+            withdrawals[indexes[ends >= 0]] = np.where(
+                _read_ended_states(end_rows) == State.WITHDRAWN, ends[ends >= 0], -1
+            )
+        return withdrawals
+
+    def find_owner(self, transfer_id: Words) -> IdOwner:
+        """Return the rows that count for one id, shape (2,). This is slow, so use it only after a withdrawal.
+
+        Only rows that could own the id are read. This replica may have indexed others that its leader has not, and the
+        leader would not have thawed those.
+        """
+        ids, unused_from, fence_position, binding_position = np.array([transfer_id]), 0, -1, -1
+        positions = np.unique(narrow_by_id_checks(self._journal, ids, self._ids.find_ids(ids)).entries[:, 1])
+        for index, position in enumerate(positions.tolist()):
+            if position < unused_from:
+                continue
+            rows = self._journal.stored_rows_at(positions[index : index + 1]).rows
+            is_first_step = (rows[0, 0:2] == transfer_id).all() and not IS_LATER_STEP[read_row_steps(rows)[0]]
+            if not is_first_step or (binding_position >= 0 and not self._is_next_attempt(binding_position, position)):
+                continue
+            if (withdrawal := self._find_withdrawals(rows, positions[index : index + 1]).item()) < 0:
+                return IdOwner(position)
+            unused_from = self._locate_row(withdrawal)[0].header.end_position
+            if withdrawal > position:
+                fence_position, binding_position = -1, position
+            elif withdrawal == position:  # A fence is its own withdrawal, and covers only its first id.
+                fence_position = position
+        return IdOwner(-1, fence_position, binding_position)
+
+    def _is_next_attempt(self, binding_position: int, position: int) -> bool:
+        """Return whether the row at `position` may take the id that the prepare at `binding_position` has bound."""
+        block, record, row_index = self._locate_row(position)
+        if record is None or not block.rows[row_index, 15] >> STEP_SHIFT:
+            return False
+        return self.is_same_chain(
+            binding_position, find_step_of_row(record, row_index - len(block.rows) + len(record.rows))
+        )
+
+    def is_same_chain(self, position: int, step: np.void) -> bool:
+        """Return whether a step, of dtype `STEP`, has the chain id and the coordinator of the row at `position`."""
+        stored = self._read_step(position)
+        has_same_id = stored.transaction_id.tobytes() == step["chain_id"].tobytes()
+        return bool(has_same_id and stored.coordinator == step["decider"] and step["legs"] > 1)
+
+    def read_fence_ns(self, position: int, transaction_id: bytes) -> int:
+        """Return the fence that the withdrawn row at a journal position sets for a chain, or 0 if it sets none."""
+        step = self._read_step(position)
+        is_fence = read_row_steps(step.rows)[0] == Step.ABORT and step.transaction_id.tobytes() == transaction_id
+        return step.attempt_ns if is_fence else 0
 
     # Reads of one transaction at a time.
 
     def state_at(self, position: int) -> TransactionState:
         """Return the state of the transaction that has a row at `position`.
 
-        A local transfer or chain is reported as a transaction that involves only this group.
+        A local transfer or chain is reported as a transaction that involves only this group, and a withdrawn prepare
+        as RELEASED.
         """
         block, record, row_index = self._locate_row(position)
         if record is None or not block.rows[row_index, 15] >> STEP_SHIFT:
             return self._local_state(block, row_index)
         step = _extract_step(block, record, row_index)
         if Step(int(step.rows[0, 15] >> STEP_SHIFT)) in _NON_FIRST_STEPS:
-            return self.state_at(int(self.find_first_positions(step.transaction_id)[0]))
+            return self.state_at(int(self.find_first_positions(step.transaction_id, include_withdrawn=True)[0]))
         return self._build_full_state(step)
 
     def prepared_state_at(self, position: int) -> TransactionState:
@@ -346,16 +449,12 @@ class TransactionStateReader:
 
         The result is a COMMIT, HOLD or RELEASE step.
         """
-        if self._book.find_transactions(step.transaction_id)[0] >= 0:
+        first_positions = np.array([step.first_position])
+        if not self._mask_ended(step.transaction_id, first_positions)[0]:
             return None
-        parts = split_local_first(self._journal, self._ids.find_ids(step.transaction_id))
-        for position in (position for matches in parts for position in matches.entries[:, 1].tolist()):
-            block, record, row_index = self._locate_row(position)
-            if record is not None and IS_LATER_STEP[read_row_steps(block.rows[row_index : row_index + 1])[0]]:
-                later_step = _extract_step(block, record, row_index)
-                if (later_step.transaction_id == step.transaction_id).all():
-                    return later_step
-        raise EngineStopped(ExitCode.APPLY_FAILED, _MISSING_OUTCOME_MESSAGE.format(step.first_position))
+        position = self.find_later_step_positions(step.transaction_id, first_positions).item()
+        require(position >= 0, ExitCode.APPLY_FAILED, _MISSING_OUTCOME_MESSAGE.format(step.first_position))
+        return self._read_step(position)
 
     def _read_transaction_reservations(self, transaction: PlannedTransaction) -> tuple[ReservationState, ...]:
         ids = np.frombuffer(transaction.rows, np.uint64).reshape(-1, 16)[list(transaction.reservation_legs), 0:2]
@@ -426,6 +525,12 @@ class TransactionStateReader:
 _NON_FIRST_STEPS: Final = frozenset({Step.COMMIT, Step.HOLD, Step.RELEASE, Step.EXPIRE})
 
 
+def _read_ended_states(rows: Words) -> npt.NDArray[np.uint8]:
+    """Return the state in which each row of a COMMIT, HOLD or RELEASE step, shape (n, 16), leaves its transaction."""
+    is_withdrawn = extract_outcomes(rows[:, 15]) == Outcome.WITHDRAWN
+    return np.where(is_withdrawn, np.uint8(State.WITHDRAWN), _STATE_BY_LATER_STEP[read_row_steps(rows)])
+
+
 def match_rows_to_ids(
     ids: Words, id_indexes: npt.NDArray[np.int64], rows: Words, row_indexes: npt.NDArray[np.int64]
 ) -> npt.NDArray[np.int64]:
@@ -445,6 +550,12 @@ def match_rows_to_ids(
         id_indexes, matched_rows = id_indexes[order], matched_rows[order]
     first_rows[id_indexes] = matched_rows
     return first_rows
+
+
+def find_step_of_row(record: StepRecord, row: int) -> np.void:
+    """Return the step, of dtype `STEP`, that carries one of a record's rows."""
+    step: np.void = record.steps[np.searchsorted(record.steps["first_row"], row, side="right") - 1]
+    return step
 
 
 def _extract_step(block: Block, record: StepRecord, row_index: int) -> _StoredStep:
@@ -468,6 +579,7 @@ def _extract_step(block: Block, record: StepRecord, row_index: int) -> _StoredSt
         ids_to_words(steps["chain_id"][step_index : step_index + 1]),
         steps[step_index]["digest"].tobytes() if record.stores_digests else None,
         read_resolved_legs(record.amounts, first_row, end),
+        int(steps[step_index]["attempt"]),
     )
 
 

@@ -77,6 +77,10 @@ class IndexMatches(NamedTuple):
     entries: Words
     """The `r` id index entries that matched, each `width` 64-bit words long. Shape (r, width)."""
 
+    def select(self, is_selected: npt.NDArray[np.bool_]) -> "IndexMatches":
+        """Return the matches that a mask of shape (r,) selects."""
+        return IndexMatches(self.key_indexes[is_selected], self.entries[is_selected])
+
 
 class Adjustments(NamedTuple):
     """The combined effect of all adjustments of each of `n` reservations."""
@@ -132,8 +136,10 @@ class DependentTotals(NamedTuple):
     """
 
 
-StoredIdCheck: TypeAlias = Callable[[Words, IndexMatches], npt.NDArray[np.bool_]]
-"""A function that takes ids, shape (n, 2), and their matches, and returns which ids are certainly in the journal."""
+IdSearch: TypeAlias = Callable[[Words], IndexMatches]
+"""`IdempotencyIndex.find_ids`."""
+StoredIdCheck: TypeAlias = Callable[[Words, IndexMatches, IdSearch], npt.NDArray[np.bool_]]
+"""A function that takes ids, shape (n, 2), and their matches, and returns which ids are certainly in use."""
 _NO_FAMILY_MATCHES: Final = {
     family: IndexMatches(np.empty(0, np.int64), np.empty((0, width), np.uint64))
     for family, width in ENTRY_WORDS.items()
@@ -432,17 +438,19 @@ class IdempotencyIndex:
         """Return the indexes of the rows whose id is already indexed or occurs earlier in `rows`.
 
         Such rows get no entry. Otherwise an id that a caller reuses as a leg of many transactions would gain an entry
-        each time, and every lookup of that id would read all of them.
+        each time, and every lookup of that id would read all of them. An id that was part of a withdrawn attempt is
+        exempt, because a later row may own it.
         """
         leg_rows = find_non_first_legs(rows)
         if not len(leg_rows) or self._mask_stored is None:
             return leg_rows[:0]
         ids, first_occurrence, id_index = np.unique(rows[leg_rows, :2], axis=0, return_index=True, return_inverse=True)
-        is_duplicate = first_occurrence[id_index.reshape(-1)] != np.arange(
-            len(leg_rows)
-        )  # Duplicates within these rows.
+        id_index = id_index.reshape(-1)
+        is_duplicate = first_occurrence[id_index] != np.arange(len(leg_rows))  # Duplicates within these rows.
         if len((matches := self.find_ids(np.ascontiguousarray(ids))).key_indexes):
-            is_duplicate |= self._mask_stored(ids, matches)[id_index.reshape(-1)]
+            # After a withdrawal, the new owner of an id need not be its first occurrence in `rows`.
+            is_indexed = np.isin(id_index, matches.key_indexes)
+            is_duplicate[is_indexed] = self._mask_stored(ids, matches, self.find_ids)[id_index[is_indexed]]
         duplicate_rows: npt.NDArray[np.int64] = leg_rows[is_duplicate]
         return duplicate_rows
 

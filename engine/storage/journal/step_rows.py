@@ -12,6 +12,7 @@ DECIDE         all legs                                              POSTED, or 
 ABORT          all legs                                              the refusal, which uses up the ids
 COMMIT, HOLD   this group's legs, with the decided amounts           POSTED
 RELEASE        this group's legs                                     CHAIN_FAILED
+withdrawal     as for its ABORT or RELEASE                           WITHDRAWN (callers never see it)
 expiry         one row of kind EXPIRE                                POSTED
 =============  ====================================================  ==================================================
 """
@@ -37,7 +38,8 @@ from engine.core.cross_group.step_summary import decision_times as decided_times
 from engine.core.cross_group.step_summary import sides_of_payload
 from engine.core.kernel.constants import STEP_HOLD
 from engine.core.log_record import RULES_2, RecordKind, read_format_version, read_record_kind
-from engine.core.records import KIND_SHIFT, LEG_SHIFT, STEP_SHIFT, Kind, Words
+from engine.core.outcomes import Outcome
+from engine.core.records import KIND_SHIFT, LEG_SHIFT, LINKED_BIT, STEP_SHIFT, Kind, Words, extract_outcomes
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.jit import BYTE_MASK, LOW_16_MASK, SHIFT_32, SHIFT_48, entry
 from engine.storage.journal.block import Block, decode_block
@@ -95,6 +97,13 @@ class StepRows(NamedTuple):
 def read_row_steps(rows: Words) -> npt.NDArray[np.uint8]:
     """Return the two-phase commit `Step` that stored each journal row, or NONE if local. `rows` has shape (m, 16)."""
     return (rows[:, 15] >> STEP_SHIFT).astype(np.uint8)
+
+
+def mask_withdrawable_rows(rows: Words) -> npt.NDArray[np.bool_]:
+    """Return which journal rows, shape (m, 16), prepare a leg of a chain or record a withdrawal."""
+    outcomes, is_leg = extract_outcomes(rows[:, 15]), rows[:, 15] & (LINKED_BIT | LEG_MASK << LEG_SHIFT) != 0
+    is_withdrawable: npt.NDArray[np.bool_] = (outcomes == Outcome.WITHDRAWN) | (outcomes == Outcome.SECURED) & is_leg
+    return is_withdrawable
 
 
 def decode_block_steps(block: Block) -> StepRecord | None:

@@ -17,6 +17,7 @@ from engine.core.cross_group.states import Step
 from engine.core.kernel.u128 import ALL_ONES
 from engine.core.ledger_state import LedgerState
 from engine.core.log_record import RecordKind, read_duplicate_count, read_record_kind
+from engine.core.outcomes import Outcome
 from engine.core.records import (
     COUNTER_MODULUS,
     CREDIT,
@@ -350,6 +351,7 @@ class _DayAccumulator:
         if record is not None:
             coordinators = np.repeat(record.steps["decider"], record.steps["rows"])
             is_decided[abort_indexes] = coordinators[abort_indexes - (len(rows) - len(record.rows))] == self._group
+            is_decided[abort_indexes] &= extract_outcomes(rows[abort_indexes, LAST_WORD]) != Outcome.WITHDRAWN
         is_move = (rows[:, DEBIT] == ALL_ONES) & (
             rows[:, CREDIT] == ALL_ONES
         )  # Callers never see moves between buckets.

@@ -15,7 +15,7 @@ import numpy.typing as npt
 from engine.core.cross_group.states import Step
 from engine.core.kernel.u128 import ALL_ONES, ONE
 from engine.core.ledger_state import LedgerState
-from engine.core.outcomes import FIRST_CONFLICT, LAST_CONFLICT
+from engine.core.outcomes import FIRST_CONFLICT, LAST_CONFLICT, Outcome
 from engine.core.records import CREDIT, DEBIT, LAST_WORD, TIMESTAMP, Words, extract_outcomes
 from engine.storage.journal.journal import Journal
 from engine.storage.journal.rows import allocate_stored_rows
@@ -102,7 +102,7 @@ def _find_range(
 def _is_decided_here(journal: Journal, group: int, rows: Words, positions: U64Array) -> npt.NDArray[np.bool_]:
     """Return which transfer rows, shape (n, 16), record this group's decision on a caller's transfer.
 
-    That excludes moves between internal accounts, and requests whose id belongs to another transfer.
+    That excludes moves between internal accounts, withdrawals, and requests whose id belongs to another transfer.
     """
     steps, outcomes = read_row_steps(rows), extract_outcomes(rows[:, LAST_WORD])
     is_decided: npt.NDArray[np.bool_] = (steps == Step.NONE) | (steps == Step.DECIDE)
@@ -114,6 +114,7 @@ def _is_decided_here(journal: Journal, group: int, rows: Words, positions: U64Ar
         )
         journal.fill_steps(positions[abort_indexes], abort_indexes, details)
         is_decided[abort_indexes] = details.coordinator[abort_indexes] == group
+    is_decided &= outcomes != Outcome.WITHDRAWN
     is_decided &= (outcomes < FIRST_CONFLICT) | (outcomes > LAST_CONFLICT)
     is_decided &= (rows[:, DEBIT] != ALL_ONES) & (rows[:, CREDIT] != ALL_ONES)
     return is_decided

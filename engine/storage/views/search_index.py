@@ -35,6 +35,7 @@ from engine.core.kernel.constants import (
     KIND_POST,
     KIND_REVERSE,
     OUTCOME_SECURED,
+    OUTCOME_WITHDRAWN,
     STEP_RESERVE,
 )
 from engine.core.kernel.u128 import ALL_ONES, ONE, ZERO
@@ -142,6 +143,8 @@ def _collect_entries(
         is_id_conflict = _CONFLICT_MIN <= outcome <= _CONFLICT_MAX  # The id belongs to another transfer.
         if kind == ZERO or kind > KIND_ADJUST or is_id_conflict or ALL_ONES in (rows[row, 2], rows[row, 4]):
             continue
+        if outcome == OUTCOME_WITHDRAWN:
+            continue  # The chain has not ended, because it can run again.
         if kind >= KIND_COMMIT:
             count = _append_entry(
                 entries, entry_times, count, rows[row, 8:10], seed ^ _ORIGINAL_SALT_U64, offset_bits, booked_ns

@@ -47,8 +47,8 @@ def spoil(copy: Path, file: str, old: str, new: str) -> None:
     path.write_text(text.replace(old, new))
 
 
-TOLD = [outcome for outcome in Outcome if outcome is not Outcome.SECURED]
-"""SECURED stands in journals only."""
+TOLD = [outcome for outcome in Outcome if outcome not in (Outcome.SECURED, Outcome.WITHDRAWN)]
+"""SECURED and WITHDRAWN appear only in journals."""
 
 
 def numbers(enum: EnumTypeWrapper, prefix: str) -> dict[str, int]:

@@ -155,7 +155,7 @@ def test_each_kind_is_told_reasons_in_the_order_of_the_precedence() -> None:
 def test_the_precedence_and_the_golden_table_hold_every_refusal_once() -> None:
     refusals = {o for o in Outcome if o and not took_effect(o) and not is_conflict(o)}
     assert len(set(PRECEDENCE)) == len(PRECEDENCE)
-    assert refusals - set(PRECEDENCE) == {Outcome.CHAIN_FAILED, Outcome.CHAIN_ABORTED}
+    assert refusals - set(PRECEDENCE) == {Outcome.CHAIN_FAILED, Outcome.CHAIN_ABORTED, Outcome.WITHDRAWN}
     assert set(PRECEDENCE) - {case.outcome for case in cases()} == set()
 
 

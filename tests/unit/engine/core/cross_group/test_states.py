@@ -60,6 +60,7 @@ def test_final_states_hear_nothing() -> None:
         State.REFUSED,
         State.TOMBSTONE,
         State.EXPIRED,
+        State.WITHDRAWN,  # It is only reported. A group treats a withdrawn chain as unknown.
     }
 
 

@@ -6,22 +6,18 @@ from random import Random
 import pytest
 
 from engine.core.cross_group.plan import (
-    OriginalPlacement,
-    PlanFault,
     PlannedTransaction,
     ResolvedLeg,
     build_transaction,
-    original_ids,
 )
-from engine.core.cross_group.resolved_plan import plan_resolved
 from engine.core.cross_group.states import State, Step, StepCommand
 from engine.core.cross_group.step_responses import IN_DOUBT
 from engine.core.log_record import RULES_10, RULES_13
-from engine.core.outcomes import Outcome, ResultFlag, took_effect
-from engine.core.record_objects import Event, pack, unpack
+from engine.core.outcomes import Outcome, ResultFlag
+from engine.core.record_objects import Event
 from engine.core.records import AMOUNT_ALL, Flag, Kind
 from tests.support.core_scenario import ALICE, BOB
-from tests.support.core_step_histories import HistoryOfLives, run_step_history
+from tests.support.core_step_histories import ResolvedHistory, run_step_history
 from tests.support.core_steps import FAR, OURS, STRANGER, FarStory
 
 
@@ -82,34 +78,6 @@ def test_a_plan_with_outdated_amounts_is_not_prepared(requested: int, amount: in
     else:
         assert response.logged is not None
         assert (response.logged.state, response.logged.reason) == (State.REFUSED, Outcome.CHAIN_ABORTED)
-
-
-class ResolvedHistory(HistoryOfLives):
-    """Gives most chains with dependent legs a resolved plan, whose amounts are sometimes outdated."""
-
-    def chain(self) -> PlannedTransaction:
-        chain = super().chain()
-        if chain.leg_count == 1 or chain.plan.resolved or not original_ids(chain.rows) or self.chance(6):
-            return chain
-        events, sides, originals, remaining_amounts = list(unpack(chain.rows)), list(chain.plan.sides), {}, {}
-        for leg, original_id in original_ids(chain.rows).items():
-            if events[leg].kind != Kind.RELEASE and self.chance(2):
-                events[leg] = events[leg]._replace(amount=AMOUNT_ALL)
-            if original := self.steps_model.history.get(original_id):
-                originals[leg] = OriginalPlacement(*self.steps_model._find_original_plan(original))
-                sides[leg], is_reservation = originals[leg].side, original.event.kind == Kind.RESERVE
-                left = original.remaining if is_reservation else original.moved - original.reversed
-                remaining_amounts[original_id] = (left + self.chance(10)) % (1 << 127) * took_effect(original.outcome)
-        planned = plan_resolved(b"".join(map(pack, events)), sides, originals, remaining_amounts)
-        if isinstance(planned, PlanFault):
-            return chain
-        coordinator = self.random.choice((OURS, planned.coordinator, self.far[0]))
-        resolved = tuple(
-            entry if entry.leg in originals else entry._replace(coordinator=coordinator)
-            for entry in planned.plan.resolved
-        )
-        planned = build_transaction(planned.rows, planned.plan._replace(coordinator=coordinator, resolved=resolved))
-        return planned if OURS in planned.groups else chain
 
 
 @pytest.mark.parametrize(("first_seed", "rules"), [(0, RULES_10), (20, RULES_13)])

@@ -152,7 +152,7 @@ def test_a_second_entry_of_a_reused_id_needs_no_fetch(follower: Follower, monkey
     chain = build_chain(row("paid"), row("fee"))
     assert follower.step(Step.RESERVE, chain) is State.RESERVED
     with monkeypatch.context() as patch:  # The replica indexes this chain while the earlier rows are unreadable.
-        patch.setattr(follower.machine.loader.ids, "_mask_stored", lambda ids, _: np.zeros(len(ids), np.bool_))
+        patch.setattr(follower.machine.loader.ids, "_mask_stored", lambda ids, *_: np.zeros(len(ids), np.bool_))
         follower.step(Step.RESERVE, build_chain(row("other"), OLD, row("paid")))
     assert follower.step(Step.COMMIT, chain) is State.COMMITTED
     follower.move_all()

@@ -1,0 +1,98 @@
+"""Withdraws an attempt of a cross-group chain, so that the chain can run again instead of being refused.
+
+**The problem.** A chain can be stuck for a reason that one group would never have: it is the victim of a deadlock, or a
+concurrent transfer has changed the remaining amounts that its plan states. Its participants must free what they have
+prepared. They may do so only if the coordinator can no longer post the chain, but a refusal would be permanent.
+
+**The steps.** Each step carries a time, `attempt_ns`, which refers to the timestamps of the participants' prepares.
+
+1. A driver sends the coordinator an ABORT with the time of the latest prepare that it knows. If the coordinator has not
+   decided, it logs that time as the chain's *fence*, and leaves the ids unused.
+2. Every DECIDE names the earliest prepare that it relies on. If that is not later than the fence, the coordinator logs
+   nothing and reports the fence.
+3. A driver that knows the fence sends a RELEASE with it to the participants. A participant whose prepare is not later
+   than the fence frees the money and the locks.
+4. A router prepares the chain again, under any plan that has the same coordinator.
+
+**The invariant.** A participant withdraws only a prepare that no accepted DECIDE can rely on, because both groups
+compare the same two numbers. Clocks that differ can make a new prepare fall before the fence, which only repeats steps
+3 and 4. `tests/model` checks this with the switches `fences_checked`, `earliest_prepare_named`,
+`withdrawn_time_checked`, `withdrawn_ids_bound` and `released_chains_aborted`.
+
+**The ids stay bound.** After step 3, the ids are unused only for a chain with the same first id and coordinator. Every
+other transaction finds the chain in the state RELEASED, and its driver has the chain aborted. This is needed because
+drivers treat a group's other transaction as permanent. Suppose that group 0 has prepared chain x, and is also the
+coordinator of a different transfer with the id x. That transfer's driver sees the chain in group 0, and sends RELEASE
+to its own participant. If group 0 could post the transfer after withdrawing the chain, it would create money.
+
+**After a crash.** A participant's recovery worker learns of the fence from its DECIDE, and withdraws the prepare. A
+chain that is withdrawn everywhere has no outcome until its caller retries.
+
+**Earlier releases.** A group that cannot write log record version 17 ignores the time. It takes step 1 or step 3 for an
+ordinary ABORT or RELEASE, and the chain ends with CHAIN_ABORTED.
+
+**Example.** Group 0 prepares a chain at time 100, and a router's DECIDE to group 1 is delayed. A recovery worker has
+group 1 log the fence 100, and group 0 withdraws. The delayed DECIDE names 100, so it posts nothing. The router prepares
+again at time 130, and group 1 accepts the DECIDE that names 130.
+"""
+
+from collections.abc import Mapping, MutableMapping, Sequence
+from typing import Final
+
+from engine.core.cross_group.plan import PlannedTransaction
+from engine.core.cross_group.states import State, Step, StepCommand, TransactionState
+from engine.core.outcomes import Outcome
+
+NO_PREPARE_NS: Final = (1 << 64) - 1
+"""The `attempt_ns` of a DECIDE that relies on no participant, and therefore passes every fence."""
+
+
+def record_response(states: MutableMapping[int, TransactionState], group: int, logged: TransactionState | None) -> None:
+    """Store the state that a group has reported. If it has reported none, forget a chain that it had prepared."""
+    if logged is not None:
+        states[group] = logged
+    elif group in states and states[group].state is State.RESERVED and states[group].transaction.leg_count > 1:
+        del states[group]
+
+
+def omit_fences(states: Mapping[int, TransactionState]) -> dict[int, TransactionState]:
+    """Return the states of those groups that have an attempt on record."""
+    return {group: logged for group, logged in states.items() if logged.state is not State.WITHDRAWN}
+
+
+def find_earliest_prepare(transaction: PlannedTransaction, prepared_states: Sequence[TransactionState]) -> int:
+    """Return the `attempt_ns` of a DECIDE that relies on these prepares, which is 0 for a single transfer."""
+    times_ns = (logged.timestamp_ns for logged in prepared_states)
+    return min(times_ns, default=NO_PREPARE_NS) if transaction.leg_count > 1 else 0
+
+
+def build_fence_step(transaction: PlannedTransaction, prepared_states: Sequence[TransactionState]) -> StepCommand:
+    """Return the step that makes a chain's coordinator reject every DECIDE that relies on one of these prepares."""
+    attempt_ns = max(logged.timestamp_ns for logged in prepared_states)
+    return StepCommand(
+        Step.ABORT, transaction.coordinator, transaction, reason=Outcome.CHAIN_ABORTED, attempt_ns=attempt_ns
+    )
+
+
+def list_fenced_steps(transaction: PlannedTransaction, states: Mapping[int, TransactionState]) -> list[StepCommand]:
+    """Return the steps that the fence of a chain's coordinator calls for, or nothing if no fence affects the chain."""
+    fence = states.get(transaction.coordinator)
+    if fence is None or fence.state is not State.WITHDRAWN or transaction.leg_count == 1:
+        return []
+    own_states = {
+        group: states[group]
+        for group in transaction.participants
+        if group in states and states[group].transaction.digest == transaction.digest
+    }
+    if any(logged.state is State.RELEASED for logged in own_states.values()):  # That group may never prepare again.
+        return [StepCommand(Step.ABORT, transaction.coordinator, transaction, reason=Outcome.CHAIN_ABORTED)]
+    return [
+        StepCommand(Step.RELEASE, group, transaction, attempt_ns=fence.timestamp_ns)
+        for group, logged in own_states.items()
+        if logged.state is State.RESERVED and logged.timestamp_ns <= fence.timestamp_ns
+    ]
+
+
+def may_refuse_wrongly(transaction: PlannedTransaction, group: int) -> bool:
+    """Return whether a participant validates amounts of a resolved plan that it cannot know to be current."""
+    return any(resolved.coordinator != group for resolved in transaction.plan.resolved)

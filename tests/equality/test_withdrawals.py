@@ -1,0 +1,97 @@
+"""Tests withdrawals of chains during upgrades and with reused ids (`engine.core.cross_group.withdrawal`)."""
+
+import asyncio
+from typing import Final
+
+import pytest
+
+from engine.core.cross_group.states import Step
+from engine.core.log_record import RULES_17, read_format_version
+from engine.replication.interface import WITHDRAWALS_FORMAT_LEVEL
+from engine.service.upgrade import note_backup_release
+from tests.equality.cluster import OTHER_ROUTER
+from tests.support.split_cluster import SplitCluster, run_scenario
+
+HOMES: Final = {"buyer": 0, "near": 0, "far": 1}
+HISTORY: Final = """
+account buyer
+account near
+account far
+reserve buyer near 9 id=h1
+reserve buyer far 11 id=h2
+"""
+CAPTURE: Final = "commit buyer near all id=c1 of=h1 + commit buyer far all id=c2 of=h2"
+"""Group 0 prepares this chain, and group 1 decides it."""
+PARTIAL_COMMIT: Final = "commit buyer far 2 id=part of=h2 flags=KEEP_REST"
+
+
+def outdate_plan_before_decision(cluster: SplitCluster) -> None:
+    """Change the remainder of the coordinator's reservation after the participant has prepared `CAPTURE`."""
+    cluster.before(lambda call: call.has_step(Step.DECIDE, "c1"), lambda: cluster.send(PARTIAL_COMMIT, OTHER_ROUTER))
+
+
+def list_groups_with_version_17(cluster: SplitCluster) -> list[int]:
+    return [
+        group
+        for group, log in enumerate(cluster.simulated.logs)
+        if any(record and read_format_version(record) >= RULES_17 for _, record in log.committed)
+    ]
+
+
+@pytest.mark.parametrize("outdated_group", [0, 1], ids=["participant", "coordinator"])
+def test_a_group_logs_version_17_only_after_all_of_its_replicas_support_it(outdated_group: int) -> None:
+    async def scenario(cluster: SplitCluster) -> None:
+        log = cluster.simulated.logs[outdated_group]
+        log.members, log.format_level = (*log.members, "old"), WITHDRAWALS_FORMAT_LEVEL - 1
+        outdate_plan_before_decision(cluster)
+        assert await cluster.send(CAPTURE) in ("CHAIN_ABORTED, CHAIN_FAILED", "CHAIN_FAILED, CHAIN_ABORTED")
+        assert await cluster.send("read buyer") == "posted 2/0, reserved 18/0"
+        assert list_groups_with_version_17(cluster) == [1 - outdated_group]
+        log.format_level = WITHDRAWALS_FORMAT_LEVEL
+        assert await cluster.send(CAPTURE.replace("id=c", "id=d")) == "POSTED, POSTED"
+        assert list_groups_with_version_17(cluster) == [0, 1]
+
+    run_scenario(HOMES, HISTORY, scenario)
+
+
+def test_a_group_does_not_log_version_17_while_a_backup_of_an_earlier_release_runs() -> None:
+    async def scenario(cluster: SplitCluster) -> list[int]:
+        replica = cluster.simulated.nodes[0].replica
+        assert replica is not None
+        note_backup_release(replica, 0)
+        assert await cluster.send("post buyer far 1 id=c1 + post near far 1 id=c2") == "POSTED, POSTED"
+        return list_groups_with_version_17(cluster)
+
+    assert run_scenario(HOMES, HISTORY, scenario) == [1]
+
+
+async def withdraw_and_crash(cluster: SplitCluster) -> None:
+    """Leave `CAPTURE` withdrawn in both groups, without a router that would start it again."""
+    outdate_plan_before_decision(cluster)
+    cluster.crash_router_before(lambda call: call.has_step(Step.RELEASE, "c1"))
+    await cluster.send(CAPTURE)
+    await asyncio.sleep(5)
+    assert not any(
+        node.replica and node.replica.machine.book.open_transaction_count for node in cluster.simulated.nodes
+    )
+
+
+def test_a_retry_posts_a_chain_that_a_recovery_worker_has_withdrawn() -> None:
+    async def scenario(cluster: SplitCluster) -> list[str]:
+        await withdraw_and_crash(cluster)
+        return [await cluster.send(line, OTHER_ROUTER) for line in (CAPTURE, "read buyer")]
+
+    assert run_scenario(HOMES, HISTORY, scenario) == ["POSTED, POSTED", "posted 20/0"]
+
+
+@pytest.mark.parametrize("transfer", ["post far near 1", "post buyer near 1"], ids=["coordinated there", "local"])
+@pytest.mark.parametrize("leg_id", ["c1", "c2"])
+def test_no_other_transfer_takes_the_ids_of_a_withdrawn_prepare(transfer: str, leg_id: str) -> None:
+    async def scenario(cluster: SplitCluster) -> list[str]:
+        await withdraw_and_crash(cluster)
+        response = await cluster.send(f"{transfer} id={leg_id}", OTHER_ROUTER)
+        return [response, await cluster.send("read near", OTHER_ROUTER)]
+
+    response, balances = run_scenario(HOMES, HISTORY, scenario)
+    assert response.startswith("ID_REUSED")
+    assert balances == "posted 0/0, reserved 0/9"
