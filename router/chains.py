@@ -30,7 +30,7 @@ async def get_chain(reading: ReadHandlers, request: bytes, context: ServerContex
     stored = lookup.transfers[0].stored
     if not stored.chain_state:
         return GetChainResponse(legs=[stored], read_at=lookup.read_at).SerializeToString()
-    listed: GetChainResponse = await reading.bind_caller(context)("GetChain", stored.group, query, GetChainResponse)
+    listed = await reading.bind_caller(context)("GetChain", stored.group, query, GetChainResponse)
     caller_legs = [
         leg for leg in listed.legs if not is_move_leg(leg.transfer.debit_account, leg.transfer.credit_account)
     ]

@@ -6,7 +6,7 @@ groups that are missing.
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from copy import deepcopy
 from functools import partial
 from typing import Final
@@ -31,6 +31,7 @@ from router.fan_out import (
     WaitPolicy,
     gather_responses,
     require_all,
+    result_or_fault,
     retry_on_placement_change,
 )
 from router.merge_responses import (
@@ -39,9 +40,7 @@ from router.merge_responses import (
     fold_added_groups,
     group_not_configured_fault,
     ids_to_look_up,
-    merge_audits,
     merge_descriptions,
-    merge_hot_accounts,
     unreachable_group,
 )
 from router.replicas import REPLICA_TIMEOUT_S, ReplicaStatusCache, includes_leader, now_s
@@ -145,32 +144,38 @@ class ClusterStatusReader:
             await self._add_decisions(response.chains, caller)
         groups = chosen_groups or sorted({group, *self._groups, *map(int, added_in_token)})
         if position := self._next_token(group, groups, response.next_page_token):
-            later_groups = (
-                ()
-                if chosen_groups
-                else (group_number for group_number in groups if group_number > int(position.partition("/")[0]))
-            )
+            later_groups = [] if chosen_groups else groups[groups.index(int(position.partition("/")[0])) + 1 :]
             added_groups = (
-                group_number
-                for group_number in later_groups
-                if group_number not in self._clients or self._source_of(group_number) is not None
+                later for later in later_groups if later not in self._clients or self._source_of(later) is not None
             )
             response.next_page_token = ":".join((*map(str, added_groups), position))
         return response
 
     async def audit(self, request: messages.AuditRequest, caller: CallerContext) -> messages.AuditResponse:
-        """Collect an audit from each group's leader."""
+        """Collect an audit from each group's leader. A group that fails is included with its fault."""
         query = messages.AuditRequest(groups=request.groups)
         results = await self._call_each_group("Audit", query, caller, _choose_wait_policy(request))
-        return merge_audits(results, self._describe_unreachable(results))
+        response = messages.AuditResponse(unreachable=self._describe_unreachable(results))
+        for group, result in results.items():
+            if isinstance(result, bytes):
+                response.groups.extend(messages.AuditResponse.FromString(result).groups)
+            else:
+                response.groups.add(fault=faults.fault_to_status(result)).read_at.group = group
+        return response
 
     async def report_heat(
         self, request: messages.ReportHeatRequest, caller: CallerContext
     ) -> messages.ReportHeatResponse:
-        """Collect the hot-account statistics from each group's leader."""
+        """Collect each leader's hot-account statistics. A group that fails is included with its fault."""
         query = messages.ReportHeatRequest(groups=request.groups, accounts_per_group=request.accounts_per_group)
         results = await self._call_each_group("ReportHeat", query, caller, _choose_wait_policy(request))
-        return merge_hot_accounts(results, self._describe_unreachable(results))
+        response = messages.ReportHeatResponse(unreachable=self._describe_unreachable(results))
+        for group, result in results.items():
+            if isinstance(result, bytes):
+                response.groups.extend(messages.ReportHeatResponse.FromString(result).groups)
+            else:
+                response.groups.add(group=group, fault=faults.fault_to_status(result))
+        return response
 
     async def report_day(self, request: ReportDayRequest, caller: CallerContext) -> ReportDayResponse:
         """Collect a business day's report from each group's leader.
@@ -212,10 +217,7 @@ class ClusterStatusReader:
         self, group: int, method: str, request: bytes, caller: CallerContext, wait_policy: WaitPolicy = WAIT_WHILE_LED
     ) -> bytes | Fault:
         """Return the response of a group's leader, or the fault if the call fails."""
-        try:
-            return await self.fan_out.call_leader(group, method, request, caller, wait_policy)
-        except CallFailed as error:
-            return error.fault
+        return await result_or_fault(self.fan_out.call_leader(group, method, request, caller, wait_policy))
 
     async def _call_each_group(
         self,
@@ -298,24 +300,18 @@ class ClusterStatusReader:
         later_groups = groups[groups.index(group) + 1 :]
         return f"{later_groups[0]}/" if later_groups else ""
 
-    async def _add_decisions(self, transactions: Iterable[messages.OpenChain], caller: CallerContext) -> None:
+    async def _add_decisions(self, transactions: Sequence[messages.OpenChain], caller: CallerContext) -> None:
         """Fill in the decision of each open cross-group transaction by querying its coordinator.
 
         A transaction stays unchanged if its coordinator is unresponsive.
         """
-        by_coordinator: dict[int, list[messages.OpenChain]] = {}
-        for transaction in transactions:
-            by_coordinator.setdefault(transaction.decider, []).append(transaction)
-        await asyncio.gather(
-            *(
-                self._add_decisions_from(coordinator, its_transactions, caller)
-                for coordinator, its_transactions in by_coordinator.items()
-            )
-        )
+        coordinators = dict.fromkeys(transaction.decider for transaction in transactions)
+        await asyncio.gather(*(self._add_decisions_from(group, transactions, caller) for group in coordinators))
 
     async def _add_decisions_from(
-        self, coordinator: int, transactions: Sequence[messages.OpenChain], caller: CallerContext
+        self, coordinator: int, all_transactions: Sequence[messages.OpenChain], caller: CallerContext
     ) -> None:
+        transactions = [transaction for transaction in all_transactions if transaction.decider == coordinator]
         ids = [transfer_id for transaction in transactions for transfer_id in ids_to_look_up(transaction)]
         responses: dict[bytes, TransferAnswer] = {}
         for start_index in range(0, len(ids), IDS_PER_CALL_MAX):

@@ -49,6 +49,7 @@ _SPENT_S: Final = ContextVar[defaultdict[int, float] | None]("spent", default=No
 """The time that the current request has spent waiting for each group, in seconds."""
 
 A = TypeVar("A")
+M = TypeVar("M", bound=Message)
 T = TypeVar("T")
 
 
@@ -56,8 +57,8 @@ class CallGroup(Protocol):
     """A function that sends one PostingService request to one group."""
 
     def __call__(
-        self, rpc: str, group: int, request: Message, response_type: type[Any], snapshot_ns: int = 0, /
-    ) -> Coroutine[Any, Any, Any]:
+        self, rpc: str, group: int, request: Message, response_type: type[M], snapshot_ns: int = 0, /
+    ) -> Coroutine[Any, Any, M]:
         """Return the group's response as a message of the given type. Raises `CallFailed`.
 
         If `snapshot_ns` is not 0, the group reports its state as of that time.
@@ -115,18 +116,12 @@ class GroupFanOut:
         """Return a function that sends protobuf requests to groups for this caller, under the given wait policy."""
 
         async def call_group(
-            rpc: str, group: int, request: Message, response_type: type[Any], snapshot_ns: int = 0, /
-        ) -> Any:
-            request_caller = (
-                caller._replace(metadata=(*caller.metadata, (SNAPSHOT_TIME_KEY, str(snapshot_ns))))
-                if snapshot_ns
-                else caller
-            )
-            return response_type.FromString(
-                await self.call_leader(
-                    group, POSTING_METHOD_PREFIX + rpc, request.SerializeToString(), request_caller, wait_policy
-                )
-            )
+            rpc: str, group: int, request: Message, response_type: type[M], snapshot_ns: int = 0, /
+        ) -> M:
+            metadata = (*caller.metadata, (SNAPSHOT_TIME_KEY, str(snapshot_ns))) if snapshot_ns else caller.metadata
+            method, context = POSTING_METHOD_PREFIX + rpc, CallerContext(caller.deadline_s, metadata)
+            data = await self.call_leader(group, method, request.SerializeToString(), context, wait_policy)
+            return response_type.FromString(data)
 
         return call_group
 
@@ -281,8 +276,8 @@ class GroupFanOut:
 
 
 async def call_groups(
-    call_group: CallGroup, rpc: str, groups: Iterable[int], request: Message, response_type: type[A]
-) -> dict[int, A | Fault]:
+    call_group: CallGroup, rpc: str, groups: Iterable[int], request: Message, response_type: type[M]
+) -> dict[int, M | Fault]:
     """Send one request to several groups, and return each group's response or fault. See `gather_responses`."""
     return await gather_responses({group: call_group(rpc, group, request, response_type) for group in groups})
 
@@ -309,14 +304,22 @@ async def gather_responses(
             task.cancel()
 
 
-async def gather_or_cancel(*work: Awaitable[Any]) -> list[Any]:
-    """Await concurrently and return the results in order. If one fails, cancel the rest and raise its exception."""
-    tasks = [asyncio.ensure_future(awaitable) for awaitable in work]
+async def gather_or_cancel(first: Awaitable[A], second: Awaitable[T]) -> tuple[A, T]:
+    """Await both concurrently and return their results. If one fails, cancel the other and raise the exception."""
+    first_task, second_task = asyncio.ensure_future(first), asyncio.ensure_future(second)
     try:
-        return await asyncio.gather(*tasks)
+        return await asyncio.gather(first_task, second_task)
     finally:
-        for task in tasks:
-            task.cancel()
+        first_task.cancel()
+        second_task.cancel()
+
+
+async def result_or_fault(work: Awaitable[A]) -> A | Fault:
+    """Return the result of `work`, or the fault if it raises `CallFailed`."""
+    try:
+        return await work
+    except CallFailed as error:
+        return error.fault
 
 
 def require_all(results: Mapping[int, A | Fault]) -> dict[int, A]:
@@ -363,12 +366,10 @@ def has_passed(time_ns: int) -> bool:
 
 
 async def _response_or_fault(group: int, request: Awaitable[A]) -> A | Fault:
-    try:
-        return await request
-    except CallFailed as error:
-        if error.fault.reason == Reason.PLACEMENT_STALE:
-            raise CallFailed(error.fault._replace(group=group)) from None
-        return error.fault
+    result = await result_or_fault(request)
+    if isinstance(result, Fault) and result.reason == Reason.PLACEMENT_STALE:
+        raise CallFailed(result._replace(group=group))
+    return result
 
 
 def _results_so_far(tasks: "Mapping[int, asyncio.Future[A | Fault]]") -> dict[int, A | Fault]:

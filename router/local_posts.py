@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from collections.abc import Container
+from collections.abc import Callable, Container
 from contextlib import nullcontext
 from typing import Final, NamedTuple
 
@@ -12,8 +12,10 @@ from google.rpc.status_pb2 import Status
 from engine.core.batch_io import RESULT_DTYPE
 from engine.core.records import Words
 from engine.rpc import faults
+from engine.rpc.batch import Batch
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason
 from engine.rpc.group_client import (
+    BULK_CALLS,
     MERGED_CALLS,
     RESENDS_WAITING,
     RETRY_ELSEWHERE_REASONS,
@@ -23,8 +25,9 @@ from engine.rpc.group_client import (
     epoch_metadata,
 )
 from engine.rpc.message_parts import MessageParts, encode_varint, join_parts, prepend_field
+from engine.rpc.steps import StepRequestOptions
 from engine.rpc.tcp_transport.frames import POST_TRANSFERS, Metadata
-from engine.rpc.texts import NO_TEXTS, Texts, packed_texts, select_referenced_texts
+from engine.rpc.texts import packed_texts, select_referenced_texts
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
 from router.cross_group.network import LocalPostResponse
 
@@ -40,6 +43,8 @@ The failed attempt must have taken at least this long, and at least this much ti
 _PACKED_FIELD: Final = PostTransfersRequest.PACKED_FIELD_NUMBER
 _ATTEMPT_TAG: Final = b"\x18"
 _SHARED_FIELD: Final = b"\x20\x01"
+_FOREIGN_STATUS: Final = faults.outcome_unknown("a group gave no outcome for this transfer; retry with the same ids")
+"""The fault that stands in for an item's status if the engine did not produce that status."""
 
 
 class FinalResponse(NamedTuple):
@@ -52,73 +57,63 @@ class FinalResponse(NamedTuple):
     """Whether an earlier attempt got no response and may still reach the group."""
 
 
-class RoutingEpochs(NamedTuple):
-    """The versions of the assignment of accounts to groups, and of the map of split accounts, that routed a batch."""
-
-    placement: int
-    splits: int
-    """The version of the map of split accounts if it routed any of the batch's transfers, and otherwise 0."""
-
-
 async def post_local(
-    client: GroupClient,
+    client_of: Callable[[int], GroupClient],
+    sent_as: StepRequestOptions,
+    batch: Batch,
+    group: int,
     transfers: Words,
-    attempt: int,
-    epochs: RoutingEpochs,
     deadline_s: float,
-    caller: Metadata,
-    *,
-    is_shared: bool = False,
-    is_tentative: bool = False,
-    texts: Texts = NO_TEXTS,
+    split_epoch: int,
+    is_tentative: bool,
 ) -> LocalPostResponse:
-    """Post transfers, shape (n, 16), to one group, with their descriptions and text references. Raises `CallFailed`.
+    """Post some of a batch's transfers, shape (n, 16), to one group, with their descriptions and text references.
 
-    `transfers` is sent without being copied, and must never be modified afterwards.
+    With its first three arguments bound, this is a `PostLocal`. `transfers` is sent without being copied, and must
+    never be modified afterwards.
     """
-    other_fields = _ATTEMPT_TAG + encode_varint(max(attempt, 1)) + (_SHARED_FIELD if is_shared else b"")
-    if texts:
-        other_fields += PostTransfersRequest(
-            texts=packed_texts(select_referenced_texts(transfers, texts))
-        ).SerializeToString()
-    request, metadata = (
-        prepend_field(_PACKED_FIELD, transfers, other_fields),
-        _routing_metadata(caller, epochs, is_tentative),
-    )
-    if len(transfers) > 1 and not is_shared:
+    client, metadata = client_of(group), _routing_metadata(sent_as, split_epoch, is_tentative)
+    other_fields = _ATTEMPT_TAG + encode_varint(max(batch.attempt, 1)) + (_SHARED_FIELD if batch.is_shared else b"")
+    if batch.texts:
+        texts = packed_texts(select_referenced_texts(transfers, batch.texts))
+        other_fields += PostTransfersRequest(texts=texts).SerializeToString()
+    request = prepend_field(_PACKED_FIELD, transfers, other_fields)
+    if len(transfers) > 1 and not batch.is_shared:
         metadata = (*metadata, RESENDS_WAITING)
-    with client.expect_prompt_response() if is_shared else nullcontext():
+    with client.expect_prompt_response() if batch.is_shared else nullcontext():
         _, response, follows_lost_attempt = await post_with_retries(client, request, deadline_s, metadata)
     return _read_local_response(response, follows_lost_attempt)
 
 
 async def post_merged_calls(
-    client: GroupClient,
+    client_of: Callable[[int], GroupClient],
+    group: int,
     transfers: Words,
-    epochs: RoutingEpochs,
+    sent_as: StepRequestOptions,
+    split_epoch: int,
     deadline_s: float,
-    caller: Metadata,
-    *,
     is_tentative: bool,
+    *,
+    is_bulk: bool = False,
 ) -> LocalPostResponse:
-    """Post the merged transfers of several calls, shape (n, 16), to one group. Raises `CallFailed`.
+    """Post the merged transfers of several calls to one group. With `client_of` bound, this is a `SendMerged`.
 
     Transfers that get no outcome are not retried, because each call retries its own (see `merged_posts`).
     """
     request = prepend_field(_PACKED_FIELD, transfers, _ATTEMPT_TAG + encode_varint(1))
-    metadata = (*_routing_metadata(caller, epochs, is_tentative), MERGED_CALLS)
-    data, follows_lost_attempt = await client.request(POST_TRANSFERS, request, deadline_s, metadata)
+    metadata = (*_routing_metadata(sent_as, split_epoch, is_tentative), MERGED_CALLS, *[BULK_CALLS] * is_bulk)
+    data, follows_lost_attempt = await client_of(group).request(POST_TRANSFERS, request, deadline_s, metadata)
     return _read_local_response(PostTransfersResponse.FromString(data), follows_lost_attempt)
 
 
-def _routing_metadata(caller: Metadata, epochs: RoutingEpochs, is_tentative: bool) -> Metadata:
-    metadata: Metadata = (*caller, *epoch_metadata(epochs.placement), *[TENTATIVE_POST] * is_tentative)
-    return (*metadata, (SPLIT_EPOCH_KEY, str(epochs.splits))) if epochs.splits else metadata
+def _routing_metadata(sent_as: StepRequestOptions, split_epoch: int, is_tentative: bool) -> Metadata:
+    metadata: Metadata = (*sent_as.caller, *epoch_metadata(sent_as.placement_epoch), *[TENTATIVE_POST] * is_tentative)
+    return (*metadata, (SPLIT_EPOCH_KEY, str(split_epoch))) if split_epoch else metadata
 
 
 def _read_local_response(response: PostTransfersResponse, follows_lost_attempt: bool) -> LocalPostResponse:
     item_faults = [
-        _item_fault_or_unknown(item_fault.index, faults.fault_from_status(item_fault.status))
+        faults.with_item_index(faults.fault_from_status(item_fault.status) or _FOREIGN_STATUS, item_fault.index)
         for item_fault in response.faults
     ]
     log_index = max((entry.log_index for entry in response.log_indexes), default=0)
@@ -210,13 +205,8 @@ def _mark_in_doubt(item_faults: list[_ItemFault], not_logged: Container[int]) ->
 
     Returns whether any fault changed.
     """
-    return bool(
-        [
-            item_fault
-            for item_fault in item_faults
-            if item_fault.item not in not_logged and faults.mark_status_unknown(item_fault.status)
-        ]
-    )
+    changes = [faults.mark_status_unknown(status) for item, _, status in item_faults if item not in not_logged]
+    return any(changes)
 
 
 def mark_faults_in_doubt(response: bytes) -> bytes:
@@ -230,10 +220,3 @@ def next_attempt(request: bytes) -> bytes:
     retry = PostTransfersRequest.FromString(request)
     retry.attempt = max(retry.attempt, 1) + 1
     return retry.SerializeToString()
-
-
-def _item_fault_or_unknown(item: int, fault: Fault | None) -> Fault:
-    """Return an item's fault. A status that the engine did not produce becomes "outcome unknown"."""
-    return faults.with_item_index(
-        fault or faults.outcome_unknown("a group gave no outcome for this transfer; retry with the same ids"), item
-    )

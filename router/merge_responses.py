@@ -3,7 +3,7 @@
 A group or replica that did not respond is listed in the result with its last known status.
 """
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from engine.core.cross_group.resolve_outcome import GroupRecord, OutcomeCertainty, resolve_outcome
@@ -15,13 +15,11 @@ from engine.rpc import faults
 from engine.rpc.faults import Fault, Reason
 from postingengine.amounts import unsigned
 from postingengine.v1.admin_service_pb2 import (
-    AuditResponse,
     DescribeClusterResponse,
     GroupDescription,
     OpenChain,
     OpenLeg,
     ReplicaDescription,
-    ReportHeatResponse,
     UnreachableGroup,
 )
 from postingengine.v1.day_report_pb2 import GroupDay
@@ -264,36 +262,10 @@ def unreachable_group(group: int, fault: Fault, last_reports: Mapping[str, Repli
     if candidates:
         applied_index, _, last_report, group_report = max(candidates, key=lambda candidate: candidate[:2])
         unreachable.last_heard_ms = last_report.age_ms
-        unreachable.last_accounts, unreachable.last_open_reservations = (
-            group_report.accounts,
-            group_report.open_reservations,
-        )
+        unreachable.last_accounts = group_report.accounts
+        unreachable.last_open_reservations = group_report.open_reservations
         unreachable.last_applied_index = applied_index
     return unreachable
-
-
-def merge_audits(results: Mapping[int, bytes | Fault], unreachable: Iterable[UnreachableGroup]) -> AuditResponse:
-    """Merge the groups' audit responses. A group that failed is included with its fault."""
-    merged_response = AuditResponse(unreachable=unreachable)
-    for group, result in results.items():
-        if isinstance(result, bytes):
-            merged_response.groups.extend(AuditResponse.FromString(result).groups)
-        else:
-            merged_response.groups.add(fault=faults.fault_to_status(result)).read_at.group = group
-    return merged_response
-
-
-def merge_hot_accounts(
-    results: Mapping[int, bytes | Fault], unreachable: Iterable[UnreachableGroup]
-) -> ReportHeatResponse:
-    """Merge the groups' hot-account reports. A group that failed is included with its fault."""
-    merged_response = ReportHeatResponse(unreachable=unreachable)
-    for group, result in results.items():
-        if isinstance(result, bytes):
-            merged_response.groups.extend(ReportHeatResponse.FromString(result).groups)
-        else:
-            merged_response.groups.add(group=group, fault=faults.fault_to_status(result))
-    return merged_response
 
 
 def awaited_coordinators(histories: Sequence[GetTransferHistoryResponse]) -> list[int]:
@@ -403,10 +375,8 @@ def fold_added_groups(days: Sequence[GroupDay], source_of: Callable[[int], int |
             continue
         lines, sums = by_group.get(source, GroupDay()).lines, dict[tuple[int, bool, int], list[int]]()
         for line in (*lines, *day.lines):
-            key, amounts = (
-                (line.ledger, line.in_transit, line.code),
-                [unsigned(getattr(line, column)) for column in _AMOUNT_COLUMNS],
-            )
+            key = line.ledger, line.in_transit, line.code
+            amounts = [unsigned(getattr(line, column)) for column in _AMOUNT_COLUMNS]
             sums[key] = [
                 (total + amount) % COUNTER_MODULUS
                 for total, amount in zip(sums.get(key, [0] * len(amounts)), amounts, strict=True)

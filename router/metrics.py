@@ -1,8 +1,8 @@
 """A router's Prometheus metrics: requests, transfer outcomes, background commits and split-account activity."""
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
-from typing import Final, NamedTuple
+from collections.abc import Iterator, Sequence
+from typing import Final
 
 import numpy as np
 from prometheus_client.metrics_core import CounterMetricFamily, Metric
@@ -12,10 +12,8 @@ from engine.core.outcomes import Outcome, ResultFlag
 from engine.rpc.faults import INTERNAL_ERROR, Fault, fault_from_status
 from engine.rpc.process.metrics import PREFIX, count_distinct_values, counter, gauge
 from engine.rpc.responses import Results, empty_results
-from engine.rpc.security.caller_limits import CallerRules
 from engine.rpc.server import CallLimiter
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse
-from router.request_context import RequestMetrics
 from router.split.buckets import BucketManager
 from router.split.maintenance import SplitMaintenance
 
@@ -62,10 +60,8 @@ class TransferCounters:
     def count_forwarded(self, response: PostTransfersResponse) -> None:
         """Count the transfers in a group's response that is forwarded to the caller unchanged."""
         if response.packed_results:
-            statuses, results = (
-                [item.status for item in response.faults],
-                np.frombuffer(response.packed_results, RESULT_DTYPE),
-            )
+            statuses = [item.status for item in response.faults]
+            results = np.frombuffer(response.packed_results, RESULT_DTYPE)
         else:  # The caller sent protobuf messages instead of packed rows.
             statuses = [item.fault for item in response.results if item.HasField("fault")]
             results = empty_results(len(response.results))
@@ -109,37 +105,16 @@ _BACKGROUND_HELP: Final = "Answered transfers whose last steps are still being s
 _LEFT_TO_RECOVERY_HELP: Final = "Transfers whose last steps were left to recovery workers."
 
 
-class CallerMetrics(NamedTuple):
-    """The sources of the metrics about callers' requests and transfers."""
-
-    calls: CallLimiter
-    requests: RequestMetrics
-    transfer_counters: TransferCounters
-    rules: CallerRules
-
-    def metrics(self) -> Iterator[Metric]:
-        """Yield the metrics for calls, requests, transfers and caller rules."""
-        yield gauge("router_calls", "Calls being served.", self.calls.running)
-        yield counter("router_calls_refused", "Calls refused because too many were being served.", self.calls.refused)
-        yield from (*self.requests.metrics(), *self.transfer_counters.metrics(), *self.rules.metrics())
-
-
-class RouterMetrics:
-    """Collects all metrics of one router for the metrics endpoint."""
-
-    def __init__(self, callers: CallerMetrics, buckets: BucketManager, maintenance: SplitMaintenance) -> None:
-        self._callers, self._background = callers, buckets.background
-        self._buckets, self._maintenance = buckets, maintenance
-
-    async def collect(self) -> Iterable[Metric]:
-        """Return every metric of this router."""
-        return [
-            *self._callers.metrics(),
-            gauge("router_behind", _BACKGROUND_HELP, self._background.rows),
-            counter("router_left_to_couriers", _LEFT_TO_RECOVERY_HELP, self._background.left_to_recovery),
-            gauge("router_split_accounts", "Accounts ever split that this router knows.", len(self._buckets.map)),
-            counter("router_relief_rounds", _RECALLED_HELP, 0),
-            counter("router_pulls", _RECALLED_HELP, 0),
-            counter("router_rebalancing_moves", _RECALLED_HELP, 0),
-            counter("router_splits", "Accounts split by policy.", self._maintenance.splits),
-        ]
+def list_router_metrics(calls: CallLimiter, buckets: BucketManager, maintenance: SplitMaintenance) -> list[Metric]:
+    """Return a router's metrics about its calls, background commits and split accounts."""
+    return [
+        gauge("router_calls", "Calls being served.", calls.running),
+        counter("router_calls_refused", "Calls refused because too many were being served.", calls.refused),
+        gauge("router_behind", _BACKGROUND_HELP, buckets.background.rows),
+        counter("router_left_to_couriers", _LEFT_TO_RECOVERY_HELP, buckets.background.left_to_recovery),
+        gauge("router_split_accounts", "Accounts ever split that this router knows.", len(buckets.map)),
+        counter("router_relief_rounds", _RECALLED_HELP, 0),
+        counter("router_pulls", _RECALLED_HELP, 0),
+        counter("router_rebalancing_moves", _RECALLED_HELP, 0),
+        counter("router_splits", "Accounts split by policy.", maintenance.splits),
+    ]

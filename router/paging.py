@@ -2,13 +2,18 @@
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from copy import deepcopy
-from typing import Any, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar, get_args
 
+import msgspec
+
+from engine.rpc.page_tokens import invalid_token_error
 from postingengine.v1.finding_pb2 import ListTransfersRequest
 from postingengine.v1.posting_service_pb2 import ListEntriesRequest
 
 T = TypeVar("T")
 Q = TypeVar("Q", ListTransfersRequest, ListEntriesRequest)
+SNAPSHOT_KEY: Final = -1
+"""A pseudo group number whose cursor in a page token stores the snapshot time that all pages share."""
 
 
 class PendingPage(Generic[T]):
@@ -38,6 +43,20 @@ def merge_pages(
         group, item = (max if newest_first else min)(heads.items(), key=lambda head: get_key(head[1]))
         pages[group].index += 1
         yield group, item
+
+
+def convert_token_state(state: Sequence[object], state_type: type[T]) -> T:
+    """Convert the values of a page token to a tuple type. Raises `CallFailed` if they have other types."""
+    try:
+        return msgspec.convert(state, state_type, builtin_types=(bytes,))
+    except msgspec.ValidationError as error:
+        raise invalid_token_error() from error
+
+
+def split_token_state(state: Sequence[object], cursor_type: type[T]) -> list[T]:
+    """Divide the values of a page token into one tuple of `cursor_type` per group. Raises `CallFailed`."""
+    width = len(get_args(cursor_type))
+    return [convert_token_state(state[start : start + width], cursor_type) for start in range(0, len(state), width)]
 
 
 def limit_to_snapshot(request: Q, until_ns: int) -> Q:

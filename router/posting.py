@@ -5,7 +5,7 @@ import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import cached_property, partial
-from typing import Final
+from typing import Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -17,7 +17,7 @@ from engine.failpoints import Failpoint, is_armed, reach
 from engine.rpc.batch import SHARED_BATCH_GRACE_S, Batch, read_batch
 from engine.rpc.checks import find_item_faults, refuse_commands
 from engine.rpc.faults import CallFailed, Fault, Reason, time_to_answer_s, unavailable, with_item_index
-from engine.rpc.group_client import BULK_CALLS, IDS_CLAIMED, GroupClient, epoch_metadata
+from engine.rpc.group_client import IDS_CLAIMED, GroupClient, epoch_metadata
 from engine.rpc.moved_amounts import mask_open_amounts
 from engine.rpc.responses import BatchResponse, empty_results, serialize_post_response
 from engine.rpc.security.callers import apply_caller_limits, denied_transfers, may_post_anything
@@ -35,11 +35,11 @@ from router.cross_group.dispatch import BatchDispatcher, PartialResultsCallback
 from router.cross_group.general_driver import SenderLookup
 from router.cross_group.merge_queue import MergeQueue
 from router.cross_group.merged_posts import MergedPostSender
-from router.cross_group.network import GroupNetwork, LocalPostResponse
+from router.cross_group.network import GroupNetwork
 from router.directory import ClusterDirectory
 from router.fan_out import GroupFanOut
 from router.id_claims import IdClaimer
-from router.local_posts import RoutingEpochs, post_local, post_merged_calls, post_with_retries
+from router.local_posts import post_local, post_merged_calls, post_with_retries
 from router.metrics import TransferCounters
 from router.request_context import FailureLog, ServerContext, caller_metadata, request_deadline_s
 from router.results import look_up_moved_amounts
@@ -54,6 +54,14 @@ AFTER_REPLY_S: Final = 0.005
 """The delay after which the ROUTER_AFTER_REPLY failpoint assumes that the response has been sent."""
 DRAIN_S_MAX: Final = 2.0
 """How long a stopping router waits for its background COMMIT steps. Recovery workers finish the rest."""
+
+
+class _PostRequest(NamedTuple):
+    """A parsed batch, with its deadline on the monotonic clock and the metadata that identifies its caller."""
+
+    batch: Batch
+    deadline_s: float
+    caller: Metadata
 
 
 class PostHandlers:
@@ -74,8 +82,9 @@ class PostHandlers:
         """The function that serves `with_balances`. The server sets it after it has created the read handlers."""
         self._directory, self._limits, self._buckets = directory, limits, buckets
         self._recent, self._claims, self._merge_queue = RecentIds(), IdClaimRegistry(), MergeQueue()
+        send_merged = partial(post_merged_calls, directory.client)
         self._merged_sender = MergedPostSender(
-            self._send_merged, limits.live_batch_transfers_max, partial(self._send_merged, is_bulk=True)
+            send_merged, limits.live_batch_transfers_max, partial(send_merged, is_bulk=True)
         )
         self._id_claimer = IdClaimer(directory)
         self._senders, self._background = buckets.senders, buckets.background
@@ -160,7 +169,9 @@ class PostHandlers:
             if send_partial is None or item_faults or not batch.is_packed
             else _partial_response_sender(send_partial, is_open)
         )
-        response = await self._post_valid(batch, item_faults, deadline_s, caller_metadata(context), on_partial)
+        response = await self._post_valid(
+            _PostRequest(batch, deadline_s, caller_metadata(context)), item_faults, on_partial
+        )
         reportable_faults = [
             fault for fault in response.faults if fault._replace(item=None) not in (STILL_IN_PROGRESS, ACCOUNTS_MOVING)
         ]
@@ -179,26 +190,20 @@ class PostHandlers:
         return data
 
     async def _post_valid(
-        self,
-        batch: Batch,
-        invalid: list[Fault],
-        deadline_s: float,
-        caller: Metadata,
-        send_partial: PartialResultsCallback | None,
+        self, request: _PostRequest, invalid: list[Fault], send_partial: PartialResultsCallback | None
     ) -> BatchResponse:
         """Post the items that passed validation. Raises `CallFailed` if the whole batch failed for one reason."""
-        transfers, items = batch.words, None
+        transfers, items = request.batch.words, None
         if invalid:
             is_valid = np.ones(len(transfers), np.bool_)
             is_valid[[fault.item or 0 for fault in invalid]] = False
             items = np.flatnonzero(is_valid)
             transfers = transfers[items]
-        batch_results = await self._post_rows(transfers, batch, deadline_s, caller, send_partial)
+        batch_results = await self._post_rows(transfers, request, send_partial)
         if items is None and not batch_results.faults:  # The usual case.
             return BatchResponse(batch_results.results, invalid, sorted(batch_results.log_indexes.items()))
-        return self._build_response(
-            batch, invalid, np.arange(len(transfers)) if items is None else items, batch_results
-        )
+        items = np.arange(len(transfers)) if items is None else items
+        return self._build_response(request.batch, invalid, items, batch_results)
 
     def _build_response(
         self, batch: Batch, invalid: list[Fault], items: RowIndexes, posted: BatchResults
@@ -223,20 +228,15 @@ class PostHandlers:
         return BatchResponse(results, faults, sorted(posted.log_indexes.items()))
 
     async def _post_rows(
-        self,
-        transfers: Words,
-        batch: Batch,
-        deadline_s: float,
-        caller: Metadata,
-        send_partial: PartialResultsCallback | None,
+        self, transfers: Words, request: _PostRequest, send_partial: PartialResultsCallback | None = None
     ) -> BatchResults:
         """Post transfers to their groups, after claiming their ids if the cluster requires that."""
         if self._needs_claims:
-            return await self._claim_and_post(transfers, batch, deadline_s, caller, send_partial)
-        results = await self._route_and_post(transfers, batch, deadline_s, caller, send_partial)
+            return await self._claim_and_post(transfers, request, send_partial)
+        results = await self._route_and_post(transfers, request, send_partial)
         if results.stale:  # The router has just learned of the setting, or of a second group.
             rows = np.array(sorted(results.stale))
-            results.merge_retry(rows, await self._claim_and_post(transfers[rows], batch, deadline_s, caller, None))
+            results.merge_retry(rows, await self._claim_and_post(transfers[rows], request))
         return results
 
     @property
@@ -244,58 +244,44 @@ class PostHandlers:
         return self._directory.unique_ids and self._directory.placement.single_group is None
 
     async def _claim_and_post(
-        self,
-        transfers: Words,
-        batch: Batch,
-        deadline_s: float,
-        caller: Metadata,
-        send_partial: PartialResultsCallback | None,
+        self, transfers: Words, request: _PostRequest, send_partial: PartialResultsCallback | None = None
     ) -> BatchResults:
+        batch, deadline_s, caller = request
         sender_of: SenderLookup = self._senders.sender
         if batch.texts:  # The unused ids of a conflicting chain are recorded with their texts.
             sender_of = BatchTextSender(self._texts, batch.texts).wrap_senders(sender_of)
         rows, results = await self._id_claimer.claim(
             transfers, sender_of, caller, deadline_s, is_shared=batch.is_shared
         )
-        caller = (*caller, IDS_CLAIMED)
+        request = request._replace(caller=(*caller, IDS_CLAIMED))
         if len(rows) == len(transfers):
-            return await self._route_and_post(transfers, batch, deadline_s, caller, send_partial)
+            return await self._route_and_post(transfers, request, send_partial)
         if len(rows):
-            results.merge_resent(rows, await self._route_and_post(transfers[rows], batch, deadline_s, caller, None))
+            results.merge_resent(rows, await self._route_and_post(transfers[rows], request))
         return results
 
     async def _route_and_post(
-        self,
-        transfers: Words,
-        batch: Batch,
-        deadline_s: float,
-        caller: Metadata,
-        send_partial: PartialResultsCallback | None,
+        self, transfers: Words, request: _PostRequest, send_partial: PartialResultsCallback | None = None
     ) -> BatchResults:
         """Post transfers to their groups, and post again any that were routed by outdated information.
 
         Before each repeat, the router refreshes the assignment of accounts to groups and the map of split accounts.
         Transfers are left in `BatchResults.stale` only if the refresh shows that their ids must be claimed first.
         """
-        epochs, started_s = self._epochs(), time.monotonic()
-        dispatcher = self._create_dispatcher(transfers, batch, deadline_s, caller)
-        results = await (
-            dispatcher.run_shared(self._background_work, send_partial) if batch.is_shared else dispatcher.run()
-        )
-        until_s, stale_fault = deadline_s - STALE_PAUSE_S, _ROUTER_PLACEMENT_STALE
-        if batch.is_shared and len(results.stale) < len(transfers):  # Do not delay callers whose rows are finished.
-            now_s = time.monotonic()
-            until_s, stale_fault = (
-                min(until_s, now_s + max(SHARED_BATCH_GRACE_S, GRACE_FACTOR * (now_s - started_s))),
-                ACCOUNTS_MOVING,
-            )
+        is_shared, epochs, started_s = request.batch.is_shared, self._epochs(), time.monotonic()
+        dispatcher = self._create_dispatcher(transfers, request)
+        results = await (dispatcher.run_shared(self._background_work, send_partial) if is_shared else dispatcher.run())
+        until_s, stale_fault = request.deadline_s - STALE_PAUSE_S, _ROUTER_PLACEMENT_STALE
+        if is_shared and len(results.stale) < len(transfers):  # Do not delay callers whose rows are finished.
+            now_s, stale_fault = time.monotonic(), ACCOUNTS_MOVING
+            until_s = min(until_s, now_s + max(SHARED_BATCH_GRACE_S, GRACE_FACTOR * (now_s - started_s)))
         sides = dispatcher.sides.copy() if results.stale else dispatcher.sides
         while results.stale:
             rows = np.array(sorted(results.stale))
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(until_s):
                     await asyncio.gather(self._directory.refresh_shared(), self._buckets.refresh())
-            if self._needs_claims and IDS_CLAIMED not in caller:
+            if self._needs_claims and IDS_CLAIMED not in request.caller:
                 break
             if self._epochs() == epochs:
                 if time.monotonic() >= until_s:
@@ -303,76 +289,33 @@ class PostHandlers:
                     break
                 await asyncio.sleep(STALE_PAUSE_S)
             epochs = self._epochs()
-            retry_dispatcher = self._create_dispatcher(transfers[rows], batch, deadline_s, caller)
-            retry_dispatcher.note_earlier_placement(sides[rows])
-            sides[rows] = retry_dispatcher.sides
-            results.merge_retry(
-                rows,
-                await (
-                    retry_dispatcher.run_shared(self._background_work) if batch.is_shared else retry_dispatcher.run()
-                ),
-            )
+            dispatcher = self._create_dispatcher(transfers[rows], request)
+            dispatcher.note_earlier_placement(sides[rows])
+            sides[rows] = dispatcher.sides
+            retry = dispatcher.run_shared(self._background_work) if is_shared else dispatcher.run()
+            results.merge_retry(rows, await retry)
         return results
 
     def _epochs(self) -> tuple[int, int]:
         return self._directory.placement.epoch, self._buckets.map.epoch
 
-    async def _send_merged(
-        self,
-        group: int,
-        transfers: Words,
-        sent_as: StepRequestOptions,
-        split_epoch: int,
-        deadline_s: float,
-        is_tentative: bool,
-        *,
-        is_bulk: bool = False,
-    ) -> LocalPostResponse:
-        epochs = RoutingEpochs(sent_as.placement_epoch, split_epoch)
-        metadata = (*sent_as.caller, BULK_CALLS) if is_bulk else sent_as.caller
-        return await post_merged_calls(
-            self._directory.client(group), transfers, epochs, deadline_s, metadata, is_tentative=is_tentative
-        )
-
-    def _create_dispatcher(
-        self, transfers: Words, batch: Batch, deadline_s: float, caller: Metadata
-    ) -> BatchDispatcher:
-        placement = self._directory.placement
-
-        async def post_to_group(
-            group: int, rows: Words, until_s: float, split_epoch: int, is_tentative: bool
-        ) -> LocalPostResponse:
-            client = self._directory.client(group)
-            epochs = RoutingEpochs(placement.epoch, split_epoch)
-            is_shared, texts = batch.is_shared, batch.texts
-            return await post_local(
-                client,
-                rows,
-                batch.attempt,
-                epochs,
-                until_s,
-                caller,
-                is_shared=is_shared,
-                is_tentative=is_tentative,
-                texts=texts,
-            )
-
-        sender_of, splits = self._senders.sender, self._buckets.posting_services()
-        hash_settings = placement.hash_seed, placement.placement_hash
+    def _create_dispatcher(self, transfers: Words, request: _PostRequest) -> BatchDispatcher:
+        batch, deadline_s, caller = request
+        placement, sender_of = self._directory.placement, self._senders.sender
+        sent_as = StepRequestOptions(caller, placement.epoch, batch.attempt)
         network = GroupNetwork(
             sender_of,
-            post_to_group,
+            partial(post_local, self._directory.client, sent_as, batch),
             placement.group_of_slot,
-            hash_settings[0],
+            placement.hash_seed,
             self._background,
-            splits,
-            hash_settings[1],
+            self._buckets.posting_services(),
+            placement.placement_hash,
         )
         if batch.texts:
             text_sender = BatchTextSender(self._texts, batch.texts)
             text_sender.start_sending(transfers, network.home_groups(transfers), deadline_s)
             network = network._replace(sender_of=text_sender.wrap_senders(sender_of))
-        sent_as = StepRequestOptions(caller, placement.epoch, batch.attempt)
         merged_sender = None if batch.texts else self._merged_sender
         return BatchDispatcher(
             transfers,

@@ -6,7 +6,7 @@ A request about an account goes to the account's home group. A lookup by transfe
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from typing import Final
+from typing import Final, TypeVar
 
 from google.protobuf.message import Message
 from google.rpc.status_pb2 import Status
@@ -16,6 +16,7 @@ from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Fault, Reason
 from engine.rpc.message_codec import ID_BYTES
 from postingengine.v1 import account_pb2, posting_service_pb2
+from postingengine.v1.posting_service_pb2 import GetBalanceAtRequest, ListEntriesRequest
 from postingengine.v1.types_pb2 import Consistency
 from router.directory import ClusterDirectory, Placement
 from router.fan_out import (
@@ -28,6 +29,7 @@ from router.fan_out import (
     WaitPolicy,
     call_groups,
     gather_responses,
+    result_or_fault,
 )
 from router.merge_responses import merge_transfer_records, outdated_coordinators, to_group_record
 from router.request_context import Handler, ServerContext, caller_metadata, parse_request, request_deadline_s
@@ -42,6 +44,7 @@ UNDECIDED_PAUSE_S: Final = 0.004
 """The first pause before an undecided transfer is read again. The pause doubles after each read."""
 READ_BARRIER_REQUEST: Final = posting_service_pb2.GetTransfersRequest(ids=[bytes(15) + b"\1"])
 """A dummy linearizable read that returns a group's current time after it has applied every committed record."""
+Q = TypeVar("Q", ListEntriesRequest, GetBalanceAtRequest)
 AccountCommandResponse = posting_service_pb2.CreateAccountsResponse | posting_service_pb2.UpdateAccountsResponse
 SendAccountCommand = Callable[[int, Sequence[int]], Awaitable[Sequence[account_pb2.AccountResult | Fault]]]
 """A function that sends some items of a CreateAccounts or UpdateAccounts call to a group and returns their results.
@@ -62,13 +65,14 @@ class ReadHandlers:
 
     def handlers(self) -> dict[str, Handler]:
         """Return the request handlers by RPC name."""
+        split = self.split_reader
         by_name: dict[str, Handler] = {
             "CreateAccounts": self.create_accounts,
             "UpdateAccounts": self.update_accounts,
             "GetAccounts": self.get_accounts,
             "GetTransfers": self.get_transfers,
-            "ListEntries": self.list_entries,
-            "GetBalanceAt": self.get_balance_at,
+            "ListEntries": partial(self._read_account, "ListEntries", ListEntriesRequest, split.list_entries),
+            "GetBalanceAt": partial(self._read_account, "GetBalanceAt", GetBalanceAtRequest, split.balance_at),
             "ListLedgers": partial(self._forward_to_any_group, "ListLedgers"),
             "MakeIds": partial(self._forward_to_any_group, "MakeIds"),
         }
@@ -266,25 +270,32 @@ class ReadHandlers:
             raise CallFailed(next(result for result in results.values() if isinstance(result, Fault)))
         return merged_response
 
-    async def list_entries(self, request: bytes, context: ServerContext) -> bytes:
-        """Serve ListEntries from the account's home group, or from all buckets if the account is split."""
-        query = parse_request(posting_service_pb2.ListEntriesRequest, request)
-        response = await self._read_unless_split("ListEntries", query.account, request, context)
-        return (
-            (await self.split_reader.list_entries(query, self.bind_caller(context))).SerializeToString()
-            if response is None
-            else response
-        )
+    async def _read_account(
+        self,
+        rpc: str,
+        request_type: type[Q],
+        read_split: Callable[[Q, CallGroup], Awaitable[Message]],
+        request: bytes,
+        context: ServerContext,
+    ) -> bytes:
+        """Serve a read of one account from its home group, or with `read_split` from all buckets if it is split.
 
-    async def get_balance_at(self, request: bytes, context: ServerContext) -> bytes:
-        """Serve GetBalanceAt from the account's home group, or from all buckets if the account is split."""
-        query = parse_request(posting_service_pb2.GetBalanceAtRequest, request)
-        response = await self._read_unless_split("GetBalanceAt", query.account, request, context)
-        return (
-            (await self.split_reader.balance_at(query, self.bind_caller(context))).SerializeToString()
-            if response is None
-            else response
-        )
+        The split is checked after the read, because the account may be split during the read.
+        """
+        query, call_group = parse_request(request_type, request), self.bind_caller(context)
+        if not self.is_in_split_map(query.account):
+            group, caller = self._directory.placement.home_group(query.account), self._caller_with_epoch(context)
+            try:
+                response = await self.fan_out.call_leader(group, POSTING_METHOD_PREFIX + rpc, request, caller)
+            except CallFailed as error:  # The page token may be one for a split account.
+                if error.fault.reason != Reason.PAGE_TOKEN_INVALID or not await self.is_split(
+                    query.account, call_group
+                ):
+                    raise
+            else:
+                if not await self.is_split(query.account, call_group):
+                    return response
+        return (await read_split(query, self.bind_caller(context))).SerializeToString()
 
     async def _forward_to_any_group(self, rpc: str, request: bytes, context: ServerContext) -> bytes:
         """Forward a request to any group, because all groups log the same settings."""
@@ -332,25 +343,6 @@ class ReadHandlers:
             request_deadline_s(context, self._limits.read_deadline_ms_default), caller_metadata(context)
         )
 
-    async def _read_unless_split(
-        self, rpc: str, account: bytes, request: bytes, context: ServerContext
-    ) -> bytes | None:
-        """Return the home group's response, or None if the account is split.
-
-        The split is checked after the read, because the account may be split during the read.
-        """
-        if self.is_in_split_map(account):
-            return None
-        placement, call_group = self._directory.placement, self.bind_caller(context)
-        group, caller = placement.home_group(account), self._caller_with_epoch(context)
-        try:
-            response = await self.fan_out.call_leader(group, POSTING_METHOD_PREFIX + rpc, request, caller)
-        except CallFailed as error:  # The page token may be one for a split account.
-            if error.fault.reason != Reason.PAGE_TOKEN_INVALID or not await self.is_split(account, call_group):
-                raise
-            return None
-        return None if await self.is_split(account, call_group) else response
-
     def _items_by_group(self, ids: Sequence[bytes]) -> dict[int, list[int]]:
         """Map each home group to the indexes of its account ids. Raises `CallFailed` if there are too many ids.
 
@@ -370,18 +362,9 @@ class ReadHandlers:
         Raises `CallFailed` if the only group fails or if all groups report moved accounts. Otherwise faults are
         returned per item, because a group may have applied its items and a repeated request might misreport that.
         """
-
-        async def change_in_group(
-            group: int, items: Sequence[int]
-        ) -> Sequence[account_pb2.AccountResult | Fault] | Fault:
-            try:
-                return await change(group, items)
-            except CallFailed as error:
-                return error.fault
-
         items_by_group = self._items_by_group(ids)
         group_results = await asyncio.gather(
-            *(change_in_group(group, items) for group, items in items_by_group.items())
+            *(result_or_fault(change(group, items)) for group, items in items_by_group.items())
         )
         group_faults = [result for result in group_results if isinstance(result, Fault)]
         if len(group_faults) == len(group_results) and (

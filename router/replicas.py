@@ -150,12 +150,8 @@ def find_group(description: DescribeClusterResponse, group: int) -> GroupDescrip
 
 def find_replica(description: DescribeClusterResponse, group: int, address: str) -> ReplicaDescription | None:
     """Return the entry of the replica at `address` in a cluster description, or None."""
-    group_entry = find_group(description, group)
-    return (
-        None
-        if group_entry is None
-        else next((replica for replica in group_entry.replicas if replica.address == address), None)
-    )
+    group_entry = find_group(description, group) or GroupDescription()
+    return next((replica for replica in group_entry.replicas if replica.address == address), None)
 
 
 def is_leader(description: DescribeClusterResponse | None, group: int, address: str) -> bool:

@@ -104,10 +104,8 @@ class DerivedReads:
 
     async def _look_up(self, query: api.GetTransferBalancesRequest, deadline_s: float) -> list[api.TransferAnswer]:
         """Read each transfer from the group that the caller named, or from all groups if that group has no outcome."""
-        call_group, items_by_group = (
-            self._fan_out.bind_caller(CallerContext(deadline_s)),
-            defaultdict[int, list[int]](list),
-        )
+        call_group = self._fan_out.bind_caller(CallerContext(deadline_s))
+        items_by_group = defaultdict[int, list[int]](list)
         for item, group in enumerate(query.groups):
             items_by_group[group].append(item)
         calls = {

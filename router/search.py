@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from copy import deepcopy
 from functools import partial
 from operator import attrgetter
-from typing import Annotated, Final, NamedTuple, TypeVar
+from typing import Annotated, Final, Literal, NamedTuple, TypeVar
 
 import msgspec
 
@@ -18,7 +18,7 @@ from engine.config import LimitsConfig
 from engine.core.outcomes import took_effect
 from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Fault, Reason
-from engine.rpc.page_tokens import invalid_token_error, make_token, read_token, resolve_page_size, token_arguments
+from engine.rpc.page_tokens import make_token, read_token, resolve_page_size, token_arguments
 from engine.rpc.read_checks import require_search_filter, select_accounts_with_pairs
 from engine.rpc.texts import parse_metadata_filter, resolve_search_reference
 from postingengine.amounts import uint128, unsigned
@@ -47,7 +47,14 @@ from router.merge_responses import (
     serialize_transfer_fields,
     to_group_record,
 )
-from router.paging import PendingPage, limit_to_snapshot, merge_pages
+from router.paging import (
+    SNAPSHOT_KEY,
+    PendingPage,
+    convert_token_state,
+    limit_to_snapshot,
+    merge_pages,
+    split_token_state,
+)
 from router.reads import READ_BARRIER_REQUEST, ReadHandlers
 from router.request_context import Handler, ServerContext, parse_request, request_deadline_s
 from router.split.reads import is_bucket
@@ -103,24 +110,17 @@ class _TransferCursor(NamedTuple):
         """
         if not self.token:
             return self
-        original_request, limited_request = (
-            self.build_request(query),
-            self.build_request(limit_to_snapshot(query, until_ns)),
-        )
+        original_request = self.build_request(query)
+        limited_request = self.build_request(limit_to_snapshot(query, until_ns))
         resolve_search_reference(original_request)
         resolve_search_reference(limited_request)
-        return self._replace(
-            token=make_token(
-                token_arguments(limited_request), (*read_token(self.token, token_arguments(original_request)),)
-            )
-        )
+        state = read_token(self.token, token_arguments(original_request))
+        return self._replace(token=make_token(token_arguments(limited_request), tuple(state)))
 
 
 _END_CURSOR: Final = _TransferCursor(is_at_end=True)
 _MISSED: Final = b"?"
 """Marks the cursor of a group that was unavailable. Its transfers are missing from all later pages."""
-_SNAPSHOT_KEY: Final = -1
-"""A pseudo group number whose cursor stores the list's snapshot time, if all pages share one."""
 
 
 class SearchHandlers:
@@ -161,7 +161,7 @@ class SearchHandlers:
         if query.open_holds and (query.from_time or query.to_time):
             time_range, query.from_time, query.to_time = range(query.from_time, query.to_time or 1 << 64), 0, 0
         cursors = _decode_cursors(query.page_token, arguments)
-        snapshot_cursor = cursors.pop(_SNAPSHOT_KEY, _END_CURSOR)
+        snapshot_cursor = cursors.pop(SNAPSHOT_KEY, _END_CURSOR)
         is_at_home = _is_search_by_account(query) and not (is_split or self._reading.is_in_split_map(query.account))
         # A newest-first list cannot gain groups after its first page, because their transfers would be newer than that
         # page.
@@ -183,10 +183,8 @@ class SearchHandlers:
             open_cursors = [(group, cursor.ending_at(snapshot_cursor.from_ns, query)) for group, cursor in open_cursors]
         query = limit_to_snapshot(query, snapshot_cursor.from_ns)
         missed_groups = [group for group, cursor in sorted(cursors.items()) if cursor.last_id == _MISSED]
-        call_at_snapshot = _bind_snapshot_time(call_group, snapshot_cursor.from_ns * is_now)
-        pages = await _fetch_pages(
-            open_cursors, query, size, call_at_snapshot, self._reading.fan_out.has_leader, missed_groups
-        )
+        fetcher = _PageFetcher(size, call_group, snapshot_cursor.from_ns * is_now, self._reading.fan_out.has_leader)
+        pages = await fetcher.fetch_all(open_cursors, query, missed_groups)
         if may_grow and is_at_home and len(cursors) == 1 and await self._is_split_by_now(query, call_group):
             return await self.list_transfers(request, context, is_split=True)
         if (
@@ -239,7 +237,7 @@ class SearchHandlers:
             # Keep the snapshot time, because the groups' page tokens are valid only for the list that ends at that
             # time.
             if query.newest_first or any(cursor.token for cursor in next_cursors.values()):
-                next_cursors[_SNAPSHOT_KEY] = snapshot_cursor
+                next_cursors[SNAPSHOT_KEY] = snapshot_cursor
             response.next_page_token = make_token(arguments, _pack_cursors(next_cursors))
         return response.SerializeToString()
 
@@ -271,10 +269,7 @@ class SearchHandlers:
         the timestamp from the group that listed them, because each group orders refusals by its own time and paging
         must not skip any. If `snapshot_ns` is not 0, commits, releases and reversals after that time are hidden.
         """
-        remote_indexes, retry_refusals = (
-            [index for index, transfer in enumerate(transfers) if transfer.coordinator != transfer.group],
-            set[int](),
-        )
+        remote_indexes = [index for index, transfer in enumerate(transfers) if transfer.coordinator != transfer.group]
         if not remote_indexes:
             return transfers, set()
         ids = [transfers[index].transfer.id for index in remote_indexes]
@@ -284,39 +279,24 @@ class SearchHandlers:
         request = posting_service_pb2.GetTransfersRequest(
             ids=ids, consistency=READ_WITHOUT_WAITING if partial and not is_stale else query.consistency
         )
-        coordinator_response = await self._reading.read_transfers(
-            request, self._bind_caller(query, context), partial=partial
-        )
+        call_group, retry_refusals = self._bind_caller(query, context), set[int]()
+        coordinator_response = await self._reading.read_transfers(request, call_group, partial=partial)
         if snapshot_ns:
-            await _rewind_to_snapshot(
-                [transfers[index] for index in remote_indexes],
-                coordinator_response,
-                query,
-                snapshot_ns,
-                self._bind_caller(query, context),
-            )
+            listed = [transfers[index] for index in remote_indexes]
+            await _rewind_to_snapshot(listed, coordinator_response, query, snapshot_ns, call_group)
         for index, response in zip(remote_indexes, coordinator_response.transfers, strict=True):
             fault = faults.fault_from_status(response.fault) if response.HasField("fault") else None
             if fault is not None and fault.code in UNAVAILABLE_CODES and not partial:
                 raise CallFailed(fault)
-            listed_fields = serialize_transfer_fields(transfers[index])
-            listed_transfer = transfers[index]
-            transfers[index] = next(
-                (
-                    transfer
-                    for transfer in (response.stored, *response.duplicates)
-                    if serialize_transfer_fields(transfer) == listed_fields
-                ),
-                listed_transfer,
-            )
-            if not took_effect(transfers[index].outcome):
-                transfers[index].timestamp = listed_transfer.timestamp
-            is_id_conflict = transfers[index] is listed_transfer and response.HasField(
-                "stored"
-            )  # An id conflict stores no transfer.
-            if to_group_record(listed_transfer).is_refusal and (
-                is_id_conflict or took_effect(transfers[index].outcome)
-            ):
+            listed_transfer, listed_fields = transfers[index], serialize_transfer_fields(transfers[index])
+            records = (response.stored, *response.duplicates)
+            same_records = (record for record in records if serialize_transfer_fields(record) == listed_fields)
+            transfers[index] = record = next(same_records, listed_transfer)
+            if not took_effect(record.outcome):
+                record.timestamp = listed_transfer.timestamp
+            # An id conflict stores no transfer.
+            is_id_conflict = record is listed_transfer and response.HasField("stored")
+            if to_group_record(listed_transfer).is_refusal and (is_id_conflict or took_effect(record.outcome)):
                 retry_refusals.add(index)
         unresponsive = {transfers[index].coordinator for index in remote_indexes if not transfers[index].outcome}
         unresponsive -= {point.group for point in coordinator_response.read_at}
@@ -328,14 +308,10 @@ class SearchHandlers:
     async def get_history(self, request: bytes, context: ServerContext) -> bytes:
         """Merge every group's events for one transfer into a history in time order."""
         query = parse_request(history_pb2.GetTransferHistoryRequest, request)
-        call_group, response_type = (
-            self._reading.bind_caller(context, WAIT_WHILE_LED),
-            history_pb2.GetTransferHistoryResponse,
-        )
-        results = await call_groups(call_group, "GetTransferHistory", self._directory.groups, query, response_type)
-        results |= await call_groups(
-            call_group, "GetTransferHistory", outdated_coordinators(results), query, response_type
-        )
+        call_group = self._reading.bind_caller(context, WAIT_WHILE_LED)
+        rpc, response_type = "GetTransferHistory", history_pb2.GetTransferHistoryResponse
+        results = await call_groups(call_group, rpc, self._directory.groups, query, response_type)
+        results |= await call_groups(call_group, rpc, outdated_coordinators(results), query, response_type)
         histories, missing_groups = _collect_histories(results)
         events: list[history_pb2.TransferEvent] = [event for history in histories for event in history.events]
         events.sort(key=lambda event: (event.timestamp, event.group, event.position))
@@ -360,22 +336,17 @@ class SearchHandlers:
         query = parse_request(finding_pb2.ListAccountsRequest, request)
         size, arguments = resolve_page_size(query.page_size), token_arguments(query)
         call_group, queried_groups = self._bind_caller(query, context), set[int]()
+        has_leader = self._reading.fan_out.has_leader
 
         async def list_page(snapshot_ns: int) -> finding_pb2.ListAccountsResponse:
-            remaining_groups, response = (
-                self._remaining_groups(query.page_token, arguments),
-                finding_pb2.ListAccountsResponse(),
-            )
+            remaining_groups = self._remaining_groups(query.page_token, arguments)
+            response = finding_pb2.ListAccountsResponse()
             while remaining_groups and len(response.accounts) < size:
                 queried_groups.add(group := min(remaining_groups))
                 group_request = deepcopy(query)
-                group_request.page_token, group_request.page_size = (
-                    remaining_groups.pop(group),
-                    size - len(response.accounts),
-                )
-                page = await _fetch_account_page(
-                    group, group_request, _bind_snapshot_time(call_group, snapshot_ns), self._reading.fan_out.has_leader
-                )
+                group_request.page_token = remaining_groups.pop(group)
+                group_request.page_size = size - len(response.accounts)
+                page = await _fetch_account_page(group, group_request, call_group, snapshot_ns, has_leader)
                 response.missing.extend(page.missing)
                 # A group of an earlier release ignores the metadata filter.
                 response.accounts.extend(select_accounts_with_pairs(page.accounts, query.metadata))
@@ -441,12 +412,9 @@ class SearchHandlers:
         if not token:
             return dict.fromkeys(groups, "")
         state = read_token(token, arguments)
-        try:
-            (first_group, page), later_groups = msgspec.convert(
-                (state[:2], state[2:]), tuple[tuple[int, str], _RemainingGroups]
-            )
-        except msgspec.ValidationError as error:
-            raise invalid_token_error() from error
+        (first_group, page), later_groups = convert_token_state(
+            (state[:2], state[2:]), tuple[tuple[int, str], _RemainingGroups]
+        )
         if not later_groups:  # The token comes from an older router.
             later_groups = [[(group, "") for group in groups if group > first_group]]
         token_by_group = {first_group: page, **dict(later_groups[0])}
@@ -465,15 +433,8 @@ def _is_exact(query: finding_pb2.ListTransfersRequest | finding_pb2.ListAccounts
     return not query.return_partial_success and query.consistency.WhichOneof("level") != "stale"
 
 
-def _bind_snapshot_time(call_group: CallGroup, snapshot_ns: int) -> CallGroup:
-    """Return a function that calls groups as of `snapshot_ns`, or without a snapshot if that is 0."""
-    return lambda rpc, group, request, response_type, _=0, /: call_group(
-        rpc, group, request, response_type, snapshot_ns
-    )
-
-
 async def _fetch_account_page(
-    group: int, part: finding_pb2.ListAccountsRequest, call_group: CallGroup, has_leader: HasLeader
+    group: int, query: finding_pb2.ListAccountsRequest, call_group: CallGroup, snapshot_ns: int, has_leader: HasLeader
 ) -> finding_pb2.ListAccountsResponse:
     """Return one group's page of accounts.
 
@@ -482,14 +443,11 @@ async def _fetch_account_page(
     """
 
     async def fetch_page(request: finding_pb2.ListAccountsRequest) -> finding_pb2.ListAccountsResponse:
-        page: finding_pb2.ListAccountsResponse = await call_group(
-            "ListAccounts", group, request, finding_pb2.ListAccountsResponse
-        )
-        return page
+        return await call_group("ListAccounts", group, request, finding_pb2.ListAccountsResponse, snapshot_ns)
 
-    if not part.return_partial_success:
-        return await fetch_page(part)
-    page, is_stale = await _read_with_stale_fallback(part, fetch_page)
+    if not query.return_partial_success:
+        return await fetch_page(query)
+    page, is_stale = await _read_with_stale_fallback(query, fetch_page)
     page = page or finding_pb2.ListAccountsResponse(missing=[group])
     if is_stale and not page.missing and not await has_leader(group):
         page.missing.append(group)
@@ -536,84 +494,71 @@ async def _choose_snapshot_time(
     return max((point.as_of for result in require_all(results).values() for point in result.read_at), default=0)
 
 
-async def _fetch_pages(
-    open_cursors: list[tuple[int, _TransferCursor]],
-    query: finding_pb2.ListTransfersRequest,
-    size: int,
-    call_group: CallGroup,
-    has_leader: HasLeader,
-    missed: Iterable[int] = (),
-) -> list[finding_pb2.ListTransfersResponse]:
-    """Fetch each group's page of transfers.
+class _PageFetcher(NamedTuple):
+    """Fetches the groups' pages of `size` transfers as of `snapshot_ns`, or without a snapshot if that is 0."""
 
-    In a search by reference or metadata, a transfer is listed by its coordinator. The participants list it instead if
-    the coordinator is unavailable now or is in `missed`, the groups that were unavailable for an earlier page.
-    """
-    if not query.return_partial_success:
-        requests = {group: _fetch_page(group, cursor, query, size, call_group) for group, cursor in open_cursors}
-        return list(require_all(await gather_responses(requests)).values())
-    pages = await asyncio.gather(
-        *(_fetch_page_or_partial(group, cursor, query, size, call_group, has_leader) for group, cursor in open_cursors)
-    )
-    missing_groups = {*missed, *(group for page in pages for group in page.missing)}
-    if not missing_groups or _is_search_by_account(query) or not (query.reference or query.metadata):
+    size: int
+    call_group: CallGroup
+    snapshot_ns: int
+    has_leader: HasLeader
+
+    async def fetch_all(
+        self, cursors: list[tuple[int, _TransferCursor]], query: finding_pb2.ListTransfersRequest, missed: Iterable[int]
+    ) -> list[finding_pb2.ListTransfersResponse]:
+        """Fetch each group's page of transfers.
+
+        In a search by reference or metadata, a transfer is listed by its coordinator. The participants list it instead
+        if the coordinator is unavailable now or is in `missed`, the groups that were unavailable for an earlier page.
+        """
+        if not query.return_partial_success:
+            requests = {group: self._fetch(group, cursor, query) for group, cursor in cursors}
+            return list(require_all(await gather_responses(requests)).values())
+        pages = await asyncio.gather(*(self._fetch_or_partial(group, cursor, query) for group, cursor in cursors))
+        missing_groups = {*missed, *(group for page in pages for group in page.missing)}
+        if not missing_groups or _is_search_by_account(query) or not (query.reference or query.metadata):
+            return pages
+        stand_in_query = deepcopy(query)
+        stand_in_query.in_place_of.extend(sorted(missing_groups))
+        indexes = [index for index, (group, _) in enumerate(cursors) if group not in missing_groups]
+        stand_ins = await asyncio.gather(
+            *(self._fetch_or_partial(*cursors[index], stand_in_query) for index in indexes)
+        )
+        for index, page in zip(indexes, stand_ins, strict=True):
+            pages[index] = page
         return pages
-    stand_in_query = deepcopy(query)
-    stand_in_query.in_place_of.extend(sorted(missing_groups))
-    available_indexes = [index for index, (group, _) in enumerate(open_cursors) if group not in missing_groups]
-    stand_in_pages = await asyncio.gather(
-        *(
-            _fetch_page_or_partial(*open_cursors[index], stand_in_query, size, call_group, has_leader)
-            for index in available_indexes
-        )
-    )
-    for index, page in zip(available_indexes, stand_in_pages, strict=True):
-        pages[index] = page
-    return pages
 
+    async def _fetch(
+        self, group: int, cursor: _TransferCursor, query: finding_pb2.ListTransfersRequest
+    ) -> finding_pb2.ListTransfersResponse:
+        """Fetch one group's page of transfers. The page is empty if the group has no bucket of the split account."""
+        request, response_type = cursor.build_request(query), finding_pb2.ListTransfersResponse
+        request.page_size = self.size + bool(cursor.last_id)
+        try:
+            page = await self.call_group("ListTransfers", group, request, response_type, self.snapshot_ns)
+        except CallFailed as error:
+            if error.fault.reason == Reason.PLACED_ELSEWHERE:
+                return response_type()
+            raise
+        if wanted_pairs := dict(query.metadata):  # A group of an earlier release ignores this filter.
+            for index in reversed(range(len(page.transfers))):
+                if not contains_pairs(page.transfers[index].transfer.metadata, wanted_pairs):
+                    del page.transfers[index]
+        return page
 
-async def _fetch_page(
-    group: int, cursor: _TransferCursor, query: finding_pb2.ListTransfersRequest, size: int, call_group: CallGroup
-) -> finding_pb2.ListTransfersResponse:
-    """Fetch one group's page of transfers. The page is empty if the group has no bucket of the split account."""
-    group_request = cursor.build_request(query)
-    group_request.page_size = size + bool(cursor.last_id)
-    try:
-        page: finding_pb2.ListTransfersResponse = await call_group(
-            "ListTransfers", group, group_request, finding_pb2.ListTransfersResponse
-        )
-    except CallFailed as error:
-        if error.fault.reason == Reason.PLACED_ELSEWHERE:
-            return finding_pb2.ListTransfersResponse()
-        raise
-    if wanted_pairs := dict(query.metadata):  # A group of an earlier release ignores this filter.
-        for index in reversed(range(len(page.transfers))):
-            if not contains_pairs(page.transfers[index].transfer.metadata, wanted_pairs):
-                del page.transfers[index]
-    return page
+    async def _fetch_or_partial(
+        self, group: int, cursor: _TransferCursor, query: finding_pb2.ListTransfersRequest
+    ) -> finding_pb2.ListTransfersResponse:
+        """Fetch one group's page for a request that allows partial results.
 
-
-async def _fetch_page_or_partial(
-    group: int,
-    cursor: _TransferCursor,
-    query: finding_pb2.ListTransfersRequest,
-    size: int,
-    call_group: CallGroup,
-    has_leader: HasLeader,
-) -> finding_pb2.ListTransfersResponse:
-    """Fetch one group's page for a request that allows partial results.
-
-    A group that is blocked by another group returns a stale page, marked as `undecided`. An unavailable group yields a
-    stale or empty page, marked as `missing`.
-    """
-    page, is_stale = await _read_with_stale_fallback(
-        query, lambda request: _fetch_page(group, cursor, request, size, call_group)
-    )
-    if page is None:
-        return finding_pb2.ListTransfersResponse(missing=[group])
-    if is_stale:
-        (page.undecided if await has_leader(group) else page.missing).append(group)
-    return page
+        A group that is blocked by another group returns a stale page, marked as `undecided`. An unavailable group
+        yields a stale or empty page, marked as `missing`.
+        """
+        page, is_stale = await _read_with_stale_fallback(query, partial(self._fetch, group, cursor))
+        if page is None:
+            return finding_pb2.ListTransfersResponse(missing=[group])
+        if is_stale:
+            (page.undecided if await self.has_leader(group) else page.missing).append(group)
+        return page
 
 
 async def _read_with_stale_fallback(request: Q, read: Callable[[Q], Awaitable[A]]) -> tuple[A | None, bool]:
@@ -662,10 +607,8 @@ async def _rewind_to_snapshot(
     The account's own groups supply those changes, because they run one side of each. An expiry is not undone, because
     no list contains it. Raises `CallFailed`.
     """
-    read_ns, reversed_by_id = (
-        {point.group: point.as_of for point in coordinator_response.read_at},
-        dict[bytes, transfer_pb2.StoredTransfer](),
-    )
+    read_ns = {point.group: point.as_of for point in coordinator_response.read_at}
+    reversed_by_id = dict[bytes, transfer_pb2.StoredTransfer]()
     sides = set[tuple[int, bytes]]()
     for listed_transfer, current_record in zip(
         listed, (response.stored for response in coordinator_response.transfers), strict=True
@@ -778,17 +721,11 @@ class _PendingTransfers(PendingPage[transfer_pb2.StoredTransfer]):
 
 def _decode_cursors(token: str, arguments: tuple[object, ...]) -> dict[int, _TransferCursor]:
     state = read_token(token, arguments) if token else []
-    width = 5 if any(isinstance(value, bytes) for value in state) else 4
-    cursors = dict[int, _TransferCursor]()
-    for offset in range(0, len(state), width):
-        cursor_fields = state[offset : offset + width]
-        if [type(value) for value in cursor_fields] != [int, str, int, bool, bytes][:width] or (
-            width == 4 and cursor_fields[2]
-        ):
-            raise invalid_token_error()
-        group, page, from_ns, is_at_end, *optional_last_id = cursor_fields
-        cursors[int(str(group))] = _TransferCursor(str(page), int(str(from_ns)), bool(is_at_end), *optional_last_id)  # type: ignore[arg-type]
-    return cursors
+    if any(isinstance(value, bytes) for value in state):
+        cursors = split_token_state(state, tuple[int, str, int, bool, bytes])
+        return {cursor[0]: _TransferCursor(*cursor[1:]) for cursor in cursors}
+    short_cursors = split_token_state(state, tuple[int, str, Literal[0], bool])
+    return {cursor[0]: _TransferCursor(*cursor[1:]) for cursor in short_cursors}
 
 
 def _pack_cursors(cursors: Mapping[int, _TransferCursor]) -> tuple[object, ...]:

@@ -2,19 +2,19 @@
 
 import asyncio
 import logging
-import signal
 import time
 from functools import partial
 from pathlib import Path
 from typing import Final
 
 import grpc
+from prometheus_client.metrics_core import Metric
 
 from engine.config import ClusterConfig, RouterConfig, metrics_address
 from engine.rpc.group_client import create_group_client
 from engine.rpc.process.metrics import MetricsServer
 from engine.rpc.process.new_groups import GroupConfigReloader
-from engine.rpc.process.process import freeze_startup_objects
+from engine.rpc.process.process import ProcessLifetime, freeze_startup_objects
 from engine.rpc.process.tracing import set_up_tracing
 from engine.rpc.read_admission import create_read_queue
 from engine.rpc.security.access import AccessControl
@@ -38,7 +38,7 @@ from router.cross_group.immediate_steps import ImmediateStepSenders
 from router.cross_group.network import BackgroundCommits
 from router.directory import ClusterDirectory
 from router.hot_restart import SHARE_PORTS_SIGNAL, Predecessor, find_listening_sockets, share_ports
-from router.metrics import CallerMetrics, RouterMetrics
+from router.metrics import list_router_metrics
 from router.reads import ReadHandlers
 from router.request_context import FailureLog, Handler, RequestMetrics
 from router.results import DerivedReads
@@ -115,13 +115,13 @@ class Router:
         limits = (
             CallerLimits(config.limits) if worker is None else SharedCallerLimits(config.limits, worker, time.monotonic)
         )
-        rules = CallerRules(access, limits)
+        self._rules = CallerRules(access, limits)
         self._shares_ports = self._joins or worker is not None
         self._server = make_server(
             section.grpc,
             self._services(),
             security,
-            rules,
+            self._rules,
             tokens=_token_port(config, section, security),
             joins=self._shares_ports,
         )
@@ -133,11 +133,14 @@ class Router:
             stream_handler = self._identity.wrap_stream_handler(stream_handler)
         self._new_groups = GroupConfigReloader(config, file, self._health, self._directory.add_groups)
         self._links = ClientTransportServer(section.link, config.cluster_id, stream_handler, security)
-        caller_metrics = CallerMetrics(self._calls, self._requests, self._posting.transfer_counters, rules)
-        self.collect_metrics = RouterMetrics(caller_metrics, self._buckets, self._maintenance).collect
         self._metrics: MetricsServer | None = None
         if worker is None and (metrics := metrics_address(section)) is not None:
             self._metrics = MetricsServer(metrics, self.collect_metrics, security)
+
+    async def collect_metrics(self) -> list[Metric]:
+        """Return every metric of this router."""
+        metrics = list_router_metrics(self._calls, self._buckets, self._maintenance)
+        return [*metrics, *self._requests.metrics(), *self._posting.transfer_counters.metrics(), *self._rules.metrics()]
 
     async def start(self) -> None:
         """Start listening.
@@ -253,10 +256,8 @@ async def run_router(
 
     `after` is the process id of a running router to replace. `file` is the path from which `config` was read.
     """
-    stop_requested = asyncio.Event()
-    loop = asyncio.get_running_loop()
-    for signal_number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(signal_number, stop_requested.set)
+    lifetime = ProcessLifetime()
+    lifetime.watch_signals()
     for warning in unprotected_port_warnings(config):
         logger.warning("%s", warning)
     predecessor = None if after is None else Predecessor(after)
@@ -267,9 +268,9 @@ async def run_router(
     )
     router = Router(config, section, joins=shares_ports, file=file)
     await router.start()
-    loop.add_signal_handler(SHARE_PORTS_SIGNAL, share_ports, find_listening_sockets())
+    asyncio.get_running_loop().add_signal_handler(SHARE_PORTS_SIGNAL, share_ports, find_listening_sockets())
     freeze_startup_objects()
     if predecessor is not None:
         await predecessor.take_over(find_listening_sockets())
-    await stop_requested.wait()
+    await lifetime.wait_for_shutdown()
     await router.stop()

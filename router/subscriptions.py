@@ -32,7 +32,7 @@ from postingengine.v1.event_pb2 import (
 from router.directory import ClusterDirectory
 from router.fan_out import POSTING_METHOD_PREFIX, UNAVAILABLE_CODES, gather_or_cancel, gather_responses, require_all
 from router.reads import READ_BARRIER_REQUEST, ReadHandlers
-from router.replicas import now_s
+from router.replicas import find_group, now_s
 from router.request_context import ServerContext, caller_metadata, parse_request, request_deadline_s
 
 # KeepPlace. The first group records which consumer owns a subscription, and each group stores its own cursor. An
@@ -73,8 +73,7 @@ class CursorHandler:
             group_request = deepcopy(parsed_request)
             del group_request.places[:]
             group_request.places.extend([cursors[group]] if group in cursors else [])
-            response: KeepPlaceResponse = await call_group("KeepPlace", group, group_request, KeepPlaceResponse)
-            return response
+            return await call_group("KeepPlace", group, group_request, KeepPlaceResponse)
 
         if parsed_request.action == SubscriptionAction.SUBSCRIPTION_ACTION_FORGET:
             # Delete in the first group last, because a consumer detects the deletion there and stores all cursors
@@ -105,24 +104,11 @@ def resolve_placeholder(cursor: GroupPosition, description: DescribeClusterRespo
 
     The stored cursor comes from a replica's description of the cluster. Other cursors are returned unchanged.
     """
-    if not _is_placeholder(cursor):
-        return cursor
-    subscriptions = (
-        subscription
-        for group in description.groups
-        if group.group == cursor.group
-        for subscription in group.subscriptions
-    )
-    matching_subscriptions = (
-        subscription for subscription in subscriptions if _placeholder_time(subscription.subscription) == cursor.time
-    )
-    return next(
-        (
-            GroupPosition(group=cursor.group, position=subscription.position, time=subscription.time)
-            for subscription in matching_subscriptions
-        ),
-        cursor,
-    )
+    if _is_placeholder(cursor) and (group := find_group(description, cursor.group)) is not None:
+        for subscription in group.subscriptions:
+            if _placeholder_time(subscription.subscription) == cursor.time:
+                return GroupPosition(group=cursor.group, position=subscription.position, time=subscription.time)
+    return cursor
 
 
 def _is_placeholder(cursor: GroupPosition) -> bool:
@@ -177,22 +163,21 @@ class SubscribeHandler:
                 async with write_lock:  # gRPC allows one write at a time.
                     await context.write(response)
 
-        async def follow_new_groups() -> None:
-            """Wait until a group added by resharding has accounts, and then stream its events from the first that it
-            logged.
-            """
-            while not (new_groups := set(self._select_groups(request)) - {source.group for source in sources}):
-                await asyncio.sleep(NEW_GROUP_POLL_S)
-            source = _GroupEventStream(self._directory.client(min(new_groups)), request, caller_metadata(context))
-            source.begin_at_first()
-            sources.append(source)
-            await gather_or_cancel(forward_events(source), follow_new_groups())
+        async def forward_from(index: int) -> None:
+            """Stream the events of `sources[index:]`, and then all events of each group that resharding adds."""
+            if index == len(sources):
+                while not (new_groups := set(self._select_groups(request)) - {source.group for source in sources}):
+                    await asyncio.sleep(NEW_GROUP_POLL_S)
+                client = self._directory.client(min(new_groups))
+                sources.append(_GroupEventStream(client, request, caller_metadata(context)))
+                sources[index].begin_at_first()
+            await gather_or_cancel(forward_events(sources[index]), forward_from(index + 1))
 
         try:
             await _start_streams(sources, deadline_s)
             cursors = [source.cursor for source in sources if source.cursor is not None]
             await context.write(SubscribeResponse(next=cursors).SerializeToString())
-            await gather_or_cancel(*(forward_events(source) for source in sources), follow_new_groups())
+            await forward_from(0)
         finally:
             for source in sources:
                 source.close()

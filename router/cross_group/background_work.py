@@ -135,17 +135,16 @@ class BackgroundWork:
         result = results.copy() if slow_parts else results
         for running_part in slow_parts:
             self.continue_in_background(transfers, results, running_part)
-            result.fail(running_part.rows, self._pending_fault(running_part))
-        rows_by_running_part = defaultdict[int, list[int]](list)
-        parts_by_id = {id(background_row.part): background_row.part for background_row in earlier_rows.values()}
+            result.fail(running_part.rows, self._pending_fault(running_part.groups))
+        pending_rows = defaultdict[asyncio.Task[None], list[int]](list)
         for row, background_row in earlier_rows.items():
             if background_row.part.task in unfinished_tasks:
-                rows_by_running_part[id(background_row.part)].append(row)
+                pending_rows[background_row.part.task].append(row)
             else:
                 _copy_background_result(result, row, background_row)
                 self._forget([background_row])
-        for part_id, rows in rows_by_running_part.items():
-            result.fail(np.array(rows), self._pending_fault(parts_by_id[part_id]))
+        for task, rows in pending_rows.items():
+            result.fail(np.array(rows), self._pending_fault(tasks[task]))
         return result
 
     def find_running(self, transfers: Words, attempt: int) -> "dict[int, BackgroundRow]":
@@ -196,16 +195,8 @@ class BackgroundWork:
                 break
         took_s = loop.time() - started_s
         # Tasks with no more groups than the first finish at about the same time, so report them in one message.
-        similar_tasks = (
-            {
-                task
-                for task in unfinished_tasks
-                if len(tasks[task]) <= max(len(tasks[finished_task]) for finished_task in finished_tasks)
-            }
-            if finished_tasks
-            else None
-        )
-        if similar_tasks:
+        group_count = max((len(tasks[task]) for task in finished_tasks), default=-1)
+        if similar_tasks := {task for task in unfinished_tasks if len(tasks[task]) <= group_count}:
             newly_done, _ = await asyncio.wait(similar_tasks, timeout=took_s)
             finished_tasks, unfinished_tasks = finished_tasks | newly_done, unfinished_tasks - newly_done
         if finished_tasks and unfinished_tasks:
@@ -233,8 +224,8 @@ class BackgroundWork:
             ) and tracked_row.part is background_row.part:
                 del self._rows_by_id[background_row.record[:16]]
 
-    def _pending_fault(self, part: RunningPart) -> Fault:
-        unresponsive_groups = sorted(group for group in part.groups if self._is_unresponsive(group))
+    def _pending_fault(self, groups: Set[int]) -> Fault:
+        unresponsive_groups = sorted(filter(self._is_unresponsive, groups))
         if not unresponsive_groups:
             return STILL_IN_PROGRESS
         names = (

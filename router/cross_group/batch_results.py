@@ -59,13 +59,7 @@ class BatchResults:
     def copy(self) -> "BatchResults":
         """Return an independent copy of the current results."""
         results_copy = BatchResults(0)
-        results_copy.results, results_copy.faults, results_copy.stale = (
-            self.results.copy(),
-            dict(self.faults),
-            list(self.stale),
-        )
-        results_copy.newly_logged, results_copy.recorded = set(self.newly_logged), set(self.recorded)
-        results_copy.log_indexes, results_copy.is_deferred = dict(self.log_indexes), self.is_deferred.copy()
+        vars(results_copy).update((name, value.copy()) for name, value in vars(self).items())
         return results_copy
 
     def partial_response(self, rows: RowIndexes) -> BatchResponse:
@@ -195,10 +189,8 @@ class BatchResults:
         logged_state = reply.logged
         if logged_state is not None and logged_state.transaction.digest == refused.digest:
             legs = np.arange(len(rows), dtype=np.uint64)
-            self.results["position"][rows], self.results["timestamp"][rows] = (
-                logged_state.position + legs,
-                logged_state.timestamp_ns + legs,
-            )
+            self.results["position"][rows] = logged_state.position + legs
+            self.results["timestamp"][rows] = logged_state.timestamp_ns + legs
             self.results["group"][rows] = refused.coordinator
             self.results["flags"][rows] = ResultFlag.REPLAYED if reply.on_record else 0
 

@@ -23,7 +23,7 @@ from engine.core.id_tables import RecentIds
 from engine.core.outcomes import Outcome
 from engine.core.records import Words, as_words
 from engine.core.variable_legs import find_variable_legs, has_variable_leg
-from engine.rpc.faults import CallFailed, Fault, Reason, outcome_unknown, unavailable
+from engine.rpc.faults import CallFailed, Fault, Reason, invalid, outcome_unknown, unavailable
 from engine.rpc.responses import Results
 from engine.rpc.steps import StepRequestOptions
 from router.cross_group.background_work import (
@@ -50,13 +50,13 @@ from router.cross_group.classify import (
 from router.cross_group.coordinator_choice import choose_coordinator
 from router.cross_group.general_driver import (
     ENTANGLED_AMOUNTS,
+    PLAN_FAULT_MESSAGES,
     VARIABLE_LEGS_UNSUPPORTED,
     GeneralDriver,
     OriginalElsewhere,
     PlanWithdrawn,
     StepReply,
     TransactionPlanner,
-    plan_fault_to_error,
     query_group,
     start_resolved_plan,
 )
@@ -265,13 +265,8 @@ class BatchDispatcher:
             running_part.task.add_done_callback(partial(self._end_part, claim, running_part.rows))
         if len(contested_rows):
             groups = {*self._sides[contested_rows].flat}.union(*groups_to_check.values())
-            running_parts += start_parts(
-                [
-                    PostingWork(
-                        contested_rows, groups, self._post_contested(classified_batch, contested_rows, groups_to_check)
-                    )
-                ]
-            )
+            posting = self._post_contested(classified_batch, contested_rows, groups_to_check)
+            running_parts += start_parts([PostingWork(contested_rows, groups, posting)])
         report_partial = None if on_partial is None else partial(on_partial, self._results)
         return await self._unfinished.wait_for_parts(
             self._transfers, self._results, running_parts, earlier_rows, report_partial, until_s=until_s
@@ -301,9 +296,6 @@ class BatchDispatcher:
                 lambda group, rows: handovers.create_task(self._local.post(group, rows)),
             )
             await self._merge_queue.drive(self._build_batch_part(cross_rows, handovers, local_part), merge_key)
-
-    def _restrict_to_rows(self, classified_batch: ClassifiedBatch, rows: RowIndexes) -> ClassifiedBatch:
-        return exclude_rows(classified_batch, np.setdiff1d(np.arange(len(self._transfers)), rows))
 
     # ---- Ids that other groups may have on record ----
 
@@ -358,7 +350,8 @@ class BatchDispatcher:
                 if self._recent and len(new_rows := np.setdiff1d(postable_rows, known_rows)):
                     self._recent.overwrite(self._transfers[new_rows], self._sides[new_rows])
                 if len(postable_rows):
-                    await self._post(self._restrict_to_rows(classified_batch, postable_rows))
+                    other_rows = np.setdiff1d(np.arange(len(self._transfers)), postable_rows)
+                    await self._post(exclude_rows(classified_batch, other_rows))
             finally:
                 claim.release(None, self._rows_in_doubt(contested_rows))
             contested_rows = np.setdiff1d(contested_rows[waiting_indexes], finished_rows)
@@ -398,10 +391,8 @@ class BatchDispatcher:
         unlinked_rows, general_chains = classified_batch.batched, classified_batch.general
         if len(self._variable_rows):  # Only the general path checks that both groups support a balancing reservation.
             is_general = find_variable_legs(self._transfers)[unlinked_rows]
-            unlinked_rows, general_chains = (
-                unlinked_rows[~is_general],
-                [*general_chains, *unlinked_rows[is_general, None]],
-            )
+            general_chains = [*general_chains, *unlinked_rows[is_general, None]]
+            unlinked_rows = unlinked_rows[~is_general]
         if len(unlinked_rows):
             # `_exclude_unsupported` can wait for a slow group, and must not hold up the other pairs.
             by_pair |= len(unlinked_rows) <= FEW_ROWS_MAX or bool(len(self._variable_rows))
@@ -659,7 +650,7 @@ class BatchDispatcher:
     async def _create_driver(self, planner: TransactionPlanner, redirected: bool) -> GeneralDriver:
         transaction, splits = planner.build_plan(), self._network.splits
         if isinstance(transaction, PlanFault):
-            return await self._find_earlier_driver(planner, plan_fault_to_error(transaction))
+            return await self._find_earlier_driver(planner, invalid(transaction, PLAN_FAULT_MESSAGES[transaction]))
         choose = partial(choose_coordinator, read_flags=splits.read_flags, deadline_s=self._deadline_s)
         if transaction.plan.resolved:
             driver = await start_resolved_plan(planner, splits.read_remaining, self._build_driver, self._deadline_s)

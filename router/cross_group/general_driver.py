@@ -50,7 +50,6 @@ from engine.core.request_faults import Fault as RequestFault
 from engine.core.split.buckets import choose_anchor_account
 from engine.rpc.faults import (
     CallFailed,
-    Fault,
     Logged,
     Reason,
     invalid,
@@ -341,10 +340,8 @@ class GeneralDriver:
         """
         if command.step is Step.DECIDE:
             command = await self._refuse_for_credit_limit(command, deadline_s) or command
-        sender, record = (
-            self._sender_of(command.group),
-            build_steps([command], [step_time_ns(command, self.states, self._deadline_ns)]),
-        )
+        sender = self._sender_of(command.group)
+        record = build_steps([command], [step_time_ns(command, self.states, self._deadline_ns)])
         try:
             if self._is_on_record:
                 replies = await sender.send_with_retries(
@@ -460,7 +457,7 @@ class TransactionPlanner:
         The keys are leg indexes. See `place_with_dependents`.
         """
         self._originals: dict[int, OriginalPlacement] = {}
-        self._accounts = {leg: _leg_account_bytes(rows, original) for leg, original in originals_in_chain.items()}
+        self._accounts = {leg: _leg_account_ids(rows, original) for leg, original in originals_in_chain.items()}
         """For each leg that commits, releases or reverses a transfer, the two account ids of that original transfer."""
         self._remaining_amounts: dict[bytes, int] = {}
         """How much was left of each original transfer at the latest `read_remaining_amounts`, by id."""
@@ -480,7 +477,7 @@ class TransactionPlanner:
             original = find_original_placement(transaction, original_id)
             if original is not None:
                 self._originals[leg] = original
-                self._accounts[leg] = _leg_account_bytes(transaction.rows, leg_ids(transaction).index(original_id))
+                self._accounts[leg] = _leg_account_ids(transaction.rows, leg_ids(transaction).index(original_id))
 
     def build_plan(self, *, must_resolve: bool = False) -> PlannedTransaction | PlanFault:
         """Assign the legs to groups, using the original transfers found so far, or return why that is impossible.
@@ -507,8 +504,12 @@ class TransactionPlanner:
 
     def _can_lock_first(self) -> bool:
         """Return whether a resolved plan would lock all originals before any other group prepares."""
-        is_valid = (self.missing_leg, self.mismatched_leg) == (None, None)
-        return self.leg_count > 1 and bool(self._originals) and not self._originals_within_chain and is_valid
+        return self.leg_count > 1 and bool(self._originals) and not self._originals_within_chain and self._is_valid
+
+    @property
+    def _is_valid(self) -> bool:
+        """Whether every original transfer was found, and has the accounts that its leg names."""
+        return self.missing_leg is None and self.mismatched_leg is None
 
     async def read_remaining_amounts(self, read_remaining: ReadRemainingAmounts, deadline_s: float) -> None:
         """Read how much is left of each original transfer from its coordinator. Raises `CallFailed`.
@@ -542,10 +543,7 @@ class TransactionPlanner:
         An original transfer is one that this chain commits, releases or reverses. The result is empty if every leg is a
         commit, release or reversal, or if the chain is certain to be refused.
         """
-        if len(self._originals) + len(self._originals_within_chain) == self.leg_count or (
-            self.missing_leg,
-            self.mismatched_leg,
-        ) != (None, None):
+        if len(self._originals) + len(self._originals_within_chain) == self.leg_count or not self._is_valid:
             return []
         placements = (
             zip(_leg_account_ids(self.rows, leg), original.side, self._sides[leg], strict=True)
@@ -595,14 +593,8 @@ class TransactionPlanner:
     @property
     def mismatched_leg(self) -> int | None:
         """The index of the first leg that names different accounts than its original transfer, or None."""
-        return min(
-            (
-                leg
-                for leg, original_accounts in self._accounts.items()
-                if original_accounts != _leg_account_bytes(self.rows, leg)
-            ),
-            default=None,
-        )
+        legs = (leg for leg, accounts in self._accounts.items() if accounts != _leg_account_ids(self.rows, leg))
+        return min(legs, default=None)
 
     async def find_earlier_attempt(self, query: QueryGroup) -> tuple[int, TransactionState] | None:
         """Return a group that has logged an earlier attempt to post the same transfers, and its state, or None.
@@ -646,18 +638,9 @@ class TransactionPlanner:
         return build_transaction(bytes(row), TransactionPlan((LegGroups(group, group),), group))
 
 
-def _leg_account_bytes(rows: bytes, leg: int) -> bytes:
-    return rows[leg * RECORD_BYTES + 16 : leg * RECORD_BYTES + 48]
-
-
 def _leg_account_ids(rows: bytes, leg: int) -> tuple[bytes, bytes]:
-    account_ids = _leg_account_bytes(rows, leg)
-    return account_ids[:16], account_ids[16:]
-
-
-def plan_fault_to_error(fault: PlanFault) -> Fault:
-    """Convert the reason why a chain cannot be assigned to groups into the error that the caller receives."""
-    return invalid(fault, PLAN_FAULT_MESSAGES[fault])
+    start = leg * RECORD_BYTES
+    return rows[start + 16 : start + 32], rows[start + 32 : start + 48]
 
 
 async def start_resolved_plan(

@@ -4,13 +4,14 @@ It also creates the buckets of split accounts that a group reports as missing.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
+from itertools import compress
 from typing import Final
 
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.cross_group.plan import PlannedTransaction
-from engine.core.records import LINKED_BIT, Words
+from engine.core.cross_group.plan import PlannedTransaction, chain_starts
+from engine.core.records import Words
 from engine.rpc.faults import CallFailed
 from router.cross_group.batch_results import BatchResults
 from router.cross_group.classify import RowIndexes, list_accounts
@@ -114,8 +115,5 @@ def _select_chains(transfers: Words, rows: RowIndexes, wanted: npt.NDArray[np.bo
     """Return the batch indexes of each chain that has a leg selected by the mask `wanted`."""
     if not wanted.any():
         return []
-    is_linked = (transfers[rows, 15] & LINKED_BIT) != 0
-    starts = np.flatnonzero(np.concatenate(([True], ~is_linked[:-1])))
-    is_chosen = np.logical_or.reduceat(wanted, starts)
-    ends = np.append(starts[1:], len(rows))
-    return [rows[starts[index] : ends[index]] for index in np.flatnonzero(is_chosen).tolist()]
+    starts = chain_starts(transfers[rows])
+    return list(compress(np.split(rows, starts[1:]), np.logical_or.reduceat(wanted, starts)))

@@ -5,6 +5,7 @@ import logging
 import math
 import time
 from collections.abc import Mapping, Sequence
+from itertools import chain
 from typing import Final
 
 import numpy as np
@@ -157,27 +158,28 @@ class BucketManager:
 
     async def _refresh(self) -> None:
         deadline_s = time.monotonic() + READ_S_MAX
-        new_splits, from_epoch = list[SplitEntry](), self.map.epoch + 1
         try:
-            while from_epoch:
-                response = await self._read(DIRECTORY_GROUP, (), deadline_s, from_epoch)
-                new_splits += map(_parse_split, view_bucket_states(response.buckets))
-                from_epoch = response.next_epoch
+            entries = await self._list_buckets(DIRECTORY_GROUP, self.map.epoch + 1, deadline_s)
         except CallFailed as error:
             logger.info("the directory of split accounts was not read: %s", error)
             return
         self._is_read = True
-        if new_splits:
-            self.map = SplitMap((*self.map.splits, *new_splits))
+        if entries:
+            self.map = SplitMap((*self.map.splits, *map(_parse_split, entries)))
 
     async def list_bucket_versions(self, group: int, deadline_s: float) -> dict[bytes, int]:
         """Return the account version of each bucket in `group`, by account id. Raises `CallFailed`."""
-        versions, from_epoch = dict[bytes, int](), 1
+        return {
+            entry["id"].tobytes(): int(entry["version"]) for entry in await self._list_buckets(group, 1, deadline_s)
+        }
+
+    async def _list_buckets(self, group: int, from_epoch: int, deadline_s: float) -> list[np.void]:
+        entries = list[np.void]()
         while from_epoch:
             response = await self._read(group, (), deadline_s, from_epoch)
-            versions |= {entry["id"].tobytes(): int(entry["version"]) for entry in view_bucket_states(response.buckets)}
+            entries.extend(view_bucket_states(response.buckets))
             from_epoch = response.next_epoch
-        return versions
+        return entries
 
     # ---- Reading buckets ----
 
@@ -199,12 +201,7 @@ class BucketManager:
         responses = await asyncio.gather(
             *(self.read_group(home, home_accounts, deadline_s) for home, home_accounts in by_home.items())
         )
-        accounts_and_responses = zip(by_home.values(), responses, strict=True)
-        return {
-            account: report
-            for home_accounts, reports in accounts_and_responses
-            for account, report in zip(home_accounts, reports, strict=True)
-        }
+        return dict(zip(chain(*by_home.values()), chain(*responses), strict=True))
 
     async def read_flags(self, accounts: Sequence[bytes], deadline_s: float) -> list[int]:
         """Read each account's flags from its home group. A missing account has none. Raises `CallFailed`."""

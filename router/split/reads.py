@@ -15,7 +15,7 @@ updated since. The read then tries a later time, and also accepts the same value
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
 from functools import partial
@@ -28,7 +28,7 @@ from engine.core.split.buckets import BUCKET_COPIED_FLAGS
 from engine.core.split.pools import AccountCounters
 from engine.rpc.faults import CallFailed, Fault, Reason, stale_placement, unavailable
 from engine.rpc.message_codec import encode_available
-from engine.rpc.page_tokens import invalid_token_error, make_token, read_token, resolve_page_size
+from engine.rpc.page_tokens import make_token, read_token, resolve_page_size
 from postingengine.amounts import int128, signed, uint128, unsigned
 from postingengine.v1.account_pb2 import ACCOUNT_FLAG_BUCKET, AccountAnswer, AccountState, Balances, BucketState
 from postingengine.v1.finding_pb2 import ListAccountsResponse
@@ -43,7 +43,7 @@ from postingengine.v1.posting_service_pb2 import (
 from postingengine.v1.statement_pb2 import Entry, EntrySide, PostedBalance
 from postingengine.v1.types_pb2 import Basis, ReadPoint
 from router.fan_out import CallGroup, gather_or_cancel, gather_responses, has_passed, require_all
-from router.paging import PendingPage, limit_to_snapshot, merge_pages
+from router.paging import SNAPSHOT_KEY, PendingPage, limit_to_snapshot, merge_pages, split_token_state
 from router.split.buckets import BucketManager
 
 SNAPSHOT_ATTEMPTS_MAX: Final = 10
@@ -130,10 +130,8 @@ class SplitAccountReader:
         }
         responses |= {account: reading.responses[account] for account in split_accounts}
         if not is_stale:
-            snapshot_ns, read_as_of = (
-                max(_read_times(_flatten(responses).values())),
-                partial(_read_from_groups, ids_by_group, request, call_group),
-            )
+            snapshot_ns = max(_read_times(_flatten(responses).values()))
+            read_as_of = partial(_read_from_groups, ids_by_group, request, call_group)
             responses = await _read_snapshot(
                 snapshot_ns, responses, read_as_of, _flatten, has_split=bool(split_accounts)
             )
@@ -258,19 +256,19 @@ class SplitAccountReader:
         responses = await self._read_group_balances(
             request, 0 if is_stale else await self._choose_snapshot_time(request, request.time, call_group), call_group
         )
-        balances = [response.balance for _, response in responses]
+        balances = [response.balance for response in responses.values()]
         debits = sum(unsigned(group_balance.debits_posted) for group_balance in balances)
         credits = sum(unsigned(group_balance.credits_posted) for group_balance in balances)
         balance = PostedBalance(
             debits_posted=uint128(debits), credits_posted=uint128(credits), balance=int128(credits - debits)
         )
-        read_at = self._home_response(request.account, dict(responses)).read_at
-        _set_staleness_to_oldest(read_at, (response.read_at for _, response in responses))
+        read_at = self._home_response(request.account, responses).read_at
+        _set_staleness_to_oldest(read_at, (response.read_at for response in responses.values()))
         return GetBalanceAtResponse(balance=balance, read_at=read_at)
 
     async def _read_group_balances(
         self, request: GetBalanceAtRequest, snapshot_ns: int, call_group: CallGroup
-    ) -> list[tuple[int, GetBalanceAtResponse]]:
+    ) -> dict[int, GetBalanceAtResponse]:
         """Read each group's balance at the requested time, counting only entries booked up to `snapshot_ns` unless it
         is 0.
 
@@ -278,13 +276,12 @@ class SplitAccountReader:
         """
         group_request, home = deepcopy(request), self._home_group(request)
 
-        async def read(snapshot_ns: int) -> list[tuple[int, GetBalanceAtResponse]]:
-            response_type = GetBalanceAtResponse
+        async def read(snapshot_ns: int) -> dict[int, GetBalanceAtResponse]:
             requests = {
-                group: call_group("GetBalanceAt", group, group_request, response_type, snapshot_ns)
+                group: call_group("GetBalanceAt", group, group_request, GetBalanceAtResponse, snapshot_ns)
                 for group in self._groups()
             }
-            return list((await _gather_from_buckets(requests, home)).items())
+            return await _gather_from_buckets(requests, home)
 
         if request.basis != Basis.BASIS_VALUE:
             group_request.time = min(request.time, snapshot_ns or request.time)
@@ -306,15 +303,12 @@ class SplitAccountReader:
         arguments = (bytes(request.account), int(request.basis), request.from_time, request.to_time)
         cursors = _decode_cursors(request, arguments)
         if cursors is None:
-            cursors = {
-                _SNAPSHOT_KEY: _END_CURSOR._replace(
-                    skipped=await self._choose_snapshot_time(request, request.to_time - 1, call_group)
-                )
-            }
+            snapshot_ns = await self._choose_snapshot_time(request, request.to_time - 1, call_group)
+            cursors = {SNAPSHOT_KEY: _END_CURSOR._replace(skipped=snapshot_ns)}
             if request.page_token:
-                cursors |= await self._resume_unsplit_statement(request, cursors[_SNAPSHOT_KEY].skipped, call_group)
+                cursors |= await self._resume_unsplit_statement(request, snapshot_ns, call_group)
         # The snapshot time is 0 if an older router issued the page token.
-        until_ns = cursors.get(_SNAPSHOT_KEY, _END_CURSOR).skipped
+        until_ns = cursors.get(SNAPSHOT_KEY, _END_CURSOR).skipped
         if new_groups := [group for group in self._groups() if group not in cursors]:  # A group may have been added.
             cursors |= await self._opening_cursors(new_groups, request, until_ns, call_group)
         read_at, pending_by_group, home = None, dict[int, _PendingEntries](), self._home_group(request)
@@ -333,24 +327,11 @@ class SplitAccountReader:
         if read_at is not None:
             _set_staleness_to_oldest(read_at, (page.read_at for page in pages.values()))
         entries = list(_merge_entries(pending_by_group, cursors, request.basis, size))
-        next_cursors = {
-            group: pending_by_group[group].cursor()
-            if group in pending_by_group
-            else cursor
-            if cursor.is_at_end
-            else _END_CURSOR
-            for group, cursor in cursors.items()
-        }
-        next_cursors = {
-            group: cursor._replace(balance=cursors[group].balance) for group, cursor in next_cursors.items()
-        }
-        is_last_page = all(cursor.is_at_end for cursor in next_cursors.values())
-        state = tuple(
-            cursor_field
-            for group, cursor in sorted(next_cursors.items())
-            for cursor_field in _pack_cursor(group, cursor)
-        )
-        token = "" if is_last_page else make_token(arguments, state)
+        for group, _ in open_cursors:
+            next_cursor = pending_by_group[group].cursor() if group in pending_by_group else _END_CURSOR
+            cursors[group] = next_cursor._replace(balance=cursors[group].balance)
+        is_last_page = all(cursor.is_at_end for cursor in cursors.values())
+        token = "" if is_last_page else make_token(arguments, tuple(_pack_cursors(cursors)))
         return ListEntriesResponse(entries=entries, next_page_token=token, read_at=read_at)
 
     async def _resume_unsplit_statement(
@@ -363,9 +344,7 @@ class SplitAccountReader:
         """
         state = read_token(request.page_token, _group_token_arguments(request))
         group_request = _build_group_request(request, _StatementCursor(request.page_token, 0, 0, False), 1)
-        page: ListEntriesResponse = await call_group(
-            "ListEntries", self._home_group(request), group_request, ListEntriesResponse
-        )
+        page = await call_group("ListEntries", self._home_group(request), group_request, ListEntriesResponse)
         balance = sum(signed(entry.running_balance) - _signed_amount(entry) for entry in page.entries)
         token = make_token(_group_token_arguments(_limit_to_snapshot(request, until_ns)), tuple(state))
         other_cursors = dict.fromkeys(self._groups(), _END_CURSOR) if request.basis == Basis.BASIS_VALUE else {}
@@ -403,10 +382,8 @@ class SplitAccountReader:
         balance_request = GetBalanceAtRequest(
             account=request.account, basis=request.basis, time=before_ns, consistency=request.consistency
         )
-        balances = {
-            group: signed(response.balance.balance)
-            for group, response in await self._read_group_balances(balance_request, until_ns, call_group)
-        }
+        responses = await self._read_group_balances(balance_request, until_ns, call_group)
+        balances = {group: signed(response.balance.balance) for group, response in responses.items()}
         return {
             group: _StatementCursor("", 0, balances[group], False) if group in balances else _END_CURSOR
             for group in groups
@@ -419,15 +396,16 @@ class _StatementCursor(NamedTuple):
     token: str
     """The group's page token for the page that contains the next entry."""
     skipped: int
-    """The number of statement entries on the group's current page that were already returned."""
+    """The number of statement entries on the group's current page that were already returned.
+
+    Under `SNAPSHOT_KEY`, it is the statement's snapshot time.
+    """
     balance: int
     """The bucket's balance after the last returned entry."""
     is_at_end: bool
 
 
 _END_CURSOR: Final = _StatementCursor("", 0, 0, True)
-_SNAPSHOT_KEY: Final = -1
-"""A pseudo group number whose cursor stores the statement's snapshot time in its `skipped` field."""
 _NO_BUCKET_REASONS: Final = frozenset({Reason.PLACED_ELSEWHERE, Reason.ACCOUNT_NOT_FOUND})
 
 
@@ -500,8 +478,9 @@ def _signed_amount(entry: Entry) -> int:
     return unsigned(entry.amount) * (1 if entry.side == EntrySide.ENTRY_SIDE_CREDIT else -1)
 
 
-def _pack_cursor(group: int, cursor: _StatementCursor) -> tuple[object, ...]:
-    return group, cursor.token, cursor.skipped, str(cursor.balance), cursor.is_at_end
+def _pack_cursors(cursors: Mapping[int, _StatementCursor]) -> Iterator[object]:
+    for group, cursor in sorted(cursors.items()):
+        yield from (group, cursor.token, cursor.skipped, str(cursor.balance), cursor.is_at_end)
 
 
 def _decode_cursors(request: ListEntriesRequest, arguments: tuple[object, ...]) -> dict[int, _StatementCursor] | None:
@@ -514,17 +493,10 @@ def _decode_cursors(request: ListEntriesRequest, arguments: tuple[object, ...]) 
     with suppress(CallFailed):
         if len(read_token(request.page_token, _group_token_arguments(request))) == 1:
             return None
-    state = read_token(request.page_token, arguments)
-    width = 1 + len(_StatementCursor._fields)
-    if len(state) % width:
-        raise invalid_token_error()
-    cursors = dict[int, _StatementCursor]()
-    for offset in range(0, len(state), width):
-        group, page, skipped_count, balance, is_at_end = state[offset : offset + width]
-        if not (isinstance(group, int) and isinstance(page, str) and isinstance(skipped_count, int)):
-            raise invalid_token_error()
-        cursors[group] = _StatementCursor(page, skipped_count, int(str(balance)), bool(is_at_end))
-    return cursors
+    cursors = split_token_state(read_token(request.page_token, arguments), tuple[int, str, int, str, bool])
+    return {
+        group: _StatementCursor(page, skipped, int(balance), ended) for group, page, skipped, balance, ended in cursors
+    }
 
 
 def _sum_balances(heads: Sequence[Balances], moves: Sequence[Balances] = ()) -> Balances:
@@ -592,9 +564,8 @@ def items_needing_snapshot(responses: Sequence[AccountAnswer]) -> list[int]:
 
     The result is empty if no account is split and the responses come from one group.
     """
-    items = [
-        item for item, response in enumerate(responses) if response.HasField("read_at")
-    ]  # Includes "account not found".
+    # A response also has `read_at` if the account was not found.
+    items = [item for item, response in enumerate(responses) if response.HasField("read_at")]
     is_spread = len({responses[item].read_at.group for item in items}) > 1 and any(
         response.HasField("state") for response in responses
     )
@@ -702,14 +673,11 @@ def _flatten(responses: _ResponsesByAccount) -> dict[tuple[bytes, int], AccountA
 
 
 def _has_equal_values(before: Mapping[K, _BalanceResponse], after: Mapping[K, _BalanceResponse]) -> bool:
-    values_before, values_after = (
-        {
-            key: response.state if isinstance(response, AccountAnswer) else response.balance
-            for key, response in answers.items()
-        }
-        for answers in (before, after)
-    )
-    return values_before == values_after
+    return _extract_values(before) == _extract_values(after)
+
+
+def _extract_values(responses: Mapping[K, _BalanceResponse]) -> dict[K, Message]:
+    return {key: item.state if isinstance(item, AccountAnswer) else item.balance for key, item in responses.items()}
 
 
 def _read_times(answers: Iterable[_BalanceResponse]) -> set[int]:

@@ -37,6 +37,18 @@ SPLITS_MAX: Final = 4096
 MERGE_BUCKETS: Final = "/engine.peer.v1.PeerService/MergeBuckets"
 MERGE_S_MAX: Final = 60.0
 MERGE_PAUSE_S: Final = 0.1
+_SPLIT_REFUSALS: Final = {
+    Outcome.ACCOUNT_CLOSED: faults.refused(Reason.ACCOUNT_CLOSED, "the account is closed and cannot be split"),
+    Outcome.ACCOUNT_IS_INTERNAL: faults.invalid(
+        Reason.ACCOUNT_IS_INTERNAL,
+        "this account is system-owned; only accounts that callers created can be split",
+        field="account",
+    ),
+    Outcome.ACCOUNT_HAS_LIMITS: faults.refused(
+        Reason.BUCKETS_INVALID,
+        "the account has velocity limits, which a single group must enforce; remove them before splitting it",
+    ),
+}
 
 
 class AccountSplitter:
@@ -107,9 +119,9 @@ class AccountSplitter:
             message = "the account does not exist; create it before splitting it"
             raise CallFailed(faults.Fault(faults.NOT_FOUND, Reason.ACCOUNT_NOT_FOUND, message))
         if home.presence is AccountPresence.INTERNAL:
-            raise CallFailed(_internal_account_fault())
+            raise CallFailed(_SPLIT_REFUSALS[Outcome.ACCOUNT_IS_INTERNAL])
         if home.bucket.flags & AccountFlag.CLOSED:
-            raise CallFailed(faults.refused(Reason.ACCOUNT_CLOSED, "the account is closed and cannot be split"))
+            raise CallFailed(_SPLIT_REFUSALS[Outcome.ACCOUNT_CLOSED])
         if directory_report.presence is AccountPresence.BUCKET and home.presence is AccountPresence.BUCKET:
             message = (
                 "the account is split already; a split is permanent, because a merge moves the money to "
@@ -125,7 +137,8 @@ class AccountSplitter:
     async def _create_bucket(self, group: int, row: bytes, deadline_s: float, epoch: int | None = None) -> int:
         ((outcome, position),) = await self._buckets.send_rows(group, [row], deadline_s, epoch)
         if outcome is not Outcome.BUCKET_MADE:
-            raise CallFailed(_bucket_refusal_fault(outcome, group))
+            other_refusal = faults.refused(Reason.BUCKETS_INVALID, f"group {group} refused the bucket: {outcome.name}")
+            raise CallFailed(_SPLIT_REFUSALS.get(outcome, other_refusal))
         return position
 
     def _check_id(self, account: bytes) -> None:
@@ -133,7 +146,7 @@ class AccountSplitter:
             message = f"account must be {ID_BYTES} bytes and not all zeros; got {len(account)} bytes"
             raise CallFailed(faults.invalid(Reason.ID_LENGTH_INVALID, message, field="account"))
         if is_internal_id(account):
-            raise CallFailed(_internal_account_fault())
+            raise CallFailed(_SPLIT_REFUSALS[Outcome.ACCOUNT_IS_INTERNAL])
 
     def _check_bucket_count(self, buckets: int) -> None:
         groups = len(self._directory.groups)
@@ -171,23 +184,6 @@ class AccountSplitter:
                 message = f"the merge did not finish in time because {cause}; retry later"
                 raise CallFailed(faults.unavailable(Reason.MERGE_UNFINISHED, message))
             await asyncio.sleep(MERGE_PAUSE_S)
-
-
-def _bucket_refusal_fault(outcome: Outcome, group: int) -> faults.Fault:
-    if outcome is Outcome.ACCOUNT_CLOSED:
-        return faults.refused(Reason.ACCOUNT_CLOSED, "the account is closed and cannot be split")
-    if outcome is Outcome.ACCOUNT_IS_INTERNAL:
-        return _internal_account_fault()
-    if outcome is Outcome.ACCOUNT_HAS_LIMITS:
-        message = "the account has velocity limits, which a single group must enforce; remove them before splitting it"
-        return faults.refused(Reason.BUCKETS_INVALID, message)
-    message = f"group {group} refused the bucket: {outcome.name}"
-    return faults.refused(Reason.BUCKETS_INVALID, message)
-
-
-def _internal_account_fault() -> faults.Fault:
-    message = "this account is system-owned; only accounts that callers created can be split"
-    return faults.invalid(Reason.ACCOUNT_IS_INTERNAL, message, field="account")
 
 
 SendUpdates = Callable[[Sequence[AccountUpdate]], Awaitable[Sequence[AccountResult]]]

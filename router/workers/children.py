@@ -61,10 +61,8 @@ async def run_metrics_process(setup: RouterSetup) -> None:
     lifetime, number = ProcessLifetime(), setup.shared.count
     lifetime.watch_signals()
     heartbeat = asyncio.create_task(_beat(setup.shared, number))
-    security, metrics = (
-        load_security(setup.config, router_name(setup.number)),
-        CombinedMetrics(setup.channels, setup.shared),
-    )
+    security = load_security(setup.config, router_name(setup.number))
+    metrics = CombinedMetrics(setup.channels, setup.shared)
     server = MetricsServer(str(metrics_address(setup.section)), metrics.collect, security, adds_process_metrics=False)
     await server.start(joins=True)
     with watch_certificates(security):

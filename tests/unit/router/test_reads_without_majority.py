@@ -15,10 +15,10 @@ from postingengine.v1.finding_pb2 import (
 )
 from postingengine.v1.transfer_pb2 import StoredTransfer
 from router.replicas import no_leader_fault
-from router.search import _fetch_account_page, _fetch_pages, _TransferCursor
+from router.search import _fetch_account_page, _PageFetcher, _TransferCursor
 
 
-async def ask(rpc: str, _group: int, request: Any, _answer: type[Any]) -> Any:
+async def ask(rpc: str, _group: int, request: Any, _answer: type[Any], _snapshot_ns: int = 0) -> Any:
     """A group that nobody leads, one replica of which answers stale reads."""
     if request.consistency.WhichOneof("level") != "stale":
         raise CallFailed(faults.unavailable(Reason.GROUP_UNREACHABLE, "group 0 has no leader"))
@@ -33,10 +33,10 @@ async def test_a_group_that_nobody_leads_is_named_and_what_is_known_of_it_is_tol
         return leads
 
     asked = ListTransfersRequest(account=b"a" * 16, return_partial_success=True)
-    (page,) = await _fetch_pages([(0, _TransferCursor())], asked, 10, ask, is_led)
+    (page,) = await _PageFetcher(10, ask, 0, is_led).fetch_all([(0, _TransferCursor())], asked, ())
     assert len(page.transfers) == 1
     assert (list(page.undecided), list(page.missing)) == (([0], []) if leads else ([], [0]))
-    found = await _fetch_account_page(0, ListAccountsRequest(return_partial_success=True), ask, is_led)
+    found = await _fetch_account_page(0, ListAccountsRequest(return_partial_success=True), ask, 0, is_led)
     assert (len(found.accounts), list(found.missing)) == (1, [] if leads else [0])
 
 
