@@ -9,7 +9,7 @@ import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from contextvars import ContextVar
-from typing import Any, Final, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol, TypeVar, overload
 
 from google.protobuf.message import Message
 
@@ -304,14 +304,18 @@ async def gather_responses(
             task.cancel()
 
 
-async def gather_or_cancel(first: Awaitable[A], second: Awaitable[T]) -> tuple[A, T]:
-    """Await both concurrently and return their results. If one fails, cancel the other and raise the exception."""
-    first_task, second_task = asyncio.ensure_future(first), asyncio.ensure_future(second)
+@overload
+async def gather_or_cancel(first: Awaitable[A], second: Awaitable[T], /) -> tuple[A, T]: ...
+@overload
+async def gather_or_cancel(*work: Awaitable[A]) -> tuple[A, ...]: ...
+async def gather_or_cancel(*work: Awaitable[object]) -> tuple[object, ...]:
+    """Await concurrently and return the results in order. If one fails, cancel the rest and raise its exception."""
+    tasks = [asyncio.ensure_future(awaitable) for awaitable in work]
     try:
-        return await asyncio.gather(first_task, second_task)
+        return tuple(await asyncio.gather(*tasks))
     finally:
-        first_task.cancel()
-        second_task.cancel()
+        for task in tasks:
+            task.cancel()
 
 
 async def result_or_fault(work: Awaitable[A]) -> A | Fault:

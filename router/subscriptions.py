@@ -163,21 +163,20 @@ class SubscribeHandler:
                 async with write_lock:  # gRPC allows one write at a time.
                     await context.write(response)
 
-        async def forward_from(index: int) -> None:
-            """Stream the events of `sources[index:]`, and then all events of each group that resharding adds."""
-            if index == len(sources):
-                while not (new_groups := set(self._select_groups(request)) - {source.group for source in sources}):
-                    await asyncio.sleep(NEW_GROUP_POLL_S)
-                client = self._directory.client(min(new_groups))
-                sources.append(_GroupEventStream(client, request, caller_metadata(context)))
-                sources[index].begin_at_first()
-            await gather_or_cancel(forward_events(sources[index]), forward_from(index + 1))
+        async def follow_new_groups() -> None:
+            """Wait until a group that resharding adds has accounts, and then stream all of its events."""
+            while not (new_groups := set(self._select_groups(request)) - {source.group for source in sources}):
+                await asyncio.sleep(NEW_GROUP_POLL_S)
+            source = _GroupEventStream(self._directory.client(min(new_groups)), request, caller_metadata(context))
+            source.begin_at_first()
+            sources.append(source)
+            await gather_or_cancel(forward_events(source), follow_new_groups())
 
         try:
             await _start_streams(sources, deadline_s)
             cursors = [source.cursor for source in sources if source.cursor is not None]
             await context.write(SubscribeResponse(next=cursors).SerializeToString())
-            await forward_from(0)
+            await gather_or_cancel(*map(forward_events, sources), follow_new_groups())
         finally:
             for source in sources:
                 source.close()
