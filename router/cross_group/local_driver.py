@@ -4,7 +4,6 @@ It also creates the buckets of split accounts that a group reports as missing.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
-from itertools import compress
 from typing import Final
 
 import numpy as np
@@ -116,4 +115,5 @@ def _select_chains(transfers: Words, rows: RowIndexes, wanted: npt.NDArray[np.bo
     if not wanted.any():
         return []
     starts = chain_starts(transfers[rows])
-    return list(compress(np.split(rows, starts[1:]), np.logical_or.reduceat(wanted, starts)))
+    ends, is_chosen = np.append(starts[1:], len(rows)), np.logical_or.reduceat(wanted, starts)
+    return [rows[start:end] for start, end in zip(starts[is_chosen], ends[is_chosen], strict=True)]
