@@ -65,11 +65,11 @@ def test_of_chains_that_wait_for_each_others_money_one_ends(text, chains, weathe
     text = text.replace("post p x", f"{weather}post p x")
     lines = read_lines(text.strip())
     answers = play(lines, places(lines)[-1])
-    told = [answer.removesuffix(LATE) for answer in answers[-2 * chains : -chains]]
-    assert told.count("POSTED, POSTED") == 1
-    assert sum("INSUFFICIENT_FUNDS" in one for one in told) == chains - 1
-    assert not any("no answer" in one for one in told)
-    assert not any("reserved" in one or "no answer" in one for one in answers[-chains:])
+    outcomes = [answer.removesuffix(LATE) for answer in answers[-2 * chains : -chains]]
+    assert outcomes.count("POSTED, POSTED") == 1
+    assert sum("INSUFFICIENT_FUNDS" in outcome for outcome in outcomes) == chains - 1
+    assert not any("no answer" in outcome for outcome in outcomes)
+    assert not any("reserved" in balance or "no answer" in balance for balance in answers[-chains:])
 
 
 def test_a_chain_makes_way_for_a_single_transfer_and_then_gets_its_real_refusal() -> None:

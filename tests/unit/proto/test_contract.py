@@ -47,7 +47,7 @@ def spoil(copy: Path, file: str, old: str, new: str) -> None:
     path.write_text(text.replace(old, new))
 
 
-TOLD = [outcome for outcome in Outcome if outcome not in (Outcome.SECURED, Outcome.WITHDRAWN)]
+PUBLIC_OUTCOMES = [outcome for outcome in Outcome if outcome not in (Outcome.SECURED, Outcome.WITHDRAWN)]
 """SECURED and WITHDRAWN appear only in journals."""
 
 
@@ -69,11 +69,15 @@ def test_the_generated_go_code_is_current() -> None:
 
 
 def test_outcomes_are_the_engine_s_number_for_number() -> None:
-    assert numbers(outcome_pb2.Outcome, "OUTCOME_") == {member.name: member.value for member in TOLD if member}
+    assert numbers(outcome_pb2.Outcome, "OUTCOME_") == {
+        member.name: member.value for member in PUBLIC_OUTCOMES if member
+    }
 
 
 def test_the_client_s_outcomes_are_the_engine_s_number_for_number() -> None:
-    assert {member.name: member.value for member in ClientOutcome} == {member.name: member.value for member in TOLD}
+    assert {member.name: member.value for member in ClientOutcome} == {
+        member.name: member.value for member in PUBLIC_OUTCOMES
+    }
 
 
 def test_an_outcome_of_a_newer_engine_is_a_member_by_its_number() -> None:
