@@ -31,11 +31,13 @@ from tests.support.storage_histories import ROOMY, TINY, make_records, scratch_f
 from tests.support.stored_twins import StoredTwins
 from tests.support.withdrawal_histories import WithdrawalHistory
 
+COLLISIONS_PER_ID = 3
+
 
 class ReplicaPair:
     """A leader that drops nothing, and a follower that drops all it may and cannot fetch while it applies.
 
-    The follower's id index reports a false match for every id, as if each fingerprint collided under its seed.
+    The follower's id index reports false matches for every id, as if each fingerprint collided under its seed.
     """
 
     def __init__(self, stack: ExitStack, folder: Path, group: int, seed: int) -> None:
@@ -69,6 +71,7 @@ class ReplicaPair:
         matches, end = search(family, rows, keys, scopes, word), self.follower.head.next_position
         if family != EntryFamily.IDS or not end or not len(key_indexes := np.flatnonzero(keys)):
             return matches
+        key_indexes = key_indexes.repeat(COLLISIONS_PER_ID)
         positions = np.array([self.collisions.randrange(end) for _ in key_indexes], np.uint64)
         other_rows = self.leader.store.journal.rows_at(positions)
         is_false = (other_rows[:, :2] != rows[key_indexes, word : word + 2]).any(axis=1)
@@ -211,7 +214,7 @@ def test_steps_and_runs_need_only_the_chunks_that_the_leader_thawed(seed: int, m
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", range(4))
 def test_withdrawals_need_only_the_chunks_that_the_leader_thawed(seed: int) -> None:
     with scratch_folder() as folder, ExitStack() as stack:
         twins = StoredTwins(folder / "source", ROOMY, Random(seed))

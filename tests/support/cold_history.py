@@ -109,7 +109,7 @@ def delete_id_checks(machine: StateMachine) -> None:
     """Make a store look as if a build without id checks had dropped its blocks."""
     with machine.store.environment.begin(db=machine.store.state, write=True) as transaction:
         cursor = transaction.cursor()
-        while cursor.set_range(b"cold/k") and cursor.key().startswith(b"cold/k"):
+        while cursor.set_range(b"cold/j") and cursor.key().startswith(b"cold/j"):
             cursor.delete()
 
 

@@ -7,7 +7,8 @@ key prefix    rest of the key, big-endian     value, followed by a checksum
 `cold/hot`                                    the `Boundary` before which this replica has dropped its blocks
 `cold/c`      a chunk's end                   `Chunk`
 `cold/i`      a chunk's last log index        the key of that chunk
-`cold/k`      the last of some dropped rows   `IdChecks` of those rows
+`cold/j`      the last of some dropped rows   `IdChecks` of those rows
+`cold/k`      the same                        `IdChecks` without end checks, which are ignored until replaced
 `cold/n`      a chunk's last timestamp        the key of that chunk
 `cold/r`      a retained block's last row     that block (`retained_rows`)
 `cold/t`      a chunk's digest, an offset     the log index of a `ThawPiece`, and its data
@@ -27,15 +28,14 @@ import numpy as np
 import numpy.typing as npt
 from msgspec.structs import replace
 
-from engine.core.records import Words
 from engine.exit_codes import JournalDamaged
-from engine.storage.cold.id_checks import IdChecks, compute_id_checks
+from engine.storage.cold.id_checks import IdChecks
 from engine.storage.cold.records import PIECE_BYTES, AddObject, Boundary, Chunk, ThawPiece, decode_cold_change
 from engine.storage.environment import CHECKSUM_BYTES, STATE_DATABASE, has_valid_checksum, with_checksum
 from engine.storage.journal.block import read_block_layout
 
 LOG_INDEX_MAX: Final = (1 << 64) - 1
-_STATE, _HOT_START, _ID_CHECKS = b"cold/state", b"cold/hot", b"cold/k"
+_STATE, _HOT_START, _ID_CHECKS, _FORMER_ID_CHECKS = b"cold/state", b"cold/hot", b"cold/j", b"cold/k"
 _CHUNK, _BY_LOG_INDEX, _BY_TIME, _RETAINED, _THAWED = b"cold/c", b"cold/i", b"cold/n", b"cold/r", b"cold/t"
 _NUMBER: Final = struct.Struct(">Q")
 
@@ -123,6 +123,8 @@ class ColdCatalog:
         """Write the changes that `begin_save` chose, in the transaction that appends their blocks."""
         for key, value in self._saving.items():
             self._put(transaction, key, value)
+            if key.startswith(_ID_CHECKS):
+                transaction.delete(_FORMER_ID_CHECKS + key.removeprefix(_ID_CHECKS), db=self._database)
         if self._saving_state.thawed_through > self.saved_state.thawed_through:
             delete_thawed_chunks(transaction.cursor(self._database), self._saving_state.thawed_through)
         if self.saving_drop is not None:
@@ -152,12 +154,11 @@ class ColdCatalog:
         """
         return (self.hot_start if self.pending_drop is None else self.pending_drop.end).position
 
-    def may_have_ids(self, positions: npt.NDArray[np.uint64], ids: Words) -> npt.NDArray[np.bool_]:
-        """Return false for each of n positions whose id check proves that the row does not have the given id.
-
-        `ids` has shape (n, 2). Call this only on the apply thread.
-        """
-        may_have, wanted_checks = np.ones(len(positions), np.bool_), compute_id_checks(ids)
+    def may_have_checks(
+        self, positions: npt.NDArray[np.uint64], wanted_checks: npt.NDArray[np.uint32]
+    ) -> npt.NDArray[np.bool_]:
+        """Return false for each position whose stored id check differs. Call this only on the apply thread."""
+        may_have = np.ones(len(positions), np.bool_)
         order, index = np.argsort(positions), 0
         sorted_positions = positions[order].astype(np.int64)
         while index < len(order):

@@ -2,6 +2,10 @@
 
 An id check is a second hash of the row's id, independent of the id index's fingerprint. It lets a replica dismiss a
 fingerprint collision without fetching the row (`engine.storage.cold.id_matches`).
+
+The id index lists a COMMIT, HOLD or RELEASE step under its transaction's id. The first row of such a step therefore has
+an *end check* instead, which is the complement of that id's check. A replica can thus tell the end of a transaction
+from a leg of another chain that reused the transaction's id.
 """
 
 import struct
@@ -14,7 +18,9 @@ import numpy.typing as npt
 from engine.core.id_tables import hash_ids
 from engine.core.records import ID, Words
 from engine.storage.cold.chunks import UnpackedChunk
-from engine.storage.journal.block import view_block_rows
+from engine.storage.ids.index import read_later_steps
+from engine.storage.journal.block import Block, decode_block, view_block_rows
+from engine.storage.journal.step_rows import IS_LATER_STEP, read_row_steps
 
 CHECKS_PER_VALUE: Final = 4088
 """This many checks fill 16 KiB together with their position, their checksum and LMDB's page header."""
@@ -55,7 +61,25 @@ def compute_id_checks(ids: Words) -> npt.NDArray[np.uint32]:
     return hash_ids(ids, _SEED).astype(_CHECK_DTYPE)
 
 
+def compute_end_checks(transaction_ids: Words) -> npt.NDArray[np.uint32]:
+    """Return the check of a step that ends each transaction. `transaction_ids` has shape (n, 2)."""
+    return ~compute_id_checks(transaction_ids)
+
+
+def compute_block_checks(block: Block) -> npt.NDArray[np.uint32]:
+    """Return the check of each row of a block."""
+    checks = compute_id_checks(block.rows[:, ID : ID + 2])
+    if (ends := read_later_steps(block)) is not None:
+        checks[ends.positions - np.uint64(block.header.first_position)] = compute_end_checks(ends.transaction_ids)
+    return checks
+
+
 def compute_chunk_checks(chunk: UnpackedChunk) -> npt.NDArray[np.uint32]:
-    """Return the id check of each row of a chunk."""
-    rows = map(view_block_rows, chunk.blocks, chunk.headers)
-    return compute_id_checks(np.concatenate([block_rows[:, ID : ID + 2] for block_rows in rows]))
+    """Return the check of each row of a chunk. Only blocks that end a transaction are decoded, because that is slow."""
+    block_rows = list(map(view_block_rows, chunk.blocks, chunk.headers))
+    rows, block_ends = np.concatenate(block_rows), np.cumsum(list(map(len, block_rows)))
+    checks, ending_rows = compute_id_checks(rows[:, ID : ID + 2]), np.flatnonzero(IS_LATER_STEP[read_row_steps(rows)])
+    for index in np.unique(block_ends.searchsorted(ending_rows, side="right")).tolist():
+        block = decode_block(chunk.blocks[index])
+        checks[block_ends[index] - len(block.rows) : block_ends[index]] = compute_block_checks(block)
+    return checks

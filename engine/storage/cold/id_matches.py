@@ -10,24 +10,27 @@ differs from the check of N, so the match is removed and N is posted. A retry of
 from the chunk that the leader thawed.
 """
 
+from collections.abc import Callable
+
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.batch_io import NO_POSITION
 from engine.core.outcomes import Outcome
 from engine.core.records import ID, LAST_WORD, LEG_SHIFT, Words, copy_word_pairs, extract_outcomes
+from engine.storage.cold.id_checks import compute_end_checks, compute_id_checks
 from engine.storage.ids.index import IdSearch, IndexMatches
 from engine.storage.journal.journal import Journal
 from engine.storage.journal.step_rows import IS_LATER_STEP, LEG_MASK, mask_withdrawable_rows, read_row_steps
 
 
 def narrow_by_id_checks(journal: Journal, ids: Words, matches: IndexMatches) -> IndexMatches:
-    """Remove the cold matches whose row provably has another id. `ids` has shape (n, 2)."""
-    catalog = journal.cold_catalog
-    is_cold = matches.entries[:, 1] < catalog.dropping_end
-    is_kept = ~is_cold
-    is_kept[is_cold] = catalog.may_have_ids(matches.entries[is_cold, 1], ids[matches.key_indexes[is_cold]])
-    return matches.select(is_kept)
+    """Remove the cold matches whose row provably has another id or ends a transaction. `ids` has shape (n, 2)."""
+    return _narrow_by_checks(journal, ids, matches, compute_id_checks)
+
+
+def narrow_to_ends(journal: Journal, transaction_ids: Words, matches: IndexMatches) -> IndexMatches:
+    """Remove the cold matches that provably do not end their transaction. `transaction_ids` has shape (n, 2)."""
+    return _narrow_by_checks(journal, transaction_ids, matches, compute_end_checks)
 
 
 def narrow_to_first_rows(journal: Journal, ids: Words, matches: IndexMatches) -> IndexMatches:
@@ -55,16 +58,16 @@ def mask_stored_ids(journal: Journal, ids: Words, matches: IndexMatches, find_id
     return is_stored
 
 
-def mask_earlier_ends(matches: IndexMatches, ends: npt.NDArray[np.uint64]) -> npt.NDArray[np.bool_]:
-    """Return which matches may be a step that ended their transaction before its entry in `ends`.
-
-    `matches` are those after each transaction's prepare, and `ends` holds an ending step's position or NO_POSITION. A
-    transaction ends twice only if it is withdrawn and prepared again in between, which takes two more matches.
-    """
-    is_earlier = matches.entries[:, 1] < ends[matches.key_indexes]
-    may_end_earlier = (ends == NO_POSITION) | (np.bincount(matches.key_indexes[is_earlier], minlength=len(ends)) > 1)
-    is_possible: npt.NDArray[np.bool_] = is_earlier & may_end_earlier[matches.key_indexes]
-    return is_possible
+def _narrow_by_checks(
+    journal: Journal, ids: Words, matches: IndexMatches, compute_checks: Callable[[Words], npt.NDArray[np.uint32]]
+) -> IndexMatches:
+    catalog = journal.cold_catalog
+    is_cold = matches.entries[:, 1] < catalog.dropping_end
+    if not is_cold.any():
+        return matches
+    is_kept, wanted_checks = ~is_cold, compute_checks(ids[matches.key_indexes[is_cold]])
+    is_kept[is_cold] = catalog.may_have_checks(matches.entries[is_cold, 1], wanted_checks)
+    return matches.select(is_kept)
 
 
 def _mask_possibly_withdrawn(

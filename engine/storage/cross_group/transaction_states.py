@@ -32,8 +32,8 @@ from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX, Outcome
 from engine.core.records import LEG_SHIFT, LINKED_BIT, STEP_SHIFT, Kind, Words, extract_kinds, extract_outcomes
 from engine.core.reshard_history import ReshardView
 from engine.exit_codes import ExitCode, require
-from engine.storage.cold.id_matches import mask_earlier_ends, narrow_by_id_checks, narrow_to_first_rows
-from engine.storage.ids.index import IdempotencyIndex, IndexMatches
+from engine.storage.cold.id_matches import narrow_by_id_checks, narrow_to_ends, narrow_to_first_rows
+from engine.storage.ids.index import IdempotencyIndex
 from engine.storage.journal.block import Block
 from engine.storage.journal.journal import Journal
 from engine.storage.journal.rows import has_next_leg
@@ -229,15 +229,7 @@ class TransactionStateReader:
         """
         matches = self._ids.find_ids(np.ascontiguousarray(transaction_ids))
         matches = matches.select(matches.entries[:, 1].astype(np.int64) > first_positions[matches.key_indexes])
-        is_local = self._journal.cold_catalog.mask_local_rows(matches.entries[:, 1])
-        ends = self._find_earliest_ends(transaction_ids, matches.select(is_local))
-        if not is_local.all():
-            is_needed = ~is_local & mask_earlier_ends(matches, ends)
-            ends = np.minimum(ends, self._find_earliest_ends(transaction_ids, matches.select(is_needed)))
-        return ends.view(np.int64)  # NO_POSITION becomes -1.
-
-    def _find_earliest_ends(self, transaction_ids: Words, matches: IndexMatches) -> npt.NDArray[np.uint64]:
-        """Return the position of each transaction's first COMMIT, HOLD or RELEASE among `matches`, or NO_POSITION."""
+        matches = narrow_to_ends(self._journal, transaction_ids, matches)
         ends = np.full(len(transaction_ids), NO_POSITION, np.uint64)
         if len(matches.key_indexes):
             positions, index = np.unique(matches.entries[:, 1], return_inverse=True)
@@ -246,7 +238,7 @@ class TransactionStateReader:
                 steps.transaction_id[index] == transaction_ids[matches.key_indexes]
             ).all(axis=1)
             np.minimum.at(ends, matches.key_indexes[is_match], positions[index[is_match]])
-        return ends
+        return ends.view(np.int64)  # NO_POSITION becomes -1.
 
     def find_first_positions(self, ids: Words, *, include_withdrawn: bool = False) -> npt.NDArray[np.int64]:
         """Return the position of the journal row that owns each of `ids`, shape (n, 2), or -1 if there is none.

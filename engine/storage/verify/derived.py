@@ -19,6 +19,7 @@ from engine.core.outcomes import took_effect
 from engine.core.records import COUNTER_MODULUS, DEPENDENT_KINDS, Kind, Words, as_records
 from engine.storage.checkpoint import Checkpoints
 from engine.storage.cold.cold_storage import ColdStorageFailed
+from engine.storage.cold.id_checks import compute_block_checks
 from engine.storage.ids.entries import EntryFamily
 from engine.storage.ids.index import IdempotencyIndex, find_non_first_legs, read_later_steps
 from engine.storage.journal.block import Block
@@ -87,7 +88,7 @@ class IdIndexChecker:
         if first_position < catalog.hot_start.position:
             row_positions = np.arange(first_position, block.header.end_position, dtype=np.uint64)
             expect(
-                bool(catalog.may_have_ids(row_positions, block.rows[:, 0:2]).all()),
+                bool(catalog.may_have_checks(row_positions, compute_block_checks(block)).all()),
                 f"the id checks do not match the cold journal block at position {first_position}",
             )
         records, steps = as_records(block.rows), read_row_steps(block.rows)

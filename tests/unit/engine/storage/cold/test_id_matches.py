@@ -31,7 +31,7 @@ from tests.support.protocol_rows import laid_out, row
 SETTINGS = Settings("5a" * 16, 7, (Ledger(1, "EUR", 2),), (SlotRange(0, 0, 2047), SlotRange(1, 2048, 4095)))
 SLOTS = {f"a{number}": compute_account_slot(f"a{number}".encode().ljust(16, b"\0"), 7) for number in range(30)}
 ALICE, BOB, *_ = (name for name, slot in SLOTS.items() if slot < 2048)
-REMOTE = next(name for name, slot in SLOTS.items() if slot >= 2048)
+REMOTE, OTHER_REMOTE, *_ = (name for name, slot in SLOTS.items() if slot >= 2048)
 OLD = row("old", debit=ALICE, credit=BOB)
 
 
@@ -60,6 +60,13 @@ class Follower:
     def move_all(self) -> None:
         self.post(row(f"last{self.machine.applied_index}", debit=ALICE, credit=BOB))
         move_history(self.machine)
+
+    def add_missing_checks(self) -> None:
+        """Add the id checks of the newest object that has none."""
+        chunks = moves.list_unchecked_chunks(self.catalog)
+        frames = self.objects.connect().read_back(chunks)
+        self.catalog.schedule_drop(moves.plan_missing_checks(self.machine.store, chunks, frames))
+        self.machine.save()
 
     def thaw(self, *positions: int) -> None:
         for chunk in map(self.catalog.find_chunk, positions):
@@ -148,20 +155,52 @@ def test_a_collision_needs_no_fetch_while_its_row_is_being_dropped(follower: Fol
     assert follower.post(follower.collide_with(OLD)) == (Outcome.POSTED, False)
 
 
-def test_a_second_entry_of_a_reused_id_needs_no_fetch(follower: Follower, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("reuses", [1, 3])
+def test_further_entries_of_a_reused_id_need_no_fetch(
+    follower: Follower, monkeypatch: pytest.MonkeyPatch, reuses: int
+) -> None:
     chain = build_chain(row("paid"), row("fee"))
     assert follower.step(Step.RESERVE, chain) is State.RESERVED
-    with monkeypatch.context() as patch:  # The replica indexes this chain while the earlier rows are unreadable.
+    with monkeypatch.context() as patch:  # The replica indexes these chains while the earlier rows are unreadable.
         patch.setattr(follower.machine.loader.ids, "_mask_stored", lambda ids, *_: np.zeros(len(ids), np.bool_))
-        follower.step(Step.RESERVE, build_chain(row("other"), OLD, row("paid")))
+        for number in range(reuses):
+            follower.step(Step.RESERVE, build_chain(row(f"other{number}"), OLD, row("paid")))
     assert follower.step(Step.COMMIT, chain) is State.COMMITTED
     follower.move_all()
-    (old, _), (prepared, _, committed) = follower.list_matches(OLD), follower.list_matches(row("paid"))
-    follower.thaw(old, prepared, committed)  # A leader without the second entries thaws only these rows.
+    (old, *_), (prepared, *reused, committed) = follower.list_matches(OLD), follower.list_matches(row("paid"))
+    assert len(reused) == reuses
+    follower.thaw(old, prepared, committed)  # A leader without the further entries thaws only these rows.
     follower.begin_outage()
     assert follower.post(OLD) == (Outcome.POSTED, True)
     assert follower.step(Step.RESERVE, chain) is State.COMMITTED
     assert follower.objects.reads == 0
+
+
+def test_the_end_of_a_chain_whose_first_leg_is_remote_is_never_skipped(follower: Follower) -> None:
+    legs = row("far", debit=REMOTE, credit=OTHER_REMOTE), row("near", debit=ALICE, credit=REMOTE)
+    chain = laid_out(*legs, sides=((1, 1), (0, 1)))
+    assert follower.step(Step.RESERVE, chain) is State.RESERVED
+    assert follower.step(Step.COMMIT, chain) is State.COMMITTED
+    follower.move_all()
+    assert follower.step(Step.RESERVE, chain) is State.COMMITTED
+
+
+def test_id_checks_without_end_checks_are_ignored_and_replaced(
+    follower: Follower, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    chain, store = build_chain(row("paid"), row("fee")), follower.machine.store
+    follower.step(Step.RESERVE, chain)
+    follower.step(Step.COMMIT, chain)
+    with monkeypatch.context() as patch:
+        patch.setattr("engine.storage.cold.catalog._ID_CHECKS", b"cold/k")
+        patch.setattr("engine.storage.cold.catalog._FORMER_ID_CHECKS", b"unused")
+        patch.setattr(id_checks, "read_later_steps", lambda _: None)
+        follower.move_all()
+    assert follower.step(Step.RESERVE, chain) is State.COMMITTED
+    follower.add_missing_checks()
+    assert follower.step(Step.RESERVE, chain) is State.COMMITTED
+    with store.environment.begin(db=store.state) as transaction:
+        assert not any(key.startswith(b"cold/k") for key in transaction.cursor().iternext(values=False))
 
 
 def test_missing_id_checks_hide_no_id_and_can_be_added(follower: Follower) -> None:
@@ -172,10 +211,7 @@ def test_missing_id_checks_hide_no_id_and_can_be_added(follower: Follower) -> No
     follower.move_all()
     assert follower.post(OLD) == (Outcome.POSTED, True)
     for _ in range(2):
-        chunks = moves.list_unchecked_chunks(catalog)
-        frames = follower.objects.connect().read_back(chunks)
-        catalog.schedule_drop(moves.plan_missing_checks(machine.store, chunks, frames))
-        machine.save()
+        follower.add_missing_checks()
     assert not moves.list_unchecked_chunks(catalog)
     follower.begin_outage()
     assert follower.post(follower.collide_with(OLD)) == (Outcome.POSTED, False)
@@ -192,3 +228,4 @@ def test_verify_finds_a_wrong_id_check(follower: Follower, tmp_path: Path, monke
 def test_the_stored_form_of_id_checks_is_permanent() -> None:
     values = id_checks.compute_id_checks(np.array([[1, 2], [2**64 - 1, 0]], np.uint64))
     assert id_checks.IdChecks(258, values).encode().hex() == "0000000000000102af4f665b6e11f375"
+    assert id_checks.compute_end_checks(np.array([[1, 2]], np.uint64)).tobytes().hex() == "50b099a4"
