@@ -7,6 +7,7 @@ import asyncio
 import os
 import re
 import subprocess
+import sys
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager
@@ -17,6 +18,8 @@ import pytest
 
 from engine.exit_codes import ExitCode
 from engine.storage.archive.manifest import is_archive, read_manifest
+from engine.storage.padding import PADDING_DATABASE
+from engine.storage.store import Store
 from postingengine.v1.admin_service_pb2 import ListOpenRequest, OpenChain
 from postingengine.v1.admin_service_pb2_grpc import AdminServiceStub
 from tests.chaos.mixed_cluster import MixedCluster
@@ -24,11 +27,19 @@ from tests.chaos.runs import BATCH_TRANSFERS, BatchCaller, count_run_records, co
 from tests.chaos.waits import at_rest, until_fallen
 from tests.support.ports import LOOPBACK, free_address
 from tests.support.processes.backed_up_cluster import back_up
+from tests.support.processes.caller import Caller
 from tests.support.processes.calls import HEAL_S_MAX, PATIENT_CALL_S, open_channel, until_answered
 from tests.support.processes.cluster import HASH_SEED, STOP_S_MAX, VERIFY_S_MAX, run
 
 CHECKOUT: Final = os.environ.get("PREVIOUS_RELEASE", "")
 OLD_COMMAND: Final = (str(Path(CHECKOUT, ".venv/bin/posting-engine").absolute()),)
+EAGER_PADDING_COMMAND: Final = (
+    sys.executable,
+    "-c",
+    "from engine.storage import padding; padding.FREE_PAGES_MAX = 0; from cli.main import main; main()",
+)
+"""Runs the code under test so that it pads even a small store."""
+SHORT_LOG_LIMITS: Final = "limits: {segment_bytes: 1400000, log_retained_bytes_min: 1, log_retained_bytes_max: 1400000}"
 GROUPS: Final = 2
 UNKNOWN_FORMAT: Final = re.compile(r"log record format (8|9|1[0-9]) is unknown")
 STAGE_TRANSFERS: Final = 20 * BATCH_TRANSFERS
@@ -66,9 +77,9 @@ def run_old(*arguments: object) -> None:
     assert result.returncode == 0, result.stdout + result.stderr
 
 
-def init_old(folder: Path, replicas: int, routers: int) -> Path:
+def init_old(folder: Path, replicas: int, routers: int, groups: int = GROUPS) -> Path:
     """Write a cluster.yml with the previous release, and return its folder."""
-    run_old("init", "--folder", folder, "--groups", GROUPS, "--replicas", replicas, "--routers", routers)
+    run_old("init", "--folder", folder, "--groups", groups, "--replicas", replicas, "--routers", routers)
     path = folder / "cluster.yml"
     path.write_text(re.sub(r"^hash_seed: .*$", f"hash_seed: {HASH_SEED}", path.read_text(), flags=re.MULTILINE))
     return folder
@@ -213,6 +224,66 @@ async def list_open_transactions(cluster: MixedCluster, group: int) -> list[Open
     async with asyncio.timeout(HEAL_S_MAX), open_channel(cluster.router) as channel:
         admin, request = AdminServiceStub(channel), ListOpenRequest(groups=[group])
         return list((await until_answered(lambda: admin.ListOpen(request, timeout=PATIENT_CALL_S))).chains)
+
+
+async def test_the_old_release_installs_and_reopens_a_padded_store(
+    open_old_cluster: OpenCluster, tmp_path: Path
+) -> None:
+    folder = init_old(tmp_path / "cluster", replicas=3, routers=1, groups=1)
+    with (folder / "cluster.yml").open("a") as file:
+        file.write(f"\n{SHORT_LOG_LIMITS}\n")
+    cluster = open_old_cluster(folder)
+    caller = Caller(cluster.router, seed=1)
+    await caller.create_accounts()
+    cluster.until_level()
+
+    # Two new replicas pad their stores and trim their logs, so the old replica needs their snapshot.
+    assert set(cluster.stop(*cluster.replicas)) == {0}, cluster.outputs()
+    cluster.programs |= dict.fromkeys(("a", "b"), EAGER_PADDING_COMMAND)
+    cluster.start("a", "b")
+    await post_more(caller, 40_000)
+    cluster.start("c")
+    await wait_until(lambda: "installed a snapshot" in cluster.output("c"))
+
+    # The upgrade is rolled back, so only the old release writes to the padded stores.
+    await restart(cluster, "a", "b", is_old=True)
+    await post_more(caller, 2000)
+    cluster.until_level()
+    assert cluster.stop("c") == [0], cluster.outputs()
+    run_old("verify", cluster.data_folder("c"))
+    assert (padded_pages := count_padded_pages(cluster, "c"))
+
+    # The new release continues to pad a store that the old release has extended.
+    cluster.programs["c"] = EAGER_PADDING_COMMAND
+    cluster.start("c")
+    cluster.until_level()
+    await post_more(caller, 20_000)
+    caller.books.unknown.update(list(caller.books.acknowledged.items())[:20])
+    await caller.settle()
+    assert await caller.differences() == []
+    cluster.until_level()
+    assert set(cluster.stop("router", *cluster.nodes)) == {0}, cluster.outputs()
+    assert count_padded_pages(cluster, "c") > padded_pages
+    assert cluster.verify(cluster.nodes) == []
+
+
+async def post_more(caller: Caller, count: int) -> None:
+    """Post batches until `count` more transfers are acknowledged."""
+    stopped, target_count = asyncio.Event(), len(caller.books.acknowledged) + count
+    task = asyncio.create_task(caller.post_until(stopped, tasks=1, batch=500))
+    try:
+        await wait_until(lambda: len(caller.books.acknowledged) >= target_count)
+    finally:
+        stopped.set()
+        await task
+
+
+def count_padded_pages(cluster: MixedCluster, replica: str) -> int:
+    """Return the number of padding values in a stopped replica's store."""
+    with Store(cluster.data_folder(replica) / "store", readonly=True) as store:
+        database = store.environment.open_db(PADDING_DATABASE, create=False)
+        with store.environment.begin() as transaction:
+            return transaction.stat(database)["entries"]
 
 
 async def test_an_old_backup_delays_runs_and_an_old_standby_stops_without_damage(
