@@ -26,6 +26,7 @@ from engine.storage.environment import data_file_bytes
 HOT_ROWS: Final = 1_000_000
 UNMOVED_ROWS_MAX: Final = 300_000
 """Rows beyond `HOT_ROWS` that may stay hot, because they do not fill an object."""
+MEMORY_SAMPLE_INTERVAL_S: Final = 0.2
 
 
 def main() -> None:
@@ -52,6 +53,8 @@ async def grow(cluster: BenchCluster, replica: ReplicaConfig, expected_file: Pat
     """Post and move `millions` of transfers, and return the figures. Raises RuntimeError if a balance is wrong."""
     load, rates, began_s = GrowthLoad(0), list[float](), time.monotonic()
     channel, stub = open_stub(cluster.router, cluster.credentials)
+    memory_samples_mb = set[int]()
+    sampler = asyncio.create_task(_sample_memory(cluster, memory_samples_mb))
     async with channel:
         if not load.restore_progress(expected_file):
             await create_accounts(stub, load.ids, ledger=LEDGER)
@@ -61,6 +64,7 @@ async def grow(cluster: BenchCluster, replica: ReplicaConfig, expected_file: Pat
             wanted_rows = load.batches * BATCH_TRANSFERS - HOT_ROWS - UNMOVED_ROWS_MAX
             metrics = await asyncio.to_thread(_wait_until_dropped, replica, wanted_rows)
         elapsed_s = time.monotonic() - began_s
+        sampler.cancel()
         if await load.count_wrong_balances(stub):
             raise RuntimeError("the balances do not match the posted batches")
         return {
@@ -71,9 +75,22 @@ async def grow(cluster: BenchCluster, replica: ReplicaConfig, expected_file: Pat
             "posted_and_moved_per_s": round(millions * BATCHES_PER_MILLION * BATCH_TRANSFERS / elapsed_s),
             "store_bytes": data_file_bytes(Path(replica.folder) / "store"),
             "views_bytes": data_file_bytes(Path(replica.folder) / "views"),
-            "own_mb": round(max(map(resident_mb, cluster.node_pids))[0]),
+            "own_mb": _read_own_mb(cluster),
+            "own_mb_max": max(memory_samples_mb),
             "first_retry_ms": await retry_first_transfer(stub),
         }
+
+
+def _read_own_mb(cluster: BenchCluster) -> int:
+    """Return the replica's memory that is not page cache."""
+    return round(max(map(resident_mb, cluster.node_pids))[0])
+
+
+async def _sample_memory(cluster: BenchCluster, samples_mb: set[int]) -> None:
+    """Add the replica's memory to `samples_mb` at intervals, until the task is cancelled."""
+    while True:
+        samples_mb.add(_read_own_mb(cluster))
+        await asyncio.sleep(MEMORY_SAMPLE_INTERVAL_S)
 
 
 def _wait_until_dropped(replica: ReplicaConfig, rows: int) -> dict[str, float]:
