@@ -6,11 +6,15 @@ miss per segment. At four bytes per key, a full segment has a false positive rat
 """
 
 import mmap
+from collections.abc import Callable
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final, cast
 
 import numpy as np
 import numpy.typing as npt
+from llvmlite import ir  # type: ignore[import-untyped]
+from numba import types
+from numba.extending import intrinsic
 
 from engine.core.direct_calls import skip_type_checks
 from engine.core.kernel.u128 import ONE
@@ -55,23 +59,47 @@ def select_bit(key: np.uint64, word: int) -> np.uint64:
     )
 
 
+@intrinsic
+def _probe_block_intrinsic(typing_context: Any, address: Any, key: Any, should_insert: Any) -> Any:
+    def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
+        word_type = ir.IntType(64)
+        block_type, first_lane = ir.VectorType(word_type, WORDS_PER_BLOCK), ir.IntType(32)(0)
+        mixed_key = builder.mul(arguments[1], word_type(int(_MIX_MULTIPLIER)))
+        lanes = builder.insert_element(block_type(None), mixed_key, first_lane)
+        lanes = builder.shuffle_vector(lanes, lanes, ir.VectorType(first_lane.type, WORDS_PER_BLOCK)(None))
+        shifts = [int(_DISCARDED_LOW_BITS) + word * int(_BITS_PER_WORD_INDEX) for word in range(WORDS_PER_BLOCK)]
+        bit_mask = block_type(int(_BIT_MASK))
+        bits = builder.shl(block_type(1), builder.and_(builder.lshr(lanes, block_type(shifts)), bit_mask))
+        pointer = builder.inttoptr(arguments[0], block_type.as_pointer())
+        block = builder.load(pointer, align=_WORD_BYTES)
+        updated_block = builder.or_(block, bits)
+        with builder.if_then(arguments[2]):
+            builder.store(updated_block, pointer, align=_WORD_BYTES)
+        changed_words = builder.bitcast(builder.icmp_unsigned("!=", block, updated_block), ir.IntType(WORDS_PER_BLOCK))
+        return builder.icmp_unsigned("==", changed_words, changed_words.type(0))
+
+    return types.boolean(types.uint64, types.uint64, types.boolean), generate
+
+
+_probe_block: Final[Callable[[np.uint64, np.uint64, bool], bool]] = cast(Any, _probe_block_intrinsic)
+"""Return whether the block at an address has the `select_bit` of a key in every word, and optionally set those bits.
+
+It uses vector instructions, because Numba compiles a loop over the eight words to much slower scalar code.
+"""
+
+
+@helper
+def _probe_key(segment: npt.NDArray[np.uint64], key: np.uint64, should_insert: bool) -> bool:
+    address = np.uint64(segment.ctypes.data) + _find_block(segment, key) * np.uint64(WORDS_PER_BLOCK * _WORD_BYTES)
+    return _probe_block(address, key, should_insert)
+
+
 @entry(f"void({_SEGMENT_TYPE}, {_KEYS_TYPE})")
 def insert_keys(segment: npt.NDArray[np.uint64], keys: npt.NDArray[np.uint64]) -> None:
     """Add `keys`, shape (n,), to a segment, shape (blocks, 8)."""
     for index in range(len(keys)):
         _prefetch_later_block(segment, keys, index)
-        key = keys[index]
-        block = _find_block(segment, key)
-        for word in range(WORDS_PER_BLOCK):
-            segment[block, word] |= select_bit(key, word)
-
-
-@helper
-def _may_contain(segment: npt.NDArray[np.uint64], key: np.uint64) -> bool:
-    block, missing_bits = _find_block(segment, key), _ZERO
-    for word in range(WORDS_PER_BLOCK):
-        missing_bits |= ~segment[block, word] & select_bit(key, word)
-    return bool(missing_bits == _ZERO)
+        _probe_key(segment, keys[index], True)
 
 
 @entry(f"void({_SEGMENT_TYPE}, {_SEGMENT_TYPE}, {_KEYS_TYPE}, u1[::1], b1)")
@@ -93,11 +121,8 @@ def probe_segments(
         if key == _ZERO:
             hits[index] = 0
             continue
-        hits[index] = _may_contain(current, key) | _may_contain(previous, key)
-        if should_insert:
-            block = _find_block(current, key)
-            for word in range(WORDS_PER_BLOCK):
-                current[block, word] |= select_bit(key, word)
+        # `previous` comes first, because it would contain the inserted key if it is the same array.
+        hits[index] = _probe_key(previous, key, False) | _probe_key(current, key, should_insert)
 
 
 _probe_single: Final = skip_type_checks(probe_segments)

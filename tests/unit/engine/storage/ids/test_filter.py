@@ -1,0 +1,40 @@
+"""Tests the vector code of the Bloom filter against the same bits computed in plain Python."""
+
+import numpy as np
+import pytest
+
+from engine.storage.ids.filter import WORDS_PER_BLOCK, insert_keys, probe_segments, select_bit
+
+KEY = np.array([0x0123_4567_89AB_CDEF], np.uint64)
+
+
+def probe(current, previous, keys, *, should_insert):
+    hits = np.empty(len(keys), np.uint8)
+    probe_segments(current, previous, keys, hits, should_insert)
+    return hits.tolist()
+
+
+def test_a_key_sets_its_bit_in_each_word_of_its_block():
+    keys = np.random.default_rng(1).integers(1, 1 << 64, 100, np.uint64)
+    segment, expected = np.zeros((2, 7, WORDS_PER_BLOCK), np.uint64)
+    with np.errstate(over="ignore"):
+        for key in keys:
+            for word in range(WORDS_PER_BLOCK):
+                expected[(int(key) >> 32) * 7 >> 32, word] |= select_bit.py_func(key, word)
+    insert_keys(segment, keys)
+    assert segment.tolist() == expected.tolist()
+
+
+@pytest.mark.parametrize("word", range(WORDS_PER_BLOCK))
+def test_one_missing_bit_rules_a_key_out_until_it_is_inserted(word):
+    segment = np.full((1, WORDS_PER_BLOCK), (1 << 64) - 1, np.uint64)
+    segment[0, word] = 0
+    assert probe(segment, segment, KEY.repeat(2), should_insert=False) == [0, 0]
+    assert probe(segment, segment, KEY.repeat(2), should_insert=True) == [0, 1]
+
+
+def test_a_key_of_the_previous_segment_is_found_and_inserted_into_the_current_one():
+    current, previous = np.zeros((2, 1, WORDS_PER_BLOCK), np.uint64)
+    insert_keys(previous, KEY)
+    assert probe(current, previous, KEY, should_insert=True) == [1]
+    assert current.tolist() == previous.tolist()
