@@ -507,6 +507,11 @@ TRANSACTIONS_PER_JOB_MAX: Final = 64
 """Maximum number of transactions read per apply-thread job, so that records can be applied between jobs."""
 INLINE_SCAN_ROWS_MAX: Final = 4096
 """The largest transaction table that is scanned on the event loop. A busy apply thread blocks the short path."""
+UNSCANNED_GRACE_DIVISOR: Final = 4
+"""The table is not scanned again until the oldest transaction of the last scan has used this part of the grace period.
+
+A transaction that ends sooner neither needs recovery nor extends the grace period.
+"""
 RESERVATION_SCAN_INTERVAL_S: Final = 0.5
 """Interval between scans for overdue reservations.
 
@@ -524,7 +529,7 @@ class OpenTransactionPager:
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
         self._grace = GracePeriod(replica.identity.config.limits.courier_grace_ms * MILLISECOND_NS)
-        self._next_reservation_scan_ns = 0
+        self._next_reservation_scan_ns = self._next_transaction_scan_ns = 0
         self._waiting = self._overdue = _NO_TRANSACTIONS
 
     async def read_transactions(
@@ -535,7 +540,7 @@ class OpenTransactionPager:
         """
         if after == FIRST_PAGE_CURSOR:
             self._waiting, ledger_state = _NO_TRANSACTIONS, self._replica.machine.book
-            if ledger_state.open_transaction_count:
+            if ledger_state.open_transaction_count and self._replica.now_ns() >= self._next_transaction_scan_ns:
                 is_short = int(ledger_state.tables.counters[TRANSACTION_HIGH_WATER]) <= INLINE_SCAN_ROWS_MAX
                 waiting = await self._replica.applier.run(self._list_past_grace, is_short=is_short)
                 self._waiting = _limit_to_probes(waiting, unresponsive)
@@ -565,8 +570,11 @@ class OpenTransactionPager:
         ages = machine.list_open_transaction_ages()
         self._grace.update(ages, now_ns)
         until_ns = now_ns - self._grace.grace_ns
-        has_old_transaction = len(ages) and int(ages[:, TIMESTAMP_COLUMN].min()) <= until_ns
-        return machine.find_waiting(until_ns) if has_old_transaction else _NO_TRANSACTIONS
+        if not len(ages):
+            return _NO_TRANSACTIONS
+        oldest_ns = int(ages[:, TIMESTAMP_COLUMN].min())
+        self._next_transaction_scan_ns = oldest_ns + self._grace.grace_ns // UNSCANNED_GRACE_DIVISOR
+        return machine.find_waiting(until_ns) if oldest_ns <= until_ns else _NO_TRANSACTIONS
 
     async def _load_page(
         self, open_references: OpenReferences, after: int, count: int, unresponsive: Set[int]

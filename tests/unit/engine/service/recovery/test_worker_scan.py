@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import Mock
 
 import numpy as np
 
@@ -49,14 +50,14 @@ class Machine:
         ]
 
 
-def pages(machine: Machine) -> OpenTransactionPager:
+def pages(machine: Machine, now_ns: Callable[[], int] = lambda: 10**18) -> OpenTransactionPager:
     async def run(job: Callable[[], object], *, is_short: bool = False) -> object:
         return job()
 
     place = SimpleNamespace(config=SimpleNamespace(limits=SimpleNamespace(courier_grace_ms=1)))
     applier = SimpleNamespace(run=run)
     return OpenTransactionPager(
-        cast(Any, SimpleNamespace(machine=machine, applier=applier, identity=place, now_ns=lambda: 10**18))
+        cast(Any, SimpleNamespace(machine=machine, applier=applier, identity=place, now_ns=now_ns))
     )
 
 
@@ -82,3 +83,13 @@ async def test_of_what_a_silent_group_decides_a_few_are_tried_and_the_rest_is_no
     deciders = [decider for decider, _ in await scanned(machine, {AWAY})]
     assert (deciders.count(WELL), deciders.count(AWAY)) == (1000, 2 * PROBE_COMMANDS_MAX)
     assert machine.read == len(deciders)
+
+
+async def test_young_transactions_are_not_scanned_again_but_are_recovered_after_the_grace_period() -> None:
+    machine, now_ns = Machine(1), 0  # The transaction was prepared at time 0, and the grace period is 1 ms.
+    machine.list_open_transaction_ages = scan = Mock(wraps=machine.list_open_transaction_ages)
+    pager = pages(machine, lambda: now_ns)
+    for time_ns, scan_count, page_size in ((10, 1, 0), (249_999, 1, 0), (250_000, 2, 0), (1_000_000, 3, 1)):
+        now_ns = time_ns
+        page = await pager.read_transactions(FIRST_PAGE_CURSOR, 100, set())
+        assert (scan.call_count, len(page)) == (scan_count, page_size)
