@@ -104,20 +104,23 @@ def _sort_by_group(
 
     Returns the sorted indexes, the end of each group's range in them, and the groups that the transfers touch.
     """
-    group_count = np.int64(sides.max()) + 1 if len(sides) else 0
+    group_count = 0
+    for row_index in range(len(sides)):
+        group_count = max(group_count, max(sides[row_index, 0], sides[row_index, 1]) + 1)
     offsets, is_touched = np.zeros(group_count + 2, np.int64), np.zeros(group_count, np.bool_)
+    keys, counts = np.empty(len(sides), np.uint16), offsets[1:]
     for row_index in range(len(sides)):
         debit, credit = sides[row_index, 0], sides[row_index, 1]
         is_touched[debit] = is_touched[credit] = True
-        offsets[(debit if debit == credit else group_count) + 1] += 1
+        # The key is computed without a branch, because the processor cannot predict which transfers are local.
+        keys[row_index] = max(debit, (debit != credit) * group_count)
+        counts[keys[row_index]] += 1
     for group in range(group_count):
         offsets[group + 1] += offsets[group]
     order = np.empty(len(sides), np.int64)
     for row_index in range(len(sides)):
-        debit = sides[row_index, 0]
-        key = debit if debit == sides[row_index, 1] else group_count
-        order[offsets[key]] = row_index
-        offsets[key] += 1
+        offset = offsets[keys[row_index]]
+        offsets[keys[row_index]], order[np.uint64(offset)] = offset + 1, row_index
     return order, offsets[:group_count], np.flatnonzero(is_touched)
 
 

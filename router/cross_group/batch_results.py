@@ -114,7 +114,7 @@ class BatchResults:
 
     def store_outcomes(self, rows: RowIndexes, results: Results) -> None:
         """Store `results`, dtype `RESULT_DTYPE`, for the transfers at the indexes `rows`."""
-        self.results.view(_OPAQUE_RESULT)[rows] = results.view(_OPAQUE_RESULT)
+        self.results.view(_OPAQUE_RESULT).put(rows, results.view(_OPAQUE_RESULT))
 
     def store_if_all_decided(self, group: int, rows: RowIndexes, response: LocalPostResponse) -> bool:
         """Store a group's results if it decided every transfer, which is the usual case, and return whether it did."""

@@ -229,7 +229,7 @@ class VectorizedDriver:
                     in_flight[asyncio.create_task(work())] = _InFlight(rows, group, round_number, loop.time())
                 if not in_flight:
                     return
-                ready_rows = await _collect_round(in_flight)
+                ready_rows = await _collect_round(in_flight, len(self.transfers))
         finally:
             for task in in_flight:
                 task.cancel()
@@ -303,7 +303,7 @@ class VectorizedDriver:
         """
         results = np.empty(len(rows), RESULT_DTYPE)
         results["position"], results["timestamp"] = self.positions[rows], self.timestamps[rows]
-        took_effect = _TOOK_EFFECT[self._states[COORDINATOR][rows]]
+        took_effect = _TOOK_EFFECT.take(self._states[COORDINATOR].take(rows))
         results["outcome"] = np.where(took_effect, _POSTED, self._reasons[COORDINATOR][rows])
         results["flags"], results["group"] = self.replayed[rows] * _REPLAYED, self._sides[:, COORDINATOR][rows]
         return results
@@ -592,10 +592,10 @@ class VectorizedDriver:
         self._is_active[rows] = False
 
 
-async def _collect_round(in_flight: "dict[asyncio.Task[None], _InFlight]") -> RowIndexes:
+async def _collect_round(in_flight: "dict[asyncio.Task[None], _InFlight]", row_count: int) -> RowIndexes:
     """Wait for one request to finish, and briefly for the others that were sent with it.
 
-    Removes the finished requests from `in_flight` and returns the indexes of their transfers.
+    Removes the finished requests from `in_flight` and returns the ascending indexes of their transfers.
     """
     await asyncio.wait(in_flight, return_when=asyncio.FIRST_COMPLETED)
     first_request = next(request for task, request in in_flight.items() if task.done())
@@ -611,7 +611,8 @@ async def _collect_round(in_flight: "dict[asyncio.Task[None], _InFlight]") -> Ro
     ]:
         took_s = asyncio.get_running_loop().time() - first_request.sent_s
         await asyncio.wait(other_tasks, timeout=min(max(took_s, ROUND_WAIT_S_MIN), ROUND_WAIT_S_MAX))
-    finished_tasks = [task for task in in_flight if task.done()]
-    for task in finished_tasks:
+    is_finished = np.zeros(row_count, np.bool_)
+    for task in [task for task in in_flight if task.done()]:
         task.result()
-    return np.sort(np.concatenate([in_flight.pop(task).rows for task in finished_tasks]), kind="stable")
+        is_finished[in_flight.pop(task).rows] = True
+    return np.flatnonzero(is_finished)

@@ -48,6 +48,8 @@ _RESERVE: Final = np.uint8(Phase.RESERVE)
 _DECIDE: Final = np.uint8(Phase.DECIDE)
 _PHASES_TYPE: Final = types.Array(types.uint8, 1, "C")
 _SIDES_TYPE: Final = types.Array(types.uint16, 2, "C", readonly=True)
+_MASK_16: Final = np.uint64(0xFFFF)
+_SHIFT_16: Final = np.uint64(16)
 _MASK_32: Final = np.uint64(0xFFFF_FFFF)
 _SHIFT_32: Final = np.uint64(32)
 _PREFETCH_DISTANCE: Final = 10
@@ -65,13 +67,13 @@ def assign_first_phases(transfers: Words, sides: Sides, phases: Phases) -> I64:
 
 
 @helper
-def _find_request(phases: Phases, sides: Sides, row: I64, group_count: I64) -> tuple[I64, I64]:
-    """Return the number of the request that a transfer belongs in, and the transfer's other group."""
+def _build_sort_key(phases: Phases, sides: Sides, row: U64, group_count: U64) -> U64:
+    """Pack a transfer's index (32 bits), the number of its request (16 bits) and its other group (16 bits)."""
     if phases[row] == _ORDINARY:
-        return np.int64(0), np.int64(0)
-    target_side = np.int64(phases[row] == _DECIDE)
-    request = np.int64(phases[row]) * group_count + np.int64(sides[row, target_side])
-    return request, np.int64(sides[row, 1 - target_side])
+        return row << _SHIFT_32
+    target_side = np.uint64(phases[row] == _DECIDE)
+    request = np.uint64(phases[row]) * group_count + np.uint64(sides[row, target_side])
+    return row << _SHIFT_32 | request << _SHIFT_16 | np.uint64(sides[row, ONE - target_side])
 
 
 @helper
@@ -79,6 +81,13 @@ def _convert_counts_to_starts(counts: Indexes) -> None:
     start = np.int64(0)
     for index in range(len(counts)):
         counts[index], start = start, start + counts[index]
+
+
+@helper
+def _take_next_index(starts: Indexes, key: U64) -> U64:
+    index = starts[key]
+    starts[key] = index + 1
+    return np.uint64(index)
 
 
 @entry((I64_TYPE, _PHASES_TYPE, _SIDES_TYPE, I64_TYPE, I64_TYPE, I64_TYPE))
@@ -93,20 +102,18 @@ def sort_into_requests(
     """
     group_count = np.int64(len(ends)) // 4
     starts, by_other_group = scratch[:group_count], scratch[group_count:]
-    for row in rows:
-        request, other_group = _find_request(phases, sides, row, group_count)
-        ends[request] += 1
-        starts[other_group] += 1
+    keys = sorted_rows  # The last pass overwrites the keys, after they have been copied to `by_other_group`.
+    for index in range(len(rows)):
+        keys[index] = key = _build_sort_key(phases, sides, np.uint64(rows[index]), np.uint64(group_count))
+        ends[key >> _SHIFT_16 & _MASK_16] += 1
+        starts[key & _MASK_16] += 1
     _convert_counts_to_starts(starts)
     _convert_counts_to_starts(ends)
-    for row in rows:
-        _, other_group = _find_request(phases, sides, row, group_count)
-        by_other_group[starts[other_group]] = row
-        starts[other_group] += 1
-    for row in by_other_group:
-        request, _ = _find_request(phases, sides, row, group_count)
-        sorted_rows[ends[request]] = row
-        ends[request] += 1
+    for index in range(len(rows)):
+        by_other_group[_take_next_index(starts, np.uint64(keys[index]) & _MASK_16)] = keys[index]
+    for index in range(len(rows)):
+        key = np.uint64(by_other_group[index])
+        sorted_rows[_take_next_index(ends, key >> _SHIFT_16 & _MASK_16)] = key >> _SHIFT_32
 
 
 @entry((READ_ONLY_WORDS_TYPE, _SIDES_TYPE, I64_TYPE, U64_NUMBER, U64_NUMBER, U64_TYPE, WORDS_TYPE, WORDS_TYPE))
