@@ -17,24 +17,23 @@ from postingengine.v1.posting_service_pb2 import (
     GetTransfersRequest,
     GetTransfersResponse,
 )
+from router.fan_out import CallerContext
 from router.merge_responses import serialize_transfer_fields
 from router.reads import ReadHandlers
-from router.request_context import ServerContext, parse_request
 
 
-async def get_chain(reading: ReadHandlers, request: bytes, context: ServerContext) -> bytes:
+async def get_chain(reading: ReadHandlers, query: GetChainRequest, caller: CallerContext) -> GetChainResponse:
     """Serve GetChain. Raises `CallFailed`, for example if no group stores the transfer."""
-    query = parse_request(GetChainRequest, request)
     require_transfer_id(query.id)
-    lookup = await _look_up(reading, [query.id], query, context)
+    lookup = await _look_up(reading, [query.id], query, caller)
     stored = lookup.transfers[0].stored
     if not stored.chain_state:
-        return GetChainResponse(legs=[stored], read_at=lookup.read_at).SerializeToString()
-    listed = await reading.bind_caller(context)("GetChain", stored.group, query, GetChainResponse)
+        return GetChainResponse(legs=[stored], read_at=lookup.read_at)
+    listed = await reading.bind_caller(caller)("GetChain", stored.group, query, GetChainResponse)
     caller_legs = [
         leg for leg in listed.legs if not is_move_leg(leg.transfer.debit_account, leg.transfer.credit_account)
     ]
-    lookup = await _look_up(reading, (leg.transfer.id for leg in caller_legs), query, context)
+    lookup = await _look_up(reading, (leg.transfer.id for leg in caller_legs), query, caller)
     legs = [
         record
         for leg, result in zip(caller_legs, lookup.transfers, strict=True)
@@ -43,15 +42,14 @@ async def get_chain(reading: ReadHandlers, request: bytes, context: ServerContex
         if record.chain_state
         and (record.leg, serialize_transfer_fields(record)) == (leg.leg, serialize_transfer_fields(leg))
     ]
-    return GetChainResponse(legs=legs, read_at=lookup.read_at).SerializeToString()
+    return GetChainResponse(legs=legs, read_at=lookup.read_at)
 
 
 async def _look_up(
-    reading: ReadHandlers, ids: Iterable[bytes], query: GetChainRequest, context: ServerContext
+    reading: ReadHandlers, ids: Iterable[bytes], query: GetChainRequest, caller: CallerContext
 ) -> GetTransfersResponse:
     """Read transfers from all groups. Raises `CallFailed` if any of them is unknown or cannot be read."""
-    request = GetTransfersRequest(ids=ids, consistency=query.consistency)
-    response = GetTransfersResponse.FromString(await reading.get_transfers(request.SerializeToString(), context))
+    response = await reading.get_transfers(GetTransfersRequest(ids=ids, consistency=query.consistency), caller)
     for result in response.transfers:
         if result.HasField("fault") and (fault := faults.fault_from_status(result.fault)) is not None:
             raise CallFailed(fault._replace(item=None, field="id" if fault.field else fault.field))

@@ -6,7 +6,7 @@ groups that are missing.
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from copy import deepcopy
 from functools import partial
 from typing import Final
@@ -23,16 +23,16 @@ from postingengine.v1.posting_service_pb2 import GetTransfersRequest, GetTransfe
 from router.fan_out import (
     ADMIN_METHOD_PREFIX,
     ALLOW_PARTIAL,
-    POSTING_METHOD_PREFIX,
-    WAIT_UNTIL_DEADLINE,
     WAIT_WHILE_LED,
     CallerContext,
     GroupFanOut,
     WaitPolicy,
+    choose_wait,
     gather_responses,
     require_all,
     result_or_fault,
     retry_on_placement_change,
+    separate_faults,
 )
 from router.merge_responses import (
     ReplicaStatus,
@@ -133,7 +133,7 @@ class ClusterStatusReader:
             raise CallFailed(_INVALID_PAGE_TOKEN)
         group, token = await self._parse_page_token(position, chosen_groups, caller)
         query = messages.ListOpenRequest(groups=[group], page_size=request.page_size, page_token=token)
-        result = (await self._call_each_group("ListOpen", query, caller, _choose_wait_policy(request)))[group]
+        result = (await self._call_each_group("ListOpen", query, caller, choose_wait(request)))[group]
         if isinstance(result, bytes):
             response = messages.ListOpenResponse.FromString(result)
         elif request.return_partial_success and result.code != faults.INVALID_ARGUMENT:
@@ -141,7 +141,8 @@ class ClusterStatusReader:
         else:
             raise CallFailed(result)
         if request.return_partial_success:
-            await self._add_decisions(response.chains, caller)
+            coordinators = dict.fromkeys(transaction.decider for transaction in response.chains)
+            await asyncio.gather(*(self._add_decisions(number, response.chains, caller) for number in coordinators))
         groups = chosen_groups or sorted({group, *self._groups, *map(int, added_in_token)})
         if position := self._next_token(group, groups, response.next_page_token):
             later_groups = [] if chosen_groups else groups[groups.index(int(position.partition("/")[0])) + 1 :]
@@ -154,7 +155,7 @@ class ClusterStatusReader:
     async def audit(self, request: messages.AuditRequest, caller: CallerContext) -> messages.AuditResponse:
         """Collect an audit from each group's leader. A group that fails is included with its fault."""
         query = messages.AuditRequest(groups=request.groups)
-        results = await self._call_each_group("Audit", query, caller, _choose_wait_policy(request))
+        results = await self._call_each_group("Audit", query, caller, choose_wait(request))
         response = messages.AuditResponse(unreachable=self._describe_unreachable(results))
         for group, result in results.items():
             if isinstance(result, bytes):
@@ -168,7 +169,7 @@ class ClusterStatusReader:
     ) -> messages.ReportHeatResponse:
         """Collect each leader's hot-account statistics. A group that fails is included with its fault."""
         query = messages.ReportHeatRequest(groups=request.groups, accounts_per_group=request.accounts_per_group)
-        results = await self._call_each_group("ReportHeat", query, caller, _choose_wait_policy(request))
+        results = await self._call_each_group("ReportHeat", query, caller, choose_wait(request))
         response = messages.ReportHeatResponse(unreachable=self._describe_unreachable(results))
         for group, result in results.items():
             if isinstance(result, bytes):
@@ -183,11 +184,10 @@ class ClusterStatusReader:
         Raises `CallFailed` if any group fails, because a partial report would be misleading.
         """
         query = ReportDayRequest(date=request.date, known_at=request.known_at, groups=request.groups)
-        results = await self._call_each_group("ReportDay", query, caller, WAIT_WHILE_LED, include_added=True)
-        fault_by_group = {group: result for group, result in results.items() if isinstance(result, Fault)}
+        results = await self._call_each_group("ReportDay", query, caller, WAIT_WHILE_LED)
+        serialized_reports, fault_by_group = separate_faults(dict(sorted(results.items())))
         if fault_by_group:  # Prefer the fault of the unavailable group to that of a group waiting for it.
             raise CallFailed(min(fault_by_group.items(), key=lambda failure: failure[1].group != failure[0])[1])
-        serialized_reports = [result for _, result in sorted(results.items()) if isinstance(result, bytes)]
         days = [day for data in serialized_reports for day in ReportDayResponse.FromString(data).groups]
         fold_added_groups(days, self._source_of)
         return ReportDayResponse(groups=[day for day in days if not request.groups or day.group in request.groups])
@@ -213,45 +213,26 @@ class ClusterStatusReader:
         response.next_page_token = f"{current_epoch}:{next_token}" if next_token else ""
         return response
 
-    async def call_leader(
-        self, group: int, method: str, request: bytes, caller: CallerContext, wait_policy: WaitPolicy = WAIT_WHILE_LED
-    ) -> bytes | Fault:
-        """Return the response of a group's leader, or the fault if the call fails."""
-        return await result_or_fault(self.fan_out.call_leader(group, method, request, caller, wait_policy))
-
     async def _call_each_group(
-        self,
-        rpc: str,
-        query: _GroupQuery,
-        caller: CallerContext,
-        wait_policy: WaitPolicy,
-        *,
-        include_added: bool = False,
+        self, rpc: str, query: _GroupQuery, caller: CallerContext, wait_policy: WaitPolicy
     ) -> dict[int, bytes | Fault]:
         """Send a query to the leader of each group that it names, or of all groups, and return each response or fault.
 
-        The calls are repeated if accounts move between groups meanwhile, so the results add up. If `include_added` is
-        true, groups that were split off from the requested groups are called too.
+        The calls are repeated if accounts move between groups meanwhile, so the results add up. For ReportDay,
+        groups that were split off from the requested groups are called too.
         """
 
-        def build_request(group: int) -> bytes:
+        def call_leader(group: int, epoch: int) -> Awaitable[bytes]:
             group_request = deepcopy(query)
             group_request.groups[:] = [group]
-            return group_request.SerializeToString()
+            method, request = ADMIN_METHOD_PREFIX + rpc, group_request.SerializeToString()
+            return self.fan_out.call_leader(group, method, request, caller.with_placement_epoch(epoch), wait_policy)
 
         async def call_leaders() -> dict[int, bytes | Fault]:
             groups, epoch = list(dict.fromkeys(query.groups)) or self._groups, self._replicas.newest_placement.epoch
-            for group in self._groups if include_added else ():  # Ascending order is the order of creation.
+            for group in self._groups if rpc == "ReportDay" else ():  # Ascending order is the order of creation.
                 groups += [group] * (group not in groups and self._source_of(group) in groups)
-            caller_with_epoch = caller.with_placement_epoch(epoch)
-            results = await gather_responses(
-                {
-                    group: self.fan_out.call_leader(
-                        group, ADMIN_METHOD_PREFIX + rpc, build_request(group), caller_with_epoch, wait_policy
-                    )
-                    for group in groups
-                }
-            )
+            results = await gather_responses({group: call_leader(group, epoch) for group in groups})
             if epoch != self._replicas.newest_placement.epoch:
                 raise CallFailed(
                     faults.stale_placement(
@@ -300,29 +281,20 @@ class ClusterStatusReader:
         later_groups = groups[groups.index(group) + 1 :]
         return f"{later_groups[0]}/" if later_groups else ""
 
-    async def _add_decisions(self, transactions: Sequence[messages.OpenChain], caller: CallerContext) -> None:
-        """Fill in the decision of each open cross-group transaction by querying its coordinator.
-
-        A transaction stays unchanged if its coordinator is unresponsive.
-        """
-        coordinators = dict.fromkeys(transaction.decider for transaction in transactions)
-        await asyncio.gather(*(self._add_decisions_from(group, transactions, caller) for group in coordinators))
-
-    async def _add_decisions_from(
+    async def _add_decisions(
         self, coordinator: int, all_transactions: Sequence[messages.OpenChain], caller: CallerContext
     ) -> None:
+        """Fill in the decisions of one coordinator's open transactions, unless that coordinator is unresponsive."""
         transactions = [transaction for transaction in all_transactions if transaction.decider == coordinator]
         ids = [transfer_id for transaction in transactions for transfer_id in ids_to_look_up(transaction)]
-        responses: dict[bytes, TransferAnswer] = {}
+        responses, call_group = dict[bytes, TransferAnswer](), self.fan_out.bind_caller(caller, ALLOW_PARTIAL)
         for start_index in range(0, len(ids), IDS_PER_CALL_MAX):
             chunk = ids[start_index : start_index + IDS_PER_CALL_MAX]
-            request = GetTransfersRequest(ids=chunk).SerializeToString()
-            result = await self.call_leader(
-                coordinator, POSTING_METHOD_PREFIX + "GetTransfers", request, caller, ALLOW_PARTIAL
-            )
+            lookup = call_group("GetTransfers", coordinator, GetTransfersRequest(ids=chunk), GetTransfersResponse)
+            result = await result_or_fault(lookup)
             if isinstance(result, Fault):
                 return
-            responses |= dict(zip(chunk, GetTransfersResponse.FromString(result).transfers, strict=True))
+            responses |= dict(zip(chunk, result.transfers, strict=True))
         for transaction in transactions:
             add_decision(transaction, responses)
 
@@ -337,7 +309,3 @@ class ClusterStatusReader:
             for group, fault in results.items()
             if isinstance(fault, Fault) and group in addresses
         ]
-
-
-def _choose_wait_policy(request: _PartialQuery) -> WaitPolicy:
-    return ALLOW_PARTIAL if request.return_partial_success else WAIT_UNTIL_DEADLINE

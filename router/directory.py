@@ -23,7 +23,7 @@ from engine.rpc.group_client import GroupClient, create_group_client
 from engine.rpc.security.certificates import Security
 from engine.rpc.tcp_transport.frames import Metadata
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse as Description
-from router.fan_out import retry_on_placement_change
+from router.fan_out import cancel_on_exit, retry_on_placement_change
 from router.replicas import REPLICA_TIMEOUT_S, ReplicaStatusCache, now_s, read_roles
 
 # Maps accounts to slots and slots to groups, for whole batches at once.
@@ -209,16 +209,13 @@ class ClusterDirectory:
         """
         epoch = self.placement.epoch
         tasks = [asyncio.create_task(self._fetch_newer_description(client)) for client in self.clients.values()]
-        try:
+        with cancel_on_exit(tasks):
             for next_done in asyncio.as_completed(tasks):
                 description = await next_done
                 if description is not None:
                     self._adopt(description)
                 if self.placement.epoch != epoch:
                     break
-        finally:
-            for task in tasks:
-                task.cancel()
 
     def _adopt(self, description: Description) -> None:
         self.unique_ids |= description.unique_ids
@@ -258,18 +255,15 @@ class ClusterDirectory:
         """
         sent_s = now_s()
         tasks = [asyncio.create_task(self._query_replica(client, address)) for address in client.addresses]
-        pending_tasks, newer_description = set(tasks), None
-        try:
+        pending_tasks, descriptions, newer_description = set(tasks), list[Description](), None
+        with cancel_on_exit(tasks):
             while pending_tasks and newer_description is None:
                 _, pending_tasks = await asyncio.wait(pending_tasks, return_when=asyncio.FIRST_COMPLETED)
                 descriptions = [
                     description for task in tasks if task.done() and (description := task.result()) is not None
                 ]
                 newer_description = next(filter(self._is_newer, descriptions), None)
-        finally:
-            for task in pending_tasks:
-                task.cancel()
-        if any(task.done() and not task.cancelled() and task.result() is not None for task in tasks):
+        if descriptions:
             client.responsiveness.record_response(is_call=False)
         elif self.loaded.is_set():  # Before the first response, the cluster may still be starting.
             client.responsiveness.record_timeout(sent_s, is_call=False)

@@ -7,7 +7,8 @@ for the original request until its own deadline, because cancelling and resendin
 import asyncio
 import time
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any, Final, NamedTuple, Protocol, TypeVar, overload
 
@@ -101,6 +102,11 @@ ALLOW_PARTIAL: Final = WaitPolicy(REPLICA_TIMEOUT_S)
 """The wait policy for partial results: a group is left out unless it quickly proves to have a leader."""
 
 
+def choose_wait(request: Message) -> WaitPolicy:
+    """Return the wait policy for a request, which depends on whether the request allows partial results."""
+    return ALLOW_PARTIAL if getattr(request, "return_partial_success", False) else WAIT_UNTIL_DEADLINE
+
+
 class GroupFanOut:
     """Calls group leaders on behalf of a caller, and explains the cause if a group does not respond."""
 
@@ -141,14 +147,9 @@ class GroupFanOut:
         spent_s = defaultdict(float) if spent_s is None else spent_s
         try:
             if wait_policy.leader_check_s_max is not None:
-                waits_s = (
-                    unresponsive_wait_s(until_s - started_s)
-                    if wait_policy is WAIT_WHILE_LED and is_read_only(method)
-                    else 0.0
-                )
-                leader_call = self._wait_while_led(
-                    client, leader_call, wait_policy.leader_check_s_max, until_s, min(waits_s, RESTART_S_MAX)
-                )
+                awaits_restart = wait_policy is WAIT_WHILE_LED and is_read_only(method)
+                wait_s = min(unresponsive_wait_s(until_s - started_s), RESTART_S_MAX) if awaits_restart else 0.0
+                leader_call = self._wait_while_led(client, leader_call, wait_policy.leader_check_s_max, until_s, wait_s)
             response = await leader_call
         except CallFailed as error:
             fault = error.fault
@@ -160,7 +161,7 @@ class GroupFanOut:
                     f"group {slowest_group} took nearly all of the time; allow a longer deadline, or retry after it "
                     "has recovered"
                 )
-                raise CallFailed(_unreachable_fault(slowest_group, message)) from None
+                raise CallFailed(unreachable_fault(slowest_group, message)) from None
             raise CallFailed(await self._explain_failure(client, fault, caller, wait_policy, started_s)) from None
         spent_s[group] += now_s() - started_s
         return response
@@ -179,7 +180,7 @@ class GroupFanOut:
         `CallFailed`.
         """
         tasks, pending_tasks = list[asyncio.Task[bytes]](), set[asyncio.Task[bytes]]()
-        try:
+        with cancel_on_exit(tasks):
             while pending_tasks or len(tasks) < len(groups):
                 if len(tasks) < len(groups):
                     tasks.append(
@@ -195,9 +196,6 @@ class GroupFanOut:
                     if not isinstance(error, CallFailed) or error.fault.code == faults.INVALID_ARGUMENT:
                         return task_done.result()
             return tasks[0].result()
-        finally:
-            for task in tasks:
-                task.cancel()
 
     async def has_leader(self, group: int) -> bool:
         """Return whether a replica reports that it leads the group.
@@ -218,9 +216,9 @@ class GroupFanOut:
             if fault.reason != Reason.FATE_UNKNOWN:
                 return fault
             message = f"group {client.group} did not answer within the deadline; retry when it is back"
-            return _unreachable_fault(client.group, message)
+            return unreachable_fault(client.group, message)
         if fault.reason == Reason.DEADLINE_PASSED and fault.group is not None and fault.group != client.group:
-            return _unreachable_fault(fault.group, fault.message)
+            return unreachable_fault(fault.group, fault.message)
         if fault.reason not in (Reason.FATE_UNKNOWN, Reason.DEADLINE_PASSED):
             return fault
         descriptions = await self._replicas.describe_group(client, max(0.0, caller.deadline_s - now_s()) / 2)
@@ -234,7 +232,7 @@ class GroupFanOut:
         if not includes_leader(client.group, descriptions):
             return diagnose_no_leader(client.group, descriptions)._replace(group=client.group)
         message = f"group {client.group} has a leader, which did not answer in time: allow a longer deadline"
-        return _unreachable_fault(client.group, message)
+        return unreachable_fault(client.group, message)
 
     async def _wait_while_led(
         self,
@@ -251,15 +249,16 @@ class GroupFanOut:
         """
         response, check_timeout_s = asyncio.create_task(group_call), REPLICA_TIMEOUT_S
         half_s = (until_s - now_s()) / 2  # Leave time for the other groups if this one is left out.
-        try:
+        with cancel_on_exit([response]):
             await asyncio.wait({response}, timeout=LEADER_CHECK_DELAY_S)
             leader_seen_s = now_s()
             while not response.done():
-                descriptions = await _check_unless_done(
-                    response, self._replicas.describe_group(client, check_timeout_s, half_s)
-                )
-                if descriptions is None:
+                check = asyncio.create_task(self._replicas.describe_group(client, check_timeout_s, half_s))
+                with cancel_on_exit([check]):
+                    await asyncio.wait({response, check}, return_when=asyncio.FIRST_COMPLETED)
+                if response.done():
                     break
+                descriptions = check.result()
                 responding_count = sum(description is not None for description in descriptions.values())
                 if includes_leader(client.group, descriptions):
                     leader_seen_s = now_s()
@@ -271,8 +270,6 @@ class GroupFanOut:
                     raise CallFailed(diagnose_no_leader(client.group, descriptions)._replace(group=client.group))
                 await asyncio.wait({response}, timeout=LEADER_CHECK_INTERVAL_S)
             return await response
-        finally:
-            response.cancel()
 
 
 async def call_groups(
@@ -292,16 +289,13 @@ async def gather_responses(
     be missing from the requests.
     """
     tasks = {group: asyncio.ensure_future(_response_or_fault(group, request)) for group, request in requests.items()}
-    try:
+    with cancel_on_exit(tasks.values()):
         pending_tasks, wait_s = set(tasks.values()), None if is_enough is None else SLOW_GROUP_WAIT_S
         if pending_tasks:
             _, pending_tasks = await asyncio.wait(pending_tasks, timeout=wait_s, return_when=asyncio.FIRST_EXCEPTION)
         while pending_tasks and is_enough is not None and not is_enough(_results_so_far(tasks)):
             _, pending_tasks = await asyncio.wait(pending_tasks, return_when=asyncio.FIRST_COMPLETED)
         return _results_so_far(tasks)
-    finally:
-        for task in tasks.values():
-            task.cancel()
 
 
 @overload
@@ -310,12 +304,8 @@ async def gather_or_cancel(first: Awaitable[A], second: Awaitable[T], /) -> tupl
 async def gather_or_cancel(*work: Awaitable[A]) -> tuple[A, ...]: ...
 async def gather_or_cancel(*work: Awaitable[object]) -> tuple[object, ...]:
     """Await concurrently and return the results in order. If one fails, cancel the rest and raise its exception."""
-    tasks = [asyncio.ensure_future(awaitable) for awaitable in work]
-    try:
+    with cancel_on_exit(tasks := [asyncio.ensure_future(awaitable) for awaitable in work]):
         return tuple(await asyncio.gather(*tasks))
-    finally:
-        for task in tasks:
-            task.cancel()
 
 
 async def result_or_fault(work: Awaitable[A]) -> A | Fault:
@@ -326,14 +316,18 @@ async def result_or_fault(work: Awaitable[A]) -> A | Fault:
         return error.fault
 
 
+def separate_faults(results: Mapping[int, A | Fault]) -> tuple[list[A], dict[int, Fault]]:
+    """Return the responses in the order of `results`, and the faults by group."""
+    fault_by_group = {group: result for group, result in results.items() if isinstance(result, Fault)}
+    return [result for result in results.values() if not isinstance(result, Fault)], fault_by_group
+
+
 def require_all(results: Mapping[int, A | Fault]) -> dict[int, A]:
     """Return the responses of all groups, or raise `CallFailed` with the first group's fault."""
-    responses = dict[int, A]()
-    for group, result in results.items():
-        if isinstance(result, Fault):
-            raise CallFailed(result)
-        responses[group] = result
-    return responses
+    responses, fault_by_group = separate_faults(results)
+    if fault_by_group:
+        raise CallFailed(next(iter(fault_by_group.values())))
+    return dict(zip(results, responses, strict=True))
 
 
 async def retry_on_placement_change(
@@ -381,19 +375,20 @@ def _results_so_far(tasks: "Mapping[int, asyncio.Future[A | Fault]]") -> dict[in
 
     Re-raises the exception of a failed task.
     """
-    return {group: task.result() if task.done() else _unreachable_fault(group) for group, task in tasks.items()}
+    return {group: task.result() if task.done() else unreachable_fault(group) for group, task in tasks.items()}
 
 
-def _unreachable_fault(group: int, message: str = "") -> Fault:
+def unreachable_fault(group: int, message: str = "") -> Fault:
+    """Return the retryable fault for a group that did not respond."""
     message = message or f"group {group} does not answer; retry when it is back"
     return faults.unavailable(Reason.GROUP_UNREACHABLE, message)._replace(group=group)
 
 
-async def _check_unless_done(response: "asyncio.Task[bytes]", check: Coroutine[None, None, T]) -> T | None:
-    """Return the result of `check`, or None if `response` completes first."""
-    check_task = asyncio.create_task(check)
+@contextmanager
+def cancel_on_exit(tasks: Iterable[asyncio.Future[Any]]) -> Iterator[None]:
+    """Cancel the tasks that the collection `tasks` holds at the end of the block, without waiting for them."""
     try:
-        await asyncio.wait({response, check_task}, return_when=asyncio.FIRST_COMPLETED)
-        return None if response.done() else check_task.result()
+        yield
     finally:
-        check_task.cancel()
+        for task in tasks:
+            task.cancel()

@@ -3,6 +3,7 @@
 A group or replica that did not respond is listed in the result with its last known status.
 """
 
+from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -13,7 +14,7 @@ from engine.core.records import COUNTER_MODULUS
 from engine.core.roles import Roles
 from engine.rpc import faults
 from engine.rpc.faults import Fault, Reason
-from postingengine.amounts import unsigned
+from postingengine.amounts import uint128, unsigned
 from postingengine.v1.admin_service_pb2 import (
     DescribeClusterResponse,
     GroupDescription,
@@ -76,7 +77,12 @@ class ReplicaStatus(NamedTuple):
     @property
     def self_report(self) -> ReplicaDescription | None:
         """The replica's description of itself in this response, or None if it did not respond."""
-        return None if self.description is None else find_replica(self.description, self.group, self.address)
+        return find_replica(self.description, self.group, self.address)
+
+    @property
+    def is_leader(self) -> bool:
+        """Whether the replica reports in this response that it leads its group."""
+        return is_leader(self.description, self.group, self.address)
 
     @property
     def last_self_report(self) -> ReplicaDescription | None:
@@ -107,7 +113,13 @@ def merge_descriptions(statuses: Sequence[ReplicaStatus]) -> DescribeClusterResp
         ),
         has_certificates=any(description.has_certificates for description in current_descriptions),
     )
-    merged_description.differences.extend((*_missing_ledger_warnings(statuses), *_outdated_role_warnings(statuses)))
+    # A group that is still copying its source group has no settings of its own.
+    leaders = {
+        status.group: status.description
+        for status in statuses
+        if status.description and status.is_leader and status.self_report and not status.self_report.copying
+    }
+    merged_description.differences.extend((*_missing_ledger_warnings(leaders), *_outdated_role_warnings(leaders)))
     # A replica that is still starting may know only its own group.
     groups = {status.group: GroupDescription(group=status.group) for status in statuses} | {
         group_description.group: group_description for group_description in newest_description.groups
@@ -116,19 +128,13 @@ def merge_descriptions(statuses: Sequence[ReplicaStatus]) -> DescribeClusterResp
         group_statuses = [status for status in statuses if status.group == group_number]
         merged_description.groups.append(_merge_group(group, group_statuses))
         if not group_statuses and group.slots:
-            merged_description.unreachable.append(
-                unreachable_group(group_number, group_not_configured_fault(group_number), {})
-            )
-        if group_statuses and not any(
-            is_leader(status.description, group_number, status.address) or _is_standby(status)
-            for status in group_statuses
-        ):
+            fault = group_not_configured_fault(group_number)
+        elif group_statuses and not any(status.is_leader or _is_standby(status) for status in group_statuses):
             fault = diagnose_no_leader(group_number, {status.address: status.description for status in group_statuses})
-            merged_description.unreachable.append(
-                unreachable_group(
-                    group_number, fault, {status.address: status.last_report for status in group_statuses}
-                )
-            )
+        else:
+            continue
+        last_reports = {status.address: status.last_report for status in group_statuses}
+        merged_description.unreachable.append(unreachable_group(group_number, fault, last_reports))
     return merged_description
 
 
@@ -137,47 +143,26 @@ def _is_standby(status: ReplicaStatus) -> bool:
     return (replica := status.self_report) is not None and replica.HasField("standby")
 
 
-def _leads_established_group(status: ReplicaStatus) -> bool:
-    """Return whether the replica leads a group that has its own settings, and is not still copying its source group."""
-    replica = status.self_report
-    return replica is not None and not replica.copying and is_leader(status.description, status.group, status.address)
-
-
-def _missing_ledger_warnings(statuses: Sequence[ReplicaStatus]) -> Iterator[str]:
+def _missing_ledger_warnings(leaders: Mapping[int, DescribeClusterResponse]) -> Iterator[str]:
     """Yield a warning for each ledger that some groups' leaders report and others do not.
 
     This happens if adding a ledger was interrupted or one group was restored from an older backup. A group without any
     ledger is still starting and is ignored.
     """
-    leaders = (
-        status
-        for status in statuses
-        if status.description and status.description.ledgers and _leads_established_group(status)
-    )
-    ledgers_by_group = {status.group: status.description.ledgers for status in leaders if status.description}
-    ledger_by_number = {ledger.ledger: ledger for ledgers in ledgers_by_group.values() for ledger in ledgers}
-    for ledger_number, ledger in sorted(ledger_by_number.items()):
-        groups_without = [
-            group
-            for group, ledgers in sorted(ledgers_by_group.items())
-            if all(group_ledger.ledger != ledger_number for group_ledger in ledgers)
-        ]
+    numbers_by_group = {group: {ledger.ledger for ledger in leaders[group].ledgers} for group in sorted(leaders)}
+    ledger_by_number = {ledger.ledger: ledger for leader in leaders.values() for ledger in leader.ledgers}
+    for number, ledger in sorted(ledger_by_number.items()):
+        groups_without = [group for group, numbers in numbers_by_group.items() if numbers and number not in numbers]
         if groups_without:
             problem = (
-                f"group {', '.join(map(str, groups_without))} lacks ledger {ledger_number} ({ledger.code}), "
-                "which others use"
+                f"group {', '.join(map(str, groups_without))} lacks ledger {number} ({ledger.code}), which others use"
             )
             yield f"{problem}: repeat `posting-engine ledgers add {ledger.code}:{ledger.scale}`"
 
 
-def _outdated_role_warnings(statuses: Sequence[ReplicaStatus]) -> Iterator[str]:
+def _outdated_role_warnings(leaders: Mapping[int, DescribeClusterResponse]) -> Iterator[str]:
     """Yield a warning that lists the groups whose leaders report older roles than the other groups."""
-    reported_roles = {
-        status.group: read_roles(status.description)
-        for status in statuses
-        if status.description and _leads_established_group(status)
-    }
-    roles_by_group = {group: roles for group, roles in reported_roles.items() if roles is not None}
+    roles_by_group = {group: roles for group, leader in leaders.items() if (roles := read_roles(leader)) is not None}
     newest_roles = max(roles_by_group.values(), key=lambda group_roles: group_roles.version, default=Roles())
     outdated_groups = [group for group, roles in sorted(roles_by_group.items()) if roles.version < newest_roles.version]
     if outdated_groups:
@@ -197,17 +182,12 @@ def _merge_group(group: GroupDescription, statuses: Sequence[ReplicaStatus]) -> 
             merged_group.replicas.append(_describe_unresponsive(status, configured_by_address.get(status.address)))
         elif (replica := status.self_report) is not None:
             merged_group.replicas.append(replica)
-    reports = [
-        (report, status)
-        for status in statuses
-        if status.description is not None and (report := find_group(status.description, status.group))
-    ]
     # Prefer the leader's report, and otherwise the replica that has applied the most.
-    reports.sort(key=lambda pair: (is_leader(pair[1].description, *pair[1][:2]), _applied_index(pair[1])), reverse=True)
-    if reports:
-        merged_group.accounts, merged_group.open_reservations = reports[0][0].accounts, reports[0][0].open_reservations
-        merged_group.subscriptions.extend(reports[0][0].subscriptions)
-        merged_group.leader = next((report.leader for report, _ in reports if report.leader), "")
+    ranked_statuses = sorted(statuses, key=lambda status: (status.is_leader, _applied_index(status)), reverse=True)
+    if reports := [report for status in ranked_statuses if (report := find_group(status.description, status.group))]:
+        merged_group.accounts, merged_group.open_reservations = reports[0].accounts, reports[0].open_reservations
+        merged_group.subscriptions.extend(reports[0].subscriptions)
+        merged_group.leader = next((report.leader for report in reports if report.leader), "")
     # An isolated replica underestimates its lag.
     commit_index = max((member.commit_index for member in merged_group.replicas), default=0)
     for replica in (member for member in merged_group.replicas if member.version and not member.HasField("standby")):
@@ -222,7 +202,7 @@ def _applied_index(status: ReplicaStatus) -> int:
 def _configured_replicas(status: ReplicaStatus) -> Iterator[ReplicaDescription]:
     """Yield the members of a replica's group according to that replica's cluster.yml."""
     description = status.description or (status.last_report.description if status.last_report is not None else None)
-    group = None if description is None else find_group(description, status.group)
+    group = find_group(description, status.group)
     yield from () if group is None else group.replicas
 
 
@@ -373,20 +353,15 @@ def fold_added_groups(days: Sequence[GroupDay], source_of: Callable[[int], int |
         source = source_of(day.group)
         if day.log_index or source is None:
             continue
-        lines, sums = by_group.get(source, GroupDay()).lines, dict[tuple[int, bool, int], list[int]]()
+        lines, sums = by_group.get(source, GroupDay()).lines, defaultdict[tuple[int, bool, int], Counter[str]](Counter)
         for line in (*lines, *day.lines):
-            key = line.ledger, line.in_transit, line.code
-            amounts = [unsigned(getattr(line, column)) for column in _AMOUNT_COLUMNS]
-            sums[key] = [
-                (total + amount) % COUNTER_MODULUS
-                for total, amount in zip(sums.get(key, [0] * len(amounts)), amounts, strict=True)
-            ]
+            for column in _AMOUNT_COLUMNS:
+                sums[line.ledger, line.in_transit, line.code][column] += unsigned(getattr(line, column))
         del lines[:], day.lines[:]
-        for (ledger, in_transit, code), amounts in sorted(sums.items()):
-            if any(amounts):
-                line = lines.add(ledger=ledger, in_transit=in_transit, code=code)
-                for name, column_total in zip(_AMOUNT_COLUMNS, amounts, strict=True):
-                    getattr(line, name).high, getattr(line, name).low = divmod(column_total, 1 << 64)
+        for (ledger, in_transit, code), totals in sorted(sums.items()):
+            if any(total % COUNTER_MODULUS for total in totals.values()):
+                amounts = {column: uint128(total % COUNTER_MODULUS) for column, total in totals.items()}
+                lines.add(ledger=ledger, in_transit=in_transit, code=code, **amounts)
 
 
 _AMOUNT_COLUMNS: Final = ("opening", "debits", "credits", "closing", "later")
@@ -400,18 +375,15 @@ def merge_transfer_records(
     Also returns an unresponsive group whose record could change the result, or None.
     """
     records = [to_group_record(transfer) for transfer in stored]
-    if len(records) > 1:
-        records = [
-            record._replace(transfer_fields=serialize_transfer_fields(transfer))
-            for record, transfer in zip(records, stored, strict=True)
-        ]
     for index, record in enumerate(records):
+        if len(records) > 1:
+            records[index] = record._replace(transfer_fields=serialize_transfer_fields(stored[index]))
         # Use `expired_everywhere` if it is set, because a reservation on a bucket does not run in its accounts' home
         # groups.
         has_expired = record.reservation_state is State.EXPIRED and not stored[index].expired_everywhere
         if has_expired or (record.outcome == Outcome.CHAIN_FAILED and stored[index].leg):
             accounts = stored[index].transfer.debit_account, stored[index].transfer.credit_account
-            records[index] = record._replace(homes=tuple(placement.groups_of_ids(accounts).tolist()))
+            records[index] = records[index]._replace(homes=tuple(placement.groups_of_ids(accounts).tolist()))
     resolution = resolve_outcome(records, unresponsive)
     response = TransferAnswer(
         stored=stored[resolution.best], duplicates=[stored[index] for index in resolution.other_posted]

@@ -15,7 +15,8 @@ from engine.config import LimitsConfig
 from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Fault, Reason
 from engine.rpc.message_codec import ID_BYTES
-from postingengine.v1 import account_pb2, posting_service_pb2
+from postingengine.v1 import account_pb2
+from postingengine.v1 import posting_service_pb2 as api
 from postingengine.v1.posting_service_pb2 import GetBalanceAtRequest, ListEntriesRequest
 from postingengine.v1.types_pb2 import Consistency
 from router.directory import ClusterDirectory, Placement
@@ -30,9 +31,15 @@ from router.fan_out import (
     call_groups,
     gather_responses,
     result_or_fault,
+    separate_faults,
+    unreachable_fault,
 )
 from router.merge_responses import merge_transfer_records, outdated_coordinators, to_group_record
-from router.request_context import Handler, ServerContext, caller_metadata, parse_request, request_deadline_s
+from router.request_context import (
+    Handler,
+    MessageHandler,
+    build_handlers,
+)
 from router.split.buckets import BucketManager
 from router.split.reads import BucketReading, SplitAccountReader, is_bucket, items_needing_snapshot
 from router.split.splitting import SplitAccountUpdater
@@ -42,10 +49,10 @@ UNDECIDED_S_MAX: Final = 1.0
 """How long GetTransfers waits for a transfer that is still undecided."""
 UNDECIDED_PAUSE_S: Final = 0.004
 """The first pause before an undecided transfer is read again. The pause doubles after each read."""
-READ_BARRIER_REQUEST: Final = posting_service_pb2.GetTransfersRequest(ids=[bytes(15) + b"\1"])
+READ_BARRIER_REQUEST: Final = api.GetTransfersRequest(ids=[bytes(15) + b"\1"])
 """A dummy linearizable read that returns a group's current time after it has applied every committed record."""
 Q = TypeVar("Q", ListEntriesRequest, GetBalanceAtRequest)
-AccountCommandResponse = posting_service_pb2.CreateAccountsResponse | posting_service_pb2.UpdateAccountsResponse
+AccountCommandResponse = api.CreateAccountsResponse | api.UpdateAccountsResponse
 SendAccountCommand = Callable[[int, Sequence[int]], Awaitable[Sequence[account_pb2.AccountResult | Fault]]]
 """A function that sends some items of a CreateAccounts or UpdateAccounts call to a group and returns their results.
 
@@ -66,48 +73,38 @@ class ReadHandlers:
     def handlers(self) -> dict[str, Handler]:
         """Return the request handlers by RPC name."""
         split = self.split_reader
-        by_name: dict[str, Handler] = {
+        by_name: dict[str, MessageHandler] = {
             "CreateAccounts": self.create_accounts,
             "UpdateAccounts": self.update_accounts,
             "GetAccounts": self.get_accounts,
             "GetTransfers": self.get_transfers,
-            "ListEntries": partial(self._read_account, "ListEntries", ListEntriesRequest, split.list_entries),
-            "GetBalanceAt": partial(self._read_account, "GetBalanceAt", GetBalanceAtRequest, split.balance_at),
+            "ListEntries": partial(self._read_account, "ListEntries", split.list_entries),
+            "GetBalanceAt": partial(self._read_account, "GetBalanceAt", split.balance_at),
             "ListLedgers": partial(self._forward_to_any_group, "ListLedgers"),
             "MakeIds": partial(self._forward_to_any_group, "MakeIds"),
         }
-        return {name: self.with_placement(handler) for name, handler in by_name.items()}
+        return build_handlers(by_name, self._limits, self._directory)
 
-    def with_placement(self, handler: Handler) -> Handler:
-        """Wrap a handler so that it waits until the router knows each account's group, and is retried if
-        accounts move.
-        """
-
-        async def serve(request: bytes, context: ServerContext) -> bytes:
-            return await self._directory.run_with_placement(
-                lambda: handler(request, context), self._caller(context).deadline_s
-            )
-
-        return serve
-
-    async def create_accounts(self, request: bytes, context: ServerContext) -> bytes:
+    async def create_accounts(
+        self, query: api.CreateAccountsRequest, caller: CallerContext
+    ) -> api.CreateAccountsResponse:
         """Serve CreateAccounts by creating each account in its home group."""
-        query = parse_request(posting_service_pb2.CreateAccountsRequest, request)
-        response, caller = posting_service_pb2.CreateAccountsResponse(), self._caller_with_epoch(context)
+        response, caller = api.CreateAccountsResponse(), caller.with_placement_epoch(self._directory.placement.epoch)
 
         async def create(group: int, items: Sequence[int]) -> Sequence[account_pb2.AccountResult]:
             group_request = type(query)(accounts=[query.accounts[item] for item in items], attempt=query.attempt)
             return await self._send_account_command("CreateAccounts", group, group_request, response, caller)
 
         response.results.extend(await self._run_account_command([account.id for account in query.accounts], create))
-        return response.SerializeToString()
+        return response
 
-    async def update_accounts(self, request: bytes, context: ServerContext) -> bytes:
+    async def update_accounts(
+        self, query: api.UpdateAccountsRequest, caller: CallerContext
+    ) -> api.UpdateAccountsResponse:
         """Serve UpdateAccounts in each account's home group, and copy the updates of split accounts to their
         buckets.
         """
-        query = parse_request(posting_service_pb2.UpdateAccountsRequest, request)
-        response, caller = posting_service_pb2.UpdateAccountsResponse(), self._caller_with_epoch(context)
+        response, caller = api.UpdateAccountsResponse(), caller.with_placement_epoch(self._directory.placement.epoch)
 
         async def update(group: int, items: Sequence[int]) -> Sequence[account_pb2.AccountResult | Fault]:
             async def send(updates: Sequence[account_pb2.AccountUpdate]) -> Sequence[account_pb2.AccountResult]:
@@ -119,61 +116,50 @@ class ReadHandlers:
         response.results.extend(
             await self._run_account_command([account_update.account for account_update in query.updates], update)
         )
-        return response.SerializeToString()
+        return response
 
-    async def get_accounts(self, request: bytes, context: ServerContext) -> bytes:
+    async def get_accounts(self, query: api.GetAccountsRequest, caller: CallerContext) -> api.GetAccountsResponse:
         """Serve GetAccounts from the home groups. A linearizable read returns one snapshot if all groups respond.
 
         The buckets of the accounts in the split map are read concurrently with the home groups, to save a round trip.
         """
-        query = parse_request(posting_service_pb2.GetAccountsRequest, request)
         _check_item_count(query.ids)
         early_read = None
         if split_accounts := [account for account in query.ids if self.is_in_split_map(account)]:
-            call_group, deadline_s = self.bind_caller(context), self._caller(context).deadline_s
+            call_group, deadline_s = self.bind_caller(caller), caller.deadline_s
             early_read = asyncio.create_task(
                 self.split_reader.read_buckets(query, split_accounts, call_group, deadline_s)
             )
         try:
-            responses = await self._read_accounts(query, context, early_read)
+            responses = await self._read_accounts(query, caller, early_read)
         finally:
             if early_read is not None:
                 early_read.cancel()
-        return posting_service_pb2.GetAccountsResponse(accounts=responses).SerializeToString()
+        return api.GetAccountsResponse(accounts=responses)
 
     async def _read_accounts(
-        self,
-        query: posting_service_pb2.GetAccountsRequest,
-        context: ServerContext,
-        early_read: Awaitable[BucketReading] | None,
+        self, query: api.GetAccountsRequest, caller: CallerContext, early_read: Awaitable[BucketReading] | None
     ) -> list[account_pb2.AccountAnswer]:
         """Return the response for each account. `early_read` must have been started under the current placement."""
-        caller, epoch = self._caller(context), self._directory.placement.epoch
-        items_by_group, call_group = self._items_by_group(query.ids), self.fan_out.bind_caller(caller)
+        epoch, call_group = self._directory.placement.epoch, self.fan_out.bind_caller(caller)
+        items_by_group = self._items_by_group(query.ids)
         if any(len(account) != ID_BYTES for account in query.ids):  # Let one group reject the whole request.
             items_by_group = {min(items_by_group): [*range(len(query.ids))]}
 
-        async def read(group: int) -> Sequence[account_pb2.AccountAnswer]:
-            group_request = type(query)(
-                ids=[query.ids[item] for item in items_by_group[group]], consistency=query.consistency
-            )
-            group_response = await call_group(
-                "GetAccounts", group, group_request, posting_service_pb2.GetAccountsResponse
-            )
+        async def read(group: int, items: Sequence[int]) -> Sequence[account_pb2.AccountAnswer]:
+            group_request = type(query)(ids=[query.ids[item] for item in items], consistency=query.consistency)
+            group_response = await call_group("GetAccounts", group, group_request, api.GetAccountsResponse)
             return [_raise_if_moved(account_response) for account_response in group_response.accounts]
 
-        results = await gather_responses({group: read(group) for group in items_by_group})
+        results = await gather_responses({group: read(group, items) for group, items in items_by_group.items()})
         responses: list[account_pb2.AccountAnswer] = [account_pb2.AccountAnswer()] * len(query.ids)
         needs_snapshot = query.consistency.WhichOneof("level") in (None, "linearizable")
         for group, result in results.items():
             if isinstance(result, Fault) and (len(results) == 1 or result.reason in MOVED_REASONS):
                 raise CallFailed(result)
-            for index_in_group, item in enumerate(items_by_group[group]):
-                if isinstance(result, Fault):
-                    responses[item] = account_pb2.AccountAnswer(fault=_item_status(result, item))
-                    needs_snapshot = False
-                else:
-                    responses[item] = result[index_in_group]
+            needs_snapshot &= not isinstance(result, Fault)
+            for index, item in enumerate(items_by_group[group]):
+                responses[item] = _failed_account(result, item) if isinstance(result, Fault) else result[index]
         items = (
             items_needing_snapshot(responses)
             if needs_snapshot
@@ -181,19 +167,19 @@ class ReadHandlers:
         )
         if self._directory.placement.epoch != epoch:  # The early read may have missed a new group.
             early_read = None
-        fault = await self.combine_into_snapshot(query, responses, items, context, early_read=early_read)
+        fault = await self.combine_into_snapshot(query, responses, items, caller, early_read=early_read)
         # Responses from different times would look like one snapshot, so the failed group's items get the fault.
         if fault is not None and all(responses[item].HasField("read_at") for item in items):
             for item in [item for item in items if responses[item].read_at.group == fault.group] or items:
-                responses[item] = account_pb2.AccountAnswer(fault=_item_status(fault, item))
+                responses[item] = _failed_account(fault, item)
         return responses
 
     async def combine_into_snapshot(
         self,
-        query: posting_service_pb2.GetAccountsRequest,
+        query: api.GetAccountsRequest,
         responses: list[account_pb2.AccountAnswer],
         items: Sequence[int],
-        context: ServerContext,
+        caller: CallerContext,
         wait_policy: WaitPolicy = WAIT_UNTIL_DEADLINE,
         *,
         early_read: Awaitable[BucketReading] | None = None,
@@ -205,10 +191,10 @@ class ReadHandlers:
         """
         if not items:
             return None
-        snapshot_request = posting_service_pb2.GetAccountsRequest(
+        snapshot_request = api.GetAccountsRequest(
             ids=[query.ids[item] for item in items], consistency=query.consistency, with_buckets=query.with_buckets
         )
-        call_group, deadline_s = self.bind_caller(context, wait_policy), self._caller(context).deadline_s
+        call_group, deadline_s = self.bind_caller(caller, wait_policy), caller.deadline_s
         try:
             combined_responses = await self.split_reader.read_accounts(
                 snapshot_request, [responses[item] for item in items], call_group, deadline_s, early_read
@@ -217,76 +203,68 @@ class ReadHandlers:
             if error.fault.reason in MOVED_REASONS:
                 raise
             for item in (item for item in items if is_bucket(responses[item])):
-                responses[item] = account_pb2.AccountAnswer(fault=_item_status(error.fault, item))
+                responses[item] = _failed_account(error.fault, item)
             return error.fault
         for item, response in zip(items, combined_responses, strict=True):
             responses[item] = _raise_if_moved(response)
         return None
 
-    async def get_transfers(self, request: bytes, context: ServerContext) -> bytes:
+    async def get_transfers(self, query: api.GetTransfersRequest, caller: CallerContext) -> api.GetTransfersResponse:
         """Serve GetTransfers by querying every group, because a transfer's id does not identify its group.
 
         An undecided transfer is polled for up to `UNDECIDED_S_MAX`, because decisions normally take milliseconds.
         """
-        query, call_group = parse_request(posting_service_pb2.GetTransfersRequest, request), self.bind_caller(context)
+        call_group = self.bind_caller(caller)
         _check_item_count(query.ids)
-        deadline_s = request_deadline_s(context, self._limits.read_deadline_ms_default)
         loop, pause_s = asyncio.get_running_loop(), UNDECIDED_PAUSE_S
-        until_s = min(deadline_s, loop.time() + UNDECIDED_S_MAX)
+        until_s = min(caller.deadline_s, loop.time() + UNDECIDED_S_MAX)
         if query.consistency.WhichOneof("level") == "stale":
             until_s = 0.0
         while True:
             response = await self.read_transfers(query, call_group)
             is_open = any(item.HasField("stored") and not item.stored.outcome for item in response.transfers)
             if not is_open or loop.time() + pause_s >= until_s:
-                return response.SerializeToString()
+                return response
             await asyncio.sleep(pause_s)
             pause_s *= 2
 
     async def read_transfers(
-        self, query: posting_service_pb2.GetTransfersRequest, call_group: CallGroup, *, partial: bool = False
-    ) -> posting_service_pb2.GetTransfersResponse:
+        self, query: api.GetTransfersRequest, call_group: CallGroup, *, is_partial: bool = False
+    ) -> api.GetTransfersResponse:
         """Query all groups for transfers once, and merge their records.
 
         A stored record takes precedence over "not found". An unresponsive group is not awaited if the coordinators have
-        reported every outcome. In a stale read, an outcome from any group is enough. If `partial` is true or the read
-        is stale, a transfer is returned even if an unresponsive group may know more.
+        reported every outcome. In a stale read, an outcome from any group is enough. If `is_partial` is true or the
+        read is stale, a transfer is returned even if an unresponsive group may know more.
         """
         is_stale = query.consistency.WhichOneof("level") == "stale"
-        partial = partial or is_stale
-        response_type, placement = posting_service_pb2.GetTransfersResponse, self._directory.placement
-        results = await gather_responses(
-            {group: call_group("GetTransfers", group, query, response_type) for group in placement.groups},
-            lambda results: (
-                _merge_transfer_responses(results, placement, partial=partial, is_stale=is_stale) is not None
-            ),
-        )
-        if not partial:
+        is_partial = is_partial or is_stale
+        response_type, placement = api.GetTransfersResponse, self._directory.placement
+        merge = partial(_merge_transfer_responses, placement=placement, is_partial=is_partial, is_stale=is_stale)
+        requests = {group: call_group("GetTransfers", group, query, response_type) for group in placement.groups}
+        results = await gather_responses(requests, lambda results: merge(results) is not None)
+        if not is_partial:
             results |= await call_groups(
                 call_group, "GetTransfers", outdated_coordinators(results), query, response_type
             )
-        merged_response = _merge_transfer_responses(results, placement, partial=partial, is_final=True)
+        merged_response = merge(results, is_final=True)
         if merged_response is None:
             raise CallFailed(next(result for result in results.values() if isinstance(result, Fault)))
         return merged_response
 
     async def _read_account(
-        self,
-        rpc: str,
-        request_type: type[Q],
-        read_split: Callable[[Q, CallGroup], Awaitable[Message]],
-        request: bytes,
-        context: ServerContext,
-    ) -> bytes:
+        self, rpc: str, read_split: Callable[[Q, CallGroup], Awaitable[Message]], query: Q, caller: CallerContext
+    ) -> Message | bytes:
         """Serve a read of one account from its home group, or with `read_split` from all buckets if it is split.
 
         The split is checked after the read, because the account may be split during the read.
         """
-        query, call_group = parse_request(request_type, request), self.bind_caller(context)
+        call_group = self.bind_caller(caller)
         if not self.is_in_split_map(query.account):
-            group, caller = self._directory.placement.home_group(query.account), self._caller_with_epoch(context)
+            placement, request = self._directory.placement, query.SerializeToString()
+            group, routed = placement.home_group(query.account), caller.with_placement_epoch(placement.epoch)
             try:
-                response = await self.fan_out.call_leader(group, POSTING_METHOD_PREFIX + rpc, request, caller)
+                response = await self.fan_out.call_leader(group, POSTING_METHOD_PREFIX + rpc, request, routed)
             except CallFailed as error:  # The page token may be one for a split account.
                 if error.fault.reason != Reason.PAGE_TOKEN_INVALID or not await self.is_split(
                     query.account, call_group
@@ -295,12 +273,12 @@ class ReadHandlers:
             else:
                 if not await self.is_split(query.account, call_group):
                     return response
-        return (await read_split(query, self.bind_caller(context))).SerializeToString()
+        return await read_split(query, self.bind_caller(caller))
 
-    async def _forward_to_any_group(self, rpc: str, request: bytes, context: ServerContext) -> bytes:
+    async def _forward_to_any_group(self, rpc: str, query: Message, caller: CallerContext) -> bytes:
         """Forward a request to any group, because all groups log the same settings."""
-        groups = self._directory.placement.groups
-        return await self.fan_out.call_any_group(groups, POSTING_METHOD_PREFIX + rpc, request, self._caller(context))
+        groups, request = self._directory.placement.groups, query.SerializeToString()
+        return await self.fan_out.call_any_group(groups, POSTING_METHOD_PREFIX + rpc, request, caller)
 
     def is_in_split_map(self, account: bytes) -> bool:
         """Return whether this router's cached map of split accounts lists the account."""
@@ -314,34 +292,23 @@ class ReadHandlers:
         if self._directory.placement.single_group is not None or self.is_in_split_map(account):
             return self.is_in_split_map(account)
         stale_consistency = Consistency(stale=Consistency.Stale())
-        request = posting_service_pb2.GetAccountsRequest(ids=[account], consistency=stale_consistency)
+        request = api.GetAccountsRequest(ids=[account], consistency=stale_consistency)
         group = self._directory.placement.home_group(account)
         try:
-            response = await call_group("GetAccounts", group, request, posting_service_pb2.GetAccountsResponse)
+            response = await call_group("GetAccounts", group, request, api.GetAccountsResponse)
         except CallFailed as error:
             if error.fault.code == faults.INVALID_ARGUMENT:
                 return False
             raise
         return is_bucket(response.accounts[0])
 
-    def bind_caller(self, context: ServerContext, wait_policy: WaitPolicy = WAIT_UNTIL_DEADLINE) -> CallGroup:
+    def bind_caller(self, caller: CallerContext, wait_policy: WaitPolicy = WAIT_UNTIL_DEADLINE) -> CallGroup:
         """Return a function that calls groups on behalf of this request.
 
         A group rejects such a call if accounts have moved since the request was routed, so that the results are
         consistent.
         """
-        return self.fan_out.bind_caller(self._caller_with_epoch(context), wait_policy)
-
-    def _caller_with_epoch(self, context: ServerContext) -> CallerContext:
-        """Return the caller's deadline and metadata, including the version of the placement that routes its
-        accounts.
-        """
-        return self._caller(context).with_placement_epoch(self._directory.placement.epoch)
-
-    def _caller(self, context: ServerContext) -> CallerContext:
-        return CallerContext(
-            request_deadline_s(context, self._limits.read_deadline_ms_default), caller_metadata(context)
-        )
+        return self.fan_out.bind_caller(caller.with_placement_epoch(self._directory.placement.epoch), wait_policy)
 
     def _items_by_group(self, ids: Sequence[bytes]) -> dict[int, list[int]]:
         """Map each home group to the indexes of its account ids. Raises `CallFailed` if there are too many ids.
@@ -399,6 +366,10 @@ def _item_status(fault: Fault, item: int) -> Status:
     return faults.fault_to_status(faults.with_item_index(fault, item))
 
 
+def _failed_account(fault: Fault, item: int) -> account_pb2.AccountAnswer:
+    return account_pb2.AccountAnswer(fault=_item_status(fault, item))
+
+
 def _raise_if_moved(response: account_pb2.AccountAnswer) -> account_pb2.AccountAnswer:
     """Return `response`, or raise `CallFailed` if it says that the account has moved to another group."""
     fault = faults.fault_from_status(response.fault) if response.WhichOneof("answer") == "fault" else None
@@ -417,25 +388,22 @@ def _result_for_item(result: account_pb2.AccountResult | Fault, item: int) -> ac
 
 
 def _merge_transfer_responses(
-    results: Mapping[int, posting_service_pb2.GetTransfersResponse | Fault],
+    results: Mapping[int, api.GetTransfersResponse | Fault],
     placement: Placement,
     *,
-    partial: bool,
+    is_partial: bool,
     is_stale: bool = False,
     is_final: bool = False,
-) -> posting_service_pb2.GetTransfersResponse | None:
+) -> api.GetTransfersResponse | None:
     """Merge the groups' GetTransfers responses.
 
     Returns None if no group responded. Unless `is_final` is set, it also returns None while a pending group could
     change the result.
     """
-    fault_by_group = {group: result for group, result in results.items() if isinstance(result, Fault)}
-    responses = [result for result in results.values() if not isinstance(result, Fault)]
+    responses, fault_by_group = separate_faults(results)
     if not responses:
         return None
-    merged_response = posting_service_pb2.GetTransfersResponse(
-        read_at=[point for result in responses for point in result.read_at]
-    )
+    merged_response = api.GetTransfersResponse(read_at=[point for result in responses for point in result.read_at])
     for item, item_responses in enumerate(zip(*(result.transfers for result in responses), strict=True)):
         stored_transfers = [result.stored for result in item_responses if result.HasField("stored")]
         if not is_final and not any(is_stale or to_group_record(result).is_final for result in stored_transfers):
@@ -446,16 +414,13 @@ def _merge_transfer_responses(
             best_response, waits_for = item_responses[0], None
             if fault_by_group:
                 first_fault = next(iter(fault_by_group.values()))
-                best_response = posting_service_pb2.TransferAnswer(fault=_item_status(first_fault, item))
-        if waits_for is not None and not partial:
+                best_response = api.TransferAnswer(fault=_item_status(first_fault, item))
+        if waits_for is not None and not is_partial:
             if not is_final:
                 return None
-            explanation = (
-                "which knows the transfer's outcome, does not answer; retry when it is back, or use a stale read"
-            )
-            unavailable_fault = faults.unavailable(Reason.GROUP_UNREACHABLE, f"group {waits_for}, {explanation}")
-            status = _item_status(unavailable_fault._replace(group=waits_for), item)
-            best_response = posting_service_pb2.TransferAnswer(fault=status)
+            message = f"group {waits_for}, which knows the transfer's outcome, does not answer"
+            fault = unreachable_fault(waits_for, f"{message}; retry when it is back, or use a stale read")
+            best_response = api.TransferAnswer(fault=_item_status(fault, item))
         merged_response.transfers.append(best_response)
     return merged_response
 

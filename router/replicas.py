@@ -123,15 +123,10 @@ class ReplicaStatusCache:
     @property
     def newest_placement(self) -> PlacementSummary:
         """The newest assignment of accounts to groups that any replica has reported, as its version and its groups."""
-        description = max(
-            (report.description for report in self._reports.values()),
-            key=lambda report: report.placement_epoch,
-            default=None,
-        )
-        if description is None:
-            return PlacementSummary(0, frozenset())
+        descriptions = (report.description for report in self._reports.values())
+        newest = max(descriptions, key=lambda report: report.placement_epoch, default=DescribeClusterResponse())
         return PlacementSummary(
-            description.placement_epoch, frozenset(group.group for group in description.groups if group.slots)
+            newest.placement_epoch, frozenset(group.group for group in newest.groups if group.slots)
         )
 
 
@@ -143,12 +138,12 @@ def read_roles(description: DescribeClusterResponse) -> Roles | None:
         return None
 
 
-def find_group(description: DescribeClusterResponse, group: int) -> GroupDescription | None:
+def find_group(description: DescribeClusterResponse | None, group: int) -> GroupDescription | None:
     """Return a group's entry in a cluster description, or None."""
-    return next((entry for entry in description.groups if entry.group == group), None)
+    return next((entry for entry in description.groups if entry.group == group), None) if description else None
 
 
-def find_replica(description: DescribeClusterResponse, group: int, address: str) -> ReplicaDescription | None:
+def find_replica(description: DescribeClusterResponse | None, group: int, address: str) -> ReplicaDescription | None:
     """Return the entry of the replica at `address` in a cluster description, or None."""
     group_entry = find_group(description, group) or GroupDescription()
     return next((replica for replica in group_entry.replicas if replica.address == address), None)
@@ -156,7 +151,7 @@ def find_replica(description: DescribeClusterResponse, group: int, address: str)
 
 def is_leader(description: DescribeClusterResponse | None, group: int, address: str) -> bool:
     """Return whether the replica at `address` reports itself as the leader of `group`."""
-    replica = None if description is None else find_replica(description, group, address)
+    replica = find_replica(description, group, address)
     return replica is not None and replica.role == ReplicaRole.REPLICA_ROLE_LEADER
 
 
@@ -169,11 +164,7 @@ def collect_self_reports(
     group: int, descriptions: Mapping[str, DescribeClusterResponse | None]
 ) -> list[ReplicaDescription]:
     """Return each responding replica's entry for itself. `descriptions` is keyed by address."""
-    replicas = (
-        find_replica(description, group, address)
-        for address, description in descriptions.items()
-        if description is not None
-    )
+    replicas = (find_replica(description, group, address) for address, description in descriptions.items())
     return [replica for replica in replicas if replica is not None]
 
 
@@ -202,26 +193,18 @@ def assess_voters(self_reports: Sequence[ReplicaDescription]) -> VoterStatus:
 
 
 def diagnose_no_leader(group: int, descriptions: Mapping[str, DescribeClusterResponse | None]) -> Fault:
-    """Return `no_leader_fault` for a group whose replicas gave these descriptions, by address."""
-    responded_by_address = {address: description is not None for address, description in descriptions.items()}
-    return no_leader_fault(group, responded_by_address, collect_self_reports(group, descriptions))
-
-
-def no_leader_fault(
-    group: int, responded_by_address: Mapping[str, bool], self_reports: Sequence[ReplicaDescription] = ()
-) -> Fault:
     """Return a fault that explains why a group has no leader and what the operator should do.
 
-    `responded_by_address` maps each replica's address to whether it responded, and `self_reports` holds those replicas'
-    own entries.
+    `descriptions` is keyed by replica address, with None for a replica that did not respond.
     """
+    self_reports = collect_self_reports(group, descriptions)
     voters, empty_voters = assess_voters(self_reports)
     down_voters = [voter for voter in voters if all(replica.replica != voter for replica in self_reports)]
-    count, responding_count = len(responded_by_address), sum(responded_by_address.values())
-    unresponsive = ", ".join(address for address, has_responded in responded_by_address.items() if not has_responded)
+    down_addresses = [address for address, description in descriptions.items() if description is None]
+    count, responding_count = len(descriptions), len(descriptions) - len(down_addresses)
+    unresponsive = ", ".join(down_addresses)
     if not responding_count:
-        addresses = ", ".join(responded_by_address)
-        subject = f"its replica at {addresses} is" if count == 1 else f"its replicas at {addresses} are"
+        subject = f"its replica at {unresponsive} is" if count == 1 else f"its replicas at {unresponsive} are"
         message = (
             f"group {group} does not answer: {subject} unresponsive; start the replicas that are down, and restart "
             "any that hang"

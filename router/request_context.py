@@ -3,7 +3,7 @@
 import logging
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -12,6 +12,7 @@ from google.protobuf.message import DecodeError, Message
 from google.protobuf.message_factory import GetMessageClass
 from prometheus_client.metrics_core import CounterMetricFamily, Metric
 
+from engine.config import LimitsConfig
 from engine.core.records import Words
 from engine.rpc.batch import read_batch
 from engine.rpc.faults import (
@@ -32,6 +33,8 @@ from engine.rpc.process.tracing import CURRENT_SPAN, TRACEPARENT
 from engine.rpc.server import Context, RequestObserver
 from engine.rpc.tcp_transport.frames import Metadata
 from postingengine.v1 import admin_service_pb2, posting_service_pb2
+from router.directory import ClusterDirectory
+from router.fan_out import CallerContext
 
 CALLER_KEY: Final = "postingengine-caller"
 """The metadata key with which a router identifies its caller to a node. Nodes trust it only from peers."""
@@ -39,6 +42,8 @@ CALLER_KEY: Final = "postingengine-caller"
 M = TypeVar("M", bound=Message)
 ServerContext = grpc.aio.ServicerContext[Any, Any]
 Handler = Callable[[bytes, ServerContext], Awaitable[bytes]]
+MessageHandler = Callable[[Any, CallerContext], Awaitable[Message | bytes]]
+"""A function that serves the parsed request of one RPC. It may return a response that is already serialized."""
 
 
 def request_deadline_s(context: ServerContext, default_ms: int) -> float:
@@ -79,6 +84,23 @@ def parse_request(request_type: type[M], request: bytes) -> M:
         raise CallFailed(unreadable(request_type.DESCRIPTOR.name)) from error
 
 
+def build_handlers(
+    by_name: Mapping[str, MessageHandler], limits: LimitsConfig, directory: ClusterDirectory | None = None
+) -> dict[str, Handler]:
+    """Add parsing, the default deadline of reads and serialization to handlers that are keyed by RPC name.
+
+    With `directory`, a handler waits until the router knows each account's group, and is retried if accounts move.
+    """
+
+    async def serve(rpc: str, request: bytes, context: ServerContext) -> bytes:
+        caller = CallerContext(request_deadline_s(context, limits.read_deadline_ms_default), caller_metadata(context))
+        work = partial(by_name[rpc], parse_request(_REQUEST_TYPES[rpc], request), caller)
+        response = await (work() if directory is None else directory.run_with_placement(work, caller.deadline_s))
+        return response if isinstance(response, bytes) else response.SerializeToString()
+
+    return {rpc: partial(serve, rpc) for rpc in by_name}
+
+
 # Logging of requests that the cluster failed to serve, with the caller, the transfer id and the reason. Invalid
 # requests are reported only to their callers. The log is rate-limited because thousands of requests fail per second in
 # an outage, and each line says how many lines were suppressed.
@@ -90,8 +112,8 @@ CLUSTER_FAULT_CODES: Final = frozenset(
 )
 """The status codes of faults that come from the cluster or from a timeout, as opposed to an invalid request."""
 POST_METHODS: Final = frozenset({"PostTransfers", "StreamTransfers"})
-_METHODS: Final = {
-    method.name: method.input_type
+_REQUEST_TYPES: Final = {
+    method.name: GetMessageClass(method.input_type)
     for file in (admin_service_pb2, posting_service_pb2)
     for service in file.DESCRIPTOR.services_by_name.values()
     for method in service.methods
@@ -142,7 +164,7 @@ def first_id(method: str, request: bytes) -> bytes:
     try:
         if method in POST_METHODS:
             return read_batch(request).words[0, :2].tobytes()
-        message = GetMessageClass(_METHODS[method]).FromString(request)
+        message = _REQUEST_TYPES[method].FromString(request)
     except (CallFailed, DecodeError):
         return b""
     for name in _ID_FIELDS:
@@ -171,7 +193,14 @@ class RequestMetrics:
     def observer_for(self, method: str) -> RequestObserver:
         """Return the callback to invoke when a request of `method` ends."""
         times, success_labels = self._durations.setdefault(method, Histogram()), (method, SUCCESS_LABEL)
-        return partial(self._record_request, times, success_labels)
+
+        def record(started_s: float, fault: Fault | None, request: bytes, context: Context) -> None:
+            times.observe(time.perf_counter() - started_s)
+            self._outcomes[success_labels if fault is None else (method, fault.reason.lower())] += 1
+            if fault is not None:
+                self._failures.log_request(method, fault, request, context)
+
+        return record
 
     def note_trace(self, method: str, seconds: float, trace_id: str) -> None:
         """Attach a trace id to the method's latency histogram as an exemplar."""
@@ -188,20 +217,3 @@ class RequestMetrics:
         called_methods = {method for method, _ in self._outcomes}
         times = {method: histogram for method, histogram in self._durations.items() if method in called_methods}
         yield histogram_metric(PREFIX + "router_request_seconds", "Request duration by method.", times, label="method")
-
-    def _record_request(
-        self,
-        times: Histogram,
-        success_labels: tuple[str, str],
-        started_s: float,
-        fault: Fault | None,
-        request: bytes,
-        context: Context,
-    ) -> None:
-        times.observe(time.perf_counter() - started_s)
-        if fault is None:
-            self._outcomes[success_labels] += 1
-            return
-        method = success_labels[0]
-        self._outcomes[method, fault.reason.lower()] += 1
-        self._failures.log_request(method, fault, request, context)

@@ -6,7 +6,7 @@ outcome.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from copy import deepcopy
 from functools import partial
 from operator import attrgetter
@@ -29,16 +29,20 @@ from postingengine.v1.types_pb2 import Consistency
 from router.chains import get_chain
 from router.directory import ClusterDirectory
 from router.fan_out import (
-    ALLOW_PARTIAL,
     MOVED_REASONS,
     UNAVAILABLE_CODES,
-    WAIT_UNTIL_DEADLINE,
     WAIT_WHILE_LED,
+    CallerContext,
     CallGroup,
+    GroupFanOut,
     call_groups,
+    cancel_on_exit,
+    choose_wait,
+    gather_or_cancel,
     gather_responses,
     has_passed,
     require_all,
+    separate_faults,
 )
 from router.merge_responses import (
     awaited_coordinators,
@@ -56,7 +60,11 @@ from router.paging import (
     split_token_state,
 )
 from router.reads import READ_BARRIER_REQUEST, ReadHandlers
-from router.request_context import Handler, ServerContext, parse_request, request_deadline_s
+from router.request_context import (
+    Handler,
+    MessageHandler,
+    build_handlers,
+)
 from router.split.reads import is_bucket
 
 A = TypeVar("A")
@@ -66,8 +74,6 @@ Q = TypeVar(
 
 _RemainingGroups = Annotated[list[list[tuple[int, str]]], msgspec.Meta(max_length=1)]
 """The part of a ListAccounts page token that lists the remaining groups, each with its own page token."""
-HasLeader = Callable[[int], Awaitable[bool]]
-"""A function that returns whether a group has a leader."""
 
 FRESH_READ_WAIT_S: Final = 1.2
 """How long a request that allows partial results waits for a fresh read before it also tries a stale read.
@@ -132,30 +138,31 @@ class SearchHandlers:
 
     def handlers(self) -> dict[str, Handler]:
         """Return the request handlers by RPC name."""
-        by_name: dict[str, Handler] = {
+        by_name: dict[str, MessageHandler] = {
             "ListTransfers": self.list_transfers,
             "ListAccounts": self.list_accounts,
             "GetTransferHistory": self.get_history,
             "GetChain": partial(get_chain, self._reading),
         }
-        return {name: self._reading.with_placement(handler) for name, handler in by_name.items()}
+        return build_handlers(by_name, self._limits, self._directory)
 
     # ---- Transfers ----
 
-    async def list_transfers(self, request: bytes, context: ServerContext, *, is_split: bool = False) -> bytes:
+    async def list_transfers(
+        self, request: finding_pb2.ListTransfersRequest, caller: CallerContext, *, is_split: bool = False
+    ) -> finding_pb2.ListTransfersResponse:
         """Merge the pages of all relevant groups into one page of transfers.
 
         `is_split` treats the account as split although this router's split map does not list it yet.
         """
-        query = parse_request(finding_pb2.ListTransfersRequest, request)
-        text = query.reference_text
+        query = deepcopy(request)
         resolve_search_reference(query)
         require_search_filter(query)  # The groups cannot check this, because their requests end at the snapshot time.
         parse_metadata_filter(query.metadata)
         del query.in_place_of[:]  # The router sets this field for unavailable groups.
         size, arguments = resolve_page_size(query.page_size), token_arguments(query)
-        query.reference_text = text  # Groups also search for the text's other Unicode forms.
-        call_group, time_range = self._bind_caller(query, context), None
+        query.reference_text = request.reference_text  # Groups also search for the text's other Unicode forms.
+        call_group, time_range = self._reading.bind_caller(caller, choose_wait(query)), None
         # Each group indexes open reservations by the time at which it learned of them, so the router applies the time
         # range.
         if query.open_holds and (query.from_time or query.to_time):
@@ -183,16 +190,19 @@ class SearchHandlers:
             open_cursors = [(group, cursor.ending_at(snapshot_cursor.from_ns, query)) for group, cursor in open_cursors]
         query = limit_to_snapshot(query, snapshot_cursor.from_ns)
         missed_groups = [group for group, cursor in sorted(cursors.items()) if cursor.last_id == _MISSED]
-        fetcher = _PageFetcher(size, call_group, snapshot_cursor.from_ns * is_now, self._reading.fan_out.has_leader)
+        fetcher = _PageFetcher(size, call_group, snapshot_cursor.from_ns * is_now, self._reading.fan_out)
         pages = await fetcher.fetch_all(open_cursors, query, missed_groups)
         if may_grow and is_at_home and len(cursors) == 1 and await self._is_split_by_now(query, call_group):
-            return await self.list_transfers(request, context, is_split=True)
+            return await self.list_transfers(request, caller, is_split=True)
         if (
             len(cursors) == len(open_cursors) == 1
             and time_range is None
             and _can_forward_page(open_cursors[0][1], pages[0])
         ):
-            return _forward_page(pages[0], *open_cursors[0], arguments)
+            ((group, cursor),), (page,) = open_cursors, pages
+            if token := page.next_page_token:
+                page.next_page_token = make_token(arguments, _pack_cursors({group: cursor._replace(token=token)}))
+            return page
         response = finding_pb2.ListTransfersResponse(
             read_at=[point for page in pages for point in page.read_at],
             missing=[*missed_groups, *(group for page in pages for group in page.missing)],
@@ -212,7 +222,7 @@ class SearchHandlers:
                 }.values()
             )
         snapshot_ns = max((point.as_of for point in response.read_at), default=0) * (is_now and _is_exact(query))
-        resolved_transfers, unresponsive = await self._apply_coordinator_records(transfers, query, context, snapshot_ns)
+        resolved_transfers, unresponsive = await self._apply_coordinator_records(transfers, query, caller, snapshot_ns)
         response.transfers.extend(
             transfer for transfer in resolved_transfers if time_range is None or transfer.timestamp in time_range
         )
@@ -222,32 +232,17 @@ class SearchHandlers:
             group: pending_transfers.cursor() for group, pending_transfers in pending_by_group.items()
         }
         if not all(cursor.is_at_end for cursor in next_cursors.values()):
-            for group in (
-                group for group in response.missing if group in pending_by_group and next_cursors[group].is_at_end
-            ):
-                next_cursors[group] = _END_CURSOR._replace(
-                    from_ns=pending_by_group[group].resume_cursor.from_ns, last_id=_MISSED
-                )
-            if not query.newest_first:  # A group at its end may have more transfers by the next page.
-                next_cursors |= {
-                    group: pending_transfers.resume_cursor
-                    for group, pending_transfers in pending_by_group.items()
-                    if group not in response.missing
-                }
+            for group, pending in pending_by_group.items():
+                if group in response.missing and next_cursors[group].is_at_end:
+                    next_cursors[group] = _END_CURSOR._replace(from_ns=pending.resume_cursor.from_ns, last_id=_MISSED)
+                elif not query.newest_first:  # A group at its end may have more transfers by the next page.
+                    next_cursors[group] = pending.resume_cursor
             # Keep the snapshot time, because the groups' page tokens are valid only for the list that ends at that
             # time.
             if query.newest_first or any(cursor.token for cursor in next_cursors.values()):
                 next_cursors[SNAPSHOT_KEY] = snapshot_cursor
             response.next_page_token = make_token(arguments, _pack_cursors(next_cursors))
-        return response.SerializeToString()
-
-    def _bind_caller(
-        self, query: finding_pb2.ListTransfersRequest | finding_pb2.ListAccountsRequest, context: ServerContext
-    ) -> CallGroup:
-        """Return the function that calls groups for this request, with a short wait if partial results are allowed."""
-        return self._reading.bind_caller(
-            context, ALLOW_PARTIAL if query.return_partial_success else WAIT_UNTIL_DEADLINE
-        )
+        return response
 
     async def _is_split_by_now(self, query: finding_pb2.ListTransfersRequest, call_group: CallGroup) -> bool:
         """Return whether the account has been split, so that its home group's page may be missing other groups'
@@ -260,7 +255,7 @@ class SearchHandlers:
         self,
         transfers: list[transfer_pb2.StoredTransfer],
         query: finding_pb2.ListTransfersRequest,
-        context: ServerContext,
+        caller: CallerContext,
         snapshot_ns: int,
     ) -> tuple[list[transfer_pb2.StoredTransfer], set[int]]:
         """Replace each transfer with its coordinator's record, and also return the coordinators that could not be read.
@@ -279,8 +274,8 @@ class SearchHandlers:
         request = posting_service_pb2.GetTransfersRequest(
             ids=ids, consistency=READ_WITHOUT_WAITING if partial and not is_stale else query.consistency
         )
-        call_group, retry_refusals = self._bind_caller(query, context), set[int]()
-        coordinator_response = await self._reading.read_transfers(request, call_group, partial=partial)
+        call_group, retry_refusals = self._reading.bind_caller(caller, choose_wait(query)), set[int]()
+        coordinator_response = await self._reading.read_transfers(request, call_group, is_partial=partial)
         if snapshot_ns:
             listed = [transfers[index] for index in remote_indexes]
             await _rewind_to_snapshot(listed, coordinator_response, query, snapshot_ns, call_group)
@@ -305,14 +300,21 @@ class SearchHandlers:
             transfers = [transfer for transfer in transfers if transfer.reservation_state == _OPEN]
         return transfers, unresponsive
 
-    async def get_history(self, request: bytes, context: ServerContext) -> bytes:
+    async def get_history(
+        self, query: history_pb2.GetTransferHistoryRequest, caller: CallerContext
+    ) -> history_pb2.GetTransferHistoryResponse:
         """Merge every group's events for one transfer into a history in time order."""
-        query = parse_request(history_pb2.GetTransferHistoryRequest, request)
-        call_group = self._reading.bind_caller(context, WAIT_WHILE_LED)
+        call_group = self._reading.bind_caller(caller, WAIT_WHILE_LED)
         rpc, response_type = "GetTransferHistory", history_pb2.GetTransferHistoryResponse
         results = await call_groups(call_group, rpc, self._directory.groups, query, response_type)
         results |= await call_groups(call_group, rpc, outdated_coordinators(results), query, response_type)
-        histories, missing_groups = _collect_histories(results)
+        histories, fault_by_group = separate_faults(results)
+        missing_groups = [group for group, fault in fault_by_group.items() if fault.reason != Reason.TRANSFER_NOT_FOUND]
+        for fault in fault_by_group.values():
+            if fault.code == faults.INVALID_ARGUMENT or fault.reason in MOVED_REASONS:
+                raise CallFailed(fault)
+        if not histories:  # The transfer may be in a group that did not respond.
+            raise CallFailed(fault_by_group[min(missing_groups or fault_by_group)])
         events: list[history_pb2.TransferEvent] = [event for history in histories for event in history.events]
         events.sort(key=lambda event: (event.timestamp, event.group, event.position))
         merged_record, _ = merge_transfer_records(
@@ -324,29 +326,30 @@ class SearchHandlers:
             waits_for=awaited_coordinators(histories),
             read_at=[point for history in histories for point in history.read_at],
             missing=missing_groups,
-        ).SerializeToString()
+        )
 
     # ---- Accounts ----
 
-    async def list_accounts(self, request: bytes, context: ServerContext) -> bytes:
+    async def list_accounts(
+        self, query: finding_pb2.ListAccountsRequest, caller: CallerContext
+    ) -> finding_pb2.ListAccountsResponse:
         """List accounts group by group.
 
         A page that spans groups or has split accounts is read again as one snapshot.
         """
-        query = parse_request(finding_pb2.ListAccountsRequest, request)
         size, arguments = resolve_page_size(query.page_size), token_arguments(query)
-        call_group, queried_groups = self._bind_caller(query, context), set[int]()
-        has_leader = self._reading.fan_out.has_leader
+        call_group, queried_groups = self._reading.bind_caller(caller, choose_wait(query)), set[int]()
 
         async def list_page(snapshot_ns: int) -> finding_pb2.ListAccountsResponse:
             remaining_groups = self._remaining_groups(query.page_token, arguments)
+            fetcher = _PageFetcher(size, call_group, snapshot_ns, self._reading.fan_out)
             response = finding_pb2.ListAccountsResponse()
             while remaining_groups and len(response.accounts) < size:
                 queried_groups.add(group := min(remaining_groups))
                 group_request = deepcopy(query)
                 group_request.page_token = remaining_groups.pop(group)
                 group_request.page_size = size - len(response.accounts)
-                page = await _fetch_account_page(group, group_request, call_group, snapshot_ns, has_leader)
+                page = await fetcher.fetch_accounts(group, group_request)
                 response.missing.extend(page.missing)
                 # A group of an earlier release ignores the metadata filter.
                 response.accounts.extend(select_accounts_with_pairs(page.accounts, query.metadata))
@@ -361,50 +364,41 @@ class SearchHandlers:
             return response
 
         response = await list_page(0)
-        split_indexes = [item for item, account in enumerate(response.accounts) if is_bucket(account)]
-        if _is_exact(query) and response.accounts and (split_indexes or len(queried_groups) > 1):
-            deadline_s = request_deadline_s(context, self._limits.read_deadline_ms_default)
+        has_split = any(map(is_bucket, response.accounts))
+        if _is_exact(query) and response.accounts and (has_split or len(queried_groups) > 1):
             try:
-                return (
-                    await self._reading.split_reader.list_accounts(response, list_page, call_group, deadline_s)
-                ).SerializeToString()
+                return await self._reading.split_reader.list_accounts(
+                    response, list_page, call_group, caller.deadline_s
+                )
             except CallFailed as error:
                 if error.fault.reason != Reason.BUCKETS_CONTENDED:  # Older groups cannot read snapshots.
                     raise
-        if split_indexes:
-            combined_accounts = await self._combine_split_accounts(
-                list(response.accounts), split_indexes, query, context
-            )
-            for item in split_indexes:
-                response.accounts[item].CopyFrom(combined_accounts[item])
-        return response.SerializeToString()
+        if has_split:
+            await self._combine_split_accounts(response.accounts, query, caller)
+        return response
 
     async def _combine_split_accounts(
-        self,
-        accounts: list[AccountAnswer],
-        split: list[int],
-        query: finding_pb2.ListAccountsRequest,
-        context: ServerContext,
-    ) -> list[AccountAnswer]:
-        """Combine the buckets of a page's split accounts, without requiring one snapshot for the page.
+        self, accounts: Sequence[AccountAnswer], query: finding_pb2.ListAccountsRequest, caller: CallerContext
+    ) -> None:
+        """Combine the buckets of a page's split accounts in place, without requiring one snapshot for the page.
 
         An account whose buckets cannot be read gets a fault.
         """
         request = posting_service_pb2.GetAccountsRequest(
             ids=[account.state.account.id for account in accounts], consistency=query.consistency
         )
-        if not query.return_partial_success:
-            await self._reading.combine_into_snapshot(request, accounts, split, context)
-            return accounts
+        split = [item for item, account in enumerate(accounts) if is_bucket(account)]
 
         async def combine(request: posting_service_pb2.GetAccountsRequest) -> list[AccountAnswer] | None:
             attempt = [*accounts]
-            fault = await self._reading.combine_into_snapshot(request, attempt, split, context, ALLOW_PARTIAL)
+            fault = await self._reading.combine_into_snapshot(request, attempt, split, caller, choose_wait(query))
             latest_responses[:] = attempt
             return attempt if fault is None else None
 
-        latest_responses = [*accounts]
-        return (await _read_with_stale_fallback(request, combine))[0] or latest_responses
+        latest_responses, is_partial = [*accounts], query.return_partial_success
+        combined = (await _read_with_stale_fallback(request, combine))[0] if is_partial else await combine(request)
+        for item in split:
+            accounts[item].CopyFrom((combined or latest_responses)[item])
 
     def _remaining_groups(self, token: str, arguments: tuple[object, ...]) -> dict[int, str]:
         """Return the groups whose accounts remain to be listed, each with its page token."""
@@ -433,47 +427,6 @@ def _is_exact(query: finding_pb2.ListTransfersRequest | finding_pb2.ListAccounts
     return not query.return_partial_success and query.consistency.WhichOneof("level") != "stale"
 
 
-async def _fetch_account_page(
-    group: int, query: finding_pb2.ListAccountsRequest, call_group: CallGroup, snapshot_ns: int, has_leader: HasLeader
-) -> finding_pb2.ListAccountsResponse:
-    """Return one group's page of accounts.
-
-    If partial results are allowed and the group is unavailable, the page is stale or empty and lists the group as
-    missing.
-    """
-
-    async def fetch_page(request: finding_pb2.ListAccountsRequest) -> finding_pb2.ListAccountsResponse:
-        return await call_group("ListAccounts", group, request, finding_pb2.ListAccountsResponse, snapshot_ns)
-
-    if not query.return_partial_success:
-        return await fetch_page(query)
-    page, is_stale = await _read_with_stale_fallback(query, fetch_page)
-    page = page or finding_pb2.ListAccountsResponse(missing=[group])
-    if is_stale and not page.missing and not await has_leader(group):
-        page.missing.append(group)
-    return page
-
-
-def _collect_histories(
-    results: Mapping[int, history_pb2.GetTransferHistoryResponse | Fault],
-) -> tuple[list[history_pb2.GetTransferHistoryResponse], list[int]]:
-    """Return the groups' histories of a transfer, and the groups that did not respond.
-
-    Raises `CallFailed` if no group has a history.
-    """
-    histories = [result for result in results.values() if not isinstance(result, Fault)]
-    fault_by_group = {group: result for group, result in results.items() if isinstance(result, Fault)}
-    unresponsive_faults = {
-        group: result for group, result in fault_by_group.items() if result.reason != Reason.TRANSFER_NOT_FOUND
-    }
-    for result in unresponsive_faults.values():
-        if result.code == faults.INVALID_ARGUMENT or result.reason in MOVED_REASONS:
-            raise CallFailed(result)
-    if not histories:  # The transfer may be in a group that did not respond.
-        raise CallFailed(next(iter((unresponsive_faults or fault_by_group).values())))
-    return histories, list(unresponsive_faults)
-
-
 async def _choose_snapshot_time(
     groups: Iterable[int], query: finding_pb2.ListTransfersRequest, call_group: CallGroup
 ) -> int:
@@ -495,12 +448,28 @@ async def _choose_snapshot_time(
 
 
 class _PageFetcher(NamedTuple):
-    """Fetches the groups' pages of `size` transfers as of `snapshot_ns`, or without a snapshot if that is 0."""
+    """Fetches the groups' pages of `size` items as of `snapshot_ns`, or without a snapshot if that is 0."""
 
     size: int
     call_group: CallGroup
     snapshot_ns: int
-    has_leader: HasLeader
+    fan_out: GroupFanOut
+
+    async def fetch_accounts(
+        self, group: int, query: finding_pb2.ListAccountsRequest
+    ) -> finding_pb2.ListAccountsResponse:
+        """Fetch one group's page of accounts. In a partial result, an unavailable group's page is stale or empty."""
+
+        def fetch(request: finding_pb2.ListAccountsRequest) -> Awaitable[finding_pb2.ListAccountsResponse]:
+            return self.call_group("ListAccounts", group, request, finding_pb2.ListAccountsResponse, self.snapshot_ns)
+
+        if not query.return_partial_success:
+            return await fetch(query)
+        page, is_stale = await _read_with_stale_fallback(query, fetch)
+        page = page or finding_pb2.ListAccountsResponse(missing=[group])
+        if is_stale and not page.missing and not await self.fan_out.has_leader(group):
+            page.missing.append(group)
+        return page
 
     async def fetch_all(
         self, cursors: list[tuple[int, _TransferCursor]], query: finding_pb2.ListTransfersRequest, missed: Iterable[int]
@@ -557,7 +526,7 @@ class _PageFetcher(NamedTuple):
         if page is None:
             return finding_pb2.ListTransfersResponse(missing=[group])
         if is_stale:
-            (page.undecided if await self.has_leader(group) else page.missing).append(group)
+            (page.undecided if await self.fan_out.has_leader(group) else page.missing).append(group)
         return page
 
 
@@ -571,8 +540,7 @@ async def _read_with_stale_fallback(request: Q, read: Callable[[Q], Awaitable[A]
     stale_request = deepcopy(request)
     stale_request.consistency.CopyFrom(Consistency(stale=Consistency.Stale()))
     fresh_read = asyncio.ensure_future(_none_if_unavailable(read(request)))
-    tasks = [fresh_read]
-    try:
+    with cancel_on_exit(tasks := [fresh_read]):
         await asyncio.wait(tasks, timeout=FRESH_READ_WAIT_S)
         if not fresh_read.done() or fresh_read.result() is None:
             tasks.append(asyncio.ensure_future(_none_if_unavailable(read(stale_request))))
@@ -580,9 +548,6 @@ async def _read_with_stale_fallback(request: Q, read: Callable[[Q], Awaitable[A]
             if (response := await task) is not None:
                 return response, not (fresh_read.done() and fresh_read.result() is response)
         return None, True
-    finally:
-        for task in tasks:
-            task.cancel()
 
 
 async def _none_if_unavailable(response: Awaitable[A]) -> A | None:
@@ -610,9 +575,8 @@ async def _rewind_to_snapshot(
     read_ns = {point.group: point.as_of for point in coordinator_response.read_at}
     reversed_by_id = dict[bytes, transfer_pb2.StoredTransfer]()
     sides = set[tuple[int, bytes]]()
-    for listed_transfer, current_record in zip(
-        listed, (response.stored for response in coordinator_response.transfers), strict=True
-    ):
+    for listed_transfer, response in zip(listed, coordinator_response.transfers, strict=True):
+        current_record = response.stored
         if unsigned(current_record.reversed):
             reversed_by_id[current_record.transfer.id] = current_record
             sides.add((listed_transfer.group, _listing_account(listed_transfer, query)))
@@ -625,26 +589,21 @@ async def _rewind_to_snapshot(
             current_record.committed.CopyFrom(listed_transfer.committed)
             current_record.ClearField("given_back")
     kinds, response_type = [transfer_pb2.TRANSFER_KIND_REVERSE], finding_pb2.ListTransfersResponse
-    build_reversals_request = partial(finding_pb2.ListTransfersRequest, kinds=kinds, from_time=snapshot_ns + 1)
-    for account in {account for _, account in sides}:
-        tokens = {group: "" for group, side_account in sides if side_account == account}
-        while tokens:
-            requests = {
-                group: call_group(
-                    "ListTransfers", group, build_reversals_request(account=account, page_token=token), response_type
-                )
-                for group, token in tokens.items()
-            }
-            pages = require_all(await gather_responses(requests))
-            tokens = {group: page.next_page_token for group, page in pages.items() if page.next_page_token}
-            for transfer in (transfer for page in pages.values() for transfer in page.transfers):
+
+    async def undo_reversals(group: int, account: bytes) -> None:
+        request = finding_pb2.ListTransfersRequest(account=account, kinds=kinds, from_time=snapshot_ns + 1)
+        while True:
+            page = await call_group("ListTransfers", group, request, response_type)
+            for transfer in (transfer for transfer in page.transfers if _listing_account(transfer, query) == account):
                 original = reversed_by_id.get(transfer.transfer.followed)
-                if (
-                    original
-                    and _listing_account(transfer, query) == account
-                    and transfer.timestamp <= read_ns.get(original.group, 0)
-                ):
+                if original and transfer.timestamp <= read_ns.get(original.group, 0):
                     original.reversed.CopyFrom(uint128(max(0, unsigned(original.reversed) - unsigned(transfer.moved))))
+            if not page.next_page_token:
+                return
+            request.page_token = page.next_page_token
+
+    for account in {account for _, account in sides}:
+        await gather_or_cancel(*(undo_reversals(*side) for side in sides if side[1] == account))
 
 
 def _listing_account(transfer: transfer_pb2.StoredTransfer, query: finding_pb2.ListTransfersRequest) -> bytes:
@@ -672,17 +631,6 @@ def _can_forward_page(cursor: _TransferCursor, page: finding_pb2.ListTransfersRe
     That requires that the page repeats no transfer of an earlier page, and that the group coordinated all of them.
     """
     return not cursor.last_id and all(transfer.coordinator == transfer.group for transfer in page.transfers)
-
-
-def _forward_page(
-    page: finding_pb2.ListTransfersResponse, group: int, cursor: _TransferCursor, arguments: tuple[object, ...]
-) -> bytes:
-    """Serialize a page of transfers from the only group that a search covers, with the router's own page token."""
-    if page.next_page_token:
-        page.next_page_token = make_token(
-            arguments, _pack_cursors({group: cursor._replace(token=page.next_page_token)})
-        )
-    return page.SerializeToString()
 
 
 class _PendingTransfers(PendingPage[transfer_pb2.StoredTransfer]):

@@ -37,17 +37,18 @@ from router.administration import AdminHandlers
 from router.cross_group.immediate_steps import ImmediateStepSenders
 from router.cross_group.network import BackgroundCommits
 from router.directory import ClusterDirectory
+from router.fan_out import cancel_on_exit
 from router.hot_restart import SHARE_PORTS_SIGNAL, Predecessor, find_listening_sockets, share_ports
 from router.metrics import list_router_metrics
 from router.reads import ReadHandlers
-from router.request_context import FailureLog, Handler, RequestMetrics
+from router.request_context import FailureLog, Handler, RequestMetrics, build_handlers
 from router.results import DerivedReads
 from router.search import SearchHandlers
 from router.single_posts import SinglePostHandlers
 from router.split.buckets import BucketManager
 from router.split.maintenance import SplitMaintenance
 from router.split.splitting import AccountSplitter
-from router.subscriptions import CursorHandler, SubscribeHandler
+from router.subscriptions import SubscribeHandler, keep_place
 from router.workers.identity import ProcessIdentity
 from router.workers.shared_state import SharedCallerLimits, SharedHealth, Worker
 
@@ -190,27 +191,21 @@ class Router:
         background_tasks = [asyncio.create_task(self._buckets.refresh_periodically())]
         if self._worker is None or self._worker.number == 0:  # More workers would only repeat the same reads.
             background_tasks.append(asyncio.create_task(self._maintenance.run()))
-        try:
-            with watch_certificates(self._security):
-                await self._directory.loaded.wait()
-                await self._new_groups.start()
-                await self._health.mark_ready()
-                await refresh_task
-        finally:
-            refresh_task.cancel()
-            for task in background_tasks:
-                task.cancel()
+        with cancel_on_exit([refresh_task, *background_tasks]), watch_certificates(self._security):
+            await self._directory.loaded.wait()
+            await self._new_groups.start()
+            await self._health.mark_ready()
+            await refresh_task
 
     def _services(self) -> dict[str, Handlers]:
         directory, limits = self._directory, self._config.limits
         read_handlers = ReadHandlers(directory, limits, self._buckets)
         search_handlers = SearchHandlers(directory, limits, read_handlers).handlers()
-        split_handlers = {
-            name: read_handlers.with_placement(handler) for name, handler in self._splitting.handlers().items()
-        }
-        admin_handlers = AdminHandlers(directory, limits).handlers() | split_handlers
-        search_handlers["KeepPlace"] = read_handlers.with_placement(CursorHandler(directory, read_handlers).serve)
-        reads = read_handlers.handlers() | search_handlers
+        admin_handlers = AdminHandlers(directory, limits).handlers() | self._splitting.handlers()
+        cursor_handlers = build_handlers(
+            {"KeepPlace": partial(keep_place, directory, read_handlers)}, limits, directory
+        )
+        reads = read_handlers.handlers() | search_handlers | cursor_handlers
         derived_reads = DerivedReads(reads, read_handlers.fan_out, limits)
         self._posting.add_balances = derived_reads.add_balances
         unary_handlers = {"PostTransfers": self._posting.post_transfers, **reads, **derived_reads.handlers()}

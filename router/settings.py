@@ -9,14 +9,13 @@ from google.protobuf.message import Message
 from engine.config import ClusterConfig
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest, ChangeLedgersResponse
 from engine.rpc.faults import CallFailed, Fault, Reason, overloaded
-from engine.rpc.group_client import epoch_metadata
 from engine.rpc.security.callers import CallerIdentity
 from engine.settings.days import DayChanges
 from engine.settings.ledgers import CHANGE_LEDGERS, LedgerChanges, SendSettingsRequest
 from engine.settings.roles import RoleChanges
 from postingengine.v1 import admin_service_pb2 as messages
 from router.cluster_status import ClusterStatusReader
-from router.fan_out import ADMIN_METHOD_PREFIX, ALLOW_PARTIAL, WAIT_WHILE_LED, CallerContext
+from router.fan_out import ADMIN_METHOD_PREFIX, ALLOW_PARTIAL, WAIT_WHILE_LED, CallerContext, result_or_fault
 from router.replicas import PlacementSummary
 
 _GROUP_JUST_ADDED: Final = overloaded("a group has just been added and must also receive this change; retry in 10 s")
@@ -35,7 +34,7 @@ class ClusterSettingsHandlers:
 
         `get_placement` returns the groups known to own accounts, some of which `config` may not list.
         """
-        self._status_reader, self._config, self._placed = status_reader, config, get_placement
+        self._fan_out, self._config, self._placed = status_reader.fan_out, config, get_placement
 
     async def add_ledger(self, request: messages.AddLedgerRequest, caller: CallerContext) -> messages.AddLedgerResponse:
         """Add a ledger in every group."""
@@ -71,10 +70,9 @@ class ClusterSettingsHandlers:
 
     async def read(self, request: messages.ReadSettingsRequest, caller: CallerContext) -> messages.ReadSettingsResponse:
         """Return the settings from the first group that responds, because all groups have the same settings."""
-        call_arguments = ADMIN_METHOD_PREFIX + "ReadSettings", request.SerializeToString(), caller, WAIT_WHILE_LED
-        return messages.ReadSettingsResponse.FromString(
-            await self._status_reader.fan_out.call_any_group(self._groups(), *call_arguments)
-        )
+        method, data = ADMIN_METHOD_PREFIX + "ReadSettings", request.SerializeToString()
+        response = await self._fan_out.call_any_group(self._groups(), method, data, caller, WAIT_WHILE_LED)
+        return messages.ReadSettingsResponse.FromString(response)
 
     async def send_to_one_group(self, rpc: str, response_type: type[M], request: Message, caller: CallerContext) -> M:
         """Send a change to one group at a time until a group responds, so that the change never runs twice
@@ -82,13 +80,11 @@ class ClusterSettingsHandlers:
 
         If every group is unreachable on the first quick pass, a second pass gives each group more time.
         """
-        faults: list[Fault] = []
+        method, data, faults = ADMIN_METHOD_PREFIX + rpc, request.SerializeToString(), list[Fault]()
         for wait_policy, group in product((ALLOW_PARTIAL, WAIT_WHILE_LED), self._groups()):
             if wait_policy is WAIT_WHILE_LED and any(fault.reason != Reason.GROUP_UNREACHABLE for fault in faults):
                 break
-            result = await self._status_reader.call_leader(
-                group, ADMIN_METHOD_PREFIX + rpc, request.SerializeToString(), caller, wait_policy
-            )
+            result = await result_or_fault(self._fan_out.call_leader(group, method, data, caller, wait_policy))
             if isinstance(result, bytes):
                 return response_type.FromString(result)
             faults.append(result)
@@ -101,12 +97,12 @@ class ClusterSettingsHandlers:
         has since handed accounts to a new group therefore rejects the change, because the new group would miss it.
         """
         epoch = self._placed().epoch
-        caller_with_epoch = caller._replace(metadata=(*caller.metadata, *epoch_metadata(epoch))) if epoch else caller
+        caller_with_epoch = caller.with_placement_epoch(epoch) if epoch else caller
 
         async def send(group: int, request: ChangeLedgersRequest) -> ChangeLedgersResponse | Fault:
-            request_caller = caller_with_epoch if request.change else caller
-            result = await self._status_reader.call_leader(
-                group, CHANGE_LEDGERS, request.SerializeToString(), request_caller
+            data, sender = request.SerializeToString(), caller_with_epoch if request.change else caller
+            result = await result_or_fault(
+                self._fan_out.call_leader(group, CHANGE_LEDGERS, data, sender, WAIT_WHILE_LED)
             )
             if isinstance(result, Fault):
                 return _GROUP_JUST_ADDED if result.reason == Reason.PLACEMENT_STALE else result

@@ -30,10 +30,18 @@ from postingengine.v1.event_pb2 import (
     SubscriptionAction,
 )
 from router.directory import ClusterDirectory
-from router.fan_out import POSTING_METHOD_PREFIX, UNAVAILABLE_CODES, gather_or_cancel, gather_responses, require_all
+from router.fan_out import (
+    POSTING_METHOD_PREFIX,
+    UNAVAILABLE_CODES,
+    CallerContext,
+    cancel_on_exit,
+    gather_or_cancel,
+    gather_responses,
+    require_all,
+)
 from router.reads import READ_BARRIER_REQUEST, ReadHandlers
 from router.replicas import find_group, now_s
-from router.request_context import ServerContext, caller_metadata, parse_request, request_deadline_s
+from router.request_context import ServerContext, caller_metadata, request_deadline_s
 
 # KeepPlace. The first group records which consumer owns a subscription, and each group stores its own cursor. An
 # existing subscription can start while other groups are unavailable. For each such group the caller receives a
@@ -48,55 +56,47 @@ The bound is 18 minutes after the start of 1970, when no real event was booked.
 """
 
 
-class CursorHandler:
-    """Serves KeepPlace, which reads, stores or deletes a subscription's cursor in each group."""
+async def keep_place(
+    directory: ClusterDirectory, reading: ReadHandlers, request: KeepPlaceRequest, caller: CallerContext
+) -> KeepPlaceResponse:
+    """Serve KeepPlace, which reads, stores or deletes a subscription's cursor in each group. Raises `CallFailed`."""
+    cursors = {cursor.group: cursor for cursor in request.places}
+    if not cursors.keys() <= set(directory.groups):
+        await directory.refresh()  # A group may have just been added.
+    groups = directory.groups
+    if len(cursors) < len(request.places) or not cursors.keys() <= set(groups):
+        message = (
+            f"places must list each group at most once, and only groups of this cluster: {', '.join(map(str, groups))}"
+        )
+        raise CallFailed(invalid(Reason.GROUP_UNKNOWN, message, field="places"))
+    call_group = reading.bind_caller(caller)
 
-    def __init__(self, directory: ClusterDirectory, read_handlers: ReadHandlers) -> None:
-        self._directory, self._reading = directory, read_handlers
+    async def send_to_group(group: int) -> KeepPlaceResponse:
+        group_request = deepcopy(request)
+        del group_request.places[:]
+        group_request.places.extend([cursors[group]] if group in cursors else [])
+        return await call_group("KeepPlace", group, group_request, KeepPlaceResponse)
 
-    async def serve(self, request: bytes, context: ServerContext) -> bytes:
-        """Apply one KeepPlace request to the groups and return their cursors. Raises `CallFailed`."""
-        parsed_request = parse_request(KeepPlaceRequest, request)
-        cursors = {cursor.group: cursor for cursor in parsed_request.places}
-        if not cursors.keys() <= set(self._directory.groups):
-            await self._directory.refresh()  # A group may have just been added.
-        groups = self._directory.groups
-        if len(cursors) < len(parsed_request.places) or not cursors.keys() <= set(groups):
-            message = (
-                "places must list each group at most once, and only groups of this cluster: "
-                f"{', '.join(map(str, groups))}"
-            )
-            raise CallFailed(invalid(Reason.GROUP_UNKNOWN, message, field="places"))
-        call_group = self._reading.bind_caller(context)
-
-        async def send_to_group(group: int) -> KeepPlaceResponse:
-            group_request = deepcopy(parsed_request)
-            del group_request.places[:]
-            group_request.places.extend([cursors[group]] if group in cursors else [])
-            return await call_group("KeepPlace", group, group_request, KeepPlaceResponse)
-
-        if parsed_request.action == SubscriptionAction.SUBSCRIPTION_ACTION_FORGET:
-            # Delete in the first group last, because a consumer detects the deletion there and stores all cursors
-            # again.
-            require_all(await gather_responses({group: send_to_group(group) for group in groups[1:]}))
-            return (await send_to_group(groups[0])).SerializeToString()
-        first_response = await send_to_group(groups[0])
-        is_take = parsed_request.action == SubscriptionAction.SUBSCRIPTION_ACTION_TAKE
-        other_requests = {group: send_to_group(group) for group in groups[1:] if group in cursors or is_take}
-        is_existing = is_take and bool(first_response.places)
-        stored_cursors: list[GroupPosition] = list(first_response.places)
-        for group, result in (
-            await gather_responses(other_requests, (lambda _: True) if is_existing else None)
-        ).items():
-            if not isinstance(result, Fault):
-                stored_cursors += result.places
-            elif result.code not in UNAVAILABLE_CODES:
-                raise CallFailed(result)
-            elif is_existing:
-                stored_cursors.append(GroupPosition(group=group, time=_placeholder_time(parsed_request.subscription)))
-            elif group in cursors:  # The next request stores this cursor.
-                stored_cursors.append(cursors[group])
-        return KeepPlaceResponse(places=stored_cursors).SerializeToString()
+    if request.action == SubscriptionAction.SUBSCRIPTION_ACTION_FORGET:
+        # Delete in the first group last, because a consumer detects the deletion there and stores all cursors
+        # again.
+        require_all(await gather_responses({group: send_to_group(group) for group in groups[1:]}))
+        return await send_to_group(groups[0])
+    first_response = await send_to_group(groups[0])
+    is_take = request.action == SubscriptionAction.SUBSCRIPTION_ACTION_TAKE
+    other_requests = {group: send_to_group(group) for group in groups[1:] if group in cursors or is_take}
+    is_existing = is_take and bool(first_response.places)
+    stored_cursors: list[GroupPosition] = list(first_response.places)
+    for group, result in (await gather_responses(other_requests, (lambda _: True) if is_existing else None)).items():
+        if not isinstance(result, Fault):
+            stored_cursors += result.places
+        elif result.code not in UNAVAILABLE_CODES:
+            raise CallFailed(result)
+        elif is_existing:
+            stored_cursors.append(GroupPosition(group=group, time=_placeholder_time(request.subscription)))
+        elif group in cursors:  # The next request stores this cursor.
+            stored_cursors.append(cursors[group])
+    return KeepPlaceResponse(places=stored_cursors)
 
 
 def resolve_placeholder(cursor: GroupPosition, description: DescribeClusterResponse) -> GroupPosition:
@@ -216,7 +216,7 @@ class _GroupEventStream:
         self._request = deepcopy(request)
         del self._request.groups[:], self._request.begin[:]
         self._call: grpc.aio.UnaryStreamCall[bytes, bytes] | None = None
-        self._pause_s, self._timeouts = PAUSE_S_MIN, defaultdict[str, AdaptiveTimeout](AdaptiveTimeout)
+        self._timeouts = defaultdict[str, AdaptiveTimeout](AdaptiveTimeout)
         self._fault: Fault | None = None
         needs_leader = self.cursor is None and not request.HasField("from_time")
         self._address = client.leader if needs_leader else client.next_address(client.leader)
@@ -270,13 +270,11 @@ class _GroupEventStream:
 
         Raises `CallFailed` if the request is invalid.
         """
-        while True:
-            response = await self._read()
-            if response is not None:
-                self._pause_s = PAUSE_S_MIN
-                return response
-            await asyncio.sleep(self._pause_s)
-            self._pause_s = min(2 * self._pause_s, PAUSE_S_MAX)
+        pause_s = PAUSE_S_MIN
+        while (response := await self._read()) is None:
+            await asyncio.sleep(pause_s)
+            pause_s = min(2 * pause_s, PAUSE_S_MAX)
+        return response
 
     def close(self) -> None:
         """Cancel the stream from the current replica."""
@@ -347,7 +345,7 @@ async def _start_streams(sources: Sequence[_GroupEventStream], deadline_s: float
     time, or the current time, instead of at a journal position.
     """
     now_ns, tasks = time.time_ns(), [asyncio.ensure_future(source.begin()) for source in sources]
-    try:
+    with cancel_on_exit(tasks):
         remaining_s = max(0.0, deadline_s - now_s())
         finished_tasks, _ = await asyncio.wait(
             tasks, timeout=min(START_WAIT_S_MAX, remaining_s), return_when=asyncio.FIRST_EXCEPTION
@@ -359,9 +357,6 @@ async def _start_streams(sources: Sequence[_GroupEventStream], deadline_s: float
             raise CallFailed(sources[0].start_fault)
         for task in finished_tasks:
             task.result()
-    finally:
-        for task in tasks:
-            task.cancel()
     await asyncio.wait(tasks)
     for source in sources:
         source.begin_at_time(now_ns)

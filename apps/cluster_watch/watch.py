@@ -47,7 +47,7 @@ from postingengine.v1.admin_service_pb2 import (
 )
 from postingengine.v1.types_pb2 import Ledger
 from router.merge_responses import unresponsive_message
-from router.replicas import no_leader_fault
+from router.replicas import diagnose_no_leader
 
 # The last known state of each process, so that an unresponsive process shows its last values rather than zeros.
 
@@ -525,7 +525,7 @@ def _mark_all_unresponsive(description: DescribeClusterResponse) -> DescribeClus
             )
             replica.CopyFrom(identity)
             replica.fault.CopyFrom(Status(code=UNAVAILABLE, message=unresponsive_message(replica.address)))
-        fault = no_leader_fault(group.group, {replica.address: False for replica in group.replicas})
+        fault = diagnose_no_leader(group.group, dict.fromkeys(replica.address for replica in group.replicas))
         result.unreachable.add(group=group.group, fault=fault_to_status(fault))
     return result
 

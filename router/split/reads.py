@@ -26,7 +26,7 @@ from google.protobuf.message import Message
 
 from engine.core.split.buckets import BUCKET_COPIED_FLAGS
 from engine.core.split.pools import AccountCounters
-from engine.rpc.faults import CallFailed, Fault, Reason, stale_placement, unavailable
+from engine.rpc.faults import CallFailed, Reason, stale_placement, unavailable
 from engine.rpc.message_codec import encode_available
 from engine.rpc.page_tokens import make_token, read_token, resolve_page_size
 from postingengine.amounts import int128, signed, uint128, unsigned
@@ -42,7 +42,7 @@ from postingengine.v1.posting_service_pb2 import (
 )
 from postingengine.v1.statement_pb2 import Entry, EntrySide, PostedBalance
 from postingengine.v1.types_pb2 import Basis, ReadPoint
-from router.fan_out import CallGroup, gather_or_cancel, gather_responses, has_passed, require_all
+from router.fan_out import CallGroup, gather_or_cancel, gather_responses, has_passed, require_all, separate_faults
 from router.paging import SNAPSHOT_KEY, PendingPage, limit_to_snapshot, merge_pages, split_token_state
 from router.split.buckets import BucketManager
 
@@ -110,9 +110,8 @@ class SplitAccountReader:
         trip if it covers every split account. Raises `CallFailed`.
         """
         is_stale = request.consistency.WhichOneof("level") == "stale"
-        split_accounts = [
-            account for account, response in zip(request.ids, home_responses, strict=True) if is_bucket(response)
-        ]
+        homes = list(zip(request.ids, home_responses, strict=True))
+        split_accounts = [account for account, response in homes if is_bucket(response)]
         reading = await early_read if early_read is not None and split_accounts else None
         if reading is None or not reading.responses.keys() >= set(split_accounts):
             reading = await self.read_buckets(request, split_accounts, call_group, deadline_s)
@@ -121,14 +120,11 @@ class SplitAccountReader:
             group: [*split_accounts, *(group_ids[group] for group_ids in share_ids.values() if group in group_ids)]
             for group in self._groups()
         }
-        for account, response in zip(request.ids, home_responses, strict=True):
+        responses = {account: reading.responses[account] for account in split_accounts}
+        for account, response in homes:
             if not is_bucket(response):
                 ids_by_group[response.read_at.group].append(account)
-        responses = {
-            account: {response.read_at.group: response}
-            for account, response in zip(request.ids, home_responses, strict=True)
-        }
-        responses |= {account: reading.responses[account] for account in split_accounts}
+                responses[account] = {response.read_at.group: response}
         if not is_stale:
             snapshot_ns = max(_read_times(_flatten(responses).values()))
             read_as_of = partial(_read_from_groups, ids_by_group, request, call_group)
@@ -140,14 +136,11 @@ class SplitAccountReader:
             self._combine_buckets(account, responses, share_ids[account])
             if is_bucket(response)
             else responses[account][response.read_at.group]
-            for account, response in zip(request.ids, home_responses, strict=True)
+            for account, response in homes
         ]
-        is_split_since = sum(map(is_bucket, combined_responses)) > len(split_accounts)
-        return (
-            await self.read_accounts(request, combined_responses, call_group, deadline_s)
-            if is_split_since
-            else combined_responses
-        )
+        if sum(map(is_bucket, combined_responses)) > len(split_accounts):  # An account was split during the read.
+            return await self.read_accounts(request, combined_responses, call_group, deadline_s)
+        return combined_responses
 
     async def list_accounts(
         self,
@@ -221,8 +214,8 @@ class SplitAccountReader:
 
         Moves between buckets are omitted because they cancel out.
         """
-        combined_response, bucket_responses = AccountAnswer(), responses[account]
-        combined_response.CopyFrom(self._home_response(account, bucket_responses))
+        bucket_responses = responses[account]
+        combined_response = deepcopy(self._home_response(account, bucket_responses))
         if combined_response.WhichOneof("answer") == "state":
             combined_response.state.balances.CopyFrom(
                 _sum_balances([response.state.balances for response in bucket_responses.values()])
@@ -230,9 +223,7 @@ class SplitAccountReader:
             combined_response.buckets.extend(
                 _build_bucket_state(bucket_responses[group], responses[share][group]) for group, share in shares.items()
             )
-            _set_staleness_to_oldest(
-                combined_response.read_at, (response.read_at for response in bucket_responses.values())
-            )
+            _set_staleness_to_oldest(combined_response.read_at, bucket_responses.values())
         return combined_response
 
     def _home_response(self, account: bytes, responses: Mapping[int, M]) -> M:
@@ -263,7 +254,7 @@ class SplitAccountReader:
             debits_posted=uint128(debits), credits_posted=uint128(credits), balance=int128(credits - debits)
         )
         read_at = self._home_response(request.account, responses).read_at
-        _set_staleness_to_oldest(read_at, (response.read_at for response in responses.values()))
+        _set_staleness_to_oldest(read_at, responses.values())
         return GetBalanceAtResponse(balance=balance, read_at=read_at)
 
     async def _read_group_balances(
@@ -274,7 +265,7 @@ class SplitAccountReader:
 
         A group that has no bucket yet is left out.
         """
-        group_request, home = deepcopy(request), self._home_group(request)
+        group_request, home = deepcopy(request), self._buckets.home_group(request.account)
 
         async def read(snapshot_ns: int) -> dict[int, GetBalanceAtResponse]:
             requests = {
@@ -288,9 +279,6 @@ class SplitAccountReader:
         elif request.consistency.WhichOneof("level") != "stale":
             return await _read_snapshot(snapshot_ns, None, read, dict)
         return await read(0)
-
-    def _home_group(self, request: ListEntriesRequest | GetBalanceAtRequest) -> int:
-        return self._buckets.home_group(request.account)
 
     # ---- Statements ----
 
@@ -311,7 +299,7 @@ class SplitAccountReader:
         until_ns = cursors.get(SNAPSHOT_KEY, _END_CURSOR).skipped
         if new_groups := [group for group in self._groups() if group not in cursors]:  # A group may have been added.
             cursors |= await self._opening_cursors(new_groups, request, until_ns, call_group)
-        read_at, pending_by_group, home = None, dict[int, _PendingEntries](), self._home_group(request)
+        read_at, pending_by_group, home = None, dict[int, _PendingEntries](), self._buckets.home_group(request.account)
         open_cursors = [(group, cursor) for group, cursor in sorted(cursors.items()) if not cursor.is_at_end]
         bounded_request = _limit_to_snapshot(request, until_ns)
         requests = {
@@ -325,7 +313,7 @@ class SplitAccountReader:
             pending_by_group[group] = _PendingEntries(cursors[group], page, until_ns)
             read_at = page.read_at if read_at is None or group == home else read_at
         if read_at is not None:
-            _set_staleness_to_oldest(read_at, (page.read_at for page in pages.values()))
+            _set_staleness_to_oldest(read_at, pages.values())
         entries = list(_merge_entries(pending_by_group, cursors, request.basis, size))
         for group, _ in open_cursors:
             next_cursor = pending_by_group[group].cursor() if group in pending_by_group else _END_CURSOR
@@ -344,11 +332,12 @@ class SplitAccountReader:
         """
         state = read_token(request.page_token, _group_token_arguments(request))
         group_request = _build_group_request(request, _StatementCursor(request.page_token, 0, 0, False), 1)
-        page = await call_group("ListEntries", self._home_group(request), group_request, ListEntriesResponse)
+        home = self._buckets.home_group(request.account)
+        page = await call_group("ListEntries", home, group_request, ListEntriesResponse)
         balance = sum(signed(entry.running_balance) - _signed_amount(entry) for entry in page.entries)
         token = make_token(_group_token_arguments(_limit_to_snapshot(request, until_ns)), tuple(state))
         other_cursors = dict.fromkeys(self._groups(), _END_CURSOR) if request.basis == Basis.BASIS_VALUE else {}
-        return other_cursors | {self._home_group(request): _StatementCursor(token, 0, balance, False)}
+        return other_cursors | {home: _StatementCursor(token, 0, balance, False)}
 
     async def _choose_snapshot_time(
         self, request: ListEntriesRequest | GetBalanceAtRequest, until_ns: int, call_group: CallGroup
@@ -412,13 +401,10 @@ _NO_BUCKET_REASONS: Final = frozenset({Reason.PLACED_ELSEWHERE, Reason.ACCOUNT_N
 async def _gather_from_buckets(requests: Mapping[int, Awaitable[T]], home: int) -> dict[int, T]:
     """Return the responses of the groups that have a bucket of an account. Raises `CallFailed` for any other fault."""
     responses = await gather_responses(requests)
-    return require_all(
-        {
-            group: response
-            for group, response in responses.items()
-            if group == home or not (isinstance(response, Fault) and response.reason in _NO_BUCKET_REASONS)
-        }
-    )
+    for group, fault in separate_faults(responses)[1].items():
+        if group != home and fault.reason in _NO_BUCKET_REASONS:
+            del responses[group]
+    return require_all(responses)
 
 
 def _limit_to_snapshot(request: ListEntriesRequest, until_ns: int) -> ListEntriesRequest:
@@ -504,16 +490,11 @@ def _sum_balances(heads: Sequence[Balances], moves: Sequence[Balances] = ()) -> 
 
     The balances from moves between buckets (`moves`) count only toward `balance` and `available`.
     """
-    sums = AccountCounters(
-        *(sum(unsigned(getattr(balances, name)) for balances in heads) for name in AccountCounters._fields)
-    )
+    sums = {name: sum(unsigned(getattr(balances, name)) for balances in heads) for name in AccountCounters._fields}
     moved_amount = sum(signed(balances.balance) for balances in moves)
     return Balances(
-        debits_posted=uint128(sums.debits_posted),
-        credits_posted=uint128(sums.credits_posted),
-        debits_reserved=uint128(sums.debits_reserved),
-        credits_reserved=uint128(sums.credits_reserved),
-        balance=int128(sums.credits_posted - sums.debits_posted + moved_amount),
+        **{name: uint128(total) for name, total in sums.items()},
+        balance=int128(sums["credits_posted"] - sums["debits_posted"] + moved_amount),
         available=encode_available(sum(signed(balances.available) for balances in (*heads, *moves))),
     )
 
@@ -537,10 +518,9 @@ def _build_bucket_state(head: AccountAnswer, share: AccountAnswer) -> BucketStat
     )
 
 
-def _set_staleness_to_oldest(point: ReadPoint, others: Iterable[ReadPoint]) -> None:
+def _set_staleness_to_oldest(point: ReadPoint, responses: Iterable[_BalanceResponse | ListEntriesResponse]) -> None:
     """Set the staleness of a combined response to that of the stalest group response in it."""
-    ages = [other_point.stale_ms for other_point in others if other_point.HasField("stale_ms")]
-    if ages:
+    if ages := [response.read_at.stale_ms for response in responses if response.read_at.HasField("stale_ms")]:
         point.stale_ms = max(ages)
 
 

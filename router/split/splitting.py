@@ -29,7 +29,12 @@ from postingengine.v1.admin_service_pb2 import (
 )
 from router.cross_group.general_driver import RECALL_UNAVAILABLE
 from router.directory import ClusterDirectory
-from router.request_context import Handler, ServerContext, parse_request, request_deadline_s
+from router.fan_out import CallerContext, result_or_fault
+from router.request_context import (
+    Handler,
+    MessageHandler,
+    build_handlers,
+)
 from router.split.buckets import CALLER, DIRECTORY_GROUP, BucketManager
 
 SPLITS_MAX: Final = 4096
@@ -60,26 +65,17 @@ class AccountSplitter:
 
     def handlers(self) -> dict[str, Handler]:
         """Return the request handlers by RPC name."""
-        return {"SplitAccount": self.split_account, "MergeAccount": self.merge_account}
+        by_name: dict[str, MessageHandler] = {"SplitAccount": self.split_account, "MergeAccount": self.merge}
+        return build_handlers(by_name, self._limits, self._directory)
 
-    async def split_account(self, request: bytes, context: ServerContext) -> bytes:
+    async def split_account(self, query: SplitAccountRequest, caller: CallerContext) -> SplitAccountResponse:
         """Validate a SplitAccount request and split the account."""
-        parsed_request = parse_request(SplitAccountRequest, request)
-        deadline_s = request_deadline_s(context, self._limits.read_deadline_ms_default)
-        self._check_id(parsed_request.account)
-        if parsed_request.buckets != len(self._directory.groups):
+        self._check_id(query.account)
+        if query.buckets != len(self._directory.groups):
             await self._directory.refresh()  # A group may have just been added.
-        self._check_bucket_count(parsed_request.buckets)
-        split = partial(self.split, bytes(parsed_request.account), deadline_s)
-        return (await self._directory.run_with_placement(split, deadline_s)).SerializeToString()
-
-    async def merge_account(self, request: bytes, context: ServerContext) -> bytes:
-        """Validate a MergeAccount request and move the account's money to its home group."""
-        parsed_request = parse_request(MergeAccountRequest, request)
-        deadline_s = request_deadline_s(context, self._limits.read_deadline_ms_default)
-        self._check_id(parsed_request.account)
-        until_s = min(deadline_s, asyncio.get_running_loop().time() + MERGE_S_MAX)
-        return (await self.merge(bytes(parsed_request.account), until_s)).SerializeToString()
+        self._check_bucket_count(query.buckets)
+        split = partial(self.split, query.account, caller.deadline_s)
+        return await self._directory.run_with_placement(split, caller.deadline_s)
 
     # ---- Splitting ----
 
@@ -159,8 +155,10 @@ class AccountSplitter:
 
     # ---- Merging ----
 
-    async def merge(self, account: bytes, deadline_s: float) -> MergeAccountResponse:
+    async def merge(self, query: MergeAccountRequest, caller: CallerContext) -> MergeAccountResponse:
         """Move the money of all other buckets to the account's home bucket. Raises `CallFailed`."""
+        account, deadline_s = query.account, min(caller.deadline_s, asyncio.get_running_loop().time() + MERGE_S_MAX)
+        self._check_id(account)
         reports = await self._buckets.read_group(DIRECTORY_GROUP, [account], deadline_s)
         if reports[0].presence is not AccountPresence.BUCKET:
             message = "the account was never split: there is nothing to merge"
@@ -230,38 +228,23 @@ class SplitAccountUpdater:
         An update that may not have reached every bucket gets an "outcome unknown" fault instead of its result.
         """
         is_done = [int(result.outcome) == Outcome.ACCOUNT_UPDATED for result in results]
-        applied_updates = list(compress(updates, is_done))
-        try:
-            split_reports = await self._directory.run_with_placement(
-                partial(self._read_split_accounts, applied_updates, deadline_s), deadline_s
-            )
-        except CallFailed as error:
-            fault_by_account = dict.fromkeys(
-                (update.account for update in applied_updates), _partial_update_fault(error)
-            )
+        applied_updates, run = list(compress(updates, is_done)), self._directory.run_with_placement
+        reports = await result_or_fault(
+            run(partial(self._read_split_accounts, applied_updates, deadline_s), deadline_s)
+        )
+        if isinstance(reports, Fault):
+            fault_by_account: dict[bytes, Fault | None] = {update.account: reports for update in applied_updates}
         else:
-            sync_faults = await asyncio.gather(
-                *(self._sync_other_buckets(account, deadline_s) for account in split_reports)
-            )
-            fault_by_account = {
-                account: fault for account, fault in zip(split_reports, sync_faults, strict=True) if fault is not None
-            }
-        outcomes = zip(updates, results, is_done, strict=True)
+            syncs = (run(partial(self._sync_other_buckets, account, deadline_s), deadline_s) for account in reports)
+            fault_by_account = dict(zip(reports, await asyncio.gather(*map(result_or_fault, syncs)), strict=True))
         return [
-            fault_by_account.get(update.account, result) if is_applied else result
-            for update, result, is_applied in outcomes
+            _partial_update_fault(fault) if is_applied and (fault := fault_by_account.get(update.account)) else result
+            for update, result, is_applied in zip(updates, results, is_done, strict=True)
         ]
 
-    async def _sync_other_buckets(self, account: bytes, deadline_s: float) -> Fault | None:
-        async def make() -> None:
-            other_groups = sorted(set(self._directory.groups) - {self._buckets.home_group(account)})
-            await asyncio.gather(*(self._buckets.sync_buckets(group, [account], deadline_s) for group in other_groups))
-
-        try:
-            await self._directory.run_with_placement(make, deadline_s)
-        except CallFailed as error:
-            return _partial_update_fault(error)
-        return None
+    async def _sync_other_buckets(self, account: bytes, deadline_s: float) -> None:
+        other_groups = sorted(set(self._directory.groups) - {self._buckets.home_group(account)})
+        await asyncio.gather(*(self._buckets.sync_buckets(group, [account], deadline_s) for group in other_groups))
 
 
 def _needs_recall(update: AccountUpdate, report: BucketReport | None) -> bool:
@@ -272,6 +255,6 @@ def _needs_recall(update: AccountUpdate, report: BucketReport | None) -> bool:
     return update.closed or unsigned(update.overdraft_limit) < report.bucket.overdraft
 
 
-def _partial_update_fault(failed: CallFailed) -> Fault:
+def _partial_update_fault(fault: Fault) -> Fault:
     advice = "the account's home group has the update; retry with the same id until all of its buckets have it"
-    return outcome_unknown(f"{failed.fault.message} ({advice})")
+    return outcome_unknown(f"{fault.message} ({advice})")

@@ -1,6 +1,7 @@
 """Tests that callers get partial results, and the name of the group, when a group accepts connections but hangs."""
 
 import asyncio
+import math
 import time
 from collections.abc import Sequence
 from pathlib import Path
@@ -33,6 +34,7 @@ from postingengine.v1.account_pb2 import Account, AccountResult
 from postingengine.v1.finding_pb2 import ListTransfersRequest
 from postingengine.v1.outcome_pb2 import OUTCOME_ACCOUNT_CREATED
 from postingengine.v1.transfer_pb2 import TransferKind
+from router.fan_out import CallerContext
 from router.reads import ReadHandlers
 from router.request_context import request_deadline_s
 from tests.support.business_days import SOME_DAY, closed_at
@@ -73,8 +75,8 @@ async def test_an_account_is_not_denied_that_an_attempt_without_an_answer_may_ha
     directory, no_buckets = cast(Any, OneGroup(LeaderResponse(data, follows_lost))), cast(Any, None)
     request = messages.CreateAccountsRequest(accounts=[Account(id=bytes([1] * 16), ledger=1)])
     reading = ReadHandlers(directory, LimitsConfig(), no_buckets)
-    answer = await reading.create_accounts(request.SerializeToString(), CALLER)
-    fault = fault_from_status(messages.CreateAccountsResponse.FromString(answer).results[0].fault)
+    answer = await reading.create_accounts(request, CallerContext(math.inf))
+    fault = fault_from_status(answer.results[0].fault)
     assert fault is not None and (fault.reason, fault.logged) == (Reason.DEADLINE_PASSED, logged)
 
 
@@ -101,8 +103,8 @@ async def test_an_account_that_was_made_is_told_though_another_one_has_moved() -
     directory = cast(Any, HalfMoved(LeaderResponse(made.SerializeToString(), follows_lost_attempt=False)))
     request = messages.CreateAccountsRequest(accounts=[Account(id=bytes([one] * 16), ledger=1) for one in (1, 2)])
     reading = ReadHandlers(directory, LimitsConfig(), cast(Any, None))
-    answer = await reading.create_accounts(request.SerializeToString(), CALLER)
-    first, other = messages.CreateAccountsResponse.FromString(answer).results
+    answer = await reading.create_accounts(request, CallerContext(math.inf))
+    first, other = answer.results
     fault = fault_from_status(other.fault)
     assert first.outcome == Outcome.ACCOUNT_CREATED
     assert fault is not None and (fault.reason, fault.logged, fault.item) == (Reason.PLACEMENT_STALE, Logged.NO, 1)

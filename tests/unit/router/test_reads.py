@@ -154,6 +154,6 @@ async def test_more_transfers_than_a_group_takes_are_asked_of_none() -> None:
     reading = ReadHandlers(cast(Any, directory), LimitsConfig(), cast(Any, None))
     reading.bind_caller = Mock()  # type: ignore[method-assign]
     with pytest.raises(CallFailed) as failed:
-        await reading.get_transfers(GetTransfersRequest(ids=HOT * 8191).SerializeToString(), cast(Any, None))
+        await reading.get_transfers(GetTransfersRequest(ids=HOT * 8191), cast(Any, None))
     assert failed.value.fault.reason == Reason.BATCH_TOO_LARGE
     reading.bind_caller.return_value.assert_not_called()

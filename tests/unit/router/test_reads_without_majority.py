@@ -7,6 +7,7 @@ import pytest
 from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Reason
 from postingengine.v1.account_pb2 import AccountAnswer
+from postingengine.v1.admin_service_pb2 import DescribeClusterResponse
 from postingengine.v1.finding_pb2 import (
     ListAccountsRequest,
     ListAccountsResponse,
@@ -14,7 +15,7 @@ from postingengine.v1.finding_pb2 import (
     ListTransfersResponse,
 )
 from postingengine.v1.transfer_pb2 import StoredTransfer
-from router.replicas import no_leader_fault
+from router.replicas import diagnose_no_leader
 from router.search import _fetch_account_page, _PageFetcher, _TransferCursor
 
 
@@ -42,5 +43,7 @@ async def test_a_group_that_nobody_leads_is_named_and_what_is_known_of_it_is_tol
 
 @pytest.mark.parametrize("silent", ["", "b:1"])
 def test_a_group_between_two_leaders_names_the_replica_that_does_not_answer(silent: str) -> None:
-    fault = no_leader_fault(0, {one: one != silent for one in ("a:1", "b:1", "c:1")})
+    fault = diagnose_no_leader(
+        0, {one: None if one == silent else DescribeClusterResponse() for one in ("a:1", "b:1", "c:1")}
+    )
     assert ("if this persists, check b:1" in faults.fault_to_status(fault).message) == bool(silent)
