@@ -14,7 +14,7 @@ from engine.core.records import COUNTER_MODULUS
 from engine.core.roles import Roles
 from engine.rpc import faults
 from engine.rpc.faults import Fault, Reason
-from postingengine.amounts import uint128, unsigned
+from postingengine.amounts import unsigned
 from postingengine.v1.admin_service_pb2 import (
     DescribeClusterResponse,
     GroupDescription,
@@ -360,8 +360,9 @@ def fold_added_groups(days: Sequence[GroupDay], source_of: Callable[[int], int |
         del lines[:], day.lines[:]
         for (ledger, in_transit, code), totals in sorted(sums.items()):
             if any(total % COUNTER_MODULUS for total in totals.values()):
-                amounts = {column: uint128(total % COUNTER_MODULUS) for column, total in totals.items()}
-                lines.add(ledger=ledger, in_transit=in_transit, code=code, **amounts)
+                line = lines.add(ledger=ledger, in_transit=in_transit, code=code)
+                for column, total in totals.items():
+                    getattr(line, column).high, getattr(line, column).low = divmod(total % COUNTER_MODULUS, 1 << 64)
 
 
 _AMOUNT_COLUMNS: Final = ("opening", "debits", "credits", "closing", "later")

@@ -14,6 +14,7 @@ from engine.rpc.process.metrics import PREFIX, count_distinct_values, counter, g
 from engine.rpc.responses import Results, empty_results
 from engine.rpc.server import CallLimiter
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse
+from router.cross_group.network import BackgroundCommits
 from router.split.buckets import BucketManager
 from router.split.maintenance import SplitMaintenance
 
@@ -105,13 +106,15 @@ _BACKGROUND_HELP: Final = "Answered transfers whose last steps are still being s
 _LEFT_TO_RECOVERY_HELP: Final = "Transfers whose last steps were left to recovery workers."
 
 
-def list_router_metrics(calls: CallLimiter, buckets: BucketManager, maintenance: SplitMaintenance) -> list[Metric]:
+def list_router_metrics(
+    calls: CallLimiter, background: BackgroundCommits, buckets: BucketManager, maintenance: SplitMaintenance
+) -> list[Metric]:
     """Return a router's metrics about its calls, background commits and split accounts."""
     return [
         gauge("router_calls", "Calls being served.", calls.running),
         counter("router_calls_refused", "Calls refused because too many were being served.", calls.refused),
-        gauge("router_behind", _BACKGROUND_HELP, buckets.background.rows),
-        counter("router_left_to_couriers", _LEFT_TO_RECOVERY_HELP, buckets.background.left_to_recovery),
+        gauge("router_behind", _BACKGROUND_HELP, background.rows),
+        counter("router_left_to_couriers", _LEFT_TO_RECOVERY_HELP, background.left_to_recovery),
         gauge("router_split_accounts", "Accounts ever split that this router knows.", len(buckets.map)),
         counter("router_relief_rounds", _RECALLED_HELP, 0),
         counter("router_pulls", _RECALLED_HELP, 0),

@@ -4,7 +4,7 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from functools import cached_property, partial
+from functools import cache, partial
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -20,29 +20,32 @@ from engine.rpc.faults import CallFailed, Fault, Reason, time_to_answer_s, unava
 from engine.rpc.group_client import IDS_CLAIMED, GroupClient, epoch_metadata
 from engine.rpc.moved_amounts import mask_open_amounts
 from engine.rpc.responses import BatchResponse, empty_results, serialize_post_response
-from engine.rpc.security.callers import apply_caller_limits, denied_transfers, may_post_anything
-from engine.rpc.short_calls import ShortHandler
+from engine.rpc.security.callers import apply_caller_limits, denied_transfers, limit_short_calls, may_post_anything
+from engine.rpc.server import Context
+from engine.rpc.short_calls import ShortCall
 from engine.rpc.steps import StepRequestOptions
 from engine.rpc.streams import NumberedBatch, PostBatch, SendPartialResponse, Streams
 from engine.rpc.tcp_transport.frames import Metadata
 from engine.rpc.texts import GroupTexts
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest
+from postingengine.wire import DIRECT_POST, DIRECT_POSTS_TAG
 from router.cross_group.background_work import GRACE_FACTOR, STILL_IN_PROGRESS, BackgroundWork
 from router.cross_group.batch_results import BatchResults
-from router.cross_group.claims import IdClaimRegistry
 from router.cross_group.classify import RowIndexes
-from router.cross_group.dispatch import BatchDispatcher, PartialResultsCallback
+from router.cross_group.dispatch import BatchDispatcher, PartialResultsCallback, PostingState
 from router.cross_group.general_driver import SenderLookup
-from router.cross_group.merge_queue import MergeQueue
+from router.cross_group.immediate_steps import ImmediateStepSender
 from router.cross_group.merged_posts import MergedPostSender
-from router.cross_group.network import GroupNetwork
+from router.cross_group.network import BackgroundCommits, GroupNetwork
 from router.directory import ClusterDirectory
 from router.fan_out import GroupFanOut
+from router.gathered_calls import CallGatherer
 from router.id_claims import IdClaimer
 from router.local_posts import post_local, post_merged_calls, post_with_retries
 from router.metrics import TransferCounters
 from router.request_context import FailureLog, ServerContext, caller_metadata, request_deadline_s
 from router.results import look_up_moved_amounts
+from router.short_cross_group import ShortCrossGroupHandler
 from router.split.buckets import BucketManager
 from router.texts import BatchTextSender
 
@@ -54,6 +57,12 @@ AFTER_REPLY_S: Final = 0.005
 """The delay after which the ROUTER_AFTER_REPLY failpoint assumes that the response has been sent."""
 DRAIN_S_MAX: Final = 2.0
 """How long a stopping router waits for its background COMMIT steps. Recovery workers finish the rest."""
+_DIRECT_POST: Final = np.dtype([("id", "<u8", 2), ("group", "<u2")])
+_ANNOUNCEMENT_LENGTH_BYTES_MAX: Final = 2
+"""An announcement has at most 16 KiB, so its length is a varint of at most this many bytes."""
+
+if _DIRECT_POST.itemsize != DIRECT_POST.size:
+    raise AssertionError("the two layouts of a direct post differ")
 
 
 class _PostRequest(NamedTuple):
@@ -80,32 +89,34 @@ class PostHandlers:
         """An optional wrapper around the function that posts each batch of a stream, used for tracing."""
         self.add_balances: AddBalances | None = None
         """The function that serves `with_balances`. The server sets it after it has created the read handlers."""
-        self._directory, self._limits, self._buckets = directory, limits, buckets
-        self._recent, self._claims, self._merge_queue = RecentIds(), IdClaimRegistry(), MergeQueue()
+        self.directory, self._limits, self.buckets = directory, limits, buckets
         send_merged = partial(post_merged_calls, directory.client)
         self._merged_sender = MergedPostSender(
             send_merged, limits.live_batch_transfers_max, partial(send_merged, is_bulk=True)
         )
         self._id_claimer = IdClaimer(directory)
-        self._senders, self._background = buckets.senders, buckets.background
-        self._background_work = BackgroundWork(lambda group: directory.client(group).is_unresponsive)
-
-    @cached_property
-    def _fan_out(self) -> GroupFanOut:
-        return GroupFanOut(self._directory.client, self._directory.replicas)
-
-    @cached_property
-    def _texts(self) -> GroupTexts:
-        return GroupTexts(self._directory.config.cluster_id, self._directory.client)
+        unfinished = BackgroundWork(lambda group: directory.client(group).is_unresponsive)
+        self.state, self.background = PostingState(RecentIds(), unfinished=unfinished), BackgroundCommits()
+        self.sender_of = cache(lambda group: ImmediateStepSender(directory.client(group), directory.config.cluster_id))
+        """Returns a group's only step sender. Raises `CallFailed` if cluster.yml does not list the group."""
+        # A gathered batch must stay small enough to count as live traffic in its groups.
+        self._gatherer = CallGatherer(
+            self.post, limits.live_batch_transfers_max, lambda: directory.placement.single_group is not None
+        )
+        self._short_cross_group = ShortCrossGroupHandler(self)
+        self._fan_out = GroupFanOut(directory.client, directory.replicas)
+        self._texts = GroupTexts(directory.config.cluster_id, directory.client)
 
     async def drain(self) -> None:
         """Wait up to `DRAIN_S_MAX` for the steps that are still being sent in the background."""
-        await asyncio.wait({asyncio.create_task(self._background.drain())}, timeout=DRAIN_S_MAX)
+        await asyncio.wait({asyncio.create_task(self.background.drain())}, timeout=DRAIN_S_MAX)
 
     async def post_transfers(self, request: bytes, context: ServerContext) -> bytes:
         """Serve one PostTransfers call, taking and returning serialized messages."""
         deadline_s = request_deadline_s(context, self._limits.post_deadline_ms_default)
-        return await self._post(request, deadline_s, context)
+        if request[: len(DIRECT_POSTS_TAG)] == DIRECT_POSTS_TAG:
+            return await self.post(request, deadline_s, context)
+        return await self._gatherer.post(request, deadline_s, context)
 
     async def stream_transfers(self, streams: Streams, context: ServerContext) -> None:
         """Serve one StreamTransfers call. Raises `CallFailed`."""
@@ -113,28 +124,56 @@ class PostHandlers:
 
         def post_one(numbered_batch: NumberedBatch) -> Awaitable[bytes]:
             deadline_s = time.monotonic() + time_to_answer_s((numbered_batch.timeout_ms or default_ms) / 1000)
-            return self._post(numbered_batch.batch, deadline_s, context, numbered_batch.tell)
+            return self.post(numbered_batch.batch, deadline_s, context, numbered_batch.tell)
 
         post = apply_caller_limits(context, post_one if self.wrap is None else self.wrap(post_one))
-        await streams.serve(context, post, self._short_handler(context))
+        # A traced router does not use the short path, because the trace must see each request.
+        await streams.serve(context, post, None if self.wrap else limit_short_calls(context, self.accept_short_call))
 
-    def _short_handler(self, context: ServerContext) -> ShortHandler | None:
-        """Return the handler to which a stream offers its small batches first. A subclass may provide one."""
-        return None
+    def accept_short_call(self, request: bytes, context: Context) -> ShortCall | None:
+        """Accept a single transfer between two groups. Implements `ShortHandler`.
 
-    def _post(
+        Announced direct posts are recorded even if the request is declined, because recording them twice is harmless.
+        """
+        if request.startswith(DIRECT_POSTS_TAG):
+            request = self._record_direct_posts(request)
+        return self._short_cross_group.accept(request, context)
+
+    def _record_direct_posts(self, request: bytes) -> bytes:
+        """Remember the groups of the announced ids (`DIRECT_POSTS_TAG`), and return the rest of the request.
+
+        A wrong entry costs only a lookup, because the router asks the group before it rejects a reused id.
+        """
+        size, start = 0, len(DIRECT_POSTS_TAG)
+        for index, byte in enumerate(request[start : start + _ANNOUNCEMENT_LENGTH_BYTES_MAX]):
+            size, start = size | (byte & 0x7F) << 7 * index, start + 1
+            if byte < 0x80:
+                break
+        else:
+            return request
+        if size % _DIRECT_POST.itemsize or start + size > len(request):
+            return request
+        posts = np.frombuffer(request[start : start + size], _DIRECT_POST)
+        if self.state.recent and set(posts["group"].tolist()) <= self.directory.clients.keys():
+            self.state.recent.check_and_record(posts["id"].copy(), posts["group"].repeat(2).reshape(-1, 2))
+        return request[start + size :]
+
+    def post(
         self, request: bytes, deadline_s: float, context: ServerContext, send_partial: SendPartialResponse | None = None
     ) -> Awaitable[bytes]:
-        single_group = self._directory.placement.single_group
+        """Post a serialized request on the general path, by a monotonic deadline. Raises `CallFailed`."""
+        if request[: len(DIRECT_POSTS_TAG)] == DIRECT_POSTS_TAG:
+            request = self._record_direct_posts(request)
+        single_group = self.directory.placement.single_group
         if single_group is not None and may_post_anything(context):
-            return self._forward_to_group(self._directory.client(single_group), request, deadline_s, context)
+            return self._forward_to_group(self.directory.client(single_group), request, deadline_s, context)
         return self._post_over_groups(request, deadline_s, context, send_partial)
 
     async def _forward_to_group(
         self, client: GroupClient, request: bytes, deadline_s: float, context: ServerContext
     ) -> bytes:
         """Forward a batch unchanged to the cluster's only group, and return that group's response."""
-        metadata = (*caller_metadata(context), *epoch_metadata(self._directory.placement.epoch))
+        metadata = (*caller_metadata(context), *epoch_metadata(self.directory.placement.epoch))
         try:
             response = await post_with_retries(client, request, deadline_s, metadata)
         except CallFailed as error:
@@ -162,7 +201,7 @@ class PostHandlers:
                 {item_fault.item: item_fault for item_fault in denied_faults + item_faults}.values(),
                 key=lambda fault: fault.item or 0,
             )
-        await self._directory.wait_until_loaded(deadline_s)
+        await self.directory.wait_until_loaded(deadline_s)
         is_open = mask_open_amounts(batch.words)
         on_partial = (
             None
@@ -192,28 +231,21 @@ class PostHandlers:
     async def _post_valid(
         self, request: _PostRequest, invalid: list[Fault], send_partial: PartialResultsCallback | None
     ) -> BatchResponse:
-        """Post the items that passed validation. Raises `CallFailed` if the whole batch failed for one reason."""
+        """Post the items that passed validation, and return outcomes and faults in the order of the request.
+
+        Raises `CallFailed` if a single caller's batch has the same fault for every item.
+        """
         transfers, items = request.batch.words, None
         if invalid:
             is_valid = np.ones(len(transfers), np.bool_)
             is_valid[[fault.item or 0 for fault in invalid]] = False
             items = np.flatnonzero(is_valid)
             transfers = transfers[items]
-        batch_results = await self._post_rows(transfers, request, send_partial)
-        if items is None and not batch_results.faults:  # The usual case.
-            return BatchResponse(batch_results.results, invalid, sorted(batch_results.log_indexes.items()))
+        posted = await self._post_rows(transfers, request, send_partial)
+        if items is None and not posted.faults:  # The usual case.
+            return BatchResponse(posted.results, invalid, sorted(posted.log_indexes.items()))
         items = np.arange(len(transfers)) if items is None else items
-        return self._build_response(request.batch, invalid, items, batch_results)
-
-    def _build_response(
-        self, batch: Batch, invalid: list[Fault], items: RowIndexes, posted: BatchResults
-    ) -> BatchResponse:
-        """Put outcomes and faults into the order of the request's items.
-
-        `items` holds the index in the request of each transfer that was posted. Raises `CallFailed` if a single
-        caller's batch has the same fault for every item.
-        """
-        count = len(batch.words)
+        batch, count = request.batch, len(request.batch.words)
         posting_faults = [with_item_index(fault, int(items[row])) for row, fault in posted.faults.items()]
         if (
             len(posting_faults) == count
@@ -231,7 +263,7 @@ class PostHandlers:
         self, transfers: Words, request: _PostRequest, send_partial: PartialResultsCallback | None = None
     ) -> BatchResults:
         """Post transfers to their groups, after claiming their ids if the cluster requires that."""
-        if self._needs_claims:
+        if self.needs_claims:
             return await self._claim_and_post(transfers, request, send_partial)
         results = await self._route_and_post(transfers, request, send_partial)
         if results.stale:  # The router has just learned of the setting, or of a second group.
@@ -240,14 +272,15 @@ class PostHandlers:
         return results
 
     @property
-    def _needs_claims(self) -> bool:
-        return self._directory.unique_ids and self._directory.placement.single_group is None
+    def needs_claims(self) -> bool:
+        """Whether ids must be claimed in their home groups before their transfers are posted."""
+        return self.directory.unique_ids and self.directory.placement.single_group is None
 
     async def _claim_and_post(
         self, transfers: Words, request: _PostRequest, send_partial: PartialResultsCallback | None = None
     ) -> BatchResults:
         batch, deadline_s, caller = request
-        sender_of: SenderLookup = self._senders.sender
+        sender_of: SenderLookup = self.sender_of
         if batch.texts:  # The unused ids of a conflicting chain are recorded with their texts.
             sender_of = BatchTextSender(self._texts, batch.texts).wrap_senders(sender_of)
         rows, results = await self._id_claimer.claim(
@@ -270,7 +303,7 @@ class PostHandlers:
         """
         is_shared, epochs, started_s = request.batch.is_shared, self._epochs(), time.monotonic()
         dispatcher = self._create_dispatcher(transfers, request)
-        results = await (dispatcher.run_shared(self._background_work, send_partial) if is_shared else dispatcher.run())
+        results = await (dispatcher.run_shared(send_partial) if is_shared else dispatcher.run())
         until_s, stale_fault = request.deadline_s - STALE_PAUSE_S, _ROUTER_PLACEMENT_STALE
         if is_shared and len(results.stale) < len(transfers):  # Do not delay callers whose rows are finished.
             now_s, stale_fault = time.monotonic(), ACCOUNTS_MOVING
@@ -280,8 +313,8 @@ class PostHandlers:
             rows = np.array(sorted(results.stale))
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(until_s):
-                    await asyncio.gather(self._directory.refresh_shared(), self._buckets.refresh())
-            if self._needs_claims and IDS_CLAIMED not in request.caller:
+                    await asyncio.gather(self.directory.refresh_shared(), self.buckets.refresh())
+            if self.needs_claims and IDS_CLAIMED not in request.caller:
                 break
             if self._epochs() == epochs:
                 if time.monotonic() >= until_s:
@@ -292,24 +325,24 @@ class PostHandlers:
             dispatcher = self._create_dispatcher(transfers[rows], request)
             dispatcher.note_earlier_placement(sides[rows])
             sides[rows] = dispatcher.sides
-            retry = dispatcher.run_shared(self._background_work) if is_shared else dispatcher.run()
+            retry = dispatcher.run_shared() if is_shared else dispatcher.run()
             results.merge_retry(rows, await retry)
         return results
 
     def _epochs(self) -> tuple[int, int]:
-        return self._directory.placement.epoch, self._buckets.map.epoch
+        return self.directory.placement.epoch, self.buckets.map.epoch
 
     def _create_dispatcher(self, transfers: Words, request: _PostRequest) -> BatchDispatcher:
         batch, deadline_s, caller = request
-        placement, sender_of = self._directory.placement, self._senders.sender
+        placement, sender_of = self.directory.placement, self.sender_of
         sent_as = StepRequestOptions(caller, placement.epoch, batch.attempt)
         network = GroupNetwork(
             sender_of,
-            partial(post_local, self._directory.client, sent_as, batch),
+            partial(post_local, self.directory.client, sent_as, batch),
             placement.group_of_slot,
             placement.hash_seed,
-            self._background,
-            self._buckets.posting_services(),
+            self.background,
+            self.buckets.posting_services(),
             placement.placement_hash,
         )
         if batch.texts:
@@ -317,17 +350,7 @@ class PostHandlers:
             text_sender.start_sending(transfers, network.home_groups(transfers), deadline_s)
             network = network._replace(sender_of=text_sender.wrap_senders(sender_of))
         merged_sender = None if batch.texts else self._merged_sender
-        return BatchDispatcher(
-            transfers,
-            network,
-            sent_as,
-            deadline_s,
-            self._recent,
-            self._claims,
-            self._background_work,
-            self._merge_queue,
-            merged_sender,
-        )
+        return BatchDispatcher(transfers, network, sent_as, deadline_s, self.state, merged_sender)
 
 
 def _partial_response_sender(

@@ -34,7 +34,6 @@ from router.fan_out import (
     WAIT_WHILE_LED,
     CallerContext,
     CallGroup,
-    GroupFanOut,
     call_groups,
     cancel_on_exit,
     choose_wait,
@@ -190,7 +189,7 @@ class SearchHandlers:
             open_cursors = [(group, cursor.ending_at(snapshot_cursor.from_ns, query)) for group, cursor in open_cursors]
         query = limit_to_snapshot(query, snapshot_cursor.from_ns)
         missed_groups = [group for group, cursor in sorted(cursors.items()) if cursor.last_id == _MISSED]
-        fetcher = _PageFetcher(size, call_group, snapshot_cursor.from_ns * is_now, self._reading.fan_out)
+        fetcher = _PageFetcher(size, call_group, snapshot_cursor.from_ns * is_now, self._reading.fan_out.has_leader)
         pages = await fetcher.fetch_all(open_cursors, query, missed_groups)
         if may_grow and is_at_home and len(cursors) == 1 and await self._is_split_by_now(query, call_group):
             return await self.list_transfers(request, caller, is_split=True)
@@ -199,10 +198,7 @@ class SearchHandlers:
             and time_range is None
             and _can_forward_page(open_cursors[0][1], pages[0])
         ):
-            ((group, cursor),), (page,) = open_cursors, pages
-            if token := page.next_page_token:
-                page.next_page_token = make_token(arguments, _pack_cursors({group: cursor._replace(token=token)}))
-            return page
+            return _forward_page(pages[0], *open_cursors[0], arguments)
         response = finding_pb2.ListTransfersResponse(
             read_at=[point for page in pages for point in page.read_at],
             missing=[*missed_groups, *(group for page in pages for group in page.missing)],
@@ -226,8 +222,7 @@ class SearchHandlers:
         response.transfers.extend(
             transfer for transfer in resolved_transfers if time_range is None or transfer.timestamp in time_range
         )
-        if query.return_partial_success:
-            response.missing.extend(sorted(unresponsive - set(response.missing)))
+        response.missing.extend(sorted(unresponsive - set(response.missing)) if query.return_partial_success else ())
         next_cursors = cursors | {
             group: pending_transfers.cursor() for group, pending_transfers in pending_by_group.items()
         }
@@ -342,7 +337,7 @@ class SearchHandlers:
 
         async def list_page(snapshot_ns: int) -> finding_pb2.ListAccountsResponse:
             remaining_groups = self._remaining_groups(query.page_token, arguments)
-            fetcher = _PageFetcher(size, call_group, snapshot_ns, self._reading.fan_out)
+            fetcher = _PageFetcher(size, call_group, snapshot_ns, self._reading.fan_out.has_leader)
             response = finding_pb2.ListAccountsResponse()
             while remaining_groups and len(response.accounts) < size:
                 queried_groups.add(group := min(remaining_groups))
@@ -453,7 +448,7 @@ class _PageFetcher(NamedTuple):
     size: int
     call_group: CallGroup
     snapshot_ns: int
-    fan_out: GroupFanOut
+    has_leader: Callable[[int], Awaitable[bool]]
 
     async def fetch_accounts(
         self, group: int, query: finding_pb2.ListAccountsRequest
@@ -467,7 +462,7 @@ class _PageFetcher(NamedTuple):
             return await fetch(query)
         page, is_stale = await _read_with_stale_fallback(query, fetch)
         page = page or finding_pb2.ListAccountsResponse(missing=[group])
-        if is_stale and not page.missing and not await self.fan_out.has_leader(group):
+        if is_stale and not page.missing and not await self.has_leader(group):
             page.missing.append(group)
         return page
 
@@ -526,7 +521,7 @@ class _PageFetcher(NamedTuple):
         if page is None:
             return finding_pb2.ListTransfersResponse(missing=[group])
         if is_stale:
-            (page.undecided if await self.fan_out.has_leader(group) else page.missing).append(group)
+            (page.undecided if await self.has_leader(group) else page.missing).append(group)
         return page
 
 
@@ -631,6 +626,15 @@ def _can_forward_page(cursor: _TransferCursor, page: finding_pb2.ListTransfersRe
     That requires that the page repeats no transfer of an earlier page, and that the group coordinated all of them.
     """
     return not cursor.last_id and all(transfer.coordinator == transfer.group for transfer in page.transfers)
+
+
+def _forward_page(
+    page: finding_pb2.ListTransfersResponse, group: int, cursor: _TransferCursor, arguments: tuple[object, ...]
+) -> finding_pb2.ListTransfersResponse:
+    """Return a page of transfers from the only group that a search covers, with the router's own page token."""
+    if token := page.next_page_token:
+        page.next_page_token = make_token(arguments, _pack_cursors({group: cursor._replace(token=token)}))
+    return page
 
 
 class _PendingTransfers(PendingPage[transfer_pb2.StoredTransfer]):

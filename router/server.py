@@ -34,17 +34,15 @@ from engine.rpc.tcp_transport.caller_connections import ClientTransportServer, b
 from engine.rpc.tcp_transport.frames import Metadata
 from engine.rpc.traced_client import TracedGroupClient
 from router.administration import AdminHandlers
-from router.cross_group.immediate_steps import ImmediateStepSenders
-from router.cross_group.network import BackgroundCommits
 from router.directory import ClusterDirectory
 from router.fan_out import cancel_on_exit
 from router.hot_restart import SHARE_PORTS_SIGNAL, Predecessor, find_listening_sockets, share_ports
 from router.metrics import list_router_metrics
+from router.posting import PostHandlers
 from router.reads import ReadHandlers
 from router.request_context import FailureLog, Handler, RequestMetrics, build_handlers
 from router.results import DerivedReads
 from router.search import SearchHandlers
-from router.single_posts import SinglePostHandlers
 from router.split.buckets import BucketManager
 from router.split.maintenance import SplitMaintenance
 from router.split.splitting import AccountSplitter
@@ -91,12 +89,12 @@ class Router:
             None if tracing is None else partial(create_group_client, factory=partial(TracedGroupClient, tracing))
         )
         self._directory = ClusterDirectory(config, security, traced_client_factory)
-        self._buckets = BucketManager(self._directory, ImmediateStepSenders(self._directory), BackgroundCommits())
+        self._buckets = BucketManager(self._directory)
         self._splitting = AccountSplitter(self._directory, config.limits, self._buckets)
         self._maintenance = SplitMaintenance(self._directory, self._buckets, self._splitting)
         failures = FailureLog()
         self._requests = RequestMetrics(failures)
-        self._posting = SinglePostHandlers(self._directory, config.limits, self._buckets, failures)
+        self._posting = PostHandlers(self._directory, config.limits, self._buckets, failures)
         if tracing is not None:
             self._posting.wrap = partial(tracing.wrap_batches, f"/{POSTING_SERVICE}/StreamTransfers")
             tracing.on_end.append(self._requests.note_trace)
@@ -140,7 +138,7 @@ class Router:
 
     async def collect_metrics(self) -> list[Metric]:
         """Return every metric of this router."""
-        metrics = list_router_metrics(self._calls, self._buckets, self._maintenance)
+        metrics = list_router_metrics(self._calls, self._posting.background, self._buckets, self._maintenance)
         return [*metrics, *self._requests.metrics(), *self._posting.transfer_counters.metrics(), *self._rules.metrics()]
 
     async def start(self) -> None:

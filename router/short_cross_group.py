@@ -19,16 +19,14 @@ import asyncio
 import logging
 import struct
 import time
-from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Final, NamedTuple, cast
+from typing import TYPE_CHECKING, Final, cast
 
 import numpy as np
 
 from engine import failpoints, short_path
 from engine.core.batch_io import RESULT_DTYPE
 from engine.core.batch_routing import AccountPairLocator
-from engine.core.id_tables import RecentIds
 from engine.core.outcomes import Outcome
 from engine.core.records import RECORD_BYTES, Kind, as_words
 from engine.core.validation import SingleTransferValidator
@@ -42,17 +40,16 @@ from engine.rpc.server import Context
 from engine.rpc.short_calls import CallContinuation, Reply
 from engine.rpc.steps import StepRequestOptions
 from engine.rpc.tcp_transport.client import StartedCall
-from router.cross_group.background_work import BackgroundWork
-from router.cross_group.claims import IdClaim, IdClaimRegistry
+from router.cross_group.claims import IdClaim
 from router.cross_group.dispatch import ABORT_DELAY_S_MIN, NS_PER_S
 from router.cross_group.final_steps import FinalStepCollector
 from router.cross_group.immediate_steps import ImmediateStepSender
 from router.cross_group.single_transfer import SenderPair, SingleTransferDriver
-from router.directory import ClusterDirectory
 from router.local_posts import mark_faults_in_doubt
-from router.metrics import TransferCounters
 from router.request_context import ServerContext, caller_metadata
-from router.split.buckets import BucketManager
+
+if TYPE_CHECKING:
+    from router.posting import PostHandlers
 
 LOG: Final = logging.getLogger(__name__)
 
@@ -76,42 +73,27 @@ if np.frombuffer(_RESULT.pack(1, 2, 3, 4, 5), RESULT_DTYPE).tolist() != [(1, 2, 
     raise AssertionError("the two layouts of a result differ")
 
 
-class PostingState(NamedTuple):
-    """The parts of a router that the short path shares with the general path."""
-
-    directory: ClusterDirectory
-    buckets: BucketManager
-    recent: RecentIds
-    claims: IdClaimRegistry
-    background_work: BackgroundWork
-    counters: TransferCounters
-    needs_claims: Callable[[], bool]
-    """Returns whether ids must be claimed in their home groups before their transfers are posted."""
-    post: Callable[[bytes, float, ServerContext], Awaitable[bytes]]
-    """Posts a serialized request on the general path, by a monotonic deadline. It raises `CallFailed`."""
-
-
 class ShortCrossGroupHandler:
     """Accepts the single cross-group transfers of all streams. Use it only on the event loop."""
 
-    def __init__(self, state: PostingState) -> None:
-        self.state, self.final_steps = state, FinalStepCollector(state.buckets.background)
+    def __init__(self, posting: "PostHandlers") -> None:
+        self.posting, self.state, self.final_steps = posting, posting.state, FinalStepCollector(posting.background)
         self.loop = asyncio.get_running_loop()
         self.handovers = DeadlineWatch[ShortCrossGroupPost](self.loop, lambda post: post.hand_over())
         self._validator, self._locator = SingleTransferValidator(), AccountPairLocator()
 
     def accept(self, data: bytes, context: Context) -> "ShortCrossGroupPost | None":
         """Accept the first attempt of one packed post or reservation without flags. Implements `ShortHandler`."""
-        state, row = self.state, data[_ROW_START:_ROW_END]
-        placement, split_map = state.directory.placement, state.buckets.map
+        posting, row = self.posting, data[_ROW_START:_ROW_END]
+        placement, split_map = posting.directory.placement, posting.buckets.map
         if not (
             placement.single_group is None
             and data[_ROW_END:] in _FIRST_ATTEMPTS
             and data.startswith(SINGLE_RECORD_PREFIX)
             and row[_KIND_AND_FLAGS] in _ACCEPTED_KINDS
-            and state.directory.loaded.is_set()
+            and posting.directory.loaded.is_set()
             and not (split_map.splits and (row[_DEBIT] in split_map or row[_CREDIT] in split_map))
-            and not (state.needs_claims() or failpoints.is_armed())
+            and not (posting.needs_claims or failpoints.is_armed())
         ):
             return None
         homes = self._locator.locate(
@@ -126,15 +108,12 @@ class ShortCrossGroupHandler:
         """Return the senders to two different groups, unless the steps of other calls could share their requests."""
         if participant == coordinator:
             return None
-        sender_of, now_s = self.state.buckets.senders.sender, self.loop.time()
+        sender_of, now_s = self.posting.sender_of, self.loop.time()
         try:
-            senders = SenderPair(sender_of(participant), sender_of(coordinator))
+            first, second = sender_of(participant), sender_of(coordinator)
         except CallFailed:
             return None
-        for sender in senders:
-            if not (isinstance(sender, ImmediateStepSender) and sender.is_quiet(now_s)):
-                return None
-        return senders
+        return SenderPair(first, second) if first.is_quiet(now_s) and second.is_quiet(now_s) else None
 
 
 class ShortCrossGroupPost:
@@ -190,14 +169,14 @@ class ShortCrossGroupPost:
         handler, state, now_s = self._handler, self._handler.state, self._handler.loop.time()
         left_s = self._caller_deadline_s - now_s
         self._transfers = transfers = as_words(bytearray(self._data[_ROW_START:_ROW_END]))
-        sent_as = StepRequestOptions(caller_metadata(self._context), state.directory.placement.epoch)
+        sent_as = StepRequestOptions(caller_metadata(self._context), handler.posting.directory.placement.epoch)
         abort_ns = time.time_ns() + int(max(left_s, ABORT_DELAY_S_MIN) * NS_PER_S)
         self._driver = driver = SingleTransferDriver(transfers, self._senders, sent_as, abort_ns)
         if left_s < TIME_LEFT_S_MIN or not (may_post_anything(self._context) or self._is_allowed()):
             return False
-        if state.recent.check_and_record_single(transfers, driver.sides):
+        if state.recent and state.recent.check_and_record_single(transfers, driver.sides):
             return False
-        state.background_work.find_running(transfers, 1)  # This marks any background work on the id as a replay.
+        state.unfinished.find_running(transfers, 1)  # This marks any background work on the id as a replay.
         claims = state.claims
         if not claims.open and claims.postponed is None:
             claims.postponed, self._is_claim_postponed = self._claim_id, True
@@ -270,7 +249,7 @@ class ShortCrossGroupPost:
             handler.handovers.discard(self)
             self._release_id()
             handler.final_steps.add(driver)
-            handler.state.counters.count_outcome(_POSTED)
+            handler.posting.transfer_counters.count_outcome(_POSTED)
 
     # The handover to the general path.
 
@@ -296,7 +275,7 @@ class ShortCrossGroupPost:
             sender.started_calls[self._driver.digest, step] = call
         # The claim on the id is held until the end. It does not block the general path, which posts the same transfer.
         try:
-            response = await self._handler.state.post(self._data, self._caller_deadline_s, self._context)
+            response = await self._handler.posting.post(self._data, self._caller_deadline_s, self._context)
         except CallFailed as error:
             raise CallFailed(after_unknown(error.fault) if self._has_unused_calls else error.fault) from error
         return mark_faults_in_doubt(response) if self._has_unused_calls else response

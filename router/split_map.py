@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.cross_group.step_record import Sides
 from engine.core.id_tables import hash_ids
 from engine.core.records import LINKED_BIT, Words
 from engine.core.split.buckets import AccountPlacement
@@ -23,9 +24,6 @@ _NEVER_SPLIT: Final = np.uint64((1 << 64) - 1)
 
 It sorts after every real one.
 """
-
-Sides = npt.NDArray[np.uint16]
-"""The groups that run each transfer's debit side and credit side, shape (n, 2)."""
 
 
 class SplitEntry(NamedTuple):

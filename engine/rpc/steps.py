@@ -81,14 +81,17 @@ async def send_steps(
     nothing was logged. If the outcome is unknown, send the same steps again.
     """
     response = await _call(client, cluster_id, record.rows, encode_steps(record), options, deadline_s)
+    return decode_replies(response, client.group, len(record.steps))
+
+
+def decode_replies(response: StepResponse, group: int, step_count: int) -> StepReplies:
+    """Decode a group's response to `step_count` steps. Raises `CallFailed` if the response cannot be read."""
     try:
         step_responses = decode_step_responses(response.answers)
     except StepResponsesDecodeError as error:
-        raise CallFailed(
-            outcome_unknown(f"group {client.group} sent a response that cannot be read: {error}")
-        ) from error
-    if len(step_responses.entries) != len(record.steps):
-        message = f"group {client.group} gave {len(step_responses.entries)} answers to {len(record.steps)} steps"
+        raise CallFailed(outcome_unknown(f"group {group} sent a response that cannot be read: {error}")) from error
+    if len(step_responses.entries) != step_count:
+        message = f"group {group} gave {len(step_responses.entries)} answers to {step_count} steps"
         raise CallFailed(outcome_unknown(message))
     return StepReplies(step_responses, response.log_index)
 

@@ -44,6 +44,7 @@ import numpy as np
 
 from engine.core.batch_dependencies import BLOCKED, BatchDependencies, Integers, Mask
 from engine.core.cross_group.plan import chain_starts
+from engine.core.cross_group.step_record import Sides
 from engine.core.records import LAST_WORD, LINKED_BIT, Kind, Words, extract_kinds
 from engine.core.runs.routing import Phase, assign_first_phases
 from engine.core.split.pools import AccountSide
@@ -60,7 +61,6 @@ from router.cross_group.classify import (
     split_by_key,
 )
 from router.cross_group.network import BatchContext
-from router.split_map import Sides
 
 SMALL_BATCH_CHAINS_MAX: Final = 8
 """A batch of at most this many single transfers and chains has exactly the outcomes of its order.

@@ -38,14 +38,6 @@ IN_DOUBT_CLAIMS_MAX: Final = 1 << 16
 """The maximum number of transfer ids that stay claimed after an unknown outcome. Further ids are released at once."""
 
 
-class ClaimResult(NamedTuple):
-    """The result of marking a batch's transfer ids as in use in this router: the claim, and the ids already in use."""
-
-    claim: "IdClaim"
-    conflicts: dict[int, set[int]]
-    """Maps the index of each transfer whose id could not be claimed to the groups that have, or may have, that id."""
-
-
 class IdClaimRegistry:
     """The ids of all transfers that are in progress in one router."""
 
@@ -61,15 +53,18 @@ class IdClaimRegistry:
         Such a transfer cannot conflict with an earlier one, and often ends before another transfer starts.
         """
 
-    def claim(self, transfers: Words, sides: Sides) -> ClaimResult:
-        """Mark the ids of these transfers, shape (n, 16), as in use in the groups in `sides`, and report conflicts."""
+    def claim(self, transfers: Words, sides: Sides) -> "tuple[IdClaim, dict[int, set[int]]]":
+        """Mark the ids of these transfers, shape (n, 16), as in use in the groups in `sides`.
+
+        Returns the claim, and for each index whose id could not be claimed, the groups that have or may have that id.
+        """
         if self.postponed is not None:
             make_claim, self.postponed = self.postponed, None
             make_claim()
         hashes, refused_count = self.ids.claim(transfers, sides)
         claim = IdClaim(self, transfers, sides, hashes)
         self.open[id(claim)] = claim
-        return ClaimResult(claim, self._find_conflicts(claim) if refused_count else {})
+        return claim, self._find_conflicts(claim) if refused_count else {}
 
     def _find_conflicts(self, claim: "IdClaim") -> dict[int, set[int]]:
         """Examine the transfers whose ids were already in use, and return those that have a real conflict.

@@ -7,6 +7,7 @@ The paths (local, single transfer, vectorized and general) run concurrently. The
 import asyncio
 import time
 from collections.abc import Callable, Coroutine, Sequence, Set
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, TypeAlias
 
@@ -40,6 +41,7 @@ from router.cross_group.classify import (
     ClassifiedBatch,
     RowIndexes,
     classify_batch,
+    confine_internal_accounts,
     exclude_rows,
     expand_to_chains,
     find_balancing_rows,
@@ -58,7 +60,6 @@ from router.cross_group.general_driver import (
     StepReply,
     TransactionPlanner,
     query_group,
-    start_resolved_plan,
 )
 from router.cross_group.local_driver import LocalDriver
 from router.cross_group.merge_queue import MergeQueue, build_merge_key, is_bulk_call
@@ -69,7 +70,6 @@ from router.cross_group.network import (
     RESERVATION_INTERVAL_S,
     BatchContext,
     GroupNetwork,
-    build_batch_context,
 )
 from router.cross_group.single_transfer import SenderPair, SingleTransferDriver
 from router.cross_group.vectorized_driver import VectorizedDriver
@@ -110,6 +110,17 @@ GroupsToCheck: TypeAlias = dict[int, set[int]]
 """Maps a transfer's index in the batch to the groups that may have logged its id for a different transfer."""
 
 
+@dataclass(frozen=True, slots=True)
+class PostingState:
+    """The state that all batches and single posts of one router share."""
+
+    recent: RecentIds | None = None
+    """Caches the groups of recent ids."""
+    claims: IdClaimRegistry = field(default_factory=IdClaimRegistry)
+    unfinished: BackgroundWork = field(default_factory=lambda: BackgroundWork(lambda _: False))
+    merge_queue: MergeQueue = field(default_factory=MergeQueue)
+
+
 class BatchDispatcher:
     """Posts one batch of valid transfers, shape (n, 16), to their groups. The batch contains only complete chains."""
 
@@ -119,48 +130,34 @@ class BatchDispatcher:
         network: GroupNetwork,
         sent_as: StepRequestOptions,
         deadline_s: float,
-        recent: RecentIds | None = None,
-        claims: IdClaimRegistry | None = None,
-        unfinished: BackgroundWork | None = None,
-        merge_queue: MergeQueue | None = None,
+        state: PostingState,
         merged_sender: MergedPostSender | None = None,
     ) -> None:
         """Work out the groups of each transfer without sending anything.
 
-        `deadline_s` is on the event loop's clock. All batches of the router share four objects: `recent` caches the
-        groups of recent ids, `claims` holds the ids in use, `unfinished` tracks background work, and `merge_queue`
-        merges the transfers of different calls. Without `merged_sender`, the batch's local transfers are not merged.
+        `deadline_s` is on the event loop's clock. Without `merged_sender`, the batch's local transfers are not merged.
         """
         remaining_s = deadline_s - asyncio.get_running_loop().time()
         self._deadline_s = deadline_s
         self._deadline_ns = time.time_ns() + int(max(remaining_s, ABORT_DELAY_S_MIN) * NS_PER_S)
         self._transfers, self._network, self._sent_as = transfers, network, sent_as
-        self._recent, self._claims = recent, claims or IdClaimRegistry()
-        self._unfinished = unfinished or BackgroundWork(lambda _: False)
-        self._is_shared, self._merge_queue, self._merged_sender = False, merge_queue or MergeQueue(), merged_sender
+        self._state, self._recent, self._merged_sender, self._is_shared = state, state.recent, merged_sender, False
         homes = locate_plain_posts(transfers, network.group_of_slot, network.hash_seed, network.placement_hash)
-        self._is_plain = homes is not None
+        self._is_plain, self._variable_rows = homes is not None, _NO_ROWS
         if homes is None:
-            context = build_batch_context(transfers, network, sent_as, deadline_s, self._deadline_ns)
+            homes = confine_internal_accounts(transfers, network.home_groups(transfers))
             self._variable_rows = np.concatenate((find_balancing_rows(transfers), find_full_reversals(transfers)))
-        else:
-            sides, by_map = network.splits.map.route_batch(transfers, homes)
-            context = BatchContext(transfers, sides, by_map, network, sent_as, deadline_s, self._deadline_ns)
-            self._variable_rows = _NO_ROWS
-        self._sides, self._results = context.sides, BatchResults(len(transfers))
+        self.sides, by_map = network.splits.map.route_batch(transfers, homes)
+        """The debit group and credit group of each of the batch's `n` transfers, shape (n, 2)."""
+        self._context = BatchContext(transfers, self.sides, by_map, network, sent_as, deadline_s, self._deadline_ns)
+        self._results = BatchResults(len(transfers))
         self._groups_to_check: GroupsToCheck = {}
         """The id conflicts that were detected before the transfers were deferred."""
-        self._context = context
 
     @property
     def _local(self) -> LocalDriver:
         """A driver for the local transfers. It is not stored, because a reference cycle would keep the batch alive."""
         return LocalDriver(self._context, self._results, self._redirect)
-
-    @property
-    def sides(self) -> Sides:
-        """The debit group and credit group of each of the batch's `n` transfers, shape (n, 2)."""
-        return self._sides
 
     def note_earlier_placement(self, sides: Sides) -> None:
         """Record that an earlier attempt sent these transfers to the groups in `sides`, under an outdated placement.
@@ -169,7 +166,7 @@ class BatchDispatcher:
         """
         if self._recent:
             own_rows = np.delete(np.arange(len(sides)), list(self._recent.check_and_record(self._transfers, sides)))
-            self._recent.overwrite(self._transfers[own_rows], self._sides[own_rows])
+            self._recent.overwrite(self._transfers[own_rows], self.sides[own_rows])
 
     async def run(self) -> BatchResults:
         """Post the batch of a single caller.
@@ -184,7 +181,7 @@ class BatchDispatcher:
 
     async def _run_tentatively(self, unsent_rows: RowIndexes) -> None:
         """Post the transfers that their groups accept at once, and defer all others, including `unsent_rows`."""
-        if self._unfinished.find_running(self._transfers, self._sent_as.attempt):
+        if self._state.unfinished.find_running(self._transfers, self._sent_as.attempt):
             self._results.defer(np.arange(len(self._transfers)))  # Their stages attach to the running work.
             return
         self._context = self._context._replace(is_tentative=True)
@@ -197,16 +194,8 @@ class BatchDispatcher:
 
     async def _post_deferred(self, rows: RowIndexes, is_tentative: bool) -> None:
         """Post deferred transfers through a separate dispatcher, and merge its results."""
-        dispatcher = BatchDispatcher(
-            self._transfers.take(rows, axis=0),
-            self._network,
-            self._sent_as,
-            self._deadline_s,
-            self._recent,
-            self._claims,
-            self._unfinished,
-            self._merge_queue,
-        )
+        transfers = self._transfers.take(rows, axis=0)
+        dispatcher = BatchDispatcher(transfers, self._network, self._sent_as, self._deadline_s, self._state)
         if checks := self._groups_to_check:
             dispatcher._groups_to_check = {
                 index: checks[row] for index, row in enumerate(rows.tolist()) if row in checks
@@ -224,31 +213,32 @@ class BatchDispatcher:
             if self._is_plain and len(self._transfers) > FEW_ROWS_MAX and not len(excluded_rows):
                 await self._post_plain()
             else:
-                await self._post(exclude_rows(classify_batch(self._transfers, self._sides), excluded_rows))
+                await self._post(exclude_rows(classify_batch(self._transfers, self.sides), excluded_rows))
         finally:
             claim.release(None, self._rows_in_doubt())
 
     async def _run_at_once(self) -> BatchResults:
         """Post transfers of which none must wait for another, and let the groups refuse them."""
-        if running_rows := self._unfinished.find_running(self._transfers, self._sent_as.attempt):
+        if running_rows := self._state.unfinished.find_running(self._transfers, self._sent_as.attempt):
             return await self._run_parts(running_rows, None, self._deadline_s)
         claim, groups_to_check, contested_rows = self._claim_ids(_NO_ROWS)
         await self._post_claimed(claim, contested_rows)
         if len(contested_rows):  # These rows go last, because the conflicting transfer may be in this same batch.
-            await self._post_contested(classify_batch(self._transfers, self._sides), contested_rows, groups_to_check)
+            await self._post_contested(classify_batch(self._transfers, self.sides), contested_rows, groups_to_check)
         return self._results
 
-    async def run_shared(
-        self, unfinished: BackgroundWork, on_partial: PartialResultsCallback | None = None
-    ) -> BatchResults:
+    async def run_shared(self, on_partial: PartialResultsCallback | None = None) -> BatchResults:
         """Post a batch that several callers share, and give slow transfers a retryable fault instead of waiting for
         them.
 
         If some transfers finish well before the others, `on_partial` is called with the results so far and their
         indexes.
         """
-        self._unfinished, self._is_shared = unfinished, True
-        return await self._run_parts(unfinished.find_running(self._transfers, self._sent_as.attempt), on_partial, None)
+        self._is_shared, running_rows = (
+            True,
+            self._state.unfinished.find_running(self._transfers, self._sent_as.attempt),
+        )
+        return await self._run_parts(running_rows, on_partial, None)
 
     async def _run_parts(
         self, earlier_rows: dict[int, BackgroundRow], on_partial: PartialResultsCallback | None, until_s: float | None
@@ -258,17 +248,17 @@ class BatchDispatcher:
         See `BackgroundWork.wait_for_parts` for the arguments.
         """
         already_running = np.array(list(earlier_rows), np.int64)
-        classified_batch = exclude_rows(classify_batch(self._transfers, self._sides), already_running)
+        classified_batch = exclude_rows(classify_batch(self._transfers, self.sides), already_running)
         claim, groups_to_check, contested_rows = self._claim_ids(already_running)
         running_parts = start_parts(self._plan_work(exclude_rows(classified_batch, contested_rows), by_pair=True))
         for running_part in running_parts:
             running_part.task.add_done_callback(partial(self._end_part, claim, running_part.rows))
         if len(contested_rows):
-            groups = {*self._sides[contested_rows].flat}.union(*groups_to_check.values())
+            groups = {*self.sides[contested_rows].flat}.union(*groups_to_check.values())
             posting = self._post_contested(classified_batch, contested_rows, groups_to_check)
             running_parts += start_parts([PostingWork(contested_rows, groups, posting)])
         report_partial = None if on_partial is None else partial(on_partial, self._results)
-        return await self._unfinished.wait_for_parts(
+        return await self._state.unfinished.wait_for_parts(
             self._transfers, self._results, running_parts, earlier_rows, report_partial, until_s=until_s
         )
 
@@ -277,12 +267,12 @@ class BatchDispatcher:
 
     async def _post_plain(self) -> None:
         """Post a batch of plain posts. If the batch can be merged with other calls, all of it is merged."""
-        local_rows, cross_rows, groups = partition_unlinked(self._sides)
+        local_rows, cross_rows, groups = partition_unlinked(self.sides)
         sender, merge_key = self._merged_sender, build_merge_key(self._context, groups)
         if sender is None:
             send = None
         elif is_bulk_call(self._context):
-            send = sender.send_bulk if len(groups) > 1 and len(_divide_part(cross_rows, self._sides)) == 1 else None
+            send = sender.send_bulk if len(groups) > 1 and len(_divide_part(cross_rows, self.sides)) == 1 else None
         else:
             send = sender.send if max(map(len, local_rows.values()), default=0) <= sender.call_rows_max else None
         if send is None or merge_key is None or self._find_unknown_groups(groups):
@@ -295,7 +285,7 @@ class BatchDispatcher:
                 local_rows,
                 lambda group, rows: handovers.create_task(self._local.post(group, rows)),
             )
-            await self._merge_queue.drive(self._build_batch_part(cross_rows, handovers, local_part), merge_key)
+            await self._state.merge_queue.drive(self._build_batch_part(cross_rows, handovers, local_part), merge_key)
 
     # ---- Ids that other groups may have on record ----
 
@@ -305,10 +295,10 @@ class BatchDispatcher:
         Returns the claim, the groups that may have some of the ids for different transfers, and the indexes of the
         chains with such ids. The ids of those chains are left unclaimed.
         """
-        earlier_groups = self._recent.check_and_record(self._transfers, self._sides) if self._recent else {}
+        earlier_groups = self._recent.check_and_record(self._transfers, self.sides) if self._recent else {}
         for row, groups in self._groups_to_check.items():
             earlier_groups[row] = groups.union(earlier_groups.get(row, ()))
-        claim, conflicts = self._claims.claim(self._transfers, self._sides)
+        claim, conflicts = self._state.claims.claim(self._transfers, self.sides)
         if len(already_running):
             claim.release(already_running)
         if not earlier_groups and not conflicts:
@@ -330,8 +320,8 @@ class BatchDispatcher:
         """
         loop, pause_s = asyncio.get_running_loop(), CONFLICT_POLL_S_MIN
         while True:
-            transfers, sides = self._transfers[contested_rows], self._sides[contested_rows]
-            claim, conflicts = self._claims.claim(transfers, sides)
+            transfers, sides = self._transfers[contested_rows], self.sides[contested_rows]
+            claim, conflicts = self._state.claims.claim(transfers, sides)
             earlier_groups = self._recent.check_and_record(transfers, sides) if self._recent else {}
             for index in {*earlier_groups, *conflicts}:
                 groups_to_check.setdefault(int(contested_rows[index]), set()).update(
@@ -348,7 +338,7 @@ class BatchDispatcher:
                 claim.release(np.flatnonzero(np.isin(contested_rows, finished_rows)))
                 postable_rows = np.setdiff1d(np.delete(contested_rows, waiting_indexes), finished_rows)
                 if self._recent and len(new_rows := np.setdiff1d(postable_rows, known_rows)):
-                    self._recent.overwrite(self._transfers[new_rows], self._sides[new_rows])
+                    self._recent.overwrite(self._transfers[new_rows], self.sides[new_rows])
                 if len(postable_rows):
                     other_rows = np.setdiff1d(np.arange(len(self._transfers)), postable_rows)
                     await self._post(exclude_rows(classified_batch, other_rows))
@@ -396,14 +386,14 @@ class BatchDispatcher:
         if len(unlinked_rows):
             # `_exclude_unsupported` can wait for a slow group, and must not hold up the other pairs.
             by_pair |= len(unlinked_rows) <= FEW_ROWS_MAX or bool(len(self._variable_rows))
-            for row_subset in split_by_group_pair(unlinked_rows, self._sides) if by_pair else [unlinked_rows]:
-                for rows in _divide_part(row_subset, self._sides):
+            for row_subset in split_by_group_pair(unlinked_rows, self.sides) if by_pair else [unlinked_rows]:
+                for rows in _divide_part(row_subset, self.sides):
                     groups = set(
-                        self._sides[rows[0]].tolist() if by_pair else _find_groups(self._sides.take(rows, axis=0))
+                        self.sides[rows[0]].tolist() if by_pair else _find_groups(self.sides.take(rows, axis=0))
                     )
                     posting_jobs.append(PostingWork(rows, groups, self._post_batched(rows, groups)))
         posting_jobs += [
-            PostingWork(rows, {*self._sides[rows].flat}, self._post_general(rows)) for rows in general_chains
+            PostingWork(rows, {*self.sides[rows].flat}, self._post_general(rows)) for rows in general_chains
         ]
         return posting_jobs
 
@@ -417,7 +407,7 @@ class BatchDispatcher:
         try:
             id_conflicts, known_rows = await find_id_conflicts(self._context, groups_to_check)
             for conflict in id_conflicts:
-                sides = tuple(LegGroups(*side) for side in self._sides[conflict.rows].tolist())
+                sides = tuple(LegGroups(*side) for side in self.sides[conflict.rows].tolist())
                 transaction = build_transaction(
                     self._transfers[conflict.rows].tobytes(), TransactionPlan(sides, sides[-1].credit)
                 )
@@ -461,7 +451,7 @@ class BatchDispatcher:
         if len(self._variable_rows):
             rows = await self._exclude_unsupported(rows)
         for group, fault in self._find_unknown_groups(groups).items():  # Reserve no money for such a group.
-            touches_group = (self._sides[rows] == group).any(axis=1)
+            touches_group = (self.sides[rows] == group).any(axis=1)
             self._results.fail(rows[touches_group], fault)
             rows = rows[~touches_group]
         if len(rows) == 1 and not self._context.is_tentative:
@@ -470,7 +460,7 @@ class BatchDispatcher:
             async with asyncio.TaskGroup() as handovers:
                 may_merge = self._is_plain and not self._is_shared and not is_bulk_call(self._context)
                 merge_key = build_merge_key(self._context, groups) if may_merge else None
-                await self._merge_queue.drive(self._build_batch_part(rows, handovers), merge_key)
+                await self._state.merge_queue.drive(self._build_batch_part(rows, handovers), merge_key)
 
     def _find_unknown_groups(self, groups: Set[int]) -> dict[int, Fault]:
         """Return a fault for each of `groups` that is missing from this router's cluster.yml."""
@@ -485,12 +475,12 @@ class BatchDispatcher:
     def _build_batch_part(
         self, rows: RowIndexes, handovers: asyncio.TaskGroup, local_part: LocalPart | None = None
     ) -> BatchPart:
-        transfers, sides = self._transfers.take(rows, axis=0), self._sides.take(rows, axis=0)
+        transfers, sides = self._transfers.take(rows, axis=0), self.sides.take(rows, axis=0)
         store = partial(self._store_settled, rows, handovers)
         return BatchPart(self._context, transfers, sides, self._find_rerouted_rows, store, local_part)
 
     async def _post_single(self, rows: RowIndexes) -> None:
-        participant, coordinator = self._sides[rows[0]].tolist()
+        participant, coordinator = self.sides[rows[0]].tolist()
         senders = SenderPair(self._network.sender_of(participant), self._network.sender_of(coordinator))
         single_driver = SingleTransferDriver(
             self._transfers[rows], senders, self._sent_as, self._deadline_ns, self._find_rerouted_rows
@@ -560,7 +550,7 @@ class BatchDispatcher:
         The assignment is repeated whenever a group reveals that an original transfer ran somewhere else.
         """
         planner = TransactionPlanner(
-            self._transfers[rows].tobytes(), [LegGroups(*side) for side in self._sides[rows].tolist()]
+            self._transfers[rows].tobytes(), [LegGroups(*side) for side in self.sides[rows].tolist()]
         )
         splits = self._network.splits
         if planner.original_ids and (redirected or planner.leg_count > 1):
@@ -603,15 +593,12 @@ class BatchDispatcher:
         the transaction. If such a group already has one of the chain's ids, from another transfer or an earlier
         attempt, the legs stay in their home groups. Raises `CallFailed`.
         """
-        accounts_off_home = planner.accounts_off_home()
-        planner.moved_legs = (
-            planner.place_with_dependents(await self._network.splits.fetch_map(accounts_off_home, self._deadline_s))
-            if accounts_off_home
-            else {}
-        )
+        planner.moved_legs, splits = {}, self._network.splits
+        if accounts := planner.accounts_off_home():
+            planner.moved_legs = planner.place_with_dependents(await splits.fetch_map(accounts, self._deadline_s))
         if not planner.moved_legs or isinstance(own_transaction := planner.build_plan(), PlanFault):
             return
-        dropped_groups = set(self._sides[rows].reshape(-1).tolist()).difference(own_transaction.groups)
+        dropped_groups = set(self.sides[rows].reshape(-1).tolist()).difference(own_transaction.groups)
         if (await find_id_conflicts(self._context, dict.fromkeys(rows.tolist(), dropped_groups))).known_rows:
             planner.moved_legs = {}
         elif self._recent:
@@ -623,7 +610,7 @@ class BatchDispatcher:
         A dependent transfer can run on such a bucket because its original did. A group without its own bucket would
         conclude that the account has moved and that the plan is stale. Raises `CallFailed`.
         """
-        is_off_home = np.array(own.plan.sides, np.uint16) != self._sides[rows]
+        is_off_home = np.array(own.plan.sides, np.uint16) != self.sides[rows]
         if not is_off_home.any():
             return
         accounts = {
@@ -653,10 +640,17 @@ class BatchDispatcher:
             return await self._find_earlier_driver(planner, invalid(transaction, PLAN_FAULT_MESSAGES[transaction]))
         choose = partial(choose_coordinator, read_flags=splits.read_flags, deadline_s=self._deadline_s)
         if transaction.plan.resolved:
-            driver = await start_resolved_plan(planner, splits.read_remaining, self._build_driver, self._deadline_s)
-            if driver is not None and not driver.states and await choose(driver.own, is_fixed=True) is None:
+            await planner.read_remaining_amounts(splits.read_remaining, self._deadline_s)
+            if isinstance(transaction := planner.build_plan(), PlanFault) or not transaction.plan.resolved:
+                return await self._create_driver(planner, redirected)  # An original is missing after all.
+            driver = self._build_driver(transaction)
+            driver.mismatched_leg = planner.mismatched_leg
+            planner.may_resolve = await driver.query_groups(self._deadline_s)
+            if not planner.may_resolve:  # A group is not upgraded yet, so the next plan is not a resolved one.
+                return await self._create_driver(planner, redirected)
+            if not driver.states and await choose(driver.own, is_fixed=True) is None:
                 raise CallFailed(ENTANGLED_AMOUNTS)
-            return driver or await self._create_driver(planner, redirected)
+            return driver
         if transaction.is_cross_group and transaction.leg_count > 1 and planner.missing_leg is None:
             chosen_transaction = await choose(transaction, is_fixed=bool(planner.original_ids))
             if chosen_transaction is None:

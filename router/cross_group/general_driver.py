@@ -488,19 +488,16 @@ class TransactionPlanner:
         placed_sides = self.moved_legs | {leg: original.side for leg, original in self._originals.items()}
         sides = [placed_sides.get(leg, side) for leg, side in enumerate(self._sides)]
         self._place_inner_dependents(sides)
-        if must_resolve:
-            return plan_resolved(self.rows, sides, self._originals, self._remaining_amounts)
-        transaction = plan_transaction(self.rows, sides, self._originals or NO_ORIGINALS)
-        if not isinstance(transaction, PlanFault):
-            is_better_resolved = self.may_resolve and self._can_lock_first() and relies_on_returned_amount(transaction)
-            if is_better_resolved:
-                return plan_resolved(self.rows, sides, self._originals, self._remaining_amounts)
-            return transaction
-        if self.missing_leg is not None:
-            return plan_for_refusal(self.rows, self._sides)
-        if self.may_resolve and transaction in _RESOLVABLE_FAULTS:
-            return plan_resolved(self.rows, sides, self._originals, self._remaining_amounts)
-        return transaction
+        if not must_resolve:
+            transaction = plan_transaction(self.rows, sides, self._originals or NO_ORIGINALS)
+            if not isinstance(transaction, PlanFault):
+                if not (self.may_resolve and self._can_lock_first() and relies_on_returned_amount(transaction)):
+                    return transaction
+            elif self.missing_leg is not None:
+                return plan_for_refusal(self.rows, self._sides)
+            elif not (self.may_resolve and transaction in _RESOLVABLE_FAULTS):
+                return transaction
+        return plan_resolved(self.rows, sides, self._originals, self._remaining_amounts)
 
     def _can_lock_first(self) -> bool:
         """Return whether a resolved plan would lock all originals before any other group prepares."""
@@ -520,12 +517,7 @@ class TransactionPlanner:
         for leg, original in self._originals.items():
             ids_by_group[original.coordinator].add(self.original_ids[leg])
         reads = (read_remaining(group, sorted(ids), deadline_s) for group, ids in ids_by_group.items())
-        self._remaining_amounts = {
-            original_id: amounts[original_id]
-            for ids, amounts in zip(ids_by_group.values(), await asyncio.gather(*reads), strict=True)
-            for original_id in ids
-            if original_id in amounts
-        }
+        self._remaining_amounts = dict(item for amounts in await asyncio.gather(*reads) for item in amounts.items())
         self._originals = {
             leg: original
             for leg, original in self._originals.items()
@@ -641,27 +633,6 @@ class TransactionPlanner:
 def _leg_account_ids(rows: bytes, leg: int) -> tuple[bytes, bytes]:
     start = leg * RECORD_BYTES
     return rows[start + 16 : start + 32], rows[start + 32 : start + 48]
-
-
-async def start_resolved_plan(
-    planner: TransactionPlanner,
-    read_remaining: ReadRemainingAmounts,
-    create_driver: Callable[[PlannedTransaction], GeneralDriver],
-    deadline_s: float,
-) -> GeneralDriver | None:
-    """Return a driver for a chain's resolved plan, with the states of any earlier attempt. Raises `CallFailed`.
-
-    The result is None if an original is missing after all, or if a group is not upgraded yet. The planner then no
-    longer builds a resolved plan.
-    """
-    await planner.read_remaining_amounts(read_remaining, deadline_s)
-    transaction = planner.build_plan()
-    if isinstance(transaction, PlanFault) or not transaction.plan.resolved:
-        return None
-    driver = create_driver(transaction)
-    driver.mismatched_leg = planner.mismatched_leg
-    planner.may_resolve = await driver.query_groups(deadline_s)
-    return driver if planner.may_resolve else None
 
 
 ENTANGLED_AMOUNTS: Final = invalid(

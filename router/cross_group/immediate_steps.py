@@ -4,16 +4,16 @@
 router that only adds latency, twice per transfer. The request on the wire is the same on both paths.
 """
 
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Final
 
 from engine.peer.v1.peer_service_pb2 import StepRequest, StepResponse
 from engine.rpc.group_client import GroupClient
 from engine.rpc.message_parts import encode_field_header
-from engine.rpc.steps import StepRequestOptions
+from engine.rpc.steps import StepRequestOptions, send_runs, send_steps
 from engine.rpc.tcp_transport.client import StartedCall
 from engine.rpc.tcp_transport.frames import STEP
-from router.cross_group.step_sender import DEADLINE_MARGIN_S, StepSender, StepSenders
+from router.cross_group.step_sender import DEADLINE_MARGIN_S, StepSender, send_to_group
 
 BUSY_S: Final = 0.05
 """After steps have overlapped, all steps are queued for this long, because they are then likely to share requests."""
@@ -24,9 +24,10 @@ ENVELOPES_MAX: Final = 1024
 class ImmediateStepSender(StepSender):
     """A step sender that can also bypass its queue."""
 
-    def __init__(self, queued: StepSender, client: GroupClient, cluster_id: str) -> None:
-        """Replace `queued`, an unused sender for the group of `client`."""
-        super().__init__(queued.group, queued._send, queued._send_runs)
+    def __init__(self, client: GroupClient, cluster_id: str) -> None:
+        """Create an idle sender for the group of `client`."""
+        send = partial(send_to_group, send_steps, client, cluster_id)
+        super().__init__(client.group, send, partial(send_to_group, send_runs, client, cluster_id))
         self._client, self._cluster_id = client, cluster_id
         self._is_sending, self._busy_until_s = False, 0.0
         self.started_calls: dict[tuple[bytes, int], StartedCall] = {}
@@ -87,14 +88,3 @@ def _encode_envelope(
         encode_field_header(StepRequest.STEPS_FIELD_NUMBER, payload_bytes),
         StepRequest(attempt=attempt).SerializeToString(),
     )
-
-
-class ImmediateStepSenders(StepSenders):
-    """Holds one `ImmediateStepSender` per group."""
-
-    def sender(self, group: int) -> StepSender:
-        """Return a group's sender. Raises `CallFailed` (GROUP_UNKNOWN) if cluster.yml does not list the group."""
-        if group not in self._senders:
-            client, cluster_id = self._directory.client(group), self._directory.config.cluster_id
-            self._senders[group] = ImmediateStepSender(super().sender(group), client, cluster_id)
-        return self._senders[group]

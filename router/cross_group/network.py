@@ -16,7 +16,6 @@ from engine.core.settings import LEGACY_HASH_VERSION
 from engine.core.split.pools import AccountSide
 from engine.rpc.faults import CallFailed, Fault
 from engine.rpc.steps import StepRequestOptions
-from router.cross_group.classify import confine_internal_accounts
 from router.cross_group.general_driver import ReadHeadroom, ReadRemainingAmounts, SenderLookup
 from router.split_map import SplitMap
 
@@ -198,12 +197,3 @@ class BatchContext(NamedTuple):
     """
     is_tentative: bool = False
     """Whether local transfers and plain posts are deferred instead of being refused (`batch_order`)."""
-
-
-def build_batch_context(
-    transfers: Words, network: GroupNetwork, sent_as: StepRequestOptions, deadline_s: float, deadline_ns: int
-) -> BatchContext:
-    """Route transfers by the current placement and the map of split accounts, and return the batch's context."""
-    homes = network.home_groups(transfers)
-    sides, by_map = network.splits.map.route_batch(transfers, confine_internal_accounts(transfers, homes))
-    return BatchContext(transfers, sides, by_map, network, sent_as, deadline_s, deadline_ns)

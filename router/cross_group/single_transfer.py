@@ -14,16 +14,12 @@ import numpy as np
 from engine.core.cross_group.batched_transactions import BatchedTable, build_batched_table, single_digest
 from engine.core.cross_group.states import State, Step
 from engine.core.cross_group.step_record import PAYLOAD_HEADER, STEP, STEP_AMOUNT, STEPS_VERSION, Sides, StepRecord
-from engine.core.cross_group.step_responses import (
-    STEP_RESPONSES_VERSION,
-    StepResponsesDecodeError,
-    decode_step_responses,
-)
+from engine.core.cross_group.step_responses import STEP_RESPONSES_VERSION
 from engine.core.records import Kind, Words
 from engine.failpoints import is_armed
 from engine.peer.v1.peer_service_pb2 import StepResponse
-from engine.rpc.faults import CallFailed, outcome_unknown
-from engine.rpc.steps import ANY_PLACEMENT, StepReplies, StepRequestOptions
+from engine.rpc.faults import CallFailed
+from engine.rpc.steps import ANY_PLACEMENT, StepReplies, StepRequestOptions, decode_replies
 from router.cross_group.immediate_steps import ImmediateStepSender
 from router.cross_group.step_sender import STUCK_PAUSE_S, Sender
 from router.cross_group.vectorized_driver import RESERVE_FAMILY, RerouteCheck, VectorizedDriver
@@ -246,15 +242,7 @@ def _decode(group: int, response: StepReplies | StepResponse | CallFailed) -> St
     """Decode a group's response to one step. Raises `CallFailed` if the step failed or its response cannot be read."""
     if isinstance(response, CallFailed):
         raise response
-    if isinstance(response, StepReplies):
-        return response
-    try:
-        answers = decode_step_responses(response.answers)
-    except StepResponsesDecodeError as error:
-        raise CallFailed(outcome_unknown(f"group {group} sent a response that cannot be read: {error}")) from error
-    if len(answers.entries) != 1:
-        raise CallFailed(outcome_unknown(f"group {group} gave {len(answers.entries)} answers to 1 step"))
-    return StepReplies(answers, response.log_index)
+    return response if isinstance(response, StepReplies) else decode_replies(response, group, 1)
 
 
 @lru_cache(1 << 12)

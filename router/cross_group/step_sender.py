@@ -9,7 +9,6 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
-from functools import partial
 from typing import Any, Final, Protocol, TypeVar, cast
 
 from engine.core.bounds import BATCH_TRANSFERS_MAX
@@ -30,16 +29,7 @@ from engine.rpc.faults import (
     unavailable,
 )
 from engine.rpc.group_client import GroupClient
-from engine.rpc.steps import (
-    ANY_PLACEMENT,
-    RunReplies,
-    StepReplies,
-    StepRequestOptions,
-    means_runs_unsupported,
-    send_runs,
-    send_steps,
-)
-from router.directory import ClusterDirectory
+from engine.rpc.steps import ANY_PLACEMENT, RunReplies, StepReplies, StepRequestOptions, means_runs_unsupported
 
 REQUESTS_IN_FLIGHT_MAX: Final = 8
 """The maximum number of concurrent requests to one group. Further two-phase commit steps wait and are sent together."""
@@ -410,15 +400,12 @@ class StepSender:
         return [RunReplies(results, replies.log_index) for results in results_by_call]
 
     def _expire(self, pending: _PendingSteps) -> None:
-        if not pending.answered.done():
-            pending.answered.set_exception(CallFailed(self._deadline_fault(pending.is_sent)))
-
-    def _deadline_fault(self, is_sent: bool) -> Fault:
-        if is_sent:
-            message = f"group {self.group} did not answer within the deadline; retry with the same ids"
-            return outcome_unknown(message)._replace(group=self.group)
-        message = f"group {self.group} was not reached within the deadline; try again shortly"
-        return unavailable(Reason.GROUP_UNREACHABLE, message, logged=Logged.NO)._replace(group=self.group)
+        if pending.is_sent:
+            fault = outcome_unknown(f"group {self.group} did not answer within the deadline; retry with the same ids")
+        else:
+            message = f"group {self.group} was not reached within the deadline; try again shortly"
+            fault = unavailable(Reason.GROUP_UNREACHABLE, message, logged=Logged.NO)
+        _fail([pending], CallFailed(fault._replace(group=self.group)))
 
 
 def _fail(step_batch: list[_PendingSteps], failed: CallFailed) -> None:
@@ -427,34 +414,11 @@ def _fail(step_batch: list[_PendingSteps], failed: CallFailed) -> None:
             pending_steps.answered.set_exception(CallFailed(failed.fault))
 
 
-# The step senders for all groups of a cluster. `engine.rpc.steps` provides the transport.
-
-
-class StepSenders:
-    """Holds one `StepSender` per group in the router's cluster.yml, each created on first use."""
-
-    def __init__(self, directory: ClusterDirectory) -> None:
-        """Create an empty set of senders that will use the group clients of `directory`."""
-        self._directory = directory
-        self._senders: dict[int, StepSender] = {}
-
-    def sender(self, group: int) -> StepSender:
-        """Return a group's sender. Raises `CallFailed` (GROUP_UNKNOWN) if cluster.yml does not list the group."""
-        if group not in self._senders:
-            destination = self._directory.client(group), self._directory.config.cluster_id
-            self._senders[group] = StepSender(
-                group,
-                partial(_send_to_group, send_steps, *destination),
-                partial(_send_to_group, send_runs, *destination),
-            )
-        return self._senders[group]
-
-
 Request = TypeVar("Request", bound=StepRecord | RunRequest)
 Replies = TypeVar("Replies")
 
 
-async def _send_to_group(
+async def send_to_group(
     send: Callable[[GroupClient, str, Request, StepRequestOptions, float], Awaitable[Replies]],
     client: GroupClient,
     cluster_id: str,
@@ -462,6 +426,7 @@ async def _send_to_group(
     sent_as: StepRequestOptions,
     deadline_s: float,
 ) -> Replies:
+    """Send one request with a transport function of `engine.rpc.steps`, and reach the failpoints around it."""
     _reach_failpoints(_FAILPOINTS_BEFORE_SEND, request)
     with client.expect_prompt_response():
         replies = await send(client, cluster_id, request, sent_as, deadline_s)

@@ -9,6 +9,7 @@ from itertools import chain
 from typing import Final
 
 import numpy as np
+from google.protobuf.message import Message
 
 from engine.core.batch_io import RESULT_DTYPE
 from engine.core.cross_group.move_legs import LimitedAccount
@@ -35,8 +36,7 @@ from postingengine.amounts import unsigned
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest, GetTransfersResponse
 from postingengine.v1.transfer_pb2 import StoredTransfer, TransferKind
 from router.cross_group.general_driver import RECALL_UNAVAILABLE
-from router.cross_group.network import BackgroundCommits, SplitAccountServices
-from router.cross_group.step_sender import StepSenders
+from router.cross_group.network import SplitAccountServices
 from router.directory import ClusterDirectory
 from router.fan_out import gather_responses, require_all
 from router.request_context import CALLER_KEY
@@ -72,9 +72,8 @@ logger = logging.getLogger(__name__)
 class BucketManager:
     """Holds one router's map of split accounts, and reads and creates their buckets in the groups."""
 
-    def __init__(self, directory: ClusterDirectory, senders: StepSenders, background: BackgroundCommits) -> None:
+    def __init__(self, directory: ClusterDirectory) -> None:
         """Start with an empty map of split accounts. No request is sent yet."""
-        self.senders, self.background = senders, background
         self.map = SplitMap()
         self._directory = directory
         self._is_read = False
@@ -278,9 +277,8 @@ class BucketManager:
 
     async def read_remaining(self, group: int, ids: Sequence[bytes], deadline_s: float) -> Mapping[bytes, int]:
         """Read from a group how much is left of reservations or reversible transfers. Raises `CallFailed`."""
-        request = GetTransfersRequest(ids=ids).SerializeToString()
-        client = self._directory.client(group)
-        response = GetTransfersResponse.FromString(await client.call(GET_TRANSFERS, request, deadline_s, CALLER))
+        data = await self._call(group, GET_TRANSFERS, GetTransfersRequest(ids=ids), deadline_s)
+        response = GetTransfersResponse.FromString(data)
         stored_transfers = (
             transfer.stored for transfer in response.transfers if transfer.WhichOneof("answer") == "stored"
         )
@@ -289,9 +287,7 @@ class BucketManager:
     async def _read(
         self, group: int, accounts: Sequence[bytes], deadline_s: float, from_epoch: int = 0, waiter: bytes | None = None
     ) -> ReadBucketsResponse:
-        client, caller = self._directory.client(group), CALLER
-        if accounts:
-            caller = (*CALLER, *epoch_metadata(self._directory.placement.epoch))
+        epoch = self._directory.placement.epoch if accounts else None
         request = ReadBucketsRequest(
             cluster_id=self._directory.config.cluster_id,
             group=group,
@@ -300,12 +296,14 @@ class BucketManager:
             whole=waiter is not None,
             asking=waiter,
         )
-        response = ReadBucketsResponse.FromString(
-            await client.call(READ_BUCKETS, request.SerializeToString(), deadline_s, caller)
-        )
+        response = ReadBucketsResponse.FromString(await self._call(group, READ_BUCKETS, request, deadline_s, epoch))
         self._seen_ns = max(self._seen_ns, response.as_of)
         self._recalling_groups.update([group] if response.allows_marks else ())
         return response
+
+    async def _call(self, group: int, method: str, request: Message, until_s: float, epoch: int | None = None) -> bytes:
+        caller = CALLER if epoch is None else (*CALLER, *epoch_metadata(epoch))
+        return await self._directory.client(group).call(method, request.SerializeToString(), until_s, caller)
 
     # ---- Creating buckets ----
 
@@ -353,10 +351,7 @@ class BucketManager:
             attempt=1,
             not_before=self._seen_ns,
         )
-        client, caller = self._directory.client(group), CALLER if epoch is None else (*CALLER, *epoch_metadata(epoch))
-        response = MakeBucketsResponse.FromString(
-            await client.call(MAKE_BUCKETS, request.SerializeToString(), deadline_s, caller)
-        )
+        response = MakeBucketsResponse.FromString(await self._call(group, MAKE_BUCKETS, request, deadline_s, epoch))
         results = np.frombuffer(response.results, RESULT_DTYPE)
         self._seen_ns = max(self._seen_ns, int(results["timestamp"].max(initial=0)))
         return [(Outcome(int(result["outcome"])), int(result["position"])) for result in results]

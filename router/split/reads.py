@@ -20,7 +20,7 @@ from contextlib import suppress
 from copy import deepcopy
 from functools import partial
 from operator import attrgetter
-from typing import Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from google.protobuf.message import Message
 
@@ -491,9 +491,10 @@ def _sum_balances(heads: Sequence[Balances], moves: Sequence[Balances] = ()) -> 
     The balances from moves between buckets (`moves`) count only toward `balance` and `available`.
     """
     sums = {name: sum(unsigned(getattr(balances, name)) for balances in heads) for name in AccountCounters._fields}
+    counters: dict[str, Any] = {name: uint128(total) for name, total in sums.items()}
     moved_amount = sum(signed(balances.balance) for balances in moves)
     return Balances(
-        **{name: uint128(total) for name, total in sums.items()},
+        **counters,
         balance=int128(sums["credits_posted"] - sums["debits_posted"] + moved_amount),
         available=encode_available(sum(signed(balances.available) for balances in (*heads, *moves))),
     )

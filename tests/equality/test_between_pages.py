@@ -303,7 +303,7 @@ def test_a_list_ends_though_more_were_booked_at_one_time_than_a_page_holds() -> 
 
 def test_accounts_are_not_listed_without_those_of_a_new_group_that_the_routers_file_lacks() -> None:
     async def live(caller: Caller) -> None:
-        directory = caller.cluster.routers[0].posting._directory
+        directory = caller.cluster.routers[0].posting.directory
         directory.config = msgspec.structs.replace(directory.config, groups=directory.config.groups[:2])
         del directory.clients[2]
         with pytest.raises(grpc.aio.AioRpcError) as failed:

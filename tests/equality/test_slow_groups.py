@@ -184,7 +184,7 @@ def test_a_group_that_fails_at_once_is_not_asked_without_a_pause() -> None:
 
 def runs_maintenance(one: Cluster) -> None:
     router = one.routers[0]
-    directory, buckets = router.posting._directory, router.posting._buckets
+    directory, buckets = router.posting.directory, router.posting.buckets
     router.process.spawn(
         SplitMaintenance(directory, buckets, AccountSplitter(directory, router.config.limits, buckets)).run()
     )

@@ -82,7 +82,7 @@ def retry_after_crash(history: str, first: str, retry: str, refill: str = "") ->
         assert NO_ANSWER in await cluster.send(first)
         response = await cluster.send(retry, OTHER_ROUTER)
         if NO_ANSWER not in response:
-            await cluster.buckets().background.drain()
+            await cluster.drain_commits()
             assert "chain" not in await cluster.send("open 10", OTHER_ROUTER)
         return response.replace(" replayed", "")
 

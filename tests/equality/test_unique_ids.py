@@ -129,7 +129,7 @@ def test_a_transfer_from_before_the_setting_keeps_its_outcome_if_another_claims_
 
 
 def test_groups_reject_transfers_whose_ids_were_not_claimed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(PostHandlers, "_needs_claims", False)  # The routers behave like those of an earlier release.
+    monkeypatch.setattr(PostHandlers, "needs_claims", False)  # The routers behave like those of an earlier release.
     runs = " ; ".join(f"post ann bob 1 id=r{number}" for number in range(20))
 
     async def scenario(cluster: SplitCluster) -> str:

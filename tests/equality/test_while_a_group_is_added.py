@@ -130,7 +130,7 @@ def test_payments_do_not_pause_for_long_because_a_group_was_away_before() -> Non
 def test_a_home_that_an_earlier_release_left_without_its_bucket_gets_it() -> None:
     async def is_split_in_vain(one: Cluster) -> None:
         router = one.routers[0]
-        directory, buckets = router.posting._directory, router.posting._buckets
+        directory, buckets = router.posting.directory, router.posting.buckets
         send_rows = buckets.send_rows
         buckets.send_rows = lambda *asked: send_rows(*asked[:3])  # by no placement
         grows_before(one, "MakeBuckets", 0)

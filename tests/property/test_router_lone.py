@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from engine.core.records import AMOUNT_ALL, Flag, Kind, as_words
 from engine.rpc.steps import StepRequestOptions
-from router.cross_group.dispatch import BatchDispatcher
+from router.cross_group.dispatch import BatchDispatcher, PostingState
 from router.cross_group.single_transfer import SingleTransferDriver
 from tests.model.ledger import DEBITS_LIMITED, Account
 from tests.simulation.virtual_loop import virtually
@@ -51,7 +51,9 @@ async def told(transfers: list[bytes], weather: Weather, seed: int, patience_s: 
     net = FakeNetwork(FakeGroups(2, dict(ACCOUNTS)), seed, weather, sends_runs=False)  # A single transfer uses none.
     router, answers, time = net.router(), [], asyncio.get_running_loop().time
     for transfer in transfers:
-        run = BatchDispatcher(as_words(bytearray(transfer)), router, StepRequestOptions((), 1), time() + patience_s)
+        run = BatchDispatcher(
+            as_words(bytearray(transfer)), router, StepRequestOptions((), 1), time() + patience_s, PostingState()
+        )
         answered = await run.run()
         answers.append((answered.results.tolist(), answered.faults, answered.stale, answered.log_indexes))
     await router.background.drain()

@@ -7,7 +7,7 @@ from typing import Any, TypeVar
 from engine.core.records import as_words
 from engine.rpc.steps import StepRequestOptions
 from router.cross_group.batch_results import BatchResults
-from router.cross_group.dispatch import BatchDispatcher
+from router.cross_group.dispatch import BatchDispatcher, PostingState
 from router.cross_group.network import GroupNetwork
 from tests.model.ledger import DEBITS_LIMITED, Account
 from tests.simulation.virtual_loop import virtually
@@ -38,5 +38,5 @@ def run(work: Coroutine[Any, Any, T]) -> T:
 async def post(router: GroupNetwork, *rows: bytes, deadline_s: float = 30.0) -> BatchResults:
     loop = asyncio.get_running_loop()
     return await BatchDispatcher(
-        as_words(bytearray(b"".join(rows))), router, StepRequestOptions((), 1), loop.time() + deadline_s
+        as_words(bytearray(b"".join(rows))), router, StepRequestOptions((), 1), loop.time() + deadline_s, PostingState()
     ).run()

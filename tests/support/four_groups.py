@@ -8,8 +8,9 @@ import pytest
 
 from engine.core.records import as_words
 from engine.rpc.steps import StepRequestOptions
+from router.cross_group.background_work import BackgroundWork
 from router.cross_group.claims import IdClaimRegistry
-from router.cross_group.dispatch import BatchDispatcher
+from router.cross_group.dispatch import BatchDispatcher, PostingState
 from router.cross_group.merge_queue import MergeQueue
 from router.cross_group.vectorized_driver import VectorizedDriver
 from tests.model.ledger import DEBITS_LIMITED, Account
@@ -33,6 +34,7 @@ class FourGroups:
         accounts = {(group, ACCOUNTS[group]): Account(credits=FUNDS, flags=DEBITS_LIMITED) for group in GROUPS}
         self.network = FakeNetwork(FakeGroups(len(GROUPS), accounts), seed, weather, sends_runs=sends_runs)
         self.router, self.merge_queue, self._claims = self.network.router(), MergeQueue(), IdClaimRegistry()
+        self.unfinished = BackgroundWork(lambda _: False)
 
     def dispatcher(
         self, rows: list[bytes], timeout_s: float = 30.0, sent_as: StepRequestOptions = FIRST_ATTEMPT
@@ -41,7 +43,11 @@ class FourGroups:
         deadline_s = asyncio.get_running_loop().time() + timeout_s
         transfers = as_words(bytearray(b"".join(rows)))
         return BatchDispatcher(
-            transfers, self.router, sent_as, deadline_s, claims=self._claims, merge_queue=self.merge_queue
+            transfers,
+            self.router,
+            sent_as,
+            deadline_s,
+            PostingState(None, self._claims, self.unfinished, self.merge_queue),
         )
 
     def balances(self) -> list[int]:

@@ -117,6 +117,12 @@ class SplitCluster:
         """Return a router's access to the buckets."""
         return _buckets_of(self._routers[router])
 
+    async def drain_commits(self, router: str = OTHER_ROUTER) -> None:
+        """Wait until a router has sent the final steps of its transactions."""
+        posting = self._routers[router].posting
+        assert posting is not None
+        await posting.background.drain()
+
     def count_rounds(self) -> int:
         """Return how many rounds of recalls the leaders have run."""
         return sum(rounds_of(node).round_count for node in self.simulated.nodes if node.replica is not None)
@@ -177,7 +183,7 @@ def rounds_of(node: Node) -> Rounds:
 
 def _buckets_of(router: RouterNode) -> BucketManager:
     assert router.posting is not None
-    return router.posting._buckets
+    return router.posting.buckets
 
 
 def _start_background_work(router: RouterNode) -> None:

@@ -87,9 +87,9 @@ async def caller(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
         count_stage(ShortCrossGroupPost, "hand_over")
         count_stage(SingleStepCall, "on_end")
         yield short
-        await cluster.buckets.background.drain()
-        assert (cluster.buckets.background.rows, cluster.buckets.background.left_to_recovery) == (0, 0)
-        assert not any(cast(Any, cluster.buckets.senders.sender(group)).started_calls for group in range(GROUPS))
+        await cluster.router._posting.background.drain()
+        assert (cluster.router._posting.background.rows, cluster.router._posting.background.left_to_recovery) == (0, 0)
+        assert not any(cast(Any, cluster.router._posting.sender_of(group)).started_calls for group in range(GROUPS))
 
 
 async def test_posts_and_reservations_finish_on_the_short_path(
@@ -101,7 +101,7 @@ async def test_posts_and_reservations_finish_on_the_short_path(
     transfers.append(cluster.pay(caller.payer, caller.payee, 100, kind=Kind.RESERVE))
     results = [await caller.post(transfer) for transfer in transfers]
     assert caller.stages["on_end"] > 0 and not caller.stages["hand_over"]
-    assert not cluster.router._posting._claims.open and cluster.router._posting._claims.postponed is None
+    assert not cluster.router._posting.state.claims.open and cluster.router._posting.state.claims.postponed is None
     assert (await cluster.balance(caller.payer), await cluster.balance(caller.payee)) == (-28, 28)
     for transfer, result in zip(transfers, results, strict=True):
         (retry,) = await cluster.node.post(transfer)
@@ -110,7 +110,7 @@ async def test_posts_and_reservations_finish_on_the_short_path(
 
 
 async def test_the_id_of_a_post_in_progress_conflicts_with_a_later_claim_for_other_groups(caller: ShortCaller) -> None:
-    claims, transfer = caller.cluster.router._posting._claims, caller.cluster.pay(caller.payer, caller.payee)
+    claims, transfer = caller.cluster.router._posting.state.claims, caller.cluster.pay(caller.payer, caller.payee)
     _, response = await caller.start(transfer)
     other_transfer = transfers_to_rows([transfer], Texts())[0]
     other_transfer[0, AMOUNT] += 1
@@ -123,7 +123,9 @@ async def test_the_id_of_a_post_in_progress_conflicts_with_a_later_claim_for_oth
 
 async def test_an_id_that_recently_went_to_other_groups_takes_the_general_path(caller: ShortCaller) -> None:
     transfer, earlier_groups = caller.cluster.pay(caller.payer, caller.payee), np.array([[2, 3]], np.uint16)
-    caller.cluster.router._posting._recent.check_and_record(transfers_to_rows([transfer], Texts())[0], earlier_groups)
+    caller.cluster.router._posting.state.recent.check_and_record(
+        transfers_to_rows([transfer], Texts())[0], earlier_groups
+    )
     call, _ = await caller.start(transfer)
     assert caller.stages["hand_over"] == 1
     call.cancel()
@@ -166,7 +168,7 @@ async def test_a_slow_lost_or_cancelled_step_moves_the_money_once(caller: ShortC
     call, response = await caller.start(transfer := cluster.pay(caller.payer, caller.payee, 100))
     call.cancel()
     assert response.result() == CALLER_CANCELLED
-    assert cluster.router._posting._claims.retained_rows == 1
+    assert cluster.router._posting.state.claims.retained_rows == 1
     assert await cluster.post(transfer) == [Outcome.POSTED]
     assert (await cluster.balance(caller.payer), await cluster.balance(caller.payee)) == (-111, 111)
 

@@ -36,14 +36,10 @@ from engine.storage.journal.pages import open_page
 from engine.storage.recovery import StoreLimits, open_state_machine
 from postingengine.v1 import admin_service_pb2, posting_service_pb2
 from router.administration import AdminHandlers
-from router.cross_group.immediate_steps import ImmediateStepSenders
-from router.cross_group.network import BackgroundCommits
-from router.cross_group.step_sender import StepSenders
 from router.directory import ClusterDirectory
 from router.posting import PostHandlers
 from router.reads import ReadHandlers
 from router.search import SearchHandlers
-from router.single_posts import SinglePostHandlers
 from router.split.buckets import BucketManager
 from router.split.splitting import AccountSplitter
 from tests.simulation.groups.process import Process
@@ -206,11 +202,10 @@ class RouterNode:
 
     async def _run(self, process: Process) -> None:
         directory = ClusterDirectory(self.config)
-        senders, handlers_type = (
-            (ImmediateStepSenders, SinglePostHandlers) if self.serves_short_calls else (StepSenders, PostHandlers)
-        )
-        buckets = BucketManager(directory, senders(directory), BackgroundCommits())
-        posting = self.posting = handlers_type(directory, self.config.limits, buckets)
+        buckets = BucketManager(directory)
+        posting = self.posting = PostHandlers(directory, self.config.limits, buckets)
+        if not self.serves_short_calls:  # Gathering reads the real clock, so a seed would not repeat its run.
+            cast(Any, posting._gatherer).post = posting.post
         self.calls = CallLimiter(self.config.limits.calls_max)
         reading = ReadHandlers(directory, self.config.limits, buckets)
         splitting = AccountSplitter(directory, self.config.limits, buckets).handlers()
@@ -220,7 +215,7 @@ class RouterNode:
             name: wrap_unary_handler(handler, self.calls)
             for name, handler in {"PostTransfers": posting.post_transfers, **served}.items()
         }
-        if isinstance(posting, SinglePostHandlers):
+        if self.serves_short_calls:
             handlers["PostTransfers"] = offer_first(posting.accept_short_call, handlers["PostTransfers"], self.calls)
         self.wire.endpoints[self.name] = Endpoint(process, handlers)
         asyncio.get_running_loop().create_task(directory.refresh_periodically())

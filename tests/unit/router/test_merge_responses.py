@@ -8,6 +8,7 @@ import pytest
 from engine.config import LimitsConfig
 from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Reason
+from engine.rpc.internal_reads import InternalContext
 from postingengine.v1.admin_service_pb2 import (
     DescribeClusterResponse,
     GroupDescription,
@@ -153,6 +154,6 @@ async def test_a_group_that_the_cluster_has_not_is_the_callers_mistake() -> None
     )
     asked = TransferLeadershipRequest(group=7).SerializeToString()
     with pytest.raises(CallFailed, match="no group 7: the cluster's groups are 0, 1") as caught:
-        await AdminHandlers(directory, LimitsConfig()).handlers()["TransferLeadership"](asked, None)  # type: ignore[arg-type]
+        await AdminHandlers(directory, LimitsConfig()).handlers()["TransferLeadership"](asked, InternalContext(0.0))  # type: ignore[arg-type]
     told = caught.value.fault
     assert (told.code, told.reason, told.field) == (faults.INVALID_ARGUMENT, Reason.GROUP_UNKNOWN, "group")

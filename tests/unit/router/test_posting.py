@@ -18,8 +18,6 @@ from engine.rpc.group_client import EPOCH_KEY, LeaderResponse
 from engine.rpc.streams import NumberedBatch, PostBatch
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
 from postingengine.v1.types_pb2 import GroupLogIndex
-from router.cross_group.network import BackgroundCommits
-from router.cross_group.step_sender import StepSenders
 from router.directory import Placement
 from router.posting import ACCOUNTS_MOVING, PostHandlers
 from router.split.buckets import BucketManager
@@ -70,6 +68,7 @@ class Directory:
 
     def __init__(self, known: Placement, newest: Placement) -> None:
         self.placement, self.newest, self.unique_ids = known, newest, False
+        self.config, self.replicas = SimpleNamespace(cluster_id="test"), None
         self.clients = [Client(self, group) for group in (0, 1)]
         self.down: set[int] = set()
         self.moving: set[int] = set()
@@ -111,7 +110,7 @@ class NoSplits(BucketManager):
 async def post(
     directory: Directory, *rows: bytes, left_s: float | None = None, shared: bool = False
 ) -> PostTransfersResponse:
-    buckets = NoSplits(directory, StepSenders(directory), BackgroundCommits())  # type: ignore[arg-type]
+    buckets = NoSplits(directory)  # type: ignore[arg-type]
     posting = PostHandlers(directory, LimitsConfig(), buckets)  # type: ignore[arg-type]
     request = PostTransfersRequest(packed=b"".join(rows), shared=shared).SerializeToString()
     return PostTransfersResponse.FromString(await posting.post_transfers(request, Context(left_s)))  # type: ignore[arg-type]
@@ -161,7 +160,7 @@ async def test_a_group_that_is_down_fails_its_own_items_only() -> None:
 
 async def test_what_holds_up_others_is_asked_for_again_at_once_and_is_no_failure() -> None:
     directory, told = Directory(placement(1), placement(1)), list[object]()
-    buckets = NoSplits(directory, StepSenders(directory), BackgroundCommits())  # type: ignore[arg-type]
+    buckets = NoSplits(directory)  # type: ignore[arg-type]
     failures = SimpleNamespace(transfers=lambda *failed: told.append(failed))
     posting = PostHandlers(directory, LimitsConfig(), buckets, failures)  # type: ignore[arg-type]
     rows = row("t1", debit=A1, credit=A2) + row("t2", debit=B1, credit=B2)
@@ -214,7 +213,7 @@ class OneByOne:
 
 async def test_a_batch_of_a_stream_is_waited_for_as_long_as_its_caller_waits() -> None:
     directory = Directory(placement(1), placement(1))
-    buckets = NoSplits(directory, StepSenders(directory), BackgroundCommits())  # type: ignore[arg-type]
+    buckets = NoSplits(directory)  # type: ignore[arg-type]
     posting = PostHandlers(directory, LimitsConfig(post_deadline_ms_default=9000), buckets)  # type: ignore[arg-type]
     stream = OneByOne(PostTransfersRequest(packed=row("t1", debit=A1, credit=A2)).SerializeToString())
     await posting.stream_transfers(stream, Context())  # type: ignore[arg-type]

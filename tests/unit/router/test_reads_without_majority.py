@@ -16,7 +16,7 @@ from postingengine.v1.finding_pb2 import (
 )
 from postingengine.v1.transfer_pb2 import StoredTransfer
 from router.replicas import diagnose_no_leader
-from router.search import _fetch_account_page, _PageFetcher, _TransferCursor
+from router.search import _PageFetcher, _TransferCursor
 
 
 async def ask(rpc: str, _group: int, request: Any, _answer: type[Any], _snapshot_ns: int = 0) -> Any:
@@ -37,7 +37,7 @@ async def test_a_group_that_nobody_leads_is_named_and_what_is_known_of_it_is_tol
     (page,) = await _PageFetcher(10, ask, 0, is_led).fetch_all([(0, _TransferCursor())], asked, ())
     assert len(page.transfers) == 1
     assert (list(page.undecided), list(page.missing)) == (([0], []) if leads else ([], [0]))
-    found = await _fetch_account_page(0, ListAccountsRequest(return_partial_success=True), ask, 0, is_led)
+    found = await _PageFetcher(10, ask, 0, is_led).fetch_accounts(0, ListAccountsRequest(return_partial_success=True))
     assert (len(found.accounts), list(found.missing)) == (1, [] if leads else [0])
 
 

@@ -16,7 +16,6 @@ from engine.core.records import as_words
 from engine.core.split.buckets import BUCKET_STATE, AccountPresence, route_transfer
 from engine.rpc.faults import CallFailed, Reason, unavailable
 from router.cross_group.classify import confine_internal_accounts
-from router.cross_group.network import BackgroundCommits
 from router.split.buckets import BucketManager
 from router.split_map import SplitEntry, SplitMap
 from tests.support.fake_groups import id_of
@@ -84,7 +83,7 @@ def test_a_row_that_names_an_account_of_the_engine_lies_on_one_group_with_its_ch
 async def test_a_router_that_ends_reads_the_directory_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
     """It would find its channels closed, and nobody would hear of that."""
     directory, asked = SimpleNamespace(placement=SimpleNamespace(single_group=None)), asyncio.Future[None]()
-    buckets, is_asked = BucketManager(cast(Any, directory), cast(Any, None), BackgroundCommits()), asyncio.Event()
+    buckets, is_asked = BucketManager(cast(Any, directory)), asyncio.Event()
     monkeypatch.setattr(buckets, "_read", lambda *_: is_asked.set() or asked)
     fresh = asyncio.create_task(buckets.refresh_periodically())
     await is_asked.wait()
@@ -96,7 +95,7 @@ async def test_a_router_that_ends_reads_the_directory_no_more(monkeypatch: pytes
 async def test_who_looks_for_a_split_account_gets_a_map_that_has_it_or_a_fault(monkeypatch: pytest.MonkeyPatch) -> None:
     """By a map without it a COMMIT would be refused for good, as following nothing."""
     account, directory = id_of("account"), SimpleNamespace(placement=SimpleNamespace(single_group=None))
-    buckets, told = BucketManager(cast(Any, directory), cast(Any, None), BackgroundCommits()), list[bool]()
+    buckets, told = BucketManager(cast(Any, directory)), list[bool]()
     held = SimpleNamespace(presence=AccountPresence.BUCKET)
     monkeypatch.setattr(buckets, "home_group", lambda _: 1)
     monkeypatch.setattr(buckets, "read_group", lambda *_: _soon([held]))

@@ -17,7 +17,7 @@ from router.cross_group import claims as chains_claims
 from router.cross_group.background_work import BackgroundWork
 from router.cross_group.batch_results import BatchResults
 from router.cross_group.claims import IdClaimRegistry
-from router.cross_group.dispatch import BatchDispatcher
+from router.cross_group.dispatch import BatchDispatcher, PostingState
 from router.cross_group.network import GroupNetwork
 from tests.support.fake_network import FakeNetwork, Weather
 from tests.support.fake_router import FINE, NAMES, run, world
@@ -41,8 +41,14 @@ class Router:
     async def post(self, *rows: bytes, shared: bool = False, within_s: float = WITHIN_S) -> BatchResults:
         until_s = asyncio.get_running_loop().time() + within_s
         words = as_words(bytearray(b"".join(rows)))
-        batch = BatchDispatcher(words, self.network, StepRequestOptions((), 1), until_s, self.recent, self.claims)
-        return await (batch.run_shared(self.unfinished) if shared else batch.run())
+        batch = BatchDispatcher(
+            words,
+            self.network,
+            StepRequestOptions((), 1),
+            until_s,
+            PostingState(self.recent, self.claims, self.unfinished),
+        )
+        return await (batch.run_shared() if shared else batch.run())
 
 
 def outcomes(batch: BatchResults) -> list[Outcome]:

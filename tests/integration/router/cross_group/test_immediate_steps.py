@@ -42,7 +42,7 @@ async def test_immediate_steps_give_the_outcomes_of_queued_steps(
         ):
             (result,) = await cluster.node.post(cluster.pay(debit, credit, 100))
             assert (result.outcome, result.replayed) == (outcome, False)
-        await cluster.buckets.background.drain()
+        await cluster.router._posting.background.drain()
         lost.append(Step.DECIDE)
         assert await cluster.post(cluster.pay(payer, payee, 7)) == [Outcome.POSTED]
         assert sent[-1] == Step.DECIDE

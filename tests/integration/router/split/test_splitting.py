@@ -159,7 +159,7 @@ async def test_moves_on_their_way_are_explained_at_every_step(tmp_path: Path) ->
             StepCommand(Step.COMMIT, 0, chain, (500,)),
         ):
             record = build_steps([order], [time.time_ns() + 10**12 if order.step is Step.RESERVE else 0])
-            sender = cluster.buckets.senders.sender(order.group)
+            sender = cluster.router._posting.sender_of(order.group)
             epoch = cluster.router._directory.placement.epoch
             await sender.send_once(record, StepRequestOptions(CALLER, epoch), time.monotonic() + CALL_S)
             assert all(group["balanced"] for group in json.loads(await cluster.command("audit", "--json")))

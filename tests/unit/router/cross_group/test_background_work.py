@@ -16,7 +16,7 @@ from router.cross_group import background_work as chains_unfinished
 from router.cross_group.background_work import BackgroundWork, RunningPart
 from router.cross_group.batch_results import BatchResults
 from router.cross_group.classify import RowIndexes
-from router.cross_group.dispatch import BatchDispatcher, PartialResultsCallback
+from router.cross_group.dispatch import BatchDispatcher, PartialResultsCallback, PostingState
 from router.cross_group.general_driver import RECALL_UNAVAILABLE
 from router.cross_group.network import GroupNetwork
 from tests.model.ledger import Account
@@ -49,8 +49,14 @@ class Shared:
     ) -> BatchResults:
         until_s = asyncio.get_running_loop().time() + WITHIN_S
         words = as_words(bytearray(b"".join(rows)))
-        run = BatchDispatcher(words, self.router, StepRequestOptions((), 1, attempt), until_s, recent)
-        return await run.run_shared(self.unfinished, tell)
+        run = BatchDispatcher(
+            words,
+            self.router,
+            StepRequestOptions((), 1, attempt),
+            until_s,
+            PostingState(recent, unfinished=self.unfinished),
+        )
+        return await run.run_shared(tell)
 
     async def until_told(self, *rows: bytes) -> BatchResults:
         """Ask again, as clients do."""
@@ -161,7 +167,11 @@ def test_what_some_call_was_told_is_a_replay_for_all_others(attempt: int) -> Non
         shared.network.down.clear()
         words, until_s = as_words(bytearray(CROSSING)), asyncio.get_running_loop().time() + WITHIN_S
         alone = BatchDispatcher(
-            words, shared.router, StepRequestOptions((), 1, attempt), until_s, unfinished=shared.unfinished
+            words,
+            shared.router,
+            StepRequestOptions((), 1, attempt),
+            until_s,
+            PostingState(unfinished=shared.unfinished),
         )
         assert outcomes(await alone.run()) == [Outcome.POSTED]
         assert is_replayed(await shared.post(CROSSING, attempt=3)) == [True]

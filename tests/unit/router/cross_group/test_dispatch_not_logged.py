@@ -22,7 +22,7 @@ from engine.core.records import as_words
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, outcome_unknown, overloaded, stale_placement
 from engine.rpc.steps import StepReplies, StepRequestOptions
 from router.cross_group.batch_results import BatchResults
-from router.cross_group.dispatch import BatchDispatcher
+from router.cross_group.dispatch import BatchDispatcher, PostingState
 from router.cross_group.network import GroupNetwork
 from router.cross_group.step_sender import Sender
 from tests.model.ledger import Account
@@ -85,7 +85,7 @@ class Cluster:
     async def post(self, rows: bytes) -> BatchResults:
         until_s = asyncio.get_running_loop().time() + 5.0
         return await BatchDispatcher(
-            as_words(bytearray(rows)), self.network, StepRequestOptions((), EPOCH), until_s
+            as_words(bytearray(rows)), self.network, StepRequestOptions((), EPOCH), until_s, PostingState()
         ).run()
 
     async def _away(self, *_: object, **__: object) -> Any:

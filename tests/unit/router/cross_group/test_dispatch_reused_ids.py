@@ -13,9 +13,8 @@ from engine.core.outcomes import Outcome
 from engine.core.records import as_words
 from engine.rpc.faults import CallFailed, stale_placement
 from engine.rpc.steps import ANY_PLACEMENT, StepReplies, StepRequestOptions
-from router.cross_group.background_work import BackgroundWork
 from router.cross_group.batch_results import BatchResults
-from router.cross_group.dispatch import BatchDispatcher
+from router.cross_group.dispatch import BatchDispatcher, PostingState
 from router.cross_group.network import GroupNetwork
 from router.cross_group.step_sender import StepSender
 from tests.support.fake_router import NAMES, run, world
@@ -27,7 +26,7 @@ from tests.support.protocol_rows import linked, row
 async def post(router: GroupNetwork, recent: RecentIds, *rows: bytes) -> BatchResults:
     until_s = asyncio.get_running_loop().time() + 30.0
     return await BatchDispatcher(
-        as_words(bytearray(b"".join(rows))), router, StepRequestOptions((), 1), until_s, recent
+        as_words(bytearray(b"".join(rows))), router, StepRequestOptions((), 1), until_s, PostingState(recent)
     ).run()
 
 
@@ -56,8 +55,8 @@ def test_so_it_is_within_one_batch(is_shared: bool) -> None:
         net = world()
         words = as_words(bytearray(b"".join(row("t1", debit=one, credit=other) for one, other in ((A1, A2), (B1, B2)))))
         until_s = asyncio.get_running_loop().time() + 30.0
-        posting = BatchDispatcher(words, net.router(), StepRequestOptions((), 1), until_s, RecentIds())
-        told = await (posting.run_shared(BackgroundWork(lambda _: False)) if is_shared else posting.run())
+        posting = BatchDispatcher(words, net.router(), StepRequestOptions((), 1), until_s, PostingState(RecentIds()))
+        told = await (posting.run_shared() if is_shared else posting.run())
         assert outcomes(told) == [Outcome.POSTED, Outcome.ID_REUSED_WITH_DIFFERENT_DEBIT_ACCOUNT]
 
     run(work())

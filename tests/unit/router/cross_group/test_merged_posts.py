@@ -16,7 +16,7 @@ from engine.rpc.steps import StepRequestOptions
 from router.cross_group import merge_queue, merged_batch
 from router.cross_group.batch_results import BatchResults
 from router.cross_group.claims import IdClaimRegistry
-from router.cross_group.dispatch import FEW_ROWS_MAX, BatchDispatcher
+from router.cross_group.dispatch import FEW_ROWS_MAX, BatchDispatcher, PostingState
 from router.cross_group.merge_queue import BATCHES_IN_FLIGHT_MAX, BUSY_MERGE_WAIT_S_MAX, MERGE_WAIT_S_MAX, MergeQueue
 from router.cross_group.merged_posts import MergedPostSender
 from router.cross_group.network import LocalPostResponse
@@ -71,8 +71,7 @@ class Router:
             self.network,
             StepRequestOptions((), 1),
             asyncio.get_running_loop().time() + 30,
-            claims=self.claims,
-            merge_queue=self.merge_queue,
+            PostingState(claims=self.claims, merge_queue=self.merge_queue),
             merged_sender=MergedPostSender(self._send_merged, CALL_ROWS_MAX, self._send_bulk),
         )
         return asyncio.create_task(dispatcher.run())

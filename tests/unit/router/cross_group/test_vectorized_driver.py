@@ -45,7 +45,7 @@ def test_a_batch_is_one_run_with_one_request_per_group_and_step(
     async def work() -> None:
         cluster, drivers = FourGroups(), count_drivers(monkeypatch)
         batch = cluster.dispatcher(between_all_pairs("a") + between_all_pairs("b"))
-        posted = await (batch.run_shared(BackgroundWork(lambda _: False)) if is_shared else batch.run())
+        posted = await (batch.run_shared() if is_shared else batch.run())
         await cluster.router.background.drain()
         assert posted.results["outcome"].tolist() == [Outcome.POSTED] * 24
         assert posted.results["group"].tolist() == [credit for _, credit in PAIRS] * 2
@@ -81,14 +81,14 @@ def test_other_transfers_are_committed_while_a_group_is_down() -> None:
 def test_a_shared_batch_reports_the_transfers_that_avoid_a_slow_group() -> None:
     async def work() -> None:
         cluster, rows = FourGroups(), between_all_pairs("a") + between_all_pairs("b")
-        background = BackgroundWork(cluster.network.down.__contains__)
+        cluster.unfinished = BackgroundWork(cluster.network.down.__contains__)
         cluster.network.down.add(SLOW_GROUP)
-        first = await cluster.dispatcher(rows).run_shared(background)
+        first = await cluster.dispatcher(rows).run_shared()
         assert (first.results["outcome"] != Outcome.POSTED).tolist() == TOUCHES_SLOW_GROUP * 2
         cluster.network.down.clear()
         await asyncio.sleep(1)
         slow_rows = [rows[row] for row in first.faults]
-        retry = await cluster.dispatcher(slow_rows, sent_as=FIRST_ATTEMPT._replace(attempt=2)).run_shared(background)
+        retry = await cluster.dispatcher(slow_rows, sent_as=FIRST_ATTEMPT._replace(attempt=2)).run_shared()
         assert retry.results[["outcome", "flags"]].tolist() == [(Outcome.POSTED, 0)] * 12
 
     run(work())
