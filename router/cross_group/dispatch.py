@@ -475,9 +475,10 @@ class BatchDispatcher:
     def _build_batch_part(
         self, rows: RowIndexes, handovers: asyncio.TaskGroup, local_part: LocalPart | None = None
     ) -> BatchPart:
-        transfers, sides = self._transfers.take(rows, axis=0), self.sides.take(rows, axis=0)
         store = partial(self._store_settled, rows, handovers)
-        return BatchPart(self._context, transfers, sides, self._find_rerouted_rows, store, local_part)
+        return BatchPart(
+            self._context, rows, self.sides.take(rows, axis=0), self._find_rerouted_rows, store, local_part
+        )
 
     async def _post_single(self, rows: RowIndexes) -> None:
         participant, coordinator = self.sides[rows[0]].tolist()

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from engine.core.cross_group.step_record import Sides
-from engine.core.records import Words
+from engine.core.records import RECORD_WORDS
 from engine.rpc.responses import Results
 from router.cross_group.batch_results import read_final_results
 from router.cross_group.classify import RowIndexes
@@ -44,14 +44,14 @@ class BatchPart(NamedTuple):
     """Unlinked transfers of one call, which a merged batch may post together with others."""
 
     context: BatchContext
-    transfers: Words
-    """The `n` cross-group transfers to post, as 128-byte rows of shape (n, 16)."""
+    rows: RowIndexes
+    """The indexes in `context.transfers` of the cross-group transfers to post."""
     sides: Sides
     reroutes: RerouteCheck
     on_settled: Callable[[RowIndexes, VectorizedDriver, RowIndexes, Results | None], None]
     """The callback for cross-group transfers that have got their results.
 
-    Its arguments are the transfers' indexes in `transfers`, the vectorized driver, their indexes in that driver, and
+    Its arguments are the transfers' indexes in `rows`, the vectorized driver, their indexes in that driver, and
     their outcomes. The last argument is None if some of the transfers may have a fault or need another posting path.
     """
     local: LocalPart | None = None
@@ -59,7 +59,7 @@ class BatchPart(NamedTuple):
     @property
     def size(self) -> int:
         """The number of cross-group and local transfers."""
-        return len(self.transfers) + (0 if self.local is None else sum(map(len, self.local.rows_by_group.values())))
+        return len(self.rows) + (0 if self.local is None else sum(map(len, self.local.rows_by_group.values())))
 
     def count_rows_per_request(self) -> Counter[tuple[str, int]]:
         """Return the number of transfers by kind of request and by group."""
@@ -75,7 +75,7 @@ class _Member:
 
     def __init__(self, part: BatchPart, first_row: int) -> None:
         self.part, self.first_row, self.unsettled_rows = part, first_row, part.size
-        self.end_row = first_row + len(part.transfers)
+        self.end_row = first_row + len(part.rows)
         self.settled: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     def count_settled(self, rows: int) -> None:
@@ -166,9 +166,13 @@ class MergedBatch:
 
     async def _drive_cross_group(self) -> None:
         parts = [member.part for member in self.members]
-        context = parts[0].context
+        context, transfers = parts[0].context, np.empty((self.members[-1].end_row, RECORD_WORDS), np.uint64)
+        for member in self.members:  # The default mode of `take` would copy the rows twice.
+            member.part.context.transfers.take(
+                member.part.rows, 0, transfers[member.first_row : member.end_row], "clip"
+            )
         self._driver = driver = VectorizedDriver(
-            parts[0].transfers if len(parts) == 1 else np.concatenate([part.transfers for part in parts]),
+            transfers,
             np.concatenate([part.sides for part in parts]),
             context.network.sender_of,
             TABLE,
