@@ -7,9 +7,11 @@ from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
+import pytest
 
 from engine.core.records import Kind, as_records
 from engine.storage.state_machine import StateMachine
+from engine.storage.views import run_list, run_store, statements
 from engine.storage.views.statements import SideTotals, StatementBasis
 from engine.storage.views.views import Views
 
@@ -22,6 +24,14 @@ class Line(NamedTuple):
     position: int
     debited: bool
     amount: int
+
+
+def use_tiny_pages(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make a few runs enough for two levels of pages, and for exceeding the other bounds on a query's memory."""
+    monkeypatch.setattr(run_list, "MANIFEST_RUNS_MAX", 2)
+    monkeypatch.setattr(run_list, "PAGE_ITEMS", 2)
+    monkeypatch.setattr(run_store, "CACHED_PAGES_MAX", 2)
+    monkeypatch.setattr(statements, "PENDING_LISTS_MAX", 2)
 
 
 @contextmanager

@@ -30,8 +30,16 @@ from engine.storage.verify.report import build_mismatch_error, expect
 from engine.storage.views.carried_totals import add_run
 from engine.storage.views.cold_runs import LOCAL_SECTIONS, ColdRun, encode_slices
 from engine.storage.views.run import RunSection, RunSections
-from engine.storage.views.run_store import ViewRunInfo, ViewRunReader, ViewsManifest, ViewStore
-from engine.storage.views.transfer_search import has_search_index
+from engine.storage.views.run_list import (
+    RunList,
+    RunPage,
+    RunPageInfo,
+    ViewRunInfo,
+    ViewsManifest,
+    describe_page,
+    has_search_index,
+)
+from engine.storage.views.run_store import ViewRunReader, ViewStore
 from engine.storage.views.views import rebuild_run
 
 _KINDS_WITH_ID: Final = np.array([*range(Kind.POST, Kind.ADJUST + 1), Kind.UPDATE_ACCOUNT])
@@ -256,7 +264,7 @@ def check_views(views: ViewStore, store: Store, book: LedgerState) -> int:
     _check_origin(manifest, store.journal)
     expected_first, totals = 0, np.empty((0, 4), np.uint64)
     with views.open_reader() as reader:
-        for run in manifest.runs:
+        for run in RunList(manifest, lambda info: _read_checked_page(views, info), as_stored=True):
             expect(run.first_position == expected_first, f"the views have a gap at position {expected_first}")
             sections = _check_run(reader, run, store, book)
             expected_first = run.end_position
@@ -269,10 +277,17 @@ def check_views(views: ViewStore, store: Store, book: LedgerState) -> int:
     return manifest.end_position
 
 
+def _read_checked_page(views: ViewStore, info: RunPageInfo) -> RunPage:
+    page = views.read_page(info)
+    actual = describe_page(page)
+    expect(actual == info, f"a page of the views' run list is noted as {info}, its contents give {actual}")
+    return page
+
+
 def _check_origin(manifest: ViewsManifest, journal: Journal) -> None:
     if manifest.runs:
         block = journal.block_for_log_index(manifest.log_index)
-        is_same_journal = block is not None and block.header.hash == manifest.hash
+        is_same_journal = block is not None and block.header.hash == manifest.block_hash
         expect(
             is_same_journal, "the views were built from another journal (delete them: they are rebuilt automatically)"
         )

@@ -4,9 +4,6 @@ Without them, an opening balance adds up all earlier runs, and reads the journal
 few entries. Even today's statement would then need cold storage. Only a replica with cold history stores them.
 """
 
-from bisect import bisect_left
-from collections.abc import Sequence
-from operator import attrgetter
 from typing import Final
 
 import numpy as np
@@ -15,7 +12,8 @@ from engine.core.records import AMOUNT, Words
 from engine.storage.jit import LOW_32_MASK, SHIFT_32
 from engine.storage.journal.journal import Journal
 from engine.storage.views.run import SUMMED_ENTRIES_MIN, RunSection, RunSections
-from engine.storage.views.run_store import ViewRunInfo, ViewStore
+from engine.storage.views.run_list import RunList, ViewRunInfo
+from engine.storage.views.run_store import ViewStore
 
 ROWS_PER_ACCOUNT: Final = 32
 """Journal rows per account between two stored sets of totals, which therefore take one byte per row."""
@@ -66,20 +64,20 @@ class TotalsCarrier:
             self._totals = reader.read_totals(self._position).copy()
             self._earlier_position = reader.find_totals_around(max(0, self._position - 1))[0]
 
-    def advance(self, runs: Sequence[ViewRunInfo], wanted_position: int) -> bool:
+    def advance(self, runs: RunList, wanted_position: int) -> bool:
         """Add the next run and return True, or return False if there is none.
 
         The totals are stored early if none are stored after `wanted_position`. The next totals replace such early ones.
         """
-        index = bisect_left(runs, self._position + 1, key=attrgetter("end_position"))
-        if index < len(runs):
+        run = runs.find(self._position)
+        if run is not None:
             with self._store.open_reader() as reader:
-                self._totals = add_run(self._totals, runs[index], reader.sections(runs[index]), self._journal)
-            self._position = runs[index].end_position
+                self._totals = add_run(self._totals, run, reader.sections(run), self._journal)
+            self._position = run.end_position
         interval = ROWS_PER_ACCOUNT * max(1, len(self._totals))
         is_early = self.stored_position - self._earlier_position < interval
         kept_position = self._earlier_position if is_early else self.stored_position
         if self._position - kept_position >= interval or self.stored_position <= wanted_position < self._position:
             self._store.write_totals(self._position, self._totals, self.stored_position if is_early else 0)
             self._earlier_position, self.stored_position = kept_position, self._position
-        return index < len(runs)
+        return run is not None

@@ -20,6 +20,7 @@ coordinator would not do, because the coordinator of a chain may never have seen
 """
 
 from collections.abc import Collection, Sequence
+from itertools import chain
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -46,7 +47,8 @@ from engine.storage.journal.journal import Journal
 from engine.storage.journal.step_rows import describe_local_rows, read_row_steps
 from engine.storage.views.query_types import ViewsSnapshot
 from engine.storage.views.run import RunSection, U64Array
-from engine.storage.views.run_store import ViewRunInfo, ViewRunReader
+from engine.storage.views.run_list import ViewRunInfo
+from engine.storage.views.run_store import ViewRunReader
 from engine.storage.views.search_index import HASH_MASK, ORIGINAL_SALT, concatenate_ranges, find_term_slice
 
 WALKED_ROWS_MAX: Final = 1 << 15
@@ -167,11 +169,15 @@ class DependentFinder:
 
         Runs that end before `first_position` are skipped.
         """
-        runs = [run for run in self._snapshot.runs if run.end_position > first_position]
-        if len(term_hashes) * len(runs) > WALKED_LOOKUPS_MAX:
+
+        def is_wanted(run: ViewRunInfo) -> bool:
+            return run.end_position > first_position
+
+        runs = self._snapshot.runs
+        if len(term_hashes) * (len(runs) - runs.count_before(is_wanted)) > WALKED_LOOKUPS_MAX:
             return None
         found, count = [_NO_ROWS], 0
-        for run in (*runs, None):
+        for run in chain(runs.select(is_wanted), [None]):
             run_position, words, times = self._read_entries(run)
             indexes = _find_in_tail(words, term_hashes) if run is None else _find_in_run(words, term_hashes)
             count += len(indexes)

@@ -9,7 +9,7 @@ import numpy.typing as npt
 
 from engine.core.records import Words
 from engine.storage.views.run import U64Array
-from engine.storage.views.run_store import ViewRunInfo
+from engine.storage.views.run_list import RunList
 from engine.storage.views.search_index import SearchEntries
 from engine.storage.views.tail import Movements
 
@@ -100,7 +100,7 @@ class StatementPage(NamedTuple):
 class ViewsSnapshot(NamedTuple):
     """A consistent snapshot of the statement and search indexes, on disk and in memory, for answering one query."""
 
-    runs: tuple[ViewRunInfo, ...]
+    runs: RunList
     tail: Movements
     search_entries: SearchEntries
     """The search index entries of the newest journal rows, which are indexed only in memory."""
@@ -114,7 +114,7 @@ class ViewsSnapshot(NamedTuple):
 
         No stored index run spans a cutover, and neither does the in-memory index once indexing has passed the cutover.
         """
-        runs = tuple(run for run in self.runs if run.first_position >= position)
+        runs = self.runs.from_position(position)
         if self.tail_position >= position:
             return self._replace(runs=runs)
         no_search_entries = SearchEntries._make(column[:0] for column in self.search_entries)

@@ -4,12 +4,11 @@ import logging
 from bisect import bisect_right
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import partial
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any, Final, TypeAlias
 
 import lmdb
-import msgspec
 import numpy as np
 import numpy.typing as npt
 
@@ -27,23 +26,17 @@ from engine.storage.environment import (
     write_transaction,
 )
 from engine.storage.jit import COPIED_BYTES_MAX
-from engine.storage.journal.block import GENESIS_HASH
 from engine.storage.journal.journal import Journal
 from engine.storage.read_ahead import ValuePrefetcher
 from engine.storage.views.cold_runs import EMPTY_SLICE, LOCAL_SECTIONS, SECTION_DTYPES, ColdRun, unpack_slice
 from engine.storage.views.run import RunSection, RunSections
+from engine.storage.views.run_list import RunPage, RunPageInfo, ViewRunInfo, ViewsManifest, has_search_index, page_out
 
 LOG: Final = logging.getLogger(__name__)
 
 DATABASE: Final = b"entries"
 STATE_DATABASE: Final = b"state"
 MANIFEST_KEY: Final = b"manifest"
-MANIFEST_VERSION: Final = 1
-SEARCH_INDEX_VERSION: Final = 2
-"""Current format version of the transfer search index, which fixes the indexed fields and the hash.
-
-Indexes of an older version are rebuilt.
-"""
 _COLD_RUN_SECTION: Final = 0
 """The number that takes the place of a `RunSection` in the key of a `ColdRun`."""
 OWN_TRANSACTION_BYTES_MIN: Final = 1 << 20
@@ -53,10 +46,12 @@ Transactions are kept small because a sync of the Raft log on the same disk wait
 """
 
 
+_PAGE_PREFIX: Final = b"\xfe"
+"""The first byte of the keys of the run list's pages. They share the runs' database, so that they are dropped too."""
 _TOTALS_PREFIX: Final = b"\xff"
 """The first byte of the keys of carried totals (`carried_totals`), which sort after the keys of all runs."""
 CACHED_SECTIONS_MAX: Final = 1 << 14
-NOT_RECORDED: Final = -1
+CACHED_PAGES_MAX: Final = 64
 
 SectionCache: TypeAlias = dict[tuple[int, RunSection], npt.NDArray[Any]]
 """Cache of the statement index's large memory-mapped arrays, keyed by their run's first position and `RunSection`.
@@ -65,67 +60,6 @@ The addresses stay valid (`engine.storage.jit`), because each array is written o
 read until it has been rebuilt. The addresses of arrays that have moved to cold storage are not used again, because a
 later transaction finds the run's `ColdRun` first. A search touches only the few pages that it needs.
 """
-
-
-class ViewRunInfo(msgspec.Struct, frozen=True):
-    """Describes one immutable run of the statement index: the journal positions and the times that it covers."""
-
-    first_position: int
-    end_position: int
-    first_value_ns: int
-    """The earliest value time of the posted transfers in this index run.
-
-    It and `last_value_ns` are 0 if the run has no posted transfers.
-    """
-    last_value_ns: int
-    last_ns: int
-    """The timestamp of the last journal row that this index run covers."""
-    first_booked_ns: int = NOT_RECORDED
-    """The earliest booking time of the posted transfers in this index run.
-
-    It is `NOT_RECORDED` in runs from old releases, where booking times increase with positions.
-    """
-    last_booked_ns: int = NOT_RECORDED
-    mentions: int = 0
-    """The format version of this index run's transfer search index, or 0 if an old release wrote the run
-    without one.
-    """
-    first_mentioned_ns: int = 0
-    """The earliest booking time of any transfer in the run's search index."""
-
-
-class ViewsManifest(msgspec.Struct, frozen=True):
-    """The stored list of the statement index's immutable runs, which cover the journal from position 0 without gaps."""
-
-    runs: tuple[ViewRunInfo, ...] = ()
-    log_index: int = 0
-    """The Raft log index of the last journal block that the stored statement index covers."""
-    hash: bytes = GENESIS_HASH
-    """The hash of the last journal block that the stored statement index covers.
-
-    An index that was built from another journal is dropped.
-    """
-    version: int = MANIFEST_VERSION
-
-    @property
-    def end_position(self) -> int:
-        """The first journal position that the stored statement index does not cover."""
-        return self.runs[-1].end_position if self.runs else 0
-
-
-def fill_booking_bounds(runs: tuple[ViewRunInfo, ...]) -> tuple[ViewRunInfo, ...]:
-    """Fill in the earliest and latest booking time of each statement index run that an old release wrote
-    without them.
-    """
-    if all(run.first_booked_ns != NOT_RECORDED for run in runs):
-        return runs
-    completed_runs: list[ViewRunInfo] = []
-    for run in runs:
-        first_ns, last_ns = run.first_booked_ns, run.last_booked_ns
-        if first_ns == NOT_RECORDED:
-            first_ns, last_ns = completed_runs[-1].last_ns if completed_runs else 0, run.last_ns
-        completed_runs.append(msgspec.structs.replace(run, first_booked_ns=first_ns, last_booked_ns=last_ns))
-    return tuple(completed_runs)
 
 
 class ViewStore:
@@ -140,7 +74,9 @@ class ViewStore:
         self._prefetcher = ValuePrefetcher(self._environment)
         self._section_cache: SectionCache = {}
         self.is_damaged = False
-        """Whether a write to the statement index's LMDB file failed because of damaged pages."""
+        """Whether a write to the statement index's LMDB file failed because of damage, or a `RunPage` is damaged."""
+        self.read_page = lru_cache(CACHED_PAGES_MAX)(self._read_page)
+        """Returns a page of the run list through a cache. Raises `EngineStopped`."""
         with translate_storage_errors(folder):
             self._runs = self._environment.open_db(DATABASE, create=not readonly)
             self._state = self._environment.open_db(STATE_DATABASE, create=not readonly)
@@ -148,6 +84,7 @@ class ViewStore:
     def close(self) -> None:
         """Close the environment. No thread may still be reading."""
         self._section_cache.clear()
+        self.read_page.cache_clear()
         self._environment.close()
 
     def read_manifest(self) -> ViewsManifest:
@@ -155,6 +92,23 @@ class ViewStore:
         with self._environment.begin(db=self._state) as transaction:
             sealed_manifest = transaction.get(MANIFEST_KEY)
         return ViewsManifest() if sealed_manifest is None else unseal(sealed_manifest, ViewsManifest, self._folder)
+
+    def _read_page(self, info: RunPageInfo) -> RunPage:
+        with (
+            self._record_damage(),
+            translate_storage_errors(self._folder),
+            self._environment.begin(db=self._runs) as transaction,
+        ):
+            return unseal(transaction.get(_page_key(info)) or b"", RunPage, self._folder)
+
+    @contextmanager
+    def _record_damage(self) -> Iterator[None]:
+        try:
+            yield
+        except EngineStopped as error:
+            if error.code is ExitCode.DATA_DAMAGED:
+                self.is_damaged = True
+            raise
 
     def load_manifest_for(self, journal: Journal) -> ViewsManifest:
         """Return the list of the statement index's stored runs if they were built from this journal.
@@ -168,9 +122,10 @@ class ViewStore:
             block = journal.block_for_log_index(manifest.log_index)
         except ColdStorageFailed:  # The runs lag behind the hot journal, and the replica must start without them.
             block = None
-        if block is not None and (block.header.hash, block.header.end_position) == (
-            manifest.hash,
-            manifest.end_position,
+        if (
+            block is not None
+            and (block.header.hash, block.header.end_position) == (manifest.block_hash, manifest.end_position)
+            and all(has_search_index(page.bounds) for page in manifest.pages)  # Pages are never rewritten.
         ):
             return manifest
         with write_transaction(self._environment, self._folder) as transaction:
@@ -184,21 +139,19 @@ class ViewStore:
         sections: RunSections,
         run_index: int = -1,
         pause: Callable[[], None] = lambda: None,
-    ) -> None:
-        """Write the arrays of one statement index run to LMDB, and then the manifest that lists the run.
+    ) -> ViewsManifest:
+        """Write the arrays of one run and then the manifest that lists it. Return the manifest after `page_out`.
 
-        The run is the one at `run_index` in `manifest`, by default the last. `pause` is called between transactions.
+        The run is `manifest.runs[run_index]`, by default the last. `pause` is called between transactions.
         Arrays from an interrupted write are ignored and later overwritten. Raises `EngineStopped`.
         """
-        try:
-            self._write_run(manifest, sections, manifest.runs[run_index].first_position, pause)
-        except EngineStopped as error:
-            self.is_damaged |= error.code is ExitCode.DATA_DAMAGED
-            raise
+        with self._record_damage():
+            return self._write_run(manifest, sections, manifest.runs[run_index].first_position, pause)
 
     def _write_run(
         self, manifest: ViewsManifest, sections: RunSections, first_position: int, pause: Callable[[], None]
-    ) -> None:
+    ) -> ViewsManifest:
+        manifest, new_pages = page_out(manifest)
         large_sections = {
             section: words for section, words in sections.items() if words.nbytes > OWN_TRANSACTION_BYTES_MIN
         }
@@ -209,7 +162,10 @@ class ViewStore:
         with write_transaction(self._environment, self._folder) as transaction:
             for section in sections.keys() - large_sections.keys():
                 self._put(transaction, first_position, section, sections[section])
+            for info, page in new_pages.items():
+                transaction.put(_page_key(info), seal(page), db=self._runs)
             transaction.put(MANIFEST_KEY, seal(manifest), db=self._state)
+        return manifest
 
     def write_totals(self, position: int, totals: Words, replaced_position: int) -> None:
         """Store the carried totals at `position`, and delete those at `replaced_position`. Raises `EngineStopped`."""
@@ -371,6 +327,10 @@ def delete_views(folder: Path) -> None:
 
 def _section_key(first_position: int, section: int) -> bytes:
     return first_position.to_bytes(8, "big") + section.to_bytes(1, "big")
+
+
+def _page_key(info: RunPageInfo) -> bytes:
+    return _PAGE_PREFIX + info.end_index.to_bytes(8, "big") + info.run_count.to_bytes(8, "big")
 
 
 def _totals_key(position: int) -> bytes:

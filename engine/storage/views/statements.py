@@ -5,8 +5,6 @@ page costs one lookup per run, because a complete run contributes a single store
 read from the journal. If the time of a balance falls inside a run, at most 255 more journal rows are read for that run.
 """
 
-from bisect import bisect_left
-from operator import attrgetter
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -40,8 +38,12 @@ from engine.storage.views.run import (
     find_account_entries,
     find_booked_entries,
 )
-from engine.storage.views.run_store import ViewRunInfo, ViewRunReader
+from engine.storage.views.run_list import ViewRunInfo
+from engine.storage.views.run_store import ViewRunReader
 from engine.storage.views.tail import Movements
+
+PENDING_LISTS_MAX: Final = 1024
+"""Number of entry lists after which a balance reads their journal rows, so that its memory is bounded."""
 
 # Statement lines, stored as columns.
 
@@ -114,9 +116,10 @@ def read_lines(journal: Journal, first_position: int, entries: U32Array, basis: 
 
 
 class BalanceAccumulator:
-    """Accumulates an account's debits and credits. The journal rows that it needs are read together at the end."""
+    """Accumulates an account's debits and credits. The journal rows that it needs are read in batches."""
 
-    def __init__(self) -> None:
+    def __init__(self, journal: Journal) -> None:
+        self._journal = journal
         self._posted = [0, 0]
         self._positions: list[U64Array] = []
         self._debited: list[npt.NDArray[np.bool_]] = []
@@ -152,6 +155,8 @@ class BalanceAccumulator:
         """Add some of an account's entries in one statement index run to its totals, by reading their journal rows."""
         self._positions.append((entries >> np.uint32(1)).astype(np.uint64) + np.uint64(run.first_position))
         self._debited.append((entries & np.uint32(1)).astype(np.bool_))
+        if len(self._positions) >= PENDING_LISTS_MAX:
+            self._add_pending_rows()
 
     def add_amounts(self, amounts: Words, side: int) -> None:
         """Add `amounts`, shape (n, 2), to the debits (side 0) or the credits (side 1)."""
@@ -159,14 +164,18 @@ class BalanceAccumulator:
             halves = int((amounts[:, word] & LOW_32_MASK).sum()), int((amounts[:, word] >> SHIFT_32).sum())
             self._posted[side] += (halves[0] + (halves[1] << 32)) << (64 * word)
 
-    def total(self, journal: Journal) -> SideTotals:
+    def total(self) -> SideTotals:
         """Read the pending journal rows, and return the total debits and credits."""
+        self._add_pending_rows()
+        return SideTotals(*self._posted)
+
+    def _add_pending_rows(self) -> None:
         if self._positions:
             is_debit = np.concatenate(self._debited)
-            amounts = journal.rows_at(np.concatenate(self._positions))[:, 6:8]
+            amounts = self._journal.rows_at(np.concatenate(self._positions))[:, 6:8]
             self.add_amounts(amounts[is_debit], 0)
             self.add_amounts(amounts[~is_debit], 1)
-        return SideTotals(*self._posted)
+            self._positions, self._debited = [], []
 
     def _add_sum(self, words: U64Array, count: int) -> int:
         totals = decode_side_totals(words)
@@ -222,21 +231,27 @@ class StatementReader:
 
     def balance_before(self, account: int, basis: StatementBasis, time_ns: int) -> SideTotals:
         """Return an account's total posted debits and credits before `time_ns`, by booking time or by value date."""
-        accumulator, time_basis = BalanceAccumulator(), _TIME_BASES[basis]
-        carried_position, excess = self._choose_carried_position(time_ns), BalanceAccumulator()
-        for run in self._snapshot.runs:
+        accumulator, time_basis = BalanceAccumulator(self._journal), _TIME_BASES[basis]
+        carried_position, excess = self._choose_carried_position(time_ns), BalanceAccumulator(self._journal)
+
+        def affects_balance(run: ViewRunInfo) -> bool:
+            first_ns, last_ns = time_basis.bounds(run)
+            may_add = run.end_position > carried_position and first_ns < time_ns
+            return may_add or (run.first_position < carried_position and last_ns >= time_ns)
+
+        for run in self._snapshot.runs.select(affects_balance):
             if run.end_position > carried_position:
                 self._add_run(accumulator, run, account, time_basis, time_ns)
-            elif time_basis.bounds(run)[1] >= time_ns:
+            else:
                 self._add_later_entries(excess, run, account, time_basis, time_ns)
         tail = self._snapshot.tail
         for side, accounts in enumerate((tail.debited, tail.credited)):
             selected_indexes = np.flatnonzero((accounts == account) & (time_basis.times(tail) < np.uint64(time_ns)))
             accumulator.add_amounts(tail.amounts[selected_indexes], side)
-        totals = accumulator.total(self._journal)
+        totals = accumulator.total()
         if not carried_position or account >= len(carried := self._reader.read_totals(carried_position)):
             return totals
-        sides = zip(totals, decode_side_totals(carried[account]), excess.total(self._journal), strict=True)
+        sides = zip(totals, decode_side_totals(carried[account]), excess.total(), strict=True)
         return SideTotals(*(added + (base - later) % (1 << 128) for added, base, later in sides))
 
     def _choose_carried_position(self, time_ns: int) -> int:
@@ -246,9 +261,9 @@ class StatementReader:
         `time_ns` and those may all be hot.
         """
         runs = self._snapshot.runs
-        if not self._journal.may_drop_blocks or not runs or runs[0].first_position or not time_ns:
+        if not self._journal.may_drop_blocks or not runs or runs.first_index or not time_ns:
             return 0
-        index = bisect_left(runs, time_ns, key=attrgetter("last_ns"))
+        index = runs.count_before(lambda run: run.last_ns >= time_ns)
         earlier, later = self._reader.find_totals_around(runs[index - 1].end_position if index else 0)
         return later if earlier < self._journal.hot_start.position and 0 < later <= runs[-1].end_position else earlier
 
@@ -344,14 +359,15 @@ class StatementReader:
     ) -> StatementLines:
         """Return up to `limit` + 1 statement lines that sort after the (time, journal position) pair `after`."""
         lines = self._tail_lines(query, time_basis, after, end_position)
-        bounds = [(time_basis.bounds(run), run) for run in self._snapshot.runs]
-        candidate_runs = [(first_ns, run) for (first_ns, last_ns), run in bounds if last_ns >= after[0]]
-        for first_ns, run in sorted(candidate_runs, key=lambda candidate: candidate[0]):
-            has_enough = int((lines.times < np.uint64(first_ns)).sum()) > query.limit
-            if has_enough or first_ns >= query.to_ns:
+
+        def may_have_lines(run: ViewRunInfo) -> bool:
+            first_ns, last_ns = time_basis.bounds(run)  # Both are 0 if the run has no posted transfers.
+            return last_ns >= max(1, after[0]) and first_ns < query.to_ns and run.first_position < end_position
+
+        for run in self._snapshot.runs.select_sorted(may_have_lines, lambda run: time_basis.bounds(run)[0]):
+            if int((lines.times < np.uint64(time_basis.bounds(run)[0])).sum()) > query.limit:
                 break
-            if run.first_position < end_position:
-                lines = lines.concatenate(self._run_lines(query, time_basis, run, after, end_position))
+            lines = lines.concatenate(self._run_lines(query, time_basis, run, after, end_position))
         return lines.sorted_by_time().first(query.limit + 1)
 
     def _run_lines(

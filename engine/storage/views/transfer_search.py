@@ -10,8 +10,10 @@ Each pair of a metadata filter has its own list in the index. The lists are inte
 common pair is cheap in combination with a rare pair or an account.
 """
 
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+import heapq
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import cache, partial
+from itertools import chain
 from typing import Final, NamedTuple, TypeAlias
 
 import numpy as np
@@ -50,7 +52,8 @@ from engine.storage.read_ahead import preload_if_small
 from engine.storage.views.dependents import NO_DEPENDENTS, DependentFinder, Dependents
 from engine.storage.views.query_types import TIME_MAX, ViewsProgress, ViewsSnapshot
 from engine.storage.views.run import JOURNAL_ORDER, RunSection, U64Array, find_account_entries, find_booked_entries
-from engine.storage.views.run_store import SEARCH_INDEX_VERSION, ViewRunInfo, ViewRunReader
+from engine.storage.views.run_list import ViewRunInfo
+from engine.storage.views.run_store import ViewRunReader
 from engine.storage.views.search_index import (
     ACCOUNT_REFERENCE_SALT,
     ACCOUNT_SALT,
@@ -252,9 +255,7 @@ class TransferSearcher:
         if dependents.rows is not None and len(dependents.rows.positions):
             candidates = self._clip(_CandidateList(*dependents.rows), start_key, end)
             page.scan(candidates, page_request.limit + 1, select_dependents)
-        for segment in self._list_segments(newest_first=page_request.newest_first):
-            if segment.last_ns < start_key[0] or segment.first_ns > end[0]:
-                continue
+        for segment in self._iterate_segments(start_key[0], end[0], newest_first=page_request.newest_first):
             if page.is_full_before(segment):
                 break
             candidate_lists = [
@@ -282,7 +283,7 @@ class TransferSearcher:
             candidate_count = sum(len(candidates.positions) for candidates in candidate_lists)
             if not candidate_count:
                 break
-            with_pair = self._list_indexed(segment, pair_hash)
+            with_pair = self._list_indexed(segment.run, pair_hash)
             page.add_examined_rows((candidate_count + len(with_pair.positions)) // INDEX_ENTRIES_PER_EXAMINED_ROW)
             candidate_lists = [candidates.intersect(with_pair) for candidates in candidate_lists]
         return [candidates for candidates in candidate_lists if len(candidates.positions)]
@@ -311,14 +312,10 @@ class TransferSearcher:
 
         Returns the journal positions of their CREATE_ACCOUNT rows, and the cursor for the next page.
         """
-        segments = self._list_segments(newest_first=False)
         term_hashes = dict.fromkeys(
             hash_search_term(reference, ACCOUNT_REFERENCE_SALT, self._book.hash_seed) for reference in references
         )
-        positions = np.concatenate(
-            [self._list_indexed(segment, term_hash).positions for segment in segments for term_hash in term_hashes]
-        )
-        positions = np.sort(positions[positions.astype(np.int64) > after_position])
+        positions = self._find_first_positions(term_hashes, after_position, limit + 1)
         return positions[:limit], int(positions[limit - 1]) if len(positions) > limit else None
 
     def find_dependents(self, transfer_id: bytes, limit: int) -> tuple[Words, U64Array]:
@@ -327,10 +324,7 @@ class TransferSearcher:
         The rows have shape (n, 16), and the positions are ascending.
         """
         term_hash = hash_search_term(transfer_id, ORIGINAL_SALT, self._book.hash_seed)
-        position_arrays = [
-            self._list_indexed(segment, term_hash).positions for segment in self._list_segments(newest_first=False)
-        ]
-        positions = np.sort(np.concatenate(position_arrays))[:limit]
+        positions = self._find_first_positions([term_hash], -1, limit)
         rows = self._journal.rows_at(positions)
         is_expiry = extract_kinds(rows[:, LAST_WORD]) == Kind.EXPIRE
         matches = np.flatnonzero(
@@ -348,9 +342,7 @@ class TransferSearcher:
             return np.empty((0, RECORD_WORDS), np.uint64)
         hashes = hash_ids(np.frombuffer(b"".join(terms), np.uint64).reshape(-1, 2), self._book.hash_seed ^ salt)
         hashes, position_arrays, count = np.unique(hashes & HASH_MASK), list[U64Array](), 0
-        for segment in self._list_segments(newest_first=False):
-            if segment.first_ns >= to_ns:
-                break
+        for segment in self._iterate_segments(0, to_ns - 1, newest_first=False):
             if segment.run is None:
                 first_position, (words, times) = self._snapshot.tail_position, self._snapshot.search_entries
                 selected_indexes = np.flatnonzero(np.isin(words & HASH_MASK, hashes))
@@ -361,7 +353,8 @@ class TransferSearcher:
                     np.searchsorted(words, hashes), np.searchsorted(words, hashes | LOW_32_MASK, "right")
                 )
             selected_indexes = selected_indexes[times[selected_indexes] < np.uint64(to_ns)]
-            position_arrays.append(((words[selected_indexes] & LOW_32_MASK) >> ONE) + np.uint64(first_position))
+            if len(selected_indexes):
+                position_arrays.append(((words[selected_indexes] & LOW_32_MASK) >> ONE) + np.uint64(first_position))
             count += len(selected_indexes)
             if count > limit:
                 return None
@@ -373,20 +366,36 @@ class TransferSearcher:
 
     # Candidate lists.
 
-    def _list_segments(self, *, newest_first: bool) -> list[_Segment]:
-        """Return the stored and in-memory segments of the transfer index, in the order in which the search
-        visits them.
-        """
-        segments = [_Segment(run, _first_ns(run), run.last_ns) for run in self._snapshot.runs]
-        segments.append(_Segment(None, self._snapshot.tail_first_ns, TIME_MAX))
-        return sorted(segments, key=lambda segment: -segment.last_ns if newest_first else segment.first_ns)
+    def _find_first_positions(self, term_hashes: Collection[np.uint64], after_position: int, limit: int) -> U64Array:
+        """Return the lowest `limit` positions after `after_position` that the index lists under any of the terms."""
+        positions = _NO_CANDIDATES.positions
+        for run in chain(self._snapshot.runs, [None]):
+            for term_hash in term_hashes:
+                if len(listed := self._list_indexed(run, term_hash).positions):
+                    positions = np.concatenate((positions, listed[listed.astype(np.int64) > after_position]))
+            if len(positions) >= limit:
+                break
+        return np.sort(positions)[:limit]
+
+    def _iterate_segments(self, from_ns: int, until_ns: int, *, newest_first: bool) -> Iterator[_Segment]:
+        """Yield the segments that overlap an inclusive range of booking times, in the order of the search."""
+        runs = self._snapshot.runs.select_sorted(
+            lambda run: run.last_ns >= from_ns and _first_ns(run) <= until_ns,
+            lambda run: -run.last_ns if newest_first else _first_ns(run),
+        )
+        tail = _Segment(None, self._snapshot.tail_first_ns, TIME_MAX)
+        return heapq.merge(
+            (_Segment(run, _first_ns(run), run.last_ns) for run in runs),
+            [tail] if tail.last_ns >= from_ns and tail.first_ns <= until_ns else [],
+            key=lambda segment: -segment.last_ns if newest_first else segment.first_ns,
+        )
 
     def _list_candidates(
         self, segment: _Segment, query: TransferSearchQuery, account_row: int, term_hash: np.uint64
     ) -> list[_CandidateList]:
         if query.is_by_reference or query.account is None:
-            return [self._list_indexed(segment, term_hash, only_reported_here=not query.substituted_groups)]
-        return [self._list_movements(segment, account_row), self._list_indexed(segment, term_hash)]
+            return [self._list_indexed(segment.run, term_hash, only_reported_here=not query.substituted_groups)]
+        return [self._list_movements(segment, account_row), self._list_indexed(segment.run, term_hash)]
 
     def _list_movements(self, segment: _Segment, account_row: int) -> _CandidateList:
         """Return the transfers in one segment of the index that posted money to or from an account."""
@@ -408,15 +417,15 @@ class TransferSearcher:
         )
 
     def _list_indexed(
-        self, segment: _Segment, term_hash: np.uint64, *, only_reported_here: bool = False
+        self, run: ViewRunInfo | None, term_hash: np.uint64, *, only_reported_here: bool = False
     ) -> _CandidateList:
-        if segment.run is None:
+        if run is None:
             first_position, (words, times) = (
                 self._snapshot.tail_position,
                 self._snapshot.search_entries.select_term(term_hash),
             )
         else:
-            sections, first_position = self._reader.sections(segment.run), segment.run.first_position
+            sections, first_position = self._reader.sections(run), run.first_position
             words = sections[_SEARCH_INDEX_SECTION]
             term_slice = find_term_slice(words, term_hash)
             if term_slice.start == term_slice.stop:
@@ -586,11 +595,6 @@ def list_open_reservations(book: LedgerState, account_row: int, end_position: in
     reservations = reservations[reservations[:, POSITION] < np.uint64(end_position)]
     reservations = reservations[np.lexsort((reservations[:, POSITION], reservations[:, RESERVED_AT]))]
     return _CandidateList(reservations[:, POSITION].copy(), reservations[:, RESERVED_AT].copy())
-
-
-def has_search_index(run: ViewRunInfo) -> bool:
-    """Return whether a stored run of the statement index includes a transfer search index of the current version."""
-    return run.mentions == SEARCH_INDEX_VERSION
 
 
 def _first_ns(run: ViewRunInfo) -> int:

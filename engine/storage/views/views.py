@@ -10,7 +10,6 @@ import time
 from bisect import bisect_left
 from collections.abc import Callable, Generator, Iterable, Iterator
 from itertools import islice, takewhile
-from operator import attrgetter
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -47,16 +46,15 @@ from engine.storage.views.query_types import (
     ViewsSnapshot,
 )
 from engine.storage.views.run import RunSection, RunSections, U64Array, build_run
-from engine.storage.views.run_store import (
+from engine.storage.views.run_list import (
     NOT_RECORDED,
     SEARCH_INDEX_VERSION,
+    RunList,
     ViewRunInfo,
-    ViewRunReader,
     ViewsManifest,
-    delete_views,
-    fill_booking_bounds,
-    open_views,
+    has_search_index,
 )
+from engine.storage.views.run_store import ViewRunReader, ViewStore, delete_views, open_views
 from engine.storage.views.search_index import ACCOUNT_SALT, ORIGINAL_SALT, SearchEntries
 from engine.storage.views.small_blocks import SMALL_BLOCK_ROWS, build_joined_block, join_small_blocks
 from engine.storage.views.statements import StatementReader
@@ -67,7 +65,6 @@ from engine.storage.views.transfer_search import (
     TransferSearcher,
     TransferSearchPage,
     TransferSearchQuery,
-    has_search_index,
 )
 
 # An account's reserved amount at a past time is the reservations made by then, minus what had ended them.
@@ -209,11 +206,15 @@ class Views:
 
     def _reset_to_manifest(self, manifest: ViewsManifest) -> None:
         """Discard the in-memory part of the statement index, so that indexing resumes where the stored part ends."""
-        self._manifest, self._runs, self._last_hash = manifest, fill_booking_bounds(manifest.runs), manifest.hash
+        self._use_manifest(manifest)
+        self._last_hash = manifest.block_hash
         last_ns = manifest.runs[-1].last_ns if manifest.runs else 0
         self._covered = ViewsProgress(manifest.log_index, manifest.end_position, last_ns)
         self._tail = ViewsTailWithTexts(manifest.end_position, self._texts, self._run_rows)
         self._carrier = TotalsCarrier(self._store, self._journal) if self._journal.may_drop_blocks else None
+
+    def _use_manifest(self, manifest: ViewsManifest) -> None:
+        self._manifest, self._runs = manifest, RunList(manifest, self._store.read_page)
 
     # Lifecycle.
 
@@ -379,37 +380,40 @@ class Views:
             index = bisect_left(snapshot.runs, True, key=lambda run: not reader.is_cold(run))
             if index == len(snapshot.runs) or (run := snapshot.runs[index]).end_position > end:
                 return None
-            return PackedRun(run, *pack_run(reader.sections(run), run.first_position, run.end_position, folder))
+            return PackedRun(
+                self._store, run, *pack_run(reader.sections(run), run.first_position, run.end_position, folder)
+            )
 
     def repack_run(self, chunk: Chunk, folder: str) -> "PackedRun | None":
         """Rebuild the run with a damaged `chunk` from the journal, or return None if no run refers to that chunk."""
-        with self._open_snapshot() as (snapshot, reader):
-            run = _find_run(snapshot.runs, chunk.start.position)
+        with self._open_snapshot() as (_, reader):
+            store = self._store
+            run = RunList(self._manifest, store.read_page, as_stored=True).find(chunk.start.position)
             if run is None or not reader.is_cold(run) or chunk not in reader.read_cold_run(run).chunks:
                 return None
-        stored_run = _find_run(self._manifest.runs, run.first_position) or run  # Its booking bounds are not filled in.
-        _, sections = rebuild_run(stored_run, self._journal, self._texts, self._book)
-        return PackedRun(run, *pack_run(sections, run.first_position, run.end_position, folder))
+        _, sections = rebuild_run(run, self._journal, self._texts, self._book)
+        return PackedRun(store, run, *pack_run(sections, run.first_position, run.end_position, folder))
 
     def drop_run(self, packed: "PackedRun") -> None:
         """Read a run from its object from now on. The caller must have read that object back."""
-        with self._open_snapshot() as (snapshot, _):
+        with self._open_snapshot():
             # A snapshot or a rebuild may have replaced the runs during the upload.
-            if _find_run(snapshot.runs, packed.run.first_position) is packed.run:
+            if packed.store is self._store:
                 self._store.write_cold_run(packed.run.first_position, packed.cold_run)
 
     def find_cold_chunks(self, position: int) -> tuple[Chunk, ...]:
         """Return the slices of the run that covers a journal position, or none if that run is not cold."""
         with self._open_snapshot() as (snapshot, reader):
-            run = _find_run(snapshot.runs, position)
+            run = snapshot.runs.find(position)
             return reader.read_cold_run(run).chunks if run is not None and reader.is_cold(run) else ()
 
     @contextlib.contextmanager
     def _open_searcher(self, account_id: bytes | None = None) -> Iterator[TransferSearcher]:
         with self._open_snapshot(account_id) as (snapshot, reader):
-            indexed_runs = sum(map(has_search_index, snapshot.runs))
-            if indexed_runs < len(snapshot.runs):
-                raise SearchIndexNotReady(indexed_runs, len(snapshot.runs))
+            runs = snapshot.runs
+            # `unindexed` also counts runs that the snapshot omits, which are the oldest and are indexed last.
+            if runs.unindexed and (indexed_runs := sum(map(has_search_index, runs))) < len(runs):
+                raise SearchIndexNotReady(indexed_runs, len(runs))
             yield TransferSearcher(snapshot, reader, self._journal, self._book, self._texts)
 
     @contextlib.contextmanager
@@ -482,6 +486,7 @@ class Views:
         """Index new journal blocks for statements and searches until `stop` is called."""
         while not self._stopping:
             self._saved.clear()
+            require(not self._store.is_damaged, ExitCode.DATA_DAMAGED, "a query read a damaged page of the run list")
             while (self._carry_totals() | self._index_next_blocks()) and not self._stopping:
                 pass
             if self._tail.first_position <= self._wanted_position < self._tail.end_position:
@@ -609,13 +614,14 @@ class Views:
     def _make_run(self) -> None:
         self._worked_since_s = time.monotonic()
         info, sections = make_run(self._tail, self._covered.timestamp_ns, self._pause_between_steps)
-        manifest = ViewsManifest((*self._manifest.runs, info), self._covered.log_index, self._last_hash)
-        self._store.write_run(manifest, sections, pause=self._pause_between_steps)
+        manifest = ViewsManifest(
+            (*self._manifest.runs, info), self._covered.log_index, self._last_hash, pages=self._manifest.pages
+        )
+        manifest = self._store.write_run(manifest, sections, pause=self._pause_between_steps)
         self._retry_delay_s = RETRY_S_MIN
         with self._changed:
-            self._manifest = manifest
+            self._use_manifest(manifest)
             self._tail = ViewsTailWithTexts(self._tail.end_position, self._texts, self._run_rows)
-            self._runs = (*self._runs, info)
 
     def _pause_between_steps(self) -> None:
         """Pause between two steps of building an index run, to leave the processor and the disk to payments.
@@ -637,7 +643,7 @@ class Views:
 
         Return whether there was such a run.
         """
-        unindexed_runs = [run_index for run_index, run in enumerate(self._manifest.runs) if not has_search_index(run)]
+        unindexed_runs = self._runs.unindexed
         if not unindexed_runs:
             return False
         run, tail = self._manifest.runs[unindexed_runs[-1]], TextIndexTail(self._texts)
@@ -650,15 +656,17 @@ class Views:
         runs = [*self._manifest.runs]
         runs[unindexed_runs[-1]], sections = add_search_index(run, tail.snapshot())
         manifest = msgspec.structs.replace(self._manifest, runs=tuple(runs))
-        self._store.write_run(manifest, sections, unindexed_runs[-1])
+        manifest = self._store.write_run(manifest, sections, unindexed_runs[-1])
         with self._changed:
-            self._manifest, self._runs = manifest, fill_booking_bounds(manifest.runs)
+            self._use_manifest(manifest)
         return True
 
 
 class PackedRun(NamedTuple):
     """A run whose entries are ready to be written to cold storage."""
 
+    store: ViewStore
+    """The store that the run was read from. The entries of a run never change while its store is open."""
     run: ViewRunInfo
     cold_run: ColdRun
     data: bytes
@@ -733,11 +741,6 @@ def rebuild_run(
         info = msgspec.structs.replace(info, first_booked_ns=NOT_RECORDED, last_booked_ns=NOT_RECORDED)
         sections |= {section: words[:0] for section, words in sections.items() if section.name.startswith("BOOKED")}
     return info, sections
-
-
-def _find_run(runs: tuple[ViewRunInfo, ...], position: int) -> ViewRunInfo | None:
-    index = bisect_left(runs, position + 1, key=attrgetter("end_position"))
-    return runs[index] if index < len(runs) else None
 
 
 def add_search_index(run: ViewRunInfo, search_entries: SearchEntries) -> tuple[ViewRunInfo, RunSections]:

@@ -28,6 +28,8 @@ from tests.support.storage_histories import ROOMY
 from tests.support.stored_twins import StoredTwins
 from tests.support.views import covering, views_of
 
+pytestmark = pytest.mark.usefixtures("paging")
+
 RUN_ROWS: Final = 700
 POSTS_PER_RUN: Final = 60
 COMPUTED_ENTRIES_MAX: Final = 150
@@ -68,7 +70,7 @@ def post_between_groups(machine: StateMachine, random: Random, time_ns: int) -> 
 
 
 @pytest.fixture(scope="module")
-def sample(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sample]:
+def sample(tmp_path_factory: pytest.TempPathFactory, paging: None) -> Iterator[Sample]:
     folder, random = tmp_path_factory.mktemp("ranges"), Random(3)
     with pytest.MonkeyPatch.context() as patch, ExitStack() as stack:
         patch.setattr(run, "COMPUTED_ENTRIES_MAX", COMPUTED_ENTRIES_MAX)
@@ -98,7 +100,7 @@ def test_only_the_busy_account_of_a_caller_has_a_stored_list(sample: Sample) -> 
     busy_row, _, transit_row = map(views._find_account_row, sample.accounts)
     assert len(views._runs) >= 3
     with views._store.open_reader() as reader:
-        for sections in map(reader.sections, views._runs[:3]):
+        for sections in map(reader.sections, list(views._runs)[:3]):
             assert sections[RunSection.BOOKED_ACCOUNTS].tolist() == [busy_row]
             assert sections[RunSection.BOOKED_RANGE_ACCOUNTS].tolist() == [transit_row]
     with sample.without_ranges._store.open_reader() as reader:

@@ -15,6 +15,8 @@ from tests.support.step_histories import opened_group, world
 from tests.support.storage_histories import GENESIS_NS, TINY, apply_all, number_id, opened, record_of, settings_record
 from tests.support.views import covering, lines_of, posted, views_of
 
+pytestmark = pytest.mark.usefixtures("paging")
+
 ACCOUNTS = [number_id(number) for number in range(1, 41)]
 RECORDS, ROWS = 40, 100
 

@@ -25,6 +25,8 @@ from tests.support.step_histories import opened_group, world
 from tests.support.storage_histories import GENESIS_NS, TINY, apply_all, number_id, opened, record_of, settings_record
 from tests.support.views import covering, views_of
 
+pytestmark = pytest.mark.usefixtures("paging")
+
 ACCOUNTS = [number_id(number) for number in range(1, 13)]
 BUSY, POSTDATED, NEWCOMER = ACCOUNTS[0], ACCOUNTS[1], ACCOUNTS[6]
 RECORDS, ROWS, COLD_END = 20, 200, 3000

@@ -14,6 +14,8 @@ from tests.support.step_views import finish, following
 from tests.support.storage_histories import ROOMY, History, apply_all, opened
 from tests.support.views import covering, views_of
 
+pytestmark = pytest.mark.usefixtures("paging")
+
 
 def reserved(machine: StateMachine, account: bytes) -> tuple[int, int]:
     """What is reserved now of its debits and credits."""

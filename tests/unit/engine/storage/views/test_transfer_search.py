@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, NamedTuple
+from unittest.mock import patch
 
 import msgspec
 import numpy as np
@@ -19,7 +20,8 @@ from engine.storage.state_machine import StateMachine
 from engine.storage.verify.verify import verify
 from engine.storage.views import transfer_search
 from engine.storage.views.run import RunSection
-from engine.storage.views.run_store import MANIFEST_KEY, ViewsManifest
+from engine.storage.views.run_list import ViewsManifest
+from engine.storage.views.run_store import MANIFEST_KEY
 from engine.storage.views.search_index import find_term_slice
 from engine.storage.views.transfer_search import EXAMINED_ROWS_MAX, SearchPageRequest, TransferSearchQuery
 from engine.storage.views.views import SearchIndexNotReady, Views
@@ -28,6 +30,8 @@ from tests.support.step_views import finish, following
 from tests.support.storage_histories import ROOMY, History, apply_all, number_id, opened, record_of
 from tests.support.storage_tampering import database
 from tests.support.views import covering, views_of
+
+pytestmark = pytest.mark.usefixtures("paging")
 
 REFERENCES = [number_id(77_000 + number) for number in range(4)]
 MOVING = (Kind.POST, Kind.COMMIT, Kind.REVERSE)
@@ -51,7 +55,7 @@ class Sample(NamedTuple):
 
 
 @pytest.fixture(scope="module")
-def sample(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sample]:
+def sample(tmp_path_factory: pytest.TempPathFactory, paging: None) -> Iterator[Sample]:
     folder, history = tmp_path_factory.mktemp("views"), Referring(11, accounts=6)
     with opened(folder, ROOMY) as machine, views_of(machine, folder / "views") as views:
         for record in [*history.first_records(), *(history.record() for _ in range(90))]:
@@ -108,7 +112,7 @@ WANTED: list[tuple[str, dict[str, Any], Callable[[Event, bytes], bool]]] = [
 def test_an_accounts_transfers_are_found_page_by_page(
     sample: Sample, newest_first: bool, asked: dict[str, Any], passes: Callable[[Event, bytes], bool]
 ) -> None:
-    assert len(sample.views._manifest.runs) >= 5
+    assert len(sample.views._runs) >= 5
     total = 0
     for account in sample.accounts:
         named = [row for row in sample.rows if row.kind in TRANSFERS and account in (row.debit, row.credit)]
@@ -251,9 +255,9 @@ def test_a_transfer_without_reference_costs_the_index_nothing(tmp_path: Path) ->
         rows["kind"], rows["amount_low"] = Kind.POST, 1
         apply_all(machine, [*history.first_records(), record_bytes(rows, history)])
         covering(views, machine)
-        until(lambda: bool(views._manifest.runs))
+        until(lambda: bool(views._runs))
         with views._store.open_reader() as reader:
-            assert sum(len(reader.sections(run)[RunSection.MENTIONS]) for run in views._manifest.runs) == 0
+            assert sum(len(reader.sections(run)[RunSection.MENTIONS]) for run in views._runs) == 0
 
 
 @pytest.mark.parametrize("first", [RunSection.MENTIONS, RunSection.BOOKED_ACCOUNTS], ids=lambda one: one.name)
@@ -261,11 +265,12 @@ def test_folders_of_older_engines_are_indexed_while_they_serve(tmp_path: Path, f
     history = Referring(8, accounts=6)
     with opened(tmp_path, ROOMY) as machine:
         apply_all(machine, [*history.first_records(), *(history.record() for _ in range(60))])
-        with views_of(machine, tmp_path / "views") as views:
+        unpaged = patch("engine.storage.views.run_list.MANIFEST_RUNS_MAX", 1024)  # Older engines wrote no pages.
+        with unpaged, views_of(machine, tmp_path / "views") as views:
             covering(views, machine)
             expected = find_all(views, TransferSearchQuery(history.accounts[1], with_refusals=True))
         # Read after the thread of the views has stopped, because it may write one more run until then.
-        old_runs = [(run.first_position, run.end_position) for run in views._manifest.runs]
+        old_runs = [(run.first_position, run.end_position) for run in views._runs]
         forget_from(tmp_path, first)
         machine.close()
     assert (verify(tmp_path).views_position or 0) > 0
@@ -277,7 +282,7 @@ def test_folders_of_older_engines_are_indexed_while_they_serve(tmp_path: Path, f
         with views_of(machine, tmp_path / "views") as views:
             covering(views, machine)
             until(lambda: all(run.mentions for run in views._runs))
-            runs = [(run.first_position, run.end_position) for run in views._manifest.runs]
+            runs = [(run.first_position, run.end_position) for run in views._runs]
             assert runs[: len(old_runs)] == old_runs  # The tail may have become a new run by now.
             assert find_all(views, TransferSearchQuery(history.accounts[1], with_refusals=True)) == expected
         machine.close()

@@ -19,13 +19,16 @@ from engine.storage.state_machine import StateMachine
 from engine.storage.views import run_store
 from engine.storage.views import views as module
 from engine.storage.views.run import RunSection, _sort_by_time, build_run, find_account_entries
-from engine.storage.views.run_store import ViewRunInfo, ViewsManifest, ViewStore
+from engine.storage.views.run_list import ViewRunInfo, ViewsManifest
+from engine.storage.views.run_store import ViewStore
 from engine.storage.views.search_index import SearchEntries
 from engine.storage.views.statements import TIME_MAX, SideTotals, StatementBasis, StatementCursor, StatementPage
 from engine.storage.views.tail import Movements
 from engine.storage.views.views import Views, combine_small_blocks
 from tests.support.storage_histories import ROOMY, History, apply_all, opened, record_of
 from tests.support.views import Line, covering, lines_of, posted, views_of
+
+pytestmark = pytest.mark.usefixtures("paging")
 
 RECORDS = 90
 
@@ -42,7 +45,7 @@ class Sample(NamedTuple):
 
 
 @pytest.fixture(scope="module")
-def sample(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sample]:
+def sample(tmp_path_factory: pytest.TempPathFactory, paging: None) -> Iterator[Sample]:
     folder, history = tmp_path_factory.mktemp("views"), History(11, accounts=6)
     with opened(folder, ROOMY) as machine, views_of(machine, folder / "views") as views:
         for record in [*history.first_records(), *(history.record() for _ in range(RECORDS))]:
@@ -58,7 +61,7 @@ def times_to_ask(lines: list[Line]) -> list[int]:
 
 
 def test_the_sample_has_runs_a_tail_and_dates_that_run_back(sample: Sample) -> None:
-    assert len(sample.views._manifest.runs) >= 5
+    assert len(sample.views._runs) >= 5
     assert len(sample.views._tail.snapshot_movements().offsets) > 0
     lines = lines_of(sample.machine, sample.history.accounts[1], StatementBasis.VALUE)
     assert [line.position for line in lines] != sorted(line.position for line in lines)
@@ -179,7 +182,7 @@ def test_views_of_another_journal_are_dropped(sample: Sample, tmp_path: Path) ->
         apply_all(machine, [*history.first_records(), *(history.record() for _ in range(RECORDS))])
         with views_of(machine, tmp_path / "views") as views:
             covering(views, machine)
-            assert views._manifest.runs
+            assert views._runs
     with views_of(sample.machine, tmp_path / "views") as views:
         covering(views, sample.machine)
         account = sample.history.accounts[1]
@@ -227,7 +230,7 @@ def test_a_reader_ends_the_rest_of_whoever_makes_a_run(tmp_path: Path, monkeypat
         views.wake()
         assert rests.wait(20)
         assert views.wait(machine.synced_log_index, time.monotonic() + 20)
-        assert views._manifest.runs
+        assert views._runs
 
 
 def test_a_run_that_is_half_written_counts_for_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -22,6 +22,8 @@ from tests.support.storage_histories import ROOMY, History, apply_all, opened
 from tests.support.storage_tampering import database
 from tests.support.views import RUN_ROWS, covering, lines_of, posted, views_of
 
+pytestmark = pytest.mark.usefixtures("paging")
+
 LMDB_CORRUPTED = -30796
 
 
@@ -83,7 +85,7 @@ def test_once_the_disk_has_room_again(machine: StateMachine, tmp_path: Path, mon
                 f"no space is left for {folder}: free some; the read models are tried again within a minute"
             )
         require_whole(views, machine)
-        assert len(views._manifest.runs) > 1
+        assert len(views._runs) > 1
     finally:
         views.stop()
 
@@ -119,7 +121,7 @@ def test_what_is_damaged_at_a_start_is_made_anew(what: str, machine: StateMachin
     folder = tmp_path / "views"
     with views_of(machine, folder) as views:
         require_whole(views, machine)
-        assert views._manifest.runs
+        assert views._runs
     if what == "file":
         (folder / DATA_FILE).write_bytes(b"no LMDB file" * 10_000)
     else:

@@ -22,6 +22,8 @@ from engine.storage.views.views import Views
 from tests.support.step_histories import GROUPS, World, world
 from tests.support.step_views import RUN_ROWS, finish, following
 
+pytestmark = pytest.mark.usefixtures("paging")
+
 FULL = np.uint64((1 << 64) - 1)
 
 
@@ -45,7 +47,7 @@ def test_the_sum_of_an_accounts_entries_is_its_balance(lived: World, tmp_path: P
     views.start()
     try:
         assert views.wait(machine.synced_log_index, time.monotonic() + 20)
-        assert len(views._manifest.runs) > 0
+        assert len(views._runs) > 0
         for row in machine.book.account_rows():
             posted = [int(row[word]) | int(row[word + 1]) << 64 for word in (2, 4)]
             for basis in StatementBasis:
