@@ -568,7 +568,8 @@ class BatchDispatcher:
                 continue
             try:
                 if planner.original_ids and driver.own.is_cross_group:
-                    await self._ensure_participant_buckets(rows, driver.own)
+                    groups = driver.own.groups if planner.moved_legs else driver.own.participants
+                    await self._ensure_buckets(rows, driver.own, groups)
                 driver.read_remaining, driver.read_headroom = splits.read_remaining, splits.read_headroom
                 decision = await drive_on_buckets(driver, planner, splits, self._deadline_s)
             except OriginalElsewhere as elsewhere:
@@ -605,8 +606,8 @@ class BatchDispatcher:
         elif self._recent:
             self._recent.overwrite(self._transfers[rows], np.array(own_transaction.plan.sides, np.uint16))
 
-    async def _ensure_participant_buckets(self, rows: RowIndexes, own: PlannedTransaction) -> None:
-        """Create the participants' buckets for split accounts that this transaction uses outside their home groups.
+    async def _ensure_buckets(self, rows: RowIndexes, own: PlannedTransaction, groups: Sequence[int]) -> None:
+        """Create buckets in `groups` for the split accounts that this transaction uses outside their home groups.
 
         A dependent transfer can run on such a bucket because its original did. A group without its own bucket would
         conclude that the account has moved and that the plan is stale. Raises `CallFailed`.
@@ -620,7 +621,7 @@ class BatchDispatcher:
         splits, until_s = self._network.splits, self._deadline_s
         newest_map = await splits.fetch_map(sorted(accounts), until_s)
         split_accounts = sorted(account for account in accounts if account in newest_map)
-        await asyncio.gather(*(splits.ensure_buckets(group, split_accounts, until_s) for group in own.participants))
+        await asyncio.gather(*(splits.ensure_buckets(group, split_accounts, until_s) for group in groups))
 
     async def _refuse_unused_ids(self, rows: RowIndexes, driver: GeneralDriver, decided: TransactionState) -> None:
         """Record the unused ids of a chain with an id conflict as refused, in every group that their legs touch."""

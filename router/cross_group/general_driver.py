@@ -7,10 +7,10 @@ It handles cross-group chains of several legs, and any transfer that a faster pa
 import asyncio
 import contextlib
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from engine.core.cross_group.bounded_legs import list_variable_legs
+from engine.core.cross_group.bounded_legs import is_variable, list_variable_legs
 from engine.core.cross_group.driver import (
     ROUTER_CONTEXT,
     build_reserve_step,
@@ -45,7 +45,7 @@ from engine.core.cross_group.step_responses import ON_RECORD, OTHER_TRANSACTION,
 from engine.core.cross_group.withdrawal import record_response
 from engine.core.outcomes import Outcome
 from engine.core.record_objects import unpack
-from engine.core.records import AMOUNT_ALL, RECORD_BYTES, Kind
+from engine.core.records import AMOUNT_ALL, RECORD_BYTES, Flag, Kind
 from engine.core.request_faults import Fault as RequestFault
 from engine.core.split.buckets import choose_anchor_account
 from engine.rpc.faults import (
@@ -548,24 +548,31 @@ class TransactionPlanner:
     def place_with_dependents(self, splits: SplitMap) -> dict[int, LegGroups]:
         """Return the independent legs that should run on the same bucket as a dependent leg, with their new groups.
 
-        This applies to split accounts with a limit. A leg uses the bucket of the last dependent leg before it, or else
-        of the first dependent leg. One group then sees all the money that the chain frees, pays in and spends on that
-        account.
+        This applies to split accounts that have a limit or that a leg balances. A leg uses the bucket of the last
+        dependent leg before it, or else of the first dependent leg. One group then sees all the money that the chain
+        frees, pays in and spends on that account.
 
         The original's coordinator takes part in every plan, so the id still has one outcome. Each leg also keeps one
         side in the group where a single transfer between its accounts would run, because its own dependent transfers
-        look for it there.
+        look for it there. If a variable leg needs that side's account in another bucket, the leg's other account uses
+        its bucket in that group instead. It has one, because it was split earlier (`choose_anchor_account`).
         """
+        one_bucket_accounts = set(_list_one_bucket_accounts(self.rows, splits))
         buckets, moved_legs = dict[bytes, int](), dict[int, LegGroups]()
         for leg in (*sorted(self._originals, reverse=True), *range(self.leg_count)):
             accounts, homes = _leg_account_ids(self.rows, leg), self._sides[leg]
             if leg in self._originals:
                 buckets.update(zip(accounts, self._originals[leg].side, strict=True))
             elif leg not in self._originals_within_chain:
-                movable_side = 1 - choose_anchor_account(*map(splits.account_placement, accounts, homes))
-                group = buckets.get(accounts[movable_side], homes[movable_side])
-                if group != homes[movable_side] and splits.limited_side(accounts[movable_side]):
-                    moved_legs[leg] = homes._replace(credit=group) if movable_side else homes._replace(debit=group)
+                anchor = choose_anchor_account(*map(splits.account_placement, accounts, homes))
+                other, groups = 1 - anchor, list(homes)
+                wanted_groups = [buckets.get(account, home) for account, home in zip(accounts, homes, strict=True)]
+                if wanted_groups[anchor] != homes[anchor] and accounts[anchor] in one_bucket_accounts:
+                    groups[anchor], groups[other] = wanted_groups[anchor], homes[anchor]
+                elif splits.limited_side(accounts[other]) or accounts[other] in one_bucket_accounts:
+                    groups[other] = wanted_groups[other]
+                if groups != list(homes):
+                    moved_legs[leg] = LegGroups(*groups)
         return moved_legs
 
     def _place_inner_dependents(self, sides: list[LegGroups]) -> None:
@@ -630,6 +637,14 @@ class TransactionPlanner:
         return build_transaction(bytes(row), TransactionPlan((LegGroups(group, group),), group))
 
 
+def _list_one_bucket_accounts(rows: bytes, splits: SplitMap) -> Iterator[bytes]:
+    """Yield the split accounts that a chain must use in a single bucket, because a variable leg depends on them."""
+    for event in filter(is_variable, unpack(rows)):
+        for account, balancing_flag in ((event.debit, Flag.BALANCING_DEBIT), (event.credit, Flag.BALANCING_CREDIT)):
+            if account in splits and (event.flags & balancing_flag or splits.limited_side(account)):
+                yield account
+
+
 def _leg_account_ids(rows: bytes, leg: int) -> tuple[bytes, bytes]:
     start = leg * RECORD_BYTES
     return rows[start + 16 : start + 32], rows[start + 32 : start + 48]
@@ -637,8 +652,9 @@ def _leg_account_ids(rows: bytes, leg: int) -> tuple[bytes, bytes]:
 
 ENTANGLED_AMOUNTS: Final = invalid(
     PlanFault.BALANCING_IN_CHAIN,
-    "later legs of this chain depend on the amounts of its balancing legs in more than one group, so nothing was "
-    "posted; split the chain, or see the manual's page on transfers for the chains that can span groups",
+    "later legs of this chain depend on the amounts of its balancing legs in more than one group, or a balancing leg "
+    "depends on a split account that the chain uses in several buckets, so nothing was posted; split the chain, or see "
+    "the manual's page on transfers for the chains that can span groups",
 )
 VARIABLE_LEGS_UNSUPPORTED: Final = refused(
     Reason.CALL_UNKNOWN,

@@ -1,0 +1,52 @@
+"""Compares a chain that captures a hold into a split account and sweeps that account with the one-group model."""
+
+import pytest
+
+from tests.interleavings.checker import sweep
+from tests.interleavings.scenario import parse_script
+
+SCRIPT = """
+groups 3
+account buyer home=2
+account escrow home=0 {limit}
+account seller home={seller_home} limit=debits
+account fees home=1
+post buyer escrow 7 id=earlier
+split fees
+split {order[0]}
+split {order[1]}
+reserve buyer escrow 100 id=hold
+{chain} {interruption}
+{chain} @other
+reverse escrow seller 5 id=refund of=payout
+reverse escrow fees all id=fee_refund of=fee
+transfer payout
+read escrow
+read seller
+read fees
+"""
+CHAIN = (
+    "commit buyer escrow {amount} id=capture of=hold + post escrow fees 10 id=fee"
+    " + post escrow seller all id=payout flags=BALANCING_DEBIT"
+)
+
+
+def check(amount, order=("seller", "escrow"), limit="limit=debits", seller_home=1, interruption=""):
+    chain = CHAIN.format(amount=amount)
+    script = SCRIPT.format(chain=chain, order=order, limit=limit, seller_home=seller_home, interruption=interruption)
+    for verdict in sweep(parse_script(script), seed=1, allowed=()):
+        assert verdict.violation is None, verdict.history.format()
+
+
+@pytest.mark.parametrize("amount", ["all", 80])
+@pytest.mark.parametrize("order", [("seller", "escrow"), ("escrow", "seller")], ids="-".join)
+@pytest.mark.parametrize(("limit", "seller_home"), [("limit=debits", 0), ("limit=debits", 2), ("", 1)])
+def test_a_sweep_posts_whichever_account_was_split_first(amount, order, limit, seller_home):
+    check(amount, order, limit, seller_home)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("amount", ["all", 80])
+@pytest.mark.parametrize("action", ["stop", "kill"])
+def test_an_interrupted_sweep_matches_one_group(amount, action):
+    check(amount, interruption=f"! {action}\n& post escrow buyer 6 id=conflicting @other")
