@@ -23,6 +23,8 @@ def merge_by_time(batches: Iterable[EventBatch], end: Mapping[int, int]) -> Iter
 
     An event is yielded as soon as no group can still deliver an earlier event. A consumer can use any event's cursor to
     resume the merged stream after that event.
+
+    Each group's own order is kept, so an event that was booked before its `journal_time` can follow later bookings.
     """
     groups = dict[int, _GroupEventBuffer]()
     for batch in batches:
@@ -78,7 +80,7 @@ class _GroupEventBuffer:
         event = self.next
         if event is None:
             raise IndexError("no event is held")
-        self.cursor = Place(event.position + 1, event.timestamp)
+        self.cursor = Place(event.position + 1, event.journal_time)
         self._advance()
         return event
 

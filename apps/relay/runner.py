@@ -343,11 +343,11 @@ FULL_BATCH_EVENTS: Final = 4096
 MERGED_BATCHES_MAX: Final = 8
 """Most full event batches that are buffered before their events are sorted into booking order and written."""
 BUFFERED_EVENTS_MAX: Final = 32_768
-"""Most events that are held back while waiting for a slower group to reach their booking time."""
+"""Most events that are held back while waiting for a slower group to reach their journal time."""
 
 
 class EventMerger:
-    """Buffers batches from several groups and releases their events in booking order."""
+    """Buffers batches from several groups and releases their events in the order of their journal times."""
 
     def __init__(self) -> None:
         """Start with an empty buffer."""
@@ -361,9 +361,7 @@ class EventMerger:
         return bool(self._buffered)
 
     def add(self, batch: EventBatch) -> bool:
-        """Buffer a batch of events, and return whether the caller should now call `take` to get the events in booking
-        order.
-        """
+        """Buffer a batch of events, and return whether the caller should now call `take`."""
         self._buffered += batch
         self._last_batch, self._batch_count, self._is_caught_up = (
             batch,
@@ -373,17 +371,18 @@ class EventMerger:
         return self._is_caught_up or self._batch_count >= MERGED_BATCHES_MAX
 
     def take(self, *, flush_all: bool = False) -> tuple[list[Event], str | None]:
-        """Remove and return the events that are ready, in booking order, with the cursor after them.
+        """Remove and return the events that are ready, by journal time, with the cursor after them.
 
+        Booking times can decrease within a group, so sorting by them could move the cursor past a buffered event.
         The cursor is None if no batch has been added yet.
         """
         if self._last_batch is None:
             return [], None
-        events, self._batch_count = sorted(self._buffered, key=_get_timestamp), 0
-        newest_ns_by_group = {event.group: event.timestamp for event in events}
+        events, self._batch_count = sorted(self._buffered, key=_get_journal_time), 0
+        newest_ns_by_group = {event.group: event.journal_time for event in events}
         count = len(events)
         if not (self._is_caught_up or flush_all):
-            count = bisect_right(events, min(newest_ns_by_group.values()), key=_get_timestamp)
+            count = bisect_right(events, min(newest_ns_by_group.values()), key=_get_journal_time)
         if len(events) - count > BUFFERED_EVENTS_MAX:
             count = len(events)
         ready_events, self._buffered = events[:count], events[count:]
@@ -393,9 +392,9 @@ class EventMerger:
         groups_ahead = {event.group for event in self._buffered}
         for event in ready_events:
             if event.group in groups_ahead and event.position >= places[event.group].position:
-                places[event.group] = Place(event.position + 1, event.timestamp)
+                places[event.group] = Place(event.position + 1, event.journal_time)
         return ready_events, cursor_of(places)
 
 
-def _get_timestamp(event: Event) -> int:
-    return event.timestamp
+def _get_journal_time(event: Event) -> int:
+    return event.journal_time

@@ -75,11 +75,13 @@ type Event struct {
 	Position uint64
 
 	before cursor
+	// journalTime is when Group recorded the event, which is after BookedAt if another group booked the transfer.
+	journalTime uint64
 }
 
 // Cursor returns the cursor that resumes after this event. Store it together with the result of your work.
 func (e Event) Cursor() string {
-	next := &pb.GroupPosition{Group: e.Group, Position: e.Position + 1, Time: uint64(e.BookedAt.UnixNano())}
+	next := &pb.GroupPosition{Group: e.Group, Position: e.Position + 1, Time: e.journalTime}
 	return e.before.advancedTo(next).String()
 }
 
@@ -221,6 +223,10 @@ func (s *eventStream) decodeEvents(ctx context.Context, response *pb.SubscribeRe
 	for _, adjusted := range response.Adjusted {
 		changes[int(adjusted.Event)] = adjusted.Change
 	}
+	bookingTimes := map[int]uint64{}
+	for _, booked := range response.Booked {
+		bookingTimes[int(booked.Event)] = booked.Time
+	}
 	order := binary.LittleEndian
 	for index := range events {
 		record, text := response.Packed[index*eventBytes:], texts[index]
@@ -249,6 +255,10 @@ func (s *eventStream) decodeEvents(ctx context.Context, response *pb.SubscribeRe
 			Group:       response.Group,
 			Position:    order.Uint64(response.Positions[8*index:]),
 			before:      s.cursor,
+			journalTime: order.Uint64(record[104:]),
+		}
+		if bookingTime, ok := bookingTimes[index]; ok {
+			events[index].BookedAt = decodeTime(bookingTime)
 		}
 		if text != nil {
 			events[index].Metadata, events[index].ReplacesMetadata = NewMetadata(text.Metadata), text.ReplacesMetadata

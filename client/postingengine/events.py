@@ -71,7 +71,7 @@ class Place(NamedTuple):
     position: int
     """Journal position of the next event."""
     time: int
-    """Booking time of the journal record before `position`.
+    """Journal time of the record before `position`.
 
     It lets the engine detect that the journal was restored or replaced.
     """
@@ -166,12 +166,22 @@ class Event(Extended, _Event):
     adjusted_by: int = 0
     """For an ADJUST that took effect, the new total minus the old total, in minor units."""
 
+    _journal_time: int = 0
+
     __repr__ = _Event.__repr__
+
+    @property
+    def journal_time(self) -> int:
+        """When `group` recorded the event, in nanoseconds since the Unix epoch. It increases with `position`.
+
+        It equals `timestamp`, except for a leg of a chain that another group booked first.
+        """
+        return self._journal_time or self.timestamp
 
     @property
     def cursor(self) -> str:
         """The cursor that resumes after this event. Store it with the result of your work and pass it to `events`."""
-        return cursor_of({**self.before, self.group: Place(self.position + 1, self.timestamp)})
+        return cursor_of({**self.before, self.group: Place(self.position + 1, self.journal_time)})
 
     @property
     def account(self) -> IdBytes:
@@ -210,7 +220,7 @@ class EventBatch:
         self.packed = packed
         """The events as 128-byte records. `event.proto` describes the layout."""
         self.as_of: int = answer.as_of
-        """All later events of this group were booked after this time, in nanoseconds since the Unix epoch; 0 if
+        """All later events of this group have a later `journal_time`, in nanoseconds since the Unix epoch; 0 if
         unknown.
         """
         self.places: Mapping[int, Place] = {
@@ -245,7 +255,7 @@ class EventBatch:
             yield self
             return
         extras_by_part = defaultdict[int, list[tuple[str, Any]]](list)
-        for name in ("requested", "texts", "limits"):
+        for name in ("requested", "texts", "limits", "adjusted", "booked"):
             for extra_item in getattr(self._answer, name):
                 extras_by_part[extra_item.event // size].append((name, extra_item))
         places_before = self.before
@@ -279,12 +289,12 @@ class EventBatch:
         texts = {item.event: item for item in self._answer.texts}
         limits = {item.event: item for item in self._answer.limits}
         changes = {item.event: signed(item.change) for item in self._answer.adjusted}
+        booking_times = {item.event: item.time for item in self._answer.booked}
         group, places_before = self.group, self.before
         for index, (fields, position, caller_number) in enumerate(records):
-            id, debit, credit, low, high, original_id, reference, effective_at, timestamp, ledger, timeout_s = fields[
-                :11
-            ]
-            code, kind, flags, outcome, leg = fields[11:]
+            id, debit, credit, low, high, original_id, reference, effective_at, journal_time = fields[:9]
+            ledger, timeout_s, code, kind, flags, outcome, leg = fields[9:]
+            timestamp = booking_times.get(index, journal_time) if booking_times else journal_time
             amount = low | high << 64
             event = Event(
                 IdBytes(id),
@@ -319,6 +329,8 @@ class EventBatch:
                 if event_texts.HasField("new_description"):
                     event.new_description = event_texts.new_description
             event.before = places_before
+            if timestamp != journal_time:
+                event._journal_time = journal_time
             if limits and index in limits:
                 event_limits = limits[index]
                 event.debit_limits = (

@@ -5,6 +5,10 @@ from its DECIDE or its ABORT. The exception is a posted leg whose original has a
 the leg when it applies the decision, so that one journal reports the whole life of a reservation. Buckets of split
 accounts and moves between them are internal and produce no events.
 
+Such a leg was booked at the time of the decision, before its row was written here. The packed event keeps the row's
+timestamp, its journal time, because cursors and relays need a time that increases along the journal. The booking time
+is reported separately.
+
 An event is permanently identified by its group and position. Its contents depend only on its block, and for an EXPIRE
 on one earlier block, so every replica reports it identically every time.
 """
@@ -43,7 +47,7 @@ from engine.core.texts import ResolvedReference, may_have_texts
 from engine.core.velocity_limits import SETS_LIMITS_FLAG, find_limit_commands, without_limits
 from engine.storage.journal.block import Block
 from engine.storage.journal.journal import Journal
-from engine.storage.journal.step_rows import decode_block_steps, read_row_steps
+from engine.storage.journal.step_rows import IS_LATER_STEP, decode_block_steps, read_booking_times, read_row_steps
 from engine.storage.journal.texts import StoredTexts
 
 EVENTS_MAX: Final = 8190
@@ -94,7 +98,7 @@ class JournalEventFilter(NamedTuple):
     """
     with_refusals: bool = False
     from_ns: int = 0
-    """Events booked before this time are skipped. Timestamps increase along the journal."""
+    """Events with an earlier journal time are skipped. Journal times increase along the journal."""
 
 
 class JournalEventCursor(NamedTuple):
@@ -137,6 +141,8 @@ class JournalEvents(NamedTuple):
     """
     adjusted: tuple[tuple[int, int], ...] = ()
     """(event index, signed change) for each adjustment that took effect, because `packed` holds the new total."""
+    booked: tuple[tuple[int, int], ...] = ()
+    """(event index, booking time in nanoseconds) for each event that was not booked at its timestamp in `packed`."""
 
 
 class EventReader:
@@ -295,6 +301,7 @@ class _EventCollector:
         self._requested: list[tuple[int, int, int]] = []
         self._limit_commands: list[tuple[int, Event]] = []
         self._adjusted: list[tuple[int, int]] = []
+        self._booked: list[tuple[int, int]] = []
 
     def add(self, block: Block, last_words: npt.NDArray[np.uint64], row_indexes: npt.NDArray[np.int64]) -> bool:
         """Add the selected rows of a journal block to the response as events.
@@ -332,6 +339,7 @@ class _EventCollector:
             frozenset(self._kinds),
             limit_commands=tuple(self._limit_commands),
             adjusted=tuple(self._adjusted),
+            booked=tuple(self._booked),
         )
 
     def _append_rows(
@@ -342,6 +350,8 @@ class _EventCollector:
         self._kinds.update(np.flatnonzero(np.bincount(extract_kinds(last_words).astype(np.int64))).tolist())
         rows = block.rows if len(row_indexes) == len(block.rows) else block.rows[row_indexes]
         if (last_words >> STEP_SHIFT).any():
+            if IS_LATER_STEP[read_row_steps(rows)].any():
+                self._append_booking_times(block, row_indexes)
             rows = rows.copy()
             rows[:, 15] &= _WITHOUT_STEP_MASK
         if extract_flags(last_words).max() >= SETS_LIMITS_FLAG:
@@ -366,6 +376,14 @@ class _EventCollector:
         self._positions.append(row_indexes.astype(np.uint64) + np.uint64(block.header.first_position))
         self._caller_numbers.append(self._renumber_callers(*read_row_callers(block))[row_indexes])
         self._count += len(row_indexes)
+
+    def _append_booking_times(self, block: Block, row_indexes: npt.NDArray[np.int64]) -> None:
+        """Record the booking time of each selected row that another group decided."""
+        block_times = read_booking_times(block)
+        if block_times is not None:
+            times = block_times[row_indexes]
+            indexes = np.flatnonzero(times != block.rows[row_indexes, TIMESTAMP])
+            self._booked += zip((self._count + indexes).tolist(), times[indexes].tolist(), strict=True)
 
     def _renumber_callers(self, names: list[str], block_numbers: npt.NDArray[np.int64]) -> npt.NDArray[np.uint16]:
         """Convert indexes into a journal block's list of callers to indexes into this response's list of callers."""

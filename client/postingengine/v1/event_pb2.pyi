@@ -113,6 +113,14 @@ class AdjustedAmount(_message.Message):
     change: _types_pb2.Int128
     def __init__(self, event: _Optional[int] = ..., change: _Optional[_Union[_types_pb2.Int128, _Mapping]] = ...) -> None: ...
 
+class BookingTime(_message.Message):
+    __slots__ = ("event", "time")
+    EVENT_FIELD_NUMBER: _ClassVar[int]
+    TIME_FIELD_NUMBER: _ClassVar[int]
+    event: int
+    time: int
+    def __init__(self, event: _Optional[int] = ..., time: _Optional[int] = ...) -> None: ...
+
 class EventTexts(_message.Message):
     __slots__ = ("event", "reference_text", "description", "metadata", "replaces_metadata", "new_description")
     class MetadataEntry(_message.Message):
@@ -147,7 +155,7 @@ class EventLimits(_message.Message):
     def __init__(self, event: _Optional[int] = ..., debit_limits: _Optional[_Union[_account_pb2.Limits, _Mapping]] = ..., credit_limits: _Optional[_Union[_account_pb2.Limits, _Mapping]] = ...) -> None: ...
 
 class SubscribeResponse(_message.Message):
-    __slots__ = ("group", "packed", "positions", "callers", "asked_by", "requested", "next", "as_of", "texts", "limits", "adjusted")
+    __slots__ = ("group", "packed", "positions", "callers", "asked_by", "requested", "next", "as_of", "texts", "limits", "adjusted", "booked")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     PACKED_FIELD_NUMBER: _ClassVar[int]
     POSITIONS_FIELD_NUMBER: _ClassVar[int]
@@ -159,6 +167,7 @@ class SubscribeResponse(_message.Message):
     TEXTS_FIELD_NUMBER: _ClassVar[int]
     LIMITS_FIELD_NUMBER: _ClassVar[int]
     ADJUSTED_FIELD_NUMBER: _ClassVar[int]
+    BOOKED_FIELD_NUMBER: _ClassVar[int]
     group: int
     packed: bytes
     positions: bytes
@@ -170,4 +179,5 @@ class SubscribeResponse(_message.Message):
     texts: _containers.RepeatedCompositeFieldContainer[EventTexts]
     limits: _containers.RepeatedCompositeFieldContainer[EventLimits]
     adjusted: _containers.RepeatedCompositeFieldContainer[AdjustedAmount]
-    def __init__(self, group: _Optional[int] = ..., packed: _Optional[bytes] = ..., positions: _Optional[bytes] = ..., callers: _Optional[_Iterable[str]] = ..., asked_by: _Optional[bytes] = ..., requested: _Optional[_Iterable[_Union[RequestedAmount, _Mapping]]] = ..., next: _Optional[_Iterable[_Union[GroupPosition, _Mapping]]] = ..., as_of: _Optional[int] = ..., texts: _Optional[_Iterable[_Union[EventTexts, _Mapping]]] = ..., limits: _Optional[_Iterable[_Union[EventLimits, _Mapping]]] = ..., adjusted: _Optional[_Iterable[_Union[AdjustedAmount, _Mapping]]] = ...) -> None: ...
+    booked: _containers.RepeatedCompositeFieldContainer[BookingTime]
+    def __init__(self, group: _Optional[int] = ..., packed: _Optional[bytes] = ..., positions: _Optional[bytes] = ..., callers: _Optional[_Iterable[str]] = ..., asked_by: _Optional[bytes] = ..., requested: _Optional[_Iterable[_Union[RequestedAmount, _Mapping]]] = ..., next: _Optional[_Iterable[_Union[GroupPosition, _Mapping]]] = ..., as_of: _Optional[int] = ..., texts: _Optional[_Iterable[_Union[EventTexts, _Mapping]]] = ..., limits: _Optional[_Iterable[_Union[EventLimits, _Mapping]]] = ..., adjusted: _Optional[_Iterable[_Union[AdjustedAmount, _Mapping]]] = ..., booked: _Optional[_Iterable[_Union[BookingTime, _Mapping]]] = ...) -> None: ...

@@ -102,6 +102,7 @@ export interface SubscribeMessage {
   askedBy: Buffer;
   requested: { event: number; amount: Halves }[];
   adjusted: { event: number; change: Halves }[];
+  booked: { event: number; time: string }[];
   next: PlaceMessage[];
   texts: ({ event: number; replacesMetadata: boolean; newDescription?: string | null } & Texts)[];
   limits: ({ event: number } & SidesMessage)[];
@@ -131,21 +132,31 @@ export function goingOn(request: object, places: Places): object {
   return { ...request, fromTime: undefined, groups: [...places.keys()], begin: placesMessage(places) };
 }
 
+/** Booking times in nanoseconds, as decimal strings, by journal position. */
+export type BookingTimes = ReadonlyMap<bigint, string>;
+
+/** Returns the booking times of a response's events that differ from the journal times in their cursors. */
+export function bookingTimesOf(answer: SubscribeMessage): BookingTimes {
+  return new Map(answer.booked.map(({ event, time }) => [answer.positions.readBigUInt64LE(event * 8), time]));
+}
+
 /** Decodes the events of a response. `before` holds each group's position before this response. */
 export function* eventsOf(answer: SubscribeMessage, before: Places): Generator<Event, void, undefined> {
   const texts = new Map(answer.texts.map(({ event, ...eventTexts }) => [event, eventTexts]));
   const requested = new Map(answer.requested.map(({ event, amount }) => [event, unsigned(amount)]));
   const changes = new Map(answer.adjusted.map(({ event, change }) => [event, signed(change)]));
   const limits = new Map(answer.limits.map((eventLimits) => [eventLimits.event, sidesOf(eventLimits)]));
+  const bookingTimes = bookingTimesOf(answer);
   const callers = ["", ...answer.callers];
   for (let index = 0; index * RECORD_BYTES < answer.packed.length; index++) {
     const record = answer.packed.subarray(index * RECORD_BYTES, (index + 1) * RECORD_BYTES);
     const position = answer.positions.readBigUInt64LE(index * 8);
-    const timestamp = record.readBigUInt64LE(104);
-    const place = [String(position + 1n), String(timestamp)] as const;
+    const journalTime = record.readBigUInt64LE(104);
+    const place = [String(position + 1n), String(journalTime)] as const;
     const eventTexts = texts.get(index);
     yield {
       ...decodeRecord(record),
+      ...(bookingTimes.has(position) && { bookedAt: dateOf(BigInt(bookingTimes.get(position)!)) }),
       ...textsOf(eventTexts ?? {}),
       ...(eventTexts?.replacesMetadata && { metadata: eventTexts.metadata ?? {} }),
       ...(typeof eventTexts?.newDescription === "string" && { newDescription: eventTexts.newDescription }),

@@ -3,7 +3,7 @@
 import { setTimeout as pause } from "node:timers/promises";
 
 import { type Connection, pauseAfter } from "./connection.js";
-import { type Event, eventsOf, type Following, followingMessage, goingOn, type SubscribeMessage } from "./events.js";
+import { bookingTimesOf, type Event, eventsOf, type Following, followingMessage, goingOn, type SubscribeMessage } from "./events.js";
 import { Fault } from "./faults.js";
 import { withBalances } from "./holdings.js";
 import { cursorOf, type Places, placesAfter } from "./places.js";
@@ -63,7 +63,7 @@ async function* subscriptionEvents(connection: Connection, following: Following,
 
 function eventsIn({ answer, before }: Batch, connection: Connection, following: Following): Events | Iterable<Event> {
   const events = eventsOf(answer, before);
-  return following.balances ? withBalances(connection, events, following.waitMs) : events;
+  return following.balances ? withBalances(connection, events, bookingTimesOf(answer), following.waitMs) : events;
 }
 
 /**

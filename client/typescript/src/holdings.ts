@@ -4,7 +4,7 @@ import { setTimeout as pause } from "node:timers/promises";
 
 import { type Halves, signed } from "./amounts.js";
 import { type Connection, pauseAfter } from "./connection.js";
-import type { Event } from "./events.js";
+import type { BookingTimes, Event } from "./events.js";
 import { Fault } from "./faults.js";
 import { bytesOf } from "./ids.js";
 import { placesOf } from "./places.js";
@@ -21,22 +21,28 @@ type BalanceLookup = readonly [account: string, time: string];
 export async function* withBalances(
   connection: Connection,
   events: Iterable<Event>,
+  bookingTimes: BookingTimes,
   waitMs?: number,
 ): AsyncGenerator<Event, void, undefined> {
   let chunk: Event[] = [];
   for (const event of events) {
     chunk.push(event);
     if (chunk.length === EVENTS_PER_CHUNK) {
-      yield* await addBalances(connection, chunk, waitMs);
+      yield* await addBalances(connection, chunk, bookingTimes, waitMs);
       chunk = [];
     }
   }
-  yield* await addBalances(connection, chunk, waitMs);
+  yield* await addBalances(connection, chunk, bookingTimes, waitMs);
 }
 
-async function addBalances(connection: Connection, events: readonly Event[], waitMs = Infinity): Promise<Event[]> {
+async function addBalances(
+  connection: Connection,
+  events: readonly Event[],
+  bookingTimes: BookingTimes,
+  waitMs = Infinity,
+): Promise<Event[]> {
   const untilMs = performance.now() + waitMs;
-  const lookups = events.flatMap(balanceLookups);
+  const lookups = events.flatMap((event) => balanceLookups(event, bookingTimes));
   const waiting = [...new Map(lookups.map((lookup) => [String(lookup), lookup])).values()];
   const balances = new Map<string, bigint | undefined>();
   const read = async (): Promise<void> => {
@@ -50,7 +56,7 @@ async function addBalances(connection: Connection, events: readonly Event[], wai
     waiting.length = 0; // If one read failed, stop the others.
   }
   return events.map((event) => {
-    const [debitBalance, creditBalance] = balanceLookups(event).map((lookup) => balances.get(String(lookup)));
+    const [debitBalance, creditBalance] = balanceLookups(event, bookingTimes).map((lookup) => balances.get(String(lookup)));
     return {
       ...event,
       ...(debitBalance !== undefined && { debitBalance }),
@@ -59,12 +65,12 @@ async function addBalances(connection: Connection, events: readonly Event[], wai
   });
 }
 
-/** Returns the balance lookups for a transfer. The time comes from its cursor, which has nanosecond precision. */
-function balanceLookups({ debit, credit, cursor, group }: Event): BalanceLookup[] {
+/** Returns the balance lookups for a transfer. They cannot use `bookedAt`, because it has only milliseconds. */
+function balanceLookups({ debit, credit, cursor, group, position }: Event, bookingTimes: BookingTimes): BalanceLookup[] {
   if (debit === undefined || credit === undefined) {
     return [];
   }
-  const [, time] = placesOf(cursor).get(group)!;
+  const time = bookingTimes.get(position) ?? placesOf(cursor).get(group)![1];
   return [[debit, time], [credit, time]];
 }
 

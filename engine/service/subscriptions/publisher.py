@@ -29,6 +29,7 @@ from postingengine.amounts import int128, uint128
 from postingengine.v1.account_pb2 import Limits
 from postingengine.v1.event_pb2 import (
     AdjustedAmount,
+    BookingTime,
     EventLimits,
     EventTexts,
     GroupPosition,
@@ -323,6 +324,7 @@ class EventPublisher:
                 for event_index, low, high in events.requested
             ],
             adjusted=[AdjustedAmount(event=index, change=int128(change)) for index, change in events.adjusted],
+            booked=[BookingTime(event=index, time=time_ns) for index, time_ns in events.booked],
             next=[self._to_group_position(events.cursor)],
             as_of=as_of_ns,
             texts=[_build_event_texts(event_index, texts) for event_index, texts in sorted(events.texts.items())],

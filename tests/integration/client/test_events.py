@@ -29,7 +29,8 @@ from postingengine import (
     new_id,
     subscriptions,
 )
-from postingengine.events import Place, read_answer
+from postingengine.amounts import int128
+from postingengine.events import EventBatch, Place, read_answer
 from postingengine.faults import Told
 from postingengine.sending.stream import AttemptFailed
 from postingengine.testing import Engine
@@ -322,3 +323,17 @@ def test_an_adjustment_reports_the_new_total_and_the_change(client: Client, pair
     with closing(client.events(since_ns, accounts=[wallet])) as events:
         reported = [(e.kind, e.amount, e.adjusted_by, e.expires_after_s) for e in itertools.islice(events, 2, 5)]
     assert reported == [(EventKind.ADJUST, 36, 6, 3600), (EventKind.ADJUST, 35, -1, 0), (EventKind.RELEASE, 35, 0, 0)]
+
+
+def test_booking_times_and_adjustments_stay_with_their_events_when_a_batch_is_split() -> None:
+    packed = b"".join(bytes(104) + time_ns.to_bytes(8, "little") + bytes(16) for time_ns in (50, 60))
+    response = SubscribeResponse(positions=bytes(8) + (1).to_bytes(8, "little"))
+    response.booked.add(event=1, time=40)
+    response.adjusted.add(event=1, change=int128(-3))
+
+    events = [event for part in EventBatch(response, packed, {}).parts(1) for event in part]
+
+    assert [(event.timestamp, event.cursor, event.adjusted_by) for event in events] == [
+        (50, "0:1:50", 0),
+        (40, "0:2:60", -3),
+    ]

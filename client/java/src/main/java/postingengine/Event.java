@@ -79,6 +79,8 @@ public record Event(
     response.getTextsList().forEach(texts -> textsByEvent.put(texts.getEvent(), texts));
     Map<Integer, Int128> changes = new HashMap<>();
     response.getAdjustedList().forEach(adjusted -> changes.put(adjusted.getEvent(), adjusted.getChange()));
+    Map<Integer, Long> bookingTimes = new HashMap<>();
+    response.getBookedList().forEach(booked -> bookingTimes.put(booked.getEvent(), booked.getTime()));
     ByteBuffer positions = littleEndian(response.getPositions());
     List<Event> events = new ArrayList<>();
     for (int index = 0; index < count; index++) {
@@ -88,7 +90,8 @@ public record Event(
       int outcome = Short.toUnsignedInt(numbers.getShort(124));
       Ledger ledger = resolveLedger.apply(numbers.getInt(112), !Outcomes.tookEffect(outcome));
       long effectiveAt = numbers.getLong(96);
-      long bookedAt = numbers.getLong(104);
+      long journalTime = numbers.getLong(104);
+      long bookedAt = bookingTimes.getOrDefault(index, journalTime);
       long position = positions.getLong();
       events.add(new Event(
           Fields.decodeId(bytes.substring(0, 16)),
@@ -108,7 +111,7 @@ public record Event(
           texts.getDescription(),
           response.getGroup(),
           position,
-          before.advancedTo(List.of(Cursor.position(response.getGroup(), position + 1, bookedAt))).toString(),
+          before.advancedTo(List.of(Cursor.position(response.getGroup(), position + 1, journalTime))).toString(),
           texts.getMetadataMap(),
           texts.getReplacesMetadata(),
           texts.hasNewDescription() ? texts.getNewDescription() : null,
