@@ -101,7 +101,7 @@ FAULT_TEXTS: Final[dict[Fault, tuple[str, str]]] = {
         "The last leg of the chain is LINKED, and no transfer follows it in the batch: leave its flag out.",
     ),
     Fault.ID_TWICE_IN_CHAIN: ("id", "The id appears twice in one chain: give each leg its own id."),
-    Fault.BALANCING_IN_CHAIN: ("flags", "A balancing transfer cannot be a leg of a chain: post it by itself."),
+    Fault.BALANCING_IN_CHAIN: ("flags", "An earlier release allows no balancing leg in a chain: finish the upgrade."),
     Fault.CHAIN_INVALID: ("", "Another leg of the chain is invalid: see the error of that leg."),
     Fault.LEDGER_ZERO: ("ledger", "The ledger is zero: name the ledger of the accounts."),
     Fault.REMAINDER_WITHOUT_PAYMENT: (
