@@ -39,7 +39,7 @@ from postingengine.v1.admin_service_pb2 import (
     SubscriptionPlace,
 )
 from postingengine.v1.event_pb2 import GroupPosition, KeepPlaceRequest, KeepPlaceResponse, SubscribeResponse
-from router.subscriptions import CursorHandler, resolve_placeholder
+from router.subscriptions import keep_place, resolve_placeholder
 from tests.simulation.virtual_loop import virtually
 from tests.support.running_cluster import Running, running, two_groups, until
 from tests.support.running_node import identity
@@ -105,11 +105,11 @@ class OneAway:
 
 
 def test_a_subscription_begins_while_a_group_is_away_and_goes_on_there_once_it_is_back() -> None:
-    kept = CursorHandler(cast(Any, SimpleNamespace(groups=[0, 1, 2])), cast(Any, OneAway()))
+    directory: Any = SimpleNamespace(groups=[0, 1, 2])
 
     async def take() -> tuple[Any, float]:
         request = KeepPlaceRequest(subscription="books", action=cursors.TAKE, instance=bytes(16))
-        answer = KeepPlaceResponse.FromString(await kept.serve(request.SerializeToString(), cast(Any, None)))
+        answer = await keep_place(directory, cast(Any, OneAway()), request, cast(Any, None))
         return answer.places, asyncio.get_running_loop().time()
 
     (*there, away), took_s = virtually(take())
@@ -131,7 +131,7 @@ def test_the_first_group_is_the_last_to_forget() -> None:
 
     groups: Any = SimpleNamespace(groups=[0, 1, 2], bind_caller=lambda _: ask)
     request = KeepPlaceRequest(subscription="books", action=cursors.FORGET, instance=bytes(16))
-    virtually(CursorHandler(groups, groups).serve(request.SerializeToString(), cast(Any, None)))
+    virtually(keep_place(groups, groups, request, cast(Any, None)))
     assert asked == [1, 2, 0]
 
 
