@@ -66,9 +66,6 @@ class ProcessHandle(Protocol):
     async def wait(self) -> int:
         """Wait for the process to exit and return its exit status."""
 
-    def send_signal(self, number: int, /) -> None:
-        """Send a signal to the process."""
-
 
 ProcessLauncher = Callable[[list[str], Path], Awaitable[ProcessHandle]]
 """Starts a command and appends its output to a file. Raises `OSError` if the process cannot be started."""
@@ -237,8 +234,11 @@ class SupervisedProcess:
         return await self._process.wait()
 
     def _signal(self, number: signal.Signals) -> None:
-        if self.pid is not None and self._process is not None:
-            self._process.send_signal(number)
+        # `Process.send_signal` polls first. If the process has just exited, that poll reaps it before asyncio's
+        # watcher does, and asyncio reports status 255. See `test_signalling_an_exited_process_keeps_its_exit_status`.
+        if self.pid is not None:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(self.pid, number)
 
     def read_last_log_line(self) -> str:
         """Return the last line of the process's log, to explain why it exited."""

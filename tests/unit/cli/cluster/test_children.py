@@ -4,6 +4,7 @@ import asyncio
 import os
 import signal
 import sys
+import threading
 from pathlib import Path
 
 import pytest
@@ -77,6 +78,26 @@ async def test_a_process_whose_output_cannot_be_written_is_tried_again(tmp_path:
     (tmp_path / "away").mkdir()
     await until_up(one, starts=1)
     assert await one.stop(WAITS_S_MAX)
+
+
+async def test_signalling_an_exited_process_keeps_its_exit_status(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    may_reap, waitpid = threading.Event(), os.waitpid
+
+    def reap_late(pid, options):
+        may_reap.wait(WAITS_S_MAX)
+        return waitpid(pid, options)
+
+    monkeypatch.setattr(os, "waitpid", reap_late)
+    process = child(WAITS, tmp_path)
+    process.start(lambda *_: None)
+    await until_up(process, starts=1)
+    os.kill(process.pid, signal.SIGTERM)
+    os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOWAIT)
+    process.signal_config_reload()
+    may_reap.set()
+    assert await process.stop(WAITS_S_MAX)
 
 
 async def test_a_process_that_does_not_stop_is_killed_at_the_deadline(tmp_path: Path) -> None:
