@@ -123,13 +123,12 @@ class ColdCatalog:
         """Write the changes that `begin_save` chose, in the transaction that appends their blocks."""
         for key, value in self._saving.items():
             self._put(transaction, key, value)
-            if key.startswith(_ID_CHECKS):
-                transaction.delete(_FORMER_ID_CHECKS + key.removeprefix(_ID_CHECKS), db=self._database)
         if self._saving_state.thawed_through > self.saved_state.thawed_through:
             delete_thawed_chunks(transaction.cursor(self._database), self._saving_state.thawed_through)
         if self.saving_drop is not None:
             self._put(transaction, _HOT_START, msgspec.msgpack.encode(self.saving_drop.end))
             self.hot_start = self.saving_drop.end
+            _delete_former_checks(transaction.cursor(self._database), self.saving_drop.id_checks)
 
     def end_save(self) -> None:
         """Record that the save has been committed."""
@@ -270,6 +269,12 @@ def delete_thawed_chunks(cursor: lmdb.Cursor, through_index: int = LOG_INDEX_MAX
     cursor.set_range(_THAWED)
     while cursor.key()[: len(_THAWED)] == _THAWED:
         (cursor.delete if _NUMBER.unpack_from(cursor.value())[0] <= through_index else cursor.next)()
+
+
+def _delete_former_checks(cursor: lmdb.Cursor, replacement: IdChecks) -> None:
+    first_key = _pack_key(_FORMER_ID_CHECKS, replacement.first_position)
+    while cursor.set_range(first_key) and bytes(cursor.key()) < _pack_key(_FORMER_ID_CHECKS, replacement.end_position):
+        cursor.delete()
 
 
 def _pack_key(prefix: bytes, *numbers: int) -> bytes:

@@ -22,8 +22,11 @@ from engine.storage.ids.index import read_later_steps
 from engine.storage.journal.block import Block, decode_block, view_block_rows
 from engine.storage.journal.step_rows import IS_LATER_STEP, read_row_steps
 
-CHECKS_PER_VALUE: Final = 4088
-"""This many checks fill 16 KiB together with their position, their checksum and LMDB's page header."""
+CHECKS_PER_VALUE: Final = 1016
+"""This many checks fill one page of 4 KiB together with their position, their checksum and LMDB's page header.
+
+Such a value fits in any gap of the store's file, so the checks keep LMDB's free list short.
+"""
 _SEED: Final = 0x6964_2063_6865_636B
 """Stored checks depend on this seed. It may be public, because a crafted collision must match the secret seed too."""
 _CHECK_DTYPE: Final = np.dtype("<u4")
