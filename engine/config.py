@@ -323,7 +323,7 @@ class LimitsConfig(_Section, frozen=True):
 
     Keep it below the time after which your service manager kills the process.
     """
-    segment_bytes: int = 64 << 20
+    segment_bytes: int = 8 << 20
     """Size in bytes of one segment file of the replicated log. It rarely needs changing."""
     log_retained_bytes_min: int = 64 << 20
     """Bytes of log that a replica keeps although the store has already synced their contents.

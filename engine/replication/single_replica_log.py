@@ -154,8 +154,10 @@ class SingleReplicaLog:
     def truncate_below(self, log_index: int) -> None:
         """Delete the log segment files that hold only records up to `log_index`, whose effects the store has synced."""
         log, index = self._log, min(log_index, self._commit_index)
-        if log is not None and log.failure is None and log.frees_segments(index):
-            log.discard_through(index)
+        if log is not None and log.failure is None:
+            log.uncache_through(self._commit_index)  # No follower needs them, and new records can reuse their memory.
+            if log.frees_segments(index):
+                log.discard_through(index)
 
     def records_after(self, log_index: int, bytes_max: int) -> list[LoggedRecord]:
         """Return the records that follow `log_index`, which the service may not have applied yet."""

@@ -21,11 +21,13 @@ from engine.replication.wal.segment_format import (
     encode_segment_header,
 )
 
-SEGMENT_BYTES_DEFAULT: Final = 64 << 20
-RECYCLED_FILES_MAX: Final = 1
-"""Number of old segment files kept for reuse. Syncing is cheaper in blocks that have been written before.
+SEGMENT_BYTES_DEFAULT: Final = 8 << 20
+"""Segments are small so that they are reused soon. A first write needs new disk blocks and new pages of cache."""
+RECYCLED_FILES_MAX: Final = 4
+RECYCLED_BYTES_MAX: Final = RECYCLED_FILES_MAX * SEGMENT_BYTES_DEFAULT
+"""Limits on the old segment files that are kept for reuse. One file is kept whatever its size.
 
-Together with the spare segment, one file is enough to avoid all allocation while the store keeps up.
+The limits cover the segments that one save of the store releases, so a log in steady use allocates nothing.
 """
 JOIN_BYTES_MAX: Final = 4096
 """Buffers whose average size is below this are concatenated before a write. Larger ones are not copied."""
@@ -135,7 +137,8 @@ class SegmentFiles:
         existing_numbers = [segment_number for segment_number in numbers if segment_number in self.descriptors]
         for segment_number in existing_numbers:
             self.disk.close(self.descriptors.pop(segment_number))
-            if len(self._recycled_names) < RECYCLED_FILES_MAX:
+            recycled_count = len(self._recycled_names)
+            if recycled_count < RECYCLED_FILES_MAX and recycled_count * self.segment_bytes < RECYCLED_BYTES_MAX:
                 recycled_name = f"{_RECYCLED_PREFIX}{segment_number:010d}"
                 self.disk.rename(self.segment_path(segment_number), self.folder / recycled_name)
                 self._recycled_names.append(recycled_name)
