@@ -1,5 +1,6 @@
 """Finds the journal rows of the transfers that a group itself decided and posted, and hashes their ids."""
 
+from itertools import pairwise
 from typing import Final
 
 import numpy as np
@@ -46,6 +47,25 @@ def _list_posted_rows(
     return count
 
 
+@cached_jit((types.uint64[::1], types.uint16[::1], types.uint32[::1], types.uint32[::1]), nogil=True)
+def _sort_by_owner(
+    fingerprints: npt.NDArray[np.uint64],
+    slot_owners: npt.NDArray[np.uint16],
+    starts: npt.NDArray[np.uint32],
+    order: npt.NDArray[np.uint32],
+) -> None:
+    """Run a stable counting sort. `starts` has a zero for each owner, and two more zeros."""
+    slot_mask, cursors, counts = np.uint64(len(slot_owners) - 1), starts[1:], starts[2:]
+    for fingerprint in fingerprints:
+        counts[slot_owners[fingerprint & slot_mask]] += 1
+    for owner in range(len(counts)):
+        counts[owner] += cursors[owner]
+    for index in range(len(fingerprints)):
+        owner = slot_owners[fingerprints[index] & slot_mask]
+        order[cursors[owner]] = index
+        cursors[owner] += 1
+
+
 class PostedRows:
     """The `n` transfers among some journal rows that this group decided and posted.
 
@@ -64,6 +84,15 @@ class PostedRows:
             raise ValueError(f"there is room for {len(self._positions) - start} more journal rows; got {len(rows)}")
         outputs = self._positions[start:], self._ids[start:], self._fingerprints[start:]
         self._count += _list_posted_rows(rows, first_position, self._seed, *outputs)
+
+    def divide_by_owner(self, slot_owners: npt.NDArray[np.uint16]) -> dict[int, npt.NDArray[np.uint32]]:
+        """Return the ascending indexes of the transfers for each group whose slots their fingerprints select.
+
+        `slot_owners` holds the group of each slot, and its length is a power of two.
+        """
+        starts, order = np.zeros(int(slot_owners.max()) + 3, np.uint32), np.empty(self._count, np.uint32)
+        _sort_by_owner(self.fingerprints, slot_owners, starts, order)
+        return {owner: order[start:end] for owner, (start, end) in enumerate(pairwise(starts.tolist())) if start < end}
 
     @property
     def positions(self) -> npt.NDArray[np.int64]:

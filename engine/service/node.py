@@ -36,7 +36,7 @@ from engine.rpc.server import (
 from engine.rpc.streams import Streams
 from engine.rpc.subscriptions import Subscriptions
 from engine.rpc.tcp_transport.caller_connections import ClientTransportServer, ConnectionTerms, Handler
-from engine.rpc.tcp_transport.frames import CLAIM_IDS, POST_TRANSFERS, READ_METHODS, STEP, encode_greeting
+from engine.rpc.tcp_transport.frames import PEER_METHODS, POST_TRANSFERS, READ_METHODS, STEP, encode_greeting
 from engine.rpc.tcp_transport.server import ReplicaTransportServer
 from engine.service.api.admin import AdminServicer
 from engine.service.api.buckets import read_for_recall
@@ -544,8 +544,7 @@ def _make_servers(
     peer = Service(PEER_SERVICE, peer_servicer, RAW_PEER_METHODS)
     binary_handlers = {
         POST_TRANSFERS: wrap(POST_TRANSFERS, build_bytes_handler(posting, "PostTransfers")),
-        STEP: wrap(STEP, build_bytes_handler(peer, "Step")),
-        CLAIM_IDS: wrap(CLAIM_IDS, build_bytes_handler(peer, "ClaimIds")),
+        **{path: wrap(path, build_bytes_handler(peer, path.rpartition("/")[2])) for path in PEER_METHODS},
     }
     short_handlers = {
         POST_TRANSFERS: traces.wrap_short(SinglePostHandler(replica, None).accept),

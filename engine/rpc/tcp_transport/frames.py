@@ -1,6 +1,6 @@
 """The wire format of the binary transport, which carries posts, steps and reads to a replica.
 
-Routers and recovery workers open the connections. Each side first sends `GREETING`, and closes the connection if the
+Routers and other replicas open the connections. Each side first sends `GREETING`, and closes the connection if the
 peer's greeting differs. Little-endian frames follow:
 
 - length (u32): the number of bytes that follow.
@@ -31,6 +31,9 @@ from engine.rpc.message_parts import MessageParts, count_bytes
 POST_TRANSFERS: Final = "/postingengine.v1.PostingService/PostTransfers"
 STEP: Final = "/engine.peer.v1.PeerService/Step"
 CLAIM_IDS: Final = "/engine.peer.v1.PeerService/ClaimIds"
+ANNOUNCE_IDS: Final = "/engine.peer.v1.PeerService/AnnounceIds"
+READ_FINGERPRINTS: Final = "/engine.peer.v1.PeerService/ReadFingerprints"
+PEER_METHODS: Final = (STEP, CLAIM_IDS, ANNOUNCE_IDS, READ_FINGERPRINTS)
 READ_METHODS: Final = tuple(
     f"/postingengine.v1.PostingService/{name}"
     for name in (
@@ -38,7 +41,7 @@ READ_METHODS: Final = tuple(
         *("ListEntries", "ListTransfers", "ListAccounts"),
     )
 )
-METHODS: Final = (POST_TRANSFERS, STEP, *READ_METHODS, CLAIM_IDS)
+METHODS: Final = (POST_TRANSFERS, STEP, *READ_METHODS, CLAIM_IDS, ANNOUNCE_IDS, READ_FINGERPRINTS)
 """The methods of the binary transport. The index is the number on the wire, so only append to this tuple."""
 BASE_METHOD_COUNT: Final = 2
 ANNOUNCEMENT_CALL: Final = 0

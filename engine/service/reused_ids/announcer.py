@@ -177,7 +177,7 @@ class IdAnnouncer:
                 generation=progress[0],
                 start=batch.start.encode(),
                 end=batch.end.encode(),
-                fingerprints=batch.posted.fingerprints[batch.select_share(checker)].tobytes(),
+                fingerprints=batch.posted.fingerprints.take(batch.select_share(checker)).tobytes(),
                 is_last=batch.is_last,
             )
         status.is_busy, status.has_more = True, False

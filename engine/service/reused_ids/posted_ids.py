@@ -100,15 +100,12 @@ class FingerprintBatch(NamedTuple):
     is_last: bool
     """Whether the range reached the end of the saved journal."""
     posted: PostedRows
-    order: npt.NDArray[np.int64]
-    """The indexes of the transfers in `posted`, ordered by checking group. Shape (n,)."""
-    checkers: npt.NDArray[np.uint16]
-    """The checking group of each entry of `order`, in ascending order. Shape (n,)."""
+    shares: dict[int, npt.NDArray[np.uint32]]
+    """The result of `select_share` for each checking group that has a share."""
 
-    def select_share(self, checker: int) -> npt.NDArray[np.int64]:
+    def select_share(self, checker: int) -> npt.NDArray[np.uint32]:
         """Return the indexes in `posted` of the transfers whose ids the group `checker` checks."""
-        start, end = np.searchsorted(self.checkers, np.array((checker, checker + 1), np.uint16)).tolist()
-        return self.order[start:end]
+        return self.shares.get(checker, np.empty(0, np.uint32))
 
 
 def read_fingerprints(
@@ -127,10 +124,8 @@ def read_fingerprints(
     for start in starts:
         # A cursor is past the end if the data folder was replaced by an older one.
         posted, cursor = _read_posted_rows(store, min(start, end), end, since, settings.hash_seed)
-        checkers = slot_owners[posted.fingerprints.view(np.int64) & (SLOTS - 1)]
-        order = np.argsort(checkers, kind="stable")
         is_last = cursor.position >= end.position
-        batches[start] = FingerprintBatch(min(start, end), cursor, is_last, posted, order, checkers[order])
+        batches[start] = FingerprintBatch(min(start, end), cursor, is_last, posted, posted.divide_by_owner(slot_owners))
     return batches
 
 
@@ -173,7 +168,7 @@ def _iterate_block_rows(
             layout = read_block_layout(packed.data)
             offset = layout.rows_offset
             rows = packed.data[offset : offset + layout.row_count * RECORD_BYTES]
-            yield layout.first_position + layout.row_count, packed.log_index, rows
+            yield layout.end_position, packed.log_index, rows
         return
     while True:
         start = after

@@ -32,6 +32,7 @@ from engine.peer.v1.peer_service_pb2 import (
 from engine.rpc.adaptive_timeout import ADAPTIVE_TIMEOUT_S_MAX
 from engine.rpc.faults import CallFailed, Reason, invalid
 from engine.rpc.message_codec import ID_BYTES
+from engine.rpc.tcp_transport.frames import ANNOUNCE_IDS, READ_FINGERPRINTS
 from engine.service.background_tasks import PerGroupTasks
 from engine.service.reading.open_list import LINEARIZABLE
 from engine.service.reading.statements import StatementReader
@@ -378,15 +379,12 @@ class RpcGroupLookup:
         if checker == self._group and self._replica.id_checker is not None:
             return await self._replica.id_checker.add(request)
         request.cluster_id, request.group = self._cluster_id, checker
-        method = PEER_SERVICE + "AnnounceIds"
-        return await self._call_leader(checker, method, request, AnnounceIdsResponse, ANNOUNCE_TIMEOUT_S)
+        return await self._call_leader(checker, ANNOUNCE_IDS, request, AnnounceIdsResponse, ANNOUNCE_TIMEOUT_S)
 
     async def fetch_leader_fingerprints(self, request: ReadFingerprintsRequest) -> ReadFingerprintsResponse:
         """Fetch the next part of the fingerprint store of this group's leader."""
         request.cluster_id, request.group = self._cluster_id, self._group
-        return await self._call_leader(
-            self._group, PEER_SERVICE + "ReadFingerprints", request, ReadFingerprintsResponse
-        )
+        return await self._call_leader(self._group, READ_FINGERPRINTS, request, ReadFingerprintsResponse)
 
     def first_compared_position(self, other: int) -> int:
         """Return the first journal position to compare with the group `other`.
