@@ -42,6 +42,7 @@ from engine.core.kernel.u128 import ALL_ONES, ONE, ZERO
 from engine.core.ledger_state import LedgerState
 from engine.core.placement import hash_id
 from engine.core.records import KIND_SHIFT, OUTCOME_SHIFT, STEP_SHIFT, Words
+from engine.core.runs.request import is_run_payload
 from engine.storage.jit import BYTE_MASK, LAST_EFFECTIVE_OUTCOME, LOW_16_MASK, LOW_32_MASK, SHIFT_32, entry, helper
 from engine.storage.journal.block import Block
 from engine.storage.journal.step_rows import decode_block_steps, read_row_steps
@@ -282,7 +283,7 @@ class SearchIndexTail:
         """
         rows, group = block.rows, book.group_at(block.header.first_position)
         self._ensure_capacity(ENTRIES_PER_ROW_MAX * len(rows))
-        is_reported = _NO_REPORTED_FLAGS if sides is None else _is_reported_here(block, len(sides), group)
+        is_reported = _NO_REPORTED_FLAGS if sides is None else _is_reported_here(block, sides, group)
         if not book.is_own_row(block.header.first_position):
             step_row_count = 0 if sides is None else len(sides)
             local_sides = np.full((len(rows) - step_row_count, 2), group, np.uint16)
@@ -317,9 +318,12 @@ class SearchIndexTail:
         self._entries = grown_entries
 
 
-def _is_reported_here(block: Block, row_count: int, group: int) -> npt.NDArray[np.bool_]:
-    """Return which of a block's last `row_count` rows end a cross-group transaction that this group coordinates."""
-    steps = read_row_steps(block.rows[len(block.rows) - row_count :])
+def _is_reported_here(block: Block, sides: Sides, group: int) -> npt.NDArray[np.bool_]:
+    """Return which of a block's last rows, which `sides` describes, end a transaction that this group coordinates."""
+    if is_run_payload(block.extra):  # In a run, the credit group's only step is DECIDE.
+        is_credited_here: npt.NDArray[np.bool_] = sides[:, 1] == group
+        return is_credited_here
+    steps = read_row_steps(block.rows[len(block.rows) - len(sides) :])
     is_reported: npt.NDArray[np.bool_] = steps == Step.DECIDE
     is_aborted = steps == Step.ABORT
     record = decode_block_steps(block) if is_aborted.any() else None
