@@ -432,7 +432,7 @@ SAVE_EVERY_S: Final = 0.1
 
 Batching is safe because the log holds the records, and it spares the disk that the log usually shares.
 """
-SAVE_BYTES_MIN: Final = 1 << 20
+SAVE_BYTES_MIN: Final = 4 << 20
 """Amount of unsaved data below which a save may wait for `SAVE_DELAY_S_MAX`, because the log can replay it quickly."""
 SAVE_DELAY_S_MAX: Final = 0.25
 """Longest delay before a small amount of applied data is saved. Each save takes CPU and disk time from requests."""
