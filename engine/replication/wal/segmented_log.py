@@ -42,6 +42,14 @@ _PADDING: Final = tuple(bytes(count) for count in range(8))
 _ENTRY: Final = RecordKind.ENTRY
 IMMEDIATE_RECORD_BYTES_MAX: Final = 4096
 """Largest record that `SegmentedLog.append_now` writes. Larger records indicate load that should share syncs."""
+ZEROED_BYTES_MAX: Final = 32 << 10
+"""A small write batch ends with zeros up to a multiple of this size, unless an earlier batch has written them.
+
+The first write to a preallocated block is slow, because its sync must also update the file system's metadata. The zeros
+make that happen once for eight blocks.
+"""
+ZEROED_RANGES_PER_SEGMENT_MIN: Final = 256
+"""Smaller segments get fewer zeros, because their blocks are soon reused."""
 
 
 class SegmentStartState(NamedTuple):
@@ -83,7 +91,8 @@ class LogTail:
         """The disk position (segment number and offset) at which the next log record will be written."""
         self._enter_segment(unpack_position(end)[0])
         self._record_bytes_max = segment_capacity(files.segment_bytes) - size_on_disk(START.size + REPLICA_BYTES_MAX)
-        self.batch = WriteBatch(end, 1)
+        self.batch, self._zeroed_end = WriteBatch(end, 1), end
+        self._zeroed_bytes = min(-(-files.segment_bytes // ZEROED_RANGES_PER_SEGMENT_MIN), ZEROED_BYTES_MAX)
 
     def put(self, kind: RecordKind, index: int, term: int, payload: BytesLike = b"", payload_crc: int = 0) -> int:
         """Add a record to the current write batch and return its disk position, starting a new segment if necessary.
@@ -114,6 +123,8 @@ class LogTail:
         """Return the log records collected so far as one batch to write and sync, and start a new batch."""
         batch = self.batch
         batch.last_index = last_index
+        if batch.writes and self._zeroed_end < self.position <= batch.start + self._zeroed_bytes:
+            batch.writes[-1].buffers.append(self._take_zeros())
         self.batch = WriteBatch(self.position, batch.serial + 1)
         return batch
 
@@ -127,7 +138,14 @@ class LogTail:
         data = b"".join((header, payload, _PADDING[-length & 7]))
         batch.start = self.position = position + len(data)
         batch.serial += 1
+        if self.position > self._zeroed_end:
+            data += self._take_zeros()
         return partial(self._files.write_bytes, *unpack_position(position), data)
+
+    def _take_zeros(self) -> bytes:
+        """Return the zeros that the caller must write after the last record."""
+        self._zeroed_end = min(self.position + -self.position % self._zeroed_bytes, self.segment_end)
+        return bytes(self._zeroed_end - self.position)
 
     def _enter_segment(self, number: int) -> None:
         self.number, self._seed = number, self._files.crc_seed(number)
