@@ -182,7 +182,7 @@ class Replica:
             failed=failed,
             group_records_max=limits.apply_group_records_max,
         )
-        batcher.applier = applier
+        batcher.applier, applier.has_waiting_callers = applier, batcher.has_proposals
         applier.set_single_result_receiver(batcher.deliver_single_result)
         batcher.set_preloader(applier.prepare)
         return batcher, applier

@@ -474,7 +474,7 @@ class TransportListener:
 
 CAMPAIGN_DELAY_AFTER_PAUSE_S: Final = 0.05
 """How long a campaign is postponed after a process pause, so that queued leader messages can be read first."""
-FOLLOWER_RUN_RECORDS: Final = 8
+FOLLOWER_RUN_RECORDS: Final = 64
 """On the short path, a follower delivers committed records after this many have collected, or else on the next tick.
 
 Applying each record after its acknowledgement would take a processor just when the leader and the caller need one, if
@@ -510,6 +510,11 @@ class RaftLog:
         self._role_listeners: list[Callable[[Role, int], None]] = []
         self._synced_index = 0
         self._closed = self._built = self._writes_in_turn = False
+        self._is_collecting_run = False
+        """Whether this follower postpones delivery until its next tick (see `FOLLOWER_RUN_RECORDS`).
+
+        A heartbeat does not end the run, because the slower follower applies its own records at that moment.
+        """
         self._scheduler = TurnScheduler(self._advance, stop_process, self._now)
         self._freshness = StalenessTracker(self._now)
 
@@ -722,6 +727,7 @@ class RaftLog:
         return core.applied_index < min(core.commit_index, self._wal.durable_index)
 
     def _tick(self) -> None:
+        self._is_collecting_run = False
         if self._scheduler.detect_pause():
             self._core.postpone_campaign(CAMPAIGN_DELAY_AFTER_PAUSE_S)
             self._core.record_pause()
@@ -790,13 +796,14 @@ class RaftLog:
         if ack is not None:
             self._transport.send(*ack)
         self._transport.flush()
-        if self._has_deliverable_records:
+        if self._has_deliverable_records and not self._is_collecting_run:
             self._delivery.advance()
 
     def _deliver_now(self) -> None:
         """Pass the committed records to the service and run their callbacks, after a step of the short path."""
         core = self._core
-        if not core.is_leader and core.commit_index - core.applied_index < FOLLOWER_RUN_RECORDS:
+        self._is_collecting_run = not core.is_leader and core.commit_index - core.applied_index < FOLLOWER_RUN_RECORDS
+        if self._is_collecting_run:
             return
         self._delivery.advance()
         self._pending.run_callbacks()

@@ -15,7 +15,7 @@ import os
 import resource
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future
 from enum import Enum
 from functools import partial
@@ -148,6 +148,12 @@ class CommittedRecord(NamedTuple):
     record: bytes | memoryview
 
 
+RecordFields = tuple[int, int, bytes | memoryview]
+"""The fields of a `CommittedRecord` as a plain tuple, which is faster to build."""
+IndexedHashes = Sequence[tuple[int, bytes]]
+"""The log index and state hash after each of some applied records."""
+
+
 class AppliedStateMachine(Protocol):
     """The state machine interface that the apply thread drives: the group's ledger state and its store."""
 
@@ -179,6 +185,9 @@ class AppliedStateMachine(Protocol):
 
     def finish_apply_single(self, log_index: int, term: int) -> None:
         """Do the work of `finish_apply` after `begin_apply_single` has returned a result."""
+
+    def apply_single_posts(self, records: Sequence[RecordFields], pause: Callable[[], object]) -> IndexedHashes:
+        """Apply any number of leading records that each hold one new post, and discard their results."""
 
     def begin_apply_step(self, log_index: int, term: int, record: bytes | memoryview) -> StepResponses | None:
         """Do the work of `begin_apply` for the first step of one new transfer, or else return None."""
@@ -258,13 +267,13 @@ class InlineApplier:
         answered: Callable[[Iterable[RecordResults]], None],
         failed: Callable[[Exception], None],
         count: Callable[[int, "Results | None", float], None],
-        applied: Callable[[int], None],
+        applied: Callable[[IndexedHashes, int], None],
     ) -> None:
         """Set up the applying of small log records on the event loop.
 
         `turn_lock` guards the state machine, and is held until a record's rows are packed for the journal. `is_idle`
         reports whether the apply thread has no work. `count` receives each record's size, results and duration in
-        seconds while the lock is held. `applied` receives the size after the lock is released.
+        seconds while the lock is held. `applied` receives the state hashes and total size after its release.
         """
         self._machine, self._loop, self._turn_lock, self._is_idle = machine, loop, turn_lock, is_idle
         self._on_results, self._on_failure, self._count, self._on_applied = answered, failed, count, applied
@@ -321,8 +330,29 @@ class InlineApplier:
             self._turn_lock.release()
         if duration_s > INLINE_DURATION_S_MAX:
             self._note_slowness(duration_s)
-        self._on_applied(len(record))
+        self._on_applied(((machine.applied_index, machine.state_hash),), len(record))
         return True
+
+    def apply_single_posts(self, records: Sequence[RecordFields], pause: Callable[[], object]) -> int:
+        """Apply leading records that each hold one new post for which no caller waits, and return their number."""
+        self.pack()
+        if self._backoff_records or not self._try_lock():
+            return 0
+        started_s = time.perf_counter()
+        try:
+            hashes = self._machine.apply_single_posts(records, pause)
+            duration_s, sizes = time.perf_counter() - started_s, [len(fields[2]) for fields in records[: len(hashes)]]
+            for size_bytes in sizes:
+                self._count(size_bytes, None, duration_s / len(sizes))
+        except Exception as error:
+            self._loop.call_soon(self._on_failure, error)
+            return len(records)
+        finally:
+            self._turn_lock.release()
+        self._note_slowness(duration_s)
+        if hashes:
+            self._on_applied(hashes, sum(sizes))
+        return len(hashes)
 
     def apply(self, committed: CommittedRecord) -> bool:
         """Apply a small record immediately if the apply thread is idle and recent work was fast.
@@ -405,7 +435,7 @@ class InlineApplier:
         finally:
             self._turn_lock.release()
         self._note_slowness(duration_s)
-        self._on_applied(len(committed_record.record))
+        self._on_applied(((self._machine.applied_index, self._machine.state_hash),), len(committed_record.record))
 
     def _note_slowness(self, duration_s: float) -> None:
         if duration_s > INLINE_DURATION_S_MAX:
@@ -434,7 +464,7 @@ Batching is safe because the log holds the records, and it spares the disk that 
 """
 SAVE_BYTES_MIN: Final = 4 << 20
 """Amount of unsaved data below which a save may wait for `SAVE_DELAY_S_MAX`, because the log can replay it quickly."""
-SAVE_DELAY_S_MAX: Final = 0.25
+SAVE_DELAY_S_MAX: Final = 0.5
 """Longest delay before a small amount of applied data is saved. Each save takes CPU and disk time from requests."""
 URGENT_SAVE_DELAY_S: Final = 0.02
 """Longest delay before a save while a reader is waiting for saved data."""
@@ -514,6 +544,8 @@ class Applier:
         )
         self._delayed = DelayedRecords[CommittedRecord](loop, self._enqueue)
         self._is_leader = self._is_low_priority = False
+        self._burst: list[RecordFields] = []
+        """A follower's records of this iteration of the event loop, from the first that may hold a single post."""
         self._follows_single = False
         """Whether the latest committed record held a single request."""
         self._burst_records, self._yields_until_s = 0, 0.0
@@ -534,6 +566,8 @@ class Applier:
         """
         self._thread = threads.create_thread("apply", self._run)
         self._saves_soon_until_s = 0.0
+        self.has_waiting_callers: Callable[[], bool] = lambda: False
+        """Returns whether callers wait for records that this replica proposed, as they may after it stopped leading."""
         self.has_subscribers = False
         """Whether a subscriber is waiting for applied records, in which case a follower delays them less."""
         self.on_save: list[Callable[[], None]] = []
@@ -550,7 +584,7 @@ class Applier:
 
     async def stop(self) -> None:
         """Apply and save what is queued, then end the thread."""
-        self._delayed.release()
+        self._release_held()
         self._enqueue(None)
         await self._loop.run_in_executor(None, self._thread.join)
 
@@ -559,6 +593,34 @@ class Applier:
         if self._machine.applied_index >= self._delivery.log_index:
             self._applied_before = log_index - 1
         self._queued_bytes += len(record)
+        if self._is_leader or (not self._burst and len(record) > SINGLE_POST_BYTES_MAX):
+            self._dispatch(log_index, term, record)
+        else:
+            if not self._burst:
+                self._loop.call_soon(self._apply_burst)
+            self._burst.append((log_index, term, record))
+        self._delivery.advance_to(log_index)
+        if self._queued_bytes > QUEUE_BYTES_MAX and not self._paused:
+            self._paused = True
+            self._log.pause_applying()
+
+    def _apply_burst(self) -> None:
+        """Apply the single posts at the start of a follower's burst together, and dispatch its other records."""
+        records, self._burst, applied_count = self._burst, [], 0
+        if len(records) > 1 and not (self._delayed.records or self.has_waiting_callers()):
+            applied_count = self._inline.apply_single_posts(records[:FOLLOWER_BURST_RECORDS_MAX], self._pace_burst)
+            self._follows_single |= applied_count > 0
+        for committed in records[applied_count:]:
+            self._dispatch(*committed)
+
+    def _release_held(self) -> None:
+        """Apply or queue every record that a follower is holding back, in log order."""
+        if self._burst:
+            self._apply_burst()
+        self._delayed.release()
+
+    def _dispatch(self, log_index: int, term: int, record: bytes | memoryview) -> None:
+        """Apply a record on the event loop, delay it, or queue it for the apply thread."""
         is_single, follows_single = len(record) <= SINGLE_REQUEST_BYTES_MAX, self._follows_single
         self._follows_single = is_single
         if self._delayed.records or not (is_single or (follows_single and _holds_few_steps(record))):
@@ -567,10 +629,6 @@ class Applier:
             self._enqueue(CommittedRecord(log_index, term, record))
         elif not self._inline.apply_single(log_index, term, record):
             self._put_single_request(CommittedRecord(log_index, term, record))
-        self._delivery.advance_to(log_index)
-        if self._queued_bytes > QUEUE_BYTES_MAX and not self._paused:
-            self._paused = True
-            self._log.pause_applying()
 
     def _put_batch(self, committed: CommittedRecord) -> None:
         if not self._is_leader:
@@ -618,7 +676,7 @@ class Applier:
 
     def set_leading(self, is_leader: bool) -> None:
         """Set whether this replica is the leader, which applies records without delay because callers are waiting."""
-        self._delayed.release()
+        self._release_held()
         self._is_leader = is_leader
 
     def save_soon(self, for_s: float) -> None:
@@ -639,7 +697,7 @@ class Applier:
 
         If `is_short` is set, the job may run on the event loop while the apply thread is idle.
         """
-        self._delayed.release()
+        self._release_held()
         if is_short:
             await asyncio.sleep(0)  # yield, so that a tight read loop cannot starve other tasks
             if (result := self._read_inline(job)) is not None:
@@ -676,10 +734,10 @@ class Applier:
             self._urgent_through = self._queued
         self._queue.put(item)
 
-    def _note_small(self, size_bytes: int) -> None:
-        """Update the bookkeeping after a small record was applied on the event loop."""
-        self._record_progress(((self._machine.applied_index, self._machine.state_hash),), size_bytes)
-        if self._unsaved >= self._group_records_max or (self._unsaved == 1 and self._saves_soon()):
+    def _note_small(self, hashes: IndexedHashes, size_bytes: int) -> None:
+        """Update the bookkeeping after small records were applied on the event loop."""
+        self._record_progress(hashes, size_bytes)
+        if self._unsaved >= self._group_records_max or (self._unsaved == len(hashes) and self._saves_soon()):
             self._enqueue(_no_op)
 
     # These methods run on the apply thread.

@@ -404,6 +404,10 @@ class Batcher:
             self._stop_on_error(error)
         self._pump()
 
+    def has_proposals(self) -> bool:
+        """Return whether a record that this replica proposed still waits for its results."""
+        return self._proposals.records > 0
+
     def deliver_single_result(self, log_index: int, term: int, result: SingleResult) -> None:
         """Deliver the result of a single transfer or step to its caller, if this replica proposed it.
 

@@ -39,6 +39,15 @@ def test_single_records_are_delivered_in_runs_and_the_remainder_on_a_tick(follow
     assert len(follower.applied) == run_records + 2
 
 
+def test_a_heartbeat_does_not_end_a_run_of_single_records(follower):
+    follower.append(1, (1, 1), [(1, RECORD)], commit=1)
+    follower.append(1, (2, 1), [], commit=2)
+    follower.run(1e-6)
+    assert (follower.log.status().commit_index, follower.applied) == (2, [])
+    follower.run(applying.TICK_S)
+    assert len(follower.applied) == 2
+
+
 def test_nothing_is_committed_here_that_is_not_here(follower):
     follower.append(1, (1, 1), [(1, RECORD)], commit=9)
     follower.run()

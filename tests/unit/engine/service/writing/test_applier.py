@@ -7,6 +7,7 @@ import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager
+from itertools import takewhile
 from types import SimpleNamespace
 
 import pytest
@@ -22,6 +23,7 @@ from tests.support.scripted_log import ScriptedLog
 
 HANDED = 5
 SINGLE = b"single"
+POST = b"single post"
 SMALL, LARGE = bytes(applier_module.SINGLE_REQUEST_BYTES_MAX + 1), bytes(small_records.INLINE_RECORD_BYTES_MAX + 1)
 WAIT_S_MAX = 30.0
 SLOW_S = 0.01
@@ -126,6 +128,13 @@ class Noting:
 
     def finish_apply_single(self, log_index: int, term: int) -> None:
         self.finish_apply()
+
+    def apply_single_posts(self, records, pause):
+        hashes = []
+        for log_index, term, record in takewhile(lambda fields: fields[2] == POST, records):
+            self.apply(log_index, term, record)
+            hashes.append((log_index, self.state_hash))
+        return hashes
 
     def begin_apply_step(self, log_index: int, term: int, record: bytes) -> None:
         """Decline every record, because none holds a step."""
@@ -527,3 +536,28 @@ async def test_a_follower_saves_soon_what_somebody_waits_for(monkeypatch: pytest
         async with asyncio.timeout(WAIT_S_MAX):
             while bench.machine.saved_index < 1:
                 await asyncio.sleep(0.001)
+
+
+@pytest.mark.parametrize(("has_waiting_callers", "expected_responses"), [(False, [4]), (True, [1, 2, 3, 4])])
+async def test_a_follower_discards_the_results_of_posts_only_if_no_caller_waits(
+    has_waiting_callers, expected_responses
+):
+    async with running(leads=False) as bench:
+        responses, counted = [], []
+        bench.applier.has_waiting_callers = lambda: has_waiting_callers
+        bench.applier.set_single_result_receiver(lambda log_index, *_: responses.append(log_index))
+        bench.applier.on_apply.append(lambda *result: counted.append(result))
+        bench.put(POST, POST, POST, SINGLE)
+        assert await bench.applier.run(lambda: bench.machine.applied_index) == 4
+        assert (responses, len(counted), bench.applier._queued_bytes) == (expected_responses, 4, 0)
+
+
+async def test_posts_do_not_overtake_a_delayed_record_and_are_not_overtaken():
+    async with running(leads=False) as bench:
+        applied_indexes = []
+        bench.applier.on_apply.append(lambda *_: applied_indexes.append(bench.machine.applied_index))
+        bench.put(LARGE, POST, POST, LARGE)
+        bench.applier.set_leading(True)
+        bench.put(POST)
+        await bench.applier.run(lambda: None)
+        assert applied_indexes == [1, 2, 3, 4, 5]
