@@ -292,7 +292,7 @@ UNSAVED_BYTES_MAX: Final = 16 << 20
 Results: TypeAlias = npt.NDArray[np.void] | StepResponses | RunResults | ClaimResults
 UNREPORTED_BYTES_MAX: Final = 64 * RECORD_BYTES
 """Size at which the rows of single transfers are passed to the `on_rows` callbacks, even if nobody reads."""
-POSTS_PER_PAUSE: Final = 4
+POSTS_PER_YIELD: Final = 4
 """Number of posts after which `apply_single_posts` calls its `pause` argument, so that other processes can run."""
 _NO_RESULTS: Final = np.empty(0, RESULT_DTYPE)
 _NO_STEP_DETAILS: Final = np.empty(0, STEP_AMOUNT), np.empty(0, STEP_RESERVATION), b""
@@ -473,7 +473,7 @@ class StateMachine:
             self._append_single_row(log_index, term, batch.time_ns, bytes(record[:-RECORD_BYTES]), row)
             rows += row
             hashes.append((log_index, self._head.hash))
-            if not len(hashes) % POSTS_PER_PAUSE:
+            if not len(hashes) % POSTS_PER_YIELD:
                 pause()
         if rows:
             self._ids.add(as_words(rows), first_position)
