@@ -234,10 +234,8 @@ class BatchDispatcher:
         If some transfers finish well before the others, `on_partial` is called with the results so far and their
         indexes.
         """
-        self._is_shared, running_rows = (
-            True,
-            self._state.unfinished.find_running(self._transfers, self._sent_as.attempt),
-        )
+        self._is_shared = True
+        running_rows = self._state.unfinished.find_running(self._transfers, self._sent_as.attempt)
         return await self._run_parts(running_rows, on_partial, None)
 
     async def _run_parts(
