@@ -66,6 +66,9 @@ class ProcessHandle(Protocol):
     async def wait(self) -> int:
         """Wait for the process to exit and return its exit status."""
 
+    def send_signal(self, number: int, /) -> None:
+        """Send a signal to the process."""
+
 
 ProcessLauncher = Callable[[list[str], Path], Awaitable[ProcessHandle]]
 """Starts a command and appends its output to a file. Raises `OSError` if the process cannot be started."""
@@ -234,11 +237,8 @@ class SupervisedProcess:
         return await self._process.wait()
 
     def _signal(self, number: signal.Signals) -> None:
-        # `Process.send_signal` polls first. If the process has just exited, that poll reaps it before asyncio's
-        # watcher does, and asyncio reports status 255. See `test_signalling_an_exited_process_keeps_its_exit_status`.
-        if self.pid is not None:
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(self.pid, number)
+        if self.pid is not None and self._process is not None:
+            self._process.send_signal(number)
 
     def read_last_log_line(self) -> str:
         """Return the last line of the process's log, to explain why it exited."""
@@ -265,10 +265,30 @@ async def _wait_unless_stopped(work: "asyncio.Future[ProcessHandle]", stopping: 
         work.cancel()
 
 
+class _ProgramHandle:
+    """The `ProcessHandle` of a program that asyncio has started."""
+
+    def __init__(self, process: asyncio.subprocess.Process) -> None:
+        self._process, self.pid, self.wait = process, process.pid, process.wait
+
+    @property
+    def returncode(self) -> int | None:
+        """The exit status, or None while the process runs."""
+        return self._process.returncode
+
+    def send_signal(self, number: int, /) -> None:
+        """Send a signal to the process, unless it has exited."""
+        # `Process.send_signal` polls first. If the process has just exited, that poll reaps it before asyncio's
+        # watcher does, and asyncio reports status 255. See `test_signalling_an_exited_process_keeps_its_exit_status`.
+        if self.returncode is None:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(self.pid, number)
+
+
 async def launch_program(command: list[str], log: Path) -> ProcessHandle:
     """Start a program and append its output to `log`."""
     with log.open("ab") as output:
-        return await asyncio.create_subprocess_exec(
+        process = await asyncio.create_subprocess_exec(
             *command,
             stdin=asyncio.subprocess.DEVNULL,
             stdout=output,
@@ -277,3 +297,4 @@ async def launch_program(command: list[str], log: Path) -> ProcessHandle:
             # Ctrl-C signals every process in the terminal's session, but only the supervisor should act on it.
             start_new_session=True,
         )
+    return _ProgramHandle(process)

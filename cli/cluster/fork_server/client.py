@@ -152,6 +152,12 @@ class ForkedProcess:
         self._connection.close()
         return self.returncode
 
+    def send_signal(self, number: int) -> None:
+        """Send a signal to the process, unless it has exited."""
+        if self.returncode is None:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(self.pid, number)
+
 
 async def fork(server: ForkServer, arguments: list[str], output: Path) -> ForkedProcess:
     """Fork a process that runs `posting-engine` with these arguments and appends its output to a file.

@@ -52,13 +52,14 @@ async def test_a_killed_fork_is_told_of_with_its_signal_and_others_go_on(
         one, other = [
             await fork(server, [*serving, "--number", str(number)], tmp_path / f"{number}.log") for number in range(2)
         ]
-        os.kill(one.pid, signal.SIGKILL)
+        one.send_signal(signal.SIGKILL)
         assert await one.wait() == -signal.SIGKILL
+        one.send_signal(signal.SIGKILL)
         os.kill(other.pid, 0)
         while "posting-engine router --config" not in Path(f"/proc/{other.pid}/cmdline").read_text():
             await asyncio.sleep(0.02)
         assert (other.returncode, os.getsid(other.pid)) == (None, other.pid)
-        os.kill(other.pid, signal.SIGKILL)
+        other.send_signal(signal.SIGKILL)
         assert await other.wait() == -signal.SIGKILL
 
 
@@ -106,7 +107,7 @@ async def test_a_process_that_cannot_be_started_ends_no_other_one(serving: list[
         while "Cannot allocate memory" not in (tmp_path / "fork-server.log").read_text():
             await asyncio.sleep(0.02)  # it says so, and then why
         assert await ended(server, VERSION, tmp_path / "output.log") == ExitCode.OK
-        os.kill(running.pid, signal.SIGKILL)
+        running.send_signal(signal.SIGKILL)
         assert await running.wait() == -signal.SIGKILL
     server.close()
 
