@@ -138,8 +138,10 @@ class SegmentFiles:
         for segment_number in existing_numbers:
             self.disk.close(self.descriptors.pop(segment_number))
             recycled_count = len(self._recycled_names)
-            if recycled_count < RECYCLED_FILES_MAX and recycled_count * self.segment_bytes < RECYCLED_BYTES_MAX:
-                recycled_name = f"{_RECYCLED_PREFIX}{segment_number:010d}"
+            has_room = recycled_count < RECYCLED_FILES_MAX and recycled_count * self.segment_bytes < RECYCLED_BYTES_MAX
+            recycled_name = f"{_RECYCLED_PREFIX}{segment_number:010d}"
+            # The name can be taken, because a restart recycles the unused spare segment, whose number is used again.
+            if has_room and recycled_name not in self._recycled_names:
                 self.disk.rename(self.segment_path(segment_number), self.folder / recycled_name)
                 self._recycled_names.append(recycled_name)
             else:

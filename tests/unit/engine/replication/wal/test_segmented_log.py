@@ -6,6 +6,7 @@ import pytest
 
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.replication.wal.segmented_log import SegmentedLog
+from engine.replication.wal.segments import SegmentFiles
 from tests.support.crash_images import Operation, Resize, Sync
 from tests.support.log_folders import (
     CACHE_BYTES,
@@ -259,6 +260,19 @@ def test_forgotten_segments_are_recycled_and_the_folder_stays_small() -> None:
     assert len([name for name in disk.list_names(FOLDER) if name != "lock"]) <= 4
     assert sum(isinstance(event.operation, Resize) for event in disk.trace.events) <= 4
     assert records_of(reopened(disk, log)) == [record_of(1000)]
+
+
+def test_a_segment_number_can_be_recycled_twice() -> None:
+    disk = MemoryDisk()
+    files = SegmentFiles(disk, FOLDER, OWNER, SEGMENT_BYTES)
+    files.ensure_segment(1)
+    files.ensure_segment(2)
+    files.recycle([2, 1])
+    files.ensure_segment(2)
+    files.recycle([2])
+    files.ensure_segment(3)
+    files.ensure_segment(4)
+    assert sorted(disk.list_names(FOLDER)) == [segment_path(3).name, segment_path(4).name]
 
 
 def test_no_segment_goes_before_the_record_that_allows_it_is_durable() -> None:
