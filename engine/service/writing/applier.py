@@ -12,223 +12,26 @@ does so only for the records of single requests. It collects other records and a
 import asyncio
 import logging
 import os
-import resource
 import threading
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from enum import Enum
 from functools import partial
 from queue import Empty, SimpleQueue
-from typing import Final, Generic, NamedTuple, Protocol, TypeVar
+from typing import Final, TypeVar
 
 from engine import short_path, threads
-from engine.core.cross_group.step_responses import StepResponses
 from engine.core.log_record import HEADER, RecordKind
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.replication.interface import ReplicatedLog
+from engine.service.writing.applied_state import AppliedStateMachine, CommittedRecord, IndexedHashes, RecordFields
+from engine.service.writing.delayed_records import DelayedRecords
+from engine.service.writing.inline_applier import InlineApplier
 from engine.service.writing.submission import RecordResults, Results, SingleResult
 
-# No caller waits for a follower's results, so a follower delays small records and applies them together.
-
-DELAY_S_MAX: Final = 0.1
-"""Longest time for which a follower delays applying a small record."""
-SUBSCRIBER_DELAY_S_MAX: Final = 0.005
-"""Longest time for which a follower delays applying a record while a subscriber is waiting."""
-SUBSCRIBER_BYTES_MAX: Final = 64 << 10
-"""Total size of delayed log records above which a follower applies them immediately if a subscriber is waiting."""
-DELAYED_BYTES_MAX: Final = 512 << 10
-"""Total size of a follower's delayed log records above which they count as bulk, and wait only `BULK_DELAY_S_MAX`.
-
-Records that are applied together cost less, because the code and its data stay in the processor's caches.
-"""
-BULK_DELAY_S_MAX: Final = 0.012
-"""How long a follower delays applying large log records.
-
-The delay lets a leader on the same machine apply them first, because its caller is waiting.
-"""
-BULK_BYTES_MAX: Final = 2 << 20
-"""Total size of delayed log records above which a follower applies them immediately."""
-
-
-class HasRecord(Protocol):
-    """Any object that carries the bytes of a committed log record."""
-
-    @property
-    def record(self) -> bytes | memoryview:
-        """The encoded log record."""
-
-
-Record = TypeVar("Record", bound=HasRecord)
-
-
-class DelayedRecords(Generic[Record]):
-    """Briefly holds a follower's committed records so that they are applied together. Use it only on the event loop."""
-
-    def __init__(self, loop: asyncio.AbstractEventLoop, release: Callable[[Record], None]) -> None:
-        """Start empty. `release` is called with each record, in order, after its delay."""
-        self._loop, self._release_one = loop, release
-        self.records: list[Record] = []
-        self._bytes = 0
-        self._timer: asyncio.TimerHandle | None = None
-
-    def add(self, record: Record, *, has_subscribers: bool = False) -> None:
-        """Hold a committed log record for a short delay, or release all held records now if they have grown too large.
-
-        `has_subscribers` shortens the delay.
-        """
-        self.records.append(record)
-        previous_bytes, self._bytes = self._bytes, self._bytes + len(record.record)
-        if self._bytes > (SUBSCRIBER_BYTES_MAX if has_subscribers else BULK_BYTES_MAX):
-            self.release()
-        elif previous_bytes <= DELAYED_BYTES_MAX < self._bytes:
-            if self._timer is not None:
-                self._timer.cancel()
-            self._timer = self._loop.call_later(BULK_DELAY_S_MAX, self.release)
-        elif self._timer is None:
-            self._timer = self._loop.call_later(
-                SUBSCRIBER_DELAY_S_MAX if has_subscribers else DELAY_S_MAX, self.release
-            )
-
-    def release(self) -> None:
-        """Pass all delayed log records on to be applied now."""
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
-        records, self.records, self._bytes = self.records, [], 0
-        for record in records:
-            self._release_one(record)
-
-
-# Tracking of how far the log has delivered committed records.
-
-
-class DeliveryTracker:
-    """Tracks the last log index delivered for applying, and wakes tasks that wait for an index.
-
-    Use it only on the event loop.
-    """
-
-    def __init__(self, log_index: int, loop: asyncio.AbstractEventLoop) -> None:
-        """Start at `log_index`, up to which all records are already applied."""
-        self.log_index, self._loop = log_index, loop
-        """The index of the last record that the log delivered or a snapshot covered."""
-        self._waiting: list[tuple[int, asyncio.Future[None]]] = []
-
-    def advance_to(self, log_index: int) -> None:
-        """Record that everything up to `log_index` has been delivered or is covered by a snapshot."""
-        self.log_index = max(self.log_index, log_index)
-        if self._waiting:
-            self._wake()
-
-    async def wait_for(self, log_index: int) -> None:
-        """Wait until all records up to `log_index` have been delivered."""
-        if log_index > self.log_index:
-            future: asyncio.Future[None] = self._loop.create_future()
-            self._waiting.append((log_index, future))
-            await future
-
-    def _wake(self) -> None:
-        waiters, self._waiting = self._waiting, []
-        for log_index, future in waiters:
-            if log_index > self.log_index and not future.done():
-                self._waiting.append((log_index, future))
-            elif not future.done():
-                future.set_result(None)
-
-
-# Committed records, and the state machine that they are applied to.
-
-
-class CommittedRecord(NamedTuple):
-    """A committed log record with its index and term."""
-
-    log_index: int
-    term: int
-    record: bytes | memoryview
-
-
-RecordFields = tuple[int, int, bytes | memoryview]
-"""The fields of a `CommittedRecord` as a plain tuple, which is faster to build."""
-IndexedHashes = Sequence[tuple[int, bytes]]
-"""The log index and state hash after each of some applied records."""
-
-
-class AppliedStateMachine(Protocol):
-    """The state machine interface that the apply thread drives: the group's ledger state and its store."""
-
-    @property
-    def applied_index(self) -> int:
-        """The log index of the last record applied."""
-
-    @property
-    def state_hash(self) -> bytes:
-        """The running hash of the state at `applied_index`, with which replicas detect divergence."""
-
-    def apply(self, log_index: int, term: int, record: bytes | memoryview) -> Results:
-        """Apply one log record in memory.
-
-        Return one `RESULT` per transfer or account command, or one response per two-phase commit step.
-        """
-
-    def prepare(self, record: bytes | memoryview) -> None:
-        """Preload the data that a proposed record needs, without changing any state."""
-
-    def begin_apply(self, log_index: int, term: int, record: bytes | memoryview) -> Results:
-        """Run the first half of `apply`, which computes a log record's results. `finish_apply` must be called next."""
-
-    def finish_apply(self) -> None:
-        """Run the second half of `apply`, which packs the record's rows for the journal."""
-
-    def begin_apply_single(self, log_index: int, record: bytes | memoryview) -> bytes | None:
-        """Do the work of `begin_apply` for a single new transfer and return its packed result, or else return None."""
-
-    def finish_apply_single(self, log_index: int, term: int) -> None:
-        """Do the work of `finish_apply` after `begin_apply_single` has returned a result."""
-
-    def apply_single_posts(self, records: Sequence[RecordFields], pause: Callable[[], object]) -> IndexedHashes:
-        """Apply any number of leading records that each hold one new post, and discard their results."""
-
-    def begin_apply_step(self, log_index: int, term: int, record: bytes | memoryview) -> StepResponses | None:
-        """Do the work of `begin_apply` for the first step of one new transfer, or else return None."""
-
-    def report_rows(self) -> None:
-        """Bring the observers of journal rows up to date, because a job may read their state."""
-
-    def save(self) -> None:
-        """Save everything applied since the last call, in one synced transaction."""
-
-    def begin_save(self, on_done: Callable[[], None]) -> bool:
-        """Start a save or idle-time maintenance in another thread. Return False if there is nothing to do.
-
-        `on_done` is called when the work completes, and `end_save` must be called after that.
-        """
-
-    def end_save(self) -> None:
-        """Record that the save started by `begin_save` has completed."""
-
-
-# Small records and short reads run on the event loop while the apply thread is idle.
-#
-# Switching threads would take longer than the work itself. A record's data is preloaded during replication. The
-# previous record is packed at that time too, because a caller often posts again immediately and would otherwise wait
-# for the packing. A single transfer or step is packed straight after its response, because that takes less time than
-# the round trip.
-
+LOG: Final = logging.getLogger(__name__)
 T = TypeVar("T")
-
-INLINE_RECORD_BYTES_MAX: Final = 64 << 10
-"""Largest record that is applied on the event loop: about 500 transfers, or a quarter of a millisecond."""
-INLINE_DURATION_S_MAX: Final = 0.002
-"""Duration above which work on the event loop counts as slow, if it also read from disk."""
-INLINE_BACKOFF_RECORDS: Final = 16
-"""Number of small log records or reads that are sent to the apply thread after a disk read slowed the event loop.
-
-Such work otherwise runs directly on the event loop.
-"""
-PACK_DELAY_S_MAX: Final = 0.001
-"""Longest delay between returning a log record's results and encoding its rows for the journal."""
-
 
 SINGLE_REQUEST_BYTES_MAX: Final = 640
 """Largest log record that counts as holding a single transfer, step or description."""
@@ -242,217 +45,6 @@ FOLLOWER_BURST_RECORDS_MAX: Final = 128
 """Most records that a follower applies on the event loop in one iteration, as it does while it catches up."""
 BURST_YIELD_S_MAX: Final = 0.01
 """Longest time for which a follower yields between such records, because each yield is slow on a busy machine."""
-
-
-class _UnpackedRecord(NamedTuple):
-    """A log record whose results are computed, but whose rows must still be encoded for the journal before the state
-    machine is used again.
-    """
-
-    committed: CommittedRecord
-    results: Results
-    took_s: float
-
-
-class InlineApplier:
-    """Applies small records and runs short reads on the event loop while the apply thread is idle."""
-
-    def __init__(
-        self,
-        machine: AppliedStateMachine,
-        loop: asyncio.AbstractEventLoop,
-        turn_lock: threading.Lock,
-        *,
-        is_idle: Callable[[], bool],
-        answered: Callable[[Iterable[RecordResults]], None],
-        failed: Callable[[Exception], None],
-        count: Callable[[int, "Results | None", float], None],
-        applied: Callable[[IndexedHashes, int], None],
-    ) -> None:
-        """Set up the applying of small log records on the event loop.
-
-        `turn_lock` guards the state machine, and is held until a record's rows are packed for the journal. `is_idle`
-        reports whether the apply thread has no work. `count` receives each record's size, results and duration in
-        seconds while the lock is held. `applied` receives the state hashes and total size after its release.
-        """
-        self._machine, self._loop, self._turn_lock, self._is_idle = machine, loop, turn_lock, is_idle
-        self._on_results, self._on_failure, self._count, self._on_applied = answered, failed, count, applied
-        self._unpacked: _UnpackedRecord | None = None
-        self._pack_timer: asyncio.TimerHandle | None = None
-        self._backoff_records = self._disk_reads = 0
-        self.on_single_result: Callable[[int, int, SingleResult], None] = lambda *_: None
-        """Receives the log index, term and result of a single transfer or step. It must not propose a record."""
-
-    def prepare(self, record: bytes) -> None:
-        """Preload the stored data that a proposed log record needs while that record replicates.
-
-        Call this only if no other record is in flight. If the record commits, `apply` receives the same object.
-        """
-        if self._pack_timer is not None:  # the previous record's results have been sent
-            self.pack()
-        if len(record) > INLINE_RECORD_BYTES_MAX or not self._is_idle() or self._backoff_records:
-            return
-        if not self._turn_lock.acquire(blocking=False):
-            return
-        started_s = time.perf_counter()
-        try:
-            self._machine.prepare(record)
-        except Exception as error:
-            self._on_failure(error)
-        finally:
-            self._turn_lock.release()
-        self._note_slowness(time.perf_counter() - started_s)
-
-    def apply_single(self, log_index: int, term: int, record: bytes | memoryview) -> bool:
-        """Apply a record with a single new transfer or step, respond and pack it. Return whether it did."""
-        if self._unpacked is not None:
-            self.pack()
-        if self._backoff_records or not self._is_idle() or not self._turn_lock.acquire(blocking=False):
-            return False
-        machine, started_s = self._machine, time.perf_counter()
-        try:
-            result = machine.begin_apply_single(log_index, record) or machine.begin_apply_step(log_index, term, record)
-            if result is None:
-                return False
-            duration_s = time.perf_counter() - started_s
-            self.on_single_result(log_index, term, result)
-            started_s, responses = time.perf_counter(), None if isinstance(result, bytes) else result
-            if responses is None:
-                machine.finish_apply_single(log_index, term)
-            else:
-                machine.finish_apply()
-            duration_s += time.perf_counter() - started_s
-            self._count(len(record), responses, duration_s)
-        except Exception as error:
-            self._loop.call_soon(self._on_failure, error)
-            return True
-        finally:
-            self._turn_lock.release()
-        if duration_s > INLINE_DURATION_S_MAX:
-            self._note_slowness(duration_s)
-        self._on_applied(((machine.applied_index, machine.state_hash),), len(record))
-        return True
-
-    def apply_single_posts(self, records: Sequence[RecordFields], pause: Callable[[], object]) -> int:
-        """Apply leading records that each hold one new post for which no caller waits, and return their number."""
-        self.pack()
-        if self._backoff_records or not self._try_lock():
-            return 0
-        started_s = time.perf_counter()
-        try:
-            hashes = self._machine.apply_single_posts(records, pause)
-            duration_s, sizes = time.perf_counter() - started_s, [len(fields[2]) for fields in records[: len(hashes)]]
-            for size_bytes in sizes:
-                self._count(size_bytes, None, duration_s / len(sizes))
-        except Exception as error:
-            self._loop.call_soon(self._on_failure, error)
-            return len(records)
-        finally:
-            self._turn_lock.release()
-        self._note_slowness(duration_s)
-        if hashes:
-            self._on_applied(hashes, sum(sizes))
-        return len(hashes)
-
-    def apply(self, committed: CommittedRecord) -> bool:
-        """Apply a small record immediately if the apply thread is idle and recent work was fast.
-
-        Return whether it did.
-        """
-        self.pack()
-        if len(committed.record) > INLINE_RECORD_BYTES_MAX or not self._try_lock():
-            return False
-        self._compute_results(committed)
-        return True
-
-    def read(self, job: Callable[[], T]) -> tuple[T] | None:
-        """Run a short job inline and return its result in a 1-tuple. Return None if the apply thread must run it."""
-        self.pack()
-        if not self._try_lock():
-            return None
-        started_s = time.perf_counter()
-        try:
-            self._machine.report_rows()
-            return (job(),)
-        finally:
-            self._turn_lock.release()
-            self._note_slowness(time.perf_counter() - started_s)
-
-    def _try_lock(self) -> bool:
-        """Try to lock the state machine.
-
-        Fails if the apply thread is busy or recent inline work waited for the disk.
-        """
-        if not self._is_idle():
-            return False
-        if self._backoff_records:
-            self._backoff_records -= 1
-            return False
-        return self._turn_lock.acquire(blocking=False)  # the apply thread may be saving
-
-    def _compute_results(self, committed: CommittedRecord) -> None:
-        """Compute a log record's results, and schedule their delivery to callers before its rows are encoded for the
-        journal.
-
-        That encoding cannot change the results.
-        """
-        started_s = time.perf_counter()
-        try:
-            results = self._machine.begin_apply(*committed)
-        except Exception as error:
-            self._turn_lock.release()
-            self._loop.call_soon(self._on_failure, error)
-            return
-        self._unpacked = _UnpackedRecord(committed, results, time.perf_counter() - started_s)
-        # Deferred, because a receiver may propose the next record while the log is still delivering this one.
-        self._loop.call_soon(self._deliver_result, RecordResults(committed.log_index, committed.term, results))
-
-    def _deliver_result(self, answer: RecordResults) -> None:
-        try:
-            self._on_results((answer,))
-        finally:
-            if self._unpacked is not None and self._pack_timer is None:
-                self._pack_timer = self._loop.call_later(PACK_DELAY_S_MAX, self.pack)
-
-    def pack(self) -> None:
-        """Finish the log record that was applied on the event loop, if there is one: encode its journal rows and unlock
-        the state machine.
-        """
-        if self._pack_timer is not None:
-            self._pack_timer.cancel()
-            self._pack_timer = None
-        if self._unpacked is None:
-            return
-        (committed_record, results, judging_s), self._unpacked = self._unpacked, None
-        started_s = time.perf_counter()
-        try:
-            self._machine.finish_apply()
-            duration_s = judging_s + time.perf_counter() - started_s
-            self._count(len(committed_record.record), results, duration_s)
-        except Exception as error:
-            self._loop.call_soon(self._on_failure, error)
-            return
-        finally:
-            self._turn_lock.release()
-        self._note_slowness(duration_s)
-        self._on_applied(((self._machine.applied_index, self._machine.state_hash),), len(committed_record.record))
-
-    def _note_slowness(self, duration_s: float) -> None:
-        if duration_s > INLINE_DURATION_S_MAX:
-            previous_reads, self._disk_reads = self._disk_reads, disk_reads()
-            # Without a disk read the delay was CPU contention, which would slow the apply thread equally.
-            if self._disk_reads > previous_reads:
-                self._backoff_records = INLINE_BACKOFF_RECORDS
-
-
-def disk_reads() -> int:
-    """Return how many times the calling thread has waited for a disk read."""
-    usage = resource.getrusage(resource.RUSAGE_THREAD)
-    return usage.ru_majflt + usage.ru_inblock
-
-
-LOG: Final = logging.getLogger(__name__)
-
 RECORDS_PER_DELIVERY_MAX: Final = 8
 """Maximum number of applied records whose results are delivered together. An empty queue delivers them sooner."""
 QUEUE_BYTES_MAX: Final = 64 << 20
@@ -498,6 +90,40 @@ class _QueueSignal(Enum):
 
 _NOTHING: Final = _QueueSignal.NOTHING
 _WRITTEN: Final = _QueueSignal.WRITTEN
+
+
+class DeliveryTracker:
+    """Tracks the last log index delivered for applying, and wakes tasks that wait for an index.
+
+    Use it only on the event loop.
+    """
+
+    def __init__(self, log_index: int, loop: asyncio.AbstractEventLoop) -> None:
+        """Start at `log_index`, up to which all records are already applied."""
+        self.log_index, self._loop = log_index, loop
+        """The index of the last record that the log delivered or a snapshot covered."""
+        self._waiting: list[tuple[int, asyncio.Future[None]]] = []
+
+    def advance_to(self, log_index: int) -> None:
+        """Record that everything up to `log_index` has been delivered or is covered by a snapshot."""
+        self.log_index = max(self.log_index, log_index)
+        if self._waiting:
+            self._wake()
+
+    async def wait_for(self, log_index: int) -> None:
+        """Wait until all records up to `log_index` have been delivered."""
+        if log_index > self.log_index:
+            future: asyncio.Future[None] = self._loop.create_future()
+            self._waiting.append((log_index, future))
+            await future
+
+    def _wake(self) -> None:
+        waiters, self._waiting = self._waiting, []
+        for log_index, future in waiters:
+            if log_index > self.log_index and not future.done():
+                self._waiting.append((log_index, future))
+            elif not future.done():
+                future.set_result(None)
 
 
 class Applier:

@@ -8,7 +8,8 @@ from typing import Any, TypeVar
 
 from engine.exit_codes import EngineStopped
 from engine.replication.interface import ReplicatedLog
-from engine.service.writing.applier import AppliedStateMachine, CommittedRecord, DeliveryTracker
+from engine.service.writing.applied_state import AppliedStateMachine, CommittedRecord
+from engine.service.writing.applier import DeliveryTracker
 from engine.service.writing.submission import RecordResults
 from tests.simulation.groups.process import CURRENT, Process
 

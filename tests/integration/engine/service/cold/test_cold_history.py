@@ -27,7 +27,7 @@ from engine.service.cold import mover
 from engine.service.reading.statements import StatementReader
 from engine.service.replica import Replica
 from engine.service.upgrade import note_backup_release
-from engine.service.writing.applier import InlineApplier
+from engine.service.writing.inline_applier import InlineApplier
 from engine.storage.cold import cold_storage
 from engine.storage.state_machine import SaveBatch
 from engine.storage.views.views import Views

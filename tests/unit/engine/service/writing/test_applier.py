@@ -15,16 +15,16 @@ import pytest
 from engine import short_path, threads
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.service.writing import applier as applier_module
-from engine.service.writing import applier as delayed
-from engine.service.writing import applier as small_records
-from engine.service.writing.applier import BULK_BYTES_MAX, DELAYED_BYTES_MAX, SUBSCRIBER_BYTES_MAX, Applier
+from engine.service.writing import delayed_records, inline_applier
+from engine.service.writing.applier import Applier
+from engine.service.writing.delayed_records import BULK_BYTES_MAX, DELAYED_BYTES_MAX, SUBSCRIBER_BYTES_MAX
 from engine.service.writing.submission import RecordResults
 from tests.support.scripted_log import ScriptedLog
 
 HANDED = 5
 SINGLE = b"single"
 POST = b"single post"
-SMALL, LARGE = bytes(applier_module.SINGLE_REQUEST_BYTES_MAX + 1), bytes(small_records.INLINE_RECORD_BYTES_MAX + 1)
+SMALL, LARGE = bytes(applier_module.SINGLE_REQUEST_BYTES_MAX + 1), bytes(inline_applier.INLINE_RECORD_BYTES_MAX + 1)
 WAIT_S_MAX = 30.0
 SLOW_S = 0.01
 
@@ -32,7 +32,7 @@ SLOW_S = 0.01
 @pytest.fixture(autouse=True)
 def never_slow(monkeypatch: pytest.MonkeyPatch) -> None:
     """However long the machine lets a record take, it counts as quick, and an idle thread leaves the machine alone."""
-    monkeypatch.setattr(small_records, "INLINE_DURATION_S_MAX", 3600.0)
+    monkeypatch.setattr(inline_applier, "INLINE_DURATION_S_MAX", 3600.0)
     monkeypatch.setattr(applier_module, "IDLE_MAINTENANCE_INTERVAL_S", 3600.0)
 
 
@@ -243,7 +243,7 @@ async def test_what_was_judged_here_is_packed_before_the_next_record_is():
 
 
 async def test_what_was_answered_is_packed_while_the_log_has_the_next_record(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(small_records, "PACK_DELAY_S_MAX", 3600.0)
+    monkeypatch.setattr(inline_applier, "PACK_DELAY_S_MAX", 3600.0)
     async with running() as bench:
         bench.put(SMALL)
         await bench.told_all(1)
@@ -332,26 +332,26 @@ async def test_an_answer_waits_for_no_read_that_came_after_the_record():
 async def test_after_a_record_that_waited_for_the_disk_the_next_ones_go_to_the_thread(
     monkeypatch: pytest.MonkeyPatch,
 ):
-    monkeypatch.setattr(small_records, "INLINE_DURATION_S_MAX", SLOW_S / 2)
+    monkeypatch.setattr(inline_applier, "INLINE_DURATION_S_MAX", SLOW_S / 2)
     reads = itertools.count(1)
-    monkeypatch.setattr(small_records, "disk_reads", lambda: next(reads))
+    monkeypatch.setattr(inline_applier, "disk_reads", lambda: next(reads))
     async with running() as bench:
         bench.put(b"slow")
-        for number in range(small_records.INLINE_BACKOFF_RECORDS + 1):
+        for number in range(inline_applier.INLINE_BACKOFF_RECORDS + 1):
             await bench.told_all(number + 1)
             await bench.applier.run(lambda: None)
             await asyncio.sleep(0.005)  # the thread counts what it has done after it has told it
             bench.put(SMALL)
         assert (
-            bench.here[: small_records.INLINE_BACKOFF_RECORDS + 1]
-            == [True] + [False] * small_records.INLINE_BACKOFF_RECORDS
+            bench.here[: inline_applier.INLINE_BACKOFF_RECORDS + 1]
+            == [True] + [False] * inline_applier.INLINE_BACKOFF_RECORDS
         )
-        await bench.told_all(small_records.INLINE_BACKOFF_RECORDS + 2)
+        await bench.told_all(inline_applier.INLINE_BACKOFF_RECORDS + 2)
 
 
 async def test_a_record_that_waited_for_the_processor_alone_sends_none_to_the_thread(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(small_records, "INLINE_DURATION_S_MAX", SLOW_S / 2)
-    monkeypatch.setattr(small_records, "disk_reads", lambda: 0)
+    monkeypatch.setattr(inline_applier, "INLINE_DURATION_S_MAX", SLOW_S / 2)
+    monkeypatch.setattr(inline_applier, "disk_reads", lambda: 0)
     async with running() as bench:
         bench.put(b"slow", SMALL, SMALL)
         await bench.told_all(3)
@@ -464,7 +464,7 @@ async def test_a_follower_applies_at_once_what_a_read_or_leadership_waits_for_an
 
 
 async def test_a_follower_lets_its_leader_apply_bulk_first(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(delayed, "DELAY_S_MAX", 3600.0)
+    monkeypatch.setattr(delayed_records, "DELAY_S_MAX", 3600.0)
     async with running(leads=False) as bench:
         bench.put(SMALL)
         bench.put(bytes(DELAYED_BYTES_MAX + 1))
@@ -518,7 +518,7 @@ def test_a_rest_comes_once_a_piece_is_done(monkeypatch: pytest.MonkeyPatch, piec
 
 
 async def test_a_follower_applies_by_itself_soon_what_somebody_follows(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(delayed, "DELAY_S_MAX", 3600.0)
+    monkeypatch.setattr(delayed_records, "DELAY_S_MAX", 3600.0)
     async with running(leads=False) as bench:
         bench.applier.has_subscribers = True
         bench.put(SMALL)
@@ -528,7 +528,7 @@ async def test_a_follower_applies_by_itself_soon_what_somebody_follows(monkeypat
 
 
 async def test_a_follower_saves_soon_what_somebody_waits_for(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(delayed, "DELAY_S_MAX", 3600.0)
+    monkeypatch.setattr(delayed_records, "DELAY_S_MAX", 3600.0)
     monkeypatch.setattr(applier_module, "SAVE_DELAY_S_MAX", 3600.0)
     async with running(leads=False) as bench:
         bench.applier.save_soon(3600.0)

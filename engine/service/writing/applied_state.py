@@ -1,0 +1,75 @@
+"""The state machine interface that the applier drives, and the committed log records that it receives."""
+
+from collections.abc import Callable, Sequence
+from typing import NamedTuple, Protocol
+
+from engine.core.cross_group.step_responses import StepResponses
+from engine.service.writing.submission import Results
+
+
+class CommittedRecord(NamedTuple):
+    """A committed log record with its index and term."""
+
+    log_index: int
+    term: int
+    record: bytes | memoryview
+
+
+RecordFields = tuple[int, int, bytes | memoryview]
+"""The fields of a `CommittedRecord` as a plain tuple, which is faster to build."""
+IndexedHashes = Sequence[tuple[int, bytes]]
+"""The log index and state hash after each of some applied records."""
+
+
+class AppliedStateMachine(Protocol):
+    """The state machine interface that the apply thread drives: the group's ledger state and its store."""
+
+    @property
+    def applied_index(self) -> int:
+        """The log index of the last record applied."""
+
+    @property
+    def state_hash(self) -> bytes:
+        """The running hash of the state at `applied_index`, with which replicas detect divergence."""
+
+    def apply(self, log_index: int, term: int, record: bytes | memoryview) -> Results:
+        """Apply one log record in memory.
+
+        Return one `RESULT` per transfer or account command, or one response per two-phase commit step.
+        """
+
+    def prepare(self, record: bytes | memoryview) -> None:
+        """Preload the data that a proposed record needs, without changing any state."""
+
+    def begin_apply(self, log_index: int, term: int, record: bytes | memoryview) -> Results:
+        """Run the first half of `apply`, which computes a log record's results. `finish_apply` must be called next."""
+
+    def finish_apply(self) -> None:
+        """Run the second half of `apply`, which packs the record's rows for the journal."""
+
+    def begin_apply_single(self, log_index: int, record: bytes | memoryview) -> bytes | None:
+        """Do the work of `begin_apply` for a single new transfer and return its packed result, or else return None."""
+
+    def finish_apply_single(self, log_index: int, term: int) -> None:
+        """Do the work of `finish_apply` after `begin_apply_single` has returned a result."""
+
+    def apply_single_posts(self, records: Sequence[RecordFields], pause: Callable[[], object]) -> IndexedHashes:
+        """Apply any number of leading records that each hold one new post, and discard their results."""
+
+    def begin_apply_step(self, log_index: int, term: int, record: bytes | memoryview) -> StepResponses | None:
+        """Do the work of `begin_apply` for the first step of one new transfer, or else return None."""
+
+    def report_rows(self) -> None:
+        """Bring the observers of journal rows up to date, because a job may read their state."""
+
+    def save(self) -> None:
+        """Save everything applied since the last call, in one synced transaction."""
+
+    def begin_save(self, on_done: Callable[[], None]) -> bool:
+        """Start a save or idle-time maintenance in another thread. Return False if there is nothing to do.
+
+        `on_done` is called when the work completes, and `end_save` must be called after that.
+        """
+
+    def end_save(self) -> None:
+        """Record that the save started by `begin_save` has completed."""
