@@ -241,6 +241,11 @@ class RaftCore(SyncObj):  # type: ignore[misc]
         return bool(self._SyncObj__transferInProgress)
 
     @property
+    def election_deadline_s(self) -> float:
+        """The monotonic time at which the election timer expires. It has no meaning on a leader."""
+        return self._SyncObj__raftElectionDeadline
+
+    @property
     def campaign_due(self) -> bool:
         """Whether the election timer has expired, so that PySyncObj would campaign on its next tick."""
         return not self.is_leader and self._SyncObj__raftElectionDeadline < self._now()

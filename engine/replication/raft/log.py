@@ -280,8 +280,10 @@ def build_log_status(
 
 # Scheduling of turns.
 
-STALL_TICKS: Final = 4
-"""If a timer tick is late by more than this many intervals, this process was paused.
+TIMER_RESOLUTION_S: Final = 0.001
+"""The event loop rounds the delay of a timer to a multiple of this time."""
+TICK_DELAY_S_MAX: Final = 0.06
+"""If a timer tick is later than this, this process was paused.
 
 The leader's silence during such a pause does not mean that the leader died.
 """
@@ -306,7 +308,7 @@ class TurnScheduler:
         self.running = False
         """Whether the Raft event loop is running. This is true from `begin` until `end` or `halt`."""
         self._halted = self._due = self._tick_is_due = False
-        self._turned_at_s = now()
+        self._turned_at_s = self._next_tick_s = now()
         self._timer: asyncio.TimerHandle | None = None
 
     def begin(self) -> None:
@@ -316,9 +318,22 @@ class TurnScheduler:
 
     def tick(self) -> None:
         """Mark Raft's timers as due for a check, request a pass of the Raft event loop, and schedule the next tick."""
-        self._timer = self._loop.call_later(TICK_S, self.tick)
+        self._schedule_tick(TICK_S)
         self._tick_is_due = True
         self.request_turn()
+
+    def tick_by(self, deadline_s: float) -> None:
+        """Move the next tick to just after the future monotonic time `deadline_s`, if that is sooner.
+
+        Election timeouts need this, because followers whose timeouts were rounded to ticks would often split the vote.
+        """
+        now_s = self._now()
+        if self._timer is not None and now_s <= deadline_s < self._next_tick_s - 2 * TIMER_RESOLUTION_S:
+            self._timer.cancel()
+            self._schedule_tick(deadline_s - now_s + TIMER_RESOLUTION_S)
+
+    def _schedule_tick(self, delay_s: float) -> None:
+        self._timer, self._next_tick_s = self._loop.call_later(delay_s, self.tick), self._now() + delay_s
 
     def request_turn(self) -> None:
         """Schedule a pass of the Raft event loop, unless one is already scheduled."""
@@ -347,7 +362,7 @@ class TurnScheduler:
         Call this once per tick.
         """
         now = self._now()
-        was_paused = now - self._turned_at_s > STALL_TICKS * TICK_S
+        was_paused = now - self._turned_at_s > TICK_S + TICK_DELAY_S_MAX
         self._turned_at_s = now
         return was_paused
 
@@ -475,7 +490,7 @@ class TransportListener:
 CAMPAIGN_DELAY_AFTER_PAUSE_S: Final = 0.05
 """How long a campaign is postponed after a process pause, so that queued leader messages can be read first."""
 FOLLOWER_RUN_RECORDS: Final = 64
-"""On the short path, a follower delivers committed records after this many have collected, or else on the next tick.
+"""On the short path, a follower delivers committed records after this many have collected, or else in its next turn.
 
 Applying each record after its acknowledgement would take a processor just when the leader and the caller need one, if
 they share a machine. A run of records also costs less, because its code stays in the processor's caches.
@@ -510,11 +525,6 @@ class RaftLog:
         self._role_listeners: list[Callable[[Role, int], None]] = []
         self._synced_index = 0
         self._closed = self._built = self._writes_in_turn = False
-        self._is_collecting_run = False
-        """Whether this follower postpones delivery until its next tick (see `FOLLOWER_RUN_RECORDS`).
-
-        A heartbeat does not end the run, because the slower follower applies its own records at that moment.
-        """
         self._scheduler = TurnScheduler(self._advance, stop_process, self._now)
         self._freshness = StalenessTracker(self._now)
 
@@ -718,6 +728,7 @@ class RaftLog:
             self._run_leader_turn(is_tick)
         else:
             self._run_follower_turn()
+            self._scheduler.tick_by(self._core.election_deadline_s)
         self._run_callbacks()
 
     @property
@@ -727,7 +738,6 @@ class RaftLog:
         return core.applied_index < min(core.commit_index, self._wal.durable_index)
 
     def _tick(self) -> None:
-        self._is_collecting_run = False
         if self._scheduler.detect_pause():
             self._core.postpone_campaign(CAMPAIGN_DELAY_AFTER_PAUSE_S)
             self._core.record_pause()
@@ -796,14 +806,13 @@ class RaftLog:
         if ack is not None:
             self._transport.send(*ack)
         self._transport.flush()
-        if self._has_deliverable_records and not self._is_collecting_run:
+        if self._has_deliverable_records:
             self._delivery.advance()
 
     def _deliver_now(self) -> None:
         """Pass the committed records to the service and run their callbacks, after a step of the short path."""
         core = self._core
-        self._is_collecting_run = not core.is_leader and core.commit_index - core.applied_index < FOLLOWER_RUN_RECORDS
-        if self._is_collecting_run:
+        if not core.is_leader and core.commit_index - core.applied_index < FOLLOWER_RUN_RECORDS:
             return
         self._delivery.advance()
         self._pending.run_callbacks()
@@ -888,7 +897,7 @@ class RaftLog:
     async def _step_down(self) -> None:
         self.transfer_leadership()
         while self._scheduler.running and self._core.is_leader and self._leadership_transfer.active:
-            await asyncio.sleep(TICK_S)
+            await asyncio.sleep(TICK_S / 2)
 
     def _lowest_match_index(self) -> int:
         if not self._core.is_leader:

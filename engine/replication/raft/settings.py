@@ -4,8 +4,8 @@ from typing import Final, NamedTuple
 
 from engine.replication.transport.frames import SNAPSHOT_PIECE_BYTES
 
-TICK_S: Final = 0.02
-"""Interval at which Raft's timers are checked. Messages and proposals are handled without waiting for a tick."""
+TICK_S: Final = 0.04
+"""Interval at which Raft's timers are checked. Messages, proposals and election timeouts do not wait for a tick."""
 
 
 class RaftSettings(NamedTuple):
@@ -20,6 +20,7 @@ class RaftSettings(NamedTuple):
     election_s_max: float = 0.3
     """Upper bound of the random election timeout, after which a follower without a leader starts a pre-vote."""
     heartbeat_s: float = 0.03
+    """Shortest time between heartbeats. It is below `TICK_S`, so that a leader sends them on every tick."""
     leader_fallback_s: float = 0.6
     """A leader steps down if no quorum has responded for this long."""
     transfer_s_max: float = 0.6

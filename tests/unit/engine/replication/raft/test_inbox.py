@@ -39,13 +39,21 @@ def test_single_records_are_delivered_in_runs_and_the_remainder_on_a_tick(follow
     assert len(follower.applied) == run_records + 2
 
 
-def test_a_heartbeat_does_not_end_a_run_of_single_records(follower):
+def test_a_heartbeat_delivers_the_collected_single_records(follower):
     follower.append(1, (1, 1), [(1, RECORD)], commit=1)
     follower.append(1, (2, 1), [], commit=2)
     follower.run(1e-6)
-    assert (follower.log.status().commit_index, follower.applied) == (2, [])
-    follower.run(applying.TICK_S)
     assert len(follower.applied) == 2
+
+
+@pytest.mark.parametrize("timeout_s", [0.005, 0.045, 0.06, 0.175])
+def test_an_election_timeout_is_not_rounded_up_to_a_tick(follower, timeout_s):
+    follower.log._core.wait_before_campaign(timeout_s)
+    follower.log._scheduler.request_turn()
+    follower.run(timeout_s - applying.TIMER_RESOLUTION_S)
+    assert not follower.told(PreVoteRequest)
+    follower.run(4 * applying.TIMER_RESOLUTION_S)
+    assert follower.told(PreVoteRequest)
 
 
 def test_nothing_is_committed_here_that_is_not_here(follower):
