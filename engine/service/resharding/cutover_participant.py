@@ -160,6 +160,8 @@ def _require_attempt(replica: Replica, new_group: int, attempt_ns: int) -> None:
 
 LOG: Final = logging.getLogger(__name__)
 POLL_INTERVAL_S: Final = 0.05
+IDLE_POLL_INTERVAL_S: Final = 0.5
+"""The interval while no cutover is announced. It is well below the time after which a cutover becomes overdue."""
 
 QuerySourceGroup = Callable[[int, SettingsChange], Awaitable[Fault | None]]
 """A function that asks the source group's leader to end a cutover attempt, using this group's placement epoch.
@@ -189,7 +191,8 @@ class StalledCutoverMonitor:
     async def _run(self) -> None:
         pause = self._replica.cross_group_pause
         while True:
-            await asyncio.sleep(POLL_INTERVAL_S)
+            is_announced = self._replica.machine.book.pending_cutover is not None
+            await asyncio.sleep(POLL_INTERVAL_S if is_announced else IDLE_POLL_INTERVAL_S)
             if self._replica.is_leader and (overdue_attempt := pause.overdue_attempt()) is not None:
                 await self.resolve_attempt(overdue_attempt)
 
