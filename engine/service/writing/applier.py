@@ -41,6 +41,12 @@ FINAL_STEPS_BYTES_MAX: Final = 16 << 10
 Such a record holds the COMMIT steps of recent single transfers. Delaying it would also delay the single requests after
 it, and their release would occupy the apply thread while the next ones arrive.
 """
+BURST_RECORDS_TARGET: Final = 24
+BURST_DELAY_S_MAX: Final = 0.1
+"""A follower collects single requests until it has `BURST_RECORDS_TARGET`, or for this long, unless a reader waits.
+
+The first record of a burst costs as much as several later ones, because its code has left the processor's caches.
+"""
 FOLLOWER_BURST_RECORDS_MAX: Final = 128
 """Most records that a follower applies on the event loop in one iteration, as it does while it catches up."""
 BURST_YIELD_S_MAX: Final = 0.01
@@ -171,7 +177,10 @@ class Applier:
         self._delayed = DelayedRecords[CommittedRecord](loop, self._enqueue)
         self._is_leader = self._is_low_priority = False
         self._burst: list[RecordFields] = []
-        """A follower's records of this iteration of the event loop, from the first that may hold a single post."""
+        """The records that a follower has collected, from the first that may hold a single post."""
+        self._burst_callback: asyncio.Handle | None = None
+        self._is_burst_due = False
+        """Whether `_burst_callback` applies those records in the next iteration of the event loop."""
         self._follows_single = False
         """Whether the latest committed record held a single request."""
         self._burst_records, self._yields_until_s = 0, 0.0
@@ -222,16 +231,31 @@ class Applier:
         if self._is_leader or (not self._burst and len(record) > SINGLE_POST_BYTES_MAX):
             self._dispatch(log_index, term, record)
         else:
-            if not self._burst:
-                self._loop.call_soon(self._apply_burst)
             self._burst.append((log_index, term, record))
+            if not self._is_burst_due:
+                self._schedule_burst(len(record))
         self._delivery.advance_to(log_index)
         if self._queued_bytes > QUEUE_BYTES_MAX and not self._paused:
             self._paused = True
             self._log.pause_applying()
 
+    def _schedule_burst(self, record_bytes: int) -> None:
+        """Decide when a follower applies its collected records, after one of `record_bytes` bytes has joined them."""
+        is_complete = len(self._burst) >= BURST_RECORDS_TARGET or record_bytes > SINGLE_POST_BYTES_MAX
+        if is_complete or self.has_subscribers or self._saves_soon() or self.has_waiting_callers():
+            self._cancel_burst_callback()
+            self._burst_callback, self._is_burst_due = self._loop.call_soon(self._apply_burst), True
+        elif self._burst_callback is None:
+            self._burst_callback = self._loop.call_later(BURST_DELAY_S_MAX, self._apply_burst)
+
+    def _cancel_burst_callback(self) -> None:
+        if self._burst_callback is not None:
+            self._burst_callback.cancel()
+        self._burst_callback, self._is_burst_due = None, False
+
     def _apply_burst(self) -> None:
         """Apply the single posts at the start of a follower's burst together, and dispatch its other records."""
+        self._cancel_burst_callback()
         records, self._burst, applied_count = self._burst, [], 0
         if len(records) > 1 and not (self._delayed.records or self.has_waiting_callers()):
             applied_count = self._inline.apply_single_posts(records[:FOLLOWER_BURST_RECORDS_MAX], self._pace_burst)

@@ -561,3 +561,34 @@ async def test_posts_do_not_overtake_a_delayed_record_and_are_not_overtaken():
         bench.put(POST)
         await bench.applier.run(lambda: None)
         assert applied_indexes == [1, 2, 3, 4, 5]
+
+
+BURST_TRIGGERS = {
+    "enough records": lambda bench: bench.put(*[POST] * applier_module.BURST_RECORDS_TARGET),
+    "a batch": lambda bench: bench.put(LARGE),
+    "a subscriber": lambda bench: setattr(bench.applier, "has_subscribers", True),
+    "a reader of saved data": lambda bench: bench.applier.save_soon(3600.0),
+    "a waiting caller": lambda bench: setattr(bench.applier, "has_waiting_callers", lambda: True),
+}
+
+
+@pytest.mark.parametrize("trigger", BURST_TRIGGERS)
+async def test_a_follower_collects_single_posts_until_they_are_needed(monkeypatch, trigger):
+    monkeypatch.setattr(applier_module, "BURST_DELAY_S_MAX", 3600.0)
+    async with running(leads=False) as bench:
+        bench.put(POST)
+        await asyncio.sleep(0)
+        assert bench.machine.applied_index == 0
+        BURST_TRIGGERS[trigger](bench)
+        bench.put(POST)
+        await asyncio.sleep(0)
+        assert bench.machine.applied_index >= 1
+
+
+async def test_a_follower_applies_each_incomplete_burst_after_its_delay():
+    async with running(leads=False) as bench, asyncio.timeout(WAIT_S_MAX):
+        for log_index in (1, 2):
+            bench.put(POST)
+            while bench.machine.applied_index < log_index:
+                await asyncio.sleep(0.001)
+        assert bench.here == [True, True]
