@@ -142,6 +142,9 @@ class PayrollRun:
         _, (wages_result, late_s) = await asyncio.gather(
             self._send_live_payments(live_payments, started_s), self._pay(wages, started_s + starts_s)
         )
+        # This work waits for the last live payment, because it blocks the event loop and would count as latency.
+        require_posted(wages_result.outcomes)
+        self._moved.add(wages, wages_result.outcomes)
         self._moved.add([np.concatenate(self._rows)], [np.concatenate(self._outcomes)])
         ordered_samples = sorted(self._samples)
         bounds = {"before": (0.0, starts_s), "during": (starts_s, ends_s), "after": (ends_s, ends_s + options.phase_s)}
@@ -188,8 +191,6 @@ class PayrollRun:
         await asyncio.sleep(start - time.perf_counter())
         rate = self._options.payroll_per_s
         wages_result = await post_all(self._sender, wages, in_flight=BATCHES_IN_FLIGHT_MAX, rate=rate)
-        require_posted(wages_result.outcomes)
-        self._moved.add(wages, wages_result.outcomes)
         return wages_result, wages_result.seconds - (wages_result.rows - len(wages[-1])) / rate
 
     # -- live payments
