@@ -177,7 +177,7 @@ class FingerprintStore:
             for offset in range(0, count, FINGERPRINTS_PER_READ_MAX):
                 fingerprints = file.read(min(count - offset, FINGERPRINTS_PER_READ_MAX) * FINGERPRINT_BYTES)
                 checksum = zlib.crc32(fingerprints, checksum)
-                id_filter.find_and_insert(_to_filter_keys(fingerprints))
+                id_filter.load(_to_filter_keys(fingerprints))
         return id_filter if checksum == self._manifest.checksum else None
 
     def _write(self, offset: int, fingerprints: bytes) -> None:

@@ -1,8 +1,10 @@
 """Tests the growable Bloom filter of a checking group's leader."""
 
+import os
 from pathlib import Path
 
 import numpy as np
+import pytest
 
 from engine.service.reused_ids.fingerprint_filter import FingerprintFilter
 
@@ -21,3 +23,37 @@ def test_the_filter_grows_in_files_and_misses_no_key(tmp_path: Path) -> None:
 def test_a_key_that_is_repeated_within_a_batch_is_reported(tmp_path: Path) -> None:
     keys = np.array([5 << 40, 9 << 50, 5 << 40], np.uint64)
     assert FingerprintFilter(tmp_path).find_and_insert(keys).tolist() == [2]
+
+
+def draw_keys(count):
+    return np.random.default_rng(5).integers(1, 1 << 64, count, dtype=np.uint64)
+
+
+@pytest.mark.parametrize("shift", [0, 12], ids=["all partitions", "one partition"])
+def test_repeated_keys_are_reported_while_they_move_from_the_buffer_to_the_file(tmp_path, shift):
+    keys = np.random.default_rng(6).choice(draw_keys(5000) >> np.uint64(shift), 12_000)
+    fingerprints = FingerprintFilter(tmp_path, expected_keys=1 << 20, memory_keys_max=1 << 12)
+    reported = [start + fingerprints.find_and_insert(keys[start : start + 4000]) for start in (0, 4000, 8000)]
+    repeated = np.delete(np.arange(len(keys)), np.unique(keys, return_index=True)[1])
+    assert np.isin(repeated, np.concatenate(reported)).all()
+    assert reported[0].tolist() == repeated[repeated < 4000].tolist()
+
+
+def test_new_keys_change_few_pages_of_a_file_at_a_time(tmp_path):
+    fingerprints = FingerprintFilter(tmp_path, expected_keys=1 << 19, memory_keys_max=1 << 18)
+    pages, changed_shares = fingerprints._segments[-1].reshape(-1, 512), []
+    for keys in np.split(draw_keys(160_000), 40):
+        earlier_pages = pages.copy()
+        fingerprints.find_and_insert(keys)
+        changed_shares.append((pages != earlier_pages).any(axis=1).mean())
+    assert 0 < max(changed_shares) < 0.15
+
+
+@pytest.mark.parametrize(("interval_s", "expected_syncs"), [(10.0, 3), (0.01, 0)])
+def test_changed_pages_are_written_at_once_except_under_bulk_load(tmp_path, monkeypatch, interval_s, expected_syncs):
+    synced_files, times_s = [], iter(np.arange(4) * interval_s)
+    monkeypatch.setattr(os, "fsync", lambda descriptor: synced_files.append(os.fstat(descriptor)))
+    fingerprints = FingerprintFilter(tmp_path, 1 << 19, 1 << 18, lambda: next(times_s))
+    for keys in np.split(draw_keys(12_000), 3):
+        fingerprints.find_and_insert(keys)
+    assert [file.st_size for file in synced_files] == [3 << 20] * expected_syncs
