@@ -6,6 +6,7 @@ instant transfers, and card reservations that are captured shortly afterwards.
 """
 
 import asyncio
+import ctypes
 import gc
 import time
 from collections.abc import Iterable
@@ -138,6 +139,7 @@ class PayrollRun:
         print_progress(f"live payments for {ends_s + options.phase_s:.0f} s, with payrolls after {starts_s:.0f} s")
         live_payments = self._schedule_live_payments(WARM_UP_S + ends_s + options.phase_s)
         sent_again = self._sender.sent_again
+        _release_free_memory()
         started_s = time.perf_counter() + WARM_UP_S
         _, (wages_result, late_s) = await asyncio.gather(
             self._send_live_payments(live_payments, started_s), self._pay(wages, started_s + starts_s)
@@ -267,6 +269,15 @@ class PayrollRun:
         self._outcomes.append(outcomes)
         require_posted([outcomes])
         self._completions[payment.number].set_result(None)
+
+
+def _release_free_memory() -> None:
+    """Return the freed buffers of earlier workloads to the operating system.
+
+    Protobuf does this after every 10,000 messages. During the measurement, that pause would count as engine latency.
+    """
+    if (malloc_trim := getattr(ctypes.CDLL(None), "malloc_trim", None)) is not None:
+        malloc_trim(0)
 
 
 def require_posted(outcomes: Iterable[Outcomes]) -> None:

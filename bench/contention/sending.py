@@ -81,7 +81,8 @@ async def post_all(
     """Send batches with `in_flight` concurrent calls, at `rate` transfers per second or at full speed if `rate`
     is 0.
     """
-    packed_batches = [batch.tobytes() for batch in batches]
+    # A paced load packs each batch when it is due, because packing all of them would stall concurrent workloads.
+    packed_batches = [] if rate > 0 else [batch.tobytes() for batch in batches]
     outcomes: list[Outcomes] = [np.empty(0, np.uint16)] * len(batches)
     due_s = _schedule_batches(batches, rate)
     remaining_numbers = iter(range(len(batches)))
@@ -90,7 +91,8 @@ async def post_all(
     async def caller() -> None:
         for batch_index in remaining_numbers:
             await asyncio.sleep(max(0.0, due_s[batch_index] - (time.perf_counter() - started_s)))
-            outcomes[batch_index] = await sender.post(packed_batches[batch_index])
+            packed = packed_batches[batch_index] if packed_batches else batches[batch_index].tobytes()
+            outcomes[batch_index] = await sender.post(packed)
 
     await asyncio.gather(*(caller() for _ in range(in_flight)))
     return SliceResult(sum(map(len, batches)), time.perf_counter() - started_s, outcomes)
