@@ -7,9 +7,9 @@ amount.
 """
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
-from typing import Final, NamedTuple, cast
+from typing import Final, NamedTuple, TypeVar, cast
 
 import numpy as np
 import numpy.typing as npt
@@ -47,12 +47,17 @@ IDS_PER_JOB_MAX: Final = 1024
 """Maximum ids that one job on the apply thread looks up in the journal, so that a large read does not delay posting."""
 SHORT_IDS_MAX: Final = 64
 """Maximum number of ids in a short read, which may run on the event loop while the apply thread is idle."""
+MESSAGES_PER_YIELD: Final = 64
+"""Number of response messages after which a large read lets other work use the event loop."""
+_FLAG_BITS: Final = tuple(cast("AccountFlagMessage", int(flag)) for flag in AccountFlag)
 _RESERVED_WORD: Final = 6
 """Index of the first 64-bit word of the reserved amounts in an account's row of the account table.
 
 The order is debits low, debits high, credits low, credits high.
 """
 _COUNTERS: Final = ("debits_posted", "credits_posted", "debits_reserved", "credits_reserved")
+
+T = TypeVar("T")
 
 
 class LimitPeriods(NamedTuple):
@@ -115,7 +120,8 @@ async def build_accounts_response(
 
     Raises `CallFailed`.
     """
-    response = GetAccountsResponse(accounts=_build_results(snapshot, 0, replica.identity.group))
+    response = GetAccountsResponse()
+    await append_with_yields(response.accounts.append, _build_results(snapshot, 0, replica.identity.group))
     for first_item in range(IDS_PER_JOB_MAX, len(snapshot.row_indexes), IDS_PER_JOB_MAX):
         load_creations = partial(
             _load_creation_rows,
@@ -124,10 +130,21 @@ async def build_accounts_response(
             snapshot.row_indexes[first_item : first_item + IDS_PER_JOB_MAX],
         )
         snapshot = snapshot._replace(creations=await replica.read(CURRENT_STATE, deadline_s, load_creations))
-        response.accounts.extend(_build_results(snapshot, first_item, replica.identity.group))
+        await append_with_yields(response.accounts.append, _build_results(snapshot, first_item, replica.identity.group))
     await fill_in_texts(replica, (result.state.account for result in response.accounts), deadline_s)
     await fill_account_metadata(replica, (result.state.account for result in response.accounts), deadline_s)
     return response
+
+
+async def append_with_yields(append: Callable[[T], object], messages: Iterable[T]) -> None:
+    """Append lazily built messages to a response, and yield to the event loop after every `MESSAGES_PER_YIELD`.
+
+    Building a large response in one piece would delay payments and heartbeats for about an election timeout.
+    """
+    for count, message in enumerate(messages, 1):
+        append(message)
+        if not count % MESSAGES_PER_YIELD:
+            await asyncio.sleep(0)
 
 
 def require_ids(ids: Sequence[bytes]) -> None:
@@ -154,9 +171,9 @@ def _build_balances(row: npt.NDArray[np.void], prepared_funds: Words | None) -> 
     )
     debits_prepared, credits_prepared = debits_low | debits_high << 64, credits_low | credits_high << 64
     # A share account has no overdraft. It uses the overdraft words to count the amounts that reservations returned.
-    limit = 0 if int(row["flags"]) & AccountFlag.SHARE else _read_amount(row, "overdraft")
+    limit = 0 if int(row["flags"]) & AccountFlag.SHARE.value else _read_amount(row, "overdraft")
     available = credits - debits - debits_reserved - debits_prepared + limit
-    if int(row["flags"]) & AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS:
+    if int(row["flags"]) & AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS.value:
         available = debits - credits - credits_reserved - credits_prepared + limit
     return Balances(
         debits_posted=uint128(debits),
@@ -261,8 +278,8 @@ def _load_creation_rows(machine: StateMachine, rows: npt.NDArray[np.void], row_i
     return account_rows_at(machine, rows["position"][row_indexes[row_indexes >= 0]])
 
 
-def _build_results(snapshot: AccountSnapshot, first_item: int, group: int) -> "list[AccountAnswer]":
-    results, creations = [], iter(snapshot.creations)
+def _build_results(snapshot: AccountSnapshot, first_item: int, group: int) -> Iterator[AccountAnswer]:
+    creations = iter(snapshot.creations)
     for offset, row_index in enumerate(snapshot.row_indexes[first_item : first_item + IDS_PER_JOB_MAX].tolist()):
         if row_index >= 0:
             prepared_funds = None if snapshot.prepared is None else snapshot.prepared[row_index]
@@ -270,13 +287,12 @@ def _build_results(snapshot: AccountSnapshot, first_item: int, group: int) -> "l
             for side, limit in enumerate(snapshot.limits.get(row_index, ())):
                 if int(snapshot.rows[row_index]["flags"]) & velocity_limits.VELOCITY_FLAGS[side]:
                     _add_velocity_limit(state, side, limit, snapshot.periods[row_index])
-            results.append(AccountAnswer(state=state, read_at=snapshot.read_at))
+            yield AccountAnswer(state=state, read_at=snapshot.read_at)
         else:
             fault = with_item_index(
                 placed_elsewhere_fault(group, "ids") if row_index < -1 else _NOT_FOUND, first_item + offset
             )
-            results.append(AccountAnswer(fault=fault_to_status(fault), read_at=snapshot.read_at))
-    return results
+            yield AccountAnswer(fault=fault_to_status(fault), read_at=snapshot.read_at)
 
 
 def _add_velocity_limit(
@@ -321,7 +337,7 @@ def _build_account_state(row: npt.NDArray[np.void], prepared_funds: Words | None
             id=row["id"].tobytes(),
             ledger=int(row["ledger"]),
             code=int(row["code"]),
-            flags=[cast("AccountFlagMessage", int(flag)) for flag in AccountFlag if flag & flags],
+            flags=[flag for flag in _FLAG_BITS if flag & flags],
             overdraft_limit=uint128(_read_amount(row, "overdraft")),
             reference=id_or_empty(creation_event.reference),
         ),

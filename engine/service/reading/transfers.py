@@ -31,7 +31,7 @@ from engine.core.records import (
 from engine.formatting import NS_PER_S
 from engine.rpc.faults import NOT_FOUND, Fault, Reason, fault_to_status, with_item_index
 from engine.rpc.message_codec import ids_to_words
-from engine.service.reading.accounts import IDS_PER_JOB_MAX, SHORT_IDS_MAX, require_ids
+from engine.service.reading.accounts import IDS_PER_JOB_MAX, SHORT_IDS_MAX, append_with_yields, require_ids
 from engine.service.reading.atomic_reads import CURRENT_STATE, fill_in_texts, wait_for_expiry
 from engine.service.reading.packed_transfers import TransferColumns, stored_transfers
 from engine.service.replica import Replica
@@ -171,15 +171,15 @@ async def get_transfers(replica: Replica, request: GetTransfersRequest, deadline
     require_ids(request.ids)
     transfer_reader = read_transfers if len(request.ids) <= IDS_PER_JOB_MAX else _read_many
     transfers, read_at = await transfer_reader(replica, ids_to_words(request.ids), request.consistency, deadline_s)
-    return GetTransfersResponse(
-        transfers=[
-            TransferAnswer(fault=fault_to_status(with_item_index(_NOT_FOUND, item)))
-            if stored_transfer is None
-            else TransferAnswer(stored=stored_transfer)
-            for item, stored_transfer in enumerate(transfers)
-        ],
-        read_at=read_at,
+    response = GetTransfersResponse(read_at=read_at)
+    results = (
+        TransferAnswer(fault=fault_to_status(with_item_index(_NOT_FOUND, item)))
+        if stored_transfer is None
+        else TransferAnswer(stored=stored_transfer)
+        for item, stored_transfer in enumerate(transfers)
     )
+    await append_with_yields(response.transfers.append, results)
+    return response
 
 
 async def read_transfers(

@@ -12,6 +12,8 @@ from engine.core.outcomes import Outcome
 from engine.replication.interface import ReplicaStatus, Role
 from engine.replication.single_replica_log import SingleReplicaLog
 from engine.rpc.faults import fault_from_rpc_error, fault_from_status
+from engine.service.reading import accounts as account_reads
+from engine.service.reading import transfers as transfer_reads
 from engine.storage.views.views import Views
 from postingengine.v1 import admin_service_pb2 as admin
 from postingengine.v1 import posting_service_pb2 as posting
@@ -333,3 +335,22 @@ async def test_accounts_have_names_by_which_they_are_found_and_what_commands_kee
         asked = posting.CreateAccountsRequest(accounts=[Account(id=identity(9), ledger=1, name=name)])
         (refused,) = (await node.posting.CreateAccounts(asked, timeout=WAIT_S_MAX)).results
         assert fault_from_status(refused.fault).field == "name"  # type: ignore[union-attr]
+
+
+@pytest.mark.parametrize(("module", "noun"), [(account_reads, "Account"), (transfer_reads, "Transfer")])
+async def test_a_large_read_lets_other_work_run_while_it_builds_its_response(node, monkeypatch, module, noun):
+    message_type, built_without_yield, counts = getattr(module, f"{noun}Answer"), [], []
+
+    def build_message(**fields):
+        asyncio.get_running_loop().call_soon(built_without_yield.clear)
+        built_without_yield.append(fields)
+        counts.append(len(built_without_yield))
+        return message_type(**fields)
+
+    await node.post(transfer(1, ALICE, BOB, 30))
+    monkeypatch.setattr(module, f"{noun}Answer", build_message)
+    request = getattr(posting, f"Get{noun}sRequest")(ids=[ALICE, identity(1)] * 600)
+    response = await getattr(node.posting, f"Get{noun}s")(request, timeout=WAIT_S_MAX)
+    results = getattr(response, f"{noun.lower()}s")
+    assert [result.HasField("fault") for result in results] == [noun == "Transfer", noun == "Account"] * 600
+    assert max(counts) == account_reads.MESSAGES_PER_YIELD
