@@ -947,7 +947,7 @@ class StateMachine:
         )
         if was_preloaded and lookup is not None:
             self._ids.register(lookup)
-        self._ids.add(result.rows, position, later_steps, lookup)
+        self._ids.add(result.rows, position, later_steps, lookup, settled_ranges)
         for callback in self.on_rows:
             callback(result.rows)
         self._recent.append(PackedBlock(position, log_index, data, settled_ranges), row_count)

@@ -1,4 +1,4 @@
-"""Defines the four families of id index entries. An entry is a sequence of u64 words, sorted by its first word.
+"""Defines the five families of id index entries. An entry is a sequence of u64 words, sorted by its first word.
 
 An original transfer is a transfer that a dependent transfer (COMMIT, RELEASE, REVERSE or ADJUST) refers to.
 
@@ -25,10 +25,13 @@ family      words    meaning
 `RANGES`    0        fingerprint of the first four bytes of some ids (`engine.storage.ids.ranges`)
             1,2      the greatest of those ids, as the high and low word of a big-endian number
             3        the first generation that has an entry for one of those ids
+`SETTLED`   0        key of a span of 128 journal positions (`engine.storage.ids.settlements`)
+            1        distance to the COMMIT rows << 16 | number of RESERVE rows << 8 | offset of the first in the span
 ==========  =======  ==============================================================================================
 
 Each transfer has one permanent `IDS` entry. A cross-group transaction that was prepared in this group has a second
-entry under the transaction id, which points to the first row of its COMMIT, HOLD or RELEASE step.
+entry under the transaction id, which points to the first row of its COMMIT, HOLD or RELEASE step. A `SETTLED` entry
+replaces the second entries of a range of transfers that were committed together.
 
 An id may have any number of `FOLLOWED` entries. Their amounts add up, and the greatest `ReservationEnd` value says how
 a reservation ended. The order of the entries does not matter, because a reservation has at most one RELEASED or EXPIRED
@@ -75,6 +78,7 @@ class EntryFamily(IntEnum):
     FOLLOWED = 2
     CLAIMS = 3
     RANGES = 4
+    SETTLED = 5
 
 
 RANGE_WORDS: Final = 4
@@ -83,6 +87,7 @@ ENTRY_WORDS: Final = {
     EntryFamily.FOLLOWED: 6,
     EntryFamily.CLAIMS: 8,
     EntryFamily.RANGES: RANGE_WORDS,
+    EntryFamily.SETTLED: 2,
 }
 """Number of 64-bit words in each kind of id index entry."""
 

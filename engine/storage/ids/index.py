@@ -37,6 +37,12 @@ from engine.storage.ids.parts import OLD, RECENT
 from engine.storage.ids.ranges import IdRanges
 from engine.storage.ids.run_store import IdRunStore
 from engine.storage.ids.runs import PART_BYTES
+from engine.storage.ids.settlements import (
+    MEMTABLE_ENTRIES_MIN,
+    build_settled_entries,
+    find_commit_distances,
+    list_span_keys,
+)
 from engine.storage.ids.stored_runs import UNMERGED_RUNS_MAX, StoredRuns
 from engine.storage.journal.block import Block
 from engine.storage.journal.step_rows import decode_block_steps
@@ -169,8 +175,11 @@ class IdempotencyIndex:
         self._first_segment_generation = self.stored_runs.generation
         """The first generation that has all its keys in the Bloom filter's current segment."""
         self._memtables: dict[EntryFamily, Memtable] = {
-            family: Memtable(family, limits.newest_entries) for family in EntryFamily if family != EntryFamily.RANGES
+            family: Memtable(family, limits.newest_entries)
+            for family in (EntryFamily.IDS, EntryFamily.FOLLOWED, EntryFamily.CLAIMS)
         }
+        self._memtables[EntryFamily.SETTLED] = Memtable(EntryFamily.SETTLED, MEMTABLE_ENTRIES_MIN)
+        self._has_settled_ranges = bool(self.stored_runs.runs[EntryFamily.SETTLED])
         self._id_memtable, self._dependent_memtable = (
             self._memtables[EntryFamily.IDS],
             self._memtables[EntryFamily.FOLLOWED],
@@ -192,13 +201,19 @@ class IdempotencyIndex:
         self.stored_runs.close()
 
     def add(
-        self, rows: Words, first_position: int, later_steps: LaterSteps | None = None, lookup: BatchLookup | None = None
+        self,
+        rows: Words,
+        first_position: int,
+        later_steps: LaterSteps | None = None,
+        lookup: BatchLookup | None = None,
+        settled_ranges: Words | None = None,
     ) -> None:
         """Add the ids in one journal block's rows, shape (k, 16), to the index. Blocks must be added in journal order.
 
         `lookup` is the result of `find_and_register` for the batch that produced the rows, which come after any EXPIRE
         rows. `later_steps` lists the block's two-phase commit and abort steps. It may be omitted if the rows are
-        exactly the rows of that batch.
+        exactly the rows of that batch. `settled_ranges` holds the (first position, count) of the RESERVE rows that the
+        last rows commit, shape (s, 2). It only makes the index smaller.
         """
         largest_count = max(self._id_memtable.count, self._dependent_memtable.count)
         if largest_count and largest_count + len(rows) > self._entries_max:
@@ -206,13 +221,26 @@ class IdempotencyIndex:
         self._end_position = first_position + len(rows)
         self._ranges.record(rows)
         if lookup is not None and is_entire_batch(rows, lookup):
-            self._memtables[EntryFamily.IDS].insert_ids(lookup.keys, first_position)
+            keys = lookup.keys
+            if settled_ranges is not None:
+                keys = self._add_settled_ranges(settled_ranges, first_position, keys)
+            self._id_memtable.insert_ids(keys, first_position)
             if not lookup.dependent_count:
                 return
         else:
             self._add_ids(rows, first_position, lookup)
             self._add_later_steps(later_steps)
         self._add_dependent_entries(rows, first_position)
+
+    def _add_settled_ranges(
+        self, ranges: Words, first_position: int, keys: npt.NDArray[np.uint64]
+    ) -> npt.NDArray[np.uint64]:
+        """Index a block's COMMIT rows by range, and return a copy of `keys` with 0 for each row that is now indexed."""
+        entries, keys = self._get_scratch_array(EntryFamily.SETTLED, len(keys)), keys.copy()
+        if count := build_settled_entries(ranges, np.uint64(first_position), keys, entries):
+            self._memtables[EntryFamily.SETTLED].insert(entries, count)
+            self._has_settled_ranges = True
+        return keys
 
     def is_certainly_new(self, batch: Words, keys: npt.NDArray[np.uint64]) -> bool:
         """Hash the id of a single transfer into `keys`, and return true only if the index does not have that id.
@@ -482,7 +510,27 @@ class IdempotencyIndex:
         if not len(candidates):
             return _NO_FAMILY_MATCHES[family]
         key_indexes, entries = self._collect_matches(family, keys[candidates], scopes[candidates])
-        return IndexMatches(candidates[key_indexes], entries)
+        matches = IndexMatches(candidates[key_indexes], entries)
+        if self._has_settled_ranges and family == EntryFamily.IDS and len(entries):
+            return self._include_settled_commits(matches)
+        return matches
+
+    def _include_settled_commits(self, matches: IndexMatches) -> IndexMatches:
+        """Return `matches`, followed by a match for the COMMIT row of each matching row that was settled by range."""
+        key_indexes, entries = matches
+        span_keys, starts = np.empty(len(entries), np.uint64), np.empty(len(entries) + 1, np.int64)
+        count = list_span_keys(entries, span_keys, starts)
+        ranges = self._collect_matches(EntryFamily.SETTLED, span_keys[:count], np.full(count, RECENT | OLD, np.uint8))
+        if not len(ranges.entries):
+            return matches
+        distances = np.zeros(len(entries), np.uint64)
+        find_commit_distances(entries, starts, *ranges, distances)
+        settled_indexes = distances.nonzero()[0]
+        commit_entries = entries[settled_indexes]
+        commit_entries[:, 1] += distances[settled_indexes]
+        return IndexMatches(
+            np.concatenate((key_indexes, key_indexes[settled_indexes])), np.concatenate((entries, commit_entries))
+        )
 
     def _find_old_ranges(self, keys: npt.NDArray[np.uint64]) -> IndexMatches:
         key_indexes, entries = self._collect_matches(EntryFamily.RANGES, keys, np.full(len(keys), OLD, np.uint8))

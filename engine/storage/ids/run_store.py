@@ -36,7 +36,8 @@ KEY: Final = struct.Struct(">BQI")
 """The key of a part: its family, run number and index. Earlier releases parse it to delete the part."""
 MANIFEST_KEY: Final = b"id index"
 FORMER_MANIFEST_KEYS: Final = (b"id runs", b"runs of ids")
-MANIFEST_VERSION: Final = 2
+MANIFEST_VERSION: Final = 3
+"""Version 3 adds the family `SETTLED`. A manifest of version 2 is read unchanged."""
 REBUILD_FILE: Final = "rebuild-id-index"
 """If a file of this name is in the store's folder, the next startup rebuilds the id index."""
 

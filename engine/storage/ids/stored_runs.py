@@ -32,6 +32,8 @@ UNMERGED_RUNS_MAX: Final = 24
 """If one level of a family has more runs than this, saves wait for its merge, because each run slows lookups."""
 WAITING_GENERATIONS_MAX: Final = 4
 """If more flushed generations than this wait in memory, the next save writes all of them."""
+_SMALL_FAMILIES: Final = (EntryFamily.RANGES, EntryFamily.SETTLED)
+"""The families that do not count against `PARTS_PER_SAVE`, because one generation usually fills only a few pages."""
 
 
 class UnsavedGeneration(NamedTuple):
@@ -215,7 +217,7 @@ class StoredRuns:
             end_position, runs, unwritten_parts = self._unsaved_generations[0]
             while unwritten_parts:
                 run, part = unwritten_parts[0]
-                part_count += run.family != EntryFamily.RANGES  # A generation's ranges usually fit in one page.
+                part_count += run.family not in _SMALL_FAMILIES
                 if is_limited and part_count > PARTS_PER_SAVE:
                     return
                 self._put_part(run, part, self._runs_in_memory[run][part])

@@ -22,6 +22,7 @@ from engine.storage.cold.cold_storage import ColdStorageFailed
 from engine.storage.cold.id_checks import compute_block_checks
 from engine.storage.ids.entries import EntryFamily
 from engine.storage.ids.index import IdempotencyIndex, find_non_first_legs, read_later_steps
+from engine.storage.ids.settlements import count_settled_rows
 from engine.storage.journal.block import Block
 from engine.storage.journal.journal import Journal
 from engine.storage.journal.step_rows import IS_LATER_STEP, read_row_steps
@@ -128,6 +129,7 @@ class IdIndexChecker:
         Also check that the saved index has no entries beyond those that the journal explains.
         """
         stored_count = sum(map(len, self._ids.stored_runs.read_saved_entries(EntryFamily.IDS)))
+        stored_count += sum(map(count_settled_rows, self._ids.stored_runs.read_saved_entries(EntryFamily.SETTLED)))
         expect(
             stored_count == self._expected_run_entries,
             f"the id runs hold {stored_count} ids, the journal has {self._expected_run_entries} there",

@@ -21,6 +21,7 @@ from engine.storage.archive.reader import compute_restore_limits, read_blocks
 from engine.storage.archive.rebuild import rebuild_store
 from engine.storage.archive.tail import TailRecord, read_record_times
 from engine.storage.folder import open_folder
+from engine.storage.ids.entries import EntryFamily
 from engine.storage.journal.block import decode_header
 from engine.storage.verify.verify import verify
 from tests.support.archives import back_up
@@ -102,6 +103,19 @@ def test_a_retry_is_skipped_by_runs_and_gets_the_stored_outcome_from_ordinary_st
             assert payments.log_step(StepCommand(step, group, other, (11,) * group))[1] & OTHER_TRANSACTION
             assert payments.machines[group].book.next_position == end
         payments.log_runs(0, settlement)
+
+
+def test_transfers_that_are_indexed_by_range_pass_verify_and_stay_committed_after_a_restart(payments: Payments) -> None:
+    transfers = [payments.payment(1) for _ in range(20)]
+    payments.log_runs(0, payments.reserve_and_decide(*transfers)._replace(length=19))
+    payments.machines[0].loader.ids.flush()
+    payments.stop()
+    assert verify(payments.folder / "0").open_chains == 1
+    with opened_group(payments.folder / "0", 0, ROOMY) as machine:
+        assert machine.loader.ids.stored_runs.runs[EntryFamily.SETTLED]
+        retries = build_steps([StepCommand(Step.RESERVE, 0, transfer) for transfer in transfers])
+        states = machine.read_stored_responses(retries).entries["state"].tolist()
+        assert states == [State.COMMITTED] * 19 + [State.RESERVED]
 
 
 def test_a_settlement_and_a_recovery_worker_commit_each_transfer_once(payments: Payments) -> None:
