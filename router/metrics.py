@@ -9,8 +9,9 @@ from prometheus_client.metrics_core import CounterMetricFamily, Metric
 
 from engine.core.batch_io import RESULT_DTYPE
 from engine.core.outcomes import Outcome, ResultFlag
+from engine.core.value_counts import count_distinct_values
 from engine.rpc.faults import INTERNAL_ERROR, Fault, fault_from_status
-from engine.rpc.process.metrics import PREFIX, count_distinct_values, counter, gauge
+from engine.rpc.process.metrics import PREFIX, counter, gauge
 from engine.rpc.responses import Results, empty_results
 from engine.rpc.server import CallLimiter
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse
@@ -93,7 +94,7 @@ class TransferCounters:
         outcome_words = np.concatenate(
             [results.view(np.uint64).reshape(-1, _RESULT_WORDS)[:, _OUTCOME_WORD] for results in buffered_results]
         )
-        for word, count in count_distinct_values(outcome_words & _OUTCOME_AND_FLAGS):
+        for word, count in count_distinct_values(outcome_words, _OUTCOME_AND_FLAGS):
             outcome, flags = word & 0xFFFF, word >> 16
             if flags & ResultFlag.REPLAYED:
                 self._duplicates += count

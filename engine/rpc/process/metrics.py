@@ -13,8 +13,6 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from itertools import accumulate
 from typing import Final
 
-import numpy as np
-import numpy.typing as npt
 from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
 from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
 from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
@@ -200,25 +198,3 @@ def histogram_metric(name: str, help_text: str, histograms: Mapping[str, Histogr
     for value, histogram in histograms.items():
         metric.add_metric([value] if label else [], buckets=histogram.buckets(), sum_value=histogram.sum_s)
     return metric
-
-
-# Vectorized counting of equal values, for metrics about posted transfers.
-
-_SCANNED_VALUES_MAX: Final = 8
-"""Number of distinct values in an array that are counted by linear scans before the remainder is sorted.
-
-Most batches of transfers have only one distinct value.
-"""
-
-
-def count_distinct_values(remaining: npt.NDArray[np.uint64]) -> list[tuple[int, int]]:
-    """Return (value, count) for each distinct value in a uint64 array. The first few values need no sorting."""
-    value_counts: list[tuple[int, int]] = []
-    for _ in range(_SCANNED_VALUES_MAX):
-        if not len(remaining):
-            return value_counts
-        other_values = remaining[remaining != remaining[0]]
-        value_counts.append((int(remaining[0]), len(remaining) - len(other_values)))
-        remaining = other_values
-    values, counts = np.unique(remaining, return_counts=True)
-    return value_counts + list(zip(values.tolist(), counts.tolist(), strict=True))

@@ -1,7 +1,6 @@
 """Counts the journal rows that a replica has applied since startup, by kind, two-phase commit step and outcome.
 
-Runs on the apply thread. To avoid per-row work, each record's arrays are buffered and many records are counted
-together.
+Runs on the apply thread. The results of many records are buffered and counted together, because most records are small.
 """
 
 from typing import Final, NamedTuple
@@ -12,8 +11,9 @@ import numpy.typing as npt
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_responses import ON_RECORD, STEP_RESPONSE, StepResponses
 from engine.core.outcomes import Outcome, ResultFlag, is_conflict
-from engine.core.records import Kind, Words
-from engine.rpc.process.metrics import Histogram, count_distinct_values
+from engine.core.records import LAST_WORD, Kind, Words
+from engine.core.value_counts import count_distinct_values
+from engine.rpc.process.metrics import Histogram
 from engine.service.writing.submission import Results, words_of_results
 
 BUFFERED_ROWS_MAX: Final = 1 << 14
@@ -51,14 +51,14 @@ class ApplyCounters:
         self.conflicts = 0
         """The number of transfers and account commands whose id was already used with different fields."""
         self._rows: dict[int, int] = {}
-        self._buffered_meta: list[npt.NDArray[np.uint64]] = []
         self._buffered_results: list[npt.NDArray[np.uint64]] = []
         self._buffered_responses: list[npt.NDArray[np.void]] = []
         self._buffered_rows = self._buffered_records = 0
 
     def add_rows(self, rows: Words) -> None:
-        """Buffer the journal rows of one record for counting."""
-        self._buffered_meta.append(rows[:, 15].copy())
+        """Count the journal rows of one record."""
+        for meta, count in count_distinct_values(rows[:, LAST_WORD], _ROW_LABELS_MASK):
+            self._rows[meta] = self._rows.get(meta, 0) + count
         self._buffered_rows += len(rows)
 
     def add_results(self, seconds: float, results: "Results | None") -> None:
@@ -78,11 +78,8 @@ class ApplyCounters:
         return {_decode_labels(meta): count for meta, count in sorted(self._rows.items())}
 
     def _count_buffered(self) -> None:
-        if self._buffered_meta:
-            for meta, count in count_distinct_values(np.concatenate(self._buffered_meta) & _ROW_LABELS_MASK):
-                self._rows[meta] = self._rows.get(meta, 0) + count
         if self._buffered_results:
-            for word, count in count_distinct_values(np.concatenate(self._buffered_results) & _OUTCOME_AND_FLAGS_MASK):
+            for word, count in count_distinct_values(np.concatenate(self._buffered_results), _OUTCOME_AND_FLAGS_MASK):
                 self.replays += count if word >> 16 & ResultFlag.REPLAYED else 0
                 self.conflicts += count if is_conflict(word & 0xFFFF) else 0
         if self._buffered_responses:
@@ -90,7 +87,7 @@ class ApplyCounters:
                 b"".join([responses.tobytes() for responses in self._buffered_responses]), STEP_RESPONSE
             )
             self.replays += int(np.count_nonzero(responses["flags"] & ON_RECORD))
-        self._buffered_meta, self._buffered_results, self._buffered_responses = [], [], []
+        self._buffered_results, self._buffered_responses = [], []
         self._buffered_rows = self._buffered_records = 0
 
 
