@@ -1,5 +1,6 @@
 """Encodes and decodes the hot-path messages by hand, because the generated classes would copy the payload."""
 
+import re
 import struct
 from collections.abc import Iterable
 from typing import Final, TypeAlias
@@ -67,14 +68,11 @@ _SINGLE_HEAD: Final = _BATCH_TAG + b"\x85\x01" + _PACKED_TAG + b"\x80\x01"
 _SINGLE_TAIL: Final = _ATTEMPT_TAG + b"\x01" + _TIMEOUT_MS_TAG
 _RESULTS_TAG: Final = b"\x12"
 """StreamTransfersResponse.results: field 2, length-delimited."""
-_SINGLE_RESULT: Final = struct.Struct("<B2sQQHHI5B")
-"""Layout of a response with one result: the length of the results, the tag and length of `packed_results`, the result
-itself, and the start of `log_indexes` (tag, length, group tag, group, index tag).
-"""
-_ONE_PACKED: Final = b"\x12\x18"
-_LOG_INDEX_TAG: Final = 0x22
-_GROUP_TAG: Final = 0x08
-_INDEX_TAG: Final = 0x10
+_LOG_INDEX: Final = rb"\x22(.\x08[\x00-\x7f]\x10[\x80-\xff]{0,9}[\x00-\x7f])"
+"""An entry of `log_indexes` for a group below 128. It captures the length, a tag, the group, a tag and the index."""
+_SINGLE_RESULT: Final = re.compile(rb".\x12\x18(.{24})%b(?:%b)?" % (_LOG_INDEX, _LOG_INDEX), re.DOTALL)
+"""The length and contents of a response with one packed result and the log indexes of one or two groups."""
+_RESULT: Final = struct.Struct("<QQHHI")
 _BYTE_VARINT_MAX: Final = 0x7F
 
 DIRECT_POST: Final = struct.Struct("<16sH")
@@ -85,8 +83,8 @@ DIRECT_POSTS_TAG: Final = b"\xc2\x3e"
 It lets a router detect that one of those ids is reused. It is not part of the public API, and other servers ignore it.
 """
 
-SingleResult: TypeAlias = tuple[tuple[int, int, int, int, int], int, int]
-"""The fields of one transfer's packed result, with the group and log index at which the transfer was applied."""
+SingleResult: TypeAlias = tuple[tuple[int, int, int, int, int], list[tuple[int, int]]]
+"""The fields of one transfer's packed result, with the number and log index of each group that applied it."""
 
 
 def leader_greeting_number(group: int, placement_epoch: int) -> int:
@@ -133,21 +131,19 @@ def decode_single_result(message: bytes, number: int) -> SingleResult | None:
     The generated classes could decode it too, but would add about a sixth to the CPU time of a single post.
     """
     head = _BATCH_NUMBER_TAG + varint(number) + _RESULTS_TAG
-    size = len(message) - len(head)
-    if size <= _SINGLE_RESULT.size or not message.startswith(head):
+    shape = _SINGLE_RESULT.fullmatch(message, len(head))
+    if shape is None or not message.startswith(head) or message[len(head)] != len(message) - len(head) - 1:
         return None
-    length, tag, position, timestamp, outcome, flags, group, *index_header = _SINGLE_RESULT.unpack_from(
-        message, len(head)
-    )
-    index_group = index_header[3]
-    if (length, tag) != (size - 1, _ONE_PACKED) or not outcome or index_group > _BYTE_VARINT_MAX:
-        return None
-    if index_header != [_LOG_INDEX_TAG, size - _SINGLE_RESULT.size + 3, _GROUP_TAG, index_group, _INDEX_TAG]:
-        return None
-    log_index = 0
-    for index, byte in enumerate(message[len(head) + _SINGLE_RESULT.size :]):
-        log_index |= (byte & _BYTE_VARINT_MAX) << 7 * index
-    return (position, timestamp, outcome, flags, group), index_group, log_index
+    packed_result, *entries = shape.groups()
+    fields, log_indexes = _RESULT.unpack(packed_result), []
+    for entry in filter(None, entries):
+        if entry[0] != len(entry) - 1:
+            return None
+        log_index = 0
+        for byte in entry[:3:-1]:
+            log_index = log_index << 7 | byte & _BYTE_VARINT_MAX
+        log_indexes.append((entry[2], log_index))
+    return (fields, log_indexes) if fields[2] else None
 
 
 def varint(number: int) -> bytes:

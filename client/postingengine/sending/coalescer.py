@@ -305,9 +305,8 @@ class Coalescer:
         if isinstance(response, Told):
             self._handle_call_failure(batch, endpoint, response)
         elif isinstance(response, tuple):
-            fields, group, log_index = response
-            if log_index > self.log_indexes.get(group, 0):
-                self.log_indexes[group] = log_index
+            fields, log_indexes = response
+            self.record_log_indexes(log_indexes)
             self._failures, waiter = 0, batch.waiters[0]
             self._release_rows(1)
             if not waiter.done():

@@ -277,8 +277,9 @@ class DirectSender:
         return link
 
     def _single_result(self, transfer_id: bytes, response: SingleResult) -> list[Result]:
-        fields, group, log_index = response
-        self._record_log_index(group, log_index)
+        fields, log_indexes = response
+        for group, log_index in log_indexes:
+            self._record_log_index(group, log_index)
         return [result_of(transfer_id, *fields)]
 
     def _post(

@@ -30,7 +30,7 @@ def test_the_answer_to_a_lone_post_reads_the_same_by_hand(number: int, group: in
     read = StreamTransfersResponse.FromString(message)
     (seen,) = read.results.log_indexes
     fields = PACKED_RESULT.unpack(read.results.packed_results)
-    assert decode_single_result(message, read.batch_number) == (fields, seen.group, seen.log_index)
+    assert decode_single_result(message, read.batch_number) == (fields, [(seen.group, seen.log_index)])
     assert fields == (LARGE, LARGE - 1, 1, 3, group)
 
 
@@ -39,7 +39,7 @@ def test_the_answer_to_a_lone_post_reads_the_same_by_hand(number: int, group: in
     [
         response_with([(0, 7)], results=2),
         response_with([]),
-        response_with([(0, 7), (1, 8)]),
+        response_with([(0, 7), (1, 8), (2, 9)]),
         response_with([(128, 7)]),
         response_with([(16 << 7, 7)]),
         response_with([(0, 7)], outcome=0),
@@ -47,10 +47,16 @@ def test_the_answer_to_a_lone_post_reads_the_same_by_hand(number: int, group: in
         response_with([(0, 7)])[:-1],
         b"",
     ],
-    ids=["two", "no index", "two indexes", "group 128", "group 2048", "no outcome", "fault", "cut short", "empty"],
+    ids=["two", "no index", "three indexes", "group 128", "group 2048", "no outcome", "fault", "cut short", "empty"],
 )
 def test_any_other_answer_is_left_to_the_generated_classes(response: bytes) -> None:
     assert decode_single_result(answer(9, response), 9) is None
+
+
+def test_the_response_to_a_cross_group_post_is_decoded_with_both_log_indexes() -> None:
+    log_indexes = [(0, LARGE), (10, 300)]
+    message = answer(9, response_with(log_indexes, group=10))
+    assert decode_single_result(message, 9) == ((LARGE, LARGE - 1, 1, 3, 10), log_indexes)
 
 
 def test_the_answer_to_another_batch_is_no_answer() -> None:
