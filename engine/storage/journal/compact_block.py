@@ -25,6 +25,7 @@ one range, which has the start 902 and the distance 402.
 
 import struct
 from collections.abc import Callable, Iterator
+from itertools import accumulate
 from typing import Final, NamedTuple, TypeAlias
 
 import numpy as np
@@ -34,7 +35,6 @@ from numba import types
 from engine.core.cross_group.states import Step
 from engine.core.jit import cached_jit
 from engine.core.outcomes import Outcome
-from engine.core.prefetch import prefetch
 from engine.core.records import LEDGER, OUTCOME_SHIFT, RECORD_BYTES, RECORD_WORDS, STEP_SHIFT, Words
 from engine.storage.journal.block import (
     BLOCK_BYTES_MAX,
@@ -64,7 +64,7 @@ _CODE_KIND_FLAGS_MASK: Final = np.uint64(0xFFFF_FFFF)
 _COMMIT_STEP: Final = np.uint64(Step.COMMIT)
 _POSTED_COMMIT_BITS: Final = np.uint64(Outcome.POSTED) << OUTCOME_SHIFT | _COMMIT_STEP << STEP_SHIFT
 
-_PREFETCH_DISTANCE: Final = 12
+_MISMATCH: Final = -1
 _ROWS_TYPE: Final = types.Array(types.uint64, 2, "C", readonly=True, aligned=False)
 _WRITABLE_ROWS_TYPE: Final = types.Array(types.uint64, 2, "C", aligned=False)
 
@@ -145,55 +145,65 @@ def encode_compact_block(
     """Return the compact form of a block whose last rows commit `settled_ranges` (see `PackedBlock`), shape (k, 2).
 
     Raises `BlockDamaged` unless expanding the result restores the block exactly. That is checked here, because the
-    omitted rows would otherwise be lost on every replica.
+    omitted rows would otherwise be lost on every replica. `locate_source` must return complete source blocks.
     """
     view, header = memoryview(data), decode_header(data)
-    sources, counts = settled_ranges[settled_ranges[:, 1] > 0].T
-    omitted_count = sum(counts.tolist())
+    ranges = [(source, count) for source, count in settled_ranges.tolist() if count]
+    omitted_count = sum(count for _, count in ranges)
     if header.requested_count or header.origin_count or not 0 < omitted_count <= header.row_count:
         raise BlockDamaged(f"the block cannot omit {omitted_count} of its {header.row_count} rows")
+    if (source_end := max(map(sum, ranges))) > header.first_position:
+        raise BlockDamaged(f"the block commits position {source_end - 1}, which does not precede it")
     stored_count = header.row_count - omitted_count
-    starts = counts.cumsum() - counts + np.uint64(header.first_position + stored_count)
-    encoded = b"".join(
+    starts = list(accumulate((count for _, count in ranges[:-1]), initial=header.first_position + stored_count))
+    table = np.array([starts, [start - source for start, (source, _) in zip(starts, ranges, strict=True)]], np.int64)
+    rows, position = view_block_rows(view, header), min(ranges)[0]
+    while position < source_end:
+        layout, source_rows = _locate_source_rows(np.array([position], np.uint64), locate_source)
+        position = _check_commits(
+            source_rows, layout.first_position, rows, header.first_position, np.uint64(header.timestamp_ns), table
+        )
+        if position == _MISMATCH:
+            raise BlockDamaged("the block's last rows differ from the rows that they commit")
+    return b"".join(
         (
             _convert_header(view, stored_count, header.extra_bytes, omitted_count),
             view[HEADER_BYTES : header.rows_offset + stored_count * RECORD_BYTES],
-            starts.tobytes(),
-            (starts - sources).tobytes(),
+            table.tobytes(),
             view[header.extra_offset :],
         )
     )
-    block, omitted_rows = decode_compact_block(memoryview(encoded)), view_block_rows(view, header)[stored_count:]
-    first_timestamp_ns = np.uint64(header.timestamp_ns + stored_count)
-    for source_rows, source_indexes, indexes in _locate_sources(block, block.omitted_positions(), locate_source):
-        if not _are_commits(source_rows, source_indexes, omitted_rows, indexes, first_timestamp_ns):
-            raise BlockDamaged("the block's last rows differ from the rows that they commit")
-    return encoded
 
 
-@cached_jit(types.boolean(_ROWS_TYPE, types.int64[::1], _ROWS_TYPE, types.int64[::1], types.uint64), nogil=True)
-def _are_commits(
-    source_rows: Words, source_indexes: Indexes, rows: Words, indexes: Indexes, first_timestamp_ns: np.uint64
-) -> bool:
-    """Return whether `restore_rows` would turn the selected source rows into the selected `rows`.
+@cached_jit(
+    types.int64(_ROWS_TYPE, types.int64, _ROWS_TYPE, types.int64, types.uint64, types.int64[:, ::1]), nogil=True
+)
+def _check_commits(
+    source_rows: Words, source_start: int, rows: Words, first_position: int, timestamp_ns: np.uint64, table: Indexes
+) -> int:
+    """Check that `restore_rows` would restore each omitted row whose source row is in one source block.
 
-    `first_timestamp_ns` is the timestamp that it would give row 0.
+    `source_rows` start at position `source_start`. `rows`, `first_position` and `timestamp_ns` describe the full block,
+    and `table`, shape (2, k), holds the starts and distances of its ranges. Returns `_MISMATCH`, or else the position
+    of the next source row after the source block, or `first_position` if there is none.
     """
-    differences = np.uint64(0)
-    for number in range(len(indexes)):
-        later_number = min(number + _PREFETCH_DISTANCE, len(indexes) - 1)
-        for word in (0, RECORD_WORDS // 2):
-            prefetch(source_rows, source_indexes[later_number], word)
-            prefetch(rows, indexes[later_number], word)
-        source, index = np.uint64(source_indexes[number]), np.uint64(indexes[number])
-        for word in range(TIMESTAMP_WORD):
-            differences |= source_rows[source, word] ^ rows[index, word]
-        outcome_word = source_rows[source, OUTCOME_WORD]
-        differences |= (first_timestamp_ns + index) ^ rows[index, TIMESTAMP_WORD]
-        differences |= source_rows[source, LEDGER] ^ rows[index, LEDGER]
-        differences |= (outcome_word & _CODE_KIND_FLAGS_MASK | _POSTED_COMMIT_BITS) ^ rows[index, OUTCOME_WORD]
-        differences |= np.uint64(outcome_word >> STEP_SHIFT == _COMMIT_STEP)
-    return bool(differences == 0)
+    differences, source_end, next_position = np.uint64(0), source_start + len(source_rows), first_position
+    for number in range(table.shape[1]):
+        distance = table[1, number]
+        start = table[0, number] - distance
+        end = (table[0, number + 1] if number + 1 < table.shape[1] else first_position + len(rows)) - distance
+        if end > source_end:
+            next_position = min(next_position, max(start, source_end))
+        for position in range(max(start, source_start), min(end, source_end)):
+            source, index = np.uint64(position - source_start), np.uint64(position + distance - first_position)
+            for word in range(TIMESTAMP_WORD):
+                differences |= source_rows[source, word] ^ rows[index, word]
+            outcome_word = source_rows[source, OUTCOME_WORD]
+            differences |= (timestamp_ns + index) ^ rows[index, TIMESTAMP_WORD]
+            differences |= source_rows[source, LEDGER] ^ rows[index, LEDGER]
+            differences |= (outcome_word & _CODE_KIND_FLAGS_MASK | _POSTED_COMMIT_BITS) ^ rows[index, OUTCOME_WORD]
+            differences |= np.uint64(outcome_word >> STEP_SHIFT == _COMMIT_STEP)
+    return _MISMATCH if differences else next_position
 
 
 def saves_space(settled_ranges: npt.NDArray[np.uint64]) -> bool:
@@ -269,12 +279,18 @@ def _locate_sources(
         raise BlockDamaged(f"the block commits position {sources[-1]}, which does not precede it")
     start = 0
     while start < len(sources):
-        layout, data = locate_source(sources[start:])
-        if not layout.first_position <= int(sources[start]) < layout.end_position < 1 << 63:
-            raise BlockDamaged(f"the block commits position {sources[start]}, which is not stored")
+        layout, source_rows = _locate_source_rows(sources[start:], locate_source)
         end = int(sources.searchsorted(np.uint64(layout.end_position)))
-        yield _view_rows(data, layout), sources[start:end].view(np.int64) - layout.first_position, order[start:end]
+        yield source_rows, sources[start:end].view(np.int64) - layout.first_position, order[start:end]
         start = end
+
+
+def _locate_source_rows(sources: Positions, locate_source: SourceLocator) -> tuple[BlockLayout, Words]:
+    """Return the layout and rows of the block that holds the first of `sources`. Raises `BlockDamaged`."""
+    layout, data = locate_source(sources)
+    if not layout.first_position <= sources.item(0) < layout.end_position < 1 << 63:
+        raise BlockDamaged(f"the block commits position {sources[0]}, which is not stored")
+    return layout, _view_rows(data, layout)
 
 
 def _convert_header(data: memoryview, row_count: int, extra_bytes: int, omitted_count: int) -> bytes:

@@ -118,8 +118,7 @@ class SavedBlocks:
         """Return the compact form of a block if that saves space and loses nothing, and otherwise the block itself."""
         if block.settled_ranges is None or not len(block.settled_ranges) or not saves_space(block.settled_ranges):
             return block.data
-        firsts, counts = block.settled_ranges.T
-        source_key = KEY.pack(int(firsts[counts > 0].min(initial=block.first_position)), 0)
+        source_key = KEY.pack(min(first for first, count in block.settled_ranges.tolist() if count), 0)
         if len(self.page_checksums.list_keys_from(writer, source_key, SOURCE_SEARCH_BLOCKS)) == SOURCE_SEARCH_BLOCKS:
             return block.data
         with self._environment.begin(db=self._database, buffers=True) as transaction:
