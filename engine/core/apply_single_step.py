@@ -115,12 +115,16 @@ class SingleStepBatch:
         return self._counts[RECORD_TIME]
 
     def load(self, record: bytes | memoryview, version: int) -> None:
-        """Reset all arrays, and decode a log record that `read_single_step_header` has accepted."""
+        """Reset all arrays, and decode a log record that `read_single_step_header` has accepted.
+
+        The ledger state must not change before `apply`, because this also looks up the transit account.
+        """
         run_and_digest, row = record[PAYLOAD_HEADER.size - PAYLOAD_BYTES :], record[-TAIL_BYTES:-PAYLOAD_BYTES]
         self._memory[:] = b"".join((run_and_digest, row, self._initial_bytes))
         self._requested[:] = self._row[AMOUNT : AMOUNT + 2]
         self._counts[RULES_VERSION] = version
         _decode_step_runs(self._runs, self.work.batch, self._digests, self._arrays.steps, self.work.sides)
+        self._room_needed = _scan_steps(self._ledger_state.tables, self.work, self._arrays)
 
     def apply(self, timestamp_ns: int) -> bool:
         """Run the kernel on the loaded step, as `apply_staged_steps` does.
@@ -130,7 +134,7 @@ class SingleStepBatch:
         ledger_state, work = self._ledger_state, self.work
         if not start_single_record(ledger_state, self._counts, timestamp_ns):
             return False
-        ledger_state.ensure_capacity(*_scan_steps(ledger_state.tables, work, self._arrays))
+        ledger_state.ensure_capacity(*self._room_needed)
         self.stored_count = _apply_step_batch(ledger_state.tables, work, self._arrays)
         if self._counts[INCONSISTENT]:
             raise EngineStopped(ExitCode.APPLY_FAILED, MISSING_ROW_MESSAGE)

@@ -93,7 +93,7 @@ from engine.core.reshard_history import INTERNAL_ID_PREFIX, ReshardView, extend_
 from engine.core.settings import LEGACY_HASH_VERSION, Settings, list_slot_owners
 from engine.core.settings_change import PendingCutover, SubscriptionCursor
 from engine.core.velocity_limits import DAY_USAGE, MONTH_USAGE, PERIOD_END, PERIOD_START, VELOCITY_FLAGS, ZONE_FLAGS
-from engine.exit_codes import ExitCode, require
+from engine.exit_codes import EngineStopped, ExitCode, require
 
 # Allocating and growing the tables.
 
@@ -751,16 +751,13 @@ class LedgerState:
             self.tables = grow_account_table(self.tables, rows)
 
     def _ensure_transaction_capacity(self, transactions: int) -> None:
-        counters = self.tables.counters
+        counters = self.tables.counters.data
         # Reset the empty table, because scans for open transactions visit every row that was ever used.
         if not counters[TRANSACTION_COUNT]:
             counters[TRANSACTION_HIGH_WATER] = counters[FREE_TRANSACTION_COUNT] = 0
-        rows = int(counters[TRANSACTION_HIGH_WATER]) + max(0, transactions - int(counters[FREE_TRANSACTION_COUNT]))
-        require(
-            rows <= OPEN_TRANSACTIONS_MAX,
-            ExitCode.APPLY_FAILED,
-            _TABLE_FULL_MESSAGE.format("open chains", OPEN_TRANSACTIONS_MAX),
-        )
+        rows = counters[TRANSACTION_HIGH_WATER] + max(0, transactions - counters[FREE_TRANSACTION_COUNT])
+        if rows > OPEN_TRANSACTIONS_MAX:
+            raise EngineStopped(ExitCode.APPLY_FAILED, _TABLE_FULL_MESSAGE.format("open chains", OPEN_TRANSACTIONS_MAX))
         if rows > len(self.tables.transactions):
             self.tables = grow_transaction_table(self.tables, rows)
 
