@@ -326,7 +326,7 @@ def allocate_work_arrays(
         np.empty((0, 2), np.uint16),
         origins,
         in_order,
-        np.empty((1 << (_WAIT_ROWS_PER_RECORD * int(in_order[:, 1].max())).bit_length(), 3), np.uint64)
+        np.empty((1 << (_WAIT_ROWS_PER_RECORD * max(in_order[:, 1].tolist())).bit_length(), 3), np.uint64)
         if len(in_order)
         else NO_ORDERED_RANGES,
     )

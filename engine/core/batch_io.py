@@ -209,7 +209,8 @@ def build_local_fields(row_count: int, group: int) -> CrossGroupFields:
 
 def build_empty_preload(record_count: int) -> PreloadedRows:
     """Build an empty set of preloaded journal rows, for a batch whose ids are all new."""
-    no_rows = np.full(record_count, -1, np.int64)
+    no_rows = np.empty(record_count, np.int64)
+    no_rows.fill(-1)
     return PreloadedRows(no_rows, no_rows, *_NO_ROWS)
 
 

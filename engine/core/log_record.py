@@ -214,11 +214,9 @@ class LogRecord(NamedTuple):
         """
         if self.version < RULES_6:
             return NO_ORDERED_RANGES
-        words_per_caller, caller_count = CALLER.size // 4, HEADER.unpack_from(self.preamble)[5]
-        table = np.frombuffer(self.preamble, "<u4", caller_count * words_per_caller, HEADER_BYTES).reshape(
-            caller_count, words_per_caller
-        )
-        return np.ascontiguousarray(table[table[:, 3] != 0][:, (0, 1, 3)], np.uint64)
+        table = self.preamble[HEADER_BYTES : HEADER_BYTES + HEADER.unpack_from(self.preamble)[5] * CALLER.size]
+        ranges = [(first_row, count, flags) for first_row, count, _, _, flags, _ in CALLER.iter_unpack(table) if flags]
+        return np.array(ranges, np.uint64) if ranges else NO_ORDERED_RANGES
 
 
 class LogRecordDamaged(ValueError):

@@ -189,9 +189,12 @@ and for a head outside the account's home group.
 """
 
 
+_ROW_DTYPE: Final = np.dtype(("<u8", RECORD_WORDS))
+
+
 def as_words(packed: bytes | bytearray | memoryview) -> Words:
     """View `n` packed 128-byte records as 64-bit words, shape (n, 16), without copying (read-only if the bytes are)."""
-    return np.frombuffer(packed, dtype="<u8").reshape(-1, RECORD_WORDS)
+    return np.frombuffer(packed, _ROW_DTYPE)
 
 
 def as_records(words: Words) -> npt.NDArray[np.void]:

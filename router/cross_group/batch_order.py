@@ -83,6 +83,7 @@ SLOW_STAGE_S: Final = 0.25
 """How long deferred transfers wait for a stage or for the tentative pass, unless it contains one of their suppliers."""
 SLOW_STAGE_S_PER_ROW: Final = 0.0001
 """The additional wait per transfer of the batch, because a large batch is slow even if every group responds."""
+_LINKED: Final = int(LINKED_BIT)
 _NO_ROWS: Final = np.empty(0, np.int64)
 _UNORDERED_SIDES: Final = np.array([0, 1], np.uint16)
 """The groups of a transfer whose order no single group keeps."""
@@ -122,9 +123,11 @@ def plan_tentative_pass(context: BatchContext, *, is_plain: bool) -> RowIndexes 
 
 
 def _is_small(transfers: Words) -> bool:
-    # The first test keeps a bulk batch from being scanned.
-    starts = chain_starts(transfers[: SMALL_BATCH_CHAINS_MAX + 1])
-    return len(starts) <= SMALL_BATCH_CHAINS_MAX and len(chain_starts(transfers)) <= SMALL_BATCH_CHAINS_MAX
+    if len(transfers) <= SMALL_BATCH_CHAINS_MAX:
+        return True
+    # The first test keeps a batch of unlinked transfers from being scanned.
+    has_links = any(word & _LINKED for word in transfers[:SMALL_BATCH_CHAINS_MAX, LAST_WORD].tolist())
+    return has_links and len(chain_starts(transfers)) <= SMALL_BATCH_CHAINS_MAX
 
 
 def _list_ordering_sides(context: BatchContext) -> Sides:
@@ -219,7 +222,7 @@ class DeferredPoster:
         finally:
             for task in self._tasks:
                 task.cancel()
-        if self._results.stale or self._results.is_deferred.any():
+        if self._results.stale or np.count_nonzero(self._results.is_deferred):
             self._end_blocked()
 
     def _analyze(self, rows: RowIndexes) -> BatchDependencies:
@@ -257,7 +260,7 @@ class DeferredPoster:
 
     async def _post_unblocked(self) -> None:
         """Post deferred transfers until only those remain that depend on a transfer without an outcome."""
-        while self._results.is_deferred.any():
+        while np.count_nonzero(self._results.is_deferred):
             if self._is_small and not len(self._find_unblocked(is_strict=True)):
                 await self._check_competition(self._find_uncontested(is_strict=False))
                 if not len(self._find_unblocked(is_strict=True)) and await self._try_without_suppliers():

@@ -278,7 +278,7 @@ def read_runs(payload: bytes | memoryview, runs: int) -> Words:
 
 def read_words(payload: bytes | memoryview, width: int, count: int, offset: int) -> Words:
     """Return `count` entries of `width` 64-bit words from a payload, as a view unless they are misaligned."""
-    words = np.frombuffer(payload, "<u8", width * count, offset).reshape(count, width)
+    words = np.frombuffer(payload, np.uint64, width * count, offset).reshape(count, width)
     return words if words.flags.aligned else np.array(words)
 
 

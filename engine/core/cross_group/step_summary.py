@@ -44,8 +44,8 @@ _RUN: Final = struct.Struct("<IBBHHHHHQ")
 The fields are the step count, step, zero, coordinator, both groups, reason, time increment and first time.
 """
 _SINGLE_KIND_SETS: Final = tuple(frozenset((kind,)) for kind in range(256))
-_CARRIES_DECISION_TIME: Final = np.zeros(256, np.bool_)
-_CARRIES_DECISION_TIME[[Step.COMMIT, Step.HOLD]] = True
+_STEPS_WITH_DECISION_TIME: Final = frozenset((Step.COMMIT, Step.HOLD))
+_CARRIES_DECISION_TIME: Final = np.isin(np.arange(256), sorted(_STEPS_WITH_DECISION_TIME))
 """Indexed by two-phase commit `Step`: whether it carries the time of the coordinator's decision."""
 
 
@@ -112,7 +112,7 @@ def decision_times(rows: Words, payload: bytes) -> npt.NDArray[np.uint64] | None
             _CARRIES_DECISION_TIME[steps["step"]], steps["time"], np.uint64(0)
         )
         return np.repeat(step_times, steps["rows"])
-    if not _CARRIES_DECISION_TIME.take(runs.view(np.uint8)[:, _STEP_BYTE]).any():
+    if _STEPS_WITH_DECISION_TIME.isdisjoint(runs.tobytes()[_STEP_BYTE :: 8 * RUN_WORDS]):
         return None
     times = np.empty(len(rows), np.uint64)
     _require_all_rows(_expand_decision_times(runs, times), rows)

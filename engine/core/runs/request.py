@@ -104,12 +104,13 @@ class RunRequest(NamedTuple):
 
     def read_remote_times(self) -> npt.NDArray[np.uint64]:
         """Return the other groups' timestamps in this request, which the time of its log record must not precede."""
-        is_decide = (self.runs[:, 0] >> _SHIFT_32) & _MASK_8 == STEP_DECIDE
-        prepared_ns: npt.NDArray[np.uint64] = self.runs[is_decide, RUN_TIME]
-        if not len(self.settlements):
-            return prepared_ns
-        counts = self.settlements[:, SETTLEMENT_COUNT] & _MASK_32
-        return np.concatenate((prepared_ns, self.settlements[:, SETTLEMENT_DECIDED_NS] + counts - ONE))
+        # A request has so few runs that array operations would take longer than these loops.
+        prepared_ns = [run[RUN_TIME] for run in self.runs.tolist() if run[0] >> 32 & 0xFF == Step.DECIDE]
+        decided_ns = [
+            settlement[SETTLEMENT_DECIDED_NS] + (settlement[SETTLEMENT_COUNT] & 0xFFFF_FFFF) - 1
+            for settlement in self.settlements.tolist()
+        ]
+        return np.array(prepared_ns + decided_ns, np.uint64)
 
 
 def is_run_payload(payload: bytes | memoryview) -> bool:

@@ -61,7 +61,7 @@ def stamp_after(clock_ns: TimestampSource, remote_times: npt.NDArray[np.uint64])
 
     Timestamps that are too far ahead are ignored.
     """
-    remote_ns = int(remote_times.max(initial=0))
+    remote_ns = remote_times.item(remote_times.argmax()) if len(remote_times) else 0  # `max` is slower.
     stamp_ns = clock_ns(remote_ns)
     if stamp_ns < remote_ns:
         plausible_times = remote_times[remote_times <= np.uint64(stamp_ns + REMOTE_TIME_AHEAD_NS_MAX)]
