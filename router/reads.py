@@ -4,7 +4,7 @@ A request about an account goes to the account's home group. A lookup by transfe
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Final, TypeVar
 
@@ -14,6 +14,7 @@ from google.rpc.status_pb2 import Status
 from engine.config import LimitsConfig
 from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Fault, Reason
+from engine.rpc.large_responses import append_with_yields
 from engine.rpc.message_codec import ID_BYTES
 from postingengine.v1 import account_pb2
 from postingengine.v1 import posting_service_pb2 as api
@@ -240,16 +241,18 @@ class ReadHandlers:
         is_stale = query.consistency.WhichOneof("level") == "stale"
         is_partial = is_partial or is_stale
         response_type, placement = api.GetTransfersResponse, self._directory.placement
-        merge = partial(_merge_transfer_responses, placement=placement, is_partial=is_partial, is_stale=is_stale)
+        merge = partial(_merge_transfers, placement=placement, is_partial=is_partial, is_stale=is_stale)
         requests = {group: call_group("GetTransfers", group, query, response_type) for group in placement.groups}
-        results = await gather_responses(requests, lambda results: merge(results) is not None)
+        results = await gather_responses(requests, lambda results: all(merge(results)))
         if not is_partial:
             results |= await call_groups(
                 call_group, "GetTransfers", outdated_coordinators(results), query, response_type
             )
-        merged_response = merge(results, is_final=True)
-        if merged_response is None:
-            raise CallFailed(next(result for result in results.values() if isinstance(result, Fault)))
+        responses, fault_by_group = separate_faults(results)
+        if not responses:
+            raise CallFailed(next(iter(fault_by_group.values())))
+        merged_response = response_type(read_at=[point for response in responses for point in response.read_at])
+        await append_with_yields(merged_response.transfers.append, filter(None, merge(results, is_final=True)))
         return merged_response
 
     async def _read_account(
@@ -387,27 +390,27 @@ def _result_for_item(result: account_pb2.AccountResult | Fault, item: int) -> ac
     return account_pb2.AccountResult(fault=_item_status(result, item))
 
 
-def _merge_transfer_responses(
+def _merge_transfers(
     results: Mapping[int, api.GetTransfersResponse | Fault],
     placement: Placement,
     *,
     is_partial: bool,
     is_stale: bool = False,
     is_final: bool = False,
-) -> api.GetTransfersResponse | None:
-    """Merge the groups' GetTransfers responses.
+) -> Iterator[api.TransferAnswer | None]:
+    """Yield the merged result for each id in the groups' GetTransfers responses.
 
-    Returns None if no group responded. Unless `is_final` is set, it also returns None while a pending group could
-    change the result.
+    Yields a single None if no group responded. Unless `is_final` is set, it also yields None for an id whose result a
+    pending group could change.
     """
     responses, fault_by_group = separate_faults(results)
     if not responses:
-        return None
-    merged_response = api.GetTransfersResponse(read_at=[point for result in responses for point in result.read_at])
+        yield None
     for item, item_responses in enumerate(zip(*(result.transfers for result in responses), strict=True)):
         stored_transfers = [result.stored for result in item_responses if result.HasField("stored")]
         if not is_final and not any(is_stale or to_group_record(result).is_final for result in stored_transfers):
-            return None
+            yield None
+            continue
         if stored_transfers:
             best_response, waits_for = merge_transfer_records(stored_transfers, placement, fault_by_group)
         else:  # "Not found" proves nothing while a group is unavailable.
@@ -417,12 +420,12 @@ def _merge_transfer_responses(
                 best_response = api.TransferAnswer(fault=_item_status(first_fault, item))
         if waits_for is not None and not is_partial:
             if not is_final:
-                return None
+                yield None
+                continue
             message = f"group {waits_for}, which knows the transfer's outcome, does not answer"
             fault = unreachable_fault(waits_for, f"{message}; retry when it is back, or use a stale read")
             best_response = api.TransferAnswer(fault=_item_status(fault, item))
-        merged_response.transfers.append(best_response)
-    return merged_response
+        yield best_response
 
 
 def _check_item_count(ids: Sequence[bytes]) -> None:

@@ -7,9 +7,9 @@ amount.
 """
 
 import asyncio
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import Final, NamedTuple, TypeVar, cast
+from typing import Final, NamedTuple, cast
 
 import numpy as np
 import numpy.typing as npt
@@ -32,6 +32,7 @@ from engine.rpc.faults import (
     invalid,
     with_item_index,
 )
+from engine.rpc.large_responses import append_with_yields
 from engine.rpc.message_codec import ID_BYTES, LIMIT_FIELDS, encode_available, id_or_empty, ids_to_words
 from engine.service.account_metadata import fill_account_metadata
 from engine.service.reading.atomic_reads import CURRENT_STATE, fill_in_texts, read_atomically
@@ -47,8 +48,6 @@ IDS_PER_JOB_MAX: Final = 1024
 """Maximum ids that one job on the apply thread looks up in the journal, so that a large read does not delay posting."""
 SHORT_IDS_MAX: Final = 64
 """Maximum number of ids in a short read, which may run on the event loop while the apply thread is idle."""
-MESSAGES_PER_YIELD: Final = 64
-"""Number of response messages after which a large read lets other work use the event loop."""
 _FLAG_BITS: Final = tuple(cast("AccountFlagMessage", int(flag)) for flag in AccountFlag)
 _RESERVED_WORD: Final = 6
 """Index of the first 64-bit word of the reserved amounts in an account's row of the account table.
@@ -56,8 +55,6 @@ _RESERVED_WORD: Final = 6
 The order is debits low, debits high, credits low, credits high.
 """
 _COUNTERS: Final = ("debits_posted", "credits_posted", "debits_reserved", "credits_reserved")
-
-T = TypeVar("T")
 
 
 class LimitPeriods(NamedTuple):
@@ -134,17 +131,6 @@ async def build_accounts_response(
     await fill_in_texts(replica, (result.state.account for result in response.accounts), deadline_s)
     await fill_account_metadata(replica, (result.state.account for result in response.accounts), deadline_s)
     return response
-
-
-async def append_with_yields(append: Callable[[T], object], messages: Iterable[T]) -> None:
-    """Append lazily built messages to a response, and yield to the event loop after every `MESSAGES_PER_YIELD`.
-
-    Building a large response in one piece would delay payments and heartbeats for about an election timeout.
-    """
-    for count, message in enumerate(messages, 1):
-        append(message)
-        if not count % MESSAGES_PER_YIELD:
-            await asyncio.sleep(0)
 
 
 def require_ids(ids: Sequence[bytes]) -> None:

@@ -30,8 +30,9 @@ from engine.core.records import (
 )
 from engine.formatting import NS_PER_S
 from engine.rpc.faults import NOT_FOUND, Fault, Reason, fault_to_status, with_item_index
+from engine.rpc.large_responses import append_with_yields
 from engine.rpc.message_codec import ids_to_words
-from engine.service.reading.accounts import IDS_PER_JOB_MAX, SHORT_IDS_MAX, append_with_yields, require_ids
+from engine.service.reading.accounts import IDS_PER_JOB_MAX, SHORT_IDS_MAX, require_ids
 from engine.service.reading.atomic_reads import CURRENT_STATE, fill_in_texts, wait_for_expiry
 from engine.service.reading.packed_transfers import TransferColumns, stored_transfers
 from engine.service.replica import Replica

@@ -1,5 +1,6 @@
 """Tests how the router combines the records of several groups into one consistent read."""
 
+import asyncio
 from types import SimpleNamespace
 from typing import Any, cast
 from unittest.mock import Mock
@@ -10,6 +11,7 @@ from engine.config import LimitsConfig
 from engine.core.settings import Settings, SlotRange
 from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Reason
+from engine.rpc.large_responses import MESSAGES_PER_YIELD
 from engine.rpc.page_tokens import make_token
 from postingengine.amounts import int128, uint128
 from postingengine.v1.account_pb2 import ACCOUNT_FLAG_BUCKET, Account, AccountAnswer, AccountState, Balances
@@ -69,6 +71,26 @@ async def test_a_group_that_joins_while_the_others_look_for_a_transfer_spoils_no
     reading = ReadHandlers(cast(Any, directory), LimitsConfig(), cast(Any, None))
     found = await reading.read_transfers(GetTransfersRequest(ids=[bytes([1] * 16)]), ask)
     assert list(found.transfers) == [missing()]
+
+
+async def test_a_large_lookup_lets_other_work_run_while_it_merges_the_records(monkeypatch):
+    merged_without_yield, counts = [], []
+    records = [said(0, outcome=1, amount=amount) for amount in range(300)]
+
+    def merge_records(stored_transfers, *_):
+        asyncio.get_running_loop().call_soon(merged_without_yield.clear)
+        merged_without_yield.append(stored_transfers)
+        counts.append(len(merged_without_yield))
+        return TransferAnswer(stored=stored_transfers[0]), None
+
+    async def call_group(*_):
+        return GetTransfersResponse(transfers=records)
+
+    monkeypatch.setattr("router.reads.merge_transfer_records", merge_records)
+    directory = SimpleNamespace(placement=placed(SlotRange(0, 0, 4095)), client=None, replicas=None)
+    response = await ReadHandlers(directory, LimitsConfig(), None).read_transfers(GetTransfersRequest(), call_group)
+    assert list(response.transfers) == records
+    assert max(counts) == MESSAGES_PER_YIELD
 
 
 async def test_a_split_account_whose_home_moves_while_it_is_read_is_asked_for_again() -> None:

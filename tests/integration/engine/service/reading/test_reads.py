@@ -12,6 +12,7 @@ from engine.core.outcomes import Outcome
 from engine.replication.interface import ReplicaStatus, Role
 from engine.replication.single_replica_log import SingleReplicaLog
 from engine.rpc.faults import fault_from_rpc_error, fault_from_status
+from engine.rpc.large_responses import MESSAGES_PER_YIELD
 from engine.service.reading import accounts as account_reads
 from engine.service.reading import transfers as transfer_reads
 from engine.storage.views.views import Views
@@ -353,4 +354,4 @@ async def test_a_large_read_lets_other_work_run_while_it_builds_its_response(nod
     response = await getattr(node.posting, f"Get{noun}s")(request, timeout=WAIT_S_MAX)
     results = getattr(response, f"{noun.lower()}s")
     assert [result.HasField("fault") for result in results] == [noun == "Transfer", noun == "Account"] * 600
-    assert max(counts) == account_reads.MESSAGES_PER_YIELD
+    assert max(counts) == MESSAGES_PER_YIELD
