@@ -20,7 +20,7 @@ from engine.storage.ids.runs import IdRun, plan_run
 
 RUNS_PER_MERGE: Final = 8
 """Number of runs on one level that are merged into one run of the next level."""
-PRECOMPUTED_PARTS_MAX: Final = 16
+PRECOMPUTED_PARTS_MAX: Final = 32
 """Number of parts of a merged run that may wait in memory to be written to disk."""
 
 

@@ -29,14 +29,14 @@ from engine.storage.ids.parts import (
     search_runs,
 )
 
-PART_BYTES: Final = 256 << 10
+PART_BYTES: Final = 128 << 10
 """Average size of the entries in a full part. Parts are small so that no single write stalls payments.
 
 Parts also reuse the pages of dropped journal blocks, and leave a gap of up to one part in each free range. At twice
 this size, gaps appear faster than the id checks of cold history fill them, and LMDB's free list grows with the history.
 """
 CACHED_ADDRESSES_MAX: Final = 1 << 14
-"""Number of part addresses that are cached per run, a power of two. They take 256 KiB and cover 268 million ids."""
+"""Number of part addresses that are cached per run, a power of two. They take 256 KiB and cover 134 million ids."""
 
 
 class IdRun(msgspec.Struct, frozen=True):

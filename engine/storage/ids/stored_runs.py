@@ -22,9 +22,9 @@ from engine.storage.ids.run_merger import RUNS_PER_MERGE, MergedPart, RunMerge, 
 from engine.storage.ids.run_store import IdRunManifest, IdRunStore
 from engine.storage.ids.runs import IdRun, PartDamagedError, RunDirectory, allocate_address_cache, plan_run
 
-PARTS_PER_SAVE: Final = 4
+PARTS_PER_SAVE: Final = 8
 """Number of parts written with each batch of journal blocks. New runs and each merge have this allowance."""
-PARTS_PER_SAVE_MAX: Final = 16
+PARTS_PER_SAVE_MAX: Final = 32
 """Number of parts of merged runs written with each batch of journal blocks while merging lags."""
 MERGE_LAG_RUNS: Final = 10
 """Merging counts as lagging if one level of a family has more runs than this."""

@@ -328,7 +328,8 @@ def test_a_replaced_part_stops_the_lookup(ids: Ids, replacement: str) -> None:
         ids.store.check_parts()
 
 
-def test_a_merge_frees_its_sources_as_it_goes_and_continues_after_each_restart(tmp_path: Path) -> None:
+def test_a_merge_frees_its_sources_as_it_goes_and_continues_after_each_restart(tmp_path, monkeypatch):
+    monkeypatch.setattr("engine.storage.ids.stored_runs.PARTS_PER_SAVE", 4)  # Scaled down like the runs of `TINY`.
     ids, rows = Ids(tmp_path, TINY._replace(unmerged_runs_max=0)), ordered_rows(1, 512)
     database, expected = ids.environment.open_db(DATABASE), [{position} for position in range(512)]
     for batch in np.split(rows, 8):
