@@ -5,6 +5,7 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.batch_routing import are_unflagged_posts
 from engine.core.records import Flag, Kind, Words
 from engine.core.validation import fault_text, faults_of
 from engine.rpc.faults import Fault, invalid
@@ -62,7 +63,7 @@ def refuse_commands(rows: Words) -> None:
     if len(rows) == 1 and not rows.item(0, _KIND_WORD) & _COMMANDS:
         return  # Fast path for a single transfer, about ten times faster than the array code.
     kind_words = rows[:, _KIND_WORD]
-    if np.bitwise_or.reduce(kind_words) & _COMMAND_KINDS:
+    if not are_unflagged_posts(rows) and np.bitwise_or.reduce(kind_words) & _COMMAND_KINDS:
         rows[kind_words & _COMMAND_KINDS != 0, _KIND_WORD] &= _WITHOUT_KIND
 
 

@@ -318,6 +318,20 @@ def _check_chain(
             faults[record_index] = FAULT_CHAIN_INVALID
 
 
+@helper
+def _count_valid_posts(batch: Words) -> I64:
+    """Return the number of valid POST transfers without flags at the start of a batch.
+
+    Most batches consist of such transfers. A separate loop is faster for them, because the compiler removes the checks
+    of the other kinds and flags from it.
+    """
+    for record_index in range(len(batch)):
+        row = batch[record_index]
+        if _read_kind(row) != KIND_POST or _read_flags(row) != ZERO or _check_record(row) != FAULT_NONE:
+            return np.int64(record_index)
+    return np.int64(len(batch))
+
+
 _READ_ONLY_WORDS: Final = types.Array(types.uint64, 2, "C", readonly=True)
 _SLOTS: Final = types.Array(types.uint32, 1, "C")
 _FAULTS: Final = types.Array(types.uint16, 1, "C")
@@ -329,8 +343,9 @@ def find_faults(batch: Words, slots: npt.NDArray[np.uint32], seed: U64, faults: 
 
     `slots` is a scratch hash table. It must be zeroed, with a power-of-two length above 2n.
     """
-    start = np.int64(0)
-    for record_index in range(len(batch)):
+    start = _count_valid_posts(batch)
+    faults[:start] = FAULT_NONE
+    for record_index in range(start, len(batch)):
         row = batch[record_index]
         faults[record_index] = _check_record(row)
         is_transfer = _read_kind(row) < KIND_CREATE_ACCOUNT
