@@ -88,15 +88,3 @@ def _prefetch(typing_context: Any, address: Any) -> Any:
 
 prefetch_address: Final[Callable[[np.uint64], None]] = cast(Any, _prefetch)
 """Prefetch the cache line at a raw address, which need not be valid. Only compiled code may call this."""
-
-
-@intrinsic
-def _swap(typing_context: Any, word: Any) -> Any:
-    def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
-        return builder.bswap(arguments[0])
-
-    return types.uint64(types.uint64), generate
-
-
-swap_bytes: Final[Callable[[np.uint64], np.uint64]] = cast(Any, _swap)
-"""Reverse the bytes of a u64 word. Only compiled code may call this."""

@@ -3,13 +3,17 @@
 A group knows only the ids of its own transfers, so no group could refuse such a duplicate. The router therefore
 *claims* each id of a batch, together with its groups, until the outcome is known. A transfer whose id is claimed for
 unrelated groups waits for that outcome, and those groups are then queried for the id.
+
+Claimed ids are normally kept in a hash table. A large batch of ascending ids instead claims the span from its first id
+to its last, if no other claim reaches into that span. Its ids enter the table only if a later claim overlaps the span,
+or if the batch releases a part of them. Both forms report the same conflicts.
 """
 
 import asyncio
 import os
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
-from functools import partial
+from functools import cached_property, partial
 from itertools import pairwise
 from typing import Final, NamedTuple
 
@@ -22,6 +26,7 @@ from engine.core.cross_group.plan import LegGroups, TransactionPlan, build_trans
 from engine.core.cross_group.states import REFUSED_STATES, Step, TransactionState
 from engine.core.cross_group.step_record import Sides, build_batched_steps
 from engine.core.cross_group.step_responses import OTHER_TRANSACTION, StepResponses, read_state
+from engine.core.id_span import IdSpan, find_id_span
 from engine.core.id_tables import CLAIM_REFUSED, ClaimedIds
 from engine.core.outcomes import is_conflict
 from engine.core.records import LINKED_BIT, RECORD_BYTES, Words
@@ -36,6 +41,11 @@ IN_DOUBT_CLAIM_S: Final = 5.0
 """How long a transfer id stays claimed after an unknown outcome, because the request may still reach its group."""
 IN_DOUBT_CLAIMS_MAX: Final = 1 << 16
 """The maximum number of transfer ids that stay claimed after an unknown outcome. Further ids are released at once."""
+SPAN_CLAIM_ROWS_MIN: Final = 1000
+"""A smaller batch always uses the hash table, because comparing its span with all others would save nothing."""
+COMPARED_SPANS_MAX: Final = 128
+"""A batch also uses the hash table if this many claims are open, which bounds the comparisons per claim."""
+_NO_HASHES: Final = np.empty(0, np.uint64)
 
 
 class IdClaimRegistry:
@@ -47,6 +57,8 @@ class IdClaimRegistry:
         self.retained_rows = 0
         self.open: dict[int, IdClaim] = {}
         """The claims on transfer ids that batches have not yet released, keyed by each claim's Python `id()`."""
+        self.span_claims: dict[int, IdClaim] = {}
+        """Those claims of `open` whose ids are not in the hash table. No other open claim overlaps their spans."""
         self.postponed: Callable[[], object] | None = None
         """Makes the claim of a transfer that started while no id was claimed. It is called before the next claim.
 
@@ -61,10 +73,24 @@ class IdClaimRegistry:
         if self.postponed is not None:
             make_claim, self.postponed = self.postponed, None
             make_claim()
-        hashes, refused_count = self.ids.claim(transfers, sides)
-        claim = IdClaim(self, transfers, sides, hashes)
+        claim, refused_count = IdClaim(self, transfers, sides, _NO_HASHES), 0
+        if self._can_claim_span(claim):
+            self.span_claims[id(claim)] = claim
+        else:
+            for other_claim in list(self.span_claims.values()):
+                if other_claim.span.overlaps(claim.span):
+                    other_claim.move_to_table()
+            claim.hashes, refused_count = self.ids.claim(transfers, sides)
         self.open[id(claim)] = claim
         return claim, self._find_conflicts(claim) if refused_count else {}
+
+    def _can_claim_span(self, claim: "IdClaim") -> bool:
+        return (
+            len(claim.transfers) >= SPAN_CLAIM_ROWS_MIN
+            and len(self.open) < COMPARED_SPANS_MAX
+            and claim.span.is_ascending
+            and not any(other_claim.span.overlaps(claim.span) for other_claim in self.open.values())
+        )
 
     def _find_conflicts(self, claim: "IdClaim") -> dict[int, set[int]]:
         """Examine the transfers whose ids were already in use, and return those that have a real conflict.
@@ -105,9 +131,20 @@ class IdClaim:
     def __init__(self, claims: IdClaimRegistry, transfers: Words, sides: Sides, hashes: npt.NDArray[np.uint64]) -> None:
         self.transfers, self.sides, self.hashes = transfers, sides, hashes
         """The hash of each transfer's id, shape (n,), with the `CLAIM_REFUSED` bit set if this batch does not hold the
-        id.
+        id. The array is empty while the batch claims a span.
         """
         self._claims = claims
+
+    @cached_property
+    def span(self) -> IdSpan:
+        """The span of all ids of the batch, including those that it has released."""
+        return find_id_span(self.transfers)
+
+    def move_to_table(self) -> None:
+        """Replace a claim on a span with a claim on each id. Any other claim stays as it is."""
+        if self._claims.span_claims.pop(id(self), None) is not None:
+            # No other batch has these ids, so `force` only overrides a collision of two hashes.
+            self.hashes, _ = self._claims.ids.claim(self.transfers, self.sides, force=True)
 
     def find_rows(self, wanted: npt.NDArray[np.uint64]) -> Iterator[tuple[int, int]]:
         """Yield (index into `wanted`, index in the batch) for each transfer whose id is in `wanted` and held by this
@@ -127,12 +164,17 @@ class IdClaim:
 
         The transfers in `in_doubt` have an unknown outcome, and their ids stay claimed for `IN_DOUBT_CLAIM_S`.
         """
+        if id(self) not in self._claims.open:
+            return
         if in_doubt is not None and len(in_doubt):
+            self.move_to_table()
             self._retain(in_doubt)
-        if rows is None or len(rows) == len(self.hashes):
+        if rows is None or len(rows) == len(self.transfers):
+            self._claims.span_claims.pop(id(self), None)
             self._claims.ids.release(self.hashes)
             self.hashes |= CLAIM_REFUSED
         else:
+            self.move_to_table()
             self._claims.ids.release(self.hashes[rows])
             self.hashes[rows] |= CLAIM_REFUSED
             if not (self.hashes & CLAIM_REFUSED).all():
