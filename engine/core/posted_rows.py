@@ -11,6 +11,7 @@ from engine.core.cross_group.states import Step
 from engine.core.jit import cached_jit
 from engine.core.outcomes import FIRST_CONFLICT
 from engine.core.placement import hash_id
+from engine.core.prefetch import prefetch
 from engine.core.records import CALLER_TRANSFER_KINDS, ID, KIND_SHIFT, LAST_WORD, OUTCOME_SHIFT, STEP_SHIFT, Words
 
 _KIND_MASK: Final = np.uint64(0xFF)
@@ -21,6 +22,7 @@ _NO_OUTCOME: Final = np.uint64(0)
 _FIRST_CONFLICT: Final = np.uint64(FIRST_CONFLICT)
 _LOCAL_STEP: Final = np.uint64(Step.NONE)
 _DECIDE_STEP: Final = np.uint64(Step.DECIDE)
+_PREFETCH_DISTANCE: Final = 16
 _ROWS_TYPE: Final = types.Array(types.uint64, 2, "C", readonly=True, aligned=False)
 
 
@@ -37,6 +39,9 @@ def _list_posted_rows(
 ) -> int:
     count = 0
     for row_index in range(len(rows)):
+        if row_index + _PREFETCH_DISTANCE < len(rows):
+            prefetch(rows, row_index + _PREFETCH_DISTANCE, ID)
+            prefetch(rows, row_index + _PREFETCH_DISTANCE, LAST_WORD)
         last_word, low, high = rows[row_index, LAST_WORD], rows[row_index, ID], rows[row_index, ID + 1]
         kind, outcome = (last_word >> KIND_SHIFT) & _KIND_MASK, (last_word >> OUTCOME_SHIFT) & _OUTCOME_MASK
         is_own_decision = last_word >> STEP_SHIFT in (_LOCAL_STEP, _DECIDE_STEP)

@@ -6,12 +6,13 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.batch_io import NO_POSITION, RESULT_DTYPE
+from engine.core.batch_io import NO_POSITION
 from engine.core.cross_group.driver import leg_outcomes
 from engine.core.cross_group.move_legs import has_same_transfers, list_caller_legs
 from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.cross_group.states import TransactionState
 from engine.core.outcomes import FIRST_CONFLICT, LAST_CONFLICT, Outcome, ResultFlag
+from engine.core.row_copies import scatter_results
 from engine.rpc.faults import Fault, Logged, Reason, after_unknown, with_item_index
 from engine.rpc.responses import BatchResponse, Results, empty_results
 from router.cross_group.classify import RowIndexes
@@ -21,8 +22,6 @@ from router.cross_group.single_transfer import SingleTransferDriver
 from router.cross_group.vectorized_driver import VectorizedDriver
 
 _UNDECIDED_FLAGS: Final = np.uint16(ResultFlag.DECIDED_ELSEWHERE | ResultFlag.SHORT | ResultFlag.IN_DOUBT)
-_OPAQUE_RESULT: Final = np.dtype((np.void, RESULT_DTYPE.itemsize))
-"""A result as plain bytes, which NumPy copies several times faster than a result with fields."""
 
 
 class BatchResults:
@@ -114,7 +113,7 @@ class BatchResults:
 
     def store_outcomes(self, rows: RowIndexes, results: Results) -> None:
         """Store `results`, dtype `RESULT_DTYPE`, for the transfers at the indexes `rows`."""
-        self.results.view(_OPAQUE_RESULT).put(rows, results.view(_OPAQUE_RESULT))
+        scatter_results(results, rows, self.results)
 
     def store_if_all_decided(self, group: int, rows: RowIndexes, response: LocalPostResponse) -> bool:
         """Store a group's results if it decided every transfer, which is the usual case, and return whether it did."""

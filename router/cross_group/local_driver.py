@@ -11,6 +11,7 @@ import numpy.typing as npt
 
 from engine.core.cross_group.plan import PlannedTransaction, chain_starts
 from engine.core.records import Words
+from engine.core.row_copies import gather_transfers
 from engine.rpc.faults import CallFailed
 from router.cross_group.batch_results import BatchResults
 from router.cross_group.classify import RowIndexes, list_accounts
@@ -85,7 +86,7 @@ class LocalDriver:
 
     def copy_transfers(self, rows: RowIndexes, target: Words) -> None:
         """Copy the batch's transfers at the indexes `rows` to `target`, shape (n, 16)."""
-        self._context.transfers.take(rows, 0, target, "clip")  # The default mode would copy the rows twice.
+        gather_transfers(self._context.transfers, rows, target)
 
     def split_epoch(self, rows: RowIndexes) -> int:
         """Return the epoch (version) of the map of split accounts if it routed any of these transfers, and

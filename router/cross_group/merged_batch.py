@@ -17,6 +17,7 @@ import numpy as np
 
 from engine.core.cross_group.step_record import Sides
 from engine.core.records import RECORD_WORDS
+from engine.core.row_copies import gather_transfers
 from engine.rpc.responses import Results
 from router.cross_group.batch_results import read_final_results
 from router.cross_group.classify import RowIndexes
@@ -167,10 +168,9 @@ class MergedBatch:
     async def _drive_cross_group(self) -> None:
         parts = [member.part for member in self.members]
         context, transfers = parts[0].context, np.empty((self.members[-1].end_row, RECORD_WORDS), np.uint64)
-        for member in self.members:  # The default mode of `take` would copy the rows twice.
-            member.part.context.transfers.take(
-                member.part.rows, 0, transfers[member.first_row : member.end_row], "clip"
-            )
+        for member in self.members:
+            part = member.part
+            gather_transfers(part.context.transfers, part.rows, transfers[member.first_row : member.end_row])
         self._driver = driver = VectorizedDriver(
             transfers,
             np.concatenate([part.sides for part in parts]),
