@@ -971,7 +971,7 @@ class StateMachine:
         if not self._is_unsaved and self._is_background_idle:
             return None
         self._store.begin_save()
-        runs = self._ids.stored_runs.take_pending_writes(merge=not is_map_nearly_full)
+        runs = self._ids.stored_runs.take_pending_writes(self._unsaved_bytes, merge=not is_map_nearly_full)
         return SaveBatch(
             self._store, self._head, self._recent.unsaved_blocks(), self._unsaved_bytes, runs, self._checkpoints
         )

@@ -53,8 +53,8 @@ class Ids:
         self.blocks.append((self.end, rows))
         self.end += len(rows)
 
-    def save(self) -> None:
-        due = self.known.stored_runs.take_pending_writes()
+    def save(self, journal_bytes: int = 0) -> None:
+        due = self.known.stored_runs.take_pending_writes(journal_bytes)
         with write_transaction(self.environment, self.folder) as transaction:
             due.write(transaction)
         if due.changes_manifest:

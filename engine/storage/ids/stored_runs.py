@@ -25,11 +25,17 @@ from engine.storage.ids.runs import IdRun, PartDamagedError, RunDirectory, alloc
 PARTS_PER_SAVE: Final = 8
 """Number of parts written with each batch of journal blocks. New runs and each merge have this allowance."""
 PARTS_PER_SAVE_MAX: Final = 32
-"""Number of parts of merged runs written with each batch of journal blocks while merging lags."""
+"""Number of parts of merged runs written per save while merging lags, or while a large merge catches up."""
 MERGE_LAG_RUNS: Final = 10
 """Merging counts as lagging if one level of a family has more runs than this."""
 UNMERGED_RUNS_MAX: Final = 24
 """If one level of a family has more runs than this, saves wait for its merge, because each run slows lookups."""
+BULK_SAVE_BYTES_MIN: Final = 2 << 20
+"""A save with this many bytes of journal blocks shows a bulk load, during which large merges pause unless they lag.
+
+A merge is large if its sources were merged before. Each eightfold growth of the history adds one more of them, so
+without the pause a bulk load would run slower in an older ledger. The merges catch up in saves without journal blocks.
+"""
 WAITING_GENERATIONS_MAX: Final = 4
 """If more flushed generations than this wait in memory, the next save writes all of them."""
 _SMALL_FAMILIES: Final = (EntryFamily.RANGES, EntryFamily.SETTLED)
@@ -151,8 +157,8 @@ class StoredRuns:
         self.first_recent_generation = generation
         self._directories.clear()
 
-    def take_pending_writes(self, *, merge: bool = True) -> PendingRunWrites:
-        """Return a bounded set of writes to perform along with the next journal blocks that are saved.
+    def take_pending_writes(self, journal_bytes: int = 0, *, merge: bool = True) -> PendingRunWrites:
+        """Return a bounded set of writes to perform in the save of the next `journal_bytes` of journal blocks.
 
         The previous writes must be committed. If `merge` is false, merges make no progress. Raises
         `EngineStopped(INDEX_DAMAGED)`.
@@ -161,7 +167,7 @@ class StoredRuns:
         self._merged_parts.clear()
         if merge and self._has_full_level:  # This comes first, because a merge can read only committed runs.
             try:
-                self._advance_merges()
+                self._advance_merges(journal_bytes)
             except PartDamagedError as error:
                 raise self._store.report_damage(error) from error
         self._write_new_parts()
@@ -240,11 +246,14 @@ class StoredRuns:
                 levels[run.level, run.family].append(run)
         return [runs for runs in levels.values() if len(runs) >= RUNS_PER_MERGE]
 
-    def _advance_merges(self) -> None:
-        """Write the next parts of the merge of each full level."""
+    def _advance_merges(self, journal_bytes: int) -> None:
+        """Write the next parts of the merge of each full level, as far as the load allows."""
         levels = self._list_full_levels()
-        is_lagging = any(len(runs) > MERGE_LAG_RUNS for runs in levels)
-        parts_left = PARTS_PER_SAVE_MAX if is_lagging else min(PARTS_PER_SAVE * len(levels), PARTS_PER_SAVE_MAX)
+        if journal_bytes >= BULK_SAVE_BYTES_MIN:
+            levels = [runs for runs in levels if runs[0].level == 0 or len(runs) > MERGE_LAG_RUNS]
+        parts_left = min(PARTS_PER_SAVE * len(levels), PARTS_PER_SAVE_MAX)
+        if any(len(runs) > MERGE_LAG_RUNS or (runs[0].level and not journal_bytes) for runs in levels):
+            parts_left = PARTS_PER_SAVE_MAX
         for runs in levels:
             number = self._ensure_merge(runs)
             while parts_left and number in self._merges:

@@ -1,0 +1,45 @@
+"""Tests that large merges of the id index pause during a bulk load, but never fall behind without bound."""
+
+import pytest
+
+from engine.storage.ids.entries import EntryFamily
+from engine.storage.ids.run_merger import RUNS_PER_MERGE
+from engine.storage.ids.stored_runs import BULK_SAVE_BYTES_MIN, MERGE_LAG_RUNS, PARTS_PER_SAVE, PARTS_PER_SAVE_MAX
+from tests.support.id_index import TINY, Ids, ordered_rows
+
+
+@pytest.fixture
+def ids(tmp_path):
+    index = Ids(tmp_path, TINY._replace(unmerged_runs_max=0))  # Saves wait for the merge thread.
+    yield index
+    index.close()
+
+
+def load_in_bulk(ids, merged_runs):
+    """Add as many ids as fill `merged_runs` runs of level 1, with saves that all belong to a bulk load."""
+    for _ in range(merged_runs):
+        for _ in range(RUNS_PER_MERGE):
+            ids.add(ordered_rows(1 + ids.end, TINY.newest_entries))
+        ids.known.flush()
+        for _ in range(20):
+            ids.save(BULK_SAVE_BYTES_MIN)
+
+
+def list_levels(ids):
+    return sorted(run.level for run in ids.known.stored_runs.runs[EntryFamily.IDS])
+
+
+def test_a_large_merge_waits_during_a_bulk_load_until_its_level_lags(ids):
+    load_in_bulk(ids, MERGE_LAG_RUNS)
+    assert list_levels(ids) == [1] * MERGE_LAG_RUNS
+    load_in_bulk(ids, 1)
+    assert list_levels(ids) == [1] * (MERGE_LAG_RUNS + 1 - RUNS_PER_MERGE) + [2]
+    assert ids.positions(ordered_rows(1, ids.end)[:, :2].copy()) == [{position} for position in range(ids.end)]
+
+
+@pytest.mark.parametrize(("journal_bytes", "parts"), [(1000, 2 * PARTS_PER_SAVE), (0, PARTS_PER_SAVE_MAX)])
+def test_a_large_merge_continues_under_light_load_and_fastest_without_load(ids, journal_bytes, parts):
+    load_in_bulk(ids, RUNS_PER_MERGE)  # The ids and their ranges now each have a full level.
+    ids.save(journal_bytes)
+    runs = [run for family_runs in ids.known.stored_runs.runs.values() for run in family_runs]
+    assert sum(run.written_parts for run in runs if run.level == 2) == parts
