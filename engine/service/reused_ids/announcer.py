@@ -23,7 +23,7 @@ LOG: Final = logging.getLogger(__name__)
 
 ANNOUNCE_INTERVAL_S: Final = 2.0
 """Interval between announcements. Each costs one request per checking group, however few ids it has."""
-EARLY_ANNOUNCE_ROWS: Final = RECENT_ROWS * 3 // 8
+EARLY_ANNOUNCE_ROWS: Final = RECENT_ROWS * 3 // 4
 """Number of new journal rows after which ids are announced before the interval has passed.
 
 Those rows are still in the cache of recent blocks. Reading them from the store would cost about ten times as much.

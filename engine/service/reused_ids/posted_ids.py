@@ -126,6 +126,8 @@ def read_fingerprints(
         posted, cursor = _read_posted_rows(store, min(start, end), end, since, settings.hash_seed)
         is_last = cursor.position >= end.position
         batches[start] = FingerprintBatch(min(start, end), cursor, is_last, posted, posted.divide_by_owner(slot_owners))
+    if batches:
+        store.journal.recent.note_progress("id announcer", max(batch.end.log_index for batch in batches.values()))
     return batches
 
 

@@ -157,11 +157,10 @@ def _overlay_requested_amounts(
 # appends and drops blocks. Any thread may read, because blocks are immutable and the lists are replaced, never
 # shortened.
 
-RECENT_ROWS: Final = 1 << 18
-"""Number of rows in the in-memory cache of recent journal blocks, about 36 MiB.
-
-That covers half a second at peak load for read models that lag. Unsaved blocks are kept even beyond this limit.
-"""
+RECENT_ROWS: Final = 1 << 17
+"""Number of rows in the in-memory cache of recent journal blocks, about 18 MiB. Unsaved blocks are always kept."""
+UNREAD_CAPACITY_FACTOR: Final = 2
+"""Factor by which the cache may grow for a background reader that lags. That covers half a second at peak load."""
 BLOCK_OVERHEAD_ROWS: Final = 4
 """The memory overhead of one cached journal block, expressed in 128-byte rows, so that empty blocks also count."""
 
@@ -214,6 +213,15 @@ class RecentBlocks:
         self._capacity = capacity
         self.end = position
         self.saved_index = log_index
+        self._read_indexes: dict[str, int] = {}
+
+    def note_progress(self, reader: str, log_index: int) -> None:
+        """Record that a background reader will continue after `log_index`. Any thread may call this.
+
+        The later blocks stay cached up to `UNREAD_CAPACITY_FACTOR` times the capacity. A reader that lags further holds
+        no blocks, so a reader that has stopped need not unregister.
+        """
+        self._read_indexes[reader] = log_index
 
     @property
     def start(self) -> int:
@@ -240,8 +248,13 @@ class RecentBlocks:
         """Record that all blocks up to `log_index` are saved, and evict the oldest saved blocks beyond the capacity."""
         self.saved_index = log_index
         cached_blocks, dropped_count = self.cached, 0
-        while dropped_count < len(cached_blocks.blocks) and cached_blocks.blocks[dropped_count].log_index <= log_index:
-            if self._weight - cached_blocks.weights[dropped_count] < self._capacity:
+        read_indexes = self._read_indexes.copy().values()
+        read_index = min(
+            (index for index in read_indexes if index >= cached_blocks.preceding_log_index), default=log_index
+        )
+        for block in cached_blocks.blocks:
+            capacity = self._capacity * (UNREAD_CAPACITY_FACTOR if block.log_index > read_index else 1)
+            if block.log_index > log_index or self._weight - cached_blocks.weights[dropped_count] < capacity:
                 break
             self._weight -= cached_blocks.weights[dropped_count]
             dropped_count += 1

@@ -562,6 +562,7 @@ class Views:
 
     def _read_next_blocks(self, rows_max: int) -> Generator[Block, None, None]:
         """Yield the next few saved blocks, with small ones joined into blocks of about `rows_max` rows."""
+        self._journal.recent.note_progress("read models", self._covered.log_index)
         cached_blocks = self._journal.recent.saved_blocks_after(self._covered.log_index)
         if cached_blocks is not None:
             yield from self._pace_blocks(join_small_blocks(cached_blocks[:BLOCKS_PER_STEP], rows_max))
