@@ -42,3 +42,12 @@ def test_batches_cover_every_row_once(
             positions += ids[:, 0].tolist()
         cursor = batch.end
     assert sorted(positions) == list(range(since, row_count))
+
+
+def test_the_journal_keeps_unannounced_blocks_cached_beyond_its_capacity() -> None:
+    journal = MemoryJournal(cached_rows=1000)
+    journal.post([0])
+    read_fingerprints(cast(Store, journal), SETTINGS, [ComparisonCursor()], 0)
+    journal.post(range(1, 1001))
+    journal.post(range(1001, 2001))
+    assert [block.log_index for block in journal.recent.cached.blocks] == [2, 3]

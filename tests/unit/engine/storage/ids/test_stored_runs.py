@@ -1,11 +1,15 @@
 """Tests that large merges of the id index pause during a bulk load, but never fall behind without bound."""
 
+from unittest.mock import patch
+
 import pytest
 
+from engine.core.records import RECORD_BYTES
 from engine.storage.ids.entries import EntryFamily
 from engine.storage.ids.run_merger import RUNS_PER_MERGE
 from engine.storage.ids.stored_runs import BULK_SAVE_BYTES_MIN, MERGE_LAG_RUNS, PARTS_PER_SAVE, PARTS_PER_SAVE_MAX
 from tests.support.id_index import TINY, Ids, ordered_rows
+from tests.support.storage_histories import ROOMY, apply_all, make_records, opened
 
 
 @pytest.fixture
@@ -43,3 +47,12 @@ def test_a_large_merge_continues_under_light_load_and_fastest_without_load(ids, 
     ids.save(journal_bytes)
     runs = [run for family_runs in ids.known.stored_runs.runs.values() for run in family_runs]
     assert sum(run.written_parts for run in runs if run.level == 2) == parts
+
+
+def test_the_state_machine_reports_the_size_of_each_save(tmp_path):
+    with opened(tmp_path, ROOMY) as machine:
+        apply_all(machine, make_records(seed=1, records=3))
+        runs = machine._ids.stored_runs
+        with patch.object(runs, "take_pending_writes", wraps=runs.take_pending_writes) as take_pending_writes:
+            machine.save()
+        assert take_pending_writes.call_args.args[0] >= machine.head.next_position * RECORD_BYTES > 0

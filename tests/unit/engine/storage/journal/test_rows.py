@@ -1,6 +1,10 @@
 """Tests which saved blocks the cache of recent blocks keeps for background readers."""
 
+from unittest.mock import patch
+
 from engine.storage.journal.rows import BLOCK_OVERHEAD_ROWS, PackedBlock, RecentBlocks
+from tests.support.storage_histories import apply_all, make_records, opened
+from tests.support.views import covering, views_of
 
 THREE_BLOCKS = 3 * (1 + BLOCK_OVERHEAD_ROWS)
 
@@ -26,3 +30,16 @@ def test_a_reader_that_stopped_holds_blocks_only_up_to_twice_the_capacity():
     recent = RecentBlocks(0, 0, THREE_BLOCKS)
     recent.note_progress("stopped", 0)
     assert [save_block(recent) for _ in range(9)] == [1, 2, 3, 4, 5, 6, 6, 3, 3]
+
+
+def test_the_read_models_report_their_progress_to_the_cache(tmp_path):
+    *records, last_record = make_records(seed=1, records=3)
+    with (
+        patch.object(RecentBlocks, "note_progress") as note_progress,
+        opened(tmp_path / "data") as machine,
+        views_of(machine, tmp_path / "views") as views,
+    ):
+        for batch in (records, [last_record]):
+            apply_all(machine, batch)
+            covering(views, machine)
+    note_progress.assert_any_call("read models", len(records))
