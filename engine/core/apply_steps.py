@@ -22,6 +22,7 @@ from engine.core.apply_batch import (
     start_batch,
 )
 from engine.core.batch_io import NO_ORIGINS, PreloadedRows, StepBatchResult, build_empty_preload
+from engine.core.code_sets import is_one_of
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import (
     STEP_AMOUNT,
@@ -271,7 +272,7 @@ def _build_step_responses(work: WorkArrays, arrays: StepArrays, amounts: npt.NDA
     responses = arrays.responses.reshape(-1).view(STEP_RESPONSE)
     if len(amounts):
         # Storage completes the response to an EXPIRE, and the response to a RELEASE needs no amounts.
-        amounts = amounts[~np.isin(work.batch[amounts["row"], 15] >> _STEP_SHIFT, _STEPS_WITHOUT_AMOUNTS)]
+        amounts = amounts[~is_one_of(work.batch[amounts["row"], 15] >> _STEP_SHIFT, _STEPS_WITHOUT_AMOUNTS)]
         rows = amounts["row"].copy()
         amounts["row"] = (work.batch[rows, 15] >> _LEG_SHIFT) & _LEG_MASK
         responses["amounts"] += np.bincount(work.row_step[rows], minlength=len(responses)).astype(np.uint32)

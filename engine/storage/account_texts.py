@@ -24,6 +24,7 @@ import msgspec
 import numpy as np
 import xxhash
 
+from engine.core.code_sets import is_one_of
 from engine.core.records import DEBIT, ID, LAST_WORD, Kind, Words, extract_kinds, extract_outcomes
 from engine.core.texts import FIRST_METADATA_KIND, TextKind, extract_encoded_pairs, extract_text
 from engine.exit_codes import EngineStopped, ExitCode
@@ -143,7 +144,7 @@ def compute_account_texts(
         return {}
     last_words = rows[:, LAST_WORD]
     took_effect = extract_outcomes(last_words) <= LAST_EFFECTIVE_OUTCOME
-    commands = rows[np.isin(extract_kinds(last_words), _COMMAND_KINDS) & took_effect]
+    commands = rows[is_one_of(extract_kinds(last_words), _COMMAND_KINDS) & took_effect]
     is_update = (extract_kinds(commands[:, LAST_WORD]) == Kind.UPDATE_ACCOUNT).tolist()
     changes = [
         (commands[index, DEBIT : DEBIT + 2] if is_update[index] else commands[index, ID : ID + 2], value)

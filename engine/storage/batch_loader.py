@@ -19,6 +19,7 @@ from engine.core.batch_io import (
     build_empty_preload,
     build_local_fields,
 )
+from engine.core.code_sets import is_one_of
 from engine.core.cross_group.states import State, Step
 from engine.core.cross_group.step_record import StepRecord, step_words
 from engine.core.kernel.arrays import WorkArrays
@@ -389,7 +390,7 @@ class BatchLoader:
         COMMITs, whose index entries would wrongly mark it as ended.
         """
         kinds, outcomes = extract_kinds(rows[:, 15]), extract_outcomes(rows[:, 15])
-        needs_totals = (outcomes >= 1) & (outcomes <= EFFECTIVE_OUTCOME_MAX) & np.isin(kinds, _ORIGINAL_KINDS)
+        needs_totals = (outcomes >= 1) & (outcomes <= EFFECTIVE_OUTCOME_MAX) & is_one_of(kinds, _ORIGINAL_KINDS)
         reserves = np.flatnonzero(needs_totals & (kinds == Kind.RESERVE))
         if len(reserves):
             needs_totals[reserves] = self._book.find_reservations(rows[reserves, 0:2]) < 0
@@ -398,7 +399,7 @@ class BatchLoader:
 
 _NO_INDEXES: Final = np.empty(0, np.int64)
 _NO_POSITIONS: Final = np.empty(0, np.uint64)
-_ORIGINAL_KINDS: Final = np.array([Kind.POST, Kind.RESERVE, Kind.COMMIT], np.uint64)
+_ORIGINAL_KINDS: Final = (Kind.POST, Kind.RESERVE, Kind.COMMIT)
 
 
 def build_reservation_preload() -> PreloadedRows:

@@ -34,6 +34,7 @@ from engine.core.apply_marks import attach_marks
 from engine.core.apply_single_step import PAYLOAD_BYTES, TAIL_BYTES
 from engine.core.apply_steps import StagedSteps, apply_staged_steps, build_step_result, replay_steps, stage_steps
 from engine.core.batch_io import RESULT_DTYPE, BatchResult, StepBatchResult
+from engine.core.code_sets import is_one_of
 from engine.core.cross_group.states import State, Step
 from engine.core.cross_group.step_record import STEP_AMOUNT, StepRecord, StepsDecodeError, decode_steps
 from engine.core.cross_group.step_responses import (
@@ -297,7 +298,7 @@ POSTS_PER_YIELD: Final = 4
 _NO_RESULTS: Final = np.empty(0, RESULT_DTYPE)
 _NO_STEP_DETAILS: Final = np.empty(0, STEP_AMOUNT), np.empty(0, STEP_RESERVATION), b""
 _REPLAYED: Final = np.uint16(ResultFlag.REPLAYED)
-_OPENING_STEPS: Final = np.array([Step.RESERVE, Step.DECIDE], np.uint8)
+_OPENING_STEPS: Final = (Step.RESERVE, Step.DECIDE)
 
 
 class StoredState(NamedTuple):
@@ -919,7 +920,7 @@ class StateMachine:
         """
         step_responses = responses.entries
         is_retry = (
-            np.isin(steps["step"], _OPENING_STEPS)
+            is_one_of(steps["step"], _OPENING_STEPS)
             & (step_responses["flags"] & (ON_RECORD | OTHER_TRANSACTION) == ON_RECORD)
             & (step_responses["state"] != State.NONE)
         )

@@ -5,6 +5,7 @@ import asyncio
 import numpy as np
 
 from engine.core.bounds import BATCH_TRANSFERS_MAX
+from engine.core.code_sets import is_one_of
 from engine.core.cross_group.states import VALIDATED_STEPS
 from engine.core.cross_group.step_record import StepsDecodeError, decode_steps
 from engine.core.id_claims import CLAIM_BYTES, decode_claims
@@ -57,5 +58,5 @@ def starts_caller_transfers(rows: bytes | memoryview, payload: bytes) -> bool:
         record = decode_steps(rows, payload)
     except StepsDecodeError:
         return False  # The request is about to be rejected as unreadable.
-    first_rows: Words = record.rows[record.steps["first_row"][np.isin(record.steps["step"], list(VALIDATED_STEPS))]]
+    first_rows: Words = record.rows[record.steps["first_row"][is_one_of(record.steps["step"], tuple(VALIDATED_STEPS))]]
     return bool((first_rows[:, DEBIT] != np.frombuffer(INTERNAL_PREFIX, "<u8")[0]).any())

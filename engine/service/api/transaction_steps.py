@@ -19,6 +19,7 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.bounds import GROUPS_MAX, LOG_RECORD_BYTES_MAX, TRANSACTION_GROUPS_MAX
+from engine.core.code_sets import is_one_of
 from engine.core.cross_group.batched_transactions import batched_digests
 from engine.core.cross_group.plan import (
     LegGroups,
@@ -491,7 +492,7 @@ def _require_resolvable(record: StepRecord) -> None:
     resolved = record.amounts[record.amounts["original_coordinator"] != 0]
     step_indexes = np.searchsorted(record.steps["first_row"], resolved["row"], "right") - 1
     is_resolvable = (
-        np.isin(extract_kinds(record.rows[resolved["row"], 15]), (Kind.COMMIT, Kind.RELEASE, Kind.REVERSE))
+        is_one_of(extract_kinds(record.rows[resolved["row"], 15]), (Kind.COMMIT, Kind.RELEASE, Kind.REVERSE))
         & (record.steps["legs"][step_indexes] > 1)
         & (resolved["original_coordinator"] <= GROUPS_MAX)
     )

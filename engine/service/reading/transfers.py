@@ -8,6 +8,7 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.batch_io import ReservationEnd
+from engine.core.code_sets import is_one_of
 from engine.core.cross_group.states import State, Step
 from engine.core.kernel.u128 import ALL_ONES
 from engine.core.ledger_state import LedgerState
@@ -126,7 +127,7 @@ def join_words(words: Words | Sequence[int]) -> int:
 
 
 RELEASE: Final = TransferKind.TRANSFER_KIND_RELEASE
-_APPLIED_STATES: Final = np.array([State.COMMITTED, State.HELD], np.uint8)
+_APPLIED_STATES: Final = (State.COMMITTED, State.HELD)
 """The states in which a participant has applied its coordinator's decision to post or reserve."""
 
 
@@ -372,7 +373,7 @@ def with_decisions_applied(
     applies, `rows` itself is returned.
     """
     applied_rows = np.flatnonzero(
-        np.isin(states, _APPLIED_STATES) & (steps.coordinator != group) & (steps.step == Step.RESERVE)
+        is_one_of(states, _APPLIED_STATES) & (steps.coordinator != group) & (steps.step == Step.RESERVE)
     )
     if not len(applied_rows):
         return rows

@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.code_sets import is_one_of
 from engine.core.kernel.accounts import (
     BUCKET,
     CREDIT_LIMITED,
@@ -124,7 +125,7 @@ class BucketUse:
             is_bucket &= is_local
         self.is_bucket: Mask = is_bucket
         is_limited = account_flags & np.where(kinds == Kind.REVERSE, _LIMIT_FLAGS[::-1], _LIMIT_FLAGS) != 0
-        draws_on_limit = is_bucket & is_limited & np.isin(kinds, (Kind.POST, Kind.RESERVE, Kind.REVERSE, Kind.ADJUST))
+        draws_on_limit = is_bucket & is_limited & is_one_of(kinds, (Kind.POST, Kind.RESERVE, Kind.REVERSE, Kind.ADJUST))
         self.is_forced: Mask = draws_on_limit & (flags & np.uint64(Flag.FORCE) != 0)
         self.is_balancing: Mask = is_bucket & (kinds <= Kind.RESERVE) & (flags & _BALANCING_FLAGS != 0)
         """The sides that may take less than the stated amount, because they are balancing or pay a remainder."""

@@ -22,6 +22,7 @@ from typing import Final, NamedTuple, cast
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.code_sets import is_one_of
 from engine.core.cross_group.plan import chain_starts
 from engine.core.cross_group.step_record import StepRecord
 from engine.core.cross_group.step_responses import IN_DOUBT, StepResponses, blank_step_responses, doubts_plan
@@ -322,8 +323,8 @@ def _limited_account_per_leg(legs: Words, reasons: npt.NDArray[np.uint64]) -> Wo
     `legs` holds the transfer rows, shape (n, 16). The result has shape (n, 2).
     """
     is_reversal = extract_kinds(legs[:, 15]) == np.uint64(Kind.REVERSE)
-    concerns_credit_account = np.isin(reasons, _CREDIT_SIDE_OUTCOMES) ^ (
-        is_reversal & np.isin(reasons, _BALANCE_LIMIT_OUTCOMES)
+    concerns_credit_account = is_one_of(reasons, _CREDIT_SIDE_OUTCOMES) ^ (
+        is_reversal & is_one_of(reasons, _BALANCE_LIMIT_OUTCOMES)
     )
     account_ids: Words = np.where(concerns_credit_account[:, None], legs[:, 4:6], legs[:, 2:4])
     return account_ids

@@ -22,6 +22,7 @@ import numpy.typing as npt
 from engine import failpoints
 from engine.config import LimitsConfig
 from engine.core.bounds import GROUPS_MAX, LOG_RECORD_BYTES_MAX, LOG_RECORD_CALLERS_MAX
+from engine.core.code_sets import is_one_of
 from engine.core.cross_group.batched_transactions import single_digest
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import (
@@ -631,7 +632,7 @@ def validates_exempt_transfer(steps: StepRecord | SingleStep) -> bool:
         return bool(steps.row[_FLAGS_BYTE] & _LIMIT_EXEMPT)
     if not has_exempt_row(steps.rows):
         return False
-    is_validating_step = np.isin(steps.steps["step"], (Step.RESERVE, Step.DECIDE, Step.ABORT))
+    is_validating_step = is_one_of(steps.steps["step"], (Step.RESERVE, Step.DECIDE, Step.ABORT))
     return bool((np.repeat(is_validating_step, steps.steps["rows"]) & find_exempt_rows(steps.rows)).any())
 
 

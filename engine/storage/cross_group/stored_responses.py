@@ -9,6 +9,7 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.batch_io import NO_POSITION
+from engine.core.code_sets import is_one_of
 from engine.core.cross_group.states import State, Step
 from engine.core.cross_group.step_record import sparse_amounts
 from engine.core.cross_group.step_responses import (
@@ -29,8 +30,8 @@ from engine.storage.journal.journal import Journal
 from engine.storage.journal.rows import StoredRows
 from engine.storage.journal.step_rows import FIRST_STEPS, StepRows, ids_to_words
 
-_FIRST_STEPS: Final = np.array(sorted(FIRST_STEPS), np.uint8)
-_REFUSED_STATES: Final = np.array([State.REFUSED, State.TOMBSTONE], np.uint8)
+_FIRST_STEPS: Final = tuple(sorted(FIRST_STEPS))
+_REFUSED_STATES: Final = (State.REFUSED, State.TOMBSTONE)
 _NO_POSITION: Final = np.uint64(NO_POSITION)
 Entries: TypeAlias = npt.NDArray[Any]
 
@@ -106,7 +107,7 @@ class StoredStateResponder:
         distinct_positions, index = np.unique(positions[located_indexes], return_inverse=True)
         stored_rows = self._journal.stored_rows_at(distinct_positions)
         step_details = self._state_reader.read_step_details(stored_rows.rows, distinct_positions)
-        is_single_leg = np.isin(step_details.step, _FIRST_STEPS) & (step_details.leg_count == 1)
+        is_single_leg = is_one_of(step_details.step, _FIRST_STEPS) & (step_details.leg_count == 1)
         states = self._state_reader.read_states(stored_rows.rows, step_details)
         if self._state_reader.is_resharded:  # Resharding may have changed a reservation's plan.
             is_single_leg &= states != State.HELD
@@ -164,7 +165,7 @@ class StoredStateResponder:
         state = states[indexes]
         responses = np.zeros(len(indexes), STEP_RESPONSE)
         responses["state"], responses["flags"] = state, ON_RECORD
-        is_refused = np.isin(state, _REFUSED_STATES)
+        is_refused = is_one_of(state, _REFUSED_STATES)
         outcomes = extract_outcomes(stored.rows[indexes, 15])
         responses["reason"] = np.where(is_refused, outcomes, int(Outcome.UNSPECIFIED))
         responses["position"], responses["timestamp"] = positions[indexes], stored.rows[indexes, 13]

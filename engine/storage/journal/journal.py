@@ -16,6 +16,7 @@ import lmdb
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.code_sets import is_one_of
 from engine.core.log_record import read_format_version
 from engine.core.records import Words
 from engine.storage.cold.catalog import LOG_INDEX_MAX, ColdCatalog
@@ -382,7 +383,7 @@ class Journal:
         (`engine.storage.journal.step_rows.read_booking_times`).
         """
         rows = self.rows_at(positions)
-        remotely_decided_rows = np.flatnonzero(np.isin(read_row_steps(rows), DECISION_DELIVERY_STEPS))
+        remotely_decided_rows = np.flatnonzero(is_one_of(read_row_steps(rows), DECISION_DELIVERY_STEPS))
         if len(remotely_decided_rows):
             remotely_decided_rows = remotely_decided_rows[np.argsort(positions[remotely_decided_rows], kind="stable")]
             times, sorted_positions = rows[:, 13].copy(), positions[remotely_decided_rows]

@@ -52,7 +52,7 @@ FIRST_STEPS: Final = frozenset({int(step) for step in (Step.RESERVE, Step.DECIDE
 """The two-phase commit steps through which a group can first learn of a cross-group transaction."""
 IS_LATER_STEP: Final = np.isin(np.arange(256), list(LATER_STEPS))
 """For each two-phase commit `Step` value, whether it commits or aborts a prepared transaction. Shape (256,)."""
-DECISION_DELIVERY_STEPS: Final = np.array([Step.COMMIT, Step.HOLD], np.uint8)
+DECISION_DELIVERY_STEPS: Final = (Step.COMMIT, Step.HOLD)
 """The two-phase commit steps that deliver the coordinator's decision to commit, and its time, to a participant."""
 _FIRST_ROW_MASK: Final = np.uint64(0xFFFFFFFF)
 _ROW_COUNT_OFFSET: Final = 8

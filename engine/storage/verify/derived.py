@@ -10,6 +10,7 @@ import zstandard
 from msgspec import structs
 
 from engine.core.batch_io import ReservationEnd
+from engine.core.code_sets import is_one_of
 from engine.core.cross_group.states import Step
 from engine.core.id_claims import decode_claims
 from engine.core.kernel.open_transactions import FIELD_HASH
@@ -43,7 +44,7 @@ from engine.storage.views.run_list import (
 from engine.storage.views.run_store import ViewRunReader, ViewStore
 from engine.storage.views.views import rebuild_run
 
-_KINDS_WITH_ID: Final = np.array([*range(Kind.POST, Kind.ADJUST + 1), Kind.UPDATE_ACCOUNT])
+_KINDS_WITH_ID: Final = (*range(Kind.POST, Kind.ADJUST + 1), Kind.UPDATE_ACCOUNT)
 _ENDED_BY_KIND: Final = {
     Kind.COMMIT: ReservationEnd.COMMITTED,
     Kind.RELEASE: ReservationEnd.RELEASED,
@@ -53,7 +54,7 @@ _ENDED_BY_KIND: Final = {
 }
 _IDS_PER_LOOKUP: Final = 1 << 16
 _EMPTY_SECTION: Final = np.empty(0, np.uint64)
-_NON_FIRST_STEPS: Final = np.array([*np.flatnonzero(IS_LATER_STEP), Step.EXPIRE], np.uint8)
+_NON_FIRST_STEPS: Final = (*np.flatnonzero(IS_LATER_STEP).tolist(), Step.EXPIRE)
 
 
 class IdIndexChecker:
@@ -101,7 +102,7 @@ class IdIndexChecker:
                 f"the id checks do not match the cold journal block at position {first_position}",
             )
         records, steps = as_records(block.rows), read_row_steps(block.rows)
-        indexed_rows = np.flatnonzero(np.isin(records["kind"], _KINDS_WITH_ID) & ~np.isin(steps, _NON_FIRST_STEPS))
+        indexed_rows = np.flatnonzero(is_one_of(records["kind"], _KINDS_WITH_ID) & ~is_one_of(steps, _NON_FIRST_STEPS))
         entry_count = self._check_lookups(
             block.rows[indexed_rows, 0:2],
             indexed_rows + block.header.first_position,
@@ -115,10 +116,10 @@ class IdIndexChecker:
             )
         if block.header.end_position <= self._covered:
             self._expected_run_entries += entry_count
-        is_optional = (records["kind"] == Kind.REVERSE) & np.isin(steps, _NON_FIRST_STEPS)
+        is_optional = (records["kind"] == Kind.REVERSE) & is_one_of(steps, _NON_FIRST_STEPS)
         if is_optional.any() and read_format_version(block.preamble) >= RULES_10:
             is_optional[:] = False  # This participant may coordinate the originals.
-        is_dependent = np.isin(records["kind"], [*DEPENDENT_KINDS, Kind.EXPIRE]) & (steps != Step.RESERVE)
+        is_dependent = is_one_of(records["kind"], (*DEPENDENT_KINDS, Kind.EXPIRE)) & (steps != Step.RESERVE)
         for index in np.flatnonzero(is_dependent).tolist():
             if took_effect(int(records["outcome"][index])):
                 self._add_dependent(records[index], block.header.first_position + index, is_optional=is_optional[index])

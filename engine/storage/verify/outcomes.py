@@ -6,6 +6,7 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.code_sets import is_one_of
 from engine.core.cross_group.batched_transactions import with_digests
 from engine.core.cross_group.plan import DIGEST_BYTES
 from engine.core.cross_group.states import STEPS_WITH_ALL_LEGS, LegValidation, State, Step
@@ -46,7 +47,7 @@ from engine.storage.verify.report import build_mismatch_error, expect
 
 _AMOUNT_BITS: Final = 64
 _LOW_WORD_MASK: Final = (1 << _AMOUNT_BITS) - 1
-_UNDERFUNDED_OUTCOMES: Final = np.array([Outcome.INSUFFICIENT_FUNDS, Outcome.CREDIT_LIMIT_EXCEEDED], np.uint64)
+_UNDERFUNDED_OUTCOMES: Final = (Outcome.INSUFFICIENT_FUNDS, Outcome.CREDIT_LIMIT_EXCEEDED)
 _BALANCING_FLAGS: Final = (Flag.BALANCING_DEBIT, Flag.BALANCING_CREDIT)
 _CALLER_BITS_MASK: Final = np.uint64(0xFFFFFFFF)
 """Mask for the code, kind and flags that the caller supplies, in the final 64-bit word of a transfer's row."""
@@ -246,9 +247,7 @@ def _restore_logged_steps(block: Block, steps: StepRecord) -> StepRecord:
     rows = steps.rows.copy()
     rows[:, 6:8] = block.requested_amounts()[len(block.rows) - len(rows) :]
     rows[:, 13] = 0
-    has_all_legs = np.repeat(
-        np.isin(steps.steps["step"], [int(step) for step in STEPS_WITH_ALL_LEGS]), steps.steps["rows"]
-    )
+    has_all_legs = np.repeat(is_one_of(steps.steps["step"], tuple(STEPS_WITH_ALL_LEGS)), steps.steps["rows"])
     leg = np.where(has_all_legs, np.uint64(0), (rows[:, 15] >> LEG_SHIFT) & LEG_MASK)
     outcomes = extract_outcomes(rows[:, 15])
     rows[:, 15] = (rows[:, 15] & _CALLER_BITS_MASK) | leg << LEG_SHIFT
@@ -266,7 +265,7 @@ def _restore_logged_amounts(steps: StepRecord, rows: Words, outcomes: npt.NDArra
     """
     is_decide_row = np.repeat(steps.steps["step"] == Step.DECIDE, steps.steps["rows"]) & ~find_bound_rows(steps)
     is_decide_row[steps.amounts["row"][steps.amounts["original_coordinator"] != 0]] = False
-    underfunded_rows = np.flatnonzero(is_decide_row & np.isin(outcomes, _UNDERFUNDED_OUTCOMES))
+    underfunded_rows = np.flatnonzero(is_decide_row & is_one_of(outcomes, _UNDERFUNDED_OUTCOMES))
     coordinators = np.repeat(steps.steps["decider"], steps.steps["rows"])
     zeroed_rows = [
         row

@@ -1,0 +1,21 @@
+"""Tests arrays of kinds, steps, states or outcomes for membership in a constant set."""
+
+from functools import lru_cache
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+
+def is_one_of(values: npt.NDArray[np.integer[Any]], codes: tuple[int, ...]) -> npt.NDArray[np.bool_]:
+    """Return a mask of the `values` that are among `codes`. All of them must be between 0 and 65,535.
+
+    This replaces `np.isin`, whose fixed cost exceeds that of applying a small batch.
+    """
+    return _build_table(codes).take(values.astype(np.intp), mode="clip")
+
+
+@lru_cache(maxsize=128)
+def _build_table(codes: tuple[int, ...]) -> npt.NDArray[np.bool_]:
+    """Return a mask indexed by code. Its last entry is false, and stands for all larger values."""
+    return np.isin(np.arange(max(codes, default=0) + 2), codes)
