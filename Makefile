@@ -138,8 +138,10 @@ test-quick: setup
 test-failed: ## rerun the failed tests of the last run, one at a time
 	$(BIN)/pytest -q --timeout=900 --last-failed --last-failed-no-failures=none
 
+# If TEST_DEADLINE is a Unix time, no long test starts after it. TEST_MARKS narrows the selection.
 test-long: setup debian s3-server ## run the long tests, and the random tests with more examples
-	HYPOTHESIS_PROFILE=ci $(PYTEST) --numprocesses=$(PROCESSES) --timeout=900 -m "long or hypothesis"
+	HYPOTHESIS_PROFILE=ci $(PYTEST) --numprocesses=$(PROCESSES) --timeout=900 $(TEST_DEADLINE:%=--deadline=%) \
+		-m "(long or hypothesis)$(if $(TEST_MARKS), and ($(TEST_MARKS)))"
 
 demo: $(BUILD)/beancount.stamp $(BUILD)/kernels.stamp ## import a sample ledger while a leader is killed
 	$(BIN)/posting-engine demo

@@ -10,7 +10,7 @@ import os
 import pytest
 from hypothesis import HealthCheck, settings
 
-pytest_plugins = ["tests.support.fixtures"]
+pytest_plugins = ["tests.support.deadline", "tests.support.fixtures"]
 
 SLOW = [HealthCheck.too_slow]
 

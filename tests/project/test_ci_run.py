@@ -13,7 +13,7 @@ from tests.support.paths import ROOT
 SCRIPT = ROOT / ".ci" / "run"
 FAKE_MAKE = """#!/bin/sh
 cd "$(dirname "$0")"
-echo "$*" >>calls
+echo "$*${TEST_MARKS:+: $TEST_MARKS}" >>calls
 number=$(wc -l <calls)
 cat "output-$number"
 exit "$(cat "status-$number")"
@@ -22,6 +22,7 @@ FIRST = "tests/test_a.py::test_first"
 SECOND = "tests/test_b.py::test_second[a - b]"
 TWO_FAILURES = f"FAILED {FIRST} - assert [1] == [2]\nERROR {SECOND} - OSError\n1 failed, 90 passed, 1 error in 3.21s"
 LONG_TESTS_PASS = ("10 passed, 1 skipped, 4 deselected in 65.00s (0:01:05)", 0)
+LONG_CALLS = ["test-long: not extra_seed", "test-long: extra_seed"]
 
 
 class Report(NamedTuple):
@@ -31,11 +32,11 @@ class Report(NamedTuple):
     make_calls: list[str]
 
 
-def run_ci(folder: Path, *responses: tuple[str, int]) -> Report:
+def run_ci(folder: Path, *responses: tuple[str, int], extra_seeds: tuple[str, int] = ("", 0)) -> Report:
     """Run the script. `responses` holds the output and exit status of each call of make after `make debian`."""
     (folder / "make").write_text(FAKE_MAKE)
     (folder / "make").chmod(0o755)
-    for number, (output, status) in enumerate([("", 0), *responses], start=1):
+    for number, (output, status) in enumerate([("", 0), *responses, extra_seeds], start=1):
         (folder / f"output-{number}").write_text(output + "\n")
         (folder / f"status-{number}").write_text(str(status))
     environment = os.environ | {"PATH": f"{folder}{os.pathsep}{os.environ['PATH']}"}
@@ -49,12 +50,12 @@ def run_ci(folder: Path, *responses: tuple[str, int]) -> Report:
 
 def test_a_clean_run_adds_up_both_targets_and_retries_nothing(tmp_path: Path) -> None:
     report = run_ci(tmp_path, ("90 passed, 2 xfailed, 3 warnings in 3.21s", 0), LONG_TESTS_PASS)
-    assert report == (0, "100 passed, 1 skipped, 2 xfailed", [], ["test", "test-long"])
+    assert report == (0, "100 passed, 1 skipped, 2 xfailed", [], ["test", *LONG_CALLS])
 
 
 def test_tests_that_pass_on_the_retry_are_named_as_flaky_and_not_counted_as_passed(tmp_path: Path) -> None:
     report = run_ci(tmp_path, (TWO_FAILURES, 2), ("2 passed in 0.50s", 0), LONG_TESTS_PASS)
-    calls = ["test", "--keep-going check test-failed", "test-long"]
+    calls = ["test", "--keep-going check test-failed", *LONG_CALLS]
     assert report == (0, "100 passed, 2 flaky, 1 skipped", [FIRST, SECOND], calls)
 
 
@@ -73,7 +74,7 @@ def test_a_later_successful_retry_does_not_clear_an_earlier_failure(tmp_path: Pa
 
 def test_a_check_that_fails_twice_fails_the_run(tmp_path: Path) -> None:
     report = run_ci(tmp_path, ("Found 1 error.\n90 passed in 3.21s", 2), ("Found 1 error.", 2), LONG_TESTS_PASS)
-    assert report == (1, "100 passed, 1 skipped, 1 error", [], ["test", "--keep-going check", "test-long"])
+    assert report == (1, "100 passed, 1 skipped, 1 error", [], ["test", "--keep-going check", *LONG_CALLS])
 
 
 def test_failures_stay_failures_if_the_retry_does_not_finish(tmp_path: Path) -> None:
@@ -92,4 +93,15 @@ def test_failures_stay_failures_if_the_retry_does_not_finish(tmp_path: Path) -> 
 )
 def test_a_session_that_did_not_run_all_tests_fails_without_a_retry(tmp_path: Path, response: tuple[str, int]) -> None:
     report = run_ci(tmp_path, response, LONG_TESTS_PASS)
-    assert report == (1, "10 passed, 1 skipped, 1 error", [], ["test", "test-long"])
+    assert report == (1, "10 passed, 1 skipped, 1 error", [], ["test", *LONG_CALLS])
+
+
+def test_unreached_tests_are_not_counted_as_passed(tmp_path: Path) -> None:
+    seeds = ("5 passed, 7 unreached in 9.00s", 0)
+    report = run_ci(tmp_path, ("90 passed in 3.21s", 0), LONG_TESTS_PASS, extra_seeds=seeds)
+    assert report[:2] == (0, "105 passed, 7 unreached, 1 skipped")
+
+
+def test_extra_seeds_that_hang_fail_the_run(tmp_path: Path) -> None:
+    report = run_ci(tmp_path, ("90 passed in 3.21s", 0), LONG_TESTS_PASS, extra_seeds=("...", 124))
+    assert report[:2] == (1, "100 passed, 1 skipped, 1 error")

@@ -12,8 +12,9 @@ Play = Callable[[Random], Iterable[Any]]
 
 
 def seeds(few: int, many: int, first: int = 0) -> list[Any]:
-    """Return `many` seeds as test parameters. All but the first `few` are marked `long`."""
-    at_length = (pytest.param(seed, marks=pytest.mark.long) for seed in range(first + few, first + many))
+    """Return `many` seeds as test parameters. All but the first `few` are marked `long` and `extra_seed`."""
+    marks = [pytest.mark.long, pytest.mark.extra_seed]
+    at_length = (pytest.param(seed, marks=marks) for seed in range(first + few, first + many))
     return [*range(first, first + few), *at_length]
 
 
