@@ -26,7 +26,7 @@ from engine.storage.ids.index import IdempotencyIndex, find_non_first_legs, read
 from engine.storage.ids.settlements import count_settled_rows
 from engine.storage.journal.block import Block
 from engine.storage.journal.journal import Journal
-from engine.storage.journal.step_rows import IS_LATER_STEP, read_row_steps
+from engine.storage.journal.step_rows import LATER_STEPS, read_row_steps
 from engine.storage.store import Store
 from engine.storage.verify.report import build_mismatch_error, expect
 from engine.storage.views.carried_totals import add_run
@@ -54,7 +54,7 @@ _ENDED_BY_KIND: Final = {
 }
 _IDS_PER_LOOKUP: Final = 1 << 16
 _EMPTY_SECTION: Final = np.empty(0, np.uint64)
-_NON_FIRST_STEPS: Final = (*np.flatnonzero(IS_LATER_STEP).tolist(), Step.EXPIRE)
+_NON_FIRST_STEPS: Final = (*LATER_STEPS, Step.EXPIRE)
 
 
 class IdIndexChecker:
