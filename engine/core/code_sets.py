@@ -8,9 +8,9 @@ import numpy.typing as npt
 
 
 def is_one_of(values: npt.NDArray[np.integer[Any]], codes: tuple[int, ...]) -> npt.NDArray[np.bool_]:
-    """Return a mask of the `values` that are among `codes`. All of them must be between 0 and 65,535.
+    """Return a mask of the `values` that are among `codes`. Values and codes must be between 0 and 65,535.
 
-    This replaces `np.isin`, whose fixed cost exceeds that of applying a small batch.
+    Use this for constant sets, because `np.isin` prepares the set again on every call.
     """
     return _build_table(codes).take(values.astype(np.intp), mode="clip")
 
