@@ -265,7 +265,7 @@ def _compile(function: Function, signature: Any, folder: Path, **options: Any) -
 
 _CONSTANT_MODULES: Final = (
     "velocity_limits jit request_faults prefetch batch_io bounds outcomes placement records settings "
-    "cross_group/digests cross_group/plan cross_group/step_responses cross_group/states limit_zones"
+    "cross_group/digests cross_group/plan cross_group/step_responses cross_group/states limit_zones byte_order"
 )
 CONSTANT_SOURCES: Final = [_CORE_FOLDER / f"{name}.py" for name in _CONSTANT_MODULES.split()]
 KERNEL_SOURCES: Final = sorted((_CORE_FOLDER / "kernel").glob("*.py"))
