@@ -46,7 +46,7 @@ _MODULES_BY_WORKER: Final = (
 More workers would not be faster, because each one recompiles the functions that its modules share with the others.
 """
 PROGRESS_INTERVAL_S: Final = 10.0
-_CACHED_FUNCTION_PATTERN: Final = re.compile(r"^@_?(?:entry|kept)\(", re.MULTILINE)
+_CACHED_FUNCTION_PATTERN: Final = re.compile(r"^@_?(?:entry|cached_jit)\(", re.MULTILINE)
 """Matches the decorator of a function whose machine code is cached, in order to count such functions."""
 _CPU_QUOTA_PATH: Final = Path("/sys/fs/cgroup/cpu.max")
 
@@ -107,6 +107,7 @@ def _compile_all(announce: Announce) -> None:
         time.monotonic(),
         sum(len(_CACHED_FUNCTION_PATTERN.findall(path.read_text())) for path in ENGINE_FOLDER.rglob("*.py")),
     )
+    cached_before = _list_cached_functions()  # The cache may hold the functions of earlier versions.
     workers = min(count_usable_cpus(), len(_MODULES_BY_WORKER))
     announce(
         "Compiling the engine's kernels, once for this installation: no machine code for this Python, Numba and "
@@ -125,11 +126,16 @@ def _compile_all(announce: Announce) -> None:
     while running_workers:
         ended_sentinels = wait([worker.sentinel for worker in running_workers], PROGRESS_INTERVAL_S)
         running_workers = [worker for worker in running_workers if worker.sentinel not in ended_sentinels]
-        names = {path.name.rpartition("-")[0] for path in find_cache_root().rglob("*.nbi")}  # Drop the line number.
-        announce(f"{min(len(names), total)} of {total} functions compiled after {time.monotonic() - start_s:.0f} s")
+        compiled = len(_list_cached_functions() - cached_before)
+        announce(f"{min(compiled, total)} of {total} functions compiled after {time.monotonic() - start_s:.0f} s")
     _import_engine()  # Compiles the modules that no worker had.
     announce(f"{total} of {total} functions compiled after {time.monotonic() - start_s:.0f} s")
     (find_cache_root() / compute_marker_name()).touch()
+
+
+def _list_cached_functions() -> set[tuple[Path, int]]:
+    """Return the path and modification time of each cached function's index file."""
+    return {(path, path.stat().st_mtime_ns) for path in find_cache_root().rglob("*.nbi")}
 
 
 def copy_into(folder: Path, announce: Announce) -> None:

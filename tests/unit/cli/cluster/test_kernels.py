@@ -29,11 +29,25 @@ def test_it_says_why_and_how_far_it_is_and_does_it_once(nothing_compiled: Path) 
     said: list[str] = []
     kernels.compile_once(said.append)
     assert said[0].startswith("Compiling the engine's kernels, once for this installation: no machine code for this")
-    assert re.match(r"0 of [1-9]\d functions compiled after ", said[-2])
-    assert re.match(r"([1-9]\d) of \1 functions compiled after ", said[-1])
+    assert re.match(r"0 of [1-9]\d+ functions compiled after ", said[-2])
+    assert re.match(r"([1-9]\d+) of \1 functions compiled after ", said[-1])
     said.clear()
     kernels.compile_once(said.append)
     assert not said
+
+
+def test_the_progress_does_not_count_functions_that_an_earlier_version_compiled(nothing_compiled):
+    nothing_compiled.mkdir()
+    for name in ("apply", "replay"):
+        (nothing_compiled / f"{name}-1.nbi").touch()
+    messages = []
+
+    def compile_one_function(message):
+        messages.append(message)
+        (nothing_compiled / "steps-1.nbi").touch()
+
+    kernels.compile_once(compile_one_function)
+    assert messages[-2].startswith("1 of ")
 
 
 def test_a_folder_that_cannot_be_written_is_named_before_any_work(nothing_compiled: Path) -> None:
