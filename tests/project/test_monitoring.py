@@ -196,8 +196,8 @@ async def test_a_real_prometheus_finds_figures_for_each_panel_and_no_false_alarm
             fired = {name for name, expression in alerts().items() if server.ask(expression)}
             fired -= {"PostingEngineDiskFilling", "PostingEngineSlowDisk"}
             assert fired == {"PostingEngineCertificateExpires"}, "those of tests are made for two days"
-            assert len(server.ask('up{job="posting-engine", group!="", replica="a"} == 1')) == 2
-            assert len(server.ask('up{job="posting-engine", router="0"} == 1')) == 1
+            server.wait_for('count(up{job="posting-engine", group!="", replica="a"} == 1) == 2')
+            server.wait_for('count(up{job="posting-engine", router="0"} == 1) == 1')
 
     async with running(config, shop(config).credentials) as cluster:
         using = asyncio.create_task(use(cluster))

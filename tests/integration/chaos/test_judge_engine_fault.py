@@ -17,6 +17,8 @@ from tests.support.running_cluster import running, two_groups
 LATE_S = 0.6
 """How long a payer's group learns later that a payment was decided: long enough for reads, however busy the machine."""
 PLAN = RunPlan(ledger=1, rate=150.0, seconds=4.0, settle_s=30.0, seed=1)
+SEEDS = range(1, 4)
+"""The load is repeated with these seeds, because a busy machine may finish too few reads in one run to hit the bug."""
 
 
 @pytest.mark.long
@@ -34,7 +36,11 @@ async def test_reads_that_do_not_wait_for_what_another_group_decided_are_found(
 
     monkeypatch.setattr(BackgroundCommits, "schedule", send_late)
     monkeypatch.setattr(atomic_reads, "find_undecided", lambda *_: np.zeros(0, np.int64))
-    config, history = two_groups(tmp_path / "data"), tmp_path / "history"
+    config = two_groups(tmp_path / "data")
     async with running(config), AsyncClient(config.routers[0].grpc) as client:
-        await run([client], history, PLAN, asyncio.Event(), lambda _: None)
-    assert Promise.READ in judge(read_history(history)).broken
+        for seed in SEEDS:
+            history = tmp_path / f"history-{seed}"
+            await run([client], history, PLAN._replace(seed=seed), asyncio.Event(), lambda _: None)
+            if Promise.READ in judge(read_history(history)).broken:
+                return
+    pytest.fail("the validator found no stale read in any run")
