@@ -6,6 +6,7 @@ from pathlib import Path
 import click
 
 from cli.cluster.kernels import compile_with_progress, write_byte_code
+from cli.cluster.server_imports import import_without_collections
 from cli.options import process_config_option
 from engine.config import ROUTER_PROCESSES_MAX, SecurityConfig, load_config
 from engine.exit_codes import EngineStopped, ExitCode
@@ -26,9 +27,10 @@ def node(config_path: Path, group: int, replica: str) -> None:
     config = load_config(config_path)
     compile_with_progress()
     # Imported late so that `--help` does not load the compiled kernels.
-    from engine.rpc.process.process import run_process
-    from engine.service.node import run_node
-    from router.direct_post_metrics import DirectPostMetrics
+    with import_without_collections():
+        from engine.rpc.process.process import run_process
+        from engine.service.node import run_node
+        from router.direct_post_metrics import DirectPostMetrics
 
     set_up_logs({"cluster": config.cluster_id, "group": group, "replica": replica})
     if isinstance(config.security, SecurityConfig):
@@ -71,9 +73,10 @@ def router(config_path: Path, number: int, after: int | None, processes: int | N
         raise EngineStopped(ExitCode.CONFIG_INVALID, f"{config_path} lists {len(config.routers)} routers, no {number}")
     compile_with_progress()
     # Imported late so that `--help` does not load the compiled kernels.
-    from engine.rpc.process.process import run_process
-    from router.server import run_router
-    from router.workers.supervisor import WorkerSupervisor
+    with import_without_collections():
+        from engine.rpc.process.process import run_process
+        from router.server import run_router
+        from router.workers.supervisor import WorkerSupervisor
 
     set_up_logs({"cluster": config.cluster_id, "router": number})
     if isinstance(config.security, SecurityConfig):

@@ -5,7 +5,6 @@ threads or gRPC are imported here but started only in the forks.
 """
 
 import contextlib
-import gc
 import os
 import selectors
 import signal
@@ -19,6 +18,7 @@ from setproctitle import setproctitle
 
 from apps.common.child_process import exit_with_parent
 from cli.cluster.fork_server.client import REQUEST_BYTES_MAX, ForkRequest
+from cli.cluster.server_imports import import_without_collections
 from engine.exit_codes import ExitCode, require
 from engine.rpc.process import logs as log_file
 
@@ -42,14 +42,13 @@ def _preload_modules() -> None:
 
     Importing up front also prevents a process from mixing modules from before and after an upgrade.
     """
-    import engine.service.node  # noqa: F401
-    import router.direct_post_metrics
-    import router.workers.supervisor  # noqa: F401
-    from cli.cluster.kernels import pin_loaded_kernels
+    with import_without_collections():
+        import engine.service.node  # noqa: F401
+        import router.direct_post_metrics
+        import router.workers.supervisor  # noqa: F401
+        from cli.cluster.kernels import pin_loaded_kernels
 
     pin_loaded_kernels()
-    gc.collect()
-    gc.freeze()
     is_single_threaded = not THREADS_FOLDER.exists() or len(list(THREADS_FOLDER.iterdir())) == 1
     require(
         is_single_threaded,

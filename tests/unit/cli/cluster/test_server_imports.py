@@ -1,0 +1,23 @@
+"""Tests that the garbage collector is paused only while a server imports its modules."""
+
+import gc
+from unittest.mock import Mock
+
+import pytest
+
+from cli.cluster.server_imports import import_without_collections
+
+
+def test_the_collector_is_paused_during_the_imports_and_skips_their_objects_afterward(monkeypatch):
+    monkeypatch.setattr(gc, "freeze", Mock())
+    with import_without_collections():
+        assert not gc.isenabled()
+        gc.freeze.assert_not_called()
+    assert gc.isenabled()
+    gc.freeze.assert_called_once()
+
+
+def test_the_collector_runs_again_after_a_failed_import():
+    with pytest.raises(ImportError), import_without_collections():
+        raise ImportError
+    assert gc.isenabled()
