@@ -357,9 +357,13 @@ def raise_if_too_large(context: str, error: Any) -> None:
 def most_informative_status(fault: Status, previous: Status) -> Status:
     """Return the more informative of the latest attempt's status and the previous status.
 
-    An earlier fault from the engine is preferred to a bare gRPC error, such as an expired deadline.
+    An earlier fault from the engine is preferred to a bare gRPC error, such as an expired deadline. A failure of cold
+    storage is also preferred to a group's timeout, because the last attempt may have had too little time to report it.
     """
-    return previous if fault_from_status(fault) is None and fault_from_status(previous) is not None else fault
+    if (previous_fault := fault_from_status(previous)) is None:
+        return fault
+    hides_cold_failure = previous_fault.reason == Reason.COLD_HISTORY_UNAVAILABLE and is_group_unavailable(fault)
+    return previous if hides_cold_failure or fault_from_status(fault) is None else fault
 
 
 def underlying_fault(stopped: EngineStopped) -> Fault | None:

@@ -375,6 +375,8 @@ def transfers(
         print_staleness(read_at)
     if in_transit_error:
         click.echo(f"open cross-group transfers are not shown: {in_transit_error}", err=True)
+    if missing_groups:
+        click.echo("`posting-engine describe` shows whether a group or its cold storage is unavailable", err=True)
     require_complete([UnreachableGroup(group=group) for group in missing_groups], read_at)
 
 

@@ -1,11 +1,12 @@
-"""Tests the errors for an RPC that the server does not implement, and for a message that is too large."""
+"""Tests the errors for an unimplemented RPC, an oversized message and a series of failed attempts."""
 
 from typing import Any
 
 import pytest
 
-from apps.common.connection import Server
+from apps.common.connection import Server, most_informative_status
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.rpc.faults import Reason, cold_history_unavailable, fault_to_status, unavailable
 from engine.rpc.sockets import MESSAGE_BYTES_MAX
 from postingengine.v1.admin_service_pb2 import AuditRequest, ListOpenRequest, ListOpenResponse
 from tests.support.scripted_admin import serving
@@ -52,3 +53,12 @@ def test_a_message_above_the_size_limit_fails_without_a_retry(
     assert server.attempts == 1
     assert stopped.value.code is ExitCode.REFUSED
     assert ("may have taken effect" in str(stopped.value)) == may_have_taken_effect
+
+
+def test_a_timeout_of_the_last_attempt_does_not_hide_a_failure_of_cold_storage():
+    cold = fault_to_status(cold_history_unavailable("the object is missing"))
+    timeout = fault_to_status(unavailable(Reason.GROUP_UNREACHABLE, "group 0 did not answer"))
+    not_ready = fault_to_status(unavailable(Reason.NOT_READY, "the replica is starting"))
+    assert most_informative_status(timeout, cold) is cold
+    assert most_informative_status(not_ready, cold) is not_ready
+    assert most_informative_status(timeout, not_ready) is timeout
