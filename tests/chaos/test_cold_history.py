@@ -54,10 +54,14 @@ async def wait_for_indexed_views(metrics: list[str]) -> None:
             await asyncio.sleep(0.05)
 
 
-async def require_complete(cluster: Cluster, caller: Caller) -> None:
-    """Retry the oldest transfers, compare the cluster with the caller's books, and verify every replica."""
+async def retry_oldest_transfers(caller: Caller) -> None:
     caller.books.unknown.update(list(caller.books.acknowledged.items())[:20])
     await caller.settle()
+
+
+async def require_complete(cluster: Cluster, caller: Caller) -> None:
+    """Retry the oldest transfers, compare the cluster with the caller's books, and verify every replica."""
+    await retry_oldest_transfers(caller)
     assert await caller.differences() == []
     assert set(cluster.stop("router", *cluster.nodes)) == {0}, cluster.outputs()
     assert cluster.verify(cluster.nodes, CREDENTIALS) == []
@@ -152,4 +156,5 @@ async def test_a_new_group_and_a_backup_have_the_cold_history_without_reading_it
     shutil.rmtree(cluster.folder / "cold")
     with restored(tmp_path / "archive", tmp_path / "restored") as copy:
         caller.address = copy.router
+        await retry_oldest_transfers(caller)
         assert await caller.differences() == []

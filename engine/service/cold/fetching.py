@@ -92,19 +92,6 @@ class FetchingApplier(Applier):
 
         return await self.run(run)
 
-    def check_at_once(self, check: Callable[[], bool]) -> bool:
-        """Return whether the apply thread is idle and a short `check`, which reads no journal row, is true."""
-        self._inline.pack()  # The previous record holds the lock until then.
-        if self._queued != self._done or not self._turn_lock.acquire(blocking=False):
-            return False
-        try:
-            return check()
-        except EngineStopped as error:
-            self._on_failure(error)
-            return False
-        finally:
-            self._turn_lock.release()
-
     def _to_fatal_error(self, error: Exception) -> EngineStopped:
         if isinstance(error, ColdStorageFailed):
             return EngineStopped(ExitCode.UNREACHABLE, f"a log record needs cold history, but {error}")

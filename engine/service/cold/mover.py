@@ -13,7 +13,7 @@ from engine.failpoints import Failpoint
 from engine.rpc.faults import CallFailed, Reason, unavailable
 from engine.service.background_tasks import cancel_and_wait, start_background_task
 from engine.service.cold.fetching import FetchingApplier, run_detached
-from engine.service.cold.thawing import THAWED_BYTES_MAX, ThawingBatcher
+from engine.service.cold.thawing import ThawingBatcher
 from engine.service.reading.statements import StatementReader
 from engine.service.replica import Replica
 from engine.service.upgrade import cold_history_upgrade_fault
@@ -166,7 +166,7 @@ class HistoryMover:
         state, now_s = self._replica.machine.store.cold.state, self._loop.time()
         if state.last_thaw_index <= state.thawed_through:
             self._unthawed_s = now_s
-        has_old_thaws = now_s - self._unthawed_s > THAWED_LIFETIME_S or 2 * state.thawed_bytes >= THAWED_BYTES_MAX
+        has_old_thaws = now_s - self._unthawed_s > THAWED_LIFETIME_S
         if self._is_writing and (state.released < state.end or has_old_thaws):
             await self.batcher.release_copies()
             failpoints.reach(Failpoint.COLD_AFTER_RELEASE_LOGGED)

@@ -17,12 +17,13 @@ from engine.rpc.checks import spread_over_chains
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, cold_history_unavailable, deadline_passed, unavailable
 from engine.rpc.texts import NO_TEXTS, Texts
 from engine.service.background_tasks import start_shared_task
-from engine.service.cold.fetching import FetchingApplier, fetch_chunks, require_bounded_size
+from engine.service.cold.fetching import fetch_chunks, require_bounded_size
 from engine.service.metadata_gate import MetadataCheckingBatcher
 from engine.service.writing.applier import Applier
 from engine.service.writing.batcher import AnyStepSubmission
 from engine.service.writing.submission import Caller, Submission
 from engine.storage.cold.cold_storage import PARALLEL_CHUNKS, ColdStorage
+from engine.storage.cold.moves import repack_chunk
 from engine.storage.cold.needs import Request, SingleTransferCheck, find_chunks_to_thaw, mask_cold_rows
 from engine.storage.cold.records import Chunk, ColdChange, ReleaseCopies, encode_cold_record, split_into_pieces
 from engine.storage.state_machine import StateMachine
@@ -52,8 +53,8 @@ class ThawingBatcher(MetadataCheckingBatcher):
     def __init__(self, storage: ColdStorage | None, machine: StateMachine, *arguments: Any, **options: Any) -> None:
         """Take the arguments of `Batcher` after `machine`.
 
-        `storage` is None while this replica's cluster.yml has no `cold_history` section. An earlier leader may have
-        moved history all the same, so requests that need that history are then refused instead of logged.
+        `storage` is None while this replica's cluster.yml has no `cold_history` section. History may be cold all the
+        same, for example in a restored cluster. The leader then thaws chunks from its own journal.
         """
         super().__init__(*arguments, **options)
         self._storage, self._machine, self._single_check = storage, machine, SingleTransferCheck(machine)
@@ -63,6 +64,7 @@ class ThawingBatcher(MetadataCheckingBatcher):
         """A token for each unfinished request, with the fault of any `fail_queued` call since it arrived."""
         self._releasing_through = 0
         """The log index up to which thawed chunks are about to be released, so that new requests must not use them."""
+        self._release_task: asyncio.Task[None] | None = None
         self.thawed_chunks = 0
 
     async def post(self, rows: Words, caller: Caller, deadline_s: float, texts: Texts = NO_TEXTS) -> Submission:
@@ -113,7 +115,7 @@ class ThawingBatcher(MetadataCheckingBatcher):
         if not self._machine.store.cold.state.end.position:
             return False
         check = partial(self._single_check.is_independent_of_journal, row)
-        return not (isinstance(self.applier, FetchingApplier) and self.applier.check_at_once(check))
+        return not self.applier.check_at_once(check)
 
     def fail_queued(self, fault: Fault) -> None:
         """Fail the queued requests, and those that wait for a thaw, whose earlier checks are just as outdated."""
@@ -192,14 +194,26 @@ class ThawingBatcher(MetadataCheckingBatcher):
 
     async def _thaw(self, chunk: Chunk) -> None:
         try:
-            if self._storage is None:
-                raise CallFailed(_NOT_CONFIGURED)
             async with self._thaw_slots:
+                self._release_if_half_full()
                 if self._machine.store.cold.state.thawed_bytes >= THAWED_BYTES_MAX:
                     raise CallFailed(_STILL_FETCHING)
-                frames = await fetch_chunks(self._storage, [chunk])
-                for piece in split_into_pieces(chunk, frames[chunk.digest]):
+                for piece in split_into_pieces(chunk, await self._read_chunk(chunk)):
                     await self.log_cold_change(piece)
                 self.thawed_chunks += 1
         finally:
             del self._thaws[chunk]
+
+    async def _read_chunk(self, chunk: Chunk) -> bytes:
+        """Return a chunk's compressed bytes, from this replica's journal if possible. Raises `CallFailed`."""
+        if (data := await self.applier.run(lambda: repack_chunk(self._machine.store, chunk))) is not None:
+            return data
+        if self._storage is None:
+            raise CallFailed(_NOT_CONFIGURED)
+        return (await fetch_chunks(self._storage, [chunk]))[chunk.digest]
+
+    def _release_if_half_full(self) -> None:
+        """Start to release the thawed chunks before they reach their limit. The next thaw repeats a failed release."""
+        is_half_full = 2 * self._machine.store.cold.state.thawed_bytes >= THAWED_BYTES_MAX
+        if is_half_full and (self._release_task is None or self._release_task.done()):
+            self._release_task = start_shared_task(self.release_copies())

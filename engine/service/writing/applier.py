@@ -356,6 +356,19 @@ class Applier:
         self._enqueue(partial(_run_job, job, future))
         return await asyncio.wrap_future(future)
 
+    def check_at_once(self, check: Callable[[], bool]) -> bool:
+        """Return whether the apply thread is idle and a short `check`, which reads no journal row, is true."""
+        self._inline.pack()  # The previous record holds the lock until then.
+        if self._queued != self._done or not self._turn_lock.acquire(blocking=False):
+            return False
+        try:
+            return check()
+        except EngineStopped as error:
+            self._on_failure(error)
+            return False
+        finally:
+            self._turn_lock.release()
+
     async def wait_until_delivered(self, log_index: int) -> None:
         """Wait until all records up to `log_index` are queued, so that any later job sees them."""
         await self._delivery.wait_for(log_index)

@@ -2,13 +2,14 @@
 
 from collections.abc import Sequence
 from contextlib import closing
+from itertools import takewhile
 
 import numpy as np
 
 from engine.storage.cold.catalog import BlockDrop, ColdCatalog
-from engine.storage.cold.chunks import CHUNK_BYTES, UnpackedChunk, pack_object
+from engine.storage.cold.chunks import CHUNK_BYTES, OBJECT_BYTES, UnpackedChunk, pack_object
 from engine.storage.cold.id_checks import IdChecks, compute_chunk_checks
-from engine.storage.cold.records import Chunk
+from engine.storage.cold.records import PIECE_BYTES, Chunk
 from engine.storage.cold.retained_rows import list_retained_blocks
 from engine.storage.state_machine import StateMachine
 from engine.storage.store import Store
@@ -33,6 +34,23 @@ def pack_next_object(
     with closing(store.journal.raw_blocks_after(*start)) as blocks:
         prefix = f"{folder}/{start.position:016d}-{term}"
         return pack_object((block for _, block in blocks), start, end_position, prefix, chunk_bytes)
+
+
+def repack_chunk(store: Store, chunk: Chunk) -> bytes | None:
+    """Compress a cold chunk again for thawing, or return None if it must be fetched. Call this on the apply thread.
+
+    This works until the replica drops the chunk's blocks. Another version of Zstandard may produce other bytes than
+    cold storage holds. Those bytes are used only if they fit in one piece, because a replica could otherwise join the
+    pieces of two different thaws. Raises `JournalDamaged`.
+    """
+    if chunk.start.position < store.cold.dropping_end:
+        return None
+    with closing(store.journal.raw_blocks_after(*chunk.start)) as keyed_blocks:
+        blocks = (block for _, block in takewhile(lambda keyed_block: keyed_block[0] <= chunk.end, keyed_blocks))
+        repacked, data = pack_object(blocks, chunk.start, chunk.end.position, "", OBJECT_BYTES)
+    if not repacked or repacked[0].end != chunk.end:
+        return None
+    return data if repacked[0].digest == chunk.digest or max(chunk.size, len(data)) <= PIECE_BYTES else None
 
 
 def list_droppable_chunks(catalog: ColdCatalog) -> list[Chunk]:

@@ -23,12 +23,13 @@ from engine.exit_codes import EngineStopped, ExitCode
 from engine.replication.interface import ReplicaStatus, Role
 from engine.rpc.faults import Reason, fault_from_rpc_error, fault_from_status
 from engine.service import node as node_module
-from engine.service.cold import mover
+from engine.service.cold import mover, thawing
 from engine.service.reading.statements import StatementReader
 from engine.service.replica import Replica
 from engine.service.upgrade import note_backup_release
 from engine.service.writing.inline_applier import InlineApplier
-from engine.storage.cold import cold_storage
+from engine.storage.cold import chunks, cold_storage, moves
+from engine.storage.cold.records import ThawPiece
 from engine.storage.state_machine import SaveBatch
 from engine.storage.views.views import Views
 from postingengine import AsyncClient
@@ -256,13 +257,43 @@ async def test_nothing_moves_to_a_location_without_the_earlier_history(site: Col
         await site.until_dropped()
 
 
-async def test_a_leader_without_the_section_logs_no_request_that_needs_cold_history(
-    site: ColdSite, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(mover, "list_droppable_chunks", lambda _: [])  # Only the other replicas drop their blocks.
+@pytest.fixture
+async def undropped_history(site, tmp_path, monkeypatch):
+    """Leave a folder in which `OLD` is cold but still on the replica, as after a restore, and lose cold storage."""
+    monkeypatch.setattr(mover, "list_droppable_chunks", lambda _: [])
     async with running_node(with_cold(cluster(tmp_path))) as node:
         await post_old_transfer(node)
         await until(lambda: site.replicas[0].machine.store.cold.state.released.position == 4, "the rows are released")
+    site.objects.behavior = "forgets"
+
+
+@pytest.mark.usefixtures("undropped_history")
+@pytest.mark.parametrize("has_section", [False, True])
+@pytest.mark.parametrize("compression_level", [chunks.COMPRESSION_LEVEL, -50])
+async def test_a_leader_thaws_from_its_own_journal(site, tmp_path, monkeypatch, has_section, compression_level):
+    monkeypatch.setattr(chunks, "COMPRESSION_LEVEL", compression_level)
+    async with running_node(with_cold(cluster(tmp_path)) if has_section else cluster(tmp_path)) as node:
+        assert (await node.post(OLD))[0].replayed
+        reversal = transfer(12, ALICE, BOB, kind=TransferKind.TRANSFER_KIND_REVERSE, followed=OLD.id)
+        assert (await node.post(reversal))[0].outcome == Outcome.POSTED
+        catalog = site.replicas[0].machine.store.cold
+        chunk = catalog.find_chunk(3)
+        stored = site.objects.objects[chunk.name][chunk.offset : chunk.offset + chunk.size]
+        assert chunks.UnpackedChunk(catalog.read_thawed(chunk)).blocks == chunks.UnpackedChunk(stored).blocks
+
+
+@pytest.mark.usefixtures("undropped_history")
+async def test_a_leader_without_the_section_releases_thawed_chunks_at_their_limit(site, tmp_path, monkeypatch):
+    monkeypatch.setattr(thawing, "THAWED_BYTES_MAX", 1)
+    async with running_node(cluster(tmp_path)) as node, AsyncClient(node.address) as client:
+        await site.replicas[0].batcher.log_cold_change(ThawPiece(bytes(32), 0, b"another chunk"))
+        assert (await client.post(ALICE, BOB, 70, ledger=1, id=OLD.id, timeout_s=WAIT_S_MAX)).replayed
+
+
+@pytest.mark.usefixtures("undropped_history")
+async def test_a_leader_without_the_section_logs_no_request_whose_chunk_it_cannot_thaw(tmp_path, monkeypatch):
+    monkeypatch.setattr(chunks, "COMPRESSION_LEVEL", -50)
+    monkeypatch.setattr(moves, "PIECE_BYTES", 16)
     async with running_node(cluster(tmp_path)) as node:
         with pytest.raises(grpc.aio.AioRpcError) as failure:
             await node.post(OLD)
@@ -424,6 +455,9 @@ async def test_an_unreadable_transfer_is_not_reported_as_unknown(site: ColdSite,
     async with running(with_cold(config)) as site_cluster:
         arguments = ["transfer", identity(1).hex(), "--server", site_cluster.node.address]
         error = (await asyncio.to_thread(CliRunner().invoke, posting_engine, arguments)).exception
+        arguments[:2] = "transfers", "--account", payer.hex()
+        search = await asyncio.to_thread(CliRunner().invoke, posting_engine, arguments)
+    assert search.exception.code is ExitCode.INCOMPLETE and "cold storage" in search.stderr
     assert isinstance(error, EngineStopped) and error.code is ExitCode.INCOMPLETE and "cold storage" in str(error)
 
 
