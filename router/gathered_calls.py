@@ -69,7 +69,7 @@ BACKLOG_PASSES: Final = 12
 
 gRPC hands over one call every few passes, and hides the rest. A saturated router therefore sees few calls in progress.
 """
-RETURN_S_MAX: Final = 0.03
+RETURN_S_MAX: Final = 0.15
 """For this long after a batch, its caller is expected to make as many calls again."""
 BATCH_CALLS_MAX: Final = ROW_CALLERS_MAX
 TIME_LEFT_S_MIN: Final = 0.05
@@ -113,8 +113,8 @@ class CallGatherer:
         self._joins_connections = joins_connections
         self._post, self._batch_calls_max = post, min(batch_calls_max, BATCH_CALLS_MAX)
         self._calls_in_progress = Counter[str | bytes]()
-        self._latest_batches: dict[str | bytes, list[_Call]] = {}
-        """The calls of each caller's latest batch, until `RETURN_S_MAX` after it has ended."""
+        self._recent_batch_sizes: dict[str | bytes, list[int]] = {}
+        """The size of each batch of a caller, until `RETURN_S_MAX` after the batch has ended."""
         self._forming: dict[_Key, list[_Call]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -143,11 +143,19 @@ class CallGatherer:
 
     def _concurrency(self, identity: str | bytes) -> int:
         """Estimate how many calls a caller makes at a time, including those that it is about to make again."""
-        return max(self._calls_in_progress[identity], len(self._latest_batches.get(identity, ())))
+        return max(self._calls_in_progress[identity], self._expected_batch_size(identity))
 
-    def _forget_batch(self, identity: str | bytes, calls: list[_Call]) -> None:
-        if self._latest_batches.get(identity) is calls:
-            del self._latest_batches[identity]
+    def _expected_batch_size(self, identity: str | bytes) -> int:
+        """Return the size of the caller's largest recent batch, or 0.
+
+        The latest size would not do, because a small batch would shorten the next wait and so cause another small one.
+        """
+        return max(self._recent_batch_sizes.get(identity, ()), default=0)
+
+    def _forget_batch(self, identity: str | bytes, size: int) -> None:
+        self._recent_batch_sizes[identity].remove(size)
+        if not self._recent_batch_sizes[identity]:
+            del self._recent_batch_sizes[identity]
 
     async def _post_again(self, request: bytes, call: _Call, fault: Fault | None) -> bytes:
         """Post a call by itself, after its transfer got `fault` in a shared batch or was left out of it."""
@@ -177,7 +185,7 @@ class CallGatherer:
         started_s = time.monotonic()
         while self._forming.get(key) is calls and time.monotonic() < started_s + GATHER_S_MAX:
             size, wait_s = len(calls), min(GATHER_S_PER_CALL * self._concurrency(key[0]), GATHER_S_MAX)
-            is_complete = size >= len(self._latest_batches.get(key[0], ())) > 0
+            is_complete = size >= self._expected_batch_size(key[0]) > 0
             await asyncio.sleep(TIMER_S_MIN if is_complete else max(QUIET_SHARE * wait_s, TIMER_S_MIN))
             if len(calls) > size and time.monotonic() < started_s + wait_s:
                 continue
@@ -191,7 +199,7 @@ class CallGatherer:
 
     async def _post_batch(self, key: _Key, calls: list[_Call]) -> None:
         await self._wait_for_calls(key, calls)
-        self._latest_batches[key[0]] = calls
+        self._recent_batch_sizes.setdefault(key[0], []).append(len(calls))
         fault = INTERNAL_ERROR
         try:
             batched_calls, rows, request = _build_batch([call for call in calls if not call.answer.done()])
@@ -210,7 +218,7 @@ class CallGatherer:
             logger.exception("a batch of gathered calls failed")
         finally:
             _answer_rest(calls, fault)
-            asyncio.get_running_loop().call_later(RETURN_S_MAX, self._forget_batch, key[0], calls)
+            asyncio.get_running_loop().call_later(RETURN_S_MAX, self._forget_batch, key[0], len(calls))
 
 
 def _parse_single_transfer(request: bytes) -> PostTransfersRequest | None:

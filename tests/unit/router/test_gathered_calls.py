@@ -120,6 +120,27 @@ async def test_other_identities_timeouts_and_unusual_transfers_stay_out_of_the_b
     assert not any(batches[(amount,)].batch.is_shared for amount in (5, 6, 7))
 
 
+async def test_a_small_batch_does_not_end_the_gathering_of_a_busy_caller(monkeypatch):
+    monkeypatch.setattr(gathered_calls, "RETURN_S_MAX", 3600)
+    harness = Harness().make_busy()
+    for amounts in (range(1, 9), [9], [10, 11]):
+        await asyncio.gather(*map(harness.start, amounts))
+        for blocker in harness.blockers:
+            blocker.cancel()
+    assert [len(posted.amounts) for posted in harness.posted] == [8, 1, 2]
+
+
+async def test_calls_are_posted_separately_again_after_the_recent_batches_are_forgotten(monkeypatch):
+    monkeypatch.setattr(gathered_calls, "RETURN_S_MAX", 0)
+    harness = Harness().make_busy()
+    await asyncio.gather(*map(harness.start, range(1, 9)))
+    for blocker in harness.blockers:
+        blocker.cancel()
+    await asyncio.wait(harness.blockers)
+    await asyncio.gather(harness.start(9), harness.start(10))
+    assert [len(posted.amounts) for posted in harness.posted] == [8, 1, 1]
+
+
 async def test_a_batch_has_a_bounded_size(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gathered_calls, "BATCH_CALLS_MAX", 2)
     harness = Harness().make_busy()
