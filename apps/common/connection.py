@@ -46,6 +46,8 @@ from postingengine.v1.types_pb2 import Consistency, ReadPoint
 # Standard gRPC health checks.
 
 HEALTH_CHECK_TIMEOUT_S: Final = 1.0
+STARTUP_RECONNECT_DELAY_MS_MAX: Final = 100
+"""The longest pause between connection attempts to a starting server, by which its start can be noticed late."""
 HEALTH_POLL_INTERVAL_S: Final = 0.05
 
 
@@ -53,7 +55,7 @@ async def wait_until_serving(
     address: str, credentials: grpc.ChannelCredentials | None = None, service: str = ""
 ) -> None:
     """Wait until the server's health check reports SERVING for `service`. The caller must set a deadline."""
-    async with open_channel(address, credentials) as channel:
+    async with open_channel(address, credentials, STARTUP_RECONNECT_DELAY_MS_MAX) as channel:
         while not await _is_serving(channel, service):
             await asyncio.sleep(HEALTH_POLL_INTERVAL_S)
 

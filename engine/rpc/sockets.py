@@ -142,10 +142,11 @@ MESSAGE_BYTES_MAX: Final = 16 << 20
 It is at least as large as any server's limit, so that the server's limit applies.
 """
 
+RECONNECT_DELAY_MS_MAX: Final = 500
 CHANNEL_OPTIONS: Final = (
     # gRPC's default backoff starts at one second, which is longer than an election.
     ("grpc.initial_reconnect_backoff_ms", 50),
-    ("grpc.max_reconnect_backoff_ms", 500),
+    ("grpc.max_reconnect_backoff_ms", RECONNECT_DELAY_MS_MAX),
     # Despite its name, this option is the minimum timeout for connecting.
     ("grpc.min_reconnect_backoff_ms", int(1000 * DEAD_PEER_TIMEOUT_S)),
     # A host that loses power leaves a connection that never responds or closes. grpcio ignores
@@ -160,11 +161,16 @@ CHANNEL_OPTIONS: Final = (
 )
 
 
-def open_channel(address: str, credentials: grpc.ChannelCredentials | None = None) -> grpc.aio.Channel:
+def open_channel(
+    address: str,
+    credentials: grpc.ChannelCredentials | None = None,
+    reconnect_delay_ms_max: int = RECONNECT_DELAY_MS_MAX,
+) -> grpc.aio.Channel:
     """Open an asyncio gRPC channel to host:port. Without credentials the channel uses plain text."""
+    options = tuple((dict(CHANNEL_OPTIONS) | {"grpc.max_reconnect_backoff_ms": reconnect_delay_ms_max}).items())
     if credentials is None:
-        return grpc.aio.insecure_channel(address, options=CHANNEL_OPTIONS)
-    return grpc.aio.secure_channel(address, credentials, options=CHANNEL_OPTIONS)
+        return grpc.aio.insecure_channel(address, options=options)
+    return grpc.aio.secure_channel(address, credentials, options=options)
 
 
 def open_blocking_channel(
