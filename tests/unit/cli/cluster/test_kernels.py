@@ -29,8 +29,8 @@ def test_it_says_why_and_how_far_it_is_and_does_it_once(nothing_compiled: Path) 
     said: list[str] = []
     kernels.compile_once(said.append)
     assert said[0].startswith("Compiling the engine's kernels, once for this installation: no machine code for this")
-    assert re.match(r"0 of [1-9]\d+ functions compiled after ", said[-2])
-    assert re.match(r"([1-9]\d+) of \1 functions compiled after ", said[-1])
+    assert re.match(r"0 of [1-9]\d\d functions compiled after ", said[-2])
+    assert re.match(r"([1-9]\d\d) of \1 functions compiled after ", said[-1])
     said.clear()
     kernels.compile_once(said.append)
     assert not said
