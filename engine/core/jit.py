@@ -8,7 +8,7 @@ its cache to one CPU model and one source path. `engine.core.machine_code` expla
 import hashlib
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, NoReturn, TypeVar, cast
 
 import llvmlite.binding as llvm  # type: ignore[import-untyped]
 import numba
@@ -30,6 +30,8 @@ from engine.core.machine_code import detect_cpu_level, find_cache_root
 # so they are used only with releases known to work. Other releases compile the same source with the default pipeline.
 
 IS_SUPPORTED_NUMBA: Final = numba.__version__.startswith("0.68.")
+_WRAPPER: Final = "_ZN7cpython"
+"""The prefix of the symbol through which Python calls a compiled function."""
 
 
 class _NoEnvironment:
@@ -69,6 +71,22 @@ class _EntryLibrary(JITCodeLibrary):
             if not function.is_declaration and function.linkage == llvm.Linkage.linkonce_odr:
                 function.linkage = llvm.Linkage.internal
         super()._optimize_final_module()  # type: ignore[no-untyped-call]
+
+    def serialize_using_object_code(self) -> tuple[str, str, tuple[bytes, bytes]]:
+        """Return the machine code and the name of its Python wrapper for the cache. Numba calls this method.
+
+        By default, Numba also stores the LLVM bitcode, so that other compiled functions can inline it. Parsing that
+        bitcode would take a third of a server's import time. Loading the machine code only needs the wrapper's name, so
+        the stored bitcode contains just a placeholder variable with that name.
+        """
+        wrappers = (function.name for function in self._final_module.functions if function.name.startswith(_WRAPPER))
+        symbols = "\n".join(f'@"{name}" = linkonce_odr global i8 0' for name in wrappers)
+        machine_code = self._get_compiled_object()  # type: ignore[no-untyped-call]
+        return self.name, "object", (machine_code, llvm.parse_assembly(symbols).as_bitcode())
+
+    def _get_module_for_linking(self) -> NoReturn:
+        """Refuse to link an entry point into other compiled code, because the cache has no bitcode for it."""
+        raise TypeError(f"compiled code calls the entry point {self.name}: move the shared code into a @helper")
 
 
 class _LargeEntryLibrary(_EntryLibrary):
@@ -187,6 +205,7 @@ _CONFIG.CPU_NAME, _CONFIG.CPU_FEATURES = detect_cpu_level(), _CONFIG.CPU_FEATURE
 # Numba's runtime is disabled because its reference counting takes nine tenths of the time. This is safe because the
 # kernel allocates no arrays, and the caller owns all arrays for the duration of the call.
 _COMMON_OPTIONS: Final[dict[str, Any]] = {"error_model": "numpy", "_nrt": False}
+_ENTRY_OPTIONS: Final[dict[str, Any]] = {**_COMMON_OPTIONS, "nogil": True, "no_cfunc_wrapper": True}
 # Helpers are never called from Python, and compile much faster without the wrappers for such calls.
 _NO_WRAPPER_OPTIONS: Final[dict[str, Any]] = {**_COMMON_OPTIONS, "no_cpython_wrapper": True, "no_cfunc_wrapper": True}
 _HELPER_OPTIONS: Final[dict[str, Any]] = (
@@ -242,7 +261,7 @@ def make_entry_decorator(folder: Path) -> Callable[[Any], Callable[[Function], F
                 if IS_SUPPORTED_NUMBA
                 else {}
             )
-            compiled_function = _compile(function, signature, folder, nogil=True, **pipeline_options, **_COMMON_OPTIONS)
+            compiled_function = _compile(function, signature, folder, **pipeline_options, **_ENTRY_OPTIONS)
             if compiled_function.stats.cache_misses:
                 _forbid_floats(compiled_function)
             return cast(Function, compiled_function)

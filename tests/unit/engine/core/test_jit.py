@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from engine.core.apply_batch import warm_up
-from engine.core.jit import TupleByAddress, cache_folder, make_entry_decorator, outlined
+from engine.core.jit import IS_SUPPORTED_NUMBA, TupleByAddress, cache_folder, make_entry_decorator, outlined
 from engine.core.kernel.apply import apply_batch, scan_batch
 from engine.core.kernel.arrays import I64_NUMBER, U64_TYPE, WORDS_TYPE
 from engine.core.kernel.check_request import find_faults
@@ -103,6 +103,28 @@ def test_machine_code_is_loaded_from_a_folder_that_was_moved_and_cannot_be_writt
         path.chmod(0o555 if path.is_dir() else 0o444)
     loaded: Any = make_entry_decorator(moved)((U64_TYPE, I64_NUMBER))(add)
     assert sum(loaded.stats.cache_hits.values()) == 1
+
+
+needs_custom_pipeline = pytest.mark.skipif(not IS_SUPPORTED_NUMBA, reason="this Numba uses its default pipeline")
+
+
+@needs_custom_pipeline
+def test_a_cached_entry_point_runs_without_the_bitcode_of_its_functions(tmp_path):
+    compile_entry = make_entry_decorator(tmp_path)((U64_TYPE, I64_NUMBER))
+    compile_entry(add)
+    loaded, numbers = compile_entry(add), np.ones(1, np.uint64)
+    loaded(numbers, 2)
+    assert numbers.tolist() == [3]
+    (overload,) = loaded.overloads.values()
+    assert list(overload.library._shared_module.functions) == []
+
+
+@needs_custom_pipeline
+def test_compiled_code_cannot_call_an_entry_point(tmp_path):
+    compile_entry = make_entry_decorator(tmp_path)((U64_TYPE, I64_NUMBER))
+    callee = compile_entry(add)
+    with pytest.raises(TypeError, match="calls the entry point add: move the shared code into a @helper"):
+        compile_entry(lambda numbers, other: callee(numbers, other + 1))
 
 
 def test_what_can_be_kept_nowhere_is_compiled_all_the_same(tmp_path: Path) -> None:
