@@ -47,11 +47,6 @@ merely because disks are slow.
 """
 GATHERED_ROWS_MAX: Final = 4000
 """A merged batch of this size stops gathering calls, because its fixed costs no longer matter."""
-GATHER_FRACTION: Final = 0.5
-"""On a saturated cluster, how long a merged batch waits for callers that have just got their results.
-
-The value is a fraction of the duration of the fastest recent batch.
-"""
 MERGE_TIMEOUT_S_MIN: Final = 1.0
 """A call with less time than this until its deadline does not share requests with other calls."""
 DEADLINE_SPREAD_S_MAX: Final = 0.05
@@ -90,7 +85,11 @@ class _MergeScheduler:
         self._recent_call_counts = deque[int](maxlen=RECENT_BATCHES)
         self._recent_row_counts = deque[int](maxlen=RECENT_BATCHES)
         self._gather_until_s = 0.0
-        """Until this time, a batch waits for more calls even if no other is in flight (see `GATHER_FRACTION`)."""
+        """Until this time, a batch waits for more calls even if no other is in flight.
+
+        On a saturated cluster, callers that have just got their results may take as long as the fastest recent batch
+        to return. A shorter wait would miss some of them, and they would then need a batch of their own.
+        """
         self._recent_durations_s = deque([0.0], maxlen=RECENT_BATCHES)
         self._wait_s_max = MERGE_WAIT_S_MAX
         self._idle_timer: asyncio.TimerHandle | None = None
@@ -155,7 +154,7 @@ class _MergeScheduler:
         )
         shares = 1 if is_saturated else self._in_flight_max
         self._calls_target = round(max(self._recent_call_counts) / shares)
-        gather_s = min(GATHER_FRACTION * fastest_s, MERGE_WAIT_S_MAX) if is_saturated else 0.0
+        gather_s = min(fastest_s, MERGE_WAIT_S_MAX) if is_saturated else 0.0
         self._gather_until_s = self._loop.time() + gather_s
         if self._forming is not None:
             if is_saturated and not self._in_flight and not self._is_start_due and self._starter is not None:

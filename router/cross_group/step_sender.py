@@ -56,8 +56,11 @@ specific error.
 """
 SETTLEMENT_WAIT_S_MAX: Final = 0.05
 """How long settlements wait for DECIDE runs that they can travel with, or for other settlements."""
-IDLE_SETTLEMENT_WAIT_S: Final = 0.01
-"""Bulk settlements stop waiting if the group was sent no runs during this time, because none is likely to follow."""
+IDLE_SETTLEMENT_WAIT_S: Final = 0.025
+"""Bulk settlements stop waiting if the group was sent no runs during this time, because none is likely to follow.
+
+The time exceeds the pause in which a saturated router gathers its next batch (`merge_queue.MERGE_WAIT_S_MAX`).
+"""
 BULK_ROWS_MIN: Final = 256
 """The number of transfers from which runs or settlements count as bulk.
 

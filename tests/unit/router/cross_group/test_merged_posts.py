@@ -248,7 +248,7 @@ def test_all_callers_share_one_request_only_on_a_saturated_cluster(
 
         async def call_repeatedly(caller: int) -> None:
             for _ in range(12):
-                await asyncio.sleep(rng.uniform(0, response_delay_s / 4))
+                await asyncio.sleep(rng.uniform(0, 0.65 * response_delay_s))
                 assert outcomes(await router.post(within(0, f"{caller}-"))) == ALL_POSTED
 
         await asyncio.gather(*map(call_repeatedly, range(callers)))

@@ -14,6 +14,7 @@ from engine.core.runs.results import RunResults
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, invalid, overloaded, refused
 from engine.rpc.steps import ANY_PLACEMENT, RunReplies, StepReplies, StepRequestOptions
 from engine.service.writing.run_queue import REQUEST_BYTES_MAX
+from router.cross_group.merge_queue import MERGE_WAIT_S_MAX
 from router.cross_group.merged_batch import BULK_REQUEST_ROWS_MAX, VECTORIZED_ROWS_MAX
 from router.cross_group.step_sender import BULK_ROWS_MIN, IDLE_SETTLEMENT_WAIT_S, RUNS_RETRY_S, StepSender
 from tests.support.fake_router import run
@@ -110,12 +111,24 @@ def test_settlements_that_find_no_runs_share_a_request_of_their_own() -> None:
     run(work())
 
 
+def test_bulk_settlements_wait_while_a_saturated_router_gathers_its_next_batch() -> None:
+    async def work() -> None:
+        group = Group()
+        settled = group.send(settle(BULK_ROWS_MIN))
+        await asyncio.sleep(MERGE_WAIT_S_MAX)
+        await group.send(reserve(BULK_ROWS_MIN), sent_as=STARTING)
+        await asyncio.gather(settled, group.send(decide(BULK_ROWS_MIN)))
+        assert group.sizes == [(BULK_ROWS_MIN, 0), (BULK_ROWS_MIN, BULK_ROWS_MIN)]
+
+    run(work())
+
+
 @pytest.mark.parametrize("is_busy", [True, False])
 def test_bulk_settlements_wait_longer_for_decide_runs_while_the_group_has_traffic(is_busy: bool) -> None:
     async def work() -> None:
         group = Group()
         settled = group.send(settle(BULK_ROWS_MIN))
-        for _ in range(4):
+        for _ in range(3):
             await asyncio.sleep(IDLE_SETTLEMENT_WAIT_S / 2)
             if is_busy:
                 await group.send(reserve(), sent_as=STARTING)
