@@ -81,7 +81,7 @@ def _probe_block_intrinsic(typing_context: Any, address: Any, key: Any, should_i
     return types.boolean(types.uint64, types.uint64, types.boolean), generate
 
 
-_probe_block: Final[Callable[[np.uint64, np.uint64, bool], bool]] = cast(Any, _probe_block_intrinsic)
+probe_block: Final[Callable[[np.uint64, np.uint64, bool], bool]] = cast(Any, _probe_block_intrinsic)
 """Return whether the block at an address has the `select_bit` of a key in every word, and optionally set those bits.
 
 It uses vector instructions, because Numba compiles a loop over the eight words to much slower scalar code.
@@ -91,7 +91,7 @@ It uses vector instructions, because Numba compiles a loop over the eight words 
 @helper
 def _probe_key(segment: npt.NDArray[np.uint64], key: np.uint64, should_insert: bool) -> bool:
     address = np.uint64(segment.ctypes.data) + _find_block(segment, key) * np.uint64(WORDS_PER_BLOCK * _WORD_BYTES)
-    return _probe_block(address, key, should_insert)
+    return probe_block(address, key, should_insert)
 
 
 @entry(f"void({_SEGMENT_TYPE}, {_KEYS_TYPE})")

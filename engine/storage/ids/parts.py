@@ -29,7 +29,7 @@ import xxhash
 from engine.core.kernel.u128 import ONE, ZERO
 from engine.core.records import Words
 from engine.storage.environment import has_valid_checksum
-from engine.storage.ids.filter import select_bit
+from engine.storage.ids.filter import probe_block, select_bit
 from engine.storage.ids.memtable import can_combine, combine_entries
 from engine.storage.jit import LOW_32_MASK, SHIFT_32, copy_row, entry, helper, load_word, prefetch_address
 
@@ -86,6 +86,24 @@ def _find_bucket(key: np.uint64, parts: np.uint64, buckets: np.uint64) -> np.int
 
 
 @helper
+def _count_entries_before(entries: Words, part: int, parts: int) -> int:
+    low, high = 0, len(entries)
+    while low < high:
+        middle = (low + high) >> 1
+        if _find_part(entries[middle, 0], np.uint64(parts)) < np.uint64(part):
+            low = middle + 1
+        else:
+            high = middle
+    return low
+
+
+@entry("UniTuple(i8, 2)(u8[:, ::1], i8, i8)")
+def find_part_bounds(entries: Words, part: int, parts: int) -> tuple[int, int]:
+    """Return the start and end of those sorted `entries` that belong to one part of a run with `parts` parts."""
+    return _count_entries_before(entries, part, parts), _count_entries_before(entries, part + 1, parts)
+
+
+@helper
 def _mix(state: np.uint64, word: np.uint64) -> np.uint64:
     product = (state ^ word) * _MULTIPLIER
     return product ^ (product >> SHIFT_32)
@@ -108,18 +126,23 @@ def _checksum_bucket(address: np.uint64, start: int, salt: np.uint64) -> np.uint
     return _checksum(address, start, _FILTER_WORDS, even, odd)
 
 
-@entry("void(u8[::1], u8, u8[:, ::1], u8, u8)")
-def _fill_buckets(value: EncodedPart, address: np.uint64, entries: Words, parts: np.uint64, buckets: np.uint64) -> None:
-    """Fill the zeroed buckets of the part `value`, which is at `address` and already has its header and entries."""
+@entry("void(u8[::1], u8, u8[:, ::1], u8, u4[::1])")
+def _fill_buckets(
+    value: EncodedPart, address: np.uint64, entries: Words, parts: np.uint64, ends: npt.NDArray[np.uint32]
+) -> None:
+    """Fill the zeroed buckets of the part `value`, which is at `address` and already has its header and entries.
+
+    `ends` is zeroed scratch space with one element per bucket.
+    """
+    for index in range(len(entries)):
+        bucket = int(_find_bucket(entries[index, 0], parts, np.uint64(len(ends))))
+        # This also sets bits in the two words after the filter, which the next loop overwrites.
+        probe_block(address + np.uint64(8 * (HEADER_WORDS + BUCKET_WORDS * bucket)), entries[index, 0], True)
+        ends[bucket] = index + 1
     salt, width, end = value[0], entries.shape[1], 0
-    entries_start = HEADER_WORDS + BUCKET_WORDS * int(np.int64(buckets))
-    for bucket in range(np.int64(buckets)):
-        start, first = HEADER_WORDS + BUCKET_WORDS * bucket, end
-        while end < len(entries) and _find_bucket(entries[end, 0], parts, buckets) == bucket:
-            key = entries[end, 0]
-            for word in range(_FILTER_WORDS):
-                value[np.uint64(start + word)] |= select_bit(key, word)
-            end += 1
+    entries_start = HEADER_WORDS + BUCKET_WORDS * len(ends)
+    for bucket in range(len(ends)):
+        start, first, end = HEADER_WORDS + BUCKET_WORDS * bucket, end, max(end, int(np.int64(ends[bucket])))
         value[start + _EXTENT_WORD] = np.uint64(first) << SHIFT_32 | np.uint64(end - first)
         value[start + _CHECKSUMS_WORD] = _checksum(
             address, entries_start + first * width, (end - first) * width, salt, salt
@@ -133,7 +156,7 @@ def encode_part(entries: Words, salt: int, parts: int, buckets: int) -> EncodedP
     value = np.zeros(max(entries_start + entries.size + 1, _PART_WORDS_MIN), np.uint64)
     value[0], value[1] = salt, len(entries)
     value[entries_start : entries_start + entries.size] = entries.reshape(-1)
-    _fill_buckets(value, np.uint64(value.ctypes.data), entries, np.uint64(parts), np.uint64(buckets))
+    _fill_buckets(value, np.uint64(value.ctypes.data), entries, np.uint64(parts), np.zeros(buckets, np.uint32))
     value[-1:] = np.frombuffer(xxhash.xxh3_64_digest(value[:-1].data), np.uint64)
     return value
 

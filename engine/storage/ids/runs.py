@@ -24,7 +24,7 @@ from engine.storage.ids.parts import (
     RECENT,
     EncodedPart,
     encode_part,
-    first_key_of_part,
+    find_part_bounds,
     part_of_key,
     search_runs,
 )
@@ -69,7 +69,7 @@ class IdRun(msgspec.Struct, frozen=True):
 
     def select_entries(self, entries: Words, part: int) -> Words:
         """Return the slice of the sorted `entries`, shape (n, width), that belongs in one part of this run."""
-        start, end = (count_keys_below(entries, first_key_of_part(index, self.parts)) for index in (part, part + 1))
+        start, end = find_part_bounds(entries, part, self.parts)
         return entries[start:end]
 
     def encode(self, entries: Words, part: int) -> EncodedPart:
