@@ -35,6 +35,7 @@ from router.cross_group.classify import RowIndexes
 from router.cross_group.dispatch import BatchDispatcher, PartialResultsCallback, PostingState
 from router.cross_group.general_driver import SenderLookup
 from router.cross_group.immediate_steps import ImmediateStepSender
+from router.cross_group.merge_queue import SMALL_CALL_ROWS_MAX
 from router.cross_group.merged_posts import MergedPostSender
 from router.cross_group.network import BackgroundCommits, GroupNetwork
 from router.directory import ClusterDirectory
@@ -55,6 +56,8 @@ AddBalances = Callable[[bytes, bytes, float, ServerContext], Awaitable[bytes]]
 STALE_PAUSE_S: Final = 0.02
 AFTER_REPLY_S: Final = 0.005
 """The delay after which the ROUTER_AFTER_REPLY failpoint assumes that the response has been sent."""
+BULK_MARGIN_FRACTION: Final = 0.15
+BULK_MARGIN_S_MAX: Final = 1.0
 DRAIN_S_MAX: Final = 2.0
 """How long a stopping router waits for its background COMMIT steps. Recovery workers finish the rest."""
 _DIRECT_POST: Final = np.dtype([("id", "<u8", 2), ("group", "<u2")])
@@ -208,8 +211,9 @@ class PostHandlers:
             if send_partial is None or item_faults or not batch.is_packed
             else _partial_response_sender(send_partial, is_open)
         )
+        posting_deadline_s = deadline_s - compute_bulk_margin_s(len(batch.words), deadline_s - time.monotonic())
         response = await self._post_valid(
-            _PostRequest(batch, deadline_s, caller_metadata(context)), item_faults, on_partial
+            _PostRequest(batch, posting_deadline_s, caller_metadata(context)), item_faults, on_partial
         )
         reportable_faults = [
             fault for fault in response.faults if fault._replace(item=None) not in (STILL_IN_PROGRESS, ACCOUNTS_MOVING)
@@ -379,3 +383,14 @@ ACCOUNTS_MOVING: Final = unavailable(
 
 It is returned early so that the other callers do not wait.
 """
+
+
+def compute_bulk_margin_s(transfer_count: int, left_s: float) -> float:
+    """Return how much earlier than usual the router stops posting a batch that has `left_s` until its deadline.
+
+    A bulk call may need a fault for each of thousands of transfers, and concurrent calls tend to expire together. The
+    usual margin (`time_to_answer_s`) is too short to encode those responses.
+    """
+    if transfer_count <= SMALL_CALL_ROWS_MAX:
+        return 0.0
+    return min(BULK_MARGIN_FRACTION * max(left_s, 0.0), BULK_MARGIN_S_MAX)

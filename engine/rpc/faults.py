@@ -7,6 +7,7 @@ with the same ids.
 """
 
 from enum import StrEnum
+from functools import lru_cache
 from typing import Final, NamedTuple
 
 import grpc
@@ -307,14 +308,27 @@ INTERNAL_ERROR: Final = outcome_unknown("the server has a bug; retry with the sa
 
 
 def fault_to_status(fault: Fault) -> Status:
-    """Convert a fault to a `google.rpc.Status`."""
+    """Convert a fault to a `google.rpc.Status`.
+
+    The items of a batch usually share their fault. Its encoding is cached, because encoding it thousands of times would
+    delay the response beyond the caller's deadline.
+    """
+    status = Status.FromString(_serialize_status(fault._replace(item=None)))
+    if fault.item is not None:  # Protobuf merges concatenated messages.
+        status.details[0].value += ErrorInfo(metadata={"item": str(fault.item)}).SerializeToString()
+    return status
+
+
+@lru_cache(maxsize=64)
+def _serialize_status(fault: Fault) -> bytes:
     info = ErrorInfo(reason=fault.reason, domain=DOMAIN, metadata=_build_error_metadata(fault))
     status = Status(code=fault.code, message=fault.message, details=[_pack_detail(info)])
     if fault.retry_after_ms is not None:
         delay = Duration()
         delay.FromNanoseconds(fault.retry_after_ms * MILLISECOND_NS)
         status.details.append(_pack_detail(RetryInfo(retry_delay=delay)))
-    return status
+    serialized_status: bytes = status.SerializeToString()
+    return serialized_status
 
 
 def fault_from_status(status: Status) -> Fault | None:
@@ -357,13 +371,11 @@ async def abort(context: "grpc.aio.ServicerContext[bytes, bytes]", fault: Fault)
 
 def with_item_index(fault: Fault, item: int) -> Fault:
     """Return a copy of the fault that refers to the batch item with index `item`."""
-    return fault._replace(item=item)
+    return fault if fault.item == item else fault._replace(item=item)
 
 
 def _build_error_metadata(fault: Fault) -> dict[str, str]:
     metadata = {"logged": str(fault.logged)}
-    if fault.item is not None:
-        metadata["item"] = str(fault.item)
     if fault.field:
         metadata["field"] = fault.field
     if fault.leader:

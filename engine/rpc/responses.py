@@ -16,7 +16,6 @@ from engine.rpc.faults import Fault, fault_to_status
 from engine.rpc.message_parts import encode_varint
 from engine.rpc.moved_amounts import UNKNOWN_AMOUNT
 from postingengine.v1.account_pb2 import AccountResult
-from postingengine.v1.fault_pb2 import ItemFault
 from postingengine.v1.outcome_pb2 import Outcome
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse
 from postingengine.v1.transfer_pb2 import TransferResult
@@ -66,8 +65,10 @@ def serialize_post_response(batch_result: BatchResponse, moved: Words | None = N
         if index:
             other_fields += serialize_log_index(group, index)
     if batch_result.faults:
-        faults = [ItemFault(index=fault.item or 0, status=fault_to_status(fault)) for fault in batch_result.faults]
-        other_fields += PostTransfersResponse(faults=faults).SerializeToString()
+        response = PostTransfersResponse()
+        for fault in batch_result.faults:
+            response.faults.add(index=fault.item or 0).status.CopyFrom(fault_to_status(fault))
+        other_fields += response.SerializeToString()
     if moved is not None:
         other_fields += packed_moved_field(moved.tobytes())
     packed_results = batch_result.results.tobytes()

@@ -18,8 +18,9 @@ from engine.rpc.group_client import EPOCH_KEY, LeaderResponse
 from engine.rpc.streams import NumberedBatch, PostBatch
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
 from postingengine.v1.types_pb2 import GroupLogIndex
+from router.cross_group.merge_queue import SMALL_CALL_ROWS_MAX
 from router.directory import Placement
-from router.posting import ACCOUNTS_MOVING, PostHandlers
+from router.posting import ACCOUNTS_MOVING, BULK_MARGIN_S_MAX, PostHandlers
 from router.split.buckets import BucketManager
 from tests.support.fake_network import HASH_SEED, names_in
 from tests.support.protocol_rows import row
@@ -219,3 +220,22 @@ async def test_a_batch_of_a_stream_is_waited_for_as_long_as_its_caller_waits() -
     await posting.stream_transfers(stream, Context())  # type: ignore[arg-type]
     timed, by_default = directory.clients[0].left_s
     assert timed <= 0.7 < by_default <= 9
+
+
+@pytest.mark.parametrize(
+    ("count", "margin_s"), [(SMALL_CALL_ROWS_MAX, 0.0), (SMALL_CALL_ROWS_MAX + 1, BULK_MARGIN_S_MAX)]
+)
+async def test_a_bulk_call_leaves_time_to_report_a_fault_for_each_transfer(count, margin_s):
+    directory, deadlines_s = Directory(placement(1), placement(1)), []
+
+    async def fail(_method, _request, deadline_s, _metadata=()):
+        deadlines_s.append(deadline_s)
+        raise CallFailed(unavailable(Reason.GROUP_UNREACHABLE, "down"))
+
+    directory.clients[1].request = fail
+    rows = [row(debit=A1, credit=A2), *(row(f"b{number}", debit=B1, credit=B2) for number in range(1, count))]
+    request, deadline_s = PostTransfersRequest(packed=b"".join(rows)).SerializeToString(), time.monotonic() + 600
+    handlers = PostHandlers(directory, LimitsConfig(), NoSplits(directory))
+    response = PostTransfersResponse.FromString(await handlers.post(request, deadline_s, Context()))
+    assert set(deadlines_s) == {deadline_s - margin_s}
+    assert [fault_from_status(fault.status).item for fault in response.faults] == list(range(1, count))
