@@ -194,9 +194,10 @@ class BucketManager:
 
     async def read_at_home(self, accounts: Sequence[bytes], deadline_s: float) -> dict[bytes, BucketReport]:
         """Read each account's settings and balances from its home group. Raises `CallFailed`."""
-        by_home = dict[int, list[bytes]]()
-        for account in dict.fromkeys(accounts):
-            by_home.setdefault(self.home_group(account), []).append(account)
+        by_home, distinct_accounts = dict[int, list[bytes]](), list(dict.fromkeys(accounts))
+        homes = self._directory.placement.groups_of_ids(distinct_accounts).tolist()
+        for account, home in zip(distinct_accounts, homes, strict=True):
+            by_home.setdefault(home, []).append(account)
         responses = await asyncio.gather(
             *(self.read_group(home, home_accounts, deadline_s) for home, home_accounts in by_home.items())
         )
