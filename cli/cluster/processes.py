@@ -70,7 +70,8 @@ def router(config_path: Path, number: int, after: int | None, processes: int | N
     signal.signal(RELOAD_SIGNAL, signal.SIG_IGN)
     config = load_config(config_path)
     if number >= len(config.routers):
-        raise EngineStopped(ExitCode.CONFIG_INVALID, f"{config_path} lists {len(config.routers)} routers, no {number}")
+        message = f"{config_path} has no router {number}: it lists {len(config.routers)}, and --number counts from 0"
+        raise EngineStopped(ExitCode.CONFIG_INVALID, message)
     compile_with_progress()
     # Imported late so that `--help` does not load the compiled kernels.
     with import_without_collections():
