@@ -36,6 +36,8 @@ class Stream(Struct, frozen=True):
     hot_side: Side = "credit"
     cross_share: float | None = None
     """Share of the transfers between customers that cross groups, or None to leave it to account placement."""
+    is_hot_split: bool = False
+    """Whether the hot account is split, so that its transfers run in the group of their other account."""
 
 
 class Phase(Struct, frozen=True):

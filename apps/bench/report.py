@@ -100,7 +100,7 @@ def build_load_report(result: RunResult, summary: Summary) -> Report:
     ]
     if plan.generators > 1:
         numbers = ", ".join(str(generator.generator) for generator in result.generators)
-        description.append(f"generators in this report: {numbers} of {plan.generators}")
+        description.append(f"generators in this report: {len(result.generators)} of {plan.generators} (no. {numbers})")
     is_closed_loop = any(stream.rate is None for stream in plan.streams)
     notes = [CLOSED_LOOP_NOTE if is_closed_loop else "Latency counts from the time at which each call was due."]
     details: dict[str, Mapping[str, object]] = {

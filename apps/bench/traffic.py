@@ -55,6 +55,8 @@ def generate_calls(stream: Stream, accounts: RunAccounts, rng: np.random.Generat
         rows = batch_between(accounts.ids, pairs, first_id, ledger=accounts.ledger, rng=rng)
         rows[:, 1] ^= np.uint64(id_salt)
         amounts, crosses = rows[:, 6].astype(np.int64), accounts.groups[pairs[:, 0]] != accounts.groups[pairs[:, 1]]
+        if stream.is_hot_split:
+            crosses &= (pairs != HOT).all(axis=1)
         for first in range(0, count, stream.batch):
             part = slice(first, first + stream.batch)
             yield Call(rows[part].tobytes(), pairs[part], amounts[part], crosses[part])

@@ -9,6 +9,7 @@ from typing import Any, Final, NamedTuple, get_args
 
 import click
 from click.core import ParameterSource
+from msgspec.structs import replace
 
 from apps.bench.generator import TargetCluster, run_generator
 from apps.bench.plan import (
@@ -201,7 +202,7 @@ def hot_account(side: Side, hot_share: float, buckets: int | None, **values: Any
     Example: `posting-engine bench hot-account --groups 2 --side debit --buckets 2`
     """
     load = LoadOptions(**values)
-    streams = (load.build_stream("transfers", hot_share, side),)
+    streams = (replace(load.build_stream("transfers", hot_share, side), is_hot_split=buckets is not None),)
     _run_workload("hot-account", load, streams, build_single_phase(load.duration_s), buckets)
 
 

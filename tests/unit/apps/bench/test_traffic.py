@@ -35,6 +35,14 @@ def test_a_seed_repeats_the_transfers_and_another_run_gives_them_new_ids(monkeyp
     assert first.pairs.tolist() != first_call(build_stream(), seed=2).pairs.tolist()
 
 
+@pytest.mark.parametrize("is_split", [False, True])
+def test_the_transfers_of_a_split_hot_account_do_not_count_as_crossing(is_split: bool) -> None:
+    call = first_call(build_stream(hot_share=0.5, is_hot_split=is_split))
+    is_hot = (call.pairs == HOT).any(axis=1)
+    assert call.crosses[is_hot].any() != is_split
+    assert call.crosses[~is_hot].any()
+
+
 def test_ids_ascend_across_calls_and_blocks() -> None:
     calls = generate_calls(build_stream(100), ACCOUNTS, np.random.default_rng(1), 5)
     ids = [id for call in itertools.islice(calls, 30) for id in list_ids(call)]
