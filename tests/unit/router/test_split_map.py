@@ -92,9 +92,10 @@ async def test_a_router_that_ends_reads_the_directory_no_more(monkeypatch: pytes
     assert asked.cancelled()
 
 
-async def test_who_looks_for_a_split_account_gets_a_map_that_has_it_or_a_fault(monkeypatch: pytest.MonkeyPatch) -> None:
-    """By a map without it a COMMIT would be refused for good, as following nothing."""
-    account, directory = id_of("account"), SimpleNamespace(placement=SimpleNamespace(single_group=None))
+async def test_fetch_map_returns_a_map_with_the_split_account_or_fails(monkeypatch: pytest.MonkeyPatch) -> None:
+    """With a map that is missing the account, a COMMIT would not find its reservation and be refused permanently."""
+    placement = SimpleNamespace(single_group=None, groups_of_ids=lambda ids: np.ones(len(ids), np.int64))
+    account, directory = id_of("account"), SimpleNamespace(placement=placement)
     buckets, told = BucketManager(cast(Any, directory)), list[bool]()
     held = SimpleNamespace(presence=AccountPresence.BUCKET)
     monkeypatch.setattr(buckets, "home_group", lambda _: 1)
