@@ -217,7 +217,7 @@ class ClientReader(Reader):
             pause = pause_s(status, rounds, 1)
             if not status.is_transient or pause + ATTEMPT_S_MIN >= attempts.left_s():
                 raise fault_of(status, outcome_unknown=False, attempts=attempts.count)
-            attempts.avoid_last_server()
+            attempts.record_item_error(status)
             await asyncio.sleep(pause)
 
 

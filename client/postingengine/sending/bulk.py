@@ -134,7 +134,7 @@ class BatchCall:
         pause = pause_s(status, rounds, 1)
         if pause + ATTEMPT_S_MIN >= self._attempts.left_s():
             return False
-        self._attempts.avoid_last_server()
+        self._attempts.record_item_error(status)
         await asyncio.sleep(pause)
         return True
 

@@ -26,6 +26,8 @@ ATTEMPT_S_MIN: Final = 0.01
 A shorter attempt would only make the outcome unknown.
 """
 ATTEMPT_MAX: Final = 65535
+SHORT_ATTEMPT_S: Final = 0.25
+"""In an attempt with less time than this, even a healthy group may be reported as unreachable."""
 
 
 def pause_s(status: Told, failures: int, servers: int) -> float:
@@ -90,11 +92,16 @@ class Attempts:
             failures += 1
             if self._loop.time() - started_s > limit_s / 2:
                 attempt_s_max *= 2  # A large batch may need more time and would otherwise never finish.
+            status = self._choose_status(status, limit_s)
             # Outside the `except` block, so that the fault has no chained exception.
             await self._back_off_or_raise(status, endpoint, failures)
 
-    def avoid_last_server(self) -> None:
-        """Prefer other servers for the next attempt, because the last response had transient errors for some items."""
+    def record_item_error(self, status: Told) -> None:
+        """Prepare to retry after the last response had the transient error `status` for an item.
+
+        The next attempt prefers another server. If it times out, the fault still reports this error.
+        """
+        self._last_engine_status = status
         if self._last_endpoint is not None:
             self._endpoints.avoid(self._last_endpoint)
 
@@ -102,12 +109,17 @@ class Attempts:
         """Return the seconds left until the deadline."""
         return max(self._deadline_s - self._loop.time(), 0.0)
 
+    def _choose_status(self, status: Told, limit_s: float) -> Told:
+        """Return the engine's earlier error instead of `status` if a read attempt was too short to find a cause."""
+        was_too_short = status.reason == "DEADLINE_PASSED" or (
+            status.reason == "GROUP_UNREACHABLE" and limit_s < SHORT_ATTEMPT_S
+        )
+        return (self._last_engine_status or status) if was_too_short and not self._is_write else status
+
     async def _back_off_or_raise(self, status: Told, endpoint: Endpoint, failures: int) -> None:
         """Back off and switch to the next server, or raise the fault if it is permanent or time has run out."""
         self.may_be_logged |= self._is_write and status.may_be_logged
         pause = pause_s(status, failures, len(self._endpoints))
-        if not self._is_write and status.reason == "DEADLINE_PASSED" and self._last_engine_status is not None:
-            status = self._last_engine_status  # The last attempt was too short to be informative.
         if status.reason:
             self._last_engine_status = status
         if not status.is_transient or pause + ATTEMPT_S_MIN >= self.left_s():

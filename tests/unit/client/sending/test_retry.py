@@ -7,7 +7,7 @@ import time
 from collections import deque
 from decimal import Decimal
 from typing import Any, cast
-from unittest.mock import MagicMock
+from unittest.mock import AsyncMock, MagicMock
 
 import grpc
 import pytest
@@ -34,6 +34,7 @@ from postingengine import (
 from postingengine.faults import Told
 from postingengine.sending.retry import Attempts, describe_timeout
 from postingengine.sending.stream import AttemptFailed
+from postingengine.v1.posting_service_pb2 import GetTransfersRequest, GetTransfersResponse, TransferAnswer
 from tests.support.client_fakes import FakePosting, serving
 from tests.support.fake_time import let_pass
 from tests.support.ports import free_address
@@ -248,6 +249,25 @@ async def test_a_call_that_takes_longer_than_an_attempt_gets_longer_ones(
     endpoints = cast(Any, MagicMock(__len__=lambda _: 1))
     await Attempts(endpoints, asyncio.get_running_loop().time() + 60, changes=changes).run(slow)
     assert allowed[-1] == 0.08
+
+
+@pytest.mark.parametrize(
+    "last_status",
+    [
+        Told(grpc.StatusCode.DEADLINE_EXCEEDED, "Stream removed"),
+        Told(grpc.StatusCode.DEADLINE_EXCEEDED, "the deadline passed", "DEADLINE_PASSED"),
+        Told(grpc.StatusCode.UNAVAILABLE, "group 0 did not answer in time", "GROUP_UNREACHABLE"),
+    ],
+)
+async def test_a_short_last_attempt_of_a_read_does_not_hide_an_item_error(monkeypatch, last_status):
+    group_down = faults.unavailable(Reason.GROUP_UNREACHABLE, "group 1 is down")._replace(retry_after_ms=0)
+    response = GetTransfersResponse(transfers=[TransferAnswer(fault=faults.fault_to_status(group_down))])
+    call = AsyncMock(side_effect=[response.SerializeToString(), AttemptFailed(last_status)])
+    endpoints = MagicMock(__len__=lambda _: 1, choose=lambda **_: MagicMock(call=call))
+    monkeypatch.setattr(Attempts, "left_s", lambda _: (2.0, 0.05, 0.0)[call.await_count])
+    with pytest.raises(ClientFault, match="group 1 is down") as caught:
+        await reading.ClientReader(endpoints, dict).read("GetTransfers", GetTransfersRequest(), GetTransfersResponse, 0)
+    assert caught.value.attempts == 2
 
 
 @pytest.mark.parametrize("address", ["localhost", "tcp://localhost:7000", "localhost:port", "a b:1", "[::1]"])
