@@ -23,7 +23,7 @@ LOG: Final = logging.getLogger(__name__)
 
 ANNOUNCE_INTERVAL_S: Final = 2.0
 """Interval between announcements. Each costs one request per checking group, however few ids it has."""
-EARLY_ANNOUNCE_ROWS: Final = RECENT_ROWS * 3 // 4
+EARLY_ANNOUNCE_ROWS: Final = RECENT_ROWS // 2
 """Number of new journal rows after which ids are announced before the interval has passed.
 
 Those rows are still in the cache of recent blocks. Reading them from the store would cost about ten times as much.
@@ -35,6 +35,11 @@ CATCH_UP_PAUSE_S: Final = 0.05
 """Shortest pause between two batches while announcements are catching up."""
 THROTTLE_MULTIPLIER: Final = 4
 """The pause between two batches while announcements are catching up, as a multiple of the time taken to read one."""
+UNTHROTTLED_LAG_ROWS_MAX: Final = 8 * RECENT_ROWS
+"""Announcements that lag by at most this many journal rows are not throttled.
+
+After a short stall under load, the throttle would otherwise keep them from ever reaching the cached rows again.
+"""
 GENERATIONS_MAX: Final = 8
 """Number of generations of each checking group's store in which this group remembers its progress."""
 
@@ -148,7 +153,8 @@ class IdAnnouncer:
             lambda checker: self._send(checker, due[checker], batches[starts[checker]] if checker in starts else None),
         )
         if any(status.has_more for status in self._statuses.values()):
-            return max(CATCH_UP_PAUSE_S, THROTTLE_MULTIPLIER * read_s)
+            is_far_behind = any(next_position - start.position > UNTHROTTLED_LAG_ROWS_MAX for start in batches)
+            return max(CATCH_UP_PAUSE_S, THROTTLE_MULTIPLIER * read_s if is_far_behind else 0.0)
         return max(CATCH_UP_PAUSE_S, min(GROWTH_POLL_INTERVAL_S, self._next_interval_s - loop.time()))
 
     def _is_due(self, checker: int, now_s: float, *, is_new_interval: bool) -> bool:

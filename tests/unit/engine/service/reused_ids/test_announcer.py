@@ -65,6 +65,28 @@ def test_a_fast_growing_journal_is_announced_before_the_interval_has_passed(
     run(story, tmp_path)
 
 
+@pytest.mark.parametrize(("lag_rows_max", "catches_up"), [(2000, True), (500, False)])
+def test_only_a_large_backlog_is_throttled(tmp_path, monkeypatch, lag_rows_max, catches_up):
+    monkeypatch.setattr(announcer, "UNTHROTTLED_LAG_ROWS_MAX", lag_rows_max)
+    monkeypatch.setattr(posted_ids, "ANNOUNCED_ROWS_MAX", 100)
+
+    async def story(cluster):
+        group = cluster.groups[0]
+        read_fingerprints = group.read_fingerprints
+
+        async def read_slowly(starts):
+            await asyncio.sleep(0.5)
+            return await read_fingerprints(starts)
+
+        monkeypatch.setattr(group, "read_fingerprints", read_slowly)
+        for block in range(40):  # A backlog of 1,000 rows is followed by 100 rows per second.
+            group.journal.post(range(1 + 100 * block, 101 + 100 * block))
+            await asyncio.sleep(0 if block < 10 else 1)
+        assert (4000 - cluster.traffic["fingerprints"] <= 300) == catches_up
+
+    run(story, tmp_path)
+
+
 def test_the_number_of_requests_does_not_depend_on_the_number_of_records(tmp_path: Path) -> None:
     async def story(cluster: AnnouncingCluster) -> None:
         await asyncio.sleep(60)
