@@ -15,7 +15,7 @@ from apps.bench.accounts import OWNER, SHARED_NAMES, format_shared_name
 from apps.bench.generator import TargetCluster
 from apps.bench.local_cluster import BenchCluster, parse_ready_file
 from apps.bench.plan import Plan
-from apps.common.cluster_file import FILE_NAME, ClusterShape, load_folder_config, write_new_cluster
+from apps.common.cluster_file import FILE_NAME, ClusterShape, is_port_free, load_folder_config, write_new_cluster
 from apps.common.cluster_reader import AllGroupsServer
 from apps.common.connection import Server
 from apps.common.target import ClusterTarget
@@ -72,6 +72,8 @@ def run_temporary_cluster(
 
     `config` is appended to its cluster.yml.
     """
+    if shape.port is not None and not is_port_free(shape.port):
+        raise EngineStopped(ExitCode.ADDRESS_IN_USE, f"port {shape.port} is in use; choose another --port, or omit it")
     with _uninterrupted_exit_stack() as stack:
         try:
             folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="posting-engine-bench-", dir=parent)))

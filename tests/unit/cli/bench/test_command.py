@@ -1,6 +1,7 @@
 """Tests the `bench` commands as far as they work without a cluster."""
 
 import json
+import socket
 import subprocess
 import sys
 from collections.abc import Callable
@@ -127,3 +128,10 @@ def test_merge_refuses_files_that_do_not_belong_together(
 def test_a_generator_does_not_load_the_compiler() -> None:
     script = "import sys, cli.bench.command; sys.exit('numba' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", script], check=False, timeout=120).returncode == 0
+
+
+def test_a_port_in_use_is_refused_with_the_name_of_the_flag():
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        result = invoke("--port", listener.getsockname()[1])
+    assert result.exception.code == ExitCode.ADDRESS_IN_USE
+    assert "choose another --port" in str(result.exception)
