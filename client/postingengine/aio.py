@@ -700,6 +700,8 @@ class AsyncClient(Posting):
         Use these ids for accounts that often pay each other, because a transfer within a group costs about a third of a
         cross-group transfer. The call stores nothing and does not move existing accounts.
         """
+        if not 0 <= count < 1 << 32:  # The server checks every count that a request can hold.
+            raise invalid(f"count must be from 1 to 1000, not {count}", "count")
         request = api.MakeIdsRequest(near=as_id(account, "account"), count=count)
         response = await self._get_loop_state().reads.read(
             wire.MAKE_IDS, request, api.MakeIdsResponse, self._deadline_s(timeout_s)

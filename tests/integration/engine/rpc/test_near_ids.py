@@ -46,6 +46,9 @@ async def test_clients_ask_a_router_and_a_node_alike(tmp_path: Path) -> None:
     async with running(config):
         for address in (config.routers[0].grpc, config.groups[1].replicas[0].grpc):
             async with AsyncClient(address) as client:
+                for count in (-1, 0, 1 << 32):
+                    with pytest.raises(ValueError, match=f"count must be from 1 to 1000, not {count}"):
+                        await client.ids_near(MARKET, count)
                 (one,) = await client.ids_near(MARKET)
                 assert compute_account_slot(one, settings.hash_seed, settings.placement_hash) == compute_account_slot(
                     MARKET, settings.hash_seed, settings.placement_hash
