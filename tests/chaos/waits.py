@@ -15,6 +15,8 @@ ENDED_S_MAX: Final = float(os.environ.get("CRASHPOINTS_ENDED_S", "180"))
 """Within this time after healing every chain must have ended; `make crashpoints` asks for 5."""
 FALL_S_MAX: Final = 120.0
 """Within this time the load brings an armed process to its failpoint."""
+ROUTER_LIFETIME_S: Final = 2.0
+"""How long a router serves before it is killed again. Callers need part of this time to reconnect."""
 
 
 def until_answered(history: Path, posts: int) -> int:
@@ -43,7 +45,9 @@ async def until_fallen(cluster: Cluster, caller: MixedCaller, load: "asyncio.Tas
         if load.done():
             load.result()
         if point.startswith("courier"):
-            await asyncio.sleep(0.3)
+            # A router that is killed before it has served any load leaves no transaction to recover.
+            await asyncio.to_thread(cluster.until_serving, "router")
+            await asyncio.sleep(ROUTER_LIFETIME_S)
             cluster.kill("router")
             cluster.start("router")
         await asyncio.sleep(0.01)
