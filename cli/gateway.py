@@ -159,12 +159,12 @@ async def _serve(
     tokens_max: int,
 ) -> None:
     from apps.gateway.server import Listener, serve
-    from engine.rpc.process.process import ProcessLifetime, freeze_startup_objects
+    from engine.rpc.process.process import ProcessLifetime, finish_startup
     from engine.rpc.security.tls_listener import bind_sockets
     from engine.rpc.sockets import address_in_use
 
     def announce() -> None:
-        freeze_startup_objects()
+        finish_startup()
         url = f"{'http' if certificate is None else 'https'}://{listen}"
         print_line(f"The HTTP API is at {url}, and its reference at {url}/docs. Ctrl-C stops it.")
 

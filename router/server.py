@@ -14,7 +14,7 @@ from engine.config import ClusterConfig, RouterConfig, metrics_address
 from engine.rpc.group_client import create_group_client
 from engine.rpc.process.metrics import MetricsServer
 from engine.rpc.process.new_groups import GroupConfigReloader
-from engine.rpc.process.process import ProcessLifetime, freeze_startup_objects
+from engine.rpc.process.process import ProcessLifetime, finish_startup
 from engine.rpc.process.tracing import set_up_tracing
 from engine.rpc.read_admission import create_read_queue
 from engine.rpc.security.access import AccessControl
@@ -262,7 +262,7 @@ async def run_router(
     router = Router(config, section, joins=shares_ports, file=file)
     await router.start()
     asyncio.get_running_loop().add_signal_handler(SHARE_PORTS_SIGNAL, share_ports, find_listening_sockets())
-    freeze_startup_objects()
+    finish_startup()
     if predecessor is not None:
         await predecessor.take_over(find_listening_sockets())
     await lifetime.wait_for_shutdown()

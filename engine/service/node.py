@@ -17,7 +17,7 @@ from engine.replication.raft.follower_acks import StalenessTracker
 from engine.rpc.faults import MILLISECOND_NS
 from engine.rpc.process.metrics import MetricsServer
 from engine.rpc.process.new_groups import GroupConfigReloader
-from engine.rpc.process.process import ProcessLifetime, freeze_startup_objects
+from engine.rpc.process.process import ProcessLifetime, finish_startup
 from engine.rpc.process.tracing import set_up_tracing
 from engine.rpc.security.access import AccessControl
 from engine.rpc.security.caller_limits import CallerLimits, CallerRules
@@ -409,7 +409,7 @@ async def _serve(
         replica_identity.config, replica_identity.config_path, server, replica.update_groups
     ).start()
     await server.mark_ready()
-    freeze_startup_objects()
+    finish_startup()
     LOG.info("serving", extra={"address": replica_identity.replica.grpc, "seconds": replica.uptime_ms() / 1000})
     await lifetime.wait_for_shutdown()
     LOG.info("stopping: new calls will be refused after another replica takes over leadership")

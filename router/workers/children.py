@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from engine.config import ClusterConfig, RouterConfig, metrics_address
 from engine.rpc.process.metrics import MetricsServer
-from engine.rpc.process.process import ProcessLifetime, freeze_startup_objects
+from engine.rpc.process.process import ProcessLifetime, finish_startup
 from engine.rpc.security.certificates import load_security, router_name, watch_certificates
 from router.hot_restart import SHARE_PORTS_SIGNAL, attract_connections, find_listening_sockets, share_ports
 from router.server import Router
@@ -87,7 +87,7 @@ async def _serve_until_shutdown(
 
     loop.add_signal_handler(SHARE_PORTS_SIGNAL, share_ports, descriptors)
     loop.add_signal_handler(TAKE_OVER_SIGNAL, take_over)
-    freeze_startup_objects()
+    finish_startup()
     setup.shared.is_listening[number] = 1
     await lifetime.wait_for_shutdown()
     for task in takeovers:

@@ -20,7 +20,7 @@ from engine import failpoints, short_path
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.process import logs as log_file
 from engine.rpc.process.allocator import configure_allocator
-from engine.rpc.process.huge_pages import move_heap_to_huge_pages
+from engine.rpc.process.huge_pages import mark_heap_growth, move_heap_to_huge_pages
 
 
 def installed_version() -> str:
@@ -98,10 +98,11 @@ class ProcessLifetime:
         await self._ended
 
 
-def freeze_startup_objects() -> None:
-    """Exclude all live objects from later garbage collections. Call this after startup."""
+def finish_startup() -> None:
+    """Exclude all live objects from later garbage collections, and let the heap grow in huge pages from now on."""
     gc.collect()
     gc.freeze()
+    mark_heap_growth()
 
 
 def run_process(main: Coroutine[object, object, None]) -> NoReturn:

@@ -2,6 +2,10 @@
 
 import ctypes
 import mmap
+import os
+import re
+import subprocess
+import sys
 from unittest.mock import Mock
 
 import pytest
@@ -40,3 +44,24 @@ def test_the_operator_can_prevent_the_move(monkeypatch, tmp_path, switch, system
     monkeypatch.setattr(huge_pages, "_load_libc", lambda: libc)
     move_heap_to_huge_pages()
     assert libc.madvise.call_count == moves
+
+
+ALLOCATING_SCRIPT = """
+import ctypes
+from engine.rpc.process import allocator, huge_pages
+allocator.configure_allocator()
+huge_pages.mark_heap_growth()
+buffer = ctypes.create_string_buffer(8 << 20)
+print(open("/proc/self/smaps").read())
+"""
+
+
+@pytest.mark.parametrize("switch", ["", "off"])
+def test_later_buffers_lie_in_a_marked_range_whose_remainder_takes_no_memory(switch):
+    if not huge_pages.SYSTEM_SETTING_FILE.exists() or "[never]" in huge_pages.SYSTEM_SETTING_FILE.read_text():
+        pytest.skip("transparent huge pages are disabled")
+    environment = os.environ | {SWITCH_VARIABLE: switch}
+    smaps = subprocess.check_output([sys.executable, "-c", ALLOCATING_SCRIPT], env=environment, text=True)
+    heap_ranges = re.findall(r"\[heap\].*?Rss: +(\d+).*?VmFlags:([^\n]*)", smaps, re.DOTALL)
+    marked_resident_mib = sum(int(kib) for kib, flags in heap_ranges if " hg" in flags) >> 10
+    assert marked_resident_mib in ([0] if switch else range(8, 16))
