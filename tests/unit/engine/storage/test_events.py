@@ -18,6 +18,12 @@ from tests.support.storage_histories import IDENTITY, ROOMY, TINY, History, appl
 RECORDS = 150
 
 
+@pytest.fixture(autouse=True)
+def stopped_clock(monkeypatch):
+    """Stop the reader's clock, because a stalled test process would otherwise end a scan early."""
+    monkeypatch.setattr(events, "monotonic", lambda: 0.0)
+
+
 @pytest.fixture
 def machine(tmp_path: Path):  # type: ignore[no-untyped-def]
     with open_folder(tmp_path, IDENTITY) as folder:

@@ -35,7 +35,8 @@ WAIT_S_MAX: Final = 30.0
 
 @pytest.fixture
 async def node(tmp_path: Path) -> AsyncIterator[Node]:
-    async with running_node(cluster(tmp_path)) as running:
+    # A test holds the disk until all of its calls have arrived, which can take seconds on a busy machine.
+    async with running_node(cluster(tmp_path, queue_age_ms_max=int(1000 * WAIT_S_MAX))) as running:
         assert [one.outcome for one in await running.make_accounts(ALICE, BOB)] == [Outcome.ACCOUNT_CREATED] * 2
         yield running
 
