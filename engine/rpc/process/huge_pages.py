@@ -8,8 +8,9 @@ Only ranges that are already mostly in use are moved, so a process needs more me
 the process that forked it. The move needs Linux 6.1, and is skipped if the operator has disabled transparent huge
 pages.
 
-The heap also grows in huge pages, for its next `HEAP_GROWTH_BYTES`. Each of those pages is cleared only once, because
-the allocator keeps freed memory (`engine.rpc.process.allocator`).
+The heap also grows in huge pages, for its next `HEAP_GROWTH_BYTES`. Those pages are rarely cleared again, because the
+allocator keeps freed memory (`engine.rpc.process.allocator`). Protobuf trims the heap at intervals, which removes the
+part of that range that is still unused.
 """
 
 import contextlib
