@@ -92,9 +92,8 @@ class Attempts:
             failures += 1
             if self._loop.time() - started_s > limit_s / 2:
                 attempt_s_max *= 2  # A large batch may need more time and would otherwise never finish.
-            status = self._choose_status(status, limit_s)
             # Outside the `except` block, so that the fault has no chained exception.
-            await self._back_off_or_raise(status, endpoint, failures)
+            await self._back_off_or_raise(status, endpoint, failures, limit_s)
 
     def record_item_error(self, status: Told) -> None:
         """Prepare to retry after the last response had the transient error `status` for an item.
@@ -116,10 +115,11 @@ class Attempts:
         )
         return (self._last_engine_status or status) if was_too_short and not self._is_write else status
 
-    async def _back_off_or_raise(self, status: Told, endpoint: Endpoint, failures: int) -> None:
+    async def _back_off_or_raise(self, status: Told, endpoint: Endpoint, failures: int, limit_s: float) -> None:
         """Back off and switch to the next server, or raise the fault if it is permanent or time has run out."""
         self.may_be_logged |= self._is_write and status.may_be_logged
         pause = pause_s(status, failures, len(self._endpoints))
+        status = self._choose_status(status, limit_s)
         if status.reason:
             self._last_engine_status = status
         if not status.is_transient or pause + ATTEMPT_S_MIN >= self.left_s():
