@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Final
 
 SWITCH_VARIABLE: Final = "POSTING_ENGINE_HUGE_PAGES"
-"""The environment variable that prevents the move if its value is `off`."""
+"""The environment variable that prevents the move and the growth in huge pages if its value is `off`."""
 HUGE_PAGE_BYTES: Final = 2 << 20
 MAPPING_BYTES_MAX: Final = 256 << 20
 """A larger mapping holds a table or a reserved address range, and not the interpreter's objects."""
