@@ -64,11 +64,6 @@ QUIET_SHARE: Final = 0.2
 """A batch starts early if no call has joined it for this share of its longest wait."""
 TIMER_S_MIN: Final = 0.001
 """The resolution of the event loop's timers."""
-BACKLOG_PASSES: Final = 12
-"""A batch also keeps waiting if a call joins it within this many passes of the event loop.
-
-gRPC hands over one call every few passes, and hides the rest. A saturated router therefore sees few calls in progress.
-"""
 RETURN_S_MAX: Final = 0.15
 """For this long after a batch, its caller is expected to make as many calls again."""
 BATCH_CALLS_MAX: Final = ROW_CALLERS_MAX
@@ -187,12 +182,7 @@ class CallGatherer:
             size, wait_s = len(calls), min(GATHER_S_PER_CALL * self._concurrency(key[0]), GATHER_S_MAX)
             is_complete = size >= self._expected_batch_size(key[0]) > 0
             await asyncio.sleep(TIMER_S_MIN if is_complete else max(QUIET_SHARE * wait_s, TIMER_S_MIN))
-            if len(calls) > size and time.monotonic() < started_s + wait_s:
-                continue
-            size = len(calls)
-            for _ in range(BACKLOG_PASSES):
-                await asyncio.sleep(0)
-            if len(calls) == size:
+            if len(calls) == size or time.monotonic() >= started_s + wait_s:
                 break
         if self._forming.get(key) is calls:
             del self._forming[key]

@@ -18,6 +18,7 @@ from google.protobuf.message_factory import GetMessageClass
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 
+from engine.rpc.call_acceptors import CallAcceptors
 from engine.rpc.faults import (
     CALLER_CANCELLED,
     INTERNAL_ERROR,
@@ -33,6 +34,7 @@ from engine.rpc.process import process as open_files
 from engine.rpc.read_admission import ReadQueue, create_read_queue
 from engine.rpc.security.mixed_tls_port import MixedTlsPort
 from engine.rpc.sockets import DEAD_PEER_TIMEOUT_S, HANDSHAKE_S_MAX, address_in_use
+from postingengine.wire import POST_TRANSFERS
 
 LOG: Final = logging.getLogger(__name__)
 
@@ -176,6 +178,9 @@ class Server:
         self._server.add_generic_rpc_handlers(
             tuple(grpc.method_handlers_generic_handler(name, handlers) for name, handlers in services.items())
         )
+        _, service, method = POST_TRANSFERS.split("/")
+        post_handler = services.get(service, {}).get(method)
+        self._acceptors = None if post_handler is None else CallAcceptors(self._server, POST_TRANSFERS, post_handler)
         health_pb2_grpc.add_HealthServicer_to_server(self._health, self._server)
         reflection.enable_server_reflection((*self._names, health.SERVICE_NAME, reflection.SERVICE_NAME), self._server)
 
@@ -194,6 +199,8 @@ class Server:
             except RuntimeError as error:
                 raise address_in_use(address) from error
         await self._server.start()
+        if self._acceptors is not None:
+            self._acceptors.start()
         if self._mixed_port is not None:
             await self._mixed_port.start()
 
