@@ -19,12 +19,9 @@ from router.cross_group.network import BackgroundCommits
 from router.split.buckets import BucketManager
 from router.split.maintenance import SplitMaintenance
 
-# Transfer outcomes are buffered per batch and counted in bulk, which keeps the cost per request low.
-
-BUFFERED_ROWS_MAX: Final = 1 << 14
-BUFFERED_BATCHES_MAX: Final = 512
 _RESULT_WORDS: Final = RESULT_DTYPE.itemsize // 8
 _OUTCOME_WORD: Final = 2
+_REPLAYED: Final = int(ResultFlag.REPLAYED)
 _OUTCOME_AND_FLAGS: Final = np.uint64(0xFFFF_FFFF)
 
 
@@ -36,20 +33,21 @@ class TransferCounters:
         self._without_outcome: Counter[str] = Counter()
         """The number of transfers that got no outcome, by fault reason."""
         self._duplicates = 0
-        self._buffer: list[Results] = []
-        self._buffered_rows = 0
 
     def count_results(self, results: Results, faults: Sequence[Fault]) -> None:
-        """Count a batch's faults and buffer its results, dtype `RESULT_DTYPE`.
+        """Count a batch's faults and its results, dtype `RESULT_DTYPE`.
 
         A transfer with a fault has outcome 0.
         """
         for fault in faults:
             self._without_outcome[fault.reason] += 1
-        self._buffer.append(results)
-        self._buffered_rows += len(results)
-        if self._buffered_rows >= BUFFERED_ROWS_MAX or len(self._buffer) >= BUFFERED_BATCHES_MAX:
-            self._flush_buffer()
+        if len(results) == 1:  # NumPy would take several times as long.
+            _, _, outcome, flags, _ = results.item()
+            self._count(outcome, flags, 1)
+            return
+        outcome_words = results.view(np.uint64)[_OUTCOME_WORD::_RESULT_WORDS]
+        for word, count in count_distinct_values(outcome_words, _OUTCOME_AND_FLAGS):
+            self._count(word & 0xFFFF, word >> 16, count)
 
     def count_outcome(self, outcome: int) -> None:
         """Count the outcome of one transfer that is not a retry."""
@@ -73,7 +71,6 @@ class TransferCounters:
 
     def metrics(self) -> Iterator[Metric]:
         """Yield the counters of outcomes, of transfers without an outcome and of duplicates."""
-        self._flush_buffer()
         by_outcome = CounterMetricFamily(
             PREFIX + "router_transfers", "Transfers by outcome, each counted once.", labels=("outcome",)
         )
@@ -87,19 +84,11 @@ class TransferCounters:
         yield from (by_outcome, without_outcome)
         yield counter("router_duplicates", "Retried transfers that received their stored outcome.", self._duplicates)
 
-    def _flush_buffer(self) -> None:
-        buffered_results, self._buffer, self._buffered_rows = self._buffer, [], 0
-        if not buffered_results:
-            return
-        outcome_words = np.concatenate(
-            [results.view(np.uint64).reshape(-1, _RESULT_WORDS)[:, _OUTCOME_WORD] for results in buffered_results]
-        )
-        for word, count in count_distinct_values(outcome_words, _OUTCOME_AND_FLAGS):
-            outcome, flags = word & 0xFFFF, word >> 16
-            if flags & ResultFlag.REPLAYED:
-                self._duplicates += count
-            elif outcome:
-                self._outcomes[outcome] += count
+    def _count(self, outcome: int, flags: int, count: int) -> None:
+        if flags & _REPLAYED:
+            self._duplicates += count
+        elif outcome:
+            self._outcomes[outcome] += count
 
 
 _RECALLED_HELP: Final = "Always 0, because leaders fund buckets now. See their recall_rounds and recall_moves."

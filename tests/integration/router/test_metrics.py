@@ -21,7 +21,7 @@ from postingengine.v1.posting_service_pb2 import (
     PostTransfersRequest,
     StreamTransfersRequest,
 )
-from router.metrics import BUFFERED_BATCHES_MAX, TransferCounters
+from router.metrics import TransferCounters
 from router.request_context import FailureLog, first_id
 from tests.support.metrics_scrape import Figures, figures
 from tests.support.ports import free_address
@@ -107,16 +107,17 @@ async def test_what_a_silent_group_fails_is_counted_and_logged_with_the_callers_
     assert silent.count("group 1 does not answer") == 1
 
 
-def test_thousands_of_batches_are_added_up_and_leave_nothing_aside() -> None:
+@pytest.mark.parametrize("parts", [1, 3, 4], ids=["batches", "single transfers", "with an empty batch"])
+def test_outcomes_and_duplicates_are_added_up(parts: int) -> None:
     posted, results = TransferCounters(), np.zeros(3, RESULT_DTYPE)
     results["outcome"] = [Outcome.POSTED, Outcome.POSTED, Outcome.DEBIT_ACCOUNT_FROZEN]
     results["flags"] = [0, ResultFlag.REPLAYED, 0]
-    for _ in range(BUFFERED_BATCHES_MAX):
-        posted.count_results(results, [])
-    assert not posted._buffer
+    for _ in range(512):
+        for batch in np.array_split(results, parts):
+            posted.count_results(batch, [])
     samples = {(one.name, *one.labels.values()): one.value for each in posted.metrics() for one in each.samples}
-    assert samples[TRANSFERS, "posted"] == samples[TRANSFERS, "debit_account_frozen"] == BUFFERED_BATCHES_MAX
-    assert samples["posting_engine_router_duplicates_total",] == BUFFERED_BATCHES_MAX
+    assert samples[TRANSFERS, "posted"] == samples[TRANSFERS, "debit_account_frozen"] == 512
+    assert samples["posting_engine_router_duplicates_total",] == 512
 
 
 def test_lines_are_rationed_and_the_next_one_says_how_many_were_not_written(caplog: pytest.LogCaptureFixture) -> None:
