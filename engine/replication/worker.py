@@ -30,6 +30,11 @@ FAST_JOBS_AFTER_MEDIUM_JOB: Final = 2
 
 A medium-speed job takes between `FAST_JOB_S_MAX` and `SLOW_JOB_S_MIN`.
 """
+TOLERATED_MEDIUM_JOBS: Final = 2
+"""This many medium-speed jobs in close succession do not yet end the short path (`Worker.run_inline`).
+
+On a fast disk, such a job has usually waited for a processor. The thread would then make the next posts slower still.
+"""
 DISK_IDLE_S_MIN: Final = 0.0005
 """Minimum idle time of the disk before a disk job may run on the event loop instead of the worker thread.
 
@@ -70,6 +75,8 @@ class DiskSpeedTracker:
     def __init__(self) -> None:
         """Start by assuming that the disk is slow."""
         self.fast_jobs_needed, self._ended_s = FAST_JOBS_AFTER_SLOW_JOB, 0.0
+        self.tolerance = 0
+        """The number of further medium-speed jobs that would end the short path, or 0 if it has ended."""
 
     def can_run_inline(self) -> bool:
         """Return whether the next small disk job may run on the event loop: recent jobs were fast and the disk
@@ -86,8 +93,11 @@ class DiskSpeedTracker:
         if duration_s > FAST_JOB_S_MAX:
             needed_count = FAST_JOBS_AFTER_SLOW_JOB if duration_s >= SLOW_JOB_S_MIN else FAST_JOBS_AFTER_MEDIUM_JOB
             self.fast_jobs_needed = max(self.fast_jobs_needed, needed_count)
+            self.tolerance = 0 if duration_s >= SLOW_JOB_S_MIN else max(self.tolerance - 1, 0)
         elif self.fast_jobs_needed:
             self.fast_jobs_needed -= 1
+            if not self.fast_jobs_needed:
+                self.tolerance = TOLERATED_MEDIUM_JOBS + 1
         return failure
 
 
@@ -118,8 +128,8 @@ class ThreadWorker:
         return self._jobs.put((job, on_done))
 
     def is_ready_for_inline_job(self) -> bool:
-        """Return whether no job is outstanding and the recent jobs were fast."""
-        return not self._outstanding and (not self._disk_speed.fast_jobs_needed or short_path.ignores_disk_speed)
+        """Return whether no job is outstanding and nearly all recent jobs were fast."""
+        return not self._outstanding and (self._disk_speed.tolerance > 0 or short_path.ignores_disk_speed)
 
     def run_inline(self, job: DiskJob) -> EngineStopped | None:
         """Run a job on the calling thread and record its duration. Return its failure, or None."""

@@ -159,6 +159,30 @@ def test_one_job_that_was_not_brief_sends_the_next_ones_to_the_thread(
     assert made.can_run_inline()
 
 
+@pytest.mark.parametrize(
+    ("jobs", "is_ready"),
+    [
+        ("medium medium", True),
+        ("medium medium medium", False),
+        ("medium fast medium fast medium", False),
+        ("medium medium fast fast medium medium", True),
+        ("medium medium medium fast", False),
+        ("medium medium medium fast fast", True),
+        ("slow", False),
+        ("slow fast fast", False),
+    ],
+)
+async def test_short_path_survives_occasional_medium_jobs_but_not_a_slow_disk(pace, monkeypatch, jobs, is_ready):
+    monkeypatch.setattr("engine.short_path.ignores_disk_speed", False)
+    worker = ThreadWorker(asyncio.get_running_loop())
+    worker.stop()
+    assert not worker.is_ready_for_inline_job()
+    for speed in ["fast"] * FAST_JOBS_AFTER_SLOW_JOB + jobs.split():
+        pace.job_s = {"fast": 0.0001, "medium": 0.003, "slow": 0.05}[speed]
+        worker.run_inline(pace.job)
+    assert worker.is_ready_for_inline_job() == is_ready
+
+
 async def test_a_brief_job_runs_at_once_only_while_nothing_else_is_under_way(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(DiskSpeedTracker, "can_run_inline", lambda self: True)
     worker, own, threads = ThreadWorker(asyncio.get_running_loop()), threading.get_ident(), list[int]()
