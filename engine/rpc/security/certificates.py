@@ -11,6 +11,7 @@ import ssl
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from datetime import UTC, datetime
+from functools import lru_cache
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Any, Final, NamedTuple, cast
@@ -302,6 +303,7 @@ def unprotected_port_warnings(config: ClusterConfig) -> list[str]:
     return [f"{risk} no port uses TLS: keep the ports on a private network, or see `posting-engine certs`"]
 
 
+@lru_cache  # Every DescribeCluster call checks each address of the cluster.
 def is_loopback(host: str) -> bool:
     """Return whether `host` is a loopback address, which other machines cannot reach."""
     try:
