@@ -29,7 +29,7 @@ from engine.exit_codes import EngineStopped, ExitCode
 from engine.failpoints import FAILPOINT_VARIABLE
 from engine.rpc.process.logs import add_log_fields
 from engine.rpc.process.new_groups import RELOAD_SIGNAL, only_adds_groups
-from engine.rpc.process.process import finish_startup, run_process
+from engine.rpc.process.process import freeze_live_objects, run_process
 from engine.rpc.security.certificates import unprotected_port_warnings
 from engine.rpc.sockets import reserve_port
 from router.hot_restart import ACCEPT_GRACE_S, SHARE_PORTS_SIGNAL, Predecessor, list_addresses
@@ -123,7 +123,7 @@ class WorkerSupervisor:
             self._setup = self._setup._replace(joins=joins)
         for address in list_addresses(section):
             self._reserved_ports += asyncio.run(reserve_port(*split_address(address), joins=self._setup.joins))
-        finish_startup()
+        freeze_live_objects()
         for child in self._children:
             self._fork(child)
         self._wait_until_listening()

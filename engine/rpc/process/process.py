@@ -98,10 +98,15 @@ class ProcessLifetime:
         await self._ended
 
 
-def finish_startup() -> None:
-    """Exclude all live objects from later garbage collections, and let the heap grow in huge pages from now on."""
+def freeze_live_objects() -> None:
+    """Exclude all live objects from later garbage collections."""
     gc.collect()
     gc.freeze()
+
+
+def finish_startup() -> None:
+    """Exclude all live objects from later garbage collections, and let the heap grow in huge pages from now on."""
+    freeze_live_objects()
     mark_heap_growth()
 
 
