@@ -35,7 +35,7 @@ from engine.rpc.faults import (
 from engine.rpc.sockets import DEAD_PEER_TIMEOUT_S, open_blocking_channel, open_channel
 from postingengine import NotAllowed
 from postingengine.certificates import Shown, refused_by_grpc
-from postingengine.faults import MESSAGE_TOO_LARGE, Told, told_by_error
+from postingengine.faults import MESSAGE_TOO_LARGE, ErrorStatus, decode_rpc_error
 from postingengine.v1.admin_service_pb2 import UnreachableGroup
 from postingengine.v1.admin_service_pb2_grpc import AdminServiceStub
 from postingengine.v1.finding_pb2 import ListAccountsRequest
@@ -340,12 +340,12 @@ class Server:
         return EngineStopped(ExitCode.REFUSED, f"{self.address} {problem}")
 
 
-def size_limit_failure(error: Any) -> Told | None:
+def size_limit_failure(error: Any) -> ErrorStatus | None:
     """Return the failure of a call that exceeded gRPC's message size limit, or None for any other error.
 
     gRPC reports this limit with the same status code as overload, but a retry would fail in the same way.
     """
-    status = told_by_error(error)
+    status = decode_rpc_error(error)
     return status if status.reason == MESSAGE_TOO_LARGE else None
 
 

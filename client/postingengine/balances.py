@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from postingengine import wire
 from postingengine.amounts import signed
-from postingengine.faults import Fault, fault_of, told_by
+from postingengine.faults import Fault, decode_status, fault_of
 from postingengine.reading import ClientReader
 from postingengine.results import Result
 from postingengine.v1 import transfer_pb2
@@ -59,7 +59,7 @@ async def add_balances(reads: ClientReader, results: Sequence[Result], deadline_
 
 def _decode(message: transfer_pb2.TransferBalances) -> TransferBalances | Fault | None:
     if message.HasField("fault"):
-        return fault_of(told_by(message.fault)._replace(item=None), outcome_unknown=False)
+        return fault_of(decode_status(message.fault)._replace(item=None), outcome_unknown=False)
     if message.HasField("debit_balance"):
         return TransferBalances(signed(message.debit_balance), signed(message.credit_balance))
     return None

@@ -60,7 +60,9 @@ class Fault(Exception):
     can succeed at all.
     """
 
-    def __init__(self, told: "Told", *, outcome_unknown: bool, attempts: int = 1, ids: Iterable[bytes] = ()) -> None:
+    def __init__(
+        self, told: "ErrorStatus", *, outcome_unknown: bool, attempts: int = 1, ids: Iterable[bytes] = ()
+    ) -> None:
         super().__init__(told.message)
         self.told = told
         self.code = told.code
@@ -111,7 +113,9 @@ class Fault(Exception):
         return f"; the outcome is unknown: retry with the same id{'s' * (len(self.ids) > 1)} {id_list}{suffix}".rstrip()
 
 
-def _made_again(kind: type[Fault], told: "Told", outcome_unknown: bool, attempts: int, ids: Iterable[bytes]) -> Fault:
+def _made_again(
+    kind: type[Fault], told: "ErrorStatus", outcome_unknown: bool, attempts: int, ids: Iterable[bytes]
+) -> Fault:
     return kind(told, outcome_unknown=outcome_unknown, attempts=attempts, ids=ids)
 
 
@@ -154,7 +158,7 @@ class DeadlineExceeded(Fault):
     """The deadline passed without a response. Check `outcome_unknown`."""
 
 
-class Told(NamedTuple):
+class ErrorStatus(NamedTuple):
     """The parsed status of a failed call or item: gRPC code, message and the engine's error details."""
 
     code: grpc.StatusCode
@@ -200,7 +204,7 @@ _FAULT_CLASSES: Final[dict[grpc.StatusCode, type[Fault]]] = {
 }
 
 
-def fault_of(told: Told, *, outcome_unknown: bool, attempts: int = 1, ids: Iterable[bytes] = ()) -> Fault:
+def fault_of(told: ErrorStatus, *, outcome_unknown: bool, attempts: int = 1, ids: Iterable[bytes] = ()) -> Fault:
     """Build the `Fault` for a failed call's status.
 
     Each caller needs a new instance, because an exception collects a traceback.
@@ -217,13 +221,13 @@ def fault_of(told: Told, *, outcome_unknown: bool, attempts: int = 1, ids: Itera
 
 def invalid(words: str, field: str = "", reason: str = OUT_OF_RANGE) -> InvalidItem:
     """Build the fault for an invalid argument that the client rejects before sending."""
-    status = Told(grpc.StatusCode.INVALID_ARGUMENT, words, reason, "no", field=field)
+    status = ErrorStatus(grpc.StatusCode.INVALID_ARGUMENT, words, reason, "no", field=field)
     return InvalidItem(status, outcome_unknown=False, attempts=0)
 
 
 def wrong_type(words: str, field: str = "") -> WrongType:
     """Build the fault for an argument of an unsupported type."""
-    status = Told(grpc.StatusCode.INVALID_ARGUMENT, words, OUT_OF_RANGE, "no", field=field)
+    status = ErrorStatus(grpc.StatusCode.INVALID_ARGUMENT, words, OUT_OF_RANGE, "no", field=field)
     return WrongType(status, outcome_unknown=False, attempts=0)
 
 
@@ -242,7 +246,7 @@ def each(make: Callable[[A, B], C], items: Iterable[A], minors: Iterable[B]) -> 
     return results
 
 
-def told_by(status: Status) -> Told:
+def decode_status(status: Status) -> ErrorStatus:
     """Parse a `google.rpc.Status` and its error details."""
     info, retry_after_s = ErrorInfo(), None
     for detail in status.details:
@@ -252,9 +256,9 @@ def told_by(status: Status) -> Told:
             retry_after_s = _parse_retry_delay_s(detail.value)
     code = CODES.get(status.code, UNKNOWN)
     if info.domain != DOMAIN:
-        return Told(code, status.message, retry_after_s=retry_after_s)
+        return ErrorStatus(code, status.message, retry_after_s=retry_after_s)
     item = info.metadata.get("item", "")
-    return Told(
+    return ErrorStatus(
         code,
         status.message,
         info.reason,
@@ -267,7 +271,7 @@ def told_by(status: Status) -> Told:
 
 _OLD_SERVER_MESSAGE: Final = "the server runs an older version that does not support this call: upgrade it"
 _HTTP_413: Final = "Received http2 header with status: 413"
-TOO_LARGE: Final = Told(
+TOO_LARGE: Final = ErrorStatus(
     grpc.StatusCode.FAILED_PRECONDITION,
     "a proxy rejected the request as too large (HTTP 413): send smaller batches, or raise its limit",
     "TOO_LARGE_FOR_PROXY",
@@ -282,25 +286,25 @@ Without a match, the oversized message may be the response to a request that too
 """
 
 
-def _message_too_large(details: str) -> Told:
+def _message_too_large(details: str) -> ErrorStatus:
     """Build a non-retryable status for a message above gRPC's size limit, which gRPC reports with the same code as
     overload.
     """
     message = f"a message is too large for gRPC ({details}): send or request fewer items per call"
     if _REQUEST_OVER_SIZE_LIMIT.search(details):
-        return Told(grpc.StatusCode.OUT_OF_RANGE, message, MESSAGE_TOO_LARGE, "no")
-    return Told(grpc.StatusCode.FAILED_PRECONDITION, message, MESSAGE_TOO_LARGE)
+        return ErrorStatus(grpc.StatusCode.OUT_OF_RANGE, message, MESSAGE_TOO_LARGE, "no")
+    return ErrorStatus(grpc.StatusCode.FAILED_PRECONDITION, message, MESSAGE_TOO_LARGE)
 
 
-def told_by_error(error: grpc.aio.AioRpcError) -> Told:
+def decode_rpc_error(error: grpc.aio.AioRpcError) -> ErrorStatus:
     """Parse the status of a failed gRPC call, using the engine's error details if there are any."""
     metadata = dict(error.trailing_metadata() or ())
     details = metadata.get(DETAILS_KEY)
     error_text = error.details() or ""
     tls_problem = refused_by_grpc(error_text)
-    status = Told(error.code(), f"the server {tls_problem}" if tls_problem else error_text)
+    status = ErrorStatus(error.code(), f"the server {tls_problem}" if tls_problem else error_text)
     if isinstance(details, bytes):
-        status = told_by(Status.FromString(details))
+        status = decode_status(Status.FromString(details))
     elif error.code() is grpc.StatusCode.UNIMPLEMENTED:
         status = status._replace(message=_OLD_SERVER_MESSAGE)
     elif _HTTP_413 in error_text:
@@ -316,3 +320,9 @@ def told_by_error(error: grpc.aio.AioRpcError) -> Told:
 def _parse_retry_delay_s(packed_retry_info: bytes) -> float:
     delay: Duration = RetryInfo.FromString(packed_retry_info).retry_delay
     return max(0.0, delay.seconds + delay.nanos / 1e9)
+
+
+# Earlier releases used these names, and their pickled faults refer to `Told`.
+Told = ErrorStatus
+told_by = decode_status
+told_by_error = decode_rpc_error

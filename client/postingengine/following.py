@@ -13,7 +13,16 @@ import grpc.aio
 
 from postingengine.amounts import LedgerName, signed
 from postingengine.events import EventBatch, EventKind, Place, cursor_of, places_of, read_answer
-from postingengine.faults import Fault, NotFound, Told, Unavailable, fault_of, invalid, told_by_error, wrong_type
+from postingengine.faults import (
+    ErrorStatus,
+    Fault,
+    NotFound,
+    Unavailable,
+    decode_rpc_error,
+    fault_of,
+    invalid,
+    wrong_type,
+)
 from postingengine.ids import Id, as_id
 from postingengine.messages import CODE_MAX, LEDGER_MAX, require_known, whole
 from postingengine.reading import ClientReader, Consistency
@@ -57,8 +66,8 @@ TRANSFER_EVENT_KINDS: Final = frozenset(
         EventKind.EXPIRE,
     )
 )
-_STREAM_TIMED_OUT: Final = Told(grpc.StatusCode.UNAVAILABLE, "the server stopped responding on the event stream")
-_STREAM_ENDED: Final = Told(grpc.StatusCode.UNAVAILABLE, "the server ended the stream of events")
+_STREAM_TIMED_OUT: Final = ErrorStatus(grpc.StatusCode.UNAVAILABLE, "the server stopped responding on the event stream")
+_STREAM_ENDED: Final = ErrorStatus(grpc.StatusCode.UNAVAILABLE, "the server ended the stream of events")
 _OLD_SERVER_MESSAGE: Final = "the server runs a version without event streams: upgrade it"
 
 Begin: TypeAlias = str | Time | None
@@ -352,7 +361,7 @@ async def _stream_responses(
                 return
             yield read_answer(data)
     except grpc.aio.AioRpcError as error:
-        status = endpoint.reclassify_auth_failure(told_by_error(error), credentials_version)
+        status = endpoint.reclassify_auth_failure(decode_rpc_error(error), credentials_version)
         if error.code() is grpc.StatusCode.UNIMPLEMENTED:
             status = status._replace(message=_OLD_SERVER_MESSAGE)
         raise AttemptFailed(status) from None

@@ -16,7 +16,7 @@ from postingengine.accounts import (
     ReadPoint,
 )
 from postingengine.amounts import minor_units, signed, uint128, unsigned
-from postingengine.faults import Told, told_by, wrong_type
+from postingengine.faults import ErrorStatus, decode_status, wrong_type
 from postingengine.ids import NO_ID, IdBytes, NameId, as_id
 from postingengine.metadata import check_metadata, decode_metadata
 from postingengine.results import NO_POSITION, OUTCOMES, PACKED_RESULT, REPLAYED, TOOK_EFFECT_MAX
@@ -180,15 +180,15 @@ def account_answers(
 
     Raise ValueError unless each request has a result.
     """
-    packed_results, statuses = bytearray(), dict[int, Told]()
+    packed_results, statuses = bytearray(), dict[int, ErrorStatus]()
     for index, (request, result) in enumerate(zip(asked, results, strict=True)):
         if result.WhichOneof("answer") != "outcome":
-            statuses[index] = told_by(result.fault)
+            statuses[index] = decode_status(result.fault)
         elif ignored_limits(request, result):
             # The outcome is not reported as unknown, because a retry with the same id cannot help.
-            statuses[index] = Told(grpc.StatusCode.UNIMPLEMENTED, LIMITS_IGNORED, "LIMITS_IGNORED", "no")
+            statuses[index] = ErrorStatus(grpc.StatusCode.UNIMPLEMENTED, LIMITS_IGNORED, "LIMITS_IGNORED", "no")
         elif ignored_metadata(request, result):
-            statuses[index] = Told(grpc.StatusCode.UNIMPLEMENTED, METADATA_IGNORED, "METADATA_IGNORED", "no")
+            statuses[index] = ErrorStatus(grpc.StatusCode.UNIMPLEMENTED, METADATA_IGNORED, "METADATA_IGNORED", "no")
         position = result.position if result.HasField("position") else NO_POSITION
         flags = REPLAYED if result.replayed else 0
         outcome = 0 if index in statuses else result.outcome
@@ -198,7 +198,7 @@ def account_answers(
 
 def post_answers(response: posting_service_pb2.PostTransfersResponse) -> AttemptResults:
     """Extract the packed results, item faults and log indexes from a `PostTransfersResponse`."""
-    statuses = {fault.index: told_by(fault.status) for fault in response.faults}
+    statuses = {fault.index: decode_status(fault.status) for fault in response.faults}
     return AttemptResults(
         response.packed_results, statuses, log_index_pairs(response.log_indexes), response.packed_moved
     )

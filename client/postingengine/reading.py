@@ -15,7 +15,7 @@ from google.rpc.status_pb2 import Status
 from postingengine import wire
 from postingengine.accounts import AccountState, Ledger, Ledgers, by_name, measured, no_ledger
 from postingengine.amounts import Amount, LedgerName
-from postingengine.faults import Told, fault_of, told_by, wrong_type
+from postingengine.faults import ErrorStatus, decode_status, fault_of, wrong_type
 from postingengine.ids import Id, as_id
 from postingengine.messages import account_state, at_least
 from postingengine.sending.balancer import Endpoints
@@ -41,7 +41,7 @@ SLOT_WAIT_SHARE_MAX: Final = 0.8
 
 If it were sent any later, it would probably time out.
 """
-_NO_READ_SLOT: Final = Told(
+_NO_READ_SLOT: Final = ErrorStatus(
     grpc.StatusCode.DEADLINE_EXCEEDED,
     "too many concurrent reads on this client, and this read timed out waiting for its turn: make fewer "
     "reads at a time, or raise timeout_s",
@@ -206,7 +206,7 @@ class ClientReader(Reader):
             status = next(
                 (
                     item_status
-                    for item_status in map(told_by, item_faults(response))
+                    for item_status in map(decode_status, item_faults(response))
                     if item_status.code != grpc.StatusCode.NOT_FOUND
                 ),
                 None,
@@ -229,5 +229,5 @@ def item_faults(response: Message) -> Iterable[Status]:
         return (item.fault for item in response.transfers if item.WhichOneof("answer") != "stored")
     if isinstance(response, messages.GetTransferBalancesResponse):  # A permanent fault concerns only its own transfer.
         faults = (item.fault for item in response.balances if item.HasField("fault"))
-        return (fault for fault in faults if told_by(fault).is_transient)
+        return (fault for fault in faults if decode_status(fault).is_transient)
     return ()

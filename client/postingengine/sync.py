@@ -23,7 +23,7 @@ from postingengine.aio import TIMEOUT_S, TIMEOUT_S_MAX, AsyncClient, limit_of
 from postingengine.amounts import Amount, LedgerName
 from postingengine.certificates import Pem, Shown, chosen
 from postingengine.events import Event, EventBatch
-from postingengine.faults import DeadlineExceeded, Fault, Told, Unavailable
+from postingengine.faults import DeadlineExceeded, ErrorStatus, Fault, Unavailable
 from postingengine.following import Begin, Wanted
 from postingengine.ids import ID_BYTES
 from postingengine.posting import Posting
@@ -44,10 +44,10 @@ CLOSE_GRACE_S: Final = 1.0
 """Extra time that `close` gives to calls that other threads are still making."""
 CLOSE_POLL_INTERVAL_S: Final = 0.01
 """Interval between checks that a cancelled event iterator has finished."""
-_THREAD_BLOCKED: Final = Told(
+_THREAD_BLOCKED: Final = ErrorStatus(
     grpc.StatusCode.DEADLINE_EXCEEDED, "the client's background thread was blocked until after the deadline"
 )
-_CLOSED_DURING_CALL: Final = Told(
+_CLOSED_DURING_CALL: Final = ErrorStatus(
     grpc.StatusCode.UNAVAILABLE, "the client was closed before the response arrived", "CLIENT_CLOSED"
 )
 

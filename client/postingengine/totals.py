@@ -35,7 +35,7 @@ import grpc
 from postingengine import wire
 from postingengine.accounts import Ledger
 from postingengine.amounts import unsigned, whole_units
-from postingengine.faults import InvalidRequest, Told, Unavailable, invalid
+from postingengine.faults import ErrorStatus, InvalidRequest, Unavailable, invalid
 from postingengine.ids import IdBytes, as_id, new_id
 from postingengine.reading import Consistency, Reader
 from postingengine.statements import Basis
@@ -362,8 +362,10 @@ def _list_account_totals(period: _Period) -> Iterable[AccountTotal]:
 
 
 def _rejected(message: str, reason: str) -> InvalidRequest:
-    return InvalidRequest(Told(grpc.StatusCode.FAILED_PRECONDITION, message, reason, "no"), outcome_unknown=False)
+    return InvalidRequest(
+        ErrorStatus(grpc.StatusCode.FAILED_PRECONDITION, message, reason, "no"), outcome_unknown=False
+    )
 
 
 def _unavailable(message: str) -> Unavailable:
-    return Unavailable(Told(grpc.StatusCode.UNAVAILABLE, message, "MOMENT_UNKNOWN", "no"), outcome_unknown=False)
+    return Unavailable(ErrorStatus(grpc.StatusCode.UNAVAILABLE, message, "MOMENT_UNKNOWN", "no"), outcome_unknown=False)

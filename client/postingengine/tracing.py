@@ -7,7 +7,7 @@ of the first traced caller's span and has links to the others.
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from postingengine.faults import Told
+from postingengine.faults import ErrorStatus
 
 if TYPE_CHECKING:
     from opentelemetry.trace import SpanContext
@@ -31,7 +31,7 @@ class RequestSpan:
         self._span, context = span, span.get_span_context()
         self.traceparent = f"00-{context.trace_id:032x}-{context.span_id:016x}-01"
 
-    def failed(self, told: Told) -> None:
+    def failed(self, told: ErrorStatus) -> None:
         """Mark the span as failed with the given status."""
         from opentelemetry.trace import StatusCode  # noqa: PLC0415 - the caller has it
 

@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Final, Protocol
 
-from postingengine.faults import Fault, Told, fault_of
+from postingengine.faults import ErrorStatus, Fault, fault_of
 from postingengine.ids import ID_BYTES
 from postingengine.results import Result
 from postingengine.texts import Record
@@ -54,7 +54,7 @@ class Batch:
         """Whether any attempt to send this batch may have reached the engine's log, so that its transfers may take
         effect.
         """
-        self.told: Told | None = None
+        self.told: ErrorStatus | None = None
         """Status of the last failed attempt."""
         self.above: list[SpanContext] = []
         """Span contexts of the callers that are traced."""
@@ -135,7 +135,7 @@ class Batch:
                 yield chain
                 end = chain.stop
 
-    def expire(self, now_s: float, status: Told, *, outcome_unknown: bool) -> None:
+    def expire(self, now_s: float, status: ErrorStatus, *, outcome_unknown: bool) -> None:
         """Fail every transfer whose deadline has passed, using the given error status."""
         earliest_s = NO_DEADLINE_S
         for row, deadline_s in enumerate(self.deadlines_s):
@@ -145,7 +145,7 @@ class Batch:
                 earliest_s = deadline_s
         self.first_deadline_s = earliest_s
 
-    def fail(self, row: int, status: Told, *, outcome_unknown: bool) -> None:
+    def fail(self, row: int, status: ErrorStatus, *, outcome_unknown: bool) -> None:
         """Fail the transfer at index `row` with the given error status, unless its future is already done."""
         waiter = self.waiters[row]
         if not waiter.done():

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple, Protocol
 import grpc
 from google.protobuf.message import DecodeError
 
-from postingengine.faults import Fault, Told, fault_of
+from postingengine.faults import ErrorStatus, Fault, fault_of
 from postingengine.results import MOVED_BYTES, PACKED_RESULT, UNREPORTED, BatchResults, require_answers
 from postingengine.sending.balancer import Endpoints
 from postingengine.sending.endpoints import Endpoint
@@ -25,7 +25,7 @@ class AttemptResults(NamedTuple):
 
     packed: bytes
     """24 bytes per item, as in `PostTransfersResponse.packed_results`."""
-    statuses: dict[int, Told]
+    statuses: dict[int, ErrorStatus]
     """Status of each item without an outcome, by its index in the attempt."""
     log_indexes: tuple[tuple[int, int], ...]
     """The (group, log index) pairs at which the outcomes were applied."""
@@ -58,7 +58,7 @@ class BatchCall:
         )
         self._packed = bytearray(len(items.ids) * RESULT_BYTES)
         self._moved = bytearray()
-        self._statuses: dict[int, Told] = {}
+        self._statuses: dict[int, ErrorStatus] = {}
         self._maybe_logged: set[int] = set()
         self.log_indexes: dict[int, int] = {}
 
@@ -117,7 +117,7 @@ class BatchCall:
                 raise ValueError(f"{len(pending)} items were answered with {len(results.packed)} bytes of results")
             require_answers(results.packed, len(results.statuses))
         except (ValueError, DecodeError) as error:
-            raise AttemptFailed(Told(grpc.StatusCode.UNKNOWN, f"{type(error).__name__}: {error}")) from None
+            raise AttemptFailed(ErrorStatus(grpc.StatusCode.UNKNOWN, f"{type(error).__name__}: {error}")) from None
         return results
 
     def _retryable_items(self) -> list[int]:
@@ -129,7 +129,7 @@ class BatchCall:
     def _all_transient(self, chain: Iterable[int]) -> bool:
         return all(self._statuses[item].is_transient for item in chain if item in self._statuses)
 
-    async def _back_off(self, status: Told, rounds: int) -> bool:
+    async def _back_off(self, status: ErrorStatus, rounds: int) -> bool:
         """Sleep before the next attempt, or return False if there is no time for one."""
         pause = pause_s(status, rounds, 1)
         if pause + ATTEMPT_S_MIN >= self._attempts.left_s():

@@ -20,7 +20,7 @@ from typing import Final
 
 import grpc
 
-from postingengine.faults import NotAdmitted, Told, Unavailable, told_by
+from postingengine.faults import ErrorStatus, NotAdmitted, Unavailable, decode_status
 from postingengine.ids import ID_BYTES
 from postingengine.results import PACKED_RESULT, read_moved, require_answers, result_of
 from postingengine.sending.balancer import Endpoints
@@ -41,12 +41,14 @@ QUEUE_TRANSFERS_MAX: Final = 65_536
 SWEEP_INTERVAL_S: Final = 0.05
 """Interval between checks for expired deadlines."""
 
-_NO_RESPONSE: Final = Told(grpc.StatusCode.DEADLINE_EXCEEDED, "no answer came within the deadline")
-_NOT_SENT: Final = Told(grpc.StatusCode.DEADLINE_EXCEEDED, "the deadline passed before it could be sent", logged="no")
-_QUEUE_FULL: Final = Told(
+_NO_RESPONSE: Final = ErrorStatus(grpc.StatusCode.DEADLINE_EXCEEDED, "no answer came within the deadline")
+_NOT_SENT: Final = ErrorStatus(
+    grpc.StatusCode.DEADLINE_EXCEEDED, "the deadline passed before it could be sent", logged="no"
+)
+_QUEUE_FULL: Final = ErrorStatus(
     grpc.StatusCode.RESOURCE_EXHAUSTED, "the client's own queue stayed full until the deadline", "QUEUE_FULL", "no"
 )
-CLOSED: Final = Told(grpc.StatusCode.UNAVAILABLE, "the client is closed", "CLIENT_CLOSED", "no")
+CLOSED: Final = ErrorStatus(grpc.StatusCode.UNAVAILABLE, "the client is closed", "CLIENT_CLOSED", "no")
 
 
 class Coalescer:
@@ -129,7 +131,7 @@ class Coalescer:
         self._rows += len(records)
         self._send_soon()
 
-    def take_over(self, batch: Batch, address: str, response: PostTransfersResponse | Told) -> None:
+    def take_over(self, batch: Batch, address: str, response: PostTransfersResponse | ErrorStatus) -> None:
         """Finish posting a batch after the blocking client made the first attempt from the caller's thread.
 
         `response` is that attempt's response or failure status.
@@ -137,11 +139,11 @@ class Coalescer:
         self._rows += len(batch)
         batch.attempts = 1
         try:
-            if not isinstance(response, Told):
+            if not isinstance(response, ErrorStatus):
                 self._handle_response(batch, response)
         except ValueError as error:
-            response = Told(grpc.StatusCode.UNKNOWN, str(error))
-        if isinstance(response, Told):
+            response = ErrorStatus(grpc.StatusCode.UNKNOWN, str(error))
+        if isinstance(response, ErrorStatus):
             self._handle_call_failure(batch, self._endpoints.find(address), response)
         self._send_soon()
 
@@ -287,7 +289,7 @@ class Coalescer:
         response: SingleResponse,
     ) -> None:
         """Handle the end of a post to a group's leader. A retry goes through a router at once."""
-        if isinstance(response, Told) and response.is_transient:
+        if isinstance(response, ErrorStatus) and response.is_transient:
             leaders.drop(group, time.monotonic(), has_failed=True)
             if response.code is grpc.StatusCode.RESOURCE_EXHAUSTED:  # The client must slow down.
                 return self._end_single(batch, endpoint, response)
@@ -302,7 +304,7 @@ class Coalescer:
     def _end_single(self, batch: Batch, endpoint: Endpoint, response: SingleResponse) -> None:
         """Handle the end of a post on the short path."""
         del self._sending[batch]
-        if isinstance(response, Told):
+        if isinstance(response, ErrorStatus):
             self._handle_call_failure(batch, endpoint, response)
         elif isinstance(response, tuple):
             fields, log_indexes = response
@@ -361,7 +363,9 @@ class Coalescer:
         require_answers(response.packed_results, len(response.faults))
         self._failures, rows = 0, len(batch)
         if response.faults:
-            rows -= self._handle_item_faults(batch, {fault.index: told_by(fault.status) for fault in response.faults})
+            rows -= self._handle_item_faults(
+                batch, {fault.index: decode_status(fault.status) for fault in response.faults}
+            )
         self._release_rows(rows)
 
     def _take_results(self, batch: Batch, response: PostTransfersResponse) -> None:
@@ -384,7 +388,7 @@ class Coalescer:
             offset += RECORD_BYTES
         self.record_log_indexes([(entry.group, entry.log_index) for entry in response.log_indexes])
 
-    def _handle_item_faults(self, batch: Batch, statuses: dict[int, Told]) -> int:
+    def _handle_item_faults(self, batch: Batch, statuses: dict[int, ErrorStatus]) -> int:
         """Handle the transfers of a batch that came back with errors, and return the number of transfers queued for a
         retry.
 
@@ -405,7 +409,7 @@ class Coalescer:
                 batch.fail(row, leg_status, outcome_unknown=is_outcome_unknown)
         return retried_count
 
-    def _schedule_retry(self, batch: Batch, chain: range, statuses: dict[int, Told]) -> None:
+    def _schedule_retry(self, batch: Batch, chain: range, statuses: dict[int, ErrorStatus]) -> None:
         if len(self._retry_batch) + len(chain) > BATCH_TRANSFERS_MAX:
             self._enqueue_retry_batch()
         retry_batch, first_status = self._retry_batch, statuses[min(statuses)]._replace(item=None)
@@ -434,7 +438,7 @@ class Coalescer:
             self._ready.append(self._retry_batch)
             self._retry_batch = Batch()
 
-    def _handle_call_failure(self, batch: Batch, endpoint: Endpoint, status: Told) -> None:
+    def _handle_call_failure(self, batch: Batch, endpoint: Endpoint, status: ErrorStatus) -> None:
         """Handle the failure of a whole call by splitting the batch, failing it, or queueing it for a retry."""
         batch.may_be_logged |= status.may_be_logged
         if status.is_caused_by_content and (halves := batch.split_in_half()):
@@ -489,5 +493,5 @@ class Coalescer:
         yield self._retry_batch
 
 
-def _unusable_response(error: Exception) -> Told:
-    return Told(grpc.StatusCode.UNKNOWN, f"{type(error).__name__}: {error}")
+def _unusable_response(error: Exception) -> ErrorStatus:
+    return ErrorStatus(grpc.StatusCode.UNKNOWN, f"{type(error).__name__}: {error}")

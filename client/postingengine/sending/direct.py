@@ -20,7 +20,7 @@ import grpc
 from google.protobuf.message import DecodeError
 
 from postingengine.certificates import Shown
-from postingengine.faults import Told, told_by
+from postingengine.faults import ErrorStatus, decode_status
 from postingengine.ids import ID_BYTES
 from postingengine.results import PACKED_RESULT, Result, read_moved, result_of
 from postingengine.sending import forking
@@ -92,7 +92,7 @@ class IncompleteAttempt(NamedTuple):
     """An attempt to post from the caller's own thread that left at least one transfer without an outcome."""
 
     address: str
-    response: PostTransfersResponse | Told
+    response: PostTransfersResponse | ErrorStatus
     """The server's response, or the status of the failure."""
 
 
@@ -211,7 +211,7 @@ class DirectSender:
         span = self._traces.begin(POST_TRANSFERS, [parent_span])
         try:
             attempt = self._post(records, timeout_s, span.traceparent)
-            if isinstance(attempt, IncompleteAttempt) and isinstance(attempt.response, Told):
+            if isinstance(attempt, IncompleteAttempt) and isinstance(attempt.response, ErrorStatus):
                 span.failed(attempt.response)
             return attempt
         finally:
@@ -252,7 +252,7 @@ class DirectSender:
         """Handle a leader's response that is not a plain result. Return None if the transfer needs a router."""
         address = self._targets[self._target_index].address
         if response.WhichOneof("answer") != "results":
-            status = told_by(response.fault)
+            status = decode_status(response.fault)
             if status.is_transient:
                 self._leaders.drop(group, time.monotonic(), has_failed=True)
             return IncompleteAttempt(address, status)
@@ -313,7 +313,7 @@ class DirectSender:
         if isinstance(response, tuple):
             return self._single_result(records[0][:ID_BYTES], response)
         if response.WhichOneof("answer") != "results":
-            status = told_by(response.fault)
+            status = decode_status(response.fault)
             self._resume_s = self._last_response_s + pause_s(status, 1, 1) if status.is_transient else 0.0
             if isinstance(call, BinaryConnection) and call.is_leaders and status.is_transient:
                 self._upgrader.record_loss(call)
@@ -327,9 +327,13 @@ class DirectSender:
             return False
         return len(records) * RECORD_BYTES + sum(map(len, texts_of(records))) <= RECORDS_MAX * RECORD_BYTES
 
-    def _hand_over(self, address: str, response: PostTransfersResponse | Told) -> IncompleteAttempt:
+    def _hand_over(self, address: str, response: PostTransfersResponse | ErrorStatus) -> IncompleteAttempt:
         """Return an attempt for the coalescer to finish. After a transient error, try another router soon."""
-        statuses = [response] if isinstance(response, Told) else [told_by(fault.status) for fault in response.faults]
+        statuses = (
+            [response]
+            if isinstance(response, ErrorStatus)
+            else [decode_status(fault.status) for fault in response.faults]
+        )
         if self._moves is not None and any(status.is_transient for status in statuses):
             self._moves.hasten()
         return IncompleteAttempt(address, response)
@@ -491,7 +495,7 @@ class DirectSender:
             if response.batch_number == batch_number:  # Other responses are late, and their callers have moved on.
                 return response
 
-    def _handle_failure(self, error: Exception, started_s: float, *, is_sent: bool) -> Told:
+    def _handle_failure(self, error: Exception, started_s: float, *, is_sent: bool) -> ErrorStatus:
         """Return the status of a failed attempt, and move on to the next server unless this one is merely slow."""
         now_s = time.monotonic()
         call = self._call
@@ -507,9 +511,13 @@ class DirectSender:
             return BATCH_TIMED_OUT
         reason = str(error) or "the server did not respond in time"
         if is_sent:
-            status = Told(grpc.StatusCode.UNAVAILABLE, f"the connection for posts was lost before the answer: {reason}")
+            status = ErrorStatus(
+                grpc.StatusCode.UNAVAILABLE, f"the connection for posts was lost before the answer: {reason}"
+            )
         else:
-            status = Told(grpc.StatusCode.UNAVAILABLE, f"no connection for posts could be made: {reason}", logged="no")
+            status = ErrorStatus(
+                grpc.StatusCode.UNAVAILABLE, f"no connection for posts could be made: {reason}", logged="no"
+            )
         if isinstance(call, BinaryConnection):
             self._upgrader.record_loss(call)
         self.disconnect()
@@ -519,8 +527,8 @@ class DirectSender:
         return status
 
 
-def _no_response_from_leader(error: Exception) -> Told:
-    return Told(grpc.StatusCode.UNAVAILABLE, f"the leader did not answer: {str(error) or 'timed out'}")
+def _no_response_from_leader(error: Exception) -> ErrorStatus:
+    return ErrorStatus(grpc.StatusCode.UNAVAILABLE, f"the leader did not answer: {str(error) or 'timed out'}")
 
 
 def parse_direct_targets(addresses: Sequence[str], shown: Shown | None = None) -> tuple[DirectTarget, ...]:

@@ -13,7 +13,7 @@ import grpc
 import grpc.aio
 
 from postingengine.certificates import HUNG_UP, Shown
-from postingengine.faults import Told, told_by_error
+from postingengine.faults import ErrorStatus, decode_rpc_error
 from postingengine.sending.greenlets import dispatch_tokens_to_greenlets, native_threads
 from postingengine.sending.link import RouterProcess, parse_router_process
 from postingengine.sending.link_connection import AsyncBinaryConnection, TransportHost
@@ -141,7 +141,7 @@ The pause doubles each time a stream ends without a response.
 """
 _CONNECT_FAILURE_PREFIXES: Final = ("failed to connect to all addresses", "DNS resolution failed")
 """Prefixes of gRPC's error text when it had no connection on which to send a call."""
-_CLOSED: Final = Told(grpc.StatusCode.UNAVAILABLE, "the connection was closed before the answer")
+_CLOSED: Final = ErrorStatus(grpc.StatusCode.UNAVAILABLE, "the connection was closed before the answer")
 OPTIONS: Final = (
     # gRPC's default backoff of 1 s to 2 minutes would make a router restart cost that long.
     ("grpc.initial_reconnect_backoff_ms", RECONNECT_FIRST_MS),
@@ -229,7 +229,7 @@ class Endpoint:
             with self._monitored():
                 response: bytes = await method(request, timeout=timeout_s, metadata=metadata)
         except grpc.aio.AioRpcError as error:
-            status = self._unsent_status(error, channel) or told_by_error(error)
+            status = self._unsent_status(error, channel) or decode_rpc_error(error)
             raise self._handle_failure(self.reclassify_auth_failure(status, credentials_version), started_s) from None
         except asyncio.CancelledError:
             task = asyncio.current_task()
@@ -298,8 +298,8 @@ class Endpoint:
         def finish(response: SingleResponse) -> None:
             self.calls -= 1
             if monitor is not None:
-                monitor.end_call(has_response=not isinstance(response, Told))
-            if isinstance(response, Told):
+                monitor.end_call(has_response=not isinstance(response, ErrorStatus))
+            if isinstance(response, ErrorStatus):
                 response = self._handle_failure(response, started_s).status
             else:
                 self._last_response_s = self._loop.time()
@@ -422,7 +422,7 @@ class Endpoint:
             self._certificate_timer.cancel()
             self._certificate_timer = None
 
-    def _handle_failure(self, status: Told, started_s: float) -> AttemptFailed:
+    def _handle_failure(self, status: ErrorStatus, started_s: float) -> AttemptFailed:
         """Build the error for a failed call, and replace the connection if it is unresponsive or its credentials
         changed.
         """
@@ -438,7 +438,7 @@ class Endpoint:
             self._replace_channel()
         return AttemptFailed(status)
 
-    def _unsent_status(self, error: grpc.aio.AioRpcError, channel: grpc.aio.Channel) -> Told | None:
+    def _unsent_status(self, error: grpc.aio.AioRpcError, channel: grpc.aio.Channel) -> ErrorStatus | None:
         """If gRPC failed to connect, return a status which says that the request cannot have taken effect. Return None
         if the request may have been sent.
 
@@ -452,12 +452,12 @@ class Endpoint:
             or channel.get_state() is grpc.ChannelConnectivity.READY
         ):
             return None
-        status = told_by_error(error)._replace(logged="no")
+        status = decode_rpc_error(error)._replace(logged="no")
         if status.message != error_text:
             return status  # The message already explains a certificate problem.
         return status._replace(message=f"{self.address} cannot be reached: {error_text.split(': ')[-1]}")
 
-    def reclassify_auth_failure(self, status: Told, credentials_version: int) -> Told:
+    def reclassify_auth_failure(self, status: ErrorStatus, credentials_version: int) -> ErrorStatus:
         """Make an UNAUTHENTICATED status retryable if the credentials have changed since the call was made."""
         if status.code is not grpc.StatusCode.UNAUTHENTICATED or self._credentials is None:
             return status

@@ -17,7 +17,7 @@ from weakref import WeakSet
 
 import grpc
 
-from postingengine.faults import Told, Unavailable
+from postingengine.faults import ErrorStatus, Unavailable
 from postingengine.sending import greenlets
 
 DISCONNECT_S_MAX: Final = 2.0
@@ -26,7 +26,7 @@ POLL_INTERVAL_S: Final = 0.001
 UNUSED_ADDRESS: Final = "127.0.0.1:1"
 _POLLER: Final = "_poll_wrapper"
 """Name of the function that polls all asyncio gRPC channels. It appears in the poller thread's name."""
-_GRPC_UNUSABLE_AFTER_FORK: Final = Told(
+_GRPC_UNUSABLE_AFTER_FORK: Final = ErrorStatus(
     grpc.StatusCode.UNAVAILABLE,
     "this process was forked while its parent had an AsyncClient open, or another asyncio gRPC channel, which gRPC"
     " does not survive: close it before the fork, or start the process with multiprocessing's `spawn`",

@@ -25,11 +25,11 @@ from typing import Any, Final
 import grpc
 
 from postingengine.certificates import TokenPlugin
-from postingengine.faults import Told, Unavailable
+from postingengine.faults import ErrorStatus, Unavailable
 
 THREAD_NAME: Final = "posting-engine-client"
 _PATCH_LOCK: Final = threading.RLock()
-_GREENLETS_UNSUPPORTED: Final = Told(
+_GREENLETS_UNSUPPORTED: Final = ErrorStatus(
     grpc.StatusCode.UNAVAILABLE,
     "this process uses gevent or eventlet greenlets, which this version of grpcio does not support:"
     " use another worker class, such as gunicorn's gthread, or grpcio 1.85 to 1.86",

@@ -7,7 +7,7 @@ from typing import Final, TypeVar
 
 import grpc
 
-from postingengine.faults import Told, fault_of
+from postingengine.faults import ErrorStatus, fault_of
 from postingengine.sending.balancer import Endpoints
 from postingengine.sending.endpoints import Endpoint
 from postingengine.sending.stream import AttemptFailed
@@ -30,7 +30,7 @@ SHORT_ATTEMPT_S: Final = 0.25
 """In an attempt with less time than this, even a healthy group may be reported as unreachable."""
 
 
-def pause_s(status: Told, failures: int, servers: int) -> float:
+def pause_s(status: ErrorStatus, failures: int, servers: int) -> float:
     """Return the seconds to wait after `failures` consecutive failures.
 
     A delay requested by the engine takes precedence. Otherwise the next server is tried at once, and the pause doubles
@@ -45,7 +45,7 @@ def pause_s(status: Told, failures: int, servers: int) -> float:
     return min(BACKOFF_FIRST_S * 2.0**doublings, BACKOFF_S_MAX) * random.uniform(0.5, 1.0)
 
 
-def describe_timeout(status: Told, before: Told | None) -> Told:
+def describe_timeout(status: ErrorStatus, before: ErrorStatus | None) -> ErrorStatus:
     """Return the status to report for a timed-out attempt, adding the engine's error from an earlier attempt."""
     if status.reason or status.code is not grpc.StatusCode.DEADLINE_EXCEEDED:
         return status
@@ -67,7 +67,7 @@ class Attempts:
         self._endpoints, self._deadline_s, self._is_write = endpoints, deadline_s, changes
         self._loop = asyncio.get_running_loop()
         self.count, self.may_be_logged = 0, False
-        self._last_engine_status: Told | None = None
+        self._last_engine_status: ErrorStatus | None = None
 
     async def call(self, path: str, request: bytes) -> bytes:
         """Call an idempotent unary method with retries, using serialized messages. Raise `Fault` if it fails."""
@@ -95,7 +95,7 @@ class Attempts:
             # Outside the `except` block, so that the fault has no chained exception.
             await self._back_off_or_raise(status, endpoint, failures, limit_s)
 
-    def record_item_error(self, status: Told) -> None:
+    def record_item_error(self, status: ErrorStatus) -> None:
         """Prepare to retry after the last response had the transient error `status` for an item.
 
         The next attempt prefers another server. If it times out, the fault still reports this error.
@@ -108,14 +108,14 @@ class Attempts:
         """Return the seconds left until the deadline."""
         return max(self._deadline_s - self._loop.time(), 0.0)
 
-    def _choose_status(self, status: Told, limit_s: float) -> Told:
+    def _choose_status(self, status: ErrorStatus, limit_s: float) -> ErrorStatus:
         """Return the engine's earlier error instead of `status` if a read attempt was too short to find a cause."""
         was_too_short = status.reason == "DEADLINE_PASSED" or (
             status.reason == "GROUP_UNREACHABLE" and limit_s < SHORT_ATTEMPT_S
         )
         return (self._last_engine_status or status) if was_too_short and not self._is_write else status
 
-    async def _back_off_or_raise(self, status: Told, endpoint: Endpoint, failures: int, limit_s: float) -> None:
+    async def _back_off_or_raise(self, status: ErrorStatus, endpoint: Endpoint, failures: int, limit_s: float) -> None:
         """Back off and switch to the next server, or raise the fault if it is permanent or time has run out."""
         self.may_be_logged |= self._is_write and status.may_be_logged
         pause = pause_s(status, failures, len(self._endpoints))

@@ -14,7 +14,7 @@ from typing import Final, TypeAlias, cast
 import grpc
 import grpc.aio
 
-from postingengine.faults import Told, told_by
+from postingengine.faults import ErrorStatus, decode_status
 from postingengine.sending.link import (
     LEADER_RESPONSE_S_MAX,
     LEADERS_CONNECT_S_MAX,
@@ -48,11 +48,11 @@ UNRESPONSIVE_S_MAX: Final = 1.0
 """If a batch times out and the stream has had no response for this long, the stream is closed."""
 CLOSE_S_MAX: Final = 0.5
 
-BATCH_TIMED_OUT: Final = Told(grpc.StatusCode.DEADLINE_EXCEEDED, "no answer came in time")
+BATCH_TIMED_OUT: Final = ErrorStatus(grpc.StatusCode.DEADLINE_EXCEEDED, "no answer came in time")
 
 PartialResultsCallback: TypeAlias = Callable[[PostTransfersResponse], None]
 """A callback for partial results of a batch. Transfers that are still pending have outcome 0."""
-SingleResponse: TypeAlias = SingleResult | PostTransfersResponse | Told
+SingleResponse: TypeAlias = SingleResult | PostTransfersResponse | ErrorStatus
 """The end of an attempt to post one transfer: its result, a response of another shape, or the status of a failure."""
 StreamCall: TypeAlias = "grpc.aio.StreamStreamCall[bytes, bytes] | AsyncBinaryConnection"
 
@@ -60,7 +60,7 @@ StreamCall: TypeAlias = "grpc.aio.StreamStreamCall[bytes, bytes] | AsyncBinaryCo
 class AttemptFailed(Exception):
     """Raised when an attempt gets no usable response. `status` gives the reason."""
 
-    def __init__(self, status: Told) -> None:
+    def __init__(self, status: ErrorStatus) -> None:
         super().__init__(status.message)
         self.status = status
 
@@ -271,7 +271,7 @@ class PostingStream:
     def _handle_response(self, response: StreamTransfersResponse) -> None:
         """Deliver a response to the batch's caller, or drop it if the batch has timed out."""
         if self._single is not None and self._single[0] == response.batch_number:
-            self._end_single(response.results if response.HasField("results") else told_by(response.fault))
+            self._end_single(response.results if response.HasField("results") else decode_status(response.fault))
             return
         future = self._waiting.get(response.batch_number)
         if future is None or future.done():
@@ -281,7 +281,7 @@ class PostingStream:
         elif response.WhichOneof("answer") == "results":
             future.set_result(response.results)
         else:
-            future.set_exception(AttemptFailed(told_by(response.fault)))
+            future.set_exception(AttemptFailed(decode_status(response.fault)))
 
     def _schedule_deadline_check(self, when_s: float) -> None:
         """Schedule the next deadline check for `when_s`."""
@@ -327,7 +327,7 @@ class PostingStream:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        status = Told(grpc.StatusCode.UNAVAILABLE, f"the stream of posts ended before the answer: {reason}")
+        status = ErrorStatus(grpc.StatusCode.UNAVAILABLE, f"the stream of posts ended before the answer: {reason}")
         for future in self._waiting.values():
             if not future.done():
                 future.set_exception(AttemptFailed(status))
