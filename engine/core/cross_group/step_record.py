@@ -41,7 +41,7 @@ the plan. It also keeps the bounds of the variable legs that a coordinator refus
 """
 
 import struct
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -128,6 +128,8 @@ Sides = npt.NDArray[np.uint16]
 PAYLOAD_HEADER: Final = struct.Struct("<HHIII")
 _INCREMENT_SHIFT: Final = np.uint64(TIME_INCREMENT_SHIFT)
 _CLEAR_INCREMENT_MASK: Final = np.array([~0, (1 << TIME_INCREMENT_SHIFT) - 1, ~0], np.int64).view(np.uint64)
+_AMOUNT_OFFSET: Final = 48
+_AMOUNT_BYTES: Final = 16
 _LEG_OFFSET: Final = 126
 _LOW_64_BITS: Final = (1 << 64) - 1
 
@@ -420,13 +422,35 @@ def overlay_refused_bounds(amounts: npt.NDArray[np.void], source: StepRecord) ->
 def build_steps(commands: Sequence[StepCommand], times_ns: Sequence[int] = ()) -> StepRecord:
     """Convert individual two-phase commit commands into the arrays of a `StepRecord`.
 
-    `times_ns` holds each step's `time` field, which defaults to 0.
+    `times_ns` holds each step's `time` field, which defaults to 0. The arrays are created once at the end, because a
+    recovery worker converts thousands of commands at a time.
     """
-    step_records = [
-        _build_step(command, time_ns)
-        for command, time_ns in zip(commands, times_ns or [0] * len(commands), strict=True)
-    ]
-    return join_steps(step_records)
+    steps, rows, sides, amounts = list[tuple[object, ...]](), bytearray(), list[int](), list[tuple[int, ...]]()
+    for command, time_ns in zip(commands, times_ns or [0] * len(commands), strict=True):
+        transaction, legs, first_row = command.transaction, legs_carried(command), len(rows) // RECORD_BYTES
+        steps.append(
+            (
+                transaction.transaction_id,
+                transaction.digest,
+                time_ns,
+                first_row,
+                len(legs),
+                transaction.coordinator,
+                command.reason,
+                command.leg,
+                transaction.leg_count,
+                command.step,
+                0,
+                command.attempt_ns or command.is_tentative,
+            )
+        )
+        for leg in legs:
+            rows += _leg_row(transaction, leg, command.step not in STEPS_WITH_ALL_LEGS)
+            sides += transaction.plan.sides[leg]
+        amounts += _list_amount_entries(command, legs, first_row)
+    return StepRecord(
+        as_words(rows), np.array(steps, STEP), np.array(sides, np.uint16).reshape(-1, 2), np.array(amounts, STEP_AMOUNT)
+    )
 
 
 def step_time_ns(command: StepCommand, states: Mapping[int, TransactionState], deadline_ns: int) -> int:
@@ -449,33 +473,6 @@ def step_time_ns(command: StepCommand, states: Mapping[int, TransactionState], d
     return 0
 
 
-def _build_step(command: StepCommand, time_ns: int) -> StepRecord:
-    transaction, legs = command.transaction, legs_carried(command)
-    step = np.zeros(1, STEP)
-    step["chain_id"], step["digest"] = np.void(transaction.transaction_id), np.void(transaction.digest)
-    step["time"], step["rows"], step["legs"] = time_ns, len(legs), transaction.leg_count
-    step["decider"], step["step"] = transaction.coordinator, command.step
-    step["reason"], step["leg"] = command.reason, command.leg
-    step["attempt"] = command.attempt_ns or command.is_tentative
-    sides = np.array([transaction.plan.sides[leg] for leg in legs], np.uint16)
-    rows = as_words(b"".join(_leg_row(transaction, leg, command.step not in STEPS_WITH_ALL_LEGS) for leg in legs))
-    amounts = _build_amount_entries(command, legs, rows)
-    if transaction.plan.resolved:
-        amounts = overlay_resolved_legs(amounts, _build_resolved_entries(transaction.plan.resolved, legs))
-    return StepRecord(rows, step, sides, amounts)
-
-
-def _build_resolved_entries(resolved_legs: Sequence[ResolvedLeg], legs: list[int]) -> npt.NDArray[np.void]:
-    """Return the `STEP_AMOUNT` entries of those resolved legs that are among the `legs` that a step carries."""
-    row_by_leg = {leg: row for row, leg in enumerate(legs)}
-    entries = [
-        (row_by_leg[leg], group + 1, amount & _LOW_64_BITS, amount >> 64, returned & _LOW_64_BITS, returned >> 64)
-        for leg, group, amount, returned in resolved_legs
-        if leg in row_by_leg
-    ]
-    return np.array(entries, STEP_AMOUNT)
-
-
 def legs_carried(command: StepCommand) -> list[int]:
     """Return the indexes of the transaction's legs that are sent with a two-phase commit step."""
     if command.step in STEPS_WITH_ALL_LEGS:
@@ -492,19 +489,26 @@ def _leg_row(transaction: PlannedTransaction, leg: int, is_numbered: bool) -> by
     return row[:_LEG_OFFSET] + leg.to_bytes(2, "little") if is_numbered else row
 
 
-def _build_amount_entries(command: StepCommand, legs: list[int], rows: Words) -> npt.NDArray[np.void]:
-    """Return the `STEP_AMOUNT` entries that are sent with one two-phase commit step.
+def _list_amount_entries(command: StepCommand, legs: list[int], first_row: int) -> Iterator[tuple[int, ...]]:
+    """Yield the fields of the `STEP_AMOUNT` entries of one two-phase commit step, whose rows start at `first_row`.
 
     EXPIRE has a single returned amount, for its leg. Other commands have amounts for every leg of the transaction or
     for none.
     """
-    returned_amounts = command.given_back
-    if command.step is Step.EXPIRE:
-        return sparse_amounts(rows[:, 6:8], None, split_into_words(returned_amounts))
-    amounts = split_into_words([command.amounts[leg] for leg in legs]) if command.amounts else None
-    return sparse_amounts(
-        rows[:, 6:8], amounts, split_into_words([returned_amounts[leg] for leg in legs]) if returned_amounts else None
-    )
+    resolved_legs = {resolved.leg: resolved for resolved in command.transaction.plan.resolved}
+    for row, leg in enumerate(legs, first_row):
+        offset, coordinator_field = leg * RECORD_BYTES + _AMOUNT_OFFSET, 0
+        requested = int.from_bytes(command.transaction.rows[offset : offset + _AMOUNT_BYTES], "little")
+        if leg in resolved_legs:
+            _, coordinator, amount, returned = resolved_legs[leg]
+            coordinator_field = coordinator + 1
+        elif command.step is Step.EXPIRE:
+            amount, returned = requested, command.given_back[0] if command.given_back else 0
+        else:
+            amount = command.amounts[leg] if command.amounts else requested
+            returned = command.given_back[leg] if command.given_back else 0
+        if coordinator_field or returned or amount != requested:
+            yield row, coordinator_field, amount & _LOW_64_BITS, amount >> 64, returned & _LOW_64_BITS, returned >> 64
 
 
 def split_into_words(numbers: Sequence[int]) -> Words:

@@ -343,23 +343,18 @@ def _decode_state(
     reservations: slice,
     chain_bytes: slice,
 ) -> TransactionState | None:
-    response = responses.entries[number]
-    state = State(response["state"])
+    state_number, flags, reason, leg, _, position, timestamp_ns, *_ = responses.entries.item(number)
+    state = State(state_number)
     if state is State.NONE:
-        has_fence = response["reason"] == Outcome.WITHDRAWN
-        return (
-            TransactionState(requested, State.WITHDRAWN, timestamp_ns=int(response["timestamp"])) if has_fence else None
-        )
-    transaction = (
-        decode_transaction(responses.transactions[chain_bytes]) if response["flags"] & OTHER_TRANSACTION else requested
-    )
+        has_fence = reason == Outcome.WITHDRAWN
+        return TransactionState(requested, State.WITHDRAWN, timestamp_ns=timestamp_ns) if has_fence else None
+    transaction = decode_transaction(responses.transactions[chain_bytes]) if flags & OTHER_TRANSACTION else requested
     moved_amounts, returned_amounts = (
         _decode_amounts(transaction, responses.amounts[amounts]) if state not in REFUSED_STATES else ((), ())
     )
     logged_state = TransactionState(
-        transaction, state, moved_amounts, returned_amounts, int(response["reason"]), int(response["leg"])
+        transaction, state, moved_amounts, returned_amounts, reason, leg, position=position, timestamp_ns=timestamp_ns
     )
-    logged_state = logged_state._replace(position=int(response["position"]), timestamp_ns=int(response["timestamp"]))
     return (
         logged_state._replace(
             reservations=_decode_reservations(logged_state, group, responses.reservations[reservations])

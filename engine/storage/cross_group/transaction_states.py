@@ -9,6 +9,7 @@ An id then belongs to its first row after the block that withdrew the attempt. I
 of the same chain and coordinator counts.
 """
 
+from bisect import bisect_right
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -546,14 +547,19 @@ def match_rows_to_ids(
 
 def find_step_of_row(record: StepRecord, row: int) -> np.void:
     """Return the step, of dtype `STEP`, that carries one of a record's rows."""
-    step: np.void = record.steps[np.searchsorted(record.steps["first_row"], row, side="right") - 1]
+    step: np.void = record.steps[_find_step_index(record, row)]
     return step
+
+
+def _find_step_index(record: StepRecord, row: int) -> int:
+    # `np.searchsorted` would first convert the whole column, which has thousands of entries in a bulk block.
+    return row if len(record.steps) == len(record.rows) else bisect_right(record.steps["first_row"], row) - 1
 
 
 def _extract_step(block: Block, record: StepRecord, row_index: int) -> _StoredStep:
     local_row_count = len(block.rows) - len(record.rows)
     steps = record.steps
-    step_index = int(np.searchsorted(steps["first_row"], row_index - local_row_count, side="right")) - 1
+    step_index = _find_step_index(record, row_index - local_row_count)
     first_row = int(steps[step_index]["first_row"])
     end = first_row + int(steps[step_index]["rows"])
     rows, released_amounts = record.rows[first_row:end], np.zeros((end - first_row, 2), np.uint64)
