@@ -239,10 +239,8 @@ class DeferredPoster:
         results = self._results
         is_blocker: Mask = (results.results["outcome"] == 0) & ~results.is_deferred
         for row, fault in results.faults.items():
-            is_rejected = (
-                fault.code in (INVALID_ARGUMENT, FAILED_PRECONDITION) and fault.reason != Reason.BUCKET_MISSING
-            )
-            is_blocker[row] &= not is_rejected
+            if fault.code in (INVALID_ARGUMENT, FAILED_PRECONDITION) and fault.reason != Reason.BUCKET_MISSING:
+                is_blocker[row] = False
         return is_blocker
 
     def _find_blocked(self, is_waiting: Mask, is_blocker: Mask, *, is_strict: bool) -> Mask:

@@ -141,9 +141,12 @@ class BatchResults:
         `driver_rows`.
         """
         self.store_outcomes(rows, _clear_conflict_details(driver.results(driver_rows)))
+        indexes_by_fault: dict[Fault, list[int]] = {}
         for index, driver_row in enumerate(driver_rows.tolist()) if driver.faults else ():
             if fault := driver.faults.get(driver_row):
-                self.fail(rows[index : index + 1], fault)
+                indexes_by_fault.setdefault(fault, []).append(index)
+        for fault, indexes in indexes_by_fault.items():
+            self.fail(rows[indexes], fault)
         for index in np.flatnonzero(driver.is_stale[driver_rows] | driver.is_general[driver_rows]).tolist():
             row, driver_row = int(rows[index]), int(driver_rows[index])
             if driver.is_stale[driver_row]:
