@@ -4,8 +4,9 @@ Callers with a generated gRPC stub often send one transfer per call, and forward
 servers more than gRPC does. The router therefore batches such calls, as the Python client batches its posts.
 
 1. A call is posted by itself unless its caller has several calls in progress, so that a quiet router adds no delay.
-2. Otherwise the call waits until no more calls arrive, for at most `GATHER_S_MAX`. Only calls with the same identity
-   and a similar timeout wait together, because a batch has one identity and one deadline.
+2. Otherwise the call waits until the previous batch has its first response and no more calls arrive, for at most
+   `GATHER_S_MAX`. A busier cluster therefore gets fewer and larger batches. Only calls with the same identity and a
+   similar timeout wait together, because a batch has one identity and one deadline.
 3. Their transfers are posted as one shared batch, in which a slow transfer does not delay the others.
 4. A call whose transfer gets no outcome is posted again by itself. It therefore gets the error that it would have got
    alone, except that the error says so if the batch may have logged the transfer.
@@ -111,6 +112,8 @@ class CallGatherer:
         self._recent_batch_sizes: dict[str | bytes, list[int]] = {}
         """The size of each batch of a caller, until `RETURN_S_MAX` after the batch has ended."""
         self._forming: dict[_Key, list[_Call]] = {}
+        self._latest_batches: dict[_Key, list[_Call]] = {}
+        """The latest batch of each key, while it is being posted."""
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def post(self, request: bytes, deadline_s: float, context: ServerContext) -> bytes:
@@ -176,8 +179,12 @@ class CallGatherer:
             del self._forming[key]
 
     async def _wait_for_calls(self, key: _Key, calls: list[_Call]) -> None:
-        """Wait while more calls are likely to join a batch soon."""
+        """Wait for the previous batch's first response, and then while more calls are likely to join soon."""
         started_s = time.monotonic()
+        answers = [call.answer for call in self._latest_batches.get(key, ())]
+        if answers and self._forming.get(key) is calls:
+            # Waiting for all of its responses would let a slow group delay the transfers of other groups.
+            await asyncio.wait(answers, timeout=GATHER_S_MAX, return_when=asyncio.FIRST_COMPLETED)
         while self._forming.get(key) is calls and time.monotonic() < started_s + GATHER_S_MAX:
             size, wait_s = len(calls), min(GATHER_S_PER_CALL * self._concurrency(key[0]), GATHER_S_MAX)
             is_complete = size >= self._expected_batch_size(key[0]) > 0
@@ -190,7 +197,7 @@ class CallGatherer:
     async def _post_batch(self, key: _Key, calls: list[_Call]) -> None:
         await self._wait_for_calls(key, calls)
         self._recent_batch_sizes.setdefault(key[0], []).append(len(calls))
-        fault = INTERNAL_ERROR
+        self._latest_batches[key], fault = calls, INTERNAL_ERROR
         try:
             batched_calls, rows, request = _build_batch([call for call in calls if not call.answer.done()])
             if len(batched_calls) < len(calls):
@@ -207,6 +214,8 @@ class CallGatherer:
         except Exception:
             logger.exception("a batch of gathered calls failed")
         finally:
+            if self._latest_batches.get(key) is calls:
+                del self._latest_batches[key]
             _answer_rest(calls, fault)
             asyncio.get_running_loop().call_later(RETURN_S_MAX, self._forget_batch, key[0], len(calls))
 

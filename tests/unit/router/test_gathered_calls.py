@@ -141,6 +141,42 @@ async def test_calls_are_posted_separately_again_after_the_recent_batches_are_fo
     assert [len(posted.amounts) for posted in harness.posted] == [8, 1, 1]
 
 
+async def wait_for_batches(harness, count):
+    async with asyncio.timeout(30):
+        while len(harness.posted) < count:
+            await asyncio.sleep(0.001)
+
+
+async def test_calls_share_a_batch_while_the_previous_batch_has_no_response(monkeypatch):
+    monkeypatch.setattr(gathered_calls, "GATHER_S_MAX", 3600)
+    harness = Harness().make_busy()
+    harness.gate.clear()
+    calls = [harness.start(1)]
+    await wait_for_batches(harness, 1)
+    for amount in (2, 3, 4):
+        calls.append(harness.start(amount))
+        await asyncio.sleep(0.02)
+    harness.gate.set()
+    await asyncio.gather(*calls)
+    assert [posted.amounts for posted in harness.posted] == [[1], [2, 3, 4]]
+
+
+@pytest.mark.parametrize("has_partial_response", [False, True])
+async def test_a_stuck_batch_does_not_hold_back_the_next_batch(monkeypatch, has_partial_response):
+    harness = Harness().make_busy()
+    if has_partial_response:  # The response must end the wait without help from the time limit.
+        monkeypatch.setattr(gathered_calls, "GATHER_S_MAX", 3600)
+        harness.faults[2] = [NOT_LOGGED]
+    harness.gate.clear()
+    calls = [harness.start(1), harness.start(2)]
+    await wait_for_batches(harness, 1)
+    calls.append(harness.start(3))
+    await wait_for_batches(harness, 2)
+    assert [posted.amounts for posted in harness.posted] == [[1, 2], [3]]
+    harness.gate.set()
+    assert list(map(position_of, await asyncio.gather(*calls))) == [1, 2, 3]
+
+
 async def test_a_batch_has_a_bounded_size(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gathered_calls, "BATCH_CALLS_MAX", 2)
     harness = Harness().make_busy()
