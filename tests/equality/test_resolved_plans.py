@@ -14,6 +14,8 @@ from tests.equality.cluster import OTHER_ROUTER
 from tests.equality.play import id_of
 from tests.support.split_cluster import SplitCluster, run_scenario
 
+pytestmark = pytest.mark.usefixtures("stopped_scan_clock")
+
 HOMES = {"bank": 0, "buyer": 0, "near": 0, "far": 1, "third": 2}
 HISTORY = """
 account bank

@@ -16,6 +16,8 @@ from tests.support.seeds import seeds
 from tests.support.step_histories import World, world
 from tests.support.storage_histories import scratch_folder
 
+pytestmark = pytest.mark.usefixtures("stopped_scan_clock")
+
 RECORDS = 60
 ENDINGS_MAX = 20
 MOVES = (Kind.POST, Kind.COMMIT, Kind.REVERSE)

@@ -39,3 +39,11 @@ def no_failures() -> Iterator[None]:
     """Fail the test if a batcher reports an unexpected fatal error."""
     with no_batcher_fails():
         yield
+
+
+@pytest.fixture(scope="module")
+def stopped_scan_clock():
+    """Stop the event reader's clock, because a stalled test process would otherwise end a scan early."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("engine.storage.events.monotonic", lambda: 0.0)
+        yield

@@ -32,6 +32,7 @@ from postingengine import (
     Fault as ClientFault,
 )
 from postingengine.faults import Told
+from postingengine.sending.bulk import AttemptResults, BatchCall
 from postingengine.sending.retry import Attempts, describe_timeout
 from postingengine.sending.stream import AttemptFailed
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest, GetTransfersResponse, TransferAnswer
@@ -268,6 +269,17 @@ async def test_a_short_last_attempt_of_a_read_does_not_hide_an_item_error(monkey
     with pytest.raises(ClientFault, match="group 1 is down") as caught:
         await reading.ClientReader(endpoints, dict).read("GetTransfers", GetTransfersRequest(), GetTransfersResponse, 0)
     assert caught.value.attempts == 2
+
+
+async def test_a_timed_out_retry_of_a_batch_keeps_the_item_error_and_reports_an_unknown_outcome(monkeypatch):
+    group_down = Told(grpc.StatusCode.UNAVAILABLE, "group 1 is down", "GROUP_UNREACHABLE", "no")
+    timeout = AttemptFailed(Told(grpc.StatusCode.DEADLINE_EXCEEDED, "Stream removed"))
+    send = AsyncMock(side_effect=[AttemptResults(bytes(24), {0: group_down}, ()), timeout])
+    items = MagicMock(ids=[bytes([1] * 16)], send=send, chain_of=lambda _: range(1))
+    monkeypatch.setattr(Attempts, "left_s", lambda _: (2.0, 1.0, 0.0)[send.await_count])
+    results = await BatchCall(MagicMock(__len__=lambda _: 1), items, 0).run()
+    assert "group 1 is down" in str(results.faults[0])
+    assert results.faults[0].outcome_unknown
 
 
 @pytest.mark.parametrize("address", ["localhost", "tcp://localhost:7000", "localhost:port", "a b:1", "[::1]"])

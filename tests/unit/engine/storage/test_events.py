@@ -15,13 +15,9 @@ from engine.storage.recovery import open_state_machine
 from engine.storage.state_machine import StateMachine
 from tests.support.storage_histories import IDENTITY, ROOMY, TINY, History, apply_all, kill, make_records, opened
 
+pytestmark = pytest.mark.usefixtures("stopped_scan_clock")
+
 RECORDS = 150
-
-
-@pytest.fixture(autouse=True)
-def stopped_clock(monkeypatch):
-    """Stop the reader's clock, because a stalled test process would otherwise end a scan early."""
-    monkeypatch.setattr(events, "monotonic", lambda: 0.0)
 
 
 @pytest.fixture

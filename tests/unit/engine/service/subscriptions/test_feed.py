@@ -14,6 +14,8 @@ from engine.storage.folder import open_folder
 from engine.storage.recovery import open_state_machine
 from tests.support.storage_histories import IDENTITY, ROOMY, History
 
+pytestmark = pytest.mark.usefixtures("stopped_scan_clock")
+
 
 async def test_nobody_reads_while_a_snapshot_takes_the_place_of_the_store(tmp_path: Path) -> None:
     with open_folder(tmp_path, IDENTITY) as folder:

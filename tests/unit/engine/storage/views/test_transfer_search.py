@@ -31,7 +31,7 @@ from tests.support.storage_histories import ROOMY, History, apply_all, number_id
 from tests.support.storage_tampering import database
 from tests.support.views import covering, views_of
 
-pytestmark = pytest.mark.usefixtures("paging")
+pytestmark = [pytest.mark.usefixtures("paging"), pytest.mark.usefixtures("stopped_scan_clock")]
 
 REFERENCES = [number_id(77_000 + number) for number in range(4)]
 MOVING = (Kind.POST, Kind.COMMIT, Kind.REVERSE)
