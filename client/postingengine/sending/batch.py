@@ -37,7 +37,7 @@ class Batch:
 
     __slots__ = (
         *("above", "attempts", "deadlines_s", "first_deadline_s"),
-        *("may_be_logged", "packed", "texts", "told", "waiters"),
+        *("last_status", "may_be_logged", "packed", "texts", "waiters"),
     )
 
     def __init__(self) -> None:
@@ -54,7 +54,7 @@ class Batch:
         """Whether any attempt to send this batch may have reached the engine's log, so that its transfers may take
         effect.
         """
-        self.told: ErrorStatus | None = None
+        self.last_status: ErrorStatus | None = None
         """Status of the last failed attempt."""
         self.above: list[SpanContext] = []
         """Span contexts of the callers that are traced."""
@@ -86,7 +86,7 @@ class Batch:
             self.above = [*{id(span): span for span in (*self.above, *other.above[:LINKS_MAX])}.values()]
         self.attempts = max(self.attempts, other.attempts)
         self.may_be_logged |= other.may_be_logged
-        self.told = other.told
+        self.last_status = other.last_status
 
     def without_finished_chains(self) -> "Batch":
         """Return this batch without the transfers that no caller is waiting for.

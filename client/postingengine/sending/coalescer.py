@@ -293,7 +293,7 @@ class Coalescer:
             leaders.drop(group, time.monotonic(), has_failed=True)
             if response.code is grpc.StatusCode.RESOURCE_EXHAUSTED:  # The client must slow down.
                 return self._end_single(batch, endpoint, response)
-            batch.told, batch.may_be_logged = response, response.may_be_logged
+            batch.last_status, batch.may_be_logged = response, response.may_be_logged
             batch.expire(self._loop.time() + ATTEMPT_S_MIN, response, outcome_unknown=batch.may_be_logged)
         elif not isinstance(response, PostTransfersResponse) or not needs_router(response):
             return self._end_single(batch, endpoint, response)
@@ -322,7 +322,7 @@ class Coalescer:
 
     def _handle_final_response(self, batch: Batch, endpoint: Endpoint, response: PostTransfersResponse) -> None:
         self._handle_response(batch, response)
-        if response.faults and batch.told is not None and batch.told.is_transient:
+        if response.faults and batch.last_status is not None and batch.last_status.is_transient:
             self._endpoints.avoid(endpoint)
 
     async def _send(self) -> None:
@@ -398,7 +398,7 @@ class Coalescer:
         retried_count = 0
         for chain in batch.chains(sorted(statuses)):
             chain_statuses = {row: statuses[row] for row in chain if row in statuses}
-            batch.told = chain_statuses[min(chain_statuses)]._replace(item=None)
+            batch.last_status = chain_statuses[min(chain_statuses)]._replace(item=None)
             if all(status.is_transient for status in chain_statuses.values()):
                 self._schedule_retry(batch, chain, chain_statuses)
                 retried_count += len(chain)
@@ -446,7 +446,7 @@ class Coalescer:
             # The halves must not remember the failure: a valid call that timed out would be reported as invalid.
             self._ready.extendleft(reversed(halves))
             return
-        batch.told = status
+        batch.last_status = status
         if not status.is_transient:
             for row in range(len(batch)):
                 batch.fail(row, status, outcome_unknown=batch.may_be_logged)
@@ -477,11 +477,13 @@ class Coalescer:
         now_s = self._loop.time()
         for batch in self._waiting_batches():
             if batch.first_deadline_s <= now_s:
-                status = batch.told or (_NO_RESPONSE if batch.attempts else _NOT_SENT)
+                status = batch.last_status or (_NO_RESPONSE if batch.attempts else _NOT_SENT)
                 batch.expire(now_s, status, outcome_unknown=batch.may_be_logged)
         for batch in self._sending:
             if batch.first_deadline_s <= now_s:
-                status = batch.told if batch.told is not None and batch.told.reason else _NO_RESPONSE
+                status = (
+                    batch.last_status if batch.last_status is not None and batch.last_status.reason else _NO_RESPONSE
+                )
                 batch.expire(now_s, status, outcome_unknown=True)
         self._sweep_is_due = self._rows > 0
         if self._sweep_is_due:

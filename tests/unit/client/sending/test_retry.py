@@ -31,7 +31,7 @@ from postingengine import (
 from postingengine import (
     Fault as ClientFault,
 )
-from postingengine.faults import Told
+from postingengine.faults import ErrorStatus
 from postingengine.sending.bulk import AttemptResults, BatchCall
 from postingengine.sending.retry import Attempts, describe_timeout
 from postingengine.sending.stream import AttemptFailed
@@ -168,8 +168,8 @@ async def test_an_answer_that_never_comes_leaves_the_outcome_unknown_at_the_dead
 
 
 async def test_a_deadline_that_cuts_an_attempt_off_tells_what_the_engine_said_before() -> None:
-    cut_off = Told(grpc.StatusCode.DEADLINE_EXCEEDED, "Stream removed")
-    before = Told(grpc.StatusCode.RESOURCE_EXHAUSTED, "the disk is nearly full", "DISK_FULL", "no")
+    cut_off = ErrorStatus(grpc.StatusCode.DEADLINE_EXCEEDED, "Stream removed")
+    before = ErrorStatus(grpc.StatusCode.RESOURCE_EXHAUSTED, "the disk is nearly full", "DISK_FULL", "no")
     told = describe_timeout(cut_off, before)
     assert told.message == "no answer came within the deadline; an earlier attempt failed: the disk is nearly full"
     assert told.code is grpc.StatusCode.DEADLINE_EXCEEDED and told.may_be_logged
@@ -245,7 +245,7 @@ async def test_a_call_that_takes_longer_than_an_attempt_gets_longer_ones(
         allowed.append(timeout_s)
         await asyncio.sleep(timeout_s)
         if number < 4:
-            raise AttemptFailed(Told(grpc.StatusCode.DEADLINE_EXCEEDED, "the deadline passed"))
+            raise AttemptFailed(ErrorStatus(grpc.StatusCode.DEADLINE_EXCEEDED, "the deadline passed"))
 
     endpoints = cast(Any, MagicMock(__len__=lambda _: 1))
     await Attempts(endpoints, asyncio.get_running_loop().time() + 60, changes=changes).run(slow)
@@ -255,9 +255,9 @@ async def test_a_call_that_takes_longer_than_an_attempt_gets_longer_ones(
 @pytest.mark.parametrize(
     "last_status",
     [
-        Told(grpc.StatusCode.DEADLINE_EXCEEDED, "Stream removed"),
-        Told(grpc.StatusCode.DEADLINE_EXCEEDED, "the deadline passed", "DEADLINE_PASSED"),
-        Told(grpc.StatusCode.UNAVAILABLE, "group 0 did not answer in time", "GROUP_UNREACHABLE"),
+        ErrorStatus(grpc.StatusCode.DEADLINE_EXCEEDED, "Stream removed"),
+        ErrorStatus(grpc.StatusCode.DEADLINE_EXCEEDED, "the deadline passed", "DEADLINE_PASSED"),
+        ErrorStatus(grpc.StatusCode.UNAVAILABLE, "group 0 did not answer in time", "GROUP_UNREACHABLE"),
     ],
 )
 async def test_a_short_last_attempt_of_a_read_does_not_hide_an_item_error(monkeypatch, last_status):
@@ -272,8 +272,8 @@ async def test_a_short_last_attempt_of_a_read_does_not_hide_an_item_error(monkey
 
 
 async def test_a_timed_out_retry_of_a_batch_keeps_the_item_error_and_reports_an_unknown_outcome(monkeypatch):
-    group_down = Told(grpc.StatusCode.UNAVAILABLE, "group 1 is down", "GROUP_UNREACHABLE", "no")
-    timeout = AttemptFailed(Told(grpc.StatusCode.DEADLINE_EXCEEDED, "Stream removed"))
+    group_down = ErrorStatus(grpc.StatusCode.UNAVAILABLE, "group 1 is down", "GROUP_UNREACHABLE", "no")
+    timeout = AttemptFailed(ErrorStatus(grpc.StatusCode.DEADLINE_EXCEEDED, "Stream removed"))
     send = AsyncMock(side_effect=[AttemptResults(bytes(24), {0: group_down}, ()), timeout])
     items = MagicMock(ids=[bytes([1] * 16)], send=send, chain_of=lambda _: range(1))
     monkeypatch.setattr(Attempts, "left_s", lambda _: (2.0, 1.0, 0.0)[send.await_count])
