@@ -28,7 +28,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from itertools import compress
-from typing import Final, NamedTuple, TypeAlias, cast
+from typing import Any, Final, NamedTuple, TypeAlias, cast
 
 import numpy as np
 from google.protobuf.message import DecodeError
@@ -96,6 +96,14 @@ class _Call(NamedTuple):
     """The call's serialized response, the reason why its transfer has no outcome, or None if it was left out."""
 
 
+class _FormingBatch(NamedTuple):
+    """A shared batch that more calls may still join."""
+
+    calls: list[_Call]
+    filled: "asyncio.Future[None]"
+    """Completes when the batch has no room for another call."""
+
+
 class CallGatherer:
     """Serves PostTransfers calls, and combines those with a single transfer. Use it only on the event loop."""
 
@@ -111,7 +119,7 @@ class CallGatherer:
         self._calls_in_progress = Counter[str | bytes]()
         self._recent_batch_sizes: dict[str | bytes, list[int]] = {}
         """The size of each batch of a caller, until `RETURN_S_MAX` after the batch has ended."""
-        self._forming: dict[_Key, list[_Call]] = {}
+        self._forming: dict[_Key, _FormingBatch] = {}
         self._latest_batches: dict[_Key, list[_Call]] = {}
         """The latest batch of each key, while it is being posted."""
         self._tasks: set[asyncio.Task[None]] = set()
@@ -168,34 +176,39 @@ class CallGatherer:
             raise CallFailed(after_unknown(error.fault)) from error
 
     def _join(self, key: _Key, call: _Call) -> None:
-        calls = self._forming.get(key)
-        if calls is None:
-            calls = self._forming[key] = []
-            task = asyncio.create_task(self._post_batch(key, calls))
+        batch = self._forming.get(key)
+        if batch is None:
+            batch = self._forming[key] = _FormingBatch([], asyncio.get_running_loop().create_future())
+            task = asyncio.create_task(self._post_batch(key, batch))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
-        calls.append(call)
-        if len(calls) >= self._batch_calls_max:
+        batch.calls.append(call)
+        if len(batch.calls) >= self._batch_calls_max:
             del self._forming[key]
+            batch.filled.set_result(None)
 
-    async def _wait_for_calls(self, key: _Key, calls: list[_Call]) -> None:
-        """Wait for the previous batch's first response, and then while more calls are likely to join soon."""
-        started_s = time.monotonic()
-        answers = [call.answer for call in self._latest_batches.get(key, ())]
-        if answers and self._forming.get(key) is calls:
+    async def _wait_for_calls(self, key: _Key, batch: _FormingBatch) -> list[_Call]:
+        """Wait for the previous batch's first response, and then while more calls are likely to join soon.
+
+        A full batch does not wait. Returns the batch's calls, which no other call can join afterwards.
+        """
+        started_s, (calls, filled) = time.monotonic(), batch
+        answers: list[asyncio.Future[Any]] = [call.answer for call in self._latest_batches.get(key, ())]
+        if answers and not filled.done():
             # Waiting for all of its responses would let a slow group delay the transfers of other groups.
-            await asyncio.wait(answers, timeout=GATHER_S_MAX, return_when=asyncio.FIRST_COMPLETED)
-        while self._forming.get(key) is calls and time.monotonic() < started_s + GATHER_S_MAX:
+            await asyncio.wait([filled, *answers], timeout=GATHER_S_MAX, return_when=asyncio.FIRST_COMPLETED)
+        while not filled.done() and time.monotonic() < started_s + GATHER_S_MAX:
             size, wait_s = len(calls), min(GATHER_S_PER_CALL * self._concurrency(key[0]), GATHER_S_MAX)
             is_complete = size >= self._expected_batch_size(key[0]) > 0
-            await asyncio.sleep(TIMER_S_MIN if is_complete else max(QUIET_SHARE * wait_s, TIMER_S_MIN))
+            await asyncio.wait([filled], timeout=TIMER_S_MIN if is_complete else max(QUIET_SHARE * wait_s, TIMER_S_MIN))
             if len(calls) == size or time.monotonic() >= started_s + wait_s:
                 break
-        if self._forming.get(key) is calls:
+        if not filled.done():
             del self._forming[key]
+        return calls
 
-    async def _post_batch(self, key: _Key, calls: list[_Call]) -> None:
-        await self._wait_for_calls(key, calls)
+    async def _post_batch(self, key: _Key, batch: _FormingBatch) -> None:
+        calls = await self._wait_for_calls(key, batch)
         self._recent_batch_sizes.setdefault(key[0], []).append(len(calls))
         self._latest_batches[key], fault = calls, INTERNAL_ERROR
         try:

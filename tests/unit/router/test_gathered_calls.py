@@ -161,6 +161,22 @@ async def test_calls_share_a_batch_while_the_previous_batch_has_no_response(monk
     assert [posted.amounts for posted in harness.posted] == [[1], [2, 3, 4]]
 
 
+async def test_a_batch_that_fills_up_stops_waiting_for_the_previous_batch(monkeypatch):
+    monkeypatch.setattr(gathered_calls, "GATHER_S_MAX", 3600)
+    monkeypatch.setattr(gathered_calls, "BATCH_CALLS_MAX", 2)
+    harness = Harness().make_busy()
+    harness.gate.clear()
+    calls = [harness.start(1)]
+    await wait_for_batches(harness, 1)
+    for amount in (2, 3):
+        calls.append(harness.start(amount))
+        await asyncio.sleep(0.02)
+    await wait_for_batches(harness, 2)
+    assert [posted.amounts for posted in harness.posted] == [[1], [2, 3]]
+    harness.gate.set()
+    await asyncio.gather(*calls)
+
+
 @pytest.mark.parametrize("has_partial_response", [False, True])
 async def test_a_stuck_batch_does_not_hold_back_the_next_batch(monkeypatch, has_partial_response):
     harness = Harness().make_busy()
