@@ -196,7 +196,7 @@ class PostHandlers:
 
         If `send_partial` is given, it may be called with the outcomes that are ready before the slower rows finish.
         """
-        batch = read_batch(request)
+        batch = read_batch(request, in_place=True)
         refuse_commands(batch.words)
         item_faults = find_item_faults(batch.words, batch.faults)
         if denied_faults := denied_transfers(context, batch.words):

@@ -17,7 +17,7 @@ import numpy as np
 import numpy.typing as npt
 from numba import types
 
-from engine.core.jit import cached_jit
+from engine.core.jit import REQUEST_ROWS_TYPE, cached_jit
 from engine.core.placement import hash_id
 from engine.core.records import AMOUNT, CREDIT, DEBIT, FOLLOWED, ID, LAST_WORD, LINKED_BIT, Flag, Kind, Words
 
@@ -43,13 +43,12 @@ _VARIABLE_BITS: Final = _BALANCING_BITS | np.uint64(Flag.REMAINDER << 24)
 _FORCE_BIT: Final = np.uint64(Flag.FORCE << 24)
 _COVER_MAX: Final = np.uint64(1 << 48)
 """The largest amount that counts as covered within a chain, so that the sum over a whole batch fits in 64 bits."""
-_ROWS_TYPE: Final = types.Array(types.uint64, 2, "A", readonly=True)
 _SIDES_TYPE: Final = types.Array(types.uint16, 2, "A", readonly=True)
 _KEYS_TYPE: Final = types.int64[:, ::1]
 _MASK_TYPE: Final = types.boolean[::1]
 
 
-@cached_jit((_ROWS_TYPE,), nogil=True)
+@cached_jit((REQUEST_ROWS_TYPE,), nogil=True)
 def _number_keys(rows: Words) -> tuple[Integers, int]:
     """Number the distinct accounts and ids of a batch, and return the numbers, shape (n, 4), and their count.
 
@@ -73,7 +72,7 @@ def _number_keys(rows: Words) -> tuple[Integers, int]:
     return keys, count
 
 
-@cached_jit((_ROWS_TYPE, _KEYS_TYPE, _MASK_TYPE), nogil=True)
+@cached_jit((REQUEST_ROWS_TYPE, _KEYS_TYPE, _MASK_TYPE), nogil=True)
 def _list_resources(rows: Words, keys: Integers, is_limited: Mask) -> tuple[Integers, Integers]:
     """Return the resources that each transfer needs, shape (n, 4), and supplies, shape (n, 5), padded with `_NONE`.
 
@@ -143,7 +142,9 @@ def _record_users(users: Integers, resources: Integers, start: int, end: int, gr
                 users[resource, 1] = _SEVERAL_GROUPS
 
 
-@cached_jit((_ROWS_TYPE, _SIDES_TYPE, _KEYS_TYPE, _KEYS_TYPE, types.int64, _MASK_TYPE, types.boolean), nogil=True)
+@cached_jit(
+    (REQUEST_ROWS_TYPE, _SIDES_TYPE, _KEYS_TYPE, _KEYS_TYPE, types.int64, _MASK_TYPE, types.boolean), nogil=True
+)
 def _assign_stages(
     rows: Words,
     sides: npt.NDArray[np.uint16],
@@ -175,7 +176,7 @@ def _assign_stages(
     return stages
 
 
-@cached_jit((_ROWS_TYPE, _KEYS_TYPE, _KEYS_TYPE, types.float64[::1]), nogil=True)
+@cached_jit((REQUEST_ROWS_TYPE, _KEYS_TYPE, _KEYS_TYPE, types.float64[::1]), nogil=True)
 def _drop_hopeless_supplies(rows: Words, needs: Integers, supplies: Integers, bounds: Amounts) -> None:
     """Clear the account resources in `supplies` of each transfer that needs more than there can be at its turn.
 

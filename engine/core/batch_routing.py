@@ -11,7 +11,7 @@ import numpy.typing as npt
 from numba import types
 
 from engine.core.direct_calls import skip_type_checks
-from engine.core.jit import cached_jit
+from engine.core.jit import REQUEST_ROWS_TYPE, cached_jit
 from engine.core.placement import hash_id, slot_from_hash
 from engine.core.records import CREDIT, DEBIT, LAST_WORD, RECORD_WORDS, Kind, Words
 
@@ -19,7 +19,6 @@ _KIND_AND_FLAGS_MASK: Final = np.uint64(0xFFFF << 16)
 _PLAIN_POST: Final = np.uint64(Kind.POST << 16)
 _INTERNAL_ID: Final = np.uint64((1 << 64) - 1)
 """The first 64-bit word of the id of every system-owned account."""
-_ROWS_TYPE: Final = types.Array(types.uint64, 2, "A", readonly=True)
 _SLOT_GROUPS_TYPE: Final = types.Array(types.uint16, 1, "A", readonly=True)
 _SIDES_TYPE: Final = types.Array(types.uint16, 2, "A", readonly=True)
 
@@ -34,7 +33,7 @@ class RowPartition(NamedTuple):
     """The groups that any of the transfers touches."""
 
 
-@cached_jit((types.Array(types.uint64, 2, "A", readonly=True, aligned=False),))
+@cached_jit((REQUEST_ROWS_TYPE,))
 def are_unflagged_posts(rows: Words) -> bool:
     """Return whether every row, shape (n, 16), is a POST without flags.
 
@@ -46,7 +45,7 @@ def are_unflagged_posts(rows: Words) -> bool:
     return not differences & _KIND_AND_FLAGS_MASK
 
 
-@cached_jit((_ROWS_TYPE, _SLOT_GROUPS_TYPE, types.uint64, types.uint64, types.uint16[:, ::1]), nogil=True)
+@cached_jit((REQUEST_ROWS_TYPE, _SLOT_GROUPS_TYPE, types.uint64, types.uint64, types.uint16[:, ::1]), nogil=True)
 def _locate_plain_posts(
     rows: Words,
     group_of_slot: npt.NDArray[np.uint16],

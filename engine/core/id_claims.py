@@ -51,7 +51,7 @@ import numpy as np
 import numpy.typing as npt
 from numba import types
 
-from engine.core.jit import cached_jit
+from engine.core.jit import CONTIGUOUS_REQUEST_ROWS_TYPE, cached_jit
 from engine.core.outcomes import Outcome
 from engine.core.placement import hash_id
 from engine.core.records import LAST_WORD, LINKED_BIT, RECORD_WORDS, Words
@@ -93,7 +93,7 @@ class ClaimResults(NamedTuple):
     """For each claim, 0 if it holds its id, and otherwise the `Outcome` that names the conflict. Shape (n,)."""
 
 
-@cached_jit(types.void(types.Array(types.uint64, 2, "C", readonly=True), types.uint64[:, ::1]), nogil=True)
+@cached_jit(types.void(CONTIGUOUS_REQUEST_ROWS_TYPE, types.uint64[:, ::1]), nogil=True)
 def _fill_claims(transfers: Words, claims: Words) -> None:
     chain_start, digest_low, digest_high = 0, _SEEDS[0], _SEEDS[1]
     for row in range(len(transfers)):

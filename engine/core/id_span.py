@@ -3,10 +3,9 @@
 from typing import NamedTuple
 
 import numpy as np
-from numba import types
 
 from engine.core.byte_order import swap_bytes
-from engine.core.jit import cached_jit
+from engine.core.jit import REQUEST_ROWS_TYPE, cached_jit
 from engine.core.records import ID, Words
 
 
@@ -23,7 +22,7 @@ class IdSpan(NamedTuple):
         return self.smallest <= other.greatest and other.smallest <= self.greatest
 
 
-@cached_jit((types.Array(types.uint64, 2, "A", readonly=True),), nogil=True)
+@cached_jit((REQUEST_ROWS_TYPE,), nogil=True)
 def _find_bounds(rows: Words) -> tuple[tuple[np.uint64, np.uint64], tuple[np.uint64, np.uint64], bool]:
     smallest = greatest = swap_bytes(rows[0, ID]), swap_bytes(rows[0, ID + 1])
     is_ascending = True

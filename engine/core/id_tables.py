@@ -7,10 +7,11 @@ from typing import Final
 
 import numpy as np
 import numpy.typing as npt
+from numba import types
 
 from engine.core.bounds import GROUPS_MAX
 from engine.core.direct_calls import skip_type_checks
-from engine.core.jit import cached_jit
+from engine.core.jit import REQUEST_ROWS_TYPE, cached_jit
 from engine.core.placement import hash_id
 from engine.core.prefetch import prefetch
 from engine.core.records import Words
@@ -33,6 +34,8 @@ _PREFETCH_DISTANCE: Final = 16
 _ID_SHIFT: Final = np.uint64(22)
 _ID_HASH_MIN: Final = np.uint64(1 << 22)
 _ID_MASK: Final = np.uint64((1 << 64) - (1 << 22))
+_SIDES_TYPE: Final = types.uint16[:, :]
+_HASHES_TYPE: Final = types.uint64[::1]
 
 if GROUPS_MAX > 1 << 10:
     raise AssertionError("the number of a group needs more than 10 bits")
@@ -45,7 +48,10 @@ def _prefetch_later_slot(table: npt.NDArray[np.uint64], hashes: npt.NDArray[np.u
     prefetch(table, np.int64((later_hash >> _ID_SHIFT) & np.uint64(len(table) - 1)), 0)
 
 
-@cached_jit("i8(u8[:, :], u2[:, :], u8, b1, u8[::1], u4[::1], u8[::1])", nogil=True)
+@cached_jit(
+    (REQUEST_ROWS_TYPE, _SIDES_TYPE, types.uint64, types.boolean, _HASHES_TYPE, types.uint32[::1], _HASHES_TYPE),
+    nogil=True,
+)
 def _claim_ids(
     rows: Words,
     sides: npt.NDArray[np.uint16],
@@ -160,12 +166,8 @@ class ClaimedIds:
         """
         self._ensure_capacity(self.claim_count + len(rows))
         claimed_hashes = np.empty(len(rows), np.uint64)
-        # The compiled loop accepts only writable arrays.
-        writable_rows = rows if rows.flags.writeable else rows.copy()
         sides = np.ascontiguousarray(sides)
-        refused_count = _claim_ids(
-            writable_rows, sides, self._seed, force, self._table, self._extra_claims, claimed_hashes
-        )
+        refused_count = _claim_ids(rows, sides, self._seed, force, self._table, self._extra_claims, claimed_hashes)
         self.claim_count += len(rows) - refused_count
         return claimed_hashes, refused_count
 
@@ -186,7 +188,7 @@ class ClaimedIds:
 # Bulk hashing of ids, for tables outside the kernel.
 
 
-@cached_jit("u8[:](u8[:, :], u8)", nogil=True)
+@cached_jit((REQUEST_ROWS_TYPE, types.uint64), nogil=True)
 def _hash_ids(ids: npt.NDArray[np.uint64], seed: np.uint64) -> npt.NDArray[np.uint64]:
     hashes = np.empty(len(ids), np.uint64)
     for row_index in range(len(ids)):
@@ -196,8 +198,7 @@ def _hash_ids(ids: npt.NDArray[np.uint64], seed: np.uint64) -> npt.NDArray[np.ui
 
 def hash_ids(ids: npt.NDArray[np.uint64], seed: int) -> npt.NDArray[np.uint64]:
     """Return the seeded 64-bit hash (`hash_id`) of each 16-byte id. `ids` has shape (n, 2), and the result (n,)."""
-    writable_ids = ids if ids.flags.writeable else ids.copy()  # The compiled loop accepts only writable arrays.
-    hashes: npt.NDArray[np.uint64] = _hash_ids(writable_ids, np.uint64(seed))
+    hashes: npt.NDArray[np.uint64] = _hash_ids(ids, np.uint64(seed))
     return hashes
 
 
@@ -212,7 +213,7 @@ _GROUP_MASK: Final = np.uint64(0x3FF)
 _SEED: Final = np.uint64(0)
 
 
-@cached_jit("i8(u8[:, :], u2[:, :], u8[::1], i8[::1])", nogil=True)
+@cached_jit((REQUEST_ROWS_TYPE, _SIDES_TYPE, _HASHES_TYPE, types.int64[::1]), nogil=True)
 def _record_groups(
     rows: Words, sides: npt.NDArray[np.uint16], table: npt.NDArray[np.uint64], suspect_rows: npt.NDArray[np.int64]
 ) -> int:
@@ -259,9 +260,7 @@ class RecentIds:
         the earlier coordinator is omitted.
         """
         suspect_rows = np.empty(len(rows), np.int64)
-        # The compiled loop accepts only writable arrays.
-        writable_rows = rows if rows.flags.writeable else rows.copy()
-        count = _record_groups(writable_rows, np.ascontiguousarray(sides), self._table, suspect_rows)
+        count = _record_groups(rows, np.ascontiguousarray(sides), self._table, suspect_rows)
         return {
             row_index: self._look_up_groups(rows[row_index]).difference(sides[row_index].tolist())
             for row_index in suspect_rows[:count].tolist()

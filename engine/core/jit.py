@@ -211,6 +211,9 @@ _NO_WRAPPER_OPTIONS: Final[dict[str, Any]] = {**_COMMON_OPTIONS, "no_cpython_wra
 _HELPER_OPTIONS: Final[dict[str, Any]] = (
     {**_NO_WRAPPER_OPTIONS, "pipeline_class": HelperCompiler} if IS_SUPPORTED_NUMBA else _NO_WRAPPER_OPTIONS
 )
+REQUEST_ROWS_TYPE: Final = types.Array(types.uint64, 2, "A", readonly=True, aligned=False)
+"""The Numba type of transfers that may still lie in a request, where they are read-only and start at any address."""
+CONTIGUOUS_REQUEST_ROWS_TYPE: Final = types.Array(types.uint64, 2, "C", readonly=True, aligned=False)
 _LARGE: Final = ("apply_step_batch", "replay_step_rows")
 
 

@@ -14,7 +14,7 @@ from numba import types
 from numba.extending import intrinsic
 
 from engine.core.bounds import SLOTS
-from engine.core.jit import cached_jit
+from engine.core.jit import REQUEST_ROWS_TYPE, cached_jit
 from engine.core.settings import LEGACY_HASH_VERSION
 
 _MIX_1: Final = np.uint64(0x9E3779B97F4A7C15)
@@ -85,7 +85,7 @@ def slot_from_hash(
     return id_hash >> _SLOT_SHIFT
 
 
-@cached_jit("u2[:](u8[:, :], i8, u8, u8)", nogil=True)
+@cached_jit((REQUEST_ROWS_TYPE, types.int64, types.uint64, types.uint64), nogil=True)
 def _compute_slots(
     rows: npt.NDArray[np.uint64], first_word: int, seed: np.uint64, version: np.uint64
 ) -> npt.NDArray[np.uint16]:
@@ -110,5 +110,5 @@ def compute_account_slots(
 
 def compute_account_slot(account_id: bytes, seed: int, version: int = LEGACY_HASH_VERSION) -> int:
     """Return the placement slot of one 16-byte account id, which determines the group that owns the account."""
-    words = np.frombuffer(account_id, "<u8").reshape(1, 2).copy()
+    words = np.frombuffer(account_id, "<u8").reshape(1, 2)
     return int(compute_account_slots(words, 0, seed, version)[0])

@@ -11,7 +11,7 @@ import numpy.typing as npt
 from numba import types
 
 from engine.core.batch_io import RESULT_DTYPE
-from engine.core.jit import cached_jit
+from engine.core.jit import CONTIGUOUS_REQUEST_ROWS_TYPE, cached_jit
 from engine.core.prefetch import prefetch
 from engine.core.records import LAST_WORD, RECORD_WORDS, Words
 
@@ -20,7 +20,7 @@ _PREFETCH_DISTANCE: Final = 8
 _INDEXES_TYPE: Final = types.Array(types.int64, 1, "A", readonly=True)
 
 
-@cached_jit((types.Array(types.uint64, 2, "C", readonly=True), _INDEXES_TYPE, types.uint64[:, ::1]))
+@cached_jit((CONTIGUOUS_REQUEST_ROWS_TYPE, _INDEXES_TYPE, types.uint64[:, ::1]))
 def gather_transfers(transfers: Words, indexes: npt.NDArray[np.int64], target: Words) -> None:
     """Copy the `transfers` at `n` indexes to `target`, shape (n, 16). Raises `IndexError`."""
     if target.shape != (len(indexes), RECORD_WORDS) or transfers.shape[1] != RECORD_WORDS:

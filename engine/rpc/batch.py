@@ -12,6 +12,7 @@ import msgspec
 import numpy as np
 from google.protobuf.message import DecodeError
 
+from engine.core.batch_routing import are_unflagged_posts
 from engine.core.bounds import BATCH_TRANSFERS_MAX
 from engine.core.records import RECORD_BYTES, RECORD_WORDS, Words
 from engine.rpc.faults import CallFailed, Fault, Reason, invalid, unreadable
@@ -51,7 +52,7 @@ class Batch(msgspec.Struct, frozen=True):
     words: Words
     """The batch's `n` transfers as 128-byte rows of sixteen 64-bit words, shape (n, 16).
 
-    The array is C-contiguous, aligned, writable and owned by this batch.
+    The array is C-contiguous. Unless the request was read in place, it is also aligned, writable and unshared.
     """
     is_packed: bool
     """Whether the request sent its transfers as packed 128-byte records, in which case the response is packed too."""
@@ -69,8 +70,12 @@ class Batch(msgspec.Struct, frozen=True):
     """Whether the caller wants the accounts' balances after each transfer."""
 
 
-def read_batch(data: bytes) -> Batch:
-    """Parse a serialized `PostTransfersRequest`. Raises `CallFailed` (INVALID_ARGUMENT)."""
+def read_batch(data: bytes, *, in_place: bool = False) -> Batch:
+    """Parse a serialized `PostTransfersRequest`. Raises `CallFailed` (INVALID_ARGUMENT).
+
+    With `in_place`, packed posts without flags stay in `data`, where they may be read-only and unaligned
+    (`REQUEST_ROWS_TYPE`). That suits a router, because it copies them into the requests for their groups anyway.
+    """
     if (
         len(data) == _SINGLE_RECORD_REQUEST_BYTES
         and data[:_SINGLE_RECORD_OFFSET] == SINGLE_RECORD_PREFIX
@@ -85,7 +90,8 @@ def read_batch(data: bytes) -> Batch:
     varint_fields, byte_fields = fields
     attempt = varint_fields.get(_ATTEMPT_TAG, 0) & 0xFFFFFFFF
     is_shared = bool(varint_fields.get(_SHARED_TAG))
-    return Batch(rows_from_packed(byte_fields[_PACKED_TAG]), True, clamp_attempt(attempt), [], is_shared)
+    rows = rows_from_packed(byte_fields[_PACKED_TAG], in_place=in_place)
+    return Batch(rows, True, clamp_attempt(attempt), [], is_shared)
 
 
 def batch_from_request(request: PostTransfersRequest) -> Batch:
@@ -110,11 +116,11 @@ def batch_from_request(request: PostTransfersRequest) -> Batch:
     return Batch(rows, False, clamp_attempt(request.attempt), faults, request.shared, texts, request.with_balances)
 
 
-def rows_from_packed(packed: bytes | memoryview) -> Words:
-    """Return packed 128-byte transfer records as a writable array of 64-bit words, shape (n, 16).
+def rows_from_packed(packed: bytes | memoryview, *, in_place: bool = False) -> Words:
+    """Return packed 128-byte transfer records as an array of 64-bit words, shape (n, 16).
 
-    The bytes are copied only if necessary. Raises `CallFailed` if there are no records, too many records or a partial
-    record.
+    The array is writable and aligned, except as `read_batch` describes for `in_place`. Raises `CallFailed` if there are
+    no records, too many records or a partial record.
     """
     size = len(packed)
     records = size // RECORD_BYTES
@@ -123,8 +129,9 @@ def rows_from_packed(packed: bytes | memoryview) -> Words:
         raise CallFailed(invalid(Reason.BATCH_LENGTH_ODD, message, field="packed"))
     require_count(records, "packed")
     rows = np.frombuffer(packed, _WORD).reshape(records, RECORD_WORDS)
-    # The compiled loops need aligned rows. A protobuf field can start at any address, unless the binary transport
-    # aligned it.
+    if in_place and are_unflagged_posts(rows):
+        return rows
+    # A protobuf field can start at any address, unless the binary transport aligned it.
     return rows if rows.flags.aligned and rows.flags.writeable else rows.copy()
 
 

@@ -8,10 +8,10 @@ faults. `merge_queue` decides which calls are merged.
 
 import asyncio
 import math
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeAlias
 
 import numpy as np
 
@@ -40,6 +40,8 @@ STEP_SENDER_TURNS: Final = 2
 Local transfers wait as long, so that a group receives both requests together and syncs its log once for them.
 """
 
+RowsPerRequest: TypeAlias = dict[tuple[str, int], int]
+
 
 class BatchPart(NamedTuple):
     """Unlinked transfers of one call, which a merged batch may post together with others."""
@@ -62,12 +64,13 @@ class BatchPart(NamedTuple):
         """The number of cross-group and local transfers."""
         return len(self.rows) + (0 if self.local is None else sum(map(len, self.local.rows_by_group.values())))
 
-    def count_rows_per_request(self) -> Counter[tuple[str, int]]:
+    def count_rows_per_request(self) -> RowsPerRequest:
         """Return the number of transfers by kind of request and by group."""
         local_rows = {} if self.local is None else self.local.rows_by_group
-        counts = Counter({("local", group): len(rows) for group, rows in local_rows.items()})
-        for kind, groups in zip(("reserve", "decide"), self.sides.T, strict=True):
-            counts.update({(kind, group): count for group, count in enumerate(np.bincount(groups).tolist()) if count})
+        counts = {("local", group): len(rows) for group, rows in local_rows.items()}
+        if len(self.rows):
+            for kind, groups in zip(("reserve", "decide"), self.sides.T, strict=True):
+                counts |= {(kind, group): count for group, count in enumerate(np.bincount(groups).tolist()) if count}
         return counts
 
 
@@ -93,7 +96,7 @@ class MergedBatch:
         """Create an empty batch."""
         self.members: list[_Member] = []
         self.size = 0
-        self._rows_per_request = Counter[tuple[str, int]]()
+        self._rows_per_request = defaultdict[tuple[str, int], int](int)
         self._earliest_deadline_s, self._latest_deadline_s = math.inf, -math.inf
         self._driver: VectorizedDriver | None = None
         self._task: asyncio.Task[None] | None = None
@@ -102,16 +105,20 @@ class MergedBatch:
         """Return whether a call with this deadline may join."""
         return max(self._latest_deadline_s, deadline_s) - min(self._earliest_deadline_s, deadline_s) <= spread_s_max
 
-    def has_room(self, size: int, bulk_rows_per_request: Counter[tuple[str, int]] | None) -> bool:
+    def has_room(self, size: int, bulk_rows_per_request: RowsPerRequest | None) -> bool:
         """Return whether a part of `size` transfers fits. A bulk call is limited only by the size of each request."""
         if bulk_rows_per_request is None:
             return self.size + size <= VECTORIZED_ROWS_MAX
-        return max((self._rows_per_request + bulk_rows_per_request).values()) <= BULK_REQUEST_ROWS_MAX
+        return all(
+            self._rows_per_request[request] + rows <= BULK_REQUEST_ROWS_MAX
+            for request, rows in bulk_rows_per_request.items()
+        )
 
-    def join(self, part: BatchPart, bulk_rows_per_request: Counter[tuple[str, int]] | None) -> Awaitable[None]:
+    def join(self, part: BatchPart, bulk_rows_per_request: RowsPerRequest | None) -> Awaitable[None]:
         """Add a call's transfers to this merged batch, and return the awaitable for their results."""
         if bulk_rows_per_request is not None:
-            self._rows_per_request += bulk_rows_per_request
+            for request, rows in bulk_rows_per_request.items():
+                self._rows_per_request[request] += rows
         member = _Member(part, self.members[-1].end_row if self.members else 0)
         self.members.append(member)
         self.size += member.unsettled_rows

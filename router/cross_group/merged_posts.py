@@ -81,16 +81,26 @@ async def post_merged(
         for driver, rows in calls:
             driver.results.fail(rows, error.fault)
         return [None] * len(parts)
-    is_complete = bool(response.results["outcome"].all())
-    may_be_logged = np.full(len(transfers), response.follows_lost_attempt)
+    start = 0
+    for driver, rows in calls:
+        driver.results.store_outcomes(rows, response.results[start : (start := start + len(rows))])
+        driver.results.note_log_index(group, response.log_index)
+    if np.count_nonzero(response.results["outcome"]) == len(transfers):
+        return [None] * len(parts)
+    return _list_rows_to_resend(calls, response)
+
+
+def _list_rows_to_resend(
+    calls: Sequence[tuple[LocalDriver, RowIndexes]], response: LocalPostResponse
+) -> list[RowIndexes | None]:
+    """Return each call's transfers without an outcome, and record those that the group may have logged."""
+    may_be_logged = np.full(len(response.results), response.follows_lost_attempt)
     for fault in response.faults:
         may_be_logged[fault.item or 0] |= fault.logged is not Logged.NO
     rows_to_resend, start = list[RowIndexes | None](), 0
     for driver, rows in calls:
         span = slice(start, start := start + len(rows))
-        driver.results.store_outcomes(rows, response.results[span])
-        driver.results.note_log_index(group, response.log_index)
-        if is_complete or not (is_open := response.results["outcome"][span] == 0).any():
+        if not (is_open := response.results["outcome"][span] == 0).any():
             rows_to_resend.append(None)
             continue
         driver.results.store_outcomes(rows[is_open], empty_results(int(is_open.sum())))

@@ -169,7 +169,7 @@ class GroupNetwork(NamedTuple):
 
     def home_groups(self, transfers: Words) -> npt.NDArray[np.uint16]:
         """Return the home groups of each transfer's debit account and credit account, shape (n, 2)."""
-        if len(transfers) == 1 and transfers.flags.writeable:  # This shortcut takes a third of the time.
+        if len(transfers) == 1:  # This shortcut takes a third of the time.
             slots = (
                 compute_account_slots(transfers, word, self.hash_seed, self.placement_hash).item() for word in (2, 4)
             )

@@ -19,11 +19,11 @@ from engine.core.cross_group.plan import (
     check_plan,
     original_ids,
     originals_within_chain,
+    requested_leg_amount,
 )
 from engine.core.cross_group.resolved_plan import plan_resolved
 from engine.core.cross_group.states import STEPS_WITH_ALL_LEGS, State, Step, StepCommand, TransactionState
 from engine.core.cross_group.step_record import StepRecord, build_steps, join_steps, legs_carried
-from engine.core.cross_group.step_responses import requested_leg_amount
 from engine.core.log_record import FORMAT_VERSION
 from engine.core.model.steps import StepModel
 from engine.core.outcomes import Outcome, took_effect

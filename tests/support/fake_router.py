@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Coroutine
 from typing import Any, TypeVar
 
-from engine.core.records import as_words
+from engine.core.records import Words, as_words
 from engine.rpc.steps import StepRequestOptions
 from router.cross_group.batch_results import BatchResults
 from router.cross_group.dispatch import BatchDispatcher, PostingState
@@ -31,6 +31,11 @@ def world(groups: int = 2, weather: Weather = FINE, seed: int = 1) -> FakeNetwor
     return FakeNetwork(FakeGroups(groups, accounts), seed, weather)
 
 
+def as_request_rows(packed: bytes) -> Words:
+    """Return transfers that are read-only and unaligned, as they are in a request that the router reads in place."""
+    return as_words(memoryview(bytes(3) + packed)[3:])
+
+
 def run(work: Coroutine[Any, Any, T]) -> T:
     return virtually(work, to_the_end=True)
 
@@ -38,5 +43,5 @@ def run(work: Coroutine[Any, Any, T]) -> T:
 async def post(router: GroupNetwork, *rows: bytes, deadline_s: float = 30.0) -> BatchResults:
     loop = asyncio.get_running_loop()
     return await BatchDispatcher(
-        as_words(bytearray(b"".join(rows))), router, StepRequestOptions((), 1), loop.time() + deadline_s, PostingState()
+        as_request_rows(b"".join(rows)), router, StepRequestOptions((), 1), loop.time() + deadline_s, PostingState()
     ).run()

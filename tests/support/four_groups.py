@@ -6,7 +6,6 @@ from itertools import permutations
 
 import pytest
 
-from engine.core.records import as_words
 from engine.rpc.steps import StepRequestOptions
 from router.cross_group.background_work import BackgroundWork
 from router.cross_group.claims import IdClaimRegistry
@@ -16,6 +15,7 @@ from router.cross_group.vectorized_driver import VectorizedDriver
 from tests.model.ledger import DEBITS_LIMITED, Account
 from tests.support.fake_groups import FakeGroups
 from tests.support.fake_network import FakeNetwork, Weather, names_in
+from tests.support.fake_router import as_request_rows
 from tests.support.protocol_rows import row
 
 GROUPS = range(4)
@@ -41,7 +41,7 @@ class FourGroups:
     ) -> BatchDispatcher:
         """Return the dispatcher for one call."""
         deadline_s = asyncio.get_running_loop().time() + timeout_s
-        transfers = as_words(bytearray(b"".join(rows)))
+        transfers = as_request_rows(b"".join(rows))
         return BatchDispatcher(
             transfers,
             self.router,

@@ -339,6 +339,12 @@ def decode_transaction(data: bytes) -> PlannedTransaction:
     return build_transaction(data[rows_offset:rows_end], plan)
 
 
+def requested_leg_amount(transaction: PlannedTransaction, leg: int) -> int:
+    """Return the amount that the caller requested for a leg."""
+    offset = leg * RECORD_BYTES + _AMOUNT_OFFSET
+    return int.from_bytes(transaction.rows[offset : offset + 16], "little")
+
+
 def locate_accounts(
     rows: Words, group_of_slot: npt.NDArray[np.uint16], seed: int, placement_hash: int = LEGACY_HASH_VERSION
 ) -> npt.NDArray[np.uint16]:
@@ -347,8 +353,7 @@ def locate_accounts(
     `rows` has shape (n, 16) and `group_of_slot` has shape (4096,). `seed` and `placement_hash` come from the cluster's
     settings.
     """
-    writable_rows = rows if rows.flags.writeable else rows.copy()  # The compiled loop accepts only writable arrays.
-    debit, credit = (compute_account_slots(writable_rows, word, seed, placement_hash) for word in (2, 4))
+    debit, credit = (compute_account_slots(rows, word, seed, placement_hash) for word in (2, 4))
     return np.stack((group_of_slot[debit], group_of_slot[credit]), axis=1)
 
 

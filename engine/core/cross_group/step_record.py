@@ -47,7 +47,7 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.cross_group.plan import PlannedTransaction, ResolvedLeg
+from engine.core.cross_group.plan import PlannedTransaction, ResolvedLeg, requested_leg_amount
 from engine.core.cross_group.states import STEPS_WITH_ALL_LEGS, Step, StepCommand, TransactionState
 from engine.core.kernel.step_payload import RUN_WORDS, TIME_INCREMENT_SHIFT, decode_step_runs, encode_step_runs
 from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX
@@ -128,8 +128,6 @@ Sides = npt.NDArray[np.uint16]
 PAYLOAD_HEADER: Final = struct.Struct("<HHIII")
 _INCREMENT_SHIFT: Final = np.uint64(TIME_INCREMENT_SHIFT)
 _CLEAR_INCREMENT_MASK: Final = np.array([~0, (1 << TIME_INCREMENT_SHIFT) - 1, ~0], np.int64).view(np.uint64)
-_AMOUNT_OFFSET: Final = 48
-_AMOUNT_BYTES: Final = 16
 _LEG_OFFSET: Final = 126
 _LOW_64_BITS: Final = (1 << 64) - 1
 
@@ -497,8 +495,7 @@ def _list_amount_entries(command: StepCommand, legs: list[int], first_row: int) 
     """
     resolved_legs = {resolved.leg: resolved for resolved in command.transaction.plan.resolved}
     for row, leg in enumerate(legs, first_row):
-        offset, coordinator_field = leg * RECORD_BYTES + _AMOUNT_OFFSET, 0
-        requested = int.from_bytes(command.transaction.rows[offset : offset + _AMOUNT_BYTES], "little")
+        requested, coordinator_field = requested_leg_amount(command.transaction, leg), 0
         if leg in resolved_legs:
             _, coordinator, amount, returned = resolved_legs[leg]
             coordinator_field = coordinator + 1

@@ -21,7 +21,12 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.cross_group.plan import PlannedTransaction, decode_transaction, encode_transaction
+from engine.core.cross_group.plan import (
+    PlannedTransaction,
+    decode_transaction,
+    encode_transaction,
+    requested_leg_amount,
+)
 from engine.core.cross_group.states import (
     REFUSED_STATES,
     ReservationState,
@@ -31,7 +36,7 @@ from engine.core.cross_group.states import (
 )
 from engine.core.cross_group.step_record import STEP_AMOUNT, dense_amounts, join_tables
 from engine.core.outcomes import Outcome
-from engine.core.records import RECORD_BYTES, Words
+from engine.core.records import Words
 
 STEP_RESPONSES_VERSION: Final = 1
 
@@ -305,12 +310,6 @@ def doubts_plan(responses: npt.NDArray[np.void] | np.void) -> npt.NDArray[np.boo
         responses["reason"] == Outcome.CHAIN_ABORTED
     )
     return is_doubted
-
-
-def requested_leg_amount(transaction: PlannedTransaction, leg: int) -> int:
-    """Return the amount that the caller requested for a leg."""
-    offset = leg * RECORD_BYTES + 48
-    return int.from_bytes(transaction.rows[offset : offset + 16], "little")
 
 
 def read_states(

@@ -9,7 +9,7 @@ import numpy as np
 import numpy.typing as npt
 from numba import types
 
-from engine.core.jit import entry, helper
+from engine.core.jit import CONTIGUOUS_REQUEST_ROWS_TYPE, entry, helper
 from engine.core.kernel.arrays import U64_NUMBER, WORDS_TYPE, U64Array
 from engine.core.kernel.constants import (
     FAULT_ACCOUNT_CLOSED_AT_CREATION,
@@ -332,12 +332,11 @@ def _count_valid_posts(batch: Words) -> I64:
     return np.int64(len(batch))
 
 
-_READ_ONLY_WORDS: Final = types.Array(types.uint64, 2, "C", readonly=True)
 _SLOTS: Final = types.Array(types.uint32, 1, "C")
 _FAULTS: Final = types.Array(types.uint16, 1, "C")
 
 
-@entry([(words, _SLOTS, U64_NUMBER, _FAULTS) for words in (WORDS_TYPE, _READ_ONLY_WORDS)])
+@entry([(words, _SLOTS, U64_NUMBER, _FAULTS) for words in (WORDS_TYPE, CONTIGUOUS_REQUEST_ROWS_TYPE)])
 def find_faults(batch: Words, slots: npt.NDArray[np.uint32], seed: U64, faults: npt.NDArray[np.uint16]) -> None:
     """Validate the `n` records of a request, and write each one's error code, or 0, to `faults`, shape (n,).
 

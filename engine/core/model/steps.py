@@ -17,6 +17,7 @@ from engine.core.cross_group.plan import (
     TransactionPlan,
     build_transaction,
     leg_ids,
+    requested_leg_amount,
 )
 from engine.core.cross_group.required_funds import can_use_return
 from engine.core.cross_group.states import (
@@ -42,7 +43,7 @@ from engine.core.cross_group.step_record import (
     sparse_amounts,
     split_into_words,
 )
-from engine.core.cross_group.step_responses import IN_DOUBT, SHORT, ReportedState, requested_leg_amount
+from engine.core.cross_group.step_responses import IN_DOUBT, SHORT, ReportedState
 from engine.core.log_record import RULES_2, RULES_3, RULES_5, RULES_13, RULES_14, RULES_17
 from engine.core.model.legs import StepLeg, is_share_transfer
 from engine.core.model.model import Model, ModelResult

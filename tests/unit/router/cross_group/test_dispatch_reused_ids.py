@@ -17,7 +17,7 @@ from router.cross_group.batch_results import BatchResults
 from router.cross_group.dispatch import BatchDispatcher, PostingState
 from router.cross_group.network import GroupNetwork
 from router.cross_group.step_sender import StepSender
-from tests.support.fake_router import NAMES, run, world
+from tests.support.fake_router import NAMES, as_request_rows, run, world
 from tests.support.protocol_rows import linked, row
 
 (A1, A2, *_), (B1, B2, *_) = NAMES[2]
@@ -26,7 +26,7 @@ from tests.support.protocol_rows import linked, row
 async def post(router: GroupNetwork, recent: RecentIds, *rows: bytes) -> BatchResults:
     until_s = asyncio.get_running_loop().time() + 30.0
     return await BatchDispatcher(
-        as_words(bytearray(b"".join(rows))), router, StepRequestOptions((), 1), until_s, PostingState(recent)
+        as_request_rows(b"".join(rows)), router, StepRequestOptions((), 1), until_s, PostingState(recent)
     ).run()
 
 

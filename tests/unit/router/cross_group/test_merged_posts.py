@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from engine.core.outcomes import Outcome, ResultFlag
-from engine.core.records import Flag, Words, as_words
+from engine.core.records import Flag, Words
 from engine.rpc.faults import CallFailed, Fault, Logged, outcome_unknown, overloaded, stale_placement, with_item_index
 from engine.rpc.responses import empty_results
 from engine.rpc.steps import StepRequestOptions
@@ -21,7 +21,7 @@ from router.cross_group.merge_queue import BATCHES_IN_FLIGHT_MAX, BUSY_MERGE_WAI
 from router.cross_group.merged_posts import MergedPostSender
 from router.cross_group.network import LocalPostResponse
 from tests.support.fake_network import Weather
-from tests.support.fake_router import FUNDS, NAMES, STORM, run, world
+from tests.support.fake_router import FUNDS, NAMES, STORM, as_request_rows, run, world
 from tests.support.protocol_rows import row
 from tests.support.seeds import seeds
 
@@ -67,7 +67,7 @@ class Router:
 
     def post(self, rows: list[bytes]) -> "asyncio.Task[BatchResults]":
         dispatcher = BatchDispatcher(
-            as_words(bytearray(b"".join(rows))),
+            as_request_rows(b"".join(rows)),
             self.network,
             StepRequestOptions((), 1),
             asyncio.get_running_loop().time() + 30,

@@ -1,0 +1,24 @@
+"""Tests when the packed transfers of a request are copied."""
+
+import numpy as np
+import pytest
+
+from engine.core.records import KIND_SHIFT, LAST_WORD, RECORD_WORDS, Kind
+from engine.rpc.batch import read_batch
+from postingengine.v1.posting_service_pb2 import PostTransfersRequest
+
+
+@pytest.mark.parametrize(
+    ("last_kind", "in_place", "is_copied"),
+    [(Kind.POST, True, False), (Kind.POST, False, True), (Kind.CREATE_ACCOUNT, True, True)],
+)
+def test_only_plain_posts_are_read_in_place(last_kind, in_place, is_copied):
+    rows = np.random.default_rng(1).integers(1, 100, (3, RECORD_WORDS), np.uint64)
+    rows[:, LAST_WORD] = np.array([Kind.POST, Kind.POST, last_kind], np.uint64) << KIND_SHIFT
+    request = PostTransfersRequest(packed=rows.tobytes()).SerializeToString()
+
+    words = read_batch(request, in_place=in_place).words
+
+    assert words.tolist() == rows.tolist()
+    assert np.shares_memory(words, np.frombuffer(request, np.uint8)) is not is_copied
+    assert words.flags.writeable is words.flags.aligned is is_copied
