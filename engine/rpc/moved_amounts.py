@@ -23,6 +23,7 @@ UNKNOWN_AMOUNT: Final = AMOUNT_ALL
 """Stands for an amount that could not be looked up. No transfer can move this much."""
 AMOUNT_WORDS: Final = slice(6, 8)
 _ALL_ONES: Final = np.uint64(0xFFFF_FFFF_FFFF_FFFF)
+_POST: Final = int(Kind.POST)
 _KIND_OFFSET: Final = 122
 _FLAGS_OFFSET: Final = 123
 _AMOUNT_TOP_OFFSET: Final = 63
@@ -38,9 +39,9 @@ _OPEN_FLAGS: Final = 0xFF & ~_STATED_FLAGS
 
 def has_open_amount(row: bytes) -> bool:
     """Return whether a packed transfer may move another amount than the amount that it states."""
-    return bool(
-        row[_FLAGS_OFFSET] & _OPEN_FLAGS or row[_KIND_OFFSET] not in _STATED_KINDS or row[_AMOUNT_TOP_OFFSET] == 0xFF
-    )
+    kind = row[_KIND_OFFSET]
+    may_move_all = kind != _POST and row[_AMOUNT_TOP_OFFSET] == 0xFF  # A post of `AMOUNT_ALL` never takes effect.
+    return bool(row[_FLAGS_OFFSET] & _OPEN_FLAGS or kind not in _STATED_KINDS or may_move_all)
 
 
 def mask_open_amounts(rows: Words) -> npt.NDArray[np.bool_] | None:
@@ -48,13 +49,13 @@ def mask_open_amounts(rows: Words) -> npt.NDArray[np.bool_] | None:
     if len(rows) <= _SMALL_BATCH_ROWS_MAX:
         marks = [has_open_amount(row.tobytes()) for row in rows]
         return np.array(marks) if any(marks) else None
-    if are_unflagged_posts(rows):  # A post of `AMOUNT_ALL` never takes effect.
+    if are_unflagged_posts(rows):
         return None
     row_bytes = rows.view(np.uint8)
     is_open: npt.NDArray[np.bool_] = (
         _IS_OPEN_KIND[row_bytes[:, _KIND_OFFSET]]
         | (row_bytes[:, _FLAGS_OFFSET] & _OPEN_FLAGS != 0)
-        | (row_bytes[:, _AMOUNT_TOP_OFFSET] == 0xFF)
+        | ((row_bytes[:, _KIND_OFFSET] != _POST) & (row_bytes[:, _AMOUNT_TOP_OFFSET] == 0xFF))
     )
     return is_open if is_open.any() else None
 
