@@ -197,7 +197,10 @@ class PostHandlers:
         If `send_partial` is given, it may be called with the outcomes that are ready before the slower rows finish.
         """
         batch = read_batch(request, in_place=True)
-        refuse_commands(batch.words)
+        is_open = None
+        if not batch.is_in_place:  # Posts without flags need neither of these passes.
+            refuse_commands(batch.words)
+            is_open = mask_open_amounts(batch.words)
         item_faults = find_item_faults(batch.words, batch.faults)
         if denied_faults := denied_transfers(context, batch.words):
             item_faults = sorted(
@@ -205,7 +208,6 @@ class PostHandlers:
                 key=lambda fault: fault.item or 0,
             )
         await self.directory.wait_until_loaded(deadline_s)
-        is_open = mask_open_amounts(batch.words)
         on_partial = (
             None
             if send_partial is None or item_faults or not batch.is_packed

@@ -29,7 +29,10 @@ def gather_transfers(transfers: Words, indexes: npt.NDArray[np.int64], target: W
         if not 0 <= source_index < len(transfers):
             raise IndexError("an index lies outside the batch")
     for target_index in range(len(indexes)):
-        later_index = indexes[min(target_index + _PREFETCH_DISTANCE, len(indexes) - 1)]
+        later_target_index = min(target_index + _PREFETCH_DISTANCE, len(indexes) - 1)
+        prefetch(target, later_target_index, 0)
+        prefetch(target, later_target_index, RECORD_WORDS // 2)
+        later_index = indexes[later_target_index]
         prefetch(transfers, later_index, 0)
         prefetch(transfers, later_index, RECORD_WORDS // 2)
         prefetch(transfers, later_index, LAST_WORD)

@@ -52,7 +52,7 @@ class Batch(msgspec.Struct, frozen=True):
     words: Words
     """The batch's `n` transfers as 128-byte rows of sixteen 64-bit words, shape (n, 16).
 
-    The array is C-contiguous. Unless the request was read in place, it is also aligned, writable and unshared.
+    The array is C-contiguous. Unless `is_in_place` is true, it is also aligned, writable and owned by this batch.
     """
     is_packed: bool
     """Whether the request sent its transfers as packed 128-byte records, in which case the response is packed too."""
@@ -68,6 +68,8 @@ class Batch(msgspec.Struct, frozen=True):
     """The text references and descriptions that belong to the batch's transfers."""
     with_balances: bool = False
     """Whether the caller wants the accounts' balances after each transfer."""
+    is_in_place: bool = False
+    """Whether the transfers were left in the request. They are then all posts without flags."""
 
 
 def read_batch(data: bytes, *, in_place: bool = False) -> Batch:
@@ -90,8 +92,10 @@ def read_batch(data: bytes, *, in_place: bool = False) -> Batch:
     varint_fields, byte_fields = fields
     attempt = varint_fields.get(_ATTEMPT_TAG, 0) & 0xFFFFFFFF
     is_shared = bool(varint_fields.get(_SHARED_TAG))
-    rows = rows_from_packed(byte_fields[_PACKED_TAG], in_place=in_place)
-    return Batch(rows, True, clamp_attempt(attempt), [], is_shared)
+    rows = _view_packed(byte_fields[_PACKED_TAG])
+    if in_place and are_unflagged_posts(rows):
+        return Batch(rows, True, clamp_attempt(attempt), [], is_shared, is_in_place=True)
+    return Batch(_make_writable(rows), True, clamp_attempt(attempt), [], is_shared)
 
 
 def batch_from_request(request: PostTransfersRequest) -> Batch:
@@ -107,7 +111,7 @@ def batch_from_request(request: PostTransfersRequest) -> Batch:
         )
         raise CallFailed(invalid(Reason.REQUEST_INVALID, message, field="with_balances"))
     if request.packed:
-        rows = rows_from_packed(request.packed)
+        rows = _make_writable(_view_packed(request.packed))
         texts = attach_packed_texts(rows, request.texts) if request.texts else {}
         return Batch(rows, True, clamp_attempt(request.attempt), [], request.shared, texts)
     require_count(len(request.transfers), "transfers")
@@ -116,11 +120,10 @@ def batch_from_request(request: PostTransfersRequest) -> Batch:
     return Batch(rows, False, clamp_attempt(request.attempt), faults, request.shared, texts, request.with_balances)
 
 
-def rows_from_packed(packed: bytes | memoryview, *, in_place: bool = False) -> Words:
-    """Return packed 128-byte transfer records as an array of 64-bit words, shape (n, 16).
+def _view_packed(packed: bytes | memoryview) -> Words:
+    """View packed 128-byte transfer records as 64-bit words, shape (n, 16).
 
-    The array is writable and aligned, except as `read_batch` describes for `in_place`. Raises `CallFailed` if there are
-    no records, too many records or a partial record.
+    Raises `CallFailed` if there are no records, too many records or a partial record.
     """
     size = len(packed)
     records = size // RECORD_BYTES
@@ -128,9 +131,11 @@ def rows_from_packed(packed: bytes | memoryview, *, in_place: bool = False) -> W
         message = f"packed has {size} bytes, which is not a multiple of {RECORD_BYTES}"
         raise CallFailed(invalid(Reason.BATCH_LENGTH_ODD, message, field="packed"))
     require_count(records, "packed")
-    rows = np.frombuffer(packed, _WORD).reshape(records, RECORD_WORDS)
-    if in_place and are_unflagged_posts(rows):
-        return rows
+    return np.frombuffer(packed, _WORD).reshape(records, RECORD_WORDS)
+
+
+def _make_writable(rows: Words) -> Words:
+    """Return `rows` as a writable and aligned array, which is a copy only if necessary."""
     # A protobuf field can start at any address, unless the binary transport aligned it.
     return rows if rows.flags.aligned and rows.flags.writeable else rows.copy()
 

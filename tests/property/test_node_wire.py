@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from engine.core.batch_io import NO_POSITION, RESULT_DTYPE
-from engine.rpc.batch import ATTEMPT_MAX, batch_from_request, read_batch, rows_from_packed
+from engine.rpc.batch import ATTEMPT_MAX, batch_from_request, read_batch
 from engine.rpc.faults import CallFailed, invalid
 from engine.rpc.page_tokens import make_token, read_token
 from engine.rpc.process.logs import JsonFormatter
@@ -124,8 +124,7 @@ def test_a_token_that_is_not_ours_is_refused(token: str) -> None:
 
 
 def test_records_are_copied_so_that_they_are_aligned_and_writable() -> None:
-    data = memoryview(b"x" + bytes(256))[1:]
-    words = rows_from_packed(data)
+    words = read_batch(PostTransfersRequest(packed=bytes(256)).SerializeToString()).words
     assert words.flags.aligned
     assert words.flags.writeable
     assert words.shape == (2, 16)
