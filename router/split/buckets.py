@@ -2,27 +2,26 @@
 
 import asyncio
 import logging
-import math
 import time
 from collections.abc import Mapping, Sequence
 from itertools import chain
 from typing import Final
 
 import numpy as np
+import numpy.typing as npt
 from google.protobuf.message import Message
 
 from engine.core.batch_io import RESULT_DTYPE
 from engine.core.cross_group.move_legs import LimitedAccount
 from engine.core.outcomes import Outcome
-from engine.core.records import AMOUNT_ALL
 from engine.core.split.buckets import (
     AccountPresence,
     BucketReport,
     parse_bucket_report,
     view_bucket_states,
 )
-from engine.core.split.pools import AccountSide, BucketBalances, limited_side, spendable_upper_bound, total_spendable
-from engine.core.velocity_limits import VELOCITY_FLAGS
+from engine.core.split.headroom import compute_headroom, compute_local_headroom
+from engine.core.split.pools import AccountSide, BucketBalances, limited_side, spendable_upper_bound
 from engine.peer.v1.peer_service_pb2 import (
     MakeBucketsRequest,
     MakeBucketsResponse,
@@ -194,14 +193,21 @@ class BucketManager:
 
     async def read_at_home(self, accounts: Sequence[bytes], deadline_s: float) -> dict[bytes, BucketReport]:
         """Read each account's settings and balances from its home group. Raises `CallFailed`."""
+        ordered_accounts, states = await self._read_home_states(accounts, deadline_s)
+        return dict(zip(ordered_accounts, map(parse_bucket_report, states), strict=True))
+
+    async def _read_home_states(
+        self, accounts: Sequence[bytes], deadline_s: float
+    ) -> tuple[list[bytes], npt.NDArray[np.void]]:
+        """Return the distinct accounts in any order, and the `BUCKET_STATE` of each in its home group."""
         by_home, distinct_accounts = dict[int, list[bytes]](), list(dict.fromkeys(accounts))
         homes = self._directory.placement.groups_of_ids(distinct_accounts).tolist()
         for account, home in zip(distinct_accounts, homes, strict=True):
             by_home.setdefault(home, []).append(account)
         responses = await asyncio.gather(
-            *(self.read_group(home, home_accounts, deadline_s) for home, home_accounts in by_home.items())
+            *(self._read(home, home_accounts, deadline_s) for home, home_accounts in by_home.items())
         )
-        return dict(zip(chain(*by_home.values()), chain(*responses), strict=True))
+        return list(chain(*by_home.values())), view_bucket_states(b"".join(response.buckets for response in responses))
 
     async def read_flags(self, accounts: Sequence[bytes], deadline_s: float) -> list[int]:
         """Read each account's flags from its home group. A missing account has none. Raises `CallFailed`."""
@@ -213,20 +219,16 @@ class BucketManager:
     ) -> list[tuple[float, float]]:
         """Read roughly how much each account can be debited and credited. Raises `CallFailed`.
 
-        The amount is infinite on a side without a limit, and for a missing account. It is `AMOUNT_ALL` on a side with
-        only a velocity limit, because transfers still compete for that side. The read of a split account waits for its
-        open transactions, except the one with the id `waiter`.
+        `engine.core.split.headroom` defines the amounts. A missing account has no limits. The read of a split account
+        waits for its open transactions, except the one with the id `waiter`.
         """
-        reports, headroom = await self.read_at_home(accounts, deadline_s), list[tuple[float, float]]()
-        for account in accounts:
-            buckets: Sequence[BucketBalances] = [reports[account].bucket]
-            side = limited_side(buckets[0].flags)
-            if side is not None and reports[account].presence is AccountPresence.BUCKET:
-                buckets = await self._read_balances(account, deadline_s, waiter)
-            funds, room = (AMOUNT_ALL if buckets[0].flags & flag else math.inf for flag in VELOCITY_FLAGS)
-            amount = room if side is None else total_spendable(buckets, side)
-            headroom.append((amount, room) if side is AccountSide.DEBIT else (funds, amount))
-        return headroom
+        ordered_accounts, states = await self._read_home_states(accounts, deadline_s)
+        headroom = dict(zip(ordered_accounts, compute_local_headroom(states), strict=True))
+        for index in np.flatnonzero(states["presence"] == AccountPresence.BUCKET).tolist():
+            account, flags = ordered_accounts[index], int(states["flags"][index])
+            if limited_side(flags) is not None:
+                headroom[account] = compute_headroom(flags, await self._read_balances(account, deadline_s, waiter))
+        return [headroom[account] for account in accounts]
 
     async def read_all_buckets(
         self, account: bytes, deadline_s: float, waiter: bytes | None = None

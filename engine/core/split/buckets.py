@@ -7,6 +7,7 @@ of those two groups, where a retry meets any earlier attempt with the same id.
 """
 
 import hashlib
+from collections.abc import Sequence
 from enum import IntEnum
 from typing import Final, NamedTuple
 
@@ -41,6 +42,8 @@ PAUSED_FLAG: Final = 128
 PAUSING_FLAG: Final = 16
 RESUMING_FLAG: Final = 32
 """The flags of the BUCKET records that pause and resume a bucket. These also apply to a bucket of the same version."""
+FIRST_AMOUNT_WORD: Final = 7
+"""The index of `overdraft_low` among the 64-bit words of a `BUCKET_STATE`. All later fields are amounts too."""
 _BUCKET: Final = np.uint64(AccountFlag.BUCKET << 16)
 _LOW_HALF: Final = np.uint64(0xFFFFFFFF)
 _PARTNER_SHIFT: Final = np.uint64(32)
@@ -191,12 +194,17 @@ class BucketReport(NamedTuple):
         )
 
 
+def parse_bucket_balances(group: int, flags: int, words: Sequence[int]) -> BucketBalances:
+    """Convert the 64-bit words of a `BUCKET_STATE` entry, from `FIRST_AMOUNT_WORD` onwards."""
+    overdraft, given_back, *counters = (low | high << 64 for low, high in zip(words[::2], words[1::2], strict=True))
+    head_counters, share_counters = AccountCounters(*counters[:4]), AccountCounters(*counters[4:])
+    return BucketBalances(group, flags, head_counters, share_counters, overdraft, given_back)
+
+
 def parse_bucket_report(entry: np.void) -> BucketReport:
     """Convert one `BUCKET_STATE` entry."""
     _, _, ledger, version, code, flags, presence, group, epoch, *words = entry.item()
-    overdraft, given_back, *counters = (low | high << 64 for low, high in zip(words[::2], words[1::2], strict=True))
-    head_counters, share_counters = AccountCounters(*counters[:4]), AccountCounters(*counters[4:])
-    bucket = BucketBalances(group, flags, head_counters, share_counters, overdraft, given_back)
+    bucket = parse_bucket_balances(group, flags, words)
     return BucketReport(AccountPresence(presence), ledger, code, version, epoch, entry["share_id"].tobytes(), bucket)
 
 
