@@ -112,7 +112,7 @@ def _list_resources(rows: Words, keys: Integers, is_limited: Mask) -> tuple[Inte
     return needs, supplies
 
 
-@cached_jit((_KEYS_TYPE, _KEYS_TYPE, types.int64, types.int64, types.int64), nogil=True)
+@cached_jit((_KEYS_TYPE, _KEYS_TYPE, types.int64, types.int64, types.int64), inline="always")
 def _find_stage_after(users: Integers, resources: Integers, start: int, end: int, group: int) -> int:
     """Return the first stage in which the rows start..end-1 run after the recorded users of their `resources`."""
     stage = 0
@@ -125,7 +125,7 @@ def _find_stage_after(users: Integers, resources: Integers, start: int, end: int
     return stage
 
 
-@cached_jit((_KEYS_TYPE, _KEYS_TYPE, types.int64, types.int64, types.int64, types.int64), nogil=True)
+@cached_jit((_KEYS_TYPE, _KEYS_TYPE, types.int64, types.int64, types.int64, types.int64), inline="always")
 def _record_users(users: Integers, resources: Integers, start: int, end: int, group: int, stage: int) -> None:
     """Record that the rows start..end-1 use their `resources`.
 

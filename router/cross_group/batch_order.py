@@ -29,7 +29,8 @@ all remaining transfers then needs no supplier, and a transfer that must fail is
 too early if another request changes those balances in the meantime.
 
 **After a crash.** Nothing is stored for a deferred transfer. A retry through any router takes the same steps, in which
-the finished transfers return their stored outcomes.
+the finished transfers return their stored outcomes. If a large batch would need many stages, the router first asks
+which cross-group posts are decided. It sends those together, because their order can no longer change an outcome.
 
 **Example.** Alice has nothing. A batch pays her 100 from another group, and then pays 100 from her to a shop in her own
 group. Her group reports that it would refuse the payment. The router waits for the top-up, and sends the payment again.
@@ -50,7 +51,7 @@ from engine.core.runs.routing import Phase, assign_first_phases
 from engine.core.split.pools import AccountSide
 from engine.rpc.faults import FAILED_PRECONDITION, INVALID_ARGUMENT, CallFailed, Reason
 from router.cross_group.batch_results import BatchResults
-from router.cross_group.claims import find_known_rows
+from router.cross_group.claims import find_decided_rows, find_known_rows
 from router.cross_group.classify import (
     RowIndexes,
     classify_batch,
@@ -90,8 +91,11 @@ _UNORDERED_SIDES: Final = np.array([0, 1], np.uint16)
 
 AccountLimits = dict[bytes, tuple[bool, bool]]
 """For each account id, whether the account's funds and its room for credits are limited."""
-PostRows = Callable[[RowIndexes, bool], Coroutine[Any, Any, None]]
-"""A function that posts the transfers at some batch indexes, tentatively if so requested, and stores their results."""
+PostRows = Callable[[RowIndexes, bool, bool], Coroutine[Any, Any, None]]
+"""A function that posts the transfers at some batch indexes, and stores their results.
+
+Its other arguments are `is_tentative` and `expects_replays` (see `BatchContext`).
+"""
 
 
 def plan_tentative_pass(context: BatchContext, *, is_plain: bool) -> RowIndexes | None:
@@ -172,15 +176,21 @@ def _find_first_dependent(context: BatchContext) -> int:
     return int(BatchDependencies(context.transfers, unordered_sides).assign_stages().nonzero()[0][0])
 
 
+def _mask_cross_group_posts(context: BatchContext) -> Mask:
+    """Return a mask of the unlinked posts between two groups that runs can carry."""
+    phases, sides = np.empty(len(context.transfers), np.uint8), np.ascontiguousarray(context.sides)
+    assign_first_phases(np.ascontiguousarray(context.transfers), sides, phases)
+    is_post: Mask = (phases != Phase.ORDINARY.value) & (sides[:, 0] != sides[:, 1])
+    is_post[1:] &= context.transfers[:-1, LAST_WORD] & LINKED_BIT == 0
+    return is_post
+
+
 def _can_be_tentative(context: BatchContext) -> Mask:
     """Return a mask of the local transfers and chains, and of the cross-group transfers that runs can carry.
 
     Balancing transfers are left out, because a group would accept them with too small an amount.
     """
-    phases = np.empty(len(context.transfers), np.uint8)
-    assign_first_phases(np.ascontiguousarray(context.transfers), np.ascontiguousarray(context.sides), phases)
-    can_be_tentative: Mask = phases != Phase.ORDINARY.value
-    can_be_tentative[1:] &= context.transfers[:-1, 15] & LINKED_BIT == 0
+    can_be_tentative = _mask_cross_group_posts(context)
     for rows in classify_batch(context.transfers, context.sides).local.values():
         can_be_tentative[rows] = True
     if len(balancing_rows := find_balancing_rows(context.transfers)):
@@ -198,6 +208,10 @@ class DeferredPoster:
         """How many stages of a long sequence are sent before the remaining transfers are planned again."""
         self._is_looked_up = np.zeros(len(context.transfers), np.bool_)
         """For each transfer, whether its groups were queried for its id."""
+        self._is_decision_checked = np.zeros(len(context.transfers), np.bool_)
+        """For each transfer, whether `_post_decided` has considered it."""
+        self._is_replay = np.full(len(context.transfers), context.expects_replays)
+        """For each transfer, whether it probably has an outcome from an earlier attempt. This affects only the cost."""
         self._is_small, self._has_limits = _is_small(context.transfers), _list_known_limits(context)
         self._has_funds = np.zeros(len(context.transfers), np.bool_)
         """For each transfer, whether its payer's group is known to have reserved or refused the amount."""
@@ -268,6 +282,8 @@ class DeferredPoster:
                 if self._may_be_unblocked() or not len(rows := np.flatnonzero(is_deferred & ~self._is_looked_up)):
                     return
                 await self._post_known(rows, self._read_deadline_s())
+                continue
+            if not self._is_small and await self._post_decided(rows):
                 continue
             stages = split_by_key(rows, await self._plan_stages(rows))
             if len(stages) <= STRICT_STAGES_MAX:
@@ -340,10 +356,36 @@ class DeferredPoster:
         """Post stages in order, until one is slow or leaves a transfer without an outcome."""
         for rows in stages:
             self._results.is_deferred[rows] = False
-            self._tasks.add(task := asyncio.create_task(self._post(rows, is_tentative)))
+            expects_replays = bool(self._is_replay[rows].all())
+            self._tasks.add(task := asyncio.create_task(self._post(rows, is_tentative, expects_replays)))
             await asyncio.wait({task}, timeout=self._slow_stage_s)
             if not self._results.results["outcome"][rows].all():
                 return
+
+    async def _post_decided(self, rows: RowIndexes) -> bool:
+        """If the deferred `rows` need many stages, post at once those that were decided in an earlier attempt.
+
+        Returns whether the groups were queried. Local transfers need no query, because their group keeps their order.
+        """
+        unchecked_rows = rows[~self._is_decision_checked[rows]]
+        if not len(unchecked_rows):
+            return False
+        self._is_decision_checked[rows] = True
+        context = self._context._replace(deadline_s=self._read_deadline_s())
+        posts = unchecked_rows[_mask_cross_group_posts(context)[unchecked_rows]]
+        if not len(posts) or self._analyze(rows).assign_stages(is_strict=True).max() < UNCHECKED_STAGES_MAX:
+            return False
+        is_decided = np.zeros(len(context.transfers), np.bool_)
+
+        async def look_up(pair_rows: RowIndexes) -> None:
+            with suppress(CallFailed):
+                is_decided[await find_decided_rows(context, pair_rows)] = True
+                self._is_replay[pair_rows] = is_decided[pair_rows]
+
+        await asyncio.gather(*map(look_up, split_by_group_pair(posts, context.sides)))
+        if is_decided.any():
+            await self._post_stages([np.flatnonzero(is_decided)])
+        return True
 
     async def _post_known(self, rows: RowIndexes, deadline_s: float) -> None:
         """Post at once those of the deferred `rows` whose ids a group has logged, because they need no supplier."""

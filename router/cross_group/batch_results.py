@@ -72,14 +72,16 @@ class BatchResults:
         results[decided_rows] = self.results[decided_rows]
         return BatchResponse(results, [], sorted(self.log_indexes.items()))
 
-    def is_in_doubt(self, row: int) -> bool:
-        """Return whether a transfer has no outcome but may have been logged, or may still be logged."""
-        if self.results["outcome"][row]:
-            return False
-        fault = self.faults.get(row)
-        if fault:
-            return fault.logged is Logged.UNKNOWN
-        return row in self.recorded or not (self.is_deferred[row] or row in self.stale)
+    def mask_in_doubt(self, rows: RowIndexes) -> npt.NDArray[np.bool_]:
+        """Return which of these transfers without an outcome may have been logged, or may still be logged."""
+        is_in_doubt: npt.NDArray[np.bool_] = ~(self.is_deferred[rows] | np.isin(rows, self.stale))
+        if self.faults or self.recorded:
+            for index, row in enumerate(rows.tolist()):
+                if fault := self.faults.get(row):
+                    is_in_doubt[index] = fault.logged is Logged.UNKNOWN
+                elif row in self.recorded:
+                    is_in_doubt[index] = True
+        return is_in_doubt
 
     def defer(self, rows: RowIndexes) -> None:
         """Mark the transfers at the indexes `rows` as deferred, and discard their provisional results."""

@@ -23,7 +23,7 @@ import numpy.typing as npt
 from engine.core.cross_group.batched_transactions import batched_digests
 from engine.core.cross_group.move_legs import read_caller_rows
 from engine.core.cross_group.plan import LegGroups, TransactionPlan, build_transaction, chain_starts
-from engine.core.cross_group.states import REFUSED_STATES, Step, TransactionState
+from engine.core.cross_group.states import REFUSED_STATES, State, Step, TransactionState
 from engine.core.cross_group.step_record import Sides, build_batched_steps
 from engine.core.cross_group.step_responses import OTHER_TRANSACTION, StepResponses, read_state
 from engine.core.id_span import IdSpan, find_id_span
@@ -268,6 +268,21 @@ async def find_known_rows(context: BatchContext, rows: RowIndexes, *, is_debit_o
     responses = await _request_states(transfers, sides, senders, context.sent_as, context.deadline_s)
     is_known: npt.NDArray[np.bool_] = np.logical_or.reduce([response.entries["state"] != 0 for response in responses])
     return rows[is_known]
+
+
+async def find_decided_rows(context: BatchContext, rows: RowIndexes) -> RowIndexes:
+    """Return those of `rows` that their credit group has already posted or refused. Raises `CallFailed`.
+
+    All `rows` must be unlinked posts between the same two groups. Another transfer under the same id does not count.
+    """
+    decided_rows = []
+    for part in np.array_split(rows, -(-len(rows) // KNOWN_LOOKUP_IDS_MAX)):
+        transfers, sides = context.transfers.take(part, axis=0), context.sides.take(part, axis=0)
+        senders = [context.network.sender_of(int(sides[0, 1]))]
+        (responses,) = await _request_states(transfers, sides, senders, context.sent_as, context.deadline_s)
+        is_decided = np.isin(responses.entries["state"], (State.POSTED, State.REFUSED))
+        decided_rows.append(part[is_decided & (responses.entries["flags"] & OTHER_TRANSACTION == 0)])
+    return np.concatenate(decided_rows)
 
 
 async def find_logged_chains(

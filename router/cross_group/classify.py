@@ -74,11 +74,13 @@ def exclude_rows(classified_batch: ClassifiedBatch, rows: RowIndexes) -> Classif
     """Return the classified batch without the transfers at the indexes `rows`, which must form complete chains."""
     if not len(rows):
         return classified_batch
-    local = {group: np.setdiff1d(path_rows, rows) for group, path_rows in classified_batch.local.items()}
+    local = {
+        group: path_rows[~np.isin(path_rows, rows, kind="table")] for group, path_rows in classified_batch.local.items()
+    }
     excluded_rows = set(rows.tolist())
     return ClassifiedBatch(
         {group: path_rows for group, path_rows in local.items() if len(path_rows)},
-        np.setdiff1d(classified_batch.batched, rows),
+        classified_batch.batched[~np.isin(classified_batch.batched, rows, kind="table")],
         [path_rows for path_rows in classified_batch.general if int(path_rows[0]) not in excluded_rows],
     )
 

@@ -149,7 +149,16 @@ class BatchDispatcher:
             self._variable_rows = np.concatenate((find_balancing_rows(transfers), find_full_reversals(transfers)))
         self.sides, by_map = network.splits.map.route_batch(transfers, homes)
         """The debit group and credit group of each of the batch's `n` transfers, shape (n, 2)."""
-        self._context = BatchContext(transfers, self.sides, by_map, network, sent_as, deadline_s, self._deadline_ns)
+        self._context = BatchContext(
+            transfers,
+            self.sides,
+            by_map,
+            network,
+            sent_as,
+            deadline_s,
+            self._deadline_ns,
+            expects_replays=sent_as.attempt > 1,
+        )
         self._results = BatchResults(len(transfers))
         self._groups_to_check: GroupsToCheck = {}
         """The id conflicts that were detected before the transfers were deferred."""
@@ -192,10 +201,11 @@ class BatchDispatcher:
             self._results.defer(unsent_rows)
         await self._post_claimed(claim, unsent_rows)
 
-    async def _post_deferred(self, rows: RowIndexes, is_tentative: bool) -> None:
+    async def _post_deferred(self, rows: RowIndexes, is_tentative: bool, expects_replays: bool) -> None:
         """Post deferred transfers through a separate dispatcher, and merge its results."""
         transfers = self._transfers.take(rows, axis=0)
         dispatcher = BatchDispatcher(transfers, self._network, self._sent_as, self._deadline_s, self._state)
+        dispatcher._context = dispatcher._context._replace(expects_replays=expects_replays)
         if checks := self._groups_to_check:
             dispatcher._groups_to_check = {
                 index: checks[row] for index, row in enumerate(rows.tolist()) if row in checks
@@ -362,8 +372,7 @@ class BatchDispatcher:
         if np.count_nonzero(outcomes) == len(outcomes):
             return _NO_ROWS
         without_outcome = np.flatnonzero(outcomes == 0)
-        numbers = (without_outcome if rows is None else rows[without_outcome]).tolist()
-        return without_outcome[[self._results.is_in_doubt(row) for row in numbers]]
+        return without_outcome[self._results.mask_in_doubt(without_outcome if rows is None else rows[without_outcome])]
 
     def _end_part(self, claim: IdClaim, rows: RowIndexes, _: "asyncio.Task[None]") -> None:
         claim.release(rows, rows[self._rows_in_doubt(rows)])

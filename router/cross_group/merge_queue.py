@@ -208,4 +208,4 @@ def build_merge_key(context: BatchContext, groups: Set[int]) -> Hashable | None:
     if context.sent_as.attempt > 1 or context.deadline_s - asyncio.get_running_loop().time() < MERGE_TIMEOUT_S_MIN:
         return None
     routing = network.sender_of, network.splits.map.epoch, frozenset(groups)
-    return context.sent_as, routing, context.is_tentative, is_bulk_call(context)
+    return context.sent_as, routing, context.is_tentative, context.expects_replays, is_bulk_call(context)

@@ -188,6 +188,7 @@ class MergedBatch:
             parts[0].reroutes,
             [member.end_row for member in self.members],
             is_tentative=context.is_tentative,
+            expects_replays=context.expects_replays,
         )
         for member in self.members:
             if member.settled.cancelled():

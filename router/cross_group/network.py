@@ -197,3 +197,5 @@ class BatchContext(NamedTuple):
     """
     is_tentative: bool = False
     """Whether local transfers and plain posts are deferred instead of being refused (`batch_order`)."""
+    expects_replays: bool = False
+    """Whether the groups probably know the ids of the cross-group posts, and would therefore skip them in runs."""

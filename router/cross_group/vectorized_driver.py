@@ -139,13 +139,15 @@ class VectorizedDriver:
         part_ends: Sequence[int] = (),
         *,
         is_tentative: bool = False,
+        expects_replays: bool = False,
     ) -> None:
         """Create a driver for transfers of shape (n, 16) without sending anything.
 
         `sides`, shape (n, 2), holds each transfer's participant and coordinator. `deadline_ns` is the abort deadline in
         UTC (see the package docstring). `reroutes` checks whether a missing original transfer is explained by a recent
         account split. If the transfers come from several calls, `part_ends` holds the index after each call's last
-        transfer. With `is_tentative`, plain posts are sent only in runs, which never refuse them.
+        transfer. With `is_tentative`, plain posts are sent only in runs, which never refuse them. Otherwise
+        `expects_replays` makes them use ordinary steps from the start, because a run skips every known id.
         """
         self._reroutes, self._part_ends = reroutes, part_ends
         count = len(transfers)
@@ -153,7 +155,7 @@ class VectorizedDriver:
         self._table, self._sent_as = table, sent_as
         self._plain_posts = PlainPosts(transfers, sides, deadline_ns)
         self._may_defer = self._plain_posts.phases != Phase.ORDINARY.value if is_tentative else None
-        if sent_as.attempt > 1 and not is_tentative:  # The groups probably know these ids, and would skip them.
+        if expects_replays and not is_tentative:
             self._plain_posts.phases[:] = Phase.ORDINARY
         self._digests, self._has_digest = np.empty((count, DIGEST_BYTES), np.uint8), np.zeros(count, np.bool_)
         self._deadline_ns = deadline_ns

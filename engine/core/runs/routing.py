@@ -11,7 +11,7 @@ import numpy.typing as npt
 from numba import types
 
 from engine.core.cross_group.step_record import Sides
-from engine.core.jit import helper
+from engine.core.jit import CONTIGUOUS_REQUEST_ROWS_TYPE, helper
 from engine.core.kernel.arrays import I64_TYPE, U64_NUMBER, U64_TYPE, WORDS_TYPE
 from engine.core.kernel.constants import STEP_RESERVE
 from engine.core.kernel.tables import prefetch_row
@@ -55,7 +55,7 @@ _SHIFT_32: Final = np.uint64(32)
 _PREFETCH_DISTANCE: Final = 10
 
 
-@entry((READ_ONLY_WORDS_TYPE, _SIDES_TYPE, _PHASES_TYPE))
+@entry((CONTIGUOUS_REQUEST_ROWS_TYPE, _SIDES_TYPE, _PHASES_TYPE))
 def assign_first_phases(transfers: Words, sides: Sides, phases: Phases) -> I64:
     """Start each plain post between two groups in the RESERVE phase, and return the highest group number plus one."""
     group_count = np.int64(0)
