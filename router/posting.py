@@ -11,6 +11,7 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.config import LimitsConfig
+from engine.core.batch_routing import are_unflagged_posts
 from engine.core.id_tables import RecentIds
 from engine.core.records import Words
 from engine.failpoints import Failpoint, is_armed, reach
@@ -196,7 +197,7 @@ class PostHandlers:
 
         If `send_partial` is given, it may be called with the outcomes that are ready before the slower rows finish.
         """
-        batch = read_batch(request, in_place=True)
+        batch = read_batch(request, stays_in_place=are_unflagged_posts)
         is_open = None
         if not batch.is_in_place:  # Posts without flags need neither of these passes.
             refuse_commands(batch.words)

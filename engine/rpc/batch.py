@@ -5,14 +5,13 @@ megabyte to return the one `bytes` field that matters. Unusual messages fall bac
 detects malformed input.
 """
 
-from collections.abc import Set
+from collections.abc import Callable, Set
 from typing import Final
 
 import msgspec
 import numpy as np
 from google.protobuf.message import DecodeError
 
-from engine.core.batch_routing import are_unflagged_posts
 from engine.core.bounds import BATCH_TRANSFERS_MAX
 from engine.core.records import RECORD_BYTES, RECORD_WORDS, Words
 from engine.rpc.faults import CallFailed, Fault, Reason, invalid, unreadable
@@ -69,13 +68,13 @@ class Batch(msgspec.Struct, frozen=True):
     with_balances: bool = False
     """Whether the caller wants the accounts' balances after each transfer."""
     is_in_place: bool = False
-    """Whether the transfers were left in the request. They are then all posts without flags."""
+    """Whether the transfers were left in the request."""
 
 
-def read_batch(data: bytes, *, in_place: bool = False) -> Batch:
+def read_batch(data: bytes, *, stays_in_place: Callable[[Words], bool] | None = None) -> Batch:
     """Parse a serialized `PostTransfersRequest`. Raises `CallFailed` (INVALID_ARGUMENT).
 
-    With `in_place`, packed posts without flags stay in `data`, where they may be read-only and unaligned
+    Packed transfers that `stays_in_place` accepts are left in `data`, where they may be read-only and unaligned
     (`REQUEST_ROWS_TYPE`). That suits a router, because it copies them into the requests for their groups anyway.
     """
     if (
@@ -93,7 +92,7 @@ def read_batch(data: bytes, *, in_place: bool = False) -> Batch:
     attempt = varint_fields.get(_ATTEMPT_TAG, 0) & 0xFFFFFFFF
     is_shared = bool(varint_fields.get(_SHARED_TAG))
     rows = _view_packed(byte_fields[_PACKED_TAG])
-    if in_place and are_unflagged_posts(rows):
+    if stays_in_place is not None and stays_in_place(rows):
         return Batch(rows, True, clamp_attempt(attempt), [], is_shared, is_in_place=True)
     return Batch(_make_writable(rows), True, clamp_attempt(attempt), [], is_shared)
 

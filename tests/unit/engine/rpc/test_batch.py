@@ -3,6 +3,7 @@
 import numpy as np
 import pytest
 
+from engine.core.batch_routing import are_unflagged_posts
 from engine.core.records import KIND_SHIFT, LAST_WORD, RECORD_WORDS, Kind
 from engine.rpc.batch import read_batch
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest
@@ -17,7 +18,7 @@ def test_only_plain_posts_are_read_in_place(last_kind, in_place, is_copied):
     rows[:, LAST_WORD] = np.array([Kind.POST, Kind.POST, last_kind], np.uint64) << KIND_SHIFT
     request = PostTransfersRequest(packed=rows.tobytes()).SerializeToString()
 
-    words = read_batch(request, in_place=in_place).words
+    words = read_batch(request, stays_in_place=are_unflagged_posts if in_place else None).words
 
     assert words.tolist() == rows.tolist()
     assert np.shares_memory(words, np.frombuffer(request, np.uint8)) is not is_copied
