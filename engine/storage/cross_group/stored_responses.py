@@ -128,10 +128,12 @@ class StoredStateResponder:
             withdrawn_indexes = located_indexes[is_withdrawn]
             fences = self._respond_withdrawn(steps[withdrawn_indexes], positions[withdrawn_indexes])
             responses = merge_responses(responses, withdrawn_indexes, fences)
-        individual_indexes = located_indexes[~is_vectorized & ~is_withdrawn]
+        is_individual = ~is_vectorized & ~is_withdrawn
+        individual_indexes = located_indexes[is_individual]
+        ending_positions = self._state_reader.find_ending_positions(step_details, index[is_individual])
         individual_states = [
             ReportedState(
-                self._state_reader.state_at(int(positions[step_index])),
+                self._state_reader.state_at(int(positions[step_index]), ending_positions),
                 ON_RECORD,
                 steps["digest"][step_index].tobytes(),
             )

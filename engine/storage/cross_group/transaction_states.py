@@ -10,6 +10,7 @@ of the same chain and coordinator counts.
 """
 
 from bisect import bisect_right
+from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -221,6 +222,16 @@ class TransactionStateReader:
         is_ended: npt.NDArray[np.bool_] = (table_rows < 0) | (open_positions > first_positions)
         return is_ended
 
+    def find_ending_positions(self, steps: StepRows, indexes: npt.NDArray[np.int64]) -> dict[int, int]:
+        """Map the first position of each ended prepare among the `steps` at `indexes` to that of its ending step."""
+        prepares = indexes[steps.step[indexes] == Step.RESERVE]
+        if not len(prepares):
+            return {}
+        ids, first_positions = steps.transaction_id[prepares], steps.first_position[prepares]
+        ending_positions = self.find_later_step_positions(ids, first_positions)
+        is_ended = self._mask_ended(ids, first_positions) & (ending_positions >= 0)
+        return dict(zip(first_positions[is_ended].tolist(), ending_positions[is_ended].tolist(), strict=True))
+
     def find_later_step_positions(
         self, transaction_ids: Words, first_positions: npt.NDArray[np.int64]
     ) -> npt.NDArray[np.int64]:
@@ -319,11 +330,11 @@ class TransactionStateReader:
 
     # Reads of one transaction at a time.
 
-    def state_at(self, position: int) -> TransactionState:
+    def state_at(self, position: int, ending_positions: Mapping[int, int] | None = None) -> TransactionState:
         """Return the state of the transaction that has a row at `position`.
 
         A local transfer or chain is reported as a transaction that involves only this group, and a withdrawn prepare
-        as RELEASED.
+        as RELEASED. To read many transactions, pass the result of `find_ending_positions`, which saves a search each.
         """
         block, record, row_index = self._locate_row(position)
         if record is None or not block.rows[row_index, 15] >> STEP_SHIFT:
@@ -331,7 +342,7 @@ class TransactionStateReader:
         step = _extract_step(block, record, row_index)
         if Step(int(step.rows[0, 15] >> STEP_SHIFT)) in _NON_FIRST_STEPS:
             return self.state_at(int(self.find_first_positions(step.transaction_id, include_withdrawn=True)[0]))
-        return self._build_full_state(step)
+        return self._build_full_state(step, ending_position=(ending_positions or {}).get(step.first_position))
 
     def prepared_state_at(self, position: int) -> TransactionState:
         """Return the state of the transaction that starts at a journal position. It must be prepared and still open."""
@@ -356,10 +367,12 @@ class TransactionStateReader:
             raise AssertionError(f"the row at position {position} does not belong to a cross-group step")
         return _extract_step(block, record, row_index)
 
-    def _build_full_state(self, step: _StoredStep, state: State | None = None) -> TransactionState:
+    def _build_full_state(
+        self, step: _StoredStep, state: State | None = None, ending_position: int | None = None
+    ) -> TransactionState:
         """Return the full state of a cross-group transaction, given its first two-phase commit step in this group.
 
-        Pass `state` if it is already known.
+        Pass `state`, or the position of the step that ended a prepared transaction, if it is already known.
         """
         transaction = _build_transaction(step)
         require(
@@ -374,7 +387,7 @@ class TransactionStateReader:
         position, timestamp_ns = step.first_position, int(step.rows[0, 13])
         later_step = None
         if state is None and extract_outcomes(step.rows[:1, 15])[0] == Outcome.SECURED:
-            later_step = self._find_ending_step(step)
+            later_step = self._find_ending_step(step) if ending_position is None else self._read_step(ending_position)
             state = (
                 State.RESERVED
                 if later_step is None

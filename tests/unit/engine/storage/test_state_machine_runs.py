@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
+from unittest import mock
 
 import pytest
 
@@ -116,6 +117,18 @@ def test_transfers_that_are_indexed_by_range_pass_verify_and_stay_committed_afte
         retries = build_steps([StepCommand(Step.RESERVE, 0, transfer) for transfer in transfers])
         states = machine.read_stored_responses(retries).entries["state"].tolist()
         assert states == [State.COMMITTED] * 19 + [State.RESERVED]
+
+
+def test_conflicting_transfers_share_the_search_for_the_commits_of_the_stored_ones(payments: Payments) -> None:
+    transfers = [payments.payment(1) for _ in range(20)]
+    payments.log_runs(0, payments.reserve_and_decide(*transfers)._replace(length=19))
+    conflicts = [StepCommand(Step.RESERVE, 0, payments.payment(2, stored.transaction_id)) for stored in transfers]
+    reader = payments.machines[0].loader.transaction_states
+    with mock.patch.object(reader, "find_later_step_positions", wraps=reader.find_later_step_positions) as search:
+        responses = payments.machines[0].read_stored_responses(build_steps(conflicts)).entries
+    assert responses["state"].tolist() == [State.COMMITTED] * 19 + [State.RESERVED]
+    assert (responses["flags"] & OTHER_TRANSACTION).all()
+    assert search.call_count <= 2
 
 
 def test_a_settlement_and_a_recovery_worker_commit_each_transfer_once(payments: Payments) -> None:
