@@ -100,7 +100,7 @@ def prepare_running_cluster(
     """
     with target.connect(AllGroupsServer) as server:
         cluster = _describe_cluster(server)
-        require_enough_groups(plan, buckets, len(cluster.groups))
+        require_matching_groups(plan, buckets, len(cluster.groups))
         for address in also:
             with target._replace(server=address).connect(AllGroupsServer) as other:
                 if _describe_cluster(other).cluster_id != cluster.cluster_id:
@@ -127,12 +127,14 @@ def prepare_running_cluster(
     return TargetCluster(target, addresses, cluster.cluster_id, description, ledger)
 
 
-def require_enough_groups(plan: Plan, buckets: int | None, groups: int) -> None:
-    """Raise a usage error if the workload needs more groups than the cluster has."""
+def require_matching_groups(plan: Plan, buckets: int | None, groups: int) -> None:
+    """Raise a usage error if the workload does not fit the cluster's number of groups."""
     if groups == 1 and any(stream.cross_share for stream in plan.streams):
         raise click.UsageError("--cross-share needs several groups, but the cluster has one")
-    if buckets is not None and buckets > groups:
-        raise click.UsageError(f"--buckets {buckets} needs as many groups, but the cluster has {groups}")
+    if buckets is not None and buckets != groups:
+        raise click.UsageError(
+            f"--buckets {buckets} needs as many groups, one per bucket, but the cluster has {groups}"
+        )
 
 
 def describe_permanent_changes(plan: Plan, *, has_ledger: bool, buckets: int | None = None) -> Iterator[str]:

@@ -31,7 +31,7 @@ from cli.bench import options
 from cli.bench.clusters import (
     interrupt_on_signals,
     prepare_running_cluster,
-    require_enough_groups,
+    require_matching_groups,
     run_temporary_cluster,
 )
 from cli.bench.options import combine, option
@@ -191,7 +191,9 @@ def uniform(**values: Any) -> None:
 )
 @option("--hot-share", type=options.SHARE, default=1.0, help="Share of the transfers that use the hot account.")
 @option(
-    "--buckets", type=click.IntRange(2, GROUPS_MAX), help="Split the hot account over this many groups before the load."
+    "--buckets",
+    type=click.IntRange(2, GROUPS_MAX),
+    help="Split the hot account before the load. The value must equal the number of groups.",
 )
 @load_options()
 def hot_account(side: Side, hot_share: float, buckets: int | None, **values: Any) -> None:
@@ -276,7 +278,7 @@ def _validate_cluster_options(load: LoadOptions, plan: Plan, buckets: int | None
     elif name := next(filter(_is_typed, RUNNING_CLUSTER_OPTIONS), None):
         raise click.UsageError(f"--{name} is for a running cluster: name it with --server or --folder")
     else:
-        require_enough_groups(plan, buckets, load.groups)
+        require_matching_groups(plan, buckets, load.groups)
 
 
 def _validate_plan(plan: Plan, load: LoadOptions) -> None:

@@ -47,6 +47,7 @@ def invoke(*arguments: object) -> Result:
         ("--report missing/report.html", "does not exist"),
         ("--report a --output ./a", "use two files"),
         ("hot-account --buckets 2", "needs as many groups"),
+        ("hot-account --groups 3 --buckets 2", "needs as many groups"),
         ("payroll --payroll-rate 1", "do not fill a call of 2000 in 10 s"),
         ("scale-out --shapes 1x1,0x3", "'0x3' is not a shape"),
         ("scale-out --batch 100,", "'' is not a number of transfers"),
