@@ -99,7 +99,7 @@ async def test_fetch_map_returns_a_map_with_the_split_account_or_fails(monkeypat
     buckets, told = BucketManager(cast(Any, directory)), list[bool]()
     held = SimpleNamespace(presence=AccountPresence.BUCKET)
     monkeypatch.setattr(buckets, "home_group", lambda _: 1)
-    monkeypatch.setattr(buckets, "read_group", lambda *_: _soon([held]))
+    monkeypatch.setattr(buckets, "read_at_home", lambda *_: _soon({account: held}))
     monkeypatch.setattr(buckets, "sync_buckets", lambda *_: _soon(None))
 
     async def read(*_: object) -> SimpleNamespace:
