@@ -68,6 +68,8 @@ class Attempts:
         self._loop = asyncio.get_running_loop()
         self.count, self.may_be_logged = 0, False
         self._last_engine_status: ErrorStatus | None = None
+        self._connection_error: ErrorStatus | None = None
+        """The error of the previous attempt, if that attempt did not reach a server."""
 
     async def call(self, path: str, request: bytes) -> bytes:
         """Call an idempotent unary method with retries, using serialized messages. Raise `Fault` if it fails."""
@@ -100,7 +102,7 @@ class Attempts:
 
         The next attempt prefers another server. If it times out, the fault still reports this error.
         """
-        self._last_engine_status = status
+        self._last_engine_status, self._connection_error = status, None
         if self._last_endpoint is not None:
             self._endpoints.avoid(self._last_endpoint)
 
@@ -109,7 +111,10 @@ class Attempts:
         return max(self._deadline_s - self._loop.time(), 0.0)
 
     def _choose_status(self, status: ErrorStatus, limit_s: float) -> ErrorStatus:
-        """Return the engine's earlier error instead of `status` if a read attempt was too short to find a cause."""
+        """Return an earlier error instead of `status` if a read attempt was too short to find a cause."""
+        has_timed_out = not status.reason and status.code is grpc.StatusCode.DEADLINE_EXCEEDED
+        if has_timed_out and limit_s < SHORT_ATTEMPT_S and not self._is_write:
+            return self._connection_error or status
         was_too_short = status.reason == "DEADLINE_PASSED" or (
             status.reason == "GROUP_UNREACHABLE" and limit_s < SHORT_ATTEMPT_S
         )
@@ -120,6 +125,7 @@ class Attempts:
         self.may_be_logged |= self._is_write and status.may_be_logged
         pause = pause_s(status, failures, len(self._endpoints))
         status = self._choose_status(status, limit_s)
+        self._connection_error = status if not status.reason and status.code is grpc.StatusCode.UNAVAILABLE else None
         if status.reason:
             self._last_engine_status = status
         if not status.is_transient or pause + ATTEMPT_S_MIN >= self.left_s():

@@ -271,6 +271,17 @@ async def test_a_short_last_attempt_of_a_read_does_not_hide_an_item_error(monkey
     assert caught.value.attempts == 2
 
 
+@pytest.mark.parametrize(("last_attempt_s", "message"), [(0.02, "handshake failed"), (1.0, "no answer came")])
+async def test_a_short_last_attempt_of_a_read_does_not_hide_a_connection_error(monkeypatch, last_attempt_s, message):
+    refusal = ErrorStatus(grpc.StatusCode.UNAVAILABLE, "handshake failed")
+    timeout = ErrorStatus(grpc.StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded")
+    attempt = AsyncMock(side_effect=[AttemptFailed(refusal), AttemptFailed(timeout)])
+    monkeypatch.setattr(Attempts, "left_s", lambda _: (2.0, last_attempt_s, 0.0)[attempt.await_count])
+    with pytest.raises(ClientFault, match=message):
+        await Attempts(MagicMock(__len__=lambda _: 2), 0, changes=False).run(attempt)
+    assert attempt.await_count == 2
+
+
 async def test_a_timed_out_retry_of_a_batch_keeps_the_item_error_and_reports_an_unknown_outcome(monkeypatch):
     group_down = ErrorStatus(grpc.StatusCode.UNAVAILABLE, "group 1 is down", "GROUP_UNREACHABLE", "no")
     timeout = AttemptFailed(ErrorStatus(grpc.StatusCode.DEADLINE_EXCEEDED, "Stream removed"))
