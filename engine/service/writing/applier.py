@@ -53,6 +53,12 @@ BURST_YIELD_S_MAX: Final = 0.01
 """Longest time for which a follower yields between such records, because each yield is slow on a busy machine."""
 RECORDS_PER_DELIVERY_MAX: Final = 8
 """Maximum number of applied records whose results are delivered together. An empty queue delivers them sooner."""
+DELIVERY_DELAY_S_MAX: Final = 0.05
+"""After this time, a leader delivers its results before it applies another record.
+
+The log learns of progress only through deliveries. Several bulk records could otherwise take `APPLY_STALL_S_MAX`
+together, and a leader that is merely busy would give up its leadership.
+"""
 QUEUE_BYTES_MAX: Final = 64 << 20
 """Size of the apply queue above which the log pauses delivery. Delivery resumes below half of this size."""
 SAVE_EVERY_S: Final = 0.1
@@ -425,12 +431,15 @@ class Applier:
         done_count, time_slicer = 0, threads.TimeSlicer()
         record_results: list[RecordResults] = []
         hashes: list[tuple[int, bytes]] = []
+        deliver_at_s = time.monotonic() + DELIVERY_DELAY_S_MAX
         while isinstance(item, CommittedRecord):
             record_results.append(RecordResults(item.log_index, item.term, self._apply(item)))
             hashes.append((self._machine.applied_index, self._machine.state_hash))
             done_count += 1
             if not self._is_leader:  # on a follower, logging the next record matters more than applying
                 self._yield_cpu(time_slicer, self._done + done_count)
+            elif time.monotonic() >= deliver_at_s:
+                break
             if len(record_results) >= RECORDS_PER_DELIVERY_MAX or self._unsaved >= self._group_records_max:
                 break
             item = self._next_nowait()

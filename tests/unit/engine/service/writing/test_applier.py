@@ -307,6 +307,20 @@ async def test_what_follows_a_large_record_waits_for_it():
     await bench.applier.stop()
 
 
+@pytest.mark.parametrize(("record_s", "delivery_sizes"), [(0.001, [6]), (0.03, [2, 2, 2]), (0.1, [1] * 6)])
+async def test_a_leader_reports_progress_between_slow_records(monkeypatch, record_s, delivery_sizes):
+    bench, sizes = Bench(100), []
+    clock = SimpleNamespace(monotonic=lambda: bench.machine.applied_index * record_s, perf_counter=time.perf_counter)
+    monkeypatch.setattr(applier_module, "time", clock)
+    bench.applier._on_results = lambda results: (sizes.append(len(results)), bench._answered(results))
+    bench.applier.set_leading(True)
+    bench.put(*[LARGE] * 6)
+    bench.applier.start()
+    await bench.told_all(6)
+    await bench.applier.stop()
+    assert sizes == delivery_sizes
+
+
 async def test_small_and_large_ones_in_turn_are_told_in_order():
     async with running(group_records_max=3) as bench:
         for _ in range(200):
