@@ -402,6 +402,9 @@ class GroupClient:
         `start_request` has already sent it.
         """
         pause_s, may_be_logged, time_needed_s, started_s = PAUSE_S_MIN, False, 0.0, time.monotonic()
+        if started_s >= deadline_s and started is None:  # This process is late, so the group must not be suspected.
+            message = f"the deadline passed before the request could be sent to group {self.group}; try again"
+            raise CallFailed(faults.unavailable(Reason.GROUP_UNREACHABLE, message)._replace(group=self.group))
         is_read = is_read_only(method)
         attempt_s = math.inf if is_read else self._call_timeout.timeout_s(ATTEMPT_S_MAX, math.inf)
         deadline_fault: Fault | None = None

@@ -197,6 +197,16 @@ async def test_an_answer_that_does_not_come_leaves_the_fate_unknown() -> None:
     assert failed.value.fault.logged == "unknown"
 
 
+async def test_a_request_that_expired_before_it_was_sent_does_not_blame_the_group() -> None:
+    client = GroupClient(0, [free_address()])
+    with pytest.raises(CallFailed) as failed:
+        await client.call(METHOD, b"", soon(-1.0))
+    await client.close()
+    assert (failed.value.fault.reason, failed.value.fault.logged) == (Reason.GROUP_UNREACHABLE, "no")
+    assert failed.value.fault.message.startswith("the deadline passed before the request could be sent to group 0")
+    assert not client.responsiveness.is_suspected
+
+
 async def test_where_nobody_listens_nothing_was_sent() -> None:
     client = GroupClient(0, [free_address()])
     with pytest.raises(CallFailed) as failed:
