@@ -152,11 +152,15 @@ def describe_permanent_changes(plan: Plan, *, has_ledger: bool, buckets: int | N
     together = f", from all {plan.generators} generators together" if plan.generators > 1 else ""
     for stream in plan.streams:
         seconds = stream.end_s - stream.begin_s
+        label = f" ({stream.name})" if len(plan.streams) > 1 else ""
         if stream.rate is None:
-            yield f"as many transfers between these accounts as the cluster accepts in {seconds:g} s, possibly millions"
+            yield (
+                f"as many transfers between these accounts as the cluster accepts in {seconds:g} s, possibly millions"
+                f"{label}"
+            )
         else:
             count = math.ceil(round(stream.rate * seconds / stream.batch, 6)) * stream.batch
-            yield f"{count:,} transfers between these accounts in {seconds:g} s{together}"
+            yield f"{count:,} transfers between these accounts in {seconds:g} s{together}{label}"
 
 
 def _confirm() -> None:

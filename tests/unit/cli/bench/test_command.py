@@ -11,6 +11,7 @@ from typing import Any
 import click
 import pytest
 from click.testing import CliRunner, Result
+from msgspec.structs import replace
 
 from apps.bench.report import build_load_report
 from apps.bench.results import RunResult
@@ -71,6 +72,14 @@ def test_the_announced_number_of_transfers_is_the_number_that_is_posted() -> Non
     assert lines[0] == "the new ledger BENCH, with 2 decimal places"
     assert lines[1].startswith(f"{len(ledger.posted)} accounts in the new ledger BENCH")
     assert lines[-1].startswith(f"{len(ledger.outcomes)} transfers between these accounts in 11 s")
+
+
+def test_the_announcement_names_each_stream_of_a_payroll() -> None:
+    plan = build_plan(rate=70.0)
+    streams = replace(plan.streams[0], name="live"), replace(plan.streams[0], name="wages", rate=None)
+    *_, live, wages = describe_permanent_changes(replace(plan, streams=streams), has_ledger=True)
+    assert live.endswith("in 11 s (live)")
+    assert wages.endswith("possibly millions (wages)")
 
 
 @pytest.fixture
