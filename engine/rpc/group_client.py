@@ -402,9 +402,6 @@ class GroupClient:
         `start_request` has already sent it.
         """
         pause_s, may_be_logged, time_needed_s, started_s = PAUSE_S_MIN, False, 0.0, time.monotonic()
-        if started_s >= deadline_s and started is None:  # This process is late, so the group must not be suspected.
-            message = f"the deadline passed before the request could be sent to group {self.group}; try again"
-            raise CallFailed(faults.unavailable(Reason.GROUP_UNREACHABLE, message)._replace(group=self.group))
         is_read = is_read_only(method)
         attempt_s = math.inf if is_read else self._call_timeout.timeout_s(ATTEMPT_S_MAX, math.inf)
         deadline_fault: Fault | None = None
@@ -418,10 +415,7 @@ class GroupClient:
                     )
                 )
             if left_s <= time_needed_s:
-                self.responsiveness.record_timeout(started_s)
-                raise CallFailed(
-                    self._no_response_fault(may_be_logged or started is not None)._replace(group=self.group)
-                )
+                raise CallFailed(self._record_no_response(started_s, deadline_s, may_be_logged or started is not None))
             timeout_s = min(left_s, attempt_s)
             address, sent_s = (self._leader, sent_s) if started is None else (started.address, started.sent_s)
             pending_response, started = (
@@ -657,14 +651,17 @@ class GroupClient:
         self.responsiveness.record_timeout(started_s)
         return fault._replace(message=message, group=self.group)
 
-    def _no_response_fault(self, may_be_logged: bool) -> Fault:
+    def _record_no_response(self, started_s: float, deadline_s: float, may_be_logged: bool) -> Fault:
+        """Return the fault for a request that ran out of time, and suspect the group unless it was never called."""
+        if started_s >= deadline_s and not may_be_logged:
+            message = f"the deadline passed before the request could be sent to group {self.group}; try again"
+            return faults.unavailable(Reason.GROUP_UNREACHABLE, message)._replace(group=self.group)
+        self.responsiveness.record_timeout(started_s)
         if may_be_logged:
-            return faults.outcome_unknown(
-                f"group {self.group} did not answer within the deadline; retry with the same ids"
-            )
-        return faults.unavailable(
-            Reason.GROUP_UNREACHABLE, f"group {self.group} has no leader that can be reached; try again shortly"
-        )
+            message = f"group {self.group} did not answer within the deadline; retry with the same ids"
+            return faults.outcome_unknown(message)._replace(group=self.group)
+        message = f"group {self.group} has no leader that can be reached; try again shortly"
+        return faults.unavailable(Reason.GROUP_UNREACHABLE, message)._replace(group=self.group)
 
 
 def create_group_client(
