@@ -130,10 +130,11 @@ def prepare_running_cluster(
 def require_matching_groups(plan: Plan, buckets: int | None, groups: int) -> None:
     """Raise a usage error if the workload does not fit the cluster's number of groups."""
     if groups == 1 and any(stream.cross_share for stream in plan.streams):
-        raise click.UsageError("--cross-share needs several groups, but the cluster has one")
+        raise click.UsageError("--cross-share needs several groups, but the cluster has one; omit --cross-share")
     if buckets is not None and buckets != groups:
         raise click.UsageError(
-            f"--buckets {buckets} needs as many groups, one per bucket, but the cluster has {groups}"
+            f"--buckets {buckets} needs as many groups, one per bucket, but the cluster has {groups}; "
+            "make the two numbers equal, or omit --buckets"
         )
 
 
