@@ -210,7 +210,10 @@ class IdClaim:
 LOOKUP_IDS_MAX: Final = 256
 """The maximum number of transfer ids in one lookup request, because the group reads each id's record separately."""
 KNOWN_LOOKUP_IDS_MAX: Final = 1024
-"""The same limit for `find_known_rows`. It is higher, because the group reads most of those records together."""
+"""The maximum number of ids in one query of `find_known_rows` or `find_decided_rows`.
+
+It exceeds `LOOKUP_IDS_MAX`, because the group reads most of those records together.
+"""
 
 
 class IdConflict(NamedTuple):
