@@ -94,16 +94,19 @@ class Disk:
 
     def pwrite(self, descriptor: int, buffers: Sequence[BytesLike], offset: int) -> None:
         """Write all buffers consecutively, starting at `offset`."""
-        for start_index in range(0, len(buffers), BUFFERS_PER_WRITE_MAX):
-            buffer_slice = buffers[start_index : start_index + BUFFERS_PER_WRITE_MAX]
-            expected_bytes = sum(map(len, buffer_slice))
-            try:
+        try:
+            if len(buffers) == 1:
+                _write_buffer(descriptor, buffers[0], offset)
+                return
+            for start_index in range(0, len(buffers), BUFFERS_PER_WRITE_MAX):
+                buffer_slice = buffers[start_index : start_index + BUFFERS_PER_WRITE_MAX]
+                expected_bytes = sum(map(len, buffer_slice))
                 written_bytes = os.pwritev(descriptor, buffer_slice, offset)
                 if written_bytes != expected_bytes:
-                    _write_remaining(descriptor, b"".join(buffer_slice)[written_bytes:], offset + written_bytes)
-            except OSError as error:
-                raise _build_fatal_error(error, "the disk refused a write to the log") from error
-            offset += expected_bytes
+                    _write_buffer(descriptor, b"".join(buffer_slice)[written_bytes:], offset + written_bytes)
+                offset += expected_bytes
+        except OSError as error:
+            raise _build_fatal_error(error, "the disk refused a write to the log") from error
 
     def sync(self, descriptor: int) -> None:
         """Make the file's contents and size durable. Raises SYNC_FAILED on any error."""
@@ -144,8 +147,8 @@ class Disk:
         return secrets.randbits(32)
 
 
-def _write_remaining(descriptor: int, remaining: bytes, offset: int) -> None:
-    """Write the bytes that remain after a short write."""
+def _write_buffer(descriptor: int, remaining: BytesLike, offset: int) -> None:
+    """Write one buffer completely, continuing after any short write."""
     while remaining:
         written_bytes = os.pwrite(descriptor, remaining, offset)
         remaining, offset = remaining[written_bytes:], offset + written_bytes

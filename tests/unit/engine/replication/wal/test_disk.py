@@ -83,12 +83,14 @@ def test_a_refused_sync_of_a_folder_stops_the_process(tmp_path: Path, monkeypatc
 
 
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EDQUOT])
-def test_no_space_is_a_full_disk(file: int, monkeypatch: pytest.MonkeyPatch, code: int) -> None:
+@pytest.mark.parametrize("buffers", [[b"a"], [b"a", b"b"]])
+def test_no_space_is_a_full_disk(buffers: list[bytes], file: int, monkeypatch: pytest.MonkeyPatch, code: int) -> None:
     monkeypatch.setattr(os, "posix_fallocate", failing(code))
+    monkeypatch.setattr(os, "pwrite", failing(code))
     monkeypatch.setattr(os, "pwritev", failing(code))
     calls: list[Callable[[], None]] = [
         lambda: Disk().allocate(file, 4096),
-        lambda: Disk().pwrite(file, [b"a"], 0),
+        lambda: Disk().pwrite(file, buffers, 0),
     ]
     for call in calls:
         with pytest.raises(EngineStopped, match="free space") as stopped:
@@ -96,10 +98,14 @@ def test_no_space_is_a_full_disk(file: int, monkeypatch: pytest.MonkeyPatch, cod
         assert stopped.value.code is ExitCode.DISK_FULL
 
 
-def test_a_write_error_of_the_device_is_a_failed_sync(file: int, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("buffers", [[b"a"], [b"a", b"b"]])
+def test_a_write_error_of_the_device_is_a_failed_sync(
+    buffers: list[bytes], file: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(os, "pwrite", failing(errno.EIO))
     monkeypatch.setattr(os, "pwritev", failing(errno.EIO))
     with pytest.raises(EngineStopped) as stopped:
-        Disk().pwrite(file, [b"a"], 0)
+        Disk().pwrite(file, buffers, 0)
     assert stopped.value.code is ExitCode.SYNC_FAILED
 
 
@@ -154,3 +160,10 @@ def test_a_log_on_the_real_disk_comes_back(tmp_path: Path) -> None:
 
 def test_salts_differ(tmp_path: Path) -> None:
     assert len({Disk().random_u32() for _ in range(8)}) > 1
+
+
+def test_a_short_write_of_one_buffer_is_continued(file, monkeypatch):
+    pwrite = os.pwrite
+    monkeypatch.setattr(os, "pwrite", lambda descriptor, data, offset: pwrite(descriptor, data[:2], offset))
+    Disk().pwrite(file, [b"abcdefghi"], 2)
+    assert Disk().pread(file, 100, 2) == b"abcdefghi"
