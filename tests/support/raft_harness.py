@@ -63,6 +63,9 @@ class RecordingTransport:
 
     send_now = send
 
+    def expect(self, peer: str, message: AnyMessage) -> None:
+        """Do nothing, because this hint only saves time."""
+
     def writable(self, peer: str) -> bool:
         return not self.full
 
@@ -204,15 +207,17 @@ class Bench:
         """Return the messages of one type that the replica sent to the given peer, or to any peer."""
         return [message for to, message, _ in self.transport.sent if type(message) is kind and peer in {None, to}]
 
-    def elect(self) -> int:
-        """Let the replica campaign, grant it the pre-vote and the vote, and return its term."""
+    def elect(self, voters: Sequence[str] = ("b",)) -> int:
+        """Let the replica campaign, grant it the pre-votes and the votes of `voters`, and return its term."""
         while not self.told(PreVoteRequest):
             self.run(0.05)
         request = self.told(PreVoteRequest)[-1]
-        self.receive("b", PreVote(request.term - 1, request.round, True))
+        for voter in voters:
+            self.receive(voter, PreVote(request.term - 1, request.round, True))
         self.run(0.001)
         term = self.told(VoteRequest)[-1].term
-        self.receive("b", Vote(term))
+        for voter in voters:
+            self.receive(voter, Vote(term))
         self.run(0.001)
         return term
 

@@ -407,13 +407,16 @@ class TransportListener:
         components: RaftComponents,
         inbox: MessageDispatcher,
         scheduler: TurnScheduler,
+        single: SingleRecordPath,
+        delivery: RecordDelivery,
         deliver: Callable[[], None],
     ) -> None:
         """Keep the components that transport events are forwarded to.
 
-        `deliver` is called after the short path has handled a message, to pass committed records to the service.
+        `deliver` is called after the short path has handled a message, to pass committed records to the service and
+        run their callbacks.
         """
-        self._deliver = deliver
+        self._single, self._delivery, self._deliver = single, delivery, deliver
         self._components, self._inbox, self._scheduler = components, inbox, scheduler
         self._core, self._sender, self._leadership_transfer = (
             components.core,
@@ -462,8 +465,11 @@ class TransportListener:
         """Dispatch a peer's message, and halt the log if that raises a fatal error."""
         if not self._scheduler.running:
             return
-        self._last_message_at_s[peer] = self._now()
+        has_committed = False
         try:
+            if has_committed := self._single.commit_early(peer, message):
+                self._delivery.advance()
+            self._last_message_at_s[peer] = self._now()
             if self._inbox.dispatch(peer, message, payload):
                 self._deliver()
                 return
@@ -474,7 +480,7 @@ class TransportListener:
         except Exception as error:
             self._scheduler.halt_on_bug(error)
             raise
-        if not self._needs_no_turn(peer, message):
+        if has_committed or not self._needs_no_turn(peer, message):
             self._scheduler.request_turn()
 
     def _needs_no_turn(self, peer: str, message: AnyMessage) -> bool:
@@ -599,8 +605,10 @@ class RaftLog:
         self._catch_up_retention, self._backlog = components.catch_up_retention, components.backlog
         self._single = SingleRecordPath(components)
         self._inbox = MessageDispatcher(components, self._freshness, self._single)
-        self._transport_listener = TransportListener(components, self._inbox, self._scheduler, self._deliver_now)
         self._delivery = RecordDelivery(components, self._pending, self._freshness, apply, self._scheduler.request_turn)
+        self._transport_listener = TransportListener(
+            components, self._inbox, self._scheduler, self._single, self._delivery, self._deliver_now
+        )
 
     # The `ReplicatedLog` interface.
 
@@ -814,7 +822,8 @@ class RaftLog:
         core = self._core
         if not core.is_leader and core.commit_index - core.applied_index < FOLLOWER_RUN_RECORDS:
             return
-        self._delivery.advance()
+        if core.applied_index < core.commit_index:
+            self._delivery.advance()
         self._pending.run_callbacks()
         if self._read_index.is_busy:  # its reads may have waited for this delivery
             self._scheduler.request_turn()

@@ -14,7 +14,7 @@ import numpy as np
 from engine.replication.transport.frames import (
     FRAME_BYTES_MAX,
     HELLO_BYTES_MAX,
-    PREFIX,
+    PREFIX_BYTES,
     Buffer,
     FramePrefix,
     FrameRefused,
@@ -22,7 +22,7 @@ from engine.replication.transport.frames import (
     encode_frame,
     parse_prefix,
 )
-from engine.replication.transport.messages import AnyMessage
+from engine.replication.transport.messages import AnyMessage, Ping
 
 RECEIVE_BYTES: Final = 64 << 10
 WRITE_BUFFER_BYTES: Final = 8 << 20
@@ -32,6 +32,7 @@ JOIN_BYTES_MAX: Final = 4096
 """Buffers smaller than this are concatenated before a write. Larger ones are not copied."""
 UNKNOWN_PEER_ADVICE: Final = "restrict the peer port to this group's replicas, and check their releases"
 CORRUPT_FRAME_ADVICE: Final = "reconnecting; if this keeps happening, check the network and the memory of both machines"
+_NO_PAYLOAD: Final = memoryview(b"")
 
 
 class ConnectionOwner(Protocol):
@@ -72,7 +73,10 @@ class PeerConnection(asyncio.BufferedProtocol):
         self._owner = owner
         self._now = asyncio.get_running_loop().time
         self._socket: asyncio.Transport | None = None
-        self._receive_buffer = memoryview(bytearray(RECEIVE_BYTES))
+        self._received_bytes = bytearray(RECEIVE_BYTES)
+        self._receive_buffer = memoryview(self._received_bytes)
+        self._expected: AnyMessage = Ping()
+        self._expected_frame = encode_frame(self._expected)
         self._filled = 0
         self._large_frame: memoryview | None = None
         self._large_filled = 0
@@ -105,32 +109,45 @@ class PeerConnection(asyncio.BufferedProtocol):
 
     def get_buffer(self, sizehint: int) -> memoryview:
         """Return the buffer into which asyncio should receive the next bytes."""
-        return (
-            self._receive_buffer[self._filled :]
-            if self._large_frame is None
-            else self._large_frame[self._large_filled :]
-        )
+        if self._large_frame is not None:
+            return self._large_frame[self._large_filled :]
+        return self._receive_buffer[self._filled :] if self._filled else self._receive_buffer
 
     def buffer_updated(self, nbytes: int) -> None:
         """Process the frames that the received bytes complete, and close the connection if one is invalid."""
         self.last_received_at_s = self._now()
         try:
-            if self._large_frame is None:
+            if self._large_frame is not None:
+                self._fill_large(nbytes)
+            elif (
+                nbytes == len(self._expected_frame)
+                and not (self._filled or self._closing or self.peer is None)
+                and self._received_bytes.startswith(self._expected_frame)
+            ):
+                self._owner.received(self, self._expected, _NO_PAYLOAD)
+            else:
                 self._filled += nbytes
                 self._parse_frames()
-            else:
-                self._fill_large(nbytes)
         except FrameRefused as error:
             self.refuse(f"{error}; {UNKNOWN_PEER_ADVICE if self.peer is None else CORRUPT_FRAME_ADVICE}")
 
     # Methods that the transport calls.
+
+    def expect(self, message: AnyMessage) -> None:
+        """Encode a message without a payload in advance (see `Transport.expect`)."""
+        self._expected, self._expected_frame = message, encode_frame(message)
 
     def send_now(self, message: AnyMessage, payload: Sequence[Buffer] = ()) -> None:
         """Send a small message immediately, after any frames that are queued."""
         if self._outgoing:
             self.flush()
         if self._socket is not None and not self._closing:
-            self._socket.write(b"".join((encode_frame(message, payload), *payload)))
+            frame = (
+                self._expected_frame if not payload and message == self._expected else encode_frame(message, payload)
+            )
+            for buffer in payload:
+                frame += buffer
+            self._socket.write(frame)
 
     def write(self, head: bytes, payload: Sequence[Buffer]) -> None:
         """Queue one frame until the next `flush`."""
@@ -185,15 +202,15 @@ class PeerConnection(asyncio.BufferedProtocol):
 
     def _parse_frames(self) -> None:
         start = 0
-        while self._filled - start >= PREFIX.size and not self._closing:
+        while self._filled - start >= PREFIX_BYTES and not self._closing:
             length_max = HELLO_BYTES_MAX if self.peer is None else FRAME_BYTES_MAX
             prefix = parse_prefix(self._receive_buffer, start, length_max)
-            end = start + PREFIX.size + prefix[0]
+            end = start + PREFIX_BYTES + prefix[0]
             if end > self._filled:
                 if end - start > LARGE_FRAME_BYTES:
                     return self._begin_large(start, end)
                 break
-            self._handle(memoryview(bytes(self._receive_buffer[start:end])), prefix)
+            self._handle(memoryview(self._receive_buffer[start:end].tobytes()), prefix)
             start = end
         remaining_bytes = self._filled - start
         if start and remaining_bytes:

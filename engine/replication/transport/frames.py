@@ -25,6 +25,7 @@ from engine.replication.transport.messages import AnyMessage, Append
 Buffer = bytes | bytearray | memoryview
 """Any buffer type that can hold record bytes."""
 PREFIX: Final = struct.Struct("<IIH")
+PREFIX_BYTES: Final = PREFIX.size
 APPEND_RECORDS_MAX: Final = 512
 APPEND_BYTES_MAX: Final = 1 << 20
 """Maximum total size of the records in one `Append`. A single larger record is sent on its own."""
@@ -52,7 +53,9 @@ FramePrefix = tuple[int, int, int]
 def encode_frame(message: AnyMessage, payload: Sequence[Buffer] = ()) -> bytes:
     """Encode a frame's prefix and header. The caller sends the payload separately, so that it is not copied."""
     header = _encode(message)
-    length = len(header) + sum(map(len, payload))
+    length = len(header)
+    for buffer in payload:
+        length += len(buffer)
     return PREFIX.pack(length, crc32c(header, length), len(header)) + header
 
 
@@ -72,8 +75,8 @@ def decode_body(frame: memoryview, prefix: FramePrefix) -> tuple[AnyMessage, mem
     Raises `FrameRefused` unless the header is a valid message.
     """
     length, checksum, header_length = prefix
-    header_end = PREFIX.size + header_length
-    header = frame[PREFIX.size : header_end]
+    header_end = PREFIX_BYTES + header_length
+    header = frame[PREFIX_BYTES:header_end]
     if crc32c(header, length) != checksum:
         raise FrameRefused("a frame's checksum is wrong: it is not from a replica, or was damaged in transit")
     try:
@@ -85,11 +88,11 @@ def decode_body(frame: memoryview, prefix: FramePrefix) -> tuple[AnyMessage, mem
 def decode_frame(frame: Buffer, length_max: int = FRAME_BYTES_MAX) -> tuple[AnyMessage, memoryview]:
     """Decode a complete frame into its message and a view of its payload."""
     view = memoryview(frame)
-    if len(view) < PREFIX.size:
+    if len(view) < PREFIX_BYTES:
         raise FrameRefused(f"a frame of {len(view)} bytes is shorter than its prefix")
     prefix = parse_prefix(view, 0, length_max)
-    if PREFIX.size + prefix[0] != len(view):
-        raise FrameRefused(f"a frame of {len(view)} bytes should have {PREFIX.size + prefix[0]}")
+    if PREFIX_BYTES + prefix[0] != len(view):
+        raise FrameRefused(f"a frame of {len(view)} bytes should have {PREFIX_BYTES + prefix[0]}")
     return decode_body(view, prefix)
 
 
@@ -100,6 +103,8 @@ def split_records(append: Append, payload: memoryview) -> list[ReceivedRecord]:
     """
     if not len(append.lengths) == len(append.terms) == len(append.checksums) <= APPEND_RECORDS_MAX:
         raise FrameRefused("an append does not describe its records")
+    if len(append.lengths) == 1 and append.lengths[0] == len(payload) and append.checksums[0] == crc32c(payload):
+        return [(payload, append.previous_index + 1, append.terms[0], append.checksums[0])]
     if sum(append.lengths) != len(payload):
         raise FrameRefused("an append's records do not fill its payload")
     records: list[ReceivedRecord] = []

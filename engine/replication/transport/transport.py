@@ -102,6 +102,13 @@ class Transport(Protocol):
     def send_now(self, peer: str, message: AnyMessage, payload: Sequence[Buffer] = ()) -> None:
         """Send a small message without waiting for `flush`, after the messages that are queued for that peer."""
 
+    def expect(self, peer: str, message: AnyMessage) -> None:
+        """Name the message that will probably be the next one to or from a peer. It must have no payload.
+
+        The transport encodes the message while nobody waits, so that it can later send or recognize the message faster.
+        A wrong guess has no effect.
+        """
+
     def writable(self, peer: str) -> bool:
         """Return whether the peer is connected and its write buffer has room."""
 
@@ -173,6 +180,12 @@ class AsyncioTransport:
         if connection is not None:
             connection.send_now(message, payload)
 
+    def expect(self, peer: str, message: AnyMessage) -> None:
+        """Encode the message that will probably be the next one to or from a peer, if the peer is connected."""
+        connection = self._connections.get(peer)
+        if connection is not None:
+            connection.expect(message)
+
     def writable(self, peer: str) -> bool:
         """Return whether the peer is connected and its write buffer has room."""
         connection = self._connections.get(peer)
@@ -233,9 +246,9 @@ class AsyncioTransport:
 
         A handshake refusal can still arrive here, because the connecting side validates the handshake last.
         """
-        if connection.peer is None or isinstance(message, Ping):
+        if connection.peer is None or type(message) is Ping:
             return
-        if isinstance(message, HelloRefusal):
+        if type(message) is HelloRefusal:
             self._handle_refusal(connection, connection.peer, message)
         else:
             self._receiver.received(connection.peer, message, payload)

@@ -1,0 +1,101 @@
+"""Tests which acknowledgements commit a record that the leader has proposed on the short path."""
+
+import pytest
+
+from engine import short_path
+from engine.replication.raft.sender import AppendSender
+from engine.replication.transport.messages import Ack, StaleTerm
+from tests.support.raft_harness import Bench
+
+RECORD = b"one payment"
+
+
+@pytest.fixture
+def leader():
+    """Yield a leader whose followers have its whole log, and whose fastest follower is b."""
+    bench = Bench()
+    bench.elect()
+    bench.run(0.01)
+    for peer in "bc":
+        bench.acknowledge(peer, bench.log.status().last_index)
+    bench.run(0.01)
+    with short_path.using(short_path.ALWAYS):
+        yield bench
+    assert not bench.stopped
+    bench.close()
+
+
+def propose(leader, callback=lambda _: None):
+    """Propose a record on the short path, and return its log index and term."""
+    log_index, term = leader.log.propose(RECORD, callback, at_once=True)
+    assert leader.log.status().durable_index == log_index
+    return log_index, term
+
+
+def test_the_deciding_acknowledgement_delivers_the_record_before_it_is_dispatched(leader, monkeypatch):
+    log_index, term = propose(leader)
+    delivered_before, handle_ack = [], AppendSender.handle_ack
+
+    def observe(*arguments):
+        delivered_before.extend(leader.applied)
+        handle_ack(*arguments)
+
+    monkeypatch.setattr(AppendSender, "handle_ack", observe)
+    leader.acknowledge("b", log_index)
+    assert delivered_before == leader.applied == [(log_index, term, RECORD)]
+
+
+@pytest.mark.parametrize("choices", [(True, True), (True, False), (False, True), (False, False)])
+def test_the_callback_runs_without_a_tick_on_every_path(leader, choices):
+    outcomes = []
+    log_index, term = propose(leader, outcomes.append)
+    with short_path.using(iter(choices).__next__):
+        leader.acknowledge("b", log_index)
+        leader.run(0.0)
+    assert outcomes == [log_index]
+    assert leader.applied == [(log_index, term, RECORD)]
+
+
+@pytest.mark.parametrize("difference", ["term", "next_index", "success", "learner"])
+def test_a_similar_acknowledgement_commits_nothing(leader, difference):
+    log_index, term = propose(leader)
+    fields = {"term": term, "next_index": log_index + 1, "reset": False, "success": True, "learner": False}
+    fields[difference] = {"term": term - 1, "next_index": log_index, "success": False, "learner": True}[difference]
+    leader.receive("b", Ack(**fields))
+    assert leader.log.status().commit_index == log_index - 1
+
+
+def test_a_leader_that_stepped_down_ignores_the_acknowledgement(leader):
+    log_index, term = propose(leader)
+    leader.receive("c", StaleTerm(term + 1))
+    leader.acknowledge("b", log_index, term=term)
+    assert leader.log.status().commit_index == log_index - 1
+
+
+def test_a_follower_that_stopped_voting_cannot_commit_the_record(leader):
+    log_index, _ = propose(leader)
+    leader.log._sender.set_voters(["c"])
+    leader.acknowledge("b", log_index)
+    assert leader.log.status().commit_index == log_index - 1
+
+
+def test_one_follower_cannot_commit_a_record_that_the_leader_has_not_synced(leader):
+    log_index, _ = leader.log.propose(RECORD, lambda _: None)
+    assert leader.log._sender.find_deciding_peer(log_index) is None
+
+
+@pytest.mark.parametrize("members", ["abcd", "abcde"])
+def test_a_larger_group_needs_two_acknowledgements(members):
+    bench = Bench(members=tuple(members))
+    bench.elect("bc")
+    bench.run(0.01)
+    for peer in members[1:]:
+        bench.acknowledge(peer, bench.log.status().last_index)
+    bench.run(0.01)
+    with short_path.using(short_path.ALWAYS):
+        log_index, term = propose(bench)
+        bench.acknowledge("b", log_index)
+        assert not bench.applied
+        bench.acknowledge("c", log_index)
+    assert bench.applied == [(log_index, term, RECORD)]
+    bench.close()
