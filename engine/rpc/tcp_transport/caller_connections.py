@@ -179,7 +179,7 @@ class _ClientConnection(FrameProtocol):
 
     def on_frame(self, frame: memoryview) -> None:
         """Pass a received message to the stream handler."""
-        self._call.receive(bytes(frame[_LENGTH.size :]))
+        self._call.receive(frame[_LENGTH.size :].tobytes())
 
     def resume_writing(self) -> None:
         """Wake the stream handler, because the write buffer has drained."""

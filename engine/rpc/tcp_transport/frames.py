@@ -68,6 +68,7 @@ GREETING: Final = struct.Struct("<8sI32s")
 _ALIGNMENT: Final = 8
 _MAGIC: Final = b"PE-LINK1"
 _LENGTH: Final = struct.Struct("<I")
+_LENGTH_BYTES: Final = _LENGTH.size
 _REQUEST_HEADER: Final = struct.Struct("<IIBHI")
 _RESPONSE_HEADER: Final = struct.Struct("<IIB")
 _encode: Final = msgspec.msgpack.Encoder().encode
@@ -117,7 +118,7 @@ def encode_request(call: int, method: int, left_ms: int, metadata: Metadata, dat
     Metadata entries with binary values are dropped.
     """
     encoded_metadata = _encode_metadata(metadata)
-    length = _REQUEST_HEADER.size - _LENGTH.size + len(encoded_metadata) + count_bytes(data)
+    length = _REQUEST_HEADER.size - _LENGTH_BYTES + len(encoded_metadata) + count_bytes(data)
     return _REQUEST_HEADER.pack(length, call, method, len(encoded_metadata), left_ms) + encoded_metadata
 
 
@@ -137,7 +138,7 @@ def decode_request(frame: memoryview) -> RequestFrame:
     _, call, method, metadata_bytes, left_ms = _REQUEST_HEADER.unpack_from(frame)
     data_offset = _REQUEST_HEADER.size + metadata_bytes
     try:
-        metadata: Metadata = _decode(bytes(frame[_REQUEST_HEADER.size : data_offset])) if metadata_bytes else ()
+        metadata: Metadata = _decode(frame[_REQUEST_HEADER.size : data_offset].tobytes()) if metadata_bytes else ()
     except msgspec.DecodeError as error:
         raise TransportProtocolError(f"a request's metadata cannot be read: {error}") from error
     return RequestFrame(call, method, left_ms, metadata, frame[data_offset:])
@@ -145,7 +146,7 @@ def decode_request(frame: memoryview) -> RequestFrame:
 
 def encode_response(call: int, kind: ResponseKind, data: bytes) -> bytes:
     """Return the header of a response frame. The caller sends `data` after it unchanged."""
-    return _RESPONSE_HEADER.pack(_RESPONSE_HEADER.size - _LENGTH.size + len(data), call, kind)
+    return _RESPONSE_HEADER.pack(_RESPONSE_HEADER.size - _LENGTH_BYTES + len(data), call, kind)
 
 
 def decode_response(frame: memoryview) -> ResponseFrame:
@@ -155,7 +156,7 @@ def decode_response(frame: memoryview) -> ResponseFrame:
     _, call, kind = _RESPONSE_HEADER.unpack_from(frame)
     if kind >= len(_KINDS):
         raise TransportProtocolError(f"response kind {kind} is unknown: the peer may run another release")
-    return ResponseFrame(call, _KINDS[kind], bytes(frame[_RESPONSE_HEADER.size :]))
+    return ResponseFrame(call, _KINDS[kind], frame[_RESPONSE_HEADER.size :].tobytes())
 
 
 @lru_cache(METADATA_CACHE_SIZE)
@@ -217,6 +218,9 @@ class FrameProtocol(asyncio.BufferedProtocol):
         """
         if self._transport is None:
             return
+        if type(data) is bytes and is_alone and not self._unsent and len(data) <= IMMEDIATE_SEND_BYTES_MAX:
+            self._transport.write(head + data)
+            return
         if isinstance(data, tuple):
             frame, size = (head, *filter(len, data)), count_bytes(data)
         else:
@@ -269,7 +273,8 @@ class FrameProtocol(asyncio.BufferedProtocol):
 
     def get_buffer(self, sizehint: int) -> memoryview:
         """Return the free part of the current receive buffer."""
-        return (self._small_buffer if self._large_buffer is None else self._large_buffer)[self._filled_bytes :]
+        buffer = self._small_buffer if self._large_buffer is None else self._large_buffer
+        return buffer[self._filled_bytes :] if self._filled_bytes else buffer
 
     def buffer_updated(self, nbytes: int) -> None:
         """Process `nbytes` received bytes and dispatch every complete frame."""
@@ -306,15 +311,15 @@ class FrameProtocol(asyncio.BufferedProtocol):
 
     def _parse_small_frames(self) -> None:
         offset = 0 if self._greeted else self._parse_greeting()
-        while self._greeted and self._filled_bytes - offset >= _LENGTH.size:
-            size = _LENGTH.size + _LENGTH.unpack_from(self._small_buffer, offset)[0]
+        while self._greeted and self._filled_bytes - offset >= _LENGTH_BYTES:
+            size = _LENGTH_BYTES + _LENGTH.unpack_from(self._small_buffer, offset)[0]
             if size > self.frame_bytes_max:
                 raise TransportProtocolError(f"a frame of {size} bytes is over the limit of {self.frame_bytes_max}")
             if offset + size > self._filled_bytes:
                 if size > self.receive_bytes // 2:
                     return self._start_large_frame(offset, size)
                 break
-            self.on_frame(memoryview(bytes(self._small_buffer[offset : offset + size])))
+            self.on_frame(memoryview(self._small_buffer[offset : offset + size].tobytes()))
             offset += size
         remaining_bytes = self._filled_bytes - offset
         if offset and remaining_bytes:
