@@ -58,9 +58,8 @@ def start_single_record(ledger_state: LedgerState, counts: memoryview, timestamp
 
     Returns False, having changed nothing, if reservations must expire first or the time is invalid.
     """
-    tables = ledger_state.tables
-    counters = tables.counters.data
-    time_ns = max(timestamp_ns, counters[LAST_TIMESTAMP] + 1)
+    tables, counters = ledger_state.tables, ledger_state.counter_words
+    time_ns = timestamp_ns if timestamp_ns > counters[LAST_TIMESTAMP] else counters[LAST_TIMESTAMP] + 1
     if time_ns >= TIMESTAMP_MAX or (counters[DEADLINE_COUNT] and tables.deadlines.item(0) <= time_ns):
         return False
     counts[RECORD_TIME] = counts[FIRST_TIMESTAMP] = time_ns
@@ -115,7 +114,7 @@ class SingleTransferBatch:
 
         Returns the complete result instead if the transfer left no row, or needs more than its row in the journal.
         """
-        counts, counters = self._counts, self._ledger_state.tables.counters.data
+        counts, counters = self._counts, self._ledger_state.counter_words
         if self._stored_count and not (counts[HAS_AMOUNT_DIFFERENCES] or counts[HAS_ORIGINS]):
             counters[LAST_TIMESTAMP] = self._row[TIMESTAMP]
             counters[NEXT_POSITION] += 1

@@ -99,11 +99,8 @@ class SingleStepBatch:
         self.work = WorkArrays._make(shared[2 : 2 + len(work)])
         self._arrays = StepArrays._make(shared[2 + len(work) :])
         self._initial_bytes = bytes(self._memory[runs.nbytes + digests.nbytes + RECORD_BYTES :])
-        self._row, self._requested, self._counts = (
-            self.work.batch[0].data,
-            self.work.requested[0].data,
-            self.work.counts.data,
-        )
+        self._row: memoryview = self.work.batch[0].data
+        self._requested, self._counts = self.work.requested[0].data, self.work.counts.data
         self._response, self._changed = self._arrays.responses[0].data, self._arrays.changed.data
         self._ledger_state = ledger_state
         self.stored_count = 0
@@ -140,18 +137,19 @@ class SingleStepBatch:
             raise EngineStopped(ExitCode.APPLY_FAILED, MISSING_ROW_MESSAGE)
         return True
 
-    def finish(self) -> tuple[bytes, bytearray] | None:
-        """Advance the journal position after `apply`, and return the journal row and the packed `STEP_RESPONSE`.
+    def finish(self, response: bytearray) -> bytes | None:
+        """Advance the journal position after `apply`, fill in the packed `STEP_RESPONSE`, and return the journal row.
 
         Returns None unless the step took effect exactly as requested. Continue with `to_staged_steps` in that case.
         """
         counts = self._counts
         if self.stored_count != 1 or not self._changed[0] or counts[HAS_AMOUNT_DIFFERENCES] or counts[HAS_ORIGINS]:
             return None
-        counters = self._ledger_state.tables.counters.data
+        counters = self._ledger_state.counter_words
         counters[LAST_TIMESTAMP] = self._row[TIMESTAMP]
         counters[NEXT_POSITION] += 1
-        return self._row.tobytes(), bytearray(self._response)
+        response[:] = self._response
+        return self._row.tobytes()
 
     def to_staged_steps(self, payload: bytes) -> StagedSteps:
         """Hand the arrays over to `build_step_result`. This object must not be used afterwards."""

@@ -300,6 +300,8 @@ class LedgerState:
         counters = np.zeros(TABLE_COUNTER_WORDS, np.uint64)
         counters[GROUP], counters[PLACEMENT_HASH] = group, LEGACY_HASH_VERSION
         self.tables = allocate_tables(accounts, reservations, transactions, counters)
+        self.counter_words = counters.data
+        """A view of `tables.counters`, which is several times faster than NumPy for single values."""
 
     def group_has_slots(self, group: int) -> bool:
         """Return whether the settings assign any account placement slots to a group."""
@@ -430,9 +432,10 @@ class LedgerState:
 
     def set_time(self, time_ns: int) -> None:
         """Set the time that the kernel uses for velocity limits. All rows of a log record share this time."""
-        counters = self.tables.counters
-        counters[NOW] = time_ns
-        if time_ns not in self._period_ends_valid_range:
+        self.counter_words[NOW] = time_ns
+        valid_range = self._period_ends_valid_range
+        if not valid_range.start <= time_ns < valid_range.stop:  # The operator `in` would divide large integers.
+            counters = self.tables.counters
             ends = [self.find_period_ends(time_ns, zone) for zone in range(len(self.zones) + 1)]
             by_zone = counters[DAY_END_NS : DAY_END_NS + 2 * ZONE_NUMBERS].reshape(ZONE_NUMBERS, 2)
             by_zone[: len(ends)], by_zone[len(ends) :] = ends, ends[0]

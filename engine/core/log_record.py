@@ -71,6 +71,7 @@ The format version also selects the rules, so that a record has the same outcome
 import struct
 from collections.abc import Sequence
 from enum import IntEnum
+from functools import lru_cache
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -155,8 +156,8 @@ class RecordKind(IntEnum):
 
 _EVENTS: Final = int(RecordKind.EVENTS)
 _STEPS: Final = int(RecordKind.STEPS)
-_SINGLE_CALLER_HEADER: Final = struct.Struct("<" + HEADER.format[2:] + CALLER.format[1:])
-"""The header without its checksum, followed by one entry of the caller table."""
+CACHED_CALLERS_MAX: Final = 256
+_pack_word: Final = struct.Struct("<Q").pack
 _KINDS: Final = {int(kind): kind for kind in RecordKind}
 _UNKNOWN_VERSION: Final = f"log record format {{}} is unknown to this engine, which reads up to {READABLE_VERSIONS[-1]}"
 _UNKNOWN_KIND: Final = "log records of kind {} are unknown to this engine: upgrade it"
@@ -271,14 +272,10 @@ def encode_log_record(
 
 def encode_single_transfer(row: bytes, identity: str, attempt: int, time_ns: int, duplicates: bytes) -> bytes:
     """Return the same bytes as `encode_log_record`, for an EVENTS record of one transfer that is first seen now."""
-    name = identity.encode()
-    padding = -len(name) % 8
-    header = _SINGLE_CALLER_HEADER.pack(
-        *(FORMAT_VERSION, _EVENTS, 1, time_ns, 1, len(name), padding, 0, 0, duplicates),
-        *(0, 1, min(attempt, 0xFFFF), len(name), 0, time_ns),
-    )
-    body = b"".join((header, name, bytes(padding), row))
-    return xxhash.xxh3_64_intdigest(body).to_bytes(8, "little") + body
+    head, middle, caller, name = _encode_fixed_fields(FORMAT_VERSION, _EVENTS, 0, identity, attempt)
+    time_bytes = _pack_word(time_ns)
+    body = b"".join((head, time_bytes, middle, duplicates, caller, time_bytes, name, row))
+    return _pack_word(xxhash.xxh3_64_intdigest(body)) + body
 
 
 def encode_single_step(
@@ -289,15 +286,27 @@ def encode_single_step(
     `caller` holds the caller's identity, its attempt number and the time at which the step was first seen.
     """
     identity, attempt, first_seen_ns = caller
-    name = identity.encode()
-    size = len(name)
-    padding = -size % 8
-    header = _SINGLE_CALLER_HEADER.pack(
-        *(version, _STEPS, 1, time_ns, 1, size, padding, len(payload), 0, duplicates),
-        *(0, 1, min(attempt, 0xFFFF), size, 0, first_seen_ns),
+    head, middle, entry, name = _encode_fixed_fields(version, _STEPS, len(payload), identity, attempt)
+    body = b"".join(
+        (head, _pack_word(time_ns), middle, duplicates, entry, _pack_word(first_seen_ns), name, row, payload)
     )
-    body = b"".join((header, name, bytes(padding), row, payload))
-    return xxhash.xxh3_64_intdigest(body).to_bytes(8, "little") + body
+    return _pack_word(xxhash.xxh3_64_intdigest(body)) + body
+
+
+@lru_cache(CACHED_CALLERS_MAX)
+def _encode_fixed_fields(
+    version: int, kind: int, extra_bytes: int, identity: str, attempt: int
+) -> tuple[bytes, bytes, bytes, bytes]:
+    """Encode the parts that all of one caller's records with a single row have in common.
+
+    They are the header's fields before and after the timestamp, the caller's entry without its time, and the padded
+    name.
+    """
+    name = identity.encode()
+    padding = -len(name) % 8
+    header = HEADER.pack(0, version, kind, 1, 0, 1, len(name), padding, extra_bytes, 0, NO_DUPLICATES)
+    entry = CALLER.pack(0, 1, min(attempt, 0xFFFF), len(name), 0, 0)
+    return header[8:16], header[24 : -len(NO_DUPLICATES)], entry[:-8], name + bytes(padding)
 
 
 def read_single_transfer_time(data: bytes | memoryview) -> int | None:

@@ -14,6 +14,8 @@ from engine import short_path
 from engine.core.apply_single import SingleTransferBatch
 from engine.core.apply_single_step import SingleStepBatch, read_single_step_header
 from engine.core.batch_io import build_empty_preload
+from engine.core.cross_group.step_record import STEP_AMOUNT
+from engine.core.cross_group.step_responses import STEP_RESERVATION, STEP_RESPONSE, StepResponses
 from engine.core.ledger_state import LedgerState
 from engine.core.log_record import read_single_transfer_time
 from engine.core.records import CALLER_TRANSFER_KINDS, DEPENDENT_KINDS, RECORD_BYTES, Kind, as_words
@@ -24,6 +26,7 @@ SHARED_LOOKUP_POSTS_MIN: Final = 4
 _POST: Final = int(Kind.POST)
 _KIND_FROM_END: Final = 122 - RECORD_BYTES
 _RESERVE: Final = int(Kind.RESERVE)
+_NO_STEP_DETAILS: Final = np.empty(0, STEP_AMOUNT), np.empty(0, STEP_RESERVATION), b""
 
 
 class SingleTransferLoader:
@@ -88,6 +91,10 @@ class SingleTransferLoader:
 class SingleStepLoader:
     """Holds the step of a single cross-group transfer that was loaded last. Use it on one thread at a time."""
 
+    packed_response: bytearray
+    responses: StepResponses
+    """A view of `packed_response`. `load` allocates both for each step, because it runs while nobody waits."""
+
     def __init__(self, book: LedgerState, loader: BatchLoader) -> None:
         self._ids = loader.ids
         self.batch = SingleStepBatch(book)
@@ -108,4 +115,6 @@ class SingleStepLoader:
         if not self._ids.is_certainly_new(self.batch.work.batch, self.keys):
             return False
         self.record = record
+        self.packed_response = bytearray(STEP_RESPONSE.itemsize)
+        self.responses = StepResponses(np.frombuffer(self.packed_response, STEP_RESPONSE), *_NO_STEP_DETAILS)
         return True

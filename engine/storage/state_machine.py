@@ -36,12 +36,10 @@ from engine.core.apply_steps import StagedSteps, apply_staged_steps, build_step_
 from engine.core.batch_io import RESULT_DTYPE, BatchResult, StepBatchResult
 from engine.core.code_sets import is_one_of
 from engine.core.cross_group.states import State, Step
-from engine.core.cross_group.step_record import STEP_AMOUNT, StepRecord, StepsDecodeError, decode_steps
+from engine.core.cross_group.step_record import StepRecord, StepsDecodeError, decode_steps
 from engine.core.cross_group.step_responses import (
     ON_RECORD,
     OTHER_TRANSACTION,
-    STEP_RESERVATION,
-    STEP_RESPONSE,
     StepResponses,
 )
 from engine.core.cross_group.step_summary import StepSummary, summarize_steps
@@ -296,7 +294,6 @@ UNREPORTED_BYTES_MAX: Final = 64 * RECORD_BYTES
 POSTS_PER_YIELD: Final = 4
 """Number of posts after which `apply_single_posts` calls its `pause` argument, so that other processes can run."""
 _NO_RESULTS: Final = np.empty(0, RESULT_DTYPE)
-_NO_STEP_DETAILS: Final = np.empty(0, STEP_AMOUNT), np.empty(0, STEP_RESERVATION), b""
 _REPLAYED: Final = np.uint16(ResultFlag.REPLAYED)
 _OPENING_STEPS: Final = (Step.RESERVE, Step.DECIDE)
 
@@ -521,9 +518,9 @@ class StateMachine:
         self._single_head = None
         if not single.batch.apply(single.timestamp_ns):
             return None
-        if (finished := single.batch.finish()) is not None:
-            self._pending_step = log_index, term, finished[0]
-            return StepResponses(np.frombuffer(finished[1], STEP_RESPONSE), *_NO_STEP_DETAILS)
+        if (row := single.batch.finish(single.packed_response)) is not None:
+            self._pending_step = log_index, term, row
+            return single.responses
         self.report_rows()
         self._single_step = SingleStepLoader(self.book, self.loader)  # The results below keep the old arrays.
         record = self._decode(log_index, data)

@@ -14,8 +14,9 @@ import struct
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import Final, NamedTuple, cast
+from typing import Final, cast
 
+import msgspec
 import numpy as np
 import numpy.typing as npt
 
@@ -107,7 +108,7 @@ It holds the header, the step as a run-length encoded entry of length one, and t
 _SINGLE_RESERVE, _DECIDE = int(Step.RESERVE), int(Step.DECIDE)
 
 
-class SingleStep(NamedTuple):
+class SingleStep(msgspec.Struct, frozen=True):
     """A validated prepare (RESERVE) or decide (DECIDE) step of a cross-group transaction with one transfer, addressed
     to this group.
     """
@@ -139,12 +140,14 @@ def parse_single_step(row: bytes, payload: bytes, group: int, validator: SingleT
         return None
     if step != (_DECIDE if coordinator == group else _SINGLE_RESERVE) or group not in (coordinator, debit, credit):
         return None
-    if chain_id != row[:16] or max(coordinator, debit, credit) >= GROUPS_MAX:
+    if chain_id != row[:16] or coordinator >= GROUPS_MAX or debit >= GROUPS_MAX or credit >= GROUPS_MAX:
         return None
     if not validator.is_valid(row) or single_digest(row, debit, credit, coordinator) != digest:
         return None
-    run = 1, step, 0, coordinator, debit, credit, 0, 0, time_ns, digest
-    return SingleStep(row, _LOG_LAYOUT.pack(COMPACT_VERSION, 0, 1, 1, 0, *run), step, time_ns if step == _DECIDE else 0)
+    logged = _LOG_LAYOUT.pack(
+        COMPACT_VERSION, 0, 1, 1, 0, 1, step, 0, coordinator, debit, credit, 0, 0, time_ns, digest
+    )
+    return SingleStep(row, logged, step, time_ns if step == _DECIDE else 0)
 
 
 STEPS_TARGET_MULTIPLIER: Final = 5
@@ -394,7 +397,7 @@ class SingleStepSubmission(StepSubmission):
             self.on_release(self)
 
 
-class _StepRun(NamedTuple):
+class _StepRun(msgspec.Struct, frozen=True):
     """The consecutive two-phase commit steps that one call contributes to one log record."""
 
     submission: StepSubmission
@@ -556,7 +559,8 @@ class StepQueue:
         records = [step_run.record for step_run in parts]
         joined_record = records[0] if len(parts) == 1 else join_steps(records)
         callers, row = [], 0
-        for (submission, *_), record in zip(parts, records, strict=True):
+        for step_run, record in zip(parts, records, strict=True):
+            submission = step_run.submission
             caller = submission.caller
             callers.append(
                 RecordCaller(row, len(record.rows), caller.identity, submission.first_seen_ns, caller.attempt)
@@ -609,9 +613,10 @@ class StepQueue:
         self._in_flight -= 1
         if isinstance(results, StepResponses):
             _trigger_failpoints(FAILPOINTS_AFTER_LOGGING, parts)
-            responses_by_run = [results]
-            if len(parts) > 1:
-                responses_by_run = split_step_responses(results, [step_run.last - step_run.first for step_run in parts])
+            if len(parts) == 1:
+                parts[0].submission.store_responses(parts[0].first, results, log_index)
+                return
+            responses_by_run = split_step_responses(results, [step_run.last - step_run.first for step_run in parts])
             for step_run, answers in zip(parts, responses_by_run, strict=True):
                 step_run.submission.store_responses(step_run.first, answers, log_index)
 

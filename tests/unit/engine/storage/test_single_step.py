@@ -21,8 +21,8 @@ def test_both_paths_give_the_same_responses_and_journal(
 ) -> None:
     finish, took_effect = SingleStepBatch.finish, Counter[bool]()
 
-    def count_and_finish(batch: SingleStepBatch) -> tuple[bytes, bytearray] | None:
-        finished = finish(batch)
+    def count_and_finish(batch: SingleStepBatch, response: bytearray) -> bytes | None:
+        finished = finish(batch, response)
         took_effect[finished is not None] += 1
         return finished
 
