@@ -87,7 +87,7 @@ class SingleTransferDriver:
         self._participant_state = self._coordinator_state = 0
         """The last `State` that the participant and the coordinator reported."""
         self._prepared_ns = 0
-        self._responses = list[tuple[int, StepReplies | StepResponse | CallFailed]]()
+        self._responses: list[tuple[int, StepReplies | StepResponse | CallFailed]] = []
         """The responses received so far, in order, each with the group that sent it."""
         self.position = self.timestamp = 0
         """The journal position and timestamp of the coordinator's decision."""
@@ -159,8 +159,10 @@ class SingleTransferDriver:
     @property
     def next_options(self) -> StepRequestOptions:
         """The request fields for the next step. A transaction that a group has logged continues under any placement."""
+        if not self._participant_state:
+            return self._sent_as
         caller, _, attempt = self._sent_as
-        return StepRequestOptions(caller, ANY_PLACEMENT, attempt) if self._participant_state else self._sent_as
+        return tuple.__new__(StepRequestOptions, (caller, ANY_PLACEMENT, attempt))  # Skips the slow constructor.
 
     def sender_for(self, step: int) -> Sender:
         """Return the sender to the group that receives a step."""
@@ -186,8 +188,8 @@ class SingleTransferDriver:
         state, flags, position, timestamp = _summarize(response)
         if flags or state not in SUCCESS_STATES[step]:
             return False
-        if response.log_index:
-            self.log_indexes[sender.group] = max(response.log_index, self.log_indexes.get(sender.group, 0))
+        if (log_index := response.log_index) > self.log_indexes.get(sender.group, 0):
+            self.log_indexes[sender.group] = log_index
         if is_decide_step:
             self._coordinator_state, self.position, self.timestamp = state, position, timestamp
         else:
