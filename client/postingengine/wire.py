@@ -130,13 +130,23 @@ def decode_single_result(message: bytes, number: int) -> SingleResult | None:
 
     The generated classes could decode it too, but would add about a sixth to the CPU time of a single post.
     """
-    head = _BATCH_NUMBER_TAG + varint(number) + _RESULTS_TAG
-    shape = _SINGLE_RESULT.fullmatch(message, len(head))
-    if shape is None or not message.startswith(head) or message[len(head)] != len(message) - len(head) - 1:
+    return decode_result_after(message, encode_response_head(number))
+
+
+def encode_response_head(number: int) -> bytes:
+    """Return the bytes with which the successful response to the batch `number` starts."""
+    return _BATCH_NUMBER_TAG + varint(number) + _RESULTS_TAG
+
+
+def decode_result_after(message: bytes, head: bytes) -> SingleResult | None:
+    """Do the work of `decode_single_result` for a caller that has called `encode_response_head` while it waited."""
+    start = len(head)
+    shape = _SINGLE_RESULT.fullmatch(message, start)
+    if shape is None or message[:start] != head or message[start] != len(message) - start - 1:
         return None
-    packed_result, *entries = shape.groups()
+    packed_result, first, second = shape.groups()
     fields, log_indexes = _RESULT.unpack(packed_result), []
-    for entry in filter(None, entries):
+    for entry in (first,) if second is None else (first, second):
         if entry[0] != len(entry) - 1:
             return None
         log_index = 0
