@@ -754,7 +754,7 @@ class LedgerState:
             self.tables = grow_account_table(self.tables, rows)
 
     def _ensure_transaction_capacity(self, transactions: int) -> None:
-        counters = self.tables.counters.data
+        counters = self.counter_words
         # Reset the empty table, because scans for open transactions visit every row that was ever used.
         if not counters[TRANSACTION_COUNT]:
             counters[TRANSACTION_HIGH_WATER] = counters[FREE_TRANSACTION_COUNT] = 0
