@@ -93,7 +93,11 @@ class SingleStepLoader:
 
     packed_response: bytearray
     responses: StepResponses
-    """A view of `packed_response`. `load` allocates both for each step, because it runs while nobody waits."""
+    """A view of `packed_response`.
+
+    `load` allocates the buffer and the view for each step, because a leader runs `load` during replication, when the
+    allocation does not delay the response.
+    """
 
     def __init__(self, book: LedgerState, loader: BatchLoader) -> None:
         self._ids = loader.ids

@@ -480,6 +480,8 @@ class TransportListener:
         except Exception as error:
             self._scheduler.halt_on_bug(error)
             raise
+        # After an early commit, the acknowledgement seems to change nothing, but the record's callbacks still need a
+        # turn (`test_the_callback_runs_without_a_tick_on_every_path`).
         if has_committed or not self._needs_no_turn(peer, message):
             self._scheduler.request_turn()
 

@@ -105,8 +105,8 @@ class Transport(Protocol):
     def expect(self, peer: str, message: AnyMessage) -> None:
         """Name the message that will probably be the next one to or from a peer. It must have no payload.
 
-        The transport encodes the message while nobody waits, so that it can later send or recognize the message faster.
-        A wrong guess has no effect.
+        The transport encodes the message in advance, so that it can later send or recognize the message faster.
+        Any other message is encoded or decoded as usual.
         """
 
     def writable(self, peer: str) -> bool:
