@@ -467,14 +467,16 @@ class TransferQueue:
 
     def _on_applied(self, parts: list[SubmissionSlice], rows: int, log_index: int, results: "Results | bytes") -> None:
         self._release_capacity(rows)
-        if not self._in_flight:
-            self._returning.record_answered(rows, self._loop.time() - self._alone_since_s)
         if isinstance(results, bytes):
             parts[0].submission.store_results(parts[0].first_row, results, log_index)
         elif isinstance(results, np.ndarray):
             for call_slice in parts:
                 packed_results = results[call_slice.record_row : call_slice.record_row + call_slice.rows].tobytes()
                 call_slice.submission.store_results(call_slice.first_row, packed_results, log_index)
+        # The wait starts after the responses, because single posts are answered inside `store_results`. Writing to many
+        # connections would otherwise use up the wait before the event loop has read any caller's next post.
+        if not self._in_flight:
+            self._returning.record_answered(rows, self._loop.time() - self._alone_since_s)
 
     def _on_single_applied(self, submission: Submission, log_index: int, results: "Results | bytes") -> None:
         self._in_flight -= 1

@@ -7,7 +7,8 @@ import numpy as np
 import pytest
 
 from engine.core.batch_io import RESULT_DTYPE
-from engine.service.writing.submission import Caller, RecordResults
+from engine.rpc.texts import NO_TEXTS
+from engine.service.writing.submission import Caller, RecordResults, SingleSubmission
 from tests.support.batcher_harness import BatcherBench
 from tests.support.fake_time import let_pass, standing_still
 from tests.support.scripted_log import TERM
@@ -96,3 +97,26 @@ async def test_nobody_waits_for_callers_who_take_their_time() -> None:
         await bench.post()
         await bench.answer()
         assert bench.on_their_way() == [1]
+
+
+class SlowlyAnsweredPost(SingleSubmission):
+    """A single post whose response takes as long to write as its record took to replicate."""
+
+    row, caller = bytes(128), Caller("me", 1)
+
+    def __init__(self, deadline_s):
+        self.deadline_s = deadline_s
+
+    def on_end(self, fault):
+        let_pass(TOOK_S)
+
+
+async def test_the_time_for_writing_responses_does_not_use_up_the_wait():
+    bench = Bench()
+    answered_count = 2
+    for _ in range(ROUNDS):
+        for _ in range(answered_count):
+            bench.batcher.post_single(SlowlyAnsweredPost(bench.loop.time() + 60), NO_TEXTS)
+            await bench.settle()
+        answered_count = await bench.answer()
+    assert answered_count == 2
