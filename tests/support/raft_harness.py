@@ -124,6 +124,7 @@ class Bench:
         voter: bool = True,
         segment_bytes: int = 64 << 10,
         addresses: KnownAddresses | None = None,
+        pinner=None,
     ) -> None:
         self.loop = VirtualLoop()
         self.members = members
@@ -133,7 +134,7 @@ class Bench:
         self.store = SimulatedStore("a", self.disk, self.rng, self.history)
         self.settings = settings or RaftSettings()
         self.segment_bytes = segment_bytes
-        self.voter, self.addresses = voter, addresses
+        self.voter, self.addresses, self.pinner = voter, addresses, pinner
         self.applied: list[tuple[int, int, bytes]] = []
         self.stopped: list[EngineStopped] = []
         self.apply_raises: Exception | None = None
@@ -145,7 +146,7 @@ class Bench:
         self.worker = SimulatedWorker(self.loop, self.disk, self.rng)
         machine = HostEnvironment(
             self.disk, lambda: self.worker, _at_once, self.loop.time, lambda: 5, self.rng, self.segment_bytes
-        )._replace(addresses=self.addresses)
+        )._replace(addresses=self.addresses, pinner=self.pinner)
         self.log = RaftLog(
             ReplicaPlacement(CLUSTER, GROUP, "a", self.members),
             FOLDER,

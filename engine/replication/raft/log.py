@@ -565,6 +565,7 @@ class RaftLog:
         self._closed = True
         await self._step_down()
         self._scheduler.end()
+        self._release_cpu()
         self._pending.end_barriers(self._read_index.cancel_round(), None)
         self._pending.abandon_all()
         self._snapshots_in.close()
@@ -605,7 +606,7 @@ class RaftLog:
         self._electorate, self._changer = components.electorate, components.changer
         self._snapshots_out, self._snapshots_in = components.snapshots_out, components.snapshots_in
         self._catch_up_retention, self._backlog = components.catch_up_retention, components.backlog
-        self._single = SingleRecordPath(components)
+        self._single = SingleRecordPath(components, self._machine.pinner)
         self._inbox = MessageDispatcher(components, self._freshness, self._single)
         self._delivery = RecordDelivery(components, self._pending, self._freshness, apply, self._scheduler.request_turn)
         self._transport_listener = TransportListener(
@@ -761,6 +762,8 @@ class RaftLog:
         self._snapshots_in.step()
         self._core.tick(may_campaign=may_campaign)
         self._election.after_tick()
+        if self._machine.pinner is not None:
+            self._machine.pinner.tick()
 
     def _run_leader_turn(self, is_tick: bool) -> None:
         """Run the leader's pass of the Raft event loop: commit, deliver, serve reads, and send and sync new records.
@@ -871,6 +874,7 @@ class RaftLog:
     def role_changed(self, role: Role) -> None:
         """Queue a role change for the listeners. After losing leadership, report pending proposals as unknown."""
         self._role_changes.append(role)
+        self._release_cpu()
         if role is not Role.LEADER:
             self._pending.end_barriers(self._read_index.cancel_round(), None)
             self._pending.abandon_all()
@@ -897,6 +901,10 @@ class RaftLog:
                 self._scheduler.request_turn()
         elif not self._writes_in_turn:  # after an inline write, the current turn acknowledges and delivers
             self._scheduler.request_turn()
+
+    def _release_cpu(self) -> None:
+        if self._machine.pinner is not None:
+            self._machine.pinner.release()
 
     def _require_leading(self) -> None:
         if not self._scheduler.running or not self._core.is_leader:

@@ -26,6 +26,7 @@ from crc32c import crc32c
 
 from engine import short_path
 from engine.replication.raft.components import RaftComponents
+from engine.replication.raft.cpu_pinning import EventLoopPinner
 from engine.replication.transport.frames import ReceivedRecord
 from engine.replication.transport.messages import Ack, AnyMessage, Append
 
@@ -35,9 +36,9 @@ _NO_INDEX: Final = -1
 class SingleRecordPath:
     """Sends, syncs, acknowledges and commits a single record without waiting for a turn."""
 
-    def __init__(self, components: RaftComponents) -> None:
+    def __init__(self, components: RaftComponents, pinner: EventLoopPinner | None) -> None:
         self._core, self._log, self._sender = components.core, components.wal.segmented_log, components.sender
-        self._acks, self._transport = components.acks, components.transport
+        self._acks, self._transport, self._pinner = components.acks, components.transport, pinner
         self._proposed_index = _NO_INDEX
         """The index of the last record that `propose` sent."""
         self._deciding_ack: Ack | None = None
@@ -59,6 +60,8 @@ class SingleRecordPath:
         if peer is not None:
             self._deciding_ack = _build_voter_ack(self._core.term, log_index)
             self._transport.expect(peer, self._deciding_ack)
+        if self._pinner is not None:
+            self._pinner.count_record(len(record), is_leader=True)
         return True
 
     def append(self, leader: str, append: Append, records: list[ReceivedRecord]) -> bool:
@@ -78,6 +81,8 @@ class SingleRecordPath:
         if due_ack is not None:
             self._transport.send_now(*due_ack)
             self._transport.expect(leader, _build_voter_ack(append.term, log_index + 1))
+        if self._pinner is not None:
+            self._pinner.count_record(len(record), is_leader=False)
         return True
 
     def commit_early(self, peer: str, message: AnyMessage) -> bool:
