@@ -4,6 +4,7 @@ from bisect import bisect_right
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple, TypeAlias
 
+import msgspec
 import numpy as np
 import numpy.typing as npt
 
@@ -165,8 +166,11 @@ BLOCK_OVERHEAD_ROWS: Final = 4
 """The memory overhead of one cached journal block, expressed in 128-byte rows, so that empty blocks also count."""
 
 
-class PackedBlock(NamedTuple):
-    """An encoded journal block, with the two fields of its LMDB key."""
+class PackedBlock(msgspec.Struct, frozen=True, gc=False):
+    """An encoded journal block, with the two fields of its LMDB key.
+
+    The garbage collector does not track blocks, because thousands of cached blocks would cause pauses of milliseconds.
+    """
 
     first_position: int
     log_index: int

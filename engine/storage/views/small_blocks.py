@@ -38,7 +38,8 @@ def join_small_blocks(blocks: Iterable[PackedBlock], rows_max: int) -> Iterator[
     header of its last block, except for the first position and the row count.
     """
     rows, runs, digests, last_data = bytearray(), bytearray(), bytearray(), None
-    for _, _, data, _ in blocks:
+    for block in blocks:
+        data = block.data
         preamble_bytes, row_count, extra_bytes, version, kind = _SIZES.unpack_from(data)
         rows_start = HEADER_BYTES + preamble_bytes
         rows_end = rows_start + row_count * RECORD_BYTES
