@@ -9,6 +9,7 @@ from typing import Any, TypeAlias
 import numpy as np
 import pytest
 import xxhash
+from msgspec import structs
 
 from engine.core.batch_io import RESULT_DTYPE, BatchResult
 from engine.core.cross_group.states import Step
@@ -166,7 +167,7 @@ def save(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Save]:
 
 
 def without_ranges(blocks: Sequence[PackedBlock]) -> list[PackedBlock]:
-    return [block._replace(settled_ranges=None) for block in blocks]
+    return [structs.replace(block, settled_ranges=None) for block in blocks]
 
 
 def as_positions(positions: Iterable[int]) -> Words:
@@ -249,7 +250,8 @@ def test_blocks_equal_those_that_were_appended(save: Save, seed: int, rows_max: 
     stored = [bytes(data) for _, data in compact.journal.raw_blocks(lambda cursor: bool(cursor.first()))]
     assert stored == [block.data for block in history.blocks]
     for block in history.blocks[::4]:
-        assert read_blocks(compact, *block[:2]) == read_blocks(full, *block[:2])
+        key = block.first_position, block.log_index
+        assert read_blocks(compact, *key) == read_blocks(full, *key)
     for block in history.blocks:
         for position in (block.first_position, decode_header(block.data).end_position - 1):
             assert freeze(compact.journal.block_at(max(position, 0))) == freeze(full.journal.block_at(max(position, 0)))
@@ -325,7 +327,7 @@ def test_a_block_is_stored_in_full_if_a_row_differs_from_its_source(
 def test_a_block_is_stored_in_full_if_its_ranges_are_wrong(save: Save, ranges: Ranges) -> None:
     history = History(10)
     source = history.add(reserved=30)
-    block = history.add(settled=[(0, 10)])._replace(settled_ranges=np.array(ranges, np.uint64))
+    block = structs.replace(history.add(settled=[(0, 10)]), settled_ranges=np.array(ranges, np.uint64))
     assert save([source, block]).value(block) == block.data
 
 
