@@ -71,7 +71,7 @@ def deprioritize_process() -> None:
     """Put all threads of this process under batch scheduling, so that copying a journal does not delay other processes
     that serve requests.
     """
-    for native_id in _list_native_thread_ids():
+    for native_id in list_native_thread_ids():
         _set_scheduler(native_id, True)
 
 
@@ -80,12 +80,14 @@ def restore_process_priority() -> None:
     background_ids = {
         running_thread.native_id for running_thread in threading.enumerate() if running_thread in _background_threads
     }
-    for native_id in _list_native_thread_ids():
+    for native_id in list_native_thread_ids():
         _set_scheduler(native_id, native_id in background_ids)
 
 
-def _list_native_thread_ids() -> list[int]:
-    return [int(task_folder.name) for task_folder in _PROC_TASKS.iterdir()] if _PROC_TASKS.is_dir() else []
+def list_native_thread_ids() -> set[int]:
+    """Return the operating system's ids of this process's threads, or an empty set if `/proc` is missing."""
+    names = os.listdir(_PROC_TASKS) if _PROC_TASKS.is_dir() else ()  # noqa: PTH208 - a `Path` per thread is slow
+    return set(map(int, names))
 
 
 def _set_scheduler(native_id: int, gives_way: bool) -> None:

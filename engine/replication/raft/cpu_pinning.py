@@ -18,6 +18,8 @@ from io import FileIO
 from math import inf
 from typing import Final, NamedTuple
 
+from engine.threads import list_native_thread_ids
+
 SWITCH_VARIABLE: Final = "POSTING_ENGINE_CPU_PINNING"
 """The environment variable that prevents the pinning if its value is `off`."""
 CPU_COUNT: Final = 2
@@ -85,7 +87,7 @@ class EventLoopPinner:
             return
         _restore_cpus(_CALLING_THREAD, pin)
         with contextlib.suppress(OSError):
-            for thread_id in _list_thread_ids() - pin.thread_ids:
+            for thread_id in list_native_thread_ids() - pin.thread_ids:
                 _restore_cpus(thread_id, pin)
 
     def _pin_thread(self, is_leader: bool) -> None:
@@ -94,7 +96,7 @@ class EventLoopPinner:
             self._sampled_at_s, self._waited_s = time.monotonic(), read_cpu_wait_s()
             # The leaders of neighboring groups get different CPUs, because a leader works more than a follower.
             cpu = sorted(allowed_cpus)[(self._group + is_leader) % CPU_COUNT]
-            self._pin = _Pin(cpu, allowed_cpus, _list_thread_ids())
+            self._pin = _Pin(cpu, allowed_cpus, list_native_thread_ids())
             os.sched_setaffinity(_CALLING_THREAD, {cpu})
 
     def _detect_busy_cpu(self) -> bool:
@@ -125,7 +127,3 @@ def _restore_cpus(thread_id: int, pin: _Pin) -> None:
     with contextlib.suppress(OSError):
         if os.sched_getaffinity(thread_id) == {pin.cpu}:
             os.sched_setaffinity(thread_id, pin.allowed_cpus)
-
-
-def _list_thread_ids() -> set[int]:
-    return set(map(int, os.listdir("/proc/self/task")))  # noqa: PTH208 - a `Path` per thread would delay a request
