@@ -243,10 +243,8 @@ class RecentBlocks:
 
     def unsaved_blocks(self) -> list[PackedBlock]:
         """Return the blocks that are not saved yet, in order."""
-        blocks, start_index = self.cached.blocks, len(self.cached.blocks)
-        while start_index and blocks[start_index - 1].log_index > self.saved_index:
-            start_index -= 1
-        return blocks[start_index:]
+        blocks = self.cached.blocks
+        return blocks[bisect_right(blocks, self.saved_index, key=_log_index) :]
 
     def mark_saved(self, log_index: int) -> None:
         """Record that all blocks up to `log_index` are saved, and evict the oldest saved blocks beyond the capacity."""

@@ -105,12 +105,17 @@ class SavedBlocks:
 
     def append(self, transaction: lmdb.Transaction, blocks: Sequence[PackedBlock], cached: CachedBlocks) -> None:
         """Append blocks in order, within the caller's transaction. `cached` holds the journal's newest blocks."""
-        for block in blocks:
-            key = KEY.pack(block.first_position, block.log_index)
-            value = memoryview(self._encode_value(block, blocks, cached, transaction))
-            transaction.put(key, value, db=self._database, append=True)
-            if len(value) > COPIED_BYTES_MAX or is_compact(value):
-                self.page_checksums.append(transaction, key, value)
+        with transaction.cursor(self._database) as cursor:
+            for block in blocks:
+                key = KEY.pack(block.first_position, block.log_index)
+                # Single requests leave thousands of small blocks per save, so those skip the calls below.
+                if block.settled_ranges is None and len(block.data) <= COPIED_BYTES_MAX:
+                    cursor.put(key, block.data, append=True)
+                    continue
+                value = memoryview(self._encode_value(block, blocks, cached, transaction))
+                cursor.put(key, value, append=True)
+                if len(value) > COPIED_BYTES_MAX or is_compact(value):
+                    self.page_checksums.append(transaction, key, value)
 
     def _encode_value(
         self, block: PackedBlock, new_blocks: Sequence[PackedBlock], cached: CachedBlocks, writer: lmdb.Transaction

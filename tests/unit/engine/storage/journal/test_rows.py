@@ -1,5 +1,6 @@
 """Tests which saved blocks the cache of recent blocks keeps for background readers."""
 
+import gc
 from unittest.mock import patch
 
 from engine.storage.journal.rows import BLOCK_OVERHEAD_ROWS, PackedBlock, RecentBlocks
@@ -43,3 +44,7 @@ def test_the_read_models_report_their_progress_to_the_cache(tmp_path):
             apply_all(machine, batch)
             covering(views, machine)
     note_progress.assert_any_call("read models", len(records))
+
+
+def test_the_garbage_collector_does_not_track_blocks():
+    assert not gc.is_tracked(PackedBlock(0, 1, memoryview(b"block")))
