@@ -579,13 +579,17 @@ class Views:
         return rows - (self._tail.end_position - self._tail.first_position)
 
     def _pace_blocks(self, blocks: Iterable[Block]) -> Iterator[Block]:
-        """Yield journal blocks for indexing, pausing between small ones unless a query is waiting or indexing lags."""
-        time_slicer = threads.TimeSlicer()
+        """Yield journal blocks for indexing, pausing between small ones unless a query is waiting or indexing lags.
+
+        A joined block counts as small if its log records are small on average.
+        """
+        time_slicer, log_index = threads.TimeSlicer(), self._covered.log_index
         for block in blocks:
             yield block
+            record_count, log_index = block.header.log_index - log_index, block.header.log_index
             is_caught_up = self._book.next_position - self._covered.position <= PAUSING_LAG_ROWS_MAX
             if (
-                block.header.row_count < SMALL_BLOCK_ROWS
+                block.header.row_count < SMALL_BLOCK_ROWS * record_count
                 and is_caught_up
                 and not (self._waiting_queries or self._stopping)
             ):

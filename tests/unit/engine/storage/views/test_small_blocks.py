@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -10,13 +11,15 @@ from engine.core.ledger_state import LedgerState
 from engine.storage.journal.block import Block, decode_block
 from engine.storage.journal.rows import PackedBlock
 from engine.storage.journal.step_rows import read_row_steps
-from engine.storage.views.small_blocks import join_small_blocks
+from engine.storage.views.small_blocks import SMALL_BLOCK_ROWS, join_small_blocks
 from engine.storage.views.tail import ViewsTail
+from engine.threads import TimeSlicer
 from tests.support.core_step_histories import OURS
 from tests.support.seeds import seeds
 from tests.support.single_step_histories import SingleStepHistory, record_general_path
 from tests.support.step_histories import opened_group
-from tests.support.storage_histories import TINY
+from tests.support.storage_histories import TINY, History, apply_all, opened
+from tests.support.views import covering, views_of
 
 
 class PastDecisionHistory(SingleStepHistory):
@@ -53,3 +56,21 @@ def test_joined_blocks_of_single_steps_are_indexed_like_separate_blocks(tmp_path
             assert any(Step.COMMIT in read_row_steps(rows) for rows in joined_rows)
         assert index(joined, machine.book) == index(separate, machine.book)
         machine.close()
+
+
+@pytest.mark.parametrize(("record_count", "rows_per_record", "should_pause"), [(200, 1, True), (1, 200, False)])
+def test_indexing_pauses_after_joined_blocks_but_not_after_a_batch(
+    tmp_path, record_count, rows_per_record, should_pause
+):
+    history = History(1)
+    with opened(tmp_path / "data") as machine, views_of(machine, tmp_path / "views") as views:
+        apply_all(machine, history.first_records())
+        covering(views, machine)
+        views.stop()
+        for _ in range(record_count):
+            machine.apply(machine.applied_index + 1, 1, history.record(rows_per_record))
+        (block,) = join_small_blocks(machine.store.journal.recent.unsaved_blocks(), 1000)
+        assert block.header.row_count >= SMALL_BLOCK_ROWS
+        with patch.object(TimeSlicer, "pause_if_due") as pause, patch.object(views, "_stopping", False):
+            list(views._pace_blocks([block]))
+        assert pause.called == should_pause
