@@ -18,14 +18,13 @@ from io import FileIO
 from math import inf
 from typing import Final, NamedTuple
 
+from engine.short_path import SINGLE_REQUEST_BYTES_MAX
 from engine.threads import list_native_thread_ids
 
 SWITCH_VARIABLE: Final = "POSTING_ENGINE_CPU_PINNING"
 """The environment variable that prevents the pinning if its value is `off`."""
 CPU_COUNT: Final = 2
 """The thread is pinned only if it may use exactly this many CPUs, because no gain has been measured with more."""
-RECORD_BYTES_MAX: Final = 640
-"""Largest log record that counts as a single request."""
 RECORDS_PER_TICK_MIN: Final = 3
 """The number of single requests within one Raft tick at which the thread is pinned."""
 WAIT_SHARE_MAX: Final = 0.15
@@ -67,7 +66,7 @@ class EventLoopPinner:
 
     def count_record(self, size_bytes: int, *, is_leader: bool) -> None:
         """Count a record that the short path has written, and pin the thread if single requests are frequent."""
-        if size_bytes > RECORD_BYTES_MAX:
+        if size_bytes > SINGLE_REQUEST_BYTES_MAX:
             return
         self._records_in_tick += 1
         if self._records_in_tick == RECORDS_PER_TICK_MIN and self._pin is None:

@@ -497,7 +497,14 @@ class TransportListener:
 
 CAMPAIGN_DELAY_AFTER_PAUSE_S: Final = 0.05
 """How long a campaign is postponed after a process pause, so that queued leader messages can be read first."""
-FOLLOWER_RUN_RECORDS: Final = 64
+STREAM_RECORDS_PER_TICK_MIN: Final = 3
+STREAM_HEARTBEAT_DELAY_S: Final = 0.007
+"""Heartbeats follow their tick by this time if the short path has sent `STREAM_RECORDS_PER_TICK_MIN` records per tick.
+
+Those heartbeats carry all records that the slower followers are missing. One post would otherwise wait for both the
+tick and that work.
+"""
+FOLLOWER_RUN_RECORDS: Final = 16
 """On the short path, a follower delivers committed records after this many have collected, or else in its next turn.
 
 Applying each record after its acknowledgement would take a processor just when the leader and the caller need one, if
@@ -532,7 +539,7 @@ class RaftLog:
         self._role_changes: list[Role] = []
         self._role_listeners: list[Callable[[Role, int], None]] = []
         self._synced_index = 0
-        self._closed = self._built = self._writes_in_turn = False
+        self._closed = self._built = self._writes_in_turn = self._are_heartbeats_due = False
         self._scheduler = TurnScheduler(self._advance, stop_process, self._now)
         self._freshness = StalenessTracker(self._now)
 
@@ -778,6 +785,9 @@ class RaftLog:
             self._read_index.step()
         if self._read_index.is_busy or self._pending.has_barriers:
             self._serve_barriers()
+        if self._are_heartbeats_due:
+            self._are_heartbeats_due = False
+            self._sender.send_heartbeats()
         self._sender.send_records()
         self._snapshots_out.send_pieces(self._core.term)
         if is_tick or self._leadership_transfer.active:
@@ -859,8 +869,12 @@ class RaftLog:
             raise EngineStopped(ExitCode.FAILED, f"the Raft library wants to send {kind!r}: report this as a bug")
 
     def send_heartbeats(self) -> None:
-        """Send every follower its next log records, or an empty append message as a heartbeat."""
-        self._sender.send_heartbeats()
+        """Send every follower its next log records, or an empty append message as a heartbeat, now or shortly."""
+        proposal_count, self._single.proposal_count = self._single.proposal_count, 0
+        if proposal_count < STREAM_RECORDS_PER_TICK_MIN:
+            self._sender.send_heartbeats()
+        else:
+            self._scheduler.call_later(STREAM_HEARTBEAT_DELAY_S, self._request_heartbeats, 0)
 
     @property
     def quorum_index(self) -> int:
@@ -901,6 +915,10 @@ class RaftLog:
                 self._scheduler.request_turn()
         elif not self._writes_in_turn:  # after an inline write, the current turn acknowledges and delivers
             self._scheduler.request_turn()
+
+    def _request_heartbeats(self, _: int) -> None:
+        self._are_heartbeats_due = True
+        self._scheduler.request_turn()
 
     def _release_cpu(self) -> None:
         if self._machine.pinner is not None:

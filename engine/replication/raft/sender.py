@@ -454,13 +454,10 @@ class AppendSender:
     def _load_batch(self, first: int, count: int) -> AppendBatch:
         """Return `count` log records starting at index `first`, cached for other followers that need the same ones."""
         if (first, count) != (self._cached_batch.first, len(self._cached_batch.terms)):
-            self._cached_batch = batch = AppendBatch(first, [], [], [], [])
-            for log_index in range(first, first + count):
-                _, term, record, checksum = self._wal.entry_at(log_index)
-                batch.terms.append(term)
-                batch.lengths.append(len(record))
-                batch.checksums.append(checksum)
-                batch.payload.append(record)
-            if count > 1 and sum(batch.lengths) < count * JOIN_BYTES_MAX:
-                batch.payload[:] = [b"".join(batch.payload)]
+            entries = self._wal.segmented_log.read_records(first, count)
+            payload: list[Buffer] = [record for record, _ in entries]
+            terms, lengths = list(map(self._wal.term_at, range(first, first + count))), list(map(len, payload))
+            if count > 1 and sum(lengths) < count * JOIN_BYTES_MAX:
+                payload = [b"".join(payload)]
+            self._cached_batch = AppendBatch(first, terms, lengths, [checksum for _, checksum in entries], payload)
         return self._cached_batch

@@ -39,6 +39,8 @@ class SingleRecordPath:
     def __init__(self, components: RaftComponents, pinner: EventLoopPinner | None) -> None:
         self._core, self._log, self._sender = components.core, components.wal.segmented_log, components.sender
         self._acks, self._transport, self._pinner = components.acks, components.transport, pinner
+        self.proposal_count = 0
+        """The number of records that `propose` has sent since the log last reset this counter."""
         self._proposed_index = _NO_INDEX
         """The index of the last record that `propose` sent."""
         self._deciding_ack: Ack | None = None
@@ -56,6 +58,7 @@ class SingleRecordPath:
         self._log.append_now(self._core.term, record, checksum)
         self._sender.defer_single(log_index, len(record))
         self._proposed_index = log_index
+        self.proposal_count += 1
         peer = self._sender.find_deciding_peer(log_index)
         if peer is not None:
             self._deciding_ack = _build_voter_ack(self._core.term, log_index)

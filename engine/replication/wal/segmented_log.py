@@ -361,6 +361,11 @@ class SegmentedLog:
         record, crc = self._cache.get(index) or self._read(index)
         return tuple.__new__(LogEntry, (index, self.index.term_at(index), record, crc))  # twice as fast as `LogEntry`
 
+    def read_records(self, first: int, count: int) -> list[tuple[BytesLike, int]]:
+        """Return the payloads and CRC-32C values of `count` entries from index `first`. This blocks like `entry_at`."""
+        get_cached = self._cache.get
+        return [get_cached(index) or self._read(index) for index in range(first, first + count)]
+
     # Changing the log.
 
     def append(self, term: int, record: BytesLike, crc: int | None = None) -> int:

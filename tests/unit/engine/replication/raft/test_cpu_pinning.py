@@ -9,9 +9,10 @@ import pytest
 
 from engine import short_path
 from engine.replication.raft import cpu_pinning
-from engine.replication.raft.cpu_pinning import RECORD_BYTES_MAX, RECORDS_PER_TICK_MIN, EventLoopPinner
+from engine.replication.raft.cpu_pinning import RECORDS_PER_TICK_MIN, EventLoopPinner
 from engine.replication.raft.settings import TICK_S
 from engine.replication.transport.messages import StaleTerm
+from engine.short_path import SINGLE_REQUEST_BYTES_MAX
 from tests.support.raft_harness import Bench
 
 
@@ -33,7 +34,7 @@ def host(monkeypatch):
     os.sched_setaffinity(0, original_cpus)
 
 
-def run_tick(pinner, host, *, records=RECORDS_PER_TICK_MIN, size_bytes=RECORD_BYTES_MAX, wait_share=0.0):
+def run_tick(pinner, host, *, records=RECORDS_PER_TICK_MIN, size_bytes=SINGLE_REQUEST_BYTES_MAX, wait_share=0.0):
     """Simulate one tick of a leader, and return whether the thread is pinned afterwards."""
     for _ in range(records):
         pinner.count_record(size_bytes, is_leader=True)
@@ -50,7 +51,7 @@ def test_the_thread_is_pinned_only_while_single_requests_are_frequent(host):
 
 
 def test_batches_are_not_pinned(host):
-    assert not run_tick(EventLoopPinner(0), host, size_bytes=RECORD_BYTES_MAX + 1)
+    assert not run_tick(EventLoopPinner(0), host, size_bytes=SINGLE_REQUEST_BYTES_MAX + 1)
 
 
 def test_the_leaders_of_two_groups_use_different_cpus(host):

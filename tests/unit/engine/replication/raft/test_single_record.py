@@ -1,10 +1,11 @@
-"""Tests which acknowledgements commit a record that the leader has proposed on the short path."""
+"""Tests the acknowledgements and heartbeats of a leader that proposes records on the short path."""
 
 import pytest
 
 from engine import short_path
+from engine.replication.raft.log import STREAM_HEARTBEAT_DELAY_S, STREAM_RECORDS_PER_TICK_MIN
 from engine.replication.raft.sender import AppendSender
-from engine.replication.transport.messages import Ack, StaleTerm
+from engine.replication.transport.messages import Ack, Append, StaleTerm
 from tests.support.raft_harness import Bench
 
 RECORD = b"one payment"
@@ -99,3 +100,30 @@ def test_a_larger_group_needs_two_acknowledgements(members):
         bench.acknowledge("c", log_index)
     assert bench.applied == [(log_index, term, RECORD)]
     bench.close()
+
+
+def request_heartbeats_after(leader, record_count):
+    """Commit single records with b, request heartbeats, and return a function that lists the later appends to c."""
+    for _ in range(record_count):
+        leader.acknowledge("b", propose(leader)[0])
+    earlier_count = len(leader.told(Append, "c"))
+    leader.log.send_heartbeats()
+    leader.run(0.0)
+    return lambda: [len(append.lengths) for append in leader.told(Append, "c")[earlier_count:]]
+
+
+def test_heartbeats_are_delayed_only_during_a_stream_of_single_records(leader):
+    list_append_sizes = request_heartbeats_after(leader, STREAM_RECORDS_PER_TICK_MIN)
+    assert list_append_sizes() == []
+    leader.run(STREAM_HEARTBEAT_DELAY_S + 0.001)
+    leader.log._scheduler.request_turn()
+    leader.run(0.0)
+    assert list_append_sizes() == [STREAM_RECORDS_PER_TICK_MIN]
+    assert request_heartbeats_after(leader, 1)() == [1]
+
+
+def test_a_leader_that_stepped_down_sends_no_delayed_heartbeat(leader):
+    list_append_sizes = request_heartbeats_after(leader, STREAM_RECORDS_PER_TICK_MIN)
+    leader.receive("b", StaleTerm(leader.log.status().term + 1))
+    leader.run(STREAM_HEARTBEAT_DELAY_S + 0.001)
+    assert list_append_sizes() == []
