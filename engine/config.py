@@ -270,7 +270,7 @@ class LimitsConfig(_Section, frozen=True):
 
     Raise it if slow disks or distant replicas limit throughput.
     """
-    apply_group_records_max: int = 1024
+    apply_group_records_max: int = 4096
     """Maximum number of log records that a replica applies, answers and saves together.
 
     A lower value shortens each round of the apply thread, at the cost of throughput.

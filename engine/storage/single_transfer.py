@@ -5,7 +5,6 @@ an open reservation of this group, such as a commit. The state machine loads eve
 except for the first step of a single cross-group transfer (`SingleStepLoader`).
 """
 
-from collections.abc import Iterable
 from typing import Final
 
 import numpy as np
@@ -18,12 +17,9 @@ from engine.core.cross_group.step_record import STEP_AMOUNT
 from engine.core.cross_group.step_responses import STEP_RESERVATION, STEP_RESPONSE, StepResponses
 from engine.core.ledger_state import LedgerState
 from engine.core.log_record import read_single_transfer_time
-from engine.core.records import CALLER_TRANSFER_KINDS, DEPENDENT_KINDS, RECORD_BYTES, Kind, as_words
+from engine.core.records import CALLER_TRANSFER_KINDS, DEPENDENT_KINDS, RECORD_BYTES, Kind
 from engine.storage.batch_loader import BatchLoader, build_reservation_preload
 
-SHARED_LOOKUP_POSTS_MIN: Final = 4
-"""Fewer single posts than this are cheaper to look up one by one."""
-_POST: Final = int(Kind.POST)
 _KIND_FROM_END: Final = 122 - RECORD_BYTES
 _RESERVE: Final = int(Kind.RESERVE)
 _NO_STEP_DETAILS: Final = np.empty(0, STEP_AMOUNT), np.empty(0, STEP_RESERVATION), b""
@@ -62,30 +58,6 @@ class SingleTransferLoader:
             return False
         self.record, self.timestamp_ns = record, timestamp_ns
         return True
-
-    def check_new_posts(self, records: Iterable[bytes | memoryview]) -> list[int]:
-        """Return the timestamps of the leading log records that each hold one POST, without changing any state.
-
-        The list is empty if there are too few such records, or unless their ids are certainly new and distinct.
-        """
-        timestamps_ns, rows = list[int](), bytearray()
-        for record in records:
-            timestamp_ns = read_single_transfer_time(record)
-            if timestamp_ns is None or record[_KIND_FROM_END] != _POST:
-                break
-            timestamps_ns.append(timestamp_ns)
-            rows += record[-RECORD_BYTES:]
-        if len(timestamps_ns) < SHARED_LOOKUP_POSTS_MIN or not short_path.is_taken():
-            return []
-        lookup = self._ids.find(as_words(rows))
-        are_new = not len(lookup.own_matches.entries) and len(set(lookup.keys.tolist())) == len(timestamps_ns)
-        return timestamps_ns if are_new else []
-
-    def load_checked_post(self, record: bytes | memoryview) -> SingleTransferBatch:
-        """Load a log record that `check_new_posts` has accepted, and return its work arrays."""
-        self.record = b""
-        self._independent.load(record[-RECORD_BYTES:])
-        return self._independent
 
 
 class SingleStepLoader:

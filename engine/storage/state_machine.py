@@ -10,10 +10,10 @@ halves: `begin_apply`, which returns the responses, and then `finish_apply`, whi
 with a single new transfer, `begin_apply_single` and `finish_apply_single` do the same at a fraction of the cost.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
-from operator import attrgetter, itemgetter
+from operator import attrgetter
 from typing import Final, NamedTuple, TypeAlias, cast
 
 import numpy as np
@@ -291,8 +291,6 @@ UNSAVED_BYTES_MAX: Final = 16 << 20
 Results: TypeAlias = npt.NDArray[np.void] | StepResponses | RunResults | ClaimResults
 UNREPORTED_BYTES_MAX: Final = 64 * RECORD_BYTES
 """Size at which the rows of single transfers are passed to the `on_rows` callbacks, even if nobody reads."""
-POSTS_PER_YIELD: Final = 4
-"""Number of posts after which `apply_single_posts` calls its `pause` argument, so that other processes can run."""
 _NO_RESULTS: Final = np.empty(0, RESULT_DTYPE)
 _REPLAYED: Final = np.uint16(ResultFlag.REPLAYED)
 _OPENING_STEPS: Final = (Step.RESERVE, Step.DECIDE)
@@ -447,41 +445,6 @@ class StateMachine:
             self._append_block(PendingBlock(log_index, term, self._decode(log_index, single.record), row))
         self._failed = False
         self._continue_upkeep()
-
-    def apply_single_posts(
-        self, records: Sequence[tuple[int, int, bytes | memoryview]], pause: Callable[[], object] = lambda: None
-    ) -> list[tuple[int, bytes]]:
-        """Apply leading records that each hold one new POST, and return the log index and state hash after each.
-
-        `records` holds (log index, term, record). The posts share one lookup and one update of the id index, and their
-        results are discarded. The caller must apply the remaining records, which may be all of them.
-        """
-        if self._failed or records[0][0] <= self._head.log_index:
-            return []
-        timestamps_ns = self._single.check_new_posts(map(itemgetter(2), records))
-        first_position, rows, hashes = self._head.next_position, bytearray(), list[tuple[int, bytes]]()
-        self._failed, unusual_block = True, None
-        for (log_index, term, record), timestamp_ns in zip(records, timestamps_ns, strict=False):
-            batch = self._single.load_checked_post(record)
-            if batch.apply(timestamp_ns) is None:
-                break
-            if not isinstance(row := batch.finish(), bytes):
-                unusual_block = PendingBlock(log_index, term, self._decode(log_index, record), row)
-                break
-            self._append_single_row(log_index, term, batch.time_ns, bytes(record[:-RECORD_BYTES]), row)
-            rows += row
-            hashes.append((log_index, self._head.hash))
-            if not len(hashes) % POSTS_PER_YIELD:
-                pause()
-        if rows:
-            self._ids.add(as_words(rows), first_position)
-        if unusual_block is not None:
-            self.report_rows()
-            self._append_block(unusual_block)
-            hashes.append((self._head.log_index, self._head.hash))
-        self._failed = False
-        self._continue_upkeep()
-        return hashes
 
     def _append_single_row(
         self, log_index: int, term: int, time_ns: int, preamble: bytes, row: bytes, extra: bytes = b""

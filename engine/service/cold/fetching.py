@@ -87,7 +87,7 @@ class FetchingApplier(Applier):
 
         def run() -> T:
             if not self._unsaved:
-                self._unsaved, self._save_at_s = 1, 0.0
+                self._unsaved, self._unsaved_since_s = 1, 0.0
             return job()
 
         return await self.run(run)

@@ -53,9 +53,6 @@ class AppliedStateMachine(Protocol):
     def finish_apply_single(self, log_index: int, term: int) -> None:
         """Do the work of `finish_apply` after `begin_apply_single` has returned a result."""
 
-    def apply_single_posts(self, records: Sequence[RecordFields], pause: Callable[[], object]) -> IndexedHashes:
-        """Apply any number of leading records that each hold one new post, and discard their results."""
-
     def begin_apply_step(self, log_index: int, term: int, record: bytes | memoryview) -> StepResponses | None:
         """Do the work of `begin_apply` for the first step of one new transfer, or else return None."""
 

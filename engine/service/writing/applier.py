@@ -29,28 +29,28 @@ from engine.service.writing.applied_state import AppliedStateMachine, CommittedR
 from engine.service.writing.delayed_records import DelayedRecords
 from engine.service.writing.inline_applier import InlineApplier
 from engine.service.writing.submission import RecordResults, Results, SingleResult
+from engine.short_path import SINGLE_REQUEST_BYTES_MAX
 
 LOG: Final = logging.getLogger(__name__)
 T = TypeVar("T")
 
-SINGLE_REQUEST_BYTES_MAX: Final = 640
-"""Largest log record that counts as holding a single transfer, step or description."""
 FINAL_STEPS_BYTES_MAX: Final = 16 << 10
 """Largest record of steps that a follower applies without delay if it follows a single request.
 
 Such a record holds the COMMIT steps of recent single transfers. Delaying it would also delay the single requests after
 it, and their release would occupy the apply thread while the next ones arrive.
 """
-BURST_RECORDS_TARGET: Final = 24
+BURST_RECORDS_TARGET: Final = 16
 BURST_DELAY_S_MAX: Final = 0.1
 """A follower collects single requests until it has `BURST_RECORDS_TARGET`, or for this long, unless a reader waits.
 
-The first record of a burst costs as much as several later ones, because its code has left the processor's caches.
+The first record of a burst costs as much as six later ones, because its code has left the processor's caches. A larger
+burst would delay the next acknowledgement by more than the duration of a post.
 """
+BURST_GAP_S: Final = 0.003
+"""The pause before each burst, so that one post does not wait for two bursts, or for a heartbeat and a burst."""
 FOLLOWER_BURST_RECORDS_MAX: Final = 128
 """Most records that a follower applies on the event loop in one iteration, as it does while it catches up."""
-BURST_YIELD_S_MAX: Final = 0.01
-"""Longest time for which a follower yields between such records, because each yield is slow on a busy machine."""
 RECORDS_PER_DELIVERY_MAX: Final = 8
 """Maximum number of applied records whose results are delivered together. An empty queue delivers them sooner."""
 DELIVERY_DELAY_S_MAX: Final = 0.05
@@ -70,6 +70,12 @@ SAVE_BYTES_MIN: Final = 4 << 20
 """Amount of unsaved data below which a save may wait for `SAVE_DELAY_S_MAX`, because the log can replay it quickly."""
 SAVE_DELAY_S_MAX: Final = 0.5
 """Longest delay before a small amount of applied data is saved. Each save takes CPU and disk time from requests."""
+STREAM_RECORDS_MIN: Final = 64
+STREAM_SAVE_DELAY_S: Final = 2.0
+"""The delay that replaces `SAVE_DELAY_S_MAX` after `STREAM_RECORDS_MIN` single requests are unsaved.
+
+Each save delays a few posts of such a stream by milliseconds, because the save and the log sync the same disk.
+"""
 URGENT_SAVE_DELAY_S: Final = 0.02
 """Longest delay before a save while a reader is waiting for saved data."""
 SINGLE_POST_BYTES_MAX: Final = 400
@@ -189,14 +195,12 @@ class Applier:
         """Whether `_burst_callback` applies those records in the next iteration of the event loop."""
         self._follows_single = False
         """Whether the latest committed record held a single request."""
-        self._burst_records, self._yields_until_s = 0, 0.0
-        """The number of records that a follower has received in this iteration of the event loop, and the time until
-        which it yields the processor between them.
-        """
+        self._burst_records = 0
+        """The number of records that a follower has dispatched in this iteration of the event loop."""
         self._queued_bytes = 0
         self._paused = False
         self._unsaved, self._unsaved_bytes, self._handled_bytes = 0, 0, 0
-        self._unsaved_since_s = self._save_at_s = 0.0
+        self._unsaved_since_s = 0.0
         self._saves = 0
         """Number of saves that have started and whose completion has not been processed."""
         self._delivery = DeliveryTracker(machine.applied_index, loop)
@@ -247,12 +251,17 @@ class Applier:
 
     def _schedule_burst(self, record_bytes: int) -> None:
         """Decide when a follower applies its collected records, after one of `record_bytes` bytes has joined them."""
-        is_complete = len(self._burst) >= BURST_RECORDS_TARGET or record_bytes > SINGLE_POST_BYTES_MAX
-        if is_complete or self.has_subscribers or self._saves_soon() or self.has_waiting_callers():
+        is_backlog = len(self._burst) >= FOLLOWER_BURST_RECORDS_MAX or record_bytes > SINGLE_POST_BYTES_MAX
+        if is_backlog or self.has_subscribers or self._saves_soon() or self.has_waiting_callers():
             self._cancel_burst_callback()
-            self._burst_callback, self._is_burst_due = self._loop.call_soon(self._apply_burst), True
-        elif self._burst_callback is None:
-            self._burst_callback = self._loop.call_later(BURST_DELAY_S_MAX, self._apply_burst)
+            self._burst_callback, self._is_burst_due = self._loop.call_soon(self._apply_collected), True
+        elif len(self._burst) in (1, BURST_RECORDS_TARGET):
+            self._start_burst_timer()
+
+    def _start_burst_timer(self) -> None:
+        self._cancel_burst_callback()
+        delay_s = BURST_GAP_S if len(self._burst) >= BURST_RECORDS_TARGET else BURST_DELAY_S_MAX
+        self._burst_callback = self._loop.call_later(delay_s, self._apply_burst)
 
     def _cancel_burst_callback(self) -> None:
         if self._burst_callback is not None:
@@ -260,11 +269,18 @@ class Applier:
         self._burst_callback, self._is_burst_due = None, False
 
     def _apply_burst(self) -> None:
-        """Apply the single posts at the start of a follower's burst together, and dispatch its other records."""
+        """Apply the oldest records that a follower has collected, and schedule the next burst."""
+        self._apply_collected(BURST_RECORDS_TARGET)
+        if self._burst:
+            self._start_burst_timer()
+
+    def _apply_collected(self, count_max: int | None = None) -> None:
+        """Apply or dispatch the oldest `count_max` records that a follower has collected, or all of them."""
         self._cancel_burst_callback()
-        records, self._burst, applied_count = self._burst, [], 0
+        records, applied_count = self._burst[:count_max], 0
+        del self._burst[:count_max]
         if len(records) > 1 and not (self._delayed.records or self.has_waiting_callers()):
-            applied_count = self._inline.apply_single_posts(records[:FOLLOWER_BURST_RECORDS_MAX], self._pace_burst)
+            applied_count = self._inline.apply_without_responses(records[:FOLLOWER_BURST_RECORDS_MAX])
             self._follows_single |= applied_count > 0
         for committed in records[applied_count:]:
             self._dispatch(*committed)
@@ -272,7 +288,7 @@ class Applier:
     def _release_held(self) -> None:
         """Apply or queue every record that a follower is holding back, in log order."""
         if self._burst:
-            self._apply_burst()
+            self._apply_collected()
         self._delayed.release()
 
     def _dispatch(self, log_index: int, term: int, record: bytes | memoryview) -> None:
@@ -281,7 +297,7 @@ class Applier:
         self._follows_single = is_single
         if self._delayed.records or not (is_single or (follows_single and _holds_few_steps(record))):
             self._put_batch(CommittedRecord(log_index, term, record))
-        elif not (self._is_leader or self._pace_burst()):
+        elif not (self._is_leader or self._admit_to_burst()):
             self._enqueue(CommittedRecord(log_index, term, record))
         elif not self._inline.apply_single(log_index, term, record):
             self._put_single_request(CommittedRecord(log_index, term, record))
@@ -305,17 +321,10 @@ class Applier:
         else:
             self._enqueue(committed)
 
-    def _pace_burst(self) -> bool:
-        """Return whether a follower may apply one more record on the event loop without delaying its messages.
-
-        The slower follower receives dozens of single posts with each heartbeat. It yields the processor between them,
-        because the next post would otherwise wait for the whole burst if the replicas share a machine.
-        """
+    def _admit_to_burst(self) -> bool:
+        """Return whether a follower may apply one more record on the event loop without delaying its messages."""
         if not self._burst_records:
-            self._yields_until_s = time.monotonic() + BURST_YIELD_S_MAX
             self._loop.call_soon(self._end_burst)
-        elif time.monotonic() < self._yields_until_s:
-            _let_others_run()
         self._burst_records += 1
         return self._burst_records <= FOLLOWER_BURST_RECORDS_MAX
 
@@ -340,6 +349,8 @@ class Applier:
         saved data.
         """
         self._saves_soon_until_s = time.monotonic() + for_s
+        if self._unsaved:
+            self._enqueue(_no_op)
 
     def _saves_soon(self) -> bool:
         return time.monotonic() < self._saves_soon_until_s
@@ -487,12 +498,27 @@ class Applier:
         return is_overdue or self._unsaved >= self._group_records_max
 
     @property
+    def _save_at_s(self) -> float:
+        """The monotonic time at which the unsaved records are due to be saved."""
+        if self._saves_soon():
+            delay_s = URGENT_SAVE_DELAY_S
+        elif self._unsaved_bytes >= SAVE_BYTES_MIN:
+            delay_s = SAVE_EVERY_S
+        elif self._unsaved >= STREAM_RECORDS_MIN and self._unsaved_bytes <= self._unsaved * SINGLE_REQUEST_BYTES_MAX:
+            delay_s = STREAM_SAVE_DELAY_S
+        else:
+            delay_s = SAVE_DELAY_S_MAX
+        return self._unsaved_since_s + delay_s
+
+    @property
     def _waits_for_save(self) -> bool:
         return self._unsaved > 0 and not self._saves
 
     def _next(self) -> "CommittedRecord | Job | _QueueSignal | None":
         """Return the next queued item, waiting no longer than until the next save is due."""
-        wait_s = max(0.0, self._save_at_s - time.monotonic()) if self._waits_for_save else IDLE_MAINTENANCE_INTERVAL_S
+        wait_s = IDLE_MAINTENANCE_INTERVAL_S
+        if self._waits_for_save:  # Batches that the event loop applies meanwhile can make the save due sooner.
+            wait_s = min(max(0.0, self._save_at_s - time.monotonic()), SAVE_DELAY_S_MAX)
         try:
             return self._queue.get(timeout=wait_s)
         except Empty:
@@ -522,11 +548,8 @@ class Applier:
         """Count an applied record and schedule its save. Runs on the thread that holds the state machine."""
         if not self._unsaved:
             self._unsaved_since_s, self._unsaved_bytes = time.monotonic(), 0
-            self._save_at_s = self._unsaved_since_s + (URGENT_SAVE_DELAY_S if self._saves_soon() else SAVE_DELAY_S_MAX)
         self._unsaved += 1
-        previous_bytes, self._unsaved_bytes = self._unsaved_bytes, self._unsaved_bytes + size_bytes
-        if previous_bytes < SAVE_BYTES_MIN <= self._unsaved_bytes:
-            self._save_at_s = min(self._save_at_s, self._unsaved_since_s + SAVE_EVERY_S)
+        self._unsaved_bytes += size_bytes
         for callback in self.on_apply:
             callback(duration_s, results)
 

@@ -120,25 +120,34 @@ class InlineApplier:
         self._on_applied(((machine.applied_index, machine.state_hash),), len(record))
         return True
 
-    def apply_single_posts(self, records: Sequence[RecordFields], pause: Callable[[], object]) -> int:
-        """Apply leading records that each hold one new post for which no caller waits, and return their number."""
+    def apply_without_responses(self, records: Sequence[RecordFields]) -> int:
+        """Do the work of `apply_single` for leading records for which no caller waits, and return their number."""
         self.pack()
         if self._backoff_records or not self._try_lock():
             return 0
-        started_s = time.perf_counter()
+        machine, hashes, total_bytes = self._machine, list[tuple[int, bytes]](), 0
+        first_started_s = started_s = time.perf_counter()
         try:
-            hashes = self._machine.apply_single_posts(records, pause)
-            duration_s, sizes = time.perf_counter() - started_s, [len(fields[2]) for fields in records[: len(hashes)]]
-            for size_bytes in sizes:
-                self._count(size_bytes, None, duration_s / len(sizes))
+            for log_index, term, record in records:
+                responses = None
+                if machine.begin_apply_single(log_index, record) is not None:
+                    machine.finish_apply_single(log_index, term)
+                elif (responses := machine.begin_apply_step(log_index, term, record)) is not None:
+                    machine.finish_apply()
+                else:
+                    break
+                hashes.append((log_index, machine.state_hash))
+                ended_s = time.perf_counter()
+                self._count(len(record), responses, ended_s - started_s)
+                started_s, total_bytes = ended_s, total_bytes + len(record)
         except Exception as error:
             self._loop.call_soon(self._on_failure, error)
             return len(records)
         finally:
             self._turn_lock.release()
-        self._note_slowness(duration_s)
+        self._note_slowness(started_s - first_started_s)
         if hashes:
-            self._on_applied(hashes, sum(sizes))
+            self._on_applied(hashes, total_bytes)
         return len(hashes)
 
     def apply(self, committed: CommittedRecord) -> bool:

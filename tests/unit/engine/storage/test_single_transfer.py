@@ -36,8 +36,10 @@ def make_single_records(seed: int) -> list[bytes]:
     return [*history.first_records(), *(history.record(1 if number % 8 else 6) for number in range(RECORDS))]
 
 
-def is_single_post(record: bytes) -> bool:
-    return read_single_transfer_time(record) is not None and record[KIND_BYTE - 128] == Kind.POST
+def make_retried_records(seed: int) -> list[bytes]:
+    """Return a history in which every eleventh record is retried at once, and all records are retried at the end."""
+    records = make_single_records(seed)
+    return [record for number, record in enumerate(records, 1) for _ in range(1 if number % 11 else 2)] + records[2:]
 
 
 def apply_as_a_node(machine: StateMachine, record: bytes, kinds: Counter[int]) -> bytes:
@@ -57,8 +59,9 @@ def apply_as_a_node(machine: StateMachine, record: bytes, kinds: Counter[int]) -
 
 
 @pytest.mark.parametrize("seed", seeds(2, 30))
-def test_both_paths_give_the_same_results_journal_and_reported_rows(tmp_path: Path, seed: int) -> None:
-    records, kinds = make_single_records(seed), Counter[int]()
+@pytest.mark.parametrize("make_records", [make_single_records, make_retried_records])
+def test_both_paths_give_the_same_results_journal_and_reported_rows(tmp_path: Path, seed: int, make_records) -> None:
+    records, kinds = make_records(seed), Counter[int]()
     short_rows, general_rows = list[Words](), list[Words]()
     with opened(tmp_path / "short", TINY) as short, opened(tmp_path / "general", TINY) as general:
         short.on_rows.append(lambda rows: short_rows.append(rows.copy()))
@@ -76,40 +79,6 @@ def test_both_paths_give_the_same_results_journal_and_reported_rows(tmp_path: Pa
         short.close()
     verify(tmp_path / "short")
     assert all(kinds[kind] for kind in (Kind.POST, Kind.RESERVE, Kind.COMMIT))
-
-
-@pytest.mark.parametrize("seed", seeds(2, 12))
-def test_posts_that_are_applied_together_give_the_same_journal_and_keep_their_ids(tmp_path, monkeypatch, seed):
-    monkeypatch.setattr("engine.storage.single_transfer.SHARED_LOOKUP_POSTS_MIN", 1)
-    source = History(seed)
-    history = source.first_records()
-    for _ in range(60):
-        history += [source.record(20), *filter(is_single_post, (source.record(1) for _ in range(40)))]
-    # Every eleventh record is retried at once, and all records are retried at the end.
-    retried = [record for number, record in enumerate(history, 1) for _ in range(1 if number % 11 else 2)] + history[2:]
-    records = [(log_index, 1, record) for log_index, record in enumerate(retried, 1)]
-    shared_rows, general_rows, counts = list[Words](), list[Words](), Counter[int]()
-    with opened(tmp_path / "shared", TINY) as shared, opened(tmp_path / "general", TINY) as general:
-        shared.on_rows.append(lambda rows: shared_rows.append(rows.copy()))
-        general.on_rows.append(lambda rows: general_rows.append(rows.copy()))
-        while next_records := records[shared.applied_index :][:16]:
-            hashes = shared.apply_single_posts(next_records)
-            counts[len(hashes)] += 1
-            if not hashes:
-                shared.apply(*next_records[0])
-            assert not shared.apply_single_posts(next_records)
-            for indexed_hash in hashes or [(shared.applied_index, shared.state_hash)]:
-                with short_path.using(short_path.NEVER):
-                    general.apply(*records[general.applied_index])
-                assert indexed_hash == (general.applied_index, general.state_hash)
-            if shared.applied_index % 50 == 0:
-                shared.save()
-        shared.report_rows()
-        assert np.array_equal(np.concatenate(shared_rows), np.concatenate(general_rows))
-        assert np.array_equal(shared.book.account_rows(), general.book.account_rows())
-        shared.close()
-    verify(tmp_path / "shared")
-    assert sum(calls for posts, calls in counts.items() if posts > 1) > 5
 
 
 def test_a_preloaded_transfer_is_loaded_again_after_another_record_took_its_id(tmp_path: Path) -> None:

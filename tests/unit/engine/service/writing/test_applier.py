@@ -7,7 +7,6 @@ import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager
-from itertools import takewhile
 from types import SimpleNamespace
 
 import pytest
@@ -24,6 +23,7 @@ from tests.support.scripted_log import ScriptedLog
 HANDED = 5
 SINGLE = b"single"
 POST = b"single post"
+STEP = b"step"
 SMALL, LARGE = bytes(applier_module.SINGLE_REQUEST_BYTES_MAX + 1), bytes(inline_applier.INLINE_RECORD_BYTES_MAX + 1)
 WAIT_S_MAX = 30.0
 SLOW_S = 0.01
@@ -129,15 +129,8 @@ class Noting:
     def finish_apply_single(self, log_index: int, term: int) -> None:
         self.finish_apply()
 
-    def apply_single_posts(self, records, pause):
-        hashes = []
-        for log_index, term, record in takewhile(lambda fields: fields[2] == POST, records):
-            self.apply(log_index, term, record)
-            hashes.append((log_index, self.state_hash))
-        return hashes
-
-    def begin_apply_step(self, log_index: int, term: int, record: bytes) -> None:
-        """Decline every record, because none holds a step."""
+    def begin_apply_step(self, log_index: int, term: int, record: bytes) -> str | None:
+        return self.begin_apply(log_index, term, record) if record == STEP else None
 
     def report_rows(self) -> None:
         self.reported_index = self.applied_index
@@ -552,7 +545,7 @@ async def test_a_follower_saves_soon_what_somebody_waits_for(monkeypatch: pytest
                 await asyncio.sleep(0.001)
 
 
-@pytest.mark.parametrize(("has_waiting_callers", "expected_responses"), [(False, [4]), (True, [1, 2, 3, 4])])
+@pytest.mark.parametrize(("has_waiting_callers", "expected_responses"), [(False, []), (True, [1, 2, 3, 4])])
 async def test_a_follower_discards_the_results_of_posts_only_if_no_caller_waits(
     has_waiting_callers, expected_responses
 ):
@@ -561,9 +554,10 @@ async def test_a_follower_discards_the_results_of_posts_only_if_no_caller_waits(
         bench.applier.has_waiting_callers = lambda: has_waiting_callers
         bench.applier.set_single_result_receiver(lambda log_index, *_: responses.append(log_index))
         bench.applier.on_apply.append(lambda *result: counted.append(result))
-        bench.put(POST, POST, POST, SINGLE)
+        bench.put(POST, STEP, POST, SINGLE)
         assert await bench.applier.run(lambda: bench.machine.applied_index) == 4
-        assert (responses, len(counted), bench.applier._queued_bytes) == (expected_responses, 4, 0)
+        assert (responses, bench.applier._queued_bytes) == (expected_responses, 0)
+        assert [results for _, results in counted] == [None, "done", None, None]
 
 
 async def test_posts_do_not_overtake_a_delayed_record_and_are_not_overtaken():
@@ -578,7 +572,7 @@ async def test_posts_do_not_overtake_a_delayed_record_and_are_not_overtaken():
 
 
 BURST_TRIGGERS = {
-    "enough records": lambda bench: bench.put(*[POST] * applier_module.BURST_RECORDS_TARGET),
+    "a backlog": lambda bench: bench.put(*[POST] * applier_module.FOLLOWER_BURST_RECORDS_MAX),
     "a batch": lambda bench: bench.put(LARGE),
     "a subscriber": lambda bench: setattr(bench.applier, "has_subscribers", True),
     "a reader of saved data": lambda bench: bench.applier.save_soon(3600.0),
@@ -588,6 +582,7 @@ BURST_TRIGGERS = {
 
 @pytest.mark.parametrize("trigger", BURST_TRIGGERS)
 async def test_a_follower_collects_single_posts_until_they_are_needed(monkeypatch, trigger):
+    monkeypatch.setattr(applier_module, "BURST_GAP_S", 3600.0)
     monkeypatch.setattr(applier_module, "BURST_DELAY_S_MAX", 3600.0)
     async with running(leads=False) as bench:
         bench.put(POST)
@@ -606,3 +601,58 @@ async def test_a_follower_applies_each_incomplete_burst_after_its_delay():
             while bench.machine.applied_index < log_index:
                 await asyncio.sleep(0.001)
         assert bench.here == [True, True]
+
+
+async def test_a_follower_applies_one_burst_per_iteration_and_keeps_the_remainder(monkeypatch):
+    monkeypatch.setattr(applier_module, "BURST_DELAY_S_MAX", 3600.0)
+    burst_records = applier_module.BURST_RECORDS_TARGET
+    async with running(leads=False) as bench, asyncio.timeout(WAIT_S_MAX):
+        bench.put(*[POST] * (3 * burst_records + 1))
+        seen_indexes = {0}
+        while bench.machine.applied_index < 3 * burst_records:
+            await asyncio.sleep(0)
+            seen_indexes.add(bench.machine.applied_index)
+        assert seen_indexes == {0, burst_records, 2 * burst_records, 3 * burst_records}
+        assert await bench.applier.run(lambda: bench.machine.applied_index) == 3 * burst_records + 1
+
+
+async def test_a_follower_reports_the_state_hash_after_every_record_of_a_burst():
+    async with running(leads=False) as bench:
+        hashed_indexes = []
+        bench.applier._log.note_state_hash = lambda log_index, _: hashed_indexes.append(log_index)
+        bench.put(POST, STEP, b"other", POST)
+        await bench.applier.run(lambda: None)
+        assert hashed_indexes == [1, 2, 3, 4]
+
+
+async def test_a_failure_within_a_burst_stops_the_replica_before_the_next_record():
+    async with running(leads=False) as bench, asyncio.timeout(WAIT_S_MAX):
+        bench.put(POST, SINGLE + b"bad", POST)
+        await bench.changed.wait()
+        assert ([str(failure) for failure in bench.failures], bench.machine.applied_index) == (["bad"], 1)
+
+
+@pytest.mark.parametrize(
+    ("count", "size_bytes", "delay_s"),
+    [
+        (applier_module.STREAM_RECORDS_MIN - 1, len(POST), applier_module.SAVE_DELAY_S_MAX),
+        (applier_module.STREAM_RECORDS_MIN, len(POST), applier_module.STREAM_SAVE_DELAY_S),
+        (applier_module.STREAM_RECORDS_MIN, len(SMALL), applier_module.SAVE_DELAY_S_MAX),
+        (1, applier_module.SAVE_BYTES_MIN, applier_module.SAVE_EVERY_S),
+    ],
+)
+async def test_the_delay_of_a_save_depends_on_the_unsaved_records(count, size_bytes, delay_s):
+    idle_applier = applier(Machine())
+    for _ in range(count):
+        idle_applier._count(size_bytes, None, 0.0)
+    assert idle_applier._save_at_s == idle_applier._unsaved_since_s + delay_s
+
+
+async def test_a_reader_brings_forward_the_save_of_records_that_are_already_applied(monkeypatch):
+    monkeypatch.setattr(applier_module, "SAVE_DELAY_S_MAX", 3600.0)
+    async with running() as bench, asyncio.timeout(WAIT_S_MAX):
+        bench.put(POST)
+        assert await bench.applier.run(lambda: bench.machine.saved_index) == 0
+        bench.applier.save_soon(3600.0)
+        while bench.machine.saved_index < 1:
+            await asyncio.sleep(0.001)
