@@ -653,6 +653,7 @@ async def test_a_reader_brings_forward_the_save_of_records_that_are_already_appl
     async with running() as bench, asyncio.timeout(WAIT_S_MAX):
         bench.put(POST)
         assert await bench.applier.run(lambda: bench.machine.saved_index) == 0
+        await asyncio.sleep(0.05)  # Lets the apply thread start its long wait, which `save_soon` must interrupt.
         bench.applier.save_soon(3600.0)
         while bench.machine.saved_index < 1:
             await asyncio.sleep(0.001)
