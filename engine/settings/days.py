@@ -214,13 +214,13 @@ class DayChanges(SettingsCoordinator):
         send_request: SendSettingsRequest,
         changed_by: str = "",
         *,
-        now_ns: Callable[[], int] = time.time_ns,
+        now_ns: Callable[[], int] | None = None,
     ) -> None:
         """Take the cluster id, its groups, a request sender and the caller's name, plus a clock that tests can
         replace.
         """
         super().__init__(cluster_id, groups, send_request, changed_by)
-        self._now_ns = now_ns
+        self._now_ns = now_ns or time.time_ns
         self._log_started_ns = 0
         """The time at which the first group's log began, or 0 if unknown. It determines the first day to close."""
         self._has_limits = False

@@ -14,11 +14,13 @@ CLOCKED = (
     "router.cross_group.dispatch",
     "router.local_posts",
     "router.posting",
+    "router.short_cross_group",
     "engine.rpc.group_client",
     "engine.service.recovery.group_clients",
     "engine.service.resharding.journal_copy",
     "engine.service.resharding.peer_clients",
     "engine.service.reading.open_list",
+    "engine.settings.days",
 )
 """The modules that read the `time` module directly."""
 
