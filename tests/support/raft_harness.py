@@ -204,19 +204,19 @@ class Bench:
         )
         self.receive(peer, message, b"".join(data for _, data in records))
 
-    def told(self, kind: type, peer: str | None = None) -> list:
+    def list_sent(self, kind: type, peer: str | None = None) -> list:
         """Return the messages of one type that the replica sent to the given peer, or to any peer."""
         return [message for to, message, _ in self.transport.sent if type(message) is kind and peer in {None, to}]
 
     def elect(self, voters: Sequence[str] = ("b",)) -> int:
         """Let the replica campaign, grant it the pre-votes and the votes of `voters`, and return its term."""
-        while not self.told(PreVoteRequest):
+        while not self.list_sent(PreVoteRequest):
             self.run(0.05)
-        request = self.told(PreVoteRequest)[-1]
+        request = self.list_sent(PreVoteRequest)[-1]
         for voter in voters:
             self.receive(voter, PreVote(request.term - 1, request.round, True))
         self.run(0.001)
-        term = self.told(VoteRequest)[-1].term
+        term = self.list_sent(VoteRequest)[-1].term
         for voter in voters:
             self.receive(voter, Vote(term))
         self.run(0.001)

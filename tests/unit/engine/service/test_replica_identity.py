@@ -73,7 +73,7 @@ def test_an_address_that_leads_nowhere_from_here_is_not_taken_over(said: list[st
 def test_replicas_tell_each_other_when_they_connect_unless_one_is_older(make_bench: Any) -> None:
     members = GroupAddresses(config(), 0, "a")
     bench = make_bench(addresses=members)
-    assert bench.told(AddressAnnouncement, "b") == [AddressAnnouncement(list(members.own))]
+    assert bench.list_sent(AddressAnnouncement, "b") == [AddressAnnouncement(list(members.own))]
     bench.receive("b", AddressAnnouncement(MOVED))
     assert members.address_of("b") == "192.0.2.9:7201"
     assert members.has_announced("b")
@@ -81,7 +81,7 @@ def test_replicas_tell_each_other_when_they_connect_unless_one_is_older(make_ben
     assert not members.has_announced("b")
     bench.transport.handshake.validate_hello(hello("b", boot=NEW.replace(ADDRESSES_FEATURE_TAG, bytes(4))))
     bench.log._transport_listener.connected("b")
-    assert len(bench.told(AddressAnnouncement, "b")) == 1
+    assert len(bench.list_sent(AddressAnnouncement, "b")) == 1
 
 
 def described(*served: tuple[str, ServedAt | None]) -> DescribeClusterResponse:

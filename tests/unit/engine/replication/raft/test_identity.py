@@ -109,11 +109,11 @@ def test_a_new_folder_in_a_living_group_neither_votes_nor_campaigns(make_bench):
         bench.transport.handshake.validate_hello(hello(peer, blank=False))
     bench.receive("b", VoteRequest(5, 10, 4))
     bench.run(3.0)
-    assert bench.told(Vote) == []
+    assert bench.list_sent(Vote) == []
     assert bench.log.status().term == 0
     bench.append(5, (0, 0), [(5, b"one")], commit=0)
     bench.run()
-    assert all(ack.learner for ack in bench.told(Ack))
+    assert all(ack.learner for ack in bench.list_sent(Ack))
 
 
 def test_a_learner_votes_once_its_leader_promotes_it_and_not_before_it_holds_enough(make_bench):
@@ -136,12 +136,12 @@ def test_a_learners_acks_count_towards_no_quorum_and_it_is_promoted_once_it_has_
     bench.acknowledge("b", 1, learner=True)
     bench.run()
     assert bench.log.status().commit_index == 0
-    assert bench.told(Promote) == []
+    assert bench.list_sent(Promote) == []
     bench.acknowledge("c", 1)
     bench.run()
     assert bench.log.status().commit_index == 1
     bench.acknowledge("b", 1, learner=True)
-    assert bench.told(Promote, "b") == [Promote(term, 1)]
+    assert bench.list_sent(Promote, "b") == [Promote(term, 1)]
 
 
 def test_what_a_peer_held_is_forgotten_with_its_connection(make_bench):

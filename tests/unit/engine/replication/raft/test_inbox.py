@@ -26,14 +26,14 @@ def test_what_continues_the_log_is_acknowledged_once_it_is_durable(follower):
     follower.append(1, (1, 1), [(1, RECORD), (1, RECORD)])
     follower.run()
     assert follower.log.status().durable_index == 3
-    assert follower.told(Ack, "b")[-1] == Ack(1, 4, reset=False, success=True, learner=False)
+    assert follower.list_sent(Ack, "b")[-1] == Ack(1, 4, reset=False, success=True, learner=False)
 
 
 def test_single_records_are_delivered_in_runs_and_the_remainder_on_a_tick(follower):
     run_records = applying.FOLLOWER_RUN_RECORDS
     for log_index in range(1, run_records + 3):
         follower.append(1, (log_index, 1), [(1, RECORD)], commit=log_index)
-        assert follower.told(Ack, "b")[-1].next_index == log_index + 2
+        assert follower.list_sent(Ack, "b")[-1].next_index == log_index + 2
         assert len(follower.applied) == log_index // run_records * run_records
     follower.run(applying.TICK_S)
     assert len(follower.applied) == run_records + 2
@@ -51,9 +51,9 @@ def test_an_election_timeout_is_not_rounded_up_to_a_tick(follower, timeout_s):
     follower.log._core.wait_before_campaign(timeout_s)
     follower.log._scheduler.request_turn()
     follower.run(timeout_s - applying.TIMER_RESOLUTION_S)
-    assert not follower.told(PreVoteRequest)
+    assert not follower.list_sent(PreVoteRequest)
     follower.run(4 * applying.TIMER_RESOLUTION_S)
-    assert follower.told(PreVoteRequest)
+    assert follower.list_sent(PreVoteRequest)
 
 
 def test_nothing_is_committed_here_that_is_not_here(follower):
@@ -67,7 +67,7 @@ def test_who_hears_its_leader_does_not_ask_for_votes(follower):
     for log_index in range(1, 41):
         follower.run(0.05)
         follower.append(1, (log_index, 1), [(1, RECORD)])
-    assert not follower.told(PreVoteRequest)
+    assert not follower.list_sent(PreVoteRequest)
 
 
 def test_a_leader_that_fell_silent_is_named_no_longer_though_nobody_else_can_be_elected(follower):
@@ -84,14 +84,14 @@ def test_who_was_asked_to_take_over_does_so_whatever_the_old_leader_still_says(f
     for message, payload in ((TimeoutNow(1), b""), (said, RECORD)):  # both before it has a turn
         follower.log._transport_listener.received("b", message, memoryview(payload))
     follower.run(0.05)
-    assert [one.term for one in follower.told(VoteRequest)][:1] == [2]
+    assert [one.term for one in follower.list_sent(VoteRequest)][:1] == [2]
 
 
 def test_an_append_behind_another_term_is_refused(follower):
     follower.append(1, (1, 9), [(1, RECORD)])
     follower.run()
     assert follower.log.status().last_index == 1
-    assert follower.told(Ack, "b")[-1].reset
+    assert follower.list_sent(Ack, "b")[-1].reset
 
 
 def test_where_leaders_are_late_and_live_followers_wait_longer_and_no_longer_than_that_lasts(follower):
@@ -99,15 +99,15 @@ def test_where_leaders_are_late_and_live_followers_wait_longer_and_no_longer_tha
     for late_s in (0.12, *(0.2,) * 20):
         follower.run(late_s)
         follower.append(1, (1, 1), [])
-    assert not follower.told(PreVoteRequest), "it was nearly as late before"
+    assert not follower.list_sent(PreVoteRequest), "it was nearly as late before"
     follower.run(TIMEOUT_MULTIPLIER_MAX * longest_s)
-    assert follower.told(PreVoteRequest), "now it is dead"
+    assert follower.list_sent(PreVoteRequest), "now it is dead"
     for _ in range(int(3 * GAP_MEMORY_S / 0.03)):
         follower.run(0.03)
         follower.append(1, (1, 1), [])
-    before = len(follower.told(PreVoteRequest))
+    before = len(follower.list_sent(PreVoteRequest))
     follower.run(1.1 * longest_s)
-    assert len(follower.told(PreVoteRequest)) > before, "leaders are punctual again"
+    assert len(follower.list_sent(PreVoteRequest)) > before, "leaders are punctual again"
 
 
 @pytest.fixture
@@ -116,28 +116,28 @@ def far_behind(follower):
     follower.append(1, (1, 1), [(1, RECORD)] * SIGNIFICANT_LEAD_RECORDS, commit=SIGNIFICANT_LEAD_RECORDS + 1)
     follower.log.note_state_hash(1, b"hash")
     follower.receive("c", ReplicaProgress(SIGNIFICANT_LEAD_RECORDS + 1))
-    assert not follower.told(PreVoteRequest)
+    assert not follower.list_sent(PreVoteRequest)
     return follower
 
 
 def test_who_is_far_behind_in_applying_lets_others_lead_until_it_is_not(far_behind):
     far_behind.run(2 * far_behind.settings.election_s_max)
-    assert not far_behind.told(PreVoteRequest)
+    assert not far_behind.list_sent(PreVoteRequest)
     far_behind.log.note_state_hash(2, b"hash")
     far_behind.run(far_behind.settings.election_s_max)
-    assert far_behind.told(PreVoteRequest)
+    assert far_behind.list_sent(PreVoteRequest)
 
 
 def test_where_nobody_else_leads_who_is_far_behind_does(far_behind):
     far_behind.run(2 * BACKLOG_CAMPAIGN_DELAY_S_MAX)
-    assert far_behind.told(PreVoteRequest)
+    assert far_behind.list_sent(PreVoteRequest)
 
 
 def test_nobody_waits_for_the_leader_that_fell_silent_though_it_has_applied_more(far_behind):
     far_behind.receive("b", ReplicaProgress(SIGNIFICANT_LEAD_RECORDS + 1))
     far_behind.receive("c", ReplicaProgress(1))
     far_behind.run(far_behind.settings.election_s_max)
-    assert far_behind.told(PreVoteRequest)
+    assert far_behind.list_sent(PreVoteRequest)
 
 
 def test_much_that_is_committed_at_once_is_handed_over_in_parts(follower, monkeypatch):

@@ -72,7 +72,7 @@ def test_an_ack_that_changes_nothing_costs_no_turn_and_one_that_commits_is_told_
 
 def appended(bench, peer: str) -> list[int]:
     """Indexes of the records that a follower was sent, in the order in which they went."""
-    appends = bench.told(Append, peer)
+    appends = bench.list_sent(Append, peer)
     return [append.previous_index + 1 + place for append in appends for place in range(len(append.terms))]
 
 
@@ -189,7 +189,7 @@ def test_followers_hear_at_once_that_a_large_record_is_committed_and_of_a_small_
         rested.run(0.001)
         rested.acknowledge("b", rested.log.status().last_index)
         rested.run(0.001)
-        return [rested.told(Append, peer)[-1].commit_index for peer in ("b", "c")]
+        return [rested.list_sent(Append, peer)[-1].commit_index for peer in ("b", "c")]
 
     assert committed(bytes(SMALL_RECORD_BYTES_MAX + 1)) == [2, 2], "also who has not acknowledged it yet"
     assert committed(b"small") == [2, 2]
@@ -217,7 +217,7 @@ def test_an_ack_that_frees_the_window_is_followed_by_what_waited(make_bench):
     bench.transport.sent.clear()
     bench.acknowledge("b", 3)  # long committed: but a record waits for room
     bench.run(0.001)
-    assert [append.previous_index for append in bench.told(Append, "b") if append.lengths] == [3]
+    assert [append.previous_index for append in bench.list_sent(Append, "b") if append.lengths] == [3]
 
 
 def test_a_proposal_is_answered_with_its_index_once_a_quorum_has_it(leader):
@@ -327,7 +327,7 @@ def test_a_replica_that_is_cut_off_does_not_raise_its_term(make_bench):
     bench.append(3, (0, 0), [(3, b"one")], commit=1)
     bench.run(5.0)
     assert bench.log.status().term == 3
-    assert len(bench.told(PreVoteRequest)) > 10
+    assert len(bench.list_sent(PreVoteRequest)) > 10
 
 
 def test_who_hears_a_leader_grants_no_pre_vote(make_bench):
@@ -335,10 +335,10 @@ def test_who_hears_a_leader_grants_no_pre_vote(make_bench):
     bench.append(3, (0, 0), [(3, b"one")], commit=1)
     bench.run(0.05)
     bench.receive("c", PreVoteRequest(4, 1, 9, 3))
-    assert not bench.told(PreVote, "c")[0].granted
+    assert not bench.list_sent(PreVote, "c")[0].granted
     bench.run(0.2)
     bench.receive("c", PreVoteRequest(4, 2, 9, 3))
-    assert bench.told(PreVote, "c")[1].granted
+    assert bench.list_sent(PreVote, "c")[1].granted
 
 
 def test_a_shorter_log_gets_no_pre_vote_and_no_vote(make_bench):
@@ -347,15 +347,15 @@ def test_a_shorter_log_gets_no_pre_vote_and_no_vote(make_bench):
     bench.run(0.5)
     bench.receive("c", PreVoteRequest(4, 1, 1, 3))
     bench.receive("c", VoteRequest(4, 1, 3))
-    assert not bench.told(PreVote, "c")[0].granted
-    assert bench.told(Vote, "c") == []
+    assert not bench.list_sent(PreVote, "c")[0].granted
+    assert bench.list_sent(Vote, "c") == []
 
 
 def test_a_duplicate_vote_counts_once(make_bench):
     bench = make_bench(members=("a", "b", "c", "d", "e"))
-    while not bench.told(PreVoteRequest):
+    while not bench.list_sent(PreVoteRequest):
         bench.run(0.05)
-    request = bench.told(PreVoteRequest)[-1]
+    request = bench.list_sent(PreVoteRequest)[-1]
     for peer in ("b", "c"):
         bench.receive(peer, PreVote(0, request.round, True))
     bench.run(0.001)
@@ -370,7 +370,7 @@ def test_a_leader_of_a_former_term_is_told_and_steps_down(make_bench, leader):
     bench = make_bench()
     bench.append(5, (0, 0), [], commit=0)
     bench.append(4, (0, 0), [], commit=0, peer="c")
-    assert bench.told(StaleTerm, "c") == [StaleTerm(5)]
+    assert bench.list_sent(StaleTerm, "c") == [StaleTerm(5)]
     leader.receive("b", StaleTerm(7))
     assert leader.log.status().role is Role.FOLLOWER
     assert leader.log.status().term == 7
@@ -400,7 +400,7 @@ def test_a_follower_whose_leader_hangs_up_asks_at_once(make_bench):
     bench.transport.connected.remove("b")
     bench.log._transport_listener.disconnected("b")
     bench.run(0.12)
-    assert len(bench.told(PreVoteRequest)) >= 1
+    assert len(bench.list_sent(PreVoteRequest)) >= 1
 
 
 def test_leadership_is_handed_to_a_follower_that_has_everything(leader):
@@ -409,12 +409,12 @@ def test_leadership_is_handed_to_a_follower_that_has_everything(leader):
     with pytest.raises(NotProposed):
         leader.log.propose(b"two", lambda _: None)
     leader.run()
-    assert leader.told(TimeoutNow) == []
+    assert leader.list_sent(TimeoutNow) == []
     leader.acknowledge("c", 2)
     leader.run()
-    assert leader.told(TimeoutNow, "c") == [TimeoutNow(leader.log.status().term)]
+    assert leader.list_sent(TimeoutNow, "c") == [TimeoutNow(leader.log.status().term)]
     leader.receive("c", VoteRequest(leader.log.status().term + 1, 2, leader.log.status().term))
-    assert len(leader.told(Vote, "c")) == 1
+    assert len(leader.list_sent(Vote, "c")) == 1
 
 
 def test_leadership_goes_to_the_follower_that_is_named_even_if_another_is_further(leader):
@@ -423,10 +423,13 @@ def test_leadership_goes_to_the_follower_that_is_named_even_if_another_is_furthe
     leader.log.transfer_leadership("b")
     leader.acknowledge("c", 2)
     leader.run()
-    assert leader.told(TimeoutNow) == []
+    assert leader.list_sent(TimeoutNow) == []
     leader.acknowledge("b", 2)
     leader.run()
-    assert (leader.told(TimeoutNow, "b"), leader.told(TimeoutNow, "c")) == ([TimeoutNow(leader.log.status().term)], [])
+    assert (leader.list_sent(TimeoutNow, "b"), leader.list_sent(TimeoutNow, "c")) == (
+        [TimeoutNow(leader.log.status().term)],
+        [],
+    )
 
 
 def test_posts_do_not_wait_for_a_replica_that_cannot_take_over(leader):
@@ -487,7 +490,7 @@ def test_a_new_leader_with_much_to_apply_lets_one_lead_that_has_less(make_bench,
         bench.run(INHERITED_BACKLOG_S_MAX / 5)
         bench.receive("c", ReplicaProgress(SIGNIFICANT_LEAD_RECORDS if is_outrun else SIGNIFICANT_LEAD_RECORDS - 1))
         bench.acknowledge("c", SIGNIFICANT_LEAD_RECORDS + 1)
-    assert bool(bench.told(TimeoutNow, "c")) is is_outrun
+    assert bool(bench.list_sent(TimeoutNow, "c")) is is_outrun
 
 
 def go_on(bench, seconds: float, **said: ReplicaProgress) -> list[str]:
@@ -559,7 +562,7 @@ def test_a_leader_whose_own_disk_hangs_hands_over(leader):
         leader.acknowledge("b", 2)
         leader.acknowledge("c", 2)
     assert leader.applied == []
-    assert len(leader.told(TimeoutNow)) == 1
+    assert len(leader.list_sent(TimeoutNow)) == 1
 
 
 def test_a_leader_whose_own_disk_is_slow_hands_over_though_it_catches_up(leader, monkeypatch):
@@ -572,9 +575,9 @@ def test_a_leader_whose_own_disk_is_slow_hands_over_though_it_catches_up(leader,
             leader.acknowledge("b", number + 2)
             leader.acknowledge("c", number + 2)
             leader.run(0.1)
-        if leader.told(TimeoutNow):
+        if leader.list_sent(TimeoutNow):
             break
-    assert len(leader.told(TimeoutNow)) == 1
+    assert len(leader.list_sent(TimeoutNow)) == 1
 
 
 def test_who_is_told_to_campaign_needs_no_pre_vote(make_bench):
@@ -583,10 +586,10 @@ def test_who_is_told_to_campaign_needs_no_pre_vote(make_bench):
     bench.run(0.01)
     bench.receive("c", TimeoutNow(3))  # not its leader
     bench.run(0.01)
-    assert bench.told(VoteRequest) == []
+    assert bench.list_sent(VoteRequest) == []
     bench.receive("b", TimeoutNow(3))
     bench.run(0.01)
-    assert {request.term for request in bench.told(VoteRequest)} == {4}
+    assert {request.term for request in bench.list_sent(VoteRequest)} == {4}
 
 
 def test_a_record_leaves_the_cache_after_it_is_applied_and_every_follower_has_it(leader):
@@ -626,7 +629,7 @@ def test_a_follower_behind_the_log_gets_a_snapshot_in_pieces_and_then_records(ma
     pieces = {
         message.offset: payload for to, message, payload in bench.transport.sent if isinstance(message, SnapshotPiece)
     }
-    first = bench.told(SnapshotPiece, "c")[0]
+    first = bench.list_sent(SnapshotPiece, "c")[0]
     while sum(len(payload[0]) for payload in pieces.values()) < first.size:
         bench.receive("c", SnapshotAck(first.term, first.index, 64 * len(pieces), False))
         bench.run(0.01)
@@ -637,7 +640,7 @@ def test_a_follower_behind_the_log_gets_a_snapshot_in_pieces_and_then_records(ma
     bench.receive("c", SnapshotAck(first.term, first.index, first.size, True))
     bench.log.propose(b"afterwards", lambda _: None)
     bench.run()
-    last = [message for message in bench.told(Append, "c") if message.lengths][-1]
+    last = [message for message in bench.list_sent(Append, "c") if message.lengths][-1]
     assert last.previous_index == 31
 
 
@@ -672,7 +675,7 @@ def test_the_log_keeps_what_will_follow_a_snapshot_that_is_being_made_whatever_l
     assert bench.log.status().first_index == 12
     asked.set()
     bench.run(0.2)
-    assert {piece.index for piece in bench.told(SnapshotPiece, "c")} == {11}
+    assert {piece.index for piece in bench.list_sent(SnapshotPiece, "c")} == {11}
 
 
 def test_pieces_out_of_order_or_damaged_do_not_become_a_snapshot(make_bench):
@@ -684,10 +687,10 @@ def test_pieces_out_of_order_or_damaged_do_not_become_a_snapshot(make_bench):
         return SnapshotPiece(2, 9, 1, 22, digest, 11 * number, crc32c(pieces[number]))
 
     bench.receive("b", piece(1), pieces[1])
-    assert bench.told(SnapshotAck)[-1].offset == 0
+    assert bench.list_sent(SnapshotAck)[-1].offset == 0
     bench.receive("b", piece(0), pieces[0])
     bench.receive("b", piece(0), pieces[0])
-    assert bench.told(SnapshotAck)[-1].offset == 11
+    assert bench.list_sent(SnapshotAck)[-1].offset == 11
 
 
 def test_a_crash_within_an_installation_is_finished_at_the_next_start(make_bench):
@@ -742,7 +745,7 @@ def test_a_leader_tells_its_newest_hash_with_its_heartbeats(leader):
     leader.log.note_state_hash(1, b"h" * 16)
     leader.transport.sent.clear()
     leader.run(0.1)
-    told = leader.told(Append, "c")
+    told = leader.list_sent(Append, "c")
     assert (told[-1].hashed_index, told[-1].state_hash) == (1, b"h" * 16)
 
 

@@ -61,13 +61,13 @@ def test_a_peer_of_an_earlier_release_is_never_asked(bench):
         greet(bench, peer, OLD)
     bench.transport.sent.clear()
     bench.run(3.0)
-    assert not bench.told(ClockRequest)
+    assert not bench.list_sent(ClockRequest)
     greet(bench, "b", bytes(12) + CLOCKS_FEATURE_TAG)
     assert bench.transport.sent[-1][:2] == ("b", ClockRequest(77))
     greet(bench, "b", OLD)
     bench.transport.sent.clear()
     bench.run(3.0)
-    assert not bench.told(ClockRequest)
+    assert not bench.list_sent(ClockRequest)
 
 
 def test_peers_are_asked_once_a_second_and_told_apart_by_who_leads(bench, clock):
@@ -75,7 +75,7 @@ def test_peers_are_asked_once_a_second_and_told_apart_by_who_leads(bench, clock)
         greet(bench, peer, bytes(12) + CLOCKS_FEATURE_TAG)
     bench.transport.sent.clear()
     bench.run(5.0)
-    assert 4 <= len(bench.told(ClockRequest, "b")) <= 6
+    assert 4 <= len(bench.list_sent(ClockRequest, "b")) <= 6
     bench.append(9, (0, 0), [])
     bench.receive("b", ClockResponse(77, 5, 6))
     bench.receive("c", ClockResponse(78, 7, 0))
@@ -84,7 +84,7 @@ def test_peers_are_asked_once_a_second_and_told_apart_by_who_leads(bench, clock)
 
 def test_who_asks_gets_its_own_time_back(bench):
     bench.receive("c", ClockRequest(123))
-    assert bench.told(ClockResponse, "c") == [ClockResponse(123, 1000, 2000)]
+    assert bench.list_sent(ClockResponse, "c") == [ClockResponse(123, 1000, 2000)]
 
 
 def test_a_hello_says_that_this_release_compares_clocks(bench):
@@ -110,7 +110,7 @@ def dated(make_bench, clock):
 
 def answer(bench: Bench, peer: str) -> None:
     """A peer answers the last question that it has got."""
-    bench.receive(peer, ClockResponse(bench.told(ClockRequest, peer)[-1].asked_ns, 5, 6))
+    bench.receive(peer, ClockResponse(bench.list_sent(ClockRequest, peer)[-1].asked_ns, 5, 6))
 
 
 def freeze(bench: Bench) -> None:
@@ -172,9 +172,9 @@ def test_acks_that_a_leader_reads_after_a_freeze_do_not_make_it_younger(dated):
 
 def test_two_of_five_that_hear_only_each_other_do_not_make_each_other_younger(dated):
     leader = dated(members=tuple("abcde"))
-    while not leader.told(PreVoteRequest):
+    while not leader.list_sent(PreVoteRequest):
         leader.run(0.05)
-    asked = leader.told(PreVoteRequest)[-1]
+    asked = leader.list_sent(PreVoteRequest)[-1]
     leader.receive("c", PreVote(0, asked.round, True))
     leader.loop.call_later(0.0015, leader.log._transport_listener.received, "c", Vote(1), memoryview(b""))
     assert leading(leader) < 2 * LEADER_CLOCK_POLL_INTERVAL_S
@@ -188,7 +188,7 @@ def test_two_of_five_that_hear_only_each_other_do_not_make_each_other_younger(da
     follower.run(2.0)
     follower.receive("b", word)
     answer(follower, "b")
-    asked_s = follower.told(ClockRequest, "b")[-1].asked_ns / 1e9
+    asked_s = follower.list_sent(ClockRequest, "b")[-1].asked_ns / 1e9
     follower.append(1, (0, 0), [(1, b"one")], commit=1)
     follower.run(0.03)
     assert follower.log.staleness_s() >= follower.loop.time() - asked_s + 0.4

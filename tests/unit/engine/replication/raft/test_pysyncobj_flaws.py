@@ -46,7 +46,7 @@ def test_raft_row_01_a_late_append_does_not_truncate_what_matches(bench):
     assert bench.stopped == []
     assert bench.log.status().last_index == 5
     assert [index for index, _, _ in bench.applied] == [1, 2, 3, 4, 5]
-    assert bench.told(Ack)[-1].next_index == 6
+    assert bench.list_sent(Ack)[-1].next_index == 6
 
 
 def test_raft_row_01_nor_does_it_where_nothing_is_committed_yet(bench):
@@ -70,9 +70,9 @@ def test_raft_row_02_pipelined_appends_past_the_end_are_rejected_once_with_a_hin
     bench.transport.sent.clear()
     for previous in (5, 6, 7):
         bench.append(4, (previous, 4), [(4, b"x")], commit=1)
-    rejections = [ack for ack in bench.told(Ack) if ack.reset]
+    rejections = [ack for ack in bench.list_sent(Ack) if ack.reset]
     assert [ack.next_index for ack in rejections] == [3]  # the first record of the conflicting term
-    assert all(not ack.success for ack in bench.told(Ack))
+    assert all(not ack.success for ack in bench.list_sent(Ack))
 
 
 def test_raft_row_03_what_verifies_nothing_does_not_move_the_commit_index(bench):
@@ -105,9 +105,9 @@ def test_raft_row_05_an_ack_leaves_only_once_the_record_is_on_the_disk(bench):
     bench.worker.delay_s = 0.2
     bench.append(1, (0, 0), [(1, b"one")], commit=0)
     bench.run(0.001)
-    assert all(ack.next_index == 1 for ack in bench.told(Ack) if ack.success)
+    assert all(ack.next_index == 1 for ack in bench.list_sent(Ack) if ack.success)
     bench.run(0.5)
-    assert bench.told(Ack)[-1].next_index == 2
+    assert bench.list_sent(Ack)[-1].next_index == 2
     bench.power_cut()
     bench.boot()
     assert bench.log.status().last_index == 1
@@ -120,20 +120,20 @@ def test_raft_row_05_nothing_is_acknowledged_before_its_sync_but_heartbeats_are(
     bench.transport.sent.clear()
     bench.append(1, (1, 1), [(1, b"two")], commit=1)
     bench.run(0.01)
-    assert bench.told(Ack) == []
+    assert bench.list_sent(Ack) == []
     bench.append(1, (2, 1), [], commit=1)
     bench.run(0.01)
-    assert [ack.next_index for ack in bench.told(Ack)] == [2]
+    assert [ack.next_index for ack in bench.list_sent(Ack)] == [2]
 
 
 def test_raft_row_05_a_vote_is_on_the_disk_before_it_leaves(bench):
     bench.worker.delay_s = 1e3  # whatever is not waited for does not happen
     bench.receive("b", VoteRequest(4, 0, 0))
-    assert bench.told(Vote, "b")[0].term == 4
+    assert bench.list_sent(Vote, "b")[0].term == 4
     bench.power_cut()
     bench.boot()
     bench.receive("c", VoteRequest(4, 0, 0))
-    assert bench.told(Vote) == []
+    assert bench.list_sent(Vote) == []
 
 
 def test_raft_row_06_a_leader_does_not_count_its_own_copy_before_it_is_durable(make_bench):
@@ -211,7 +211,7 @@ def test_raft_row_10_a_snapshot_that_does_not_fit_its_digest_is_not_installed(be
     assert "does not match its digest" in caplog.text
     assert bench.store.kept.log_index == 0
     assert bench.log.status().last_index == 0
-    assert not [ack for ack in bench.told(SnapshotAck) if ack.installed]
+    assert not [ack for ack in bench.list_sent(SnapshotAck) if ack.installed]
 
 
 def test_raft_row_10_an_install_that_fails_ends_the_process_with_its_code(bench):

@@ -43,7 +43,7 @@ def leader(make_bench, monkeypatch):
 
 
 def questions(bench, peer: str) -> list[int]:
-    return [request.asked_ns for request in bench.told(ClockRequest, peer)]
+    return [request.asked_ns for request in bench.list_sent(ClockRequest, peer)]
 
 
 def answer(bench, peer: str, number: int) -> None:

@@ -106,17 +106,18 @@ def request_heartbeats_after(leader, record_count):
     """Commit single records with b, request heartbeats, and return a function that lists the later appends to c."""
     for _ in range(record_count):
         leader.acknowledge("b", propose(leader)[0])
-    earlier_count = len(leader.told(Append, "c"))
+    earlier_count = len(leader.list_sent(Append, "c"))
     leader.log.send_heartbeats()
     leader.run(0.0)
-    return lambda: [len(append.lengths) for append in leader.told(Append, "c")[earlier_count:]]
+    return lambda: [len(append.lengths) for append in leader.list_sent(Append, "c")[earlier_count:]]
 
 
 def test_heartbeats_are_delayed_only_during_a_stream_of_single_records(leader):
     list_append_sizes = request_heartbeats_after(leader, STREAM_RECORDS_PER_TICK_MIN)
     assert list_append_sizes() == []
     leader.run(STREAM_HEARTBEAT_DELAY_S + 0.001)
-    leader.log._scheduler.request_turn()
+    assert list_append_sizes() == [STREAM_RECORDS_PER_TICK_MIN]
+    leader.log._scheduler.request_turn()  # A later turn must not repeat the heartbeat.
     leader.run(0.0)
     assert list_append_sizes() == [STREAM_RECORDS_PER_TICK_MIN]
     assert request_heartbeats_after(leader, 1)() == [1]

@@ -50,14 +50,14 @@ def test_who_has_all_of_a_snapshot_is_asked_until_it_says_what_became_of_it(lead
     go_on(leader)
     leader.receive("c", Ack(leader.log.status().term, 1, True, False, False))
     leader.run(0.2)
-    (whole,) = leader.told(SnapshotPiece, "c")
+    (whole,) = leader.list_sent(SnapshotPiece, "c")
     leader.receive("c", SnapshotAck(whole.term, whole.index, whole.size, False))
     leader.run(2.0)
-    assert {piece.offset for piece in leader.told(SnapshotPiece, "c")} == {0, whole.size - 1}
+    assert {piece.offset for piece in leader.list_sent(SnapshotPiece, "c")} == {0, whole.size - 1}
     leader.transport.sent.clear()
     leader.receive("c", SnapshotAck(whole.term, whole.index, 0, False))  # it was damaged there
     leader.run(0.01)
-    assert [piece.offset for piece in leader.told(SnapshotPiece, "c")] == [0]
+    assert [piece.offset for piece in leader.list_sent(SnapshotPiece, "c")] == [0]
     leader.receive("c", SnapshotAck(whole.term, whole.index, whole.size, True))
     go_on(leader)
     assert leader.log.status().first_index == leader.log.status().last_index + 1
@@ -71,13 +71,13 @@ def test_the_log_keeps_what_followed_a_snapshot_until_that_has_brought_its_follo
     go_on(leader)
     leader.receive("c", Ack(leader.log.status().term, 1, True, False, False))
     leader.run(0.2)
-    (whole,) = leader.told(SnapshotPiece, "c")
+    (whole,) = leader.list_sent(SnapshotPiece, "c")
     for _ in range(2):
         go_on(leader)
     leader.receive("c", SnapshotAck(whole.term, whole.index, whole.size, True))
     go_on(leader)
     assert leader.log.status().first_index == whole.index + 1
-    assert whole.index in {append.previous_index for append in leader.told(Append, "c")}
+    assert whole.index in {append.previous_index for append in leader.list_sent(Append, "c")}
     if is_slow:
         go_on(leader)
     else:
@@ -105,7 +105,7 @@ def test_a_leader_without_room_for_a_snapshot_leads_on_and_looks_again(
     assert (leader.stopped, leader.log.status().role) == ([], Role.LEADER)
     leader.run(SNAPSHOT_RETRY_DELAY_S)
     assert len(tries) == 2
-    assert leader.told(SnapshotPiece, "c")
+    assert leader.list_sent(SnapshotPiece, "c")
 
 
 def test_what_a_follower_does_not_take_is_dropped_and_made_anew_ever_more_seldom(leader: Bench) -> None:
@@ -119,7 +119,7 @@ def test_what_a_follower_does_not_take_is_dropped_and_made_anew_ever_more_seldom
     go_on(leader)
     for _ in range(400):
         leader.run(1.0)
-        (term, index) = next((one.term, one.index) for one in reversed(leader.told(SnapshotPiece, "c")))
+        (term, index) = next((one.term, one.index) for one in reversed(leader.list_sent(SnapshotPiece, "c")))
         leader.receive("c", SnapshotAck(term, index, 0, False))
     pauses = [later - earlier for earlier, later in pairwise(made_at_s)]
     assert len(pauses) >= 3
@@ -137,11 +137,11 @@ def test_a_follower_without_room_for_a_snapshot_collects_nothing_until_it_has(
     bench.store.explain_missing_space = lambda size: f"free {size} bytes"
     for _ in range(2):
         bench.receive("b", piece, data)
-        assert bench.told(SnapshotAck)[-1].offset == 0
+        assert bench.list_sent(SnapshotAck)[-1].offset == 0
     assert caplog.text.count("has no room for a snapshot: free 14 bytes") == 1
     bench.store.explain_missing_space = lambda _: ""
     bench.receive("b", piece, data)
-    assert bench.told(SnapshotAck)[-1].offset == len(data)
+    assert bench.list_sent(SnapshotAck)[-1].offset == len(data)
 
 
 @pytest.fixture
@@ -154,7 +154,7 @@ def small_pieces(make_bench) -> Bench:
     go_on(bench)
     bench.receive("c", Ack(bench.log.status().term, 1, True, False, False))
     bench.run(0.2)
-    (piece,) = {one.offset: one for one in bench.told(SnapshotPiece, "c") if not one.offset}.values()
+    (piece,) = {one.offset: one for one in bench.list_sent(SnapshotPiece, "c") if not one.offset}.values()
     bench.receive("c", SnapshotAck(piece.term, piece.index, 32, False))
     bench.run()
     bench.transport.sent.clear()
@@ -174,7 +174,7 @@ def test_a_snapshot_that_took_long_to_make_is_sent(leader: Bench) -> None:
     go_on(leader)
     leader.receive("c", Ack(leader.log.status().term, 1, True, False, False))
     leader.run(FOLLOWER_SILENCE_S_MAX + 2.0)
-    assert leader.told(SnapshotPiece, "c")
+    assert leader.list_sent(SnapshotPiece, "c")
     assert len(tries) == 1
 
 
@@ -189,7 +189,7 @@ def test_a_follower_that_lost_what_it_had_gets_the_same_snapshot_again(small_pie
     leader.transport.sent.clear()
     leader.receive("c", SnapshotAck(term, index, 0, False))
     leader.run(1.0)
-    assert {(one.index, one.offset) for one in leader.told(SnapshotPiece, "c")} == {(index, 0), (index, 16)}
+    assert {(one.index, one.offset) for one in leader.list_sent(SnapshotPiece, "c")} == {(index, 0), (index, 16)}
 
 
 def test_a_broken_connection_costs_what_was_on_its_way(small_pieces: Bench) -> None:
@@ -201,7 +201,7 @@ def test_a_broken_connection_costs_what_was_on_its_way(small_pieces: Bench) -> N
     leader.transport.connected.append("c")
     leader.log._transport_listener.connected("c")
     leader.run(1.0)
-    assert min(one.offset for one in leader.told(SnapshotPiece, "c")) == 32
+    assert min(one.offset for one in leader.list_sent(SnapshotPiece, "c")) == 32
 
 
 def test_nothing_is_kept_for_a_follower_that_stays_away(small_pieces: Bench) -> None:
@@ -236,7 +236,7 @@ def test_a_part_of_a_snapshot_does_not_stay_for_ever(make_bench, gives_way: bool
     if gives_way:
         bench.store.explain_required_cleanup = lambda: "free 1 MB"
         bench.receive("b", pieces[1], data)
-        assert bench.told(SnapshotAck)[-1].offset == 0
+        assert bench.list_sent(SnapshotAck)[-1].offset == 0
     else:
         bench.run(2 * FOLLOWER_SILENCE_S_MAX + 1.0)
     assert not bench.disk.list_names(SNAPSHOT_FOLDER)

@@ -35,7 +35,7 @@ def tell(bench: Bench, peer: str, term: int, made_in: int, number: int, members:
 
 def agree(bench: Bench, *peers: str) -> None:
     """Peers take over the voters that they were told last, and say so."""
-    told = bench.told(VoterAnnouncement)[-1]
+    told = bench.list_sent(VoterAnnouncement)[-1]
     for peer in peers:
         bench.receive(peer, msgspec.structs.replace(told, asks=False))
     bench.run()
@@ -180,19 +180,19 @@ def test_a_candidate_that_missed_a_change_is_told_of_it_and_gets_no_vote(make_be
     tell(bench, "b", 3, 3, 1, ("a", "b"))
     bench.receive("c", PreVoteRequest(4, 1, 0, 0))
     bench.receive("c", VoteRequest(4, 0, 0))
-    assert not bench.told(PreVote, "c")[-1].granted
-    assert bench.told(Vote, "c") == []
-    assert bench.told(VoterAnnouncement, "c")[-1].members == ["a", "b"]
+    assert not bench.list_sent(PreVote, "c")[-1].granted
+    assert bench.list_sent(Vote, "c") == []
+    assert bench.list_sent(VoterAnnouncement, "c")[-1].members == ["a", "b"]
     tell(bench, "c", 4, 3, 1, ("a", "b"))
     bench.receive("c", VoteRequest(4, 0, 0))
-    assert bench.told(Vote, "c") == [Vote(4)]
+    assert bench.list_sent(Vote, "c") == [Vote(4)]
 
 
 def test_a_new_folder_is_told_who_votes_by_those_who_were_there_at_the_birth(make_bench):
     bench = make_bench()
     greet(bench, "b")
     bench.log._transport_listener.connected("b")
-    assert bench.told(VoterAnnouncement, "b")[-1].members == ["a", "b", "c"]
+    assert bench.list_sent(VoterAnnouncement, "b")[-1].members == ["a", "b", "c"]
 
 
 def test_a_new_folder_votes_only_once_it_knows_for_whom(make_bench):
@@ -211,9 +211,9 @@ def test_a_replica_without_a_vote_does_not_campaign(make_bench):
     bench = make_bench()
     greet(bench, "b", "c")
     tell(bench, "b", 3, 3, 1, ("b", "c"))
-    before = len(bench.told(PreVoteRequest))
+    before = len(bench.list_sent(PreVoteRequest))
     bench.run(3.0)
-    assert len(bench.told(PreVoteRequest)) == before
+    assert len(bench.list_sent(PreVoteRequest)) == before
 
 
 @pytest.mark.parametrize("voter", [True, False])
@@ -223,8 +223,8 @@ def test_nobody_campaigns_unasked_because_time_passed_within_a_look_at_the_clock
     read = library.monotonicTime
     monkeypatch.setattr(library, "monotonicTime", lambda: read() + RaftSettings().election_s_max)
     bench.run(3.0)
-    assert bool(bench.told(PreVoteRequest)) == voter
-    assert not bench.told(VoteRequest)
+    assert bool(bench.list_sent(PreVoteRequest)) == voter
+    assert not bench.list_sent(VoteRequest)
     assert bench.log.status().term == 0
 
 
@@ -232,17 +232,17 @@ def test_replicas_of_an_older_version_lead_while_one_is_up(make_bench):
     bench = make_bench()
     greet(bench, "b", boot=OLD)
     bench.run(0.9 * OLDER_RELEASE_PRIORITY_S)
-    assert bench.told(PreVoteRequest) == []
+    assert bench.list_sent(PreVoteRequest) == []
     greet(bench, "b")
     bench.run(0.4)
-    assert bench.told(PreVoteRequest)
+    assert bench.list_sent(PreVoteRequest)
 
 
 def test_where_no_older_version_takes_the_lead_the_new_one_does(make_bench):
     bench = make_bench()
     greet(bench, "b", boot=OLD)
     bench.run(2 * OLDER_RELEASE_PRIORITY_S)
-    assert bench.told(PreVoteRequest)
+    assert bench.list_sent(PreVoteRequest)
 
 
 def test_a_file_that_names_too_few_of_those_who_decide_is_refused(make_bench):
@@ -258,13 +258,13 @@ def test_votes_of_a_replica_that_has_none_any_more_elect_nobody(make_bench):
     """With f and b alone it would be elected, and c, d and e could elect another one in the same term."""
     bench = make_bench(members=("a", "b", "c", "d", "e", "f"))
     greet(bench, "b", "c", "d", "e", "f")
-    while not bench.told(PreVoteRequest):
+    while not bench.list_sent(PreVoteRequest):
         bench.run(0.05)
-    request = bench.told(PreVoteRequest)[-1]
+    request = bench.list_sent(PreVoteRequest)[-1]
     for peer in ("b", "c", "d"):
         bench.receive(peer, PreVote(0, request.round, True))
     bench.run(0.001)
-    term = bench.told(VoteRequest)[-1].term
+    term = bench.list_sent(VoteRequest)[-1].term
     bench.receive("f", Vote(term))
     tell(bench, "e", term - 1, 0, 1, ("a", "b", "c", "d", "e"))
     bench.receive("b", Vote(term))
