@@ -50,7 +50,11 @@ burst would delay the next acknowledgement by more than the duration of a post.
 BURST_GAP_S: Final = 0.003
 """The pause before each burst, so that one post does not wait for two bursts, or for a heartbeat and a burst."""
 FOLLOWER_BURST_RECORDS_MAX: Final = 128
-"""Most records that a follower applies on the event loop in one iteration, as it does while it catches up."""
+"""The backlog at which a follower stops pausing between bursts, as it does while it catches up.
+
+The event loop applies at most this many records together, and then at most as many again separately. The apply thread
+receives the remainder.
+"""
 RECORDS_PER_DELIVERY_MAX: Final = 8
 """Maximum number of applied records whose results are delivered together. An empty queue delivers them sooner."""
 DELIVERY_DELAY_S_MAX: Final = 0.05
@@ -69,7 +73,7 @@ Batching is safe because the log holds the records, and it spares the disk that 
 SAVE_BYTES_MIN: Final = 4 << 20
 """Amount of unsaved data below which a save may wait for `SAVE_DELAY_S_MAX`, because the log can replay it quickly."""
 SAVE_DELAY_S_MAX: Final = 0.5
-"""Longest delay before a small amount of applied data is saved. Each save takes CPU and disk time from requests."""
+"""Usual delay before a small amount of applied data is saved. Each save takes CPU and disk time from requests."""
 STREAM_RECORDS_MIN: Final = 64
 STREAM_SAVE_DELAY_S: Final = 2.0
 """The delay that replaces `SAVE_DELAY_S_MAX` after `STREAM_RECORDS_MIN` single requests are unsaved.
@@ -545,7 +549,7 @@ class Applier:
         return results
 
     def _count(self, size_bytes: int, results: "Results | None", duration_s: float) -> None:
-        """Count an applied record and schedule its save. Runs on the thread that holds the state machine."""
+        """Count an applied record as unsaved. Runs on the thread that holds the state machine."""
         if not self._unsaved:
             self._unsaved_since_s, self._unsaved_bytes = time.monotonic(), 0
         self._unsaved += 1
