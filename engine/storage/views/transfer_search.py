@@ -135,6 +135,8 @@ class TransferSearchQuery(NamedTuple):
 
     Without an account, each group returns only the transfers that it decided, as in a search by reference.
     """
+    visible_ledgers: frozenset[int] = frozenset()
+    """The ledgers that the caller may read, or empty for all."""
 
     @property
     def references(self) -> tuple[bytes, ...]:
@@ -612,6 +614,8 @@ def match_rows(rows: Words, query: TransferSearchQuery) -> npt.NDArray[np.bool_]
         matches &= extract_outcomes(last_words) <= LAST_EFFECTIVE_OUTCOME
     if query.ledger:
         matches &= rows[:, LEDGER] & LOW_32_MASK == query.ledger
+    if query.visible_ledgers:
+        matches &= np.isin(rows[:, LEDGER] & LOW_32_MASK, list(query.visible_ledgers))
     if query.codes:
         matches &= np.isin(extract_codes(last_words), list(query.codes))
     if query.reference is not None:
