@@ -97,7 +97,8 @@ class Account:
     flags: AccountFlag = AccountFlag.NONE
     """The account's balance rule and initial status."""
     overdraft_limit: Amount = 0
-    """How far below zero the account may go if it has a balance rule in `flags`."""
+    """How far past zero the account may go. If `flags` has no balance rule, a positive value implies
+    DEBITS_MUST_NOT_EXCEED_CREDITS."""
     reference: Reference = NO_ID
     """Your business key for the account, such as a customer number."""
     description: str = ""
@@ -133,7 +134,7 @@ class AccountUpdate:
     expected_version: int
     """The `AccountState.version` that you read. The update is refused if the account has changed since."""
     overdraft_limit: Amount = 0
-    """The new overdraft limit. The default removes the overdraft."""
+    """The new overdraft limit. The default removes the overdraft. It has no effect without a balance rule."""
     frozen: bool = False
     """Whether the account is frozen after the update."""
     closed: bool = False
@@ -350,6 +351,12 @@ class Ledger(NamedTuple):
 
 Ledgers: TypeAlias = Mapping[LedgerName, Ledger]
 """Ledgers indexed by number, by the number as a string, and by code."""
+CODES_AGE_S_MAX: Final = 10.0
+"""How long a client uses cached ledger codes. A ledger can be renamed, and another ledger can then take its code."""
+CODES_REFRESH_S_MAX: Final = 2.0
+"""Timeout for reading expired ledger codes. After a failure the cached codes stay in use for another period, because a
+direct post can succeed while no router responds.
+"""
 
 
 def by_name(ledgers: Iterable[Ledger]) -> Ledgers:

@@ -4,7 +4,7 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from enum import Enum
 from typing import Any, Final, TypeVar
 
@@ -13,9 +13,18 @@ from google.protobuf.message import Message
 from google.rpc.status_pb2 import Status
 
 from postingengine import wire
-from postingengine.accounts import AccountState, Ledger, Ledgers, by_name, measured, no_ledger
+from postingengine.accounts import (
+    CODES_AGE_S_MAX,
+    CODES_REFRESH_S_MAX,
+    AccountState,
+    Ledger,
+    Ledgers,
+    by_name,
+    measured,
+    no_ledger,
+)
 from postingengine.amounts import Amount, LedgerName
-from postingengine.faults import ErrorStatus, decode_status, fault_of, wrong_type
+from postingengine.faults import ErrorStatus, Fault, decode_status, fault_of, wrong_type
 from postingengine.ids import Id, as_id
 from postingengine.messages import account_state, at_least
 from postingengine.sending.balancer import Endpoints
@@ -102,6 +111,8 @@ class Reader(ABC):
         """
         self._own_writes = own_writes
         self.known_ledgers: Ledgers = {}
+        self._codes_expire_s = float("inf")
+        self._codes_refreshed: asyncio.Event | None = None
 
     @abstractmethod
     async def read(self, path: str, request: Message, kind: type[ResponseType], deadline_s: float) -> ResponseType:
@@ -156,10 +167,13 @@ class Reader(ABC):
             for ledger in page.ledgers
         }
         self.known_ledgers = by_name(by_number.values())
+        self._codes_expire_s = asyncio.get_running_loop().time() + CODES_AGE_S_MAX
         return by_number
 
     async def resolve_amount(self, amount: Amount, ledger: LedgerName, deadline_s: float) -> tuple[int, int]:
         """Return the amount in minor units and the ledger number. Raise `InvalidItem` if either is invalid."""
+        if isinstance(ledger, str) and asyncio.get_running_loop().time() > self._codes_expire_s:
+            await self._refresh_codes(deadline_s)
         amount_and_ledger = measured(amount, ledger, self.known_ledgers)
         if amount_and_ledger is None:
             await self.ledgers(deadline_s)
@@ -167,6 +181,24 @@ class Reader(ABC):
         if amount_and_ledger is None:
             raise no_ledger(ledger, self.known_ledgers)
         return amount_and_ledger
+
+    async def _refresh_codes(self, deadline_s: float) -> None:
+        """Read the expired ledger codes in at most half of the caller's time. Concurrent callers share one read."""
+        now = asyncio.get_running_loop().time
+        until_s = now() + min(CODES_REFRESH_S_MAX, (deadline_s - now()) / 2)
+        if self._codes_refreshed is not None:
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(until_s):
+                    await self._codes_refreshed.wait()
+            return
+        refreshed = self._codes_refreshed = asyncio.Event()
+        try:
+            await self.ledgers(until_s)
+        except Fault:
+            self._codes_expire_s = now() + CODES_AGE_S_MAX
+        finally:
+            self._codes_refreshed = None
+            refreshed.set()
 
     async def scales(self, ledgers: set[int], deadline_s: float) -> dict[int, int]:
         """Return the number of decimal places of each ledger. Raise `InvalidItem` if a ledger does not exist."""

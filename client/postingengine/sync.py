@@ -18,7 +18,7 @@ from typing import Any, Concatenate, Final, ParamSpec, TypeVar, Unpack
 
 import grpc
 
-from postingengine.accounts import Ledgers, by_name, measured, no_ledger
+from postingengine.accounts import CODES_AGE_S_MAX, CODES_REFRESH_S_MAX, Ledgers, by_name, measured, no_ledger
 from postingengine.aio import TIMEOUT_S, TIMEOUT_S_MAX, AsyncClient, limit_of
 from postingengine.amounts import Amount, LedgerName
 from postingengine.certificates import Pem, Shown, chosen
@@ -184,6 +184,7 @@ class Client:
         self._spread_load = spread_load
         self._timeout_s, self._traces = limit_of(timeout_s), None if tracer is None else ClientTracing(tracer)
         self._ledgers: Ledgers = {}
+        self._codes_expire_s = float("inf")
         self._is_closed = False
         self._reset_state()
         forking.register_client(self)
@@ -397,13 +398,22 @@ class Client:
 
     def _measure(self, amount: Amount, ledger: LedgerName, until_s: float) -> tuple[int, int]:
         """Return the amount in minor units and the ledger number, loading the ledgers by `until_s` if necessary."""
+        if isinstance(ledger, str) and (now_s := time.monotonic()) > self._codes_expire_s:
+            try:
+                self._load_ledgers(min(CODES_REFRESH_S_MAX, (until_s - now_s) / 2))
+            except Fault:
+                self._codes_expire_s = time.monotonic() + CODES_AGE_S_MAX
         amount_and_ledger = measured(amount, ledger, self._ledgers)
         if amount_and_ledger is None:
-            self._ledgers = by_name(self.ledgers(timeout_s=until_s - time.monotonic()).values())
+            self._load_ledgers(until_s - time.monotonic())
             amount_and_ledger = measured(amount, ledger, self._ledgers)
         if amount_and_ledger is None:
             raise no_ledger(ledger, self._ledgers)
         return amount_and_ledger
+
+    def _load_ledgers(self, timeout_s: float) -> None:
+        self._ledgers = by_name(self.ledgers(timeout_s=timeout_s).values())
+        self._codes_expire_s = time.monotonic() + CODES_AGE_S_MAX
 
     def _until_s(self, timeout_s: float | None) -> float:
         return time.monotonic() + (self._timeout_s if timeout_s is None else limit_of(timeout_s))
