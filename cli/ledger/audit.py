@@ -8,7 +8,7 @@ from apps.common.cluster_reader import ClusterReader
 from apps.common.connection import format_unreachable_group, require_complete, unreachable_group_json
 from apps.common.output import json_option, print_json, print_line, print_table
 from apps.common.trial_balance import TOTAL_FIELDS, _difference, _sums, require_balanced
-from apps.common.values import format_amount
+from apps.common.values import format_amount, id_text
 from cli.options import with_cluster
 from postingengine.amounts import signed
 from postingengine.v1.admin_service_pb2 import GroupAudit, LedgerTrialBalance, UnreachableGroup
@@ -31,7 +31,8 @@ COLUMNS: Final = (
 def audit(cluster: ClusterReader, as_json: bool) -> None:
     """Check that debits equal credits.
 
-    Prints a trial balance for each group and ledger. Each group is read at a single log index.
+    Prints a trial balance for each group and ledger. Each group is read at a single log index. It also warns of
+    accounts whose overdraft limit has no effect because they have no balance limit.
 
     Exits with CHECK_FAILED if a ledger does not balance, and with INCOMPLETE if a group does not respond.
     """
@@ -49,10 +50,26 @@ def audit(cluster: ClusterReader, as_json: bool) -> None:
             status = "balanced" if group.balanced else "NOT BALANCED"
             source = f"group {group.read_at.group} at log index {group.read_at.log_index} of {group.replica}"
             print_line(f"{source}: {status}, state hash {group.state_hash.hex()}")
+        _print_unenforced_overdrafts(cluster, groups)
         for unreachable in cluster.missing:
             print_line(f"missing: {format_unreachable_group(unreachable)}")
     require_balanced(groups)
     require_complete(cluster.missing)
+
+
+def _print_unenforced_overdrafts(cluster: ClusterReader, groups: list[GroupAudit]) -> None:
+    ledgers = [ledger for group in groups for ledger in group.trial_balances if ledger.unenforced_overdrafts]
+    if ledgers:
+        print_line(
+            "warning: these accounts can spend any amount, because they have an overdraft limit but no balance limit. "
+            "Replace each with a new account, or run `posting-engine accounts update ID --overdraft 0` if it needs no "
+            "limit:"
+        )
+    for ledger in ledgers:
+        for account in ledger.unenforced_overdraft_accounts:
+            print_line(f"  {id_text(account)} in {cluster.code(ledger.ledger)}")
+        if unlisted := ledger.unenforced_overdrafts - len(ledger.unenforced_overdraft_accounts):
+            print_line(f"  and {unlisted} more in {cluster.code(ledger.ledger)}")
 
 
 def _format_trial_balance_row(cluster: ClusterReader, group: int, trial_balance: LedgerTrialBalance) -> list[str]:
@@ -80,6 +97,8 @@ def _audit_to_json(group: GroupAudit) -> dict[str, object]:
                 "ledger": trial_balance.ledger,
                 "accounts": trial_balance.accounts,
                 **_sums(trial_balance),
+                "unenforced_overdrafts": trial_balance.unenforced_overdrafts,
+                "unenforced_overdraft_accounts": list(map(id_text, trial_balance.unenforced_overdraft_accounts)),
             }
             for trial_balance in group.trial_balances
         ],

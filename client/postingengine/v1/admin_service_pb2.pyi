@@ -352,7 +352,7 @@ class SumCarries(_message.Message):
     def __init__(self, debits_posted: _Optional[int] = ..., credits_posted: _Optional[int] = ..., debits_reserved: _Optional[int] = ..., credits_reserved: _Optional[int] = ..., reservations_remaining: _Optional[int] = ...) -> None: ...
 
 class LedgerTrialBalance(_message.Message):
-    __slots__ = ("ledger", "accounts", "debits_posted", "credits_posted", "debits_reserved", "credits_reserved", "reservations_remaining", "carries")
+    __slots__ = ("ledger", "accounts", "debits_posted", "credits_posted", "debits_reserved", "credits_reserved", "reservations_remaining", "carries", "unenforced_overdrafts", "unenforced_overdraft_accounts")
     LEDGER_FIELD_NUMBER: _ClassVar[int]
     ACCOUNTS_FIELD_NUMBER: _ClassVar[int]
     DEBITS_POSTED_FIELD_NUMBER: _ClassVar[int]
@@ -361,6 +361,8 @@ class LedgerTrialBalance(_message.Message):
     CREDITS_RESERVED_FIELD_NUMBER: _ClassVar[int]
     RESERVATIONS_REMAINING_FIELD_NUMBER: _ClassVar[int]
     CARRIES_FIELD_NUMBER: _ClassVar[int]
+    UNENFORCED_OVERDRAFTS_FIELD_NUMBER: _ClassVar[int]
+    UNENFORCED_OVERDRAFT_ACCOUNTS_FIELD_NUMBER: _ClassVar[int]
     ledger: int
     accounts: int
     debits_posted: _types_pb2.Uint128
@@ -369,7 +371,9 @@ class LedgerTrialBalance(_message.Message):
     credits_reserved: _types_pb2.Uint128
     reservations_remaining: _types_pb2.Uint128
     carries: SumCarries
-    def __init__(self, ledger: _Optional[int] = ..., accounts: _Optional[int] = ..., debits_posted: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., credits_posted: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., debits_reserved: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., credits_reserved: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., reservations_remaining: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., carries: _Optional[_Union[SumCarries, _Mapping]] = ...) -> None: ...
+    unenforced_overdrafts: int
+    unenforced_overdraft_accounts: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, ledger: _Optional[int] = ..., accounts: _Optional[int] = ..., debits_posted: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., credits_posted: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., debits_reserved: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., credits_reserved: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., reservations_remaining: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., carries: _Optional[_Union[SumCarries, _Mapping]] = ..., unenforced_overdrafts: _Optional[int] = ..., unenforced_overdraft_accounts: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class TransitBalance(_message.Message):
     __slots__ = ("peer_group", "ledger", "balance", "pending")

@@ -47,12 +47,12 @@ from engine.service.api.callers import (
     parse_request_metadata,
     require_placement,
 )
+from engine.service.api.implied_limits import post_with_implied_limits
 from engine.service.api.ledgers import find_inactive_ledger_faults
 from engine.service.api.post_requests import (
     CountResults,
     fault_item_index,
     index_faults_by_item,
-    post,
     read_post_request,
     serve_post,
 )
@@ -396,7 +396,7 @@ class PostingServicer:
             require_upgraded(self._replica)
             await ensure_day_ends_logged(self._replica, caller.identity, deadline)
             await ensure_default_zone_logged(self._replica, caller.identity, deadline)
-        response = await post(self._replica, rows, faults, caller, deadline, texts)
+        response = await post_with_implied_limits(self._replica, rows, faults, caller, deadline, texts)
         if names_limits:  # a concurrent calendar change may not have seen these limits
             try:
                 await ensure_day_ends_logged(self._replica, caller.identity, deadline)

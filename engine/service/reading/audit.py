@@ -14,7 +14,7 @@ import numpy.typing as npt
 from engine.core.cross_group.required_funds import GroupLeg, legs_in_group, prepared_by_ledger
 from engine.core.ledger_state import LedgerState
 from engine.core.log_record import RULES_3
-from engine.core.records import COUNTER_MODULUS, Kind, Words, extract_kinds, to_signed
+from engine.core.records import ACCOUNT_DTYPE, COUNTER_MODULUS, AccountFlag, Kind, Words, extract_kinds, to_signed
 from engine.service.reading.open_list import LINEARIZABLE
 from engine.service.replica import Replica
 from engine.storage.state_machine import StateMachine
@@ -213,6 +213,8 @@ def _transit_balance(row: Words) -> int:
 # The Audit RPC: a group's trial balance per ledger, its transit balances and its state hash, all at one log index.
 
 COUNTERS: Final = ("debits_posted", "credits_posted", "debits_reserved", "credits_reserved")
+LISTED_ACCOUNTS_MAX: Final = 1000
+"""Most accounts that one finding lists per group and ledger."""
 
 
 async def audit(replica: Replica, request: AuditRequest, deadline_s: float) -> AuditResponse:
@@ -231,7 +233,7 @@ def _compute_audit(replica: Replica) -> GroupAudit:
         + open_totals.prepared.get(trial_balance.ledger, 0)
         for trial_balance in trial_balances(machine.book)
     }
-    return GroupAudit(
+    group_audit = GroupAudit(
         read_at=replica.read_point(),
         next_position=machine.book.next_position,
         trial_balances=[
@@ -248,6 +250,24 @@ def _compute_audit(replica: Replica) -> GroupAudit:
         replica=replica.identity.replica.id,
         reused_ids=replica.reused_ids.report.reused_ids,
     )
+    unenforced = _find_unenforced_overdrafts(machine.book)
+    for message in group_audit.trial_balances:
+        ids = unenforced["id"][unenforced["ledger"] == message.ledger]
+        message.unenforced_overdrafts = len(ids)
+        message.unenforced_overdraft_accounts.extend(ids[:LISTED_ACCOUNTS_MAX].tolist())
+    return group_audit
+
+
+def _find_unenforced_overdrafts(book: LedgerState) -> npt.NDArray[np.void]:
+    """Return this group's open accounts that have an overdraft limit but no balance limit, as `ACCOUNT_DTYPE`."""
+    rows = book.account_rows()
+    accounts = rows.reshape(-1).view(ACCOUNT_DTYPE)
+    limits = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS | AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS
+    indexes = np.flatnonzero(accounts["overdraft_low"] | accounts["overdraft_high"])
+    # A share account keeps another total in the place of the overdraft limit.
+    indexes = indexes[accounts["flags"][indexes] & int(limits | AccountFlag.CLOSED | AccountFlag.SHARE) == 0]
+    unenforced: npt.NDArray[np.void] = accounts[indexes[book.locate_accounts(rows[indexes, :2]) >= 0]]
+    return unenforced
 
 
 def trial_balance_message(trial_balance: TrialBalance, explained: int) -> LedgerTrialBalance:

@@ -59,3 +59,11 @@ def test_old_programs_see_equal_sums_where_they_are_equal() -> None:
     """They read the lower 128 bits alone."""
     sums = trial_balance_message(TrialBalance(1, 4, 5 << 128, 5 << 128, 0, 0), 0)
     assert sums.debits_posted == sums.credits_posted == Uint128()
+
+
+def test_unenforced_overdrafts_are_listed_without_failing_the_audit() -> None:
+    ledger = LedgerTrialBalance(ledger=1, unenforced_overdrafts=3, unenforced_overdraft_accounts=[b"\xab" * 16])
+    audits = AuditResponse(groups=[GroupAudit(balanced=True, trial_balances=[ledger])])
+    printed, code = run("audit", {"Audit": audits, "DescribeCluster": described(leader(0))})
+    assert code == ExitCode.OK
+    assert printed.splitlines()[-2:] == ["  abababab-abab-abab-abab-abababababab in EUR", "  and 2 more in EUR"]

@@ -1,0 +1,56 @@
+"""Gives a new account the debit limit if its request has an overdraft limit and no balance limit.
+
+The ledger rules ignore the overdraft limit of an account without a balance limit, and earlier releases created such
+accounts. A retry of such a creation must still be reported as a replay, so the leader proceeds as follows:
+
+1. It adds the debit limit to the command, and logs the command.
+2. If the outcome is a conflict on the flags, it logs the command again as the caller sent it, and returns that outcome.
+
+Step 2 never creates an account without a limit, because the conflict proves that the account exists, and accounts are
+never deleted. Step 2 stores nothing, so a retry after a crash starts at step 1. The log has only explicit flags, which
+replicas of every release apply alike.
+
+For example, an earlier release created the account A with an overdraft limit of 50 and no flags. The retry conflicts in
+step 1 and is a replay in step 2, and A stays unlimited.
+"""
+
+from typing import Final
+
+import numpy as np
+
+from engine.core.outcomes import Outcome
+from engine.core.records import AMOUNT, FLAGS_SHIFT, LAST_WORD, AccountFlag, Kind, Words, extract_kinds
+from engine.rpc.faults import CallFailed, Fault, Logged, with_item_index
+from engine.rpc.responses import BatchResponse
+from engine.rpc.texts import Texts
+from engine.service.api.post_requests import fault_item_index, post
+from engine.service.replica import Replica
+from engine.service.writing.submission import Caller
+
+_DEBIT_LIMIT: Final = np.uint64(AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS) << FLAGS_SHIFT
+_CREDIT_LIMIT: Final = np.uint64(AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS) << FLAGS_SHIFT
+
+
+async def post_with_implied_limits(
+    replica: Replica, rows: Words, faults: list[Fault], caller: Caller, deadline_s: float, texts: Texts
+) -> BatchResponse:
+    """Post account commands, shape (n, 16), like `post`, and add the implied debit limits. Raises `CallFailed`."""
+    implies_limit = (
+        (extract_kinds(rows[:, LAST_WORD]) == Kind.CREATE_ACCOUNT)
+        & (rows[:, LAST_WORD] & (_DEBIT_LIMIT | _CREDIT_LIMIT) == 0)
+        & (rows[:, AMOUNT] | rows[:, AMOUNT + 1] != 0)
+    )
+    limited_rows = rows.copy()
+    limited_rows[implies_limit, LAST_WORD] |= _DEBIT_LIMIT
+    response = await post(replica, limited_rows, faults, caller, deadline_s, texts)
+    items = np.flatnonzero(implies_limit & (response.results["outcome"] == Outcome.ID_REUSED_WITH_DIFFERENT_FLAGS))
+    if not len(items):
+        return response
+    try:
+        retry = await post(replica, rows[items], [], caller, deadline_s, texts)
+    except CallFailed as error:  # The other accounts of the batch may have been created.
+        raise CallFailed(error.fault._replace(logged=Logged.UNKNOWN)) from error
+    results = response.results.copy()
+    results[items] = retry.results
+    retry_faults = [with_item_index(fault, int(items[fault_item_index(fault)])) for fault in retry.faults]
+    return BatchResponse(results, sorted(response.faults + retry_faults, key=fault_item_index), response.log_indexes)

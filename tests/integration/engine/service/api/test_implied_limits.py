@@ -1,0 +1,36 @@
+"""An overdraft limit implies the debit limit on a new account, and leaves an existing account as it is."""
+
+from engine.core.outcomes import Outcome
+from engine.service.api import post_requests, posting
+from postingengine.amounts import uint128
+from postingengine.v1.account_pb2 import AccountFlag
+from postingengine.v1.admin_service_pb2 import AuditRequest
+from tests.support.running_node import WAIT_S_MAX, cluster, identity, running_node, transfer
+
+SHOP, OLD, NEW, LOAN = map(identity, range(101, 105))
+FIELDS = {"overdraft_limit": uint128(50), "description": "wallet"}
+
+
+async def test_only_new_accounts_get_the_debit_limit_and_the_audit_lists_the_others(tmp_path, monkeypatch):
+    async with running_node(cluster(tmp_path)) as node:
+        await node.make_accounts(SHOP)
+        await node.make_accounts(LOAN, flags=[AccountFlag.ACCOUNT_FLAG_CREDITS_MUST_NOT_EXCEED_DEBITS], **FIELDS)
+        with monkeypatch.context() as earlier_release:
+            earlier_release.setattr(posting, "post_with_implied_limits", post_requests.post)
+            await node.make_accounts(OLD, **FIELDS)
+
+        results = await node.make_accounts(NEW, OLD, NEW, LOAN, **FIELDS)
+        assert [(result.outcome, result.replayed) for result in results] == [
+            (Outcome.ACCOUNT_CREATED, False),
+            (Outcome.ACCOUNT_CREATED, True),
+            (Outcome.ACCOUNT_CREATED, True),
+            (Outcome.ID_REUSED_WITH_DIFFERENT_FLAGS, False),
+        ]
+        payments = [(NEW, 51), (NEW, 50), (OLD, 5000), (LOAN, 5000)]
+        results = await node.post(
+            *(transfer(id, payer, SHOP, amount) for id, (payer, amount) in enumerate(payments, 1))
+        )
+        assert [result.outcome for result in results] == [Outcome.INSUFFICIENT_FUNDS, *[Outcome.POSTED] * 3]
+
+        (ledger,) = (await node.admin.Audit(AuditRequest(), timeout=WAIT_S_MAX)).groups[0].trial_balances
+        assert (ledger.unenforced_overdrafts, list(ledger.unenforced_overdraft_accounts)) == (1, [OLD])
