@@ -1,7 +1,7 @@
 """Search criteria for transfers and accounts, and their conversion to requests."""
 
 from collections.abc import Iterable, Mapping
-from typing import Final, Literal, TypedDict
+from typing import Final, Literal, TypedDict, cast
 
 from postingengine.amounts import AMOUNT_MAX, LedgerName, uint128
 from postingengine.faults import invalid
@@ -13,6 +13,7 @@ from postingengine.statements import Listed, Page, Side, StoredTransfer
 from postingengine.texts import REFERENCE_BYTES_MAX, Reference, checked, reference_of
 from postingengine.transfers import Kind, Time, time_ns
 from postingengine.v1.finding_pb2 import ListAccountsRequest, ListTransfersRequest
+from postingengine.v1.transfer_pb2 import TransferKind
 
 PAGE_ITEMS: Final = 1000
 
@@ -103,24 +104,32 @@ def accounts_request(search: AccountSearch, ledger: int) -> ListAccountsRequest:
 def transfers_request(search: Search, ledger: int) -> ListTransfersRequest:
     """Build the `ListTransfersRequest` for a search. Raise `InvalidItem` for an invalid argument."""
     require_known(search, Search, "a search for transfers")
-    amount_min, amount_max = search.get("amount_min", 0), search.get("amount_max")
     request = ListTransfersRequest(
         account=_id_filter(search.get("account"), "account"),
-        reference=_reference_filter(search.get("reference")),
-        reference_text=_reference_text(search.get("reference")),
         ledger=whole(ledger, "ledger", LEDGER_MAX),
-        metadata=check_metadata(search.get("metadata", NO_METADATA)),
-        kinds=[f"TRANSFER_KIND_{Kind(kind).name}" for kind in search.get("kinds", ())],
-        codes=_check_codes(search.get("codes", ())),
-        from_time=time_ns(search.get("from_time", 0), "from_time"),
-        to_time=time_ns(search.get("to_time", 0), "to_time"),
-        amount_min=uint128(whole(amount_min, "amount_min", AMOUNT_MAX)),
-        amount_max=None if amount_max is None else uint128(whole(amount_max, "amount_max", AMOUNT_MAX)),
-        with_refusals=search.get("refusals", False),
-        open_holds=search.get("open_holds", False),
-        newest_first=search.get("newest_first", False),
+        with_refusals=search.get("refusals"),
+        open_holds=search.get("open_holds"),
+        newest_first=search.get("newest_first"),
         page_size=search.get("page_transfers", PAGE_ITEMS),
     )
+    if "reference" in search:
+        request.reference = _reference_filter(search["reference"])
+        request.reference_text = _reference_text(search["reference"])
+    if "metadata" in search:
+        request.metadata.update(check_metadata(search["metadata"]))
+    if "kinds" in search:
+        request.kinds.extend([cast(TransferKind, Kind(kind)) for kind in search["kinds"]])
+    if "codes" in search:
+        request.codes.extend(_check_codes(search["codes"]))
+    if "from_time" in search:
+        request.from_time = time_ns(search["from_time"], "from_time")
+    if "to_time" in search:
+        request.to_time = time_ns(search["to_time"], "to_time")
+    request.amount_min.SetInParent()  # A cursor is bound to its request, where earlier clients set this field.
+    if "amount_min" in search:
+        request.amount_min.CopyFrom(uint128(whole(search["amount_min"], "amount_min", AMOUNT_MAX)))
+    if (amount_max := search.get("amount_max")) is not None:
+        request.amount_max.CopyFrom(uint128(whole(amount_max, "amount_max", AMOUNT_MAX)))
     if search.get("reference") == "" and not request.account:  # Otherwise it would list other orders' transfers.
         raise invalid("reference is empty: name an account or a reference, or leave it out", "reference")
     if "side" in search:

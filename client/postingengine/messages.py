@@ -1,6 +1,11 @@
-"""Converts between protobuf messages and the client's own types."""
+"""Converts between protobuf messages and the client's own types.
 
-from collections.abc import Iterable, Mapping
+Decoding limits how many reads one process can make. The decoders therefore avoid Python-level constructors and skip
+fields that cannot be set. They slice repeated fields, because iterating over one ends in a costly IndexError.
+"""
+
+from collections.abc import Iterable, Mapping, Sequence
+from functools import cache
 from typing import Final, cast
 
 import grpc
@@ -18,8 +23,8 @@ from postingengine.accounts import (
 from postingengine.amounts import minor_units, signed, uint128, unsigned
 from postingengine.faults import ErrorStatus, decode_status, wrong_type
 from postingengine.ids import NO_ID, IdBytes, NameId, as_id
-from postingengine.metadata import check_metadata, decode_metadata
-from postingengine.results import NO_POSITION, OUTCOMES, PACKED_RESULT, REPLAYED, TOOK_EFFECT_MAX
+from postingengine.metadata import NO_METADATA, check_metadata, decode_metadata
+from postingengine.results import NO_POSITION, PACKED_RESULT, REPLAYED, TOOK_EFFECT_MAX
 from postingengine.sending.bulk import AttemptResults
 from postingengine.statements import ChainState, Entry, PostedBalance, ReservationState, Side, StoredTransfer
 from postingengine.texts import (
@@ -30,7 +35,7 @@ from postingengine.texts import (
     reference_fields,
     reference_told,
 )
-from postingengine.transfers import Flag, Kind, Transfer, misfit_of, time_ns
+from postingengine.transfers import Flag, Kind, Transfer, TransferDraft, misfit_of, time_ns
 from postingengine.v1 import account_pb2, posting_service_pb2, statement_pb2, transfer_pb2, types_pb2
 from postingengine.v1.outcomes import Outcome
 
@@ -38,9 +43,18 @@ FLAG_BITS: Final = 16
 LEDGER_MAX: Final = (1 << 32) - 1
 CODE_MAX: Final = 0xFFFF
 VERSION_MAX: Final = (1 << 32) - 1
-
-
 ZONE_BYTES_MAX: Final = 64
+
+_ABSENT_ID: Final = IdBytes(NO_ID)
+_new_tuple: Final = tuple.__new__
+# A cache finds an enum's member several times faster than a call of the enum does.
+_decode_account_flags: Final = cache(AccountFlag)
+_decode_chain_state: Final = cache(ChainState)
+_decode_flags: Final = cache(Flag)
+_decode_kind: Final = cache(Kind)
+_decode_outcome: Final = cache(Outcome)
+_decode_reservation_state: Final = cache(ReservationState)
+_decode_side: Final = cache(Side)
 
 
 def account_message(account: Account, overdraft_minor: int) -> account_pb2.Account:
@@ -212,14 +226,18 @@ def log_index_pairs(log_indexes: Iterable[types_pb2.GroupLogIndex]) -> tuple[tup
 def read_point(point: types_pb2.ReadPoint) -> ReadPoint:
     """Decode a `ReadPoint` message."""
     stale_ms = point.stale_ms if point.HasField("stale_ms") else None
-    return ReadPoint(point.group, point.log_index, point.as_of, stale_ms)
+    return _new_tuple(ReadPoint, (point.group, point.log_index, point.as_of, stale_ms))
 
 
-def account_state(state: account_pb2.AccountState, point: types_pb2.ReadPoint, scale: int) -> AccountState:
-    """Decode an account and its balance."""
+def decode_read_points(points: Sequence[types_pb2.ReadPoint]) -> tuple[ReadPoint, ...]:
+    """Decode the `read_at` field of a response that several groups contributed to."""
+    return tuple(map(read_point, points[:]))
+
+
+def decode_balance(state: account_pb2.AccountState, point: types_pb2.ReadPoint, scale: int) -> Balance:
+    """Decode only the balance of an account."""
     account, totals = state.account, state.balances
-    flags = AccountFlag(sum(account.flags))
-    balance = Balance(
+    fields = (
         unsigned(totals.debits_posted),
         unsigned(totals.credits_posted),
         unsigned(totals.debits_reserved),
@@ -229,62 +247,68 @@ def account_state(state: account_pb2.AccountState, point: types_pb2.ReadPoint, s
         scale,
         read_point(point),
     )
-    decoded_account = AccountState(
+    balance = _new_tuple(Balance, fields)
+    if account.HasField("debit_limits"):
+        balance.debit_allowance = _decode_allowance(totals.debit_allowance)
+    if account.HasField("credit_limits"):
+        balance.credit_allowance = _decode_allowance(totals.credit_allowance)
+    return balance
+
+
+def account_state(state: account_pb2.AccountState, point: types_pb2.ReadPoint, scale: int) -> AccountState:
+    """Decode an account and its balance."""
+    account, balance = state.account, decode_balance(state, point, scale)
+    fields = (
         IdBytes(account.id),
         account.ledger,
         account.code,
-        flags,
+        _decode_account_flags(sum(account.flags[:])),
         unsigned(account.overdraft_limit),
         reference_told(account.reference, account.reference_text),
         state.version,
         state.created_at,
         balance,
     )
-    decoded_account.description, decoded_account.name, decoded_account.kept_by = (
-        account.description,
-        account.name,
-        account.kept_by,
-    )
-    if account.metadata:
-        decoded_account.metadata = decode_metadata(account.metadata)
-    if account.limits_time_zone:
-        decoded_account.limits_time_zone = account.limits_time_zone
-    if account.HasField("debit_limits"):
-        decoded_account.debit_limits, balance.debit_allowance = (
-            limits_of(account.debit_limits),
-            _decode_allowance(totals.debit_allowance),
-        )
-    if account.HasField("credit_limits"):
-        decoded_account.credit_limits = limits_of(account.credit_limits)
-        balance.credit_allowance = _decode_allowance(totals.credit_allowance)
-    return decoded_account
+    decoded = _new_tuple(AccountState, fields)
+    decoded.description, decoded.name, decoded.kept_by = account.description, account.name, account.kept_by
+    if metadata := account.metadata:
+        decoded.metadata = decode_metadata(metadata)
+    if time_zone := account.limits_time_zone:
+        decoded.limits_time_zone = time_zone
+    if balance.debit_allowance is not None:
+        decoded.debit_limits = limits_of(account.debit_limits)
+    if balance.credit_allowance is not None:
+        decoded.credit_limits = limits_of(account.credit_limits)
+    return decoded
 
 
 def entry_of(entry: statement_pb2.Entry, scale: int) -> Entry:
     """Decode a statement entry."""
-    decoded_entry = Entry(
+    followed, reference, reference_text = entry.followed, entry.reference, entry.reference_text
+    fields = (
         IdBytes(entry.transfer_id),
-        Kind(entry.kind),
-        Side(entry.side),
+        _decode_kind(entry.kind),
+        _decode_side(entry.side),
         unsigned(entry.amount),
         signed(entry.running_balance),
         IdBytes(entry.counter_account),
         entry.ledger,
         entry.code,
-        reference_told(entry.reference, entry.reference_text),
-        IdBytes(entry.followed or NO_ID),
+        reference_told(reference, reference_text) if reference or reference_text else _ABSENT_ID,
+        IdBytes(followed) if followed else _ABSENT_ID,
         entry.timestamp,
         entry.effective_at,
         entry.group,
         entry.position,
         scale,
     )
-    decoded_entry.description = entry.description
-    if entry.metadata:
-        decoded_entry.metadata = decode_metadata(entry.metadata)
+    decoded = _new_tuple(Entry, fields)
+    decoded.description = entry.description
+    if metadata := entry.metadata:
+        decoded.metadata = decode_metadata(metadata)
     if entry.reference_inherited:
-        decoded_entry.reference_inherited = True
-    return decoded_entry
+        decoded.reference_inherited = True
+    return decoded
 
 
 def posted_balance(response: posting_service_pb2.GetBalanceAtResponse, scale: int) -> PostedBalance:
@@ -301,49 +325,63 @@ def posted_balance(response: posting_service_pb2.GetBalanceAtResponse, scale: in
 
 def transfer_of(message: transfer_pb2.Transfer) -> Transfer:
     """Decode a transfer, with its amount in minor units."""
-    return Transfer(
+    followed, reference, reference_text = message.followed, message.reference, message.reference_text
+    flags, metadata = message.flags, message.metadata
+    return TransferDraft(
         IdBytes(message.debit_account),
         IdBytes(message.credit_account),
         unsigned(message.amount),
         message.ledger,
-        Kind(message.kind),
+        _decode_kind(message.kind),
         IdBytes(message.id),
-        Flag(sum(message.flags)),
-        IdBytes(message.followed or NO_ID),
-        reference_told(message.reference, message.reference_text),
+        _decode_flags(sum(flags[:]) if flags else 0),
+        IdBytes(followed) if followed else _ABSENT_ID,
+        reference_told(reference, reference_text) if reference or reference_text else _ABSENT_ID,
         message.code,
         message.timeout_s,
         message.effective_at,
         message.description,
-        decode_metadata(message.metadata),
-    )
+        decode_metadata(metadata) if metadata else NO_METADATA,
+    ).freeze()
 
 
 def stored_transfer(
     stored: transfer_pb2.StoredTransfer, duplicates: Iterable[transfer_pb2.StoredTransfer] = ()
 ) -> StoredTransfer:
     """Decode a stored transfer, together with any other transfers that took effect under the same id."""
-    is_reservation = stored.reservation_state != transfer_pb2.RESERVATION_STATE_UNSPECIFIED
-    decoded = StoredTransfer(
-        transfer_of(stored.transfer),
+    transfer, group = transfer_of(stored.transfer), stored.group
+    reservation_state, coordinator = stored.reservation_state, stored.coordinator
+    fields = (
+        transfer,
         unsigned(stored.moved),
-        OUTCOMES.get(stored.outcome) or Outcome(stored.outcome),
+        _decode_outcome(stored.outcome),
         stored.timestamp,
-        stored.group,
+        group,
         stored.position,
         stored.leg,
-        ChainState(stored.chain_state),
-        ReservationState(stored.reservation_state),
+        _decode_chain_state(stored.chain_state),
+        _decode_reservation_state(reservation_state),
         unsigned(stored.reversed) if stored.HasField("reversed") else None,
-        unsigned(stored.remaining),
-        None if is_reservation and not stored.HasField("committed") else unsigned(stored.committed),
-        stored.coordinator if stored.HasField("coordinator") else stored.group,
-        tuple(map(stored_transfer, duplicates)),
-        unsigned(stored.given_back),
     )
+    decoded = _new_tuple(StoredTransfer, fields)
+    decoded.__dict__ = {
+        "remaining": 0,
+        "committed": 0,
+        "coordinator": coordinator if coordinator == group or stored.HasField("coordinator") else group,
+        "duplicates": tuple(map(stored_transfer, duplicates)) if duplicates else (),
+        "given_back": 0,
+    }
+    if reservation_state or transfer.kind is not Kind.POST:
+        _add_reservation_amounts(decoded, stored)
+    return decoded
+
+
+def _add_reservation_amounts(decoded: StoredTransfer, stored: transfer_pb2.StoredTransfer) -> None:
+    is_committed_unknown = stored.reservation_state and not stored.HasField("committed")
+    decoded.committed = None if is_committed_unknown else unsigned(stored.committed)
+    decoded.remaining, decoded.given_back = unsigned(stored.remaining), unsigned(stored.given_back)
     if stored.HasField("adjusted_amount"):
         decoded.adjusted_amount, decoded.adjusted_deadline = unsigned(stored.adjusted_amount), stored.adjusted_deadline
-    return decoded
 
 
 def at_least(log_indexes: Mapping[int, int]) -> types_pb2.Consistency:
@@ -366,8 +404,7 @@ def _empty_if_zero(value: bytes) -> bytes:
 
 def require_known(given: Iterable[str], known: type, what: str) -> None:
     """Raise `WrongType` for a keyword that the TypedDict `known` does not define, so that typos are not ignored."""
-    unknown_keyword = next((name for name in given if name not in known.__annotations__), None)
-    if unknown_keyword is not None:
-        raise wrong_type(
-            f"{what} has no option {unknown_keyword!r}; the options are {', '.join(known.__annotations__)}"
-        )
+    options = known.__annotations__
+    for keyword in given:
+        if keyword not in options:
+            raise wrong_type(f"{what} has no option {keyword!r}; the options are {', '.join(options)}")

@@ -18,9 +18,19 @@ from postingengine.metadata import NO_METADATA
 from postingengine.results import TOOK_EFFECT_MAX, UNREPORTED, Result, as_reserved, stated_amount
 from postingengine.sources import legs_from_sources
 from postingengine.texts import Reference
-from postingengine.transfers import Flag, Kind, Time, Transfer, chain_records, follower, pack, require_chain_end
+from postingengine.transfers import (
+    Flag,
+    Kind,
+    Time,
+    Transfer,
+    TransferDraft,
+    chain_records,
+    follower,
+    pack,
+    require_chain_end,
+)
 
-RequestItem = TypeVar("RequestItem", Transfer, Account, AccountUpdate)
+RequestItem = TypeVar("RequestItem", Account, AccountUpdate)
 
 
 class Posting(ABC):
@@ -126,7 +136,7 @@ class Posting(ABC):
         Raises `Fault` if there is no outcome. A retry with the same `Transfer` objects in the same order is safe.
         """
         deadline_s = self._deadline_s(timeout_s)
-        records = chain_records(*await self._resolve_items(transfers, deadline_s))
+        records = chain_records(*await self._resolve_transfers(transfers, deadline_s))
         require_chain_end(records[-1], len(records) - 1)
         results = await self._post_records(records, deadline_s)
         await self._complete(records, results, deadline_s, with_balances=balances)
@@ -171,7 +181,7 @@ class Posting(ABC):
 
         The other arguments and the errors are those of `post`. A retry is safe only with the same `id`.
         """
-        transfer = Transfer(
+        transfer = TransferDraft(
             debit,
             credit,
             amount,
@@ -186,7 +196,7 @@ class Posting(ABC):
             effective_at,
             description,
             metadata,
-        )
+        ).freeze()
         return await self.post_transfer(transfer, balances=balances, timeout_s=timeout_s)
 
     async def post_from(
@@ -398,25 +408,32 @@ class Posting(ABC):
         if with_balances:
             await self._add_balances(results, deadline_s)
 
+    async def _resolve_transfers(
+        self, transfers: Iterable[Transfer], deadline_s: float
+    ) -> tuple[list[Transfer], list[int], list[int]]:
+        """Return the transfers, their amounts in minor units and their ledger numbers."""
+        listed_transfers, minor_amounts, ledgers = [], [], []
+        try:
+            for transfer in transfers:
+                minor, ledger = await self._resolve_amount(transfer.amount, transfer.ledger, deadline_s)
+                listed_transfers.append(transfer)
+                minor_amounts.append(minor)
+                ledgers.append(ledger)
+        except InvalidItem as fault:
+            fault.of_item(len(ledgers))
+            raise
+        return listed_transfers, minor_amounts, ledgers
+
     async def _resolve_items(
         self, items: Iterable[RequestItem], deadline_s: float
     ) -> tuple[list[RequestItem], list[int]]:
-        """Return transfers, accounts or account updates with ledger codes replaced by numbers, and a list of their
-        amounts or overdraft limits in minor units.
-        """
+        """Return accounts or account updates with ledger numbers, and their overdraft limits in minor units."""
         resolved_items, minor_amounts = list[RequestItem](), list[int]()
         try:
             for item in items:
-                amount = item.amount if isinstance(item, Transfer) else item.overdraft_limit
-                minor, ledger = await self._resolve_amount(amount, item.ledger, deadline_s)
+                minor, ledger = await self._resolve_amount(item.overdraft_limit, item.ledger, deadline_s)
                 resolved_item = item if ledger is item.ledger else replace(item, ledger=ledger)
-                if not isinstance(resolved_item, Transfer) and (
-                    resolved_item.debit_limits,
-                    resolved_item.credit_limits,
-                ) != (
-                    None,
-                    None,
-                ):
+                if item.debit_limits is not None or item.credit_limits is not None:
                     resolved_item = replace(
                         resolved_item,
                         debit_limits=await self._resolve_limits(resolved_item.debit_limits, ledger, deadline_s),

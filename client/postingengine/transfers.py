@@ -1,5 +1,6 @@
 """The `Transfer` type, and its encoding as a packed 128-byte record."""
 
+import operator
 import struct
 import warnings
 from collections.abc import Mapping, Sequence
@@ -9,7 +10,7 @@ from enum import IntEnum, IntFlag
 from typing import Final, SupportsIndex, TypeAlias
 
 from postingengine.amounts import AMOUNT_ALL, AMOUNT_MAX, Amount, LedgerName
-from postingengine.faults import InvalidItem, each, invalid, wrong_type
+from postingengine.faults import InvalidItem, invalid, wrong_type
 from postingengine.ids import NO_ID, Id, as_id, new_returned_id
 from postingengine.metadata import NO_METADATA
 from postingengine.shared import accept_older_pickles
@@ -152,26 +153,45 @@ class Transfer:
 
         The default is the full amount, or for a balancing transfer the amount that actually moved.
         """
-        full_amount = (
-            AMOUNT_ALL if self.flags & (Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT | Flag.REMAINDER) else self.amount
-        )
-        return self._build_dependent(Kind.REVERSE, full_amount if amount is None else amount, id)
+        if amount is None:
+            is_balancing = self.flags & (Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT | Flag.REMAINDER)
+            amount = AMOUNT_ALL if is_balancing else self.amount
+        return self._build_dependent(Kind.REVERSE, amount, id)
 
     def _build_dependent(self, kind: Kind, amount: Amount, id: Id | None, flags: Flag = Flag.NONE) -> "Transfer":
-        return Transfer(
-            self.debit,
-            self.credit,
-            amount,
-            self.ledger,
-            kind,
-            new_returned_id() if id is None else id,
-            flags,
-            followed=self.id,
-        )
+        return follower(kind, self.id, self.debit, self.credit, amount, self.ledger, id, 0, NO_ID, "", flags)
 
     def linked(self) -> "Transfer":
         """Return a copy with the LINKED flag, which chains it to the next transfer of a batch."""
         return replace(self, flags=self.flags | Flag.LINKED)
+
+
+@dataclass(slots=True)
+class TransferDraft:
+    """A mutable transfer, for building a `Transfer` several times faster than its frozen constructor does.
+
+    The fields must be those of `Transfer`, because `freeze` changes the object's class.
+    """
+
+    debit: Id
+    credit: Id
+    amount: Amount
+    ledger: LedgerName
+    kind: Kind
+    id: Id
+    flags: Flag
+    followed: Id
+    reference: Reference
+    code: int
+    expires_after_s: int
+    effective_at: Time
+    description: str
+    metadata: Mapping[str, str]
+
+    def freeze(self) -> Transfer:
+        """Turn this object into a `Transfer`, and return it."""
+        self.__class__ = Transfer  # type: ignore[assignment]
+        return self  # type: ignore[return-value]
 
 
 def follower(
@@ -192,13 +212,13 @@ def follower(
     """Build a dependent transfer (COMMIT, RELEASE or REVERSE) of the original transfer `followed`."""
     transfer_id = new_returned_id() if id is None else id
     fields = (debit, credit, amount, ledger, kind, transfer_id, flags, followed, reference, code)
-    return Transfer(*fields, description=description, metadata=metadata)
+    return TransferDraft(*fields, 0, 0, description, metadata).freeze()
 
 
-def pack_transfer(transfer: Transfer, minor: int) -> bytes:
+def pack_transfer(transfer: Transfer, minor: int, ledger: int | None = None, is_linked: bool = False) -> bytes:
     """Encode a transfer as a 128-byte record, with `minor` as its amount in minor units.
 
-    Raise `InvalidItem` for an invalid field.
+    `ledger` replaces the transfer's ledger, and `is_linked` adds LINKED. Raise `InvalidItem` for an invalid field.
     """
     return pack(
         transfer.kind,
@@ -206,11 +226,11 @@ def pack_transfer(transfer: Transfer, minor: int) -> bytes:
         transfer.debit,
         transfer.credit,
         minor,
-        transfer.ledger,  # type: ignore[arg-type] # else it says so
+        transfer.ledger if ledger is None else ledger,  # type: ignore[arg-type] # `pack` rejects a ledger code.
         transfer.followed,
         transfer.reference,
         transfer.code,
-        transfer.flags,
+        operator.index(transfer.flags) | _LINKED if is_linked else transfer.flags,
         transfer.expires_after_s,
         transfer.effective_at,
         transfer.description,
@@ -263,12 +283,29 @@ def pack(
         raise _out_of_range(amount, ledger, expires_after_s, code, flags, effective_at) from None
 
 
-def chain_records(legs: Sequence[Transfer], minors: Sequence[int]) -> list[bytes]:
-    """Encode the legs of a chain with the given minor-unit amounts, setting LINKED on all but the last."""
+def pack_transfers(
+    transfers: Sequence[Transfer], minors: Sequence[int], ledgers: Sequence[int] = (), linked_count: int = 0
+) -> list[bytes]:
+    """Encode transfers with the given minor-unit amounts and, if there are any, the given ledger numbers.
+
+    The first `linked_count` records get LINKED. Raise `InvalidItem` with the index of an invalid transfer.
+    """
+    records: list[bytes] = []
+    try:
+        for index, transfer in enumerate(transfers):
+            ledger = ledgers[index] if ledgers else None
+            records.append(pack_transfer(transfer, minors[index], ledger, index < linked_count))
+    except InvalidItem as fault:
+        fault.of_item(len(records))
+        raise
+    return records
+
+
+def chain_records(legs: Sequence[Transfer], minors: Sequence[int], ledgers: Sequence[int] = ()) -> list[bytes]:
+    """Encode the legs of a chain as `pack_transfers` does, setting LINKED on all but the last."""
     if not 1 <= len(legs) <= BATCH_TRANSFERS_MAX:
         raise invalid(f"a chain has 1 to {BATCH_TRANSFERS_MAX} legs, not {len(legs)}", reason="CHAIN_TOO_LONG")
-    linked_legs = [*(leg.linked() for leg in legs[:-1]), legs[-1]]
-    return each(pack_transfer, linked_legs, minors)
+    return pack_transfers(legs, minors, ledgers, len(legs) - 1)
 
 
 def require_chain_end(record: bytes, item: int) -> None:
@@ -315,7 +352,7 @@ def time_ns(value: Time, field_name: str, *, is_of_old: bool = False) -> int:
         if value.tzinfo is None:
             raise invalid(f"{field_name} has no time zone: give it one, such as datetime.UTC", field_name)
         value = (value - _EPOCH) // _MICROSECOND * 1000
-    elif not isinstance(value, SupportsIndex) or isinstance(value, bool):
+    elif not isinstance(value, (int, SupportsIndex)) or isinstance(value, bool):  # A protocol check is slow.
         message = f"{field_name} is a {type(value).__name__}; it may be a datetime or an int of nanoseconds"
         raise wrong_type(message, field_name)
     elif _SECONDS_MIN <= value < _MILLISECONDS_MAX:

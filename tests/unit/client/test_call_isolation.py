@@ -132,3 +132,15 @@ def test_the_outcome_stays_unknown_unless_the_request_itself_was_too_large(detai
     metadata = grpc.aio.Metadata()
     told = told_by_error(grpc.aio.AioRpcError(grpc.StatusCode.RESOURCE_EXHAUSTED, metadata, metadata, details))
     assert (told.may_be_logged, told.is_transient) == (True, is_transient)
+
+
+async def test_a_chain_that_is_cancelled_in_the_queue_is_not_sent() -> None:
+    fake = FakePosting()
+    async with serving(fake) as address, AsyncClient(address) as client:
+        await client.post(A, B, 7, ledger=1)
+        chain = asyncio.create_task(client.post_chain([Transfer(A, B, 5, 1), Transfer(B, A, 5, 1)]))
+        await asyncio.sleep(0)
+        chain.cancel()
+        await client.post(A, B, 7, ledger=1)
+    assert chain.cancelled()
+    assert len(fake.stored) == 2

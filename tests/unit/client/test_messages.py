@@ -1,0 +1,53 @@
+"""The decoders bypass the public constructors, and must still build the objects that those constructors build."""
+
+import dataclasses
+import pickle
+
+import pytest
+
+from postingengine import Flag, Kind, Outcome, Transfer
+from postingengine.finding import transfers_request
+from postingengine.messages import stored_transfer, transfer_message, transfer_of
+from postingengine.statements import ChainState, ReservationState, StoredTransfer
+from postingengine.v1 import finding_pb2, transfer_pb2
+
+A, B, C, D, E = (bytes([number]) * 16 for number in range(1, 6))
+BARE = Transfer(A, B, 5, 1, id=C)
+FULL = Transfer(A, B, 7 << 64, 2, Kind.COMMIT, C, Flag.LINKED | Flag.LATE, D, E, 3, 4, 10**18, "rent", {"k": "v"})
+
+
+@pytest.mark.parametrize("transfer", [BARE, FULL])
+def test_a_decoded_transfer_is_an_ordinary_frozen_transfer(transfer):
+    decoded = transfer_of(transfer_message(transfer))
+    assert (type(decoded), type(decoded.kind), type(decoded.flags)) == (Transfer, Kind, Flag)
+    assert (decoded, hash(decoded)) == (transfer, hash(transfer))
+    assert pickle.loads(pickle.dumps(decoded)) == transfer
+    with pytest.raises(dataclasses.FrozenInstanceError):
+        decoded.amount = 6
+
+
+@pytest.mark.parametrize(
+    ("fields", "attributes"),
+    [
+        ({}, {"coordinator": 2}),
+        ({"coordinator": 0}, {"coordinator": 0}),
+        ({"coordinator": 0, "reservation_state": 3}, {"committed": None}),
+        (
+            {"reservation_state": 1, "remaining": {"low": 3}, "committed": {"low": 2}, "given_back": {"low": 1}},
+            {"remaining": 3, "committed": 2, "given_back": 1, "coordinator": 2},
+        ),
+    ],
+)
+def test_a_decoded_stored_transfer_has_the_attributes_of_a_constructed_one(fields, attributes):
+    message = transfer_pb2.StoredTransfer(
+        transfer=transfer_message(BARE), moved={"low": 5}, outcome=1, timestamp=9, group=2, position=8, **fields
+    )
+    state = ReservationState(message.reservation_state)
+    expected = StoredTransfer(BARE, 5, Outcome.POSTED, 9, 2, 8, 0, ChainState.NONE, state, None, **attributes)
+    decoded = stored_transfer(message)
+    assert (decoded, vars(decoded)) == (expected, vars(expected))
+
+
+def test_a_search_has_the_encoding_that_the_cursors_of_earlier_clients_are_bound_to():
+    earlier = finding_pb2.ListTransfersRequest(account=A, amount_min={}, page_size=1000)
+    assert transfers_request({"account": A}, 0).SerializeToString() == earlier.SerializeToString()
