@@ -273,7 +273,7 @@ class SearchHandlers:
         coordinator_response = await self._reading.read_transfers(request, call_group, is_partial=partial)
         if snapshot_ns:
             listed = [transfers[index] for index in remote_indexes]
-            await _rewind_to_snapshot(listed, coordinator_response, query, snapshot_ns, call_group)
+            await _rewind_to_snapshot(listed, coordinator_response, query, snapshot_ns, call_group, self._directory)
         for index, response in zip(remote_indexes, coordinator_response.transfers, strict=True):
             fault = faults.fault_from_status(response.fault) if response.HasField("fault") else None
             if fault is not None and fault.code in UNAVAILABLE_CODES and not partial:
@@ -561,20 +561,23 @@ async def _rewind_to_snapshot(
     query: finding_pb2.ListTransfersRequest,
     snapshot_ns: int,
     call_group: CallGroup,
+    directory: ClusterDirectory,
 ) -> None:
     """Undo, in the coordinators' records, the commits, releases and reversals booked after the list's snapshot time.
 
     The account's own groups supply those changes, because they run one side of each. An expiry is not undone, because
-    no list contains it. Raises `CallFailed`.
+    no list contains it. A search by reference lists a transfer in the group that ran it, so the account may since have
+    moved to one of that group's successors. Raises `CallFailed`.
     """
     read_ns = {point.group: point.as_of for point in coordinator_response.read_at}
     reversed_by_id = dict[bytes, transfer_pb2.StoredTransfer]()
-    sides = set[tuple[int, bytes]]()
+    sides, undone_ids = set[tuple[int, bytes]](), set[bytes]()
     for listed_transfer, response in zip(listed, coordinator_response.transfers, strict=True):
         current_record = response.stored
         if unsigned(current_record.reversed):
             reversed_by_id[current_record.transfer.id] = current_record
-            sides.add((listed_transfer.group, _listing_account(listed_transfer, query)))
+            account = _listing_account(listed_transfer, query)
+            sides.update((group, account) for group in _list_with_successors(directory, listed_transfer.group))
         if listed_transfer.reservation_state == _OPEN and current_record.reservation_state not in (
             0,
             transfer_pb2.RESERVATION_STATE_EXPIRED,
@@ -588,10 +591,17 @@ async def _rewind_to_snapshot(
     async def undo_reversals(group: int, account: bytes) -> None:
         request = finding_pb2.ListTransfersRequest(account=account, kinds=kinds, from_time=snapshot_ns + 1)
         while True:
-            page = await call_group("ListTransfers", group, request, response_type)
+            try:
+                page = await call_group("ListTransfers", group, request, response_type)
+            except CallFailed as error:
+                if error.fault.reason == Reason.PLACED_ELSEWHERE:
+                    return
+                raise
             for transfer in (transfer for transfer in page.transfers if _listing_account(transfer, query) == account):
                 original = reversed_by_id.get(transfer.transfer.followed)
-                if original and transfer.timestamp <= read_ns.get(original.group, 0):
+                is_new = transfer.transfer.id not in undone_ids  # A successor has a copy of the earlier journal.
+                if original and is_new and transfer.timestamp <= read_ns.get(original.group, 0):
+                    undone_ids.add(transfer.transfer.id)
                     original.reversed.CopyFrom(uint128(max(0, unsigned(original.reversed) - unsigned(transfer.moved))))
             if not page.next_page_token:
                 return
@@ -599,6 +609,15 @@ async def _rewind_to_snapshot(
 
     for account in {account for _, account in sides}:
         await gather_or_cancel(*(undo_reversals(*side) for side in sides if side[1] == account))
+
+
+def _list_with_successors(directory: ClusterDirectory, group: int) -> list[int]:
+    """Return `group` and the groups that have taken over some of its accounts, directly or through another group."""
+    groups = [group]
+    for candidate in sorted(directory.groups):  # A source group has a lower number than its successors.
+        if directory.source_group(candidate) in groups:
+            groups.append(candidate)
+    return groups
 
 
 def _listing_account(transfer: transfer_pb2.StoredTransfer, query: finding_pb2.ListTransfersRequest) -> bytes:

@@ -128,3 +128,22 @@ def test_a_text_reference_is_inherited_without_its_description_and_ignored_by_ma
             assert to_entry_page(entry_of(entry, 0) for entry in statement.entries).keys == [b"", b""]
 
     lived(TWO, "", post_and_read)
+
+
+@pytest.mark.parametrize("is_overtaken", [False, True], ids=["idle", "concurrent refund"])
+def test_a_refunded_commit_is_found_after_its_payee_has_moved(is_overtaken: bool) -> None:
+    async def search(caller: Caller) -> list[tuple[str, int]]:
+        request = ListTransfersRequest(reference=id_of("r"))
+        await caller.ask(ListTransfersRequest(account=id_of("h")), ListTransfersResponse)
+        if is_overtaken:
+            caller.overtake("ListTransfers", "reverse a h 3 id=late of=capture")
+        page = await caller.ask(request, ListTransfersResponse)
+        return [(name_of(stored.transfer.id), stored.reversed.low) for stored in page.transfers]
+
+    history = """
+    reserve a h 100 id=hold ref=r
+    commit a h all id=capture of=hold + post h b 3 id=fee
+    reverse a h 10 id=refund of=capture
+    grow 0
+    """
+    assert lived(TWO, history, search) == [("hold", 0), ("capture", 10), ("refund", 0)]
