@@ -586,6 +586,10 @@ async def _rewind_to_snapshot(
             current_record.remaining.CopyFrom(listed_transfer.remaining)
             current_record.committed.CopyFrom(listed_transfer.committed)
             current_record.ClearField("given_back")
+            current_record.ClearField("adjusted_amount")
+            if listed_transfer.HasField("adjusted_amount"):
+                current_record.adjusted_amount.CopyFrom(listed_transfer.adjusted_amount)
+            current_record.adjusted_deadline = listed_transfer.adjusted_deadline
     kinds, response_type = [transfer_pb2.TRANSFER_KIND_REVERSE], finding_pb2.ListTransfersResponse
 
     async def undo_reversals(group: int, account: bytes) -> None:
