@@ -360,6 +360,8 @@ class _EventCollector:
                 (self._count + limit_rows).tolist(), unpack(rows[limit_rows].tobytes()), strict=True
             )
             rows = without_limits(rows)
+        if Kind.ADJUST in self._kinds:
+            self._append_adjustments(rows)
         requested_amounts = zip(block.requested_index.tolist(), block.requested_amount.tolist(), strict=True)
         for index, (low, high) in requested_amounts:
             event_index = int(np.searchsorted(row_indexes, index))
@@ -367,8 +369,6 @@ class _EventCollector:
                 continue
             if extract_kinds(rows[event_index, LAST_WORD]) == Kind.ADJUST:  # Subscribers get the new total.
                 rows = rows.copy() if rows is block.rows or not rows.flags.writeable else rows
-                change_low, change_high = rows[event_index, AMOUNT : AMOUNT + 2].tolist()
-                self._adjusted.append((self._count + event_index, to_signed(change_low | change_high << 64)))
                 rows[event_index, AMOUNT : AMOUNT + 2] = low, high
             else:
                 self._requested.append((self._count + event_index, low, high))
@@ -376,6 +376,14 @@ class _EventCollector:
         self._positions.append(row_indexes.astype(np.uint64) + np.uint64(block.header.first_position))
         self._caller_numbers.append(self._renumber_callers(*read_row_callers(block))[row_indexes])
         self._count += len(row_indexes)
+
+    def _append_adjustments(self, rows: Words) -> None:
+        """Record the signed change of each successful adjustment among the selected journal rows."""
+        last_words = rows[:, LAST_WORD]
+        is_adjustment = (extract_kinds(last_words) == Kind.ADJUST) & (extract_outcomes(last_words) <= _EFFECT_MAX)
+        for index in np.flatnonzero(is_adjustment).tolist():
+            low, high = rows[index, AMOUNT : AMOUNT + 2].tolist()
+            self._adjusted.append((self._count + index, to_signed(low | high << 64)))
 
     def _append_booking_times(self, block: Block, row_indexes: npt.NDArray[np.int64]) -> None:
         """Record the booking time of each selected row that another group decided."""
