@@ -24,8 +24,10 @@ from engine.core.records import (
     LEG_SHIFT,
     RECORD_DTYPE,
     TIMESTAMP,
+    VARIABLE_FLAGS,
     Kind,
     Words,
+    extract_flags,
     extract_kinds,
     to_signed,
 )
@@ -387,7 +389,20 @@ def with_decisions_applied(
     )
     is_single_leg = steps.leg_count[applied_rows] == 1
     decided_rows[applied_rows[is_single_leg], 6:8] = decision_rows[is_single_leg, 6:8]
+    is_variable = extract_flags(rows[applied_rows, LAST_WORD]) & np.uint64(VARIABLE_FLAGS) != 0
+    is_bounded = is_variable & ~is_single_leg & (steps.sides[applied_rows] == group).any(axis=1)
+    for row, position in zip(applied_rows[is_bounded], decision_positions[is_bounded], strict=True):
+        decided_rows[row, 6:8] = _read_decided_leg(loader, rows[row], int(position))[6:8]
     return decided_rows
+
+
+def _read_decided_leg(loader: BatchLoader, row: Words, position: int) -> Words:
+    """Return the row of a prepared leg within the COMMIT or HOLD step that starts at `position`."""
+    while True:
+        candidate: Words = loader.stored_rows_at(np.array([position], np.uint64)).rows[0]
+        if (candidate[ID : ID + 2] == row[ID : ID + 2]).all():
+            return candidate
+        position += 1
 
 
 def _with_caller_leg_numbers(
