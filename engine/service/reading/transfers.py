@@ -339,6 +339,8 @@ def _copy_transfers(replica: Replica, ids: Words, preloaded_transfers: Preloaded
     reservations = read_reservation_amounts(
         rows, positions, states, later_state.ended, machine.book, loader, machine.store.journal
     )
+    is_foreign = (steps.coordinator != replica.identity.group) & (steps.sides != replica.identity.group).all(axis=1)
+    reservations = {row: amounts for row, amounts in reservations.items() if not is_foreign[row]}
     remote_open_rows = [
         row
         for row in reservations
