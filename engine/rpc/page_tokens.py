@@ -1,7 +1,10 @@
-"""Opaque page tokens. A checksum ties each token to the arguments of the request that produced it."""
+"""Opaque page tokens. A checksum ties each token to the arguments of the request that produced it.
+
+The checksum has no secret key, so a caller can read a token and make its own. A token must therefore contain only data
+that its caller may read, and its contents must be validated like any other input.
+"""
 
 import base64
-import binascii
 from typing import Final
 
 import msgspec
@@ -12,6 +15,8 @@ from engine.rpc.faults import CallFailed, Reason, invalid
 
 TOKEN_CHARACTERS_MAX: Final = 1 << 16
 """Maximum length of a page token. It is large because a token for a split account contains one token per group."""
+TOKEN_INTEGER_MAX: Final = (1 << 63) - 2
+"""The largest time, position or count in a page token. Its successor still fits in a signed 64-bit integer."""
 PAGE_SIZE_DEFAULT: Final = 1000
 PAGE_SIZE_MAX: Final = 8190
 
@@ -25,28 +30,38 @@ def make_token(arguments: tuple[object, ...], state: tuple[object, ...]) -> str:
     return base64.urlsafe_b64encode(_checksum(arguments, body) + body).decode()
 
 
-def read_token(token: str, arguments: tuple[object, ...]) -> list[object]:
+def read_token(token: str, arguments: tuple[object, ...], integer_max: int = TOKEN_INTEGER_MAX) -> list[object]:
     """Return the cursor state stored in a page token, from which a listing resumes.
 
-    Raises `CallFailed` (PAGE_TOKEN_INVALID) if the token is malformed or was made for other arguments.
+    The state is not empty, and its integers range from -1 to `integer_max`. Raises `CallFailed` (PAGE_TOKEN_INVALID) if
+    the token is malformed or was made for other arguments.
     """
     if len(token) > TOKEN_CHARACTERS_MAX:
         raise invalid_token_error()
     try:
         data = base64.b64decode(token.encode(), altchars=b"-_", validate=True)
+        if data[:8] != _checksum(arguments, data[8:]):
+            raise invalid_token_error()
         state = msgspec.msgpack.decode(data[8:], type=list[object])
-    except (binascii.Error, msgspec.DecodeError, UnicodeError) as error:
+    except (ValueError, msgspec.DecodeError, RecursionError) as error:
         raise invalid_token_error() from error
-    if data[:8] != _checksum(arguments, data[8:]):
+    if not state or not all(_is_token_value(value, integer_max) for value in state):
         raise invalid_token_error()
     return state
 
 
+def _is_token_value(value: object, integer_max: int, depth_max: int = 2) -> bool:
+    """Return whether a token may contain the value. The deepest value is a router's list of (group, token) pairs."""
+    if isinstance(value, list):
+        return depth_max > 0 and all(_is_token_value(item, integer_max, depth_max - 1) for item in value)
+    return -1 <= value <= integer_max if isinstance(value, int) else isinstance(value, str | bytes)
+
+
 def token_arguments(request: Message) -> tuple[object, ...]:
-    """Return the arguments that a request's page tokens are tied to: every field except paging and consistency."""
+    """Return the arguments that a request's page tokens are tied to: the filters that the caller chose."""
     filters = type(request)()
     filters.CopyFrom(request)
-    for field in ("page_size", "page_token", "consistency"):
+    for field in ("page_size", "page_token", "consistency", "visible_ledgers"):
         if field in filters.DESCRIPTOR.fields_by_name:
             filters.ClearField(field)
     return (filters.SerializeToString(deterministic=True),)

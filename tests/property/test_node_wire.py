@@ -104,7 +104,7 @@ def test_a_typed_answer_leaves_out_the_position_of_what_was_not_stored() -> None
     assert [one.HasField("position") for one in response.results] == [True, False]
 
 
-STATES = st.lists(st.one_of(st.integers(0, 1 << 40), st.binary(max_size=60)), max_size=3)
+STATES = st.lists(st.one_of(st.integers(0, 1 << 40), st.binary(max_size=60)), min_size=1, max_size=3)
 
 
 @given(STATES, st.integers(), st.integers())

@@ -17,7 +17,7 @@ from engine.core.records import Words
 from engine.core.settings import Settings
 from engine.formatting import EPOCH
 from engine.rpc.faults import CallFailed, Reason, deadline_passed, invalid, refused
-from engine.rpc.page_tokens import make_token, read_token, token_arguments
+from engine.rpc.page_tokens import invalid_token_error, make_token, read_token, token_arguments
 from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.reading.day_report import require_closed_day, wait_until_decided
 from engine.service.reading.statements import StatementReader
@@ -136,13 +136,13 @@ class EntrySums:
         if not len(query.weights):
             return SumEntriesResponse(dated=await self._sum_by_date(query, deadline_s))
         arguments = token_arguments(request)
-        start_index, digest = read_token(request.page_token, arguments) if request.page_token else (0, None)
+        start_index, digest = _parse_cursor(request.page_token, arguments) if request.page_token else (0, None)
         async with self._lock_computation(deadline_s):
             if not request.page_token:  # More may have been paid since another caller cached this result.
                 self._cached_result = None
             rows = await self._sum_by_account(query, arguments, deadline_s)
         current_digest = xxhash.xxh3_64_intdigest(rows.data)
-        if not isinstance(start_index, int) or digest not in (None, current_digest):
+        if digest not in (None, current_digest):
             message = "the paid amounts have changed since the first page: start again without page_token"
             raise CallFailed(invalid(Reason.PAGE_TOKEN_INVALID, message, field="page_token"))
         size = request.page_size if 0 < request.page_size < PAGE_ACCOUNTS_MAX else PAGE_ACCOUNTS_MAX
@@ -340,3 +340,11 @@ def _dated_sums(query: _SumQuery, sums: Words) -> Iterator[DatedSum]:
             raise CallFailed(refused(Reason.SUMS_TOO_LARGE, _TOO_LARGE))
         booking_day = format_day_ordinal(dates[query.merged_days + day - 1] + _EPOCH) if day else ""
         yield DatedSum(booked=booking_day, date=format_day_ordinal(query.first_date + date + _EPOCH), sum=int128(total))
+
+
+def _parse_cursor(token: str, arguments: tuple[object, ...]) -> tuple[int, int]:
+    """Return the index of the next account and the 64-bit digest of all sums. Raises `CallFailed`."""
+    match read_token(token, arguments, integer_max=(1 << 64) - 1):
+        case [int(start_index), int(digest)] if start_index >= 0:
+            return start_index, digest
+    raise invalid_token_error()
