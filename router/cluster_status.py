@@ -6,6 +6,7 @@ groups that are missing.
 
 import asyncio
 import contextlib
+import re
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from copy import deepcopy
 from functools import partial
@@ -129,10 +130,11 @@ class ClusterStatusReader:
         may not know them yet.
         """
         chosen_groups, (*added_in_token, position) = list(dict.fromkeys(request.groups)), request.page_token.split(":")
-        if not all(group_number.isdecimal() for group_number in added_in_token):
-            raise CallFailed(_INVALID_PAGE_TOKEN)
+        groups_in_token = set(map(_parse_group_number, added_in_token))
         group, token = await self._parse_page_token(position, chosen_groups, caller)
-        query = messages.ListOpenRequest(groups=[group], page_size=request.page_size, page_token=token)
+        query = messages.ListOpenRequest(
+            groups=[group], page_size=request.page_size, page_token=token, visible_ledgers=request.visible_ledgers
+        )
         result = (await self._call_each_group("ListOpen", query, caller, choose_wait(request)))[group]
         if isinstance(result, bytes):
             response = messages.ListOpenResponse.FromString(result)
@@ -143,7 +145,7 @@ class ClusterStatusReader:
         if request.return_partial_success:
             coordinators = dict.fromkeys(transaction.decider for transaction in response.chains)
             await asyncio.gather(*(self._add_decisions(number, response.chains, caller) for number in coordinators))
-        groups = chosen_groups or sorted({group, *self._groups, *map(int, added_in_token)})
+        groups = chosen_groups or sorted({group, *self._groups, *groups_in_token})
         if position := self._next_token(group, groups, response.next_page_token):
             later_groups = [] if chosen_groups else groups[groups.index(int(position.partition("/")[0])) + 1 :]
             added_groups = (
@@ -264,12 +266,12 @@ class ClusterStatusReader:
         Unless the request selects groups, the token may name a new group that only another router knew.
         """
         group_text, _, group_token = token.partition("/")
-        if group_text.isdecimal() and not chosen and int(group_text) in self._clients.keys() - self._groups:
-            await self._refresh_placement(caller, int(group_text))
-        groups = chosen or self._groups
-        if group_text and (not group_text.isdecimal() or int(group_text) not in groups):
+        group = _parse_group_number(group_text) if group_text else (chosen or self._groups)[0]
+        if not chosen and group in self._clients.keys() - self._groups:
+            await self._refresh_placement(caller, group)
+        if group not in (chosen or self._groups):
             raise CallFailed(_INVALID_PAGE_TOKEN)
-        return int(group_text) if group_text else groups[0], group_token
+        return group, group_token
 
     def _next_token(self, group: int, chosen: Sequence[int], token: str) -> str:
         """Return the token for the next page, using the current groups because a group may have been added
@@ -309,3 +311,10 @@ class ClusterStatusReader:
             for group, fault in results.items()
             if isinstance(fault, Fault) and group in addresses
         ]
+
+
+def _parse_group_number(text: str) -> int:
+    """Return a group number from a page token. Raises `CallFailed` if the text is not such a number."""
+    if re.fullmatch("[0-9]{1,4}", text) is None:
+        raise CallFailed(_INVALID_PAGE_TOKEN)
+    return int(text)

@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from typing import Final, NamedTuple, TypeVar
 
 from google.protobuf.message import Message
@@ -318,9 +319,7 @@ class PageQueries:
         name_request = ListAccountsRequest(name=search.name, page_size=SEARCH_RESULTS_MAX, consistency=consistency)
         name_request.return_partial_success = calls.is_partial
         name_responses = [calls("ListAccounts", name_request, ListAccountsResponse())] if search.name else []
-        with_metadata, accounts_with_metadata, more_with_metadata = _find_by_metadata(
-            calls, search.metadata, visitor.ledgers(Role.READ)
-        )
+        with_metadata, accounts_with_metadata, more_with_metadata = _find_by_metadata(calls, search.metadata)
         by_reference = _find_by_reference([calls], search.references, None)
         if calls.is_partial:
             leader_calls = [_ConcurrentCalls(self._pool, leader, visitor) for leader in leaders]
@@ -350,7 +349,7 @@ class PageQueries:
         # A search for a word examines every name, so it runs only as a last resort.
         if not results.is_empty or search.id or calls.is_partial or not search.name or WILDCARD in search.name:
             return results
-        word_matches, has_more = _find_by_word(calls, search.name, visitor.ledgers(Role.READ))
+        word_matches, has_more = _find_by_word(calls, search.name)
         return results._replace(word_matches=word_matches, more_word_matches=has_more, is_partial=calls.is_partial)
 
     def read_accounts(self, server: Server, ids: Iterable[bytes], *, is_partial: bool) -> dict[bytes, AccountMessage]:
@@ -458,11 +457,13 @@ class _ConcurrentCalls:
 
         That function returns `fallback` if it times out or a group is unavailable.
         """
-        future: Future[ResponseT] = self._pool.submit(self._server.call, getattr(self._server.posting, rpc), request)
+        self._visitor.require_roles_loaded()  # Inside `wait`, this failure would pass for an unavailable group.
+        call = partial(self._server.call, getattr(self._server.posting, rpc))
+        future: Future[ResponseT] = self._pool.submit(self._visitor.read, rpc, request, call)
 
         def wait(timeout_s: float | None = None) -> ResponseT:
             try:
-                response = future.result(timeout_s)
+                return future.result(timeout_s)
             except TimeoutError:
                 self.is_partial = True
                 return fallback
@@ -471,8 +472,6 @@ class _ConcurrentCalls:
                     raise
                 self.is_partial = True
                 return fallback
-            self._visitor.require_read_access(rpc, response)
-            return response
 
         return wait
 
@@ -516,46 +515,33 @@ def _read_chain(calls: _ConcurrentCalls, any_leg: bytes, consistency: Consistenc
     return list(response.legs)
 
 
-def _find_by_word(
-    calls: _ConcurrentCalls, text: str, ledgers: Collection[int] | None
-) -> tuple[list[AccountAnswer], bool]:
-    """Return the accounts whose names have a word that starts with `text`, and whether there may be more.
-
-    `ledgers` are the ledgers that the visitor may read, or None for all.
-    """
-    matches, pages_left = list[AccountAnswer](), WORD_SEARCH_PAGES_MAX
-    for ledger in [0] if ledgers is None else sorted(ledgers):
-        request = ListAccountsRequest(name=f"{WILDCARD}{text}{WILDCARD}", ledger=ledger, page_size=SEARCH_RESULTS_MAX)
-        while True:
-            if not pages_left or len(matches) >= SEARCH_RESULTS_MAX:
-                return matches, True
-            page = calls("ListAccounts", request, ListAccountsResponse())()
-            matches += [account for account in calls.extract_accounts(page) if account.state.account.name]
-            pages_left, request.page_token = pages_left - 1, page.next_page_token
-            if not page.next_page_token:
-                break
-    return matches, False
+def _find_by_word(calls: _ConcurrentCalls, text: str) -> tuple[list[AccountAnswer], bool]:
+    """Return the accounts whose names have a word that starts with `text`, and whether there may be more."""
+    matches = list[AccountAnswer]()
+    request = ListAccountsRequest(name=f"{WILDCARD}{text}{WILDCARD}", page_size=SEARCH_RESULTS_MAX)
+    for _ in range(WORD_SEARCH_PAGES_MAX):
+        page = calls("ListAccounts", request, ListAccountsResponse())()
+        matches += [account for account in calls.extract_accounts(page) if account.state.account.name]
+        request.page_token = page.next_page_token
+        if not request.page_token or len(matches) >= SEARCH_RESULTS_MAX:
+            break
+    return matches, bool(request.page_token)
 
 
 def _find_by_metadata(
-    calls: _ConcurrentCalls, metadata: Mapping[str, str], ledgers: Collection[int] | None
+    calls: _ConcurrentCalls, metadata: Mapping[str, str]
 ) -> tuple[list[StoredTransfer], list[AccountAnswer], bool]:
-    """Return the newest transfers and the accounts that have all pairs of `metadata`, and whether there may be more.
-
-    `ledgers` are the ledgers that the visitor may read, or None for all.
-    """
-    transfers, accounts, has_more = list[StoredTransfer](), list[AccountAnswer](), False
-    for ledger in ([0] if ledgers is None else sorted(ledgers)) if metadata else ():
-        transfer_request = ListTransfersRequest(metadata=metadata, ledger=ledger, with_refusals=True, newest_first=True)
-        account_request = ListAccountsRequest(metadata=metadata, ledger=ledger)
-        for page in _read_pages(calls, "ListTransfers", transfer_request, ListTransfersResponse()):
-            transfers += page.transfers
-        for account_page in _read_pages(calls, "ListAccounts", account_request, ListAccountsResponse()):
-            accounts += calls.extract_accounts(account_page)
-        has_more |= bool(transfer_request.page_token or account_request.page_token)
-    transfers.sort(key=lambda transfer: -transfer.timestamp)
-    has_more |= max(len(transfers), len(accounts)) > SEARCH_RESULTS_MAX
-    return transfers[:SEARCH_RESULTS_MAX], accounts[:SEARCH_RESULTS_MAX], has_more
+    """Return the newest transfers and the accounts that have all pairs of `metadata`, and whether there may be more."""
+    transfers, accounts = list[StoredTransfer](), list[AccountAnswer]()
+    if not metadata:
+        return transfers, accounts, False
+    transfer_request = ListTransfersRequest(metadata=metadata, with_refusals=True, newest_first=True)
+    account_request = ListAccountsRequest(metadata=metadata)
+    for page in _read_pages(calls, "ListTransfers", transfer_request, ListTransfersResponse()):
+        transfers += page.transfers
+    for account_page in _read_pages(calls, "ListAccounts", account_request, ListAccountsResponse()):
+        accounts += calls.extract_accounts(account_page)
+    return transfers, accounts, bool(transfer_request.page_token or account_request.page_token)
 
 
 def _read_pages(

@@ -7,7 +7,7 @@ the roles in structured form.
 import asyncio
 import logging
 from collections.abc import Callable, Collection, Mapping
-from typing import Any, Final, NamedTuple, cast
+from typing import Any, Final, NamedTuple, TypeVar, cast
 
 from google.protobuf.message import Message
 
@@ -20,6 +20,7 @@ from engine.rpc.security.callers import AUTHORIZATION, CallerAuthenticator, Toke
 from engine.rpc.security.certificates import Security
 from engine.rpc.server import Context
 from postingengine.v1.admin_service_pb2 import ReadSettingsRequest
+from postingengine.v1.posting_service_pb2 import ListEntriesResponse
 
 ROLE_RELOAD_INTERVAL_S: Final = 5.0
 POLICY_SETTING: Final = "roles"
@@ -28,6 +29,8 @@ LEDGER_SEPARATOR: Final = " in ledger "
 POSTING_METHOD_PREFIX: Final = "/postingengine.v1.PostingService/"
 _ROLES: Final = frozenset(map(str, Role))
 _POLICIES: Final = frozenset(map(str, Policy))
+
+M = TypeVar("M", bound=Message)
 
 LOG: Final = logging.getLogger(__name__)
 
@@ -42,7 +45,7 @@ class Visitor(NamedTuple):
 
     def require_any_role(self) -> None:
         """Raise `EngineStopped` if the visitor has no role, or if the roles have not been loaded yet."""
-        self._require_roles_loaded()
+        self.require_roles_loaded()
         if not self._is_unrestricted and not self._granted_ledgers(*Role):
             raise EngineStopped(
                 ExitCode.REFUSED, f"{self.name} has no role in this cluster: an administrator grants it"
@@ -53,24 +56,26 @@ class Visitor(NamedTuple):
         granted_ledgers = frozenset({ALL_LEDGERS}) if self._is_unrestricted else self._granted_ledgers(*roles)
         return None if ALL_LEDGERS in granted_ledgers else granted_ledgers
 
-    def require_read_access(self, rpc: str, response: Message) -> None:
-        """Raise `EngineStopped` unless the visitor may read this response of a PostingService RPC."""
-        self._require_roles_loaded()
-        if self.access is None or self._is_unrestricted:
-            return
+    def read(self, rpc: str, request: Message, call: Callable[[Message], M]) -> M:
+        """Make a PostingService read through `call`, confined to the ledgers that the visitor may read.
+
+        Raises `EngineStopped` if the read fails or is denied.
+        """
+        self.require_roles_loaded()
         requirement = ROLE_REQUIREMENTS[POSTING_METHOD_PREFIX + rpc]
-        entries = getattr(response, "entries", ())
-        ledgers = (
-            requirement.response_ledgers(response.SerializeToString())
-            if requirement.response_ledgers
-            else {entry.ledger for entry in entries}
-        )
+        if rpc == "ListEntries":  # The entries name their ledger, which saves a lookup of the account.
+            requirement = requirement._replace(response_ledgers=_extract_entry_ledgers)
+        scope = None if self.access is None or self._is_unrestricted else self.access.get_scope(self.name, requirement)
+        if scope is None:
+            return call(request)
         try:
-            self.access.require(self.name, requirement.accepted_roles, ledgers)
+            response = call(request.FromString(scope.check_request(request.SerializeToString())))
+            return response.FromString(scope.check_response(response.SerializeToString()))
         except CallFailed as error:
             raise EngineStopped(ExitCode.REFUSED, str(error)) from error
 
-    def _require_roles_loaded(self) -> None:
+    def require_roles_loaded(self) -> None:
+        """Raise `EngineStopped` if the roles have not been loaded yet."""
         if self.access is not None and not self.access.has_roles:
             raise EngineStopped(ExitCode.UNREACHABLE, "no node answers that knows what you may see: try again shortly")
 
@@ -80,6 +85,10 @@ class Visitor(NamedTuple):
 
     def _granted_ledgers(self, *roles: Role) -> frozenset[int]:
         return self.access.granted_ledgers(self.name, roles) if self.access is not None else frozenset()
+
+
+def _extract_entry_ledgers(page: bytes) -> set[int]:
+    return {entry.ledger for entry in ListEntriesResponse.FromString(page).entries}
 
 
 UNRESTRICTED_VISITOR: Final = Visitor()

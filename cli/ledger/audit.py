@@ -49,7 +49,8 @@ def audit(cluster: ClusterReader, as_json: bool) -> None:
         for group in groups:
             status = "balanced" if group.balanced else "NOT BALANCED"
             source = f"group {group.read_at.group} at log index {group.read_at.log_index} of {group.replica}"
-            print_line(f"{source}: {status}, state hash {group.state_hash.hex()}")
+            state_hash = group.state_hash.hex() or "shown only to auditors of all ledgers"
+            print_line(f"{source}: {status}, state hash {state_hash}")
         _print_unenforced_overdrafts(cluster, groups)
         for unreachable in cluster.missing:
             print_line(f"missing: {format_unreachable_group(unreachable)}")

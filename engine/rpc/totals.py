@@ -62,6 +62,7 @@ class TotalsHandler:
             raise CallFailed(faults.invalid(Reason.REQUEST_INVALID, message, field="from_time"))
         limit = BATCH_TRANSFERS_MAX if request.with_accounts else ACCOUNTS_MAX
         search = ListAccountsRequest(name=request.name, codes=request.codes, ledger=request.ledger, with_kept=True)
+        search.visible_ledgers.extend(request.visible_ledgers)
         reader = TotalsReader(self._reader, search, min(request.accounts_max or limit, limit), lambda: deadline_s)
         try:
             async with asyncio.timeout_at(deadline_s), self._permits:

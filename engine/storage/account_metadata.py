@@ -21,7 +21,7 @@ this database. Changes that are applied but not yet saved are in memory. Any thr
 """
 
 import heapq
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import groupby
 from operator import itemgetter
 from pathlib import Path
@@ -104,13 +104,24 @@ class AccountMetadataStore(RecordPayloadStore[AccountMetadata]):
         unsaved_metadata, saved_items = self._look_up(list(accounts), _BY_ID)
         return unsaved_metadata | {key[1:]: self._decode(value) for key, value in saved_items}
 
-    def find(self, pattern: NamePattern, *, cursor: bytes, count: int, log_index: int) -> tuple[list[bytes], bytes]:
+    def find(
+        self,
+        pattern: NamePattern,
+        *,
+        cursor: bytes,
+        count: int,
+        log_index: int,
+        is_visible: Callable[[bytes], bool] = lambda _: True,
+    ) -> tuple[list[bytes], bytes]:
         """Return up to `count` accounts whose name at `log_index` matches, sorted by that name, and the next cursor.
 
         The search reads only saved changes. An account that got its first name after `log_index` is found by that name.
         `cursor` is the value that the previous page returned, and the last page returns b"".
+
+        An account whose id fails `is_visible` is skipped. It does not count toward the limit on keys and no page ends
+        at it, because a cursor contains an account's name and id.
         """
-        accounts = list[bytes]()
+        accounts, keys_read = list[bytes](), 0
         if self._database is None:
             return accounts, b""
         with self._environment.begin(db=self._database) as transaction:
@@ -119,13 +130,18 @@ class AccountMetadataStore(RecordPayloadStore[AccountMetadata]):
                 _former_names(transaction, pattern, cursor, log_index),
             )
             # An account that returned to a former name has several entries with the same key.
-            for keys_read, (key, periods) in enumerate(groupby(entries, itemgetter(0))):
+            for key, periods in groupby(entries, itemgetter(0)):
+                if not is_visible(key[-ID_BYTES:]):
+                    continue
                 was_valid = any(is_valid for _, is_valid in periods)
-                if keys_read == NAME_KEYS_PER_PAGE_MAX or (was_valid and len(accounts) == count):
+                if was_valid and len(accounts) == count:
                     return accounts, cursor
                 if was_valid:
                     accounts.append(key[-ID_BYTES:])
-                cursor = key
+                    cursor = key
+                keys_read += 1
+                if keys_read == NAME_KEYS_PER_PAGE_MAX:
+                    return accounts, key
         return accounts, b""
 
     def matches_exactly(self, expected_metadata: Mapping[bytes, AccountMetadata]) -> bool:

@@ -89,12 +89,17 @@ class AccountTextStore(RecordPayloadStore[AccountTexts]):
         unsaved_texts, saved_items = self._look_up(accounts, _BY_ID)
         return unsaved_texts | {key[1:]: self._decode(value) for key, value in saved_items}
 
-    def find(self, pairs: Iterable[bytes], *, cursor: bytes, count: int) -> tuple[list[bytes], bytes]:
+    def find(
+        self, pairs: Iterable[bytes], *, cursor: bytes, count: int, is_visible: Callable[[bytes], bool] = lambda _: True
+    ) -> tuple[list[bytes], bytes]:
         """Return up to `count` accounts that have all `pairs`, sorted by id, and the next cursor.
 
         The search reads only saved changes. `cursor` is the value that the previous page returned, and the last page
         returns b"". Each pair's list in turn skips ahead to the highest id seen so far, so the work is proportional to
         the shortest list.
+
+        An account whose id fails `is_visible` is skipped. It does not count toward the limit on lookups and no page
+        ends at it, because a cursor contains an account's id.
         """
         accounts, prefixes = list[bytes](), [_index_prefix(pair) for pair in sorted(pairs)]
         if not self.has_any:
@@ -103,10 +108,10 @@ class AccountTextStore(RecordPayloadStore[AccountTexts]):
             candidate, agreeing_count = cursor, 0
             for seek_count in range(INDEX_SEEKS_PER_PAGE_MAX):
                 prefix = prefixes[seek_count % len(prefixes)]
-                if not index.set_range(prefix + candidate) or not (key := bytes(index.key())).startswith(prefix):
+                if (account := _seek_visible(index, prefix, candidate, is_visible)) is None:
                     return accounts, b""
-                agreeing_count = agreeing_count + 1 if key[-ID_BYTES:] == candidate else 1
-                candidate = key[-ID_BYTES:]
+                agreeing_count = agreeing_count + 1 if account == candidate else 1
+                candidate = account
                 if agreeing_count == len(prefixes):
                     if len(accounts) == count:
                         break
@@ -162,6 +167,16 @@ def compute_account_texts(
             before.pairs if value[0] == TextKind.NEW_DESCRIPTION else tuple(extract_encoded_pairs(value)),
         )
     return new_texts
+
+
+def _seek_visible(index: lmdb.Cursor, prefix: bytes, start: bytes, is_visible: Callable[[bytes], bool]) -> bytes | None:
+    """Return the first visible account id from `start` on in one pair's list, or None if there is none."""
+    has_entry = index.set_range(prefix + start)
+    while has_entry and (key := bytes(index.key())).startswith(prefix):
+        if is_visible(key[-ID_BYTES:]):
+            return key[-ID_BYTES:]
+        has_entry = index.next()
+    return None
 
 
 def _index_prefix(pair: bytes) -> bytes:

@@ -286,7 +286,8 @@ type Account struct {
 	Code uint32 `protobuf:"varint,3,opt,name=code,proto3" json:"code,omitempty"`
 	// Each flag may appear once. A new account may have one of the two balance rules, and FROZEN.
 	Flags []AccountFlag `protobuf:"varint,4,rep,packed,name=flags,proto3,enum=postingengine.v1.AccountFlag" json:"flags,omitempty"`
-	// How far below zero an account with a balance rule may go, minor units. Range 0 to 2^127 - 1. The default is 0.
+	// How far past zero the account may go, minor units. Range 0 to 2^127 - 1. The default is 0. If a new account has no
+	// balance rule in `flags`, a positive value gives it DEBITS_MUST_NOT_EXCEED_CREDITS.
 	OverdraftLimit *Uint128 `protobuf:"bytes,5,opt,name=overdraft_limit,json=overdraftLimit,proto3" json:"overdraft_limit,omitempty"`
 	// The caller's business key, such as a contract or customer. 16 bytes, or empty. If `reference_text` was used,
 	// responses carry a 16-byte digest of it here.
@@ -460,7 +461,8 @@ type AccountUpdate struct {
 	Ledger uint32 `protobuf:"varint,3,opt,name=ledger,proto3" json:"ledger,omitempty"`
 	// The AccountState.version that the caller read. The update is refused if it has changed. Range 1 to 2^32 - 1.
 	ExpectedVersion uint32 `protobuf:"varint,4,opt,name=expected_version,json=expectedVersion,proto3" json:"expected_version,omitempty"`
-	// The new overdraft limit, minor units. Range 0 to 2^127 - 1. If omitted, the limit becomes 0.
+	// The new overdraft limit, minor units. Range 0 to 2^127 - 1. If omitted, the limit becomes 0. It has no effect on an
+	// account without a balance rule.
 	OverdraftLimit *Uint128 `protobuf:"bytes,5,opt,name=overdraft_limit,json=overdraftLimit,proto3" json:"overdraft_limit,omitempty"`
 	// Whether the account is frozen after the update.
 	Frozen bool `protobuf:"varint,6,opt,name=frozen,proto3" json:"frozen,omitempty"`

@@ -194,16 +194,18 @@ class DescribeClusterResponse(_message.Message):
     def __init__(self, cluster_id: _Optional[str] = ..., placement_epoch: _Optional[int] = ..., hash_seed: _Optional[int] = ..., groups: _Optional[_Iterable[_Union[GroupDescription, _Mapping]]] = ..., ledgers: _Optional[_Iterable[_Union[_types_pb2.Ledger, _Mapping]]] = ..., differences: _Optional[_Iterable[str]] = ..., placement_hash: _Optional[int] = ..., unreachable: _Optional[_Iterable[_Union[UnreachableGroup, _Mapping]]] = ..., roles: _Optional[bytes] = ..., router_version: _Optional[str] = ..., has_certificates: _Optional[bool] = ..., unique_ids: _Optional[bool] = ...) -> None: ...
 
 class ListOpenRequest(_message.Message):
-    __slots__ = ("groups", "page_size", "page_token", "return_partial_success")
+    __slots__ = ("groups", "page_size", "page_token", "return_partial_success", "visible_ledgers")
     GROUPS_FIELD_NUMBER: _ClassVar[int]
     PAGE_SIZE_FIELD_NUMBER: _ClassVar[int]
     PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     RETURN_PARTIAL_SUCCESS_FIELD_NUMBER: _ClassVar[int]
+    VISIBLE_LEDGERS_FIELD_NUMBER: _ClassVar[int]
     groups: _containers.RepeatedScalarFieldContainer[int]
     page_size: int
     page_token: str
     return_partial_success: bool
-    def __init__(self, groups: _Optional[_Iterable[int]] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ..., return_partial_success: _Optional[bool] = ...) -> None: ...
+    visible_ledgers: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, groups: _Optional[_Iterable[int]] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ..., return_partial_success: _Optional[bool] = ..., visible_ledgers: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class OpenReservation(_message.Message):
     __slots__ = ("id", "debit_account", "credit_account", "ledger", "amount", "remaining", "timestamp", "deadline", "age_ns", "group", "position", "decider", "code", "reference", "reference_text", "description", "metadata")

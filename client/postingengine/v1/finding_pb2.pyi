@@ -11,7 +11,7 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class ListTransfersRequest(_message.Message):
-    __slots__ = ("account", "reference", "ledger", "side", "kinds", "codes", "from_time", "to_time", "amount_min", "amount_max", "with_refusals", "open_holds", "newest_first", "page_size", "page_token", "consistency", "reference_text", "return_partial_success", "in_place_of", "metadata")
+    __slots__ = ("account", "reference", "ledger", "side", "kinds", "codes", "from_time", "to_time", "amount_min", "amount_max", "with_refusals", "open_holds", "newest_first", "page_size", "page_token", "consistency", "reference_text", "return_partial_success", "in_place_of", "metadata", "visible_ledgers")
     class MetadataEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -39,6 +39,7 @@ class ListTransfersRequest(_message.Message):
     RETURN_PARTIAL_SUCCESS_FIELD_NUMBER: _ClassVar[int]
     IN_PLACE_OF_FIELD_NUMBER: _ClassVar[int]
     METADATA_FIELD_NUMBER: _ClassVar[int]
+    VISIBLE_LEDGERS_FIELD_NUMBER: _ClassVar[int]
     account: bytes
     reference: bytes
     ledger: int
@@ -59,7 +60,8 @@ class ListTransfersRequest(_message.Message):
     return_partial_success: bool
     in_place_of: _containers.RepeatedScalarFieldContainer[int]
     metadata: _containers.ScalarMap[str, str]
-    def __init__(self, account: _Optional[bytes] = ..., reference: _Optional[bytes] = ..., ledger: _Optional[int] = ..., side: _Optional[_Union[_statement_pb2.EntrySide, str]] = ..., kinds: _Optional[_Iterable[_Union[_transfer_pb2.TransferKind, str]]] = ..., codes: _Optional[_Iterable[int]] = ..., from_time: _Optional[int] = ..., to_time: _Optional[int] = ..., amount_min: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., amount_max: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., with_refusals: _Optional[bool] = ..., open_holds: _Optional[bool] = ..., newest_first: _Optional[bool] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ..., consistency: _Optional[_Union[_types_pb2.Consistency, _Mapping]] = ..., reference_text: _Optional[str] = ..., return_partial_success: _Optional[bool] = ..., in_place_of: _Optional[_Iterable[int]] = ..., metadata: _Optional[_Mapping[str, str]] = ...) -> None: ...
+    visible_ledgers: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, account: _Optional[bytes] = ..., reference: _Optional[bytes] = ..., ledger: _Optional[int] = ..., side: _Optional[_Union[_statement_pb2.EntrySide, str]] = ..., kinds: _Optional[_Iterable[_Union[_transfer_pb2.TransferKind, str]]] = ..., codes: _Optional[_Iterable[int]] = ..., from_time: _Optional[int] = ..., to_time: _Optional[int] = ..., amount_min: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., amount_max: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., with_refusals: _Optional[bool] = ..., open_holds: _Optional[bool] = ..., newest_first: _Optional[bool] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ..., consistency: _Optional[_Union[_types_pb2.Consistency, _Mapping]] = ..., reference_text: _Optional[str] = ..., return_partial_success: _Optional[bool] = ..., in_place_of: _Optional[_Iterable[int]] = ..., metadata: _Optional[_Mapping[str, str]] = ..., visible_ledgers: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ListTransfersResponse(_message.Message):
     __slots__ = ("transfers", "next_page_token", "read_at", "missing", "undecided")
@@ -76,7 +78,7 @@ class ListTransfersResponse(_message.Message):
     def __init__(self, transfers: _Optional[_Iterable[_Union[_transfer_pb2.StoredTransfer, _Mapping]]] = ..., next_page_token: _Optional[str] = ..., read_at: _Optional[_Iterable[_Union[_types_pb2.ReadPoint, _Mapping]]] = ..., missing: _Optional[_Iterable[int]] = ..., undecided: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ListAccountsRequest(_message.Message):
-    __slots__ = ("ledger", "codes", "reference", "page_size", "page_token", "consistency", "reference_text", "return_partial_success", "name", "with_kept", "metadata")
+    __slots__ = ("ledger", "codes", "reference", "page_size", "page_token", "consistency", "reference_text", "return_partial_success", "name", "with_kept", "metadata", "visible_ledgers")
     class MetadataEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -95,6 +97,7 @@ class ListAccountsRequest(_message.Message):
     NAME_FIELD_NUMBER: _ClassVar[int]
     WITH_KEPT_FIELD_NUMBER: _ClassVar[int]
     METADATA_FIELD_NUMBER: _ClassVar[int]
+    VISIBLE_LEDGERS_FIELD_NUMBER: _ClassVar[int]
     ledger: int
     codes: _containers.RepeatedScalarFieldContainer[int]
     reference: bytes
@@ -106,7 +109,8 @@ class ListAccountsRequest(_message.Message):
     name: str
     with_kept: bool
     metadata: _containers.ScalarMap[str, str]
-    def __init__(self, ledger: _Optional[int] = ..., codes: _Optional[_Iterable[int]] = ..., reference: _Optional[bytes] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ..., consistency: _Optional[_Union[_types_pb2.Consistency, _Mapping]] = ..., reference_text: _Optional[str] = ..., return_partial_success: _Optional[bool] = ..., name: _Optional[str] = ..., with_kept: _Optional[bool] = ..., metadata: _Optional[_Mapping[str, str]] = ...) -> None: ...
+    visible_ledgers: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, ledger: _Optional[int] = ..., codes: _Optional[_Iterable[int]] = ..., reference: _Optional[bytes] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ..., consistency: _Optional[_Union[_types_pb2.Consistency, _Mapping]] = ..., reference_text: _Optional[str] = ..., return_partial_success: _Optional[bool] = ..., name: _Optional[str] = ..., with_kept: _Optional[bool] = ..., metadata: _Optional[_Mapping[str, str]] = ..., visible_ledgers: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ListAccountsResponse(_message.Message):
     __slots__ = ("accounts", "next_page_token", "missing")

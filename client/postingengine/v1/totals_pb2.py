@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from postingengine.v1 import types_pb2 as postingengine_dot_v1_dot_types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1dpostingengine/v1/totals.proto\x12\x10postingengine.v1\x1a\x1cpostingengine/v1/types.proto\"\xb5\x01\n\x10GetTotalsRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05\x63odes\x18\x02 \x03(\r\x12\x0e\n\x06ledger\x18\x03 \x01(\r\x12\x0c\n\x04time\x18\x04 \x01(\x06\x12\x11\n\tfrom_time\x18\x05 \x01(\x06\x12&\n\x05\x62\x61sis\x18\x06 \x01(\x0e\x32\x17.postingengine.v1.Basis\x12\x15\n\rwith_accounts\x18\x07 \x01(\x08\x12\x14\n\x0c\x61\x63\x63ounts_max\x18\x08 \x01(\r\"\xbb\x01\n\x0bLedgerTotal\x12(\n\x06ledger\x18\x01 \x01(\x0b\x32\x18.postingengine.v1.Ledger\x12\x10\n\x08\x61\x63\x63ounts\x18\x02 \x01(\r\x12\x0f\n\x07opening\x18\x03 \x01(\t\x12\x0e\n\x06\x64\x65\x62its\x18\x04 \x01(\t\x12\x0f\n\x07\x63redits\x18\x05 \x01(\t\x12\x15\n\rdebit_balance\x18\x06 \x01(\t\x12\x16\n\x0e\x63redit_balance\x18\x07 \x01(\t\x12\x0f\n\x07\x62\x61lance\x18\x08 \x01(\t\"\x89\x01\n\x0c\x41\x63\x63ountTotal\x12\n\n\x02id\x18\x01 \x01(\x0c\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0e\n\x06ledger\x18\x03 \x01(\r\x12\x0c\n\x04\x63ode\x18\x04 \x01(\r\x12\x0f\n\x07opening\x18\x05 \x01(\t\x12\x0e\n\x06\x64\x65\x62its\x18\x06 \x01(\t\x12\x0f\n\x07\x63redits\x18\x07 \x01(\t\x12\x0f\n\x07\x62\x61lance\x18\x08 \x01(\t\"\x83\x01\n\x11GetTotalsResponse\x12\x0c\n\x04time\x18\x01 \x01(\x06\x12.\n\x07ledgers\x18\x02 \x03(\x0b\x32\x1d.postingengine.v1.LedgerTotal\x12\x30\n\x08\x61\x63\x63ounts\x18\x03 \x03(\x0b\x32\x1e.postingengine.v1.AccountTotalBC\n\x10postingengine.v1B\x0bTotalsProtoP\x01Z postingengine/v1;postingenginev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1dpostingengine/v1/totals.proto\x12\x10postingengine.v1\x1a\x1cpostingengine/v1/types.proto\"\xce\x01\n\x10GetTotalsRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05\x63odes\x18\x02 \x03(\r\x12\x0e\n\x06ledger\x18\x03 \x01(\r\x12\x0c\n\x04time\x18\x04 \x01(\x06\x12\x11\n\tfrom_time\x18\x05 \x01(\x06\x12&\n\x05\x62\x61sis\x18\x06 \x01(\x0e\x32\x17.postingengine.v1.Basis\x12\x15\n\rwith_accounts\x18\x07 \x01(\x08\x12\x14\n\x0c\x61\x63\x63ounts_max\x18\x08 \x01(\r\x12\x17\n\x0fvisible_ledgers\x18\t \x03(\r\"\xbb\x01\n\x0bLedgerTotal\x12(\n\x06ledger\x18\x01 \x01(\x0b\x32\x18.postingengine.v1.Ledger\x12\x10\n\x08\x61\x63\x63ounts\x18\x02 \x01(\r\x12\x0f\n\x07opening\x18\x03 \x01(\t\x12\x0e\n\x06\x64\x65\x62its\x18\x04 \x01(\t\x12\x0f\n\x07\x63redits\x18\x05 \x01(\t\x12\x15\n\rdebit_balance\x18\x06 \x01(\t\x12\x16\n\x0e\x63redit_balance\x18\x07 \x01(\t\x12\x0f\n\x07\x62\x61lance\x18\x08 \x01(\t\"\x89\x01\n\x0c\x41\x63\x63ountTotal\x12\n\n\x02id\x18\x01 \x01(\x0c\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0e\n\x06ledger\x18\x03 \x01(\r\x12\x0c\n\x04\x63ode\x18\x04 \x01(\r\x12\x0f\n\x07opening\x18\x05 \x01(\t\x12\x0e\n\x06\x64\x65\x62its\x18\x06 \x01(\t\x12\x0f\n\x07\x63redits\x18\x07 \x01(\t\x12\x0f\n\x07\x62\x61lance\x18\x08 \x01(\t\"\x83\x01\n\x11GetTotalsResponse\x12\x0c\n\x04time\x18\x01 \x01(\x06\x12.\n\x07ledgers\x18\x02 \x03(\x0b\x32\x1d.postingengine.v1.LedgerTotal\x12\x30\n\x08\x61\x63\x63ounts\x18\x03 \x03(\x0b\x32\x1e.postingengine.v1.AccountTotalBC\n\x10postingengine.v1B\x0bTotalsProtoP\x01Z postingengine/v1;postingenginev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -34,11 +34,11 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\020postingengine.v1B\013TotalsProtoP\001Z postingengine/v1;postingenginev1'
   _globals['_GETTOTALSREQUEST']._serialized_start=82
-  _globals['_GETTOTALSREQUEST']._serialized_end=263
-  _globals['_LEDGERTOTAL']._serialized_start=266
-  _globals['_LEDGERTOTAL']._serialized_end=453
-  _globals['_ACCOUNTTOTAL']._serialized_start=456
-  _globals['_ACCOUNTTOTAL']._serialized_end=593
-  _globals['_GETTOTALSRESPONSE']._serialized_start=596
-  _globals['_GETTOTALSRESPONSE']._serialized_end=727
+  _globals['_GETTOTALSREQUEST']._serialized_end=288
+  _globals['_LEDGERTOTAL']._serialized_start=291
+  _globals['_LEDGERTOTAL']._serialized_end=478
+  _globals['_ACCOUNTTOTAL']._serialized_start=481
+  _globals['_ACCOUNTTOTAL']._serialized_end=618
+  _globals['_GETTOTALSRESPONSE']._serialized_start=621
+  _globals['_GETTOTALSRESPONSE']._serialized_end=752
 # @@protoc_insertion_point(module_scope)

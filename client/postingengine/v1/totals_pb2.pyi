@@ -8,7 +8,7 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class GetTotalsRequest(_message.Message):
-    __slots__ = ("name", "codes", "ledger", "time", "from_time", "basis", "with_accounts", "accounts_max")
+    __slots__ = ("name", "codes", "ledger", "time", "from_time", "basis", "with_accounts", "accounts_max", "visible_ledgers")
     NAME_FIELD_NUMBER: _ClassVar[int]
     CODES_FIELD_NUMBER: _ClassVar[int]
     LEDGER_FIELD_NUMBER: _ClassVar[int]
@@ -17,6 +17,7 @@ class GetTotalsRequest(_message.Message):
     BASIS_FIELD_NUMBER: _ClassVar[int]
     WITH_ACCOUNTS_FIELD_NUMBER: _ClassVar[int]
     ACCOUNTS_MAX_FIELD_NUMBER: _ClassVar[int]
+    VISIBLE_LEDGERS_FIELD_NUMBER: _ClassVar[int]
     name: str
     codes: _containers.RepeatedScalarFieldContainer[int]
     ledger: int
@@ -25,7 +26,8 @@ class GetTotalsRequest(_message.Message):
     basis: _types_pb2.Basis
     with_accounts: bool
     accounts_max: int
-    def __init__(self, name: _Optional[str] = ..., codes: _Optional[_Iterable[int]] = ..., ledger: _Optional[int] = ..., time: _Optional[int] = ..., from_time: _Optional[int] = ..., basis: _Optional[_Union[_types_pb2.Basis, str]] = ..., with_accounts: _Optional[bool] = ..., accounts_max: _Optional[int] = ...) -> None: ...
+    visible_ledgers: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, name: _Optional[str] = ..., codes: _Optional[_Iterable[int]] = ..., ledger: _Optional[int] = ..., time: _Optional[int] = ..., from_time: _Optional[int] = ..., basis: _Optional[_Union[_types_pb2.Basis, str]] = ..., with_accounts: _Optional[bool] = ..., accounts_max: _Optional[int] = ..., visible_ledgers: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class LedgerTotal(_message.Message):
     __slots__ = ("ledger", "accounts", "opening", "debits", "credits", "debit_balance", "credit_balance", "balance")

@@ -1,6 +1,9 @@
 """Authorizes calls against the roles stored in the replicated log.
 
 A denied call gets a fault that names the missing role. Denials are counted, and logged at a limited rate.
+
+A caller whose role covers only some ledgers gets a `LedgerScope`. Its searches are narrowed to those ledgers before
+they run. They are never denied for their results, because the denial would reveal that something matched.
 """
 
 import logging
@@ -23,13 +26,20 @@ from engine.rpc.faults import (
     Reason,
     fault_from_status,
     unavailable,
+    unreadable,
     with_item_index,
 )
+from engine.rpc.security import ledger_filters
 from postingengine.v1 import admin_service_pb2 as admin
 from postingengine.v1 import posting_service_pb2 as posting
 from postingengine.v1.entry_sums_pb2 import SumEntriesRequest
 from postingengine.v1.event_pb2 import KeepPlaceRequest, SubscribeRequest, SubscriptionAction
-from postingengine.v1.finding_pb2 import ListAccountsResponse, ListTransfersResponse
+from postingengine.v1.finding_pb2 import (
+    ListAccountsRequest,
+    ListAccountsResponse,
+    ListTransfersRequest,
+    ListTransfersResponse,
+)
 from postingengine.v1.history_pb2 import GetTransferHistoryResponse
 from postingengine.v1.totals_pb2 import GetTotalsRequest, GetTotalsResponse
 
@@ -39,6 +49,8 @@ WARNING_INTERVAL_S: Final = 60.0
 """Minimum interval between warnings about the same caller and missing role."""
 WARNING_ENTRIES_MAX: Final = 1000
 """Maximum number of (caller, role) pairs remembered for rate-limiting warnings."""
+CACHED_ACCOUNTS_MAX: Final = 1 << 16
+"""Maximum number of accounts whose ledger is cached."""
 SMALL_BATCH_TRANSFERS_MAX: Final = 8
 """Largest batch of transfers whose authorization is checked with Python integers instead of NumPy arrays.
 
@@ -48,7 +60,7 @@ Python integers are faster at this size.
 UNSPECIFIED_LEDGER: Final = -1
 """Placeholder ledger number in an access denial for a request that does not say which ledger it concerns.
 
-For such a request, only the response reveals the ledger.
+A denial names only a ledger that the request names, because the caller may not learn the ledger of an id.
 """
 _LEDGER_WORD: Final = 14
 _META_WORD: Final = 15
@@ -81,6 +93,8 @@ class AccessControl:
         self._indexed_roles: Roles | None = None
         self._grants_by_caller: dict[str, dict[Role, frozenset[int]]] = {}
         self._warned_at_s: dict[tuple[str, Role], float] = {}
+        self.ledger_by_account: dict[bytes, int] = {}
+        """The ledgers of the accounts that `LedgerScope` has looked up. An account's ledger never changes."""
         self.denied: Counter[tuple[Role, Policy]] = Counter()
         """Number of calls whose caller was missing a role, by role and enforcement policy.
 
@@ -111,6 +125,10 @@ class AccessControl:
             return True
         grants = self._get_grants(name)
         return any(ALL_LEDGERS in grants.get(role, _NO_LEDGERS) for role in accepted_roles)
+
+    def get_scope(self, name: str, requirement: "RoleRequirement") -> "LedgerScope | None":
+        """Return the checks for one call, or None if the caller needs none because it has the role in every ledger."""
+        return None if self.is_unrestricted(name, requirement.accepted_roles) else LedgerScope(self, name, requirement)
 
     def require(self, name: str, accepted_roles: tuple[Role, ...], ledgers: Iterable[int] = ()) -> bool:
         """Check that the caller has one of the roles in each of `ledgers`, or in any ledger if `ledgers` is empty.
@@ -180,7 +198,7 @@ class AccessControl:
         """Return the fault for a caller who may not read the ledger, or None if the caller may."""
         if self.policy is Policy.OFF or _has_role_in_ledger(self._get_grants(name), Role.READ, ledger):
             return None
-        return self._record_denial(name, Role.READ, ledger)
+        return self._record_denial(name, Role.READ, UNSPECIFIED_LEDGER)
 
     # -- internals
 
@@ -203,7 +221,7 @@ class AccessControl:
         scope = " for all ledgers" if role in self._get_grants(name) else ""
         ledger_option = ""
         if ledger == UNSPECIFIED_LEDGER:
-            ledger_option = " --ledger LEDGER"
+            scope, ledger_option = scope and " in the ledger of the requested data", " --ledger LEDGER"
         elif ledger != ALL_LEDGERS:
             scope, ledger_option = f" in ledger {ledger}", f" --ledger {ledger}"
         problem = f"{short_name} lacks the role {role}{scope}"
@@ -219,6 +237,76 @@ class AccessControl:
         return Fault(
             PERMISSION_DENIED, Reason.ROLE_MISSING, f"{problem}: an administrator can grant it with `{grant_command}`"
         )
+
+
+class LedgerScope:
+    """Confines one call to the ledgers in which its caller has the required role.
+
+    Call `check_request` and `check_account` before the call is served, and `check_response` afterwards. All messages
+    are serialized. Each method raises `CallFailed` to deny the call. If roles are not enforced, the messages stay
+    unchanged, and the call's first denial is only counted.
+    """
+
+    def __init__(self, access: AccessControl, name: str, requirement: "RoleRequirement") -> None:
+        self._access, self._name, self._requirement = access, name, requirement
+        self._ledgers = access.granted_ledgers(name, requirement.accepted_roles)
+        self._is_enforced, self._is_allowed = access.policy is Policy.ENFORCED, True
+
+    def check_request(self, request: bytes) -> bytes:
+        """Require the role in the ledgers that a request names. Return the request, narrowed if it is a search."""
+        requirement = self._requirement
+        self._require(() if requirement.request_ledgers is None else requirement.request_ledgers(request))
+        if requirement.search_type is None or not self._is_enforced:
+            return request
+        try:
+            search = requirement.search_type.FromString(request)
+        except DecodeError as error:
+            raise CallFailed(unreadable(requirement.search_type.DESCRIPTOR.name)) from error
+        search.visible_ledgers[:] = sorted(self._ledgers.intersection(search.visible_ledgers) or self._ledgers)
+        return search.SerializeToString()
+
+    def check_account(self, request: bytes) -> bytes | None:
+        """Require the role in the ledger of the account that a request is about, if the RPC names no ledger.
+
+        If that ledger is not cached, return a GetAccounts request. Pass its response to `check_looked_up_account`.
+        """
+        if self._requirement.build_account_lookup is None or not self._is_allowed:
+            return None
+        lookup = self._requirement.build_account_lookup(request)
+        ledger = self._access.ledger_by_account.get(posting.GetAccountsRequest.FromString(lookup).ids[0])
+        if ledger is None:
+            return lookup
+        self._require_stored((ledger,))
+        return None
+
+    def check_looked_up_account(self, response: bytes) -> None:
+        """Finish `check_account` with the GetAccounts response. Raises the lookup's fault if it has one."""
+        (result,) = posting.GetAccountsResponse.FromString(response).accounts
+        if (fault := fault_from_status(result.fault)) is not None:
+            raise CallFailed(fault._replace(item=None))
+        account, cache = result.state.account, self._access.ledger_by_account
+        if len(cache) >= CACHED_ACCOUNTS_MAX:
+            cache.clear()
+        cache[account.id] = account.ledger
+        self._require_stored((account.ledger,))
+
+    def check_response(self, response: bytes) -> bytes:
+        """Return a response without the data of other ledgers. A read by id of such data is denied."""
+        requirement = self._requirement
+        if requirement.filter_response is not None and self._is_enforced:
+            response = requirement.filter_response(response, self._ledgers)
+        if requirement.response_ledgers is not None:
+            self._require_stored(requirement.response_ledgers(response))
+        return response
+
+    def _require_stored(self, ledgers: Iterable[int]) -> None:
+        """Require the role in the ledgers of stored data, without naming those ledgers in the denial."""
+        if not self._ledgers.issuperset(ledgers):
+            self._require((UNSPECIFIED_LEDGER,))
+
+    def _require(self, ledgers: Iterable[int]) -> None:
+        if self._is_allowed:
+            self._is_allowed = self._access.require(self._name, self._requirement.accepted_roles, ledgers)
 
 
 def _has_role_in_ledger(grants: Mapping[Role, frozenset[int]], role: Role, ledger: int) -> bool:
@@ -259,6 +347,9 @@ def _mask_denied_ledgers(
 M = TypeVar("M", bound=Message)
 LedgerExtractor = Callable[[bytes], Iterable[int]]
 """A function that extracts the ledgers from a serialized message."""
+ResponseFilter = Callable[[bytes, Collection[int]], bytes]
+"""A function that reduces a serialized response to the data of the given ledgers."""
+_LedgerSearch = ListAccountsRequest | ListTransfersRequest | GetTotalsRequest | admin.ListOpenRequest
 
 
 class RoleRequirement(NamedTuple):
@@ -273,8 +364,9 @@ class RoleRequirement(NamedTuple):
 
     It is used for RPCs whose request and response name no ledger.
     """
-    filter_response: Callable[[bytes, Collection[int]], bytes] | None = None
-    """Filters a response about all ledgers down to the ledgers in which the caller has the role."""
+    filter_response: ResponseFilter | None = None
+    search_type: type[_LedgerSearch] | None = None
+    """The type of the request, if the RPC is a search that `visible_ledgers` narrows."""
 
 
 def require_all_ledgers(_: bytes) -> Iterable[int]:
@@ -301,23 +393,7 @@ def _get_accounts_ledgers(response: bytes) -> Iterator[int]:
 
 def _get_transfers_ledgers(response: bytes) -> Iterator[int]:
     parsed_message = _parse_or_empty(posting.GetTransfersResponse, response)
-    return (
-        stored_transfer.transfer.ledger
-        for result in parsed_message.transfers
-        for stored_transfer in ([result.stored] if result.HasField("stored") else []) + list(result.duplicates)
-    )
-
-
-def _list_accounts_ledgers(response: bytes) -> Iterator[int]:
-    parsed_message = _parse_or_empty(ListAccountsResponse, response)
-    return (result.state.account.ledger for result in parsed_message.accounts if result.HasField("state"))
-
-
-def _list_transfers_ledgers(response: bytes) -> Iterator[int]:
-    return (
-        stored_transfer.transfer.ledger
-        for stored_transfer in _parse_or_empty(ListTransfersResponse, response).transfers
-    )
+    return (result.stored.transfer.ledger for result in parsed_message.transfers if result.HasField("stored"))
 
 
 def _history_ledgers(response: bytes) -> Iterable[int]:
@@ -326,15 +402,6 @@ def _history_ledgers(response: bytes) -> Iterable[int]:
 
 def _chain_ledgers(response: bytes) -> Iterator[int]:
     return (leg.transfer.ledger for leg in _parse_or_empty(posting.GetChainResponse, response).legs)
-
-
-def _totals_ledgers(response: bytes) -> Iterator[int]:
-    return (total.ledger.ledger for total in _parse_or_empty(GetTotalsResponse, response).ledgers)
-
-
-def _totals_request_ledgers(request: bytes) -> Iterable[int]:
-    ledger = _parse_or_empty(GetTotalsRequest, request).ledger
-    return (ledger,) if ledger else ()
 
 
 def _subscribe_ledgers(request: bytes) -> Iterable[int]:
@@ -362,47 +429,21 @@ def _make_account_lookup(message_type: Any) -> Callable[[bytes], bytes]:
     return ask
 
 
-def ledger_of_account(response: bytes) -> int:
-    """Return the ledger of the only account in a GetAccounts response. Raises `CallFailed` if the lookup failed."""
-    (result,) = _parse_or_empty(posting.GetAccountsResponse, response).accounts
-    if (fault := fault_from_status(result.fault)) is not None:
-        raise CallFailed(fault._replace(item=None))
-    return result.state.account.ledger
+def _make_filter(response_type: type[M], apply_filter: Callable[[M, Collection[int]], None]) -> ResponseFilter:
+    def filter_response(data: bytes, ledgers: Collection[int]) -> bytes:
+        response = response_type.FromString(data)
+        apply_filter(response, ledgers)
+        return response.SerializeToString()
+
+    return filter_response
 
 
-def _filter_audit_response(response: bytes, ledgers: Collection[int]) -> bytes:
-    parsed_message = _parse_or_empty(admin.AuditResponse, response)
-    for group in parsed_message.groups:
-        for balances in (group.trial_balances, group.transit_balances):
-            _retain_items(balances, [balance for balance in balances if balance.ledger in ledgers])
-        _retain_items(
-            group.reused_ids, [reused_id for reused_id in group.reused_ids if reused_id.own.transfer.ledger in ledgers]
-        )
-    return parsed_message.SerializeToString()
+def _make_search_requirement(request_type: type[_LedgerSearch], filter_response: ResponseFilter) -> RoleRequirement:
+    def extract_ledger(request: bytes) -> Iterable[int]:
+        search: Any = _parse_or_empty(request_type, request)
+        return (search.ledger,) if search.ledger else ()
 
-
-def _filter_list_open_response(response: bytes, ledgers: Collection[int]) -> bytes:
-    parsed_message = _parse_or_empty(admin.ListOpenResponse, response)
-    _retain_items(
-        parsed_message.reservations,
-        [reservation for reservation in parsed_message.reservations if reservation.ledger in ledgers],
-    )
-    _retain_items(
-        parsed_message.chains,
-        [
-            transaction
-            for transaction in parsed_message.chains
-            if all(leg.ledger in ledgers for leg in transaction.legs)
-        ],
-    )
-    return parsed_message.SerializeToString()
-
-
-def _retain_items(items: Any, retained_items: list[Any]) -> None:
-    if len(retained_items) < len(items):
-        copies = [type(item).FromString(item.SerializeToString()) for item in retained_items]
-        del items[:]
-        items.extend(copies)
+    return RoleRequirement((Role.READ,), extract_ledger, filter_response=filter_response, search_type=request_type)
 
 
 _ANY_ROLE: Final = (Role.READ, *(role for role in Role if role is not Role.READ))
@@ -420,8 +461,16 @@ ROLE_REQUIREMENTS: Final[dict[str, RoleRequirement]] = {
     _POSTING + "PostTransfers": RoleRequirement((Role.POST,)),
     _POSTING + "StreamTransfers": RoleRequirement((Role.POST,)),
     _POSTING + "GetAccounts": RoleRequirement((Role.READ,), response_ledgers=_get_accounts_ledgers),
-    _POSTING + "GetTransfers": RoleRequirement((Role.READ,), response_ledgers=_get_transfers_ledgers),
-    _POSTING + "GetTransferHistory": RoleRequirement((Role.READ,), response_ledgers=_history_ledgers),
+    _POSTING + "GetTransfers": RoleRequirement(
+        (Role.READ,),
+        response_ledgers=_get_transfers_ledgers,
+        filter_response=_make_filter(posting.GetTransfersResponse, ledger_filters.filter_duplicates),
+    ),
+    _POSTING + "GetTransferHistory": RoleRequirement(
+        (Role.READ,),
+        response_ledgers=_history_ledgers,
+        filter_response=_make_filter(GetTransferHistoryResponse, ledger_filters.filter_history),
+    ),
     _POSTING + "GetChain": RoleRequirement((Role.READ,), response_ledgers=_chain_ledgers),
     _POSTING + "ListEntries": RoleRequirement(
         (Role.READ,), build_account_lookup=_make_account_lookup(posting.ListEntriesRequest)
@@ -431,16 +480,28 @@ ROLE_REQUIREMENTS: Final[dict[str, RoleRequirement]] = {
     ),
     # The handler checks the ledger of each transfer (`AccessControl.denied_read`).
     _POSTING + "GetTransferBalances": RoleRequirement((Role.READ,)),
-    _POSTING + "GetTotals": RoleRequirement((Role.READ,), _totals_request_ledgers, _totals_ledgers),
-    _POSTING + "ListTransfers": RoleRequirement((Role.READ,), response_ledgers=_list_transfers_ledgers),
-    _POSTING + "ListAccounts": RoleRequirement((Role.READ,), response_ledgers=_list_accounts_ledgers),
+    _POSTING + "GetTotals": _make_search_requirement(
+        GetTotalsRequest, _make_filter(GetTotalsResponse, ledger_filters.filter_totals)
+    ),
+    _POSTING + "ListTransfers": _make_search_requirement(
+        ListTransfersRequest, _make_filter(ListTransfersResponse, ledger_filters.filter_transfer_page)
+    ),
+    _POSTING + "ListAccounts": _make_search_requirement(
+        ListAccountsRequest, _make_filter(ListAccountsResponse, ledger_filters.filter_account_page)
+    ),
     _POSTING + "ListLedgers": RoleRequirement(_ANY_ROLE),
     _POSTING + "MakeIds": RoleRequirement(_ANY_ROLE),
     _POSTING + "Subscribe": RoleRequirement((Role.READ,), _subscribe_ledgers),
     _POSTING + "KeepPlace": RoleRequirement((Role.READ,), _keep_place_ledgers),
     _ADMIN + "DescribeCluster": RoleRequirement(_ANY_ROLE),
-    _ADMIN + "ListOpen": RoleRequirement((Role.AUDIT, Role.OPERATE), filter_response=_filter_list_open_response),
-    _ADMIN + "Audit": RoleRequirement((Role.AUDIT,), filter_response=_filter_audit_response),
+    _ADMIN + "ListOpen": RoleRequirement(
+        (Role.AUDIT, Role.OPERATE),
+        filter_response=_make_filter(admin.ListOpenResponse, ledger_filters.filter_open_page),
+        search_type=admin.ListOpenRequest,
+    ),
+    _ADMIN + "Audit": RoleRequirement(
+        (Role.AUDIT,), filter_response=_make_filter(admin.AuditResponse, ledger_filters.filter_audit)
+    ),
     _ADMIN + "ReadDays": RoleRequirement(_ANY_ROLE),
     _ADMIN + "CloseDay": _OPERATE,
     _ADMIN + "ReportDay": RoleRequirement((Role.AUDIT,), require_all_ledgers),

@@ -18,7 +18,7 @@ from engine.core.records import Words
 from engine.core.roles import Policy
 from engine.rpc.faults import PERMISSION_DENIED, UNAUTHENTICATED, CallFailed, Fault, Reason, abort, unavailable
 from engine.rpc.process.logs import REFUSED_CONNECTIONS
-from engine.rpc.security.access import ROLE_REQUIREMENTS, RoleRequirement, ledger_of_account
+from engine.rpc.security.access import ROLE_REQUIREMENTS, RoleRequirement
 from engine.rpc.security.caller_limits import CallerLimits, CallerRules
 from engine.rpc.security.certificates import Security
 from engine.rpc.security.mixed_tls_port import PEER_ADDRESS_SEPARATOR
@@ -381,8 +381,6 @@ class _SecuredMethod:
             name, size = trusted_context.identity.name, len(request)
             limits.enter(name, size)
             try:
-                if access.is_unrestricted(name, self._requirement.accepted_roles):
-                    return await self._behaviour(request, trusted_context)
                 return await self._authorize_and_serve(self._requirement, request, trusted_context)
             finally:
                 limits.leave(name, size)
@@ -402,8 +400,8 @@ class _SecuredMethod:
                 ):
                     raise CallFailed(_TOKEN_EXPIRED)
                 name, access = self._authenticator.authenticate(cast(Context, trusted_context)).name, self._rules.access
-                if access.policy is Policy.ENFORCED and not access.is_unrestricted(name, requirement.accepted_roles):
-                    access.require(name, requirement.accepted_roles, _request_ledgers(requirement, request))
+                if access.policy is Policy.ENFORCED and (scope := access.get_scope(name, requirement)) is not None:
+                    scope.check_request(request)
             stream_task.result()
         finally:
             stream_task.cancel()
@@ -412,22 +410,10 @@ class _SecuredMethod:
         self, requirement: RoleRequirement, request: Any, trusted_context: _AuthenticatedContext
     ) -> Any:
         """Run the method if the caller has the required role. Raises `CallFailed` otherwise."""
-        access, name = self._rules.access, trusted_context.identity.name
-        if access.is_unrestricted(name, requirement.accepted_roles):
+        scope = self._rules.access.get_scope(trusted_context.identity.name, requirement)
+        if scope is None:
             return await self._behaviour(request, trusted_context)
-        if not access.require(name, requirement.accepted_roles, _request_ledgers(requirement, request)):
-            return await self._behaviour(request, trusted_context)  # The policy is not enforced.
-        if requirement.build_account_lookup is not None:
-            account = await self._get_accounts(requirement.build_account_lookup(request), trusted_context)
-            access.require(name, requirement.accepted_roles, [ledger_of_account(account)])
-        response = await self._behaviour(request, trusted_context)
-        if requirement.response_ledgers is not None:
-            access.require(name, requirement.accepted_roles, requirement.response_ledgers(response))
-        if requirement.filter_response is not None and access.policy is Policy.ENFORCED:
-            return requirement.filter_response(response, access.granted_ledgers(name, requirement.accepted_roles))
-        return response
-
-
-def _request_ledgers(requirement: RoleRequirement, request: Any) -> Iterable[int]:
-    """Return the ledgers that a request names."""
-    return () if requirement.request_ledgers is None else requirement.request_ledgers(request)
+        request = scope.check_request(request)
+        if (lookup := scope.check_account(request)) is not None:
+            scope.check_looked_up_account(await self._get_accounts(lookup, trusted_context))
+        return scope.check_response(await self._behaviour(request, trusted_context))

@@ -254,6 +254,7 @@ def _read_retries(_views: Views, _log_index: int, replica: Replica, events: list
             group=original.group,
             position=original.position,
             description=original.description,
+            ledger=original.ledger,
         )
         block = replica.machine.store.journal.block_for_log_index(log_index) if log_index else None
         if block is not None:
@@ -290,6 +291,7 @@ def _build_event(views: Views, block: Block, row: int, group: int, final_ns: int
         position=block.header.first_position + row,
         log_index=block.header.log_index,
         block_hash=block.header.hash,
+        ledger=event.ledger,
     )
     if caller is not None and step not in LATER_STEPS:
         message.asked_by, message.asked_at, message.attempt = caller.identity, caller.first_seen_ns, caller.attempt

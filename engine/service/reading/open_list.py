@@ -1,7 +1,7 @@
 """ListOpen: pages through a group's open cross-group transactions and then its open reservations, oldest first."""
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -13,13 +13,14 @@ from engine.core.kernel.arrays import RESERVATION_HIGH_WATER
 from engine.core.kernel.u128 import TOP_BIT
 from engine.core.ledger_state import LedgerState
 from engine.core.record_objects import Event, unpack
-from engine.core.records import RECORD_WORDS, Words
+from engine.core.records import LEDGER, RECORD_WORDS, Words, as_words
 from engine.rpc.message_codec import id_or_empty
 from engine.rpc.page_tokens import PAGE_SIZE_MAX, invalid_token_error, make_token, read_token, resolve_page_size
 from engine.service.reading.accounts import IDS_PER_JOB_MAX
 from engine.service.reading.atomic_reads import CURRENT_STATE, fill_in_texts, wait_for_expiry
 from engine.service.replica import Replica
 from engine.storage.cross_group.open_transactions import OpenReferences, OpenTransaction, list_reservations_after
+from engine.storage.jit import LOW_32_MASK
 from postingengine.amounts import uint128
 from postingengine.v1.admin_service_pb2 import ListOpenRequest, ListOpenResponse, OpenLeg, OpenReservation
 from postingengine.v1.admin_service_pb2 import OpenChain as OpenChainMessage
@@ -37,6 +38,7 @@ ROWS_PER_JOB_MAX: Final = 1 << 17
 
 A larger table is scanned in several jobs, because posts wait while a job runs.
 """
+_RESERVATION_LEDGER: Final = 14
 _OPEN: Final = 15
 EXPIRY_DELAY_NS_MAX: Final = 3 * 10**9
 """A healthy coordinator reports an expiry to the other groups within this time."""
@@ -76,9 +78,12 @@ async def list_open(
     await wait_for_expiry(
         replica, await replica.read(LINEARIZABLE, deadline_s, partial(_find_just_expired, replica)), deadline_s
     )
-    page = await replica.read(CURRENT_STATE, deadline_s, lambda: _copy_page(replica, *cursor, size))
+    if ledgers := list(request.visible_ledgers):
+        page = await _list_visible_transactions(replica, *cursor, size, ledgers, deadline_s)
+    else:
+        page = await replica.read(CURRENT_STATE, deadline_s, lambda: _copy_page(replica, *cursor, size))
     if page.pending_scan is not None:
-        page = await _with_reservations(replica, page, *page.pending_scan, deadline_s)
+        page = await _with_reservations(replica, page, *page.pending_scan, ledgers, deadline_s)
     reserve_events = await _read_reserve_events(replica, page.reservations[:, _POSITION], deadline_s)
     now_ns = time.time_ns()
     response = ListOpenResponse(
@@ -130,16 +135,40 @@ def _copy_page(replica: Replica, list_kind: int, after: int, size: int) -> _Open
     return _OpenItemsPage(transactions, page_rows, next_cursor, replica.read_point())
 
 
+async def _list_visible_transactions(
+    replica: Replica, list_kind: int, after: int, size: int, ledgers: Sequence[int], deadline_s: float
+) -> _OpenItemsPage:
+    """Start a page with the open transactions after a page cursor whose legs are all in `ledgers`.
+
+    Other transactions are skipped before the page is cut, because short pages would reveal them.
+    """
+    transactions = list[OpenTransaction]()
+    while list_kind == TRANSACTIONS and len(transactions) <= size:
+        job = partial(replica.machine.list_open_transactions, after, IDS_PER_JOB_MAX)
+        candidates = await replica.read(CURRENT_STATE, deadline_s, job)
+        for candidate in candidates:
+            after = candidate.stored_state.position
+            if np.isin(as_words(candidate.stored_state.transaction.rows)[:, LEDGER] & LOW_32_MASK, ledgers).all():
+                transactions.append(candidate)
+        if len(candidates) < IDS_PER_JOB_MAX:
+            list_kind, after = RESERVATIONS, -1
+    listed = _limit_by_legs(transactions, size)
+    read_at = await replica.read(CURRENT_STATE, deadline_s, replica.read_point)
+    if len(listed) < len(transactions):
+        return _OpenItemsPage(listed, _NO_ROWS, (TRANSACTIONS, listed[-1].stored_state.position), read_at)
+    return _OpenItemsPage(listed, _NO_ROWS, None, read_at, (after, size - len(listed)))
+
+
 async def _with_reservations(
-    replica: Replica, page: _OpenItemsPage, after: int, count: int, deadline_s: float
+    replica: Replica, page: _OpenItemsPage, after: int, count: int, ledgers: Sequence[int], deadline_s: float
 ) -> _OpenItemsPage:
     """Add the `count` oldest reservations after a journal position to the page, scanning the table in several jobs.
 
-    Reservations that end during the scan are omitted.
+    Reservations that end during the scan are omitted. `ledgers` lists the ledgers to include, or is empty for all.
     """
     oldest_reservations, start_row = np.empty((2, 0), np.int64), 0
     while True:
-        job = partial(_scan_oldest_reservations, replica.machine.book, start_row, after, count + 1)
+        job = partial(_scan_oldest_reservations, replica.machine.book, start_row, after, count + 1, ledgers)
         chunk_oldest, is_last = await replica.read(CURRENT_STATE, deadline_s, job)
         oldest_reservations = np.concatenate((oldest_reservations, chunk_oldest), axis=1)
         oldest_reservations = oldest_reservations[:, np.argsort(oldest_reservations[0], kind="stable")[: count + 1]]
@@ -155,7 +184,7 @@ async def _with_reservations(
 
 
 def _scan_oldest_reservations(
-    book: LedgerState, first: int, after: int, count: int
+    book: LedgerState, first: int, after: int, count: int, ledgers: Sequence[int]
 ) -> tuple[npt.NDArray[np.int64], bool]:
     """Scan one chunk of the reservation table for the `count` oldest reservations after a journal position.
 
@@ -165,6 +194,8 @@ def _scan_oldest_reservations(
     high = int(book.tables.counters[RESERVATION_HIGH_WATER])
     table = book.tables.reservations[first : min(first + ROWS_PER_JOB_MAX, high)]
     matches = np.flatnonzero((table[:, _POSITION] >= np.uint64(after + 1)) & (table[:, _OPEN] != 0))
+    if ledgers:
+        matches = matches[np.isin(table[matches, _RESERVATION_LEDGER] & LOW_32_MASK, ledgers)]
     positions = table[matches, _POSITION].astype(np.int64)
     oldest_indexes = np.argsort(positions, kind="stable")[:count]
     return np.stack((positions[oldest_indexes], matches[oldest_indexes] + first)), first + ROWS_PER_JOB_MAX >= high

@@ -1,6 +1,12 @@
-"""ListTransfers and ListAccounts: find matching ids in the read models, then read each item as a lookup by id would."""
+"""ListTransfers and ListAccounts: find matching ids in the read models, then read each item as a lookup by id would.
 
-from collections.abc import Callable
+A request with `visible_ledgers` is served as if the other ledgers did not exist. Their items are dropped before a page
+is cut, because a page's length and its token would otherwise reveal them.
+"""
+
+import asyncio
+import time
+from collections.abc import Callable, Collection
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -9,6 +15,7 @@ import numpy.typing as npt
 
 from engine.core.account_metadata import FIRST_VERSION, AccountMetadata, normalize_account_name
 from engine.core.cross_group.states import Step
+from engine.core.kernel.accounts import LEDGER_WORD
 from engine.core.kernel.u128 import ALL_ONES
 from engine.core.ledger_state import LedgerState
 from engine.core.name_pattern import NamePattern
@@ -25,12 +32,12 @@ from engine.core.records import (
     extract_kinds,
     extract_outcomes,
 )
-from engine.rpc.faults import CallFailed, Fault, Reason, invalid, unavailable
+from engine.rpc.faults import CallFailed, Fault, Reason, deadline_passed, invalid, unavailable
 from engine.rpc.message_codec import ID_BYTES, ids_to_words
 from engine.rpc.page_tokens import invalid_token_error, make_token, read_token, resolve_page_size, token_arguments
 from engine.rpc.read_checks import require_search_filter, select_accounts_with_pairs
 from engine.rpc.texts import parse_metadata_filter, resolve_search_reference
-from engine.service.reading.accounts import IDS_PER_JOB_MAX, get_accounts
+from engine.service.reading.accounts import IDS_PER_JOB_MAX, get_accounts, placed_elsewhere_fault
 from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.reading.inherited_references import find_chains_with_own_originals, read_inherited_references
 from engine.service.reading.snapshot_reads import accounts_at, advance_log_time, transfers_at
@@ -65,6 +72,7 @@ CODES_MAX: Final = 1024
 CODE_MAX: Final = 0xFFFF
 _SIDES: Final = frozenset(EntrySide.values())
 NO_ACCOUNT_MESSAGE: Final = "side and open_holds require an account: name one"
+_SEARCH_LATE: Final = deadline_passed("the search did not finish before the deadline; narrow it, or allow more time")
 
 
 async def list_transfers(
@@ -83,9 +91,9 @@ async def list_transfers(
     page_range = SearchPageRequest(request.newest_first, resolve_page_size(request.page_size))
     if request.page_token:
         time_ns, position = parse_integer_cursor(read_token(request.page_token, arguments), 2)
-        page_range = page_range._replace(cursor=(time_ns, position))
+        page_range = page_range._replace(cursor=(max(0, time_ns), position))
     account = None if criteria.is_by_reference else criteria.account
-    find_page = partial(_find_transfer_page, criteria=criteria, page_range=page_range)
+    find_page = partial(_find_transfer_page, replica, criteria, page_range, _to_monotonic(deadline_s))
     find_awaited = find_chains_with_own_originals if criteria.is_by_reference else None
     matches, until_ns = await statements.read_views(
         account, criteria.to_ns - 1, request.consistency, deadline_s, find_page, find_awaited=find_awaited
@@ -133,6 +141,7 @@ def parse_transfer_criteria(request: ListTransfersRequest) -> TransferSearchQuer
         request.open_holds,
         frozenset(request.in_place_of),
         metadata=parse_metadata_filter(request.metadata),
+        visible_ledgers=frozenset(request.visible_ledgers),
     )
 
 
@@ -154,7 +163,7 @@ def optional_id_fault(value: bytes, field: str) -> Fault | None:
 
 def parse_integer_cursor(state: list[object], length: int) -> list[int]:
     """Return the cursor in a page token's state, which must consist of `length` integers. Raises `CallFailed`."""
-    numbers = [value for value in state if isinstance(value, int) and value < 1 << 64]
+    numbers = [value for value in state if isinstance(value, int)]
     if len(numbers) == len(state) == length:
         return numbers
     raise invalid_token_error()
@@ -181,18 +190,75 @@ def _find_request_fault(request: ListTransfersRequest) -> Fault | None:
     )
 
 
+def _to_monotonic(deadline_s: float) -> float:
+    """Convert a deadline from event loop time to the monotonic clock, which reader threads use."""
+    return time.monotonic() + deadline_s - asyncio.get_running_loop().time()
+
+
+def _is_in_ledgers(book: LedgerState, account: bytes, ledgers: Collection[int]) -> bool:
+    """Return whether this group has the account, and the account is in one of `ledgers`."""
+    row_index = book.locate_accounts(ids_to_words([account]))[0]
+    return bool(row_index >= 0) and int(book.tables.accounts[row_index, LEDGER_WORD] & _LOWER) in ledgers
+
+
 def _find_transfer_page(
-    views: Views, final_ns: int, criteria: TransferSearchQuery, page_range: SearchPageRequest
+    replica: Replica,
+    criteria: TransferSearchQuery,
+    page_range: SearchPageRequest,
+    until_s: float,
+    views: Views,
+    final_ns: int,
 ) -> tuple[TransferSearchPage, int] | None:
     """Find one page of transfers booked up to `final_ns`, and return the page together with `final_ns`.
 
-    No more transfers can be booked before that time, so paging cannot skip a transfer.
+    No more transfers can be booked before that time, so paging cannot skip a transfer. Returns None if the account is
+    unknown or not visible. `until_s` is the deadline on the monotonic clock.
     """
+    account, ledgers = None if criteria.is_by_reference else criteria.account, criteria.visible_ledgers
+    book = replica.machine.book
+    if ledgers and account and not _is_in_ledgers(book, account, ledgers):
+        if book.tables.slot_is_ours[book.compute_slots(ids_to_words([account]))[0]]:
+            return None
+        raise CallFailed(placed_elsewhere_fault(book.group, "account"))  # As if this group had no bucket of it.
+    find_page = partial(views.find_transfers, criteria._replace(to_ns=min(criteria.to_ns, final_ns + 1)))
     try:
-        matches = views.find_transfers(criteria._replace(to_ns=min(criteria.to_ns, final_ns + 1)), page_range)
-        return None if matches is None else (matches, final_ns)
+        if ledgers and (criteria.is_by_reference or criteria.metadata):
+            matches = _find_full_page(find_page, page_range, (time.monotonic() + until_s) / 2)
+        else:
+            matches = find_page(page_range)
     except SearchIndexNotReady as error:
         raise still_indexing_error(error) from error
+    return None if matches is None else (matches, final_ns)
+
+
+def _find_full_page(
+    find_page: Callable[[SearchPageRequest], TransferSearchPage | None], page_range: SearchPageRequest, until_s: float
+) -> TransferSearchPage | None:
+    """Join short pages until the page is full or the search ends, or until `until_s` on the monotonic clock.
+
+    All ledgers share the index of references and metadata. A page that ended at the limit on examined rows would
+    therefore reveal that many transfers of other ledgers have the reference or pair.
+    """
+    limit = page_range.limit
+    page = find_page(page_range._replace(limit=limit + 1))
+    while page is not None and len(page.rows) <= limit and page.next_cursor is not None and time.monotonic() < until_s:
+        next_page = find_page(page_range._replace(limit=limit + 1 - len(page.rows), cursor=page.next_cursor))
+        if next_page is None:
+            return None
+        page = page._replace(
+            rows=np.concatenate((page.rows, next_page.rows)),
+            stored=page.stored.concatenate(next_page.stored),
+            positions=np.concatenate((page.positions, next_page.positions)),
+            next_cursor=next_page.next_cursor,
+        )
+    if page is None or len(page.rows) <= limit:
+        return page
+    return page._replace(
+        rows=page.rows[:limit],
+        stored=page.stored.select(np.arange(limit)),
+        positions=page.positions[:limit],
+        next_cursor=(int(page.rows[limit - 1, TIMESTAMP]), int(page.positions[limit - 1])),
+    )
 
 
 async def _confirm_inherited_references(
@@ -267,6 +333,8 @@ async def _load_matching_transfers(
 SCAN_ROWS_MAX: Final = 1 << 20
 """Maximum rows of the account table that are scanned for one page."""
 SCAN_CHUNK_ROWS: Final = 1 << 14
+INDEX_KEY_BYTES_MAX: Final = 480
+"""The longest key in a page token. With the index's own prefix or suffix, it stays within LMDB's limit of 511 bytes."""
 _NO_METADATA: Final = AccountMetadata(FIRST_VERSION)
 _LOWER: Final = np.uint64(0xFFFFFFFF)
 _SIXTEEN_BITS: Final = np.uint64(0xFFFF)
@@ -310,11 +378,12 @@ async def list_accounts(
     state = read_token(request.page_token, arguments) if request.page_token else []
     job: Callable[[Views, int], tuple[list[bytes], int | _NameCursor | None]]
     parse_metadata_filter(request.metadata)
+    request.page_size = resolve_page_size(request.page_size)
     if (request.name or request.metadata) and not request.reference:
-        job = partial(_find_in_index, replica, request, _name_cursor(state), resolve_page_size(request.page_size))
+        job = partial(_find_in_index, replica, request, _name_cursor(state), _to_monotonic(deadline_s))
     else:
         (cursor,) = parse_integer_cursor(state, 1) if state else (-1,)
-        job = partial(_find_accounts, replica, request, reference_forms, cursor, resolve_page_size(request.page_size))
+        job = partial(_find_accounts, replica, request, reference_forms, cursor, _to_monotonic(deadline_s))
     await advance_log_time(replica, moment_ns, deadline_s)
     ids, next_cursor = await statements.read_views(None, TIME_MAX - 1, request.consistency, deadline_s, job)
     response = ListAccountsResponse()
@@ -341,7 +410,7 @@ def _find_accounts(
     request: ListAccountsRequest,
     forms: tuple[bytes, ...],
     after: int,
-    limit: int,
+    until_s: float,
     views: Views,
     _: int,
 ) -> tuple[list[bytes], int | None]:
@@ -352,13 +421,13 @@ def _find_accounts(
     """
     if request.reference:
         try:
-            matches = _AccountMatches(*views.find_accounts((request.reference, *forms), after, limit)[:2])
+            matches = _find_by_reference(replica, views, request, forms, after, until_s)
         except SearchIndexNotReady as error:
             raise still_indexing_error(error) from error
     else:
         # Read the journal's end before the scan, so that accounts created from now on lie after it.
         end = replica.machine.store.journal.recent.end
-        matches = _scan_account_table(replica.machine.book, request, after, limit, end)
+        matches = _scan_account_table(replica.machine.book, request, after, request.page_size, end)
     rows = replica.machine.store.rows_at(matches.positions)
     rows = np.ascontiguousarray(rows[_match_creation_rows(rows, request, forms)][:, ID : ID + 2])
     packed_ids = rows[_are_at_home(replica.machine.book, rows)].tobytes()
@@ -366,8 +435,29 @@ def _find_accounts(
     return _filter_by_metadata(replica, ids, request), matches.resume_after
 
 
+def _find_by_reference(
+    replica: Replica, views: Views, request: ListAccountsRequest, forms: tuple[bytes, ...], after: int, until_s: float
+) -> _AccountMatches:
+    """Return one page of the visible accounts that the index lists under the request's reference."""
+    limit, positions = request.page_size, np.empty(0, np.uint64)
+    count = limit + 1
+    while True:
+        candidates, cursor, _ = views.find_accounts((request.reference, *forms), after, count)
+        if request.visible_ledgers:
+            ledgers = replica.machine.store.rows_at(candidates)[:, LEDGER] & _LOWER
+            candidates = candidates[np.isin(ledgers, list(request.visible_ledgers))]
+        positions = np.concatenate((positions, candidates))
+        if len(positions) > limit:
+            return _AccountMatches(positions[:limit], int(positions[limit - 1]))
+        if cursor is None:
+            return _AccountMatches(positions, None)
+        if time.monotonic() >= until_s:
+            raise CallFailed(_SEARCH_LATE)
+        after, count = cursor, min(4 * count, SCAN_CHUNK_ROWS)
+
+
 def _find_in_index(
-    replica: Replica, request: ListAccountsRequest, cursor: _NameCursor, limit: int, _: Views, __: int
+    replica: Replica, request: ListAccountsRequest, cursor: _NameCursor, until_s: float, _: Views, __: int
 ) -> tuple[list[bytes], _NameCursor | None]:
     """Return one page of account ids from a search by name or by metadata, and the next cursor.
 
@@ -375,23 +465,28 @@ def _find_in_index(
     reader thread.
     """
     book, metadata_store = replica.machine.book, replica.machine.store.account_metadata
+    limit, visible_ledgers = request.page_size, frozenset(request.visible_ledgers)
+
+    def is_visible(account: bytes) -> bool:
+        if not visible_ledgers or _is_in_ledgers(book, account, visible_ledgers):
+            return True
+        if time.monotonic() >= until_s:  # Only the deadline limits the number of skipped accounts.
+            raise CallFailed(_SEARCH_LATE)
+        return False
+
     # `read_views` has saved every acknowledged update, unless the read is stale.
     log_index = replica.machine.synced_log_index if cursor.log_index is None else cursor.log_index
     if request.name:
         ids, next_key = metadata_store.find(
-            NamePattern(request.name), cursor=cursor.key, count=limit, log_index=log_index
+            NamePattern(request.name), cursor=cursor.key, count=limit, log_index=log_index, is_visible=is_visible
         )
     else:
         pairs = parse_metadata_filter(request.metadata)
-        ids, next_key = metadata_store.texts.find(pairs, cursor=cursor.key, count=limit)
+        ids, next_key = metadata_store.texts.find(pairs, cursor=cursor.key, count=limit, is_visible=is_visible)
     id_words = ids_to_words(ids)
     row_indexes = book.locate_accounts(id_words)
     is_match = (row_indexes >= 0) & _are_at_home(book, id_words)  # This also drops accounts whose creation was refused.
-    rows = book.account_rows()[row_indexes]
-    if request.ledger:
-        is_match &= rows[:, 13] & _LOWER == request.ledger
-    if request.codes:
-        is_match &= np.isin(rows[:, 14] & _SIXTEEN_BITS, list(request.codes))
+    is_match &= _match_table_rows(book.account_rows()[row_indexes], request)
     matches = [ids[match_index] for match_index in np.flatnonzero(is_match).tolist()]
     next_cursor = _NameCursor(next_key, log_index) if next_key else None
     return _filter_by_metadata(replica, matches, request), next_cursor
@@ -427,9 +522,9 @@ def _name_cursor(state: list[object]) -> _NameCursor:
     match state:
         case []:
             return _NameCursor()
-        case [bytes(key)]:
+        case [bytes(key)] if len(key) <= INDEX_KEY_BYTES_MAX:
             return _NameCursor(key)
-        case [bytes(key), int(log_index)]:
+        case [bytes(key), int(log_index)] if len(key) <= INDEX_KEY_BYTES_MAX:
             return _NameCursor(key, log_index)
     raise invalid_token_error()
 
@@ -445,25 +540,26 @@ def _scan_account_table(
     """
     # Read the count first. The table may grow concurrently, and the later table contains at least that many rows.
     count, tables = book.account_count, book.tables
-    position_chunks, row_index, end = list[npt.NDArray[np.uint64]](), after + 1, min(count, after + 1 + SCAN_ROWS_MAX)
-    while row_index < end:
-        rows = tables.accounts[row_index : min(row_index + SCAN_CHUNK_ROWS, end)]
+    matches, end = np.empty(0, np.int64), min(count, after + 1 + SCAN_ROWS_MAX)
+    for start in range(after + 1, end, SCAN_CHUNK_ROWS):
+        rows = tables.accounts[start : min(start + SCAN_CHUNK_ROWS, end)]
         is_match = (rows[:, 0] != ALL_ONES) & (rows[:, 15] < np.uint64(end_position))  # Skip system accounts.
-        if request.ledger:
-            is_match &= rows[:, 13] & _LOWER == request.ledger
-        if request.codes:
-            is_match &= np.isin(rows[:, 14] & _SIXTEEN_BITS, list(request.codes))
-        matches = np.flatnonzero(is_match)[:limit]
-        position_chunks.append(rows[matches, 15])
-        limit -= len(matches)
-        if not limit:
-            row_index += int(matches[-1]) + 1
-            break
-        row_index += len(rows)
-    return _AccountMatches(
-        np.concatenate(position_chunks) if position_chunks else np.empty(0, np.uint64),
-        row_index - 1 if row_index < count else None,
-    )
+        matches = np.concatenate((matches, start + np.flatnonzero(is_match & _match_table_rows(rows, request))))
+        if len(matches) > limit:
+            return _AccountMatches(tables.accounts[matches[:limit], 15], int(matches[limit - 1]))
+    return _AccountMatches(tables.accounts[matches, 15], end - 1 if end < count else None)
+
+
+def _match_table_rows(rows: Words, request: ListAccountsRequest) -> npt.NDArray[np.bool_]:
+    """Return a mask of the account table's rows, shape (n, 16), that pass the filters by ledger and code."""
+    is_match = np.ones(len(rows), np.bool_)
+    if request.ledger:
+        is_match &= rows[:, LEDGER_WORD] & _LOWER == request.ledger
+    if request.visible_ledgers:
+        is_match &= np.isin(rows[:, LEDGER_WORD] & _LOWER, list(request.visible_ledgers))
+    if request.codes:
+        is_match &= np.isin(rows[:, 14] & _SIXTEEN_BITS, list(request.codes))
+    return is_match
 
 
 def _match_creation_rows(rows: Words, request: ListAccountsRequest, forms: tuple[bytes, ...]) -> npt.NDArray[np.bool_]:

@@ -120,9 +120,10 @@ def test_a_denial_says_how_to_do_without_the_role(callers: Callers) -> None:
     assert "`debit`, `credit` and `ledger`" in reversal.json()["detail"]
     update = {"id": "name:update", "expected_version": 1, "frozen": False, "overdraft_limit": "0"}
     assert "send `ledger`" in callers.post("onboarding", "/v1/accounts/name:shop/updates", **update).json()["detail"]
-    for path in ("/v1/accounts", "/v1/totals", "/v1/events"):
-        assert "add the parameter `ledger`" in callers.get("webshop", path).json()["detail"]
-    assert callers.get("webshop", "/v1/accounts?ledger=EUR").status_code == 200
+    assert "add the parameter `ledger`" in callers.get("webshop", "/v1/events").json()["detail"]
+    for path in ("/v1/accounts", "/v1/totals", "/v1/accounts?ledger=EUR"):
+        response = callers.get("webshop", path)
+        assert (response.status_code, "EUR" in response.text, "USD" in response.text) == (200, True, False)
     detail = callers.get("webshop", "/v1/accounts?ledger=USD").json()["detail"]
     assert "in ledger USD:" in detail
     assert detail.endswith("--ledger USD`")

@@ -4,7 +4,6 @@ from collections.abc import Callable
 from contextlib import closing
 from types import SimpleNamespace
 from typing import Any, cast
-from unittest.mock import Mock
 
 import pytest
 
@@ -16,6 +15,7 @@ from apps.console.queries import (
     SearchQuery,
     read_latest_entries,
 )
+from apps.console.visitors import UNRESTRICTED_VISITOR
 from postingengine.v1.account_pb2 import Account, AccountAnswer, AccountState
 from postingengine.v1.finding_pb2 import ListAccountsResponse
 from postingengine.v1.posting_service_pb2 import ListEntriesRequest, ListEntriesResponse
@@ -81,5 +81,5 @@ def test_a_group_that_knows_no_names_lists_no_strangers_in_a_search_by_name() ->
     rpcs = SimpleNamespace(ListAccounts="ListAccounts", ListTransfers="ListTransfers")
     server = cast(Any, SimpleNamespace(call=ask, posting=rpcs))
     with closing(PageQueries()) as reading:
-        found = reading.search(Mock(), server, (), SearchQuery.parse("text:alice"), None)
+        found = reading.search(UNRESTRICTED_VISITOR, server, (), SearchQuery.parse("text:alice"), None)
     assert [one.state.account.id for one in found.accounts] == [b"hers"]

@@ -66,7 +66,7 @@ CALLS: dict[str, tuple[Any, set[Role]]] = {
     "PostingService/GetBalanceAt": (posting.GetBalanceAtRequest(account=ALICE, basis=1, time=1), {Role.READ}),
     "PostingService/GetTransferBalances": (posting.GetTransferBalancesRequest(ids=[identity(99)]), {Role.READ}),
     "PostingService/GetTotals": (totals_pb2.GetTotalsRequest(ledger=HERE), {Role.READ}),
-    "PostingService/ListTransfers": (finding_pb2.ListTransfersRequest(account=ALICE), {Role.READ}),
+    "PostingService/ListTransfers": (finding_pb2.ListTransfersRequest(account=ALICE, ledger=HERE), {Role.READ}),
     "PostingService/ListAccounts": (finding_pb2.ListAccountsRequest(ledger=HERE), {Role.READ}),
     "PostingService/ListLedgers": (posting.ListLedgersRequest(), set(Role)),
     "PostingService/MakeIds": (posting.MakeIdsRequest(near=ALICE, count=1), set(Role)),

@@ -19,7 +19,9 @@ def test_an_account_that_the_journal_is_yet_to_get_is_listed_the_next_time(tmp_p
         replica: Any = SimpleNamespace(machine=machine)
 
         def found() -> tuple[int, int | None]:
-            ids, behind = found_accounts._find_accounts(replica, ListAccountsRequest(), (), -1, 100, none, 0)
+            ids, behind = found_accounts._find_accounts(
+                replica, ListAccountsRequest(page_size=100), (), -1, 0.0, none, 0
+            )
             return len(ids), behind
 
         apply_all(machine, [settings])

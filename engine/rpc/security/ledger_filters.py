@@ -1,0 +1,76 @@
+"""Removes the data of other ledgers from the responses to a caller whose role covers only some ledgers.
+
+Each filter changes a response in place. Replicas already leave other ledgers out of a search, before they divide it
+into pages (`visible_ledgers`). Pages are filtered here too, because replicas of earlier releases ignore that field.
+
+State hashes are removed, because a caller could use them to test guesses about the transfers of other ledgers.
+"""
+
+from collections.abc import Callable, Collection
+from typing import TypeVar
+
+from google.protobuf.internal.containers import RepeatedCompositeFieldContainer
+from google.protobuf.message import Message
+
+from postingengine.v1.admin_service_pb2 import AuditResponse, ListOpenResponse
+from postingengine.v1.finding_pb2 import ListAccountsResponse, ListTransfersResponse
+from postingengine.v1.history_pb2 import GetTransferHistoryResponse
+from postingengine.v1.posting_service_pb2 import GetTransfersResponse
+from postingengine.v1.totals_pb2 import GetTotalsResponse
+
+M = TypeVar("M", bound=Message)
+
+
+def filter_account_page(page: ListAccountsResponse, ledgers: Collection[int]) -> None:
+    """Keep the accounts of `ledgers`, and the faults of accounts that could not be read."""
+    _retain(page.accounts, lambda result: result.HasField("fault") or result.state.account.ledger in ledgers)
+
+
+def filter_transfer_page(page: ListTransfersResponse, ledgers: Collection[int]) -> None:
+    """Keep the transfers of `ledgers`."""
+    _retain(page.transfers, lambda stored: stored.transfer.ledger in ledgers)
+
+
+def filter_totals(totals: GetTotalsResponse, ledgers: Collection[int]) -> None:
+    """Keep the totals and accounts of `ledgers`."""
+    _retain(totals.ledgers, lambda total: total.ledger.ledger in ledgers)
+    _retain(totals.accounts, lambda account: account.ledger in ledgers)
+
+
+def filter_duplicates(response: GetTransfersResponse, ledgers: Collection[int]) -> None:
+    """Of several transfers with one id, keep those of `ledgers`. If there is none, the first transfer stays."""
+    for result in response.transfers:
+        _retain(result.duplicates, lambda stored: stored.transfer.ledger in ledgers)
+        if result.duplicates and result.stored.transfer.ledger not in ledgers:
+            result.stored.CopyFrom(result.duplicates.pop(0))
+
+
+def filter_history(history: GetTransferHistoryResponse, ledgers: Collection[int]) -> None:
+    """Keep the steps of `ledgers`. A refused transfer of any ledger can name this transfer as its original.
+
+    Steps from a replica of an earlier release have no ledger, and are kept.
+    """
+    _retain(history.events, lambda event: not event.ledger or event.ledger in ledgers)
+    for event in history.events:
+        event.ClearField("block_hash")
+
+
+def filter_audit(audit: AuditResponse, ledgers: Collection[int]) -> None:
+    """Keep the balances of `ledgers`, and the reused ids whose transfers are both in `ledgers`."""
+    for group in audit.groups:
+        _retain(group.trial_balances, lambda balance: balance.ledger in ledgers)
+        _retain(group.transit_balances, lambda balance: balance.ledger in ledgers)
+        _retain(group.reused_ids, lambda pair: all(side.transfer.ledger in ledgers for side in (pair.own, pair.other)))
+        group.ClearField("state_hash")
+
+
+def filter_open_page(page: ListOpenResponse, ledgers: Collection[int]) -> None:
+    """Keep the reservations of `ledgers`, and the transactions whose legs are all in `ledgers`."""
+    _retain(page.reservations, lambda reservation: reservation.ledger in ledgers)
+    _retain(page.chains, lambda transaction: all(leg.ledger in ledgers for leg in transaction.legs))
+
+
+def _retain(items: "RepeatedCompositeFieldContainer[M]", is_visible: Callable[[M], bool]) -> None:
+    for index in reversed(range(len(items))):
+        if not is_visible(items[index]):
+            del items[index]
