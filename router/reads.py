@@ -4,6 +4,7 @@ A request about an account goes to the account's home group. A lookup by transfe
 """
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Final, TypeVar
@@ -16,6 +17,7 @@ from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Fault, Reason
 from engine.rpc.large_responses import append_with_yields
 from engine.rpc.message_codec import ID_BYTES
+from engine.rpc.reads.queue import LOOKUPS, Read, ReadResult
 from postingengine.v1 import account_pb2
 from postingengine.v1 import posting_service_pb2 as api
 from postingengine.v1.posting_service_pb2 import GetBalanceAtRequest, ListEntriesRequest
@@ -36,6 +38,7 @@ from router.fan_out import (
     unreachable_fault,
 )
 from router.merge_responses import merge_transfer_records, outdated_coordinators, to_group_record
+from router.read_batches import BatchRouter, GroupRequest
 from router.request_context import (
     Handler,
     MessageHandler,
@@ -69,6 +72,7 @@ class ReadHandlers:
         self._directory, self._limits, self._buckets = directory, limits, buckets
         self._updates = SplitAccountUpdater(directory, buckets)
         self.split_reader = SplitAccountReader(buckets, lambda: directory.groups)
+        self.batches = BatchRouter(directory, limits)
         self.fan_out = GroupFanOut(directory.client, directory.replicas)
 
     def handlers(self) -> dict[str, Handler]:
@@ -77,14 +81,19 @@ class ReadHandlers:
         by_name: dict[str, MessageHandler] = {
             "CreateAccounts": self.create_accounts,
             "UpdateAccounts": self.update_accounts,
-            "GetAccounts": self.get_accounts,
-            "GetTransfers": self.get_transfers,
-            "ListEntries": partial(self._read_account, "ListEntries", split.list_entries),
-            "GetBalanceAt": partial(self._read_account, "GetBalanceAt", split.balance_at),
             "ListLedgers": partial(self._forward_to_any_group, "ListLedgers"),
             "MakeIds": partial(self._forward_to_any_group, "MakeIds"),
         }
-        return build_handlers(by_name, self._limits, self._directory)
+        scans: dict[str, MessageHandler] = {
+            "GetTransfers": self.get_transfers,
+            "ListEntries": partial(self._read_account, "ListEntries", split.list_entries),
+            "GetBalanceAt": partial(self._read_account, "GetBalanceAt", split.balance_at),
+        }
+        return {
+            **build_handlers(by_name, self._limits, self._directory),
+            **self.batches.queue_each(build_handlers(scans, self._limits, self._directory)),
+            "GetAccounts": self.batches.build_queue(api.GetAccountsRequest, self._route_accounts, LOOKUPS),
+        }
 
     async def create_accounts(
         self, query: api.CreateAccountsRequest, caller: CallerContext
@@ -119,8 +128,36 @@ class ReadHandlers:
         )
         return response
 
-    async def get_accounts(self, query: api.GetAccountsRequest, caller: CallerContext) -> api.GetAccountsResponse:
-        """Serve GetAccounts from the home groups. A linearizable read returns one snapshot if all groups respond.
+    def _route_accounts(self, reads: list[Read], queries: list[api.GetAccountsRequest]) -> None:
+        """Serve a batch of GetAccounts. A read leaves the batch if it must combine the responses of several groups."""
+        placement, split_map = self._directory.placement, self._buckets.map
+        id_lists = [query.ids[: REQUEST_ITEMS_MAX + 1] for query in queries]
+        all_ids = [account for ids in id_lists for account in ids]
+        is_single = placement.single_group is not None
+        homes = placement.groups * len(all_ids) if is_single else placement.groups_of_ids(all_ids).tolist()
+        requests_by_group, end = defaultdict[int, list[GroupRequest]](list), 0
+        for read, query, ids in zip(reads, queries, id_lists, strict=True):
+            start, end = end, end + len(ids)
+            if len(ids) <= REQUEST_ITEMS_MAX and len(set(homes[start:end])) == 1 and split_map.has_none_of(ids):
+                requests_by_group[homes[start]].append((read, read.request, query))
+            else:
+                self.batches.continue_alone(read, partial(self.combine_accounts, query))
+        for group, requests in requests_by_group.items():
+            self.batches.send("GetAccounts", group, requests, self._finish_accounts, metadata=())
+
+    def _finish_accounts(self, read: Read, query: api.GetAccountsRequest, result: ReadResult) -> None:
+        """Pass on a home group's result, unless an account has moved or was split without this router's knowledge."""
+        if isinstance(result, Fault):
+            is_complete = result.reason not in MOVED_REASONS
+        else:
+            is_complete = all(map(_is_complete, api.GetAccountsResponse.FromString(result).accounts[:]))
+        if is_complete:
+            read.finish(result)
+        else:
+            self.batches.continue_alone(read, partial(self.combine_accounts, query))
+
+    async def combine_accounts(self, query: api.GetAccountsRequest, caller: CallerContext) -> api.GetAccountsResponse:
+        """Read accounts from several groups. A linearizable read returns one snapshot if all groups respond.
 
         The buckets of the accounts in the split map are read concurrently with the home groups, to save a round trip.
         """
@@ -371,6 +408,12 @@ def _item_status(fault: Fault, item: int) -> Status:
 
 def _failed_account(fault: Fault, item: int) -> account_pb2.AccountAnswer:
     return account_pb2.AccountAnswer(fault=_item_status(fault, item))
+
+
+def _is_complete(response: account_pb2.AccountAnswer) -> bool:
+    if response.HasField("state"):
+        return account_pb2.ACCOUNT_FLAG_BUCKET not in response.state.account.flags[:]
+    return bool(response.fault.code == faults.NOT_FOUND)
 
 
 def _raise_if_moved(response: account_pb2.AccountAnswer) -> account_pb2.AccountAnswer:

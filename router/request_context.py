@@ -27,6 +27,7 @@ from engine.rpc.faults import (
     time_to_answer_s,
     unreadable,
 )
+from engine.rpc.group_client import CALLER_KEY as CALLER_KEY  # noqa: PLC0414
 from engine.rpc.process.logs import LogRateLimiter
 from engine.rpc.process.metrics import PREFIX, Histogram, histogram_metric
 from engine.rpc.process.tracing import CURRENT_SPAN, TRACEPARENT
@@ -35,9 +36,6 @@ from engine.rpc.tcp_transport.frames import Metadata
 from postingengine.v1 import admin_service_pb2, posting_service_pb2
 from router.directory import ClusterDirectory
 from router.fan_out import CallerContext
-
-CALLER_KEY: Final = "postingengine-caller"
-"""The metadata key with which a router identifies its caller to a node. Nodes trust it only from peers."""
 
 M = TypeVar("M", bound=Message)
 ServerContext = grpc.aio.ServicerContext[Any, Any]

@@ -143,7 +143,7 @@ class SearchHandlers:
             "GetTransferHistory": self.get_history,
             "GetChain": partial(get_chain, self._reading),
         }
-        return build_handlers(by_name, self._limits, self._directory)
+        return self._reading.batches.queue_each(build_handlers(by_name, self._limits, self._directory))
 
     # ---- Transfers ----
 

@@ -5,7 +5,7 @@ import logging
 import time
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, cast
 
 import grpc
 from prometheus_client.metrics_core import Metric
@@ -16,7 +16,7 @@ from engine.rpc.process.metrics import MetricsServer
 from engine.rpc.process.new_groups import GroupConfigReloader
 from engine.rpc.process.process import ProcessLifetime, finish_startup
 from engine.rpc.process.tracing import set_up_tracing
-from engine.rpc.read_admission import create_read_queue
+from engine.rpc.reads.queue import ReadQueue
 from engine.rpc.security.access import AccessControl
 from engine.rpc.security.caller_limits import CallerLimits, CallerRules
 from engine.rpc.security.callers import TokenPort, make_server
@@ -33,12 +33,14 @@ from engine.rpc.subscriptions import Subscriptions
 from engine.rpc.tcp_transport.caller_connections import ClientTransportServer, build_transport_metadata
 from engine.rpc.tcp_transport.frames import Metadata
 from engine.rpc.traced_client import TracedGroupClient
+from postingengine.read_frames import READ_PATHS
 from router.administration import AdminHandlers
 from router.directory import ClusterDirectory
 from router.fan_out import cancel_on_exit
 from router.hot_restart import SHARE_PORTS_SIGNAL, Predecessor, find_listening_sockets, share_ports
 from router.metrics import list_router_metrics
 from router.posting import PostHandlers
+from router.read_streams import ReadMethod, ReadStreams
 from router.reads import ReadHandlers
 from router.request_context import FailureLog, Handler, RequestMetrics, build_handlers
 from router.results import DerivedReads
@@ -115,10 +117,12 @@ class Router:
             CallerLimits(config.limits) if worker is None else SharedCallerLimits(config.limits, worker, time.monotonic)
         )
         self._rules = CallerRules(access, limits)
+        self._read_streams = ReadStreams(self._calls, limits, build_transport_metadata(self._link, config.cluster_id))
+        unary_handlers = self._build_unary_handlers()
         self._shares_ports = self._joins or worker is not None
         self._server = make_server(
             section.grpc,
-            self._services(),
+            self._services(unary_handlers),
             security,
             self._rules,
             tokens=_token_port(config, section, security),
@@ -126,12 +130,16 @@ class Router:
         )
         self._server.set_health_metadata(self._identity.metadata)
         self._health: Server | SharedHealth = self._server
-        stream_handler = self._server.services[POSTING_SERVICE]["StreamTransfers"]
+        secured_handlers = self._server.services[POSTING_SERVICE]
+        self._connect_read_streams(unary_handlers, secured_handlers)
+        stream_handler = secured_handlers["StreamTransfers"]
         if worker is not None:
             self._health = SharedHealth(worker, self._server, lambda: len(self._directory.config.groups))
             stream_handler = self._identity.wrap_stream_handler(stream_handler)
         self._new_groups = GroupConfigReloader(config, file, self._health, self._directory.add_groups)
-        self._links = ClientTransportServer(section.link, config.cluster_id, stream_handler, security)
+        self._links = ClientTransportServer(
+            section.link, config.cluster_id, stream_handler, security, read_handler=secured_handlers["StreamReads"]
+        )
         self._metrics: MetricsServer | None = None
         if worker is None and (metrics := metrics_address(section)) is not None:
             self._metrics = MetricsServer(metrics, self.collect_metrics, security)
@@ -159,6 +167,7 @@ class Router:
         """Refuse new calls, wait up to the drain timeout for running calls, and close all connections."""
         await self._server.mark_draining()
         self._streams.end()
+        self._read_streams.end()
         self._subscriptions.end()
         grace_s = self._config.limits.drain_ms_max / 1000
         await asyncio.gather(self._server.stop(grace_s), self._links.stop(grace_s))
@@ -195,21 +204,33 @@ class Router:
             await self._health.mark_ready()
             await refresh_task
 
-    def _services(self) -> dict[str, Handlers]:
+    def _connect_read_streams(self, unary_handlers: dict[str, Handler], secured_handlers: Handlers) -> None:
+        for number, path in enumerate(READ_PATHS):
+            name = path.rpartition("/")[2]
+            handler, call = unary_handlers[name], cast(Handler, secured_handlers[name].unary_unary)
+            queue = handler if self._tracing is None and isinstance(handler, ReadQueue) else None
+            self._read_streams.methods[number] = ReadMethod(queue, call, self._requests.observer_for(name))
+
+    def _build_unary_handlers(self) -> dict[str, Handler]:
         directory, limits = self._directory, self._config.limits
         read_handlers = ReadHandlers(directory, limits, self._buckets)
         search_handlers = SearchHandlers(directory, limits, read_handlers).handlers()
-        admin_handlers = AdminHandlers(directory, limits).handlers() | self._splitting.handlers()
         cursor_handlers = build_handlers(
             {"KeepPlace": partial(keep_place, directory, read_handlers)}, limits, directory
         )
         reads = read_handlers.handlers() | search_handlers | cursor_handlers
         derived_reads = DerivedReads(reads, read_handlers.fan_out, limits)
         self._posting.add_balances = derived_reads.add_balances
-        unary_handlers = {"PostTransfers": self._posting.post_transfers, **reads, **derived_reads.handlers()}
+        return {"PostTransfers": self._posting.post_transfers, **reads, **derived_reads.handlers()}
+
+    def _services(self, unary_handlers: dict[str, Handler]) -> dict[str, Handlers]:
+        admin_handlers = AdminHandlers(self._directory, self._config.limits).handlers() | self._splitting.handlers()
         posting_handlers = self._wrap_unary_handlers(POSTING_SERVICE, unary_handlers)
         stream = wrap_stream_handler(partial(self._posting.stream_transfers, self._streams))
         posting_handlers["StreamTransfers"] = grpc.stream_stream_rpc_method_handler(stream)
+        posting_handlers["StreamReads"] = grpc.stream_stream_rpc_method_handler(
+            wrap_stream_handler(self._read_streams.serve)
+        )
         posting_handlers["Subscribe"] = self._subscriptions.handler()
         return {
             POSTING_SERVICE: posting_handlers,
@@ -223,7 +244,7 @@ class Router:
             }
         return {
             name: grpc.unary_unary_rpc_method_handler(
-                wrap_unary_handler(handler, self._calls, self._requests.observer_for(name), create_read_queue(name))
+                wrap_unary_handler(handler, self._calls, self._requests.observer_for(name))
             )
             for name, handler in handlers.items()
         }

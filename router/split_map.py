@@ -67,6 +67,10 @@ class SplitMap:
         """Return whether an account was ever split."""
         return account in self._epoch_by_account
 
+    def has_none_of(self, accounts: list[bytes]) -> bool:
+        """Return whether none of the accounts was ever split."""
+        return self._epoch_by_account.keys().isdisjoint(accounts)
+
     def limited_side(self, account: bytes) -> AccountSide | None:
         """Return the side (debit or credit) on which a split account has a balance limit, or None if it has none.
 

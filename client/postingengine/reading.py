@@ -2,9 +2,9 @@
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import suppress
 from enum import Enum
 from typing import Any, Final, TypeVar
 
@@ -73,29 +73,49 @@ Freshness = Consistency | Mapping[int, int]
 """A `Consistency`, or for each group the log index that a read must include."""
 
 
-@asynccontextmanager
-async def _read_slot(slots: asyncio.Semaphore, attempts: Attempts) -> AsyncIterator[None]:
-    """Hold one of the limited permits for concurrent reads during the `with` block.
+_LINEARIZABLE: Final = types_pb2.Consistency(linearizable=types_pb2.Consistency.Linearizable())
+_STALE: Final = types_pb2.Consistency(stale=types_pb2.Consistency.Stale())
 
-    Raise `DeadlineExceeded` if no permit becomes free in time.
-    """
-    try:
-        async with asyncio.timeout(attempts.left_s() * SLOT_WAIT_SHARE_MAX if slots.locked() else None):
-            await slots.acquire()
-    except TimeoutError:
-        raise fault_of(_NO_READ_SLOT, outcome_unknown=False, attempts=attempts.count) from None
-    held_semaphores = [slots]
 
-    def leave() -> None:
-        if held_semaphores:
-            held_semaphores.pop().release()
+class _ReadWindow:
+    """Limits the concurrent reads of one method. It needs a timer only while reads are waiting."""
 
-    timer = asyncio.get_running_loop().call_later(SLOT_HELD_S_MAX, leave)
-    try:
-        yield
-    finally:
-        timer.cancel()
-        leave()
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._started_s: dict[Attempts, float] = {}
+        self._waiting = deque[tuple[Attempts, asyncio.Future[None]]]()
+        self._timer: asyncio.TimerHandle | None = None
+
+    def try_enter(self, read: Attempts) -> bool:
+        if len(self._started_s) >= CONCURRENT_READS_MAX:
+            return False
+        self._started_s[read] = self._loop.time()
+        return True
+
+    async def enter(self, read: Attempts) -> None:
+        """Wait until the read has entered the window. Raise `DeadlineExceeded` if that takes too long."""
+        turn = self._loop.create_future()
+        self._waiting.append((read, turn))
+        if self._timer is None:
+            self._drop_slow_reads()
+        try:
+            async with asyncio.timeout(read.left_s() * SLOT_WAIT_SHARE_MAX):
+                await turn
+        except TimeoutError:
+            raise fault_of(_NO_READ_SLOT, outcome_unknown=False, attempts=read.count) from None
+
+    def leave(self, read: Attempts) -> None:
+        self._started_s.pop(read, None)
+        while self._waiting and len(self._started_s) < CONCURRENT_READS_MAX:
+            next_read, turn = self._waiting.popleft()
+            if not turn.done() and self.try_enter(next_read):
+                turn.set_result(None)
+
+    def _drop_slow_reads(self) -> None:
+        cutoff_s = self._loop.time() - SLOT_HELD_S_MAX
+        for read in [read for read, started_s in self._started_s.items() if started_s <= cutoff_s]:
+            self.leave(read)
+        self._timer = self._loop.call_later(SLOT_HELD_S_MAX / 8, self._drop_slow_reads) if self._waiting else None
 
 
 class Reader(ABC):
@@ -209,11 +229,11 @@ class Reader(ABC):
         return {ledger: self.known_ledgers[ledger].scale for ledger in ledgers}
 
     def consistency(self, freshness: Freshness) -> types_pb2.Consistency:
-        """Encode the requested consistency as a protobuf message."""
+        """Encode the requested consistency as a protobuf message, which the caller must not change."""
         if freshness is Consistency.LINEARIZABLE:
-            return types_pb2.Consistency(linearizable=types_pb2.Consistency.Linearizable())
+            return _LINEARIZABLE
         if freshness is Consistency.STALE:
-            return types_pb2.Consistency(stale=types_pb2.Consistency.Stale())
+            return _STALE
         return at_least(freshness if isinstance(freshness, Mapping) else self._own_writes())
 
 
@@ -223,7 +243,7 @@ class ClientReader(Reader):
     def __init__(self, endpoints: Endpoints, own_writes: Callable[[], Mapping[int, int]]) -> None:
         super().__init__(own_writes)
         self._endpoints = endpoints
-        self._slots_by_method = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(CONCURRENT_READS_MAX))
+        self._windows = defaultdict[str, _ReadWindow](_ReadWindow)
 
     async def read(self, path: str, request: Message, kind: type[ResponseType], deadline_s: float) -> ResponseType:
         """Call a read RPC, and retry it while any requested account or transfer comes back with a transient error.
@@ -231,18 +251,18 @@ class ClientReader(Reader):
         Raise `Fault` for other per-item errors, except NOT_FOUND.
         """
         attempts, serialized_request = Attempts(self._endpoints, deadline_s, changes=False), request.SerializeToString()
-        rounds = 0
+        rounds, window = 0, self._windows[path]
         while True:
-            async with _read_slot(self._slots_by_method[path], attempts):
-                response = kind.FromString(await attempts.call(path, serialized_request))
-            status = next(
-                (
-                    item_status
-                    for item_status in map(decode_status, item_faults(response))
-                    if item_status.code != grpc.StatusCode.NOT_FOUND
-                ),
-                None,
-            )
+            try:
+                if not window.try_enter(attempts):
+                    await window.enter(attempts)
+                data = await attempts.run(
+                    lambda endpoint, _, timeout_s: endpoint.read(path, serialized_request, timeout_s)
+                )
+            finally:
+                window.leave(attempts)
+            response = kind.FromString(data)
+            status = find_item_error(response)
             if status is None:
                 return response
             rounds += 1
@@ -253,13 +273,24 @@ class ClientReader(Reader):
             await asyncio.sleep(pause)
 
 
+def find_item_error(response: Message) -> ErrorStatus | None:
+    """Return the first error of an account or transfer in a read response, apart from NOT_FOUND."""
+    for fault in item_faults(response):
+        if (status := decode_status(fault)).code != grpc.StatusCode.NOT_FOUND:
+            return status
+    return None
+
+
 def item_faults(response: Message) -> Iterable[Status]:
     """Return the error statuses of the individual accounts or transfers that a read response could not provide."""
-    if isinstance(response, messages.GetAccountsResponse | ListAccountsResponse):
-        return (item.fault for item in response.accounts if item.WhichOneof("answer") != "state")
+    if isinstance(response, (messages.GetAccountsResponse, ListAccountsResponse)):
+        return [item.fault for item in response.accounts[:] if not item.HasField("state")]
     if isinstance(response, messages.GetTransfersResponse):
-        return (item.fault for item in response.transfers if item.WhichOneof("answer") != "stored")
+        return [item.fault for item in response.transfers[:] if not item.HasField("stored")]
     if isinstance(response, messages.GetTransferBalancesResponse):  # A permanent fault concerns only its own transfer.
-        faults = (item.fault for item in response.balances if item.HasField("fault"))
-        return (fault for fault in faults if decode_status(fault).is_transient)
+        return [
+            item.fault
+            for item in response.balances[:]
+            if item.HasField("fault") and decode_status(item.fault).is_transient
+        ]
     return ()

@@ -12,6 +12,7 @@ import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from functools import cached_property
 from typing import Final, NamedTuple
 
 import grpc
@@ -22,15 +23,19 @@ from engine.rpc.adaptive_timeout import ADAPTIVE_TIMEOUT_S_MAX, AdaptiveTimeout
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason
 from engine.rpc.message_parts import MessageParts, count_bytes, join_parts
 from engine.rpc.process.logs import REFUSED_CONNECTIONS
+from engine.rpc.reads.queue import Read
+from engine.rpc.reads.sender import ReadSender
 from engine.rpc.security.certificates import Security
 from engine.rpc.sockets import open_channel
-from engine.rpc.tcp_transport.client import ReplicaConnectionPool, StartedCall, TransportCallFailed
-from engine.rpc.tcp_transport.frames import FRAME_BYTES_MAX, READ_METHODS, Metadata, encode_greeting
+from engine.rpc.tcp_transport.client import FailedCall, ReplicaConnectionPool, StartedCall, TransportCallFailed
+from engine.rpc.tcp_transport.frames import FRAME_BYTES_MAX, READ_FRAME, READ_METHODS, Metadata, encode_greeting
+from postingengine import read_frames
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse, ServedAt
 
 LINK_REQUEST_BYTES_MAX: Final = FRAME_BYTES_MAX - 192
 """A larger request goes by gRPC, because it does not fit into a frame of the binary transport with a usual header."""
 _READS: Final = frozenset(READ_METHODS)
+_NO_RESULTS: Final = read_frames.encode_results((), ())
 _RESPONSE_TOO_LARGE: Final = (Reason.VALUE_OUT_OF_RANGE, "page_size")
 
 # Detecting an unresponsive leader.
@@ -372,7 +377,47 @@ class GroupClient:
 
     async def call(self, method: str, request: MessageParts, deadline_s: float, metadata: Metadata = ()) -> bytes:
         """Send a request to the group's leader, retrying until the deadline, and return only the response bytes."""
+        if (
+            method in read_frames.METHOD_NUMBERS
+            and count_bytes(request) <= read_frames.REQUEST_BYTES_MAX
+            and self.can_send_frames(metadata)
+        ):
+            # The reads of all callers share frames, because a group does not record who reads.
+            metadata = tuple(entry for entry in metadata if entry[0] != CALLER_KEY)
+            return await self.reads.get_queue(method).call(join_parts(request), deadline_s, metadata)
         return (await self.request(method, request, deadline_s, metadata)).data
+
+    @cached_property
+    def reads(self) -> ReadSender:
+        """The sender that combines concurrent reads into frames."""
+        return ReadSender(self)
+
+    def can_send_frames(self, metadata: Metadata) -> bool:
+        """Return whether the presumed leader is connected and accepts frames of reads."""
+        return self._links is not None and self._links.get_ready_connection(self._leader, READ_FRAME) is not None
+
+    async def send_frame(
+        self, frame: bytes, timeout_s: float, metadata: Metadata, on_part: Callable[[bytes], None]
+    ) -> bytes:
+        """Send a frame of reads to the leader once, and return its last results. Raises `TransportCallFailed`."""
+        connection = None if self._links is None else self._links.get_ready_connection(self._leader, READ_FRAME)
+        if connection is None or timeout_s <= 0:
+            return _NO_RESULTS
+        timeout_s = min(timeout_s, read_frames.TIMEOUT_MS_MAX / 1000)
+        call = connection.call_in_parts(READ_FRAME, frame, timeout_s, metadata, on_part)
+        try:
+            results = await self._watch.wait_for_response(self._leader, call)
+        except TimeoutError:  # The replica is unresponsive, and another replica has become leader.
+            return _NO_RESULTS
+        if self.responsiveness.is_suspected and any(
+            number < read_frames.FAILED for number, _ in read_frames.decode_results(results)
+        ):
+            self.responsiveness.record_response()
+        return results
+
+    async def repeat_read(self, method: str, read: Read, attempt: FailedCall | None) -> bytes:
+        """Send a read as a separate call, after its `attempt` in a frame if it had one. Raises `CallFailed`."""
+        return (await self.request(method, read.request, read.deadline_s, read.metadata, attempt)).data
 
     def start_request(self, method: str, request: bytes, deadline_s: float, metadata: Metadata) -> StartedCall | None:
         """Send the first attempt of a write without waiting, or return None unless a healthy leader is connected.
@@ -393,7 +438,7 @@ class GroupClient:
         request: MessageParts,
         deadline_s: float,
         metadata: Metadata = (),
-        started: StartedCall | None = None,
+        started: StartedCall | FailedCall | None = None,
     ) -> LeaderResponse:
         """Send a request to the leader, retrying until `deadline_s` on the monotonic clock, and return the response.
 
@@ -403,6 +448,7 @@ class GroupClient:
         """
         pause_s, may_be_logged, time_needed_s, started_s = PAUSE_S_MIN, False, 0.0, time.monotonic()
         is_read = is_read_only(method)
+        started_s = started.sent_s if is_read and started is not None else started_s
         attempt_s = math.inf if is_read else self._call_timeout.timeout_s(ATTEMPT_S_MAX, math.inf)
         deadline_fault: Fault | None = None
         while True:
@@ -711,6 +757,8 @@ def _is_retryable(fault: Fault) -> bool:
 
 # Request metadata that tells a group how a request was routed, and the test for read-only methods.
 
+CALLER_KEY: Final = "postingengine-caller"
+"""The metadata key with which a router identifies its caller to a node. Nodes trust it only from peers."""
 EPOCH_KEY: Final = "postingengine-placement-epoch"
 """gRPC metadata key for the version (epoch) of the account placement with which a router routed a request.
 

@@ -26,14 +26,15 @@ class InternalContext(NamedTuple):
     """Takes the place of a call's context for a read that a server makes for itself."""
 
     deadline_s: float
+    metadata: Metadata = ()
 
     def time_remaining(self) -> float:
         """Return the seconds until the deadline."""
         return max(0.0, self.deadline_s - asyncio.get_running_loop().time())
 
     def invocation_metadata(self) -> Metadata:
-        """Return no metadata, so that a caller's headers cannot change the read."""
-        return ()
+        """Return only the metadata that the server chose, so that a caller's headers cannot change the read."""
+        return self.metadata
 
     def peer(self) -> str:
         """Return the name under which the read appears as a caller."""

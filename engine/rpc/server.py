@@ -31,7 +31,6 @@ from engine.rpc.faults import (
     unreadable,
 )
 from engine.rpc.process import process as open_files
-from engine.rpc.read_admission import ReadQueue, create_read_queue
 from engine.rpc.security.mixed_tls_port import MixedTlsPort
 from engine.rpc.sockets import DEAD_PEER_TIMEOUT_S, HANDSHAKE_S_MAX, address_in_use
 from postingengine.wire import POST_TRANSFERS
@@ -103,11 +102,11 @@ class CallLimiter:
             self.refused += 1
             raise CallFailed(overloaded(f"{self.running} calls are being served, the most allowed; slow down"))
 
-    def try_enter(self) -> bool:
-        """Count a new call unless the limit is reached, and return whether it was counted. No rejection is recorded."""
-        if self.running >= self._calls_max:
+    def try_enter(self, count: int = 1) -> bool:
+        """Count new calls if they fit under the limit, and return whether they did. No rejection is recorded."""
+        if self.running + count > self._calls_max:
             return False
-        self.running += 1
+        self.running += count
         return True
 
     def leave(self) -> None:
@@ -125,6 +124,11 @@ class Service(NamedTuple):
     descriptor: ServiceDescriptor
     servicer: object
     raw: frozenset[str] = frozenset()
+
+    @property
+    def read_queues(self) -> Mapping[str, UnaryHandler]:
+        """The servicer's batched reads by method name. They take and return bytes."""
+        return getattr(self.servicer, "read_queues", {})
 
 
 class _HealthServicer(health.aio.HealthServicer):
@@ -255,27 +259,27 @@ def method_handlers(service: Service, calls: CallLimiter, wrap: HandlerDecorator
     """Return the gRPC handlers for all methods of a service. If `wrap` is given, it decorates each unary handler."""
     handlers: Handlers = {}
     for method in service.descriptor.methods:
-        if not hasattr(service.servicer, method.name):
+        if not hasattr(service.servicer, method.name) and method.name not in service.read_queues:
             continue  # gRPC responds with UNIMPLEMENTED, as an older node would.
-        handler = getattr(service.servicer, method.name)
         if method.client_streaming:
+            handler = getattr(service.servicer, method.name)
             handlers[method.name] = grpc.stream_stream_rpc_method_handler(wrap_stream_handler(handler))
         else:
             bytes_handler = build_bytes_handler(service, method.name)
             if wrap is not None:
                 bytes_handler = wrap(f"/{service.descriptor.full_name}/{method.name}", bytes_handler)
-            handlers[method.name] = grpc.unary_unary_rpc_method_handler(
-                wrap_unary_handler(bytes_handler, calls, read_queue=create_read_queue(method.name))
-            )
+            handlers[method.name] = grpc.unary_unary_rpc_method_handler(wrap_unary_handler(bytes_handler, calls))
     return handlers
 
 
 def build_bytes_handler(service: Service, name: str) -> UnaryHandler:
     """Return a handler that takes and returns bytes for the named method. The handler may raise `CallFailed`."""
+    if name in service.read_queues:
+        return service.read_queues[name]
     handler: UnaryHandler = getattr(service.servicer, name)
     if name in service.raw:
         return handler
-    return _with_message_parsing(
+    return with_message_parsing(
         getattr(service.servicer, name), GetMessageClass(service.descriptor.methods_by_name[name].input_type)
     )
 
@@ -290,9 +294,11 @@ def deadline_s(context: Context, default_s: float) -> float:
     return asyncio.get_running_loop().time() + left_s
 
 
-def _with_message_parsing(
-    handler: Callable[[Message, Context], Awaitable[Message]], request_type: type[Message]
+def with_message_parsing(
+    handler: Callable[[Any, Context], Awaitable[Message]], request_type: type[Message]
 ) -> UnaryHandler:
+    """Turn a handler of messages into a handler of bytes."""
+
     async def call(data: bytes, context: Context) -> bytes:
         try:
             request = request_type.FromString(data)
@@ -303,12 +309,10 @@ def _with_message_parsing(
     return call
 
 
-def wrap_unary_handler(
-    handler: UnaryHandler, calls: CallLimiter, watch: RequestObserver | None = None, read_queue: ReadQueue | None = None
-) -> UnaryHandler:
+def wrap_unary_handler(handler: UnaryHandler, calls: CallLimiter, watch: RequestObserver | None = None) -> UnaryHandler:
     """Wrap a unary handler with admission control, and convert its `CallFailed` to a gRPC status.
 
-    `calls` limits concurrent calls. If `read_queue` is given, each request first waits for a permit from it.
+    `calls` limits concurrent calls.
     """
 
     async def call(data: bytes, context: Context) -> bytes:
@@ -318,16 +322,12 @@ def wrap_unary_handler(
             if len(data) > REQUEST_BYTES_MAX:
                 raise CallFailed(too_large(len(data), REQUEST_BYTES_MAX))
             calls.enter()
-            permit = None
             try:
-                permit = None if read_queue is None else await read_queue.acquire()
                 response = await handler(data, context)
                 fault = None
                 return response
             finally:
                 calls.leave()
-                if permit is not None:
-                    permit.release()
         except CallFailed as error:
             fault = error.fault
         except asyncio.CancelledError:

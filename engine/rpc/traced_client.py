@@ -13,7 +13,7 @@ from engine.peer.v1.peer_service_pb2 import StepRequest
 from engine.rpc.group_client import GroupClient, LeaderResponse
 from engine.rpc.message_parts import MessageParts, join_parts
 from engine.rpc.process.tracing import Tracing, get_traceparent
-from engine.rpc.tcp_transport.client import ReplicaConnectionPool, StartedCall
+from engine.rpc.tcp_transport.client import FailedCall, ReplicaConnectionPool, StartedCall
 from engine.rpc.tcp_transport.frames import STEP, Metadata
 
 GROUP_ATTRIBUTE: Final = "postingengine.group"
@@ -36,13 +36,17 @@ class TracedGroupClient(GroupClient):
         super().__init__(group, addresses, links, credentials)
         self._tracing = tracing
 
+    def can_send_frames(self, metadata: Metadata) -> bool:
+        """Return False for a traced read, because its span must cover only that read."""
+        return not get_traceparent(metadata) and super().can_send_frames(metadata)
+
     async def request(
         self,
         method: str,
         request: MessageParts,
         deadline_s: float,
         metadata: Metadata = (),
-        started: StartedCall | None = None,
+        started: StartedCall | FailedCall | None = None,
     ) -> LeaderResponse:
         """Send a request to the leader, inside a span if the request's metadata carries a trace."""
         if started is not None or not get_traceparent(metadata):

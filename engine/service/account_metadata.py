@@ -16,9 +16,7 @@ from engine.core.account_metadata import (
     normalize_account_name,
 )
 from engine.core.settings_change import encode_change
-from engine.core.texts import decode_pairs
 from engine.rpc.faults import CallFailed, Logged, Reason, outcome_unknown, refused
-from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.replica import Replica
 from postingengine.v1.account_pb2 import Account, AccountResult, AccountUpdate
 from postingengine.v1.outcome_pb2 import Outcome
@@ -88,27 +86,6 @@ async def log_updated_names(
             for update in renames
         ]
         await _log_metadata(replica, values, identity, deadline_s)
-
-
-async def fill_account_metadata(replica: Replica, accounts: Iterable[Account], deadline_s: float) -> None:
-    """Fill in the current names, descriptions and metadata of the accounts in a response. Raises `CallFailed`.
-
-    Call it after `fill_in_texts`, which fills in the texts that the accounts were created with.
-    """
-    metadata_store = replica.machine.store.account_metadata
-    has_any = metadata_store.has_any or metadata_store.texts.has_any
-    existing_accounts = [candidate for candidate in accounts if candidate.id] if has_any else []
-    if ids := {candidate.id for candidate in existing_accounts}:
-        stored_metadata, stored_texts = await replica.read(
-            CURRENT_STATE, deadline_s, lambda: (metadata_store.read(ids), metadata_store.texts.read(ids))
-        )
-        for account in existing_accounts:
-            if metadata := stored_metadata.get(account.id):
-                account.name, account.kept_by = metadata.name, metadata.kept_by
-            if texts := stored_texts.get(account.id):
-                account.description = account.description if texts.description is None else texts.description
-                account.metadata.clear()
-                account.metadata.update(dict(decode_pairs(texts.pairs)))
 
 
 async def _load_metadata(

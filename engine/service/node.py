@@ -36,7 +36,14 @@ from engine.rpc.server import (
 from engine.rpc.streams import Streams
 from engine.rpc.subscriptions import Subscriptions
 from engine.rpc.tcp_transport.caller_connections import ClientTransportServer, ConnectionTerms, Handler
-from engine.rpc.tcp_transport.frames import PEER_METHODS, POST_TRANSFERS, READ_METHODS, STEP, encode_greeting
+from engine.rpc.tcp_transport.frames import (
+    PEER_METHODS,
+    POST_TRANSFERS,
+    READ_FRAME,
+    READ_METHODS,
+    STEP,
+    encode_greeting,
+)
 from engine.rpc.tcp_transport.server import ReplicaTransportServer
 from engine.service.api.admin import AdminServicer
 from engine.service.api.buckets import read_for_recall
@@ -44,6 +51,7 @@ from engine.service.api.callers import AT_LEADER, AT_LEADER_KEY, owns_all_slots,
 from engine.service.api.journal import RAW_JOURNAL_METHODS, JournalServicer
 from engine.service.api.peers import RAW_PEER_METHODS, PeerServicer
 from engine.service.api.posting import RAW_METHODS, PostingServicer
+from engine.service.api.read_frames import ReadFrameHandler
 from engine.service.api.single_posts import SinglePostHandler
 from engine.service.api.single_steps import SingleStepHandler
 from engine.service.background_tasks import cancel_and_wait, start_background_task
@@ -543,6 +551,7 @@ def _make_servers(
     )
     peer = Service(PEER_SERVICE, peer_servicer, RAW_PEER_METHODS)
     binary_handlers = {
+        READ_FRAME: ReadFrameHandler(replica, posting_servicer.read_queues, calls),
         POST_TRANSFERS: wrap(POST_TRANSFERS, build_bytes_handler(posting, "PostTransfers")),
         **{path: wrap(path, build_bytes_handler(peer, path.rpartition("/")[2])) for path in PEER_METHODS},
     }

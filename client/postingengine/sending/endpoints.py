@@ -12,11 +12,13 @@ from typing import TYPE_CHECKING, Final
 import grpc
 import grpc.aio
 
+from postingengine import read_frames
 from postingengine.certificates import HUNG_UP, Shown
 from postingengine.faults import ErrorStatus, decode_rpc_error
 from postingengine.sending.greenlets import dispatch_tokens_to_greenlets, native_threads
 from postingengine.sending.link import RouterProcess, parse_router_process
 from postingengine.sending.link_connection import AsyncBinaryConnection, TransportHost
+from postingengine.sending.read_stream import ReadStream, StreamResult
 from postingengine.sending.routes import Routes
 from postingengine.sending.stream import (
     REQUEST_BYTES_MAX,
@@ -139,6 +141,8 @@ STREAM_DOUBLINGS_MAX: Final = 9
 
 The pause doubles each time a stream ends without a response.
 """
+READS_BEFORE_STREAM: Final = 8
+"""Number of reads after which a stream is opened for them. A short-lived program would not gain from a stream."""
 _CONNECT_FAILURE_PREFIXES: Final = ("failed to connect to all addresses", "DNS resolution failed")
 """Prefixes of gRPC's error text when it had no connection on which to send a call."""
 _CLOSED: Final = ErrorStatus(grpc.StatusCode.UNAVAILABLE, "the connection was closed before the answer")
@@ -189,6 +193,8 @@ class Endpoint:
         self._channel: grpc.aio.Channel | None = None
         self._methods: dict[str, grpc.aio.UnaryUnaryMultiCallable[bytes, bytes]] = {}
         self._stream: PostingStream | None = None
+        self.read_stream: ReadStream | None = None
+        self._separate_reads, self._read_stream_opened_s = 0, 0.0
         self._streams_failed, self._reopen_s = 0, 0.0
         self._monitor: LivenessMonitor | None = None
         self._certificate_timer: asyncio.TimerHandle | None = None
@@ -203,6 +209,48 @@ class Endpoint:
             return await self._call(path, request, timeout_s)
         with self._traced(self._traces, path, [parent_span]) as span:
             return await self._call(path, request, timeout_s, span.traceparent)
+
+    async def read(self, path: str, request: bytes, timeout_s: float) -> bytes:
+        """Do the work of `call` for a read, which shares a frame with concurrent reads if the read stream is ready."""
+        stream, method = self.read_stream, read_frames.METHOD_NUMBERS.get(path)
+        is_traced = self._traces is not None and self._traces.current() is not None
+        if method is None or is_traced or len(request) > read_frames.REQUEST_BYTES_MAX:
+            return await self.call(path, request, timeout_s)
+        if stream is None or not stream.is_ready:
+            response = await self.call(path, request, timeout_s)
+            self._open_read_stream()
+            return response
+        started_s, monitor = self._loop.time(), self._monitor
+        result: StreamResult = None
+        self.calls += 1
+        if monitor is not None:
+            monitor.begin_call()
+        try:
+            result = await stream.read(method, request, started_s + timeout_s)
+        finally:
+            self.calls -= 1
+            if monitor is not None:
+                monitor.end_call(has_response=isinstance(result, bytes))
+        if isinstance(result, bytes):
+            self._last_response_s = self._loop.time()
+            return result
+        if result is None:
+            return await self.call(path, request, started_s + timeout_s - self._loop.time())
+        raise self._handle_failure(result, started_s)
+
+    def _open_read_stream(self) -> None:
+        """Count a read that was a separate call, and open the read stream in the background if that is due."""
+        previous_stream, now_s = self.read_stream, self._loop.time()
+        if self._channel is None or (previous_stream is not None and not previous_stream.task.done()):
+            return
+        self._separate_reads += 1
+        has_failed = previous_stream is not None and not previous_stream.has_responded
+        is_paused = has_failed and now_s < self._read_stream_opened_s + STREAM_PAUSE_S_MAX
+        if self._separate_reads >= READS_BEFORE_STREAM and not is_paused:
+            self._separate_reads, self._read_stream_opened_s = 0, now_s
+            # If the binary transport failed, another server may be listening on the advertised port.
+            host = None if has_failed and previous_stream and previous_stream.offer else self._host()
+            self.read_stream = ReadStream(self._channel.stream_stream(read_frames.STREAM_READS)(), host)
 
     def _monitored(self) -> AbstractContextManager[None]:
         return nullcontext() if self._monitor is None else self._monitor.call()
@@ -481,6 +529,8 @@ class Endpoint:
     def _replace_channel(self, grace_s: float = RETIRE_S_MAX) -> None:
         """Replace the channel, giving its calls in flight `grace_s` seconds to finish."""
         self._cancel_certificate_check()
+        if self.read_stream is not None:
+            self.read_stream.close()
         if self._channel is not None:
             closing_task = self._loop.create_task(_retire(self._channel, self._stream, grace_s))
             self._retiring.add(closing_task)
@@ -510,6 +560,10 @@ class Endpoint:
         channel, self._channel = self._channel, None
         stream, self._stream = self._stream, None
         self._methods.clear()
+        if (read_stream := self.read_stream) is not None:
+            self.read_stream = None
+            read_stream.close()
+            await asyncio.wait({read_stream.task})
         if stream is not None:
             await stream.close()
         if channel is not None:

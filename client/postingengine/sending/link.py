@@ -130,7 +130,7 @@ class BinaryConnection:
         connection.sendall(greeting)  # Send first, because a port that also accepts TLS waits for the first byte.
         while len(self._data) < len(greeting):
             self._receive(until_s)
-        if self._data != greeting:
+        if self._data != expect_greeting(greeting):
             raise CallEnded("the server's greeting does not match this cluster")
         self._data.clear()
 
@@ -313,6 +313,11 @@ def parse_offer(announcement: bytes, leaders: bytes = b"") -> TransportOffer | N
 def encode_greeting(cluster_id: bytes, number: int = _ROUTER) -> bytes:
     """Return the message with which both ends open a connection."""
     return _GREETING.pack(_MAGIC, number, cluster_id)
+
+
+def expect_greeting(greeting: bytes) -> bytes:
+    """Return the server's counterpart of a client's greeting. It is the same for posts and for reads."""
+    return _MAGIC + greeting[len(_MAGIC) :]
 
 
 def find_header(headers: bytes, key: str) -> bytes:

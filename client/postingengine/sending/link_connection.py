@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple, cast
 
 from postingengine.sending.http2 import RESPONSE_BYTES_MAX
-from postingengine.sending.link import TransportOffer
+from postingengine.sending.link import TransportOffer, expect_greeting
 from postingengine.sending.routes import Routes
 from postingengine.wire import ACCEPTS, ACCEPTS_KEY, PROCESS_QUERY
 
@@ -122,6 +122,11 @@ class AsyncBinaryConnection(asyncio.BufferedProtocol):
             self._loop.call_soon(self._flush)
         self._unsent += (_LENGTH.pack(len(message)), message)
 
+    def write_at_once(self, message: bytes) -> None:
+        """Send a message that is already a batch. It is dropped if the connection is lost, which `read` reports."""
+        if self._transport is not None and not self._transport.is_closing():
+            self._transport.write(_LENGTH.pack(len(message)) + message)
+
     async def read(self) -> bytes | None:
         """Return the next message, or None after the connection has ended."""
         while not self._messages and not self._is_lost:
@@ -202,7 +207,7 @@ class AsyncBinaryConnection(asyncio.BufferedProtocol):
 
     def _consume_greeting(self) -> bool:
         """Consume the server's greeting and return whether it is complete and valid. Abort if it is invalid."""
-        greeting = self._offer.greeting
+        greeting = expect_greeting(self._offer.greeting)
         if len(self._data) < len(greeting):
             return False
         if self._data[: len(greeting)] != greeting:

@@ -15,7 +15,7 @@ from urllib.parse import quote, unquote
 import grpc
 
 from engine.core.records import Words
-from engine.core.roles import Policy
+from engine.core.roles import Policy, Role
 from engine.rpc.faults import PERMISSION_DENIED, UNAUTHENTICATED, CallFailed, Fault, Reason, abort, unavailable
 from engine.rpc.process.logs import REFUSED_CONNECTIONS
 from engine.rpc.security.access import ROLE_REQUIREMENTS, RoleRequirement
@@ -25,6 +25,7 @@ from engine.rpc.security.mixed_tls_port import PEER_ADDRESS_SEPARATOR
 from engine.rpc.server import Context, Handlers, Server
 from engine.rpc.short_calls import Reply, ShortCall, ShortHandler
 from engine.rpc.streams import NumberedBatch, PostBatch
+from postingengine.read_frames import STREAM_READS
 
 # Authentication by certificate, or by token for callers that cannot obtain a certificate.
 
@@ -227,6 +228,11 @@ def denied_read(context: object, ledger: int) -> Fault | None:
     return context.denied_read(ledger) if isinstance(context, _AuthenticatedContext) else None
 
 
+def check_reader(context: object) -> bool:
+    """Check a stream's credentials again, and return whether its caller may read every ledger. Raises `CallFailed`."""
+    return not isinstance(context, _AuthenticatedContext) or context.check_reader()
+
+
 def apply_caller_limits(context: object, post: PostBatch) -> PostBatch:
     """Wrap the function that posts a stream's batches, so that each batch counts against the caller's limits.
 
@@ -306,7 +312,8 @@ class _ProxiedContext:
 class _AuthenticatedContext:
     """Wraps the gRPC context of an authenticated call, so that handlers can trust its metadata."""
 
-    def __init__(self, context: Context, identity: CallerIdentity, rules: CallerRules) -> None:
+    def __init__(self, context: Context, authenticator: CallerAuthenticator, rules: CallerRules) -> None:
+        self._authenticator, identity = authenticator, authenticator.authenticate(context)
         self._context, self.identity, (self._access, self.limits) = context, identity, rules
         received_metadata = tuple(context.invocation_metadata() or ())
         trusted_metadata = (
@@ -320,6 +327,10 @@ class _AuthenticatedContext:
     def invocation_metadata(self) -> tuple[tuple[str, str | bytes], ...]:
         """Return the trusted metadata of the call, followed by the authenticated caller's name."""
         return self._metadata
+
+    def check_reader(self) -> bool:
+        identity = self._authenticator.authenticate(self._context)
+        return identity.is_member or self._access.is_unrestricted(identity.name, (Role.READ,))
 
     def may_post_anything(self) -> bool:
         return self.identity.is_member or self._access.may_post_anything(self.identity.name)
@@ -353,7 +364,7 @@ class _SecuredMethod:
         """
         self._handler, self._get_accounts = handler, get_accounts
         self._behaviour: Any = handler.unary_unary or handler.unary_stream or handler.stream_stream
-        self._requirement = ROLE_REQUIREMENTS.get(path)
+        self._requirement = RoleRequirement((Role.READ,)) if path == STREAM_READS else ROLE_REQUIREMENTS.get(path)
         self._authenticator, self._rules = authenticator, rules
 
     def handler(self) -> "grpc.RpcMethodHandler[bytes, bytes]":
@@ -368,7 +379,7 @@ class _SecuredMethod:
         if self._authenticator.is_plain_text_call(context):
             return await self._behaviour(request, _ProxiedContext(context))
         try:
-            trusted_context = _AuthenticatedContext(context, self._authenticator.authenticate(context), self._rules)
+            trusted_context = _AuthenticatedContext(context, self._authenticator, self._rules)
             if trusted_context.identity.is_member:
                 return await self._behaviour(request, trusted_context)
             if self._requirement is None:

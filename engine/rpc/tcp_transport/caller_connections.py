@@ -1,4 +1,4 @@
-"""Serves StreamTransfers to clients over the binary transport, on routers and leaders.
+"""Serves the streams of posts and reads to clients over the binary transport, on routers and leaders.
 
 The transport exists because gRPC accounts for most of the cost of a single post on both sides.
 
@@ -25,6 +25,7 @@ from engine.rpc.process import process as open_files
 from engine.rpc.security.certificates import Security
 from engine.rpc.server import Context
 from engine.rpc.tcp_transport.frames import FrameProtocol, Metadata, encode_greeting
+from postingengine.read_frames import READS_MAGIC
 
 LOG: Final = logging.getLogger(__name__)
 
@@ -78,15 +79,17 @@ class ClientTransportServer:
         security: Security | None,
         is_open: Callable[[], bool] = lambda: True,
         terms: Callable[[], ConnectionTerms] = ConnectionTerms,
+        read_handler: "Handler | None" = None,
     ) -> None:
         """Create the server, which does not listen until `start`.
 
         `handler` is the stream's gRPC handler. `is_open` returns whether to accept new connections, and `terms` is
-        called once for each of them.
+        called once for each of them. `read_handler` serves the clients whose greeting starts with `READS_MAGIC`.
         """
         self._address, self._security, self.is_open, self.terms = address, security, is_open, terms
         self.cluster_id = cluster_id
         self.serve = cast(_Stream, handler.stream_stream)
+        self.serve_reads = None if read_handler is None else cast(_Stream, read_handler.stream_stream)
         self.links: set[_ClientConnection] = set()
         self.links_max = min(CLIENT_CONNECTIONS_MAX, open_files.open_files_limit() // OPEN_FILES_DIVISOR)
         self._server: sockets.Listener | None = None
@@ -139,7 +142,8 @@ class _ClientConnection(FrameProtocol):
     def __init__(self, server: ClientTransportServer) -> None:
         greeting_number, self._metadata = server.terms()
         super().__init__(encode_greeting(server.cluster_id, greeting_number))
-        self._server = server
+        self._server, self._handler = server, server.serve
+        self.carries_reads = False
         self._call: _StreamContext
         self.stream_task: asyncio.Task[None] | None = None
         """The task that runs the stream handler, or None until the client's greeting arrives."""
@@ -163,8 +167,15 @@ class _ClientConnection(FrameProtocol):
             )
             self.abort()
 
+    def accept_greeting(self, greeting: bytes) -> bool:
+        """Check the client's greeting, which also selects the stream."""
+        if self._server.serve_reads is not None and greeting == READS_MAGIC + self._greeting[len(READS_MAGIC) :]:
+            self._handler, self.carries_reads = self._server.serve_reads, True
+            return True
+        return super().accept_greeting(greeting)
+
     def on_greeting(self) -> None:
-        """Start the StreamTransfers handler, after the client's valid opening message has arrived."""
+        """Start the stream's handler, after the client's valid opening message has arrived."""
         if self._greeting_timer is not None:
             self._greeting_timer.cancel()
         self._call = _StreamContext(self, self._metadata)
@@ -199,7 +210,7 @@ class _ClientConnection(FrameProtocol):
 
     async def _serve(self) -> None:
         try:
-            await self._server.serve(None, cast(Context, self._call))
+            await self._handler(None, cast(Context, self._call))
         except CallFailed as error:
             LOG.info("a caller's link was refused: %s", error)
         except Exception:
@@ -256,7 +267,7 @@ class _StreamContext:
     def write_now(self, message: bytes) -> None:
         """Send a message without waiting for the write buffer to drain."""
         self._unanswered -= 1
-        self._link.write(_LENGTH.pack(len(message)), message, is_alone=not self._unanswered)
+        self._link.write(_LENGTH.pack(len(message)), message, is_alone=not self._unanswered or self._link.carries_reads)
 
     def enqueue(self, message: bytes) -> None:
         """Queue a message for `read`, and pause the socket if the queue is full."""

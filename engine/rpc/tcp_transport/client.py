@@ -21,6 +21,7 @@ from engine.rpc.tcp_transport.frames import (
     BASE_METHOD_COUNT,
     CANCEL,
     METHODS,
+    READ_FRAME,
     READ_METHODS,
     FrameProtocol,
     Metadata,
@@ -45,8 +46,9 @@ UNRESPONSIVE_S_MAX: Final = 4.0
 This is checked only when a call times out.
 """
 _METHOD_NUMBERS: Final = {name: number for number, name in enumerate(METHODS)}
-_READS: Final = frozenset(READ_METHODS)
+_READS: Final = frozenset({*READ_METHODS, READ_FRAME})
 _ANSWER: Final = ResponseKind.ANSWER
+_PART: Final = ResponseKind.PART
 _CALL_NUMBER_MODULUS: Final = 1 << 32
 
 
@@ -105,6 +107,18 @@ class StartedCall:
             on_end()
 
     set_exception = set_result
+
+
+class FailedCall(NamedTuple):
+    """A first attempt that has already failed, with the part of `StartedCall`'s interface that retries use."""
+
+    address: str
+    sent_s: float
+    fault: Fault | None
+
+    async def wait(self, _timeout_s: float) -> bytes:
+        """Raise the attempt's `TransportCallFailed`."""
+        raise TransportCallFailed(self.fault)
 
 
 class CallCarrier(Protocol):
@@ -212,6 +226,7 @@ class _ReplicaConnection(FrameProtocol):
         The replica announces this number after its greeting.
         """
         self._pending_calls: dict[int, asyncio.Future[bytes] | StartedCall] = {}
+        self._part_receivers: dict[int, Callable[[bytes], None]] = {}
         self._last_call = 0
         self.greeting_done: asyncio.Future[None] = self._loop.create_future()
         """Resolved after the replica's greeting arrives or the connection closes."""
@@ -219,6 +234,17 @@ class _ReplicaConnection(FrameProtocol):
     async def call(self, method: str, request: MessageParts, timeout_s: float, metadata: Metadata) -> bytes:
         """Send a request, without retries, and return the serialized response. Raises `TransportCallFailed`."""
         return await self.wait_for_response(self._send(method, request, timeout_s, metadata), timeout_s)
+
+    async def call_in_parts(
+        self, method: str, request: bytes, timeout_s: float, metadata: Metadata, on_part: Callable[[bytes], None]
+    ) -> bytes:
+        """Do the work of `call`, and pass each part that precedes the response to `on_part`."""
+        number = self._send(method, request, timeout_s, metadata)
+        self._part_receivers[number] = on_part
+        try:
+            return await self.wait_for_response(number, timeout_s)
+        finally:
+            del self._part_receivers[number]
 
     def start_call(self, method: str, request: bytes, timeout_s: float, metadata: Metadata) -> StartedCall:
         """Send a request without waiting. The call has no timer, so its sender must soon await it or abandon it."""
@@ -260,6 +286,10 @@ class _ReplicaConnection(FrameProtocol):
         response = decode_response(frame)
         if response.call == ANNOUNCEMENT_CALL:
             self.method_count = response.data[0] if response.data else BASE_METHOD_COUNT
+            return
+        if response.kind is _PART:
+            if (on_part := self._part_receivers.get(response.call)) is not None:
+                on_part(response.data)
             return
         pending_call = self._pending_calls.pop(response.call, None)
         if pending_call is None or pending_call.done():

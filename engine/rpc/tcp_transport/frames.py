@@ -41,7 +41,9 @@ READ_METHODS: Final = tuple(
         *("ListEntries", "ListTransfers", "ListAccounts"),
     )
 )
-METHODS: Final = (POST_TRANSFERS, STEP, *READ_METHODS, CLAIM_IDS, ANNOUNCE_IDS, READ_FINGERPRINTS)
+READ_FRAME: Final = "ReadFrame"
+"""The method that carries many reads (`postingengine.read_frames`). gRPC does not serve it."""
+METHODS: Final = (POST_TRANSFERS, STEP, *READ_METHODS, CLAIM_IDS, ANNOUNCE_IDS, READ_FINGERPRINTS, READ_FRAME)
 """The methods of the binary transport. The index is the number on the wire, so only append to this tuple."""
 BASE_METHOD_COUNT: Final = 2
 ANNOUNCEMENT_CALL: Final = 0
@@ -84,6 +86,8 @@ class ResponseKind(IntEnum):
 
     ANSWER = 0
     FAULT = 1
+    PART = 2
+    """Some results of a `READ_FRAME` call. The call's response follows."""
 
 
 _KINDS: Final = tuple(ResponseKind)
@@ -187,6 +191,10 @@ class FrameProtocol(asyncio.BufferedProtocol):
         self._unsent: list[bytes | memoryview] = []
 
     # -- hooks for subclasses
+
+    def accept_greeting(self, greeting: bytes) -> bool:
+        """Return whether the peer's greeting is valid."""
+        return greeting == self._greeting
 
     def on_greeting(self) -> None:
         """Handle the arrival of a valid greeting from the peer."""
@@ -330,7 +338,7 @@ class FrameProtocol(asyncio.BufferedProtocol):
     def _parse_greeting(self) -> int:
         if self._filled_bytes < GREETING.size:
             return 0
-        if self._small_buffer[: GREETING.size] != self._greeting:
+        if not self.accept_greeting(self._small_buffer[: GREETING.size].tobytes()):
             raise TransportProtocolError(
                 "the peer's greeting does not match this cluster and group: compare the cluster.yml of both sides"
             )

@@ -40,7 +40,8 @@ _ANSWER: Final = ResponseKind.ANSWER
 class TransportCallContext:
     """Implements the part of gRPC's servicer context that handlers use, for a binary transport call."""
 
-    def __init__(self, request: RequestFrame, loop: asyncio.AbstractEventLoop, peer: str) -> None:
+    def __init__(self, request: RequestFrame, loop: asyncio.AbstractEventLoop, peer: str, link: FrameProtocol) -> None:
+        self._call, self._link = request.call, link
         self._loop, self._metadata, self._peer = loop, request.metadata, peer
         self._deadline_s = loop.time() + request.left_ms / 1000
 
@@ -56,6 +57,10 @@ class TransportCallContext:
     def peer(self) -> str:
         """Return the caller's network address."""
         return self._peer
+
+    def send_part(self, data: bytes) -> None:
+        """Send a part of the response before the call ends."""
+        self._link.write(encode_response(self._call, ResponseKind.PART, data), data)
 
 
 _Method: TypeAlias = Callable[[memoryview, TransportCallContext], Awaitable[bytes]]
@@ -212,7 +217,7 @@ class _PeerConnection(FrameProtocol):
             raise TransportProtocolError(
                 f"call {request.call} is a duplicate or its method {request.method} is unknown: compare the releases"
             )
-        context = TransportCallContext(request, self._loop, self._peer)
+        context = TransportCallContext(request, self._loop, self._peer, self)
         if not self._try_short_call(request, context):
             handler = self._server.methods[request.method]
             self._unstarted_count += 1

@@ -56,15 +56,10 @@ from engine.service.api.post_requests import (
     read_post_request,
     serve_post,
 )
+from engine.service.api.reads import build_read_queues
 from engine.service.api.single_posts import SinglePostHandler
 from engine.service.limit_days import ensure_day_ends_logged, ensure_default_zone_logged, resolve_zone_numbers
-from engine.service.reading import accounts, transfers
 from engine.service.reading.atomic_reads import find_undecided
-from engine.service.reading.chains import get_chain
-from engine.service.reading.history import get_history
-from engine.service.reading.packed_entries import list_packed
-from engine.service.reading.search import list_accounts, list_transfers
-from engine.service.reading.snapshot_reads import accounts_at
 from engine.service.reading.statements import StatementReader
 from engine.service.replica import Replica
 from engine.service.subscriptions.cursors import SubscriptionCursors
@@ -73,28 +68,13 @@ from engine.settings.ledgers import list_ledgers
 from engine.storage.cross_group.open_transactions import OpenReferences
 from postingengine.v1.account_pb2 import AccountResult
 from postingengine.v1.event_pb2 import KeepPlaceRequest, KeepPlaceResponse
-from postingengine.v1.finding_pb2 import (
-    ListAccountsRequest,
-    ListAccountsResponse,
-    ListTransfersRequest,
-    ListTransfersResponse,
-)
-from postingengine.v1.history_pb2 import GetTransferHistoryRequest, GetTransferHistoryResponse
 from postingengine.v1.posting_service_pb2 import (
     CreateAccountsRequest,
     CreateAccountsResponse,
-    GetAccountsRequest,
-    GetAccountsResponse,
-    GetBalanceAtRequest,
-    GetBalanceAtResponse,
-    GetChainRequest,
-    GetChainResponse,
     GetTransferBalancesRequest,
     GetTransferBalancesResponse,
     GetTransfersRequest,
     GetTransfersResponse,
-    ListEntriesRequest,
-    ListEntriesResponse,
     ListLedgersRequest,
     ListLedgersResponse,
     MakeIdsRequest,
@@ -103,7 +83,7 @@ from postingengine.v1.posting_service_pb2 import (
     UpdateAccountsResponse,
 )
 from postingengine.v1.totals_pb2 import GetTotalsRequest, GetTotalsResponse
-from postingengine.v1.types_pb2 import Basis, GroupLogIndex
+from postingengine.v1.types_pb2 import GroupLogIndex
 
 # A successful response to a freeze or close promises that nothing more is booked on the account.
 #
@@ -230,6 +210,7 @@ class PostingServicer:
     def __init__(self, replica: Replica, statements: StatementReader, streams: Streams) -> None:
         self._replica, self._statements, self._streams = replica, statements, streams
         self._freezes, self._cursors = FreezeWaiter(replica), SubscriptionCursors(replica)
+        self.read_queues = build_read_queues(replica, statements)
         self._totals = TotalsHandler(self._read)
         limits = replica.identity.config.limits
         self._post_timeout_s, self._read_timeout_s = (
@@ -292,39 +273,6 @@ class PostingServicer:
         await log_updated_names(self._replica, request.updates, results, caller_identity(context), deadline)
         return UpdateAccountsResponse(results=results, log_indexes=indexes)
 
-    async def GetAccounts(self, request: GetAccountsRequest, context: Context) -> GetAccountsResponse:  # noqa: N802
-        """Read accounts and their balances from the ledger state."""
-        if snapshot_ns := parse_request_metadata(context).snapshot_ns:
-            return await accounts_at(self._replica, request, snapshot_ns, deadline_s(context, self._read_timeout_s))
-        return await accounts.get_accounts(self._replica, request, deadline_s(context, self._read_timeout_s))
-
-    async def GetTransfers(self, request: GetTransfersRequest, context: Context) -> GetTransfersResponse:  # noqa: N802
-        """Read transfers from the journal."""
-        return await transfers.get_transfers(self._replica, request, deadline_s(context, self._read_timeout_s))
-
-    async def GetTransferHistory(  # noqa: N802
-        self, request: GetTransferHistoryRequest, context: Context
-    ) -> GetTransferHistoryResponse:
-        """Return the history of a transfer as this group recorded it."""
-        return await get_history(self._replica, self._statements, request, deadline_s(context, self._read_timeout_s))
-
-    async def GetChain(self, request: GetChainRequest, context: Context) -> GetChainResponse:  # noqa: N802
-        """Read the legs of a transfer's chain as this group stores them."""
-        return await get_chain(self._replica, request, deadline_s(context, self._read_timeout_s))
-
-    async def ListEntries(self, request: ListEntriesRequest, context: Context) -> ListEntriesResponse:  # noqa: N802
-        """List the entries of an account statement from the read models."""
-        if request.packed and request.basis != Basis.BASIS_VALUE:
-            return await list_packed(
-                self._replica, self._statements, request, deadline_s(context, self._read_timeout_s)
-            )
-        return await self._statements.list_entries(request, deadline_s(context, self._read_timeout_s))
-
-    async def GetBalanceAt(self, request: GetBalanceAtRequest, context: Context) -> GetBalanceAtResponse:  # noqa: N802
-        """Read an account's balance at a past time from the read models."""
-        snapshot_ns = parse_request_metadata(context).snapshot_ns
-        return await self._statements.balance_at(request, deadline_s(context, self._read_timeout_s), snapshot_ns)
-
     async def GetTransferBalances(  # noqa: N802
         self, request: GetTransferBalancesRequest, context: Context
     ) -> GetTransferBalancesResponse:
@@ -337,16 +285,6 @@ class PostingServicer:
     async def GetTotals(self, request: GetTotalsRequest, context: Context) -> GetTotalsResponse:  # noqa: N802
         """Add up the balances of many accounts, if this is the cluster's only group."""
         return await self._totals.get_totals(request, deadline_s(context, self._read_timeout_s))
-
-    async def ListTransfers(self, request: ListTransfersRequest, context: Context) -> ListTransfersResponse:  # noqa: N802
-        """Search for transfers in the read models."""
-        deadline, snapshot_ns = deadline_s(context, self._read_timeout_s), parse_request_metadata(context).snapshot_ns
-        return await list_transfers(self._replica, self._statements, request, deadline, snapshot_ns)
-
-    async def ListAccounts(self, request: ListAccountsRequest, context: Context) -> ListAccountsResponse:  # noqa: N802
-        """Search for accounts in the ledger state and the read models."""
-        deadline, snapshot_ns = deadline_s(context, self._read_timeout_s), parse_request_metadata(context).snapshot_ns
-        return await list_accounts(self._replica, self._statements, request, deadline, snapshot_ns)
 
     async def ListLedgers(self, request: ListLedgersRequest, context: Context) -> ListLedgersResponse:  # noqa: N802
         """Read the ledgers from the settings."""
@@ -372,10 +310,13 @@ class PostingServicer:
             return await add_balances(data, response, self._read, partial(denied_read, context), deadline)
         return response
 
-    async def _read(self, rpc: str, request: Message, _type: type[Response], deadline: float, /) -> Response:
+    async def _read(self, rpc: str, request: Message, response_type: type[Response], deadline: float, /) -> Response:
         """Serve a read for a computation over the whole cluster. Implements `ReadRpc`."""
         self._require_all_accounts()
-        response: Response = await getattr(self, rpc)(request, InternalContext(deadline))
+        if (queue := self.read_queues.get(rpc)) is not None:
+            response = response_type.FromString(await queue.call(request.SerializeToString(), deadline))
+        else:
+            response = await getattr(self, rpc)(request, InternalContext(deadline))
         self._require_all_accounts()  # A cutover during the read may have left the response incomplete.
         return response
 

@@ -7,9 +7,10 @@ amount.
 """
 
 import asyncio
-from collections.abc import Callable, Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Sequence
 from functools import partial
-from typing import Final, NamedTuple, cast
+from typing import Final
 
 import numpy as np
 import numpy.typing as npt
@@ -17,78 +18,35 @@ import numpy.typing as npt
 from engine.core import velocity_limits
 from engine.core.ledger_state import LedgerState, find_velocity_rows
 from engine.core.limit_zones import BUSINESS_DAYS
-from engine.core.record_objects import unpack
-from engine.core.records import ACCOUNT_DTYPE, COUNTER_MODULUS, AccountFlag, Words
+from engine.core.records import ACCOUNT_DTYPE, COUNTER_MODULUS, REFERENCE, Words
 from engine.core.split.buckets import is_share_id
 from engine.core.split.pools import AccountCounters
+from engine.core.texts import decode_pairs, may_have_text
 from engine.rpc.batch import require_count
 from engine.rpc.faults import (
-    FAILED_PRECONDITION,
-    NOT_FOUND,
     CallFailed,
-    Fault,
     Reason,
-    fault_to_status,
     invalid,
-    with_item_index,
 )
-from engine.rpc.large_responses import append_with_yields
-from engine.rpc.message_codec import ID_BYTES, LIMIT_FIELDS, encode_available, id_or_empty, ids_to_words
-from engine.service.account_metadata import fill_account_metadata
-from engine.service.reading.atomic_reads import CURRENT_STATE, fill_in_texts, read_atomically
+from engine.rpc.large_responses import MESSAGES_PER_YIELD
+from engine.rpc.message_codec import ID_BYTES, ids_to_words
+from engine.rpc.texts import expand_texts
+from engine.service.reading.account_encoding import AccountSnapshot, LimitPeriods, encode_accounts
+from engine.service.reading.atomic_reads import CURRENT_STATE, read_atomically
 from engine.service.replica import Replica
 from engine.storage.state_machine import StateMachine
-from postingengine.amounts import int128, uint128
-from postingengine.v1.account_pb2 import Account, AccountAnswer, AccountState, Allowance, Balances, Limits
-from postingengine.v1.account_pb2 import AccountFlag as AccountFlagMessage
+from postingengine.v1.account_pb2 import Account
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest, GetAccountsResponse
-from postingengine.v1.types_pb2 import ReadPoint
 
 IDS_PER_JOB_MAX: Final = 1024
 """Maximum ids that one job on the apply thread looks up in the journal, so that a large read does not delay posting."""
 SHORT_IDS_MAX: Final = 64
 """Maximum number of ids in a short read, which may run on the event loop while the apply thread is idle."""
-_FLAG_BITS: Final = tuple(cast("AccountFlagMessage", int(flag)) for flag in AccountFlag)
 _RESERVED_WORD: Final = 6
 """Index of the first 64-bit word of the reserved amounts in an account's row of the account table.
 
 The order is debits low, debits high, credits low, credits high.
 """
-_COUNTERS: Final = ("debits_posted", "credits_posted", "debits_reserved", "credits_reserved")
-
-
-class LimitPeriods(NamedTuple):
-    """The day and month that an account's velocity limits count at the time of a read. Times are nanoseconds UTC."""
-
-    time_zone: str
-    now_ns: int
-    day_until_ns: int
-    month_until_ns: int
-
-
-class AccountSnapshot(NamedTuple):
-    """A copy of the mutable state of the requested accounts, taken at one log index."""
-
-    row_indexes: npt.NDArray[np.int64]
-    """For each requested id, its index in `rows`. -1 means unknown, and -2 means that another group owns the
-    account.
-    """
-    rows: npt.NDArray[np.void]
-    """The copied account rows, with dtype `ACCOUNT_DTYPE`."""
-    prepared: Words | None
-    """For stale reads, the amounts that undecided transactions have prepared on each account, shape (m, 4): debits low
-    and high, then credits low and high.
-    """
-    creations: Words
-    """The journal row that created each account, shape (accounts, 16).
-
-    A large response is built in chunks, and this field covers only the accounts of the next chunk.
-    """
-    read_at: ReadPoint
-    limits: dict[int, list[velocity_limits.VelocityLimit]]
-    """The debit and credit velocity limits, by index in `rows`, of the accounts that have any."""
-    periods: dict[int, LimitPeriods]
-    """The current day and month of each account that has velocity limits, by index in `rows`."""
 
 
 async def get_accounts(replica: Replica, request: GetAccountsRequest, deadline_s: float) -> GetAccountsResponse:
@@ -102,9 +60,12 @@ async def get_accounts(replica: Replica, request: GetAccountsRequest, deadline_s
 async def read_accounts(replica: Replica, request: GetAccountsRequest, deadline_s: float) -> AccountSnapshot:
     """Copy the mutable state of the requested accounts in a single job on the apply thread. Raises `CallFailed`."""
     require_ids(request.ids)
-    ids, is_stale = ids_to_words(request.ids), request.consistency.WhichOneof("level") == "stale"
-    locate = partial(_locate_accounts, replica, request, ids)
-    job = partial(_copy_accounts, replica, locate, is_stale=is_stale)
+    ids, is_stale = request.ids[:], request.consistency.HasField("stale")
+    locate = partial(locate_accounts, replica, ids, range(len(ids) if request.with_buckets else 0))
+
+    def job() -> AccountSnapshot:
+        return copy_accounts(replica, locate(), is_stale=is_stale)
+
     return await read_atomically(
         replica, request.consistency, deadline_s, locate, job, is_short=len(ids) <= SHORT_IDS_MAX
     )
@@ -117,20 +78,23 @@ async def build_accounts_response(
 
     Raises `CallFailed`.
     """
-    response = GetAccountsResponse()
-    await append_with_yields(response.accounts.append, _build_results(snapshot, 0, replica.identity.group))
-    for first_item in range(IDS_PER_JOB_MAX, len(snapshot.row_indexes), IDS_PER_JOB_MAX):
-        load_creations = partial(
-            _load_creation_rows,
-            replica.machine,
-            snapshot.rows,
-            snapshot.row_indexes[first_item : first_item + IDS_PER_JOB_MAX],
+    return GetAccountsResponse.FromString(await encode_response(replica, snapshot, deadline_s))
+
+
+async def encode_response(replica: Replica, snapshot: AccountSnapshot, deadline_s: float) -> bytes:
+    """Serialize a response of any size, and let other work run between its parts. Raises `CallFailed`."""
+    results, count = list[bytes](), len(snapshot.row_indexes)
+    for first_item in range(0, count, MESSAGES_PER_YIELD):
+        if first_item % IDS_PER_JOB_MAX:
+            await asyncio.sleep(0)
+        elif first_item:
+            row_indexes = snapshot.row_indexes[first_item : first_item + IDS_PER_JOB_MAX]
+            load_texts = partial(_load_texts, replica.machine, snapshot.rows, row_indexes[row_indexes >= 0])
+            snapshot = snapshot._replace(texts=await replica.read(CURRENT_STATE, deadline_s, load_texts))
+        results += encode_accounts(
+            snapshot, first_item, [*range(first_item, min(first_item + MESSAGES_PER_YIELD, count))]
         )
-        snapshot = snapshot._replace(creations=await replica.read(CURRENT_STATE, deadline_s, load_creations))
-        await append_with_yields(response.accounts.append, _build_results(snapshot, first_item, replica.identity.group))
-    await fill_in_texts(replica, (result.state.account for result in response.accounts), deadline_s)
-    await fill_account_metadata(replica, (result.state.account for result in response.accounts), deadline_s)
-    return response
+    return b"".join(results)
 
 
 def require_ids(ids: Sequence[bytes]) -> None:
@@ -149,36 +113,6 @@ def subtract_change(snapshot: AccountSnapshot, row_index: int, delta: AccountCou
         snapshot.rows[name + "_high"][row_index], snapshot.rows[name + "_low"][row_index] = high, low
 
 
-def _build_balances(row: npt.NDArray[np.void], prepared_funds: Words | None) -> Balances:
-    """Return the balances of an account, given its row of dtype `ACCOUNT_DTYPE`."""
-    debits, credits, debits_reserved, credits_reserved = (_read_amount(row, name) for name in _COUNTERS)
-    debits_low, debits_high, credits_low, credits_high = (
-        (0, 0, 0, 0) if prepared_funds is None else prepared_funds.tolist()
-    )
-    debits_prepared, credits_prepared = debits_low | debits_high << 64, credits_low | credits_high << 64
-    # A share account has no overdraft. It uses the overdraft words to count the amounts that reservations returned.
-    limit = 0 if int(row["flags"]) & AccountFlag.SHARE.value else _read_amount(row, "overdraft")
-    available = credits - debits - debits_reserved - debits_prepared + limit
-    if int(row["flags"]) & AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS.value:
-        available = debits - credits - credits_reserved - credits_prepared + limit
-    return Balances(
-        debits_posted=uint128(debits),
-        credits_posted=uint128(credits),
-        debits_reserved=uint128(debits_reserved),
-        credits_reserved=uint128(credits_reserved),
-        balance=int128(credits - debits),
-        available=encode_available(available),
-        debits_under_way=None if prepared_funds is None else uint128(debits_prepared),
-        credits_under_way=None if prepared_funds is None else uint128(credits_prepared),
-    )
-
-
-def account_rows_at(machine: StateMachine, positions: npt.NDArray[np.uint64]) -> Words:
-    """Return the journal rows at `positions`, in the same order, shape (m, 16). Runs on the apply thread."""
-    sorted_positions, index = np.unique(positions, return_inverse=True)
-    return machine.loader.stored_rows_at(sorted_positions).rows[index]
-
-
 def copy_without_prepared_funds(book: LedgerState, accounts: npt.NDArray[np.int64]) -> Words:
     """Return a copy of the given account rows whose reserved amounts exclude the funds prepared by undecided
     transactions.
@@ -195,25 +129,23 @@ def copy_without_prepared_funds(book: LedgerState, accounts: npt.NDArray[np.int6
     return rows
 
 
-def _locate_accounts(replica: Replica, request: GetAccountsRequest, ids: Words) -> npt.NDArray[np.int64]:
+def locate_accounts(replica: Replica, ids: Sequence[bytes], bucket_items: Sequence[int]) -> npt.NDArray[np.int64]:
     """Return each id's row in the account table, or a negative number. Runs on the apply thread.
 
-    Share accounts, the internal accounts paired with the buckets of split accounts, are visible only if the request
-    sets `with_buckets`.
+    Share accounts, the internal accounts paired with the buckets of split accounts, are visible only at the indexes
+    `bucket_items`, whose requests have set `with_buckets`.
     """
-    book = replica.machine.book
-    row_indexes = book.locate_accounts(ids)
-    if request.with_buckets and (
-        shares := [item for item, account_id in enumerate(request.ids) if is_share_id(account_id)]
-    ):
-        row_indexes[shares] = book.find_accounts(ids[shares])
+    book, words = replica.machine.book, ids_to_words(ids)
+    row_indexes = book.locate_accounts(words)
+    if shares := [item for item in bucket_items if is_share_id(ids[item])]:
+        row_indexes[shares] = book.find_accounts(words[shares])
     return row_indexes
 
 
-def _copy_accounts(replica: Replica, find: Callable[[], npt.NDArray[np.int64]], *, is_stale: bool) -> AccountSnapshot:
-    """Copy the accounts that `find` locates, with their velocity limits. Runs on the apply thread."""
-    machine, row_indexes = replica.machine, find()
-    local_items = np.flatnonzero(row_indexes >= 0)
+def copy_accounts(replica: Replica, row_indexes: npt.NDArray[np.int64], *, is_stale: bool) -> AccountSnapshot:
+    """Copy located accounts with their velocity limits, and overwrite `row_indexes`. Runs on the apply thread."""
+    machine = replica.machine
+    local_items = (row_indexes >= 0).nonzero()[0]
     rows = copy_without_prepared_funds(machine.book, row_indexes[local_items]).reshape(-1).view(ACCOUNT_DTYPE)
     prepared_funds = machine.book.tables.in_doubt[row_indexes[local_items]] if is_stale else None
     row_indexes[local_items] = np.arange(len(local_items))
@@ -234,8 +166,8 @@ def _copy_accounts(replica: Replica, find: Callable[[], npt.NDArray[np.int64]], 
         names = [BUSINESS_DAYS, *(zone.name for zone in book.zones)]
         by_zone = {zone: LimitPeriods(names[zone], now_ns, *book.find_period_ends(now_ns, zone)) for zone in set(zones)}
         periods = {row: by_zone[zone] for row, zone in zip(limited_rows.tolist(), zones, strict=True)}
-    creations = _load_creation_rows(machine, rows, row_indexes[:IDS_PER_JOB_MAX])
-    return AccountSnapshot(row_indexes, rows, prepared_funds, creations, replica.read_point(), limits_by_row, periods)
+    texts = _load_texts(machine, rows, np.arange(min(len(rows), IDS_PER_JOB_MAX)))
+    return AccountSnapshot(row_indexes, rows, prepared_funds, texts, replica.read_point(), limits_by_row, periods)
 
 
 def _without_undecided(limit: velocity_limits.VelocityLimit) -> velocity_limits.VelocityLimit:
@@ -260,90 +192,36 @@ def subtract_from_limit(
     return limit._replace(day=day, month=month)
 
 
-def _load_creation_rows(machine: StateMachine, rows: npt.NDArray[np.void], row_indexes: npt.NDArray[np.int64]) -> Words:
-    return account_rows_at(machine, rows["position"][row_indexes[row_indexes >= 0]])
-
-
-def _build_results(snapshot: AccountSnapshot, first_item: int, group: int) -> Iterator[AccountAnswer]:
-    creations = iter(snapshot.creations)
-    for offset, row_index in enumerate(snapshot.row_indexes[first_item : first_item + IDS_PER_JOB_MAX].tolist()):
-        if row_index >= 0:
-            prepared_funds = None if snapshot.prepared is None else snapshot.prepared[row_index]
-            state = _build_account_state(snapshot.rows[row_index], prepared_funds, next(creations))
-            for side, limit in enumerate(snapshot.limits.get(row_index, ())):
-                if int(snapshot.rows[row_index]["flags"]) & velocity_limits.VELOCITY_FLAGS[side]:
-                    _add_velocity_limit(state, side, limit, snapshot.periods[row_index])
-            yield AccountAnswer(state=state, read_at=snapshot.read_at)
-        else:
-            fault = with_item_index(
-                placed_elsewhere_fault(group, "ids") if row_index < -1 else _NOT_FOUND, first_item + offset
-            )
-            yield AccountAnswer(fault=fault_to_status(fault), read_at=snapshot.read_at)
-
-
-def _add_velocity_limit(
-    state: AccountState, side: int, limit: velocity_limits.VelocityLimit, periods: LimitPeriods
-) -> None:
-    """Add the velocity limits of an account's debits (side 0) or credits (side 1), and their remaining amounts, to
-    `state`.
-    """
-    limits = {
-        name: maximum
-        for name, maximum in zip(LIMIT_FIELDS, limit.limits, strict=True)
-        if maximum != velocity_limits.NO_LIMIT
-    }
-    if not limits:
-        return
-    now_ns = periods.now_ns
-    spent_by_limit = {"day_max": limit.day.spent_at(now_ns), "month_max": limit.month.spent_at(now_ns)}
-    remaining_by_limit = {
-        name: max(0, limits[name] - spent_by_limit[name]) for name in spent_by_limit if name in limits
-    }
-    usage = Allowance(
-        left_today=uint128(min(remaining_by_limit.values())) if remaining_by_limit else None,
-        left_this_month=uint128(remaining_by_limit["month_max"]) if "month_max" in remaining_by_limit else None,
-        spent_today=uint128(spent_by_limit["day_max"]),
-        spent_this_month=uint128(spent_by_limit["month_max"]),
-        next_day_at=periods.day_until_ns + 1,
-        next_month_at=max(periods.month_until_ns, limit.month.until_ns) + 1,
-        counts_from=limit.month.since_ns if now_ns <= limit.month.until_ns else now_ns,
-    )
-    account, balances = state.account, state.balances
-    account.limits_time_zone = periods.time_zone
-    limits_message = Limits(**{name: uint128(maximum) for name, maximum in limits.items()})
-    (account.credit_limits if side else account.debit_limits).CopyFrom(limits_message)
-    (balances.credit_allowance if side else balances.debit_allowance).CopyFrom(usage)
-
-
-def _build_account_state(row: npt.NDArray[np.void], prepared_funds: Words | None, creation: Words) -> AccountState:
-    (creation_event,) = unpack(creation.tobytes())
-    flags = int(row["flags"])
-    return AccountState(
-        account=Account(
-            id=row["id"].tobytes(),
-            ledger=int(row["ledger"]),
-            code=int(row["code"]),
-            flags=[flag for flag in _FLAG_BITS if flag & flags],
-            overdraft_limit=uint128(_read_amount(row, "overdraft")),
-            reference=id_or_empty(creation_event.reference),
-        ),
-        version=int(row["version"]),
-        created_at=int(row["created_at"]),
-        balances=_build_balances(row, prepared_funds),
-    )
+def _load_texts(
+    machine: StateMachine, rows: npt.NDArray[np.void], row_indexes: npt.NDArray[np.int64]
+) -> dict[int, bytes]:
+    """Return `AccountSnapshot.texts` for some of the copied `rows`. Runs on the apply thread."""
+    positions = rows["position"][row_indexes]
+    order = positions.argsort()
+    references = machine.loader.stored_rows_at(positions[order]).rows[:, REFERENCE : REFERENCE + 2]
+    accounts, store = defaultdict[int, Account](Account), machine.store.account_metadata
+    for index in (references[:, 0] | references[:, 1]).nonzero()[0].tolist():
+        accounts[int(row_indexes[order[index]])].reference = references[index].tobytes()
+    if keys := {account.reference for account in accounts.values() if may_have_text(account.reference)}:
+        first_texts = machine.store.texts.read_texts(keys)
+        for account in accounts.values():
+            expand_texts(account, first_texts)
+    if store.has_any or store.texts.has_any:
+        ids = rows["id"][row_indexes].tolist()
+        names, current_texts = store.read(set(ids)), store.texts.read(set(ids))
+        for row_index, account_id in zip(row_indexes.tolist(), ids, strict=True):
+            if name := names.get(account_id):
+                accounts[row_index].name, accounts[row_index].kept_by = name.name, name.kept_by
+            if texts := current_texts.get(account_id):
+                account = accounts[row_index]
+                account.description = account.description if texts.description is None else texts.description
+                account.metadata.clear()
+                account.metadata.update(dict(decode_pairs(texts.pairs)))
+    return {row_index: account.SerializeToString() for row_index, account in accounts.items()}
 
 
 def _read_amount(row: npt.NDArray[np.void], name: str) -> int:
     return int(row[name + "_low"]) | int(row[name + "_high"]) << 64
-
-
-_NOT_FOUND: Final = Fault(NOT_FOUND, Reason.ACCOUNT_NOT_FOUND, "there is no account with that id", field="ids")
-
-
-def placed_elsewhere_fault(group: int, field: str) -> Fault:
-    """Return the fault for an account that another group owns."""
-    message = f"this account is not placed in group {group}; send the request to a router"
-    return Fault(FAILED_PRECONDITION, Reason.PLACED_ELSEWHERE, message, field=field)
 
 
 # After resharding, counting a group's accounts is slow, so it runs on a worker thread and does not block the event

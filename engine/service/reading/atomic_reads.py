@@ -94,6 +94,24 @@ def find_undecided(replica: Replica, accounts: npt.NDArray[np.int64]) -> OpenRef
     return replica.machine.find_unresolved_on(accounts[accounts >= 0], now_ns)
 
 
+def find_undecided_by_read(
+    replica: Replica, accounts: npt.NDArray[np.int64], bounds: list[int]
+) -> dict[int, OpenReferences]:
+    """Do the work of `find_undecided` for a batch, whose read `i` has `accounts[bounds[i] : bounds[i + 1]]`.
+
+    Reads that need not wait are omitted. The batch is searched by halves, because few reads usually have to wait.
+    """
+    undecided, ranges = {}, [(0, len(bounds) - 1)]
+    while ranges:
+        first, end = ranges.pop()
+        if len(transactions := find_undecided(replica, accounts[bounds[first] : bounds[end]])):
+            if end - first == 1:
+                undecided[first] = transactions
+            else:
+                ranges += (first, (first + end) // 2), ((first + end) // 2, end)
+    return undecided
+
+
 async def wait_for_expiry(replica: Replica, overdue: OpenReferences, deadline_s: float) -> None:
     """Wait briefly for overdue reservations to expire in this group too.
 

@@ -23,8 +23,8 @@ from engine.core.split.pools import AccountCounters
 from engine.formatting import NS_PER_S
 from engine.rpc.faults import CallFailed, Reason, deadline_passed, unavailable
 from engine.rpc.message_codec import ids_to_words
+from engine.service.reading.account_encoding import AccountSnapshot
 from engine.service.reading.accounts import (
-    AccountSnapshot,
     build_accounts_response,
     read_accounts,
     subtract_change,

@@ -38,7 +38,7 @@ from engine.rpc.faults import (
 )
 from engine.rpc.message_codec import ID_BYTES, id_or_empty, ids_to_words
 from engine.rpc.page_tokens import invalid_token_error, make_token, read_token, resolve_page_size
-from engine.service.reading.accounts import placed_elsewhere_fault
+from engine.service.reading.account_encoding import placed_elsewhere_fault
 from engine.service.reading.atomic_reads import CURRENT_STATE, fill_in_texts
 from engine.service.reading.inherited_references import fill_in_inherited_references
 from engine.service.reading.snapshot_reads import advance_log_time, find_changes_after, subtract_later_changes

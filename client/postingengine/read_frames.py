@@ -1,0 +1,99 @@
+"""Encodes the frames that carry many independent reads from a client to a router, or from a router to a leader.
+
+Each read is an ordinary request message with its own number and timeout. Its result may arrive in any later frame, so
+a slow read delays no other read. Integers are little-endian.
+
+- A request frame holds the method (u8, an index into `READ_PATHS`), the number of the first read (u64) and the count
+  (u32). The timeouts in milliseconds (u32), the sizes (u32) and the requests follow. Reads are numbered consecutively.
+- A result frame holds the count (u32), the reads' numbers (u64), the sizes (u32) and the results. A result is a
+  response message, or a `google.rpc.Status` if its number has the bit `FAILED`. An empty status means that the server
+  has declined the read, and the sender must repeat it as a separate call.
+"""
+
+import struct
+from collections.abc import Sequence
+from itertools import accumulate, pairwise
+from typing import Final, NamedTuple
+
+from postingengine.wire import SERVICE
+
+STREAM_READS: Final = SERVICE + "StreamReads"
+"""The stream of frames between the Python client and a router. It is not part of the public gRPC API."""
+READS_KEY: Final = "postingengine-reads"
+"""The response header with which a router accepts that stream."""
+READS_MAGIC: Final = b"PE-READ1"
+"""The start of the greeting with which a client opens that stream on the binary transport."""
+READ_PATHS: Final = (
+    *(SERVICE + name for name in ("GetAccounts", "GetTransfers", "GetTransferBalances", "GetBalanceAt")),
+    *(SERVICE + name for name in ("ListTransfers", "ListEntries", "ListAccounts", "GetTransferHistory", "GetChain")),
+)
+"""The methods that frames can carry. The index is the number on the wire, so only append to this tuple."""
+METHOD_NUMBERS: Final = {path: number for number, path in enumerate(READ_PATHS)}
+FRAME_READS_MAX: Final = 120
+REQUEST_BYTES_MAX: Final = 1024
+"""A larger request is sent as a separate call. With this limit, a full frame fits on every transport."""
+RESULTS_BYTES_MAX: Final = 900 << 10
+"""Maximum total size of the results in one frame. A read with a larger response is declined."""
+FAILED: Final = 1 << 63
+TIMEOUT_MS_MAX: Final = 3_600_000
+
+_REQUEST_HEADER: Final = struct.Struct("<BQI")
+_COUNT: Final = struct.Struct("<I")
+
+
+class RequestFrame(NamedTuple):
+    """A decoded frame of reads of one method."""
+
+    method: int
+    first_number: int
+    timeouts_ms: Sequence[int]
+    requests: list[bytes]
+
+
+def encode_requests(method: int, first_number: int, timeouts_s: Sequence[float], requests: Sequence[bytes]) -> bytes:
+    """Return a request frame."""
+    timeouts_ms = [int(min(seconds * 1000, TIMEOUT_MS_MAX)) if seconds > 0 else 0 for seconds in timeouts_s]
+    columns = struct.pack(f"<{2 * len(requests)}I", *timeouts_ms, *map(len, requests))
+    return b"".join((_REQUEST_HEADER.pack(method, first_number, len(requests)), columns, *requests))
+
+
+def decode_requests(frame: bytes) -> RequestFrame:
+    """Decode a request frame. Raises ValueError if it is malformed or exceeds a limit."""
+    try:
+        method, first_number, count = _REQUEST_HEADER.unpack_from(frame)
+        if not 0 < count <= FRAME_READS_MAX or first_number + count > FAILED:
+            raise ValueError(f"a frame must have 1 to {FRAME_READS_MAX} reads with numbers below 2^63; got {count}")
+        columns = struct.unpack_from(f"<{2 * count}I", frame, _REQUEST_HEADER.size)
+    except struct.error:
+        raise ValueError(f"a frame of {len(frame)} bytes is shorter than its header") from None
+    if (size := max(columns[count:])) > REQUEST_BYTES_MAX:
+        raise ValueError(f"a read in a frame may have {REQUEST_BYTES_MAX} bytes; got {size}")
+    requests = _split(frame, _REQUEST_HEADER.size + 8 * count, columns[count:])
+    return RequestFrame(method, first_number, columns[:count], requests)
+
+
+def encode_results(numbers: Sequence[int], results: Sequence[bytes]) -> bytes:
+    """Return a result frame."""
+    count = len(numbers)
+    return b"".join((struct.pack(f"<I{count}Q{count}I", count, *numbers, *map(len, results)), *results))
+
+
+def count_results(frame: bytes) -> int:
+    """Return the number of results in a frame."""
+    return int(_COUNT.unpack_from(frame)[0])
+
+
+def decode_results(frame: bytes) -> list[tuple[int, bytes]]:
+    """Return the number and the result of each read in a frame. Raises ValueError if the frame is malformed."""
+    try:
+        (count,) = _COUNT.unpack_from(frame)
+        columns = struct.unpack_from(f"<{count}Q{count}I", frame, _COUNT.size)
+    except struct.error:
+        raise ValueError(f"a frame of {len(frame)} bytes is shorter than its header") from None
+    return list(zip(columns[:count], _split(frame, _COUNT.size + 12 * count, columns[count:]), strict=True))
+
+
+def _split(frame: bytes, offset: int, sizes: Sequence[int]) -> list[bytes]:
+    if offset + sum(sizes) != len(frame):
+        raise ValueError(f"a frame has {len(frame)} bytes, but its header announces {offset + sum(sizes)}")
+    return [frame[start:end] for start, end in pairwise(accumulate(sizes, initial=offset))]

@@ -1,0 +1,69 @@
+"""Connects each read method of a replica to its queue and its batch handler."""
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any
+
+from google.protobuf.message import Message
+
+from engine.rpc.group_client import SNAPSHOT_TIME_KEY
+from engine.rpc.reads.queue import LOOKUPS, SCANS, BatchHandler, QueueLimits, ReadQueue, serve_each
+from engine.rpc.server import Context, deadline_s, with_message_parsing
+from engine.rpc.tcp_transport.frames import Metadata
+from engine.service.api.callers import parse_request_metadata
+from engine.service.reading.account_batches import AccountBatchReader
+from engine.service.reading.chains import get_chain
+from engine.service.reading.history import get_history
+from engine.service.reading.packed_entries import list_packed
+from engine.service.reading.search import list_accounts, list_transfers
+from engine.service.reading.statements import StatementReader
+from engine.service.reading.transfers import get_transfers
+from engine.service.replica import Replica
+from postingengine.v1 import finding_pb2
+from postingengine.v1 import posting_service_pb2 as api
+from postingengine.v1.history_pb2 import GetTransferHistoryRequest
+from postingengine.v1.types_pb2 import Basis
+
+
+def build_read_queues(replica: Replica, statements: StatementReader) -> dict[str, ReadQueue]:
+    """Return the queues of the reads that one group can serve, by RPC name."""
+    timeout_s = replica.identity.config.limits.read_deadline_ms_default / 1000
+
+    def queue(handler: BatchHandler, limits: QueueLimits) -> ReadQueue:
+        return ReadQueue(handler, limits, timeout_s, _select_metadata)
+
+    def queue_each(
+        request_type: type[Message], read: Callable[..., Awaitable[Message]], *, has_snapshot: bool = False
+    ) -> ReadQueue:
+        def call(request: Any, context: Context) -> Awaitable[Message]:
+            snapshot = (parse_request_metadata(context).snapshot_ns,) if has_snapshot else ()
+            return read(request, deadline_s(context, timeout_s), *snapshot)
+
+        return queue(serve_each(with_message_parsing(call, request_type)), SCANS)
+
+    def list_entries(request: api.ListEntriesRequest, until_s: float) -> Awaitable[api.ListEntriesResponse]:
+        if request.packed and request.basis != Basis.BASIS_VALUE:
+            return list_packed(replica, statements, request, until_s)
+        return statements.list_entries(request, until_s)
+
+    return {
+        "GetTransfers": queue_each(api.GetTransfersRequest, partial(get_transfers, replica)),
+        "GetAccounts": queue(AccountBatchReader(replica).handler, LOOKUPS),
+        "GetChain": queue_each(api.GetChainRequest, partial(get_chain, replica)),
+        "GetTransferHistory": queue_each(GetTransferHistoryRequest, partial(get_history, replica, statements)),
+        "ListAccounts": queue_each(
+            finding_pb2.ListAccountsRequest, partial(list_accounts, replica, statements), has_snapshot=True
+        ),
+        "ListEntries": queue_each(api.ListEntriesRequest, list_entries),
+        "GetBalanceAt": queue_each(
+            api.GetBalanceAtRequest, partial(StatementReader.balance_at, statements), has_snapshot=True
+        ),
+        "ListTransfers": queue_each(
+            finding_pb2.ListTransfersRequest, partial(list_transfers, replica, statements), has_snapshot=True
+        ),
+    }
+
+
+def _select_metadata(context: Context) -> Metadata:
+    snapshot_ns = parse_request_metadata(context).snapshot_ns
+    return ((SNAPSHOT_TIME_KEY, str(snapshot_ns)),) if snapshot_ns else ()
