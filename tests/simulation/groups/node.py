@@ -39,6 +39,7 @@ from router.administration import AdminHandlers
 from router.directory import ClusterDirectory
 from router.posting import PostHandlers
 from router.reads import ReadHandlers
+from router.results import DerivedReads
 from router.search import SearchHandlers
 from router.split.buckets import BucketManager
 from router.split.splitting import AccountSplitter
@@ -211,6 +212,9 @@ class RouterNode:
         splitting = AccountSplitter(directory, self.config.limits, buckets).handlers()
         finding = SearchHandlers(directory, self.config.limits, reading).handlers()
         served = AdminHandlers(directory, self.config.limits).handlers() | finding | reading.handlers() | splitting
+        derived_reads = DerivedReads(served, reading.fan_out, self.config.limits)
+        served |= derived_reads.handlers()
+        posting.add_balances = derived_reads.add_balances
         handlers: dict[str, Handler] = {
             name: wrap_unary_handler(handler, self.calls)
             for name, handler in {"PostTransfers": posting.post_transfers, **served}.items()
