@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from postingengine import wire
 from postingengine.amounts import signed
 from postingengine.faults import Fault, decode_status, fault_of
-from postingengine.reading import ClientReader
+from postingengine.reading import Reader
 from postingengine.results import Result
 from postingengine.v1 import transfer_pb2
 from postingengine.v1.posting_service_pb2 import GetTransferBalancesRequest, GetTransferBalancesResponse
@@ -27,7 +27,7 @@ class TransferBalances(NamedTuple):
 
 
 async def read_balances(
-    reads: ClientReader, ids: Sequence[bytes], groups: Sequence[int], deadline_s: float
+    reads: Reader, ids: Sequence[bytes], groups: Sequence[int], deadline_s: float
 ) -> list[TransferBalances | Fault | None]:
     """Return the balances after each transfer, the reason that they are missing, or None if it was refused.
 
@@ -42,7 +42,7 @@ async def read_balances(
     return balances
 
 
-async def add_balances(reads: ClientReader, results: Sequence[Result], deadline_s: float) -> None:
+async def add_balances(reads: Reader, results: Sequence[Result], deadline_s: float) -> None:
     """Give each result that took effect its balances, or else its `balances_fault`."""
     posted = [result for result in results if result.posted]
     try:

@@ -1,7 +1,7 @@
 """The blocking, thread-safe client for programs that do not use asyncio.
 
-A post with no concurrent traffic is sent by the calling thread (`sending.direct`). Concurrent posts and all other calls
-run on a background event loop, which starts on first use.
+A post or read with no concurrent traffic is sent by the calling thread (`sending.direct`, `sending.blocking_reads`).
+All other calls run on a background event loop, which starts on first use.
 """
 
 import asyncio
@@ -17,21 +17,27 @@ from functools import partial, wraps
 from typing import Any, Concatenate, Final, ParamSpec, TypeVar, Unpack
 
 import grpc
+from google.protobuf.message import Message
 
-from postingengine.accounts import CODES_AGE_S_MAX, CODES_REFRESH_S_MAX, Ledgers, by_name, measured, no_ledger
+from postingengine.accounts import CODES_AGE_S_MAX, CODES_REFRESH_S_MAX, Ledger, Ledgers, by_name, measured, no_ledger
 from postingengine.aio import TIMEOUT_S, TIMEOUT_S_MAX, AsyncClient, limit_of
 from postingengine.amounts import Amount, LedgerName
+from postingengine.balances import add_balances
 from postingengine.certificates import Pem, Shown, chosen
 from postingengine.events import Event, EventBatch
-from postingengine.faults import DeadlineExceeded, ErrorStatus, Fault, Unavailable
+from postingengine.faults import DeadlineExceeded, ErrorStatus, Fault, Unavailable, fault_of
 from postingengine.following import Begin, Wanted
 from postingengine.ids import ID_BYTES
 from postingengine.posting import Posting
+from postingengine.queries import Queries
+from postingengine.reading import Reader, ResponseType, find_item_error
 from postingengine.results import Result, results_of_chain
 from postingengine.sending import forking, greenlets
+from postingengine.sending.blocking_reads import BlockingReadLink
 from postingengine.sending.coalescer import CALLS_IN_FLIGHT_MAX, CLOSED, QUEUE_TRANSFERS_MAX
 from postingengine.sending.direct import RECORDS_MAX, DirectSender, IncompleteAttempt, Submission, parse_direct_targets
 from postingengine.sending.endpoints import parse_addresses
+from postingengine.sending.retry import SHORT_ATTEMPT_S
 from postingengine.shared import documented_as
 from postingengine.subscriptions import CALL_S
 from postingengine.tracing import ClientTracing, Tracer
@@ -53,21 +59,24 @@ _CLOSED_DURING_CALL: Final = ErrorStatus(
 
 
 def _run_in_caller_thread(
-    method: Callable[Concatenate[Posting, Arguments], Coroutine[Any, Any, Value]],
+    method: Callable[Concatenate["_BlockingCalls", Arguments], Coroutine[Any, Any, Value]],
 ) -> "Callable[Concatenate[Client, Arguments], Value]":
-    """Wrap a `Posting` method as a `Client` method that runs in the calling thread."""
+    """Wrap a `Posting` or `Queries` method as a `Client` method that runs in the calling thread."""
 
     @wraps(method)
     def call(self: "Client", /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Value:
-        coroutine = method(_BlockingPosting(self), *args, **kwargs)
-        try:
-            coroutine.send(None)
-        except StopIteration as stop_iteration:
-            result: Value = stop_iteration.value
-            return result
-        raise RuntimeError("a blocking call waited for an event loop")
+        return _run_without_loop(method(_BlockingCalls(self), *args, **kwargs))
 
     return call
+
+
+def _run_without_loop(coroutine: Coroutine[Any, Any, Value]) -> Value:
+    try:
+        coroutine.send(None)
+    except StopIteration as stop_iteration:
+        result: Value = stop_iteration.value
+        return result
+    raise RuntimeError("a blocking call waited for an event loop")
 
 
 def _run_on_loop(
@@ -88,26 +97,26 @@ def _run_on_loop(
     return call
 
 
-def _iterate_on_loop(
-    method: Callable[Concatenate[AsyncClient, Arguments], AsyncIterator[Value]],
+def _iterate_pages(
+    method: Callable[Concatenate[Queries, Arguments], AsyncIterator[Value]],
 ) -> "Callable[Concatenate[Client, Arguments], Generator[Value, None, None]]":
-    """Wrap an async iterator of `AsyncClient` as a blocking generator of `Client`."""
+    """Wrap an async iterator of `Queries` as a blocking generator of `Client`."""
 
     @wraps(method)
     def call(self: "Client", /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Generator[Value, None, None]:
-        limit_s, iterator = self._limit_s(kwargs), method(self._client, *args, **kwargs)
-        while (item := self._call(_next(iterator), limit_s)) is not None:
+        iterator = method(_BlockingCalls(self), *args, **kwargs)
+        while (item := _run_without_loop(_next(iterator))) is not None:
             yield item
 
     return call
 
 
-def _iterate_pages_on_loop(
-    pages: Callable[Concatenate[AsyncClient, Arguments], AsyncIterator[Iterable[Value]]],
-    method: Callable[Concatenate[AsyncClient, Arguments], AsyncIterator[Value]],
+def _iterate_items(
+    pages: Callable[Concatenate[Queries, Arguments], AsyncIterator[Iterable[Value]]],
+    method: Callable[Concatenate[Queries, Arguments], AsyncIterator[Value]],
 ) -> "Callable[Concatenate[Client, Arguments], Generator[Value, None, None]]":
-    """Wrap a paged iterator as a blocking generator of items, switching threads only once per page."""
-    by_page = _iterate_on_loop(pages)
+    """Wrap a paged iterator as a blocking generator of items."""
+    by_page = _iterate_pages(pages)
 
     @wraps(method)
     def call(self: "Client", /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Generator[Value, None, None]:
@@ -194,6 +203,8 @@ class Client:
         self._direct = DirectSender(
             self._direct_targets, self._traces, spread_load=self._spread_load, recent_posts=self._client._recent_posts
         )
+        # A traced read needs its own call, which carries the trace.
+        self._read_link = BlockingReadLink(self._direct_targets if self._traces is None else ())
         self._inbox: deque[Submission] = deque()
         self._is_woken = False
         self._waiting_for_room: set[asyncio.Task[None]] = set()
@@ -234,6 +245,7 @@ class Client:
             return
         self._is_closed = True
         self._direct.close(STOP_S_MAX)
+        self._read_link.retire()
         if self._running_loop is not None:
             self._run(self._client.close(), STOP_S_MAX)
             if self._pending_calls:
@@ -298,12 +310,15 @@ class Client:
         if self._running_loop is not None:
             forking.retain_inherited_loop(self._running_loop)
         self._direct.disconnect()
-        seen_log_indexes = self._client.seen_log_indexes, self._direct.log_indexes
+        self._read_link.disconnect()
+        log_indexes = self._merge_log_indexes()
         self._reset_state()
-        self._direct.log_indexes = {
-            group: max(log_indexes.get(group, 0) for log_indexes in seen_log_indexes)
-            for group in {*seen_log_indexes[0], *seen_log_indexes[1]}
-        }
+        self._direct.log_indexes = log_indexes
+
+    def _merge_log_indexes(self) -> dict[int, int]:
+        """Return each group's highest log index of a write that any thread of this client has made."""
+        on_loop, direct = self._client.seen_log_indexes, dict(self._direct.log_indexes)
+        return {group: max(on_loop.get(group, 0), direct.get(group, 0)) for group in {*on_loop, *direct}}
 
     post = _run_in_caller_thread(Posting.post)
     post_chain = _run_in_caller_thread(Posting.post_chain)
@@ -324,26 +339,26 @@ class Client:
     update_account = _run_on_loop(AsyncClient.update_account)
     update_accounts = _run_on_loop(AsyncClient.update_accounts)
 
-    account = _run_on_loop(AsyncClient.account)
-    accounts = _run_on_loop(AsyncClient.accounts)
-    balance = _run_on_loop(AsyncClient.balance)
-    balances = _run_on_loop(AsyncClient.balances)
-    what_is_left = _run_on_loop(AsyncClient.what_is_left)
-    balance_at = _run_on_loop(AsyncClient.balance_at)
-    transfer_balances = _run_on_loop(AsyncClient.transfer_balances)
+    account = _run_in_caller_thread(Queries.account)
+    accounts = _run_in_caller_thread(Queries.accounts)
+    balance = _run_in_caller_thread(Queries.balance)
+    balances = _run_in_caller_thread(Queries.balances)
+    what_is_left = _run_in_caller_thread(Queries.what_is_left)
+    balance_at = _run_in_caller_thread(Queries.balance_at)
+    transfer_balances = _run_in_caller_thread(Queries.transfer_balances)
     totals = _run_on_loop(AsyncClient.totals, timeout_is_per_request=True)
-    statement = _iterate_pages_on_loop(AsyncClient.statement_pages, AsyncClient.statement)
-    transfers = _run_on_loop(AsyncClient.transfers)
+    statement = _iterate_items(Queries.statement_pages, Queries.statement)
+    transfers = _run_in_caller_thread(Queries.transfers)
     ledgers = _run_on_loop(AsyncClient.ledgers)
 
-    find_accounts = _iterate_pages_on_loop(AsyncClient.account_pages, AsyncClient.find_accounts)
-    find_transfers = _iterate_pages_on_loop(AsyncClient.transfer_pages, AsyncClient.find_transfers)
-    transfer_pages = _iterate_on_loop(AsyncClient.transfer_pages)
-    account_pages = _iterate_on_loop(AsyncClient.account_pages)
-    statement_pages = _iterate_on_loop(AsyncClient.statement_pages)
-    holds = _iterate_pages_on_loop(AsyncClient.hold_pages, AsyncClient.holds)
-    history = _run_on_loop(AsyncClient.history)
-    chain = _run_on_loop(AsyncClient.chain)
+    find_accounts = _iterate_items(Queries.account_pages, Queries.find_accounts)
+    find_transfers = _iterate_items(Queries.transfer_pages, Queries.find_transfers)
+    transfer_pages = _iterate_pages(Queries.transfer_pages)
+    account_pages = _iterate_pages(Queries.account_pages)
+    statement_pages = _iterate_pages(Queries.statement_pages)
+    holds = _iterate_items(Queries.hold_pages, Queries.holds)
+    history = _run_in_caller_thread(Queries.history)
+    chain = _run_in_caller_thread(Queries.chain)
     ids_near = _run_on_loop(AsyncClient.ids_near)
 
     @documented_as(AsyncClient.events)
@@ -517,8 +532,8 @@ class Client:
         return future
 
 
-class _BlockingPosting(Posting):
-    """Runs the `Posting` methods in the calling thread, by blocking wherever they would await."""
+class _BlockingCalls(Posting, Queries):
+    """Runs the `Posting` and `Queries` methods in the calling thread, by blocking wherever they would await."""
 
     def __init__(self, client: Client) -> None:
         self._client = client
@@ -536,13 +551,46 @@ class _BlockingPosting(Posting):
         return self._client._post_and_wait(records, deadline_s)
 
     async def _add_balances(self, results: Sequence[Result], deadline_s: float) -> None:
-        client, left_s = self._client._client, max(deadline_s - time.monotonic(), 0.0)
+        await add_balances(self._get_reader(), results, deadline_s)
 
-        async def add_on_loop() -> None:
-            await client._add_balances(results, client._deadline_s(left_s))
+    def _get_reader(self) -> Reader:
+        return _BlockingReader(self._client)
 
-        try:
-            self._client._call(add_on_loop(), left_s)
-        except Fault as fault:  # The client was closed after the outcomes arrived.
-            for result in results:
-                result.balances_fault = fault if result.posted and result.debit_balance is None else None
+
+class _BlockingReader(Reader):
+    """Sends reads for the calling thread, and blocks wherever it would await. Deadlines use the monotonic clock."""
+
+    def __init__(self, client: Client) -> None:
+        super().__init__(client._merge_log_indexes)
+        self._client, self.known_ledgers = client, client._ledgers
+
+    async def ledgers(self, deadline_s: float) -> dict[int, Ledger]:
+        self._client._load_ledgers(deadline_s - time.monotonic())
+        self.known_ledgers = self._client._ledgers
+        return {number: ledger for number, ledger in self.known_ledgers.items() if isinstance(number, int)}
+
+    async def read(self, path: str, request: Message, kind: type[ResponseType], deadline_s: float) -> ResponseType:
+        link = self._client._read_link
+        result = link.read(path, request.SerializeToString(), deadline_s)
+        if isinstance(result, bytes):
+            response = kind.FromString(result)
+            if (result := find_item_error(response)) is None:
+                return response
+        left_s = max(deadline_s - time.monotonic(), 0.0)
+        if result is not None:
+            if not result.is_transient or left_s < SHORT_ATTEMPT_S:
+                raise fault_of(result, outcome_unknown=False, attempts=1)
+            link.retire()  # The background client backs off, and may find a better router.
+        response = self._client._call(self._read_on_loop(path, request, kind, left_s), left_s)
+        loop_state = self._client._client._loop_state
+        if loop_state is not None and not self._client._is_closed:
+            endpoint = loop_state.endpoints.current
+            if (stream := endpoint.read_stream) is not None and stream.is_ready and stream.offer is not None:
+                link.connect(endpoint.address, stream.offer)
+        return response
+
+    async def _read_on_loop(
+        self, path: str, request: Message, kind: type[ResponseType], timeout_s: float
+    ) -> ResponseType:
+        client = self._client._client
+        return await client._get_reader().read(path, request, kind, client._deadline_s(timeout_s))

@@ -390,13 +390,13 @@ class DirectSender:
 
     def _router_access(self) -> tuple[Dial, Callable[[], StreamCall]]:
         target = self._targets[self._target_index]
-        return partial(_dial, target), partial(_open_stream, target)
+        return partial(dial_port, target), partial(_open_stream, target)
 
     def _upgrade_transport(self, call: StreamCall | BinaryConnection) -> None:
         """Switch to a faster connection, which uses the binary TCP transport to a router or leader, as soon as one is
         ready.
         """
-        dial = partial(_dial, self._targets[self._target_index])
+        dial = partial(dial_port, self._targets[self._target_index])
         faster_connection = self._upgrader.record_post(dial, is_linked=isinstance(call, BinaryConnection))
         if faster_connection is not None:
             self._call = faster_connection
@@ -570,7 +570,8 @@ def _open_stream(target: DirectTarget) -> StreamCall:
     return call
 
 
-def _dial(target: DirectTarget, host: str, port: int, timeout_s: float) -> socket.socket:
+def dial_port(target: DirectTarget, host: str, port: int, timeout_s: float) -> socket.socket:
+    """Connect to another port with the credentials of `target`. An empty `host` means the target's own host."""
     return _open_socket(target._replace(host=host or target.host, port=port), timeout_s)
 
 

@@ -264,7 +264,7 @@ async def test_a_short_last_attempt_of_a_read_does_not_hide_an_item_error(monkey
     group_down = faults.unavailable(Reason.GROUP_UNREACHABLE, "group 1 is down")._replace(retry_after_ms=0)
     response = GetTransfersResponse(transfers=[TransferAnswer(fault=faults.fault_to_status(group_down))])
     call = AsyncMock(side_effect=[response.SerializeToString(), AttemptFailed(last_status)])
-    endpoints = MagicMock(__len__=lambda _: 1, choose=lambda **_: MagicMock(call=call))
+    endpoints = MagicMock(__len__=lambda _: 1, choose=lambda **_: MagicMock(read=call))
     monkeypatch.setattr(Attempts, "left_s", lambda _: (2.0, 0.05, 0.0)[call.await_count])
     with pytest.raises(ClientFault, match="group 1 is down") as caught:
         await reading.ClientReader(endpoints, dict).read("GetTransfers", GetTransfersRequest(), GetTransfersResponse, 0)

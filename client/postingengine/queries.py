@@ -1,0 +1,365 @@
+"""The read methods that the asyncio client and the blocking client share."""
+
+from abc import ABC, abstractmethod
+from collections.abc import AsyncGenerator, Awaitable, Iterable
+from functools import partial
+from typing import Unpack
+
+import grpc
+
+from postingengine import wire
+from postingengine.accounts import (
+    LIMITED_SIDES,
+    AccountState,
+    Balance,
+    Left,
+    left_after,
+)
+from postingengine.amounts import Amount, LedgerName
+from postingengine.balances import TransferBalances, read_balances
+from postingengine.faults import ErrorStatus, Fault, NotFound
+from postingengine.finding import AccountSearch, Search, TransferPage, accounts_request, transfers_request
+from postingengine.history import TransferHistory, history_of
+from postingengine.ids import Id, as_id
+from postingengine.messages import (
+    decode_balance,
+    decode_read_points,
+    entry_of,
+    posted_balance,
+    stored_transfer,
+)
+from postingengine.metadata import NO_METADATA, contains_pairs
+from postingengine.reading import PAGE_ENTRIES, Consistency, Freshness, Reader
+from postingengine.results import Result
+from postingengine.shared import flatten_pages
+from postingengine.statements import Basis, Entry, Listed, Page, PostedBalance, StoredTransfer
+from postingengine.transfers import Time, time_ns
+from postingengine.v1 import posting_service_pb2 as api
+from postingengine.v1.finding_pb2 import ListAccountsResponse, ListTransfersResponse
+from postingengine.v1.history_pb2 import GetTransferHistoryRequest, GetTransferHistoryResponse
+
+
+def not_found(what: str, id: Id) -> NotFound:
+    """Build the `NotFound` fault for a missing account or transfer. `what` is "account" or "transfer"."""
+    message = f"there is no {what} {as_id(id).hex()}"
+    status = ErrorStatus(grpc.StatusCode.NOT_FOUND, message, f"{what.upper()}_NOT_FOUND", "no")
+    return NotFound(status, outcome_unknown=False)
+
+
+def _request_accounts(
+    reads: Reader, ids: Iterable[Id], freshness: Freshness, deadline_s: float
+) -> Awaitable[api.GetAccountsResponse]:
+    id_bytes = [as_id(account_id, "account") for account_id in ids]
+    request = api.GetAccountsRequest(ids=id_bytes, consistency=reads.consistency(freshness))
+    return reads.read(wire.GET_ACCOUNTS, request, api.GetAccountsResponse, deadline_s)
+
+
+class Queries(ABC):
+    """Builds read requests and decodes their responses.
+
+    The methods await only their `Reader`, so the blocking client can run them without an event loop.
+    """
+
+    @abstractmethod
+    def _get_reader(self) -> Reader:
+        """Return the reader that sends the requests."""
+
+    @abstractmethod
+    def _deadline_s(self, timeout_s: float | None) -> float:
+        """Return the deadline of a call that starts now."""
+
+    @abstractmethod
+    async def _resolve_amount(self, amount: Amount, ledger: LedgerName, deadline_s: float) -> tuple[int, int]:
+        """Return the amount in minor units and the ledger number."""
+
+    async def accounts(
+        self,
+        ids: Iterable[Id],
+        *,
+        consistency: Freshness = Consistency.LINEARIZABLE,
+        timeout_s: float | None = None,
+    ) -> list[AccountState | None]:
+        """Read up to 8190 accounts, in the order of `ids`. An account that does not exist is returned as None."""
+        return await self._read_accounts(ids, consistency, self._deadline_s(timeout_s))
+
+    async def _read_accounts(
+        self, ids: Iterable[Id], freshness: Freshness, deadline_s: float
+    ) -> list[AccountState | None]:
+        reads = self._get_reader()
+        response = await _request_accounts(reads, ids, freshness, deadline_s)
+        return await reads.decode_accounts(response.accounts[:], deadline_s)
+
+    async def _read_balances(self, ids: Iterable[Id], freshness: Freshness, deadline_s: float) -> list[Balance | None]:
+        reads = self._get_reader()
+        response = await _request_accounts(reads, ids, freshness, deadline_s)
+        balances: list[Balance | None] = []
+        for item in response.accounts[:]:
+            state = item.state
+            account = state.account
+            if not account.id:
+                balances.append(None)
+                continue
+            ledger = account.ledger
+            known_ledger = reads.known_ledgers.get(ledger)
+            scale = known_ledger.scale if known_ledger else (await reads.scales({ledger}, deadline_s))[ledger]
+            balances.append(decode_balance(state, item.read_at, scale))
+        return balances
+
+    async def account(
+        self, id: Id, *, consistency: Freshness = Consistency.LINEARIZABLE, timeout_s: float | None = None
+    ) -> AccountState:
+        """Read one account with its settings and balance. Raises `NotFound` if it does not exist."""
+        (state,) = await self.accounts([id], consistency=consistency, timeout_s=timeout_s)
+        if state is None:
+            raise not_found("account", id)
+        return state
+
+    async def balances(
+        self,
+        ids: Iterable[Id],
+        *,
+        consistency: Freshness = Consistency.LINEARIZABLE,
+        timeout_s: float | None = None,
+    ) -> list[Balance | None]:
+        """Read the balances of up to 8190 accounts, in the order of `ids`. A missing account is returned as None."""
+        return await self._read_balances(ids, consistency, self._deadline_s(timeout_s))
+
+    async def balance(
+        self, id: Id, *, consistency: Freshness = Consistency.LINEARIZABLE, timeout_s: float | None = None
+    ) -> Balance:
+        """Read the balance of one account. Raises `NotFound` if the account does not exist."""
+        (balance,) = await self._read_balances((id,), consistency, self._deadline_s(timeout_s))
+        if balance is None:
+            raise not_found("account", id)
+        return balance
+
+    async def what_is_left(
+        self, refused: Result, debit: Id, credit: Id, *, timeout_s: float | None = None
+    ) -> Left | None:
+        """Explain a refusal by a velocity limit: how much the limit still allows, and when it resets.
+
+        `refused` is the result of a transfer from `debit` to `credit`. The account is read now, so the amount may
+        differ from that at the time of the refusal. Returns None for any other outcome, or if the limit has since been
+        removed.
+        """
+        side = LIMITED_SIDES.get(refused.outcome)
+        if side is None:
+            return None
+        account = await self.account(debit if side == "debit" else credit, timeout_s=timeout_s)
+        return left_after(refused.outcome, account)
+
+    async def balance_at(
+        self,
+        account: Id,
+        time: Time,
+        *,
+        basis: Basis = Basis.BOOKED,
+        consistency: Freshness = Consistency.LINEARIZABLE,
+        timeout_s: float | None = None,
+    ) -> PostedBalance:
+        """Read an account's posted balance as of `time`, inclusive.
+
+        `basis` selects whether `time` refers to the booking time or to the value date. Raises `NotFound` if the account
+        does not exist.
+        """
+        deadline_s = self._deadline_s(timeout_s)
+        response = await self._get_reader().read_balance_at(account, time, basis, consistency, deadline_s)
+        # The response has no ledger, so the scale comes from the account. A stale read is enough unless the replica
+        # lags.
+        (state,) = await self._read_accounts([account], Consistency.STALE, deadline_s)
+        if state is None:
+            (state,) = await self._read_accounts(
+                [account], {response.read_at.group: response.read_at.log_index}, deadline_s
+            )
+        return posted_balance(response, 0 if state is None else state.balance.scale)
+
+    async def transfer_balances(
+        self, ids: Iterable[Id], *, timeout_s: float | None = None
+    ) -> list[TransferBalances | None]:
+        """Read the balances of each transfer's two accounts right after that transfer, in the order of `ids`.
+
+        These are the values that `balances=True` returns. A transfer that was refused or is unknown gives None.
+        """
+        id_bytes, balances = [as_id(transfer_id) for transfer_id in ids], list[TransferBalances | None]()
+        for after in await read_balances(self._get_reader(), id_bytes, (), self._deadline_s(timeout_s)):
+            if isinstance(after, Fault) and not isinstance(after, NotFound):
+                raise after
+            balances.append(after if isinstance(after, TransferBalances) else None)
+        return balances
+
+    async def statement_pages(
+        self,
+        account: Id,
+        *,
+        basis: Basis = Basis.BOOKED,
+        from_time: Time = 0,
+        to_time: Time = 0,
+        page_entries: int = PAGE_ENTRIES,
+        consistency: Freshness = Consistency.LINEARIZABLE,
+        cursor: str = "",
+        timeout_s: float | None = None,
+    ) -> AsyncGenerator[Page[Entry], None]:
+        """Iterate over the entries of `statement` one page at a time. A page has 1 to `page_entries` entries.
+
+        `cursor` is the `next_cursor` of an earlier page, and resumes after that page. Repeat the other arguments.
+        """
+        reads, deadline_of = self._get_reader(), partial(self._deadline_s, timeout_s)
+        request = api.ListEntriesRequest(
+            account=as_id(account, "account"),
+            basis=f"BASIS_{Basis(basis).name}",
+            from_time=time_ns(from_time, "from_time", is_of_old=True),
+            to_time=time_ns(to_time, "to_time", is_of_old=True),
+            page_size=page_entries,
+            consistency=reads.consistency(consistency),
+        )
+        async for page in reads.pages(wire.LIST_ENTRIES, request, api.ListEntriesResponse, deadline_of, cursor):
+            if entries := page.entries[:]:
+                ledger = entries[0].ledger  # All entries are in the account's ledger.
+                scale = (await reads.scales({ledger}, deadline_of()))[ledger]
+                yield Page([entry_of(entry, scale) for entry in entries], page.next_page_token)
+
+    statement = flatten_pages(
+        statement_pages,
+        "statement",
+        """Iterate over an account's statement entries, each with its running balance.
+
+        The statement runs from `from_time`, inclusive, to `to_time`, exclusive. A time of 0 means no bound. `basis`
+        selects booking time or value date. Pages of `page_entries` are fetched on demand, each with its own
+        `timeout_s`.
+        """,
+    )
+
+    async def transfers(
+        self,
+        ids: Iterable[Id],
+        *,
+        consistency: Freshness = Consistency.LINEARIZABLE,
+        timeout_s: float | None = None,
+    ) -> Listed[StoredTransfer | None]:
+        """Read up to 8190 transfers with their outcomes, in the order of `ids`. An unknown id is returned as None.
+
+        Refused transfers are included. The `read_at` attribute of the list gives the read point of each group that
+        responded.
+        """
+        reads = self._get_reader()
+        request = api.GetTransfersRequest(
+            ids=[as_id(transfer_id) for transfer_id in ids], consistency=reads.consistency(consistency)
+        )
+        response = await reads.read(wire.GET_TRANSFERS, request, api.GetTransfersResponse, self._deadline_s(timeout_s))
+        transfers = [
+            stored_transfer(item.stored, item.duplicates) if item.HasField("stored") else None
+            for item in response.transfers[:]
+        ]
+        return Listed(transfers, decode_read_points(response.read_at))
+
+    async def transfer_pages(
+        self, *, cursor: str = "", timeout_s: float | None = None, **search: Unpack[Search]
+    ) -> AsyncGenerator[TransferPage, None]:
+        """Iterate over the results of `find_transfers` one page at a time. Each page has `read_at`, and may be empty.
+
+        `cursor` is the `next_cursor` of an earlier page, and resumes after that page. Repeat the other arguments.
+        """
+        reads, deadline_of = self._get_reader(), partial(self._deadline_s, timeout_s)
+        request = transfers_request(search, await self._resolve_ledger(search.get("ledger", 0), timeout_s))
+        request.consistency.CopyFrom(reads.consistency(search.get("consistency", Consistency.LINEARIZABLE)))
+        wanted_pairs = dict(search.get("metadata", NO_METADATA))
+        async for page in reads.pages(wire.LIST_TRANSFERS, request, ListTransfersResponse, deadline_of, cursor):
+            matches = page.transfers[:]
+            if wanted_pairs:  # An engine without metadata ignores that filter.
+                matches = [item for item in matches if contains_pairs(item.transfer.metadata, wanted_pairs)]
+            transfers = TransferPage(map(stored_transfer, matches), decode_read_points(page.read_at))
+            transfers.next_cursor = page.next_page_token
+            yield transfers
+
+    find_transfers = flatten_pages(
+        transfer_pages,
+        "find_transfers",
+        """Iterate over transfers in booking order, with their current state. A search needs `account`, `reference`,
+        `metadata`, `codes` or a time range.
+
+        - `account`: only transfers with this account on either side.
+        - `reference`: only transfers that have this reference, or inherit it from their original transfer.
+        - `metadata`: only transfers whose own metadata contains all of these pairs.
+        - `ledger`, `kinds`, `codes`: only transfers with these values.
+        - `side`: only debits or only credits of `account`.
+        - `from_time`, `to_time`: the booking time, inclusive and exclusive.
+        - `amount_min`, `amount_max`: the amount moved in minor units, both inclusive.
+        - `open_holds`: only the open reservations of `account`.
+        - `refusals`: include refused transfers.
+        - `newest_first`: reverse the order.
+        - `consistency`: how up to date the results must be.
+
+        Pages of `page_transfers` are fetched on demand, each with its own `timeout_s`.
+        """,
+    )
+
+    async def account_pages(
+        self, *, cursor: str = "", timeout_s: float | None = None, **search: Unpack[AccountSearch]
+    ) -> AsyncGenerator[Page[AccountState], None]:
+        """Iterate over the results of `find_accounts` one page at a time. A page may be empty.
+
+        `cursor` is the `next_cursor` of an earlier page, and resumes after that page. Repeat the other arguments.
+        """
+        reads, deadline_of = self._get_reader(), partial(self._deadline_s, timeout_s)
+        request = accounts_request(search, await self._resolve_ledger(search.get("ledger", 0), timeout_s))
+        request.consistency.CopyFrom(reads.consistency(search.get("consistency", Consistency.LINEARIZABLE)))
+        async for page in reads.pages(wire.LIST_ACCOUNTS, request, ListAccountsResponse, deadline_of, cursor):
+            states = await reads.decode_accounts(page.accounts, deadline_of())
+            # A group that runs a release without account names ignores the name filter, so drop its unnamed accounts.
+            matches = (state for state in states if state is not None and (state.name or not request.name))
+            matches = (state for state in matches if contains_pairs(state.metadata, request.metadata))
+            yield Page(matches, page.next_page_token)
+
+    find_accounts = flatten_pages(
+        account_pages,
+        "find_accounts",
+        """Iterate over the accounts that match `ledger`, `codes`, `reference`, `name` and `metadata`.
+
+        `name` ignores case and accents. It matches by prefix if it ends in an asterisk, and any word if it starts with
+        one. `with_kept` includes the accounts that programs own for their own bookkeeping. `consistency` says how up to
+        date the results must be. `metadata` holds pairs that an account must all have. The accounts come with their
+        balances, and pages of `page_accounts` are fetched on demand.
+        """,
+    )
+
+    def hold_pages(
+        self, account: Id, *, timeout_s: float | None = None, consistency: Freshness = Consistency.LINEARIZABLE
+    ) -> AsyncGenerator[TransferPage, None]:
+        """Iterate over the results of `holds` one page at a time. A page may be empty."""
+        return self.transfer_pages(timeout_s=timeout_s, account=account, open_holds=True, consistency=consistency)
+
+    holds = flatten_pages(hold_pages, "holds", """Iterate over an account's open reservations, oldest first.""")
+
+    async def history(
+        self, transfer: Id, *, timeout_s: float | None = None, consistency: Freshness = Consistency.LINEARIZABLE
+    ) -> TransferHistory:
+        """Read the audit trail of a transfer: how each group processed it, who requested it, and its commits, releases
+        and reversals.
+
+        Raises `NotFound` if no transfer has this id.
+        """
+        reads = self._get_reader()
+        request = GetTransferHistoryRequest(
+            id=as_id(transfer), consistency=reads.consistency(consistency), with_repeats=True
+        )
+        response = await reads.read(
+            wire.GET_TRANSFER_HISTORY, request, GetTransferHistoryResponse, self._deadline_s(timeout_s)
+        )
+        return history_of(response)
+
+    async def chain(
+        self, transfer: Id, *, timeout_s: float | None = None, consistency: Freshness = Consistency.LINEARIZABLE
+    ) -> Listed[StoredTransfer]:
+        """Read all legs of a chain in order, given the id of any leg. An unlinked transfer is returned alone.
+
+        Raises `NotFound` if no transfer has this id.
+        """
+        reads = self._get_reader()
+        request = api.GetChainRequest(id=as_id(transfer), consistency=reads.consistency(consistency))
+        response = await reads.read(wire.GET_CHAIN, request, api.GetChainResponse, self._deadline_s(timeout_s))
+        return Listed(map(stored_transfer, response.legs), decode_read_points(response.read_at))
+
+    async def _resolve_ledger(self, ledger: LedgerName, timeout_s: float | None) -> int:
+        if not isinstance(ledger, str):
+            return ledger
+        return (await self._resolve_amount(0, ledger, self._deadline_s(timeout_s)))[1]
