@@ -88,6 +88,8 @@ class ClusterDirectory:
         self.config = config
         self.placement = Placement(initial_settings(config))
         self.clients = dict[int, GroupClient]()
+        self.on_read_wait: Callable[[], None] = lambda: None
+        """Called if a group reports that a read is waiting for the final step of a cross-group transaction."""
         self.add_groups(config)
         self.replicas = ReplicaStatusCache()
         self.roles: Roles | None = None
@@ -108,6 +110,7 @@ class ClusterDirectory:
         for section in config.groups:
             if section.group not in self.clients:
                 self.clients[section.group] = self._make_client(config, section, self._security)
+                self.clients[section.group].reads.on_wait = lambda: self.on_read_wait()  # noqa: PLW0108
 
     @property
     def groups(self) -> list[int]:

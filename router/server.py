@@ -97,6 +97,7 @@ class Router:
         failures = FailureLog()
         self._requests = RequestMetrics(failures)
         self._posting = PostHandlers(self._directory, config.limits, self._buckets, failures)
+        self._directory.on_read_wait = self._posting.background.hurry
         if tracing is not None:
             self._posting.wrap = partial(tracing.wrap_batches, f"/{POSTING_SERVICE}/StreamTransfers")
             tracing.on_end.append(self._requests.note_trace)

@@ -18,7 +18,7 @@ from engine.core.cross_group.step_record import STEP, STEP_AMOUNT, StepRecord
 from engine.core.records import as_words
 from engine.rpc.faults import CallFailed
 from engine.rpc.steps import StepRequestOptions
-from router.cross_group.network import COMMIT_INTERVAL_S, RESERVATION_INTERVAL_S, BackgroundCommits
+from router.cross_group.network import COMMIT_INTERVAL_S, RESERVATION_INTERVAL_S, BackgroundCommits, sleep_unless
 from router.cross_group.single_transfer import SUCCESS_STATES, SenderPair, SingleTransferDriver
 
 STEPS_PER_REQUEST_MAX: Final = 96
@@ -50,13 +50,17 @@ class FinalStepCollector:
             self._background.rows += 1
             return
         drivers, interval_s = [driver], RESERVATION_INTERVAL_S if driver.opens_reservation else COMMIT_INTERVAL_S
-        if self._background.schedule(driver.rows_left, partial(self._send, key, drivers), interval_s):
+        if self._background.schedule(
+            driver.rows_left, partial(self._send, key, drivers, self._background.next_hurry), interval_s
+        ):
             self._collecting[key] = drivers
 
-    async def _send(self, key: _Key, drivers: list[SingleTransferDriver], deadline_s: float) -> None:
+    async def _send(
+        self, key: _Key, drivers: list[SingleTransferDriver], hurried: asyncio.Event, deadline_s: float
+    ) -> None:
         """Send the collected steps. `BackgroundCommits` itself counts only the first transfer. Raises `CallFailed`."""
         if not drivers[0].opens_reservation:
-            await _wait_while_streaming(drivers)
+            await _wait_while_streaming(drivers, hurried)
         if self._collecting.get(key) is drivers:
             del self._collecting[key]
         senders, options, step = key
@@ -76,11 +80,11 @@ class FinalStepCollector:
                 self._background.schedule(1, driver.finish, 0.0)
 
 
-async def _wait_while_streaming(drivers: list[SingleTransferDriver]) -> None:
+async def _wait_while_streaming(drivers: list[SingleTransferDriver], hurried: asyncio.Event) -> None:
     """Wait for further intervals while transfers keep joining `drivers` and the request has room for them."""
     earlier_count = 0
     for _ in range(COMMIT_INTERVALS_MAX - 1):
         if not earlier_count + STREAM_TRANSFERS_MIN <= len(drivers) < STEPS_PER_REQUEST_MAX:
             return
         earlier_count = len(drivers)
-        await asyncio.sleep(COMMIT_INTERVAL_S)
+        await sleep_unless(hurried, COMMIT_INTERVAL_S)

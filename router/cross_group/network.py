@@ -3,6 +3,7 @@
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -65,6 +66,17 @@ class BackgroundCommits:
         self.left_to_recovery = 0
         """The number of transfers that were left to recovery workers because the queue was full or sending failed."""
         self._running: set[asyncio.Task[None]] = set()
+        self._hurried = asyncio.Event()
+
+    def hurry(self) -> None:
+        """End the batching delays of the pending steps, because a read is waiting for one of them."""
+        self._hurried.set()
+        self._hurried = asyncio.Event()
+
+    @property
+    def next_hurry(self) -> asyncio.Event:
+        """The event that the next call of `hurry` sets."""
+        return self._hurried
 
     def schedule(self, rows: int, finish: FinishTransaction, interval_s: float = RESERVATION_INTERVAL_S) -> bool:
         """Schedule `finish`, which sends the final two-phase commit steps of `rows` transfers, and return immediately.
@@ -92,13 +104,20 @@ class BackgroundCommits:
         loop = asyncio.get_running_loop()
         try:
             if interval_s and rows < IMMEDIATE_COMMIT_ROWS_MIN:
-                await asyncio.sleep(interval_s - loop.time() % interval_s)
+                await sleep_unless(self._hurried, interval_s - loop.time() % interval_s)
             await finish(loop.time() + BACKGROUND_S_MAX)
         except CallFailed as error:
             self.left_to_recovery += rows
             logger.info("%d transfers are left to recovery workers: %s", rows, error)
         finally:
             self.rows -= rows
+
+
+async def sleep_unless(event: asyncio.Event, seconds: float) -> None:
+    """Sleep until the time has passed or the event is set."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await event.wait()
 
 
 class LocalPostResponse(NamedTuple):

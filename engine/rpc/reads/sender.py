@@ -52,6 +52,8 @@ class ReadSender:
 
     def __init__(self, carrier: ReadCarrier) -> None:
         self._carrier = carrier
+        self.on_wait: Callable[[], None] = lambda: None
+        """Called if the leader reports that a read may be waiting for a cross-group transaction."""
         self._queues: dict[str, ReadQueue] = {}
 
     def submit(self, method: str, reads: Sequence[Read]) -> None:
@@ -83,6 +85,9 @@ class ReadSender:
 
         def deliver(frame: bytes) -> None:
             nonlocal result_count
+            if not frame:
+                self.on_wait()
+                return
             results = decode_results(frame)
             result_count += len(results)
             for number, result in results:

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Mapping
+from functools import partial
 from typing import cast
 
 from engine.rpc.faults import CallFailed, Reason, invalid, time_to_answer_s
@@ -19,6 +20,9 @@ class ReadFrameHandler:
 
     If the router's placement epoch is not this group's, the reads are declined. The router then sends separate calls,
     which `with_placement_check` delays or refuses.
+
+    An empty part reports that a request has started to wait for a cross-group transaction. The router then sends the
+    final steps that it was holding back, so that a read right after a payment does not wait for a timer.
     """
 
     def __init__(self, replica: Replica, queues: Mapping[str, ReadQueue], calls: CallLimiter) -> None:
@@ -33,7 +37,8 @@ class ReadFrameHandler:
         except ValueError as error:
             raise CallFailed(invalid(Reason.REQUEST_INVALID, f"{error}: compare the releases")) from None
         replica, loop = self._replica, asyncio.get_running_loop()
-        writer = ResultWriter(cast(TransportCallContext, context).send_part)
+        send_part = cast(TransportCallContext, context).send_part
+        writer, report_wait = ResultWriter(send_part), partial(send_part, b"")
         queue, epoch = self._queues.get(method), parse_request_metadata(context).epoch
         if queue is None or epoch not in (None, replica.placement_epoch) or not self._calls.try_enter(len(requests)):
             return writer.take_frame()  # A read without a result counts as declined.
@@ -56,8 +61,10 @@ class ReadFrameHandler:
             for number, (timeout_ms, request) in enumerate(zip(timeouts_ms, requests, strict=True), first_number)
         ]
         queue.submit(reads)
+        replica.transaction_waiter.on_next_wait[report_wait] = None
         try:
             return await last_frame
         finally:
+            replica.transaction_waiter.on_next_wait.pop(report_wait, None)
             for read in reads if unfinished_count else ():
                 read.cancel()

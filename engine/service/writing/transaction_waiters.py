@@ -105,6 +105,8 @@ class TransactionWaiter:
 
         It may be called repeatedly for the same transaction.
         """
+        self.on_next_wait: dict[Callable[[], None], None] = {}
+        """Callbacks that are called and removed when the next wait starts."""
         self._drive_at_s = 0.0
         self._waiting: list[_WaitingRequest] = []
         self._poll_task: asyncio.Task[None] | None = None
@@ -117,6 +119,8 @@ class TransactionWaiter:
         """
         if not len(chains):
             return chains
+        while self.on_next_wait:
+            self.on_next_wait.popitem()[0]()
         request = _WaitingRequest(chains)
         self._waiting.append(request)
         if self._poll_task is None or self._poll_task.done():
