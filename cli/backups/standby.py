@@ -48,6 +48,7 @@ from engine.storage.files import write_durably
 if TYPE_CHECKING:
     from engine.storage.archive.manifest import ArchiveManifest
     from engine.storage.archive.rebuild import StoreProgress
+    from engine.storage.cold.cold_storage import ColdStorage
 
 
 STANDBY_CONFIG_TEMPLATE: Final = """
@@ -208,7 +209,11 @@ def promote(folder: Path, is_alone: bool, is_sure: bool, plain: bool) -> None:
     """
     config = _load_standby_config(folder)
     compile_with_progress()
+    from engine.storage.cold.cold_storage import open_cold_storage
+
     # Run every check before stopping the standby, so that it keeps serving reads if the promotion is refused.
+    cold_storage = open_cold_storage(config)
+    _build_promoted_config(folder / FILE_NAME, config, secrets.token_hex(16), secure=False)
     if is_alone:
         message = (
             "only the archive can bring several groups to one moment: bring a copy of it back, and promote by that"
@@ -222,7 +227,7 @@ def promote(folder: Path, is_alone: bool, is_sure: bool, plain: bool) -> None:
     with hold_supervisor_lock(folder / LOGS_FOLDER, None):
         try:
             result = (_promote_without_archive if is_alone else _promote_from_archive)(
-                folder, _load_standby_config(folder), plain=plain
+                folder, _load_standby_config(folder), cold_storage, plain=plain
             )
         except KeyboardInterrupt:
             raise EngineStopped(ExitCode.INCOMPLETE, "the promotion was interrupted: run this again") from None
@@ -315,7 +320,9 @@ def _load_standby_archive(folder: Path, config: ClusterConfig) -> tuple[Path, "A
     return archive, manifest
 
 
-def _promote_from_archive(folder: Path, config: ClusterConfig, *, plain: bool) -> PromotionResult:
+def _promote_from_archive(
+    folder: Path, config: ClusterConfig, cold_storage: "ColdStorage | None", *, plain: bool
+) -> PromotionResult:
     """Apply the rest of the archive to the standby and make it an independent cluster."""
     from engine.service.restore import order_intact_first
     from engine.service.restore import promote as promote_groups
@@ -325,7 +332,7 @@ def _promote_from_archive(folder: Path, config: ClusterConfig, *, plain: bool) -
     tails = read_tails(archive, manifest)
     full_manifest = extend_with_tails(manifest, tails)
     until_ns = full_manifest.last_consistent_time(full_manifest.last_ns)
-    ordered_layout, group_states = order_intact_first(manifest, layout)
+    ordered_layout, group_states = order_intact_first(manifest, layout, cold_storage)
     promotion = _begin_promotion(folder, until_ns, group_states)
     secure = _was_secure(archive, config, group_states)
     text = _build_promoted_config(folder / FILE_NAME, config, promotion.cluster_id, secure=secure and not plain)
@@ -339,24 +346,37 @@ def _promote_from_archive(folder: Path, config: ClusterConfig, *, plain: bool) -
         group_states,
         _print_progress,
         tails,
+        cold_storage=cold_storage,
         beyond=beyond,
     )
     _finish_promotion(folder, text)
     return PromotionResult(promotion.until_ns, beyond, secure)
 
 
-def _promote_without_archive(folder: Path, config: ClusterConfig, *, plain: bool) -> PromotionResult:
+def _promote_without_archive(
+    folder: Path, config: ClusterConfig, cold_storage: "ColdStorage | None", *, plain: bool
+) -> PromotionResult:
     """Make the standby an independent cluster with only the data that it has already applied."""
     from engine.service.restore import order_intact_first
     from engine.service.restore import promote as promote_groups
     from engine.storage.archive.manifest import ArchivedGroup, ArchiveManifest
 
     manifest = ArchiveManifest(config.cluster_id, tuple(ArchivedGroup(group.group) for group in config.groups))
-    layout, group_states = order_intact_first(manifest, _get_folder_layout(config), furthest=True)
+    layout, group_states = order_intact_first(manifest, _get_folder_layout(config), cold_storage, furthest=True)
     promotion = _begin_promotion(folder, max(state.time_ns for state in group_states.values()), group_states)
     secure = _was_secure(None, config, group_states)
     text = _build_promoted_config(folder / FILE_NAME, config, promotion.cluster_id, secure=secure and not plain)
-    promote_groups(None, manifest, promotion.until_ns, promotion.cluster_id, layout, group_states, _print_progress, {})
+    promote_groups(
+        None,
+        manifest,
+        promotion.until_ns,
+        promotion.cluster_id,
+        layout,
+        group_states,
+        _print_progress,
+        {},
+        cold_storage=cold_storage,
+    )
     _finish_promotion(folder, text)
     return PromotionResult(promotion.until_ns, False, secure)
 

@@ -34,6 +34,7 @@ from engine.storage.archive.rebuild import (
     rebuild_store,
 )
 from engine.storage.archive.tail import TailRecord, Tails, read_record_times
+from engine.storage.cold.cold_storage import ColdStorage
 from engine.storage.environment import DATA_FILE
 from engine.storage.files import sync_descriptor, sync_folder
 from engine.storage.folder import STANDBY_FILE, DataFolder, FolderIdentity, open_existing, open_folder, reassign_folder
@@ -106,7 +107,7 @@ def prepare_standby(
 
 
 def order_intact_first(
-    manifest: ArchiveManifest, layout: DataFolderLayout, *, furthest: bool = False
+    manifest: ArchiveManifest, layout: DataFolderLayout, cold_storage: ColdStorage | None, *, furthest: bool = False
 ) -> tuple[DataFolderLayout, dict[int, StoreProgress]]:
     """Reorder each standby group's data folders so that an intact folder comes first.
 
@@ -120,7 +121,9 @@ def order_intact_first(
         for name, path in folders.items():
             try:
                 with open_existing(path) as folder:
-                    folder_states[name] = read_store_progress(folder, group, _store_limits(archived_group))
+                    folder_states[name] = read_store_progress(
+                        folder, group, _store_limits(archived_group, cold_storage)
+                    )
             except EngineStopped as error:
                 if error.code not in (ExitCode.DATA_DAMAGED, ExitCode.DATA_MISSING) or len(folders) == 1:
                     raise
@@ -146,18 +149,19 @@ def promote(
     report: Callable[[str], None],
     tails: Tails,
     *,
+    cold_storage: ColdStorage | None,
     beyond: bool = False,
 ) -> None:
     """Turn a standby's folders into an independent cluster that has everything in the archive up to `until_ns`.
 
     `archive` is None if the archive is lost. `folder_states` comes from `order_intact_first`. See `restore` for `tails`
-    and `beyond`.
+    and `beyond`. `cold_storage` is the standby's own, which holds the history that its replicas have dropped.
 
     An interrupted promotion can be repeated with the same cluster id. After any group has taken that id, the same
     `until_ns` must be used too. Raises `EngineStopped`.
     """
     settings_by_group = {group: state.settings for group, state in folder_states.items()}
-    limits = {archived_group.group: _store_limits(archived_group) for archived_group in manifest.groups}
+    limits = {archived_group.group: _store_limits(archived_group, cold_storage) for archived_group in manifest.groups}
     end_times_ns = {} if archive is None else _restore_end_times(archive, manifest, tails, until_ns, beyond=beyond)
     for archived_entry in manifest.groups:
         group_number = archived_entry.group
@@ -247,11 +251,12 @@ def _tail_until(records: Sequence[TailRecord], until_ns: int) -> list[TailRecord
     return [record for record in records if read_record_times(record)[0] <= until_ns]
 
 
-def _store_limits(group: ArchivedGroup) -> StoreLimits:
+def _store_limits(group: ArchivedGroup, cold_storage: ColdStorage | None = None) -> StoreLimits:
     """Return store limits large enough for a group's archived journal. They reserve address space, not disk."""
     held_bytes = sum(block_file.bytes for block_file in group.parts)
     cold_bytes = 0 if group.cold is None else COLD_ROW_BYTES_MAX * group.cold.position
-    return StoreLimits(map_bytes_max=max(MAP_BYTES_MAX, MAP_BYTES_PER_JOURNAL_BYTE * held_bytes + cold_bytes))
+    map_bytes = max(MAP_BYTES_MAX, MAP_BYTES_PER_JOURNAL_BYTE * held_bytes + cold_bytes)
+    return StoreLimits(map_bytes_max=map_bytes, cold_storage=cold_storage)
 
 
 def _open_first_folder(layout: DataFolderLayout, cluster_id: str, group: int) -> DataFolder:
@@ -261,12 +266,17 @@ def _open_first_folder(layout: DataFolderLayout, cluster_id: str, group: int) ->
 
 
 def _copy_store(source: DataFolder, cluster_id: str, group: int, folders: Mapping[str, Path]) -> None:
-    """Copy a group's store to the folders of its other replicas, replacing their contents."""
+    """Copy a group's store to the folders of its other replicas, replacing their contents.
+
+    A standby's views are copied too, because rebuilding them would read all of cold history.
+    """
     for name, folder in folders.items():
         if folder != source.path:
             shutil.rmtree(folder, ignore_errors=True)
             with open_folder(folder, FolderIdentity(cluster_id, group, name)) as target_folder:
                 _copy_durably(source.store / DATA_FILE, target_folder.store / DATA_FILE)
+                if (source.views / DATA_FILE).exists():
+                    _copy_durably(source.views / DATA_FILE, target_folder.views / DATA_FILE)
 
 
 def _copy_durably(source: Path, target: Path) -> None:

@@ -19,6 +19,7 @@ from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.archive.manifest import ArchivedGroup
 from engine.storage.archive.reader import BlockIterator, head_after_block
 from engine.storage.archive.tail import TailRecord
+from engine.storage.cold.cold_storage import ColdStorageFailed
 from engine.storage.environment import address_space_bytes_max
 from engine.storage.folder import DataFolder
 from engine.storage.journal.journal import JournalHead, StoreOrigin
@@ -73,7 +74,7 @@ def rebuild_store(
 
 def _write_portion(folder: DataFolder, blocks: BlockIterator, limits: StoreLimits) -> bool:
     """Write up to `REBUILD_PORTION_BYTES` of blocks to the store, and return whether more may follow."""
-    with Store(folder.store, map_bytes_max=_map_bytes(limits)) as store:
+    with Store(folder.store, map_bytes_max=_map_bytes(limits), cold_storage=limits.cold_storage) as store:
         batch: list[PackedBlock] = []
         written_bytes = batch_bytes = 0
         head = store.head()
@@ -125,9 +126,16 @@ def apply_tail(
     archived journal was restored. Raises `EngineStopped`.
     """
     machine = _open_machine(folder, archived_group.group, limits)
-    if machine.head.hash.hex() == archived_group.hash:
-        for tail_record in records:
+    # An interrupted promotion may have saved some of the records, which `apply` then skips.
+    is_journal_complete = machine.head.hash.hex() == archived_group.hash or any(
+        (record.log_index, record.term) == (machine.head.log_index, machine.head.term) for record in records
+    )
+    try:
+        for tail_record in records if is_journal_complete else ():
             machine.apply(*tail_record)
+    except ColdStorageFailed as error:
+        machine.abandon()
+        raise EngineStopped(ExitCode.UNREACHABLE, f"a log record needs cold history, but {error}") from error
     settings = machine.book.settings
     machine.close()
     return _require_settings(settings, archived_group.group)

@@ -8,6 +8,7 @@ from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, TypeVar
+from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner, Result
@@ -18,13 +19,14 @@ from cli.backups import standby as promote_command
 from cli.backups.backup import mark_secure_if_tls
 from cli.cluster.up_state import PROMOTING_FILE
 from cli.main import posting_engine
-from engine.config import load_config
+from engine.config import ColdHistoryConfig, load_config
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.security.certificates import load_security, node_name
 from engine.service import restore, standby
 from engine.storage.archive.manifest import is_secure, read_manifest
 from engine.storage.archive.tail import TailRecord
 from engine.storage.archive.writer import open_archive
+from engine.storage.cold.cold_storage import ColdStorage
 from engine.storage.folder import open_existing
 from engine.storage.journal.pages import JournalCopyCursor as PagePlace
 from engine.storage.journal.pages import open_page
@@ -33,6 +35,7 @@ from engine.storage.state_machine import StateMachine
 from engine.storage.verify.verify import verify
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse
 from tests.support.archives import CLUSTER, PART_BYTES, back_up
+from tests.support.cold_history import drop_released, move_history
 from tests.support.storage_histories import ROOMY, apply_all, make_records, opened
 
 T = TypeVar("T")
@@ -159,15 +162,13 @@ def test_a_damaged_archive_leaves_a_standby_that_another_copy_promotes(machine: 
 
 
 def test_a_promotion_that_was_given_up_does_not_settle_the_moment_of_a_later_one(
-    machine: StateMachine, tmp_path: Path
+    machine: StateMachine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     go_on(machine, tmp_path / "archive", SECOND)
-    path = tmp_path / "standby" / "cluster.yml"
-    text = path.read_text()
-    path.write_text(text.replace("cluster_id: ", "'cluster_id': "))
-    assert "cannot be edited automatically" in refused(tmp_path / "standby", ExitCode.CONFIG_INVALID)
+    with monkeypatch.context() as patch:
+        patch.setattr(restore, "promote", Mock(side_effect=KeyboardInterrupt))
+        refused(tmp_path / "standby", ExitCode.INCOMPLETE)
     assert (tmp_path / "standby" / PROMOTING_FILE).exists()
-    path.write_text(text)
     go_on(machine, tmp_path / "archive", len(RECORDS))
     assert promoted(tmp_path / "standby") == len(RECORDS)
 
@@ -232,6 +233,14 @@ def test_a_standby_that_cannot_be_promoted_is_not_stopped(
     machine: StateMachine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("cli.backups.standby._stop_standby", lambda *_: pytest.fail("it answers no reads any more"))
+    path = tmp_path / "standby" / "cluster.yml"
+    text = path.read_text()
+    path.write_text(text.replace("cluster_id: ", "'cluster_id': "))
+    assert "cannot be edited automatically" in refused(path.parent, ExitCode.CONFIG_INVALID)
+    monkeypatch.delenv("AWS_ACCESS_KEY_ID", raising=False)
+    path.write_text(text + "cold_history: {location: 's3://history', endpoint: 'http://127.0.0.1:1'}")
+    assert "needs credentials" in refused(path.parent, ExitCode.CONFIG_INVALID)
+    path.write_text(text)
     passing_over = asked("promote", "--folder", tmp_path / "standby", "--without-archive")
     assert "leave --without-archive out" in str(passing_over.exception)
     (tmp_path / "archive").rename(tmp_path / "lost")
@@ -256,6 +265,43 @@ def test_a_standby_whose_archive_is_lost_too_is_promoted_by_its_furthest_replica
     assert done.exit_code == 0, done.output + str(done.exception)
     heads = {verify(tmp_path / "standby" / "group-0" / name, outcomes=False).head for name in "ab"}
     assert [one.log_index for one in heads] == [SECOND + 1]
+
+
+@pytest.mark.parametrize("loss", ["nothing", "archive", "majority"])
+def test_a_standby_that_has_dropped_cold_history_is_promoted(tmp_path: Path, loss: str) -> None:
+    archive, folder, cold = tmp_path / "archive", tmp_path / "standby", tmp_path / "cold"
+    cold.mkdir()
+    limits = ROOMY._replace(cold_storage=ColdStorage(ColdHistoryConfig(str(cold))))
+    with opened(tmp_path / "primary", limits) as primary:
+        apply_all(primary, RECORDS[:FIRST])
+        move_history(primary)
+        back_up(archive, {0: primary})
+        assert asked("standby", archive, "--to", folder, "--replicas", 2).exit_code == 0
+        tail = [TailRecord(index, 1, record) for index, record in enumerate(RECORDS[FIRST:], primary.applied_index + 1)]
+        for record in () if loss == "archive" else tail:
+            primary.apply(*record)
+        if loss == "nothing":
+            back_up(archive, {0: primary})
+    with (folder / "cluster.yml").open("a") as file:
+        file.write("cold_history: {location: ../cold}")
+    with open_existing(folder / "group-0" / "a") as data_folder:
+        replica, _ = open_state_machine(data_folder, 0, limits)
+        drop_released(replica)
+        assert replica.store.cold.hot_start.position
+        replica.close()
+
+    cold.rename(tmp_path / "unmounted")
+    if loss == "majority":  # Only records without a journal block are validated, which reads earlier transfers.
+        with open_archive(archive, CLUSTER, PART_BYTES) as writer:
+            writer.commit({0: tail})
+        assert "a log record needs cold history" in refused(folder, ExitCode.UNREACHABLE)
+        shutil.copytree(tmp_path / "unmounted", cold)
+    result = asked("promote", "--folder", folder, "--yes", *["--without-archive"] * (loss == "archive"))
+    assert result.exit_code == 0, result.exception
+    shutil.copytree(tmp_path / "unmounted", cold, dirs_exist_ok=True)
+    for name in "ab":
+        head = verify(folder / "group-0" / name, cold_storage=limits.cold_storage).head
+        assert head.log_index == primary.applied_index + 1
 
 
 def further_blocks(machine: StateMachine, behind: StateMachine) -> list[bytes]:
