@@ -508,7 +508,11 @@ class VectorizedDriver:
         self, source: int, rows: RowIndexes, steps: npt.NDArray[np.uint8]
     ) -> int | npt.NDArray[np.uint16]:
         aborts = steps == _ABORT
-        return np.where(aborts, self._reasons[source, rows], _NO_REASON) if aborts.any() else 0
+        if not aborts.any():
+            return 0
+        is_released = self._states[source, rows] == State.RELEASED  # That state keeps no reason.
+        reasons = np.where(is_released, np.uint16(Outcome.CHAIN_ABORTED), self._reasons[source, rows])
+        return np.where(aborts, reasons, _NO_REASON)
 
     def _step_times(self, rows: RowIndexes, steps: npt.NDArray[np.uint8]) -> int | npt.NDArray[np.uint64]:
         """Return the time that each two-phase commit step carries: the abort deadline, prepare time or decision time.

@@ -52,6 +52,9 @@ for two different transfers.
 14. Withdraw a chain that is the victim of a deadlock, or whose plan is out of date, instead of refusing it
     (`engine.core.cross_group.withdrawal`). Rules 5 to 8 and 13 still hold, because a participant keeps the ids of a
     withdrawn prepare for the same chain and coordinator.
+15. If a participant has released the plan or recorded its ids as refused, send the coordinator ABORT instead of a
+    query. The coordinator normally ignores it and reports its decision. However, a restore can keep the participant's
+    record and lose that decision. The participant never prepares again, so the id would otherwise get no outcome.
 """
 
 from bisect import bisect_left
@@ -75,6 +78,8 @@ from engine.core.outcomes import Outcome, build_precedence_ranks, is_conflict
 _OUTCOME_RANKS: Final = build_precedence_ranks().tolist()
 _UNDECIDED_STATES: Final = (State.RESERVED, State.REFUSED)
 """States in which a participant does not know the coordinator's decision."""
+_ABANDONED_STATES: Final = (State.RELEASED, State.TOMBSTONE)
+"""States in which a participant has learned that the coordinator will not post the plan."""
 
 
 class AbortReason(NamedTuple):
@@ -267,7 +272,9 @@ def _advance_attempt(
     if len(prepared_states) == len(transaction.participants):
         return [_decide_command(transaction, prepared_states)]
     if len(prepared_states) < sum(group in states for group in transaction.participants):
-        return [_query_command(transaction)] if _should_query_coordinator(transaction, states, context) else []
+        return (
+            [_request_decision(transaction, states)] if _should_query_coordinator(transaction, states, context) else []
+        )
     groups_to_prepare = transaction.participants if prepared_states else transaction.first_participants
     next_groups = select_next_groups(transaction, [group for group in groups_to_prepare if group not in states])
     return [build_reserve_step(transaction, group, context) for group in next_groups]
@@ -349,7 +356,11 @@ def _abort_command(transaction: PlannedTransaction, reason: int, leg: int) -> St
     return StepCommand(Step.ABORT, transaction.coordinator, transaction, reason=reason, leg=leg)
 
 
-def _query_command(transaction: PlannedTransaction) -> StepCommand:
+def _request_decision(transaction: PlannedTransaction, states: Mapping[int, TransactionState]) -> StepCommand:
+    """Return the step that makes the coordinator report its decision, or replace a refusal that it lost (rule 15)."""
+    for logged in (states[group] for group in transaction.participants if group in states):
+        if logged.state in _ABANDONED_STATES and logged.transaction.digest == transaction.digest:
+            return _abort_command(transaction, logged.reason or Outcome.CHAIN_ABORTED, logged.leg)
     return StepCommand(Step.ASK, transaction.coordinator, transaction)
 
 

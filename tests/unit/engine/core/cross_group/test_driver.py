@@ -93,7 +93,13 @@ def test_an_expired_hold_tells_the_others_what_it_gave_back() -> None:
 
 def test_a_router_that_finds_a_chain_ended_asks_the_decider_how() -> None:
     assert steps(PLAIN, {A: logged(State.COMMITTED)}) == [(Step.ASK, B)]
-    assert steps(PLAIN, {A: logged(State.RELEASED)}) == [(Step.ASK, B)]
+
+
+def test_an_abandoned_plan_is_aborted_in_case_the_coordinator_has_lost_its_refusal() -> None:
+    abort = StepCommand(Step.ABORT, B, WIDE, reason=Outcome.CHAIN_ABORTED)
+    assert next_steps(WIDE, {A: logged(State.RELEASED, WIDE), C: logged(State.RESERVED, WIDE)}) == (abort,)
+    tombstone = TransactionState(WIDE, State.TOMBSTONE, reason=Outcome.INSUFFICIENT_FUNDS, leg=1)
+    assert next_steps(WIDE, {A: tombstone}) == (abort._replace(reason=Outcome.INSUFFICIENT_FUNDS, leg=1),)
 
 
 # ---- deadlines ----
