@@ -11,8 +11,9 @@ import numpy.typing as npt
 from engine.core.bounds import GROUPS_MAX
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import StepRecord
-from engine.core.log_record import RecordKind, read_record_kind
-from engine.core.records import LAST_WORD, Kind, Words, extract_kinds
+from engine.core.log_record import read_encoded_marks, read_record_kind
+from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX
+from engine.core.records import LAST_WORD, Kind, Words, extract_kinds, extract_outcomes
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.formatting import format_timestamp
 from engine.storage.archive.cold_prefix import fetch_cold_blocks, read_prefix
@@ -295,6 +296,9 @@ UNSATISFIABLE_SOURCE: Final = -1
 Restoring stops before a resharding cutover, because the new group had no accounts at the last time that all groups have
 archived. It also stops before a new bucket of a split account, because the account's home group may not know of the
 split.
+
+Finally, it stops before an account update that was validated with a mark, such as the closing of a split account. A
+mark describes the buckets of all groups, so it may rest on a lost payment that emptied one of them.
 """
 
 
@@ -362,11 +366,11 @@ def _scan_records(
     for header, data in read_blocks(archive, group):
         if header.timestamp_ns > moment_ns:
             block = decode_block(data)
-            steps, kind = decode_block_steps(block), read_record_kind(block.preamble)
+            steps = decode_block_steps(block)
             yield (
                 header.timestamp_ns,
                 header.row_count,
-                _record_dependencies(kind, block.extra, block.rows, steps, group.group),
+                _record_dependencies(block.preamble, block.extra, block.rows, steps, group.group),
             )
         elif group.cold is not None and header.log_index <= group.cold.log_index:
             _require_consistent_at(data, header, moment_ns)
@@ -377,16 +381,21 @@ def _scan_records(
             yield (
                 record.timestamp_ns,
                 len(rows),
-                _record_dependencies(record.kind, record.extra, rows, steps, group.group),
+                _record_dependencies(record.preamble, record.extra, rows, steps, group.group),
             )
 
 
-def _record_dependencies(kind: RecordKind, extra: bytes, rows: Words, steps: StepRecord | None, group: int) -> I64Array:
+def _record_dependencies(preamble: bytes, extra: bytes, rows: Words, steps: StepRecord | None, group: int) -> I64Array:
     """Return the groups that a log record depends on, each with the time up to which it must be restored.
 
     The result has one (group, time) pair per dependency, shape (n, 2).
     """
-    if decode_cutover(kind, extra) is not None or (extract_kinds(rows[:, LAST_WORD]) == Kind.BUCKET).any():
+    kinds = extract_kinds(rows[:, LAST_WORD])
+    needs_all_groups = kinds == Kind.BUCKET
+    if read_encoded_marks(preamble):  # The rows of a tail have the outcome 0, and therefore count as accepted.
+        is_accepted = extract_outcomes(rows[:, LAST_WORD]) <= EFFECTIVE_OUTCOME_MAX
+        needs_all_groups |= (kinds == Kind.UPDATE_ACCOUNT) & is_accepted
+    if decode_cutover(read_record_kind(preamble), extra) is not None or needs_all_groups.any():
         return np.array([[UNSATISFIABLE_SOURCE, 0]])
     if steps is None:
         return np.empty((0, 2), np.int64)
