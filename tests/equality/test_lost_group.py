@@ -1,0 +1,61 @@
+"""Tests the cluster that a restore builds after one group has lost everything since its last backup."""
+
+from pathlib import Path
+
+import pytest
+
+from engine.storage.archive.reader import compute_restore_limits, read_blocks
+from tests.equality.acts import read_lines
+from tests.equality.cluster import Layout, cluster
+from tests.equality.play import Player
+from tests.support.archives import back_up
+
+LAYOUT = Layout(3, homes=(("a", 0), ("b", 1), ("c", 2), ("d", 0)))
+LOST_GROUP = 1
+
+
+def play_across_restore(archive: Path, backed_up: str, partly_lost: str, resent: str) -> list[str]:
+    """Play two scripts with a backup after each, the second without the lost group. Restore, and play `resent`."""
+    with cluster(1, LAYOUT) as old:
+        player = Player(old)
+        old.loop.run_until_complete(player.play(read_lines(f"{backed_up}\nwait 1")))
+        machines = {node.group: node.replica.machine for node in old.nodes if node.replica}
+        back_up(archive, machines)
+        old.loop.run_until_complete(player.play_on(read_lines(f"{partly_lost}\nwait 1")))
+        del machines[LOST_GROUP]
+        manifest = back_up(archive, machines)
+    limits = compute_restore_limits(archive, manifest, {}, manifest.groups[LOST_GROUP].last_ns)
+    with cluster(1, LAYOUT) as new:
+        new.loop.virtual_s = old.loop.virtual_s
+        for group, old_log, new_log in zip(manifest.groups, old.logs, new.logs, strict=True):
+            last_index = max(header.log_index for header, _ in read_blocks(archive, group, limits[group.group]))
+            new_log.committed, new_log.term = old_log.committed[:last_index], old_log.term
+        return new.loop.run_until_complete(Player(new).play(read_lines(resent)))
+
+
+@pytest.mark.parametrize(
+    "payment",
+    ["post a b 30 id=t", "reserve a b 30 id=t", "post a c 30 id=t + post c b 30 id=u"],
+    ids=["post", "reservation", "chain"],
+)
+def test_a_payment_whose_refusal_was_lost_gets_an_outcome(tmp_path: Path, payment: str) -> None:
+    accounts = "account a\naccount b frozen\naccount c\naccount d"
+    later = "post a d 1 id=later"
+    first, retry, survivor = play_across_restore(
+        tmp_path, accounts, f"{payment}\n{later}", f"{payment}\n{payment}\n{later}"
+    )
+    assert "CHAIN_ABORTED" in first and retry == first
+    assert survivor == "POSTED replayed"
+
+
+@pytest.mark.parametrize(
+    ("overdraft", "earlier", "lost", "change"),
+    [(0, "b a", "a b", "closed"), (100, "a b", "b a", "overdraft=0")],
+    ids=["closing", "lower overdraft"],
+)
+def test_an_update_of_a_split_account_is_dropped_with_the_payment_that_allowed_it(
+    tmp_path: Path, overdraft: int, earlier: str, lost: str, change: str
+) -> None:
+    backed_up = f"account a limit=debits overdraft={overdraft}\naccount b\nsplit a\npost {earlier} 100 id=t1"
+    requests = f"post {lost} 100 id=t2\nupdate a version=1 id=u {change}"
+    assert play_across_restore(tmp_path, backed_up, requests, requests) == ["POSTED", "ACCOUNT_UPDATED"]
