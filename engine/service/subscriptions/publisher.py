@@ -204,6 +204,10 @@ class EventPublisher:
             first_response = SubscribeResponse(
                 group=self._replica.identity.group, next=[self._to_group_position(cursor)]
             )
+            if (reshard_view := self._replica.machine.book.reshard_view) is not None:
+                first_response.cutovers.extend(
+                    GroupPosition(group=era.group, position=era.end) for era in reshard_view.eras[:-1]
+                )
             await context.write(first_response.SerializeToString())
             await self._stream_events(
                 EventReader(self._replica.identity.group, subscription.event_filter), cursor, context
