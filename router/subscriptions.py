@@ -2,6 +2,9 @@
 
 The router streams each group's events from one replica, preferably a follower. If that replica stops responding, the
 stream continues from the same cursor at another replica. At most one response per group is buffered for a slow caller.
+
+The events of a group that resharding added wait until the caller has the source group's events up to the cutover.
+Otherwise an account's update could overtake its creation, and a reservation's expiry could overtake the reservation.
 """
 
 import asyncio
@@ -129,6 +132,7 @@ START_WAIT_S_MAX: Final = 1.0
 CLOCK_SKEW_NS: Final = 1_000_000_000
 """The allowance for clock skew when a subscription starts an unavailable group at the current time."""
 NEW_GROUP_POLL_S: Final = 0.5
+CUTOVER_POLL_S: Final = 0.05
 PAUSE_S_MIN: Final = 0.02
 PAUSE_S_MAX: Final = 0.5
 
@@ -159,8 +163,9 @@ class SubscribeHandler:
 
         async def forward_events(source: _GroupEventStream) -> None:
             while True:
+                await source.wait_for_cutovers(sources)
                 response = await source.next()
-                async with write_lock:  # gRPC allows one write at a time.
+                async with write_lock:  # gRPC allows one write at a time. The lock keeps the order of the reads.
                     await context.write(response)
 
         async def follow_new_groups() -> None:
@@ -212,6 +217,8 @@ class _GroupEventStream:
         self._cursor = next((cursor for cursor in request.begin if cursor.group == client.group), None)
         self._last_response: bytes | None = None
         """The newest response, still serialized. It is parsed only if the cursor is needed, which is rare."""
+        self._cutovers: dict[int, int] = {}
+        """The position that the stream of each source group must reach before this stream continues."""
         self._client, self._caller = client, caller
         self._request = deepcopy(request)
         del self._request.groups[:], self._request.begin[:]
@@ -265,6 +272,21 @@ class _GroupEventStream:
         message = f"group {self.group} did not report where its events begin; try again shortly"
         return self._fault or faults.unavailable(Reason.GROUP_UNREACHABLE, message)
 
+    async def wait_for_cutovers(self, streams: Sequence["_GroupEventStream"]) -> None:
+        """Wait until `streams` have returned all events of this group's accounts from before those accounts moved."""
+        while self._cutovers and any(map(self._must_wait_for, streams)):
+            await asyncio.sleep(CUTOVER_POLL_S)
+        self._cutovers = {}
+
+    def _must_wait_for(self, other: "_GroupEventStream") -> bool:
+        if other.group not in self._cutovers or other.cursor is None or self.cursor is None:
+            return False
+        if other.cursor.time and not other.cursor.position:
+            # The source group was unavailable at the start, so its position is unknown. A caller that is past this
+            # group's first event needs nothing from before the cutover, and must not wait for the outage to end.
+            return self.cursor.position <= max(self._cutovers.values()) + 1
+        return other.cursor.position < self._cutovers[other.group]
+
     async def next(self) -> bytes:
         """Return the next serialized response, switching replicas as needed.
 
@@ -306,7 +328,10 @@ class _GroupEventStream:
                 data = await self._call.read()
             if isinstance(data, bytes):  # Anything else is gRPC's end-of-stream marker.
                 self._last_response = data
-                if not is_first:  # The first response has no events, so it is untypically fast.
+                if is_first:  # The first response has no events, so it is untypically fast.
+                    cutovers = SubscribeResponse.FromString(data).cutovers
+                    self._cutovers = {cutover.group: cutover.position for cutover in cutovers}
+                else:
                     adaptive_timeout.record_response(now_s() - started_s)
                 return data
         except grpc.aio.AioRpcError as error:

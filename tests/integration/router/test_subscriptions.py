@@ -6,6 +6,7 @@ from contextlib import aclosing, closing
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import grpc
 import msgspec
@@ -185,6 +186,51 @@ def test_a_kept_place_is_looked_up_where_it_is_known_not_at_a_replica_that_catch
         _GroupEventStream(client, SubscribeRequest(begin=[GroupPosition(time=_placeholder_time("books"))]), ()).next()
     )
     assert asked == [GroupPosition(position=7, time=9)]
+
+
+@pytest.mark.parametrize(
+    ("source_cursor", "own_position", "expected_groups"),
+    [
+        ({}, 21, [0, 0, 1, 0]),
+        ({"position": 20}, 21, [1, 0]),
+        ({"time": 5}, 21, [0, 0, 1, 0]),
+        ({"time": 5}, 25, [1, 0, 0, 0]),
+    ],
+    ids=["before the cutover", "after the cutover", "unknown position", "unknown position after own events"],
+)
+def test_a_new_group_waits_for_the_events_from_before_its_cutover(
+    source_cursor: dict[str, int], own_position: int, expected_groups: list[int]
+) -> None:
+    cursors, groups = [GroupPosition(**source_cursor), GroupPosition(group=1, position=own_position)], list[int]()
+
+    async def publish(group: int) -> AsyncIterator[bytes]:
+        """Send ten positions per response up to position 30. Only the source group is slow."""
+        start = GroupPosition(group=group, position=cursors[group].position)
+        await asyncio.sleep(1 - group)
+        yield SubscribeResponse(next=[start], cutovers=[GroupPosition(position=20)] * group).SerializeToString()
+        for position in range(start.position, 30, 10):
+            await asyncio.sleep(1 - group)
+            end = GroupPosition(group=group, position=position + 10)
+            yield SubscribeResponse(group=group, packed=b"events", next=[end]).SerializeToString()
+        await asyncio.Event().wait()
+
+    def connect(group: int) -> SimpleNamespace:
+        call = SimpleNamespace(read=publish(group).__anext__, cancel=lambda: None)
+        client = SimpleNamespace(group=group, leader="a", addresses=("a",), next_address=str, stream=lambda *_: call)
+        client.describe = client.call_replica = AsyncMock(return_value=DescribeClusterResponse())
+        client.probe_timeout_s = lambda *_: 60
+        return client
+
+    async def write(data: bytes) -> None:
+        if (response := SubscribeResponse.FromString(data)).packed:
+            groups.append(response.group)
+
+    directory: Any = SimpleNamespace(groups=[0, 1], added_groups={1}, ensure_current=AsyncMock(), client=connect)
+    context: Any = SimpleNamespace(write=write, time_remaining=lambda: None, invocation_metadata=tuple, peer=str)
+    streaming = SubscribeHandler(directory, LimitsConfig()).stream_events(SubscribeRequest(begin=cursors), context)
+    with pytest.raises(TimeoutError):
+        virtually(asyncio.wait_for(streaming, 10))
+    assert groups == expected_groups
 
 
 async def test_who_does_not_wait_for_ever_is_told_that_nobody_answers(tmp_path: Path) -> None:
