@@ -24,12 +24,13 @@ from typing import TYPE_CHECKING, Final, cast
 
 import numpy as np
 
-from engine import failpoints, short_path
+from engine import short_path
 from engine.core.batch_io import RESULT_DTYPE
 from engine.core.batch_routing import AccountPairLocator
 from engine.core.outcomes import Outcome
 from engine.core.records import RECORD_BYTES, Kind, as_words
 from engine.core.validation import SingleTransferValidator
+from engine.failpoints import Failpoint, reach
 from engine.peer.v1.peer_service_pb2 import StepResponse
 from engine.rpc.batch import SINGLE_RECORD_PREFIX
 from engine.rpc.deadlines import DeadlineWatch
@@ -45,6 +46,7 @@ from router.cross_group.dispatch import ABORT_DELAY_S_MIN, NS_PER_S
 from router.cross_group.final_steps import FinalStepCollector
 from router.cross_group.immediate_steps import ImmediateStepSender
 from router.cross_group.single_transfer import SenderPair, SingleTransferDriver
+from router.cross_group.step_sender import FAILPOINTS_AFTER_STEP, FAILPOINTS_BEFORE_STEP
 from router.local_posts import mark_faults_in_doubt
 from router.request_context import ServerContext, caller_metadata
 
@@ -65,6 +67,7 @@ _DEBIT, _CREDIT, _ACCOUNTS, _KIND_AND_FLAGS = slice(16, 32), slice(32, 48), slic
 _ACCEPTED_KINDS: Final = (bytes((Kind.POST, 0)), bytes((Kind.RESERVE, 0)))
 _RESULT: Final = struct.Struct("<QQHHI")
 _POSTED: Final = int(Outcome.POSTED)
+_BEFORE_REPLY, _AFTER_REPLY = Failpoint.ROUTER_BEFORE_REPLY, Failpoint.ROUTER_AFTER_REPLY
 _ONLY_ROW: Final = np.zeros(1, np.int64)
 _FAILURE_MESSAGE: Final = "a single cross-group post failed on the short path"
 _parse_response: Final = StepResponse.FromString
@@ -93,7 +96,7 @@ class ShortCrossGroupHandler:
             and row[_KIND_AND_FLAGS] in _ACCEPTED_KINDS
             and posting.directory.loaded.is_set()
             and not (split_map.splits and (row[_DEBIT] in split_map or row[_CREDIT] in split_map))
-            and not (posting.needs_claims or failpoints.is_armed())
+            and not posting.needs_claims
         ):
             return None
         homes = self._locator.locate(
@@ -213,6 +216,7 @@ class ShortCrossGroupPost:
         driver = self._driver
         step = driver.next_step
         sender = cast(ImmediateStepSender, driver.sender_for(step))
+        reach(FAILPOINTS_BEFORE_STEP.get(step))
         call = sender.start_now(driver.row, driver.encode_payload(step), driver.next_options, self._caller_deadline_s)
         if call is None:
             return False
@@ -225,6 +229,7 @@ class ShortCrossGroupPost:
         try:
             sender.end_now(call)
             if isinstance(call.outcome, bytes) and driver.record_response(step, _parse_response(call.outcome)):
+                reach(FAILPOINTS_AFTER_STEP.get(step))
                 if driver.can_respond:
                     self._respond()
                     return
@@ -244,7 +249,9 @@ class ShortCrossGroupPost:
         response = serialize_single_result(result, low, log_indexes[low]) + serialize_log_index(high, log_indexes[high])
         del self._reply  # It refers to this object, and a reference cycle per post would need garbage collections.
         try:
+            reach(_BEFORE_REPLY)
             reply(response)
+            reach(_AFTER_REPLY)
         finally:
             handler.handovers.discard(self)
             self._release_id()

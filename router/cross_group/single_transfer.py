@@ -16,12 +16,12 @@ from engine.core.cross_group.states import State, Step
 from engine.core.cross_group.step_record import PAYLOAD_HEADER, STEP, STEP_AMOUNT, STEPS_VERSION, Sides, StepRecord
 from engine.core.cross_group.step_responses import STEP_RESPONSES_VERSION
 from engine.core.records import Kind, Words
-from engine.failpoints import is_armed
+from engine.failpoints import reach
 from engine.peer.v1.peer_service_pb2 import StepResponse
 from engine.rpc.faults import CallFailed
 from engine.rpc.steps import ANY_PLACEMENT, StepReplies, StepRequestOptions, decode_replies
 from router.cross_group.immediate_steps import ImmediateStepSender
-from router.cross_group.step_sender import STUCK_PAUSE_S, Sender
+from router.cross_group.step_sender import FAILPOINTS_AFTER_STEP, FAILPOINTS_BEFORE_STEP, STUCK_PAUSE_S, Sender
 from router.cross_group.vectorized_driver import RESERVE_FAMILY, RerouteCheck, VectorizedDriver
 
 TABLE: Final[BatchedTable] = build_batched_table()
@@ -201,15 +201,19 @@ class SingleTransferDriver:
         sent_as = self.next_options
         if step in _URGENT_STEPS and isinstance(sender, ImmediateStepSender):
             loop, started = asyncio.get_running_loop(), sender.started_calls.pop((self.digest, step), None)
-            # Failpoints are reached only on the queued path.
-            if started is not None or (sender.is_quiet(loop.time()) and not is_armed()):
+            if started is not None or sender.is_quiet(loop.time()):
+                if started is None:
+                    reach(FAILPOINTS_BEFORE_STEP[step])
                 try:
-                    return await sender.send_now(self.row, self.encode_payload(step), sent_as, deadline_s, started)
+                    response = await sender.send_now(self.row, self.encode_payload(step), sent_as, deadline_s, started)
                 except CallFailed as error:
                     has_time = loop.time() + STUCK_PAUSE_S < deadline_s
                     if not (self._participant_state and has_time and error.fault.retry_after_ms is not None):
                         raise
                     sent_as = sent_as._replace(attempt=sent_as.attempt + 1)
+                else:
+                    reach(FAILPOINTS_AFTER_STEP.get(step))
+                    return response
         record = StepRecord(self._transfers, np.frombuffer(self.pack_step(step), STEP), self.sides, _NO_AMOUNTS)
         send = sender.send_with_retries if self._participant_state else sender.send_once
         return await send(record, sent_as, deadline_s)

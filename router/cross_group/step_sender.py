@@ -430,28 +430,28 @@ async def send_to_group(
     deadline_s: float,
 ) -> Replies:
     """Send one request with a transport function of `engine.rpc.steps`, and reach the failpoints around it."""
-    _reach_failpoints(_FAILPOINTS_BEFORE_SEND, request)
+    _reach_failpoints(FAILPOINTS_BEFORE_STEP, request)
     with client.expect_prompt_response():
         replies = await send(client, cluster_id, request, sent_as, deadline_s)
-    _reach_failpoints(_FAILPOINTS_AFTER_SEND, request)
+    _reach_failpoints(FAILPOINTS_AFTER_STEP, request)
     return replies
 
 
-def _reach_failpoints(points: tuple[tuple[Step, Failpoint], ...], request: StepRecord | RunRequest) -> None:
+def _reach_failpoints(points: dict[int, Failpoint], request: StepRecord | RunRequest) -> None:
     if not is_armed():
         return
     steps = request.step_kinds if isinstance(request, RunRequest) else frozenset(request.steps["step"].tolist())
-    for step, point in points:
+    for step, point in points.items():
         if step in steps:
             reach(point)
 
 
-_FAILPOINTS_BEFORE_SEND: Final = (
-    (Step.RESERVE, Failpoint.ROUTER_BEFORE_RESERVE_SENT),
-    (Step.DECIDE, Failpoint.ROUTER_BEFORE_DECIDE_SENT),
-    (Step.COMMIT, Failpoint.ROUTER_BEFORE_COMMIT_SENT),
-)
-_FAILPOINTS_AFTER_SEND: Final = (
-    (Step.DECIDE, Failpoint.ROUTER_AFTER_DECIDE_SENT),
-    (Step.COMMIT, Failpoint.ROUTER_AFTER_COMMIT_SENT),
-)
+FAILPOINTS_BEFORE_STEP: Final[dict[int, Failpoint]] = {
+    Step.RESERVE: Failpoint.ROUTER_BEFORE_RESERVE_SENT,
+    Step.DECIDE: Failpoint.ROUTER_BEFORE_DECIDE_SENT,
+    Step.COMMIT: Failpoint.ROUTER_BEFORE_COMMIT_SENT,
+}
+FAILPOINTS_AFTER_STEP: Final[dict[int, Failpoint]] = {
+    Step.DECIDE: Failpoint.ROUTER_AFTER_DECIDE_SENT,
+    Step.COMMIT: Failpoint.ROUTER_AFTER_COMMIT_SENT,
+}

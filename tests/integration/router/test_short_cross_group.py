@@ -2,15 +2,18 @@
 
 import asyncio
 import time
+import traceback
 from collections import Counter
 from collections.abc import AsyncIterator
 from itertools import count
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, cast
 
 import numpy as np
 import pytest
 
+from engine import failpoints
 from engine.core.batch_io import RESULT_DTYPE
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.core.records import AMOUNT, Kind
@@ -184,3 +187,23 @@ async def test_a_fault_says_that_a_step_which_the_general_path_did_not_use_may_b
     cast(ShortCrossGroupPost, call).hand_over()
     fault = await response
     assert isinstance(fault, Fault) and fault.logged is Logged.UNKNOWN
+
+
+async def test_an_armed_failpoint_is_reached_on_the_fast_paths(
+    caller: ShortCaller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    crashed_modules = list[str]()
+
+    def record_crash(*_: int) -> None:
+        crashed_modules.append(Path(traceback.extract_stack()[-3].filename).stem)
+
+    monkeypatch.setattr(failpoints, "os", SimpleNamespace(getpid=int, kill=record_crash))
+    monkeypatch.setattr(failpoints._ArmedFailpoint, "passes", 0)
+    for point in ("before-reserve-sent", "before-decide-sent", "after-decide-sent", "before-reply", "after-reply"):
+        monkeypatch.setattr(failpoints._ArmedFailpoint, "name", failpoints.Failpoint(f"router-{point}"))
+        await caller.post(caller.cluster.pay(caller.payer, caller.payee))
+        await caller.cluster.router._posting.background.drain()
+        if point.endswith("sent"):
+            await caller.cluster.node.post(caller.cluster.pay(caller.payer, caller.payee))
+            await caller.cluster.router._posting.background.drain()
+    assert crashed_modules == ["short_cross_group", "single_transfer"] * 3 + ["short_cross_group"] * 2
