@@ -21,6 +21,7 @@ from engine.storage.archive.manifest import COLD_LOCATION_FILE, ArchivedGroup, C
 from engine.storage.archive.tail import decode_cutover
 from engine.storage.cold.chunks import matches_name, unpack_object
 from engine.storage.cold.cold_storage import ColdStorage, ColdStorageFailed
+from engine.storage.cold.object_stores import MissingOrForbidden
 from engine.storage.cold.records import Boundary
 from engine.storage.files import sync_folder, write_durably
 from engine.storage.journal.journal import Journal
@@ -141,6 +142,8 @@ def fetch_cold_blocks(archive: Path, group: ArchivedGroup, after_log_index: int 
             if not isinstance(error.__cause__, FileNotFoundError):
                 message = f"the archive refers to the cold storage in {archive / COLD_LOCATION_FILE}, but {error}"
                 raise EngineStopped(ExitCode.UNREACHABLE, message) from error
+            if isinstance(error.__cause__, MissingOrForbidden):
+                advice = f"check that these credentials may read it; if so, {advice}"
             data = b""
         problem = f"the archive needs the object {name} in {storage.config.location}, which is missing or damaged"
         require(matches_name(name, data), ExitCode.DATA_DAMAGED, f"{problem}: {advice}")

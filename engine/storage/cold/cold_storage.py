@@ -12,7 +12,7 @@ from blake3 import blake3
 
 from engine import threads
 from engine.config import ClusterConfig, ColdHistoryConfig
-from engine.storage.cold.object_stores import OBJECT_TIMEOUT_S, ObjectStore, open_object_store
+from engine.storage.cold.object_stores import OBJECT_TIMEOUT_S, MissingOrForbidden, ObjectStore, open_object_store
 from engine.storage.cold.records import Chunk
 
 T = TypeVar("T")
@@ -123,6 +123,8 @@ class ColdStorage:
         first, last = chunks[0], chunks[-1]
         try:
             data = self._objects.read(first.name, first.offset, last.offset + last.size - first.offset)
+        except MissingOrForbidden as error:
+            raise self._note_damage(first, "is missing, or these credentials may not read it") from error
         except FileNotFoundError as error:
             raise self._note_damage(first, "is missing") from error
         self.fetched_bytes += len(data)
