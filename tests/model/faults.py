@@ -47,7 +47,7 @@ def planted() -> tuple[Fault, ...]:
         fault("deadline_aborts", scenarios.two_plans(), "I8"),
         fault("workers_ask", scenarios.three_legs(7), "I9"),
         fault("expiry_by_decider", scenarios.hold_ends(), "I9"),
-        fault("reservations_end_by_decider", scenarios.three_legs(), "I3"),
+        fault("reservations_end_by_decider", scenarios.three_legs(), "I9"),
         fault("decision_logged", scenarios.two_groups(), "I2"),
         fault("tombstone_logged", scenarios.three_legs(), "I3"),
         fault("first_state_final", scenarios.two_groups(), "I9"),
