@@ -37,7 +37,8 @@ from engine.rpc.message_codec import ID_BYTES, ids_to_words
 from engine.rpc.page_tokens import invalid_token_error, make_token, read_token, resolve_page_size, token_arguments
 from engine.rpc.read_checks import require_search_filter, select_accounts_with_pairs
 from engine.rpc.texts import parse_metadata_filter, resolve_search_reference
-from engine.service.reading.accounts import IDS_PER_JOB_MAX, get_accounts, placed_elsewhere_fault
+from engine.service.reading.account_encoding import placed_elsewhere_fault
+from engine.service.reading.accounts import IDS_PER_JOB_MAX, get_accounts
 from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.reading.inherited_references import find_chains_with_own_originals, read_inherited_references
 from engine.service.reading.snapshot_reads import accounts_at, advance_log_time, transfers_at
