@@ -1,0 +1,42 @@
+"""Tests the frames that carry many reads."""
+
+import pytest
+
+from engine.rpc.reads.results import ResultWriter
+from engine.rpc.tcp_transport.caller_connections import MESSAGE_BYTES_MAX
+from postingengine import read_frames as frames
+
+FRAME = frames.encode_requests(2, 7, [1.5, -1, float("inf")], [b"ab", b"", b"c"])
+
+
+def test_requests_and_results_keep_their_wire_format():
+    assert frames.encode_requests(1, 2, [0.003], [b"a"]).hex() == "01020000000000000001000000030000000100000061"
+    assert frames.encode_results([2], [b"a"]).hex() == "0100000002000000000000000100000061"
+    assert frames.decode_requests(FRAME) == (2, 7, (1500, 0, frames.TIMEOUT_MS_MAX), [b"ab", b"", b"c"])
+
+
+def test_malformed_and_oversized_frames_are_rejected():
+    count = frames.FRAME_READS_MAX + 1
+    for frame in (
+        *(FRAME[:size] for size in range(len(FRAME))),
+        FRAME + b"x",
+        frames.encode_requests(0, frames.FAILED, [1], [b""]),
+        frames.encode_requests(0, 0, [1] * count, [b""] * count),
+        frames.encode_requests(0, 0, [1], [bytes(frames.REQUEST_BYTES_MAX + 1)]),
+    ):
+        with pytest.raises(ValueError, match="frame"):
+            frames.decode_requests(frame)
+
+
+def test_a_full_frame_fits_on_the_binary_transport():
+    requests = [bytes(frames.REQUEST_BYTES_MAX)] * frames.FRAME_READS_MAX
+    assert len(frames.encode_requests(0, 0, [1] * len(requests), requests)) < MESSAGE_BYTES_MAX
+
+
+async def test_large_results_use_several_frames_and_an_oversized_result_is_declined():
+    sent, large = [], bytes(frames.RESULTS_BYTES_MAX)
+    writer = ResultWriter(sent.append)
+    for number, result in enumerate((large, b"a", large + b"x", b"b")):
+        writer.add(number, result)
+    writer.flush()
+    assert list(map(frames.decode_results, sent)) == [[(0, large)], [(1, b"a")], [(2 | frames.FAILED, b""), (3, b"b")]]
