@@ -185,13 +185,17 @@ class ReshardView:
         After resharding, two groups hold copies of the earlier entries. Only the group that kept or received the
         account (or its bucket) at the cutover reports them. `account` is the account's id, shape (1, 2).
         """
-        first_position, slot = 0, compute_account_slots(account, 0, self._seed, self._hash_version)[0]
+        return int(self.first_reported_positions(account)[0])
+
+    def first_reported_positions(self, accounts: Words) -> npt.NDArray[np.int64]:
+        """Return `first_reported_position` for each of the account ids, shape (n, 2)."""
+        slots = compute_account_slots(np.ascontiguousarray(accounts), 0, self._seed, self._hash_version)
+        positions = np.zeros(len(accounts), np.int64)
         for cutover_view in self._cutovers:
-            if cutover_view.is_own and (
-                cutover_view.group if cutover_view.slots[slot] else cutover_view.source
-            ) != self.group_at(cutover_view.end):
-                first_position = cutover_view.end
-        return first_position
+            if cutover_view.is_own:
+                owners = np.where(cutover_view.slots[slots], cutover_view.group, cutover_view.source)
+                positions[owners != self.group_at(cutover_view.end)] = cutover_view.end
+        return positions
 
     def has_cutover_between(self, first: int, end: int) -> bool:
         """Return whether resharding moved accounts to or from this group at a journal position in the range (first,

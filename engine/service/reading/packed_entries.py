@@ -36,7 +36,7 @@ async def list_packed(
         return views.list_entries(account, StatementBasis.BOOKED, request.from_time, final_ns + 1, size, cursor)
 
     until_ns = (request.to_time or TIME_MAX) - 1
-    page = await statements.read_views(account, until_ns, request.consistency, deadline_s, read)
+    page = await statements.read_views(account, until_ns, request.consistency, deadline_s, read, needs_save=False)
     texts_by_key = dict[bytes, ResolvedReference]()
     if keys := list_text_keys(page.rows):
         texts_by_key = await replica.read(

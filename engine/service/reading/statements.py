@@ -1,8 +1,7 @@
 """Serves ListEntries, GetBalanceAt and the other reads that use the read models.
 
-The read models are built from the saved journal. A fresh read therefore first makes the apply thread save its applied
-records, and then waits until the read models cover them. The read models are closed and reopened when a snapshot
-replaces the store.
+A fresh read first extends the read models to the last applied record, without waiting for a save. The read models are
+closed and reopened when a snapshot replaces the store.
 
 A point in time is *final* for an account when two conditions hold: the group's time has passed it, and no cross-group
 transaction that was prepared on the account up to that time is still open. Every later transfer is then booked after
@@ -44,6 +43,8 @@ from engine.service.reading.inherited_references import fill_in_inherited_refere
 from engine.service.reading.snapshot_reads import advance_log_time, find_changes_after, subtract_later_changes
 from engine.service.replica import Replica
 from engine.service.store_access import StoreAccess
+from engine.service.writing.inline_applier import INLINE_DURATION_S_MAX, disk_reads
+from engine.storage.cold.cold_blocks import ChunksMissing, limit_fetching
 from engine.storage.cold.cold_storage import ColdStorageFailed
 from engine.storage.cross_group.open_transactions import RESERVED_NS_COLUMN, OpenReferences
 from engine.storage.environment import CopyEnvironment
@@ -83,6 +84,8 @@ WAIT_SLICE_S: Final = 0.25
 
 A read waits in short slices, because each wait blocks the installation of a snapshot.
 """
+BACKOFF_JOBS: Final = 64
+"""Number of short jobs that avoid the event loop after a job has waited for the disk."""
 NS_PER_MS: Final = 10**6
 _TOO_MANY: Final = "too many statements are being read; retry later"
 _READ_MODELS_LATE: Final = "the read models did not catch up before the deadline; retry with a longer deadline"
@@ -102,6 +105,8 @@ class _ReadScope(NamedTuple):
     """For reads by value date: transactions prepared after this time are not waited for."""
     find_awaited: FindAwaited | None = None
     """Selects the open transactions to wait for, in place of those on the account."""
+    needs_save: bool = False
+    """Whether the read uses parts of the store that show only saved records."""
 
 
 class _FinalPoint(NamedTuple):
@@ -111,7 +116,7 @@ class _FinalPoint(NamedTuple):
     """
 
     log_index: int
-    """The log index that the read models must cover. The store has already saved it."""
+    """The log index that the read models must cover."""
     time_ns: int
 
 
@@ -137,7 +142,9 @@ class StatementReader:
         self._views: Views | None = None
         self._access = StoreAccess()
         self._threads = ThreadPoolExecutor(THREADS, thread_name_prefix="statements")
-        self._reads = 0
+        self._batch_thread = ThreadPoolExecutor(1, thread_name_prefix="statement-batches")
+        """Runs the jobs of batches, which must not queue up behind long reads."""
+        self._reads = self._backoff_jobs = 0
 
     # -- Lifecycle, called by the owner of the store
 
@@ -163,6 +170,7 @@ class StatementReader:
         """Close the read models and stop the reader threads. Call this before closing the store."""
         self.suspend()
         self._threads.shutdown(wait=False, cancel_futures=True)
+        self._batch_thread.shutdown(wait=False, cancel_futures=True)
 
     def wake(self) -> None:
         """Notify the read models that the store has saved new records. Safe to call from any thread."""
@@ -262,15 +270,48 @@ class StatementReader:
         read: Callable[[Views, int], T | None],
         *,
         find_awaited: FindAwaited | None = None,
+        needs_save: bool = True,
     ) -> T:
         """Call `read` on a reader thread after no more transfers can be booked on `account` up to `until_ns`.
 
         `account` may be None. `read` receives the read models and the time to read at, which is `until_ns` or the
         present, whichever is earlier. Raises `CallFailed`, for example if `read` returns None because the account does
-        not exist.
+        not exist. Clear `needs_save` if `read` uses only the read models and reads journal rows only by position.
         """
-        scope = _ReadScope(account, StatementBasis.BOOKED, until_ns, find_awaited=find_awaited)
+        scope = _ReadScope(account, StatementBasis.BOOKED, until_ns, find_awaited=find_awaited, needs_save=needs_save)
         return await self._read_when_final(scope, consistency, deadline_s, read)
+
+    async def catch_up(self, log_index: int) -> bool:
+        """Extend the read models to an applied record, or return False if only their own thread can do that.
+
+        Raises `CallFailed`.
+        """
+        with self._translate_errors():
+            return bool(
+                self._run_without_waiting(lambda views: views.catch_up(log_index, is_short=True))
+                or await asyncio.get_running_loop().run_in_executor(
+                    self._batch_thread, self._run_without_waiting, lambda views: views.catch_up(log_index)
+                )
+            )
+
+    async def run_short(self, job: Callable[[Views], T]) -> T | None:
+        """Run a job of about a millisecond on the event loop, or on a thread if recent jobs waited for the disk.
+
+        Returns None if the read models are closed or the job needs cold storage. Raises `CallFailed`.
+        """
+
+        def run() -> T | None:
+            started_s, earlier_reads = time.perf_counter(), disk_reads()
+            result = self._run_without_waiting(job)
+            is_slow = time.perf_counter() - started_s > INLINE_DURATION_S_MAX and disk_reads() > earlier_reads
+            self._backoff_jobs = BACKOFF_JOBS if is_slow else max(0, self._backoff_jobs - 1)
+            return result
+
+        with self._translate_errors():
+            if self._backoff_jobs:
+                return await asyncio.get_running_loop().run_in_executor(self._batch_thread, run)
+            await asyncio.sleep(0)  # Payments go first.
+            return run()
 
     def set_staleness(self, point: ReadPoint, consistency: Consistency) -> None:
         """Record in `point.stale_ms` how old the data of a stale read may be.
@@ -307,11 +348,24 @@ class StatementReader:
             final = _FinalPoint(0, scope.until_ns)
             if consistency.WhichOneof("level") != "stale":
                 final = await self._wait_until_final(scope, consistency, deadline_s)
+                if scope.needs_save or not await self.catch_up(final.log_index):
+                    await self._save_through(final.log_index, deadline_s)
             loop = asyncio.get_running_loop()
             until_s = time.monotonic() + max(0.0, deadline_s - loop.time())
-            result: T | None = await loop.run_in_executor(
-                self._threads, partial(self._read_when_covered, final, until_s, read)
-            )
+            with self._translate_errors():
+                result: T | None = await loop.run_in_executor(
+                    self._threads, partial(self._read_when_covered, final, until_s, read)
+                )
+        finally:
+            self._reads -= 1
+        if result is None or self._is_elsewhere(scope.account):
+            raise CallFailed(await self._missing_account_fault(scope.account or NO_ID, deadline_s))
+        return result
+
+    @contextlib.contextmanager
+    def _translate_errors(self) -> Iterator[None]:
+        try:
+            yield
         except ColdStorageFailed as error:
             raise CallFailed(cold_history_unavailable(str(error))) from error
         except JournalDamaged as damage:
@@ -319,11 +373,23 @@ class StatementReader:
         # A failure of the read models must not stop the replica, because posting still works.
         except EngineStopped as error:
             raise CallFailed(unavailable(Reason.NOT_READY, str(error))) from error
-        finally:
-            self._reads -= 1
-        if result is None or self._is_elsewhere(scope.account):
-            raise CallFailed(await self._missing_account_fault(scope.account or NO_ID, deadline_s))
-        return result
+
+    def _run_without_waiting(self, job: Callable[[Views], T]) -> T | None:
+        with self._access.reading() as is_open, limit_fetching({}):
+            try:
+                return job(self._views) if is_open and self._views is not None else None
+            except ChunksMissing:
+                return None
+
+    async def _save_through(self, log_index: int, deadline_s: float) -> None:
+        machine = self._replica.machine
+
+        def save() -> None:
+            if machine.synced_log_index < log_index:  # Another read may have saved in the meantime.
+                machine.save()
+
+        if machine.synced_log_index < log_index:
+            await self._replica.read(CURRENT_STATE, deadline_s, save)
 
     def _is_elsewhere(self, account: bytes | None) -> bool:
         """Return whether the account has moved to another group, which then serves its whole history.
@@ -343,10 +409,7 @@ class StatementReader:
         if await advance_log_time(replica, scope.until_ns, deadline_s):
             consistency = CURRENT_STATE  # The record that was just logged serves as a read barrier.
         while True:
-            machine = replica.machine
-            # Otherwise the job may have to save the store, which is slow.
-            is_short = machine.synced_log_index >= machine.applied_index
-            check = await replica.read(consistency, deadline_s, partial(self._check_finality, scope), is_short=is_short)
+            check = await replica.read(consistency, deadline_s, partial(self._check_finality, scope), is_short=True)
             if not len(check.undecided):
                 return check.final
             await replica.transaction_waiter.require_finished(check.undecided, deadline_s)
@@ -363,7 +426,7 @@ class StatementReader:
         """Find the open cross-group transactions that could still be booked on the account at or before the requested
         time.
 
-        If there are none, save the applied records, so that the read models can process them. Runs on the apply thread.
+        Runs on the apply thread.
         """
         machine = self._replica.machine
         now_ns = machine.book.last_timestamp_ns
@@ -377,9 +440,6 @@ class StatementReader:
             else scope.find_awaited(machine, reserved_ns)
         )
         open_transactions = open_transactions[open_transactions[:, RESERVED_NS_COLUMN] <= reserved_ns]
-        if not len(open_transactions) and machine.synced_log_index < machine.applied_index:
-            # Save only if records are unsaved. Otherwise the caller would wait for merges and checkpoints for nothing.
-            machine.save()
         return _FinalityCheck(open_transactions, reserved_ns, _FinalPoint(machine.applied_index, final_ns))
 
     def _read_when_covered(

@@ -88,7 +88,7 @@ def _find_range(
     def position_at(time_ns: int) -> int:
         if time_ns > covered.timestamp_ns:
             return covered.position
-        return journal.position_after_time(time_ns - 1) if time_ns else 0
+        return journal.applied_position_after_time(time_ns - 1) if time_ns else 0
 
     if book.future_groups:
         return 0, 0

@@ -12,6 +12,7 @@ from engine.storage.views.run import U64Array
 from engine.storage.views.run_list import RunList
 from engine.storage.views.search_index import SearchEntries
 from engine.storage.views.tail import Movements
+from engine.storage.views.tail_links import EntryLinks, LinkedEntries
 
 TIME_MAX: Final = (1 << 64) - 1
 
@@ -108,6 +109,26 @@ class ViewsSnapshot(NamedTuple):
     tail_first_ns: int
     """A lower bound on the booking times of the newest transfers, which are indexed only in memory."""
     covered: ViewsProgress
+    links: tuple[EntryLinks, EntryLinks]
+
+    @property
+    def by_account(self) -> LinkedEntries:
+        """The tail's movements, keyed by the account table rows of their debited and credited accounts."""
+        return LinkedEntries(self.links[0], (self.tail.debited, self.tail.credited), self.tail.booked_ns)
+
+    @property
+    def by_term(self) -> LinkedEntries:
+        """The tail's search entries, keyed by the high 32 bits of their terms' hashes."""
+        words, times = self.search_entries
+        return LinkedEntries(self.links[1], (words.view("<u4")[1::2],), times)
+
+    def find_movements(self, account: int, from_ns: int = 0) -> npt.NDArray[np.int64]:
+        """Return the ascending indexes of an account's movements in `tail`. Those before `from_ns` may be omitted."""
+        return self.by_account.select(np.array([account], np.uint64), from_ns)
+
+    def find_search_entries(self, term_hashes: U64Array) -> npt.NDArray[np.int64]:
+        """Return the indexes in `search_entries` of the distinct hashed terms, ascending for each term."""
+        return self.by_term.select(term_hashes >> np.uint64(32))
 
     def from_position(self, position: int) -> "ViewsSnapshot":
         """Return a snapshot without the journal rows before `position`, which must be that of a resharding cutover.
@@ -140,3 +161,8 @@ def decode_side_totals(words: U64Array) -> SideTotals:
     """Decode an account's total debits and credits from four 64-bit words, with the low word of each total first."""
     low, high, credits_low, credits_high = (int(word) for word in words)
     return SideTotals(low + (high << 64), credits_low + (credits_high << 64))
+
+
+def encode_side_totals(totals: SideTotals) -> U64Array:
+    """Encode an account's total debits and credits as the four words that `decode_side_totals` reads."""
+    return np.array([word for total in totals for word in (total & ((1 << 64) - 1), total >> 64)], np.uint64)

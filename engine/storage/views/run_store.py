@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import lru_cache, partial
 from pathlib import Path
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 import lmdb
 import numpy as np
@@ -29,7 +29,7 @@ from engine.storage.jit import COPIED_BYTES_MAX
 from engine.storage.journal.journal import Journal
 from engine.storage.read_ahead import ValuePrefetcher
 from engine.storage.views.cold_runs import EMPTY_SLICE, LOCAL_SECTIONS, SECTION_DTYPES, ColdRun, unpack_slice
-from engine.storage.views.run import RunSection, RunSections
+from engine.storage.views.run import RunSection, RunSections, U32Array, U64Array
 from engine.storage.views.run_list import RunPage, RunPageInfo, ViewRunInfo, ViewsManifest, has_search_index, page_out
 
 LOG: Final = logging.getLogger(__name__)
@@ -52,6 +52,8 @@ _TOTALS_PREFIX: Final = b"\xff"
 """The first byte of the keys of carried totals (`carried_totals`), which sort after the keys of all runs."""
 CACHED_SECTIONS_MAX: Final = 1 << 14
 CACHED_PAGES_MAX: Final = 64
+CACHED_RUNS_MAX: Final = 64
+"""Number of runs whose `RunLists` are cached. Only their small arrays take memory."""
 
 SectionCache: TypeAlias = dict[tuple[int, RunSection], npt.NDArray[Any]]
 """Cache of the statement index's large memory-mapped arrays, keyed by their run's first position and `RunSection`.
@@ -60,6 +62,22 @@ The addresses stay valid (`engine.storage.jit`), because each array is written o
 read until it has been rebuilt. The addresses of arrays that have moved to cold storage are not used again, because a
 later transaction finds the run's `ColdRun` first. A search touches only the few pages that it needs.
 """
+
+
+class RunLists(NamedTuple):
+    """The arrays of a run that list accounts' transfers in booking order. Each is named after its `RunSection`."""
+
+    accounts: U32Array
+    starts: U32Array
+    entries: U32Array
+    booked_accounts: U32Array
+    booked_starts: U32Array
+    booked_entries: U32Array
+    booked_times: U64Array
+    booked_range_starts: U32Array
+    booked_range_times: U64Array
+    mentions: U64Array
+    mention_times: U64Array
 
 
 class ViewStore:
@@ -73,6 +91,7 @@ class ViewStore:
         self._environment = open_environment(folder, map_bytes_max=map_bytes_max, readonly=readonly)
         self._prefetcher = ValuePrefetcher(self._environment)
         self._section_cache: SectionCache = {}
+        self._list_cache: dict[int, RunLists] = {}
         self.is_damaged = False
         """Whether a write to the statement index's LMDB file failed because of damage, or a `RunPage` is damaged."""
         self.read_page = lru_cache(CACHED_PAGES_MAX)(self._read_page)
@@ -84,6 +103,7 @@ class ViewStore:
     def close(self) -> None:
         """Close the environment. No thread may still be reading."""
         self._section_cache.clear()
+        self._list_cache.clear()
         self.read_page.cache_clear()
         self._environment.close()
 
@@ -197,7 +217,9 @@ class ViewStore:
     def open_reader(self) -> Iterator["ViewRunReader"]:
         """Open an LMDB read transaction on the statement index. Its arrays are valid only inside the `with` block."""
         with self._environment.begin(db=self._runs, buffers=True) as transaction:
-            yield ViewRunReader(transaction, self._prefetcher, self._section_cache, self._folder, self._cold_storage)
+            yield ViewRunReader(
+                transaction, self._prefetcher, self._section_cache, self._list_cache, self._folder, self._cold_storage
+            )
 
 
 class ViewRunReader:
@@ -208,12 +230,24 @@ class ViewRunReader:
         transaction: lmdb.Transaction,
         prefetcher: ValuePrefetcher,
         cache: SectionCache,
+        list_cache: dict[int, RunLists],
         folder: Path,
         cold_storage: ColdStorage | None,
     ) -> None:
         """Read from an LMDB `transaction` on the statement index. `cache` holds the large arrays mapped earlier."""
         self._transaction, self._prefetcher, self._section_cache = transaction, prefetcher, cache
-        self._folder, self._cold_storage = folder, cold_storage
+        self._list_cache, self._folder, self._cold_storage = list_cache, folder, cold_storage
+
+    def read_lists(self, run: ViewRunInfo) -> RunLists:
+        """Return the lists of a run that is not cold and has a current search index."""
+        lists = self._list_cache.get(run.first_position)
+        if lists is None:
+            if len(self._list_cache) >= CACHED_RUNS_MAX:
+                self._list_cache.clear()
+            sections = self.sections(run)
+            lists = RunLists._make(sections[RunSection[name.upper()]] for name in RunLists._fields)
+            self._list_cache[run.first_position] = lists
+        return lists
 
     def sections(self, run: ViewRunInfo) -> RunSections:
         """Return the read-only arrays of one statement index run. Each is loaded when it is first accessed.

@@ -190,11 +190,9 @@ class SearchEntries(NamedTuple):
         times[_row_offsets(self.words)] = self.times  # All entries of one row share its time.
         return SearchEntries(words, times[_row_offsets(words)])._sort_by_time()
 
-    def select_term(self, term_hash: np.uint64) -> "SearchEntries":
-        """Return the entries that match a hashed term, sorted by time. The entries must be in journal order."""
-        # Compare the high halves in place, which is seven times as fast as building a shifted array.
-        matches = np.flatnonzero(self.words.view("<u4")[1::2] == np.uint32(term_hash >> SHIFT_32))
-        return SearchEntries(self.words[matches], self.times[matches])._sort_by_time()
+    def select(self, indexes: npt.NDArray[np.int64]) -> "SearchEntries":
+        """Return the entries of one term, given their `indexes` in journal order, sorted by time."""
+        return SearchEntries(self.words[indexes], self.times[indexes])._sort_by_time()
 
     def _sort_by_time(self) -> "SearchEntries":
         """Reorder search index entries that share a term hash by booking time instead of journal position.
@@ -267,7 +265,7 @@ def hash_search_term(term: bytes, salt: int, seed: int) -> np.uint64:
 class SearchIndexTail:
     """The in-memory search index entries of the newest journal rows, which are not in a stored index run yet.
 
-    One thread appends, and other threads read snapshots.
+    One thread at a time appends, and other threads read snapshots.
     """
 
     def __init__(self) -> None:
@@ -305,6 +303,12 @@ class SearchIndexTail:
         """Return the current entries as views that later appends do not change."""
         entries, count = self._entries, self._count
         return SearchEntries(entries.words[:count], entries.times[:count])
+
+    def drop_first(self, count: int, row_count: int) -> None:
+        """Drop the first `count` entries, which belong to the first `row_count` rows. Snapshots stay valid."""
+        words, times = self.snapshot()
+        self._entries = SearchEntries(words[count:] - np.uint64(row_count << 1), times[count:].copy())
+        self._count -= count
 
     def _ensure_capacity(self, extra_count: int) -> None:
         capacity = len(self._entries.words)

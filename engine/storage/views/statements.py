@@ -23,6 +23,7 @@ from engine.storage.views.query_types import (
     ViewsProgress,
     ViewsSnapshot,
     decode_side_totals,
+    encode_side_totals,
 )
 from engine.storage.views.run import (
     BOOKED_ORDER,
@@ -244,10 +245,11 @@ class StatementReader:
                 self._add_run(accumulator, run, account, time_basis, time_ns)
             else:
                 self._add_later_entries(excess, run, account, time_basis, time_ns)
-        tail = self._snapshot.tail
-        for side, accounts in enumerate((tail.debited, tail.credited)):
-            selected_indexes = np.flatnonzero((accounts == account) & (time_basis.times(tail) < np.uint64(time_ns)))
-            accumulator.add_amounts(tail.amounts[selected_indexes], side)
+        if time_basis is _BY_VALUE or time_ns > self._snapshot.tail_first_ns:
+            tail, indexes = self._snapshot.tail, self._snapshot.find_movements(account)
+            indexes = indexes[time_basis.times(tail)[indexes] < np.uint64(time_ns)]
+            for side, accounts in enumerate((tail.debited, tail.credited)):
+                accumulator.add_amounts(tail.amounts[indexes[accounts[indexes] == account]], side)
         totals = accumulator.total()
         if not carried_position or account >= len(carried := self._reader.read_totals(carried_position)):
             return totals
@@ -279,10 +281,7 @@ class StatementReader:
         has_more = len(lines.positions) > query.limit
         lines = lines.first(query.limit)
         sums = np.empty((len(lines.positions), 4), np.uint64)
-        opening_words = np.array(
-            _amount_to_words(opening_totals.debits) + _amount_to_words(opening_totals.credits), np.uint64
-        )
-        fill_running_totals(opening_words, lines.rows, lines.debited, sums)
+        fill_running_totals(encode_side_totals(opening_totals), lines.rows, lines.debited, sums)
         next_cursor = None
         if has_more:
             next_cursor = StatementCursor(
@@ -411,13 +410,12 @@ class StatementReader:
         self, query: StatementQuery, time_basis: _TimeBasis, after: tuple[int, int], end_position: int
     ) -> StatementLines:
         tail, tail_position = self._snapshot.tail, self._snapshot.tail_position
-        times, offsets = time_basis.times(tail), tail.offsets.astype(np.int64)
-        is_selected = (tail.debited == query.account) | (tail.credited == query.account)
-        is_selected &= offsets < end_position - tail_position
+        indexes = self._snapshot.find_movements(query.account, 0 if time_basis is _BY_VALUE else after[0])
+        times, offsets = time_basis.times(tail)[indexes], tail.offsets[indexes].astype(np.int64)
+        is_selected = offsets < end_position - tail_position
         is_tied_after = (times == np.uint64(after[0])) & (offsets > after[1] - tail_position)
         is_selected &= ((times > np.uint64(after[0])) | is_tied_after) & (times < np.uint64(query.to_ns))
-        indexes = np.flatnonzero(is_selected)
-        indexes = indexes[np.argsort(times[indexes], kind="stable")][: query.limit + 1]
+        indexes = indexes[is_selected][np.argsort(times[is_selected], kind="stable")][: query.limit + 1]
         debit_bits = (tail.debited[indexes] == query.account).astype(np.uint32)
         return read_lines(self._journal, tail_position, tail.offsets[indexes] << np.uint32(1) | debit_bits, query.basis)
 
@@ -429,7 +427,3 @@ def _count_entries_before(entries: U32Array, run: ViewRunInfo, position: int) ->
     """
     offset = min(max(0, position - run.first_position), 1 << 31)
     return int(np.searchsorted(entries, np.uint64(offset << 1)))
-
-
-def _amount_to_words(amount: int) -> list[int]:
-    return [amount & 0xFFFFFFFFFFFFFFFF, amount >> 64]

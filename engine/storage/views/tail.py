@@ -1,6 +1,6 @@
 """Holds the newest posted transfers in memory, in journal order, until they are written to the statement index.
 
-Queries scan them until they become a run of that index.
+Queries find them through links (`tail_links`) until they become a run of that index.
 
 A *movement* is a journal row that posted money: a POST, COMMIT or REVERSE that took effect. It has one entry for the
 debited account and one for the credited account. A REVERSE lists the accounts as its original does, but moves money the
@@ -11,6 +11,7 @@ leg's accounts. The other group's account is replaced with the transit account f
 """
 
 from collections.abc import Callable
+from copy import copy
 from functools import partial
 from typing import Any, Final, NamedTuple, cast
 
@@ -32,6 +33,7 @@ from engine.storage.jit import BYTE_MASK, LAST_EFFECTIVE_OUTCOME, LOW_16_MASK, e
 from engine.storage.journal.block import Block
 from engine.storage.journal.step_rows import read_block_sides, read_booking_times
 from engine.storage.views.search_index import NEVER_NS, SearchEntries, SearchIndexTail
+from engine.storage.views.tail_links import EntryLinks
 
 RUN_ROWS: Final = 1 << 19
 """Number of journal rows that the statement index holds in memory before it writes them to disk as one run."""
@@ -250,14 +252,14 @@ def _is_system_owned(book: LedgerState, account_rows: npt.NDArray[np.uint32]) ->
 class ViewsTail:
     """The in-memory part of the statement and search indexes, which covers the journal from `first_position` on.
 
-    It holds the posted transfers and search entries that are not in a stored run yet. One thread appends, and other
-    threads read snapshots.
+    It holds the posted transfers and search entries that are not in a stored run yet. One thread at a time appends,
+    and other threads read snapshots.
     """
 
     def __init__(self, first_position: int, rows: int = RUN_ROWS) -> None:
         """Prepare to index about `rows` journal rows in memory.
 
-        The first block allocates the arrays, so that they can reuse the memory of the tail that this one replaces.
+        The first block allocates the arrays, so that they can reuse the memory of the rows that became a run.
         """
         self.first_position = first_position
         self.end_position = first_position
@@ -270,7 +272,9 @@ class ViewsTail:
         """
         self._movements, self._capacity_min = allocate_movements(0), rows + rows // _SPARE_ROWS_DIVISOR
         self._search_entries = SearchIndexTail()
-        self._count = 0
+        self._count = self._run_block_count = 0
+        self.links = EntryLinks(rows), EntryLinks(rows)
+        """The links of the movements and of the search entries."""
 
     def append(self, block: Block, book: LedgerState) -> bool:
         """Add a journal block's posted transfers and search index entries to the in-memory index.
@@ -279,7 +283,8 @@ class ViewsTail:
         """
         rows, sides = block.rows, read_block_sides(block)
         has_runs = sides is not None and read_format_version(block.preamble) == RULES_8
-        if has_runs and self.is_system_owned is None:
+        if has_runs:
+            self._run_block_count += 1
             self.is_system_owned = partial(_is_system_owned, book)
         if has_runs and are_reserve_runs(block.extra, len(rows)):  # These transfers are indexed when they are settled.
             self.end_position += len(rows)
@@ -297,6 +302,25 @@ class ViewsTail:
         self._count = count
         self.end_position += len(rows)
         return True
+
+    def freeze(self) -> "ViewsTail":
+        """Return a read-only tail with the rows indexed so far, which shares this tail's arrays."""
+        prefix = copy(self)
+        prefix._search_entries = copy(self._search_entries)
+        return prefix
+
+    def drop_prefix(self, prefix: "ViewsTail") -> None:
+        """Drop the rows of a tail that `freeze` returned, after they have become a run. Snapshots stay valid."""
+        row_count, self.first_position = prefix.end_position - self.first_position, prefix.end_position
+        movements = Movements._make(column[prefix._count : self._count].copy() for column in self._movements)
+        self._movements = movements._replace(offsets=movements.offsets - np.uint32(row_count))
+        self._count -= prefix._count
+        self._search_entries.drop_first(len(prefix.snapshot_search_entries().words), row_count)
+        self.first_ns = int(movements.booked_ns.min(initial=self.snapshot_search_entries().first_ns()))
+        self._run_block_count -= prefix._run_block_count
+        if not self._run_block_count:
+            self.is_system_owned = None
+        self.links = EntryLinks(self._capacity_min), EntryLinks(self._capacity_min)
 
     def snapshot_movements(self) -> Movements:
         """Return the posted transfers indexed so far, as array views that later appends do not change."""

@@ -159,6 +159,15 @@ class SearchPageRequest(NamedTuple):
     cursor: SearchSortKey | None = None
     """The sort key at which the previous page ended, or None for the first page."""
 
+    def clip(self, from_ns: int, to_ns: int) -> tuple[SearchSortKey, SearchSortKey]:
+        """Return the inclusive start and exclusive end of the part of a time range that lies beyond the cursor."""
+        start_key, end_key = (from_ns, -1), (to_ns, -1)
+        if self.cursor is None:
+            return start_key, end_key
+        if self.newest_first:
+            return start_key, min(end_key, self.cursor)
+        return max(start_key, (self.cursor[0], self.cursor[1] + 1)), end_key
+
 
 class TransferSearchPage(NamedTuple):
     """One page of n transfers from a search, in the requested order."""
@@ -235,11 +244,7 @@ class TransferSearcher:
 
         `account_row` is used only if the search is by account.
         """
-        start_key, end = (query.from_ns, -1), (query.to_ns, -1)
-        if page_request.cursor is not None and page_request.newest_first:
-            end = min(end, page_request.cursor)
-        elif page_request.cursor is not None:
-            start_key = max(start_key, (page_request.cursor[0], page_request.cursor[1] + 1))
+        start_key, end = page_request.clip(query.from_ns, query.to_ns)
         terms, salt = (query.references, REFERENCE_SALT) if query.is_by_reference else ((query.account,), ACCOUNT_SALT)
         term_hashes = dict.fromkeys(hash_search_term(term or NO_ID, salt, self._book.hash_seed) for term in terms)
         pair_hashes = hash_pairs(sorted(query.metadata), self._book.hash_seed) if query.metadata else _NO_HASHES
@@ -257,7 +262,7 @@ class TransferSearcher:
         if dependents.rows is not None and len(dependents.rows.positions):
             candidates = self._clip(_CandidateList(*dependents.rows), start_key, end)
             page.scan(candidates, page_request.limit + 1, select_dependents)
-        for segment in self._iterate_segments(start_key[0], end[0], newest_first=page_request.newest_first):
+        for segment in iterate_segments(self._snapshot, start_key[0], end[0], newest_first=page_request.newest_first):
             if page.is_full_before(segment):
                 break
             candidate_lists = [
@@ -344,10 +349,10 @@ class TransferSearcher:
             return np.empty((0, RECORD_WORDS), np.uint64)
         hashes = hash_ids(np.frombuffer(b"".join(terms), np.uint64).reshape(-1, 2), self._book.hash_seed ^ salt)
         hashes, position_arrays, count = np.unique(hashes & HASH_MASK), list[U64Array](), 0
-        for segment in self._iterate_segments(0, to_ns - 1, newest_first=False):
+        for segment in iterate_segments(self._snapshot, 0, to_ns - 1, newest_first=False):
             if segment.run is None:
                 first_position, (words, times) = self._snapshot.tail_position, self._snapshot.search_entries
-                selected_indexes = np.flatnonzero(np.isin(words & HASH_MASK, hashes))
+                selected_indexes = self._snapshot.find_search_entries(hashes)
             else:
                 first_position, sections = segment.run.first_position, self._reader.sections(segment.run)
                 words, times = sections[_SEARCH_INDEX_SECTION], sections[RunSection.MENTION_TIMES]
@@ -379,19 +384,6 @@ class TransferSearcher:
                 break
         return np.sort(positions)[:limit]
 
-    def _iterate_segments(self, from_ns: int, until_ns: int, *, newest_first: bool) -> Iterator[_Segment]:
-        """Yield the segments that overlap an inclusive range of booking times, in the order of the search."""
-        runs = self._snapshot.runs.select_sorted(
-            lambda run: run.last_ns >= from_ns and _first_ns(run) <= until_ns,
-            lambda run: -run.last_ns if newest_first else _first_ns(run),
-        )
-        tail = _Segment(None, self._snapshot.tail_first_ns, TIME_MAX)
-        return heapq.merge(
-            (_Segment(run, _first_ns(run), run.last_ns) for run in runs),
-            [tail] if tail.last_ns >= from_ns and tail.first_ns <= until_ns else [],
-            key=lambda segment: -segment.last_ns if newest_first else segment.first_ns,
-        )
-
     def _list_candidates(
         self, segment: _Segment, query: TransferSearchQuery, account_row: int, term_hash: np.uint64
     ) -> list[_CandidateList]:
@@ -403,7 +395,7 @@ class TransferSearcher:
         """Return the transfers in one segment of the index that posted money to or from an account."""
         if segment.run is None:
             tail = self._snapshot.tail
-            indexes = np.flatnonzero((tail.debited == account_row) | (tail.credited == account_row))
+            indexes = self._snapshot.find_movements(account_row)
             indexes = indexes[np.argsort(tail.booked_ns[indexes], kind="stable")]
             return _CandidateList(
                 tail.offsets[indexes] + np.uint64(self._snapshot.tail_position), tail.booked_ns[indexes]
@@ -424,7 +416,7 @@ class TransferSearcher:
         if run is None:
             first_position, (words, times) = (
                 self._snapshot.tail_position,
-                self._snapshot.search_entries.select_term(term_hash),
+                self._snapshot.search_entries.select(self._snapshot.find_search_entries(np.array([term_hash]))),
             )
         else:
             sections, first_position = self._reader.sections(run), run.first_position
@@ -599,14 +591,31 @@ def list_open_reservations(book: LedgerState, account_row: int, end_position: in
     return _CandidateList(reservations[:, POSITION].copy(), reservations[:, RESERVED_AT].copy())
 
 
+def iterate_segments(snapshot: ViewsSnapshot, from_ns: int, until_ns: int, *, newest_first: bool) -> Iterator[_Segment]:
+    """Yield the segments that overlap an inclusive range of booking times, in the order of the search."""
+    runs = snapshot.runs.select_sorted(
+        lambda run: run.last_ns >= from_ns and _first_ns(run) <= until_ns,
+        lambda run: -run.last_ns if newest_first else _first_ns(run),
+    )
+    tail = _Segment(None, snapshot.tail_first_ns, TIME_MAX)
+    return heapq.merge(
+        (_Segment(run, _first_ns(run), run.last_ns) for run in runs),
+        [tail] if tail.last_ns >= from_ns and tail.first_ns <= until_ns else [],
+        key=lambda segment: -segment.last_ns if newest_first else segment.first_ns,
+    )
+
+
 def _first_ns(run: ViewRunInfo) -> int:
     """Return the earliest booking time of any transfer in a stored run of the statement and search indexes."""
     has_moves = run.last_booked_ns != 0
     return min(run.first_booked_ns, run.first_mentioned_ns) if has_moves else run.first_mentioned_ns
 
 
-def match_rows(rows: Words, query: TransferSearchQuery) -> npt.NDArray[np.bool_]:
-    """Return which journal rows, shape (n, 16), match the search filter. This also removes hash collisions."""
+def match_rows(rows: Words, query: TransferSearchQuery, accounts: Words | None = None) -> npt.NDArray[np.bool_]:
+    """Return which journal rows, shape (n, 16), match the search filter. This also removes hash collisions.
+
+    `accounts`, shape (n, 2), gives each row its own account to match, if the filter has none.
+    """
     last_words = rows[:, LAST_WORD]
     kinds = extract_kinds(last_words)
     matches: npt.NDArray[np.bool_] = _build_kind_table(query.kinds or TRANSFER_KINDS)[kinds]
@@ -621,7 +630,11 @@ def match_rows(rows: Words, query: TransferSearchQuery) -> npt.NDArray[np.bool_]
     if query.reference is not None:
         matches &= field_matches_any(rows, REFERENCE, query.references)
     if query.account is not None:
-        debits, credits = _field_equals(rows, DEBIT, query.account), _field_equals(rows, CREDIT, query.account)
+        accounts = np.frombuffer(query.account, np.uint64).reshape(1, 2)
+    if accounts is not None:
+        debits, credits = (
+            (rows[:, word] == accounts[:, 0]) & (rows[:, word + 1] == accounts[:, 1]) for word in (DEBIT, CREDIT)
+        )
         matches &= debits | credits
         if query.debited is not None:
             matches &= (debits != (kinds == Kind.REVERSE)) == query.debited

@@ -1,15 +1,17 @@
 """The read models of one replica: a thread that indexes the journal, and the statement and search queries.
 
-Any thread may run the queries.
+Any thread may run the queries. The thread indexes blocks after they are saved, and a query that needs newer blocks adds
+them to the tail itself (`Views.catch_up`). A run is stored only after its blocks are saved, because the views would
+otherwise be ahead of the journal after a crash, and would be rebuilt from scratch.
 """
 
 import contextlib
 import logging
 import threading
 import time
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Generator, Iterable, Iterator
-from itertools import islice, takewhile
+from itertools import groupby, islice, takewhile
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -33,9 +35,18 @@ from engine.storage.journal.journal import Journal
 from engine.storage.journal.step_rows import read_block_sides, read_booking_times
 from engine.storage.journal.texts import StoredTexts
 from engine.storage.store import MAP_BYTES_MAX, Store
+from engine.storage.views.account_pages import AccountPageReader, AccountRanges, AccountRows, have_plain_history
 from engine.storage.views.carried_totals import TotalsCarrier
 from engine.storage.views.cold_runs import ColdRun, pack_run
 from engine.storage.views.journal_scan import scan_journal
+from engine.storage.views.past_totals import (
+    UNDONE_ENTRIES_MAX,
+    BalancePoints,
+    KnownTotals,
+    PastTotals,
+    compute_fresh_totals,
+    fill_from_statement,
+)
 from engine.storage.views.query_types import (
     SideTotals,
     StatementBasis,
@@ -59,6 +70,7 @@ from engine.storage.views.search_index import ACCOUNT_SALT, ORIGINAL_SALT, Searc
 from engine.storage.views.small_blocks import SMALL_BLOCK_ROWS, build_joined_block, join_small_blocks
 from engine.storage.views.statements import StatementReader
 from engine.storage.views.tail import RUN_ROWS, ViewsTail
+from engine.storage.views.tail_links import ROWS_PER_STEP
 from engine.storage.views.text_index import TextIndexTail, ViewsTailWithTexts
 from engine.storage.views.transfer_search import (
     SearchPageRequest,
@@ -148,6 +160,11 @@ Rows that are twice as old have left the in-memory cache and must be read from L
 BLOCKS_PER_STEP: Final = 256
 """Number of blocks indexed per read transaction, because an open reader keeps LMDB from reusing pages."""
 COMBINED_BLOCK_ROWS_MAX: Final = 256
+SHORT_CATCH_UP_BLOCKS: Final = 16
+SHORT_CATCH_UP_BYTES: Final = 256 << 10
+"""The number of joined blocks, and the size, above which the event loop leaves indexing to another thread."""
+TAIL_ROWS_MAX: Final = 2 * RUN_ROWS
+"""The size of the tail at which queries stop extending it, and wait until the indexing thread has stored a run."""
 STATEMENT_LINES_MAX: Final = 8190
 """Maximum number of lines on one statement page."""
 _RETRIES_MAX: Final = 100
@@ -189,8 +206,9 @@ class Views:
         self._folder, self._map_bytes_max = folder, map_bytes_max
         self._book, self._run_rows = book, run_rows
         self._store, manifest = open_views(folder, store.journal, map_bytes_max)
-        self._reset_to_manifest(manifest)
         self._changed = threading.Condition()
+        self._tail_lock = threading.Lock()
+        """Held while the tail or the list of runs changes. It is taken before `_changed`."""
         self._waiting_queries = self._readers = 0
         self._saved = threading.Event()
         self._urgent = threading.Event()
@@ -202,6 +220,7 @@ class Views:
         self._retry_delay_s = RETRY_S_MIN
         self.failure: EngineStopped | None = None
         """The error that currently prevents queries, or None."""
+        self._reset_to_manifest(manifest)
         self._thread = threads.create_thread("views", self._run, gives_way=True)
 
     def _reset_to_manifest(self, manifest: ViewsManifest) -> None:
@@ -209,8 +228,8 @@ class Views:
         self._use_manifest(manifest)
         self._last_hash = manifest.block_hash
         last_ns = manifest.runs[-1].last_ns if manifest.runs else 0
-        self._covered = ViewsProgress(manifest.log_index, manifest.end_position, last_ns)
         self._tail = ViewsTailWithTexts(manifest.end_position, self._texts, self._run_rows)
+        self._publish(ViewsProgress(manifest.log_index, manifest.end_position, last_ns))
         self._carrier = TotalsCarrier(self._store, self._journal) if self._journal.may_drop_blocks else None
 
     def _use_manifest(self, manifest: ViewsManifest) -> None:
@@ -253,6 +272,37 @@ class Views:
         """How much of the journal the statement and search indexes cover."""
         return self._covered
 
+    def catch_up(self, log_index: int, *, is_short: bool = False) -> bool:
+        """Index and link the blocks up to `log_index`, which must be applied, on the calling thread.
+
+        Returns False if the indexing thread must act first, or if `is_short` is set and the work is not short. If
+        indexing has failed, raises its error.
+        """
+        self._raise_if_failed()
+        while (progress := self._covered).log_index < log_index:
+            blocks = self._journal.recent.blocks_after(progress.log_index) or []
+            blocks = blocks[: bisect_right(blocks, log_index, key=lambda block: block.log_index)]
+            if not blocks or self._tail_has_rows(TAIL_ROWS_MAX):
+                return False
+            if is_short and (
+                len(blocks) > BLOCKS_PER_STEP or sum(len(block.data) for block in blocks) > SHORT_CATCH_UP_BYTES
+            ):
+                return False
+            for count, block in enumerate(join_small_blocks(blocks, COMBINED_BLOCK_ROWS_MAX)):
+                if is_short and (self._tail_lock.locked() or count == SHORT_CATCH_UP_BLOCKS):
+                    return False
+                with self._tail_lock:
+                    if self._covered is not progress:  # Another thread has indexed some of these blocks.
+                        break
+                    if self._starts_new_run(block) or not self._append(block):
+                        return False
+                    progress = self._covered
+        for entries in (self._snapshot.by_account, self._snapshot.by_term):
+            if is_short and entries.unlinked_count > ROWS_PER_STEP:
+                return False
+            entries.link()
+        return True
+
     def wait(self, log_index: int, deadline_s: float) -> bool:
         """Wait until the statement and search indexes cover the saved journal up to `log_index`.
 
@@ -287,6 +337,29 @@ class Views:
             return None
         with self._open_statement_reader(account_id, row_position) as (statements, snapshot):
             return statements.balance_before(account, basis, time_ns + 1), snapshot.covered
+
+    def compute_past_totals(self, points: BalancePoints, known: KnownTotals, *, is_short: bool = False) -> PastTotals:
+        """Return the posted totals at points in booking order. With `is_short`, expensive points are not computed."""
+        plain = known._replace(rows=np.where(have_plain_history(self._book, points.accounts), known.rows, -1))
+        self._raise_if_failed()
+        steps_max = UNDONE_ENTRIES_MAX if is_short else TAIL_ROWS_MAX
+        result = compute_fresh_totals(self._snapshot, self._journal, points, plain, steps_max)
+        if not is_short:
+            remaining = np.flatnonzero(~result.is_computed & (known.rows >= 0))
+            remaining = remaining[np.lexsort((points.times_ns[remaining], known.rows[remaining]))]
+            for account, account_items in groupby(remaining.tolist(), known.rows.item):
+                items = list(account_items)
+                with self._open_statement_reader(points.accounts[items[0]].tobytes()) as (statements, _):
+                    fill_from_statement(statements, account, points, items, result)
+        return result
+
+    def read_account_rows(
+        self, ranges: AccountRanges, depth: int, *, newest_first: bool = False, only_movements: bool = False
+    ) -> tuple[AccountRows, ViewsProgress]:
+        """Return the first rows of many accounts' ranges (`AccountPageReader.read`), and the views' progress."""
+        with self._open_snapshot() as (snapshot, reader):
+            pages = AccountPageReader(snapshot, reader, self._journal, self._book)
+            return pages.read(ranges, depth, newest_first=newest_first, only_movements=only_movements), snapshot.covered
 
     def reserved_at(self, account_id: bytes, time_ns: int) -> SideTotals | None:
         """Return an account's reserved debits and credits up to and including `time_ns`.
@@ -429,15 +502,7 @@ class Views:
     ) -> Iterator[tuple[ViewsSnapshot, ViewRunReader]]:
         with self._changed:
             self._raise_if_failed()
-            tail = self._tail
-            snapshot = ViewsSnapshot(
-                self._runs,
-                tail.snapshot_movements(),
-                tail.snapshot_search_entries(),
-                tail.first_position,
-                tail.first_ns,
-                self._covered,
-            )
+            snapshot = self._snapshot
             self._readers += 1
         try:
             reshard_history = self._book.reshard_view
@@ -532,42 +597,57 @@ class Views:
         if self._store.is_damaged:
             delete_views(self._folder)
         self._store, manifest = open_views(self._folder, self._journal, self._map_bytes_max)
-        with self._changed:
+        with self._tail_lock, self._changed:
             self._reset_to_manifest(manifest)
             self._retries, self.failure = 0, None
         LOG.info("the read models resume from position %d", manifest.end_position)
 
     def _index_next_blocks(self) -> bool:
         """Index the next few blocks, and return whether any progress was made."""
-        previous_progress = self._covered
+        progress = previous_progress = self._covered
         rows_max = min(COMBINED_BLOCK_ROWS_MAX, self._tail_rows_missing(self._run_rows))
-        with contextlib.closing(self._read_next_blocks(rows_max)) as blocks:
+        with contextlib.closing(self._read_blocks_after(progress, rows_max)) as blocks:
             for block in blocks:
-                reshard_history = self._book.reshard_view
-                if reshard_history and reshard_history.has_cutover_between(
-                    self._tail.first_position, block.header.first_position
-                ):
-                    self._make_run()  # A run must not span a cutover. See `ViewsSnapshot.from_position`.
-                if not self._tail.append(block, self._book):
+                if self._starts_new_run(block):
+                    self._make_run()
+                    return True
+                with self._tail_lock:
+                    if self._covered is not progress:  # A query has indexed some of these blocks.
+                        break
+                    is_appended, progress = self._append(block), self._covered
+                if not is_appended:
                     self._wait_for_account(block.header.first_position)
                     return False
-                last_ns = int(block.rows[-1, 13]) if len(block.rows) else self._covered.timestamp_ns
-                self._last_hash = block.header.hash
-                self._publish(ViewsProgress(block.header.log_index, block.header.end_position, last_ns))
                 if self._tail_has_rows(self._run_rows) or self._stopping:
                     break
         if self._tail_has_rows(self._run_rows):
             self._make_run()
         return self._covered is not previous_progress
 
-    def _read_next_blocks(self, rows_max: int) -> Generator[Block, None, None]:
+    def _starts_new_run(self, block: Block) -> bool:
+        """Return whether a cutover separates a block from the tail. See `ViewsSnapshot.from_position`."""
+        history = self._book.reshard_view
+        return history is not None and history.has_cutover_between(
+            self._tail.first_position, block.header.first_position
+        )
+
+    def _append(self, block: Block) -> bool:
+        """Add the next block to the tail, or return False if an account is not visible yet. Hold `_tail_lock`."""
+        if not self._tail.append(block, self._book):
+            return False
+        last_ns = int(block.rows[-1, 13]) if len(block.rows) else self._covered.timestamp_ns
+        self._last_hash = block.header.hash
+        self._publish(ViewsProgress(block.header.log_index, block.header.end_position, last_ns))
+        return True
+
+    def _read_blocks_after(self, progress: ViewsProgress, rows_max: int) -> Generator[Block, None, None]:
         """Yield the next few saved blocks, with small ones joined into blocks of about `rows_max` rows."""
-        self._journal.recent.note_progress("read models", self._covered.log_index)
-        cached_blocks = self._journal.recent.saved_blocks_after(self._covered.log_index)
+        self._journal.recent.note_progress("read models", progress.log_index)
+        cached_blocks = self._journal.recent.saved_blocks_after(progress.log_index)
         if cached_blocks is not None:
             yield from self._pace_blocks(join_small_blocks(cached_blocks[:BLOCKS_PER_STEP], rows_max))
             return
-        with contextlib.closing(self._journal.blocks_after(self._covered.position, self._covered.log_index)) as blocks:
+        with contextlib.closing(self._journal.blocks_after(progress.position, progress.log_index)) as blocks:
             yield from combine_small_blocks(self._pace_blocks(islice(blocks, BLOCKS_PER_STEP)), rows_max)
 
     def _tail_has_rows(self, rows: int) -> bool:
@@ -596,7 +676,13 @@ class Views:
                 time_slicer.pause_if_due()
 
     def _publish(self, progress: ViewsProgress) -> None:
+        """Show the current tail and runs to queries. Hold `_tail_lock`."""
+        tail = self._tail
+        entries = tail.snapshot_movements(), tail.snapshot_search_entries()
         with self._changed:
+            self._snapshot = ViewsSnapshot(
+                self._runs, *entries, tail.first_position, tail.first_ns, progress, tail.links
+            )
             self._covered = progress
             self._retries = 0
             if self._waiting_queries:
@@ -617,16 +703,24 @@ class Views:
         time.sleep(POLL_INTERVAL_S)
 
     def _make_run(self) -> None:
+        """Store the tail's rows as a run after they are saved. Queries may extend the tail in the meantime."""
+        with self._tail_lock:
+            prefix, progress, last_hash = self._tail.freeze(), self._covered, self._last_hash
         self._worked_since_s = time.monotonic()
-        info, sections = make_run(self._tail, self._covered.timestamp_ns, self._pause_between_steps)
+        info, sections = make_run(prefix, progress.timestamp_ns, self._pause_between_steps)
+        while self._journal.recent.saved_index < progress.log_index:
+            if self._stopping:
+                return
+            time.sleep(POLL_INTERVAL_S)
         manifest = ViewsManifest(
-            (*self._manifest.runs, info), self._covered.log_index, self._last_hash, pages=self._manifest.pages
+            (*self._manifest.runs, info), progress.log_index, last_hash, pages=self._manifest.pages
         )
         manifest = self._store.write_run(manifest, sections, pause=self._pause_between_steps)
         self._retry_delay_s = RETRY_S_MIN
-        with self._changed:
+        with self._tail_lock:
             self._use_manifest(manifest)
-            self._tail = ViewsTailWithTexts(self._tail.end_position, self._texts, self._run_rows)
+            self._tail.drop_prefix(prefix)
+            self._publish(self._covered)
 
     def _pause_between_steps(self) -> None:
         """Pause between two steps of building an index run, to leave the processor and the disk to payments.
@@ -662,8 +756,9 @@ class Views:
         runs[unindexed_runs[-1]], sections = add_search_index(run, tail.snapshot())
         manifest = msgspec.structs.replace(self._manifest, runs=tuple(runs))
         manifest = self._store.write_run(manifest, sections, unindexed_runs[-1])
-        with self._changed:
+        with self._tail_lock:
             self._use_manifest(manifest)
+            self._publish(self._covered)
         return True
 
 

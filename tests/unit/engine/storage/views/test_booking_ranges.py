@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from contextlib import ExitStack
+from pathlib import Path
 from random import Random
 from typing import Final, NamedTuple
 
@@ -26,6 +27,7 @@ from tests.support.core_step_histories import FAR_ACCOUNTS, OURS
 from tests.support.run_requests import Run, Settlement, build_request, encode_run_record
 from tests.support.storage_histories import ROOMY
 from tests.support.stored_twins import StoredTwins
+from tests.support.view_batches import check_account_rows, check_past_totals
 from tests.support.views import covering, views_of
 
 pytestmark = pytest.mark.usefixtures("paging")
@@ -167,3 +169,10 @@ def test_short_ranges_are_not_used() -> None:
     offsets = np.arange(1000, dtype=np.uint32)
     booked_ns = offsets + (offsets // (TRANSFERS_PER_RANGE_MIN - 1)).astype(np.uint64)
     assert find_booking_ranges(offsets, booked_ns) is None
+
+
+def test_batches_equal_single_reads_of_late_and_tied_entries(sample: Sample, tmp_path: Path) -> None:
+    with views_of(sample.machine, tmp_path, 100_000) as only_tail:
+        for views in (sample.with_ranges, sample.without_ranges, covering(only_tail, sample.machine)):
+            check_account_rows(views, sample.machine, Random(5))
+            check_past_totals(views, sample.machine)

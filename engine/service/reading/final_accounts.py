@@ -1,0 +1,123 @@
+"""Checks for many accounts in one job whether their bookings are final up to given times.
+
+`engine.service.reading.statements` defines when a time is final.
+"""
+
+from functools import partial
+from typing import Final, NamedTuple
+
+import numpy as np
+
+from engine.core.kernel.accounts import DEBITS_POSTED, DEBITS_RESERVED, FLAGS_WORD
+from engine.core.records import AMOUNT, DEBIT, AccountFlag, Words
+from engine.service.reading.atomic_reads import CURRENT_STATE
+from engine.service.reading.snapshot_reads import advance_log_time
+from engine.service.replica import Replica
+from engine.storage.cross_group.open_transactions import POSITION_COLUMN, RESERVED_NS_COLUMN, OpenReferences
+from engine.storage.jit import LOW_16_MASK, LOW_32_MASK, SHIFT_32
+from engine.storage.state_machine import StateMachine
+from engine.storage.views.account_pages import Mask
+from engine.storage.views.entry_loops import I64Array, U64Array
+from engine.storage.views.past_totals import KnownTotals
+from engine.storage.views.search_index import NEVER_NS, concatenate_ranges
+from postingengine.v1.types_pb2 import Consistency
+
+BUCKET_BIT: Final = np.uint64(AccountFlag.BUCKET << 16)
+_LEG_COUNT_WORD: Final = 7
+_ACCOUNT_ROWS_WORD: Final = 10
+"""Words of an open transaction's row (`engine.core.ledger_state`)."""
+
+
+class FinalAccounts(NamedTuple):
+    """The state of n accounts at one log index, each with the time up to which it is read."""
+
+    ids: Words
+    known: KnownTotals
+    """The accounts' posted totals, and their rows as `LedgerState.locate_accounts` returns them."""
+    is_bucket: Mask
+    times_ns: U64Array
+    """The requested times, or the present if that is earlier."""
+    is_final: Mask
+    log_index: int
+    undecided: OpenReferences
+    """The open transactions that could still be booked on an account up to its time."""
+
+    def select(self, indexes: I64Array) -> "FinalAccounts":
+        """Return the state of some of the accounts."""
+        known = self.known._replace(rows=self.known.rows[indexes], totals=self.known.totals[indexes])
+        columns = self.is_bucket[indexes], self.times_ns[indexes], self.is_final[indexes]
+        return FinalAccounts(self.ids[indexes], known, *columns, self.log_index, self.undecided)
+
+
+async def read_final_accounts(
+    replica: Replica, ids: Words, until_ns: U64Array, consistency: Consistency, deadline_s: float, wait_until_s: float
+) -> FinalAccounts:
+    """Read accounts, and make their times final as far as that is possible by `wait_until_s`. Raises `CallFailed`.
+
+    With `wait_until_s` 0, no transaction is awaited. The clock is never awaited. A stale read counts as final.
+    """
+    if consistency.WhichOneof("level") == "stale":
+        job = partial(_copy_accounts, replica.machine, ids, until_ns)
+        accounts = await replica.read(consistency, deadline_s, job, is_short=True)
+        return accounts._replace(times_ns=until_ns, is_final=np.ones(len(ids), np.bool_))
+    clock_ns = replica.now_ns()
+    if await advance_log_time(replica, int(until_ns[until_ns <= clock_ns].max(initial=0)), deadline_s):
+        consistency = CURRENT_STATE  # The record that was just logged serves as a read barrier.
+    future_times = set(until_ns[until_ns > max(clock_ns, replica.machine.book.last_timestamp_ns)].tolist())
+    near_ns = max((time_ns for time_ns in future_times if time_ns <= replica.clock.stamp_ns(time_ns)), default=0)
+    limits_ns = until_ns
+    while True:
+        job = partial(_copy_accounts, replica.machine, ids, limits_ns)
+        accounts = await replica.read(consistency, deadline_s, job, is_short=True)
+        if not (wait_until_s and len(accounts.undecided)):
+            break
+        if len(await replica.transaction_waiter.wait_until_finished(accounts.undecided, wait_until_s)):
+            break
+        # All the awaited transactions were decided by this time. Later ones are ignored, or the wait might never end.
+        consistency, limits_ns = CURRENT_STATE, np.minimum(limits_ns, replica.machine.book.last_timestamp_ns)
+    if near_ns:  # Another group's clock may have reached these times.
+        accounts.is_final[(accounts.times_ns < until_ns) & (until_ns <= near_ns)] = False
+    return accounts
+
+
+def _copy_accounts(machine: StateMachine, ids: Words, until_ns: U64Array) -> FinalAccounts:
+    """Copy the accounts, and find their open transactions. Runs on the apply thread."""
+    book = machine.book
+    rows, times_ns = book.locate_accounts(ids), np.minimum(until_ns, book.last_timestamp_ns)
+    table, undecided, is_final = book.tables.accounts[rows], machine.find_transactions_on(rows), np.ones(len(ids), bool)
+    if len(undecided):
+        is_final, undecided = _match_transactions(machine, rows, times_ns.astype(np.int64), undecided)
+    known = KnownTotals(rows, table[:, DEBITS_POSTED:DEBITS_RESERVED], book.next_position)
+    is_bucket = (rows >= 0) & (table[:, FLAGS_WORD] & BUCKET_BIT != 0)
+    return FinalAccounts(ids, known, is_bucket, times_ns, is_final, machine.applied_index, undecided)
+
+
+def _match_transactions(
+    machine: StateMachine, rows: I64Array, times_ns: I64Array, transactions: OpenReferences
+) -> tuple[Mask, OpenReferences]:
+    """Return which accounts have no transaction that was prepared by their time, and the transactions of the others."""
+    accounts, indexes = np.unique(rows, return_inverse=True)
+    owners, leg_accounts = _list_leg_accounts(machine, transactions)
+    slots = accounts.searchsorted(leg_accounts) % len(accounts)
+    is_wanted = (accounts[slots] == leg_accounts) & (leg_accounts >= 0)
+    owners, slots = owners[is_wanted], slots[is_wanted]
+    prepared_ns = transactions[owners, RESERVED_NS_COLUMN]
+    first_prepared_ns, last_read_ns = np.full(len(accounts), NEVER_NS), np.zeros(len(accounts), np.int64)
+    np.minimum.at(first_prepared_ns, slots, prepared_ns)
+    np.maximum.at(last_read_ns, indexes, times_ns)
+    return times_ns < first_prepared_ns[indexes], transactions[np.unique(owners[prepared_ns <= last_read_ns[slots]])]
+
+
+def _list_leg_accounts(machine: StateMachine, transactions: OpenReferences) -> tuple[I64Array, I64Array]:
+    """Return the index of the transaction and the account table row for each side of each leg."""
+    table, table_rows = machine.book.tables.transactions, transactions[:, 0]
+    leg_counts = (table[table_rows, _LEG_COUNT_WORD] & LOW_16_MASK).astype(np.int64)
+    singles, chains = np.flatnonzero(leg_counts == 1), np.flatnonzero(leg_counts != 1)
+    sides = table[table_rows[singles], _ACCOUNT_ROWS_WORD]
+    owners, rows = [singles, singles], [(sides & LOW_32_MASK).astype(np.int64), (sides >> SHIFT_32).astype(np.int64)]
+    if len(chains):
+        starts = transactions[chains, POSITION_COLUMN]
+        legs = machine.store.journal.rows_at(concatenate_ranges(starts, starts + leg_counts[chains]).astype(np.uint64))
+        owners.append(chains.repeat(2 * leg_counts[chains]))
+        rows.append(machine.book.find_accounts(legs[:, DEBIT:AMOUNT].reshape(-1, 2)))
+    return np.concatenate(owners), np.concatenate(rows)

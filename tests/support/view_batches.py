@@ -1,0 +1,61 @@
+"""Compares the views' batched queries with the readers of a single account."""
+
+from itertools import product
+
+import numpy as np
+
+from engine.storage.views.account_pages import AccountRanges
+from engine.storage.views.past_totals import BalancePoints, KnownTotals
+from engine.storage.views.query_types import TIME_MAX, StatementBasis
+from engine.storage.views.transfer_search import SearchPageRequest, TransferSearchQuery
+
+
+def list_caller_accounts(machine):
+    ids = machine.book.account_rows()[:, :2]
+    return ids[ids[:, 0] != 2**64 - 1]
+
+
+def check_account_rows(views, machine, random):
+    """Read random ranges of all accounts in batches, and compare them with each account's complete list."""
+    query, cases = TransferSearchQuery(with_refusals=True), []
+    for account in list_caller_accounts(machine):
+        page = views.find_transfers(query._replace(account=account.tobytes()), SearchPageRequest(False, 8190))
+        keys = list(zip(page.rows[:, 13].tolist(), page.positions.tolist(), strict=True))
+        first, last = (0, 0), (TIME_MAX, 0)
+        for _ in range(4):
+            low, high = sorted(random.choices([first, *keys, *((time_ns, 0) for time_ns, _ in keys)], k=2))
+            for start, end in product((first, low), (high, last)):
+                cases.append((account, (*start, *end), [key for key in keys if start <= key < end]))
+    ids, bounds = (np.array([case[column] for case in cases], np.uint64) for column in range(2))
+    ranges = AccountRanges(ids, machine.book.find_accounts(ids), bounds)
+    for limit, newest_first in product((1, 7, 200), (False, True)):
+        found = views.read_account_rows(ranges, limit + 1, newest_first=newest_first)[0].filter(query, ids)
+        found_keys = list(zip(found.rows[:, 13].tolist(), found.positions.tolist(), strict=True))
+        assert found_keys
+        for item, (page, has_more) in enumerate(found.cut_pages([limit] * len(cases))):
+            expected = sorted(cases[item][2], reverse=newest_first)
+            assert (found_keys[page], has_more) == (expected[:limit], len(expected) > limit)
+            count = int((found.items == item).sum())  # A filter may need the rows beyond the page too.
+            assert found_keys[page.start : page.start + count] == expected[:count]
+
+
+def check_past_totals(views, machine, *, is_short=False, stride=1):
+    """Compare the totals around every entry with the statements, and return which points were computed."""
+    cases = []
+    for account in list_caller_accounts(machine):
+        page = views.list_entries(account.tobytes(), StatementBasis.BOOKED, 0, TIME_MAX, 8190)
+        times, totals = page.rows[:, 13].copy(), [[0] * 4, *page.posted.tolist()]
+        for line, time_ns in enumerate(times):
+            cases.append((account, time_ns, page.rows[line, :2], totals[line + 1], True))
+            cases.append((account, time_ns, (1, 1), totals[times.searchsorted(time_ns, "right")], False))
+            cases.append((account, time_ns - 1, (0, 0), totals[times.searchsorted(time_ns)], False))
+    ids, times, transfer_ids, totals, has_entry = (
+        np.array(column, np.uint64) for column in zip(*cases[::-stride], strict=True)
+    )
+    rows = machine.book.find_accounts(ids)
+    known = KnownTotals(rows, machine.book.account_rows()[rows, 2:6], machine.book.next_position)
+    result = views.compute_past_totals(BalancePoints(ids, times, transfer_ids), known, is_short=is_short)
+    assert is_short or result.is_computed.all()
+    assert (result.totals == totals)[result.is_computed].all()
+    assert (result.has_entry == has_entry)[result.is_computed].all()
+    return result.is_computed

@@ -1,0 +1,106 @@
+"""Tests that queries can index applied blocks before they are saved, while stored runs cover only saved blocks."""
+
+from contextlib import closing
+from random import Random
+
+import numpy as np
+import pytest
+
+from engine.storage.verify.derived import check_views
+from engine.storage.views import views as views_module
+from engine.storage.views.past_totals import BalancePoints, KnownTotals
+from engine.storage.views.query_types import TIME_MAX, StatementBasis
+from engine.storage.views.transfer_search import SearchPageRequest, TransferSearchQuery
+from engine.storage.views.views import Views
+from tests.support.storage_histories import ROOMY, History, apply_all, opened
+from tests.support.view_batches import check_account_rows, check_past_totals, list_caller_accounts
+from tests.support.views import covering, lines_of, views_of
+
+
+@pytest.fixture
+def history():
+    return History(4, accounts=6)
+
+
+@pytest.fixture
+def machine(history, tmp_path):
+    with opened(tmp_path, ROOMY) as machine:
+        apply_all(machine, history.first_records())
+        yield machine
+
+
+@pytest.fixture
+def views(machine, tmp_path):
+    """Views whose thread does not run."""
+    views = Views(tmp_path / "views", machine.store, machine.book, map_bytes_max=1 << 26, run_rows=16)
+    with closing(views._store):
+        yield views
+
+
+def post_and_catch_up(history, machine, views, record_count=8):
+    for _ in range(record_count):
+        machine.apply(machine.applied_index + 1, 1, history.record())
+    assert views.catch_up(machine.applied_index)
+
+
+def check_statements(history, machine, views):
+    for account in history.accounts:
+        page = views.list_entries(account, StatementBasis.BOOKED, 0, TIME_MAX, 8190)
+        assert page.positions.tolist() == [line.position for line in lines_of(machine, account, StatementBasis.BOOKED)]
+
+
+def test_unsaved_blocks_appear_in_statements_and_time_ranges(history, machine, views):
+    post_and_catch_up(history, machine, views)
+    assert machine.synced_log_index < machine.applied_index
+    check_statements(history, machine, views)
+    page_request = SearchPageRequest(False, 999)
+    times = views.find_transfers(TransferSearchQuery(), page_request).rows[:, 13].tolist()
+    page = views.find_transfers(TransferSearchQuery(from_ns=times[2], to_ns=times[-2]), page_request)
+    assert page.rows[:, 13].tolist() == times[2:-2]
+
+
+def test_a_run_waits_for_the_save_while_queries_extend_the_tail(history, machine, views, monkeypatch):
+    def post_and_save(_):
+        assert not views._store.read_manifest().runs
+        post_and_catch_up(history, machine, views)
+        machine.save()
+
+    post_and_catch_up(history, machine, views)
+    run_end = machine.book.next_position
+    with monkeypatch.context() as patch:
+        patch.setattr(views_module.time, "sleep", post_and_save)
+        views._make_run()
+    assert views._manifest.end_position == run_end < views.covered.position
+    check_statements(history, machine, views)
+    check_account_rows(views, machine, Random(2))
+    check_past_totals(views, machine)
+    views._make_run()
+    assert check_views(views._store, machine.store, machine.book) == machine.book.next_position
+
+
+def test_queries_and_the_thread_index_each_block_once(history, machine, tmp_path):
+    with views_of(machine, tmp_path / "views", run_rows=50) as views:
+        for _ in range(40):
+            machine.apply(machine.applied_index + 1, 1, history.record())
+            machine.save()
+            views.wake()
+            post_and_catch_up(history, machine, views, 1)
+        check_statements(history, machine, covering(views, machine))
+
+
+def test_a_short_catch_up_declines_a_backlog(history, machine, views, monkeypatch):
+    monkeypatch.setattr(views_module, "SHORT_CATCH_UP_BYTES", 100)
+    assert not views.catch_up(machine.applied_index, is_short=True)
+    assert views.catch_up(machine.applied_index)
+    assert views.catch_up(machine.applied_index, is_short=True)
+
+
+def test_entries_after_the_known_totals_are_not_subtracted(history, machine, views):
+    post_and_catch_up(history, machine, views)
+    book, ids = machine.book, list_caller_accounts(machine)
+    rows = book.find_accounts(ids)
+    known = KnownTotals(rows, book.account_rows()[rows, 2:6], book.next_position)
+    points = BalancePoints(ids, np.full(len(ids), book.last_timestamp_ns, np.uint64), np.zeros_like(ids))
+    post_and_catch_up(history, machine, views)
+    result = views.compute_past_totals(points, known, is_short=True)
+    assert result.totals.tolist() == known.totals.tolist() != book.account_rows()[rows, 2:6].tolist()
