@@ -230,6 +230,8 @@ class Views:
         last_ns = manifest.runs[-1].last_ns if manifest.runs else 0
         self._tail = ViewsTailWithTexts(manifest.end_position, self._texts, self._run_rows)
         self._publish(ViewsProgress(manifest.log_index, manifest.end_position, last_ns))
+        self._next_run: tuple[ViewsTail, ViewsProgress, bytes] | None = None
+        """The rows that become a run after they are saved, their end, and the hash of their last block."""
         self._carrier = TotalsCarrier(self._store, self._journal) if self._journal.may_drop_blocks else None
 
     def _use_manifest(self, manifest: ViewsManifest) -> None:
@@ -554,8 +556,7 @@ class Views:
             require(not self._store.is_damaged, ExitCode.DATA_DAMAGED, "a query read a damaged page of the run list")
             while (self._carry_totals() | self._index_next_blocks()) and not self._stopping:
                 pass
-            if self._tail.first_position <= self._wanted_position < self._tail.end_position:
-                self._make_run()
+            if self._tail.first_position <= self._wanted_position < self._tail.end_position and self._make_run():
                 continue
             if self._tail_has_rows(self._run_rows // 2):
                 if not self._saved.wait(QUIET_PERIOD_S):
@@ -609,8 +610,7 @@ class Views:
         with contextlib.closing(self._read_blocks_after(progress, rows_max)) as blocks:
             for block in blocks:
                 if self._starts_new_run(block):
-                    self._make_run()
-                    return True
+                    return self._make_run()
                 with self._tail_lock:
                     if self._covered is not progress:  # A query has indexed some of these blocks.
                         break
@@ -702,16 +702,18 @@ class Views:
             )
         time.sleep(POLL_INTERVAL_S)
 
-    def _make_run(self) -> None:
-        """Store the tail's rows as a run after they are saved. Queries may extend the tail in the meantime."""
+    def _make_run(self) -> bool:
+        """Store the tail's rows as a run, or return False if they are not saved yet.
+
+        The next call then stores the same rows, because queries may keep the tail ahead of every save.
+        """
         with self._tail_lock:
-            prefix, progress, last_hash = self._tail.freeze(), self._covered, self._last_hash
-        self._worked_since_s = time.monotonic()
+            self._next_run = self._next_run or (self._tail.freeze(), self._covered, self._last_hash)
+        prefix, progress, last_hash = self._next_run
+        if self._journal.recent.saved_index < progress.log_index:
+            return False
+        self._next_run, self._worked_since_s = None, time.monotonic()
         info, sections = make_run(prefix, progress.timestamp_ns, self._pause_between_steps)
-        while self._journal.recent.saved_index < progress.log_index:
-            if self._stopping:
-                return
-            time.sleep(POLL_INTERVAL_S)
         manifest = ViewsManifest(
             (*self._manifest.runs, info), progress.log_index, last_hash, pages=self._manifest.pages
         )
@@ -721,6 +723,7 @@ class Views:
             self._use_manifest(manifest)
             self._tail.drop_prefix(prefix)
             self._publish(self._covered)
+        return True
 
     def _pause_between_steps(self) -> None:
         """Pause between two steps of building an index run, to leave the processor and the disk to payments.

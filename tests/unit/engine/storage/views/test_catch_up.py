@@ -59,22 +59,20 @@ def test_unsaved_blocks_appear_in_statements_and_time_ranges(history, machine, v
     assert page.rows[:, 13].tolist() == times[2:-2]
 
 
-def test_a_run_waits_for_the_save_while_queries_extend_the_tail(history, machine, views, monkeypatch):
-    def post_and_save(_):
-        assert not views._store.read_manifest().runs
-        post_and_catch_up(history, machine, views)
-        machine.save()
-
+def test_a_run_waits_for_the_save_while_queries_extend_the_tail(history, machine, views):
     post_and_catch_up(history, machine, views)
     run_end = machine.book.next_position
-    with monkeypatch.context() as patch:
-        patch.setattr(views_module.time, "sleep", post_and_save)
-        views._make_run()
+    assert not views._make_run()
+    assert not views._store.read_manifest().runs
+    machine.save()
+    post_and_catch_up(history, machine, views)
+    assert views._make_run()
     assert views._manifest.end_position == run_end < views.covered.position
     check_statements(history, machine, views)
     check_account_rows(views, machine, Random(2))
     check_past_totals(views, machine)
-    views._make_run()
+    machine.save()
+    assert views._make_run()
     assert check_views(views._store, machine.store, machine.book) == machine.book.next_position
 
 
