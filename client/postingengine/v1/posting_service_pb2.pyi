@@ -183,40 +183,50 @@ class ListEntriesRequest(_message.Message):
     def __init__(self, account: _Optional[bytes] = ..., basis: _Optional[_Union[_types_pb2.Basis, str]] = ..., from_time: _Optional[int] = ..., to_time: _Optional[int] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ..., consistency: _Optional[_Union[_types_pb2.Consistency, _Mapping]] = ..., packed: _Optional[bool] = ...) -> None: ...
 
 class ListEntriesResponse(_message.Message):
-    __slots__ = ("entries", "next_page_token", "read_at", "packed", "texts")
+    __slots__ = ("entries", "next_page_token", "read_at", "packed", "texts", "is_split")
     ENTRIES_FIELD_NUMBER: _ClassVar[int]
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     READ_AT_FIELD_NUMBER: _ClassVar[int]
     PACKED_FIELD_NUMBER: _ClassVar[int]
     TEXTS_FIELD_NUMBER: _ClassVar[int]
+    IS_SPLIT_FIELD_NUMBER: _ClassVar[int]
     entries: _containers.RepeatedCompositeFieldContainer[_statement_pb2.Entry]
     next_page_token: str
     read_at: _types_pb2.ReadPoint
     packed: bytes
     texts: _containers.RepeatedCompositeFieldContainer[_transfer_pb2.PackedText]
-    def __init__(self, entries: _Optional[_Iterable[_Union[_statement_pb2.Entry, _Mapping]]] = ..., next_page_token: _Optional[str] = ..., read_at: _Optional[_Union[_types_pb2.ReadPoint, _Mapping]] = ..., packed: _Optional[bytes] = ..., texts: _Optional[_Iterable[_Union[_transfer_pb2.PackedText, _Mapping]]] = ...) -> None: ...
+    is_split: bool
+    def __init__(self, entries: _Optional[_Iterable[_Union[_statement_pb2.Entry, _Mapping]]] = ..., next_page_token: _Optional[str] = ..., read_at: _Optional[_Union[_types_pb2.ReadPoint, _Mapping]] = ..., packed: _Optional[bytes] = ..., texts: _Optional[_Iterable[_Union[_transfer_pb2.PackedText, _Mapping]]] = ..., is_split: _Optional[bool] = ...) -> None: ...
 
 class GetBalanceAtRequest(_message.Message):
-    __slots__ = ("account", "basis", "time", "consistency", "with_reserved")
+    __slots__ = ("account", "basis", "time", "consistency", "with_reserved", "after_transfer")
     ACCOUNT_FIELD_NUMBER: _ClassVar[int]
     BASIS_FIELD_NUMBER: _ClassVar[int]
     TIME_FIELD_NUMBER: _ClassVar[int]
     CONSISTENCY_FIELD_NUMBER: _ClassVar[int]
     WITH_RESERVED_FIELD_NUMBER: _ClassVar[int]
+    AFTER_TRANSFER_FIELD_NUMBER: _ClassVar[int]
     account: bytes
     basis: _types_pb2.Basis
     time: int
     consistency: _types_pb2.Consistency
     with_reserved: bool
-    def __init__(self, account: _Optional[bytes] = ..., basis: _Optional[_Union[_types_pb2.Basis, str]] = ..., time: _Optional[int] = ..., consistency: _Optional[_Union[_types_pb2.Consistency, _Mapping]] = ..., with_reserved: _Optional[bool] = ...) -> None: ...
+    after_transfer: bytes
+    def __init__(self, account: _Optional[bytes] = ..., basis: _Optional[_Union[_types_pb2.Basis, str]] = ..., time: _Optional[int] = ..., consistency: _Optional[_Union[_types_pb2.Consistency, _Mapping]] = ..., with_reserved: _Optional[bool] = ..., after_transfer: _Optional[bytes] = ...) -> None: ...
 
 class GetBalanceAtResponse(_message.Message):
-    __slots__ = ("balance", "read_at")
+    __slots__ = ("balance", "read_at", "has_entry", "ledger", "is_split")
     BALANCE_FIELD_NUMBER: _ClassVar[int]
     READ_AT_FIELD_NUMBER: _ClassVar[int]
+    HAS_ENTRY_FIELD_NUMBER: _ClassVar[int]
+    LEDGER_FIELD_NUMBER: _ClassVar[int]
+    IS_SPLIT_FIELD_NUMBER: _ClassVar[int]
     balance: _statement_pb2.PostedBalance
     read_at: _types_pb2.ReadPoint
-    def __init__(self, balance: _Optional[_Union[_statement_pb2.PostedBalance, _Mapping]] = ..., read_at: _Optional[_Union[_types_pb2.ReadPoint, _Mapping]] = ...) -> None: ...
+    has_entry: bool
+    ledger: int
+    is_split: bool
+    def __init__(self, balance: _Optional[_Union[_statement_pb2.PostedBalance, _Mapping]] = ..., read_at: _Optional[_Union[_types_pb2.ReadPoint, _Mapping]] = ..., has_entry: _Optional[bool] = ..., ledger: _Optional[int] = ..., is_split: _Optional[bool] = ...) -> None: ...
 
 class GetTransferBalancesRequest(_message.Message):
     __slots__ = ("ids", "groups")
