@@ -2,10 +2,11 @@
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from copy import deepcopy
-from typing import Any, Final, Generic, TypeVar, get_args
+from typing import Annotated, Any, Final, Generic, TypeVar, get_args
 
 import msgspec
 
+from engine.core.bounds import GROUPS_MAX
 from engine.rpc.page_tokens import invalid_token_error
 from postingengine.v1.finding_pb2 import ListTransfersRequest
 from postingengine.v1.posting_service_pb2 import ListEntriesRequest
@@ -14,6 +15,12 @@ T = TypeVar("T")
 Q = TypeVar("Q", ListTransfersRequest, ListEntriesRequest)
 SNAPSHOT_KEY: Final = -1
 """A pseudo group number whose cursor in a page token stores the snapshot time that all pages share."""
+TokenGroup = Annotated[int, msgspec.Meta(ge=0, lt=GROUPS_MAX)]
+"""A group number in a page token. Another router may have issued the token, so this router need not know the group."""
+TokenCursorKey = Annotated[int, msgspec.Meta(ge=SNAPSHOT_KEY, lt=GROUPS_MAX)]
+"""A group number or `SNAPSHOT_KEY` in a page token."""
+TokenCount = Annotated[int, msgspec.Meta(ge=0)]
+"""A count or a time in a page token."""
 
 
 class PendingPage(Generic[T]):

@@ -20,15 +20,16 @@ from contextlib import suppress
 from copy import deepcopy
 from functools import partial
 from operator import attrgetter
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Annotated, Any, Final, NamedTuple, TypeVar
 
+import msgspec
 from google.protobuf.message import Message
 
 from engine.core.split.buckets import BUCKET_COPIED_FLAGS
 from engine.core.split.pools import AccountCounters
 from engine.rpc.faults import CallFailed, Reason, stale_placement, unavailable
 from engine.rpc.message_codec import encode_available
-from engine.rpc.page_tokens import make_token, read_token, resolve_page_size
+from engine.rpc.page_tokens import PAGE_SIZE_MAX, invalid_token_error, make_token, read_token, resolve_page_size
 from postingengine.amounts import int128, signed, uint128, unsigned
 from postingengine.v1.account_pb2 import ACCOUNT_FLAG_BUCKET, AccountAnswer, AccountState, Balances, BucketState
 from postingengine.v1.finding_pb2 import ListAccountsResponse
@@ -43,7 +44,15 @@ from postingengine.v1.posting_service_pb2 import (
 from postingengine.v1.statement_pb2 import Entry, EntrySide, PostedBalance
 from postingengine.v1.types_pb2 import Basis, ReadPoint
 from router.fan_out import CallGroup, gather_or_cancel, gather_responses, has_passed, require_all, separate_faults
-from router.paging import SNAPSHOT_KEY, PendingPage, limit_to_snapshot, merge_pages, split_token_state
+from router.paging import (
+    SNAPSHOT_KEY,
+    PendingPage,
+    TokenCount,
+    TokenCursorKey,
+    limit_to_snapshot,
+    merge_pages,
+    split_token_state,
+)
 from router.split.buckets import BucketManager
 
 SNAPSHOT_ATTEMPTS_MAX: Final = 10
@@ -394,6 +403,8 @@ class _StatementCursor(NamedTuple):
     is_at_end: bool
 
 
+_PackedCursor = tuple[TokenCursorKey, str, TokenCount, Annotated[str, msgspec.Meta(pattern="^-?[0-9]{1,40}$")], bool]
+"""A group and its `_StatementCursor` in a page token. The balance is a text, because it can exceed 64 bits."""
 _END_CURSOR: Final = _StatementCursor("", 0, 0, True)
 _NO_BUCKET_REASONS: Final = frozenset({Reason.PLACED_ELSEWHERE, Reason.ACCOUNT_NOT_FOUND})
 
@@ -479,7 +490,9 @@ def _decode_cursors(request: ListEntriesRequest, arguments: tuple[object, ...]) 
     with suppress(CallFailed):
         if len(read_token(request.page_token, _group_token_arguments(request))) == 1:
             return None
-    cursors = split_token_state(read_token(request.page_token, arguments), tuple[int, str, int, str, bool])
+    cursors = split_token_state(read_token(request.page_token, arguments), _PackedCursor)
+    if any(not ended if group == SNAPSHOT_KEY else skipped > PAGE_SIZE_MAX for group, _, skipped, _, ended in cursors):
+        raise invalid_token_error()
     return {
         group: _StatementCursor(page, skipped, int(balance), ended) for group, page, skipped, balance, ended in cursors
     }
