@@ -182,7 +182,10 @@ async def _compute_fees(
 async def _count_payments(
     client: AsyncClient, account: bytes, period: StatementPeriod, excluded_accounts: frozenset[bytes]
 ) -> int:
-    """Count the account's outgoing payments in the period, except those to `excluded_accounts` (fees and interest)."""
+    """Count the account's outgoing payments in the period, except those to `excluded_accounts` (fees and interest).
+
+    A leg that moved nothing, such as an unused source of a payment, is not a payment.
+    """
     entries = client.statement(
         account, from_time=period.after_ns + 1, to_time=period.until_ns + 1, page_entries=PAGE_ENTRIES
     )
@@ -190,5 +193,6 @@ async def _count_payments(
         [
             entry.side is Side.DEBIT and entry.kind in PAYMENT_KINDS and entry.counter_account not in excluded_accounts
             async for entry in entries
+            if entry.amount
         ]
     )

@@ -28,6 +28,7 @@ async def test_each_account_of_the_month_pays_once_as_soon_as_it_can(tmp_path: P
         (await client.create_accounts(made)).results()
         for one in (Transfer(bank, rich, 1_000, 1), Transfer(rich, other, 5, 1), Transfer(rich, bank, 5, 1)):
             assert (await client.post_transfer(one)).posted
+        assert [leg.moved for leg in await client.post_from([poor, bank], other, 5, ledger=1)] == [0, 5]
         assert "2026-01 has no closed business day" in (await charge(cluster, fees, "--amount", "1"))[1]
         await close_now(cluster, time.time_ns(), date(2026, 1, 31))
         (await client.create_accounts([Account(999_999, 1, 7)])).results()  # of the next month
