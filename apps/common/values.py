@@ -128,6 +128,8 @@ __all__ = [
 ]
 
 TIME_NS_MAX: Final = (1 << 63) - 1
+_NANOSECOND_DIGITS: Final = re.compile(r"[0-9][.,][0-9]{6}([0-9]{1,3})")
+"""Finds the seventh to ninth decimal places of a time, which `datetime` drops."""
 
 
 def day_start_ns(day: date) -> int:
@@ -154,6 +156,8 @@ def parse_time(text: str) -> int:
             return day_start_ns(parsed_time.date())
         parsed_time = parsed_time.replace(tzinfo=UTC)
     time_ns = (parsed_time - EPOCH) // timedelta(microseconds=1) * NS_PER_US
+    if nanoseconds := _NANOSECOND_DIGITS.search(text):
+        time_ns += int(nanoseconds[1].ljust(3, "0"))
     if not 0 < time_ns <= TIME_NS_MAX:
         raise ValueError(f"the time {text} is not between 1970 and 2262")
     return time_ns
