@@ -4,7 +4,7 @@ import asyncio
 import itertools
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import cached_property
 from types import TracebackType
 from typing import Any, Final, Generic, NamedTuple, Self, TypeVar
@@ -34,6 +34,7 @@ from engine.rpc.faults import (
 )
 from engine.rpc.sockets import DEAD_PEER_TIMEOUT_S, open_blocking_channel, open_channel
 from postingengine import NotAllowed
+from postingengine.accounts import CODES_AGE_S_MAX
 from postingengine.certificates import Shown, refused_by_grpc
 from postingengine.faults import MESSAGE_TOO_LARGE, ErrorStatus, decode_rpc_error
 from postingengine.v1.admin_service_pb2 import UnreachableGroup
@@ -177,6 +178,7 @@ class Server:
             AdaptiveTimeout(),
         )
         self.address = address
+        self._codes_expire_s = 0.0
         self.deadline_s = deadline_s
         self.identity = Shown(credentials) if isinstance(credentials, grpc.ChannelCredentials) else credentials
         """The client's TLS credentials, or None for a plaintext connection."""
@@ -285,6 +287,16 @@ class Server:
     @cached_property
     def ledgers(self) -> dict[int, LedgerInfo]:
         """The cluster's ledgers by number."""
+        return self._read_ledgers()
+
+    def refresh_expired_ledgers(self) -> None:
+        """Read old ledgers again, so that a long-running command notices a rename. A failure keeps the cached codes."""
+        if time.monotonic() > self._codes_expire_s:
+            with suppress(EngineStopped):
+                self.ledgers = self._read_ledgers()
+            self._codes_expire_s = time.monotonic() + CODES_AGE_S_MAX
+
+    def _read_ledgers(self) -> dict[int, LedgerInfo]:
         ledgers = (
             ledger
             for page in read_pages(self, self.posting.ListLedgers, ListLedgersRequest())

@@ -21,8 +21,12 @@ from postingengine import AsyncClient, Fault, Ledger, NotAllowed
 UNVERIFIED_SESSIONS_MAX: Final = 64
 """Most tokens that the engine is checking at the same time."""
 IDLE_S_MAX: Final = 300.0
-LEDGERS_AGE_S_MAX: Final = 10.0
-"""Age after which the cached ledgers are read again in the background, because a ledger can be renamed."""
+CODES_AGE_S_MAX: Final = 10.0
+"""How long a session uses cached ledger codes. A ledger can be renamed, and another ledger can then take its code."""
+CODES_REFRESH_S_MAX: Final = 2.0
+"""How long a request waits for the read that replaces expired codes."""
+LEDGERS_REFRESH_S: Final = CODES_AGE_S_MAX / 2
+"""Age after which a request reads the ledgers in the background, so that a busy session never waits for them."""
 LISTED_LEDGERS_MAX: Final = 20
 """Most ledger codes that an error message lists."""
 ROLE_MISSING: Final = "ROLE_MISSING"
@@ -43,7 +47,7 @@ class Session:
         """Whether the engine rejected the token when the ledgers were last read."""
         self._by_code: dict[str, Ledger] = {}
         self._by_number: dict[int, Ledger] = {}
-        self._next_refresh_s = 0.0
+        self._next_refresh_s = self._codes_expire_s = 0.0
         self._refresh: asyncio.Task[None] | None = None
 
     async def read_ledgers(self) -> list[Ledger]:
@@ -53,6 +57,8 @@ class Session:
 
     async def ledger_by_code(self, code: str) -> Ledger:
         """Return the ledger that a request names. Raises `ProblemError` or `Fault`."""
+        if time.monotonic() > self._codes_expire_s:
+            await self._wait_for_codes()
         if code not in self._by_code:
             await self.read_ledgers()
         if code not in self._by_code:
@@ -68,6 +74,8 @@ class Session:
         A refused transfer can name a ledger that does not exist, whose number then serves as its code. Set `may_exist`
         to False for such a transfer to save a read.
         """
+        if time.monotonic() > self._codes_expire_s:
+            await self._wait_for_codes()
         if may_exist and number not in self._by_number:
             await self.read_ledgers()
         return self._by_number.get(number) or Ledger(number, str(number), 0)
@@ -104,9 +112,14 @@ class Session:
             await asyncio.wait({self._refresh})
         await self.client.close()
 
+    async def _wait_for_codes(self) -> None:
+        """Read the expired ledger codes. If that fails, the cached codes stay in use, as in the client."""
+        await asyncio.wait({self._start_refresh()}, timeout=CODES_REFRESH_S_MAX)
+        self._codes_expire_s = time.monotonic() + CODES_AGE_S_MAX
+
     def _start_refresh(self) -> "asyncio.Task[None]":
         if self._refresh is None or self._refresh.done():
-            self._next_refresh_s = time.monotonic() + LEDGERS_AGE_S_MAX
+            self._next_refresh_s = time.monotonic() + LEDGERS_REFRESH_S
             self._refresh = asyncio.create_task(self._load_ledgers())
             # Retrieve the error, because no request may be waiting for a background refresh.
             self._refresh.add_done_callback(lambda task: task.cancelled() or task.exception())
@@ -119,6 +132,7 @@ class Session:
             self.is_rejected = True
             raise
         self._by_code, self.is_rejected = {ledger.code: ledger for ledger in self._by_number.values()}, False
+        self._codes_expire_s = time.monotonic() + CODES_AGE_S_MAX
 
 
 class SessionPool:

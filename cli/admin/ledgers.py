@@ -151,7 +151,8 @@ def rename(cluster: ClusterReader, ledger: str, code: str, by: str, as_json: boo
     """Change a ledger's code.
 
     LEDGER is the ledger's number or current code. Accounts and transfers are unaffected, because they refer to the
-    ledger by number.
+    ledger by number. Running clients and gateways may use the former code for 10 more seconds, so wait that long before
+    you give it to another ledger.
     """
     all_ledgers = cluster.description.ledgers
     ledger_number = next(

@@ -203,6 +203,7 @@ def _format_event(server: Server, event: Event, names: Mapping[bytes, str] | Non
     fields = [format_timestamp(event.timestamp), event.kind.name]
     if event.kind is EventKind.SETTINGS:
         return " ".join([*fields, f"of group {event.group}: {event.description or 'changed'}"])
+    server.refresh_expired_ledgers()
     if event.ledger not in server.ledgers:  # The ledger was added after the ledgers were cached.
         server.forget_ledgers()
     if event.kind in ACCOUNT_EVENT_KINDS:

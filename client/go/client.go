@@ -50,8 +50,8 @@ type Client struct {
 	// preferred is the index of the connection that the next attempt uses.
 	preferred atomic.Int32
 	isClosed  atomic.Bool
-	// ledgers caches the cluster's ledgers, whose code and scale never change.
-	ledgers atomic.Pointer[[]Ledger]
+	// ledgers caches the cluster's ledgers.
+	ledgers atomic.Pointer[ledgerCache]
 }
 
 // NewClient creates a client. It does not wait for a connection, so it succeeds even if the routers are down.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"strings"
+	"time"
 
 	pb "postingengine/v1"
 )
@@ -16,6 +17,14 @@ type Ledger struct {
 	Code string
 	// Scale is the number of decimal places.
 	Scale int
+}
+
+// ledgersAgeMax is how long cached ledgers are used. A ledger can be renamed, and another can then take its code.
+const ledgersAgeMax = 10 * time.Second
+
+type ledgerCache struct {
+	ledgers []Ledger
+	readAt  time.Time
 }
 
 // Ledgers reads the cluster's ledgers.
@@ -39,17 +48,27 @@ func (c *Client) refreshLedgers(ctx context.Context, service pb.PostingServiceCl
 			ledgers = append(ledgers, Ledger{ledger.Ledger, ledger.Code, int(ledger.Scale)})
 		}
 		if request.PageToken = response.NextPageToken; request.PageToken == "" {
-			c.ledgers.Store(&ledgers)
+			c.ledgers.Store(&ledgerCache{ledgers, time.Now()})
 			return ledgers, nil
 		}
 	}
 }
 
-func (c *Client) cachedLedgers() []Ledger {
-	if ledgers := c.ledgers.Load(); ledgers != nil {
-		return *ledgers
+// cachedLedgers returns the cached ledgers, and first reads them again if they have expired. If that read fails, they
+// stay in use for another period, so that the request or event stream reports or survives the outage as usual.
+func (c *Client) cachedLedgers(ctx context.Context) []Ledger {
+	cache := c.ledgers.Load()
+	if cache == nil {
+		return nil
 	}
-	return nil
+	if time.Since(cache.readAt) > ledgersAgeMax {
+		readCtx, cancel := context.WithTimeout(ctx, 2*attemptTimeoutFirst)
+		defer cancel()
+		if _, err := c.Ledgers(readCtx); err != nil && ctx.Err() == nil {
+			c.ledgers.CompareAndSwap(cache, &ledgerCache{cache.ledgers, time.Now()})
+		}
+	}
+	return c.ledgers.Load().ledgers
 }
 
 func findLedger(ledgers []Ledger, matches func(Ledger) bool) (Ledger, bool) {
@@ -64,7 +83,7 @@ func findLedger(ledgers []Ledger, matches func(Ledger) bool) (Ledger, bool) {
 // ledgerByCode resolves the ledger of a request. It reads the ledgers again for an unknown code, which may be new.
 func (c *Client) ledgerByCode(ctx context.Context, code string) (Ledger, error) {
 	hasCode := func(ledger Ledger) bool { return ledger.Code == code }
-	if ledger, isKnown := findLedger(c.cachedLedgers(), hasCode); isKnown {
+	if ledger, isKnown := findLedger(c.cachedLedgers(ctx), hasCode); isKnown {
 		return ledger, nil
 	}
 	ledgers, err := c.Ledgers(ctx)
@@ -84,7 +103,7 @@ func (c *Client) ledgerByCode(ctx context.Context, code string) (Ledger, error) 
 // lookup is retried until the router knows the ledger, because a guessed scale would misstate the amounts.
 func (c *Client) ledgerByNumber(ctx context.Context, number uint32, isRefusal bool) (Ledger, error) {
 	hasNumber := func(ledger Ledger) bool { return ledger.Number == number }
-	ledger, isKnown := findLedger(c.cachedLedgers(), hasNumber)
+	ledger, isKnown := findLedger(c.cachedLedgers(ctx), hasNumber)
 	if isKnown || number == 0 {
 		return ledger, nil
 	}

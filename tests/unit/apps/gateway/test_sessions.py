@@ -100,3 +100,12 @@ async def test_a_ledger_that_was_added_later_is_found(pool: Pool) -> None:
     session = await pool.use("a")
     pool.clients[0].known_ledgers[2] = Ledger(2, "USD", 2)
     assert (await session.ledger_by_code("USD")).ledger == 2
+
+
+async def test_expired_ledger_codes_are_read_again_before_use(pool: Pool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sessions, "CODES_AGE_S_MAX", -1)
+    session = await pool.use("a")
+    pool.clients[0].known_ledgers[1] = Ledger(1, "OLD", 2)
+    assert (await session.ledger_by_number(1)).code == "OLD"
+    pool.clients[0].known_ledgers = {1: Ledger(1, "EUR", 2), 2: Ledger(2, "OLD", 4)}
+    assert (await session.ledger_by_code("OLD")).ledger == 2

@@ -1,5 +1,7 @@
 package postingengine;
 
+import static java.util.concurrent.TimeUnit.SECONDS;
+
 import io.grpc.Deadline;
 import java.util.ArrayList;
 import java.util.List;
@@ -8,10 +10,15 @@ import java.util.function.Predicate;
 import postingengine.v1.ListLedgersRequest;
 import postingengine.v1.ListLedgersResponse;
 
-/** Resolves ledgers. A ledger's code and scale never change, so the list is read again only for an unknown ledger. */
+/** Resolves ledgers. The cached list expires, because a ledger can be renamed and another can then take its code. */
 final class LedgerCache {
+  private static final long AGE_S_MAX = 10;
+  /** Timeout for replacing an expired list. It leaves time to try a second router. */
+  private static final long REFRESH_S_MAX = 6;
+
   private final Routers routers;
   private volatile List<Ledger> ledgers = List.of();
+  private volatile Deadline expiry = Deadline.after(0, SECONDS);
 
   LedgerCache(Routers routers) {
     this.routers = routers;
@@ -24,7 +31,7 @@ final class LedgerCache {
   /** Resolves the ledger of a request. */
   Ledger byCode(String code, Deadline deadline) {
     Predicate<Ledger> hasCode = ledger -> ledger.code().equals(code);
-    return find(ledgers, hasCode).or(() -> find(readAll(deadline), hasCode)).orElseThrow(() ->
+    return find(cached(deadline), hasCode).or(() -> find(readAll(deadline), hasCode)).orElseThrow(() ->
         Fields.invalid("ledger", "must be one of " + ledgers.stream().map(Ledger::code).toList(), code));
   }
 
@@ -37,13 +44,28 @@ final class LedgerCache {
   Ledger byNumber(int number, boolean isRefusal, Deadline deadline) {
     Ledger none = new Ledger(number, "", 0);
     Predicate<Ledger> hasNumber = ledger -> ledger.number() == number;
-    return number == 0 ? none : find(ledgers, hasNumber).orElseGet(() -> routers.read(deadline, attempt -> {
+    return number == 0 ? none : find(cached(deadline), hasNumber).orElseGet(() -> routers.read(deadline, attempt -> {
       Optional<Ledger> ledger = find(refresh(attempt), hasNumber);
       if (ledger.isEmpty() && !isRefusal) {
         throw Fault.ofMalformedResponse("does not list ledger " + number);
       }
       return ledger.orElse(none);
     }));
+  }
+
+  /**
+   * Returns the cached list, and first reads it again if it has expired. If that read fails, the list stays in use for
+   * another period, so that the request or event stream reports or survives the outage as usual.
+   */
+  private List<Ledger> cached(Deadline deadline) {
+    if (!ledgers.isEmpty() && expiry.isExpired()) {
+      try {
+        routers.retry(deadline.minimum(Deadline.after(REFRESH_S_MAX, SECONDS)), this::refresh);
+      } catch (Fault unavailable) {
+        expiry = Deadline.after(AGE_S_MAX, SECONDS);
+      }
+    }
+    return ledgers;
   }
 
   private List<Ledger> refresh(Routers.Attempt attempt) throws Fault {
@@ -55,7 +77,9 @@ final class LedgerCache {
       page.getLedgersList().forEach(row -> read.add(new Ledger(row.getLedger(), row.getCode(), row.getScale())));
       token = page.getNextPageToken();
     } while (!token.isEmpty());
-    return ledgers = List.copyOf(read);
+    ledgers = List.copyOf(read);
+    expiry = Deadline.after(AGE_S_MAX, SECONDS);
+    return ledgers;
   }
 
   private static Optional<Ledger> find(List<Ledger> ledgers, Predicate<Ledger> matches) {
