@@ -257,6 +257,7 @@ def refund(submission: _Submission, amount: str, originals: tuple[bytes, ...], r
 
     Each ID is a posted transfer or any leg of a chain. Give several if an order was paid and split in separate steps.
     AMOUNT, in major units, is part of the money that entered those transfers. All reversals take effect or none does.
+    If earlier reversals have left a leg too little for its share, the refund is in proportion to the remaining amounts.
 
     Example: `posting-engine refund 20.00 name:order-17 --id name:refund-77`
     """
@@ -266,7 +267,13 @@ def refund(submission: _Submission, amount: str, originals: tuple[bytes, ...], r
     is_first = refunded_before is None or refunded_before.strip("0.") == ""
     before = 0 if is_first else parse_amount_argument(refunded_before or "", scale, "--refunded-before")
     units = parse_amount_argument(amount, scale)
-    submission.post(refund_in_proportion(legs, units, id=submission.id, refunded_before=before, scale=scale))
+    may_be_retry = not submission.is_new_id and any(leg.reversed for leg in legs)
+    earlier_attempt = _fetch_chain(submission.server, submission.id, is_required=False) if may_be_retry else []
+    submission.post(
+        refund_in_proportion(
+            legs, units, id=submission.id, refunded_before=before, scale=scale, earlier_attempt=earlier_attempt
+        )
+    )
 
 
 def _fetch_chain(server: Server, transfer_id: bytes, *, is_required: bool = True) -> list[StoredTransfer]:
@@ -275,9 +282,11 @@ def _fetch_chain(server: Server, transfer_id: bytes, *, is_required: bool = True
         response = server.call(server.posting.GetChain, GetChainRequest(id=transfer_id))
     except EngineStopped as error:
         cause = error.__cause__
-        if not is_required and isinstance(cause, grpc.RpcError) and status_code(cause) is grpc.StatusCode.NOT_FOUND:
+        is_unknown = isinstance(cause, grpc.RpcError) and status_code(cause) is grpc.StatusCode.NOT_FOUND
+        if is_unknown and not is_required:
             return []
-        raise EngineStopped(error.code, f"nothing was sent: {error}") from error
+        advice = ". This is not final: a retry takes effect if that transfer arrives late" if is_unknown else ""
+        raise EngineStopped(error.code, f"nothing was sent: {error}{advice}") from error
     return [stored_transfer(leg) for leg in response.legs]
 
 

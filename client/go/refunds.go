@@ -8,7 +8,31 @@ import "math/big"
 // entered the chain, and every leg is reversed in that proportion. The first reversal has id, and the other ids derive
 // from it, so a retry refunds once. refundedBefore is the sum of the chain's earlier refunds, or nil for the first
 // refund. It keeps rounding differences from adding up.
-func RefundInProportion(id ID, chain []*StoredTransfer, amount, refundedBefore Amount) (reversals []Transfer, err error) {
+//
+// If earlier reversals have left a leg too little for its share, the refund is in proportion to the remaining amounts.
+// refundedBefore must then be exact, and a retry fails instead of being replayed. RefundAfterReversals avoids both.
+func RefundInProportion(id ID, chain []*StoredTransfer, amount, refundedBefore Amount) ([]Transfer, error) {
+	return buildRefund(id, chain, amount, refundedBefore, nil)
+}
+
+// RefundAfterReversals is RefundInProportion for a chain whose legs may have been reversed one by one.
+//
+// earlierAttempt is the result of GetChain for id, read after chain, or nil if that call returns ErrNotFound.
+func RefundAfterReversals(
+	id ID, chain []*StoredTransfer, amount, refundedBefore Amount, earlierAttempt []*StoredTransfer,
+) ([]Transfer, error) {
+	sent := map[ID]*big.Int{}
+	for _, leg := range earlierAttempt {
+		amount, _ := leg.Amount.(Money) // A leg without a stated amount belongs to another request, and counts as zero.
+		sent[leg.Original] = amount.units()
+	}
+	return buildRefund(id, chain, amount, refundedBefore, sent)
+}
+
+// buildRefund returns the reversals. sent has an earlier attempt's amounts by original, or is nil without a lookup.
+func buildRefund(
+	id ID, chain []*StoredTransfer, amount, refundedBefore Amount, sent map[ID]*big.Int,
+) (reversals []Transfer, err error) {
 	var legs []*StoredTransfer
 	for _, leg := range chain {
 		if leg == nil || leg.Kind != KindRelease {
@@ -42,14 +66,30 @@ func RefundInProportion(id ID, chain []*StoredTransfer, amount, refundedBefore A
 	if err != nil {
 		return nil, err
 	}
-	fromOutside := listAmountsFromOutside(legs)
-	if rest := new(big.Int).Sub(sum(fromOutside), before); refund.Sign() == 0 || refund.Cmp(rest) > 0 {
+	moved, remaining := make([]*big.Int, len(legs)), make([]*big.Int, len(legs))
+	for index, leg := range legs {
+		moved[index], remaining[index] = leg.Moved.units(), leg.Moved.units()
+		if leg.Reversed != nil {
+			remaining[index] = new(big.Int).Sub(moved[index], leg.Reversed.units())
+		}
+	}
+	original := traceFlow(legs, moved, moved)
+	rest := new(big.Int).Sub(sum(original.fromOutside), before)
+	if refund.Sign() == 0 || refund.Cmp(rest) > 0 {
 		return nil, invalid("amount", "amount must be above zero and at most %v; got %v", Money{rest, scale}, Money{refund, scale})
 	}
-	earlierTotals := distribute(legs, fromOutside, before)
-	newTotals := distribute(legs, fromOutside, new(big.Int).Add(before, refund))
+	parts, fits := original.distribute(new(big.Int).Add(before, refund)), true
+	for index, earlierTotal := range original.distribute(before) {
+		parts[index].Sub(parts[index], earlierTotal)
+		fits = fits && parts[index].Cmp(remaining[index]) <= 0
+	}
+	if !fits {
+		if remainingParts := original.divideRemaining(remaining, refund, rest, sent); remainingParts != nil {
+			parts = remainingParts
+		}
+	}
 	for index := len(legs) - 1; index >= 0; index-- { // An account gets its fee back before it returns the sale.
-		leg, part := legs[index], new(big.Int).Sub(newTotals[index], earlierTotals[index])
+		leg, part := legs[index], parts[index]
 		if part.Sign() > 0 {
 			reversalID, err := LegID(id, leg.ID.String())
 			if err != nil {
@@ -122,29 +162,63 @@ func sortByMoneyFlow(legs []*StoredTransfer) (sorted []*StoredTransfer) {
 	return sorted
 }
 
-// listAmountsFromOutside returns the part of each leg that its debit account had not received from earlier legs.
-func listAmountsFromOutside(legs []*StoredTransfer) (fromOutside []*big.Int) {
-	pools := newPools(legs)
-	for _, leg := range legs {
-		moved, passedOn := leg.Moved.units(), new(big.Int).Set(&pools[leg.Debit].amount)
-		if passedOn.Cmp(moved) > 0 {
-			passedOn = moved
-		}
-		pools[leg.Credit].add(moved, pools[leg.Debit].take(passedOn))
-		fromOutside = append(fromOutside, new(big.Int).Sub(moved, passedOn))
+// flow has each leg's amount, divided into money that earlier legs brought and money from outside.
+type flow struct {
+	legs                  []*StoredTransfer
+	passedOn, fromOutside []*big.Int
+}
+
+// traceFlow traces the amounts. The bound keeps the fee of a reversed sale from counting as money from outside.
+func traceFlow(legs []*StoredTransfer, amounts, fromOutsideMax []*big.Int) flow {
+	f, pools := flow{legs: legs}, newPools(legs)
+	for index, leg := range legs {
+		passedOn := copySmaller(amounts[index], &pools[leg.Debit].amount)
+		fromOutside := copySmaller(new(big.Int).Sub(amounts[index], passedOn), fromOutsideMax[index])
+		pools[leg.Credit].add(new(big.Int).Add(passedOn, fromOutside), pools[leg.Debit].take(passedOn))
+		f.passedOn, f.fromOutside = append(f.passedOn, passedOn), append(f.fromOutside, fromOutside)
 	}
-	return fromOutside
+	return f
+}
+
+func copySmaller(first, second *big.Int) *big.Int {
+	if first.Cmp(second) < 0 {
+		return new(big.Int).Set(first)
+	}
+	return new(big.Int).Set(second)
 }
 
 // distribute returns how much of each leg is reversed after refund has been refunded in total.
-func distribute(legs []*StoredTransfer, fromOutside []*big.Int, refund *big.Int) (shares []*big.Int) {
-	outside, pools := new(pool), newPools(legs)
-	outside.add(sum(fromOutside), refund)
-	for index, leg := range legs {
-		share := outside.take(fromOutside[index])
-		share.Add(share, pools[leg.Debit].take(new(big.Int).Sub(leg.Moved.units(), fromOutside[index])))
-		pools[leg.Credit].add(leg.Moved.units(), share)
+func (f flow) distribute(refund *big.Int) (shares []*big.Int) {
+	outside, pools := new(pool), newPools(f.legs)
+	outside.add(sum(f.fromOutside), refund)
+	for index, leg := range f.legs {
+		share := outside.take(f.fromOutside[index])
+		share.Add(share, pools[leg.Debit].take(f.passedOn[index]))
+		pools[leg.Credit].add(new(big.Int).Add(f.passedOn[index], f.fromOutside[index]), share)
 		shares = append(shares, share)
 	}
 	return shares
+}
+
+// divideRemaining returns each leg's part of a refund that follows the remaining amounts, or nil if the engine must
+// reject the refund.
+func (f flow) divideRemaining(remaining []*big.Int, refund, refundable *big.Int, sent map[ID]*big.Int) []*big.Int {
+	if len(sent) > 0 {
+		parts := make([]*big.Int, len(f.legs))
+		for index, leg := range f.legs {
+			if parts[index] = sent[leg.ID]; parts[index] == nil {
+				parts[index] = new(big.Int)
+			}
+		}
+		if sum(traceFlow(f.legs, parts, parts).fromOutside).Cmp(refund) != 0 {
+			return nil
+		}
+		return parts
+	}
+	remainingFlow := traceFlow(f.legs, remaining, f.fromOutside)
+	total := sum(remainingFlow.fromOutside)
+	if isFirstAttempt := sent != nil || total.Cmp(refundable) == 0; !isFirstAttempt || refund.Cmp(total) > 0 {
+		return nil
+	}
+	return remainingFlow.distribute(refund)
 }

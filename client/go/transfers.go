@@ -3,6 +3,7 @@ package postingengine
 import (
 	"context"
 	"errors"
+	"strconv"
 	"time"
 
 	"google.golang.org/grpc"
@@ -144,7 +145,9 @@ func (c *Client) Adjust(
 
 // Reverse moves All or a part of a posted transfer or commit back. id is the reversal's own id.
 //
-// It looks up the original's accounts, and returns ErrNotFound if the original does not exist.
+// It looks up the original's accounts, and returns ErrNotFound if the original does not exist. It rejects the id of a
+// payment with several sources or parts, which is also the id of its first leg. Use RefundInProportion for all legs, or
+// post the first leg's NewReversal.
 func (c *Client) Reverse(ctx context.Context, id, original ID, amount Amount) (Result, error) {
 	ctx, cancel := c.withDeadline(ctx)
 	defer cancel()
@@ -152,10 +155,37 @@ func (c *Client) Reverse(ctx context.Context, id, original ID, amount Amount) (R
 	if err == nil && len(stored.Duplicates) > 0 {
 		err = invalid("followed", "several transfers have the id %v: select one, and post its NewReversal", original)
 	}
+	if err == nil && stored.Flags&Linked != 0 {
+		err = c.requireSingleLeg(ctx, original)
+	}
 	if err != nil {
 		return singleResult(id, nil, err)
 	}
 	return c.Post(ctx, stored.NewReversal(id, amount))
+}
+
+// shareLabelsMax bounds the search for a label of `posting-engine pay`, which also counts recipients that get nothing.
+const shareLabelsMax = 256
+
+// requireSingleLeg rejects the id of a payment whose next leg has an id that marks a further source or part.
+func (c *Client) requireSingleLeg(ctx context.Context, payment ID) error {
+	legs, err := c.GetChain(ctx, payment)
+	for index := 1; index < len(legs); index++ {
+		if legs[index-1].ID != payment {
+			continue
+		}
+		labels := []string{"source:1", "1", legs[index].Credit.String()}
+		for recipient := 0; recipient < shareLabelsMax; recipient++ {
+			labels = append(labels, "share:"+strconv.Itoa(recipient))
+		}
+		for _, label := range labels {
+			if id, _ := LegID(payment, label); id == legs[index].ID {
+				return invalid("followed", "%v has several sources or parts: refund them all with RefundInProportion, "+
+					"or post the NewReversal of one leg", payment)
+			}
+		}
+	}
+	return err
 }
 
 // PostBatch posts transfers independently of each other, and returns one result per transfer, in order.

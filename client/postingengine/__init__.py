@@ -46,7 +46,7 @@ from postingengine.metadata import Metadata
 from postingengine.reading import Consistency
 from postingengine.refunds import refund_in_proportion
 from postingengine.results import BatchResults, Result
-from postingengine.shares import Share, leg_id, split_by_percentages, split_by_shares
+from postingengine.shares import Share, is_second_part, leg_id, split_by_percentages, split_by_shares
 from postingengine.sources import commit_legs, has_hold_changed, legs_from_sources, release_legs, second_source_id
 from postingengine.statements import (
     Basis,
@@ -124,6 +124,7 @@ __all__ = [
     "commit_legs",
     "has_hold_changed",
     "id_of_name",
+    "is_second_part",
     "leg_id",
     "legs_from_sources",
     "minor_units",

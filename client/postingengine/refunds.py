@@ -13,6 +13,13 @@ count as money from outside.
 
 No leg's refund shrinks as the total refund grows. The legs of a later refund are therefore the differences between two
 totals, and partial refunds that add up to the whole order reverse every leg exactly.
+
+A leg that was also reversed on its own may have too little left for its share. The refund then follows the legs'
+remaining amounts instead. The refund itself changes those amounts, so a retry must not compute its legs from them:
+
+1. If the caller passes the stored legs of an earlier attempt, they are repeated.
+2. If the caller has not looked the attempt up, the remaining amounts count only while they match `refunded_before`.
+   After the refund they no longer match, so the retry has the original proportions, which the engine cannot post.
 """
 
 import uuid
@@ -36,6 +43,7 @@ def refund_in_proportion(
     id: Id,
     refunded_before: Amount = 0,
     scale: int | None = None,
+    earlier_attempt: Sequence[StoredTransfer] | None = None,
 ) -> list[Transfer]:
     """Return the reversals that refund `amount` of a posted chain, for `post_chain`. Nothing is posted yet.
 
@@ -50,6 +58,11 @@ def refund_in_proportion(
     Pass the sum of the chain's earlier refunds as `refunded_before`, so that rounding differences do not add up.
     `Decimal` amounts need the ledger's number of decimal places as `scale`. Raises `InvalidItem`.
 
+    If earlier reversals have left a stored leg too little for its share, the refund is in proportion to the remaining
+    amounts. For this case, call `chain(id)` after you read `legs`, and pass its result as `earlier_attempt`, or an
+    empty list if it raises `NotFound`. Otherwise `refunded_before` must be exact, and a retry fails instead of being
+    replayed.
+
     Each reversal has the reference of its original. To add metadata or flags, use `dataclasses.replace` on it.
     """
     originals = [original for leg in legs if (original := _read_original(leg, scale))]
@@ -59,20 +72,25 @@ def refund_in_proportion(
         raise invalid("legs must not contain a transfer twice", "legs")
     originals = _sort_by_money_flow(originals)
     before, refund = to_minor_units(refunded_before, scale), to_minor_units(amount, scale)
-    from_outside = _list_amounts_from_outside(originals)
-    refundable = max(sum(from_outside) - before, 0)
+    transfers, moved = [original for original, _ in originals], [units for _, units in originals]
+    flow = _Flow(transfers, moved, moved)
+    refundable = max(flow.total - before, 0)
     if not 0 < refund <= refundable:
         limit = f"{refundable} minor units" if scale is None else whole_units(refundable, scale)
         value = refund if scale is None else whole_units(refund, scale)
         raise invalid(f"amount must be above zero and at most {limit}; got {value}", "amount")
-    earlier_totals, new_totals = (_distribute(originals, from_outside, total) for total in (before, before + refund))
+    parts = [new - old for new, old in zip(flow.distribute(before + refund), flow.distribute(before), strict=True)]
+    reversed_by_id = {as_id(leg.transfer.id): leg.reversed or 0 for leg in legs if isinstance(leg, StoredTransfer)}
+    remaining = [units - reversed_by_id.get(as_id(original.id), 0) for original, units in originals]
+    if any(part > units for part, units in zip(parts, remaining, strict=True)):
+        parts = _divide_remaining(flow, remaining, refund, before, earlier_attempt) or parts
     reversals = [
         replace(
-            original.reverse(new_total - earlier_total, id=leg_id(id, str(uuid.UUID(bytes=as_id(original.id))))),
+            original.reverse(part, id=leg_id(id, str(uuid.UUID(bytes=as_id(original.id))))),
             reference=original.reference,
         )
-        for (original, _), earlier_total, new_total in zip(originals, earlier_totals, new_totals, strict=True)
-        if new_total > earlier_total
+        for original, part in zip(transfers, parts, strict=True)
+        if part
     ]
     reversals.reverse()  # An account gets its fee back before it returns the sale.
     # Two small refunds may reverse different legs. Without a common id, both would post under one refund id.
@@ -127,17 +145,6 @@ def _sort_by_money_flow(originals: Sequence[tuple[Transfer, int]]) -> list[tuple
     return [originals[index] for index in order]
 
 
-def _list_amounts_from_outside(originals: Sequence[tuple[Transfer, int]]) -> list[int]:
-    """Return the part of each leg that its debit account had not received from earlier legs."""
-    received, from_outside = defaultdict[bytes, int](int), []
-    for original, moved in originals:
-        passed_on = min(moved, received[as_id(original.debit)])
-        received[as_id(original.debit)] -= passed_on
-        received[as_id(original.credit)] += moved
-        from_outside.append(moved - passed_on)
-    return from_outside
-
-
 @dataclass
 class _Pool:
     """Money that later legs may take, and the part of it that is refunded."""
@@ -152,12 +159,42 @@ class _Pool:
         return share
 
 
-def _distribute(originals: Sequence[tuple[Transfer, int]], from_outside: Sequence[int], refund: int) -> list[int]:
-    """Return how much of each leg is reversed after `refund` has been refunded in total."""
-    outside, pools, shares = _Pool(sum(from_outside), refund), defaultdict[bytes, _Pool](_Pool), []
-    for (original, moved), outside_amount in zip(originals, from_outside, strict=True):
-        share = outside.take(outside_amount) + pools[as_id(original.debit)].take(moved - outside_amount)
-        credit_pool = pools[as_id(original.credit)]
-        credit_pool.amount, credit_pool.refund = credit_pool.amount + moved, credit_pool.refund + share
-        shares.append(share)
-    return shares
+class _Flow:
+    """Each leg's amount, divided into money that earlier legs brought and money from outside, in minor units."""
+
+    def __init__(self, legs: Sequence[Transfer], amounts: Sequence[int], from_outside_max: Sequence[int]) -> None:
+        """Trace the amounts. The bound keeps the fee of a reversed sale from counting as money from outside."""
+        self.legs, self.passed_on, self.from_outside = legs, list[int](), list[int]()
+        received = defaultdict[bytes, int](int)
+        for leg, amount, bound in zip(legs, amounts, from_outside_max, strict=True):
+            passed_on = min(amount, received[as_id(leg.debit)])
+            from_outside = min(amount - passed_on, bound)
+            received[as_id(leg.debit)] -= passed_on
+            received[as_id(leg.credit)] += passed_on + from_outside
+            self.passed_on.append(passed_on)
+            self.from_outside.append(from_outside)
+        self.total = sum(self.from_outside)
+
+    def distribute(self, refund: int) -> list[int]:
+        """Return how much of each leg is reversed after `refund` has been refunded in total."""
+        outside, pools, shares = _Pool(self.total, refund), defaultdict[bytes, _Pool](_Pool), []
+        for leg, passed_on, from_outside in zip(self.legs, self.passed_on, self.from_outside, strict=True):
+            share = outside.take(from_outside) + pools[as_id(leg.debit)].take(passed_on)
+            credit_pool = pools[as_id(leg.credit)]
+            credit_pool.amount += passed_on + from_outside
+            credit_pool.refund += share
+            shares.append(share)
+        return shares
+
+
+def _divide_remaining(
+    flow: _Flow, remaining: Sequence[int], refund: int, before: int, earlier_attempt: Sequence[StoredTransfer] | None
+) -> list[int] | None:
+    """Return each leg's part of a refund that follows the remaining amounts, or None if the engine must reject it."""
+    if earlier_attempt:
+        sent = {as_id(leg.transfer.followed): int(leg.transfer.amount) for leg in earlier_attempt}
+        parts = [sent.get(as_id(leg.id), 0) for leg in flow.legs]
+        return parts if _Flow(flow.legs, parts, parts).total == refund else None
+    remaining_flow = _Flow(flow.legs, remaining, flow.from_outside)
+    is_first_attempt = earlier_attempt is not None or remaining_flow.total == flow.total - before
+    return remaining_flow.distribute(refund) if is_first_attempt and refund <= remaining_flow.total else None

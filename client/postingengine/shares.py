@@ -12,6 +12,7 @@ from typing import Final, TypeAlias, TypeVar
 from postingengine.amounts import Amount, minor_units
 from postingengine.faults import invalid, wrong_type
 from postingengine.ids import Id, as_id, id_of_name
+from postingengine.transfers import Transfer
 
 Key = TypeVar("Key")
 Share: TypeAlias = int | Decimal | Fraction
@@ -19,6 +20,8 @@ Share: TypeAlias = int | Decimal | Fraction
 
 _HUNDRED_PERCENT: Final = 100
 _SHARE_EXPONENT_MAX: Final = 100
+_SECOND_PART_LABELS: Final = ("1", *(f"share:{index}" for index in range(256)))
+"""The gateway labels a part by position. `posting-engine pay` counts recipients, including those that get nothing."""
 
 
 def leg_id(order: Id, label: str) -> uuid.UUID:
@@ -28,13 +31,20 @@ def leg_id(order: Id, label: str) -> uuid.UUID:
     derive the same id. Raises `InvalidItem` if the label is empty or has surrounding whitespace.
 
     If a chain's legs depend on its amount, as after a split, give the first leg a fixed id such as `order`. Otherwise a
-    retry with another amount may share no id with the first attempt, and both would post.
+    retry with another amount may share no id with the first attempt, and both would post. Label the other legs by
+    position ("1", "2" and so on) or by credit account, so that `reverse` does not mistake the order for its first leg.
     """
     if not isinstance(label, str):
         raise wrong_type(f'a leg\'s label must be a str, such as "fee"; got a {type(label).__name__}', "label")
     if not label or label != label.strip():
         raise invalid(f"a leg's label must not be empty or have surrounding whitespace; got {label!r}", "label")
     return uuid.UUID(bytes=id_of_name(f"{uuid.UUID(bytes=as_id(order, 'order'))}/{label}").bytes)
+
+
+def is_second_part(payment: Id, leg: Transfer) -> bool:
+    """Return whether `leg` has an id that marks it as the second part of the split payment with the id `payment`."""
+    labels = (str(uuid.UUID(bytes=as_id(leg.credit))), *_SECOND_PART_LABELS)
+    return any(leg_id(payment, label).bytes == as_id(leg.id) for label in labels)
 
 
 def split_by_shares(amount: Amount, shares: Mapping[Key, Share], *, scale: int | None = None) -> dict[Key, int]:

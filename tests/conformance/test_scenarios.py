@@ -657,6 +657,41 @@ def test_one_refund_covers_a_capture_and_its_later_split(
     assert len(list(observer.find_transfers(metadata=metadata))) == len(expected)
 
 
+def test_the_rest_of_an_order_is_refunded_after_one_sale_was_reversed(
+    driver: Driver, accounts: Accounts, observer: Client
+) -> None:
+    buyer, ann, ben, fees = ids = [new_id() for _ in range(4)]
+    observer.create_accounts(Account(id, "EUR") for id in ids).results()
+    order = [(buyer, ann, 600), (buyer, ben, 400), (ann, fees, 60), (ben, fees, 40)]
+    first, second, *_ = observer.post_chain([Transfer(*leg, "EUR") for leg in order])
+    assert observer.reverse(second.id).posted
+    part = {"id": str(new_id()), "leg": str(first.id), "amount": "1.00", "refunded_before": "4.00"}
+    check(driver.call("refund", **part), {"results": [{"moved": "0.10"}, {"moved": "1.00"}]})
+    driver.call("refund", **part)
+    check_balance(driver, str(buyer), "-5.00")
+
+    rest = part | {"id": str(new_id()), "amount": "5.00", "refunded_before": "0", "finds_attempt": True}
+    for replayed in (False, True):
+        expected = [{"replayed": replayed, "moved": moved} for moved in ("0.50", "5.00")]
+        check(driver.call("refund", **rest), {"results": expected})
+    assert "POSTED" not in list_outcomes(driver.call("refund", **rest | {"amount": "4.00"}))
+    assert [balance.posted for balance in observer.balances(ids)] == [0, 0, -40, 40]
+
+
+def test_a_reversal_by_id_does_not_mistake_a_payment_for_its_first_leg(
+    driver: Driver, accounts: Accounts, observer: Client, request: pytest.FixtureRequest
+) -> None:
+    bank, alice, shop = map(uuid.UUID, accounts)
+    names_leg = request.node.callspec.params["running_driver"] == "typescript"  # Its `reverse` takes the accounts.
+    for label in ("1", "share:2", "source:1", accounts.alice, "unrelated"):
+        order = new_id()
+        legs = [Transfer(bank, shop, 600, "EUR", id=order), Transfer(bank, alice, 200, "EUR", id=leg_id(order, label))]
+        observer.post_chain(legs)
+        reversal = dependent(transfer(accounts.bank, accounts.shop, "6.00", id=str(order)))
+        expected = result(reversal) if names_leg or label == "unrelated" else {"error": "invalid"}
+        check(driver.call("reverse", **reversal), expected)
+
+
 def test_a_refund_never_counts_a_leg_twice(
     driver: Driver, accounts: Accounts, observer: Client, request: pytest.FixtureRequest
 ) -> None:

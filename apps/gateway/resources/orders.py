@@ -1,6 +1,7 @@
 """Operations whose chain the gateway computes: split payments and proportional refunds.
 
-The chain depends only on the request and on immutable facts, so a resent request gives the same chain on any gateway.
+A resent request gives the same chain on any gateway. A split depends only on the request. A refund also depends on
+earlier reversals, so its retry repeats the stored chain.
 """
 
 from decimal import Decimal
@@ -8,8 +9,15 @@ from typing import Final
 
 from apps.gateway import inputs, outputs
 from apps.gateway.operations import Call, Operation, derive_leg_id
-from apps.gateway.problems import invalid_field
-from apps.gateway.resources.posting import Parties, Posting, post_chain, prepare_posting, read_decided_chain
+from apps.gateway.problems import invalid_field, request_error
+from apps.gateway.resources.posting import (
+    Parties,
+    Posting,
+    find_earlier_attempt,
+    post_chain,
+    prepare_posting,
+    read_decided_chain,
+)
 from apps.gateway.values import format_amount, format_id, parse_amount, parse_id, parse_share
 from postingengine import (
     InvalidItem,
@@ -51,13 +59,19 @@ async def refund_chain(call: Call, body: inputs.NewRefund) -> outputs.ChainRecei
     The id in the path can be that of any leg. Every leg is reversed in the same proportion, atomically and in reverse
     order. Releases are skipped. If the order was paid and split in separate steps, name the other steps in
     `other_chains`. The first reversal gets the request's id, from which the other ids derive. The request also needs
-    the `read` role.
+    the `read` role. If earlier reversals have left a leg too little for its share, the refund is in proportion to the
+    remaining amounts.
     """
     id, legs = call.choose_id(body.id), await _read_order(call, body.other_chains)
     ledger = await call.session.ledger_by_number(int(legs[0].transfer.ledger))
     amount = parse_amount(body.amount, ledger, "amount")
     refunded_before = parse_amount(body.refunded_before, ledger, "refunded_before")
-    reversals = refund_in_proportion(legs, amount, id=id, refunded_before=refunded_before, scale=ledger.scale)
+    if any(leg.reversed is None for leg in legs if leg.transfer.kind is not Kind.RELEASE):
+        raise request_error(503, "NOT_READY", "a group did not respond: resend the request later with the same id")
+    earlier_attempt = await find_earlier_attempt(call, id) if any(leg.reversed for leg in legs) else []
+    reversals = refund_in_proportion(
+        legs, amount, id=id, refunded_before=refunded_before, scale=ledger.scale, earlier_attempt=earlier_attempt
+    )
     postings = [Posting.from_leg(reversal, ledger, body) for reversal in reversals]
     return await post_chain(call, postings, has_listed_legs=False)
 

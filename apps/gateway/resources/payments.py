@@ -1,18 +1,23 @@
 """Operations that pay or reserve an amount from several accounts in order, and that end such a hold."""
 
-from contextlib import suppress
 from typing import Final
 
 from apps.gateway import inputs, outputs
 from apps.gateway.operations import Call, Operation
 from apps.gateway.problems import invalid_field
-from apps.gateway.resources.posting import Parties, Posting, post_chain, prepare_posting, read_decided_chain
+from apps.gateway.resources.posting import (
+    Parties,
+    Posting,
+    find_earlier_attempt,
+    post_chain,
+    prepare_posting,
+    read_decided_chain,
+)
 from apps.gateway.values import parse_amount, parse_id
 from postingengine import (
     AMOUNT_ALL,
     Kind,
     Ledger,
-    NotFound,
     StoredTransfer,
     Transfer,
     commit_legs,
@@ -71,10 +76,7 @@ async def _read_hold(call: Call) -> tuple[list[StoredTransfer], Ledger]:
 
 async def _read_earlier_attempt(call: Call, id: bytes, hold: list[StoredTransfer]) -> list[StoredTransfer]:
     """Return the stored legs of this commit or release, if it may be a retry that needs them."""
-    if has_hold_changed(hold):
-        with suppress(NotFound):
-            return await call.session.client.chain(id)
-    return []
+    return await find_earlier_attempt(call, id) if has_hold_changed(hold) else []
 
 
 async def _post_legs(

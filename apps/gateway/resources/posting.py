@@ -40,11 +40,13 @@ from postingengine import (
     Ledger,
     Metadata,
     NotAllowed,
+    NotFound,
     Outcome,
     Result,
     StoredTransfer,
     Transfer,
     as_id,
+    is_second_part,
     original_of,
     second_source_id,
 )
@@ -192,7 +194,8 @@ async def reverse_transfer(call: Call, body: inputs.NewReversal) -> outputs.Rece
     """Reverse a transfer.
 
     All or part of the money moves back. Several partial reversals may add up to the original amount. The receipt
-    shows the original's `debit` and `credit`, although the money moves the other way.
+    shows the original's `debit` and `credit`, although the money moves the other way. The id of a payment with several
+    sources or parts is rejected, unless `debit` and `credit` select its first leg. Use `/refunds` for all legs.
     """
     id, parties = call.choose_id(body.id), await _find_parties(call, body, "transfer")
     return await _post(call, prepare_posting(id, Kind.REVERSE, parties, body, body.amount, original=call.path_id))
@@ -238,6 +241,14 @@ async def read_decided_chain(call: Call, any_leg: bytes) -> list[StoredTransfer]
     if any(leg.chain_state is ChainState.OPEN for leg in legs):
         raise request_error(503, "NOT_READY", "the chain has no outcome yet: resend the request later with the same id")
     return legs
+
+
+async def find_earlier_attempt(call: Call, id: bytes) -> list[StoredTransfer]:
+    """Return the legs that are stored under a request's id, or none if the id is unused."""
+    try:
+        return await call.session.client.chain(id)
+    except NotFound:
+        return []
 
 
 async def create_batch(call: Call, body: inputs.NewTransfers) -> outputs.BatchReceipt:
@@ -327,7 +338,7 @@ async def _find_parties(call: Call, body: inputs.DependentTransfer, noun: str) -
         )
         raise ProblemError(call.session.describe_fault(fault, advice)) from None
     if debit is None and Flag.LINKED in stored.transfer.flags:
-        await _require_single_source(call, stored, noun)
+        await _require_single_leg(call, stored, noun, names_credit=credit is not None)
     original = original_of(stored, debit, credit, None if ledger is None else ledger.ledger)
     return Parties(
         debit or as_id(original.debit),
@@ -336,8 +347,8 @@ async def _find_parties(call: Call, body: inputs.DependentTransfer, noun: str) -
     )
 
 
-async def _require_single_source(call: Call, stored: StoredTransfer, noun: str) -> None:
-    """Reject the id of a payment, hold or capture with several sources, which would reach only the first source."""
+async def _require_single_leg(call: Call, stored: StoredTransfer, noun: str, *, names_credit: bool) -> None:
+    """Reject the id of a payment with several sources or parts, because the request would reach only its first leg."""
     if Flag.REMAINDER in stored.transfer.flags:
         return
     id = format_id(call.path_id)
@@ -351,6 +362,12 @@ async def _require_single_source(call: Call, stored: StoredTransfer, noun: str) 
         message = (
             f"has several sources: {advice}, or send `debit` to change only the first source."
             f" /v1/transfers/{id}/chain lists the ids of the other sources"
+        )
+        raise invalid_field(noun, message)
+    if noun != "hold" and not names_credit and any(is_second_part(call.path_id, leg) for leg in next_legs):
+        message = (
+            f"has several parts: refund them all with /v1/transfers/{id}/refunds, or send `debit` and `credit` to"
+            f" reverse only the first part. /v1/transfers/{id}/chain lists the ids of the other parts"
         )
         raise invalid_field(noun, message)
 

@@ -4,7 +4,6 @@ import { halvesOf } from "./amounts.js";
 import { refuse } from "./checks.js";
 import type { Found } from "./finding.js";
 import { legId } from "./ids.js";
-import { sum } from "./shares.js";
 import { following, type Transfer } from "./transfers.js";
 
 /** The options of `refundInProportion`. */
@@ -13,6 +12,19 @@ export interface Refund {
   id: string;
   /** The sum of the chain's earlier refunds. Pass it so that rounding differences do not add up. */
   refundedBefore?: bigint;
+  /**
+   * The result of `client.chain(id)`, read after the refunded chain, or an empty array if the id is unused. Pass it if a
+   * leg may have been reversed on its own. Otherwise `refundedBefore` must then be exact, and a retry is not replayed.
+   */
+  earlierAttempt?: readonly Found[];
+}
+
+/** Each leg's amount, divided into money that earlier legs brought and money from outside. */
+interface Flow {
+  legs: readonly Found[];
+  passedOn: bigint[];
+  fromOutside: bigint[];
+  total: bigint;
 }
 
 /** Money that later legs may take, and the part of it that is refunded. */
@@ -25,10 +37,11 @@ interface Pool {
  * Returns the reversals that refund `amount` of a posted chain, for `postChain`. Nothing is posted yet.
  *
  * `chain` has the posts and commits, as `client.chain` returns them. Releases are skipped. `amount` is part of the money
- * that entered the chain, and every leg is reversed in that proportion. Throws a TypeError or RangeError.
+ * that entered the chain, and every leg is reversed in that proportion. If earlier reversals have left a leg too little
+ * for its share, the refund is in proportion to the remaining amounts. Throws a TypeError or RangeError.
  */
 export function refundInProportion(chain: readonly Found[], amount: bigint, options: Refund): Transfer[] {
-  const { id, refundedBefore = 0n, ...unknown } = options;
+  const { id, refundedBefore = 0n, earlierAttempt, ...unknown } = options;
   refuse(unknown, "a refund");
   halvesOf(amount, "amount");
   halvesOf(refundedBefore, "refundedBefore");
@@ -39,17 +52,21 @@ export function refundInProportion(chain: readonly Found[], amount: bigint, opti
   if (new Set(legs.map((leg) => leg.id)).size < legs.length) {
     throw new TypeError("legs must not contain a transfer twice");
   }
-  const fromOutside = listAmountsFromOutside(legs);
-  const refundable = sum(fromOutside) - refundedBefore;
+  const flow = traceFlow(legs, legs.map(({ moved }) => moved));
+  const refundable = flow.total - refundedBefore;
   if (amount === 0n || amount > refundable) {
     throw new RangeError(`amount must be above zero and at most ${refundable} minor units; got ${amount}`);
   }
-  const earlierTotals = distribute(legs, fromOutside, refundedBefore);
-  const newTotals = distribute(legs, fromOutside, refundedBefore + amount);
+  const earlierTotals = distribute(flow, refundedBefore);
+  let parts = distribute(flow, refundedBefore + amount).map((total, index) => total - earlierTotals[index]!);
+  const remaining = legs.map(({ moved, reversed = 0n }) => moved - reversed);
+  if (parts.some((part, index) => part > remaining[index]!)) {
+    parts = divideRemaining(flow, remaining, amount, refundable, earlierAttempt) ?? parts;
+  }
   const reversals = legs.map((leg, index) => {
     // If there is a reference text, the stored `reference` is only its digest.
     const reference = leg.referenceText ? { referenceText: leg.referenceText } : leg.reference ? { reference: leg.reference } : {};
-    return following("REVERSE", leg, { id: legId(id, leg.id), ...reference }, newTotals[index]! - earlierTotals[index]!);
+    return following("REVERSE", leg, { id: legId(id, leg.id), ...reference }, parts[index]!);
   });
   const [first, ...others] = reversals.filter((reversal) => reversal.amount > 0n).reverse(); // An account gets its fee back before it returns the sale.
   // Two small refunds may reverse different legs. Without a common id, both would post under one refund id.
@@ -77,25 +94,49 @@ function sortByMoneyFlow(legs: readonly Found[]): Found[] {
   return [...order].map((index) => legs[index]!);
 }
 
-/** Returns the part of each leg that its debit account had not received from earlier legs. */
-function listAmountsFromOutside(legs: readonly Found[]): bigint[] {
+/** Returns each leg's part of a refund that follows the remaining amounts, or undefined if the engine must reject it. */
+function divideRemaining(
+  flow: Flow,
+  remaining: readonly bigint[],
+  refund: bigint,
+  refundable: bigint,
+  earlierAttempt: readonly Found[] | undefined,
+): bigint[] | undefined {
+  if (earlierAttempt?.length) {
+    const sent = new Map(earlierAttempt.map(({ followed, requestedAmount }) => [followed, requestedAmount]));
+    const parts = flow.legs.map(({ id }) => sent.get(id) ?? 0n);
+    return traceFlow(flow.legs, parts).total === refund ? parts : undefined;
+  }
+  const remainingFlow = traceFlow(flow.legs, remaining, flow.fromOutside);
+  const isFirstAttempt = earlierAttempt !== undefined || remainingFlow.total === refundable;
+  return isFirstAttempt && refund <= remainingFlow.total ? distribute(remainingFlow, refund) : undefined;
+}
+
+/** Traces the amounts. The bound keeps the fee of a reversed sale from counting as money from outside. */
+function traceFlow(legs: readonly Found[], amounts: readonly bigint[], fromOutsideMax = amounts): Flow {
+  const min = (first: bigint, second: bigint): bigint => (first < second ? first : second);
   const received = new Map<string, bigint>();
-  return legs.map(({ debit, credit, moved }) => {
+  const flow: Flow = { legs, passedOn: [], fromOutside: [], total: 0n };
+  legs.forEach(({ debit, credit }, index) => {
     const available = received.get(debit) ?? 0n;
-    const passedOn = moved < available ? moved : available;
-    received.set(debit, available - passedOn).set(credit, (received.get(credit) ?? 0n) + moved);
-    return moved - passedOn;
+    const passedOn = min(amounts[index]!, available);
+    const fromOutside = min(amounts[index]! - passedOn, fromOutsideMax[index]!);
+    received.set(debit, available - passedOn).set(credit, (received.get(credit) ?? 0n) + passedOn + fromOutside);
+    flow.passedOn.push(passedOn);
+    flow.fromOutside.push(fromOutside);
+    flow.total += fromOutside;
   });
+  return flow;
 }
 
 /** Returns how much of each leg is reversed after `refund` has been refunded in total. */
-function distribute(legs: readonly Found[], fromOutside: readonly bigint[], refund: bigint): bigint[] {
-  const outside = { amount: sum(fromOutside), refund };
+function distribute({ legs, passedOn, fromOutside, total }: Flow, refund: bigint): bigint[] {
+  const outside = { amount: total, refund };
   const pools = new Map(legs.flatMap(({ debit, credit }) => [debit, credit]).map((account) => [account, { amount: 0n, refund: 0n }]));
-  return legs.map(({ debit, credit, moved }, index) => {
-    const share = take(outside, fromOutside[index]!) + take(pools.get(debit)!, moved - fromOutside[index]!);
+  return legs.map(({ debit, credit }, index) => {
+    const share = take(outside, fromOutside[index]!) + take(pools.get(debit)!, passedOn[index]!);
     const creditPool = pools.get(credit)!;
-    creditPool.amount += moved;
+    creditPool.amount += passedOn[index]! + fromOutside[index]!;
     creditPool.refund += share;
     return share;
   });

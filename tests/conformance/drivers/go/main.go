@@ -42,6 +42,7 @@ type command struct {
 	}
 	RemainderTo        *pe.ID     `json:"remainder_to"`
 	RefundedBefore     pe.Decimal `json:"refunded_before"`
+	FindsAttempt       bool       `json:"finds_attempt"`
 	OtherChains        []pe.ID    `json:"other_chains"`
 	Servers            []string
 	Transfer, Original transferFields
@@ -182,6 +183,13 @@ func (c command) refund(ctx context.Context) (object, error) {
 			return nil, err
 		}
 		legs = append(legs, chain...)
+	}
+	if c.FindsAttempt {
+		earlierAttempt, err := client.GetChain(ctx, c.ID)
+		if err != nil && !errors.Is(err, pe.ErrNotFound) {
+			return nil, err
+		}
+		return c.postLegs(ctx)(pe.RefundAfterReversals(c.ID, legs, pe.Decimal(c.Amount), c.RefundedBefore, earlierAttempt))
 	}
 	return c.postLegs(ctx)(pe.RefundInProportion(c.ID, legs, pe.Decimal(c.Amount), c.RefundedBefore))
 }

@@ -153,6 +153,7 @@ class Commands:
         return {"results": self._call("/v1/splits", fields)["transfers"]}
 
     def refund(self, leg: str, **fields: object) -> Json:
+        fields.pop("finds_attempt", None)  # The gateway always looks for an earlier attempt.
         return {"results": self._call(f"/v1/transfers/{quote(leg, safe='')}/refunds", fields)["transfers"]}
 
     def commit(self, original: Json, **fields: str) -> Json:

@@ -68,6 +68,7 @@ public class Driver {
     List<Part> parts;
     @SerializedName("remainder_to") String remainderTo;
     @SerializedName("refunded_before") BigDecimal refundedBefore;
+    @SerializedName("finds_attempt") boolean findsAttempt;
     String[] servers;
     BigDecimal amount;
     TransferFields transfer, original;
@@ -187,6 +188,11 @@ public class Driver {
     List<Result> refund() {
       List<StoredTransfer> legs = Stream.concat(Stream.of(leg), otherChains.stream())
           .flatMap(anyLeg -> client.getChain(Ids.parse(anyLeg)).stream()).toList();
+      if (findsAttempt) {
+        List<StoredTransfer> earlierAttempt =
+            client.getTransfer(Ids.parse(id)).isPresent() ? client.getChain(Ids.parse(id)) : List.of();
+        return postLegs(Refunds.inProportion(Ids.parse(id), legs, amount, refundedBefore, earlierAttempt));
+      }
       return postLegs(Refunds.inProportion(Ids.parse(id), legs, amount, refundedBefore));
     }
 

@@ -146,8 +146,12 @@ class Commands:
     def refund(self, id: str, leg: str, amount: str, refunded_before: str, **fields: Any) -> Json:
         chains = [leg, *fields.pop("other_chains", ())]
         legs = [stored for any_leg in chains for stored in self.client.chain(parse_id(any_leg))]
-        before = Decimal(refunded_before)
-        reversals = refund_in_proportion(legs, Decimal(amount), id=parse_id(id), refunded_before=before, scale=SCALE)
+        before, attempt = Decimal(refunded_before), None
+        if fields.pop("finds_attempt", False):
+            attempt = self.client.chain(parse_id(id)) if any(self.client.transfers([parse_id(id)])) else []
+        reversals = refund_in_proportion(
+            legs, Decimal(amount), id=parse_id(id), refunded_before=before, scale=SCALE, earlier_attempt=attempt
+        )
         return self._post_chain([replace(reversal, **fields) for reversal in reversals])
 
     def _post_chain(self, legs: list[Transfer], **options: bool) -> Json:
@@ -157,7 +161,8 @@ class Commands:
         return self._post_dependent(self.client.commit, id, original, Decimal(amount) if amount else AMOUNT_ALL)
 
     def reverse(self, id: str, original: Json, amount: str | None = None) -> Json:
-        return self._post_dependent(self.client.reverse, id, original, Decimal(amount) if amount else AMOUNT_ALL)
+        part = Decimal(amount) if amount else AMOUNT_ALL
+        return format_result(self.client.reverse(parse_id(original["id"]), amount=part, id=parse_id(id)))
 
     def release(self, id: str, original: Json) -> Json:
         return self._post_dependent(self.client.release, id, original)

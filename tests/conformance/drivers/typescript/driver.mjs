@@ -108,9 +108,10 @@ const commands = {
     });
     return { results: await client.postChain(legs) };
   },
-  async refund({ id, leg, amount, refunded_before, other_chains = [], metadata }) {
+  async refund({ id, leg, amount, refunded_before, other_chains = [], finds_attempt, metadata }) {
     const options = { id, refundedBefore: minorUnits(refunded_before, SCALE) };
     const chains = await Promise.all([leg, ...other_chains].map((anyLeg) => client.chain(anyLeg)));
+    if (finds_attempt) options.earlierAttempt = (await client.transfers([id]))[0] ? await client.chain(id) : [];
     const reversals = refundInProportion(chains.flat(), minorUnits(amount, SCALE), options);
     return { results: await client.postChain(reversals.map((reversal) => ({ ...reversal, metadata }))) };
   },

@@ -177,3 +177,11 @@ def test_metadata_is_stored_shown_found_and_replaced(shell: Shell) -> None:
     assert f"order={shell.prefix}" in shell.run("accounts show @new").stdout
     shell.json("accounts update @new --clear-metadata")
     assert shell.json(f"accounts list {order}") == []
+
+
+def test_the_rest_of_a_split_is_refunded_once_after_one_part_was_reversed(shell: Shell) -> None:
+    assert shell.moved("pay 10 --from @cash --to @ann=1 --to @ben=1 --id @order") == [500, 500]
+    assert shell.run("post @cash @ann all --reverse @order").exit_code == ExitCode.OK
+    for _ in range(2):
+        assert shell.moved("refund 5 @order --id @rest") == [500]
+    assert shell.balances() == {"promo": 1000, "cash": 5000}

@@ -17,6 +17,7 @@ import java.util.function.UnaryOperator;
 import java.util.regex.Matcher;
 import java.util.regex.Pattern;
 import java.util.stream.Stream;
+import postingengine.v1.TransferFlag;
 
 /**
  * A blocking client for a cluster. It is safe for concurrent use, so create one per process.
@@ -115,6 +116,7 @@ public final class PostingClient implements AutoCloseable {
    * Moves back all that remains of a posted transfer or commit. The id is the reversal's own id.
    *
    * @throws NotFoundException if the original does not exist
+   * @throws InvalidRequestException for the id of a payment with several sources or parts: see {@link Refunds}
    */
   public Result reverse(UUID id, UUID original) {
     return lookUpAndReverse(original, transfer -> transfer.newReversal(id));
@@ -124,6 +126,7 @@ public final class PostingClient implements AutoCloseable {
    * Moves back a part of a posted transfer or commit. The id is the reversal's own id.
    *
    * @throws NotFoundException if the original does not exist
+   * @throws InvalidRequestException for the id of a payment with several sources or parts: see {@link Refunds}
    */
   public Result reverse(UUID id, UUID original, BigDecimal part) {
     return lookUpAndReverse(original, transfer -> transfer.newReversal(id, part));
@@ -291,6 +294,9 @@ public final class PostingClient implements AutoCloseable {
         new NotFoundException(new Fault(Status.Code.NOT_FOUND, "the transfer " + original + " does not exist", null)));
     if (!stored.duplicates().isEmpty()) {
       throw Fields.invalid("followed", "names several transfers: select one, and post its newReversal", original);
+    }
+    if (stored.transfer().flags().contains(TransferFlag.TRANSFER_FLAG_LINKED)) {
+      Refunds.requireSingleLeg(original, reads.getChain(original, deadline));
     }
     return writes.postChain(List.of(toReversal.apply(stored.transfer())), deadline).get(0);
   }

@@ -12,18 +12,27 @@ import java.util.HashMap;
 import java.util.LinkedHashSet;
 import java.util.List;
 import java.util.Map;
+import java.util.Optional;
 import java.util.Queue;
 import java.util.Set;
 import java.util.UUID;
 import java.util.function.IntConsumer;
 import java.util.stream.IntStream;
+import java.util.stream.Stream;
 
 /** Builds the chain that refunds part of an earlier chain. The Python client's refunds.py explains the method. */
 public final class Refunds {
+  /** Bounds the search for a label of {@code posting-engine pay}, which also counts recipients that get nothing. */
+  private static final int SHARE_LABELS_MAX = 256;
+
   private Refunds() {}
 
   /**
    * Returns the reversals that refund an amount of a posted chain, for {@link PostingClient#postChain}.
+   *
+   * <p>If earlier reversals have left a leg too little for its share, the refund is in proportion to the remaining
+   * amounts. {@code refundedBefore} must then be exact, and a retry fails instead of being replayed. The overload with
+   * {@code earlierAttempt} avoids both.
    *
    * @param id the id of the first reversal, from which the other ids derive, so that a retry refunds once
    * @param chain the posts and commits, as {@link PostingClient#getChain} returns them. Releases are skipped.
@@ -33,6 +42,17 @@ public final class Refunds {
    */
   public static List<Transfer> inProportion(
       UUID id, List<StoredTransfer> chain, BigDecimal amount, BigDecimal refundedBefore) {
+    return inProportion(id, chain, amount, refundedBefore, null);
+  }
+
+  /**
+   * Returns the reversals that refund an amount of a chain whose legs may have been reversed one by one.
+   *
+   * @param earlierAttempt the result of {@link PostingClient#getChain} for {@code id}, read after {@code chain}. It is
+   *     empty if the id is unused, and null if the id was not looked up.
+   */
+  public static List<Transfer> inProportion(UUID id, List<StoredTransfer> chain, BigDecimal amount,
+      BigDecimal refundedBefore, List<StoredTransfer> earlierAttempt) {
     List<StoredTransfer> legs =
         sortByMoneyFlow(chain.stream().filter(leg -> leg.transfer().kind() != TRANSFER_KIND_RELEASE).toList());
     List<Transfer> originals = legs.stream().map(StoredTransfer::transfer).toList();
@@ -46,17 +66,22 @@ public final class Refunds {
     int scale = legs.get(0).moved().scale();
     BigInteger before = Shares.toMinorUnits("refunded_before", refundedBefore, scale);
     BigInteger refund = Shares.toMinorUnits("amount", amount, scale);
-    List<BigInteger> fromOutside = listAmountsFromOutside(legs);
-    BigInteger rest = Shares.sum(fromOutside).subtract(before);
+    List<BigInteger> moved = legs.stream().map(leg -> leg.moved().unscaledValue()).toList();
+    Flow flow = Flow.trace(originals, moved, moved);
+    BigInteger rest = flow.total().subtract(before);
     if (refund.signum() == 0 || refund.compareTo(rest) > 0) {
       throw Fields.invalid("amount", "must be above zero and at most " + new BigDecimal(rest, scale), amount);
     }
-    List<BigInteger> earlierTotals = distribute(legs, fromOutside, before);
-    List<BigInteger> newTotals = distribute(legs, fromOutside, before.add(refund));
+    List<BigInteger> parts = subtract(flow.distribute(before.add(refund)), flow.distribute(before));
+    List<BigInteger> remaining = subtract(moved,
+        legs.stream().map(leg -> leg.reversed() == null ? BigInteger.ZERO : leg.reversed().unscaledValue()).toList());
+    if (subtract(remaining, parts).stream().anyMatch(left -> left.signum() < 0)) {
+      parts = divideRemaining(flow, remaining, refund, rest, earlierAttempt).orElse(parts);
+    }
     List<Transfer> reversals = new ArrayList<>();
     for (int index = legs.size() - 1; index >= 0; index--) { // An account gets its fee back before it returns the sale.
       Transfer original = originals.get(index);
-      BigDecimal part = new BigDecimal(newTotals.get(index).subtract(earlierTotals.get(index)), scale);
+      BigDecimal part = new BigDecimal(parts.get(index), scale);
       if (part.signum() > 0) {
         // Two small refunds may reverse different legs. Without a common id, both would post under one refund id.
         UUID reversalId = reversals.isEmpty() ? id : Ids.ofLeg(id, original.id().toString());
@@ -66,6 +91,19 @@ public final class Refunds {
       }
     }
     return reversals;
+  }
+
+  /** Rejects the id of a payment whose next leg has an id that marks a further source or part. */
+  static void requireSingleLeg(UUID payment, List<StoredTransfer> chain) {
+    chain.stream().map(StoredTransfer::transfer).dropWhile(leg -> !leg.id().equals(payment)).skip(1).findFirst()
+        .ifPresent(next -> {
+          Stream<String> labels = Stream.concat(Stream.of("source:1", "1", next.credit().toString()),
+              IntStream.range(0, SHARE_LABELS_MAX).mapToObj(recipient -> "share:" + recipient));
+          if (labels.anyMatch(label -> Ids.ofLeg(payment, label).equals(next.id()))) {
+            throw Fields.invalid("followed", "has several sources or parts: refund them all with "
+                + "Refunds.inProportion, or post the newReversal of one leg", payment);
+          }
+        });
   }
 
   /** Moves each leg after the legs that credit its debit account. In a cycle, the earliest waiting leg goes first. */
@@ -96,35 +134,63 @@ public final class Refunds {
     return order.stream().map(legs::get).toList();
   }
 
-  /** Returns the part of each leg that its debit account had not received from earlier legs. */
-  private static List<BigInteger> listAmountsFromOutside(List<StoredTransfer> legs) {
-    Map<UUID, BigInteger> received = new HashMap<>();
-    List<BigInteger> fromOutside = new ArrayList<>();
-    for (StoredTransfer leg : legs) {
-      BigInteger moved = leg.moved().unscaledValue();
-      BigInteger passedOn = moved.min(received.getOrDefault(leg.transfer().debit(), BigInteger.ZERO));
-      received.merge(leg.transfer().debit(), passedOn.negate(), BigInteger::add);
-      received.merge(leg.transfer().credit(), moved, BigInteger::add);
-      fromOutside.add(moved.subtract(passedOn));
+  /** Returns each leg's part of a refund that follows the remaining amounts, or none if the engine must reject it. */
+  private static Optional<List<BigInteger>> divideRemaining(Flow flow, List<BigInteger> remaining, BigInteger refund,
+      BigInteger refundable, List<StoredTransfer> earlierAttempt) {
+    if (earlierAttempt != null && !earlierAttempt.isEmpty()) {
+      Map<UUID, BigInteger> sent = new HashMap<>();
+      earlierAttempt.stream().map(StoredTransfer::transfer).forEach(leg -> leg.original()
+          .ifPresent(original -> sent.put(original, leg.amount().orElse(BigDecimal.ZERO).unscaledValue())));
+      List<BigInteger> parts = flow.legs().stream().map(leg -> sent.getOrDefault(leg.id(), BigInteger.ZERO)).toList();
+      return Flow.trace(flow.legs(), parts, parts).total().equals(refund) ? Optional.of(parts) : Optional.empty();
     }
-    return fromOutside;
+    Flow remainingFlow = Flow.trace(flow.legs(), remaining, flow.fromOutside());
+    boolean isFirstAttempt = earlierAttempt != null || remainingFlow.total().equals(refundable);
+    boolean fits = refund.compareTo(remainingFlow.total()) <= 0;
+    return isFirstAttempt && fits ? Optional.of(remainingFlow.distribute(refund)) : Optional.empty();
   }
 
-  /** Returns how much of each leg is reversed after the given amount has been refunded in total. */
-  private static List<BigInteger> distribute(List<StoredTransfer> legs, List<BigInteger> fromOutside, BigInteger refund) {
-    Pool outside = new Pool();
-    outside.add(Shares.sum(fromOutside), refund);
-    Map<UUID, Pool> pools = new HashMap<>();
-    List<BigInteger> shares = new ArrayList<>();
-    for (StoredTransfer leg : legs) {
-      BigInteger moved = leg.moved().unscaledValue();
-      BigInteger outsideAmount = fromOutside.get(shares.size());
-      Pool debitPool = pools.computeIfAbsent(leg.transfer().debit(), account -> new Pool());
-      BigInteger share = outside.take(outsideAmount).add(debitPool.take(moved.subtract(outsideAmount)));
-      pools.computeIfAbsent(leg.transfer().credit(), account -> new Pool()).add(moved, share);
-      shares.add(share);
+  private static List<BigInteger> subtract(List<BigInteger> amounts, List<BigInteger> parts) {
+    return IntStream.range(0, amounts.size()).mapToObj(index -> amounts.get(index).subtract(parts.get(index))).toList();
+  }
+
+  /** Each leg's amount, divided into money that earlier legs brought and money from outside. */
+  private record Flow(List<Transfer> legs, List<BigInteger> passedOn, List<BigInteger> fromOutside) {
+    /** Traces the amounts. The bound keeps the fee of a reversed sale from counting as money from outside. */
+    static Flow trace(List<Transfer> legs, List<BigInteger> amounts, List<BigInteger> fromOutsideMax) {
+      Flow flow = new Flow(legs, new ArrayList<>(), new ArrayList<>());
+      Map<UUID, BigInteger> received = new HashMap<>();
+      for (int index = 0; index < legs.size(); index++) {
+        Transfer leg = legs.get(index);
+        BigInteger passedOn = amounts.get(index).min(received.getOrDefault(leg.debit(), BigInteger.ZERO));
+        BigInteger fromOutside = amounts.get(index).subtract(passedOn).min(fromOutsideMax.get(index));
+        received.merge(leg.debit(), passedOn.negate(), BigInteger::add);
+        received.merge(leg.credit(), passedOn.add(fromOutside), BigInteger::add);
+        flow.passedOn.add(passedOn);
+        flow.fromOutside.add(fromOutside);
+      }
+      return flow;
     }
-    return shares;
+
+    BigInteger total() {
+      return Shares.sum(fromOutside);
+    }
+
+    /** Returns how much of each leg is reversed after the given amount has been refunded in total. */
+    List<BigInteger> distribute(BigInteger refund) {
+      Pool outside = new Pool();
+      outside.add(total(), refund);
+      Map<UUID, Pool> pools = new HashMap<>();
+      List<BigInteger> shares = new ArrayList<>();
+      for (int index = 0; index < legs.size(); index++) {
+        Pool debitPool = pools.computeIfAbsent(legs.get(index).debit(), account -> new Pool());
+        Pool creditPool = pools.computeIfAbsent(legs.get(index).credit(), account -> new Pool());
+        BigInteger share = outside.take(fromOutside.get(index)).add(debitPool.take(passedOn.get(index)));
+        creditPool.add(passedOn.get(index).add(fromOutside.get(index)), share);
+        shares.add(share);
+      }
+      return shares;
+    }
   }
 
   /** Money that later legs may take, and the part of it that is refunded. */
