@@ -17,7 +17,7 @@ from apps.gateway import problems
 from apps.gateway.browser_guard import BrowserGuard
 from apps.gateway.decoding import JSON_MEDIA_TYPE, decode_query, read_body
 from apps.gateway.incoming import IncomingRequest
-from apps.gateway.inputs import Input
+from apps.gateway.inputs import DependentTransfer, Input
 from apps.gateway.monitoring import GatewayMetrics, Readiness
 from apps.gateway.openapi import REPLAYED_HEADER, build_document
 from apps.gateway.operations import Call, Operation
@@ -46,6 +46,13 @@ METRICS_MEDIA_TYPE: Final = "text/plain; version=0.0.4"
 _COMMON_HEADERS: Final = [(b"cache-control", b"no-store"), (b"x-content-type-options", b"nosniff")]
 _PAGE_POLICY: Final = b"default-src 'none'; style-src 'unsafe-inline'; img-src data:; frame-ancestors 'none'"
 _LEDGER_FILTER_ADVICE: Final = "If your role is limited to some ledgers, add the parameter `ledger` with one of them"
+_NOT_FINAL_ADVICE: Final = (
+    "This response is not final: the id stays unused, so a retry can take effect after a delayed request has arrived"
+)
+_STORED_REFUSAL_ADVICE: Final = (
+    "Before you move the money in another way, resend the request with the original's `debit`, `credit` and `ledger` "
+    "to get a permanent outcome"
+)
 _REPLAYED: Final = (REPLAYED_HEADER.lower().encode(), b"true")
 
 
@@ -206,6 +213,11 @@ async def _run_handler(operation: Operation, session: Session, request: Incoming
         sent_id = next(map(unquote, request.scope["path_params"].values()), getattr(fields, "account", None))
         if isinstance(sent_id, str) and sent_id.startswith(NAME_PREFIX):
             error.problem.detail = f"{quote_value(sent_id)} was not found: {error.problem.detail}"
+        if operation.method == "POST":  # Only the gateway's lookup failed, so the engine has stored no refusal.
+            error.problem.retryable = True
+            error.problem.detail += f". {_NOT_FINAL_ADVICE}"
+            if isinstance(fields, DependentTransfer):
+                error.problem.detail += f". {_STORED_REFUSAL_ADVICE}"
     raise error
 
 
@@ -245,9 +257,11 @@ def _error_reply(error: Exception, request: IncomingRequest, target: Operation |
         problem = build_problem(500, "INTERNAL", f"the gateway failed; see its log. {problems.UNKNOWN_OUTCOME_ADVICE}")
         problem.outcome_unknown = method == "POST"
     is_stream = isinstance(target, Operation) and target.is_stream
-    if problem.retryable and is_stream and (b"accept", events.MEDIA_TYPE.encode()) in request.scope["headers"]:
+    if problem.retryable and is_stream and events.is_event_source(request):
         # `EventSource` reconnects after a stream has ended, but gives up permanently after an error status.
-        return Reply(200, events.MEDIA_TYPE, b"retry: %d\n%s" % (1000 * RETRY_AFTER_S, events.format_problem(problem)))
+        return Reply(
+            200, events.CONTENT_TYPE, b"retry: %d\n%s" % (1000 * RETRY_AFTER_S, events.format_problem(problem))
+        )
     if problem.retryable:
         headers["Retry-After"] = str(RETRY_AFTER_S)
     if problem.status == 401:

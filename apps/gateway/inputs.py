@@ -1,6 +1,6 @@
 """The request bodies and query parameters of the API. Their docstrings appear in the OpenAPI document."""
 
-from typing import Annotated, Final, Literal
+from typing import Annotated, ClassVar, Final, Literal
 
 from msgspec import UNSET, Meta, Struct, UnsetType, field
 
@@ -28,6 +28,18 @@ OTHER_CHAINS_MAX: Final = 15
 """Most further chains in one refund, because each costs a lookup."""
 PAGE_ITEMS_MAX: Final = 1000
 STREAM_S_MAX: Final = 86_400
+FLAG_MEANINGS: Final[dict[FlagName, str]] = {
+    "balancing_debit": "moves as much as the debit account allows, up to the amount",
+    "balancing_credit": "moves as much as the credit account allows, up to the amount",
+    "remainder": "pays the part of the amount that the preceding balancing transfers of a chain left unpaid",
+    "force": "skips all limits, and needs the `force` role",
+    "limit_exempt": "skips the velocity limits of a `post`, and needs the `force` role",
+    "late": "allows a value date in a closed day",
+}
+
+_REVERSAL_FLAGS: Final[tuple[FlagName, ...]] = ("force", "late")
+_HOLD_FLAGS: Final[tuple[FlagName, ...]] = ("balancing_debit", "balancing_credit", *_REVERSAL_FLAGS)
+_POST_FLAGS: Final[tuple[FlagName, ...]] = (*_HOLD_FLAGS, "limit_exempt")
 
 
 class Input(Struct, forbid_unknown_fields=True):
@@ -55,7 +67,7 @@ class NewAccount(Input, kw_only=True):
     limit: BalanceLimit | None = None
     """`debits` keeps the account from spending more than it has. `credits` keeps its balance from exceeding zero."""
     overdraft_limit: Amount | None = None
-    """How far the account may go beyond its `limit`."""
+    """How far the account may go beyond its `limit`. Without a `limit`, a positive value implies `debits`."""
     code: Code = 0
     """A category from your chart of accounts."""
     name: Text | None = None
@@ -84,7 +96,7 @@ class NewAccountUpdate(Input, kw_only=True):
     frozen: bool
     """Whether the account refuses transfers after the update."""
     overdraft_limit: Amount
-    """The overdraft limit after the update."""
+    """The overdraft limit after the update. A new value above zero needs an account with a `limit`."""
     closed: bool = False
     """Close the account permanently. Its balance must be zero, with nothing reserved."""
     ledger: LedgerCode | None = None
@@ -106,6 +118,9 @@ class NewAccountUpdate(Input, kw_only=True):
 class TransferInput(Input, kw_only=True):
     """The fields that every kind of transfer has."""
 
+    offered_flags: ClassVar[tuple[FlagName, ...]] = ("late",)
+    """The flags that the engine accepts in this request. The OpenAPI document lists only these."""
+
     id: Id | None = None
     """The id of this request, which makes it safe to resend. Required unless the `Idempotency-Key` header is sent."""
     code: Code = 0
@@ -118,10 +133,8 @@ class TransferInput(Input, kw_only=True):
     """Your own searchable pairs of strings: 1024 bytes in all. A key has up to 40 bytes and no `=`."""
     effective_at: Time | None = None
     """The value date. The default is the booking time."""
-    flags: list[FlagName] = []
-    """`balancing_debit` and `balancing_credit` move as much as that account allows, up to the amount. `force` and
-    `limit_exempt` skip limits and need the `force` role. `late` allows a value date in a closed day. In a chain,
-    `remainder` pays the part of the amount that the preceding balancing transfers left unpaid."""
+    flags: Annotated[list[FlagName], Meta(max_length=len(FLAG_MEANINGS))] = []
+    """Options of the request."""
     balances: bool = False
     """Also return both accounts' balances right after the transfer, which needs the `read` role. In a batch or chain,
     this applies to all transfers if any sets it. It may differ in a retry."""
@@ -141,12 +154,16 @@ class TransferWithAccounts(TransferInput, kw_only=True):
 class NewTransfer(TransferWithAccounts, kw_only=True):
     """A transfer that moves money immediately."""
 
+    offered_flags = _POST_FLAGS
+
     amount: Amount
     """The amount as a decimal string. A JSON number is rejected, because parsers round numbers."""
 
 
 class NewHold(NewTransfer, kw_only=True):
     """A hold, which reserves money until it is committed, released or expires."""
+
+    offered_flags = _HOLD_FLAGS
 
     expires_after_s: Unsigned32 = 0
     """Seconds until the remaining amount is released automatically. 0 means never."""
@@ -156,7 +173,8 @@ class DependentTransfer(TransferInput, kw_only=True):
     """The fields of a transfer that refers to an earlier transfer."""
 
     debit: Id | None = None
-    """The original's debit account. With `credit` and `ledger`, it saves a lookup that needs the `read` role."""
+    """The original's debit account. With `credit` and `ledger`, it saves a lookup that needs the `read` role, and an
+    unknown original gets a permanent refusal instead of status 404."""
     credit: Id | None = None
     """The original's credit account."""
     ledger: LedgerCode | None = None
@@ -188,12 +206,16 @@ class NewAdjustment(DependentTransfer, kw_only=True):
 class NewReversal(DependentTransfer, kw_only=True):
     """A request to move all or part of a transfer back."""
 
+    offered_flags = _REVERSAL_FLAGS
+
     amount: Amount | None = None
     """The amount to move back. The default is all that has not been reversed yet."""
 
 
 class Leg(TransferWithAccounts, kw_only=True):
     """A transfer of any kind in a batch or chain. A transfer with an `original` repeats the original's accounts."""
+
+    offered_flags = tuple(FLAG_MEANINGS)
 
     kind: KindName = "post"
     """The operation. `reserve` creates a hold. A chain cannot contain `adjust`."""
@@ -216,6 +238,8 @@ class NewTransfers(Input):
 
 class NewPayment(TransferInput, kw_only=True):
     """A payment or hold that takes its amount from several accounts in order. The other fields apply to every leg."""
+
+    offered_flags = _POST_FLAGS
 
     sources: Annotated[list[Id], Meta(min_length=1, max_length=TRANSFERS_PER_REQUEST_MAX)]
     """The accounts that pay, in order. Each pays at most its available balance, even if it has no `limit`. The last
@@ -255,6 +279,8 @@ class SplitPart(Input):
 class NewSplit(TransferInput, kw_only=True):
     """A payment that is divided among several accounts. The other fields apply to every part."""
 
+    offered_flags = _POST_FLAGS
+
     debit: Id
     """The account that pays."""
     amount: Amount
@@ -271,6 +297,8 @@ class NewSplit(TransferInput, kw_only=True):
 
 class NewRefund(TransferInput, kw_only=True):
     """A request to reverse every leg of a chain in the same proportion. The other fields apply to every reversal."""
+
+    offered_flags = _REVERSAL_FLAGS
 
     amount: Amount
     """The part to refund of the money that entered the chain."""

@@ -221,6 +221,10 @@ def _build_schemas(types: list[type[msgspec.Struct]]) -> dict[str, Json]:
             described = schema["properties"][field.encode_name]
             described["description"] = descriptions[field.name]
             _simplify(described)
+        if issubclass(struct, inputs.TransferInput):
+            flags = schema["properties"]["flags"]
+            flags["items"]["enum"] = sorted(struct.offered_flags)
+            flags["description"] += "".join(f" `{flag}` {inputs.FLAG_MEANINGS[flag]}." for flag in struct.offered_flags)
     return schemas
 
 

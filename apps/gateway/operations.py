@@ -1,18 +1,21 @@
 """The description of an API operation, from which the gateway builds both its routes and its OpenAPI document."""
 
+import re
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, NamedTuple
 
 from msgspec import Struct
 
 from apps.gateway.incoming import IncomingRequest
-from apps.gateway.problems import ProblemError, invalid_field, quote_value
+from apps.gateway.problems import invalid_field, quote_value
+from apps.gateway.schema_types import UUID_PATTERN
 from apps.gateway.sessions import Session
 from apps.gateway.values import NAME_PREFIX, parse_id
-from postingengine import leg_id
+from postingengine import Id, id_of_name, leg_id
 
 IDEMPOTENCY_KEY: Final = "Idempotency-Key"
-UUID_CHARACTERS: Final = 36
+
+_UUID: Final = re.compile(UUID_PATTERN)
 
 
 class Call(NamedTuple):
@@ -34,11 +37,19 @@ class Call(NamedTuple):
                 message = f"is required, so that the request is safe to resend: send it or the {IDEMPOTENCY_KEY} header"
                 raise invalid_field("id", message, "FIELD_MISSING")
             return parse_id(body_id, "id")
-        id = derive_leg_id(_parse_key(key), index)
+        id = derive_leg_id(parse_id(_expand_key(key), IDEMPOTENCY_KEY), index)
         # The gateway stores nothing, so it can honor only one of the two. Ignoring either could post a retry twice.
         if body_id is not None and parse_id(body_id, "id") != id:
             message = f"and the {IDEMPOTENCY_KEY} header name different ids: send only one of them"
             raise invalid_field("id", message)
+        return id
+
+    def choose_account_id(self, body_id: str | None) -> Id:
+        """Return a new account's id like `choose_id`. An id of the form `name:TEXT` carries the default name."""
+        id, key = self.choose_id(body_id), self.request.header(b"idempotency-key")
+        for text in (body_id, key and _expand_key(key)):
+            if text and text.startswith(NAME_PREFIX):
+                return id_of_name(text.removeprefix(NAME_PREFIX))
         return id
 
 
@@ -50,22 +61,16 @@ def derive_leg_id(request_id: bytes, index: int) -> bytes:
     return leg_id(request_id, str(index)).bytes if index else request_id
 
 
-def _parse_key(header: str) -> bytes:
-    """Return the id for an idempotency key. A key that is not an id itself stands for `name:KEY`."""
+def _expand_key(header: str) -> str:
+    """Return an idempotency key as the text of an id. A key that is not an id itself stands for `name:KEY`."""
     try:
         key = header.encode("latin-1").decode()
     except UnicodeDecodeError:
         raise invalid_field(IDEMPOTENCY_KEY, f"must be UTF-8; got {quote_value(header)}") from None
     if len(key) > 1 and key[0] == key[-1] == '"':  # The IETF draft for this header sends the key in quotes.
         key = key[1:-1]
-    if key.startswith(NAME_PREFIX):
-        return parse_id(key, IDEMPOTENCY_KEY)
-    if len(key) == UUID_CHARACTERS:
-        try:
-            return parse_id(key, IDEMPOTENCY_KEY)
-        except ProblemError:
-            pass  # The key only has the length of a UUID.
-    return parse_id(NAME_PREFIX + key, IDEMPOTENCY_KEY)
+    is_uuid = _UUID.fullmatch(key) and key.strip("0-")
+    return key if is_uuid or key.startswith(NAME_PREFIX) else NAME_PREFIX + key
 
 
 class Operation(NamedTuple):

@@ -399,6 +399,18 @@ class Event(Struct):
     """The metadata of the request. Null for an `update_account` that keeps the account's metadata."""
     new_description: str | None
     """The description that an `update_account` sets, or null if it keeps the description."""
+    limit: BalanceLimit | None
+    """The balance limit that a `create_account` sets."""
+    overdraft_limit: Amount | None
+    """The overdraft limit that a `create_account` or `update_account` sets."""
+    frozen: bool | None
+    """Whether a `create_account` or `update_account` leaves the account frozen."""
+    closed: bool | None
+    """Whether a `create_account` or `update_account` leaves the account closed."""
+    debit_limits: dict[str, Amount | None] | None
+    """The velocity limits on debits that the request changes, such as `day_max`. A null value removes that limit."""
+    credit_limits: dict[str, Amount | None] | None
+    """The velocity limits on credits that the request changes, in the format of `debit_limits`."""
     adjusted_by: SignedAmount | None
     """For an `adjust`, whose `amount` is the hold's new total, the difference from the old total."""
     original: Uuid | None

@@ -31,7 +31,9 @@ PROBLEM_TYPES: Final = {
     400: ProblemType("Invalid request", "This request had no effect. Correct the field that `field` names."),
     401: ProblemType("Not authenticated", "Send a valid token in the header `Authorization: Bearer TOKEN`."),
     403: ProblemType("Not allowed", "The caller is missing a role, or the request came from another web site."),
-    404: ProblemType("Not found", "The account, transfer or path does not exist."),
+    404: ProblemType(
+        "Not found", "The account, transfer or path does not exist. The id stays unused, so a retry may take effect."
+    ),
     405: ProblemType("Method not allowed", "Use a method from the `Allow` header."),
     409: ProblemType("Id already used", "The id was used with other fields. Look it up before you pay again."),
     413: ProblemType("Request too large", "Send fewer transfers per request."),

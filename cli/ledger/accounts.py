@@ -424,7 +424,10 @@ def accounts() -> None:
     type=click.Choice(list(BALANCE_LIMIT_FLAGS)),
     help="Side that must not exceed the other. `debits` keeps the balance from going below zero.",
 )
-@click.option("--overdraft", help="How far below zero a limited account may go, in major units.")
+@click.option(
+    "--overdraft",
+    help="How far past zero the account may go, in major units. Without --limit, it implies --limit debits.",
+)
 @_add_velocity_limit_options
 @click.option(
     "--code", type=click.IntRange(0, CODE_MAX), default=0, help="Account code from your own chart of accounts."
@@ -665,6 +668,10 @@ def update(
         credit_limits=_parse_velocity_limits(limits, "credit", scale),
         limits_time_zone=limits_time_zone,
     )
+    has_balance_limit = any(flag in state.account.flags for flag in BALANCE_LIMIT_FLAGS.values())
+    if not has_balance_limit and unsigned(account_update.overdraft_limit) not in (0, unsigned(limit)):
+        message = f"{overdraft} would have no effect, because the account has no balance limit: create one with --limit"
+        raise click.BadParameter(message, param_hint="--overdraft")
     # A retry reads a later version than the first attempt did, so try earlier versions until one matches the stored
     # request. This is safe because the id is already recorded, so no attempt can take effect.
     for version in range(state.version, 0, -1)[:RETRY_VERSIONS_MAX]:

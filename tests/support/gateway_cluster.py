@@ -25,15 +25,15 @@ def wait_for(condition: Callable[[], object]) -> None:
 
 
 def read_events(response: httpx.Response) -> Iterator[dict[str, Any]]:
-    """Yield the data of each server-sent event, and check that its `id` is its cursor."""
-    last_id = None
+    """Yield the data of each server-sent event, and check that its cursor follows as its `id`."""
+    event = None
     for line in response.iter_lines():
-        if line.startswith("id: "):
-            last_id = line.removeprefix("id: ")
-        elif line.startswith("data: "):
+        if line.startswith("data: "):
             event = json.loads(line.removeprefix("data: "))
-            assert event["cursor"] == last_id
+        elif event is not None:
+            assert line == f"id: {event['cursor']}"
             yield event
+            event = None
 
 
 class GatewayCluster:

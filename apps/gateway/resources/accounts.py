@@ -8,11 +8,11 @@ from apps.gateway import inputs, outputs
 from apps.gateway.conflicts import describe_refused_account
 from apps.gateway.operations import Call, Operation
 from apps.gateway.paging import read_first_page
-from apps.gateway.problems import ProblemError, problem_of_refusal, request_error
+from apps.gateway.problems import ProblemError, invalid_field, problem_of_refusal, request_error
+from apps.gateway.schema_types import BalanceLimit
 from apps.gateway.sessions import Session
 from apps.gateway.values import (
     KIND_NAMES,
-    NAME_PREFIX,
     format_amount,
     format_id,
     format_optional_amount,
@@ -40,10 +40,9 @@ from postingengine import (
     Outcome,
     Result,
     Side,
-    id_of_name,
 )
 
-_FLAG_BY_LIMIT: Final = {
+_FLAG_BY_LIMIT: Final[dict[BalanceLimit | None, AccountFlag]] = {
     None: AccountFlag.NONE,
     "debits": AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS,
     "credits": AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS,
@@ -60,11 +59,10 @@ async def create_account(call: Call, body: inputs.NewAccount) -> outputs.Account
 
     Creating the same account again succeeds, and the response says `replayed`.
     """
-    id, ledger = call.choose_id(body.id), await call.session.ledger_by_code(body.ledger)
+    id, ledger = call.choose_account_id(body.id), await call.session.ledger_by_code(body.ledger)
     overdraft_limit = "0" if body.overdraft_limit is None else body.overdraft_limit
     account = Account(
-        # An id from `id_of_name` carries the name, which becomes the account's default name.
-        id_of_name(body.id.removeprefix(NAME_PREFIX)) if body.id and body.id.startswith(NAME_PREFIX) else id,
+        id,
         ledger.ledger,
         code=body.code,
         flags=_FLAG_BY_LIMIT[body.limit],
@@ -80,7 +78,7 @@ async def create_account(call: Call, body: inputs.NewAccount) -> outputs.Account
     result = await call.session.client.create_account(account)
     if result.refused:
         raise _refusal_error(await describe_refused_account(call.session.client, account, result), result)
-    return _build_receipt(result, id)
+    return _build_receipt(result, result.id)
 
 
 async def update_account(call: Call, body: inputs.NewAccountUpdate) -> outputs.AccountReceipt:
@@ -113,6 +111,8 @@ async def update_account(call: Call, body: inputs.NewAccountUpdate) -> outputs.A
         credit_limits=_parse_limits(body.credit_limits, ledger, "credit_limits", NO_LIMIT),
         limits_time_zone=body.limits_time_zone or "",
     )
+    if update.overdraft_limit:
+        await _require_enforced_overdraft(session, update)
     result = await session.client.update_account(update)
     if result.refused:
         raise _refusal_error(problem_of_refusal(result), result)
@@ -184,6 +184,24 @@ async def read_account(session: Session, id: bytes) -> AccountState:
     return state
 
 
+def name_balance_limit(flags: int) -> BalanceLimit | None:
+    """Return the `limit` of an account with these flags."""
+    return next((name for name, flag in _FLAG_BY_LIMIT.items() if flags & flag), None)
+
+
+async def _require_enforced_overdraft(session: Session, update: AccountUpdate) -> None:
+    """Reject a new overdraft limit that the engine would ignore, if the caller may read the account."""
+    try:
+        (state,) = await session.client.accounts([update.account])
+    except NotAllowed:
+        return
+    if state is None or state.version != update.expected_version:  # The engine refuses or replays the update.
+        return
+    if update.overdraft_limit != state.overdraft_limit and name_balance_limit(state.flags) is None:
+        message = "would have no effect, because the account has no `limit`: create a new account with a `limit`"
+        raise invalid_field("overdraft_limit", message)
+
+
 def _parse_limits(limits: inputs.LimitsInput | None, ledger: Ledger, field: str, null: int | None) -> Limits | None:
     """Convert velocity limits to minor units. `null` is the value that the client expects for a JSON null."""
     if limits is None:
@@ -210,8 +228,6 @@ def _build_receipt(result: Result, account: bytes) -> outputs.AccountReceipt:
 
 async def _render_account(session: Session, state: AccountState) -> outputs.Account:
     balance, scale = state.balance, state.balance.scale
-    limits_debits = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS in state.flags
-    limits_credits = AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS in state.flags
     return outputs.Account(
         id=format_id(state.id),
         name=state.name or None,
@@ -222,7 +238,7 @@ async def _render_account(session: Session, state: AccountState) -> outputs.Acco
         credits_posted=format_amount(balance.credits_posted, scale),
         debits_reserved=format_amount(balance.debits_reserved, scale),
         credits_reserved=format_amount(balance.credits_reserved, scale),
-        limit="debits" if limits_debits else "credits" if limits_credits else None,
+        limit=name_balance_limit(state.flags),
         overdraft_limit=format_amount(state.overdraft_limit, scale),
         debit_limits=_render_limits(state.debit_limits, balance.debit_allowance, scale),
         credit_limits=_render_limits(state.credit_limits, balance.credit_allowance, scale),

@@ -1,9 +1,18 @@
 """The event stream, as server-sent events whose `id` is the engine's cursor.
 
 The gateway keeps no position. A caller that reconnects to any gateway with its last cursor misses no event.
+
+The format allows for libraries that depart from the standard:
+
+- The `id` line follows the data, because version 2 of npm's `eventsource` keeps a cursor before its message is
+  complete.
+- A stream without a start sends its first cursor with empty data, because versions 3 and 4 ignore a message without
+  data. That message has its own type, and its `data` line has no colon, so that other readers skip it.
+- The data is ASCII, because Python's `requests` and `httpx` also split lines at Unicode line separators.
 """
 
 import asyncio
+import json
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress
 from functools import partial
@@ -14,8 +23,10 @@ import msgspec
 from starlette.types import Receive, Send
 
 from apps.gateway import inputs, outputs
+from apps.gateway.incoming import IncomingRequest
 from apps.gateway.operations import Call, Operation
 from apps.gateway.problems import ProblemError, invalid_field, problem_of_fault
+from apps.gateway.resources.accounts import name_balance_limit
 from apps.gateway.sessions import Session
 from apps.gateway.values import (
     format_amount,
@@ -26,10 +37,11 @@ from apps.gateway.values import (
     parse_id,
     parse_time,
 )
-from postingengine import AMOUNT_ALL, Event, EventBatch, EventKind, Fault, Outcome
+from postingengine import AMOUNT_ALL, NO_LIMIT, AccountFlag, Event, EventBatch, EventKind, Fault, Limits, Outcome
 
 LAST_EVENT_ID: Final = "Last-Event-ID"
 MEDIA_TYPE: Final = "text/event-stream"
+CONTENT_TYPE: Final = f"{MEDIA_TYPE}; charset=utf-8"
 RECONNECT_S_MAX: Final = 30.0
 """How long a stream waits for an unavailable cluster before it ends with an error."""
 CURSOR_CHECK_S_MAX: Final = 1.0
@@ -50,7 +62,7 @@ _TRANSFER_EVENT_KINDS: Final = frozenset(
 )
 _ACCOUNT_EVENT_KINDS: Final = (EventKind.CREATE_ACCOUNT, EventKind.UPDATE_ACCOUNT)
 _HEADERS: Final = [
-    (b"content-type", MEDIA_TYPE.encode()),
+    (b"content-type", CONTENT_TYPE.encode()),
     (b"x-accel-buffering", b"no"),  # Otherwise nginx holds the events back.
 ]
 
@@ -59,8 +71,15 @@ class EventStream:
     """An open subscription that is ready to be sent to one caller."""
 
     def __init__(
-        self, session: Session, first: EventBatch, batches: AsyncGenerator[EventBatch, None], duration_s: float | None
+        self,
+        session: Session,
+        first: EventBatch,
+        batches: AsyncGenerator[EventBatch, None],
+        duration_s: float | None,
+        *,
+        announces_start: bool,
     ) -> None:
+        self._announces_start = announces_start
         self._session, self._first, self._batches, self._duration_s = session, first, batches, duration_s
 
     async def run(
@@ -69,7 +88,10 @@ class EventStream:
         """Send events until the caller disconnects, the duration has passed or `stopping` is set."""
         async with aclosing(self._batches):
             await send({"type": "http.response.start", "status": 200, "headers": [*_HEADERS, *headers]})
-            await self._send_batch(self._first, send)
+            if self._announces_start and not self._first:
+                await _write(send, b"event: cursor\ndata\nid: %s\n\n" % self._first.cursor.encode())
+            else:
+                await self._send_batch(self._first, send)
             forwarding = asyncio.create_task(self._forward(send))
             tasks = {
                 forwarding,
@@ -96,9 +118,7 @@ class EventStream:
     async def _send_batch(self, batch: EventBatch, send: Send) -> None:
         events = iter(batch)
         while rendered := [await _render_event(self._session, event) for event in islice(events, EVENTS_PER_WRITE)]:
-            messages = (
-                b"id: %s\ndata: %s\n\n" % (event.cursor.encode(), msgspec.json.encode(event)) for event in rendered
-            )
+            messages = (b"data: %s\nid: %s\n\n" % (_encode_ascii(event), event.cursor.encode()) for event in rendered)
             await _write(send, b"".join(messages))
             await asyncio.sleep(0)
         if not batch:
@@ -110,10 +130,10 @@ async def stream_events(call: Call, query: inputs.EventQuery) -> EventStream:
     """Stream events as they happen.
 
     The response is a stream of server-sent events. Each message has a cursor as its `id` and one event as its `data`.
-    Messages without `data` only advance the cursor. To resume without a gap, send the last cursor in the
-    `Last-Event-ID` header, as `EventSource` does, or in `after`. If the stream fails, its last message has the type
-    `problem`. If the request accepts only `text/event-stream`, a retryable error is also sent as such a message with
-    status 200, because `EventSource` never reconnects after another status.
+    Messages without `data`, or of the type `cursor`, only advance the cursor. To resume without a gap, send the last
+    cursor in the `Last-Event-ID` header, as `EventSource` does, or in `after`. If the stream fails, its last message
+    has the type `problem`. If the `Accept` header names `text/event-stream`, a retryable error is also sent as such a
+    message with status 200, because `EventSource` never reconnects after another status.
     """
     if query.after is not None and query.from_time is not None:
         raise invalid_field("from", "cannot be combined with after: send only one of them")
@@ -135,8 +155,14 @@ async def stream_events(call: Call, query: inputs.EventQuery) -> EventStream:
         batches = open_stream(parse_time(query.from_time, "from", is_lower_bound=True))
     else:
         batches = open_stream(None)
+    announces_start = cursor is None and query.from_time is None and is_event_source(call.request)
     # Wait for the engine's first response, so that a missing role gets a proper status.
-    return EventStream(call.session, await anext(batches), batches, query.duration_s)
+    return EventStream(call.session, await anext(batches), batches, query.duration_s, announces_start=announces_start)
+
+
+def is_event_source(request: IncomingRequest) -> bool:
+    """Return whether the request's `Accept` header names server-sent events, as that of `EventSource` does."""
+    return any(name == b"accept" and MEDIA_TYPE.encode() in value for name, value in request.scope["headers"])
 
 
 async def _check_cursor(batches: AsyncGenerator[EventBatch, None], field: str) -> None:
@@ -161,7 +187,12 @@ async def _check_cursor(batches: AsyncGenerator[EventBatch, None], field: str) -
 
 def format_problem(problem: outputs.Problem) -> bytes:
     """Format the message that ends a failed stream."""
-    return b"event: problem\ndata: %s\n\n" % msgspec.json.encode(problem)
+    return b"event: problem\ndata: %s\n\n" % _encode_ascii(problem)
+
+
+def _encode_ascii(data: msgspec.Struct) -> bytes:
+    encoded = msgspec.json.encode(data)
+    return encoded if encoded.isascii() else json.dumps(msgspec.to_builtins(data), separators=(",", ":")).encode()
 
 
 async def _write(send: Send, data: bytes) -> None:
@@ -194,6 +225,12 @@ async def _render_event(session: Session, event: Event) -> outputs.Event:
         description=event.description or None,
         metadata=None if keeps_metadata else dict(event.metadata),
         new_description=event.new_description,
+        limit=name_balance_limit(event.flags) if event.kind is EventKind.CREATE_ACCOUNT else None,
+        overdraft_limit=format_amount(event.amount, ledger.scale) if is_account else None,
+        frozen=bool(event.flags & AccountFlag.FROZEN) if is_account else None,
+        closed=bool(event.flags & AccountFlag.CLOSED) if is_account else None,
+        debit_limits=_render_changed_limits(event.debit_limits, ledger.scale),
+        credit_limits=_render_changed_limits(event.credit_limits, ledger.scale),
         adjusted_by=format_amount(event.adjusted_by, ledger.scale) if event.kind is EventKind.ADJUST else None,
         original=format_optional_id(event.followed) if is_transfer else None,
         caller=event.asked_by or None,
@@ -202,6 +239,16 @@ async def _render_event(session: Session, event: Event) -> outputs.Event:
         event_id=f"{event.group}:{event.position}",
         cursor=event.cursor,
     )
+
+
+def _render_changed_limits(limits: Limits | None, scale: int) -> dict[str, str | None] | None:
+    if limits is None:
+        return None
+    return {
+        name: None if limit == NO_LIMIT else format_amount(limit, scale)
+        for name, limit in zip(Limits._fields, limits, strict=True)
+        if limit is not None
+    }
 
 
 OPERATIONS: Final = (Operation("GET", "/v1/events", stream_events, inputs.EventQuery, outputs.Event, is_stream=True),)

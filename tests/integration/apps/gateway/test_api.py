@@ -451,7 +451,7 @@ def test_totals_can_be_grouped_by_account_code(books: Books) -> None:
 def test_events_resume_after_the_last_event_id(books: Books) -> None:
     filters = {"account": books.id("shop"), "kind": "post"}
     with books.http.stream("GET", "/v1/events", params=filters) as response:
-        assert response.headers["content-type"] == "text/event-stream"
+        assert response.headers["content-type"] == "text/event-stream; charset=utf-8"
         books.post("/v1/transfers", books.payment("first", "1", description="Order 1"))
         first = next(read_events(response))
     assert (first["id"], first["amount"], first["description"]) == (books.uuid("first"), "1.00", "Order 1")
@@ -468,6 +468,85 @@ def test_events_resume_after_the_last_event_id(books: Books) -> None:
         assert books.get("/v1/events", 400, after=cursor, duration_s=0)["field"] == "after"
     assert books.http.get("/v1/events", headers={"Last-Event-ID": "0:1"}).json()["field"] == "Last-Event-ID"
     assert books.http.get("/v1/events", params={"duration_s": 0}).text.startswith("id: 0:")
+
+
+def test_an_event_source_without_a_start_gets_its_first_cursor_in_a_message_with_data(books: Books) -> None:
+    path, headers = "/v1/events?duration_s=0", {"Accept": "text/event-stream"}
+    kind, data, id, *_ = books.http.get(path, headers=headers).text.splitlines()
+    assert (kind, data) == ("event: cursor", "data")
+    assert books.http.get(path, headers=headers | {"Last-Event-ID": id.removeprefix("id: ")}).text.startswith("id: ")
+
+
+def test_account_events_show_the_settings_in_ascii(books: Books) -> None:
+    card = {"id": books.id("card"), "ledger": "EUR", "overdraft_limit": "5", "description": "Caf\u00e9"}
+    created = books.post("/v1/accounts", card | {"debit_limits": {"day_max": "9", "month_max": "90"}})
+    update = {"id": books.id("freeze"), "expected_version": 1, "frozen": True, "overdraft_limit": "7"}
+    books.post(f"/v1/accounts/{card['id']}/updates", update | {"debit_limits": {"day_max": None}})
+    query = {"account": card["id"], "from": created["booked_at"], "kind": ["create_account", "update_account"]}
+    with books.http.stream("GET", "/v1/events", params=query) as response:
+        response.encoding = "ascii"
+        events = list(islice(read_events(response), 2))
+    assert events[0]["description"] == card["description"]
+    fields = ("limit", "overdraft_limit", "frozen", "closed", "debit_limits", "credit_limits")
+    assert [[event[field] for field in fields] for event in events] == [
+        ["debits", "5.00", False, False, {"day_max": "9.00", "month_max": "90.00"}, None],
+        [None, "7.00", True, False, {"day_max": None}, None],
+    ]
+
+
+def test_an_account_without_a_limit_cannot_get_an_overdraft_limit(books: Books) -> None:
+    update = {"id": books.id("update"), "expected_version": 1, "frozen": False, "overdraft_limit": "50"}
+    assert books.post(f"/v1/accounts/{books.id('shop')}/updates", update, 400)["field"] == "overdraft_limit"
+
+
+def test_an_idempotency_key_gives_an_account_its_name(books: Books) -> None:
+    receipt = books.post("/v1/accounts", {"ledger": "EUR"}, Idempotency_Key="Sellers:by-key")
+    assert books.get(f"/v1/accounts/{receipt['account']}")["name"] == "Sellers:by-key"
+
+
+def test_a_capture_before_its_hold_is_final_only_if_it_names_the_accounts(books: Books) -> None:
+    hold, capture = books.id("hold"), books.payment("capture", "40")
+    for path in ("holds/{}/commit", "payments/{}/commit", "transfers/{}/reversals", "transfers/{}/refunds"):
+        problem = books.post(f"/v1/{path.format(hold)}", {"id": capture["id"], "amount": "40"}, 404)
+        assert (problem["retryable"], "not final" in problem["detail"]) == (True, True)
+    assert books.post(f"/v1/holds/{hold}/commit", capture, 422)["code"] == "FOLLOWED_MISSING"
+    books.post("/v1/holds", books.payment("hold", "40"))
+    assert books.post(f"/v1/holds/{hold}/commit", capture, 422)["replayed"]
+
+
+def test_an_account_selects_the_first_part_of_a_split_for_a_reversal(books: Books) -> None:
+    parts = [{"credit": books.id(name), "share": "1"} for name in ("shop", "bank")]
+    split = {"id": books.id("order"), "debit": books.id("customer"), "amount": "10", "ledger": "EUR", "parts": parts}
+    books.post("/v1/splits", split)
+    for side, account in (("debit", "customer"), ("credit", "shop")):
+        path, reversal = f"/v1/transfers/{split['id']}/reversals", {"id": books.id(side), "amount": "1"}
+        assert "/refunds" in books.post(path, reversal, 400)["detail"]
+        books.post(path, reversal | {side: books.id(account)})
+
+
+def test_the_document_offers_exactly_the_flags_that_each_request_accepts(books: Books) -> None:
+    schemas, hold, paid = books.get("/openapi.json")["components"]["schemas"], books.id("hold"), books.id("top-up")
+    payment, one = books.payment("hold", "1"), {"amount": "1"}
+    books.post("/v1/holds", payment)
+    payer, payee, money = payment["debit"], payment["credit"], one | {"ledger": "EUR"}
+    requests = {
+        "NewTransfer": ("transfers", payment),
+        "NewHold": ("holds", payment),
+        "NewAdjustment": (f"holds/{hold}/adjust", one),
+        "NewCommit": (f"holds/{hold}/commit", {}),
+        "NewRelease": (f"holds/{hold}/release", {}),
+        "NewReversal": (f"transfers/{paid}/reversals", one),
+        "NewRefund": (f"transfers/{paid}/refunds", one),
+        "NewPayment": ("payments", money | {"sources": [payer], "credit": payee}),
+        "NewPaymentCommit": (f"payments/{hold}/commit", {}),
+        "NewPaymentRelease": (f"payments/{hold}/release", {}),
+        "NewSplit": ("splits", money | {"debit": payer, "parts": [{"credit": payee, "share": "1"}]}),
+    }
+    for name, (path, body) in requests.items():
+        for flag in schemas["Leg"]["properties"]["flags"]["items"]["enum"]:
+            response = books.http.post(f"/v1/{path}", json=body | {"id": books.id(name + flag), "flags": [flag]})
+            is_offered = flag in schemas[name]["properties"]["flags"]["items"]["enum"]
+            assert response.status_code in ((201, 422) if is_offered else (400,)), (name, flag)
 
 
 def test_health_and_metrics(books: Books) -> None:

@@ -241,3 +241,11 @@ def test_of_renamings_in_one_call_the_last_holds_and_not_its_repeat(posting_engi
         client.create_account(Account(card, 1))
         assert all(one.posted for one in client.update_accounts([first, second, replace(second, name="Cy")]))
         assert client.account(card).name == "Bo"
+
+
+def test_an_account_without_a_balance_limit_cannot_get_an_overdraft_limit(posting_engine: Engine) -> None:
+    bank, card = new_id(), new_id()
+    run(posting_engine, f"accounts create {bank} --ledger EUR")
+    run(posting_engine, f"accounts create {card} --ledger EUR --overdraft 10")
+    run(posting_engine, f"accounts update {card} --overdraft 50")
+    assert "would have no effect" in refusal(posting_engine, f"accounts update {bank} --overdraft 50")

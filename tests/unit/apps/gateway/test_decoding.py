@@ -63,3 +63,8 @@ def test_an_invalid_choice_in_a_body_lists_the_choices(
 def test_an_invalid_choice_in_a_query_lists_the_choices() -> None:
     with pytest.raises(ProblemError, match="basis must be one of 'booked', 'value'; got 'effective'"):
         decode_query(b"basis=effective", inputs.StatementQuery)
+
+
+def test_a_request_cannot_list_more_flags_than_exist() -> None:
+    with pytest.raises(ProblemError, match=r"^flags .* length <= 6"):
+        decode_body(b'{"flags": [%s]}' % b",".join([b'"late"'] * 7), inputs.NewCommit)
