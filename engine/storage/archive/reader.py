@@ -18,6 +18,7 @@ from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.formatting import format_timestamp
 from engine.storage.archive.cold_prefix import fetch_cold_blocks, read_prefix
 from engine.storage.archive.manifest import ArchivedGroup, ArchiveManifest, BlockFile, group_folder
+from engine.storage.archive.partial_commits import OpenPartialCommits, mask_partial_commits
 from engine.storage.archive.tail import TailRecord, Tails, decode_cutover, decode_tail_record, read_tail
 from engine.storage.journal.block import (
     HEADER_BYTES,
@@ -27,6 +28,7 @@ from engine.storage.journal.block import (
     decode_block,
     peek_header,
     peek_length,
+    view_block_rows,
 )
 from engine.storage.journal.journal import JournalHead
 from engine.storage.journal.step_rows import carries_remote_time, decode_block_steps, read_remote_times
@@ -363,26 +365,35 @@ def _scan_records(
     archive: Path, group: ArchivedGroup, tail: Iterable[TailRecord], moment_ns: int
 ) -> Iterator[tuple[int, int, I64Array]]:
     """Yield the time, row count and dependencies on other groups of each of a group's log records after `moment_ns`."""
+    open_commits = OpenPartialCommits()
+
+    def describe_record(
+        time_ns: int, preamble: bytes, extra: bytes, rows: Words, steps: StepRecord | None
+    ) -> tuple[int, int, I64Array]:
+        dependencies = _record_dependencies(preamble, extra, rows, steps, group.group)
+        if steps is not None and (coordinators := open_commits.add_record(steps)):
+            dependencies = np.vstack((dependencies, [(coordinator, time_ns) for coordinator in coordinators]))
+        return time_ns, len(rows), dependencies
+
     for header, data in read_blocks(archive, group):
         if header.timestamp_ns > moment_ns:
             block = decode_block(data)
-            steps = decode_block_steps(block)
-            yield (
-                header.timestamp_ns,
-                header.row_count,
-                _record_dependencies(block.preamble, block.extra, block.rows, steps, group.group),
+            yield describe_record(
+                header.timestamp_ns, block.preamble, block.extra, block.rows, decode_block_steps(block)
             )
-        elif group.cold is not None and header.log_index <= group.cold.log_index:
+            continue
+        if group.cold is not None and header.log_index <= group.cold.log_index:
             _require_consistent_at(data, header, moment_ns)
+        has_partial_commit = header.extra_bytes and mask_partial_commits(view_block_rows(data, header)).any()
+        if has_partial_commit and (steps := decode_block_steps(decode_block(data))) is not None:
+            open_commits.add_record(steps)
     for tail_record in tail:
         record, steps = decode_tail_record(tail_record)
         if record.timestamp_ns > moment_ns:
             rows = record.rows if steps is None else steps.rows
-            yield (
-                record.timestamp_ns,
-                len(rows),
-                _record_dependencies(record.preamble, record.extra, rows, steps, group.group),
-            )
+            yield describe_record(record.timestamp_ns, record.preamble, record.extra, rows, steps)
+        elif steps is not None:
+            open_commits.add_record(steps)
 
 
 def _record_dependencies(preamble: bytes, extra: bytes, rows: Words, steps: StepRecord | None, group: int) -> I64Array:

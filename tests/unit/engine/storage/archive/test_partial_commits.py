@@ -1,0 +1,43 @@
+"""Tests that a restore drops an expiry only if the expiry overtook a partial commit whose decision may be lost."""
+
+from pathlib import Path
+
+import pytest
+
+from engine.core.cross_group.states import Step, StepCommand
+from engine.core.cross_group.step_record import build_steps, encode_steps
+from engine.core.log_record import RecordKind, encode_log_record
+from engine.core.records import Flag, Kind
+from engine.storage.archive.manifest import ArchivedGroup, ArchiveManifest
+from engine.storage.archive.reader import compute_restore_limits
+from engine.storage.archive.tail import TailRecord
+from tests.support.archives import CLUSTER
+from tests.support.protocol_rows import laid_out, row
+
+HOLD, OTHER_HOLD = (laid_out(row(name, amount=100, kind=Kind.RESERVE), sides=((0, 1),)) for name in ("hold", "other"))
+COMMIT = laid_out(row("part", followed="hold", kind=Kind.COMMIT, flags=Flag.KEEP_REST), sides=((0, 1),))
+PREPARE, EXPIRY = StepCommand(Step.RESERVE, 0, COMMIT), StepCommand(Step.EXPIRE, 0, HOLD, given_back=(70,))
+
+
+@pytest.mark.parametrize("lost_after_ns", [50, 150])
+@pytest.mark.parametrize(
+    ("commands", "expected_end_ns"),
+    [
+        ([PREPARE, EXPIRY], 199),
+        ([PREPARE, EXPIRY._replace(transaction=OTHER_HOLD)], 200),
+        ([PREPARE, StepCommand(Step.COMMIT, 0, COMMIT, (30,)), EXPIRY], 300),
+    ],
+    ids=["overtaken", "another reservation", "in order"],
+)
+def test_an_expiry_needs_its_coordinator_while_a_partial_commit_is_open(
+    tmp_path: Path, commands: list[StepCommand], expected_end_ns: int, lost_after_ns: int
+) -> None:
+    tail = []
+    for index, command in enumerate(commands, 1):
+        steps = build_steps([command])
+        record = encode_log_record(
+            RecordKind.STEPS, steps.rows.tobytes(), timestamp_ns=100 * index, callers=[], extra=encode_steps(steps)
+        )
+        tail.append(TailRecord(index, 1, record))
+    manifest = ArchiveManifest(CLUSTER, (ArchivedGroup(0), ArchivedGroup(1)))
+    assert compute_restore_limits(tmp_path, manifest, {0: tuple(tail)}, lost_after_ns)[0] == expected_end_ns
