@@ -1,9 +1,11 @@
 """Checks that total debits equal total credits in each group."""
 
+from collections import Counter
+from collections.abc import Sequence
 from typing import Final
 
 from engine.exit_codes import EngineStopped, ExitCode
-from postingengine.amounts import unsigned
+from postingengine.amounts import signed, unsigned
 from postingengine.v1.admin_service_pb2 import GroupAudit, LedgerTrialBalance
 
 TOTAL_FIELDS: Final = (
@@ -27,6 +29,21 @@ def require_balanced(groups: list[GroupAudit]) -> None:
             raise EngineStopped(
                 ExitCode.CHECK_FAILED, f"{location} is not balanced: stop posting, keep its data folders"
             )
+
+
+def find_closed_accounts_with_money(groups: Sequence[GroupAudit]) -> set[bytes]:
+    """Return the closed split accounts that have a balance or a reservation, given the audits of all groups.
+
+    No single group can notice this, because each has only its own bucket.
+    """
+    if not all(group.lists_buckets for group in groups):
+        return set()
+    buckets = [bucket for group in groups for ledger in group.trial_balances for bucket in ledger.buckets]
+    balances, reserving = Counter[bytes](), {bucket.account for bucket in buckets if bucket.has_reservations}
+    for bucket in buckets:
+        balances[bucket.account] += signed(bucket.balance)
+    closed = {bucket.account for bucket in buckets if bucket.closed}
+    return {account for account in closed if balances[account] or account in reserving}
 
 
 def _sums(trial_balance: LedgerTrialBalance) -> dict[str, int]:

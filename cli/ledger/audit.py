@@ -7,9 +7,16 @@ import click
 from apps.common.cluster_reader import ClusterReader
 from apps.common.connection import format_unreachable_group, require_complete, unreachable_group_json
 from apps.common.output import json_option, print_json, print_line, print_table
-from apps.common.trial_balance import TOTAL_FIELDS, _difference, _sums, require_balanced
+from apps.common.trial_balance import (
+    TOTAL_FIELDS,
+    _difference,
+    _sums,
+    find_closed_accounts_with_money,
+    require_balanced,
+)
 from apps.common.values import format_amount, id_text
 from cli.options import with_cluster
+from engine.exit_codes import EngineStopped, ExitCode
 from postingengine.amounts import signed
 from postingengine.v1.admin_service_pb2 import GroupAudit, LedgerTrialBalance, UnreachableGroup
 
@@ -34,7 +41,8 @@ def audit(cluster: ClusterReader, as_json: bool) -> None:
     Prints a trial balance for each group and ledger. Each group is read at a single log index. It also warns of
     accounts whose overdraft limit has no effect because they have no balance limit.
 
-    Exits with CHECK_FAILED if a ledger does not balance, and with INCOMPLETE if a group does not respond.
+    Exits with CHECK_FAILED if a ledger does not balance or a closed account holds money, and with INCOMPLETE if a group
+    does not respond.
     """
     groups = cluster.read_audits()
     if as_json:
@@ -56,6 +64,20 @@ def audit(cluster: ClusterReader, as_json: bool) -> None:
             print_line(f"missing: {format_unreachable_group(unreachable)}")
     require_balanced(groups)
     require_complete(cluster.missing)
+    _require_closed_accounts_empty(cluster, groups)
+
+
+def _require_closed_accounts_empty(cluster: ClusterReader, groups: list[GroupAudit]) -> None:
+    if accounts := find_closed_accounts_with_money(groups):
+        # One group may have responded before an account's last payment, and another group after its closing.
+        accounts &= find_closed_accounts_with_money(cluster.read_audits())
+        require_complete(cluster.missing)
+    if accounts:
+        raise EngineStopped(
+            ExitCode.CHECK_FAILED,
+            f"money is locked in closed accounts: {', '.join(map(id_text, sorted(accounts)))}. If this cluster was "
+            "just restored, restore the archive again with --at and a time before they were closed",
+        )
 
 
 def _print_unenforced_overdrafts(cluster: ClusterReader, groups: list[GroupAudit]) -> None:

@@ -4,7 +4,9 @@ from pathlib import Path
 
 import pytest
 
+from apps.common.trial_balance import find_closed_accounts_with_money
 from engine.storage.archive.reader import compute_restore_limits, read_blocks
+from postingengine.v1.admin_service_pb2 import AuditRequest, AuditResponse
 from tests.equality.acts import read_lines
 from tests.equality.cluster import Layout, cluster
 from tests.equality.play import Player
@@ -15,7 +17,10 @@ LOST_GROUP = 1
 
 
 def play_across_restore(archive: Path, backed_up: str, partly_lost: str, resent: str) -> list[str]:
-    """Play two scripts with a backup after each, the second without the lost group. Restore, and play `resent`."""
+    """Play two scripts with a backup after each, the second without the lost group. Restore, and play `resent`.
+
+    Returns the responses to `resent`, followed by a line for each closed account in which the audit finds money.
+    """
     with cluster(1, LAYOUT) as old:
         player = Player(old)
         old.loop.run_until_complete(player.play(read_lines(f"{backed_up}\nwait 1")))
@@ -30,7 +35,11 @@ def play_across_restore(archive: Path, backed_up: str, partly_lost: str, resent:
         for group, old_log, new_log in zip(manifest.groups, old.logs, new.logs, strict=True):
             last_index = max(header.log_index for header, _ in read_blocks(archive, group, limits[group.group]))
             new_log.committed, new_log.term = old_log.committed[:last_index], old_log.term
-        return new.loop.run_until_complete(Player(new).play(read_lines(resent)))
+        responses = new.loop.run_until_complete(Player(new).play(read_lines(resent)))
+        audit = new.loop.run_until_complete(new.call("Audit", AuditRequest(), AuditResponse, 10))
+    return responses + [
+        f"locked in {account[:1].decode()}" for account in find_closed_accounts_with_money(audit.groups)
+    ]
 
 
 @pytest.mark.parametrize(
@@ -59,3 +68,10 @@ def test_an_update_of_a_split_account_is_dropped_with_the_payment_that_allowed_i
     backed_up = f"account a limit=debits overdraft={overdraft}\naccount b\nsplit a\npost {earlier} 100 id=t1"
     requests = f"post {lost} 100 id=t2\nupdate a version=1 id=u {change}"
     assert play_across_restore(tmp_path, backed_up, requests, requests) == ["POSTED", "ACCOUNT_UPDATED"]
+
+
+def test_the_audit_finds_the_money_that_a_wrong_restore_locks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("engine.storage.archive.reader.read_encoded_marks", lambda _: b"")
+    backed_up = "account a limit=debits\naccount b\nsplit a\npost b a 100 id=t1"
+    partly_lost = "post a b 100 id=t2\nupdate a version=1 id=u closed"
+    assert play_across_restore(tmp_path, backed_up, partly_lost, "wait 1") == ["", "locked in a"]

@@ -354,7 +354,7 @@ class SumCarries(_message.Message):
     def __init__(self, debits_posted: _Optional[int] = ..., credits_posted: _Optional[int] = ..., debits_reserved: _Optional[int] = ..., credits_reserved: _Optional[int] = ..., reservations_remaining: _Optional[int] = ...) -> None: ...
 
 class LedgerTrialBalance(_message.Message):
-    __slots__ = ("ledger", "accounts", "debits_posted", "credits_posted", "debits_reserved", "credits_reserved", "reservations_remaining", "carries", "unenforced_overdrafts", "unenforced_overdraft_accounts")
+    __slots__ = ("ledger", "accounts", "debits_posted", "credits_posted", "debits_reserved", "credits_reserved", "reservations_remaining", "carries", "unenforced_overdrafts", "unenforced_overdraft_accounts", "buckets")
     LEDGER_FIELD_NUMBER: _ClassVar[int]
     ACCOUNTS_FIELD_NUMBER: _ClassVar[int]
     DEBITS_POSTED_FIELD_NUMBER: _ClassVar[int]
@@ -365,6 +365,7 @@ class LedgerTrialBalance(_message.Message):
     CARRIES_FIELD_NUMBER: _ClassVar[int]
     UNENFORCED_OVERDRAFTS_FIELD_NUMBER: _ClassVar[int]
     UNENFORCED_OVERDRAFT_ACCOUNTS_FIELD_NUMBER: _ClassVar[int]
+    BUCKETS_FIELD_NUMBER: _ClassVar[int]
     ledger: int
     accounts: int
     debits_posted: _types_pb2.Uint128
@@ -375,7 +376,20 @@ class LedgerTrialBalance(_message.Message):
     carries: SumCarries
     unenforced_overdrafts: int
     unenforced_overdraft_accounts: _containers.RepeatedScalarFieldContainer[bytes]
-    def __init__(self, ledger: _Optional[int] = ..., accounts: _Optional[int] = ..., debits_posted: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., credits_posted: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., debits_reserved: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., credits_reserved: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., reservations_remaining: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., carries: _Optional[_Union[SumCarries, _Mapping]] = ..., unenforced_overdrafts: _Optional[int] = ..., unenforced_overdraft_accounts: _Optional[_Iterable[bytes]] = ...) -> None: ...
+    buckets: _containers.RepeatedCompositeFieldContainer[AuditedBucket]
+    def __init__(self, ledger: _Optional[int] = ..., accounts: _Optional[int] = ..., debits_posted: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., credits_posted: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., debits_reserved: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., credits_reserved: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., reservations_remaining: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., carries: _Optional[_Union[SumCarries, _Mapping]] = ..., unenforced_overdrafts: _Optional[int] = ..., unenforced_overdraft_accounts: _Optional[_Iterable[bytes]] = ..., buckets: _Optional[_Iterable[_Union[AuditedBucket, _Mapping]]] = ...) -> None: ...
+
+class AuditedBucket(_message.Message):
+    __slots__ = ("account", "closed", "balance", "has_reservations")
+    ACCOUNT_FIELD_NUMBER: _ClassVar[int]
+    CLOSED_FIELD_NUMBER: _ClassVar[int]
+    BALANCE_FIELD_NUMBER: _ClassVar[int]
+    HAS_RESERVATIONS_FIELD_NUMBER: _ClassVar[int]
+    account: bytes
+    closed: bool
+    balance: _types_pb2.Int128
+    has_reservations: bool
+    def __init__(self, account: _Optional[bytes] = ..., closed: _Optional[bool] = ..., balance: _Optional[_Union[_types_pb2.Int128, _Mapping]] = ..., has_reservations: _Optional[bool] = ...) -> None: ...
 
 class TransitBalance(_message.Message):
     __slots__ = ("peer_group", "ledger", "balance", "pending")
@@ -390,7 +404,7 @@ class TransitBalance(_message.Message):
     def __init__(self, peer_group: _Optional[int] = ..., ledger: _Optional[int] = ..., balance: _Optional[_Union[_types_pb2.Int128, _Mapping]] = ..., pending: _Optional[_Union[_types_pb2.Int128, _Mapping]] = ...) -> None: ...
 
 class GroupAudit(_message.Message):
-    __slots__ = ("read_at", "next_position", "trial_balances", "transit_balances", "state_hash", "balanced", "fault", "replica", "open_chains", "reused_ids")
+    __slots__ = ("read_at", "next_position", "trial_balances", "transit_balances", "state_hash", "balanced", "fault", "replica", "open_chains", "reused_ids", "lists_buckets")
     READ_AT_FIELD_NUMBER: _ClassVar[int]
     NEXT_POSITION_FIELD_NUMBER: _ClassVar[int]
     TRIAL_BALANCES_FIELD_NUMBER: _ClassVar[int]
@@ -401,6 +415,7 @@ class GroupAudit(_message.Message):
     REPLICA_FIELD_NUMBER: _ClassVar[int]
     OPEN_CHAINS_FIELD_NUMBER: _ClassVar[int]
     REUSED_IDS_FIELD_NUMBER: _ClassVar[int]
+    LISTS_BUCKETS_FIELD_NUMBER: _ClassVar[int]
     read_at: _types_pb2.ReadPoint
     next_position: int
     trial_balances: _containers.RepeatedCompositeFieldContainer[LedgerTrialBalance]
@@ -411,7 +426,8 @@ class GroupAudit(_message.Message):
     replica: str
     open_chains: int
     reused_ids: _containers.RepeatedCompositeFieldContainer[ReusedId]
-    def __init__(self, read_at: _Optional[_Union[_types_pb2.ReadPoint, _Mapping]] = ..., next_position: _Optional[int] = ..., trial_balances: _Optional[_Iterable[_Union[LedgerTrialBalance, _Mapping]]] = ..., transit_balances: _Optional[_Iterable[_Union[TransitBalance, _Mapping]]] = ..., state_hash: _Optional[bytes] = ..., balanced: _Optional[bool] = ..., fault: _Optional[_Union[_status_pb2.Status, _Mapping]] = ..., replica: _Optional[str] = ..., open_chains: _Optional[int] = ..., reused_ids: _Optional[_Iterable[_Union[ReusedId, _Mapping]]] = ...) -> None: ...
+    lists_buckets: bool
+    def __init__(self, read_at: _Optional[_Union[_types_pb2.ReadPoint, _Mapping]] = ..., next_position: _Optional[int] = ..., trial_balances: _Optional[_Iterable[_Union[LedgerTrialBalance, _Mapping]]] = ..., transit_balances: _Optional[_Iterable[_Union[TransitBalance, _Mapping]]] = ..., state_hash: _Optional[bytes] = ..., balanced: _Optional[bool] = ..., fault: _Optional[_Union[_status_pb2.Status, _Mapping]] = ..., replica: _Optional[str] = ..., open_chains: _Optional[int] = ..., reused_ids: _Optional[_Iterable[_Union[ReusedId, _Mapping]]] = ..., lists_buckets: _Optional[bool] = ...) -> None: ...
 
 class ReusedId(_message.Message):
     __slots__ = ("own", "other")

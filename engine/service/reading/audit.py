@@ -15,12 +15,14 @@ from engine.core.cross_group.required_funds import GroupLeg, legs_in_group, prep
 from engine.core.ledger_state import LedgerState
 from engine.core.log_record import RULES_3
 from engine.core.records import ACCOUNT_DTYPE, COUNTER_MODULUS, AccountFlag, Kind, Words, extract_kinds, to_signed
+from engine.core.split.buckets import parse_bucket_report, read_states_at
 from engine.service.reading.open_list import LINEARIZABLE
 from engine.service.replica import Replica
 from engine.storage.state_machine import StateMachine
 from engine.storage.sums.audit import TrialBalance, reserved_totals, trial_balances
 from postingengine.amounts import int128, uint128
 from postingengine.v1.admin_service_pb2 import (
+    AuditedBucket,
     AuditRequest,
     AuditResponse,
     GroupAudit,
@@ -249,13 +251,33 @@ def _compute_audit(replica: Replica) -> GroupAudit:
         ),
         replica=replica.identity.replica.id,
         reused_ids=replica.reused_ids.report.reused_ids,
+        lists_buckets=True,
     )
-    unenforced = _find_unenforced_overdrafts(machine.book)
+    unenforced, buckets = _find_unenforced_overdrafts(machine.book), _list_buckets(machine.book)
     for message in group_audit.trial_balances:
+        message.buckets.extend(buckets[message.ledger])
         ids = unenforced["id"][unenforced["ledger"] == message.ledger]
         message.unenforced_overdrafts = len(ids)
         message.unenforced_overdraft_accounts.extend(ids[:LISTED_ACCOUNTS_MAX].tolist())
     return group_audit
+
+
+def _list_buckets(book: LedgerState) -> defaultdict[int, list[AuditedBucket]]:
+    """Return, by ledger, this group's buckets that are closed or not empty."""
+    rows, buckets = book.account_rows(), defaultdict[int, list[AuditedBucket]](list)
+    indexes = np.flatnonzero(rows.reshape(-1).view(ACCOUNT_DTYPE)["flags"] & int(AccountFlag.BUCKET))
+    for state in read_states_at(rows, book.group, indexes[book.locate_accounts(rows[indexes, :2]) == indexes]):
+        report = parse_bucket_report(state)
+        head = report.bucket.head
+        bucket = AuditedBucket(
+            account=state["id"].tobytes(),
+            closed=bool(report.bucket.flags & AccountFlag.CLOSED),
+            balance=int128(to_signed(head.credits_posted - head.debits_posted)),
+            has_reservations=bool(head.debits_reserved or head.credits_reserved),
+        )
+        if bucket.closed or bucket.has_reservations or head.credits_posted != head.debits_posted:
+            buckets[report.ledger].append(bucket)
+    return buckets
 
 
 def _find_unenforced_overdrafts(book: LedgerState) -> npt.NDArray[np.void]:

@@ -9,7 +9,8 @@ from apps.common.values import format_amount
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.service.reading.audit import trial_balance_message
 from engine.storage.sums.audit import TrialBalance
-from postingengine.v1.admin_service_pb2 import AuditResponse, GroupAudit, LedgerTrialBalance
+from postingengine.amounts import int128
+from postingengine.v1.admin_service_pb2 import AuditedBucket, AuditResponse, GroupAudit, LedgerTrialBalance
 from postingengine.v1.types_pb2 import Uint128
 from tests.support.scripted_admin import described, leader, run
 
@@ -67,3 +68,21 @@ def test_unenforced_overdrafts_are_listed_without_failing_the_audit() -> None:
     printed, code = run("audit", {"Audit": audits, "DescribeCluster": described(leader(0))})
     assert code == ExitCode.OK
     assert printed.splitlines()[-2:] == ["  abababab-abab-abab-abab-abababababab in EUR", "  and 2 more in EUR"]
+
+
+@pytest.mark.parametrize(
+    ("other_bucket", "expected_code"),
+    [
+        (AuditedBucket(account=b"a" * 16, balance=int128(30)), ExitCode.OK),
+        (AuditedBucket(account=b"a" * 16, balance=int128(130)), ExitCode.CHECK_FAILED),
+        (AuditedBucket(account=b"a" * 16, balance=int128(30), has_reservations=True), ExitCode.CHECK_FAILED),
+        (None, ExitCode.OK),
+    ],
+    ids=["empty", "balance", "reservation", "earlier release"],
+)
+def test_a_closed_split_account_must_be_empty(other_bucket: AuditedBucket | None, expected_code: ExitCode) -> None:
+    response = AuditResponse()
+    for number, bucket in enumerate((AuditedBucket(account=b"a" * 16, closed=True, balance=int128(-30)), other_bucket)):
+        group = response.groups.add(read_at={"group": number}, balanced=True, lists_buckets=bucket is not None)
+        group.trial_balances.add(ledger=1, buckets=[bucket] if bucket else [])
+    assert run("audit", {"Audit": response, "DescribeCluster": described(leader(0), leader(1))})[1] == expected_code
