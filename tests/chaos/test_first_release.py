@@ -15,7 +15,7 @@ from engine.storage.archive.manifest import read_manifest
 from engine.storage.archive.reader import read_blocks
 from engine.storage.journal.block import decode_block
 from postingengine import AccountUpdate, Client, Outcome, new_id
-from tests.release import requests, second, third
+from tests.release import fourth, requests, second, third
 from tests.support.cold_history import WAIT_S_MAX, enable_cold_history, list_metrics_addresses, wait_for_metric
 from tests.support.ports import LOOPBACK, free_address
 from tests.support.processes.backed_up_cluster import restored
@@ -115,3 +115,25 @@ def test_the_third_release_folder_and_its_archive_give_the_same_responses(opened
     require_sound(cluster)
     with restored(cluster.folder / "archive", tmp_path / "restored") as new, Client(new.router) as client:
         assert third.read_all(client) == expected["reads"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("opened", ["hot"], indirect=True)  # The folder already has cold history.
+def test_the_fourth_release_folder_and_its_archive_give_the_same_responses(opened: Opened, tmp_path: Path) -> None:
+    cluster, expected = opened("fourth.tar.xz"), json.loads((STORED / "fourth.json").read_text())
+    with Client(cluster.router) as client:
+        assert fourth.read_all(client) == expected["reads"]
+        results = [
+            *fourth.send_before_split(client),
+            *fourth.send_after_split(client),
+            *fourth.send_with_claims(client),
+        ]
+        assert fourth.describe_results(results) == expected["outcomes"]
+        assert all(result.replayed for result in results)
+        assert fourth.read_all(client) == expected["reads"]
+
+        for number, wallet in enumerate(fourth.WALLETS):  # These cold reservations were raised from 40 to 70.
+            assert client.commit(requests.named("4/hold", number), wallet, fourth.BANK, 70, ledger=1).posted
+    require_sound(cluster)
+    with restored(cluster.folder / "archive", tmp_path / "restored") as new, Client(new.router) as client:
+        assert fourth.read_all(client) == expected["reads"]

@@ -36,8 +36,10 @@ from tests.support.paths import TESTS
 from tests.support.released_api import seen_of_client, seen_of_commands
 
 GOLDEN = TESTS / "golden"
-RELEASES = {name: json.loads((GOLDEN / f"{name}_release.json").read_text()) for name in ("first", "second", "third")}
-"""What programs and scripts saw of commits ce02de2, 6013257c and 351d2de2."""
+RELEASES = {
+    name: json.loads((GOLDEN / f"{name}_release.json").read_text()) for name in ("first", "second", "third", "fourth")
+}
+"""What programs and scripts saw of commits ce02de2, 6013257c, 351d2de2 and 59b1e38d."""
 KEPT = frozenset({"--money-in"})
 """Options whose default is what was said before, and at first what it was."""
 each_release = pytest.mark.parametrize("seen_then", RELEASES.values(), ids=RELEASES)

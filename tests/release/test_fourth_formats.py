@@ -1,0 +1,77 @@
+"""Tests that the folder of commit 59b1e38d holds that release's formats, and that its logs replay to the same bytes."""
+
+import shutil
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from engine.core.log_record import RecordKind, read_format_version, read_record_kind
+from engine.core.texts import decode_texts
+from engine.replication.wal import segment_format
+from engine.storage.archive.manifest import read_manifest
+from engine.storage.archive.reader import read_blocks
+from engine.storage.folder import FolderIdentity, open_folder
+from engine.storage.journal.block import decode_block
+from engine.storage.journal.compact_block import is_compact
+from engine.storage.journal.journal import DATABASE
+from engine.storage.journal.step_rows import decode_block_steps
+from engine.storage.recovery import open_state_machine
+from engine.storage.store import Store
+from tests.support.storage_histories import ROOMY
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    target = tmp_path_factory.mktemp("fourth")
+    shutil.unpack_archive(Path(__file__).with_name("fourth.tar.xz"), target)
+    return target / "folder"
+
+
+def test_the_archive_holds_the_new_records_steps_and_texts(folder: Path) -> None:
+    archive = folder / "archive"
+    manifest = read_manifest(archive)
+    assert manifest.refers_to_cold_storage
+    blocks = [decode_block(data) for group in manifest.groups for _, data in read_blocks(archive, group)]
+    assert {read_format_version(block.preamble) for block in blocks} >= set(range(7, 18)) - {10}
+    assert {read_record_kind(block.preamble) for block in blocks} >= {RecordKind.CLAIMS, RecordKind.COLD}
+    steps = [record for block in blocks if (record := decode_block_steps(block)) is not None]
+    assert any(not record.stores_digests for record in steps), "only steps of version 4 have no digests"
+    assert any(record.amounts["original_coordinator"].any() for record in steps), "only plans of version 2 have this"
+    payloads = [block.extra for block in blocks if read_record_kind(block.preamble) == RecordKind.TEXTS]
+    assert {text[0] for payload in payloads for _, text in decode_texts(payload)} >= {4, 5, 6, 7}
+
+
+def test_the_stores_have_dropped_history_and_a_compact_block(folder: Path) -> None:
+    compact_count = 0
+    for path in folder.glob("group-*/a/store"):
+        with Store(path) as store, store.environment.begin(db=store.environment.open_db(DATABASE)) as transaction:
+            assert store.cold.hot_start.position
+            compact_count += sum(is_compact(block) for _, block in transaction.cursor())
+    assert compact_count and any(folder.glob("cold/*/group-*/views/*/*.zst"))
+
+
+@pytest.mark.parametrize("group", [0, 1])
+def test_the_log_replays_to_the_state_hash_of_that_release(folder: Path, tmp_path: Path, group: int) -> None:
+    replica = folder / f"group-{group}" / "a"
+    with (
+        open_folder(tmp_path, FolderIdentity("0" * 32, group, "a")) as new_folder,
+        closing(open_state_machine(new_folder, group, ROOMY)[0]) as machine,
+        Store(replica / "store", readonly=True) as old_store,
+    ):
+        for entry in read_log_entries(replica / "log"):
+            machine.apply(*entry)
+        assert machine.head == old_store.head()
+
+
+def read_log_entries(log: Path) -> Iterator[tuple[int, int, bytes]]:
+    """Yield the log index, term and record of each entry in the log of a group with one replica."""
+    for path in sorted(log.glob("segment-*")):
+        data, offset = path.read_bytes(), segment_format.SEGMENT_HEADER_BYTES
+        segment = segment_format.decode_segment_header(data[:offset])
+        while segment and (header := segment_format.decode_record(data, offset, segment.seed)):
+            if header.kind == segment_format.RecordKind.ENTRY and header.length:
+                start = offset + segment_format.RECORD_HEADER_BYTES
+                yield header.log_index, header.term, data[start : start + header.length]
+            offset += segment_format.size_on_disk(header.length)
