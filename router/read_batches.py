@@ -1,5 +1,6 @@
 """The steps that the router's batch handlers share: queueing, parsing, and sending a batch's requests to the groups."""
 
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, TypeAlias, TypeVar
@@ -82,6 +83,17 @@ class BatchRouter:
         except CallFailed as error:
             for call in calls:
                 call.finish(error.fault)
+
+    def send_to_homes(self, rpc: str, requests: Sequence[tuple[bytes, GroupRequest]], on_result: OnResult) -> None:
+        """Send each request to the home group of the account that it is paired with, as `send` does."""
+        placement, requests_by_group = self._directory.placement, defaultdict[int, list[GroupRequest]](list)
+        homes = placement.groups * len(requests)
+        if requests and placement.single_group is None:
+            homes = placement.groups_of_ids([account for account, _ in requests]).tolist()
+        for home, (_, request) in zip(homes, requests, strict=True):
+            requests_by_group[home].append(request)
+        for group, group_requests in requests_by_group.items():
+            self.send(rpc, group, group_requests, on_result)
 
     def continue_alone(self, read: Read, work: Callable[[CallerContext], Awaitable[Message | bytes]]) -> None:
         """Let a read leave its batch and finish with the result of `work`, which is repeated if accounts move."""

@@ -7,7 +7,7 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from google.protobuf.message import Message
 from google.rpc.status_pb2 import Status
@@ -17,9 +17,10 @@ from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Fault, Reason
 from engine.rpc.large_responses import append_with_yields
 from engine.rpc.message_codec import ID_BYTES
-from engine.rpc.reads.queue import LOOKUPS, Read, ReadResult
+from engine.rpc.reads.queue import LOOKUPS, PAGES, Read, ReadResult
 from postingengine.v1 import account_pb2
 from postingengine.v1 import posting_service_pb2 as api
+from postingengine.v1.finding_pb2 import ListTransfersResponse
 from postingengine.v1.posting_service_pb2 import GetBalanceAtRequest, ListEntriesRequest
 from postingengine.v1.types_pb2 import Consistency
 from router.directory import ClusterDirectory, Placement
@@ -55,7 +56,7 @@ UNDECIDED_PAUSE_S: Final = 0.004
 """The first pause before an undecided transfer is read again. The pause doubles after each read."""
 READ_BARRIER_REQUEST: Final = api.GetTransfersRequest(ids=[bytes(15) + b"\1"])
 """A dummy linearizable read that returns a group's current time after it has applied every committed record."""
-Q = TypeVar("Q", ListEntriesRequest, GetBalanceAtRequest)
+HistoryRequest = ListEntriesRequest | GetBalanceAtRequest
 AccountCommandResponse = api.CreateAccountsResponse | api.UpdateAccountsResponse
 SendAccountCommand = Callable[[int, Sequence[int]], Awaitable[Sequence[account_pb2.AccountResult | Fault]]]
 """A function that sends some items of a CreateAccounts or UpdateAccounts call to a group and returns their results.
@@ -77,7 +78,6 @@ class ReadHandlers:
 
     def handlers(self) -> dict[str, Handler]:
         """Return the request handlers by RPC name."""
-        split = self.split_reader
         by_name: dict[str, MessageHandler] = {
             "CreateAccounts": self.create_accounts,
             "UpdateAccounts": self.update_accounts,
@@ -86,13 +86,17 @@ class ReadHandlers:
         }
         scans: dict[str, MessageHandler] = {
             "GetTransfers": self.get_transfers,
-            "ListEntries": partial(self._read_account, "ListEntries", split.list_entries),
-            "GetBalanceAt": partial(self._read_account, "GetBalanceAt", split.balance_at),
         }
         return {
             **build_handlers(by_name, self._limits, self._directory),
             **self.batches.queue_each(build_handlers(scans, self._limits, self._directory)),
             "GetAccounts": self.batches.build_queue(api.GetAccountsRequest, self._route_accounts, LOOKUPS),
+            "ListEntries": self.batches.build_queue(
+                ListEntriesRequest, partial(self._route_history, "ListEntries"), PAGES
+            ),
+            "GetBalanceAt": self.batches.build_queue(
+                GetBalanceAtRequest, partial(self._route_history, "GetBalanceAt"), LOOKUPS
+            ),
         }
 
     async def create_accounts(
@@ -292,10 +296,32 @@ class ReadHandlers:
         await append_with_yields(merged_response.transfers.append, filter(None, merge(results, is_final=True)))
         return merged_response
 
-    async def _read_account(
-        self, rpc: str, read_split: Callable[[Q, CallGroup], Awaitable[Message]], query: Q, caller: CallerContext
-    ) -> Message | bytes:
-        """Serve a read of one account from its home group, or with `read_split` from all buckets if it is split.
+    def _route_history(self, rpc: str, reads: list[Read], queries: Sequence[HistoryRequest]) -> None:
+        """Serve a batch of statements or past balances. The read of a split account leaves the batch."""
+        requests = list[tuple[bytes, GroupRequest]]()
+        for read, query in zip(reads, queries, strict=True):
+            if self.is_in_split_map(query.account):
+                self.batches.continue_alone(read, partial(self._read_history, rpc, query))
+            else:
+                requests.append((query.account, (read, read.request, query)))
+        self.batches.send_to_homes(rpc, requests, partial(self._finish_history, rpc))
+
+    def _finish_history(self, rpc: str, read: Read, query: HistoryRequest, result: ReadResult) -> None:
+        """Pass on a home group's result, unless the account has moved or may be split."""
+        if isinstance(result, Fault):
+            is_complete = result.reason not in MOVED_REASONS and result.reason != Reason.PAGE_TOKEN_INVALID
+        else:
+            response_type = api.ListEntriesResponse if rpc == "ListEntries" else api.GetBalanceAtResponse
+            is_complete = self._directory.placement.single_group is not None or denies_split(
+                response_type.FromString(result)
+            )
+        if is_complete:
+            read.finish(result)
+        else:
+            self.batches.continue_alone(read, partial(self._read_history, rpc, query))
+
+    async def _read_history(self, rpc: str, query: HistoryRequest, caller: CallerContext) -> Message | bytes:
+        """Serve a read of one account from its home group, or from all buckets if it is split.
 
         The split is checked after the read, because the account may be split during the read.
         """
@@ -313,7 +339,9 @@ class ReadHandlers:
             else:
                 if not await self.is_split(query.account, call_group):
                     return response
-        return await read_split(query, self.bind_caller(caller))
+        if isinstance(query, ListEntriesRequest):
+            return await self.split_reader.list_entries(query, self.bind_caller(caller))
+        return await self.split_reader.balance_at(query, self.bind_caller(caller))
 
     async def _forward_to_any_group(self, rpc: str, query: Message, caller: CallerContext) -> bytes:
         """Forward a request to any group, because all groups log the same settings."""
@@ -408,6 +436,11 @@ def _item_status(fault: Fault, item: int) -> Status:
 
 def _failed_account(fault: Fault, item: int) -> account_pb2.AccountAnswer:
     return account_pb2.AccountAnswer(fault=_item_status(fault, item))
+
+
+def denies_split(response: api.ListEntriesResponse | api.GetBalanceAtResponse | ListTransfersResponse) -> bool:
+    """Return whether a group reports that the account is not split. A replica of an earlier release reports nothing."""
+    return response.HasField("is_split") and not response.is_split
 
 
 def _is_complete(response: account_pb2.AccountAnswer) -> bool:

@@ -53,6 +53,9 @@ from router.merge_responses import (
 from router.paging import (
     SNAPSHOT_KEY,
     PendingPage,
+    TokenCount,
+    TokenCursorKey,
+    TokenGroup,
     convert_token_state,
     limit_to_snapshot,
     merge_pages,
@@ -71,7 +74,7 @@ Q = TypeVar(
     "Q", finding_pb2.ListTransfersRequest, finding_pb2.ListAccountsRequest, posting_service_pb2.GetAccountsRequest
 )
 
-_RemainingGroups = Annotated[list[list[tuple[int, str]]], msgspec.Meta(max_length=1)]
+_RemainingGroups = Annotated[list[list[tuple[TokenGroup, str]]], msgspec.Meta(max_length=1)]
 """The part of a ListAccounts page token that lists the remaining groups, each with its own page token."""
 
 FRESH_READ_WAIT_S: Final = 1.2
@@ -402,7 +405,7 @@ class SearchHandlers:
             return dict.fromkeys(groups, "")
         state = read_token(token, arguments)
         (first_group, page), later_groups = convert_token_state(
-            (state[:2], state[2:]), tuple[tuple[int, str], _RemainingGroups]
+            (state[:2], state[2:]), tuple[tuple[TokenGroup, str], _RemainingGroups]
         )
         if not later_groups:  # The token comes from an older router.
             later_groups = [[(group, "") for group in groups if group > first_group]]
@@ -697,9 +700,9 @@ class _PendingTransfers(PendingPage[transfer_pb2.StoredTransfer]):
 def _decode_cursors(token: str, arguments: tuple[object, ...]) -> dict[int, _TransferCursor]:
     state = read_token(token, arguments) if token else []
     if any(isinstance(value, bytes) for value in state):
-        cursors = split_token_state(state, tuple[int, str, int, bool, bytes])
+        cursors = split_token_state(state, tuple[TokenCursorKey, str, TokenCount, bool, bytes])
         return {cursor[0]: _TransferCursor(*cursor[1:]) for cursor in cursors}
-    short_cursors = split_token_state(state, tuple[int, str, Literal[0], bool])
+    short_cursors = split_token_state(state, tuple[TokenCursorKey, str, Literal[0], bool])
     return {cursor[0]: _TransferCursor(*cursor[1:]) for cursor in short_cursors}
 
 

@@ -262,9 +262,9 @@ class SplitAccountReader:
         balance = PostedBalance(
             debits_posted=uint128(debits), credits_posted=uint128(credits), balance=int128(credits - debits)
         )
-        read_at = self._home_response(request.account, responses).read_at
-        _set_staleness_to_oldest(read_at, responses.values())
-        return GetBalanceAtResponse(balance=balance, read_at=read_at)
+        home_response = self._home_response(request.account, responses)
+        _set_staleness_to_oldest(home_response.read_at, responses.values())
+        return GetBalanceAtResponse(balance=balance, read_at=home_response.read_at, ledger=home_response.ledger)
 
     async def _read_group_balances(
         self, request: GetBalanceAtRequest, snapshot_ns: int, call_group: CallGroup

@@ -5,7 +5,7 @@ from itertools import product
 import numpy as np
 
 from engine.storage.views.account_pages import AccountRanges
-from engine.storage.views.past_totals import BalancePoints, KnownTotals
+from engine.storage.views.past_totals import BalancePoints, KnownTotals, PastTotals
 from engine.storage.views.query_types import TIME_MAX, StatementBasis
 from engine.storage.views.transfer_search import SearchPageRequest, TransferSearchQuery
 
@@ -29,14 +29,16 @@ def check_account_rows(views, machine, random):
     ids, bounds = (np.array([case[column] for case in cases], np.uint64) for column in range(2))
     ranges = AccountRanges(ids, machine.book.find_accounts(ids), bounds)
     for limit, newest_first in product((1, 7, 200), (False, True)):
-        found = views.read_account_rows(ranges, limit + 1, newest_first=newest_first)[0].filter(query, ids)
+        found = views.read_account_rows(ranges, limit + 1, newest_first=newest_first).filter(query, ids)
         found_keys = list(zip(found.rows[:, 13].tolist(), found.positions.tolist(), strict=True))
         assert found_keys
-        for item, (page, has_more) in enumerate(found.cut_pages([limit] * len(cases))):
-            expected = sorted(cases[item][2], reverse=newest_first)
-            assert (found_keys[page], has_more) == (expected[:limit], len(expected) > limit)
-            count = int((found.items == item).sum())  # A filter may need the rows beyond the page too.
-            assert found_keys[page.start : page.start + count] == expected[:count]
+        pages, lines = found.cut_pages([limit] * len(cases))
+        for item, (_, _, keys) in enumerate(cases):
+            expected, (page, has_more) = sorted(keys, reverse=newest_first), pages[item]
+            assert lines.positions[page].tolist() == [position for _, position in expected[:limit]]
+            assert has_more == (len(expected) > limit)
+            start, end = found.items.searchsorted([item, item + 1])  # A filter may need the rows beyond the page too.
+            assert found_keys[start:end] == expected[: end - start]
 
 
 def check_past_totals(views, machine, *, is_short=False, stride=1):
@@ -54,8 +56,11 @@ def check_past_totals(views, machine, *, is_short=False, stride=1):
     )
     rows = machine.book.find_accounts(ids)
     known = KnownTotals(rows, machine.book.account_rows()[rows, 2:6], machine.book.next_position)
-    result = views.compute_past_totals(BalancePoints(ids, times, transfer_ids), known, is_short=is_short)
-    assert is_short or result.is_computed.all()
-    assert (result.totals == totals)[result.is_computed].all()
-    assert (result.has_entry == has_entry)[result.is_computed].all()
+    points, older = BalancePoints(ids, times, transfer_ids), PastTotals.allocate(len(ids))
+    result = views.compute_past_totals(points, known, is_short=is_short)
+    views.fill_older_totals(30, points, known, list(range(len(ids)))[:300], older)
+    assert (is_short or result.is_computed.all()) and older.is_computed.any()
+    for computed in (result, older):
+        assert (computed.totals == totals)[computed.is_computed].all()
+        assert (computed.has_entry == has_entry)[computed.is_computed].all()
     return result.is_computed

@@ -8,8 +8,10 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from engine.core.kernel.accounts import DEBITS_POSTED, DEBITS_RESERVED, FLAGS_WORD
+from engine.core.kernel.accounts import DEBITS_POSTED, DEBITS_RESERVED, FLAGS_WORD, LEDGER_WORD
+from engine.core.ledger_state import LedgerState
 from engine.core.records import AMOUNT, DEBIT, AccountFlag, Words
+from engine.rpc.message_codec import ids_to_words
 from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.reading.snapshot_reads import advance_log_time
 from engine.service.replica import Replica
@@ -34,19 +36,21 @@ class FinalAccounts(NamedTuple):
     ids: Words
     known: KnownTotals
     """The accounts' posted totals, and their rows as `LedgerState.locate_accounts` returns them."""
+    ledgers: U64Array
     is_bucket: Mask
     times_ns: U64Array
     """The requested times, or the present if that is earlier."""
     is_final: Mask
     log_index: int
+    now_ns: int
     undecided: OpenReferences
     """The open transactions that could still be booked on an account up to its time."""
 
     def select(self, indexes: I64Array) -> "FinalAccounts":
         """Return the state of some of the accounts."""
         known = self.known._replace(rows=self.known.rows[indexes], totals=self.known.totals[indexes])
-        columns = self.is_bucket[indexes], self.times_ns[indexes], self.is_final[indexes]
-        return FinalAccounts(self.ids[indexes], known, *columns, self.log_index, self.undecided)
+        columns = self.ledgers[indexes], self.is_bucket[indexes], self.times_ns[indexes], self.is_final[indexes]
+        return FinalAccounts(self.ids[indexes], known, *columns, self.log_index, self.now_ns, self.undecided)
 
 
 async def read_final_accounts(
@@ -80,6 +84,13 @@ async def read_final_accounts(
     return accounts
 
 
+def read_account_labels(book: LedgerState, account: bytes) -> tuple[int, bool]:
+    """Return the ledger of an account that this group stores, and whether the account is split."""
+    (row,) = book.find_accounts(ids_to_words([account]))
+    words = book.tables.accounts[row]
+    return int(words[LEDGER_WORD] & LOW_32_MASK), bool(words[FLAGS_WORD] & BUCKET_BIT)
+
+
 def _copy_accounts(machine: StateMachine, ids: Words, until_ns: U64Array) -> FinalAccounts:
     """Copy the accounts, and find their open transactions. Runs on the apply thread."""
     book = machine.book
@@ -89,7 +100,8 @@ def _copy_accounts(machine: StateMachine, ids: Words, until_ns: U64Array) -> Fin
         is_final, undecided = _match_transactions(machine, rows, times_ns.astype(np.int64), undecided)
     known = KnownTotals(rows, table[:, DEBITS_POSTED:DEBITS_RESERVED], book.next_position)
     is_bucket = (rows >= 0) & (table[:, FLAGS_WORD] & BUCKET_BIT != 0)
-    return FinalAccounts(ids, known, is_bucket, times_ns, is_final, machine.applied_index, undecided)
+    columns = table[:, LEDGER_WORD] & LOW_32_MASK, is_bucket, times_ns, is_final
+    return FinalAccounts(ids, known, *columns, machine.applied_index, book.last_timestamp_ns, undecided)
 
 
 def _match_transactions(

@@ -15,7 +15,6 @@ from engine.storage.views.query_types import TIME_MAX, StatementBasis, Statement
 from engine.storage.views.views import Views
 from postingengine.v1.posting_service_pb2 import ListEntriesRequest, ListEntriesResponse
 from postingengine.v1.transfer_pb2 import PackedText
-from postingengine.v1.types_pb2 import ReadPoint
 
 _LEDGER_MASK: Final = np.uint64(0xFFFFFFFF)
 _CODE_AND_KIND_MASK: Final = np.uint64(0xFFFFFF)
@@ -42,17 +41,12 @@ async def list_packed(
         texts_by_key = await replica.read(
             CURRENT_STATE, deadline_s, lambda: replica.machine.store.texts.read_texts(keys)
         )
-    views_progress = page.covered
-    response = ListEntriesResponse(
+    return ListEntriesResponse(
         packed=_mask_internal_fields(page.rows).tobytes(),
         texts=[_build_packed_text(key, texts_by_key[key]) for key in keys if key in texts_by_key],
         next_page_token="" if page.next_cursor is None else make_token(arguments, (page.next_cursor.pack(),)),
-        read_at=ReadPoint(
-            group=replica.identity.group, log_index=views_progress.log_index, as_of=views_progress.timestamp_ns
-        ),
+        read_at=statements.build_read_point(page.covered, request.consistency),
     )
-    statements.set_staleness(response.read_at, request.consistency)
-    return response
 
 
 def _mask_internal_fields(rows: Words) -> Words:

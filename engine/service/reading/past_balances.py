@@ -3,7 +3,7 @@
 import asyncio
 from enum import IntEnum
 from functools import partial
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -13,11 +13,15 @@ from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.reading.final_accounts import read_final_accounts
 from engine.service.reading.snapshot_reads import advance_log_time
 from engine.service.reading.statements import StatementReader
+from engine.service.reading.view_batches import plan_jobs
 from engine.service.replica import Replica
-from engine.storage.views.account_pages import Mask
-from engine.storage.views.past_totals import BalancePoints, PastTotals, subtract_amounts
+from engine.storage.views.account_pages import DEPTH_MAX, FIRST_DEPTH_MAX, Mask
+from engine.storage.views.past_totals import BalancePoints, KnownTotals, PastTotals, subtract_amounts
 from engine.storage.views.views import Views
 from postingengine.v1.types_pb2 import Consistency
+
+OLDER_POINTS_MAX: Final = 128
+"""Maximum number of points before the views' tail that one batch computes, because each reads journal rows."""
 
 
 class PointState(IntEnum):
@@ -72,15 +76,18 @@ async def read_past_balances(
     if may_wait and len(accounts.undecided):
         await replica.transaction_waiter.require_finished(accounts.undecided, deadline_s)
         accounts = await read_accounts(accounts.times_ns, CURRENT_STATE, deadline_s, 0.0)
-    compute = partial(
-        Views.compute_past_totals, points=points._replace(times_ns=accounts.times_ns), known=accounts.known
-    )
+    points = points._replace(times_ns=accounts.times_ns)
     result, rows = PastTotals.allocate(len(points.accounts)), accounts.known.rows
     if await statements.catch_up(accounts.log_index):
-        result = await statements.run_short(partial(compute, is_short=True)) or result
+        result = await compute_short_totals(statements, points, accounts.known)
     if may_wait and not result.is_computed[rows >= 0].all():
         result = await statements.read_views(
-            None, 0, CURRENT_STATE, deadline_s, lambda views, _: compute(views), needs_save=False
+            None,
+            0,
+            CURRENT_STATE,
+            deadline_s,
+            lambda views, _: views.compute_past_totals(points, accounts.known),
+            needs_save=False,
         )
     is_found = result.is_computed & (accounts.is_final | may_wait)
     states = np.where(is_found, PointState.FOUND, PointState.DEFERRED).astype(np.uint8)
@@ -89,3 +96,18 @@ async def read_past_balances(
     if replica.machine.book.reshard_view is not None:  # A cutover during the read may have hidden entries.
         states[replica.machine.book.locate_accounts(points.accounts) < -1] = PointState.ELSEWHERE
     return PastBalances(states, result.totals, result.has_entry, accounts.is_bucket)
+
+
+async def compute_short_totals(statements: StatementReader, points: BalancePoints, known: KnownTotals) -> PastTotals:
+    """Compute the totals that need only short jobs, after the views have caught up. Raises `CallFailed`."""
+    result = await statements.run_short(lambda views: views.compute_past_totals(points, known, is_short=True))
+    if result is None:
+        return PastTotals.allocate(len(known.rows))
+    for depth in (FIRST_DEPTH_MAX, DEPTH_MAX):
+        (remaining,) = (~result.is_computed & (known.rows >= 0)).nonzero()
+        if not 0 < len(remaining) <= OLDER_POINTS_MAX:
+            break
+        fill = partial(Views.fill_older_totals, depth=depth, points=points, known=known, result=result)
+        for items, _, _ in plan_jobs((item, depth, None) for item in remaining.tolist()):
+            await statements.run_short(partial(fill, items=items))
+    return result

@@ -21,7 +21,9 @@ from pathlib import Path
 from typing import Final, NamedTuple, TypeVar
 from uuid import UUID
 
-from engine.core.record_objects import NO_ID, Event, unpack
+from engine.core.record_objects import NO_ID
+from engine.core.records import REFERENCE
+from engine.core.texts import may_have_texts
 from engine.exit_codes import EngineStopped, JournalDamaged
 from engine.formatting import NS_PER_S
 from engine.rpc.faults import (
@@ -35,10 +37,12 @@ from engine.rpc.faults import (
     overloaded,
     unavailable,
 )
-from engine.rpc.message_codec import ID_BYTES, id_or_empty, ids_to_words
+from engine.rpc.message_codec import ID_BYTES, ids_to_words
 from engine.rpc.page_tokens import invalid_token_error, make_token, read_token, resolve_page_size
 from engine.service.reading.account_encoding import placed_elsewhere_fault
 from engine.service.reading.atomic_reads import CURRENT_STATE, fill_in_texts
+from engine.service.reading.entry_encoding import encode_entries
+from engine.service.reading.final_accounts import read_account_labels
 from engine.service.reading.inherited_references import fill_in_inherited_references
 from engine.service.reading.snapshot_reads import advance_log_time, find_changes_after, subtract_later_changes
 from engine.service.replica import Replica
@@ -67,8 +71,7 @@ from postingengine.v1.posting_service_pb2 import (
     ListEntriesRequest,
     ListEntriesResponse,
 )
-from postingengine.v1.statement_pb2 import Entry, EntrySide, PostedBalance
-from postingengine.v1.transfer_pb2 import TransferKind
+from postingengine.v1.statement_pb2 import PostedBalance
 from postingengine.v1.types_pb2 import Consistency, ReadPoint
 
 T = TypeVar("T")
@@ -217,7 +220,7 @@ class StatementReader:
 
     async def list_entries(self, request: ListEntriesRequest, deadline_s: float) -> ListEntriesResponse:
         """Read one page of an account's statement. Raises `CallFailed`."""
-        account, basis = require_account_id(request.account), _parse_basis(request.basis)
+        account, basis = require_account_id(request.account), parse_basis(request.basis)
         arguments = (account, int(basis), request.from_time, request.to_time)
         resume = parse_statement_cursor(request.page_token, arguments)
         size = resolve_page_size(request.page_size)
@@ -226,13 +229,19 @@ class StatementReader:
 
         def read(views: Views, final_ns: int) -> tuple[StatementPage, ListEntriesResponse] | None:
             page = views.list_entries(account, basis, request.from_time, final_ns + 1, size, resume)
-            return None if page is None else (page, self._build_page(account, page, arguments))
+            return None if page is None else (page, encode_entries(page, self._replica.machine.book.group_at))
 
         page, response = await self._read_when_final(scope, request.consistency, deadline_s, read)
-        self.set_staleness(response.read_at, request.consistency)
-        await fill_in_texts(self._replica, response.entries, deadline_s)
-        await fill_in_inherited_references(self._replica, response, page.rows, page.positions, deadline_s)
+        response.read_at.CopyFrom(self.build_read_point(page.covered, request.consistency))
+        response.next_page_token = "" if page.next_cursor is None else make_token(arguments, (page.next_cursor.pack(),))
+        await self.fill_in_references(response, page, deadline_s)
         return response
+
+    async def fill_in_references(self, response: ListEntriesResponse, page: StatementPage, deadline_s: float) -> None:
+        """Add the texts and the inherited references to a page's encoded entries. Raises `CallFailed`."""
+        (with_texts,) = may_have_texts(page.rows[:, REFERENCE : REFERENCE + 2]).nonzero()
+        await fill_in_texts(self._replica, [response.entries[line] for line in with_texts.tolist()], deadline_s)
+        await fill_in_inherited_references(self._replica, response, page.rows, page.positions, deadline_s)
 
     async def balance_at(
         self, request: GetBalanceAtRequest, deadline_s: float, known_ns: int = 0
@@ -241,7 +250,7 @@ class StatementReader:
 
         If `known_ns` is set, a balance by value date excludes the entries that were booked after that time.
         """
-        account, basis = require_account_id(request.account), _parse_basis(request.basis)
+        account, basis = require_account_id(request.account), parse_basis(request.basis)
 
         def read(views: Views, final_ns: int) -> GetBalanceAtResponse | None:
             result = views.balance_at(account, basis, final_ns)
@@ -259,6 +268,7 @@ class StatementReader:
             subtract_later_changes(later_changes[account], scope.until_ns, response.balance, response.read_at)
             response.read_at.as_of = known_ns
         self.set_staleness(response.read_at, request.consistency)
+        response.ledger, response.is_split = read_account_labels(self._replica.machine.book, account)
         return response
 
     async def read_views(
@@ -294,7 +304,7 @@ class StatementReader:
                 )
             )
 
-    async def run_short(self, job: Callable[[Views], T]) -> T | None:
+    async def run_short(self, job: Callable[[Views], T], *, on_thread: bool = False) -> T | None:
         """Run a job of about a millisecond on the event loop, or on a thread if recent jobs waited for the disk.
 
         Returns None if the read models are closed or the job needs cold storage. Raises `CallFailed`.
@@ -308,10 +318,16 @@ class StatementReader:
             return result
 
         with self._translate_errors():
-            if self._backoff_jobs:
+            if on_thread or self._backoff_jobs:
                 return await asyncio.get_running_loop().run_in_executor(self._batch_thread, run)
             await asyncio.sleep(0)  # Payments go first.
             return run()
+
+    def build_read_point(self, progress: ViewsProgress, consistency: Consistency) -> ReadPoint:
+        """Return the point up to which a read is complete, with its age if the read is stale."""
+        point = self._read_point(progress)
+        self.set_staleness(point, consistency)
+        return point
 
     def set_staleness(self, point: ReadPoint, consistency: Consistency) -> None:
         """Record in `point.stale_ms` how old the data of a stale read may be.
@@ -474,35 +490,6 @@ class StatementReader:
             return placed_elsewhere_fault(replica.identity.group, "account")
         return Fault(NOT_FOUND, Reason.ACCOUNT_NOT_FOUND, f"there is no account {UUID(bytes=account)}", field="account")
 
-    def _build_page(self, account: bytes, page: StatementPage, arguments: tuple[object, ...]) -> ListEntriesResponse:
-        return ListEntriesResponse(
-            entries=[
-                self._build_entry(account, page, line, event) for line, event in enumerate(unpack(page.rows.tobytes()))
-            ],
-            next_page_token="" if page.next_cursor is None else make_token(arguments, (page.next_cursor.pack(),)),
-            read_at=self._read_point(page.covered),
-        )
-
-    def _build_entry(self, account: bytes, page: StatementPage, line: int, event: Event) -> Entry:
-        position = int(page.positions[line])
-        debits_low, debits_high, credits_low, credits_high = (int(word) for word in page.posted[line])
-        return Entry(
-            transfer_id=event.id,
-            kind=TransferKind.Name(event.kind),
-            side=EntrySide.ENTRY_SIDE_DEBIT if page.debited[line] else EntrySide.ENTRY_SIDE_CREDIT,
-            amount=uint128(event.amount),
-            running_balance=int128((credits_low | credits_high << 64) - (debits_low | debits_high << 64)),
-            counter_account=event.credit if event.debit == account else event.debit,
-            ledger=event.ledger,
-            code=event.code,
-            reference=id_or_empty(event.reference),
-            followed=id_or_empty(event.followed),
-            timestamp=event.timestamp,
-            effective_at=event.effective_at or event.timestamp,
-            group=self._replica.machine.book.group_at(position),
-            position=position,
-        )
-
     def _build_balance(
         self, posted: SideTotals, views_progress: ViewsProgress, reserved: SideTotals | None
     ) -> GetBalanceAtResponse:
@@ -529,7 +516,8 @@ def require_account_id(account: bytes) -> bytes:
     return account
 
 
-def _parse_basis(basis: int) -> StatementBasis:
+def parse_basis(basis: int) -> StatementBasis:
+    """Return the basis that a request names, by default booking time. Raises `CallFailed`."""
     if basis not in (0, StatementBasis.BOOKED, StatementBasis.VALUE):
         raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, f"basis {basis} is unknown", field="basis"))
     return StatementBasis(basis or StatementBasis.BOOKED)

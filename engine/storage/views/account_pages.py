@@ -13,16 +13,19 @@ cold history, is *abandoned*. The caller then reads it alone with `TransferSearc
 """
 
 from collections.abc import Sequence
+from enum import Enum, auto
 from typing import Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
 from engine.core.id_tables import hash_ids
+from engine.core.kernel import reservations
+from engine.core.kernel.arrays import RESERVATION_HIGH_WATER
 from engine.core.kernel.u128 import ALL_ONES, ZERO
 from engine.core.ledger_state import LedgerState
-from engine.core.records import TIMESTAMP, Words
-from engine.storage.jit import SHIFT_32
+from engine.core.records import DEBIT, LAST_WORD, TIMESTAMP, Kind, Words, extract_kinds
+from engine.storage.jit import LOW_32_MASK, SHIFT_32
 from engine.storage.journal.journal import Journal
 from engine.storage.views import run as run_format
 from engine.storage.views.entry_loops import (
@@ -42,7 +45,7 @@ from engine.storage.views.entry_loops import (
     collect_from_run,
     collect_from_tail,
 )
-from engine.storage.views.query_types import ViewsSnapshot
+from engine.storage.views.query_types import ViewsProgress, ViewsSnapshot
 from engine.storage.views.run_list import ViewRunInfo
 from engine.storage.views.run_store import CACHED_RUNS_MAX, ViewRunReader
 from engine.storage.views.search_index import ACCOUNT_SALT
@@ -50,11 +53,22 @@ from engine.storage.views.transfer_search import TransferSearchQuery, iterate_se
 
 Mask = npt.NDArray[np.bool_]
 
+FIRST_DEPTH_MAX: Final = 64
+"""The depth at which a long page is tried first, because most accounts have fewer entries than a page holds."""
 DEPTH_MAX: Final = 256
 WALKED_LINKS_MAX: Final = 1 << 12
 """Maximum number of the tail's links that are followed for one list."""
 UNCLIPPED_ENTRIES_MAX: Final = 128
 """The longest list without booking times whose rows are all read to find where a time range starts or ends."""
+
+
+class RowSource(Enum):
+    """Selects which of an account's journal rows are listed."""
+
+    TRANSFERS = auto()
+    MOVEMENTS = auto()
+    OPEN_RESERVATIONS = auto()
+    """These come from one scan of the reservation table. Reservations that open or end meanwhile may be included."""
 
 
 class AccountRanges(NamedTuple):
@@ -77,23 +91,39 @@ class AccountRows(NamedTuple):
     positions: U64Array
     is_complete: Mask
     """Whether each query's range has no further row. An abandoned query is incomplete and has no rows. Shape (n,)."""
+    covered: ViewsProgress
+
+    def select(self, is_kept: Mask) -> "AccountRows":
+        """Return the rows that a mask keeps."""
+        if is_kept.all():
+            return self
+        columns = self.items[is_kept], self.rows.compress(is_kept, axis=0), self.positions[is_kept]
+        return AccountRows(*columns, self.is_complete, self.covered)
 
     def filter(self, query: TransferSearchQuery, account_ids: Words) -> "AccountRows":
         """Return the rows that match a filter without a reference or metadata, given each query's account."""
-        matches = match_rows(self.rows, query, account_ids[self.items])
-        if matches.all():
-            return self
-        return AccountRows(self.items[matches], self.rows[matches], self.positions[matches], self.is_complete)
+        return self.select(match_rows(self.rows, query, account_ids.take(self.items, axis=0)))
 
-    def cut_pages(self, limits: Sequence[int]) -> list[tuple[slice, bool] | None]:
-        """Return each query's page of up to `limit` rows and whether more rows follow, or None if that is not known."""
-        starts = self.items.searchsorted(np.arange(len(limits) + 1)).tolist()
-        return [
-            (slice(start, min(end, start + limit)), end - start > limit) if is_complete or end - start > limit else None
-            for start, end, limit, is_complete in zip(
-                starts, starts[1:], limits, self.is_complete.tolist(), strict=False
-            )
-        ]
+    def mask_debits(self, account_ids: Words) -> Mask:
+        """Return which movements debit their query's account."""
+        names_debit = (self.rows[:, DEBIT : DEBIT + 2] == account_ids[self.items]).all(axis=1)
+        is_debit: Mask = names_debit != (extract_kinds(self.rows[:, LAST_WORD]) == Kind.REVERSE.value)
+        return is_debit
+
+    def cut_pages(self, limits: Sequence[int]) -> tuple[dict[int, tuple[slice, bool]], "AccountRows"]:
+        """Return each query's page as a slice and whether more rows follow, and the rows of all those pages.
+
+        A query has no page if the rows neither exceed its limit nor complete its range.
+        """
+        starts, is_kept = self.items.searchsorted(np.arange(len(limits) + 1)).tolist(), np.zeros(len(self.items), bool)
+        pages, kept_count = {}, 0
+        for item, (limit, is_complete) in enumerate(zip(limits, self.is_complete.tolist(), strict=True)):
+            count = starts[item + 1] - starts[item]
+            if is_complete or count > limit:
+                length = min(count, limit)
+                is_kept[starts[item] : starts[item] + length] = True
+                pages[item], kept_count = (slice(kept_count, kept_count + length), count > limit), kept_count + length
+        return pages, self.select(is_kept)
 
 
 def have_plain_history(book: LedgerState, ids: Words) -> Mask:
@@ -111,19 +141,22 @@ class AccountPageReader:
         """Read from `snapshot`. The LMDB read transaction of `reader` must stay open."""
         self._snapshot, self._reader, self._journal, self._book = snapshot, reader, journal, book
 
-    def read(self, ranges: AccountRanges, depth: int, *, newest_first: bool, only_movements: bool) -> AccountRows:
+    def read(self, ranges: AccountRanges, depth: int, source: RowSource, *, newest_first: bool) -> AccountRows:
         """Return at least the first `depth` rows of each range that has so many, unless its query is abandoned."""
         queries, flip = np.empty((len(ranges.rows), QUERY_WORDS), np.uint64), ALL_ONES if newest_first else ZERO
         queries[:, MOVEMENTS], queries[:, START_NS:] = ranges.rows, ranges.bounds
         queries[:, SEARCH_ENTRIES] = hash_ids(ranges.ids, self._book.hash_seed ^ ACCOUNT_SALT) >> SHIFT_32
         is_served = have_plain_history(self._book, ranges.ids) & (not self._snapshot.runs.unindexed)
-        candidates = self._collect(queries, is_served, depth, flip, only_movements=only_movements)
+        if source is RowSource.OPEN_RESERVATIONS:
+            candidates = self._collect_reservations(queries, is_served, flip)
+        else:
+            candidates = self._collect(queries, is_served, depth, flip, source)
         items, kinds = np.divmod(candidates[:, LIST].astype(np.int64), 2)
         positions = candidates[:, POSITION] ^ flip
         rows = self._journal.rows_at(positions)
         times = rows[:, TIMESTAMP] = np.where(candidates[:, IS_BOUND], rows[:, TIMESTAMP], candidates[:, TIME] ^ flip)
         order = np.lexsort((candidates[:, POSITION], times ^ flip, items))
-        if (candidates[:, TIME] == ALL_ONES).any():  # Some lists could not be clipped without their rows.
+        if source is RowSource.OPEN_RESERVATIONS or (candidates[:, TIME] == ALL_ONES).any():  # These are unclipped.
             bounds = ranges.bounds[items]
             is_inside = _precede(times, positions, bounds[:, 2:]) & ~_precede(times, positions, bounds[:, :2])
             order = order[is_inside[order]]
@@ -133,9 +166,31 @@ class AccountPageReader:
         is_before_cut = np.maximum(search_ranks, np.arange(len(items)) - firsts - search_ranks) < depth
         is_complete = is_served & (_count_by_list(2 * items + kinds, len(queries)).max(axis=1) < depth)
         order = order[is_before_cut]
-        return AccountRows(items[is_before_cut], rows[order], positions[order], is_complete)
+        return AccountRows(
+            items[is_before_cut], rows.take(order, axis=0), positions[order], is_complete, self._snapshot.covered
+        )
 
-    def _collect(self, queries: Words, is_served: Mask, depth: int, flip: np.uint64, *, only_movements: bool) -> Words:
+    def _collect_reservations(self, queries: Words, is_served: Mask, flip: np.uint64) -> Words:
+        """Do the work of `_collect` for all open reservations of the accounts."""
+        tables = self._book.tables  # The apply thread replaces this object when a table grows.
+        table, accounts = tables.reservations[: int(tables.counters[RESERVATION_HIGH_WATER])], queries[:, MOVEMENTS]
+        is_wanted = np.zeros(int(accounts.max()) + 2, np.bool_)
+        is_wanted[accounts] = True
+        is_side_wanted = is_wanted.take(table[:, reservations.ROWS].copy().view(np.uint32), mode="clip")
+        table = table[is_side_wanted[::2] | is_side_wanted[1::2]]
+        table = table[
+            (table[:, reservations.OPEN] != 0) & (table[:, reservations.POSITION] < self._snapshot.covered.position)
+        ]
+        sides = table[:, reservations.ROWS]
+        is_on_account = (sides & LOW_32_MASK == accounts[:, None]) | (sides >> SHIFT_32 == accounts[:, None])
+        is_served &= is_on_account.sum(axis=1) <= UNCLIPPED_ENTRIES_MAX
+        items, indexes = (is_on_account & is_served[:, None]).nonzero()
+        candidates = np.zeros((len(items), CANDIDATE_WORDS), np.uint64)
+        candidates[:, TIME], candidates[:, LIST] = table[indexes, reservations.RESERVED_AT] ^ flip, 2 * items
+        candidates[:, POSITION] = table[indexes, reservations.POSITION] ^ flip
+        return candidates
+
+    def _collect(self, queries: Words, is_served: Mask, depth: int, flip: np.uint64, source: RowSource) -> Words:
         """Return the candidates of all queries, and clear `is_served` for the queries that are abandoned."""
         candidates, start_ns, end_ns = np.empty((0, CANDIDATE_WORDS), np.uint64), *queries[:, [START_NS, END_NS]].T
         segments = iterate_segments(self._snapshot, int(start_ns.min()), int(end_ns.max()), newest_first=bool(flip))
@@ -155,7 +210,7 @@ class AccountPageReader:
                 is_served &= ~is_open
                 continue
             wanted_counts *= is_open[:, None]
-            if only_movements:
+            if source is RowSource.MOVEMENTS:
                 wanted_counts[:, SEARCH_ENTRIES] = 0
             candidates = np.concatenate((candidates, self._collect_segment(run, queries, wanted_counts, flip)))
             is_served &= wanted_counts.min(axis=1) != ABANDONED

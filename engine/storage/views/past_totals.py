@@ -1,7 +1,8 @@
 """Computes the posted totals of many accounts at points in booking order, each from the nearest known total.
 
-For a point after the last run, that total is in the account table, and the tail has the entries to subtract. For an
-older point, it is the sum that the runs store, and the account's statement leads on to its other points.
+For a point after the last run, that total is in the account table, and the tail has the amounts to subtract. An older
+point with few later entries starts from the account table too, and reads those entries' rows. For any other point, the
+nearest total is a sum that the runs store, and the account's statement leads on to its later points.
 """
 
 from bisect import bisect_left, bisect_right
@@ -11,16 +12,17 @@ import numpy as np
 
 from engine.core.records import ID, TIMESTAMP, Words
 from engine.storage.journal.journal import Journal
-from engine.storage.views.account_pages import Mask
+from engine.storage.views.account_pages import AccountPageReader, AccountRanges, Mask, RowSource
 from engine.storage.views.entry_loops import ABANDONED, I64Array, U64Array, sum_later_entries
 from engine.storage.views.query_types import (
+    TIME_MAX,
     StatementBasis,
     StatementCursor,
     StatementQuery,
     ViewsSnapshot,
     encode_side_totals,
 )
-from engine.storage.views.statements import StatementReader
+from engine.storage.views.statements import StatementReader, fill_running_totals
 
 UNDONE_ENTRIES_MAX: Final = 1 << 14
 """Maximum number of one account's entries that a short job subtracts, in addition to one per point."""
@@ -95,6 +97,32 @@ def compute_fresh_totals(
         rows = journal.rows_at(tail.offsets[tie_rows[is_tied]] + np.uint64(snapshot.tail_position))
         result.has_entry[items[is_tied]] = (rows[:, ID : ID + 2] == points.transfer_ids[items[is_tied]]).all(axis=1)
     return result
+
+
+def fill_from_later_rows(
+    pages: AccountPageReader,
+    depth: int,
+    points: BalancePoints,
+    known: KnownTotals,
+    items: list[int],
+    result: PastTotals,
+) -> None:
+    """Compute the totals at those of the points `items` that have fewer than `depth` entries from their time on."""
+    ids, times = points.accounts[items], points.times_ns[items]
+    bounds = np.array([(time_ns, 0, TIME_MAX, 0) for time_ns in times.tolist()], np.uint64)
+    found = pages.read(AccountRanges(ids, known.rows[items], bounds), depth, RowSource.MOVEMENTS, newest_first=True)
+    if found.covered.position < known.end_position:
+        return
+    slices, later = found.select(found.positions < known.end_position).cut_pages([depth] * len(items))
+    is_tied, is_debit = later.rows[:, TIMESTAMP] == times[later.items], later.mask_debits(ids)
+    is_own = is_tied & (later.rows[:, ID : ID + 2] == points.transfer_ids[items][later.items]).all(axis=1)
+    sums, running_totals = np.zeros((len(items), 4), np.uint64), np.empty((depth, 4), np.uint64)
+    for index, (rows, _) in slices.items():
+        has_entry = is_own[rows].any()
+        undone = slice(rows.start, rows.start + is_own[rows].argmax() if has_entry else rows.stop - is_tied[rows].sum())
+        fill_running_totals(sums[index], later.rows[undone], is_debit[undone], running_totals)
+        result.has_entry[items[index]], result.is_computed[items[index]] = has_entry, True
+    result.totals[items] = subtract_amounts(known.totals[items], sums)
 
 
 def fill_from_statement(

@@ -35,7 +35,13 @@ from engine.storage.journal.journal import Journal
 from engine.storage.journal.step_rows import read_block_sides, read_booking_times
 from engine.storage.journal.texts import StoredTexts
 from engine.storage.store import MAP_BYTES_MAX, Store
-from engine.storage.views.account_pages import AccountPageReader, AccountRanges, AccountRows, have_plain_history
+from engine.storage.views.account_pages import (
+    AccountPageReader,
+    AccountRanges,
+    AccountRows,
+    RowSource,
+    have_plain_history,
+)
 from engine.storage.views.carried_totals import TotalsCarrier
 from engine.storage.views.cold_runs import ColdRun, pack_run
 from engine.storage.views.journal_scan import scan_journal
@@ -45,6 +51,7 @@ from engine.storage.views.past_totals import (
     KnownTotals,
     PastTotals,
     compute_fresh_totals,
+    fill_from_later_rows,
     fill_from_statement,
 )
 from engine.storage.views.query_types import (
@@ -355,13 +362,21 @@ class Views:
                     fill_from_statement(statements, account, points, items, result)
         return result
 
-    def read_account_rows(
-        self, ranges: AccountRanges, depth: int, *, newest_first: bool = False, only_movements: bool = False
-    ) -> tuple[AccountRows, ViewsProgress]:
-        """Return the first rows of many accounts' ranges (`AccountPageReader.read`), and the views' progress."""
+    def fill_older_totals(
+        self, depth: int, points: BalancePoints, known: KnownTotals, items: list[int], result: PastTotals
+    ) -> None:
+        """Add to the result of a short `compute_past_totals`. See `fill_from_later_rows`."""
         with self._open_snapshot() as (snapshot, reader):
             pages = AccountPageReader(snapshot, reader, self._journal, self._book)
-            return pages.read(ranges, depth, newest_first=newest_first, only_movements=only_movements), snapshot.covered
+            fill_from_later_rows(pages, depth, points, known, items, result)
+
+    def read_account_rows(
+        self, ranges: AccountRanges, depth: int, source: RowSource = RowSource.TRANSFERS, *, newest_first: bool = False
+    ) -> AccountRows:
+        """Return the first rows of many accounts' ranges. See `AccountPageReader.read`."""
+        with self._open_snapshot() as (snapshot, reader):
+            pages = AccountPageReader(snapshot, reader, self._journal, self._book)
+            return pages.read(ranges, depth, source, newest_first=newest_first)
 
     def reserved_at(self, account_id: bytes, time_ns: int) -> SideTotals | None:
         """Return an account's reserved debits and credits up to and including `time_ns`.

@@ -49,6 +49,6 @@ def test_an_expensive_query_gets_no_page(machine, tmp_path, monkeypatch, limit, 
     bounds = np.array([(0, 0, TIME_MAX, 0)] * len(ids), np.uint64)
     with views_of(machine, tmp_path, run_rows) as views:
         ranges = AccountRanges(ids, machine.book.find_accounts(ids), bounds)
-        found, _ = covering(views, machine).read_account_rows(ranges, 200)
-    assert None in found.cut_pages([199] * len(ids))
+        found = covering(views, machine).read_account_rows(ranges, 200)
+    assert len(found.cut_pages([199] * len(ids))[0]) < len(ids)
     assert found.is_complete[found.items].all()
