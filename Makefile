@@ -41,7 +41,7 @@ MAKEFLAGS += --jobs=2
 
 .DELETE_ON_ERROR:
 .PHONY: help setup setup-runtime debian s3-server requirements proto reference docs baseline check format test test-quick test-failed test-long demo image up \
-	bench-smoke bench-secure bench-contention bench-peers chaos chaos-controls crashpoints simulate clean $(OPTIONAL)
+	bench-smoke bench-secure bench-contention bench-peers bench-sizes chaos chaos-controls crashpoints simulate clean $(OPTIONAL)
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 16
@@ -175,6 +175,9 @@ bench-contention: setup-runtime ## measure hot accounts and a payroll, and write
 
 bench-peers: setup-runtime $(BUILD)/peers.stamp ## compare with PostgreSQL, and with TigerBeetle if it is installed
 	$(ALONE) $(BIN)/python -m bench.peers --report $(BUILD)/bench $(BENCH_OPTIONS)
+
+bench-sizes: setup-runtime ## check that a request's cost grows in proportion to its size
+	$(ALONE) $(BIN)/python -m bench.sizes $(BENCH_OPTIONS)
 
 chaos: setup ## kill processes and simulate power failures: KILLS=number IMAGES=number SEED=first
 	AT_LENGTH=1 KILLS=$(KILLS) IMAGES=$(IMAGES) SEED=$(SEED) $(BIN)/pytest -q -s tests/chaos

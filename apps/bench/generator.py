@@ -105,14 +105,14 @@ def _choose_start(plan: Plan) -> float:
 
 def _follow_load(pool: ProcessPool, plan: Plan, start_at: float) -> list[Completion]:
     pool.start(start_at)
-    with _stop_on_first_signal(pool), show_load_progress(plan, start_at) as show_progress:
+    with stop_on_first_signal(pool.stop), show_load_progress(plan, start_at) as show_progress:
         while (completions := pool.poll()) is None:
             show_progress(pool.posted)
     return completions
 
 
 @contextmanager
-def _stop_on_first_signal(pool: ProcessPool) -> Iterator[None]:
+def stop_on_first_signal(stop_load: Callable[[], None]) -> Iterator[None]:
     """Make the first Ctrl-C or SIGTERM end only the load, so that the results so far are still checked and reported."""
     handlers = {number: signal.getsignal(number) for number in STOP_SIGNALS}
 
@@ -122,7 +122,7 @@ def _stop_on_first_signal(pool: ProcessPool) -> Iterator[None]:
 
     def stop(*_: object) -> None:
         restore()
-        pool.stop()
+        stop_load()
         click.echo("Ending the load and checking the balances. Press Ctrl-C again to quit without results.", err=True)
 
     for number in STOP_SIGNALS:

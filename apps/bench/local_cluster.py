@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 
 import grpc
 
-from apps.bench.usage import ProcessUsage, bytes_on_disk, read_usage, read_written_bytes
+from apps.bench.usage import ProcessUsage, bytes_on_disk, read_trees_cpu_s, read_usage, read_written_bytes
 from apps.common.cluster_file import FILE_NAME
 from apps.common.credentials import load_operator_credentials
 from engine.config import load_config
@@ -24,6 +24,12 @@ class BenchCluster(NamedTuple):
     """Metrics address of each replica."""
     credentials: grpc.ChannelCredentials | None = None
     """Client credentials, if the cluster uses TLS."""
+    gateway_url: str | None = None
+    gateway_pids: tuple[int, ...] = ()
+
+    def read_server_cpu_s(self) -> float:
+        """Return the CPU seconds that the replicas, the routers and the gateway have used so far."""
+        return read_trees_cpu_s(self.node_pids + self.router_pids + self.gateway_pids)
 
     def node_usage(self) -> list[ProcessUsage]:
         """Return the CPU and memory usage of each replica process."""
@@ -51,7 +57,7 @@ def parse_ready_file(state: dict[str, object], folder: Path) -> BenchCluster:
     nodes, routers = state["nodes"], state["routers"]
     if not isinstance(nodes, list) or not isinstance(routers, list):
         raise RuntimeError("the ready file lists no nodes or no routers")
-    return BenchCluster(
+    cluster = BenchCluster(
         folder,
         str(state["router"]),
         tuple(node["pid"] for node in nodes),
@@ -59,6 +65,9 @@ def parse_ready_file(state: dict[str, object], folder: Path) -> BenchCluster:
         tuple(node["metrics"] for node in nodes if "metrics" in node),
         load_operator_credentials(load_config(folder / FILE_NAME)),
     )
+    if isinstance(gateway := state.get("gateway"), dict):
+        return cluster._replace(gateway_url=gateway["url"], gateway_pids=(gateway["pid"],))
+    return cluster
 
 
 # Idle detection: a cluster is idle when it has no requests and has finished its background work.

@@ -6,14 +6,21 @@ import subprocess
 import sys
 from collections.abc import Iterator, Sequence
 from multiprocessing.connection import Connection, Pipe, wait
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from apps.bench.load_process import STOP, Completion, Failure, Job
 from engine.exit_codes import EngineStopped, ExitCode
 
 SILENCE_S_MAX: Final = 120.0
 """Longest time, in addition to the deadline of a call, for which a load process may send nothing."""
-ENTRY_POINT: Final = "from apps.bench.load_process import main; main()"
+ENTRY_POINT: Final = "from {} import main; main()"
+
+
+class LoadProcess(NamedTuple):
+    """A running load process."""
+
+    pid: int
+    connection: Connection
 
 
 class ProcessPool:
@@ -32,7 +39,7 @@ class ProcessPool:
     def wait_until_ready(self) -> None:
         """Wait until every process has connected to the cluster."""
         for connection in self._connections:
-            self._receive(*self._wait([connection]))
+            receive_message(*self._wait([connection]))
 
     def start(self, start_at: float) -> None:
         """Make every process begin its warm-up at the given Unix time."""
@@ -46,7 +53,7 @@ class ProcessPool:
         """Wait for the next messages. Return the results if every process has finished, and otherwise None."""
         if running := [connection for connection in self._connections if connection not in self._completions]:
             for connection in self._wait(running):
-                if isinstance(message := self._receive(connection), Completion):
+                if isinstance(message := receive_message(connection), Completion):
                     self._completions[connection] = message
                 else:
                     self._posted[connection] = message
@@ -63,35 +70,42 @@ class ProcessPool:
             raise EngineStopped(ExitCode.FAILED, f"a load process has not responded for {self._timeout_s:g} s")
         return [connection for connection in connections if connection in readable]
 
-    def _receive(self, connection: Connection) -> Any:
-        try:
-            message = connection.recv()
-        except (EOFError, ConnectionError) as error:
-            raise EngineStopped(
-                ExitCode.FAILED, "a load process ended unexpectedly, so there are no results"
-            ) from error
-        if isinstance(message, Failure):
-            raise EngineStopped(ExitCode.UNREACHABLE, f"a load process could not connect: {message.message}")
-        return message
+
+def receive_message(connection: Connection) -> Any:
+    """Return a load process's next message. Raises `EngineStopped` if the process failed or exited."""
+    try:
+        message = connection.recv()
+    except (EOFError, ConnectionError) as error:
+        raise EngineStopped(ExitCode.FAILED, "a load process ended unexpectedly, so there are no results") from error
+    if isinstance(message, Failure):
+        raise EngineStopped(ExitCode.UNREACHABLE, f"a load process could not connect: {message.message}")
+    return message
+
+
+@contextlib.contextmanager
+def spawn_load_process(module: str) -> Iterator[LoadProcess]:
+    """Run a module's `main` in a new process. On exit, kill the process if it still runs."""
+    connection, child_end = Pipe()
+    with child_end:
+        process = subprocess.Popen(
+            [sys.executable, "-c", ENTRY_POINT.format(module), str(os.getpid()), str(child_end.fileno())],
+            stdin=subprocess.DEVNULL,
+            pass_fds=[child_end.fileno()],
+            process_group=0,  # Ctrl-C reaches only the parent, which then stops the load.
+        )
+    try:
+        with connection:
+            yield LoadProcess(process.pid, connection)
+    finally:
+        process.kill()
+        process.wait()
 
 
 @contextlib.contextmanager
 def start_load_processes(jobs: Sequence[Job]) -> Iterator[ProcessPool]:
     """Start one process per job and yield after all have connected. On exit, kill the processes that still run."""
     with contextlib.ExitStack() as stack:
-        connections = []
-        for _ in jobs:
-            connection, child_end = Pipe()
-            with child_end:
-                process = subprocess.Popen(
-                    [sys.executable, "-c", ENTRY_POINT, str(os.getpid()), str(child_end.fileno())],
-                    stdin=subprocess.DEVNULL,
-                    pass_fds=[child_end.fileno()],
-                    process_group=0,  # Ctrl-C reaches only the parent, which then stops the load.
-                )
-            stack.callback(process.wait)
-            stack.callback(process.kill)
-            connections.append(stack.enter_context(connection))
+        connections = [stack.enter_context(spawn_load_process(Job.__module__)).connection for _ in jobs]
         for connection, job in zip(connections, jobs, strict=True):
             with contextlib.suppress(ConnectionError):  # The next read reports a process that has exited.
                 connection.send(job)

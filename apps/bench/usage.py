@@ -4,6 +4,7 @@ import contextlib
 import ctypes
 import os
 import time
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -60,16 +61,27 @@ class ProcessTreeUsage(NamedTuple):
 
 def read_tree_usage(pid: int) -> ProcessTreeUsage:
     """Read the usage of a process and its descendants. Raise FileNotFoundError if the process has exited."""
-    fields = _stat_fields()
-    members = [pid]
-    for parent in members:
-        members += [child for child, child_fields in fields.items() if int(child_fields[1]) == parent]
-    ticks = sum(int(ticks) for member in members if member in fields for ticks in fields[member][11:15])
+    members, cpu_s = _read_trees([pid])
     return ProcessTreeUsage(
-        ticks / TICKS_PER_S,
+        cpu_s,
         sum(map(_proportional_mb, members)),
         read_written_bytes(pid) + _sum_written_bytes(members[1:]),
     )
+
+
+def read_trees_cpu_s(pids: Iterable[int]) -> float:
+    """Return the CPU seconds of unrelated processes and their descendants. A process that has exited counts as 0."""
+    return _read_trees(pids)[1]
+
+
+def _read_trees(pids: Iterable[int]) -> tuple[list[int], float]:
+    """Return the given processes followed by their descendants, and the CPU seconds of them all."""
+    fields = _stat_fields()
+    members = list(pids)
+    for parent in members:
+        members += [child for child, child_fields in fields.items() if int(child_fields[1]) == parent]
+    ticks = sum(int(ticks) for member in members if member in fields for ticks in fields[member][11:15])
+    return members, ticks / TICKS_PER_S
 
 
 def _stat_fields() -> dict[int, list[str]]:

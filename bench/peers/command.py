@@ -1,5 +1,7 @@
 """`make bench-peers`: compares this engine with PostgreSQL and, optionally, TigerBeetle.
 
+By default it first compares a wallet's flows (see `bench.peers.flows`), and then mixes of bare transfers.
+
 The systems take turns. Each measurement starts three new replicas that sync every acknowledged write, and callers use
 the system's own Python client. Callers first run at full speed. They then run at rising fixed rates until the system
 cannot keep up, with latency measured from each call's scheduled start. After each run, every balance is compared with
@@ -34,6 +36,14 @@ from bench.peers.engine import (
     require_server,
 )
 from bench.peers.figures import ENGINE_NAME, Runs, build_metrics, count_wrong_balances
+from bench.peers.flows import (
+    FLOW_OPTIONS,
+    FLOW_SECONDS,
+    add_flow_options,
+    compare_flows,
+    format_flow_tables,
+    summarize_rounds,
+)
 from bench.peers.measuring import MeasurementOptions, MeasurementResult, measure
 from bench.peers.mixes import MIXES
 from bench.peers.page import render_page
@@ -49,6 +59,7 @@ ENGINE_CLIENTS: Final = {ENGINE_NAME: EnginePeer, STANDARD_GRPC: StandardGrpcPee
 SYSTEMS: Final = (*ENGINE_CLIENTS, POSTGRESQL)
 WRONG_BALANCES: Final = "the balances do not match the posted transfers, so the results above are invalid"
 SECURITY_MODES: Final = ("plain", "tls")
+SHARED_OPTIONS: Final = frozenset({"rounds", "seconds", "accounts", "seed", "report"})
 SECONDS: Final = 6.0
 SINGLE_POST_SECONDS: Final = 1.5
 
@@ -60,6 +71,12 @@ def main() -> None:
         _compare_single_posts(options, machine)
         return
     systems, page_path = _select_systems(options), create_report_folder(options.report) / "peers.html"
+    if options.flows is not None:
+        print(_compare_flows(options, machine))
+        return
+    if not (options.mixes or options.server) and {ENGINE_NAME, POSTGRESQL} <= systems.keys():
+        _compare_flows(options, machine)
+    options.mixes, options.seconds = options.mixes or tuple(MIXES), options.seconds or SECONDS
     print(f"the plots are in {page_path} and are updated after each run", file=sys.stderr)
     runs: dict[str, dict[str, list[MeasurementResult]]] = {}
     line = ""
@@ -80,12 +97,23 @@ def main() -> None:
         sys.exit(WRONG_BALANCES)
 
 
+def _compare_flows(options: argparse.Namespace, machine: MachineConditions) -> str:
+    """Print the tables of the flows to standard error, save their JSON line, and return it."""
+    rows = summarize_rounds(compare_flows(options))
+    print(format_flow_tables(rows), file=sys.stderr)
+    settings = {name: getattr(options, name) for name in ("accounts", "history", "callers", "processes", "secure")}
+    line = json.dumps({**machine.figures(), **settings, "flows": rows})
+    (Path(options.report) / "flows.json").write_text(line + "\n")
+    return line
+
+
 def _compare_single_posts(options: argparse.Namespace, machine: MachineConditions) -> None:
     """Print the table of single posts to standard error, and its JSON line to standard output."""
     if find_postgres_bin() is None:
         sys.exit(NOT_INSTALLED)
     folder = create_report_folder(options.report)
-    size = SinglePostOptions(options.rounds, options.seconds, options.accounts, options.seed, options.parts)
+    seconds = options.seconds or SINGLE_POST_SECONDS
+    size = SinglePostOptions(options.rounds, seconds, options.accounts, options.seed, options.parts)
     comparisons = {mode: compare_single_posts(size, is_secure=mode == "tls") for mode in options.single_posts}
     print(format_table(comparisons), file=sys.stderr)
     differences = sum(comparison.differences for comparison in comparisons.values())
@@ -149,7 +177,7 @@ def _measure_system(system: System, mix: str, options: argparse.Namespace, *, ru
 def _parse_options() -> argparse.Namespace:
     parser = create_parser("bench.peers", __doc__)
     parser.add_argument(
-        "--mixes", type=subset_type("mix", MIXES), default=",".join(MIXES), help="comma-separated mixes to run"
+        "--mixes", type=subset_type("mix", MIXES), help=f"run only these mixes of bare transfers: {','.join(MIXES)}"
     )
     parser.add_argument(
         "--systems",
@@ -180,7 +208,8 @@ def _parse_options() -> argparse.Namespace:
     parser.add_argument(
         "--seconds",
         type=parse_positive_seconds,
-        help=f"seconds at full speed per round; {SECONDS:g}, or {SINGLE_POST_SECONDS:g} with --single-posts",
+        help=f"seconds at full speed per round; {SECONDS:g}, {FLOW_SECONDS:g} for flows, "
+        f"or {SINGLE_POST_SECONDS:g} with --single-posts",
     )
     parser.add_argument(
         "--rung-s", type=parse_seconds, default=3.0, help="seconds per rate of the final ramp; 0 skips it"
@@ -191,11 +220,18 @@ def _parse_options() -> argparse.Namespace:
         default="",
         help="ramp rates per second, such as 500,1000; default: fractions of the peak rate",
     )
-    parser.add_argument("--accounts", type=at_least(2), default=10_000, help="without limits")
+    parser.add_argument("--accounts", type=at_least(2), default=10_000, help="accounts, or customers of the flows")
     parser.add_argument("--seed", type=at_least(0), default=1, help="random seed for accounts and amounts")
     parser.add_argument("--report", default=".build/bench", help="folder for the JSON line and the page")
+    add_flow_options(parser)
     options = parser.parse_args()
-    options.seconds = options.seconds or (SINGLE_POST_SECONDS if options.single_posts else SECONDS)
+    changed = {name for name, value in vars(parser.parse_args([])).items() if getattr(options, name) != value}
+    if options.flows is None and (names := changed & FLOW_OPTIONS):
+        parser.error(f"--{min(names).replace('_', '-')} applies only to the flows: add --flows")
+    if options.flows is not None and (names := changed - FLOW_OPTIONS - SHARED_OPTIONS):
+        parser.error(f"--{min(names).replace('_', '-')} does not apply to --flows: leave it out")
+    if options.secure and "http" in options.clients:
+        parser.error("the gateway of a secure cluster needs tokens: measure --secure and --clients http separately")
     if options.single_posts and (options.server or options.tigerbeetle):
         parser.error("--single-posts starts its own clusters and PostgreSQL: leave --server and --tigerbeetle out")
     if options.server and options.tigerbeetle:

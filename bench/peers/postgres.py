@@ -21,7 +21,9 @@ from apps.common.cluster_file import LOOPBACK, find_free_ports
 from bench.cluster import stop
 from bench.peers.peer import DEADLINE_S, BlockingPoster, Call, Certificates, Ids, NotPosted, Poster
 from bench.postgres_server import NOT_INSTALLED, find_postgres_bin, non_root_prefix
+from cli.security.certificates import CertificateSpec, issue_certificates
 from engine.core.records import Kind, Words, extract_kinds
+from engine.rpc.security.certificates import certificate_paths
 
 CONNECTIONS_MAX: Final = 32
 """Connection pool size. Further callers share connections, because each connection costs a server process."""
@@ -194,18 +196,25 @@ def _require_posted(answer: Any, rows: int) -> None:
         raise NotPosted(f"outcomes {sorted(set(outcomes))}")
 
 
+def create_certificates(folder: Path) -> Certificates:
+    """Issue a server certificate in a subfolder, with the same kind of key as the engine's certificates."""
+    name, certificate_folder = "postgresql", folder / "certificates"
+    issue_certificates(certificate_folder, name, [CertificateSpec(name, (LOOPBACK,))], days=1)
+    return Certificates(None, *certificate_paths(certificate_folder, name))
+
+
 class PostgresServers:
     """A running primary and its standbys."""
 
     def __init__(self, folder: Path, port: int, pids: Mapping[str, int], ssl_mode: str) -> None:
-        self._folder, self._pids = folder, pids
+        self._folder, self.pids = folder, pids
         self.peer = PostgresPeer(
             f"host={LOOPBACK} port={port} user=books dbname=postgres connect_timeout=10 sslmode={ssl_mode}"
         )
 
     def usage(self) -> Mapping[str, ProcessTreeUsage]:
         """Return the resource usage of each server, including its child processes."""
-        return {name: read_tree_usage(pid) for name, pid in self._pids.items()}
+        return {name: read_tree_usage(pid) for name, pid in self.pids.items()}
 
     def data_bytes(self) -> int:
         """Return the disk space used by all three servers."""

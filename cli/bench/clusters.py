@@ -4,7 +4,7 @@ import math
 import signal
 import sys
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Final
@@ -85,7 +85,8 @@ def run_temporary_cluster(
             file.write(config)
         size = _describe_size(shape.groups, [shape.replicas], secure)
         announce(f"Starting a temporary cluster of {size} in {folder}.")
-        state = stack.enter_context(UpProcess(folder, *(["--secure"] if secure else []))).state
+        flags = (["--secure"] if secure else []) + (["--http", str(shape.http_port)] if shape.http_port else [])
+        state = stack.enter_context(UpProcess(folder, *flags)).state
         target = ClusterTarget(None, folder, deadline_s, None, None, None, None)
         description = f"{size}, on the generator's machine"
         yield TargetCluster(target, _list_routers(target), cluster_id, description, 1), parse_ready_file(state, folder)
@@ -94,23 +95,41 @@ def run_temporary_cluster(
 def prepare_running_cluster(
     target: ClusterTarget, also: Sequence[str], plan: Plan, *, buckets: int | None, is_confirmed: bool
 ) -> TargetCluster:
+    """Check that a plan fits a running cluster, and continue as `confirm_running_cluster` does."""
+
+    def describe_changes(has_ledger: bool, groups: int) -> Iterable[str]:
+        require_matching_groups(plan, buckets, groups)
+        return describe_permanent_changes(plan, has_ledger=has_ledger, buckets=buckets)
+
+    return confirm_running_cluster(target, also, plan.ledger, describe_changes, is_confirmed=is_confirmed)
+
+
+def confirm_running_cluster(
+    target: ClusterTarget,
+    also: Sequence[str],
+    ledger_code: str,
+    describe_changes: Callable[[bool, int], Iterable[str]],
+    *,
+    is_confirmed: bool,
+) -> TargetCluster:
     """State what the run will create in a running cluster, get confirmation, and add the ledger if it is missing.
 
-    Nothing is written before the confirmation. Raises `EngineStopped`, or `click.Abort` if the user declines.
+    `describe_changes` receives whether the ledger exists, and the number of groups. Nothing is written before the
+    confirmation. Raises `EngineStopped`, or `click.Abort` if the user declines.
     """
     with target.connect(AllGroupsServer) as server:
         cluster = _describe_cluster(server)
-        require_matching_groups(plan, buckets, len(cluster.groups))
         for address in also:
             with target._replace(server=address).connect(AllGroupsServer) as other:
                 if _describe_cluster(other).cluster_id != cluster.cluster_id:
                     message = f"{address} and {server.address} serve different clusters: correct --also"
                     raise EngineStopped(ExitCode.USAGE, message)
-        ledger = next((int(ledger.ledger) for ledger in cluster.ledgers if ledger.code == plan.ledger), None)
+        ledger = next((int(ledger.ledger) for ledger in cluster.ledgers if ledger.code == ledger_code), None)
         replicas = sorted({len(group.replicas) for group in cluster.groups})
         description = f"{server.address}, {_describe_size(len(cluster.groups), replicas, server.identity is not None)}"
+        changes = describe_changes(ledger is not None, len(cluster.groups))
         announce(f"This benchmark will permanently add to the cluster {cluster.cluster_id} at {description}:")
-        for line in describe_permanent_changes(plan, has_ledger=ledger is not None, buckets=buckets):
+        for line in changes:
             announce(f"  - {line}")
         announce(
             "None of this can be deleted. Subscribers receive the transfers, and other callers may be slowed down."
@@ -119,7 +138,7 @@ def prepare_running_cluster(
             _confirm()
         if ledger is None:
             response = server.call(
-                server.admin.AddLedger, build_add_ledger_request(Ledger(0, plan.ledger, LEDGER_SCALE))
+                server.admin.AddLedger, build_add_ledger_request(Ledger(0, ledger_code, LEDGER_SCALE))
             )
             require_in_use(response)
             ledger = int(response.ledger.ledger)

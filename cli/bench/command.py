@@ -7,6 +7,7 @@ import click
 from apps.bench.report import build_load_report
 from apps.bench.results import merge_results
 from apps.bench.summary import summarize
+from cli.bench.flows import flows
 from cli.bench.load import hot_account, payroll, uniform
 from cli.bench.output import Outputs, output_options
 from cli.bench.scale_out import scale_out
@@ -55,7 +56,7 @@ def merge(results: tuple[Path, ...], as_json: bool, output: Path | None, report:
         raise EngineStopped(ExitCode.INCOMPLETE, f"the results of these generators are missing: {numbers}")
 
 
-@click.group(cls=WorkloadGroup, commands=[uniform, hot_account, payroll, scale_out, merge])
+@click.group(cls=WorkloadGroup, commands=[uniform, hot_account, payroll, flows, scale_out, merge])
 def bench() -> None:
     """Measure throughput and latency under load.
 

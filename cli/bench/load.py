@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple, get_args
 
 import click
-from click.core import ParameterSource
 from msgspec.structs import replace
 
 from apps.bench.generator import TargetCluster, run_generator
@@ -25,9 +24,10 @@ from apps.bench.plan import (
 from apps.bench.report import build_load_report
 from apps.bench.results import RunResult
 from apps.bench.summary import summarize
-from apps.common.cluster_file import REPLICA_NAMES, ClusterShape
+from apps.common.cluster_file import ClusterShape
 from apps.common.target import ClusterTarget
 from cli.bench import options
+from cli.bench.cluster_options import cluster_options, is_typed, uses_running_cluster, validate_cluster_options
 from cli.bench.clusters import (
     interrupt_on_signals,
     prepare_running_cluster,
@@ -36,16 +36,13 @@ from cli.bench.clusters import (
 )
 from cli.bench.options import combine, option
 from cli.bench.output import Outputs, output_options
-from cli.options import GROUPS_MAX, REPLICAS_DEFAULT, TIME, ParsedParamType, server_options
-from engine.config import ROUTERS_MAX, split_address
+from cli.options import GROUPS_MAX, TIME
 from engine.exit_codes import EngineStopped
 from postingengine.transfers import BATCH_TRANSFERS_MAX
 from postingengine.v1.admin_service_pb2 import SplitAccountRequest
 
 FULL_SPEED_CONCURRENCY: Final = 8
 FIXED_RATE_CONCURRENCY: Final = 256
-TEMPORARY_CLUSTER_OPTIONS: Final = ("groups", "replicas", "routers", "secure", "port", "temp_folder")
-RUNNING_CLUSTER_OPTIONS: Final = ("also", "generator", "ca", "cert", "key")
 
 
 class LoadOptions(NamedTuple):
@@ -86,11 +83,6 @@ class LoadOptions(NamedTuple):
         return Stream(name, *pace, -self.warm_up_s, self.duration_s, hot_share, hot_side, self.cross_share)
 
 
-def _parse_address(text: str) -> str:
-    split_address(text)
-    return text
-
-
 def load_options(rate: float | None = None) -> options.Decorator:
     """Return the options of a workload. `rate` is the default of `--rate`."""
     full_speed = "" if rate else " Without it, the load runs at full speed."
@@ -128,31 +120,7 @@ def load_options(rate: float | None = None) -> options.Decorator:
             help="Each customer's funds in minor units. Transfers move 1 to 100, so a low value causes refusals.",
         ),
         output_options,
-        option("--groups", type=click.IntRange(1, GROUPS_MAX), default=1, help="Groups of the temporary cluster."),
-        option(
-            "--replicas",
-            type=click.IntRange(1, len(REPLICA_NAMES)),
-            default=REPLICAS_DEFAULT,
-            help="Replicas per group of the temporary cluster.",
-        ),
-        option("--routers", type=click.IntRange(1, ROUTERS_MAX), default=1, help="Routers of the temporary cluster."),
-        option("--secure", is_flag=True, help="Use TLS on every port of the temporary cluster."),
-        options.temporary_cluster_options,
-        _connection_options,
-        option(
-            "--also",
-            type=ParsedParamType("host:port", _parse_address),
-            multiple=True,
-            help="Another router of the same cluster that receives load. May be repeated.",
-        ),
-        option("--ledger", default=options.LEDGER_DEFAULT, help="Code of the ledger to use. It is added if missing."),
-        option(
-            "--yes",
-            is_flag=True,
-            help="Skip the confirmation before the benchmark adds accounts and transfers to a running cluster. "
-            "They can never be deleted.",
-        ),
-        option("--run", type=options.RUN, help="Name of the run, which must be new. Defaults to a generated name."),
+        cluster_options,
         option(
             "--generator",
             type=options.GENERATOR,
@@ -161,14 +129,6 @@ def load_options(rate: float | None = None) -> options.Decorator:
         ),
         option("--start-at", type=TIME, help="When the warm-up begins, such as 2026-01-31T12:00:00. UTC by default."),
     )
-
-
-def _connection_options(command: Any) -> Any:
-    """Add the usual connection options. `--folder` has no default here, because the default is a temporary cluster."""
-    command = server_options(command)
-    folder = next(parameter for parameter in command.__click_params__ if parameter.name == "folder")
-    folder.help, folder.show_default = "Load the running cluster of this folder's cluster.yml.", False
-    return command
 
 
 @click.command()
@@ -248,7 +208,9 @@ def _run_workload(
     )
     outputs = Outputs(load.as_json, load.output, load.report)
     outputs.require_distinct()
-    _validate_cluster_options(load, plan, buckets)
+    validate_cluster_options(load.target)
+    if not uses_running_cluster(load.target):
+        require_matching_groups(plan, buckets, load.groups)
     _validate_plan(plan, load)
     with interrupt_on_signals(), _provide_cluster(load, plan, buckets) as cluster:
         # An account can be split only once, so the first generator does it for all.
@@ -258,27 +220,6 @@ def _run_workload(
     outputs.emit(build_load_report(result, summary))
     if problem := summary.find_problem():
         raise EngineStopped(*problem)
-
-
-def _is_typed(name: str) -> bool:
-    return click.get_current_context().get_parameter_source(name) is ParameterSource.COMMANDLINE
-
-
-def _uses_running_cluster(load: LoadOptions) -> bool:
-    return bool(load.target.server) or _is_typed("folder")
-
-
-def _validate_cluster_options(load: LoadOptions, plan: Plan, buckets: int | None) -> None:
-    if _uses_running_cluster(load):
-        if name := next(filter(_is_typed, TEMPORARY_CLUSTER_OPTIONS), None):
-            raise click.UsageError(
-                f"--{name.replace('_', '-')} is for a temporary cluster, but the cluster of "
-                f"{load.target.server or load.target.folder} was selected by --server, --folder or the environment"
-            )
-    elif name := next(filter(_is_typed, RUNNING_CLUSTER_OPTIONS), None):
-        raise click.UsageError(f"--{name} is for a running cluster: name it with --server or --folder")
-    else:
-        require_matching_groups(plan, buckets, load.groups)
 
 
 def _validate_plan(plan: Plan, load: LoadOptions) -> None:
@@ -293,7 +234,7 @@ def _validate_plan(plan: Plan, load: LoadOptions) -> None:
             f"--start-at is {abs(wait_s):,.0f} s in the {'future' if wait_s > 0 else 'past'}, but it must be within "
             "the next 24 hours; a time without an offset is UTC"
         )
-    if _is_typed("arrivals") and load.rate is None:
+    if is_typed("arrivals") and load.rate is None:
         raise click.UsageError("--arrivals needs a fixed --rate")
     phase_s = min(phase.end_s - phase.begin_s for phase in plan.phases)
     for stream in plan.streams:
@@ -306,7 +247,7 @@ def _validate_plan(plan: Plan, load: LoadOptions) -> None:
 
 @contextmanager
 def _provide_cluster(load: LoadOptions, plan: Plan, buckets: int | None) -> Iterator[TargetCluster]:
-    if _uses_running_cluster(load):
+    if uses_running_cluster(load.target):
         yield prepare_running_cluster(load.target, load.also, plan, buckets=buckets, is_confirmed=load.yes)
         return
     shape, deadline_s = ClusterShape(load.groups, load.replicas, load.routers, load.port), load.target.deadline

@@ -104,6 +104,9 @@ cross_share_option = option(
     type=SHARE,
     help="Share of the transfers between customers that cross groups. By default, account pairs are random.",
 )
+processes_option = option(
+    "--processes", type=click.IntRange(1, PROCESSES_MAX), default=1, help="Load processes on this machine."
+)
 traffic_options = combine(
     option("--accounts", type=click.IntRange(2, ACCOUNTS_MAX), default=10_000, help="Number of customer accounts."),
     option(
@@ -112,7 +115,7 @@ traffic_options = combine(
         default=1,
         help="Random seed. The same seed gives the same sequence of payers, payees, amounts and due times.",
     ),
-    option("--processes", type=click.IntRange(1, PROCESSES_MAX), default=1, help="Load processes on this machine."),
+    processes_option,
 )
 temporary_cluster_options = combine(
     option(

@@ -126,3 +126,13 @@ def test_the_comparison_of_single_posts_measures_every_row_with_tls(tmp_path: Pa
     assert figures["differences"] == 0
     assert [row["baseline_name"] for row in rows].count("PostgreSQL") == 5 and len(rows) == 7
     assert all(row["ratio"] > 0 for row in rows)
+
+
+def test_the_flows_are_compared_through_every_client(tmp_path: Path) -> None:
+    short = "--flows all --groups 1 --rounds 1 --seconds 0.4 --accounts 30 --history 100 --processes 1 --callers 8"
+    command = [sys.executable, "-m", "bench.peers", *short.split(), "--clients", "asyncio,blocking,http"]
+    done = subprocess.run([*command, "--report", tmp_path], capture_output=True, text=True, timeout=300, check=False)
+    assert done.returncode == 0, done.stderr
+    assert [(row["client"], row["system"], row["warnings"]) for row in json.loads(done.stdout)["flows"]] == [
+        (client, system, []) for client in ("asyncio", "blocking", "http") for system in ("PostgreSQL", "1 group")
+    ]

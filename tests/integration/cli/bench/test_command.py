@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from apps.bench.flows.catalog import FLOWS
 from engine.exit_codes import ExitCode
 from postingengine import id_of_name
 from postingengine.testing import Engine, executable
@@ -191,3 +192,16 @@ def test_scale_out_measures_every_role_and_projects_from_one_group(tmp_path: Pat
     assert (two_groups["groups"], two_groups["cross_share"]) == (2, 1)
     assert min(two_groups[role] for role in ("routers_us", "leaders_us", "followers_us")) > 0
     assert two_groups["projected_scale_out"] == round(2 * one_group["total_us"] / two_groups["total_us"], 2)
+
+
+def test_flows_need_confirmation_and_then_report_each_flow_and_the_payer(engine: Engine) -> None:
+    short = "--mix all --payer --concurrency 8 --duration 0.5 --warm-up 0 --customers 20 --history 50 --json"
+    arguments = ("flows", "--server", engine.address, "--ledger", "WALLET", "--run", "wallet", *short.split())
+    unconfirmed = run_bench(*arguments)
+    assert unconfirmed.returncode == ExitCode.USAGE
+    assert "442 accounts named bench:wallet:*" in unconfirmed.stderr
+    confirmed = run_bench(*arguments, "--yes")  # It would refuse a run that already has accounts.
+    assert confirmed.returncode == 0, confirmed.stderr
+    result = json.loads(confirmed.stdout)
+    assert (result["check"]["status"], len(result["payer"])) == ("passed", 2)
+    assert result["mixes"][0]["flows"].keys() == FLOWS.keys()

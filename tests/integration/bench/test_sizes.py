@@ -1,0 +1,16 @@
+"""Sends every kind of request of the size benchmark to a real cluster."""
+
+import pytest
+
+from bench.sizes.kinds import KINDS, Fixture
+from postingengine import Client
+
+
+@pytest.mark.long
+def test_every_kind_of_request_gets_its_expected_response(posting_engine):
+    with Client(posting_engine.address, timeout_s=60) as client:
+        fixture = Fixture(client, 11, 60, split=lambda _: None)
+        for kind in KINDS.values():
+            kind.prepare(fixture, 11)()  # Raises RuntimeError for any other response.
+        accounts = [fixture.bank, fixture.archive_account, *fixture.hot_accounts, *fixture.customers]
+        assert sum(balance.posted for balance in client.balances(accounts)) == 0

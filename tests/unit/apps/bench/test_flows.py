@@ -1,0 +1,126 @@
+"""Tests the mixes, the callers and the checks of `bench flows` against a ledger in memory."""
+
+import math
+import time
+from collections import Counter
+from contextlib import nullcontext
+from uuid import UUID
+
+import pytest
+
+from apps.bench.flows.callers import Callers, Tally, Turn
+from apps.bench.flows.catalog import Flows
+from apps.bench.flows.ledger import RequestFailed
+from apps.bench.flows.measurement import summarize_tally
+from apps.bench.flows.mix import parse_mix
+from apps.bench.flows.report import FlowsResult, build_flows_report
+from apps.bench.flows.session import Session
+from apps.bench.flows.wallet import CASH_DEPOSIT, Wallet
+from apps.bench.report import render_html
+from apps.bench.schedule import Schedule
+from apps.bench.summary import MoneyCheck
+from engine.exit_codes import ExitCode
+
+WALLET = Wallet("test", customers=5, history=30, seed=1)
+
+
+class MemoryLedger:
+    """A system, its connector and its connection in one object. Its balance reads ignore all payments."""
+
+    def __init__(self):
+        self.connector, self.loses_responses = self, False
+        self.amounts, self.posted, self.reserved = {}, Counter(), Counter()
+
+    def connect(self):
+        return nullcontext(self)
+
+    def preload(self, wallet):
+        for batch in wallet.generate_preload():
+            for *ids, amount in zip(*batch, strict=True):
+                self.book(*(UUID(bytes=id.tobytes()) for id in ids), int(amount))
+        return 1
+
+    def book(self, id, debit, credit, amount):
+        if id not in self.amounts:
+            self.amounts[id] = amount
+            self.posted.update({debit.int: -amount, credit.int: amount})
+
+    def read_balances(self, wallet):
+        return [(self.posted[account.int], self.reserved[account.int]) for account in wallet.accounts]
+
+    async def post(self, leg, order=""):
+        self.book(*leg)
+        if self.loses_responses:
+            raise RequestFailed("timed out")
+        return True
+
+    async def reserve(self, leg, expires_after_s):
+        self.reserved[leg.debit.int] += leg.amount
+        return True
+
+    async def read_balance(self, account):
+        return CASH_DEPOSIT
+
+    async def read_amount(self, transfer):
+        return self.amounts.get(transfer)
+
+
+async def run_overdue_flows(flows, mix, count):
+    """Run exactly `count` flows, all of which were due more than a minute ago."""
+    due_s = math.floor(time.monotonic()) - 61
+    return await Callers(flows).run(Turn(parse_mix(mix), 4, due_s, math.inf, Schedule(count, due_s, due_s + 1)))
+
+
+def test_a_named_mix_can_be_part_of_another_mix():
+    shares = parse_mix("app=3, balance").shares
+    assert (shares["balance"], shares["fee"], sum(shares.values())) == pytest.approx((0.55, 0.1125, 1))
+
+
+async def test_flows_run_in_proportion_to_their_weights():
+    ledger = MemoryLedger()
+    ledger.preload(WALLET)
+    tally = await run_overdue_flows(Flows(ledger, WALLET, 1, 1), "lookup=3,post", 1000)
+    assert tally.completed.total() == 1000
+    assert tally.completed["lookup"] == pytest.approx(750, abs=40)
+
+
+async def test_the_latency_of_an_overdue_flow_counts_from_its_due_time():
+    tally = await run_overdue_flows(Flows(MemoryLedger(), WALLET, 1, 1), "post", 5)
+    assert min(tally.latencies_us["post"]) >= 60e6
+
+
+async def test_a_write_without_a_response_is_retried_and_counted_once():
+    ledger = MemoryLedger()
+    flows, ledger.loses_responses = Flows(ledger, WALLET, 1, 1), True
+    tally = await run_overdue_flows(flows, "post", 7)
+    await flows.resolve_writes()
+    assert (tally.failures, tally.completed.total(), len(flows.unresolved_writes)) == ({"post: timed out": 7}, 0, 7)
+    ledger.loses_responses = False
+    await flows.resolve_writes()
+    assert (flows.changes.posted, len(ledger.amounts), flows.unresolved_writes) == (ledger.posted, 7, [])
+
+
+async def test_a_balance_without_the_preceding_payment_is_a_wrong_response():
+    tally = await run_overdue_flows(Flows(MemoryLedger(), WALLET, 1, 1), "fresh-balance", 2)
+    assert tally.wrong_responses == {"fresh-balance: a balance omits an acknowledged payment": 2}
+
+
+@pytest.mark.parametrize("total", ["posted", "reserved"])
+def test_the_check_finds_one_wrong_minor_unit(total):
+    ledger = MemoryLedger()
+    session = Session(ledger, WALLET, timeout_s=0)
+    assert session.check().status == "passed"
+    getattr(ledger, total)[WALLET.fees.int] += 1
+    assert session.check() == MoneyCheck("failed", "1 of 412 balances differ from the acknowledged writes.")
+
+
+def test_the_report_shows_each_flow_and_warns_of_failures_and_a_missed_rate():
+    tally = Tally(Counter(post=10), failures=Counter({"post: timed out": 1}))
+    tally.latencies_us["post"].update({1000: 10, 2000: 1})
+    measurement = summarize_tally(tally, parse_mix("post,card"), 100, 2.0, 0.01, 0.001)
+    result = FlowsResult({}, {}, [measurement], [], False, MoneyCheck("passed", "The balances match."))
+    report = build_flows_report(result, [])
+    assert report.tables[0].rows[:2] == [["post", "5.0", "1.00", "1.00", "2.00", "2.00"], ["card", "0.0", *"----"]]
+    assert report.tables[1].rows == [["post,card", "1,000", "100"]]
+    assert "reached 5 of 100 flows per second" in render_html(report)
+    assert result.find_problem() == (ExitCode.REFUSED, "1 flows failed with an error")
