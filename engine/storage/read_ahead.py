@@ -15,7 +15,10 @@ from typing import Any, Final
 import lmdb
 import numpy as np
 import numpy.typing as npt
+from numba import types
 
+from engine.core.direct_calls import skip_type_checks
+from engine.core.jit import cached_jit
 from engine.storage.environment import DATA_FILE
 
 _MADVISE: Final = getattr(ctypes.CDLL(None), "madvise", None)
@@ -26,7 +29,7 @@ _PROC_MAPS: Final = Path("/proc/self/maps")
 _NODE_HEADER: Final = struct.Struct("=4H")
 """LMDB's node header, which precedes a key: the value's size (low half, high half), flags and the key's size."""
 _BIG_DATA_FLAG: Final = 1
-_PAGE_NUMBER_BYTES: Final = 8
+_PAGE_NUMBER: Final = struct.Struct("=Q")
 _PAGE_HEADER: Final = struct.Struct("=QHHI")
 """LMDB's page header: page number, padding, flags and, for the first page of a large value, its page count."""
 _OVERFLOW_PAGE_FLAG: Final = 4
@@ -36,6 +39,13 @@ _MEMORYVIEW_FROM_ADDRESS.argtypes, _MEMORYVIEW_FROM_ADDRESS.restype = (
     ctypes.py_object,
 )
 _READ_ONLY: Final = 0x100
+
+
+@skip_type_checks
+@cached_jit(types.int64(types.MemoryView(types.uint8, 1, "C", readonly=True)))  # type: ignore[no-untyped-call]
+def find_buffer_address(data: bytes | memoryview) -> int:
+    """Return the address of a contiguous buffer. This is compiled, because NumPy takes ten times as long."""
+    return np.frombuffer(data, np.uint8).ctypes.data
 
 
 def advise(address: int, size: int, advice: int) -> None:
@@ -85,6 +95,8 @@ class ValuePrefetcher:
         """Find the address range at which the environment's data file is mapped."""
         self._map_start, self._map_end = find_mapped_range(Path(environment.path()))
         self._page_bytes = environment.stat()["psize"]
+        size = self._map_end - self._map_start
+        self._map: memoryview = _MEMORYVIEW_FROM_ADDRESS(self._map_start, size, _READ_ONLY) if size else memoryview(b"")
 
     def prefetch(self, cursor: lmdb.Cursor) -> None:
         """Start reading the value under the cursor in the background. The transaction must use `buffers=True`."""
@@ -99,32 +111,28 @@ class ValuePrefetcher:
         location = self._locate_value(cursor)
         if location is not None:
             page, size = location
-            address = self._map_start + page * self._page_bytes
-            if address + _PAGE_HEADER.size + size <= self._map_end:
-                load_pages(address, _PAGE_HEADER.size)
-                page_number, _, flags, pages = _PAGE_HEADER.unpack(ctypes.string_at(address, _PAGE_HEADER.size))
+            offset = page * self._page_bytes
+            if offset + _PAGE_HEADER.size + size <= len(self._map):
+                load_pages(self._map_start + offset, _PAGE_HEADER.size)
+                page_number, _, flags, pages = _PAGE_HEADER.unpack_from(self._map, offset)
                 if (
                     page_number == page
                     and flags & _OVERFLOW_PAGE_FLAG
                     and _PAGE_HEADER.size + size <= pages * self._page_bytes
                 ):
-                    view: memoryview = _MEMORYVIEW_FROM_ADDRESS(address + _PAGE_HEADER.size, size, _READ_ONLY)
-                    return view
+                    return self._map[offset + _PAGE_HEADER.size : offset + _PAGE_HEADER.size + size]
         return memoryview(cursor.value())
 
     def _locate_value(self, cursor: lmdb.Cursor) -> tuple[int, int] | None:
         """Return the first page number and the size of the value under the cursor, or None if it is stored inline with
         its key.
         """
-        key = np.frombuffer(cursor.key(), np.uint8)
-        key_address: int = key.__array_interface__["data"][0]
-        if self._map_start <= key_address < self._map_end:
-            low, high, flags, _ = _NODE_HEADER.unpack(
-                ctypes.string_at(key_address - _NODE_HEADER.size, _NODE_HEADER.size)
-            )
+        key = cursor.key()
+        key_offset = find_buffer_address(key) - self._map_start
+        if 0 <= key_offset < len(self._map):
+            low, high, flags, _ = _NODE_HEADER.unpack_from(self._map, key_offset - _NODE_HEADER.size)
             if flags & _BIG_DATA_FLAG:
-                page = int.from_bytes(ctypes.string_at(key_address + len(key), _PAGE_NUMBER_BYTES), sys.byteorder)
-                return page, low + (high << 16)
+                return _PAGE_NUMBER.unpack_from(self._map, key_offset + len(key))[0], low + (high << 16)
         return None
 
 

@@ -221,26 +221,6 @@ def expand_block(block: CompactBlock, locate_source: SourceLocator) -> memoryvie
     return data
 
 
-def build_partial_block(block: CompactBlock, positions: Positions, rows: Words) -> memoryview:
-    """Return the bytes of the full block with `rows`, shape (m, 16), at `positions`, and zeros in all other rows."""
-    data, all_rows = _frame_rows(block, np.zeros(block.header.block_bytes, np.uint8))
-    all_rows[positions - np.uint64(block.header.first_position)] = rows
-    return data
-
-
-def build_excerpt(block: CompactBlock, positions: Positions, rows: Words) -> tuple[BlockLayout, memoryview]:
-    """Return a layout and bytes with the block's preamble and with `rows`, shape (m, 16), at the ascending `positions`.
-
-    The excerpt spans only those positions, and the rows between them are zeros. It has no valid block header.
-    """
-    first_position = int(positions[0])
-    layout = BlockLayout(block.header.preamble_bytes, first_position, int(positions[-1]) + 1 - first_position, 0)
-    data = np.zeros(layout.requested_offset, np.uint8).data
-    data[HEADER_BYTES : layout.rows_offset] = block.data[HEADER_BYTES : layout.rows_offset]
-    _view_rows(data, layout)[positions - positions[0]] = rows
-    return layout, data
-
-
 def restore_rows(block: CompactBlock, positions: Positions, locate_source: SourceLocator, output: Words) -> None:
     """Write the omitted rows at `positions`, shape (m,), to `output`, shape (m, 16). Raises `BlockDamaged`."""
     for source_rows, source_indexes, indexes in _locate_sources(block, positions, locate_source):

@@ -6,6 +6,7 @@ batch of retries, still has a unique key.
 """
 
 import struct
+from bisect import bisect_left
 from collections.abc import Callable, Generator, Sequence
 from contextlib import closing
 from itertools import islice
@@ -16,9 +17,7 @@ import lmdb
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.code_sets import is_one_of
-from engine.core.log_record import read_format_version
-from engine.core.records import Words
+from engine.core.records import TIMESTAMP, Words
 from engine.storage.cold.catalog import LOG_INDEX_MAX, ColdCatalog
 from engine.storage.cold.cold_blocks import ColdBlocks
 from engine.storage.cold.cold_storage import ColdStorage
@@ -26,7 +25,6 @@ from engine.storage.cold.records import Boundary
 from engine.storage.environment import delete_keys_before
 from engine.storage.journal.block import (
     GENESIS_HASH,
-    HEADER_BYTES,
     Block,
     BlockDamaged,
     BlockHeader,
@@ -34,23 +32,18 @@ from engine.storage.journal.block import (
     decode_block,
     decode_header,
 )
+from engine.storage.journal.compact_block import Indexes
+from engine.storage.journal.row_reader import BOOKED_NS, RECORD_VERSION, RowBuffers, RowReader, allocate_row_buffers
 from engine.storage.journal.rows import (
-    BlockLocator,
     PackedBlock,
     RecentBlocks,
     StoredRows,
-    allocate_stored_rows,
     decode_block_at,
-    group_by_block,
-    read_rows,
 )
-from engine.storage.journal.saved_blocks import KEY, SavedBlockLocator, SavedBlocks, seek_position
+from engine.storage.journal.saved_blocks import KEY, SavedBlocks, seek_position
 from engine.storage.journal.step_rows import (
-    DECISION_DELIVERY_STEPS,
     StepRows,
-    fill_booking_times,
-    fill_steps,
-    read_row_steps,
+    copy_step_details,
 )
 
 if TYPE_CHECKING:
@@ -330,51 +323,58 @@ class Journal:
             cursor = transaction.cursor()
             return self._saved.read_header(cursor) if cursor.last() else None
 
-    def read(self, positions: npt.NDArray[np.uint64], output: StoredRows, targets: npt.NDArray[np.int64]) -> None:
-        """Copy the journal rows at `positions` into the arrays of `output`, at the indexes `targets`. Both have shape
-        (m,).
+    def read(self, positions: npt.NDArray[np.uint64] | Indexes, *, with_details: bool = False) -> RowBuffers:
+        """Return the journal rows at `positions`, shape (m,), in the same order, whether they are saved or not.
 
-        Rows that are not saved yet are also found. Raises `EngineStopped(DATA_DAMAGED)` if no block holds a position.
+        Raises `EngineStopped(DATA_DAMAGED)` if no block holds a position.
         """
-        sorted_positions, sorted_targets = positions, targets
-        if (positions[1:] < positions[:-1]).any():
-            order = np.argsort(positions, kind="stable")
-            sorted_positions, sorted_targets = positions[order], targets[order]
-        self._visit(
-            sorted_positions,
-            lambda locator, position_slice: read_rows(
-                locator, sorted_positions[position_slice], sorted_targets[position_slice], output
-            ),
-            self._saved.locate_rows,
+        output, targets = (
+            allocate_row_buffers(len(positions), with_details=with_details),
+            positions.argsort(kind="stable"),
         )
+        sorted_positions, cached_blocks = positions[targets].astype(np.int64), self.recent.cached
+        if uncached_count := bisect_left(sorted_positions.data, cached_blocks.start):
+            self._read_uncached(sorted_positions[:uncached_count], targets[:uncached_count], output)
+        if uncached_count < len(positions):
+            if sorted_positions.item(-1) >= self.recent.end:
+                raise self._saved.build_missing_row_error(sorted_positions.item(-1))
+            reader = RowReader(sorted_positions[uncached_count:], targets[uncached_count:])
+            cached_blocks.add_blocks_to(reader)
+            self._copy_trusted_rows(reader, output)
+        return output
+
+    def _read_uncached(self, positions: Indexes, targets: Indexes, output: RowBuffers) -> None:
+        """Copy the rows at the ascending `positions` from LMDB and from cold storage."""
+        if positions.item(0) < 0:
+            raise self._saved.build_missing_row_error(positions.item(0))
+        with self._environment.begin(db=self._database, buffers=True) as transaction:
+            cold_count = bisect_left(positions.data, self.hot_start.position)
+            if cold_count < len(positions):
+                self._saved.read_rows(transaction.cursor(), positions[cold_count:], targets[cold_count:], output)
+        if cold_count:
+            locate_block = self._cold.open_locator(positions[:cold_count].astype(np.uint64), accepts_excerpts=True)
+            start = 0
+            while start < cold_count:  # Read block by block, because each block keeps its whole chunk in memory.
+                layout, data = locate_block(positions.item(start))
+                reader = RowReader(positions[start:cold_count], targets[start:cold_count])
+                start += reader.add_block(data, layout.end_position)
+                self._copy_trusted_rows(reader, output)
+
+    def _copy_trusted_rows(self, reader: RowReader, output: RowBuffers) -> None:
+        """Copy rows from full blocks that this process has encoded, or has verified while fetching them."""
+        if (failed_position := reader.copy_rows(output)) is not None:
+            raise self._saved.build_missing_row_error(failed_position)
 
     def fill_steps(self, positions: npt.NDArray[np.uint64], targets: npt.NDArray[np.int64], output: StepRows) -> None:
-        """Read the two-phase commit details, such as transaction id and coordinator, of the journal rows at
-        `positions`.
+        """Read the two-phase commit details, such as the coordinator, of the cross-group rows at `positions`.
 
-        They are written into `output` at the indexes `targets`. Both arrays have shape (k,), and `positions` must be
-        ascending.
+        They are written into `output` at the indexes `targets`. Both arrays have shape (k,).
         """
-        self._visit(
-            positions,
-            lambda locate_block, position_slice: fill_steps(
-                locate_block, positions[position_slice], targets[position_slice], output
-            ),
-            self._saved.locate_block,
-        )
+        copy_step_details(self.read(positions, with_details=True), targets, output)
 
     def versions_at(self, positions: npt.NDArray[np.uint64]) -> npt.NDArray[np.int64]:
-        """Return the format version of the log record behind each journal row at the ascending `positions`,
-        shape (m,).
-        """
-        versions = np.empty(len(positions), np.int64)
-
-        def read(locate_block: BlockLocator, part: slice) -> None:
-            for data, block_slice in group_by_block(locate_block, positions[part]):
-                versions[part][block_slice] = read_format_version(data[HEADER_BYTES:])
-
-        self._visit(positions, read, self._saved.locate_rows)
-        return versions
+        """Return the format version of the log record behind each journal row at `positions`, shape (m,)."""
+        return self.read(positions, with_details=True).details[:, RECORD_VERSION].astype(np.int64)
 
     def rows_with_booking_times(self, positions: npt.NDArray[np.uint64]) -> Words:
         """Return the journal rows at `positions`, shape (m,), with each timestamp replaced by the row's booking time.
@@ -382,56 +382,13 @@ class Journal:
         The two differ if another group coordinated the transfer, which is booked at the time of that group's decision
         (`engine.storage.journal.step_rows.read_booking_times`).
         """
-        rows = self.rows_at(positions)
-        remotely_decided_rows = np.flatnonzero(is_one_of(read_row_steps(rows), DECISION_DELIVERY_STEPS))
-        if len(remotely_decided_rows):
-            remotely_decided_rows = remotely_decided_rows[np.argsort(positions[remotely_decided_rows], kind="stable")]
-            times, sorted_positions = rows[:, 13].copy(), positions[remotely_decided_rows]
-            self._visit(
-                sorted_positions,
-                lambda locate_block, position_slice: fill_booking_times(
-                    locate_block, sorted_positions[position_slice], remotely_decided_rows[position_slice], times
-                ),
-                self._saved.locate_block,
-            )
-            rows[:, 13] = times
-        return rows
-
-    def _visit(
-        self,
-        sorted_positions: npt.NDArray[np.uint64],
-        visit: Callable[[BlockLocator, slice], None],
-        locate_block: SavedBlockLocator,
-    ) -> None:
-        """Split `sorted_positions` into cold positions, those in LMDB and cached ones, and visit each set.
-
-        `visit` is called for each nonempty set. It receives a function that locates a position's block, and
-        the set's slice of `sorted_positions`. `locate_block` locates the blocks in LMDB.
-        """
-        cached_blocks = self.recent.cached
-        uncached_count, count = (
-            int(np.searchsorted(sorted_positions, np.uint64(cached_blocks.start))),
-            len(sorted_positions),
-        )
-        if uncached_count:
-            with self._environment.begin(db=self._database, buffers=True) as transaction:
-                cursor, cold_count = transaction.cursor(), 0
-                if hot_position := self.hot_start.position:
-                    cold_count = int(sorted_positions[:uncached_count].searchsorted(np.uint64(hot_position)))
-                stored = slice(cold_count, uncached_count)
-                if cold_count < uncached_count:
-                    visit(lambda position: locate_block(cursor, position, sorted_positions[stored]), stored)
-            if cold_count:
-                needs_only_rows = locate_block == self._saved.locate_rows
-                locator = self._cold.open_locator(sorted_positions[:cold_count], accepts_excerpts=needs_only_rows)
-                visit(locator, slice(0, cold_count))
-        if uncached_count < count:
-            self._saved.require_position_exists(int(sorted_positions[-1]), self.recent.end)
-            visit(cached_blocks.locate_block, slice(uncached_count, count))
+        output = self.read(positions, with_details=True)
+        output.rows[:, TIMESTAMP] = output.details[:, BOOKED_NS]
+        return output.rows
 
     def rows_at(self, positions: npt.NDArray[np.uint64]) -> Words:
         """Return the rows at `positions`, shape (m,), as an array of shape (m, 16) in the same order."""
-        return self.stored_rows_at(positions).rows
+        return self.read(positions).rows
 
     def requested_amounts_at(self, positions: npt.NDArray[np.uint64]) -> Words:
         """Return the amounts, shape (m, 2), originally requested by the transfers at the `m` journal `positions`."""
@@ -442,9 +399,7 @@ class Journal:
 
         Each comes with its requested amount and with whether it is the last leg of its chain of linked transfers.
         """
-        stored_rows = allocate_stored_rows(len(positions))
-        self.read(positions, stored_rows, np.arange(len(positions)))
-        return stored_rows
+        return StoredRows(*self.read(positions)[:3])
 
 
 # The head marks the end of the journal. It is written in the same transaction as the blocks.

@@ -1,8 +1,9 @@
 """Stores per-page checksums of journal blocks, which let a lookup verify a row or two without hashing a whole block.
 
-Large blocks and all compact blocks (`compact_block`) have checksums. They are written to their own database in the
-transaction that appends the block. Each is the xxh3-64 of the stored bytes on one LMDB page. Blocks written by earlier
-releases have none, so damage to those blocks is detected only when they are read in full.
+Blocks above `HASHED_BYTES_MAX` and all compact blocks (`compact_block`) have checksums. They are written to their own
+database in the transaction that appends the block. Each is the xxh3-64 of the stored bytes on one LMDB page. Blocks
+written by earlier releases may have none. A lookup hashes such a block if it has at most 64 KiB, and damage to a larger
+block is detected only when that block is read in full.
 
 The checksum of a compact block's first page has a different seed. An earlier release therefore finds a mismatch on any
 lookup, decodes the header and stops at the unknown version.
@@ -13,8 +14,6 @@ from itertools import islice
 from typing import Final
 
 import lmdb
-import numpy as np
-import numpy.typing as npt
 import xxhash
 
 from engine.storage.environment import delete_keys_before, open_optional_database
@@ -26,6 +25,8 @@ PAGE_BYTES: Final = 4096
 PAGE_HEADER_BYTES: Final = 16
 """Size of LMDB's page header, which precedes a large value on its first page."""
 PAGE_CHECKSUM_BYTES: Final = 8
+HASHED_BYTES_MAX: Final = 16 << 10
+"""A full block up to this size gets no checksums, because its hash is about as cheap to verify."""
 CACHED_CHECKSUM_BLOCKS_MAX: Final = 1 << 14
 """Maximum number of blocks whose page checksums are cached, which takes about 40 MB."""
 
@@ -64,18 +65,20 @@ class PageChecksums:
         """
         self._cache.clear()
 
-    def has_damaged_page(self, key: bytes, data: memoryview, pages: Iterable[int]) -> bool:
-        """Return whether any of the given pages of a block fails its checksum.
+    def needs_hash_check(self, key: bytes, data: memoryview, pages: Iterable[int]) -> bool:
+        """Return whether a block must be verified by its hash, because the checksums of `pages` fail or are missing.
 
-        Pages without a checksum pass, unless the block is compact, because those are always saved with checksums.
+        A large full block without checksums passes, because hashing it on every lookup would take too long.
         """
+        if len(data) <= HASHED_BYTES_MAX and not is_compact(data):
+            return True
         if (cache_entry := self._cache.get(key)) is None:
             if len(self._cache) >= CACHED_CHECKSUM_BLOCKS_MAX:
                 self._cache.clear()
             checksums = self._read(key)
             cache_entry = self._cache[key] = checksums, bytearray(len(checksums) // PAGE_CHECKSUM_BYTES)
         checksums, is_verified = cache_entry
-        if is_compact(data) and len(is_verified) != _count_pages(data):
+        if len(is_verified) != _count_pages(data) and (len(data) <= COPIED_BYTES_MAX or is_compact(data)):
             return True
         for page in pages:
             if page < len(is_verified) and not is_verified[page]:
@@ -105,21 +108,6 @@ class PageChecksums:
 def page_of_offset(offset: int) -> int:
     """Return the number of the LMDB page, within a block, that holds the byte at `offset`."""
     return (PAGE_HEADER_BYTES + offset) // PAGE_BYTES
-
-
-def pages_between(first: int, end: int) -> range:
-    """Return the numbers of the LMDB pages, within a journal block, that hold the bytes from `first` up to `end`."""
-    return range(page_of_offset(first), page_of_offset(end - 1) + 1) if first < end else range(0)
-
-
-def pages_covering(offsets: npt.NDArray[np.int64], size: int, end: int) -> list[int]:
-    """Return the numbers of the LMDB pages, within a journal block, that hold `size` bytes at each of `offsets`.
-
-    `offsets` has shape (n,). `size` must be less than a page, and bytes from `end` on are ignored.
-    """
-    last_offsets = np.minimum(offsets + (size - 1), end - 1)
-    pages: list[int] = np.unique((np.concatenate((offsets, last_offsets)) + PAGE_HEADER_BYTES) // PAGE_BYTES).tolist()
-    return pages
 
 
 def _count_pages(data: memoryview) -> int:

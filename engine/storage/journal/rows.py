@@ -1,7 +1,7 @@
-"""Reads journal rows by position from encoded blocks, and caches the newest blocks in memory."""
+"""Defines the result of reading journal rows by position, and caches the newest blocks in memory."""
 
 from bisect import bisect_right
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Final, NamedTuple, TypeAlias
 
 import msgspec
@@ -9,7 +9,9 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.records import RECORD_WORDS, Words
+from engine.core.reshard_history import POSITION_INFINITY
 from engine.storage.journal.block import Block, BlockLayout, decode_block, read_block_layout
+from engine.storage.journal.row_reader import RowReader
 
 _LEG_SHIFT: Final = np.uint64(48)
 _STEP_SHIFT: Final = np.uint64(13)
@@ -51,79 +53,9 @@ def allocate_stored_rows(count: int) -> StoredRows:
     )
 
 
-def read_rows(
-    locate_block: BlockLocator, positions: npt.NDArray[np.uint64], targets: npt.NDArray[np.int64], output: StoredRows
-) -> None:
-    """Copy the journal rows at the ascending `positions` into the arrays of `output`, at the indexes `targets`.
-
-    `positions` and `targets` have shape (m,). Each block is located once, however many of its rows are read.
-    """
-    start, last_words, next_last_words = 0, np.empty(len(positions), np.uint64), np.empty(len(positions), np.uint64)
-    blocks_with_requested = list[tuple[Block, slice]]()
-    while start < len(positions):
-        layout, data = locate_block(int(positions[start]))
-        position_slice = _copy_block_rows(layout, data, positions, targets, start, output, last_words, next_last_words)
-        if layout.requested_count:
-            blocks_with_requested.append((decode_block(data), position_slice))
-        start = position_slice.stop
-    output.is_last_leg[targets] = ~has_next_leg(last_words, next_last_words)
-    for block, position_slice in blocks_with_requested:
-        row_indexes = (positions[position_slice] - np.uint64(block.header.first_position)).astype(np.int64)
-        _overlay_requested_amounts(block, row_indexes, targets[position_slice], output.requested)
-
-
-def group_by_block(locate_block: BlockLocator, positions: npt.NDArray[np.uint64]) -> Iterator[tuple[memoryview, slice]]:
-    """Group the ascending journal `positions`, shape (m,), by block, and yield each block with its slice of them."""
-    start = 0
-    while start < len(positions):
-        layout, data = locate_block(int(positions[start]))
-        end = max(start + 1, int(positions.searchsorted(np.uint64(layout.end_position))))
-        yield data, slice(start, end)
-        start = end
-
-
 def decode_block_at(locate_block: BlockLocator, position: int) -> Block:
     """Locate and decode the block that holds `position`."""
     return decode_block(locate_block(position)[1])
-
-
-def _copy_block_rows(
-    layout: BlockLayout,
-    data: memoryview,
-    positions: npt.NDArray[np.uint64],
-    target_indexes: npt.NDArray[np.int64],
-    start: int,
-    output: StoredRows,
-    last_words: npt.NDArray[np.uint64],
-    next_last_words: npt.NDArray[np.uint64],
-) -> slice:
-    """Copy the wanted rows of one journal block into `output`, and return the slice of `positions` that it covered.
-
-    The slice begins at index `start`. `last_words` receives the final 64-bit word of each row. `next_last_words`
-    receives that word of the following row, or the row's own at the end of the block.
-    """
-    end = start + 1
-    if end < len(positions) and positions[end] < layout.end_position:
-        end = int(positions.searchsorted(np.uint64(layout.end_position)))
-    rows = np.frombuffer(data, np.uint64, layout.row_count * RECORD_WORDS, layout.rows_offset)
-    rows = rows.reshape(-1, RECORD_WORDS)
-    if end == start + 1:
-        row_index, target = int(positions[start]) - layout.first_position, target_indexes[start]
-        row = rows[row_index]
-        output.rows[target], output.requested[target] = row, row[6:8]
-        last_words[start], next_last_words[start] = row[15], rows[min(row_index + 1, layout.row_count - 1), 15]
-    else:
-        row_indexes, block_targets = (
-            (positions[start:end] - np.uint64(layout.first_position)).astype(np.int64),
-            target_indexes[start:end],
-        )
-        selected_rows = rows[row_indexes]
-        output.rows[block_targets], output.requested[block_targets] = selected_rows, selected_rows[:, 6:8]
-        last_words[start:end], next_last_words[start:end] = (
-            selected_rows[:, 15],
-            rows[np.minimum(row_indexes + 1, layout.row_count - 1), 15],
-        )
-    return slice(start, end)
 
 
 def has_next_leg(last_words: npt.NDArray[np.uint64], next_last_words: npt.NDArray[np.uint64]) -> npt.NDArray[np.bool_]:
@@ -136,19 +68,6 @@ def has_next_leg(last_words: npt.NDArray[np.uint64], next_last_words: npt.NDArra
         next_step_and_leg & _LEG_MASK > step_and_leg & _LEG_MASK
     )
     return continues
-
-
-def _overlay_requested_amounts(
-    block: Block, row_indexes: npt.NDArray[np.int64], targets: npt.NDArray[np.int64], requested: Words
-) -> None:
-    """Write into `requested` the original amounts of the selected transfers that moved a different amount.
-
-    `row_indexes` selects rows of the journal block, and `targets` gives their indexes in `requested`.
-    """
-    slots = np.searchsorted(block.requested_index, row_indexes)
-    slots[slots == len(block.requested_index)] = 0
-    differs = block.requested_index[slots] == row_indexes
-    requested[targets[differs]] = block.requested_amount[slots[differs]]
 
 
 # The cache of recent blocks holds all unsaved blocks and the newest saved ones.
@@ -202,6 +121,13 @@ class CachedBlocks(NamedTuple):
         """Return the layout and bytes of the cached block that holds `position`, which must be in the cache."""
         data = memoryview(self.blocks[bisect_right(self.first_positions, position) - 1].data)
         return read_block_layout(data), data
+
+    def add_blocks_to(self, reader: RowReader) -> None:
+        """Give a reader the blocks of its rows, which must all be in the cache."""
+        blocks, first_positions, count, index = self.blocks, self.first_positions, len(self.first_positions), 0
+        for position in reader.iterate_unlocated_positions():
+            index = bisect_right(first_positions, position, index, count)
+            reader.add_block(blocks[index - 1].data, first_positions[index] if index < count else POSITION_INFINITY)
 
 
 class RecentBlocks:

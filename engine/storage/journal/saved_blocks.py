@@ -7,49 +7,50 @@ this module expands for its callers.
 import logging
 import struct
 from bisect import bisect_right
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from functools import partial
 from operator import attrgetter
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import lmdb
 import numpy as np
 
-from engine.core.records import LEG_SHIFT, LINKED_BIT, RECORD_BYTES, RECORD_WORDS, Words
-from engine.exit_codes import ExitCode, JournalDamaged, require
+from engine.core.reshard_history import POSITION_INFINITY
+from engine.exit_codes import EngineStopped, ExitCode, JournalDamaged
 from engine.storage.cold.cold_blocks import ColdBlocks
 from engine.storage.jit import COPIED_BYTES_MAX
 from engine.storage.journal.block import (
+    FORMAT_VERSION,
+    HASH_OFFSET,
     HEADER_BYTES,
+    MAGIC,
     Block,
     BlockDamaged,
     BlockHeader,
     BlockLayout,
     check_block,
+    compute_block_hash,
     decode_block,
     decode_header,
     read_block_layout,
     view_block_rows,
 )
 from engine.storage.journal.compact_block import (
-    OUTCOME_WORD,
     TIMESTAMP_WORD,
     CompactBlock,
+    Indexes,
     Positions,
-    build_excerpt,
-    build_partial_block,
     decode_compact_block,
     encode_compact_block,
     expand_block,
     is_compact,
-    restore_rows,
     saves_space,
 )
-from engine.storage.journal.page_checksums import PAGE_BYTES, PageChecksums, pages_between, pages_covering
+from engine.storage.journal.page_checksums import HASHED_BYTES_MAX, PAGE_BYTES, PageChecksums
+from engine.storage.journal.row_reader import RowBuffers, RowReader
 from engine.storage.journal.rows import CachedBlocks, PackedBlock
-from engine.storage.journal.step_rows import LEG_MASK
-from engine.storage.read_ahead import ValuePrefetcher, load_pages, read_ahead
+from engine.storage.read_ahead import ValuePrefetcher, find_buffer_address, read_ahead
 
 if TYPE_CHECKING:
     from lmdb import _Database
@@ -57,13 +58,12 @@ if TYPE_CHECKING:
 LOG: Final = logging.getLogger(__name__)
 
 KEY: Final = struct.Struct(">QQ")
+PLAIN_PREFIX: Final = MAGIC + FORMAT_VERSION.to_bytes(4, "little")
+"""The first bytes of a full block without origins."""
 CACHED_BLOCK_ADDRESSES_MAX: Final = 1 << 16
 """Maximum number of large journal blocks whose memory-mapped addresses are cached, which takes about 20 MB."""
-SPARSE_READ_ROWS_MAX: Final = 8
-"""A read of up to this many rows fetches only the pages that hold them.
-
-A larger read prefetches whole blocks, because its rows are likely to be close together.
-"""
+PREFETCHED_BYTES_PER_ROW: Final = 4 * PAGE_BYTES
+"""A read prefetches a whole block if it wants a row per this many bytes, and otherwise fetches single pages."""
 
 SOURCE_SEARCH_BLOCKS: Final = 4096
 """Number of large or compact blocks after the cold boundary that are searched for source rows before the boundary.
@@ -71,19 +71,12 @@ SOURCE_SEARCH_BLOCKS: Final = 4096
 A block whose source rows are further back is stored in full, because reading it must not need cold storage.
 """
 
-_CHAIN_BITS: Final = LINKED_BIT | LEG_MASK << LEG_SHIFT
-"""The bits of a row's last word of which at least one is set if the row is a leg of a chain."""
-
-SavedBlockLocator: TypeAlias = Callable[["lmdb.Cursor", int, Positions], tuple[BlockLayout, memoryview]]
-"""A function that finds the saved block for a position, given a cursor and all ascending positions of the read."""
-
 
 class MappedValue(NamedTuple):
     """A value in LMDB's memory map, of which only the first page is known to be in memory."""
 
     key: bytes
     data: memoryview
-    address: int
 
 
 class SavedBlocks:
@@ -109,12 +102,12 @@ class SavedBlocks:
             for block in blocks:
                 key = KEY.pack(block.first_position, block.log_index)
                 # Single requests leave thousands of small blocks per save, so those skip the calls below.
-                if block.settled_ranges is None and len(block.data) <= COPIED_BYTES_MAX:
+                if block.settled_ranges is None and len(block.data) <= HASHED_BYTES_MAX:
                     cursor.put(key, block.data, append=True)
                     continue
                 value = memoryview(self._encode_value(block, blocks, cached, transaction))
                 cursor.put(key, value, append=True)
-                if len(value) > COPIED_BYTES_MAX or is_compact(value):
+                if len(value) > HASHED_BYTES_MAX or is_compact(value):
                     self.page_checksums.append(transaction, key, value)
 
     def _encode_value(
@@ -204,6 +197,8 @@ class SavedBlocks:
 
     def verify_hash(self, data: memoryview) -> None:
         """Verify the hash of a full block. Raises `JournalDamaged`."""
+        if compute_block_hash(data) == data[HASH_OFFSET:HEADER_BYTES] and data[: len(PLAIN_PREFIX)] == PLAIN_PREFIX:
+            return  # Decoding the header would take longer than hashing a small block.
         header = self._decode_header(data)
         try:
             check_block(data, header.previous_hash)
@@ -213,126 +208,40 @@ class SavedBlocks:
 
     # Reads of single rows.
 
-    def locate_rows(
-        self, cursor: lmdb.Cursor, position: int, sorted_positions: Positions
-    ) -> tuple[BlockLayout, memoryview]:
-        """Return a layout and bytes that hold the row at `position` and the preamble of its block.
+    def read_rows(self, cursor: lmdb.Cursor, positions: Indexes, targets: Indexes, output: RowBuffers) -> None:
+        """Copy the verified rows at the ascending `positions` into `output`, at the indexes `targets`.
 
-        All rows of the layout that are in `sorted_positions` are verified. For a compact block, the layout covers
-        either the stored rows or the wanted omitted rows, so the bytes cannot be decoded as a block.
+        Raises `EngineStopped(DATA_DAMAGED)`.
         """
-        value = self._find_value(cursor, position)
-        if not is_compact(value.data):
-            is_sparse = len(sorted_positions) <= SPARSE_READ_ROWS_MAX
-            return self._load_full_block(cursor, value, position, sorted_positions, is_sparse=is_sparse)
-        block = self._open_compact(cursor, value, position)
-        layout = block.stored_layout
-        if position < layout.end_position:
-            self._load_rows(cursor, value, layout, _select_between(sorted_positions, position, layout.end_position))
-            return layout, value.data
-        positions = _select_between(sorted_positions, position, block.header.end_position)
-        return build_excerpt(block, positions, self._read_omitted_rows(cursor, value, block, positions))
+        self._read_verified(cursor, RowReader(positions, targets), output, are_sources=False)
+        if len(omitted := targets[output.source_positions[targets] >= 0]):
+            omitted = omitted[output.source_positions[omitted].argsort(kind="stable")]
+            self._read_verified(cursor, RowReader(output.source_positions[omitted], omitted), output, are_sources=True)
 
-    def locate_block(
-        self, cursor: lmdb.Cursor, position: int, sorted_positions: Positions
-    ) -> tuple[BlockLayout, memoryview]:
-        """Return the layout and bytes of the block that holds `position`, for a reader of the block's extra section.
+    def _read_verified(self, cursor: lmdb.Cursor, reader: RowReader, output: RowBuffers, *, are_sources: bool) -> None:
+        values = [self._add_block(cursor, position, reader) for position in reader.iterate_unlocated_positions()]
+        failed_position = reader.copy_rows(output, are_sources=are_sources)
+        for value, pages in zip(values, reader.list_read_pages(), strict=True):
+            if value is not None:
+                self._verify_pages(cursor, value, pages)
+        if failed_position is not None:
+            raise self.build_missing_row_error(failed_position)
 
-        Of the rows, only those in `sorted_positions` are verified. If the block is compact, the other rows are zeros,
-        except that a wanted leg of a chain comes with the chain's other legs.
-        """
-        value = self._find_value(cursor, position)
-        if not is_compact(value.data):
-            return self._load_full_block(cursor, value, position, sorted_positions, is_sparse=False)
-        block = self._open_compact(cursor, value, position)
-        self._load_bytes(cursor, value, block.extra_offset, len(value.data))
-        positions, rows = self._read_stored_chains(cursor, value, block, sorted_positions)
-        omitted = _select_between(sorted_positions, block.stored_layout.end_position, block.header.end_position)
-        if len(omitted):
-            positions = np.concatenate((positions, omitted))
-            rows = np.concatenate((rows, self._read_omitted_rows(cursor, value, block, omitted)))
-        data = build_partial_block(block, positions, rows)
-        return read_block_layout(data), data
-
-    def _find_value(self, cursor: lmdb.Cursor, position: int) -> MappedValue:
-        if not seek_position(cursor, position):
-            self.require_position_exists(position, 0)
-        return self._map_value(cursor)
-
-    def _load_full_block(
-        self, cursor: lmdb.Cursor, value: MappedValue, position: int, sorted_positions: Positions, *, is_sparse: bool
-    ) -> tuple[BlockLayout, memoryview]:
-        """Verify the header, the wanted rows and the later sections of the full block under the cursor.
-
-        A sparse read fetches only those pages from disk, and skips the later sections unless they hold requested
-        amounts. Any other read fetches the whole block.
-        """
-        data = value.data
-        if len(data) <= COPIED_BYTES_MAX:
-            if len(data) > PAGE_BYTES:
-                read_ahead(value.address, len(data))
-            self.verify_hash(data)
-            layout = read_block_layout(data)
-            self.require_position_exists(position, layout.end_position)
-            return layout, data
-        layout = read_block_layout(data)
-        if not is_sparse:
-            self.read_value(cursor)
-        self._load_bytes(cursor, value, 0, layout.rows_offset, is_fetched=not is_sparse)
-        self.require_position_exists(position, layout.end_position)
-        positions = _select_between(sorted_positions, layout.first_position, layout.end_position)
-        self._load_rows(cursor, value, layout, positions, is_fetched=not is_sparse)
-        if layout.requested_count or not is_sparse:
-            self._load_bytes(cursor, value, layout.requested_offset, len(data), is_fetched=not is_sparse)
-        return layout, data
-
-    def _open_compact(self, cursor: lmdb.Cursor, value: MappedValue, position: int) -> CompactBlock:
-        """Decode a compact block that must hold `position`, and verify its header and preamble."""
-        block = self._decode_compact(value)
-        self._load_bytes(cursor, value, 0, block.header.rows_offset)
-        self.require_position_exists(position, block.header.end_position)
-        return block
-
-    def _read_stored_chains(
-        self, cursor: lmdb.Cursor, value: MappedValue, block: CompactBlock, sorted_positions: Positions
-    ) -> tuple[Positions, Words]:
-        """Return the positions and contents of the wanted rows that a compact block stores.
-
-        If one of them is a leg of a chain, return all stored rows, because a step's details depend on all its legs.
-        """
-        layout, stored_rows = block.stored_layout, block.stored_rows()
-        positions = _select_between(sorted_positions, layout.first_position, layout.end_position)
-        if not len(positions):
-            return positions, stored_rows[:0]
-        self._load_rows(cursor, value, layout, positions)
-        rows = stored_rows[positions - np.uint64(layout.first_position)]
-        if not (rows[:, OUTCOME_WORD] & _CHAIN_BITS).any():
-            return positions, rows
-        self._load_bytes(cursor, value, layout.rows_offset, layout.requested_offset)
-        return np.arange(layout.first_position, layout.end_position, dtype=np.uint64), stored_rows
-
-    def _read_omitted_rows(
-        self, cursor: lmdb.Cursor, value: MappedValue, block: CompactBlock, positions: Positions
-    ) -> Words:
-        """Return the omitted rows at `positions`, shape (m, 16), after verifying the ranges and the source rows."""
-        self._load_bytes(cursor, value, block.stored_layout.requested_offset, len(value.data))
-        rows = np.empty((len(positions), RECORD_WORDS), np.uint64)
-        try:
-            restore_rows(block, positions, partial(self._locate_verified_source, cursor), rows)
-        except BlockDamaged as error:
-            raise self.build_damaged_block_error(KEY.unpack(value.key), error) from error
-        return rows
-
-    def _locate_verified_source(self, cursor: lmdb.Cursor, sources: Positions) -> tuple[BlockLayout, memoryview]:
-        position = int(sources[0])
-        if self._is_dropped(cursor, position):
-            return self._cold.locate_block(position)
-        value = self._find_value(cursor, position)
-        if is_compact(value.data):
-            layout = self._open_compact(cursor, value, position).stored_layout
-            self._load_rows(cursor, value, layout, _select_between(sources, position, layout.end_position))
-            return layout, value.data
-        return self._load_full_block(cursor, value, position, sources, is_sparse=True)
+    def _add_block(self, cursor: lmdb.Cursor, position: int, reader: RowReader) -> MappedValue | None:
+        """Give a reader the block that holds `position`. Return its value, or None if it came from cold storage."""
+        has_next = cursor.set_range(KEY.pack(position + 1, 0))
+        end_position = KEY.unpack(cursor.key())[0] if has_next else POSITION_INFINITY
+        if not (cursor.prev() if has_next else cursor.last()):
+            if position >= self._cold.catalog.hot_start.position:
+                raise self.build_missing_row_error(position)
+            layout, data = self._cold.locate_block(position)
+            reader.add_block(data, layout.end_position)
+            return None
+        value = self._map_value(cursor)
+        row_count = reader.add_block(value.data, end_position)
+        if 2 * PAGE_BYTES < len(value.data) <= row_count * PREFETCHED_BYTES_PER_ROW:
+            read_ahead(find_buffer_address(value.data), len(value.data))
+        return value
 
     def _locate_unverified_source(self, cursor: lmdb.Cursor, sources: Positions) -> tuple[BlockLayout, memoryview]:
         """Locate a source block for a caller that compares or hashes the restored rows. Raises `BlockDamaged`."""
@@ -342,44 +251,13 @@ class SavedBlocks:
             raise BlockDamaged(f"the block commits position {sources[0]}, which is not stored")
         return read_block_layout(data), data
 
-    def _load_rows(
-        self,
-        cursor: lmdb.Cursor,
-        value: MappedValue,
-        layout: BlockLayout,
-        positions: Positions,
-        *,
-        is_fetched: bool = False,
-    ) -> None:
-        """Fetch and verify the pages of a value that hold the rows at `positions`, and the row after each."""
-        offsets = layout.rows_offset + (positions - np.uint64(layout.first_position)).astype(np.int64) * RECORD_BYTES
-        if not is_fetched and len(value.data) > COPIED_BYTES_MAX:
-            if len(offsets) > SPARSE_READ_ROWS_MAX:
-                read_ahead(value.address + int(offsets[0]), int(offsets[-1] - offsets[0]) + RECORD_BYTES)
-            else:
-                for offset in offsets.tolist():
-                    load_pages(value.address + offset, min(2 * RECORD_BYTES, layout.requested_offset - offset))
-        self._verify_pages(cursor, value, pages_covering(offsets, 2 * RECORD_BYTES, layout.requested_offset))
-
-    def _load_bytes(
-        self, cursor: lmdb.Cursor, value: MappedValue, first: int, end: int, *, is_fetched: bool = False
-    ) -> None:
-        """Fetch and verify the pages of a value that hold the bytes from `first` up to `end`."""
-        pages = pages_between(first, min(end, len(value.data)))
-        if not is_fetched and pages and pages[-1] > 0:  # Mapping the value has fetched its first page.
-            size = min(end, len(value.data)) - first
-            if len(pages) > 1:
-                read_ahead(value.address + first, size)
-            load_pages(value.address + first, size)
-        self._verify_pages(cursor, value, pages)
-
     def _verify_pages(self, cursor: lmdb.Cursor, value: MappedValue, pages: Iterable[int]) -> None:
         """Verify pages of a value, because one flipped bit could change an amount or a payment's id.
 
         If a checksum fails, the block's hash decides whether the value or the checksum is damaged. Raises
         `JournalDamaged`.
         """
-        if self.page_checksums.has_damaged_page(value.key, value.data, pages):
+        if self.page_checksums.needs_hash_check(value.key, value.data, pages):
             self.verify_hash(self.expand(cursor, KEY.unpack(value.key), value.data))
             self.page_checksums.ignore_checksums(value.key, value.data)
 
@@ -407,17 +285,16 @@ class SavedBlocks:
         value = self._mapped_values.get(key)
         if value is None:
             data = self.prefetcher.lazy_value(cursor)
-            value = MappedValue(key, data, np.frombuffer(data, np.uint8).ctypes.data)
+            value = MappedValue(key, data)
             if len(data) > COPIED_BYTES_MAX:
                 if len(self._mapped_values) >= CACHED_BLOCK_ADDRESSES_MAX:
                     self._mapped_values.clear()
                 self._mapped_values[key] = value
         return value
 
-    def require_position_exists(self, position: int, end: int) -> None:
-        """Raise `EngineStopped(DATA_DAMAGED)` unless `position` is before `end`."""
-        require(
-            position < end,
+    def build_missing_row_error(self, position: int) -> EngineStopped:
+        """Return the error for a position that no well-formed block holds."""
+        return EngineStopped(
             ExitCode.DATA_DAMAGED,
             f"{self._folder} has no journal block for position {position}: replace this replica or restore its folder",
         )
@@ -448,8 +325,3 @@ def seek_position(cursor: lmdb.Cursor, position: int) -> bool:
     if cursor.set_range(KEY.pack(position + 1, 0)):
         return bool(cursor.prev())
     return bool(cursor.last())
-
-
-def _select_between(sorted_positions: Positions, first: int, end: int) -> Positions:
-    start_index, end_index = sorted_positions.searchsorted(np.array([first, end], np.uint64)).tolist()
-    return sorted_positions[start_index:end_index]

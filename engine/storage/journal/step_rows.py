@@ -23,7 +23,6 @@ import numpy as np
 import numpy.typing as npt
 from numba import types
 
-from engine.core.apply_batch import as_kernel_array
 from engine.core.cross_group.batched_transactions import compute_stored_digests
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import (
@@ -31,19 +30,27 @@ from engine.core.cross_group.step_record import (
     StepRecord,
     StepsDecodeError,
     decode_steps,
-    dense_amounts,
-    step_words,
 )
 from engine.core.cross_group.step_summary import decision_times as decided_times
 from engine.core.cross_group.step_summary import sides_of_payload
 from engine.core.kernel.constants import STEP_HOLD
 from engine.core.log_record import RULES_2, RecordKind, read_format_version, read_record_kind
 from engine.core.outcomes import Outcome
-from engine.core.records import KIND_SHIFT, LEG_SHIFT, LINKED_BIT, STEP_SHIFT, Kind, Words, extract_outcomes
+from engine.core.records import LEG_SHIFT, LINKED_BIT, STEP_SHIFT, Words, extract_outcomes
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.storage.jit import BYTE_MASK, LOW_16_MASK, SHIFT_32, SHIFT_48, entry
-from engine.storage.journal.block import Block, decode_block
-from engine.storage.journal.rows import BlockLocator, group_by_block
+from engine.storage.jit import entry
+from engine.storage.journal.block import Block
+from engine.storage.journal.row_reader import (
+    COORDINATOR,
+    DIGEST,
+    FIRST_POSITION,
+    HAS_RESERVATION,
+    LEG_COUNT,
+    RELEASED_AMOUNT,
+    SIDES,
+    TRANSACTION_ID,
+    RowBuffers,
+)
 
 LEG_MASK: Final = np.uint64(0x1FFF)
 LATER_STEPS: Final = frozenset({int(step) for step in (Step.COMMIT, Step.RELEASE, Step.HOLD)})
@@ -52,9 +59,6 @@ FIRST_STEPS: Final = frozenset({int(step) for step in (Step.RESERVE, Step.DECIDE
 """The two-phase commit steps through which a group can first learn of a cross-group transaction."""
 IS_LATER_STEP: Final = np.isin(np.arange(256), list(LATER_STEPS))
 """For each two-phase commit `Step` value, whether it commits or aborts a prepared transaction. Shape (256,)."""
-DECISION_DELIVERY_STEPS: Final = (Step.COMMIT, Step.HOLD)
-"""The two-phase commit steps that deliver the coordinator's decision to commit, and its time, to a participant."""
-_FIRST_ROW_MASK: Final = np.uint64(0xFFFFFFFF)
 _ROW_COUNT_OFFSET: Final = 8
 """The byte offset of the transfer row count within the payload of a log record of two-phase commit steps."""
 
@@ -211,120 +215,19 @@ def describe_local_rows(rows: Words, positions: npt.NDArray[np.uint64], group: i
     )
 
 
-def fill_steps(
-    locate_block: BlockLocator, positions: npt.NDArray[np.uint64], targets: npt.NDArray[np.int64], output: StepRows
-) -> None:
-    """Read the two-phase commit details, such as transaction id and coordinator, of the journal rows at `positions`.
-
-    They are written into `output` at the indexes `targets`. Both arrays have shape (k,), and `positions` must be
-    ascending.
-    """
-    for data, position_slice in group_by_block(locate_block, positions):
-        _fill_from_block(
-            decode_block(data), positions[position_slice].astype(np.int64), targets[position_slice], output
-        )
-
-
-def fill_booking_times(
-    locate_block: BlockLocator,
-    positions: npt.NDArray[np.uint64],
-    targets: npt.NDArray[np.int64],
-    output: npt.NDArray[np.uint64],
-) -> None:
-    """Write the booking times of the journal rows at the ascending `positions` to `output` at the indexes `targets`.
-
-    Both arrays have shape (k,). Blocks whose rows are all booked at their own timestamps are skipped.
-    """
-    for data, position_slice in group_by_block(locate_block, positions):
-        block = decode_block(data)
-        booking_times = read_booking_times(block)
-        if booking_times is not None:
-            output[targets[position_slice]] = booking_times[
-                positions[position_slice].astype(np.int64) - block.header.first_position
-            ]
-
-
-def _fill_from_block(
-    block: Block, positions: npt.NDArray[np.int64], targets: npt.NDArray[np.int64], output: StepRows
-) -> None:
-    record = decode_block_steps(block)
-    if record is None:
-        raise EngineStopped(
-            ExitCode.DATA_DAMAGED,
-            f"the row at position {positions[0]} belongs to a cross-group step, but its block has no "
-            "steps: restore or replace this replica",
-        )
-    first_position = block.header.end_position - len(record.rows)
-    row_indexes = positions - first_position
-    _copy_step_details(
-        as_kernel_array(step_words(record.steps), np.uint64),
-        steps_with_reservations(record),
-        np.array(record.sides),
-        row_indexes,
-        first_position,
-        targets,
-        *output[:-1],
-    )
-    if not record.stores_digests:
-        output.digest[targets] = compute_stored_digests(record.rows[row_indexes], record.sides[row_indexes])
-    if len(record.amounts):
-        output.released_amount[targets] = dense_amounts(record.rows[:, 6:8], record.amounts)[1][row_indexes]
-
-
-@entry(
-    "void(u8[:, ::1], b1[::1], u2[:, ::1], i8[::1], i8, i8[::1], u1[::1], i8[::1], u8[:, ::1], u8[:, ::1], "
-    "u2[:, ::1], u2[::1], u2[::1], b1[::1])"
-)
-def _copy_step_details(
-    steps: Words,
-    step_has_reservation: npt.NDArray[np.bool_],
-    row_sides: Sides,
-    row_indexes: npt.NDArray[np.int64],
-    first_position: int,
-    targets: npt.NDArray[np.int64],
-    step: npt.NDArray[np.uint8],
-    first_positions: npt.NDArray[np.int64],
-    transaction_id: Words,
-    digest: Words,
-    sides: Sides,
-    coordinator: npt.NDArray[np.uint16],
-    legs: npt.NDArray[np.uint16],
-    has_reservation: npt.NDArray[np.bool_],
-) -> None:
-    """For the selected journal rows, copy the details of their two-phase commit steps into the output arrays.
-
-    `row_indexes` must be ascending, and `steps` has shape (s, 8). The output arrays are the fields of `StepRows`.
-    """
-    step_index = 0
-    for index in range(len(row_indexes)):
-        row_index, target = row_indexes[index], targets[index]
-        if len(steps) == len(row_sides):
-            step_index = row_index  # Each step has exactly one row.
-        while step_index + 1 < len(steps) and np.int64(steps[step_index + 1, 5] & _FIRST_ROW_MASK) <= row_index:
-            step_index += 1
-        row_first, step_word = np.int64(steps[step_index, 5] & _FIRST_ROW_MASK), steps[step_index, 6]
-        step[target] = np.uint8((step_word >> SHIFT_48) & BYTE_MASK)
-        first_positions[target] = first_position + row_first
-        for word in range(2):
-            transaction_id[target, word], digest[target, word] = steps[step_index, word], steps[step_index, 2 + word]
-            sides[target, word] = row_sides[row_index, word]
-        coordinator[target] = np.uint16(steps[step_index, 5] >> SHIFT_48)
-        legs[target] = np.uint16((step_word >> SHIFT_32) & LOW_16_MASK)
-        has_reservation[target] = step_has_reservation[step_index]
-
-
-def steps_with_reservations(record: StepRecord) -> npt.NDArray[np.bool_]:
-    """For each of the record's `s` two-phase commit steps, return whether any of its legs is a reservation.
-
-    Shape (s,).
-    """
-    is_reservation = (record.rows[:, 15] >> KIND_SHIFT) & BYTE_MASK == Kind.RESERVE
-    if not is_reservation.any():
-        return np.zeros(len(record.steps), np.bool_)
-    has_reservation: npt.NDArray[np.bool_] = np.logical_or.reduceat(
-        is_reservation, record.steps["first_row"].astype(np.int64)
-    )
-    return has_reservation
+def copy_step_details(source: RowBuffers, targets: npt.NDArray[np.int64], output: StepRows) -> None:
+    """Copy the details of k cross-group journal rows into `output`, at the indexes `targets`, shape (k,)."""
+    details = source.details
+    sides, digests = details[:, SIDES : SIDES + 2].astype(np.uint16), details[:, DIGEST : DIGEST + 2]
+    if len(run_indexes := (digests[:, 0] | digests[:, 1] == 0).nonzero()[0]):
+        digests[run_indexes] = compute_stored_digests(source.rows[run_indexes], sides[run_indexes])
+    output.step[targets], output.sides[targets], output.digest[targets] = read_row_steps(source.rows), sides, digests
+    output.first_position[targets] = details[:, FIRST_POSITION]
+    output.transaction_id[targets] = details[:, TRANSACTION_ID : TRANSACTION_ID + 2]
+    output.coordinator[targets] = details[:, COORDINATOR]
+    output.leg_count[targets] = details[:, LEG_COUNT]
+    output.has_reservation[targets] = details[:, HAS_RESERVATION]
+    output.released_amount[targets] = details[:, RELEASED_AMOUNT : RELEASED_AMOUNT + 2]
 
 
 def ids_to_words(ids: npt.NDArray[np.void]) -> Words:

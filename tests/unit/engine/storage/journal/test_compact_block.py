@@ -480,7 +480,7 @@ def test_a_damaged_extra_section_is_detected_when_a_step_is_read(save: Save) -> 
     saved = save(history.blocks)
     saved.flip_bit(block, -1)
     with pytest.raises(JournalDamaged, match="block at position 2000 is damaged"):
-        read_step_details(saved.journal, history.rows, as_positions([2000]))
+        read_step_details(saved.journal, history.rows, as_positions([len(history.rows) - 1]))
 
 
 @pytest.mark.parametrize("length", [None, 20, 200, 100_000])
