@@ -375,6 +375,9 @@ def merge_transfer_records(
 
     Also returns an unresponsive group whose record could change the result, or None.
     """
+    if any(map(_is_missing_amounts, stored)):
+        complete = [transfer for transfer in stored if not _is_missing_amounts(transfer)]
+        stored = complete if any(transfer.outcome == Outcome.POSTED for transfer in complete) else stored
     records = [to_group_record(transfer) for transfer in stored]
     for index, record in enumerate(records):
         if len(records) > 1:
@@ -404,7 +407,16 @@ def merge_transfer_records(
         )
         best_record.reservation_state = ReservationState.RESERVATION_STATE_OPEN
         best_record.ClearField("given_back")
+    if _is_missing_amounts(best_record) and best_record.coordinator in unresponsive:
+        return response, best_record.coordinator
     return response, resolution.waits_for
+
+
+def _is_missing_amounts(stored: StoredTransfer) -> bool:
+    """Return whether a participant knows that a leg was posted, but not its amounts, because other groups run it."""
+    is_reservation = stored.transfer.kind == TransferKind.TRANSFER_KIND_RESERVE
+    has_amounts = bool(stored.reservation_state) if is_reservation else stored.HasField("moved")
+    return not has_amounts and _is_applied_by_participant(stored)
 
 
 def to_group_record(stored: StoredTransfer) -> GroupRecord:

@@ -83,7 +83,7 @@ def copy_stored_amounts(
     """
     unknown_items = list[int]()
     for item, outcome, stored in zip(items.tolist(), results["outcome"][items].tolist(), transfers, strict=True):
-        if stored is not None and stored.outcome == outcome:
+        if stored is not None and stored.outcome == outcome and stored.HasField("moved"):
             moved[item] = stored.moved.low, stored.moved.high
         else:
             unknown_items.append(item)

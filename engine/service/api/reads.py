@@ -17,7 +17,7 @@ from engine.service.reading.history import get_history
 from engine.service.reading.packed_entries import list_packed
 from engine.service.reading.search import list_accounts, list_transfers
 from engine.service.reading.statements import StatementReader
-from engine.service.reading.transfers import get_transfers
+from engine.service.reading.transfer_batches import build_transfers_handler
 from engine.service.replica import Replica
 from postingengine.v1 import finding_pb2
 from postingengine.v1 import posting_service_pb2 as api
@@ -47,7 +47,7 @@ def build_read_queues(replica: Replica, statements: StatementReader) -> dict[str
         return statements.list_entries(request, until_s)
 
     return {
-        "GetTransfers": queue_each(api.GetTransfersRequest, partial(get_transfers, replica)),
+        "GetTransfers": queue(build_transfers_handler(replica), LOOKUPS),
         "GetAccounts": queue(AccountBatchReader(replica).handler, LOOKUPS),
         "GetChain": queue_each(api.GetChainRequest, partial(get_chain, replica)),
         "GetTransferHistory": queue_each(GetTransferHistoryRequest, partial(get_history, replica, statements)),

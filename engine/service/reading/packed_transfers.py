@@ -1,22 +1,20 @@
 """Encodes stored transfers in the protobuf wire format with one compiled loop.
 
 Building the messages field by field in Python takes many times longer, and would block the event loop that also answers
-posts. The caller adds the amounts that only reservations have.
+posts.
 """
 
-from pathlib import Path
-from typing import Final, NamedTuple
+from collections.abc import Mapping
+from itertools import pairwise
+from typing import Final
 
 import numpy as np
 import numpy.typing as npt
-from numba import types
 
 from engine.core.batch_io import ReservationEnd
-from engine.core.cross_group.states import State
-from engine.core.jit import cache_folder, helper, make_entry_decorator
-from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX, Outcome
+from engine.core.jit import entry, helper, outlined
+from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX
 from engine.core.records import (
-    AMOUNT,
     CREDIT,
     DEBIT,
     EFFECTIVE_AT,
@@ -26,36 +24,51 @@ from engine.core.records import (
     KIND_SHIFT,
     LAST_WORD,
     LEDGER,
-    LEG_SHIFT,
-    OUTCOME_SHIFT,
     REFERENCE,
     TIMESTAMP,
     Flag,
     Kind,
     Words,
 )
-from postingengine.v1.finding_pb2 import ListTransfersResponse
-from postingengine.v1.transfer_pb2 import ChainState, ReservationState, StoredTransfer
+from engine.core.texts import ID_BYTES, TextKind, extract_reference
+from engine.storage.journal.row_reader import COORDINATOR
+from engine.storage.transfer_lookup import TransferRecords
+from engine.storage.transfer_status import (
+    ADJUSTED_DEADLINE_NS,
+    ADJUSTED_TOTAL,
+    COMMITTED,
+    GIVEN_BACK,
+    KNOWN,
+    KNOWS_ADJUSTMENT,
+    KNOWS_COMMITTED,
+    KNOWS_EXPIRY_EVERYWHERE,
+    KNOWS_GIVEN_BACK,
+    KNOWS_MOVED,
+    KNOWS_RESERVATION,
+    KNOWS_REVERSED,
+    LEG,
+    MOVED,
+    OUTCOME,
+    REMAINING,
+    RESERVATION_END,
+    REVERSED,
+)
+from postingengine.v1.transfer_pb2 import ChainState, ReservationState
 
 Bytes = npt.NDArray[np.uint8]
 
-TRANSFER_BYTES_MAX: Final = 256
-"""Maximum encoded size of one transfer, excluding the amounts that only reservations have."""
+TRANSFER_BYTES_MAX: Final = 384
+"""Maximum encoded size of one transfer, excluding the contents of its texts."""
+TEXT_GROWTH_MAX: Final = 9
+"""Maximum number of encoded bytes per stored byte of text. A pair of metadata needs three headers of three bytes."""
 
 _ZERO, _ONE, _SEVEN, _EIGHT = np.uint64(0), np.uint64(1), np.uint64(7), np.uint64(8)
 _LOW_7, _BYTE, _CONTINUATION_BIT = np.uint64(0x7F), np.uint64(0xFF), np.uint64(0x80)
-_SIXTEEN_BITS, _LEG_MASK = np.uint64(0xFFFF), np.uint64(0x1FFF)
+_SIXTEEN_BITS, _EFFECT_MAX = np.uint64(0xFFFF), np.uint64(EFFECTIVE_OUTCOME_MAX)
 _LOWER, _HALF_BITS = np.uint64(0xFFFFFFFF), np.uint64(32)
-_EFFECT_MAX, _POSTED, _CHAIN_FAILED = (
-    np.uint64(EFFECTIVE_OUTCOME_MAX),
-    np.uint64(Outcome.POSTED),
-    np.uint64(Outcome.CHAIN_FAILED),
-)
-_POST, _RESERVE, _COMMIT = np.uint64(Kind.POST), np.uint64(Kind.RESERVE), np.uint64(Kind.COMMIT)
 _ADJUST, _LINKED = np.uint64(Kind.ADJUST), np.uint64(Flag.LINKED)
-_STATE_NONE, _STATE_HELD = np.uint8(State.NONE), np.uint8(State.HELD)
-_STATE_COMMITTED, _STATE_RELEASED = np.uint8(State.COMMITTED), np.uint8(State.RELEASED)
-_STATE_REFUSED, _STATE_TOMBSTONE = np.uint8(State.REFUSED), np.uint8(State.TOMBSTONE)
+_REFERENCE_TEXT, _DESCRIPTION, _METADATA = int(TextKind.REFERENCE), int(TextKind.DESCRIPTION), int(TextKind.METADATA)
+_EQUALS_SIGN: Final = ord("=")
 _CHAIN_OPEN = np.uint64(ChainState.CHAIN_STATE_OPEN)
 _CHAIN_POSTED = np.uint64(ChainState.CHAIN_STATE_POSTED)
 _CHAIN_REFUSED = np.uint64(ChainState.CHAIN_STATE_REFUSED)
@@ -67,31 +80,16 @@ _ENDINGS: Final = {
 }
 _RESERVATION_STATES: Final = np.array([_ENDINGS[ended] for ended in range(len(_ENDINGS))], np.uint64)
 """The protobuf reservation state for each `ReservationEnd` value."""
-
-_entry: Final = make_entry_decorator(cache_folder([Path(__file__)]))
-
-
-class TransferColumns(NamedTuple):
-    """The data of m stored transfers, with one array per attribute."""
-
-    rows: Words
-    """The transfer rows, shape (m, 16), holding the amounts that actually moved."""
-    requested: Words
-    """The requested amounts, shape (m, 2)."""
-    reversed: Words
-    """The amount of each transfer that has been reversed, shape (m, 2)."""
-    positions: npt.NDArray[np.uint64]
-    coordinators: npt.NDArray[np.uint16]
-    """The coordinator group of each transfer, shape (m,)."""
-    states: npt.NDArray[np.uint8]
-    """The `State` that this group logged for each transfer's cross-group transaction, shape (m,).
-
-    It is NONE for a local transfer.
-    """
-    chain_last: npt.NDArray[np.bool_]
-    """Whether each transfer is the last leg of its chain or a single transfer, shape (m,)."""
-    ended: npt.NDArray[np.uint8]
-    """How each reservation ended, shape (m,). See `engine.core.batch_io.ReservationEnd`."""
+_OPTIONAL_AMOUNTS: Final = (
+    (KNOWS_MOVED, 2, MOVED),
+    (KNOWS_REVERSED, 10, REVERSED),
+    (KNOWS_RESERVATION, 11, REMAINING),
+    (KNOWS_COMMITTED, 12, COMMITTED),
+    (KNOWS_GIVEN_BACK, 14, GIVEN_BACK),
+    (KNOWS_ADJUSTMENT, 16, ADJUSTED_TOTAL),
+)
+"""For each amount of a StoredTransfer: the bit that marks it as known, its field number, and its column in a status."""
+_NO_TEXTS: Final = np.empty(0, np.uint8)
 
 
 # -- Protobuf encoding. A field starts with a tag: the field number, and the wire type in the lowest three bits.
@@ -129,8 +127,7 @@ def _write_fixed64_field(buffer: Bytes, offset: int, field: int, word: np.uint64
     """Write a fixed64 field, unless its value is 0."""
     if word == _ZERO:
         return offset
-    buffer[offset] = np.uint8(field << 3 | 1)
-    return _write_word(buffer, offset + 1, word)
+    return _write_word(buffer, _write_varint(buffer, offset, np.uint64(field << 3 | 1)), word)
 
 
 @helper
@@ -145,12 +142,20 @@ def _write_optional_id(buffer: Bytes, offset: int, field: int, low: np.uint64, h
     return offset if low | high == _ZERO else _write_id(buffer, offset, field, low, high)
 
 
-@helper
-def _write_amount(buffer: Bytes, offset: int, field: int, low: np.uint64, high: np.uint64) -> int:
-    """Write a Uint128 message field."""
-    end = _write_fixed64_field(buffer, _write_fixed64_field(buffer, offset + 2, 1, low), 2, high)
-    buffer[offset], buffer[offset + 1] = np.uint8(field << 3 | 2), np.uint8(end - offset - 2)
+@outlined
+def _write_amount(buffer: Bytes, offset: int, field: int, words: Words, column: int) -> int:
+    """Write the two words from `column` on as a Uint128 message field."""
+    start = _write_varint(buffer, offset, np.uint64(field << 3 | 2)) + 1
+    end = _write_fixed64_field(buffer, _write_fixed64_field(buffer, start, 1, words[column]), 2, words[column + 1])
+    buffer[start - 1] = np.uint8(end - start)
     return end
+
+
+@helper
+def _write_bytes(buffer: Bytes, offset: int, field: int, data: Bytes) -> int:
+    for index in range(len(data)):
+        buffer[offset + 3 + index] = data[index]
+    return _write_message_header(buffer, offset, field, offset + 3 + len(data))
 
 
 @helper
@@ -183,41 +188,63 @@ def _write_flags(buffer: Bytes, offset: int, field: int, flags: np.uint64) -> in
 
 
 @helper
+def _find_byte(data: Bytes, start: int, byte: int) -> int:
+    """Return the index of the first `byte` from `start` on, or the length of `data` if there is none."""
+    while start < len(data) and data[start] != byte:
+        start += 1
+    return start
+
+
+@helper
+def _write_reference_and_texts(buffer: Bytes, end: int, row: Words, text: Bytes, linked_text: Bytes) -> int:
+    """Write a transfer's reference and texts, with the same result as `engine.core.texts.resolve_reference`.
+
+    `text` is stored under the row's reference, and `linked_text` under the reference inside `text`. Both may be empty.
+    """
+    if not len(text) or text[0] == _REFERENCE_TEXT:
+        end = _write_optional_id(buffer, end, 9, row[REFERENCE], row[REFERENCE + 1])
+        return _write_bytes(buffer, end, 13, text[1:]) if len(text) else end
+    start, has_reference = 1 if text[0] == _DESCRIPTION else 1 + ID_BYTES, False
+    for byte in text[1:start]:
+        has_reference |= byte != 0
+    if has_reference:
+        end = _write_bytes(buffer, end, 9, text[1:start])
+    if len(linked_text) and linked_text[0] == _REFERENCE_TEXT:
+        end = _write_bytes(buffer, end, 13, linked_text[1:])
+    separator = _find_byte(text, start, 0)
+    if text[0] <= _METADATA:
+        end = _write_bytes(buffer, end, 14, text[start:separator])
+    while separator < len(text):
+        pair = text[separator + 1 : _find_byte(text, separator + 1, 0)]
+        key_bytes, separator = _find_byte(pair, 0, _EQUALS_SIGN), separator + 1 + len(pair)
+        key_end = _write_bytes(buffer, end + 3, 1, pair[:key_bytes])
+        end = _write_message_header(buffer, end, 15, _write_bytes(buffer, key_end, 2, pair[key_bytes + 1 :]))
+    return end
+
+
+@helper
 def _write_requested_transfer(
-    buffer: Bytes, offset: int, row: npt.NDArray[np.uint64], low: np.uint64, high: np.uint64
+    buffer: Bytes, offset: int, row: Words, requested: Words, text: Bytes, linked_text: Bytes
 ) -> int:
-    """Write the Transfer message as it was requested, with the amount given by `low` and `high`."""
+    """Write the Transfer message as it was requested."""
     last_word = row[LAST_WORD]
     kind, end = (last_word >> KIND_SHIFT) & _BYTE, offset + 3
     end = _write_id(buffer, end, 1, row[ID], row[ID + 1])
     end = _write_id(buffer, end, 2, row[DEBIT], row[DEBIT + 1])
     end = _write_id(buffer, end, 3, row[CREDIT], row[CREDIT + 1])
-    end = _write_amount(buffer, end, 4, low, high)
+    end = _write_amount(buffer, end, 4, requested, 0)
     end = _write_varint_field(buffer, end, 5, row[LEDGER] & _LOWER)
-    end = _write_varint_field(buffer, end, 6, kind if kind <= _ADJUST else _ZERO)
+    end = _write_varint_field(buffer, end, 6, kind)
     end = _write_flags(buffer, end, 7, (last_word >> FLAGS_SHIFT) & _BYTE)
     end = _write_optional_id(buffer, end, 8, row[FOLLOWED], row[FOLLOWED + 1])
-    end = _write_optional_id(buffer, end, 9, row[REFERENCE], row[REFERENCE + 1])
+    end = _write_reference_and_texts(buffer, end, row, text, linked_text)
     end = _write_varint_field(buffer, end, 10, last_word & _SIXTEEN_BITS)
     end = _write_varint_field(buffer, end, 11, row[LEDGER] >> _HALF_BITS)
     return _write_message_header(buffer, offset, 1, _write_fixed64_field(buffer, end, 12, row[EFFECTIVE_AT]))
 
 
 @helper
-def _known_outcome(stored: np.uint64, state: np.uint8, is_coordinator: bool) -> np.uint64:
-    """Return a transfer's outcome as far as this group knows it, or 0 if it is undecided.
-
-    A participant reports any refusal as CHAIN_FAILED, because the coordinator may know an earlier reason.
-    """
-    if is_coordinator or state == _STATE_NONE:
-        return stored
-    if state in (_STATE_COMMITTED, _STATE_HELD):
-        return _POSTED
-    return _CHAIN_FAILED if state in (_STATE_RELEASED, _STATE_REFUSED, _STATE_TOMBSTONE) else _ZERO
-
-
-@helper
-def _chain_state(outcome: np.uint64, took_effect: bool | np.bool_, is_alone: bool | np.bool_) -> np.uint64:
+def _chain_state(outcome: np.uint64, is_alone: bool | np.bool_) -> np.uint64:
     """Return the protobuf chain state of a transfer.
 
     One leg determines it, because either all legs of a chain take effect or none does.
@@ -226,75 +253,80 @@ def _chain_state(outcome: np.uint64, took_effect: bool | np.bool_, is_alone: boo
         return _CHAIN_OPEN
     if is_alone:
         return _ZERO
-    return _CHAIN_POSTED if took_effect else _CHAIN_REFUSED
+    return _CHAIN_POSTED if outcome <= _EFFECT_MAX else _CHAIN_REFUSED
 
 
-@_entry(
-    types.int64(
-        *(types.uint64[:, ::1], types.uint64[:, ::1], types.uint64[:, ::1], types.uint64[::1]),
-        *(types.uint16[::1], types.uint8[::1], types.boolean[::1], types.uint8[::1]),
-        *(types.uint64[::1], types.uint16, types.uint8[::1]),
-    )
-)
-def _write_transfers(
-    rows: Words,
-    requested: Words,
-    reversed_: Words,
-    positions: npt.NDArray[np.uint64],
-    coordinators: npt.NDArray[np.uint16],
-    states: npt.NDArray[np.uint8],
-    chain_last: npt.NDArray[np.bool_],
-    reservation_ends: npt.NDArray[np.uint8],
-    reservation_states: npt.NDArray[np.uint64],
-    group: np.uint16,
-    buffer: Bytes,
-) -> int:
-    """Write each transfer as a StoredTransfer in field 1 of the enclosing message, and return the number of bytes
-    written.
-    """
-    end = 0
-    for index in range(len(rows)):
-        last_word, begin, is_coordinator = rows[index, LAST_WORD], end, coordinators[index] == group
-        kind, leg = (last_word >> KIND_SHIFT) & _BYTE, (last_word >> LEG_SHIFT) & _LEG_MASK
-        outcome = _known_outcome((last_word >> OUTCOME_SHIFT) & _SIXTEEN_BITS, states[index], is_coordinator)
-        took_effect = outcome != _ZERO and outcome <= _EFFECT_MAX
-        is_alone = chain_last[index] and leg == _ZERO and (last_word >> FLAGS_SHIFT) & _LINKED == _ZERO
-        # Only the coordinator of a POST or COMMIT knows how much of it was reversed.
-        is_known = is_coordinator or kind not in (_POST, _COMMIT) or (outcome != _ZERO and not took_effect)
-        moved_amount = requested[index] if kind == _ADJUST else rows[index, AMOUNT : AMOUNT + 2]
-        end = _write_requested_transfer(buffer, end + 3, rows[index], requested[index, 0], requested[index, 1])
-        end = _write_amount(
-            buffer, end, 2, moved_amount[0] if took_effect else _ZERO, moved_amount[1] if took_effect else _ZERO
-        )
-        end = _write_varint_field(buffer, end, 3, outcome)
-        end = _write_fixed64_field(buffer, end, 4, rows[index, TIMESTAMP])
-        end = _write_varint_field(buffer, end, 5, np.uint64(group))
-        end = _write_varint_field(buffer, end, 6, positions[index])
-        end = _write_varint_field(buffer, end, 7, leg)
-        end = _write_varint_field(buffer, end, 8, _chain_state(outcome, took_effect, is_alone))
-        if kind == _RESERVE and took_effect:
-            end = _write_varint_field(buffer, end, 9, reservation_states[reservation_ends[index]])
-        if is_known:
-            end = _write_amount(buffer, end, 10, reversed_[index, 0], reversed_[index, 1])
-        buffer[end] = np.uint8(13 << 3)
-        end = _write_message_header(buffer, begin, 1, _write_varint(buffer, end + 1, np.uint64(coordinators[index])))
+@helper
+def _write_known_amounts(buffer: Bytes, end: int, status: Words) -> int:
+    """Write the fields of a StoredTransfer that not every transfer has, or that not every group knows."""
+    for bit, field, column in _OPTIONAL_AMOUNTS:
+        if status[KNOWN] & bit:
+            end = _write_amount(buffer, end, field, status, column)
+    if status[KNOWN] & KNOWS_RESERVATION:
+        end = _write_varint_field(buffer, end, 9, _RESERVATION_STATES[status[RESERVATION_END]])
+        end = _write_varint_field(buffer, end, 15, _ONE if status[KNOWN] & KNOWS_EXPIRY_EVERYWHERE else _ZERO)
+        end = _write_fixed64_field(buffer, end, 17, status[ADJUSTED_DEADLINE_NS])
     return end
 
 
-def stored_transfers(columns: TransferColumns, group: int) -> list[StoredTransfer]:
-    """Return the StoredTransfer messages that `group` reports for the transfers in `columns`."""
-    buffer = np.empty(TRANSFER_BYTES_MAX * len(columns.rows), np.uint8)
-    end = _write_transfers(
-        columns.rows,
-        columns.requested,
-        columns.reversed,
-        columns.positions,
-        columns.coordinators,
-        columns.states,
-        columns.chain_last,
-        columns.ended,
-        _RESERVATION_STATES,
-        np.uint16(group),
-        buffer,
-    )
-    return list(ListTransfersResponse.FromString(buffer[:end].tobytes()).transfers)
+@entry(
+    "void(i8[::1], u8[::1], u8[:, ::1], u8[:, ::1], b1[::1], u8[:, ::1], u8[:, ::1], u8, u1[::1], i8[:, ::1], "
+    "u1[::1], i8[::1])"
+)
+def _write_transfers(
+    items: npt.NDArray[np.int64],
+    positions: npt.NDArray[np.uint64],
+    rows: Words,
+    requested: Words,
+    is_last_leg: npt.NDArray[np.bool_],
+    details: Words,
+    statuses: Words,
+    group: int,
+    texts: Bytes,
+    text_lengths: npt.NDArray[np.int64],
+    buffer: Bytes,
+    offsets: npt.NDArray[np.int64],
+) -> None:
+    """Write the message of item i to `buffer`, from `offsets[i]` up to `offsets[i + 1]`. The offsets must be zeros.
+
+    `texts` holds each row's text and linked text one after another, and `text_lengths`, shape (m, 2), their lengths.
+    """
+    end = 0
+    for index in range(len(rows)):
+        row, status, begin = rows[index], statuses[index], end
+        text, texts = texts[: text_lengths[index, 0]], texts[text_lengths[index, 0] :]
+        linked_text, texts = texts[: text_lengths[index, 1]], texts[text_lengths[index, 1] :]
+        if (row[LAST_WORD] >> KIND_SHIFT) & _BYTE > _ADJUST:  # The id belongs to an account command.
+            continue
+        is_alone = is_last_leg[index] and status[LEG] == _ZERO and (row[LAST_WORD] >> FLAGS_SHIFT) & _LINKED == _ZERO
+        end = _write_requested_transfer(buffer, end + 3, row, requested[index], text, linked_text)
+        end = _write_varint_field(buffer, end, 3, status[OUTCOME])
+        end = _write_fixed64_field(buffer, end, 4, row[TIMESTAMP])
+        end = _write_varint_field(buffer, end, 5, np.uint64(group))
+        end = _write_varint_field(buffer, end, 6, positions[index])
+        end = _write_varint_field(buffer, end, 7, status[LEG])
+        end = _write_varint_field(buffer, end, 8, _chain_state(status[OUTCOME], is_alone))
+        end = _write_known_amounts(buffer, end, status)
+        buffer[end] = np.uint8(13 << 3)
+        end = _write_message_header(buffer, begin, 1, _write_varint(buffer, end + 1, details[index, COORDINATOR]))
+        offsets[items[index] + 1] = end
+    for item in range(1, len(offsets)):
+        offsets[item] = max(offsets[item], offsets[item - 1])
+
+
+def encode_records(records: TransferRecords, item_count: int, group: int, texts: Mapping[bytes, bytes]) -> list[bytes]:
+    """Return a StoredTransfer as field 1 of an enclosing message for each item of a lookup, or b"" if it has none.
+
+    `texts` is the result of `StoredTexts.read_stored_values` for the rows' references.
+    """
+    packed_texts, text_lengths = _NO_TEXTS, np.zeros((len(records.rows), 2), np.int64)
+    if texts:
+        pair_by_key = {key: (text, texts.get(extract_reference(text), b"")) for key, text in texts.items()}
+        keys = records.rows[:, REFERENCE : REFERENCE + 2].view("V16")[:, 0].tolist()
+        pieces = [piece for key in keys for piece in pair_by_key.get(key, (b"", b""))]
+        packed_texts, text_lengths.flat[:] = np.frombuffer(bytearray().join(pieces), np.uint8), [*map(len, pieces)]
+    buffer = np.empty(TRANSFER_BYTES_MAX * len(records.rows) + TEXT_GROWTH_MAX * len(packed_texts), np.uint8)
+    offsets = np.zeros(item_count + 1, np.int64)
+    _write_transfers(*records, group, packed_texts, text_lengths, buffer, offsets)
+    data = buffer[: offsets.item(-1)].tobytes()
+    return [data[start:end] for start, end in pairwise(offsets.tolist())]

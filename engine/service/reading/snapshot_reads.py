@@ -31,11 +31,13 @@ from engine.service.reading.accounts import (
     subtract_from_limit,
 )
 from engine.service.reading.atomic_reads import CURRENT_STATE
-from engine.service.reading.transfers import join_words, read_deadline_ns, read_reserved_total, with_decisions_applied
+from engine.service.reading.transfers import join_words, read_reserved_total
 from engine.service.replica import Replica
 from engine.service.writing.clock import REMOTE_TIME_AHEAD_NS_MAX
 from engine.storage.state_machine import StateMachine
 from engine.storage.sums.day_reservations import COMMITTED_TOTALS_VERSION, compute_uncommitted_amounts
+from engine.storage.transfer_lookup import look_up_ids
+from engine.storage.transfer_status import ADJUSTED_DEADLINE_NS
 from postingengine.amounts import int128, uint128, unsigned
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest, GetAccountsResponse
 from postingengine.v1.statement_pb2 import PostedBalance
@@ -286,17 +288,9 @@ def _scan_changes(
 
 def _reservation_deadline_ns(machine: StateMachine, expiry: Event) -> int:
     """Return a reservation's deadline, measured from the time at which its coordinator decided it."""
-    loader = machine.loader
-    if timeout_position := int(loader.ids.read_adjustments(ids_to_words([expiry.id])).timeout_positions[0]):
-        return read_deadline_ns(loader, timeout_position)
-    position = loader.find_positions(ids_to_words([expiry.id])).astype(np.uint64)
-    rows = loader.stored_rows_at(position).rows
-    steps = loader.transaction_states.read_step_details(rows, position)
-    decided_rows = with_decisions_applied(
-        loader, rows, steps, loader.transaction_states.read_states(rows, steps), machine.book.group
-    )
-    (reservation,) = unpack(decided_rows.tobytes())
-    return reservation.timestamp + reservation.timeout_s * NS_PER_S
+    records = look_up_ids(machine, ids_to_words([expiry.id]))
+    (reservation,) = unpack(records.rows.tobytes())
+    return int(records.statuses[0, ADJUSTED_DEADLINE_NS]) or reservation.timestamp + reservation.timeout_s * NS_PER_S
 
 
 def _counted_since_ns(machine: StateMachine, event: Event) -> int:

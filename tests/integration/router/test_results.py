@@ -219,7 +219,7 @@ async def test_a_failed_read_never_hides_the_outcome(
 
     with monkeypatch.context() as patch:
         patch.setattr(StatementReader, "list_entries", fail)
-        patch.setattr(transfer_reads, "_build_transfers", fail)
+        patch.setattr(transfer_reads, "_read_chunks", fail)
         patch.setattr(moved_amounts, "_copy_local_amounts", fail)
         request = api.PostTransfersRequest(transfers=batch, with_balances=True)
         payment, release = (await server.posting.PostTransfers(request, timeout=1.5)).results

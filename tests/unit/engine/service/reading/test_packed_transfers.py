@@ -1,48 +1,87 @@
 """Tests that the compiled encoder of stored transfers agrees with protobuf in every field."""
 
-from typing import Any
-
 import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
 
-from engine.core.batch_io import ReservationEnd
-from engine.core.cross_group.states import State
 from engine.core.outcomes import Outcome, took_effect
 from engine.core.record_objects import NO_ID, Event, pack
 from engine.core.records import Flag, Kind, as_words
+from engine.core.texts import TextKind, encode_description, encode_reference_text, resolve_reference
 from engine.rpc.message_codec import id_or_empty
-from engine.service.reading.packed_transfers import TRANSFER_BYTES_MAX, TransferColumns, stored_transfers
+from engine.rpc.texts import expand_texts
+from engine.service.reading.packed_transfers import TRANSFER_BYTES_MAX, encode_records
+from engine.storage import transfer_status as status
+from engine.storage.journal.row_reader import COORDINATOR, DETAIL_WORDS
+from engine.storage.transfer_lookup import TransferRecords
 from postingengine.amounts import uint128
-from postingengine.v1.transfer_pb2 import ChainState, ReservationState, StoredTransfer, Transfer, TransferFlag
+from postingengine.v1.posting_service_pb2 import TransferAnswer
+from postingengine.v1.transfer_pb2 import ChainState, StoredTransfer, Transfer, TransferFlag
+from postingengine.v1.types_pb2 import Uint128
 
-HERE = 3
-LONG = (0, 1, 127, 128, 1 << 35, (1 << 64) - 1)
+GROUP = 3
+WORDS = (0, 1, 127, 128, 1 << 35, (1 << 64) - 1)
 IDS = (NO_ID, bytes(range(1, 17)), b"\xff" * 16, b"\1" + bytes(15))
-OUTCOMES = (Outcome.POSTED, Outcome.SECURED, Outcome.CHAIN_FAILED, 45, 300)
+TEXT_KEY = b"k" * 16
+TEXTS = {
+    TEXT_KEY: encode_reference_text("invoice № 7"),
+    b"a" * 16: encode_description(NO_ID, "rent"),
+    b"b" * 16: encode_description(IDS[3], "é" * 128),
+    b"c" * 16: encode_description(TEXT_KEY, "with a reference text"),
+    b"d" * 16: encode_description(b"a" * 16, "with a reference that is the key of a description"),
+    b"e" * 16: bytes([TextKind.METADATA]) + NO_ID + b"\0a=\0b=c=d\0long=" + b"x" * 500,
+    b"f" * 16: bytes([TextKind.METADATA]) + TEXT_KEY + b"tea\0order=17",
+    b"g" * 16: bytes([TextKind.NEW_DESCRIPTION]) + NO_ID + b"of an account",
+}
+OPTIONAL_AMOUNTS = {
+    "moved": (status.KNOWS_MOVED, status.MOVED),
+    "reversed": (status.KNOWS_REVERSED, status.REVERSED),
+    "remaining": (status.KNOWS_RESERVATION, status.REMAINING),
+    "committed": (status.KNOWS_COMMITTED, status.COMMITTED),
+    "given_back": (status.KNOWS_GIVEN_BACK, status.GIVEN_BACK),
+    "adjusted_amount": (status.KNOWS_ADJUSTMENT, status.ADJUSTED_TOTAL),
+}
+EVENTS = st.builds(
+    Event,
+    **dict.fromkeys(("id", "debit", "credit", "followed"), st.sampled_from(IDS)),
+    **dict.fromkeys(("effective_at", "timestamp"), st.sampled_from(WORDS)),
+    **dict.fromkeys(("ledger", "timeout_or_version"), st.sampled_from((0, 1, 70_000, (1 << 32) - 1))),
+    reference=st.sampled_from([*IDS, *TEXTS]),
+    amount=st.sampled_from((0, 1, 1 << 64, (1 << 128) - 1)),
+    kind=st.integers(Kind.POST, Kind.ADJUST),
+    code=st.sampled_from((0, 1, 300, 65535)),
+    flags=st.integers(0, 255),
+    outcome=st.just(Outcome.SECURED),
+    leg=st.just(0),
+)
 
 
-def stored_by_hand(event: Event, requested: int, back: int, position: int, said: tuple[int, int, bool, int]) -> Any:
-    decider, state, is_last, ended = said
-    leg, outcome = event.leg & 0x1FFF, event.outcome
-    if decider != HERE and state != State.NONE:
-        took_place, refused = (State.COMMITTED, State.HELD), (State.RELEASED, State.REFUSED, State.TOMBSTONE)
-        known = dict.fromkeys(took_place, Outcome.POSTED) | dict.fromkeys(refused, Outcome.CHAIN_FAILED)
-        outcome = int(known.get(State(state), 0))
-    effective = took_effect(outcome)
-    chain = ChainState.CHAIN_STATE_POSTED if effective else ChainState.CHAIN_STATE_REFUSED
+def build_records(rows, seed=0):
+    """Return records with random statuses for every second item of a request."""
+    rng, count, words = np.random.default_rng(seed), len(rows), np.array(WORDS, np.uint64)
+    statuses, details = rng.choice(words, (count, status.STATUS_WORDS)), np.zeros((count, DETAIL_WORDS), np.uint64)
+    statuses[:, status.OUTCOME] = rng.choice([0, Outcome.POSTED, Outcome.CHAIN_FAILED, 45, 300], count)
+    statuses[:, status.LEG], details[:, COORDINATOR] = rng.choice([0, 1, 8189], count), rng.choice([0, 700], count)
+    statuses[:, status.RESERVATION_END], statuses[:, status.KNOWN] = rng.choice(4, count), rng.choice(128, count)
+    items, is_last_leg = 2 * np.arange(count) + 1, rng.random(count) < 0.5
+    return TransferRecords(items, rng.choice(words, count), rows, rows[:, 6:8].copy(), is_last_leg, details, statuses)
+
+
+def build_expected(event, records, index):
+    words = records.statuses[index].tolist()
+    outcome, leg, known = words[status.OUTCOME], words[status.LEG], words[status.KNOWN]
+    chain_state = ChainState.CHAIN_STATE_POSTED if took_effect(outcome) else ChainState.CHAIN_STATE_REFUSED
     if not outcome:
-        chain = ChainState.CHAIN_STATE_OPEN
-    elif is_last and not leg and not event.flags & Flag.LINKED:
-        chain = ChainState.CHAIN_STATE_UNSPECIFIED
-    is_known = decider == HERE or event.kind not in (Kind.POST, Kind.COMMIT) or (outcome and not effective)
-    asked = Transfer(
+        chain_state = ChainState.CHAIN_STATE_OPEN
+    elif records.is_last_leg[index] and not leg and not event.flags & Flag.LINKED:
+        chain_state = ChainState.CHAIN_STATE_UNSPECIFIED
+    transfer = Transfer(
         id=event.id,
         debit_account=event.debit,
         credit_account=event.credit,
-        amount=uint128(requested),
+        amount=uint128(event.amount),
         ledger=event.ledger,
-        kind=event.kind,  # type: ignore[arg-type]
+        kind=event.kind,
         flags=[flag for flag in TransferFlag.values() if flag & event.flags],
         followed=id_or_empty(event.followed),
         reference=id_or_empty(event.reference),
@@ -50,84 +89,53 @@ def stored_by_hand(event: Event, requested: int, back: int, position: int, said:
         timeout_s=event.timeout_or_version,
         effective_at=event.effective_at,
     )
+    expand_texts(transfer, {key: resolve_reference(key, TEXTS) for key in TEXTS})
+    fields = {
+        name: Uint128(low=words[column], high=words[column + 1])
+        for name, (bit, column) in OPTIONAL_AMOUNTS.items()
+        if known & bit
+    }
+    if known & status.KNOWS_RESERVATION:
+        state = ("OPEN", "COMMITTED", "RELEASED", "EXPIRED")[words[status.RESERVATION_END]]
+        fields["reservation_state"] = f"RESERVATION_STATE_{state}"
+        fields["expired_everywhere"] = bool(known & status.KNOWS_EXPIRY_EVERYWHERE)
+        fields["adjusted_deadline"] = words[status.ADJUSTED_DEADLINE_NS]
     return StoredTransfer(
-        transfer=asked,
-        moved=uint128(event.amount if effective else 0),
-        outcome=outcome,  # type: ignore[arg-type]
+        transfer=transfer,
+        outcome=outcome,
         timestamp=event.timestamp,
-        group=HERE,
-        position=position,
+        group=GROUP,
+        position=records.positions[index],
         leg=leg,
-        chain_state=chain,
-        reservation_state=ReservationState.Value(
-            f"RESERVATION_STATE_{('OPEN', 'COMMITTED', 'RELEASED', 'EXPIRED')[ended]}"
-        )
-        if event.kind == Kind.RESERVE and effective
-        else ReservationState.RESERVATION_STATE_UNSPECIFIED,
-        coordinator=decider,
-        reversed=uint128(back) if is_known else None,
+        chain_state=chain_state,
+        coordinator=records.details[index, COORDINATOR],
+        **fields,
     )
 
 
-EVENTS = st.builds(
-    Event,
-    **dict.fromkeys(("id", "debit", "credit", "followed", "reference"), st.sampled_from(IDS)),
-    **dict.fromkeys(("effective_at", "timestamp"), st.sampled_from(LONG)),
-    **dict.fromkeys(("ledger", "timeout_or_version"), st.sampled_from((0, 1, 70_000, (1 << 32) - 1))),
-    amount=st.sampled_from((0, 1, 1 << 64, (1 << 128) - 1)),
-    kind=st.integers(Kind.POST, Kind.REVERSE),
-    code=st.sampled_from((0, 1, 300, 65535)),
-    flags=st.integers(0, 63),
-    outcome=st.sampled_from(OUTCOMES),
-    leg=st.sampled_from((0, 1, 8191, 1 << 13, 3 << 13 | 200)),
-)
+@given(st.lists(EVENTS, min_size=1, max_size=8), st.integers(0, 1000))
+def test_each_message_equals_the_message_that_protobuf_builds(events, seed):
+    records = build_records(as_words(bytearray(b"".join(map(pack, events)))), seed)
+    messages = encode_records(records, 2 * len(events) + 1, GROUP, TEXTS)
+    assert messages[::2] == [b""] * (len(events) + 1)
+    assert [TransferAnswer.FromString(message).stored for message in messages[1::2]] == [
+        build_expected(event, records, index) for index, event in enumerate(events)
+    ]
 
 
-@given(st.data())
-def test_each_transfer_is_told_as_protobuf_builds_it(data: st.DataObject) -> None:
-    events = data.draw(st.lists(EVENTS, min_size=1, max_size=4))
-    count = len(events)
-
-    def several(values: tuple[int, ...], dtype: Any, *shape: int) -> Any:
-        drawn = [data.draw(st.sampled_from(values)) for _ in range(count * int(np.prod(shape)))]
-        return np.array(drawn, dtype).reshape(count, *shape)
-
-    columns = TransferColumns(
-        as_words(bytearray(b"".join(map(pack, events)))),
-        several(LONG, np.uint64, 2),
-        several(LONG, np.uint64, 2),
-        several(LONG, np.uint64),
-        several((HERE, 0, 700), np.uint16),
-        several(tuple(State), np.uint8),
-        several((0, 1), np.bool_),
-        several(
-            (ReservationEnd.OPEN, ReservationEnd.COMMITTED, ReservationEnd.RELEASED, ReservationEnd.EXPIRED), np.uint8
-        ),
-    )
-    told = stored_transfers(columns, HERE)
-    asked, back = ([low | high << 64 for low, high in one.tolist()] for one in (columns.requested, columns.reversed))
-    said = zip(*(one.tolist() for one in columns[4:]), strict=True)
-    expected = map(stored_by_hand, events, asked, back, columns.positions.tolist(), said)
-    assert told == list(expected)
-    assert all(len(one.SerializeToString()) + 3 <= TRANSFER_BYTES_MAX for one in told)
+def test_the_largest_transfer_fits_its_share_of_the_buffer():
+    rows = np.full((1, 16), WORDS[-1], np.uint64)
+    rows[:, 15] = 0xFFFF_0001_FF02_FFFF  # A RESERVE with every flag.
+    records = build_records(rows)
+    records.statuses[:] = records.positions[:] = WORDS[-1]
+    records.statuses[0, [status.OUTCOME, status.LEG, status.RESERVATION_END]] = 65535, 8189, 3
+    records.details[:, COORDINATOR] = 1023
+    _, message = encode_records(records, 2, 1023, {})
+    assert TransferAnswer.FromString(message).stored.coordinator == 1023
+    assert len(message) < TRANSFER_BYTES_MAX
 
 
-def test_the_largest_transfer_has_room() -> None:
-    rows = np.full((2, 16), (1 << 64) - 1, np.uint64)
-    most = np.full((2, 2), (1 << 64) - 1, np.uint64)
-    kind_and_outcome = np.uint64(0xFFFF_0001_3F02_FFFF)  # a RESERVE that took effect, with every flag
-    rows[:, 15] = kind_and_outcome
-    numbers = np.full(2, HERE, np.uint16), np.zeros(2, np.uint8), np.zeros(2, np.bool_), np.full(2, 3, np.uint8)
-    told = stored_transfers(TransferColumns(rows, most, most, most[:, 0].copy(), *numbers), HERE)
-    assert len(told) == 2
-    assert told[0] == told[1]
-    assert len(told[0].SerializeToString()) + 5 <= TRANSFER_BYTES_MAX
-
-
-def test_nothing_is_told_of_none() -> None:
-    none, words = np.empty(0, np.uint64), np.empty((0, 16), np.uint64)
-    columns = TransferColumns(
-        *(words, words[:, :2], words[:, :2], none),
-        *(none.astype(np.uint16), none.astype(np.uint8), none.astype(np.bool_), none.astype(np.uint8)),
-    )
-    assert stored_transfers(columns, HERE) == []
+def test_unknown_ids_and_account_updates_get_no_message():
+    rows = np.full((1, 16), Kind.UPDATE_ACCOUNT << 16, np.uint64)
+    assert encode_records(build_records(rows), 2, GROUP, {}) == [b"", b""]
+    assert encode_records(build_records(rows[:0]), 1, GROUP, {}) == [b""]

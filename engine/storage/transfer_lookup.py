@@ -1,0 +1,211 @@
+"""Looks up many transfers at once, with their current status in this group. Use it only on the apply thread.
+
+1. The id index gives each id's earliest journal position, and one read fetches those rows with their step details.
+2. A transfer that this group only prepared gets its outcome, booking time and amount from the step that ended it.
+3. The id index and the reservation table supply the effects of commits, releases, reversals and adjustments.
+
+Each stage handles the whole batch, and is skipped if no transfer needs it. In the rare case that the earliest row does
+not own its id, the lookup starts again with the position that `BatchLoader.find_positions` returns.
+
+For example, group 1 prepared the second leg of "pay 100 from promo, and the remainder from cash" with the bound 100.
+Its COMMIT step holds 95, so the lookup reports 95. The group of promo stores that leg too, but reports no amount.
+"""
+
+from typing import Final, NamedTuple
+
+import numpy as np
+
+from engine.core.batch_io import NO_POSITION
+from engine.core.cross_group.states import Step
+from engine.core.kernel import reservations
+from engine.core.kernel.u128 import ALL_ONES
+from engine.core.outcomes import Outcome
+from engine.core.records import (
+    CREDIT,
+    DEBIT,
+    FOLLOWED,
+    ID,
+    LAST_WORD,
+    LEDGER,
+    TIMESTAMP,
+    Words,
+    copy_word_pairs,
+    extract_outcomes,
+)
+from engine.formatting import NS_PER_S
+from engine.storage import transfer_status as status
+from engine.storage.cold.id_matches import narrow_by_id_checks, narrow_to_ends
+from engine.storage.jit import SHIFT_32
+from engine.storage.journal.compact_block import Indexes, Positions
+from engine.storage.journal.row_reader import FIRST_POSITION, SIDES, TRANSACTION_ID, Mask, RowBuffers
+from engine.storage.journal.step_rows import read_row_steps
+from engine.storage.state_machine import StateMachine
+from engine.storage.views.search_index import concatenate_ranges
+
+_NO_GROUPS: Final = np.empty(0, np.uint16)
+_NO_POSITION: Final = np.uint64(NO_POSITION)
+
+
+class TransferRecords(NamedTuple):
+    """The m rows that a lookup has found. Account updates have ids too, so they may be among them."""
+
+    items: Indexes
+    """The index of each row's id or position in the request, ascending. Shape (m,)."""
+    positions: Positions
+    rows: Words
+    """The rows that own the ids, shape (m, 16), with their booking times."""
+    requested: Words
+    is_last_leg: Mask
+    details: Words
+    """The details of the rows (`engine.storage.journal.row_reader`), with the groups of local rows filled in."""
+    statuses: Words
+    """The status of each transfer (`engine.storage.transfer_status`)."""
+
+    def select_needing(self, need: int) -> Indexes:
+        """Return the indexes of the transfers whose status has the bit `need`."""
+        indexes: Indexes = (self.statuses[:, status.NEEDS] & need).nonzero()[0]
+        return indexes
+
+
+def look_up_ids(machine: StateMachine, ids: Words) -> TransferRecords:
+    """Return the transfers that this group stores under `ids`, a contiguous array of shape (n, 2)."""
+    return _look_up(machine, ids, _find_earliest_positions(machine, ids))
+
+
+def look_up_positions(machine: StateMachine, positions: Positions) -> TransferRecords:
+    """Return the transfers that own the ids of the journal rows at `positions`, shape (n,), which may be any steps."""
+    journal, positions = machine.store.journal, positions.copy()
+    stored = journal.read(positions, with_details=True)
+    ids, steps = copy_word_pairs(stored.rows, ID), read_row_steps(stored.rows)
+    if np.count_nonzero(steps):
+        is_decided = (steps == Step.DECIDE.value) & (
+            extract_outcomes(stored.rows[:, LAST_WORD]) == Outcome.POSTED.value
+        )
+        if len(others := (steps * ~is_decided).nonzero()[0]):
+            positions[others] = np.minimum(positions[others], _find_earliest_positions(machine, ids[others]))
+            for column, values in zip(stored, journal.read(positions[others], with_details=True), strict=True):
+                column[others] = values
+    return _look_up(machine, ids, positions, stored)
+
+
+def _find_earliest_positions(machine: StateMachine, ids: Words) -> Positions:
+    """Return the lowest position that the id index lists for each id, or `NO_POSITION`."""
+    matches = narrow_by_id_checks(machine.store.journal, ids, machine.loader.ids.find_ids(ids))
+    positions = np.full(len(ids), _NO_POSITION)
+    np.minimum.at(positions, matches.key_indexes, matches.entries[:, 1])
+    return positions
+
+
+def _look_up(
+    machine: StateMachine, ids: Words, positions: Positions, stored: RowBuffers | None = None, skipped_needs: int = 0
+) -> TransferRecords:
+    """Run the stages of a lookup, given the probable position of each id and, if already read, the rows there."""
+    records, needs = _read_outcomes(machine, ids, positions, stored)
+    if needs & status.NEEDS_OWNER:
+        items = records.items[records.select_needing(status.NEEDS_OWNER)]
+        positions[items] = machine.loader.find_positions(ids[items]).view(np.uint64)  # -1 becomes NO_POSITION.
+        records, needs = _read_outcomes(machine, ids, positions, None)
+    for need, run_stage in _STAGES:
+        if needs & need & ~skipped_needs:
+            run_stage(machine, records, records.select_needing(need))
+    return records
+
+
+def _read_outcomes(
+    machine: StateMachine, ids: Words, positions: Positions, stored: RowBuffers | None
+) -> tuple[TransferRecords, int]:
+    """Return the records at `positions` with their outcomes, and the union of their further needs."""
+    book, items = machine.book, (positions != _NO_POSITION).nonzero()[0]
+    if len(items) < len(ids):
+        ids, positions = ids.take(items, 0), positions[items]
+    rows, requested, is_last_leg, details, _ = stored or machine.store.journal.read(positions, with_details=True)
+    statuses = np.zeros((len(items), status.STATUS_WORDS), np.uint64)
+    origin_groups = _NO_GROUPS if book.reshard_view is None else book.reshard_view.groups_at(positions)
+    needs = status.start_statuses(ids, rows, requested, details, origin_groups, book.group, statuses)
+    records = TransferRecords(items, positions, rows, requested, is_last_leg, details, statuses)
+    if needs & status.NEEDS_ENDING:
+        needs |= _add_endings(machine, records, records.select_needing(status.NEEDS_ENDING))
+    return records, needs
+
+
+def _add_endings(machine: StateMachine, records: TransferRecords, indexes: Indexes) -> int:
+    journal, details = machine.store.journal, records.details.take(indexes, 0)
+    transaction_ids = details[:, TRANSACTION_ID : TRANSACTION_ID + 2].copy()
+    matches = machine.loader.ids.find_ids(transaction_ids)
+    matches = matches.select(matches.entries[:, 1] > details[:, FIRST_POSITION][matches.key_indexes])
+    key_indexes, entries = narrow_to_ends(journal, transaction_ids, matches)
+    endings = journal.read(entries[:, 1], with_details=True)
+    return status.apply_endings(
+        *(records.rows, records.requested, records.details, records.statuses),
+        *(indexes[key_indexes], entries[:, 1], endings.rows, endings.details),
+    )
+
+
+def _add_decided_amounts(machine: StateMachine, records: TransferRecords, indexes: Indexes) -> None:
+    starts = records.statuses[indexes, status.ENDING_POSITION].view(np.int64)
+    positions = _list_ranges(starts, starts + records.statuses[indexes, status.ENDING_ROW_COUNT].view(np.int64))
+    endings = machine.store.journal.read(positions, with_details=True)
+    status.apply_decided_amounts(
+        records.requested, records.statuses, indexes, positions.searchsorted(starts), endings.rows, endings.details
+    )
+
+
+def _add_reversed_amounts(machine: StateMachine, records: TransferRecords, indexes: Indexes) -> None:
+    totals = machine.loader.ids.read_dependent_totals(records.rows[indexes, ID : ID + 2])
+    records.statuses[indexes, status.REVERSED : status.REVERSED + 2] = totals.reversed
+
+
+def _add_reservation_totals(machine: StateMachine, records: TransferRecords, indexes: Indexes) -> None:
+    book, id_index, ids = machine.book, machine.loader.ids, records.rows[indexes, ID : ID + 2]
+    if book.reshard_view is not None:
+        sides = records.details[indexes, SIDES : SIDES + 2].astype(np.uint16)
+        sides = book.reshard_view.remap_sides(records.rows[indexes], records.positions[indexes], sides)
+        records.details[indexes, SIDES : SIDES + 2] = sides
+    table_rows, adjustments = book.find_reservations(ids), id_index.read_adjustments(ids)
+    status.apply_reservation_totals(
+        *(records.rows, records.details, records.statuses, indexes, book.group),
+        table_rows >= 0,
+        book.tables.reservations[table_rows, reservations.REMAINING : reservations.REMAINING + 2],
+        id_index.read_dependent_totals(ids).ended,
+        id_index.read_committed_amounts(ids),
+        adjustments.is_adjusted,
+        adjustments.changes,
+    )
+    if len(extended := adjustments.timeout_positions.nonzero()[0]):
+        rows = machine.store.journal.rows_with_booking_times(adjustments.timeout_positions[extended])
+        deadlines_ns = rows[:, TIMESTAMP] + (rows[:, LEDGER] >> SHIFT_32) * np.uint64(NS_PER_S)
+        records.statuses[indexes[extended], status.ADJUSTED_DEADLINE_NS] = deadlines_ns
+
+
+def _add_released_amounts(machine: StateMachine, records: TransferRecords, indexes: Indexes) -> None:
+    """Give each RELEASE the amount that its reservation returned, or zero if this group does not know that amount."""
+    ids = records.rows[indexes, FOLLOWED : FOLLOWED + 2]
+    # This stage must not recur, because this group may know a remote original's id as that of another release.
+    originals = _look_up(machine, ids, _find_earliest_positions(machine, ids), None, status.NEEDS_RELEASED_AMOUNT)
+    returned_amounts = originals.statuses[:, status.GIVEN_BACK : status.GIVEN_BACK + 2]
+    records.statuses[indexes[originals.items], status.MOVED : status.MOVED + 2] = returned_amounts
+
+
+def _renumber_legs(machine: StateMachine, records: TransferRecords, indexes: Indexes) -> None:
+    """Make the leg numbers skip the moves between buckets that a router added to a chain."""
+    starts, ends = records.details[indexes, FIRST_POSITION].view(np.int64), records.positions[indexes].view(np.int64)
+    positions = _list_ranges(starts, ends)
+    rows = machine.store.journal.read(positions).rows
+    if len(moves := positions[(rows[:, DEBIT] & rows[:, CREDIT]) == ALL_ONES]):
+        records.statuses[indexes, status.LEG] -= (moves.searchsorted(ends) - moves.searchsorted(starts)).view(np.uint64)
+
+
+def _list_ranges(starts: Indexes, ends: Indexes) -> Indexes:
+    """Return the distinct positions in some ranges, ascending. Ranges that overlap must have the same start."""
+    end_by_start = dict(sorted(zip(starts.tolist(), ends.tolist(), strict=True)))
+    return concatenate_ranges(np.array([*end_by_start]), np.array([*end_by_start.values()]))
+
+
+_STAGES: Final = (
+    (status.NEEDS_DECIDED_AMOUNT, _add_decided_amounts),
+    (status.NEEDS_RESERVATION, _add_reservation_totals),
+    (status.NEEDS_REVERSED, _add_reversed_amounts),
+    (status.NEEDS_RELEASED_AMOUNT, _add_released_amounts),
+    (status.NEEDS_CALLER_LEG, _renumber_legs),
+)
+"""The stages after the outcomes, in the order in which they depend on one another."""

@@ -1,0 +1,139 @@
+"""Tests that adjusted reservations and reservations from several sources read the same on every placement."""
+
+from functools import cache
+from itertools import product
+
+import grpc
+import pytest
+
+from engine.core.record_objects import unpack
+from engine.storage.events import EventReader, JournalEventCursor, JournalEventFilter
+from engine.storage.sums.day_reservations import complete_ending_events, find_ending_events, read_ended_reservations
+from postingengine.amounts import uint128, unsigned
+from postingengine.v1.finding_pb2 import ListTransfersRequest, ListTransfersResponse
+from postingengine.v1.posting_service_pb2 import GetTransfersRequest, GetTransfersResponse
+from tests.equality.cluster import Layout
+from tests.equality.play import id_of, name_of
+from tests.support.paging import lived
+
+ACCOUNTS = ("promo", "cash", "shop")
+FUNDING = """
+account promo limit=debits
+account cash limit=debits
+account shop
+post a cash 500 id=f1
+post a promo 5 id=f2
+"""
+AMOUNT_FIELDS = ("moved", "remaining", "committed", "given_back", "adjusted_amount", "reversed")
+
+
+def reserve_from_both(name, amount):
+    return (
+        f"reserve promo shop {amount} id={name}1 ref=r flags=BALANCING_DEBIT"
+        f" + reserve cash shop {amount} id={name}2 ref=r flags=REMAINDER"
+    )
+
+
+STAGES = (
+    f"{reserve_from_both('tip', 100)}\n{reserve_from_both('void', 40)}\n{reserve_from_both('zero', 20)}",
+    """
+    adjust cash shop 110 id=raise of=tip2
+    post a promo 9 id=f3
+    adjust promo shop 7 id=fill of=zero1
+    commit cash shop 4 id=part of=void2 flags=KEEP_REST
+    adjust cash shop 30 id=lower of=void2
+    grow 0
+    """,
+    """
+    commit promo shop all id=c1 of=tip1 + commit cash shop all id=c2 of=tip2
+    release promo shop 0 id=v1 of=void1 + release cash shop 0 id=v2 of=void2
+    release promo shop 0 id=z1 of=zero1
+    reverse cash shop 10 id=refund of=c2
+    """,
+)
+NAMES = [word[3:] for word in " ".join(STAGES).split() if word.startswith("id=")]
+
+
+def summarize(stored):
+    amounts = {field: unsigned(getattr(stored, field)) for field in AMOUNT_FIELDS if stored.HasField(field)}
+    return {"id": name_of(stored.transfer.id), "outcome": stored.outcome, "state": stored.reservation_state, **amounts}
+
+
+def read_event_amounts(cluster):
+    """Return the amount and the change of each transfer's event."""
+    amounts = {}
+    for node in cluster.begun:
+        machine = node.replica.machine
+        cursor = JournalEventCursor(machine.book.first_own_position)
+        events = EventReader(node.group, JournalEventFilter()).read(machine.store.journal, cursor)
+        if len(endings := find_ending_events(events)):
+            reservations = read_ended_reservations(machine.loader, events, endings)
+            events = complete_ending_events(events, endings, reservations, frozenset())
+        for index, event in enumerate(unpack(events.packed)):
+            if event.id in map(id_of, NAMES):
+                amounts[name_of(event.id)] = event.amount, dict(events.adjusted).get(index)
+    return amounts
+
+
+async def read_after_each_stage(caller):
+    searches = {"reference": {"reference": id_of("r")}}
+    for name in ACCOUNTS:
+        searches[name] = {"account": id_of(name)}
+        searches[f"open {name}"] = {"account": id_of(name), "open_holds": True}
+        searches[f"small {name}"] = {"account": id_of(name), "amount_max": uint128(26)}
+    results = {}
+    for stage, lines in enumerate(STAGES):
+        await caller.say(lines)
+        response = await caller.ask(GetTransfersRequest(ids=map(id_of, NAMES)), GetTransfersResponse)
+        for name, result in zip(NAMES, response.transfers, strict=True):
+            results[stage, name] = summarize(result.stored)
+        for name, fields in searches.items():
+            page = await caller.ask(ListTransfersRequest(**fields), ListTransfersResponse)
+            results[stage, name] = sorted(map(summarize, page.transfers), key=lambda summary: summary["id"])
+    return results | read_event_amounts(caller.cluster)
+
+
+@cache
+def read_on_one_group():
+    return lived(Layout(1), FUNDING, read_after_each_stage)
+
+
+def place(homes, grows=()):
+    return Layout(max(homes) + 1, tuple(zip(ACCOUNTS, homes, strict=True)), grows)
+
+
+def test_one_group_reports_the_adjusted_amounts():
+    results = read_on_one_group()
+    assert [results[2, "tip2"][field] for field in AMOUNT_FIELDS] == [95, 0, 110, 0, 110, 0]
+    assert [results[2, "void2"][field] for field in AMOUNT_FIELDS] == [40, 0, 4, 26, 30, 0]
+    assert [results[2, name]["moved"] for name in ("v1", "v2", "z1")] == [0, 26, 7]
+    assert [results[name] for name in ("raise", "fill", "lower", "v2")] == [(110, 15), (7, 7), (30, -10), (26, None)]
+
+
+@pytest.mark.parametrize(
+    "layout",
+    [
+        place((0, 1, 1)),
+        place((0, 1, 2)),
+        *(
+            pytest.param(place(homes, (source,)), marks=pytest.mark.long)
+            for homes, source in product([(0, 0, 1), (0, 1, 0), (1, 0, 0), (2, 1, 0)], (0, 1))
+        ),
+    ],
+    ids=str,
+)
+def test_lookups_lists_and_events_equal_those_of_one_group(layout):
+    assert lived(layout, FUNDING, read_after_each_stage) == read_on_one_group()
+
+
+def test_a_variable_leg_is_never_reported_with_its_requested_amount_while_groups_are_unavailable():
+    async def read_without_groups(caller):
+        request = GetTransfersRequest(ids=[id_of("p2")])
+        await caller.say("wait 1\naway 2")
+        (with_participant,) = (await caller.ask(request, GetTransfersResponse)).transfers
+        await caller.say("away 1")
+        (without_participant,) = (await caller.ask(request, GetTransfersResponse)).transfers
+        return unsigned(with_participant.stored.moved), without_participant.fault.code
+
+    history = FUNDING + reserve_from_both("p", 100).replace("reserve", "post")
+    assert lived(place((0, 1, 2)), history, read_without_groups) == (95, grpc.StatusCode.UNAVAILABLE.value[0])
