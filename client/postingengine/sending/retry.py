@@ -67,6 +67,8 @@ class Attempts:
         self._endpoints, self._deadline_s, self._is_write = endpoints, deadline_s, changes
         self._loop = asyncio.get_running_loop()
         self.count, self.may_be_logged = 0, False
+        self._attempt_s_max = ATTEMPT_S_MAX
+        """The timeout of the next attempt. It outlives `run`, because a server can report a timeout per item."""
         self._last_engine_status: ErrorStatus | None = None
         self._connection_error: ErrorStatus | None = None
         """The error of the previous attempt, if that attempt did not reach a server."""
@@ -81,19 +83,21 @@ class Attempts:
         `attempt` receives the endpoint, the attempt number and a timeout in seconds, and raises `AttemptFailed` on
         failure.
         """
-        failures, attempt_s_max = 0, ATTEMPT_S_MAX
+        failures = 0
         while True:
             endpoint = self._last_endpoint = self._endpoints.choose(is_small_post=self._is_small_post)
-            limit_s = min(self.left_s(), attempt_s_max)
+            limit_s = min(self.left_s(), self._attempt_s_max)
             self.count += 1
             started_s = self._loop.time()
             try:
                 return await attempt(endpoint, min(self.count, ATTEMPT_MAX), limit_s)
             except AttemptFailed as error:
                 status = error.status
+            finally:
+                if self._loop.time() - started_s > limit_s / 2:
+                    # A large batch or a slow group may need more time, and the call would otherwise never finish.
+                    self._attempt_s_max *= 2
             failures += 1
-            if self._loop.time() - started_s > limit_s / 2:
-                attempt_s_max *= 2  # A large batch may need more time and would otherwise never finish.
             # Outside the `except` block, so that the fault has no chained exception.
             await self._back_off_or_raise(status, endpoint, failures, limit_s)
 

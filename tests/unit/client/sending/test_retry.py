@@ -35,7 +35,14 @@ from postingengine.faults import ErrorStatus
 from postingengine.sending.bulk import AttemptResults, BatchCall
 from postingengine.sending.retry import Attempts, describe_timeout
 from postingengine.sending.stream import AttemptFailed
-from postingengine.v1.posting_service_pb2 import GetTransfersRequest, GetTransfersResponse, TransferAnswer
+from postingengine.v1.account_pb2 import AccountAnswer
+from postingengine.v1.posting_service_pb2 import (
+    GetAccountsRequest,
+    GetAccountsResponse,
+    GetTransfersRequest,
+    GetTransfersResponse,
+    TransferAnswer,
+)
 from tests.support.client_fakes import FakePosting, serving
 from tests.support.fake_time import let_pass
 from tests.support.ports import free_address
@@ -250,6 +257,24 @@ async def test_a_call_that_takes_longer_than_an_attempt_gets_longer_ones(
     endpoints = cast(Any, MagicMock(__len__=lambda _: 1))
     await Attempts(endpoints, asyncio.get_running_loop().time() + 60, changes=changes).run(slow)
     assert allowed[-1] == 0.08
+
+
+async def test_a_read_whose_items_time_out_gets_a_longer_attempt(monkeypatch):
+    """A split account's balance takes two round trips to a slow group, and a router reports its timeout per item."""
+    monkeypatch.setattr("postingengine.sending.retry.ATTEMPT_S_MAX", 3.0)
+    needed_s, timeouts_s = 2 * 1.4, []
+    timed_out = AccountAnswer(fault=faults.fault_to_status(faults.unavailable(Reason.GROUP_UNREACHABLE, "it is slow")))
+
+    async def read(_path, _request, timeout_s):
+        timeouts_s.append(timeout_s)
+        let_pass(spent_s := min(needed_s, faults.time_to_answer_s(timeout_s)))
+        account = timed_out if spent_s < needed_s else AccountAnswer(state={"version": 1})
+        return GetAccountsResponse(accounts=[account]).SerializeToString()
+
+    reader = reading.ClientReader(MagicMock(__len__=lambda _: 1, choose=lambda **_: MagicMock(read=read)), dict)
+    deadline_s = asyncio.get_running_loop().time() + 60
+    response = await reader.read("GetAccounts", GetAccountsRequest(ids=[A]), GetAccountsResponse, deadline_s)
+    assert (response.accounts[0].state.version, timeouts_s) == (1, [3.0, 6.0])
 
 
 @pytest.mark.parametrize(
