@@ -374,7 +374,8 @@ class _EventCollector:
                 self._requested.append((self._count + event_index, low, high))
         self._rows.append(rows.tobytes())
         self._positions.append(row_indexes.astype(np.uint64) + np.uint64(block.header.first_position))
-        self._caller_numbers.append(self._renumber_callers(*read_row_callers(block))[row_indexes])
+        names, block_numbers = read_row_callers(block)
+        self._caller_numbers.append(self._renumber_callers(names, block_numbers[row_indexes]))
         self._count += len(row_indexes)
 
     def _append_adjustments(self, rows: Words) -> None:
@@ -394,9 +395,14 @@ class _EventCollector:
             self._booked += zip((self._count + indexes).tolist(), times[indexes].tolist(), strict=True)
 
     def _renumber_callers(self, names: list[str], block_numbers: npt.NDArray[np.int64]) -> npt.NDArray[np.uint16]:
-        """Convert indexes into a journal block's list of callers to indexes into this response's list of callers."""
-        numbers = [0, *(self._callers.setdefault(name, len(self._callers) + 1) for name in names)]
-        return np.array(numbers, np.uint16)[block_numbers]
+        """Convert indexes into a journal block's list of callers to indexes into this response's list of callers.
+
+        Only the callers in `block_numbers` are listed, because the subscriber may not be allowed to read other rows.
+        """
+        numbers = np.zeros(len(names) + 1, np.uint16)
+        for index in np.flatnonzero(np.bincount(block_numbers)[1:]).tolist():
+            numbers[index + 1] = self._callers.setdefault(names[index], len(self._callers) + 1)
+        return numbers[block_numbers]
 
 
 def read_row_callers(block: Block) -> tuple[list[str], npt.NDArray[np.int64]]:

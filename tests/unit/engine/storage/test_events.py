@@ -185,3 +185,13 @@ def test_what_is_saved_and_leaves_memory_while_somebody_reads_is_told_too(tmp_pa
         assert machine.store.journal.recent.blocks_after(10) is None
         read += [block.header.log_index for block in blocks]
         assert read == list(range(1, len(records) + 1))
+
+
+def test_a_response_names_only_the_callers_of_its_own_events(machine, monkeypatch):
+    lived(machine)
+    monkeypatch.setattr(events, "EVENTS_MAX", 1)
+    reader, cursor, names = EventReader(0, JournalEventFilter(with_refusals=True)), JournalEventCursor(0), set()
+    while not (response := reader.read(machine.store.journal, cursor)).is_end:
+        assert len(response.callers) <= 1
+        cursor, names = response.cursor, names | set(response.callers)
+    assert len(names) > 1
