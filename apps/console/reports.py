@@ -102,8 +102,9 @@ class ReportReader:
         codes = [_parse_number(query.code, "an account code", CODE_MAX)] if query.code else []
         ledger = _parse_number(query.ledger, "a ledger's number", (1 << 32) - 1) if query.ledger else 0
         allowed = _find_allowed_ledgers(visitor, grouping, ledger)
-        if allowed is not None and len(allowed) == 1:
-            (ledger,) = allowed
+        # Other ledgers are not read at all, because the error for too many accounts would reveal their size.
+        ledgers = [ledger] if ledger or allowed is None else sorted(allowed)
+        reports = list[LedgerReport]()
         try:
             with reporting_faults("or use `posting-engine totals` or `posting-engine day report DATE`"):
                 async with (
@@ -111,21 +112,22 @@ class ReportReader:
                     self._turns,
                     AsyncClient(server.address, credentials=server.identity, timeout_s=REQUEST_TIMEOUT_S) as client,
                 ):
-                    totals = await client.totals(
-                        name=query.prefix and query.prefix + WILDCARD,
-                        codes=codes,
-                        ledger=ledger,
-                        at=at_ns,
-                        from_time=from_ns,
-                        basis=Basis[basis.upper()],
-                        accounts_max=REPORT_ACCOUNTS_MAX,
-                    )
+                    for ledger in ledgers:
+                        totals = await client.totals(
+                            name=query.prefix and query.prefix + WILDCARD,
+                            codes=codes,
+                            ledger=ledger,
+                            at=at_ns,
+                            from_time=from_ns,
+                            basis=Basis[basis.upper()],
+                            accounts_max=REPORT_ACCOUNTS_MAX,
+                        )
+                        reports += await asyncio.to_thread(build_reports, totals, grouping, self._chart, query.prefix)
+                        at_ns = max(totals.at, from_ns)  # All ledgers are reported at one point in time.
         except TimeoutError:
             message = f"the report took more than {REPORT_TIMEOUT_S:g} s: narrow it, or use `posting-engine totals`"
             raise EngineStopped(ExitCode.UNREACHABLE, message) from None
-        reports = await asyncio.to_thread(build_reports, totals, grouping, self._chart, query.prefix)
-        visible = [report for report in reports if allowed is None or report.summary.total.ledger.ledger in allowed]
-        return Report(visible, grouping, from_ns, totals.at, basis)
+        return Report(reports, grouping, from_ns, totals.at, basis)
 
 
 def _find_allowed_ledgers(visitor: Visitor, grouping: Grouping, requested: int) -> Collection[int] | None:
