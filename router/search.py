@@ -1,8 +1,8 @@
 """Serves ListTransfers, ListAccounts and GetTransferHistory by combining the groups' results.
 
-An account's transfers are listed by its home group. Any other search, or one for a split account, goes to all groups,
-and their pages are merged by time. A transfer that another group coordinated is then reported with that coordinator's
-outcome.
+An account's transfers are listed by its home group, usually in a batch (`router.account_lists`). Any other search, or
+one for a split account, goes to all groups, and their pages are merged by time. A transfer that another group
+coordinated is then reported with that coordinator's outcome.
 """
 
 import asyncio
@@ -20,12 +20,14 @@ from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Fault, Reason
 from engine.rpc.page_tokens import make_token, read_token, resolve_page_size, token_arguments
 from engine.rpc.read_checks import require_search_filter, select_accounts_with_pairs
+from engine.rpc.reads.queue import PAGES
 from engine.rpc.texts import parse_metadata_filter, resolve_search_reference
 from postingengine.amounts import uint128, unsigned
 from postingengine.metadata import contains_pairs
 from postingengine.v1 import finding_pb2, history_pb2, posting_service_pb2, transfer_pb2
 from postingengine.v1.account_pb2 import AccountAnswer
 from postingengine.v1.types_pb2 import Consistency
+from router.account_lists import AccountListRouter, rewind_reservation
 from router.chains import get_chain
 from router.directory import ClusterDirectory
 from router.fan_out import (
@@ -141,12 +143,15 @@ class SearchHandlers:
     def handlers(self) -> dict[str, Handler]:
         """Return the request handlers by RPC name."""
         by_name: dict[str, MessageHandler] = {
-            "ListTransfers": self.list_transfers,
             "ListAccounts": self.list_accounts,
             "GetTransferHistory": self.get_history,
             "GetChain": partial(get_chain, self._reading),
         }
-        return self._reading.batches.queue_each(build_handlers(by_name, self._limits, self._directory))
+        batches, lists = self._reading.batches, AccountListRouter(self._reading, self)
+        return {
+            **batches.queue_each(build_handlers(by_name, self._limits, self._directory)),
+            "ListTransfers": batches.build_queue(finding_pb2.ListTransfersRequest, lists.route, PAGES),
+        }
 
     # ---- Transfers ----
 
@@ -194,7 +199,7 @@ class SearchHandlers:
         missed_groups = [group for group, cursor in sorted(cursors.items()) if cursor.last_id == _MISSED]
         fetcher = _PageFetcher(size, call_group, snapshot_cursor.from_ns * is_now, self._reading.fan_out.has_leader)
         pages = await fetcher.fetch_all(open_cursors, query, missed_groups)
-        if may_grow and is_at_home and len(cursors) == 1 and await self._is_split_by_now(query, call_group):
+        if may_grow and is_at_home and len(cursors) == 1 and await self._is_split_by_now(query, pages, call_group):
             return await self.list_transfers(request, caller, is_split=True)
         if (
             len(cursors) == len(open_cursors) == 1
@@ -221,7 +226,7 @@ class SearchHandlers:
                 }.values()
             )
         snapshot_ns = max((point.as_of for point in response.read_at), default=0) * (is_now and _is_exact(query))
-        resolved_transfers, unresponsive = await self._apply_coordinator_records(transfers, query, caller, snapshot_ns)
+        resolved_transfers, unresponsive = await self.apply_coordinator_records(transfers, query, caller, snapshot_ns)
         response.transfers.extend(
             transfer for transfer in resolved_transfers if time_range is None or transfer.timestamp in time_range
         )
@@ -242,14 +247,21 @@ class SearchHandlers:
             response.next_page_token = make_token(arguments, _pack_cursors(next_cursors))
         return response
 
-    async def _is_split_by_now(self, query: finding_pb2.ListTransfersRequest, call_group: CallGroup) -> bool:
+    async def _is_split_by_now(
+        self,
+        query: finding_pb2.ListTransfersRequest,
+        pages: list[finding_pb2.ListTransfersResponse],
+        call_group: CallGroup,
+    ) -> bool:
         """Return whether the account has been split, so that its home group's page may be missing other groups'
         transfers.
         """
+        if pages and pages[0].HasField("is_split"):  # A replica of an earlier release does not report this.
+            return pages[0].is_split
         split_check = self._reading.is_split(query.account, call_group)
         return bool(await (_none_if_unavailable(split_check) if query.return_partial_success else split_check))
 
-    async def _apply_coordinator_records(
+    async def apply_coordinator_records(
         self,
         transfers: list[transfer_pb2.StoredTransfer],
         query: finding_pb2.ListTransfersRequest,
@@ -581,18 +593,7 @@ async def _rewind_to_snapshot(
             reversed_by_id[current_record.transfer.id] = current_record
             account = _listing_account(listed_transfer, query)
             sides.update((group, account) for group in _list_with_successors(directory, listed_transfer.group))
-        if listed_transfer.reservation_state == _OPEN and current_record.reservation_state not in (
-            0,
-            transfer_pb2.RESERVATION_STATE_EXPIRED,
-        ):
-            current_record.reservation_state = _OPEN
-            current_record.remaining.CopyFrom(listed_transfer.remaining)
-            current_record.committed.CopyFrom(listed_transfer.committed)
-            current_record.ClearField("given_back")
-            current_record.ClearField("adjusted_amount")
-            if listed_transfer.HasField("adjusted_amount"):
-                current_record.adjusted_amount.CopyFrom(listed_transfer.adjusted_amount)
-            current_record.adjusted_deadline = listed_transfer.adjusted_deadline
+        rewind_reservation(listed_transfer, current_record)
     kinds, response_type = [transfer_pb2.TRANSFER_KIND_REVERSE], finding_pb2.ListTransfersResponse
 
     async def undo_reversals(group: int, account: bytes) -> None:

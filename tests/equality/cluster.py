@@ -77,6 +77,10 @@ class StepwiseViews(Views):
     def start(self) -> None:
         """Do nothing, because these views have no background thread."""
 
+    def catch_up(self, log_index: int, *, is_short: bool = False) -> bool:
+        self.wait(log_index, 0.0)
+        return super().catch_up(log_index, is_short=is_short)
+
     def wait(self, log_index: int, deadline_s: float) -> bool:
         while self._index_next_blocks():
             pass

@@ -270,7 +270,7 @@ def names_in(*pages: ListTransfersResponse) -> list[str]:
 
 def test_a_list_is_not_empty_because_its_account_moves_while_it_is_read(monkeypatch: pytest.MonkeyPatch) -> None:
     async def live(caller: Caller) -> list[str]:
-        caller.interrupt(monkeypatch, StatementReader, "_wait_until_final", "grow 0")
+        caller.interrupt(monkeypatch, StatementReader, "catch_up", "grow 0")
         return names_in(await caller.ask(ListTransfersRequest(account=id_of("h")), ListTransfersResponse))
 
     assert lived(ALONE, "post a h 5 id=t", live) == ["t"]

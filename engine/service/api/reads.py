@@ -7,22 +7,22 @@ from typing import Any
 from google.protobuf.message import Message
 
 from engine.rpc.group_client import SNAPSHOT_TIME_KEY
-from engine.rpc.reads.queue import LOOKUPS, SCANS, BatchHandler, QueueLimits, ReadQueue, serve_each
+from engine.rpc.reads.queue import LOOKUPS, PAGES, SCANS, BatchHandler, QueueLimits, ReadQueue, serve_each
 from engine.rpc.server import Context, deadline_s, with_message_parsing
 from engine.rpc.tcp_transport.frames import Metadata
 from engine.service.api.callers import parse_request_metadata
 from engine.service.reading.account_batches import AccountBatchReader
 from engine.service.reading.chains import get_chain
 from engine.service.reading.history import get_history
-from engine.service.reading.packed_entries import list_packed
-from engine.service.reading.search import list_accounts, list_transfers
+from engine.service.reading.list_batches import ListBatchReader
+from engine.service.reading.search import list_accounts
+from engine.service.reading.statement_batches import BalanceBatchReader, StatementBatchReader
 from engine.service.reading.statements import StatementReader
 from engine.service.reading.transfer_batches import build_transfers_handler
 from engine.service.replica import Replica
 from postingengine.v1 import finding_pb2
 from postingengine.v1 import posting_service_pb2 as api
 from postingengine.v1.history_pb2 import GetTransferHistoryRequest
-from postingengine.v1.types_pb2 import Basis
 
 
 def build_read_queues(replica: Replica, statements: StatementReader) -> dict[str, ReadQueue]:
@@ -41,11 +41,6 @@ def build_read_queues(replica: Replica, statements: StatementReader) -> dict[str
 
         return queue(serve_each(with_message_parsing(call, request_type)), SCANS)
 
-    def list_entries(request: api.ListEntriesRequest, until_s: float) -> Awaitable[api.ListEntriesResponse]:
-        if request.packed and request.basis != Basis.BASIS_VALUE:
-            return list_packed(replica, statements, request, until_s)
-        return statements.list_entries(request, until_s)
-
     return {
         "GetTransfers": queue(build_transfers_handler(replica), LOOKUPS),
         "GetAccounts": queue(AccountBatchReader(replica).handler, LOOKUPS),
@@ -54,13 +49,9 @@ def build_read_queues(replica: Replica, statements: StatementReader) -> dict[str
         "ListAccounts": queue_each(
             finding_pb2.ListAccountsRequest, partial(list_accounts, replica, statements), has_snapshot=True
         ),
-        "ListEntries": queue_each(api.ListEntriesRequest, list_entries),
-        "GetBalanceAt": queue_each(
-            api.GetBalanceAtRequest, partial(StatementReader.balance_at, statements), has_snapshot=True
-        ),
-        "ListTransfers": queue_each(
-            finding_pb2.ListTransfersRequest, partial(list_transfers, replica, statements), has_snapshot=True
-        ),
+        "ListEntries": queue(StatementBatchReader(replica, statements).handler, PAGES),
+        "GetBalanceAt": queue(BalanceBatchReader(replica, statements).handler, PAGES),
+        "ListTransfers": queue(ListBatchReader(replica, statements).handler, PAGES),
     }
 
 

@@ -8,18 +8,17 @@ import asyncio
 import time
 from collections.abc import Callable, Collection
 from functools import partial
+from itertools import compress
 from typing import Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
 from engine.core.account_metadata import FIRST_VERSION, AccountMetadata, normalize_account_name
-from engine.core.cross_group.states import Step
 from engine.core.kernel.accounts import LEDGER_WORD
 from engine.core.kernel.u128 import ALL_ONES
 from engine.core.ledger_state import LedgerState
 from engine.core.name_pattern import NamePattern
-from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX
 from engine.core.records import (
     ID,
     LAST_WORD,
@@ -30,7 +29,6 @@ from engine.core.records import (
     Words,
     extract_codes,
     extract_kinds,
-    extract_outcomes,
 )
 from engine.rpc.faults import CallFailed, Fault, Reason, deadline_passed, invalid, unavailable
 from engine.rpc.message_codec import ID_BYTES, ids_to_words
@@ -38,14 +36,15 @@ from engine.rpc.page_tokens import invalid_token_error, make_token, read_token, 
 from engine.rpc.read_checks import require_search_filter, select_accounts_with_pairs
 from engine.rpc.texts import parse_metadata_filter, resolve_search_reference
 from engine.service.reading.account_encoding import placed_elsewhere_fault
-from engine.service.reading.accounts import IDS_PER_JOB_MAX, get_accounts
-from engine.service.reading.atomic_reads import CURRENT_STATE
+from engine.service.reading.accounts import IDS_PER_JOB_MAX, SHORT_IDS_MAX, get_accounts
+from engine.service.reading.atomic_reads import CURRENT_STATE, wait_for_expiry
+from engine.service.reading.final_accounts import read_account_labels
 from engine.service.reading.inherited_references import find_chains_with_own_originals, read_inherited_references
-from engine.service.reading.snapshot_reads import accounts_at, advance_log_time, transfers_at
+from engine.service.reading.listed_transfers import select_listed_messages
+from engine.service.reading.snapshot_reads import accounts_at, advance_log_time
 from engine.service.reading.statements import StatementReader
-from engine.service.reading.transfers import PreloadedTransfers, read_transfers
+from engine.service.reading.transfers import encode_transfers_at
 from engine.service.replica import Replica
-from engine.storage.journal.step_rows import read_row_steps
 from engine.storage.state_machine import StateMachine
 from engine.storage.views.query_types import TIME_MAX
 from engine.storage.views.transfer_search import (
@@ -66,8 +65,6 @@ from postingengine.v1.finding_pb2 import (
 )
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest
 from postingengine.v1.statement_pb2 import EntrySide
-from postingengine.v1.transfer_pb2 import ReservationState, StoredTransfer
-from postingengine.v1.types_pb2 import ReadPoint
 
 CODES_MAX: Final = 1024
 CODE_MAX: Final = 0xFFFF
@@ -89,36 +86,50 @@ async def list_transfers(
     # Exclude this field from the page token, because other groups may be unavailable when the next page is requested.
     del request.in_place_of[:]
     arguments = token_arguments(request)
-    page_range = SearchPageRequest(request.newest_first, resolve_page_size(request.page_size))
-    if request.page_token:
-        time_ns, position = parse_integer_cursor(read_token(request.page_token, arguments), 2)
-        page_range = page_range._replace(cursor=(max(0, time_ns), position))
+    page_range = parse_page_request(request, arguments)
     account = None if criteria.is_by_reference else criteria.account
     find_page = partial(_find_transfer_page, replica, criteria, page_range, _to_monotonic(deadline_s))
     find_awaited = find_chains_with_own_originals if criteria.is_by_reference else None
     matches, until_ns = await statements.read_views(
-        account, criteria.to_ns - 1, request.consistency, deadline_s, find_page, find_awaited=find_awaited
+        account,
+        criteria.to_ns - 1,
+        request.consistency,
+        deadline_s,
+        find_page,
+        find_awaited=find_awaited,
+        needs_save=False,
     )
     if matches.may_miss_undecided and request.consistency.WhichOneof("level") != "stale":
         # The coordinator may have booked and acknowledged such a transfer. One wait is enough, because a transaction
         # that is prepared after `until_ns` is also booked after it.
         matches, _ = await statements.read_views(
-            account, until_ns, CURRENT_STATE, deadline_s, find_page, find_awaited=StateMachine.find_waiting
+            account,
+            until_ns,
+            CURRENT_STATE,
+            deadline_s,
+            find_page,
+            find_awaited=StateMachine.find_waiting,
+            needs_save=False,
         )
-    views_progress = matches.covered
-    point = ReadPoint(
-        group=replica.identity.group, log_index=views_progress.log_index, as_of=views_progress.timestamp_ns
-    )
-    statements.set_staleness(point, request.consistency)
+    point = statements.build_read_point(matches.covered, request.consistency)
     is_now = bool(moment_ns) or until_ns < criteria.to_ns - 1  # This is never true for a stale read.
     point.as_of = until_ns if is_now else point.as_of
-    return ListTransfersResponse(
-        transfers=await _load_matching_transfers(
-            replica, matches, criteria, until_ns if is_now else TIME_MAX, deadline_s
-        ),
+    response = ListTransfersResponse(
         next_page_token="" if matches.next_cursor is None else make_token(arguments, matches.next_cursor),
         read_at=[point],
+        is_split=None if account is None else read_account_labels(replica.machine.book, account)[1],
     )
+    await _add_transfers(replica, response, matches, criteria, until_ns if is_now else TIME_MAX, deadline_s)
+    return response
+
+
+def parse_page_request(request: ListTransfersRequest, arguments: tuple[object, ...]) -> SearchPageRequest:
+    """Return the direction, size and cursor of a page, given the request's token arguments. Raises `CallFailed`."""
+    limit = resolve_page_size(request.page_size)
+    if not request.page_token:
+        return SearchPageRequest(request.newest_first, limit)
+    time_ns, position = parse_integer_cursor(read_token(request.page_token, arguments), 2)
+    return SearchPageRequest(request.newest_first, limit, (max(0, time_ns), position))
 
 
 def parse_transfer_criteria(request: ListTransfersRequest) -> TransferSearchQuery:
@@ -248,7 +259,6 @@ def _find_full_page(
             return None
         page = page._replace(
             rows=np.concatenate((page.rows, next_page.rows)),
-            stored=page.stored.concatenate(next_page.stored),
             positions=np.concatenate((page.positions, next_page.positions)),
             next_cursor=next_page.next_cursor,
         )
@@ -256,7 +266,6 @@ def _find_full_page(
         return page
     return page._replace(
         rows=page.rows[:limit],
-        stored=page.stored.select(np.arange(limit)),
         positions=page.positions[:limit],
         next_cursor=(int(page.rows[limit - 1, TIMESTAMP]), int(page.positions[limit - 1])),
     )
@@ -274,56 +283,34 @@ async def _confirm_inherited_references(
     is_match[indexes[[index for index, reference in inherited.items() if reference in criteria.references]]] = True
     confirmed_matches = matches._replace(
         rows=matches.rows[is_match],
-        stored=matches.stored.select(np.flatnonzero(is_match)),
         positions=matches.positions[is_match],
     )
     return confirmed_matches, ~has_reference[is_match]
 
 
-async def _load_matching_transfers(
-    replica: Replica, matches: TransferSearchPage, criteria: TransferSearchQuery, moment_ns: int, deadline_s: float
-) -> list[StoredTransfer]:
-    """Return the transfers that a search found, as they stood at `moment_ns`, each with its booking time.
-
-    A refused transfer is omitted if it only repeats an id that was already on record, as part of another chain of
-    linked transfers.
-    """
+async def _add_transfers(
+    replica: Replica,
+    response: ListTransfersResponse,
+    matches: TransferSearchPage,
+    criteria: TransferSearchQuery,
+    moment_ns: int,
+    deadline_s: float,
+) -> None:
+    """Add the transfers that a search found to `response`, as they stood at `moment_ns`, with their booking times."""
     matches, is_inherited = await _confirm_inherited_references(replica, matches, criteria, deadline_s)
-    rows = matches.rows
-    if not len(rows):
-        return []
-    steps = read_row_steps(rows)
-    preloaded_transfers = PreloadedTransfers(
-        np.where(steps == Step.NONE, matches.positions.astype(np.int64), -1), matches.stored
-    )
-    ids = np.ascontiguousarray(rows[:, ID : ID + 2])
-    transfers, points = await read_transfers(replica, ids, CURRENT_STATE, deadline_s, preloaded_transfers)
-    with_read_times = [
-        (transfer, points[index // IDS_PER_JOB_MAX].as_of)
-        for index, transfer in enumerate(transfers)
-        if transfer is not None
-    ]
-    await transfers_at(replica, with_read_times, moment_ns, deadline_s)
-    results, reported_groups = list[StoredTransfer](), {replica.identity.group, *criteria.substituted_groups}
-    refusal_positions = np.where(
-        (extract_outcomes(rows[:, LAST_WORD]) > EFFECTIVE_OUTCOME_MAX) & (steps != Step.RELEASE), matches.positions, 0
-    )
-    for transfer, booked_ns, position, inherits in zip(
-        transfers, rows[:, TIMESTAMP].tolist(), refusal_positions.tolist(), is_inherited.tolist(), strict=True
-    ):
-        if transfer is None or position > transfer.position:
-            continue
-        if criteria.only_open_reservations and transfer.reservation_state != ReservationState.RESERVATION_STATE_OPEN:
-            continue
-        if (
-            int(transfer.transfer.kind) in (Kind.RELEASE, Kind.ADJUST)
-            and not criteria.amount_min <= unsigned(transfer.moved) <= criteria.amount_max
-        ):
-            continue
-        transfer.timestamp = booked_ns
-        if inherits or not criteria.substituted_groups or transfer.coordinator in reported_groups:
-            results.append(transfer)
-    return results
+    for first in range(0, len(matches.rows), IDS_PER_JOB_MAX):
+        part = slice(first, first + IDS_PER_JOB_MAX)
+        rows, positions = matches.rows[part], matches.positions[part]
+        job = partial(encode_transfers_at, replica, positions, rows[:, TIMESTAMP])
+        encoded = await replica.read(CURRENT_STATE, deadline_s, job, is_short=len(rows) <= SHORT_IDS_MAX)
+        if len(encoded.overdue):
+            await wait_for_expiry(replica, encoded.overdue, deadline_s)
+            encoded = await replica.read(CURRENT_STATE, deadline_s, job)
+        messages = await select_listed_messages(replica, encoded, (rows, positions), criteria, moment_ns, deadline_s)
+        if criteria.substituted_groups:
+            is_reported = np.isin(encoded.coordinators, [replica.identity.group, *criteria.substituted_groups])
+            messages = list(compress(messages, is_reported | is_inherited[part]))
+        response.MergeFromString(b"".join(messages))
 
 
 # ListAccounts. A search by reference uses the read models, and a search by name or by metadata uses its own index.
@@ -380,13 +367,15 @@ async def list_accounts(
     job: Callable[[Views, int], tuple[list[bytes], int | _NameCursor | None]]
     parse_metadata_filter(request.metadata)
     request.page_size = resolve_page_size(request.page_size)
-    if (request.name or request.metadata) and not request.reference:
+    if is_indexed_in_store := bool(request.name or request.metadata) and not request.reference:
         job = partial(_find_in_index, replica, request, _name_cursor(state), _to_monotonic(deadline_s))
     else:
         (cursor,) = parse_integer_cursor(state, 1) if state else (-1,)
         job = partial(_find_accounts, replica, request, reference_forms, cursor, _to_monotonic(deadline_s))
     await advance_log_time(replica, moment_ns, deadline_s)
-    ids, next_cursor = await statements.read_views(None, TIME_MAX - 1, request.consistency, deadline_s, job)
+    ids, next_cursor = await statements.read_views(
+        None, TIME_MAX - 1, request.consistency, deadline_s, job, needs_save=is_indexed_in_store
+    )
     response = ListAccountsResponse()
     if next_cursor is not None:
         response.next_page_token = make_token(

@@ -179,7 +179,9 @@ class DependentFinder:
         found, count = [_NO_ROWS], 0
         for run in chain(runs.select(is_wanted), [None]):
             run_position, words, times = self._read_entries(run)
-            indexes = _find_in_tail(words, term_hashes) if run is None else _find_in_run(words, term_hashes)
+            indexes = (
+                self._snapshot.find_search_entries(term_hashes) if run is None else _find_in_run(words, term_hashes)
+            )
             count += len(indexes)
             if count > WALKED_ROWS_MAX:
                 return None
@@ -224,18 +226,6 @@ def _find_in_run(words: U64Array, term_hashes: U64Array) -> npt.NDArray[np.int64
         )
     slices = [find_term_slice(words, term_hash) for term_hash in term_hashes]
     return np.concatenate([np.arange(term_slice.start, term_slice.stop) for term_slice in slices])
-
-
-def _find_in_tail(words: U64Array, term_hashes: U64Array) -> npt.NDArray[np.int64]:
-    """Return the indexes of the entries of the tail, which are in journal order, that match any of `term_hashes`."""
-    entry_hashes, wanted_hashes = words.view("<u4")[1::2], term_hashes.view("<u4")[1::2]
-    if len(wanted_hashes) <= _INTERPOLATED_TERMS_MAX:
-        return np.flatnonzero(np.isin(entry_hashes, wanted_hashes))
-    # `isin` would sort the whole tail, so a table of the low 20 bits first rules out most entries.
-    low_bits, is_possible = np.uint32((1 << 20) - 1), np.zeros(1 << 20, np.bool_)
-    is_possible[wanted_hashes & low_bits] = True
-    indexes = np.flatnonzero(is_possible[entry_hashes & low_bits])
-    return indexes[np.isin(entry_hashes[indexes], wanted_hashes)]
 
 
 def _positions(words: U64Array, first_position: int) -> U64Array:

@@ -70,7 +70,7 @@ def scan_journal(
     if len(positions) > limit:
         stored, positions = stored.select(np.arange(limit)), positions[:limit]
         cursor = int(stored.rows[-1, TIMESTAMP]), int(positions[-1])
-    return TransferSearchPage(texts.restore_references(stored.rows), stored, positions, cursor, covered)
+    return TransferSearchPage(texts.restore_references(stored.rows), positions, cursor, covered)
 
 
 def _find_range(

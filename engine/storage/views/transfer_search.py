@@ -19,6 +19,7 @@ from typing import Final, NamedTuple, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.cross_group.states import Step
 from engine.core.id_tables import hash_ids
 from engine.core.kernel.arrays import RESERVATION_HIGH_WATER
 from engine.core.kernel.reservations import OPEN, POSITION, RESERVED_AT, ROWS
@@ -46,7 +47,7 @@ from engine.core.records import FOLLOWED as FOLLOWED_ID
 from engine.core.texts import extract_encoded_pairs
 from engine.storage.jit import LAST_EFFECTIVE_OUTCOME, LOW_32_MASK, SHIFT_32
 from engine.storage.journal.journal import Journal
-from engine.storage.journal.rows import StoredRows, allocate_stored_rows
+from engine.storage.journal.step_rows import read_row_steps
 from engine.storage.journal.texts import StoredTexts, restore_references
 from engine.storage.read_ahead import preload_if_small
 from engine.storage.views.dependents import NO_DEPENDENTS, DependentFinder, Dependents
@@ -177,8 +178,6 @@ class TransferSearchPage(NamedTuple):
 
     Timestamps are booking times, and references are the values that the callers sent.
     """
-    stored: StoredRows
-    """The page's transfers as the journal stores them, except that the timestamps are booking times."""
     positions: U64Array
     """The journal position of each of the page's `n` transfers. Shape (n,)."""
     next_cursor: SearchSortKey | None
@@ -475,7 +474,7 @@ class _PageCollector:
     ) -> None:
         self._journal, self._texts, self._begin = journal, texts, begin
         self._query, self._limit, self._newest_first = query, page_request.limit, page_request.newest_first
-        self._rows, self._stored = np.empty((0, RECORD_WORDS), np.uint64), allocate_stored_rows(0)
+        self._rows = np.empty((0, RECORD_WORDS), np.uint64)
         self._positions = np.empty(0, np.uint64)
         self._examined_rows = 0
         self._scan_limit: SearchSortKey | None = None
@@ -529,17 +528,16 @@ class _PageCollector:
                 if self._newest_first
                 else candidates.sublist(examined_count, examined_count + size)
             )
-            stored_rows = self._journal.stored_rows_at(batch.positions)
+            stored_rows = self._journal.rows_at(batch.positions)
             if batch.times is not None:
-                stored_rows.rows[:, TIMESTAMP] = batch.times
-            texts = self._texts.read_row_values(stored_rows.rows)
-            rows = restore_references(stored_rows.rows, texts)
+                stored_rows[:, TIMESTAMP] = batch.times
+            texts = self._texts.read_row_values(stored_rows)
+            rows = restore_references(stored_rows, texts)
             matches = match_rows(rows, self._query) if select is None else select(rows, batch.positions)
             if self._query.metadata:
                 matches &= _match_metadata(texts, len(rows), self._query.metadata)
             selected_indexes = np.flatnonzero(matches)
             self._rows = np.concatenate((self._rows, rows[selected_indexes]))
-            self._stored = self._stored.concatenate(stored_rows.select(selected_indexes))
             self._positions = np.concatenate((self._positions, batch.positions[selected_indexes]))
             examined_count, matched_count, self._examined_rows = (
                 examined_count + size,
@@ -563,9 +561,7 @@ class _PageCollector:
             count = sum(self._is_within_scan(key) for key in keys)
         if count > self._limit:
             count, cursor = self._limit, keys[self._limit - 1]
-        return TransferSearchPage(
-            rows[:count], self._stored.select(order[:count]), positions[:count], cursor, views_progress
-        )
+        return TransferSearchPage(rows[:count], positions[:count], cursor, views_progress)
 
     def _limit_scan(self, key: SearchSortKey) -> None:
         if self._scan_limit is None or self._is_within_scan(key):
@@ -640,7 +636,9 @@ def match_rows(rows: Words, query: TransferSearchQuery, accounts: Words | None =
             matches &= (debits != (kinds == Kind.REVERSE)) == query.debited
     if (query.amount_min, query.amount_max) != (0, AMOUNT_MAX):
         is_within = ~_is_amount_below(rows, query.amount_min) & (_is_amount_below(rows, query.amount_max + 1))
-        matches &= is_within | (kinds == Kind.RELEASE) | (kinds == Kind.ADJUST)  # The reader checks their amounts.
+        # The reader checks the amounts of these rows. A prepared reservation's row has only an upper bound.
+        is_within |= (read_row_steps(rows) == Step.RESERVE) & query.only_open_reservations
+        matches &= is_within | (kinds == Kind.RELEASE) | (kinds == Kind.ADJUST)
     return matches
 
 

@@ -1,0 +1,141 @@
+"""Tests that lists, statements and past balances are the same in a batch as when each is read alone."""
+
+import asyncio
+from copy import deepcopy
+from itertools import product
+from unittest import mock
+
+import grpc
+import pytest
+
+from engine.service.reading import view_batches
+from engine.service.reading.statements import StatementReader
+from engine.storage.state_machine import StateMachine
+from postingengine.amounts import signed, uint128
+from postingengine.v1.finding_pb2 import ListTransfersRequest, ListTransfersResponse
+from postingengine.v1.posting_service_pb2 import (
+    GetBalanceAtRequest,
+    GetBalanceAtResponse,
+    ListEntriesRequest,
+    ListEntriesResponse,
+)
+from postingengine.v1.transfer_pb2 import RESERVATION_STATE_OPEN
+from router import account_lists
+from tests.equality.cluster import Layout
+from tests.equality.play import id_of
+from tests.support.paging import TWO, lived
+
+HISTORY = """
+post a b 10 id=t1 ref=r
+post b a 7 id=t2 code=3
+post a h 4 id=t3 + post a b 1 id=t4
+reserve a b 9 id=h1 ref=r
+reserve b a 6 id=h2
+reserve a h 5 id=h3
+reserve a b 2 id=h4
+reserve a b 8 id=h5 timeout=1
+commit a b 3 id=c1 of=h1 flags=KEEP_REST
+release a b id=r1 of=h4
+reverse a b 2 id=v1 of=t1
+reverse a b 99 id=refused of=t1
+post a b 20 id=t5
+wait 2
+"""
+ACCOUNTS = [id_of(name) for name in ("a", "b", "h", "stays")]
+RESPONSE_TYPES = {
+    ListTransfersRequest: ListTransfersResponse,
+    ListEntriesRequest: ListEntriesResponse,
+    GetBalanceAtRequest: GetBalanceAtResponse,
+}
+
+
+async def read_all(caller, request):
+    """Return the items of all pages, or the fields of a balance."""
+    request, items = deepcopy(request), []
+    while True:
+        response = await caller.ask(request, RESPONSE_TYPES[type(request)])
+        if isinstance(response, GetBalanceAtResponse):
+            return response.balance, response.has_entry, response.ledger
+        items += response.entries if isinstance(response, ListEntriesResponse) else response.transfers
+        request.page_token = response.next_page_token
+        if not request.page_token:
+            return items
+
+
+def build_requests(entries):
+    time_range = {"from_time": entries[1].timestamp, "to_time": entries[-1].timestamp}
+    filters = [{}, {"with_refusals": True}, {"open_holds": True}, {"side": 2}, {"amount_min": uint128(6)}, time_range]
+    for account, size in product(ACCOUNTS, (3, 0)):
+        for fields, newest_first in product(filters, (False, True)):
+            yield ListTransfersRequest(account=account, page_size=size, newest_first=newest_first, **fields)
+        for fields in ({}, time_range):
+            yield ListEntriesRequest(account=account, page_size=size, **fields)
+    for account, entry in product(ACCOUNTS, entries):
+        yield GetBalanceAtRequest(account=account, time=entry.timestamp, after_transfer=entry.transfer_id)
+
+
+@pytest.mark.parametrize("layout", [Layout(1), TWO], ids=["one group", "two groups"])
+def test_batched_reads_equal_single_reads(layout):
+    async def scenario(caller):
+        entries = await read_all(caller, ListEntriesRequest(account=id_of("a")))
+        assert [signed(entry.running_balance) for entry in entries] == [-10, -3, -7, -8, -11, -9, -29]
+        requests = list(build_requests(entries))
+        with mock.patch.object(view_batches.ViewBatchReader, "_leave", side_effect=AssertionError):
+            batched = await asyncio.gather(*(read_all(caller, request) for request in requests))
+        with (
+            mock.patch.object(StatementReader, "run_short", return_value=None),
+            mock.patch.object(account_lists, "_build_home_request", return_value=None),
+        ):
+            for request, items in zip(requests, batched, strict=True):
+                assert items == await read_all(caller, request), request
+
+    lived(layout, HISTORY, scenario)
+
+
+def test_reads_after_a_payment_need_no_save():
+    async def scenario(caller):
+        await caller.say("post a b 5 id=t ref=r")
+        with mock.patch.object(StateMachine, "save", side_effect=AssertionError):
+            (entry,) = await read_all(caller, ListEntriesRequest(account=id_of("a")))
+            assert len(await read_all(caller, ListTransfersRequest(account=id_of("a")))) == 1
+            assert len(await read_all(caller, ListTransfersRequest(reference=id_of("r")))) == 1
+            request = GetBalanceAtRequest(account=id_of("a"), time=entry.timestamp, after_transfer=id_of("t"))
+            balance, has_entry, ledger = await read_all(caller, request)
+        assert (signed(balance.balance), has_entry, ledger) == (-5, True, 1)
+
+    lived(TWO, "", scenario)
+
+
+def test_a_read_that_waits_or_fails_does_not_affect_its_batch():
+    async def scenario(caller):
+        caller.cluster.nodes[1].crash()
+        payment = asyncio.create_task(caller.say("post a b 5 id=open"))
+        await asyncio.sleep(0.1)
+        requests = [ListTransfersRequest(account=id_of(name)) for name in ("a", "h")]
+        requests += ListTransfersRequest(account=id_of("h"), page_token="?"), ListTransfersRequest(account=b"short")
+        blocked, free, *invalid = (asyncio.create_task(read_all(caller, request)) for request in requests)
+        assert len(await free) == 1
+        errors = await asyncio.gather(*invalid, return_exceptions=True)
+        assert [error.code() for error in errors] == [grpc.StatusCode.INVALID_ARGUMENT] * 2
+        await asyncio.sleep(2 * view_batches.SHARED_WAIT_S_MAX)
+        assert not blocked.done()
+        await caller.cluster.nodes[1].start()
+        await payment
+        assert [item.transfer.id for item in await blocked] == [id_of("t"), id_of("open")]
+
+    lived(TWO, "post a h 1 id=t", scenario)
+
+
+@pytest.mark.parametrize("payee", ["h", "b"], ids=["in the replica", "in the router"])
+def test_a_page_hides_the_effects_of_transfers_that_it_does_not_list(payee, monkeypatch):
+    async def scenario(caller):
+        later = f"reverse a {payee} 1 id=v of=t\ncommit a {payee} 5 id=c of=r"
+        if payee == "h":
+            caller.interrupt(monkeypatch, StatementReader, "catch_up", later)
+        else:
+            caller.overtake("GetTransfers", later)
+        payment, reservation = await read_all(caller, ListTransfersRequest(account=id_of("a")))
+        assert (payment.reversed.low, reservation.reservation_state) == (0, RESERVATION_STATE_OPEN)
+        assert len(await read_all(caller, ListTransfersRequest(account=id_of("a")))) == 4
+
+    lived(TWO, f"post a {payee} 2 id=t\nreserve a {payee} 5 id=r", scenario)
