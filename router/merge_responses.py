@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from engine.core.cross_group.resolve_outcome import GroupRecord, OutcomeCertainty, resolve_outcome
 from engine.core.cross_group.states import State
-from engine.core.outcomes import Outcome
+from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX, Outcome
 from engine.core.records import COUNTER_MODULUS
 from engine.core.roles import Roles
 from engine.rpc import faults
@@ -58,6 +58,8 @@ _RESERVATION_STATES: Final = {
     ReservationState.RESERVATION_STATE_RELEASED: State.RELEASED,
     ReservationState.RESERVATION_STATE_EXPIRED: State.EXPIRED,
 }
+_POSTED: Final = int(Outcome.POSTED)
+_EXPIRED: Final = ReservationState.RESERVATION_STATE_EXPIRED
 _DECISION_STEPS: Final = frozenset({TransferStep.TRANSFER_STEP_DECIDED, TransferStep.TRANSFER_STEP_REFUSAL_NOTED})
 _APPLY_STEPS: Final = frozenset(
     {TransferStep.TRANSFER_STEP_HELD, TransferStep.TRANSFER_STEP_COMMITTED, TransferStep.TRANSFER_STEP_GIVEN_BACK}
@@ -368,6 +370,26 @@ def fold_added_groups(days: Sequence[GroupDay], source_of: Callable[[int], int |
 _AMOUNT_COLUMNS: Final = ("opening", "debits", "credits", "closing", "later")
 
 
+def select_settled_result(results: Sequence[TransferAnswer]) -> TransferAnswer | None:
+    """Return one of all groups' results for an id if `merge_transfer_records` would return it unchanged, or else None.
+
+    That is "not found" if no group has the id, or the coordinator's record if no other record can contradict it.
+    """
+    settled, coordinator, is_posted_elsewhere = None, None, False
+    for result in results:
+        if result.HasField("stored"):
+            stored = result.stored
+            if not stored.HasField("coordinator") or coordinator not in (None, stored.coordinator):
+                return None
+            if (coordinator := stored.coordinator) != stored.group:
+                is_posted_elsewhere |= stored.outcome == _POSTED
+            elif stored.reservation_state != _EXPIRED or stored.expired_everywhere:
+                settled, outcome = result, stored.outcome
+    if settled is None:
+        return results[0] if coordinator is None else None
+    return settled if outcome == _POSTED or (outcome > EFFECTIVE_OUTCOME_MAX and not is_posted_elsewhere) else None
+
+
 def merge_transfer_records(
     stored: Sequence[StoredTransfer], placement: "Placement", unresponsive: Collection[int] = ()
 ) -> tuple[TransferAnswer, int | None]:
@@ -377,7 +399,7 @@ def merge_transfer_records(
     """
     if any(map(_is_missing_amounts, stored)):
         complete = [transfer for transfer in stored if not _is_missing_amounts(transfer)]
-        stored = complete if any(transfer.outcome == Outcome.POSTED for transfer in complete) else stored
+        stored = complete if any(transfer.outcome == _POSTED for transfer in complete) else stored
     records = [to_group_record(transfer) for transfer in stored]
     for index, record in enumerate(records):
         if len(records) > 1:

@@ -69,11 +69,12 @@ class BatchRouter:
         requests: Sequence[GroupRequest],
         on_result: OnResult,
         metadata: Metadata | None = None,
-    ) -> None:
+    ) -> list[Read]:
         """Send requests of one batch to a group's leader, with retries, and pass each result to `on_result`.
 
         Requests that are sent in one event loop iteration share a frame. `metadata` defaults to the current placement
         epoch. `on_result` is called only while the caller's read is pending, and may raise `CallFailed` to fail it.
+        Returns the calls, so that the handler can cancel those that it no longer needs.
         """
         metadata = epoch_metadata(self._directory.placement.epoch) if metadata is None else metadata
         metadata, reply = (*requests[0][0].metadata, *metadata), partial(_deliver, group, on_result)
@@ -83,6 +84,7 @@ class BatchRouter:
         except CallFailed as error:
             for call in calls:
                 call.finish(error.fault)
+        return calls
 
     def send_to_homes(self, rpc: str, requests: Sequence[tuple[bytes, GroupRequest]], on_result: OnResult) -> None:
         """Send each request to the home group of the account that it is paired with, as `send` does."""

@@ -5,7 +5,7 @@ A request about an account goes to the account's home group. A lookup by transfe
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Final
 
@@ -23,7 +23,7 @@ from postingengine.v1 import posting_service_pb2 as api
 from postingengine.v1.finding_pb2 import ListTransfersResponse
 from postingengine.v1.posting_service_pb2 import GetBalanceAtRequest, ListEntriesRequest
 from postingengine.v1.types_pb2 import Consistency
-from router.directory import ClusterDirectory, Placement
+from router.directory import ClusterDirectory
 from router.fan_out import (
     MOVED_REASONS,
     POSTING_METHOD_PREFIX,
@@ -36,9 +36,8 @@ from router.fan_out import (
     gather_responses,
     result_or_fault,
     separate_faults,
-    unreachable_fault,
 )
-from router.merge_responses import merge_transfer_records, outdated_coordinators, to_group_record
+from router.merge_responses import outdated_coordinators
 from router.read_batches import BatchRouter, GroupRequest
 from router.request_context import (
     Handler,
@@ -48,6 +47,7 @@ from router.request_context import (
 from router.split.buckets import BucketManager
 from router.split.reads import BucketReading, SplitAccountReader, is_bucket, items_needing_snapshot
 from router.split.splitting import SplitAccountUpdater
+from router.transfer_batches import GroupResults, TransferBatch, merge_transfers
 
 REQUEST_ITEMS_MAX: Final = 8190
 UNDECIDED_S_MAX: Final = 1.0
@@ -84,12 +84,9 @@ class ReadHandlers:
             "ListLedgers": partial(self._forward_to_any_group, "ListLedgers"),
             "MakeIds": partial(self._forward_to_any_group, "MakeIds"),
         }
-        scans: dict[str, MessageHandler] = {
-            "GetTransfers": self.get_transfers,
-        }
         return {
             **build_handlers(by_name, self._limits, self._directory),
-            **self.batches.queue_each(build_handlers(scans, self._limits, self._directory)),
+            "GetTransfers": self.batches.build_queue(api.GetTransfersRequest, self._route_transfers, LOOKUPS),
             "GetAccounts": self.batches.build_queue(api.GetAccountsRequest, self._route_accounts, LOOKUPS),
             "ListEntries": self.batches.build_queue(
                 ListEntriesRequest, partial(self._route_history, "ListEntries"), PAGES
@@ -251,8 +248,13 @@ class ReadHandlers:
             responses[item] = _raise_if_moved(response)
         return None
 
-    async def get_transfers(self, query: api.GetTransfersRequest, caller: CallerContext) -> api.GetTransfersResponse:
-        """Serve GetTransfers by querying every group, because a transfer's id does not identify its group.
+    def _route_transfers(self, reads: list[Read], queries: list[api.GetTransfersRequest]) -> None:
+        TransferBatch(self.batches, self._directory.placement, self.get_transfers).start(reads, queries)
+
+    async def get_transfers(
+        self, query: api.GetTransfersRequest, caller: CallerContext, first_results: GroupResults | None = None
+    ) -> api.GetTransfersResponse:
+        """Look up transfers in every group, starting from `first_results` if the groups have already been queried.
 
         An undecided transfer is polled for up to `UNDECIDED_S_MAX`, because decisions normally take milliseconds.
         """
@@ -263,7 +265,7 @@ class ReadHandlers:
         if query.consistency.WhichOneof("level") == "stale":
             until_s = 0.0
         while True:
-            response = await self.read_transfers(query, call_group)
+            response, first_results = await self.read_transfers(query, call_group, results=first_results), None
             is_open = any(item.HasField("stored") and not item.stored.outcome for item in response.transfers)
             if not is_open or loop.time() + pause_s >= until_s:
                 return response
@@ -271,9 +273,14 @@ class ReadHandlers:
             pause_s *= 2
 
     async def read_transfers(
-        self, query: api.GetTransfersRequest, call_group: CallGroup, *, is_partial: bool = False
+        self,
+        query: api.GetTransfersRequest,
+        call_group: CallGroup,
+        *,
+        is_partial: bool = False,
+        results: GroupResults | None = None,
     ) -> api.GetTransfersResponse:
-        """Query all groups for transfers once, and merge their records.
+        """Query all groups for transfers once, unless their `results` are given, and merge their records.
 
         A stored record takes precedence over "not found". An unresponsive group is not awaited if the coordinators have
         reported every outcome. In a stale read, an outcome from any group is enough. If `is_partial` is true or the
@@ -282,11 +289,12 @@ class ReadHandlers:
         is_stale = query.consistency.WhichOneof("level") == "stale"
         is_partial = is_partial or is_stale
         response_type, placement = api.GetTransfersResponse, self._directory.placement
-        merge = partial(_merge_transfers, placement=placement, is_partial=is_partial, is_stale=is_stale)
-        requests = {group: call_group("GetTransfers", group, query, response_type) for group in placement.groups}
-        results = await gather_responses(requests, lambda results: all(merge(results)))
+        merge = partial(merge_transfers, placement=placement, is_partial=is_partial, is_stale=is_stale)
+        if results is None:
+            requests = {group: call_group("GetTransfers", group, query, response_type) for group in placement.groups}
+            results = await gather_responses(requests, lambda results: all(merge(results)))
         if not is_partial:
-            results |= await call_groups(
+            results = results | await call_groups(
                 call_group, "GetTransfers", outdated_coordinators(results), query, response_type
             )
         responses, fault_by_group = separate_faults(results)
@@ -464,44 +472,6 @@ def _result_for_item(result: account_pb2.AccountResult | Fault, item: int) -> ac
             return result
         result = fault
     return account_pb2.AccountResult(fault=_item_status(result, item))
-
-
-def _merge_transfers(
-    results: Mapping[int, api.GetTransfersResponse | Fault],
-    placement: Placement,
-    *,
-    is_partial: bool,
-    is_stale: bool = False,
-    is_final: bool = False,
-) -> Iterator[api.TransferAnswer | None]:
-    """Yield the merged result for each id in the groups' GetTransfers responses.
-
-    Yields a single None if no group responded. Unless `is_final` is set, it also yields None for an id whose result a
-    pending group could change.
-    """
-    responses, fault_by_group = separate_faults(results)
-    if not responses:
-        yield None
-    for item, item_responses in enumerate(zip(*(result.transfers for result in responses), strict=True)):
-        stored_transfers = [result.stored for result in item_responses if result.HasField("stored")]
-        if not is_final and not any(is_stale or to_group_record(result).is_final for result in stored_transfers):
-            yield None
-            continue
-        if stored_transfers:
-            best_response, waits_for = merge_transfer_records(stored_transfers, placement, fault_by_group)
-        else:  # "Not found" proves nothing while a group is unavailable.
-            best_response, waits_for = item_responses[0], None
-            if fault_by_group:
-                first_fault = next(iter(fault_by_group.values()))
-                best_response = api.TransferAnswer(fault=_item_status(first_fault, item))
-        if waits_for is not None and not is_partial:
-            if not is_final:
-                yield None
-                continue
-            message = f"group {waits_for}, which knows the transfer's outcome, does not answer"
-            fault = unreachable_fault(waits_for, f"{message}; retry when it is back, or use a stale read")
-            best_response = api.TransferAnswer(fault=_item_status(fault, item))
-        yield best_response
 
 
 def _check_item_count(ids: Sequence[bytes]) -> None:

@@ -86,7 +86,7 @@ async def test_a_large_lookup_lets_other_work_run_while_it_merges_the_records(mo
     async def call_group(*_):
         return GetTransfersResponse(transfers=records)
 
-    monkeypatch.setattr("router.reads.merge_transfer_records", merge_records)
+    monkeypatch.setattr("router.transfer_batches.merge_transfer_records", merge_records)
     directory = SimpleNamespace(placement=placed(SlotRange(0, 0, 4095)), client=None, replicas=None)
     response = await ReadHandlers(directory, LimitsConfig(), None).read_transfers(GetTransfersRequest(), call_group)
     assert list(response.transfers) == records

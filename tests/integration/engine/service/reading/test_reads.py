@@ -338,18 +338,23 @@ async def test_accounts_have_names_by_which_they_are_found_and_what_commands_kee
         assert fault_from_status(refused.fault).field == "name"  # type: ignore[union-attr]
 
 
-@pytest.mark.parametrize(("module", "noun"), [(account_reads, "Account"), (transfer_reads, "Transfer")])
-async def test_a_large_read_lets_other_work_run_while_it_builds_its_response(node, monkeypatch, module, noun):
-    message_type, built_without_yield, counts = getattr(module, f"{noun}Answer"), [], []
+@pytest.mark.parametrize(
+    ("module", "noun", "encoder", "items_argument"),
+    [(account_reads, "Account", "encode_accounts", 2), (transfer_reads, "Transfer", "encode_results", 0)],
+)
+async def test_a_large_read_lets_other_work_run_while_it_builds_its_response(
+    node, monkeypatch, module, noun, encoder, items_argument
+):
+    encode, built_without_yield, counts = getattr(module, encoder), [], []
 
-    def build_message(**fields):
+    def encode_and_count(*arguments):
         asyncio.get_running_loop().call_soon(built_without_yield.clear)
-        built_without_yield.append(fields)
+        built_without_yield.extend(arguments[items_argument])
         counts.append(len(built_without_yield))
-        return message_type(**fields)
+        return encode(*arguments)
 
     await node.post(transfer(1, ALICE, BOB, 30))
-    monkeypatch.setattr(module, f"{noun}Answer", build_message)
+    monkeypatch.setattr(module, encoder, encode_and_count)
     request = getattr(posting, f"Get{noun}sRequest")(ids=[ALICE, identity(1)] * 600)
     response = await getattr(node.posting, f"Get{noun}s")(request, timeout=WAIT_S_MAX)
     results = getattr(response, f"{noun.lower()}s")
