@@ -196,7 +196,7 @@ def test_scale_out_measures_every_role_and_projects_from_one_group(tmp_path: Pat
 
 def test_flows_need_confirmation_and_then_report_each_flow_and_the_payer(engine: Engine) -> None:
     short = "--mix all --payer --concurrency 8 --duration 0.5 --warm-up 0 --customers 20 --history 50 --json"
-    arguments = ("flows", "--server", engine.address, "--ledger", "WALLET", "--run", "wallet", *short.split())
+    arguments = ("flows", *connect(engine), "--ledger", "WALLET", "--run", "wallet", *short.split())
     unconfirmed = run_bench(*arguments)
     assert unconfirmed.returncode == ExitCode.USAGE
     assert "442 accounts named bench:wallet:*" in unconfirmed.stderr
