@@ -75,13 +75,15 @@ def test_json_has_an_amount_that_readers_would_round_as_text_too_and_a_hold_is_r
     assert " RESERVED " in listed.output
 
 
-def test_a_ledger_that_was_added_while_somebody_follows_has_its_unit(posting_engine: Engine) -> None:
+def test_a_ledger_that_was_renamed_or_added_while_somebody_follows_has_its_unit(posting_engine: Engine) -> None:
     with posting_engine.client() as client, Server(posting_engine.address, WAIT_S_MAX) as server:
-        server.ledgers = {number: one for number, one in server.ledgers.items() if number == 1}  # as read before
+        server.ledgers[2] = server.ledgers[2]._replace(code="FORMER")
         alice, shop = new_id(), new_id()
         client.create_accounts([Account(alice, 2), Account(shop, 2)])
         client.post(alice, shop, 1250, ledger=2)
         told = next(client.events(0, accounts=[alice], kinds=[EventKind.POST]))
+        assert f"POST 12.50 USD {alice}" in _format_event(server, told)
+        server.ledgers = {number: one for number, one in server.ledgers.items() if number == 1}  # as read before
         assert f"POST 12.50 USD {alice}" in _format_event(server, told)
 
 

@@ -22,6 +22,7 @@ from postingengine.v1.posting_service_pb2_grpc import PostingServiceServicer, ad
 from postingengine.v1.transfer_pb2 import TransferResult
 from postingengine.v1.types_pb2 import Ledger
 from tests.conformance.driver import CALL_TIMEOUT_MS, Driver, Json
+from tests.support.gateway_cluster import wait_for
 from tests.support.ports import free_address
 
 pytestmark = pytest.mark.long
@@ -289,3 +290,14 @@ def test_an_event_stream_ends_at_a_permanent_error(driver: Driver, router: Scrip
     assert driver.call("events", account=str(new_id()), count=1, cursor="0:1")["class"] == "invalid_request"
     router.streams = [[events_response(0, [], 1)]]
     assert driver.call("events", account=str(new_id()), count=1)["class"] == "not_allowed"
+
+
+def test_a_running_client_notices_that_a_code_names_another_ledger(driver: Driver, router: ScriptedRouter) -> None:
+    def post_in_euros() -> int:
+        assert driver.call("post", transfer=transfer())["class"] == "success"
+        return router.posts[-1].transfers[0].ledger
+
+    router.steps = [[POSTED]]
+    assert post_in_euros() == 1
+    router.ledgers = [Ledger(ledger=1, code="OLD", scale=2), Ledger(ledger=2, code="EUR", scale=4)]
+    wait_for(lambda: post_in_euros() == 2)
