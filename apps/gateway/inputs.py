@@ -321,7 +321,7 @@ class AccountQuery(PageQuery, kw_only=True):
     """Filters for accounts."""
 
     ledger: LedgerCode | None = None
-    """Only accounts of this ledger. Send it if your `read` role is limited to some ledgers."""
+    """Only accounts of this ledger."""
     name: Text = ""
     """Only accounts with this name, ignoring case and accents. `zo*` matches a prefix, and `*lee` any word."""
     reference: Reference | None = None
@@ -358,7 +358,7 @@ class TransferQuery(PeriodQuery, kw_only=True):
     metadata: list[str] = []
     """Only transfers whose metadata contains all of these pairs. Write each pair as `KEY=VALUE`."""
     ledger: LedgerCode | None = None
-    """Only transfers of this ledger. Send it if your `read` role is limited to some ledgers."""
+    """Only transfers of this ledger."""
     side: SideName | None = None
     """Only transfers that debit, or only transfers that credit, `account`."""
     kind: list[KindName] = []
@@ -399,7 +399,7 @@ class TotalsQuery(Input):
     code: list[Code] = []
     """Only accounts with one of these codes."""
     ledger: LedgerCode | None = None
-    """Only accounts of this ledger. Required if your `read` role is limited to some ledgers."""
+    """Only accounts of this ledger."""
     at: Time | None = None
     """The time of the totals, inclusive. The default is now."""
     from_time: Time | None = field(default=None, name="from")

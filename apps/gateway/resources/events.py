@@ -245,7 +245,7 @@ def _render_changed_limits(limits: Limits | None, scale: int) -> dict[str, str |
     if limits is None:
         return None
     return {
-        name: None if limit == NO_LIMIT else format_amount(limit, scale)
+        name: None if limit == NO_LIMIT else format_amount(int(limit), scale)
         for name, limit in zip(Limits._fields, limits, strict=True)
         if limit is not None
     }

@@ -6,7 +6,7 @@ transactions must explain the transit balances (invariant I9).
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -300,9 +300,10 @@ def trial_balance_message(trial_balance: TrialBalance, explained: int) -> Ledger
     """
     sums = {name: getattr(trial_balance, name) for name in COUNTERS} | {"reservations_remaining": explained}
     carries = {name: value // COUNTER_MODULUS for name, value in sums.items()}
+    lower_bits: dict[str, Any] = {name: uint128(value % COUNTER_MODULUS) for name, value in sums.items()}
     return LedgerTrialBalance(
         ledger=trial_balance.ledger,
         accounts=trial_balance.accounts,
-        **{name: uint128(value % COUNTER_MODULUS) for name, value in sums.items()},
+        **lower_bits,
         carries=SumCarries(**carries) if any(carries.values()) else None,
     )
