@@ -7,7 +7,8 @@ a slow read delays no other read. Integers are little-endian.
   (u32). The timeouts in milliseconds (u32), the sizes (u32) and the requests follow. Reads are numbered consecutively.
 - A result frame holds the count (u32), the reads' numbers (u64), the sizes (u32) and the results. A result is a
   response message, or a `google.rpc.Status` if its number has the bit `FAILED`. An empty status means that the server
-  has declined the read, and the sender must repeat it as a separate call.
+  has declined the read, and the sender must repeat it as a separate call. A large result is divided.
+  Each piece but the last has its own frame and the bit `CONTINUED`.
 """
 
 import struct
@@ -33,7 +34,10 @@ FRAME_READS_MAX: Final = 120
 REQUEST_BYTES_MAX: Final = 1024
 """A larger request is sent as a separate call. With this limit, a full frame fits on every transport."""
 RESULTS_BYTES_MAX: Final = 900 << 10
-"""Maximum total size of the results in one frame. A read with a larger response is declined."""
+"""Maximum total size of the results in one frame."""
+RESULT_BYTES_MAX: Final = 16 << 20
+"""Maximum size of one result, as for a gRPC message. A read with a larger response is declined."""
+CONTINUED: Final = 1 << 62
 FAILED: Final = 1 << 63
 TIMEOUT_MS_MAX: Final = 3_600_000
 
@@ -61,8 +65,8 @@ def decode_requests(frame: bytes) -> RequestFrame:
     """Decode a request frame. Raises ValueError if it is malformed or exceeds a limit."""
     try:
         method, first_number, count = _REQUEST_HEADER.unpack_from(frame)
-        if not 0 < count <= FRAME_READS_MAX or first_number + count > FAILED:
-            raise ValueError(f"a frame must have 1 to {FRAME_READS_MAX} reads with numbers below 2^63; got {count}")
+        if not 0 < count <= FRAME_READS_MAX or first_number + count > CONTINUED:
+            raise ValueError(f"a frame must have 1 to {FRAME_READS_MAX} reads with numbers below 2^62; got {count}")
         columns = struct.unpack_from(f"<{2 * count}I", frame, _REQUEST_HEADER.size)
     except struct.error:
         raise ValueError(f"a frame of {len(frame)} bytes is shorter than its header") from None
@@ -79,8 +83,28 @@ def encode_results(numbers: Sequence[int], results: Sequence[bytes]) -> bytes:
 
 
 def count_results(frame: bytes) -> int:
-    """Return the number of results in a frame."""
-    return int(_COUNT.unpack_from(frame)[0])
+    """Return the number of reads that a result frame completes. The frame must not be empty."""
+    count, first_number = struct.unpack_from("<IQ", frame)
+    return 0 if first_number & CONTINUED else int(count)
+
+
+class ResultDecoder:
+    """Decodes consecutive result frames, and joins the pieces of large results."""
+
+    def __init__(self) -> None:
+        self._pieces: list[bytes] = []
+
+    def decode(self, frame: bytes) -> list[tuple[int, bytes]]:
+        """Return the results that this frame completes. Raises ValueError if the frame is malformed."""
+        results = decode_results(frame)
+        if results and results[0][0] & CONTINUED:
+            self._pieces.append(results[0][1])
+            if sum(map(len, self._pieces)) > RESULT_BYTES_MAX:
+                raise ValueError(f"a result exceeds the limit of {RESULT_BYTES_MAX} bytes")
+            return []
+        if results and self._pieces:
+            results[0], self._pieces = (results[0][0], b"".join((*self._pieces, results[0][1]))), []
+        return results
 
 
 def decode_results(frame: bytes) -> list[tuple[int, bytes]]:

@@ -102,7 +102,10 @@ class BlockingReadLink:
             return None
         connection, until_s, self._used_s = future.result(), min(until_s, now_s + self._attempt_s_max), now_s
         connection.send(read_frames.encode_requests(method, 0, (until_s - now_s,), (request,)), until_s)
-        ((number, result),) = read_frames.decode_results(connection.receive(until_s))
+        decoder = read_frames.ResultDecoder()
+        while not (results := decoder.decode(connection.receive(until_s))):
+            continue
+        ((number, result),) = results
         if number < read_frames.FAILED:
             return result
         return decode_status(Status.FromString(result)) if result else None

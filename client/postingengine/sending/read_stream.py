@@ -14,7 +14,7 @@ import grpc
 from google.rpc.status_pb2 import Status
 
 from postingengine.faults import ErrorStatus, decode_status
-from postingengine.read_frames import FAILED, READS_KEY, READS_MAGIC, decode_results, encode_requests
+from postingengine.read_frames import FAILED, READS_KEY, READS_MAGIC, ResultDecoder, encode_requests
 from postingengine.sending.link import CONNECT_S_MAX, PORT_KEY, TransportOffer, parse_offer
 from postingengine.sending.link_connection import AsyncBinaryConnection, TransportHost
 
@@ -44,6 +44,7 @@ class ReadStream:
         self._unsent = defaultdict[int, list[_PendingRead]](list)
         self._pending: dict[int, _PendingRead] = {}
         self._frames = asyncio.Queue[bytes]()  # An unresponsive stream is closed after its reads have timed out.
+        self._decoder = ResultDecoder()
         self._next_number, self._used_s = 0, self._loop.time()
         self._timer_due_s = self._used_s + IDLE_S_MAX
         self._timer = self._loop.call_at(self._timer_due_s, self._expire_due)
@@ -93,7 +94,7 @@ class ReadStream:
 
     def _receive(self, frame: bytes) -> None:
         self.has_responded = True
-        for number, result in decode_results(frame):
+        for number, result in self._decoder.decode(frame):
             read = self._pending.pop(number & ~FAILED, None)
             if read is None or read[0].done():
                 continue

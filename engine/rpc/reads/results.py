@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 from engine.rpc.faults import fault_to_status
 from engine.rpc.reads.queue import ReadResult
-from postingengine.read_frames import FAILED, RESULTS_BYTES_MAX, encode_results
+from postingengine.read_frames import CONTINUED, FAILED, RESULT_BYTES_MAX, RESULTS_BYTES_MAX, encode_results
 
 
 class ResultWriter:
@@ -21,8 +21,12 @@ class ResultWriter:
             number, result = number | FAILED, b"" if result is None else fault_to_status(result).SerializeToString()
         if self._size_bytes + len(result) > RESULTS_BYTES_MAX:
             self.flush()
-            if len(result) > RESULTS_BYTES_MAX:
+            if len(result) > RESULT_BYTES_MAX:
                 number, result = number | FAILED, b""
+            last_start = max(len(result) - 1, 0) // RESULTS_BYTES_MAX * RESULTS_BYTES_MAX
+            for start in range(0, last_start, RESULTS_BYTES_MAX):
+                self._send(encode_results((number | CONTINUED,), (result[start : start + RESULTS_BYTES_MAX],)))
+            result = result[last_start:]
         if not self._numbers:
             self._loop.call_soon(self.flush)
         self._numbers.append(number)

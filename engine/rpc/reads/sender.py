@@ -16,7 +16,7 @@ from postingengine.read_frames import (
     FRAME_READS_MAX,
     METHOD_NUMBERS,
     REQUEST_BYTES_MAX,
-    decode_results,
+    ResultDecoder,
     encode_requests,
 )
 
@@ -81,14 +81,14 @@ class ReadSender:
 
     async def _send(self, method: str, reads: list[Read]) -> None:
         carrier, address, sent_s = self._carrier, self._carrier.leader, asyncio.get_running_loop().time()
-        result_count = 0
+        result_count, decoder = 0, ResultDecoder()
 
         def deliver(frame: bytes) -> None:
             nonlocal result_count
             if not frame:
                 self.on_wait()
                 return
-            results = decode_results(frame)
+            results = decoder.decode(frame)
             result_count += len(results)
             for number, result in results:
                 if number < FAILED:

@@ -34,9 +34,14 @@ def test_a_full_frame_fits_on_the_binary_transport():
 
 
 async def test_large_results_use_several_frames_and_an_oversized_result_is_declined():
-    sent, large = [], bytes(frames.RESULTS_BYTES_MAX)
-    writer = ResultWriter(sent.append)
-    for number, result in enumerate((large, b"a", large + b"x", b"b")):
+    sent, large = [], bytes(range(256)) * (frames.RESULTS_BYTES_MAX // 256)
+    writer, decoder, results = ResultWriter(sent.append), frames.ResultDecoder(), (large, b"a", b"x" + large * 2, b"b")
+    for number, result in enumerate((*results, bytes(frames.RESULT_BYTES_MAX + 1))):
         writer.add(number, result)
     writer.flush()
-    assert list(map(frames.decode_results, sent)) == [[(0, large)], [(1, b"a")], [(2 | frames.FAILED, b""), (3, b"b")]]
+    assert [result for frame in sent for result in decoder.decode(frame)] == [
+        *enumerate(results),
+        (4 | frames.FAILED, b""),
+    ]
+    assert sum(map(frames.count_results, sent)) == 5
+    assert max(map(len, sent)) < frames.RESULTS_BYTES_MAX + 100
