@@ -90,6 +90,7 @@ nav:
       - internals/id-claims.md
       - internals/formats.md
       - internals/raft.md
+      - internals/reads.md
       - internals/short-path.md
       - internals/cross-group.md
       - internals/split-accounts.md
