@@ -288,6 +288,8 @@ async def gather_responses(
     it returns true, the wait ends. Raises `CallFailed` if a group reports a stale placement, because a group may then
     be missing from the requests.
     """
+    if len(requests) == 1 and is_enough is None:  # One request needs no task.
+        return {group: await _response_or_fault(group, request) for group, request in requests.items()}
     tasks = {group: asyncio.ensure_future(_response_or_fault(group, request)) for group, request in requests.items()}
     with cancel_on_exit(tasks.values()):
         pending_tasks, wait_s = set(tasks.values()), None if is_enough is None else SLOW_GROUP_WAIT_S

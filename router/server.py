@@ -220,7 +220,7 @@ class Router:
             {"KeepPlace": partial(keep_place, directory, read_handlers)}, limits, directory
         )
         reads = read_handlers.handlers() | search_handlers | cursor_handlers
-        derived_reads = DerivedReads(reads, read_handlers.fan_out, limits)
+        derived_reads = DerivedReads(reads, directory, limits)
         self._posting.add_balances = derived_reads.add_balances
         return {"PostTransfers": self._posting.post_transfers, **reads, **derived_reads.handlers()}
 

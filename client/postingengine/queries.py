@@ -164,8 +164,9 @@ class Queries(ABC):
         """
         deadline_s = self._deadline_s(timeout_s)
         response = await self._get_reader().read_balance_at(account, time, basis, consistency, deadline_s)
-        # The response has no ledger, so the scale comes from the account. A stale read is enough unless the replica
-        # lags.
+        if ledger := response.ledger:
+            return posted_balance(response, (await self._get_reader().scales({ledger}, deadline_s))[ledger])
+        # Earlier releases name no ledger, so the scale comes from the account. A stale read is usually enough.
         (state,) = await self._read_accounts([account], Consistency.STALE, deadline_s)
         if state is None:
             (state,) = await self._read_accounts(

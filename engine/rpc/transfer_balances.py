@@ -6,7 +6,10 @@ group can compute from its journal:
 1. A transfer that moved money has an entry in both statements, and that entry holds the balance.
 2. Any other transfer, such as a reservation, gets the balances at its booking time.
 
-A statement is read only after no more transfers can be booked up to its end, and a router adds up the buckets of a
+Both are past balances (GetBalanceAt). Only a split account, or a group of an earlier release, needs the statement
+itself.
+
+A balance is read only after no more transfers can be booked up to its time, and a router adds up the buckets of a
 split account. The values therefore never change, and do not depend on the number of groups.
 
 A failure affects only the balances of the transfers concerned. It never hides an outcome.
@@ -15,7 +18,7 @@ A failure affects only the balances of the transfers concerned. It never hides a
 import asyncio
 import logging
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from engine.core.outcomes import took_effect
@@ -41,8 +44,8 @@ LOG: Final = logging.getLogger(__name__)
 CheckLedger = Callable[[int], Fault | None]
 """A function that returns the reason why the caller may not read a ledger, or None if it may."""
 
-CONCURRENT_ACCOUNTS: Final = 8
-"""The number of statements that one call reads at a time."""
+CONCURRENT_READS: Final = 64
+"""The number of balances that one call reads at a time. They share batches."""
 ENTRIES_PER_TRANSFER: Final = 4
 """Statement entries read per wanted transfer, because other callers' transfers may be booked in between."""
 _ENTRY_KINDS: Final = frozenset(
@@ -67,8 +70,11 @@ class _Booking(NamedTuple):
     has_entry: bool
 
 
+_ReadBookings = Callable[[bytes, Sequence[_Booking]], Awaitable[None]]
+
+
 class _BalanceReader:
-    """Collects the transfers of one call, and then reads their balances account by account."""
+    """Collects the transfers of one call, and then reads their balances."""
 
     def __init__(self, read: ReadRpc, check_ledger: CheckLedger, deadline_s: float) -> None:
         self._read, self._check_ledger, self._deadline_s = read, check_ledger, deadline_s
@@ -76,6 +82,7 @@ class _BalanceReader:
         self._wanted = list[tuple[Transfer, _Booking, TransferBalances]]()
         self._bookings_by_account = defaultdict[bytes, set[_Booking]](set)
         self._balances: dict[tuple[bytes, _Booking], Int128] = {}
+        self._needs_statement = set[bytes]()
         self._faults: dict[bytes, Fault] = {}
 
     def add(self, transfer: Transfer, outcome: int, timestamp: int, moved: Uint128, output: TransferBalances) -> None:
@@ -93,9 +100,20 @@ class _BalanceReader:
 
     async def fill_in(self) -> None:
         """Give each requested transfer both balances or a fault, by the deadline."""
-        accounts = iter(self._bookings_by_account)
-        count = min(CONCURRENT_ACCOUNTS, len(self._bookings_by_account))
-        await asyncio.gather(*(self._read_accounts(accounts) for _ in range(count)))
+        await self._read_all(
+            self._read_point,
+            [
+                (account, [booking])
+                for account, bookings in self._bookings_by_account.items()
+                for booking in sorted(bookings)
+            ],
+        )
+        unread = {
+            account: sorted(booking for booking in bookings if (account, booking) not in self._balances)
+            for account, bookings in self._bookings_by_account.items()
+            if account in self._needs_statement
+        }
+        await self._read_all(self._read_statement, list(unread.items()))
         for transfer, booking, output in self._wanted:
             sides = transfer.debit_account, transfer.credit_account
             if missing := [account for account in sides if (account, booking) not in self._balances]:
@@ -104,11 +122,17 @@ class _BalanceReader:
                 output.debit_balance.CopyFrom(self._balances[sides[0], booking])
                 output.credit_balance.CopyFrom(self._balances[sides[1], booking])
 
-    async def _read_accounts(self, accounts: Iterator[bytes]) -> None:
-        for account in accounts:
+    async def _read_all(self, read: _ReadBookings, work: list[tuple[bytes, list[_Booking]]]) -> None:
+        remaining_work = iter(work)
+        await asyncio.gather(*(self._read_in_turn(read, remaining_work) for _ in work[:CONCURRENT_READS]))
+
+    async def _read_in_turn(self, read: _ReadBookings, work: Iterator[tuple[bytes, list[_Booking]]]) -> None:
+        for account, bookings in work:
+            if account in self._faults:
+                continue
             try:
                 async with asyncio.timeout_at(self._deadline_s):
-                    await self._read_account(account, sorted(self._bookings_by_account[account]))
+                    await read(account, bookings)
             except TimeoutError:
                 return
             except CallFailed as error:
@@ -117,18 +141,24 @@ class _BalanceReader:
                 LOG.exception("the balances after a transfer could not be read")
                 self._faults[account] = _BUG
 
-    async def _read_account(self, account: bytes, bookings: Sequence[_Booking]) -> None:
-        entries = [booking for booking in bookings if booking.has_entry]
-        for index, booking in enumerate(entries):
+    async def _read_point(self, account: bytes, bookings: Sequence[_Booking]) -> None:
+        (booking,) = bookings
+        if booking.has_entry and account in self._needs_statement:
+            return
+        after_transfer = booking.transfer_id if booking.has_entry else b""
+        request = api.GetBalanceAtRequest(account=account, time=booking.timestamp, after_transfer=after_transfer)
+        response = await read_when_admitted(
+            self._read, "GetBalanceAt", request, api.GetBalanceAtResponse, self._deadline_s
+        )
+        if response.has_entry == booking.has_entry:
+            self._balances[account, booking] = response.balance.balance
+        else:
+            self._needs_statement.add(account)
+
+    async def _read_statement(self, account: bytes, bookings: Sequence[_Booking]) -> None:
+        for index, booking in enumerate(bookings):
             if (account, booking) not in self._balances:
-                await self._read_entries(account, entries[index:])
-        for booking in bookings:
-            if not booking.has_entry:
-                request = api.GetBalanceAtRequest(account=account, time=booking.timestamp)
-                response = await read_when_admitted(
-                    self._read, "GetBalanceAt", request, api.GetBalanceAtResponse, self._deadline_s
-                )
-                self._balances[account, booking] = response.balance.balance
+                await self._read_entries(account, bookings[index:])
 
     async def _read_entries(self, account: bytes, bookings: Sequence[_Booking]) -> None:
         """Read the statement until it shows the first of `bookings`, and keep the later balances on the same page."""

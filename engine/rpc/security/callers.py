@@ -228,6 +228,11 @@ def denied_read(context: object, ledger: int) -> Fault | None:
     return context.denied_read(ledger) if isinstance(context, _AuthenticatedContext) else None
 
 
+def may_read_all_ledgers(context: object) -> bool:
+    """Return whether `denied_read` would allow every ledger."""
+    return not isinstance(context, _AuthenticatedContext) or context.may_read_all_ledgers()
+
+
 def check_reader(context: object) -> bool:
     """Check a stream's credentials again, and return whether its caller may read every ledger. Raises `CallFailed`."""
     return not isinstance(context, _AuthenticatedContext) or context.check_reader()
@@ -329,8 +334,11 @@ class _AuthenticatedContext:
         return self._metadata
 
     def check_reader(self) -> bool:
-        identity = self._authenticator.authenticate(self._context)
-        return identity.is_member or self._access.is_unrestricted(identity.name, (Role.READ,))
+        self._authenticator.authenticate(self._context)
+        return self.may_read_all_ledgers()
+
+    def may_read_all_ledgers(self) -> bool:
+        return self.identity.is_member or self._access.is_unrestricted(self.identity.name, (Role.READ,))
 
     def may_post_anything(self) -> bool:
         return self.identity.is_member or self._access.may_post_anything(self.identity.name)

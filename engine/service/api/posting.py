@@ -27,6 +27,7 @@ from engine.rpc.faults import (
 from engine.rpc.internal_reads import InternalContext, Response
 from engine.rpc.message_codec import accounts_to_rows, updates_to_rows
 from engine.rpc.near_ids import make_ids
+from engine.rpc.reads.queue import LOOKUPS, Read, ReadQueue
 from engine.rpc.responses import (
     BatchResponse,
     account_results,
@@ -38,7 +39,7 @@ from engine.rpc.server import Context, deadline_s
 from engine.rpc.streams import NumberedBatch, Streams
 from engine.rpc.texts import NO_TEXTS, Texts
 from engine.rpc.totals import TotalsHandler
-from engine.rpc.transfer_balances import add_balances, check_balances_request, get_transfer_balances
+from engine.rpc.transfer_balances import add_balances, get_transfer_balances
 from engine.service.account_metadata import log_created_metadata, log_updated_names, require_upgraded
 from engine.service.api.callers import (
     caller_identity,
@@ -60,6 +61,7 @@ from engine.service.api.reads import build_read_queues
 from engine.service.api.single_posts import SinglePostHandler
 from engine.service.limit_days import ensure_day_ends_logged, ensure_default_zone_logged, resolve_zone_numbers
 from engine.service.reading.atomic_reads import find_undecided
+from engine.service.reading.receipts import serve_receipts
 from engine.service.reading.statements import StatementReader
 from engine.service.replica import Replica
 from engine.service.subscriptions.cursors import SubscriptionCursors
@@ -72,7 +74,6 @@ from postingengine.v1.posting_service_pb2 import (
     CreateAccountsRequest,
     CreateAccountsResponse,
     GetTransferBalancesRequest,
-    GetTransferBalancesResponse,
     GetTransfersRequest,
     GetTransfersResponse,
     ListLedgersRequest,
@@ -217,6 +218,7 @@ class PostingServicer:
             limits.post_deadline_ms_default / 1000,
             limits.read_deadline_ms_default / 1000,
         )
+        self.read_queues["GetTransferBalances"] = ReadQueue(self._serve_receipts, LOOKUPS, self._read_timeout_s)
 
     def PostTransfers(self, data: bytes, context: Context) -> Awaitable[bytes]:  # noqa: N802 - the contract's name
         """Post one batch of transfers. The request and response are serialized protobuf messages."""
@@ -273,14 +275,19 @@ class PostingServicer:
         await log_updated_names(self._replica, request.updates, results, caller_identity(context), deadline)
         return UpdateAccountsResponse(results=results, log_indexes=indexes)
 
-    async def GetTransferBalances(  # noqa: N802
-        self, request: GetTransferBalancesRequest, context: Context
-    ) -> GetTransferBalancesResponse:
+    async def _serve_receipts(self, reads: list[Read]) -> None:
         """Read the balances right after transfers, if this is the cluster's only group."""
-        check_balances_request(request)
-        deadline = deadline_s(context, self._read_timeout_s)
-        lookup = await self._read("GetTransfers", GetTransfersRequest(ids=request.ids), GetTransfersResponse, deadline)
-        return await get_transfer_balances(lookup.transfers, self._read, partial(denied_read, context), deadline)
+        self._require_all_accounts()
+        await serve_receipts(self._replica, self._statements, self._read_receipt_alone, reads)
+
+    async def _read_receipt_alone(self, request: GetTransferBalancesRequest, read: Read) -> bytes:
+        lookup = await self._read(
+            "GetTransfers", GetTransfersRequest(ids=request.ids), GetTransfersResponse, read.deadline_s
+        )
+        check_ledger = partial(denied_read, read.context)
+        return (
+            await get_transfer_balances(lookup.transfers, self._read, check_ledger, read.deadline_s)
+        ).SerializeToString()
 
     async def GetTotals(self, request: GetTotalsRequest, context: Context) -> GetTotalsResponse:  # noqa: N802
         """Add up the balances of many accounts, if this is the cluster's only group."""

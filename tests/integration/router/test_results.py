@@ -218,7 +218,7 @@ async def test_a_failed_read_never_hides_the_outcome(
         raise error or AssertionError
 
     with monkeypatch.context() as patch:
-        patch.setattr(StatementReader, "list_entries", fail)
+        patch.setattr(StatementReader, "catch_up", fail)
         patch.setattr(transfer_reads, "_read_chunks", fail)
         patch.setattr(moved_amounts, "_copy_local_amounts", fail)
         request = api.PostTransfersRequest(transfers=batch, with_balances=True)

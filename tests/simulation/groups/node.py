@@ -212,7 +212,7 @@ class RouterNode:
         splitting = AccountSplitter(directory, self.config.limits, buckets).handlers()
         finding = SearchHandlers(directory, self.config.limits, reading).handlers()
         served = AdminHandlers(directory, self.config.limits).handlers() | finding | reading.handlers() | splitting
-        derived_reads = DerivedReads(served, reading.fan_out, self.config.limits)
+        derived_reads = DerivedReads(served, directory, self.config.limits)
         served |= derived_reads.handlers()
         posting.add_balances = derived_reads.add_balances
         handlers: dict[str, Handler] = {
