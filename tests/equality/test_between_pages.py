@@ -3,6 +3,7 @@
 import asyncio
 import math
 from itertools import count
+from operator import call
 from typing import Any
 from unittest import mock
 
@@ -12,7 +13,7 @@ import pytest
 
 from engine.rpc.faults import Reason, fault_from_rpc_error, fault_from_status
 from engine.rpc.group_client import SNAPSHOT_TIME_KEY
-from engine.service.reading import history, transfers
+from engine.service.reading import history, transfer_batches, transfers
 from engine.service.reading.statements import StatementReader
 from postingengine.amounts import uint128
 from postingengine.v1.account_pb2 import Account, AccountUpdate
@@ -507,14 +508,15 @@ def test_a_hold_is_not_open_beside_its_commit_that_another_group_tells_later() -
 
 def test_transfers_of_one_group_are_of_one_moment_however_many(monkeypatch: pytest.MonkeyPatch) -> None:
     async def live(caller: Caller) -> list[str]:
-        caller.interrupt(
-            monkeypatch, transfers, "_fill_in_released_amounts", "commit a h 5 id=paid of=t\nreverse a h 1 id=v of=p"
-        )
+        caller.interrupt(monkeypatch, transfers, "_read_chunk", "commit a h 5 id=paid of=t\nreverse a h 1 id=v of=p")
+        chunk_readers = iter((read_chunk, transfers._read_chunk))  # Only the second chunk is interrupted.
+        monkeypatch.setattr(transfers, "_read_chunk", lambda *arguments: call(next(chunk_readers), *arguments))
         request = GetTransfersRequest(ids=map(id_of, ("t", "p", "v", "r", "paid")))
         return [caller._stored(one.stored) for one in (await caller.ask(request, GetTransfersResponse)).transfers]
 
+    read_chunk = transfers._read_chunk
     beginning = "reserve a h 5 id=t\npost a h 2 id=p\nreserve a h 3 id=t2\nrelease a h id=r of=t2"
-    with mock.patch.object(transfers, "IDS_PER_JOB_MAX", 4):
+    with mock.patch.object(transfers, "IDS_PER_JOB_MAX", 4), mock.patch.object(transfer_batches, "SHORT_IDS_MAX", 4):
         told = lived(Layout(1), beginning, live)
     assert told[:3] == ["POSTED, moved 5, committed", "POSTED, moved 2, reversed 1", "POSTED, moved 1"]
 

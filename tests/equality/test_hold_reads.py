@@ -2,11 +2,15 @@
 
 from functools import cache
 from itertools import product
+from unittest.mock import Mock
 
 import grpc
 import pytest
 
 from engine.core.record_objects import unpack
+from engine.rpc.faults import Reason
+from engine.rpc.reads.queue import Read
+from engine.service.reading.transfer_batches import build_transfers_handler
 from engine.storage.events import EventReader, JournalEventCursor, JournalEventFilter
 from engine.storage.sums.day_reservations import complete_ending_events, find_ending_events, read_ended_reservations
 from postingengine.amounts import uint128, unsigned
@@ -81,6 +85,7 @@ async def read_after_each_stage(caller):
         searches[name] = {"account": id_of(name)}
         searches[f"open {name}"] = {"account": id_of(name), "open_holds": True}
         searches[f"small {name}"] = {"account": id_of(name), "amount_max": uint128(26)}
+        searches[f"small open {name}"] = {"account": id_of(name), "amount_max": uint128(96), "open_holds": True}
     results = {}
     for stage, lines in enumerate(STAGES):
         await caller.say(lines)
@@ -137,3 +142,29 @@ def test_a_variable_leg_is_never_reported_with_its_requested_amount_while_groups
 
     history = FUNDING + reserve_from_both("p", 100).replace("reserve", "post")
     assert lived(place((0, 1, 2)), history, read_without_groups) == (95, grpc.StatusCode.UNAVAILABLE.value[0])
+
+
+def test_a_list_hides_an_adjustment_that_is_later_than_its_snapshot():
+    async def list_while_adjusting(caller):
+        caller.overtake_at(1, "GetTransfers", "adjust cash shop 30 id=late of=hold timeout=9")
+        page = await caller.ask(ListTransfersRequest(account=id_of("cash")), ListTransfersResponse)
+        return page.transfers[-1]
+
+    hold = lived(place((0, 0, 1)), FUNDING + "reserve cash shop 20 id=hold", list_while_adjusting)
+    assert (unsigned(hold.remaining), hold.HasField("adjusted_amount"), hold.adjusted_deadline) == (20, False, 0)
+
+
+def test_a_batch_reads_every_kind_of_transfer_in_one_job(monkeypatch):
+    async def read_together_and_alone(caller):
+        replica, responses = caller.cluster.nodes[0].replica, {}
+        requests = [GetTransfersRequest(ids=[id_of(name), id_of("unknown")]) for name in NAMES]
+        alone = [(await caller.ask(request, GetTransfersResponse)).transfers for request in requests]
+        deadline_s, requests = caller.cluster.loop.time() + 5, [GetTransfersRequest(ids=[b"short"]), *requests]
+        reads = [Read(request.SerializeToString(), deadline_s, (), responses.__setitem__) for request in requests]
+        monkeypatch.setattr(replica, "read", Mock(wraps=replica.read))
+        await build_transfers_handler(replica)(reads)
+        assert replica.read.call_count == 1
+        assert responses[reads[0]].reason == Reason.ID_LENGTH_INVALID
+        assert [GetTransfersResponse.FromString(responses[read]).transfers for read in reads[1:]] == alone
+
+    lived(Layout(1), FUNDING + "\n".join(STAGES), read_together_and_alone)

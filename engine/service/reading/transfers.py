@@ -29,7 +29,6 @@ from engine.service.replica import Replica
 from engine.storage import transfer_status as status
 from engine.storage.cross_group.open_transactions import REFERENCE_COLUMNS, OpenReferences
 from engine.storage.journal.row_reader import COORDINATOR
-from engine.storage.journal.rows import StoredRows
 from engine.storage.transfer_lookup import TransferRecords, look_up_ids, look_up_positions
 from postingengine.amounts import unsigned
 from postingengine.v1.finding_pb2 import ListTransfersResponse
@@ -68,12 +67,6 @@ class EncodedTransfers(NamedTuple):
     def coordinators(self) -> npt.NDArray[np.int64]:
         """The group that coordinates each transfer, or this group if the transfer is unknown."""
         return self._arrange_by_item(self.records.details[:, COORDINATOR], self.read_at.group)
-
-    @property
-    def is_remote(self) -> npt.NDArray[np.bool_]:
-        """Whether another group coordinates each transfer."""
-        is_remote: npt.NDArray[np.bool_] = self.coordinators != self.read_at.group
-        return is_remote
 
     @property
     def has_dependents(self) -> npt.NDArray[np.bool_]:
@@ -144,15 +137,6 @@ def _find_overdue(replica: Replica, records: TransferRecords) -> OpenReferences:
     return machine.find_overdue_on(accounts[accounts >= 0], now_ns)
 
 
-class PreloadedTransfers(NamedTuple):
-    """The journal rows of n transfers that the caller has already loaded, so that they need not be read again."""
-
-    positions: npt.NDArray[np.int64]
-    """The journal position of each transfer's first row, shape (n,), or -1 if it must be looked up."""
-    stored: StoredRows
-    """The journal rows of the transfers, as stored at `positions`."""
-
-
 def encode_results(messages: Iterable[bytes], first_item: int = 0) -> bytes:
     """Return a serialized GetTransfersResponse, without its read point, given `EncodedTransfers.messages`."""
     return b"".join(
@@ -197,11 +181,7 @@ async def read_in_steps(replica: Replica, request: GetTransfersRequest, deadline
 
 
 async def read_transfers(
-    replica: Replica,
-    ids: Words,
-    consistency: Consistency,
-    deadline_s: float,
-    preloaded_transfers: PreloadedTransfers | None = None,
+    replica: Replica, ids: Words, consistency: Consistency, deadline_s: float
 ) -> tuple[list[StoredTransfer | None], list[ReadPoint]]:
     """Return the transfers with `ids`, shape (n, 2), and the log index and time at which they were read.
 
@@ -215,16 +195,20 @@ async def read_transfers(
 async def _read_chunks(
     replica: Replica, ids: Words, consistency: Consistency, deadline_s: float
 ) -> list[EncodedTransfers]:
-    """Look up `IDS_PER_JOB_MAX` ids per job, and repeat a job once after its overdue reservations have expired."""
-    chunks = []
-    for start_index in range(0, len(ids), IDS_PER_JOB_MAX):
-        job = partial(encode_transfers, replica, ids[start_index : start_index + IDS_PER_JOB_MAX])
-        snapshot = await replica.read(consistency, deadline_s, job, is_short=len(ids) <= SHORT_IDS_MAX)
-        if len(snapshot.overdue) and consistency.WhichOneof("level") != "stale":
-            await wait_for_expiry(replica, snapshot.overdue, deadline_s)
-            snapshot = await replica.read(CURRENT_STATE, deadline_s, job)
-        chunks.append(snapshot)
-    return chunks
+    return [
+        await _read_chunk(replica, ids[start : start + IDS_PER_JOB_MAX], consistency, deadline_s)
+        for start in range(0, len(ids), IDS_PER_JOB_MAX)
+    ]
+
+
+async def _read_chunk(replica: Replica, ids: Words, consistency: Consistency, deadline_s: float) -> EncodedTransfers:
+    """Look up transfers in one job, and repeat the job once if it finds overdue reservations."""
+    job = partial(encode_transfers, replica, ids)
+    transfers = await replica.read(consistency, deadline_s, job, is_short=len(ids) <= SHORT_IDS_MAX)
+    if not len(transfers.overdue) or consistency.HasField("stale"):
+        return transfers
+    await wait_for_expiry(replica, transfers.overdue, deadline_s)
+    return await replica.read(CURRENT_STATE, deadline_s, job)
 
 
 async def _read_many(
