@@ -403,8 +403,8 @@ class _StatementCursor(NamedTuple):
     is_at_end: bool
 
 
-_PackedCursor = tuple[TokenCursorKey, str, TokenCount, Annotated[str, msgspec.Meta(pattern="^-?[0-9]{1,40}$")], bool]
-"""A group and its `_StatementCursor` in a page token. The balance is a text, because it can exceed 64 bits."""
+_TokenBalance = Annotated[str, msgspec.Meta(pattern="^-?[0-9]{1,40}$")]
+"""A bucket's balance in a page token. It is a text, because it can exceed 64 bits."""
 _END_CURSOR: Final = _StatementCursor("", 0, 0, True)
 _NO_BUCKET_REASONS: Final = frozenset({Reason.PLACED_ELSEWHERE, Reason.ACCOUNT_NOT_FOUND})
 
@@ -490,7 +490,9 @@ def _decode_cursors(request: ListEntriesRequest, arguments: tuple[object, ...]) 
     with suppress(CallFailed):
         if len(read_token(request.page_token, _group_token_arguments(request))) == 1:
             return None
-    cursors = split_token_state(read_token(request.page_token, arguments), _PackedCursor)
+    cursors = split_token_state(
+        read_token(request.page_token, arguments), tuple[TokenCursorKey, str, TokenCount, _TokenBalance, bool]
+    )
     if any(not ended if group == SNAPSHOT_KEY else skipped > PAGE_SIZE_MAX for group, _, skipped, _, ended in cursors):
         raise invalid_token_error()
     return {
