@@ -26,6 +26,7 @@ from engine.storage.transfer_lookup import look_up_ids
 from engine.storage.views.past_totals import BalancePoints
 from postingengine.v1.posting_service_pb2 import GetTransferBalancesRequest
 
+_TRANSFER_KINDS: Final = tuple(sorted(CALLER_TRANSFER_KINDS))
 _pack_balances: Final = struct.Struct("<5sQcQ3sQcQ").pack
 _DEBIT_START, _CREDIT_START, _HIGH_TAG = b"\x0a\x28\x0a\x12\x09", b"\x12\x12\x09", b"\x11"
 """The protobuf tags and sizes that precede the words of one entry of `GetTransferBalancesResponse.balances`."""
@@ -74,7 +75,7 @@ async def _encode_balances(replica: Replica, statements: StatementReader, reads:
     """Return the serialized balances after each transfer, or empty bytes if they are not readily available."""
     records = await run_shared_job(replica, reads, CURRENT_STATE, lambda: look_up_ids(replica.machine, ids))
     results, fields = [b""] * len(ids), records.rows.view(RECORD_DTYPE).reshape(-1)
-    took_effect = (fields["outcome"] <= EFFECTIVE_OUTCOME_MAX) & is_one_of(fields["kind"], CALLER_TRANSFER_KINDS)
+    took_effect = (fields["outcome"] <= EFFECTIVE_OUTCOME_MAX) & is_one_of(fields["kind"], _TRANSFER_KINDS)
     rows = records.rows[took_effect]
     if not len(rows):
         return results

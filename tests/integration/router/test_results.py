@@ -18,6 +18,7 @@ from engine.config import RouterConfig
 from engine.rpc.faults import CallFailed, Reason, fault_from_status, unavailable
 from engine.rpc.message_codec import transfers_to_rows
 from engine.rpc.texts import Texts
+from engine.service.api.posting import PostingServicer
 from engine.service.reading import moved_amounts, transfer_batches
 from engine.service.reading import transfers as transfer_reads
 from engine.service.reading.statements import StatementReader
@@ -284,3 +285,15 @@ async def test_totals_show_both_sides_for_a_period_and_reject_bad_requests(serve
     assert await reason_of(read(accounts_max=2)) == Reason.TOO_MANY_ACCOUNTS
     assert await reason_of(read(from_time=2, time=1)) == Reason.REQUEST_INVALID
     assert await reason_of(read(basis=7)) == Reason.VALUE_OUT_OF_RANGE
+
+
+async def test_concurrent_receipts_of_one_group_are_read_in_their_batch(servers, monkeypatch):
+    server, bank, _, shop = await servers.accounts("node")
+    batch = [pay(bank, shop, 5), pay(bank, shop, 9, kind=transfers.TRANSFER_KIND_RESERVE), pay(shop, bank, 2)]
+    await server.post(*batch)
+    monkeypatch.setattr(PostingServicer, "_read_receipt_alone", None)
+    requests = (api.GetTransferBalancesRequest(ids=[transfer.id]) for transfer in batch)
+    responses = await asyncio.gather(
+        *(server.posting.GetTransferBalances(request, timeout=CALL_S) for request in requests)
+    )
+    assert [decode(response.balances[0]) for response in responses] == [(-5, 5), (-5, 5), (-3, 3)]
