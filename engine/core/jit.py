@@ -1,12 +1,11 @@
 """The Numba decorators that compile the kernel's entry points and the helpers that they call.
 
-Numba's cache checks only the file that defines a function, so a change in a helper's file would leave stale machine
-code. The cache folder is therefore named after a digest of every source file of the kernel. By default Numba also ties
-its cache to one CPU model and one source path. `engine.core.machine_code` explains why this cache is portable instead.
+Each function's cache folder is named after a digest of the sources and constants that it uses, because Numba would
+otherwise load stale machine code (`engine.core.code_digest`). By default Numba also ties its cache to one CPU model and
+one source path. `engine.core.machine_code` explains why this cache is portable instead.
 """
 
-import hashlib
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final, NoReturn, TypeVar, cast
 
@@ -22,6 +21,7 @@ from numba.core.typeconv.castgraph import Conversion
 from numba.core.typing.templates import AttributeTemplate, infer_getattr
 from numba.extending import NativeValue, lower_getattr_generic, models, register_model, unbox
 
+from engine.core.code_digest import compute_code_digest, compute_file_digest
 from engine.core.machine_code import detect_cpu_level, find_cache_root
 
 # By default, Numba optimizes each helper and generates machine code for it, although only entry points are called.
@@ -199,7 +199,6 @@ def _load_invariant_field(builder: Any, tuple_address: Any, field: int) -> Any:
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
-_CORE_FOLDER: Final = Path(__file__).parent
 _CONFIG: Any = config  # Typed as Any because Numba creates its attributes at import time.
 _CONFIG.CPU_NAME, _CONFIG.CPU_FEATURES = detect_cpu_level(), _CONFIG.CPU_FEATURES or ""
 # Numba's runtime is disabled because its reference counting takes nine tenths of the time. This is safe because the
@@ -214,13 +213,8 @@ _HELPER_OPTIONS: Final[dict[str, Any]] = (
 REQUEST_ROWS_TYPE: Final = types.Array(types.uint64, 2, "A", readonly=True, aligned=False)
 """The Numba type of transfers that may still lie in a request, where they are read-only and start at any address."""
 CONTIGUOUS_REQUEST_ROWS_TYPE: Final = types.Array(types.uint64, 2, "C", readonly=True, aligned=False)
+_COMPILER_DIGEST: Final = compute_file_digest(__file__)
 _LARGE: Final = ("apply_step_batch", "replay_step_rows")
-
-
-def cache_folder(sources: Iterable[Path]) -> Path:
-    """Return the cache folder for machine code built from `sources` and from the modules that define its constants."""
-    digest = hashlib.sha256(b"\0".join(path.read_bytes() for path in [*sources, *CONSTANT_SOURCES])).hexdigest()[:16]
-    return find_cache_root() / f"kernel-{digest}"
 
 
 class PortableCacheLocator(UserProvidedCacheLocator):
@@ -231,7 +225,7 @@ class PortableCacheLocator(UserProvidedCacheLocator):
     def __init__(self, function: Callable[..., Any], source: str) -> None:
         """Locate the cache for a function defined in the file `source`. Numba calls this method."""
         super().__init__(function, source)  # type: ignore[no-untyped-call]
-        self._cache_path = str(Path(_CONFIG.CACHE_DIR) / Path(source).parent.name)
+        self._cache_path = _CONFIG.CACHE_DIR
 
     @classmethod
     def from_function(cls, function: Callable[..., Any], source: str) -> "PortableCacheLocator":
@@ -253,7 +247,7 @@ def _forbid_floats(compiled: Any) -> None:
 
 
 def make_entry_decorator(folder: Path) -> Callable[[Any], Callable[[Function], Function]]:
-    """Return a decorator for entry points whose machine code is cached in `folder`."""
+    """Return a decorator for entry points whose machine code is cached under `folder`."""
 
     def entry(signature: Any) -> Callable[[Function], Function]:
         """Compile an entry point for `signature` when its module is imported, or load it from the cache."""
@@ -275,6 +269,7 @@ def make_entry_decorator(folder: Path) -> Callable[[Any], Callable[[Function], F
 
 
 def _compile(function: Function, signature: Any, folder: Path, **options: Any) -> Any:
+    folder /= f"kernel-{compute_code_digest(function, signature, sorted(options.items()), _COMPILER_DIGEST)}"
     saved_config = _CONFIG.CACHE_DIR, _CONFIG.CACHE_LOCATOR_CLASSES
     _CONFIG.CACHE_DIR, _CONFIG.CACHE_LOCATOR_CLASSES = str(folder), f"{__name__}.{PortableCacheLocator.__name__}"
     try:
@@ -285,21 +280,14 @@ def _compile(function: Function, signature: Any, folder: Path, **options: Any) -
         _CONFIG.CACHE_DIR, _CONFIG.CACHE_LOCATOR_CLASSES = saved_config
 
 
-_CONSTANT_MODULES: Final = (
-    "velocity_limits jit request_faults prefetch batch_io bounds outcomes placement records settings "
-    "cross_group/digests cross_group/plan cross_group/step_responses cross_group/states limit_zones byte_order"
-)
-CONSTANT_SOURCES: Final = [_CORE_FOLDER / f"{name}.py" for name in _CONSTANT_MODULES.split()]
-KERNEL_SOURCES: Final = sorted((_CORE_FOLDER / "kernel").glob("*.py"))
-_NON_KERNEL_CACHE: Final = cache_folder([])
-entry: Final = make_entry_decorator(cache_folder(KERNEL_SOURCES))
+entry: Final = make_entry_decorator(find_cache_root())
 
 
 def cached_jit(signature: Any, **options: Any) -> Callable[[Function], Function]:
     """Return a decorator that compiles a function outside the kernel at import time, or loads it from the cache."""
 
     def compile_now(function: Function) -> Function:
-        return cast(Function, _compile(function, signature, _NON_KERNEL_CACHE, **options))
+        return cast(Function, _compile(function, signature, find_cache_root(), **options))
 
     return compile_now
 

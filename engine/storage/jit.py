@@ -1,11 +1,6 @@
-"""Numba decorators and shared helpers for the compiled loops of `engine.storage`.
+"""Numba decorators and shared helpers for the compiled loops of `engine.storage`."""
 
-The loops are compiled in the same way as the kernel's (`engine.core.jit`), but have their own cache folder.
-"""
-
-import re
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any, Final, cast
 
 import numpy as np
@@ -14,19 +9,11 @@ from numba import types
 from numba.core import cgutils
 from numba.extending import intrinsic
 
-from engine.core.jit import KERNEL_SOURCES, cache_folder, helper, make_entry_decorator, outlined
+from engine.core.jit import entry, helper, outlined
 from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX
 from engine.core.records import Words
 
 __all__ = ["copy_row", "entry", "helper", "outlined"]
-
-_HERE: Final = Path(__file__).parent
-_COMPILED_FUNCTION_PATTERN: Final = re.compile("^@(entry|helper|outlined)", re.MULTILINE)
-COMPILED_SOURCES: Final = [
-    path for path in sorted(_HERE.rglob("*.py")) if _COMPILED_FUNCTION_PATTERN.search(path.read_text())
-]
-
-entry: Final = make_entry_decorator(cache_folder([*KERNEL_SOURCES, *COMPILED_SOURCES]))
 
 # These are typed constants because Numba converts the combination of a u64 and a Python int to a float.
 BYTE_MASK: Final = np.uint64(0xFF)

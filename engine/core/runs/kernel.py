@@ -10,7 +10,7 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.jit import helper
+from engine.core.jit import entry, helper
 from engine.core.kernel.accounts import (
     ACCEPTED,
     MASK_32,
@@ -83,7 +83,7 @@ from engine.core.records import (
     TIMESTAMP,
     Words,
 )
-from engine.core.runs.jit import MASK_TYPE, READ_ONLY_WORDS_TYPE, entry
+from engine.core.runs.jit import MASK_TYPE, READ_ONLY_WORDS_TYPE
 from engine.core.runs.request import (
     RUN_TIME,
     SETTLEMENT_DECIDED_NS,

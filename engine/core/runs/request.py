@@ -27,13 +27,13 @@ from engine.core.cross_group.step_record import (
     decode_steps,
     read_words,
 )
-from engine.core.jit import helper
+from engine.core.jit import entry, helper
 from engine.core.kernel.arrays import U64_NUMBER
 from engine.core.kernel.constants import STEP_DECIDE, STEP_RESERVE
 from engine.core.kernel.step_payload import RUN_WORDS
 from engine.core.kernel.u128 import I64, ONE, U64, ZERO
 from engine.core.records import LAST_WORD, RECORD_BYTES, RECORD_WORDS, Flag, Kind, Words
-from engine.core.runs.jit import READ_ONLY_WORDS_TYPE, entry
+from engine.core.runs.jit import READ_ONLY_WORDS_TYPE
 
 SETTLEMENT_WORDS: Final = 4
 SETTLED_ROWS_MAX: Final = 1 << 14

@@ -11,14 +11,13 @@ periodic traffic cannot bias the sample and the same input still gives the same 
 allocates no memory.
 """
 
-from pathlib import Path
 from typing import Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
 from engine.core.cross_group.states import Step
-from engine.core.jit import cache_folder, helper, make_entry_decorator, outlined
+from engine.core.jit import entry, helper, outlined
 from engine.core.kernel.tables import find_hashed, insert_entry
 from engine.core.kernel.u128 import I64, ONE, U64, ZERO
 from engine.core.placement import hash_id, slot_from_hash
@@ -67,12 +66,6 @@ _STEP_FIRST_MAX: Final = np.uint64(Step.DECIDE)
 
 Later steps write the same transfer again, and must not be counted.
 """
-
-_HERE: Final = Path(__file__).parent
-_KERNEL: Final = _HERE.parents[1] / "core" / "kernel"
-_entry: Final = make_entry_decorator(
-    cache_folder([_KERNEL / "tables.py", _KERNEL / "arrays.py", _KERNEL / "u128.py", Path(__file__)])
-)
 
 
 class AccountActivity(NamedTuple):
@@ -172,7 +165,7 @@ def _next_random(totals: npt.NDArray[np.uint64]) -> U64:
     return mixed_bits >> _SHIFT_32
 
 
-@_entry("void(u8[:, ::1], b1[::1], u8, u8, u8[:, ::1], u8[::1], u8[::1])")
+@entry("void(u8[:, ::1], b1[::1], u8, u8, u8[:, ::1], u8[::1], u8[::1])")
 def _count_rows(
     rows: Words,
     slot_is_ours: npt.NDArray[np.bool_],

@@ -1,5 +1,6 @@
 """Tests that the kernel compiles on import, rejects floating-point code and is cached by its sources."""
 
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -9,7 +10,7 @@ import numpy as np
 import pytest
 
 from engine.core.apply_batch import warm_up
-from engine.core.jit import IS_SUPPORTED_NUMBA, TupleByAddress, cache_folder, make_entry_decorator, outlined
+from engine.core.jit import IS_SUPPORTED_NUMBA, TupleByAddress, make_entry_decorator, outlined
 from engine.core.kernel.apply import apply_batch, scan_batch
 from engine.core.kernel.arrays import I64_NUMBER, U64_TYPE, WORDS_TYPE
 from engine.core.kernel.check_request import find_faults
@@ -18,7 +19,6 @@ from engine.core.kernel.reservations import expire_due, rebuild_deadline_heaps
 from engine.core.kernel.step_replay import replay_step_rows
 from engine.core.kernel.steps import apply_step_batch, scan_steps
 from engine.core.kernel.tables import find_local_accounts, find_rows, index_accounts, index_reservations
-from engine.storage import jit as of_storage
 
 ENTRIES = (
     *(apply_batch, scan_batch, rebuild_deadline_heaps, find_faults, replay_event_rows, expire_due),
@@ -81,13 +81,27 @@ def test_a_second_process_loads_the_kernel_from_the_cache() -> None:
     assert done.stdout.strip() == "0"
 
 
-def test_the_cache_folder_changes_with_the_sources(tmp_path: Path) -> None:
-    source = tmp_path / "kernel_new.py"
-    source.write_text("ONE = 1\n")
-    before = cache_folder([source])
-    assert cache_folder([source]) == before
-    source.write_text("ONE = 2\n")
-    assert cache_folder([source]) != before
+@pytest.mark.long
+def test_a_function_is_compiled_again_only_if_a_constant_or_helper_that_it_imports_changes(tmp_path):
+    def run(constants, operator):
+        (tmp_path / "flags.py").write_text(constants)
+        (tmp_path / "helpers.py").write_text(
+            "from engine.core.jit import helper\nfrom flags import PAUSED\n"
+            f"@helper\ndef combine(number): return number {operator} PAUSED"
+        )
+        environment = os.environ | {"NUMBA_CACHE_DIR": str(tmp_path / "cache")}
+        return subprocess.check_output([sys.executable, "-B", program], text=True, env=environment, timeout=120).split()
+
+    program = tmp_path / "program.py"
+    program.write_text(
+        "from engine.core.jit import entry\nfrom helpers import combine\n"
+        "@entry('i8(i8)')\ndef apply(number): return combine(number)\n"
+        "print(apply(10), 'compiled' if apply.stats.cache_misses else 'cached')"
+    )
+    assert run("PAUSED = 1", "+") == ["11", "compiled"]
+    assert run("PAUSED = 1\nUNUSED = 5", "+") == ["11", "cached"]
+    assert run("PAUSED = 2", "+") == ["12", "compiled"]
+    assert run("PAUSED = 2", "-") == ["8", "compiled"]
 
 
 def add(numbers: Any, other: Any) -> Any:
@@ -131,9 +145,3 @@ def test_what_can_be_kept_nowhere_is_compiled_all_the_same(tmp_path: Path) -> No
     (tmp_path / "file").touch()
     compiled: Any = make_entry_decorator(tmp_path / "file")((U64_TYPE, I64_NUMBER))(add)
     assert compiled.signatures
-
-
-def test_the_cache_folder_of_storage_is_named_after_every_file_that_has_a_compiled_loop() -> None:
-    files = Path(of_storage.__file__).parent.rglob("*.py")
-    assert {one for one in files if "@entry(" in one.read_text()} <= set(of_storage.COMPILED_SOURCES)
-    assert Path(of_storage.__file__) in of_storage.COMPILED_SOURCES
