@@ -21,16 +21,16 @@ def attach_marks(ledger_state: LedgerState, staged: Staged, encoded_marks: bytes
 
     A mark has no effect if this group has no bucket of its account.
     """
-    entries = []
-    for mark in decode_marks(encoded_marks):
-        head_rows = ledger_state.locate_accounts(np.frombuffer(mark.account, np.uint64).reshape(1, 2))
-        if head_rows[0] < 0:
-            continue
-        report = parse_bucket_report(read_states_at(ledger_state.account_rows(), ledger_state.group, head_rows)[0])
+    marks, entries = decode_marks(encoded_marks), []
+    ids = np.frombuffer(b"".join(mark.account for mark in marks), np.uint64).reshape(-1, 2)
+    head_rows = ledger_state.locate_accounts(ids)
+    indexes = np.argsort(head_rows, kind="stable")[np.count_nonzero(head_rows < 0) :]
+    states = read_states_at(ledger_state.account_rows(), ledger_state.group, head_rows[indexes])
+    for index, report in zip(indexes.tolist(), map(parse_bucket_report, states), strict=True):
         if report.presence is not AccountPresence.BUCKET:
             continue
-        is_exact, elsewhere = resolve_mark(mark, report.bucket)
+        is_exact, elsewhere = resolve_mark(marks[index], report.bucket)
         for amount in elsewhere:
             magnitude = min(abs(amount), _MAGNITUDE_MAX)
-            entries.append((int(head_rows[0]), is_exact, amount < 0, magnitude & _LOW_64_BITS, magnitude >> 64))
+            entries.append((int(head_rows[index]), is_exact, amount < 0, magnitude & _LOW_64_BITS, magnitude >> 64))
     return staged._replace(work=staged.work._replace(marks=np.array(entries, np.uint64))) if entries else staged

@@ -55,10 +55,11 @@ from engine.core.kernel.step_replay import replay_step_rows
 from engine.core.kernel.steps import apply_step_batch, scan_steps
 from engine.core.ledger_state import LedgerState
 from engine.core.log_record import FORMAT_VERSION
-from engine.core.records import AMOUNT, Kind, Words, copy_word_pairs, extract_kinds
+from engine.core.records import AMOUNT, CREDIT, DEBIT, LAST_WORD, Kind, Words, copy_word_pairs, extract_kinds
 from engine.exit_codes import ExitCode, require
 
 _NO_RESOLVED_LEGS: Final = np.empty(0, np.uint64)
+_NOTHING_SPENT_LATER: Final = np.empty(0, np.uint8)
 _RESPONSE_WORDS: Final = STEP_RESPONSE.itemsize // 8
 _STEPS_WITHOUT_AMOUNTS: Final = (int(Step.EXPIRE), int(Step.RELEASE))
 _LEG_SHIFT: Final = np.uint64(48)
@@ -239,8 +240,25 @@ def _allocate_step_arrays(
         np.empty((4 * legs_max if has_multi_leg_step else 0, NET_WORDS), np.uint64),
         np.zeros(1 << (4 * legs_max).bit_length() if has_multi_leg_step else 1, np.uint32),
         original_coordinators,
+        _find_sides_spent_later(record) if has_multi_leg_step else _NOTHING_SPENT_LATER,
     )
     return work, arrays
+
+
+def _find_sides_spent_later(record: StepRecord) -> npt.NDArray[np.uint8]:
+    """Compute `StepArrays.spent_later`. `required_funds.find_usable_returns` is the plain Python version."""
+    kinds = extract_kinds(record.rows[:, LAST_WORD])
+    is_returning = (kinds == Kind.COMMIT) | (kinds == Kind.RELEASE)
+    if not (is_returning[:-1] & ~is_returning[1:]).any():
+        return _NOTHING_SPENT_LATER
+    keys = np.empty((len(kinds), 2, 5), np.uint64)  # The account id, its group, the side that is used, and the step.
+    keys[:, :, :2], keys[:, :, 2] = record.rows[:, DEBIT : CREDIT + 2].reshape(-1, 2, 2), record.sides
+    keys[:, :, 3] = (kinds == Kind.REVERSE)[:, None] ^ np.array([False, True])
+    keys[:, :, 4] = np.repeat(record.steps["first_row"], record.steps["rows"])[:, None]
+    key_numbers = np.unique(keys.reshape(-1).view("V40"), return_inverse=True)[1].reshape(-1, 2)
+    rows, last_spenders = np.arange(len(kinds))[:, None], np.zeros(key_numbers.size, np.int64)
+    np.maximum.at(last_spenders, key_numbers[~is_returning], rows[~is_returning])
+    return np.packbits(last_spenders[key_numbers] > rows, axis=1, bitorder="little").reshape(-1)
 
 
 def _encode_journal_payload(

@@ -126,6 +126,7 @@ def allocate_tables(accounts: int, reservations: int, transactions: int, counter
         free_transactions=np.zeros(transactions, np.uint64),
         in_doubt=_allocate_in_doubt(accounts),
         remote_deadlines=_allocate_deadline_heap(reservations),
+        deadline_moves=np.zeros(reservations, np.uint64),
         velocity_rows=_allocate_aligned_rows(0),
     )
 
@@ -160,6 +161,7 @@ def grow_reservation_table(tables: LedgerTables, rows: int) -> LedgerTables:
         free_reservations=_grow_array(tables.free_reservations, capacity),
         deadlines=deadlines,
         remote_deadlines=remote_deadlines,
+        deadline_moves=_grow_array(tables.deadline_moves, capacity),
         dirty_reservations=_grow_array(tables.dirty_reservations, _count_chunks(capacity)),
     )
     used_rows = int(tables.counters[RESERVATION_HIGH_WATER])

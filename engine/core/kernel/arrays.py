@@ -134,6 +134,8 @@ class LedgerTables(NamedTuple):
     in_doubt: Words
     remote_deadlines: U64Array
     velocity_rows: Words
+    deadline_moves: U64Array
+    """For each row of `reservations`, how often a deadline in `remote_deadlines` has moved. It is not saved."""
 
 
 class WorkArrays(NamedTuple):
@@ -235,7 +237,8 @@ class WorkArrays(NamedTuple):
     marks: U64Array = NO_MARKS
     """The log record's marks of split accounts, each as one entry for debits followed by one for credits.
 
-    An entry holds the head's account table index and a `ResolvedMark`, with the amount as sign and magnitude.
+    An entry holds the head's account table index and a `ResolvedMark`, with the amount as sign and magnitude. The
+    entries are sorted by that index.
     """
 
 
@@ -277,6 +280,11 @@ class StepArrays(NamedTuple):
 
     Shape (n,), or empty if the log record has no resolved leg. It keeps the order of the log record's transfers.
     """
+    spent_later: npt.NDArray[np.uint8]
+    """For each of the `n` transfers, the sides that a later leg of its step draws on: 1 for debit, plus 2 for credit.
+
+    Shape (n,), or empty if no commit or release precedes such a leg. It keeps the order of the log record's transfers.
+    """
 
 
 ACCOUNT_NOT_FOUND: Final = np.int64(-1)
@@ -303,7 +311,7 @@ I64_NUMBER: Final = types.int64
 TABLES_TYPE: Final = TupleByAddress(
     [
         *(_U64_2, _U64_1, _U64_2, _U64_1, _U64_1, _U64_2, _BOOL_1, _U64_1, _U8_1, _U8_1, _U64_1),
-        *(_U64_2, _U64_1, _U64_1, _U64_2, _U64_2, _U64_2),
+        *(_U64_2, _U64_1, _U64_1, _U64_2, _U64_2, _U64_2, _U64_1),
     ],
     LedgerTables,
 )
@@ -315,4 +323,4 @@ WORK_TYPE: Final = TupleByAddress(
     ],
     WorkArrays,
 )
-STEPS_TYPE: Final = TupleByAddress([_U64_2, _U64_2, _U64_2, _BOOL_1, _U64_2, _U32_1, _U64_1], StepArrays)
+STEPS_TYPE: Final = TupleByAddress([_U64_2, _U64_2, _U64_2, _BOOL_1, _U64_2, _U32_1, _U64_1, _U8_1], StepArrays)

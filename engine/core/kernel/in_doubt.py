@@ -65,7 +65,7 @@ from engine.core.kernel.constants import (
     OUTCOME_ACCOUNT_NOT_EMPTY,
     OUTCOME_LIMIT_BELOW_USE,
 )
-from engine.core.kernel.reservations import is_stale
+from engine.core.kernel.reservations import is_remote_entry_stale
 from engine.core.kernel.stored_records import (
     RESERVE,
     extract_flag_bits,
@@ -118,7 +118,7 @@ def sum_overdue(tables: LedgerTables, time_ns: U64, account_row: I64, side_shift
         if heap_index < heap_size and heap[heap_index, 0] <= time_ns:
             reservation = tables.reservations[heap[heap_index, 2]]
             if (
-                not is_stale(tables, heap, heap_index)
+                not is_remote_entry_stale(tables, heap_index)
                 and np.int64((reservation[_ROWS] >> side_shift) & MASK_32) == account_row
             ):
                 low, high = add(low, high, reservation[_REMAINING], reservation[_REMAINING + 1])
@@ -134,10 +134,14 @@ def sum_overdue(tables: LedgerTables, time_ns: U64, account_row: I64, side_shift
 @outlined
 def find_mark(work: WorkArrays, account_row: I64) -> I64:
     """Return the index of an account's first entry in `WorkArrays.marks`, or -1 if the account has no mark."""
-    for mark_index in range(0, len(work.marks), 2):
-        if work.marks[mark_index, MARK_HEAD] == np.uint64(account_row):
-            return np.int64(mark_index)
-    return np.int64(-1)
+    start, end, head = np.int64(0), np.int64(len(work.marks)), np.uint64(account_row)
+    while start < end:
+        middle = (start + end) >> 1
+        if work.marks[middle, MARK_HEAD] < head:
+            start = middle + 1
+        else:
+            end = middle
+    return start if start < len(work.marks) and work.marks[start, MARK_HEAD] == head else np.int64(-1)
 
 
 @outlined

@@ -57,7 +57,7 @@ from engine.core.kernel.tables import find_account_anywhere, insert_entry
 from engine.core.kernel.u128 import ALL_ONES, I64, ONE, TOP_BIT, U64, ZERO, add, is_less, subtract
 from engine.core.kernel.variable_legs import follows_leg, is_exact_leg, is_variable
 from engine.core.placement import hash_id
-from engine.core.records import AMOUNT, DEBIT, LAST_WORD, STEP_SHIFT
+from engine.core.records import AMOUNT, LAST_WORD, STEP_SHIFT
 
 # Transit accounts, which keep a group's ledger balanced when money moves to or from another group.
 #
@@ -214,7 +214,7 @@ def adjust_prepared_needs(
         counts_return = (kind == COMMIT or kind == RELEASE) and (
             rules < RULES_14
             or is_resolved(steps, record_index)
-            or can_use_return(tables, work, row_index, first_row + leg_count)
+            or can_use_return(tables, work, steps, record_index, row_index)
         )
         account_entry_count = _add_leg(
             tables,
@@ -244,24 +244,19 @@ def adjust_prepared_needs(
         _balance_on_transit(tables, work, steps, entry_index, first_row, coordinator, is_preparing)
 
 
-@outlined
-def can_use_return(tables: LedgerTables, work: WorkArrays, row_index: I64, end_index: I64) -> bool:
-    """Return whether a later leg, before `end_index`, can use in this group what a commit or release returns."""
-    for later_index in range(row_index + 1, end_index):
-        kind = extract_kind(work.batch[later_index, LAST_WORD])
-        if kind == COMMIT or kind == RELEASE:
-            continue
-        for side in range(2):
-            later_side = 1 - side if kind == REVERSE else side
-            word, later_word = DEBIT + 2 * side, DEBIT + 2 * later_side
-            if (
-                work.batch[row_index, word] == work.batch[later_index, later_word]
-                and work.batch[row_index, word + 1] == work.batch[later_index, later_word + 1]
-                and work.sides[row_index, side] == tables.counters[GROUP]
-                and work.sides[later_index, later_side] == tables.counters[GROUP]
-            ):
-                return True
-    return False
+@helper
+def can_use_return(
+    tables: LedgerTables, work: WorkArrays, steps: StepArrays, record_index: I64, row_index: I64
+) -> bool:
+    """Return whether a later leg of its step can use, in this group, the amount that a commit or release returns.
+
+    `row_index` is the transfer's current place in the batch, which is `record_index` until the transfer is stored.
+    """
+    if len(steps.spent_later) == 0:
+        return False
+    group = tables.counters[GROUP]
+    local_sides = np.int64(work.sides[row_index, 0] == group) + 2 * np.int64(work.sides[row_index, 1] == group)
+    return bool(np.int64(steps.spent_later[record_index]) & local_sides != 0)
 
 
 @helper

@@ -50,6 +50,9 @@ from engine.core.records import AMOUNT, EFFECTIVE_AT, FOLLOWED, LAST_WORD, LEDGE
 #
 # An entry stays in its heap after its reservation ends early, until it reaches the top or the heaps are rebuilt. Such a
 # stale entry points at a row that is free or holds a different reservation.
+#
+# The remote heap must not have two live entries for one reservation, because its entries are summed. Its entries
+# therefore add the row's `deadline_moves` to the position, so that an entry stays stale if its deadline returns.
 
 _POSITION_WORD: Final = 12
 _DEADLINE_WORD: Final = 10
@@ -112,15 +115,22 @@ def pop_deadline(tables: LedgerTables, heap: U64Array, counter: I64) -> None:
 
 
 @helper
-def is_stale(tables: LedgerTables, heap: U64Array, heap_index: I64) -> bool:
-    """Return whether an entry in an expiry heap refers to a reservation that has already ended."""
+def _is_stale(tables: LedgerTables, heap: U64Array, heap_index: I64, move_count: U64) -> bool:
+    """Return whether an entry in an expiry heap refers to a reservation that has ended or has another deadline."""
     reservation_row = heap[heap_index, 2]
     return bool(
         tables.reservations[reservation_row, _OPEN_WORD] == ZERO
-        or tables.reservations[reservation_row, _POSITION_WORD] != heap[heap_index, 1]
+        or tables.reservations[reservation_row, _POSITION_WORD] + move_count != heap[heap_index, 1]
         # A rolled-back transfer frees its position, so a new reservation can have the same row and position.
         or tables.reservations[reservation_row, _DEADLINE_WORD] != heap[heap_index, 0]
     )
+
+
+@helper
+def is_remote_entry_stale(tables: LedgerTables, heap_index: I64) -> bool:
+    """Return whether an entry of `remote_deadlines` no longer describes an open reservation."""
+    heap = tables.remote_deadlines
+    return _is_stale(tables, heap, heap_index, tables.deadline_moves[heap[heap_index, 2]])
 
 
 @outlined
@@ -136,8 +146,9 @@ def schedule_expiry(tables: LedgerTables, reservation_row: I64, is_local: bool) 
         push_deadline(tables, tables.deadlines, np.int64(DEADLINE_COUNT), deadline, position, reservation_row)
         return
     # Expiry never pops the remote heap, so its stale entries are dropped here.
-    while tables.counters[REMOTE_DEADLINE_COUNT] != ZERO and is_stale(tables, tables.remote_deadlines, np.int64(0)):
+    while tables.counters[REMOTE_DEADLINE_COUNT] != ZERO and is_remote_entry_stale(tables, np.int64(0)):
         pop_deadline(tables, tables.remote_deadlines, np.int64(REMOTE_DEADLINE_COUNT))
+    position += tables.deadline_moves[reservation_row]
     push_deadline(tables, tables.remote_deadlines, np.int64(REMOTE_DEADLINE_COUNT), deadline, position, reservation_row)
 
 
@@ -222,21 +233,15 @@ def set_reservation_lock(tables: LedgerTables, reservation_row: I64, is_locked: 
 
 @outlined
 def move_deadline(tables: LedgerTables, reservation_row: I64, deadline: U64) -> None:
-    """Give an open reservation a new deadline. The caller has ensured the expiry heap's capacity.
-
-    The remote heap must not have two live entries for one reservation, because its entries are summed. Before a
-    deadline moves back, the old entries are therefore invalidated, so that no later deadline can match one of them.
-    """
+    """Give an open reservation a new deadline. The caller has ensured the expiry heap's capacity."""
     old_deadline, is_local = (
         tables.reservations[reservation_row, DEADLINE],
         is_coordinated_here(tables, reservation_row),
     )
     if deadline == old_deadline:
         return
-    if deadline < old_deadline and not is_local:
-        for heap_index in range(np.int64(tables.counters[REMOTE_DEADLINE_COUNT])):
-            if tables.remote_deadlines[heap_index, 2] == np.uint64(reservation_row):
-                tables.remote_deadlines[heap_index, 1] = ALL_ONES
+    if not is_local:
+        tables.deadline_moves[reservation_row] += ONE
     tables.reservations[reservation_row, DEADLINE] = deadline
     mark_reservation_dirty(tables, reservation_row)
     schedule_expiry(tables, reservation_row, is_local)
@@ -470,7 +475,7 @@ def expire_due(tables: LedgerTables, rows: Words, record_time_ns: U64, first_tim
     """
     written_count = 0
     while written_count < len(rows) and tables.counters[DEADLINE_COUNT] != ZERO:
-        if not is_stale(tables, tables.deadlines, np.int64(0)):
+        if not _is_stale(tables, tables.deadlines, np.int64(0), ZERO):
             if tables.deadlines[0, 0] > record_time_ns:
                 break
             reservation_row = np.int64(tables.deadlines[0, 2])

@@ -152,9 +152,7 @@ def check_legs(
             if refusal != ACCEPTED and is_share_transfer(work, record_index):
                 refusal = refusal & ~IN_DOUBT_BIT | UNDERFUNDED_BIT  # A move leg never refuses the caller's chain.
             if refusal == ACCEPTED and uses_peak_need:
-                refusal = _check_expected_return(
-                    tables, work, steps, record_index, first_record + leg_count, target, low, high, is_coordinator
-                )
+                refusal = _check_expected_return(tables, work, steps, record_index, target, low, high, is_coordinator)
             if refusal == ACCEPTED and extract_kind(work.batch[record_index, LAST_WORD]) != RELEASE:
                 work.batch[record_index, AMOUNT], work.batch[record_index, AMOUNT + 1] = low, high
         if refusal != ACCEPTED:
@@ -213,7 +211,6 @@ def _check_expected_return(
     work: WorkArrays,
     steps: StepArrays,
     record_index: I64,
-    end_index: I64,
     target: I64,
     low: U64,
     high: U64,
@@ -225,7 +222,7 @@ def _check_expected_return(
     `target` is the reservation's table index. A participant records the amount, but reports the transfer as in doubt
     while another open transaction uses the reservation. The coordinator aborts the transaction if less remains than the
     participant expected, which happens if part of the reservation was committed in the meantime. A
-    participant expects nothing if no leg before the batch index `end_index` can use the amount.
+    participant expects nothing if no later leg can use the amount.
     """
     expected_low, expected_high = steps.returned[record_index, 0], steps.returned[record_index, 1]
     steps.returned[record_index, 0] = steps.returned[record_index, 1] = ZERO
@@ -239,7 +236,7 @@ def _check_expected_return(
         return OUTCOME_CHAIN_ABORTED if is_less(returned_low, returned_high, expected_low, expected_high) else ACCEPTED
     if returned_low | returned_high == ZERO:
         return ACCEPTED
-    if work.counts[RULES_VERSION] >= RULES_14 and not can_use_return(tables, work, record_index, end_index):
+    if work.counts[RULES_VERSION] >= RULES_14 and not can_use_return(tables, work, steps, record_index, record_index):
         return ACCEPTED
     if is_reservation_in_use(tables, work, record_index):
         return OUTCOME_AMOUNT_EXCEEDS_RESERVATION | IN_DOUBT_BIT

@@ -202,7 +202,7 @@ def is_valid_decision(
                 and read_leg_count(steps.steps, step_index) > 1
                 and (
                     read_prepare_version(tables, transaction_row) < RULES_14
-                    or can_use_return(tables, work, record_index, first_record + leg_count)
+                    or can_use_return(tables, work, steps, record_index, record_index)
                 )
             ):
                 low, high = read_expected_return(work, steps, record_index)

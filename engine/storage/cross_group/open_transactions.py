@@ -278,11 +278,14 @@ def _find_overdue_rows(book: LedgerState, now_ns: int) -> npt.NDArray[np.int64]:
     tables = book.tables
     count = int(tables.counters[REMOTE_DEADLINE_COUNT])
     rows = np.empty(count, np.int64)
-    return np.sort(rows[: _list_overdue(tables.remote_deadlines, count, tables.reservations, np.uint64(now_ns), rows)])
+    heap, moves = tables.remote_deadlines, tables.deadline_moves
+    return np.sort(rows[: _list_overdue(heap, count, tables.reservations, moves, np.uint64(now_ns), rows)])
 
 
-@entry("i8(u8[:, ::1], i8, u8[:, ::1], u8, i8[::1])")
-def _list_overdue(heap: Words, count: int, rows: Words, now_ns: np.uint64, overdue_rows: npt.NDArray[np.int64]) -> int:
+@entry("i8(u8[:, ::1], i8, u8[:, ::1], u8[::1], u8, i8[::1])")
+def _list_overdue(
+    heap: Words, count: int, rows: Words, moves: Words, now_ns: np.uint64, overdue_rows: npt.NDArray[np.int64]
+) -> int:
     """Fill `overdue_rows` with the reservations that are due in a deadline heap, and return their count.
 
     The heap is described in `engine.core.kernel.reservations`. The walk skips the subtree of any entry that is not due.
@@ -291,7 +294,8 @@ def _list_overdue(heap: Words, count: int, rows: Words, now_ns: np.uint64, overd
     while True:
         if node < count and heap[node, 0] <= now_ns:
             row = heap[node, 2]
-            if rows[row, 15] != np.uint64(0) and rows[row, 12] == heap[node, 1] and rows[row, 10] == heap[node, 0]:
+            is_current = rows[row, _POSITION_WORD] + moves[row] == heap[node, 1] and rows[row, 10] == heap[node, 0]
+            if rows[row, _OPEN_WORD] != np.uint64(0) and is_current:
                 overdue_rows[overdue_count] = np.int64(row)
                 overdue_count += 1
             node = 2 * node + 1
