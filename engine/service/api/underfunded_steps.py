@@ -35,6 +35,7 @@ from engine.service.replica import Replica
 from engine.service.writing.in_doubt import accounts_in_doubt, build_step_keys
 from engine.service.writing.step_queue import StepSubmission, slice_steps
 from engine.service.writing.submission import Caller
+from engine.storage.cross_group.stored_responses import merge_responses
 
 Mask = npt.NDArray[np.bool_]
 
@@ -156,7 +157,7 @@ class _RecalledSteps:
             while len(self._record.steps):
                 needs, log = (
                     recalls.list_needs(classify_steps(self._replica, self._record)),
-                    partial(self._log, deadline_s),
+                    partial(self._log, wait, deadline_s),
                 )
                 allows_marks = recalls.rules.allow_marks()
                 outcomes = await (
@@ -178,13 +179,23 @@ class _RecalledSteps:
             wait.close()
             self._finish(error)
 
-    async def _log(self, deadline_s: float, marks: bytes) -> StepBatchResult:
-        submission = StepSubmission(self._record, self._caller, deadline_s, asyncio.get_running_loop())
+    async def _log(self, wait: RecallWait, deadline_s: float, marks: bytes) -> StepBatchResult:
+        """Log the steps with `marks`. A step that needs another mark because of a debt stays underfunded."""
+        use = classify_steps(self._replica, self._record)
+        is_indebted = self._replica.recalls.find_indebted_sides(use, marks)
+        if wait.has_gathered_all:  # A spread account gets no mark, but the round has paid its debts as far as possible.
+            is_indebted &= ~use.select(self._spread_accounts)
+        is_logged = ~np.logical_or.reduceat(is_indebted.any(axis=1), self._record.steps["first_row"])
+        underfunded = build_provisional_responses(len(is_logged), SHORT)
+        if not is_logged.any():
+            return StepBatchResult(underfunded, 0)
+        record = select_steps(self._record, is_logged)
+        submission = StepSubmission(record, self._caller, deadline_s, asyncio.get_running_loop())
         submission.marks = marks
         await self._replica.submit_steps(submission)
         responses = submission.joined_responses()
-        self._replica.refusal_prover.keep_marks(self._record, responses, marks)
-        return StepBatchResult(responses, submission.log_index)
+        self._replica.refusal_prover.keep_marks(record, responses, marks)
+        return StepBatchResult(merge_responses(underfunded, np.flatnonzero(is_logged), responses), submission.log_index)
 
     def _is_short_of_spread_account(self, answers: StepResponses) -> Mask:
         accounts = accounts_in_doubt(self._record, answers.entries, np.arange(len(answers.entries)))

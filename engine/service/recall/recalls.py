@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 import numpy as np
 
 from engine.core.records import FLAGS_SHIFT, LAST_WORD, Flag, Kind, Words
+from engine.core.split.marks import decode_marks
 from engine.core.split.pools import is_in_debt, limited_side
 from engine.peer.v1.peer_service_pb2 import ReadBucketsRequest
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, unavailable
@@ -114,9 +115,15 @@ class Recalls:
         """Return how rows, shape (n, 16), use this group's buckets."""
         return BucketUse(self._replica.machine.book, rows, is_local)
 
-    def find_indebted_sides(self, use: BucketUse) -> Mask:
-        """Return the sides that must not spend without a mark, because another bucket of their account is negative."""
-        return use.is_spending & use.select(self.turns.debts.accounts if self.rules.allow_marks() else ())
+    def find_indebted_sides(self, use: BucketUse, marks: bytes = b"") -> Mask:
+        """Return the sides that must not be logged with only these encoded `marks`.
+
+        Such a side spends from an account that has a negative bucket in another group. Without the account's mark, the
+        kernel would not know of that debt. Check this before every log record, because a round for several accounts
+        can end with money or marks for only some of them.
+        """
+        accounts = self.turns.debts.accounts if self.rules.allow_marks() else set()
+        return use.is_spending & use.select(accounts.difference(mark.account for mark in decode_marks(marks)))
 
     def list_needs(self, use: BucketUse) -> Needs:
         """Return the needs of some waiting requests."""

@@ -130,10 +130,7 @@ class InDoubtResolver:
         if texts and (is_indebted or needs_mark_rules):
             await self._batcher.log_texts(texts, frees=False)
         async with recalls.pause_for_freezes(use, deadline_s):
-            if is_indebted:
-                submission: Submission = self._wrap(rows, caller, b"", deadline_s)
-                submission.results["flags"] = ResultFlag.SHORT
-            elif needs_mark_rules:
+            if is_indebted or needs_mark_rules:
                 submission = await self._post_marked(rows, caller, deadline_s, b"")
             else:
                 submission = await self._batcher.post(rows, caller, deadline_s, texts)
@@ -243,9 +240,12 @@ class InDoubtResolver:
         return await self._batcher.post(rows, caller, deadline_s)
 
     async def _post_marked(self, rows: Words, caller: Caller, deadline_s: float, marks: bytes) -> Submission:
-        """Log rows in a record of format version 12, which goes through the batcher's queue of steps."""
-        submission = self._wrap(rows, caller, marks, deadline_s)
-        await self._batcher.step(cast(StepSubmission, submission))
+        """Log rows in a record of format version 12, or report them as underfunded if a debt needs another mark."""
+        recalls, submission = self._recalls, self._wrap(rows, caller, marks, deadline_s)
+        if recalls.turns.debts and recalls.find_indebted_sides(recalls.classify(rows), marks).any():
+            submission.results["flags"] = ResultFlag.SHORT
+        else:
+            await self._batcher.step(cast(StepSubmission, submission))
         return submission
 
     def _wrap(self, rows: Words, caller: Caller, marks: bytes, deadline_s: float) -> MarkedSubmission:
