@@ -4,7 +4,7 @@ The estimate only saves rounds. The kernel decides every request, and a round ga
 too low.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -155,31 +155,38 @@ class BucketUse:
 
     def select(self, accounts: Iterable[bytes]) -> Mask:
         """Return a mask of the sides that name one of these accounts."""
-        mask = np.zeros_like(self.is_bucket)
-        for account in accounts:
-            mask |= (self._ids == np.frombuffer(account, np.uint64)).all(axis=2)
-        return mask
+        if not (wanted_ids := b"".join(accounts)):
+            return np.zeros_like(self.is_bucket)
+        return np.isin(np.ascontiguousarray(self._ids).view("V16")[:, :, 0], np.frombuffer(wanted_ids, "V16"))
 
-    def list_needs(self, accounts_max: int) -> Needs:
-        """Return the needs of the rows, for the first `accounts_max` accounts that they draw on."""
+    def list_needs(self) -> Needs:
+        """Return the needs of the rows for all accounts that they draw on, because a chain needs them all at once."""
         # Move legs change what a chain needs here, even if the bucket's own legs are all forced.
         pays_moves = (self.is_spending | self.is_forced) & (self._rows[:, DEBIT] == _ALL_64_BITS).any()
         is_drawn = self.is_spending | pays_moves | self.needs_mark_rules | self._is_paused
-        ids, first_indexes = np.unique(self._ids[is_drawn], axis=0, return_index=True)
         low, high = self._rows[:, AMOUNT], self._rows[:, AMOUNT + 1]
         amounts, is_all = low + high * 2.0**64, (low & high == _ALL_64_BITS)[:, None] & ~self.is_balancing
         is_all |= find_adjustments(self._rows)[:, None]  # Only the kernel knows the increase.
+        is_fixed, is_balancing = self.is_spending & ~self.is_balancing & ~is_all, self.is_spending & self.is_balancing
+        is_unknown = self.is_spending & is_all | self._changes_overdraft | pays_moves
+        needs_all_groups = self._closes | self.is_balancing & ~self.is_spending
         needs = {}
-        for account in map(np.ndarray.tobytes, ids[np.argsort(first_indexes)[:accounts_max]]):
-            is_own = self.select([account])
-            is_spending = is_own & self.is_spending
-            closed_versions = self._expected_versions[(is_own & self._closes).any(axis=1)]
+        for account, rows, columns in self._group_by_account(is_drawn):
+            closed_versions = self._expected_versions[rows[self._closes[rows, columns]]]
             needs[account] = Need(
-                amounts[(is_spending & ~self.is_balancing & ~is_all).any(axis=1)],
-                float(amounts[(is_spending & self.is_balancing).any(axis=1)].sum()),
-                bool((is_spending & is_all | is_own & (self._changes_overdraft | pays_moves)).any()),
-                bool((is_own & (self._closes | self.is_balancing & ~self.is_spending)).any()),
+                amounts[rows[is_fixed[rows, columns]]],
+                float(amounts[rows[is_balancing[rows, columns]]].sum()),
+                bool(is_unknown[rows, columns].any()),
+                bool(needs_all_groups[rows, columns].any()),
                 int(closed_versions[0]) if len(closed_versions) else 0,
-                bool((is_own & self._is_paused).any()),
+                bool(self._is_paused[rows, columns].any()),
             )
         return needs
+
+    def _group_by_account(self, mask: Mask) -> Iterator[tuple[bytes, npt.NDArray[np.intp], npt.NDArray[np.intp]]]:
+        """Yield each account of the sides that `mask` selects, with the ascending rows and the columns of its sides."""
+        (rows, columns), ids = np.nonzero(mask), self._ids[mask].view("V16")[:, 0]
+        order = np.argsort(ids, kind="stable")
+        accounts, starts = np.unique(ids[order], return_index=True)
+        for account, sides in zip(accounts.tolist(), np.split(order, starts)[1:], strict=True):
+            yield account, rows[sides], columns[sides]

@@ -16,7 +16,7 @@ from engine.rpc.faults import CallFailed, Fault, Logged, Reason, unavailable
 from engine.service.recall.needs import BucketUse, Mask, Need, Needs
 from engine.service.recall.pauses import read_local_buckets
 from engine.service.recall.peers import BucketPeers, Connections
-from engine.service.recall.rounds import ROUND_ACCOUNTS_MAX, Rounds
+from engine.service.recall.rounds import Rounds
 from engine.service.recall.turns import SEAL_S_MAX, Turns
 from engine.service.recall.waits import RecallWait
 from engine.service.writing.bucket_rules import BucketRules
@@ -130,7 +130,7 @@ class Recalls:
         debts = self.turns.debts.accounts
         return {
             account: need._replace(needs_all_groups=True) if account in debts else need
-            for account, need in use.list_needs(ROUND_ACCOUNTS_MAX).items()
+            for account, need in use.list_needs().items()
         }
 
     def start_wait(self) -> RecallWait | None:

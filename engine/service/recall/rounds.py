@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 LOG: Final = logging.getLogger(__name__)
 
 ROUND_ACCOUNTS_MAX: Final = 64
-"""The maximum number of accounts in one round, which bounds the size of a log record's marks."""
+"""The maximum number of accounts in a round that several calls share. A call with more accounts has its own round."""
 RUNNING_ROUNDS_MAX: Final = 16
 """The maximum number of rounds that one queue runs at once."""
 SLOW_GROUP_GRACE_S: Final = 0.1
