@@ -23,8 +23,8 @@ from engine.core.bounds import (
     BATCH_BYTES_MAX,
     GROUPS_MAX,
     LEDGERS_MAX,
-    LOG_RECORD_BYTES_MAX,
     LOG_RECORD_BYTES_TARGET,
+    SHARED_RECORD_BYTES_MAX,
     SLOTS,
 )
 from engine.core.roles import Policy
@@ -324,7 +324,7 @@ class LimitsConfig(_Section, frozen=True):
     Keep it below the time after which your service manager kills the process.
     """
     segment_bytes: int = 8 << 20
-    """Size in bytes of one segment file of the replicated log. It rarely needs changing."""
+    """Size in bytes of one segment file of the replicated log. A segment has at least 2.3 MiB, to hold any record."""
     log_retained_bytes_min: int = 64 << 20
     """Bytes of log that a replica keeps although the store has already synced their contents.
 
@@ -780,8 +780,8 @@ def _limit_problems(limits: LimitsConfig) -> Iterator[str]:
         ):
             yield f"limits: {key} must be at most {upper_bound}"
     for key in ("admission_queue_bytes_max", "step_queue_bytes_max", "segment_bytes", "store_map_bytes_max"):
-        if getattr(limits, key) < LOG_RECORD_BYTES_MAX:
-            yield f"limits: {key} must be at least {LOG_RECORD_BYTES_MAX}, the size of the largest log record"
+        if getattr(limits, key) < SHARED_RECORD_BYTES_MAX:
+            yield f"limits: {key} must be at least {SHARED_RECORD_BYTES_MAX}, the size of a full log record"
     if limits.log_retained_bytes_max < limits.log_retained_bytes_min:
         yield "limits: log_retained_bytes_max must be at least log_retained_bytes_min"
 

@@ -14,7 +14,14 @@ LOG_RECORD_BYTES_TARGET: Final = 128 << 10
 
 A chain of linked transfers is never divided, so a record can be larger.
 """
-LOG_RECORD_BYTES_MAX: Final = (1 << 20) + (256 << 10)
+SHARED_RECORD_BYTES_MAX: Final = (1 << 20) + (256 << 10)
+"""The maximum size, without marks, of a log record that several requests share."""
+LOG_RECORD_BYTES_MAX: Final = (2 << 20) + (256 << 10)
+"""The maximum size of any log record.
+
+It holds the longest chain with an amount for each leg and a mark for each split account, so every step of an accepted
+chain can be logged. Replicas of earlier releases cannot receive a larger record.
+"""
 LOG_RECORD_CALLERS_MAX: Final = 4096
 ACCOUNTS_MAX: Final = 1 << 27
 OPEN_RESERVATIONS_MAX: Final = 1 << 24

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from engine.config import group_config
+from engine.core.bounds import LOG_RECORD_BYTES_MAX
 from engine.exit_codes import EngineStopped
 from engine.replication.interface import ComparedClock, ReplicatedLog
 from engine.replication.new_group_log import NewGroupLog, NewGroupSnapshotStore
@@ -64,11 +65,16 @@ def _build_own_log(
     return _build_raft_log(place, members, folder, snapshots, failed, disk, clock)
 
 
+def _choose_segment_bytes(place: ReplicaIdentity) -> int:
+    """Return the configured size of a log segment, raised if necessary to hold the largest record and all headers."""
+    return max(place.config.limits.segment_bytes, LOG_RECORD_BYTES_MAX + (16 << 10))
+
+
 def _build_single_log(
     place: ReplicaIdentity, folder: DataFolder, failed: FatalErrorHandler, disk: Disk
 ) -> SingleReplicaLog:
     identity = LogIdentity(place.config.cluster_id, place.group, place.replica.id)
-    limits = SingleLogLimits(segment_bytes=place.config.limits.segment_bytes)
+    limits = SingleLogLimits(segment_bytes=_choose_segment_bytes(place))
     return SingleReplicaLog(folder.path / LOG_FOLDER, identity, stopped=failed, limits=limits, disk=disk)
 
 
@@ -94,7 +100,7 @@ def _build_raft_log(
             retained_bytes_min=limits.log_retained_bytes_min, retained_bytes_max=limits.log_retained_bytes_max
         ),
         machine=real_environment()._replace(
-            segment_bytes=limits.segment_bytes, disk=disk, clock=clock, addresses=members, pinner=pinner
+            segment_bytes=_choose_segment_bytes(place), disk=disk, clock=clock, addresses=members, pinner=pinner
         ),
     )
 

@@ -19,7 +19,7 @@ MIB = 1 << 20
 ID_BYTES = 16
 RETAINED_BYTES_MAX = 4 * MIB
 LIMITS = {
-    "segment_bytes": 2 * MIB,
+    "segment_bytes": 3 * MIB,
     "log_retained_bytes_min": 2 * MIB,
     "log_retained_bytes_max": RETAINED_BYTES_MAX,
 }

@@ -31,7 +31,7 @@ APPEND_BYTES_MAX: Final = 1 << 20
 """Maximum total size of the records in one `Append`. A single larger record is sent on its own."""
 SNAPSHOT_PIECE_BYTES: Final = 256 << 10
 HEADER_BYTES_MAX: Final = 60_000
-FRAME_BYTES_MAX: Final = APPEND_BYTES_MAX + LOG_RECORD_BYTES_MAX + HEADER_BYTES_MAX
+FRAME_BYTES_MAX: Final = max(APPEND_BYTES_MAX, LOG_RECORD_BYTES_MAX) + HEADER_BYTES_MAX
 HELLO_BYTES_MAX: Final = 2048
 """Maximum size of a frame received before the handshake, which limits the memory that an unknown peer can use."""
 

@@ -18,7 +18,7 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.bounds import GROUPS_MAX, LOG_RECORD_BYTES_MAX, TRANSACTION_GROUPS_MAX
+from engine.core.bounds import GROUPS_MAX, SHARED_RECORD_BYTES_MAX, TRANSACTION_GROUPS_MAX
 from engine.core.code_sets import is_one_of
 from engine.core.cross_group.batched_transactions import batched_digests
 from engine.core.cross_group.plan import (
@@ -444,7 +444,7 @@ def _runs(flags: npt.NDArray[np.bool_]) -> tuple[list[int], list[bool]]:
 # logged. If a step carries its complete transaction, the digest is recomputed here so that replicas need not do so
 # during apply.
 
-STEP_ROWS_MAX: Final = (LOG_RECORD_BYTES_MAX - (4 << 10)) // (RECORD_BYTES + 4 + STEP_AMOUNT.itemsize)
+STEP_ROWS_MAX: Final = (SHARED_RECORD_BYTES_MAX - (4 << 10)) // (RECORD_BYTES + 4 + STEP_AMOUNT.itemsize)
 """Maximum number of transfers (legs) in a cross-group transaction.
 
 Every later two-phase commit step must fit in one log record, even with an amount for each leg.

@@ -391,7 +391,7 @@ class Batcher:
         record = encode_log_record(kind, b"", timestamp_ns=self._clock_ns(), callers=[], extra=extra)
         try:
             self._proposals.propose(Proposal(record, _ignore_result, _ignore_result))
-        except NotProposed as error:
+        except (NotProposed, CallFailed) as error:
             LOG.info("an empty record was not proposed: %s", error)
             return False
         return True
@@ -504,9 +504,11 @@ class Batcher:
         return self.needs_ordered_record(self.steps.are_in_flight or self.runs.are_in_flight)
 
     def _try_propose(self, proposal: Proposal, *, at_once: bool) -> bool:
-        """Propose a record, and return whether the log accepted it. Set `at_once` if it is the only record."""
+        """Propose a record, and return whether more may follow. Set `at_once` if it is the only record."""
         try:
             self._proposals.propose(proposal, at_once=at_once)
+        except CallFailed as error:
+            proposal.on_failure(error.fault)
         except NotProposed as error:
             if error.full and self.in_flight:
                 self._ready_proposals.appendleft(proposal)  # retried when the next record completes

@@ -13,7 +13,7 @@ import numpy as np
 
 from engine import failpoints
 from engine.config import LimitsConfig
-from engine.core.bounds import IDENTITY_BYTES_MAX, LOG_RECORD_BYTES_MAX
+from engine.core.bounds import IDENTITY_BYTES_MAX, SHARED_RECORD_BYTES_MAX
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import PAYLOAD_HEADER
 from engine.core.log_record import CALLER, HEADER_BYTES, RULES_8, RecordKind, encode_log_record
@@ -34,7 +34,7 @@ A caller of a cross-group transfer waits for two records, so fewer and larger re
 """
 _CALLERS_BYTES: Final = 2 * (CALLER.size + IDENTITY_BYTES_MAX)
 """The most space that one request takes in the caller table, with an entry for its runs and one for settlements."""
-_RECORD_ROOM_BYTES: Final = LOG_RECORD_BYTES_MAX - HEADER_BYTES - PAYLOAD_HEADER.size - 8
+_RECORD_ROOM_BYTES: Final = SHARED_RECORD_BYTES_MAX - HEADER_BYTES - PAYLOAD_HEADER.size - 8
 REQUEST_BYTES_MAX: Final = _RECORD_ROOM_BYTES - _CALLERS_BYTES
 """The largest `RunRequest.encoded_bytes` that fits in a log record."""
 

@@ -22,7 +22,7 @@ import numpy.typing as npt
 
 from engine import failpoints
 from engine.config import LimitsConfig
-from engine.core.bounds import GROUPS_MAX, LOG_RECORD_BYTES_MAX, LOG_RECORD_CALLERS_MAX
+from engine.core.bounds import GROUPS_MAX, LOG_RECORD_CALLERS_MAX, SHARED_RECORD_BYTES_MAX
 from engine.core.code_sets import is_one_of
 from engine.core.cross_group.batched_transactions import single_digest
 from engine.core.cross_group.states import Step
@@ -169,7 +169,7 @@ records.
 
 It fits the steps of two large batches.
 """
-BATCHED_BYTES_MAX: Final = (LOG_RECORD_BYTES_MAX - (96 << 10)) // BATCHED_STEP_BYTES * STEP_BYTES
+BATCHED_BYTES_MAX: Final = (SHARED_RECORD_BYTES_MAX - (96 << 10)) // BATCHED_STEP_BYTES * STEP_BYTES
 _DEADLINE_PASSED: Final = "the deadline passed before these steps were logged; send them again"
 
 _RESERVE: Final = int(Step.RESERVE)
@@ -432,7 +432,7 @@ class StepQueue:
         self._clock_ns, self._loop, self._duplicates = clock_ns, loop, duplicates
         self._bytes_max, self._age_s_max = limits.step_queue_bytes_max, limits.queue_age_ms_max / 1000
         steps_target = STEPS_TARGET_MULTIPLIER * max(1, limits.log_record_bytes_target // RECORD_BYTES)
-        self._bytes_target = min(steps_target * STEP_BYTES, LOG_RECORD_BYTES_MAX * 3 // 4)
+        self._bytes_target = min(steps_target * STEP_BYTES, SHARED_RECORD_BYTES_MAX * 3 // 4)
         self._batched_target = min(BATCHED_TARGET_MULTIPLIER * self._bytes_target, BATCHED_BYTES_MAX)
         self.bucket_rules: BucketRules | None = None
         """Decides whether a record with a balancing transfer gets format version 12."""
@@ -471,7 +471,7 @@ class StepQueue:
             self._marked_transfers.admit(submission)
             return
         now_s = self._loop.time()
-        if self._waiting_bytes + submission.queued_bytes > self._bytes_max:
+        if self._queue and self._waiting_bytes + submission.queued_bytes > self._bytes_max:
             raise CallFailed(overloaded(f"{self._waiting_bytes} bytes of steps wait to be logged, the most allowed"))
         if self._queue and now_s - self._queue[0].arrived_s > self._age_s_max:
             age_ms = int((now_s - self._queue[0].arrived_s) * 1000)

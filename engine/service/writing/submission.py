@@ -14,6 +14,7 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.batch_io import RESULT_DTYPE
+from engine.core.bounds import LOG_RECORD_BYTES_MAX
 from engine.core.cross_group.states import State, Step
 from engine.core.cross_group.step_record import StepRecord
 from engine.core.cross_group.step_responses import ON_RECORD, OTHER_TRANSACTION, StepResponses
@@ -23,7 +24,7 @@ from engine.core.outcomes import ResultFlag
 from engine.core.records import LINKED_BIT, Kind, Words, extract_kinds
 from engine.core.runs.results import RunResults
 from engine.replication.interface import IMMEDIATE_RECORD_BYTES_MAX, ReplicatedLog
-from engine.rpc.faults import CallFailed, Fault, outcome_unknown
+from engine.rpc.faults import CallFailed, Fault, Reason, invalid, outcome_unknown
 
 LOG: Final = logging.getLogger(__name__)
 
@@ -401,7 +402,16 @@ class ProposalTracker:
         """
 
     def propose(self, proposal: Proposal, *, at_once: bool = False) -> None:
-        """Hand a record to the log; raises `NotProposed`. See `ReplicatedLog.propose` for `at_once`."""
+        """Hand a record to the log. See `ReplicatedLog.propose` for `at_once`.
+
+        Raises `NotProposed` if the log accepts no record now, and `CallFailed` if this record is too large.
+        """
+        if len(proposal.record) > LOG_RECORD_BYTES_MAX:
+            message = (
+                f"the request needs a log record of {len(proposal.record)} bytes, but the maximum is "
+                f"{LOG_RECORD_BYTES_MAX}; send a smaller request"
+            )
+            raise CallFailed(invalid(Reason.BATCH_TOO_LARGE, message))
 
         def proposed(log_index: int | None) -> None:
             if log_index is None and not proposal.settled:

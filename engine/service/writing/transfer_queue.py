@@ -16,7 +16,7 @@ import numpy as np
 
 from engine.config import LimitsConfig
 from engine.core.batch_routing import are_unflagged_posts
-from engine.core.bounds import IDENTITY_BYTES_MAX, LOG_RECORD_BYTES_MAX, LOG_RECORD_CALLERS_MAX
+from engine.core.bounds import IDENTITY_BYTES_MAX, LOG_RECORD_CALLERS_MAX, SHARED_RECORD_BYTES_MAX
 from engine.core.log_record import (
     CALLER,
     FORMAT_VERSION,
@@ -210,7 +210,7 @@ BULK_TARGET_MULTIPLIER: Final = 4
 
 Larger records cost less per transfer, and no latency-sensitive batch is waiting.
 """
-LOG_RECORD_ROWS_MAX: Final = LOG_RECORD_BYTES_MAX // RECORD_BYTES
+LOG_RECORD_ROWS_MAX: Final = SHARED_RECORD_BYTES_MAX // RECORD_BYTES
 CALLER_BYTES_MAX: Final = CALLER.size + IDENTITY_BYTES_MAX
 """Maximum space that one caller's entry takes in a log record."""
 PADDING_BYTES_MAX: Final = 7
@@ -515,4 +515,4 @@ def _caller_entries(call_slice: SubmissionSlice) -> list[RecordCaller]:
 def _rows_max(callers: int) -> int:
     """Return how many 128-byte transfer rows fit in a log record that has `callers` caller entries."""
     overhead_bytes = HEADER_BYTES + callers * CALLER_BYTES_MAX + PADDING_BYTES_MAX
-    return (LOG_RECORD_BYTES_MAX - overhead_bytes) // RECORD_BYTES
+    return (SHARED_RECORD_BYTES_MAX - overhead_bytes) // RECORD_BYTES

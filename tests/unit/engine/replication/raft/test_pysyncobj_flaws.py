@@ -274,7 +274,7 @@ def test_raft_row_13_what_is_on_its_way_to_a_follower_is_bounded(make_bench):
 
 
 def test_raft_row_14_the_largest_record_travels_whole(make_bench):
-    bench = make_bench(segment_bytes=2 << 20)
+    bench = make_bench(segment_bytes=3 << 20)
     bench.elect()
     largest = random.Random(1).randbytes(LOG_RECORD_BYTES_MAX)
     bench.log.propose(largest, lambda _: None)

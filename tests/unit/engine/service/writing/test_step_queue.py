@@ -4,17 +4,19 @@ import numpy as np
 import pytest
 
 from engine.core.batch_io import RESULT_DTYPE
-from engine.core.bounds import IDENTITY_BYTES_MAX, LOG_RECORD_BYTES_MAX
+from engine.core.bounds import CHAIN_LEGS_MAX, IDENTITY_BYTES_MAX, LOG_RECORD_BYTES_MAX, SHARED_RECORD_BYTES_MAX
 from engine.core.cross_group.plan import LegGroups, PlannedTransaction, TransactionPlan, build_transaction
 from engine.core.cross_group.states import State, Step, StepCommand, TransactionState
 from engine.core.cross_group.step_record import StepRecord, build_batched_steps, build_steps, decode_steps
 from engine.core.cross_group.step_responses import ReportedState, StepResponses, build_step_responses, read_states
 from engine.core.log_record import RecordKind
 from engine.core.records import RECORD_BYTES, Flag, Kind
+from engine.core.split.marks import MARK_BYTES
 from engine.replication.interface import NotProposed
 from engine.rpc.faults import RESOURCE_EXHAUSTED, CallFailed, Fault, Reason, overloaded, unavailable
 from engine.service.writing.step_queue import StepSubmission, slice_steps
 from engine.service.writing.submission import Caller, RecordResults, Submission
+from router.split.splitting import SPLITS_MAX
 from tests.support.batcher_harness import BatcherBench
 from tests.support.scripted_log import TERM
 
@@ -152,7 +154,7 @@ async def test_no_record_is_longer_than_the_log_takes() -> None:
         bench.loop.create_task(bench.batcher.step(StepSubmission(record, LONG, bench.loop.time() + 60, bench.loop)))
     await bench.settle()
     lengths = [len(record) for _, record, _ in bench.log.proposed]
-    assert 8000 * (RECORD_BYTES + 16) < max(lengths) <= LOG_RECORD_BYTES_MAX
+    assert 8000 * (RECORD_BYTES + 16) < max(lengths) <= SHARED_RECORD_BYTES_MAX
 
 
 async def test_steps_go_before_transfers_that_waited_longer() -> None:
@@ -280,3 +282,30 @@ def test_a_slice_of_steps_has_its_own_rows_sides_and_amounts() -> None:
     assert part.amounts["row"].tolist() == [0, 2, 4]
     assert part.amounts["amount_low"].tolist() == [2, 3, 4]
     assert len(part.rows) == len(part.sides) == 6
+
+
+async def test_the_longest_chain_is_logged_with_all_amounts_and_a_mark_for_every_split_account():
+    bench = Bench(step_queue_bytes_max=SHARED_RECORD_BYTES_MAX)
+    record = steps(Step.DECIDE, 1, amounts=(4,) * CHAIN_LEGS_MAX, legs=CHAIN_LEGS_MAX)
+    submission = StepSubmission(record, LONG, bench.loop.time() + 60, bench.loop)
+    submission.marks = bytes(SPLITS_MAX * MARK_BYTES)
+    request = bench.loop.create_task(bench.batcher.step(submission))
+    await bench.settle()
+    assert bench.logged() == [[1]]
+    bench.answer_next()
+    await request
+
+
+async def test_an_oversized_record_fails_only_its_own_request():
+    bench = Bench()
+    submission = StepSubmission(steps(Step.DECIDE, 1), ROUTER, bench.loop.time() + 60, bench.loop)
+    submission.marks = bytes(LOG_RECORD_BYTES_MAX)
+    oversized, following = bench.loop.create_task(bench.batcher.step(submission)), bench.step(steps(Step.DECIDE, 2))
+    await bench.settle()
+    assert bench.logged() == [[2]]
+    bench.answer_next()
+    await following
+    for request in (oversized, bench.batcher.log_change(bytes(LOG_RECORD_BYTES_MAX), "operator")):
+        with pytest.raises(CallFailed) as failure:
+            await request
+        assert failure.value.fault.reason == Reason.BATCH_TOO_LARGE
