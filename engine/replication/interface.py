@@ -72,7 +72,8 @@ METADATA_FORMAT_LEVEL: Final = 5
 ADJUSTMENTS_FORMAT_LEVEL: Final = 5
 COLD_HISTORY_FORMAT_LEVEL: Final = 6
 WITHDRAWALS_FORMAT_LEVEL: Final = 7
-FORMAT_LEVEL: Final = WITHDRAWALS_FORMAT_LEVEL
+LONG_CHAINS_FORMAT_LEVEL: Final = 8
+FORMAT_LEVEL: Final = LONG_CHAINS_FORMAT_LEVEL
 """Version number that tells peer replicas which kinds of log records this release can apply.
 
 Raise it when a release logs records that would stop earlier releases. Level 1 added LIMIT_EXEMPT transfers and the time

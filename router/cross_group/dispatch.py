@@ -15,6 +15,7 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.batch_routing import locate_plain_posts, partition_unlinked
+from engine.core.bounds import LEGACY_CHAIN_LEGS_MAX
 from engine.core.cross_group.driver import leg_outcomes
 from engine.core.cross_group.move_legs import has_same_transfers, list_caller_legs
 from engine.core.cross_group.plan import LegGroups, PlanFault, PlannedTransaction, TransactionPlan, build_transaction
@@ -667,7 +668,9 @@ class BatchDispatcher:
             transaction = chosen_transaction
         driver = self._build_driver(transaction)
         driver.mismatched_leg = planner.mismatched_leg
-        needs_new_groups = transaction.is_cross_group and has_variable_leg(as_words(planner.rows))
+        needs_new_groups = transaction.is_cross_group and (
+            transaction.leg_count > LEGACY_CHAIN_LEGS_MAX or has_variable_leg(as_words(planner.rows))
+        )
         if needs_new_groups and not await driver.query_groups(self._deadline_s):
             raise CallFailed(VARIABLE_LEGS_UNSUPPORTED)
         if planner.missing_leg is not None and (transaction.is_cross_group or redirected):

@@ -10,6 +10,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
+from engine.core.bounds import LEGACY_CHAIN_LEGS_MAX
 from engine.core.cross_group.bounded_legs import is_variable, list_variable_legs
 from engine.core.cross_group.driver import (
     ROUTER_CONTEXT,
@@ -130,7 +131,12 @@ async def query_group(
 ) -> StepReply:
     """Return the state that a group has logged under a transaction's id. Raises `CallFailed`."""
     record = build_steps([StepCommand(Step.ASK, group, transaction)])
-    replies = await sender_of(group).send_with_retries(record, sent_as, deadline_s)
+    try:
+        replies = await sender_of(group).send_with_retries(record, sent_as, deadline_s)
+    except CallFailed as error:
+        if error.fault.reason == PlanFault.CHAIN_TOO_LONG:
+            raise CallFailed(LONG_CHAINS_UNSUPPORTED) from error
+        raise
     return StepReply(read_state(replies.answers, 0, transaction, group), True, replies.log_index)
 
 
@@ -660,6 +666,12 @@ VARIABLE_LEGS_UNSUPPORTED: Final = refused(
     Reason.CALL_UNKNOWN,
     "a group of this chain is not known to support balancing legs and reservations, so nothing was posted: start all "
     "of its replicas, or finish `posting-engine upgrade`, and retry",
+)
+LONG_CHAINS_UNSUPPORTED: Final = refused(
+    Reason.CALL_UNKNOWN,
+    f"a group of this chain is not known to support more than {LEGACY_CHAIN_LEGS_MAX} legs across groups, and an "
+    "earlier attempt may have been posted: start all replicas, or finish `posting-engine upgrade`, and retry with the "
+    "same ids",
 )
 PLAN_FAULT_MESSAGES: Final[Mapping[PlanFault, str]] = {
     PlanFault.CHAIN_TOO_LONG: "the chain has too many legs; split it into shorter chains",

@@ -18,7 +18,7 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.bounds import GROUPS_MAX, SHARED_RECORD_BYTES_MAX, TRANSACTION_GROUPS_MAX
+from engine.core.bounds import CHAIN_LEGS_MAX, GROUPS_MAX, LEGACY_CHAIN_LEGS_MAX, TRANSACTION_GROUPS_MAX
 from engine.core.code_sets import is_one_of
 from engine.core.cross_group.batched_transactions import batched_digests
 from engine.core.cross_group.plan import (
@@ -31,7 +31,6 @@ from engine.core.cross_group.plan import (
 )
 from engine.core.cross_group.states import STEPS_WITH_ALL_LEGS, VALIDATED_STEPS, Step, build_transition_table
 from engine.core.cross_group.step_record import (
-    STEP_AMOUNT,
     StepRecord,
     has_resolved_legs,
     measured_step_mask,
@@ -55,7 +54,6 @@ from engine.core.records import (
     FOLLOWED,
     LAST_WORD,
     LINKED_BIT,
-    RECORD_BYTES,
     Flag,
     Kind,
     Words,
@@ -65,7 +63,7 @@ from engine.core.records import (
 )
 from engine.core.validation import fault_text, faults_of
 from engine.core.variable_legs import has_variable_leg
-from engine.replication.interface import ADJUSTMENTS_FORMAT_LEVEL
+from engine.replication.interface import ADJUSTMENTS_FORMAT_LEVEL, LONG_CHAINS_FORMAT_LEVEL
 from engine.rpc.faults import CallFailed, Reason, deadline_passed, invalid
 from engine.service.account_metadata import outdated_replicas
 from engine.service.api.underfunded_steps import (
@@ -126,6 +124,7 @@ async def handle_steps(
         raise CallFailed(version_fault)
     if _starts_resolved_plan(record, caller) and (version_fault := resolved_plans_upgrade_fault(replica)):
         raise CallFailed(version_fault)
+    _require_long_chain_support(replica, record, caller)
     needs_lookup = np.full(len(record.steps), check_stored_first) | (record.steps["step"] == Step.ASK)
     if not needs_lookup.any():
         return await _log_unless_in_doubt(replica, record, caller, deadline_s)
@@ -143,6 +142,16 @@ async def handle_steps(
         _interleave_responses(is_answered, _select_responses(stored_responses, is_on_record), logged_result.answers),
         max(stored_index, logged_result.log_index),
     )
+
+
+def _require_long_chain_support(replica: Replica, record: StepRecord, caller: Caller) -> None:
+    """Raise `CallFailed` if a router may be starting a chain that another replica could not finish as the leader."""
+    if len(record.rows) <= LEGACY_CHAIN_LEGS_MAX or _is_recovery_worker(caller):
+        return
+    long_steps = record.steps["step"][record.steps["rows"] > LEGACY_CHAIN_LEGS_MAX]
+    fault = upgrade_fault(replica, f"chains of more than {LEGACY_CHAIN_LEGS_MAX} legs", LONG_CHAINS_FORMAT_LEVEL)
+    if fault and is_one_of(long_steps, (Step.ASK, Step.RESERVE)).any():
+        raise CallFailed(invalid(PlanFault.CHAIN_TOO_LONG, fault.message))
 
 
 def _starts_resolved_plan(record: StepRecord, caller: Caller) -> bool:
@@ -444,12 +453,6 @@ def _runs(flags: npt.NDArray[np.bool_]) -> tuple[list[int], list[bool]]:
 # logged. If a step carries its complete transaction, the digest is recomputed here so that replicas need not do so
 # during apply.
 
-STEP_ROWS_MAX: Final = (SHARED_RECORD_BYTES_MAX - (4 << 10)) // (RECORD_BYTES + 4 + STEP_AMOUNT.itemsize)
-"""Maximum number of transfers (legs) in a cross-group transaction.
-
-Every later two-phase commit step must fit in one log record, even with an amount for each leg.
-"""
-
 _BALANCING: Final = int(Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT)
 _WITHOUT_REMAINDER: Final = ~np.uint64(Flag.REMAINDER << 24)
 _AMOUNT_ALL_WORD: Final = np.uint64(AMOUNT_ALL >> 64)
@@ -562,11 +565,11 @@ def _require_complete_chains(record: StepRecord, is_complete: Flags) -> None:
     Raises `CallFailed` unless they form one properly linked chain of an allowed length.
     """
     steps = record.steps
-    is_within_limit = ~is_complete | (steps["rows"] <= STEP_ROWS_MAX)
+    is_within_limit = ~is_complete | (steps["rows"] <= CHAIN_LEGS_MAX)
     _require(
         is_within_limit,
         PlanFault.CHAIN_TOO_LONG,
-        f"the chain of step {{}} has more than {STEP_ROWS_MAX} legs: split it",
+        f"the chain of step {{}} has more than {CHAIN_LEGS_MAX} legs: split it",
     )
     is_last_leg = np.zeros(len(record.rows), np.bool_)
     is_last_leg[steps["first_row"] + steps["rows"] - 1] = True

@@ -5,7 +5,7 @@ from collections.abc import Callable
 import numpy as np
 import pytest
 
-from engine.core.bounds import IDENTITY_BYTES_MAX, LOG_RECORD_BYTES_MAX
+from engine.core.bounds import CHAIN_LEGS_MAX, IDENTITY_BYTES_MAX, LOG_RECORD_BYTES_MAX
 from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.cross_group.states import Step, StepCommand
 from engine.core.cross_group.step_record import StepRecord, build_steps, encode_steps, join_steps
@@ -13,7 +13,7 @@ from engine.core.log_record import Caller as RecordCaller
 from engine.core.log_record import RecordKind, encode_log_record
 from engine.core.records import Kind
 from engine.rpc.faults import INVALID_ARGUMENT, CallFailed, Fault
-from engine.service.api.transaction_steps import STEP_ROWS_MAX, validate_steps
+from engine.service.api.transaction_steps import validate_steps
 from tests.support.protocol_rows import laid_out, row
 
 PLAIN = laid_out(row("t1"), sides=((0, 1),))
@@ -146,12 +146,12 @@ def test_more_groups_than_a_chain_may_take_are_told() -> None:
 
 
 def test_a_chain_whose_later_steps_would_not_fit_into_a_record_is_refused_before_it_is_reserved() -> None:
-    legs = [row(f"c{number}", amount=9) for number in range(STEP_ROWS_MAX + 1)]
-    fits = laid_out(*legs[:-1], sides=((0, 1),) * STEP_ROWS_MAX)
+    legs = [row(f"c{number}", amount=9) for number in range(CHAIN_LEGS_MAX + 1)]
+    fits = laid_out(*legs[:-1], sides=((0, 1),) * CHAIN_LEGS_MAX)
     validate_steps(step(Step.RESERVE, 0, fits), 0)
-    back = (1,) * STEP_ROWS_MAX
-    commit = build_steps([StepCommand(Step.COMMIT, 0, fits, (8,) * STEP_ROWS_MAX, back)])
-    caller = RecordCaller(0, STEP_ROWS_MAX, "x" * IDENTITY_BYTES_MAX, 1)
+    back = (1,) * CHAIN_LEGS_MAX
+    commit = build_steps([StepCommand(Step.COMMIT, 0, fits, (8,) * CHAIN_LEGS_MAX, back)])
+    caller = RecordCaller(0, CHAIN_LEGS_MAX, "x" * IDENTITY_BYTES_MAX, 1)
     record = encode_log_record(
         RecordKind.STEPS, commit.rows.tobytes(), timestamp_ns=1, callers=[caller], extra=encode_steps(commit)
     )
