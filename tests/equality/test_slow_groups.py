@@ -112,13 +112,13 @@ def played(before: str, after: str, prepare: Callable[[Cluster], object] = lambd
 def before_moves(one: Cluster, act: Callable[[], Awaitable[object]]) -> None:
     """Let something happen before each of group 0's moves between buckets."""
     peers = rounds_of(one.nodes[0]).peers
-    move = peers._drive_move
+    move = peers._drive_moves
 
     async def later(*asked):
         await act()
         return await move(*asked)
 
-    peers._drive_move = later
+    peers._drive_moves = later
 
 
 @pytest.mark.long

@@ -1,6 +1,7 @@
 """Creates, reads and checks this group's buckets. A bucket holds one group's part of a split account's balance."""
 
 import asyncio
+from collections import Counter
 from collections.abc import Container
 from typing import Final, NamedTuple
 
@@ -11,7 +12,7 @@ from engine.core.batch_io import NO_POSITION
 from engine.core.bounds import BATCH_TRANSFERS_MAX
 from engine.core.cross_group.states import Step
 from engine.core.kernel.accounts import BUCKET, FLAGS_WORD, MASK_16
-from engine.core.kernel.reservations import REMAINING
+from engine.core.kernel.reservations import REMAINING, ROWS
 from engine.core.ledger_state import LedgerState
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.core.records import RECORD_BYTES, RECORD_DTYPE, AccountFlag, Words, extract_kinds
@@ -198,7 +199,7 @@ async def read_for_recall(replica: Replica, request: ReadBucketsRequest, deadlin
         raise CallFailed(replica.not_leader_fault())
     is_busy = False
     if request.HasField("recall") and recall.group != replica.identity.group:
-        owing_accounts = _split_ids(recall.owing_ids)
+        owing_accounts = set(_split_ids(recall.owing_ids))
         for account in accounts:
             turns.debts.add_notice(account, recall.group, account in owing_accounts, recall.ticket)
         is_busy = await turns.admit((recall.ticket, recall.group), accounts, is_judging=recall.is_judging)
@@ -211,26 +212,27 @@ async def read_for_recall(replica: Replica, request: ReadBucketsRequest, deadlin
         response = _build_response(replica, BucketPage(read_bucket_states(replica.machine.book, ids), 0))
         response.supports_recall, response.is_busy = True, is_busy
         response.undecided = b"".join(
-            min(_sum_undecided(replica, row), UNDECIDED_UNKNOWN).to_bytes(ID_BYTES, "little")
-            for row in replica.machine.book.locate_accounts(ids).tolist()
+            min(amount, UNDECIDED_UNKNOWN).to_bytes(ID_BYTES, "little")
+            for amount in _sum_undecided(replica, replica.machine.book.locate_accounts(ids))
         )
         return response
 
     return await replica.read(Consistency(), deadline_s, read)
 
 
-def _sum_undecided(replica: Replica, account_row: int) -> int:
-    """Return an account's prepared debits and credits, plus its overdue reservations that another group must expire."""
-    if account_row < 0:
-        return 0
-    book = replica.machine.book
-    if len(_find_chains_with_moves(replica, np.array([account_row]))):
-        return UNDECIDED_UNKNOWN
-    now_ns = max(replica.now_ns(), book.last_timestamp_ns)
-    reservation_rows = -1 - replica.machine.find_overdue_on(np.array([account_row]), now_ns)[:, 0]
-    overdue_amounts = book.tables.reservations[reservation_rows, REMAINING : REMAINING + 2]
-    amounts = np.concatenate((book.tables.in_doubt[account_row].reshape(2, 2), overdue_amounts))
-    return sum(low | high << 64 for low, high in amounts.tolist())
+def _sum_undecided(replica: Replica, account_rows: npt.NDArray[np.int64]) -> list[int]:
+    """Return each account's prepared debits and credits, plus its overdue reservations that another group must end."""
+    book, local_rows, totals = replica.machine.book, np.unique(account_rows[account_rows >= 0]), Counter[int]()
+    overdue = replica.machine.find_overdue_on(local_rows, max(replica.now_ns(), book.last_timestamp_ns))
+    for low, high, rows in book.tables.reservations[-1 - overdue[:, 0]][:, [REMAINING, REMAINING + 1, ROWS]].tolist():
+        for row in divmod(rows, 1 << 32):
+            totals[row] += low | high << 64
+    has_moves = len(_find_chains_with_moves(replica, local_rows)) > 0
+    for row in local_rows.tolist():
+        totals[row] += sum(low | high << 64 for low, high in book.tables.in_doubt[row].reshape(2, 2).tolist())
+        if has_moves and len(_find_chains_with_moves(replica, np.array([row]))):
+            totals[row] = UNDECIDED_UNKNOWN
+    return [totals[row] for row in account_rows.tolist()]
 
 
 def _find_chains_with_moves(replica: Replica, account_rows: npt.NDArray[np.int64]) -> OpenReferences:

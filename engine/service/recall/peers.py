@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 import numpy as np
 
 from engine.core.cross_group.driver import next_steps
-from engine.core.cross_group.plan import LegGroups, TransactionPlan, build_transaction
+from engine.core.cross_group.plan import LegGroups, PlannedTransaction, TransactionPlan, build_transaction
 from engine.core.cross_group.states import StepCommand, TransactionState, took_effect
 from engine.core.cross_group.step_record import build_steps, step_time_ns
-from engine.core.cross_group.step_responses import read_state
+from engine.core.cross_group.step_responses import read_states
 from engine.core.record_objects import Event, pack
 from engine.core.records import Kind
 from engine.core.split.buckets import AccountPresence, BucketReport, parse_bucket_report, view_bucket_states
@@ -54,10 +54,10 @@ class Reading:
 
     def add(self, group: int, response: ReadBucketsResponse) -> None:
         """Add the response of one group."""
-        self.responses[group] = response
+        self.responses[group], undecided_amounts = response, response.undecided
         for index, entry in enumerate(view_bucket_states(response.buckets)):
             if (report := parse_bucket_report(entry)).presence is AccountPresence.BUCKET:
-                undecided = int.from_bytes(response.undecided[ID_BYTES * index :][:ID_BYTES], "little")
+                undecided = int.from_bytes(undecided_amounts[ID_BYTES * index : ID_BYTES * (index + 1)], "little")
                 bucket = report.bucket._replace(undecided=undecided)
                 self.reports.setdefault(entry["id"].tobytes(), {})[group] = report._replace(bucket=bucket)
 
@@ -87,6 +87,14 @@ class Connections(NamedTuple):
     read_local: ReadLocal
 
 
+class _Move(NamedTuple):
+    """A move between two buckets, with the states that their groups have reported."""
+
+    transaction: PlannedTransaction
+    states: dict[int, TransactionState]
+    is_posted: "asyncio.Future[bool]"
+
+
 class BucketPeers:
     """Sends the requests of one leader's recalls. Use it only on the event loop."""
 
@@ -94,6 +102,9 @@ class BucketPeers:
         self._replica, self._connections, self._group = replica, connections, replica.identity.group
         self.identity = f"recall of group {self._group}"
         self._tasks = set[asyncio.Task[Any]]()
+        self._unsent_moves = dict[TransactionPlan, list[_Move]]()
+        """The moves that began in this iteration of the event loop. Those with the same plan share their requests."""
+        self._open_move_count = 0
         self.silent_groups = list[int]()
         """The groups that the latest reading is still waiting for, or ended without."""
         self.move_count = 0
@@ -199,7 +210,7 @@ class BucketPeers:
         The destination is the coordinator, so it has the money after two steps.
         """
         is_posted: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
-        if len(self._tasks) >= MOVES_MAX:
+        if self._open_move_count >= MOVES_MAX:
             is_posted.set_result(False)
             return is_posted
         debit, credit = (source, destination) if side is AccountSide.DEBIT else (destination, source)
@@ -213,41 +224,58 @@ class BucketPeers:
             code=source.code,
         )
         plan = TransactionPlan((LegGroups(debit.bucket.group, credit.bucket.group),), destination.bucket.group)
-        self._start(self._drive_move(pack(move), plan, is_posted))
+        if plan not in self._unsent_moves:
+            self._start(self._drive_moves(plan))
+        self._unsent_moves.setdefault(plan, []).append(_Move(build_transaction(pack(move), plan), {}, is_posted))
+        self._open_move_count += 1
         return is_posted
 
-    async def _drive_move(self, row: bytes, plan: TransactionPlan, is_posted: "asyncio.Future[bool]") -> None:
-        transaction, states = build_transaction(row, plan), dict[int, TransactionState]()
+    async def _drive_moves(self, plan: TransactionPlan) -> None:
+        moves = active_moves = self._unsent_moves.pop(plan)
         abort_ns = self._replica.now_ns() + int(REQUEST_S_MAX * _NS_PER_S)
         try:
-            while commands := next_steps(transaction, states):
-                command = commands[0]
-                send = partial(self._send_step, command, step_time_ns(command, states, abort_ns))
-                state = await _repeat_until_answered(send)
-                if state is None or state == states.get(command.group):
-                    return
-                states[command.group] = state
-                if plan.coordinator in states and not is_posted.done():
-                    is_posted.set_result(took_effect(states[plan.coordinator]))
-                    self.move_count += is_posted.result()
+            while active_moves:
+                active_moves = await self._advance_moves(active_moves, abort_ns)
         except CallFailed as error:
-            LOG.info("a move between buckets is left to the recovery workers: %s", error)
+            LOG.info("moves between buckets are left to the recovery workers: %s", error)
         finally:
-            if not is_posted.done():
-                is_posted.set_result(False)
+            self._open_move_count -= len(moves)
+            for move in moves:
+                if not move.is_posted.done():
+                    move.is_posted.set_result(False)
 
-    async def _send_step(self, command: StepCommand, time_ns: int, deadline_s: float) -> TransactionState | None:
-        """Send one step under any placement, because a cutover may be waiting for the transaction that needs it."""
-        record = build_steps([command], [time_ns])._replace(compact=True)
-        if command.group == self._group:
+    async def _advance_moves(self, moves: Sequence[_Move], abort_ns: int) -> list[_Move]:
+        """Send the next step of each move, and return the moves that made progress. Raises `CallFailed`."""
+        steps_by_group, advanced_moves = dict[int, list[tuple[_Move, StepCommand]]](), list[_Move]()
+        for move in moves:
+            if commands := next_steps(move.transaction, move.states):
+                steps_by_group.setdefault(commands[0].group, []).append((move, commands[0]))
+        for group, steps in steps_by_group.items():
+            times_ns = [step_time_ns(command, move.states, abort_ns) for move, command in steps]
+            send = partial(self._send_steps, group, [command for _, command in steps], times_ns)
+            for (move, _), state in zip(steps, await _repeat_until_answered(send), strict=True):
+                if state is not None and state != move.states.get(group):
+                    move.states[group] = state
+                    advanced_moves.append(move)
+                    if group == move.transaction.coordinator and not move.is_posted.done():
+                        move.is_posted.set_result(took_effect(state))
+                        self.move_count += took_effect(state)
+        return advanced_moves
+
+    async def _send_steps(
+        self, group: int, commands: Sequence[StepCommand], times_ns: Sequence[int], deadline_s: float
+    ) -> list[TransactionState | None]:
+        """Send steps under any placement, because a cutover may be waiting for the transaction that needs them."""
+        record = build_steps(commands, times_ns)._replace(compact=True)
+        if group == self._group:
             responses = (await self._replica.step(record, Caller(self.identity, 1), deadline_s)).joined_responses()
         else:
-            client, cluster_id = self._connections.client_of(command.group), self._replica.identity.config.cluster_id
+            client, cluster_id = self._connections.client_of(group), self._replica.identity.config.cluster_id
             options = StepRequestOptions(((_CALLER_KEY, self.identity),), ANY_PLACEMENT)
             responses = (
                 await send_steps(client, cluster_id, record._replace(compact=False), options, deadline_s)
             ).answers
-        return read_state(responses, 0, command.transaction, command.group)
+        return read_states(responses, [command.transaction for command in commands], group)
 
 
 async def _repeat_until_answered(send: Callable[[float], Coroutine[Any, Any, T]]) -> T:

@@ -102,7 +102,7 @@ class Recalls:
                 raise CallFailed(self.build_pending_fault()._replace(logged=Logged.NO))
         if self.turns.seals:
             timeout_s = min(SEAL_S_MAX, (deadline_s - loop.time()) / 2)
-            await self.turns.seals.wait_until_ended(use.list_accounts(use.is_bucket), timeout_s)
+            await self.turns.seals.wait_until_ended(set(use.list_accounts(use.is_bucket)), timeout_s)
 
     def pause_for_freezes(self, use: BucketUse, deadline_s: float) -> AbstractAsyncContextManager[None]:
         """Return a context that pauses the other buckets of the accounts that a call freezes or unfreezes."""

@@ -188,8 +188,8 @@ class Rounds:
         pauses = AsyncExitStack()
         try:
             first = second = await self._read(turn, needs, REQUEST_S_MAX, seals=seals)
-            paused = [account for account, need in needs.items() if need.closed_version and _is_zero(first, account)]
-            await pauses.enter_async_context(self.pauses.pause_other_buckets(paused, REQUEST_S_MAX))
+            paused = {account for account, need in needs.items() if need.closed_version and _is_zero(first, account)}
+            await pauses.enter_async_context(self.pauses.pause_other_buckets(sorted(paused), REQUEST_S_MAX))
             for attempt in range(SEALED_READINGS_MAX if seals else 1):
                 has_moved = await self._move_money(second, needs, REQUEST_S_MAX, gathered_accounts, takes_all=True)
                 if not second.is_complete or (attempt and not has_moved and _agree(first, second)):
@@ -205,7 +205,7 @@ class Rounds:
             if seals and self._replica.is_leader:
                 self.peers.notify(self._build_request(turn, Recall(unseals=True)))
 
-    def _guard_closing(self, mark: AccountMark, need: Need, reading: Reading, paused: list[bytes]) -> AccountMark:
+    def _guard_closing(self, mark: AccountMark, need: Need, reading: Reading, paused: set[bytes]) -> AccountMark:
         """Make a mark inexact if it could close an account of which another bucket can still be paid."""
         if not need.closed_version or not _is_zero(reading, mark.account):
             return mark
