@@ -43,7 +43,12 @@ from engine.core.records import (
 )
 from engine.storage.cold.id_matches import narrow_to_first_rows
 from engine.storage.cross_group.locked_originals import LockedOriginals
-from engine.storage.cross_group.transaction_states import TransactionStateReader, find_step_of_row, match_rows_to_ids
+from engine.storage.cross_group.transaction_states import (
+    IdOwner,
+    TransactionStateReader,
+    find_step_of_row,
+    match_rows_to_ids,
+)
 from engine.storage.ids.index import NO_MATCHES, BatchLookup, DependentTotals, IdempotencyIndex, IndexMatches
 from engine.storage.journal.journal import Journal
 from engine.storage.journal.rows import StoredRows
@@ -175,8 +180,10 @@ class BatchLoader:
         if (is_withdrawn := fields[0] == _WITHDRAWN).any():
             owners = np.stack(
                 (
-                    _replace_withdrawn(id_row, is_withdrawn, positions, partial(self._find_id_holder, batch, steps)),
-                    _replace_withdrawn(original_row, is_withdrawn, positions, partial(self._find_original, batch)),
+                    _replace_withdrawn(id_row, is_withdrawn, positions, partial(self._find_id_holders, batch, steps)),
+                    _replace_withdrawn(
+                        original_row, is_withdrawn, positions, partial(self._find_original_owners, batch)
+                    ),
                 )
             )
             positions = np.union1d(positions, owners[owners >= 0].astype(np.uint64))
@@ -202,18 +209,22 @@ class BatchLoader:
             self._read_reservation_times(stored_rows.rows, is_original[:-1]) if self._book.velocity_row_count else None,
         )
 
-    def _find_original(self, batch: Words, row: int) -> int:
-        """Return the position of a row's original transfer, of which an attempt was withdrawn, or -1."""
-        return self.transaction_states.find_owner(batch[row, FOLLOWED : FOLLOWED + 2]).position
+    def _find_original_owners(self, batch: Words, rows: list[int]) -> list[int]:
+        """Return the position of each row's original transfer, of which an attempt was withdrawn, or -1."""
+        return [owner.position for owner in self.transaction_states.find_owners(batch[rows, FOLLOWED : FOLLOWED + 2])]
 
-    def _find_id_holder(self, batch: Words, steps: StepRecord | None, row: int) -> int:
+    def _find_id_holders(self, batch: Words, steps: StepRecord | None, rows: list[int]) -> list[int]:
+        owners = self.transaction_states.find_owners(batch[rows, 0:2])
+        return list(map(partial(self._choose_id_holder, batch, steps), rows, owners))
+
+    def _choose_id_holder(self, batch: Words, steps: StepRecord | None, row: int, owner: IdOwner) -> int:
         """Return the position of the stored row that keeps a row from using its id after a withdrawal, or -1.
 
         That is the id's owner, a withdrawn prepare of another chain, or a fence that covers the row's step. The kernel
         needs no rules for the last two, because it never uses an id that is taken.
         """
         states = self.transaction_states
-        owner, step = states.find_owner(batch[row, 0:2]), None if steps is None else find_step_of_row(steps, row)
+        step = None if steps is None else find_step_of_row(steps, row)
         if owner.binding_position >= 0 and (step is None or not states.is_same_chain(owner.binding_position, step)):
             return owner.binding_position
         if owner.fence_position >= 0 and step is not None and step["first_row"] == row and _is_fenceable(step):
@@ -329,9 +340,9 @@ class BatchLoader:
         The coordinator identifies the reservation by the current hash when it ends the reservation.
         """
         reservation_rows = np.flatnonzero((states == State.HELD) & (extract_kinds(rows[:, 15]) == Kind.RESERVE))
-        for row in reservation_rows.tolist():
-            digest = self.transaction_states.state_at(int(positions[row])).transaction.digest
-            steps.digest[row] = np.frombuffer(digest, np.uint64)
+        spans = self.transaction_states.read_spans(positions[reservation_rows].tolist())
+        digests = b"".join(span.state.transaction.digest for span in spans)
+        steps.digest[reservation_rows] = np.frombuffer(digests, np.uint64).reshape(-1, 2)
 
     def stored_rows_at(self, positions: npt.NDArray[np.uint64]) -> StoredRows:
         """Return the journal rows at the ascending `positions`, shape (m,), whether saved or not."""
@@ -460,12 +471,12 @@ def _replace_withdrawn(
     row_indexes: npt.NDArray[np.int64],
     is_withdrawn: npt.NDArray[np.bool_],
     positions: npt.NDArray[np.uint64],
-    find_position: Callable[[int], int],
+    find_positions: Callable[[list[int]], list[int]],
 ) -> npt.NDArray[np.int64]:
     """Turn each batch row's index into `positions`, or -1, into a position. Look it up if that row was withdrawn."""
     found_positions: npt.NDArray[np.int64] = np.append(positions.astype(np.int64), -1)[row_indexes]
-    for row in np.flatnonzero((row_indexes >= 0) & is_withdrawn[row_indexes]).tolist():
-        found_positions[row] = find_position(row)
+    if rows := np.flatnonzero((row_indexes >= 0) & is_withdrawn[row_indexes]).tolist():
+        found_positions[rows] = find_positions(rows)
     return found_positions
 
 

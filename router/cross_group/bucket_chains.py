@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 from typing import Final
 
-from engine.core.cross_group.move_legs import insert_move_legs, list_effects, plan_moves
+from engine.core.cross_group.move_legs import Effect, insert_move_legs, list_effects, plan_moves
 from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.cross_group.required_funds import legs_in_group, prepared_by_account
 from engine.core.cross_group.states import State, TransactionState
@@ -49,13 +49,14 @@ async def _add_move_legs(
     """Give the driver a plan with move legs, if the chain needs any and all of its groups are upgraded."""
     if not (sides := await _find_spread_accounts(driver.own, splits, deadline_s)):
         return
-    chain = await _resolve(driver.own, planner, splits, deadline_s)
+    if (chain := await _resolve(driver.own, planner, splits, deadline_s)) is None:
+        return
     accounts = [
         await splits.read_limited_account(account, chain.groups, deadline_s)
-        for account, side in sides.items()
-        if chain and any(plan_moves(list(list_effects(chain, account, limits_credits=side is AccountSide.CREDIT))))
+        for account, effects in _list_effects(chain, sides).items()
+        if any(plan_moves(effects))
     ]
-    if chain and accounts:
+    if accounts:
         plain_plan = driver.replace_plan(insert_move_legs(chain, accounts))
         if not await driver.query_groups(deadline_s):
             driver.replace_plan(plain_plan)
@@ -79,9 +80,10 @@ async def _refuse_if_underfunded(
     }
     await driver.query_groups(deadline_s)  # Another driver may have prepared the chain during the readings.
     refusals = list[tuple[int, Outcome]]()
+    effects, prepared = _list_effects(chain, sides), _sum_prepared(driver.states)
     for account, side in sides.items():
-        available = bounds[account] + _sum_prepared(driver.states, account, side)
-        for effect in list_effects(chain, account, limits_credits=side is AccountSide.CREDIT):
+        available = bounds[account] + prepared[account, side]
+        for effect in effects[account]:
             available += effect.amount
             refusals += [(effect.leg, _REFUSALS[side])] if effect.is_checked and available < 0 else []
     if refusals:
@@ -94,15 +96,20 @@ async def _refuse_if_underfunded(
         await driver.refuse(transaction, reason, leg, deadline_s)
 
 
-def _sum_prepared(states: Mapping[int, TransactionState], account: bytes, side: AccountSide) -> int:
-    """Return the amount that the chain itself has reserved on one side of an account."""
-    total = 0
+def _list_effects(chain: PlannedTransaction, sides: Mapping[bytes, AccountSide]) -> dict[bytes, list[Effect]]:
+    return list_effects(chain, {account: side is AccountSide.CREDIT for account, side in sides.items()})
+
+
+def _sum_prepared(states: Mapping[int, TransactionState]) -> Counter[tuple[bytes | int, AccountSide]]:
+    """Return the amounts that the chain itself has reserved, by account and side."""
+    totals = Counter[tuple[bytes | int, AccountSide]]()
     for group, state in states.items():
         if state.state is State.RESERVED:
             legs = legs_in_group(state.transaction, state.amounts, group, state.given_back)
-            prepared = prepared_by_account(legs, each=True).items()
-            total += sum(amounts[side is AccountSide.CREDIT] for (_, owner), amounts in prepared if owner == account)
-    return total
+            for (_, account), (debits, credits) in prepared_by_account(legs, each=True).items():
+                totals[account, AccountSide.DEBIT] += debits
+                totals[account, AccountSide.CREDIT] += credits
+    return totals
 
 
 def _list_amounts(chain: PlannedTransaction) -> list[tuple[int, int]]:

@@ -21,6 +21,7 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.cross_group.batched_transactions import batched_digests
+from engine.core.cross_group.excerpts import PROBE_ATTEMPT, join_excerpts
 from engine.core.cross_group.move_legs import read_caller_rows
 from engine.core.cross_group.plan import LegGroups, TransactionPlan, build_transaction, chain_starts
 from engine.core.cross_group.states import REFUSED_STATES, State, Step, TransactionState
@@ -248,10 +249,16 @@ async def find_id_conflicts(context: BatchContext, groups_by_row: Mapping[int, I
     # If a row's own groups know its id, they detect the conflict themselves.
     owner_by_row = {row: state for row, state in other_states.items() if row not in in_own_groups}
     ends = np.append(chain_starts(context.transfers), len(context.transfers)) if owner_by_row else np.empty(0, np.int64)
-    conflicts = dict[int, IdConflict]()
+    conflicts, groups_by_leg = dict[int, IdConflict](), dict[int, Iterable[int]]()
     for row, owner_state in sorted(owner_by_row.items()):
-        index = int(np.searchsorted(ends, row, side="right")) - 1
-        conflicts.setdefault(index, IdConflict(np.arange(ends[index], ends[index + 1]), owner_state))
+        if (index := int(np.searchsorted(ends, row, side="right")) - 1) not in conflicts:
+            rows = np.arange(ends[index], ends[index + 1])
+            conflicts[index] = IdConflict(rows, owner_state)
+            groups_by_leg.update(dict.fromkeys(rows.tolist() if len(rows) > 1 else (), groups_by_row[row]))
+    states_by_leg = await look_up(groups_by_leg)  # The owner may have more of a chain's ids than its excerpt shows.
+    for index, conflict in conflicts.items():
+        excerpts = (state for row in conflict.rows.tolist() for state in states_by_leg.get(row, ()) if state)
+        conflicts[index] = conflict._replace(logged=join_excerpts(conflict.logged, excerpts))
     return IdLookupResult(list(conflicts.values()), in_other_groups.keys())
 
 
@@ -296,7 +303,11 @@ async def find_logged_chains(
     Raises `CallFailed`.
     """
     starts, logged_rows = chain_starts(transfers).tolist(), list[int]()
-    states_by_row = await _look_up_ids(transfers, sender_of, sent_as, deadline_s, dict.fromkeys(starts, groups))
+    look_up = partial(_look_up_ids, transfers, sender_of, sent_as, deadline_s)
+    states_by_row = await look_up(dict.fromkeys(starts, groups))
+    linked_starts = [start for start in states_by_row if transfers[start, 15] & LINKED_BIT]
+    for whole_states in await asyncio.gather(*(look_up({start: groups}, attempt=0) for start in linked_starts)):
+        states_by_row.update(whole_states)
     for start, end in pairwise([*starts, len(transfers)]):
         chain = transfers[start:end].tobytes()
         if any(state is None or read_caller_rows(state.transaction) == chain for state in states_by_row.get(start, ())):
@@ -324,11 +335,17 @@ async def record_unused_ids(
 
 
 async def _request_states(
-    transfers: Words, sides: Sides, senders: Sequence[Sender], sent_as: StepRequestOptions, deadline_s: float
+    transfers: Words,
+    sides: Sides,
+    senders: Sequence[Sender],
+    sent_as: StepRequestOptions,
+    deadline_s: float,
+    attempt: int = PROBE_ATTEMPT,
 ) -> list[StepResponses]:
     """Query each sender's group for the state under each transfer's id. This clears the LINKED flags in `transfers`."""
     transfers[:, 15] &= ~LINKED_BIT
     record = build_batched_steps(transfers, sides, batched_digests(transfers, sides), Step.ASK)
+    record.steps["attempt"] = attempt
     # Skip the epoch check, because stale rows are posted again without repeating this lookup.
     sent_as = sent_as._replace(placement_epoch=ANY_PLACEMENT)
     replies = await asyncio.gather(*(sender.send_with_retries(record, sent_as, deadline_s) for sender in senders))
@@ -351,10 +368,12 @@ async def _look_up_ids(
     sent_as: StepRequestOptions,
     deadline_s: float,
     groups_by_row: Mapping[int, Iterable[int]],
+    attempt: int = PROBE_ATTEMPT,
 ) -> dict[int, list[TransactionState | None]]:
     """Query the listed groups for each transfer's id, and return the states that they have logged, by batch index.
 
     None stands for the same unlinked transfer, logged within one group. That usual case of a retry is not decoded.
+    The states may be excerpts, unless `attempt` is 0.
     """
     rows_by_group = defaultdict[int, list[int]](list)
     for row, groups in groups_by_row.items():
@@ -364,7 +383,7 @@ async def _look_up_ids(
     async def query(group: int, rows: list[int]) -> Iterator[tuple[int, TransactionState | None]]:
         probes, plan = transfers[rows], TransactionPlan((LegGroups(group, group),), group)
         sides = np.full((len(rows), 2), group, np.uint16)
-        (responses,) = await _request_states(probes, sides, [sender_of(group)], sent_as, deadline_s)
+        (responses,) = await _request_states(probes, sides, [sender_of(group)], sent_as, deadline_s, attempt)
 
         def decode(index: int) -> TransactionState | None:
             if responses.entries["flags"][index] & OTHER_TRANSACTION or transfers[rows[index], 15] & LINKED_BIT:

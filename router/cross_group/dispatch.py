@@ -692,8 +692,8 @@ class BatchDispatcher:
     def _build_driver(self, transaction: PlannedTransaction) -> GeneralDriver:
         return GeneralDriver(transaction, self._network.sender_of, self._sent_as, self._deadline_ns)
 
-    async def _query_group(self, group: int, transaction: PlannedTransaction) -> StepReply:
-        return await query_group(self._network.sender_of, self._sent_as, self._deadline_s, group, transaction)
+    async def _query_group(self, group: int, transaction: PlannedTransaction, attempt: int) -> StepReply:
+        return await query_group(self._network.sender_of, self._sent_as, self._deadline_s, group, transaction, attempt)
 
 
 def _find_groups(sides: Sides) -> list[int]:

@@ -19,6 +19,7 @@ from engine.core.cross_group.driver import (
     next_steps,
     reportable_decision,
 )
+from engine.core.cross_group.excerpts import PROBE_ATTEMPT
 from engine.core.cross_group.move_legs import read_caller_rows
 from engine.core.cross_group.plan import (
     NO_ORIGINALS,
@@ -30,7 +31,6 @@ from engine.core.cross_group.plan import (
     build_transaction,
     contains_original,
     decode_transaction,
-    find_original_placement,
     leg_ids,
     original_ids,
     originals_within_chain,
@@ -127,10 +127,18 @@ class StepReply(NamedTuple):
 
 
 async def query_group(
-    sender_of: SenderLookup, sent_as: StepRequestOptions, deadline_s: float, group: int, transaction: PlannedTransaction
+    sender_of: SenderLookup,
+    sent_as: StepRequestOptions,
+    deadline_s: float,
+    group: int,
+    transaction: PlannedTransaction,
+    attempt: int = 0,
 ) -> StepReply:
-    """Return the state that a group has logged under a transaction's id. Raises `CallFailed`."""
-    record = build_steps([StepCommand(Step.ASK, group, transaction)])
+    """Return the state that a group has logged under a transaction's id. Raises `CallFailed`.
+
+    If `attempt` is `PROBE_ATTEMPT`, the state may be an excerpt.
+    """
+    record = build_steps([StepCommand(Step.ASK, group, transaction, attempt_ns=attempt)])
     try:
         replies = await sender_of(group).send_with_retries(record, sent_as, deadline_s)
     except CallFailed as error:
@@ -438,9 +446,11 @@ class GeneralDriver:
         return self.mark_in_doubt(next((error for error in faults if error.fault.logged is Logged.UNKNOWN), faults[0]))
 
 
-QueryGroup = Callable[[int, PlannedTransaction], Awaitable[StepReply]]
+QueryGroup = Callable[[int, PlannedTransaction, int], Awaitable[StepReply]]
 """`query_group` with its first three arguments bound."""
 _STATES_WITHOUT_ORIGINAL: Final = REFUSED_STATES | {State.RELEASED, State.WITHDRAWN}
+LOOKUP_AT_ONCE_MAX: Final = 32
+"""The most original transfers of one chain that are always looked up in a single round trip."""
 _RESOLVABLE_FAULTS: Final = (PlanFault.CHAIN_OF_SEVERAL_DECIDERS, PlanFault.BALANCING_IN_CHAIN)
 
 
@@ -456,6 +466,9 @@ class TransactionPlanner:
         self.original_ids: Mapping[int, bytes] = {
             leg: original_id for leg, original_id in original_ids(rows).items() if leg not in originals_in_chain
         }
+        self._legs_by_original = dict[bytes, list[int]]()
+        for leg, original_id in self.original_ids.items():
+            self._legs_by_original.setdefault(original_id, []).append(leg)
         self._place_inner_dependents(self._sides)
         self.moved_legs = dict[int, LegGroups]()
         """The new groups of legs that were moved to use the same split-account bucket as a commit, release or reversal.
@@ -479,11 +492,10 @@ class TransactionPlanner:
 
     def record_originals(self, transaction: PlannedTransaction) -> None:
         """Record the groups and accounts of any original transfers that `transaction` contains."""
-        for leg, original_id in self.original_ids.items():
-            original = find_original_placement(transaction, original_id)
-            if original is not None:
-                self._originals[leg] = original
-                self._accounts[leg] = _leg_account_ids(transaction.rows, leg_ids(transaction).index(original_id))
+        for index, original_id in enumerate(leg_ids(transaction)):
+            for leg in self._legs_by_original.get(original_id, ()):
+                self._originals[leg] = OriginalPlacement(transaction.plan.sides[index], transaction.coordinator)
+                self._accounts[leg] = _leg_account_ids(transaction.rows, index)
 
     def build_plan(self, *, must_resolve: bool = False) -> PlannedTransaction | PlanFault:
         """Assign the legs to groups, using the original transfers found so far, or return why that is impossible.
@@ -611,7 +623,7 @@ class TransactionPlanner:
         groups.update(original.coordinator for original in originals)
         for group in sorted(groups):
             plan = TransactionPlan((LegGroups(group, group),) * self.leg_count, group)
-            logged = (await query(group, build_transaction(self.rows, plan))).logged
+            logged = (await query(group, build_transaction(self.rows, plan), 0)).logged
             if logged and logged.state is not State.WITHDRAWN and read_caller_rows(logged.transaction) == self.rows:
                 return group, logged
         return None
@@ -619,17 +631,29 @@ class TransactionPlanner:
     async def look_up_originals(self, query: QueryGroup) -> None:
         """Find out where the original transfers ran that have not been found yet. Raises `CallFailed`.
 
-        Each original is looked up in the home groups of its accounts.
+        Each original is looked up in the home groups of its accounts. A long chain first requests the whole transaction
+        of its first original, because it usually commits or reverses one other chain. It then asks one home per
+        original, and the other home only if that fails.
         """
-        queries = [
-            query(group, self._build_probe(leg, group))
-            for leg in self.original_ids
-            if leg not in self._originals
-            for group in dict.fromkeys(self._sides[leg])
-        ]
-        for logged, _, _ in await asyncio.gather(*queries):
-            if logged is not None and logged.state not in _STATES_WITHOUT_ORIGINAL:
-                self.record_originals(logged.transaction)
+        lookups = [(leg, group) for leg in self.original_ids for group in self._sides[leg]]
+        if len(self._legs_by_original) > LOOKUP_AT_ONCE_MAX:
+            await self._look_up(query, lookups[:2], 0)
+            await self._look_up(query, lookups[1::2], PROBE_ATTEMPT)
+            lookups = [(leg, group) for leg, group in lookups if group != self._sides[leg].credit]
+        await self._look_up(query, lookups, PROBE_ATTEMPT)
+
+    async def _look_up(self, query: QueryGroup, lookups: Iterable[tuple[int, int]], attempt: int) -> None:
+        """Ask for the originals that are still unknown. Each lookup is a leg's index and the group to ask."""
+        probed_legs = {(self.original_ids[leg], group): leg for leg, group in lookups if leg not in self._originals}
+        queries = [query(group, self._build_probe(leg, group), attempt) for (_, group), leg in probed_legs.items()]
+        states = (logged for logged, _, _ in await asyncio.gather(*queries) if logged is not None)
+        transactions = {
+            logged.transaction.digest: logged.transaction
+            for logged in states
+            if logged.state not in _STATES_WITHOUT_ORIGINAL
+        }
+        for transaction in transactions.values():
+            self.record_originals(transaction)
 
     def _build_probe(self, leg: int, group: int) -> PlannedTransaction:
         """Build a dummy transaction with the id of a leg's original transfer, in order to query a group for that id.

@@ -24,7 +24,7 @@ only the caller's legs.
 
 import hashlib
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from engine.core.cross_group.plan import LegGroups, PlannedTransaction, TransactionPlan, build_transaction, check_plan
@@ -67,20 +67,26 @@ class Move(NamedTuple):
     is_checked: bool
 
 
-def list_effects(chain: PlannedTransaction, account: bytes, *, limits_credits: bool) -> Iterator[Effect]:
-    """Yield the effects of a resolved chain's legs on a limited account. Move legs have none."""
+def list_effects(chain: PlannedTransaction, limits_credits: Mapping[bytes, bool]) -> dict[bytes, list[Effect]]:
+    """Return the effects of a resolved chain's legs on some limited accounts. Move legs have none.
+
+    `limits_credits` says for each account whether its limit is on the credit side.
+    """
     resolved_legs = {resolved.leg: resolved for resolved in chain.plan.resolved}
+    effects = {account: list[Effect]() for account in limits_credits}
     for leg, (event, groups) in enumerate(zip(unpack(chain.rows), chain.plan.sides, strict=True)):
         amount, returned = resolved_legs[leg][2:] if leg in resolved_legs else (event.amount, 0)
-        ends = [(event.debit, groups.debit), (event.credit, groups.credit)]
-        is_swapped = limits_credits != (event.kind == Kind.REVERSE)
-        (spender, spender_group), (payee, payee_group) = ends[::-1] if is_swapped else ends
-        if payee == account and event.kind in (Kind.POST, Kind.COMMIT, Kind.REVERSE):
-            yield Effect(leg, payee_group, amount, False)
-        elif spender == account and event.kind in (Kind.COMMIT, Kind.RELEASE):
-            yield Effect(leg, spender_group, returned, False)
-        elif spender == account and amount:
-            yield Effect(leg, spender_group, -amount, not event.flags & Flag.FORCE)
+        for is_credit, account, group in ((False, event.debit, groups.debit), (True, event.credit, groups.credit)):
+            if account not in effects:
+                continue
+            is_spender = is_credit == (limits_credits[account] != (event.kind == Kind.REVERSE))
+            if not is_spender and event.kind in (Kind.POST, Kind.COMMIT, Kind.REVERSE):
+                effects[account].append(Effect(leg, group, amount, False))
+            elif is_spender and event.kind in (Kind.COMMIT, Kind.RELEASE):
+                effects[account].append(Effect(leg, group, returned, False))
+            elif is_spender and amount:
+                effects[account].append(Effect(leg, group, -amount, not event.flags & Flag.FORCE))
+    return effects
 
 
 def plan_moves(effects: Sequence[Effect]) -> Iterator[Move]:
@@ -99,11 +105,12 @@ def plan_moves(effects: Sequence[Effect]) -> Iterator[Move]:
         may_be_overdrawn |= not is_checked
 
 
-def insert_move_legs(chain: PlannedTransaction, accounts: Iterable[LimitedAccount]) -> PlannedTransaction:
+def insert_move_legs(chain: PlannedTransaction, accounts: Sequence[LimitedAccount]) -> PlannedTransaction:
     """Return a resolved chain with the moves that it needs, or `chain` itself if it needs none or cannot hold them."""
     moves_by_leg = defaultdict[int, list[tuple[LimitedAccount, Move]]](list)
+    effects = list_effects(chain, {account.id: account.limits_credits for account in accounts})
     for account in accounts:
-        for move in plan_moves(list(list_effects(chain, account.id, limits_credits=account.limits_credits))):
+        for move in plan_moves(effects[account.id]):
             if move.amount >= _AMOUNT_BOUND:
                 return chain
             moves_by_leg[move.leg].append((account, move))

@@ -426,16 +426,6 @@ def contains_original(other: PlannedTransaction, own: PlannedTransaction) -> boo
     return other_ids.isdisjoint(leg_ids(own)) and not other_ids.isdisjoint(original_ids(own.rows).values())
 
 
-def find_original_placement(transaction: PlannedTransaction, original_id: bytes) -> OriginalPlacement | None:
-    """Return the groups and coordinator of the leg with the given id, or None if the transaction has no such leg."""
-    ids = leg_ids(transaction)
-    return (
-        OriginalPlacement(transaction.plan.sides[ids.index(original_id)], transaction.coordinator)
-        if original_id in ids
-        else None
-    )
-
-
 def chain_starts(rows: Words) -> npt.NDArray[np.int64]:
     """Return the index of the first row of each chain in a batch. An unlinked transfer counts as a chain of one leg."""
     link_flags = (rows[:, 15] >> _FLAGS_SHIFT) & _LINKED

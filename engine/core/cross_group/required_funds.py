@@ -70,20 +70,16 @@ def required_reservations(
     return required_amounts
 
 
-def can_use_return(legs: Sequence[tuple[Event, LegGroups]], index: int, group: int) -> bool:
-    """Return whether a later leg can use, in `group`, the amount that the commit or release `legs[index]` returns."""
-
-    def list_ends(event: Event, side: LegGroups) -> list[tuple[bytes, int]]:
+def find_usable_returns(legs: Sequence[tuple[Event, LegGroups]]) -> set[tuple[int, int]]:
+    """Return the index of each commit or release whose returned amount a later leg can use, with that leg's group."""
+    usable_returns, spent_later = set[tuple[int, int]](), set[tuple[int, tuple[bytes, int]]]()
+    for index, (event, side) in reversed(list(enumerate(legs))):
         ends = [(event.debit, side.debit), (event.credit, side.credit)]
-        return ends[::-1] if event.kind == Kind.REVERSE else ends
-
-    freed_ends = list_ends(*legs[index])
-    return any(
-        end == freed_end and end[1] == group
-        for event, side in legs[index + 1 :]
-        if event.kind not in (Kind.COMMIT, Kind.RELEASE)
-        for end, freed_end in zip(list_ends(event, side), freed_ends, strict=True)
-    )
+        if event.kind in (Kind.COMMIT, Kind.RELEASE):
+            usable_returns.update((index, group) for _, (_, group) in spent_later.intersection(enumerate(ends)))
+        else:
+            spent_later.update(enumerate(ends[::-1] if event.kind == Kind.REVERSE else ends))
+    return usable_returns
 
 
 class RequiredAmount(NamedTuple):

@@ -47,7 +47,7 @@ from engine.core.cross_group.plan import (
     check_plan,
     original_ids,
 )
-from engine.core.cross_group.required_funds import can_use_return
+from engine.core.cross_group.required_funds import find_usable_returns
 from engine.core.record_objects import unpack
 from engine.core.records import AMOUNT_ALL, DEPENDENT_KINDS, Flag, Kind
 
@@ -108,10 +108,8 @@ def relies_on_returned_amount(transaction: PlannedTransaction) -> bool:
     if any(is_variable(event) for event, _ in legs) or len(ends) > len({account for account, _ in ends}):
         return False
     return any(
-        can_use_return(legs, leg, group)
-        for leg, (event, side) in enumerate(legs)
-        if event.kind in (Kind.COMMIT, Kind.RELEASE) and not event.flags & Flag.KEEP_REST
-        for group in set(side) - {transaction.coordinator}
+        group != transaction.coordinator and not legs[leg][0].flags & Flag.KEEP_REST
+        for leg, group in find_usable_returns(legs)
     )
 
 

@@ -97,8 +97,8 @@ expired leg of an EXPIRE.
 - COMMIT and HOLD: the time of the decision, or 0 from older routers. Every group books the first leg at that time and
   each later leg one nanosecond after the previous leg. Reservation timeouts start at that time.
 
-`attempt` is used only by chains, and earlier releases ignore it. It holds `StepCommand.attempt_ns`, or 1 for a
-tentative RESERVE (`engine.core.cross_group.withdrawal`).
+`attempt` holds `StepCommand.attempt_ns`, or 1 for a tentative RESERVE (`engine.core.cross_group.withdrawal`) and for a
+probe (`engine.core.cross_group.excerpts`). Earlier releases ignore it.
 
 `reason` is the refusal of an ABORT. A nonzero `reason` on RESERVE or DECIDE marks a *measured* step: a balancing
 transfer whose amount a router of an earlier release determined from all buckets of a split account. The bucket must
@@ -493,7 +493,8 @@ def _list_amount_entries(command: StepCommand, legs: list[int], first_row: int) 
     EXPIRE has a single returned amount, for its leg. Other commands have amounts for every leg of the transaction or
     for none.
     """
-    resolved_legs = {resolved.leg: resolved for resolved in command.transaction.plan.resolved}
+    carried_legs = () if command.step is Step.EXPIRE else command.transaction.plan.resolved
+    resolved_legs = {resolved.leg: resolved for resolved in carried_legs}
     for row, leg in enumerate(legs, first_row):
         requested, coordinator_field = requested_leg_amount(command.transaction, leg), 0
         if leg in resolved_legs:

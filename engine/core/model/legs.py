@@ -65,6 +65,8 @@ class StepLeg(NamedTuple):
     """The coordinator of the original transfer if this is a resolved leg, whose amounts are part of the plan."""
     is_bounded: bool = False
     """Whether this participant knows only an upper bound of the amount (`engine.core.cross_group.bounded_legs`)."""
+    groups_using_return: tuple[int, ...] = ()
+    """The groups in which a later leg of the step can use the amount that this leg returns from its reservation."""
 
     @property
     def is_resolved(self) -> bool:

@@ -19,7 +19,7 @@ from engine.core.cross_group.plan import (
     leg_ids,
     requested_leg_amount,
 )
-from engine.core.cross_group.required_funds import can_use_return
+from engine.core.cross_group.required_funds import find_usable_returns
 from engine.core.cross_group.states import (
     STEPS_WITH_ALL_LEGS,
     VALIDATED_STEPS,
@@ -100,6 +100,8 @@ def decode_model_steps(record: StepRecord, rules: int) -> list[DecodedStep]:
                 coordinator_by_row.get(row_index),
             )
             legs.append(StepLeg(event._replace(leg=0), side, leg_number, amount, returned, original_coordinator))
+        for index, group in sorted(find_usable_returns([(leg.event, leg.side) for leg in legs])):
+            legs[index] = legs[index]._replace(groups_using_return=(*legs[index].groups_using_return, group))
         steps.append(
             DecodedStep(
                 step,
@@ -509,7 +511,7 @@ class StepModel(VariableLegRules, Model):
                 if refusal is not None:
                     return LegValidation(refusal, leg.number)
                 returned_amount = (
-                    self._compute_expected_return(decoded_step.legs, leg._replace(amount=amount), is_coordinator)
+                    self._compute_expected_return(leg._replace(amount=amount), is_coordinator)
                     if len(decoded_step.legs) > 1
                     else 0
                 )
@@ -530,7 +532,7 @@ class StepModel(VariableLegRules, Model):
         coordinators = {leg.original_coordinator for leg in decoded_step.legs if leg.is_resolved}
         return self.rules >= RULES_13 and coordinators == {self.group}
 
-    def _compute_expected_return(self, legs: list[StepLeg], leg: StepLeg, is_coordinator: bool) -> int | None:
+    def _compute_expected_return(self, leg: StepLeg, is_coordinator: bool) -> int | None:
         """Return the amount that a participant expects a commit or release to free, which later transfers may spend.
 
         Returns None if the amount is uncertain. In a participant, that happens if another open transaction may use the
@@ -546,14 +548,9 @@ class StepModel(VariableLegRules, Model):
         returned_amount = 0 if keeps_remaining else self.history[event.followed].remaining - moved_amount
         if is_coordinator:
             return None if returned_amount < leg.returned else 0
-        if not returned_amount or (self.rules >= RULES_14 and not self._can_use_return(legs, leg)):
+        if not returned_amount or (self.rules >= RULES_14 and self.group not in leg.groups_using_return):
             return 0
         return None if self._is_reservation_in_use(event.followed) else returned_amount
-
-    def _can_use_return(self, legs: list[StepLeg], leg: StepLeg) -> bool:
-        """Return whether a later one of a step's `legs` can use the amount that `leg` returns from its reservation."""
-        index = [other.number for other in legs].index(leg.number)
-        return can_use_return([(other.event, other.side) for other in legs], index, self.group)
 
     def _is_reservation_in_use(self, reservation_id: bytes) -> bool:
         """Return whether an open transaction may commit or release this reservation.
@@ -794,8 +791,7 @@ class StepModel(VariableLegRules, Model):
                 and self.prepare_versions[decoded_step.transaction_id] >= RULES_3
             )
             relies_on_return = uses_peak_need and (
-                self.prepare_versions[decoded_step.transaction_id] < RULES_14
-                or self._can_use_return(decoded_step.legs, leg)
+                self.prepare_versions[decoded_step.transaction_id] < RULES_14 or self.group in leg.groups_using_return
             )
             is_expected_return = (
                 not relies_on_return
@@ -842,17 +838,16 @@ class StepModel(VariableLegRules, Model):
             or stored_record.placement.coordinator == self.group
         ):
             return self._find_position(decoded_step)
-        transaction_state = self.find_transaction_state(stored_record.placement.transaction_id)
+        transaction_state = self.states.get(stored_record.placement.transaction_id)
         if (
             transaction_state is None
+            or transaction_state.state is not State.HELD
             or stored_record.ended is not None
             or stored_record.is_being_adjusted
             or transaction_state.transaction.digest != decoded_step.digest
         ):
             return stored_record.position
-        leg = leg._replace(number=stored_record.chain.legs.index(stored_record))
-        command = self._build_command(decoded_step._replace(leg=leg.number, legs=[leg]), transaction_state.transaction)
-        if not is_accepted(transaction_state, command) or leg.returned > stored_record.remaining:
+        if leg.returned > stored_record.remaining:
             return stored_record.position
         position, timestamp_ns = self._next_row_position, self.time + len(self._rows)
         self._adjust_reservation(stored_record, -leg.returned)

@@ -79,6 +79,7 @@ from engine.service.writing.in_doubt import accounts_in_doubt
 from engine.service.writing.step_queue import SingleStep, has_adjustment, slice_steps, validates_exempt_transfer
 from engine.service.writing.submission import Caller, count_duplicate_prepares
 from engine.storage.cross_group.open_transactions import RESERVED_NS_COLUMN, OpenReferences, OpenTransaction
+from engine.storage.cross_group.stored_responses import mask_long_chain_expiries
 from engine.storage.state_machine import StateMachine
 
 Flags = npt.NDArray[np.bool_]
@@ -94,6 +95,7 @@ BLOCKERS_MAX: Final = 32
 MULTI_LEG_PER_JOB_MAX: Final = 64
 """Maximum number of multi-leg transactions read per apply-thread job, which takes about 20 ms."""
 
+_TOO_MANY_CHAINS_MESSAGE: Final = "these ids belong to more long chains than one response can hold; send fewer at once"
 _DEADLINE_PASSED_MESSAGE: Final = "the deadline passed before the stored states were read; send the same steps again"
 
 
@@ -125,7 +127,9 @@ async def handle_steps(
     if _starts_resolved_plan(record, caller) and (version_fault := resolved_plans_upgrade_fault(replica)):
         raise CallFailed(version_fault)
     _require_long_chain_support(replica, record, caller)
-    needs_lookup = np.full(len(record.steps), check_stored_first) | (record.steps["step"] == Step.ASK)
+    needs_lookup = record.steps["step"] == Step.ASK
+    if check_stored_first:
+        needs_lookup = ~mask_long_chain_expiries(record.steps)
     if not needs_lookup.any():
         return await _log_unless_in_doubt(replica, record, caller, deadline_s)
     queried_steps = select_steps(record, needs_lookup)
@@ -174,12 +178,13 @@ async def _read_stored_states(replica: Replica, queried_steps: StepRecord, deadl
         async with asyncio.timeout_at(deadline_s):
             if (queried_steps.steps["step"] == Step.ASK).any():
                 await replica.barrier()
-            return join_step_responses(
-                [
-                    await replica.applier.run(partial(replica.machine.read_stored_responses, job_steps))
-                    for job_steps in _split_into_jobs(queried_steps)
-                ]
-            )
+            responses = list[StepResponses]()
+            for job_steps in _split_into_jobs(queried_steps):
+                responses.append(await replica.applier.run(partial(replica.machine.read_stored_responses, job_steps)))
+                # The sender of a query would take a response without a state to mean that the id is unused.
+                if (responses[-1].entries["flags"][job_steps.steps["step"] == Step.ASK] & IN_DOUBT).any():
+                    raise CallFailed(invalid(Reason.BATCH_TOO_LARGE, _TOO_MANY_CHAINS_MESSAGE))
+            return join_step_responses(responses)
     except TimeoutError:
         raise CallFailed(deadline_passed(_DEADLINE_PASSED_MESSAGE)) from None
 

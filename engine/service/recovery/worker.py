@@ -8,6 +8,7 @@ and underfunded buckets, because open transactions are in the log and every step
 
 import asyncio
 import logging
+from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Iterable, Sequence, Set
 from typing import Final, NamedTuple
 
@@ -33,7 +34,6 @@ from engine.service.recovery.outbox import (
 from engine.service.replica import Replica
 from engine.storage.cross_group.open_transactions import COORDINATOR_COLUMN, REFERENCE_COLUMNS, OpenReferences
 from engine.storage.cross_group.open_transactions import POSITION_COLUMN as OPEN_POSITION
-from engine.storage.cross_group.open_transactions import OpenTransaction as Found
 
 LOG: Final = logging.getLogger(__name__)
 
@@ -356,6 +356,8 @@ class RecoveryWorker:
     def _finish_command(self, attempt: _RecoveryAttempt, pending: PendingCommand) -> None:
         attempt.outstanding -= 1
         attempt.unheard.discard(pending.command.group)
+        if pending.command.step is Step.EXPIRE and attempt.outstanding:
+            return  # An expiry leads to no further command, and choosing commands examines every leg.
         try:
             self._advance(attempt)
         except Exception:  # one failing transaction must not block the others in the same request
@@ -581,22 +583,28 @@ class OpenTransactionPager:
     ) -> Sequence[RecoverableTransaction]:
         if not len(open_references):
             return []
-        remaining_references = open_references[np.searchsorted(open_references[:, OPEN_POSITION], after, "right") :]
+        remaining_references = _select_after(open_references, after)
         if after != FIRST_PAGE_CURSOR and unresponsive:
             remaining_references = remaining_references[
                 ~np.isin(remaining_references[:, COORDINATOR_COLUMN], list(unresponsive))
             ]
-        transactions: list[Found] = []
+        transactions = list[RecoverableTransaction]()
         while len(transactions) < count and len(remaining_references):
             chunk, remaining_references = np.split(
                 remaining_references, [min(TRANSACTIONS_PER_JOB_MAX, count - len(transactions))]
             )
             machine = self._replica.machine
-            transactions += await run_on_readable(self._replica.applier, machine, machine.describe_open, chunk)
-        return [
-            RecoverableTransaction(transaction.position, transaction.deadline_ns, transaction.stored_state)
-            for transaction in transactions
-        ]
+            for found in await run_on_readable(self._replica.applier, machine, machine.describe_open, chunk):
+                cursor = max(found.position, found.end_position - 1)
+                transactions.append(RecoverableTransaction(cursor, found.deadline_ns, found.stored_state))
+            if transactions:
+                remaining_references = _select_after(remaining_references, transactions[-1].position)
+        return transactions
+
+
+def _select_after(open_references: OpenReferences, position: int) -> OpenReferences:
+    """Return those of the references, which are in journal order, that come after `position`."""
+    return open_references[bisect_right(open_references[:, OPEN_POSITION], position) :]
 
 
 def _limit_to_probes(open_references: OpenReferences, unresponsive: Set[int]) -> OpenReferences:

@@ -15,7 +15,7 @@ from engine.core.kernel.arrays import REMOTE_DEADLINE_COUNT, RESERVATION_HIGH_WA
 from engine.core.ledger_state import LedgerState
 from engine.core.log_record import RULES_3
 from engine.core.records import Words
-from engine.storage.cross_group.transaction_states import TransactionStateReader
+from engine.storage.cross_group.transaction_states import StateSpan, TransactionStateReader
 from engine.storage.jit import LOW_16_MASK, LOW_32_MASK, SHIFT_32, entry, helper
 from engine.storage.journal.journal import Journal
 
@@ -49,6 +49,8 @@ class OpenTransaction(NamedTuple):
 
     If false, the amount was computed under the older rules. See `engine.core.cross_group.required_funds`.
     """
+    end_position: int = 0
+    """For a chain of reservations, the position after all of them, so that a scan can skip the others."""
 
 
 def list_open_transaction_ages(book: LedgerState) -> Words:
@@ -334,9 +336,11 @@ def describe_oldest_open(
         int(transactions[row, 8] if row >= 0 else reservations[-1 - row, 10])
         for row in oldest_references[:, 0].tolist()
     ]
+    positions = oldest_references[:, POSITION_COLUMN].tolist()
+    spans = dict(zip(sorted(positions), state_reader.read_spans(sorted(positions)), strict=True))
     return [
-        OpenTransaction(state_reader.state_at(position), deadline_ns, position)
-        for position, deadline_ns in zip(oldest_references[:, 1].tolist(), deadlines, strict=True)
+        OpenTransaction(spans[position].state, deadline_ns, position)
+        for position, deadline_ns in zip(positions, deadlines, strict=True)
     ]
 
 
@@ -463,13 +467,24 @@ class OpenTransactionLister:
         Each transaction appears once, with the journal position of its last reservation.
         """
         transactions: dict[bytes, OpenTransaction] = {}
+        span: StateSpan | None = None
+
+        def read_state(position: int) -> TransactionState:
+            nonlocal span
+            if span is None or position not in span.positions:
+                span = self._state_reader.read_span(position)
+            return span.state
+
         for row in rows.tolist():
             position, deadline_ns = row[_POSITION_WORD], row[10]
             change_key = row[6] | row[7] << 64 | row[_OPEN_WORD] << 128
-            state = self._reservation_cache.get_or_read(position, change_key, self._state_reader.state_at)
+            state = self._reservation_cache.get_or_read(position, change_key, read_state)
+            end_position = span.positions.stop if span and len(state.transaction.reservation_legs) > 1 else 0
             previous_entry = transactions.get(state.transaction.transaction_id)
             deadline_ns = deadline_ns if previous_entry is None else min(previous_entry.deadline_ns, deadline_ns)
-            transactions[state.transaction.transaction_id] = OpenTransaction(state, deadline_ns, position)
+            transactions[state.transaction.transaction_id] = OpenTransaction(
+                state, deadline_ns, position, end_position=end_position
+            )
         return list(transactions.values())
 
 

@@ -1,6 +1,12 @@
 """Responds to two-phase commit requests from stored transaction state, without logging or changing anything.
 
 Responses for single-leg transactions are built as arrays for a whole batch. All others are built one at a time.
+
+Three rules keep many steps that meet one long chain from each receiving a copy of it:
+
+1. A step that needs only one leg receives an excerpt (`engine.core.cross_group.excerpts`).
+2. Of the EXPIRE steps of one chain, only the last receives the chain's state. The others report no state.
+3. After `LONG_CHAIN_LEGS_PER_CALL_MAX`, a step that would receive more legs than it has is reported as in doubt.
 """
 
 from typing import Any, Final, TypeAlias
@@ -9,7 +15,9 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.batch_io import NO_POSITION
+from engine.core.bounds import CHAIN_LEGS_MAX
 from engine.core.code_sets import is_one_of
+from engine.core.cross_group.excerpts import PROBE_ATTEMPT, SHORT_CHAIN_LEGS_MAX, build_excerpt
 from engine.core.cross_group.states import State, Step
 from engine.core.cross_group.step_record import sparse_amounts
 from engine.core.cross_group.step_responses import (
@@ -32,7 +40,10 @@ from engine.storage.journal.step_rows import FIRST_STEPS, StepRows, ids_to_words
 
 _FIRST_STEPS: Final = tuple(sorted(FIRST_STEPS))
 _REFUSED_STATES: Final = (State.REFUSED, State.TOMBSTONE)
+_ASK: Final = int(Step.ASK)
 _NO_POSITION: Final = np.uint64(NO_POSITION)
+LONG_CHAIN_LEGS_PER_CALL_MAX: Final = 2 * CHAIN_LEGS_MAX
+"""The most legs of long chains that one set of responses reports beyond the legs of the steps' own transactions."""
 Entries: TypeAlias = npt.NDArray[Any]
 
 
@@ -101,7 +112,7 @@ class StoredStateResponder:
         """
         blank_responses = blank_step_responses(len(steps))
         blank_responses.entries["flags"] = ON_RECORD
-        located_indexes = np.flatnonzero(positions != _NO_POSITION)
+        located_indexes = np.flatnonzero((positions != _NO_POSITION) & ~_mask_superseded_expiries(steps))
         if not len(located_indexes):
             return blank_responses
         distinct_positions, index = np.unique(positions[located_indexes], return_inverse=True)
@@ -131,19 +142,29 @@ class StoredStateResponder:
         is_individual = ~is_vectorized & ~is_withdrawn
         individual_indexes = located_indexes[is_individual]
         ending_positions = self._state_reader.find_ending_positions(step_details, index[is_individual])
-        individual_states = [
-            ReportedState(
-                self._state_reader.state_at(int(positions[step_index]), ending_positions),
-                ON_RECORD,
-                steps["digest"][step_index].tobytes(),
-            )
-            for step_index in individual_indexes
-        ]
-        return (
-            merge_responses(responses, individual_indexes, build_step_responses(individual_states))
-            if individual_states
-            else responses
+        individual_responses = self._respond_individually(
+            steps[individual_indexes], positions[individual_indexes], ending_positions
         )
+        return merge_responses(responses, individual_indexes, individual_responses)
+
+    def _respond_individually(
+        self, steps: npt.NDArray[np.void], positions: npt.NDArray[np.uint64], ending_positions: dict[int, int]
+    ) -> StepResponses:
+        """Respond to steps with the full state or an excerpt of the transaction at each one's journal position."""
+        order, spare_legs = np.argsort(positions, kind="stable"), LONG_CHAIN_LEGS_PER_CALL_MAX
+        states = [ReportedState(None, IN_DOUBT)] * len(steps)
+        spans = self._state_reader.read_spans(positions[order].tolist(), ending_positions)
+        for index, (logged, _) in zip(order.tolist(), spans, strict=True):
+            step, leg_count = steps[index], logged.transaction.leg_count
+            leg, is_long = int(positions[index]) - logged.position, leg_count > SHORT_CHAIN_LEGS_MAX
+            is_probe = step["step"] == _ASK and step["attempt"] == PROBE_ATTEMPT
+            is_other_id = step["chain_id"].tobytes() != logged.transaction.transaction_id
+            if step["legs"] == 1 < leg_count and leg in range(leg_count) and (is_probe or (is_long and is_other_id)):
+                states[index] = ReportedState(build_excerpt(logged, leg), ON_RECORD, step["digest"].tobytes())
+            elif (extra_legs := max(0, leg_count - int(step["legs"])) if is_long else 0) <= spare_legs:
+                spare_legs -= extra_legs
+                states[index] = ReportedState(logged, ON_RECORD, step["digest"].tobytes())
+        return build_step_responses(states)
 
     def _respond_withdrawn(self, steps: npt.NDArray[np.void], positions: npt.NDArray[np.uint64]) -> StepResponses:
         """Respond to steps that met a row of a withdrawn attempt: with no state, and with their own chain's fence."""
@@ -213,6 +234,20 @@ class StoredStateResponder:
         rows = self._journal.stored_rows_at(distinct_positions).rows
         step_details = self._state_reader.read_step_details(rows, distinct_positions)
         moved[committed], released_amounts[committed] = rows[index, 6:8], step_details.released_amount[index]
+
+
+def mask_long_chain_expiries(steps: npt.NDArray[np.void]) -> npt.NDArray[np.bool_]:
+    """Return which steps, of dtype `STEP`, expire a reservation of a long chain, and may therefore receive no state."""
+    is_expiry: npt.NDArray[np.bool_] = (steps["legs"] > SHORT_CHAIN_LEGS_MAX) & (steps["step"] == Step.EXPIRE)
+    return is_expiry
+
+
+def _mask_superseded_expiries(steps: npt.NDArray[np.void]) -> npt.NDArray[np.bool_]:
+    """Return which steps expire a reservation of a long chain that a later EXPIRE step concerns too."""
+    is_superseded = mask_long_chain_expiries(steps)
+    if len(indexes := np.flatnonzero(is_superseded)[::-1]):
+        is_superseded[indexes[np.unique(steps["digest"][indexes], return_index=True)[1]]] = False
+    return is_superseded
 
 
 def merge_responses(

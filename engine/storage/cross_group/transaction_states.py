@@ -10,7 +10,7 @@ of the same chain and coordinator counts.
 """
 
 from bisect import bisect_right
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -88,7 +88,6 @@ class _StoredStep(NamedTuple):
     """The digest that the block stores for the step, or None if the step was part of a run."""
     resolved: tuple[ResolvedLeg, ...]
     """The step's resolved legs, numbered by their index in `rows`."""
-    attempt_ns: int
 
 
 class IdOwner(NamedTuple):
@@ -100,6 +99,13 @@ class IdOwner(NamedTuple):
     """The position of the latest fence of a chain with this id, if the id is neither owned nor bound."""
     binding_position: int = -1
     """The position of the latest withdrawn prepare, if no row owns the id. It binds the id to its chain."""
+
+
+class StateSpan(NamedTuple):
+    """A transaction's state, and the journal positions of one of its steps or of its local rows."""
+
+    state: TransactionState
+    positions: range
 
 
 class TransactionStateReader:
@@ -264,9 +270,10 @@ class TransactionStateReader:
         result_positions = np.append(positions.astype(np.int64), -1)[row_indexes]
         first_rows = np.unique(row_indexes[row_indexes >= 0])
         withdrawn_rows = first_rows[self._find_withdrawals(rows[first_rows], positions[first_rows]) >= 0]
-        for id_index in np.flatnonzero(np.isin(row_indexes, withdrawn_rows)).tolist() if len(withdrawn_rows) else ():
-            owner = self.find_owner(ids[id_index])
-            result_positions[id_index] = max(owner) if include_withdrawn else owner.position
+        if len(withdrawn_rows):
+            is_withdrawn = np.isin(row_indexes, withdrawn_rows)
+            owners = self.find_owners(ids[is_withdrawn])
+            result_positions[is_withdrawn] = [max(owner) if include_withdrawn else owner.position for owner in owners]
         return result_positions
 
     def _find_withdrawals(self, rows: Words, positions: npt.NDArray[np.uint64]) -> npt.NDArray[np.int64]:
@@ -283,50 +290,62 @@ class TransactionStateReader:
             )
         return withdrawals
 
-    def find_owner(self, transfer_id: Words) -> IdOwner:
-        """Return the rows that count for one id, shape (2,). This is slow, so use it only after a withdrawal.
+    def find_owners(self, ids: Words) -> list[IdOwner]:
+        """Return the rows that count for each of `ids`, shape (n, 2). Use this only after a withdrawal.
 
-        Only rows that could own the id are read. This replica may have indexed others that its leader has not, and the
-        leader would not have thawed those.
+        Each pass reads the next row that could own an id, and no later row. This replica may have indexed others that
+        its leader has not, and the leader would not have thawed those.
         """
-        ids, unused_from, fence_position, binding_position = np.array([transfer_id]), 0, -1, -1
-        positions = np.unique(narrow_by_id_checks(self._journal, ids, self._ids.find_ids(ids)).entries[:, 1])
-        for index, position in enumerate(positions.tolist()):
-            if position < unused_from:
-                continue
-            rows = self._journal.stored_rows_at(positions[index : index + 1]).rows
-            is_first_step = (rows[0, 0:2] == transfer_id).all() and not IS_LATER_STEP[read_row_steps(rows)[0]]
-            if not is_first_step or (binding_position >= 0 and not self._is_next_attempt(binding_position, position)):
-                continue
-            if (withdrawal := self._find_withdrawals(rows, positions[index : index + 1]).item()) < 0:
-                return IdOwner(position)
-            unused_from = self._locate_row(withdrawal)[0].header.end_position
-            if withdrawal > position:
-                fence_position, binding_position = -1, position
-            elif withdrawal == position:  # A fence is its own withdrawal, and covers only its first id.
-                fence_position = position
-        return IdOwner(-1, fence_position, binding_position)
+        matches = narrow_by_id_checks(self._journal, ids, self._ids.find_ids(np.ascontiguousarray(ids)))
+        order = np.argsort(matches.entries[:, 1])
+        id_indexes, candidates = matches.key_indexes[order], matches.entries[order, 1].astype(np.int64)
+        owners, fences, bindings, unused_from = np.full((4, len(ids)), -1, np.int64)
+        while (is_left := (owners[id_indexes] < 0) & (candidates >= unused_from[id_indexes])).any():
+            earliest = np.sort(np.unique(id_indexes[is_left], return_index=True)[1])
+            indexes, positions = id_indexes[is_left][earliest], candidates[is_left][earliest]
+            unused_from[indexes] = positions + 1
+            rows = self._journal.stored_rows_at(positions.astype(np.uint64)).rows
+            may_own = (rows[:, 0:2] == ids[indexes]).all(axis=1) & ~IS_LATER_STEP[read_row_steps(rows)]
+            for bound in np.flatnonzero(may_own & (bindings[indexes] >= 0)).tolist():
+                may_own[bound] = self._is_next_attempt(int(bindings[indexes[bound]]), int(positions[bound]))
+            indexes, positions = indexes[may_own], positions[may_own]
+            withdrawals = self._find_withdrawals(rows[may_own], positions.astype(np.uint64))
+            for index, position, withdrawal in np.stack((indexes, positions, withdrawals), axis=1).tolist():
+                if withdrawal < 0:
+                    owners[index], fences[index], bindings[index] = position, -1, -1
+                    continue
+                unused_from[index] = self._locate_row(withdrawal)[0].header.end_position
+                if withdrawal > position:
+                    fences[index], bindings[index] = -1, position
+                elif withdrawal == position:  # A fence is its own withdrawal, and covers only its first id.
+                    fences[index] = position
+        return list(map(IdOwner, owners.tolist(), fences.tolist(), bindings.tolist()))
 
     def _is_next_attempt(self, binding_position: int, position: int) -> bool:
         """Return whether the row at `position` may take the id that the prepare at `binding_position` has bound."""
+        step = self._find_step_at(position)
+        return step is not None and self.is_same_chain(binding_position, step)
+
+    def _find_step_at(self, position: int) -> np.void | None:
+        """Return the step, of dtype `STEP`, that stored the row at `position`, or None for a local transfer."""
         block, record, row_index = self._locate_row(position)
         if record is None or not block.rows[row_index, 15] >> STEP_SHIFT:
-            return False
-        return self.is_same_chain(
-            binding_position, find_step_of_row(record, row_index - len(block.rows) + len(record.rows))
-        )
+            return None
+        return find_step_of_row(record, row_index - len(block.rows) + len(record.rows))
 
     def is_same_chain(self, position: int, step: np.void) -> bool:
         """Return whether a step, of dtype `STEP`, has the chain id and the coordinator of the row at `position`."""
-        stored = self._read_step(position)
-        has_same_id = stored.transaction_id.tobytes() == step["chain_id"].tobytes()
-        return bool(has_same_id and stored.coordinator == step["decider"] and step["legs"] > 1)
+        stored = self._find_step_at(position)
+        if stored is None or stored["chain_id"].tobytes() != step["chain_id"].tobytes():
+            return False
+        return bool(stored["decider"] == step["decider"] and step["legs"] > 1)
 
     def read_fence_ns(self, position: int, transaction_id: bytes) -> int:
         """Return the fence that the withdrawn row at a journal position sets for a chain, or 0 if it sets none."""
-        step = self._read_step(position)
-        is_fence = read_row_steps(step.rows)[0] == Step.ABORT and step.transaction_id.tobytes() == transaction_id
-        return step.attempt_ns if is_fence else 0
+        step = self._find_step_at(position)
+        if step is None or step["step"] != Step.ABORT or step["chain_id"].tobytes() != transaction_id:
+            return 0
+        return int(step["attempt"])
 
     # Reads of one transaction at a time.
 
@@ -336,13 +355,30 @@ class TransactionStateReader:
         A local transfer or chain is reported as a transaction that involves only this group, and a withdrawn prepare
         as RELEASED. To read many transactions, pass the result of `find_ending_positions`, which saves a search each.
         """
+        return self.read_span(position, ending_positions).state
+
+    def read_spans(
+        self, positions: Iterable[int], ending_positions: Mapping[int, int] | None = None
+    ) -> Iterator[StateSpan]:
+        """Yield `read_span` of each position. Pass ascending positions, so that each chain is read only once."""
+        span = None
+        for position in positions:
+            if span is None or position not in span.positions:
+                span = self.read_span(position, ending_positions)
+            yield span
+
+    def read_span(self, position: int, ending_positions: Mapping[int, int] | None = None) -> StateSpan:
+        """Return the result of `state_at`, together with the neighboring positions that have the same result."""
         block, record, row_index = self._locate_row(position)
         if record is None or not block.rows[row_index, 15] >> STEP_SHIFT:
-            return self._local_state(block, row_index)
+            state = self._local_state(block, row_index)
+            return StateSpan(state, range(state.position, state.position + state.transaction.leg_count))
         step = _extract_step(block, record, row_index)
         if Step(int(step.rows[0, 15] >> STEP_SHIFT)) in _NON_FIRST_STEPS:
-            return self.state_at(int(self.find_first_positions(step.transaction_id, include_withdrawn=True)[0]))
-        return self._build_full_state(step, ending_position=(ending_positions or {}).get(step.first_position))
+            state = self.state_at(int(self.find_first_positions(step.transaction_id, include_withdrawn=True)[0]))
+        else:
+            state = self._build_full_state(step, ending_position=(ending_positions or {}).get(step.first_position))
+        return StateSpan(state, range(step.first_position, step.first_position + len(step.rows)))
 
     def prepared_state_at(self, position: int) -> TransactionState:
         """Return the state of the transaction that starts at a journal position. It must be prepared and still open."""
@@ -501,9 +537,7 @@ class TransactionStateReader:
 
     def _local_state(self, block: Block, row_index: int) -> TransactionState:
         first_row = row_index - int((block.rows[row_index, 15] >> LEG_SHIFT) & LEG_MASK)
-        end = first_row + 1
-        while end < len(block.rows) and has_next_leg(block.rows[end - 1 : end, 15], block.rows[end : end + 1, 15])[0]:
-            end += 1
+        end = _find_chain_end(block.rows[:, 15], first_row)
         rows, requested_amounts = block.rows[first_row:end], _read_requested_amounts(block, first_row, end)
         position = block.header.first_position + first_row
         # These are the new legs of a chain that reused a stored id. Its other legs were not stored.
@@ -529,6 +563,18 @@ class TransactionStateReader:
 
 
 _NON_FIRST_STEPS: Final = frozenset({Step.COMMIT, Step.HOLD, Step.RELEASE, Step.EXPIRE})
+
+
+def _find_chain_end(last_words: npt.NDArray[np.uint64], first_row: int) -> int:
+    """Return the index after a local chain's last row. `last_words` holds the final word of each row of its block."""
+    end = first_row + 1
+    while end < len(last_words):
+        window = last_words[end - 1 : end + 4 * (end - first_row)]
+        continues = has_next_leg(window[:-1], window[1:])
+        if not continues.all():
+            return end + int(continues.argmin())
+        end += len(continues)
+    return end
 
 
 def _read_ended_states(rows: Words) -> npt.NDArray[np.uint8]:
@@ -578,8 +624,9 @@ def _extract_step(block: Block, record: StepRecord, row_index: int) -> _StoredSt
     rows, released_amounts = record.rows[first_row:end], np.zeros((end - first_row, 2), np.uint64)
     if len(record.amounts):
         low, high = np.searchsorted(record.amounts["row"], (first_row, end))
-        for amount in record.amounts[low:high]:
-            released_amounts[int(amount["row"]) - first_row] = amount["given_back_low"], amount["given_back_high"]
+        amounts = record.amounts[low:high]
+        for word, field in enumerate(("given_back_low", "given_back_high")):
+            released_amounts[amounts["row"] - first_row, word] = amounts[field]
     return _StoredStep(
         block.header.first_position + local_row_count + first_row,
         rows,
@@ -590,7 +637,6 @@ def _extract_step(block: Block, record: StepRecord, row_index: int) -> _StoredSt
         ids_to_words(steps["chain_id"][step_index : step_index + 1]),
         steps[step_index]["digest"].tobytes() if record.stores_digests else None,
         read_resolved_legs(record.amounts, first_row, end),
-        int(steps[step_index]["attempt"]),
     )
 
 

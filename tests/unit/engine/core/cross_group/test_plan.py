@@ -19,7 +19,6 @@ from engine.core.cross_group.plan import (
     contains_original,
     decode_transaction,
     encode_transaction,
-    find_original_placement,
     locate_accounts,
     original_ids,
     plan_in_one_group,
@@ -237,5 +236,3 @@ def test_a_chain_that_is_merely_followed_is_told_from_one_that_has_taken_an_id()
     assert contains_original(original, follower)
     assert not contains_original(taken, follower) and not contains_original(follower, original)
     assert original_ids(follower.rows) == {1: b"r1".ljust(16, b"\0")}
-    assert find_original_placement(original, b"r1".ljust(16, b"\0")) == OriginalPlacement(LegGroups(0, 1), 1)
-    assert find_original_placement(original, b"xx".ljust(16, b"\0")) is None

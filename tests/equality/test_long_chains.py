@@ -1,0 +1,127 @@
+"""Tests that long cross-group chains get the outcomes of one group, with work in proportion to their length.
+
+Work is counted in Python calls and in bytes of responses, which do not depend on the machine's load.
+"""
+
+import asyncio
+import cProfile
+from collections import Counter
+
+import pytest
+
+from engine.core.bounds import CHAIN_LEGS_MAX, LEGACY_CHAIN_LEGS_MAX
+from engine.replication.interface import LONG_CHAINS_FORMAT_LEVEL
+from engine.storage.cross_group import stored_responses
+from tests.equality.cluster import OTHER_ROUTER
+from tests.support.split_cluster import NO_ANSWER, run_scenario
+
+HOMES = {"a": 0, "b": 1, "c": 2, "d": 2}
+ACCOUNTS = "\n".join(f"account {name}" for name in HOMES)
+CHAIN, BATCH = " + ", " ; "
+POSTS, HOLDS = "post a b 5 id=t{0}", "reserve a b 5 id=t{0}"
+
+
+def repeat(template, count, separator=CHAIN):
+    return separator.join(map(template.format, range(count)))
+
+
+def count_outcomes(response):
+    return Counter(outcome.split()[0] for outcome in response.split(", "))
+
+
+def measure_work(history, scenario):
+    """Return the number of calls and of response bytes that a scenario needs."""
+
+    async def measure(cluster):
+        deliver, sizes = cluster.simulated.wire.call, []
+
+        async def count_bytes(*arguments):
+            sizes.append(len(response := await deliver(*arguments)))
+            return response
+
+        cluster.simulated.wire.call = count_bytes
+        with cProfile.Profile() as profile:
+            await scenario(cluster)
+        return sum(entry.callcount for entry in profile.getstats()), sum(sizes)
+
+    return run_scenario(HOMES, f"{ACCOUNTS}\n{history}", measure)
+
+
+def assert_proportional(measure):
+    for small, large in zip(measure(20), measure(200), strict=True):
+        assert large <= 12 * small
+
+
+REQUESTS_ON_A_CHAIN = {
+    "refund": (POSTS, "reverse a b all id=r{0} of=t{0}", CHAIN, "POSTED"),
+    "refund of later legs": (f"{POSTS} + post b c 5 id=u{{0}}", "reverse b c 5 id=r{0} of=u{0}", CHAIN, "POSTED"),
+    "commits": (HOLDS, "commit a b 3 id=r{0} of=t{0}", CHAIN, "POSTED"),
+    "renewals": (HOLDS, "release a b 0 id=r{0} of=t{0} + reserve a b 5 id=n{0}", CHAIN, "POSTED"),
+    "single refunds": (f"{POSTS} + post a c 1 id=u{{0}}", "reverse a b 5 id=r{0} of=t{0}", BATCH, "POSTED"),
+    "reused ids": (POSTS, "post a b 6 id=t{0}", BATCH, "ID_REUSED_WITH_DIFFERENT_AMOUNT"),
+    "reused ids in another group": (POSTS, "post c d 5 id=t{0}", CHAIN, "ID_REUSED_WITH_DIFFERENT_DEBIT_ACCOUNT"),
+}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", REQUESTS_ON_A_CHAIN)
+def test_a_request_for_every_leg_of_a_chain_takes_proportional_work(name):
+    original, request, separator, outcome = REQUESTS_ON_A_CHAIN[name]
+
+    def measure(count):
+        async def scenario(cluster):
+            assert count_outcomes(await cluster.send(repeat(request, count, separator))).keys() == {outcome}
+
+        return measure_work(repeat(original, count), scenario)
+
+    assert_proportional(measure)
+
+
+def test_the_expiry_of_a_chain_takes_proportional_work():
+    async def scenario(cluster):
+        await asyncio.sleep(3)
+        assert not any(node.replica.machine.book.open_reservation_count for node in cluster.simulated.nodes)
+
+    assert_proportional(lambda count: measure_work(repeat(f"{HOLDS} timeout=1", count), scenario))
+
+
+def test_steps_that_exceed_the_size_of_a_response_get_their_outcomes_from_retries(monkeypatch):
+    monkeypatch.setattr(stored_responses, "LONG_CHAIN_LEGS_PER_CALL_MAX", 20)
+
+    async def scenario(cluster):
+        chains = repeat("post a b 6 id=t1{0} + post a b 1 id=new{0}", 10, BATCH)
+        return count_outcomes(await cluster.send(chains, OTHER_ROUTER))
+
+    outcomes = run_scenario(HOMES, f"{ACCOUNTS}\n{repeat(POSTS, 20)}", scenario)
+    assert outcomes == {"ID_REUSED_WITH_DIFFERENT_AMOUNT": 10, "CHAIN_FAILED": 10}
+
+
+@pytest.mark.long
+def test_the_longest_chain_is_replayed_and_expires_after_a_new_group_takes_its_accounts():
+    homes = {f"p{number}": 0 for number in range(8)}
+    holds = repeat("reserve a p{0} 5 id=h{0} timeout=5", len(homes))
+    chain = holds + CHAIN + repeat(POSTS, CHAIN_LEGS_MAX - len(homes))
+
+    async def scenario(cluster):
+        await cluster.simulated.grow()
+        assert (await cluster.send(chain)).count("POSTED replayed") == CHAIN_LEGS_MAX
+        await asyncio.sleep(8)
+        assert not any(node.replica.machine.book.open_reservation_count for node in cluster.simulated.nodes)
+
+    run_scenario(homes, "\n".join((ACCOUNTS, *(f"account {name}" for name in homes), chain)), scenario, grows=(0,))
+
+
+@pytest.mark.long
+def test_a_longer_chain_than_earlier_releases_accept_is_prepared_only_after_the_upgrade():
+    chain = repeat(POSTS, LEGACY_CHAIN_LEGS_MAX + 1)
+
+    async def scenario(cluster):
+        log, participant = cluster.simulated.logs[1], cluster.simulated.nodes[0].replica.machine.book
+        log.members, log.format_level = (*log.members, "old"), LONG_CHAINS_FORMAT_LEVEL - 1
+        response = await cluster.send(chain)
+        assert NO_ANSWER in response and "CALL_UNKNOWN" in response
+        assert not participant.open_transaction_count
+        log.format_level = LONG_CHAINS_FORMAT_LEVEL
+        assert count_outcomes(await cluster.send(chain)).keys() == {"POSTED"}
+
+    run_scenario(HOMES, ACCOUNTS, scenario)
