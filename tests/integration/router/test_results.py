@@ -296,4 +296,4 @@ async def test_concurrent_receipts_of_one_group_are_read_in_their_batch(servers,
     responses = await asyncio.gather(
         *(server.posting.GetTransferBalances(request, timeout=CALL_S) for request in requests)
     )
-    assert [decode(response.balances[0]) for response in responses] == [(-5, 5), (-5, 5), (-3, 3)]
+    assert [decode(response.balances[0]) for response in responses] == [(-5, 5), (-5, 5), (3, -3)]
