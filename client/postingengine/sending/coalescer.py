@@ -332,8 +332,8 @@ class Coalescer:
         if batch is None:
             return
         self._sending[batch] = self._sender
-        if not batch.attempts and len(self.log_indexes) > 1:  # Several groups have responded to this client.
-            self._gathering.start_call(batch)
+        if not batch.attempts and self.log_indexes:
+            self._gathering.start_call(batch, has_several_groups=len(self.log_indexes) > 1)
         self._send_if_queued()
         endpoint = self._endpoints.choose(is_small_post=len(batch.packed) < REQUEST_BYTES_MAX)
         batch.attempts += 1

@@ -1,4 +1,4 @@
-"""Decides how long the posts of concurrent callers wait for each other, in a cluster of several groups.
+"""Decides how long the posts of concurrent callers wait for each other.
 
 A batch that crosses groups costs several log records whatever its size, so one large call is much cheaper than several
 small calls.
@@ -7,6 +7,9 @@ small calls.
    unresponsive group cannot block the posts that do not need it.
 2. If posts are waiting when that call ends, they wait briefly for the callers that have just got their results.
    Otherwise the callers would stay divided into two sets that take turns.
+
+A cluster's only group needs one record per call. Only step 1 applies there, and only to small batches, because two sets
+of callers that take turns keep both the client and the leader busy.
 
 A post never waits if the client has few posts in progress, if its deadline is near, or if its batch is already large.
 """
@@ -25,6 +28,8 @@ RETURN_WAIT_FRACTION: Final = 0.5
 RETURN_WAIT_S_MAX: Final = 0.01
 GATHERED_TRANSFERS_MAX: Final = 256
 """A batch of this size does not wait, because its fixed cost is spread over enough transfers."""
+ONE_GROUP_TRANSFERS_MAX: Final = 32
+"""The same size for a cluster of one group."""
 TIME_LEFT_S_MIN: Final = 0.25
 """A batch does not wait if that would leave one of its transfers less time than this."""
 
@@ -38,7 +43,7 @@ class Gathering:
         self._latest_call: Batch | None = None
         """The batch that was sent last, until its call ends."""
         self._sent_s = self._until_s = 0.0
-        self._expected_transfers = 0
+        self._expected_transfers, self._has_several_groups = 0, False
         self._timer: asyncio.TimerHandle | None = None
 
     def delays(self, queued: Batch, unfinished_transfers: int) -> bool:
@@ -55,17 +60,24 @@ class Gathering:
             self._timer = self._loop.call_at(self._until_s, self._time_out)
         return True
 
-    def start_call(self, batch: Batch) -> None:
+    def start_call(self, batch: Batch, *, has_several_groups: bool) -> None:
         """Record that a batch of new posts is being sent."""
         self._latest_call, self._sent_s = batch, self._loop.time()
-        self._expect(GATHERED_TRANSFERS_MAX, self._sent_s + CALL_WAIT_S_MAX)
+        self._has_several_groups = has_several_groups
+        self._expect(
+            GATHERED_TRANSFERS_MAX if has_several_groups else ONE_GROUP_TRANSFERS_MAX, self._sent_s + CALL_WAIT_S_MAX
+        )
 
     def end_call(self, batch: Batch, queued: Batch) -> None:
         """Record that a call has ended. Call this before the batch's remaining futures are resolved."""
         if batch is not self._latest_call:
             return
         self._latest_call, now_s = None, self._loop.time()
-        expected = len(queued) + sum(not waiter.done() for waiter in batch.waiters) if queued else 0
+        expected = (
+            len(queued) + sum(not waiter.done() for waiter in batch.waiters)
+            if queued and self._has_several_groups
+            else 0
+        )
         wait_s = min(RETURN_WAIT_FRACTION * (now_s - self._sent_s), RETURN_WAIT_S_MAX)
         self._expect(min(expected, GATHERED_TRANSFERS_MAX) if expected > FEW_TRANSFERS_MAX else 0, now_s + wait_s)
 
