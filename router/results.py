@@ -13,13 +13,13 @@ from google.protobuf.message import Message
 
 from engine.config import LimitsConfig
 from engine.core.records import ID, Words, copy_word_pairs
-from engine.rpc.faults import CallFailed, Reason
+from engine.rpc.faults import CallFailed
 from engine.rpc.internal_reads import InternalContext, Response
 from engine.rpc.message_codec import ID_BYTES
 from engine.rpc.moved_amounts import ItemIndexes, copy_stored_amounts, start_moved_amounts
-from engine.rpc.reads.queue import LOOKUPS, Read, ReadResult
+from engine.rpc.reads.queue import LOOKUPS, Read
 from engine.rpc.responses import BatchResponse
-from engine.rpc.security.callers import denied_read, may_read_all_ledgers
+from engine.rpc.security.callers import denied_read
 from engine.rpc.totals import TotalsHandler
 from engine.rpc.transfer_balances import add_balances, check_balances_request, get_transfer_balances
 from postingengine.v1 import posting_service_pb2 as api
@@ -29,6 +29,7 @@ from router.directory import ClusterDirectory
 from router.fan_out import CallerContext, GroupFanOut, gather_responses, require_all
 from router.merge_responses import to_group_record
 from router.read_batches import BatchRouter
+from router.receipts import ReceiptRouter
 from router.request_context import Handler, ServerContext, parse_request, request_deadline_s
 
 LOG: Final = logging.getLogger(__name__)
@@ -86,7 +87,8 @@ class DerivedReads:
 
     def handlers(self) -> dict[str, Handler]:
         """Return the request handlers by RPC name."""
-        receipts = self._batches.build_queue(api.GetTransferBalancesRequest, self._route_receipts, LOOKUPS)
+        route = ReceiptRouter(self._directory, self._batches, self._combine_receipt).route
+        receipts = self._batches.build_queue(api.GetTransferBalancesRequest, route, LOOKUPS)
         return {"GetTransferBalances": receipts, "GetTotals": self.get_totals}
 
     async def add_balances(self, request: bytes, response: bytes, deadline_s: float, context: ServerContext) -> bytes:
@@ -97,26 +99,6 @@ class DerivedReads:
         """Serve GetTotals."""
         deadline_s = request_deadline_s(context, self._limits.read_deadline_ms_default)
         return (await self._totals.get_totals(parse_request(GetTotalsRequest, request), deadline_s)).SerializeToString()
-
-    def _route_receipts(self, reads: list[Read], queries: list[api.GetTransferBalancesRequest]) -> None:
-        """Serve a batch of GetTransferBalances. A cluster's only group can read both sides of a transfer itself."""
-        group = self._directory.placement.single_group
-        # A group that accepts frames also has this method, which the first releases did not.
-        can_forward = group is not None and self._directory.client(group).can_send_frames(reads[0].metadata)
-        forwarded = []
-        for read, query in zip(reads, queries, strict=True):
-            if can_forward and may_read_all_ledgers(read.context) and set(query.groups[:]) <= {group}:
-                forwarded.append((read, read.request, query))
-            else:
-                read.continue_with(self._combine_receipt(query, read))
-        if forwarded and group is not None:
-            self._batches.send("GetTransferBalances", group, forwarded, self._finish_receipt)
-
-    def _finish_receipt(self, read: Read, query: api.GetTransferBalancesRequest, result: ReadResult) -> None:
-        if isinstance(result, bytes) or result.reason not in (Reason.ROUTER_REQUIRED, Reason.PLACEMENT_STALE):
-            read.finish(result)
-        else:  # A group was added.
-            read.continue_with(self._combine_receipt(query, read))
 
     async def _combine_receipt(self, query: api.GetTransferBalancesRequest, read: Read) -> bytes:
         """Look up the transfers, and then read each balance from its account's group."""

@@ -91,9 +91,9 @@ class _BalanceReader:
         if transfer.ledger not in self._denials:
             self._denials[transfer.ledger] = self._check_ledger(transfer.ledger)
         if fault := self._denials[transfer.ledger] or (None if outcome else _UNDECIDED):
-            _set_fault(output, fault)
+            set_fault(output, fault)
         elif took_effect(outcome):
-            booking = _Booking(timestamp, transfer.id, transfer.kind in _ENTRY_KINDS and bool(moved.low or moved.high))
+            booking = _Booking(timestamp, transfer.id, has_entries(transfer, moved))
             self._wanted.append((transfer, booking, output))
             self._bookings_by_account[transfer.debit_account].add(booking)
             self._bookings_by_account[transfer.credit_account].add(booking)
@@ -117,7 +117,7 @@ class _BalanceReader:
         for transfer, booking, output in self._wanted:
             sides = transfer.debit_account, transfer.credit_account
             if missing := [account for account in sides if (account, booking) not in self._balances]:
-                _set_fault(output, self._faults.get(missing[0], _LATE))
+                set_fault(output, self._faults.get(missing[0], _LATE))
             else:
                 output.debit_balance.CopyFrom(self._balances[sides[0], booking])
                 output.credit_balance.CopyFrom(self._balances[sides[1], booking])
@@ -181,7 +181,13 @@ class _BalanceReader:
             request.page_token = page.next_page_token
 
 
-def _set_fault(output: TransferBalances, fault: Fault) -> None:
+def has_entries(transfer: Transfer, moved: Uint128) -> bool:
+    """Return whether a transfer that took effect appears in its accounts' statements."""
+    return transfer.kind in _ENTRY_KINDS and bool(moved.low or moved.high)
+
+
+def set_fault(output: TransferBalances, fault: Fault) -> None:
+    """Record why a transfer's balances could not be read."""
     output.fault.CopyFrom(fault_to_status(fault._replace(item=None, logged=Logged.NO)))
 
 
@@ -198,7 +204,7 @@ async def add_balances(
         if result.HasField("moved"):
             reader.add(transfer, result.outcome, result.timestamp, result.moved, result.balances)
         elif result.outcome:
-            _set_fault(result.balances, _AMOUNT_UNKNOWN)
+            set_fault(result.balances, _AMOUNT_UNKNOWN)
     await reader.fill_in()
     return message.SerializeToString()
 
