@@ -1,4 +1,4 @@
-"""Describes the public surface of the client and the command line.
+"""Describes the public surface of the client, the command line and the HTTP gateway.
 
 The files `first_release.json` to `fourth_release.json` in `golden` hold this description for commits ce02de2, 6013257c,
 351d2de2 and 59b1e38d. Those files never change.
@@ -69,3 +69,12 @@ def _parameter(number: int, one: click.Parameter) -> tuple[str, list[str]]:
     default = repr(one.default) if isinstance(one.default, bool | int | float | str) else ""
     choices = one.type.choices if isinstance(one.type, click.Choice) else ()
     return written, ["required" if one.required else default, *map(str, choices)]
+
+
+def describe_http_routes(document: dict[str, Any]) -> dict[str, list[str]]:
+    """Return the names of each route's parameters, given the gateway's OpenAPI document."""
+    return {
+        f"{method.upper()} {path}": [parameter["name"] for parameter in operation.get("parameters", ())]
+        for path, operations in document["paths"].items()
+        for method, operation in operations.items()
+    }

@@ -13,6 +13,8 @@ import numpy as np
 import pytest
 
 import postingengine
+from apps.gateway.application import OPERATIONS
+from apps.gateway.openapi import build_document
 from cli.main import posting_engine as command
 from postingengine import (
     Account,
@@ -33,7 +35,7 @@ from postingengine.faults import Told
 from postingengine.texts import Record, TextReference
 from postingengine.transfers import pack_transfer, time_ns
 from tests.support.paths import TESTS
-from tests.support.released_api import seen_of_client, seen_of_commands
+from tests.support.released_api import describe_http_routes, seen_of_client, seen_of_commands
 
 GOLDEN = TESTS / "golden"
 RELEASES = {
@@ -96,6 +98,12 @@ def test_scripts_find_each_command_and_option_with_its_default(seen_then: Any) -
         assert [one for one, now in today[name].items() if now[0] == "required"] == [
             one for one, was in seen.items() if was[0] == "required"
         ]
+
+
+def test_http_callers_find_each_route_and_parameter() -> None:
+    routes = describe_http_routes(build_document(OPERATIONS, needs_tokens=False))
+    for route, parameters in RELEASES["fourth"]["http"].items():
+        assert set(parameters) <= set(routes[route]), route
 
 
 def test_a_stored_transfer_is_the_tuple_that_it_was() -> None:
