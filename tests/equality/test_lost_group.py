@@ -67,7 +67,8 @@ def test_an_update_of_a_split_account_is_dropped_with_the_payment_that_allowed_i
 ) -> None:
     backed_up = f"account a limit=debits overdraft={overdraft}\naccount b\nsplit a\npost {earlier} 100 id=t1"
     requests = f"post {lost} 100 id=t2\nupdate a version=1 id=u {change}"
-    assert play_across_restore(tmp_path, backed_up, requests, requests) == ["POSTED", "ACCOUNT_UPDATED"]
+    resent = requests.replace("id=u", "id=v")  # Only an account that is back at version 1 accepts the new id.
+    assert play_across_restore(tmp_path, backed_up, requests, resent) == ["POSTED", "ACCOUNT_UPDATED"]
 
 
 def test_the_audit_finds_the_money_that_a_wrong_restore_locks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
