@@ -1,6 +1,7 @@
 """Adapter for PostgreSQL in the comparison benchmark: a primary and two synchronous standbys, called with psycopg."""
 
 import asyncio
+import os
 import shutil
 import signal
 import subprocess
@@ -237,16 +238,18 @@ class Postgres:
         with ExitStack() as stack:
             cluster = _PostgresRunner(bin_folder, folder, stack)
             ports = find_free_ports(1 + len(STANDBYS))
-            cluster.run("initdb", "--username=books", "--auth=trust", "--encoding=UTF8", "--locale=C", "-D", "primary")
+            flags = ("--username=books", "--auth=trust", "--encoding=UTF8", "--locale=C", "--no-sync")
+            cluster.run("initdb", *flags, "-D", "primary")
             settings = {"cluster_name": "primary", **self._tls_settings(folder)}
             pids = {"primary": cluster.start("primary", ports[0], settings)}
             ssl_mode = "disable" if self._certificates is None else "require"
             for name, port in zip(STANDBYS, ports[1:], strict=True):
                 source = f"host={LOOPBACK} port={ports[0]} user=books application_name={name} sslmode={ssl_mode}"
-                cluster.run("pg_basebackup", "-d", source, "-D", name, "-R", "-X", "stream", "-c", "fast")
+                cluster.run("pg_basebackup", "-d", source, "-D", name, "-R", "-X", "stream", "-c", "fast", "--no-sync")
                 pids[f"standby {name}"] = cluster.start(name, port, {"cluster_name": name})
             servers = PostgresServers(folder, ports[0], pids, ssl_mode)
             _open_ledger(ports[0])
+            os.sync()  # This is faster than syncing each of the new files.
             yield servers
 
     def _tls_settings(self, folder: Path) -> dict[str, str]:
@@ -290,7 +293,7 @@ class _PostgresRunner:
             stdout=output,
             stderr=output,
         )
-        self._stack.callback(stop, process, signal.SIGINT)
+        self._stack.callback(stop, process, signal.SIGQUIT)  # The data is deleted, so it needs no checkpoint.
         until_s = time.monotonic() + START_S_MAX
         while True:
             try:
