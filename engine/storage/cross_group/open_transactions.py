@@ -5,6 +5,7 @@ must end.
 """
 
 from collections.abc import Callable
+from functools import cache
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -469,10 +470,15 @@ class OpenTransactionLister:
         transactions: dict[bytes, OpenTransaction] = {}
         span: StateSpan | None = None
 
+        @cache
+        def find_first_positions() -> dict[int, int]:
+            first_positions = self._state_reader.find_first_positions(rows[:, 0:2])
+            return dict(zip(rows[:, _POSITION_WORD].tolist(), first_positions.tolist(), strict=True))
+
         def read_state(position: int) -> TransactionState:
             nonlocal span
             if span is None or position not in span.positions:
-                span = self._state_reader.read_span(position)
+                span = self._state_reader.read_reservation_span(position, find_first_positions()[position])
             return span.state
 
         for row in rows.tolist():

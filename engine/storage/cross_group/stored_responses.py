@@ -95,8 +95,8 @@ class StoredStateResponder:
         if not len(incomplete_indexes):
             return responses
         positions = responses.entries["position"][incomplete_indexes].copy()
-        # A step in the same record may have closed the transaction.
-        unlocated_indexes = np.flatnonzero(positions == _NO_POSITION)
+        # A step in the same record may have closed the transaction, and an applied EXPIRE points at its own row.
+        unlocated_indexes = np.flatnonzero((positions == _NO_POSITION) | has_changed[incomplete_indexes])
         if len(unlocated_indexes):
             positions[unlocated_indexes] = self._find_first_positions(steps[incomplete_indexes[unlocated_indexes]])
         stored_responses = self.respond_by_position(steps[incomplete_indexes], positions)

@@ -380,6 +380,15 @@ class TransactionStateReader:
             state = self._build_full_state(step, ending_position=(ending_positions or {}).get(step.first_position))
         return StateSpan(state, range(step.first_position, step.first_position + len(step.rows)))
 
+    def read_reservation_span(self, position: int, first_position: int) -> StateSpan:
+        """Return `read_span` of an open reservation without any search, given the position that owns its id."""
+        step = self._find_step_at(position)
+        if step is None or step["step"] != Step.HOLD:  # This group took the reservation over in a cutover.
+            return self.read_span(position)
+        hold = self._read_step(position)
+        state = self._build_full_state(self._read_step(first_position), ending_position=position)
+        return StateSpan(state, range(hold.first_position, hold.first_position + len(hold.rows)))
+
     def prepared_state_at(self, position: int) -> TransactionState:
         """Return the state of the transaction that starts at a journal position. It must be prepared and still open."""
         return self._build_full_state(self._read_step(position), State.RESERVED)
