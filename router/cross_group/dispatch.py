@@ -6,6 +6,7 @@ The paths (local, single transfer, vectorized and general) run concurrently. The
 
 import asyncio
 import time
+from collections import defaultdict
 from collections.abc import Callable, Coroutine, Sequence, Set
 from dataclasses import dataclass, field
 from functools import partial
@@ -37,6 +38,7 @@ from router.cross_group.background_work import (
 from router.cross_group.batch_order import DeferredPoster, plan_tentative_pass
 from router.cross_group.batch_results import BatchResults
 from router.cross_group.bucket_chains import drive_on_buckets
+from router.cross_group.chain_window import ChainWindow
 from router.cross_group.claims import IdClaim, IdClaimRegistry, find_id_conflicts, record_unused_ids
 from router.cross_group.classify import (
     ClassifiedBatch,
@@ -161,6 +163,7 @@ class BatchDispatcher:
             expects_replays=sent_as.attempt > 1,
         )
         self._results = BatchResults(len(transfers))
+        self._windows: defaultdict[frozenset[int], ChainWindow] = defaultdict(ChainWindow)
         self._groups_to_check: GroupsToCheck = {}
         """The id conflicts that were detected before the transfers were deferred."""
 
@@ -549,7 +552,8 @@ class BatchDispatcher:
         self, rows: RowIndexes, *, redirected: bool = False, replayed: bool = False, begun: bool = False
     ) -> None:
         try:
-            await self._drive(rows, redirected, replayed, begun)
+            async with self._windows[frozenset(self.sides[rows].ravel().tolist())].admit(self._deadline_s):
+                await self._drive(rows, redirected, replayed, begun)
         except CallFailed as error:
             self._results.fail(rows, error.fault)
 

@@ -5,6 +5,7 @@ Work is counted in Python calls and in bytes of responses, which do not depend o
 
 import asyncio
 import cProfile
+import math
 from collections import Counter
 
 import pytest
@@ -12,6 +13,7 @@ import pytest
 from engine.core.bounds import CHAIN_LEGS_MAX, LEGACY_CHAIN_LEGS_MAX
 from engine.replication.interface import LONG_CHAINS_FORMAT_LEVEL
 from engine.storage.cross_group import stored_responses
+from router.cross_group import chain_window
 from tests.equality.cluster import OTHER_ROUTER
 from tests.support.split_cluster import NO_ANSWER, run_scenario
 
@@ -123,5 +125,19 @@ def test_a_longer_chain_than_earlier_releases_accept_is_prepared_only_after_the_
         assert not participant.open_transaction_count
         log.format_level = LONG_CHAINS_FORMAT_LEVEL
         assert count_outcomes(await cluster.send(chain)).keys() == {"POSTED"}
+
+    run_scenario(HOMES, ACCOUNTS, scenario)
+
+
+def test_a_batch_prepares_few_chains_for_an_unavailable_group_and_posts_the_others(monkeypatch):
+    monkeypatch.setattr(chain_window, "RUNNING_CHAINS_MAX", 2)
+    batch = repeat("post a b 1 id=t{0} + post a b 1 id=u{0} ; post a c 1 id=v{0} + post a c 1 id=w{0}", 6, BATCH)
+
+    async def scenario(cluster):
+        cluster.simulated.be_late(1, math.inf)
+        assert (await cluster.send(batch)).count("POSTED") == 12
+        assert cluster.simulated.nodes[0].replica.machine.book.open_transaction_count == 2
+        cluster.simulated.be_late(1, 0)
+        assert count_outcomes(await cluster.send_with_retries(batch)) == {"POSTED": 24}
 
     run_scenario(HOMES, ACCOUNTS, scenario)

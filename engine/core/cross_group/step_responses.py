@@ -329,6 +329,8 @@ def read_state(
     responses: StepResponses, number: int, transaction: PlannedTransaction, group: int
 ) -> TransactionState | None:
     """Decode the transaction state in the response at index `number`. `read_states` is faster for many responses."""
+    if len(responses.entries) == 1:
+        return _decode_state(responses, number, transaction, group, slice(None), slice(None), slice(None))
     ends = [_section_offsets(responses, field) for field in ("amounts", "holds", "chain_bytes")]
     return _decode_state(responses, number, transaction, group, *(slice(end[number], end[number + 1]) for end in ends))
 
