@@ -80,7 +80,10 @@ def search_reference_option(help_prefix: str) -> Callable[[Command], Command]:
 
 
 description_option = click.option(
-    "--description", type=DESCRIPTION, default="", help="Free text for people to read, such as the payee or purpose."
+    "--description",
+    type=DESCRIPTION,
+    default="",
+    help="Free text, such as the purpose. It cannot be erased, so leave out personal data.",
 )
 
 

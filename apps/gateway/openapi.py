@@ -41,8 +41,11 @@ A double-entry ledger over HTTP. Requests and responses are JSON.
 An id is a UUID, or `name:TEXT` for a UUID that depends only on the text. A ledger is a code such as `EUR`. An amount \
 is a decimal string such as `"12.50"`. A time is in the format of RFC 3339. A query parameter must not be empty.
 
+In a commit or a reversal, a missing or `null` amount means the whole remaining amount. JavaScript writes `NaN` as \
+`null`, so check the amount before you send it.
+
 Every POST needs an id that you choose, in the field `id` or in the header `Idempotency-Key`. After a timeout, a lost \
-connection, or the status 429, 503 or 504, resend the same request: it takes effect once, and the response says \
+connection, or the status 429, 500, 503 or 504, resend the same request: it takes effect once, and the response says \
 `replayed` if it is the stored outcome. Ids never expire."""
 
 _READ_STATUSES: Final = (400, 401, 403, 404, 421, 429, 431, 500, 503, 504)

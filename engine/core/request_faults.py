@@ -84,7 +84,7 @@ FAULT_TEXTS: Final[dict[Fault, tuple[str, str]]] = {
     ),
     Fault.FOLLOWED_ITSELF: ("followed", "A transfer cannot be its own original: give it a new id."),
     Fault.FLAG_UNKNOWN: ("flags", "A flag is unknown, or not valid for this kind of transfer."),
-    Fault.BALANCING_BOTH: ("flags", "A transfer balances its debit or its credit account, not both."),
+    Fault.BALANCING_BOTH: ("flags", "No longer reported: a transfer may have both balancing flags."),
     Fault.BALANCING_OF_WRONG_KIND: ("flags", "Only a POST or RESERVE can be balancing: leave the flag out."),
     Fault.TIMEOUT_UNEXPECTED: ("timeout_s", "Only RESERVE and ADJUST have a timeout: leave it zero."),
     Fault.ACCOUNT_LIMITED_BOTH_WAYS: ("flags", "An account can be limited on only one side."),

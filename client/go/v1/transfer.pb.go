@@ -335,7 +335,7 @@ type Transfer struct {
 	// The business key as text, instead of `reference`. Up to 64 bytes of UTF-8, without line breaks or other control
 	// characters. Texts are compared byte for byte.
 	ReferenceText string `protobuf:"bytes,13,opt,name=reference_text,json=referenceText,proto3" json:"reference_text,omitempty"`
-	// Free text such as payee and purpose. Up to 256 bytes of UTF-8, without control characters. A retry must repeat it,
+	// Free text without personal data. Up to 256 bytes of UTF-8, without control characters. A retry must repeat it,
 	// like every other field.
 	Description string `protobuf:"bytes,14,opt,name=description,proto3" json:"description,omitempty"`
 	// The caller's own pairs of strings, such as order=17, by which ListTransfers finds the transfer. At most 20 pairs

@@ -63,7 +63,7 @@ export function metadataMessage(metadata: Metadata = {}): Metadata {
 export interface Texts {
   /** A searchable business key of up to 64 bytes, instead of `reference`. */
   referenceText?: string;
-  /** Free text such as payee and purpose, up to 256 bytes. */
+  /** Free text without personal data, up to 256 bytes. */
   description?: string;
   /** Your own searchable pairs of strings, such as `{ order: "17" }`: up to 20 pairs and 1024 bytes in all. */
   metadata?: Metadata;
