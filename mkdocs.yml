@@ -30,7 +30,7 @@ markdown_extensions:
           format: !!python/name:pymdownx.superfences.fence_code_format
 
 nav:
-  - Start: [index.md, tutorial.md, clients.md, http.md, glossary.md]
+  - Start: [index.md, tutorial.md, clients.md, http.md, testing.md, glossary.md]
   - Concepts:
       - concepts/accounts.md
       - concepts/transfers.md
@@ -41,6 +41,7 @@ nav:
       - concepts/totals.md
       - concepts/limits.md
       - concepts/groups.md
+      - concepts/unique-ids.md
       - concepts/split-accounts.md
       - concepts/events.md
   - Recipes:
@@ -91,6 +92,7 @@ nav:
       - internals/formats.md
       - internals/raft.md
       - internals/reads.md
+      - internals/routing.md
       - internals/short-path.md
       - internals/cross-group.md
       - internals/split-accounts.md
