@@ -78,7 +78,8 @@ class AccountListRouter:
         if isinstance(result, Fault) and result.reason not in MOVED_REASONS:
             read.finish(result)
             return
-        response = ListTransfersResponse.FromString(b"" if isinstance(result, Fault) else result)
+        data = b"" if isinstance(result, Fault) else result
+        response = ListTransfersResponse.FromString(data)
         if not denies_split(response):
             self._batches.continue_alone(read, partial(self._search.list_transfers, query, is_split=response.is_split))
             return
@@ -86,11 +87,13 @@ class AccountListRouter:
         home = point.group
         if token := response.next_page_token:
             response.next_page_token = make_token(token_arguments(query), (home, token, 0, False))
+            # The last value of a field wins, so the transfers need not be serialized again.
+            data += ListTransfersResponse(next_page_token=response.next_page_token).SerializeToString()
         for transfer in response.transfers[:]:
             if transfer.coordinator != home:
                 listed_by_coordinator[transfer.coordinator].append(transfer)
         if not listed_by_coordinator:
-            read.finish(response.SerializeToString())
+            read.finish(data)
         elif query.consistency.HasField("stale"):  # A stale read does not wait for an unavailable coordinator.
             self._batches.continue_alone(read, partial(self._consult_all_groups, _Page(query, response, 0, 0)))
         else:
@@ -158,7 +161,8 @@ def _are_conclusive(page: _Page, group: int, pairs: list[tuple[StoredTransfer, S
         if record.reservation_state == _EXPIRED or record.transfer != listed.transfer:
             return False
         # A reversal that is not on the page may be later than the page's snapshot.
-        if page.snapshot_ns and (amount := unsigned(record.reversed)) and amount != _sum_reversals(page, record):
+        amount = record.reversed
+        if (amount.low or amount.high) and page.snapshot_ns and unsigned(amount) != _sum_reversals(page, record):
             return False
     return True
 

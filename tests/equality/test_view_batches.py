@@ -74,7 +74,9 @@ def build_requests(entries):
         yield GetBalanceAtRequest(account=account, time=entry.timestamp, after_transfer=entry.transfer_id)
 
 
-@pytest.mark.parametrize("layout", [Layout(1), TWO], ids=["one group", "two groups"])
+@pytest.mark.parametrize(
+    "layout", [Layout(1), pytest.param(TWO, marks=pytest.mark.long)], ids=["one group", "two groups"]
+)
 def test_batched_reads_equal_single_reads(layout):
     async def scenario(caller):
         entries = await read_all(caller, ListEntriesRequest(account=id_of("a")))

@@ -15,7 +15,12 @@ from engine.rpc.message_codec import ids_to_words
 from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.reading.snapshot_reads import advance_log_time
 from engine.service.replica import Replica
-from engine.storage.cross_group.open_transactions import POSITION_COLUMN, RESERVED_NS_COLUMN, OpenReferences
+from engine.storage.cross_group.open_transactions import (
+    POSITION_COLUMN,
+    REFERENCE_COLUMNS,
+    RESERVED_NS_COLUMN,
+    OpenReferences,
+)
 from engine.storage.jit import LOW_16_MASK, LOW_32_MASK, SHIFT_32
 from engine.storage.state_machine import StateMachine
 from engine.storage.views.account_pages import Mask
@@ -25,6 +30,7 @@ from engine.storage.views.search_index import NEVER_NS, concatenate_ranges
 from postingengine.v1.types_pb2 import Consistency
 
 BUCKET_BIT: Final = np.uint64(AccountFlag.BUCKET << 16)
+_NO_REFERENCES: Final[OpenReferences] = np.empty((0, REFERENCE_COLUMNS), np.int64)
 _LEG_COUNT_WORD: Final = 7
 _ACCOUNT_ROWS_WORD: Final = 10
 """Words of an open transaction's row (`engine.core.ledger_state`)."""
@@ -64,11 +70,12 @@ async def read_final_accounts(
         job = partial(_copy_accounts, replica.machine, ids, until_ns)
         accounts = await replica.read(consistency, deadline_s, job, is_short=True)
         return accounts._replace(times_ns=until_ns, is_final=np.ones(len(ids), np.bool_))
-    clock_ns = replica.now_ns()
-    if await advance_log_time(replica, int(until_ns[until_ns <= clock_ns].max(initial=0)), deadline_s):
+    clock_ns, times = replica.now_ns(), set(until_ns.tolist())
+    if await advance_log_time(
+        replica, max((time_ns for time_ns in times if time_ns <= clock_ns), default=0), deadline_s
+    ):
         consistency = CURRENT_STATE  # The record that was just logged serves as a read barrier.
-    future_times = set(until_ns[until_ns > max(clock_ns, replica.machine.book.last_timestamp_ns)].tolist())
-    near_ns = max((time_ns for time_ns in future_times if time_ns <= replica.clock.stamp_ns(time_ns)), default=0)
+    near_ns = max((time_ns for time_ns in times if clock_ns < time_ns <= replica.clock.stamp_ns(time_ns)), default=0)
     limits_ns = until_ns
     while True:
         job = partial(_copy_accounts, replica.machine, ids, limits_ns)
@@ -95,8 +102,8 @@ def _copy_accounts(machine: StateMachine, ids: Words, until_ns: U64Array) -> Fin
     """Copy the accounts, and find their open transactions. Runs on the apply thread."""
     book = machine.book
     rows, times_ns = book.locate_accounts(ids), np.minimum(until_ns, book.last_timestamp_ns)
-    table, undecided, is_final = book.tables.accounts[rows], machine.find_transactions_on(rows), np.ones(len(ids), bool)
-    if len(undecided):
+    table, undecided, is_final = book.tables.accounts.take(rows, 0), _NO_REFERENCES, np.ones(len(ids), np.bool_)
+    if book.open_transaction_count and len(undecided := machine.find_transactions_on(rows)):
         is_final, undecided = _match_transactions(machine, rows, times_ns.astype(np.int64), undecided)
     known = KnownTotals(rows, table[:, DEBITS_POSTED:DEBITS_RESERVED], book.next_position)
     is_bucket = (rows >= 0) & (table[:, FLAGS_WORD] & BUCKET_BIT != 0)

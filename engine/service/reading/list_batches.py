@@ -108,6 +108,8 @@ class ListBatchReader(ViewBatchReader[ListTransfersRequest, _ListQuery]):
     ) -> dict[int, bytes]:
         if (found := await self._find_rows(queries, accounts, depth, kind)) is None:
             return {}
+        if found.covered.log_index < accounts.log_index:  # The views were reopened after they had caught up.
+            return {}
         pages, listed = found.filter(kind.criteria, accounts.ids).cut_pages([query.page.limit for query in queries])
         messages, columns = list[bytes](), (listed.rows, listed.positions)
         if len(listed.rows):

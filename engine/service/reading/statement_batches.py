@@ -181,8 +181,10 @@ class StatementBatchReader(ViewBatchReader[ListEntriesRequest, _StatementQuery])
         found = await self._statements.run_short(
             partial(Views.read_account_rows, ranges=ranges, depth=depth, source=RowSource.MOVEMENTS)
         )
+        if found is None or found.covered.log_index < accounts.log_index:  # The views may have been reopened.
+            return {}
         # The original from which an entry inherits its reference may be in cold storage.
-        if found is None or (self._replica.machine.store.journal.hot_start.position and is_dependent(found.rows).any()):
+        if self._replica.machine.store.journal.hot_start.position and is_dependent(found.rows).any():
             return {}
         pages, lines = found.cut_pages([query.limit for query in queries])
         is_debit, posted = lines.mask_debits(accounts.ids), np.empty((len(lines.rows), 4), np.uint64)

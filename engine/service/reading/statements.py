@@ -296,6 +296,8 @@ class StatementReader:
 
         Raises `CallFailed`.
         """
+        if (current := self._views) is not None and current.is_caught_up(log_index):
+            return True
         with self._translate_errors():
             return bool(
                 self._run_without_waiting(lambda views: views.catch_up(log_index, is_short=True))

@@ -125,19 +125,17 @@ class ViewBatchReader(ABC, Generic[Request, Query]):
         ids, epoch = ids_to_words([query.account for query in queries]), self._replica.placement_epoch
         until_ns = np.array([query.until_ns for query in queries], np.uint64)
         accounts = await read_final_accounts(self._replica, ids, until_ns, consistency, deadline_s, wait_until_s)
-        (ready,), waiting = (
-            (accounts.is_final & (accounts.known.rows >= 0)).nonzero(),
-            (~accounts.is_final).nonzero()[0],
-        )
-        if not len(ready) or not await self._statements.catch_up(accounts.log_index):
-            return {}, waiting.tolist()
-        indexes = ready.tolist()
+        is_final = accounts.is_final.tolist()
+        indexes = [index for index, row in enumerate(accounts.known.rows.tolist()) if row >= 0 and is_final[index]]
+        waiting = [index for index in range(len(queries)) if not is_final[index]]
+        if not indexes or not await self._statements.catch_up(accounts.log_index):
+            return {}, waiting
         if len(indexes) < len(queries):
-            queries, accounts = [queries[index] for index in indexes], accounts.select(ready)
+            queries, accounts = [queries[index] for index in indexes], accounts.select(np.array(indexes))
         responses = await self._read_together(queries, accounts, consistency, deadline_s)
         if self._replica.placement_epoch != epoch:  # A cutover during the read may have left responses incomplete.
             return {}, []
-        return {indexes[item]: response for item, response in responses.items()}, waiting.tolist()
+        return {indexes[item]: response for item, response in responses.items()}, waiting
 
     async def _leave(self, read: Read, request: Request) -> bytes:
         return (await self._read_alone(request, read.deadline_s, get_snapshot_ns(read))).SerializeToString()

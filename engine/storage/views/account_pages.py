@@ -19,31 +19,30 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.id_tables import hash_ids
 from engine.core.kernel import reservations
 from engine.core.kernel.arrays import RESERVATION_HIGH_WATER
 from engine.core.kernel.u128 import ALL_ONES, ZERO
 from engine.core.ledger_state import LedgerState
-from engine.core.records import DEBIT, LAST_WORD, TIMESTAMP, Kind, Words, extract_kinds
+from engine.core.records import DEBIT, LAST_WORD, Kind, Words, extract_kinds
 from engine.storage.jit import LOW_32_MASK, SHIFT_32
 from engine.storage.journal.journal import Journal
 from engine.storage.views import run as run_format
 from engine.storage.views.entry_loops import (
-    ABANDONED,
     CANDIDATE_WORDS,
-    END_NS,
-    IS_BOUND,
+    IS_SERVED,
     LIST,
     MOVEMENTS,
     POSITION,
     QUERY_WORDS,
     SEARCH_ENTRIES,
-    START_NS,
     TIME,
     I64Array,
     U64Array,
     collect_from_run,
     collect_from_tail,
+    count_wanted,
+    fill_queries,
+    order_candidates,
 )
 from engine.storage.views.query_types import ViewsProgress, ViewsSnapshot
 from engine.storage.views.run_list import ViewRunInfo
@@ -60,6 +59,8 @@ WALKED_LINKS_MAX: Final = 1 << 12
 """Maximum number of the tail's links that are followed for one list."""
 UNCLIPPED_ENTRIES_MAX: Final = 128
 """The longest list without booking times whose rows are all read to find where a time range starts or ends."""
+_NO_FILTER: Final = TransferSearchQuery()
+_NO_CANDIDATES: Final = np.empty((0, CANDIDATE_WORDS), np.uint64)
 
 
 class RowSource(Enum):
@@ -92,16 +93,18 @@ class AccountRows(NamedTuple):
     is_complete: Mask
     """Whether each query's range has no further row. An abandoned query is incomplete and has no rows. Shape (n,)."""
     covered: ViewsProgress
+    are_movements: bool
+    """Whether all rows come from the lists of movements, which have no refusal and no hash collision."""
 
     def select(self, is_kept: Mask) -> "AccountRows":
         """Return the rows that a mask keeps."""
-        if is_kept.all():
-            return self
         columns = self.items[is_kept], self.rows.compress(is_kept, axis=0), self.positions[is_kept]
-        return AccountRows(*columns, self.is_complete, self.covered)
+        return AccountRows(*columns, self.is_complete, self.covered, self.are_movements)
 
     def filter(self, query: TransferSearchQuery, account_ids: Words) -> "AccountRows":
         """Return the rows that match a filter without a reference or metadata, given each query's account."""
+        if self.are_movements and query == _NO_FILTER:
+            return self
         return self.select(match_rows(self.rows, query, account_ids.take(self.items, axis=0)))
 
     def mask_debits(self, account_ids: Words) -> Mask:
@@ -123,7 +126,7 @@ class AccountRows(NamedTuple):
                 length = min(count, limit)
                 is_kept[starts[item] : starts[item] + length] = True
                 pages[item], kept_count = (slice(kept_count, kept_count + length), count > limit), kept_count + length
-        return pages, self.select(is_kept)
+        return pages, self if kept_count == len(is_kept) else self.select(is_kept)
 
 
 def have_plain_history(book: LedgerState, ids: Words) -> Mask:
@@ -144,33 +147,25 @@ class AccountPageReader:
     def read(self, ranges: AccountRanges, depth: int, source: RowSource, *, newest_first: bool) -> AccountRows:
         """Return at least the first `depth` rows of each range that has so many, unless its query is abandoned."""
         queries, flip = np.empty((len(ranges.rows), QUERY_WORDS), np.uint64), ALL_ONES if newest_first else ZERO
-        queries[:, MOVEMENTS], queries[:, START_NS:] = ranges.rows, ranges.bounds
-        queries[:, SEARCH_ENTRIES] = hash_ids(ranges.ids, self._book.hash_seed ^ ACCOUNT_SALT) >> SHIFT_32
-        is_served = have_plain_history(self._book, ranges.ids) & (not self._snapshot.runs.unindexed)
+        is_served, seed = have_plain_history(self._book, ranges.ids), np.uint64(self._book.hash_seed ^ ACCOUNT_SALT)
+        if self._snapshot.runs.unindexed:
+            is_served[:] = False
+        first_ns, last_ns = fill_queries(*ranges, is_served, seed, queries)
         if source is RowSource.OPEN_RESERVATIONS:
-            candidates = self._collect_reservations(queries, is_served, flip)
+            candidates = self._collect_reservations(queries, flip)
         else:
-            candidates = self._collect(queries, is_served, depth, flip, source)
-        items, kinds = np.divmod(candidates[:, LIST].astype(np.int64), 2)
-        positions = candidates[:, POSITION] ^ flip
+            candidates = self._collect(queries, int(first_ns), int(last_ns), depth, flip, source)
+        positions, is_complete = candidates[:, POSITION] ^ flip, np.empty(len(queries), np.bool_)
         rows = self._journal.rows_at(positions)
-        times = rows[:, TIMESTAMP] = np.where(candidates[:, IS_BOUND], rows[:, TIMESTAMP], candidates[:, TIME] ^ flip)
-        order = np.lexsort((candidates[:, POSITION], times ^ flip, items))
-        if source is RowSource.OPEN_RESERVATIONS or (candidates[:, TIME] == ALL_ONES).any():  # These are unclipped.
-            bounds = ranges.bounds[items]
-            is_inside = _precede(times, positions, bounds[:, 2:]) & ~_precede(times, positions, bounds[:, :2])
-            order = order[is_inside[order]]
-        items, kinds = items[order], kinds[order]
-        firsts, search_counts = items.searchsorted(np.arange(len(queries)))[items], kinds.cumsum() - kinds
-        search_ranks = search_counts - search_counts[firsts]
-        is_before_cut = np.maximum(search_ranks, np.arange(len(items)) - firsts - search_ranks) < depth
-        is_complete = is_served & (_count_by_list(2 * items + kinds, len(queries)).max(axis=1) < depth)
-        order = order[is_before_cut]
-        return AccountRows(
-            items[is_before_cut], rows.take(order, axis=0), positions[order], is_complete, self._snapshot.covered
+        scratch, order, items = (np.empty(len(queries) + len(rows), np.int64) for _ in range(3))
+        count, search_count = order_candidates(
+            queries, candidates, rows, flip, depth, scratch, order, items, is_complete
         )
+        columns = items[:count], rows.take(order[:count], 0), positions.take(order[:count])
+        are_movements = not search_count and source is not RowSource.OPEN_RESERVATIONS
+        return AccountRows(*columns, is_complete, self._snapshot.covered, are_movements)
 
-    def _collect_reservations(self, queries: Words, is_served: Mask, flip: np.uint64) -> Words:
+    def _collect_reservations(self, queries: Words, flip: np.uint64) -> Words:
         """Do the work of `_collect` for all open reservations of the accounts."""
         tables = self._book.tables  # The apply thread replaces this object when a table grows.
         table, accounts = tables.reservations[: int(tables.counters[RESERVATION_HIGH_WATER])], queries[:, MOVEMENTS]
@@ -183,43 +178,35 @@ class AccountPageReader:
         ]
         sides = table[:, reservations.ROWS]
         is_on_account = (sides & LOW_32_MASK == accounts[:, None]) | (sides >> SHIFT_32 == accounts[:, None])
-        is_served &= is_on_account.sum(axis=1) <= UNCLIPPED_ENTRIES_MAX
-        items, indexes = (is_on_account & is_served[:, None]).nonzero()
+        queries[is_on_account.sum(axis=1) > UNCLIPPED_ENTRIES_MAX, IS_SERVED] = False
+        items, indexes = (is_on_account & (queries[:, IS_SERVED, None] != 0)).nonzero()
         candidates = np.zeros((len(items), CANDIDATE_WORDS), np.uint64)
         candidates[:, TIME], candidates[:, LIST] = table[indexes, reservations.RESERVED_AT] ^ flip, 2 * items
         candidates[:, POSITION] = table[indexes, reservations.POSITION] ^ flip
         return candidates
 
-    def _collect(self, queries: Words, is_served: Mask, depth: int, flip: np.uint64, source: RowSource) -> Words:
-        """Return the candidates of all queries, and clear `is_served` for the queries that are abandoned."""
-        candidates, start_ns, end_ns = np.empty((0, CANDIDATE_WORDS), np.uint64), *queries[:, [START_NS, END_NS]].T
-        segments = iterate_segments(self._snapshot, int(start_ns.min()), int(end_ns.max()), newest_first=bool(flip))
+    def _collect(
+        self, queries: Words, from_ns: int, until_ns: int, depth: int, flip: np.uint64, source: RowSource
+    ) -> Words:
+        """Return the candidates of all queries, whose ranges lie between `from_ns` and `until_ns`."""
+        candidates, wanted_counts = _NO_CANDIDATES, np.empty((len(queries), 2), np.int64)
+        segments = iterate_segments(self._snapshot, from_ns, until_ns, newest_first=bool(flip))
         for segment_count, (run, first_ns, last_ns) in enumerate(segments):
-            is_settled = candidates[:, TIME] < np.uint64(last_ns if flip else first_ns) ^ flip
-            wanted_counts = depth - _count_by_list(candidates[:, LIST][is_settled].astype(np.int64), len(queries))
-            is_open = (
-                is_served & (wanted_counts.min(axis=1) > 0) & (start_ns <= last_ns if flip else end_ns >= first_ns)
-            )
-            if not is_open.any():
+            times = np.uint64(first_ns), np.uint64(last_ns)
+            if is_exhausted := segment_count >= CACHED_RUNS_MAX:  # Treat all remaining segments as one.
+                times = (ZERO, times[1]) if flip else (times[0], ALL_ONES)
+            if not count_wanted(queries, candidates, flip, *times, depth, source is RowSource.TRANSFERS, wanted_counts):
                 break
-            if segment_count >= CACHED_RUNS_MAX:
-                is_served &= ~is_open
-                break
-            is_open &= end_ns >= first_ns if flip else start_ns <= last_ns
-            if run is not None and run.first_position < self._journal.hot_start.position:
-                is_served &= ~is_open
-                continue
-            wanted_counts *= is_open[:, None]
-            if source is RowSource.MOVEMENTS:
-                wanted_counts[:, SEARCH_ENTRIES] = 0
-            candidates = np.concatenate((candidates, self._collect_segment(run, queries, wanted_counts, flip)))
-            is_served &= wanted_counts.min(axis=1) != ABANDONED
-        return candidates if is_served.all() else candidates[is_served[candidates[:, LIST] // 2]]
+            if is_exhausted or (run is not None and run.first_position < self._journal.hot_start.position):
+                queries[wanted_counts[:, MOVEMENTS] > 0, IS_SERVED] = False
+            elif len(added := self._collect_segment(run, queries, wanted_counts, depth, flip)):
+                candidates = np.concatenate((candidates, added)) if len(candidates) else added
+        return candidates
 
     def _collect_segment(
-        self, run: ViewRunInfo | None, queries: Words, wanted_counts: I64Array, flip: np.uint64
+        self, run: ViewRunInfo | None, queries: Words, wanted_counts: I64Array, depth: int, flip: np.uint64
     ) -> Words:
-        capacity = int(wanted_counts.sum()) + (0 if run is None else UNCLIPPED_ENTRIES_MAX * len(queries))
+        capacity = len(queries) * (2 * depth + (0 if run is None else UNCLIPPED_ENTRIES_MAX))
         candidates, snapshot, count = np.empty((capacity, CANDIDATE_WORDS), np.uint64), self._snapshot, 0
         if run is not None:
             extent = np.uint64(run.first_position), np.uint64(run.first_booked_ns), np.uint64(run.last_booked_ns)
@@ -235,12 +222,3 @@ class AccountPageReader:
                 *(offsets, entries.times, WALKED_LINKS_MAX, candidates[count:]),
             )
         return candidates[:count]
-
-
-def _count_by_list(list_numbers: I64Array, query_count: int) -> I64Array:
-    return np.bincount(list_numbers, minlength=2 * query_count).reshape(-1, 2)
-
-
-def _precede(times: U64Array, positions: U64Array, keys: Words) -> Mask:
-    precedes: Mask = (times < keys[:, 0]) | (times == keys[:, 0]) & (positions < keys[:, 1])
-    return precedes

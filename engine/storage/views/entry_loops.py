@@ -10,7 +10,8 @@ import numpy.typing as npt
 from numba import types
 
 from engine.core.kernel.u128 import ALL_ONES, ONE, ZERO
-from engine.core.records import Words
+from engine.core.placement import hash_id
+from engine.core.records import TIMESTAMP, Words
 from engine.storage.jit import LOW_32_MASK, SHIFT_32, copy_row, entry, helper
 
 I64Array: TypeAlias = npt.NDArray[np.int64]
@@ -27,7 +28,9 @@ MOVEMENTS, SEARCH_ENTRIES = range(2)
 
 # A query starts with its key in each list. Its range includes (START_NS, START_POSITION) and excludes the end.
 START_NS, START_POSITION, END_NS, END_POSITION = range(2, 6)
-QUERY_WORDS: Final = 6
+# A loop clears IS_SERVED to abandon a query that would take too many steps.
+IS_SERVED: Final = 6
+QUERY_WORDS: Final = 7
 
 # A candidate's LIST is twice the index of its query, plus MOVEMENTS or SEARCH_ENTRIES. Its TIME and POSITION are
 # XORed with `flip`, which is all ones for newest first, so that the smallest values always come first on a page.
@@ -36,7 +39,7 @@ TIME, POSITION, LIST, IS_BOUND = range(4)
 CANDIDATE_WORDS: Final = 4
 
 ABANDONED: Final = -1
-"""The value that a loop leaves for a query or point that would take too many steps."""
+"""The count of ties for a point that would take too many steps."""
 
 _STORED_U32: Final = types.Array(types.uint32, 1, "C", readonly=True)
 _STORED_U64: Final = types.Array(types.uint64, 1, "C", readonly=True)
@@ -86,11 +89,63 @@ def _precedes(time_ns: np.uint64, position: np.uint64, other_ns: np.uint64, othe
 
 
 @helper
+def _is_in_range(query: U64Array, time_ns: np.uint64, position: np.uint64) -> bool:
+    is_early = _precedes(time_ns, position, query[START_NS], query[START_POSITION])
+    return not is_early and _precedes(time_ns, position, query[END_NS], query[END_POSITION])
+
+
+@entry("UniTuple(u8, 2)(u8[:, ::1], i8[::1], u8[:, ::1], b1[::1], u8, u8[:, ::1])")
+def fill_queries(
+    ids: Words, accounts: I64Array, bounds: Words, is_served: npt.NDArray[np.bool_], seed: np.uint64, queries: Words
+) -> tuple[np.uint64, np.uint64]:
+    """Write one query per account, and return the earliest and the latest time of their ranges."""
+    first_ns, last_ns = ALL_ONES, ZERO
+    for item in range(len(queries)):
+        query = queries[item]
+        query[MOVEMENTS], query[IS_SERVED] = accounts[item], is_served[item]
+        query[SEARCH_ENTRIES] = hash_id(ids[item, 0], ids[item, 1], seed) >> SHIFT_32
+        for word in range(bounds.shape[1]):
+            query[START_NS + word] = bounds[item, word]
+        first_ns, last_ns = min(first_ns, query[START_NS]), max(last_ns, query[END_NS])
+    return first_ns, last_ns
+
+
+@entry("b1(u8[:, ::1], u8[:, ::1], u8, u8, u8, i8, b1, i8[:, ::1])")
+def count_wanted(
+    queries: Words,
+    candidates: Words,
+    flip: np.uint64,
+    first_ns: np.uint64,
+    last_ns: np.uint64,
+    depth: int,
+    with_search_entries: bool,
+    wanted_counts: I64Array,
+) -> bool:
+    """Write how many entries each list needs from the segment with these times, given the earlier `candidates`.
+
+    Returns whether any query may need this segment or a later one.
+    """
+    border, has_open = (last_ns if flip else first_ns) ^ flip, False
+    for item in range(len(queries)):
+        wanted_counts[item, MOVEMENTS] = wanted_counts[item, SEARCH_ENTRIES] = depth
+    for index in range(len(candidates)):
+        if candidates[index, TIME] < border:
+            wanted_counts[candidates[index, LIST] >> ONE, candidates[index, LIST] & ONE] -= 1
+    for item in range(len(queries)):
+        query, counts = queries[item], wanted_counts[item]
+        is_short = query[IS_SERVED] != ZERO and min(counts[MOVEMENTS], counts[SEARCH_ENTRIES]) > 0
+        has_open |= is_short and border <= max(query[START_NS] ^ flip, query[END_NS] ^ flip)
+        if not is_short or query[START_NS] > last_ns or query[END_NS] < first_ns:
+            counts[MOVEMENTS] = counts[SEARCH_ENTRIES] = 0
+        elif not with_search_entries:
+            counts[SEARCH_ENTRIES] = 0
+    return has_open
+
+
+@helper
 def _offer(heap: Words, size: int, query: U64Array, flip: np.uint64, time_ns: np.uint64, position: np.uint64) -> int:
     """Add an entry in the query's range to a max-heap that keeps its smallest candidates, and return the new size."""
-    if _precedes(time_ns, position, query[START_NS], query[START_POSITION]) or not _precedes(
-        time_ns, position, query[END_NS], query[END_POSITION]
-    ):
+    if not _is_in_range(query, time_ns, position):
         return size
     time_ns, position, hole = time_ns ^ flip, position ^ flip, 0
     new_size = min(size + 1, len(heap))
@@ -150,7 +205,7 @@ def collect_from_tail(
             if flip and size == len(heap) and links[index, LATEST_NS] ^ flip > heap[0, TIME]:
                 break
             if steps == steps_max:
-                wanted_counts[item, kind] = ABANDONED
+                query[IS_SERVED] = ZERO
                 break
             row = index >> 1 if kind == MOVEMENTS else index
             if row < len(times) and links[index, KEY_AND_PREVIOUS] >> SHIFT_32 == query[kind]:
@@ -278,13 +333,74 @@ def collect_from_run(
         if query[START_NS] >= first_booked_ns or query[END_NS] <= last_booked_ns:
             size, bound = len(listed), ALL_ONES
             if size > unclipped_entries_max:
-                size, wanted_counts[item, MOVEMENTS] = 0, ABANDONED
+                size, query[IS_SERVED] = 0, ZERO
         for step in range(size):
             offset = np.uint64(listed[len(listed) - 1 - step if flip else step]) >> ONE
             candidate = candidates[count + step]
             candidate[TIME], candidate[POSITION], candidate[IS_BOUND] = bound, (first_position + offset) ^ flip, ONE
         count = _label(candidates, count, size, 2 * item + MOVEMENTS)
     return count
+
+
+@helper
+def _sort_candidates(
+    queries: Words, candidates: Words, rows: Words, flip: np.uint64, heads: I64Array, successors: I64Array
+) -> None:
+    """Give candidates and rows their booking times, and link each query's candidates in the order of its page."""
+    for query_index in range(len(queries)):
+        heads[query_index] = -1
+    for index in range(len(candidates) - 1, -1, -1):
+        candidate = candidates[index]
+        if candidate[IS_BOUND]:
+            candidate[TIME] = rows[index, TIMESTAMP] ^ flip
+        rows[index, TIMESTAMP], item = candidate[TIME] ^ flip, np.int64(candidate[LIST] >> ONE)
+        if not (
+            queries[item, IS_SERVED] and _is_in_range(queries[item], rows[index, TIMESTAMP], candidate[POSITION] ^ flip)
+        ):
+            continue
+        previous, following = -1, heads[item]
+        while following >= 0 and _precedes(
+            candidates[following, TIME], candidates[following, POSITION], candidate[TIME], candidate[POSITION]
+        ):
+            previous, following = following, successors[following]
+        successors[index] = following
+        if previous < 0:
+            heads[item] = index
+        else:
+            successors[previous] = index
+
+
+@entry("UniTuple(i8, 2)(u8[:, ::1], u8[:, ::1], u8[:, ::1], u8, i8, i8[::1], i8[::1], i8[::1], b1[::1])")
+def order_candidates(
+    queries: Words,
+    candidates: Words,
+    rows: Words,
+    flip: np.uint64,
+    depth: int,
+    scratch: I64Array,
+    order: I64Array,
+    items: I64Array,
+    is_complete: npt.NDArray[np.bool_],
+) -> tuple[int, int]:
+    """Write the indexes of each query's first candidates to `order`, up to the `depth`-th entry of either list.
+
+    `items` receives their queries. `scratch` needs an element per query and per candidate. Returns the number of
+    candidates written, and how many of them are search entries.
+    """
+    heads, successors, count, search_total = scratch[: len(queries)], scratch[len(queries) :], 0, 0
+    _sort_candidates(queries, candidates, rows, flip, heads, successors)
+    for item in range(len(queries)):
+        index, movement_count, search_count = heads[item], 0, 0
+        while index >= 0 and max(movement_count, search_count) < depth:
+            if candidates[index, LIST] & ONE:
+                search_count += 1
+            else:
+                movement_count += 1
+            order[count], items[count] = index, item
+            count, index = count + 1, successors[index]
+        is_complete[item] = queries[item, IS_SERVED] != ZERO and max(movement_count, search_count) < depth
+        search_total += search_count
+    return count, search_total
 
 
 @helper

@@ -48,7 +48,9 @@ class EntryLinks:
     def find_heads(self, keys: U64Array) -> tuple[U32Array, Words]:
         """Return the number of the newest entry in each key's slot, and the links."""
         with self._lock:
-            heads = self._heads[keys % len(self._heads)] if self.row_count else np.zeros(len(keys), np.uint32)
+            heads = (
+                self._heads.take(keys & (self._slot_count - 1)) if self.row_count else np.zeros(len(keys), np.uint32)
+            )
             return heads, self._links
 
 

@@ -281,6 +281,13 @@ class Views:
         """How much of the journal the statement and search indexes cover."""
         return self._covered
 
+    def is_caught_up(self, log_index: int) -> bool:
+        """Return whether `catch_up` has nothing to do. This reads only memory, so the views may be closed."""
+        snapshot = self._snapshot
+        is_linked = snapshot.links[0].row_count >= len(snapshot.tail.offsets)
+        is_linked &= snapshot.links[1].row_count >= len(snapshot.search_entries.words)
+        return is_linked and snapshot.covered.log_index >= log_index
+
     def catch_up(self, log_index: int, *, is_short: bool = False) -> bool:
         """Index and link the blocks up to `log_index`, which must be applied, on the calling thread.
 
