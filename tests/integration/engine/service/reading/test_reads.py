@@ -85,6 +85,7 @@ async def test_a_stale_list_says_since_when_it_may_lack_something(node: Node, mo
     asked = posting.ListEntriesRequest(account=ALICE)
     assert not (await node.posting.ListEntries(asked, timeout=WAIT_S_MAX)).read_at.HasField("stale_ms")
     monkeypatch.setattr(Views, "_index_next_blocks", lambda _: False)  # the read models stay behind
+    monkeypatch.setattr(Views, "catch_up", lambda *_, **__: False)
     await node.post(transfer(1, ALICE, BOB))
     await asyncio.sleep(0.2)
     asked.consistency.CopyFrom(STALE)
