@@ -1,6 +1,7 @@
 """Tests a rolling upgrade from the previous release, with real processes of both releases under cross-group load.
 
-Set PREVIOUS_RELEASE to a checkout of commit 351d2de2 in which `make setup` has run. The tests are skipped without it.
+Set PREVIOUS_RELEASE to a folder with the source of commit 59b1e38d, as `.ci/run` does. That source runs with this
+checkout's dependencies. The tests are skipped without the variable.
 """
 
 import asyncio
@@ -16,23 +17,26 @@ from typing import Final
 
 import pytest
 
-from engine.exit_codes import ExitCode
 from engine.storage.archive.manifest import is_archive, read_manifest
 from engine.storage.padding import PADDING_DATABASE
 from engine.storage.store import Store
 from postingengine.v1.admin_service_pb2 import ListOpenRequest, OpenChain
 from postingengine.v1.admin_service_pb2_grpc import AdminServiceStub
 from tests.chaos.mixed_cluster import MixedCluster
-from tests.chaos.runs import BATCH_TRANSFERS, BatchCaller, count_run_records, count_run_transfers, read_run_records
+from tests.chaos.runs import BATCH_TRANSFERS, BatchCaller, count_run_transfers, read_run_records
 from tests.chaos.waits import at_rest, until_fallen
 from tests.support.ports import LOOPBACK, free_address
 from tests.support.processes.backed_up_cluster import back_up
 from tests.support.processes.caller import Caller
 from tests.support.processes.calls import HEAL_S_MAX, PATIENT_CALL_S, open_channel, until_answered
-from tests.support.processes.cluster import HASH_SEED, STOP_S_MAX, VERIFY_S_MAX, run
+from tests.support.processes.cluster import HASH_SEED, VERIFY_S_MAX, run
+from tests.support.processes.mixed_caller import Ask
 
 CHECKOUT: Final = os.environ.get("PREVIOUS_RELEASE", "")
-OLD_COMMAND: Final = (str(Path(CHECKOUT, ".venv/bin/posting-engine").absolute()),)
+OLD_COMMAND: Final = (
+    *("env", f"PYTHONPATH={Path(CHECKOUT, 'cli/installed').absolute()}"),
+    *(sys.executable, "-P", "-m", "posting_engine"),
+)
 EAGER_PADDING_COMMAND: Final = (
     sys.executable,
     "-c",
@@ -41,13 +45,20 @@ EAGER_PADDING_COMMAND: Final = (
 """Runs the code under test so that it pads even a small store."""
 SHORT_LOG_LIMITS: Final = "limits: {segment_bytes: 1400000, log_retained_bytes_min: 1, log_retained_bytes_max: 1400000}"
 GROUPS: Final = 2
-UNKNOWN_FORMAT: Final = re.compile(r"log record format (8|9|1[0-9]) is unknown")
 STAGE_TRANSFERS: Final = 20 * BATCH_TRANSFERS
 """The number of transfers that are answered in each stage of an upgrade."""
+UNANSWERED_REQUESTS_MAX: Final = 4 * BATCH_TRANSFERS
 
 pytestmark = [pytest.mark.long, pytest.mark.skipif(not CHECKOUT, reason="PREVIOUS_RELEASE names no checkout")]
 
 OpenCluster = Callable[[Path], MixedCluster]
+
+
+class RetryingCaller(BatchCaller):
+    """A caller that bounds its unanswered requests, because slow restarts would pile up more than a check can retry."""
+
+    def _new_ask(self) -> Ask:
+        return self.books.unknown.pop(0) if len(self.books.unknown) > UNANSWERED_REQUESTS_MAX else super()._new_ask()
 
 
 @pytest.fixture
@@ -112,20 +123,21 @@ async def wait_for_transfers(caller: BatchCaller) -> None:
 
 @asynccontextmanager
 async def load(cluster: MixedCluster, caller: BatchCaller, *routers: str) -> AsyncIterator["asyncio.Task[None]"]:
-    """Send batches through the named routers until the block exits."""
+    """Send batches and single requests through the named routers until the block exits."""
     caller.use_routers([cluster.address_of(name) for name in routers])
     stopped = asyncio.Event()
     task = asyncio.create_task(caller.ask_until(stopped, tasks=2, batch=BATCH_TRANSFERS))
+    single_posts = asyncio.create_task(caller.ask_until(stopped, tasks=1, batch=1))
     try:
         yield task
     finally:
         stopped.set()
-        await task
+        await asyncio.gather(task, single_posts)
 
 
 async def open_caller(cluster: MixedCluster) -> BatchCaller:
     """Return a caller with funded accounts, whose requests are mostly plain posts."""
-    caller = BatchCaller([cluster.router], seed=1)
+    caller = RetryingCaller([cluster.router], seed=1)
     caller.plain_share = 0.7
     await caller.open_accounts()
     return caller
@@ -168,7 +180,6 @@ async def test_a_rolling_upgrade_with_open_transactions_loses_nothing(
         await restart(cluster, "a", "b")
         await restart(cluster, "c", is_old=True)  # A new replica takes the lead.
         await wait_for_transfers(caller)
-        assert [count_run_records(cluster, group) for group in range(GROUPS)] == [0, 0]
         await restart(cluster, "a", "b", is_old=True)  # The upgrade can still be rolled back.
         await wait_for_transfers(caller)
     await check_books(cluster, caller, "router")
@@ -185,17 +196,14 @@ async def test_a_rolling_upgrade_with_open_transactions_loses_nothing(
     cluster.start(*cluster.replicas_of(1))
     await check_books(cluster, caller, "router")
 
-    # Group 0 accepts runs, while group 1 is old.
+    # Group 0 is upgraded, while group 1 is old.
     async with load(cluster, caller, *cluster.routers):
-        await wait_until(lambda: count_run_records(cluster, 0))
         await wait_for_transfers(caller)
     await retry_runs_through_old_router(cluster, caller, "router-before-decide-sent")
-    assert count_run_records(cluster, 1) == 0
 
-    # Both groups accept runs, while one router is old.
+    # Both groups are upgraded, while one router is old.
     async with load(cluster, caller, *cluster.routers):
         await restart(cluster, *cluster.replicas_of(1))
-        await wait_until(lambda: count_run_records(cluster, 1))
         await wait_for_transfers(caller)
     for point in ("router-before-decide-sent", "router-after-decide-sent"):
         await retry_runs_through_old_router(cluster, caller, point)
@@ -211,12 +219,9 @@ async def test_a_rolling_upgrade_with_open_transactions_loses_nothing(
     assert set(cluster.stop(*cluster.routers, *cluster.nodes)) == {0}, cluster.outputs()
     assert cluster.verify(cluster.nodes) == []
 
-    # An old replica refuses data that holds runs, and leaves it intact.
-    cluster.programs["a"] = OLD_COMMAND
-    cluster.start("a")
-    assert cluster.running["a"].wait(STOP_S_MAX) != ExitCode.OK
-    assert UNKNOWN_FORMAT.search(cluster.output("a"))
-    assert cluster.verify(["a"]) == []
+    # The old release computes the same outcomes for everything that the new release has logged.
+    for group in range(GROUPS):
+        run_old("verify", cluster.data_folder(cluster.replicas_of(group)[0]))
 
 
 async def list_open_transactions(cluster: MixedCluster, group: int) -> list[OpenChain]:
@@ -286,7 +291,7 @@ def count_padded_pages(cluster: MixedCluster, replica: str) -> int:
             return transaction.stat(database)["entries"]
 
 
-async def test_an_old_backup_delays_runs_and_an_old_standby_stops_without_damage(
+async def test_an_old_backup_and_an_old_standby_follow_an_upgraded_cluster(
     open_old_cluster: OpenCluster, tmp_path: Path
 ) -> None:
     cluster, archive = open_old_cluster(init_old(tmp_path / "cluster", replicas=1, routers=1)), tmp_path / "archive"
@@ -300,29 +305,22 @@ async def test_an_old_backup_delays_runs_and_an_old_standby_stops_without_damage
     run_old("standby", archive, "--to", tmp_path / "standby", "--replicas", 1)
     standby = open_old_cluster(tmp_path / "standby")
 
-    await restart(cluster, *cluster.nodes)
-    await wait_for_backup(cluster, archive)
-    await restart(cluster, "router")
-    await caller.post_batches(10)
-    await wait_for_backup(cluster, archive)
-    assert [count_run_records(cluster, group) for group in range(GROUPS)] == [0, 0]
-
-    # The nodes are restarted so that the test need not wait until they forget the old backup.
-    cluster.kill("backup")
     await restart(cluster, *cluster.nodes, "router")
     await caller.post_batches(10)
     await check_books(cluster, caller, "router")
-    assert all(count_run_records(cluster, group) for group in range(GROUPS))
-    back_up(cluster, archive)
-    await wait_until(lambda: all(UNKNOWN_FORMAT.search(standby.output(name)) for name in standby.nodes))
+    last_indexes = {name: max(dict(read_run_records(cluster, group))) for group, name in enumerate(cluster.nodes)}
+    await wait_for_backup(cluster, archive)
+    await wait_until(lambda: all(standby.applied().get(name, 0) >= index for name, index in last_indexes.items()))
 
-    standby.close()
-    await restart(standby, *standby.nodes, "router")
-    first_run_index, _ = next(read_run_records(cluster, 0))
-    await wait_until(lambda: standby.applied().get("a", 0) >= first_run_index)
+    # The new release continues the old archive, and promotes the old standby.
+    cluster.kill("backup")
+    await caller.post_batches(10)
+    await check_books(cluster, caller, "router")
+    back_up(cluster, archive)
     assert set(standby.stop("router", *standby.nodes)) == {0}, standby.outputs()
     promotion = run("promote", "--folder", str(standby.folder), "--yes")
     assert promotion.returncode == 0, promotion.stderr
+    standby.programs.clear()
     standby.start(*standby.nodes, "router")
     await check_books(standby, caller, "router")
     assert await caller.check_answers(caller.books.told) == []
