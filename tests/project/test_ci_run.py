@@ -15,8 +15,13 @@ FAKE_MAKE = """#!/bin/sh
 cd "$(dirname "$0")"
 echo "$*${TEST_MARKS:+: $TEST_MARKS}" >>calls
 number=$(wc -l <calls)
+echo "$PREVIOUS_RELEASE" >previous-release
 cat "output-$number"
 exit "$(cat "status-$number")"
+"""
+FAKE_GIT = """#!/bin/sh
+cd "$(dirname "$0")/history" || exit 128
+[ "$1" != archive ] || tar -c .
 """
 FIRST = "tests/test_a.py::test_first"
 SECOND = "tests/test_b.py::test_second[a - b]"
@@ -34,13 +39,15 @@ class Report(NamedTuple):
 
 def run_ci(folder: Path, *responses: tuple[str, int], extra_seeds: tuple[str, int] = ("", 0)) -> Report:
     """Run the script. `responses` holds the output and exit status of each call of make after `make debian`."""
-    (folder / "make").write_text(FAKE_MAKE)
-    (folder / "make").chmod(0o755)
+    for name, script in (("make", FAKE_MAKE), ("git", FAKE_GIT)):
+        (folder / name).write_text(script)
+        (folder / name).chmod(0o755)
     for number, (output, status) in enumerate([("", 0), *responses, extra_seeds], start=1):
         (folder / f"output-{number}").write_text(output + "\n")
         (folder / f"status-{number}").write_text(str(status))
-    environment = os.environ | {"PATH": f"{folder}{os.pathsep}{os.environ['PATH']}"}
+    environment = os.environ | {"PATH": f"{folder}{os.pathsep}{os.environ['PATH']}", "PREVIOUS_RELEASE": ""}
     process = subprocess.run([SCRIPT], env=environment, capture_output=True, text=True, timeout=120, check=False)
+    (folder / "stdout").write_text(process.stdout)
     *lines, last_line = process.stdout.splitlines()
     summary = re.fullmatch(r"(.+) in \d+s", last_line)
     assert summary is not None, last_line
@@ -105,3 +112,25 @@ def test_unreached_tests_are_not_counted_as_passed(tmp_path: Path) -> None:
 def test_extra_seeds_that_hang_fail_the_run(tmp_path: Path) -> None:
     report = run_ci(tmp_path, ("90 passed in 3.21s", 0), LONG_TESTS_PASS, extra_seeds=("...", 124))
     assert report[:2] == (1, "100 passed, 1 skipped, 1 error")
+
+
+@pytest.mark.parametrize(
+    ("launcher", "deadline_s", "exit_code", "message"),
+    [
+        ("print('compiled')", 4600, 0, "compiled"),
+        ("raise SystemExit(1)", 4600, 1, "The previous release does not compile"),
+        ("", 0, 0, "skipped, because the previous release was not compiled before the deadline"),
+        (None, 4600, 0, "skipped, because this clone has no commit 59b1e38d"),
+    ],
+    ids=["compiled", "broken", "late", "shallow clone"],
+)
+def test_the_long_tests_get_the_previous_release_or_the_reason_is_printed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, launcher: str | None, deadline_s: int, exit_code: int, message: str
+) -> None:
+    monkeypatch.setenv("DEADLINE_SECONDS", str(deadline_s))
+    if launcher is not None:
+        (tmp_path / "history/cli/installed").mkdir(parents=True)
+        (tmp_path / "history/cli/installed/posting_engine.py").write_text(launcher)
+    assert run_ci(tmp_path, ("90 passed in 3.21s", 0), LONG_TESTS_PASS).exit_code == exit_code
+    assert message in (tmp_path / "stdout").read_text()
+    assert bool((tmp_path / "previous-release").read_text().strip()) == (message == "compiled")
