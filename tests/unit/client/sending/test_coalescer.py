@@ -310,6 +310,24 @@ def start_posts(client: AsyncClient, count: int, timeout_s: float = 600) -> "lis
 
 
 @pytest.mark.usefixtures("endless_gathering")
+async def test_with_one_group_posts_wait_for_the_call_in_flight_but_not_for_its_callers():
+    class OneGroup(TwoGroups):
+        _answer = FakePosting._answer
+
+    async with serving(fake := OneGroup()) as address, AsyncClient(address) as client, asyncio.timeout(30):
+        await client.post(A, B, 5, ledger=1)
+        posts = start_posts(client, 5)
+        await fake.wait_for_calls(2)
+        for _ in range(3):
+            posts += start_posts(client, 1)
+            await asyncio.sleep(0.002)
+        for _ in posts:
+            fake.releases.release()
+        await asyncio.gather(*posts)
+    assert sizes(fake) == [1, 5, 3]
+
+
+@pytest.mark.usefixtures("endless_gathering")
 async def test_with_several_groups_posts_wait_for_the_call_in_flight_and_for_its_callers() -> None:
     fake = TwoGroups()
     async with serving(fake) as address, AsyncClient(address) as client, asyncio.timeout(30):
