@@ -107,9 +107,7 @@ class TransactionWaiter:
         """
         self.on_next_wait: dict[Callable[[], None], None] = {}
         """Callbacks that are called and removed when the next wait starts."""
-        self._drive_at_s, self._wait_count = 0.0, 0
-        self._polled = 0, 0
-        """The applied log index and the number of waits so far, at the start of the latest poll."""
+        self._drive_at_s = 0.0
         self._waiting: list[_WaitingRequest] = []
         self._poll_task: asyncio.Task[None] | None = None
 
@@ -125,7 +123,6 @@ class TransactionWaiter:
             self.on_next_wait.popitem()[0]()
         request = _WaitingRequest(chains)
         self._waiting.append(request)
-        self._wait_count += 1
         if self._poll_task is None or self._poll_task.done():
             self._poll_task = asyncio.create_task(self._poll(), name="chains that are waited for")
         try:
@@ -162,11 +159,8 @@ class TransactionWaiter:
             await asyncio.sleep(POLL_INTERVAL_S)
 
     async def _poll_once(self, waiters: list[_WaitingRequest]) -> None:
-        # A transaction ends only through a log record, so a poll would find nothing new without a record or a waiter.
-        is_unchanged = self._polled == (self._machine.applied_index, self._wait_count)
-        if not waiters or (is_unchanged and asyncio.get_running_loop().time() < self._drive_at_s):
+        if not waiters:
             return
-        self._polled = self._machine.applied_index, self._wait_count
         awaited_transactions, now_s = (
             np.concatenate([waiter.transactions for waiter in waiters]),
             asyncio.get_running_loop().time(),
