@@ -25,7 +25,7 @@ import numpy.typing as npt
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import has_resolved_legs
 from engine.core.log_record import HEADER, RULES_10, Caller, read_callers, read_format_version
-from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX, Outcome
+from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX, FIRST_CONFLICT, LAST_CONFLICT, Outcome
 from engine.core.record_objects import Event, unpack
 from engine.core.records import (
     AMOUNT,
@@ -219,7 +219,8 @@ class EventReader:
         """Return which rows of a journal block this group publishes as events.
 
         It publishes local rows, and the decisions of the cross-group transactions that it coordinates. A posted
-        resolved leg is published by the coordinator of its original instead.
+        resolved leg is published by the coordinator of its original instead. A conflict is not published, because its
+        id belongs to another transfer.
         """
         steps = read_row_steps(block.rows)
         is_decision = _IS_DECISION_STEP[steps]
@@ -229,7 +230,9 @@ class EventReader:
                 coordinators = np.repeat(record.steps["decider"], record.steps["rows"])
                 is_step_published = is_decision[len(is_decision) - len(coordinators) :]
                 is_step_published &= coordinators == self._group
-                is_step_published &= extract_outcomes(record.rows[:, LAST_WORD]) != Outcome.WITHDRAWN
+                outcomes = extract_outcomes(record.rows[:, LAST_WORD])
+                is_conflict = (outcomes >= FIRST_CONFLICT) & (outcomes <= LAST_CONFLICT)
+                is_step_published &= (outcomes != Outcome.WITHDRAWN) & ~is_conflict
                 if has_resolved_legs(record.amounts):
                     is_posted = extract_outcomes(record.rows[record.amounts["row"], LAST_WORD]) == Outcome.POSTED
                     posted = record.amounts[is_posted & (record.amounts["original_coordinator"] != 0)]
