@@ -100,7 +100,9 @@ def _list_resources(rows: Words, keys: Integers, is_limited: Mask) -> tuple[Inte
             supplies[row, 2], supplies[row, 3] = payer + FUNDS, payee + ROOM
         if kind == _ADJUST:  # A later commit may need the raised amount.
             supplies[row, 0] = 2 * keys[row, 3]
-        if kind in (_POST, _COMMIT, _REVERSE):
+        # A balancing transfer waits for undecided amounts on both sides of its account. Two opposite balancing
+        # reservations would deadlock in one stage (`regressions/opposite-balancing-reservations.txt`).
+        if kind in (_POST, _COMMIT, _REVERSE) or is_balancing:
             for column, resource in enumerate((payee + FUNDS, payer + ROOM)):
                 supplies[row, column] = resource
                 if is_fixed and kind == _POST:
