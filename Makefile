@@ -191,9 +191,8 @@ crashpoints: setup ## kill nodes and routers at each step of a cross-group trans
 simulate: setup ## simulate the replicated log and whole clusters in virtual time: SEEDS=number SEED=first
 	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --seed $(SEED) --groups 3 --both
 	$(BIN)/python -m tests.equality --seeds $(SEEDS) --seed $(SEED)
-	$(BIN)/python -m tests.equality --split --seeds $(SEEDS) --seed $(SEED)
+	$(BIN)/python -m tests.equality.lifecycle --seeds $(SEEDS) --seed $(SEED)
 	$(BIN)/python -m tests.interleavings --seeds $(SEEDS) --seed $(SEED)
-	$(BIN)/python -m tests.equality --runs --seeds $(SEEDS) --seed $(SEED)
 
 clean: ## remove .venv and all generated files, but keep ./data
 	rm -rf $(VENV) $(BUILD) build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache

@@ -58,15 +58,23 @@ class RecordedLeg(NamedTuple):
     id: str
     """The transfer id, as 32 hexadecimal digits."""
     kind: str
-    """The transfer kind: POST, RESERVE, COMMIT or RELEASE."""
+    """The transfer kind: POST, RESERVE, COMMIT, RELEASE, REVERSE or ADJUST."""
     debit: str
     """The debit account's name, as listed in the history's first line."""
     credit: str
     amount: int
     of: str = ""
-    """For a COMMIT or RELEASE, the id of the reservation."""
+    """The id of the original transfer, if there is one."""
     expires_s: int = 0
     keep_rest: bool = False
+    flags: str = ""
+    """The names of the other flags, separated by commas."""
+    code: int = 0
+    reference: str = ""
+    description: str = ""
+    metadata: str = ""
+    """The pairs in the order of their keys, such as "order:17,shop:north"."""
+    effective_at: int = 0
 
 
 class LegResult(NamedTuple):
@@ -79,6 +87,8 @@ class LegResult(NamedTuple):
     position: int | None
     """The transfer's position in the journal of `group`."""
     replayed: bool
+    moved: int | None = None
+    """The amount that moved, or None in a history of an earlier release."""
 
 
 class ObservedBalance(NamedTuple):
@@ -141,6 +151,10 @@ class RecordedEvent(NamedTuple):
     timestamp: int
     group: int
     position: int
+    code: int = 0
+    reference: str = ""
+    description: str = ""
+    metadata: str = ""
 
 
 class RunAccount(NamedTuple):

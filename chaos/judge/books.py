@@ -94,7 +94,7 @@ def _check_never_overdrawn(facts: HistoryFacts, statement: _Statement, findings:
     """
     is_limited = (
         facts.history.accounts[statement.name].is_limited
-        and statement.name not in facts.multi_group_accounts | facts.overdrafts
+        and statement.name not in facts.multi_group_accounts | facts.overdrafts | facts.forced_accounts
     )
     for debits, credits in statement.running_totals() if is_limited else ():
         if debits > credits:

@@ -4,11 +4,12 @@ from collections.abc import Iterator
 from typing import Final
 
 from chaos.history import EVENTS, POST, LegResult, RecordedCall, RecordedEvent, RecordedLeg
-from chaos.judge.facts import ID_REUSED_PREFIX, POSTED, HistoryFacts
+from chaos.judge.facts import ID_REUSED_PREFIX, POSTED, HistoryFacts, resolve_legs
 from chaos.judge.outcomes import ABORTED
 from chaos.judge.promises import CheckFindings, Promise
 
 EXPIRE: Final = "EXPIRE"
+CALLER_FIELDS: Final = ("code", "reference", "description", "metadata")
 FIRST_ATTEMPTS_MIN: Final = 10
 """Minimum sample size for the check that new payments are not wrongly flagged as `replayed`.
 
@@ -157,6 +158,7 @@ def _check_event_matches_response(
     """
     amount = event.amount if leg.kind == "RELEASE" else leg.amount
     is_same = (event.outcome, event.amount) == (result.outcome, amount)
+    is_same &= all(getattr(event, name) == getattr(leg, name) for name in CALLER_FIELDS)
     if is_same and event.group == result.group:
         is_same = (event.position, event.timestamp) == (result.position, result.timestamp)
     if not is_same:
@@ -165,7 +167,7 @@ def _check_event_matches_response(
 
 def _iter_leg_results(facts: HistoryFacts) -> Iterator[tuple[RecordedCall, RecordedLeg, LegResult]]:
     for call in facts.answered_calls(POST):
-        for leg, result in zip(call.legs, call.result, strict=True):
+        for leg, result in zip(resolve_legs(call.legs, call.result), call.result, strict=True):
             yield call, leg, result
 
 

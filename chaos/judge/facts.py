@@ -13,6 +13,7 @@ from typing import Final
 from chaos.history import BALANCES, POST, STATEMENT, History, LegResult, RecordedCall, RecordedLeg
 
 NEVER: Final = 1 << 62
+AMOUNT_ALL: Final = (1 << 128) - 1
 POSTED: Final = "POSTED"
 ID_REUSED_PREFIX: Final = "ID_REUSED_WITH_DIFFERENT_"
 
@@ -21,12 +22,14 @@ ID_REUSED_PREFIX: Final = "ID_REUSED_WITH_DIFFERENT_"
 class ObservedPayment:
     """A transfer or chain, with the responses to all attempts to post it."""
 
-    legs: tuple[RecordedLeg, ...]
+    sent_legs: tuple[RecordedLeg, ...]
     first_sent_ns: int
     responses: list[tuple[int, list[LegResult]]] = field(default_factory=list)
     """The (arrival time, result per transfer) of each response to this payment, in order of arrival."""
     had_unknown_attempt: bool = False
     """Whether any attempt ended with an unknown outcome, so that the payment may have taken effect."""
+    legs: tuple[RecordedLeg, ...] = ()
+    """The effects of `sent_legs` (see `resolve_legs`)."""
 
     @property
     def first_response_ns(self) -> int:
@@ -81,6 +84,7 @@ class HistoryFacts:
                 _add_attempt(payments.setdefault(call.legs, ObservedPayment(call.legs, call.sent_ns)), call)
         for payment in payments.values():
             payment.responses.sort(key=lambda answer: answer[0])
+            payment.legs = resolve_legs(payment.sent_legs, payment.first_results)
         self.payments = list(payments.values())
         self.by_id: dict[str, list[ObservedPayment]] = {}
         """For each transfer id, all distinct payments that used it."""
@@ -88,12 +92,16 @@ class HistoryFacts:
         """For each reservation id, the transfers that tried to commit or release it, each with the payment that
         contained it.
         """
+        self.adjustments: dict[str, list[tuple[ObservedPayment, RecordedLeg]]] = {}
+        self.reversals: dict[str, list[tuple[ObservedPayment, RecordedLeg]]] = {}
+        indexes = {"ADJUST": self.adjustments, "REVERSE": self.reversals}
         for payment in self.payments:
             for leg in payment.legs:
                 self.by_id.setdefault(leg.id, []).append(payment)
                 if leg.of:
-                    self.dependent_legs.setdefault(leg.of, []).append((payment, leg))
-
+                    indexes.get(leg.kind, self.dependent_legs).setdefault(leg.of, []).append((payment, leg))
+        self.forced_accounts = {leg.debit for payment in self.payments for leg in payment.legs if "FORCE" in leg.flags}
+        """The accounts that may exceed their limits, because a transfer with FORCE has debited them."""
         self.multi_group_accounts = {
             call.names[0] for call in self.answered_calls(STATEMENT) if len({line.group for line in call.result}) > 1
         }
@@ -126,6 +134,22 @@ class HistoryFacts:
         payments = self.by_id.get(id)
         return next((leg for leg in payments[0].legs if leg.id == id), None) if payments else None
 
+    def list_totals(self, reservation: RecordedLeg, from_ns: int = 0, until_ns: int = NEVER) -> list[int]:
+        """Return each total that a reservation may have had in a period, given its adjustments."""
+        adjustments = [pair for pair in self.adjustments.get(reservation.id, ()) if pair[0].may_have_posted]
+        finished = (payment for payment, _ in adjustments if payment.first_response_ns < from_ns)
+        replaced_ns = max((payment.first_sent_ns for payment in finished), default=-1)
+        return [reservation.amount] * (replaced_ns < 0) + [
+            leg.amount
+            for payment, leg in adjustments
+            if payment.first_sent_ns < until_ns and payment.first_response_ns >= replaced_ns
+        ]
+
+    def list_new_timeouts(self, reservation_id: str) -> list[tuple[ObservedPayment, RecordedLeg]]:
+        """Return the adjustments that may have replaced a reservation's deadline."""
+        adjustments = self.adjustments.get(reservation_id, ())
+        return [(payment, leg) for payment, leg in adjustments if payment.may_have_posted and leg.expires_s]
+
 
 class RunningTotal:
     """A running total of timestamped amounts that can be queried at any time."""
@@ -143,7 +167,24 @@ class RunningTotal:
 
 def moves_money(leg: RecordedLeg) -> bool:
     """Return whether a leg moves money, rather than only reserving or releasing it."""
-    return leg.kind in ("POST", "COMMIT")
+    return leg.kind in ("POST", "COMMIT", "REVERSE")
+
+
+def is_variable(leg: RecordedLeg) -> bool:
+    """Return whether the accounts' balances determine a leg's amount."""
+    return "BALANCING" in leg.flags or "REMAINDER" in leg.flags
+
+
+def resolve_legs(legs: Sequence[RecordedLeg], results: Sequence[LegResult] | None) -> tuple[RecordedLeg, ...]:
+    """Return legs whose `debit` is the paying account, even in a reversal, and whose `amount` is the amount moved.
+
+    A leg that is not known to be posted keeps its requested amount, which is an upper bound.
+    """
+    resolved = [leg._replace(debit=leg.credit, credit=leg.debit) if leg.kind == "REVERSE" else leg for leg in legs]
+    for index, (leg, result) in enumerate(zip(legs, results or (), strict=False)):
+        if result.outcome == POSTED and result.moved is not None and (leg.amount == AMOUNT_ALL or is_variable(leg)):
+            resolved[index] = resolved[index]._replace(amount=result.moved)
+    return tuple(resolved)
 
 
 def _add_attempt(payment: ObservedPayment, call: RecordedCall) -> None:

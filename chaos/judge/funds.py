@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from chaos.history import BALANCES, HOLDS, LegResult, RecordedLeg
-from chaos.judge.facts import NEVER, HistoryFacts, ObservedPayment, RunningTotal, moves_money
+from chaos.judge.facts import NEVER, HistoryFacts, ObservedPayment, RunningTotal, is_variable, moves_money
 from chaos.judge.promises import CheckFindings, Promise
 from chaos.judge.reads import compute_posted_bounds
 
@@ -68,7 +68,7 @@ def is_day_limit_refusal(facts: HistoryFacts, leg: RecordedLeg, result: LegResul
     """Return whether a leg was refused by the daily limit that the run itself set on the account."""
     return (
         result.outcome == DAY_LIMIT_EXCEEDED
-        and leg.kind in ("POST", "RESERVE")
+        and leg.kind in ("POST", "RESERVE", "ADJUST")
         and facts.history.accounts[leg.debit].day_max > 0
     )
 
@@ -86,6 +86,10 @@ def _check_day_limits(facts: HistoryFacts, findings: CheckFindings) -> None:
         if payment.booked_ns // DAY_NS > posted_payments[0].booked_ns // DAY_NS:
             return
         for leg in filter(moves_money, payment.legs):
+            if leg.kind == "REVERSE":
+                debit_totals[leg.credit] -= leg.amount
+            if leg.kind == "REVERSE" or "LIMIT_EXEMPT" in leg.flags or leg.debit in facts.forced_accounts:
+                continue
             debit_totals[leg.debit] += leg.amount
             if 0 < (limit := facts.history.accounts[leg.debit].day_max) < debit_totals[leg.debit]:
                 message = (
@@ -123,7 +127,8 @@ def _check_reserved_lower_bound(facts: HistoryFacts, findings: CheckFindings) ->
         hold = facts.find_posted_payment(id)
         for payment, leg in dependents:
             if hold is not None and payment.took_effect and leg.kind == "COMMIT":
-                starts[leg.debit].append((hold.first_response_ns, leg.amount))
+                changes = [hold, *(adjustment for adjustment, _ in facts.adjustments.get(id, ()))]
+                starts[leg.debit].append((max(change.first_response_ns for change in changes), leg.amount))
                 ends[leg.debit].append((payment.first_sent_ns, leg.amount))
     sums = {name: (RunningTotal(starts[name]), RunningTotal(ends[name])) for name in starts}
     for call in facts.answered_calls(BALANCES):
@@ -172,7 +177,11 @@ def _sum_reservations(facts: HistoryFacts, side: str) -> dict[str, RunningTotal]
     for payment in facts.payments:
         for leg in payment.legs:
             if leg.kind == "RESERVE" and payment.may_have_posted:
-                amounts[getattr(leg, side)].append((payment.first_sent_ns, leg.amount))
+                amounts[getattr(leg, side)].append((payment.first_sent_ns, max(facts.list_totals(leg))))
+        for leg in filter(
+            is_variable, payment.sent_legs
+        ):  # Until its response, such a leg may reserve all it requests.
+            amounts[getattr(leg, side)].append((payment.first_sent_ns, leg.amount))
     return {name: RunningTotal(holds) for name, holds in amounts.items()}
 
 
@@ -194,5 +203,8 @@ def _sum_ended_reservations(facts: HistoryFacts) -> dict[str, RunningTotal]:
     for id, since_ns in end_times_ns.items():
         hold = facts.find_leg(id)
         if hold is not None:
-            amounts[hold.debit].append((since_ns, hold.amount))
+            amounts[hold.debit].append((since_ns, max(facts.list_totals(hold))))
+    for payment in facts.payments:
+        for leg in filter(is_variable, payment.sent_legs):
+            amounts[leg.debit].append((payment.first_response_ns, leg.amount))
     return {name: RunningTotal(holds) for name, holds in amounts.items()}

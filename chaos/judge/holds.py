@@ -3,7 +3,7 @@
 from typing import Final
 
 from chaos.history import HOLDS, ObservedReservation, RecordedCall, RecordedLeg
-from chaos.judge.facts import POSTED, HistoryFacts, ObservedPayment
+from chaos.judge.facts import POSTED, HistoryFacts, ObservedPayment, is_variable
 from chaos.judge.promises import CheckFindings, Promise
 
 NS_PER_S: Final = 10**9
@@ -20,13 +20,12 @@ speed while it is being corrected.
 def check_reservations(facts: HistoryFacts, findings: CheckFindings) -> None:
     """Check when and how each reservation ended, and every read of its state."""
     for id, dependents in facts.dependent_legs.items():
-        hold, payment = facts.find_leg(id), facts.find_posted_payment(id)
-        if hold is None or payment is None or payment.first_results is None or not hold.expires_s:
-            continue
-        until_ns = payment.first_results[payment.legs.index(hold)].timestamp + hold.expires_s * NS_PER_S
         for later_payment, leg in dependents:
-            if later_payment.first_results is None:
+            source = _find_deadline_source(facts, id, later_payment)
+            if source is None or later_payment.first_results is None:
                 continue
+            payment, hold = source
+            until_ns = (payment.first_results or [])[payment.legs.index(hold)].timestamp + hold.expires_s * NS_PER_S
             result = later_payment.first_results[later_payment.legs.index(leg)]
             after_s = (result.timestamp - until_ns) / NS_PER_S
             # Groups with skewed clocks may report either time, so require the run's own clock to agree.
@@ -47,9 +46,22 @@ def check_reservations(facts: HistoryFacts, findings: CheckFindings) -> None:
         )
     for call in facts.answered_calls(HOLDS):
         for id, state in zip(call.names, call.result, strict=True):
-            _check_remaining_amount(facts, id, state, call.responded_ns or 0, findings)
+            _check_remaining_amount(facts, id, state, call, findings)
             _check_read_is_current(facts, id, state, call, findings)
             _check_end_state(facts, id, state, call.responded_ns or 0, findings)
+
+
+def _find_deadline_source(
+    facts: HistoryFacts, id: str, dependent: ObservedPayment
+) -> tuple[ObservedPayment, RecordedLeg] | None:
+    """Return the reservation or adjustment whose timeout applied to a commit or release, or None if that is unknown."""
+    hold, payment = facts.find_leg(id), facts.find_posted_payment(id)
+    if hold is None or payment is None or hold not in payment.legs or not hold.expires_s:
+        return None
+    adjustments = [pair for pair in facts.list_new_timeouts(id) if pair[0].first_sent_ns < dependent.first_response_ns]
+    if any(adjustment.first_response_ns > dependent.first_sent_ns for adjustment, _ in adjustments):
+        return None
+    return max(adjustments, key=lambda pair: pair[0].booked_ns, default=(payment, hold))
 
 
 def _check_used_once(
@@ -65,11 +77,9 @@ def _check_used_once(
         key=lambda end: end[0],
     )
     committed_amount = sum(leg.amount for _, leg in effective if leg.kind == "COMMIT")
-    if hold is not None and committed_amount > hold.amount:
+    if hold is not None and committed_amount > (total := max(facts.list_totals(hold))):
         last_ns = max(dependent.first_response_ns for dependent, _ in effective)
-        findings.add(
-            Promise.SUMS, f"hold {id} was for {hold.amount}, and {committed_amount} of it was committed", last_ns
-        )
+        findings.add(Promise.SUMS, f"hold {id} was for {total}, and {committed_amount} of it was committed", last_ns)
     later_payments = [
         dependent
         for dependent, leg in effective
@@ -81,10 +91,10 @@ def _check_used_once(
 
 
 def _check_remaining_amount(
-    facts: HistoryFacts, id: str, state: ObservedReservation, answered_ns: int, findings: CheckFindings
+    facts: HistoryFacts, id: str, state: ObservedReservation, call: RecordedCall, findings: CheckFindings
 ) -> None:
     """Check a reservation's remaining amount against the commits that were sent. An ended one must have zero."""
-    hold = facts.find_leg(id)
+    hold, answered_ns = facts.find_leg(id), call.responded_ns or 0
     if hold is None or len(facts.by_id[id]) > 1:  # a different payment reused this id
         return
     low = high = 0
@@ -94,7 +104,9 @@ def _check_remaining_amount(
             for dependent, leg in facts.dependent_legs.get(id, ())
             if dependent.may_have_posted and dependent.first_sent_ns < answered_ns
         ]
-        low, high = max(0, hold.amount - sum(sent_amounts)), hold.amount
+        totals = facts.list_totals(hold, call.sent_ns, answered_ns)
+        is_amount_unknown = is_variable(hold) and facts.find_posted_payment(id) is None
+        low, high = 0 if is_amount_unknown else max(0, min(totals) - sum(sent_amounts)), max(totals)
     if not low <= state.remaining <= high:
         message = f"hold {id} was {state.state} with {state.remaining} left, which can have been {low} to {high}"
         findings.add(Promise.SUMS, message, answered_ns)
@@ -117,9 +129,11 @@ def _check_read_is_current(
         for dependent, leg in facts.dependent_legs.get(id, ())
         if dependent.took_effect and dependent.first_response_ns < call.sent_ns
     ]
-    remaining_max = hold.amount - sum(leg.amount for leg in acknowledged_legs if leg.kind == "COMMIT")
-    is_past = 0 < hold.expires_s * NS_PER_S <= answered_ns - payment.first_sent_ns
-    if any(would_end_reservation(hold, kind, acknowledged_legs) for kind in ("COMMIT", "RELEASE")):
+    total_max = max(facts.list_totals(hold, call.sent_ns, answered_ns))
+    remaining_max = total_max - sum(leg.amount for leg in acknowledged_legs if leg.kind == "COMMIT")
+    timeouts = [(payment, hold), *facts.list_new_timeouts(id)]
+    is_past = any(0 < leg.expires_s * NS_PER_S <= answered_ns - sent.first_sent_ns for sent, leg in timeouts)
+    if any(would_end_reservation(total_max, kind, acknowledged_legs) for kind in ("COMMIT", "RELEASE")):
         message = f"a read of hold {id} had it OPEN, although its end had already been acknowledged"
         findings.add(Promise.READ, message, answered_ns)
     elif state.remaining > remaining_max and not is_past:
@@ -143,7 +157,7 @@ def _check_end_state(
     dependents = facts.dependent_legs.get(id, ())
     for end, kind in ENDED_BY.items():
         if end != state.state and would_end_reservation(
-            hold, kind, [leg for dependent, leg in dependents if dependent.took_effect]
+            max(facts.list_totals(hold)), kind, [leg for dependent, leg in dependents if dependent.took_effect]
         ):
             message = f"hold {id} was reported as {state.state}, but a {kind} that ended it was acknowledged"
             findings.add(Promise.SUMS, message, answered_ns)
@@ -152,18 +166,20 @@ def _check_end_state(
         leg for dependent, leg in dependents if dependent.may_have_posted and dependent.first_sent_ns < answered_ns
     ]
     kind = ENDED_BY[state.state]
-    if not (would_end_reservation(hold, kind, sent_legs) if kind else hold.expires_s):
+    if not (would_end_reservation(min(facts.list_totals(hold)), kind, sent_legs) if kind else hold.expires_s):
         message = f"no {kind} can have ended it" if kind else "it had no expiry time"
         findings.add(Promise.SUMS, f"hold {id} was reported as {state.state}, but {message}", answered_ns)
 
 
-def would_end_reservation(hold: RecordedLeg, kind: str, followers: list[RecordedLeg]) -> bool:
+def would_end_reservation(total: int, kind: str, followers: list[RecordedLeg]) -> bool:
     """Return whether a reservation would end if all its transfers of one `kind` (commit or release) took effect.
 
-    `followers` holds the transfers that refer to the reservation.
+    `total` is the reservation's amount, and `followers` holds the transfers that refer to the reservation.
     """
     ending_legs = [leg for leg in followers if leg.kind == kind]
-    return any(not leg.keep_rest for leg in ending_legs) or 0 < hold.amount <= sum(leg.amount for leg in ending_legs)
+    return any(not leg.keep_rest for leg in ending_legs) or (
+        bool(ending_legs) and total <= sum(leg.amount for leg in ending_legs)
+    )
 
 
 def _check_final_reads(facts: HistoryFacts, findings: CheckFindings) -> None:

@@ -6,7 +6,7 @@ from itertools import pairwise
 from typing import Final
 
 from chaos.history import LegResult, RecordedLeg
-from chaos.judge.facts import ID_REUSED_PREFIX, POSTED, HistoryFacts, ObservedPayment
+from chaos.judge.facts import AMOUNT_ALL, ID_REUSED_PREFIX, POSTED, HistoryFacts, ObservedPayment, is_variable
 from chaos.judge.funds import is_day_limit_refusal
 from chaos.judge.holds import would_end_reservation
 from chaos.judge.promises import CheckFindings, Promise
@@ -167,42 +167,52 @@ def _is_refusal_plausible(facts: HistoryFacts, payment: ObservedPayment, leg: Re
         )
     if outcome == "INSUFFICIENT_FUNDS":
         # a commit uses reserved funds
-        return leg.kind in ("POST", "RESERVE") and facts.history.accounts[leg.debit].is_limited
+        needs_funds = leg.kind not in ("COMMIT", "RELEASE") and not {"FORCE", "BALANCING_DEBIT"} & {
+            *leg.flags.split(",")
+        }
+        return needs_funds and facts.history.accounts[leg.debit].is_limited
     if outcome == "FOLLOWED_MISSING":
         holds = facts.by_id.get(leg.of, [])
         return bool(leg.of) and not any(
             other_payment.took_effect and other_payment.first_response_ns < payment.first_sent_ns
             for other_payment in holds
         )
-    hold = facts.find_leg(leg.of)
-    return (
-        hold is not None
-        and outcome in RESERVATION_REFUSAL_CHECKS
-        and RESERVATION_REFUSAL_CHECKS[outcome](hold, leg, _find_competing_legs(facts, payment, leg))
-    )
+    original = facts.find_leg(leg.of)
+    if original is None or outcome not in ORIGINAL_REFUSAL_CHECKS:
+        return False
+    others, total_min = _find_competing_legs(facts, payment, leg), min(facts.list_totals(original))
+    if facts.find_posted_payment(leg.of) is None and (is_variable(original) or original.amount == AMOUNT_ALL):
+        total_min = 0  # The original is unanswered or in this refused chain, so its amount is unknown.
+    return ORIGINAL_REFUSAL_CHECKS[outcome](original._replace(amount=total_min), leg, others)
 
 
-RESERVATION_REFUSAL_CHECKS: Final[dict[str, Callable[[RecordedLeg, RecordedLeg, list[RecordedLeg]], bool]]] = {
+def _may_exceed(original: RecordedLeg, leg: RecordedLeg, others: list[RecordedLeg]) -> bool:
+    return sum(other.amount for other in others) + (1 if leg.amount == AMOUNT_ALL else leg.amount) > original.amount
+
+
+ORIGINAL_REFUSAL_CHECKS: Final[dict[str, Callable[[RecordedLeg, RecordedLeg, list[RecordedLeg]], bool]]] = {
     "RESERVATION_EXPIRED": lambda hold, leg, others: hold.expires_s > 0,
-    "RESERVATION_ALREADY_COMMITTED": lambda hold, leg, others: would_end_reservation(hold, "COMMIT", others),
-    "RESERVATION_ALREADY_RELEASED": lambda hold, leg, others: any(one.kind == "RELEASE" for one in others),
-    "AMOUNT_EXCEEDS_RESERVATION": lambda hold, leg, others: (
-        leg.amount + sum(one.amount for one in others) > hold.amount
-    ),
+    "RESERVATION_ALREADY_COMMITTED": lambda hold, leg, others: would_end_reservation(hold.amount, "COMMIT", others),
+    "RESERVATION_ALREADY_RELEASED": lambda hold, leg, others: any(other.kind == "RELEASE" for other in others),
+    "AMOUNT_EXCEEDS_RESERVATION": _may_exceed,
+    "AMOUNT_EXCEEDS_ORIGINAL": _may_exceed,
+    "AMOUNT_ALREADY_COMMITTED": lambda hold, leg, others: leg.amount <= sum(other.amount for other in others),
 }
-"""For each outcome that refuses a commit or release, a function that says whether the refusal is plausible.
+"""For each outcome that refuses a dependent transfer, a function that says whether the refusal is plausible.
 
-Its arguments are the reservation, the refused transfer, and the other transfers that may have used the reservation.
+Its arguments are the original transfer with its lowest possible amount, the refused transfer, and the other transfers
+that may have used the original.
 """
 
 
 def _find_competing_legs(facts: HistoryFacts, payment: ObservedPayment, leg: RecordedLeg) -> list[RecordedLeg]:
-    return [
+    """Return the transfers that may have used a leg's original before that leg, including those of its own chain."""
+    return [earlier for earlier in payment.legs[: payment.legs.index(leg)] if earlier.of == leg.of] + [
         other_leg
-        for other_payment, other_leg in facts.dependent_legs.get(leg.of, ())
-        if other_payment is not payment
-        and other_payment.may_have_posted
-        and other_payment.first_sent_ns < payment.first_response_ns
+        for other_payment, other_leg in (facts.reversals if leg.kind == "REVERSE" else facts.dependent_legs).get(
+            leg.of, ()
+        )
+        if other_payment.may_have_posted and other_payment.first_sent_ns < payment.first_response_ns
     ]
 
 

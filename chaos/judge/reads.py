@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from chaos.history import BALANCES, OWN, POST, STALE, ObservedBalance, RecordedCall, RecordedLeg
-from chaos.judge.facts import NEVER, POSTED, HistoryFacts, RunningTotal, moves_money
+from chaos.judge.facts import NEVER, POSTED, HistoryFacts, RunningTotal, moves_money, resolve_legs
 from chaos.judge.promises import CheckFindings, Promise
 
 SIDES: Final = ("debit", "credit")
@@ -52,7 +52,7 @@ def check_reads(facts: HistoryFacts, findings: CheckFindings) -> None:
         answered_ns = call.responded_ns or 0
         for name, balance in zip(call.names, call.result, strict=True):
             reads_by_account[name].append((call.sent_ns, answered_ns, balance))
-            if facts.history.accounts[name].is_limited and balance.available < 0:
+            if facts.history.accounts[name].is_limited and balance.available < 0 and name not in facts.forced_accounts:
                 findings.add(Promise.LIMIT, f"{name} had {balance.available} available", answered_ns)
             _check_available_amount(name, balance, answered_ns, findings)
             for side, total in zip(SIDES, balance[:2], strict=True):
@@ -118,7 +118,7 @@ def _sum_own_writes(facts: HistoryFacts) -> dict[tuple[int, str, str], RunningTo
             first_calls.setdefault((call.server_number, call.legs), call)
     amounts: dict[tuple[int, str, str], list[tuple[int, int]]] = {}
     for (client_number, legs), call in first_calls.items():
-        for leg in filter(moves_money, legs):
+        for leg in filter(moves_money, resolve_legs(legs, call.result)):
             for name, side in ((leg.debit, "debit"), (leg.credit, "credit")):
                 amounts.setdefault((client_number, name, side), []).append((call.responded_ns or 0, leg.amount))
     return {key: RunningTotal(dated_amounts) for key, dated_amounts in amounts.items()}

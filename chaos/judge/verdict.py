@@ -5,6 +5,7 @@ from enum import StrEnum
 from typing import Final, NamedTuple
 
 from chaos.history import BALANCES, EVENTS, HOLDS, OWN, PAST, POST, STALE, STATEMENT, History
+from chaos.judge.amounts import check_amounts
 from chaos.judge.books import check_statements
 from chaos.judge.events import check_events, check_positions, check_replayed_flags
 from chaos.judge.facts import HistoryFacts
@@ -26,6 +27,7 @@ PROMISES_BY_CHECK: Final[dict[Check, tuple[Promise, ...]]] = {
     check_replayed_flags: (Promise.MARK,),
     check_events: (Promise.TOLD,),
     check_reads: (Promise.READ, Promise.SUMS),
+    check_amounts: (Promise.SUMS,),
     check_funds: (Promise.REFUSAL,),
     check_reservations: (Promise.HOLD,),
 }
@@ -102,7 +104,7 @@ def judge(history: History) -> CheckResult:
         message = f"the history was cut off, and lacks {len(facts.unrecorded_ids)} transfers that the books have"
         findings.unverified.append(f"{message}: balances, funds and reservations could not be checked")
     else:
-        checks += [check_reads, check_funds, check_reservations]
+        checks += [check_reads, check_amounts, check_funds, check_reservations]
     for check in checks:
         check(facts, findings)
     unanswered_payments = [payment for payment in facts.payments if payment.took_effect is None]

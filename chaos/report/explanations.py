@@ -28,7 +28,9 @@ REFUSAL_EXPLANATIONS: Final = {
     "RESERVATION_ALREADY_COMMITTED": "The reservation was already committed. The workload tries to use some twice.",
     "RESERVATION_ALREADY_RELEASED": "The reservation was already released. The workload tries to use some twice.",
     "AMOUNT_EXCEEDS_RESERVATION": "The commit was larger than the reservation's remaining amount.",
-    "FOLLOWED_MISSING": "The reservation to commit or release had not taken effect.",
+    "AMOUNT_EXCEEDS_ORIGINAL": "The reversal was larger than the part of the payment that was not reversed yet.",
+    "AMOUNT_ALREADY_COMMITTED": "The adjustment's new total did not exceed the amount that was already committed.",
+    "FOLLOWED_MISSING": "The transfer to commit, release, adjust or reverse had not taken effect.",
     "CHAIN_ABORTED": "A cross-group transaction was aborted because of a deadlock or an unavailable group.",
 }
 """The explanation of each refusal that the workload can provoke, apart from reused ids."""

@@ -1,4 +1,4 @@
-"""The scenarios of the chaos workload: payments, chains, reservations, reads and retries.
+"""The scenarios of the chaos workload: flows of `chaos.generator`, reads and retries.
 
 Each scenario makes a few calls in sequence. A payment with an unknown outcome is queued in `Scenarios.unanswered` and
 retried with the same ids through a randomly chosen server.
@@ -6,27 +6,51 @@ retried with the same ids through a randomly chosen server.
 
 import asyncio
 import random
-from collections import deque
+import time
+from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
+from chaos.generator.features import Feature, draw_features
+from chaos.generator.flows import FlowGenerator
+from chaos.generator.operations import Batch, Expire, Leg, Opening, Transfer, parse_metadata
+from chaos.generator.transfers import EXPIRY_PERIOD_S, AccountEstimate, AccountSet, TransferGenerator
 from chaos.history import BALANCES, OWN, STALE, LegResult, RecordedLeg, RunAccount
-from chaos.workload.recorder import CallRecorder
-from postingengine import Fault, id_of_name, new_id
+from chaos.judge.facts import moves_money, resolve_legs
+from chaos.workload.recorder import CallRecorder, format_metadata
+from postingengine import AMOUNT_ALL, Fault, Flag, Kind, id_of_name, new_id
 
+FEATURES: Final = frozenset(
+    {
+        Feature.RESERVATIONS,
+        Feature.ADJUSTMENTS,
+        Feature.REVERSALS,
+        Feature.CHAINS,
+        Feature.BATCHES,
+        Feature.BULK,
+        Feature.BALANCING,
+        Feature.BALANCING_IN_CHAINS,
+        Feature.SOURCES,
+        Feature.FORCE,
+        Feature.EXPIRY,
+        Feature.TEXTS,
+        Feature.VALUE_DATES,
+        Feature.VELOCITY_LIMITS,
+        Feature.FIELD_LIMITS,
+    }
+)
+"""The features that a scenario may turn on. A run changes neither its accounts' settings nor the cluster's."""
 BANK: Final = "bank"
 FEES: Final = "fees"
 PAYROLL: Final = "payroll"
 WALLET_COUNT: Final = 24
+FORCED_WALLET_COUNT: Final = 6
+"""The number of wallets that FORCE may overdraw. The limits of the other wallets can thus be checked."""
 SHOP_COUNT: Final = 6
 WALLET_FUNDS: Final = 1_500
 """A wallet's opening balance in minor units. It is low enough that some payments are refused."""
 PAYROLL_FUNDS: Final = 10**9
 PRICE_MAX: Final = 900
-BURST_PAYMENTS_MAX: Final = 16
-"""The most payments that one scenario sends at once."""
-REPEATED_BURST_FRACTION: Final = 0.5
-"""The fraction of bursts that are sent a second time, to check that a batch repeats its outcomes."""
 DEFAULT_TIMEOUT_S: Final = 10.0
 SHORT_TIMEOUTS_S: Final = (0.03, 0.1, 0.5, 2.0)
 SHORT_TIMEOUT_FRACTION: Final = 0.2
@@ -34,13 +58,12 @@ SHORT_TIMEOUT_FRACTION: Final = 0.2
 READ_AFTER_WRITE_FRACTION: Final = 0.3
 """The fraction of payments that are followed immediately by a balance read."""
 RESERVATION_EXPIRY_S_MAX: Final = 4
-LATE_COMMIT_FRACTION: Final = 0.2
-"""The fraction of ended reservations that the workload tries to commit again."""
 RECENT_PAYMENTS_MAX: Final = 2000
 """The number of recent payments remembered for retries and historical reads."""
 HISTORICAL_READ_AGE_S_MIN: Final = 1.0
 """Minimum age of the point in time that a historical read requests."""
 NS_PER_S: Final = 10**9
+DAY_NS: Final = 86_400 * NS_PER_S
 
 Scenario = Callable[[], Awaitable[None]]
 
@@ -61,11 +84,44 @@ def build_run_accounts(run: str, day_max: int = 0) -> dict[str, RunAccount]:
     }
 
 
-def new_leg(
-    kind: str, debit: str, credit: str, amount: int, of: str = "", expires_s: int = 0, keep: bool = False
-) -> RecordedLeg:
-    """Return a transfer in the history's format, with a newly generated id."""
-    return RecordedLeg(new_id().hex, kind, debit, credit, amount, of, expires_s, keep)
+def new_post(debit: str, credit: str, amount: int) -> RecordedLeg:
+    """Return a plain payment in the history's format, with a newly generated id."""
+    return RecordedLeg(new_id().hex, "POST", debit, credit, amount)
+
+
+def _to_recorded_leg(leg: Leg, now_ns: int) -> RecordedLeg:
+    """Convert a generated transfer. An expiry period becomes a second, and every reservation expires."""
+    flags = leg.flags | Flag.LATE if leg.day < 0 else leg.flags  # The cluster may have closed earlier days.
+    return RecordedLeg(
+        leg.id,
+        leg.kind.name,
+        leg.debit,
+        leg.credit,
+        leg.amount,
+        leg.of,
+        expires_s=leg.timeout // EXPIRY_PERIOD_S or RESERVATION_EXPIRY_S_MAX * (leg.kind == Kind.RESERVE),
+        keep_rest=Flag.KEEP_REST in flags,
+        flags=",".join(str(flag.name) for flag in flags if flag is not Flag.KEEP_REST),
+        code=leg.code,
+        reference=leg.ref or leg.ref_text,
+        description=leg.description,
+        metadata=format_metadata(parse_metadata(leg.meta)),
+        effective_at=leg.day and now_ns + leg.day * DAY_NS,
+    )
+
+
+class _ResponseEstimate:
+    """The generator's `LedgerEstimate` for one flow, which ignores reservations."""
+
+    def __init__(self, balances: Counter[str]) -> None:
+        self._balances = balances
+        self.moved: dict[str, int | None] = {}
+
+    def estimate_account(self, name: str) -> AccountEstimate:
+        return AccountEstimate(self._balances[name], self._balances[name])
+
+    def get_moved(self, transfer_id: str) -> int | None:
+        return self.moved.get(transfer_id)
 
 
 class Scenarios:
@@ -82,14 +138,13 @@ class Scenarios:
         self.reservation_ids: list[str] = []
         """The ids of all reservations that were sent. Each of them has an expiry time."""
         self.answered = 0
+        self._balances = Counter[str]()
+        """An estimate of each account's balance, from the responses so far."""
         self._recent_payments: deque[tuple[int, Sequence[RecordedLeg], int]] = deque(maxlen=RECENT_PAYMENTS_MAX)
         """Recent payments as (response time, transfers, booking timestamp)."""
         self.scenarios: dict[Scenario, float] = {
-            self.pay: 30,
-            self.pay_with_fee: 12,
-            self.pay_out: 12,
-            self.pay_in_burst: 3,
-            self.reserve_and_settle: 16,
+            self.run_flow: 32,
+            self.pay_out: 24,
             self.read_balances: 14,
             self.read_historical_balances: 6,
             self.retry_answered_payment: 8,
@@ -101,10 +156,7 @@ class Scenarios:
         """Post the opening balances of the wallets and the payroll account."""
         funds = dict.fromkeys(self._wallets, WALLET_FUNDS) | {PAYROLL: PAYROLL_FUNDS}
         await asyncio.gather(
-            *(
-                self._post("funds", [new_leg("POST", BANK, name, amount)], DEFAULT_TIMEOUT_S)
-                for name, amount in funds.items()
-            )
+            *(self._post("funds", [new_post(BANK, name, amount)], DEFAULT_TIMEOUT_S) for name, amount in funds.items())
         )
 
     async def run_random_scenario(self) -> None:
@@ -114,68 +166,49 @@ class Scenarios:
 
     # Scenarios.
 
-    async def pay(self) -> None:
-        """Post a payment between two wallets, or between a wallet and a shop. The wallet may have insufficient funds.
+    async def run_flow(self) -> None:
+        """Run one generated flow, with its own subset of features, on a few of the accounts."""
+        rng, estimate, now_ns = self._rng, _ResponseEstimate(self._balances), time.time_ns()
+        features = draw_features(rng, FEATURES, chance=0.3)
+        wallets = self._wallets[-FORCED_WALLET_COUNT:] if Feature.FORCE in features.enabled else self._wallets
+        *hot, other = (Opening(name, limit="debits") for name in rng.sample(wallets, 3))
+        accounts = AccountSet(tuple(hot), (*map(Opening, rng.sample([FEES, *self._shops], 2)), other), PRICE_MAX)
+        transfers = TransferGenerator(rng, features, accounts, estimate, lambda: new_id().hex)
+        for operation in FlowGenerator(transfers).draw_flow():
+            transfers.note_sent(operation)
+            match operation:
+                case Batch(chains):
+                    await self._post_batch(
+                        [[_to_recorded_leg(leg, now_ns) for leg in chain] for chain in chains], estimate
+                    )
+                case Expire(periods):  # The next request arrives shortly before or after the deadline.
+                    await asyncio.sleep(periods + rng.uniform(-0.6, 0.3))
+                case Transfer(reservation_id):
+                    await self._recorder.read_reservations(
+                        "holds", [reservation_id], self._pick_server(), DEFAULT_TIMEOUT_S
+                    )
 
-        Some payments are followed immediately by a read of both balances, which is the strictest test of read
-        consistency.
+    async def _post_batch(self, payments: list[list[RecordedLeg]], estimate: _ResponseEstimate) -> None:
+        """Post payments at once through one server, so that the client sends them as one batch.
+
+        Some batches are followed immediately by a read of two balances, which is the strictest test of consistency.
         """
-        payer, payee = self._rng.sample([*self._wallets, self._rng.choice(self._shops)], 2)
-        results = await self._post("payments", [new_leg("POST", payer, payee, self._pick_price())])
-        if _took_effect(results) and self._rng.random() < READ_AFTER_WRITE_FRACTION:
-            await self._recorder.read_balances("payments", [payer, payee], self._pick_server(), DEFAULT_TIMEOUT_S)
-
-    async def pay_with_fee(self) -> None:
-        """Post a purchase and its fee as one atomic chain. All fees go to the same account."""
-        payer, price = self._rng.choice(self._wallets), self._pick_price()
-        legs = [
-            new_leg("POST", payer, self._rng.choice(self._shops), price),
-            new_leg("POST", payer, FEES, 1 + price // 50),
-        ]
-        await self._post("chains", legs)
+        server, timeout_s, first_leg = self._pick_server(), self._pick_timeout(), payments[0][0]
+        name = "bursts" if len(payments) > 1 else "chains" if len(payments[0]) > 1 else "payments"
+        self.reservation_ids += [leg.id for legs in payments for leg in legs if leg.kind == "RESERVE"]
+        responses = await asyncio.gather(*(self._post(name, legs, timeout_s, server=server) for legs in payments))
+        for legs, results in zip(payments, responses, strict=True):
+            if not isinstance(results, Fault) and results[0].outcome == "POSTED":
+                estimate.moved |= {leg.id: result.moved for leg, result in zip(legs, results, strict=True)}
+        if first_leg.id in estimate.moved and self._rng.random() < READ_AFTER_WRITE_FRACTION:
+            names = [first_leg.debit, first_leg.credit]
+            await self._recorder.read_balances("payments", names, self._pick_server(), DEFAULT_TIMEOUT_S)
+        if first_leg.kind == "RESERVE":
+            await asyncio.sleep(self._rng.uniform(0, 0.5))
 
     async def pay_out(self) -> None:
         """Pay wages to a wallet from the shared payroll account."""
-        await self._post("payroll", [new_leg("POST", PAYROLL, self._rng.choice(self._wallets), self._pick_price())])
-
-    async def pay_in_burst(self) -> None:
-        """Post several independent payments at once through one server, so that the client sends them as one batch.
-
-        Routers post the cross-group transfers of a batch by another protocol than single transfers.
-        """
-        pairs = (self._rng.sample(self._wallets, 2) for _ in range(self._rng.randint(2, BURST_PAYMENTS_MAX)))
-        payments = [[new_leg("POST", payer, payee, self._pick_price())] for payer, payee in pairs]
-        for _ in range(2 if self._rng.random() < REPEATED_BURST_FRACTION else 1):
-            server, timeout_s = self._pick_server(), self._pick_timeout()
-            await asyncio.gather(*(self._post("bursts", legs, timeout_s, server=server) for legs in payments))
-
-    async def reserve_and_settle(self) -> None:
-        """Reserve a card payment, then commit it fully or in parts, release it, or let it expire."""
-        payer, shop, amount = self._rng.choice(self._wallets), self._rng.choice(self._shops), self._pick_price()
-        reservation = new_leg("RESERVE", payer, shop, amount, expires_s=self._rng.randint(1, RESERVATION_EXPIRY_S_MAX))
-        self.reservation_ids.append(reservation.id)
-        if not _took_effect(await self._post("holds", [reservation])):
-            return
-        choice = self._rng.random()
-        await asyncio.sleep(self._rng.uniform(0, 0.5))
-        if choice < 0.3 and amount > 1:
-            partial_amount = self._rng.randint(1, amount - 1)
-            await self._post("holds", [new_leg("COMMIT", payer, shop, partial_amount, reservation.id, keep=True)])
-            amount -= partial_amount
-        if choice < 0.6:
-            await self._post("holds", [new_leg("COMMIT", payer, shop, self._rng.randint(1, amount), reservation.id)])
-        elif choice < 0.75:
-            await self._post("holds", [new_leg("RELEASE", payer, shop, 0, reservation.id)])
-        if choice < 0.75:
-            if self._rng.random() < LATE_COMMIT_FRACTION:
-                await self._post("holds", [new_leg("COMMIT", payer, shop, 1, reservation.id)])
-        else:
-            # Wait until about the expiry time. Either outcome of a commit is then valid, but the reservation's state
-            # must agree with it.
-            await asyncio.sleep(max(0.0, reservation.expires_s - 0.5 + self._rng.uniform(-0.1, 0.6)))
-            if choice < 0.9:
-                await self._post("holds", [new_leg("COMMIT", payer, shop, amount, reservation.id)])
-            await self._recorder.read_reservations("holds", [reservation.id], self._pick_server(), DEFAULT_TIMEOUT_S)
+        await self._post("payroll", [new_post(PAYROLL, self._rng.choice(self._wallets), self._pick_price())])
 
     async def read_balances(self) -> None:
         """Read a few balances at a randomly chosen consistency level."""
@@ -203,7 +236,8 @@ class Scenarios:
         if self._recent_payments:
             first_leg, *other_legs = self._rng.choice(self._recent_payments)[1]
             if first_leg.kind != "RELEASE":  # a release has no amount to change
-                await self._post("reused ids", [first_leg._replace(amount=first_leg.amount + 1), *other_legs])
+                changed_leg = first_leg._replace(amount=first_leg.amount % AMOUNT_ALL + 1)
+                await self._post("reused ids", [changed_leg, *other_legs])
 
     # Posting and retrying.
 
@@ -239,6 +273,9 @@ class Scenarios:
                 self.unanswered.append((by, legs))
             return results
         self.answered += 1
+        if results[0].outcome == "POSTED" and (was_unknown or not results[0].replayed):
+            for leg in filter(moves_money, resolve_legs(legs, results)):
+                self._balances.update({leg.debit: -leg.amount, leg.credit: leg.amount})
         self._recent_payments.append((self._recorder.now_ns(), legs, results[0].timestamp))
         return results
 
@@ -251,7 +288,3 @@ class Scenarios:
 
     def _pick_price(self) -> int:
         return self._rng.randint(1, PRICE_MAX)
-
-
-def _took_effect(results: list[LegResult] | Fault) -> bool:
-    return not isinstance(results, Fault) and results[0].outcome == "POSTED"

@@ -6,6 +6,7 @@ from contextlib import aclosing
 from itertools import cycle
 from typing import Any, Final, TypeVar
 
+from chaos.generator.operations import parse_metadata
 from chaos.history import (
     BALANCES,
     EVENTS,
@@ -25,9 +26,10 @@ from chaos.history import (
     RecordedStatementLine,
     RunAccount,
 )
-from postingengine import AccountFlag, AccountState, AsyncClient, Consistency, Fault, Flag, Kind, Transfer
+from postingengine import AccountFlag, AccountState, AsyncClient, Consistency, Fault, Flag, Kind, Result, Transfer
 from postingengine import Event as Happened
 from postingengine.events import Place
+from postingengine.faults import fault_of
 
 ReadResult = TypeVar("ReadResult")
 
@@ -88,12 +90,13 @@ class CallRecorder:
         call_number = self._writer.write_request(self.now_ns(), POST, by, client_number, legs=legs)
         try:
             results = await self.servers[client_number].post_chain(transfers, timeout_s=timeout_s)
+            amounts = await _read_moved_amounts(self.servers[client_number], results, timeout_s)
         except Fault as fault:
             self._fail(call_number, fault)
             return fault
         leg_results = [
-            LegResult(result.outcome.name, result.timestamp, result.group, result.position, result.replayed)
-            for result in results
+            LegResult(result.outcome.name, result.timestamp, result.group, result.position, result.replayed, moved)
+            for result, moved in zip(results, amounts, strict=True)
         ]
         self._writer.write_response(call_number, self.now_ns(), leg_results)
         self.track_positions(leg_results)
@@ -237,7 +240,11 @@ class CallRecorder:
 
     def _build_transfer(self, leg: RecordedLeg) -> Transfer:
         flags = Flag.KEEP_REST if leg.keep_rest else Flag.NONE
+        for name in filter(None, leg.flags.split(",")):
+            flags |= Flag[name]
         optional_fields: dict[str, Any] = {"followed": bytes.fromhex(leg.of)} if leg.of else {}
+        if leg.reference:
+            optional_fields["reference"] = leg.reference
         return Transfer(
             self._ids[leg.debit],
             self._ids[leg.credit],
@@ -247,13 +254,46 @@ class CallRecorder:
             bytes.fromhex(leg.id),
             flags,
             expires_after_s=leg.expires_s,
+            code=leg.code,
+            effective_at=leg.effective_at,
+            description=leg.description,
+            metadata=parse_metadata(leg.metadata),
             **optional_fields,
         )
 
 
+def format_metadata(metadata: Mapping[str, str]) -> str:
+    """Format metadata as the history stores it."""
+    return ",".join(f"{key}:{value}" for key, value in sorted(metadata.items()))
+
+
+async def _read_moved_amounts(server: AsyncClient, results: Sequence[Result], timeout_s: float) -> list[int | None]:
+    """Return the amounts that a payment moved, and look them up if its results omit any.
+
+    Raises a `Fault` with an unknown outcome if that lookup fails, so that the payment is retried.
+    """
+    if all(result.moved is not None or not result.posted for result in results):
+        return [result.moved for result in results]
+    try:
+        transfers = await server.transfers([result.id for result in results], timeout_s=timeout_s)
+    except Fault as fault:
+        raise fault_of(fault.told, outcome_unknown=True) from fault
+    return [transfer.moved if transfer else None for transfer in transfers]
+
+
 def _to_recorded_event(event: Happened) -> RecordedEvent:
     return RecordedEvent(
-        event.id.hex(), event.kind.name, event.outcome.name, event.amount, event.timestamp, event.group, event.position
+        event.id.hex(),
+        event.kind.name,
+        event.outcome.name,
+        event.amount,
+        event.timestamp,
+        event.group,
+        event.position,
+        event.code,
+        event.reference.text or "",
+        event.description,
+        format_metadata(event.metadata),
     )
 
 

@@ -123,7 +123,7 @@ async def settle(
         subscriber = _EventSubscriber(recorder, first_subscription.time) if first_subscription else None
         callers = Scenarios(recorder, history.accounts, random.Random())
         callers.unanswered.extend(
-            (FINAL_READ_SCENARIO, earlier_payment.legs)
+            (FINAL_READ_SCENARIO, earlier_payment.sent_legs)
             for earlier_payment in facts.payments
             if earlier_payment.took_effect is None
         )

@@ -16,22 +16,8 @@ from pathlib import Path
 from engine.exit_codes import EngineStopped
 from tests.equality.acts import read_lines
 from tests.equality.comparing import Difference, first_difference
-from tests.equality.histories import Writer
 from tests.equality.play import play
-from tests.equality.run_histories import RunWriter
 from tests.equality.scripts import places
-from tests.equality.seen_histories import SeenWriter
-from tests.equality.split_histories import BalancingWriter, FreeingWriter, SplitWriter
-
-ACTS = 14
-WRITERS = {
-    "": Writer,
-    "split": SplitWriter,
-    "seen": SeenWriter,
-    "balancing": BalancingWriter,
-    "freeing": FreeingWriter,
-    "runs": RunWriter,
-}
 
 
 def main() -> int:
@@ -42,21 +28,14 @@ def main() -> int:
     parser.add_argument("files", nargs="*", type=Path, help="scripts")
     parser.add_argument("--seeds", type=int, default=100, help="how many")
     parser.add_argument("--seed", type=int, default=1, help="the first")
-    parser.add_argument("--acts", type=int, default=ACTS, help="how long each history is")
-    parser.add_argument("--split", action="store_true", help="of split accounts with limits")
-    parser.add_argument("--balancing", action="store_true", help="of split accounts that are balanced")
-    parser.add_argument("--freeing", action="store_true", help="of chains that spend what they free of a split account")
-    parser.add_argument("--runs", action="store_true", help="with batches of plain posts, which are sent as runs")
-    parser.add_argument("--seen", action="store_true", help="with everything that callers see, in any weather")
     parser.add_argument("--whole", action="store_true", help="do not look for a smaller history: count only")
     parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help="processes")
     options = parser.parse_args()
     logging.disable(logging.CRITICAL)
     if options.files:
         return 1 if sum(map(tell_script, options.files)) else 0
-    kind = next((one for one in WRITERS if one and getattr(options, one)), "")
     seeds = range(options.seed, options.seed + options.seeds)
-    work = [(seed, options.acts, kind, not options.whole) for seed in seeds]
+    work = [(seed, not options.whole) for seed in seeds]
     gc.freeze()  # the garbage collector then skips everything imported so far
     with multiprocessing.Pool(max(1, min(options.jobs, options.seeds))) as pool:
         bad, known = map(sum, zip(*pool.imap(tell_seed, work), strict=True))
@@ -64,15 +43,15 @@ def main() -> int:
     return 1 if bad else 0
 
 
-def tell_seed(work: tuple[int, int, str, bool]) -> tuple[bool, bool]:
+def tell_seed(work: tuple[int, bool]) -> tuple[bool, bool]:
     """Print the first difference in a random history and the command that replays it.
 
     Returns whether the history has a new difference, and whether it has only known differences.
     """
-    seed, acts, kind, is_small = work
+    seed, is_small = work
     known = list[Difference]()
     try:
-        found = first_difference(seed, acts, WRITERS[kind], is_small=is_small, known=known)
+        found = first_difference(seed, is_small=is_small, known=known)
     except EngineStopped as stopped:  # the pool cannot pass this exception to the parent and would hang
         print(f"seed {seed}: {stopped}", flush=True)
         return True, False
@@ -80,8 +59,7 @@ def tell_seed(work: tuple[int, int, str, bool]) -> tuple[bool, bool]:
         print(f"seed {seed}, known: {one}", flush=True)
     if found is not None:
         print(f"seed {seed}: {found.kind}" + f"\n{found}" * is_small)
-        option = f" --{kind}" if kind else ""
-        print(f"replay: python -m tests.equality --seeds 1 --seed {seed} --acts {acts}{option}\n", flush=True)
+        print(f"replay: python -m tests.equality --seeds 1 --seed {seed}\n", flush=True)
     return found is not None, found is None and bool(known)
 
 

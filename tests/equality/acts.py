@@ -1,4 +1,4 @@
-"""The actions that make up a history, as data classes and in the script syntax shown here.
+"""The script syntax for the operations of `chaos.generator.operations`.
 
     account a home=0 limit=debits overdraft=50 frozen
     account a most=5/20/- most_in=-/-/90          # limits per payment, day and month; `update` also accepts `none`
@@ -26,15 +26,56 @@
     slow 1 by=0.8                                 # delays the group's responses
     away 1                                        # makes the group unresponsive
     back 1                                        # restores the group to normal
+    expire 2                                      # skips two expiry periods of 1,000 seconds
 
-The expected response follows `=>`. The options `of=`, `code=`, `ref=`, `day=`, `timeout=`, `ledger=` and
-`flags=FORCE,KEEP_REST` set the `Leg` field of the same name.
+Only `tests.equality.lifecycle` plays `receipt t1`, `totals 1`, `depose 0`, `crash 0`, `move-history 1`, `backup`,
+`restore -1` and `promote -1`.
+
+The expected response follows `=>`. The options `of=`, `code=`, `ref=`, `day=`, `timeout=`, `ledger=`,
+`meta=k:v`, `description=`, `ref_text=` and `flags=FORCE,KEEP_REST` set the `Leg` field of the same name.
 """
 
 from collections.abc import Iterator
-from dataclasses import dataclass, fields
-from typing import Any, NamedTuple, TypeAlias
+from dataclasses import fields
+from typing import Any, NamedTuple
 
+from chaos.generator.operations import (
+    Accounts,
+    Act,
+    Away,
+    Back,
+    Backup,
+    Balance,
+    Batch,
+    Chain,
+    Close,
+    Crash,
+    Day,
+    Depose,
+    Expire,
+    Grow,
+    History,
+    Leg,
+    Legs,
+    List,
+    Mark,
+    Merge,
+    MoveHistory,
+    Open,
+    Opening,
+    Promote,
+    Read,
+    Receipt,
+    Restore,
+    Slow,
+    Split,
+    Statement,
+    Sums,
+    Totals,
+    Transfer,
+    Update,
+    Wait,
+)
 from engine.core.records import AMOUNT_ALL, CALLER_TRANSFER_KINDS, AccountFlag, Flag, Kind
 
 KINDS = {kind.name.lower(): kind for kind in sorted(CALLER_TRANSFER_KINDS)}
@@ -46,222 +87,6 @@ LIMITS = {
 ARROW = "=>"
 
 
-@dataclass(frozen=True)
-class Opening:
-    """Creates an account."""
-
-    name: str
-    home: int | None = None
-    limit: str = ""
-    """The side that the balance limit applies to: "debits", "credits", or empty for no limit."""
-    overdraft: int = 0
-    ledger: int = 1
-    frozen: bool = False
-    most: str = ""
-    most_in: str = ""
-
-
-@dataclass(frozen=True)
-class Leg:
-    """One transfer of a chain."""
-
-    kind: Kind
-    debit: str
-    credit: str
-    amount: int
-    id: str
-    of: str = ""
-    flags: Flag = Flag.NONE
-    code: int = 0
-    ref: str = ""
-    day: int = 0
-    timeout: int = 0
-    ledger: int = 1
-
-
-Chain: TypeAlias = tuple[Leg, ...]
-
-
-@dataclass(frozen=True)
-class Batch:
-    """Posts one or more chains in a single call."""
-
-    chains: tuple[Chain, ...]
-
-
-@dataclass(frozen=True)
-class Update:
-    """Updates an account."""
-
-    name: str
-    id: str
-    version: int
-    overdraft: int = 0
-    frozen: bool = False
-    closed: bool = False
-    ledger: int = 1
-    most: str = ""
-    most_in: str = ""
-
-
-@dataclass(frozen=True)
-class Wait:
-    """Advances virtual time."""
-
-    seconds: float
-
-
-@dataclass(frozen=True)
-class Mark:
-    """Names the current time so that a later read can refer to it."""
-
-    name: str
-
-
-@dataclass(frozen=True)
-class Read:
-    """Reads an account's current state."""
-
-    name: str
-
-
-@dataclass(frozen=True)
-class Statement:
-    """Lists an account's entries."""
-
-    name: str
-    by: str = "booked"
-    """The time basis of the statement: "booked" or "value"."""
-    page: int = 0
-    then: str = ""
-
-
-@dataclass(frozen=True)
-class Balance:
-    """Reads an account's balance at a past time."""
-
-    name: str
-    at: str
-    by: str = "booked"
-
-
-@dataclass(frozen=True)
-class Transfer:
-    """Reads a stored transfer."""
-
-    id: str
-
-
-@dataclass(frozen=True)
-class Split:
-    """Splits an account into one bucket per group, if the cluster has several groups."""
-
-    name: str
-    by: str = "own"
-    """The router that splits: "own" for the callers' router, or "other" so that their router must discover the
-    split.
-    """
-
-
-@dataclass(frozen=True)
-class Grow:
-    """Adds a group that takes half of an existing group's accounts, if the layout plans another group."""
-
-    of: str = "0"
-
-
-@dataclass(frozen=True)
-class List:
-    """Lists an account's transfers or, if the name is "-", the transfers with a given reference, code or time."""
-
-    name: str
-    ref: str = ""
-    page: int = 0
-    """The page size, or 0 for the default size."""
-    then: str = ""
-    """The change after the first page: "grow" to add a group, or the name of an account to split."""
-    refusals: bool = False
-    newest: bool = False
-    code: int = 0
-    since: str = ""
-    """The id of the transfer at whose booking time the list starts."""
-
-
-@dataclass(frozen=True)
-class Open:
-    """Lists all open reservations."""
-
-    page: int = 0
-    then: str = ""
-
-
-@dataclass(frozen=True)
-class Accounts:
-    """Lists all accounts."""
-
-    page: int = 0
-    then: str = ""
-
-
-@dataclass(frozen=True)
-class Legs:
-    """Reads all legs of a transfer's chain."""
-
-    id: str
-
-
-@dataclass(frozen=True)
-class History:
-    """Reads a transfer's history."""
-
-    id: str
-
-
-@dataclass(frozen=True)
-class Close:
-    """Closes the business day, after waiting for its cutoff in the first minute of the history."""
-
-    day: int = 1
-
-
-@dataclass(frozen=True)
-class Sums:
-    """Sums the closed day's entries by value date, over all accounts with the same code as the named account."""
-
-    of: str
-
-
-@dataclass(frozen=True)
-class Day:
-    """Reads the report of the closed day."""
-
-    day: int = 1
-
-
-@dataclass(frozen=True)
-class Slow:
-    """Delays a group's responses. Has no effect in a cluster with one group."""
-
-    of: int
-    by: str = "0.3"
-
-
-@dataclass(frozen=True)
-class Away:
-    """Makes a group unresponsive."""
-
-    of: int
-
-
-@dataclass(frozen=True)
-class Back:
-    """Restores a slow or unresponsive group to normal."""
-
-    of: int
-
-
-Reading: TypeAlias = Read | Statement | Balance | Transfer | List | Open | Accounts | Legs | History | Sums | Day
-Act: TypeAlias = Opening | Batch | Update | Wait | Mark | Reading | Split | Grow | Close | Slow | Away | Back
 WORDS: dict[str, type[Any]] = {
     "account": Opening,
     "update": Update,
@@ -284,6 +109,16 @@ WORDS: dict[str, type[Any]] = {
     "slow": Slow,
     "away": Away,
     "back": Back,
+    "receipt": Receipt,
+    "totals": Totals,
+    "merge": Merge,
+    "expire": Expire,
+    "depose": Depose,
+    "crash": Crash,
+    "move-history": MoveHistory,
+    "backup": Backup,
+    "restore": Restore,
+    "promote": Promote,
 }
 
 
@@ -318,6 +153,8 @@ def text_of(act: Act) -> str:
     if isinstance(act, Batch):
         return " ; ".join(" + ".join(map(_leg_text, chain)) for chain in act.chains)
     word = next(word for word, kind in WORDS.items() if isinstance(act, kind))
+    if not fields(act):
+        return word
     first, *others = fields(act)
     return " ".join([word, str(getattr(act, first.name)), *_options(act, [one.name for one in others])])
 
@@ -328,7 +165,9 @@ def _line(line: str) -> Line:
     asked = asked.removeprefix("& ")
     word, *rest = asked.split()
     if word in KINDS:
-        act: Act = Batch(tuple(tuple(map(_leg, chain.split(" + "))) for chain in asked.split(" ; ")))
+        act: Act = Batch(tuple(map(_chain, asked.split(" ; "))))
+    elif not rest:
+        act = WORDS[word]()
     else:
         first, *others = rest
         kind = WORDS[word]
@@ -336,6 +175,10 @@ def _line(line: str) -> Line:
         read = float if kind is Wait else int if name.type in (int, "int") else str
         act = kind(**{name.name: read(first), **_named(others)})
     return Line(act, beside, right if arrow else None)
+
+
+def _chain(text: str) -> Chain:
+    return tuple(map(_leg, text.split(" + ")))
 
 
 def _leg(text: str) -> Leg:
@@ -363,7 +206,7 @@ def _named(words: list[str]) -> dict[str, Any]:
 
 def _leg_text(leg: Leg) -> str:
     amount = ["all" if leg.amount == AMOUNT_ALL else str(leg.amount)] if leg.amount or leg.kind != Kind.RELEASE else []
-    named = _options(leg, ["id", "of", "flags", "code", "ref", "day", "timeout", "ledger"])
+    named = _options(leg, [field.name for field in fields(leg)[4:]])
     return " ".join([leg.kind.name.lower(), leg.debit, leg.credit, *amount, *named])
 
 

@@ -7,16 +7,14 @@ from functools import lru_cache, partial
 from itertools import accumulate
 from typing import Any, NamedTuple
 
-from tests.equality.acts import Act, Batch, History, Line, List, Opening, Split, Transfer, text_of
+from tests.equality.acts import Act, Batch, History, Legs, Line, List, Opening, Split, Transfer, text_of
 from tests.equality.cluster import Layout
-from tests.equality.histories import Writer, layouts
+from tests.equality.histories import generate_lines, list_layouts
 from tests.equality.open_differences import OPEN
 from tests.equality.orders import first_unexplained, one_fault_of_many
 from tests.equality.play import SILENT, play
-from tests.equality.seen_histories import SeenWriter
 
 WORDS = "|".join(one.words for one in OPEN if one.words)
-CALLERS_MAX = 3
 
 
 class Difference(NamedTuple):
@@ -101,7 +99,7 @@ def is_alike(act: Act, one: str, other: str, linked: set[str], astray: Collectio
     """
     if other == f"no answer: {SILENT}":
         return True
-    if isinstance(act, Transfer) and act.id in linked and "POSTED" not in one + other:
+    if isinstance(act, Transfer | Legs) and act.id in linked and "POSTED" not in one + other:
         return True
     if isinstance(act, History) and act.id in linked and "POSTED" not in one + other:
         one, other = (re.sub(r"^[A-Z_]+,", "refused,", told) for told in (one, other))
@@ -210,17 +208,15 @@ def _defaults(act: Any, names: Sequence[str]) -> Iterator[Any]:
             yield replace(act, **{one.name: one.default})
 
 
-def first_difference(
-    seed: int, acts: int, writer: type[Writer] = Writer, *, is_small: bool = True, known: list[Difference] | None = None
-) -> Difference | None:
+def first_difference(seed: int, *, is_small: bool = True, known: list[Difference] | None = None) -> Difference | None:
     """Play a random history under each layout and return the first unknown difference, shrunk if `is_small` is set.
 
     Every third history has concurrent callers, whose responses only need to match some serial order. Known differences
     are appended to `known`.
     """
-    at_once = seed % 3 == 0 and writer is not SeenWriter
-    lines = writer(seed, CALLERS_MAX if at_once else 1).history(acts)
-    together, *others = layouts(lines, seed)
+    at_once = seed % 3 == 0
+    lines = generate_lines(seed, is_concurrent=at_once)
+    together, *others = list_layouts(lines)
     looks = [partial(unexplained, where=where, seed=seed) for where in (together, *others)]
     if not at_once:
         looks = [partial(differ, together=together, apart=apart, seed=seed) for apart in others]

@@ -5,8 +5,11 @@ ledger model computes the responses for each order.
 """
 
 import copy
+import hashlib
 from collections.abc import Iterator, Sequence
 
+from chaos.generator.operations import Expire, Leg
+from chaos.generator.transfers import EXPIRY_PERIOD_S
 from engine.config import initial_settings
 from engine.core.cross_group.plan import LegGroups, PlanFault, TransactionPlan, build_transaction
 from engine.core.cross_group.states import Step as ChainStep
@@ -18,6 +21,7 @@ from engine.core.outcomes import Outcome, ResultFlag
 from engine.core.record_objects import Event, pack
 from engine.core.records import AccountFlag, Flag, Kind
 from engine.core.request_faults import Fault
+from engine.core.velocity_limits import NO_LIMIT, with_limits
 from tests.equality.acts import LIMITS, Act, Batch, Chain, Line, Opening, Read, Update, Wait
 from tests.equality.cluster import Layout, config_of
 from tests.equality.play import LATE, account_text, day_ns, id_of, parted
@@ -45,8 +49,9 @@ class Books:
     def explain(self, together: Sequence[tuple[Line, str]]) -> bool:
         """Apply a set of concurrent responses, and return whether some serial order produces them."""
         for line, _ in together:
-            if isinstance(line.act, Wait):
-                self._time_ns += int(line.act.seconds * NS)
+            if isinstance(line.act, Wait | Expire):
+                seconds = line.act.seconds if isinstance(line.act, Wait) else line.act.periods * EXPIRY_PERIOD_S
+                self._time_ns += int(seconds * NS)
                 for state in self._states:
                     state.apply_chains([], self._time_ns)  # expires the reservations that are due
         # breaking a deadlock is expected to be slow
@@ -104,16 +109,29 @@ def steps_of(act: Act, answer: str) -> Iterator[Step]:
             here, told = told[: len(chain)], told[len(chain) :]
             if not all(map(is_invalid, here)):
                 yield list(events_of(chain)), ", ".join(here)
-    elif isinstance(act, Opening):
-        flags = LIMITS[act.limit] | (AccountFlag.FROZEN if act.frozen else AccountFlag.NONE)
-        kind = Kind.CREATE_ACCOUNT
-        yield [Event(id_of(act.name), kind, amount=act.overdraft, ledger=act.ledger, flags=flags)], answer
-    elif isinstance(act, Update):
-        flags = AccountFlag.FROZEN * act.frozen | AccountFlag.CLOSED * act.closed
-        event = Event(id_of(act.id), Kind.UPDATE_ACCOUNT, id_of(act.name), amount=act.overdraft, ledger=act.ledger)
-        yield [event._replace(timeout_or_version=act.version, flags=flags)], answer
+    elif isinstance(act, Opening | Update):
+        yield [build_command(act)], answer
     elif isinstance(act, Read):
         yield id_of(act.name), answer
+
+
+def build_command(act: Opening | Update) -> Event:
+    """Convert an opening or update to a model event."""
+    if isinstance(act, Opening):
+        flags = LIMITS[act.limit or "debits" * bool(act.overdraft)] | AccountFlag.FROZEN * act.frozen
+        event = Event(id_of(act.name), Kind.CREATE_ACCOUNT, amount=act.overdraft, ledger=act.ledger, flags=flags)
+    else:
+        flags = AccountFlag.FROZEN * act.frozen | AccountFlag.CLOSED * act.closed
+        event = Event(id_of(act.id), Kind.UPDATE_ACCOUNT, id_of(act.name), amount=act.overdraft, ledger=act.ledger)
+        event = event._replace(timeout_or_version=act.version, flags=flags)
+    words = [word for side in (act.most, act.most_in) for word in (side or "-/-/-").split("/")]
+    return with_limits(event, [None if word == "-" else NO_LIMIT if word == "none" else int(word) for word in words])
+
+
+def _digest_texts(leg: Leg) -> bytes:
+    """Return a reference that differs if any text differs, because a retry must repeat the texts."""
+    texts = leg.ref_text, leg.description, leg.meta
+    return hashlib.blake2b(repr((leg.ref, texts)).encode(), digest_size=16).digest() if any(texts) else id_of(leg.ref)
 
 
 def one_fault_of_many(told: tuple[str, ...]) -> tuple[str, ...]:
@@ -142,17 +160,17 @@ def events_of(chain: Chain) -> Iterator[Event]:
     for at, leg in enumerate(chain, 1):
         yield Event(
             id=id_of(leg.id),
-            kind=leg.kind,
+            kind=Kind(leg.kind),
             debit=id_of(leg.debit),
             credit=id_of(leg.credit),
             amount=leg.amount,
             followed=id_of(leg.of),
-            reference=id_of(leg.ref),
+            reference=_digest_texts(leg),
             effective_at=day_ns(leg.day) if leg.day else 0,
             ledger=leg.ledger,
             timeout_or_version=leg.timeout,
             code=leg.code,
-            flags=leg.flags | (Flag.LINKED if at < len(chain) else Flag.NONE),
+            flags=Flag(leg.flags) | (Flag.LINKED if at < len(chain) else Flag.NONE),
         )
 
 
@@ -165,7 +183,12 @@ def read_account(state: StepModel, identity: bytes) -> str:
     is_credit = account.flags & AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS
     available = account.available_to_credit() if is_credit else account.available_to_debit()
     reserved = debits.reserved, credits_.reserved
-    return account_text((debits.posted, credits_.posted), reserved, min(available, 2**127 - 1), account.flags)
+    text = account_text((debits.posted, credits_.posted), reserved, min(available, 2**127 - 1), account.flags)
+    for word, limit in zip(("left", "room"), account.velocity_limits, strict=True):
+        periods = zip(limit.limits[1:], (limit.day, limit.month), strict=True) if limit else ()
+        if left := [max(0, maximum - usage.spent_at(state.time)) for maximum, usage in periods if maximum != NO_LIMIT]:
+            text += f", {word} {min(left)}"
+    return text
 
 
 def picture(state: StepModel) -> str:

@@ -9,6 +9,8 @@ from typing import Any
 
 import grpc
 
+from chaos.generator.operations import Expire, parse_metadata
+from chaos.generator.transfers import EXPIRY_PERIOD_S
 from engine.core.outcomes import Outcome, took_effect
 from engine.core.records import AccountFlag, Flag
 from engine.core.velocity_limits import NO_LIMIT
@@ -74,10 +76,11 @@ DATE, ENDS = "2023-11-14", 22 * 60 + 14
 MOVES = (
     history_pb2.TRANSFER_STEP_JUDGED,
     history_pb2.TRANSFER_STEP_DECIDED,
+    history_pb2.TRANSFER_STEP_COMMITTED,
     history_pb2.TRANSFER_STEP_HELD,
     history_pb2.TRANSFER_STEP_EXPIRED,
 )
-"""The steps of a transfer's history that appear under every layout."""
+"""The steps of a transfer's history that report its effect. Each layout has at least one of them."""
 LATE = " (late)"
 """The suffix for responses that took longer than `LATE_S`."""
 LIMITED = LIMITS["debits"] | LIMITS["credits"]
@@ -146,7 +149,7 @@ class Player:
             fault = fault_from_rpc_error(error)
             answer = f"no answer: {self._why(fault) if fault else error.code().name}"
         began_s += self._changing_s
-        if isinstance(act, Grow | Close) or self.cluster.wire.late:
+        if isinstance(act, Grow | Close | Expire) or self.cluster.wire.late:
             began_s = loop.time()
         raised, self.cluster.raised = self.cluster.raised, []
         answer += "".join(f" (raised {type(one).__name__}: {one})" for one in raised)
@@ -162,6 +165,7 @@ class Player:
             Batch: self._post,
             Update: self._update,
             Mark: self._mark,
+            Expire: self._expire,
             Read: self._read,
             Statement: self._statement,
             Balance: self._balance,
@@ -184,6 +188,11 @@ class Player:
 
     async def _mark(self, act: Mark) -> str:
         self._moments[act.name] = self.cluster.now_ns()
+        return ""
+
+    async def _expire(self, act: Expire) -> str:
+        await skip_periods(self.cluster, act.periods)
+        self._clock_s = self.cluster.loop.time()
         return ""
 
     async def _call(self, rpc: str, request: Any) -> Any:
@@ -245,27 +254,12 @@ class Player:
         return ", ".join(told)
 
     async def _open(self, act: Opening) -> str:
-        account = account_pb2.Account(id=id_of(act.name), ledger=act.ledger, overdraft_limit=uint128(act.overdraft))
-        account.code = code_of(act.name)
-        name_limits(account, act)
-        flags = LIMITS[act.limit] | (AccountFlag.FROZEN if act.frozen else AccountFlag.NONE)
-        account.flags.extend(int(one) for one in AccountFlag if flags & one)  # type: ignore[misc]
-        answer = await self._call(wire.CREATE_ACCOUNTS, posting_service_pb2.CreateAccountsRequest(accounts=[account]))
-        return outcome_of(answer.results[0])
+        request = posting_service_pb2.CreateAccountsRequest(accounts=[build_account(act)])
+        return outcome_of((await self._call(wire.CREATE_ACCOUNTS, request)).results[0])
 
     async def _update(self, act: Update) -> str:
-        update = account_pb2.AccountUpdate(
-            id=id_of(act.id),
-            account=id_of(act.name),
-            ledger=act.ledger,
-            expected_version=act.version,
-            overdraft_limit=uint128(act.overdraft),
-            frozen=act.frozen,
-            closed=act.closed,
-        )
-        name_limits(update, act)
-        answer = await self._call(wire.UPDATE_ACCOUNTS, posting_service_pb2.UpdateAccountsRequest(updates=[update]))
-        return outcome_of(answer.results[0])
+        request = posting_service_pb2.UpdateAccountsRequest(updates=[build_update(act)])
+        return outcome_of((await self._call(wire.UPDATE_ACCOUNTS, request)).results[0])
 
     async def _split(self, act: Split) -> str:
         groups = len(self.cluster.nodes) - len(self.cluster.new)
@@ -299,10 +293,7 @@ class Player:
         return ", ".join([self._entry(one) async for page in pages for one in page.entries]) or "nothing"
 
     async def _list(self, act: List) -> str:
-        account = b"" if act.name == "-" else id_of(act.name)
-        request = finding_pb2.ListTransfersRequest(account=account, with_refusals=act.refusals, newest_first=act.newest)
-        request.reference = id_of(act.ref) if act.ref else b""
-        request.codes.extend([act.code] if act.code else [])
+        request = build_search(act)
         request.from_time = self._moment(act.since) if act.since else 0
         pages = self._pages(act, wire.LIST_TRANSFERS, request, finding_pb2.ListTransfersResponse)
         found = [one async for page in pages for one in page.transfers]
@@ -317,9 +308,8 @@ class Player:
         return ", ".join(sorted(set(told))) or "nothing"  # each group involved lists the reservation
 
     async def _accounts(self, act: Accounts) -> str:
-        pages = self._pages(
-            act, wire.LIST_ACCOUNTS, finding_pb2.ListAccountsRequest(), finding_pb2.ListAccountsResponse
-        )
+        request = finding_pb2.ListAccountsRequest(metadata=parse_metadata(act.meta))
+        pages = self._pages(act, wire.LIST_ACCOUNTS, request, finding_pb2.ListAccountsResponse)
         found = [one async for page in pages for one in page.accounts]
         told = sorted(f"{name_of(one.state.account.id)} {account_answer(one)}" for one in found)
         return next(filter(None, map(self._fault, found)), "; ".join(told))
@@ -383,7 +373,7 @@ class Player:
         if entry.timestamp != self._moments.get(name):
             told += " at another time"
         if entry.reference_inherited:
-            told += f" for {name_of(entry.reference)}"
+            told += f" for {entry.reference_text or name_of(entry.reference)}"
         return told
 
     async def _balance(self, act: Balance) -> str:
@@ -422,9 +412,64 @@ class Player:
             told.append(f"expires after {round((stored.adjusted_deadline - stored.timestamp) / 500_000_000) / 2} s")
         if number(stored.reversed):
             told.append(f"reversed {number(stored.reversed)}")
+        if stored.transfer.reference_text:
+            stored.transfer.ClearField("reference")  # The engine adds a digest of the text.
         if stored.transfer != self._asked.get(identity):
             told += ["of another body", *asked_of(stored.transfer)]
         return ", ".join(told)
+
+
+async def skip_periods(simulated: Cluster, periods: int) -> None:
+    """Let background work finish, and move all clocks forward at once, which is much cheaper than waiting."""
+    await asyncio.sleep(0.2)
+    simulated.loop.virtual_s += periods * EXPIRY_PERIOD_S
+
+
+def build_account(opening: Opening) -> account_pb2.Account:
+    """Convert an opening to a protobuf account."""
+    flags = LIMITS[opening.limit] | (AccountFlag.FROZEN if opening.frozen else AccountFlag.NONE)
+    account = account_pb2.Account(
+        id=id_of(opening.name),
+        ledger=opening.ledger,
+        code=code_of(opening.name),
+        flags=[int(flag) for flag in flags],  # type: ignore[misc]
+        overdraft_limit=uint128(opening.overdraft),
+        description=opening.description,
+        metadata=parse_metadata(opening.meta),
+    )
+    name_limits(account, opening)
+    return account
+
+
+def build_update(update: Update) -> account_pb2.AccountUpdate:
+    """Convert an update to its protobuf message."""
+    message = account_pb2.AccountUpdate(
+        id=id_of(update.id),
+        account=id_of(update.name),
+        ledger=update.ledger,
+        expected_version=update.version,
+        overdraft_limit=uint128(update.overdraft),
+        frozen=update.frozen,
+        closed=update.closed,
+        description=update.description or None,
+        metadata=parse_metadata(update.meta),
+    )
+    name_limits(message, update)
+    return message
+
+
+def build_search(search: List) -> finding_pb2.ListTransfersRequest:
+    """Convert a search to its request, without the start time and the page size."""
+    return finding_pb2.ListTransfersRequest(
+        account=b"" if search.name == "-" else id_of(search.name),
+        reference=id_of(search.ref) if search.ref else b"",
+        reference_text=search.ref_text,
+        codes=[search.code] if search.code else [],
+        metadata=parse_metadata(search.meta),
+        with_refusals=search.refusals,
+        newest_first=search.newest,
+        open_holds=search.holds,
+    )
 
 
 def name_limits(command: account_pb2.Account | account_pb2.AccountUpdate, act: Opening | Update) -> None:
@@ -483,12 +528,15 @@ def transfers_of(chain: Chain) -> Iterator[transfer_pb2.Transfer]:
             amount=uint128(leg.amount),
             ledger=leg.ledger,
             kind=int(leg.kind),  # type: ignore[arg-type]
-            flags=[int(one) for one in Flag if flags & one],  # type: ignore[misc]
+            flags=[int(flag) for flag in flags],  # type: ignore[misc]
             followed=id_of(leg.of) if leg.of else b"",
             reference=id_of(leg.ref) if leg.ref else b"",
             code=leg.code,
             timeout_s=leg.timeout,
             effective_at=day_ns(leg.day) if leg.day else 0,
+            reference_text=leg.ref_text,
+            description=leg.description,
+            metadata=parse_metadata(leg.meta),
         )
 
 

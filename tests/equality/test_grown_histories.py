@@ -1,30 +1,11 @@
-"""Tests that adding a group in the middle of a random history changes no response."""
+"""Tests that adding a group changes no statement or past balance of a split account."""
 
 import pytest
 
 from engine.core.records import Kind
 from tests.equality.acts import Act, Balance, Batch, Grow, Leg, Line, Opening, Split, Statement
 from tests.equality.cluster import Layout
-from tests.equality.grown_histories import grown_difference
 from tests.equality.play import play
-from tests.support.seeds import seeds
-
-ACTS = 30
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("seed", seeds(2, 20, first=1))
-def test_a_group_that_is_added_changes_no_answer(seed):
-    found = grown_difference(seed, ACTS, groups=1 + seed % 2)
-    assert found is None, str(found)
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("sources", [(0, 0), (0, 1)], ids=["the-first-again", "the-new-one"])
-@pytest.mark.parametrize("seed", seeds(1, 6, first=2))
-def test_nor_does_one_that_splits_it_again(seed, sources):
-    found = grown_difference(seed, ACTS, groups=1, sources=sources)
-    assert found is None, str(found)
 
 
 @pytest.mark.long

@@ -4,12 +4,8 @@ import pytest
 
 from tests.equality.acts import read_lines
 from tests.equality.cluster import Layout
-from tests.equality.comparing import first_difference
 from tests.equality.play import SILENT, play
-from tests.equality.seen_histories import SeenWriter
-from tests.support.seeds import seeds
 
-ACTS = 10
 APART = Layout(3, (("a", 0), ("b", 1), ("c", 2)), grows=(0,))
 HISTORY = """
 account a
@@ -70,9 +66,3 @@ def test_who_is_silent_is_named():
     lines = read_lines("account a\naccount b\npost a b 1 id=t1\naway 1\nread a\nread b\nback 1\nread b")
     answers = play(lines, Layout(2, (("a", 0), ("b", 1))))
     assert answers[4:6] == ["posted 1/0", f"no answer: {SILENT}"] and answers[-1] == "posted 0/1"
-
-
-@pytest.mark.parametrize("seed", seeds(2, 40, first=2))
-def test_nobody_who_looks_can_tell_where_an_account_lives(seed):
-    found = first_difference(seed, ACTS, SeenWriter)
-    assert found is None, f"{found}\npython -m tests.equality --seen --seeds 1 --seed {seed} --acts {ACTS}"

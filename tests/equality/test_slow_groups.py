@@ -11,6 +11,7 @@ from unittest.mock import patch
 import grpc
 import pytest
 
+from chaos.generator.flows import DELAYS
 from engine.core.log_record import FORMAT_VERSION, read_format_version
 from engine.replication.interface import NEVER_HEARD_S, ReplicaStatus, Role
 from engine.rpc.faults import CallFailed, Logged, Reason, fault_from_rpc_error, unavailable
@@ -27,7 +28,6 @@ from tests.equality import play
 from tests.equality.acts import read_lines
 from tests.equality.cluster import Cluster, Layout, cluster
 from tests.equality.play import LATE, Player, id_of, transfers_of
-from tests.equality.seen_histories import DELAYS
 from tests.simulation.groups.shared_log import ReplicaLog
 from tests.support.paging import Caller
 from tests.support.split_cluster import rounds_of

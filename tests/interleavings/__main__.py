@@ -12,11 +12,11 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tests.interleavings.checker import sweep
-from tests.interleavings.generator import generate_scenario
 from tests.interleavings.known_differences import KNOWN_DIFFERENCES
 from tests.interleavings.minimize import minimize
 from tests.interleavings.planted_faults import PLANTED_FAULTS, plant
 from tests.interleavings.scenario import parse_script
+from tests.interleavings.schedules import generate_scenario
 
 COMMAND = "python -m tests.interleavings"
 LISTED_SEEDS_MAX = 6

@@ -33,7 +33,7 @@ def _list_resources(limits: Mapping[str, str], chain: Chain) -> tuple[set[Resour
     """Return the resources on which a chain's outcome depends, and those that it can change."""
     needs, changes, brought = set[Resource](), set[Resource](), Counter[Resource]()
     for leg in chain:
-        payer, payee = (leg.credit, leg.debit) if leg.kind is Kind.REVERSE else (leg.debit, leg.credit)
+        payer, payee = (leg.credit, leg.debit) if leg.kind == Kind.REVERSE else (leg.debit, leg.credit)
         used, gained = [(payer, "debits"), (payee, "credits")], [(payee, "debits"), (payer, "credits")]
         if leg.kind in (Kind.COMMIT, Kind.RELEASE):
             changes.update(used)
@@ -46,5 +46,5 @@ def _list_resources(limits: Mapping[str, str], chain: Chain) -> tuple[set[Resour
                         needs.add(resource)
         if leg.kind in (Kind.POST, Kind.COMMIT, Kind.REVERSE):
             changes.update(gained)
-            brought.update(dict.fromkeys(gained, leg.amount if leg.kind is Kind.POST else 0))
+            brought.update(dict.fromkeys(gained, leg.amount if leg.kind == Kind.POST else 0))
     return needs, changes

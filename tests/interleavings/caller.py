@@ -6,6 +6,7 @@ from typing import Any, Final
 
 import grpc
 
+from chaos.generator.operations import Expire, Merge
 from engine.core.outcomes import Outcome
 from engine.rpc.faults import fault_from_rpc_error
 from postingengine import wire
@@ -16,7 +17,7 @@ from tests.equality.orders import is_invalid
 from tests.equality.play import ASKED, Player, id_of, name_of, number, outcome_of, transfers_of
 from tests.interleavings.history import FAULT, History, Item, Request, Step
 from tests.interleavings.model import NOT_FOUND, POSTED, REFUSED, format_entries, summarize
-from tests.interleavings.scenario import Command, Merge, Until
+from tests.interleavings.scenario import Command, Until
 
 ATTEMPT_TIMEOUT_S: Final = 3.0
 RETRY_PAUSE_S: Final = 0.1
@@ -38,7 +39,7 @@ def items_of(command: Command) -> list[Item]:
     """Return the parts of a command that the model can check."""
     if isinstance(command, Batch):
         return list(command.chains)
-    return [command] if isinstance(command, Opening | Update | Read | Transfer | Statement) else []
+    return [command] if isinstance(command, Opening | Update | Expire | Read | Transfer | Statement) else []
 
 
 def _is_final(response: str) -> bool:
@@ -104,7 +105,7 @@ class Caller(Player):
             await self._administer("SplitAccount", split)
         elif isinstance(command, Merge):
             await self._administer("MergeAccount", admin_service_pb2.MergeAccountRequest(account=id_of(command.name)))
-        elif isinstance(command, Opening | Update | Read | Transfer | Statement | Open):
+        elif isinstance(command, Opening | Update | Expire | Read | Transfer | Statement | Open):
             return await self._answer(command)
         else:
             raise ValueError(f"the checker does not support this command: {command}")

@@ -5,12 +5,13 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple
 
+from chaos.generator.operations import Expire, Merge
 from tests.equality.acts import Batch, Wait
 from tests.interleavings.history import History, Request
 from tests.interleavings.known_differences import KNOWN_DIFFERENCES, KnownDifference, Mismatch
 from tests.interleavings.linearizability import explain
 from tests.interleavings.runner import run_scenario
-from tests.interleavings.scenario import Merge, Scenario, Until, format_command
+from tests.interleavings.scenario import Scenario, Until, format_command
 
 FINISH_S_MAX: Final = 8.0
 """The time within which a request must finish after the faults stop: one lost attempt, and five more seconds."""
@@ -68,7 +69,7 @@ def sweep(scenario: Scenario, seed: int, allowed: Sequence[KnownDifference] = KN
 
 
 def _is_late(request: Request) -> bool:
-    if isinstance(request.operation.command, Until | Wait | Merge):
+    if isinstance(request.operation.command, Until | Wait | Merge | Expire):
         return False
     return not request.is_finished or request.end_s > max(request.start_s, request.calm_s) + FINISH_S_MAX
 

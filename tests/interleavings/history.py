@@ -4,13 +4,13 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Final, TypeAlias
 
-from tests.equality.acts import Batch, Chain, Opening, Read, Split, Statement, Transfer, Update
+from tests.equality.acts import Batch, Chain, Expire, Opening, Read, Split, Statement, Transfer, Update
 from tests.interleavings.scenario import UNIQUE_IDS, Action, Operation, Scenario, format_command
 
 FAULT: Final = "no answer: "
 """Starts a response that is a fault instead of an outcome."""
 
-Item: TypeAlias = Chain | Opening | Update | Read | Transfer | Statement
+Item: TypeAlias = Chain | Opening | Update | Expire | Read | Transfer | Statement
 """A part of a request that takes effect atomically. A single transfer is a chain of one leg."""
 
 

@@ -5,11 +5,12 @@ from dataclasses import replace
 from itertools import islice
 from typing import Final
 
+from chaos.generator.operations import legs_of
 from tests.equality.acts import Batch, Opening
 from tests.equality.cluster import ROUTER
 from tests.interleavings.checker import Verdict, check
 from tests.interleavings.known_differences import KnownDifference
-from tests.interleavings.scenario import Command, Operation, Scenario, legs_of
+from tests.interleavings.scenario import Command, Operation, Scenario
 
 VARIANTS_PER_OPERATION_MAX: Final = 20
 

@@ -5,13 +5,14 @@ from dataclasses import replace
 from functools import cache
 from typing import Final
 
+from chaos.generator.transfers import EXPIRY_PERIOD_S
 from engine.config import initial_settings
 from engine.core.model.steps import StepModel
 from engine.core.outcomes import Outcome
 from engine.core.records import AMOUNT_ALL, Flag, Kind
-from tests.equality.acts import Chain, Leg, Read, Statement, Transfer
+from tests.equality.acts import Chain, Expire, Leg, Opening, Read, Statement, Transfer, Update
 from tests.equality.cluster import Layout, config_of
-from tests.equality.orders import burned, events_of, picture, read_account, steps_of
+from tests.equality.orders import NS, build_command, burned, events_of, picture, read_account
 from tests.equality.play import id_of, name_of
 from tests.interleavings.history import FAULT, Item
 from tests.simulation.groups.virtual_time import BEGIN_NS
@@ -56,7 +57,7 @@ def _empty_ledger() -> StepModel:
 
 
 class OneGroup:
-    """A single group that applies items one at a time. Its clock stands still, so no reservation expires."""
+    """A single group that applies items one at a time. Only `Expire` advances its clock."""
 
     def __init__(self) -> None:
         empty = _empty_ledger()
@@ -75,11 +76,13 @@ class OneGroup:
             return self._read_transfer(item.id)
         if isinstance(item, Statement):
             return self._read_statement(id_of(item.name))
-        if isinstance(item, tuple):
-            return self._post(item)
-        ((events, _),) = steps_of(item, "")
-        assert isinstance(events, list)
-        return Outcome(self.ledger.apply_chains([events], BEGIN_NS).results[0].outcome).name
+        if isinstance(item, Expire):
+            self.ledger.apply_chains([], self.ledger.time + (item.periods * EXPIRY_PERIOD_S + 1) * NS)
+            return ""
+        return self._post(item) if isinstance(item, tuple) else self._change_account(item)
+
+    def _change_account(self, command: Opening | Update) -> str:
+        return Outcome(self.ledger.apply_chains([[build_command(command)]], BEGIN_NS).results[0].outcome).name
 
     def impose(self, item: Item, response: str) -> bool:
         """Give an item the effect that `response` reports, although the model itself would respond otherwise.

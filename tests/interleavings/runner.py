@@ -12,6 +12,7 @@ from types import ModuleType
 from typing import Final
 from unittest import mock
 
+from chaos.generator.operations import legs_of
 from engine.exit_codes import EngineStopped
 from tests.equality import cluster as simulated
 from tests.equality.acts import Batch, Open, Opening, Read, Statement, Transfer, Wait
@@ -19,7 +20,7 @@ from tests.equality.cluster import OTHER_ROUTER, ROUTER, Cluster
 from tests.interleavings.caller import Caller
 from tests.interleavings.history import FAULT, History, Request
 from tests.interleavings.model import ID_REUSED, POSTED, has_open_amount
-from tests.interleavings.scenario import Action, Command, Interruption, Operation, Scenario, Until, legs_of
+from tests.interleavings.scenario import Action, Command, Interruption, Operation, Scenario, Until
 from tests.interleavings.scheduler import Scheduler
 from tests.simulation.groups.layout import owners
 from tests.simulation.groups.virtual_time import VirtualClock

@@ -16,18 +16,11 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Final, TypeAlias
 
-from tests.equality.acts import Act, Batch, Grow, Leg, Opening, read_lines, text_of
+from tests.equality.acts import Act, Grow, Opening, read_lines, text_of
 from tests.equality.cluster import OTHER_ROUTER, ROUTER, Layout
 
 SPARE_SLOTS: Final = 5
 UNIQUE_IDS: Final = "unique-ids"
-
-
-@dataclass(frozen=True)
-class Merge:
-    """Moves the money of a split account to its home group."""
-
-    name: str
 
 
 @dataclass(frozen=True)
@@ -37,7 +30,7 @@ class Until:
     time_s: float
 
 
-Command: TypeAlias = Act | Merge | Until
+Command: TypeAlias = Act | Until
 
 
 class Action(StrEnum):
@@ -125,15 +118,8 @@ class Scenario:
         return replace(self, operations=operations)
 
 
-def legs_of(command: Command) -> list[Leg]:
-    """Return all transfers of a command."""
-    return [leg for chain in command.chains for leg in chain] if isinstance(command, Batch) else []
-
-
 def format_command(command: Command) -> str:
     """Format a command as the start of a script line."""
-    if isinstance(command, Merge):
-        return f"merge {command.name}"
     if isinstance(command, Until):
         return f"until {command.time_s}"
     return text_of(command)
@@ -171,8 +157,6 @@ def _parse_operation(line: str) -> Operation:
 
 def _parse_command(text: str) -> Command:
     word, _, argument = text.partition(" ")
-    if word == "merge":
-        return Merge(argument)
     if word == "until":
         return Until(float(argument))
     return read_lines(text)[0].act

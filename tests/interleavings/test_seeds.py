@@ -6,9 +6,9 @@ import pytest
 
 from tests.interleavings.__main__ import main
 from tests.interleavings.checker import check, sweep
-from tests.interleavings.generator import generate_scenario
 from tests.interleavings.planted_faults import PLANTED_FAULTS, plant
 from tests.interleavings.scenario import parse_script
+from tests.interleavings.schedules import generate_scenario
 
 QUICK_SEEDS = range(1, 4)
 LONG_SEEDS = range(4, 28)

@@ -5,9 +5,10 @@ can also have one deliberate bug from `Lie`, which the checker must detect from 
 """
 
 import asyncio
+import copy
 import random
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from types import SimpleNamespace
 from typing import Any, NamedTuple
@@ -80,6 +81,10 @@ class Lie(StrEnum):
     EVENT_SKIPPED = "leaves out an event now and then"
     EVENT_TWICE = "tells an event again that was told"
     EVENT_MOVED = "tells an event at another time than the time before"
+    METADATA_DROPPED = "omits the metadata of an event"
+    ADJUSTMENT_IGNORED = "acknowledges an adjustment but keeps the old total"
+    REMAINDER_IGNORED = "charges the last source of a payment in full"
+    REFUND_TOO_LARGE = "reverses more than the original moved"
 
 
 class Line(NamedTuple):
@@ -100,6 +105,7 @@ class Hold:
     until_ns: int
     left: int
     state: ReservationState = OPEN
+    committed: int = 0
 
 
 @dataclass
@@ -123,6 +129,7 @@ class PlainLedger:
         self.books: dict[bytes, Book] = {}
         self.holds: dict[bytes, Hold] = {}
         self.open: list[Hold] = []
+        self.reversible: dict[bytes, int] = {}
         self.bodies: dict[bytes, tuple[tuple[Transfer, ...], list[Result]]] = {}
         self.journals: list[list[Any]] = [[], []]
         """The journal of each group, indexed by position."""
@@ -271,7 +278,8 @@ class PlainLedger:
                 later_ns = not told[0].posted and self.lies_now(Lie.NEW_TIME, 0.5)
                 moved, mark = self.lies_now(Lie.NEW_PLACE), 1 - self.lies_now(Lie.NOT_MARKED)
                 return [
-                    one._replace(
+                    _change_result(
+                        one,
                         result_flags=mark,
                         timestamp=one.timestamp + later_ns,
                         journal_position=one.journal_position + moved,
@@ -289,43 +297,86 @@ class PlainLedger:
             self.bodies[_bytes(one.id)] = (legs, results)
         return results
 
+    def copy_for(self, legs: tuple[Transfer, ...]) -> "PlainLedger":
+        """Return a copy of the state that a chain can change, on which that chain can be tried."""
+        trial, originals = copy.copy(self), {leg.followed for leg in legs}
+        trial.books = {key: replace(self.books[key], lines=[]) for leg in legs for key in (leg.debit, leg.credit)}
+        trial.holds = {key: replace(self.holds[key]) for key in originals if key in self.holds}
+        trial.reversible = {key: self.reversible[key] for key in originals if key in self.reversible}
+        trial.open, trial.lies_now = list(trial.holds.values()), self.lies_now
+        return trial
+
+    def resolve_amount(self, leg: Transfer, wanted: int) -> int:
+        """Return the amount that a leg moves if it is posted."""
+        if wanted == AMOUNT_ALL:
+            return self.holds[leg.followed].left if leg.followed in self.holds else self.reversible.get(leg.followed, 0)
+        debit, credit = self.books[leg.debit], self.books[leg.credit]
+        if leg.flags & Flag.BALANCING_DEBIT:
+            wanted = min(wanted, debit.credits - debit.debits - debit.reserved)
+        if leg.flags & Flag.BALANCING_CREDIT:
+            wanted = min(wanted, credit.debits - credit.credits)
+        return max(0, wanted)
+
     def judged(self, legs: tuple[Transfer, ...]) -> list[Result]:
-        needs: dict[bytes, int] = {}
-        for number, one in enumerate(legs):
-            account = _bytes(one.debit)
-            if one.kind in (Kind.POST, Kind.RESERVE):
-                needs[account] = needs.get(account, 0) + int(one.amount)
-            reason = self.reason(one, needs.get(account, 0))
+        trial, resolved, unpaid = self.copy_for(legs), [], 0
+        for number, leg in enumerate(legs):
+            is_remainder = leg.flags & Flag.REMAINDER and not self.lies_now(Lie.REMAINDER_IGNORED, 0.5)
+            wanted = unpaid if is_remainder else leg.amount
+            resolved.append(replace(leg, amount=trial.resolve_amount(leg, wanted)))
+            unpaid, reason = wanted - resolved[-1].amount, trial.reason(resolved[-1])
             if reason is not None:
                 if reason is Outcome.INSUFFICIENT_FUNDS:
                     self.hold_up(legs[0])
                 return self.refused(legs, reason, number)
+            trial.take_effect(resolved[-1], self.now_ns())
+        legs = tuple(resolved)
         timestamp, group = self.now_ns(), _bytes(legs[-1].credit)[-1] & 1
         if self.lies_now(Lie.NEW_PAST):
             timestamp -= 3 * NS
         if self.lies_now(Lie.HALF_A_CHAIN) and len(legs) > 1:
             self.take_effect(legs[0], timestamp)
             first, *others = self.results(legs, [Outcome.POSTED] * len(legs), timestamp, group)
-            return [first, *(one._replace(outcome=Outcome.CHAIN_FAILED) for one in others)]
+            return [first, *(_change_result(one, outcome=Outcome.CHAIN_FAILED) for one in others)]
         if not self.lies_now(Lie.NO_SYNC, 0.02):
             for one in legs:
                 self.take_effect(one, timestamp)
         return self.results(legs, [Outcome.POSTED] * len(legs), timestamp, group)
 
-    def reason(self, one: Transfer, needed: int) -> Outcome | None:
-        book = self.books[_bytes(one.debit)]
-        if one.kind in (Kind.POST, Kind.RESERVE):
-            available = book.credits - book.debits - book.reserved - book.on_its_way
-            is_short = book.is_limited and available < needed
-            return Outcome.INSUFFICIENT_FUNDS if is_short and not self.lies_now(Lie.OVERDRAWN) else None
-        hold = self.holds.get(_bytes(one.followed))
-        if hold is None:
+    def check_funds(self, leg: Transfer, payer: bytes, needed: int) -> Outcome | None:
+        book = self.books[payer]
+        available = max(0, book.credits - book.debits - book.reserved - book.on_its_way)
+        is_short = book.is_limited and available < needed and not leg.flags & Flag.FORCE
+        return Outcome.INSUFFICIENT_FUNDS if is_short and not self.lies_now(Lie.OVERDRAWN) else None
+
+    def reason(self, leg: Transfer) -> Outcome | None:
+        if leg.kind in (Kind.POST, Kind.RESERVE):
+            return self.check_funds(leg, leg.debit, leg.amount)
+        if leg.followed in self.holds:
+            return self.check_reservation(leg, self.holds[leg.followed])
+        if leg.followed not in self.reversible:
             return Outcome.FOLLOWED_MISSING
+        if leg.amount > self.reversible[leg.followed] and not self.lies_now(Lie.REFUND_TOO_LARGE, 1.0):
+            return Outcome.AMOUNT_EXCEEDS_ORIGINAL
+        return self.check_funds(leg, leg.credit, leg.amount)
+
+    def check_reservation(self, leg: Transfer, hold: Hold) -> Outcome | None:
         if hold.state is not OPEN:
-            return None if self.lies_now(Lie.USED_TWICE, 0.5) else ENDS[hold.state]
-        if hold.left < hold.transfer.amount and self.lies_now(Lie.FALSE_REASON, 0.5):
+            return None if leg.kind is not Kind.ADJUST and self.lies_now(Lie.USED_TWICE, 0.5) else ENDS[hold.state]
+        if hold.committed and self.lies_now(Lie.FALSE_REASON, 0.5):
             return ENDS[COMMITTED]
-        return Outcome.AMOUNT_EXCEEDS_RESERVATION if one.amount != AMOUNT_ALL and one.amount > hold.left else None
+        if leg.kind is not Kind.ADJUST:
+            return Outcome.AMOUNT_EXCEEDS_RESERVATION if leg.amount > hold.left else None
+        if leg.amount <= hold.committed:
+            return Outcome.AMOUNT_ALREADY_COMMITTED
+        return self.check_funds(leg, leg.debit, leg.amount - hold.committed - hold.left)
+
+    def adjust(self, leg: Transfer, timestamp: int) -> None:
+        hold = self.holds[leg.followed]
+        change = 0 if self.lies_now(Lie.ADJUSTMENT_IGNORED, 1.0) else leg.amount - hold.committed - hold.left
+        hold.left += change
+        self.books[leg.debit].reserved += change
+        if leg.expires_after_s:
+            hold.until_ns = timestamp + leg.expires_after_s * NS
 
     def hold_up(self, leg: Transfer) -> None:
         """Inject the bug in which a refused payment blocks the account's funds for a while and causes false
@@ -346,12 +397,17 @@ class PlainLedger:
             self.open.append(self.holds[_bytes(one.id)])
             self.books[debit].reserved += amount
             return
-        if one.kind is not Kind.POST:
-            hold = self.holds[_bytes(one.followed)]
-        if one.kind is not Kind.POST and hold.state is OPEN:
-            hold.left -= amount
+        if one.kind is Kind.ADJUST:
+            self.adjust(one, timestamp)
+            return
+        self.reversible[one.id] = amount
+        if one.kind is Kind.REVERSE:
+            debit, credit = credit, debit
+            self.reversible[one.followed] -= amount
+        elif one.kind is not Kind.POST and (hold := self.holds[one.followed]).state is OPEN:
+            hold.left, hold.committed = hold.left - amount, hold.committed + amount
             self.books[debit].reserved -= amount
-            if not one.flags & Flag.KEEP_REST:
+            if not (one.flags & Flag.KEEP_REST and hold.left):
                 self.end(hold, COMMITTED if one.kind is Kind.COMMIT else RELEASED)
         if one.kind is Kind.RELEASE:
             return
@@ -390,12 +446,21 @@ class PlainLedger:
             position, id = len(journal), IdBytes(_bytes(one.id))
             if is_stored:
                 event = {"id": id, "kind": one.kind, "outcome": outcome, "amount": int(one.amount)}
+                reference = SimpleNamespace(text=one.reference if isinstance(one.reference, str) else "")
+                metadata = {} if self.lies_now(Lie.METADATA_DROPPED) else one.metadata
+                event |= {
+                    "code": one.code,
+                    "reference": reference,
+                    "description": one.description,
+                    "metadata": metadata,
+                }
                 journal.append(SimpleNamespace(**event, timestamp=timestamp, group=group, position=position))
             if self.lies_now(Lie.LATE_JOURNAL):
                 position += 1000
             position -= bool(position) and self.lies_now(Lie.ONE_PLACE)
             mark = int(self.lies_now(Lie.ALL_MARKED, 1.0))
             results.append(Result(id, outcome, timestamp, group, position, mark))
+            results[-1].moved = one.amount if outcome is Outcome.POSTED else 0
         return results
 
 
@@ -438,6 +503,12 @@ class _Balance(tuple[Any, ...]):
         made = super().__new__(cls, values)
         made.__dict__.update(names)
         return made
+
+
+def _change_result(result: Result, **fields: Any) -> Result:
+    changed = result._replace(**fields)
+    changed.moved = result.moved
+    return changed
 
 
 def _bytes(id: Any) -> bytes:

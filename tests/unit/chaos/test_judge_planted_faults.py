@@ -13,6 +13,7 @@ from chaos.history import read_history
 from chaos.judge import CheckResult, Promise, Verdict, judge
 from chaos.report.summary import summarize_run
 from chaos.workload.runner import RunPlan, run, settle
+from postingengine import Flag, Kind
 from tests.simulation.virtual_loop import virtually
 from tests.support.plain_ledger import Lie, PlainLedger
 from tests.support.seeds import seeds
@@ -54,6 +55,10 @@ BROKEN = {
     Lie.EVENT_SKIPPED: Promise.TOLD,
     Lie.EVENT_TWICE: Promise.TOLD,
     Lie.EVENT_MOVED: Promise.PLACE,
+    Lie.METADATA_DROPPED: Promise.PLACE,
+    Lie.ADJUSTMENT_IGNORED: Promise.SUMS,
+    Lie.REMAINDER_IGNORED: Promise.SUMS,
+    Lie.REFUND_TOO_LARGE: Promise.SUMS,
 }
 
 
@@ -71,6 +76,10 @@ def judged(ledger: PlainLedger, path: Path, seed: int, seconds: float = SECONDS)
 def test_an_honest_ledger_passes_though_it_loses_answers(tmp_path: Path, seed: int) -> None:
     found = judged(PlainLedger(seed=seed, lost_answers=0.1), tmp_path / "history", seed)
     assert (found.verdict, found.samples, found.unverified) == (Verdict.PASSED, [], [])
+    legs = [leg for payment in found.facts.payments if payment.took_effect for leg in payment.legs]
+    assert {leg.kind for leg in legs} == {kind.name for kind in Kind}
+    flags = {name for leg in legs for name in (*leg.flags.split(","), "KEEP_REST" * leg.keep_rest) if name}
+    assert flags == {flag.name for flag in Flag} - {"LINKED"}
 
 
 def test_a_run_that_repeats_the_choices_of_another_has_accounts_of_its_own(tmp_path: Path) -> None:
@@ -92,7 +101,7 @@ def test_a_planted_fault_is_found_and_the_promise_that_it_breaks_is_named(tmp_pa
     for seed, seconds in enumerate(LENGTHS_S, 1):
         ledger = PlainLedger(lie)
         found = judged(ledger, tmp_path / f"history-{seed}", seed, seconds)
-        if found.broken:  # else it happened to tell nobody anything false
+        if BROKEN[lie] in found.broken:  # A short run may not reach the fault, or show only a side effect of it.
             break
     assert ledger.lies or lie in (Lie.FLOATS, Lie.EARLY_EXPIRY, Lie.NO_EXPIRY)
     assert found.verdict is Verdict.BROKEN

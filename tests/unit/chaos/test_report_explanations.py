@@ -8,7 +8,7 @@ from chaos.fault_injection.bad_machine import disk_and_clock_faults
 from chaos.fault_injection.folders import folder_faults
 from chaos.fault_injection.machines import network_faults
 from chaos.fault_injection.processes import process_faults
-from chaos.judge.outcomes import RESERVATION_REFUSAL_CHECKS
+from chaos.judge.outcomes import ORIGINAL_REFUSAL_CHECKS
 from chaos.report.explanations import FAULT_EXPLANATIONS, REFUSAL_EXPLANATIONS, explain_refusal
 from cli.chaos.cluster import SupervisedCluster
 from postingengine import Outcome
@@ -27,7 +27,7 @@ def test_every_built_in_fault_is_explained(tmp_path: Path) -> None:
 
 
 def test_the_explained_refusals_exist_and_cover_those_of_reservations() -> None:
-    assert RESERVATION_REFUSAL_CHECKS.keys() <= REFUSAL_EXPLANATIONS.keys() <= Outcome.__members__.keys()
+    assert ORIGINAL_REFUSAL_CHECKS.keys() <= REFUSAL_EXPLANATIONS.keys() <= Outcome.__members__.keys()
 
 
 def test_other_refusals_are_explained_by_their_class() -> None:

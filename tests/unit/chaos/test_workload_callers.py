@@ -41,7 +41,7 @@ def test_what_was_once_unknown_is_asked_for_until_it_is_answered(
                 ledger.books[bytes.fromhex(one.id)] = Book(is_limited=False)
             callers = Scenarios(CallRecorder([ledger], writer, accounts, 1), accounts, random.Random(1))
             monkeypatch.setattr(ledger, "post", failing)
-            await callers.pay()
+            await callers.pay_out()
             times = 0
             while callers.unanswered:
                 await callers.retry_unanswered(10.0)

@@ -1,0 +1,81 @@
+"""The features of generated histories, and the subset that one seed turns on.
+
+A seed uses only some features, because a short history with all of them would rarely let the same two meet.
+"""
+
+import random
+from collections.abc import Set
+from enum import StrEnum, auto
+from typing import Final, NamedTuple
+
+
+class Feature(StrEnum):
+    """A part of the public API, or a kind of change to the cluster. Plain payments and reads are always on."""
+
+    RESERVATIONS = auto()
+    ADJUSTMENTS = auto()
+    REVERSALS = auto()
+    CHAINS = auto()
+    BATCHES = auto()
+    BULK = auto()
+    """Batches of independent plain posts, which routers send as runs."""
+    BALANCING = auto()
+    BALANCING_IN_CHAINS = auto()
+    """Balancing legs anywhere in a chain, which several groups may reject."""
+    SOURCES = auto()
+    """Payments and reservations from several sources."""
+    FORCE = auto()
+    REUSED_IDS = auto()
+    UPDATES = auto()
+    EXPIRY = auto()
+    TEXTS = auto()
+    """References, descriptions, metadata and codes."""
+    VALUE_DATES = auto()
+    VELOCITY_LIMITS = auto()
+    LEDGERS = auto()
+    FIELD_LIMITS = auto()
+    LARGE_REQUESTS = auto()
+    HUGE_AMOUNTS = auto()
+    MISTAKES = auto()
+    """Requests with wrong accounts, kinds or original transfers."""
+    UNIQUE_IDS = auto()
+    SPLITS = auto()
+    MERGES = auto()
+    GROWTH = auto()
+    CLOSED_DAYS = auto()
+    OUTAGES = auto()
+    SLOW_GROUPS = auto()
+    LEADER_CHANGES = auto()
+    COLD_HISTORY = auto()
+    RESTORES = auto()
+    PROMOTIONS = auto()
+    CHANGES_BETWEEN_PAGES = auto()
+
+
+_CHANCES: Final = {Feature.SPLITS: 0.65, Feature.TEXTS: 0.6, Feature.LARGE_REQUESTS: 0.04, Feature.UNIQUE_IDS: 0.15}
+"""The probabilities of the features that are especially productive or expensive."""
+_PREREQUISITES: Final = {
+    Feature.ADJUSTMENTS: Feature.RESERVATIONS,
+    Feature.BALANCING_IN_CHAINS: Feature.CHAINS,
+    Feature.EXPIRY: Feature.RESERVATIONS,
+    Feature.MERGES: Feature.SPLITS,
+    Feature.CLOSED_DAYS: Feature.VALUE_DATES,
+}
+FOCUS_CHANCE: Final = 0.85
+"""The probability that the generator uses the focus feature wherever it has the choice."""
+
+
+class FeatureSet(NamedTuple):
+    """The features of one seed, and the feature that it uses most."""
+
+    enabled: frozenset[Feature]
+    focus: Feature
+
+
+def draw_features(rng: random.Random, supported: Set[Feature], chance: float = 0.35) -> FeatureSet:
+    """Draw a focus and further features from those that a checker supports. `chance` applies to each feature."""
+    candidates = sorted(supported)
+    focus = rng.choice(candidates)
+    enabled = {focus, *(feature for feature in candidates if rng.random() < _CHANCES.get(feature, chance))}
+    enabled |= {_PREREQUISITES[feature] for feature in enabled & _PREREQUISITES.keys()}
+    return FeatureSet(frozenset(enabled), focus)

@@ -1,0 +1,53 @@
+"""Faults that can be planted in the servers, to show that seeds alone find them."""
+
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from itertools import islice
+from unittest import mock
+
+from engine.service.recall.needs import BucketUse
+from engine.service.recall.recalls import Recalls
+from engine.service.restore import _store_limits
+
+_list_needs, _find_indebted_sides = BucketUse.list_needs, Recalls.find_indebted_sides
+
+
+def _list_first_needs(use):
+    return dict(islice(_list_needs(use).items(), 64))
+
+
+def _ignore_debts_in_shared_rounds(recalls, use, *marks):
+    return _find_indebted_sides(recalls, use, *marks) & (not marks or len(use.list_needs()) < 2)
+
+
+async def _skip_wait(*_: object) -> None:
+    """Return at once."""
+
+
+PLANTED_FAULTS: Mapping[str, Mapping[str, object]] = {
+    "deposed-leader-serves-reads": {"engine.service.replica.Replica.barrier": _skip_wait},
+    "recall-covers-64-accounts": {"engine.service.recall.needs.BucketUse.list_needs": _list_first_needs},
+    "long-chain-is-rejected-across-groups": {"engine.service.api.transaction_steps.CHAIN_LEGS_MAX": 7596},
+    "indebted-account-pays-in-batch": {
+        "engine.service.recall.recalls.Recalls.find_indebted_sides": _ignore_debts_in_shared_rounds
+    },
+    "adjustment-event-lacks-change": {"engine.storage.events._EventCollector._append_adjustments": lambda *_: None},
+    "search-ignores-moved-accounts": {
+        "router.search.Reason": mock.Mock(),
+        "router.search._list_with_successors": lambda _, group: [group],
+    },
+    "new-group-overtakes-its-source": {"router.subscriptions._GroupEventStream._must_wait_for": lambda *_: False},
+    "promotion-ignores-cold-history": {"engine.service.restore._store_limits": lambda group, *_: _store_limits(group)},
+    "restore-keeps-dependent-closing": {"engine.storage.archive.reader.read_encoded_marks": lambda _: b""},
+    "released-plan-has-no-outcome": {"engine.core.cross_group.driver._ABANDONED_STATES": ()},
+}
+"""The replacements that plant each fault, by the dotted name of their target."""
+
+
+@contextmanager
+def plant(name: str | None) -> Iterator[None]:
+    """Plant a fault inside the block. `None` plants nothing."""
+    with ExitStack() as patches:
+        for target, replacement in PLANTED_FAULTS[name].items() if name else ():
+            patches.enter_context(mock.patch(target, replacement))
+        yield

@@ -1,0 +1,100 @@
+"""Runs the lifecycle checker on fixed seeds, and checks that seeds alone find each planted fault."""
+
+from collections import Counter
+
+import pytest
+
+from engine.core.log_record import decode_log_record
+from engine.core.runs.request import decode_runs
+from engine.core.runs.results import RunResults
+from tests.equality.lifecycle.__main__ import main
+from tests.equality.lifecycle.deployment import Deployment
+from tests.equality.lifecycle.histories import draw_seed_features, generate_history, parse_history
+from tests.equality.lifecycle.planted_faults import PLANTED_FAULTS, plant
+from tests.equality.lifecycle.runner import find_violation
+
+FINDING_SEEDS = {
+    "deposed-leader-serves-reads": ("wrong ", (1, 9, 24)),
+    "recall-covers-64-accounts": ("PostTransfers fails", (426,)),
+    "long-chain-is-rejected-across-groups": ("more than 7596 legs", (2477,)),
+    "indebted-account-pays-in-batch": ("wrong result", (370, 747)),
+    "adjustment-event-lacks-change": ("wrong ADJUST event", (3,)),
+    "search-ignores-moved-accounts": ("PLACED_ELSEWHERE", (611,)),
+    "new-group-overtakes-its-source": ("mirror", (93, 44)),
+    "promotion-ignores-cold-history": ("promote fails", (5,)),
+    "restore-keeps-dependent-closing": ("ACCOUNT_NOT_EMPTY", (170,)),
+    "released-plan-has-no-outcome": ("PostTransfers fails", (40,)),
+}
+"""For each planted fault, a part of its report and the seeds that find it."""
+QUICK_SEEDS = (4, 18, 39)
+LONG_SEEDS = sorted({60, 385, 400}.union(*(seeds for _, seeds in FINDING_SEEDS.values())))
+"""The seeds that found faults, and seeds with large batches."""
+
+
+@pytest.mark.parametrize(
+    "seed",
+    [*QUICK_SEEDS, *(pytest.param(seed, marks=[pytest.mark.long, pytest.mark.extra_seed]) for seed in LONG_SEEDS)],
+)
+def test_every_response_and_event_matches_the_model(seed):
+    assert main(["--seed", str(seed)]) == 0
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", PLANTED_FAULTS)
+def test_a_seed_finds_the_planted_fault(name):
+    report, seeds = FINDING_SEEDS[name]
+    with plant(name):
+        # A fault that needs a certain timing gets further runs of the same histories, with other message delays.
+        violations = (find_violation(generate_history(seed), seed + offset) for offset in range(4) for seed in seeds)
+        violation = next(filter(None, violations), None)
+    assert report in str(violation)
+
+
+@pytest.mark.long
+def test_generated_batches_are_settled_and_skipped_in_runs(monkeypatch):
+    counts = Counter()
+
+    def count_runs(_cluster, _process, _machine, committed, results):
+        if isinstance(results, RunResults):
+            record = decode_log_record(committed.record)
+            counts.update(settled=decode_runs(record.rows, record.extra).settled_count, skipped=len(results.skipped))
+
+    monkeypatch.setattr(Deployment, "watched", count_runs)
+    for seed in (seed for seed in range(1, 20) if "bulk" in draw_seed_features(seed).enabled):
+        assert find_violation(generate_history(seed), seed) is None
+        if counts["settled"] and counts["skipped"]:
+            return
+    pytest.fail(f"the seeds do not exercise runs: {counts}")
+
+
+def test_a_printed_history_can_be_parsed():
+    for history in map(generate_history, range(1, 6)):
+        assert parse_history(str(history)) == history
+
+
+@pytest.mark.long
+def test_a_violation_is_minimized(tmp_path, capsys):
+    script = tmp_path / "script.txt"
+    lines = [
+        "groups 1",
+        "account a",
+        "account b",
+        "reserve a b 1 id=h",
+        "post a b 1 id=other",
+        "adjust a b 2 id=t of=h",
+    ]
+    script.write_text("\n".join(lines))
+    assert main(["--script", str(script), "--plant", "adjustment-event-lacks-change", "--minimize"]) == 1
+    assert capsys.readouterr().out.splitlines()[:-2] == [line for line in lines if "other" not in line]
+
+
+def test_a_conflict_with_another_coordinator_has_no_event():
+    script = """
+        groups 3
+        account a home=0
+        account b home=1
+        account c home=2
+        post a b 1 id=t
+        post a c 1 id=t
+    """
+    assert find_violation(parse_history(script), seed=1) is None

@@ -1,0 +1,112 @@
+"""Fails if a public kind, flag, field, method or limit is missing from the generator."""
+
+import random
+from functools import cache
+from typing import get_args
+
+import pytest
+
+from chaos.generator import limits, operations
+from chaos.generator.features import Feature, draw_features
+from chaos.generator.flows import FlowGenerator
+from chaos.generator.transfers import AccountEstimate, TransferGenerator, draw_accounts
+from postingengine.v1 import account_pb2, posting_service_pb2, transfer_pb2
+from tests.equality import histories as placement_histories
+from tests.equality.lifecycle import histories as lifecycle_histories
+from tests.equality.lifecycle.reads import CHECKS
+from tests.equality.play import build_account, build_update, transfers_of
+
+OPERATIONS_BY_METHOD = {
+    "CreateAccounts": operations.Opening,
+    "UpdateAccounts": operations.Update,
+    "PostTransfers": operations.Batch,
+    "StreamTransfers": operations.Batch,
+    "GetAccounts": operations.Read,
+    "GetTransfers": operations.Transfer,
+    "GetTransferHistory": operations.History,
+    "GetChain": operations.Legs,
+    "ListEntries": operations.Statement,
+    "GetBalanceAt": operations.Balance,
+    "GetTransferBalances": operations.Receipt,
+    "GetTotals": operations.Totals,
+    "ListTransfers": operations.List,
+    "ListAccounts": operations.Accounts,
+}
+METHODS_WITHOUT_OPERATION = {"Subscribe", "KeepPlace", "ListLedgers", "MakeIds"}
+"""The checkers subscribe by themselves, and the other methods do not depend on accounts or transfers."""
+ENGINE_ACCOUNT_FLAGS = {
+    account_pb2.ACCOUNT_FLAG_TRANSIT,
+    account_pb2.ACCOUNT_FLAG_BUCKET,
+    account_pb2.ACCOUNT_FLAG_SHARE,
+}
+
+
+class FixedEstimate:
+    def estimate_account(self, name):
+        return AccountEstimate(10, 10)
+
+    def get_moved(self, transfer_id):
+        return 5
+
+
+def start_generator(seed, supported):
+    rng = random.Random(seed)
+    features = draw_features(rng, supported, chance=0.6)
+    return FlowGenerator(TransferGenerator(rng, features, draw_accounts(rng, features, 2), FixedEstimate()), 2)
+
+
+@cache
+def generate_operations():
+    supported = set(Feature) - {Feature.LARGE_REQUESTS, Feature.MISTAKES}  # Invalid requests must not count.
+    return [operation for seed in range(60) for operation in start_generator(seed, supported).generate_history(8)]
+
+
+def select(kind):
+    return [operation for operation in generate_operations() if isinstance(operation, kind)]
+
+
+def test_every_transfer_kind_flag_and_field_is_generated():
+    transfers = [row for batch in select(operations.Batch) for chain in batch.chains for row in transfers_of(chain)]
+    assert {transfer.kind for transfer in transfers} == set(transfer_pb2.TransferKind.values()) - {0}
+    assert {flag for transfer in transfers for flag in transfer.flags} == set(transfer_pb2.TransferFlag.values()) - {0}
+    fields = {field.name for transfer in transfers for field, _ in transfer.ListFields()}
+    assert fields == set(transfer_pb2.Transfer.DESCRIPTOR.fields_by_name)
+
+
+def test_every_account_flag_that_a_caller_can_set_is_generated():
+    flags = {flag for opening in select(operations.Opening) for flag in build_account(opening).flags}
+    flags |= {account_pb2.ACCOUNT_FLAG_CLOSED for update in select(operations.Update) if build_update(update).closed}
+    assert flags == set(account_pb2.AccountFlag.values()) - {0} - ENGINE_ACCOUNT_FLAGS
+
+
+def test_every_method_and_cluster_change_is_generated():
+    methods = posting_service_pb2.DESCRIPTOR.services_by_name["PostingService"].methods_by_name
+    assert set(methods) == OPERATIONS_BY_METHOD.keys() | METHODS_WITHOUT_OPERATION
+    assert set(map(type, generate_operations())) == set(get_args(operations.Act)) - {operations.Mark}
+
+
+def test_every_feature_and_read_has_a_checker():
+    assert set(Feature) == lifecycle_histories.FEATURES | placement_histories.FEATURES
+    assert set(OPERATIONS_BY_METHOD.values()) - set(get_args(operations.Write)) <= CHECKS.keys()
+
+
+@pytest.mark.parametrize("name", limits.FIELD_LIMITS)
+def test_fields_are_generated_at_and_just_beyond_their_limit(name):
+    limit = limits.FIELD_LIMITS[name]
+    generators = (start_generator(seed, {Feature.FIELD_LIMITS}) for seed in range(20))
+    history = (operation for generator in generators for operation in generator.generate_history(6))
+    sizes = {limit.measure(leg) for operation in history for leg in operations.legs_of(operation)}
+    assert {limit.size_max, limit.size_max + 1} <= sizes
+
+
+@pytest.mark.long
+def test_requests_are_generated_at_and_just_beyond_their_limit():
+    sizes = set()
+    for seed in range(100):
+        for operation in start_generator(seed, {Feature.LARGE_REQUESTS}).generate_history(1):
+            sizes.add((type(operation), getattr(operation, "copies", 1)))
+            if isinstance(operation, operations.Batch):
+                sizes |= {("batch", len(operation.chains)), ("chain", len(operation.chains[0]))}
+    size_limits = dict.fromkeys(("batch", "chain", operations.Read, operations.Transfer), limits.REQUEST_ITEMS_MAX)
+    size_limits[operations.Receipt] = limits.RECEIPTS_MAX
+    assert {(subject, limit + excess) for subject, limit in size_limits.items() for excess in (0, 1)} <= sizes
