@@ -122,9 +122,11 @@ class BatchCall:
 
     def _retryable_items(self) -> list[int]:
         """Return the sorted indexes of the batch items to retry. Linked transfers are only retried together."""
-        chains = {self._items.chain_of(item) for item, status in self._statuses.items() if status.is_transient}
-        retryable_chains = (chain for chain in chains if self._all_transient(chain))
-        return sorted(item for chain in retryable_chains for item in chain)
+        chains = list[range]()
+        for item in sorted(self._statuses):
+            if not chains or item not in chains[-1]:
+                chains.append(self._items.chain_of(item))
+        return [item for chain in chains if self._all_transient(chain) for item in chain]
 
     def _all_transient(self, chain: Iterable[int]) -> bool:
         return all(self._statuses[item].is_transient for item in chain if item in self._statuses)

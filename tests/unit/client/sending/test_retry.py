@@ -466,3 +466,13 @@ async def test_a_time_that_is_no_number_is_refused_before_anything_is_sent(timeo
                 with pytest.raises(InvalidItem, match="it must be a number of seconds"):
                     await asyncio.wait_for(call(), 20)
     assert (fake.batches, fake.ledger_calls) == ([], 0)
+
+
+async def test_a_failed_chain_is_located_once_and_not_once_per_leg(monkeypatch):
+    group_down, legs = ErrorStatus(grpc.StatusCode.UNAVAILABLE, "group 1 is down", "GROUP_UNREACHABLE", "no"), range(50)
+    send = AsyncMock(return_value=AttemptResults(bytes(24 * len(legs)), dict.fromkeys(legs, group_down), ()))
+    items = MagicMock(ids=[new_id().bytes for _ in legs], send=send, chain_of=MagicMock(return_value=legs))
+    monkeypatch.setattr(Attempts, "left_s", lambda _: (2.0, 1.0, 0.0)[send.await_count])
+    await BatchCall(MagicMock(__len__=lambda _: 1), items, 0).run()
+    assert send.await_args.args[1] == list(legs)
+    assert items.chain_of.call_count == send.await_count == 2
