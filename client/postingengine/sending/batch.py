@@ -36,7 +36,7 @@ class Batch:
     """
 
     __slots__ = (
-        *("above", "attempts", "deadlines_s", "first_deadline_s"),
+        *("above", "attempts", "deadlines_s", "first_deadline_s", "longest_chain"),
         *("last_status", "may_be_logged", "packed", "texts", "waiters"),
     )
 
@@ -50,6 +50,8 @@ class Batch:
         self.deadlines_s: list[float] = []
         self.first_deadline_s = NO_DEADLINE_S
         self.attempts = 0
+        self.longest_chain = 0
+        """The number of legs in the longest chain of this batch, or of the batches that its transfers came from."""
         self.may_be_logged = False
         """Whether any attempt to send this batch may have reached the engine's log, so that its transfers may take
         effect.
@@ -84,6 +86,7 @@ class Batch:
         # Deduplicate, because the same spans arrive with every chain.
         if other.above and len(self.above) < LINKS_MAX:
             self.above = [*{id(span): span for span in (*self.above, *other.above[:LINKS_MAX])}.values()]
+        self.longest_chain = min(len(self), max(self.longest_chain, other.longest_chain))
         self.attempts = max(self.attempts, other.attempts)
         self.may_be_logged |= other.may_be_logged
         self.last_status = other.last_status

@@ -38,6 +38,13 @@ from postingengine.wire import packed_request
 CALLS_IN_FLIGHT_MAX: Final = 4
 QUEUE_TRANSFERS_MAX: Final = 65_536
 """Most transfers that may be submitted but unfinished."""
+ATTEMPT_S_PER_LEG: Final = 0.001
+"""How much longer each successive attempt may take per leg of a chain, because a chain cannot finish in parts."""
+LONG_CHAIN_LEGS_MIN: Final = 256
+"""A chain of this length is not marked as shared if it is the client's only work.
+
+A router responds early to a slow shared batch, with a fault for each leg.
+"""
 SWEEP_INTERVAL_S: Final = 0.05
 """Interval between checks for expired deadlines."""
 
@@ -128,6 +135,7 @@ class Coalescer:
             open_batch.add(record, waiter, deadline_s)
         if self._traces is not None and (span := self._traces.current()) is not None:
             open_batch.above.append(span)
+        open_batch.longest_chain = max(open_batch.longest_chain, len(records))
         self._rows += len(records)
         self._send_soon()
 
@@ -337,10 +345,12 @@ class Coalescer:
         self._send_if_queued()
         endpoint = self._endpoints.choose(is_small_post=len(batch.packed) < REQUEST_BYTES_MAX)
         batch.attempts += 1
-        timeout_s = max(min(max(batch.deadlines_s) - self._loop.time(), ATTEMPT_S_MAX), 0.0)
+        attempt_s = ATTEMPT_S_MAX + ATTEMPT_S_PER_LEG * batch.longest_chain * batch.attempts
+        timeout_s = max(min(max(batch.deadlines_s) - self._loop.time(), attempt_s), 0.0)
+        is_shared = self._rows > 1 and not self._rows == batch.longest_chain >= LONG_CHAIN_LEGS_MIN
         try:
             attempt = min(batch.attempts, ATTEMPT_MAX)
-            request = packed_request(batch.packed, attempt, is_shared=self._rows > 1, texts=batch.texts.values())
+            request = packed_request(batch.packed, attempt, is_shared=is_shared, texts=batch.texts.values())
             if self._recent_posts is not None and not endpoint.reaches_leader:
                 request = self._recent_posts.announce(batch.packed) + request
             on_partial_results = partial(self._take_results, batch) if len(batch) > 1 else None
