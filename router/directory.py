@@ -110,7 +110,10 @@ class ClusterDirectory:
         for section in config.groups:
             if section.group not in self.clients:
                 self.clients[section.group] = self._make_client(config, section, self._security)
-                self.clients[section.group].reads.on_wait = lambda: self.on_read_wait()  # noqa: PLW0108
+                self.clients[section.group].reads.on_wait = self._report_read_wait
+
+    def _report_read_wait(self) -> None:
+        self.on_read_wait()
 
     @property
     def groups(self) -> list[int]:
