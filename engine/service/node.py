@@ -30,6 +30,7 @@ from engine.rpc.server import (
     CallLimiter,
     Server,
     Service,
+    UnaryHandler,
     build_bytes_handler,
     method_handlers,
 )
@@ -550,7 +551,7 @@ def _make_servers(
         Service(ADMIN_SERVICE, admin_servicers[1], RAW_JOURNAL_METHODS),
     )
     peer = Service(PEER_SERVICE, peer_servicer, RAW_PEER_METHODS)
-    binary_handlers = {
+    binary_handlers: dict[str, UnaryHandler] = {
         READ_FRAME: ReadFrameHandler(replica, posting_servicer.read_queues, calls),
         POST_TRANSFERS: wrap(POST_TRANSFERS, build_bytes_handler(posting, "PostTransfers")),
         **{path: wrap(path, build_bytes_handler(peer, path.rpartition("/")[2])) for path in PEER_METHODS},

@@ -42,7 +42,7 @@ _READ_ONLY: Final = 0x100
 
 
 @skip_type_checks
-@cached_jit(types.int64(types.MemoryView(types.uint8, 1, "C", readonly=True)))  # type: ignore[no-untyped-call]
+@cached_jit(types.int64(types.MemoryView(types.uint8, 1, "C", readonly=True)))
 def find_buffer_address(data: bytes | memoryview) -> int:
     """Return the address of a contiguous buffer. This is compiled, because NumPy takes ten times as long."""
     return np.frombuffer(data, np.uint8).ctypes.data

@@ -99,7 +99,7 @@ class _ConnectionPool:
     async def _exchange(self, request: bytes) -> tuple[int, bytes]:
         reader, writer = await self._take_connection()
         response = _Response()
-        parser = httptools.HttpResponseParser(response)  # type: ignore[arg-type] # The other callbacks are optional.
+        parser = httptools.HttpResponseParser(response)
         try:
             writer.write(request)
             while not response.is_complete:

@@ -107,6 +107,8 @@ class ViewBatchReader(ABC, Generic[Request, Query]):
         async def read_all() -> None:
             responses.update((await self._read_final(queries, CURRENT_STATE, deadline_s, wait_until_s))[0])
 
+        task = start_shared_task(read_all())
+
         async def finish(index: int) -> bytes:
             try:
                 await asyncio.shield(task)
@@ -114,7 +116,6 @@ class ViewBatchReader(ABC, Generic[Request, Query]):
                 responses.clear()
             return responses.get(index) or await self._leave(*batch[index])
 
-        task = start_shared_task(read_all())
         for index, (read, _) in enumerate(batch):
             read.continue_with(finish(index))
 

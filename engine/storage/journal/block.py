@@ -353,7 +353,7 @@ def decode_block(data: bytes | memoryview) -> Block:
     )
 
 
-def view_block_rows(data: memoryview, header: BlockHeader) -> Words:
+def view_block_rows(data: bytes | memoryview, header: BlockHeader) -> Words:
     """Return a read-only view of the `k` rows of 128 bytes in an encoded journal block, shape (k, 16)."""
     return np.frombuffer(data[header.rows_offset : header.requested_offset], "<u8").reshape(-1, RECORD_WORDS)
 

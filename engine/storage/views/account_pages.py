@@ -209,16 +209,36 @@ class AccountPageReader:
         capacity = len(queries) * (2 * depth + (0 if run is None else UNCLIPPED_ENTRIES_MAX))
         candidates, snapshot, count = np.empty((capacity, CANDIDATE_WORDS), np.uint64), self._snapshot, 0
         if run is not None:
-            extent = np.uint64(run.first_position), np.uint64(run.first_booked_ns), np.uint64(run.last_booked_ns)
-            lists, limits = self._reader.read_lists(run), (run_format.COMPUTED_ENTRIES_MAX, UNCLIPPED_ENTRIES_MAX)
-            return candidates[: collect_from_run(queries, wanted_counts, flip, *extent, *lists, *limits, candidates)]
+            first_position, first_ns, last_ns = map(
+                np.uint64, (run.first_position, run.first_booked_ns, run.last_booked_ns)
+            )
+            count = collect_from_run(
+                queries,
+                wanted_counts,
+                flip,
+                first_position,
+                first_ns,
+                last_ns,
+                *self._reader.read_lists(run),
+                run_format.COMPUTED_ENTRIES_MAX,
+                UNCLIPPED_ENTRIES_MAX,
+                candidates,
+            )
+            return candidates[:count]
         for kind, entries, offsets in (
             (MOVEMENTS, snapshot.by_account, snapshot.tail.offsets),
             (SEARCH_ENTRIES, snapshot.by_term, snapshot.search_entries.words.view("<u4")[::2]),
         ):
             count += collect_from_tail(
-                *(queries, wanted_counts, flip, np.uint64(snapshot.tail_position), kind),
+                queries,
+                wanted_counts,
+                flip,
+                np.uint64(snapshot.tail_position),
+                kind,
                 *entries.find_heads(queries[:, kind]),
-                *(offsets, entries.times, WALKED_LINKS_MAX, candidates[count:]),
+                offsets,
+                entries.times,
+                WALKED_LINKS_MAX,
+                candidates[count:],
             )
         return candidates[:count]

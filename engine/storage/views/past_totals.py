@@ -86,9 +86,15 @@ def compute_fresh_totals(
     tie_counts, tie_rows = np.zeros((2, len(items)), np.int64)
     known_count = tail.offsets.searchsorted(np.uint32(known.end_position - snapshot.tail_position))
     sum_later_entries(
-        *(accounts, points.times_ns[items]),
+        accounts,
+        points.times_ns[items],
         *snapshot.by_account.find_heads(accounts),
-        *(tail.booked_ns[:known_count], tail.amounts, steps_max, sums, tie_counts, tie_rows),
+        tail.booked_ns[:known_count],
+        tail.amounts,
+        steps_max,
+        sums,
+        tie_counts,
+        tie_rows,
     )
     has_id = points.transfer_ids[items].any(axis=1)
     result.totals[items] = subtract_amounts(known.totals[items], sums)
