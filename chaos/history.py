@@ -12,6 +12,7 @@ The first line identifies the run and its accounts. A request is written before 
 
 A response has either `told` (the result), or `fault` and `unknown` (whether the request may still have taken effect). A
 long result is preceded by `page` lines. A request without a response was interrupted by the end of the run.
+A fault has `unsupported` if the cluster cannot run that chain at all, so that no earlier attempt took effect either.
 
 A line with `over` marks the end of the load. Only retries and the final reads follow it. It also has `cut` if the run
 was interrupted, in which case the file may be missing requests that were sent.
@@ -189,6 +190,7 @@ class RecordedCall:
     fault: str = ""
     unknown: bool = True
     pages: list[Any] = field(default_factory=list)
+    unsupported: bool = False
 
 
 class HistoryNote(NamedTuple):
@@ -345,9 +347,10 @@ class HistoryWriter:
         """Record one page of a long response."""
         self._write({"n": number, "page": page})
 
-    def write_failure(self, number: int, at_ns: int, fault: str, *, unknown: bool) -> None:
+    def write_failure(self, number: int, at_ns: int, fault: str, *, unknown: bool, unsupported: bool = False) -> None:
         """Record that a call failed. `unknown` means that the request may still have taken effect."""
-        self._write({"n": number, "at": at_ns, "fault": fault, "unknown": unknown})
+        line = {"n": number, "at": at_ns, "fault": fault, "unknown": unknown}
+        self._write(line | {"unsupported": True} if unsupported else line)
 
     def _write(self, line: dict[str, Any]) -> None:
         if self._torn_at is not None:
@@ -467,7 +470,7 @@ def _apply_response(call: RecordedCall, line: dict[str, Any]) -> None:
         return
     answered_ns = line["at"]
     if "fault" in line:
-        call.fault, call.unknown = line["fault"], line["unknown"]
+        call.fault, call.unknown, call.unsupported = line["fault"], line["unknown"], "unsupported" in line
     elif call.operation not in _PAGED_OPERATIONS and len(line["told"]) != len(call.legs or call.names):
         raise ValueError("it does not answer what was asked")
     elif call.operation not in _PAGED_OPERATIONS:

@@ -30,6 +30,8 @@ class ObservedPayment:
     """Whether any attempt ended with an unknown outcome, so that the payment may have taken effect."""
     legs: tuple[RecordedLeg, ...] = ()
     """The effects of `sent_legs` (see `resolve_legs`)."""
+    is_unsupported: bool = False
+    """Whether the cluster reported that it cannot run this chain, so that no attempt may have taken effect."""
 
     @property
     def first_response_ns(self) -> int:
@@ -51,7 +53,7 @@ class ObservedPayment:
         """Whether the payment was posted, or None if its outcome is unknown."""
         if self.responses:
             return self.responses[0][1][0].outcome == POSTED
-        return None if self.had_unknown_attempt else False
+        return None if self.had_unknown_attempt and not self.is_unsupported else False
 
     @property
     def may_have_posted(self) -> bool:
@@ -191,5 +193,7 @@ def _add_attempt(payment: ObservedPayment, call: RecordedCall) -> None:
     payment.first_sent_ns = min(payment.first_sent_ns, call.sent_ns)
     if call.result is not None and call.responded_ns is not None:
         payment.responses.append((call.responded_ns, call.result))
+    elif call.unsupported:
+        payment.is_unsupported = True
     elif call.unknown:
         payment.had_unknown_attempt = True

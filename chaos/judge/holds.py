@@ -202,7 +202,7 @@ def _check_final_reads(facts: HistoryFacts, findings: CheckFindings) -> None:
                 message = f"{refusals[0]} was answered with {refusals[0].outcome_text}, but is {state.state}"
                 findings.add(Promise.OUTCOME, message, call.responded_ns or 0)
             continue
-        if state.state == "NONE":
+        if state.state == "NONE" and call.sent_ns >= payment.first_response_ns:
             findings.add(Promise.KEPT, f"hold {id} was acknowledged, but does not exist", call.responded_ns or 0)
         elif state.state == "OPEN" and hold.expires_s:
             late_s = (call.sent_ns - payment.first_response_ns) / NS_PER_S - CLOCK_SLOWDOWN_FACTOR * hold.expires_s

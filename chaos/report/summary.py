@@ -237,7 +237,7 @@ def _measure_fault_impact(note: HistoryNote, payments: list[ObservedPayment]) ->
     waiting_payments = [
         payment
         for payment in payments
-        if (payment.responses or payment.had_unknown_attempt) and payment.first_response_ns > note.at_ns
+        if (payment.responses or payment.took_effect is None) and payment.first_response_ns > note.at_ns
     ]
     affected_payments = [payment for payment in waiting_payments if payment.first_sent_ns < soon_ns]
     under_way = sum(payment.first_sent_ns < note.at_ns for payment in waiting_payments)

@@ -92,7 +92,7 @@ class CallRecorder:
             results = await self.servers[client_number].post_chain(transfers, timeout_s=timeout_s)
             amounts = await _read_moved_amounts(self.servers[client_number], results, timeout_s)
         except Fault as fault:
-            self._fail(call_number, fault)
+            self._fail(call_number, fault, unsupported=is_unsupported_chain(legs, fault))
             return fault
         leg_results = [
             LegResult(result.outcome.name, result.timestamp, result.group, result.position, result.replayed, moved)
@@ -233,10 +233,12 @@ class CallRecorder:
         self._writer.write_response(call_number, self.now_ns(), results)
         return results
 
-    def _fail(self, number: int, fault: Fault) -> None:
+    def _fail(self, number: int, fault: Fault, *, unsupported: bool = False) -> None:
         # A chain's fault lists the ids of all legs whose outcome is unknown.
         is_outcome_unknown = fault.outcome_unknown or bool(fault.ids)
-        self._writer.write_failure(number, self.now_ns(), str(fault), unknown=is_outcome_unknown)
+        self._writer.write_failure(
+            number, self.now_ns(), str(fault), unknown=is_outcome_unknown, unsupported=unsupported
+        )
 
     def _build_transfer(self, leg: RecordedLeg) -> Transfer:
         flags = Flag.KEEP_REST if leg.keep_rest else Flag.NONE
@@ -260,6 +262,11 @@ class CallRecorder:
             metadata=parse_metadata(leg.metadata),
             **optional_fields,
         )
+
+
+def is_unsupported_chain(legs: Sequence[RecordedLeg], fault: Fault) -> bool:
+    """Return whether a chain was rejected because its balancing legs cannot span their groups. No retry can succeed."""
+    return fault.reason == "BALANCING_IN_CHAIN" and any("BALANCING" in leg.flags for leg in legs)
 
 
 def format_metadata(metadata: Mapping[str, str]) -> str:

@@ -354,3 +354,19 @@ def test_a_read_has_what_its_caller_was_answered_or_what_was_there_when_it_says(
     assert (Promise.READ in judged(posted, look).broken) is is_broken
     look.result = [ObservedBalance(0, 0, 0, 0, 0, 0, 10**3)]
     assert (Promise.READ in judged(posted, look).broken) is (is_broken and do == OWN)
+
+
+@pytest.mark.parametrize("is_read_first", [True, False])
+def test_a_missing_reservation_is_lost_only_if_the_read_followed_its_acknowledgement(is_read_first):
+    hold = RecordedLeg("02" * 16, "RESERVE", "b", "a", 100)
+    posted = call(2, POST, [LegResult("POSTED", 17, 0, 1, False)], legs=(hold,))
+    lookup = call(1 if is_read_first else 3, HOLDS, [ObservedReservation("NONE", 0)], names=(hold.id,))
+    assert (Promise.KEPT in judged(posted, lookup).broken) is not is_read_first
+
+
+@pytest.mark.parametrize("is_unsupported", [True, False])
+def test_the_rejection_of_an_unsupported_chain_settles_its_earlier_timeout(is_unsupported):
+    timeout, rejection = (call(number, POST, [], legs=(PAYMENT,)) for number in (1, 2))
+    timeout.result, timeout.unknown = None, True
+    rejection.result, rejection.unknown, rejection.unsupported = None, False, is_unsupported
+    assert any("never answered" in line for line in judged(timeout, rejection).unverified) is not is_unsupported
