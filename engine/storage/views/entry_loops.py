@@ -276,7 +276,10 @@ def _offer_by_ranges(
 @entry(
     types.int64(
         *(_WORDS, types.int64[:, ::1], *[types.uint64] * 4),
-        *([_STORED_U32] * 6 + [_STORED_U64, _STORED_U32] + [_STORED_U64] * 3),
+        *[_STORED_U32] * 6,
+        _STORED_U64,
+        _STORED_U32,
+        *[_STORED_U64] * 3,
         *(types.int64, types.int64, _WORDS),
     )
 )

@@ -334,7 +334,7 @@ async def test_reads_have_a_link_of_their_own_to_replicas_that_take_them() -> No
             is links.get_ready_connection(API, READ_METHODS[-1])
             is not links.get_ready_connection(API, POST_TRANSFERS)
         )
-        assert await client.call(READ_METHODS[0], b"x", soon()) == b"x"
+        assert (await client.request(READ_METHODS[0], b"x", soon())).data == b"x"
 
 
 async def test_a_replica_of_an_earlier_release_is_not_asked_for_reads_by_link(monkeypatch: pytest.MonkeyPatch) -> None:
