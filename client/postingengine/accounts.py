@@ -26,7 +26,7 @@ class AccountFlag(IntFlag):
     CREDITS_MUST_NOT_EXCEED_DEBITS = 2
     """Refuse credits that would exceed the debits. This flag cannot be combined with the debit rule."""
     FROZEN = 4
-    """The account refuses every transfer except a release until it is unfrozen. Its reservations still expire."""
+    """The account refuses transfers until it is unfrozen. Its reservations can be lowered, be released or expire."""
     CLOSED = 8
     """The account is closed permanently and refuses transfers."""
     TRANSIT = 16

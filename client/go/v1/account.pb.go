@@ -31,7 +31,7 @@ const (
 	AccountFlag_ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CREDITS AccountFlag = 1
 	// The same rule with debits and credits swapped. The two rules cannot be combined.
 	AccountFlag_ACCOUNT_FLAG_CREDITS_MUST_NOT_EXCEED_DEBITS AccountFlag = 2
-	// The account refuses every transfer except RELEASE until it is unfrozen. Its reservations still expire.
+	// The account refuses every transfer until it is unfrozen, but its reservations can be lowered, be released or expire.
 	AccountFlag_ACCOUNT_FLAG_FROZEN AccountFlag = 4
 	// The account permanently refuses every transfer.
 	AccountFlag_ACCOUNT_FLAG_CLOSED AccountFlag = 8
