@@ -3,25 +3,43 @@
 Move legs make one bucket pay for the whole chain (`engine.core.cross_group.move_legs`). That bucket's leader can fund
 the chain, but cannot refuse it, because a mark does not count the chain's legs in the other groups. If the bucket stays
 underfunded after a recall has gathered all of the money, the router therefore proves the refusal from two readings.
+
+A bucket also accepts legs that the chain's own inflow covers, although a debt in another bucket must be paid first. The
+router therefore reads all buckets before it sends such a chain, and tries that proof at once if a bucket is negative.
 """
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping
 from typing import Final
 
-from engine.core.cross_group.move_legs import Effect, insert_move_legs, list_effects, plan_moves
-from engine.core.cross_group.plan import PlannedTransaction
+from engine.core.bounds import CHAIN_LEGS_MAX
+from engine.core.cross_group.move_legs import (
+    Effect,
+    insert_move_legs,
+    list_effects,
+    plan_moves,
+    spends_own_inflow,
+    sum_bucket_needs,
+)
+from engine.core.cross_group.plan import PlanFault, PlannedTransaction
 from engine.core.cross_group.required_funds import legs_in_group, prepared_by_account
 from engine.core.cross_group.states import State, TransactionState
 from engine.core.outcomes import Outcome
 from engine.core.record_objects import unpack
 from engine.core.split.pools import AccountSide
+from engine.rpc.faults import FAILED_PRECONDITION, CallFailed, Fault
 from router.cross_group.general_driver import BucketUnderfunded, GeneralDriver, TransactionPlanner
 from router.cross_group.network import SplitAccountServices
 
 RECALLS_MAX: Final = 3
 """How often a chain is sent again while the account has enough, but other payments take the recalled money first."""
 _REFUSALS: Final = {AccountSide.DEBIT: Outcome.INSUFFICIENT_FUNDS, AccountSide.CREDIT: Outcome.CREDIT_LIMIT_EXCEEDED}
+_NO_ROOM_FOR_MOVES: Final = Fault(
+    FAILED_PRECONDITION,
+    PlanFault.CHAIN_TOO_LONG,
+    f"the chain needs more than {CHAIN_LEGS_MAX} legs, including those that move money between the buckets of a split "
+    "account, so it was not posted; fund the account and retry, or send the same ids in shorter chains",
+)
 
 
 async def drive_on_buckets(
@@ -29,7 +47,7 @@ async def drive_on_buckets(
 ) -> TransactionState:
     """Drive any transaction to its decision. Raises the same exceptions as `drive_to_decision`."""
     if not driver.states and planner.may_resolve and planner.mismatched_leg is None:
-        await _add_move_legs(driver, planner, splits, deadline_s)
+        await _plan_funding(driver, planner, splits, deadline_s)
     if driver.own.digest == planner.doubted_digest:
         driver.context = driver.context._replace(confirmed_digest=driver.own.digest)
     for _ in range(RECALLS_MAX):
@@ -43,23 +61,44 @@ async def drive_on_buckets(
     return await driver.drive_to_decision(deadline_s)
 
 
-async def _add_move_legs(
+async def _plan_funding(
     driver: GeneralDriver, planner: TransactionPlanner, splits: SplitAccountServices, deadline_s: float
 ) -> None:
-    """Give the driver a plan with move legs, if the chain needs any and all of its groups are upgraded."""
+    """Add the move legs that a new chain needs if its groups are upgraded, and refuse it if debts leave too little.
+
+    Raises `CallFailed`, also if the chain has no room for move legs and the buckets cannot pay without them.
+    """
     if not (sides := await _find_spread_accounts(driver.own, splits, deadline_s)):
         return
     if (chain := await _resolve(driver.own, planner, splits, deadline_s)) is None:
         return
-    accounts = [
-        await splits.read_limited_account(account, chain.groups, deadline_s)
-        for account, effects in _list_effects(chain, sides).items()
-        if any(plan_moves(effects))
-    ]
-    if accounts:
+    effects = _list_effects(chain, sides)
+    self_funded_accounts = [account for account in sides if spends_own_inflow(effects[account])]
+    if self_funded_accounts and not driver.own.plan.resolved:  # The groups of a resolved plan were already queried.
+        await driver.query_groups(deadline_s)
+        if driver.states:
+            return
+    debtors = defaultdict[bytes, list[int]](list)
+    for account in self_funded_accounts:
+        debtors[account] = await splits.list_debtors(account, deadline_s)
+    move_counts = Counter(account for account in sides for _ in plan_moves(effects[account], debtors[account]))
+    is_too_long = False
+    if chain.leg_count + move_counts.total() > CHAIN_LEGS_MAX:
+        for account in move_counts:
+            available = await splits.read_available(account, sides[account], chain.transaction_id, deadline_s)
+            is_too_long |= available < sum_bucket_needs(effects[account])
+    elif move_counts:
+        accounts = [
+            (await splits.read_limited_account(account, chain.groups, deadline_s))._replace(debtors=debtors[account])
+            for account in move_counts
+        ]
         plain_plan = driver.replace_plan(insert_move_legs(chain, accounts))
         if not await driver.query_groups(deadline_s):
             driver.replace_plan(plain_plan)
+    if not driver.states and (is_too_long or any(debtors.values())):
+        await _refuse_if_underfunded(driver, driver.own, sides, planner, splits, deadline_s)
+    if is_too_long and not driver.states and not driver.context.must_withdraw:
+        raise CallFailed(_NO_ROOM_FOR_MOVES)
 
 
 async def _refuse_if_underfunded(
@@ -78,7 +117,10 @@ async def _refuse_if_underfunded(
         account: await splits.read_available(account, side, chain.transaction_id, deadline_s)
         for account, side in sides.items()
     }
+    was_new = not driver.states
     await driver.query_groups(deadline_s)  # Another driver may have prepared the chain during the readings.
+    if was_new and any(state.transaction.digest != transaction.digest for state in driver.states.values()):
+        return
     refusals = list[tuple[int, Outcome]]()
     effects, prepared = _list_effects(chain, sides), _sum_prepared(driver.states)
     for account, side in sides.items():
@@ -94,6 +136,8 @@ async def _refuse_if_underfunded(
             return
         leg, reason = min(refusals)
         await driver.refuse(transaction, reason, leg, deadline_s)
+        if transaction.coordinator not in driver.states and was_new:  # The chain must not be sent without this proof.
+            driver.context = driver.context._replace(must_withdraw=True)
 
 
 def _list_effects(chain: PlannedTransaction, sides: Mapping[bytes, AccountSide]) -> dict[bytes, list[Effect]]:

@@ -1,13 +1,16 @@
 """Tests chains that free money in one bucket of a split account and spend it in another."""
 
 import asyncio
+import math
 import random
 import re
 
 import pytest
 
+from engine.core.cross_group import plan
 from engine.core.cross_group.move_legs import Effect, plan_moves
 from engine.core.cross_group.states import Step
+from router.cross_group import bucket_chains
 from tests.equality.cluster import OTHER_ROUTER
 from tests.support.split_cluster import NO_ANSWER, SplitCluster, run_scenario
 
@@ -82,6 +85,42 @@ def test_a_chain_that_is_posted_in_only_some_buckets_does_not_hide_money_from_a_
 
     history = HISTORY.format(split="split c") + "wait 11"
     assert run_scenario(HOMES, history, scenario) == "posted 2/20, reserved 18/0, available 0"
+
+
+@pytest.mark.parametrize("is_mirrored", [False, pytest.param(True, marks=pytest.mark.long)])
+@pytest.mark.parametrize(("creditor", "debt", "amount"), [("z", 10, 9), ("a", 5, 9), ("z", 5, 13), ("z", 5, 14)])
+def test_the_money_that_a_chain_frees_pays_a_debt_first(creditor, debt, amount, is_mirrored):
+    chain = f"{RELEASES[0]} + {RELEASES[1]} + post c z {amount} id=last"
+    lines = [f"post c {creditor} {debt + 2} id=forced flags=FORCE", chain, chain, "read c"]
+    assert respond(lines, is_mirrored=is_mirrored) == respond(lines, "", is_mirrored=is_mirrored)
+
+
+def test_a_prepared_chain_with_moves_does_not_wait_for_the_mark_of_an_overdrawn_account():
+    chain = f"{RELEASES[1]} + {RELEASES[0]} + post c z 13 id=last"
+    assert respond(["post c z 7 id=forced flags=FORCE", "wait 2", chain])[-1] == "POSTED, POSTED, POSTED"
+
+
+def test_a_chain_waits_for_an_unavailable_debtor_and_is_then_refused():
+    chain = f"{RELEASES[0]} + {RELEASES[1]} + post c a 9 id=last"
+
+    async def scenario(cluster):
+        cluster.simulated.be_late(2, math.inf)
+        assert NO_ANSWER in await cluster.send(chain)
+        cluster.simulated.be_late(2, 0)
+        assert (await cluster.send_with_retries(chain)).endswith("INSUFFICIENT_FUNDS")
+
+    run_scenario(HOMES, HISTORY.format(split="split c") + "post c z 12 id=forced flags=FORCE", scenario)
+
+
+def test_a_chain_without_room_for_moves_gets_a_fault_only_if_it_depends_on_them(monkeypatch):
+    for module in (plan, bucket_chains):
+        monkeypatch.setattr(module, "CHAIN_LEGS_MAX", 3)
+    chain = f"{RELEASES[0]} + {RELEASES[1]} + post c z 20 id=last"
+    too_much = chain.replace("20", "21").replace("id=", "id=other")
+    refusal, fault, _, funded, retry = respond([too_much, chain, "post a c 9 id=funds", chain, chain])
+    assert refusal.endswith("INSUFFICIENT_FUNDS")
+    assert "CHAIN_TOO_LONG" in fault
+    assert funded.count("POSTED") == retry.count("POSTED replayed") == 3
 
 
 def test_only_one_bucket_needs_money_and_exactly_as_much_as_the_whole_account() -> None:

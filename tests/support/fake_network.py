@@ -119,7 +119,9 @@ class FakeNetwork:
             return [(0.0, math.inf)] * len(accounts)
 
         known = _map(split)
-        return SplitAccountServices(known, there, find, read_remaining, read_headroom, never, never, there, never)
+        return SplitAccountServices(
+            known, there, find, read_remaining, read_headroom, never, never, never, there, never
+        )
 
     async def settle(self) -> None:
         """Wait until all delayed duplicate messages have been delivered."""

@@ -7,7 +7,8 @@ that it does not have.
 **The steps.** The router inserts transfers between the buckets' share accounts into the chain's resolved plan.
 
 1. A leg needs no move if the chain's earlier legs have brought enough into its own bucket.
-2. The bucket of the first other leg that spends becomes the *payer*.
+2. The bucket of the first other leg that spends becomes the *payer*. If the chain spends in a negative bucket, that
+   bucket is the payer instead, and step 1 does not apply, because the debt takes some of the money.
 3. Before each such leg, the money that the chain has brought into other buckets moves to the payer. If the leg runs in
    another bucket, the payer then moves the leg's amount there.
 
@@ -24,7 +25,7 @@ only the caller's legs.
 
 import hashlib
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from engine.core.cross_group.plan import LegGroups, PlannedTransaction, TransactionPlan, build_transaction, check_plan
@@ -44,6 +45,8 @@ class LimitedAccount(NamedTuple):
     code: int
     share_ids: Mapping[int, bytes]
     """The share account of each bucket, by group."""
+    debtors: Collection[int] = ()
+    """The groups whose bucket is negative."""
 
 
 class Effect(NamedTuple):
@@ -89,15 +92,34 @@ def list_effects(chain: PlannedTransaction, limits_credits: Mapping[bytes, bool]
     return effects
 
 
-def plan_moves(effects: Sequence[Effect]) -> Iterator[Move]:
-    """Yield the moves after which only one bucket needs money from outside the chain."""
+def spends_own_inflow(effects: Sequence[Effect]) -> bool:
+    """Return whether a leg that the account's limit can refuse comes after a leg that frees or pays in money."""
+    inflow = next((effect for effect in effects if effect.amount > 0), None)
+    return inflow is not None and any(effect.is_checked and effect.leg > inflow.leg for effect in effects)
+
+
+def sum_bucket_needs(effects: Sequence[Effect]) -> int:
+    """Return how much money the buckets need from outside a chain that has no move legs."""
+    spent, needs = Counter[int](), Counter[int]()
+    for _, group, amount, is_checked in effects:
+        spent[group] -= amount
+        needs[group] = max(needs[group], spent[group] if is_checked else 0)
+    return needs.total()
+
+
+def plan_moves(effects: Sequence[Effect], debtors: Collection[int] = ()) -> Iterator[Move]:
+    """Yield the moves after which only one bucket needs money from outside the chain.
+
+    `debtors` are the groups whose bucket is negative.
+    """
     last_checked_leg = max((effect.leg for effect in effects if effect.is_checked), default=-1)
-    surplus, payer, may_be_overdrawn = Counter[int](), None, False
+    payer = next((effect.group for effect in effects if effect.is_checked and effect.group in debtors), None)
+    surplus, may_be_overdrawn = Counter[int](), payer is not None
     for leg, group, amount, is_checked in (effect for effect in effects if effect.leg <= last_checked_leg):
         if amount >= 0 or (surplus[group] + amount >= 0 and not may_be_overdrawn):
             surplus[group] += amount
             continue
-        payer = group if payer is None else payer
+        payer = group if payer is None or leg == 0 else payer  # No move may precede the leg that has the chain's id.
         yield from (Move(leg, source, payer, surplus[source], False) for source in sorted(+surplus) if source != payer)
         if group != payer:
             yield Move(leg, payer, group, -amount, is_checked)
@@ -110,7 +132,7 @@ def insert_move_legs(chain: PlannedTransaction, accounts: Sequence[LimitedAccoun
     moves_by_leg = defaultdict[int, list[tuple[LimitedAccount, Move]]](list)
     effects = list_effects(chain, {account.id: account.limits_credits for account in accounts})
     for account in accounts:
-        for move in plan_moves(effects[account.id]):
+        for move in plan_moves(effects[account.id], account.debtors):
             if move.amount >= _AMOUNT_BOUND:
                 return chain
             moves_by_leg[move.leg].append((account, move))

@@ -116,6 +116,8 @@ class RecallWait:
             self._judging_seat, self._judged_count = None, self._judged_count + 1
             if (doublings := self._judged_count - (PROMPT_ROUNDS_MAX if result.marks else 1)) >= 0:
                 self._join_at_s = self._loop.time() + min(PAUSE_S_MIN * 2.0 ** min(doublings, 16), PAUSE_S_MAX)
+        if self._lacks_marks and result.has_gathered_all:
+            return True  # No round has marks while a chain with move legs is open, so a later round cannot help more.
         may_be_funded = result.has_money or result.has_gathered_all
         return bool(result.marks) or (may_be_funded and not all(need.needs_all_groups for need in needs.values()))
 
