@@ -12,7 +12,7 @@ The first line identifies the run and its accounts. A request is written before 
 
 A response has either `told` (the result), or `fault` and `unknown` (whether the request may still have taken effect). A
 long result is preceded by `page` lines. A request without a response was interrupted by the end of the run.
-A fault has `unsupported` if the cluster cannot run that chain at all, so that no earlier attempt took effect either.
+A fault has `unsupported` if the cluster can never run that payment, so that no earlier attempt took effect either.
 
 A line with `over` marks the end of the load. Only retries and the final reads follow it. It also has `cut` if the run
 was interrupted, in which case the file may be missing requests that were sent.

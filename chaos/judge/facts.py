@@ -31,7 +31,7 @@ class ObservedPayment:
     legs: tuple[RecordedLeg, ...] = ()
     """The effects of `sent_legs` (see `resolve_legs`)."""
     is_unsupported: bool = False
-    """Whether the cluster reported that it cannot run this chain, so that no attempt may have taken effect."""
+    """Whether the cluster reported that it can never run this payment, so that no attempt may have taken effect."""
 
     @property
     def first_response_ns(self) -> int:

@@ -17,7 +17,7 @@ from chaos.generator.operations import Batch, Expire, Leg, Opening, Transfer, pa
 from chaos.generator.transfers import EXPIRY_PERIOD_S, AccountEstimate, AccountSet, TransferGenerator
 from chaos.history import BALANCES, OWN, STALE, LegResult, RecordedLeg, RunAccount
 from chaos.judge.facts import moves_money, resolve_legs
-from chaos.workload.recorder import CallRecorder, format_metadata, is_unsupported_chain
+from chaos.workload.recorder import CallRecorder, format_metadata, is_unsupported
 from postingengine import AMOUNT_ALL, Fault, Flag, Kind, id_of_name, new_id
 
 FEATURES: Final = frozenset(
@@ -269,7 +269,7 @@ class Scenarios:
             self.unanswered.append((by, legs))
             raise
         if isinstance(results, Fault):
-            if (was_unknown or results.outcome_unknown or results.ids) and not is_unsupported_chain(legs, results):
+            if (was_unknown or results.outcome_unknown or results.ids) and not is_unsupported(legs, results):
                 self.unanswered.append((by, legs))
             return results
         self.answered += 1

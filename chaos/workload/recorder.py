@@ -6,6 +6,8 @@ from contextlib import aclosing
 from itertools import cycle
 from typing import Any, Final, TypeVar
 
+import grpc
+
 from chaos.generator.operations import parse_metadata
 from chaos.history import (
     BALANCES,
@@ -92,7 +94,7 @@ class CallRecorder:
             results = await self.servers[client_number].post_chain(transfers, timeout_s=timeout_s)
             amounts = await _read_moved_amounts(self.servers[client_number], results, timeout_s)
         except Fault as fault:
-            self._fail(call_number, fault, unsupported=is_unsupported_chain(legs, fault))
+            self._fail(call_number, fault, unsupported=is_unsupported(legs, fault))
             return fault
         leg_results = [
             LegResult(result.outcome.name, result.timestamp, result.group, result.position, result.replayed, moved)
@@ -264,9 +266,11 @@ class CallRecorder:
         )
 
 
-def is_unsupported_chain(legs: Sequence[RecordedLeg], fault: Fault) -> bool:
-    """Return whether a chain was rejected because its balancing legs cannot span their groups. No retry can succeed."""
-    return fault.reason == "BALANCING_IN_CHAIN" and any("BALANCING" in leg.flags for leg in legs)
+def is_unsupported(legs: Sequence[RecordedLeg], fault: Fault) -> bool:
+    """Return whether a payment is invalid or cannot span its groups, so that no attempt can succeed."""
+    if fault.reason in ("BALANCING_IN_CHAIN", "CHAIN_OF_SEVERAL_DECIDERS"):  # Other chains only need an upgrade.
+        return any("BALANCING" in leg.flags for leg in legs)
+    return fault.code is grpc.StatusCode.INVALID_ARGUMENT
 
 
 def format_metadata(metadata: Mapping[str, str]) -> str:
