@@ -678,6 +678,10 @@ class BatchDispatcher:
         if needs_new_groups and not await driver.query_groups(self._deadline_s):
             raise CallFailed(VARIABLE_LEGS_UNSUPPORTED)
         if planner.missing_leg is not None and (transaction.is_cross_group or redirected):
+            if resolved := await planner.resolve_refusal(transaction.plan, splits.read_remaining, self._deadline_s):
+                resolved_driver = self._build_driver(resolved)
+                if await resolved_driver.query_groups(self._deadline_s):  # All of its groups are upgraded.
+                    driver = resolved_driver
             await driver.refuse_after_preparing(planner.missing_leg, Outcome.FOLLOWED_MISSING, self._deadline_s)
         return driver
 

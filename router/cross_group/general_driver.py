@@ -29,6 +29,7 @@ from engine.core.cross_group.plan import (
     PlannedTransaction,
     TransactionPlan,
     build_transaction,
+    check_plan,
     contains_original,
     decode_transaction,
     leg_ids,
@@ -241,12 +242,12 @@ class GeneralDriver:
 
         The participants prepare first as usual, because one of them may find a refusal that takes precedence. DECIDE is
         never sent, because a coordinator that knows the original under another plan could not decide this one. A chain
-        whose amounts are unknown is refused without preparing. Raises `CallFailed`.
+        with unknown amounts or a resolved plan is refused without preparing. Raises `CallFailed`.
         """
         # After either exception, the group has logged nothing.
         with contextlib.suppress(OriginalElsewhere, BucketUnderfunded):
-            has_amounts = self.own.plan.resolved or not takes_all_remaining(self.own.rows)
-            while has_amounts and not list_variable_legs(self.own) and self._is_preparing():
+            may_prepare = not self.own.plan.resolved and not takes_all_remaining(self.own.rows)
+            while may_prepare and not list_variable_legs(self.own) and self._is_preparing():
                 if not await self._run_round(deadline_s):
                     break  # A group is in doubt, but the chain is refused in any case.
         if self.own.coordinator in self.states or any(
@@ -503,9 +504,7 @@ class TransactionPlanner:
         An original transfer that was not found is assumed to be unlinked. The amounts in a resolved plan are meaningful
         only after `read_remaining_amounts`.
         """
-        placed_sides = self.moved_legs | {leg: original.side for leg, original in self._originals.items()}
-        sides = [placed_sides.get(leg, side) for leg, side in enumerate(self._sides)]
-        self._place_inner_dependents(sides)
+        sides = self._place_legs()
         if not must_resolve:
             transaction = plan_transaction(self.rows, sides, self._originals or NO_ORIGINALS)
             if not isinstance(transaction, PlanFault):
@@ -516,6 +515,38 @@ class TransactionPlanner:
             elif not (self.may_resolve and transaction in _RESOLVABLE_FAULTS):
                 return transaction
         return plan_resolved(self.rows, sides, self._originals, self._remaining_amounts)
+
+    def _place_legs(self) -> list[LegGroups]:
+        placed_sides = self.moved_legs | {leg: original.side for leg, original in self._originals.items()}
+        sides = [placed_sides.get(leg, side) for leg, side in enumerate(self._sides)]
+        self._place_inner_dependents(sides)
+        return sides
+
+    async def resolve_refusal(
+        self, plan: TransactionPlan, read_remaining: ReadRemainingAmounts, deadline_s: float
+    ) -> PlannedTransaction | None:
+        """Return a resolved plan under which to refuse a chain for a missing original, or None to keep `plan`.
+
+        Under `plan`, a group that took no part in the original of an earlier leg would report that original as missing.
+        A resolved plan names each original's coordinator, so the other groups do not look for it. The transaction's
+        coordinator must not change, because its log excludes concurrent attempts. Raises `CallFailed`.
+        """
+        missing_leg = self.missing_leg
+        if missing_leg is None or all(
+            leg > missing_leg or {*plan.sides[leg], plan.coordinator} <= {*original.side, original.coordinator}
+            for leg, original in self._originals.items()
+        ):
+            return None
+        await self.read_remaining_amounts(read_remaining, deadline_s)
+        chain = plan_resolved(self.rows, self._place_legs(), self._originals, self._remaining_amounts)
+        if isinstance(chain, PlanFault):
+            return None
+        resolved_legs = tuple(
+            resolved if resolved.leg in self._originals else resolved._replace(coordinator=plan.coordinator)
+            for resolved in chain.plan.resolved
+        )
+        resolved_plan = TransactionPlan(chain.plan.sides, plan.coordinator, resolved_legs)
+        return None if check_plan(self.rows, resolved_plan) else build_transaction(self.rows, resolved_plan)
 
     def _can_lock_first(self) -> bool:
         """Return whether a resolved plan would lock all originals before any other group prepares."""

@@ -194,3 +194,42 @@ def test_a_deadlock_on_locks_is_broken_although_their_groups_own_none_of_the_acc
     responses, virtual_duration_s = run_scenario(HOMES | {"fourth": 3}, history, scenario)
     assert responses == ["POSTED, POSTED, POSTED"] * 2
     assert virtual_duration_s < ABORT_DELAY_S_MIN
+
+
+@pytest.mark.parametrize("split", ["", "split buyer\nsplit far"])
+@pytest.mark.parametrize(
+    "legs",
+    [
+        "release buyer near 0 id=c1 of=h1 + post bank far 1 id=c2 + commit buyer far all id=c3 of=never",
+        f"{CAPTURE} + release buyer far 0 id=c3 of=never",
+        "commit buyer near 9 id=c1 of=h1 + commit buyer far 6 id=c2 of=h2 + reverse buyer far 1 id=c3 of=never",
+    ],
+    ids=["missing-leg-takes-all", "earlier-leg-takes-all", "several-coordinators"],
+)
+def test_a_missing_original_is_reported_on_its_own_leg(legs: str, split: str) -> None:
+    chain = f"{legs} + post bank third 1 id=c4"
+
+    async def scenario(cluster: SplitCluster) -> list[str]:
+        responses = [await cluster.send(chain), await cluster.send(chain, OTHER_ROUTER)]
+        return [*responses, await cluster.send(CAPTURE.replace("id=c", "id=d"))]
+
+    refusal = "CHAIN_FAILED, CHAIN_FAILED, FOLLOWED_MISSING, CHAIN_FAILED"
+    first, retry, capture = run_scenario(HOMES, HISTORY + split, scenario)
+    assert (first, retry.replace(" replayed", ""), capture) == (refusal, refusal, "POSTED, POSTED")
+
+
+@pytest.mark.parametrize("retries_first", [False, True])
+def test_a_chain_has_one_outcome_if_its_original_arrives_just_before_the_refusal(retries_first: bool) -> None:
+    chain = "release buyer near 0 id=c1 of=h1 + commit bank far all id=c2 of=late"
+
+    async def scenario(cluster: SplitCluster) -> list[str]:
+        async def reserve() -> None:
+            await cluster.send("reserve bank far 3 id=late", OTHER_ROUTER)
+            if retries_first:
+                await cluster.send(chain, OTHER_ROUTER)
+
+        cluster.before(lambda call: call.has_step(Step.ABORT, "c1"), reserve)
+        return [await cluster.send(chain), await cluster.send(chain, OTHER_ROUTER)]
+
+    responses = {response.replace(" replayed", "") for response in run_scenario(HOMES, HISTORY, scenario)}
+    assert responses == {"POSTED, POSTED" if retries_first else "CHAIN_FAILED, FOLLOWED_MISSING"}
