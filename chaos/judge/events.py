@@ -13,7 +13,7 @@ CALLER_FIELDS: Final = ("code", "reference", "description", "metadata")
 FIRST_ATTEMPTS_MIN: Final = 10
 """Minimum sample size for the check that new payments are not wrongly flagged as `replayed`.
 
-The check skips a workload scenario if fewer than this many of its first attempts received a response.
+The check skips a workload scenario if its sample has fewer first attempts than this.
 """
 
 JournalLocation = tuple[int, int]
@@ -44,7 +44,8 @@ def check_positions(facts: HistoryFacts, findings: CheckFindings) -> None:
 def check_replayed_flags(facts: HistoryFacts, findings: CheckFindings) -> None:
     """Check that a retry of an acknowledged payment is flagged as `replayed`, and that most first attempts are not.
 
-    A first attempt may occasionally be flagged, because clients and routers retry internally.
+    A first attempt may occasionally be flagged, because clients and routers retry internally. One failure can affect
+    all calls in flight, so the sample contains no overlapping calls of a scenario.
     """
     first_response_ns: dict[tuple[RecordedLeg, ...], int] = {}
     sent_legs: set[tuple[RecordedLeg, ...]] = set()
@@ -58,7 +59,9 @@ def check_replayed_flags(facts: HistoryFacts, findings: CheckFindings) -> None:
         if call.result is None or not all(map(_is_permanent, call.result)):
             continue
         if is_first:
-            first_attempts.setdefault(call.scenario, []).append((call, _is_replayed(call)))
+            sample = first_attempts.setdefault(call.scenario, [])
+            if not sample or (sample[-1][0].responded_ns or 0) < call.sent_ns:
+                sample.append((call, _is_replayed(call)))
         elif not _is_replayed(call) and first_response_ns[call.legs] < call.sent_ns:
             message = f"{call.legs[0].id} was retried, but its outcome was reported as new instead of replayed"
             findings.add(Promise.MARK, message, call.responded_ns or 0)

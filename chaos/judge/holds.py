@@ -25,9 +25,11 @@ def check_reservations(facts: HistoryFacts, findings: CheckFindings) -> None:
             if source is None or later_payment.first_results is None:
                 continue
             payment, hold = source
-            until_ns = (payment.first_results or [])[payment.legs.index(hold)].timestamp + hold.expires_s * NS_PER_S
+            source_result = (payment.first_results or [])[payment.legs.index(hold)]
             result = later_payment.first_results[later_payment.legs.index(leg)]
-            after_s = (result.timestamp - until_ns) / NS_PER_S
+            if len(later_payment.legs) > 1 and result.group != source_result.group:
+                continue  # The reservation's group checked the deadline, but another group's clock dated the chain.
+            after_s = (result.timestamp - source_result.timestamp) / NS_PER_S - hold.expires_s
             # Groups with skewed clocks may report either time, so require the run's own clock to agree.
             longest_ns, shortest_ns = (
                 later_payment.first_response_ns - payment.first_sent_ns,

@@ -370,3 +370,25 @@ def test_the_rejection_of_an_unsupported_chain_settles_its_earlier_timeout(is_un
     timeout.result, timeout.unknown = None, True
     rejection.result, rejection.unknown, rejection.unsupported = None, False, is_unsupported
     assert any("never answered" in line for line in judged(timeout, rejection).unverified) is not is_unsupported
+
+
+@pytest.mark.parametrize(("group", "is_broken"), [(0, True), (1, False)])
+def test_a_chain_is_checked_for_early_expiry_only_by_the_clock_of_the_reservation(group: int, is_broken: bool) -> None:
+    reservation = RecordedLeg("02" * 16, "RESERVE", "b", "a", 100, expires_s=4)
+    chain = (RecordedLeg("03" * 16, "COMMIT", "b", "a", 100, reservation.id), PAYMENT)
+    refusal = [LegResult(LATE, 18, group, 2, False), LegResult("CHAIN_FAILED", 19, group, 3, False)]
+    result = judged(
+        call(1, POST, [LegResult(POSTED, 17, 0, 1, False)], legs=(reservation,)), call(2, POST, refusal, legs=chain)
+    )
+    assert (Promise.HOLD in result.broken) is is_broken
+
+
+@pytest.mark.parametrize("is_concurrent", [True, False])
+def test_one_failure_may_cause_all_concurrent_first_attempts_to_be_replayed(is_concurrent: bool) -> None:
+    posts = [
+        call(number, POST, [LegResult(POSTED, number, 0, number, True)], legs=(PAYMENT._replace(id=f"{number:032}"),))
+        for number in range(1, 17)
+    ]
+    for post in posts if is_concurrent else ():
+        post.sent_ns = 0
+    assert (Promise.MARK in judged(*posts).broken) is not is_concurrent
