@@ -88,8 +88,6 @@ class ClusterDirectory:
         self.config = config
         self.placement = Placement(initial_settings(config))
         self.clients = dict[int, GroupClient]()
-        self.on_read_wait: Callable[[], None] = lambda: None
-        """Called if a group reports that a read is waiting for the final step of a cross-group transaction."""
         self.add_groups(config)
         self.replicas = ReplicaStatusCache()
         self.roles: Roles | None = None
@@ -110,10 +108,6 @@ class ClusterDirectory:
         for section in config.groups:
             if section.group not in self.clients:
                 self.clients[section.group] = self._make_client(config, section, self._security)
-                self.clients[section.group].reads.on_wait = self._report_read_wait
-
-    def _report_read_wait(self) -> None:
-        self.on_read_wait()
 
     @property
     def groups(self) -> list[int]:

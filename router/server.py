@@ -10,8 +10,8 @@ from typing import Final, cast
 import grpc
 from prometheus_client.metrics_core import Metric
 
-from engine.config import ClusterConfig, RouterConfig, metrics_address
-from engine.rpc.group_client import create_group_client
+from engine.config import ClusterConfig, GroupConfig, RouterConfig, metrics_address
+from engine.rpc.group_client import GroupClient, create_group_client
 from engine.rpc.process.metrics import MetricsServer
 from engine.rpc.process.new_groups import GroupConfigReloader
 from engine.rpc.process.process import ProcessLifetime, finish_startup
@@ -87,17 +87,13 @@ class Router:
         self._security = security = load_security(config, router_name(router_index))
         instance = router_name(router_index) + ("" if worker is None else f"/{worker.number}")
         self._tracing = tracing = set_up_tracing(instance)
-        traced_client_factory = (
-            None if tracing is None else partial(create_group_client, factory=partial(TracedGroupClient, tracing))
-        )
-        self._directory = ClusterDirectory(config, security, traced_client_factory)
+        self._directory = ClusterDirectory(config, security, self._create_group_client)
         self._buckets = BucketManager(self._directory)
         self._splitting = AccountSplitter(self._directory, config.limits, self._buckets)
         self._maintenance = SplitMaintenance(self._directory, self._buckets, self._splitting)
         failures = FailureLog()
         self._requests = RequestMetrics(failures)
         self._posting = PostHandlers(self._directory, config.limits, self._buckets, failures)
-        self._directory.on_read_wait = self._posting.background.hurry
         if tracing is not None:
             self._posting.wrap = partial(tracing.wrap_batches, f"/{POSTING_SERVICE}/StreamTransfers")
             tracing.on_end.append(self._requests.note_trace)
@@ -110,6 +106,17 @@ class Router:
         self._identity = ProcessIdentity(config, 1 if worker is None else worker.shared.count)
         self._create_listeners(section, file)
         self._refreshing: asyncio.Task[None] | None = None
+
+    def _create_group_client(
+        self, config: ClusterConfig, section: GroupConfig, security: Security | None
+    ) -> GroupClient:
+        factory = None if self._tracing is None else partial(TracedGroupClient, self._tracing)
+        client = create_group_client(config, section, security, factory)
+        client.reads.on_wait = self._hurry_final_steps
+        return client
+
+    def _hurry_final_steps(self) -> None:
+        self._posting.background.hurry()
 
     def _create_listeners(self, section: RouterConfig, file: Path | None) -> None:
         config, security, worker = self._config, self._security, self._worker

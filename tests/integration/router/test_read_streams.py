@@ -93,7 +93,7 @@ async def test_a_read_that_waits_for_a_commit_hurries_it_and_delays_no_other_rea
     held_commits, hurries = [], []
     monkeypatch.setattr(BackgroundCommits, "schedule", lambda _, rows, finish, *__: held_commits.append(finish))
     monkeypatch.setattr(transaction_waiters, "FIRST_RECOVERY_AGE_NS", 10**12)
-    monkeypatch.setattr(cluster.router._directory, "on_read_wait", lambda: hurries.append(1))
+    monkeypatch.setattr(cluster.router._posting.background, "hurry", lambda: hurries.append(1))
     async with streaming_client(cluster) as client:
         before = [balance.posted for balance in await client.balances([cluster.bank, cluster.payee])]
         assert await cluster.post(cluster.pay(cluster.bank, cluster.payee, 5)) == [1]

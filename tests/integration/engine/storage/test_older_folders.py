@@ -5,7 +5,6 @@ import struct
 import time
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -129,7 +128,7 @@ async def test_a_cluster_of_the_first_hash_keeps_its_accounts_where_they_are(
 async def test_a_router_places_no_account_before_a_node_told_it_how(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("router.directory.create_group_client", lambda *_: Mock())
+    monkeypatch.setattr("router.directory.create_group_client", lambda *_: None)
     config = two_groups(tmp_path)
     directory = ClusterDirectory(config)
     await directory.wait_until_loaded(time.monotonic())  # nobody answers, and nobody waits any longer
