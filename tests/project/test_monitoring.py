@@ -190,7 +190,8 @@ async def test_a_real_prometheus_finds_figures_for_each_panel_and_no_false_alarm
             server.wait_for('count(count_over_time(up{job="posting-engine"}[1m]) > 10) == 3')
             for title, expression in panels():
                 asked = expression.replace("$cluster", config.cluster_id).replace("$__rate_interval", "1m")
-                assert server.ask(asked) or title in MAY_BE_EMPTY, title
+                if not server.ask(asked) and title not in MAY_BE_EMPTY:
+                    server.wait_for(asked)  # A scrape that times out hides its series until the next scrape.
             # Of a minute nobody can tell how fast a disk fills, nor whether it is slow or others use it just now: these
             # rules wait for an hour, and for ten minutes.
             fired = {name for name, expression in alerts().items() if server.ask(expression)}
