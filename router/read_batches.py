@@ -78,7 +78,7 @@ class BatchRouter:
         """
         metadata = epoch_metadata(self._directory.placement.epoch) if metadata is None else metadata
         metadata, reply = (*requests[0][0].metadata, *metadata), partial(_deliver, group, on_result)
-        calls = [Read(request[1], request[0].deadline_s, metadata, reply, request) for request in requests]
+        calls = [request[0].add_subread(request[1], metadata, reply, request) for request in requests]
         try:
             self._directory.client(group).reads.submit(POSTING_METHOD_PREFIX + rpc, calls)
         except CallFailed as error:

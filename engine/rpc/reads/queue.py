@@ -81,6 +81,7 @@ class Read:
     __slots__ = (
         "_batch",
         "_reply",
+        "_subreads",
         "_task",
         "context",
         "deadline_s",
@@ -100,6 +101,7 @@ class Read:
         self.queued_s = 0.0
         self._reply: Reply | None = reply
         self._batch: _Batch | None = None
+        self._subreads: tuple[Read, ...] = ()
         self._task: asyncio.Task[bytes] | None = None
 
     @property
@@ -113,7 +115,20 @@ class Read:
         if reply is not None:
             if self._batch is not None:
                 self._batch.count_finished()
+            subreads, self._subreads = self._subreads, ()
+            for subread in subreads:
+                if subread._reply is not None:
+                    subread.cancel()
             reply(self, result)
+
+    def add_subread(self, request: bytes, metadata: Metadata, reply: Reply, tag: Any) -> "Read":
+        """Return a read that this read needs. It has the same deadline, and is cancelled when this read finishes."""
+        subread = Read(request, self.deadline_s, metadata, reply, tag)
+        if self._reply is None:
+            subread._reply = None
+        else:
+            self._subreads += (subread,)
+        return subread
 
     def fail(self, error: BaseException) -> None:
         """Finish with the fault of a `CallFailed`. Any other exception is also logged as a bug."""

@@ -113,6 +113,17 @@ async def test_cancelling_a_read_that_left_its_batch_stops_its_work():
     assert (finished, queue._running_count) == ([b"b"], 0)
 
 
+@in_virtual_time
+async def test_a_read_whose_caller_has_gone_cancels_its_calls_to_groups():
+    results = []
+    read = queues.Read(b"", 60, (), lambda *_: None)
+    subread = read.add_subread(b"", (), lambda _, result: results.append(result), None)
+    subread.continue_with(asyncio.sleep(1, b"late"))
+    read.cancel()
+    await asyncio.sleep(2)
+    assert results == [queues.CALLER_CANCELLED]
+
+
 async def test_an_oversized_request_is_refused_before_it_is_queued():
     class Context:
         async def abort(self, *_):
