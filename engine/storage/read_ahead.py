@@ -41,11 +41,14 @@ _MEMORYVIEW_FROM_ADDRESS.argtypes, _MEMORYVIEW_FROM_ADDRESS.restype = (
 _READ_ONLY: Final = 0x100
 
 
-@skip_type_checks
 @cached_jit(types.int64(types.MemoryView(types.uint8, 1, "C", readonly=True)))
-def find_buffer_address(data: bytes | memoryview) -> int:
+def _find_buffer_address(data: bytes | memoryview) -> int:
     """Return the address of a contiguous buffer. This is compiled, because NumPy takes ten times as long."""
     return np.frombuffer(data, np.uint8).ctypes.data
+
+
+# The compiled function keeps its own name, because a wheel gets the machine code of a module's members only.
+find_buffer_address: Final = skip_type_checks(_find_buffer_address)
 
 
 def advise(address: int, size: int, advice: int) -> None:
