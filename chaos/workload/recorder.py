@@ -6,8 +6,6 @@ from contextlib import aclosing
 from itertools import cycle
 from typing import Any, Final, TypeVar
 
-import grpc
-
 from chaos.generator.operations import parse_metadata
 from chaos.history import (
     BALANCES,
@@ -270,7 +268,7 @@ def is_unsupported(legs: Sequence[RecordedLeg], fault: Fault) -> bool:
     """Return whether a payment is invalid or cannot span its groups, so that no attempt can succeed."""
     if fault.reason in ("BALANCING_IN_CHAIN", "CHAIN_OF_SEVERAL_DECIDERS"):  # Other chains only need an upgrade.
         return any("BALANCING" in leg.flags for leg in legs)
-    return fault.code is grpc.StatusCode.INVALID_ARGUMENT
+    return fault.code.name == "INVALID_ARGUMENT"
 
 
 def format_metadata(metadata: Mapping[str, str]) -> str:
