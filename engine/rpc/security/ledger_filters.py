@@ -38,7 +38,7 @@ def filter_totals(totals: GetTotalsResponse, ledgers: Collection[int]) -> None:
 
 
 def filter_duplicates(response: GetTransfersResponse, ledgers: Collection[int]) -> None:
-    """Of several transfers with one id, keep those of `ledgers`. If there is none, the first transfer stays."""
+    """Keep only a reused id's transfers in `ledgers`. If no transfer matches, keep the first transfer."""
     for result in response.transfers:
         _retain(result.duplicates, lambda stored: stored.transfer.ledger in ledgers)
         if result.duplicates and result.stored.transfer.ledger not in ledgers:

@@ -1,6 +1,5 @@
 """Reads the balances of many accounts at points in booking order, such as right after a transfer."""
 
-import asyncio
 from enum import IntEnum
 from functools import partial
 from typing import Final, NamedTuple
@@ -57,22 +56,20 @@ async def read_past_balances(
     deadline_s: float,
     *,
     may_wait: bool,
-    shared_wait_s: float = 0.0,
 ) -> PastBalances:
     """Return the balances at one or more points, after no more transfers can be booked up to them.
 
-    Unless `may_wait` is set, a point is deferred if it needs the clock to advance, old history, or a transaction that
-    stays open for longer than `shared_wait_s`. Raises `CallFailed`.
+    Unless `may_wait` is set, a point is deferred if it needs the clock to advance, old history, or the outcome of an
+    open transaction. Raises `CallFailed`.
     """
     if may_wait:
         for time_ns in np.unique(points.times_ns[points.times_ns > replica.now_ns()])[::-1].tolist():
             await advance_log_time(replica, time_ns, deadline_s)
     # A final balance never changes, so any replica whose log has passed its time may report it.
     has_passed = int(points.times_ns.max()) <= replica.machine.book.last_timestamp_ns
-    wait_until_s = shared_wait_s and min(deadline_s, asyncio.get_running_loop().time() + shared_wait_s)
     read_accounts = partial(read_final_accounts, replica, points.accounts)
     consistency = CURRENT_STATE if has_passed else Consistency()
-    accounts = await read_accounts(points.times_ns, consistency, deadline_s, wait_until_s)
+    accounts = await read_accounts(points.times_ns, consistency, deadline_s, 0.0)
     if may_wait and len(accounts.undecided):
         await replica.transaction_waiter.require_finished(accounts.undecided, deadline_s)
         accounts = await read_accounts(accounts.times_ns, CURRENT_STATE, deadline_s, 0.0)
