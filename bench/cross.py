@@ -24,8 +24,8 @@ from bench.bulk import (
 from bench.cluster import print_progress
 from bench.single import SingleRun, post_one_by_one
 from engine.config import initial_settings, load_config
+from engine.core.formats.records import Words
 from engine.core.placement import compute_account_slots
-from engine.core.records import Words
 from engine.core.settings import list_slot_owners
 from postingengine.v1 import admin_service_pb2, admin_service_pb2_grpc
 

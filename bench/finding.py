@@ -24,7 +24,7 @@ from apps.bench.usage import bytes_on_disk
 from bench.bulk import ACCOUNTS, BATCH_TRANSFERS, LEDGER, Stub, create_accounts, open_stub, post_batches
 from bench.cluster import print_progress, run_benchmark, running_cluster
 from bench.options import at_least, create_parser
-from engine.core.records import DEBIT, ID, REFERENCE
+from engine.core.formats.records import DEBIT, ID, REFERENCE
 from engine.storage.folder import VIEWS_FOLDER
 from postingengine import AsyncClient, StoredTransfer
 

@@ -30,7 +30,7 @@ from bench.bulk import BATCH_TRANSFERS, LEDGER, BulkLoad, BulkRun, Stub, create_
 from bench.cluster import exit_quietly_on_interrupt, print_progress, run_benchmark, running_cluster
 from bench.options import at_least, create_parser
 from engine.config import REPLICAS_MAX
-from engine.core.records import TIMESTAMP, as_words
+from engine.core.formats.records import TIMESTAMP, as_words
 from postingengine import Client
 
 DELIVERY_S_MAX: Final = 60.0

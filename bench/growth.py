@@ -38,8 +38,8 @@ from bench.cluster import run_benchmark, running_cluster
 from bench.options import at_least, create_parser, parse_fraction, parse_seconds
 from cli.cluster.kernels import compile_with_progress
 from engine.core.batch_io import RESULT_DTYPE
+from engine.core.formats.records import RECORD_BYTES, Words
 from engine.core.outcomes import Outcome, ResultFlag
-from engine.core.records import RECORD_BYTES, Words
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest
 
 SEED: Final = 1

@@ -9,8 +9,8 @@ from apps.common.connection import check_health
 from cli.options import process_config_option
 from engine.config import load_config, replica_config
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.rpc.grpc.server import CAUGHT_UP
 from engine.rpc.security.certificates import load_security, node_name
-from engine.rpc.server import CAUGHT_UP
 
 
 @click.command()

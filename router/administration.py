@@ -12,7 +12,7 @@ from engine.rpc.security.callers import get_caller_identity
 from postingengine.v1 import admin_service_pb2 as messages
 from router.cluster_status import ClusterStatusReader
 from router.directory import ClusterDirectory
-from router.fan_out import ADMIN_METHOD_PREFIX, CallerContext
+from router.reading.fan_out import ADMIN_METHOD_PREFIX, CallerContext
 from router.request_context import (
     Handler,
     MessageHandler,

@@ -21,7 +21,16 @@ from postingengine.v1 import admin_service_pb2 as messages
 from postingengine.v1.day_report_pb2 import ReportDayRequest, ReportDayResponse
 from postingengine.v1.entry_sums_pb2 import SumEntriesRequest, SumEntriesResponse
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest, GetTransfersResponse, TransferAnswer
-from router.fan_out import (
+from router.merge_responses import (
+    ReplicaStatus,
+    add_decision,
+    fold_added_groups,
+    group_not_configured_fault,
+    ids_to_look_up,
+    merge_descriptions,
+    unreachable_group,
+)
+from router.reading.fan_out import (
     ADMIN_METHOD_PREFIX,
     ALLOW_PARTIAL,
     WAIT_WHILE_LED,
@@ -34,15 +43,6 @@ from router.fan_out import (
     result_or_fault,
     retry_on_placement_change,
     separate_faults,
-)
-from router.merge_responses import (
-    ReplicaStatus,
-    add_decision,
-    fold_added_groups,
-    group_not_configured_fault,
-    ids_to_look_up,
-    merge_descriptions,
-    unreachable_group,
 )
 from router.replicas import REPLICA_TIMEOUT_S, ReplicaStatusCache, includes_leader, now_s
 

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from prometheus_client.metrics_core import Metric
 
 from engine.rpc.faults import Fault
+from engine.rpc.grpc.server import Context
 from engine.rpc.responses import Results
-from engine.rpc.server import Context
 from router.metrics import TransferCounters
 from router.request_context import FailureLog, RequestMetrics
 

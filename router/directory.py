@@ -23,7 +23,7 @@ from engine.rpc.group_client import GroupClient, create_group_client
 from engine.rpc.security.certificates import Security
 from engine.rpc.tcp_transport.frames import Metadata
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse as Description
-from router.fan_out import cancel_on_exit, retry_on_placement_change
+from router.reading.fan_out import cancel_on_exit, retry_on_placement_change
 from router.replicas import REPLICA_TIMEOUT_S, ReplicaStatusCache, now_s, read_roles
 
 # Maps accounts to slots and slots to groups, for whole batches at once.

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from engine.core.cross_group.resolve_outcome import GroupRecord, OutcomeCertainty, resolve_outcome
 from engine.core.cross_group.states import State
+from engine.core.formats.records import COUNTER_MODULUS
 from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX, Outcome
-from engine.core.records import COUNTER_MODULUS
 from engine.core.roles import Roles
 from engine.rpc import faults
 from engine.rpc.faults import Fault, Reason

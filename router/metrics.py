@@ -11,11 +11,11 @@ from engine.core.batch_io import RESULT_DTYPE
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.core.value_counts import count_distinct_values
 from engine.rpc.faults import INTERNAL_ERROR, Fault, fault_from_status
+from engine.rpc.grpc.server import CallLimiter
 from engine.rpc.process.metrics import PREFIX, counter, gauge
 from engine.rpc.responses import Results, empty_results
-from engine.rpc.server import CallLimiter
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse
-from router.cross_group.network import BackgroundCommits
+from router.posting.network import BackgroundCommits
 from router.split.buckets import BucketManager
 from router.split.maintenance import SplitMaintenance
 

@@ -13,7 +13,7 @@ from google.protobuf.message_factory import GetMessageClass
 from prometheus_client.metrics_core import CounterMetricFamily, Metric
 
 from engine.config import LimitsConfig
-from engine.core.records import Words
+from engine.core.formats.records import Words
 from engine.rpc.batch import read_batch
 from engine.rpc.faults import (
     ABORTED,
@@ -28,14 +28,14 @@ from engine.rpc.faults import (
     unreadable,
 )
 from engine.rpc.group_client import CALLER_KEY as CALLER_KEY  # noqa: PLC0414
+from engine.rpc.grpc.server import Context, RequestObserver
 from engine.rpc.process.logs import LogRateLimiter
 from engine.rpc.process.metrics import PREFIX, Histogram, histogram_metric
 from engine.rpc.process.tracing import CURRENT_SPAN, TRACEPARENT
-from engine.rpc.server import Context, RequestObserver
 from engine.rpc.tcp_transport.frames import Metadata
 from postingengine.v1 import admin_service_pb2, posting_service_pb2
 from router.directory import ClusterDirectory
-from router.fan_out import CallerContext
+from router.reading.fan_out import CallerContext
 
 M = TypeVar("M", bound=Message)
 ServerContext = grpc.aio.ServicerContext[Any, Any]

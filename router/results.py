@@ -12,7 +12,7 @@ import numpy.typing as npt
 from google.protobuf.message import Message
 
 from engine.config import LimitsConfig
-from engine.core.records import ID, Words, copy_word_pairs
+from engine.core.formats.records import ID, Words, copy_word_pairs
 from engine.rpc.faults import CallFailed
 from engine.rpc.internal_reads import InternalContext, Response
 from engine.rpc.message_codec import ID_BYTES
@@ -26,10 +26,10 @@ from postingengine.v1 import posting_service_pb2 as api
 from postingengine.v1.totals_pb2 import GetTotalsRequest
 from postingengine.v1.types_pb2 import Consistency, GroupLogIndex
 from router.directory import ClusterDirectory
-from router.fan_out import CallerContext, GroupFanOut, gather_responses, require_all
 from router.merge_responses import to_group_record
-from router.read_batches import BatchRouter
-from router.receipts import ReceiptRouter
+from router.reading.fan_out import CallerContext, GroupFanOut, gather_responses, require_all
+from router.reading.read_batches import BatchRouter
+from router.reading.receipts import ReceiptRouter
 from router.request_context import Handler, ServerContext, parse_request, request_deadline_s
 
 LOG: Final = logging.getLogger(__name__)

@@ -12,6 +12,7 @@ from prometheus_client.metrics_core import Metric
 
 from engine.config import ClusterConfig, GroupConfig, RouterConfig, metrics_address
 from engine.rpc.group_client import GroupClient, create_group_client
+from engine.rpc.grpc.server import CallLimiter, Handlers, Server, wrap_stream_handler, wrap_unary_handler
 from engine.rpc.process.metrics import MetricsServer
 from engine.rpc.process.new_groups import GroupConfigReloader
 from engine.rpc.process.process import ProcessLifetime, finish_startup
@@ -27,7 +28,6 @@ from engine.rpc.security.certificates import (
     unprotected_port_warnings,
     watch_certificates,
 )
-from engine.rpc.server import CallLimiter, Handlers, Server, wrap_stream_handler, wrap_unary_handler
 from engine.rpc.streams import Streams
 from engine.rpc.subscriptions import Subscriptions
 from engine.rpc.tcp_transport.caller_connections import ClientTransportServer, build_transport_metadata
@@ -36,15 +36,15 @@ from engine.rpc.traced_client import TracedGroupClient
 from postingengine.read_frames import READ_PATHS
 from router.administration import AdminHandlers
 from router.directory import ClusterDirectory
-from router.fan_out import cancel_on_exit
 from router.hot_restart import SHARE_PORTS_SIGNAL, Predecessor, find_listening_sockets, share_ports
 from router.metrics import list_router_metrics
-from router.posting import PostHandlers
-from router.read_streams import ReadMethod, ReadStreams
-from router.reads import ReadHandlers
+from router.post_handlers import PostHandlers
+from router.reading.fan_out import cancel_on_exit
+from router.reading.read_streams import ReadMethod, ReadStreams
+from router.reading.reads import ReadHandlers
+from router.reading.search import SearchHandlers
 from router.request_context import FailureLog, Handler, RequestMetrics, build_handlers
 from router.results import DerivedReads
-from router.search import SearchHandlers
 from router.split.buckets import BucketManager
 from router.split.maintenance import SplitMaintenance
 from router.split.splitting import AccountSplitter

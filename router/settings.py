@@ -15,7 +15,7 @@ from engine.settings.ledgers import CHANGE_LEDGERS, LedgerChanges, SendSettingsR
 from engine.settings.roles import RoleChanges
 from postingengine.v1 import admin_service_pb2 as messages
 from router.cluster_status import ClusterStatusReader
-from router.fan_out import ADMIN_METHOD_PREFIX, ALLOW_PARTIAL, WAIT_WHILE_LED, CallerContext, result_or_fault
+from router.reading.fan_out import ADMIN_METHOD_PREFIX, ALLOW_PARTIAL, WAIT_WHILE_LED, CallerContext, result_or_fault
 from router.replicas import PlacementSummary
 
 _GROUP_JUST_ADDED: Final = overloaded("a group has just been added and must also receive this change; retry in 10 s")

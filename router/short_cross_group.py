@@ -27,31 +27,31 @@ import numpy as np
 from engine import short_path
 from engine.core.batch_io import RESULT_DTYPE
 from engine.core.batch_routing import AccountPairLocator
+from engine.core.formats.records import RECORD_BYTES, Kind, as_words
 from engine.core.outcomes import Outcome
-from engine.core.records import RECORD_BYTES, Kind, as_words
 from engine.core.validation import SingleTransferValidator
 from engine.failpoints import Failpoint, reach
 from engine.peer.v1.peer_service_pb2 import StepResponse
 from engine.rpc.batch import SINGLE_RECORD_PREFIX
 from engine.rpc.deadlines import DeadlineWatch
 from engine.rpc.faults import CALLER_CANCELLED, CallFailed, Fault, after_unknown
+from engine.rpc.grpc.server import Context
 from engine.rpc.responses import serialize_log_index, serialize_single_result
 from engine.rpc.security.callers import denied_transfers, may_post_anything
-from engine.rpc.server import Context
 from engine.rpc.short_calls import CallContinuation, Reply
 from engine.rpc.steps import StepRequestOptions
 from engine.rpc.tcp_transport.client import StartedCall
-from router.cross_group.claims import IdClaim
-from router.cross_group.dispatch import ABORT_DELAY_S_MIN, NS_PER_S
-from router.cross_group.final_steps import FinalStepCollector
-from router.cross_group.immediate_steps import ImmediateStepSender
-from router.cross_group.single_transfer import SenderPair, SingleTransferDriver
-from router.cross_group.step_sender import FAILPOINTS_AFTER_STEP, FAILPOINTS_BEFORE_STEP
-from router.local_posts import mark_faults_in_doubt
+from router.posting.claims import IdClaim
+from router.posting.dispatch import ABORT_DELAY_S_MIN, NS_PER_S
+from router.posting.final_steps import FinalStepCollector
+from router.posting.immediate_steps import ImmediateStepSender
+from router.posting.local_posts import mark_faults_in_doubt
+from router.posting.single_transfer import SenderPair, SingleTransferDriver
+from router.posting.step_sender import FAILPOINTS_AFTER_STEP, FAILPOINTS_BEFORE_STEP
 from router.request_context import ServerContext, caller_metadata
 
 if TYPE_CHECKING:
-    from router.posting import PostHandlers
+    from router.post_handlers import PostHandlers
 
 LOG: Final = logging.getLogger(__name__)
 

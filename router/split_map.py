@@ -12,8 +12,8 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.cross_group.step_record import Sides
+from engine.core.formats.records import LINKED_BIT, Words
 from engine.core.id_tables import hash_ids
-from engine.core.records import LINKED_BIT, Words
 from engine.core.split.buckets import AccountPlacement
 from engine.core.split.pools import AccountSide
 

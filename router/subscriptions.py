@@ -33,7 +33,7 @@ from postingengine.v1.event_pb2 import (
     SubscriptionAction,
 )
 from router.directory import ClusterDirectory
-from router.fan_out import (
+from router.reading.fan_out import (
     POSTING_METHOD_PREFIX,
     UNAVAILABLE_CODES,
     CallerContext,
@@ -42,7 +42,7 @@ from router.fan_out import (
     gather_responses,
     require_all,
 )
-from router.reads import READ_BARRIER_REQUEST, ReadHandlers
+from router.reading.reads import READ_BARRIER_REQUEST, ReadHandlers
 from router.replicas import find_group, now_s
 from router.request_context import ServerContext, caller_metadata, request_deadline_s
 

@@ -14,13 +14,13 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.cross_group.step_record import StepRecord
-from engine.core.records import Words
+from engine.core.formats.records import Words
 from engine.core.runs.request import RunRequest
 from engine.rpc.faults import CallFailed
 from engine.rpc.steps import RunReplies, StepReplies, StepRequestOptions, has_reserve_step
 from engine.rpc.texts import GroupTexts, Texts, has_metadata, select_referenced_texts
-from router.cross_group.general_driver import SenderLookup
-from router.cross_group.step_sender import Sender
+from router.posting.general_driver import SenderLookup
+from router.posting.step_sender import Sender
 
 
 class BatchTextSender:

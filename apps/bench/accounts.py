@@ -16,7 +16,7 @@ from apps.bench.batches import account_ids, batch_between
 from apps.bench.plan import Plan
 from apps.bench.results import BalanceCheck, SharedBalance
 from apps.common.output import report_progress
-from engine.core.records import Words
+from engine.core.formats.records import Words
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import Account, AccountFlag, Client, Fault, id_of_name
 from postingengine.results import BatchResults

@@ -5,7 +5,7 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.records import RECORD_WORDS, Kind, Words
+from engine.core.formats.records import RECORD_WORDS, Kind, Words
 
 AMOUNT_MAX: Final = 100
 

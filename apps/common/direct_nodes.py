@@ -26,7 +26,7 @@ from postingengine.v1.admin_service_pb2 import (
     RenameLedgerResponse,
 )
 from router.cluster_status import ClusterStatusReader
-from router.fan_out import CallerContext
+from router.reading.fan_out import CallerContext
 from router.replicas import ReplicaStatusCache
 from router.settings import ClusterSettingsHandlers
 

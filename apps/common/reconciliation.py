@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 from apps.common.cluster_reader import ClusterReader
 from apps.common.trial_balance import require_balanced
 from apps.common.values import id_text
-from engine.core import records
+from engine.core.formats import records
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine.amounts import signed, unsigned
 from postingengine.v1.admin_service_pb2 import GroupAudit, OpenChain, OpenLeg, ReusedId, UnreachableGroup

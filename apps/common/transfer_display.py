@@ -1,7 +1,7 @@
 """Formats the fields of a stored transfer for display."""
 
 from apps.common.connection import enum_value_name
-from engine.core.records import AMOUNT_ALL
+from engine.core.formats.records import AMOUNT_ALL
 from engine.formatting import NS_PER_S
 from postingengine.amounts import unsigned
 from postingengine.v1.outcome_pb2 import Outcome

@@ -6,7 +6,7 @@ from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal, InvalidOperation
 from typing import Final
 
-from engine.core.records import AMOUNT_ALL
+from engine.core.formats.records import AMOUNT_ALL
 from engine.formatting import EARLY_DATE_ORDINAL_MAX, EPOCH, NS_PER_S, NS_PER_US, format_amount, format_timestamp
 from postingengine import ids
 from postingengine.ids import ID_BYTES, NAME_PREFIX

@@ -25,7 +25,7 @@ from apps.common.transfer_display import (
 )
 from apps.common.transfer_history import describe_wait, is_prepare_refusal
 from apps.common.values import NS_PER_S, NS_PER_US, format_amount, format_timestamp, id_text
-from engine.core.records import AMOUNT_ALL
+from engine.core.formats.records import AMOUNT_ALL
 from engine.formatting import escape_for_terminal
 from postingengine.amounts import signed, uint128, unsigned
 from postingengine.v1 import outcome_pb2, outcomes

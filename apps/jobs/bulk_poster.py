@@ -15,7 +15,7 @@ import numpy as np
 import numpy.typing as npt
 
 from apps.jobs.transfers import IDS_PER_READ_MAX, as_ids, derive_retry_id
-from engine.core.records import ID, REFERENCE, Words
+from engine.core.formats.records import ID, REFERENCE, Words
 from postingengine import AsyncClient, Fault
 from postingengine.ids import ID_BYTES
 from postingengine.results import CONFLICT_MAX, CONFLICT_MIN, REPLAYED, TOOK_EFFECT_MAX

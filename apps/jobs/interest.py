@@ -16,7 +16,7 @@ import numpy.typing as npt
 
 from apps.jobs.day_counts import CONVENTIONS
 from apps.jobs.transfers import AmountArray, IdArray
-from engine.core.records import Words
+from engine.core.formats.records import Words
 
 PERCENT_DECIMALS: Final = 6
 PERCENT_MAX: Final = 1000

@@ -19,7 +19,7 @@ from apps.matching.csv_tables import (
 from apps.matching.decoding import FileText, get_last_character
 from apps.matching.formulas import unescape_formulas, unescape_start
 from apps.matching.lines import AccountCurrency, CompressedList, MatchingError
-from engine.core.records import ID, Words
+from engine.core.formats.records import ID, Words
 from postingengine.amounts import whole_units
 from postingengine.ids import NO_ID
 from postingengine.texts import with_texts

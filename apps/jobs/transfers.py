@@ -12,7 +12,7 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.business_days import ClosedDay
-from engine.core.records import (
+from engine.core.formats.records import (
     AMOUNT,
     CREDIT,
     DEBIT,

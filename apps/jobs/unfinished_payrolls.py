@@ -21,7 +21,7 @@ from apps.jobs.input_fingerprint import (
     mark_ended,
 )
 from apps.jobs.transfers import IDS_PER_READ_MAX, Job, as_ids, derive_retry_id, read_all
-from engine.core.records import ID, Words
+from engine.core.formats.records import ID, Words
 from postingengine import AsyncClient, Side, StoredTransfer, as_id
 from postingengine.accounts import AccountState
 from postingengine.ids import ID_BYTES, IdBytes

@@ -14,7 +14,7 @@ from typing import Any, Final
 import numpy as np
 import psycopg
 
-from engine.core.records import ID, TIMESTAMP, as_words
+from engine.core.formats.records import ID, TIMESTAMP, as_words
 from postingengine import Client, EventKind, IdBytes
 from postingengine.events import places_of
 

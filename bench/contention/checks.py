@@ -10,8 +10,8 @@ import numpy.typing as npt
 
 from bench.bulk import CALL_S_MAX, open_stub, read_balances
 from bench.contention.sending import Outcomes
+from engine.core.formats.records import Kind, Words, extract_kinds
 from engine.core.outcomes import Outcome
-from engine.core.records import Kind, Words, extract_kinds
 from postingengine.v1 import admin_service_pb2_grpc
 from postingengine.v1.admin_service_pb2 import AuditRequest, ListOpenRequest
 

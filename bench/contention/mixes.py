@@ -13,7 +13,7 @@ import numpy.typing as npt
 
 from apps.bench.batches import AMOUNT_MAX, build_commits, build_reserves, time_ordered_ids
 from bench.contention.accounts import FEES, LEDGER, PAYER, WorkloadAccounts
-from engine.core.records import RECORD_WORDS, Kind, Words
+from engine.core.formats.records import RECORD_WORDS, Kind, Words
 
 IntArray = npt.NDArray[np.int64]
 ZIPF_RANK_MIN: Final = 1

@@ -22,8 +22,8 @@ from bench.contention.accounts import BANK, EMPLOYER, WorkloadAccounts
 from bench.contention.checks import ExpectedBalances
 from bench.contention.mixes import NO_PARTNER, MixGenerator
 from bench.contention.sending import Outcomes, RetryingSender, SliceResult, post_all
+from engine.core.formats.records import Words
 from engine.core.outcomes import Outcome
-from engine.core.records import Words
 
 BATCH_ROWS: Final = 2048
 BATCHES_IN_FLIGHT_MAX: Final = 8

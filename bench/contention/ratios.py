@@ -17,8 +17,8 @@ from bench.contention.checks import ClusterAuditor, ExpectedBalances
 from bench.contention.journals import JournalRowCounter, JournalRows
 from bench.contention.mixes import MixGenerator
 from bench.contention.sending import RetryingSender, SliceResult, post_all
+from engine.core.formats.records import Words
 from engine.core.outcomes import Outcome
-from engine.core.records import Words
 
 UNIFORM: Final = "uniform"
 LIMITED_MIX: Final = "hot-debit-limited"

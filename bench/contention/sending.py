@@ -11,7 +11,7 @@ import numpy.typing as npt
 
 from bench.bulk import CALL_S_MAX
 from engine.core.batch_io import RESULT_DTYPE
-from engine.core.records import Words
+from engine.core.formats.records import Words
 from engine.rpc.sockets import open_channel
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse
 from postingengine.wire import POST_TRANSFERS, packed_request

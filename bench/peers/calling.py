@@ -13,7 +13,7 @@ from bench.cluster import exit_quietly_on_interrupt
 from bench.peers.mixes import PeerWorkload
 from bench.peers.pace import LoadResult, Pace
 from bench.peers.peer import DEADLINE_S, Peer
-from engine.core.records import Words
+from engine.core.formats.records import Words
 
 START_DELAY_S: Final = 0.1
 """Delay from the start signal to the first call, so that every process has received the signal."""

@@ -18,7 +18,7 @@ from bench.bulk import create_accounts, open_stub, read_balances
 from bench.cluster import running_cluster
 from bench.peers.peer import DEADLINE_S, LEDGER, BlockingPoster, Call, Certificates, Ids, NotPosted, Peer, Poster
 from engine.core.batch_io import RESULT_DTYPE
-from engine.core.records import Words
+from engine.core.formats.records import Words
 from postingengine import AsyncClient, Client
 from postingengine.certificates import credentials_of
 from postingengine.results import TOOK_EFFECT_MAX, Result

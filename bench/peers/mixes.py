@@ -7,7 +7,7 @@ import numpy as np
 
 from apps.bench.batches import batch_between, build_commits, build_reserves
 from bench.peers.peer import LEDGER, Ids
-from engine.core.records import Words
+from engine.core.formats.records import Words
 
 HOT_ACCOUNT: Final = 0
 """Index of the account that receives every transfer in the `hot` mix."""

@@ -9,7 +9,7 @@ import numpy as np
 import numpy.typing as npt
 
 from apps.bench.usage import ProcessTreeUsage
-from engine.core.records import Words
+from engine.core.formats.records import Words
 
 LEDGER: Final = 1
 DEADLINE_S: Final = 60.0

@@ -23,7 +23,7 @@ from bench.cluster import stop
 from bench.peers.peer import DEADLINE_S, BlockingPoster, Call, Certificates, Ids, NotPosted, Poster
 from bench.postgres_server import NOT_INSTALLED, find_postgres_bin, non_root_prefix
 from cli.security.certificates import CertificateSpec, issue_certificates
-from engine.core.records import Kind, Words, extract_kinds
+from engine.core.formats.records import Kind, Words, extract_kinds
 from engine.rpc.security.certificates import certificate_paths
 
 CONNECTIONS_MAX: Final = 32

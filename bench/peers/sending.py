@@ -8,7 +8,7 @@ from apps.bench.histograms import build_histogram
 from bench.peers.mixes import PeerWorkload
 from bench.peers.pace import LoadResult, Pace
 from bench.peers.peer import Peer, Poster
-from engine.core.records import Words
+from engine.core.formats.records import Words
 
 
 async def run_async_callers(peer: Peer, mix: PeerWorkload, words: Words, pace: Pace) -> LoadResult:

@@ -24,7 +24,13 @@ from typing import Final
 import click
 
 from apps.common.child_process import exit_with_parent
-from engine.core.machine_code import ENGINE_FOLDER, compute_marker_name, find_cache_root, is_cache_complete, is_writable
+from engine.core.compiler.machine_code import (
+    ENGINE_FOLDER,
+    compute_marker_name,
+    find_cache_root,
+    is_cache_complete,
+    is_writable,
+)
 from engine.exit_codes import ExitCode, require
 
 _PACKAGES: Final = ("engine", "router", "cli", "apps", "chaos", "postingengine")

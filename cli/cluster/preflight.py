@@ -23,8 +23,8 @@ from engine.config import (
     split_address,
 )
 from engine.exit_codes import EngineStopped
+from engine.rpc.grpc.server import NEEDS_REPLICA_PREFIX
 from engine.rpc.security.certificates import load_security, node_name, router_name
-from engine.rpc.server import NEEDS_REPLICA_PREFIX
 from engine.service.data_marker import has_data
 from engine.storage.cold.object_stores import open_object_store
 from engine.storage.environment import disk_bytes_free

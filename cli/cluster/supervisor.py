@@ -62,8 +62,8 @@ from engine.config import (
 )
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.replication.raft.identity import IDENTITY_FILE, decode_identity
+from engine.rpc.grpc.server import CAUGHT_UP, LEADS
 from engine.rpc.process.new_groups import RELOAD_SIGNAL, groups_health_name, only_adds_groups
-from engine.rpc.server import CAUGHT_UP, LEADS
 from engine.service.data_marker import has_data
 from engine.storage.environment import disk_bytes_free
 from engine.storage.files import write_durably

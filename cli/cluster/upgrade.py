@@ -25,8 +25,8 @@ from cli.cluster.up_state import find_supervisor_pid, loads_anew, read_running_c
 from cli.options import server_options
 from engine.config import ClusterConfig, split_address
 from engine.exit_codes import EngineStopped, ExitCode, require
+from engine.rpc.grpc.server import CAUGHT_UP
 from engine.rpc.process.process import installed_version
-from engine.rpc.server import CAUGHT_UP
 from engine.service.store_size import is_store_limit
 from postingengine.v1.admin_service_pb2 import (
     DescribeClusterRequest,

@@ -8,7 +8,7 @@ from apps.common.values import format_amount, id_text
 from apps.jobs.input_fingerprint import compute_fingerprint, record_input
 from apps.jobs.transfers import Job, derive_retry_id, read_all
 from cli.jobs.runner import UNSERVED_SHOWN_MAX, JobInput, JobPostings, join_non_empty, with_client
-from engine.core.records import AMOUNT, ID
+from engine.core.formats.records import AMOUNT, ID
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import Account, AccountFlag, AsyncClient, IdBytes, as_id
 from postingengine.accounts import AccountState

@@ -51,7 +51,7 @@ from cli.jobs.runner import (
 from cli.ledger.accounts import CODE_MAX, fetch_account_ledger
 from cli.options import ID, DateType, with_router
 from engine.core.business_days import DAY_NS
-from engine.core.records import EFFECTIVE_AT, FLAGS_SHIFT, LAST_WORD, RECORD_WORDS, Flag, Words
+from engine.core.formats.records import EFFECTIVE_AT, FLAGS_SHIFT, LAST_WORD, RECORD_WORDS, Flag, Words
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import NOT_FOUND, Reason
 from postingengine.amounts import signed, unsigned

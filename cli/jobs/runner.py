@@ -24,7 +24,7 @@ from apps.jobs.transfers import IdArray, Job
 from apps.matching.lines import MatchingError
 from apps.statements.spreadsheet import escape_cell
 from cli.options import Command
-from engine.core.records import AMOUNT, CREDIT, ID, Words
+from engine.core.formats.records import AMOUNT, CREDIT, ID, Words
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import AsyncClient, Fault, InvalidRequest, NotAllowed
 from postingengine.texts import fault_in

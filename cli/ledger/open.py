@@ -33,7 +33,7 @@ from apps.common.values import NS_PER_S, format_amount, format_timestamp, id_tex
 from cli.ledger.transfers import fetch_transfers, transfer_to_json
 from cli.options import ID, stale_option, with_cluster, with_server_to_read
 from cli.texts import add_description_column, text_fields_to_json
-from engine.core.records import AMOUNT_ALL
+from engine.core.formats.records import AMOUNT_ALL
 from postingengine.amounts import unsigned
 from postingengine.v1.admin_service_pb2 import OpenLeg, OpenReservation
 from postingengine.v1.finding_pb2 import ListTransfersRequest

@@ -26,7 +26,7 @@ from cli.ledger.submit import (
 )
 from cli.options import ID, TIME, with_server
 from cli.texts import description_option, metadata_option, reference_option
-from engine.core.records import AMOUNT_ALL
+from engine.core.formats.records import AMOUNT_ALL
 from postingengine.amounts import uint128
 from postingengine.ids import new_id_bytes
 from postingengine.v1.outcome_pb2 import Outcome

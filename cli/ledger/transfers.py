@@ -38,7 +38,7 @@ from cli.texts import (
     search_reference_option,
     text_fields_to_json,
 )
-from engine.core.records import AMOUNT_ALL
+from engine.core.formats.records import AMOUNT_ALL
 from engine.exit_codes import EngineStopped
 from postingengine.amounts import uint128, unsigned
 from postingengine.metadata import contains_pairs

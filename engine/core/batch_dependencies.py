@@ -17,9 +17,9 @@ import numpy as np
 import numpy.typing as npt
 from numba import types
 
-from engine.core.jit import REQUEST_ROWS_TYPE, cached_jit
+from engine.core.compiler.jit import REQUEST_ROWS_TYPE, cached_jit
+from engine.core.formats.records import AMOUNT, CREDIT, DEBIT, FOLLOWED, ID, LAST_WORD, LINKED_BIT, Flag, Kind, Words
 from engine.core.placement import hash_id
-from engine.core.records import AMOUNT, CREDIT, DEBIT, FOLLOWED, ID, LAST_WORD, LINKED_BIT, Flag, Kind, Words
 
 Integers = npt.NDArray[np.int64]
 Mask = npt.NDArray[np.bool_]

@@ -13,7 +13,7 @@ import numpy.typing as npt
 
 from engine.core.cross_group.step_record import Sides
 from engine.core.cross_group.step_responses import StepResponses
-from engine.core.records import Words
+from engine.core.formats.records import Words
 
 I64: Final = np.int64
 CrossGroupFields: TypeAlias = tuple[npt.NDArray[np.uint8], Words, Sides, npt.NDArray[np.uint16], Words]

@@ -10,10 +10,10 @@ import numpy as np
 import numpy.typing as npt
 from numba import types
 
-from engine.core.direct_calls import skip_type_checks
-from engine.core.jit import REQUEST_ROWS_TYPE, cached_jit
+from engine.core.compiler.direct_calls import skip_type_checks
+from engine.core.compiler.jit import REQUEST_ROWS_TYPE, cached_jit
+from engine.core.formats.records import CREDIT, DEBIT, LAST_WORD, RECORD_WORDS, Kind, Words
 from engine.core.placement import hash_id, slot_from_hash
-from engine.core.records import CREDIT, DEBIT, LAST_WORD, RECORD_WORDS, Kind, Words
 
 _KIND_AND_FLAGS_MASK: Final = np.uint64(0xFFFF << 16)
 _PLAIN_POST: Final = np.uint64(Kind.POST << 16)

@@ -51,10 +51,10 @@ import numpy as np
 import numpy.typing as npt
 from numba import types
 
-from engine.core.jit import CONTIGUOUS_REQUEST_ROWS_TYPE, cached_jit
+from engine.core.compiler.jit import CONTIGUOUS_REQUEST_ROWS_TYPE, cached_jit
+from engine.core.formats.records import LAST_WORD, LINKED_BIT, RECORD_WORDS, Words
 from engine.core.outcomes import Outcome
 from engine.core.placement import hash_id
-from engine.core.records import LAST_WORD, LINKED_BIT, RECORD_WORDS, Words
 
 CLAIM_WORDS: Final = 7
 CLAIM_BYTES: Final = 8 * CLAIM_WORDS

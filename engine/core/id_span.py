@@ -4,9 +4,9 @@ from typing import NamedTuple
 
 import numpy as np
 
-from engine.core.byte_order import swap_bytes
-from engine.core.jit import REQUEST_ROWS_TYPE, cached_jit
-from engine.core.records import ID, Words
+from engine.core.compiler.byte_order import swap_bytes
+from engine.core.compiler.jit import REQUEST_ROWS_TYPE, cached_jit
+from engine.core.formats.records import ID, Words
 
 
 class IdSpan(NamedTuple):

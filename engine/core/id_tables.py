@@ -10,11 +10,11 @@ import numpy.typing as npt
 from numba import types
 
 from engine.core.bounds import GROUPS_MAX
-from engine.core.direct_calls import skip_type_checks
-from engine.core.jit import REQUEST_ROWS_TYPE, cached_jit
+from engine.core.compiler.direct_calls import skip_type_checks
+from engine.core.compiler.jit import REQUEST_ROWS_TYPE, cached_jit
+from engine.core.compiler.prefetch import prefetch
+from engine.core.formats.records import Words
 from engine.core.placement import hash_id
-from engine.core.prefetch import prefetch
-from engine.core.records import Words
 
 CLAIM_SLOTS_MIN: Final = 1 << 12
 SLOTS_PER_CLAIM_MIN: Final = 3

@@ -1,9 +1,9 @@
 """The in-memory state of one group: accounts, open reservations, open cross-group transactions and settings.
 
-`engine.core.apply_batch` and `engine.core.apply_steps` change the state, and storage saves and restores it. Only one
+`engine.core.apply.batch` and `engine.core.apply.steps` change the state, and storage saves and restores it. Only one
 thread at a time may change or read it, unless a method says otherwise.
 
-Account rows have the layout `engine.core.records.ACCOUNT_DTYPE`. Transit accounts are ordinary account rows.
+Account rows have the layout `engine.core.formats.records.ACCOUNT_DTYPE`. Transit accounts are ordinary account rows.
 
 An open reservation is a row of sixteen words:
 
@@ -58,6 +58,7 @@ from engine.core.bounds import (
     SLOTS,
 )
 from engine.core.business_days import CalendarState, DayEnds, find_day_start, find_month_end, find_period_ends
+from engine.core.formats.records import ACCOUNT_DTYPE, LEDGER, RECORD_WORDS, Words
 from engine.core.kernel.arrays import (
     ACCOUNT_COUNT,
     ACCOUNT_REMOTE,
@@ -88,7 +89,6 @@ from engine.core.kernel.reservations import rebuild_deadline_heaps
 from engine.core.kernel.tables import find_local_accounts, find_rows, index_accounts, index_reservations
 from engine.core.limit_zones import ZONE_NUMBERS, LimitZone, LimitZones, default_zone, find_zone_period_ends, with_zone
 from engine.core.placement import compute_account_slots
-from engine.core.records import ACCOUNT_DTYPE, LEDGER, RECORD_WORDS, Words
 from engine.core.reshard_history import INTERNAL_ID_PREFIX, ReshardView, extend_cutover_positions
 from engine.core.settings import LEGACY_HASH_VERSION, Settings, list_slot_owners
 from engine.core.settings_change import PendingCutover, SubscriptionCursor

@@ -14,7 +14,7 @@ from numba import types
 from numba.extending import intrinsic
 
 from engine.core.bounds import SLOTS
-from engine.core.jit import REQUEST_ROWS_TYPE, cached_jit
+from engine.core.compiler.jit import REQUEST_ROWS_TYPE, cached_jit
 from engine.core.settings import LEGACY_HASH_VERSION
 
 _MIX_1: Final = np.uint64(0x9E3779B97F4A7C15)

@@ -7,12 +7,20 @@ import numpy as np
 import numpy.typing as npt
 from numba import types
 
+from engine.core.compiler.jit import cached_jit
+from engine.core.compiler.prefetch import prefetch
 from engine.core.cross_group.states import Step
-from engine.core.jit import cached_jit
+from engine.core.formats.records import (
+    CALLER_TRANSFER_KINDS,
+    ID,
+    KIND_SHIFT,
+    LAST_WORD,
+    OUTCOME_SHIFT,
+    STEP_SHIFT,
+    Words,
+)
 from engine.core.outcomes import FIRST_CONFLICT
 from engine.core.placement import hash_id
-from engine.core.prefetch import prefetch
-from engine.core.records import CALLER_TRANSFER_KINDS, ID, KIND_SHIFT, LAST_WORD, OUTCOME_SHIFT, STEP_SHIFT, Words
 
 _KIND_MASK: Final = np.uint64(0xFF)
 _OUTCOME_MASK: Final = np.uint64(0xFFFF)

@@ -20,8 +20,8 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.bounds import SLOTS
+from engine.core.formats.records import CREDIT, DEBIT, Words
 from engine.core.placement import compute_account_slots
-from engine.core.records import CREDIT, DEBIT, Words
 from engine.core.settings import Settings, SlotCutover, SlotRange, list_slot_owners
 
 Sides = npt.NDArray[np.uint16]

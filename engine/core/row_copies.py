@@ -11,9 +11,9 @@ import numpy.typing as npt
 from numba import types
 
 from engine.core.batch_io import RESULT_DTYPE
-from engine.core.jit import CONTIGUOUS_REQUEST_ROWS_TYPE, cached_jit
-from engine.core.prefetch import prefetch
-from engine.core.records import LAST_WORD, RECORD_WORDS, Words
+from engine.core.compiler.jit import CONTIGUOUS_REQUEST_ROWS_TYPE, cached_jit
+from engine.core.compiler.prefetch import prefetch
+from engine.core.formats.records import LAST_WORD, RECORD_WORDS, Words
 
 _RESULT_WORDS: Final = RESULT_DTYPE.itemsize // 8
 _PREFETCH_DISTANCE: Final = 8

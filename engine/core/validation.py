@@ -5,9 +5,9 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.direct_calls import skip_type_checks
+from engine.core.compiler.direct_calls import skip_type_checks
+from engine.core.formats.records import CALLER_TRANSFER_KINDS, RECORD_BYTES, VARIABLE_FLAGS, Flag, Kind, Words
 from engine.core.kernel.check_request import find_faults
-from engine.core.records import CALLER_TRANSFER_KINDS, RECORD_BYTES, VARIABLE_FLAGS, Flag, Kind, Words
 from engine.core.request_faults import FAULT_TEXTS, Fault
 
 __all__ = ["Fault", "FaultText", "SingleTransferValidator", "fault_text", "faults_of"]

@@ -6,8 +6,8 @@ import numpy as np
 import numpy.typing as npt
 from numba import types
 
-from engine.core.jit import cached_jit
-from engine.core.records import Words
+from engine.core.compiler.jit import cached_jit
+from engine.core.formats.records import Words
 
 _COLUMN_TYPE: Final = types.Array(types.uint64, 1, "A", readonly=True, aligned=False)
 

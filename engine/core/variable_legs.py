@@ -5,7 +5,7 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.records import FLAGS_SHIFT, LAST_WORD, LINKED_BIT, Flag, Kind, Words, extract_kinds
+from engine.core.formats.records import FLAGS_SHIFT, LAST_WORD, LINKED_BIT, Flag, Kind, Words, extract_kinds
 
 _BALANCING_BITS: Final = int(Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT) << int(FLAGS_SHIFT)
 

@@ -37,9 +37,8 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.limit_zones import ZONE_NUMBERS
-from engine.core.record_objects import Event
-from engine.core.records import (
+from engine.core.formats.record_objects import Event
+from engine.core.formats.records import (
     AMOUNT_ALL,
     COUNTER_MODULUS,
     CREDIT,
@@ -53,6 +52,7 @@ from engine.core.records import (
     extract_flags,
     extract_kinds,
 )
+from engine.core.limit_zones import ZONE_NUMBERS
 
 NO_LIMIT: Final = AMOUNT_ALL
 DIGITS_MAX: Final = 14

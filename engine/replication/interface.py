@@ -80,8 +80,8 @@ Raise it when a release logs records that would stop earlier releases. Level 1 a
 zones of velocity limits. Level 2 added runs and settlements (`engine.core.runs`). Level 3 added resolved plans
 (`engine.core.cross_group.resolved_plan`). Level 4 added id claims (`engine.core.id_claims`) and account marks
 (`engine.core.split.marks`). Level 5 added balancing legs in chains (`engine.core.variable_legs`), adjustments and
-metadata (`engine.core.texts`). Level 6 added cold history (`engine.storage.cold`). Level 7 added withdrawals of chains
-(`engine.core.cross_group.withdrawal`).
+metadata (`engine.core.formats.texts`). Level 6 added cold history (`engine.storage.cold`). Level 7 added withdrawals of
+chains (`engine.core.cross_group.withdrawal`).
 """
 
 

@@ -6,8 +6,9 @@ import time
 from collections.abc import Callable
 from typing import Final, Protocol
 
-from engine import short_path, threads
+from engine import short_path
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.host import threads
 
 DiskJob = Callable[[], None]
 """A blocking disk operation. It may raise only `EngineStopped`."""

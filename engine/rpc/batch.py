@@ -13,7 +13,7 @@ import numpy as np
 from google.protobuf.message import DecodeError
 
 from engine.core.bounds import BATCH_TRANSFERS_MAX
-from engine.core.records import RECORD_BYTES, RECORD_WORDS, Words
+from engine.core.formats.records import RECORD_BYTES, RECORD_WORDS, Words
 from engine.rpc.faults import CallFailed, Fault, Reason, invalid, unreadable
 from engine.rpc.message_codec import transfers_to_rows
 from engine.rpc.texts import Texts, attach_packed_texts

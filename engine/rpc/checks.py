@@ -6,7 +6,7 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.batch_routing import are_unflagged_posts
-from engine.core.records import Flag, Kind, Words
+from engine.core.formats.records import Flag, Kind, Words
 from engine.core.validation import fault_text, faults_of
 from engine.rpc.faults import Fault, invalid
 

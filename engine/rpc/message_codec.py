@@ -9,8 +9,8 @@ from typing import Final, TypeAlias, TypeVar
 import numpy as np
 
 from engine.core.account_metadata import normalize_account_name
-from engine.core.record_objects import NO_ID, RECORD_STRUCT, pack, unpack
-from engine.core.records import RECORD_BYTES, AccountFlag, Flag, Kind, Words, as_words
+from engine.core.formats.record_objects import NO_ID, RECORD_STRUCT, pack, unpack
+from engine.core.formats.records import RECORD_BYTES, AccountFlag, Flag, Kind, Words, as_words
 from engine.core.velocity_limits import DIGITS_MAX, NO_LIMIT, is_encodable_limit, with_limits
 from engine.rpc.faults import Fault, Reason, invalid
 from engine.rpc.texts import TextRefused, Texts, register_item_texts, register_update_texts

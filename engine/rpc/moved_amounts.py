@@ -13,8 +13,8 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.batch_routing import are_unflagged_posts
+from engine.core.formats.records import AMOUNT_ALL, Flag, Kind, Words
 from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX
-from engine.core.records import AMOUNT_ALL, Flag, Kind, Words
 from postingengine.v1.transfer_pb2 import StoredTransfer
 
 ItemIndexes = npt.NDArray[np.intp]

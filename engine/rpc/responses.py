@@ -10,8 +10,8 @@ import numpy.typing as npt
 
 from engine.core import outcomes
 from engine.core.batch_io import NO_POSITION, RESULT_DTYPE
+from engine.core.formats.records import Words
 from engine.core.outcomes import ResultFlag
-from engine.core.records import Words
 from engine.rpc.faults import Fault, fault_to_status
 from engine.rpc.message_parts import encode_varint
 from engine.rpc.moved_amounts import UNKNOWN_AMOUNT

@@ -10,7 +10,7 @@ from collections.abc import Callable, Coroutine
 from typing import Final, Protocol, TypeAlias
 
 from engine.rpc.faults import DEADLINE_MARGIN_S_MAX, INTERNAL_ERROR, CallFailed, Fault, Logged, deadline_passed
-from engine.rpc.server import Context
+from engine.rpc.grpc.server import Context
 
 LOG: Final = logging.getLogger(__name__)
 

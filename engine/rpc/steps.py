@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import StepRecord, encode_steps
 from engine.core.cross_group.step_responses import StepResponses, StepResponsesDecodeError, decode_step_responses
-from engine.core.records import Words
+from engine.core.formats.records import Words
 from engine.core.runs.request import RunRequest, encode_runs
 from engine.core.runs.results import RunResults, decode_results
 from engine.peer.v1.peer_service_pb2 import StepRequest, StepResponse

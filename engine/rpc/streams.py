@@ -29,8 +29,8 @@ from engine.rpc.faults import (
     unavailable,
     unreadable,
 )
+from engine.rpc.grpc.server import CallLimiter, Context, RequestObserver
 from engine.rpc.message_parts import encode_varint
-from engine.rpc.server import CallLimiter, Context, RequestObserver
 from engine.rpc.short_calls import TIMED_OUT, TIMEOUT_GRACE_S, ShortCall, ShortHandler
 from engine.rpc.tcp_transport.frames import Metadata
 from postingengine.v1.posting_service_pb2 import StreamTransfersRequest, StreamTransfersResponse

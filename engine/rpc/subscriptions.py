@@ -8,7 +8,7 @@ import grpc
 from google.protobuf.message import DecodeError
 
 from engine.rpc.faults import CallFailed, Reason, abort, overloaded, unavailable, unreadable
-from engine.rpc.server import Context
+from engine.rpc.grpc.server import Context
 from postingengine.v1.event_pb2 import SubscribeRequest
 
 SUBSCRIPTIONS_MAX: Final = 256

@@ -11,9 +11,9 @@ from typing import Final, Literal, Protocol, TypeAlias
 
 import numpy as np
 
-from engine.core.record_objects import NO_ID
-from engine.core.records import REFERENCE, Words
-from engine.core.texts import (
+from engine.core.formats.record_objects import NO_ID
+from engine.core.formats.records import REFERENCE, Words
+from engine.core.formats.texts import (
     FIRST_METADATA_KIND,
     ResolvedReference,
     TextKind,
@@ -46,7 +46,7 @@ from postingengine.v1.transfer_pb2 import PackedText
 Texts: TypeAlias = dict[bytes, bytes]
 """Maps the 16-byte key in a transfer's or account's reference field to its encoded description or text reference.
 
-See `engine.core.texts` for the encoding.
+See `engine.core.formats.texts` for the encoding.
 """
 NO_TEXTS: Final[Texts] = {}
 ID_BYTES: Final = 16

@@ -7,7 +7,7 @@ import grpc
 
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import decode_steps
-from engine.core.records import as_words
+from engine.core.formats.records import as_words
 from engine.core.runs.request import decode_runs, is_run_payload
 from engine.peer.v1.peer_service_pb2 import StepRequest
 from engine.rpc.group_client import GroupClient, LeaderResponse

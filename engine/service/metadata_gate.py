@@ -1,4 +1,4 @@
-"""Keeps metadata out of a group's log while one of its replicas would stop at it (`engine.core.texts`)."""
+"""Keeps metadata out of a group's log while one of its replicas would stop at it (`engine.core.formats.texts`)."""
 
 from typing import Any
 

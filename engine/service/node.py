@@ -11,19 +11,12 @@ from typing import Final, Protocol
 from engine.config import ClusterConfig, group_config, metrics_address, replica_config, settings_differences
 from engine.core.roles import Roles
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.host.threads import deprioritize_process
 from engine.peer.v1 import peer_service_pb2
 from engine.replication.interface import LogStatus, Role
 from engine.replication.raft.follower_acks import StalenessTracker
 from engine.rpc.faults import MILLISECOND_NS
-from engine.rpc.process.metrics import MetricsServer
-from engine.rpc.process.new_groups import GroupConfigReloader
-from engine.rpc.process.process import ProcessLifetime, finish_startup
-from engine.rpc.process.tracing import set_up_tracing
-from engine.rpc.security.access import AccessControl
-from engine.rpc.security.caller_limits import CallerLimits, CallerRules
-from engine.rpc.security.callers import make_server
-from engine.rpc.security.certificates import load_security, node_name, unprotected_port_warnings, watch_certificates
-from engine.rpc.server import (
+from engine.rpc.grpc.server import (
     CAUGHT_UP,
     LEADS,
     NEEDS_REPLICA_PREFIX,
@@ -34,6 +27,14 @@ from engine.rpc.server import (
     build_bytes_handler,
     method_handlers,
 )
+from engine.rpc.process.metrics import MetricsServer
+from engine.rpc.process.new_groups import GroupConfigReloader
+from engine.rpc.process.process import ProcessLifetime, finish_startup
+from engine.rpc.process.tracing import set_up_tracing
+from engine.rpc.security.access import AccessControl
+from engine.rpc.security.caller_limits import CallerLimits, CallerRules
+from engine.rpc.security.callers import make_server
+from engine.rpc.security.certificates import load_security, node_name, unprotected_port_warnings, watch_certificates
 from engine.rpc.streams import Streams
 from engine.rpc.subscriptions import Subscriptions
 from engine.rpc.tcp_transport.caller_connections import ClientTransportServer, ConnectionTerms, Handler
@@ -89,7 +90,6 @@ from engine.storage.cross_group.open_transactions import OpenTransaction as Foun
 from engine.storage.folder import DataFolder, FolderIdentity, open_folder, record_fatal_errors
 from engine.storage.recovery import StoreLimits, open_state_machine
 from engine.storage.state_machine import StateMachine
-from engine.threads import deprioritize_process
 from postingengine.v1 import admin_service_pb2, posting_service_pb2
 from postingengine.wire import leader_greeting_number
 

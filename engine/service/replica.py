@@ -14,8 +14,8 @@ from msgspec.structs import replace
 
 from engine.config import ClusterConfig, initial_settings
 from engine.core.cross_group.step_record import StepRecord
-from engine.core.log_record import RecordKind, read_record_kind
-from engine.core.records import Words
+from engine.core.formats.log_record import RecordKind, read_record_kind
+from engine.core.formats.records import Words
 from engine.core.settings import Settings, encode_settings
 from engine.exit_codes import EngineStopped, ExitCode, JournalDamaged
 from engine.replication.interface import HealthSeverity, NotProposed, ReplicaHealth, ReplicatedLog, Role

@@ -12,9 +12,9 @@ from prometheus_client.metrics_core import Metric
 from engine.config import ClusterConfig, ReplicaConfig, group_config, metrics_address, split_address
 from engine.replication.transport.transport import PeerAddress
 from engine.rpc.faults import Fault
+from engine.rpc.grpc.server import Context
 from engine.rpc.responses import Results
 from engine.rpc.security.certificates import Security, is_loopback
-from engine.rpc.server import Context
 
 # Replica addresses come from cluster.yml until each replica announces its own.
 
@@ -120,7 +120,7 @@ class DirectPostRecorder(Protocol):
     """Records metrics for batches that clients post directly to this replica."""
 
     def watch(self, started_s: float, fault: Fault | None, batch: bytes, context: Context) -> None:
-        """Record a finished batch's duration and fault (`engine.rpc.server.RequestObserver`)."""
+        """Record a finished batch's duration and fault (`engine.rpc.grpc.server.RequestObserver`)."""
 
     def transfers(self, results: Results, faults: list[Fault]) -> None:
         """Count the outcomes and faults of a batch's transfers."""

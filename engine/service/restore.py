@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Final, TypeAlias
 
-from engine.core.log_record import Caller
+from engine.core.formats.log_record import Caller
 from engine.core.settings import Settings
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.formatting import format_timestamp

@@ -31,7 +31,7 @@ import lmdb
 import msgspec
 
 from engine.core.account_metadata import AccountMetadata, SetAccountMetadata, is_newer_metadata
-from engine.core.log_record import RecordKind, read_record_kind
+from engine.core.formats.log_record import RecordKind, read_record_kind
 from engine.core.name_pattern import NamePattern
 from engine.core.settings_change import decode_change
 from engine.exit_codes import EngineStopped, ExitCode

@@ -1,7 +1,7 @@
 """Stores the current description and metadata of accounts, and an index of the metadata.
 
-The row of an account creation or update holds the key of its texts (`engine.core.texts`). This store is updated while
-that row is applied. An account's texts therefore change atomically with its version, and a caller who reads the
+The row of an account creation or update holds the key of its texts (`engine.core.formats.texts`). This store is updated
+while that row is applied. An account's texts therefore change atomically with its version, and a caller who reads the
 metadata, changes a pair and sends it back with that version cannot overwrite a concurrent change.
 
 ==============  ==================================================================================================
@@ -25,8 +25,8 @@ import numpy as np
 import xxhash
 
 from engine.core.code_sets import is_one_of
-from engine.core.records import DEBIT, ID, LAST_WORD, Kind, Words, extract_kinds, extract_outcomes
-from engine.core.texts import FIRST_METADATA_KIND, TextKind, extract_encoded_pairs, extract_text
+from engine.core.formats.records import DEBIT, ID, LAST_WORD, Kind, Words, extract_kinds, extract_outcomes
+from engine.core.formats.texts import FIRST_METADATA_KIND, TextKind, extract_encoded_pairs, extract_text
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.environment import RecordPayloadStore, read_prefixed_items
 from engine.storage.jit import LAST_EFFECTIVE_OUTCOME

@@ -11,7 +11,7 @@ from typing import Any, Final
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.apply_batch import as_kernel_array
+from engine.core.apply.batch import as_kernel_array
 from engine.core.batch_io import (
     CrossGroupFields,
     PreloadedRows,
@@ -22,12 +22,7 @@ from engine.core.batch_io import (
 from engine.core.code_sets import is_one_of
 from engine.core.cross_group.states import State, Step
 from engine.core.cross_group.step_record import StepRecord, step_words
-from engine.core.kernel.arrays import WorkArrays
-from engine.core.kernel.open_transactions import mark_verifiable_rows
-from engine.core.kernel.reservations import POSITION, RESERVED
-from engine.core.ledger_state import LedgerState
-from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX, Outcome
-from engine.core.records import (
+from engine.core.formats.records import (
     AMOUNT,
     FOLLOWED,
     KIND_SHIFT,
@@ -41,6 +36,11 @@ from engine.core.records import (
     extract_kinds,
     extract_outcomes,
 )
+from engine.core.kernel.arrays import WorkArrays
+from engine.core.kernel.open_transactions import mark_verifiable_rows
+from engine.core.kernel.reservations import POSITION, RESERVED
+from engine.core.ledger_state import LedgerState
+from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX, Outcome
 from engine.storage.cold.id_matches import narrow_to_first_rows
 from engine.storage.cross_group.locked_originals import LockedOriginals
 from engine.storage.cross_group.transaction_states import (

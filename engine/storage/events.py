@@ -24,10 +24,9 @@ import numpy.typing as npt
 
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import has_resolved_legs
-from engine.core.log_record import HEADER, RULES_10, Caller, read_callers, read_format_version
-from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX, FIRST_CONFLICT, LAST_CONFLICT, Outcome
-from engine.core.record_objects import Event, unpack
-from engine.core.records import (
+from engine.core.formats.log_record import HEADER, RULES_10, Caller, read_callers, read_format_version
+from engine.core.formats.record_objects import Event, unpack
+from engine.core.formats.records import (
     AMOUNT,
     LAST_WORD,
     RECORD_BYTES,
@@ -43,7 +42,8 @@ from engine.core.records import (
     extract_outcomes,
     to_signed,
 )
-from engine.core.texts import ResolvedReference, may_have_texts
+from engine.core.formats.texts import ResolvedReference, may_have_texts
+from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX, FIRST_CONFLICT, LAST_CONFLICT, Outcome
 from engine.core.velocity_limits import SETS_LIMITS_FLAG, find_limit_commands, without_limits
 from engine.storage.journal.block import Block
 from engine.storage.journal.journal import Journal
@@ -116,7 +116,8 @@ class JournalEvents(NamedTuple):
     """A batch of n events in journal order, with the cursor for the next read."""
 
     packed: bytes
-    """The events as one 128-byte row each (`engine.core.records`), with the internal two-phase commit bits cleared."""
+    """The events as one 128-byte row each (`engine.core.formats.records`), with the internal two-phase commit bits
+    cleared."""
     positions: npt.NDArray[np.uint64]
     """Shape (n,): the journal position of each event."""
     callers: tuple[str, ...]

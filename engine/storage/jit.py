@@ -9,9 +9,9 @@ from numba import types
 from numba.core import cgutils
 from numba.extending import intrinsic
 
-from engine.core.jit import entry, helper, outlined
+from engine.core.compiler.jit import entry, helper, outlined
+from engine.core.formats.records import Words
 from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX
-from engine.core.records import Words
 
 __all__ = ["copy_row", "entry", "helper", "outlined"]
 

@@ -17,8 +17,8 @@ import numpy as np
 import numpy.typing as npt
 from numba import types
 
-from engine.core.direct_calls import skip_type_checks
-from engine.core.jit import cached_jit
+from engine.core.compiler.direct_calls import skip_type_checks
+from engine.core.compiler.jit import cached_jit
 from engine.storage.environment import DATA_FILE
 
 _MADVISE: Final = getattr(ctypes.CDLL(None), "madvise", None)

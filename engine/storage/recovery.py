@@ -11,9 +11,9 @@ from typing import Final, NamedTuple, TypeVar
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.formats.log_record import LogRecordDamaged, read_record_kind
+from engine.core.formats.records import Words
 from engine.core.ledger_state import LedgerState
-from engine.core.log_record import LogRecordDamaged, read_record_kind
-from engine.core.records import Words
 from engine.exit_codes import DerivedDataDamaged, EngineStopped, ExitCode
 from engine.storage.checkpoint import CHECKPOINT_INTERVAL_BYTES, CheckpointManifest, Checkpoints, delete_checkpoint
 from engine.storage.cold.cold_blocks import NOT_CONFIGURED_MESSAGE

@@ -1,4 +1,4 @@
-"""Loads a log record with a single new transfer into reusable work arrays (`engine.core.apply_single`).
+"""Loads a log record with a single new transfer into reusable work arrays (`engine.core.apply.single_transfer`).
 
 This covers a transfer whose id is certainly new and that refers to nothing, such as a post or a reservation, or only to
 an open reservation of this group, such as a commit. The state machine loads every other record as a batch,
@@ -10,14 +10,14 @@ from typing import Final
 import numpy as np
 
 from engine import short_path
-from engine.core.apply_single import SingleTransferBatch
-from engine.core.apply_single_step import SingleStepBatch, read_single_step_header
+from engine.core.apply.single_step import SingleStepBatch, read_single_step_header
+from engine.core.apply.single_transfer import SingleTransferBatch
 from engine.core.batch_io import build_empty_preload
 from engine.core.cross_group.step_record import STEP_AMOUNT
 from engine.core.cross_group.step_responses import STEP_RESERVATION, STEP_RESPONSE, StepResponses
+from engine.core.formats.log_record import read_single_transfer_time
+from engine.core.formats.records import CALLER_TRANSFER_KINDS, DEPENDENT_KINDS, RECORD_BYTES, Kind
 from engine.core.ledger_state import LedgerState
-from engine.core.log_record import read_single_transfer_time
-from engine.core.records import CALLER_TRANSFER_KINDS, DEPENDENT_KINDS, RECORD_BYTES, Kind
 from engine.storage.batch_loader import BatchLoader, build_reservation_preload
 
 _KIND_FROM_END: Final = 122 - RECORD_BYTES

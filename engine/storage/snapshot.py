@@ -21,8 +21,8 @@ from typing import IO, Final, NamedTuple
 import lmdb
 from blake3 import blake3
 
-from engine import threads
 from engine.exit_codes import EngineStopped, ExitCode, require
+from engine.host import threads
 from engine.storage.cold.catalog import delete_thawed_chunks
 from engine.storage.environment import (
     DATA_FILE,

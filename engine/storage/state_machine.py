@@ -19,8 +19,7 @@ from typing import Final, NamedTuple, TypeAlias, cast
 import numpy as np
 import numpy.typing as npt
 
-from engine import threads
-from engine.core.apply_batch import (
+from engine.core.apply.batch import (
     StagedBatch,
     advance_position,
     advance_time,
@@ -30,9 +29,9 @@ from engine.core.apply_batch import (
     replay_rows,
     stage_batch,
 )
-from engine.core.apply_marks import attach_marks
-from engine.core.apply_single_step import PAYLOAD_BYTES, TAIL_BYTES
-from engine.core.apply_steps import StagedSteps, apply_staged_steps, build_step_result, replay_steps, stage_steps
+from engine.core.apply.marks import attach_marks
+from engine.core.apply.single_step import PAYLOAD_BYTES, TAIL_BYTES
+from engine.core.apply.steps import StagedSteps, apply_staged_steps, build_step_result, replay_steps, stage_steps
 from engine.core.batch_io import RESULT_DTYPE, BatchResult, StepBatchResult
 from engine.core.code_sets import is_one_of
 from engine.core.cross_group.states import State, Step
@@ -43,9 +42,7 @@ from engine.core.cross_group.step_responses import (
     StepResponses,
 )
 from engine.core.cross_group.step_summary import StepSummary, summarize_steps
-from engine.core.id_claims import ClaimResults, decode_claims
-from engine.core.ledger_state import LedgerState
-from engine.core.log_record import (
+from engine.core.formats.log_record import (
     RULES_8,
     RULES_12,
     LogRecord,
@@ -57,14 +54,17 @@ from engine.core.log_record import (
     read_record_kind,
     renumber_caller_rows,
 )
+from engine.core.formats.records import RECORD_BYTES, Words, as_words
+from engine.core.id_claims import ClaimResults, decode_claims
+from engine.core.ledger_state import LedgerState
 from engine.core.outcomes import ResultFlag
-from engine.core.records import RECORD_BYTES, Words, as_words
 from engine.core.runs.apply import apply_run_record
 from engine.core.runs.request import is_run_payload
 from engine.core.runs.results import RunResults
 from engine.core.settings import decode_settings
 from engine.core.settings_change import decode_change
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.host import threads
 from engine.storage.batch_loader import BatchLoader
 from engine.storage.checkpoint import CHUNKS_COPIED_PER_SAVE, Checkpoints
 from engine.storage.cold.records import ReleaseCopies, decode_cold_change

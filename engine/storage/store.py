@@ -25,8 +25,8 @@ import lmdb
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.log_record import RecordKind, read_record_kind
-from engine.core.records import Words
+from engine.core.formats.log_record import RecordKind, read_record_kind
+from engine.core.formats.records import Words
 from engine.core.settings import Settings
 from engine.exit_codes import ExitCode, require
 from engine.storage.account_metadata import AccountMetadataStore

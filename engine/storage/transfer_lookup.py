@@ -17,10 +17,7 @@ import numpy as np
 
 from engine.core.batch_io import NO_POSITION
 from engine.core.cross_group.states import Step
-from engine.core.kernel import reservations
-from engine.core.kernel.u128 import ALL_ONES
-from engine.core.outcomes import Outcome
-from engine.core.records import (
+from engine.core.formats.records import (
     CREDIT,
     DEBIT,
     FOLLOWED,
@@ -32,6 +29,9 @@ from engine.core.records import (
     copy_word_pairs,
     extract_outcomes,
 )
+from engine.core.kernel import reservations
+from engine.core.kernel.u128 import ALL_ONES
+from engine.core.outcomes import Outcome
 from engine.formatting import NS_PER_S
 from engine.storage import transfer_status as status
 from engine.storage.cold.id_matches import narrow_by_id_checks, narrow_to_ends

@@ -11,11 +11,11 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.batch_io import ReservationEnd
+from engine.core.compiler.jit import entry, helper
 from engine.core.cross_group.states import Step
-from engine.core.jit import entry, helper
+from engine.core.formats.records import AMOUNT, ID, LAST_WORD, TIMESTAMP, VARIABLE_FLAGS, Kind, Words
 from engine.core.kernel.u128 import ALL_ONES, ZERO, add, subtract
 from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX, Outcome
-from engine.core.records import AMOUNT, ID, LAST_WORD, TIMESTAMP, VARIABLE_FLAGS, Kind, Words
 from engine.storage.journal.compact_block import Indexes
 from engine.storage.journal.row_reader import (
     BOOKED_NS,

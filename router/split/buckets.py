@@ -34,10 +34,10 @@ from engine.rpc.tcp_transport.frames import Metadata
 from postingengine.amounts import unsigned
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest, GetTransfersResponse
 from postingengine.v1.transfer_pb2 import StoredTransfer, TransferKind
-from router.cross_group.general_driver import RECALL_UNAVAILABLE
-from router.cross_group.network import SplitAccountServices
 from router.directory import ClusterDirectory
-from router.fan_out import gather_responses, require_all
+from router.posting.general_driver import RECALL_UNAVAILABLE
+from router.posting.network import SplitAccountServices
+from router.reading.fan_out import gather_responses, require_all
 from router.request_context import CALLER_KEY
 from router.split_map import SplitEntry, SplitMap
 

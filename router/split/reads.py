@@ -43,8 +43,15 @@ from postingengine.v1.posting_service_pb2 import (
 )
 from postingengine.v1.statement_pb2 import Entry, EntrySide, PostedBalance
 from postingengine.v1.types_pb2 import Basis, ReadPoint
-from router.fan_out import CallGroup, gather_or_cancel, gather_responses, has_passed, require_all, separate_faults
-from router.paging import (
+from router.reading.fan_out import (
+    CallGroup,
+    gather_or_cancel,
+    gather_responses,
+    has_passed,
+    require_all,
+    separate_faults,
+)
+from router.reading.paging import (
     SNAPSHOT_KEY,
     PendingPage,
     TokenCount,

@@ -12,8 +12,8 @@ from itertools import compress
 from typing import Final
 
 from engine.config import LimitsConfig
+from engine.core.formats.records import AccountFlag
 from engine.core.outcomes import Outcome
-from engine.core.records import AccountFlag
 from engine.core.split.buckets import AccountPresence, BucketReport, is_internal_id
 from engine.peer.v1.peer_service_pb2 import MergeBucketsRequest, MergeBucketsResponse
 from engine.rpc import faults
@@ -27,9 +27,9 @@ from postingengine.v1.admin_service_pb2 import (
     SplitAccountRequest,
     SplitAccountResponse,
 )
-from router.cross_group.general_driver import RECALL_UNAVAILABLE
 from router.directory import ClusterDirectory
-from router.fan_out import CallerContext, result_or_fault
+from router.posting.general_driver import RECALL_UNAVAILABLE
+from router.reading.fan_out import CallerContext, result_or_fault
 from router.request_context import (
     Handler,
     MessageHandler,

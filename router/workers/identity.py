@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 import grpc
 
 from engine.config import ClusterConfig
-from engine.rpc.server import Context
+from engine.rpc.grpc.server import Context
 from engine.rpc.tcp_transport.caller_connections import Handler
 from postingengine.wire import PROCESS_KEY, PROCESS_QUERY
 

@@ -12,8 +12,8 @@ from typing import Final, NamedTuple
 import xxhash
 
 from engine.config import LimitsConfig
+from engine.rpc.grpc.server import Server
 from engine.rpc.security.caller_limits import CallerLimits, _CallerUsage
-from engine.rpc.server import Server
 
 WORD_BYTES: Final = 8
 CALLER_SLOTS: Final = 1 << 14

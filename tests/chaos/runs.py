@@ -8,7 +8,7 @@ from typing import Final
 import grpc
 
 from engine.core.cross_group.states import Step
-from engine.core.log_record import RULES_8, decode_log_record, read_format_version
+from engine.core.formats.log_record import RULES_8, decode_log_record, read_format_version
 from engine.service.resharding.peer_clients import READ_JOURNAL
 from engine.storage.archive.reader import read_blocks
 from engine.storage.journal.block import decode_block

@@ -17,7 +17,7 @@ from apps.bench.batches import account_ids, build_commits, build_reserves, unifo
 from bench.peers.peer import NotPosted
 from bench.peers.postgres import Postgres, PostgresPeer, PostgresServers
 from bench.postgres_server import NOT_INSTALLED, find_postgres_bin
-from engine.core.records import Words
+from engine.core.formats.records import Words
 
 ACCOUNTS = account_ids(20, 1)
 STRANGER = np.array([7, 7], np.uint64)

@@ -13,9 +13,9 @@ import msgspec
 import pytest
 
 from engine.exit_codes import ExitCode
+from tests.support.clusters.supervised_cluster import WAIT_S_MAX, Up
 from tests.support.ports import free_address
 from tests.support.processes.cluster import run
-from tests.support.supervised_cluster import WAIT_S_MAX, Up
 
 
 @pytest.fixture

@@ -12,19 +12,19 @@ import pytest
 from engine.exit_codes import ExitCode
 from engine.failpoints import FAILPOINT_VARIABLE, Failpoint
 from postingengine import Account, AsyncClient, new_id
-from tests.support.cold_history import (
+from tests.support.clusters.running_cluster import until
+from tests.support.ports import free_address
+from tests.support.processes.backed_up_cluster import restored
+from tests.support.processes.caller import Caller
+from tests.support.processes.cluster import Cluster, run
+from tests.support.servers.s3_server import BUCKET, CREDENTIALS, s3_server
+from tests.support.storage.cold_history import (
     WAIT_S_MAX,
     enable_cold_history,
     list_metrics_addresses,
     read_metric,
     wait_for_metric,
 )
-from tests.support.ports import free_address
-from tests.support.processes.backed_up_cluster import restored
-from tests.support.processes.caller import Caller
-from tests.support.processes.cluster import Cluster, run
-from tests.support.running_cluster import until
-from tests.support.s3_server import BUCKET, CREDENTIALS, s3_server
 
 pytestmark = pytest.mark.long
 PAYER, PAYEE, REFERENCE = (bytes([number]) * 16 for number in (1, 2, 3))

@@ -13,8 +13,8 @@ import pytest
 
 from postingengine import Account, AsyncClient, Client, Transfer
 from postingengine.sending import link
+from tests.support.clusters.supervised_cluster import WAIT_S_MAX, Up
 from tests.support.processes.cluster import run
-from tests.support.supervised_cluster import WAIT_S_MAX, Up
 
 pytestmark = pytest.mark.long
 

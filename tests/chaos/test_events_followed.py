@@ -8,7 +8,7 @@ import asyncio
 import pytest
 
 from postingengine import Account, AsyncClient, Event, EventKind
-from tests.support.event_subscriber import POSTS_BETWEEN, WAIT_S_MAX, Load
+from tests.support.clusters.event_subscriber import POSTS_BETWEEN, WAIT_S_MAX, Load
 from tests.support.processes.cluster import Cluster
 
 pytestmark = pytest.mark.long

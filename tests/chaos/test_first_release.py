@@ -10,16 +10,16 @@ from pathlib import Path
 
 import pytest
 
-from engine.core.log_record import read_format_version
+from engine.core.formats.log_record import read_format_version
 from engine.storage.archive.manifest import read_manifest
 from engine.storage.archive.reader import read_blocks
 from engine.storage.journal.block import decode_block
 from postingengine import AccountUpdate, Client, Outcome, new_id
 from tests.release import fourth, requests, second, third
-from tests.support.cold_history import WAIT_S_MAX, enable_cold_history, list_metrics_addresses, wait_for_metric
 from tests.support.ports import LOOPBACK, free_address
 from tests.support.processes.backed_up_cluster import restored
 from tests.support.processes.cluster import Cluster
+from tests.support.storage.cold_history import WAIT_S_MAX, enable_cold_history, list_metrics_addresses, wait_for_metric
 
 STORED = Path(requests.__file__).parent
 Opened = Callable[[str], Cluster]

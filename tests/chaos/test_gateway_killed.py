@@ -19,9 +19,9 @@ import httpx
 import pytest
 
 from apps.common.connection import check_health
-from engine.rpc.server import LEADS
+from engine.rpc.grpc.server import LEADS
 from postingengine.testing import executable
-from tests.support.gateway_cluster import WAIT_S_MAX, GatewayCluster, gateway_cluster, read_events, wait_for
+from tests.support.clusters.gateway_cluster import WAIT_S_MAX, GatewayCluster, gateway_cluster, read_events, wait_for
 from tests.support.ports import free_address
 
 pytestmark = pytest.mark.long

@@ -24,7 +24,7 @@ from postingengine import Client, Outcome, Result, id_of_name
 from postingengine.testing import Engine
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest, SplitAccountRequest
 from postingengine.v1.admin_service_pb2_grpc import AdminServiceStub
-from tests.support.manual_examples import PRINTED_ADDRESS, read_examples
+from tests.support.manual.examples import PRINTED_ADDRESS, read_examples
 from tests.support.paths import ROOT
 
 BUYERS: Final = 32

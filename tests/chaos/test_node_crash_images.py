@@ -21,8 +21,8 @@ import pytest
 
 from engine.config import ColdHistoryConfig
 from engine.core.bounds import BATCH_TRANSFERS_MAX
+from engine.core.formats.records import Kind, as_records
 from engine.core.outcomes import Outcome
-from engine.core.records import Kind, as_records
 from engine.exit_codes import EngineStopped
 from engine.failpoints import FAILPOINT_VARIABLE, Failpoint
 from engine.replication.single_replica_log import SingleLogLimits, SingleReplicaLog
@@ -35,11 +35,11 @@ from engine.storage.recovery import StoreLimits, open_state_machine
 from engine.storage.state_machine import StateMachine
 from engine.storage.verify.verify import verify
 from tests.chaos.mixed_cluster import MixedCluster
-from tests.support.cold_history import WAIT_S_MAX, enable_cold_history, list_metrics_addresses, wait_for_metric
 from tests.support.processes.caller import Books, Caller
 from tests.support.processes.calls import HEAL_S_MAX
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.recorded_writes import build_recorder
+from tests.support.storage.cold_history import WAIT_S_MAX, enable_cold_history, list_metrics_addresses, wait_for_metric
 
 pytestmark = pytest.mark.long
 

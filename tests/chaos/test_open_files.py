@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from postingengine import Account, Client, new_id
-from tests.support.supervised_cluster import Up
+from tests.support.clusters.supervised_cluster import Up
 
 pytestmark = pytest.mark.long
 

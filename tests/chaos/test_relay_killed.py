@@ -21,8 +21,8 @@ import pytest
 
 from postingengine import Account, Client, new_id
 from postingengine.testing import Engine, executable
-from tests.support.nats_server import NatsServer
-from tests.support.postgres_server import PostgresServer, postgres_server
+from tests.support.servers.nats_server import NatsServer
+from tests.support.servers.postgres_server import PostgresServer, postgres_server
 
 pytestmark = pytest.mark.long
 

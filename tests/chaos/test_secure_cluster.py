@@ -16,7 +16,7 @@ from engine.config import load_config
 from engine.rpc.security.certificates import AUTHORITY_FILE, certificate_paths, client_name
 from postingengine import Account, Client, Fault, new_id
 from postingengine.testing import Engine, executable
-from tests.support.secure_cluster import Shown
+from tests.support.security.secure_cluster import Shown
 
 pytestmark = pytest.mark.long
 

@@ -15,8 +15,8 @@ import pytest
 from engine.core.business_days import DAY_NS
 from engine.storage.verify.verify import verify
 from tests.support.processes.recorded_writes import Recording, build_recorder
-from tests.support.step_histories import Logged, opened_group, world
-from tests.support.storage_histories import TINY
+from tests.support.storage.histories import TINY
+from tests.support.storage.step_histories import Logged, opened_group, world
 
 GROUP = 0
 RECORDS = 90

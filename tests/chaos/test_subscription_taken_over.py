@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from postingengine import Account, AsyncClient
-from tests.support.event_subscriber import WAIT_S_MAX, Load
+from tests.support.clusters.event_subscriber import WAIT_S_MAX, Load
 from tests.support.processes.cluster import Cluster
 
 pytestmark = pytest.mark.long

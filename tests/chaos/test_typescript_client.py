@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from postingengine.testing import Engine
-from tests.support.typescript_client import INSTALL_OPTIONS, build_client, install_locked_packages, run
+from tests.support.clients.typescript_client import INSTALL_OPTIONS, build_client, install_locked_packages, run
 
 pytestmark = pytest.mark.long
 

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.clusters.supervised_cluster import Up
+from tests.support.manual.runbook import advised
 from tests.support.ports import free_address
 from tests.support.processes.cluster import run
-from tests.support.runbook import advised
-from tests.support.supervised_cluster import Up
 
 pytestmark = pytest.mark.long
 

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from engine.exit_codes import ExitCode
+from tests.support.clusters.supervised_cluster import WAIT_S_MAX, Up
 from tests.support.processes.cluster import run
-from tests.support.supervised_cluster import WAIT_S_MAX, Up
 
 pytestmark = pytest.mark.long
 

@@ -12,11 +12,11 @@ TEST: Final = re.compile(r"`(tests/[\w/]+\.py)::(\w+)`")
 ASKS: Final = re.compile(r"client(?:_of)?(?:\([^()]*\))?\.(?:call|request)\(")
 WHO_ASK: Final = {
     "router/administration.py": "has replicas change",
-    "router/cross_group/immediate_steps.py": "sends the steps of a single transfer",
-    "router/fan_out.py": "reads",
-    "router/id_claims.py": "claims ids",
-    "router/local_posts.py": "posts",
-    "router/reads.py": "changes accounts",
+    "router/posting/immediate_steps.py": "sends the steps of a single transfer",
+    "router/reading/fan_out.py": "reads",
+    "router/posting/id_claims.py": "claims ids",
+    "router/posting/local_posts.py": "posts",
+    "router/reading/reads.py": "changes accounts",
     "router/split/buckets.py": "creates buckets",
     "router/split/maintenance.py": "reports hot accounts",
     "router/split/splitting.py": "merges buckets",
@@ -47,4 +47,4 @@ def test_links_lead_to_existing_files() -> None:
 
 def test_routers_read_from_groups_in_one_way() -> None:
     found = {str(one.relative_to(ROOT)) for one in (ROOT / "router").rglob("*.py") if ASKS.search(one.read_text())}
-    assert found == WHO_ASK.keys(), "whoever reads asks by `router/fan_out.py`"
+    assert found == WHO_ASK.keys(), "whoever reads asks by `router/reading/fan_out.py`"

@@ -16,8 +16,9 @@ import postingengine
 from postingengine import Client, id_of_name
 from postingengine.ids import NameId
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest
-from tests.support.example_cluster import ExampleCluster
-from tests.support.manual_examples import (
+from tests.support.clients.typescript_client import build_client, run
+from tests.support.manual.example_cluster import ExampleCluster
+from tests.support.manual.examples import (
     PRINTED_ADDRESS,
     PRINTED_HTTP_ADDRESS,
     Example,
@@ -26,8 +27,7 @@ from tests.support.manual_examples import (
     run_examples,
 )
 from tests.support.paths import ROOT
-from tests.support.postgres_server import postgres_server
-from tests.support.typescript_client import build_client, run
+from tests.support.servers.postgres_server import postgres_server
 
 CLIENT_GUIDE: Final = ROOT / "docs/clients.md"
 RECIPES: Final = sorted(ROOT.glob("docs/recipes/*.md"))

@@ -14,7 +14,7 @@ from apps.common.values import parse_id
 from engine.exit_codes import ExitCode
 from engine.storage.archive.manifest import read_manifest
 from postingengine import Account, Client
-from tests.support.recovery_site import PAGE, Site, recipes
+from tests.support.manual.recovery_site import PAGE, Site, recipes
 
 ALICE: Final = parse_id("name:alice")
 PAYERS: Final = range(1, 17)

@@ -76,7 +76,7 @@ from chaos.generator.operations import (
     Update,
     Wait,
 )
-from engine.core.records import AMOUNT_ALL, CALLER_TRANSFER_KINDS, AccountFlag, Flag, Kind
+from engine.core.formats.records import AMOUNT_ALL, CALLER_TRANSFER_KINDS, AccountFlag, Flag, Kind
 
 KINDS = {kind.name.lower(): kind for kind in sorted(CALLER_TRANSFER_KINDS)}
 LIMITS = {

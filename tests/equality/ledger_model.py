@@ -10,11 +10,11 @@ from chaos.generator.operations import Batch, Chain, Close, Expire, Leg, Opening
 from chaos.generator.transfers import EXPIRY_PERIOD_S, AccountEstimate
 from engine.config import initial_settings
 from engine.core.business_days import CloseDay, ClosedDay
+from engine.core.formats.record_objects import pack
+from engine.core.formats.records import AccountFlag, Kind, as_words
 from engine.core.model.state import StoredRecord
 from engine.core.model.steps import StepModel
 from engine.core.outcomes import Outcome, took_effect
-from engine.core.record_objects import pack
-from engine.core.records import AccountFlag, Kind, as_words
 from engine.core.settings import Settings
 from engine.core.validation import faults_of
 from tests.equality.cluster import Layout, config_of

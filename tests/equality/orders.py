@@ -16,10 +16,10 @@ from engine.core.cross_group.states import Step as ChainStep
 from engine.core.cross_group.states import StepCommand
 from engine.core.cross_group.step_record import StepRecord
 from engine.core.cross_group.step_record import build_steps as steps_of_orders
+from engine.core.formats.record_objects import Event, pack
+from engine.core.formats.records import AccountFlag, Flag, Kind
 from engine.core.model.steps import StepModel
 from engine.core.outcomes import Outcome, ResultFlag
-from engine.core.record_objects import Event, pack
-from engine.core.records import AccountFlag, Flag, Kind
 from engine.core.request_faults import Fault
 from engine.core.velocity_limits import NO_LIMIT, with_limits
 from tests.equality.acts import LIMITS, Act, Batch, Chain, Line, Opening, Read, Update, Wait

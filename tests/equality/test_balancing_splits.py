@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from engine.core.log_record import RULES_12, read_format_version
+from engine.core.formats.log_record import RULES_12, read_format_version
 from engine.rpc.faults import Reason
 from engine.service.writing.bucket_rules import BucketRules
 from tests.equality.acts import read_lines

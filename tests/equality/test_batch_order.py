@@ -14,9 +14,9 @@ from engine.rpc.faults import Reason, refused
 from engine.rpc.tcp_transport.frames import Metadata
 from postingengine.v1 import posting_service_pb2
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest
-from router.cross_group import batch_order
+from router.posting import batch_order
 from tests.equality.cluster import OTHER_ROUTER, ROUTER
-from tests.support.split_cluster import NO_ANSWER, Call, SplitCluster, run_scenario
+from tests.support.router.split_cluster import NO_ANSWER, Call, SplitCluster, run_scenario
 
 USERS = ("ann", "ben", "cat", "dan")
 HOMES = {"bank": 0, "mint": 1, "vault": 1, "pool": 2, "shop": 1, "fees": 2, "ann": 1, "ben": 2, "cat": 1, "dan": 0}

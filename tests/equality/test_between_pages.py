@@ -65,7 +65,7 @@ from tests.equality.play import (
     signed,
     transfers_of,
 )
-from tests.support.paging import ACCOUNTS, TWO, Caller, lived
+from tests.support.router.paging import ACCOUNTS, TWO, Caller, lived
 
 ALONE = Layout(1, (("h", 0), ("stays", 0), ("a", 0)), grows=(0,))
 

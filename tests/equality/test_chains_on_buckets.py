@@ -10,9 +10,9 @@ import pytest
 from engine.core.cross_group import plan
 from engine.core.cross_group.move_legs import Effect, plan_moves
 from engine.core.cross_group.states import Step
-from router.cross_group import bucket_chains
+from router.posting import bucket_chains
 from tests.equality.cluster import OTHER_ROUTER
-from tests.support.split_cluster import NO_ANSWER, SplitCluster, run_scenario
+from tests.support.router.split_cluster import NO_ANSWER, SplitCluster, run_scenario
 
 HOMES = {"a": 0, "c": 1, "z": 2}
 HISTORY = """

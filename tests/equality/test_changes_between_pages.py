@@ -22,7 +22,7 @@ from postingengine.v1.posting_service_pb2 import (
 )
 from tests.equality.cluster import ROUTER, Layout, cluster
 from tests.equality.play import id_of, name_of, outcome_of
-from tests.support.paging import TWO, Caller, lived
+from tests.support.router.paging import TWO, Caller, lived
 
 PAGES_MAX = 40
 CUSTOMERS = ("a", "h", "stays", "b")

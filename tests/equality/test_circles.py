@@ -8,12 +8,12 @@ import pytest
 
 from engine.core.cross_group.states import Step
 from engine.service.api import transaction_steps
-from router.cross_group import coordinator_choice
+from router.posting import coordinator_choice
 from tests.equality.acts import read_lines
 from tests.equality.cluster import OTHER_ROUTER, ROUTER, Layout, cluster
 from tests.equality.play import LATE, Player, play
 from tests.equality.scripts import places
-from tests.support.split_cluster import SplitCluster, run_scenario
+from tests.support.router.split_cluster import SplitCluster, run_scenario
 
 
 @pytest.fixture(autouse=True)

@@ -22,7 +22,7 @@ from postingengine.v1.posting_service_pb2 import (
     ListLedgersResponse,
 )
 from tests.equality.play import id_of
-from tests.support.paging import TWO, lived
+from tests.support.router.paging import TWO, lived
 
 CHECKSUM = bytes(8)
 NESTED = msgspec.Raw(b"\x91" * 14_000 + b"\0")

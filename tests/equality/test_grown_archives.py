@@ -30,7 +30,7 @@ from engine.storage.verify.verify import verify
 from tests.equality.acts import read_lines
 from tests.equality.cluster import Layout, cluster
 from tests.equality.play import Player
-from tests.support.archives import add_all, back_up
+from tests.support.storage.archives import add_all, back_up
 
 HISTORY = """
 account a

@@ -2,7 +2,7 @@
 
 import pytest
 
-from engine.core.records import Kind
+from engine.core.formats.records import Kind
 from tests.equality.acts import Act, Balance, Batch, Grow, Leg, Line, Opening, Split, Statement
 from tests.equality.cluster import Layout
 from tests.equality.play import play

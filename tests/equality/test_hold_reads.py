@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import grpc
 import pytest
 
-from engine.core.record_objects import unpack
+from engine.core.formats.record_objects import unpack
 from engine.rpc.faults import Reason
 from engine.rpc.reads.queue import Read
 from engine.service.reading.transfer_batches import build_transfers_handler
@@ -18,7 +18,7 @@ from postingengine.v1.finding_pb2 import ListTransfersRequest, ListTransfersResp
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest, GetTransfersResponse
 from tests.equality.cluster import Layout
 from tests.equality.play import id_of, name_of
-from tests.support.paging import lived
+from tests.support.router.paging import lived
 
 ACCOUNTS = ("promo", "cash", "shop")
 FUNDING = """

@@ -9,7 +9,7 @@ from random import Random
 import grpc
 import pytest
 
-from engine.core.log_record import read_format_version
+from engine.core.formats.log_record import read_format_version
 from engine.core.outcomes import Outcome
 from engine.rpc.faults import Reason
 from engine.rpc.faults import refused as refusal

@@ -13,9 +13,9 @@ import pytest
 from engine.core.bounds import CHAIN_LEGS_MAX, LEGACY_CHAIN_LEGS_MAX
 from engine.replication.interface import LONG_CHAINS_FORMAT_LEVEL
 from engine.storage.cross_group import stored_responses
-from router.cross_group import chain_window
+from router.posting import chain_window
 from tests.equality.cluster import OTHER_ROUTER
-from tests.support.split_cluster import NO_ANSWER, run_scenario
+from tests.support.router.split_cluster import NO_ANSWER, run_scenario
 
 HOMES = {"a": 0, "b": 1, "c": 2, "d": 2}
 ACCOUNTS = "\n".join(f"account {name}" for name in HOMES)

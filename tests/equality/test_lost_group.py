@@ -10,7 +10,7 @@ from postingengine.v1.admin_service_pb2 import AuditRequest, AuditResponse
 from tests.equality.acts import read_lines
 from tests.equality.cluster import Layout, cluster
 from tests.equality.play import Player
-from tests.support.archives import back_up
+from tests.support.storage.archives import back_up
 
 LAYOUT = Layout(3, homes=(("a", 0), ("b", 1), ("c", 2), ("d", 0)))
 LOST_GROUP = 1

@@ -3,7 +3,7 @@
 import pytest
 
 from engine.service.recall import rounds
-from tests.support.split_cluster import run_scenario
+from tests.support.router.split_cluster import run_scenario
 
 HOMES = {"bank": 0, "buyer": 1, "far": 1}
 SHOPS = [f"shop{number}" for number in range(rounds.ROUND_ACCOUNTS_MAX + 6)]

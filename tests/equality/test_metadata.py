@@ -37,10 +37,10 @@ from postingengine.v1.posting_service_pb2 import (
     UpdateAccountsResponse,
 )
 from postingengine.v1.transfer_pb2 import Transfer
-from router.fan_out import POSTING_METHOD_PREFIX
+from router.reading.fan_out import POSTING_METHOD_PREFIX
 from tests.equality.cluster import Layout
 from tests.equality.play import id_of, name_of
-from tests.support.paging import TWO, Caller, lived
+from tests.support.router.paging import TWO, Caller, lived
 
 ONE: Final = Layout(1, (("h", 0), ("stays", 0), ("a", 0), ("b", 0)))
 THREE: Final = Layout(3, (("h", 2), ("stays", 0), ("a", 0), ("b", 1)))

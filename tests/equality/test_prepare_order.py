@@ -6,7 +6,7 @@ import pytest
 
 from engine.core.cross_group.states import Step
 from tests.equality.cluster import OTHER_ROUTER
-from tests.support.split_cluster import SplitCluster, run_scenario
+from tests.support.router.split_cluster import SplitCluster, run_scenario
 
 HOMES = {"bank": 0, "p": 0, "q": 1, "r": 2, "x": 0, "y": 1, "z": 2}
 HISTORY = """

@@ -18,7 +18,7 @@ from router.split.maintenance import ROUND_INTERVAL_S
 from tests.equality.cluster import OTHER_ROUTER
 from tests.equality.play import CALL_S, id_of, number, signed
 from tests.simulation.groups.wire import Handler
-from tests.support.split_cluster import Call, SplitCluster, run_scenario
+from tests.support.router.split_cluster import Call, SplitCluster, run_scenario
 
 DELAY_S: Final = 1.4
 HOME, OTHER_GROUP = 0, 1

@@ -5,14 +5,14 @@ import asyncio
 import pytest
 
 from engine.core.cross_group.states import Step
-from engine.core.record_objects import unpack
-from engine.core.records import Kind
+from engine.core.formats.record_objects import unpack
+from engine.core.formats.records import Kind
 from engine.rpc.faults import Reason, invalid
 from engine.storage.events import EventReader, JournalEventCursor, JournalEventFilter
-from router.cross_group.dispatch import ABORT_DELAY_S_MIN
+from router.posting.dispatch import ABORT_DELAY_S_MIN
 from tests.equality.cluster import OTHER_ROUTER
 from tests.equality.play import id_of
-from tests.support.split_cluster import SplitCluster, run_scenario
+from tests.support.router.split_cluster import SplitCluster, run_scenario
 
 pytestmark = pytest.mark.usefixtures("stopped_scan_clock")
 

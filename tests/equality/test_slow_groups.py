@@ -12,7 +12,7 @@ import grpc
 import pytest
 
 from chaos.generator.flows import DELAYS
-from engine.core.log_record import FORMAT_VERSION, read_format_version
+from engine.core.formats.log_record import FORMAT_VERSION, read_format_version
 from engine.replication.interface import NEVER_HEARD_S, ReplicaStatus, Role
 from engine.rpc.faults import CallFailed, Logged, Reason, fault_from_rpc_error, unavailable
 from engine.service.recall.rounds import Rounds
@@ -29,8 +29,8 @@ from tests.equality.acts import read_lines
 from tests.equality.cluster import Cluster, Layout, cluster
 from tests.equality.play import LATE, Player, id_of, transfers_of
 from tests.simulation.groups.shared_log import ReplicaLog
-from tests.support.paging import Caller
-from tests.support.split_cluster import rounds_of
+from tests.support.router.paging import Caller
+from tests.support.router.split_cluster import rounds_of
 
 LAYOUT = Layout(3, (("hot", 0), ("h", 0), ("a", 0), ("b", 1), ("c", 2), ("d", 2), ("new", 1)), grows=(0,))
 SPREAD = """

@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from tests.support.split_cluster import SplitCluster, run_scenario
+from tests.support.router.split_cluster import SplitCluster, run_scenario
 
 USERS = ("ann", "ben", "cat", "dan")
 HOMES = {"bank": 1, "shop": 0, "nobody": 0} | dict.fromkeys(USERS, 0)

@@ -10,7 +10,7 @@ from engine.core.split.pools import AccountSide, bucket_balance, reserved_in_buc
 from engine.service.recall.pauses import read_local_buckets
 from tests.equality.cluster import OTHER_ROUTER, ROUTER
 from tests.equality.play import id_of
-from tests.support.split_cluster import NO_ANSWER, Call, SplitCluster, run_scenario
+from tests.support.router.split_cluster import NO_ANSWER, Call, SplitCluster, run_scenario
 
 HOMES = {"bank": 1, "shop": 1, "near": 0, "far": 2}
 ACCOUNTS = "account bank\naccount near\naccount far\n"

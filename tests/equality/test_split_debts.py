@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from tests.support.split_cluster import NO_ANSWER, run_scenario
+from tests.support.router.split_cluster import NO_ANSWER, run_scenario
 
 HOMES = {"bank": 0, "wallet": 1, "other": 1, "shop": 1, "kiosk": 1, "far": 2}
 OVERDRAWN_IN_GROUP_0 = """

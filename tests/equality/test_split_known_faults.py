@@ -7,7 +7,7 @@ import pytest
 from engine.core.cross_group.states import Step
 from tests.equality.cluster import OTHER_ROUTER
 from tests.equality.play import id_of
-from tests.support.split_cluster import NO_ANSWER, SplitCluster, run_scenario
+from tests.support.router.split_cluster import NO_ANSWER, SplitCluster, run_scenario
 
 
 def with_and_without(split: str) -> pytest.MarkDecorator:

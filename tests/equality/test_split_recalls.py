@@ -13,7 +13,7 @@ from engine.service.recall.turns import Turn, Turns
 from engine.service.writing.bucket_rules import BucketRules
 from tests.equality.cluster import OTHER_ROUTER, ROUTER
 from tests.simulation.virtual_loop import virtually
-from tests.support.split_cluster import NO_ANSWER, Call, SplitCluster, run_scenario
+from tests.support.router.split_cluster import NO_ANSWER, Call, SplitCluster, run_scenario
 
 HOMES = {"pool": 0, "a": 0, "b": 1, "c": 2}
 ACCOUNTS = "account a\naccount b\naccount c\naccount pool limit=debits\nsplit pool\nwait 11"

@@ -21,7 +21,7 @@ from postingengine.v1.transfer_pb2 import Transfer
 from tests.equality.cluster import Layout
 from tests.equality.play import id_of, name_of
 from tests.equality.scripts import script, wrong_answers
-from tests.support.paging import TWO, Caller, lived
+from tests.support.router.paging import TWO, Caller, lived
 
 THREE = Layout(3, (("h", 2), ("stays", 0), ("a", 0), ("b", 1)))
 STEP_DELAY_S = 0.3

@@ -12,12 +12,12 @@ from engine.rpc.faults import Reason, fault_from_rpc_error
 from engine.rpc.tcp_transport.frames import POST_TRANSFERS
 from postingengine.v1.admin_service_pb2 import ServedAt
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
-from router.posting import PostHandlers
+from router.post_handlers import PostHandlers
 from tests.equality.acts import Batch, read_lines
 from tests.equality.cluster import OTHER_ROUTER, ROUTER
 from tests.equality.play import id_of, outcome_of, transfers_of
 from tests.simulation.groups.wire import CLIENTS
-from tests.support.split_cluster import NO_ANSWER, SplitCluster, run_scenario
+from tests.support.router.split_cluster import NO_ANSWER, SplitCluster, run_scenario
 
 HOMES = {"ann": 0, "amy": 0, "bob": 1, "ben": 1, "cy": 2, "shop": 2}
 ACCOUNTS = "\n".join(f"account {name}" for name in HOMES)

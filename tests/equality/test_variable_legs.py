@@ -10,7 +10,7 @@ from engine.rpc.faults import Reason, invalid
 from tests.equality.acts import read_lines
 from tests.equality.cluster import OTHER_ROUTER, ROUTER, Layout
 from tests.equality.play import LATE, play
-from tests.support.split_cluster import SplitCluster, run_scenario
+from tests.support.router.split_cluster import SplitCluster, run_scenario
 
 SOURCES = ("promo", "gift", "cash")
 HOMES = {"bank": 0, "promo": 0, "gift": 1, "cash": 2, "near": 0, "far": 2}

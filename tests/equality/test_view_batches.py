@@ -20,10 +20,10 @@ from postingengine.v1.posting_service_pb2 import (
     ListEntriesResponse,
 )
 from postingengine.v1.transfer_pb2 import RESERVATION_STATE_OPEN
-from router import account_lists
+from router.reading import account_lists
 from tests.equality.cluster import Layout
 from tests.equality.play import id_of
-from tests.support.paging import TWO, lived
+from tests.support.router.paging import TWO, lived
 
 HISTORY = """
 post a b 10 id=t1 ref=r

@@ -11,8 +11,8 @@ from postingengine.v1.posting_service_pb2 import (
     PostTransfersResponse,
 )
 from tests.equality.play import id_of
-from tests.support.paging import TWO, lived
-from tests.support.running_node import identity, transfer
+from tests.support.clusters.running_node import identity, transfer
+from tests.support.router.paging import TWO, lived
 
 
 def test_transactions_of_other_ledgers_leave_no_gaps_in_the_pages(monkeypatch):

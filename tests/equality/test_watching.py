@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
+from engine.core.formats.records import Flag
 from engine.core.outcomes import Outcome
-from engine.core.records import Flag
 from postingengine import wire
 from postingengine.amounts import uint128
 from postingengine.v1 import account_pb2, finding_pb2, posting_service_pb2, transfer_pb2

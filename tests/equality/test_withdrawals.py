@@ -6,11 +6,11 @@ from typing import Final
 import pytest
 
 from engine.core.cross_group.states import Step
-from engine.core.log_record import RULES_17, read_format_version
+from engine.core.formats.log_record import RULES_17, read_format_version
 from engine.replication.interface import WITHDRAWALS_FORMAT_LEVEL
 from engine.service.upgrade import note_backup_release
 from tests.equality.cluster import OTHER_ROUTER
-from tests.support.split_cluster import SplitCluster, run_scenario
+from tests.support.router.split_cluster import SplitCluster, run_scenario
 
 HOMES: Final = {"buyer": 0, "near": 0, "far": 1}
 HISTORY: Final = """

@@ -8,7 +8,7 @@ analysis.
 from collections import Counter
 from collections.abc import Mapping
 
-from engine.core.records import Flag, Kind
+from engine.core.formats.records import Flag, Kind
 from tests.equality.acts import Chain
 
 Resource = tuple[str, str]

@@ -7,9 +7,9 @@ from typing import Final
 
 from chaos.generator.transfers import EXPIRY_PERIOD_S
 from engine.config import initial_settings
+from engine.core.formats.records import AMOUNT_ALL, Flag, Kind
 from engine.core.model.steps import StepModel
 from engine.core.outcomes import Outcome
-from engine.core.records import AMOUNT_ALL, Flag, Kind
 from tests.equality.acts import Chain, Expire, Leg, Opening, Read, Statement, Transfer, Update
 from tests.equality.cluster import Layout, config_of
 from tests.equality.orders import NS, build_command, burned, events_of, picture, read_account

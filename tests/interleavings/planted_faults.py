@@ -11,7 +11,7 @@ from unittest import mock
 
 import numpy as np
 
-from engine.core.log_record import (
+from engine.core.formats.log_record import (
     FORMAT_VERSION,
     RULES_6,
     RULES_9,
@@ -20,12 +20,12 @@ from engine.core.log_record import (
     encode_log_record,
     encode_single_step,
 )
-from engine.core.records import LAST_WORD, Kind, Words, as_words, extract_kinds
+from engine.core.formats.records import LAST_WORD, Kind, Words, as_words, extract_kinds
 from engine.core.split.marks import AccountMark, build_mark
 from engine.service.recall.needs import Need
 from engine.service.recall.peers import Reading
 from engine.service.recall.rounds import Rounds
-from router.cross_group.batch_results import BatchResults
+from router.posting.batch_results import BatchResults
 
 _STEP_QUEUE: Final = "engine.service.writing.step_queue"
 
@@ -79,7 +79,7 @@ PLANTED_FAULTS: Final[Mapping[str, Mapping[str, object]]] = {
     "chains-wait-for-each-other": {
         "engine.service.recovery.deadlocks.DeadlockDetector.is_deadlock_victim": lambda *_: False,
         "engine.core.cross_group.prepare_order.is_ordered": lambda _: False,
-        "router.cross_group.coordinator_choice._rank_coordinators": lambda chain: [chain.coordinator],
+        "router.posting.coordinator_choice._rank_coordinators": lambda chain: [chain.coordinator],
     },
     "deadlock-hides-refusal": {
         "engine.service.recovery.refusal_proofs.RefusalProver.request_proof": lambda *_: None,
@@ -90,7 +90,7 @@ PLANTED_FAULTS: Final[Mapping[str, Mapping[str, object]]] = {
     "outdated-amount-is-refused": {"engine.core.cross_group.driver.may_refuse_wrongly": lambda *_: False},
     "retry-ignores-recorded-plan": {"engine.core.cross_group.driver._plans_to_drive": lambda own, _: [own]},
     "closing-sees-one-bucket": {"engine.service.recall.rounds.Rounds._guard_closing": _hide_other_buckets},
-    "ids-are-not-claimed": {"router.id_claims.IdClaimer.claim": _claim_nothing},
+    "ids-are-not-claimed": {"router.posting.id_claims.IdClaimer.claim": _claim_nothing},
 }
 """The replacements that revert each fix, by the dotted name of their target."""
 

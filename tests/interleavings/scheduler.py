@@ -17,7 +17,7 @@ from tests.equality.cluster import Cluster
 from tests.interleavings.scenario import Action
 from tests.simulation.groups.node import RouterNode
 from tests.simulation.groups.wire import CLIENTS, Weather, failed
-from tests.support.split_cluster import _start_background_work
+from tests.support.router.split_cluster import _start_background_work
 
 STORM: Final = Weather(lost=0.05, reset=0.15, twice=0.15)
 STORM_S_MIN: Final = 0.2

@@ -4,7 +4,7 @@ import struct
 from typing import NamedTuple
 
 from engine.core.cross_group.plan import LegGroups, PlannedTransaction, TransactionPlan, build_transaction
-from engine.core.records import AMOUNT_ALL, Flag, Kind
+from engine.core.formats.records import AMOUNT_ALL, Flag, Kind
 from tests.model.rules import Rules
 
 ALL = AMOUNT_ALL

@@ -13,8 +13,8 @@ from engine.core.cross_group.states import (
     is_accepted,
     next_state,
 )
+from engine.core.formats.records import Kind
 from engine.core.outcomes import Outcome
-from engine.core.records import Kind
 from tests.model.judge import LOCKED, SHORT, Draft, judge, run_leg
 from tests.model.ledger import FROZEN, hold, reserve
 from tests.model.setup import Group, Setup, bounded_legs, find_resolved, latest_time, original_coordinator, transit

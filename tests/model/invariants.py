@@ -2,8 +2,8 @@
 
 from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.cross_group.states import State, TransactionState, took_effect
+from engine.core.formats.records import Flag, Kind
 from engine.core.outcomes import Outcome, is_conflict
-from engine.core.records import Flag, Kind
 from tests.model.group import net
 from tests.model.ledger import CREDITS_LIMITED, DEBITS_LIMITED, Account
 from tests.model.setup import Group, Setup, transit

@@ -16,8 +16,8 @@ from engine.core.cross_group.states import (
     reduce_reservation,
     took_effect,
 )
+from engine.core.formats.records import VARIABLE_FLAGS, Flag, Kind
 from engine.core.outcomes import Outcome
-from engine.core.records import VARIABLE_FLAGS, Flag, Kind
 from tests.model.chains import ALL, Following
 from tests.model.ledger import FROZEN, Account, hold, post, room_to_credit, room_to_debit
 from tests.model.setup import Setup, bounded_legs, find_resolved, original_coordinator

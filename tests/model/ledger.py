@@ -2,7 +2,7 @@
 
 from typing import NamedTuple
 
-from engine.core.records import AccountFlag
+from engine.core.formats.records import AccountFlag
 
 DEBITS_LIMITED = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
 CREDITS_LIMITED = AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS

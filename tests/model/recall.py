@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from itertools import product
 from typing import Final, NamedTuple
 
-from engine.core.records import AccountFlag
+from engine.core.formats.records import AccountFlag
 from engine.core.split.marks import build_mark, resolve_mark
 from engine.core.split.pools import AccountCounters, AccountSide, BucketBalances, head_available
 

@@ -1,7 +1,7 @@
 """Scenarios with resolved plans, in which another transfer or an expiry competes for a chain's original transfers."""
 
 from engine.core.cross_group.plan import ResolvedLeg
-from engine.core.records import Flag
+from engine.core.formats.records import Flag
 from tests.model.chains import ALL, Layout, Leg, Request, plan, request
 from tests.model.scenarios import COMMIT, FREE, POSTED, RELEASE, RESERVE, REVERSE, A, B, C, funded, plain
 from tests.model.setup import Scenario

@@ -22,7 +22,7 @@ from typing import NamedTuple
 from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.cross_group.states import State as Logged
 from engine.core.cross_group.states import Step, StepCommand, TransactionState
-from engine.core.records import AccountFlag
+from engine.core.formats.records import AccountFlag
 from tests.model.invariants import LETTERS
 from tests.model.messages import Message, RunTransfer
 from tests.model.setup import Group, RunRow, Scenario

@@ -1,6 +1,6 @@
 """Small scenarios in which all invariants must hold, each with scarce funds and an opportunity for a race."""
 
-from engine.core.records import AccountFlag, Flag, Kind
+from engine.core.formats.records import AccountFlag, Flag, Kind
 from tests.model.chains import ALL, Layout, Leg, Request, plan, request
 from tests.model.ledger import CREDITS_LIMITED, DEBITS_LIMITED, FROZEN, Account
 from tests.model.setup import Scenario

@@ -27,7 +27,7 @@ from pathlib import Path
 from engine.core.cross_group.driver import leg_outcomes
 from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.cross_group.states import Step, StepCommand, TransactionState, get_reservation
-from engine.core.records import Flag, Kind
+from engine.core.formats.records import Flag, Kind
 from tests.model.chains import ALL, Layout, Leg, Request, plan
 from tests.model.drivers import told
 from tests.model.driving import recovery_worker, router

@@ -7,8 +7,8 @@ from typing import NamedTuple
 from engine.core.cross_group.bounded_legs import find_bounded_legs
 from engine.core.cross_group.plan import PlannedTransaction, ResolvedLeg
 from engine.core.cross_group.states import State, TransactionState
-from engine.core.record_objects import unpack
-from engine.core.records import Kind
+from engine.core.formats.record_objects import unpack
+from engine.core.formats.records import Kind
 from tests.model.chains import Following, Leg, Request, chains_of, ids_of, index_of_ids
 from tests.model.ledger import Account, Accounts
 from tests.model.rules import RULES, Rules

@@ -1,6 +1,6 @@
 """Scenarios with split accounts, covering stale maps, underfunded buckets and a competing rebalancer."""
 
-from engine.core.records import AccountFlag, Flag
+from engine.core.formats.records import AccountFlag, Flag
 from engine.core.split.buckets import AccountPlacement, route_transfer
 from tests.model.chains import Layout, Leg, Request, plan, request
 from tests.model.ledger import FROZEN, Account

@@ -1,6 +1,6 @@
 """Scenarios in which a chain pays from several sources, while other transfers change their balances."""
 
-from engine.core.records import Flag, Kind
+from engine.core.formats.records import Flag, Kind
 from tests.model.chains import Leg, request
 from tests.model.ledger import Account
 from tests.model.scenarios import FREE, RESERVE, A, B, C, funded, owing, plain

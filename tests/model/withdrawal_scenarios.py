@@ -1,7 +1,7 @@
 """Scenarios in which any driver may withdraw a chain at any time, and routers then prepare it again."""
 
 from engine.core.cross_group.plan import ResolvedLeg
-from engine.core.records import Flag
+from engine.core.formats.records import Flag
 from tests.model.chains import ALL, Layout, Leg, Request, plan, request
 from tests.model.resolved_scenarios import layout
 from tests.model.scenarios import COMMIT, FREE, POSTED, RESERVE, A, B, C, funded, plain

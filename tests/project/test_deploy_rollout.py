@@ -14,7 +14,7 @@ from tests.support.paths import ROOT, TESTS
 pytestmark = pytest.mark.long
 
 SCRIPT: Final = ROOT / "deploy" / "kubernetes" / "rollout.sh"
-FAKE_KUBECTL: Final = TESTS / "support" / "fake_kubectl.py"
+FAKE_KUBECTL: Final = TESTS / "support" / "cli" / "fake_kubectl.py"
 
 
 def roll_out(folder: Path, pods: list[str], *options: str, timeout_s: int = 60) -> tuple[int, list[int]]:

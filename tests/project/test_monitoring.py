@@ -23,11 +23,11 @@ from engine.config import ClusterConfig, ColdHistoryConfig, metrics_address, spl
 from engine.core.outcomes import Outcome
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine.v1.transfer_pb2 import TransferKind
+from tests.support.clusters.running_cluster import Running, running, two_groups
+from tests.support.clusters.running_node import identity, write_cluster
 from tests.support.paths import ROOT
 from tests.support.ports import free_port
-from tests.support.running_cluster import Running, running, two_groups
-from tests.support.running_node import identity, write_cluster
-from tests.support.secure_cluster import secured, shop
+from tests.support.security.secure_cluster import secured, shop
 
 MONITORING: Final = ROOT / "monitoring"
 NAMES: Final = re.compile(r"\b(?:posting_engine|process)_[a-z_]+")

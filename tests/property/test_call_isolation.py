@@ -16,8 +16,8 @@ from engine.core.roles import Role
 from engine.rpc.security.certificates import client_name, spiffe_uri
 from postingengine import Account, AccountFlag, AsyncClient, Client, Fault, Flag, Kind, Result, Transfer, new_id
 from postingengine.v1.admin_service_pb2 import ChangeRolesRequest, RoleGrant
-from tests.support.running_cluster import running, two_groups
-from tests.support.secure_cluster import DAYS, secured, shop, shown_by
+from tests.support.clusters.running_cluster import running, two_groups
+from tests.support.security.secure_cluster import DAYS, secured, shop, shown_by
 
 pytestmark = [pytest.mark.long, pytest.mark.asyncio(loop_scope="module")]
 

@@ -11,8 +11,8 @@ import numpy as np
 import pytest
 
 from engine.core.cross_group.step_record import decode_steps
-from engine.core.log_record import RULES_17, RecordKind, decode_log_record
-from engine.core.records import Words, as_records
+from engine.core.formats.log_record import RULES_17, RecordKind, decode_log_record
+from engine.core.formats.records import Words, as_records
 from engine.core.runs.request import decode_runs, is_run_payload
 from engine.storage.cold.needs import Request, find_chunks_to_thaw
 from engine.storage.cold.records import ColdChange, ReleaseCopies, encode_cold_record, split_into_pieces
@@ -23,13 +23,13 @@ from engine.storage.journal.journal import Journal
 from engine.storage.journal.step_rows import IS_LATER_STEP, read_row_steps
 from engine.storage.state_machine import StateMachine
 from engine.storage.verify.verify import verify
-from tests.support.cold_history import MemoryObjects, drop_released, write_object
-from tests.support.core_step_histories import OURS, run_step_history
-from tests.support.resharding_histories import NEW, SOURCE, SplitWorld
-from tests.support.step_histories import GROUPS, opened_group, plain_answer
-from tests.support.storage_histories import ROOMY, TINY, make_records, scratch_folder
-from tests.support.stored_twins import StoredTwins
-from tests.support.withdrawal_histories import WithdrawalHistory
+from tests.support.core.step_histories import OURS, run_step_history
+from tests.support.core.withdrawal_histories import WithdrawalHistory
+from tests.support.storage.cold_history import MemoryObjects, drop_released, write_object
+from tests.support.storage.histories import ROOMY, TINY, make_records, scratch_folder
+from tests.support.storage.resharding_histories import NEW, SOURCE, SplitWorld
+from tests.support.storage.step_histories import GROUPS, opened_group, plain_answer
+from tests.support.storage.stored_twins import StoredTwins
 
 COLLISIONS_PER_ID = 3
 

@@ -5,12 +5,12 @@ from random import Random
 
 import pytest
 
+from engine.core.formats.records import Kind, to_signed
 from engine.core.outcomes import took_effect
-from engine.core.records import Kind, to_signed
 from engine.core.validation import Fault
-from tests.support.adjustment_histories import Adjusting, AdjustingWithLimits
-from tests.support.core_cutover_histories import run_cut_history
-from tests.support.core_step_histories import run_step_history
+from tests.support.core.adjustment_histories import Adjusting, AdjustingWithLimits
+from tests.support.core.cutover_histories import run_cut_history
+from tests.support.core.step_histories import run_step_history
 from tests.support.seeds import few_of, play, require_all, seeds
 
 SEEDS = (25, 38, 45, 50, 112)

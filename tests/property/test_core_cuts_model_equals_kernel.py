@@ -6,8 +6,8 @@ from typing import Any, Final
 
 import pytest
 
-from engine.core import apply_cutover
-from tests.support.core_cutover_histories import run_cut_history
+from engine.core.apply import cutover as apply_cutover
+from tests.support.core.cutover_histories import run_cut_history
 from tests.support.seeds import seeds
 
 HISTORIES_MAX: Final = 40

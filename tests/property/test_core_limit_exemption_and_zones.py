@@ -6,17 +6,17 @@ from random import Random
 import pytest
 
 from engine.core.business_days import Calendar, DayEnds, SetCalendar
+from engine.core.formats.record_objects import Event
+from engine.core.formats.records import AccountFlag, Flag, Kind
 from engine.core.limit_zones import SELECT_BUSINESS_DAYS, ZONES_MAX, LimitZone, LimitZones, default_zone, with_zone
 from engine.core.outcomes import Outcome, took_effect
-from engine.core.record_objects import Event
-from engine.core.records import AccountFlag, Flag, Kind
 from engine.core.velocity_limits import NO_LIMIT, decode_limits, decode_zone_number, with_limits
 from engine.settings.days import day_ends
-from tests.support.core_histories import HERE, SECOND, name, settings
-from tests.support.core_step_histories import HistoryOfLives, check_balanced
-from tests.support.model_and_kernel import Twins
+from tests.support.core.histories import HERE, SECOND, name, settings
+from tests.support.core.model_and_kernel import Twins
+from tests.support.core.step_histories import HistoryOfLives, check_balanced
+from tests.support.core.velocity_limit_histories import Limited
 from tests.support.seeds import seeds
-from tests.support.velocity_limit_histories import Limited
 
 CARD, SHOP = HERE[3:5]
 BUSINESS_CALENDAR = Calendar(1, "Europe/Berlin", 18 * 60, (6, 7))

@@ -11,17 +11,17 @@ import msgspec
 import pytest
 
 from engine.core.business_days import Calendar, CloseDay, ClosedDay, DayEnds, SetCalendar
+from engine.core.formats.record_objects import Event
+from engine.core.formats.records import COUNTER_MODULUS, Kind
 from engine.core.model.steps import StepModel
 from engine.core.outcomes import Outcome, took_effect
-from engine.core.record_objects import Event
-from engine.core.records import COUNTER_MODULUS, Kind
 from engine.core.velocity_limits import with_limits
-from tests.support.core_cutover_histories import run_cut_history
-from tests.support.core_histories import HERE, OF_LIMITS, SECOND, settings
-from tests.support.core_step_histories import HistoryOfLives, check_balanced
-from tests.support.model_and_kernel import Twins
+from tests.support.core.cutover_histories import run_cut_history
+from tests.support.core.histories import HERE, OF_LIMITS, SECOND, settings
+from tests.support.core.model_and_kernel import Twins
+from tests.support.core.step_histories import HistoryOfLives, check_balanced
+from tests.support.core.velocity_limit_histories import Limited
 from tests.support.seeds import play, require_all, seeds
-from tests.support.velocity_limit_histories import Limited
 
 SEEDS = (3, 5, 16, 19, 30, 191, 684)
 """These seeds together reach `EVERYTHING`."""

@@ -6,11 +6,11 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
+from engine.core.formats.records import CALLER_TRANSFER_KINDS, Kind
 from engine.core.outcomes import Outcome
-from engine.core.records import CALLER_TRANSFER_KINDS, Kind
 from engine.core.validation import Fault
-from tests.support.core_histories import OF_LIMITS
-from tests.support.model_and_kernel import run_history
+from tests.support.core.histories import OF_LIMITS
+from tests.support.core.model_and_kernel import run_history
 from tests.support.seeds import at_length, play, require_all
 
 SEEDS = (1, 9, 11, 18, 21, 50, 54, 103, 310, 353, 387, 401)

@@ -7,10 +7,10 @@ import pytest
 
 from engine.core.model.runs import SkipReason
 from engine.storage.verify.verify import verify
-from tests.support.core_run_histories import play_run_history
+from tests.support.core.run_histories import play_run_history
 from tests.support.seeds import at_length, play, require_all
-from tests.support.storage_histories import ROOMY, TINY, scratch_folder
-from tests.support.stored_twins import StoredTwins
+from tests.support.storage.histories import ROOMY, TINY, scratch_folder
+from tests.support.storage.stored_twins import StoredTwins
 
 RECORDS = 30
 SEEDS = (1, 12, 19, 62, 136, 191, 384)

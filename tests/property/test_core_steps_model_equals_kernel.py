@@ -7,9 +7,9 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
+from engine.core.formats.records import CALLER_TRANSFER_KINDS, Kind
 from engine.core.outcomes import Outcome
-from engine.core.records import CALLER_TRANSFER_KINDS, Kind
-from tests.support.core_step_histories import HistoryOfLives, run_step_history
+from tests.support.core.step_histories import HistoryOfLives, run_step_history
 from tests.support.seeds import at_length, play, require_all
 
 SEEDS = (33, 58, 68, 114, 123, 127, 385, 469, 499, 647, 651, 919)

@@ -7,14 +7,14 @@ from collections import Counter
 
 import pytest
 
+from engine.core.formats.record_objects import Event, unpack
+from engine.core.formats.records import Kind
 from engine.core.outcomes import took_effect
-from engine.core.record_objects import Event, unpack
-from engine.core.records import Kind
 from engine.storage.events import EventReader, JournalEventCursor, JournalEventFilter
 from engine.storage.state_machine import StateMachine
 from tests.support.seeds import seeds
-from tests.support.step_histories import World, world
-from tests.support.storage_histories import scratch_folder
+from tests.support.storage.histories import scratch_folder
+from tests.support.storage.step_histories import World, world
 
 pytestmark = pytest.mark.usefixtures("stopped_scan_clock")
 

@@ -8,12 +8,12 @@ from random import Random
 
 import pytest
 
+from engine.core.formats.record_objects import Event, unpack
+from engine.core.formats.records import AccountFlag, Flag, Kind
 from engine.core.outcomes import Outcome, ResultFlag, took_effect
-from engine.core.record_objects import Event, unpack
-from engine.core.records import AccountFlag, Flag, Kind
-from tests.support.core_histories import History
-from tests.support.core_histories import settings as group_settings
-from tests.support.model_and_kernel import Twins, account_rows
+from tests.support.core.histories import History
+from tests.support.core.histories import settings as group_settings
+from tests.support.core.model_and_kernel import Twins, account_rows
 from tests.support.seeds import seeds
 
 RECORDS = 14

@@ -15,10 +15,10 @@ from engine.replication.wal.recovery import DiscardedTail, RecoveredLog
 from engine.replication.wal.segment_format import LogOwner
 from engine.replication.wal.segmented_log import SegmentedLog
 from engine.replication.wal.segments import SegmentFiles, SegmentWrite
-from tests.support.crash_images import Operation
-from tests.support.memory_disk import MemoryDisk
+from tests.support.replication.memory_disk import MemoryDisk
+from tests.support.replication.step_worker import StepWorker
 from tests.support.seeds import seeds
-from tests.support.step_worker import StepWorker
+from tests.support.storage.crash_images import Operation
 
 FOLDER: Final = Path("/log")
 OWNER: Final = LogOwner("ab" * 16, 3, "node-a")

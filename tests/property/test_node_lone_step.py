@@ -7,13 +7,13 @@ from hypothesis import strategies as st
 from engine.core.cross_group.batched_transactions import batched_digests
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import StepsDecodeError, build_batched_steps, decode_steps, encode_steps
-from engine.core.records import Flag, Kind, as_words
+from engine.core.formats.records import Flag, Kind, as_words
 from engine.core.validation import SingleTransferValidator
 from engine.rpc.faults import CallFailed
 from engine.service.api.transaction_steps import validate_steps
 from engine.service.writing.step_queue import parse_single_step
 from engine.storage.journal.step_rows import read_remote_times
-from tests.support.protocol_rows import row
+from tests.support.core.protocol_rows import row
 
 GROUP = 1
 NO_CHANGE = (0, 0)

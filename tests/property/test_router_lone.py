@@ -9,15 +9,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from engine.core.records import AMOUNT_ALL, Flag, Kind, as_words
+from engine.core.formats.records import AMOUNT_ALL, Flag, Kind, as_words
 from engine.rpc.steps import StepRequestOptions
-from router.cross_group.dispatch import BatchDispatcher, PostingState
-from router.cross_group.single_transfer import SingleTransferDriver
+from router.posting.dispatch import BatchDispatcher, PostingState
+from router.posting.single_transfer import SingleTransferDriver
 from tests.model.ledger import DEBITS_LIMITED, Account
 from tests.simulation.virtual_loop import virtually
-from tests.support.fake_groups import FakeGroups
-from tests.support.fake_network import FakeNetwork, Weather, names_in
-from tests.support.protocol_rows import row
+from tests.support.core.protocol_rows import row
+from tests.support.router.fake_groups import FakeGroups
+from tests.support.router.fake_network import FakeNetwork, Weather, names_in
 
 FUNDS = 100
 HERE, THERE = (names_in(at, 2, 2, "account") for at in range(2))

@@ -11,17 +11,17 @@ from hypothesis import strategies as st
 from engine.core.cross_group.plan import LegGroups, PlannedTransaction, TransactionPlan, build_transaction
 from engine.core.cross_group.states import State, Step, StepCommand
 from engine.core.cross_group.step_record import build_steps
+from engine.core.formats.record_objects import Event, pack, unpack
+from engine.core.formats.records import AccountFlag, Flag, Kind
 from engine.core.model.rules import LedgerRules
 from engine.core.model.state import ModelAccount
 from engine.core.model.steps import StepModel
 from engine.core.outcomes import ResultFlag, took_effect
-from engine.core.record_objects import Event, pack, unpack
-from engine.core.records import AccountFlag, Flag, Kind
 from engine.core.split.buckets import build_bucket_row
 from engine.core.split.pools import AccountCounters, BucketBalances, spendable_upper_bound
 from engine.core.split.pools import AccountSide as Drawn
-from tests.support.core_histories import SECOND, name
-from tests.support.step_histories import GROUPS, SETTINGS, group_of
+from tests.support.core.histories import SECOND, name
+from tests.support.storage.step_histories import GROUPS, SETTINGS, group_of
 
 LIMITS = {
     Drawn.DEBIT: AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS,

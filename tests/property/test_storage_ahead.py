@@ -3,10 +3,10 @@
 import numpy as np
 import pytest
 
-from engine.core.log_record import decode_log_record
+from engine.core.formats.log_record import decode_log_record
 from engine.storage.state_machine import StateMachine
 from tests.support.seeds import seeds
-from tests.support.storage_histories import ROOMY, TINY, apply_all, make_records, opened, scratch_folder
+from tests.support.storage.histories import ROOMY, TINY, apply_all, make_records, opened, scratch_folder
 
 RECORDS = 30
 

@@ -6,14 +6,14 @@ At the end, the data folder is verified from genesis.
 import numpy as np
 import pytest
 
-from engine.core.log_record import RecordKind, decode_log_record
+from engine.core.formats.log_record import RecordKind, decode_log_record
 from engine.core.model.model import Model
 from engine.core.settings import decode_settings
 from engine.core.settings_change import AnnounceLedger, OpenLedger, RenameLedger, decode_change
 from engine.storage.state_machine import StateMachine
 from engine.storage.verify.verify import verify
 from tests.support.seeds import seeds
-from tests.support.storage_histories import TINY, apply_all, change_record, make_records, opened, scratch_folder
+from tests.support.storage.histories import TINY, apply_all, change_record, make_records, opened, scratch_folder
 
 RECORDS = 40
 SAVE_SHARE = 0.6

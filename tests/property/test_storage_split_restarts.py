@@ -10,12 +10,12 @@ import pytest
 
 from engine.storage.sums.audit import TransitBalance, transit_balances
 from engine.storage.verify.verify import verify
-from tests.support.resharding_histories import NEW, SOURCE, SplitWorld
 from tests.support.seeds import seeds
-from tests.support.step_histories import GROUPS, opened_group
-from tests.support.step_views import finish
-from tests.support.storage_histories import ROOMY, TINY, scratch_folder
-from tests.support.storage_step_restarts import apply_again, compare
+from tests.support.storage.histories import ROOMY, TINY, scratch_folder
+from tests.support.storage.resharding_histories import NEW, SOURCE, SplitWorld
+from tests.support.storage.step_histories import GROUPS, opened_group
+from tests.support.storage.step_restarts import apply_again, compare
+from tests.support.storage.step_views import finish
 
 RECORDS = 30
 """Before the cut, and behind it."""

@@ -8,9 +8,9 @@ import pytest
 
 from engine.storage.verify.verify import verify
 from tests.support.seeds import seeds
-from tests.support.step_histories import GROUPS, opened_group, world
-from tests.support.storage_histories import TINY, scratch_folder
-from tests.support.storage_step_restarts import apply_again, compare
+from tests.support.storage.histories import TINY, scratch_folder
+from tests.support.storage.step_histories import GROUPS, opened_group, world
+from tests.support.storage.step_restarts import apply_again, compare
 
 RECORDS = 36
 

@@ -10,14 +10,14 @@ import pytest
 from engine.core.cross_group.states import State, Step, StepCommand
 from engine.core.cross_group.step_record import StepRecord, build_steps
 from engine.core.cross_group.step_responses import read_states
-from engine.core.log_record import RULES_15, RULES_17
+from engine.core.formats.log_record import RULES_15, RULES_17
 from engine.core.model.steps import ModelStepResult
 from engine.core.outcomes import Outcome
 from engine.storage.verify.verify import verify
-from tests.support.core_step_histories import OURS, run_step_history
-from tests.support.storage_histories import ROOMY, TINY, scratch_folder
-from tests.support.stored_twins import StoredTwins
-from tests.support.withdrawal_histories import WithdrawalHistory
+from tests.support.core.step_histories import OURS, run_step_history
+from tests.support.core.withdrawal_histories import WithdrawalHistory
+from tests.support.storage.histories import ROOMY, TINY, scratch_folder
+from tests.support.storage.stored_twins import StoredTwins
 
 RECORDS = 24
 SITUATIONS = (

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from engine.core.log_record import RecordKind, read_format_version, read_record_kind
-from engine.core.texts import decode_texts
+from engine.core.formats.log_record import RecordKind, read_format_version, read_record_kind
+from engine.core.formats.texts import decode_texts
 from engine.replication.wal import segment_format
 from engine.storage.archive.manifest import read_manifest
 from engine.storage.archive.reader import read_blocks
@@ -19,7 +19,7 @@ from engine.storage.journal.journal import DATABASE
 from engine.storage.journal.step_rows import decode_block_steps
 from engine.storage.recovery import open_state_machine
 from engine.storage.store import Store
-from tests.support.storage_histories import ROOMY
+from tests.support.storage.histories import ROOMY
 
 
 @pytest.fixture(scope="module")

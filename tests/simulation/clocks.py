@@ -18,7 +18,7 @@ from unittest import mock
 import numpy as np
 
 from engine.config import replica_config
-from engine.core.records import Kind, as_words
+from engine.core.formats.records import Kind, as_words
 from engine.exit_codes import EngineStopped
 from engine.replication.raft.log import RaftLog
 from engine.rpc.faults import CallFailed
@@ -36,7 +36,7 @@ from tests.simulation.groups.virtual_time import BEGIN_NS
 from tests.simulation.history import Violation
 from tests.simulation.rng import obsessions
 from tests.simulation.virtual_loop import VirtualLoop
-from tests.support.protocol_rows import row
+from tests.support.core.protocol_rows import row
 
 NS = 10**9
 DIFFERENCE_S = CLOCK_SKEW_NS_MAX / NS

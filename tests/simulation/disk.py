@@ -1,13 +1,13 @@
 """The disk of a simulated replica, which survives crashes and can crash the replica during an operation.
 
 A process crash keeps all writes. A power failure keeps the synced data, while each unsynced operation is kept, lost or
-torn at a sector boundary, as `tests.support.crash_images` allows.
+torn at a sector boundary, as `tests.support.storage.crash_images` allows.
 """
 
 import random
 
-from tests.support.crash_images import Image, Operation
-from tests.support.memory_disk import MemoryDisk
+from tests.support.replication.memory_disk import MemoryDisk
+from tests.support.storage.crash_images import Image, Operation
 
 
 class Crash(BaseException):

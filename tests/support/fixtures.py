@@ -4,9 +4,9 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from tests.support.batcher_harness import no_batcher_fails
-from tests.support.bench_run import bench_run  # noqa: F401 - a fixture
-from tests.support.raft_harness import Bench
+from tests.support.apps.bench_run import bench_run  # noqa: F401 - a fixture
+from tests.support.replication.raft_harness import Bench
+from tests.support.service.batcher_harness import no_batcher_fails
 
 ATTEMPT_S_MAX = 300.0
 

@@ -10,7 +10,7 @@ from apps.bench.accounts import ACCOUNTS_PER_CALL, OWNER
 from apps.bench.flows.client_ledger import ClientConnector
 from apps.bench.flows.wallet import PreloadBatch, Wallet
 from apps.common.output import report_progress
-from engine.core.records import RECORD_DTYPE, Kind
+from engine.core.formats.records import RECORD_DTYPE, Kind
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import Account, AccountFlag
 from postingengine.results import PACKED_RESULT, TOOK_EFFECT_MAX, BatchResults

@@ -49,7 +49,7 @@ so any number of drivers can work on one transaction at once.
   for two different transfers with no group in common, both can post, unless one router recently sent both or the
   cluster has `unique_ids` (`engine.core.id_claims`).
 - A transfer can overtake an earlier transfer of a large batch, but a router does not let it be refused for lack of
-  something that the earlier transfer supplies (`router.cross_group.batch_order`).
+  something that the earlier transfer supplies (`router.posting.batch_order`).
 - A cross-group chain fails without being logged if it touches more than 16 groups, has a balancing leg, commits or
   reverses "the whole remaining amount", or has original transfers with different coordinators (`plan.PlanFault`). If
   one of its original transfers is also unknown, the chain is logged as refused instead.
@@ -75,7 +75,7 @@ deadlock: a chain is withdrawn and runs again (`withdrawal`), and a single trans
 If the router crashes after DECIDE, the recovery worker of group 0 sends DECIDE again. Group 1 logs nothing and responds
 POSTED, and the worker commits. If Bob's account is closed, group 1 refuses, and RELEASE frees Alice's 30.
 
-**The four posting paths.** The router (`router.cross_group`) takes the cheapest path that fits. The last three run the
+**The four posting paths.** The router (`router.posting`) takes the cheapest path that fits. The last three run the
 protocol above:
 
 - Local: every side is in one group. The group posts the transfers in one log record, without this protocol. An unlinked

@@ -27,7 +27,7 @@ from engine.core.cross_group.plan import (
 )
 from engine.core.cross_group.states import ReservationState, State, Step, TransactionState
 from engine.core.cross_group.step_record import StepRecord
-from engine.core.records import RECORD_BYTES, Kind, Words, as_words, extract_kinds
+from engine.core.formats.records import RECORD_BYTES, Kind, Words, as_words, extract_kinds
 
 _COMPILED_HASH_ROWS_MIN: Final = 8
 """Below this number of transfers, hashing them one at a time is faster than the compiled loop."""

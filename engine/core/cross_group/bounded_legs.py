@@ -24,7 +24,7 @@ so group 0 prepares exactly 30. Cash has 80, so group 1 reserves 80 and reports 
 Group 2 posts 30 and 70, and group 1 frees 10.
 
 A participant would misjudge a leg that is checked against an account which an earlier bounded leg has used. The router
-avoids that by its choice of the coordinator (`router.cross_group.coordinator_choice`).
+avoids that by its choice of the coordinator (`router.posting.coordinator_choice`).
 """
 
 from collections.abc import Iterable, Sequence
@@ -32,9 +32,9 @@ from typing import Final
 
 from engine.core.cross_group.plan import LegGroups, PlannedTransaction
 from engine.core.cross_group.states import TransactionState
+from engine.core.formats.record_objects import Event, unpack
+from engine.core.formats.records import VARIABLE_FLAGS, Flag, Kind
 from engine.core.outcomes import build_precedence_ranks
-from engine.core.record_objects import Event, unpack
-from engine.core.records import VARIABLE_FLAGS, Flag, Kind
 
 _OUTCOME_RANKS: Final = build_precedence_ranks().tolist()
 

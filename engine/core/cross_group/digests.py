@@ -12,8 +12,8 @@ import numpy as np
 import numpy.typing as npt
 from numba import types
 
+from engine.core.compiler.jit import cached_jit
 from engine.core.cross_group.plan import DIGEST_BYTES, DIGEST_PERSON
-from engine.core.jit import cached_jit
 
 HEAD_WORDS: Final = 2
 ROW_WORDS: Final = 16

@@ -18,7 +18,7 @@ from typing import Final
 
 from engine.core.cross_group.plan import LegGroups, PlannedTransaction, TransactionPlan, build_transaction
 from engine.core.cross_group.states import TransactionState
-from engine.core.records import RECORD_BYTES
+from engine.core.formats.records import RECORD_BYTES
 
 PROBE_ATTEMPT: Final = 1
 SHORT_CHAIN_LEGS_MAX: Final = 8

@@ -29,8 +29,8 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from engine.core.cross_group.plan import LegGroups, PlannedTransaction, TransactionPlan, build_transaction, check_plan
-from engine.core.record_objects import Event, pack, unpack
-from engine.core.records import RECORD_BYTES, Flag, Kind
+from engine.core.formats.record_objects import Event, pack, unpack
+from engine.core.formats.records import RECORD_BYTES, Flag, Kind
 
 _INTERNAL_PREFIX: Final = b"\xff" * 8
 _AMOUNT_BOUND: Final = 1 << 127

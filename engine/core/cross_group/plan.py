@@ -1,7 +1,7 @@
 """Plans a transaction: which group runs each side of each leg, and which group is the coordinator.
 
 A *plan* lists the debit group and the credit group of every leg, in the order of the row's accounts. The coordinator is
-the home group of the last leg's credit account, unless `router.cross_group.coordinator_choice` finds a reason for
+the home group of the last leg's credit account, unless `router.posting.coordinator_choice` finds a reason for
 another. A dependent transfer (COMMIT, RELEASE or REVERSE) ignores the current placement and takes the groups and
 coordinator of its original transfer, so that one log orders the whole life of a reservation. If that is not enough, a
 chain gets a resolved plan (`engine.core.cross_group.resolved_plan`). A `PlannedTransaction` holds the rows, their plan
@@ -12,7 +12,7 @@ The encoding is little-endian, format version 1::
     header   8 bytes   version u16, coordinator u16, legs u16, zero u16
     sides    4 bytes per leg: group of the debit account u16, group of the credit account u16
     padding  zeros up to a multiple of 8, so that the rows are aligned
-    rows     128 bytes per leg, as the caller sent them (`engine.core.records`)
+    rows     128 bytes per leg, as the caller sent them (`engine.core.formats.records`)
 
 Format version 2 is used only for resolved plans. The header's last field counts the resolved legs, which follow the
 rows::
@@ -32,9 +32,9 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.bounds import CHAIN_LEGS_MAX, GROUPS_MAX, TRANSACTION_GROUPS_MAX
+from engine.core.formats.records import AMOUNT_ALL, RECORD_BYTES, Flag, Kind, Words, as_records, as_words
 from engine.core.outcomes import Outcome
 from engine.core.placement import compute_account_slots
-from engine.core.records import AMOUNT_ALL, RECORD_BYTES, Flag, Kind, Words, as_records, as_words
 from engine.core.settings import LEGACY_HASH_VERSION
 
 PLAN_VERSION: Final = 1

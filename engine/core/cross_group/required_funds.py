@@ -10,8 +10,8 @@ from typing import Final, NamedTuple, TypeVar
 from engine.core.cross_group.bounded_legs import find_bounded_legs, is_variable
 from engine.core.cross_group.move_legs import is_move_leg
 from engine.core.cross_group.plan import LegGroups, PlannedTransaction
-from engine.core.record_objects import Event, unpack
-from engine.core.records import AMOUNT_ALL, Flag, Kind, to_signed
+from engine.core.formats.record_objects import Event, unpack
+from engine.core.formats.records import AMOUNT_ALL, Flag, Kind, to_signed
 
 AccountKey = TypeVar("AccountKey", bound=Hashable)
 _POSTING_KINDS: Final = (Kind.POST, Kind.REVERSE)

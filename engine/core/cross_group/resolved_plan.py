@@ -48,8 +48,8 @@ from engine.core.cross_group.plan import (
     original_ids,
 )
 from engine.core.cross_group.required_funds import find_usable_returns
-from engine.core.record_objects import unpack
-from engine.core.records import AMOUNT_ALL, DEPENDENT_KINDS, Flag, Kind
+from engine.core.formats.record_objects import unpack
+from engine.core.formats.records import AMOUNT_ALL, DEPENDENT_KINDS, Flag, Kind
 
 
 def plan_resolved(

@@ -49,9 +49,7 @@ import numpy.typing as npt
 
 from engine.core.cross_group.plan import PlannedTransaction, ResolvedLeg, requested_leg_amount
 from engine.core.cross_group.states import STEPS_WITH_ALL_LEGS, Step, StepCommand, TransactionState
-from engine.core.kernel.step_payload import RUN_WORDS, TIME_INCREMENT_SHIFT, decode_step_runs, encode_step_runs
-from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX
-from engine.core.records import (
+from engine.core.formats.records import (
     LAST_WORD,
     RECORD_BYTES,
     RECORD_WORDS,
@@ -61,6 +59,8 @@ from engine.core.records import (
     extract_flags,
     extract_outcomes,
 )
+from engine.core.kernel.step_payload import RUN_WORDS, TIME_INCREMENT_SHIFT, decode_step_runs, encode_step_runs
+from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX
 
 STEPS_VERSION: Final = 1
 COMPACT_VERSION: Final = 2

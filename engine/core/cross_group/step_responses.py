@@ -35,8 +35,8 @@ from engine.core.cross_group.states import (
     initial_reservations,
 )
 from engine.core.cross_group.step_record import STEP_AMOUNT, dense_amounts, join_tables
+from engine.core.formats.records import Words
 from engine.core.outcomes import Outcome
-from engine.core.records import Words
 
 STEP_RESPONSES_VERSION: Final = 1
 

@@ -12,6 +12,7 @@ import numpy as np
 import numpy.typing as npt
 from numba import types
 
+from engine.core.compiler.jit import cached_jit
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import (
     COMPACT_VERSIONS,
@@ -24,9 +25,8 @@ from engine.core.cross_group.step_record import (
     read_runs,
     read_words,
 )
-from engine.core.jit import cached_jit
+from engine.core.formats.records import Words
 from engine.core.kernel.step_payload import RUN_WORDS, TIME_INCREMENT_SHIFT
-from engine.core.records import Words
 
 _STEPS_MASK: Final = np.uint64(0xFFFF_FFFF)
 _BYTE: Final = np.uint64(0xFF)

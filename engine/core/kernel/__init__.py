@@ -4,7 +4,7 @@ Python objects per transfer would be far too slow, so the kernel applies a whole
 nothing, and amounts are pairs of u64 words named `low` and `high`. `engine.core.model` states the same rules in plain
 Python, under the same function names where possible, and is easier to read first.
 
-`engine.core.apply_batch` sizes the `LedgerTables`, allocates the `WorkArrays` (both in `arrays`), and expires due
+`engine.core.apply.batch` sizes the `LedgerTables`, allocates the `WorkArrays` (both in `arrays`), and expires due
 reservations. Then `apply.apply_batch` handles each chain of an EVENTS record, where a single transfer is a chain of one
 leg:
 
@@ -31,5 +31,5 @@ executed and leaves 30. The second is refused with INSUFFICIENT_FUNDS. The undo 
 leg's row is rewritten as CHAIN_FAILED.
 
 `steps` is the corresponding loop for STEPS records, which carry cross-group transactions. It uses `prepare`,
-`open_transactions` and the `step_*` modules, and is called by `engine.core.apply_steps`.
+`open_transactions` and the `step_*` modules, and is called by `engine.core.apply.steps`.
 """

@@ -8,7 +8,19 @@ from typing import Final
 
 import numpy as np
 
-from engine.core.jit import helper, outlined
+from engine.core.compiler.jit import helper, outlined
+from engine.core.formats.records import (
+    AMOUNT,
+    DEBIT,
+    FLAGS_SHIFT,
+    ID,
+    LAST_WORD,
+    LEDGER,
+    SHARE_NETTING_THRESHOLD,
+    TIMESTAMP,
+    AccountFlag,
+    Words,
+)
 from engine.core.kernel.arrays import (
     ACCOUNT_COUNT,
     ACCOUNT_NOT_FOUND,
@@ -40,18 +52,6 @@ from engine.core.kernel.tables import insert_entry, is_home_group
 from engine.core.kernel.u128 import ALL_ONES, I64, ONE, TOP_BIT, U64, ZERO, add, is_less, subtract
 from engine.core.limit_zones import SELECT_BUSINESS_DAYS, ZONE_BITS
 from engine.core.placement import hash_id
-from engine.core.records import (
-    AMOUNT,
-    DEBIT,
-    FLAGS_SHIFT,
-    ID,
-    LAST_WORD,
-    LEDGER,
-    SHARE_NETTING_THRESHOLD,
-    TIMESTAMP,
-    AccountFlag,
-    Words,
-)
 from engine.core.split.buckets import PAUSED_FLAG
 from engine.core.velocity_limits import (
     DAY_USAGE,

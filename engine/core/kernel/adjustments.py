@@ -20,7 +20,8 @@ from typing import Final
 
 import numpy as np
 
-from engine.core.jit import helper, outlined
+from engine.core.compiler.jit import helper, outlined
+from engine.core.formats.records import AMOUNT, FOLLOWED, LAST_WORD, LEDGER, STEP_SHIFT, Words
 from engine.core.kernel.accounts import (
     CREDITS_RESERVED,
     DEBITS_RESERVED,
@@ -46,7 +47,6 @@ from engine.core.kernel.reservations import (
 )
 from engine.core.kernel.tables import find_reservation
 from engine.core.kernel.u128 import ALL_ONES, I64, TOP_BIT, U64, ZERO, add, subtract
-from engine.core.records import AMOUNT, FOLLOWED, LAST_WORD, LEDGER, STEP_SHIFT, Words
 
 _NS_PER_S: Final = np.uint64(1_000_000_000)
 

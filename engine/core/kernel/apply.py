@@ -4,7 +4,8 @@ from typing import Final
 
 import numpy as np
 
-from engine.core.jit import entry, helper, outlined
+from engine.core.compiler.jit import entry, helper, outlined
+from engine.core.formats.records import CREDIT, DEBIT, FOLLOWED, ID, LAST_WORD, Words
 from engine.core.kernel.accounts import (
     ACCEPTED,
     SETS_LIMITS_BIT,
@@ -64,7 +65,6 @@ from engine.core.kernel.tables import (
     prefetch_slot,
 )
 from engine.core.kernel.u128 import I64, ONE, ZERO
-from engine.core.records import CREDIT, DEBIT, FOLLOWED, ID, LAST_WORD, Words
 
 _POSITION_WORD: Final = 15
 _LOOKUP_BLOCK_RECORDS: Final = 128

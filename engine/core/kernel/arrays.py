@@ -9,10 +9,10 @@ import numpy as np
 import numpy.typing as npt
 from numba import types
 
-from engine.core import log_record
-from engine.core.jit import TupleByAddress
+from engine.core.compiler.jit import TupleByAddress
+from engine.core.formats import log_record
+from engine.core.formats.records import Words
 from engine.core.limit_zones import ZONE_NUMBERS
-from engine.core.records import Words
 
 U64Array = npt.NDArray[np.uint64]
 
@@ -81,7 +81,7 @@ than was requested.
 """
 RULES_VERSION: Final = 6
 """The index in `WorkArrays.counts` of the log record's format version, which selects the version of the ledger rules to
-apply (`engine.core.log_record`).
+apply (`engine.core.formats.log_record`).
 """
 HAS_ORIGINS: Final = 7
 """The index in `WorkArrays.counts` of a flag that is set if a reversal in the batch may have refunded velocity limit

@@ -8,7 +8,8 @@ from typing import Final
 
 import numpy as np
 
-from engine.core.jit import outlined
+from engine.core.compiler.jit import outlined
+from engine.core.formats.records import DEBIT, LAST_WORD, LEDGER, TIMESTAMP, Words
 from engine.core.kernel.accounts import (
     ACCEPTED,
     BUCKET,
@@ -51,7 +52,6 @@ from engine.core.kernel.tables import delete_entry, find_account_anywhere, inser
 from engine.core.kernel.u128 import ALL_ONES, I64, ONE, U64, ZERO
 from engine.core.outcomes import ResultFlag
 from engine.core.placement import hash_id
-from engine.core.records import DEBIT, LAST_WORD, LEDGER, TIMESTAMP, Words
 from engine.core.split.buckets import BUCKET_COPIED_FLAGS, PAUSING_FLAG, RESUMING_FLAG
 
 _SHIFT_16: Final = np.uint64(16)

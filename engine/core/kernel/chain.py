@@ -7,7 +7,8 @@ from typing import Final
 
 import numpy as np
 
-from engine.core.jit import helper, outlined
+from engine.core.compiler.jit import helper, outlined
+from engine.core.formats.records import AMOUNT, FOLLOWED, ID, LAST_WORD, TIMESTAMP
 from engine.core.kernel.accounts import (
     ACCEPTED,
     add_velocity_usage,
@@ -92,7 +93,6 @@ from engine.core.kernel.undo import (
 )
 from engine.core.kernel.variable_legs import check_exact_leg, is_remainder, is_variable
 from engine.core.outcomes import Outcome
-from engine.core.records import AMOUNT, FOLLOWED, ID, LAST_WORD, TIMESTAMP
 
 POSTED: Final = np.uint64(Outcome.POSTED)
 _PROVISIONAL: Final = UNDERFUNDED_BIT | IN_DOUBT_BIT

@@ -7,7 +7,8 @@ from typing import Final
 
 import numpy as np
 
-from engine.core.jit import helper, outlined
+from engine.core.compiler.jit import helper, outlined
+from engine.core.formats.records import AMOUNT, LAST_WORD, Flag, Words
 from engine.core.kernel.accounts import (
     ACCEPTED,
     BUCKET,
@@ -58,7 +59,6 @@ from engine.core.kernel.in_doubt import (
 from engine.core.kernel.marks import UNDERFUNDED_BIT, cap_at_whole_available, check_marked_limit, compute_balancing_cap
 from engine.core.kernel.stored_records import REVERSE, extract_flag_bits, extract_kind
 from engine.core.kernel.u128 import ALL_ONES, I64, ONE, TOP_BIT, U64, ZERO, add, is_less, saturating_subtract, subtract
-from engine.core.records import AMOUNT, LAST_WORD, Flag, Words
 from engine.core.velocity_limits import (
     DAY_LIMIT_WORD,
     DAY_USAGE,

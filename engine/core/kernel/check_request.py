@@ -9,7 +9,25 @@ import numpy as np
 import numpy.typing as npt
 from numba import types
 
-from engine.core.jit import CONTIGUOUS_REQUEST_ROWS_TYPE, entry, helper
+from engine.core.compiler.jit import CONTIGUOUS_REQUEST_ROWS_TYPE, entry, helper
+from engine.core.formats.records import (
+    AMOUNT,
+    CREDIT,
+    DEBIT,
+    EFFECTIVE_AT,
+    FLAGS_SHIFT,
+    FOLLOWED,
+    ID,
+    KIND_SHIFT,
+    LAST_WORD,
+    LEDGER,
+    LEG_SHIFT,
+    OUTCOME_SHIFT,
+    TIMESTAMP,
+    AccountFlag,
+    Flag,
+    Words,
+)
 from engine.core.kernel.arrays import U64_NUMBER, WORDS_TYPE, U64Array
 from engine.core.kernel.constants import (
     FAULT_ACCOUNT_CLOSED_AT_CREATION,
@@ -59,24 +77,6 @@ from engine.core.kernel.constants import (
 )
 from engine.core.kernel.u128 import ALL_ONES, I64, ONE, TOP_BIT, U64, ZERO
 from engine.core.placement import hash_id
-from engine.core.records import (
-    AMOUNT,
-    CREDIT,
-    DEBIT,
-    EFFECTIVE_AT,
-    FLAGS_SHIFT,
-    FOLLOWED,
-    ID,
-    KIND_SHIFT,
-    LAST_WORD,
-    LEDGER,
-    LEG_SHIFT,
-    OUTCOME_SHIFT,
-    TIMESTAMP,
-    AccountFlag,
-    Flag,
-    Words,
-)
 from engine.core.velocity_limits import SETS_LIMITS_FLAG
 
 _BALANCING: Final = np.uint64(Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT)

@@ -9,7 +9,8 @@ from typing import Final
 import numpy as np
 
 from engine.core.batch_io import ReservationEnd
-from engine.core.jit import helper, outlined
+from engine.core.compiler.jit import helper, outlined
+from engine.core.formats.records import AMOUNT, CREDIT, DEBIT, EFFECTIVE_AT, FOLLOWED, LAST_WORD, LEDGER
 from engine.core.kernel.accounts import (
     ACCEPTED,
     CLOSED,
@@ -108,7 +109,6 @@ from engine.core.kernel.stored_records import (
 from engine.core.kernel.tables import find_account, find_reservation
 from engine.core.kernel.u128 import ALL_ONES, I64, ONE, TOP_BIT, U8, U64, ZERO, is_less, subtract
 from engine.core.placement import hash_id
-from engine.core.records import AMOUNT, CREDIT, DEBIT, EFFECTIVE_AT, FOLLOWED, LAST_WORD, LEDGER
 
 _EFFECTIVE_OUTCOME_MAX: Final = np.uint64(9)
 LOCKED: Final = np.uint8(ReservationEnd.LOCKED)

@@ -18,14 +18,15 @@ found a split account's bucket underfunded.
 
 From version 11 on, an ordered range can be *tentative*. A router asks for that while earlier transfers of the same
 batch are still running in other groups. Every transfer of such a range that would be refused is in doubt, and the
-router sends it again after those transfers have outcomes (`router.cross_group.batch_order`).
+router sends it again after those transfers have outcomes (`router.posting.batch_order`).
 """
 
 from typing import Final
 
 import numpy as np
 
-from engine.core.jit import entry, helper, outlined
+from engine.core.compiler.jit import entry, helper, outlined
+from engine.core.formats.records import CREDIT, DEBIT, FOLLOWED, ID, LAST_WORD
 from engine.core.kernel.accounts import (
     BUCKET,
     CREDIT_LIMITED,
@@ -74,7 +75,6 @@ from engine.core.kernel.stored_records import (
 )
 from engine.core.kernel.u128 import ALL_ONES, I64, ONE, TOP_BIT, U64, ZERO, add, is_less, subtract
 from engine.core.placement import hash_id
-from engine.core.records import CREDIT, DEBIT, FOLLOWED, ID, LAST_WORD
 
 IN_DOUBT_BIT: Final = np.uint64(1 << 17)
 """The bit added to a refusal reason that may no longer apply after other groups decide their open transactions."""

@@ -11,7 +11,8 @@ from typing import Final
 
 import numpy as np
 
-from engine.core.jit import helper, outlined
+from engine.core.compiler.jit import helper, outlined
+from engine.core.formats.records import AMOUNT, LAST_WORD
 from engine.core.kernel.accounts import (
     ACCEPTED,
     BUCKET,
@@ -49,7 +50,6 @@ from engine.core.kernel.constants import (
 )
 from engine.core.kernel.in_doubt import IN_DOUBT_BIT, build_limit_refusal, find_mark, sum_undecided
 from engine.core.kernel.u128 import I64, U64, ZERO, is_less, subtract
-from engine.core.records import AMOUNT, LAST_WORD
 
 UNDERFUNDED_BIT: Final = np.uint64(1 << 16)
 """The bit added to a refusal reason if it follows only from this group's bucket of a split account.

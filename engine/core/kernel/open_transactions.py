@@ -9,7 +9,19 @@ import numpy as np
 import numpy.typing as npt
 from numba import types
 
-from engine.core.jit import entry, helper, outlined
+from engine.core.compiler.jit import entry, helper, outlined
+from engine.core.formats.records import (
+    CREDIT,
+    DEBIT,
+    EFFECTIVE_AT,
+    FOLLOWED,
+    ID,
+    LAST_WORD,
+    LEDGER,
+    REFERENCE,
+    Flag,
+    Words,
+)
 from engine.core.kernel.accounts import MASK_32, SHIFT_32
 from engine.core.kernel.arrays import (
     FREE_TRANSACTION_COUNT,
@@ -34,7 +46,6 @@ from engine.core.kernel.tables import (
 )
 from engine.core.kernel.u128 import ALL_ONES, I64, ONE, U64, ZERO
 from engine.core.placement import hash_id, legacy_hash
-from engine.core.records import CREDIT, DEBIT, EFFECTIVE_AT, FOLLOWED, ID, LAST_WORD, LEDGER, REFERENCE, Flag, Words
 
 DIGEST: Final = 2
 PREPARED_AMOUNT: Final = 4

@@ -20,7 +20,8 @@ from typing import Final
 
 import numpy as np
 
-from engine.core.jit import helper, outlined
+from engine.core.compiler.jit import helper, outlined
+from engine.core.formats.records import AMOUNT, LAST_WORD, STEP_SHIFT
 from engine.core.kernel.accounts import (
     CREDITS_RESERVED,
     DEBITS_RESERVED,
@@ -57,7 +58,6 @@ from engine.core.kernel.tables import find_account_anywhere, insert_entry
 from engine.core.kernel.u128 import ALL_ONES, I64, ONE, TOP_BIT, U64, ZERO, add, is_less, subtract
 from engine.core.kernel.variable_legs import follows_leg, is_exact_leg, is_variable
 from engine.core.placement import hash_id
-from engine.core.records import AMOUNT, LAST_WORD, STEP_SHIFT
 
 # Transit accounts, which keep a group's ledger balanced when money moves to or from another group.
 #

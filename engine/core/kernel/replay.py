@@ -4,7 +4,8 @@ from typing import Final
 
 import numpy as np
 
-from engine.core.jit import entry, outlined
+from engine.core.compiler.jit import entry, outlined
+from engine.core.formats.records import AMOUNT, CREDIT, DEBIT, FOLLOWED, ID, LAST_WORD, TIMESTAMP, Words
 from engine.core.kernel.accounts import (
     add_velocity_usage,
     create_account,
@@ -46,7 +47,6 @@ from engine.core.kernel.stored_records import (
 )
 from engine.core.kernel.tables import find_account_anywhere, find_reservation
 from engine.core.kernel.u128 import I64, ONE, U64, ZERO
-from engine.core.records import AMOUNT, CREDIT, DEBIT, FOLLOWED, ID, LAST_WORD, TIMESTAMP, Words
 
 _EFFECTIVE_OUTCOME_MAX: Final = np.uint64(9)
 

@@ -5,7 +5,18 @@ from typing import Final
 import numpy as np
 
 from engine.core.batch_io import ReservationEnd
-from engine.core.jit import entry, helper, outlined
+from engine.core.compiler.jit import entry, helper, outlined
+from engine.core.formats.records import (
+    AMOUNT,
+    EFFECTIVE_AT,
+    FOLLOWED,
+    LAST_WORD,
+    LEDGER,
+    REFERENCE,
+    TIMESTAMP,
+    Kind,
+    Words,
+)
 from engine.core.kernel.accounts import (
     CHUNK_SHIFT,
     CREDITS_POSTED,
@@ -41,7 +52,6 @@ from engine.core.kernel.tables import delete_entry, insert_entry, prefetch_row
 from engine.core.kernel.u128 import ALL_ONES, I64, ONE, TOP_BIT, U64, ZERO, add, subtract
 from engine.core.outcomes import Outcome
 from engine.core.placement import hash_id
-from engine.core.records import AMOUNT, EFFECTIVE_AT, FOLLOWED, LAST_WORD, LEDGER, REFERENCE, TIMESTAMP, Kind, Words
 
 # Binary min-heaps of (deadline, position, reservation row), which give all replicas the same expiry order.
 #

@@ -9,7 +9,8 @@ from typing import Final
 import numpy as np
 
 from engine.core.batch_io import ReservationEnd
-from engine.core.jit import helper, outlined
+from engine.core.compiler.jit import helper, outlined
+from engine.core.formats.records import AMOUNT, FOLLOWED, LAST_WORD
 from engine.core.kernel.accounts import ACCEPTED
 from engine.core.kernel.arrays import GROUP, RULES_13, RULES_VERSION, LedgerTables, StepArrays, WorkArrays
 from engine.core.kernel.check_transfer import LOCKED, check_transfer
@@ -24,7 +25,6 @@ from engine.core.kernel.step_rows import find_row_original
 from engine.core.kernel.stored_records import COMMIT, REVERSE, extract_flag_bits, extract_kind
 from engine.core.kernel.tables import find_reservation
 from engine.core.kernel.u128 import ALL_ONES, I64, ONE, U64, ZERO, is_less
-from engine.core.records import AMOUNT, FOLLOWED, LAST_WORD
 
 _UNLOCKED: Final = np.uint8(ReservationEnd.OPEN)
 

@@ -9,7 +9,8 @@ from typing import Final
 
 import numpy as np
 
-from engine.core.jit import helper, outlined
+from engine.core.compiler.jit import helper, outlined
+from engine.core.formats.records import AMOUNT, CREDIT, DEBIT, FOLLOWED, LAST_WORD, LEDGER, STEP_SHIFT
 from engine.core.kernel.accounts import (
     MASK_32,
     has_day_ended,
@@ -60,7 +61,6 @@ from engine.core.kernel.stored_records import (
 from engine.core.kernel.tables import find_account, find_account_anywhere, find_reservation
 from engine.core.kernel.u128 import ALL_ONES, I64, ONE, U64, ZERO, add, subtract
 from engine.core.kernel.variable_legs import is_variable
-from engine.core.records import AMOUNT, CREDIT, DEBIT, FOLLOWED, LAST_WORD, LEDGER, STEP_SHIFT
 
 _SHIFT_16: Final = np.uint64(16)
 _SHARE_KIND: Final = np.uint64(2)

@@ -11,12 +11,12 @@ import numpy.typing as npt
 from numba import types
 
 from engine.core.bounds import GROUPS_MAX
+from engine.core.compiler.jit import entry, helper
 from engine.core.cross_group.states import Step
-from engine.core.jit import entry, helper
+from engine.core.formats.records import FLAGS_SHIFT, ID, LAST_WORD, Words
 from engine.core.kernel.arrays import U64_NUMBER, WORDS_TYPE
 from engine.core.kernel.constants import FLAG_LINKED, STEP_ABORT, STEP_ASK, STEP_DECIDE, STEP_RESERVE
 from engine.core.kernel.u128 import I64, ONE, U64, ZERO
-from engine.core.records import FLAGS_SHIFT, ID, LAST_WORD, Words
 
 RUN_WORDS: Final = 3
 """The number of 64-bit words that encode one run of consecutive, similar two-phase commit steps.

@@ -8,7 +8,8 @@ from typing import Final
 import numpy as np
 
 from engine.core.batch_io import ReservationEnd
-from engine.core.jit import entry, helper, outlined
+from engine.core.compiler.jit import entry, helper, outlined
+from engine.core.formats.records import AMOUNT, ID, LAST_WORD, STEP_SHIFT, TIMESTAMP
 from engine.core.kernel.adjustments import end_prepared_adjustment, prepare_adjustment
 from engine.core.kernel.arrays import (
     FIRST_POSITION,
@@ -66,7 +67,6 @@ from engine.core.kernel.step_effects import (
 from engine.core.kernel.stored_records import extract_kind, extract_outcome
 from engine.core.kernel.tables import find_reservation
 from engine.core.kernel.u128 import I64, ONE, U64, ZERO
-from engine.core.records import AMOUNT, ID, LAST_WORD, STEP_SHIFT, TIMESTAMP
 
 _EXPIRED: Final = np.uint64(ReservationEnd.EXPIRED)
 

@@ -6,8 +6,9 @@ from typing import Final
 
 import numpy as np
 
+from engine.core.compiler.jit import helper, outlined
 from engine.core.cross_group.step_responses import IN_DOUBT, ON_RECORD, SHORT
-from engine.core.jit import helper, outlined
+from engine.core.formats.records import AMOUNT, FOLLOWED, ID, LAST_WORD, LEG_SHIFT, OUTCOME_SHIFT, STEP_SHIFT, TIMESTAMP
 from engine.core.kernel.accounts import MASK_32, SHIFT_32
 from engine.core.kernel.arrays import (
     FIRST_POSITION,
@@ -28,7 +29,6 @@ from engine.core.kernel.stored_records import (
 )
 from engine.core.kernel.u128 import ALL_ONES, I64, ONE, U8, U64, ZERO
 from engine.core.placement import hash_id
-from engine.core.records import AMOUNT, FOLLOWED, ID, LAST_WORD, LEG_SHIFT, OUTCOME_SHIFT, STEP_SHIFT, TIMESTAMP
 
 _SHIFT_8: Final = np.uint64(8)
 _SHIFT_16: Final = np.uint64(16)

@@ -2,7 +2,8 @@
 
 import numpy as np
 
-from engine.core.jit import helper, outlined
+from engine.core.compiler.jit import helper, outlined
+from engine.core.formats.records import AMOUNT, LAST_WORD
 from engine.core.kernel.accounts import (
     ACCEPTED,
     CREDITS_RESERVED,
@@ -92,7 +93,6 @@ from engine.core.kernel.variable_legs import (
     is_remainder,
     is_variable,
 )
-from engine.core.records import AMOUNT, LAST_WORD
 
 
 @outlined

@@ -14,7 +14,20 @@ from typing import Final
 import numpy as np
 
 from engine.core.batch_io import ReservationEnd
-from engine.core.jit import entry, helper, outlined
+from engine.core.compiler.jit import entry, helper, outlined
+from engine.core.compiler.prefetch import prefetch
+from engine.core.formats.records import (
+    AMOUNT,
+    DEBIT,
+    EFFECTIVE_AT,
+    FOLLOWED,
+    ID,
+    LAST_WORD,
+    LEDGER,
+    REFERENCE,
+    TIMESTAMP,
+    Kind,
+)
 from engine.core.kernel.accounts import ACCEPTED, BUCKET, FLAGS_WORD, MASK_32, SHIFT_32
 from engine.core.kernel.adjustments import (
     end_prepared_adjustment,
@@ -150,8 +163,6 @@ from engine.core.kernel.tables import (
 from engine.core.kernel.u128 import ALL_ONES, I64, ONE, U8, U64, ZERO, add, is_less, subtract
 from engine.core.kernel.variable_legs import follows_leg, is_exact_leg, is_variable
 from engine.core.outcomes import build_precedence_ranks
-from engine.core.prefetch import prefetch
-from engine.core.records import AMOUNT, DEBIT, EFFECTIVE_AT, FOLLOWED, ID, LAST_WORD, LEDGER, REFERENCE, TIMESTAMP, Kind
 
 # ---- Checking a coordinator's decision ----
 

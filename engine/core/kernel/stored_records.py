@@ -8,7 +8,25 @@ from typing import Final
 
 import numpy as np
 
-from engine.core.jit import helper, outlined
+from engine.core.compiler.jit import helper, outlined
+from engine.core.formats.records import (
+    AMOUNT,
+    CREDIT,
+    DEBIT,
+    EFFECTIVE_AT,
+    FLAGS_SHIFT,
+    FOLLOWED,
+    ID,
+    KIND_SHIFT,
+    LAST_WORD,
+    LEDGER,
+    LEG_SHIFT,
+    LIMIT_EXEMPT_BIT,
+    OUTCOME_SHIFT,
+    REFERENCE,
+    TIMESTAMP,
+    Kind,
+)
 from engine.core.kernel.accounts import MASK_16, MASK_32, SHIFT_32
 from engine.core.kernel.arrays import FIRST_POSITION, FIRST_TIMESTAMP, HAS_AMOUNT_DIFFERENCES, LedgerTables, WorkArrays
 from engine.core.kernel.constants import (
@@ -34,24 +52,6 @@ from engine.core.kernel.constants import (
     STATE_NONE,
 )
 from engine.core.kernel.u128 import ALL_ONES, I64, ONE, U8, U64, ZERO
-from engine.core.records import (
-    AMOUNT,
-    CREDIT,
-    DEBIT,
-    EFFECTIVE_AT,
-    FLAGS_SHIFT,
-    FOLLOWED,
-    ID,
-    KIND_SHIFT,
-    LAST_WORD,
-    LEDGER,
-    LEG_SHIFT,
-    LIMIT_EXEMPT_BIT,
-    OUTCOME_SHIFT,
-    REFERENCE,
-    TIMESTAMP,
-    Kind,
-)
 
 _MASK_8: Final = np.uint64(0xFF)
 _SHIFT_16: Final = np.uint64(16)

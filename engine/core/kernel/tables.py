@@ -9,7 +9,9 @@ from typing import Any, Final
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.jit import entry, helper, outlined
+from engine.core.compiler.jit import entry, helper, outlined
+from engine.core.compiler.prefetch import prefetch
+from engine.core.formats.records import ID, AccountFlag, Words
 from engine.core.kernel.arrays import (
     ACCOUNT_NOT_FOUND,
     ACCOUNT_REMOTE,
@@ -26,8 +28,6 @@ from engine.core.kernel.arrays import (
 )
 from engine.core.kernel.u128 import ALL_ONES, I64, ONE, U64, ZERO
 from engine.core.placement import hash_id, slot_from_hash
-from engine.core.prefetch import prefetch
-from engine.core.records import ID, AccountFlag, Words
 
 # Prefetching.
 #

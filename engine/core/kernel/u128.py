@@ -9,7 +9,7 @@ from typing import Any, Final, TypeAlias
 
 import numpy as np
 
-from engine.core.jit import helper
+from engine.core.compiler.jit import helper
 
 U64: TypeAlias = Any
 """The annotation for a u64 in the kernel. It is Any because NumPy's scalar types are too imprecise to check."""

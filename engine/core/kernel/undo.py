@@ -7,7 +7,7 @@ from typing import Final
 
 import numpy as np
 
-from engine.core.jit import helper, outlined
+from engine.core.compiler.jit import helper, outlined
 from engine.core.kernel.accounts import BUCKET, FLAGS_WORD, OVERDRAFT, SHIFT_32, find_velocity_row, has_velocity_rows
 from engine.core.kernel.arrays import UNDO_COUNT, LedgerTables, WorkArrays
 from engine.core.kernel.reservations import REMAINING, mark_reservation_dirty, relist_reservation, unlist_reservation

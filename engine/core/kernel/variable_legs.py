@@ -9,7 +9,8 @@ from typing import Final
 
 import numpy as np
 
-from engine.core.jit import helper, outlined
+from engine.core.compiler.jit import helper, outlined
+from engine.core.formats.records import AMOUNT, LAST_WORD, VARIABLE_FLAGS
 from engine.core.kernel.accounts import ACCEPTED, has_velocity_rows
 from engine.core.kernel.arrays import GROUP, LEG_REMOTE, LedgerTables, StepArrays, WorkArrays
 from engine.core.kernel.check_amount import cap_balancing_amount, check_balance_limits, check_velocity_limits
@@ -26,7 +27,6 @@ from engine.core.kernel.marks import UNDERFUNDED_BIT
 from engine.core.kernel.stored_records import RESERVE, extract_flag_bits, extract_kind, extract_leg, is_payment
 from engine.core.kernel.u128 import I64, ONE, U64, ZERO, add, is_less, subtract
 from engine.core.outcomes import build_precedence_ranks
-from engine.core.records import AMOUNT, LAST_WORD, VARIABLE_FLAGS
 
 _VARIABLE_FLAGS: Final = np.uint64(VARIABLE_FLAGS)
 _PROVISIONAL: Final = UNDERFUNDED_BIT | IN_DOUBT_BIT

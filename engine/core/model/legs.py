@@ -11,7 +11,9 @@ from typing import Final, NamedTuple
 from engine.core.cross_group.plan import LegGroups
 from engine.core.cross_group.required_funds import LegAmounts, required_reservations
 from engine.core.cross_group.states import State, TransactionState
-from engine.core.log_record import RULES_2, RULES_5, RULES_9, RULES_12
+from engine.core.formats.log_record import RULES_2, RULES_5, RULES_9, RULES_12
+from engine.core.formats.record_objects import Event
+from engine.core.formats.records import AMOUNT_ALL, DEPENDENT_KINDS, AccountFlag, Flag, Kind, to_signed
 from engine.core.model.rules import (
     BALANCE_BOUND,
     LIMIT_OUTCOMES,
@@ -26,8 +28,6 @@ from engine.core.model.rules import (
 )
 from engine.core.model.state import NS_PER_S, LegPlacement, ModelAccount, RecordedChain, ReservationStart, StoredRecord
 from engine.core.outcomes import Outcome, took_effect
-from engine.core.record_objects import Event
-from engine.core.records import AMOUNT_ALL, DEPENDENT_KINDS, AccountFlag, Flag, Kind, to_signed
 from engine.core.velocity_limits import is_payment
 
 _END_OUTCOME_BY_KIND: Final = {

@@ -1,7 +1,7 @@
 """The reference model of applying a log record, which is the specification that the compiled kernel must match.
 
 `Model` keeps its state and its whole history in dicts of Python values. It shares only the record format and the enums
-with the kernel. Like `engine.core.apply_batch.apply_events`, it returns results and packed journal rows.
+with the kernel. Like `engine.core.apply.batch.apply_events`, it returns results and packed journal rows.
 """
 
 import heapq
@@ -13,14 +13,14 @@ from engine.core.batch_io import NO_POSITION
 from engine.core.bounds import EXPIRIES_PER_RECORD_MAX
 from engine.core.business_days import DayEnds
 from engine.core.cross_group.bounded_legs import is_variable
+from engine.core.formats.log_record import RULES_2, RULES_9, RULES_11
+from engine.core.formats.record_objects import Event, pack, unpack
+from engine.core.formats.records import DEPENDENT_KINDS, AccountFlag, Flag, Kind
 from engine.core.id_claims import CLAIM_BYTES, FIELD_CONFLICTS
 from engine.core.limit_zones import LimitZone, with_zone
-from engine.core.log_record import RULES_2, RULES_9, RULES_11
 from engine.core.model.rules import InDoubt, LedgerRules, Underfunded, is_internal_account
 from engine.core.model.state import ModelAccount, RecordedChain, StoredRecord
 from engine.core.outcomes import Outcome, ResultFlag
-from engine.core.record_objects import Event, pack, unpack
-from engine.core.records import DEPENDENT_KINDS, AccountFlag, Flag, Kind
 from engine.core.settings import Settings, SlotCutover, check_change, list_slot_owners
 from engine.core.settings_change import MoveSlots, SettingsChange, apply_settings_change, record_change_position
 from engine.core.split.buckets import PAUSED_FLAG, PAUSING_FLAG, RESUMING_FLAG

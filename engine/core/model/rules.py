@@ -8,13 +8,9 @@ from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
 from engine.core.business_days import CalendarState, DayEnds, find_day_start, find_month_end, find_period_ends
-from engine.core.limit_zones import SELECT_BUSINESS_DAYS, LimitZones, default_zone, find_zone_period_ends
-from engine.core.log_record import FORMAT_VERSION, RULES_2, RULES_12
-from engine.core.model.state import NS_PER_S, ModelAccount, StoredRecord
-from engine.core.outcomes import Outcome, took_effect
-from engine.core.placement import compute_account_slot
-from engine.core.record_objects import Event
-from engine.core.records import (
+from engine.core.formats.log_record import FORMAT_VERSION, RULES_2, RULES_12
+from engine.core.formats.record_objects import Event
+from engine.core.formats.records import (
     AMOUNT_ALL,
     BALANCE_BITS,
     DEPENDENT_KINDS,
@@ -25,6 +21,10 @@ from engine.core.records import (
     Kind,
     to_signed,
 )
+from engine.core.limit_zones import SELECT_BUSINESS_DAYS, LimitZones, default_zone, find_zone_period_ends
+from engine.core.model.state import NS_PER_S, ModelAccount, StoredRecord
+from engine.core.outcomes import Outcome, took_effect
+from engine.core.placement import compute_account_slot
 from engine.core.settings import Settings
 from engine.core.split.buckets import BUCKET_COPIED_FLAGS, PAUSED_FLAG, PAUSING_FLAG
 from engine.core.split.marks import AccountMark, ResolvedMark, resolve_mark

@@ -20,12 +20,12 @@ from engine.core.cross_group.plan import LegGroups, PlannedTransaction, Transact
 from engine.core.cross_group.states import State, Step, StepCommand, TransactionState
 from engine.core.cross_group.step_record import build_steps, encode_steps
 from engine.core.cross_group.step_responses import SHORT, ReportedState
-from engine.core.log_record import RULES_8
+from engine.core.formats.log_record import RULES_8
+from engine.core.formats.record_objects import pack, unpack
 from engine.core.model.legs import StepLeg, build_transit_id
 from engine.core.model.rules import is_internal_account
 from engine.core.model.steps import DecodedStep, StepModel
 from engine.core.outcomes import Outcome
-from engine.core.record_objects import pack, unpack
 from engine.core.runs.request import RunRequest
 
 _RUN: Final = struct.Struct("<IBxxxHHxxxxQ")

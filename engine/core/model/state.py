@@ -5,9 +5,9 @@ from dataclasses import replace as replace_fields
 from typing import Final, NamedTuple
 
 from engine.core.cross_group import plan
+from engine.core.formats.record_objects import Event
+from engine.core.formats.records import COUNTER_MODULUS, SHARE_NETTING_THRESHOLD, AccountFlag, Kind
 from engine.core.outcomes import Outcome, took_effect
-from engine.core.record_objects import Event
-from engine.core.records import COUNTER_MODULUS, SHARE_NETTING_THRESHOLD, AccountFlag, Kind
 from engine.core.velocity_limits import VelocityLimit
 
 NS_PER_S: Final = 1_000_000_000

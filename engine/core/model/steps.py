@@ -44,7 +44,9 @@ from engine.core.cross_group.step_record import (
     split_into_words,
 )
 from engine.core.cross_group.step_responses import IN_DOUBT, SHORT, ReportedState
-from engine.core.log_record import RULES_2, RULES_3, RULES_5, RULES_13, RULES_14, RULES_17
+from engine.core.formats.log_record import RULES_2, RULES_3, RULES_5, RULES_13, RULES_14, RULES_17
+from engine.core.formats.record_objects import Event, pack, unpack
+from engine.core.formats.records import DEPENDENT_KINDS, Flag, Kind, as_words
 from engine.core.model.legs import StepLeg, is_share_transfer
 from engine.core.model.model import Model, ModelResult
 from engine.core.model.rules import InDoubt, Refusal, Underfunded
@@ -52,8 +54,6 @@ from engine.core.model.state import RecordedChain as StoredChain
 from engine.core.model.state import StoredRecord
 from engine.core.model.variable_legs import VariableLegRules
 from engine.core.outcomes import PRECEDENCE, Outcome, ResultFlag, took_effect
-from engine.core.record_objects import Event, pack, unpack
-from engine.core.records import DEPENDENT_KINDS, Flag, Kind, as_words
 from engine.core.velocity_limits import is_payment
 
 # ---- Decoding a STEPS record ----

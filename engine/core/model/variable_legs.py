@@ -4,10 +4,10 @@ from collections.abc import Sequence
 from typing import Final
 
 from engine.core.cross_group.bounded_legs import find_exact_legs, is_variable
+from engine.core.formats.record_objects import Event
 from engine.core.model.legs import LegRules, StepLeg
 from engine.core.model.rules import PREPARED_AMOUNT_MAX, Refusal
 from engine.core.outcomes import PRECEDENCE, Outcome, build_precedence_ranks
-from engine.core.record_objects import Event
 
 _OUTCOME_RANKS: Final = build_precedence_ranks().tolist()
 _OVERFLOWS: Final = (Outcome.DEBIT_ACCOUNT_OVERFLOW, Outcome.CREDIT_ACCOUNT_OVERFLOW)

@@ -1,4 +1,4 @@
-"""Applies a log record of runs and settlements. This is the counterpart of `engine.core.apply_steps`.
+"""Applies a log record of runs and settlements. This is the counterpart of `engine.core.apply.steps`.
 
 Replay needs no counterpart, because the journal block describes its rows as ordinary steps.
 """
@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.apply_batch import (
+from engine.core.apply.batch import (
     MISSING_ROW_MESSAGE,
     NO_REQUESTED_AMOUNTS,
     advance_position,
@@ -19,11 +19,11 @@ from engine.core.apply_batch import (
 )
 from engine.core.batch_io import RESULT_DTYPE, BatchResult, PreloadedRows
 from engine.core.cross_group.step_record import STEP
+from engine.core.formats.log_record import RULES_8
+from engine.core.formats.records import Words
 from engine.core.kernel.arrays import FIRST_POSITION, FIRST_TIMESTAMP, INCONSISTENT
 from engine.core.kernel.step_payload import RUN_WORDS
 from engine.core.ledger_state import LedgerState
-from engine.core.log_record import RULES_8
-from engine.core.records import Words
 from engine.core.runs.kernel import apply_runs, apply_settlements
 from engine.core.runs.request import SETTLEMENT_COUNT, SETTLEMENT_POSITION, RunRequest, encode_runs
 from engine.core.runs.results import NONE_SKIPPED, RunResults

@@ -10,7 +10,21 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.jit import entry, helper
+from engine.core.compiler.jit import entry, helper
+from engine.core.compiler.prefetch import prefetch
+from engine.core.formats.records import (
+    AMOUNT,
+    CREDIT,
+    DEBIT,
+    ID,
+    LAST_WORD,
+    LEDGER,
+    OUTCOME_SHIFT,
+    RECORD_WORDS,
+    STEP_SHIFT,
+    TIMESTAMP,
+    Words,
+)
 from engine.core.kernel.accounts import (
     ACCEPTED,
     MASK_32,
@@ -69,20 +83,6 @@ from engine.core.kernel.tables import (
     prefetch_slot,
 )
 from engine.core.kernel.u128 import I64, ONE, U64, ZERO
-from engine.core.prefetch import prefetch
-from engine.core.records import (
-    AMOUNT,
-    CREDIT,
-    DEBIT,
-    ID,
-    LAST_WORD,
-    LEDGER,
-    OUTCOME_SHIFT,
-    RECORD_WORDS,
-    STEP_SHIFT,
-    TIMESTAMP,
-    Words,
-)
 from engine.core.runs.jit import MASK_TYPE, READ_ONLY_WORDS_TYPE
 from engine.core.runs.request import (
     RUN_TIME,

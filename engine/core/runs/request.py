@@ -17,6 +17,7 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.bounds import GROUPS_MAX
+from engine.core.compiler.jit import entry, helper
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import (
     PAYLOAD_HEADER,
@@ -27,12 +28,11 @@ from engine.core.cross_group.step_record import (
     decode_steps,
     read_words,
 )
-from engine.core.jit import entry, helper
+from engine.core.formats.records import LAST_WORD, RECORD_BYTES, RECORD_WORDS, Flag, Kind, Words
 from engine.core.kernel.arrays import U64_NUMBER
 from engine.core.kernel.constants import STEP_DECIDE, STEP_RESERVE
 from engine.core.kernel.step_payload import RUN_WORDS
 from engine.core.kernel.u128 import I64, ONE, U64, ZERO
-from engine.core.records import LAST_WORD, RECORD_BYTES, RECORD_WORDS, Flag, Kind, Words
 from engine.core.runs.jit import READ_ONLY_WORDS_TYPE
 
 SETTLEMENT_WORDS: Final = 4

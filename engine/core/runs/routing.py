@@ -10,13 +10,13 @@ import numpy as np
 import numpy.typing as npt
 from numba import types
 
+from engine.core.compiler.jit import CONTIGUOUS_REQUEST_ROWS_TYPE, entry, helper
 from engine.core.cross_group.step_record import Sides
-from engine.core.jit import CONTIGUOUS_REQUEST_ROWS_TYPE, entry, helper
+from engine.core.formats.records import LAST_WORD, RECORD_WORDS, Words
 from engine.core.kernel.arrays import I64_TYPE, U64_NUMBER, U64_TYPE, WORDS_TYPE
 from engine.core.kernel.constants import STEP_RESERVE
 from engine.core.kernel.tables import prefetch_row
 from engine.core.kernel.u128 import I64, ONE, U64, ZERO
-from engine.core.records import LAST_WORD, RECORD_WORDS, Words
 from engine.core.runs.jit import READ_ONLY_WORDS_TYPE
 from engine.core.runs.request import (
     RUN_TIME,

@@ -15,8 +15,8 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.cross_group.plan import LegGroups
-from engine.core.record_objects import Event, pack
-from engine.core.records import AccountFlag, Kind, Words
+from engine.core.formats.record_objects import Event, pack
+from engine.core.formats.records import AccountFlag, Kind, Words
 from engine.core.split.pools import AccountCounters, BucketBalances
 
 INTERNAL_PREFIX: Final = b"\xff" * 8

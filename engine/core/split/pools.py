@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from enum import Enum
 from typing import Final, NamedTuple
 
-from engine.core.records import AccountFlag
+from engine.core.formats.records import AccountFlag
 
 SURPLUS_DIVISOR: Final = 2
 """Determines how much extra money a move adds when it funds an underfunded bucket.

@@ -18,8 +18,8 @@ from io import FileIO
 from math import inf
 from typing import Final, NamedTuple
 
+from engine.host.threads import list_native_thread_ids
 from engine.short_path import SINGLE_REQUEST_BYTES_MAX
-from engine.threads import list_native_thread_ids
 
 SWITCH_VARIABLE: Final = "POSTING_ENGINE_CPU_PINNING"
 """The environment variable that prevents the pinning if its value is `off`."""

@@ -18,9 +18,9 @@ import uvloop
 
 from engine import failpoints, short_path
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.host.allocator import configure_allocator
+from engine.host.huge_pages import mark_heap_growth, move_heap_to_huge_pages
 from engine.rpc.process import logs as log_file
-from engine.rpc.process.allocator import configure_allocator
-from engine.rpc.process.huge_pages import mark_heap_growth, move_heap_to_huge_pages
 
 
 def installed_version() -> str:

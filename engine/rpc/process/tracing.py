@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from engine.redaction import redact_address, redact_address_parts
 from engine.rpc.faults import CODES, INTERNAL_ERROR, CallFailed, Fault
-from engine.rpc.server import Context, UnaryHandler
+from engine.rpc.grpc.server import Context, UnaryHandler
 from engine.rpc.streams import NumberedBatch, PostBatch
 from engine.rpc.tcp_transport.frames import Metadata
 

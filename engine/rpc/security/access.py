@@ -17,7 +17,7 @@ import numpy as np
 import numpy.typing as npt
 from google.protobuf.message import DecodeError, Message
 
-from engine.core.records import Flag, Words
+from engine.core.formats.records import Flag, Words
 from engine.core.roles import ALL_LEDGERS, Policy, Role, Roles
 from engine.rpc.faults import (
     PERMISSION_DENIED,

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 from prometheus_client.metrics_core import CounterMetricFamily, Metric
 
 from engine.config import LimitsConfig
-from engine.core.records import RECORD_BYTES
+from engine.core.formats.records import RECORD_BYTES
 from engine.rpc.faults import PUSHBACK_OVERLOADED_MS, RESOURCE_EXHAUSTED, CallFailed, Fault, Reason
 from engine.rpc.process.metrics import PREFIX, counter
 from engine.rpc.security.access import AccessControl

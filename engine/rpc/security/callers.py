@@ -14,15 +14,15 @@ from urllib.parse import quote, unquote
 
 import grpc
 
-from engine.core.records import Words
+from engine.core.formats.records import Words
 from engine.core.roles import Policy, Role
 from engine.rpc.faults import PERMISSION_DENIED, UNAUTHENTICATED, CallFailed, Fault, Reason, abort, unavailable
+from engine.rpc.grpc.server import Context, Handlers, Server
 from engine.rpc.process.logs import REFUSED_CONNECTIONS
 from engine.rpc.security.access import ROLE_REQUIREMENTS, RoleRequirement
 from engine.rpc.security.caller_limits import CallerLimits, CallerRules
 from engine.rpc.security.certificates import Security
 from engine.rpc.security.mixed_tls_port import PEER_ADDRESS_SEPARATOR
-from engine.rpc.server import Context, Handlers, Server
 from engine.rpc.short_calls import Reply, ShortCall, ShortHandler
 from engine.rpc.streams import NumberedBatch, PostBatch
 from postingengine.read_frames import STREAM_READS

@@ -21,9 +21,9 @@ import grpc
 from engine.config import split_address
 from engine.rpc import sockets
 from engine.rpc.faults import CallFailed
+from engine.rpc.grpc.server import Context
 from engine.rpc.process import process as open_files
 from engine.rpc.security.certificates import Security
-from engine.rpc.server import Context
 from engine.rpc.tcp_transport.frames import FrameProtocol, Metadata, encode_greeting
 from postingengine.read_frames import READS_MAGIC
 

@@ -22,10 +22,10 @@ from engine.rpc.faults import (
 )
 from engine.rpc.group_client import GroupClient
 from engine.rpc.group_client import epoch_metadata as by_epoch
+from engine.rpc.grpc.server import Context, deadline_s
 from engine.rpc.process.process import installed_version
 from engine.rpc.security.callers import get_caller_identity
 from engine.rpc.security.certificates import unprotected_port_warnings
-from engine.rpc.server import Context, deadline_s
 from engine.service.api.callers import IDENTITY_KEY, caller_identity
 from engine.service.health_monitors import LAST_CONTACT_S_MAX
 from engine.service.hot_accounts.statistics import ActivityWindow, SplitAdvice

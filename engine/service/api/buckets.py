@@ -11,12 +11,12 @@ import numpy.typing as npt
 from engine.core.batch_io import NO_POSITION
 from engine.core.bounds import BATCH_TRANSFERS_MAX
 from engine.core.cross_group.states import Step
+from engine.core.formats.records import RECORD_BYTES, RECORD_DTYPE, AccountFlag, Words, extract_kinds
+from engine.core.formats.records import Kind as RecordKind
 from engine.core.kernel.accounts import BUCKET, FLAGS_WORD, MASK_16
 from engine.core.kernel.reservations import REMAINING, ROWS
 from engine.core.ledger_state import LedgerState
 from engine.core.outcomes import Outcome, ResultFlag
-from engine.core.records import RECORD_BYTES, RECORD_DTYPE, AccountFlag, Words, extract_kinds
-from engine.core.records import Kind as RecordKind
 from engine.core.split.buckets import BUCKET_COPIED_FLAGS, BUCKET_STATE, PAUSING_FLAG, AccountPresence, read_states_at
 from engine.core.split.pools import UNDECIDED_UNKNOWN, AccountSide, limited_side, plan_moves_to_home, reserved_in_bucket
 from engine.core.validation import faults_of

@@ -15,8 +15,8 @@ from engine.rpc.group_client import (
     SPLIT_EPOCH_KEY,
     is_read_only,
 )
+from engine.rpc.grpc.server import Context, HandlerDecorator, UnaryHandler
 from engine.rpc.security.callers import get_caller_identity
-from engine.rpc.server import Context, HandlerDecorator, UnaryHandler
 from engine.rpc.tcp_transport.frames import Metadata
 from engine.service.replica import Replica
 

@@ -8,9 +8,9 @@ from engine.core.bounds import BATCH_TRANSFERS_MAX
 from engine.core.code_sets import is_one_of
 from engine.core.cross_group.states import VALIDATED_STEPS
 from engine.core.cross_group.step_record import StepsDecodeError, decode_steps
+from engine.core.formats.records import DEBIT, Words
 from engine.core.id_claims import CLAIM_BYTES, decode_claims
 from engine.core.placement import compute_account_slots
-from engine.core.records import DEBIT, Words
 from engine.core.runs.request import is_run_payload
 from engine.core.settings_change import RequireUniqueIds, encode_change
 from engine.core.split.buckets import INTERNAL_PREFIX

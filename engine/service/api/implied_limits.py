@@ -18,8 +18,8 @@ from typing import Final
 
 import numpy as np
 
+from engine.core.formats.records import AMOUNT, FLAGS_SHIFT, LAST_WORD, AccountFlag, Kind, Words, extract_kinds
 from engine.core.outcomes import Outcome
-from engine.core.records import AMOUNT, FLAGS_SHIFT, LAST_WORD, AccountFlag, Kind, Words, extract_kinds
 from engine.rpc.faults import CallFailed, Fault, Logged, with_item_index
 from engine.rpc.responses import BatchResponse
 from engine.rpc.texts import Texts

@@ -9,8 +9,8 @@ from google.protobuf.message import DecodeError
 
 from engine.core.reshard_history import list_group_lineage
 from engine.rpc.faults import FAILED_PRECONDITION, CallFailed, Fault, Reason, outcome_unknown, unreadable
+from engine.rpc.grpc.server import Context, deadline_s
 from engine.rpc.message_parts import encode_varint
-from engine.rpc.server import Context, deadline_s
 from engine.service.replica import Replica
 from engine.service.subscriptions.feed import JournalFeed
 from engine.service.upgrade import note_backup_release

@@ -7,8 +7,8 @@ import asyncio
 import numpy as np
 
 from engine.core.business_days import encode_days
+from engine.core.formats.records import Words
 from engine.core.limit_zones import LimitZone
-from engine.core.records import Words
 from engine.core.roles import encode_roles
 from engine.core.settings import Settings
 from engine.core.settings_change import (

@@ -8,7 +8,7 @@ from google.protobuf.message import DecodeError
 
 from engine.core.cross_group.step_record import StepRecord, StepsDecodeError, decode_steps
 from engine.core.cross_group.step_responses import encode_step_responses
-from engine.core.records import RECORD_BYTES
+from engine.core.formats.records import RECORD_BYTES
 from engine.core.runs.request import is_run_payload
 from engine.core.runs.results import encode_results
 from engine.core.validation import SingleTransferValidator
@@ -40,8 +40,8 @@ from engine.peer.v1.peer_service_pb2 import (
 )
 from engine.rpc.batch import clamp_attempt
 from engine.rpc.faults import FAILED_PRECONDITION, CallFailed, Fault, Reason, invalid, unreadable
+from engine.rpc.grpc.server import Context, deadline_s
 from engine.rpc.message_parts import split_leading_field
-from engine.rpc.server import Context, deadline_s
 from engine.rpc.steps import ANY_PLACEMENT
 from engine.rpc.texts import read_texts
 from engine.service.api.buckets import BucketIndex, make_buckets, merge_buckets, read_buckets

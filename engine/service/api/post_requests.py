@@ -9,7 +9,7 @@ import numpy.typing as npt
 
 from engine.core.batch_io import NO_POSITION
 from engine.core.batch_routing import are_unflagged_posts
-from engine.core.records import Words, find_adjustments
+from engine.core.formats.records import Words, find_adjustments
 from engine.core.variable_legs import find_variable_legs, has_variable_leg
 from engine.core.velocity_limits import find_exempt_rows, has_exempt_row
 from engine.replication.interface import ADJUSTMENTS_FORMAT_LEVEL, LIMITS_FORMAT_LEVEL, VARIABLE_LEGS_FORMAT_LEVEL
@@ -17,6 +17,7 @@ from engine.rpc.batch import Batch, read_batch
 from engine.rpc.checks import find_item_faults, refuse_commands, spread_over_chains
 from engine.rpc.faults import CallFailed, Fault, with_item_index
 from engine.rpc.group_client import BULK_CALLS, MERGED_CALLS, ROW_CALLERS_KEY, ROW_CALLERS_MAX, TENTATIVE_POST
+from engine.rpc.grpc.server import Context
 from engine.rpc.moved_amounts import mask_open_amounts
 from engine.rpc.responses import (
     BatchResponse,
@@ -25,7 +26,6 @@ from engine.rpc.responses import (
     serialize_post_response,
 )
 from engine.rpc.security.callers import denied_transfers
-from engine.rpc.server import Context
 from engine.rpc.texts import NO_TEXTS, Texts
 from engine.service.api.buckets import defer_cross_group_retries, missing_buckets
 from engine.service.api.callers import (

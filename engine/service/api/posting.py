@@ -10,8 +10,8 @@ import numpy as np
 import numpy.typing as npt
 from google.protobuf.message import Message
 
+from engine.core.formats.records import RECORD_DTYPE, AccountFlag, Words
 from engine.core.outcomes import Outcome
-from engine.core.records import RECORD_DTYPE, AccountFlag, Words
 from engine.core.velocity_limits import find_limit_commands
 from engine.rpc.batch import clamp_attempt, require_count
 from engine.rpc.faults import (
@@ -24,6 +24,7 @@ from engine.rpc.faults import (
     time_to_answer_s,
     with_item_index,
 )
+from engine.rpc.grpc.server import Context, deadline_s
 from engine.rpc.internal_reads import InternalContext, Response
 from engine.rpc.message_codec import accounts_to_rows, updates_to_rows
 from engine.rpc.near_ids import make_ids
@@ -35,7 +36,6 @@ from engine.rpc.responses import (
     log_indexes,
 )
 from engine.rpc.security.callers import apply_caller_limits, denied_read, limit_short_calls
-from engine.rpc.server import Context, deadline_s
 from engine.rpc.streams import NumberedBatch, Streams
 from engine.rpc.texts import NO_TEXTS, Texts
 from engine.rpc.totals import TotalsHandler

@@ -7,8 +7,8 @@ from typing import Any
 from google.protobuf.message import Message
 
 from engine.rpc.group_client import SNAPSHOT_TIME_KEY
+from engine.rpc.grpc.server import Context, deadline_s, with_message_parsing
 from engine.rpc.reads.queue import LOOKUPS, PAGES, SCANS, BatchHandler, QueueLimits, ReadQueue, serve_each
-from engine.rpc.server import Context, deadline_s, with_message_parsing
 from engine.rpc.tcp_transport.frames import Metadata
 from engine.service.api.callers import parse_request_metadata
 from engine.service.reading.account_batches import AccountBatchReader

@@ -6,7 +6,7 @@ import numpy as np
 
 from engine.core.bounds import BATCH_TRANSFERS_MAX
 from engine.core.cross_group.step_record import StepsDecodeError
-from engine.core.records import RECORD_BYTES, as_words
+from engine.core.formats.records import RECORD_BYTES, as_words
 from engine.core.runs.request import RunRequest, decode_runs, require_valid_runs
 from engine.core.validation import fault_text, faults_of
 from engine.rpc.faults import CallFailed, Reason, invalid

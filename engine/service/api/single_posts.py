@@ -13,7 +13,7 @@ import numpy as np
 
 from engine import short_path
 from engine.core.batch_io import RESULT_DTYPE
-from engine.core.records import RECORD_BYTES, Flag, Kind, as_words
+from engine.core.formats.records import RECORD_BYTES, Flag, Kind, as_words
 from engine.core.validation import SingleTransferValidator
 from engine.core.variable_legs import has_variable_leg
 from engine.core.velocity_limits import has_exempt_row
@@ -21,10 +21,10 @@ from engine.rpc.batch import SINGLE_RECORD_PREFIX, Batch
 from engine.rpc.checks import find_item_faults
 from engine.rpc.faults import CALLER_CANCELLED, INTERNAL_ERROR, CallFailed, Fault
 from engine.rpc.group_client import TENTATIVE_POST
+from engine.rpc.grpc.server import Context
 from engine.rpc.moved_amounts import has_open_amount
 from engine.rpc.responses import serialize_single_result
 from engine.rpc.security.callers import may_post_anything
-from engine.rpc.server import Context
 from engine.rpc.short_calls import CallContinuation, Reply
 from engine.rpc.texts import NO_TEXTS, select_referenced_texts
 from engine.service.api.callers import RequestMetadata, check_routing_epoch, parse_request_metadata

@@ -13,12 +13,12 @@ from google.protobuf.message import DecodeError
 
 from engine import short_path
 from engine.core.cross_group.step_responses import StepResponses, encode_step_responses
-from engine.core.records import Flag, Kind
+from engine.core.formats.records import Flag, Kind
 from engine.core.validation import SingleTransferValidator
 from engine.peer.v1.peer_service_pb2 import StepRequest, StepResponse
 from engine.rpc.faults import CALLER_CANCELLED, INTERNAL_ERROR, CallFailed, Fault
+from engine.rpc.grpc.server import Context
 from engine.rpc.message_parts import encode_field_header, encode_varint
-from engine.rpc.server import Context
 from engine.rpc.short_calls import CallContinuation, Reply
 from engine.service.api.peers import check_step_request
 from engine.service.api.transaction_steps import resolve_step_flags

@@ -46,9 +46,7 @@ from engine.core.cross_group.step_responses import (
     join_step_responses,
     split_step_responses,
 )
-from engine.core.kernel.open_transactions import DIGEST, POSITION
-from engine.core.kernel.step_payload import are_single_transfer_steps
-from engine.core.records import (
+from engine.core.formats.records import (
     AMOUNT,
     AMOUNT_ALL,
     FOLLOWED,
@@ -61,6 +59,8 @@ from engine.core.records import (
     extract_flags,
     extract_kinds,
 )
+from engine.core.kernel.open_transactions import DIGEST, POSITION
+from engine.core.kernel.step_payload import are_single_transfer_steps
 from engine.core.validation import fault_text, faults_of
 from engine.core.variable_legs import has_variable_leg
 from engine.replication.interface import ADJUSTMENTS_FORMAT_LEVEL, LONG_CHAINS_FORMAT_LEVEL

@@ -5,7 +5,7 @@ group. If it takes longer than `STEP_WAIT_S_MAX`, the step is reported as in dou
 
 A chain can use one account in several buckets. No mark is true for such a chain, because its legs in the other groups
 change what it has. The recall then only gathers money, and the final response is SHORT if that is not enough
-(`router.cross_group.bucket_chains`).
+(`router.posting.bucket_chains`).
 """
 
 import asyncio

@@ -5,8 +5,8 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from typing import Any, Final, TypeVar
 
-from engine import threads
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.host import threads
 from engine.rpc.faults import CallFailed, Reason, cold_history_unavailable, invalid
 from engine.service.writing.applier import Applier
 from engine.storage.cold.cold_blocks import ChunksMissing, limit_fetching

@@ -11,7 +11,7 @@ from typing import Any, Final
 import numpy as np
 from msgspec.structs import replace
 
-from engine.core.records import Words, as_words
+from engine.core.formats.records import Words, as_words
 from engine.replication.interface import Role
 from engine.rpc.checks import spread_over_chains
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, cold_history_unavailable, deadline_passed, unavailable

@@ -16,12 +16,12 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.compiler.jit import entry, helper, outlined
 from engine.core.cross_group.states import Step
-from engine.core.jit import entry, helper, outlined
+from engine.core.formats.records import KIND_SHIFT, STEP_SHIFT, Kind, Words
 from engine.core.kernel.tables import find_hashed, insert_entry
 from engine.core.kernel.u128 import I64, ONE, U64, ZERO
 from engine.core.placement import hash_id, slot_from_hash
-from engine.core.records import KIND_SHIFT, STEP_SHIFT, Kind, Words
 from engine.core.settings import LEGACY_HASH_VERSION
 
 COUNTERS_MAX: Final = 1536

@@ -8,8 +8,8 @@ from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 
 from engine.config import HotAccountsConfig, HotAccountsPolicy
+from engine.core.formats.records import AccountFlag, Words
 from engine.core.ledger_state import LedgerState
-from engine.core.records import AccountFlag, Words
 from engine.core.split.buckets import is_internal_id
 from engine.service.hot_accounts.sketch import AccountActivity, HeavyHitterSketch
 

@@ -8,7 +8,7 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core import velocity_limits
-from engine.core.records import AccountFlag, Words
+from engine.core.formats.records import AccountFlag, Words
 from engine.rpc.faults import FAILED_PRECONDITION, NOT_FOUND, Fault, Reason, fault_to_status, with_item_index
 from engine.rpc.message_codec import LIMIT_FIELDS
 from postingengine.amounts import uint128

@@ -16,12 +16,12 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core import velocity_limits
+from engine.core.formats.records import ACCOUNT_DTYPE, COUNTER_MODULUS, REFERENCE, Words
+from engine.core.formats.texts import decode_pairs, may_have_text
 from engine.core.ledger_state import LedgerState, find_velocity_rows
 from engine.core.limit_zones import BUSINESS_DAYS
-from engine.core.records import ACCOUNT_DTYPE, COUNTER_MODULUS, REFERENCE, Words
 from engine.core.split.buckets import is_share_id
 from engine.core.split.pools import AccountCounters
-from engine.core.texts import decode_pairs, may_have_text
 from engine.rpc.batch import require_count
 from engine.rpc.faults import (
     CallFailed,

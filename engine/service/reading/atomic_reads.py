@@ -21,7 +21,7 @@ from typing import Final, TypeVar
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.texts import may_have_text
+from engine.core.formats.texts import may_have_text
 from engine.rpc.texts import MessageWithTexts, expand_texts
 from engine.service.replica import Replica
 from engine.storage.cross_group.open_transactions import OpenReferences

@@ -12,9 +12,17 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.cross_group.required_funds import GroupLeg, legs_in_group, prepared_by_ledger
+from engine.core.formats.log_record import RULES_3
+from engine.core.formats.records import (
+    ACCOUNT_DTYPE,
+    COUNTER_MODULUS,
+    AccountFlag,
+    Kind,
+    Words,
+    extract_kinds,
+    to_signed,
+)
 from engine.core.ledger_state import LedgerState
-from engine.core.log_record import RULES_3
-from engine.core.records import ACCOUNT_DTYPE, COUNTER_MODULUS, AccountFlag, Kind, Words, extract_kinds, to_signed
 from engine.core.split.buckets import parse_bucket_report, read_states_at
 from engine.service.reading.open_list import LINEARIZABLE
 from engine.service.replica import Replica

@@ -8,7 +8,7 @@ from functools import partial
 
 import numpy as np
 
-from engine.core.records import ID, LAST_WORD, Words, copy_word_pairs
+from engine.core.formats.records import ID, LAST_WORD, Words, copy_word_pairs
 from engine.rpc.faults import NOT_FOUND, CallFailed, Fault, Reason
 from engine.rpc.message_codec import ids_to_words
 from engine.rpc.read_checks import require_transfer_id

@@ -10,8 +10,8 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.business_days import NO_CLOSED_DAY, CalendarState, ClosedDay, format_day_ordinal
-from engine.core.record_objects import unpack
-from engine.core.records import Kind, Words
+from engine.core.formats.record_objects import unpack
+from engine.core.formats.records import Kind, Words
 from engine.core.settings import Ledger, Settings
 from engine.rpc.faults import CallFailed, Reason, refused, unavailable
 from engine.service.reading.atomic_reads import CURRENT_STATE

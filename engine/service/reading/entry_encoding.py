@@ -5,8 +5,8 @@ from collections.abc import Callable
 from functools import lru_cache
 from typing import Final
 
-from engine.core.record_objects import NO_ID
-from engine.core.records import Kind
+from engine.core.formats.record_objects import NO_ID
+from engine.core.formats.records import Kind
 from engine.rpc.message_parts import encode_field_header, encode_varint
 from engine.storage.views.past_totals import subtract_amounts
 from engine.storage.views.query_types import StatementPage

@@ -13,7 +13,7 @@ import numpy as np
 import xxhash
 
 from engine.core.business_days import ClosedDay, format_day_ordinal
-from engine.core.records import Words
+from engine.core.formats.records import Words
 from engine.core.settings import Settings
 from engine.formatting import EPOCH
 from engine.rpc.faults import CallFailed, Reason, deadline_passed, invalid, refused

@@ -8,9 +8,9 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
+from engine.core.formats.records import AMOUNT, DEBIT, AccountFlag, Words
 from engine.core.kernel.accounts import DEBITS_POSTED, DEBITS_RESERVED, FLAGS_WORD, LEDGER_WORD
 from engine.core.ledger_state import LedgerState
-from engine.core.records import AMOUNT, DEBIT, AccountFlag, Words
 from engine.rpc.message_codec import ids_to_words
 from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.reading.snapshot_reads import advance_log_time

@@ -13,10 +13,10 @@ from typing import Final, NamedTuple, cast
 import numpy as np
 
 from engine.core.cross_group.states import Step
-from engine.core.log_record import read_callers
+from engine.core.formats.log_record import read_callers
+from engine.core.formats.record_objects import Event, unpack
+from engine.core.formats.records import ID, LAST_WORD, LEG_SHIFT, TIMESTAMP, Kind, extract_outcomes
 from engine.core.outcomes import Outcome, took_effect
-from engine.core.record_objects import Event, unpack
-from engine.core.records import ID, LAST_WORD, LEG_SHIFT, TIMESTAMP, Kind, extract_outcomes
 from engine.rpc.faults import CallFailed, fault_from_status
 from engine.rpc.message_codec import ID_BYTES, ids_to_words
 from engine.rpc.read_checks import require_transfer_id

@@ -11,7 +11,7 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.records import (
+from engine.core.formats.records import (
     AMOUNT,
     DEBIT,
     FOLLOWED,
@@ -24,7 +24,7 @@ from engine.core.records import (
     copy_word_pairs,
     extract_kinds,
 )
-from engine.core.texts import may_have_text
+from engine.core.formats.texts import may_have_text
 from engine.service.reading.accounts import IDS_PER_JOB_MAX, SHORT_IDS_MAX
 from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.replica import Replica

@@ -5,9 +5,9 @@ from typing import Final, NamedTuple, cast
 
 import numpy as np
 
+from engine.core.formats.record_objects import NO_ID
+from engine.core.formats.records import TIMESTAMP
 from engine.core.kernel.arrays import RESERVATION_HIGH_WATER
-from engine.core.record_objects import NO_ID
-from engine.core.records import TIMESTAMP
 from engine.rpc.message_codec import ID_BYTES
 from engine.rpc.page_tokens import make_token, token_arguments
 from engine.service.reading.atomic_reads import CURRENT_STATE

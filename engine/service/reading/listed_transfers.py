@@ -5,8 +5,8 @@ from typing import Final
 import numpy as np
 
 from engine.core.cross_group.states import Step
+from engine.core.formats.records import LAST_WORD, Kind, Words, extract_outcomes
 from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX
-from engine.core.records import LAST_WORD, Kind, Words, extract_outcomes
 from engine.service.reading.snapshot_reads import transfers_at
 from engine.service.reading.transfers import EncodedTransfers
 from engine.service.replica import Replica

@@ -9,7 +9,7 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.cross_group.states import Step
-from engine.core.records import FOLLOWED, ID, LAST_WORD, Kind, Words, copy_word_pairs, extract_kinds
+from engine.core.formats.records import FOLLOWED, ID, LAST_WORD, Kind, Words, copy_word_pairs, extract_kinds
 from engine.exit_codes import EngineStopped
 from engine.rpc.faults import CallFailed
 from engine.rpc.moved_amounts import AMOUNT_WORDS, ItemIndexes, copy_stored_amounts, start_moved_amounts

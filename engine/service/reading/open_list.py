@@ -9,11 +9,11 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.cross_group.plan import LegGroups
+from engine.core.formats.record_objects import Event, unpack
+from engine.core.formats.records import LEDGER, RECORD_WORDS, Words, as_words
 from engine.core.kernel.arrays import RESERVATION_HIGH_WATER
 from engine.core.kernel.u128 import TOP_BIT
 from engine.core.ledger_state import LedgerState
-from engine.core.record_objects import Event, unpack
-from engine.core.records import LEDGER, RECORD_WORDS, Words, as_words
 from engine.rpc.message_codec import id_or_empty
 from engine.rpc.page_tokens import PAGE_SIZE_MAX, invalid_token_error, make_token, read_token, resolve_page_size
 from engine.service.reading.accounts import IDS_PER_JOB_MAX

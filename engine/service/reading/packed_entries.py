@@ -4,9 +4,9 @@ from typing import Final
 
 import numpy as np
 
-from engine.core.record_objects import NO_ID
-from engine.core.records import LAST_WORD, LEDGER, Words
-from engine.core.texts import ResolvedReference, list_text_keys
+from engine.core.formats.record_objects import NO_ID
+from engine.core.formats.records import LAST_WORD, LEDGER, Words
+from engine.core.formats.texts import ResolvedReference, list_text_keys
 from engine.rpc.page_tokens import make_token, resolve_page_size
 from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.reading.statements import StatementReader, parse_statement_cursor, require_account_id

@@ -12,9 +12,8 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.batch_io import ReservationEnd
-from engine.core.jit import entry, helper, outlined
-from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX
-from engine.core.records import (
+from engine.core.compiler.jit import entry, helper, outlined
+from engine.core.formats.records import (
     CREDIT,
     DEBIT,
     EFFECTIVE_AT,
@@ -30,7 +29,8 @@ from engine.core.records import (
     Kind,
     Words,
 )
-from engine.core.texts import ID_BYTES, TextKind, extract_reference
+from engine.core.formats.texts import ID_BYTES, TextKind, extract_reference
+from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX
 from engine.storage.journal.row_reader import COORDINATOR
 from engine.storage.transfer_lookup import TransferRecords
 from engine.storage.transfer_status import (
@@ -197,7 +197,7 @@ def _find_byte(data: Bytes, start: int, byte: int) -> int:
 
 @helper
 def _write_reference_and_texts(buffer: Bytes, end: int, row: Words, text: Bytes, linked_text: Bytes) -> int:
-    """Write a transfer's reference and texts, with the same result as `engine.core.texts.resolve_reference`.
+    """Write a transfer's reference and texts, with the same result as `engine.core.formats.texts.resolve_reference`.
 
     `text` is stored under the row's reference, and `linked_text` under the reference inside `text`. Both may be empty.
     """

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.records import Words
+from engine.core.formats.records import Words
 from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.reading.final_accounts import read_final_accounts
 from engine.service.reading.snapshot_reads import advance_log_time

@@ -8,8 +8,8 @@ import numpy as np
 from google.protobuf.message import DecodeError
 
 from engine.core.code_sets import is_one_of
+from engine.core.formats.records import CALLER_TRANSFER_KINDS, CREDIT, DEBIT, ID, RECORD_DTYPE, TIMESTAMP, Words
 from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX
-from engine.core.records import CALLER_TRANSFER_KINDS, CREDIT, DEBIT, ID, RECORD_DTYPE, TIMESTAMP, Words
 from engine.rpc.faults import CallFailed, unreadable
 from engine.rpc.message_codec import ids_to_words
 from engine.rpc.reads.queue import DivideBatch, Read

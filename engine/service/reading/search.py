@@ -15,11 +15,7 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.account_metadata import FIRST_VERSION, AccountMetadata, normalize_account_name
-from engine.core.kernel.accounts import LEDGER_WORD
-from engine.core.kernel.u128 import ALL_ONES
-from engine.core.ledger_state import LedgerState
-from engine.core.name_pattern import NamePattern
-from engine.core.records import (
+from engine.core.formats.records import (
     ID,
     LAST_WORD,
     LEDGER,
@@ -30,6 +26,10 @@ from engine.core.records import (
     extract_codes,
     extract_kinds,
 )
+from engine.core.kernel.accounts import LEDGER_WORD
+from engine.core.kernel.u128 import ALL_ONES
+from engine.core.ledger_state import LedgerState
+from engine.core.name_pattern import NamePattern
 from engine.rpc.faults import CallFailed, Fault, Reason, deadline_passed, invalid, unavailable
 from engine.rpc.message_codec import ID_BYTES, ids_to_words
 from engine.rpc.page_tokens import invalid_token_error, make_token, read_token, resolve_page_size, token_arguments

@@ -8,12 +8,12 @@ from typing import Final
 
 import numpy as np
 
-from engine.core.log_record import read_callers
-from engine.core.record_objects import NO_ID
-from engine.core.records import Kind, as_words, extract_kinds
+from engine.core.formats.log_record import read_callers
+from engine.core.formats.record_objects import NO_ID
+from engine.core.formats.records import Kind, as_words, extract_kinds
+from engine.core.formats.texts import ResolvedReference
 from engine.core.settings import Settings
 from engine.core.settings_change import describe_settings
-from engine.core.texts import ResolvedReference
 from engine.core.velocity_limits import NO_LIMIT, decode_limits
 from engine.formatting import format_amount
 from engine.service.replica import Replica

@@ -16,9 +16,9 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from engine.core.cross_group.states import Step
+from engine.core.formats.record_objects import Event, unpack
+from engine.core.formats.records import CREDIT, DEBIT, TIMESTAMP, Flag, Kind, to_signed
 from engine.core.outcomes import took_effect
-from engine.core.record_objects import Event, unpack
-from engine.core.records import CREDIT, DEBIT, TIMESTAMP, Flag, Kind, to_signed
 from engine.core.split.pools import AccountCounters
 from engine.formatting import NS_PER_S
 from engine.rpc.faults import CallFailed, Reason, deadline_passed, unavailable

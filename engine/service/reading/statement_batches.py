@@ -6,8 +6,8 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from engine.core.record_objects import NO_ID
-from engine.core.records import TIMESTAMP, Words
+from engine.core.formats.record_objects import NO_ID
+from engine.core.formats.records import TIMESTAMP, Words
 from engine.rpc.faults import CallFailed, Reason, invalid
 from engine.rpc.message_codec import ID_BYTES, ids_to_words
 from engine.rpc.page_tokens import make_token, resolve_page_size

@@ -21,9 +21,9 @@ from pathlib import Path
 from typing import Final, NamedTuple, TypeVar
 from uuid import UUID
 
-from engine.core.record_objects import NO_ID
-from engine.core.records import REFERENCE
-from engine.core.texts import may_have_texts
+from engine.core.formats.record_objects import NO_ID
+from engine.core.formats.records import REFERENCE
+from engine.core.formats.texts import may_have_texts
 from engine.exit_codes import EngineStopped, JournalDamaged
 from engine.formatting import NS_PER_S
 from engine.rpc.faults import (

@@ -9,8 +9,7 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.batch_io import ReservationEnd
-from engine.core.kernel.u128 import ALL_ONES
-from engine.core.records import (
+from engine.core.formats.records import (
     CREDIT,
     DEBIT,
     FOLLOWED,
@@ -18,7 +17,8 @@ from engine.core.records import (
     TIMESTAMP,
     Words,
 )
-from engine.core.texts import list_text_keys
+from engine.core.formats.texts import list_text_keys
+from engine.core.kernel.u128 import ALL_ONES
 from engine.rpc.faults import NOT_FOUND, Fault, Reason, fault_to_status, with_item_index
 from engine.rpc.large_responses import MESSAGES_PER_YIELD
 from engine.rpc.message_codec import ids_to_words

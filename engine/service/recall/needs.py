@@ -11,18 +11,7 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.code_sets import is_one_of
-from engine.core.kernel.accounts import (
-    BUCKET,
-    CREDIT_LIMITED,
-    DEBIT_LIMITED,
-    FLAGS_WORD,
-    FROZEN,
-    LEDGER_WORD,
-    OVERDRAFT,
-    PAUSED,
-)
-from engine.core.ledger_state import LedgerState
-from engine.core.records import (
+from engine.core.formats.records import (
     AMOUNT,
     CREDIT,
     DEBIT,
@@ -36,6 +25,17 @@ from engine.core.records import (
     extract_kinds,
     find_adjustments,
 )
+from engine.core.kernel.accounts import (
+    BUCKET,
+    CREDIT_LIMITED,
+    DEBIT_LIMITED,
+    FLAGS_WORD,
+    FROZEN,
+    LEDGER_WORD,
+    OVERDRAFT,
+    PAUSED,
+)
+from engine.core.ledger_state import LedgerState
 
 Mask = npt.NDArray[np.bool_]
 

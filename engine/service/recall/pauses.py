@@ -31,7 +31,7 @@ from typing import TYPE_CHECKING, Final, cast
 
 import numpy as np
 
-from engine.core.records import DEBIT, Words, as_words
+from engine.core.formats.records import DEBIT, Words, as_words
 from engine.core.split.buckets import (
     PAUSED_FLAG,
     PAUSING_FLAG,

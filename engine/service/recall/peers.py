@@ -14,8 +14,8 @@ from engine.core.cross_group.plan import LegGroups, PlannedTransaction, Transact
 from engine.core.cross_group.states import StepCommand, TransactionState, took_effect
 from engine.core.cross_group.step_record import build_steps, step_time_ns
 from engine.core.cross_group.step_responses import read_states
-from engine.core.record_objects import Event, pack
-from engine.core.records import Kind
+from engine.core.formats.record_objects import Event, pack
+from engine.core.formats.records import Kind
 from engine.core.split.buckets import AccountPresence, BucketReport, parse_bucket_report, view_bucket_states
 from engine.core.split.pools import AccountSide, BucketBalances
 from engine.peer.v1.peer_service_pb2 import MakeBucketsRequest, ReadBucketsRequest, ReadBucketsResponse

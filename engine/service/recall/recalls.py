@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
 
-from engine.core.records import FLAGS_SHIFT, LAST_WORD, Flag, Kind, Words
+from engine.core.formats.records import FLAGS_SHIFT, LAST_WORD, Flag, Kind, Words
 from engine.core.split.marks import decode_marks
 from engine.core.split.pools import is_in_debt, limited_side
 from engine.peer.v1.peer_service_pb2 import ReadBucketsRequest

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Collection
 from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from engine.core.records import AccountFlag
+from engine.core.formats.records import AccountFlag
 from engine.core.split.buckets import PAUSED_FLAG
 from engine.core.split.marks import AccountMark, build_mark
 from engine.core.split.pools import (

@@ -9,7 +9,7 @@ from typing import Final
 from engine.config import group_config
 from engine.core.cross_group.step_record import StepRecord
 from engine.core.cross_group.step_responses import StepResponses
-from engine.core.texts import list_text_keys
+from engine.core.formats.texts import list_text_keys
 from engine.exit_codes import EngineStopped
 from engine.rpc.adaptive_timeout import AdaptiveTimeout
 from engine.rpc.faults import CallFailed, Reason, unavailable

@@ -40,10 +40,10 @@ from engine.core.cross_group.required_funds import RequiredAmount, find_required
 from engine.core.cross_group.states import State, Step, StepCommand
 from engine.core.cross_group.step_record import StepRecord, build_steps
 from engine.core.cross_group.step_responses import IN_DOUBT, StepResponses
+from engine.core.formats.record_objects import unpack
+from engine.core.formats.records import AccountFlag
 from engine.core.ledger_state import LedgerState
 from engine.core.outcomes import Outcome
-from engine.core.record_objects import unpack
-from engine.core.records import AccountFlag
 from engine.core.split.buckets import AccountPresence, parse_bucket_report, read_states_at
 from engine.core.split.marks import decode_marks, resolve_mark
 from engine.core.split.pools import AccountSide, head_available, limited_side

@@ -23,8 +23,8 @@ from typing import Final
 import numpy as np
 
 from engine.core.cross_group.states import State, TransactionState
+from engine.core.formats.records import RECORD_BYTES, Words
 from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX, Outcome
-from engine.core.records import RECORD_BYTES, Words
 from engine.core.settings import list_slot_owners
 from engine.rpc.faults import MILLISECOND_NS, CallFailed
 from engine.service.background_tasks import PerGroupTasks, cancel_and_wait, start_background_task

@@ -19,8 +19,8 @@ from engine.core.cross_group.plan import contains_original
 from engine.core.cross_group.states import State, Step, StepCommand, TransactionState
 from engine.core.cross_group.step_record import step_time_ns
 from engine.core.cross_group.withdrawal import omit_fences, record_response
+from engine.core.formats.records import Words
 from engine.core.kernel.arrays import TRANSACTION_HIGH_WATER
-from engine.core.records import Words
 from engine.rpc.faults import MILLISECOND_NS
 from engine.service.cold.open_references import run_on_readable
 from engine.service.recovery.deadlocks import DeadlockDetector

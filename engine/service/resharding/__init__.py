@@ -70,7 +70,7 @@ After a crash
 Example
 -------
 Group 0 holds a funding account that has paid 100 to Alice and 40 to Bob. New group 2 takes over Bob's slot. Both groups
-apply the same cutover record (`engine.core.apply_cutover`), and each keeps a different side:
+apply the same cutover record (`engine.core.apply.cutover`), and each keeps a different side:
 
 ============================  ================  ===============  ===============
 account                       group 0, before   group 0, after   group 2, after

@@ -14,7 +14,7 @@ from typing import Final
 
 import numpy as np
 
-from engine.core.records import AccountFlag
+from engine.core.formats.records import AccountFlag
 from engine.core.reshard_history import build_moved_slot_mask
 from engine.core.settings import Settings, SlotCutover, list_slot_owners
 from engine.core.settings_change import AwaitCutover, MoveSlots, SettingsChange

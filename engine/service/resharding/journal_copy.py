@@ -16,12 +16,12 @@ from typing import Final, NamedTuple
 from engine.config import group_config
 from engine.core.reshard_history import LOG_INDEX_SHIFT
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.host.threads import deprioritize_process, restore_process_priority
 from engine.replication.new_group_log import NewGroupLog
 from engine.service.replica import Replica
 from engine.service.snapshots import apply_journal_blocks
 from engine.storage.journal.block import HEADER_BYTES, BlockDamaged, peek_length
 from engine.storage.journal.pages import JournalCopyCursor
-from engine.threads import deprioritize_process, restore_process_priority
 
 LOG: Final = logging.getLogger(__name__)
 READ_RETRY_DELAY_S: Final = 0.2

@@ -20,7 +20,7 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.records import Words
+from engine.core.formats.records import Words
 from engine.storage.ids.filter import KEYS_PER_BLOCK, WORDS_PER_BLOCK, allocate_segment, insert_keys, probe_segments
 from engine.storage.ids.key_buffer import PARTITIONS, KeyBuffer, Keys
 

@@ -9,8 +9,8 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.bounds import SLOTS
+from engine.core.formats.records import LAST_WORD, LEG_SHIFT, RECORD_BYTES, Words, as_words
 from engine.core.posted_rows import PostedRows
-from engine.core.records import LAST_WORD, LEG_SHIFT, RECORD_BYTES, Words, as_words
 from engine.core.settings import Settings
 from engine.service.reused_ids.findings import ComparisonCursor
 from engine.storage.journal.block import BLOCK_BYTES_MAX, Block, read_block_layout

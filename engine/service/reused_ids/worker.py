@@ -16,7 +16,7 @@ import numpy as np
 import numpy.typing as npt
 from google.protobuf.message import DecodeError, Message
 
-from engine.core.records import Words
+from engine.core.formats.records import Words
 from engine.core.reshard_history import find_shared_journal_end
 from engine.exit_codes import EngineStopped
 from engine.peer.v1.peer_service_pb2 import (

@@ -8,8 +8,8 @@ from typing import Final, TypeVar
 import numpy as np
 import numpy.typing as npt
 
-from engine import threads
 from engine.exit_codes import JournalDamaged
+from engine.host import threads
 from engine.rpc.faults import CallFailed, Reason, cold_history_unavailable, unavailable
 from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.reading.settings import SettingsEventDescriber, describe_limit_updates

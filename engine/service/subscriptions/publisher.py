@@ -13,13 +13,13 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from engine.core.record_objects import Event
-from engine.core.texts import ResolvedReference
+from engine.core.formats.record_objects import Event
+from engine.core.formats.texts import ResolvedReference
 from engine.core.velocity_limits import decode_limits
 from engine.rpc.faults import CallFailed, Fault, Reason, invalid, unavailable
+from engine.rpc.grpc.server import Context
 from engine.rpc.message_codec import ID_BYTES
 from engine.rpc.message_parts import encode_varint
-from engine.rpc.server import Context
 from engine.rpc.subscriptions import PROGRESS_MARK_INTERVAL_S
 from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.replica import Replica

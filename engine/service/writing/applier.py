@@ -21,9 +21,10 @@ from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Final, TypeVar
 
-from engine import short_path, threads
-from engine.core.log_record import HEADER, RecordKind
+from engine import short_path
+from engine.core.formats.log_record import HEADER, RecordKind
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.host import threads
 from engine.replication.interface import ReplicatedLog
 from engine.service.writing.applied_state import AppliedStateMachine, CommittedRecord, IndexedHashes, RecordFields
 from engine.service.writing.delayed_records import DelayedRecords

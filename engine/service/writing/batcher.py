@@ -18,9 +18,9 @@ from typing import Final, TypeVar
 from engine import short_path
 from engine.config import LimitsConfig
 from engine.core.batch_io import RESULT_DTYPE
-from engine.core.log_record import Caller as LoggedCaller
-from engine.core.log_record import RecordKind, encode_log_record
-from engine.core.records import RECORD_BYTES, Words
+from engine.core.formats.log_record import Caller as LoggedCaller
+from engine.core.formats.log_record import RecordKind, encode_log_record
+from engine.core.formats.records import RECORD_BYTES, Words
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.replication.interface import NotProposed, ReplicatedLog
 from engine.rpc.deadlines import DeadlineWatch

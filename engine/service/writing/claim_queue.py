@@ -9,8 +9,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple, cast
 
+from engine.core.formats.log_record import RULES_13, RecordKind, encode_log_record
 from engine.core.id_claims import CLAIM_BYTES, ClaimResults
-from engine.core.log_record import RULES_13, RecordKind, encode_log_record
 from engine.rpc.faults import CallFailed, Fault, overloaded
 from engine.service.writing.submission import Proposal, Results, should_propose_now
 

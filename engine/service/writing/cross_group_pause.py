@@ -14,7 +14,7 @@ import numpy as np
 
 from engine.config import ClusterConfig
 from engine.core.cross_group.step_record import StepRecord
-from engine.core.log_record import RecordKind, read_record_kind
+from engine.core.formats.log_record import RecordKind, read_record_kind
 from engine.core.runs.request import RunRequest
 from engine.core.settings import Settings
 from engine.core.settings_change import MoveSlots, PendingCutover, decode_change

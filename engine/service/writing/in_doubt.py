@@ -26,8 +26,8 @@ from engine.core.code_sets import is_one_of
 from engine.core.cross_group.plan import chain_starts
 from engine.core.cross_group.step_record import StepRecord
 from engine.core.cross_group.step_responses import IN_DOUBT, StepResponses, blank_step_responses, doubts_plan
+from engine.core.formats.records import Kind, Words, extract_kinds
 from engine.core.outcomes import Outcome, ResultFlag
-from engine.core.records import Kind, Words, extract_kinds
 from engine.replication.interface import NEVER_HEARD_S, LogStatus
 from engine.rpc.batch import SHARED_BATCH_GRACE_S, SHARED_BATCH_WAIT_S
 from engine.rpc.faults import CallFailed, Fault, Reason, after_unknown, unavailable

@@ -14,9 +14,9 @@ from typing import Final
 import numpy as np
 
 from engine.core.bounds import BATCH_TRANSFERS_MAX
-from engine.core.log_record import RULES_12, RULES_14, RULES_15, RecordKind, encode_log_record
-from engine.core.log_record import Caller as RecordCaller
-from engine.core.records import LAST_WORD, Kind, Words, as_words, extract_kinds, find_adjustments
+from engine.core.formats.log_record import RULES_12, RULES_14, RULES_15, RecordKind, encode_log_record
+from engine.core.formats.log_record import Caller as RecordCaller
+from engine.core.formats.records import LAST_WORD, Kind, Words, as_words, extract_kinds, find_adjustments
 from engine.core.variable_legs import has_variable_leg
 from engine.rpc.faults import CallFailed, Fault, deadline_passed, overloaded
 from engine.service.writing.submission import Caller, DuplicateTally, MissingRows, Proposal, Results, Submission

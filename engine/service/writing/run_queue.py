@@ -16,9 +16,9 @@ from engine.config import LimitsConfig
 from engine.core.bounds import IDENTITY_BYTES_MAX, SHARED_RECORD_BYTES_MAX
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import PAYLOAD_HEADER
-from engine.core.log_record import CALLER, HEADER_BYTES, RULES_8, RecordKind, encode_log_record
-from engine.core.log_record import Caller as RecordCaller
-from engine.core.records import RECORD_BYTES
+from engine.core.formats.log_record import CALLER, HEADER_BYTES, RULES_8, RecordKind, encode_log_record
+from engine.core.formats.log_record import Caller as RecordCaller
+from engine.core.formats.records import RECORD_BYTES
 from engine.core.runs.request import NO_ROWS, SETTLED_ROWS_MAX, RunRequest, encode_runs, join_requests
 from engine.core.runs.results import RunResults, split_results
 from engine.failpoints import Failpoint

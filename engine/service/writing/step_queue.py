@@ -41,8 +41,7 @@ from engine.core.cross_group.step_record import (
     step_words,
 )
 from engine.core.cross_group.step_responses import StepResponses, join_step_responses, split_step_responses
-from engine.core.kernel.step_payload import RUN_WORDS
-from engine.core.log_record import (
+from engine.core.formats.log_record import (
     CALLER,
     FORMAT_VERSION,
     RULES_5,
@@ -58,8 +57,9 @@ from engine.core.log_record import (
     encode_log_record,
     encode_single_step,
 )
-from engine.core.log_record import Caller as RecordCaller
-from engine.core.records import LAST_WORD, RECORD_BYTES, Flag, Kind, as_words, extract_flags, find_adjustments
+from engine.core.formats.log_record import Caller as RecordCaller
+from engine.core.formats.records import LAST_WORD, RECORD_BYTES, Flag, Kind, as_words, extract_flags, find_adjustments
+from engine.core.kernel.step_payload import RUN_WORDS
 from engine.core.validation import SingleTransferValidator
 from engine.core.variable_legs import has_variable_leg
 from engine.core.velocity_limits import find_exempt_rows, has_exempt_row

@@ -18,10 +18,10 @@ from engine.core.bounds import LOG_RECORD_BYTES_MAX
 from engine.core.cross_group.states import State, Step
 from engine.core.cross_group.step_record import StepRecord
 from engine.core.cross_group.step_responses import ON_RECORD, OTHER_TRANSACTION, StepResponses
+from engine.core.formats.log_record import DUPLICATES, NO_DUPLICATES
+from engine.core.formats.records import LINKED_BIT, Kind, Words, extract_kinds
 from engine.core.id_claims import ClaimResults
-from engine.core.log_record import DUPLICATES, NO_DUPLICATES
 from engine.core.outcomes import ResultFlag
-from engine.core.records import LINKED_BIT, Kind, Words, extract_kinds
 from engine.core.runs.results import RunResults
 from engine.replication.interface import IMMEDIATE_RECORD_BYTES_MAX, ReplicatedLog
 from engine.rpc.faults import CallFailed, Fault, Reason, invalid, outcome_unknown
@@ -491,7 +491,7 @@ class DuplicateTally:
 
     def take(self) -> bytes:
         """Return the encoded count of duplicate transfers for the next log record
-        (`engine.core.log_record.DUPLICATES`), and reset the count.
+        (`engine.core.formats.log_record.DUPLICATES`), and reset the count.
         """
         if not self._count:  # the common case
             return NO_DUPLICATES

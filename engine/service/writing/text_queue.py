@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Final
 
-from engine.core.log_record import RecordKind, encode_log_record
-from engine.core.texts import encode_texts
+from engine.core.formats.log_record import RecordKind, encode_log_record
+from engine.core.formats.texts import encode_texts
 from engine.rpc.faults import CallFailed, Fault, overloaded
 from engine.rpc.texts import Texts
 from engine.service.writing.submission import Proposal

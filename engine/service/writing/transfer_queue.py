@@ -17,7 +17,7 @@ import numpy as np
 from engine.config import LimitsConfig
 from engine.core.batch_routing import are_unflagged_posts
 from engine.core.bounds import IDENTITY_BYTES_MAX, LOG_RECORD_CALLERS_MAX, SHARED_RECORD_BYTES_MAX
-from engine.core.log_record import (
+from engine.core.formats.log_record import (
     CALLER,
     FORMAT_VERSION,
     HEADER_BYTES,
@@ -32,8 +32,8 @@ from engine.core.log_record import (
     encode_log_record,
     encode_single_transfer,
 )
-from engine.core.log_record import Caller as RecordCaller
-from engine.core.records import RECORD_BYTES, Words, as_words, find_adjustments
+from engine.core.formats.log_record import Caller as RecordCaller
+from engine.core.formats.records import RECORD_BYTES, Words, as_words, find_adjustments
 from engine.core.variable_legs import has_variable_leg
 from engine.core.velocity_limits import has_exempt_row
 from engine.rpc.faults import CallFailed, Fault, deadline_passed, outcome_unknown, overloaded

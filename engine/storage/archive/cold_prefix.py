@@ -14,7 +14,7 @@ import msgspec
 from blake3 import blake3
 
 from engine.config import S3_SCHEME, ColdHistoryConfig, list_cold_history_problems
-from engine.core.log_record import read_record_kind
+from engine.core.formats.log_record import read_record_kind
 from engine.core.settings import Settings, SlotCutover
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.storage.archive.manifest import COLD_LOCATION_FILE, ArchivedGroup, ColdReference, group_folder

@@ -13,8 +13,8 @@ import numpy.typing as npt
 
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import StepRecord
+from engine.core.formats.records import LAST_WORD, Flag, Kind, Words, as_records, extract_flags, extract_kinds
 from engine.core.outcomes import Outcome
-from engine.core.records import LAST_WORD, Flag, Kind, Words, as_records, extract_flags, extract_kinds
 from engine.storage.journal.step_rows import LATER_STEPS
 
 

@@ -11,9 +11,9 @@ import numpy.typing as npt
 from engine.core.bounds import GROUPS_MAX
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import StepRecord
-from engine.core.log_record import read_encoded_marks, read_record_kind
+from engine.core.formats.log_record import read_encoded_marks, read_record_kind
+from engine.core.formats.records import LAST_WORD, Kind, Words, extract_kinds, extract_outcomes
 from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX
-from engine.core.records import LAST_WORD, Kind, Words, extract_kinds, extract_outcomes
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.formatting import format_timestamp
 from engine.storage.archive.cold_prefix import fetch_cold_blocks, read_prefix

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from engine.core.business_days import CloseDay, SetCalendar
-from engine.core.log_record import Caller, RecordKind, encode_log_record
+from engine.core.formats.log_record import Caller, RecordKind, encode_log_record
 from engine.core.settings import Settings
 from engine.core.settings_change import (
     AnnounceLedger,

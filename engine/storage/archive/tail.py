@@ -16,7 +16,7 @@ import msgspec
 from blake3 import blake3
 
 from engine.core.cross_group.step_record import StepRecord, StepsDecodeError, decode_steps
-from engine.core.log_record import (
+from engine.core.formats.log_record import (
     LogRecord,
     LogRecordDamaged,
     RecordKind,

@@ -15,7 +15,7 @@ from typing import IO, Final
 
 import msgspec
 
-from engine.core.log_record import read_record_kind
+from engine.core.formats.log_record import read_record_kind
 from engine.core.reshard_history import list_group_lineage
 from engine.core.settings import SlotCutover
 from engine.exit_codes import EngineStopped, ExitCode, require

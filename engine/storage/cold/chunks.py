@@ -8,7 +8,7 @@ import msgspec
 import zstandard
 from blake3 import blake3
 
-from engine.core.records import TIMESTAMP
+from engine.core.formats.records import TIMESTAMP
 from engine.exit_codes import JournalDamaged
 from engine.storage.cold.records import Boundary, Chunk
 from engine.storage.journal.block import (

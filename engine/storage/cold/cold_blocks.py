@@ -8,7 +8,7 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.records import TIMESTAMP
+from engine.core.formats.records import TIMESTAMP
 from engine.storage.cold.catalog import ColdCatalog
 from engine.storage.cold.chunks import UnpackedChunk
 from engine.storage.cold.cold_storage import PARALLEL_CHUNKS, ColdStorage, ColdStorageFailed

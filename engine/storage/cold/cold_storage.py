@@ -10,8 +10,8 @@ from typing import Final, TypeVar
 
 from blake3 import blake3
 
-from engine import threads
 from engine.config import ClusterConfig, ColdHistoryConfig
+from engine.host import threads
 from engine.storage.cold.object_stores import OBJECT_TIMEOUT_S, MissingOrForbidden, ObjectStore, open_object_store
 from engine.storage.cold.records import Chunk
 

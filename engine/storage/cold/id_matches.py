@@ -15,8 +15,8 @@ from collections.abc import Callable
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.formats.records import ID, LAST_WORD, LEG_SHIFT, Words, copy_word_pairs, extract_outcomes
 from engine.core.outcomes import Outcome
-from engine.core.records import ID, LAST_WORD, LEG_SHIFT, Words, copy_word_pairs, extract_outcomes
 from engine.storage.cold.id_checks import compute_end_checks, compute_id_checks
 from engine.storage.ids.index import IdSearch, IndexMatches
 from engine.storage.journal.journal import Journal

@@ -10,7 +10,7 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.cross_group.step_record import StepRecord
-from engine.core.records import (
+from engine.core.formats.records import (
     DEPENDENT_KINDS,
     FOLLOWED,
     ID,

@@ -4,7 +4,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 import msgspec
 
-from engine.core.log_record import RULES_16, RecordKind, encode_log_record
+from engine.core.formats.log_record import RULES_16, RecordKind, encode_log_record
 
 PIECE_BYTES: Final = 512 << 10
 """Size of the pieces in which a chunk is thawed, because a chunk can exceed a log record. Stored keys depend on it."""

@@ -6,7 +6,7 @@ from pathlib import Path
 import zstandard
 from blake3 import blake3
 
-from engine.core.log_record import RecordKind, read_record_kind
+from engine.core.formats.log_record import RecordKind, read_record_kind
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.storage.archive.manifest import read_manifest
 from engine.storage.archive.reader import BlockIterator, read_held_blocks

@@ -9,8 +9,8 @@ from typing import Final
 
 import numpy as np
 
-from engine.core import log_record
-from engine.core.records import LAST_WORD, Kind, extract_kinds
+from engine.core.formats import log_record
+from engine.core.formats.records import LAST_WORD, Kind, extract_kinds
 from engine.storage.cold.chunks import UnpackedChunk
 from engine.storage.journal.block import FORMAT_VERSION, HEADER, HEADER_BYTES, MAGIC, peek_header, view_block_rows
 

@@ -9,10 +9,10 @@ from typing import Final
 import numpy as np
 
 from engine.core.cross_group.resolved_plan import list_locked_originals
+from engine.core.formats.log_record import RULES_10
 from engine.core.kernel.arrays import TRANSACTION_HIGH_WATER
 from engine.core.kernel.open_transactions import POSITION
 from engine.core.ledger_state import LedgerState
-from engine.core.log_record import RULES_10
 from engine.storage.cross_group.transaction_states import TransactionStateReader
 
 _PLAN_WORD: Final = 7

@@ -12,10 +12,10 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.cross_group.states import TransactionState
+from engine.core.formats.log_record import RULES_3
+from engine.core.formats.records import Words
 from engine.core.kernel.arrays import REMOTE_DEADLINE_COUNT, RESERVATION_HIGH_WATER, TRANSACTION_HIGH_WATER
 from engine.core.ledger_state import LedgerState
-from engine.core.log_record import RULES_3
-from engine.core.records import Words
 from engine.storage.cross_group.transaction_states import StateSpan, TransactionStateReader
 from engine.storage.jit import LOW_16_MASK, LOW_32_MASK, SHIFT_32, entry, helper
 from engine.storage.journal.journal import Journal

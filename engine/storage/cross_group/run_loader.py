@@ -7,8 +7,8 @@ import numpy as np
 from engine.core.batch_io import PreloadedRows
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import StepsDecodeError
-from engine.core.log_record import RULES_8, LogRecord
-from engine.core.records import ID, LAST_WORD, RECORD_BYTES, RECORD_WORDS, STEP_SHIFT, Words
+from engine.core.formats.log_record import RULES_8, LogRecord
+from engine.core.formats.records import ID, LAST_WORD, RECORD_BYTES, RECORD_WORDS, STEP_SHIFT, Words
 from engine.core.runs.apply import expand_ranges, list_settled_ranges
 from engine.core.runs.request import SETTLED_ROWS_MAX, RunRequest, decode_runs, require_valid_runs
 from engine.storage.batch_loader import BatchLoader

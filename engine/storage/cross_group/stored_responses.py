@@ -31,8 +31,8 @@ from engine.core.cross_group.step_responses import (
     blank_step_responses,
     build_step_responses,
 )
+from engine.core.formats.records import Words, extract_outcomes
 from engine.core.outcomes import Outcome
-from engine.core.records import Words, extract_outcomes
 from engine.storage.cross_group.transaction_states import TransactionStateReader
 from engine.storage.journal.journal import Journal
 from engine.storage.journal.rows import StoredRows

@@ -28,10 +28,10 @@ from engine.core.cross_group.plan import (
 from engine.core.cross_group.states import ReservationState, State, Step, TransactionState
 from engine.core.cross_group.step_record import StepRecord, read_resolved_legs
 from engine.core.cross_group.step_responses import STEP_RESERVATION
+from engine.core.formats.records import LEG_SHIFT, LINKED_BIT, STEP_SHIFT, Kind, Words, extract_kinds, extract_outcomes
 from engine.core.kernel.open_transactions import POSITION
 from engine.core.ledger_state import LedgerState
 from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX, Outcome
-from engine.core.records import LEG_SHIFT, LINKED_BIT, STEP_SHIFT, Kind, Words, extract_kinds, extract_outcomes
 from engine.core.reshard_history import ReshardView
 from engine.exit_codes import ExitCode, require
 from engine.storage.cold.id_matches import narrow_by_id_checks, narrow_to_ends, narrow_to_first_rows

@@ -10,9 +10,9 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.apply_batch import as_kernel_array
+from engine.core.apply.batch import as_kernel_array
+from engine.core.formats.records import CREDIT, ID, LAST_WORD, LINKED_BIT, OUTCOME_SHIFT, STEP_SHIFT, TIMESTAMP, Words
 from engine.core.kernel.constants import OUTCOME_SECURED, STEP_RESERVE
-from engine.core.records import CREDIT, ID, LAST_WORD, LINKED_BIT, OUTCOME_SHIFT, STEP_SHIFT, TIMESTAMP, Words
 from engine.storage.jit import LOW_16_MASK, entry
 from engine.storage.journal.journal import Journal
 

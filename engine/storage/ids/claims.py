@@ -8,8 +8,8 @@ from typing import NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.formats.records import Words
 from engine.core.id_claims import find_conflicts
-from engine.core.records import Words
 
 
 class ClaimDecision(NamedTuple):

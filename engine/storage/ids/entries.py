@@ -51,6 +51,7 @@ import numpy.typing as npt
 
 from engine.core.batch_io import ReservationEnd
 from engine.core.cross_group.states import Step
+from engine.core.formats.records import DEPENDENT_KINDS, KIND_SHIFT, OUTCOME_SHIFT, STEP_SHIFT, Kind, Words
 from engine.core.kernel.constants import (
     KIND_ADJUST,
     KIND_CREATE_ACCOUNT,
@@ -67,7 +68,6 @@ from engine.core.kernel.constants import (
 )
 from engine.core.kernel.u128 import ONE, ZERO
 from engine.core.placement import hash_id
-from engine.core.records import DEPENDENT_KINDS, KIND_SHIFT, OUTCOME_SHIFT, STEP_SHIFT, Kind, Words
 from engine.storage.jit import BYTE_MASK, LAST_EFFECTIVE_OUTCOME, LOW_16_MASK, SHIFT_32, SHIFT_48, entry, helper
 
 

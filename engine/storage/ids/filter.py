@@ -16,9 +16,9 @@ from llvmlite import ir  # type: ignore[import-untyped]
 from numba import types
 from numba.extending import intrinsic
 
-from engine.core.direct_calls import skip_type_checks
+from engine.core.compiler.direct_calls import skip_type_checks
+from engine.core.compiler.prefetch import prefetch
 from engine.core.kernel.u128 import ONE
-from engine.core.prefetch import prefetch
 from engine.storage.jit import SHIFT_32, entry, helper
 
 KEYS_PER_BLOCK: Final = 16

@@ -10,14 +10,14 @@ from typing import Final, NamedTuple, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.apply_batch import as_kernel_array
+from engine.core.apply.batch import as_kernel_array
 from engine.core.batch_io import ReservationEnd
+from engine.core.compiler.direct_calls import skip_type_checks
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import step_words
-from engine.core.direct_calls import skip_type_checks
+from engine.core.formats.log_record import RecordKind, read_record_kind
+from engine.core.formats.records import FOLLOWED, LAST_WORD, LEG_SHIFT, STEP_SHIFT, Kind, Words, copy_word_pairs
 from engine.core.id_claims import decode_claims
-from engine.core.log_record import RecordKind, read_record_kind
-from engine.core.records import FOLLOWED, LAST_WORD, LEG_SHIFT, STEP_SHIFT, Kind, Words, copy_word_pairs
 from engine.storage.ids.claims import ClaimDecision, decide_claims
 from engine.storage.ids.entries import (
     ENDED_MASK,

@@ -10,8 +10,8 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.prefetch import prefetch
-from engine.core.records import Words
+from engine.core.compiler.prefetch import prefetch
+from engine.core.formats.records import Words
 from engine.storage.jit import SHIFT_32, entry, helper
 
 PARTITIONS: Final = 256

@@ -9,10 +9,10 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.direct_calls import skip_type_checks
+from engine.core.compiler.direct_calls import skip_type_checks
+from engine.core.compiler.prefetch import prefetch
+from engine.core.formats.records import Words
 from engine.core.kernel.u128 import ONE, ZERO
-from engine.core.prefetch import prefetch
-from engine.core.records import Words
 from engine.storage.ids.entries import ENTRY_WORDS, RANGE_WORDS, EntryFamily
 from engine.storage.jit import copy_row, entry, helper, outlined
 

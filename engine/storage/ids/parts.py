@@ -26,8 +26,8 @@ import numpy as np
 import numpy.typing as npt
 import xxhash
 
+from engine.core.formats.records import Words
 from engine.core.kernel.u128 import ONE, ZERO
-from engine.core.records import Words
 from engine.storage.environment import has_valid_checksum
 from engine.storage.ids.filter import probe_block, select_bit
 from engine.storage.ids.memtable import can_combine, combine_entries

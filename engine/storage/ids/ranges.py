@@ -15,10 +15,10 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.byte_order import swap_bytes
-from engine.core.direct_calls import skip_type_checks
+from engine.core.compiler.byte_order import swap_bytes
+from engine.core.compiler.direct_calls import skip_type_checks
+from engine.core.formats.records import KIND_SHIFT, LAST_WORD, RECORD_WORDS, Words
 from engine.core.kernel.u128 import ONE, ZERO
-from engine.core.records import KIND_SHIFT, LAST_WORD, RECORD_WORDS, Words
 from engine.storage.ids.entries import RANGE_WORDS, EntryFamily, fingerprint, has_own_id
 from engine.storage.ids.memtable import Memtable, raise_greatest_id
 from engine.storage.ids.parts import OLD

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 import numpy as np
 from msgspec.structs import replace
 
-from engine.core.records import Words
+from engine.core.formats.records import Words
 from engine.storage.ids.parts import EncodedPart, first_key_of_part, part_of_key, sort_and_combine
 from engine.storage.ids.run_store import IdRunStore
 from engine.storage.ids.runs import IdRun, plan_run

@@ -18,7 +18,7 @@ import lmdb
 import msgspec
 import numpy as np
 
-from engine.core.records import Words
+from engine.core.formats.records import Words
 from engine.exit_codes import DerivedDataDamaged, EngineStopped, ExitCode
 from engine.storage.environment import seal, translate_storage_errors, unseal, write_transaction
 from engine.storage.ids.entries import ENTRY_WORDS

@@ -13,7 +13,7 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.records import Words
+from engine.core.formats.records import Words
 from engine.storage.ids.entries import ENTRY_WORDS, EntryFamily
 from engine.storage.ids.parts import (
     DAMAGED,

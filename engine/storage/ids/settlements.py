@@ -17,8 +17,8 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.formats.records import Words
 from engine.core.kernel.u128 import ONE, ZERO
-from engine.core.records import Words
 from engine.storage.jit import BYTE_MASK, SHIFT_16, entry, helper
 
 RANGE_ROWS_MIN: Final = 8

@@ -14,8 +14,8 @@ import numpy as np
 import numpy.typing as npt
 from msgspec.structs import replace
 
-from engine import threads
-from engine.core.records import Words
+from engine.core.formats.records import Words
+from engine.host import threads
 from engine.storage.ids.entries import EntryFamily
 from engine.storage.ids.parts import EncodedPart, first_key_of_part
 from engine.storage.ids.run_merger import RUNS_PER_MERGE, MergedPart, RunMerge, plan_merged_run

@@ -17,8 +17,8 @@ multiple of 8::
     60   4   number of origins
     64   32  hash of the previous block (zeros in the first block)
     96   32  hash of this block
-    128      preamble: the log record's header, callers and caller names (`engine.core.log_record`)
-             rows: 128 bytes each (`engine.core.records`), with their outcomes
+    128      preamble: the log record's header, callers and caller names (`engine.core.formats.log_record`)
+             rows: 128 bytes each (`engine.core.formats.records`), with their outcomes
              requested: row indexes, u32 each, padded to a multiple of 8; then the amounts, 16 bytes each
              origins: for each reversal that restored a velocity limit, the row index and a time, u64 each
              extra: for SETTINGS, CHANGE and TEXTS, the log record's payload; for STEPS, the payload of the steps
@@ -37,7 +37,7 @@ from blake3 import blake3
 
 from engine.core.batch_io import NO_ORIGINS, BatchResult, StepBatchResult
 from engine.core.bounds import EXPIRIES_PER_RECORD_MAX, LOG_RECORD_BYTES_MAX
-from engine.core.records import RECORD_BYTES, RECORD_WORDS, Words
+from engine.core.formats.records import RECORD_BYTES, RECORD_WORDS, Words
 
 FORMAT_VERSION: Final = 1
 FORMAT_VERSION_WITH_ORIGINS: Final = 2

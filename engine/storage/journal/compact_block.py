@@ -32,10 +32,10 @@ import numpy as np
 import numpy.typing as npt
 from numba import types
 
+from engine.core.compiler.jit import cached_jit
 from engine.core.cross_group.states import Step
-from engine.core.jit import cached_jit
+from engine.core.formats.records import LEDGER, OUTCOME_SHIFT, RECORD_BYTES, RECORD_WORDS, STEP_SHIFT, Words
 from engine.core.outcomes import Outcome
-from engine.core.records import LEDGER, OUTCOME_SHIFT, RECORD_BYTES, RECORD_WORDS, STEP_SHIFT, Words
 from engine.storage.journal.block import (
     BLOCK_BYTES_MAX,
     HEADER_BYTES,

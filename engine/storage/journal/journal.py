@@ -17,7 +17,7 @@ import lmdb
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.records import TIMESTAMP, Words
+from engine.core.formats.records import TIMESTAMP, Words
 from engine.storage.cold.catalog import LOG_INDEX_MAX, ColdCatalog
 from engine.storage.cold.cold_blocks import ColdBlocks
 from engine.storage.cold.cold_storage import ColdStorage

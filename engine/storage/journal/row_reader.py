@@ -19,12 +19,12 @@ from typing import Final, NamedTuple, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.compiler.jit import entry, helper, outlined
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import COMPACT_VERSION, RUNS_VERSION, STEPS_VERSION
-from engine.core.jit import entry, helper, outlined
-from engine.core.log_record import RULES_2
+from engine.core.formats.log_record import RULES_2
+from engine.core.formats.records import AMOUNT, ID, LAST_WORD, RECORD_BYTES, RECORD_WORDS, TIMESTAMP, Kind, Words
 from engine.core.outcomes import Outcome
-from engine.core.records import AMOUNT, ID, LAST_WORD, RECORD_BYTES, RECORD_WORDS, TIMESTAMP, Kind, Words
 from engine.storage.jit import load_word
 from engine.storage.journal.block import HEADER_BYTES
 from engine.storage.journal.compact_block import COMPACT_VERSION_FLAG, RANGE_BYTES, Indexes

@@ -8,7 +8,7 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.records import RECORD_WORDS, Words
+from engine.core.formats.records import RECORD_WORDS, Words
 from engine.core.reshard_history import POSITION_INFINITY
 from engine.storage.journal.block import Block, BlockLayout, decode_block, read_block_layout
 from engine.storage.journal.row_reader import RowReader

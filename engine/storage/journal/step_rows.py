@@ -33,10 +33,10 @@ from engine.core.cross_group.step_record import (
 )
 from engine.core.cross_group.step_summary import decision_times as decided_times
 from engine.core.cross_group.step_summary import sides_of_payload
+from engine.core.formats.log_record import RULES_2, RecordKind, read_format_version, read_record_kind
+from engine.core.formats.records import LEG_SHIFT, LINKED_BIT, STEP_SHIFT, Words, extract_outcomes
 from engine.core.kernel.constants import STEP_HOLD
-from engine.core.log_record import RULES_2, RecordKind, read_format_version, read_record_kind
 from engine.core.outcomes import Outcome
-from engine.core.records import LEG_SHIFT, LINKED_BIT, STEP_SHIFT, Words, extract_outcomes
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.jit import entry
 from engine.storage.journal.block import Block

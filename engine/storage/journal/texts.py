@@ -1,4 +1,4 @@
-"""Stores descriptions, text references and metadata (`engine.core.texts`) by their 16-byte key.
+"""Stores descriptions, text references and metadata (`engine.core.formats.texts`) by their 16-byte key.
 
 The journal holds each text in the block of the log record that introduced it. The transaction that appends the block
 also writes the texts to this database, so the two always agree. Texts that are applied but not yet saved are in memory.
@@ -12,10 +12,10 @@ from typing import Final
 import lmdb
 import numpy as np
 
-from engine.core.log_record import RecordKind, read_record_kind
-from engine.core.record_objects import NO_ID
-from engine.core.records import REFERENCE, Words
-from engine.core.texts import (
+from engine.core.formats.log_record import RecordKind, read_record_kind
+from engine.core.formats.record_objects import NO_ID
+from engine.core.formats.records import REFERENCE, Words
+from engine.core.formats.texts import (
     ResolvedReference,
     TextKind,
     TextsDamaged,

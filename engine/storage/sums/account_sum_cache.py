@@ -15,8 +15,8 @@ import numpy as np
 import numpy.typing as npt
 from blake3 import blake3
 
+from engine.core.formats.records import RECORD_WORDS, TIMESTAMP, Words
 from engine.core.ledger_state import LedgerState
-from engine.core.records import RECORD_WORDS, TIMESTAMP, Words
 from engine.storage.journal.journal import Journal
 from engine.storage.sums.date_sum_cache import SumCacheFile, read_cache_file, write_cache_file
 from engine.storage.sums.entry_sums import (

@@ -13,6 +13,7 @@ import numpy.typing as npt
 
 from engine.core.cross_group.required_funds import legs_in_group, prepared_by_ledger
 from engine.core.cross_group.states import TransactionState
+from engine.core.formats.records import AccountFlag, Words, to_signed, unwrap_totals
 from engine.core.kernel.arrays import (
     I64_NUMBER,
     RESERVATION_HIGH_WATER,
@@ -25,7 +26,6 @@ from engine.core.kernel.arrays import (
 from engine.core.kernel.tables import is_home_group
 from engine.core.kernel.u128 import ALL_ONES, I64, ONE, U64, ZERO
 from engine.core.ledger_state import LedgerState
-from engine.core.records import AccountFlag, Words, to_signed, unwrap_totals
 from engine.storage.jit import LOW_32_MASK, SHIFT_32, entry, helper
 
 _FLAGS_SHIFT: Final = np.uint64(16)

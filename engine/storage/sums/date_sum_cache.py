@@ -15,8 +15,8 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.business_days import DAY_NS
+from engine.core.formats.records import CREDIT, DEBIT, TIMESTAMP, AccountFlag
 from engine.core.ledger_state import LedgerState
-from engine.core.records import CREDIT, DEBIT, TIMESTAMP, AccountFlag
 from engine.exit_codes import EngineStopped
 from engine.formatting import EARLY_DATE_ORDINAL_MAX
 from engine.storage.environment import seal, unseal

@@ -12,11 +12,7 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.business_days import DAY_NS
-from engine.core.kernel.arrays import RESERVATION_HIGH_WATER
-from engine.core.kernel.reservations import OPEN, POSITION, RESERVED_AT
-from engine.core.ledger_state import LedgerState
-from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX
-from engine.core.records import (
+from engine.core.formats.records import (
     AMOUNT,
     FOLLOWED,
     ID,
@@ -30,6 +26,10 @@ from engine.core.records import (
     extract_kinds,
     extract_outcomes,
 )
+from engine.core.kernel.arrays import RESERVATION_HIGH_WATER
+from engine.core.kernel.reservations import OPEN, POSITION, RESERVED_AT
+from engine.core.ledger_state import LedgerState
+from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX
 from engine.storage.batch_loader import BatchLoader
 from engine.storage.events import JournalEvents
 from engine.storage.jit import LAST_EFFECTIVE_OUTCOME

@@ -14,11 +14,8 @@ import numpy.typing as npt
 
 from engine.core.business_days import DAY_NS, ClosedDay
 from engine.core.cross_group.states import Step
-from engine.core.kernel.u128 import ALL_ONES
-from engine.core.ledger_state import LedgerState
-from engine.core.log_record import RecordKind, read_duplicate_count, read_record_kind
-from engine.core.outcomes import Outcome
-from engine.core.records import (
+from engine.core.formats.log_record import RecordKind, read_duplicate_count, read_record_kind
+from engine.core.formats.records import (
     COUNTER_MODULUS,
     CREDIT,
     DEBIT,
@@ -32,6 +29,9 @@ from engine.core.records import (
     extract_outcomes,
     to_signed,
 )
+from engine.core.kernel.u128 import ALL_ONES
+from engine.core.ledger_state import LedgerState
+from engine.core.outcomes import Outcome
 from engine.exit_codes import ExitCode, require
 from engine.storage.jit import LOW_32_MASK, SHIFT_32
 from engine.storage.journal.block import Block

@@ -16,9 +16,9 @@ import numpy.typing as npt
 from numba import types
 
 from engine.core.business_days import DAY_NS, ClosedDay
+from engine.core.formats.records import CREDIT, DEBIT, AccountFlag, Words
 from engine.core.kernel.u128 import ALL_ONES, I64, ONE, TOP_BIT, U64, ZERO
 from engine.core.ledger_state import LedgerState
-from engine.core.records import CREDIT, DEBIT, AccountFlag, Words
 from engine.exit_codes import ExitCode, require
 from engine.formatting import EARLY_DATE_ORDINAL_MAX
 from engine.storage.jit import LOW_32_MASK, SHIFT_32, entry, helper

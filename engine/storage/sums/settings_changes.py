@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from engine.core.business_days import Calendar
-from engine.core.log_record import RecordKind, read_record_kind
+from engine.core.formats.log_record import RecordKind, read_record_kind
 from engine.core.reshard_history import extend_cutover_positions
 from engine.core.settings import Settings, decode_settings
 from engine.core.settings_change import apply_settings_change, decode_change, describe_settings

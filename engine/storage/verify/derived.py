@@ -12,12 +12,12 @@ from msgspec import structs
 from engine.core.batch_io import ReservationEnd
 from engine.core.code_sets import is_one_of
 from engine.core.cross_group.states import Step
+from engine.core.formats.log_record import RULES_10, RecordKind, read_format_version, read_record_kind
+from engine.core.formats.records import COUNTER_MODULUS, DEPENDENT_KINDS, Kind, Words, as_records
 from engine.core.id_claims import decode_claims
 from engine.core.kernel.open_transactions import FIELD_HASH
 from engine.core.ledger_state import LedgerState
-from engine.core.log_record import RULES_10, RecordKind, read_format_version, read_record_kind
 from engine.core.outcomes import took_effect
-from engine.core.records import COUNTER_MODULUS, DEPENDENT_KINDS, Kind, Words, as_records
 from engine.storage.checkpoint import Checkpoints
 from engine.storage.cold.cold_storage import ColdStorageFailed
 from engine.storage.cold.id_checks import compute_block_checks

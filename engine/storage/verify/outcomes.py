@@ -12,8 +12,7 @@ from engine.core.cross_group.plan import DIGEST_BYTES
 from engine.core.cross_group.states import STEPS_WITH_ALL_LEGS, LegValidation, State, Step
 from engine.core.cross_group.step_record import STEP_AMOUNT, StepRecord, find_bound_rows, measured_step_mask
 from engine.core.cross_group.step_responses import ReportedState
-from engine.core.ledger_state import LedgerState
-from engine.core.log_record import (
+from engine.core.formats.log_record import (
     RULES_8,
     RULES_12,
     RecordKind,
@@ -21,13 +20,8 @@ from engine.core.log_record import (
     read_format_version,
     read_record_kind,
 )
-from engine.core.model.apply_cutover import CutoverModel
-from engine.core.model.model import ModelBatchResult
-from engine.core.model.state import ModelAccount
-from engine.core.model.steps import DecodedStep, ModelStepResult, find_precedence_rank
-from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX, Outcome
-from engine.core.record_objects import Event, unpack
-from engine.core.records import (
+from engine.core.formats.record_objects import Event, unpack
+from engine.core.formats.records import (
     ACCOUNT_DTYPE,
     AMOUNT_ALL,
     LEG_SHIFT,
@@ -38,6 +32,12 @@ from engine.core.records import (
     Words,
     extract_outcomes,
 )
+from engine.core.ledger_state import LedgerState
+from engine.core.model.apply_cutover import CutoverModel
+from engine.core.model.model import ModelBatchResult
+from engine.core.model.state import ModelAccount
+from engine.core.model.steps import DecodedStep, ModelStepResult, find_precedence_rank
+from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX, Outcome
 from engine.core.settings import decode_settings
 from engine.core.settings_change import decode_change
 from engine.core.split.marks import decode_marks

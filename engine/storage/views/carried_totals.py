@@ -8,7 +8,7 @@ from typing import Final
 
 import numpy as np
 
-from engine.core.records import AMOUNT, Words
+from engine.core.formats.records import AMOUNT, Words
 from engine.storage.jit import LOW_32_MASK, SHIFT_32
 from engine.storage.journal.journal import Journal
 from engine.storage.views.run import SUMMED_ENTRIES_MIN, RunSection, RunSections

@@ -27,11 +27,7 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.cross_group.states import Step
-from engine.core.id_tables import hash_ids
-from engine.core.kernel.u128 import ONE
-from engine.core.ledger_state import LedgerState
-from engine.core.outcomes import Outcome
-from engine.core.records import (
+from engine.core.formats.records import (
     DEPENDENT_KINDS,
     ID,
     LAST_WORD,
@@ -42,6 +38,10 @@ from engine.core.records import (
     extract_kinds,
     extract_outcomes,
 )
+from engine.core.id_tables import hash_ids
+from engine.core.kernel.u128 import ONE
+from engine.core.ledger_state import LedgerState
+from engine.core.outcomes import Outcome
 from engine.storage.jit import LOW_32_MASK
 from engine.storage.journal.journal import Journal
 from engine.storage.journal.step_rows import describe_local_rows, read_row_steps

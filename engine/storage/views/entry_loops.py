@@ -9,9 +9,9 @@ import numpy as np
 import numpy.typing as npt
 from numba import types
 
+from engine.core.formats.records import TIMESTAMP, Words
 from engine.core.kernel.u128 import ALL_ONES, ONE, ZERO
 from engine.core.placement import hash_id
-from engine.core.records import TIMESTAMP, Words
 from engine.storage.jit import LOW_32_MASK, SHIFT_32, copy_row, entry, helper
 
 I64Array: TypeAlias = npt.NDArray[np.int64]

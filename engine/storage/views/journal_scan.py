@@ -13,10 +13,10 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.cross_group.states import Step
+from engine.core.formats.records import CREDIT, DEBIT, LAST_WORD, TIMESTAMP, Words, extract_outcomes
 from engine.core.kernel.u128 import ALL_ONES, ONE
 from engine.core.ledger_state import LedgerState
 from engine.core.outcomes import FIRST_CONFLICT, LAST_CONFLICT, Outcome
-from engine.core.records import CREDIT, DEBIT, LAST_WORD, TIMESTAMP, Words, extract_outcomes
 from engine.storage.journal.journal import Journal
 from engine.storage.journal.rows import allocate_stored_rows
 from engine.storage.journal.step_rows import describe_local_rows, read_row_steps

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from engine.core.records import ID, TIMESTAMP, Words
+from engine.core.formats.records import ID, TIMESTAMP, Words
 from engine.storage.journal.journal import Journal
 from engine.storage.views.account_pages import AccountPageReader, AccountRanges, Mask, RowSource
 from engine.storage.views.entry_loops import ABANDONED, I64Array, U64Array, sum_later_entries

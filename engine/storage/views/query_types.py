@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.records import Words
+from engine.core.formats.records import Words
 from engine.storage.views.run import U64Array
 from engine.storage.views.run_list import RunList
 from engine.storage.views.search_index import SearchEntries

@@ -25,9 +25,9 @@ from typing import Any, Final, NamedTuple, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.compiler.prefetch import prefetch
+from engine.core.formats.records import Words
 from engine.core.kernel.u128 import ONE, ZERO
-from engine.core.prefetch import prefetch
-from engine.core.records import Words
 from engine.storage.jit import LOW_32_MASK, SHIFT_32, entry, helper
 from engine.storage.read_ahead import preload_if_small
 from engine.storage.views.booking_ranges import BookingRanges, find_booking_ranges

@@ -12,7 +12,7 @@ import lmdb
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.records import Words
+from engine.core.formats.records import Words
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.cold.cold_storage import ColdStorage, ColdStorageFailed
 from engine.storage.environment import (

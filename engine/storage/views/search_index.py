@@ -26,6 +26,7 @@ from numba import types
 
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import Sides
+from engine.core.formats.records import KIND_SHIFT, OUTCOME_SHIFT, STEP_SHIFT, Words
 from engine.core.id_tables import hash_ids
 from engine.core.kernel.constants import (
     KIND_ADJUST,
@@ -41,7 +42,6 @@ from engine.core.kernel.constants import (
 from engine.core.kernel.u128 import ALL_ONES, ONE, ZERO
 from engine.core.ledger_state import LedgerState
 from engine.core.placement import hash_id
-from engine.core.records import KIND_SHIFT, OUTCOME_SHIFT, STEP_SHIFT, Words
 from engine.core.runs.request import is_run_payload
 from engine.storage.jit import BYTE_MASK, LAST_EFFECTIVE_OUTCOME, LOW_16_MASK, LOW_32_MASK, SHIFT_32, entry, helper
 from engine.storage.journal.block import Block

@@ -8,12 +8,12 @@ import struct
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from engine.core.apply_batch import NO_REQUESTED_AMOUNTS
+from engine.core.apply.batch import NO_REQUESTED_AMOUNTS
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import COMPACT_VERSION, PAYLOAD_HEADER
+from engine.core.formats.log_record import RULES_2, RecordKind
+from engine.core.formats.records import RECORD_BYTES, as_words
 from engine.core.kernel.step_payload import RUN_WORDS
-from engine.core.log_record import RULES_2, RecordKind
-from engine.core.records import RECORD_BYTES, as_words
 from engine.storage.journal.block import HEADER_BYTES, Block, decode_block, peek_header
 from engine.storage.journal.rows import PackedBlock
 

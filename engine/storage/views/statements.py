@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.records import RECORD_WORDS, Words
+from engine.core.formats.records import RECORD_WORDS, Words
 from engine.storage.jit import LOW_32_MASK, SHIFT_32, entry
 from engine.storage.journal.journal import Journal
 from engine.storage.views.query_types import (

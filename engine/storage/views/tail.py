@@ -20,14 +20,14 @@ import numpy.typing as npt
 from numba import types
 
 from engine.core.cross_group.step_record import Sides
+from engine.core.formats.log_record import RULES_8, read_format_version
+from engine.core.formats.records import ID, KIND_SHIFT, OUTCOME_SHIFT, STEP_SHIFT, Words
 from engine.core.kernel.constants import KIND_COMMIT, KIND_POST, KIND_REVERSE, STEP_RESERVE
 from engine.core.kernel.prepare import build_transit_id_high
 from engine.core.kernel.tables import find_hashed, prefetch_matching_id, prefetch_row, prefetch_slot
 from engine.core.kernel.u128 import ALL_ONES, ZERO
 from engine.core.ledger_state import LedgerState
-from engine.core.log_record import RULES_8, read_format_version
 from engine.core.placement import hash_id
-from engine.core.records import ID, KIND_SHIFT, OUTCOME_SHIFT, STEP_SHIFT, Words
 from engine.core.runs.request import are_reserve_runs
 from engine.storage.jit import BYTE_MASK, LAST_EFFECTIVE_OUTCOME, LOW_16_MASK, entry, helper
 from engine.storage.journal.block import Block

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from engine.core.records import Words
+from engine.core.formats.records import Words
 from engine.storage.views.entry_loops import LINK_WORDS, I64Array, U32Array, U64Array, link_entries, list_linked
 
 SLOT_BITS_MAX: Final = 20

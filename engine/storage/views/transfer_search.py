@@ -20,13 +20,8 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.cross_group.states import Step
-from engine.core.id_tables import hash_ids
-from engine.core.kernel.arrays import RESERVATION_HIGH_WATER
-from engine.core.kernel.reservations import OPEN, POSITION, RESERVED_AT, ROWS
-from engine.core.kernel.u128 import ONE
-from engine.core.ledger_state import LedgerState
-from engine.core.record_objects import NO_ID
-from engine.core.records import (
+from engine.core.formats.record_objects import NO_ID
+from engine.core.formats.records import (
     AMOUNT,
     CREDIT,
     DEBIT,
@@ -43,8 +38,13 @@ from engine.core.records import (
     extract_kinds,
     extract_outcomes,
 )
-from engine.core.records import FOLLOWED as FOLLOWED_ID
-from engine.core.texts import extract_encoded_pairs
+from engine.core.formats.records import FOLLOWED as FOLLOWED_ID
+from engine.core.formats.texts import extract_encoded_pairs
+from engine.core.id_tables import hash_ids
+from engine.core.kernel.arrays import RESERVATION_HIGH_WATER
+from engine.core.kernel.reservations import OPEN, POSITION, RESERVED_AT, ROWS
+from engine.core.kernel.u128 import ONE
+from engine.core.ledger_state import LedgerState
 from engine.storage.jit import LAST_EFFECTIVE_OUTCOME, LOW_32_MASK, SHIFT_32
 from engine.storage.journal.journal import Journal
 from engine.storage.journal.step_rows import read_row_steps

@@ -18,15 +18,15 @@ from typing import Final, NamedTuple
 import msgspec
 import numpy as np
 
-from engine import threads
 from engine.core.cross_group.states import Step
+from engine.core.formats.record_objects import Event, unpack
+from engine.core.formats.records import RECORD_BYTES, Flag, Kind, Words, to_signed
 from engine.core.kernel.tables import find_rows
 from engine.core.ledger_state import LedgerState
 from engine.core.outcomes import took_effect
-from engine.core.record_objects import Event, unpack
-from engine.core.records import RECORD_BYTES, Flag, Kind, Words, to_signed
 from engine.core.reshard_history import POSITION_INFINITY
 from engine.exit_codes import EngineStopped, ExitCode, require
+from engine.host import threads
 from engine.storage.cold.cold_storage import ColdStorageFailed
 from engine.storage.cold.records import Chunk
 from engine.storage.environment import CopyEnvironment

@@ -16,8 +16,8 @@ from engine.storage.folder import open_existing
 from tests.equality.lifecycle.deployment import Deployment
 from tests.equality.lifecycle.violations import Violation
 from tests.simulation.groups.virtual_time import VirtualClock
-from tests.support.archives import add_all
-from tests.support.cold_history import drop_released
+from tests.support.storage.archives import add_all
+from tests.support.storage.cold_history import drop_released
 
 
 def _get_path(cluster: Deployment, name: str) -> Path:

@@ -13,7 +13,7 @@ import grpc
 from msgspec.structs import replace
 
 from engine.config import ClusterConfig, ColdHistoryConfig, ReplicaConfig
-from engine.core.log_record import RecordKind, encode_log_record
+from engine.core.formats.log_record import RecordKind, encode_log_record
 from engine.service.cold.fetching import FetchingApplier
 from engine.service.writing.applier import Applier
 from engine.storage.cold.cold_storage import open_cold_storage
@@ -30,8 +30,8 @@ from tests.simulation.groups.process import own_tasks
 from tests.simulation.groups.scenario import _end, _folder, _product
 from tests.simulation.groups.shared_log import SharedLog
 from tests.simulation.groups.wire import Wire, failed
-from tests.support.cold_history import drop_released, write_object
-from tests.support.split_cluster import _start_background_work
+from tests.support.router.split_cluster import _start_background_work
+from tests.support.storage.cold_history import drop_released, write_object
 
 WAIT_S_MAX = 30.0
 LARGE_ROWS = 1 << 16

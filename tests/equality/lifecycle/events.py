@@ -8,8 +8,8 @@ from unittest import mock
 from apps.relay.postgres import TableChanges
 from apps.relay.runner import EventMerger, SinkUnavailable
 from chaos.generator.operations import parse_metadata
+from engine.core.formats.records import Flag
 from engine.core.outcomes import Outcome
-from engine.core.records import Flag
 from engine.service.subscriptions.feed import JournalFeed
 from engine.service.subscriptions.publisher import EventPublisher
 from postingengine.events import Event, EventBatch, EventKind, read_answer

@@ -33,8 +33,8 @@ PLANTED_FAULTS: Mapping[str, Mapping[str, object]] = {
     },
     "adjustment-event-lacks-change": {"engine.storage.events._EventCollector._append_adjustments": lambda *_: None},
     "search-ignores-moved-accounts": {
-        "router.search.Reason": mock.Mock(),
-        "router.search._list_with_successors": lambda _, group: [group],
+        "router.reading.search.Reason": mock.Mock(),
+        "router.reading.search._list_with_successors": lambda _, group: [group],
     },
     "new-group-overtakes-its-source": {"router.subscriptions._GroupEventStream._must_wait_for": lambda *_: False},
     "promotion-ignores-cold-history": {"engine.service.restore._store_limits": lambda group, *_: _store_limits(group)},

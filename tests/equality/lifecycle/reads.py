@@ -8,8 +8,8 @@ from typing import Any
 from chaos.generator import operations
 from chaos.generator.limits import RECEIPTS_MAX, REQUEST_ITEMS_MAX
 from chaos.generator.operations import Leg, parse_metadata
+from engine.core.formats.records import AccountFlag, Flag, Kind
 from engine.core.outcomes import Outcome
-from engine.core.records import AccountFlag, Flag, Kind
 from postingengine.v1 import admin_service_pb2, finding_pb2, history_pb2, statement_pb2, totals_pb2, transfer_pb2
 from postingengine.v1 import posting_service_pb2 as api
 from tests.equality.acts import text_of

@@ -4,7 +4,7 @@ from collections import Counter
 
 import pytest
 
-from engine.core.log_record import decode_log_record
+from engine.core.formats.log_record import decode_log_record
 from engine.core.runs.request import decode_runs
 from engine.core.runs.results import RunResults
 from tests.equality.lifecycle.__main__ import main

@@ -5,8 +5,8 @@ from typing import Any, NamedTuple
 
 from chaos.generator.limits import ORDERED_BATCH_TRANSFERS_MAX, REQUEST_ITEMS_MAX
 from chaos.generator.operations import Batch, Close, Opening, Update, Write, legs_of
+from engine.core.formats.records import Flag
 from engine.core.outcomes import Outcome
-from engine.core.records import Flag
 from engine.rpc.faults import fault_from_status
 from postingengine.v1 import posting_service_pb2 as api
 from tests.equality.acts import text_of

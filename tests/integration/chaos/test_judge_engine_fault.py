@@ -11,8 +11,8 @@ from chaos.judge import Promise, judge
 from chaos.workload.runner import RunPlan, run
 from engine.service.reading import atomic_reads
 from postingengine import AsyncClient
-from router.cross_group.network import BackgroundCommits, FinishTransaction
-from tests.support.running_cluster import running, two_groups
+from router.posting.network import BackgroundCommits, FinishTransaction
+from tests.support.clusters.running_cluster import running, two_groups
 
 LATE_S = 0.6
 """How long a payer's group learns later that a payment was decided: long enough for reads, however busy the machine."""

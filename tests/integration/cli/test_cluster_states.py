@@ -30,14 +30,14 @@ from engine.service.replica import Replica
 from engine.service.replica_identity import NullPostRecorder, ReplicaIdentity
 from engine.service.writing.submission import RECORD_WAIT_S_MAX
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest, GroupDescription
-from tests.support.cluster_states import COMMANDS, arguments_of
-from tests.support.disk_damage import BATCH, BATCHES, MARKED, flip
-from tests.support.metrics_scrape import figures
+from tests.support.cli.cluster_states import COMMANDS, arguments_of
+from tests.support.clusters.metrics_scrape import figures
+from tests.support.clusters.running_cluster import CALL_S, Running, routing, running, two_groups, until
+from tests.support.clusters.running_node import identity, running_node, transfer, write_cluster
+from tests.support.clusters.unresponsive_group import without
+from tests.support.manual.runbook import advised
 from tests.support.ports import free_address
-from tests.support.runbook import advised
-from tests.support.running_cluster import CALL_S, Running, routing, running, two_groups, until
-from tests.support.running_node import identity, running_node, transfer, write_cluster
-from tests.support.unresponsive_group import without
+from tests.support.storage.disk_damage import BATCH, BATCHES, MARKED, flip
 
 pytestmark = pytest.mark.long
 

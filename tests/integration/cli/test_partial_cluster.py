@@ -17,9 +17,9 @@ from cli.main import posting_engine
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import AsyncClient, Consistency
 from postingengine.v1.transfer_pb2 import TransferKind
-from tests.support.runbook import advised
-from tests.support.running_cluster import routing, running, two_groups, until
-from tests.support.running_node import running_node, transfer, write_cluster
+from tests.support.clusters.running_cluster import routing, running, two_groups, until
+from tests.support.clusters.running_node import running_node, transfer, write_cluster
+from tests.support.manual.runbook import advised
 
 CLIENT = "postingengine.following"
 COMMANDS = ("describe", "open", "hot", "audit", "reconcile", "groups list")

@@ -9,8 +9,8 @@ from click.testing import CliRunner
 from cli.main import posting_engine
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.service.node import ReadinessReporter
-from tests.support.running_node import cluster, running_node, write_cluster
-from tests.support.secure_cluster import secured, shop
+from tests.support.clusters.running_node import cluster, running_node, write_cluster
+from tests.support.security.secure_cluster import secured, shop
 
 
 @pytest.mark.long

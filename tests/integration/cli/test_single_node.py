@@ -19,9 +19,9 @@ from cli.main import posting_engine
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import DETAILS_KEY, Reason, fault_to_status, unavailable
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest
+from tests.support.cli.scripted_admin import SERVICE, described, leader, serving
+from tests.support.clusters.running_cluster import running, two_groups
 from tests.support.ports import free_address
-from tests.support.running_cluster import running, two_groups
-from tests.support.scripted_admin import SERVICE, described, leader, serving
 
 FEES = "--month 2026-01 --ledger EUR --code 7 --amount 1 --to 1"
 ASKS_A_ROUTER = "knows nothing of group 1"

@@ -23,8 +23,8 @@ from engine.rpc.security.certificates import AUTHORITY_FILE, certificate_paths, 
 from postingengine import AsyncClient, Client, Fault
 from postingengine.certificates import chosen, read_key
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest
-from tests.support.running_cluster import running, two_groups
-from tests.support.secure_cluster import Shown, secured, shop, strangers
+from tests.support.clusters.running_cluster import running, two_groups
+from tests.support.security.secure_cluster import Shown, secured, shop, strangers
 
 
 @pytest.fixture

@@ -14,10 +14,10 @@ from engine.service.api import callers
 from postingengine import Account, AccountFlag, AsyncClient, Client, Flag, Outcome, Result, Transfer, new_id
 from postingengine.sending import direct, link, routes, stream
 from router.direct_post_metrics import DirectPostMetrics
+from tests.support.clusters.running_cluster import GROUPS, Running, routing, two_groups
+from tests.support.clusters.running_node import running_node
 from tests.support.ports import free_address
-from tests.support.running_cluster import GROUPS, Running, routing, two_groups
-from tests.support.running_node import running_node
-from tests.support.secure_cluster import secured, shop
+from tests.support.security.secure_cluster import secured, shop
 
 WAIT_S_MAX = 60.0
 both_clients = pytest.mark.parametrize("client_type", [Client, AsyncClient])

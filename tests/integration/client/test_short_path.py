@@ -18,10 +18,10 @@ from engine.service.writing.batcher import Batcher
 from engine.storage.state_machine import StateMachine
 from postingengine import Account, AccountFlag, AsyncClient, Client, Fault, Limits, NotAllowed, Outcome, new_id
 from postingengine.v1.admin_service_pb2 import ChangeRolesRequest, RoleGrant
+from tests.support.clusters.running_cluster import GROUPS, routing, running, two_groups
+from tests.support.clusters.running_node import running_node
 from tests.support.ports import free_address
-from tests.support.running_cluster import GROUPS, routing, running, two_groups
-from tests.support.running_node import running_node
-from tests.support.secure_cluster import secured, shop
+from tests.support.security.secure_cluster import secured, shop
 
 WAIT_S_MAX = 60.0
 

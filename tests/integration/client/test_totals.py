@@ -27,8 +27,8 @@ from postingengine import (
     sync,
 )
 from postingengine.totals import TotalsReader
-from tests.support.running_cluster import CALL_S, Running, routing, running, two_groups
-from tests.support.running_node import running_node
+from tests.support.clusters.running_cluster import CALL_S, Running, routing, running, two_groups
+from tests.support.clusters.running_node import running_node
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 

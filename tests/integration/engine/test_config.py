@@ -17,8 +17,8 @@ from engine.config import (
 from engine.core.roles import Policy, Roles
 from engine.core.settings import Ledger, SlotCutover, list_slot_owners
 from engine.exit_codes import EngineStopped, ExitCode
+from tests.support.clusters.running_cluster import two_groups
 from tests.support.paths import ROOT
-from tests.support.running_cluster import two_groups
 
 SAMPLE = ROOT / "cluster.yml"
 TEXT = SAMPLE.read_text()

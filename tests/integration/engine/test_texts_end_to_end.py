@@ -11,8 +11,8 @@ import numpy as np
 import pytest
 
 from engine.core.batch_io import RESULT_DTYPE
+from engine.core.formats.records import RECORD_DTYPE, Kind
 from engine.core.outcomes import Outcome, is_conflict
-from engine.core.records import RECORD_DTYPE, Kind
 from engine.rpc.faults import CallFailed, Reason, fault_from_status, unavailable
 from postingengine.texts import reference_of
 from postingengine.v1.account_pb2 import Account
@@ -28,8 +28,8 @@ from postingengine.v1.posting_service_pb2 import (
     PostTransfersRequest,
 )
 from postingengine.v1.transfer_pb2 import PackedText, Transfer, TransferKind
-from tests.support.running_cluster import CALL_S, Running, running, two_groups
-from tests.support.running_node import Node, channel_to, identity
+from tests.support.clusters.running_cluster import CALL_S, Running, running, two_groups
+from tests.support.clusters.running_node import Node, channel_to, identity
 
 SEED: Final = 7
 TRANSFERS: Final = 40

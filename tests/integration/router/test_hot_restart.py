@@ -18,8 +18,8 @@ from engine.rpc.security.tls_listener import bind_sockets
 from router import hot_restart
 from router.hot_restart import Predecessor, find_listening_sockets, share_ports
 from router.server import run_router
+from tests.support.clusters.running_cluster import two_groups
 from tests.support.ports import free_address
-from tests.support.running_cluster import two_groups
 
 END_S_MAX = 60
 SLEEPS = "import time; print(flush=True); time.sleep(600)"

@@ -7,7 +7,7 @@ import pytest
 
 from engine.rpc.tcp_transport.frames import FRAME_BYTES_MAX
 from postingengine import Account, AsyncClient, Transfer
-from tests.support.running_cluster import running, two_groups
+from tests.support.clusters.running_cluster import running, two_groups
 
 WAIT_S_MAX = 60.0
 METADATA_BYTES = 1000

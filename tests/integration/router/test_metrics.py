@@ -23,11 +23,11 @@ from postingengine.v1.posting_service_pb2 import (
 )
 from router.metrics import TransferCounters
 from router.request_context import FailureLog, first_id
-from tests.support.metrics_scrape import Figures, figures
+from tests.support.clusters.metrics_scrape import Figures, figures
+from tests.support.clusters.running_cluster import routing, running, two_groups
+from tests.support.clusters.running_node import cluster, identity, running_node, transfer
+from tests.support.clusters.unresponsive_group import CALLER, without
 from tests.support.ports import free_address
-from tests.support.running_cluster import routing, running, two_groups
-from tests.support.running_node import cluster, identity, running_node, transfer
-from tests.support.unresponsive_group import CALLER, without
 
 REQUESTS, TRANSFERS = "posting_engine_router_requests_total", "posting_engine_router_transfers_total"
 BANK, SHOP, POOR = identity(0xBA27), identity(0x5409), identity(0x9002)

@@ -29,9 +29,9 @@ from postingengine.v1.account_pb2 import ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CRE
 from postingengine.v1.outcome_pb2 import OUTCOME_POSTED
 from postingengine.v1.totals_pb2 import GetTotalsRequest
 from postingengine.v1.transfer_pb2 import Transfer, TransferBalances, TransferResult
+from tests.support.clusters.running_cluster import CALL_S, Running, routing, running, two_groups
+from tests.support.clusters.running_node import Node, channel_to, cluster, identity, running_node, transfer
 from tests.support.ports import free_address
-from tests.support.running_cluster import CALL_S, Running, routing, running, two_groups
-from tests.support.running_node import Node, channel_to, cluster, identity, running_node, transfer
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 

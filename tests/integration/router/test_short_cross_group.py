@@ -15,8 +15,8 @@ import pytest
 
 from engine import failpoints
 from engine.core.batch_io import RESULT_DTYPE
+from engine.core.formats.records import AMOUNT, Kind
 from engine.core.outcomes import Outcome, ResultFlag
-from engine.core.records import AMOUNT, Kind
 from engine.rpc.faults import CALLER_CANCELLED, CallFailed, Fault, Logged, overloaded
 from engine.rpc.message_codec import transfers_to_rows
 from engine.rpc.short_calls import ShortCall
@@ -27,9 +27,9 @@ from postingengine.v1.posting_service_pb2 import PostTransfersResponse
 from postingengine.v1.transfer_pb2 import Transfer
 from postingengine.wire import packed_request
 from router import short_cross_group
-from router.cross_group import final_steps, immediate_steps
+from router.posting import final_steps, immediate_steps
 from router.short_cross_group import ShortCrossGroupPost
-from tests.support.running_cluster import CALL_S, GROUPS, Running, running, two_groups, until
+from tests.support.clusters.running_cluster import CALL_S, GROUPS, Running, running, two_groups, until
 
 
 class CallerContext:

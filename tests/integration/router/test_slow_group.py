@@ -24,11 +24,11 @@ from postingengine.v1.entry_sums_pb2 import SumEntriesRequest
 from postingengine.v1.finding_pb2 import ListAccountsRequest, ListTransfersRequest
 from postingengine.v1.history_pb2 import GetTransferHistoryRequest
 from postingengine.v1.transfer_pb2 import RESERVATION_STATE_EXPIRED, TransferKind
-from tests.support.business_days import SOME_DAY, closed_at
+from tests.support.clusters.running_cluster import Running, routing, two_groups
+from tests.support.clusters.running_node import running_node
 from tests.support.ports import free_address
-from tests.support.running_cluster import Running, routing, two_groups
-from tests.support.running_node import running_node
-from tests.support.stalling_proxy import SilentProxy
+from tests.support.servers.stalling_proxy import SilentProxy
+from tests.support.service.business_days import SOME_DAY, closed_at
 
 GROUPS, LATE = 3, 2
 DELAYS_S = (0.3, 0.8, 1.4)

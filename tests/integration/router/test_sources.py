@@ -10,8 +10,8 @@ import pytest_asyncio
 
 from postingengine import AsyncClient, InvalidItem, Outcome, refund_in_proportion
 from postingengine.v1.account_pb2 import ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CREDITS
-from tests.support.running_cluster import CALL_S, Running, running, two_groups
-from tests.support.running_node import identity
+from tests.support.clusters.running_cluster import CALL_S, Running, running, two_groups
+from tests.support.clusters.running_node import identity
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 

@@ -15,8 +15,8 @@ from click.testing import CliRunner
 
 from cli.main import posting_engine
 from engine.config import LimitsConfig
-from engine.core.record_objects import Event, unpack
-from engine.core.records import Kind
+from engine.core.formats.record_objects import Event, unpack
+from engine.core.formats.records import Kind
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.group_client import create_group_client
 from postingengine import AsyncClient, Unavailable, events
@@ -26,9 +26,9 @@ from router.subscriptions import START_WAIT_S_MAX, SubscribeHandler, _GroupEvent
 from tests.simulation.groups.virtual_time import virtual_time
 from tests.simulation.groups.wire import failed
 from tests.simulation.virtual_loop import VirtualLoop, virtually
-from tests.support.running_cluster import GROUPS, Running, routing, running, two_groups, until
-from tests.support.running_node import cluster as one_group
-from tests.support.running_node import running_node
+from tests.support.clusters.running_cluster import GROUPS, Running, routing, running, two_groups, until
+from tests.support.clusters.running_node import cluster as one_group
+from tests.support.clusters.running_node import running_node
 
 WAIT_S_MAX = 20.0
 

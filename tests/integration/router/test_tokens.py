@@ -24,13 +24,13 @@ from engine.rpc.security.callers import CallerAuthenticator
 from engine.rpc.security.certificates import load_security
 from postingengine import AsyncClient, NotAllowed, Unavailable, token_credentials
 from router.tokens import KEYS_FILE, TokenVerifier
-from tests.support.expiry_clock import ExpiryClock
+from tests.support.clusters.running_cluster import running, two_groups
+from tests.support.clusters.running_node import CLUSTER_ID, channel_to, write_cluster
 from tests.support.ports import free_address
-from tests.support.roles import FOR_TOOLS, NODES_ONLY, served_at
-from tests.support.running_cluster import running, two_groups
-from tests.support.running_node import CLUSTER_ID, channel_to, write_cluster
-from tests.support.secure_cluster import secured, shop
-from tests.support.tokens import THEIRS, jwt, token, write_keys
+from tests.support.security.expiry_clock import ExpiryClock
+from tests.support.security.roles import FOR_TOOLS, NODES_ONLY, served_at
+from tests.support.security.secure_cluster import secured, shop
+from tests.support.security.tokens import THEIRS, jwt, token, write_keys
 
 WAIT_S = 60.0
 

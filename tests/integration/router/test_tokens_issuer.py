@@ -17,10 +17,10 @@ from engine.exit_codes import EngineStopped
 from engine.rpc.faults import CallFailed
 from postingengine import AsyncClient, NotAllowed, token_credentials
 from router.tokens import KEYS_FILE, TokenVerifier
+from tests.support.clusters.running_cluster import running, two_groups
+from tests.support.clusters.running_node import CLUSTER_ID, write_cluster
 from tests.support.ports import free_address
-from tests.support.running_cluster import running, two_groups
-from tests.support.running_node import CLUSTER_ID, write_cluster
-from tests.support.secure_cluster import secured, shop
+from tests.support.security.secure_cluster import secured, shop
 
 SIGNING_KEY = ec.generate_private_key(ec.SECP256R1())
 OUR_ISSUER = "https://idp.example/our-bank"

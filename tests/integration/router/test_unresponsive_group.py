@@ -27,20 +27,20 @@ from engine.rpc.faults import (
     stale_placement,
 )
 from engine.rpc.group_client import LeaderResponse
-from engine.rpc.server import deadline_s
+from engine.rpc.grpc.server import deadline_s
 from postingengine import AsyncClient, Consistency, DeadlineExceeded, Kind, Unavailable
 from postingengine.v1 import posting_service_pb2 as messages
 from postingengine.v1.account_pb2 import Account, AccountResult
 from postingengine.v1.finding_pb2 import ListTransfersRequest
 from postingengine.v1.outcome_pb2 import OUTCOME_ACCOUNT_CREATED
 from postingengine.v1.transfer_pb2 import TransferKind
-from router.fan_out import CallerContext
-from router.reads import ReadHandlers
+from router.reading.fan_out import CallerContext
+from router.reading.reads import ReadHandlers
 from router.request_context import request_deadline_s
-from tests.support.business_days import SOME_DAY, closed_at
-from tests.support.running_cluster import routing, running, two_groups
-from tests.support.running_node import Node, channel_to, identity, running_node, transfer
-from tests.support.unresponsive_group import CALLER, INVOICE, Waiting, silent, without
+from tests.support.clusters.running_cluster import routing, running, two_groups
+from tests.support.clusters.running_node import Node, channel_to, identity, running_node, transfer
+from tests.support.clusters.unresponsive_group import CALLER, INVOICE, Waiting, silent, without
+from tests.support.service.business_days import SOME_DAY, closed_at
 
 RESERVE = TransferKind.TRANSFER_KIND_RESERVE
 PATIENT: Any = Waiting(3600.0)

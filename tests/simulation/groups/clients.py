@@ -6,7 +6,7 @@ import grpc
 import numpy as np
 
 from engine.core.batch_io import RESULT_DTYPE
-from engine.core.records import RECORD_BYTES
+from engine.core.formats.records import RECORD_BYTES
 from engine.rpc.faults import INVALID_ARGUMENT, fault_from_rpc_error, fault_from_status
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse
 from postingengine.wire import packed_request

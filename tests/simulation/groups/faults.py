@@ -12,7 +12,7 @@ from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.cross_group.states import State, Step, StepCommand, TransactionState
 from engine.core.cross_group.step_record import StepRecord, build_steps, decode_steps, join_steps
 from engine.core.cross_group.step_responses import blank_step_responses
-from engine.core.records import Kind
+from engine.core.formats.records import Kind
 from engine.core.reshard_history import ReshardView
 from engine.core.runs.results import NONE_SKIPPED, RunResults
 from engine.core.runs.routing import Phase
@@ -22,7 +22,7 @@ from engine.service.writing.cross_group_pause import CrossGroupPause
 from engine.service.writing.run_queue import RunSubmission
 from engine.service.writing.step_queue import SingleStep, slice_steps
 from engine.storage.state_machine import StateMachine
-from router.cross_group.plain_posts import PlainPosts
+from router.posting.plain_posts import PlainPosts
 
 KIND_SHIFT = np.uint64(16)
 BYTE = np.uint64(0xFF)
@@ -94,7 +94,7 @@ def plan_not_checked() -> Iterator[None]:
         mock.patch.object(StateMachine, "_apply_record", judge_by),
         mock.patch("engine.storage.state_machine.decode_steps", decode),
         mock.patch("engine.service.recovery.worker.next_steps", steps),
-        mock.patch("router.cross_group.general_driver.next_steps", steps),
+        mock.patch("router.posting.general_driver.next_steps", steps),
     ):
         yield
 
@@ -133,7 +133,7 @@ def accounts_move_at_once() -> Iterator[None]:
 
     with (
         mock.patch.object(CrossGroupPause, "pause_and_drain", begin),
-        mock.patch("engine.core.apply_batch.can_apply_cutover", lambda book, cut: True),
+        mock.patch("engine.core.apply.batch.can_apply_cutover", lambda book, cut: True),
     ):
         yield
 

@@ -7,8 +7,8 @@ import msgspec
 
 from engine.config import ClusterConfig, GroupConfig, LimitsConfig, ReplicaConfig
 from engine.core.bounds import SLOTS
+from engine.core.formats.records import AccountFlag
 from engine.core.placement import compute_account_slot
-from engine.core.records import AccountFlag
 from engine.core.settings import NEWEST_HASH_VERSION, Ledger, Settings, list_slot_owners
 
 ACCOUNTS = 3

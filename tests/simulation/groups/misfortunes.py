@@ -7,7 +7,7 @@ import msgspec
 
 from engine import failpoints
 from engine.config import initial_settings
-from engine.core.log_record import RecordKind
+from engine.core.formats.log_record import RecordKind
 from engine.core.settings import encode_settings
 from engine.failpoints import Failpoint
 from tests.simulation.groups.plan import ACTIONS

@@ -6,13 +6,13 @@ from pathlib import Path
 from typing import Any, cast
 
 from engine.config import ClusterConfig, group_config, replica_config
-from engine.core.records import Words
+from engine.core.formats.records import Words
 from engine.core.reshard_history import list_group_lineage
 from engine.exit_codes import EngineStopped
 from engine.peer.v1 import peer_service_pb2
 from engine.replication.interface import ReplicatedLog
 from engine.replication.new_group_log import NewGroupLog
-from engine.rpc.server import CallLimiter, HandlerDecorator, Service, method_handlers, wrap_unary_handler
+from engine.rpc.grpc.server import CallLimiter, HandlerDecorator, Service, method_handlers, wrap_unary_handler
 from engine.rpc.streams import Streams
 from engine.rpc.tcp_transport.frames import POST_TRANSFERS, STEP
 from engine.service.api.admin import AdminServicer
@@ -37,10 +37,10 @@ from engine.storage.recovery import StoreLimits, open_state_machine
 from postingengine.v1 import admin_service_pb2, posting_service_pb2
 from router.administration import AdminHandlers
 from router.directory import ClusterDirectory
-from router.posting import PostHandlers
-from router.reads import ReadHandlers
+from router.post_handlers import PostHandlers
+from router.reading.reads import ReadHandlers
+from router.reading.search import SearchHandlers
 from router.results import DerivedReads
-from router.search import SearchHandlers
 from router.split.buckets import BucketManager
 from router.split.splitting import AccountSplitter
 from tests.simulation.groups.process import Process

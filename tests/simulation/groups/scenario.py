@@ -11,7 +11,7 @@ from pathlib import Path
 from unittest import mock
 
 from engine import failpoints, short_path
-from engine.core.records import AccountFlag
+from engine.core.formats.records import AccountFlag
 from postingengine.v1.account_pb2 import Account
 from postingengine.v1.posting_service_pb2 import CreateAccountsRequest, CreateAccountsResponse
 from tests.simulation.groups.applying import SimulatedApplier
@@ -29,7 +29,7 @@ from tests.simulation.groups.workload import FUNDS
 from tests.simulation.groups.world import ROUTERS, World
 from tests.simulation.history import Violation
 from tests.simulation.virtual_loop import VirtualLoop
-from tests.support.protocol_rows import row
+from tests.support.core.protocol_rows import row
 
 SERVICE = "/postingengine.v1.PostingService/"
 RAFT_EVERY = 10
@@ -178,7 +178,7 @@ def _product(world: World) -> Iterator[None]:
         patches.enter_context(mock.patch("engine.service.replica.Applier", Applier))
         patches.enter_context(mock.patch("engine.failpoints.os", Killing))
         # The simulated routers are never quiet for this long, and would otherwise rarely take the short path.
-        patches.enter_context(mock.patch("router.cross_group.immediate_steps.BUSY_S", 0.0))
+        patches.enter_context(mock.patch("router.posting.immediate_steps.BUSY_S", 0.0))
         for server in (Node, RouterNode):
             patches.enter_context(mock.patch.object(server, "serves_short_calls", True))
         for user in SLOT_USERS:

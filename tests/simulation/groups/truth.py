@@ -17,10 +17,10 @@ from engine.core.cross_group.batched_transactions import batched_digests
 from engine.core.cross_group.states import State, Step
 from engine.core.cross_group.step_record import decode_steps
 from engine.core.cross_group.step_responses import IN_DOUBT, ON_RECORD, SHORT, StepResponses
-from engine.core.log_record import LogRecord, RecordKind, decode_log_record
+from engine.core.formats.log_record import LogRecord, RecordKind, decode_log_record
+from engine.core.formats.records import RECORD_BYTES, TIMESTAMP, AccountFlag, Flag, Kind, Words, as_words
 from engine.core.outcomes import Outcome, is_conflict
 from engine.core.placement import compute_account_slot
-from engine.core.records import RECORD_BYTES, TIMESTAMP, AccountFlag, Flag, Kind, Words, as_words
 from engine.core.reshard_history import build_moved_slot_mask
 from engine.core.runs.request import RunRequest, decode_runs, is_run_payload
 from engine.core.runs.results import RunResults

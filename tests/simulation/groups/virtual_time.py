@@ -9,11 +9,11 @@ from unittest import mock
 BEGIN_NS = 1_700_000_000_000_000_000
 CLOCKED = (
     "router.split.buckets",
-    "router.fan_out",
+    "router.reading.fan_out",
     "router.request_context",
-    "router.cross_group.dispatch",
-    "router.local_posts",
-    "router.posting",
+    "router.posting.dispatch",
+    "router.posting.local_posts",
+    "router.post_handlers",
     "router.short_cross_group",
     "engine.rpc.group_client",
     "engine.service.recovery.group_clients",

@@ -11,7 +11,7 @@ import grpc
 
 from engine.rpc.faults import CallFailed, Fault, time_to_answer_s
 from engine.rpc.group_client import GroupClient
-from engine.rpc.server import CallLimiter, wrap_unary_handler
+from engine.rpc.grpc.server import CallLimiter, wrap_unary_handler
 from engine.rpc.short_calls import ShortCall, ShortHandler
 from engine.rpc.tcp_transport.client import StartedCall
 from engine.rpc.tcp_transport.frames import Metadata

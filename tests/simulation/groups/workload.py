@@ -3,8 +3,8 @@
 import random
 from typing import NamedTuple
 
-from engine.core.records import AMOUNT_ALL, RECORD_BYTES, Flag, Kind
-from tests.support.protocol_rows import linked, row
+from engine.core.formats.records import AMOUNT_ALL, RECORD_BYTES, Flag, Kind
+from tests.support.core.protocol_rows import linked, row
 
 HOLD_S_MAX = 3
 FUNDS = 1_000

@@ -23,7 +23,18 @@ from typing import Final, NamedTuple
 
 import pytest
 
-from tests.support.crash_images import Chooser, Event, Name, Operation, Remove, Resize, Sync, SyncFolder, Trace, Write
+from tests.support.storage.crash_images import (
+    Chooser,
+    Event,
+    Name,
+    Operation,
+    Remove,
+    Resize,
+    Sync,
+    SyncFolder,
+    Trace,
+    Write,
+)
 
 SOURCE: Final = Path(__file__).with_name("record_writes.c")
 COMPILE_S_MAX: Final = 60

@@ -9,8 +9,8 @@ import sys
 import time
 from pathlib import Path
 
-from tests.support.step_histories import opened_group
-from tests.support.storage_histories import TINY
+from tests.support.storage.histories import TINY
+from tests.support.storage.step_histories import opened_group
 
 RECORDS_PER_SAVE = 2
 

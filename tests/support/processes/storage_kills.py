@@ -17,7 +17,7 @@ import numpy as np
 
 from engine.exit_codes import ExitCode, require
 from engine.storage.verify.verify import verify
-from tests.support.storage_histories import TINY, apply_all, make_records, opened
+from tests.support.storage.histories import TINY, apply_all, make_records, opened
 
 RECORDS = 250
 REPORTS_MAX = 8

@@ -27,8 +27,8 @@ from bench.contention.payroll import WARM_UP_S, LatencySample, PayrollOptions, P
 from bench.contention.ratios import MixRates
 from bench.contention.sending import Outcomes, SliceResult
 from chaos.report.plots import Axes, PlotSeries, ShadedBand, plot
+from engine.core.formats.records import Kind, Words, as_records
 from engine.core.outcomes import Outcome
-from engine.core.records import Kind, Words, as_records
 from engine.core.validation import faults_of
 
 PEOPLE = 400

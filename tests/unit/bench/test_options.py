@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.bench_run import MAINS, RunBenchmark
+from tests.support.apps.bench_run import MAINS, RunBenchmark
 from tests.support.ports import free_address
 
 

@@ -20,7 +20,7 @@ from chaos.history import (
     RunAccount,
 )
 from chaos.judge import Promise, Verdict, judge
-from tests.support.chaos_histories import ACCOUNTS, PAYMENT, call, judged
+from tests.support.chaos.histories import ACCOUNTS, PAYMENT, call, judged
 
 
 @pytest.mark.parametrize("outcome", ["DEBIT_ACCOUNT_FROZEN", "CREDIT_ACCOUNT_CLOSED", "DEBIT_DAY_MAX_EXCEEDED"])

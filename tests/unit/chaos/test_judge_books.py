@@ -4,7 +4,7 @@ import pytest
 
 from chaos.history import BALANCES, OWN, POST, STATEMENT, LegResult, ObservedBalance, RecordedStatementLine
 from chaos.judge import Promise
-from tests.support.chaos_histories import PAYMENT, call, judged
+from tests.support.chaos.histories import PAYMENT, call, judged
 
 EARLIER, LATER = PAYMENT, PAYMENT._replace(id="02" * 16, amount=7)
 """The journal of the debit account b has `LATER` first, because `EARLIER` waited for its commit."""

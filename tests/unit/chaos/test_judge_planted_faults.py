@@ -15,7 +15,7 @@ from chaos.report.summary import summarize_run
 from chaos.workload.runner import RunPlan, run, settle
 from postingengine import Flag, Kind
 from tests.simulation.virtual_loop import virtually
-from tests.support.plain_ledger import Lie, PlainLedger
+from tests.support.chaos.plain_ledger import Lie, PlainLedger
 from tests.support.seeds import seeds
 
 SECONDS = 20.0

@@ -16,7 +16,7 @@ from cli.day.report import TrialBalanceLine, format_report_csv
 from cli.jobs.runner import write_unserved
 from postingengine.v1.statement_pb2 import Entry
 from postingengine.v1.types_pb2 import Ledger
-from tests.support.spreadsheet_formulas import TEXTS, formulas_in
+from tests.support.apps.spreadsheet_formulas import TEXTS, formulas_in
 
 
 def unserved_file(folder: Path, text: str) -> str:

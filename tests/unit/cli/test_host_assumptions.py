@@ -18,7 +18,7 @@ from engine.rpc import sockets
 from engine.service.store_size import choose_map_bytes
 from engine.storage.environment import open_environment
 from engine.storage.ids import filter as id_filter
-from tests.support.running_node import cluster, write_cluster
+from tests.support.clusters.running_node import cluster, write_cluster
 
 POSTING_ENGINE: Final = (sys.executable, "-m", "cli")
 LIMITED_ADDRESS_SPACE: Final = ("prlimit", f"--as={8 << 30}")

@@ -14,7 +14,7 @@ from postingengine import Client, NotAllowed, Unavailable
 from postingengine.faults import told_by
 from postingengine.v1.admin_service_pb2 import ReadSettingsResponse, SettingChange
 from postingengine.v1.types_pb2 import Ledger
-from tests.support.business_days import SOME_DAY
+from tests.support.service.business_days import SOME_DAY
 
 DENIED = Fault(PERMISSION_DENIED, Reason.ROLE_MISSING, "you lack the role")
 AWAY = unavailable(Reason.NOT_READY, "starting")

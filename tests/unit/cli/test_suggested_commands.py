@@ -10,8 +10,8 @@ import click
 import pytest
 
 from cli.main import COMMANDS, posting_engine
-from tests.support import cluster_states as states
-from tests.support.runbook import COMMAND, ROOT, alarms_told
+from tests.support.cli import cluster_states as states
+from tests.support.manual.runbook import COMMAND, ROOT, alarms_told
 
 FOLDERS = ("cli", "engine", "router", "apps", "chaos")
 VALUE = "111"

@@ -10,7 +10,7 @@ from engine.exit_codes import ExitCode
 from postingengine.v1 import admin_service_pb2 as messages
 from postingengine.v1.transfer_pb2 import ChainState, TransferKind
 from postingengine.v1.types_pb2 import Int128, ReadPoint, Uint128
-from tests.support.scripted_admin import described, leader, run
+from tests.support.cli.scripted_admin import described, leader, run
 
 SILENCE = Status(code=14, message="group 1 does not answer")
 NEVER_HEARD = messages.UnreachableGroup(group=1, fault=SILENCE)

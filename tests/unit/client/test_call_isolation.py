@@ -12,8 +12,8 @@ from engine.rpc import faults
 from postingengine import AsyncClient, Client, Fault, Flag, InvalidItem, InvalidRequest, Result, Transfer, new_id
 from postingengine.faults import told_by_error
 from postingengine.v1 import posting_service_pb2_grpc
-from tests.support.client_fake_server import Served
-from tests.support.client_fakes import FakePosting, serving
+from tests.support.clients.fake_server import Served
+from tests.support.clients.fakes import FakePosting, serving
 
 pytestmark = pytest.mark.usefixtures("patient_client")
 A, B = bytes([1]) * 16, bytes([2]) * 16

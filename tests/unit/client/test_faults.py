@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from postingengine import Account, AccountUpdate, AsyncClient, Client, Fault, InvalidItem, Transfer
-from tests.support.client_fake_server import Served
-from tests.support.client_fakes import FakePosting, ServingStreams
+from tests.support.clients.fake_server import Served
+from tests.support.clients.fakes import FakePosting, ServingStreams
 
 NEVER = {
     "inexact": ((1, 2, Decimal("1.005")), 1, "AMOUNT_INEXACT", "amount"),

@@ -7,7 +7,7 @@ import pytest
 
 from postingengine import AsyncClient, Client, reading, sync
 from postingengine.v1.posting_service_pb2 import ListLedgersResponse
-from tests.support.gateway_fakes import build_fault
+from tests.support.apps.gateway_fakes import build_fault
 
 
 class Cluster:

@@ -9,7 +9,7 @@ from postingengine.ids import IdBytes
 from postingengine.v1 import posting_service_pb2 as messages
 from postingengine.v1.outcome_pb2 import Outcome
 from postingengine.v1.transfer_pb2 import StoredTransfer, Transfer, TransferKind
-from tests.support.client_fakes import FakePosting, serving
+from tests.support.clients.fakes import FakePosting, serving
 
 PAYMENT, A, B, C, D = (IdBytes(bytes([byte]) * 16) for byte in range(1, 6))
 

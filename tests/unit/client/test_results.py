@@ -14,7 +14,7 @@ from postingengine.amounts import int128
 from postingengine.ids import as_id
 from postingengine.v1 import posting_service_pb2 as messages
 from postingengine.v1.transfer_pb2 import TransferBalances
-from tests.support.client_fakes import FakePosting, serving
+from tests.support.clients.fakes import FakePosting, serving
 
 A, B = new_id(), new_id()
 BUSY = faults.unavailable(faults.Reason.NOT_READY, "retry")

@@ -25,7 +25,7 @@ from postingengine import (
 )
 from postingengine.sending.direct import IncompleteAttempt
 from postingengine.sending.stream import BATCH_TIMED_OUT
-from tests.support.client_fakes import FakePosting, serving
+from tests.support.clients.fakes import FakePosting, serving
 
 A, B = bytes([1]) * 16, bytes([2]) * 16
 WAIT_S_MAX = 30.0

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from engine.core.batch_io import RESULT_DTYPE
-from engine.core.records import CALLER_TRANSFER_KINDS, RECORD_DTYPE, AccountFlag, Flag
+from engine.core.formats.records import CALLER_TRANSFER_KINDS, RECORD_DTYPE, AccountFlag, Flag
 from postingengine import Account, Outcome, Result, Transfer
 from postingengine import AccountFlag as ClientAccountFlag
 from postingengine import Flag as ClientFlag

@@ -14,8 +14,8 @@ from google.protobuf.descriptor import Descriptor, FileDescriptor
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
 from google.protobuf.internal.enum_type_wrapper import EnumTypeWrapper
 
+from engine.core.formats.records import CALLER_TRANSFER_KINDS, AccountFlag, Flag
 from engine.core.outcomes import Outcome
-from engine.core.records import CALLER_TRANSFER_KINDS, AccountFlag, Flag
 from postingengine.v1 import account_pb2, outcome_pb2, posting_service_pb2, transfer_pb2
 from postingengine.v1.outcomes import Outcome as ClientOutcome
 from tests.support.paths import ROOT

@@ -20,7 +20,7 @@ from postingengine.v1.posting_service_pb2 import GetTransfersRequest, GetTransfe
 from postingengine.v1.transfer_pb2 import ChainState, StoredTransfer, TransferFlag, TransferKind
 from postingengine.v1.types_pb2 import Uint128
 from router.cluster_status import ClusterStatusReader
-from router.fan_out import CallerContext
+from router.reading.fan_out import CallerContext
 from router.replicas import PlacementSummary, ReplicaStatusCache, now_s
 from router.settings import ClusterSettingsHandlers
 from tests.equality.cluster import Layout, config_of

@@ -12,15 +12,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from engine.core.cross_group.plan import locate_accounts
-from engine.core.records import as_words
+from engine.core.formats.records import as_words
 from engine.core.split.buckets import BUCKET_STATE, AccountPresence, route_transfer
 from engine.rpc.faults import CallFailed, Reason, unavailable
-from router.cross_group.classify import confine_internal_accounts
+from router.posting.classify import confine_internal_accounts
 from router.split.buckets import BucketManager
 from router.split_map import SplitEntry, SplitMap
-from tests.support.fake_groups import id_of
-from tests.support.fake_network import HASH_SEED, group_of_slot, names_in
-from tests.support.protocol_rows import linked, row
+from tests.support.core.protocol_rows import linked, row
+from tests.support.router.fake_groups import id_of
+from tests.support.router.fake_network import HASH_SEED, group_of_slot, names_in
 
 T = TypeVar("T")
 NAMES = [name for group in range(3) for name in names_in(group, 3, 3, "account")]

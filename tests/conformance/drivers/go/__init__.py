@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from tests.support.client_builds import build_go
+from tests.support.clients.builds import build_go
 
 
 def build(_folder: Path) -> list[str]:

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from tests.support.client_builds import java_command
+from tests.support.clients.builds import java_command
 
 
 def build(_folder: Path) -> list[str]:

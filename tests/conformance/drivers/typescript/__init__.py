@@ -3,7 +3,7 @@
 import shutil
 from pathlib import Path
 
-from tests.support.typescript_client import build_client
+from tests.support.clients.typescript_client import build_client
 
 
 def build(folder: Path) -> list[str]:

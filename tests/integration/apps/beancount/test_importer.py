@@ -19,8 +19,8 @@ from engine.exit_codes import EngineStopped, ExitCode
 from postingengine.v1.outcome_pb2 import Outcome
 from postingengine.v1.transfer_pb2 import StoredTransfer, Transfer
 from postingengine.v1.types_pb2 import Uint128
-from tests.support.business_days import close_now
-from tests.support.running_cluster import Running, running, two_groups
+from tests.support.clusters.running_cluster import Running, running, two_groups
+from tests.support.service.business_days import close_now
 
 LEDGERS = (Ledger(1, "EUR", 2), Ledger(2, "USD", 2), Ledger(3, "STK", 0), Ledger(4, "XTS", 0))
 HOME = """

@@ -19,9 +19,9 @@ from cli.security.certs import secure_cluster
 from engine.config import ClusterConfig
 from engine.exit_codes import EngineStopped
 from postingengine.v1.transfer_pb2 import TransferKind
+from tests.support.clusters.running_cluster import CALL_S, routing, running, two_groups
+from tests.support.clusters.running_node import running_node, write_cluster
 from tests.support.ports import LOOPBACK
-from tests.support.running_cluster import CALL_S, routing, running, two_groups
-from tests.support.running_node import running_node, write_cluster
 
 
 @pytest.fixture

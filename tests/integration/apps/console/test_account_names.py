@@ -9,11 +9,11 @@ from cli.security.certificates import build_client_specs, issue_certificates
 from engine.config import SecurityConfig
 from engine.rpc.security.certificates import client_name
 from postingengine.v1.transfer_pb2 import TransferKind
-from tests.support.console_server import console
-from tests.support.console_visitors import GRANTED, grant_roles
-from tests.support.running_cluster import Running, running, two_groups
-from tests.support.running_node import CLUSTER_ID, identity, write_cluster
-from tests.support.secure_cluster import DAYS, secured, shown_by
+from tests.support.apps.console_server import console
+from tests.support.apps.console_visitors import GRANTED, grant_roles
+from tests.support.clusters.running_cluster import Running, running, two_groups
+from tests.support.clusters.running_node import CLUSTER_ID, identity, write_cluster
+from tests.support.security.secure_cluster import DAYS, secured, shown_by
 
 PAYER, PAYEE = identity(1), identity(2)
 

@@ -26,9 +26,9 @@ from postingengine.v1.account_pb2 import AccountFlag
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse
 from postingengine.v1.posting_service_pb2 import ListLedgersRequest
 from postingengine.v1.transfer_pb2 import TransferKind
-from tests.support.console_server import console
-from tests.support.running_cluster import CALL_S, Running, routing, running, two_groups
-from tests.support.running_node import running_node, write_cluster
+from tests.support.apps.console_server import console
+from tests.support.clusters.running_cluster import CALL_S, Running, routing, running, two_groups
+from tests.support.clusters.running_node import running_node, write_cluster
 
 PAGES = ("/", "/load", "/open", "/books", "/subscriptions")
 REFERENCE = b"r" * 16

@@ -10,9 +10,9 @@ from click.testing import CliRunner
 from apps.console.rendering import Renderer
 from cli.main import posting_engine
 from engine.exit_codes import EngineStopped, ExitCode
-from tests.support.console_server import console
-from tests.support.running_cluster import running, two_groups
-from tests.support.running_node import write_cluster
+from tests.support.apps.console_server import console
+from tests.support.clusters.running_cluster import running, two_groups
+from tests.support.clusters.running_node import write_cluster
 
 
 async def test_only_reading_is_served_and_only_under_its_own_name(tmp_path: Path) -> None:

@@ -11,11 +11,11 @@ from apps.console import application, reports
 from cli.security.certificates import build_client_specs, issue_certificates
 from engine.config import SecurityConfig
 from engine.rpc.security.certificates import client_name
-from tests.support.console_server import console
-from tests.support.console_visitors import GRANTED, grant_roles
-from tests.support.running_cluster import Running, running, two_groups
-from tests.support.running_node import CLUSTER_ID, identity, write_cluster
-from tests.support.secure_cluster import DAYS, secured, shown_by
+from tests.support.apps.console_server import console
+from tests.support.apps.console_visitors import GRANTED, grant_roles
+from tests.support.clusters.running_cluster import Running, running, two_groups
+from tests.support.clusters.running_node import CLUSTER_ID, identity, write_cluster
+from tests.support.security.secure_cluster import DAYS, secured, shown_by
 
 CASH, ANN, BOB, DOLLAR_BANK, DOLLAR_SELLER = map(identity, range(1, 6))
 

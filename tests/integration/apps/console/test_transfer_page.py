@@ -13,11 +13,11 @@ from engine.config import SecurityConfig
 from engine.rpc.security.certificates import client_name
 from postingengine import Outcome
 from postingengine.v1.transfer_pb2 import TransferFlag, TransferKind
-from tests.support.console_server import console
-from tests.support.console_visitors import GRANTED, grant_roles
-from tests.support.running_cluster import Running, running, two_groups
-from tests.support.running_node import CLUSTER_ID, identity, write_cluster
-from tests.support.secure_cluster import DAYS, secured, shown_by
+from tests.support.apps.console_server import console
+from tests.support.apps.console_visitors import GRANTED, grant_roles
+from tests.support.clusters.running_cluster import Running, running, two_groups
+from tests.support.clusters.running_node import CLUSTER_ID, identity, write_cluster
+from tests.support.security.secure_cluster import DAYS, secured, shown_by
 
 BUYER, SHOP, FEES, DOLLARS = (identity(number) for number in range(1, 5))
 LINKED = [TransferFlag.TRANSFER_FLAG_LINKED]

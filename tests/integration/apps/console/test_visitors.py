@@ -17,12 +17,12 @@ from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.security.access import AccessControl
 from engine.rpc.security.certificates import client_name
 from postingengine.v1.transfer_pb2 import TransferKind
-from tests.support.console_server import Served, console
-from tests.support.console_visitors import GRANTED, grant_roles
-from tests.support.running_cluster import running, two_groups
-from tests.support.running_node import CLUSTER_ID, identity, write_cluster
-from tests.support.secure_cluster import DAYS, Shown, secured, shown_by
-from tests.support.tokens import token, write_keys
+from tests.support.apps.console_server import Served, console
+from tests.support.apps.console_visitors import GRANTED, grant_roles
+from tests.support.clusters.running_cluster import running, two_groups
+from tests.support.clusters.running_node import CLUSTER_ID, identity, write_cluster
+from tests.support.security.secure_cluster import DAYS, Shown, secured, shown_by
+from tests.support.security.tokens import token, write_keys
 
 
 def test_roles_are_read_as_the_settings_tell_them() -> None:

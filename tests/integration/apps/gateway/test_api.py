@@ -16,7 +16,7 @@ import pytest
 
 from apps.gateway.application import OPERATIONS
 from postingengine import Client, id_of_name
-from tests.support.gateway_cluster import WAIT_S_MAX, GatewayCluster, gateway_cluster, read_events
+from tests.support.clusters.gateway_cluster import WAIT_S_MAX, GatewayCluster, gateway_cluster, read_events
 
 pytestmark = pytest.mark.long
 

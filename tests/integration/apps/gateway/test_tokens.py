@@ -12,9 +12,9 @@ import httpx
 import pytest
 
 from postingengine.testing import executable
-from tests.support.gateway_cluster import WAIT_S_MAX, GatewayCluster, gateway_cluster, read_events, wait_for
+from tests.support.clusters.gateway_cluster import WAIT_S_MAX, GatewayCluster, gateway_cluster, read_events, wait_for
 from tests.support.ports import free_address, free_port
-from tests.support.tokens import THEIRS, token, write_keys
+from tests.support.security.tokens import THEIRS, token, write_keys
 
 pytestmark = pytest.mark.long
 

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from engine.config import split_address
-from tests.support.gateway_cluster import WAIT_S_MAX, GatewayCluster, gateway_cluster, wait_for
+from tests.support.clusters.gateway_cluster import WAIT_S_MAX, GatewayCluster, gateway_cluster, wait_for
 
 pytestmark = pytest.mark.long
 

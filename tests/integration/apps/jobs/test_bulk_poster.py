@@ -13,13 +13,13 @@ from apps.jobs.bulk_poster import JobPace, JobResults, PaymentState, RateLimiter
 from apps.jobs.input_fingerprint import compute_fingerprint, is_only_run, mark_list_replaced, record_input
 from apps.jobs.transfers import Job, as_amounts, as_ids, build_transfer_rows, derive_retry_id
 from apps.matching.lines import MatchingError
-from engine.core.records import CREDIT, ID, REFERENCE, Words
+from engine.core.formats.records import CREDIT, ID, REFERENCE, Words
 from postingengine import Account, AccountFlag, AccountUpdate, AsyncClient, DeadlineExceeded
 from postingengine.faults import Told, fault_of
 from postingengine.statements import ChainState
 from postingengine.texts import with_texts
-from tests.support.running_cluster import running, two_groups
-from tests.support.running_node import cluster, identity, running_node
+from tests.support.clusters.running_cluster import running, two_groups
+from tests.support.clusters.running_node import cluster, identity, running_node
 
 BANK, PEOPLE, AMOUNT = identity(1), 20, 5
 JOB = Job("payroll", date(2026, 12, 25), 1)

@@ -19,7 +19,7 @@ from postingengine.events import Place, cursor_of
 from postingengine.testing import Engine
 from postingengine.transfers import EVENT_RECORD
 from postingengine.v1.event_pb2 import GroupPosition, SubscribeResponse
-from tests.support.postgres_server import PostgresServer, postgres_server
+from tests.support.servers.postgres_server import PostgresServer, postgres_server
 
 GROUPS = 2
 CUSTOMERS = 8

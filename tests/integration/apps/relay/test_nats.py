@@ -14,7 +14,7 @@ from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import Account, Client, Transfer, new_id
 from postingengine.subscriptions import Subscription
 from postingengine.testing import Engine
-from tests.support.nats_server import NatsServer
+from tests.support.servers.nats_server import NatsServer
 
 WINDOW_S = 0.1
 FEW = 3

@@ -30,7 +30,7 @@ from postingengine import NO_LIMIT, Account, AccountFlag, AccountUpdate, Client,
 from postingengine.testing import Engine, executable
 from postingengine.v1.admin_service_pb2 import BusinessDay
 from tests.support.ports import free_address
-from tests.support.postgres_server import PASSWORD, PostgresServer, postgres_server
+from tests.support.servers.postgres_server import PASSWORD, PostgresServer, postgres_server
 
 WAIT_S_MAX = 60.0
 

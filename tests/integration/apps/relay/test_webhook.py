@@ -28,7 +28,7 @@ from postingengine import Account, Client, EventBatch, EventKind, new_id
 from postingengine.testing import Engine, executable
 from postingengine.transfers import EVENT_RECORD
 from postingengine.v1.event_pb2 import GroupPosition, SubscribeResponse
-from tests.support.webhook_receiver import Receiver, receiving
+from tests.support.servers.webhook_receiver import Receiver, receiving
 
 WAIT_S_MAX = 60.0
 

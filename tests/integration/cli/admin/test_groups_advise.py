@@ -4,7 +4,7 @@ import json
 from pathlib import Path
 
 from cli.admin.groups import PARTNERS_MAX, AccountCrossingStats, count_crossings
-from tests.support.running_cluster import running, two_groups
+from tests.support.clusters.running_cluster import running, two_groups
 
 SHOP, FEES, OTHER = b"shop", b"fees", b"other"
 

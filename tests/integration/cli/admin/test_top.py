@@ -16,9 +16,9 @@ from cli.admin.top import ROWS_MAX, ClusterOverview, ReservationOverview, Transa
 from cli.main import posting_engine
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine.v1.transfer_pb2 import TransferKind
-from tests.support.running_cluster import Running, running, two_groups
-from tests.support.running_node import write_cluster
-from tests.support.unresponsive_group import without
+from tests.support.clusters.running_cluster import Running, running, two_groups
+from tests.support.clusters.running_node import write_cluster
+from tests.support.clusters.unresponsive_group import without
 
 WAIT_S = 120.0
 

@@ -10,7 +10,7 @@ from click.testing import CliRunner, Result
 from cli.main import posting_engine
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine.v1.admin_service_pb2 import MarkTimeRequest
-from tests.support.running_node import CLUSTER_ID, Node, cluster, identity, running_node, transfer
+from tests.support.clusters.running_node import CLUSTER_ID, Node, cluster, identity, running_node, transfer
 
 BANK, ALICE = identity(0xBA27), identity(0xA11CE)
 

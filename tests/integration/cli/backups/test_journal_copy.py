@@ -39,10 +39,10 @@ from postingengine.v1.admin_service_pb2 import (
     ReplicaDescription,
     SlotRange,
 )
-from tests.support.archives import CLUSTER, PAGE_BYTES, page_of
-from tests.support.running_cluster import two_groups
-from tests.support.running_node import write_cluster
-from tests.support.storage_histories import ROOMY, apply_all, change_record, make_records, opened
+from tests.support.clusters.running_cluster import two_groups
+from tests.support.clusters.running_node import write_cluster
+from tests.support.storage.archives import CLUSTER, PAGE_BYTES, page_of
+from tests.support.storage.histories import ROOMY, apply_all, change_record, make_records, opened
 
 RECORDS = make_records(8, 40)
 

@@ -15,7 +15,7 @@ from cli.backups.verify import open_lockable_view
 from cli.cluster import kernels
 from cli.main import posting_engine
 from engine.exit_codes import EngineStopped, ExitCode
-from tests.support.running_node import cluster, identity, running_node, transfer
+from tests.support.clusters.running_node import cluster, identity, running_node, transfer
 
 NOBODY = 65_534
 

@@ -14,7 +14,7 @@ from cli.main import posting_engine
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import Account as NewAccount
 from postingengine import AsyncClient
-from tests.support.running_cluster import running, two_groups
+from tests.support.clusters.running_cluster import running, two_groups
 
 ACCOUNTS = {name: RunAccount(name * 32) for name in "ab"}
 

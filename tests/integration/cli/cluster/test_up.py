@@ -36,12 +36,12 @@ from engine.config import ClusterConfig, GroupConfig, ReplicaConfig, RouterConfi
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.replication.raft.boot import ReplicaPlacement, prepare_replacement
 from engine.replication.raft.identity import IDENTITY_FILE, encode_identity, make_identity
-from engine.rpc.server import LEADS
+from engine.rpc.grpc.server import LEADS
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse
+from tests.support.cli.scripted_admin import serving
+from tests.support.clusters.running_cluster import running, two_groups, until
+from tests.support.clusters.running_node import cluster, write_cluster
 from tests.support.ports import free_address
-from tests.support.running_cluster import running, two_groups, until
-from tests.support.running_node import cluster, write_cluster
-from tests.support.scripted_admin import serving
 
 
 def test_a_second_up_says_that_the_cluster_runs_before_it_starts_anything(tmp_path: Path) -> None:

@@ -8,7 +8,7 @@ import pytest
 from cli.cluster.supervisor import BOOTSTRAPPED_GROUPS_FILE, detect_lost_data, record_bootstrapped_groups
 from engine.config import ClusterConfig
 from engine.exit_codes import ExitCode
-from tests.support.running_cluster import two_groups
+from tests.support.clusters.running_cluster import two_groups
 
 
 @pytest.fixture

@@ -9,10 +9,10 @@ import pytest
 
 from apps.common.values import day_start_ns, id_text
 from cli.day.matching import get_age_column
-from tests.support.business_days import SOME_DAY, close_now
-from tests.support.day_reports import NEXT_DAY, reports
-from tests.support.running_cluster import running, two_groups
-from tests.support.statement_files import CAMT, camt, entry, payment
+from tests.support.apps.statement_files import CAMT, camt, entry, payment
+from tests.support.clusters.running_cluster import running, two_groups
+from tests.support.service.business_days import SOME_DAY, close_now
+from tests.support.service.day_reports import NEXT_DAY, reports
 
 
 @pytest.mark.long

@@ -24,10 +24,10 @@ from postingengine.v1.day_report_pb2 import DayCount, DayLine, GroupDay, LateTra
 from postingengine.v1.outcome_pb2 import Outcome
 from postingengine.v1.transfer_pb2 import Transfer, TransferFlag, TransferKind
 from postingengine.v1.types_pb2 import Ledger, Uint128
-from tests.support.business_days import SOME_DAY, close_now
-from tests.support.day_reports import FORMS, NEXT_DAY, reports
-from tests.support.running_cluster import running, two_groups
-from tests.support.running_node import identity, transfer
+from tests.support.clusters.running_cluster import running, two_groups
+from tests.support.clusters.running_node import identity, transfer
+from tests.support.service.business_days import SOME_DAY, close_now
+from tests.support.service.day_reports import FORMS, NEXT_DAY, reports
 
 LATE = {"flags": [TransferFlag.TRANSFER_FLAG_LATE], "effective_at": 5}
 

@@ -13,10 +13,10 @@ import pytest
 
 from apps.common.values import day_start_ns, id_text
 from postingengine import AsyncClient, Event, Flag, Kind, Result, Transfer
-from tests.support.business_days import close_now
-from tests.support.day_recount import Day, balances, late, recount, unmatched
-from tests.support.running_cluster import Running, running, two_groups
-from tests.support.statement_files import camt, entry, payment
+from tests.support.apps.statement_files import camt, entry, payment
+from tests.support.clusters.running_cluster import Running, running, two_groups
+from tests.support.service.business_days import close_now
+from tests.support.service.day_recount import Day, balances, late, recount, unmatched
 
 FIRST, SECOND = date(2026, 3, 2), date(2026, 4, 14)
 ROUNDS: Final = 25

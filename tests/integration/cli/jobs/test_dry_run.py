@@ -10,7 +10,7 @@ from click.testing import CliRunner, Result
 
 from cli.main import posting_engine
 from postingengine import Account, AccountFlag, AsyncClient, as_id
-from tests.support.running_cluster import Running, running, two_groups
+from tests.support.clusters.running_cluster import Running, running, two_groups
 
 BANK, PAYER, ANNA, FROZEN, DOLLARS, UNKNOWN = range(1, 7)
 TODAY = str(datetime.now(UTC).date())

@@ -16,9 +16,9 @@ from engine.replication.interface import Role as ReplicaRole
 from engine.replication.single_replica_log import SingleReplicaLog
 from engine.rpc.security.access import AccessControl
 from postingengine import Account, AccountFlag, AsyncClient, Fault, Flag, Kind, Limits, Outcome, Transfer
-from tests.support.business_days import close_now
-from tests.support.fee_job import charge
-from tests.support.running_cluster import Running, running, two_groups
+from tests.support.apps.fee_job import charge
+from tests.support.clusters.running_cluster import Running, running, two_groups
+from tests.support.service.business_days import close_now
 
 BALANCE, DAY_MAX, FEE = 36_500_00, 100, 250
 LIMITED = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
@@ -127,7 +127,9 @@ async def test_a_job_without_the_role_force_warns_and_posts_ordinary_transfers(
 ) -> None:
     roles = Roles(1, Policy.ENFORCED, (Grant("clerk", Role.POST),))
     access = AccessControl("cluster", lambda: roles)
-    monkeypatch.setattr("router.posting.denied_transfers", lambda _, words: access.denied_transfers("clerk", words))
+    monkeypatch.setattr(
+        "router.post_handlers.denied_transfers", lambda _, words: access.denied_transfers("clerk", words)
+    )
     terms = ("--month", "2026-01", "--ledger", "EUR", "--code", "7", "--amount", "0.30", "--to", id_text(bank.income))
     assert "you do not have the role force" in await bank.cluster.command("job", "run", "fees", *terms)
     assert await bank.spent() == [(30, 0)] * 2

@@ -13,9 +13,9 @@ from apps.statements.monthly_statement import find_first_calendar, format_intere
 from engine.core.business_days import Calendar, CalendarState, ClosedDay, describe_days
 from postingengine import Account, AccountFlag, AsyncClient, Transfer
 from postingengine.v1.admin_service_pb2 import SettingChange
-from tests.support.business_days import close_now
-from tests.support.fee_job import charge
-from tests.support.running_cluster import running, two_groups
+from tests.support.apps.fee_job import charge
+from tests.support.clusters.running_cluster import running, two_groups
+from tests.support.service.business_days import close_now
 
 LIMITED = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
 

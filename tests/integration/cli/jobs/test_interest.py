@@ -19,9 +19,9 @@ from postingengine import AccountUpdate, AsyncClient, Entry, Side
 from postingengine.v1.account_pb2 import AccountFlag
 from postingengine.v1.outcome_pb2 import Outcome
 from postingengine.v1.transfer_pb2 import TransferFlag
-from tests.support.business_days import close_now
-from tests.support.killed_jobs import KILLED, Ended, Jobs, dying_jobs
-from tests.support.running_cluster import Running, running, two_groups
+from tests.support.apps.killed_jobs import KILLED, Ended, Jobs, dying_jobs
+from tests.support.clusters.running_cluster import Running, running, two_groups
+from tests.support.service.business_days import close_now
 
 DAY = timedelta(days=1)
 STRETCHES = [("2023-12-28", 7), ("2024-02-26", 7), ("2024-03-28", 6), ("2024-10-25", 5), ("2024-12-29", 5)]

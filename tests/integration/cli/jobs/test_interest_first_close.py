@@ -9,9 +9,9 @@ import pytest
 from apps.common.values import day_start_ns
 from engine.storage.sums.date_sum_cache import CACHE_FILE
 from postingengine.v1.outcome_pb2 import Outcome
-from tests.support.business_days import close_now
-from tests.support.entry_sums import CODE, ask, signed
-from tests.support.running_cluster import Running, running, two_groups
+from tests.support.clusters.running_cluster import Running, running, two_groups
+from tests.support.service.business_days import close_now
+from tests.support.storage.entry_sums import CODE, ask, signed
 
 DAY = timedelta(days=1)
 AT_8_NS = 8 * 3_600 * 10**9

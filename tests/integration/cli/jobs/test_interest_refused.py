@@ -8,9 +8,9 @@ import pytest
 
 from postingengine.v1.account_pb2 import AccountFlag
 from postingengine.v1.outcome_pb2 import Outcome
-from tests.support.business_days import close_now
-from tests.support.entry_sums import CODE
-from tests.support.running_cluster import running, two_groups
+from tests.support.clusters.running_cluster import running, two_groups
+from tests.support.service.business_days import close_now
+from tests.support.storage.entry_sums import CODE
 
 LIMITED = AccountFlag.ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CREDITS
 OF_ALL = ("--ledger", "EUR", "--code", str(CODE))

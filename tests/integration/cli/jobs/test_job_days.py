@@ -18,8 +18,8 @@ from cli.jobs import payroll, runner
 from cli.main import posting_engine
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import AsyncClient
-from tests.support.business_days import close_now
-from tests.support.running_cluster import Running, running, two_groups
+from tests.support.clusters.running_cluster import Running, running, two_groups
+from tests.support.service.business_days import close_now
 
 DAY, CODE = date(2026, 12, 17), 7
 

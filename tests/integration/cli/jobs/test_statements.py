@@ -34,9 +34,9 @@ from postingengine.ids import IdBytes
 from postingengine.texts import reference_told
 from postingengine.v1.admin_service_pb2 import BusinessCalendar, BusinessDay, BusinessDays
 from postingengine.v1.transfer_pb2 import TransferFlag
-from tests.support.business_days import close_now
-from tests.support.running_cluster import Running, running, two_groups
-from tests.support.statement_files import CAMT
+from tests.support.apps.statement_files import CAMT
+from tests.support.clusters.running_cluster import Running, running, two_groups
+from tests.support.service.business_days import close_now
 
 MONTH, LAST = "2026-01", date(2026, 1, 31)
 IBAN = "DE89370400440532013000"

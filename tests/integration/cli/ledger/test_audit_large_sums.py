@@ -4,7 +4,7 @@ import json
 from pathlib import Path
 
 from apps.beancount.catalogue import wait_until_settled
-from tests.support.running_cluster import running, two_groups
+from tests.support.clusters.running_cluster import running, two_groups
 
 LARGE = 1 << 126
 POSTS = 6

@@ -26,8 +26,8 @@ from postingengine.v1.posting_service_pb2 import (
 from postingengine.v1.posting_service_pb2_grpc import PostingServiceServicer, add_PostingServiceServicer_to_server
 from postingengine.v1.transfer_pb2 import TransferResult
 from postingengine.v1.types_pb2 import Ledger
+from tests.support.clusters.running_cluster import CALL_S, running, two_groups
 from tests.support.ports import free_address
-from tests.support.running_cluster import CALL_S, running, two_groups
 
 PAYMENT = "name:payment"
 

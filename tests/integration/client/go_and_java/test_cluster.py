@@ -10,11 +10,11 @@ import pytest
 
 from postingengine import Account, AccountFlag, AsyncClient, Transfer, id_of_name
 from tests.conformance.driver import CALL_TIMEOUT_MS, Driver, Json
-from tests.support.client_builds import build_go, java_command, run_tool
+from tests.support.clients.builds import build_go, java_command, run_tool
+from tests.support.clusters.running_cluster import running, two_groups
 from tests.support.ports import free_address
-from tests.support.running_cluster import running, two_groups
-from tests.support.secure_cluster import secured, shop
-from tests.support.tokens import token, write_keys
+from tests.support.security.secure_cluster import secured, shop
+from tests.support.security.tokens import token, write_keys
 
 pytestmark = pytest.mark.long
 

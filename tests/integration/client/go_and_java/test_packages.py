@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.client_builds import (
+from tests.support.clients.builds import (
     GO_CLIENT,
     GO_PACKAGES,
     JAVA_CLIENT,

@@ -22,7 +22,7 @@ from postingengine.v1.posting_service_pb2_grpc import PostingServiceServicer, ad
 from postingengine.v1.transfer_pb2 import TransferResult
 from postingengine.v1.types_pb2 import Ledger
 from tests.conformance.driver import CALL_TIMEOUT_MS, Driver, Json
-from tests.support.gateway_cluster import wait_for
+from tests.support.clusters.gateway_cluster import wait_for
 from tests.support.ports import free_address
 
 pytestmark = pytest.mark.long

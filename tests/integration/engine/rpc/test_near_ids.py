@@ -12,7 +12,7 @@ from engine.rpc.faults import CallFailed, Reason
 from engine.rpc.near_ids import make_ids
 from postingengine import AsyncClient
 from postingengine.v1.posting_service_pb2 import MakeIdsRequest
-from tests.support.running_cluster import running, two_groups
+from tests.support.clusters.running_cluster import running, two_groups
 
 MARKET = uuid.UUID(int=0x7A2B4C6D8E0F4A1B8C3D5E7F90A1B2C3, version=4).bytes
 

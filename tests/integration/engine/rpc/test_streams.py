@@ -13,7 +13,7 @@ import pytest
 
 from engine.core.outcomes import Outcome
 from engine.rpc.faults import CallFailed, Reason, fault_from_rpc_error, fault_from_status, overloaded
-from engine.rpc.server import CallLimiter, Context, wrap_stream_handler
+from engine.rpc.grpc.server import CallLimiter, Context, wrap_stream_handler
 from engine.rpc.streams import STREAM_FEATURES, NumberedBatch, Streams
 from engine.service.api import post_requests
 from engine.service.writing.submission import Priority
@@ -24,8 +24,8 @@ from postingengine.v1.posting_service_pb2 import (
     StreamTransfersResponse,
 )
 from postingengine.v1.posting_service_pb2_grpc import PostingServiceStub
-from tests.support.running_cluster import running, two_groups
-from tests.support.running_node import cluster, identity, running_node, transfer
+from tests.support.clusters.running_cluster import running, two_groups
+from tests.support.clusters.running_node import cluster, identity, running_node, transfer
 
 METHOD = "/test/StreamTransfers"
 WAIT_S_MAX = 10.0

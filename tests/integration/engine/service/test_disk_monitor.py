@@ -7,8 +7,8 @@ import pytest
 
 from engine.service import disk_monitor as rereading
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest
-from tests.support.disk_damage import BATCH, BATCHES, MARKED, flip
-from tests.support.running_node import WAIT_S_MAX, Node, cluster, identity, running_node, transfer
+from tests.support.clusters.running_node import WAIT_S_MAX, Node, cluster, identity, running_node, transfer
+from tests.support.storage.disk_damage import BATCH, BATCHES, MARKED, flip
 
 ALICE, BOB = identity(1), identity(2)
 

@@ -17,8 +17,8 @@ from engine.settings import days
 from postingengine import Account, AsyncClient, InvalidRequest, Limits, Transfer
 from postingengine.messages import ignored_limits
 from postingengine.v1 import account_pb2
+from tests.support.clusters.running_cluster import Running, running, two_groups
 from tests.support.paths import ROOT
-from tests.support.running_cluster import Running, running, two_groups
 
 
 @pytest.fixture

@@ -22,8 +22,16 @@ from engine.rpc.process.process import installed_version
 from engine.service.data_marker import marker_path
 from engine.service.disk_monitor import is_same_file
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest, PostTransfersRequest
+from tests.support.clusters.running_node import (
+    WAIT_S_MAX,
+    Node,
+    cluster,
+    identity,
+    running_node,
+    transfer,
+    write_cluster,
+)
 from tests.support.paths import ROOT
-from tests.support.running_node import WAIT_S_MAX, Node, cluster, identity, running_node, transfer, write_cluster
 
 ALICE, BOB = identity(0xA11CE), identity(0xB0B)
 START_S_MAX = 60.0

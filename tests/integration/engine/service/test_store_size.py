@@ -12,10 +12,10 @@ from click.testing import CliRunner
 from cli.main import posting_engine
 from engine.config import LimitsConfig
 from engine.service.store_size import WARNING_SHARE, StoreSizeWatch
-from tests.support.metrics_scrape import figures, with_metrics
+from tests.support.clusters.metrics_scrape import figures, with_metrics
+from tests.support.clusters.running_node import Node, cluster, identity, running_node, transfer
+from tests.support.manual.runbook import advised
 from tests.support.ports import free_address
-from tests.support.runbook import advised
-from tests.support.running_node import Node, cluster, identity, running_node, transfer
 
 ALICE, BOB = identity(1), identity(2)
 ROOMY_LIMIT_BYTES = 1 << 30

@@ -15,7 +15,7 @@ from engine.rpc.group_client import GroupClient
 from engine.rpc.steps import ANY_PLACEMENT, StepRequestOptions, means_runs_unsupported, send_runs
 from engine.service import upgrade
 from postingengine.v1.admin_service_pb2 import NoteBackupRequest
-from tests.support.running_node import CLUSTER_ID, Node, cluster, running_node
+from tests.support.clusters.running_node import CLUSTER_ID, Node, cluster, running_node
 
 SETTLEMENT = RunRequest(NO_ROWS, NO_RUNS, np.array([[0, 1, 1, 1 | 1 << 32]], np.uint64))
 """A valid request to group 0 that settles nothing."""

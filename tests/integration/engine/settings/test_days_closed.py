@@ -14,8 +14,8 @@ from postingengine.v1.outcome_pb2 import Outcome
 from postingengine.v1.posting_service_pb2 import GetBalanceAtRequest
 from postingengine.v1.transfer_pb2 import TransferFlag
 from postingengine.v1.types_pb2 import Basis
-from tests.support.business_days import close_now
-from tests.support.running_cluster import CALL_S, running, two_groups
+from tests.support.clusters.running_cluster import CALL_S, running, two_groups
+from tests.support.service.business_days import close_now
 
 POSTED, CLOSED = Outcome.OUTCOME_POSTED, Outcome.OUTCOME_DAY_CLOSED
 CALLERS = 4

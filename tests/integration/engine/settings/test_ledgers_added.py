@@ -30,8 +30,8 @@ from postingengine import Account, AsyncClient
 from postingengine.v1.admin_service_pb2 import AddLedgerRequest, DescribeClusterRequest, ReadSettingsRequest
 from postingengine.v1.outcome_pb2 import Outcome
 from postingengine.v1.posting_service_pb2 import ListLedgersRequest
-from tests.support.running_cluster import CALL_S, Running, routing, running, two_groups
-from tests.support.running_node import running_node, transfer, write_cluster
+from tests.support.clusters.running_cluster import CALL_S, Running, routing, running, two_groups
+from tests.support.clusters.running_node import running_node, transfer, write_cluster
 
 POUNDS = AddLedgerRequest(code="GBP", scale=2, changed_by="alice")
 

@@ -27,9 +27,9 @@ from postingengine.v1.admin_service_pb2 import (
     DescribeClusterResponse,
     RoleGrant,
 )
-from tests.support.running_cluster import running, two_groups
-from tests.support.running_node import channel_to, running_node, write_cluster
-from tests.support.secure_cluster import DAYS, secured, shown_by
+from tests.support.clusters.running_cluster import running, two_groups
+from tests.support.clusters.running_node import channel_to, running_node, write_cluster
+from tests.support.security.secure_cluster import DAYS, secured, shown_by
 
 WAIT_S = 20.0
 

@@ -22,10 +22,10 @@ from postingengine.v1.admin_service_pb2 import (
     SlotRange,
 )
 from router.directory import ClusterDirectory
-from tests.support.running_cluster import CALL_S, Running, running, two_groups
-from tests.support.running_node import transfer
-from tests.support.storage_histories import History, apply_all, opened
-from tests.support.storage_tampering import database
+from tests.support.clusters.running_cluster import CALL_S, Running, running, two_groups
+from tests.support.clusters.running_node import transfer
+from tests.support.storage.histories import History, apply_all, opened
+from tests.support.storage.tampering import database
 
 ACCOUNTS = [struct.pack(">QQ", branch, number) for branch in (1, 2, 3) for number in range(8)]
 FIRST_ID = 5_000_000

@@ -10,16 +10,16 @@ import msgspec
 import pytest
 
 from engine.config import RouterConfig
+from engine.core.formats.records import AMOUNT_ALL
 from engine.core.outcomes import Outcome
-from engine.core.records import AMOUNT_ALL
 from engine.core.split.pools import AccountSide, spendable_amount
 from postingengine.v1.account_pb2 import AccountFlag, AccountUpdate
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, UpdateAccountsRequest
 from postingengine.v1.transfer_pb2 import Transfer, TransferFlag, TransferKind
 from postingengine.v1.types_pb2 import Uint128
+from tests.support.clusters.running_cluster import CALL_S, Running, routing, running, two_groups
+from tests.support.clusters.running_node import identity
 from tests.support.ports import free_address
-from tests.support.running_cluster import CALL_S, Running, routing, running, two_groups
-from tests.support.running_node import identity
 
 LIMITED = AccountFlag.ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CREDITS
 RESERVE, COMMIT = TransferKind.TRANSFER_KIND_RESERVE, TransferKind.TRANSFER_KIND_COMMIT

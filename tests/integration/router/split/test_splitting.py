@@ -19,9 +19,9 @@ from engine.core.batch_io import RESULT_DTYPE
 from engine.core.cross_group.plan import LegGroups, PlannedTransaction, plan_transaction
 from engine.core.cross_group.states import Step, StepCommand
 from engine.core.cross_group.step_record import build_steps
+from engine.core.formats.record_objects import Event, pack
+from engine.core.formats.records import Kind
 from engine.core.outcomes import Outcome, ResultFlag
-from engine.core.record_objects import Event, pack
-from engine.core.records import Kind
 from engine.core.split.buckets import AccountPresence
 from engine.peer.v1.peer_service_pb2 import MakeBucketsRequest, MakeBucketsResponse
 from engine.rpc.faults import CallFailed, Reason, refused
@@ -33,9 +33,9 @@ from postingengine.v1.transfer_pb2 import TransferFlag
 from router.directory import ClusterDirectory
 from router.split import maintenance
 from router.split.buckets import CALLER, MAKE_BUCKETS
-from tests.support.metrics_scrape import figures
-from tests.support.running_cluster import CALL_S, Running, routing, running, two_groups, until
-from tests.support.running_node import running_node
+from tests.support.clusters.metrics_scrape import figures
+from tests.support.clusters.running_cluster import CALL_S, Running, routing, running, two_groups, until
+from tests.support.clusters.running_node import running_node
 
 LIMITED = AccountFlag.ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CREDITS
 NEVER_MS = 10**9

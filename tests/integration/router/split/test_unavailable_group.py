@@ -11,9 +11,9 @@ from engine.config import ClusterConfig, GroupConfig, ReplicaConfig
 from engine.core.outcomes import Outcome
 from postingengine.v1.account_pb2 import AccountFlag
 from postingengine.v1.admin_service_pb2 import SplitAccountRequest
+from tests.support.clusters.running_cluster import CALL_S, routing, two_groups
+from tests.support.clusters.running_node import running_node
 from tests.support.ports import free_address
-from tests.support.running_cluster import CALL_S, routing, two_groups
-from tests.support.running_node import running_node
 
 MONEY = 1_000
 POSTED = int(Outcome.POSTED)

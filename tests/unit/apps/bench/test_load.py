@@ -10,7 +10,13 @@ from apps.bench.results import RunResult
 from apps.bench.summary import Summary, summarize
 from engine.exit_codes import ExitCode
 from postingengine.results import PACKED_RESULT, BatchResults
-from tests.support.bench_simulation import SERVICE_S, SimulatedLedger, build_plan, build_timeout, simulate_generator
+from tests.support.apps.bench_simulation import (
+    SERVICE_S,
+    SimulatedLedger,
+    build_plan,
+    build_timeout,
+    simulate_generator,
+)
 
 
 def run(plan: Plan, ledger: SimulatedLedger, **options: object) -> Summary:

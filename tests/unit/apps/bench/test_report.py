@@ -8,7 +8,7 @@ from apps.bench.plan import Phase, Stream
 from apps.bench.report import build_load_report, render_html
 from apps.bench.results import RunResult
 from apps.bench.summary import summarize
-from tests.support.bench_simulation import SimulatedLedger, build_plan, simulate_generator
+from tests.support.apps.bench_simulation import SimulatedLedger, build_plan, simulate_generator
 
 MARKUP = "\"'><img src=x><script>"
 

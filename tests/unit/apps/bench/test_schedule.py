@@ -5,7 +5,7 @@ import pytest
 
 from apps.bench.load import Share
 from apps.bench.schedule import Schedule
-from tests.support.bench_simulation import build_plan
+from tests.support.apps.bench_simulation import build_plan
 
 
 def test_the_processes_of_all_generators_take_turns_and_together_send_at_the_rate() -> None:

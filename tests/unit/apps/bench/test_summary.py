@@ -8,7 +8,7 @@ from apps.bench.histograms import build_histogram, encode_histogram, merge_histo
 from apps.bench.results import BalanceCheck, RunResult
 from apps.bench.summary import check_money, summarize
 from engine.exit_codes import ExitCode
-from tests.support.bench_simulation import SimulatedLedger, build_plan, simulate_generator
+from tests.support.apps.bench_simulation import SimulatedLedger, build_plan, simulate_generator
 
 
 def test_merged_histograms_equal_one_histogram_of_all_latencies() -> None:

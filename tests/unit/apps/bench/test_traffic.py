@@ -8,9 +8,9 @@ import pytest
 from apps.bench.accounts import FIRST_CUSTOMER, HOT
 from apps.bench.plan import Stream
 from apps.bench.traffic import Call, generate_calls, require_placement
-from engine.core.records import RECORD_DTYPE
+from engine.core.formats.records import RECORD_DTYPE
 from engine.exit_codes import EngineStopped
-from tests.support.bench_simulation import build_accounts, build_plan
+from tests.support.apps.bench_simulation import build_accounts, build_plan
 
 ACCOUNTS = build_accounts(build_plan())
 

@@ -9,7 +9,7 @@ from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import Reason, cold_history_unavailable, fault_to_status, unavailable
 from engine.rpc.sockets import MESSAGE_BYTES_MAX
 from postingengine.v1.admin_service_pb2 import AuditRequest, ListOpenRequest, ListOpenResponse
-from tests.support.scripted_admin import serving
+from tests.support.cli.scripted_admin import serving
 
 
 def test_a_server_of_an_earlier_version_is_to_be_upgraded() -> None:

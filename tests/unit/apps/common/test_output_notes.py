@@ -10,7 +10,7 @@ from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import fault_to_status
 from engine.service.standby import STANDBY_FAULT
 from postingengine.v1 import admin_service_pb2 as messages
-from tests.support.scripted_admin import described, leader, run, serving
+from tests.support.cli.scripted_admin import described, leader, run, serving
 
 MENDED = "hash_seed in cluster.yml differs from the cluster's logged setting, which holds"
 

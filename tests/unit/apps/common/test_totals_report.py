@@ -10,7 +10,7 @@ from apps.common.chart import ChartEntry, ChartOfAccounts, load_chart
 from apps.common.totals_report import build_reports, render_totals_csv
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import AccountTotal, IdBytes, Ledger, Total, Totals
-from tests.support.spreadsheet_formulas import TEXTS, formulas_in
+from tests.support.apps.spreadsheet_formulas import TEXTS, formulas_in
 
 CHART = ChartOfAccounts({100: ChartEntry("Cash", "debit"), 190: ChartEntry("Allowance", "credit")})
 

@@ -17,8 +17,8 @@ from apps.gateway import protocol, server
 from apps.gateway.decoding import BODY_BYTES_MAX
 from apps.gateway.server import EngineAddress, Listener, ServerCertificate
 from cli.gateway import gateway as gateway_command
-from tests.support.certificates import certificate
-from tests.support.gateway_fakes import FakeClient, build_fault
+from tests.support.apps.gateway_fakes import FakeClient, build_fault
+from tests.support.security.certificates import certificate
 
 PAYMENT: Final = b'{"id": "name:1", "debit": "name:a", "credit": "name:b", "amount": "1", "ledger": "EUR"}'
 WAIT_S_MAX: Final = 60

@@ -9,7 +9,7 @@ from apps.gateway import sessions
 from apps.gateway.problems import ProblemError
 from apps.gateway.sessions import Session, SessionPool
 from postingengine import Ledger, NotAllowed
-from tests.support.gateway_fakes import FakeClient
+from tests.support.apps.gateway_fakes import FakeClient
 
 
 class Pool(SessionPool):

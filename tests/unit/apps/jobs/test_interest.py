@@ -25,8 +25,8 @@ from engine.exit_codes import EngineStopped, ExitCode
 from postingengine.v1.outcome_pb2 import Outcome
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest, GetTransfersResponse, TransferAnswer
 from postingengine.v1.transfer_pb2 import ChainState, StoredTransfer
+from tests.support.clusters.running_node import identity
 from tests.support.ports import free_address
-from tests.support.running_node import identity
 
 DAYS = [
     ("2023-12-31", "2024-12-31", 366, 360, 360),

@@ -12,11 +12,11 @@ from apps.jobs.transfers import Job
 from apps.matching.lines import AccountCurrency, MatchingError
 from apps.statements.spreadsheet import escape_cell
 from cli.main import posting_engine
-from engine.core.records import AMOUNT, ID
+from engine.core.formats.records import AMOUNT, ID
 from engine.exit_codes import ExitCode
 from postingengine.ids import id_of_name as named
 from postingengine.texts import with_texts
-from tests.support.statement_files import EURO
+from tests.support.apps.statement_files import EURO
 
 
 def read(text: str, decimal: str | None = None, told: str = "") -> Payroll:

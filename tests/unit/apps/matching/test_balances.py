@@ -17,8 +17,8 @@ from apps.matching.settlement import read_mapping
 from cli.matching import match as command
 from cli.matching.folder_watch import ChangeReporter, watch_folder
 from cli.matching.session import MatchingSession, MatchOptions
-from tests.support.matching_session import OTHER, OURS, again_of, client, pay, saved, session, statement
-from tests.support.statement_client import ListedClient
+from tests.support.apps.matching_session import OTHER, OURS, again_of, client, pay, saved, session, statement
+from tests.support.apps.statement_client import ListedClient
 
 __all__ = ["client", "session"]
 Rows = tuple[int, int, int]

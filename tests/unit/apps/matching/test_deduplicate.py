@@ -8,7 +8,7 @@ import pytest
 from apps.matching.deduplicate import find_new_lines
 from apps.matching.lines import LineKind, MatchingError, ParsedLine, ParsedStatement, StoredLine
 from apps.matching.ordering import collect_statement_numbers
-from tests.support.statement_files import EURO
+from tests.support.apps.statement_files import EURO
 
 ACCOUNT = bytes(range(16))
 DAY = date(2027, 1, 2)

@@ -13,9 +13,9 @@ from apps.matching.matcher import MatchResult, MatchState, match_lines
 from apps.matching.statement_ledger import build_repair, find_open_item, suggest_match_over_repair
 from postingengine import Entry, Side, Transfer
 from postingengine.ids import id_of_name
-from tests.support.matching_samples import BANK, OURS, entry, lines
+from tests.support.apps.matching_samples import BANK, OURS, entry, lines
+from tests.support.apps.statement_files import ADYEN, EURO, read
 from tests.support.seeds import seeds
-from tests.support.statement_files import ADYEN, EURO, read
 
 FIRST = date(2027, 1, 1)
 

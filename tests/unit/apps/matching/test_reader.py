@@ -14,7 +14,7 @@ from apps.matching.lines import AccountCurrency, LineKind, MatchingError
 from apps.matching.reader import ReadOptions, read_file
 from apps.matching.remittance import detect_wrap_width, read_remittance
 from apps.matching.settlement import FormatHints, read_mapping
-from tests.support.statement_files import ADYEN, ADYEN_TITLES, BAI2, CAMT, MT940, camt, entry, payment, read
+from tests.support.apps.statement_files import ADYEN, ADYEN_TITLES, BAI2, CAMT, MT940, camt, entry, payment, read
 
 
 @pytest.mark.parametrize(("content", "day"), [(CAMT, 2), (MT940, 2), (BAI2, 1)], ids=["camt.053", "MT940", "BAI2"])

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from apps.matching.ordering import StatementNumber, collect_statement_numbers, find_statement_gaps
-from tests.support.statement_files import CAMT, MT940, read
+from tests.support.apps.statement_files import CAMT, MT940, read
 
 FRIDAY = date(2027, 1, 8)
 

@@ -8,8 +8,8 @@ import pytest
 
 from apps.relay.nats import NatsSink
 from apps.relay.runner import SinkUnavailable
-from tests.support.nats_server import NatsServer
 from tests.support.ports import free_address
+from tests.support.servers.nats_server import NatsServer
 
 JWT = "-----BEGIN NATS USER JWT-----\nheader.claims.signature\n------END NATS USER JWT------\n"
 USER_SEED_PREFIX = b"\x95\x00"

@@ -8,7 +8,7 @@ from engine.exit_codes import ExitCode
 from engine.replication.interface import HealthSeverity, LogStatus, ReplicaHealth, ReplicaStatus, Role
 from engine.service.api.admin import explain_leadership_refusal
 from postingengine.v1.admin_service_pb2 import ChangeReplicasResponse, ReplicaDescription, ReplicaRole
-from tests.support.scripted_admin import described, leader, run, serving
+from tests.support.cli.scripted_admin import described, leader, run, serving
 
 DEADLINE = ("--deadline", "0.5")
 LED = {"DescribeCluster": described(leader(0))}

@@ -12,8 +12,8 @@ from cli.main import posting_engine as command
 from engine.config import load_config, replica_config, split_address
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse
-from tests.support.runbook import advised
-from tests.support.scripted_admin import serving
+from tests.support.cli.scripted_admin import serving
+from tests.support.manual.runbook import advised
 
 
 def test_of_two_operators_who_replace_a_replica_at_once_one_is_refused(

@@ -34,9 +34,9 @@ from engine.storage.recovery import open_state_machine
 from engine.storage.state_machine import StateMachine
 from engine.storage.verify.verify import verify
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse
-from tests.support.archives import CLUSTER, PART_BYTES, back_up
-from tests.support.cold_history import drop_released, move_history
-from tests.support.storage_histories import ROOMY, apply_all, make_records, opened
+from tests.support.storage.archives import CLUSTER, PART_BYTES, back_up
+from tests.support.storage.cold_history import drop_released, move_history
+from tests.support.storage.histories import ROOMY, apply_all, make_records, opened
 
 T = TypeVar("T")
 RECORDS = make_records(6, 60)

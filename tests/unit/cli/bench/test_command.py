@@ -19,7 +19,7 @@ from apps.bench.summary import summarize
 from cli.bench.clusters import describe_permanent_changes
 from cli.main import posting_engine
 from engine.exit_codes import ExitCode
-from tests.support.bench_simulation import SimulatedLedger, build_plan, simulate_generator
+from tests.support.apps.bench_simulation import SimulatedLedger, build_plan, simulate_generator
 
 
 def invoke(*arguments: object) -> Result:

@@ -7,7 +7,7 @@ import pytest
 from cli.cluster.gateway_supervisor import GatewaySupervisor
 from engine.config import split_address
 from engine.exit_codes import EngineStopped, ExitCode
-from tests.support.running_cluster import two_groups
+from tests.support.clusters.running_cluster import two_groups
 
 
 def test_the_gateway_cannot_take_the_port_of_a_replica(tmp_path: Path) -> None:

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from cli.cluster import kernels
-from engine.core import machine_code
+from engine.core.compiler import machine_code
 from engine.exit_codes import EngineStopped
 
 

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from cli.cluster.preflight import find_cold_history_problems
 from engine.config import ColdHistoryConfig
-from tests.support.running_node import cluster
+from tests.support.clusters.running_node import cluster
 
 
 def test_a_bucket_needs_credentials(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -26,9 +26,9 @@ from engine.config import GroupConfig, ReplicaConfig
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.process import process
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse, GroupDescription, ReplicaDescription
+from tests.support.cli.scripted_admin import serving
+from tests.support.clusters.running_node import cluster, write_cluster
 from tests.support.ports import free_address
-from tests.support.running_node import cluster, write_cluster
-from tests.support.scripted_admin import serving
 
 
 def group(*replicas: dict[str, Any], leader: str = "a") -> DescribeClusterResponse:

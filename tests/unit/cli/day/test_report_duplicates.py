@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from cli.day.report import build_report, format_summary_lines
-from engine.core.log_record import (
+from engine.core.formats.log_record import (
     DUPLICATES,
     DUPLICATES_NOT_COUNTED,
     HEADER_BYTES,
@@ -13,7 +13,7 @@ from engine.core.log_record import (
     decode_log_record,
     encode_log_record,
 )
-from engine.core.records import KIND_SHIFT, LAST_WORD, Kind
+from engine.core.formats.records import KIND_SHIFT, LAST_WORD, Kind
 from engine.storage.journal.block import GENESIS_HASH, Block, BlockHeader
 from engine.storage.sums.day_totals import DayDuplicateCounter, DuplicateCount
 from postingengine.v1.day_report_pb2 import GroupDay

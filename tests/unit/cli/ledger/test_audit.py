@@ -12,7 +12,7 @@ from engine.storage.sums.audit import TrialBalance
 from postingengine.amounts import int128
 from postingengine.v1.admin_service_pb2 import AuditedBucket, AuditResponse, GroupAudit, LedgerTrialBalance
 from postingengine.v1.types_pb2 import Uint128
-from tests.support.scripted_admin import described, leader, run
+from tests.support.cli.scripted_admin import described, leader, run
 
 
 def sums(debits: int, credits: int) -> LedgerTrialBalance:

@@ -21,7 +21,7 @@ from postingengine.v1.admin_service_pb2 import (
 )
 from postingengine.v1.transfer_pb2 import ChainState, StoredTransfer, Transfer, TransferKind
 from postingengine.v1.types_pb2 import Int128, ReadPoint, Uint128
-from tests.support.scripted_admin import described, leader, run
+from tests.support.cli.scripted_admin import described, leader, run
 
 POST, REVERSE = TransferKind.TRANSFER_KIND_POST, TransferKind.TRANSFER_KIND_REVERSE
 RESERVE = TransferKind.TRANSFER_KIND_RESERVE

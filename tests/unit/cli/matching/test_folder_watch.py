@@ -18,9 +18,9 @@ from apps.matching.matcher import match_lines
 from cli.matching.folder_watch import ChangeReporter, FolderWatcher, OpenItemMetrics, serve_metrics
 from cli.matching.session import Reconciliation
 from postingengine import Entry
-from tests.support.matching_samples import entry, lines
+from tests.support.apps.matching_samples import entry, lines
+from tests.support.apps.statement_files import EURO
 from tests.support.ports import free_address
-from tests.support.statement_files import EURO
 
 
 def test_a_file_is_told_once_it_has_stopped_growing(tmp_path: Path) -> None:

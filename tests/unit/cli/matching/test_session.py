@@ -33,10 +33,21 @@ from cli.matching.session import (
 from engine.exit_codes import EngineStopped
 from postingengine import Client, Fault, Flag, Side, Transfer, as_id, id_of_name
 from postingengine.faults import Told
-from tests.support.matching_session import DAY, OTHER, OURS, again_of, client, next_day, pay, saved, session, statement
+from tests.support.apps.matching_session import (
+    DAY,
+    OTHER,
+    OURS,
+    again_of,
+    client,
+    next_day,
+    pay,
+    saved,
+    session,
+    statement,
+)
+from tests.support.apps.statement_client import DAY_NS, UNKNOWN, ListedClient
+from tests.support.apps.statement_files import ADYEN, BAI2, CAMT, MT940, camt, entry, payment
 from tests.support.seeds import seeds
-from tests.support.statement_client import DAY_NS, UNKNOWN, ListedClient
-from tests.support.statement_files import ADYEN, BAI2, CAMT, MT940, camt, entry, payment
 
 __all__ = ["client", "session"]  # fixtures
 

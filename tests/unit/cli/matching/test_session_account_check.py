@@ -7,8 +7,8 @@ import pytest
 from apps.matching.ordering import is_same_account
 from apps.matching.reader import ReadOptions
 from cli.matching.session import MatchingSession
-from tests.support.matching_session import client, next_day, saved, session
-from tests.support.statement_files import CAMT
+from tests.support.apps.matching_session import client, next_day, saved, session
+from tests.support.apps.statement_files import CAMT
 
 __all__ = ("client", "session")
 OURS = "NL00BANK0123456789"

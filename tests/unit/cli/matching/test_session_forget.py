@@ -15,8 +15,8 @@ from apps.matching.deduplicate import (
     plan_withdrawal,
 )
 from apps.matching.lines import MatchingError, ParsedLine, ParsedStatement, StoredLine, hash_line
+from tests.support.apps.statement_files import EURO
 from tests.support.seeds import seeds
-from tests.support.statement_files import EURO
 
 ACCOUNT = bytes(range(16))
 FEE, SHOP, RENT = -1, -5, -7

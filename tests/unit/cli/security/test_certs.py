@@ -27,7 +27,7 @@ from engine.rpc.security.certificates import (
     node_name,
     router_name,
 )
-from tests.support.runbook import advised
+from tests.support.manual.runbook import advised
 
 NAMES = ("node-0-a", "node-0-b", "router-0", "console", "client-operator")
 

@@ -10,12 +10,12 @@ import pytest
 from grpc_health.v1 import health_pb2_grpc
 
 from engine.rpc import faults
-from engine.rpc.server import _HealthServicer
+from engine.rpc.grpc.server import _HealthServicer
 from postingengine import AsyncClient, Client, Transfer
 from postingengine.sending import balancer, direct
 from postingengine.wire import PROCESS_KEY
-from tests.support.client_fake_server import Served, until
-from tests.support.client_fakes import FakePosting, ServingStreams
+from tests.support.clients.fake_server import Served, until
+from tests.support.clients.fakes import FakePosting, ServingStreams
 from tests.support.ports import free_address
 
 A, B = bytes([1]) * 16, bytes([2]) * 16

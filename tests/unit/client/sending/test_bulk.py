@@ -9,7 +9,7 @@ from engine.rpc import faults
 from engine.rpc.faults import Reason
 from postingengine import AsyncClient, Fault, InvalidItem, Outcome, Result, Transfer, Unavailable
 from postingengine.transfers import pack_transfer
-from tests.support.client_fakes import FakePosting, serving
+from tests.support.clients.fakes import FakePosting, serving
 
 pytestmark = pytest.mark.usefixtures("patient_client")
 A, B = bytes([1]) * 16, bytes([2]) * 16

@@ -17,7 +17,7 @@ from postingengine.sending.coalescer import Coalescer
 from postingengine.texts import texts_of
 from postingengine.transfers import pack
 from postingengine.v1 import posting_service_pb2
-from tests.support.client_fakes import TIMESTAMP, FakePosting, serving
+from tests.support.clients.fakes import TIMESTAMP, FakePosting, serving
 
 pytestmark = pytest.mark.usefixtures("patient_client")
 A, B = bytes([1]) * 16, bytes([2]) * 16

@@ -11,13 +11,13 @@ import grpc
 import pytest
 
 from engine.rpc import faults
-from engine.rpc.server import CallLimiter, Context
+from engine.rpc.grpc.server import CallLimiter, Context
 from engine.rpc.streams import Streams
 from postingengine import Client, DeadlineExceeded, InvalidItem, InvalidRequest, Transfer, Unavailable, new_id
 from postingengine.sending import direct
 from postingengine.sending.endpoints import GRPC_PROXY
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse
-from tests.support.client_fake_server import WAIT_S_MAX, Served, until
+from tests.support.clients.fake_server import WAIT_S_MAX, Served, until
 from tests.support.ports import free_address
 
 A, B = bytes([1]) * 16, bytes([2]) * 16

@@ -10,12 +10,12 @@ import pytest
 
 from engine.rpc import faults
 from engine.rpc.faults import Reason
-from engine.rpc.server import wrap_stream_handler
+from engine.rpc.grpc.server import wrap_stream_handler
 from engine.rpc.tcp_transport.caller_connections import LEADERS_KEY, ClientTransportServer, build_transport_metadata
 from postingengine import AsyncClient, Client, Fault, new_id
 from postingengine.sending import direct, link
 from postingengine.sending.link import BinaryConnection, LeaderBackoff, parse_offer_headers
-from tests.support.client_fake_server import WAIT_S_MAX, Served, until
+from tests.support.clients.fake_server import WAIT_S_MAX, Served, until
 from tests.support.ports import free_address
 
 A, B = bytes([1]) * 16, bytes([2]) * 16

@@ -8,9 +8,9 @@ import pytest
 from postingengine import AsyncClient
 from postingengine.sending import endpoints
 from postingengine.sending import endpoints as watch
-from tests.support.client_fakes import FakePosting, ServingStreams
+from tests.support.clients.fakes import FakePosting, ServingStreams
 from tests.support.ports import free_address
-from tests.support.stalling_proxy import SilentProxy
+from tests.support.servers.stalling_proxy import SilentProxy
 
 A, B = bytes([1]) * 16, bytes([2]) * 16
 WAIT_S_MAX = 30.0

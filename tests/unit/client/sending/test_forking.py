@@ -8,8 +8,8 @@ from collections import Counter
 import pytest
 
 from postingengine import AsyncClient, Client
-from tests.support.client_fakes import FakePosting, ServingStreams
-from tests.support.forking_caller import CREDIT, DEBIT, FORKS, POSTS_EACH, THREADS
+from tests.support.clients.fakes import FakePosting, ServingStreams
+from tests.support.clients.forking_caller import CREDIT, DEBIT, FORKS, POSTS_EACH, THREADS
 
 WAIT_S_MAX = 60.0
 
@@ -19,7 +19,7 @@ async def posts_of(how: str) -> tuple[Counter[str], FakePosting]:
     fake = FakePosting()
     async with ServingStreams(fake) as server, asyncio.timeout(WAIT_S_MAX):
         program = await asyncio.create_subprocess_exec(
-            sys.executable, "-m", "tests.support.forking_caller", server.address, how, stdout=PIPE, stderr=PIPE
+            sys.executable, "-m", "tests.support.clients.forking_caller", server.address, how, stdout=PIPE, stderr=PIPE
         )
         try:
             said, complaints = await program.communicate()

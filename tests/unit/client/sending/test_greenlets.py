@@ -11,7 +11,7 @@ import pytest
 
 from cli.security.certificates import CertificateSpec, issue_certificates
 from engine.rpc.security.certificates import AUTHORITY_FILE, certificate_paths, router_name
-from tests.support.client_fakes import FakePosting, ServingStreams
+from tests.support.clients.fakes import FakePosting, ServingStreams
 
 WAIT_S_MAX = 60.0
 PATCHES = {"gevent": "from gevent import monkey; monkey.patch_all()", "eventlet": "eventlet.monkey_patch()"}

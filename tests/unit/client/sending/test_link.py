@@ -11,7 +11,7 @@ import pytest
 
 from engine.config import split_address
 from engine.rpc import faults
-from engine.rpc.server import wrap_stream_handler
+from engine.rpc.grpc.server import wrap_stream_handler
 from engine.rpc.tcp_transport.caller_connections import (
     CLIENT_GREETING_GROUP,
     ClientTransportServer,
@@ -22,7 +22,7 @@ from postingengine import AsyncClient, Client, InvalidRequest, Transfer, new_id
 from postingengine.sending import link, stream
 from postingengine.sending.link import BinaryConnection, TransportOffer, parse_offer_headers
 from postingengine.sending.link_connection import AsyncBinaryConnection, TransportHost
-from tests.support.client_fake_server import WAIT_S_MAX, Served, until
+from tests.support.clients.fake_server import WAIT_S_MAX, Served, until
 from tests.support.ports import free_address
 
 A, B = bytes([1]) * 16, bytes([2]) * 16

@@ -43,7 +43,7 @@ from postingengine.v1.posting_service_pb2 import (
     GetTransfersResponse,
     TransferAnswer,
 )
-from tests.support.client_fakes import FakePosting, serving
+from tests.support.clients.fakes import FakePosting, serving
 from tests.support.fake_time import let_pass
 from tests.support.ports import free_address
 

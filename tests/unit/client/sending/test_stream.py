@@ -16,7 +16,7 @@ from postingengine.sending.endpoints import Endpoint
 from postingengine.sending.stream import AttemptFailed, PostingStream
 from postingengine.v1 import posting_service_pb2
 from postingengine.wire import ACCEPTS, ACCEPTS_KEY, numbered_request, packed_request
-from tests.support.client_fakes import FakePosting, ServingStreams, serving
+from tests.support.clients.fakes import FakePosting, ServingStreams, serving
 from tests.support.fake_time import let_pass, standing_still
 from tests.support.fixtures import ATTEMPT_S_MAX
 

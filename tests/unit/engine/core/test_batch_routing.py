@@ -6,7 +6,7 @@ import pytest
 from engine.core.batch_routing import AccountPairLocator, are_unflagged_posts, locate_plain_posts, partition_unlinked
 from engine.core.bounds import GROUPS_MAX, SLOTS
 from engine.core.cross_group.plan import locate_accounts
-from engine.core.records import CREDIT, DEBIT, LAST_WORD, Flag, Kind, Words
+from engine.core.formats.records import CREDIT, DEBIT, LAST_WORD, Flag, Kind, Words
 from engine.core.settings import LEGACY_HASH_VERSION
 
 GROUP_OF_SLOT = (np.arange(SLOTS) % 5).astype(np.uint16)

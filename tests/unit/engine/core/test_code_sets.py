@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from engine.core.code_sets import is_one_of
-from engine.core.records import Kind
+from engine.core.formats.records import Kind
 
 
 @pytest.mark.parametrize("dtype", [np.uint8, np.uint16, np.int64, np.uint64])

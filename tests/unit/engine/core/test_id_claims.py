@@ -3,12 +3,12 @@
 from itertools import combinations
 from typing import Any
 
+from engine.core.formats.record_objects import Event, pack
+from engine.core.formats.records import Flag, Kind, Words, as_words
 from engine.core.id_claims import build_claims, find_conflicts
 from engine.core.model.model import find_id_conflict
 from engine.core.model.state import RecordedChain, StoredRecord
 from engine.core.outcomes import Outcome
-from engine.core.record_objects import Event, pack
-from engine.core.records import Flag, Kind, Words, as_words
 
 PAYMENT = Event(id=b"i" * 16, kind=Kind.RESERVE, debit=b"d" * 16, credit=b"c" * 16, amount=5, ledger=1)
 FEE = PAYMENT._replace(id=b"f" * 16)

@@ -7,17 +7,17 @@ import numpy as np
 import pytest
 from msgspec import structs
 
-from engine.core.apply_batch import apply_events, apply_settings, replay_rows
+from engine.core.apply.batch import apply_events, apply_settings, replay_rows
 from engine.core.batch_io import BatchResult, build_empty_preload
+from engine.core.formats.record_objects import Event, pack
+from engine.core.formats.records import DEPENDENT_KINDS, Kind, Words, as_words
 from engine.core.ledger_state import CHUNK_ROWS, LedgerState, iterate_accounts
 from engine.core.outcomes import Outcome
-from engine.core.record_objects import Event, pack
-from engine.core.records import DEPENDENT_KINDS, Kind, Words, as_words
 from engine.core.settings import Ledger, check_change
 from engine.exit_codes import EngineStopped, ExitCode
-from tests.support.core_fake_store import KnownIds
-from tests.support.core_histories import SECOND, name, settings
-from tests.support.model_and_kernel import by_position
+from tests.support.core.fake_store import KnownIds
+from tests.support.core.histories import SECOND, name, settings
+from tests.support.core.model_and_kernel import by_position
 
 SETTINGS = settings(slots_of_group_1=100)
 

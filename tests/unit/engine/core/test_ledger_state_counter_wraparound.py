@@ -3,9 +3,9 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from engine.core.records import COUNTER_MODULUS, to_signed, unwrap_totals
+from engine.core.formats.records import COUNTER_MODULUS, to_signed, unwrap_totals
 from engine.storage.sums.audit import trial_balances
-from tests.support.core_scenario import Story
+from tests.support.core.scenario import Story
 
 AMOUNTS = st.integers(0, 8 * COUNTER_MODULUS)
 

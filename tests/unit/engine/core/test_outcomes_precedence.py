@@ -5,12 +5,12 @@ from typing import Any, NamedTuple
 import msgspec
 import pytest
 
+from engine.core.formats.record_objects import NO_ID, Event
+from engine.core.formats.records import AccountFlag, Flag, Kind
 from engine.core.model.model import CONFLICT_FIELDS
 from engine.core.outcomes import PRECEDENCE, Outcome, is_conflict, took_effect
-from engine.core.record_objects import NO_ID, Event
-from engine.core.records import AccountFlag, Flag, Kind
-from tests.support.core_histories import YESTERDAY, name, settings
-from tests.support.core_scenario import Story
+from tests.support.core.histories import YESTERDAY, name, settings
+from tests.support.core.scenario import Story
 from tests.support.paths import TESTS
 
 GOLDEN = TESTS / "golden"

@@ -4,10 +4,10 @@ from typing import Any
 
 import pytest
 
-from engine.core.record_objects import NO_ID, Event, pack
-from engine.core.records import AMOUNT_ALL, AccountFlag, Flag, Kind, as_words
+from engine.core.formats.record_objects import NO_ID, Event, pack
+from engine.core.formats.records import AMOUNT_ALL, AccountFlag, Flag, Kind, as_words
 from engine.core.validation import Fault, fault_text, faults_of
-from tests.support.core_histories import ALL_ONES, name
+from tests.support.core.histories import ALL_ONES, name
 
 POST = Event(id=name(1), kind=Kind.POST, debit=name(11), credit=name(12), amount=5, ledger=1)
 RESERVE = POST._replace(kind=Kind.RESERVE, timeout_or_version=60)

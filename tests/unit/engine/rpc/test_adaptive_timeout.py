@@ -14,9 +14,10 @@ import pytest
 from apps.common.cluster_reader import ClusterReader
 from apps.jobs.input_fingerprint import record_input
 from engine.config import LimitsConfig
-from engine.rpc import faults, server, sockets
+from engine.rpc import faults, sockets
 from engine.rpc.faults import CallFailed, Reason
 from engine.rpc.group_client import DESCRIBE_CLUSTER, GroupClient
+from engine.rpc.grpc import server
 from engine.service.api.callers import require_epoch
 from postingengine import following, subscriptions
 from postingengine.faults import Told, fault_of
@@ -24,7 +25,7 @@ from postingengine.sending import retry
 from postingengine.v1 import admin_service_pb2 as messages
 from postingengine.v1.event_pb2 import GroupPosition, SubscribeRequest, SubscribeResponse
 from router.cluster_status import ClusterStatusReader
-from router.fan_out import ADMIN_METHOD_PREFIX, CallerContext
+from router.reading.fan_out import ADMIN_METHOD_PREFIX, CallerContext
 from router.replicas import ReplicaStatusCache, now_s
 from router.subscriptions import SubscribeHandler
 from tests.simulation.groups.virtual_time import virtual_time

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from engine.core.batch_routing import are_unflagged_posts
-from engine.core.records import KIND_SHIFT, LAST_WORD, RECORD_WORDS, Kind
+from engine.core.formats.records import KIND_SHIFT, LAST_WORD, RECORD_WORDS, Kind
 from engine.rpc.batch import read_batch
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest
 

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from engine.core.records import KIND_SHIFT, LAST_WORD, RECORD_WORDS, Kind
+from engine.core.formats.records import KIND_SHIFT, LAST_WORD, RECORD_WORDS, Kind
 from engine.rpc.moved_amounts import AMOUNT_WORDS, has_open_amount, mask_open_amounts
 
 

@@ -10,12 +10,12 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from cli.cluster.preflight import wait_until_spare
 from engine.replication.interface import ReplicaStatus, Role
-from engine.rpc.server import CAUGHT_UP, LEADS, Server
+from engine.rpc.grpc.server import CAUGHT_UP, LEADS, Server
 from engine.service import node as standing
 from engine.service import replica as replica_module
 from engine.service.replica import Replica
+from tests.support.clusters.running_node import WAIT_S_MAX
 from tests.support.ports import free_address
-from tests.support.running_node import WAIT_S_MAX
 
 
 class Behind:

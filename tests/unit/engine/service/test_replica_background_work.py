@@ -17,7 +17,7 @@ from engine.storage import snapshot
 from engine.storage.folder import open_folder
 from engine.storage.recovery import open_state_machine
 from engine.storage.snapshot import write_snapshot
-from tests.support.storage_histories import IDENTITY, ROOMY, apply_all, make_records, opened
+from tests.support.storage.histories import IDENTITY, ROOMY, apply_all, make_records, opened
 
 SPARE = 1 << 20
 

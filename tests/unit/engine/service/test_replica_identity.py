@@ -16,7 +16,7 @@ from postingengine.v1.admin_service_pb2 import (
     ReplicaDescription,
     ServedAt,
 )
-from tests.support.raft_harness import NEW, hello
+from tests.support.replication.raft_harness import NEW, hello
 
 MOVED = ["192.0.2.9:7101", "192.0.2.9:7201", "192.0.2.9:7301", "192.0.2.9:7501", ""]
 

@@ -8,14 +8,14 @@ from typing import Any
 
 import pytest
 
-from engine.core.log_record import RecordKind, encode_log_record
+from engine.core.formats.log_record import RecordKind, encode_log_record
 from engine.core.settings import SlotCutover
 from engine.core.settings_change import MoveSlots
 from engine.replication.interface import read_records_after
 from engine.replication.wal.segmented_log import LogEntry
 from engine.service import replica
 from engine.service.replica import Replica
-from tests.support.storage_histories import change_record
+from tests.support.storage.histories import change_record
 
 TICK = encode_log_record(RecordKind.EVENTS, b"", timestamp_ns=1, callers=[])
 CUT = change_record(MoveSlots(SlotCutover(0, 1, ((2048, 4095),))))

@@ -20,9 +20,9 @@ from engine.service.snapshots import StoreSnapshots
 from engine.storage.folder import open_folder
 from engine.storage.recovery import open_state_machine
 from engine.storage.snapshot import SnapshotInfo
-from tests.support.cold_history import MemoryObjects, move_history
-from tests.support.running_cluster import two_groups, until
-from tests.support.storage_histories import IDENTITY, ROOMY, apply_all, change_record, make_records
+from tests.support.clusters.running_cluster import two_groups, until
+from tests.support.storage.cold_history import MemoryObjects, move_history
+from tests.support.storage.histories import IDENTITY, ROOMY, apply_all, change_record, make_records
 
 CUTOVER = change_record(MoveSlots(SlotCutover(0, 1, ((2048, 4095),))))
 

@@ -11,16 +11,16 @@ import pytest
 
 from apps.common.values import parse_time
 from engine.core.business_days import Calendar, CalendarState, CloseDay, ClosedDay, encode_days, format_day_ordinal
+from engine.core.formats.records import Flag, Kind
 from engine.core.outcomes import Outcome
-from engine.core.records import Flag, Kind
 from engine.core.settings import Ledger, Settings, SlotRange, decode_settings, encode_settings
 from engine.core.settings_change import apply_settings_change, decode_change, describe_settings
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest, ChangeLedgersResponse
 from engine.rpc.faults import CallFailed, Fault, Reason, unavailable
 from engine.settings.days import DayChanges, business_day_at, calendar_message, compute_cutoff
 from postingengine.v1.admin_service_pb2 import BusinessCalendar, ChangeCalendarRequest, CloseDayRequest
-from tests.support.core_histories import SECOND, settings
-from tests.support.core_scenario import BEGIN, Story
+from tests.support.core.histories import SECOND, settings
+from tests.support.core.scenario import BEGIN, Story
 
 GROUPS: Final = 3
 SEEDS: Final = 150

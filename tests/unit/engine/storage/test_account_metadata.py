@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from engine.core.account_metadata import AccountMetadata, SetAccountMetadata
-from engine.core.log_record import RecordKind, encode_log_record
+from engine.core.formats.log_record import RecordKind, encode_log_record
 from engine.core.name_pattern import NamePattern
 from engine.core.settings_change import encode_change
 from engine.exit_codes import EngineStopped, ExitCode
@@ -22,8 +22,8 @@ from engine.storage.folder import open_folder
 from engine.storage.snapshot import install_snapshot, write_snapshot
 from engine.storage.store import Store
 from engine.storage.verify.verify import verify
-from tests.support.archives import back_up
-from tests.support.storage_histories import (
+from tests.support.storage.archives import back_up
+from tests.support.storage.histories import (
     GENESIS_NS,
     IDENTITY,
     ROOMY,

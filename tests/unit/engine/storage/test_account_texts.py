@@ -7,8 +7,8 @@ from typing import Any, Final
 import lmdb
 import pytest
 
-from engine.core.records import RECORD_DTYPE
-from engine.core.texts import TextKind, encode_texts
+from engine.core.formats.records import RECORD_DTYPE
+from engine.core.formats.texts import TextKind, encode_texts
 from engine.exit_codes import EngineStopped
 from engine.rpc.message_codec import accounts_to_rows, transfers_to_rows, updates_to_rows
 from engine.rpc.texts import Texts
@@ -28,8 +28,8 @@ from postingengine.amounts import uint128
 from postingengine.texts import compute_metadata_key, encode_metadata_text
 from postingengine.v1.account_pb2 import Account, AccountUpdate
 from postingengine.v1.transfer_pb2 import Transfer
-from tests.support.archives import back_up
-from tests.support.storage_histories import (
+from tests.support.storage.archives import back_up
+from tests.support.storage.histories import (
     GENESIS_NS,
     IDENTITY,
     ROOMY,

@@ -5,12 +5,12 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from engine.core.formats.records import AMOUNT_ALL, RECORD_DTYPE, Flag, Kind
 from engine.core.outcomes import Outcome
-from engine.core.records import AMOUNT_ALL, RECORD_DTYPE, Flag, Kind
 from engine.storage.batch_loader import BatchLoader
 from engine.storage.state_machine import StateMachine
 from engine.storage.sums.day_reservations import scan_settled_reservations
-from tests.support.storage_histories import GENESIS_NS, ROOMY, History, Rows, apply_all, number_id, opened, record_of
+from tests.support.storage.histories import GENESIS_NS, ROOMY, History, Rows, apply_all, number_id, opened, record_of
 
 HOLDS = 40
 S = 1_000_000_000

@@ -6,14 +6,14 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from engine.core.formats.records import Words
 from engine.core.ledger_state import CHUNK_ROWS, LedgerState
-from engine.core.records import Words
 from engine.storage import checkpoint as copied_book
 from engine.storage import state_machine
 from engine.storage.checkpoint import LedgerStateCopy
 from engine.storage.verify.verify import verify
-from tests.support.step_histories import world
-from tests.support.storage_histories import ROOMY, apply_all, make_records, opened
+from tests.support.storage.histories import ROOMY, apply_all, make_records, opened
+from tests.support.storage.step_histories import world
 
 ACCOUNTS = 5 * CHUNK_ROWS
 

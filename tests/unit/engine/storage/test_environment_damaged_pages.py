@@ -10,7 +10,7 @@ import pytest
 from engine.exit_codes import EngineStopped, ExitCode, JournalDamaged
 from engine.storage.environment import check_pages
 from engine.storage.folder import FATAL_ERROR_FILE, open_existing, record_fatal_errors
-from tests.support.storage_histories import ROOMY, apply_all, make_records, opened
+from tests.support.storage.histories import ROOMY, apply_all, make_records, opened
 
 PAGE_BYTES = 4096
 FLAGS_AT, BRANCH_OR_LEAF = 10, 3

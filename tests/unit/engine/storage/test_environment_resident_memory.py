@@ -7,7 +7,7 @@ import pytest
 
 from engine.storage.environment import open_environment, write_transaction
 from engine.storage.store import ResidentMemoryLimiter
-from tests.support.storage_histories import ROOMY, History, apply_all, opened
+from tests.support.storage.histories import ROOMY, History, apply_all, opened
 
 VALUES = 64
 VALUE_BYTES = 1 << 18

@@ -5,15 +5,15 @@ from pathlib import Path
 
 import pytest
 
-from engine.core.log_record import decode_log_record
-from engine.core.record_objects import unpack
-from engine.core.records import Kind
+from engine.core.formats.log_record import decode_log_record
+from engine.core.formats.record_objects import unpack
+from engine.core.formats.records import Kind
 from engine.storage import events
 from engine.storage.events import EventReader, JournalEventCursor, JournalEventFilter, read_row_callers
 from engine.storage.folder import open_folder
 from engine.storage.recovery import open_state_machine
 from engine.storage.state_machine import StateMachine
-from tests.support.storage_histories import IDENTITY, ROOMY, TINY, History, apply_all, kill, make_records, opened
+from tests.support.storage.histories import IDENTITY, ROOMY, TINY, History, apply_all, kill, make_records, opened
 
 pytestmark = pytest.mark.usefixtures("stopped_scan_clock")
 

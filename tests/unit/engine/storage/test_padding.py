@@ -13,8 +13,8 @@ from engine.storage.journal.saved_blocks import KEY
 from engine.storage.padding import PADDING_DATABASE, count_free_pages
 from engine.storage.store import Store
 from engine.storage.verify.verify import verify
-from tests.support.cold_history import MemoryObjects, move_history
-from tests.support.storage_histories import TINY, apply_all, make_records, opened, scratch_folder
+from tests.support.storage.cold_history import MemoryObjects, move_history
+from tests.support.storage.histories import TINY, apply_all, make_records, opened, scratch_folder
 
 FREE_PAGES_MAX: Final = 300
 """More than the pages that the last two saves have freed, which LMDB cannot reuse yet."""

@@ -6,15 +6,15 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from engine.core.log_record import decode_log_record
-from engine.core.records import Kind
+from engine.core.formats.log_record import decode_log_record
+from engine.core.formats.records import Kind
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.ids.entries import ENTRY_WORDS, EntryFamily
 from engine.storage.ids.index import IdIndexLimits
 from engine.storage.verify.verify import verify
-from tests.support.id_index import Ids, entries_address, flip_bit, rows_of
-from tests.support.storage_histories import ROOMY, apply_all, make_records, opened
-from tests.support.storage_tampering import database
+from tests.support.storage.histories import ROOMY, apply_all, make_records, opened
+from tests.support.storage.id_index import Ids, entries_address, flip_bit, rows_of
+from tests.support.storage.tampering import database
 
 
 @pytest.mark.parametrize("at", [0, 1, 8, 16, 30])

@@ -5,13 +5,13 @@ from pathlib import Path
 
 import pytest
 
-from engine.core.apply_single_step import SingleStepBatch
+from engine.core.apply.single_step import SingleStepBatch
 from engine.storage.verify.verify import verify
-from tests.support.core_step_histories import OURS
+from tests.support.core.single_step_histories import record_general_path
+from tests.support.core.step_histories import OURS
 from tests.support.seeds import seeds
-from tests.support.single_step_histories import record_general_path
-from tests.support.step_histories import opened_group, plain_answer
-from tests.support.storage_histories import TINY
+from tests.support.storage.histories import TINY
+from tests.support.storage.step_histories import opened_group, plain_answer
 
 
 @pytest.mark.long

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from engine import short_path
-from engine.core.log_record import (
+from engine.core.formats.log_record import (
     NO_DUPLICATES,
     RULES_9,
     Caller,
@@ -18,13 +18,13 @@ from engine.core.log_record import (
     encode_single_transfer,
     read_single_transfer_time,
 )
-from engine.core.records import Flag, Kind, Words
+from engine.core.formats.records import Flag, Kind, Words
 from engine.core.validation import SingleTransferValidator, faults_of
 from engine.exit_codes import EngineStopped
 from engine.storage.state_machine import StateMachine
 from engine.storage.verify.verify import verify
 from tests.support.seeds import seeds
-from tests.support.storage_histories import GENESIS_NS, TINY, History, apply_all, opened
+from tests.support.storage.histories import GENESIS_NS, TINY, History, apply_all, opened
 
 RECORDS = 800
 KIND_BYTE, FLAGS_BYTE = 122, 123

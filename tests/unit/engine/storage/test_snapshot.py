@@ -17,7 +17,7 @@ from engine.storage.snapshot import (
     write_snapshot,
 )
 from engine.storage.sums.audit import reserved_totals, trial_balances
-from tests.support.storage_histories import IDENTITY, TINY, apply_all, make_records, opened
+from tests.support.storage.histories import IDENTITY, TINY, apply_all, make_records, opened
 
 
 @pytest.fixture(scope="module")

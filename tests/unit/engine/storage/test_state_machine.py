@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from engine.core.batch_io import PreloadedRows
-from engine.core.records import RECORD_DTYPE, Kind, as_records, as_words
+from engine.core.formats.records import RECORD_DTYPE, Kind, as_records, as_words
 from engine.core.settings import SlotCutover
 from engine.core.settings_change import MoveSlots
 from engine.exit_codes import EngineStopped, ExitCode
@@ -22,7 +22,7 @@ from engine.storage.journal.block import decode_header
 from engine.storage.recovery import open_state_machine
 from engine.storage.state_machine import StateMachine
 from engine.storage.store import MAP_BYTES_SPARE, Store
-from tests.support.storage_histories import (
+from tests.support.storage.histories import (
     IDENTITY,
     ROOMY,
     TINY,
@@ -35,7 +35,7 @@ from tests.support.storage_histories import (
     opened,
     record_of,
 )
-from tests.support.storage_tampering import database
+from tests.support.storage.tampering import database
 
 WAIT_S_MAX = 30.0
 

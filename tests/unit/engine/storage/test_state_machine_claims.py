@@ -5,13 +5,13 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from engine.core.formats.log_record import RULES_13, RecordKind, encode_log_record
 from engine.core.id_claims import ClaimResults, build_claims
-from engine.core.log_record import RULES_13, RecordKind, encode_log_record
 from engine.core.model.model import Model
 from engine.storage.ids.entries import EntryFamily
 from engine.storage.state_machine import StateMachine
 from engine.storage.verify.verify import verify
-from tests.support.storage_histories import GENESIS_NS, make_records, opened
+from tests.support.storage.histories import GENESIS_NS, make_records, opened
 
 IDS = 1500
 

@@ -10,9 +10,9 @@ from engine.storage.archive.reader import ArchivedJournalReader
 from engine.storage.recovery import StoreLimits
 from engine.storage.state_machine import StateMachine
 from engine.storage.verify.verify import verify
-from tests.support.archives import back_up
-from tests.support.step_histories import opened_group, plain_answer, world
-from tests.support.storage_histories import ROOMY, TINY, apply_all, make_records, opened
+from tests.support.storage.archives import back_up
+from tests.support.storage.histories import ROOMY, TINY, apply_all, make_records, opened
+from tests.support.storage.step_histories import opened_group, plain_answer, world
 
 LATER = 1 << 63
 

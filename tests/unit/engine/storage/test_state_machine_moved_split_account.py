@@ -10,14 +10,14 @@ import pytest
 
 from engine.core.cross_group.plan import LegGroups, PlannedTransaction, TransactionPlan, build_transaction
 from engine.core.cross_group.states import State, Step, StepCommand
-from engine.core.records import RECORD_DTYPE, Flag, Kind
+from engine.core.formats.records import RECORD_DTYPE, Flag, Kind
 from engine.core.settings_change import AnnounceLedger
 from engine.storage.checkpoint import Checkpoints
 from engine.storage.cross_group.open_transactions import list_open_transactions
 from engine.storage.cross_group.transaction_states import TransactionStateReader
-from tests.support.resharding_histories import NEW, SOURCE, SplitWorld
-from tests.support.step_histories import GROUPS, opened_group
-from tests.support.storage_histories import ROOMY, change_record, number_id, record_of
+from tests.support.storage.histories import ROOMY, change_record, number_id, record_of
+from tests.support.storage.resharding_histories import NEW, SOURCE, SplitWorld
+from tests.support.storage.step_histories import GROUPS, opened_group
 
 OTHER = 1
 HELD = number_id(1)

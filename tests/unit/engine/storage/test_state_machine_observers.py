@@ -2,11 +2,11 @@
 
 from pathlib import Path
 
-from engine.core.records import Words
+from engine.core.formats.records import Words
 from engine.storage.folder import open_folder
 from engine.storage.recovery import open_state
 from engine.storage.state_machine import StateMachine
-from tests.support.storage_histories import IDENTITY, TINY, apply_all, make_records, opened
+from tests.support.storage.histories import IDENTITY, TINY, apply_all, make_records, opened
 
 
 class Watcher:

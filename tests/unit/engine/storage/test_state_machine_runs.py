@@ -13,9 +13,9 @@ from engine.core.cross_group.plan import LegGroups, PlannedTransaction, Transact
 from engine.core.cross_group.states import State, Step, StepCommand
 from engine.core.cross_group.step_record import build_steps, encode_steps
 from engine.core.cross_group.step_responses import ON_RECORD, OTHER_TRANSACTION, StepResponses
-from engine.core.log_record import RULES_7, RecordKind, encode_log_record
-from engine.core.record_objects import Event, pack
-from engine.core.records import Kind
+from engine.core.formats.log_record import RULES_7, RecordKind, encode_log_record
+from engine.core.formats.record_objects import Event, pack
+from engine.core.formats.records import Kind
 from engine.core.runs.results import RunResults
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.archive.reader import compute_restore_limits, read_blocks
@@ -25,12 +25,12 @@ from engine.storage.folder import open_folder
 from engine.storage.ids.entries import EntryFamily
 from engine.storage.journal.block import decode_header
 from engine.storage.verify.verify import verify
-from tests.support.archives import back_up
-from tests.support.protocol_rows import laid_out
-from tests.support.run_requests import Run, Settlement, build_request, encode_payload, encode_run_record
-from tests.support.step_histories import GROUPS, World, identity_of, opened_group
-from tests.support.storage_histories import ROOMY, number_id
-from tests.support.storage_tampering import rewrite
+from tests.support.core.protocol_rows import laid_out
+from tests.support.core.run_requests import Run, Settlement, build_request, encode_payload, encode_run_record
+from tests.support.storage.archives import back_up
+from tests.support.storage.histories import ROOMY, number_id
+from tests.support.storage.step_histories import GROUPS, World, identity_of, opened_group
+from tests.support.storage.tampering import rewrite
 
 SECOND_NS: Final = 1_000_000_000
 

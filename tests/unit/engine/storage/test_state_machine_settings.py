@@ -5,7 +5,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from engine.core.log_record import (
+from engine.core.formats.log_record import (
     READABLE_VERSIONS,
     LogRecordDamaged,
     RecordKind,
@@ -28,7 +28,7 @@ from engine.storage.folder import open_folder
 from engine.storage.snapshot import install_snapshot, write_snapshot
 from engine.storage.state_machine import StateMachine
 from engine.storage.verify.verify import verify
-from tests.support.storage_histories import IDENTITY, SETTINGS, TINY, History, apply_all, change_record, opened
+from tests.support.storage.histories import IDENTITY, SETTINGS, TINY, History, apply_all, change_record, opened
 
 POUNDS = AnnounceLedger(3, "GBP", 2)
 BOTH = (POUNDS, OpenLedger(3))

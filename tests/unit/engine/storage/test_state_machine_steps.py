@@ -17,10 +17,10 @@ from engine.core.cross_group.step_responses import (
     read_state,
     read_states,
 )
+from engine.core.formats.log_record import RecordKind, encode_log_record
+from engine.core.formats.records import Kind, as_records, as_words
 from engine.core.kernel.open_transactions import FIELD_HASH
-from engine.core.log_record import RecordKind, encode_log_record
 from engine.core.placement import compute_account_slot
-from engine.core.records import Kind, as_records, as_words
 from engine.core.settings import Ledger, Settings, SlotRange, encode_settings
 from engine.storage.folder import FolderIdentity, open_folder
 from engine.storage.journal import rows as stored_rows
@@ -29,8 +29,8 @@ from engine.storage.journal.step_rows import ids_to_words
 from engine.storage.recovery import open_state_machine
 from engine.storage.state_machine import StateMachine
 from engine.storage.verify.verify import verify
-from tests.support.protocol_rows import laid_out, row
-from tests.support.step_histories import plain_answer, world
+from tests.support.core.protocol_rows import laid_out, row
+from tests.support.storage.step_histories import plain_answer, world
 
 SETTINGS = Settings("5a" * 16, 7, (Ledger(1, "EUR", 2),), (SlotRange(0, 0, 2047), SlotRange(1, 2048, 4095)))
 HERE = next(f"here{n}" for n in range(99) if compute_account_slot(f"here{n}".encode().ljust(16, b"\0"), 7) < 2048)

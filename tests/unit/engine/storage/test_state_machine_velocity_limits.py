@@ -10,10 +10,10 @@ import numpy as np
 import pytest
 
 from engine.core.business_days import DAY_NS, Calendar, CalendarState, DayEnds, find_period_ends
+from engine.core.formats.record_objects import Event, pack
+from engine.core.formats.records import Kind, as_words
 from engine.core.ledger_state import CHUNK_ROWS
 from engine.core.limit_zones import LimitZone
-from engine.core.record_objects import Event, pack
-from engine.core.records import Kind, as_words
 from engine.core.velocity_limits import (
     NO_LIMIT,
     decode_limits,
@@ -32,10 +32,9 @@ from engine.storage.snapshot import install_snapshot, write_snapshot
 from engine.storage.state_machine import StateMachine
 from engine.storage.verify.derived import check_checkpoint
 from engine.storage.verify.verify import verify
-from tests.support.archives import back_up
 from tests.support.seeds import seeds
-from tests.support.step_histories import GROUPS, World, limiting, opened_group
-from tests.support.storage_histories import (
+from tests.support.storage.archives import back_up
+from tests.support.storage.histories import (
     GENESIS_NS,
     IDENTITY,
     ROOMY,
@@ -48,6 +47,7 @@ from tests.support.storage_histories import (
     record_of,
     settings_record,
 )
+from tests.support.storage.step_histories import GROUPS, World, limiting, opened_group
 
 
 def record(events: Iterable[Event], time_ns: int = GENESIS_NS) -> bytes:

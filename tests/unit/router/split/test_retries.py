@@ -6,17 +6,17 @@ from typing import Any
 
 import pytest
 
+from engine.core.formats.records import AMOUNT_ALL, Flag, Kind
 from engine.core.outcomes import Outcome, ResultFlag
-from engine.core.records import AMOUNT_ALL, Flag, Kind
 from engine.rpc.faults import CallFailed, Logged, Reason, unavailable
-from router.cross_group.batch_results import BatchResults
-from router.cross_group.network import GroupNetwork
+from router.posting.batch_results import BatchResults
+from router.posting.network import GroupNetwork
 from tests.model.ledger import Account
-from tests.support.fake_groups import FakeGroups
-from tests.support.fake_network import FakeNetwork, Weather, names_in
-from tests.support.fake_router import FINE, STORM, run
-from tests.support.fake_router import post as post_once
-from tests.support.protocol_rows import linked, row
+from tests.support.core.protocol_rows import linked, row
+from tests.support.router.fake_groups import FakeGroups
+from tests.support.router.fake_network import FakeNetwork, Weather, names_in
+from tests.support.router.fake_router import FINE, STORM, run
+from tests.support.router.fake_router import post as post_once
 
 (A,), (B,), (C,) = (names_in(at, 3, 1, "account") for at in range(3))
 FUNDS = 1_000

@@ -5,7 +5,7 @@ from contextlib import suppress
 from unittest import mock
 
 from engine.config import LimitsConfig
-from engine.core.records import RECORD_BYTES
+from engine.core.formats.records import RECORD_BYTES
 from engine.rpc.faults import CallFailed
 from router.workers.shared_state import (
     CALLER_SLOTS,
@@ -16,7 +16,7 @@ from router.workers.shared_state import (
     TransferCounts,
     Worker,
 )
-from tests.support.running_cluster import until
+from tests.support.clusters.running_cluster import until
 
 RATE = 1000
 LIMITS = LimitsConfig(caller_transfers_per_s_max=RATE)

@@ -14,9 +14,9 @@ from engine.rpc.process.process import ProcessLifetime
 from engine.service.node import serve_node
 from engine.service.replica_identity import ReplicaIdentity
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest
-from tests.support.joining_group import has_joined, joining
-from tests.support.running_cluster import routing, two_groups
-from tests.support.running_node import WAIT_S_MAX, identity, transfer, write_cluster
+from tests.support.clusters.joining_group import has_joined, joining
+from tests.support.clusters.running_cluster import routing, two_groups
+from tests.support.clusters.running_node import WAIT_S_MAX, identity, transfer, write_cluster
 
 replace = msgspec.structs.replace
 DESCRIBE = DescribeClusterRequest()

@@ -23,9 +23,9 @@ from engine.service.metrics.exposition import TimedDisk
 from postingengine import AsyncClient, Client
 from postingengine.v1.account_pb2 import Account
 from postingengine.v1.posting_service_pb2 import CreateAccountsRequest, PostTransfersRequest, StreamTransfersRequest
-from tests.support.metrics_scrape import fetch
-from tests.support.otlp_receiver import receiving
-from tests.support.running_cluster import running, two_groups
+from tests.support.clusters.metrics_scrape import fetch
+from tests.support.clusters.running_cluster import running, two_groups
+from tests.support.servers.otlp_receiver import receiving
 
 POST = "postingengine.v1.PostingService/PostTransfers"
 STREAM = "postingengine.v1.PostingService/StreamTransfers"

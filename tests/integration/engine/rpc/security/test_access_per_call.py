@@ -30,10 +30,10 @@ from postingengine.v1.admin_service_pb2 import ChangeRolesRequest, RoleGrant
 from postingengine.v1.admin_service_pb2_grpc import AdminServiceStub
 from postingengine.v1.transfer_pb2 import TransferFlag, TransferKind, TransferResult
 from postingengine.v1.types_pb2 import Consistency
-from tests.support.roles import FOR_TOOLS, NODES_ONLY, served_at
-from tests.support.running_cluster import Running, running, two_groups
-from tests.support.running_node import CLUSTER_ID, Node, channel_to, identity, transfer
-from tests.support.secure_cluster import DAYS, secured, shown_by
+from tests.support.clusters.running_cluster import Running, running, two_groups
+from tests.support.clusters.running_node import CLUSTER_ID, Node, channel_to, identity, transfer
+from tests.support.security.roles import FOR_TOOLS, NODES_ONLY, served_at
+from tests.support.security.secure_cluster import DAYS, secured, shown_by
 
 WAIT_S = 20.0
 HERE, ELSEWHERE = 1, 2

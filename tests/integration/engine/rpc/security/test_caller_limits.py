@@ -15,9 +15,9 @@ from engine.rpc.security import caller_limits
 from engine.rpc.security.caller_limits import CallerLimits
 from engine.rpc.security.certificates import client_name
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest
-from tests.support.running_cluster import running, two_groups
-from tests.support.running_node import channel_to, identity
-from tests.support.secure_cluster import DAYS, secured, shown_by
+from tests.support.clusters.running_cluster import running, two_groups
+from tests.support.clusters.running_node import channel_to, identity
+from tests.support.security.secure_cluster import DAYS, secured, shown_by
 
 WAIT_S = 60.0
 

@@ -19,10 +19,10 @@ from engine.peer.v1.peer_service_pb2 import FindIdsRequest
 from engine.rpc.security.certificates import client_name, router_name
 from engine.rpc.tcp_transport.frames import encode_greeting
 from postingengine.v1.admin_service_pb2 import AddLedgerRequest, ChangeRolesRequest, ReadSettingsRequest, RoleGrant
-from tests.support.running_cluster import running, two_groups
-from tests.support.running_node import channel_to
-from tests.support.secure_calls import FIND_IDS, heard
-from tests.support.secure_cluster import OTHER_CLUSTER, Shown, of_another_cluster, secured, shop, shown_by
+from tests.support.clusters.running_cluster import running, two_groups
+from tests.support.clusters.running_node import channel_to
+from tests.support.security.secure_calls import FIND_IDS, heard
+from tests.support.security.secure_cluster import OTHER_CLUSTER, Shown, of_another_cluster, secured, shop, shown_by
 
 WAIT_S = 20.0
 

@@ -28,13 +28,13 @@ from engine.service.replica_identity import ReplicaIdentity
 from postingengine.certificates import credentials_of
 from postingengine.v1.admin_service_pb2 import AddLedgerRequest, ReadSettingsRequest
 from postingengine.v1.outcome_pb2 import Outcome
-from tests.support.peer_connections import Side, free_peer
+from tests.support.clusters.running_cluster import running, two_groups, until
+from tests.support.clusters.running_node import channel_to
 from tests.support.ports import free_address
-from tests.support.raft_harness import hello
-from tests.support.running_cluster import running, two_groups, until
-from tests.support.running_node import channel_to
-from tests.support.secure_calls import FIND_IDS, SCRAPE, WAIT_S, heard, ports_of
-from tests.support.secure_cluster import DAYS, Shown, of_another_cluster, secured, shop, shown_by, strangers
+from tests.support.replication.peer_connections import Side, free_peer
+from tests.support.replication.raft_harness import hello
+from tests.support.security.secure_calls import FIND_IDS, SCRAPE, WAIT_S, heard, ports_of
+from tests.support.security.secure_cluster import DAYS, Shown, of_another_cluster, secured, shop, shown_by, strangers
 
 FORGED = ("postingengine-caller", "somebody else")
 TLS_ALERT = 0x15
@@ -217,7 +217,7 @@ async def test_both_sides_say_why_there_is_no_link(
 
 @pytest.mark.long
 async def test_who_never_agrees_on_tls_is_left(config: ClusterConfig, monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in ("engine.rpc.sockets", "engine.rpc.server"):
+    for module in ("engine.rpc.sockets", "engine.rpc.grpc.server"):
         monkeypatch.setattr(f"{module}.HANDSHAKE_S_MAX", 1.0)  # long enough for those that do
     async with running(config, shop(config).credentials):
         for name, (address, _, _) in ports_of(config).items():

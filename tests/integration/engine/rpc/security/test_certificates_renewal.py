@@ -13,10 +13,10 @@ from engine.config import ClusterConfig
 from engine.rpc.security.certificates import AUTHORITY_FILE, Security, load_security, node_name
 from postingengine import AsyncClient
 from postingengine.v1.outcome_pb2 import Outcome
-from tests.support.running_cluster import running, two_groups
-from tests.support.running_node import channel_to
-from tests.support.secure_calls import heard, ports_of
-from tests.support.secure_cluster import DAYS, Shown, secured, shop
+from tests.support.clusters.running_cluster import running, two_groups
+from tests.support.clusters.running_node import channel_to
+from tests.support.security.secure_calls import heard, ports_of
+from tests.support.security.secure_cluster import DAYS, Shown, secured, shop
 
 WAIT_S = 20.0
 

@@ -27,11 +27,11 @@ from engine.rpc.security.certificates import (
 )
 from postingengine import AsyncClient, EventKind, NotAllowed
 from postingengine.v1.event_pb2 import SubscribeRequest
-from tests.support.expiry_clock import ExpiryClock
-from tests.support.running_cluster import running, two_groups
-from tests.support.running_node import channel_to
-from tests.support.secure_calls import heard, ports_of
-from tests.support.secure_cluster import DAYS, Shown, secured, shop, shown_by
+from tests.support.clusters.running_cluster import running, two_groups
+from tests.support.clusters.running_node import channel_to
+from tests.support.security.expiry_clock import ExpiryClock
+from tests.support.security.secure_calls import heard, ports_of
+from tests.support.security.secure_cluster import DAYS, Shown, secured, shop, shown_by
 
 WAIT_S = 60.0
 BRIEF_DAYS = 1

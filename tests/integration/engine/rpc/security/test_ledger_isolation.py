@@ -18,7 +18,7 @@ import pytest
 from google.protobuf.json_format import MessageToDict
 
 from cli.security.certificates import build_client_specs, issue_certificates
-from engine.core.record_objects import unpack
+from engine.core.formats.record_objects import unpack
 from engine.core.roles import PER_LEDGER_ROLES
 from engine.core.settings import Ledger
 from engine.rpc.security.certificates import client_name, router_name, spiffe_uri
@@ -32,9 +32,9 @@ from postingengine.v1.finding_pb2 import ListAccountsRequest, ListTransfersReque
 from postingengine.v1.history_pb2 import GetTransferHistoryRequest
 from postingengine.v1.totals_pb2 import GetTotalsRequest
 from postingengine.v1.types_pb2 import Uint128
-from tests.support.running_cluster import CALL_S, running, two_groups
-from tests.support.running_node import Node, channel_to, transfer
-from tests.support.secure_cluster import DAYS, secured, shown_by
+from tests.support.clusters.running_cluster import CALL_S, running, two_groups
+from tests.support.clusters.running_node import Node, channel_to, transfer
+from tests.support.security.secure_cluster import DAYS, secured, shown_by
 
 EUR, HIDDEN, GBP = 1, 2, 3
 LEDGERS_BY_CALLER = {"shop": [EUR], "branch": [EUR, GBP]}

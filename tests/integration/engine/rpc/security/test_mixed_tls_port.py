@@ -12,9 +12,9 @@ from postingengine.v1.admin_service_pb2 import AddLedgerRequest, ChangeRolesRequ
 from postingengine.v1.outcome_pb2 import Outcome
 from postingengine.v1.posting_service_pb2 import ListLedgersRequest
 from postingengine.v1.posting_service_pb2_grpc import PostingServiceStub
-from tests.support.running_cluster import running, two_groups
-from tests.support.running_node import channel_to
-from tests.support.secure_cluster import secured, shop
+from tests.support.clusters.running_cluster import running, two_groups
+from tests.support.clusters.running_node import channel_to
+from tests.support.security.secure_cluster import secured, shop
 
 WAIT_S = 20.0
 

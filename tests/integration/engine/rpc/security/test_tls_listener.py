@@ -11,9 +11,9 @@ from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc import sockets
 from engine.rpc.security import tls_listener
 from engine.rpc.security.certificates import load_security, node_name
+from tests.support.clusters.running_cluster import two_groups, until
 from tests.support.ports import free_address
-from tests.support.running_cluster import two_groups, until
-from tests.support.secure_cluster import secured, shop
+from tests.support.security.secure_cluster import secured, shop
 
 WAIT_S = 10.0
 STORM = 20

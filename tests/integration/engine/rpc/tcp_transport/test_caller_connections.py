@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from engine.config import PlainTextMode, SecurityConfig, split_address
-from engine.rpc.server import CallLimiter, Context, wrap_stream_handler
+from engine.rpc.grpc.server import CallLimiter, Context, wrap_stream_handler
 from engine.rpc.streams import NumberedBatch, Streams
 from engine.rpc.tcp_transport import caller_connections as client_links
 from engine.rpc.tcp_transport.caller_connections import (
@@ -26,9 +26,9 @@ from postingengine import Client, NotAllowed
 from postingengine.sending.link import BinaryConnection
 from postingengine.v1.admin_service_pb2 import ChangeRolesRequest, RoleGrant
 from postingengine.v1.posting_service_pb2 import StreamTransfersRequest
+from tests.support.clusters.running_cluster import running, two_groups
 from tests.support.ports import free_address
-from tests.support.running_cluster import running, two_groups
-from tests.support.secure_cluster import secured, shop
+from tests.support.security.secure_cluster import secured, shop
 
 CLUSTER = "0a" * 16
 IN_FLIGHT_MAX = 4

@@ -14,7 +14,7 @@ from engine.rpc import faults, group_client
 from engine.rpc.batch import read_batch
 from engine.rpc.faults import CallFailed, Logged, Reason
 from engine.rpc.group_client import GroupClient, create_group_client
-from engine.rpc.server import CallLimiter
+from engine.rpc.grpc.server import CallLimiter
 from engine.rpc.tcp_transport import server as link_server
 from engine.rpc.tcp_transport.client import ReplicaConnectionPool
 from engine.rpc.tcp_transport.frames import (
@@ -37,8 +37,8 @@ from engine.rpc.tcp_transport.frames import (
 )
 from engine.rpc.tcp_transport.server import ReplicaTransportServer
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest, PostTransfersRequest, PostTransfersResponse
+from tests.support.clusters.running_node import CLUSTER_ID, cluster, identity, running_node, transfer
 from tests.support.ports import free_address
-from tests.support.running_node import CLUSTER_ID, cluster, identity, running_node, transfer
 
 API = "127.0.0.1:1"
 """Nobody answers there: what comes back came by link."""

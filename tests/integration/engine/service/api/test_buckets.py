@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 
 from engine.core.batch_io import RESULT_DTYPE
+from engine.core.formats.record_objects import Event, pack
+from engine.core.formats.records import AccountFlag, Flag, Kind
 from engine.core.outcomes import Outcome, ResultFlag
-from engine.core.record_objects import Event, pack
-from engine.core.records import AccountFlag, Flag, Kind
 from engine.core.split.buckets import AccountPresence, build_bucket_row, is_share_id, share_id, view_bucket_states
 from engine.peer.v1.peer_service_pb2 import (
     MakeBucketsRequest,
@@ -23,8 +23,8 @@ from engine.rpc.group_client import SPLIT_EPOCH_KEY
 from engine.service.api import buckets
 from postingengine.v1.account_pb2 import AccountFlag as AccountFlagMessage
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest
-from tests.support.peer_groups import NEVER_MS, Groups, accounts_of, log_index, running
-from tests.support.running_node import transfer
+from tests.support.clusters.running_node import transfer
+from tests.support.service.peer_groups import NEVER_MS, Groups, accounts_of, log_index, running
 
 HOME, AWAY = 0, 1
 LIMITED = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS

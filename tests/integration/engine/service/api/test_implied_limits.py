@@ -5,7 +5,7 @@ from engine.service.api import post_requests, posting
 from postingengine.amounts import uint128
 from postingengine.v1.account_pb2 import AccountFlag
 from postingengine.v1.admin_service_pb2 import AuditRequest
-from tests.support.running_node import WAIT_S_MAX, cluster, identity, running_node, transfer
+from tests.support.clusters.running_node import WAIT_S_MAX, cluster, identity, running_node, transfer
 
 SHOP, OLD, NEW, LOAN = map(identity, range(101, 105))
 FIELDS = {"overdraft_limit": uint128(50), "description": "wallet"}

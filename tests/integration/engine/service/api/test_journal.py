@@ -13,7 +13,7 @@ from engine.settings.ledgers import CHANGE_LEDGERS
 from engine.storage.archive.manifest import ArchivedGroup
 from engine.storage.archive.writer import GroupArchiveWriter
 from postingengine.v1.admin_service_pb2 import MarkTimeRequest, ReadJournalRequest
-from tests.support.running_node import CLUSTER_ID, cluster, identity, running_node, transfer
+from tests.support.clusters.running_node import CLUSTER_ID, cluster, identity, running_node, transfer
 
 CALL_S = 30.0
 

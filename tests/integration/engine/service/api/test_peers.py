@@ -13,7 +13,7 @@ import pytest
 from engine.core.cross_group.plan import LegGroups, TransactionPlan, build_transaction
 from engine.core.cross_group.states import State, Step, StepCommand
 from engine.core.cross_group.step_record import StepRecord, build_steps
-from engine.core.records import Kind
+from engine.core.formats.records import Kind
 from engine.core.settings import Settings
 from engine.rpc.faults import ABORTED, FAILED_PRECONDITION, INVALID_ARGUMENT, CallFailed, Fault
 from engine.rpc.group_client import EPOCH_KEY, GroupClient
@@ -22,8 +22,8 @@ from engine.service.reading.audit import legs_in_group, sum_legs
 from engine.service.replica import Replica
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest
 from postingengine.v1.types_pb2 import Consistency
-from tests.support.peer_groups import GROUPS, NEVER_MS, Groups, accounts_of, log_index, running, two_groups
-from tests.support.running_node import WAIT_S_MAX, running_node, transfer
+from tests.support.clusters.running_node import WAIT_S_MAX, running_node, transfer
+from tests.support.service.peer_groups import GROUPS, NEVER_MS, Groups, accounts_of, log_index, running, two_groups
 
 
 async def failed(sending: Any) -> Fault:

@@ -12,9 +12,9 @@ import pytest
 
 from engine import short_path
 from engine.core.batch_io import RESULT_DTYPE
+from engine.core.formats.records import Flag, Words
 from engine.core.ledger_state import LedgerState
 from engine.core.outcomes import Outcome
-from engine.core.records import Flag, Words
 from engine.replication.wal.disk import Disk
 from engine.replication.worker import DiskSpeedTracker
 from engine.rpc.faults import fault_from_rpc_error, fault_from_status
@@ -25,8 +25,8 @@ from engine.service.writing.submission import Caller, Submission
 from postingengine.v1.account_pb2 import AccountFlag
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, StreamTransfersRequest
 from postingengine.v1.transfer_pb2 import Transfer, TransferFlag, TransferKind
-from tests.support import running_node as running_node_module
-from tests.support.running_node import Node, cluster, identity, running_node, transfer
+from tests.support.clusters import running_node as running_node_module
+from tests.support.clusters.running_node import Node, cluster, identity, running_node, transfer
 
 ALICE, BOB = identity(0xA11CE), identity(0xB0B)
 CALLERS: Final = 300

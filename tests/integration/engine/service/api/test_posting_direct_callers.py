@@ -12,7 +12,7 @@ from prometheus_client.metrics_core import Metric
 
 from engine.config import ClusterConfig, RouterConfig, split_address
 from engine.replication.interface import Role
-from engine.rpc.server import wrap_stream_handler
+from engine.rpc.grpc.server import wrap_stream_handler
 from engine.rpc.tcp_transport.caller_connections import CLIENT_GREETING_GROUP
 from engine.rpc.tcp_transport.frames import encode_greeting
 from engine.service.api import callers as api_callers
@@ -23,10 +23,10 @@ from postingengine.sending import direct
 from postingengine.sending.link import BinaryConnection
 from postingengine.wire import leader_greeting_number
 from router.direct_post_metrics import DirectPostMetrics
+from tests.support.clusters.running_cluster import routing, running, two_groups
+from tests.support.clusters.running_node import cluster, identity, running_node
 from tests.support.ports import free_address
-from tests.support.running_cluster import routing, running, two_groups
-from tests.support.running_node import cluster, identity, running_node
-from tests.support.secure_cluster import secured, shop
+from tests.support.security.secure_cluster import secured, shop
 
 WAIT_S_MAX = 30.0
 ALICE, BOB = identity(1), identity(2)

@@ -8,16 +8,16 @@ from typing import Any
 import pytest
 
 from engine.core.cross_group.states import State, Step, StepCommand
+from engine.core.formats.records import Kind
 from engine.core.outcomes import Outcome
-from engine.core.records import Kind
 from engine.rpc.faults import Logged, fault_from_status
 from engine.service.recovery.worker import RecoveryWorker
 from postingengine.v1.account_pb2 import AccountUpdate
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest, UpdateAccountsRequest
 from postingengine.v1.types_pb2 import Consistency
-from tests.support.atomic_reads import decide, told
-from tests.support.peer_groups import NEVER_MS, Groups, running
-from tests.support.running_node import WAIT_S_MAX, identity
+from tests.support.clusters.running_node import WAIT_S_MAX, identity
+from tests.support.service.atomic_reads import decide, told
+from tests.support.service.peer_groups import NEVER_MS, Groups, running
 
 
 @pytest.fixture(autouse=True)

@@ -17,8 +17,8 @@ from click.testing import CliRunner
 
 from cli.main import posting_engine
 from engine.config import ClusterConfig, ColdHistoryConfig
+from engine.core.formats.records import RECORD_DTYPE, Kind
 from engine.core.outcomes import Outcome
-from engine.core.records import RECORD_DTYPE, Kind
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.replication.interface import ReplicaStatus, Role
 from engine.rpc.faults import Reason, fault_from_rpc_error, fault_from_status
@@ -35,7 +35,10 @@ from engine.storage.views.views import Views
 from postingengine import AsyncClient
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest, ListEntriesRequest, PostTransfersRequest
 from postingengine.v1.transfer_pb2 import TransferKind
-from tests.support.cold_history import (
+from tests.support.clusters.running_cluster import routing, running, two_groups, until
+from tests.support.clusters.running_node import Node, cluster, identity, running_node, transfer
+from tests.support.manual.runbook import advised
+from tests.support.storage.cold_history import (
     EAGER,
     WAIT_S_MAX,
     Behavior,
@@ -44,9 +47,6 @@ from tests.support.cold_history import (
     read_metric,
     wait_for_metric,
 )
-from tests.support.runbook import advised
-from tests.support.running_cluster import routing, running, two_groups, until
-from tests.support.running_node import Node, cluster, identity, running_node, transfer
 
 ALICE, BOB = identity(1), identity(2)
 OLD = transfer(10, ALICE, BOB, 70)

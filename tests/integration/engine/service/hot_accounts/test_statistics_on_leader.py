@@ -10,8 +10,8 @@ from cli.main import posting_engine
 from engine.config import HotAccountsConfig, HotAccountsPolicy
 from engine.rpc.faults import fault_from_status
 from postingengine.v1.admin_service_pb2 import ReportHeatRequest
-from tests.support.runbook import advised
-from tests.support.running_node import WAIT_S_MAX, Node, cluster, identity, running_node, transfer
+from tests.support.clusters.running_node import WAIT_S_MAX, Node, cluster, identity, running_node, transfer
+from tests.support.manual.runbook import advised
 
 ALICE, BOB, BANK = identity(0xA11CE), identity(0xB0B), identity(0xBA27)
 

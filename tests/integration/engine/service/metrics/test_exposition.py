@@ -22,10 +22,18 @@ from postingengine.v1.account_pb2 import AccountFlag
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest, NoteBackupRequest
 from postingengine.v1.event_pb2 import GroupPosition, KeepPlaceRequest, SubscriptionAction
 from postingengine.v1.transfer_pb2 import TransferKind
-from tests.support.metrics_scrape import Figures, fetch, figures, with_metrics
+from tests.support.clusters.metrics_scrape import Figures, fetch, figures, with_metrics
+from tests.support.clusters.running_node import (
+    WAIT_S_MAX,
+    Node,
+    cluster,
+    identity,
+    running_node,
+    transfer,
+    write_cluster,
+)
+from tests.support.manual.runbook import advised
 from tests.support.ports import free_address
-from tests.support.runbook import advised
-from tests.support.running_node import WAIT_S_MAX, Node, cluster, identity, running_node, transfer, write_cluster
 
 ALICE, BOB, BANK = identity(0xA11CE), identity(0xB0B), identity(0xBA27)
 

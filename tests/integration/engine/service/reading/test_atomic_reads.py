@@ -12,16 +12,16 @@ import pytest
 
 from engine.core.cross_group.states import State, Step, StepCommand
 from engine.core.cross_group.step_record import build_steps
-from engine.core.records import Kind
+from engine.core.formats.records import Kind
 from engine.rpc.faults import fault_from_rpc_error
 from engine.service.recovery.worker import RecoveryWorker
 from postingengine.v1.history_pb2 import GetTransferHistoryRequest, TransferEvent
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest, GetBalanceAtRequest, ListEntriesRequest
 from postingengine.v1.transfer_pb2 import TransferKind
 from postingengine.v1.types_pb2 import Basis, Consistency
-from tests.support.atomic_reads import decide, told
-from tests.support.peer_groups import NEVER_MS, Groups, accounts_of, running, signed, two_groups
-from tests.support.running_node import identity, running_node, transfer
+from tests.support.clusters.running_node import identity, running_node, transfer
+from tests.support.service.atomic_reads import decide, told
+from tests.support.service.peer_groups import NEVER_MS, Groups, accounts_of, running, signed, two_groups
 
 STALE = Consistency(stale=Consistency.Stale())
 S = 1_000_000_000

@@ -14,15 +14,15 @@ import pytest
 
 from apps.common.values import day_start_ns
 from apps.jobs.interest import InterestTerms, compute_weights
-from engine.core.records import Kind
+from engine.core.formats.records import Kind
 from engine.storage.journal.block import Block
 from engine.storage.journal.journal import Journal
 from engine.storage.sums.date_sum_cache import CACHE_FILE
 from postingengine.v1.outcome_pb2 import Outcome
 from postingengine.v1.transfer_pb2 import TransferFlag
-from tests.support.business_days import close_now
-from tests.support.entry_sums import CODE, ask, signed
-from tests.support.running_cluster import Running, running, two_groups
+from tests.support.clusters.running_cluster import Running, running, two_groups
+from tests.support.service.business_days import close_now
+from tests.support.storage.entry_sums import CODE, ask, signed
 
 FIRST = date(2024, 2, 27)
 DAYS = [FIRST, *(FIRST + timedelta(days=days) for days in (1, 2, 5))]

@@ -6,7 +6,7 @@ import pytest
 
 from postingengine.v1.admin_service_pb2 import ListOpenRequest
 from postingengine.v1.transfer_pb2 import TransferKind
-from tests.support.running_cluster import running, two_groups
+from tests.support.clusters.running_cluster import running, two_groups
 
 RESERVE = TransferKind.TRANSFER_KIND_RESERVE
 

@@ -11,8 +11,8 @@ from engine.rpc.faults import fault_from_rpc_error
 from postingengine.messages import entry_of
 from postingengine.v1.posting_service_pb2 import ListEntriesRequest, ListEntriesResponse
 from postingengine.v1.transfer_pb2 import TransferKind
-from tests.support.running_cluster import running, two_groups
-from tests.support.running_node import WAIT_S_MAX, Node, cluster, identity, running_node, transfer
+from tests.support.clusters.running_cluster import running, two_groups
+from tests.support.clusters.running_node import WAIT_S_MAX, Node, cluster, identity, running_node, transfer
 
 ALICE, BOB = identity(0xA11CE), identity(0xB0B)
 DAY_NS = 86_400_000_000_000

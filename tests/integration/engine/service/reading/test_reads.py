@@ -22,7 +22,7 @@ from postingengine.v1.account_pb2 import Account, AccountFlag, AccountUpdate
 from postingengine.v1.finding_pb2 import ListAccountsRequest, ListTransfersRequest
 from postingengine.v1.transfer_pb2 import ChainState, ReservationState, TransferFlag, TransferKind
 from postingengine.v1.types_pb2 import Consistency, GroupLogIndex, Uint128
-from tests.support.running_node import WAIT_S_MAX, Node, cluster, identity, running_node, transfer
+from tests.support.clusters.running_node import WAIT_S_MAX, Node, cluster, identity, running_node, transfer
 
 ALICE, BOB = identity(0xA11CE), identity(0xB0B)
 REFERENCE = b"customer-0000042"

@@ -13,17 +13,17 @@ import pytest
 
 from engine.core.cross_group.plan import LegGroups, PlannedTransaction, TransactionPlan, build_transaction
 from engine.core.cross_group.states import State, Step, StepCommand, TransactionState
+from engine.core.formats.records import LAST_WORD, TIMESTAMP, Kind, Words
 from engine.core.outcomes import Outcome
-from engine.core.records import LAST_WORD, TIMESTAMP, Kind, Words
 from engine.service.recovery import refusals
 from engine.service.reused_ids.worker import RpcGroupLookup
 from engine.storage.cross_group import unreported_refusals
 from postingengine.v1.account_pb2 import AccountFlag
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest
 from tests.simulation.virtual_loop import virtually
-from tests.support.peer_groups import Groups, accounts_of, running, two_groups
-from tests.support.protocol_rows import linked
-from tests.support.running_node import WAIT_S_MAX, running_node, transfer
+from tests.support.clusters.running_node import WAIT_S_MAX, running_node, transfer
+from tests.support.core.protocol_rows import linked
+from tests.support.service.peer_groups import Groups, accounts_of, running, two_groups
 
 
 @pytest.fixture(autouse=True)

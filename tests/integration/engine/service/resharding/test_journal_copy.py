@@ -18,7 +18,7 @@ from engine.service.resharding.peer_clients import _build_journal_reader
 from engine.storage.journal.block import GENESIS_HASH, HEADER, HEADER_BYTES, MAGIC
 from engine.storage.journal.pages import JournalCopyCursor
 from postingengine.v1.admin_service_pb2 import ReadJournalResponse
-from tests.support.running_cluster import two_groups
+from tests.support.clusters.running_cluster import two_groups
 
 ENDLESS = HEADER.pack(MAGIC, 1, 0, 64, 6, 1, 1, 50, 1 << 31, 0, 0, 0, GENESIS_HASH, GENESIS_HASH)
 """The beginning of a block whose number of rows was damaged."""

@@ -37,10 +37,10 @@ from engine.storage.recovery import open_state_machine
 from postingengine.v1.admin_service_pb2 import AddLedgerRequest, DescribeClusterRequest, ReadDaysRequest
 from postingengine.v1.event_pb2 import GroupPosition, SubscribeRequest, SubscribeResponse
 from router.subscriptions import SubscribeHandler
+from tests.support.clusters.running_cluster import routing, two_groups
+from tests.support.clusters.running_node import Node, channel_to, identity, running_node
 from tests.support.fake_time import let_pass
-from tests.support.running_cluster import routing, two_groups
-from tests.support.running_node import Node, channel_to, identity, running_node
-from tests.support.storage_histories import GENESIS_NS, apply_all, change_record, opened, settings_record
+from tests.support.storage.histories import GENESIS_NS, apply_all, change_record, opened, settings_record
 
 T = TypeVar("T")
 

@@ -6,7 +6,7 @@ from typing import Any
 import grpc
 import pytest
 
-from engine.core.records import Words
+from engine.core.formats.records import Words
 from engine.peer.v1.peer_service_pb2 import AnnounceIdsRequest, ReadFingerprintsRequest, ReadFingerprintsResponse
 from engine.peer.v1.peer_service_pb2_grpc import PeerServiceStub
 from engine.rpc.faults import CallFailed
@@ -16,8 +16,8 @@ from engine.service.reused_ids.checker import IdChecker
 from engine.service.reused_ids.findings import ComparisonCursor
 from engine.service.reused_ids.fingerprint_store import FINGERPRINTS_FILE, MANIFEST_FILE, FingerprintStore
 from engine.service.reused_ids.worker import RpcGroupLookup
-from tests.support.running_cluster import running, two_groups, until
-from tests.support.running_node import channel_to, identity, transfer
+from tests.support.clusters.running_cluster import running, two_groups, until
+from tests.support.clusters.running_node import channel_to, identity, transfer
 
 POSTED = 1
 REUSED = 77

@@ -16,7 +16,7 @@ from click.testing import CliRunner
 
 from cli.main import posting_engine
 from engine.config import ClusterConfig, initial_settings
-from engine.core.records import Words
+from engine.core.formats.records import Words
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.peer.v1.peer_service_pb2 import ReadReusedIdsRequest, ReadReusedIdsResponse
 from engine.peer.v1.peer_service_pb2_grpc import PeerServiceStub
@@ -32,9 +32,9 @@ from postingengine.v1.admin_service_pb2 import AuditRequest
 from postingengine.v1.transfer_pb2 import ReservationState, StoredTransfer, Transfer, TransferFlag, TransferKind
 from postingengine.v1.types_pb2 import Uint128
 from tests.simulation.virtual_loop import virtually
-from tests.support.runbook import advised
-from tests.support.running_cluster import Running, running, two_groups
-from tests.support.running_node import identity, transfer
+from tests.support.clusters.running_cluster import Running, running, two_groups
+from tests.support.clusters.running_node import identity, transfer
+from tests.support.manual.runbook import advised
 
 REUSED = 77
 POSTED = 1

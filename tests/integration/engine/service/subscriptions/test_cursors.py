@@ -41,9 +41,9 @@ from postingengine.v1.admin_service_pb2 import (
 from postingengine.v1.event_pb2 import GroupPosition, KeepPlaceRequest, KeepPlaceResponse, SubscribeResponse
 from router.subscriptions import keep_place, resolve_placeholder
 from tests.simulation.virtual_loop import virtually
-from tests.support.running_cluster import Running, running, two_groups, until
-from tests.support.running_node import identity
-from tests.support.storage_histories import IDENTITY, TINY, History, apply_all, change_record, opened
+from tests.support.clusters.running_cluster import Running, running, two_groups, until
+from tests.support.clusters.running_node import identity
+from tests.support.storage.histories import IDENTITY, TINY, History, apply_all, change_record, opened
 
 BOOKS, MAIL = SubscriptionCursor("books", 7, 70), SubscriptionCursor("mail", 9, 90)
 WAIT_S = 20.0

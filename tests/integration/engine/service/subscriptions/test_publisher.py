@@ -10,15 +10,15 @@ from typing import Any
 import grpc
 import pytest
 
+from engine.core.formats.record_objects import Event, unpack
+from engine.core.formats.records import Kind
 from engine.core.outcomes import Outcome
-from engine.core.record_objects import Event, unpack
-from engine.core.records import Kind
 from engine.replication.single_replica_log import SingleReplicaLog
 from engine.service.subscriptions import publisher
 from postingengine.v1.event_pb2 import EventKind, GroupPosition, SubscribeRequest, SubscribeResponse
 from postingengine.v1.transfer_pb2 import TransferKind
 from postingengine.v1.types_pb2 import Uint128
-from tests.support.running_node import Node, cluster, identity, running_node, transfer
+from tests.support.clusters.running_node import Node, cluster, identity, running_node, transfer
 
 WAIT_S_MAX = 20.0
 ALICE, BOB, CARL = (identity(number) for number in (1, 2, 3))

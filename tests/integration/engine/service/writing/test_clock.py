@@ -13,10 +13,10 @@ from cli.main import posting_engine
 from engine.replication.interface import ClockReading, ReplicaStatus, ReplicatedLog, Role
 from engine.service.health_monitors import ClockMonitor
 from engine.service.writing.clock import REMOTE_TIME_AHEAD_NS_MAX, GroupClock, since_boot_ns
-from tests.support.metrics_scrape import figures, with_metrics
+from tests.support.clusters.metrics_scrape import figures, with_metrics
+from tests.support.clusters.running_node import cluster, identity, running_node, transfer
+from tests.support.manual.runbook import advised
 from tests.support.ports import free_address
-from tests.support.runbook import advised
-from tests.support.running_node import cluster, identity, running_node, transfer
 
 S = 10**9
 DAY = 86_400 * S

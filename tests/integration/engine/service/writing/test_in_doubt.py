@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from engine.core.cross_group.states import Step, StepCommand
+from engine.core.formats.records import Kind
 from engine.core.outcomes import Outcome
-from engine.core.records import Kind
 from engine.rpc.faults import CallFailed, Logged, Reason, fault_from_status, overloaded
 from engine.service.recovery.worker import RecoveryWorker
 from engine.service.writing.batcher import Batcher
@@ -17,10 +17,10 @@ from engine.service.writing.in_doubt import InDoubtResolver
 from engine.service.writing.submission import Submission
 from postingengine.v1.account_pb2 import AccountFlag
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest
-from tests.support.core_in_doubt import Doubts
-from tests.support.core_steps import OURS
-from tests.support.peer_groups import NEVER_MS, accounts_of, running
-from tests.support.running_node import transfer
+from tests.support.clusters.running_node import transfer
+from tests.support.core.in_doubt import Doubts
+from tests.support.core.steps import OURS
+from tests.support.service.peer_groups import NEVER_MS, accounts_of, running
 
 LONG_S = 3600
 SOON_S = 60

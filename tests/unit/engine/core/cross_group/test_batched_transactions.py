@@ -14,8 +14,8 @@ from engine.core.cross_group.batched_transactions import (
 from engine.core.cross_group.driver import next_steps, reportable_decision
 from engine.core.cross_group.plan import LegGroups, PlannedTransaction, TransactionPlan, build_transaction
 from engine.core.cross_group.states import ReservationState, State, Step, TransactionState
-from engine.core.records import CALLER_TRANSFER_KINDS, Kind, as_words
-from tests.support.protocol_rows import laid_out, row
+from engine.core.formats.records import CALLER_TRANSFER_KINDS, Kind, as_words
+from tests.support.core.protocol_rows import laid_out, row
 
 A, B = 0, 1
 CHAINS = {kind: laid_out(row(kind=kind), sides=((A, B),)) for kind in CALLER_TRANSFER_KINDS}

@@ -10,9 +10,9 @@ from engine.core.cross_group.driver import (
 )
 from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.cross_group.states import ReservationState, State, Step, StepCommand, TransactionState
+from engine.core.formats.records import Kind
 from engine.core.outcomes import Outcome
-from engine.core.records import Kind
-from tests.support.protocol_rows import laid_out, row
+from tests.support.core.protocol_rows import laid_out, row
 
 A, B, C = 0, 1, 2
 PLAIN = laid_out(row(), sides=((A, B),))

@@ -25,11 +25,11 @@ from engine.core.cross_group.plan import (
     plan_transaction,
     rows_as_requested,
 )
+from engine.core.formats.records import AMOUNT_ALL, Flag, Kind, as_words
 from engine.core.outcomes import Outcome
 from engine.core.placement import compute_account_slot
-from engine.core.records import AMOUNT_ALL, Flag, Kind, as_words
+from tests.support.core.protocol_rows import laid_out, linked, row
 from tests.support.paths import TESTS
-from tests.support.protocol_rows import laid_out, linked, row
 
 A, B, C = 0, 1, 2
 

@@ -3,8 +3,8 @@
 import pytest
 
 from engine.core.cross_group.required_funds import RequiredAmount, find_required_amount
-from engine.core.record_objects import Event
-from engine.core.records import AMOUNT_ALL, Flag, Kind
+from engine.core.formats.record_objects import Event
+from engine.core.formats.records import AMOUNT_ALL, Flag, Kind
 
 POOL, SHOP, BANK = (name.ljust(16, b"\0") for name in (b"pool", b"shop", b"bank"))
 

@@ -9,7 +9,7 @@ from engine.core.cross_group.driver import leg_outcomes, reportable_decision
 from engine.core.cross_group.resolve_outcome import GroupRecord, OutcomeCertainty, ResolvedOutcome, resolve_outcome
 from engine.core.cross_group.states import REFUSED_STATES, State, TransactionState
 from engine.core.outcomes import Outcome
-from tests.support.protocol_rows import laid_out, row
+from tests.support.core.protocol_rows import laid_out, row
 
 OTHER, DECIDER = 0, 1
 WORDS = {

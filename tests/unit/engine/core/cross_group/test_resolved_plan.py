@@ -14,11 +14,11 @@ from engine.core.cross_group.plan import (
 from engine.core.cross_group.resolved_plan import plan_resolved
 from engine.core.cross_group.states import Step, StepCommand
 from engine.core.cross_group.step_record import build_steps, legs_carried
-from engine.core.record_objects import Event, pack
-from engine.core.records import AMOUNT_ALL, Flag, Kind
+from engine.core.formats.record_objects import Event, pack
+from engine.core.formats.records import AMOUNT_ALL, Flag, Kind
 from engine.rpc.faults import CallFailed, Reason
 from engine.service.api.transaction_steps import validate_steps
-from tests.support.core_scenario import ALICE, BOB, chain
+from tests.support.core.scenario import ALICE, BOB, chain
 
 RESERVATION, PAYMENT = b"r" * 16, b"p" * 16
 SIDE = LegGroups(0, 0)

@@ -24,9 +24,9 @@ from engine.core.cross_group.states import (
     reduce_reservation,
     took_effect,
 )
+from engine.core.formats.records import Kind
 from engine.core.outcomes import Outcome
-from engine.core.records import Kind
-from tests.support.protocol_rows import laid_out, row
+from tests.support.core.protocol_rows import laid_out, row
 
 A, B = 0, 1
 POST = laid_out(row(), sides=((A, B),))

@@ -41,11 +41,11 @@ from engine.core.cross_group.step_responses import (
     read_states,
     split_step_responses,
 )
+from engine.core.formats.records import AMOUNT_ALL, Kind, as_words
 from engine.core.outcomes import Outcome
-from engine.core.records import AMOUNT_ALL, Kind, as_words
+from tests.support.core.protocol_rows import laid_out, row
+from tests.support.core.step_samples import A, B, C, decided_one_after_another, runs_of_batched_steps
 from tests.support.paths import TESTS
-from tests.support.protocol_rows import laid_out, row
-from tests.support.step_samples import A, B, C, decided_one_after_another, runs_of_batched_steps
 
 GOLDEN = TESTS / "golden"
 PLAIN = laid_out(row("plain"), sides=((A, B),))

@@ -6,7 +6,7 @@ import pytest
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import PAYLOAD_HEADER, StepRecord, StepsDecodeError, decode_steps, encode_steps
 from engine.core.cross_group.step_summary import decision_times, sides_of_payload, summarize_steps
-from tests.support.step_samples import decided_one_after_another, runs_of_batched_steps
+from tests.support.core.step_samples import decided_one_after_another, runs_of_batched_steps
 
 RUN_BYTES = 24
 

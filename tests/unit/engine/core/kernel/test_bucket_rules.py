@@ -7,13 +7,13 @@ import pytest
 from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.cross_group.states import State, Step, StepCommand
 from engine.core.cross_group.step_responses import IN_DOUBT, SHORT
-from engine.core.log_record import RULES_7, RULES_9
+from engine.core.formats.log_record import RULES_7, RULES_9
+from engine.core.formats.records import AMOUNT_ALL, AccountFlag, Flag, Kind
 from engine.core.outcomes import Outcome, ResultFlag
-from engine.core.records import AMOUNT_ALL, AccountFlag, Flag, Kind
-from tests.support.core_buckets import LIMITED, Buckets
-from tests.support.core_scenario import ALICE, BOB, CAROL
-from tests.support.core_step_histories import run_step_history
-from tests.support.core_steps import FAR, OURS, STRANGER
+from tests.support.core.buckets import LIMITED, Buckets
+from tests.support.core.scenario import ALICE, BOB, CAROL
+from tests.support.core.step_histories import run_step_history
+from tests.support.core.steps import FAR, OURS, STRANGER
 
 CAPPED = AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS
 MISSING_ID = b"never was posted"

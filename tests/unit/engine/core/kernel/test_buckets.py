@@ -11,14 +11,14 @@ from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.cross_group.states import State, Step, StepCommand
 from engine.core.cross_group.step_record import build_steps
 from engine.core.cross_group.step_responses import SHORT
+from engine.core.formats.log_record import FORMAT_VERSION, RULES_5
+from engine.core.formats.record_objects import Event, unpack
+from engine.core.formats.records import AccountFlag, Flag, Kind
 from engine.core.kernel.arrays import DEADLINE_COUNT
-from engine.core.log_record import FORMAT_VERSION, RULES_5
 from engine.core.model.rules import LedgerRules
 from engine.core.model.state import ModelAccount
 from engine.core.model.steps import StepModel
 from engine.core.outcomes import Outcome, ResultFlag
-from engine.core.record_objects import Event, unpack
-from engine.core.records import AccountFlag, Flag, Kind
 from engine.core.split.buckets import (
     BUCKET_STATE,
     AccountPresence,
@@ -29,13 +29,13 @@ from engine.core.split.buckets import (
     is_share_id,
     share_id,
 )
-from tests.support.core_buckets import LIMITED, SHOP, Buckets
-from tests.support.core_histories import ELSEWHERE, RESERVED_ACCOUNT
-from tests.support.core_scenario import ALICE, BOB, CAROL
-from tests.support.core_scenario import chain as linked
-from tests.support.core_step_histories import run_step_history
-from tests.support.core_steps import FAR, OURS
-from tests.support.model_and_kernel import Given, Twins, run_history
+from tests.support.core.buckets import LIMITED, SHOP, Buckets
+from tests.support.core.histories import ELSEWHERE, RESERVED_ACCOUNT
+from tests.support.core.model_and_kernel import Given, Twins, run_history
+from tests.support.core.scenario import ALICE, BOB, CAROL
+from tests.support.core.scenario import chain as linked
+from tests.support.core.step_histories import run_step_history
+from tests.support.core.steps import FAR, OURS
 from tests.support.paths import TESTS
 
 GOLDEN = TESTS / "golden"

@@ -4,18 +4,18 @@ from random import Random
 
 import pytest
 
-from engine.core.apply_batch import apply_events
+from engine.core.apply.batch import apply_events
 from engine.core.batch_io import build_empty_preload
 from engine.core.cross_group.states import State, Step, StepCommand
+from engine.core.formats.log_record import RULES_9, RULES_11
+from engine.core.formats.record_objects import Event, pack
+from engine.core.formats.records import AccountFlag, Flag, Kind, as_words
 from engine.core.ledger_state import LedgerState
-from engine.core.log_record import RULES_9, RULES_11
 from engine.core.outcomes import Outcome, ResultFlag
-from engine.core.record_objects import Event, pack
-from engine.core.records import AccountFlag, Flag, Kind, as_words
-from tests.support.core_in_doubt import Doubts
-from tests.support.core_scenario import ALICE, BEGIN, BOB, CAROL, DAVE
-from tests.support.core_scenario import chain as linked
-from tests.support.core_steps import FAR, OURS, STRANGER
+from tests.support.core.in_doubt import Doubts
+from tests.support.core.scenario import ALICE, BEGIN, BOB, CAROL, DAVE
+from tests.support.core.scenario import chain as linked
+from tests.support.core.steps import FAR, OURS, STRANGER
 
 
 def test_money_that_may_come_back_is_neither_there_nor_lacking() -> None:

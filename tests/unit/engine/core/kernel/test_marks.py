@@ -5,19 +5,19 @@ from random import Random
 import pytest
 
 from engine.core.cross_group.states import State, Step, StepCommand
-from engine.core.log_record import RULES_9, RULES_12
+from engine.core.formats.log_record import RULES_9, RULES_12
+from engine.core.formats.record_objects import Event
+from engine.core.formats.records import AccountFlag, Flag, Kind
 from engine.core.model.rules import LedgerRules
 from engine.core.outcomes import Outcome, ResultFlag
-from engine.core.record_objects import Event
-from engine.core.records import AccountFlag, Flag, Kind
 from engine.core.split.marks import AccountMark, build_mark
 from engine.core.split.pools import AccountCounters, BucketBalances
-from tests.support.core_buckets import LIMITED, Buckets
-from tests.support.core_histories import settings
-from tests.support.core_scenario import ALICE, BOB
-from tests.support.core_step_histories import StepHistory
-from tests.support.core_steps import FAR, OURS
-from tests.support.model_and_kernel import Twins, check_books
+from tests.support.core.buckets import LIMITED, Buckets
+from tests.support.core.histories import settings
+from tests.support.core.model_and_kernel import Twins, check_books
+from tests.support.core.scenario import ALICE, BOB
+from tests.support.core.step_histories import StepHistory
+from tests.support.core.steps import FAR, OURS
 
 
 def mark_account(

@@ -5,11 +5,11 @@ import pytest
 from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.cross_group.states import State, Step, StepCommand
 from engine.core.cross_group.step_record import build_steps
-from engine.core.log_record import FORMAT_VERSION, RULES_5
+from engine.core.formats.log_record import FORMAT_VERSION, RULES_5
+from engine.core.formats.records import Flag, Kind
 from engine.core.outcomes import Outcome
-from engine.core.records import Flag, Kind
-from tests.support.core_scenario import ALICE, BOB, CAROL
-from tests.support.core_steps import FAR, OURS, STRANGER, FarStory
+from tests.support.core.scenario import ALICE, BOB, CAROL
+from tests.support.core.steps import FAR, OURS, STRANGER, FarStory
 
 THERE_AND_BACK = ((OURS, FAR), (FAR, OURS), (OURS, FAR))
 

@@ -12,13 +12,13 @@ from engine.core.cross_group.plan import (
 )
 from engine.core.cross_group.states import State, Step, StepCommand
 from engine.core.cross_group.step_responses import IN_DOUBT
-from engine.core.log_record import RULES_10, RULES_13
+from engine.core.formats.log_record import RULES_10, RULES_13
+from engine.core.formats.record_objects import Event
+from engine.core.formats.records import AMOUNT_ALL, Flag, Kind
 from engine.core.outcomes import Outcome, ResultFlag
-from engine.core.record_objects import Event
-from engine.core.records import AMOUNT_ALL, Flag, Kind
-from tests.support.core_scenario import ALICE, BOB
-from tests.support.core_step_histories import ResolvedHistory, run_step_history
-from tests.support.core_steps import FAR, OURS, STRANGER, FarStory
+from tests.support.core.scenario import ALICE, BOB
+from tests.support.core.step_histories import ResolvedHistory, run_step_history
+from tests.support.core.steps import FAR, OURS, STRANGER, FarStory
 
 
 def build_chain(story: FarStory, dependent: Event, amount: int, returned: int = 0) -> PlannedTransaction:

@@ -8,8 +8,8 @@ import pytest
 from engine.core.bounds import GROUPS_MAX
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import StepsDecodeError, decode_steps
-from engine.core.log_record import RULES_8, Caller, decode_log_record
-from engine.core.records import Flag, Kind
+from engine.core.formats.log_record import RULES_8, Caller, decode_log_record
+from engine.core.formats.records import Flag, Kind
 from engine.core.runs.request import (
     SETTLED_ROWS_MAX,
     are_reserve_runs,
@@ -19,9 +19,8 @@ from engine.core.runs.request import (
     join_requests,
     require_valid_runs,
 )
-from tests.support.paths import TESTS
-from tests.support.protocol_rows import row
-from tests.support.run_requests import (
+from tests.support.core.protocol_rows import row
+from tests.support.core.run_requests import (
     Run,
     Settlement,
     build_request,
@@ -30,6 +29,7 @@ from tests.support.run_requests import (
     list_runs,
     list_settlements,
 )
+from tests.support.paths import TESTS
 
 GOLDEN = TESTS / "golden"
 RESERVE = Run(Step.RESERVE, 0, 1, [row("t1"), row("t2", amount=1 << 70)], 9_000)

@@ -6,13 +6,13 @@ import numpy as np
 import pytest
 
 from engine.core.cross_group.states import Step
-from engine.core.records import Flag, Kind, as_words
+from engine.core.formats.records import Flag, Kind, as_words
 from engine.core.runs.request import require_valid_runs
 from engine.core.runs.results import RunResults
 from engine.core.runs.routing import Phase
-from router.cross_group.plain_posts import PlainPosts
-from tests.support.protocol_rows import row
-from tests.support.run_requests import Run, Settlement, list_runs, list_settlements
+from router.posting.plain_posts import PlainPosts
+from tests.support.core.protocol_rows import row
+from tests.support.core.run_requests import Run, Settlement, list_runs, list_settlements
 
 DEADLINE_NS = 77_000
 

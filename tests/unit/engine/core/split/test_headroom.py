@@ -4,7 +4,7 @@ import math
 
 import numpy as np
 
-from engine.core.records import AMOUNT_ALL, AccountFlag
+from engine.core.formats.records import AMOUNT_ALL, AccountFlag
 from engine.core.split.buckets import BUCKET_STATE, parse_bucket_report
 from engine.core.split.headroom import compute_headroom, compute_local_headroom
 from engine.core.velocity_limits import VELOCITY_FLAGS

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from engine.core.records import AccountFlag
+from engine.core.formats.records import AccountFlag
 from engine.core.split.pools import (
     AccountCounters,
     AccountSide,

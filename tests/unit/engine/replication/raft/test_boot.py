@@ -19,7 +19,7 @@ from engine.replication.raft.settings import RaftSettings
 from engine.replication.wal.disk import Disk
 from engine.replication.wal.segment_format import LogOwner
 from engine.replication.wal.segmented_log import SegmentedLog
-from tests.support.log_folders import append_records, records_of
+from tests.support.replication.log_folders import append_records, records_of
 
 OWNER = LogOwner("ab" * 16, 3, "a")
 PLACEMENT = ReplicaPlacement(*OWNER, members=("a", "b", "c"))

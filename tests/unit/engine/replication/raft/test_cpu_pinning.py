@@ -13,7 +13,7 @@ from engine.replication.raft.cpu_pinning import RECORDS_PER_TICK_MIN, EventLoopP
 from engine.replication.raft.settings import TICK_S
 from engine.replication.transport.messages import StaleTerm
 from engine.short_path import SINGLE_REQUEST_BYTES_MAX
-from tests.support.raft_harness import Bench
+from tests.support.replication.raft_harness import Bench
 
 
 def current_cpus():

@@ -18,7 +18,7 @@ from engine.replication.transport.messages import (
     VoterAnnouncement,
     VoteRequest,
 )
-from tests.support.raft_harness import CLUSTER, FOLDER, GROUP, NEW, OLD, hello
+from tests.support.replication.raft_harness import CLUSTER, FOLDER, GROUP, NEW, OLD, hello
 
 
 @pytest.mark.parametrize(

@@ -16,8 +16,8 @@ from engine.replication.transport.messages import (
     ReplicaProgress,
     Vote,
 )
-from tests.support import raft_harness
-from tests.support.raft_harness import OLD, Bench, hello
+from tests.support.replication import raft_harness
+from tests.support.replication.raft_harness import OLD, Bench, hello
 
 
 class ShownClock:

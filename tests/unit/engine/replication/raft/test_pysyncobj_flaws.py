@@ -22,8 +22,8 @@ from engine.replication.wal.segment_format import LogOwner
 from engine.replication.wal.segmented_log import SegmentedLog
 from tests.simulation.disk import Crash
 from tests.simulation.virtual_loop import VirtualLoop
-from tests.support.peer_connections import Side, free_peer
-from tests.support.raft_harness import CLUSTER, FOLDER, GROUP, Bench, hello
+from tests.support.replication.peer_connections import Side, free_peer
+from tests.support.replication.raft_harness import CLUSTER, FOLDER, GROUP, Bench, hello
 
 RECORD = b"record"
 

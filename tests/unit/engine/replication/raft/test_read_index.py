@@ -8,8 +8,8 @@ from engine.replication.interface import ClockReading
 from engine.replication.raft.boot import HostEnvironment
 from engine.replication.raft.settings import TICK_S
 from engine.replication.transport.messages import Append, ClockRequest, ClockResponse, StaleTerm
-from tests.support import raft_harness
-from tests.support.raft_harness import OLD, hello
+from tests.support.replication import raft_harness
+from tests.support.replication.raft_harness import OLD, hello
 
 
 class Clock:

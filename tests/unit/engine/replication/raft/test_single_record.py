@@ -6,7 +6,7 @@ from engine import short_path
 from engine.replication.raft.log import STREAM_HEARTBEAT_DELAY_S, STREAM_RECORDS_PER_TICK_MIN
 from engine.replication.raft.sender import AppendSender
 from engine.replication.transport.messages import Ack, Append, StaleTerm
-from tests.support.raft_harness import Bench
+from tests.support.replication.raft_harness import Bench
 
 RECORD = b"one payment"
 

@@ -17,7 +17,7 @@ from engine.replication.raft.snapshot import (
 )
 from engine.replication.transport.messages import Ack, Append, SnapshotAck, SnapshotPiece
 from tests.simulation.store import SNAPSHOT_FOLDER
-from tests.support.raft_harness import Bench
+from tests.support.replication.raft_harness import Bench
 
 RECORDS = 10
 

@@ -18,7 +18,7 @@ from engine.replication.transport.messages import (
     VoterAnnouncement,
     VoteRequest,
 )
-from tests.support.raft_harness import NEW, OLD, Bench, hello
+from tests.support.replication.raft_harness import NEW, OLD, Bench, hello
 
 ALL = ("a", "b", "c", "d")
 

@@ -18,8 +18,8 @@ from engine.replication.transport.frames import (
 )
 from engine.replication.transport.messages import Ack, Append, Ping
 from engine.replication.transport.transport import AsyncioTransport, PeerAddress, PeerSecurity
-from tests.support.certificates import certificate
-from tests.support.peer_connections import Pair, Side, free_peer, until
+from tests.support.replication.peer_connections import Pair, Side, free_peer, until
+from tests.support.security.certificates import certificate
 
 
 def append_of(records: list[bytes]) -> Append:

@@ -9,7 +9,7 @@ from engine.replication.transport import transport
 from engine.replication.transport.connection import PeerConnection
 from engine.replication.transport.transport import AsyncioTransport
 from tests.support.fake_time import let_pass
-from tests.support.peer_connections import Pair, Side, free_peer
+from tests.support.replication.peer_connections import Pair, Side, free_peer
 
 STEADY_S = 1.0
 

@@ -16,8 +16,7 @@ from engine.replication.wal.segment_format import (
     size_on_disk,
 )
 from engine.replication.wal.segmented_log import SegmentedLog
-from tests.support.crash_images import Image, Write
-from tests.support.log_folders import (
+from tests.support.replication.log_folders import (
     FOLDER,
     OWNER,
     SEGMENT_BYTES,
@@ -29,8 +28,9 @@ from tests.support.log_folders import (
     segment_numbers,
     segment_path,
 )
-from tests.support.memory_disk import MemoryDisk
-from tests.support.step_worker import StepWorker
+from tests.support.replication.memory_disk import MemoryDisk
+from tests.support.replication.step_worker import StepWorker
+from tests.support.storage.crash_images import Image, Write
 
 SALT = 1
 

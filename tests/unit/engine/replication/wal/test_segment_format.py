@@ -27,9 +27,9 @@ from engine.replication.wal.segment_format import (
     unpack_position,
 )
 from engine.replication.wal.segmented_log import SegmentedLog
-from tests.support.crash_images import Image
-from tests.support.memory_disk import MemoryDisk
 from tests.support.paths import TESTS
+from tests.support.replication.memory_disk import MemoryDisk
+from tests.support.storage.crash_images import Image
 
 GOLDEN: Final = TESTS / "golden" / "log_segment_1.hex"
 FOLDER: Final = Path("/log")

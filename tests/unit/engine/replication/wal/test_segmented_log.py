@@ -7,8 +7,7 @@ import pytest
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.replication.wal.segmented_log import SegmentedLog
 from engine.replication.wal.segments import SegmentFiles
-from tests.support.crash_images import Operation, Resize, Sync
-from tests.support.log_folders import (
+from tests.support.replication.log_folders import (
     CACHE_BYTES,
     FOLDER,
     OWNER,
@@ -20,8 +19,9 @@ from tests.support.log_folders import (
     segment_numbers,
     segment_path,
 )
-from tests.support.memory_disk import MemoryDisk
-from tests.support.step_worker import StepWorker
+from tests.support.replication.memory_disk import MemoryDisk
+from tests.support.replication.step_worker import StepWorker
+from tests.support.storage.crash_images import Operation, Resize, Sync
 
 
 def reopened(disk: MemoryDisk, log: SegmentedLog) -> SegmentedLog:

@@ -6,8 +6,8 @@ import pytest
 from crc32c import crc32c
 
 from engine.replication.wal import segmented_log
-from tests.support.log_folders import SEGMENT_BYTES, open_log, record_of, records_of, segment_path
-from tests.support.memory_disk import MemoryDisk
+from tests.support.replication.log_folders import SEGMENT_BYTES, open_log, record_of, records_of, segment_path
+from tests.support.replication.memory_disk import MemoryDisk
 
 ZEROED_BYTES = 1000
 

@@ -6,9 +6,9 @@ import functools
 import pytest
 
 from engine.rpc.faults import CallFailed, Reason, invalid, unavailable
+from engine.rpc.grpc.server import REQUEST_BYTES_MAX, CallLimiter, wrap_unary_handler
 from engine.rpc.reads import queue as queues
 from engine.rpc.reads.queue import LOOKUPS, DivideBatch, QueueLimits, ReadQueue
-from engine.rpc.server import REQUEST_BYTES_MAX, CallLimiter, wrap_unary_handler
 from tests.simulation.virtual_loop import virtually
 
 

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from engine.config import LimitsConfig
-from engine.core.records import RECORD_DTYPE, Flag, Kind, Words
+from engine.core.formats.records import RECORD_DTYPE, Flag, Kind, Words
 from engine.core.roles import GRANTS_MAX, Grant, Policy, Role, Roles, check_roles
 from engine.core.settings import Settings, decode_settings, encode_settings
 from engine.core.settings_change import SetRoles, apply_settings_change, decode_change, describe_settings, encode_change
@@ -16,7 +16,7 @@ from engine.rpc.process.metrics import render_metrics
 from engine.rpc.security import access
 from engine.rpc.security.access import AccessControl
 from engine.rpc.security.caller_limits import CallerLimits, CallerRules
-from tests.support.storage_histories import SETTINGS
+from tests.support.storage.histories import SETTINGS
 
 ALICE = Grant("alice", Role.ADMIN)
 CLUSTER = "0123456789abcdef" * 2

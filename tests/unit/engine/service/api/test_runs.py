@@ -14,7 +14,7 @@ from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.cross_group.states import State, Step, StepCommand
 from engine.core.cross_group.step_record import build_steps
 from engine.core.cross_group.step_responses import IN_DOUBT
-from engine.core.records import Flag
+from engine.core.formats.records import Flag
 from engine.core.runs.request import SETTLED_ROWS_MAX, RunRequest
 from engine.core.runs.results import RunResults
 from engine.replication.interface import LIMITS_FORMAT_LEVEL, RUNS_FORMAT_LEVEL, ReplicaStatus, Role
@@ -26,10 +26,10 @@ from engine.service.writing.run_queue import RunSubmission
 from engine.service.writing.submission import Caller
 from postingengine.v1.account_pb2 import AccountFlag
 from postingengine.v1.types_pb2 import Uint128
-from tests.support.peer_groups import EPOCH, NEVER_MS, Groups, accounts_of, running
-from tests.support.protocol_rows import row
-from tests.support.run_requests import Run, Settlement, build_request, encode_payload
-from tests.support.scripted_log import ScriptedLog
+from tests.support.core.protocol_rows import row
+from tests.support.core.run_requests import Run, Settlement, build_request, encode_payload
+from tests.support.service.peer_groups import EPOCH, NEVER_MS, Groups, accounts_of, running
+from tests.support.service.scripted_log import ScriptedLog
 
 RESERVE = Run(Step.RESERVE, 0, 1, [row("t1"), row("t2")])
 SETTLEMENT = Settlement(5, 50, 60, 4)

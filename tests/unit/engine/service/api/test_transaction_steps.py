@@ -17,14 +17,14 @@ from engine.core.cross_group.step_responses import (
     build_step_responses,
     read_states,
 )
-from engine.core.records import Kind
+from engine.core.formats.records import Kind
 from engine.rpc.faults import CallFailed, Reason, unavailable
 from engine.service.api.transaction_steps import MULTI_LEG_PER_JOB_MAX, handle_steps
 from engine.service.replica import Replica
 from engine.service.writing.in_doubt import InDoubtStepCache
 from engine.service.writing.submission import Caller
 from tests.simulation.virtual_loop import virtually
-from tests.support.protocol_rows import laid_out, row
+from tests.support.core.protocol_rows import laid_out, row
 
 ME = Caller("me", 1)
 

@@ -9,12 +9,12 @@ from engine.core.bounds import CHAIN_LEGS_MAX, IDENTITY_BYTES_MAX, LOG_RECORD_BY
 from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.cross_group.states import Step, StepCommand
 from engine.core.cross_group.step_record import StepRecord, build_steps, encode_steps, join_steps
-from engine.core.log_record import Caller as RecordCaller
-from engine.core.log_record import RecordKind, encode_log_record
-from engine.core.records import Kind
+from engine.core.formats.log_record import Caller as RecordCaller
+from engine.core.formats.log_record import RecordKind, encode_log_record
+from engine.core.formats.records import Kind
 from engine.rpc.faults import INVALID_ARGUMENT, CallFailed, Fault
 from engine.service.api.transaction_steps import validate_steps
-from tests.support.protocol_rows import laid_out, row
+from tests.support.core.protocol_rows import laid_out, row
 
 PLAIN = laid_out(row("t1"), sides=((0, 1),))
 LONG = laid_out(

@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 
 from engine.core.bounds import SLOTS
 from engine.core.cross_group.states import Step
+from engine.core.formats.records import Kind, Words
 from engine.core.placement import compute_account_slot
-from engine.core.records import Kind, Words
 from engine.service.hot_accounts.sketch import COUNTERS_MAX, ROWS_COUNTED_MAX, HeavyHitterSketch
 
 SEED = 77

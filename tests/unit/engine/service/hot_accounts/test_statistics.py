@@ -8,8 +8,8 @@ import pytest
 
 from engine.config import HotAccountsConfig, HotAccountsPolicy, parse_config
 from engine.core.bounds import SLOTS
+from engine.core.formats.records import AccountFlag, Kind, Words
 from engine.core.ledger_state import LedgerState
-from engine.core.records import AccountFlag, Kind, Words
 from engine.core.split.buckets import share_id
 from engine.exit_codes import EngineStopped
 from engine.service.hot_accounts.sketch import AccountActivity

@@ -3,8 +3,8 @@
 import numpy as np
 
 from engine.core.batch_io import RESULT_DTYPE
+from engine.core.formats.records import Kind
 from engine.core.outcomes import Outcome, ResultFlag
-from engine.core.records import Kind
 from engine.service.metrics.tally import ApplyCounters, JournalRowLabels
 
 

@@ -7,12 +7,12 @@ import pytest
 
 from engine.core.cross_group.plan import LegGroups, PlannedTransaction, TransactionPlan
 from engine.core.cross_group.states import State, Step, StepCommand
-from engine.core.records import Kind
+from engine.core.formats.records import Kind
 from engine.service.reading.audit import OpenTransactionTotals, legs_in_group, sum_legs
 from tests.model.ledger import Account
-from tests.support.fake_groups import FakeGroups
-from tests.support.fake_network import names_in
-from tests.support.protocol_rows import linked, row
+from tests.support.core.protocol_rows import linked, row
+from tests.support.router.fake_groups import FakeGroups
+from tests.support.router.fake_network import names_in
 from tests.support.seeds import seeds
 
 GROUPS = 3

@@ -4,10 +4,10 @@ import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
 
+from engine.core.formats.record_objects import NO_ID, Event, pack
+from engine.core.formats.records import Flag, Kind, as_words
+from engine.core.formats.texts import TextKind, encode_description, encode_reference_text, resolve_reference
 from engine.core.outcomes import Outcome, took_effect
-from engine.core.record_objects import NO_ID, Event, pack
-from engine.core.records import Flag, Kind, as_words
-from engine.core.texts import TextKind, encode_description, encode_reference_text, resolve_reference
 from engine.rpc.message_codec import id_or_empty
 from engine.rpc.texts import expand_texts
 from engine.service.reading.packed_transfers import TRANSFER_BYTES_MAX, encode_records

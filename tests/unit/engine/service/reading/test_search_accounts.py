@@ -4,10 +4,10 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from engine.core.records import Words
+from engine.core.formats.records import Words
 from engine.service.reading import search as found_accounts
 from postingengine.v1.finding_pb2 import ListAccountsRequest
-from tests.support.storage_histories import History, apply_all, opened
+from tests.support.storage.histories import History, apply_all, opened
 
 ACCOUNTS = 12
 

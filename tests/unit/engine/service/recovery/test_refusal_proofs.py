@@ -8,12 +8,12 @@ from engine.core.cross_group.plan import LegGroups, TransactionPlan, build_trans
 from engine.core.cross_group.states import Step, StepCommand
 from engine.core.cross_group.step_record import build_steps
 from engine.core.cross_group.step_responses import IN_DOUBT, blank_step_responses
+from engine.core.formats.record_objects import Event, pack
+from engine.core.formats.records import Kind
 from engine.core.outcomes import Outcome
-from engine.core.record_objects import Event, pack
-from engine.core.records import Kind
 from engine.core.split.marks import build_mark, encode_marks
 from tests.equality.play import id_of
-from tests.support.split_cluster import SplitCluster, run_scenario
+from tests.support.router.split_cluster import SplitCluster, run_scenario
 
 HOMES = {"pool": 0, "near": 0, "far": 1}
 HISTORY = """

@@ -13,8 +13,8 @@ from engine.core.cross_group.plan import LegGroups, PlannedTransaction, Transact
 from engine.core.cross_group.states import State, Step, StepCommand, TransactionState, is_open
 from engine.core.cross_group.step_record import StepRecord, build_steps
 from engine.core.cross_group.step_responses import SHORT, StepResponses, blank_step_responses, encode_step_responses
+from engine.core.formats.records import Kind
 from engine.core.outcomes import Outcome
-from engine.core.records import Kind
 from engine.peer.v1.peer_service_pb2 import StepResponse
 from engine.rpc.faults import CallFailed, Fault, Reason, invalid, overloaded, stale_placement, unavailable
 from engine.rpc.steps import StepRequestOptions
@@ -23,9 +23,9 @@ from engine.service.recovery.outbox import Outbox, PendingCommand
 from engine.service.recovery.worker import RecoverableTransaction, RecoveryWorker
 from tests.model.ledger import DEBITS_LIMITED, FROZEN, Account
 from tests.simulation.virtual_loop import virtually
-from tests.support.fake_groups import FakeGroups
-from tests.support.fake_network import FakeNetwork, Weather, names_in
-from tests.support.protocol_rows import laid_out, linked, row
+from tests.support.core.protocol_rows import laid_out, linked, row
+from tests.support.router.fake_groups import FakeGroups
+from tests.support.router.fake_network import FakeNetwork, Weather, names_in
 
 FUNDS = 1_000
 MS = 1_000_000

@@ -3,7 +3,7 @@
 import numpy as np
 
 from engine.config import LimitsConfig
-from engine.core.records import Words
+from engine.core.formats.records import Words
 from engine.service.recovery.worker import (
     GRACE_MULTIPLIER_MAX,
     POSITION_COLUMN,

@@ -12,7 +12,7 @@ import pytest
 
 from engine.service.reused_ids import announcer, findings, posted_ids
 from tests.simulation.virtual_loop import virtually
-from tests.support.announcing_groups import AnnouncingCluster
+from tests.support.service.announcing_groups import AnnouncingCluster
 
 PROMPT_S = 5
 """Long enough for one announcement and its lookups."""

@@ -15,7 +15,7 @@ from engine.service.reused_ids.fingerprint_store import (
     SENDER_TIMEOUT_S,
     FingerprintStore,
 )
-from tests.support.announcing_groups import copy_store, encode_ids
+from tests.support.service.announcing_groups import copy_store, encode_ids
 
 
 def open_store(folder: Path) -> FingerprintStore:

@@ -11,7 +11,7 @@ from engine.service.reused_ids import posted_ids
 from engine.service.reused_ids.findings import ComparisonCursor
 from engine.service.reused_ids.posted_ids import read_fingerprints
 from engine.storage.store import Store
-from tests.support.announcing_groups import MemoryJournal
+from tests.support.service.announcing_groups import MemoryJournal
 
 SETTINGS = Settings(cluster_id="", hash_seed=5, ledgers=(), slots=(SlotRange(3, 0, 999), SlotRange(1, 1000, 4095)))
 

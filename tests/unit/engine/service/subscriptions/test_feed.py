@@ -12,7 +12,7 @@ from engine.service.subscriptions.feed import JournalFeed
 from engine.storage.events import EventReader, JournalEventCursor, JournalEventFilter
 from engine.storage.folder import open_folder
 from engine.storage.recovery import open_state_machine
-from tests.support.storage_histories import IDENTITY, ROOMY, History
+from tests.support.storage.histories import IDENTITY, ROOMY, History
 
 pytestmark = pytest.mark.usefixtures("stopped_scan_clock")
 

@@ -11,14 +11,15 @@ from types import SimpleNamespace
 
 import pytest
 
-from engine import short_path, threads
+from engine import short_path
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.host import threads
 from engine.service.writing import applier as applier_module
 from engine.service.writing import delayed_records, inline_applier
 from engine.service.writing.applier import Applier
 from engine.service.writing.delayed_records import BULK_BYTES_MAX, DELAYED_BYTES_MAX, SUBSCRIBER_BYTES_MAX
 from engine.service.writing.submission import RecordResults
-from tests.support.scripted_log import ScriptedLog
+from tests.support.service.scripted_log import ScriptedLog
 
 HANDED = 5
 SINGLE = b"single"

@@ -6,8 +6,8 @@ import pytest
 from engine.config import LimitsConfig
 from engine.core.batch_io import RESULT_DTYPE
 from engine.core.bounds import IDENTITY_BYTES_MAX, LOG_RECORD_BYTES_TARGET
-from engine.core.log_record import FORMAT_VERSION, IN_ORDER, RULES_6, RULES_11, TENTATIVE
-from engine.core.records import Flag, Kind, Words
+from engine.core.formats.log_record import FORMAT_VERSION, IN_ORDER, RULES_6, RULES_11, TENTATIVE
+from engine.core.formats.records import Flag, Kind, Words
 from engine.exit_codes import ExitCode
 from engine.replication.interface import NotProposed
 from engine.rpc.faults import RESOURCE_EXHAUSTED, UNAVAILABLE, CallFailed, Reason, unavailable
@@ -22,10 +22,10 @@ from engine.service.writing.submission import (
     Submission,
 )
 from engine.service.writing.transfer_queue import TransferQueue
-from tests.support.batcher_harness import NOW_NS, BatcherBench, expected_failures
 from tests.support.fake_time import let_pass
 from tests.support.reference_cycles import record_cyclic_garbage
-from tests.support.scripted_log import TERM
+from tests.support.service.batcher_harness import NOW_NS, BatcherBench, expected_failures
+from tests.support.service.scripted_log import TERM
 
 pytestmark = pytest.mark.usefixtures("no_failures")
 ME = Caller("me", 1)

@@ -9,9 +9,9 @@ import pytest
 from engine.core.batch_io import RESULT_DTYPE
 from engine.rpc.texts import NO_TEXTS
 from engine.service.writing.submission import Caller, RecordResults, SingleSubmission
-from tests.support.batcher_harness import BatcherBench
 from tests.support.fake_time import let_pass, standing_still
-from tests.support.scripted_log import TERM
+from tests.support.service.batcher_harness import BatcherBench
+from tests.support.service.scripted_log import TERM
 
 pytestmark = pytest.mark.usefixtures("no_failures")
 TOOK_S = 0.01

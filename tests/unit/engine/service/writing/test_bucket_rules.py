@@ -7,8 +7,8 @@ import pytest
 
 from engine.replication.interface import BUCKET_RULES_FORMAT_LEVEL, LIMITS_FORMAT_LEVEL, ReplicaStatus, Role
 from engine.service.writing.bucket_rules import BucketRules
-from tests.support.core_buckets import Buckets
-from tests.support.core_steps import FarStory
+from tests.support.core.buckets import Buckets
+from tests.support.core.steps import FarStory
 
 
 def start_rules(

@@ -8,19 +8,19 @@ import pytest
 from engine.config import LimitsConfig
 from engine.core.bounds import BATCH_TRANSFERS_MAX, IDENTITY_BYTES_MAX
 from engine.core.cross_group.states import Step
-from engine.core.log_record import RULES_8, LogRecord, RecordKind
-from engine.core.records import RECORD_BYTES
+from engine.core.formats.log_record import RULES_8, LogRecord, RecordKind
+from engine.core.formats.records import RECORD_BYTES
 from engine.core.runs.request import SETTLED_ROWS_MAX, RunRequest, decode_runs, require_valid_runs
 from engine.core.runs.results import RunResults
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, overloaded, unavailable
 from engine.service.writing.run_queue import REQUEST_BYTES_MAX, RunSubmission
 from engine.service.writing.submission import Caller, RecordResults
-from tests.support.batcher_harness import NOW_NS, BatcherBench
+from tests.support.core.protocol_rows import row
+from tests.support.core.run_requests import Run, Settlement, build_request, list_runs, list_settlements
 from tests.support.fake_time import let_pass
-from tests.support.protocol_rows import row
 from tests.support.reference_cycles import record_cyclic_garbage
-from tests.support.run_requests import Run, Settlement, build_request, list_runs, list_settlements
-from tests.support.scripted_log import TERM
+from tests.support.service.batcher_harness import NOW_NS, BatcherBench
+from tests.support.service.scripted_log import TERM
 
 pytestmark = pytest.mark.usefixtures("no_failures")
 ROUTER = Caller("router", 1)

@@ -9,16 +9,16 @@ from engine.core.cross_group.plan import LegGroups, PlannedTransaction, Transact
 from engine.core.cross_group.states import State, Step, StepCommand, TransactionState
 from engine.core.cross_group.step_record import StepRecord, build_batched_steps, build_steps, decode_steps
 from engine.core.cross_group.step_responses import ReportedState, StepResponses, build_step_responses, read_states
-from engine.core.log_record import RecordKind
-from engine.core.records import RECORD_BYTES, Flag, Kind
+from engine.core.formats.log_record import RecordKind
+from engine.core.formats.records import RECORD_BYTES, Flag, Kind
 from engine.core.split.marks import MARK_BYTES
 from engine.replication.interface import NotProposed
 from engine.rpc.faults import RESOURCE_EXHAUSTED, CallFailed, Fault, Reason, overloaded, unavailable
 from engine.service.writing.step_queue import StepSubmission, slice_steps
 from engine.service.writing.submission import Caller, RecordResults, Submission
 from router.split.splitting import SPLITS_MAX
-from tests.support.batcher_harness import BatcherBench
-from tests.support.scripted_log import TERM
+from tests.support.service.batcher_harness import BatcherBench
+from tests.support.service.scripted_log import TERM
 
 pytestmark = pytest.mark.usefixtures("no_failures")
 ROUTER = Caller("router", 1)

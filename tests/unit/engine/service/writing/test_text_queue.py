@@ -6,17 +6,17 @@ import numpy as np
 import pytest
 
 from engine.core.batch_io import RESULT_DTYPE
-from engine.core.log_record import RecordKind
-from engine.core.records import Words
-from engine.core.texts import decode_texts, encode_reference_text
+from engine.core.formats.log_record import RecordKind
+from engine.core.formats.records import Words
+from engine.core.formats.texts import decode_texts, encode_reference_text
 from engine.replication.interface import NotProposed
 from engine.rpc.faults import CallFailed, Logged, Reason, outcome_unknown, unavailable
 from engine.rpc.texts import GroupTexts, Texts
 from engine.service.writing import text_queue
 from engine.service.writing.submission import Caller, RecordResults
 from postingengine.texts import reference_of
-from tests.support.batcher_harness import BatcherBench
-from tests.support.scripted_log import TERM
+from tests.support.service.batcher_harness import BatcherBench
+from tests.support.service.scripted_log import TERM
 
 pytestmark = pytest.mark.usefixtures("no_failures")
 ME = Caller("me", 1)

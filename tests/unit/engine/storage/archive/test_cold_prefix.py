@@ -21,9 +21,9 @@ from engine.storage.cold.cold_storage import ColdStorage
 from engine.storage.cold.records import Boundary
 from engine.storage.recovery import StoreLimits
 from engine.storage.state_machine import StateMachine
-from tests.support.archives import CLUSTER, PAGE_BYTES, PART_BYTES, add_all, back_up, page_of
-from tests.support.cold_history import move_history
-from tests.support.storage_histories import ROOMY, apply_all, change_record, make_records, opened
+from tests.support.storage.archives import CLUSTER, PAGE_BYTES, PART_BYTES, add_all, back_up, page_of
+from tests.support.storage.cold_history import move_history
+from tests.support.storage.histories import ROOMY, apply_all, change_record, make_records, opened
 
 RECORDS = make_records(3, 50)
 END_OF_TIME_NS = 1 << 63

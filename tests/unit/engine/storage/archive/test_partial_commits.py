@@ -6,13 +6,13 @@ import pytest
 
 from engine.core.cross_group.states import Step, StepCommand
 from engine.core.cross_group.step_record import build_steps, encode_steps
-from engine.core.log_record import RecordKind, encode_log_record
-from engine.core.records import Flag, Kind
+from engine.core.formats.log_record import RecordKind, encode_log_record
+from engine.core.formats.records import Flag, Kind
 from engine.storage.archive.manifest import ArchivedGroup, ArchiveManifest
 from engine.storage.archive.reader import compute_restore_limits
 from engine.storage.archive.tail import TailRecord
-from tests.support.archives import CLUSTER
-from tests.support.protocol_rows import laid_out, row
+from tests.support.core.protocol_rows import laid_out, row
+from tests.support.storage.archives import CLUSTER
 
 HOLD, OTHER_HOLD = (laid_out(row(name, amount=100, kind=Kind.RESERVE), sides=((0, 1),)) for name in ("hold", "other"))
 COMMIT = laid_out(row("part", followed="hold", kind=Kind.COMMIT, flags=Flag.KEEP_REST), sides=((0, 1),))

@@ -17,7 +17,7 @@ import pytest
 from cli.backups.backup import explain_shortfall
 from cli.backups.journal_copy import BackupResult
 from engine.core.cross_group.states import Step
-from engine.core.log_record import decode_log_record, encode_log_record
+from engine.core.formats.log_record import decode_log_record, encode_log_record
 from engine.storage.archive.manifest import ArchivedGroup, ArchiveManifest
 from engine.storage.archive.reader import compute_restore_limits, read_blocks
 from engine.storage.archive.rebuild import rebuild_store
@@ -26,9 +26,9 @@ from engine.storage.journal.block import decode_block
 from engine.storage.journal.step_rows import decode_block_steps
 from engine.storage.recovery import open_state_machine
 from engine.storage.sums.audit import transit_balances, trial_balances
-from tests.support.archives import CLUSTER, back_up
-from tests.support.step_histories import GROUPS, World, identity_of, opened_group
-from tests.support.storage_histories import ROOMY, kill
+from tests.support.storage.archives import CLUSTER, back_up
+from tests.support.storage.histories import ROOMY, kill
+from tests.support.storage.step_histories import GROUPS, World, identity_of, opened_group
 
 RECORDS = 250
 MOMENTS = 60

@@ -15,8 +15,8 @@ from engine.storage.archive.tail import TailRecord, read_record_times
 from engine.storage.archive.writer import open_archive
 from engine.storage.folder import FolderIdentity, open_folder
 from engine.storage.recovery import open_state_machine
-from tests.support.archives import CLUSTER, PART_BYTES, back_up
-from tests.support.storage_histories import ROOMY, apply_all, change_record, make_records, opened
+from tests.support.storage.archives import CLUSTER, PART_BYTES, back_up
+from tests.support.storage.histories import ROOMY, apply_all, change_record, make_records, opened
 
 RECORDS = make_records(4, 40)
 BEFORE = 30

@@ -34,8 +34,8 @@ from engine.storage.folder import FolderIdentity, open_folder
 from engine.storage.recovery import open_state_machine
 from engine.storage.state_machine import StateMachine
 from engine.storage.verify.verify import verify
-from tests.support.archives import CLUSTER, PAGE_BYTES, PART_BYTES, add_all, back_up, page_of
-from tests.support.storage_histories import ROOMY, SETTINGS, TINY, apply_all, make_records, opened
+from tests.support.storage.archives import CLUSTER, PAGE_BYTES, PART_BYTES, add_all, back_up, page_of
+from tests.support.storage.histories import ROOMY, SETTINGS, TINY, apply_all, make_records, opened
 
 RECORDS = 60
 MICROSECOND_NS = 1000

@@ -17,9 +17,16 @@ from engine.storage.cold.cold_storage import ColdStorage, ColdStorageFailed
 from engine.storage.cold.records import PIECE_BYTES, Boundary, Chunk, ReleaseCopies, split_into_pieces
 from engine.storage.environment import data_file_bytes
 from engine.storage.verify.verify import verify
-from tests.support.cold_history import Behavior, MemoryObjects, apply_cold, drop_released, move_history, write_object
-from tests.support.running_node import cluster
-from tests.support.storage_histories import ROOMY, TINY, apply_all, make_records, opened
+from tests.support.clusters.running_node import cluster
+from tests.support.storage.cold_history import (
+    Behavior,
+    MemoryObjects,
+    apply_cold,
+    drop_released,
+    move_history,
+    write_object,
+)
+from tests.support.storage.histories import ROOMY, TINY, apply_all, make_records, opened
 
 PROBLEMS = {"fails": "503 Slow Down", "lies": "is damaged in the", "forgets": "is missing"}
 

@@ -12,10 +12,10 @@ from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.cross_group.states import State, Step, StepCommand
 from engine.core.cross_group.step_record import build_steps, encode_steps
 from engine.core.cross_group.step_responses import read_state
-from engine.core.log_record import RecordKind, encode_log_record
+from engine.core.formats.log_record import RecordKind, encode_log_record
+from engine.core.formats.records import Kind
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.core.placement import _MIX_1, _MIX_3, _MIX_4, compute_account_slot
-from engine.core.records import Kind
 from engine.core.settings import Ledger, Settings, SlotRange, encode_settings
 from engine.exit_codes import EngineStopped
 from engine.storage.cold import id_checks, moves
@@ -25,8 +25,8 @@ from engine.storage.folder import FolderIdentity, open_folder
 from engine.storage.recovery import StoreLimits, open_state_machine
 from engine.storage.state_machine import StateMachine
 from engine.storage.verify.verify import verify
-from tests.support.cold_history import MemoryObjects, apply_cold, delete_id_checks, move_history, write_object
-from tests.support.protocol_rows import laid_out, row
+from tests.support.core.protocol_rows import laid_out, row
+from tests.support.storage.cold_history import MemoryObjects, apply_cold, delete_id_checks, move_history, write_object
 
 SETTINGS = Settings("5a" * 16, 7, (Ledger(1, "EUR", 2),), (SlotRange(0, 0, 2047), SlotRange(1, 2048, 4095)))
 SLOTS = {f"a{number}": compute_account_slot(f"a{number}".encode().ljust(16, b"\0"), 7) for number in range(30)}

@@ -15,7 +15,7 @@ from engine.exit_codes import EngineStopped
 from engine.storage.cold.cold_storage import ColdStorage, ColdStorageFailed
 from engine.storage.cold.records import Boundary, Chunk
 from tests.support.ports import LOOPBACK
-from tests.support.s3_server import CREDENTIALS
+from tests.support.servers.s3_server import CREDENTIALS
 
 CHUNK = Chunk("views/run.zst", 4, 4, blake3(b"5678").digest(), Boundary(), Boundary(1, 1), 0)
 CHUNK_PATH = f"/history/{CHUNK.name}"

@@ -15,9 +15,9 @@ from engine.storage.recovery import open_state_machine
 from engine.storage.snapshot import install_snapshot, write_snapshot
 from engine.storage.state_machine import StateMachine
 from engine.storage.verify.verify import verify
-from tests.support.cold_history import MemoryObjects, apply_cold, move_history
-from tests.support.storage_histories import IDENTITY, TINY, apply_all, make_records, opened
-from tests.support.views import covering, views_of
+from tests.support.storage.cold_history import MemoryObjects, apply_cold, move_history
+from tests.support.storage.histories import IDENTITY, TINY, apply_all, make_records, opened
+from tests.support.storage.views import covering, views_of
 
 RECORDS = make_records(2, 80)
 RUN_ROWS = 50

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from engine.core.batch_io import ReservationEnd
-from engine.core.records import Kind
+from engine.core.formats.records import Kind
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.environment import open_environment
 from engine.storage.ids.entries import ENTRY_WORDS, EntryFamily
@@ -18,7 +18,7 @@ from engine.storage.ids.index import LaterSteps
 from engine.storage.ids.memtable import Memtable
 from engine.storage.ids.parts import encode_part
 from engine.storage.ids.run_store import DATABASE, KEY, REBUILD_FILE
-from tests.support.id_index import TINY, Ids, entries_address, flip_bit, ordered_rows, rows_of
+from tests.support.storage.id_index import TINY, Ids, entries_address, flip_bit, ordered_rows, rows_of
 
 OPENED = 3
 

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from engine.core.records import Words
+from engine.core.formats.records import Words
 from engine.storage.ids import runs
 from engine.storage.ids.entries import EntryFamily
 from engine.storage.ids.parts import RECENT, first_key_of_part, part_of_key

@@ -7,7 +7,7 @@ import pytest
 
 from engine.storage.ids.entries import EntryFamily
 from engine.storage.ids.settlements import RANGE_ROWS_MIN, build_settled_entries, count_settled_rows
-from tests.support.id_index import Ids, rows_of
+from tests.support.storage.id_index import Ids, rows_of
 
 
 def add_block(ids, new_count, ranges=()):

@@ -4,12 +4,12 @@ from unittest.mock import patch
 
 import pytest
 
-from engine.core.records import RECORD_BYTES
+from engine.core.formats.records import RECORD_BYTES
 from engine.storage.ids.entries import EntryFamily
 from engine.storage.ids.run_merger import RUNS_PER_MERGE
 from engine.storage.ids.stored_runs import BULK_SAVE_BYTES_MIN, MERGE_LAG_RUNS, PARTS_PER_SAVE, PARTS_PER_SAVE_MAX
-from tests.support.id_index import TINY, Ids, ordered_rows
-from tests.support.storage_histories import ROOMY, apply_all, make_records, opened
+from tests.support.storage.histories import ROOMY, apply_all, make_records, opened
+from tests.support.storage.id_index import TINY, Ids, ordered_rows
 
 
 @pytest.fixture

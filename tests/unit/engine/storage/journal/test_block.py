@@ -7,8 +7,8 @@ import pytest
 from blake3 import blake3
 
 from engine.core.batch_io import RESULT_DTYPE, BatchResult
-from engine.core.log_record import Caller, RecordKind, encode_log_record
-from engine.core.records import RECORD_DTYPE, Kind, as_records
+from engine.core.formats.log_record import Caller, RecordKind, encode_log_record
+from engine.core.formats.records import RECORD_DTYPE, Kind, as_records
 from engine.core.settings import Ledger, Settings, SlotRange, encode_settings
 from engine.storage.journal.block import (
     GENESIS_HASH,
@@ -22,7 +22,7 @@ from engine.storage.journal.block import (
     encode_block,
 )
 from tests.support.paths import TESTS
-from tests.support.storage_histories import opened
+from tests.support.storage.histories import opened
 
 PREAMBLE = bytes(range(64)) + b"someone!"
 

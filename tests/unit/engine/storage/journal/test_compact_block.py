@@ -14,9 +14,9 @@ from msgspec import structs
 from engine.core.batch_io import RESULT_DTYPE, BatchResult
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import build_batched_steps, encode_steps
-from engine.core.log_record import RecordKind, encode_log_record
+from engine.core.formats.log_record import RecordKind, encode_log_record
+from engine.core.formats.records import LINKED_BIT, Kind, Words
 from engine.core.outcomes import Outcome
-from engine.core.records import LINKED_BIT, Kind, Words
 from engine.exit_codes import EngineStopped, ExitCode, JournalDamaged
 from engine.storage.cold.records import Boundary
 from engine.storage.environment import open_environment, write_transaction
@@ -29,7 +29,7 @@ from engine.storage.journal.pages import JournalCopyCursor, ScrubCursor, open_pa
 from engine.storage.journal.rows import PackedBlock, RecentBlocks
 from engine.storage.journal.saved_blocks import KEY
 from engine.storage.journal.step_rows import describe_local_rows, read_row_steps
-from tests.support.storage_tampering import database as tamper_with
+from tests.support.storage.tampering import database as tamper_with
 
 Ranges: TypeAlias = Sequence[tuple[int, int]]
 RowEdit: TypeAlias = Callable[[Words], None]

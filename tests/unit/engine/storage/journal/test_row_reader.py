@@ -6,8 +6,8 @@ import pytest
 from engine.core.batch_io import RESULT_DTYPE, BatchResult
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import build_batched_steps, dense_amounts, encode_steps
-from engine.core.log_record import RecordKind, encode_log_record
-from engine.core.records import Kind, extract_kinds
+from engine.core.formats.log_record import RecordKind, encode_log_record
+from engine.core.formats.records import Kind, extract_kinds
 from engine.exit_codes import JournalDamaged
 from engine.storage.environment import open_environment, write_transaction
 from engine.storage.journal import row_reader

@@ -4,8 +4,8 @@ import gc
 from unittest.mock import patch
 
 from engine.storage.journal.rows import BLOCK_OVERHEAD_ROWS, PackedBlock, RecentBlocks
-from tests.support.storage_histories import apply_all, make_records, opened
-from tests.support.views import covering, views_of
+from tests.support.storage.histories import apply_all, make_records, opened
+from tests.support.storage.views import covering, views_of
 
 THREE_BLOCKS = 3 * (1 + BLOCK_OVERHEAD_ROWS)
 

@@ -7,9 +7,9 @@ import lmdb
 import numpy as np
 import pytest
 
-from engine.core.record_objects import NO_ID
-from engine.core.records import RECORD_DTYPE, Kind
-from engine.core.texts import (
+from engine.core.formats.record_objects import NO_ID
+from engine.core.formats.records import RECORD_DTYPE, Kind
+from engine.core.formats.texts import (
     ResolvedReference,
     decode_texts,
     encode_description,
@@ -31,8 +31,8 @@ from engine.storage.verify.verify import verify
 from engine.storage.views.transfer_search import SearchPageRequest, TransferSearchQuery
 from engine.storage.views.views import Views
 from postingengine.texts import described, reference_of
-from tests.support.archives import back_up
-from tests.support.storage_histories import (
+from tests.support.storage.archives import back_up
+from tests.support.storage.histories import (
     GENESIS_NS,
     IDENTITY,
     ROOMY,

@@ -5,15 +5,15 @@ from pathlib import Path
 
 import pytest
 
+from engine.core.formats.records import unwrap_totals
 from engine.core.ledger_state import LedgerState
-from engine.core.records import unwrap_totals
 from engine.core.reshard_history import INTERNAL_ID_PREFIX
 from engine.core.settings import SlotCutover
 from engine.core.settings_change import MoveSlots, RenameLedger
 from engine.storage.state_machine import StateMachine
 from engine.storage.sums.audit import TrialBalance, reserved_totals, trial_balances
-from tests.support.step_histories import world
-from tests.support.storage_histories import apply_all, change_record, make_records, opened
+from tests.support.storage.histories import apply_all, change_record, make_records, opened
+from tests.support.storage.step_histories import world
 
 LEDGER_MASK = (1 << 32) - 1
 NO_ACCOUNTS = (1 << 64) - 1

@@ -1,7 +1,7 @@
 import numpy as np
 
-from engine.core.record_objects import Event
-from engine.core.records import RECORD_DTYPE, Kind, as_words
+from engine.core.formats.record_objects import Event
+from engine.core.formats.records import RECORD_DTYPE, Kind, as_words
 from engine.storage.events import JournalEventCursor, JournalEvents
 from engine.storage.sums.day_reservations import complete_ending_events
 

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from engine.core.batch_io import ReservationEnd
-from engine.core.records import RECORD_DTYPE, Flag, Kind
+from engine.core.formats.records import RECORD_DTYPE, Flag, Kind
 from engine.core.settings import SlotCutover
 from engine.core.settings_change import MoveSlots
 from engine.exit_codes import EngineStopped, ExitCode
@@ -24,7 +24,7 @@ from engine.storage.store import Store
 from engine.storage.verify.report import AuditedHead
 from engine.storage.verify.verify import verify
 from engine.storage.views.views import Views
-from tests.support.storage_histories import (
+from tests.support.storage.histories import (
     GENESIS_NS,
     IDENTITY,
     ROOMY,
@@ -37,7 +37,7 @@ from tests.support.storage_histories import (
     opened,
     record_of,
 )
-from tests.support.storage_tampering import database, rewrite
+from tests.support.storage.tampering import database, rewrite
 
 RECORDS = 40
 

@@ -18,9 +18,9 @@ from engine.storage.recovery import open_state_machine
 from engine.storage.snapshot import install_snapshot, write_snapshot
 from engine.storage.verify.verify import verify
 from engine.storage.views.views import Views
-from tests.support.step_histories import Logged, identity_of, opened_group, world
-from tests.support.storage_histories import TINY
-from tests.support.storage_tampering import database, rewrite
+from tests.support.storage.histories import TINY
+from tests.support.storage.step_histories import Logged, identity_of, opened_group, world
+from tests.support.storage.tampering import database, rewrite
 
 GROUP = 2
 RECORDS = 100

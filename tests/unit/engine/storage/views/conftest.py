@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.views import use_tiny_pages
+from tests.support.storage.views import use_tiny_pages
 
 
 @pytest.fixture(scope="module", params=[False, True], ids=["unpaged", "tiny pages"])

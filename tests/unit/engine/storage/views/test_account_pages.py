@@ -9,10 +9,10 @@ from engine.storage.views import account_pages
 from engine.storage.views import views as views_module
 from engine.storage.views.account_pages import AccountRanges
 from engine.storage.views.query_types import TIME_MAX
-from tests.support.step_histories import world
-from tests.support.storage_histories import ROOMY, History, apply_all, opened
-from tests.support.view_batches import check_account_rows, check_past_totals, list_caller_accounts
-from tests.support.views import covering, views_of
+from tests.support.storage.histories import ROOMY, History, apply_all, opened
+from tests.support.storage.step_histories import world
+from tests.support.storage.view_batches import check_account_rows, check_past_totals, list_caller_accounts
+from tests.support.storage.views import covering, views_of
 
 
 @pytest.fixture(scope="module", params=["one group", "several groups"])

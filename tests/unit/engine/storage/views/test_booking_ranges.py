@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 
 from engine.core.cross_group.states import Step
-from engine.core.record_objects import Event, pack
-from engine.core.records import Flag, Kind
+from engine.core.formats.record_objects import Event, pack
+from engine.core.formats.records import Flag, Kind
 from engine.storage.journal.step_rows import read_row_steps
 from engine.storage.state_machine import StateMachine
 from engine.storage.verify.derived import check_views
@@ -21,14 +21,14 @@ from engine.storage.views.query_types import TIME_MAX, StatementBasis
 from engine.storage.views.run import RunSection
 from engine.storage.views.transfer_search import SearchPageRequest, TransferSearchQuery
 from engine.storage.views.views import Views
-from tests.support.core_histories import HERE, name, settings
-from tests.support.core_run_histories import RunHistory
-from tests.support.core_step_histories import FAR_ACCOUNTS, OURS
-from tests.support.run_requests import Run, Settlement, build_request, encode_run_record
-from tests.support.storage_histories import ROOMY
-from tests.support.stored_twins import StoredTwins
-from tests.support.view_batches import check_account_rows, check_past_totals
-from tests.support.views import covering, views_of
+from tests.support.core.histories import HERE, name, settings
+from tests.support.core.run_histories import RunHistory
+from tests.support.core.run_requests import Run, Settlement, build_request, encode_run_record
+from tests.support.core.step_histories import FAR_ACCOUNTS, OURS
+from tests.support.storage.histories import ROOMY
+from tests.support.storage.stored_twins import StoredTwins
+from tests.support.storage.view_batches import check_account_rows, check_past_totals
+from tests.support.storage.views import covering, views_of
 
 pytestmark = pytest.mark.usefixtures("paging")
 

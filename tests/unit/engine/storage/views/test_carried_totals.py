@@ -5,15 +5,15 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from engine.core.records import RECORD_DTYPE, Kind
+from engine.core.formats.records import RECORD_DTYPE, Kind
 from engine.exit_codes import EngineStopped
 from engine.storage.state_machine import StateMachine
 from engine.storage.verify.verify import verify
 from engine.storage.views.query_types import StatementBasis
-from tests.support.cold_history import MemoryObjects, carry_past, move_history
-from tests.support.step_histories import opened_group, world
-from tests.support.storage_histories import GENESIS_NS, TINY, apply_all, number_id, opened, record_of, settings_record
-from tests.support.views import covering, lines_of, posted, views_of
+from tests.support.storage.cold_history import MemoryObjects, carry_past, move_history
+from tests.support.storage.histories import GENESIS_NS, TINY, apply_all, number_id, opened, record_of, settings_record
+from tests.support.storage.step_histories import opened_group, world
+from tests.support.storage.views import covering, lines_of, posted, views_of
 
 pytestmark = pytest.mark.usefixtures("paging")
 

@@ -12,9 +12,9 @@ from engine.storage.views.past_totals import BalancePoints, KnownTotals
 from engine.storage.views.query_types import TIME_MAX, StatementBasis
 from engine.storage.views.transfer_search import SearchPageRequest, TransferSearchQuery
 from engine.storage.views.views import Views
-from tests.support.storage_histories import ROOMY, History, apply_all, opened
-from tests.support.view_batches import check_account_rows, check_past_totals, list_caller_accounts
-from tests.support.views import covering, lines_of, views_of
+from tests.support.storage.histories import ROOMY, History, apply_all, opened
+from tests.support.storage.view_batches import check_account_rows, check_past_totals, list_caller_accounts
+from tests.support.storage.views import covering, lines_of, views_of
 
 
 @pytest.fixture

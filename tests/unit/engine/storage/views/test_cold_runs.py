@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from engine.core.records import RECORD_DTYPE, Kind
+from engine.core.formats.records import RECORD_DTYPE, Kind
 from engine.exit_codes import EngineStopped
 from engine.storage.cold.cold_storage import ColdStorageFailed
 from engine.storage.environment import data_file_bytes
@@ -20,10 +20,10 @@ from engine.storage.views.query_types import TIME_MAX, StatementBasis
 from engine.storage.views.run import RunSection
 from engine.storage.views.transfer_search import SearchPageRequest, TransferSearchQuery
 from engine.storage.views.views import Views
-from tests.support.cold_history import MemoryObjects, carry_past, move_history, move_view_runs
-from tests.support.step_histories import opened_group, world
-from tests.support.storage_histories import GENESIS_NS, TINY, apply_all, number_id, opened, record_of, settings_record
-from tests.support.views import covering, views_of
+from tests.support.storage.cold_history import MemoryObjects, carry_past, move_history, move_view_runs
+from tests.support.storage.histories import GENESIS_NS, TINY, apply_all, number_id, opened, record_of, settings_record
+from tests.support.storage.step_histories import opened_group, world
+from tests.support.storage.views import covering, views_of
 
 pytestmark = pytest.mark.usefixtures("paging")
 

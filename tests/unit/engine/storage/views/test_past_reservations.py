@@ -9,10 +9,10 @@ import pytest
 from engine.storage.state_machine import StateMachine
 from engine.storage.views import views as held
 from engine.storage.views.views import account_id_to_words
-from tests.support.step_histories import GROUPS, World, group_of, opened_group
-from tests.support.step_views import finish, following
-from tests.support.storage_histories import ROOMY, History, apply_all, opened
-from tests.support.views import covering, views_of
+from tests.support.storage.histories import ROOMY, History, apply_all, opened
+from tests.support.storage.step_histories import GROUPS, World, group_of, opened_group
+from tests.support.storage.step_views import finish, following
+from tests.support.storage.views import covering, views_of
 
 pytestmark = pytest.mark.usefixtures("paging")
 

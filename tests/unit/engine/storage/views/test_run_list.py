@@ -30,10 +30,10 @@ from engine.storage.views.run_list import (
 from engine.storage.views.run_store import MANIFEST_KEY, ViewStore
 from engine.storage.views.transfer_search import SearchPageRequest, TransferSearchQuery
 from engine.storage.views.views import Views
-from tests.support.cold_history import MemoryObjects
-from tests.support.storage_histories import ROOMY, History, apply_all, opened
-from tests.support.storage_tampering import database
-from tests.support.views import covering, lines_of, use_tiny_pages, views_of
+from tests.support.storage.cold_history import MemoryObjects
+from tests.support.storage.histories import ROOMY, History, apply_all, opened
+from tests.support.storage.tampering import database
+from tests.support.storage.views import covering, lines_of, use_tiny_pages, views_of
 
 ACCOUNT = History(5, accounts=6).accounts[1]
 

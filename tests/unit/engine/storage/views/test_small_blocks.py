@@ -8,18 +8,18 @@ import pytest
 
 from engine.core.cross_group.states import Step
 from engine.core.ledger_state import LedgerState
+from engine.host.threads import TimeSlicer
 from engine.storage.journal.block import Block, decode_block
 from engine.storage.journal.rows import PackedBlock
 from engine.storage.journal.step_rows import read_row_steps
 from engine.storage.views.small_blocks import SMALL_BLOCK_ROWS, join_small_blocks
 from engine.storage.views.tail import ViewsTail
-from engine.threads import TimeSlicer
-from tests.support.core_step_histories import OURS
+from tests.support.core.single_step_histories import SingleStepHistory, record_general_path
+from tests.support.core.step_histories import OURS
 from tests.support.seeds import seeds
-from tests.support.single_step_histories import SingleStepHistory, record_general_path
-from tests.support.step_histories import opened_group
-from tests.support.storage_histories import TINY, History, apply_all, opened
-from tests.support.views import covering, views_of
+from tests.support.storage.histories import TINY, History, apply_all, opened
+from tests.support.storage.step_histories import opened_group
+from tests.support.storage.views import covering, views_of
 
 
 class PastDecisionHistory(SingleStepHistory):

@@ -12,8 +12,8 @@ import msgspec
 import numpy as np
 import pytest
 
-from engine.core.record_objects import Event, unpack
-from engine.core.records import RECORD_DTYPE, Kind
+from engine.core.formats.record_objects import Event, unpack
+from engine.core.formats.records import RECORD_DTYPE, Kind
 from engine.storage.environment import seal, unseal
 from engine.storage.events import EventReader, JournalEventCursor, JournalEventFilter
 from engine.storage.state_machine import StateMachine
@@ -25,11 +25,11 @@ from engine.storage.views.run_store import MANIFEST_KEY
 from engine.storage.views.search_index import find_term_slice
 from engine.storage.views.transfer_search import EXAMINED_ROWS_MAX, SearchPageRequest, TransferSearchQuery
 from engine.storage.views.views import SearchIndexNotReady, Views
-from tests.support.step_histories import GROUPS, World, group_of, opened_group
-from tests.support.step_views import finish, following
-from tests.support.storage_histories import ROOMY, History, apply_all, number_id, opened, record_of
-from tests.support.storage_tampering import database
-from tests.support.views import covering, views_of
+from tests.support.storage.histories import ROOMY, History, apply_all, number_id, opened, record_of
+from tests.support.storage.step_histories import GROUPS, World, group_of, opened_group
+from tests.support.storage.step_views import finish, following
+from tests.support.storage.tampering import database
+from tests.support.storage.views import covering, views_of
 
 pytestmark = [pytest.mark.usefixtures("paging"), pytest.mark.usefixtures("stopped_scan_clock")]
 

@@ -12,7 +12,7 @@ from typing import NamedTuple
 import numpy as np
 import pytest
 
-from engine.core.records import RECORD_DTYPE, Kind, as_records
+from engine.core.formats.records import RECORD_DTYPE, Kind, as_records
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.journal.block import Block, BlockHeader
 from engine.storage.state_machine import StateMachine
@@ -25,8 +25,8 @@ from engine.storage.views.search_index import SearchEntries
 from engine.storage.views.statements import TIME_MAX, SideTotals, StatementBasis, StatementCursor, StatementPage
 from engine.storage.views.tail import Movements
 from engine.storage.views.views import Views, combine_small_blocks
-from tests.support.storage_histories import ROOMY, History, apply_all, opened, record_of
-from tests.support.views import Line, covering, lines_of, posted, views_of
+from tests.support.storage.histories import ROOMY, History, apply_all, opened, record_of
+from tests.support.storage.views import Line, covering, lines_of, posted, views_of
 
 pytestmark = pytest.mark.usefixtures("paging")
 

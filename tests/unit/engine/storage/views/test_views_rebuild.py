@@ -18,9 +18,9 @@ from engine.storage.views import views as module
 from engine.storage.views.run_store import MANIFEST_KEY, ViewStore
 from engine.storage.views.statements import TIME_MAX, StatementBasis
 from engine.storage.views.views import Views
-from tests.support.storage_histories import ROOMY, History, apply_all, opened
-from tests.support.storage_tampering import database
-from tests.support.views import RUN_ROWS, covering, lines_of, posted, views_of
+from tests.support.storage.histories import ROOMY, History, apply_all, opened
+from tests.support.storage.tampering import database
+from tests.support.storage.views import RUN_ROWS, covering, lines_of, posted, views_of
 
 pytestmark = pytest.mark.usefixtures("paging")
 

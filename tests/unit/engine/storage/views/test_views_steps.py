@@ -13,14 +13,14 @@ import pytest
 
 from engine.core.cross_group.states import State, Step, StepCommand
 from engine.core.cross_group.step_record import build_steps
+from engine.core.formats.records import AccountFlag
 from engine.core.ledger_state import LedgerState
-from engine.core.records import AccountFlag
 from engine.storage.state_machine import StateMachine
 from engine.storage.sums.audit import prepared_totals, reserved_totals, transit_balances, trial_balances
 from engine.storage.views.query_types import TIME_MAX, StatementBasis
 from engine.storage.views.views import Views
-from tests.support.step_histories import GROUPS, World, world
-from tests.support.step_views import RUN_ROWS, finish, following
+from tests.support.storage.step_histories import GROUPS, World, world
+from tests.support.storage.step_views import RUN_ROWS, finish, following
 
 pytestmark = pytest.mark.usefixtures("paging")
 

@@ -1,0 +1,1 @@
+"""Applies log records to the ledger state with the compiled kernel."""

@@ -1,0 +1,1 @@
+"""The Numba decorators, the CPU intrinsics and the cache of machine code."""

@@ -1,0 +1,1 @@
+"""The binary formats of rows, log records and texts."""

@@ -1,0 +1,1 @@
+"""The gRPC server of nodes and routers."""

@@ -1,0 +1,399 @@
+"""Serves PostTransfers and StreamTransfers: validates a batch, posts it to its groups and responds in item order."""
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import cache, partial
+from typing import Final, NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+
+from engine.config import LimitsConfig
+from engine.core.batch_routing import are_unflagged_posts
+from engine.core.formats.records import Words
+from engine.core.id_tables import RecentIds
+from engine.failpoints import Failpoint, is_armed, reach
+from engine.rpc.batch import SHARED_BATCH_GRACE_S, Batch, read_batch
+from engine.rpc.checks import find_item_faults, refuse_commands
+from engine.rpc.faults import CallFailed, Fault, Reason, time_to_answer_s, unavailable, with_item_index
+from engine.rpc.group_client import IDS_CLAIMED, GroupClient, epoch_metadata
+from engine.rpc.grpc.server import Context
+from engine.rpc.moved_amounts import mask_open_amounts
+from engine.rpc.responses import BatchResponse, empty_results, serialize_post_response
+from engine.rpc.security.callers import apply_caller_limits, denied_transfers, limit_short_calls, may_post_anything
+from engine.rpc.short_calls import ShortCall
+from engine.rpc.steps import StepRequestOptions
+from engine.rpc.streams import NumberedBatch, PostBatch, SendPartialResponse, Streams
+from engine.rpc.tcp_transport.frames import Metadata
+from engine.rpc.texts import GroupTexts
+from postingengine.v1.posting_service_pb2 import PostTransfersRequest
+from postingengine.wire import DIRECT_POST, DIRECT_POSTS_TAG
+from router.directory import ClusterDirectory
+from router.metrics import TransferCounters
+from router.posting.background_work import GRACE_FACTOR, STILL_IN_PROGRESS, BackgroundWork
+from router.posting.batch_results import BatchResults
+from router.posting.classify import RowIndexes
+from router.posting.dispatch import BatchDispatcher, PartialResultsCallback, PostingState
+from router.posting.gathered_calls import CallGatherer
+from router.posting.general_driver import SenderLookup
+from router.posting.id_claims import IdClaimer
+from router.posting.immediate_steps import ImmediateStepSender
+from router.posting.local_posts import post_local, post_merged_calls, post_with_retries
+from router.posting.merge_queue import SMALL_CALL_ROWS_MAX
+from router.posting.merged_posts import MergedPostSender
+from router.posting.network import BackgroundCommits, GroupNetwork
+from router.reading.fan_out import GroupFanOut
+from router.request_context import FailureLog, ServerContext, caller_metadata, request_deadline_s
+from router.results import look_up_moved_amounts
+from router.short_cross_group import ShortCrossGroupHandler
+from router.split.buckets import BucketManager
+from router.texts import BatchTextSender
+
+AddBalances = Callable[[bytes, bytes, float, ServerContext], Awaitable[bytes]]
+"""A function that takes a request, its response, a deadline and the context, and adds balances to the response."""
+
+STALE_PAUSE_S: Final = 0.02
+AFTER_REPLY_S: Final = 0.005
+"""The delay after which the ROUTER_AFTER_REPLY failpoint assumes that the response has been sent."""
+BULK_MARGIN_FRACTION: Final = 0.15
+BULK_MARGIN_S_MAX: Final = 1.0
+DRAIN_S_MAX: Final = 2.0
+"""How long a stopping router waits for its background COMMIT steps. Recovery workers finish the rest."""
+_DIRECT_POST: Final = np.dtype([("id", "<u8", 2), ("group", "<u2")])
+_ANNOUNCEMENT_LENGTH_BYTES_MAX: Final = 2
+"""An announcement has at most 16 KiB, so its length is a varint of at most this many bytes."""
+
+if _DIRECT_POST.itemsize != DIRECT_POST.size:
+    raise AssertionError("the two layouts of a direct post differ")
+
+
+class _PostRequest(NamedTuple):
+    """A parsed batch, with its deadline on the monotonic clock and the metadata that identifies its caller."""
+
+    batch: Batch
+    deadline_s: float
+    caller: Metadata
+
+
+class PostHandlers:
+    """Serves the PostTransfers and StreamTransfers RPCs."""
+
+    def __init__(
+        self,
+        directory: ClusterDirectory,
+        limits: LimitsConfig,
+        buckets: BucketManager,
+        failures: FailureLog | None = None,
+    ) -> None:
+        """Create the handlers for the groups in `directory`. Transfers that get no outcome are logged to `failures`."""
+        self.transfer_counters, self._failures = TransferCounters(), failures or FailureLog()
+        self.wrap: Callable[[PostBatch], PostBatch] | None = None
+        """An optional wrapper around the function that posts each batch of a stream, used for tracing."""
+        self.add_balances: AddBalances | None = None
+        """The function that serves `with_balances`. The server sets it after it has created the read handlers."""
+        self.directory, self._limits, self.buckets = directory, limits, buckets
+        send_merged = partial(post_merged_calls, directory.client)
+        self._merged_sender = MergedPostSender(
+            send_merged, limits.live_batch_transfers_max, partial(send_merged, is_bulk=True)
+        )
+        self._id_claimer = IdClaimer(directory)
+        unfinished = BackgroundWork(lambda group: directory.client(group).is_unresponsive)
+        self.state, self.background = PostingState(RecentIds(), unfinished=unfinished), BackgroundCommits()
+        self.sender_of = cache(lambda group: ImmediateStepSender(directory.client(group), directory.config.cluster_id))
+        """Returns a group's only step sender. Raises `CallFailed` if cluster.yml does not list the group."""
+        # A gathered batch must stay small enough to count as live traffic in its groups.
+        self._gatherer = CallGatherer(
+            self.post, limits.live_batch_transfers_max, lambda: directory.placement.single_group is not None
+        )
+        self._short_cross_group = ShortCrossGroupHandler(self)
+        self._fan_out = GroupFanOut(directory.client, directory.replicas)
+        self._texts = GroupTexts(directory.config.cluster_id, directory.client)
+
+    async def drain(self) -> None:
+        """Wait up to `DRAIN_S_MAX` for the steps that are still being sent in the background."""
+        await asyncio.wait({asyncio.create_task(self.background.drain())}, timeout=DRAIN_S_MAX)
+
+    async def post_transfers(self, request: bytes, context: ServerContext) -> bytes:
+        """Serve one PostTransfers call, taking and returning serialized messages."""
+        deadline_s = request_deadline_s(context, self._limits.post_deadline_ms_default)
+        if request[: len(DIRECT_POSTS_TAG)] == DIRECT_POSTS_TAG:
+            return await self.post(request, deadline_s, context)
+        return await self._gatherer.post(request, deadline_s, context)
+
+    async def stream_transfers(self, streams: Streams, context: ServerContext) -> None:
+        """Serve one StreamTransfers call. Raises `CallFailed`."""
+        default_ms = self._limits.post_deadline_ms_default
+
+        def post_one(numbered_batch: NumberedBatch) -> Awaitable[bytes]:
+            deadline_s = time.monotonic() + time_to_answer_s((numbered_batch.timeout_ms or default_ms) / 1000)
+            return self.post(numbered_batch.batch, deadline_s, context, numbered_batch.tell)
+
+        post = apply_caller_limits(context, post_one if self.wrap is None else self.wrap(post_one))
+        # A traced router does not use the short path, because the trace must see each request.
+        await streams.serve(context, post, None if self.wrap else limit_short_calls(context, self.accept_short_call))
+
+    def accept_short_call(self, request: bytes, context: Context) -> ShortCall | None:
+        """Accept a single transfer between two groups. Implements `ShortHandler`.
+
+        Announced direct posts are recorded even if the request is declined, because recording them twice is harmless.
+        """
+        if request.startswith(DIRECT_POSTS_TAG):
+            request = self._record_direct_posts(request)
+        return self._short_cross_group.accept(request, context)
+
+    def _record_direct_posts(self, request: bytes) -> bytes:
+        """Remember the groups of the announced ids (`DIRECT_POSTS_TAG`), and return the rest of the request.
+
+        A wrong entry costs only a lookup, because the router asks the group before it rejects a reused id.
+        """
+        size, start = 0, len(DIRECT_POSTS_TAG)
+        for index, byte in enumerate(request[start : start + _ANNOUNCEMENT_LENGTH_BYTES_MAX]):
+            size, start = size | (byte & 0x7F) << 7 * index, start + 1
+            if byte < 0x80:
+                break
+        else:
+            return request
+        if size % _DIRECT_POST.itemsize or start + size > len(request):
+            return request
+        posts = np.frombuffer(request[start : start + size], _DIRECT_POST)
+        if self.state.recent and set(posts["group"].tolist()) <= self.directory.clients.keys():
+            self.state.recent.check_and_record(posts["id"].copy(), posts["group"].repeat(2).reshape(-1, 2))
+        return request[start + size :]
+
+    def post(
+        self, request: bytes, deadline_s: float, context: ServerContext, send_partial: SendPartialResponse | None = None
+    ) -> Awaitable[bytes]:
+        """Post a serialized request on the general path, by a monotonic deadline. Raises `CallFailed`."""
+        if request[: len(DIRECT_POSTS_TAG)] == DIRECT_POSTS_TAG:
+            request = self._record_direct_posts(request)
+        single_group = self.directory.placement.single_group
+        if single_group is not None and may_post_anything(context):
+            return self._forward_to_group(self.directory.client(single_group), request, deadline_s, context)
+        return self._post_over_groups(request, deadline_s, context, send_partial)
+
+    async def _forward_to_group(
+        self, client: GroupClient, request: bytes, deadline_s: float, context: ServerContext
+    ) -> bytes:
+        """Forward a batch unchanged to the cluster's only group, and return that group's response."""
+        metadata = (*caller_metadata(context), *epoch_metadata(self.directory.placement.epoch))
+        try:
+            response = await post_with_retries(client, request, deadline_s, metadata)
+        except CallFailed as error:
+            if error.fault.reason == Reason.PLACEMENT_STALE:  # The group is handing accounts to a new group.
+                return await self._post_over_groups(request, deadline_s, context)
+            self.transfer_counters.count_failed_batch(error.fault, len(read_batch(request).words))
+            raise
+        self.transfer_counters.count_forwarded(response.message)
+        if response.message.results and self.add_balances and PostTransfersRequest.FromString(request).with_balances:
+            return await self.add_balances(request, response.data, deadline_s, context)
+        return response.data
+
+    async def _post_over_groups(
+        self, request: bytes, deadline_s: float, context: ServerContext, send_partial: SendPartialResponse | None = None
+    ) -> bytes:
+        """Validate a batch, post it to its groups and return the serialized response.
+
+        If `send_partial` is given, it may be called with the outcomes that are ready before the slower rows finish.
+        """
+        batch = read_batch(request, stays_in_place=are_unflagged_posts)
+        is_open = None
+        if not batch.is_in_place:  # Posts without flags need neither of these passes.
+            refuse_commands(batch.words)
+            is_open = mask_open_amounts(batch.words)
+        item_faults = find_item_faults(batch.words, batch.faults)
+        if denied_faults := denied_transfers(context, batch.words):
+            item_faults = sorted(
+                {item_fault.item: item_fault for item_fault in denied_faults + item_faults}.values(),
+                key=lambda fault: fault.item or 0,
+            )
+        await self.directory.wait_until_loaded(deadline_s)
+        on_partial = (
+            None
+            if send_partial is None or item_faults or not batch.is_packed
+            else _partial_response_sender(send_partial, is_open)
+        )
+        posting_deadline_s = deadline_s - compute_bulk_margin_s(len(batch.words), deadline_s - time.monotonic())
+        response = await self._post_valid(
+            _PostRequest(batch, posting_deadline_s, caller_metadata(context)), item_faults, on_partial
+        )
+        reportable_faults = [
+            fault for fault in response.faults if fault._replace(item=None) not in (STILL_IN_PROGRESS, ACCOUNTS_MOVING)
+        ]
+        self.transfer_counters.count_results(response.results, reportable_faults)
+        if reportable_faults:
+            self._failures.log_transfers(batch.words, reportable_faults, context)
+        moved = None
+        if is_open is not None or not batch.is_packed:
+            moved = await look_up_moved_amounts(self._fan_out, batch.words, response, is_open, deadline_s)
+        data = serialize_post_response(response, moved, is_packed=batch.is_packed)
+        if batch.with_balances and self.add_balances:
+            data = await self.add_balances(request, data, deadline_s, context)
+        reach(Failpoint.ROUTER_BEFORE_REPLY)
+        if is_armed():
+            asyncio.get_running_loop().call_later(AFTER_REPLY_S, reach, Failpoint.ROUTER_AFTER_REPLY)
+        return data
+
+    async def _post_valid(
+        self, request: _PostRequest, invalid: list[Fault], send_partial: PartialResultsCallback | None
+    ) -> BatchResponse:
+        """Post the items that passed validation, and return outcomes and faults in the order of the request.
+
+        Raises `CallFailed` if a single caller's batch has the same fault for every item.
+        """
+        transfers, items = request.batch.words, None
+        if invalid:
+            is_valid = np.ones(len(transfers), np.bool_)
+            is_valid[[fault.item or 0 for fault in invalid]] = False
+            items = np.flatnonzero(is_valid)
+            transfers = transfers[items]
+        posted = await self._post_rows(transfers, request, send_partial)
+        if items is None and not posted.faults:  # The usual case.
+            return BatchResponse(posted.results, invalid, sorted(posted.log_indexes.items()))
+        items = np.arange(len(transfers)) if items is None else items
+        batch, count = request.batch, len(request.batch.words)
+        posting_faults = [with_item_index(fault, int(items[row])) for row, fault in posted.faults.items()]
+        if (
+            len(posting_faults) == count
+            and not batch.is_shared
+            and len({fault._replace(item=None) for fault in posting_faults}) == 1
+        ):
+            self.transfer_counters.count_failed_batch(posting_faults[0], count)
+            raise CallFailed(posting_faults[0]._replace(item=None))
+        results = empty_results(count)
+        results[items] = posted.results
+        faults = sorted(invalid + posting_faults, key=lambda fault: fault.item or 0)
+        return BatchResponse(results, faults, sorted(posted.log_indexes.items()))
+
+    async def _post_rows(
+        self, transfers: Words, request: _PostRequest, send_partial: PartialResultsCallback | None = None
+    ) -> BatchResults:
+        """Post transfers to their groups, after claiming their ids if the cluster requires that."""
+        if self.needs_claims:
+            return await self._claim_and_post(transfers, request, send_partial)
+        results = await self._route_and_post(transfers, request, send_partial)
+        if results.stale:  # The router has just learned of the setting, or of a second group.
+            rows = np.array(sorted(results.stale))
+            results.merge_retry(rows, await self._claim_and_post(transfers[rows], request))
+        return results
+
+    @property
+    def needs_claims(self) -> bool:
+        """Whether ids must be claimed in their home groups before their transfers are posted."""
+        return self.directory.unique_ids and self.directory.placement.single_group is None
+
+    async def _claim_and_post(
+        self, transfers: Words, request: _PostRequest, send_partial: PartialResultsCallback | None = None
+    ) -> BatchResults:
+        batch, deadline_s, caller = request
+        sender_of: SenderLookup = self.sender_of
+        if batch.texts:  # The unused ids of a conflicting chain are recorded with their texts.
+            sender_of = BatchTextSender(self._texts, batch.texts).wrap_senders(sender_of)
+        rows, results = await self._id_claimer.claim(
+            transfers, sender_of, caller, deadline_s, is_shared=batch.is_shared
+        )
+        request = request._replace(caller=(*caller, IDS_CLAIMED))
+        if len(rows) == len(transfers):
+            return await self._route_and_post(transfers, request, send_partial)
+        if len(rows):
+            results.merge_resent(rows, await self._route_and_post(transfers[rows], request))
+        return results
+
+    async def _route_and_post(
+        self, transfers: Words, request: _PostRequest, send_partial: PartialResultsCallback | None = None
+    ) -> BatchResults:
+        """Post transfers to their groups, and post again any that were routed by outdated information.
+
+        Before each repeat, the router refreshes the assignment of accounts to groups and the map of split accounts.
+        Transfers are left in `BatchResults.stale` only if the refresh shows that their ids must be claimed first.
+        """
+        is_shared, epochs, started_s = request.batch.is_shared, self._epochs(), time.monotonic()
+        dispatcher = self._create_dispatcher(transfers, request)
+        results = await (dispatcher.run_shared(send_partial) if is_shared else dispatcher.run())
+        until_s, stale_fault = request.deadline_s - STALE_PAUSE_S, _ROUTER_PLACEMENT_STALE
+        if is_shared and len(results.stale) < len(transfers):  # Do not delay callers whose rows are finished.
+            now_s, stale_fault = time.monotonic(), ACCOUNTS_MOVING
+            until_s = min(until_s, now_s + max(SHARED_BATCH_GRACE_S, GRACE_FACTOR * (now_s - started_s)))
+        sides = dispatcher.sides.copy() if results.stale else dispatcher.sides
+        while results.stale:
+            rows = np.array(sorted(results.stale))
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(until_s):
+                    await asyncio.gather(self.directory.refresh_shared(), self.buckets.refresh())
+            if self.needs_claims and IDS_CLAIMED not in request.caller:
+                break
+            if self._epochs() == epochs:
+                if time.monotonic() >= until_s:
+                    results.fail_stale_rows(rows, stale_fault)
+                    break
+                await asyncio.sleep(STALE_PAUSE_S)
+            epochs = self._epochs()
+            dispatcher = self._create_dispatcher(transfers[rows], request)
+            dispatcher.note_earlier_placement(sides[rows])
+            sides[rows] = dispatcher.sides
+            retry = dispatcher.run_shared() if is_shared else dispatcher.run()
+            results.merge_retry(rows, await retry)
+        return results
+
+    def _epochs(self) -> tuple[int, int]:
+        return self.directory.placement.epoch, self.buckets.map.epoch
+
+    def _create_dispatcher(self, transfers: Words, request: _PostRequest) -> BatchDispatcher:
+        batch, deadline_s, caller = request
+        placement, sender_of = self.directory.placement, self.sender_of
+        sent_as = StepRequestOptions(caller, placement.epoch, batch.attempt)
+        network = GroupNetwork(
+            sender_of,
+            partial(post_local, self.directory.client, sent_as, batch),
+            placement.group_of_slot,
+            placement.hash_seed,
+            self.background,
+            self.buckets.posting_services(),
+            placement.placement_hash,
+        )
+        if batch.texts:
+            text_sender = BatchTextSender(self._texts, batch.texts)
+            text_sender.start_sending(transfers, network.home_groups(transfers), deadline_s)
+            network = network._replace(sender_of=text_sender.wrap_senders(sender_of))
+        merged_sender = None if batch.texts else self._merged_sender
+        return BatchDispatcher(transfers, network, sent_as, deadline_s, self.state, merged_sender)
+
+
+def _partial_response_sender(
+    send_partial: SendPartialResponse, is_open: npt.NDArray[np.bool_] | None
+) -> PartialResultsCallback:
+    """Return a callback that sends a partial response with the outcomes of the transfers that have finished.
+
+    The transfers marked in `is_open` wait for the final response, which includes the amounts that they moved.
+    """
+
+    def send(answers: BatchResults, rows: RowIndexes) -> None:
+        ready_rows = rows if is_open is None else rows[~is_open[rows]]
+        send_partial(serialize_post_response(answers.partial_response(ready_rows), is_packed=True))
+
+    return send
+
+
+_ROUTER_PLACEMENT_STALE: Final = unavailable(
+    Reason.PLACEMENT_STALE,
+    "the router's placement is older than the groups', and no node has sent it the new one yet; try again shortly",
+)
+ACCOUNTS_MOVING: Final = unavailable(
+    Reason.PLACEMENT_STALE, "an account of this transfer is moving to another group; retry with the same ids"
+)
+"""The error for transfers whose accounts are moving to another group, in a batch that several callers share.
+
+It is returned early so that the other callers do not wait.
+"""
+
+
+def compute_bulk_margin_s(transfer_count: int, left_s: float) -> float:
+    """Return how much earlier than usual the router stops posting a batch that has `left_s` until its deadline.
+
+    A bulk call may need a fault for each of thousands of transfers, and concurrent calls tend to expire together. The
+    usual margin (`time_to_answer_s`) is too short to encode those responses.
+    """
+    if transfer_count <= SMALL_CALL_ROWS_MAX:
+        return 0.0
+    return min(BULK_MARGIN_FRACTION * max(left_s, 0.0), BULK_MARGIN_S_MAX)

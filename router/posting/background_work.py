@@ -1,0 +1,268 @@
+"""Tracks posting work that continues after the response to its batch was sent.
+
+A shared batch (`PostTransfersRequest.shared`) combines several callers, and an unavailable group must not delay the
+callers that do not need it. A retry attaches to the running work and receives its outcome.
+"""
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence, Set
+from typing import Any, Final, NamedTuple
+
+import numpy as np
+
+from engine.core.formats.records import Words
+from engine.core.outcomes import ResultFlag
+from engine.rpc.batch import SHARED_BATCH_GRACE_S, SHARED_BATCH_WAIT_S
+from engine.rpc.faults import Fault, outcome_unknown, stale_placement
+from router.posting.batch_results import BatchResults
+from router.posting.classify import RowIndexes, expand_to_chains
+
+BACKGROUND_ROWS_MAX: Final = 1 << 16
+"""The maximum number of transfers that may continue in the background after their batch's response.
+
+Above this limit, a batch waits for all of its transfers.
+"""
+GRACE_FACTOR: Final = 3
+"""A batch's other posting tasks count as slow after this multiple of the time that its fastest task took.
+
+They always get at least `SHARED_BATCH_GRACE_S`.
+"""
+UNRESPONSIVE_RETRY_MS: Final = 250
+"""The retry delay for transfers that wait for an unresponsive group.
+
+It is long because thousands of callers may retry.
+"""
+STILL_IN_PROGRESS: Final = outcome_unknown(
+    "this transfer is taking longer than the rest of its batch; retry with the same ids"
+)._replace(retry_after_ms=0)
+"""The error for a transfer that is merely slower than its batch. An immediate retry waits for the same work."""
+RESULT_RETENTION_S: Final = 5.0
+"""How long the result of finished background work is kept for a retry."""
+
+
+class PostingWork(NamedTuple):
+    """A coroutine, not yet started, that posts some transfers of a batch."""
+
+    rows: RowIndexes
+    groups: Set[int]
+    """The groups that these transfers touch."""
+    run: Coroutine[Any, Any, None]
+
+
+class RunningPart(NamedTuple):
+    """A running task that posts some transfers of a batch and ends by its callers' deadline."""
+
+    rows: RowIndexes
+    groups: Set[int]
+    task: "asyncio.Task[None]"
+
+
+class BackgroundRow(NamedTuple):
+    """A transfer whose posting continues in the background after its batch's response."""
+
+    record: bytes
+    row: int
+    """The transfer's index in `results`."""
+    results: BatchResults
+    part: RunningPart
+    is_replay: bool = False
+    """Whether a different request has since posted the same id, so that the outcome must be marked as a replay."""
+
+
+class BackgroundWork:
+    """The transfers that one router is still posting, or has recently finished, without having reported their
+    outcomes.
+    """
+
+    def __init__(self, is_unresponsive: Callable[[int], bool]) -> None:
+        """Create an empty tracker. `is_unresponsive` tells whether a group has failed to respond for some time."""
+        self._is_unresponsive = is_unresponsive
+        self._rows_by_id: dict[bytes, BackgroundRow] = {}
+        self._running_rows = 0
+        """The number of transfers in running background tasks.
+
+        It can exceed the number of tracked ids if a running transfer is sent again as new.
+        """
+
+    @property
+    def rows(self) -> int:
+        """The number of background transfers that count toward `BACKGROUND_ROWS_MAX`."""
+        return max(len(self._rows_by_id), self._running_rows)
+
+    async def wait_for_parts(
+        self,
+        transfers: Words,
+        results: BatchResults,
+        parts: Sequence[RunningPart],
+        earlier_rows: "dict[int, BackgroundRow]",
+        on_partial: Callable[[RowIndexes], None] | None = None,
+        *,
+        until_s: float | None = None,
+    ) -> BatchResults:
+        """Wait for the tasks that post a batch, move slow tasks to the background, and return the results so far.
+
+        `transfers` has shape (n, 16). `earlier_rows` holds the transfers that earlier requests started (see
+        `find_running`). `on_partial` is called with the indexes of any transfers that finish well before the others.
+        `until_s` is set for a single caller's batch, and makes this method wait for all tasks until that time on the
+        event loop's clock.
+        """
+
+        def report_finished(finished_tasks: "Set[asyncio.Task[None]]") -> None:
+            rows = [running_part.rows for running_part in parts if running_part.task in finished_tasks]
+            if on_partial is not None and rows:
+                on_partial(np.concatenate(rows))
+
+        tasks = {
+            running_part.task: running_part.groups
+            for running_part in (*parts, *(background_row.part for background_row in earlier_rows.values()))
+        }
+        try:
+            waits_for_all = until_s is not None or self.rows >= BACKGROUND_ROWS_MAX
+            unfinished_tasks = await (
+                _wait_for_tasks(tasks.keys(), until_s)
+                if waits_for_all
+                else self._find_slow_tasks(tasks, report_finished)
+            )
+        except asyncio.CancelledError:
+            for running_part in parts:
+                running_part.task.cancel()
+            raise
+        for running_part in parts:
+            if running_part.task not in unfinished_tasks:
+                running_part.task.result()
+        slow_parts = [running_part for running_part in parts if running_part.task in unfinished_tasks]
+        result = results.copy() if slow_parts else results
+        for running_part in slow_parts:
+            self.continue_in_background(transfers, results, running_part)
+            result.fail(running_part.rows, self._pending_fault(running_part.groups))
+        pending_rows = defaultdict[asyncio.Task[None], list[int]](list)
+        for row, background_row in earlier_rows.items():
+            if background_row.part.task in unfinished_tasks:
+                pending_rows[background_row.part.task].append(row)
+            else:
+                _copy_background_result(result, row, background_row)
+                self._forget([background_row])
+        for task, rows in pending_rows.items():
+            result.fail(np.array(rows), self._pending_fault(tasks[task]))
+        return result
+
+    def find_running(self, transfers: Words, attempt: int) -> "dict[int, BackgroundRow]":
+        """Return the background work that earlier attempts started for a retried batch, keyed by index in the batch.
+
+        Only complete chains are included. The result is empty if `attempt` is 1, because a first attempt is a new
+        request even if it repeats an id. Its outcomes must come from the groups' records.
+        """
+        if not self._rows_by_id:
+            return {}
+        if attempt == 1:
+            ids = transfers[:, :2].tobytes()
+            for transfer_id in {
+                ids[offset : offset + 16] for offset in range(0, len(ids), 16)
+            } & self._rows_by_id.keys():
+                self._rows_by_id[transfer_id] = self._rows_by_id[transfer_id]._replace(is_replay=True)
+            return {}
+        tracked_rows = {
+            row: background_row
+            for row in range(len(transfers))
+            if (background_row := self._rows_by_id.get(transfers[row, :2].tobytes()))
+        }
+        identical_rows = {
+            row for row, background_row in tracked_rows.items() if background_row.record == transfers[row].tobytes()
+        }
+        other_rows = np.array([row for row in range(len(transfers)) if row not in identical_rows], np.int64)
+        incomplete_rows = set(expand_to_chains(transfers, other_rows).tolist()) if len(other_rows) else set[int]()
+        return {row: background_row for row, background_row in tracked_rows.items() if row not in incomplete_rows}
+
+    async def _find_slow_tasks(
+        self, tasks: "Mapping[asyncio.Task[None], Set[int]]", on_first_done: "Callable[[Set[asyncio.Task[None]]], None]"
+    ) -> "set[asyncio.Task[None]]":
+        """Wait for tasks, each mapped to its groups, and return those that take much longer than the first to finish.
+
+        If no task finishes while a group is unresponsive, all tasks are returned. If the groups are only busy, the wait
+        continues, because retries would add load. `on_first_done` is called with the finished tasks if others are
+        slower.
+        """
+        if not tasks:
+            return set()
+        loop, groups = asyncio.get_running_loop(), frozenset[int]().union(*tasks.values())
+        started_s, unfinished_tasks = loop.time(), set(tasks)
+        while True:
+            finished_tasks, unfinished_tasks = await asyncio.wait(
+                unfinished_tasks, timeout=SHARED_BATCH_WAIT_S, return_when=asyncio.FIRST_COMPLETED
+            )
+            if finished_tasks or any(map(self._is_unresponsive, groups)):
+                break
+        took_s = loop.time() - started_s
+        # Tasks with no more groups than the first finish at about the same time, so report them in one message.
+        group_count = max((len(tasks[task]) for task in finished_tasks), default=-1)
+        if similar_tasks := {task for task in unfinished_tasks if len(tasks[task]) <= group_count}:
+            newly_done, _ = await asyncio.wait(similar_tasks, timeout=took_s)
+            finished_tasks, unfinished_tasks = finished_tasks | newly_done, unfinished_tasks - newly_done
+        if finished_tasks and unfinished_tasks:
+            on_first_done(finished_tasks)
+            _, unfinished_tasks = await asyncio.wait(
+                unfinished_tasks, timeout=max(SHARED_BATCH_GRACE_S, GRACE_FACTOR * took_s)
+            )
+        return unfinished_tasks
+
+    def continue_in_background(self, transfers: Words, results: BatchResults, part: RunningPart) -> None:
+        """Let a task that posts some transfers continue in the background, and remember those transfers for retries."""
+        background_rows = [BackgroundRow(transfers[row].tobytes(), row, results, part) for row in part.rows.tolist()]
+        self._rows_by_id.update((background_row.record[:16], background_row) for background_row in background_rows)
+        self._running_rows += len(background_rows)
+        part.task.add_done_callback(lambda _: self._on_part_done(background_rows))
+
+    def _on_part_done(self, background_rows: Sequence[BackgroundRow]) -> None:
+        self._running_rows -= len(background_rows)
+        asyncio.get_running_loop().call_later(RESULT_RETENTION_S, self._forget, background_rows)
+
+    def _forget(self, background_rows: Iterable[BackgroundRow]) -> None:
+        for background_row in background_rows:
+            if (
+                tracked_row := self._rows_by_id.get(background_row.record[:16])
+            ) and tracked_row.part is background_row.part:
+                del self._rows_by_id[background_row.record[:16]]
+
+    def _pending_fault(self, groups: Set[int]) -> Fault:
+        unresponsive_groups = sorted(filter(self._is_unresponsive, groups))
+        if not unresponsive_groups:
+            return STILL_IN_PROGRESS
+        names = (
+            f"group {unresponsive_groups[0]} does"
+            if len(unresponsive_groups) == 1
+            else f"groups {', '.join(map(str, unresponsive_groups))} do"
+        )
+        fault = outcome_unknown(f"{names} not answer; retry with the same ids")
+        return fault._replace(retry_after_ms=UNRESPONSIVE_RETRY_MS, group=unresponsive_groups[0])
+
+
+def start_parts(works: Iterable[PostingWork]) -> list[RunningPart]:
+    """Start a task for each coroutine that posts some transfers of a batch."""
+    return [RunningPart(work.rows, work.groups, asyncio.create_task(work.run)) for work in works]
+
+
+async def _wait_for_tasks(tasks: "Set[asyncio.Task[None]]", until_s: float | None = None) -> "set[asyncio.Task[None]]":
+    """Wait for all tasks, and return those that have not finished at `until_s` on the event loop's clock."""
+    if not tasks:
+        return set()
+    remaining_s = None if until_s is None else max(0.0, until_s - asyncio.get_running_loop().time())
+    return (await asyncio.wait(tasks, timeout=remaining_s))[1]
+
+
+def _copy_background_result(result: BatchResults, row: int, background_row: BackgroundRow) -> None:
+    """Copy the outcome or fault of a transfer that finished in the background into the results of its retry."""
+    results, rows = background_row.results, np.array([row])
+    if background_row.row in results.recorded:
+        result.recorded.add(row)
+    if background_row.part.task.cancelled() or background_row.part.task.exception() is not None:
+        result.fail(rows, outcome_unknown("the router failed while posting this transfer; retry with the same ids"))
+    elif background_row.row in results.faults:
+        result.recorded.add(row)  # Another router may have posted the row since this fault.
+        result.fail(rows, results.faults[background_row.row])
+    elif background_row.row in results.stale:
+        result.fail(rows, stale_placement("the transfer was routed by an outdated placement; retry with the same id"))
+    else:
+        result.results[row] = results.results[background_row.row]
+        result.results["flags"][row] |= ResultFlag.REPLAYED if background_row.is_replay else 0
+        result.note_log_indexes(results.log_indexes)

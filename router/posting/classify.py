@@ -1,0 +1,161 @@
+"""Classifies the transfers of a batch by posting path, using pure array functions.
+
+A *local* transfer or chain has every side in one group. A *batched* transfer is an unlinked transfer between two
+groups, and is driven together with the batch's other such transfers. A chain of several legs that spans groups takes
+the *general* path.
+"""
+
+from itertools import pairwise
+from typing import Any, Final, NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+
+from engine.core.batch_routing import partition_unlinked
+from engine.core.cross_group.plan import chain_starts
+from engine.core.formats.records import AMOUNT, AMOUNT_ALL, CREDIT, DEBIT, LAST_WORD, Flag, Kind, Words, extract_kinds
+
+_BALANCING_BITS: Final = int(Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT) << 24
+_AMOUNT_HIGH_WORD: Final = AMOUNT + 1
+_AMOUNT_ALL_HIGH: Final = AMOUNT_ALL >> 64
+"""The high 64 bits of `AMOUNT_ALL`, the amount that means "all that remains".
+
+No other valid amount has these bits, because amounts are below 2^127.
+"""
+_INTERNAL_ID: Final = (1 << 64) - 1
+"""The first 64-bit word of the id of every system-owned account."""
+_INTERNAL: Final = np.uint64(_INTERNAL_ID)
+_NO_ROWS: Final = np.empty(0, np.int64)
+
+RowIndexes = npt.NDArray[np.int64]
+"""Indexes of transfers in a batch, in ascending order."""
+
+
+class ClassifiedBatch(NamedTuple):
+    """The indexes of a batch's transfers, sorted into one-group work, unlinked cross-group work and cross-group chains.
+
+    Every transfer appears in exactly one field.
+    """
+
+    local: dict[int, RowIndexes]
+    """Maps each group to the batch indexes of the transfers and chains that run entirely in that group."""
+    batched: RowIndexes
+    """The batch indexes of the unlinked cross-group transfers."""
+    general: list[RowIndexes]
+    """For each chain of several legs that spans groups, the batch indexes of its legs."""
+
+
+def classify_batch(transfers: Words, sides: npt.NDArray[np.uint16]) -> ClassifiedBatch:
+    """Sort a batch's transfers, shape (n, 16), into one-group work, unlinked cross-group work and cross-group chains.
+
+    `sides`, shape (n, 2), holds each transfer's debit group and credit group.
+    """
+    if len(transfers) == 1:
+        return _classify_single(sides)
+    starts = chain_starts(transfers)
+    if len(starts) == len(transfers):
+        local, cross_group, _ = partition_unlinked(sides)
+        return ClassifiedBatch(local, cross_group, [])
+    lowest, highest = np.minimum(sides[:, 0], sides[:, 1]), np.maximum(sides[:, 0], sides[:, 1])
+    leg_counts = np.diff(starts, append=len(transfers))
+    is_local = np.minimum.reduceat(lowest, starts) == np.maximum.reduceat(highest, starts)
+    is_cross_group = np.repeat(~is_local, leg_counts)
+    is_single = np.repeat(leg_counts == 1, leg_counts)
+    general_chains = [
+        np.arange(starts[index], starts[index] + leg_counts[index])
+        for index in np.flatnonzero(~is_local & (leg_counts > 1))
+    ]
+    return ClassifiedBatch(
+        _rows_by_group(lowest, ~is_cross_group), np.flatnonzero(is_cross_group & is_single), general_chains
+    )
+
+
+def exclude_rows(classified_batch: ClassifiedBatch, rows: RowIndexes) -> ClassifiedBatch:
+    """Return the classified batch without the transfers at the indexes `rows`, which must form complete chains."""
+    if not len(rows):
+        return classified_batch
+    local = {
+        group: path_rows[~np.isin(path_rows, rows, kind="table")] for group, path_rows in classified_batch.local.items()
+    }
+    excluded_rows = set(rows.tolist())
+    return ClassifiedBatch(
+        {group: path_rows for group, path_rows in local.items() if len(path_rows)},
+        classified_batch.batched[~np.isin(classified_batch.batched, rows, kind="table")],
+        [path_rows for path_rows in classified_batch.general if int(path_rows[0]) not in excluded_rows],
+    )
+
+
+def split_by_key(rows: RowIndexes, keys: npt.NDArray[np.integer[Any]]) -> list[RowIndexes]:
+    """Divide `rows` into one array per value of `keys`, which has the same shape. Each array keeps its rows' order."""
+    if len(rows) <= 1:
+        return [rows] if len(rows) else []
+    order = keys.argsort(kind="stable")
+    rows, keys = rows[order], keys[order]
+    starts = (np.flatnonzero(keys[1:] != keys[:-1]) + 1).tolist()
+    return [rows[start:end] for start, end in pairwise([0, *starts, len(rows)])]
+
+
+def split_by_group_pair(rows: RowIndexes, sides: npt.NDArray[np.uint16]) -> list[RowIndexes]:
+    """Divide transfer indexes into one array per (debit group, credit group) pair.
+
+    `sides` holds those groups for the whole batch, shape (n, 2).
+    """
+    if len(rows) <= 1:
+        return [rows] if len(rows) else []
+    return split_by_key(rows, sides[rows, 0].astype(np.int64) << 16 | sides[rows, 1])
+
+
+def find_balancing_rows(transfers: Words) -> RowIndexes:
+    """Return the indexes of the balancing transfers, whose amount depends on an account's balance."""
+    if len(transfers) == 1 and not transfers.item(0, 15) & _BALANCING_BITS:
+        return _NO_ROWS
+    return np.flatnonzero(transfers[:, 15] & np.uint64(_BALANCING_BITS))
+
+
+def find_full_reversals(transfers: Words) -> RowIndexes:
+    """Return the indexes of the transfers, shape (n, 16), that reverse all that is left of their original transfer."""
+    if len(transfers) == 1 and transfers.item(0, _AMOUNT_HIGH_WORD) != _AMOUNT_ALL_HIGH:
+        return _NO_ROWS
+    rows = np.flatnonzero(transfers[:, _AMOUNT_HIGH_WORD] == np.uint64(_AMOUNT_ALL_HIGH))
+    reversals: RowIndexes = rows[extract_kinds(transfers[rows, LAST_WORD]) == np.uint64(Kind.REVERSE)]
+    return reversals
+
+
+def list_accounts(transfers: Words) -> list[bytes]:
+    """Return the ids of the debit and credit accounts of transfers, shape (n, 16), sorted and without repetitions."""
+    return sorted({account.tobytes() for account in transfers[:, DEBIT : CREDIT + 2].reshape(-1, 2)})
+
+
+def expand_to_chains(transfers: Words, rows: RowIndexes) -> RowIndexes:
+    """Extend the transfer indexes in `rows` to include every leg of the chains that they belong to."""
+    chains = np.cumsum(np.isin(np.arange(len(transfers)), chain_starts(transfers)))
+    return np.flatnonzero(np.isin(chains, chains[rows]))
+
+
+def confine_internal_accounts(transfers: Words, sides: npt.NDArray[np.uint16]) -> npt.NDArray[np.uint16]:
+    """Return `sides` with every chain that names a system-owned account assigned to one group, which then refuses it.
+
+    Such an id has no home group by hash. In a cross-group step, a group could not distinguish the caller's transfer
+    from one of the engine's own.
+    """
+    if len(transfers) == 1 and _INTERNAL_ID not in (transfers.item(0, 2), transfers.item(0, 4)):
+        return sides
+    is_internal = (transfers[:, 2] == _INTERNAL) | (transfers[:, 4] == _INTERNAL)
+    if not is_internal.any():
+        return sides
+    starts = chain_starts(transfers)
+    legs = np.diff(starts, append=len(transfers))
+    needs_one_group = np.repeat(np.logical_or.reduceat(is_internal, starts), legs)
+    last_credit_group = np.repeat(sides[starts + legs - 1, 1], legs)
+    return np.where(needs_one_group[:, None], last_credit_group[:, None], sides).astype(np.uint16)
+
+
+def _classify_single(sides: npt.NDArray[np.uint16]) -> ClassifiedBatch:
+    """Classify a batch of one transfer, which is the most common batch in live traffic."""
+    (debit, credit), row = sides[0].tolist(), np.zeros(1, np.int64)
+    return ClassifiedBatch({debit: row}, _NO_ROWS, []) if debit == credit else ClassifiedBatch({}, row, [])
+
+
+def _rows_by_group(groups: npt.NDArray[np.uint16], chosen: npt.NDArray[np.bool_]) -> dict[int, RowIndexes]:
+    rows = np.flatnonzero(chosen)
+    return {int(groups[group_rows[0]]): group_rows for group_rows in split_by_key(rows, groups[rows])}

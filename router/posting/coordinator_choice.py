@@ -1,0 +1,115 @@
+"""Chooses the coordinator of a cross-group chain that spends in several groups or has variable legs.
+
+The coordinator validates the chain last, which matters in two ways:
+
+- Chains cannot deadlock if their groups come in ascending order (`engine.core.cross_group.prepare_order`).
+- Only the coordinator knows the amounts of all variable legs (`engine.core.cross_group.bounded_legs`). If a leg is
+  checked against an account that an earlier bounded leg has used, that account must be in the coordinator.
+
+The second rule takes precedence. It depends on the accounts' limits, which the router reads if they can change the
+choice. For example, a payment from two sources credits the shop twice. The shop's group must coordinate only if the
+shop has a limit on credits, or if a later leg spends the money and the shop has a limit on debits.
+"""
+
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from typing import Final, NamedTuple
+
+from engine.core.cross_group.bounded_legs import find_bounded_legs, list_variable_legs
+from engine.core.cross_group.plan import PlannedTransaction, build_transaction, originals_within_chain
+from engine.core.cross_group.prepare_order import find_spending_groups
+from engine.core.formats.record_objects import Event, unpack
+from engine.core.formats.records import AccountFlag, Flag, Kind
+from engine.core.velocity_limits import VELOCITY_FLAGS
+
+ReadFlags = Callable[[Sequence[bytes], float], Awaitable[list[int]]]
+"""A function that reads the flags of some accounts by a deadline. It raises `CallFailed`."""
+
+_BALANCE_LIMITS: Final = (
+    int(AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS),
+    int(AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS),
+)
+_BALANCING_FLAGS: Final = (Flag.BALANCING_DEBIT, Flag.BALANCING_CREDIT)
+
+
+class _Obstacle(NamedTuple):
+    """A reason why a plan may misjudge a leg. It applies if `account` has one of `flags`, or always if that is 0."""
+
+    account: bytes = b""
+    flags: int = 0
+
+
+async def choose_coordinator(
+    transaction: PlannedTransaction, read_flags: ReadFlags, deadline_s: float, *, is_fixed: bool
+) -> PlannedTransaction | None:
+    """Return a cross-group chain with the best coordinator, or None if every choice could misjudge a leg.
+
+    `is_fixed` means that the chain's original transfers determine the coordinator. Raises `CallFailed`.
+    """
+    coordinators = [transaction.coordinator] if is_fixed else _rank_coordinators(transaction)
+    flags_by_account = dict[bytes, int]()
+    for coordinator in coordinators:
+        obstacles = _find_obstacles(transaction, coordinator)
+        if _Obstacle() in obstacles:
+            continue
+        if accounts := sorted({obstacle.account for obstacle in obstacles} - flags_by_account.keys()):
+            flags_by_account.update(zip(accounts, await read_flags(accounts, deadline_s), strict=True))
+        if not any(flags_by_account[account] & flags for account, flags in obstacles):
+            if coordinator == transaction.coordinator:
+                return transaction
+            return build_transaction(transaction.rows, transaction.plan._replace(coordinator=coordinator))
+    return None
+
+
+def _rank_coordinators(transaction: PlannedTransaction) -> list[int]:
+    """Return a chain's groups, starting with the best coordinator."""
+    usual_group, spending_groups = transaction.coordinator, find_spending_groups(transaction)
+    keeps_order = usual_group not in spending_groups or usual_group == max(spending_groups)
+    best_group = usual_group if keeps_order else transaction.groups[-1]
+    return list(dict.fromkeys((best_group, usual_group, *reversed(transaction.groups))))
+
+
+def _find_obstacles(transaction: PlannedTransaction, coordinator: int) -> set[_Obstacle]:
+    if not (variable_legs := list_variable_legs(transaction)):
+        return set()
+    events, inner_originals = list(unpack(transaction.rows)), set(originals_within_chain(transaction.rows).values())
+    obstacles = set(_list_spread_obstacles(transaction, events, variable_legs))
+    if transaction.plan.resolved and not inner_originals.isdisjoint(variable_legs):
+        obstacles.add(_Obstacle())  # The plan would have to state the amount.
+    for group in transaction.groups:
+        bounded_legs = set() if group == coordinator else find_bounded_legs(events, transaction.plan.sides, group)
+        if not inner_originals.isdisjoint(bounded_legs):
+            obstacles.add(_Obstacle())
+        used_accounts = set[bytes]()
+        for leg, (event, side) in enumerate(zip(events, transaction.plan.sides, strict=True) if bounded_legs else ()):
+            for index, account in enumerate((event.debit, event.credit)):
+                if side[index] == group and account in used_accounts:
+                    obstacles.update(_list_checks(event, index))
+                if side[index] == group and leg in bounded_legs:
+                    used_accounts.add(account)
+    return obstacles
+
+
+def _list_checks(event: Event, index: int) -> Iterator[_Obstacle]:
+    """Yield the ways in which a leg depends on the state of its debit account (`index` 0) or credit account (1)."""
+    account, side = (event.debit, event.credit)[index], 1 - index if event.kind == Kind.REVERSE else index
+    if event.flags & _BALANCING_FLAGS[index]:
+        yield _Obstacle()
+    elif event.kind not in (Kind.COMMIT, Kind.RELEASE) and not event.flags & Flag.FORCE:
+        yield _Obstacle(account, _BALANCE_LIMITS[side] | VELOCITY_FLAGS[side])
+
+
+def _list_spread_obstacles(
+    transaction: PlannedTransaction, events: Sequence[Event], variable_legs: Sequence[int]
+) -> Iterator[_Obstacle]:
+    """Yield an obstacle for each variable leg on a split account that the chain uses in several buckets.
+
+    No group knows how much such an account has at that leg.
+    """
+    groups_by_account = dict[bytes, set[int]]()
+    for event, side in zip(events, transaction.plan.sides, strict=True):
+        for account, group in zip((event.debit, event.credit), side, strict=True):
+            groups_by_account.setdefault(account, set()).add(group)
+    for event in (events[leg] for leg in variable_legs):
+        for account, balancing_flag in zip((event.debit, event.credit), _BALANCING_FLAGS, strict=True):
+            if len(groups_by_account[account]) > 1:
+                yield _Obstacle() if event.flags & balancing_flag else _Obstacle(account, sum(_BALANCE_LIMITS))

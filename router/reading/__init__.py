@@ -1,0 +1,1 @@
+"""Serves the router's reads, and merges the responses of the groups."""

@@ -1,0 +1,186 @@
+"""Serves batches of ListTransfers requests for accounts that are not split.
+
+1. Each account's home group returns its page, and says that the account is not split.
+2. The coordinators return their records of the transfers that they decided, which replace the home group's records.
+
+Each stage sends one frame per group for the whole batch. Any other search leaves the batch for `router.reading.search`,
+and so does the second stage of a page whose records need the evidence of further groups.
+"""
+
+from collections import defaultdict
+from copy import deepcopy
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final, Protocol
+
+from engine.core.outcomes import Outcome
+from engine.rpc.faults import CallFailed, Fault
+from engine.rpc.page_tokens import make_token, read_token, token_arguments
+from engine.rpc.reads.queue import Read, ReadResult
+from postingengine.amounts import unsigned
+from postingengine.v1 import transfer_pb2
+from postingengine.v1.finding_pb2 import ListTransfersRequest, ListTransfersResponse
+from postingengine.v1.posting_service_pb2 import GetTransfersRequest, GetTransfersResponse
+from postingengine.v1.transfer_pb2 import StoredTransfer
+from router.reading.fan_out import MOVED_REASONS, UNAVAILABLE_CODES, CallerContext, has_passed
+from router.reading.read_batches import GroupRequest
+from router.reading.reads import ReadHandlers, denies_split
+
+_OPEN: Final = transfer_pb2.RESERVATION_STATE_OPEN
+_EXPIRED: Final = transfer_pb2.RESERVATION_STATE_EXPIRED
+_POSTED: Final = int(Outcome.POSTED)
+
+
+class GeneralSearch(Protocol):
+    """The part of `router.reading.search.SearchHandlers` that serves the reads that leave a batch."""
+
+    async def list_transfers(
+        self, request: ListTransfersRequest, caller: CallerContext, *, is_split: bool = False
+    ) -> ListTransfersResponse:
+        """Merge the pages of all relevant groups into one page of transfers."""
+
+    async def apply_coordinator_records(
+        self, transfers: list[StoredTransfer], query: ListTransfersRequest, caller: CallerContext, snapshot_ns: int
+    ) -> tuple[list[StoredTransfer], set[int]]:
+        """Replace each transfer with the record on which all groups agree."""
+
+
+@dataclass(slots=True)
+class _Page:
+    """A home group's page that waits for the records of coordinators."""
+
+    query: ListTransfersRequest
+    response: ListTransfersResponse
+    snapshot_ns: int
+    """The time after which commits, releases and reversals must be hidden, or 0."""
+    awaited_count: int
+    replacements: list[tuple[StoredTransfer, StoredTransfer]] = field(default_factory=list)
+
+
+class AccountListRouter:
+    """Routes batches of ListTransfers without a task per read. Use it only on the event loop."""
+
+    def __init__(self, reading: ReadHandlers, search: GeneralSearch) -> None:
+        self._reading, self._batches, self._search = reading, reading.batches, search
+
+    def route(self, reads: list[Read], queries: list[ListTransfersRequest]) -> None:
+        """Request the pages of a batch from the accounts' home groups."""
+        requests = list[tuple[bytes, GroupRequest]]()
+        for read, query in zip(reads, queries, strict=True):
+            request = None if self._reading.is_in_split_map(query.account) else _build_home_request(query, read.request)
+            if request is None:
+                self._batches.continue_alone(read, partial(self._search.list_transfers, query))
+            else:
+                requests.append((query.account, (read, request, query)))
+        self._batches.send_to_homes("ListTransfers", requests, self._receive_page)
+
+    def _receive_page(self, read: Read, query: ListTransfersRequest, result: ReadResult) -> None:
+        if isinstance(result, Fault) and result.reason not in MOVED_REASONS:
+            read.finish(result)
+            return
+        data = b"" if isinstance(result, Fault) else result
+        response = ListTransfersResponse.FromString(data)
+        if not denies_split(response):
+            self._batches.continue_alone(read, partial(self._search.list_transfers, query, is_split=response.is_split))
+            return
+        point, listed_by_coordinator = response.read_at[0], defaultdict[int, list[StoredTransfer]](list)
+        home = point.group
+        if token := response.next_page_token:
+            response.next_page_token = make_token(token_arguments(query), (home, token, 0, False))
+            # The last value of a field wins, so the transfers need not be serialized again.
+            data += ListTransfersResponse(next_page_token=response.next_page_token).SerializeToString()
+        for transfer in response.transfers[:]:
+            if transfer.coordinator != home:
+                listed_by_coordinator[transfer.coordinator].append(transfer)
+        if not listed_by_coordinator:
+            read.finish(data)
+        elif query.consistency.HasField("stale"):  # A stale read does not wait for an unavailable coordinator.
+            self._batches.continue_alone(read, partial(self._consult_all_groups, _Page(query, response, 0, 0)))
+        else:
+            page = _Page(
+                query, response, 0 if has_passed(query.to_time - 1) else point.as_of, len(listed_by_coordinator)
+            )
+            for group, listed in listed_by_coordinator.items():
+                lookup = GetTransfersRequest(ids=[item.transfer.id for item in listed], consistency=query.consistency)
+                request = read, lookup.SerializeToString(), (page, group, listed)
+                self._batches.send("GetTransfers", group, [request], self._receive_records)
+
+    def _receive_records(self, read: Read, state: tuple[_Page, int, list[StoredTransfer]], result: ReadResult) -> None:
+        page, group, listed = state
+        if not isinstance(result, Fault):
+            records = [item.stored for item in GetTransfersResponse.FromString(result).transfers[:]]
+            pairs = list(zip(listed, records, strict=True))
+            page.replacements += pairs
+            is_resolved = _are_conclusive(page, group, pairs)
+        else:
+            is_resolved = result.code in UNAVAILABLE_CODES and result.reason not in MOVED_REASONS
+            # A participant that has moved money knows the outcome. Only the coordinator knows any other result.
+            if is_resolved and not all(item.outcome == _POSTED and not item.reservation_state for item in listed):
+                raise CallFailed(result)
+        page.awaited_count -= 1
+        if not is_resolved:
+            self._batches.continue_alone(read, partial(self._consult_all_groups, page))
+        elif not page.awaited_count:
+            for transfer, record in page.replacements:
+                if transfer.reservation_state and page.snapshot_ns:
+                    rewind_reservation(transfer, record)
+                transfer.CopyFrom(record)
+            read.finish(page.response.SerializeToString())
+
+    async def _consult_all_groups(self, page: _Page, caller: CallerContext) -> ListTransfersResponse:
+        response, query = page.response, page.query
+        transfers, _ = await self._search.apply_coordinator_records(
+            response.transfers[:], query, caller, page.snapshot_ns
+        )
+        return ListTransfersResponse(
+            transfers=transfers, next_page_token=response.next_page_token, read_at=response.read_at
+        )
+
+
+def _build_home_request(query: ListTransfersRequest, request: bytes) -> bytes | None:
+    """Return the request for the account's home group, or None if the router must merge or filter the page."""
+    if not query.account or query.reference or query.reference_text or query.metadata or query.in_place_of:
+        return None
+    if query.return_partial_success or (query.open_holds and (query.from_time or query.to_time)):
+        return None
+    if not query.page_token:
+        return request
+    match read_token(query.page_token, token_arguments(query)):
+        case [int(group), str(token), 0, False] if group >= 0:
+            home_query = deepcopy(query)
+            home_query.page_token = token
+            return home_query.SerializeToString()
+    return None
+
+
+def _are_conclusive(page: _Page, group: int, pairs: list[tuple[StoredTransfer, StoredTransfer]]) -> bool:
+    """Return whether a coordinator's records of listed transfers are final without the record of any other group."""
+    for listed, record in pairs:
+        if not (record.outcome == listed.outcome == _POSTED and record.coordinator == group):
+            return False
+        if record.reservation_state == _EXPIRED or record.transfer != listed.transfer:
+            return False
+        # A reversal that is not on the page may be later than the page's snapshot.
+        amount = record.reversed
+        if (amount.low or amount.high) and page.snapshot_ns and unsigned(amount) != _sum_reversals(page, record):
+            return False
+    return True
+
+
+def _sum_reversals(page: _Page, original: StoredTransfer) -> int:
+    original_id = original.transfer.id
+    dependents = [item for item in page.response.transfers[:] if item.transfer.followed == original_id]
+    return sum(unsigned(item.moved) for item in dependents if item.outcome == _POSTED)
+
+
+def rewind_reservation(listed: StoredTransfer, record: StoredTransfer) -> None:
+    """Give a coordinator's record of a reservation the open state that the list shows, unless it has expired."""
+    if listed.reservation_state == _OPEN and record.reservation_state not in (0, _EXPIRED):
+        record.reservation_state = _OPEN
+        record.remaining.CopyFrom(listed.remaining)
+        record.committed.CopyFrom(listed.committed)
+        record.ClearField("given_back")
+        record.ClearField("adjusted_amount")
+        if listed.HasField("adjusted_amount"):
+            record.adjusted_amount.CopyFrom(listed.adjusted_amount)
+        record.adjusted_deadline = listed.adjusted_deadline

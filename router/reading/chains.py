@@ -1,0 +1,56 @@
+"""Serves GetChain, which leads from any leg of a chain to all of its legs.
+
+1. A lookup in all groups finds a group that stores the leg.
+2. That group lists the legs, because every group of a cross-group transaction stores all of them.
+3. A lookup of those legs gives each the outcome and state that GetTransfers would report.
+"""
+
+from collections.abc import Iterable
+
+from engine.core.cross_group.move_legs import is_move_leg
+from engine.rpc import faults
+from engine.rpc.faults import CallFailed
+from engine.rpc.read_checks import require_transfer_id
+from postingengine.v1.posting_service_pb2 import (
+    GetChainRequest,
+    GetChainResponse,
+    GetTransfersRequest,
+    GetTransfersResponse,
+)
+from router.merge_responses import serialize_transfer_fields
+from router.reading.fan_out import CallerContext
+from router.reading.reads import ReadHandlers
+
+
+async def get_chain(reading: ReadHandlers, query: GetChainRequest, caller: CallerContext) -> GetChainResponse:
+    """Serve GetChain. Raises `CallFailed`, for example if no group stores the transfer."""
+    require_transfer_id(query.id)
+    lookup = await _look_up(reading, [query.id], query, caller)
+    stored = lookup.transfers[0].stored
+    if not stored.chain_state:
+        return GetChainResponse(legs=[stored], read_at=lookup.read_at)
+    listed = await reading.bind_caller(caller)("GetChain", stored.group, query, GetChainResponse)
+    caller_legs = [
+        leg for leg in listed.legs if not is_move_leg(leg.transfer.debit_account, leg.transfer.credit_account)
+    ]
+    lookup = await _look_up(reading, (leg.transfer.id for leg in caller_legs), query, caller)
+    legs = [
+        record
+        for leg, result in zip(caller_legs, lookup.transfers, strict=True)
+        for record in (result.stored, *result.duplicates)
+        # Another group may know the id as that of another transfer.
+        if record.chain_state
+        and (record.leg, serialize_transfer_fields(record)) == (leg.leg, serialize_transfer_fields(leg))
+    ]
+    return GetChainResponse(legs=legs, read_at=lookup.read_at)
+
+
+async def _look_up(
+    reading: ReadHandlers, ids: Iterable[bytes], query: GetChainRequest, caller: CallerContext
+) -> GetTransfersResponse:
+    """Read transfers from all groups. Raises `CallFailed` if any of them is unknown or cannot be read."""
+    response = await reading.get_transfers(GetTransfersRequest(ids=ids, consistency=query.consistency), caller)
+    for result in response.transfers:
+        if result.HasField("fault") and (fault := faults.fault_from_status(result.fault)) is not None:
+            raise CallFailed(fault._replace(item=None, field="id" if fault.field else fault.field))
+    return response

@@ -1,0 +1,108 @@
+"""Tests merged calls against real groups, while a payer's funds depend on another group's decision."""
+
+import asyncio
+from pathlib import Path
+from typing import Any, cast
+
+import pytest
+
+from engine.core.outcomes import Outcome
+from engine.service.recovery.worker import RecoveryWorker
+from engine.service.writing.batcher import Batcher
+from engine.service.writing.in_doubt import InDoubtResolver
+from engine.service.writing.submission import Caller, Priority, Submission
+from postingengine.v1.account_pb2 import AccountFlag
+from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
+from postingengine.v1.transfer_pb2 import Transfer
+from router.posting import merge_queue
+from router.posting.dispatch import FEW_ROWS_MAX
+from tests.support.clusters.running_cluster import CALL_S, running, two_groups, until
+from tests.support.clusters.unresponsive_group import Waiting
+from tests.support.service.peer_groups import NEVER_MS
+
+PADDING_POSTED = [Outcome.POSTED] * FEW_ROWS_MAX
+
+
+@pytest.mark.parametrize("ignores_mark", [False, True], ids=["this release", "earlier release"])
+async def test_a_payer_in_doubt_keeps_its_order_and_delays_no_other_call(
+    ignores_mark: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    requests, may_decide = list[tuple[int, Caller]](), asyncio.Event()
+    post, step = Batcher.post, Batcher.step
+    wait_for_change, waiting_sizes, is_undecided = InDoubtResolver._wait_for_change, list[int](), False
+
+    async def record_wait(resolver: InDoubtResolver, accounts: Any, submission: Submission, *arguments: Any) -> bool:
+        waiting_sizes.append(submission.count)
+        return await wait_for_change(resolver, accounts, submission, *arguments)
+
+    async def record_post(batcher: Batcher, rows: Any, caller: Caller, *arguments: Any) -> Submission:
+        requests.append((len(rows), caller))
+        return await post(batcher, rows, caller, *arguments)
+
+    async def delay_decision(batcher: Batcher, submission: Any) -> Any:
+        nonlocal is_undecided
+        if not submission.starts_transaction:
+            is_undecided = True
+            await may_decide.wait()
+        return await step(batcher, submission)
+
+    monkeypatch.setattr(RecoveryWorker, "drive_now", lambda *_: None)
+    if ignores_mark:
+        monkeypatch.setattr("engine.service.api.post_requests.MERGED_CALLS", ("unknown-key", "yes"))
+    async with running(two_groups(tmp_path, courier_grace_ms=NEVER_MS)) as cluster:
+        (bank, payer, shop), (missing,) = cluster.accounts(0, 3), cluster.accounts(1)
+        await cluster.node.make_accounts(bank, shop)
+        await cluster.node.make_accounts(payer, flags=[AccountFlag.ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CREDITS])
+        await cluster.post(cluster.pay(bank, payer, 10))
+        monkeypatch.setattr(Batcher, "step", delay_decision)
+        refused_later = asyncio.create_task(cluster.post(cluster.pay(payer, missing, 5)))
+        await until(lambda: is_undecided, "the payer's money is reserved")
+        monkeypatch.setattr(Batcher, "post", record_post)
+        monkeypatch.setattr(InDoubtResolver, "_wait_for_change", record_wait)
+
+        async def call(*transfers: Transfer) -> list[int]:
+            padding = [cluster.pay(bank, shop) for _ in PADDING_POSTED]
+            request = PostTransfersRequest(transfers=[*transfers, *padding]).SerializeToString()
+            context: Any = Waiting(CALL_S)
+            response = PostTransfersResponse.FromString(await cluster.router._posting.post_transfers(request, context))
+            return [result.outcome for result in response.results]
+
+        # The payment of 4 would fit now. It must not overtake the payment of 8, which fits after the refusal.
+        in_doubt = asyncio.create_task(call(cluster.pay(payer, shop, 8), cluster.pay(payer, shop, 4)))
+        unrelated = asyncio.create_task(call(cluster.pay(bank, shop)))
+        await until(lambda: bool(waiting_sizes) and (ignores_mark or unrelated.done()), "the leader waits")
+        assert waiting_sizes[0] == (requests[0][0] if ignores_mark else 2), "only the payer's own request may wait"
+        assert requests[0][0] == 2 * FEW_ROWS_MAX + 3 and not in_doubt.done()
+        assert (requests[0][1].priority is Priority.LIVE) != ignores_mark
+        may_decide.set()
+        assert await refused_later != [Outcome.POSTED]
+        assert await in_doubt == [Outcome.POSTED, Outcome.INSUFFICIENT_FUNDS, *PADDING_POSTED]
+        assert await unrelated == [Outcome.POSTED, *PADDING_POSTED]
+        assert await cluster.balance(payer) == 2
+
+
+async def test_merged_bulk_calls_get_no_priority_over_live_payments(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    requests, post = list[tuple[int, Caller]](), Batcher.post
+
+    async def record_post(batcher: Batcher, rows: Any, caller: Caller, *arguments: Any) -> Submission:
+        requests.append((len(rows), caller))
+        return await post(batcher, rows, caller, *arguments)
+
+    monkeypatch.setattr(merge_queue, "SMALL_CALL_ROWS_MAX", FEW_ROWS_MAX)
+    async with running(two_groups(tmp_path)) as cluster:
+        (bank, shop), (abroad,) = cluster.accounts(0, 2), cluster.accounts(1)
+        await cluster.node.make_accounts(bank, shop, abroad)
+        monkeypatch.setattr(Batcher, "post", record_post)
+
+        async def call() -> list[int]:
+            transfers = [cluster.pay(bank, payee) for payee in (shop, abroad) for _ in PADDING_POSTED]
+            request, context = PostTransfersRequest(transfers=transfers), cast(Any, Waiting(CALL_S))
+            data = await cluster.router._posting.post_transfers(request.SerializeToString(), context)
+            return [result.outcome for result in PostTransfersResponse.FromString(data).results]
+
+        assert await asyncio.gather(call(), call()) == [2 * PADDING_POSTED] * 2
+        ((size, caller),) = requests
+        assert (size, caller.is_merged, caller.priority) == (2 * FEW_ROWS_MAX, True, None)
+        assert await cluster.balance(abroad) == await cluster.balance(shop) > 0

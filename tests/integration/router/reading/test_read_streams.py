@@ -1,0 +1,146 @@
+"""Tests batched reads from the Python clients to the leaders of two groups, with TLS and enforced roles."""
+
+import asyncio
+from contextlib import asynccontextmanager
+
+import pytest
+import pytest_asyncio
+
+from cli.security.certificates import build_client_specs, issue_certificates
+from engine.rpc.reads.sender import ReadSender
+from engine.rpc.security.certificates import client_name, spiffe_uri
+from engine.service.replica import Replica
+from engine.service.writing import transaction_waiters
+from postingengine import AsyncClient, Client, Consistency, Fault, NotFound
+from postingengine.sending.endpoints import Endpoint
+from postingengine.v1.admin_service_pb2 import ChangeRolesRequest, RoleGrant
+from router.posting.network import BackgroundCommits
+from tests.support.clusters.running_cluster import CALL_S, running, two_groups, until
+from tests.support.clusters.running_node import identity
+from tests.support.security.secure_cluster import DAYS, secured, shop, shown_by
+
+pytestmark = pytest.mark.asyncio(loop_scope="module")
+DOLLARS, UNKNOWN = identity(50_000), identity(50_001)
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def cluster(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("cluster")
+    config = secured(two_groups(folder, courier_grace_ms=60_000), folder)
+    issue_certificates(folder / "certificates", config.cluster_id, build_client_specs(["admin"]), DAYS)
+    async with running(config, shown_by(config, client_name("admin")).credentials) as cluster:
+        (cluster.bank, *first), (cluster.payee, *second) = cluster.accounts(0, 21), cluster.accounts(1, 21)
+        cluster.wallets = first + second
+        await cluster.node.make_accounts(cluster.bank, cluster.payee, *cluster.wallets)
+        await cluster.node.make_accounts(DOLLARS, ledger=2)
+        await cluster.post(*(cluster.pay(cluster.bank, wallet, n) for n, wallet in enumerate(cluster.wallets, 1)))
+        admin = spiffe_uri(config.cluster_id, client_name("admin"))
+        grants = [RoleGrant(name=admin, role=role) for role in ("admin", "read", "post")]
+        await change_roles(cluster, grant=[*grants, shop_grant(cluster, 1)], policy="enforced")
+        yield cluster
+
+
+def shop_grant(cluster, ledger):
+    return RoleGrant(name=spiffe_uri(cluster.config.cluster_id, client_name("shop")), role="read", ledger=ledger)
+
+
+async def change_roles(cluster, **changes):
+    await cluster.node.admin.ChangeRoles(ChangeRolesRequest(**changes), timeout=CALL_S)
+    await cluster.router._directory.refresh()
+
+
+@asynccontextmanager
+async def streaming_client(cluster, name="admin", transport="binary"):
+    """Yield a client after its reads have moved to a stream."""
+    files = shown_by(cluster.config, client_name(name))
+    options = files._asdict() if transport == "binary" else {"credentials": files.credentials}
+    async with AsyncClient(cluster.node.address, timeout_s=CALL_S, **options) as client, asyncio.timeout(CALL_S):
+        endpoint, groups = client._get_loop_state().endpoints.current, cluster.router._directory.clients.values()
+        while not (
+            endpoint.read_stream and endpoint.read_stream.is_ready and all(g.can_send_frames(()) for g in groups)
+        ):
+            await client.balance(cluster.bank)
+        assert (endpoint.read_stream.offer is not None) == (transport == "binary")
+        yield client
+
+
+@pytest.mark.parametrize("transport", ["binary", "grpc"])
+@pytest.mark.parametrize("name", ["admin", "shop"])
+async def test_concurrent_reads_share_confirmations_and_get_their_own_results(cluster, monkeypatch, name, transport):
+    confirmations, barrier = [], Replica.barrier
+    async with streaming_client(cluster, name, transport) as client:
+        monkeypatch.setattr(Replica, "barrier", lambda replica: confirmations.append(1) or barrier(replica))
+        monkeypatch.delattr(Endpoint, "call")
+        reads = map(client.balance, (UNKNOWN, DOLLARS, *cluster.wallets))
+        unknown, dollars, *balances = await asyncio.gather(*reads, return_exceptions=True)
+    assert [balance.posted for balance in balances] == list(range(1, 41))
+    assert isinstance(unknown, NotFound)
+    assert dollars.posted == 0 if name == "admin" else dollars.reason == "ROLE_MISSING"
+    assert 2 <= len(confirmations) <= 10
+
+
+async def test_a_revoked_role_applies_to_the_next_read_of_an_open_stream(cluster):
+    await change_roles(cluster, grant=[shop_grant(cluster, 0)])
+    async with streaming_client(cluster, "shop") as client:
+        assert (await client.balance(DOLLARS)).posted == 0
+        await change_roles(cluster, revoke=[shop_grant(cluster, 0)])
+        await change_roles(cluster, grant=[shop_grant(cluster, 1)])
+        with pytest.raises(Fault, match="role read"):
+            await client.balance(DOLLARS)
+
+
+async def test_a_read_that_waits_for_a_commit_hurries_it_and_delays_no_other_read(cluster, monkeypatch):
+    held_commits, hurries = [], []
+    monkeypatch.setattr(BackgroundCommits, "schedule", lambda _, rows, finish, *__: held_commits.append(finish))
+    monkeypatch.setattr(transaction_waiters, "FIRST_RECOVERY_AGE_NS", 10**12)
+    monkeypatch.setattr(cluster.router._posting.background, "hurry", lambda: hurries.append(1))
+    async with streaming_client(cluster) as client:
+        before = [balance.posted for balance in await client.balances([cluster.bank, cluster.payee])]
+        assert await cluster.post(cluster.pay(cluster.bank, cluster.payee, 5)) == [1]
+        both_sides = asyncio.gather(client.balance(cluster.bank), client.balance(cluster.payee))
+        stale_reads = (client.balance(side, consistency=Consistency.STALE) for side in (cluster.bank, cluster.payee))
+        await asyncio.gather(*map(client.balance, cluster.wallets), *stale_reads)
+        await until(lambda: hurries, "the leader reports the wait")
+        assert not both_sides.done()
+        for finish in held_commits:
+            await finish(asyncio.get_running_loop().time() + CALL_S)
+        assert [balance.posted for balance in await both_sides] == [before[0] - 5, before[1] + 5]
+
+
+async def test_reads_survive_the_loss_of_both_connections(cluster, monkeypatch):
+    send = ReadSender._send
+
+    async def disconnect_and_send(sender, method, reads):
+        monkeypatch.undo()
+        for connection in (*cluster.router._links.links, *sender._carrier._links._links.values()):
+            asyncio.get_running_loop().call_soon(connection.abort)
+        await send(sender, method, reads)
+
+    async with streaming_client(cluster) as client:
+        stream, queues = (
+            client._get_loop_state().endpoints.current.read_stream,
+            cluster.router._directory.client(0).reads._queues,
+        )
+        monkeypatch.setattr(ReadSender, "_send", disconnect_and_send)
+        queues.clear()
+        reads = asyncio.gather(*map(client.balance, cluster.wallets))
+        await until(lambda: not stream.is_ready, "the stream is lost")
+        queues.clear()
+        assert [balance.posted for balance in await reads] == list(range(1, 41))
+    await until(lambda: cluster.router._calls.running == 0, "no read is counted as running")
+
+
+async def test_a_blocking_client_reads_without_its_background_thread(cluster):
+    def read():
+        with Client(cluster.node.address, timeout_s=CALL_S, **shop(cluster.config)._asdict()) as client:
+            for _ in range(5000):
+                client.balance(cluster.bank)
+                if client._read_link._connection is not None:
+                    break
+            client._read_link._connection.result(CALL_S)
+            client._call = None
+            with pytest.raises(Fault, match="role read"):
+                client.balance(DOLLARS)
+            return client.balance(cluster.wallets[2]).posted, len(list(client.statement(cluster.wallets[2])))
+
+    assert await asyncio.to_thread(read) == (3, 1)

@@ -1,0 +1,1 @@
+"""Fakes and sample files for tests of the applications."""

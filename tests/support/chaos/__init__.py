@@ -1,0 +1,1 @@
+"""Histories and an in-memory ledger for tests of the chaos checker."""

@@ -1,0 +1,1 @@
+"""Builds and fake servers for tests of the clients."""

@@ -1,0 +1,1 @@
+"""Running nodes and clusters, and tools that observe them."""

@@ -1,0 +1,1 @@
+"""Scenarios and random histories for tests of the ledger rules."""

@@ -1,0 +1,1 @@
+"""In-memory disks and scripted peers for tests of the replicated log."""

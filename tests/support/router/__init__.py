@@ -1,0 +1,1 @@
+"""In-memory groups and networks for tests of the router."""

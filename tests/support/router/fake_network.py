@@ -1,0 +1,281 @@
+"""An in-memory network between routers and groups that delays, drops and duplicates messages, driven by a seed."""
+
+import asyncio
+import math
+import random
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+
+from engine.core.batch_io import RESULT_DTYPE
+from engine.core.bounds import SLOTS
+from engine.core.cross_group.driver import DriverContext, leg_outcomes, next_steps
+from engine.core.cross_group.plan import LegGroups, TransactionPlan, contains_original
+from engine.core.cross_group.states import STEPS_WITH_ALL_LEGS, Step, StepCommand, TransactionState
+from engine.core.cross_group.step_record import (
+    StepRecord,
+    decode_steps,
+    dense_amounts,
+    encode_steps,
+    read_resolved_legs,
+)
+from engine.core.cross_group.step_responses import (
+    ON_RECORD,
+    ReportedState,
+    build_step_responses,
+    decode_step_responses,
+    encode_step_responses,
+)
+from engine.core.formats.records import RECORD_BYTES, Flag, Words
+from engine.core.outcomes import ResultFlag
+from engine.core.placement import compute_account_slot
+from engine.core.runs.request import RunRequest, decode_runs
+from engine.core.runs.results import decode_results, encode_results
+from engine.rpc.faults import CallFailed, Reason, invalid, outcome_unknown, unavailable
+from engine.rpc.responses import empty_results
+from engine.rpc.steps import RunReplies, StepReplies, StepRequestOptions
+from router.posting.network import BackgroundCommits, GroupNetwork, LocalPostResponse, SplitAccountServices
+from router.posting.step_sender import SendRuns, StepSender
+from router.split_map import SplitEntry, SplitMap
+from tests.support.core.run_requests import encode_payload
+from tests.support.router.fake_groups import FakeGroups, id_of, name_of
+from tests.support.router.fake_runs import FakeRuns
+
+RETRY_S = 0.1
+HASH_SEED = 7
+
+
+def group_of_slot(groups: int) -> np.ndarray:  # type: ignore[type-arg]
+    """Return a slot-to-group table that divides the slots equally."""
+    return (np.arange(SLOTS) * groups // SLOTS).astype(np.uint16)
+
+
+def names_in(group: int, groups: int, count: int, prefix: str) -> list[str]:
+    """Return account names whose home is the given group."""
+    homes = group_of_slot(groups)
+    named = (f"{prefix}{number}" for number in range(10_000))
+    found = (name for name in named if homes[compute_account_slot(id_of(name), HASH_SEED)] == group)
+    return [next(found) for _ in range(count)]
+
+
+@dataclass
+class Weather:
+    """Network fault settings: the probabilities of loss and duplication per message, and the maximum delay."""
+
+    lost: float = 0.0
+    answer_lost: float = 0.0
+    twice: float = 0.0
+    late_s_max: float = 0.01
+
+
+class FakeNetwork:
+    """Connects routers to fake groups over an unreliable simulated network."""
+
+    def __init__(self, groups: FakeGroups, seed: int, weather: Weather, *, sends_runs: bool = True) -> None:
+        """Create the network. The same seed produces the same faults. Clear `sends_runs` for ordinary steps only."""
+        self.groups, self.weather, self.sends_runs = groups, weather, sends_runs
+        self.runs = FakeRuns(groups)
+        self.not_upgraded: set[int] = set()
+        """The groups that reject runs, as an earlier release does."""
+        self.run_requests: list[tuple[int, RunRequest]] = []
+        """The group and contents of every request of runs or settlements that was sent."""
+        self.down: set[int] = set()
+        self.split: list[str] = []
+        """The directory of split accounts, in the order in which they were split."""
+        self.requests: list[tuple[int, int]] = []
+        """The (group, number of steps) of every request that was sent. Runs and settlements count per transfer."""
+        self._random = random.Random(seed)
+        self._late: set[asyncio.Task[None]] = set()
+
+    def router(self, split: Sequence[str] = ()) -> GroupNetwork:
+        """Return a new router's view of the network, with its own senders and a map of the given split accounts."""
+        count = len(self.groups.groups)
+        senders = {
+            at: StepSender(at, self._sender(at), self._run_sender(at) if self.sends_runs else None)
+            for at in range(count)
+        }
+        splits = self._splits(split)
+        return GroupNetwork(
+            senders.__getitem__, self.post_local, group_of_slot(count), HASH_SEED, BackgroundCommits(), splits
+        )
+
+    def _splits(self, split: Sequence[str]) -> SplitAccountServices:
+        async def never(*_: object) -> Any:
+            raise AssertionError("every bucket is there, and none is ever short")
+
+        async def there(*_: object) -> None:
+            """Do nothing, because every bucket already exists and every group is upgraded."""
+
+        async def find(*_: object) -> SplitMap:
+            return known if list(split) == self.split else _map(self.split)
+
+        async def read_remaining(group: int, sources: Sequence[Any], _: float) -> dict[Any, int]:
+            amounts = {source: self.groups.remaining(group, name_of(source)) for source in sources}
+            return {source: amount for source, amount in amounts.items() if amount is not None}
+
+        async def read_headroom(accounts: Sequence[bytes], *_: object) -> list[tuple[float, float]]:
+            return [(0.0, math.inf)] * len(accounts)
+
+        known = _map(split)
+        return SplitAccountServices(
+            known, there, find, read_remaining, read_headroom, never, never, never, there, never
+        )
+
+    async def settle(self) -> None:
+        """Wait until all delayed duplicate messages have been delivered."""
+        while self._late:
+            await asyncio.wait(self._late)
+
+    def heal(self) -> None:
+        """Run every group's recovery worker on its open transactions until nothing changes."""
+        for overdue in (False, True):
+            for _ in range(64):
+                before = list(self.groups.groups)
+                for at, logged in self.groups.open_states():
+                    self._recover(at, logged, overdue)
+                if self.groups.groups == before:
+                    break
+
+    # ---- message delivery ----
+
+    def _sender(self, at: int):  # type: ignore[no-untyped-def]
+        async def send(record: StepRecord, sent_as: StepRequestOptions, deadline_s: float) -> StepReplies:
+            self.requests.append((at, len(record.steps)))
+            rows, payload = record.rows.tobytes(), encode_steps(record)
+            answers = await self._deliver(at, lambda: self._stepped(at, rows, payload), deadline_s)
+            return StepReplies(decode_step_responses(answers), 1)
+
+        return send
+
+    def _run_sender(self, at: int) -> SendRuns:
+        async def send(request: RunRequest, sent_as: StepRequestOptions, deadline_s: float) -> RunReplies:
+            self.requests.append((at, len(request.rows) + request.settled_count))
+            received = decode_runs(request.rows.copy(), encode_payload(request))
+            self.run_requests.append((at, received))
+            if at in self.not_upgraded:
+                raise CallFailed(invalid(Reason.STEPS_UNREADABLE, "steps of format 4 are unknown to this engine"))
+            response = await self._deliver(at, lambda: encode_results(self.runs.apply(at, received)), deadline_s)
+            return RunReplies(decode_results(response, len(request.rows)), 1)
+
+        return send
+
+    async def post_local(self, at: int, words: Words, deadline_s: float, *_: object) -> LocalPostResponse:
+        """Post rows whose accounts all belong to one group. Like an earlier release, it is never tentative."""
+        results = await self._deliver(at, lambda: self._posted(at, words), deadline_s)
+        return LocalPostResponse(results, [], 1)
+
+    async def _deliver(self, at: int, act, deadline_s: float):  # type: ignore[no-untyped-def]
+        loop, weather, is_sent = asyncio.get_running_loop(), self.weather, False
+        while True:
+            await asyncio.sleep(self._random.uniform(0, weather.late_s_max))
+            if at not in self.down and self._random.random() >= weather.lost:
+                answer, is_sent = act(), True
+                if self._random.random() < weather.twice:
+                    self._again_later(act)
+                if self._random.random() >= weather.answer_lost:
+                    await asyncio.sleep(self._random.uniform(0, weather.late_s_max))
+                    return answer
+            if loop.time() + RETRY_S >= deadline_s:
+                raise CallFailed(
+                    outcome_unknown("no answer") if is_sent else unavailable(Reason.GROUP_UNREACHABLE, "out of reach")
+                )
+            await asyncio.sleep(RETRY_S)
+
+    def _again_later(self, act) -> None:  # type: ignore[no-untyped-def]
+        async def again() -> None:
+            await asyncio.sleep(self._random.uniform(0, 20 * self.weather.late_s_max))
+            act()
+
+        task = asyncio.create_task(again())
+        self._late.add(task)
+        task.add_done_callback(self._late.discard)
+
+    # ---- request handling in the groups ----
+
+    def _stepped(self, at: int, rows: bytes, payload: bytes) -> bytes:
+        record, said = decode_steps(rows, payload), []
+        for order in self._orders(at, record):
+            logged, on_record = self.groups.run(at, order)
+            said.append(ReportedState(logged, ON_RECORD if on_record else 0, order.transaction.digest))
+        return encode_step_responses(build_step_responses(said))
+
+    def _orders(self, at: int, record: StepRecord) -> Iterator[StepCommand]:
+        moved, back = dense_amounts(record.rows[:, 6:8], record.amounts)
+        for step in record.steps:
+            rows = slice(int(step["first_row"]), int(step["first_row"]) + int(step["rows"]))
+            kind, data = Step(step["step"]), record.rows[rows].tobytes()
+            if kind in STEPS_WITH_ALL_LEGS:
+                sides = tuple(LegGroups(*pair) for pair in record.sides[rows].tolist())
+                chain = self.groups.chain(
+                    data,
+                    TransactionPlan(
+                        sides, int(step["decider"]), read_resolved_legs(record.amounts, rows.start, rows.stop)
+                    ),
+                )
+                legs = list(range(chain.leg_count))
+            else:
+                chain = self.groups.chains[bytes(step["digest"])]
+                legs = (record.rows[rows, 15] >> np.uint64(48)).tolist()
+            assert bytes(step["digest"]) == chain.digest
+            amounts, given_back = [0] * chain.leg_count, [0] * chain.leg_count
+            for leg, amount, returned in zip(legs, moved[rows].tolist(), back[rows].tolist(), strict=True):
+                amounts[leg], given_back[leg] = amount[0] | amount[1] << 64, returned[0] | returned[1] << 64
+            carries = kind in (Step.DECIDE, Step.COMMIT, Step.HOLD)
+            returned = (given_back[int(step["leg"])],) if kind is Step.EXPIRE else tuple(given_back)
+            yield StepCommand(
+                kind,
+                at,
+                chain,
+                tuple(amounts) if carries and chain.participants else (),
+                returned if any(returned) else (),
+                int(step["reason"]),
+                int(step["leg"]),
+            )
+
+    def _posted(self, at: int, words: Words) -> np.ndarray:  # type: ignore[type-arg]
+        results, row = empty_results(len(words)), 0
+        while row < len(words):
+            last = row
+            while int(words[last, 15]) >> 24 & Flag.LINKED:
+                last += 1
+            results[row : last + 1] = self._posted_chain(at, words[row : last + 1].tobytes())
+            row = last + 1
+        return results
+
+    def _posted_chain(self, at: int, rows: bytes) -> np.ndarray:  # type: ignore[type-arg]
+        own = self.groups.local(rows, at)
+        logged, on_record = self.groups.run(at, StepCommand(Step.DECIDE, at, own))
+        results = np.zeros(len(rows) // RECORD_BYTES, RESULT_DTYPE)
+        assert logged is not None
+        if logged.transaction.coordinator != at or not _has_an_id_of(logged, rows):
+            results["flags"], results["group"] = ResultFlag.DECIDED_ELSEWHERE, logged.transaction.coordinator
+            return results
+        results["outcome"], results["group"] = leg_outcomes(own, logged), at
+        if logged.transaction.rows == rows and on_record:
+            results["flags"] = ResultFlag.REPLAYED
+        return results
+
+    def _recover(self, at: int, logged: TransactionState, overdue: bool) -> None:
+        states = {at: logged}
+        for _ in range(16):
+            before = dict(states)
+            for order in next_steps(logged.transaction, states, DriverContext(at, overdue)):
+                said, _ = self.groups.run(order.group, order._replace(transaction=self._known(order)))
+                if said is not None and not contains_original(said.transaction, logged.transaction):
+                    states[order.group] = said
+            if states == before:
+                return
+
+    def _known(self, order: StepCommand):  # type: ignore[no-untyped-def]
+        return self.groups.chain(order.transaction.rows, order.transaction.plan)
+
+
+def _map(split: Sequence[str]) -> SplitMap:
+    return SplitMap(SplitEntry(id_of(name), number + 1) for number, name in enumerate(split))
+
+
+def _has_an_id_of(logged: TransactionState, rows: bytes) -> bool:
+    theirs = {logged.transaction.rows[at : at + 16] for at in range(0, len(logged.transaction.rows), RECORD_BYTES)}
+    return any(rows[at : at + 16] in theirs for at in range(0, len(rows), RECORD_BYTES))

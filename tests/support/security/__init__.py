@@ -1,0 +1,1 @@
+"""Certificates, tokens and roles for tests of secure clusters."""

@@ -1,0 +1,1 @@
+"""Fakes and harnesses for tests of one replica's service."""

@@ -1,0 +1,1 @@
+"""Stores, archives and damaged files for tests of storage."""

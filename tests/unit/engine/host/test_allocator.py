@@ -1,0 +1,45 @@
+"""Tests that a server's threads reuse each other's freed memory."""
+
+import os
+import platform
+import subprocess
+import sys
+
+import pytest
+
+from engine.host.allocator import SETTINGS
+
+pytestmark = pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc has these settings")
+
+BUFFER_PAGES = 2048
+COUNT_FAULTS_OF_SECOND_THREAD = f"""
+import resource, threading
+from engine.host.allocator import configure_allocator
+
+def use_buffer():
+    before = resource.getrusage(resource.RUSAGE_THREAD).ru_minflt
+    b"x" * ({BUFFER_PAGES} * 4096)
+    print(resource.getrusage(resource.RUSAGE_THREAD).ru_minflt - before)
+
+configure_allocator()
+use_buffer()
+threading.Thread(target=use_buffer).start()
+"""
+
+
+def count_page_faults(**settings):
+    """Return the page faults of the main thread's buffer, and those of another thread's buffer after it was freed."""
+    variables = {setting.variable for setting in SETTINGS}
+    environment = {name: value for name, value in os.environ.items() if name not in variables} | settings
+    command = [sys.executable, "-c", COUNT_FAULTS_OF_SECOND_THREAD]
+    return map(int, subprocess.run(command, env=environment, capture_output=True, check=True).stdout.split())
+
+
+def test_a_thread_reuses_the_buffer_that_another_thread_has_freed():
+    first, second = count_page_faults()
+    assert second < first / 4
+
+
+def test_a_setting_in_the_environment_takes_precedence():
+    first, second = count_page_faults(MALLOC_ARENA_MAX="8")
+    assert second > first / 4

@@ -1,0 +1,53 @@
+"""Tests the retry of a large batch in which each cross-group post depends on an earlier one."""
+
+import asyncio
+
+import pytest
+
+from engine.core.outcomes import Outcome, ResultFlag
+from engine.rpc.steps import StepRequestOptions
+from router.posting.dispatch import BatchDispatcher, PostingState
+from tests.support.core.protocol_rows import row
+from tests.support.router import fake_router
+from tests.support.router.fake_router import FUNDS, NAMES, as_request_rows, post, run
+
+RELAY = [
+    row(f"hop-{hop}-{pair}", debit=NAMES[2][hop % 2][pair], credit=NAMES[2][1 - hop % 2][pair], amount=amount)
+    for hop, amount in enumerate([FUNDS] + [2 * FUNDS] * 13)
+    for pair in range(2)
+]
+"""Two pairs of limited accounts each pass all of their money back and forth."""
+
+
+def retry_relay(posted_count, attempt):
+    """Post the first hops and then the whole relay. Return the network, which lists only the last call's requests."""
+
+    async def work():
+        network = fake_router.world(2)
+        router = network.router()
+        for hop in RELAY[:posted_count]:
+            await post(router, hop)
+        await router.background.drain()
+        network.requests.clear()
+        network.run_requests.clear()
+        transfers, deadline_s = as_request_rows(b"".join(RELAY)), asyncio.get_running_loop().time() + 30
+        sent_as = StepRequestOptions((), 1, attempt)
+        retry = await BatchDispatcher(transfers, router, sent_as, deadline_s, PostingState()).run()
+        await router.background.drain()
+        expected_flags = [ResultFlag.REPLAYED] * posted_count + [0] * (len(RELAY) - posted_count)
+        assert retry.results[["outcome", "flags"]].tolist() == [(Outcome.POSTED, flags) for flags in expected_flags]
+        return network
+
+    return run(work())
+
+
+@pytest.mark.parametrize("attempt", [1, 2])
+def test_decided_posts_are_replayed_together(attempt):
+    # Each group gets at most the tentative pass, the lookup, and one request per phase.
+    assert len(retry_relay(len(RELAY), attempt).requests) <= 2 * 4
+
+
+@pytest.mark.parametrize("posted_count", [0, 10, 22])
+def test_the_undecided_posts_of_a_retry_keep_their_order_and_use_runs(posted_count):
+    sent_rows = b"".join(request.rows.tobytes() for _, request in retry_relay(posted_count, 2).run_requests)
+    assert all(hop[:16] in sent_rows for hop in RELAY[posted_count:])

@@ -1,0 +1,71 @@
+"""Tests how the router sorts a batch into single-group, batched cross-group and individually driven transactions."""
+
+import numpy as np
+import pytest
+
+from engine.core.formats.records import Flag, Kind, Words
+from engine.core.outcomes import ResultFlag
+from engine.rpc.faults import Logged
+from engine.rpc.responses import empty_results
+from router.posting.batch_results import BatchResults
+from router.posting.classify import ClassifiedBatch, classify_batch, split_by_group_pair
+from router.posting.general_driver import RECALL_UNAVAILABLE
+from router.posting.network import LocalPostResponse
+
+
+def batch(*linked: bool) -> Words:
+    words = np.zeros((len(linked), 16), np.uint64)
+    words[:, 0] = np.arange(1, len(linked) + 1)
+    flags = np.where(linked, Flag.LINKED, Flag.NONE).astype(np.uint64)
+    words[:, 15] = np.uint64(Kind.POST << 16) | flags << np.uint64(24)
+    return words
+
+
+def rows_of(found: ClassifiedBatch) -> dict[str, object]:
+    return {
+        "local": {group: rows.tolist() for group, rows in found.local.items()},
+        "batched": found.batched.tolist(),
+        "individual": [rows.tolist() for rows in found.general],
+    }
+
+
+def sides(*pairs: tuple[int, int]) -> np.ndarray:  # type: ignore[type-arg]
+    return np.array(pairs, np.uint16).reshape(-1, 2)
+
+
+def test_rows_are_divided_by_ordered_pair_of_groups_and_keep_their_order() -> None:
+    pairs = split_by_group_pair(np.arange(1, 6), sides((0, 1), (2, 0), (0, 1), (1, 0), (2, 0), (0, 1)))
+    assert [rows.tolist() for rows in pairs] == [[2, 5], [3], [1, 4]]
+
+
+def test_single_transfers_between_any_groups_are_batched_together() -> None:
+    found = classify_batch(batch(*[False] * 6), sides((0, 0), (0, 1), (1, 0), (1, 1), (0, 1), (2, 0)))
+    assert rows_of(found) == {
+        "local": {0: [0], 1: [3]},
+        "batched": [1, 2, 4, 5],
+        "individual": [],
+    }
+
+
+def test_a_chain_whose_legs_lie_in_one_group_is_local() -> None:
+    found = classify_batch(batch(True, False, False), sides((1, 1), (1, 1), (0, 1)))
+    assert rows_of(found) == {"local": {1: [0, 1]}, "batched": [2], "individual": []}
+
+
+@pytest.mark.parametrize("legs", [((0, 0), (1, 1)), ((0, 1), (0, 1)), ((0, 0), (0, 1))])
+def test_a_chain_that_reaches_another_group_is_driven_by_itself(legs: tuple[tuple[int, int], ...]) -> None:
+    found = classify_batch(batch(False, True, False, False), sides((0, 0), *legs, (1, 1)))
+    assert rows_of(found) == {"local": {0: [0], 1: [3]}, "batched": [], "individual": [[1, 2]]}
+
+
+def test_no_rows_are_no_chains() -> None:
+    assert rows_of(classify_batch(batch(), sides())) == {"local": {}, "batched": [], "individual": []}
+
+
+@pytest.mark.parametrize(("follows_lost", "logged"), [(True, Logged.UNKNOWN), (False, Logged.NO)])
+def test_a_row_that_was_short_is_not_denied_while_an_attempt_is_lost(follows_lost: bool, logged: Logged) -> None:
+    answers, rows, short = BatchResults(1), np.arange(1), empty_results(1)
+    short["flags"] = ResultFlag.SHORT
+    answers.store_local(0, rows, LocalPostResponse(short, [], 0, follows_lost))
+    answers.fail(rows, RECALL_UNAVAILABLE)
+    assert answers.faults[0].logged is logged

@@ -1,0 +1,195 @@
+"""Tests that the router reports "not logged", or routes a transfer again, only if no group has recorded the
+transfer.
+"""
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from typing import Any
+
+import numpy as np
+import pytest
+
+from engine.core.cross_group.states import Step
+from engine.core.cross_group.step_record import StepRecord
+from engine.core.cross_group.step_responses import (
+    IN_DOUBT,
+    SHORT,
+    ReportedState,
+    build_step_responses,
+)
+from engine.core.formats.records import as_words
+from engine.core.outcomes import Outcome
+from engine.rpc.faults import CallFailed, Fault, Logged, Reason, outcome_unknown, overloaded, stale_placement
+from engine.rpc.steps import StepReplies, StepRequestOptions
+from router.posting.batch_results import BatchResults
+from router.posting.dispatch import BatchDispatcher, PostingState
+from router.posting.network import GroupNetwork
+from router.posting.step_sender import Sender
+from tests.model.ledger import Account
+from tests.simulation.virtual_loop import virtually
+from tests.support.core.protocol_rows import linked, row
+from tests.support.router.fake_groups import FakeGroups
+from tests.support.router.fake_network import FakeNetwork, Weather, names_in
+
+EPOCH = 5
+(A1, A2), (B1, B2) = (names_in(at, 2, 2, "account") for at in range(2))
+SINGLE = row("t1", debit=A1, credit=B1)
+CHAIN = linked(row("c1", debit=A1, credit=B1), row("c2", debit=A2, credit=B2))
+BUSY = CallFailed(overloaded("too much waits"))
+
+Says = Callable[[Step, int], StepReplies | CallFailed | None]
+"""What a group answers to so many steps instead of its own answer."""
+
+
+class Way:
+    """The way to one group, on which some steps are answered by a test."""
+
+    def __init__(self, sender: Sender) -> None:
+        self._sender, self.group = sender, sender.group
+        self.says: Says = lambda *_: None
+        self.sent: list[tuple[Step, int]] = []
+        """Steps with the placement that they went by."""
+
+    async def send_once(self, record: StepRecord, sent_as: StepRequestOptions, deadline_s: float) -> StepReplies:
+        said = self._said(record, sent_as)
+        return said or await self._sender.send_once(record, sent_as, deadline_s)
+
+    async def send_with_retries(
+        self, record: StepRecord, sent_as: StepRequestOptions, deadline_s: float
+    ) -> StepReplies:
+        said = self._said(record, sent_as)
+        return said or await self._sender.send_with_retries(record, sent_as, deadline_s)
+
+    def _said(self, record: StepRecord, sent_as: StepRequestOptions) -> StepReplies | None:
+        step = Step(int(record.steps["step"][0]))
+        self.sent.append((step, sent_as.placement_epoch))
+        said = self.says(step, len(record.steps))
+        if isinstance(said, CallFailed):
+            raise said
+        return said
+
+
+class Cluster:
+    """Groups, and a router whose ways to them a test watches. No bucket can be filled: one group is away."""
+
+    def __init__(self, groups: int = 2) -> None:
+        accounts = {
+            (at, name): Account(credits=1000) for at in range(groups) for name in names_in(at, groups, 2, "account")
+        }
+        network = FakeNetwork(FakeGroups(groups, accounts), 1, Weather()).router()
+        self.ways = [Way(network.sender_of(at)) for at in range(groups)]
+        self.network: GroupNetwork = network._replace(
+            sender_of=self.ways.__getitem__, splits=network.splits._replace(read_remaining=self._away)
+        )
+
+    async def post(self, rows: bytes) -> BatchResults:
+        until_s = asyncio.get_running_loop().time() + 5.0
+        return await BatchDispatcher(
+            as_words(bytearray(rows)), self.network, StepRequestOptions((), EPOCH), until_s, PostingState()
+        ).run()
+
+    async def _away(self, *_: object, **__: object) -> Any:
+        raise BUSY
+
+
+def unsettled(flag: int) -> StepReplies:
+    """Nothing is logged: it is in doubt, or short."""
+    return StepReplies(build_step_responses([ReportedState(None, flag, reason=Outcome.INSUFFICIENT_FUNDS)]), 0)
+
+
+def run(work: Coroutine[Any, Any, None]) -> None:
+    virtually(work, to_the_end=True)
+
+
+@pytest.mark.parametrize("rows", [SINGLE, CHAIN])
+def test_what_was_in_doubt_is_placed_anew_where_accounts_have_moved_since(rows: bytes) -> None:
+    """By any placement it would be refused for ever, as its accounts live elsewhere."""
+
+    async def work() -> None:
+        cluster = Cluster()
+        said = [unsettled(IN_DOUBT), unsettled(IN_DOUBT), CallFailed(stale_placement("accounts have moved"))]
+        cluster.ways[0].says = lambda *_: said.pop(0)
+        answers = await cluster.post(rows)
+        assert cluster.ways[0].sent == [(Step.RESERVE, EPOCH)] * 3
+        assert answers.stale == list(range(len(answers.results))) and not answers.faults
+
+    run(work())
+
+
+@pytest.mark.parametrize("rows", [SINGLE, CHAIN])
+def test_what_is_reserved_is_not_denied_where_the_next_bucket_cannot_be_filled(rows: bytes) -> None:
+    """The recovery workers go on with it, and may find the money."""
+
+    async def work() -> None:
+        cluster = Cluster()
+        cluster.ways[1].says = lambda step, _: unsettled(SHORT) if step in (Step.DECIDE, Step.RESERVE) else None
+        answers = await cluster.post(rows)
+        assert {fault.logged for fault in answers.faults.values()} == {Logged.UNKNOWN}
+        assert len(answers.faults) == len(answers.results)
+
+    run(work())
+
+
+def test_what_a_group_may_have_reserved_is_not_denied_where_anothers_bucket_cannot_be_filled() -> None:
+    async def work() -> None:
+        cluster = Cluster(3)
+        first, second, last = (names_in(at, 3, 1, "account")[0] for at in range(3))
+        cluster.ways[0].says = lambda *_: unsettled(SHORT)
+        cluster.ways[1].says = lambda *_: CallFailed(outcome_unknown("no answer"))
+        answers = await cluster.post(linked(row("c1", debit=first, credit=second), row("c2", debit=first, credit=last)))
+        assert [fault.logged for fault in answers.faults.values()] == [Logged.UNKNOWN] * 2
+
+    run(work())
+
+
+def test_what_nobody_has_on_record_is_denied_where_its_first_bucket_cannot_be_filled() -> None:
+    async def work() -> None:
+        cluster = Cluster()
+        cluster.ways[0].says = lambda *_: unsettled(SHORT)
+        answers = await cluster.post(SINGLE)
+        assert answers.faults[0].logged is Logged.NO
+
+    run(work())
+
+
+def test_what_an_earlier_attempt_reserved_is_not_denied_by_a_busy_group() -> None:
+    async def work() -> None:
+        cluster = Cluster()
+        mine, other = cluster.ways
+        other.says = lambda *_: BUSY
+        assert (await cluster.post(SINGLE)).faults[0].logged is Logged.UNKNOWN
+        mine.sent.clear()
+        mine.says = lambda *_: BUSY if len(mine.sent) > 1 else None  # once it has said that this is on record
+        other.says = lambda *_: unsettled(SHORT)
+        assert (await cluster.post(SINGLE)).faults[0].logged is Logged.UNKNOWN
+
+    run(work())
+
+
+def test_what_is_on_record_is_denied_by_no_later_placement() -> None:
+    rows, again = np.array([1, 2]), BatchResults(2)
+    answers = BatchResults(3)
+    answers.recorded.add(2)
+    again.fail(np.arange(2), BUSY.fault)
+    answers.merge_retry(rows, again)
+    assert [_told(answers.faults[row]) for row in (1, 2)] == [(1, Logged.NO), (2, Logged.UNKNOWN)]
+    answers.stale = [1, 2]
+    answers.fail_stale_rows(rows, overloaded("too late", reason=Reason.PLACEMENT_STALE))
+    assert [_told(answers.faults[row]) for row in (1, 2)] == [(1, Logged.NO), (2, Logged.UNKNOWN)]
+
+
+def test_what_is_to_be_placed_anew_has_not_the_outcome_of_another_transfer_with_its_id() -> None:
+    async def work() -> None:
+        cluster = Cluster()
+        for rows in (row("t1", debit=B2, credit=B1), SINGLE):
+            await cluster.post(rows)
+        said = [None, CallFailed(stale_placement("some accounts are about to move"))]
+        cluster.ways[0].says = lambda step, _: said.pop(0) if step is Step.RESERVE else None
+        answers = await cluster.post(SINGLE)
+        assert (answers.stale, answers.results["outcome"].tolist()) == ([0], [0])
+
+    run(work())
+
+
+def _told(fault: Fault) -> tuple[int | None, Logged]:
+    return fault.item, fault.logged

@@ -1,0 +1,121 @@
+"""Tests that the router checks an id that it sent to other groups earlier, and refuses reuse for a different
+transfer.
+"""
+
+import asyncio
+
+import numpy as np
+import pytest
+
+from engine.core.cross_group.step_record import StepRecord
+from engine.core.formats.records import as_words
+from engine.core.id_tables import RecentIds
+from engine.core.outcomes import Outcome
+from engine.rpc.faults import CallFailed, stale_placement
+from engine.rpc.steps import ANY_PLACEMENT, StepReplies, StepRequestOptions
+from router.posting.batch_results import BatchResults
+from router.posting.dispatch import BatchDispatcher, PostingState
+from router.posting.network import GroupNetwork
+from router.posting.step_sender import StepSender
+from tests.support.core.protocol_rows import linked, row
+from tests.support.router.fake_router import NAMES, as_request_rows, run, world
+
+(A1, A2, *_), (B1, B2, *_) = NAMES[2]
+
+
+async def post(router: GroupNetwork, recent: RecentIds, *rows: bytes) -> BatchResults:
+    until_s = asyncio.get_running_loop().time() + 30.0
+    return await BatchDispatcher(
+        as_request_rows(b"".join(rows)), router, StepRequestOptions((), 1), until_s, PostingState(recent)
+    ).run()
+
+
+def outcomes(batch: BatchResults) -> list[Outcome]:
+    assert not batch.faults
+    return [Outcome(outcome) for outcome in batch.results["outcome"].tolist()]
+
+
+def test_a_second_payment_under_an_id_is_refused_where_the_first_has_no_group_in_common() -> None:
+    async def work() -> None:
+        net, recent = world(), RecentIds()
+        router = net.router()
+        first, second = row("t1", debit=A1, credit=A2), row("t1", debit=B1, credit=B2)
+        assert outcomes(await post(router, recent, first)) == [Outcome.POSTED]
+        told = await post(router, recent, second, row("t2", debit=B1, credit=B2))
+        assert outcomes(told) == [Outcome.ID_REUSED_WITH_DIFFERENT_DEBIT_ACCOUNT, Outcome.POSTED]
+        assert told.results["timestamp"][0] == 0
+        assert outcomes(await post(router, recent, first)) == [Outcome.POSTED]
+
+    run(work())
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+def test_so_it_is_within_one_batch(is_shared: bool) -> None:
+    async def work() -> None:
+        net = world()
+        words = as_words(bytearray(b"".join(row("t1", debit=one, credit=other) for one, other in ((A1, A2), (B1, B2)))))
+        until_s = asyncio.get_running_loop().time() + 30.0
+        posting = BatchDispatcher(words, net.router(), StepRequestOptions((), 1), until_s, PostingState(RecentIds()))
+        told = await (posting.run_shared() if is_shared else posting.run())
+        assert outcomes(told) == [Outcome.POSTED, Outcome.ID_REUSED_WITH_DIFFERENT_DEBIT_ACCOUNT]
+
+    run(work())
+
+
+def test_the_other_legs_of_such_a_chain_are_burned() -> None:
+    async def work() -> None:
+        net, recent = world(), RecentIds()
+        router = net.router()
+        assert outcomes(await post(router, recent, row("t1", debit=A1, credit=A2))) == [Outcome.POSTED]
+        chain = linked(row("t2", debit=B1, credit=B2), row("t1", debit=B1, credit=B2))
+        assert outcomes(await post(router, recent, chain)) == [
+            Outcome.CHAIN_FAILED,
+            Outcome.ID_REUSED_WITH_DIFFERENT_DEBIT_ACCOUNT,
+        ]
+        assert outcomes(await post(router, recent, row("t2", debit=B1, credit=B2))) != [Outcome.POSTED]
+
+    run(work())
+
+
+def test_what_a_group_has_on_record_itself_stays_so_whatever_another_one_has() -> None:
+    async def work() -> None:
+        net = world()
+        one, other = RecentIds(), RecentIds()  # of two routers
+        router = net.router()
+        first, second = row("t1", debit=A1, credit=A2), row("t1", debit=B1, credit=B2)
+        assert outcomes(await post(router, one, first)) == [Outcome.POSTED]
+        assert outcomes(await post(router, other, second)) == [Outcome.POSTED]  # found afterwards
+        assert outcomes(await post(router, one, second)) == [Outcome.POSTED]
+        assert outcomes(await post(router, other, first)) == [Outcome.POSTED]
+
+    run(work())
+
+
+def test_who_has_an_id_is_found_by_an_old_placement_too(monkeypatch: pytest.MonkeyPatch) -> None:
+    ask = StepSender.send_once
+
+    async def of_a_newer_one(
+        self: StepSender, record: StepRecord, sent_as: StepRequestOptions, deadline_s: float
+    ) -> StepReplies:
+        if sent_as.placement_epoch != ANY_PLACEMENT:
+            raise CallFailed(stale_placement("a group was added"))
+        return await ask(self, record, sent_as, deadline_s)
+
+    async def work() -> None:
+        net, recent = world(), RecentIds()
+        router = net.router()
+        assert outcomes(await post(router, recent, row("t1", debit=A1, credit=A2))) == [Outcome.POSTED]
+        monkeypatch.setattr(StepSender, "send_once", of_a_newer_one)
+        told = await post(router, recent, row("t1", debit=B1, credit=B2))
+        assert not told.stale, "it would be posted again, and nobody asked"
+        assert outcomes(told) == [Outcome.ID_REUSED_WITH_DIFFERENT_DEBIT_ACCOUNT]
+
+    run(work())
+
+
+def test_the_first_group_of_an_id_is_remembered() -> None:
+    recent, words = RecentIds(), as_words(bytearray(row("t1") + row("t2")))
+    assert recent.check_and_record(words, np.array([[0, 1], [2, 2]], np.uint16)) == {}
+    assert recent.check_and_record(words, np.array([[1, 3], [2, 2]], np.uint16)) == {}
+    assert recent.check_and_record(words, np.array([[0, 0], [2, 5]], np.uint16)) == {0: {1}}
+    assert recent.check_and_record(words, np.array([[3, 4], [2, 2]], np.uint16)) == {0: {0, 1}}

@@ -1,0 +1,251 @@
+"""Tests that concurrent calls with one transfer each share a batch, and keep their identities, deadlines and errors."""
+
+import asyncio
+import time
+from typing import Any, NamedTuple, cast
+from unittest import mock
+
+import pytest
+
+from engine.core.outcomes import Outcome
+from engine.rpc.batch import Batch, read_batch
+from engine.rpc.faults import CallFailed, Fault, Logged, Reason, outcome_unknown, unavailable, with_item_index
+from engine.rpc.responses import BatchResponse, empty_results, serialize_post_response
+from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
+from postingengine.v1.transfer_pb2 import TRANSFER_FLAG_LINKED
+from router.posting import gathered_calls
+from router.posting.gathered_calls import SEPARATE_CALLS_MAX, CallGatherer
+from router.request_context import CALLER_KEY, caller_metadata
+from tests.support.clusters.running_node import identity, transfer
+
+NOT_LOGGED = unavailable(Reason.GROUP_UNREACHABLE, "group 1 was not reached", logged=Logged.NO)
+BLOCKED = 0
+"""The amount of the transfers that stay in progress, so that the caller counts as busy."""
+
+
+class Caller(NamedTuple):
+    name: str
+
+    def invocation_metadata(self) -> tuple[tuple[str, str]]:
+        return ((CALLER_KEY, self.name),)
+
+
+class Posted(NamedTuple):
+    caller: str | bytes
+    batch: Batch
+    deadline_s: float
+
+    @property
+    def amounts(self) -> list[int]:
+        return [int(amount) for amount in self.batch.words[:, 6]]
+
+
+class Harness:
+    """A gatherer whose groups post each transfer at the position that equals its amount."""
+
+    def __init__(self) -> None:
+        self.gatherer, self.posted = CallGatherer(self._post), list[Posted]()
+        self.faults: dict[int, list[Fault]] = {}
+        """The faults that the attempts to post an amount get, in order."""
+        self.gate, self.blockers = asyncio.Event(), list[asyncio.Task[Any]]()
+        self.gate.set()
+
+    async def _post(self, request: bytes, deadline_s: float, context: Any, send_partial: Any) -> bytes:
+        posted = Posted(caller_metadata(context)[0][1], read_batch(request), deadline_s)
+        if posted.amounts == [BLOCKED]:
+            await asyncio.Event().wait()
+        self.posted.append(posted)
+        results, faults = empty_results(len(posted.amounts)), []
+        for item, amount in enumerate(posted.amounts):
+            if self.faults.get(amount):
+                faults.append(with_item_index(self.faults[amount].pop(0), item))
+            else:
+                results[item] = amount, 1, Outcome.POSTED, 0, 0
+        if send_partial is not None and faults:
+            send_partial(serialize_post_response(BatchResponse(results, [], [(0, 7)]), is_packed=True))
+        await self.gate.wait()
+        if faults and not posted.batch.is_shared:
+            raise CallFailed(faults[0])
+        return serialize_post_response(BatchResponse(results, faults, [(0, 7)]), is_packed=posted.batch.is_packed)
+
+    def start(
+        self, amount: int, caller: str = "shop", timeout_s: float = 100.0, *, is_packed: bool = False, **fields: Any
+    ) -> "asyncio.Task[bytes]":
+        request = PostTransfersRequest(transfers=[transfer(amount + 1, identity(1), identity(2), amount, **fields)])
+        if is_packed:
+            request = PostTransfersRequest(packed=read_batch(request.SerializeToString()).words.tobytes())
+        post = self.gatherer.post(request.SerializeToString(), time.monotonic() + timeout_s, cast(Any, Caller(caller)))
+        return asyncio.create_task(post)
+
+    def make_busy(self, caller: str = "shop") -> "Harness":
+        self.blockers += [self.start(BLOCKED, caller) for _ in range(SEPARATE_CALLS_MAX)]
+        return self
+
+
+def position_of(response: bytes) -> int:
+    message = PostTransfersResponse.FromString(response)
+    assert [(entry.group, entry.log_index) for entry in message.log_indexes] == [(0, 7)]
+    return int.from_bytes(message.packed_results[:8], "little") or message.results[0].position
+
+
+async def test_a_few_calls_are_posted_separately() -> None:
+    harness = Harness()
+    await asyncio.gather(*(harness.start(amount) for amount in range(1, SEPARATE_CALLS_MAX + 1)))
+    assert [posted.amounts for posted in harness.posted] == [[1], [2], [3]]
+
+
+async def test_many_calls_share_a_batch_and_each_gets_its_own_result_in_its_own_form() -> None:
+    harness = Harness().make_busy()
+    responses = await asyncio.gather(
+        harness.start(1), harness.start(2, is_packed=True), harness.start(3, description="rent")
+    )
+    assert list(map(position_of, responses)) == [1, 2, 3]
+    assert [len(PostTransfersResponse.FromString(response).results) for response in responses] == [1, 0, 1]
+    (posted,) = harness.posted
+    assert posted.amounts == [1, 2, 3] and posted.batch.is_shared and len(posted.batch.texts) == 1
+
+
+async def test_other_identities_timeouts_and_unusual_transfers_stay_out_of_the_batch() -> None:
+    harness = Harness().make_busy().make_busy("bank")
+    started_s = time.monotonic()
+    await asyncio.gather(
+        *(harness.start(1), harness.start(2, "bank"), harness.start(3, timeout_s=10.0), harness.start(4, timeout_s=90)),
+        *(harness.start(5, flags=[TRANSFER_FLAG_LINKED]), harness.start(6, timeout_s=0.01)),
+        harness.start(7, followed=identity(9)),
+    )
+    batches = {tuple(posted.amounts): posted for posted in harness.posted}
+    assert set(batches) == {(1, 4), (2,), (3,), (5,), (6,), (7,)}
+    assert (batches[1, 4].caller, batches[(2,)].caller) == ("shop", "bank")
+    assert started_s + 90 <= batches[1, 4].deadline_s < started_s + 100
+    assert not any(batches[(amount,)].batch.is_shared for amount in (5, 6, 7))
+
+
+async def test_a_small_batch_does_not_end_the_gathering_of_a_busy_caller(monkeypatch):
+    monkeypatch.setattr(gathered_calls, "RETURN_S_MAX", 3600)
+    harness = Harness().make_busy()
+    for amounts in (range(1, 9), [9], [10, 11]):
+        await asyncio.gather(*map(harness.start, amounts))
+        for blocker in harness.blockers:
+            blocker.cancel()
+    assert [len(posted.amounts) for posted in harness.posted] == [8, 1, 2]
+
+
+async def test_calls_are_posted_separately_again_after_the_recent_batches_are_forgotten(monkeypatch):
+    monkeypatch.setattr(gathered_calls, "RETURN_S_MAX", 0)
+    harness = Harness().make_busy()
+    await asyncio.gather(*map(harness.start, range(1, 9)))
+    for blocker in harness.blockers:
+        blocker.cancel()
+    await asyncio.wait(harness.blockers)
+    await asyncio.gather(harness.start(9), harness.start(10))
+    assert [len(posted.amounts) for posted in harness.posted] == [8, 1, 1]
+
+
+async def wait_for_batches(harness, count):
+    async with asyncio.timeout(30):
+        while len(harness.posted) < count:
+            await asyncio.sleep(0.001)
+
+
+async def test_calls_share_a_batch_while_the_previous_batch_has_no_response(monkeypatch):
+    monkeypatch.setattr(gathered_calls, "GATHER_S_MAX", 3600)
+    harness = Harness().make_busy()
+    harness.gate.clear()
+    calls = [harness.start(1)]
+    await wait_for_batches(harness, 1)
+    for amount in (2, 3, 4):
+        calls.append(harness.start(amount))
+        await asyncio.sleep(0.02)
+    harness.gate.set()
+    await asyncio.gather(*calls)
+    assert [posted.amounts for posted in harness.posted] == [[1], [2, 3, 4]]
+
+
+async def test_a_batch_that_fills_up_stops_waiting_for_the_previous_batch(monkeypatch):
+    monkeypatch.setattr(gathered_calls, "GATHER_S_MAX", 3600)
+    monkeypatch.setattr(gathered_calls, "BATCH_CALLS_MAX", 2)
+    harness = Harness().make_busy()
+    harness.gate.clear()
+    calls = [harness.start(1)]
+    await wait_for_batches(harness, 1)
+    for amount in (2, 3):
+        calls.append(harness.start(amount))
+        await asyncio.sleep(0.02)
+    await wait_for_batches(harness, 2)
+    assert [posted.amounts for posted in harness.posted] == [[1], [2, 3]]
+    harness.gate.set()
+    await asyncio.gather(*calls)
+
+
+@pytest.mark.parametrize("has_partial_response", [False, True])
+async def test_a_stuck_batch_does_not_hold_back_the_next_batch(monkeypatch, has_partial_response):
+    harness = Harness().make_busy()
+    if has_partial_response:  # The response must end the wait without help from the time limit.
+        monkeypatch.setattr(gathered_calls, "GATHER_S_MAX", 3600)
+        harness.faults[2] = [NOT_LOGGED]
+    harness.gate.clear()
+    calls = [harness.start(1), harness.start(2)]
+    await wait_for_batches(harness, 1)
+    calls.append(harness.start(3))
+    await wait_for_batches(harness, 2)
+    assert [posted.amounts for posted in harness.posted] == [[1, 2], [3]]
+    harness.gate.set()
+    assert list(map(position_of, await asyncio.gather(*calls))) == [1, 2, 3]
+
+
+async def test_a_batch_has_a_bounded_size(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(gathered_calls, "BATCH_CALLS_MAX", 2)
+    harness = Harness().make_busy()
+    await asyncio.gather(*map(harness.start, range(1, 6)))
+    assert sorted(posted.amounts for posted in harness.posted) == [[1, 2], [3, 4], [5]]
+
+
+async def test_a_cancelled_call_is_not_posted_and_does_not_affect_the_others() -> None:
+    harness = Harness().make_busy()
+    harness.gate.clear()
+    before, after, other = map(harness.start, (1, 2, 3))
+    await asyncio.sleep(0)
+    before.cancel()
+    while not harness.posted:
+        await asyncio.sleep(0)
+    after.cancel()
+    harness.gate.set()
+    assert position_of(await other) == 3
+    assert [posted.amounts for posted in harness.posted] == [[2, 3]]
+
+
+async def test_a_slow_transfer_does_not_delay_the_others_and_is_posted_again_by_itself() -> None:
+    harness = Harness().make_busy()
+    harness.faults[2] = [outcome_unknown("still in progress")]
+    harness.gate.clear()
+    fast, slow = map(harness.start, (1, 2))
+    assert position_of(await fast) == 1 and not slow.done()
+    harness.gate.set()
+    assert position_of(await slow) == 2
+    assert [(posted.amounts, posted.batch.attempt) for posted in harness.posted] == [([1, 2], 1), ([2], 2)]
+
+
+@pytest.mark.parametrize("first_fault", [NOT_LOGGED, outcome_unknown("the leader changed")])
+async def test_an_error_says_whether_the_batch_may_have_logged_the_transfer(first_fault: Fault) -> None:
+    harness = Harness().make_busy()
+    harness.faults[2] = [first_fault, NOT_LOGGED]
+    posted, failed = await asyncio.gather(harness.start(1), harness.start(2), return_exceptions=True)
+    assert isinstance(posted, bytes) and isinstance(failed, CallFailed)
+    assert failed.fault.logged is first_fault.logged
+
+
+async def test_a_batch_knows_its_caller_without_the_context_of_a_call_that_has_ended() -> None:
+    harness, batch_contexts = Harness(), list[Any]()
+    context = mock.Mock(invocation_metadata=tuple, peer=lambda: "shop")
+
+    async def post(request: bytes, deadline_s: float, batch_context: Any, send_partial: Any) -> bytes:
+        batch_contexts.append(batch_context)
+        return await harness._post(request, deadline_s, batch_context, send_partial)
+
+    harness.gatherer = CallGatherer(post)
+    harness.make_busy()
+    request = PostTransfersRequest(transfers=[transfer(9, identity(1), identity(2), 1)]).SerializeToString()
+    await asyncio.create_task(harness.gatherer.post(request, time.monotonic() + 100, context))
+    context.peer = lambda: pytest.fail("gRPC has freed the call, so the process would crash")
+    assert harness.posted[-1].batch.is_shared
+    assert caller_metadata(batch_contexts[-1]) == ((CALLER_KEY, "shop"),)

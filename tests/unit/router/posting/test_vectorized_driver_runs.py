@@ -1,0 +1,306 @@
+"""Tests that plain posts travel as runs and settlements, and continue with ordinary steps wherever a run cannot."""
+
+import asyncio
+import random
+
+import numpy as np
+import pytest
+
+from engine.core.cross_group.states import Step
+from engine.core.formats.records import Kind, as_words
+from engine.core.outcomes import Outcome, ResultFlag
+from engine.core.runs.request import RunRequest
+from engine.rpc.faults import CallFailed, Fault, Logged, Reason, outcome_unknown, overloaded, refused, stale_placement
+from engine.rpc.steps import RunReplies, StepRequestOptions
+from router.posting.batch_results import BatchResults
+from router.posting.single_transfer import TABLE
+from router.posting.step_sender import RUNS_RETRY_S
+from router.posting.vectorized_driver import VectorizedDriver
+from tests.model.group import freeze
+from tests.support.core.protocol_rows import row
+from tests.support.router.fake_network import Weather
+from tests.support.router.fake_router import STORM, run
+from tests.support.router.four_groups import (
+    ACCOUNTS,
+    FIRST_ATTEMPT,
+    FUNDS,
+    GROUPS,
+    FourGroups,
+    between_all_pairs,
+    draw_payments,
+    expected_balances,
+    transfer,
+)
+from tests.support.seeds import seeds
+
+NEW, REPLAYED = (Outcome.POSTED, 0), (Outcome.POSTED, ResultFlag.REPLAYED)
+THREE_POSTS = [transfer(name, 0, 1, 10) for name in "abc"]
+AFTER_THREE_POSTS = [FUNDS - 30, FUNDS + 30, FUNDS, FUNDS]
+
+
+@pytest.fixture(autouse=True)
+def send_batches_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let a few transfers of one payer reach the driver together, as the transfers of a large batch do."""
+    monkeypatch.setattr("router.posting.dispatch.plan_tentative_pass", lambda *_, **__: None)
+
+
+async def post(cluster: FourGroups, rows: list[bytes], sent_as: StepRequestOptions = FIRST_ATTEMPT) -> BatchResults:
+    """Post one call, and wait for everything that follows its response."""
+    posted = await cluster.dispatcher(rows, sent_as=sent_as).run()
+    await cluster.router.background.drain()
+    await cluster.network.settle()
+    return posted
+
+
+def list_results(posted: BatchResults) -> list[tuple[int, int]]:
+    assert not posted.faults and not posted.stale
+    return list(posted.results[["outcome", "flags"]].tolist())
+
+
+def assert_at_rest(cluster: FourGroups, balances: list[int]) -> None:
+    assert cluster.balances() == balances
+    assert not cluster.network.groups.open_states() and not cluster.network.groups.unbalanced()
+
+
+def fail_once(cluster: FourGroups, monkeypatch: pytest.MonkeyPatch, step: Step, fault: Fault) -> None:
+    """Fail the first request of runs with this step, after applying it if the fault leaves the outcome unknown."""
+    sender, faults = cluster.router.sender_of(1 if step is Step.DECIDE else 0), [fault]
+    send_runs = sender.send_runs
+
+    async def send(request: RunRequest, sent_as: StepRequestOptions, deadline_s: float) -> RunReplies:
+        if step not in request.step_kinds or not faults:
+            return await send_runs(request, sent_as, deadline_s)
+        if fault.logged is not Logged.NO:
+            await send_runs(request, sent_as, deadline_s)
+        raise CallFailed(faults.pop())
+
+    monkeypatch.setattr(sender, "send_runs", send)
+
+
+def test_plain_posts_need_no_ordinary_step_and_report_the_coordinators_rows() -> None:
+    async def work() -> None:
+        cluster = FourGroups()
+        posted = await post(cluster, THREE_POSTS)
+        assert list_results(posted) == [NEW] * 3
+        requests = [(group, request.step_kinds) for group, request in cluster.network.run_requests]
+        assert requests == [(0, {Step.RESERVE}), (1, {Step.DECIDE}), (0, {Step.COMMIT})]
+        assert len(cluster.network.requests) == 3 and posted.log_indexes == {0: 1, 1: 1}
+        decisions = [cluster.network.groups.state_of_id(1, name) for name in "abc"]
+        assert posted.results[["position", "timestamp", "group"]].tolist() == [
+            (decision.position, decision.timestamp_ns, 1) for decision in decisions if decision
+        ]
+        assert_at_rest(cluster, AFTER_THREE_POSTS)
+
+    run(work())
+
+
+@pytest.mark.parametrize("skipping_group", [0, 1])
+@pytest.mark.parametrize("skipped_id", "abc")
+def test_a_skipped_transfer_is_posted_once_by_ordinary_steps(skipping_group: int, skipped_id: str) -> None:
+    async def work() -> None:
+        cluster = FourGroups()
+        cluster.network.runs.forced_skips.add((skipping_group, skipped_id))
+        assert list_results(await post(cluster, THREE_POSTS)) == [NEW] * 3
+        assert cluster.network.runs.settled == [name for name in "abc" if name != skipped_id]
+        assert_at_rest(cluster, AFTER_THREE_POSTS)
+
+    run(work())
+
+
+def test_refusals_at_either_group_are_reported_and_leave_nothing_reserved() -> None:
+    async def work() -> None:
+        cluster = FourGroups()
+        groups = cluster.network.groups
+        groups.groups[2] = freeze(groups.groups[2], groups.setup.slots[2][ACCOUNTS[2]])
+        to_group_3 = [transfer(f"t{number}", 0, 3) for number in range(10)]
+        rows = [transfer("a", 0, 1), transfer("large", 0, 1, 2 * FUNDS), transfer("frozen", 0, 2), *to_group_3]
+        outcomes = [outcome for outcome, _ in list_results(await post(cluster, rows))]
+        assert outcomes[:3] == [Outcome.POSTED, Outcome.INSUFFICIENT_FUNDS, Outcome.CREDIT_ACCOUNT_FROZEN]
+        assert len(cluster.network.runs.settled) == outcomes.count(Outcome.POSTED) == 11
+        assert_at_rest(cluster, [FUNDS - 11, FUNDS + 1, FUNDS, FUNDS + 10])
+
+    run(work())
+
+
+def test_other_kinds_of_transfers_in_the_same_call_use_ordinary_steps() -> None:
+    async def work() -> None:
+        cluster, hold = FourGroups(), row("hold", debit=ACCOUNTS[0], credit=ACCOUNTS[1], kind=Kind.RESERVE)
+        assert list_results(await post(cluster, [hold, *THREE_POSTS])) == [NEW] * 4
+        assert cluster.network.runs.settled == list("abc") and cluster.balances() == AFTER_THREE_POSTS
+
+    run(work())
+
+
+@pytest.mark.parametrize("attempt", [1, 2])
+def test_a_retry_is_replayed_and_a_reused_id_is_a_conflict(attempt: int) -> None:
+    async def work() -> None:
+        cluster = FourGroups()
+        first = await post(cluster, THREE_POSTS[:2])
+        cluster.network.run_requests.clear()
+        rows = [THREE_POSTS[0], transfer("b", 0, 1, 11), THREE_POSTS[2]]
+        retry = await post(cluster, rows, FIRST_ATTEMPT._replace(attempt=attempt))
+        assert list_results(retry) == [REPLAYED, (Outcome.ID_REUSED_WITH_DIFFERENT_AMOUNT, 0), NEW]
+        assert retry.results[["position", "timestamp"]][0] == first.results[["position", "timestamp"]][0]
+        assert bool(cluster.network.run_requests) == (attempt == 1)
+        assert_at_rest(cluster, AFTER_THREE_POSTS)
+
+    run(work())
+
+
+@pytest.mark.parametrize("old_groups", [{0}, {1}, {0, 1}])
+def test_a_group_gets_ordinary_steps_until_it_is_upgraded(old_groups: set[int]) -> None:
+    async def work() -> None:
+        cluster = FourGroups()
+        network = cluster.network
+        network.not_upgraded |= old_groups
+        for prefix in "ab":
+            assert list_results(await post(cluster, [transfer(f"{prefix}{n}", 0, 1, 5) for n in range(2)])) == [NEW] * 2
+        assert [group for group, _ in network.run_requests if group in old_groups] == [min(old_groups)]
+        assert not network.runs.settled
+        network.not_upgraded.clear()
+        await asyncio.sleep(RUNS_RETRY_S)
+        assert list_results(await post(cluster, [transfer(f"c{n}", 0, 1, 5) for n in range(2)])) == [NEW] * 2
+        assert network.runs.settled == ["c0", "c1"]
+        assert_at_rest(cluster, AFTER_THREE_POSTS)
+
+    run(work())
+
+
+@pytest.mark.parametrize(
+    ("step", "fault", "reported", "retry_result"),
+    [
+        (Step.RESERVE, overloaded("busy"), Logged.NO, NEW),
+        (Step.RESERVE, outcome_unknown("no response"), Logged.UNKNOWN, REPLAYED),
+        (Step.DECIDE, overloaded("busy"), Logged.UNKNOWN, REPLAYED),
+        (Step.DECIDE, outcome_unknown("no response"), Logged.UNKNOWN, REPLAYED),
+    ],
+)
+def test_a_failed_run_never_claims_that_nothing_was_logged_if_money_may_move(
+    step: Step, fault: Fault, reported: Logged, retry_result: tuple[int, int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def work() -> None:
+        cluster = FourGroups()
+        fail_once(cluster, monkeypatch, step, fault)
+        failed = await post(cluster, THREE_POSTS)
+        assert [failed.faults[index].logged for index in range(3)] == [reported] * 3
+        cluster.network.heal()
+        assert_at_rest(cluster, [FUNDS] * 4 if reported is Logged.NO else AFTER_THREE_POSTS)
+        assert list_results(await post(cluster, THREE_POSTS)) == [retry_result] * 3
+        assert_at_rest(cluster, AFTER_THREE_POSTS)
+
+    run(work())
+
+
+@pytest.mark.parametrize(
+    "fault", [overloaded("no room", reason=Reason.DISK_NEARLY_FULL), refused(Reason.CALL_UNKNOWN, "an old follower")]
+)
+def test_a_run_that_is_refused_for_a_full_disk_or_an_old_follower_is_repeated_as_ordinary_steps(
+    fault: Fault, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def work() -> None:
+        cluster = FourGroups()
+        fail_once(cluster, monkeypatch, Step.RESERVE, fault)
+        assert list_results(await post(cluster, THREE_POSTS)) == [NEW] * 3
+        assert not cluster.network.run_requests
+        assert_at_rest(cluster, AFTER_THREE_POSTS)
+
+    run(work())
+
+
+def test_a_run_under_an_outdated_placement_is_routed_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def work() -> None:
+        cluster = FourGroups()
+        fail_once(cluster, monkeypatch, Step.RESERVE, stale_placement("accounts have moved"))
+        posted = await post(cluster, THREE_POSTS)
+        assert sorted(posted.stale) == [0, 1, 2]
+        assert_at_rest(cluster, [FUNDS] * 4)
+
+    run(work())
+
+
+def test_a_failed_settlement_is_left_to_the_recovery_worker(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def work() -> None:
+        cluster = FourGroups()
+        fail_once(cluster, monkeypatch, Step.COMMIT, overloaded("busy", reason=Reason.NOT_READY))
+        assert list_results(await post(cluster, THREE_POSTS)) == [NEW] * 3
+        assert cluster.router.background.left_to_recovery == len(list(cluster.network.groups.open_states())) == 3
+        cluster.network.heal()
+        assert_at_rest(cluster, AFTER_THREE_POSTS)
+
+    run(work())
+
+
+def test_a_lost_response_to_a_run_does_not_post_twice() -> None:
+    async def work() -> None:
+        cluster = FourGroups()
+        cluster.network.weather = Weather(answer_lost=0.6, twice=1.0)
+        assert [outcome for outcome, _ in list_results(await post(cluster, THREE_POSTS))] == [Outcome.POSTED] * 3
+        assert_at_rest(cluster, AFTER_THREE_POSTS)
+
+    run(work())
+
+
+def test_a_slow_coordinator_does_not_delay_the_settlement_of_its_neighbors() -> None:
+    async def work() -> None:
+        cluster = FourGroups()
+        cluster.network.down.add(2)
+        rows = [transfer(f"{group}-{number}", 0, group, 2) for number in range(5) for group in (1, 2, 3)]
+        call = asyncio.create_task(post(cluster, rows))
+        await asyncio.sleep(1)
+        assert sorted(name[0] for name in cluster.network.runs.settled) == list("1111133333") and not call.done()
+        cluster.network.down.clear()
+        assert list_results(await call) == [NEW] * 15
+        assert_at_rest(cluster, [FUNDS - 30, *[FUNDS + 10] * 3])
+
+    run(work())
+
+
+@pytest.mark.parametrize(("slow_group", "is_settled"), [(0, False), (1, True)])
+def test_an_abandoned_transfer_is_settled_only_if_it_was_decided(slow_group: int, is_settled: bool) -> None:
+    async def work() -> None:
+        cluster, reported = FourGroups(), list[int]()
+        transfers, sides = as_words(bytearray(b"".join(THREE_POSTS))), np.array([(0, 1)] * 3, np.uint16)
+        driver = VectorizedDriver(transfers, sides, cluster.router.sender_of, TABLE, FIRST_ATTEMPT, 0)
+        cluster.network.down.add(slow_group)
+        driving = asyncio.create_task(driver.drive_to_decision(30.0, lambda rows: reported.extend(rows.tolist())))
+        await asyncio.sleep(1)
+        driver.abandon(np.array([1]))
+        cluster.network.down.clear()
+        await driving
+        driver.schedule_final_steps(np.arange(3), cluster.router.background)
+        await cluster.router.background.drain()
+        assert sorted(reported) == [0, 1, 2]
+        assert cluster.network.runs.settled == list("abc" if is_settled else "ac")
+        cluster.network.heal()
+        assert_at_rest(cluster, AFTER_THREE_POSTS)
+
+    run(work())
+
+
+def test_two_routers_that_post_the_same_ids_report_each_as_new_once() -> None:
+    async def work() -> None:
+        cluster, other, rows = FourGroups(), FourGroups(), between_all_pairs("a")
+        other.network, other.router = cluster.network, cluster.network.router()
+        first, second = map(list_results, await asyncio.gather(post(cluster, rows), post(other, rows)))
+        assert all(sorted(pair) == [NEW, REPLAYED] for pair in zip(first, second, strict=True))
+        assert_at_rest(cluster, [FUNDS] * 4)
+
+    run(work())
+
+
+@pytest.mark.parametrize("seed", seeds(3, 60))
+def test_balances_match_the_outcomes_despite_skips_old_groups_and_recovery_workers(seed: int) -> None:
+    async def work() -> None:
+        cluster, rng = FourGroups(STORM, seed), random.Random(seed)
+        payments, network = draw_payments(rng, 60), cluster.network
+        rows = [transfer(f"t{index}", *payment) for index, payment in enumerate(payments)]
+        network.runs.forced_skips |= {(rng.choice(GROUPS), f"t{rng.randrange(60)}") for _ in range(20)}
+        network.not_upgraded |= set(rng.sample(GROUPS, seed % 2))
+        calls = [asyncio.create_task(post(cluster, rows[start : start + 20])) for start in range(0, 60, 20)]
+        await asyncio.sleep(rng.uniform(0, 0.2))
+        network.heal()
+        outcomes = [outcome for posted in await asyncio.gather(*calls) for outcome, _ in list_results(posted)]
+        assert_at_rest(cluster, expected_balances(payments, [outcome == Outcome.POSTED for outcome in outcomes]))
+        assert [outcome for outcome, _ in list_results(await post(cluster, rows))] == outcomes
+
+    run(work())

@@ -1,0 +1,104 @@
+"""Tests how the router collects and merges the groups' results for a batch of transfer lookups."""
+
+import asyncio
+from itertools import product
+from math import inf
+from types import SimpleNamespace
+
+import numpy as np
+
+from engine.config import LimitsConfig
+from engine.core.outcomes import Outcome
+from engine.rpc import faults
+from engine.rpc.reads.queue import Read
+from postingengine.v1.posting_service_pb2 import GetTransfersRequest, GetTransfersResponse, TransferAnswer
+from postingengine.v1.transfer_pb2 import StoredTransfer
+from router.merge_responses import merge_transfer_records, select_settled_result
+from router.reading import transfer_batches
+from router.reading.read_batches import BatchRouter
+
+PLACEMENT = SimpleNamespace(groups=(0, 1), epoch=1, groups_of_ids=lambda _: np.array([0, 1]))
+NOT_FOUND = TransferAnswer(fault={"code": faults.NOT_FOUND})
+CONTINUED = GetTransfersResponse(read_at=[{"group": 99}])
+
+
+def build_record(group, coordinator, outcome=Outcome.POSTED, **fields):
+    return TransferAnswer(
+        stored=StoredTransfer(group=group, coordinator=coordinator, outcome=outcome, moved={}, **fields)
+    )
+
+
+class StartedBatch:
+    """A batch whose calls to the groups stay pending until the test responds to them."""
+
+    def __init__(self, *id_counts):
+        self.calls, self.first_results = {}, []
+        self.responses = [asyncio.get_running_loop().create_future() for _ in id_counts]
+        directory = SimpleNamespace(placement=PLACEMENT, client=self._client, run_with_placement=lambda work, _: work())
+        reads = [Read(b"", inf, (), self._reply, response) for response in self.responses]
+        batch = transfer_batches.TransferBatch(BatchRouter(directory, LimitsConfig()), PLACEMENT, self._complete)
+        batch.start(reads, [GetTransfersRequest(ids=[bytes(16)] * count) for count in id_counts])
+
+    def respond(self, group, index, *results):
+        response = GetTransfersResponse(transfers=results, read_at=[{"group": group}])
+        self.calls[group][index].finish(response.SerializeToString())
+
+    def _client(self, group):
+        return SimpleNamespace(reads=SimpleNamespace(submit=lambda _, calls: self.calls.update({group: calls})))
+
+    def _reply(self, read, result):
+        read.tag.set_result(GetTransfersResponse.FromString(result))
+
+    async def _complete(self, _query, _caller, results):
+        self.first_results.append(results)
+        return CONTINUED
+
+
+async def test_settled_reads_finish_in_their_batch_while_an_undecided_read_continues_alone():
+    batch = StartedBatch(1, 3)
+    batch.respond(1, 1, build_record(1, 1), NOT_FOUND, NOT_FOUND)
+    batch.respond(0, 1, build_record(0, 1), NOT_FOUND, build_record(0, 0))
+    assert batch.responses[1].result() == GetTransfersResponse(
+        transfers=[build_record(1, 1), NOT_FOUND, build_record(0, 0)], read_at=[{"group": 0}, {"group": 1}]
+    )
+    batch.respond(0, 0, build_record(0, 1, outcome=0))
+    batch.respond(1, 0, NOT_FOUND)
+    assert await batch.responses[0] == CONTINUED
+    assert batch.first_results[0][0].transfers == [build_record(0, 1, outcome=0)]
+
+
+async def test_only_the_reads_that_need_a_slow_group_keep_calling_it(monkeypatch):
+    monkeypatch.setattr(transfer_batches, "SLOW_GROUP_WAIT_S", 0)
+    batch = StartedBatch(1, 1, 1)
+    batch.respond(0, 0, build_record(0, 0))
+    batch.respond(0, 1, NOT_FOUND)
+    assert await batch.responses[0] == CONTINUED
+    batch.respond(0, 2, build_record(0, 0))
+    assert await batch.responses[2] == CONTINUED
+    assert [call.is_pending for call in batch.calls[1]] == [False, True, False]
+    batch.respond(1, 1, build_record(1, 1))
+    assert batch.responses[1].result().transfers == [build_record(1, 1)]
+
+
+async def test_a_read_starts_again_if_accounts_have_moved():
+    batch = StartedBatch(1)
+    batch.calls[0][0].finish(faults.stale_placement("a group was added"))
+    assert await batch.responses[0] == CONTINUED
+    assert (batch.first_results, batch.calls[1][0].is_pending) == ([None], False)
+
+
+def test_a_settled_result_equals_the_result_of_a_full_merge():
+    def list_results(group):
+        outcomes = 0, Outcome.POSTED, Outcome.SECURED, Outcome.CHAIN_FAILED, Outcome.INSUFFICIENT_FUNDS
+        return [NOT_FOUND] + [
+            build_record(group, coordinator, outcome, reservation_state=state, leg=1)
+            for coordinator, outcome, state in product((None, 0, 1, 2), outcomes, (0, 1, 4))
+        ]
+
+    settled_count = 0
+    for results in [*product(list_results(0), list_results(1))][1:]:
+        if (settled := select_settled_result(results)) is not None:
+            settled_count += 1
+            records = [result.stored for result in results if result.HasField("stored")]
+            assert merge_transfer_records(records, PLACEMENT) == (settled, None)
+    assert settled_count > 100
