@@ -6,6 +6,7 @@ underfunded after a recall has gathered all of the money, the router therefore p
 
 A bucket also accepts legs that the chain's own inflow covers, although a debt in another bucket must be paid first. The
 router therefore reads all buckets before it sends such a chain, and tries that proof at once if a bucket is negative.
+The moves depend on those debts, so a chain that can be neither funded nor refused is withdrawn and planned again.
 """
 
 from collections import Counter, defaultdict
@@ -32,7 +33,7 @@ from router.posting.general_driver import BucketUnderfunded, GeneralDriver, Tran
 from router.posting.network import SplitAccountServices
 
 RECALLS_MAX: Final = 3
-"""How often a chain is sent again while the account has enough, but other payments take the recalled money first."""
+"""How often one plan is sent while the account has enough, but other payments take the recalled money first."""
 _REFUSALS: Final = {AccountSide.DEBIT: Outcome.INSUFFICIENT_FUNDS, AccountSide.CREDIT: Outcome.CREDIT_LIMIT_EXCEEDED}
 _NO_ROOM_FOR_MOVES: Final = Fault(
     FAILED_PRECONDITION,
@@ -58,6 +59,7 @@ async def drive_on_buckets(
             if not error.has_leg or not (sides := await _find_spread_accounts(transaction, splits, deadline_s)):
                 raise
         await _refuse_if_underfunded(driver, transaction, sides, planner, splits, deadline_s)
+    driver.context = driver.context._replace(must_withdraw=True)
     return await driver.drive_to_decision(deadline_s)
 
 
@@ -78,10 +80,10 @@ async def _plan_funding(
         await driver.query_groups(deadline_s)
         if driver.states:
             return
-    debtors = defaultdict[bytes, list[int]](list)
+    debts = defaultdict[bytes, dict[int, int]](dict)
     for account in self_funded_accounts:
-        debtors[account] = await splits.list_debtors(account, deadline_s)
-    move_counts = Counter(account for account in sides for _ in plan_moves(effects[account], debtors[account]))
+        debts[account] = await splits.read_debts(account, deadline_s)
+    move_counts = Counter(account for account in sides for _ in plan_moves(effects[account], debts[account]))
     is_too_long = False
     if chain.leg_count + move_counts.total() > CHAIN_LEGS_MAX:
         for account in move_counts:
@@ -89,13 +91,13 @@ async def _plan_funding(
             is_too_long |= available < sum_bucket_needs(effects[account])
     elif move_counts:
         accounts = [
-            (await splits.read_limited_account(account, chain.groups, deadline_s))._replace(debtors=debtors[account])
+            (await splits.read_limited_account(account, chain.groups, deadline_s))._replace(debts=debts[account])
             for account in move_counts
         ]
         plain_plan = driver.replace_plan(insert_move_legs(chain, accounts))
         if not await driver.query_groups(deadline_s):
             driver.replace_plan(plain_plan)
-    if not driver.states and (is_too_long or any(debtors.values())):
+    if not driver.states and (is_too_long or any(debts.values())):
         await _refuse_if_underfunded(driver, driver.own, sides, planner, splits, deadline_s)
     if is_too_long and not driver.states and not driver.context.must_withdraw:
         raise CallFailed(_NO_ROOM_FOR_MOVES)

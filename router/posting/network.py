@@ -161,8 +161,8 @@ class SplitAccountServices(NamedTuple):
     """
     read_remaining: ReadRemainingAmounts
     read_headroom: ReadHeadroom
-    list_debtors: Callable[[bytes, float], Awaitable[list[int]]]
-    """Returns the groups whose bucket of a split account is negative. It needs every group."""
+    read_debts: Callable[[bytes, float], Awaitable[dict[int, int]]]
+    """Returns the debt of each negative bucket of a split account, by group. It needs every group."""
     read_available: Callable[[bytes, AccountSide, bytes, float], Awaitable[int]]
     """Returns an upper bound on what a split account could spend at some moment during the call.
 

@@ -21,7 +21,7 @@ from engine.core.split.buckets import (
     view_bucket_states,
 )
 from engine.core.split.headroom import compute_headroom, compute_local_headroom
-from engine.core.split.pools import AccountSide, BucketBalances, is_in_debt, limited_side, spendable_upper_bound
+from engine.core.split.pools import AccountSide, BucketBalances, limited_side, spendable_amount, spendable_upper_bound
 from engine.peer.v1.peer_service_pb2 import (
     MakeBucketsRequest,
     MakeBucketsResponse,
@@ -95,7 +95,7 @@ class BucketManager:
             self.fetch_map,
             self.read_remaining,
             self.read_headroom,
-            self.list_debtors,
+            self.read_debts,
             self.read_available,
             self.read_limited_account,
             self.require_recalls,
@@ -248,10 +248,13 @@ class BucketManager:
     async def _read_balances(self, account: bytes, deadline_s: float, waiter: bytes) -> list[BucketBalances]:
         return [report.bucket for report in (await self.read_all_buckets(account, deadline_s, waiter)).values()]
 
-    async def list_debtors(self, account: bytes, deadline_s: float) -> list[int]:
-        """Return the groups whose bucket of a split account is negative. Raises `CallFailed`."""
-        reports = await self.read_all_buckets(account, deadline_s)
-        return [group for group, report in reports.items() if is_in_debt(report.bucket)]
+    async def read_debts(self, account: bytes, deadline_s: float) -> dict[int, int]:
+        """Return the debt of each negative bucket of a split account, by group. Raises `CallFailed`."""
+        return {
+            group: -amount
+            for group, report in (await self.read_all_buckets(account, deadline_s)).items()
+            if (side := limited_side(report.bucket.flags)) and (amount := spendable_amount(report.bucket, side)) < 0
+        }
 
     async def read_available(self, account: bytes, side: AccountSide, waiter: bytes, deadline_s: float) -> int:
         """Return an upper bound on what a split account could spend at some moment of the call. Raises `CallFailed`."""

@@ -95,6 +95,36 @@ def test_the_money_that_a_chain_frees_pays_a_debt_first(creditor, debt, amount, 
     assert respond(lines, is_mirrored=is_mirrored) == respond(lines, "", is_mirrored=is_mirrored)
 
 
+SPENT_DEPOSITS = ["wait 11", "post a c 8 id=in0", "post z c 8 id=in2", "post c a 18 id=spent"]
+"""Leaves nothing available, and a deposit to reverse in each of the groups 0 and 2."""
+DEBTS = ["post c a 3 id=debt0 flags=FORCE", "post c z 4 id=debt2 flags=FORCE"]
+
+
+def build_refunds(last_amount):
+    return " + ".join((*RELEASES, "reverse a c 8 id=out0 of=in0", f"reverse z c {last_amount} id=last of=in2"))
+
+
+@pytest.mark.parametrize(("last_amount", "outcome"), [(3, "POSTED"), (4, "INSUFFICIENT_FUNDS")])
+def test_a_chain_that_spends_in_two_negative_buckets_must_cover_both_debts(last_amount, outcome):
+    lines = [*SPENT_DEPOSITS, *DEBTS, build_refunds(last_amount), "read c"]
+    responses = respond(lines)
+    assert responses[-2].endswith(outcome)
+    assert responses == respond(lines, "")
+
+
+def test_a_chain_is_planned_again_if_a_bucket_becomes_negative_after_its_plan():
+    async def scenario(cluster):
+        async def overdraw():
+            for line in DEBTS:
+                assert await cluster.send(line, OTHER_ROUTER) == "POSTED"
+
+        cluster.before(lambda call: call.has_step(Step.RESERVE, "r1"), overdraw)
+        return await cluster.send(build_refunds(3))
+
+    history = HISTORY.format(split="split c") + "\n".join(SPENT_DEPOSITS)
+    assert run_scenario(HOMES, history, scenario) == "POSTED, POSTED, POSTED, POSTED"
+
+
 def test_a_prepared_chain_with_moves_does_not_wait_for_the_mark_of_an_overdrawn_account():
     chain = f"{RELEASES[1]} + {RELEASES[0]} + post c z 13 id=last"
     assert respond(["post c z 7 id=forced flags=FORCE", "wait 2", chain])[-1] == "POSTED, POSTED, POSTED"

@@ -10,7 +10,7 @@ that it does not have.
 2. The bucket of the first other leg that spends becomes the *payer*. If the chain spends in a negative bucket, that
    bucket is the payer instead, and step 1 does not apply, because the debt takes some of the money.
 3. Before each such leg, the money that the chain has brought into other buckets moves to the payer. If the leg runs in
-   another bucket, the payer then moves the leg's amount there.
+   another bucket, the payer then moves the leg's amount there, plus that bucket's debt.
 
 **The invariant.** Only the payer spends money that the account had before the chain, and it must cover exactly what an
 account that is not split would have to cover. One recall can therefore fund the chain. The moves are legs of the
@@ -25,7 +25,8 @@ only the caller's legs.
 
 import hashlib
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from engine.core.cross_group.plan import LegGroups, PlannedTransaction, TransactionPlan, build_transaction, check_plan
@@ -34,6 +35,7 @@ from engine.core.formats.records import RECORD_BYTES, Flag, Kind
 
 _INTERNAL_PREFIX: Final = b"\xff" * 8
 _AMOUNT_BOUND: Final = 1 << 127
+_NO_DEBTS: Final[Mapping[int, int]] = MappingProxyType({})
 
 
 class LimitedAccount(NamedTuple):
@@ -45,8 +47,8 @@ class LimitedAccount(NamedTuple):
     code: int
     share_ids: Mapping[int, bytes]
     """The share account of each bucket, by group."""
-    debtors: Collection[int] = ()
-    """The groups whose bucket is negative."""
+    debts: Mapping[int, int] = _NO_DEBTS
+    """The amount by which each negative bucket is overdrawn, by group."""
 
 
 class Effect(NamedTuple):
@@ -107,14 +109,14 @@ def sum_bucket_needs(effects: Sequence[Effect]) -> int:
     return needs.total()
 
 
-def plan_moves(effects: Sequence[Effect], debtors: Collection[int] = ()) -> Iterator[Move]:
+def plan_moves(effects: Sequence[Effect], debts: Mapping[int, int] = _NO_DEBTS) -> Iterator[Move]:
     """Yield the moves after which only one bucket needs money from outside the chain.
 
-    `debtors` are the groups whose bucket is negative.
+    `debts` has the amount by which each negative bucket is overdrawn, by group.
     """
     last_checked_leg = max((effect.leg for effect in effects if effect.is_checked), default=-1)
-    payer = next((effect.group for effect in effects if effect.is_checked and effect.group in debtors), None)
-    surplus, may_be_overdrawn = Counter[int](), payer is not None
+    payer = next((effect.group for effect in effects if effect.is_checked and effect.group in debts), None)
+    surplus, may_be_overdrawn, unpaid_debts = Counter[int](), payer is not None, dict(debts)
     for leg, group, amount, is_checked in (effect for effect in effects if effect.leg <= last_checked_leg):
         if amount >= 0 or (surplus[group] + amount >= 0 and not may_be_overdrawn):
             surplus[group] += amount
@@ -122,7 +124,7 @@ def plan_moves(effects: Sequence[Effect], debtors: Collection[int] = ()) -> Iter
         payer = group if payer is None or leg == 0 else payer  # No move may precede the leg that has the chain's id.
         yield from (Move(leg, source, payer, surplus[source], False) for source in sorted(+surplus) if source != payer)
         if group != payer:
-            yield Move(leg, payer, group, -amount, is_checked)
+            yield Move(leg, payer, group, (unpaid_debts.pop(group, 0) if is_checked else 0) - amount, is_checked)
         surplus = Counter({payer: max(0, surplus.total() + amount)})
         may_be_overdrawn |= not is_checked
 
@@ -132,7 +134,7 @@ def insert_move_legs(chain: PlannedTransaction, accounts: Sequence[LimitedAccoun
     moves_by_leg = defaultdict[int, list[tuple[LimitedAccount, Move]]](list)
     effects = list_effects(chain, {account.id: account.limits_credits for account in accounts})
     for account in accounts:
-        for move in plan_moves(effects[account.id], account.debtors):
+        for move in plan_moves(effects[account.id], account.debts):
             if move.amount >= _AMOUNT_BOUND:
                 return chain
             moves_by_leg[move.leg].append((account, move))
