@@ -60,28 +60,14 @@ class ReplicaHealth(NamedTuple):
 IMMEDIATE_RECORD_BYTES_MAX: Final = segmented_log.IMMEDIATE_RECORD_BYTES_MAX
 """Largest record that the log may send and sync inside `ReplicatedLog.propose`."""
 NEVER_HEARD_S: Final = 1e9
-LIMITS_FORMAT_LEVEL: Final = 1
-RUNS_FORMAT_LEVEL: Final = 2
-BUCKET_RULES_FORMAT_LEVEL: Final = 2
-RESOLVED_PLANS_FORMAT_LEVEL: Final = 3
-ACCOUNT_MARKS_FORMAT_LEVEL: Final = 4
-ID_CLAIMS_FORMAT_LEVEL: Final = 4
-PAUSED_BUCKETS_FORMAT_LEVEL: Final = 5
-VARIABLE_LEGS_FORMAT_LEVEL: Final = 5
-METADATA_FORMAT_LEVEL: Final = 5
-ADJUSTMENTS_FORMAT_LEVEL: Final = 5
-COLD_HISTORY_FORMAT_LEVEL: Final = 6
-WITHDRAWALS_FORMAT_LEVEL: Final = 7
-LONG_CHAINS_FORMAT_LEVEL: Final = 8
-FORMAT_LEVEL: Final = LONG_CHAINS_FORMAT_LEVEL
-"""Version number that tells peer replicas which kinds of log records this release can apply.
+LEVEL_7: Final = 7
+"""The format level of 59b1e38d, which added log records 7 to 17, metadata and id claims. Earlier releases report 0."""
+LEVEL_8: Final = 8
+"""The format level that added cross-group chains of more than `LEGACY_CHAIN_LEGS_MAX` legs."""
+FORMAT_LEVEL: Final = LEVEL_8
+"""The format level that this release reports, so that leaders know what it can apply (`engine.service.upgrade_gate`).
 
-Raise it when a release logs records that would stop earlier releases. Level 1 added LIMIT_EXEMPT transfers and the time
-zones of velocity limits. Level 2 added runs and settlements (`engine.core.runs`). Level 3 added resolved plans
-(`engine.core.cross_group.resolved_plan`). Level 4 added id claims (`engine.core.id_claims`) and account marks
-(`engine.core.split.marks`). Level 5 added balancing legs in chains (`engine.core.variable_legs`), adjustments and
-metadata (`engine.core.formats.texts`). Level 6 added cold history (`engine.storage.cold`). Level 7 added withdrawals of
-chains (`engine.core.cross_group.withdrawal`).
+Raise it at most once per release, if that release logs anything that the previous release cannot handle.
 """
 
 

@@ -17,10 +17,10 @@ from engine.core.limit_zones import (
 )
 from engine.core.settings_change import encode_change
 from engine.formatting import EPOCH
+from engine.replication.interface import LEVEL_7
 from engine.rpc.faults import CallFailed, Fault, Reason, invalid, outcome_unknown
 from engine.rpc.message_codec import ZONE_FIELD
 from engine.service.replica import Replica
-from engine.service.upgrade import upgrade_fault
 from engine.settings.days import day_ends, is_known_zone
 from postingengine.v1.account_pb2 import Account, AccountUpdate
 
@@ -48,7 +48,7 @@ async def ensure_default_zone_logged(replica: Replica, identity: str, deadline_s
     This does nothing unless a calendar was set, this host knows its zone, and all replicas support time zones.
     """
     calendar = replica.settings().days.calendar
-    if calendar.version and is_known_zone(calendar.zone) and upgrade_fault(replica, ZONE_FIELD) is None:
+    if calendar.version and is_known_zone(calendar.zone) and replica.gate.allows(LEVEL_7):
         await _ensure_zone_logged(replica, calendar.zone, identity, deadline_s, is_default=True)
 
 
@@ -61,8 +61,7 @@ async def resolve_zone_numbers(
     """
     numbers: dict[str, int | Fault] = {}
     for name in dict.fromkeys(command.limits_time_zone for command in commands if command.limits_time_zone):
-        if version_fault := upgrade_fault(replica, ZONE_FIELD):
-            raise CallFailed(version_fault)
+        replica.gate.require(ZONE_FIELD, LEVEL_7)
         numbers[name] = await _resolve_zone(replica, name, identity, deadline_s)
     return numbers
 

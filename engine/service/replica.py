@@ -26,16 +26,16 @@ from engine.service.cold.fetching import FetchingApplier
 from engine.service.cold.thawing import ThawingBatcher
 from engine.service.health_monitors import ClockMonitor, QuorumMonitor
 from engine.service.hot_accounts.statistics import HotAccountStatistics
-from engine.service.metadata_gate import require_metadata_support
 from engine.service.recall.recalls import Recalls
 from engine.service.recovery.deadlocks import DeadlockDetector
 from engine.service.recovery.refusal_proofs import RefusalProver
 from engine.service.replica_identity import GroupAddresses, ReplicaIdentity
 from engine.service.reused_ids.checker import IdChecker
 from engine.service.reused_ids.findings import ReusedIdFindings
+from engine.service.upgrade_gate import UpgradeGate
 from engine.service.writing.applier import Applier
 from engine.service.writing.batcher import AnyStepSubmission, Batcher
-from engine.service.writing.bucket_rules import BucketRules
+from engine.service.writing.bucket_scanner import BucketScanner
 from engine.service.writing.clock import GroupClock
 from engine.service.writing.cross_group_pause import CrossGroupPause
 from engine.service.writing.in_doubt import InDoubtResolver, InDoubtStepCache
@@ -110,13 +110,12 @@ class Replica:
         members = self.members = place.members or GroupAddresses(place.config, place.group, place.replica.id)
         self._quorum_monitor = QuorumMonitor(log, place.group, members.peers, self._loop.time)
         self.started_s = self._loop.time()
+        self.gate = UpgradeGate(place.group, log, self._loop.time)
         self.batcher, self.applier = self._build_write_path(failed)
         self.transaction_waiter = TransactionWaiter(machine, self.applier, self.now_ns)
         self.deadlock_detector = DeadlockDetector(self.now_ns)
         self.refusal_prover = RefusalProver(machine, self.applier, self.now_ns)
-        self.recalls = Recalls(
-            self, BucketRules(machine, log.status, lambda: self._loop.time() < self.outdated_backup_until_s)
-        )
+        self.recalls = Recalls(self, BucketScanner(machine))
         self._in_doubt = InDoubtResolver(
             machine, self.applier, self.batcher, self.transaction_waiter, self.now_ns, self.recalls
         )
@@ -151,10 +150,6 @@ class Replica:
         """The number of bytes that the background scrub has verified."""
         self.backed_up_ns = 0
         """The group time covered by the latest backup reported to this process, or 0 if none was reported."""
-        self.outdated_backup_until_s = 0.0
-        """The event loop time until which a backup of an earlier release is presumed to be running."""
-        self.backup_without_cold_until_s = 0.0
-        """The same time for a backup that could not copy the records of cold history."""
         self.disk_bytes_free: int | None = None
         """Free space on the store's disk, or None before the first measurement."""
         self._read_since_s: float | None = None
@@ -272,7 +267,7 @@ class Replica:
         self.settings()
         own_texts = select_referenced_texts(rows, texts) if texts else texts
         if own_texts:
-            require_metadata_support(self.log, own_texts)
+            self.gate.require_texts(own_texts)
         if self.recalls.needs_attention(rows):
             submission = await self._in_doubt.post_on_buckets(rows, caller, deadline_s, own_texts)
             self.note_duplicates(count_duplicate_transfers(rows, submission.results))
@@ -290,7 +285,7 @@ class Replica:
         """
         book = self.machine.book
         is_ready = self._role is _LEADER and book.settings is not None and not book.is_source_copy
-        return is_ready and not self.recalls.rules.has_buckets
+        return is_ready and not self.recalls.buckets.has_buckets
 
     async def resolve_flags(self, submission: Submission, rows: Words, deadline_s: float) -> None:
         """Retry the transfers of an applied submission that are in doubt, and count its duplicates."""
@@ -308,7 +303,7 @@ class Replica:
         """
         if not self.is_leader:
             raise CallFailed(self.not_leader_fault())
-        require_metadata_support(self.log, texts)
+        self.gate.require_texts(texts)
         try:
             async with asyncio.timeout_at(deadline_s):
                 await self.batcher.log_texts(texts, frees=frees)

@@ -8,7 +8,7 @@ import pytest
 
 from engine.core.formats.log_record import RULES_12, read_format_version
 from engine.rpc.faults import Reason
-from engine.service.writing.bucket_rules import BucketRules
+from engine.service.recall.recalls import Recalls
 from tests.equality.acts import read_lines
 from tests.equality.cluster import Cluster, Layout, cluster
 from tests.equality.play import LATE, SILENT, Player
@@ -141,7 +141,7 @@ def test_an_overdraft_is_paid_back_in_the_payers_own_group() -> None:
 
 @pytest.mark.parametrize("payer", ["a", "b"])
 def test_nothing_is_marked_while_a_replica_would_stop_at_it_and_the_id_stays_free(payer: str, monkeypatch) -> None:
-    monkeypatch.setattr(BucketRules, "allow_marks", lambda _: False)
+    monkeypatch.setattr(Recalls, "allows_marks", lambda _: False)
 
     async def story(one: Cluster, player: Player) -> list[str]:
         history = f"reserve d c 2 id=h\npost {payer} c 9 id=t2 flags=BALANCING_CREDIT\npost {payer} c 6 id=t2"

@@ -10,13 +10,13 @@ from unittest import mock
 
 import pytest
 
-from engine.rpc.faults import Reason, refused
 from engine.rpc.tcp_transport.frames import Metadata
 from postingengine.v1 import posting_service_pb2
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest
 from router.posting import batch_order
 from tests.equality.cluster import OTHER_ROUTER, ROUTER
 from tests.support.router.split_cluster import NO_ANSWER, Call, SplitCluster, run_scenario
+from tests.support.service.upgrade_gates import close_gates
 
 USERS = ("ann", "ben", "cat", "dan")
 HOMES = {"bank": 0, "mint": 1, "vault": 1, "pool": 2, "shop": 1, "fees": 2, "ann": 1, "ben": 2, "cat": 1, "dan": 0}
@@ -187,8 +187,7 @@ def test_chains_do_not_wait_for_each_other_because_of_an_account_that_they_only_
 
 
 def test_a_group_with_an_earlier_release_logs_no_tentative_record(monkeypatch: pytest.MonkeyPatch) -> None:
-    fault = refused(Reason.CALL_UNKNOWN, "a replica runs an earlier release")
-    monkeypatch.setattr("engine.service.upgrade.upgrade_fault", lambda *_: fault)
+    close_gates(monkeypatch)
     large_batch = " ; ".join([BATCHES["local payment"], *build_padding(10)])
     assert post_batch(large_batch, HOMES).startswith("POSTED, INSUFFICIENT_FUNDS")
     assert post_batch(BATCHES["local payment"], HOMES) == "POSTED, POSTED"

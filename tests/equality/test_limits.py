@@ -11,8 +11,6 @@ import pytest
 
 from engine.core.formats.log_record import read_format_version
 from engine.core.outcomes import Outcome
-from engine.rpc.faults import Reason
-from engine.rpc.faults import refused as refusal
 from postingengine.v1 import admin_service_pb2 as admin
 from postingengine.v1.account_pb2 import AccountUpdate
 from postingengine.v1.posting_service_pb2 import (
@@ -25,6 +23,7 @@ from postingengine.v1.transfer_pb2 import Transfer, TransferResult
 from tests.equality.acts import read_lines
 from tests.equality.cluster import Cluster, Layout, cluster
 from tests.equality.play import CALL_S, Player, id_of
+from tests.support.service.upgrade_gates import close_gates
 
 TOGETHER = Layout(1, (("card", 0), ("shop", 0), ("inn", 0), ("shut", 0)))
 APART = Layout(3, (("card", 0), ("shop", 1), ("inn", 2), ("shut", 2)))
@@ -223,15 +222,11 @@ def test_an_exempt_transfer_is_logged_with_version_7_in_each_of_its_groups(layou
 def test_an_exempt_transfer_waits_for_its_coordinators_upgrade_and_is_then_posted_once(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    too_new = refusal(Reason.CALL_UNKNOWN, "a replica is older")
-    monkeypatch.setattr(
-        "engine.service.api.transaction_steps.upgrade_fault",
-        lambda replica, _: too_new if replica.identity.group == 1 else None,
-    )
+    close_gates(monkeypatch, 1)
 
     async def story(running: Cluster, player: Player) -> None:
         await right(player, "account shop\naccount card most=5/5/-")
-        with pytest.raises(grpc.RpcError, match="a replica is older"):
+        with pytest.raises(grpc.RpcError, match="a replica runs an earlier release"):
             await post_fee(running)
         assert 7 not in logged_versions(running, 1)
         monkeypatch.undo()

@@ -11,7 +11,7 @@ from collections import Counter
 import pytest
 
 from engine.core.bounds import CHAIN_LEGS_MAX, LEGACY_CHAIN_LEGS_MAX
-from engine.replication.interface import LONG_CHAINS_FORMAT_LEVEL
+from engine.replication.interface import LEVEL_8
 from engine.storage.cross_group import stored_responses
 from router.posting import chain_window
 from tests.equality.cluster import OTHER_ROUTER
@@ -119,11 +119,11 @@ def test_a_longer_chain_than_earlier_releases_accept_is_prepared_only_after_the_
 
     async def scenario(cluster):
         log, participant = cluster.simulated.logs[1], cluster.simulated.nodes[0].replica.machine.book
-        log.members, log.format_level = (*log.members, "old"), LONG_CHAINS_FORMAT_LEVEL - 1
+        log.members, log.format_level = (*log.members, "old"), LEVEL_8 - 1
         response = await cluster.send(chain)
         assert NO_ANSWER in response and "CALL_UNKNOWN" in response
         assert not participant.open_transaction_count
-        log.format_level = LONG_CHAINS_FORMAT_LEVEL
+        log.format_level = LEVEL_8
         assert count_outcomes(await cluster.send(chain)).keys() == {"POSTED"}
 
     run_scenario(HOMES, ACCOUNTS, scenario)

@@ -9,7 +9,7 @@ import grpc
 import pytest
 
 from engine.core.outcomes import Outcome
-from engine.replication.interface import METADATA_FORMAT_LEVEL
+from engine.replication.interface import LEVEL_7
 from engine.rpc.faults import fault_from_status
 from engine.storage import account_texts
 from engine.storage.views import text_index, transfer_search
@@ -298,7 +298,7 @@ def test_accounts_are_found_by_their_current_pairs(
 def test_metadata_is_refused_until_every_replica_of_the_groups_is_upgraded(outdated_group: int) -> None:
     async def check(caller: Caller) -> None:
         log, pairs = caller.cluster.logs[outdated_group], {"x": "1"}
-        log.members, log.format_level = (*log.members, "old"), METADATA_FORMAT_LEVEL - 1
+        log.members, log.format_level = (*log.members, "old"), 0
         local = ("a", "stays") if outdated_group == 0 else ("b", "nobody")
         refusals = [
             *await post(caller, payment("p", "a", "b", metadata=pairs)),
@@ -306,12 +306,12 @@ def test_metadata_is_refused_until_every_replica_of_the_groups_is_upgraded(outda
             *await post(caller, payment("r", *local, metadata=pairs)),
             await update(caller, "u", local[0], 1, description="new"),
         ]
-        assert all("replica old is not known to support metadata" in refusal for refusal in refusals), refusals
+        assert all("is not known to support metadata" in refusal for refusal in refusals), refusals
         assert not any(
             node.replica and node.replica.machine.book.open_transaction_count for node in caller.cluster.nodes
         )
         assert await post(caller, payment("s", "a", "b", description="text")) == ["POSTED"]
-        log.format_level = METADATA_FORMAT_LEVEL
+        log.format_level = LEVEL_7
         assert await post(caller, payment("p", "a", "b", metadata=pairs)) == ["POSTED"]
         assert await post(caller, payment("q", "b", "a", metadata=pairs)) == ["POSTED"]
 

@@ -7,12 +7,12 @@ import pytest
 from engine.core.cross_group.states import Step
 from engine.core.formats.record_objects import unpack
 from engine.core.formats.records import Kind
-from engine.rpc.faults import Reason, invalid
 from engine.storage.events import EventReader, JournalEventCursor, JournalEventFilter
 from router.posting.dispatch import ABORT_DELAY_S_MIN
 from tests.equality.cluster import OTHER_ROUTER
 from tests.equality.play import id_of
 from tests.support.router.split_cluster import SplitCluster, run_scenario
+from tests.support.service.upgrade_gates import close_gates
 
 pytestmark = pytest.mark.usefixtures("stopped_scan_clock")
 
@@ -133,14 +133,9 @@ def test_the_coordinators_of_the_originals_need_not_own_any_account_of_the_chain
 def test_nothing_is_logged_until_every_group_is_upgraded(
     chain: str, reason: str, old_group: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    fault = invalid(Reason.STEPS_UNREADABLE, "a replica runs an earlier release")
-
     async def scenario(cluster: SplitCluster) -> list[str]:
         with monkeypatch.context() as patch:
-            patch.setattr(
-                "engine.service.upgrade.upgrade_fault",
-                lambda replica, *_: fault if replica.identity.group == old_group else None,
-            )
+            close_gates(patch, old_group)
             during_upgrade = await cluster.send(chain)
         return [during_upgrade, await cluster.send(chain)]
 

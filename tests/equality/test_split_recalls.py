@@ -9,8 +9,8 @@ import pytest
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import decode_steps
 from engine.peer.v1.peer_service_pb2 import StepRequest
+from engine.service.recall.recalls import Recalls
 from engine.service.recall.turns import Turn, Turns
-from engine.service.writing.bucket_rules import BucketRules
 from tests.equality.cluster import OTHER_ROUTER, ROUTER
 from tests.simulation.virtual_loop import virtually
 from tests.support.router.split_cluster import NO_ANSWER, Call, SplitCluster, run_scenario
@@ -104,7 +104,7 @@ def test_a_debt_is_not_forgotten_if_a_leader_is_lost(stopped_group: int) -> None
 def test_during_an_upgrade_buckets_are_funded_and_nothing_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(cluster: SplitCluster) -> None:
         with monkeypatch.context() as patch:
-            patch.setattr(BucketRules, "allow_marks", lambda _: False)
+            patch.setattr(Recalls, "allows_marks", lambda _: False)
             assert await cluster.send("post pool b 80 id=t") == "POSTED"
             assert await cluster.send("post pool b 21 id=more") == f"{NO_ANSWER}: BUCKETS_CONTENDED"
             assert NO_ANSWER in await cluster.send("post pool b 21 id=x + post a c 1 id=y")

@@ -6,11 +6,11 @@ from random import Random
 import pytest
 
 from engine.core.cross_group.states import Step
-from engine.rpc.faults import Reason, invalid
 from tests.equality.acts import read_lines
 from tests.equality.cluster import OTHER_ROUTER, ROUTER, Layout
 from tests.equality.play import LATE, play
 from tests.support.router.split_cluster import SplitCluster, run_scenario
+from tests.support.service.upgrade_gates import close_gates
 
 SOURCES = ("promo", "gift", "cash")
 HOMES = {"bank": 0, "promo": 0, "gift": 1, "cash": 2, "near": 0, "far": 2}
@@ -126,10 +126,7 @@ def test_no_group_prepares_a_variable_leg_until_all_groups_are_upgraded(
 ) -> None:
     async def scenario(cluster: SplitCluster) -> list[str]:
         with monkeypatch.context() as patch:
-            patch.setattr(
-                "engine.service.api.transaction_steps.variable_legs_upgrade_fault",
-                lambda replica: invalid(Reason.STEPS_UNREADABLE, "outdated") if replica.identity.group == 2 else None,
-            )
+            close_gates(patch, 2)
             responses = [await cluster.send(line), await cluster.send("read promo")]
         return [*responses, await cluster.send(line)]
 

@@ -7,8 +7,7 @@ import pytest
 
 from engine.core.cross_group.states import Step
 from engine.core.formats.log_record import RULES_17, read_format_version
-from engine.replication.interface import WITHDRAWALS_FORMAT_LEVEL
-from engine.service.upgrade import note_backup_release
+from engine.replication.interface import LEVEL_7
 from tests.equality.cluster import OTHER_ROUTER
 from tests.support.router.split_cluster import SplitCluster, run_scenario
 
@@ -42,13 +41,12 @@ def list_groups_with_version_17(cluster: SplitCluster) -> list[int]:
 def test_a_group_logs_version_17_only_after_all_of_its_replicas_support_it(outdated_group: int) -> None:
     async def scenario(cluster: SplitCluster) -> None:
         log = cluster.simulated.logs[outdated_group]
-        log.members, log.format_level = (*log.members, "old"), WITHDRAWALS_FORMAT_LEVEL - 1
-        outdate_plan_before_decision(cluster)
-        assert await cluster.send(CAPTURE) in ("CHAIN_ABORTED, CHAIN_FAILED", "CHAIN_FAILED, CHAIN_ABORTED")
-        assert await cluster.send("read buyer") == "posted 2/0, reserved 18/0"
+        log.members, log.format_level = (*log.members, "old"), 0
+        assert await cluster.send("post buyer far 1 id=p1 + post near far 1 id=p2") == "POSTED, POSTED"
         assert list_groups_with_version_17(cluster) == [1 - outdated_group]
-        log.format_level = WITHDRAWALS_FORMAT_LEVEL
-        assert await cluster.send(CAPTURE.replace("id=c", "id=d")) == "POSTED, POSTED"
+        log.format_level = LEVEL_7
+        outdate_plan_before_decision(cluster)
+        assert await cluster.send(CAPTURE) == "POSTED, POSTED"
         assert list_groups_with_version_17(cluster) == [0, 1]
 
     run_scenario(HOMES, HISTORY, scenario)
@@ -58,7 +56,7 @@ def test_a_group_does_not_log_version_17_while_a_backup_of_an_earlier_release_ru
     async def scenario(cluster: SplitCluster) -> list[int]:
         replica = cluster.simulated.nodes[0].replica
         assert replica is not None
-        note_backup_release(replica, 0)
+        replica.gate.note_backup(0)
         assert await cluster.send("post buyer far 1 id=c1 + post near far 1 id=c2") == "POSTED, POSTED"
         return list_groups_with_version_17(cluster)
 

@@ -140,7 +140,7 @@ async def _pause(replica: Replica, words: Words, caller: Caller, deadline_s: flo
     await replica.wait_for_accounts(deadline_s)
     if not replica.is_leader or replica.recalls.rounds is None:
         raise CallFailed(replica.not_leader_fault())
-    if not replica.recalls.rules.allow_pauses():
+    if not replica.recalls.allows_marks():
         raise CallFailed(UPGRADE_FAULT)
     return await replica.recalls.rounds.pauses.log_pauses(words, caller, deadline_s)
 
@@ -184,7 +184,7 @@ async def read_buckets(
             lambda: _find_unsettled(replica, ids, requester_ids, waits_for_moves=True),
             job,
         )
-    response.allows_marks, response.is_busy = replica.recalls.rules.allow_marks(), is_busy
+    response.allows_marks, response.is_busy = replica.recalls.allows_marks(), is_busy
     return response
 
 

@@ -14,10 +14,9 @@ from engine.core.placement import compute_account_slots
 from engine.core.runs.request import is_run_payload
 from engine.core.settings_change import RequireUniqueIds, encode_change
 from engine.core.split.buckets import INTERNAL_PREFIX
-from engine.replication.interface import ID_CLAIMS_FORMAT_LEVEL
+from engine.replication.interface import LEVEL_7
 from engine.rpc.faults import CallFailed, Reason, invalid, outcome_unknown, stale_placement
 from engine.service.replica import Replica
-from engine.service.upgrade import upgrade_fault
 from engine.service.writing.submission import Caller
 
 
@@ -39,8 +38,7 @@ async def log_claims(replica: Replica, payload: bytes, identity: str, deadline_s
     try:
         async with asyncio.timeout_at(deadline_s):
             if not settings.unique_ids:
-                if version_fault := upgrade_fault(replica, "unique ids", ID_CLAIMS_FORMAT_LEVEL):
-                    raise CallFailed(version_fault)
+                replica.gate.require("unique ids", LEVEL_7)
                 await replica.batcher.log_change(encode_change(RequireUniqueIds()), identity)
             return await replica.batcher.log_claims(payload, Caller(identity, 1, epoch=settings.placement_epoch))
     except TimeoutError:

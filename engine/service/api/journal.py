@@ -13,7 +13,6 @@ from engine.rpc.grpc.server import Context, deadline_s
 from engine.rpc.message_parts import encode_varint
 from engine.service.replica import Replica
 from engine.service.subscriptions.feed import JournalFeed
-from engine.service.upgrade import note_backup_release
 from engine.storage.archive.cold_prefix import list_cold_objects
 from engine.storage.cold.records import Boundary
 from engine.storage.journal.journal import Journal
@@ -103,7 +102,7 @@ class JournalServicer:
         """Record the time that the latest backup covers, for the metrics, and the formats that it can copy."""
         self._require_same_cluster(request)
         self._replica.backed_up_ns = max(self._replica.backed_up_ns, request.as_of)
-        note_backup_release(self._replica, request.format_level)
+        self._replica.gate.note_backup(request.format_level)
         return NoteBackupResponse()
 
     def _require_same_cluster(self, request: _Request) -> None:

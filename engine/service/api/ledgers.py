@@ -21,13 +21,13 @@ from engine.core.settings_change import (
 )
 from engine.exit_codes import EngineStopped
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest, ChangeLedgersResponse
+from engine.replication.interface import LEVEL_7
 from engine.rpc.faults import CallFailed, Fault, Reason, invalid, outcome_unknown, overloaded, unavailable
 from engine.service.api.callers import require_epoch, truncate_identity
 from engine.service.limit_days import ensure_day_ends_logged
 from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.replica import Replica
 from engine.service.resharding.cutover_participant import end_attempt, log_cutover, log_cutover_announcement
-from engine.service.upgrade import upgrade_fault
 from engine.settings.ledgers import ledger_messages
 from postingengine.v1.types_pb2 import Consistency
 
@@ -76,7 +76,7 @@ async def change_ledgers(
         days=encode_days(settings.days),
         begun=first_record_ns,
         has_limits=has_limits,
-        supports_limit_exempt=upgrade_fault(replica, "LIMIT_EXEMPT") is None,
+        supports_limit_exempt=replica.gate.allows(LEVEL_7),
     )
 
 

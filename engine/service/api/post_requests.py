@@ -12,7 +12,7 @@ from engine.core.batch_routing import are_unflagged_posts
 from engine.core.formats.records import Words, find_adjustments
 from engine.core.variable_legs import find_variable_legs, has_variable_leg
 from engine.core.velocity_limits import find_exempt_rows, has_exempt_row
-from engine.replication.interface import ADJUSTMENTS_FORMAT_LEVEL, LIMITS_FORMAT_LEVEL, VARIABLE_LEGS_FORMAT_LEVEL
+from engine.replication.interface import LEVEL_7
 from engine.rpc.batch import Batch, read_batch
 from engine.rpc.checks import find_item_faults, refuse_commands, spread_over_chains
 from engine.rpc.faults import CallFailed, Fault, with_item_index
@@ -38,7 +38,6 @@ from engine.service.api.callers import (
 )
 from engine.service.reading.moved_amounts import read_moved_amounts
 from engine.service.replica import Replica
-from engine.service.upgrade import runs_upgrade_fault, upgrade_fault
 from engine.service.writing.submission import Caller, Priority, Submission, words_of_results
 
 CountResults: TypeAlias = Callable[[Results, list[Fault]], None]
@@ -97,8 +96,7 @@ def build_caller(
         epoch,
         is_merged=is_merged,
         resends_waiting=is_merged or sender.resends_waiting,
-        # Tentative records came with the same release as runs.
-        is_tentative=TENTATIVE_POST in router_metadata and runs_upgrade_fault(replica) is None,
+        is_tentative=TENTATIVE_POST in router_metadata and replica.gate.allows(LEVEL_7),
     )
 
 
@@ -138,9 +136,9 @@ def reports_amounts(sender: RequestMetadata, replica: Replica) -> bool:
 
 
 _GATED_FEATURES = (
-    ("LIMIT_EXEMPT", LIMITS_FORMAT_LEVEL, has_exempt_row, find_exempt_rows),
-    ("balancing legs and reservations", VARIABLE_LEGS_FORMAT_LEVEL, has_variable_leg, find_variable_legs),
-    ("ADJUST", ADJUSTMENTS_FORMAT_LEVEL, lambda rows: find_adjustments(rows).any(), find_adjustments),
+    ("LIMIT_EXEMPT", LEVEL_7, has_exempt_row, find_exempt_rows),
+    ("balancing legs and reservations", LEVEL_7, has_variable_leg, find_variable_legs),
+    ("ADJUST", LEVEL_7, lambda rows: find_adjustments(rows).any(), find_adjustments),
 )
 """The transfers that get a fault until every replica supports them: a name, a format level, a test and a row mask."""
 
@@ -155,7 +153,7 @@ async def post(
     """
     all_faults = find_item_faults(rows, faults)
     for feature, format_level, is_used, find_rows in () if are_unflagged_posts(rows) else _GATED_FEATURES:
-        if not is_used(rows) or not (version_fault := upgrade_fault(replica, feature, format_level)):
+        if not is_used(rows) or not (version_fault := replica.gate.find_fault(feature, format_level)):
             continue
         items = np.flatnonzero(spread_over_chains(rows, find_rows(rows))).tolist()
         all_faults = sorted(

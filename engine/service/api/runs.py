@@ -9,9 +9,9 @@ from engine.core.cross_group.step_record import StepsDecodeError
 from engine.core.formats.records import RECORD_BYTES, as_words
 from engine.core.runs.request import RunRequest, decode_runs, require_valid_runs
 from engine.core.validation import fault_text, faults_of
+from engine.replication.interface import LEVEL_7
 from engine.rpc.faults import CallFailed, Reason, invalid
 from engine.service.replica import Replica
-from engine.service.upgrade import runs_upgrade_fault
 from engine.service.writing.run_queue import REQUEST_BYTES_MAX, RunSubmission
 from engine.service.writing.submission import Caller
 
@@ -27,8 +27,7 @@ async def handle_runs(
     await replica.wait_for_accounts(deadline_s)
     if not replica.is_leader:
         raise CallFailed(replica.not_leader_fault())
-    if version_fault := runs_upgrade_fault(replica):
-        raise CallFailed(version_fault)
+    replica.gate.require("runs of plain posts", LEVEL_7)
     submission = RunSubmission(request, settled_count, caller, deadline_s, asyncio.get_running_loop())
     await replica.submit_steps(submission)
     return submission

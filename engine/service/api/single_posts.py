@@ -174,7 +174,10 @@ class SinglePost(SingleSubmission):
             self._continue_in_task(serve_post(replica, request, self.deadline_s, self._handler.count))
         else:
             self.row, self.caller = rows.tobytes(), request.caller
-            replica.batcher.post_single(self, select_referenced_texts(rows, texts) if texts else texts)
+            if texts:
+                texts = select_referenced_texts(rows, texts)
+                replica.gate.require_texts(texts)
+            replica.batcher.post_single(self, texts)
 
     def _continue_in_task(self, rest: Coroutine[object, object, bytes]) -> None:
         self._continuation = CallContinuation(rest, self.deadline_s, self._reply)

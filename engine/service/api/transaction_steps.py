@@ -63,7 +63,7 @@ from engine.core.kernel.open_transactions import DIGEST, POSITION
 from engine.core.kernel.step_payload import are_single_transfer_steps
 from engine.core.validation import fault_text, faults_of
 from engine.core.variable_legs import has_variable_leg
-from engine.replication.interface import ADJUSTMENTS_FORMAT_LEVEL, LONG_CHAINS_FORMAT_LEVEL
+from engine.replication.interface import LEVEL_7, LEVEL_8
 from engine.rpc.faults import CallFailed, Reason, deadline_passed, invalid
 from engine.service.account_metadata import outdated_replicas
 from engine.service.api.underfunded_steps import (
@@ -74,7 +74,6 @@ from engine.service.api.underfunded_steps import (
 )
 from engine.service.recovery.deadlocks import BlockerReport, write_blocker_report
 from engine.service.replica import Replica
-from engine.service.upgrade import resolved_plans_upgrade_fault, upgrade_fault, variable_legs_upgrade_fault
 from engine.service.writing.in_doubt import accounts_in_doubt
 from engine.service.writing.step_queue import SingleStep, has_adjustment, slice_steps, validates_exempt_transfer
 from engine.service.writing.submission import Caller, count_duplicate_prepares
@@ -110,10 +109,10 @@ async def handle_steps(
     await replica.wait_for_accounts(deadline_s)
     if not replica.is_leader:
         raise CallFailed(replica.not_leader_fault())
-    if validates_exempt_transfer(record) and (version_fault := upgrade_fault(replica, "LIMIT_EXEMPT")):
-        raise CallFailed(version_fault)
-    if has_adjustment(record) and (version_fault := upgrade_fault(replica, "ADJUST", ADJUSTMENTS_FORMAT_LEVEL)):
-        raise CallFailed(version_fault)
+    if validates_exempt_transfer(record):
+        replica.gate.require("LIMIT_EXEMPT", LEVEL_7)
+    if has_adjustment(record):
+        replica.gate.require("ADJUST", LEVEL_7)
     if isinstance(record, SingleStep):
         return await _log_unless_in_doubt(replica, record, caller, deadline_s)
     if not record.compact and measured_step_mask(record.steps).any() and (outdated_ids := outdated_replicas(replica)):
@@ -121,11 +120,10 @@ async def handle_steps(
             f"replica {outdated_ids[0]} of group {replica.identity.group} would stop at these steps: finish the upgrade"
         )
         raise CallFailed(invalid(Reason.STEPS_UNREADABLE, message))
-    has_new_legs = has_variable_leg(record.rows) and not _is_recovery_worker(caller)
-    if has_new_legs and (version_fault := variable_legs_upgrade_fault(replica)):
-        raise CallFailed(version_fault)
-    if _starts_resolved_plan(record, caller) and (version_fault := resolved_plans_upgrade_fault(replica)):
-        raise CallFailed(version_fault)
+    if has_variable_leg(record.rows) and not _is_recovery_worker(caller):
+        _require_readable_steps(replica, "balancing legs and reservations")
+    if _starts_resolved_plan(record, caller):
+        _require_readable_steps(replica, "resolved plans")
     _require_long_chain_support(replica, record, caller)
     needs_lookup = record.steps["step"] == Step.ASK
     if check_stored_first:
@@ -148,12 +146,21 @@ async def handle_steps(
     )
 
 
+def _require_readable_steps(replica: Replica, feature: str) -> None:
+    """Raise `CallFailed` unless the upgrade gate allows `feature`.
+
+    The fault calls the request invalid, so that the router sends the other steps of a shared request again separately.
+    """
+    if fault := replica.gate.find_fault(feature, LEVEL_7):
+        raise CallFailed(invalid(Reason.STEPS_UNREADABLE, fault.message))
+
+
 def _require_long_chain_support(replica: Replica, record: StepRecord, caller: Caller) -> None:
     """Raise `CallFailed` if a router may be starting a chain that another replica could not finish as the leader."""
     if len(record.rows) <= LEGACY_CHAIN_LEGS_MAX or _is_recovery_worker(caller):
         return
     long_steps = record.steps["step"][record.steps["rows"] > LEGACY_CHAIN_LEGS_MAX]
-    fault = upgrade_fault(replica, f"chains of more than {LEGACY_CHAIN_LEGS_MAX} legs", LONG_CHAINS_FORMAT_LEVEL)
+    fault = replica.gate.find_fault(f"chains of more than {LEGACY_CHAIN_LEGS_MAX} legs", LEVEL_8)
     if fault and is_one_of(long_steps, (Step.ASK, Step.RESERVE)).any():
         raise CallFailed(invalid(PlanFault.CHAIN_TOO_LONG, fault.message))
 
@@ -225,7 +232,7 @@ async def _log_and_apply(
 ) -> StepBatchResult:
     """Log and apply two-phase commit steps, with any recalls that their buckets of split accounts need."""
     recalls = replica.recalls
-    if not recalls.rules.has_buckets or not (
+    if not recalls.buckets.has_buckets or not (
         recalls.pending_steps
         or recalls.needs_attention(as_words(steps.row) if isinstance(steps, SingleStep) else steps.rows)
     ):

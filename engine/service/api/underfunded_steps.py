@@ -79,7 +79,7 @@ def screen_steps(replica: Replica, record: StepRecord) -> StepScreening:
     is_held = select_any(use.is_bucket & use.select(recalls.turns.seals.accounts))
     if recalls.is_taking_over:
         is_held |= select_any(use.is_spending)
-    if not recalls.rules.allow_marks():
+    if not recalls.allows_marks():
         is_held |= select_any(use.is_balancing) & ~measured_step_mask(record.steps)
     needs_recall = select_any(recalls.find_indebted_sides(use))
     if recalls.pending_steps:
@@ -159,7 +159,7 @@ class _RecalledSteps:
                     recalls.list_needs(classify_steps(self._replica, self._record)),
                     partial(self._log, wait, deadline_s),
                 )
-                allows_marks = recalls.rules.allow_marks()
+                allows_marks = recalls.allows_marks()
                 outcomes = await (
                     wait.retry(needs, log, deadline_s, self._spread_accounts) if allows_marks else wait.fund(needs, log)
                 )

@@ -10,13 +10,13 @@ from typing import Final, TypeVar
 from engine import failpoints
 from engine.exit_codes import JournalDamaged
 from engine.failpoints import Failpoint
+from engine.replication.interface import LEVEL_7
 from engine.rpc.faults import CallFailed, Reason, unavailable
 from engine.service.background_tasks import cancel_and_wait, start_background_task
 from engine.service.cold.fetching import FetchingApplier, run_detached
 from engine.service.cold.thawing import ThawingBatcher
 from engine.service.reading.statements import StatementReader
 from engine.service.replica import Replica
-from engine.service.upgrade import cold_history_upgrade_fault
 from engine.storage.cold.catalog import BlockDrop, ColdCatalog
 from engine.storage.cold.cold_storage import ColdStorage, ColdStorageFailed
 from engine.storage.cold.moves import (
@@ -131,8 +131,7 @@ class HistoryMover:
         self.due_rows = max(0, due_end - start)
         if self.due_rows < rows_min:
             return False
-        if (fault := cold_history_upgrade_fault(replica)) is not None:
-            raise CallFailed(fault)
+        replica.gate.require("cold history", LEVEL_7)
         await replica.barrier()
         end = min(due_end, await replica.applier.run(partial(find_movable_end, replica.machine)))
         term = replica.log.status().term

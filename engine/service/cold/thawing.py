@@ -12,15 +12,14 @@ import numpy as np
 from msgspec.structs import replace
 
 from engine.core.formats.records import Words, as_words
-from engine.replication.interface import Role
+from engine.replication.interface import ReplicatedLog, Role
 from engine.rpc.checks import spread_over_chains
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, cold_history_unavailable, deadline_passed, unavailable
 from engine.rpc.texts import NO_TEXTS, Texts
 from engine.service.background_tasks import start_shared_task
 from engine.service.cold.fetching import fetch_chunks, require_bounded_size
-from engine.service.metadata_gate import MetadataCheckingBatcher
 from engine.service.writing.applier import Applier
-from engine.service.writing.batcher import AnyStepSubmission
+from engine.service.writing.batcher import AnyStepSubmission, Batcher
 from engine.service.writing.submission import Caller, Submission
 from engine.storage.cold.cold_storage import PARALLEL_CHUNKS, ColdStorage
 from engine.storage.cold.moves import repack_chunk
@@ -44,19 +43,22 @@ _NOT_CONFIGURED: Final = cold_history_unavailable(
 )
 
 
-class ThawingBatcher(MetadataCheckingBatcher):
+class ThawingBatcher(Batcher):
     """A batcher that thaws cold chunks before it queues a request. Use it only on the event loop."""
 
     applier: Applier
     """The replica's applier, which the owner must set before the first request."""
 
-    def __init__(self, storage: ColdStorage | None, machine: StateMachine, *arguments: Any, **options: Any) -> None:
+    def __init__(
+        self, storage: ColdStorage | None, machine: StateMachine, log: ReplicatedLog, *arguments: Any, **options: Any
+    ) -> None:
         """Take the arguments of `Batcher` after `machine`.
 
         `storage` is None while this replica's cluster.yml has no `cold_history` section. History may be cold all the
         same, for example in a restored cluster. The leader then thaws chunks from its own journal.
         """
-        super().__init__(*arguments, **options)
+        super().__init__(log, *arguments, **options)
+        self._replicated_log = log
         self._storage, self._machine, self._single_check = storage, machine, SingleTransferCheck(machine)
         self._thaws: dict[Chunk, asyncio.Task[None]] = {}
         self._thaw_slots = asyncio.Semaphore(PARALLEL_CHUNKS)

@@ -12,6 +12,7 @@ from engine.core.formats.records import FLAGS_SHIFT, LAST_WORD, Flag, Kind, Word
 from engine.core.split.marks import decode_marks
 from engine.core.split.pools import is_in_debt, limited_side
 from engine.peer.v1.peer_service_pb2 import ReadBucketsRequest
+from engine.replication.interface import LEVEL_7
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, unavailable
 from engine.service.recall.needs import BucketUse, Mask, Need, Needs
 from engine.service.recall.pauses import read_local_buckets
@@ -19,7 +20,7 @@ from engine.service.recall.peers import BucketPeers, Connections
 from engine.service.recall.rounds import Rounds
 from engine.service.recall.turns import SEAL_S_MAX, Turns
 from engine.service.recall.waits import RecallWait
-from engine.service.writing.bucket_rules import BucketRules
+from engine.service.writing.bucket_scanner import BucketScanner
 
 if TYPE_CHECKING:
     from engine.service.replica import Replica
@@ -53,9 +54,10 @@ _UPDATE_BITS: Final = Kind.UPDATE_ACCOUNT << 16
 class Recalls:
     """The recalls of one replica. It runs none before `connect`. Use it only on the event loop."""
 
-    def __init__(self, replica: "Replica", rules: BucketRules) -> None:
-        self._replica, self.rules, self.turns = replica, rules, Turns()
-        replica.batcher.uses_bucket_rules, replica.batcher.steps.bucket_rules = rules.are_in_force, rules
+    def __init__(self, replica: "Replica", buckets: BucketScanner) -> None:
+        self._replica, self.buckets, self.turns = replica, buckets, Turns()
+        replica.batcher.uses_bucket_rules = lambda: buckets.has_buckets and self.allows_marks()
+        replica.batcher.steps.gate = replica.gate
         self.rounds: Rounds | None = None
         self.pending_steps = dict[bytes, asyncio.Future[Any]]()
         """The responses that recalls owe to two-phase commit steps (`engine.service.api.underfunded_steps`)."""
@@ -76,9 +78,13 @@ class Recalls:
         if self.rounds is not None:
             self.rounds.stop()
 
+    def allows_marks(self) -> bool:
+        """Return whether this group may log account marks and pause its buckets."""
+        return self._replica.gate.allows(LEVEL_7)
+
     def needs_attention(self, rows: Words) -> bool:
         """Return whether a call's rows, shape (n, 16), may need more than the ordinary write path. This is cheap."""
-        if not self.rules.has_buckets or self.rounds is None:
+        if not self.buckets.has_buckets or self.rounds is None:
             return False
         if self.turns.seals or self.turns.debts or self.is_taking_over:
             return True
@@ -122,7 +128,7 @@ class Recalls:
         kernel would not know of that debt. Check this before every log record, because a round for several accounts
         can end with money or marks for only some of them.
         """
-        accounts = self.turns.debts.accounts if self.rules.allow_marks() else set()
+        accounts = self.turns.debts.accounts if self.allows_marks() else set()
         return use.is_spending & use.select(accounts.difference(mark.account for mark in decode_marks(marks)))
 
     def list_needs(self, use: BucketUse) -> Needs:
@@ -183,7 +189,7 @@ class Recalls:
     def check_debts(self) -> None:
         """Start paying the known debts of this group, if that is due. A new leader examines all of its buckets."""
         now_s, rounds, replica = asyncio.get_running_loop().time(), self.rounds, self._replica
-        if rounds is None or not self.rules.has_buckets or not replica.is_leader:
+        if rounds is None or not self.buckets.has_buckets or not replica.is_leader:
             return
         if self.is_taking_over:
             if self._takeover is None or self._takeover.done():
@@ -196,7 +202,7 @@ class Recalls:
         """Find the debts and pauses that an earlier leader knew only in memory."""
         replica, leadership = self._replica, self._replica.leader_changes
         await replica.barrier()
-        accounts = await replica.applier.run(self.rules.list_split_accounts)
+        accounts = await replica.applier.run(self.buckets.list_split_accounts)
         rounds.pauses.start_polling(accounts)
         reports = read_local_buckets(replica, accounts)
         if limited_accounts := [account for account, report in reports.items() if limited_side(report.bucket.flags)]:

@@ -80,7 +80,7 @@ class Batcher:
         self._proposals = ProposalTracker(log, loop, self._pump_soon)
         self.duplicates = DuplicateTally()
         self.uses_bucket_rules: Callable[[], bool] = lambda: False
-        """Callback that decides whether the next log record may have format version 9 (`bucket_rules`)."""
+        """Callback that decides whether the next log record may have format version 9."""
         self.steps = StepQueue(
             limits, clock_ns=clock_ns, loop=loop, duplicates=self.duplicates, uses_bucket_rules=self._uses_bucket_rules
         )

@@ -125,7 +125,7 @@ class InDoubtResolver:
         recalls, use = self._recalls, self._recalls.classify(rows)
         await recalls.wait_for_buckets(use, deadline_s)
         is_indebted, needs_mark_rules = recalls.find_indebted_sides(use).any(), use.needs_mark_rules.any()
-        if needs_mark_rules and not recalls.rules.allow_marks():
+        if needs_mark_rules and not recalls.allows_marks():
             raise CallFailed(UPGRADE_FAULT)
         if texts and (is_indebted or needs_mark_rules):
             await self._batcher.log_texts(texts, frees=False)
@@ -160,7 +160,7 @@ class InDoubtResolver:
         wait = self._recalls.start_wait()
         try:
             await self._retry_blocked(submission, words, wait, wait_until_s)
-            if wait is not None and self._recalls.rules.allow_marks() and len(rows := _find_blocked_rows(submission)):
+            if wait is not None and self._recalls.allows_marks() and len(rows := _find_blocked_rows(submission)):
                 remainder = self._wrap(words[rows], submission.caller, b"", deadline_s + EXTENSION_S)
                 remainder.results[:] = submission.results[rows]
                 submission.fail_rows(rows, self._recalls.build_pending_fault())
@@ -217,7 +217,7 @@ class InDoubtResolver:
                     if not await self._wait_for_change(accounts, submission, rows, since_s, deadline_s):
                         return
                     retry: Submission | None = await log(b"")
-                elif recalls.rules.allow_marks():
+                elif recalls.allows_marks():
                     retry = await wait.retry(recalls.list_needs(recalls.classify(blocked_words)), log, deadline_s)
                 else:
                     retry, wait = await wait.fund(recalls.list_needs(recalls.classify(blocked_words)), log), None
@@ -234,8 +234,7 @@ class InDoubtResolver:
                 return
 
     async def _post_again(self, rows: Words, caller: Caller, deadline_s: float, marks: bytes) -> Submission:
-        rules = self._recalls.rules
-        if rules.has_buckets and rules.allow_marks():
+        if self._recalls.buckets.has_buckets and self._recalls.allows_marks():
             return await self._post_marked(rows, caller, deadline_s, marks)
         return await self._batcher.post(rows, caller, deadline_s)
 

@@ -64,10 +64,10 @@ from engine.core.validation import SingleTransferValidator
 from engine.core.variable_legs import has_variable_leg
 from engine.core.velocity_limits import find_exempt_rows, has_exempt_row
 from engine.failpoints import Failpoint
-from engine.replication.interface import VARIABLE_LEGS_FORMAT_LEVEL, WITHDRAWALS_FORMAT_LEVEL
+from engine.replication.interface import LEVEL_7
 from engine.rpc.faults import CallFailed, Fault, Logged, deadline_passed, outcome_unknown, overloaded
 from engine.rpc.steps import has_reserve_step
-from engine.service.writing.bucket_rules import BucketRules
+from engine.service.upgrade_gate import UpgradeGate
 from engine.service.writing.clock import TimestampSource, stamp_after
 from engine.service.writing.marked_queue import MarkedQueue, MarkedSubmission
 from engine.service.writing.submission import (
@@ -434,8 +434,8 @@ class StepQueue:
         steps_target = STEPS_TARGET_MULTIPLIER * max(1, limits.log_record_bytes_target // RECORD_BYTES)
         self._bytes_target = min(steps_target * STEP_BYTES, SHARED_RECORD_BYTES_MAX * 3 // 4)
         self._batched_target = min(BATCHED_TARGET_MULTIPLIER * self._bytes_target, BATCHED_BYTES_MAX)
-        self.bucket_rules: BucketRules | None = None
-        """Decides whether a record with a balancing transfer gets format version 12."""
+        self.gate: UpgradeGate | None = None
+        """Decides whether chains get the newer record versions."""
         self._marked_transfers = MarkedQueue(limits.admission_queue_bytes_max, clock_ns, duplicates)
         """Transfers that a recall is waiting for. They are queued here because they too must precede new transfers."""
         self._queue: deque[StepSubmission] = deque()
@@ -546,7 +546,7 @@ class StepQueue:
         version = RULES_7 if validates_exempt_transfer(single_step) else FORMAT_VERSION
         if single_step.step == _RESERVE and self._uses_bucket_rules():
             version = RULES_9
-        if single_step.row[_FLAGS_BYTE] & _BALANCING and self._needs_mark_rules():
+        if single_step.row[_FLAGS_BYTE] & _BALANCING and self._uses_bucket_rules():
             version = RULES_12
         if has_adjustment(single_step):
             version = RULES_15
@@ -580,18 +580,19 @@ class StepQueue:
         if is_resolved := has_resolved_legs(joined_record.amounts):
             version = RULES_10
         marks = parts[0].submission.marks
-        if marks or (self._needs_mark_rules() and (extract_flags(joined_record.rows[:, LAST_WORD]) & _BALANCING).any()):
+        if marks or (
+            self._uses_bucket_rules() and (extract_flags(joined_record.rows[:, LAST_WORD]) & _BALANCING).any()
+        ):
             version = RULES_12
-        if is_resolved and self.bucket_rules is not None and self.bucket_rules.allow_marks():
-            version = RULES_13  # Versions 12 and 13 have the same format level.
-        has_chain, rules = len(joined_record.rows) > len(joined_record.steps), self.bucket_rules
-        is_upgraded_chain = has_chain and rules is not None and rules.is_readable(VARIABLE_LEGS_FORMAT_LEVEL)
-        if is_upgraded_chain or has_variable_leg(joined_record.rows):
+        if is_resolved and self._is_upgraded():
+            version = RULES_13
+        has_chain = len(joined_record.rows) > len(joined_record.steps)
+        if has_variable_leg(joined_record.rows):
             version = RULES_14
         if has_adjustment(joined_record):
             version = RULES_15
         has_chain_step = has_chain or (joined_record.steps["legs"] > 1).any()  # A decision may carry a single leg.
-        if has_chain_step and rules is not None and rules.is_readable(WITHDRAWALS_FORMAT_LEVEL):
+        if has_chain_step and self._is_upgraded():
             version = RULES_17
         return encode_log_record(
             RecordKind.STEPS,
@@ -604,8 +605,8 @@ class StepQueue:
             marks=marks,
         )
 
-    def _needs_mark_rules(self) -> bool:
-        return self.bucket_rules is not None and self.bucket_rules.has_buckets and self.bucket_rules.allow_marks()
+    def _is_upgraded(self) -> bool:
+        return self.gate is not None and self.gate.allows(LEVEL_7)
 
     # Callbacks for applied and lost records.
 

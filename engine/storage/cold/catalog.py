@@ -8,7 +8,6 @@ key prefix    rest of the key, big-endian     value, followed by a checksum
 `cold/c`      a chunk's end                   `Chunk`
 `cold/i`      a chunk's last log index        the key of that chunk
 `cold/j`      the last of some dropped rows   `IdChecks` of those rows
-`cold/k`      the same                        `IdChecks` without end checks, which are ignored until replaced
 `cold/n`      a chunk's last timestamp        the key of that chunk
 `cold/r`      a retained block's last row     that block (`retained_rows`)
 `cold/t`      a chunk's digest, an offset     the log index of a `ThawPiece`, and its data
@@ -35,7 +34,7 @@ from engine.storage.environment import CHECKSUM_BYTES, STATE_DATABASE, has_valid
 from engine.storage.journal.block import read_block_layout
 
 LOG_INDEX_MAX: Final = (1 << 64) - 1
-_STATE, _HOT_START, _ID_CHECKS, _FORMER_ID_CHECKS = b"cold/state", b"cold/hot", b"cold/j", b"cold/k"
+_STATE, _HOT_START, _ID_CHECKS = b"cold/state", b"cold/hot", b"cold/j"
 _CHUNK, _BY_LOG_INDEX, _BY_TIME, _RETAINED, _THAWED = b"cold/c", b"cold/i", b"cold/n", b"cold/r", b"cold/t"
 _NUMBER: Final = struct.Struct(">Q")
 
@@ -128,7 +127,6 @@ class ColdCatalog:
         if self.saving_drop is not None:
             self._put(transaction, _HOT_START, msgspec.msgpack.encode(self.saving_drop.end))
             self.hot_start = self.saving_drop.end
-            _delete_former_checks(transaction.cursor(self._database), self.saving_drop.id_checks)
 
     def end_save(self) -> None:
         """Record that the save has been committed."""
@@ -269,12 +267,6 @@ def delete_thawed_chunks(cursor: lmdb.Cursor, through_index: int = LOG_INDEX_MAX
     cursor.set_range(_THAWED)
     while cursor.key()[: len(_THAWED)] == _THAWED:
         (cursor.delete if _NUMBER.unpack_from(cursor.value())[0] <= through_index else cursor.next)()
-
-
-def _delete_former_checks(cursor: lmdb.Cursor, replacement: IdChecks) -> None:
-    first_key = _pack_key(_FORMER_ID_CHECKS, replacement.first_position)
-    while cursor.set_range(first_key) and bytes(cursor.key()) < _pack_key(_FORMER_ID_CHECKS, replacement.end_position):
-        cursor.delete()
 
 
 def _pack_key(prefix: bytes, *numbers: int) -> bytes:

@@ -83,7 +83,7 @@ async def test_a_single_post_with_metadata_is_refused_while_a_replica_is_outdate
             for _ in range(20):  # The client opens its stream for single posts in the background.
                 assert (await client.post(bank, card, 1, ledger=1, metadata={"order": "17"})).posted
             monkeypatch.setattr(SingleReplicaLog, "status", lambda log: status(log)._replace(peers=peers))
-            with pytest.raises(Fault, match="replica old is not known to support metadata") as refused:
+            with pytest.raises(Fault, match="replica old of group 0 is not known to support metadata") as refused:
                 await client.post(bank, card, 1, ledger=1, metadata={"order": "18"})
             assert not refused.value.outcome_unknown
 

@@ -26,7 +26,6 @@ from engine.service import node as node_module
 from engine.service.cold import mover, thawing
 from engine.service.reading.statements import StatementReader
 from engine.service.replica import Replica
-from engine.service.upgrade import note_backup_release
 from engine.service.writing.inline_applier import InlineApplier
 from engine.storage.cold import chunks, cold_storage, moves
 from engine.storage.cold.records import ThawPiece
@@ -219,22 +218,25 @@ async def test_broken_storage_is_reported_before_any_history_is_due(site: ColdSi
         assert [Path(name).name for name in site.objects.objects] == ["probe-a.txt"]
 
 
-async def test_nothing_moves_while_a_backup_of_an_earlier_release_runs(site: ColdSite, tmp_path: Path) -> None:
+async def test_nothing_moves_while_a_backup_of_an_earlier_release_runs(
+    site: ColdSite, tmp_path: Path, monkeypatch
+) -> None:
     async with running_node(with_cold(cluster(tmp_path))) as node:
-        note_backup_release(replica := site.replicas[0], 5)
+        replica = site.replicas[0]
+        replica.gate.note_backup(0)
         await post_old_transfer(node)
         storage = replica.machine.store.cold_storage
         assert storage is not None
         await until(lambda: "a backup of an earlier release" in str(storage.problems), "the move is delayed")
         assert not site.objects.list_history()
-        replica.backup_without_cold_until_s = 0
+        monkeypatch.setattr("engine.service.upgrade_gate.OUTDATED_BACKUP_S", 0.0)
         await site.until_dropped()
 
 
 async def test_nothing_moves_while_a_replica_runs_an_earlier_release(site: ColdSite, tmp_path: Path) -> None:
     async with running_node(with_cold(cluster(tmp_path))) as node:
         log, storage = site.replicas[0].log, site.replicas[0].machine.store.cold_storage
-        read_status, old_peer = log.status, ReplicaStatus("b", Role.FOLLOWER, 0, 0, format_level=5)
+        read_status, old_peer = log.status, ReplicaStatus("b", Role.FOLLOWER, 0, 0)
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(log, "status", lambda: read_status()._replace(peers=(old_peer,)))
             await post_old_transfer(node)

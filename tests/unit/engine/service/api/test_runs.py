@@ -17,11 +17,12 @@ from engine.core.cross_group.step_responses import IN_DOUBT
 from engine.core.formats.records import Flag
 from engine.core.runs.request import SETTLED_ROWS_MAX, RunRequest
 from engine.core.runs.results import RunResults
-from engine.replication.interface import LIMITS_FORMAT_LEVEL, RUNS_FORMAT_LEVEL, ReplicaStatus, Role
+from engine.replication.interface import LEVEL_7, ReplicaStatus, Role
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, unavailable
 from engine.rpc.steps import ANY_PLACEMENT, StepRequestOptions, means_runs_unsupported, send_runs, send_steps
 from engine.service.api.runs import handle_runs
 from engine.service.replica import Replica
+from engine.service.upgrade_gate import UpgradeGate
 from engine.service.writing.run_queue import RunSubmission
 from engine.service.writing.submission import Caller
 from postingengine.v1.account_pb2 import AccountFlag
@@ -41,13 +42,12 @@ class FakeReplica:
     def __init__(self, *peer_levels: int, is_leader: bool = True) -> None:
         self.identity, self.is_leader = SimpleNamespace(group=0), is_leader
         self.submissions: list[RunSubmission] = []
-        self.outdated_backup_until_s = 0.0
         peers = (
             ReplicaStatus(f"peer{number}", Role.FOLLOWER, 0, 0.0, format_level=level)
             for number, level in enumerate(peer_levels)
         )
         status = ScriptedLog().status()._replace(peers=(ReplicaStatus("a", Role.LEADER, 0, 0.0), *peers))
-        self.log = SimpleNamespace(status=lambda: status)
+        self.gate = UpgradeGate(0, SimpleNamespace(status=lambda: status), time.monotonic)
 
     async def wait_for_accounts(self, deadline_s: float) -> None:
         """Return at once, because the group already owns its accounts."""
@@ -112,19 +112,18 @@ async def test_rows_are_read_from_any_offset_of_a_message() -> None:
     assert [(logged.record.rows.tobytes(), logged.settled_count) for logged in replica.submissions] == [(ROWS, 4)]
 
 
-@pytest.mark.parametrize("old_level", [0, LIMITS_FORMAT_LEVEL])
 @pytest.mark.parametrize("part", [RESERVE, SETTLEMENT])
-async def test_nothing_is_logged_until_every_replica_can_apply_runs(old_level: int, part: Run | Settlement) -> None:
-    fault = await FakeReplica(RUNS_FORMAT_LEVEL, old_level).reject(*encode(part))
+async def test_nothing_is_logged_until_every_replica_can_apply_runs(part: Run | Settlement) -> None:
+    fault = await FakeReplica(LEVEL_7, 0).reject(*encode(part))
     assert means_runs_unsupported(fault) and "peer1" in fault.message
-    upgraded = FakeReplica(RUNS_FORMAT_LEVEL, RUNS_FORMAT_LEVEL)
+    upgraded = FakeReplica(LEVEL_7, LEVEL_7)
     await upgraded.handle(*encode(part))
     assert len(upgraded.submissions) == 1
 
 
 async def test_nothing_is_logged_while_a_backup_of_an_earlier_release_follows_the_journal() -> None:
     replica = FakeReplica()
-    replica.outdated_backup_until_s = asyncio.get_running_loop().time() + 3600
+    replica.gate.note_backup(0)
     assert means_runs_unsupported(await replica.reject(*encode(RESERVE)))
 
 

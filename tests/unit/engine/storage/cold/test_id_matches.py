@@ -185,24 +185,6 @@ def test_the_end_of_a_chain_whose_first_leg_is_remote_is_never_skipped(follower:
     assert follower.step(Step.RESERVE, chain) is State.COMMITTED
 
 
-def test_id_checks_without_end_checks_are_ignored_and_replaced(
-    follower: Follower, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    chain, store = build_chain(row("paid"), row("fee")), follower.machine.store
-    follower.step(Step.RESERVE, chain)
-    follower.step(Step.COMMIT, chain)
-    with monkeypatch.context() as patch:
-        patch.setattr("engine.storage.cold.catalog._ID_CHECKS", b"cold/k")
-        patch.setattr("engine.storage.cold.catalog._FORMER_ID_CHECKS", b"unused")
-        patch.setattr(id_checks, "read_later_steps", lambda _: None)
-        follower.move_all()
-    assert follower.step(Step.RESERVE, chain) is State.COMMITTED
-    follower.add_missing_checks()
-    assert follower.step(Step.RESERVE, chain) is State.COMMITTED
-    with store.environment.begin(db=store.state) as transaction:
-        assert not any(key.startswith(b"cold/k") for key in transaction.cursor().iternext(values=False))
-
-
 def test_missing_id_checks_hide_no_id_and_can_be_added(follower: Follower) -> None:
     machine, catalog = follower.machine, follower.catalog
     follower.move_all()

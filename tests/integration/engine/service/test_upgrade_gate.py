@@ -13,7 +13,7 @@ from engine.core.runs.request import NO_ROWS, NO_RUNS, RunRequest
 from engine.rpc.faults import CallFailed
 from engine.rpc.group_client import GroupClient
 from engine.rpc.steps import ANY_PLACEMENT, StepRequestOptions, means_runs_unsupported, send_runs
-from engine.service import upgrade
+from engine.service import upgrade_gate
 from postingengine.v1.admin_service_pb2 import NoteBackupRequest
 from tests.support.clusters.running_node import CLUSTER_ID, Node, cluster, running_node
 
@@ -45,10 +45,10 @@ async def test_runs_wait_until_an_outdated_backup_has_stopped_reporting(
         assert await accepts_runs(node)
         await report_as_earlier_release(node)
         assert not await accepts_runs(node)
-        monkeypatch.setattr(upgrade, "OUTDATED_BACKUP_S", 0.0)
         await report_as_earlier_release(node)
+        monkeypatch.setattr(upgrade_gate, "OUTDATED_BACKUP_S", 0.0)
         assert await accepts_runs(node)
-    assert caplog.messages.count(upgrade.OUTDATED_BACKUP_MESSAGE) == 1
+    assert caplog.messages.count(upgrade_gate.OUTDATED_BACKUP_MESSAGE) == 1
 
 
 async def test_a_backup_of_this_release_does_not_delay_runs(tmp_path: Path) -> None:

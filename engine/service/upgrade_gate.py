@@ -1,0 +1,79 @@
+"""The upgrade gate, which keeps a format out of a group's log until every reader of that log supports it.
+
+The readers are the group's replicas and the backup processes that copy its journal. Each reports the format level of
+its release (`engine.replication.interface.FORMAT_LEVEL`). A replica that has never reported counts as level 0.
+"""
+
+import logging
+from collections.abc import Callable
+from typing import Final
+
+from engine.replication.interface import FORMAT_LEVEL, LEVEL_7, ReplicatedLog
+from engine.rpc.faults import CallFailed, Fault, Reason, refused
+from engine.rpc.texts import Texts, has_metadata
+
+LOG: Final = logging.getLogger(__name__)
+OUTDATED_BACKUP_S: Final = 300.0
+"""How long a backup of an earlier release is presumed to be running after its last report.
+
+`backup --follow` reports every few seconds, but not while it waits for a group that is restarting.
+"""
+OUTDATED_BACKUP_MESSAGE: Final = (
+    "a backup of an earlier release is running, so this group keeps to the formats of that release: "
+    "upgrade the standbys, then restart every backup process with this release"
+)
+
+
+class UpgradeGate:
+    """Decides which format levels a group's leader may log. Use it only on the event loop."""
+
+    def __init__(self, group: int, log: ReplicatedLog, now_s: Callable[[], float]) -> None:
+        """Read the replicas' levels from `log`, and time the reports of backups with `now_s`."""
+        self._group, self._log, self._now_s = group, log, now_s
+        self._backup_reported_s: dict[int, float] = {}
+        """The time of the latest report by a backup, for each level below this release's."""
+
+    def allows(self, level: int) -> bool:
+        """Return whether the next log record may use the formats of `level`."""
+        return self.find_fault("newer formats", level) is None
+
+    def find_fault(self, feature: str, level: int) -> Fault | None:
+        """Return the fault that refuses `feature`, which needs the formats of `level`, or None if it may be logged."""
+        status = self._log.status()
+        for peer in status.peers:
+            if peer.replica != status.replica and peer.format_level < level:
+                message = (
+                    f"replica {peer.replica} of group {self._group} is not known to support {feature}: "
+                    "start it, or finish `posting-engine upgrade`, and retry"
+                )
+                return refused(Reason.CALL_UNKNOWN, message)
+        if self._has_backup_below(level):
+            message = (
+                f"group {self._group} is copied by a backup of an earlier release, which does not support {feature}: "
+                f"restart every backup process with this release, and retry after {OUTDATED_BACKUP_S:.0f} s"
+            )
+            return refused(Reason.CALL_UNKNOWN, message)
+        return None
+
+    def require(self, feature: str, level: int) -> None:
+        """Raise `CallFailed` unless `feature`, which needs the formats of `level`, may be logged."""
+        if fault := self.find_fault(feature, level):
+            raise CallFailed(fault)
+
+    def require_texts(self, texts: Texts) -> None:
+        """Raise `CallFailed` if `texts` holds metadata that may not be logged yet."""
+        if has_metadata(texts):
+            self.require("metadata and updates of descriptions", LEVEL_7)
+
+    def note_backup(self, level: int) -> None:
+        """Record that a backup process of a release with this format level is copying the journal."""
+        if level < FORMAT_LEVEL:
+            if not self._has_backup_below(FORMAT_LEVEL):
+                LOG.warning(OUTDATED_BACKUP_MESSAGE)
+            self._backup_reported_s[level] = self._now_s()
+
+    def _has_backup_below(self, level: int) -> bool:
+        return any(
+            backup_level < level and self._now_s() < reported_s + OUTDATED_BACKUP_S
+            for backup_level, reported_s in self._backup_reported_s.items()
+        )
