@@ -11,6 +11,7 @@ import struct
 import sys
 from pathlib import Path
 from typing import Any, Final
+from weakref import WeakKeyDictionary
 
 import lmdb
 import numpy as np
@@ -39,6 +40,8 @@ _MEMORYVIEW_FROM_ADDRESS.argtypes, _MEMORYVIEW_FROM_ADDRESS.restype = (
     ctypes.py_object,
 )
 _READ_ONLY: Final = 0x100
+_MAPPED_RANGES: Final = WeakKeyDictionary[lmdb.Environment, tuple[int, int]]()
+"""Each environment's address range, which is fixed because no map is resized. Finding it takes milliseconds."""
 
 
 @cached_jit(types.int64(types.MemoryView(types.uint8, 1, "C", readonly=True)))
@@ -96,7 +99,9 @@ class ValuePrefetcher:
 
     def __init__(self, environment: lmdb.Environment) -> None:
         """Find the address range at which the environment's data file is mapped."""
-        self._map_start, self._map_end = find_mapped_range(Path(environment.path()))
+        if environment not in _MAPPED_RANGES:
+            _MAPPED_RANGES[environment] = find_mapped_range(Path(environment.path()))
+        self._map_start, self._map_end = _MAPPED_RANGES[environment]
         self._page_bytes = environment.stat()["psize"]
         size = self._map_end - self._map_start
         self._map: memoryview = _MEMORYVIEW_FROM_ADDRESS(self._map_start, size, _READ_ONLY) if size else memoryview(b"")
