@@ -23,15 +23,24 @@ settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "dev"))
 os.environ.setdefault("POSTING_ENGINE_HUGE_PAGES", "off")
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
+    """Collect the tests without garbage collections, and exclude the imported modules from all later ones."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
 @pytest.fixture(scope="session", autouse=True)
 def keep_stopped_servers_collectable():
-    """Freeze the imported modules once, and ignore later calls of `gc.freeze`.
+    """Keep servers that run inside the test process from collecting and freezing its objects when they start.
 
-    A server freezes all objects after its start. Inside a test process, each stopped server would then keep tens of
-    megabytes until the end of the run.
+    Each stopped server would otherwise keep tens of megabytes until the end of the run.
     """
-    gc.collect()
-    gc.freeze()
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(gc, "freeze", lambda: None)
+        patch.setattr("engine.rpc.process.process.freeze_live_objects", lambda: None)
         yield

@@ -6,7 +6,6 @@ import pytest
 
 from tests.support.apps.bench_run import bench_run  # noqa: F401 - a fixture
 from tests.support.replication.raft_harness import Bench
-from tests.support.service.batcher_harness import no_batcher_fails
 
 ATTEMPT_S_MAX = 300.0
 
@@ -37,6 +36,9 @@ def patient_client(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def no_failures() -> Iterator[None]:
     """Fail the test if a batcher reports an unexpected fatal error."""
+    # Imported here, so that tests without a server do not wait for the kernels to load.
+    from tests.support.service.batcher_harness import no_batcher_fails  # noqa: PLC0415
+
     with no_batcher_fails():
         yield
 
