@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from postingengine import Account, AsyncClient, Client, Transfer
-from postingengine.sending import link
+from postingengine.sending import leader_links
 from tests.support.clusters.supervised_cluster import WAIT_S_MAX, Up
 from tests.support.processes.cluster import run
 
@@ -40,7 +40,7 @@ def reached_groups(client: Client | AsyncClient) -> set[int]:
 
 
 async def test_direct_posts_survive_a_killed_leader_and_a_new_group(up: Up, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(link, "LEADERS_PAUSE_S_MAX", 1.0)
+    monkeypatch.setattr(leader_links, "LEADERS_PAUSE_S_MAX", 1.0)
     state, rng, posted = await asyncio.to_thread(up.state), random.Random(1), list[Transfer]()
     blocking, client = Client(state["router"], timeout_s=WAIT_S_MAX), AsyncClient(state["router"], timeout_s=WAIT_S_MAX)
 

@@ -1,4 +1,4 @@
-"""A blocking caller's connections to the leaders of a cluster of several groups (see `routes`)."""
+"""A blocking caller's connections to the groups' leaders (see `leader_links`)."""
 
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -7,16 +7,15 @@ from functools import partial
 from typing import TypeAlias, cast
 
 from postingengine.sending.http2 import CallEnded, StreamCall
+from postingengine.sending.leader_links import LEADERS_CONNECT_S_MAX, LeaderLinks, Search
 from postingengine.sending.link import (
-    LEADERS_CONNECT_S_MAX,
     BinaryConnection,
     Dial,
     connect_and_greet,
     connect_in_thread,
     find_header,
 )
-from postingengine.sending.routes import LeaderLinks, Routes, Search
-from postingengine.wire import ROUTES_KEY
+from postingengine.sending.routes import Routes
 
 _SearchResult: TypeAlias = tuple[Routes | None, BinaryConnection | None]
 RouterAccess: TypeAlias = Callable[[], tuple[Dial, Callable[[], StreamCall]]]
@@ -37,7 +36,7 @@ def create_leader_links(router_access: RouterAccess) -> LeaderLinks[BinaryConnec
 
 def parse_routes_headers(headers: bytes) -> Routes | None:
     """Parse the routes from HPACK-encoded initial metadata, or return None if it has none."""
-    return Routes.parse(find_header(headers, ROUTES_KEY).decode("ascii", "replace"))
+    return Routes.from_headers(lambda key: find_header(headers, key).decode("ascii", "replace"))
 
 
 def _search(known: Routes, group: int, dial: Dial, open_stream: Callable[[], StreamCall] | None) -> _SearchResult:

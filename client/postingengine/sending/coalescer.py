@@ -27,9 +27,10 @@ from postingengine.sending.balancer import Endpoints
 from postingengine.sending.batch import Batch, Waiter
 from postingengine.sending.endpoints import Endpoint
 from postingengine.sending.gathering import Gathering
+from postingengine.sending.leader_links import LeaderLinks
 from postingengine.sending.retry import ATTEMPT_MAX, ATTEMPT_S_MAX, ATTEMPT_S_MIN, pause_s
-from postingengine.sending.routes import LeaderLinks, RecentPosts, needs_router
-from postingengine.sending.stream import IDLE_S_MAX, REQUEST_BYTES_MAX, AttemptFailed, PostingStream, SingleResponse
+from postingengine.sending.routes import RecentPosts, needs_router
+from postingengine.sending.stream import REQUEST_BYTES_MAX, AttemptFailed, PostingStream, SingleResponse
 from postingengine.tracing import ClientTracing
 from postingengine.transfers import BATCH_TRANSFERS_MAX, RECORD_BYTES
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse
@@ -266,27 +267,27 @@ class Coalescer:
         self._send_is_due, self._filling, self._sending[batch], batch.attempts = False, Batch(), None, 1
         timeout_s = max(min(batch.first_deadline_s - self._loop.time(), ATTEMPT_S_MAX), 0.0)
         request = packed_request(batch.packed, 1, texts=batch.texts.values())
-        if stream.leaders is not None and (route := self._find_leader(stream.leaders, batch.packed)) is not None:
-            group, leader_stream = route
-            leader_stream.post_single(
-                request, timeout_s, partial(self._end_direct, batch, endpoint, stream.leaders, group)
-            )
-            return
-        if self._recent_posts is not None and not stream.offers_leaders:
+        # In a cluster of one group, the stream itself passes every post on to the leader.
+        if self._recent_posts is not None and not stream.reaches_leader:
+            if self._post_to_leader(batch, endpoint, stream, request, timeout_s):
+                return
             request = self._recent_posts.announce(batch.packed) + request
         endpoint.post_single(stream, request, timeout_s, partial(self._end_single, batch, endpoint))
 
-    def _find_leader(self, leaders: LeaderLinks[PostingStream], record: bytearray) -> tuple[int, PostingStream] | None:
-        """Return the group and the leader's stream for a packed transfer, or None if it must go through a router."""
-        if self._recent_posts is None or leaders.routes is None or (group := leaders.routes.group_of(record)) is None:
-            return None
-        now_s = time.monotonic()
-        if (stream := leaders.link_to(group, now_s)) is None:
-            return None
-        if not stream.is_ready or self._loop.time() - stream.last_used_s > IDLE_S_MAX:
-            leaders.drop(group, now_s, has_failed=not stream.is_ready)
-            return None
-        return (group, stream) if self._recent_posts.try_direct(bytes(record[:ID_BYTES]), group, now_s) else None
+    def _post_to_leader(
+        self, batch: Batch, endpoint: Endpoint, stream: PostingStream, request: bytes, timeout_s: float
+    ) -> bool:
+        """Send a batch of one transfer to its group's leader. Return False if it must go through a router instead."""
+        leaders, recent_posts = stream.leaders, self._recent_posts
+        if recent_posts is None or leaders is None or leaders.routes is None:
+            return False
+        group = leaders.routes.group_of(batch.packed)
+        if group is None or (leader_stream := stream.find_leader_stream(group)) is None:
+            return False
+        if not recent_posts.try_direct(bytes(batch.packed[:ID_BYTES]), group, time.monotonic()):
+            return False
+        leader_stream.post_single(request, timeout_s, partial(self._end_direct, batch, endpoint, leaders, group))
+        return True
 
     def _end_direct(
         self,

@@ -35,8 +35,8 @@ from postingengine.sending.endpoints import (
     host_and_port,
 )
 from postingengine.sending.http2 import MESSAGE_BYTES_MAX, CallEnded, StreamCall
+from postingengine.sending.leader_links import LEADER_RESPONSE_S_MAX
 from postingengine.sending.link import (
-    LEADER_RESPONSE_S_MAX,
     BinaryConnection,
     Dial,
     RouterProcess,
@@ -46,7 +46,7 @@ from postingengine.sending.link import (
     parse_process_headers,
 )
 from postingengine.sending.retry import ATTEMPT_S_MAX, pause_s
-from postingengine.sending.routes import REMEMBERED_BATCH_ROWS_MAX, RecentPosts, Routes, needs_router
+from postingengine.sending.routes import ONLY_GROUP, REMEMBERED_BATCH_ROWS_MAX, RecentPosts, Routes, needs_router
 from postingengine.sending.stream import BATCH_TIMED_OUT
 from postingengine.texts import texts_of
 from postingengine.tracing import ClientTracing
@@ -136,7 +136,7 @@ class DirectSender:
 
         If so, no post waits for the headers of the next stream.
         """
-        self._upgrader = TransportUpgrader(takes_leaders=traces is None)  # Traced posts must pass a router.
+        self._upgrader = TransportUpgrader()
         self._moves = MoveSchedule() if spread_load and len(places) > 1 else None
         self._process: RouterProcess | None = None
         """The router process of the current stream, or None if the server does not accept spread load."""
@@ -202,8 +202,10 @@ class DirectSender:
         Returns the results, an `IncompleteAttempt` that the background batcher (`Coalescer`) must finish, or None if
         nothing could be sent.
         """
-        if self._leaders.routes is not None and len(records) == 1:
-            direct_attempt = self._post_to_leader(self._leaders.routes, records[0], timeout_s)
+        if len(records) > 1 and not self._fits_one_message(records):
+            return None
+        if self._leaders.routes is not None:
+            direct_attempt = self._post_to_leader(self._leaders.routes, records, timeout_s)
             if not isinstance(direct_attempt, float):
                 return direct_attempt
             timeout_s -= direct_attempt
@@ -219,36 +221,32 @@ class DirectSender:
             span.end()
 
     def _post_to_leader(
-        self, routes: Routes, record: bytes, timeout_s: float
+        self, routes: Routes, records: Sequence[bytes], timeout_s: float
     ) -> list[Result] | IncompleteAttempt | float:
-        """Post a transfer within one group to that group's leader.
+        """Post a transfer or chain directly to the leader that can decide it alone.
 
-        If the transfer needs a router and nothing was logged, return the seconds that were spent.
+        If the post needs a router and nothing was logged, return the seconds that were spent.
         """
-        group, started_s = routes.group_of(record), time.monotonic()
-        link = None if group is None else self._ready_leader_link(group, started_s)
-        transfer_id, recent_posts = record[:ID_BYTES], self._recent_posts
-        if (
-            group is None
-            or link is None
-            or not (recent_posts and recent_posts.try_direct(transfer_id, group, started_s))
-        ):
+        started_s = time.monotonic()
+        if (route := self._find_leader(routes, records, started_s)) is None:
             return 0.0
+        group, link = route
         address, until_s = self._targets[self._target_index].address, started_s + min(timeout_s, LEADER_RESPONSE_S_MAX)
         try:
-            response = self._send_and_receive(link, (record,), until_s)
+            response = self._send_and_receive(link, records, until_s)
         except (OSError, CallEnded, DecodeError) as error:
             self._leaders.drop(group, time.monotonic(), has_failed=True)
-            return IncompleteAttempt(address, _no_response_from_leader(error))
+            message = f"the leader did not answer: {str(error) or 'timed out'}"
+            return IncompleteAttempt(address, ErrorStatus(grpc.StatusCode.UNAVAILABLE, message))
         except BaseException:  # For example KeyboardInterrupt, possibly in the middle of a message.
             self.disconnect()
             raise
         if isinstance(response, tuple):
-            return self._single_result(transfer_id, response)
-        return self._read_leader_response(record, group, response) or time.monotonic() - started_s
+            return self._single_result(records[0][:ID_BYTES], response)
+        return self._read_leader_response(records, group, response) or time.monotonic() - started_s
 
     def _read_leader_response(
-        self, record: bytes, group: int, response: StreamTransfersResponse
+        self, records: Sequence[bytes], group: int, response: StreamTransfersResponse
     ) -> list[Result] | IncompleteAttempt | None:
         """Handle a leader's response that is not a plain result. Return None if the transfer needs a router."""
         address = self._targets[self._target_index].address
@@ -259,7 +257,19 @@ class DirectSender:
             return IncompleteAttempt(address, status)
         if needs_router(response.results):
             return None
-        return self._results((record,), response.results) or IncompleteAttempt(address, response.results)
+        return self._results(records, response.results) or IncompleteAttempt(address, response.results)
+
+    def _find_leader(
+        self, routes: Routes, records: Sequence[bytes], now_s: float
+    ) -> tuple[int, BinaryConnection] | None:
+        """Return the group and the leader's connection for a transfer or chain, or None if it needs a router."""
+        if routes.has_one_group:
+            link = self._ready_leader_link(ONLY_GROUP, now_s)
+            return None if link is None else (ONLY_GROUP, link)
+        if self._recent_posts is None or len(records) > 1 or (group := routes.group_of(records[0])) is None:
+            return None
+        link = self._ready_leader_link(group, now_s)
+        return (group, link) if link and self._recent_posts.try_direct(records[0][:ID_BYTES], group, now_s) else None
 
     def _ready_leader_link(self, group: int, now_s: float) -> BinaryConnection | None:
         link = self._leaders.link_to(group, now_s)
@@ -286,18 +296,12 @@ class DirectSender:
     def _post(
         self, records: Sequence[bytes], timeout_s: float, traceparent: str = ""
     ) -> list[Result] | IncompleteAttempt | None:
-        if len(records) > 1 and not self._fits_one_message(records):
-            return None
         address, started_s = self._targets[self._target_index].address, time.monotonic()
         until_s = started_s + min(timeout_s, ATTEMPT_S_MAX if len(self._targets) == 1 else UNRESPONSIVE_S_MAX)
         call = None
         try:
             call = self._get_connection(started_s, until_s)
-            if call.is_leaders:
-                until_s = min(until_s, started_s + LEADER_RESPONSE_S_MAX)
-            announcement = b""
-            if self._recent_posts is not None and not call.is_leaders:
-                announcement = self._recent_posts.announce(b"".join(records))
+            announcement = b"" if self._recent_posts is None else self._recent_posts.announce(b"".join(records))
             response = self._send_and_receive(call, records, until_s, traceparent, announcement)
         except _NoStream:
             return None
@@ -309,16 +313,13 @@ class DirectSender:
         self._last_response_s, self._failures = time.monotonic(), 0
         if call.is_leaving:
             self._disconnect_router()
-        elif not call.is_leaders and not self._move_if_due():
+        elif not self._move_if_due() and isinstance(call, StreamCall):
             self._upgrade_transport(call)
         if isinstance(response, tuple):
             return self._single_result(records[0][:ID_BYTES], response)
         if response.WhichOneof("answer") != "results":
             status = decode_status(response.fault)
             self._resume_s = self._last_response_s + pause_s(status, 1, 1) if status.is_transient else 0.0
-            if isinstance(call, BinaryConnection) and call.is_leaders and status.is_transient:
-                self._upgrader.record_loss(call)
-                self.disconnect()
             return self._hand_over(address, status)
         return self._results(records, response.results) or self._hand_over(address, response.results)
 
@@ -385,19 +386,16 @@ class DirectSender:
     def _read_offers(self, headers: bytes) -> None:
         """Read the faster connections that a new stream's router offers."""
         self._upgrader.begin(headers)
-        if self._recent_posts is not None:
+        if self._traces is None:  # Traced posts must pass a router.
             self._leaders.adopt(parse_routes_headers(headers))
 
     def _router_access(self) -> tuple[Dial, Callable[[], StreamCall]]:
         target = self._targets[self._target_index]
         return partial(dial_port, target), partial(_open_stream, target)
 
-    def _upgrade_transport(self, call: StreamCall | BinaryConnection) -> None:
-        """Switch to a faster connection, which uses the binary TCP transport to a router or leader, as soon as one is
-        ready.
-        """
-        dial = partial(dial_port, self._targets[self._target_index])
-        faster_connection = self._upgrader.record_post(dial, is_linked=isinstance(call, BinaryConnection))
+    def _upgrade_transport(self, call: StreamCall) -> None:
+        """Switch from the gRPC stream to the router's binary transport as soon as that connection is ready."""
+        faster_connection = self._upgrader.record_post(partial(dial_port, self._targets[self._target_index]))
         if faster_connection is not None:
             self._call = faster_connection
             call.close()
@@ -500,11 +498,6 @@ class DirectSender:
     def _handle_failure(self, error: Exception, started_s: float, *, is_sent: bool) -> ErrorStatus:
         """Return the status of a failed attempt, and move on to the next server unless this one is merely slow."""
         now_s = time.monotonic()
-        call = self._call
-        if isinstance(call, BinaryConnection) and call.is_leaders:
-            self._upgrader.record_loss(call)
-            self.disconnect()
-            return _no_response_from_leader(error)
         if (
             is_sent
             and isinstance(error, TimeoutError)
@@ -520,17 +513,13 @@ class DirectSender:
             status = ErrorStatus(
                 grpc.StatusCode.UNAVAILABLE, f"no connection for posts could be made: {reason}", logged="no"
             )
-        if isinstance(call, BinaryConnection):
-            self._upgrader.record_loss(call)
+        if isinstance(self._call, BinaryConnection):
+            self._upgrader.record_failure()
         self.disconnect()
         self._target_index = (self._target_index + 1) % len(self._targets)
         self._failures += 1
         self._resume_s = now_s + pause_s(status, self._failures, len(self._targets))
         return status
-
-
-def _no_response_from_leader(error: Exception) -> ErrorStatus:
-    return ErrorStatus(grpc.StatusCode.UNAVAILABLE, f"the leader did not answer: {str(error) or 'timed out'}")
 
 
 def parse_direct_targets(addresses: Sequence[str], shown: Shown | None = None) -> tuple[DirectTarget, ...]:

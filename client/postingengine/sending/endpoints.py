@@ -29,7 +29,7 @@ from postingengine.sending.stream import (
 )
 from postingengine.tracing import TRACEPARENT, ClientTracing, RequestSpan
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse
-from postingengine.wire import HEALTH_CHECK, POST_TRANSFERS, PROCESS_KEY, ROUTES_KEY, STREAM_TRANSFERS, SUBSCRIBE
+from postingengine.wire import HEALTH_CHECK, POST_TRANSFERS, PROCESS_KEY, STREAM_TRANSFERS, SUBSCRIBE
 
 if TYPE_CHECKING:
     from opentelemetry.trace import SpanContext
@@ -366,7 +366,7 @@ class Endpoint:
     @property
     def reaches_leader(self) -> bool:
         """Whether small posts on this endpoint can bypass the router, because the cluster has one group."""
-        return self._stream is not None and self._stream.is_ready and self._stream.offers_leaders
+        return self._stream is not None and self._stream.is_ready and self._stream.reaches_leader
 
     async def identify(self) -> RouterProcess | None:
         """Send a health check, and return the router process that responds.
@@ -429,7 +429,8 @@ class Endpoint:
             timeout=CONNECT_MS_MAX / 1000
         )
         try:
-            return Routes.parse(str(dict(await call.initial_metadata() or ()).get(ROUTES_KEY, "")))
+            metadata = dict(await call.initial_metadata() or ())
+            return Routes.from_headers(lambda key: str(metadata.get(key, "")))
         except grpc.aio.AioRpcError:
             return None
         finally:

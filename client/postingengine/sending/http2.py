@@ -82,10 +82,8 @@ class StreamCall:
         self._replies = bytearray()
         self.headers = bytearray()
         """The response headers, still in HPACK encoding."""
-        self.has_headers = self.is_leaving = self.is_leaders = False
-        """Whether the response headers arrived, whether the server sent GOAWAY, and whether the connection goes
-        directly to a Raft leader.
-        """
+        self.has_headers = self.is_leaving = False
+        """Whether the response headers arrived, and whether the server sent GOAWAY."""
         self._has_settings = False
         self._server_initial_window = self._call_window = self._connection_window = _WINDOW_BYTES
         self._unacknowledged_bytes = 0

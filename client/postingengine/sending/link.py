@@ -1,9 +1,8 @@
 """The blocking side of the binary transport, which carries length-prefixed StreamTransfers messages over TCP.
 
-gRPC accounts for most of a router's cost for a single post, so routers offer this transport on a separate port. If one
-replica leads the whole cluster, it offers the transport too, which saves the hop through the router. The gRPC stream's
-initial metadata announces both. The transport is only an optimization: posts use the gRPC stream whenever it is
-unavailable.
+gRPC accounts for most of a router's cost for a single post, so routers offer this transport on a separate port. Leaders
+offer it too, which saves the hop through the router (see `routes`). The gRPC stream's initial metadata announces both.
+The transport is only an optimization: posts use the gRPC stream whenever it is unavailable.
 """
 
 import socket
@@ -13,7 +12,6 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
-from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple, TypeVar
 
@@ -26,23 +24,12 @@ PORT_KEY: Final = "postingengine-link"
 Client and server send that id in their greetings.
 """
 LEADERS_KEY: Final = "postingengine-leaders"
-"""Metadata key for the comma-separated host:port addresses at which replicas accept posts while they lead."""
+"""Metadata key for the comma-separated host:port addresses at which the replicas of the only group accept posts."""
 POSTS_BEFORE_UPGRADE: Final = 16
 """Number of posts on a gRPC stream after which the client tries the faster binary TCP transport."""
 CONNECT_S_MAX: Final = 2.0
 ROUTER_RETRY_PAUSE_S: Final = 60.0
 """How long posts use the gRPC stream after the router's binary transport fails."""
-LEADERS_CONNECT_S_MAX: Final = 0.5
-"""Total timeout for connecting to any leader. It is short, because the router is the fallback."""
-LEADER_RESPONSE_S_MAX: Final = 0.15
-"""A leader that does not respond for this long may have been replaced, so the post is retried through a router."""
-LEADERS_PAUSE_FIRST_S: Final = 1.0
-LEADERS_PAUSE_S_MAX: Final = 600.0
-"""Longest pause before looking for a leader again. The pause doubles after each failure."""
-LEADERS_STEADY_S: Final = 10.0
-"""If a direct connection to a leader lasts this long, the backoff between searches for a leader returns to its initial
-value.
-"""
 _GREETING: Final = struct.Struct("<8sI32s")
 _MAGIC: Final = b"PE-LINK1"
 _ROUTER: Final = (1 << 32) - 1
@@ -61,8 +48,6 @@ class TransportOffer(NamedTuple):
 
     port: int
     greeting: bytes
-    leaders: tuple[str, ...] = ()
-    """The host:port addresses at which replicas accept posts while they lead."""
     processes: int = 1
     """The number of router processes behind the port."""
 
@@ -84,29 +69,6 @@ def parse_router_process(header: str) -> RouterProcess | None:
     return None
 
 
-class LeaderBackoff:
-    """Exponential backoff for attempts to connect directly to a leader. All times use one monotonic clock."""
-
-    def __init__(self) -> None:
-        """Allow the first attempt immediately."""
-        self._until_s, self._found_s, self._next_s = 0.0, 0.0, LEADERS_PAUSE_FIRST_S
-
-    def is_over(self, now_s: float) -> bool:
-        """Return whether the next attempt is due."""
-        return now_s >= self._until_s
-
-    def record_success(self, now_s: float) -> None:
-        """Record that a leader accepted the connection."""
-        self._found_s = now_s
-
-    def record_failure(self, now_s: float) -> None:
-        """Start a pause, because no leader was found or the connection was lost."""
-        if self._found_s and now_s - self._found_s >= LEADERS_STEADY_S:
-            self._next_s = LEADERS_PAUSE_FIRST_S
-        self._until_s, self._found_s = now_s + self._next_s, 0.0
-        self._next_s = min(2 * self._next_s, LEADERS_PAUSE_S_MAX)
-
-
 class BinaryConnection:
     """A blocking binary transport connection with the interface of `http2.StreamCall`.
 
@@ -115,18 +77,18 @@ class BinaryConnection:
 
     is_leaving = False
 
-    def __init__(self, connection: socket.socket, greeting: bytes, until_s: float, *, is_leaders: bool = False) -> None:
-        """Take ownership of `connection` and exchange greetings. `is_leaders` says that the peer is a replica.
+    def __init__(self, connection: socket.socket, greeting: bytes, until_s: float) -> None:
+        """Take ownership of `connection` and exchange greetings.
 
         Raises `CallEnded`, OSError, or TimeoutError at the monotonic time `until_s`.
         """
-        self._socket, self.is_leaders = connection, is_leaders
+        self._socket = connection
         self._data = bytearray()
         """Received bytes that do not form a complete message yet."""
         self._timeout_s = 0.0
         """The socket's timeout as last set by this class."""
         self.last_used_s = time.monotonic()
-        """The monotonic time of the last post. Only connections to the leader of one of several groups update it."""
+        """The monotonic time of the last post. Only connections to a leader update it."""
         connection.sendall(greeting)  # Send first, because a port that also accepts TLS waits for the first byte.
         while len(self._data) < len(greeting):
             self._receive(until_s)
@@ -206,83 +168,46 @@ Dial = Callable[[str, int, float], socket.socket]
 
 
 class TransportUpgrader:
-    """Upgrades a blocking stream to the router's binary transport, or to a leader's, in the background.
+    """Upgrades a blocking stream to the router's binary transport in the background.
 
     Use it from one thread at a time.
     """
 
-    def __init__(self, *, takes_leaders: bool = True) -> None:
-        """Start with no known binary transport.
-
-        `takes_leaders` says whether connections that bypass the router and go directly to a leader are allowed.
-        """
-        self._takes_leaders = takes_leaders
+    def __init__(self) -> None:
         self._offer: TransportOffer | None = None
-        self._posts = 0
-        self._pending_offer = TransportOffer(0, b"")
-        """The announced router port and leader addresses to which a connection is currently being opened."""
+        self._posts, self._resume_s = 0, 0.0
         self._pending_connection: Future[BinaryConnection] | None = None
-        self._resume_s, self._leaders_pause = 0.0, LeaderBackoff()
 
     def begin(self, headers: bytes) -> None:
-        """Start over for a new gRPC stream, and read the server's binary transport announcement from the stream's
-        HPACK-encoded initial metadata.
-        """
+        """Start over for a new gRPC stream, whose HPACK-encoded initial metadata may announce the binary transport."""
         self.end()
         self._offer, self._posts = parse_offer_headers(headers), 0
 
-    def record_post(self, dial: Dial, *, is_linked: bool) -> BinaryConnection | None:
-        """Count a post that went through a router, and return a faster connection if one has become ready."""
-        if self._pending_connection is not None:
-            return self._finish_connecting(self._pending_connection) if self._pending_connection.done() else None
-        if self._offer is not None and (upgrade := self._select_upgrade(self._offer, is_linked)) is not None:
+    def record_post(self, dial: Dial) -> BinaryConnection | None:
+        """Count a post on the gRPC stream, and return a binary transport connection if one has become ready."""
+        offer, pending = self._offer, self._pending_connection
+        if pending is None:
             self._posts += 1
-            if self._posts >= POSTS_BEFORE_UPGRADE:
-                self._pending_offer, self._pending_connection = (
-                    upgrade,
-                    connect_in_thread(partial(_connect_fastest, upgrade, dial)),
+            if offer is not None and self._posts >= POSTS_BEFORE_UPGRADE and time.monotonic() >= self._resume_s:
+                self._pending_connection = connect_in_thread(
+                    partial(connect_and_greet, offer.greeting, dial, "", offer.port, CONNECT_S_MAX)
                 )
+        elif pending.done():
+            self._pending_connection = None
+            if pending.exception() is None:
+                return pending.result()
+            self.record_failure()
         return None
 
-    def record_loss(self, call: BinaryConnection) -> None:
-        """Record that a binary transport connection was lost, and delay the next connection to the same kind of server
-        (leader or router).
-        """
-        if call.is_leaders:
-            self._leaders_pause.record_failure(time.monotonic())
-        else:
-            self._resume_s = time.monotonic() + ROUTER_RETRY_PAUSE_S
+    def record_failure(self) -> None:
+        """Delay the next upgrade, because a binary transport connection failed."""
+        self._resume_s = time.monotonic() + ROUTER_RETRY_PAUSE_S
 
     def end(self) -> None:
-        """Forget the server's binary transport announcement and discard any connection being opened, because the gRPC
-        stream has ended.
-        """
+        """Forget the announcement and discard any connection being opened, because the gRPC stream has ended."""
         pending_connection, self._pending_connection, self._offer = self._pending_connection, None, None
         if pending_connection is not None:
             pending_connection.add_done_callback(close_abandoned)
-
-    def _select_upgrade(self, offer: TransportOffer, is_linked: bool) -> TransportOffer | None:
-        """Return the part of the server's announcement that is worth connecting to now: its router port, its leader
-        addresses or both.
-
-        Addresses are omitted if they are no faster than the current connection, or are in backoff after a failure.
-        Return None if none remain.
-        """
-        now_s = time.monotonic()
-        port = 0 if is_linked or now_s < self._resume_s else offer.port
-        leaders = offer.leaders if self._takes_leaders and self._leaders_pause.is_over(now_s) else ()
-        return offer._replace(port=port, leaders=leaders) if port or leaders else None
-
-    def _finish_connecting(self, pending: "Future[BinaryConnection]") -> BinaryConnection | None:
-        self._pending_connection = None
-        call = None if pending.exception() is not None else pending.result()
-        if call is not None and call.is_leaders:
-            self._leaders_pause.record_success(time.monotonic())
-        elif self._pending_offer.leaders:
-            self._leaders_pause.record_failure(time.monotonic())
-        if call is None and self._pending_offer.port:
-            self._resume_s = time.monotonic() + ROUTER_RETRY_PAUSE_S
-        return call
 
 
 def parse_offer_headers(headers: bytes) -> TransportOffer | None:
@@ -290,7 +215,7 @@ def parse_offer_headers(headers: bytes) -> TransportOffer | None:
 
     Return None if it is absent or a proxy compressed it.
     """
-    return parse_offer(find_header(headers, PORT_KEY), find_header(headers, LEADERS_KEY))
+    return parse_offer(find_header(headers, PORT_KEY))
 
 
 def parse_process_headers(headers: bytes) -> RouterProcess | None:
@@ -298,16 +223,13 @@ def parse_process_headers(headers: bytes) -> RouterProcess | None:
     return parse_router_process(find_header(headers, PROCESS_KEY).decode("ascii", "replace"))
 
 
-def parse_offer(announcement: bytes, leaders: bytes = b"") -> TransportOffer | None:
-    """Parse a server's binary transport announcement from the metadata values of `PORT_KEY` and `LEADERS_KEY`.
+def parse_offer(announcement: bytes) -> TransportOffer | None:
+    """Parse a server's binary transport announcement from the metadata value of `PORT_KEY`.
 
     Return None if no port is announced.
     """
     port, _, cluster = announcement.partition(b" ")
-    if not port.isdigit():
-        return None
-    leader_addresses = tuple(filter(None, leaders.decode("ascii", "replace").split(",")))
-    return TransportOffer(int(port), encode_greeting(cluster), leader_addresses)
+    return TransportOffer(int(port), encode_greeting(cluster)) if port.isdigit() else None
 
 
 def encode_greeting(cluster_id: bytes, number: int = _ROUTER) -> bytes:
@@ -355,26 +277,11 @@ def close_abandoned(future: "Future[ConnectionType]") -> None:
         future.result().close()
 
 
-def _connect_fastest(offer: TransportOffer, dial: Dial) -> BinaryConnection:
-    """Open a binary transport connection to the Raft leader, or to the router if no leader is found.
-
-    Replicas are tried in turn, and only a leader completes the greeting.
-    """
-    until_s = time.monotonic() + LEADERS_CONNECT_S_MAX
-    for address in offer.leaders:
-        host, _, port = address.rpartition(":")
-        with suppress(OSError, CallEnded, ValueError):
-            return connect_and_greet(offer.greeting, dial, host.strip("[]"), int(port), left_s(until_s))
-    return connect_and_greet(offer.greeting, dial, "", offer.port, CONNECT_S_MAX)
-
-
 def connect_and_greet(greeting: bytes, dial: Dial, host: str, port: int, timeout_s: float) -> BinaryConnection:
     """Connect and exchange greetings. Raise `CallEnded` or OSError on failure."""
-    if not port:
-        raise CallEnded("nothing else is offered")
     connection = dial(host, port, timeout_s)
     try:
-        return BinaryConnection(connection, greeting, time.monotonic() + timeout_s, is_leaders=bool(host))
+        return BinaryConnection(connection, greeting, time.monotonic() + timeout_s)
     except BaseException:
         connection.close()
         raise

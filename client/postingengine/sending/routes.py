@@ -1,7 +1,8 @@
-"""Decides which transfers go directly to their group's leader in a cluster of several groups.
+"""Decides which transfers go directly to their group's leader.
 
 A direct post saves the hop through a router. It is only an optimization, and every retry goes through a router. The
-server's side of the protocol is described in `engine.rpc.direct_routes`.
+server's side of the protocol is described in `engine.rpc.direct_routes`. A cluster of one group has a route table with
+one entry, and its leader also accepts chains and batches.
 
 A router also rejects a different transfer under an id that it recently sent to another group. `RecentPosts` keeps that
 check working for the posts of one client.
@@ -12,15 +13,17 @@ import time
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Final, Generic, Protocol, Self, TypeVar
+from typing import Final, Self
 
 from postingengine.ids import ID_BYTES
 from postingengine.results import PACKED_RESULT
-from postingengine.sending.link import POSTS_BEFORE_UPGRADE, LeaderBackoff, encode_greeting
+from postingengine.sending.link import LEADERS_KEY, PORT_KEY, encode_greeting
 from postingengine.transfers import FLAGS_AT, RECORD_BYTES, Flag, Kind
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse
-from postingengine.wire import DIRECT_POST, direct_posts_field, leader_greeting_number
+from postingengine.wire import DIRECT_POST, ROUTES_KEY, direct_posts_field, leader_greeting_number
 
+ONLY_GROUP: Final = 0
+"""The key of the single entry in the routes of a cluster of one group."""
 SLOTS: Final = 4096
 _SLOT_SHIFT: Final = 52
 _MASK: Final = (1 << 64) - 1
@@ -56,11 +59,24 @@ class Routes:
     """One epoch of the placement of accounts, with the addresses at which each group's replicas accept posts."""
 
     cluster_id: str
-    epoch: int
-    seed: int
-    slot_of: Callable[[int, int, int], int]
-    group_of_slot: list[int]
     addresses: dict[int, list[tuple[str, int]]]
+    epoch: int = 0
+    seed: int = 0
+    slot_of: Callable[[int, int, int], int] = _slot_by_first_hash
+    group_of_slot: list[int] = field(default_factory=list)
+    """Empty if the cluster has one group, because its routers announce no placement."""
+
+    @classmethod
+    def from_headers(cls, get_header: Callable[[str], str]) -> Self | None:
+        """Return the routes that a posting stream announces, or None. `get_header` returns "" for a missing key."""
+        if header := get_header(ROUTES_KEY):
+            return cls.parse(header)
+        try:
+            addresses = _parse_addresses(get_header(LEADERS_KEY))
+        except ValueError:
+            return None
+        _, has_cluster_id, cluster_id = get_header(PORT_KEY).partition(" ")
+        return cls(cluster_id, {ONLY_GROUP: addresses}) if addresses and has_cluster_id else None
 
     @classmethod
     def parse(cls, header: str) -> Self | None:
@@ -74,17 +90,22 @@ class Routes:
                     first, last = map(int, slot_range.split("-"))
                     for slot in range(first, last + 1):
                         group_of_slot[slot] = int(group)
-                hosts_and_ports = (replica.rpartition(":") for replica in replicas.split(",") if replica)
-                addresses[int(group)] = [(host.strip("[]"), int(port)) for host, _, port in hosts_and_ports]
-            routes = cls(
-                cluster_id, int(epoch), int(seed), _SLOT_FUNCTIONS[int(hash_version)], group_of_slot, addresses
-            )
+                addresses[int(group)] = _parse_addresses(replicas)
+            slot_of = _SLOT_FUNCTIONS[int(hash_version)]
+            routes = cls(cluster_id, addresses, int(epoch), int(seed), slot_of, group_of_slot)
         except (ValueError, LookupError):
             return None
         return None if -1 in group_of_slot else routes
 
+    @property
+    def has_one_group(self) -> bool:
+        """Whether one group owns all accounts, so that its leader can decide any transfer, chain or batch."""
+        return not self.group_of_slot
+
     def group_of(self, record: bytes | bytearray) -> int | None:
         """Return the group whose leader can decide this packed transfer alone, or None if it needs a router."""
+        if not self.group_of_slot:
+            return ONLY_GROUP
         if record[_KIND_AT] not in _DIRECT_KINDS or record[FLAGS_AT] & _ROUTER_FLAGS:
             return None
         debit_low, debit_high, credit_low, credit_high = _ACCOUNT_WORDS.unpack_from(record)
@@ -95,7 +116,15 @@ class Routes:
 
     def greeting(self, group: int) -> bytes:
         """Return the greeting that only the leader of `group` accepts, and only under this placement."""
+        if self.has_one_group:
+            return encode_greeting(self.cluster_id.encode())
         return encode_greeting(self.cluster_id.encode(), leader_greeting_number(group, self.epoch))
+
+
+def _parse_addresses(text: str) -> list[tuple[str, int]]:
+    """Parse comma-separated host:port addresses. Raise ValueError if a port is not a number."""
+    hosts_and_ports = (address.rpartition(":") for address in text.split(",") if address)
+    return [(host.strip("[]"), int(port)) for host, _, port in hosts_and_ports]
 
 
 def needs_router(response: PostTransfersResponse) -> bool:
@@ -163,96 +192,3 @@ class RecentPosts:
         if len(self._newer) >= REMEMBERED_IDS_MIN:
             self._older, self._newer = self._newer, {}
         return self._newer.setdefault(transfer_id, self._older.get(transfer_id, destination))
-
-
-Link = TypeVar("Link")
-Link_co = TypeVar("Link_co", covariant=True)
-
-
-class Search(Protocol[Link_co]):
-    """A future for the routes that a search used, and for the connection to the leader if it found one."""
-
-    def done(self) -> bool:
-        """Return whether the search has ended."""
-
-    def result(self) -> tuple[Routes | None, Link_co | None]:
-        """Return the result of a search that has ended."""
-
-
-@dataclass(slots=True)
-class _GroupState:
-    """The progress of the search for one group's leader."""
-
-    routed_posts: int = 0
-    """The posts that went through a router since the last search."""
-    has_failed: bool = False
-    backoff: LeaderBackoff = field(default_factory=LeaderBackoff)
-
-
-class LeaderLinks(Generic[Link]):
-    """The connections of one sender to the groups' leaders, opened in the background. Use it from one thread at a time.
-
-    `start_search(routes, group, refreshes)` looks for a leader. With `refreshes`, it first gets new routes from the
-    router, because the last failure may mean that accounts or replicas have moved.
-    """
-
-    def __init__(
-        self,
-        start_search: Callable[[Routes, int, bool], Search[Link]],
-        abandon_search: Callable[[Search[Link]], object],
-        close_link: Callable[[Link], object],
-    ) -> None:
-        self._start_search, self._abandon_search, self._close_link = start_search, abandon_search, close_link
-        self.routes: Routes | None = None
-        self.links: dict[int, Link] = {}
-        self._states: dict[int, _GroupState] = {}
-        self._search: tuple[int, Search[Link]] | None = None
-
-    def adopt(self, routes: Routes | None) -> None:
-        """Use the routes that a router has sent, and close the connections that were opened with other routes."""
-        if routes != self.routes:
-            self.close()
-            self.routes = routes
-
-    def link_to(self, group: int, now_s: float) -> Link | None:
-        """Return the connection to a group's leader, or None if this post must go through a router."""
-        link = self.links.get(group)
-        if link is not None or self.routes is None:
-            return link
-        state = self._states.get(group) or self._states.setdefault(group, _GroupState())
-        state.routed_posts += 1
-        if self._search is not None:
-            if self._search[1].done():
-                self._finish_search(*self._search, now_s)
-        elif state.routed_posts >= POSTS_BEFORE_UPGRADE and state.backoff.is_over(now_s):
-            state.routed_posts = 0
-            self._search = group, self._start_search(self.routes, group, state.has_failed)
-        return None  # A finished search may have changed the routes by which the caller chose the group.
-
-    def drop(self, group: int, now_s: float, *, has_failed: bool) -> None:
-        """Close the connection to a group's leader. After a failure, the next search waits."""
-        if (link := self.links.pop(group, None)) is not None:
-            self._close_link(link)
-        if has_failed:
-            self._states[group].has_failed = True
-            self._states[group].backoff.record_failure(now_s)
-
-    def close(self) -> None:
-        """Close all connections and forget the routes."""
-        links, search = self.links, self._search
-        self.routes, self.links, self._search = None, {}, None
-        for link in links.values():
-            self._close_link(link)
-        if search is not None:
-            self._abandon_search(search[1])
-
-    def _finish_search(self, group: int, search: Search[Link], now_s: float) -> None:
-        routes, link = search.result()
-        self._search = None
-        if routes is not None:
-            self.adopt(routes)
-        if link is None:
-            self.drop(group, now_s, has_failed=True)
-        else:
-            self.links[group], self._states[group].has_failed = link, False
-            self._states[group].backoff.record_success(now_s)

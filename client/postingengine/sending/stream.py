@@ -8,6 +8,7 @@ same ids.
 
 import asyncio
 import contextlib
+import time
 from collections.abc import Callable
 from typing import Final, TypeAlias, cast
 
@@ -15,26 +16,22 @@ import grpc
 import grpc.aio
 
 from postingengine.faults import ErrorStatus, decode_status
+from postingengine.sending.leader_links import LEADER_RESPONSE_S_MAX, LEADERS_CONNECT_S_MAX, LeaderLinks, Search
 from postingengine.sending.link import (
-    LEADER_RESPONSE_S_MAX,
-    LEADERS_CONNECT_S_MAX,
-    LEADERS_KEY,
     PORT_KEY,
     POSTS_BEFORE_UPGRADE,
     ROUTER_RETRY_PAUSE_S,
-    LeaderBackoff,
     TransportOffer,
     parse_offer,
     parse_router_process,
 )
 from postingengine.sending.link_connection import AsyncBinaryConnection, TransportHost
-from postingengine.sending.routes import LeaderLinks, Routes, Search
+from postingengine.sending.routes import ONLY_GROUP, Routes
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse, StreamTransfersResponse
 from postingengine.wire import (
     ACCEPTS,
     ACCEPTS_KEY,
     PROCESS_KEY,
-    ROUTES_KEY,
     SingleResult,
     decode_single_result,
     numbered_request,
@@ -81,12 +78,10 @@ class PostingStream:
         """
         self._loop = asyncio.get_running_loop()
         self._host, self._stall_timeout_s = host, stall_timeout_s
-        self._faster_transports: FasterTransports | None = None
+        self._upgrader: AsyncTransportUpgrader | None = None
         self._call = call
         self.is_ready = self.has_responded = False
         """Whether the stream accepts posts, and whether it has returned any response."""
-        self.offers_leaders = False
-        """Whether posts on this stream move to a direct connection to the leader when one is available."""
         self.ended_s: float | None = None
         """Event loop time at which the stream ended, or None while it is open."""
         self._waiting: dict[int, asyncio.Future[PostTransfersResponse]] = {}
@@ -113,6 +108,27 @@ class PostingStream:
         """Set after the stream has become ready or has ended."""
         self._running = self._loop.create_task(self._run())
 
+    @property
+    def reaches_leader(self) -> bool:
+        """Whether all posts on this stream go to the leader after it is found, because the cluster has one group."""
+        return self.leaders is not None and self.leaders.routes is not None and self.leaders.routes.has_one_group
+
+    def find_leader_stream(self, group: int) -> "PostingStream | None":
+        """Return the stream to a group's leader, or None if the next post must go through the router."""
+        now_s = time.monotonic()
+        if self.leaders is None or (stream := self.leaders.link_to(group, now_s)) is None:
+            return None
+        if not stream.is_ready or self._loop.time() - stream.last_used_s > IDLE_S_MAX:
+            self.leaders.drop(group, now_s, has_failed=not stream.is_ready)
+            return None
+        return stream
+
+    def _choose_faster_stream(self) -> "PostingStream | None":
+        """Return the binary transport stream that should carry the next post instead of this stream, if any."""
+        if self.reaches_leader and (leader_stream := self.find_leader_stream(ONLY_GROUP)) is not None:
+            return leader_stream
+        return None if self._upgrader is None else self._upgrader.choose_stream(self._batch_number)
+
     async def post(
         self, request: bytes, timeout_s: float, traceparent: str = "", take_part: PartialResultsCallback | None = None
     ) -> PostTransfersResponse:
@@ -120,10 +136,7 @@ class PostingStream:
 
         `take_part` is called with partial results that arrive before the full response.
         """
-        faster_stream = (
-            None if self._faster_transports is None else self._faster_transports.choose_stream(self._batch_number)
-        )
-        if faster_stream is not None:
+        if (faster_stream := self._choose_faster_stream()) is not None:
             return await faster_stream.post(request, timeout_s, traceparent, take_part)
         batch_number = self._begin_batch(timeout_s)
         future = self._waiting[batch_number] = self._loop.create_future()
@@ -147,10 +160,8 @@ class PostingStream:
 
         The stream must be ready, and the previous single post must have ended.
         """
-        if self._faster_transports is not None:
-            faster_stream = self._faster_transports.choose_stream(self._batch_number)
-            if faster_stream is not None:
-                return faster_stream.post_single(request, timeout_s, on_end)
+        if (faster_stream := self._choose_faster_stream()) is not None:
+            return faster_stream.post_single(request, timeout_s, on_end)
         batch_number = self._begin_batch(timeout_s)
         self._single = batch_number, on_end
         return self._send(batch_number, numbered_request(batch_number, request, max(int(timeout_s * 1000), 1)))
@@ -188,8 +199,8 @@ class PostingStream:
         """Signal the end of the requests, and wait briefly for the server to end the stream. Idempotent."""
         for leader_stream in () if self.leaders is None else list(self.leaders.links.values()):
             await leader_stream.close()
-        if self._faster_transports is not None:
-            await self._faster_transports.close()
+        if self._upgrader is not None:
+            await self._upgrader.close()
         if self.is_ready:
             self.is_ready = False
             with contextlib.suppress(TimeoutError, grpc.aio.AioRpcError, asyncio.InvalidStateError):
@@ -229,13 +240,12 @@ class PostingStream:
                 metadata = dict(await self._call.initial_metadata() or ())
             if self.ended_s is None and metadata.get(ACCEPTS_KEY) == ACCEPTS:
                 self.is_ready = True
-                offer = parse_offer(*(str(metadata.get(key, "")).encode() for key in (PORT_KEY, LEADERS_KEY)))
+                offer = parse_offer(str(metadata.get(PORT_KEY, "")).encode())
                 if offer is not None and self._host is not None:
                     process = parse_router_process(str(metadata.get(PROCESS_KEY, "")))
                     offer = offer._replace(processes=1 if process is None else process.processes)
-                    self._faster_transports = FasterTransports(self._host, offer)
-                    self.offers_leaders = bool(offer.leaders) and self._host.allows_leaders
-                routes = Routes.parse(str(metadata.get(ROUTES_KEY, "")))
+                    self._upgrader = AsyncTransportUpgrader(self._host, offer)
+                routes = Routes.from_headers(lambda key: str(metadata.get(key, "")))
                 if routes is not None and self._host is not None and self._host.allows_leaders:
                     self.leaders = _create_leader_links(self._host)
                     self.leaders.adopt(routes)
@@ -322,8 +332,8 @@ class PostingStream:
         self._call.cancel()
         if self.leaders is not None:
             self.leaders.close()
-        if self._faster_transports is not None:
-            self._faster_transports.end(reason)
+        if self._upgrader is not None:
+            self._upgrader.end(reason)
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -334,7 +344,7 @@ class PostingStream:
         self._end_single(status)
 
 
-# Streams to the leaders of a cluster of several groups (see `routes`).
+# Streams to the groups' leaders (see `leader_links`).
 
 _SearchResult: TypeAlias = tuple[Routes | None, PostingStream | None]
 
@@ -376,8 +386,8 @@ async def _search_leader(host: TransportHost, known: Routes, group: int, refresh
     return routes, None
 
 
-# Faster transports for the asyncio client: first the router's binary transport, then a leader's. Each is connected in
-# the background after enough posts, and the client falls back if it ends.
+# The router's binary transport. It is connected in the background after enough posts, and posts fall back to the gRPC
+# stream if it ends.
 
 IDLE_S_MAX: Final = 10.0
 """A binary transport connection that was idle for this long is replaced, because it has no keepalive pings."""
@@ -392,8 +402,8 @@ Each attempt reaches the last such process with a probability of one in the numb
 """
 
 
-class FasterTransports:
-    """Manages the binary transport connections that replace one gRPC stream. Use it only on the event loop."""
+class AsyncTransportUpgrader:
+    """Upgrades one gRPC stream to the router's binary transport. Use it only on the event loop."""
 
     def __init__(self, host: TransportHost, offer: TransportOffer) -> None:
         self._host, self._offer = host, offer
@@ -402,15 +412,7 @@ class FasterTransports:
         self._connection: AsyncBinaryConnection | None = None
         """The connection to the router that was opened last."""
         self._redials, self._redial_at_s = 0, 0.0
-        self._is_leaders = False
-        """Whether the active connection bypasses the router and goes directly to the leader replica."""
-        self._candidate: PostingStream | None = None
-        """A connection that is being opened to a possible leader."""
-        self._replicas_tried = 0
-        """Number of replicas that have been tried in the current search for a leader."""
         self._last_used_s = self._no_link_until_s = 0.0
-        self._leaders_pause = LeaderBackoff()
-        self._closing: set[asyncio.Task[None]] = set()
 
     def choose_stream(self, posts: int) -> PostingStream | None:
         """Return a binary transport stream for the next post, or None to stay on the gRPC stream.
@@ -420,11 +422,7 @@ class FasterTransports:
         now_s = self._loop.time()
         if self._active is None:
             if posts >= POSTS_BEFORE_UPGRADE and now_s >= self._no_link_until_s:
-                self._active, self._is_leaders, self._last_used_s = (
-                    self._open(self._host, self._offer.port),
-                    False,
-                    now_s,
-                )
+                self._active, self._last_used_s = self._open(), now_s
             return None
         if self._active.ended_s is not None:
             self._handle_loss(now_s)
@@ -434,71 +432,35 @@ class FasterTransports:
             self._active, self._redials = None, 0
             return None
         self._last_used_s = now_s
-        if not self._active.is_ready:
-            return None
-        if not self._is_leaders and self._offer.leaders and self._host.allows_leaders:
-            self._advance_leader_search(now_s)
-        return self._active
+        return self._active if self._active.is_ready else None
 
     async def close(self) -> None:
-        """Close all connections gracefully, as `PostingStream.close` does."""
-        for stream in (self._active, self._candidate):
-            if stream is not None:
-                await stream.close()
-        if self._closing:
-            await asyncio.wait(self._closing)
+        """Close the connection gracefully, as `PostingStream.close` does."""
+        if self._active is not None:
+            await self._active.close()
 
     def end(self, reason: str) -> None:
-        """End all connections immediately."""
-        for stream in (self._active, self._candidate):
-            if stream is not None:
-                stream.end(reason)
+        """End the connection immediately."""
+        if self._active is not None:
+            self._active.end(reason)
 
-    def _open(self, host: TransportHost, port: int, *, is_leaders: bool = False) -> PostingStream:
-        if is_leaders:
-            connection = AsyncBinaryConnection(host, self._offer._replace(port=port, processes=1))
-            return PostingStream(connection, stall_timeout_s=LEADER_RESPONSE_S_MAX)
+    def _open(self) -> PostingStream:
         may_redial = self._redials < REDIALS_PER_PROCESS_MAX * self._offer.processes
-        self._connection = AsyncBinaryConnection(host, self._offer, needs_own_process=may_redial)
+        self._connection = AsyncBinaryConnection(self._host, self._offer, needs_own_process=may_redial)
         self._redial_at_s = self._loop.time() + DUPLICATE_S_MAX
         return PostingStream(self._connection)
 
     def _is_idle_duplicate(self) -> bool:
         """Return whether the active connection has no pending batch, and shares its router process with another."""
-        if self._is_leaders or self._connection is None or self._active is None:
+        if self._connection is None or self._active is None:
             return False
         return self._connection.is_duplicate and not self._active._deadlines_s
 
     def _handle_loss(self, now_s: float) -> None:
         self._active = None
-        if self._is_leaders:
-            self._leaders_pause.record_failure(now_s)
-        elif self._connection is not None and self._connection.is_duplicate:
+        if self._connection is not None and self._connection.is_duplicate:
             self._redials += 1
         elif self._host.links_by_process:  # The port has been reachable, and other processes probably still serve it.
             self._redials, self._no_link_until_s = 0, now_s + WORKER_RETRY_PAUSE_S
         else:
             self._no_link_until_s = now_s + ROUTER_RETRY_PAUSE_S
-
-    def _advance_leader_search(self, now_s: float) -> None:
-        """Advance the search for a direct connection to the Raft leader, trying one replica at a time.
-
-        Only a leader completes the connection's greeting.
-        """
-        candidate = self._candidate
-        if candidate is None:
-            if self._leaders_pause.is_over(now_s):
-                name, _, port = self._offer.leaders[self._replicas_tried].rpartition(":")
-                self._candidate = self._open(self._host._replace(name=name.strip("[]")), int(port), is_leaders=True)
-        elif candidate.is_ready:
-            if self._active is not None:
-                closing_task = self._loop.create_task(self._active.close())
-                self._closing.add(closing_task)
-                closing_task.add_done_callback(self._closing.discard)
-            self._active, self._is_leaders, self._candidate, self._replicas_tried = candidate, True, None, 0
-            self._leaders_pause.record_success(now_s)
-        elif candidate.ended_s is not None:
-            self._candidate, self._replicas_tried = None, self._replicas_tried + 1
-            if self._replicas_tried == len(self._offer.leaders):
-                self._replicas_tried = 0
-                self._leaders_pause.record_failure(now_s)

@@ -12,7 +12,7 @@ import pytest
 from engine.config import ClusterConfig
 from engine.service.api import callers
 from postingengine import Account, AccountFlag, AsyncClient, Client, Flag, Outcome, Result, Transfer, new_id
-from postingengine.sending import direct, link, routes, stream
+from postingengine.sending import direct, leader_links, routes, stream
 from router.direct_post_metrics import DirectPostMetrics
 from tests.support.clusters.running_cluster import GROUPS, Running, routing, two_groups
 from tests.support.clusters.running_node import running_node
@@ -68,8 +68,8 @@ def patient_clients(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep a busy machine from looking like an unresponsive leader, and reach the leaders after few posts."""
     monkeypatch.setattr(direct, "LEADER_RESPONSE_S_MAX", WAIT_S_MAX)
     monkeypatch.setattr(stream, "LEADER_RESPONSE_S_MAX", WAIT_S_MAX)
-    monkeypatch.setattr(routes, "POSTS_BEFORE_UPGRADE", 2)
-    monkeypatch.setattr(link, "LEADERS_PAUSE_FIRST_S", 0.01)
+    monkeypatch.setattr(leader_links, "POSTS_BEFORE_UPGRADE", 2)
+    monkeypatch.setattr(leader_links, "LEADERS_PAUSE_FIRST_S", 0.01)
 
 
 @asynccontextmanager

@@ -12,9 +12,12 @@ from engine.rpc import faults
 from engine.rpc.faults import Reason
 from engine.rpc.grpc.server import wrap_stream_handler
 from engine.rpc.tcp_transport.caller_connections import LEADERS_KEY, ClientTransportServer, build_transport_metadata
-from postingengine import AsyncClient, Client, Fault, new_id
+from postingengine import AsyncClient, Client, Fault, Transfer, new_id
 from postingengine.sending import direct, link
-from postingengine.sending.link import BinaryConnection, LeaderBackoff, parse_offer_headers
+from postingengine.sending.blocking_leaders import parse_routes_headers
+from postingengine.sending.leader_links import LEADERS_STEADY_S, LeaderBackoff
+from postingengine.sending.link import BinaryConnection
+from postingengine.sending.routes import ONLY_GROUP
 from tests.support.clients.fake_server import WAIT_S_MAX, Served, until
 from tests.support.ports import free_address
 
@@ -63,10 +66,9 @@ def post(client: Client, **options: Any) -> None:
 
 
 def way_of(client: Client) -> str:
-    call = client._direct._call
-    if not isinstance(call, BinaryConnection):
-        return "stream"
-    return "leader" if call.is_leaders else "router"
+    if client._direct._leaders.links:
+        return "leader"
+    return "router" if isinstance(client._direct._call, BinaryConnection) else "stream"
 
 
 def post_until(client: Client, way: str) -> None:
@@ -76,12 +78,16 @@ def post_until(client: Client, way: str) -> None:
         post(client)
 
 
-def test_lone_posts_go_to_who_leads_and_each_is_sent_once(there: There) -> None:
-    with Client(there.served.address) as client:
+@pytest.mark.parametrize("spread_load", [True, False])
+def test_lone_posts_go_to_who_leads_and_each_is_sent_once(there: There, spread_load: bool) -> None:
+    with Client(there.served.address, spread_load=spread_load) as client:
         post_until(client, "leader")
+        client._direct._disconnect_router()
         ids = [new_id() for _ in range(10)]
         assert [client.post(A, B, 5, ledger=1, id=id).id for id in ids] == ids
-        assert (len(there.leader.links), len(there.router.links), len(there.follower.links)) == (1, 0, 0)
+        assert all(result.posted for result in client.post_chain([Transfer(A, B, 5, ledger=1) for _ in range(2)]))
+        assert client._direct._call is None  # No post needed the router.
+        assert (len(there.leader.links), len(there.follower.links)) == (1, 0)
         assert client._running_loop is None and set(there.fake.attempts) == {1}
     until(lambda: not there.leader.links)
 
@@ -90,17 +96,17 @@ def test_while_nobody_leads_posts_go_by_the_routers_link_and_later_to_the_new_le
     there: There, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     there.leads = False
+    monkeypatch.setattr("postingengine.sending.leader_links.LEADERS_PAUSE_FIRST_S", 10 * WAIT_S_MAX)
     with Client(there.served.address) as client:
         post_until(client, "router")
+        leaders = client._direct._leaders
+        until(lambda: post(client) or leaders._states[ONLY_GROUP].has_failed)
         for _ in range(2 * link.POSTS_BEFORE_UPGRADE):
             post(client)
-        assert (
-            way_of(client) == "router" and client._direct._upgrader._pending_connection is None
-        )  # nor is it tried again at once
+        assert way_of(client) == "router" and leaders._search is None  # The search is not repeated at once.
         there.leads = True
-        monkeypatch.setattr(client._direct._upgrader, "_leaders_pause", LeaderBackoff())  # it is over
+        leaders._states[ONLY_GROUP].backoff = LeaderBackoff()
         post_until(client, "leader")
-        until(lambda: not there.router.links)
         assert set(there.fake.attempts) == {1}
 
 
@@ -110,7 +116,7 @@ def test_who_leads_no_longer_lets_its_callers_go_and_no_post_is_sent_twice(there
         there.step_down()
         time.sleep(2 * direct.POLL_AFTER_IDLE_S)
         post(client)
-        assert way_of(client) == "stream"
+        assert way_of(client) != "leader"
         post_until(client, "router")
         assert set(there.fake.attempts) == {1}
 
@@ -128,7 +134,7 @@ def test_a_leader_that_falls_silent_is_not_waited_for(there: There, monkeypatch:
         payment, posted = new_id(), len(there.fake.stored)
         post(client, id=payment)
         assert len(there.fake.stored) == posted + 1 and there.fake.attempts[-1] == 2
-        assert way_of(client) == "stream"
+        assert way_of(client) != "leader"
         until(client._direct.try_acquire)
         client._direct.release()
         post_until(client, "router")  # the leader is left alone for a while
@@ -140,16 +146,17 @@ def test_a_leader_that_says_to_go_elsewhere_is_left(there: There) -> None:
         there.fake.call_faults.append(faults.unavailable(Reason.NOT_LEADER, "this replica does not lead"))
         post(client)
         until(lambda: not there.leader.links)
-        assert way_of(client) == "stream"
+        assert way_of(client) != "leader"
 
 
 def used_by(client: AsyncClient) -> str:
     assert client._loop_state is not None
     stream = client._loop_state.endpoints.current.stream
-    ways = None if stream is None else stream._faster_transports
-    if ways is None or ways._active is None or not ways._active.is_ready:
+    if stream is None:
         return "stream"
-    return "leader" if ways._is_leaders else "router"
+    if any(leader_stream.is_ready for leader_stream in stream.leaders.links.values()):
+        return "leader"
+    return "router" if stream._upgrader._active and stream._upgrader._active.is_ready else "stream"
 
 
 async def post_at_once(client: AsyncClient, count: int) -> None:
@@ -167,9 +174,11 @@ async def post_until_used(client: AsyncClient, way: str) -> None:
 async def test_an_event_loops_posts_go_to_who_leads_and_each_is_sent_once(there: There) -> None:
     async with AsyncClient(there.served.address) as client:
         await post_until_used(client, "leader")
+        leader_stream = client._loop_state.endpoints.current.stream.leaders.links[ONLY_GROUP]
+        requests_before = len(there.fake.attempts)
         await post_at_once(client, 300)
         assert used_by(client) == "leader" and len(there.leader.links) == 1
-        until(lambda: not there.router.links)
+        assert leader_stream._batch_number == len(there.fake.attempts) - requests_before
         assert set(there.fake.attempts) == {1}
     until(lambda: not there.leader.links)
 
@@ -205,7 +214,7 @@ async def test_an_event_loop_waits_for_no_leader_that_falls_silent(
 
 def test_who_finds_no_steady_leader_looks_more_and_more_seldom() -> None:
     pause, now_s, waited_s = LeaderBackoff(), 1000.0, []
-    for lasted_s in (0.0, 1.0, 1.0, link.LEADERS_STEADY_S, 1.0):
+    for lasted_s in (0.0, 1.0, 1.0, LEADERS_STEADY_S, 1.0):
         pause.record_success(now_s)
         now_s += lasted_s
         pause.record_failure(now_s)
@@ -223,9 +232,9 @@ def test_leaders_are_read_however_many_there_are(count: int) -> None:
     length = bytes([len(named)]) if len(named) < 127 else b"\x7f" + _varint(len(named) - 127)
     headers = b"\x00\x12postingengine-link" + bytes([len(told)]) + told.encode()
     headers += b"\x00" + bytes([len(key)]) + key.encode() + length + named.encode() + b"\x00\x05other\x01x"
-    offer = parse_offer_headers(headers)
-    assert key == LEADERS_KEY and offer is not None
-    assert (offer.port, offer.leaders) == (7001, leaders)
+    routes = parse_routes_headers(headers)
+    assert key == LEADERS_KEY and routes.cluster_id == CLUSTER
+    assert tuple(f"{host}:{port}" for host, port in routes.addresses[ONLY_GROUP]) == leaders
 
 
 def _varint(number: int) -> bytes:

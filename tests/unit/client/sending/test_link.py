@@ -153,7 +153,7 @@ def link_of(client: AsyncClient) -> stream.PostingStream | None:
     """The link, while posts go by it."""
     running = client._loop_state
     by_grpc = None if running is None else running.endpoints.current.stream
-    beside = None if by_grpc is None else by_grpc._faster_transports
+    beside = None if by_grpc is None else by_grpc._upgrader
     found = None if beside is None else beside._active
     return found if found is not None and found.is_ready else None
 

@@ -9,8 +9,9 @@ import pytest
 from engine.core.placement import compute_account_slot
 from engine.core.settings import LEGACY_HASH_VERSION, NEWEST_HASH_VERSION, Settings, SlotRange, list_slot_owners
 from engine.rpc.direct_routes import build_routes_metadata
-from postingengine.sending.link import LEADERS_PAUSE_FIRST_S, POSTS_BEFORE_UPGRADE
-from postingengine.sending.routes import REMEMBERED_IDS_MIN, LeaderLinks, RecentPosts, Routes
+from postingengine.sending.leader_links import LEADERS_PAUSE_FIRST_S, LeaderLinks
+from postingengine.sending.link import LEADERS_KEY, PORT_KEY, POSTS_BEFORE_UPGRADE
+from postingengine.sending.routes import REMEMBERED_IDS_MIN, RecentPosts, Routes
 from postingengine.transfers import Flag, Kind, pack
 
 SLOTS = (SlotRange(0, 0, 1023), SlotRange(2, 1024, 2047), SlotRange(0, 2048, 4095))
@@ -91,3 +92,18 @@ def test_after_a_failure_the_search_waits_and_gets_new_routes() -> None:
     assert (post_many(0, 1.0), post_many(2, 1.0)) == ("old 0", None)
     assert post_many(2, 1.0 + LEADERS_PAUSE_FIRST_S) == "new 2"
     assert (refreshes, closed, leaders.routes) == ([False, False, True], ["old 0"], new_routes)
+
+
+@pytest.mark.parametrize(
+    ("port_header", "leaders_header", "addresses"),
+    [
+        ("7001 0a", "a:1,[::1]:2", {0: [("a", 1), ("::1", 2)]}),
+        ("7001 0a", "", None),
+        ("7001 0a", "a:port", None),
+        ("", "a:1", None),
+    ],
+)
+def test_the_headers_of_one_group_give_one_route_if_they_are_complete(port_header, leaders_header, addresses):
+    headers = {PORT_KEY: port_header, LEADERS_KEY: leaders_header}
+    routes = Routes.from_headers(lambda key: headers.get(key, ""))
+    assert (routes and routes.addresses) == addresses

@@ -20,7 +20,6 @@ from engine.service.node import DirectPostListener
 from engine.service.replica import Replica
 from postingengine import Client
 from postingengine.sending import direct
-from postingengine.sending.link import BinaryConnection
 from postingengine.wire import leader_greeting_number
 from router.direct_post_metrics import DirectPostMetrics
 from tests.support.clusters.running_cluster import routing, running, two_groups
@@ -45,8 +44,7 @@ def figure(metrics: dict[str, Metric], name: str, **labels: str) -> float:
 
 
 def is_at_leader(client: Client) -> bool:
-    call = client._direct._call
-    return isinstance(call, BinaryConnection) and call.is_leaders
+    return bool(client._direct._leaders.links)
 
 
 @pytest.mark.parametrize("is_secure", [False, True])

@@ -1,0 +1,140 @@
+"""Decides when a client searches for a group's leader, and keeps the connections that the searches open.
+
+Both clients use `LeaderLinks` for any number of groups. Only the I/O of a search differs: `blocking_leaders` runs it in
+a thread, and `stream` runs it in a task. Posts go through a router until the search has succeeded.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Final, Generic, Protocol, TypeVar
+
+from postingengine.sending.link import POSTS_BEFORE_UPGRADE
+from postingengine.sending.routes import Routes
+
+LEADERS_CONNECT_S_MAX: Final = 0.5
+"""Timeout for connecting to one replica. It is short, because the router is the fallback."""
+LEADER_RESPONSE_S_MAX: Final = 0.15
+"""A leader that does not respond for this long may have been replaced, so the post is retried through a router."""
+LEADERS_PAUSE_FIRST_S: Final = 1.0
+LEADERS_PAUSE_S_MAX: Final = 600.0
+"""Longest pause before looking for a leader again. The pause doubles after each failure."""
+LEADERS_STEADY_S: Final = 10.0
+"""If a direct connection to a leader lasts this long, the backoff between searches for a leader returns to its initial
+value.
+"""
+
+
+class LeaderBackoff:
+    """Exponential backoff for attempts to connect directly to a leader. All times use one monotonic clock."""
+
+    def __init__(self) -> None:
+        """Allow the first attempt immediately."""
+        self._until_s, self._found_s, self._next_s = 0.0, 0.0, LEADERS_PAUSE_FIRST_S
+
+    def is_over(self, now_s: float) -> bool:
+        """Return whether the next attempt is due."""
+        return now_s >= self._until_s
+
+    def record_success(self, now_s: float) -> None:
+        """Record that a leader accepted the connection."""
+        self._found_s = now_s
+
+    def record_failure(self, now_s: float) -> None:
+        """Start a pause, because no leader was found or the connection was lost."""
+        if self._found_s and now_s - self._found_s >= LEADERS_STEADY_S:
+            self._next_s = LEADERS_PAUSE_FIRST_S
+        self._until_s, self._found_s = now_s + self._next_s, 0.0
+        self._next_s = min(2 * self._next_s, LEADERS_PAUSE_S_MAX)
+
+
+Link = TypeVar("Link")
+Link_co = TypeVar("Link_co", covariant=True)
+
+
+class Search(Protocol[Link_co]):
+    """A future for the routes that a search used, and for the connection to the leader if it found one."""
+
+    def done(self) -> bool:
+        """Return whether the search has ended."""
+
+    def result(self) -> tuple[Routes | None, Link_co | None]:
+        """Return the result of a search that has ended."""
+
+
+@dataclass(slots=True)
+class _GroupState:
+    """The progress of the search for one group's leader."""
+
+    routed_posts: int = 0
+    """The posts that went through a router since the last search."""
+    has_failed: bool = False
+    backoff: LeaderBackoff = field(default_factory=LeaderBackoff)
+
+
+class LeaderLinks(Generic[Link]):
+    """The connections of one sender to the groups' leaders, opened in the background. Use it from one thread at a time.
+
+    `start_search(routes, group, refreshes)` looks for a leader. With `refreshes`, it first gets new routes from the
+    router, because the last failure may mean that accounts or replicas have moved.
+    """
+
+    def __init__(
+        self,
+        start_search: Callable[[Routes, int, bool], Search[Link]],
+        abandon_search: Callable[[Search[Link]], object],
+        close_link: Callable[[Link], object],
+    ) -> None:
+        self._start_search, self._abandon_search, self._close_link = start_search, abandon_search, close_link
+        self.routes: Routes | None = None
+        self.links: dict[int, Link] = {}
+        self._states: dict[int, _GroupState] = {}
+        self._search: tuple[int, Search[Link]] | None = None
+
+    def adopt(self, routes: Routes | None) -> None:
+        """Use the routes that a router has sent, and close the connections that were opened with other routes."""
+        if routes != self.routes:
+            self.close()
+            self.routes = routes
+
+    def link_to(self, group: int, now_s: float) -> Link | None:
+        """Return the connection to a group's leader, or None if this post must go through a router."""
+        link = self.links.get(group)
+        if link is not None or self.routes is None:
+            return link
+        state = self._states.get(group) or self._states.setdefault(group, _GroupState())
+        state.routed_posts += 1
+        if self._search is not None:
+            if self._search[1].done():
+                self._finish_search(*self._search, now_s)
+        elif state.routed_posts >= POSTS_BEFORE_UPGRADE and state.backoff.is_over(now_s):
+            state.routed_posts = 0
+            self._search = group, self._start_search(self.routes, group, state.has_failed)
+        return None  # A finished search may have changed the routes by which the caller chose the group.
+
+    def drop(self, group: int, now_s: float, *, has_failed: bool) -> None:
+        """Close the connection to a group's leader. After a failure, the next search waits."""
+        if (link := self.links.pop(group, None)) is not None:
+            self._close_link(link)
+        if has_failed:
+            self._states[group].has_failed = True
+            self._states[group].backoff.record_failure(now_s)
+
+    def close(self) -> None:
+        """Close all connections and forget the routes."""
+        links, search = self.links, self._search
+        self.routes, self.links, self._search = None, {}, None
+        for link in links.values():
+            self._close_link(link)
+        if search is not None:
+            self._abandon_search(search[1])
+
+    def _finish_search(self, group: int, search: Search[Link], now_s: float) -> None:
+        routes, link = search.result()
+        self._search = None
+        if routes is not None:
+            self.adopt(routes)
+        if link is None:
+            self.drop(group, now_s, has_failed=True)
+        else:
+            self.links[group], self._states[group].has_failed = link, False
+            self._states[group].backoff.record_success(now_s)
