@@ -506,10 +506,7 @@ def _make_recovery_worker(replica: Replica, group_clients: PeerGroupClients) -> 
 
     def drive_on(transactions: list[Found]) -> None:
         if replica.is_leader:
-            worker.drive_now(
-                RecoverableTransaction(transaction.position, transaction.deadline_ns, transaction.stored_state)
-                for transaction in transactions
-            )
+            worker.drive_now(map(RecoverableTransaction.from_stored, transactions))
 
     replica.transaction_waiter.drive = drive_on
     replica.refusal_prover.get_sender = group_clients.get_sender

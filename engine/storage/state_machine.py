@@ -617,7 +617,7 @@ class StateMachine:
 
     def read_stored_responses(self, steps: StepRecord) -> StepResponses:
         """Respond to two-phase commit steps with the stored state of their transactions, without writing to the log."""
-        responses = self.responder.respond_by_id(steps.steps)
+        responses = self.responder.respond_by_id(steps)
         self._report_retried_steps(steps.steps, responses, 0)
         return responses
 

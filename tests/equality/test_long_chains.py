@@ -87,6 +87,39 @@ def test_the_expiry_of_a_chain_takes_proportional_work():
     assert_proportional(lambda count: measure_work(repeat(f"{HOLDS} timeout=1", count), scenario))
 
 
+def test_the_expiry_of_one_reservation_takes_the_same_work_in_a_longer_chain():
+    async def scenario(cluster):
+        book = cluster.simulated.nodes[0].replica.machine.book
+        open_count = book.open_reservation_count
+        await asyncio.sleep(3)
+        assert book.open_reservation_count == open_count - 3
+
+    def measure(count):
+        chain = CHAIN.join(f"{HOLDS.format(leg)} timeout={leg + 1}" for leg in range(count))
+        return measure_work(f"{chain}\nwait 3", scenario)
+
+    for short, long in zip(measure(10), measure(1000), strict=True):
+        assert long <= 1.2 * short
+
+
+@pytest.mark.parametrize("reports_whole_chain", [False, True], ids=["this release", "earlier coordinator"])
+def test_each_reservation_of_a_long_chain_returns_its_own_remainder_at_its_own_timeout(
+    monkeypatch, reports_whole_chain
+):
+    if reports_whole_chain:
+        monkeypatch.setattr(stored_responses, "RESERVATION_QUERY_ATTEMPT", 99)
+    holds = [f"reserve {'ac'[leg % 2]} b {leg + 1} id=t{leg} timeout={3 if leg < 6 else 60}" for leg in range(10)]
+    history = f"post a b 1 id=first + {CHAIN.join(holds)}\ncommit a b 2 id=part of=t4 flags=KEEP_REST"
+
+    async def scenario(cluster):
+        await asyncio.sleep(3.01)
+        assert "reserved 16/0" in await cluster.send("read a")
+        await asyncio.sleep(1)
+        assert [node.replica.machine.book.open_reservation_count for node in cluster.simulated.nodes] == [2, 4, 2]
+
+    run_scenario(HOMES, f"{ACCOUNTS}\n{history}", scenario)
+
+
 def test_steps_that_exceed_the_size_of_a_response_get_their_outcomes_from_retries(monkeypatch):
     monkeypatch.setattr(stored_responses, "LONG_CHAIN_LEGS_PER_CALL_MAX", 20)
 

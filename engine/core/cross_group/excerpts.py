@@ -17,12 +17,17 @@ from collections.abc import Iterable
 from typing import Final
 
 from engine.core.cross_group.plan import LegGroups, PlannedTransaction, TransactionPlan, build_transaction
-from engine.core.cross_group.states import TransactionState
+from engine.core.cross_group.states import State, TransactionState
 from engine.core.formats.records import RECORD_BYTES
 
 PROBE_ATTEMPT: Final = 1
 SHORT_CHAIN_LEGS_MAX: Final = 8
 """The longest chain that a group repeats in any number of responses to one request."""
+
+
+def is_long_held_chain(logged: TransactionState) -> bool:
+    """Return whether a state describes a long chain that has taken effect and has opened reservations."""
+    return logged.state is State.HELD and logged.transaction.leg_count > SHORT_CHAIN_LEGS_MAX
 
 
 def build_excerpt(logged: TransactionState, leg: int) -> TransactionState:

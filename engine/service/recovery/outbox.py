@@ -159,9 +159,7 @@ class Outbox:
         commands_max = self._commands_max[queue is self._reserving] if self.is_responsive else PROBE_COMMANDS_MAX
         batch = [queue.popleft()]
         rows = _count_rows(batch[0].command)
-        while queue and (
-            len(batch) < commands_max or _continues_expiry(batch[-1].command, queue[0].command, commands_max)
-        ):
+        while queue and len(batch) < commands_max:
             rows += _count_rows(queue[0].command)
             if rows > REQUEST_ROWS_MAX:
                 break
@@ -190,12 +188,6 @@ class Outbox:
 def _count_rows(command: StepCommand) -> int:
     """Return the most transfers that a command can carry."""
     return 1 if command.step is Step.EXPIRE else command.transaction.leg_count
-
-
-def _continues_expiry(previous: StepCommand, command: StepCommand, commands_max: int) -> bool:
-    """Return whether a command may join a full request, because the group reads its chain once per request."""
-    is_same_chain = command.step is Step.EXPIRE and command.transaction is previous.transaction
-    return is_same_chain and commands_max == REQUEST_COMMANDS_MAX
 
 
 def _is_step_specific(fault: Fault) -> bool:

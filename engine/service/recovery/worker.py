@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
+from engine.core.cross_group.chain_expiries import build_reservation_query, list_expiry_steps
 from engine.core.cross_group.driver import UNEXPLAINED_ABORT, DriverContext, next_steps
 from engine.core.cross_group.plan import contains_original
 from engine.core.cross_group.states import State, Step, StepCommand, TransactionState
@@ -32,7 +33,12 @@ from engine.service.recovery.outbox import (
     SendSteps,
 )
 from engine.service.replica import Replica
-from engine.storage.cross_group.open_transactions import COORDINATOR_COLUMN, REFERENCE_COLUMNS, OpenReferences
+from engine.storage.cross_group.open_transactions import (
+    COORDINATOR_COLUMN,
+    REFERENCE_COLUMNS,
+    OpenReferences,
+    OpenTransaction,
+)
 from engine.storage.cross_group.open_transactions import POSITION_COLUMN as OPEN_POSITION
 
 LOG: Final = logging.getLogger(__name__)
@@ -75,6 +81,13 @@ class RecoverableTransaction(NamedTuple):
     """
     logged: TransactionState
     """The transaction's state as this group has logged it."""
+    overdue_legs: tuple[int, ...] = ()
+    """The legs of a long chain whose reservations are overdue (`engine.core.cross_group.chain_expiries`)."""
+
+    @classmethod
+    def from_stored(cls, stored: OpenTransaction) -> "RecoverableTransaction":
+        """Convert the store's description of an open transaction."""
+        return cls(stored.position, stored.deadline_ns, stored.stored_state, stored.overdue_legs)
 
 
 ReadPage = Callable[[int, int, Set[int]], Awaitable[Sequence[RecoverableTransaction]]]
@@ -100,10 +113,10 @@ class _RecoveryAttempt:
     Each command is sent once per attempt. The next scan may send it again.
     """
 
-    __slots__ = ("begun_ns", "facts", "opened", "outstanding", "sent", "states", "unheard", "waits_for")
+    __slots__ = ("begun_ns", "facts", "group", "opened", "outstanding", "sent", "states", "unheard", "waits_for")
 
     def __init__(self, transaction: RecoverableTransaction, facts: DriverContext, group: int, started_ns: int) -> None:
-        self.opened, self.facts, self.begun_ns = transaction, facts, started_ns
+        self.opened, self.facts, self.group, self.begun_ns = transaction, facts, group, started_ns
         self.states: dict[int, TransactionState] = {group: transaction.logged}
         self.sent: set[_CommandKey] = set()
         self.outstanding = 0
@@ -129,12 +142,20 @@ class _RecoveryAttempt:
         as sent.
         """
         new_commands = []
-        for command in () if self.unheard else next_steps(self.opened.logged.transaction, self.states, self.facts):
+        for command in () if self.unheard else self._choose_commands():
             key = (command.step, command.group, command.transaction.digest, command.leg, command.attempt_ns)
             if key not in self.sent:
                 self.sent.add(key)
                 new_commands.append(command)
         return new_commands
+
+    def _choose_commands(self) -> Sequence[StepCommand]:
+        transaction, legs = self.opened.logged.transaction, self.opened.overdue_legs
+        if not legs:
+            return next_steps(transaction, self.states, self.facts)
+        if (reported := self.states.get(transaction.coordinator)) is None:
+            return [build_reservation_query(transaction, legs)]
+        return list_expiry_steps(transaction, legs, self.group, reported)
 
     def command_timestamp(self, command: StepCommand) -> int:
         """Return the timestamp to send with a command."""
@@ -594,11 +615,12 @@ class OpenTransactionPager:
                 remaining_references, [min(TRANSACTIONS_PER_JOB_MAX, count - len(transactions))]
             )
             machine = self._replica.machine
-            for found in await run_on_readable(self._replica.applier, machine, machine.describe_open, chunk):
-                cursor = max(found.position, found.end_position - 1)
-                transactions.append(RecoverableTransaction(cursor, found.deadline_ns, found.stored_state))
-            if transactions:
-                remaining_references = _select_after(remaining_references, transactions[-1].position)
+            for stored in await run_on_readable(self._replica.applier, machine, machine.describe_open, chunk):
+                transaction = RecoverableTransaction.from_stored(stored)
+                if stored.overdue_legs and transactions and transactions[-1].logged is transaction.logged:
+                    legs = transactions.pop().overdue_legs + transaction.overdue_legs  # The chain spans two jobs.
+                    transaction = transaction._replace(overdue_legs=legs)
+                transactions.append(transaction)
         return transactions
 
 

@@ -11,12 +11,14 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.cross_group.excerpts import is_long_held_chain
 from engine.core.cross_group.states import TransactionState
 from engine.core.formats.log_record import RULES_3
 from engine.core.formats.records import Words
 from engine.core.kernel.arrays import REMOTE_DEADLINE_COUNT, RESERVATION_HIGH_WATER, TRANSACTION_HIGH_WATER
 from engine.core.ledger_state import LedgerState
-from engine.storage.cross_group.transaction_states import StateSpan, TransactionStateReader
+from engine.storage.cross_group.held_chains import StateSpan
+from engine.storage.cross_group.transaction_states import TransactionStateReader
 from engine.storage.jit import LOW_16_MASK, LOW_32_MASK, SHIFT_32, entry, helper
 from engine.storage.journal.journal import Journal
 
@@ -50,8 +52,8 @@ class OpenTransaction(NamedTuple):
 
     If false, the amount was computed under the older rules. See `engine.core.cross_group.required_funds`.
     """
-    end_position: int = 0
-    """For a chain of reservations, the position after all of them, so that a scan can skip the others."""
+    overdue_legs: tuple[int, ...] = ()
+    """The legs of a long chain whose reservations are overdue. `stored_state` then has no reservations."""
 
 
 def list_open_transaction_ages(book: LedgerState) -> Words:
@@ -339,10 +341,21 @@ def describe_oldest_open(
     ]
     positions = oldest_references[:, POSITION_COLUMN].tolist()
     spans = dict(zip(sorted(positions), state_reader.read_spans(sorted(positions)), strict=True))
-    return [
-        OpenTransaction(spans[position].state, deadline_ns, position)
-        for position, deadline_ns in zip(positions, deadlines, strict=True)
-    ]
+
+    @cache
+    def list_overdue_legs(positions: range, first_position: int) -> tuple[int, ...]:
+        rows, row_positions = -1 - open_references[:, 0], open_references[:, POSITION_COLUMN]
+        rows = rows[(row_positions >= positions.start) & (row_positions < positions.stop)]
+        return tuple(np.unique(state_reader.find_first_positions(reservations[rows, 0:2]) - first_position).tolist())
+
+    def describe(position: int, deadline_ns: int) -> OpenTransaction:
+        state, span_positions = spans[position]
+        if not is_long_held_chain(state):
+            return OpenTransaction(state_reader.add_reservations(state), deadline_ns, position)
+        legs = list_overdue_legs(span_positions, state.position)
+        return OpenTransaction(state, deadline_ns, position, overdue_legs=legs)
+
+    return list(map(describe, positions, deadlines))
 
 
 def list_open_transactions(
@@ -479,17 +492,21 @@ class OpenTransactionLister:
             nonlocal span
             if span is None or position not in span.positions:
                 span = self._state_reader.read_reservation_span(position, find_first_positions()[position])
+                if not is_long_held_chain(span.state):
+                    span = span._replace(state=self._state_reader.add_reservations(span.state))
             return span.state
 
         for row in rows.tolist():
             position, deadline_ns = row[_POSITION_WORD], row[10]
             change_key = row[6] | row[7] << 64 | row[_OPEN_WORD] << 128
             state = self._reservation_cache.get_or_read(position, change_key, read_state)
-            end_position = span.positions.stop if span and len(state.transaction.reservation_legs) > 1 else 0
-            previous_entry = transactions.get(state.transaction.transaction_id)
-            deadline_ns = deadline_ns if previous_entry is None else min(previous_entry.deadline_ns, deadline_ns)
+            legs: tuple[int, ...] = (
+                (find_first_positions()[position] - state.position,) if is_long_held_chain(state) else ()
+            )
+            if previous := transactions.get(state.transaction.transaction_id):
+                deadline_ns, legs = min(previous.deadline_ns, deadline_ns), previous.overdue_legs + legs
             transactions[state.transaction.transaction_id] = OpenTransaction(
-                state, deadline_ns, position, end_position=end_position
+                state, deadline_ns, position, overdue_legs=legs
             )
         return list(transactions.values())
 

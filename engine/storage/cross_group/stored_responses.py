@@ -5,7 +5,7 @@ Responses for single-leg transactions are built as arrays for a whole batch. All
 Three rules keep many steps that meet one long chain from each receiving a copy of it:
 
 1. A step that needs only one leg receives an excerpt (`engine.core.cross_group.excerpts`).
-2. Of the EXPIRE steps of one chain, only the last receives the chain's state. The others report no state.
+2. An EXPIRE receives no state, and a reservation query only its own legs (`engine.core.cross_group.chain_expiries`).
 3. After `LONG_CHAIN_LEGS_PER_CALL_MAX`, a step that would receive more legs than it has is reported as in doubt.
 """
 
@@ -17,9 +17,10 @@ import numpy.typing as npt
 from engine.core.batch_io import NO_POSITION
 from engine.core.bounds import CHAIN_LEGS_MAX
 from engine.core.code_sets import is_one_of
+from engine.core.cross_group.chain_expiries import RESERVATION_QUERY_ATTEMPT
 from engine.core.cross_group.excerpts import PROBE_ATTEMPT, SHORT_CHAIN_LEGS_MAX, build_excerpt
 from engine.core.cross_group.states import State, Step
-from engine.core.cross_group.step_record import sparse_amounts
+from engine.core.cross_group.step_record import StepRecord, sparse_amounts
 from engine.core.cross_group.step_responses import (
     IN_DOUBT,
     ON_RECORD,
@@ -63,12 +64,18 @@ class StoredStateResponder:
         """Keep references to the transaction state reader and the journal."""
         self._state_reader, self._journal = state_reader, journal
 
-    def respond_by_id(self, steps: npt.NDArray[np.void]) -> StepResponses:
-        """Respond to each two-phase commit step with the state stored under its transaction id.
-
-        `steps` has one element of dtype `STEP` per step.
-        """
-        return self.respond_by_position(steps, self._find_first_positions(steps))
+    def respond_by_id(self, record: StepRecord) -> StepResponses:
+        """Respond to each two-phase commit step with the state stored under its transaction id."""
+        steps, positions = record.steps, self._find_first_positions(record.steps)
+        is_query = (steps["attempt"] == RESERVATION_QUERY_ATTEMPT) & (steps["step"] == _ASK)
+        if not is_query.any():
+            return self.respond_by_position(steps, positions)
+        responses = self.respond_by_position(steps, np.where(is_query, _NO_POSITION, positions))
+        reservations = self._state_reader.read_reservation_states(record.rows[np.repeat(is_query, steps["rows"])])
+        reports = blank_step_responses(int(is_query.sum()))._replace(reservations=reservations)
+        reports.entries["state"], reports.entries["flags"] = State.HELD, ON_RECORD
+        reports.entries["holds"], reports.entries["digest"] = steps["rows"][is_query], steps["digest"][is_query]
+        return merge_responses(responses, np.flatnonzero(is_query), reports)
 
     def _find_first_positions(self, steps: npt.NDArray[np.void]) -> npt.NDArray[np.uint64]:
         """For each two-phase commit step, return the position of the row that owns, binds or fences its id."""
@@ -112,7 +119,7 @@ class StoredStateResponder:
         """
         blank_responses = blank_step_responses(len(steps))
         blank_responses.entries["flags"] = ON_RECORD
-        located_indexes = np.flatnonzero((positions != _NO_POSITION) & ~_mask_superseded_expiries(steps))
+        located_indexes = np.flatnonzero((positions != _NO_POSITION) & ~mask_long_chain_expiries(steps))
         if not len(located_indexes):
             return blank_responses
         distinct_positions, index = np.unique(positions[located_indexes], return_inverse=True)
@@ -163,7 +170,9 @@ class StoredStateResponder:
                 states[index] = ReportedState(build_excerpt(logged, leg), ON_RECORD, step["digest"].tobytes())
             elif (extra_legs := max(0, leg_count - int(step["legs"])) if is_long else 0) <= spare_legs:
                 spare_legs -= extra_legs
-                states[index] = ReportedState(logged, ON_RECORD, step["digest"].tobytes())
+                states[index] = ReportedState(
+                    self._state_reader.add_reservations(logged), ON_RECORD, step["digest"].tobytes()
+                )
         return build_step_responses(states)
 
     def _respond_withdrawn(self, steps: npt.NDArray[np.void], positions: npt.NDArray[np.uint64]) -> StepResponses:
@@ -237,17 +246,9 @@ class StoredStateResponder:
 
 
 def mask_long_chain_expiries(steps: npt.NDArray[np.void]) -> npt.NDArray[np.bool_]:
-    """Return which steps, of dtype `STEP`, expire a reservation of a long chain, and may therefore receive no state."""
+    """Return which steps, of dtype `STEP`, expire a reservation of a long chain, and therefore receive no state."""
     is_expiry: npt.NDArray[np.bool_] = (steps["legs"] > SHORT_CHAIN_LEGS_MAX) & (steps["step"] == Step.EXPIRE)
     return is_expiry
-
-
-def _mask_superseded_expiries(steps: npt.NDArray[np.void]) -> npt.NDArray[np.bool_]:
-    """Return which steps expire a reservation of a long chain that a later EXPIRE step concerns too."""
-    is_superseded = mask_long_chain_expiries(steps)
-    if len(indexes := np.flatnonzero(is_superseded)[::-1]):
-        is_superseded[indexes[np.unique(steps["digest"][indexes], return_index=True)[1]]] = False
-    return is_superseded
 
 
 def merge_responses(

@@ -35,6 +35,7 @@ from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX, Outcome
 from engine.core.reshard_history import ReshardView
 from engine.exit_codes import ExitCode, require
 from engine.storage.cold.id_matches import narrow_by_id_checks, narrow_to_ends, narrow_to_first_rows
+from engine.storage.cross_group.held_chains import HeldChainCache, StateSpan
 from engine.storage.ids.index import IdempotencyIndex
 from engine.storage.journal.block import Block
 from engine.storage.journal.journal import Journal
@@ -101,13 +102,6 @@ class IdOwner(NamedTuple):
     """The position of the latest withdrawn prepare, if no row owns the id. It binds the id to its chain."""
 
 
-class StateSpan(NamedTuple):
-    """A transaction's state, and the journal positions of one of its steps or of its local rows."""
-
-    state: TransactionState
-    positions: range
-
-
 class TransactionStateReader:
     """Reads this group's state for cross-group transactions from the journal, the id index and the ledger state.
 
@@ -122,6 +116,7 @@ class TransactionStateReader:
 
         A cross-group transaction is spread over two or three blocks, which also hold the transactions logged around it.
         """
+        self._held_chains, self._held_chains_view = HeldChainCache(), book.reshard_view
 
     @property
     def _group(self) -> int:
@@ -355,7 +350,13 @@ class TransactionStateReader:
         A local transfer or chain is reported as a transaction that involves only this group, and a withdrawn prepare
         as RELEASED. To read many transactions, pass the result of `find_ending_positions`, which saves a search each.
         """
-        return self.read_span(position, ending_positions).state
+        return self.add_reservations(self.read_span(position, ending_positions).state)
+
+    def add_reservations(self, state: TransactionState) -> TransactionState:
+        """Return a span's state with the current states of its reservations, if it has opened any."""
+        if state.state is not State.HELD:
+            return state
+        return state._replace(reservations=self._read_transaction_reservations(state.transaction))
 
     def read_spans(
         self, positions: Iterable[int], ending_positions: Mapping[int, int] | None = None
@@ -368,30 +369,40 @@ class TransactionStateReader:
             yield span
 
     def read_span(self, position: int, ending_positions: Mapping[int, int] | None = None) -> StateSpan:
-        """Return the result of `state_at`, together with the neighboring positions that have the same result."""
+        """Return the result of `state_at` without reservations, and the neighboring positions with the same result."""
+        return self._find_held_chain(position) or self._held_chains.add(self._decode_span(position, ending_positions))
+
+    def _find_held_chain(self, position: int) -> StateSpan | None:
+        if self._held_chains_view is not self._book.reshard_view:
+            self._held_chains, self._held_chains_view = HeldChainCache(), self._book.reshard_view
+        return self._held_chains.find(position)
+
+    def _decode_span(self, position: int, ending_positions: Mapping[int, int] | None) -> StateSpan:
         block, record, row_index = self._locate_row(position)
         if record is None or not block.rows[row_index, 15] >> STEP_SHIFT:
             state = self._local_state(block, row_index)
             return StateSpan(state, range(state.position, state.position + state.transaction.leg_count))
         step = _extract_step(block, record, row_index)
         if Step(int(step.rows[0, 15] >> STEP_SHIFT)) in _NON_FIRST_STEPS:
-            state = self.state_at(int(self.find_first_positions(step.transaction_id, include_withdrawn=True)[0]))
+            state = self.read_span(int(self.find_first_positions(step.transaction_id, include_withdrawn=True)[0])).state
         else:
-            state = self._build_full_state(step, ending_position=(ending_positions or {}).get(step.first_position))
+            state = self._build_state(step, ending_position=(ending_positions or {}).get(step.first_position))
         return StateSpan(state, range(step.first_position, step.first_position + len(step.rows)))
 
     def read_reservation_span(self, position: int, first_position: int) -> StateSpan:
         """Return `read_span` of an open reservation without any search, given the position that owns its id."""
+        if span := self._find_held_chain(position):
+            return span
         step = self._find_step_at(position)
         if step is None or step["step"] != Step.HOLD:  # This group took the reservation over in a cutover.
             return self.read_span(position)
         hold = self._read_step(position)
-        state = self._build_full_state(self._read_step(first_position), ending_position=position)
-        return StateSpan(state, range(hold.first_position, hold.first_position + len(hold.rows)))
+        state = self._build_state(self._read_step(first_position), ending_position=position)
+        return self._held_chains.add(StateSpan(state, range(hold.first_position, hold.first_position + len(hold.rows))))
 
     def prepared_state_at(self, position: int) -> TransactionState:
         """Return the state of the transaction that starts at a journal position. It must be prepared and still open."""
-        return self._build_full_state(self._read_step(position), State.RESERVED)
+        return self._build_state(self._read_step(position), State.RESERVED)
 
     def _locate_row(self, position: int) -> tuple[Block, StepRecord | None, int]:
         for block, record in self._cached_blocks:
@@ -412,10 +423,10 @@ class TransactionStateReader:
             raise AssertionError(f"the row at position {position} does not belong to a cross-group step")
         return _extract_step(block, record, row_index)
 
-    def _build_full_state(
+    def _build_state(
         self, step: _StoredStep, state: State | None = None, ending_position: int | None = None
     ) -> TransactionState:
-        """Return the full state of a cross-group transaction, given its first two-phase commit step in this group.
+        """Return a cross-group transaction's state without reservations, given its first step in this group.
 
         Pass `state`, or the position of the step that ended a prepared transaction, if it is already known.
         """
@@ -451,12 +462,7 @@ class TransactionStateReader:
         stored_state = TransactionState(
             transaction, state, tuple(amounts), tuple(released_amounts) if any(released_amounts) else ()
         )
-        stored_state = stored_state._replace(position=position, timestamp_ns=timestamp_ns)
-        return (
-            stored_state._replace(reservations=self._read_transaction_reservations(transaction))
-            if state is State.HELD
-            else stored_state
-        )
+        return stored_state._replace(position=position, timestamp_ns=timestamp_ns)
 
     def _replan_after_resharding(
         self, reshard_history: ReshardView, rows: Words, position: int, transaction: PlannedTransaction
@@ -529,8 +535,7 @@ class TransactionStateReader:
     def read_reservation_states(self, rows: Words) -> npt.NDArray[np.void]:
         """Return the current states, dtype `STEP_RESERVATION`, of cross-group reservations, given their journal rows.
 
-        `rows` has shape (n, 16). Each reservation must be its transaction's only leg, and this group must own one of
-        its accounts.
+        `rows` has shape (n, 16). This group must coordinate each reservation, or own one of its accounts.
         """
         ids = np.ascontiguousarray(rows[:, 0:2])
         table_rows, totals = self._book.find_reservations(ids), self._ids.read_dependent_totals(ids)
@@ -563,12 +568,8 @@ class TransactionStateReader:
         if reason not in (Outcome.POSTED, Outcome.ACCOUNT_UPDATED):
             return stored_state._replace(reason=reason, leg=leg)
         state = State.POSTED if transaction.coordinator == self._group else State.COMMITTED
-        stored_state = stored_state._replace(state=state, amounts=tuple(_words_to_amounts(rows[:, 6:8])))
-        return (
-            stored_state._replace(state=State.HELD, reservations=self._read_transaction_reservations(transaction))
-            if transaction.reservation_legs
-            else stored_state
-        )
+        state = State.HELD if transaction.reservation_legs else state
+        return stored_state._replace(state=state, amounts=tuple(_words_to_amounts(rows[:, 6:8])))
 
 
 _NON_FIRST_STEPS: Final = frozenset({Step.COMMIT, Step.HOLD, Step.RELEASE, Step.EXPIRE})
