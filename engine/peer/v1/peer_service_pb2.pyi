@@ -1,6 +1,7 @@
 from postingengine.v1 import admin_service_pb2 as _admin_service_pb2
 from postingengine.v1 import types_pb2 as _types_pb2
 from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from collections.abc import Iterable as _Iterable, Mapping as _Mapping
@@ -8,29 +9,92 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
+class PartKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    PART_KIND_UNSPECIFIED: _ClassVar[PartKind]
+    PART_KIND_STEPS: _ClassVar[PartKind]
+    PART_KIND_RUNS: _ClassVar[PartKind]
+    PART_KIND_TRANSFERS: _ClassVar[PartKind]
+    PART_KIND_ORIGINALS: _ClassVar[PartKind]
+    PART_KIND_ACCOUNT_FLAGS: _ClassVar[PartKind]
+PART_KIND_UNSPECIFIED: PartKind
+PART_KIND_STEPS: PartKind
+PART_KIND_RUNS: PartKind
+PART_KIND_TRANSFERS: PartKind
+PART_KIND_ORIGINALS: PartKind
+PART_KIND_ACCOUNT_FLAGS: PartKind
+
 class StepRequest(_message.Message):
-    __slots__ = ("cluster_id", "group", "placement_epoch", "rows", "steps", "attempt")
+    __slots__ = ("cluster_id", "group", "placement_epoch", "rows", "steps", "attempt", "parts")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
     PLACEMENT_EPOCH_FIELD_NUMBER: _ClassVar[int]
     ROWS_FIELD_NUMBER: _ClassVar[int]
     STEPS_FIELD_NUMBER: _ClassVar[int]
     ATTEMPT_FIELD_NUMBER: _ClassVar[int]
+    PARTS_FIELD_NUMBER: _ClassVar[int]
     cluster_id: str
     group: int
     placement_epoch: int
     rows: bytes
     steps: bytes
     attempt: int
-    def __init__(self, cluster_id: _Optional[str] = ..., group: _Optional[int] = ..., placement_epoch: _Optional[int] = ..., rows: _Optional[bytes] = ..., steps: _Optional[bytes] = ..., attempt: _Optional[int] = ...) -> None: ...
+    parts: _containers.RepeatedCompositeFieldContainer[RequestPart]
+    def __init__(self, cluster_id: _Optional[str] = ..., group: _Optional[int] = ..., placement_epoch: _Optional[int] = ..., rows: _Optional[bytes] = ..., steps: _Optional[bytes] = ..., attempt: _Optional[int] = ..., parts: _Optional[_Iterable[_Union[RequestPart, _Mapping]]] = ...) -> None: ...
 
-class StepResponse(_message.Message):
-    __slots__ = ("answers", "log_index")
+class RequestPart(_message.Message):
+    __slots__ = ("kind", "row_count", "payload", "placement_epoch", "attempt", "callers", "caller_rows", "texts", "ids_claimed", "split_epoch", "is_tentative", "is_bulk", "is_shared")
+    KIND_FIELD_NUMBER: _ClassVar[int]
+    ROW_COUNT_FIELD_NUMBER: _ClassVar[int]
+    PAYLOAD_FIELD_NUMBER: _ClassVar[int]
+    PLACEMENT_EPOCH_FIELD_NUMBER: _ClassVar[int]
+    ATTEMPT_FIELD_NUMBER: _ClassVar[int]
+    CALLERS_FIELD_NUMBER: _ClassVar[int]
+    CALLER_ROWS_FIELD_NUMBER: _ClassVar[int]
+    TEXTS_FIELD_NUMBER: _ClassVar[int]
+    IDS_CLAIMED_FIELD_NUMBER: _ClassVar[int]
+    SPLIT_EPOCH_FIELD_NUMBER: _ClassVar[int]
+    IS_TENTATIVE_FIELD_NUMBER: _ClassVar[int]
+    IS_BULK_FIELD_NUMBER: _ClassVar[int]
+    IS_SHARED_FIELD_NUMBER: _ClassVar[int]
+    kind: PartKind
+    row_count: int
+    payload: bytes
+    placement_epoch: int
+    attempt: int
+    callers: _containers.RepeatedScalarFieldContainer[str]
+    caller_rows: _containers.RepeatedScalarFieldContainer[int]
+    texts: bytes
+    ids_claimed: bool
+    split_epoch: int
+    is_tentative: bool
+    is_bulk: bool
+    is_shared: bool
+    def __init__(self, kind: _Optional[_Union[PartKind, str]] = ..., row_count: _Optional[int] = ..., payload: _Optional[bytes] = ..., placement_epoch: _Optional[int] = ..., attempt: _Optional[int] = ..., callers: _Optional[_Iterable[str]] = ..., caller_rows: _Optional[_Iterable[int]] = ..., texts: _Optional[bytes] = ..., ids_claimed: _Optional[bool] = ..., split_epoch: _Optional[int] = ..., is_tentative: _Optional[bool] = ..., is_bulk: _Optional[bool] = ..., is_shared: _Optional[bool] = ...) -> None: ...
+
+class PartResponse(_message.Message):
+    __slots__ = ("answers", "log_index", "fault", "must_wait")
     ANSWERS_FIELD_NUMBER: _ClassVar[int]
     LOG_INDEX_FIELD_NUMBER: _ClassVar[int]
+    FAULT_FIELD_NUMBER: _ClassVar[int]
+    MUST_WAIT_FIELD_NUMBER: _ClassVar[int]
     answers: bytes
     log_index: int
-    def __init__(self, answers: _Optional[bytes] = ..., log_index: _Optional[int] = ...) -> None: ...
+    fault: bytes
+    must_wait: bool
+    def __init__(self, answers: _Optional[bytes] = ..., log_index: _Optional[int] = ..., fault: _Optional[bytes] = ..., must_wait: _Optional[bool] = ...) -> None: ...
+
+class StepResponse(_message.Message):
+    __slots__ = ("answers", "log_index", "parts", "format_level")
+    ANSWERS_FIELD_NUMBER: _ClassVar[int]
+    LOG_INDEX_FIELD_NUMBER: _ClassVar[int]
+    PARTS_FIELD_NUMBER: _ClassVar[int]
+    FORMAT_LEVEL_FIELD_NUMBER: _ClassVar[int]
+    answers: bytes
+    log_index: int
+    parts: _containers.RepeatedCompositeFieldContainer[PartResponse]
+    format_level: int
+    def __init__(self, answers: _Optional[bytes] = ..., log_index: _Optional[int] = ..., parts: _Optional[_Iterable[_Union[PartResponse, _Mapping]]] = ..., format_level: _Optional[int] = ...) -> None: ...
 
 class MakeBucketsRequest(_message.Message):
     __slots__ = ("cluster_id", "group", "rows", "attempt", "not_before")
