@@ -2,7 +2,7 @@
 a standby.
 """
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from engine.config import group_config
@@ -11,7 +11,6 @@ from engine.exit_codes import EngineStopped
 from engine.replication.interface import ComparedClock, ReplicatedLog
 from engine.replication.new_group_log import NewGroupLog, NewGroupSnapshotStore
 from engine.replication.raft.boot import ReplicaPlacement, convert_to_raft_log, has_peers, real_environment
-from engine.replication.raft.cpu_pinning import EventLoopPinner, is_pinning_enabled
 from engine.replication.raft.log import RaftLog
 from engine.replication.raft.settings import RaftSettings
 from engine.replication.raft.snapshot import SnapshotStore
@@ -19,7 +18,7 @@ from engine.replication.single_replica_log import SingleLogLimits, SingleReplica
 from engine.replication.transport.transport import AsyncioTransport, PeerSecurity
 from engine.replication.wal.disk import Disk
 from engine.replication.wal.segment_format import LogOwner as LogIdentity
-from engine.rpc.security.certificates import certificate_uris, is_loopback, node_name, spiffe_uri
+from engine.rpc.security.certificates import certificate_uris, node_name, spiffe_uri
 from engine.service.replica_identity import GroupAddresses, ReplicaIdentity
 from engine.service.snapshots import StoreSnapshots
 from engine.service.standby import ArchiveLog
@@ -89,7 +88,7 @@ def _build_raft_log(
 ) -> RaftLog:
     placement = ReplicaPlacement(place.config.cluster_id, place.group, place.replica.id, tuple(members.peers))
     convert_to_raft_log(placement, folder.path / LOG_FOLDER, disk)
-    limits, pinner = place.config.limits, build_pinner(place.group, members.peers.values())
+    limits = place.config.limits
     return RaftLog(
         placement,
         folder.path / LOG_FOLDER,
@@ -100,15 +99,9 @@ def _build_raft_log(
             retained_bytes_min=limits.log_retained_bytes_min, retained_bytes_max=limits.log_retained_bytes_max
         ),
         machine=real_environment()._replace(
-            segment_bytes=_choose_segment_bytes(place), disk=disk, clock=clock, addresses=members, pinner=pinner
+            segment_bytes=_choose_segment_bytes(place), disk=disk, clock=clock, addresses=members
         ),
     )
-
-
-def build_pinner(group: int, peer_addresses: Iterable[tuple[str, int]]) -> EventLoopPinner | None:
-    """Return a pinner for the event loop if pinning is enabled and the whole group runs on this machine."""
-    is_local = all(is_loopback(host) for host, _ in peer_addresses)
-    return EventLoopPinner(group) if is_local and is_pinning_enabled() else None
 
 
 def peer_security(place: ReplicaIdentity) -> PeerSecurity | None:

@@ -54,9 +54,6 @@ class SimulatedTransport:
 
     send_now = send
 
-    def expect(self, peer: str, message: AnyMessage) -> None:
-        """Do nothing, because this hint only saves time."""
-
     def writable(self, peer: str) -> bool:
         return peer in self.connected and self.network.queued[self.replica, peer] < QUEUED_FRAMES_MAX
 

@@ -16,7 +16,6 @@ import msgspec
 
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.replication.interface import ComparedClock, KnownAddresses
-from engine.replication.raft.cpu_pinning import EventLoopPinner
 from engine.replication.raft.identity import (
     IDENTITY_FILE,
     DiskFiles,
@@ -66,8 +65,6 @@ class HostEnvironment(NamedTuple):
     """The clock to compare with the peers' clocks, or None to skip the comparison."""
     addresses: KnownAddresses | None = None
     """The service addresses to exchange with peers, or None to exchange none."""
-    pinner: EventLoopPinner | None = None
-    """Keeps the event loop off the CPU of a peer on the same machine. None leaves the choice to the scheduler."""
 
 
 class OpenedLog(NamedTuple):

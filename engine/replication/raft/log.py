@@ -407,8 +407,6 @@ class TransportListener:
         components: RaftComponents,
         inbox: MessageDispatcher,
         scheduler: TurnScheduler,
-        single: SingleRecordPath,
-        delivery: RecordDelivery,
         deliver: Callable[[], None],
     ) -> None:
         """Keep the components that transport events are forwarded to.
@@ -416,7 +414,7 @@ class TransportListener:
         `deliver` is called after the short path has handled a message, to pass committed records to the service and
         run their callbacks.
         """
-        self._single, self._delivery, self._deliver = single, delivery, deliver
+        self._deliver = deliver
         self._components, self._inbox, self._scheduler = components, inbox, scheduler
         self._core, self._sender, self._leadership_transfer = (
             components.core,
@@ -465,10 +463,7 @@ class TransportListener:
         """Dispatch a peer's message, and halt the log if that raises a fatal error."""
         if not self._scheduler.running:
             return
-        has_committed = False
         try:
-            if has_committed := self._single.commit_early(peer, message):
-                self._delivery.advance()
             self._last_message_at_s[peer] = self._now()
             if self._inbox.dispatch(peer, message, payload):
                 self._deliver()
@@ -480,9 +475,7 @@ class TransportListener:
         except Exception as error:
             self._scheduler.halt_on_bug(error)
             raise
-        # After an early commit, the acknowledgement seems to change nothing, but the record's callbacks still need a
-        # turn (`test_the_callback_runs_without_a_tick_on_every_path`).
-        if has_committed or not self._needs_no_turn(peer, message):
+        if not self._needs_no_turn(peer, message):
             self._scheduler.request_turn()
 
     def _needs_no_turn(self, peer: str, message: AnyMessage) -> bool:
@@ -497,13 +490,6 @@ class TransportListener:
 
 CAMPAIGN_DELAY_AFTER_PAUSE_S: Final = 0.05
 """How long a campaign is postponed after a process pause, so that queued leader messages can be read first."""
-STREAM_RECORDS_PER_TICK_MIN: Final = 3
-STREAM_HEARTBEAT_DELAY_S: Final = 0.007
-"""Heartbeats follow their tick by this time if the short path has sent `STREAM_RECORDS_PER_TICK_MIN` records per tick.
-
-Those heartbeats carry all records that the slower followers are missing. One post would otherwise wait for both the
-tick and that work.
-"""
 FOLLOWER_RUN_RECORDS: Final = 16
 """On the short path, a follower delivers committed records after this many have collected, or else in its next turn.
 
@@ -539,7 +525,7 @@ class RaftLog:
         self._role_changes: list[Role] = []
         self._role_listeners: list[Callable[[Role, int], None]] = []
         self._synced_index = 0
-        self._closed = self._built = self._writes_in_turn = self._are_heartbeats_due = False
+        self._closed = self._built = self._writes_in_turn = False
         self._scheduler = TurnScheduler(self._advance, stop_process, self._now)
         self._freshness = StalenessTracker(self._now)
 
@@ -572,7 +558,6 @@ class RaftLog:
         self._closed = True
         await self._step_down()
         self._scheduler.end()
-        self._release_cpu()
         self._pending.end_barriers(self._read_index.cancel_round(), None)
         self._pending.abandon_all()
         self._snapshots_in.close()
@@ -613,12 +598,10 @@ class RaftLog:
         self._electorate, self._changer = components.electorate, components.changer
         self._snapshots_out, self._snapshots_in = components.snapshots_out, components.snapshots_in
         self._catch_up_retention, self._backlog = components.catch_up_retention, components.backlog
-        self._single = SingleRecordPath(components, self._machine.pinner)
+        self._single = SingleRecordPath(components)
         self._inbox = MessageDispatcher(components, self._freshness, self._single)
         self._delivery = RecordDelivery(components, self._pending, self._freshness, apply, self._scheduler.request_turn)
-        self._transport_listener = TransportListener(
-            components, self._inbox, self._scheduler, self._single, self._delivery, self._deliver_now
-        )
+        self._transport_listener = TransportListener(components, self._inbox, self._scheduler, self._deliver_now)
 
     # The `ReplicatedLog` interface.
 
@@ -769,8 +752,6 @@ class RaftLog:
         self._snapshots_in.step()
         self._core.tick(may_campaign=may_campaign)
         self._election.after_tick()
-        if self._machine.pinner is not None:
-            self._machine.pinner.tick()
 
     def _run_leader_turn(self, is_tick: bool) -> None:
         """Run the leader's pass of the Raft event loop: commit, deliver, serve reads, and send and sync new records.
@@ -785,9 +766,6 @@ class RaftLog:
             self._read_index.step()
         if self._read_index.is_busy or self._pending.has_barriers:
             self._serve_barriers()
-        if self._are_heartbeats_due:
-            self._are_heartbeats_due = False
-            self._sender.send_heartbeats()
         self._sender.send_records()
         self._snapshots_out.send_pieces(self._core.term)
         if is_tick or self._leadership_transfer.active:
@@ -869,12 +847,8 @@ class RaftLog:
             raise EngineStopped(ExitCode.FAILED, f"the Raft library wants to send {kind!r}: report this as a bug")
 
     def send_heartbeats(self) -> None:
-        """Send every follower its next log records, or an empty append message as a heartbeat, now or shortly."""
-        proposal_count, self._single.proposal_count = self._single.proposal_count, 0
-        if proposal_count < STREAM_RECORDS_PER_TICK_MIN:
-            self._sender.send_heartbeats()
-        else:
-            self._scheduler.call_later(STREAM_HEARTBEAT_DELAY_S, self._request_heartbeats, 0)
+        """Send every follower its next log records, or an empty append message as a heartbeat."""
+        self._sender.send_heartbeats()
 
     @property
     def quorum_index(self) -> int:
@@ -888,7 +862,6 @@ class RaftLog:
     def role_changed(self, role: Role) -> None:
         """Queue a role change for the listeners. After losing leadership, report pending proposals as unknown."""
         self._role_changes.append(role)
-        self._release_cpu()
         if role is not Role.LEADER:
             self._pending.end_barriers(self._read_index.cancel_round(), None)
             self._pending.abandon_all()
@@ -915,14 +888,6 @@ class RaftLog:
                 self._scheduler.request_turn()
         elif not self._writes_in_turn:  # after an inline write, the current turn acknowledges and delivers
             self._scheduler.request_turn()
-
-    def _request_heartbeats(self, _: int) -> None:
-        self._are_heartbeats_due = True
-        self._scheduler.request_turn()
-
-    def _release_cpu(self) -> None:
-        if self._machine.pinner is not None:
-            self._machine.pinner.release()
 
     def _require_leading(self) -> None:
         if not self._scheduler.running or not self._core.is_leader:

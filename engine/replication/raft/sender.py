@@ -212,8 +212,6 @@ class AppendSender:
         self._announced_commit_index = 0
         self.quorum_index = 0
         """The highest log index that is durable on a majority of the voters."""
-        self.deciding_peer: str | None = None
-        """The follower that `find_deciding_peer` found. It is None after any change to the quorum's inputs."""
         self.followers: dict[str, FollowerState] = {}
         self.set_voters(electorate.other_voters)
 
@@ -229,7 +227,7 @@ class AppendSender:
 
     def begin_term(self) -> None:
         """Reset the state of all followers after this replica has been elected."""
-        self._cached_batch, self.quorum_index, self.deciding_peer = EMPTY_BATCH, 0, None
+        self._cached_batch, self.quorum_index = EMPTY_BATCH, 0
         self._fast_quorum.begin_term()
         for peer in self.followers:
             self.followers[peer] = FollowerState(self._wal.last_index + 1)
@@ -300,7 +298,7 @@ class AppendSender:
     def handle_ack(self, peer: str, ack: Ack) -> None:
         """Update a follower's state from an acknowledgement of the current term."""
         follower = self.followers[peer]
-        follower.learner, self.deciding_peer = ack.learner, None
+        follower.learner = ack.learner
         follower.has_responded |= not ack.learner
         if ack.reset:
             follower.clear_window()
@@ -321,14 +319,12 @@ class AppendSender:
 
     def update_quorum_index(self) -> None:
         """Recompute `quorum_index` from the durable index of each voter."""
-        self.quorum_index, self.deciding_peer = self._compute_quorum_index(), None
-
-    def find_deciding_peer(self, log_index: int) -> str | None:
-        """Return the fastest follower if its acknowledgement of `log_index` would complete that record's quorum."""
-        fastest = self._fast_quorum.fastest
-        is_deciding = fastest and self._compute_quorum_index(fastest[0], log_index) == log_index
-        self.deciding_peer = fastest[0] if is_deciding else None
-        return self.deciding_peer
+        durable_indexes = [self._wal.durable_index]
+        for peer in self._voters:
+            follower = self.followers[peer]
+            durable_indexes.append(0 if follower.learner else follower.match_index)
+        durable_indexes.sort()
+        self.quorum_index = durable_indexes[(len(durable_indexes) - 1) // 2]
 
     def before_tick(self) -> None:
         """Report the followers' recent responses and match indexes to PySyncObj.
@@ -362,16 +358,6 @@ class AppendSender:
         return self._wal.last_index - self.followers[peer].match_index
 
     # Private methods.
-
-    def _compute_quorum_index(self, assumed_peer: str | None = None, assumed_index: int = 0) -> int:
-        """Return the highest index that is durable on a majority, if `assumed_peer` has synced `assumed_index`."""
-        durable_indexes = [self._wal.durable_index]
-        for peer in self._voters:
-            follower = self.followers[peer]
-            match_index = assumed_index if peer == assumed_peer else follower.match_index
-            durable_indexes.append(0 if follower.learner else match_index)
-        durable_indexes.sort()
-        return durable_indexes[(len(durable_indexes) - 1) // 2]
 
     def _announce_commit(self) -> None:
         """Send the new commit index immediately if a large record has just committed, so that followers can apply it.

@@ -7,11 +7,6 @@ nothing to share them with, so each step runs as soon as its event arrives:
 2. Each of those followers writes and syncs the record, and then acknowledges it (`append`).
 3. The acknowledgement that completes the quorum commits and delivers the record (`commit`).
 
-While the leader waits, it works out whether one acknowledgement will complete the quorum, as it does in a group of
-three. That acknowledgement commits the record before the leader updates the follower's state (`commit_early`), so the
-caller does not wait for the update. Any other acknowledgement, a reconnection, a change of voters or a new term cancels
-this prediction.
-
 Each step returns False, having changed nothing, unless all of its conditions hold. The general path then does that
 step. The steps are independent: a record that was proposed on one path can be appended or committed on the other.
 
@@ -26,9 +21,8 @@ from crc32c import crc32c
 
 from engine import short_path
 from engine.replication.raft.components import RaftComponents
-from engine.replication.raft.cpu_pinning import EventLoopPinner
 from engine.replication.transport.frames import ReceivedRecord
-from engine.replication.transport.messages import Ack, AnyMessage, Append
+from engine.replication.transport.messages import Append
 
 _NO_INDEX: Final = -1
 
@@ -36,15 +30,11 @@ _NO_INDEX: Final = -1
 class SingleRecordPath:
     """Sends, syncs, acknowledges and commits a single record without waiting for a turn."""
 
-    def __init__(self, components: RaftComponents, pinner: EventLoopPinner | None) -> None:
+    def __init__(self, components: RaftComponents) -> None:
         self._core, self._log, self._sender = components.core, components.wal.segmented_log, components.sender
-        self._acks, self._transport, self._pinner = components.acks, components.transport, pinner
-        self.proposal_count = 0
-        """The number of records that `propose` has sent since the log last reset this counter."""
+        self._acks, self._transport = components.acks, components.transport
         self._proposed_index = _NO_INDEX
         """The index of the last record that `propose` sent."""
-        self._deciding_ack: Ack | None = None
-        """The acknowledgement of that record, which commits it if it comes from `AppendSender.deciding_peer`."""
 
     def propose(self, record: bytes, log_index: int) -> bool:
         """On the leader, send the record that will be at `log_index`, and append and sync it.
@@ -58,13 +48,6 @@ class SingleRecordPath:
         self._log.append_now(self._core.term, record, checksum)
         self._sender.defer_single(log_index, len(record))
         self._proposed_index = log_index
-        self.proposal_count += 1
-        peer = self._sender.find_deciding_peer(log_index)
-        if peer is not None:
-            self._deciding_ack = _build_voter_ack(self._core.term, log_index)
-            self._transport.expect(peer, self._deciding_ack)
-        if self._pinner is not None:
-            self._pinner.count_record(len(record), is_leader=True)
         return True
 
     def append(self, leader: str, append: Append, records: list[ReceivedRecord]) -> bool:
@@ -83,21 +66,6 @@ class SingleRecordPath:
         due_ack = self._acks.take_due_ack(append.term, self._log.durable_index)
         if due_ack is not None:
             self._transport.send_now(*due_ack)
-            self._transport.expect(leader, _build_voter_ack(append.term, log_index + 1))
-        if self._pinner is not None:
-            self._pinner.count_record(len(record), is_leader=False)
-        return True
-
-    def commit_early(self, peer: str, message: AnyMessage) -> bool:
-        """On the leader, commit the record that `propose` sent, if this message is known to complete its quorum.
-
-        The caller delivers the record, and must then dispatch the message as usual.
-        """
-        if peer != self._sender.deciding_peer or message != self._deciding_ack:
-            return False
-        if not (self._core.is_leader and self._proposed_index == self._log.index.last_index and short_path.is_taken()):
-            return False
-        self._core.commit(self._proposed_index)
         return True
 
     def commit(self) -> bool:
@@ -111,7 +79,3 @@ class SingleRecordPath:
         core.commit(quorum_index)
         self._sender.note_single_committed()
         return True
-
-
-def _build_voter_ack(term: int, log_index: int) -> Ack:
-    return Ack(term, log_index + 1, reset=False, success=True, learner=False)

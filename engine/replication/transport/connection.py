@@ -22,7 +22,7 @@ from engine.replication.transport.frames import (
     encode_frame,
     parse_prefix,
 )
-from engine.replication.transport.messages import AnyMessage, Ping
+from engine.replication.transport.messages import AnyMessage
 
 RECEIVE_BYTES: Final = 64 << 10
 WRITE_BUFFER_BYTES: Final = 8 << 20
@@ -32,7 +32,6 @@ JOIN_BYTES_MAX: Final = 4096
 """Buffers smaller than this are concatenated before a write. Larger ones are not copied."""
 UNKNOWN_PEER_ADVICE: Final = "restrict the peer port to this group's replicas, and check their releases"
 CORRUPT_FRAME_ADVICE: Final = "reconnecting; if this keeps happening, check the network and the memory of both machines"
-_NO_PAYLOAD: Final = memoryview(b"")
 
 
 class ConnectionOwner(Protocol):
@@ -73,10 +72,7 @@ class PeerConnection(asyncio.BufferedProtocol):
         self._owner = owner
         self._now = asyncio.get_running_loop().time
         self._socket: asyncio.Transport | None = None
-        self._received_bytes = bytearray(RECEIVE_BYTES)
-        self._receive_buffer = memoryview(self._received_bytes)
-        self._expected: AnyMessage = Ping()
-        self._expected_frame = encode_frame(self._expected)
+        self._receive_buffer = memoryview(bytearray(RECEIVE_BYTES))
         self._filled = 0
         self._large_frame: memoryview | None = None
         self._large_filled = 0
@@ -119,12 +115,6 @@ class PeerConnection(asyncio.BufferedProtocol):
         try:
             if self._large_frame is not None:
                 self._fill_large(nbytes)
-            elif (
-                nbytes == len(self._expected_frame)
-                and not (self._filled or self._closing or self.peer is None)
-                and self._received_bytes.startswith(self._expected_frame)
-            ):
-                self._owner.received(self, self._expected, _NO_PAYLOAD)
             else:
                 self._filled += nbytes
                 self._parse_frames()
@@ -133,18 +123,12 @@ class PeerConnection(asyncio.BufferedProtocol):
 
     # Methods that the transport calls.
 
-    def expect(self, message: AnyMessage) -> None:
-        """Encode a message without a payload in advance (see `Transport.expect`)."""
-        self._expected, self._expected_frame = message, encode_frame(message)
-
     def send_now(self, message: AnyMessage, payload: Sequence[Buffer] = ()) -> None:
         """Send a small message immediately, after any frames that are queued."""
         if self._outgoing:
             self.flush()
         if self._socket is not None and not self._closing:
-            frame = (
-                self._expected_frame if not payload and message == self._expected else encode_frame(message, payload)
-            )
+            frame = encode_frame(message, payload)
             for buffer in payload:
                 frame += buffer
             self._socket.write(frame)

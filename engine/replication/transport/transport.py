@@ -102,13 +102,6 @@ class Transport(Protocol):
     def send_now(self, peer: str, message: AnyMessage, payload: Sequence[Buffer] = ()) -> None:
         """Send a small message without waiting for `flush`, after the messages that are queued for that peer."""
 
-    def expect(self, peer: str, message: AnyMessage) -> None:
-        """Name the message that will probably be the next one to or from a peer. It must have no payload.
-
-        The transport encodes the message in advance, so that it can later send or recognize the message faster.
-        Any other message is encoded or decoded as usual.
-        """
-
     def writable(self, peer: str) -> bool:
         """Return whether the peer is connected and its write buffer has room."""
 
@@ -179,12 +172,6 @@ class AsyncioTransport:
         connection = self._connections.get(peer)
         if connection is not None:
             connection.send_now(message, payload)
-
-    def expect(self, peer: str, message: AnyMessage) -> None:
-        """Encode the message that will probably be the next one to or from a peer, if the peer is connected."""
-        connection = self._connections.get(peer)
-        if connection is not None:
-            connection.expect(message)
 
     def writable(self, peer: str) -> bool:
         """Return whether the peer is connected and its write buffer has room."""

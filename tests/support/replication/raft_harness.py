@@ -63,9 +63,6 @@ class RecordingTransport:
 
     send_now = send
 
-    def expect(self, peer: str, message: AnyMessage) -> None:
-        """Do nothing, because this hint only saves time."""
-
     def writable(self, peer: str) -> bool:
         return not self.full
 
@@ -124,7 +121,6 @@ class Bench:
         voter: bool = True,
         segment_bytes: int = 64 << 10,
         addresses: KnownAddresses | None = None,
-        pinner=None,
     ) -> None:
         self.loop = VirtualLoop()
         self.members = members
@@ -134,7 +130,7 @@ class Bench:
         self.store = SimulatedStore("a", self.disk, self.rng, self.history)
         self.settings = settings or RaftSettings()
         self.segment_bytes = segment_bytes
-        self.voter, self.addresses, self.pinner = voter, addresses, pinner
+        self.voter, self.addresses = voter, addresses
         self.applied: list[tuple[int, int, bytes]] = []
         self.stopped: list[EngineStopped] = []
         self.apply_raises: Exception | None = None
@@ -146,7 +142,7 @@ class Bench:
         self.worker = SimulatedWorker(self.loop, self.disk, self.rng)
         machine = HostEnvironment(
             self.disk, lambda: self.worker, _at_once, self.loop.time, lambda: 5, self.rng, self.segment_bytes
-        )._replace(addresses=self.addresses, pinner=self.pinner)
+        )._replace(addresses=self.addresses)
         self.log = RaftLog(
             ReplicaPlacement(CLUSTER, GROUP, "a", self.members),
             FOLDER,

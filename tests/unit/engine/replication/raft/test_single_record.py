@@ -1,11 +1,9 @@
-"""Tests the acknowledgements and heartbeats of a leader that proposes records on the short path."""
+"""Tests the acknowledgements of a leader that proposes records on the short path."""
 
 import pytest
 
 from engine import short_path
-from engine.replication.raft.log import STREAM_HEARTBEAT_DELAY_S, STREAM_RECORDS_PER_TICK_MIN
-from engine.replication.raft.sender import AppendSender
-from engine.replication.transport.messages import Ack, Append, StaleTerm
+from engine.replication.transport.messages import Ack, StaleTerm
 from tests.support.replication.raft_harness import Bench
 
 RECORD = b"one payment"
@@ -33,24 +31,11 @@ def propose(leader, callback=lambda _: None):
     return log_index, term
 
 
-def test_the_deciding_acknowledgement_delivers_the_record_before_it_is_dispatched(leader, monkeypatch):
-    log_index, term = propose(leader)
-    delivered_before, handle_ack = [], AppendSender.handle_ack
-
-    def observe(*arguments):
-        delivered_before.extend(leader.applied)
-        handle_ack(*arguments)
-
-    monkeypatch.setattr(AppendSender, "handle_ack", observe)
-    leader.acknowledge("b", log_index)
-    assert delivered_before == leader.applied == [(log_index, term, RECORD)]
-
-
-@pytest.mark.parametrize("choices", [(True, True), (True, False), (False, True), (False, False)])
-def test_the_callback_runs_without_a_tick_on_every_path(leader, choices):
+@pytest.mark.parametrize("switch", [short_path.ALWAYS, short_path.NEVER], ids=["short", "general"])
+def test_the_callback_runs_without_a_tick_on_every_path(leader, switch):
     outcomes = []
     log_index, term = propose(leader, outcomes.append)
-    with short_path.using(iter(choices).__next__):
+    with short_path.using(switch):
         leader.acknowledge("b", log_index)
         leader.run(0.0)
     assert outcomes == [log_index]
@@ -81,8 +66,11 @@ def test_a_follower_that_stopped_voting_cannot_commit_the_record(leader):
 
 
 def test_one_follower_cannot_commit_a_record_that_the_leader_has_not_synced(leader):
-    log_index, _ = leader.log.propose(RECORD, lambda _: None)
-    assert leader.log._sender.find_deciding_peer(log_index) is None
+    leader.worker.delay_s = 1e6
+    log_index, _ = leader.log.propose(RECORD, lambda _: None, at_once=True)
+    leader.acknowledge("b", log_index)
+    leader.run()
+    assert leader.log.status().commit_index == log_index - 1
 
 
 @pytest.mark.parametrize("members", ["abcd", "abcde"])
@@ -100,31 +88,3 @@ def test_a_larger_group_needs_two_acknowledgements(members):
         bench.acknowledge("c", log_index)
     assert bench.applied == [(log_index, term, RECORD)]
     bench.close()
-
-
-def request_heartbeats_after(leader, record_count):
-    """Commit single records with b, request heartbeats, and return a function that lists the later appends to c."""
-    for _ in range(record_count):
-        leader.acknowledge("b", propose(leader)[0])
-    earlier_count = len(leader.list_sent(Append, "c"))
-    leader.log.send_heartbeats()
-    leader.run(0.0)
-    return lambda: [len(append.lengths) for append in leader.list_sent(Append, "c")[earlier_count:]]
-
-
-def test_heartbeats_are_delayed_only_during_a_stream_of_single_records(leader):
-    list_append_sizes = request_heartbeats_after(leader, STREAM_RECORDS_PER_TICK_MIN)
-    assert list_append_sizes() == []
-    leader.run(STREAM_HEARTBEAT_DELAY_S + 0.001)
-    assert list_append_sizes() == [STREAM_RECORDS_PER_TICK_MIN]
-    leader.log._scheduler.request_turn()  # A later turn must not repeat the heartbeat.
-    leader.run(0.0)
-    assert list_append_sizes() == [STREAM_RECORDS_PER_TICK_MIN]
-    assert request_heartbeats_after(leader, 1)() == [1]
-
-
-def test_a_leader_that_stepped_down_sends_no_delayed_heartbeat(leader):
-    list_append_sizes = request_heartbeats_after(leader, STREAM_RECORDS_PER_TICK_MIN)
-    leader.receive("b", StaleTerm(leader.log.status().term + 1))
-    leader.run(STREAM_HEARTBEAT_DELAY_S + 0.001)
-    assert list_append_sizes() == []

@@ -1,24 +1,21 @@
-"""Tests that an expected message changes neither the bytes that are sent nor the messages that are received."""
+"""Tests how a peer connection divides the received bytes into messages."""
 
 from unittest.mock import Mock
-
-import pytest
 
 from engine.replication.transport.connection import PeerConnection
 from engine.replication.transport.frames import encode_frame
 from engine.replication.transport.messages import Ack, Append
 
-EXPECTED, OTHER = Ack(3, 8, False, True, False), Ack(3, 7, False, True, False)
-FRAME = encode_frame(EXPECTED)
+ACK, OTHER = Ack(3, 8, False, True, False), Ack(3, 7, False, True, False)
+FRAME = encode_frame(ACK)
 
 
 def connect(peer="b"):
-    """Return a connection that expects `EXPECTED`, its owner and its socket."""
+    """Return a connection, its owner and its socket."""
     owner, socket = Mock(), Mock()
     connection = PeerConnection(owner, peer)
     connection.connection_made(socket)
     connection.peer = peer
-    connection.expect(EXPECTED)
     return connection, owner, socket
 
 
@@ -32,9 +29,8 @@ def list_received(owner):
     return [(call.args[1], bytes(call.args[2])) for call in owner.received.call_args_list]
 
 
-@pytest.mark.parametrize("second", [EXPECTED, OTHER])
-async def test_messages_arrive_unchanged_wherever_the_reads_end(second):
-    messages = [EXPECTED, second, EXPECTED]
+async def test_messages_arrive_unchanged_wherever_the_reads_end():
+    messages = [ACK, OTHER, ACK]
     data = b"".join(map(encode_frame, messages))
     for first_end in (1, len(FRAME) - 1, len(FRAME), len(FRAME) + 1):
         for second_end in range(first_end + 1, len(data)):
@@ -43,29 +39,22 @@ async def test_messages_arrive_unchanged_wherever_the_reads_end(second):
             assert list_received(owner) == [(message, b"") for message in messages]
 
 
-async def test_a_payload_that_looks_like_the_expected_message_stays_a_payload():
+async def test_a_payload_that_looks_like_a_message_stays_a_payload():
     connection, owner, _ = connect()
     append = Append(3, 0, 0, 0, [3], [len(FRAME)], [0])
     feed(connection, encode_frame(append, [FRAME]), FRAME)
     assert list_received(owner) == [(append, FRAME)]
 
 
-async def test_the_expected_message_cannot_skip_the_handshake():
+async def test_a_message_cannot_skip_the_handshake():
     connection, owner, _ = connect(None)
     feed(connection, FRAME)
-    owner.on_handshake.assert_called_once_with(connection, EXPECTED)
+    owner.on_handshake.assert_called_once_with(connection, ACK)
     owner.received.assert_not_called()
 
 
-async def test_a_closing_connection_drops_the_expected_message():
+async def test_a_closing_connection_drops_messages():
     connection, owner, _ = connect()
     connection.close()
     feed(connection, FRAME)
     owner.received.assert_not_called()
-
-
-@pytest.mark.parametrize("message", [EXPECTED, OTHER])
-async def test_a_message_is_sent_unchanged_whether_or_not_it_was_expected(message):
-    connection, _, socket = connect()
-    connection.send_now(message)
-    socket.write.assert_called_once_with(encode_frame(message))
