@@ -9,7 +9,7 @@ from engine.replication.raft.identity import Membership
 from engine.replication.raft.log import PendingProposals, RaftLog
 from engine.replication.raft.message_filter import AppendResponse, FilteredAppend, MessageFilter, _build_library_append
 from engine.replication.raft.pysyncobj_log import PySyncObjLog
-from engine.replication.raft.read_index import ConfirmedReads, ReadIndex
+from engine.replication.raft.read_index import ReadIndex
 from engine.replication.raft.sender import AppendSender
 from engine.replication.raft.single_record import SingleRecordPath
 from engine.replication.raft.snapshot import IncomingSnapshot, SnapshotReceiver
@@ -118,12 +118,7 @@ def stale_reads() -> AbstractContextManager[None]:
 
 def lonely_reads() -> AbstractContextManager[None]:
     """Make the leader confirm reads without waiting for followers to confirm its leadership."""
-
-    def take_confirmed(self: ReadIndex, applied_index: int) -> ConfirmedReads | None:
-        one, self._round = self._round, None
-        return None if one is None else ConfirmedReads(one.log_index, one.callbacks)
-
-    return patched(ReadIndex, "take_confirmed", take_confirmed)
+    return patched(ReadIndex, "_is_confirmed", lambda self, read_round: True)
 
 
 def lost_callbacks() -> AbstractContextManager[None]:

@@ -136,8 +136,8 @@ class Election:
     def handle_pre_vote_request(self, peer: str, request: PreVoteRequest) -> PreVote:
         """Return the response to a peer's pre-vote request."""
         is_granted = (
-            self._may_vote()
-            and request.term > self._core.term
+            request.term > self._core.term
+            and self._may_vote()
             and not self._core.is_leader
             and not self._leader_is_alive()
             and (request.last_term, request.last_index) >= self._last_record()

@@ -78,8 +78,8 @@ class MessageDispatcher:
     def dispatch(self, peer: str, message: AnyMessage, payload: memoryview) -> bool | None:
         """Pass one message from a peer replica to the handler for its type.
 
-        Returns True if the short path (`single_record`) has handled the message, so that it leaves nothing to write or
-        send. Raises `FrameRefused` for a corrupt payload, or `EngineStopped` for a safety violation.
+        Returns True if the message leaves nothing to write or send, as on the short path (`single_record`).
+        Raises `FrameRefused` for a corrupt payload, or `EngineStopped` for a safety violation.
         """
         if peer in self._components.membership.provisional_peers:
             self._check_provisional_peer(peer, message)
@@ -225,11 +225,13 @@ class MessageDispatcher:
     def _handle_stale_term(self, _: str, message: StaleTerm, __: memoryview) -> None:
         self._components.core.adopt_term(message.term)
 
-    def _handle_pre_vote_request(self, peer: str, request: PreVoteRequest, _: memoryview) -> None:
-        self._components.transport.send(peer, self._components.election.handle_pre_vote_request(peer, request))
+    def _handle_pre_vote_request(self, peer: str, request: PreVoteRequest, _: memoryview) -> bool:
+        self._components.transport.send_now(peer, self._components.election.handle_pre_vote_request(peer, request))
+        return True
 
     def _handle_pre_vote(self, peer: str, response: PreVote, _: memoryview) -> None:
         self._components.election.handle_pre_vote(peer, response)
+        self._components.read_index.handle_response(peer, response)
 
     def _handle_clock_request(self, peer: str, request: ClockRequest, _: memoryview) -> None:
         electorate = self._components.electorate
@@ -240,7 +242,6 @@ class MessageDispatcher:
 
     def _handle_clock_response(self, peer: str, response: ClockResponse, _: memoryview) -> None:
         self._components.clocks.handle_response(peer, response, self._components.backlog.unconfirmed_s.pop(peer, 0.0))
-        self._components.read_index.handle_response(peer, response.asked_ns)
 
     def _handle_voters(self, peer: str, message: VoterAnnouncement, _: memoryview) -> None:
         # The term in which this voter set was made had a leader, so a leader of an earlier term must step down before

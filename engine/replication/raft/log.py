@@ -47,7 +47,7 @@ from engine.replication.raft.inbox import MessageDispatcher
 from engine.replication.raft.message_filter import PySyncObjMessage
 from engine.replication.raft.pysyncobj_log import PySyncObjLog
 from engine.replication.raft.sender import AppendSender
-from engine.replication.raft.settings import TICK_S, RaftSettings
+from engine.replication.raft.settings import TICK_S, TIMER_RESOLUTION_S, RaftSettings
 from engine.replication.raft.single_record import SingleRecordPath
 from engine.replication.raft.snapshot import SnapshotStore
 from engine.replication.raft.voters import VoterRegistry
@@ -280,8 +280,6 @@ def build_log_status(
 
 # Scheduling of turns.
 
-TIMER_RESOLUTION_S: Final = 0.001
-"""The event loop rounds the delay of a timer to a multiple of this time."""
 TICK_DELAY_S_MAX: Final = 0.06
 """If a timer tick is later than this, this process was paused.
 
@@ -558,7 +556,7 @@ class RaftLog:
         self._closed = True
         await self._step_down()
         self._scheduler.end()
-        self._pending.end_barriers(self._read_index.cancel_round(), None)
+        self._pending.end_barriers(self._read_index.cancel_rounds(), None)
         self._pending.abandon_all()
         self._snapshots_in.close()
         self._snapshots_out.close()
@@ -764,7 +762,7 @@ class RaftLog:
             self._delivery.advance()
         if is_tick:
             self._read_index.step()
-        if self._read_index.is_busy or self._pending.has_barriers:
+        if self._read_index.rounds or self._pending.has_barriers:
             self._serve_barriers()
         self._sender.send_records()
         self._snapshots_out.send_pieces(self._core.term)
@@ -780,19 +778,25 @@ class RaftLog:
         a ReadIndex round. If that is not possible, a no-op record is appended for them.
         """
         pending_requests, read_index, wal, term = self._pending, self._read_index, self._wal, self._core.term
-        confirmed_reads = read_index.take_confirmed(self._core.applied_index)
-        if confirmed_reads is not None:
-            pending_requests.end_barriers(confirmed_reads.callbacks, confirmed_reads.log_index)
+        self._end_confirmed_rounds()
+        if not (pending_requests.has_barriers or read_index.rounds):
+            return
         if pending_requests.has_barriers and not pending_requests.barriers_need_record(wal.last_index):
             pending_requests.attach_barriers(wal.last_index, term)
-        elif not read_index.can_begin():
-            for callback in read_index.cancel_round():
+        elif not read_index.can_confirm():
+            for callback in read_index.cancel_rounds():
                 pending_requests.add_barrier(callback, wal.last_index)
             if pending_requests.has_barriers:
                 wal.add(NO_OP, wal.last_index + 1, term)
                 pending_requests.attach_barriers(wal.last_index, term)
-        elif pending_requests.has_barriers and not read_index.is_busy:
-            read_index.begin(pending_requests.take_barriers())
+        elif pending_requests.has_barriers:
+            read_index.begin_when_due(pending_requests.take_barriers)
+            if self._sender.is_only_voter:
+                self._end_confirmed_rounds()
+
+    def _end_confirmed_rounds(self) -> None:
+        while (read_round := self._read_index.take_confirmed(self._core.applied_index)) is not None:
+            self._pending.end_barriers(read_round.callbacks, read_round.log_index)
 
     def _run_follower_turn(self) -> None:
         """Run a follower's pass of the Raft event loop.
@@ -818,7 +822,7 @@ class RaftLog:
         if core.applied_index < core.commit_index:
             self._delivery.advance()
         self._pending.run_callbacks()
-        if self._read_index.is_busy:  # its reads may have waited for this delivery
+        if self._read_index.rounds:  # its reads may have waited for this delivery
             self._scheduler.request_turn()
 
     def _run_callbacks(self) -> None:
@@ -863,7 +867,7 @@ class RaftLog:
         """Queue a role change for the listeners. After losing leadership, report pending proposals as unknown."""
         self._role_changes.append(role)
         if role is not Role.LEADER:
-            self._pending.end_barriers(self._read_index.cancel_round(), None)
+            self._pending.end_barriers(self._read_index.cancel_rounds(), None)
             self._pending.abandon_all()
             self._snapshots_out.end_term()
             self._catch_up_retention.end_term()

@@ -47,24 +47,12 @@ class PeerClocks:
             now,
         )
         self._next_poll_s = self._next_leader_poll_s = now()
-        self._last_request_ns = -1
         self._earliest_send_times_s: dict[str, float] = {}
 
-    def can_request(self, peer: str) -> bool:
-        """Return whether a peer is connected and supports clock requests."""
-        return self._clock is not None and self._is_supported_by(peer) and peer in self._transport.peers()
-
-    def send_request(self, peer: str, *, unique: bool = False) -> int | None:
-        """Send a clock request to a peer. Return the number that its response will echo, or None if none was sent.
-
-        With `unique`, the number is higher than that of every earlier request.
-        """
-        if self._clock is None or not self._is_supported_by(peer):
-            return None
-        request_time_ns = max(self._clock.steady_ns(), self._last_request_ns + 1 if unique else 0)
-        self._last_request_ns = max(self._last_request_ns, request_time_ns)
-        self._transport.send(peer, ClockRequest(request_time_ns))
-        return request_time_ns
+    def send_request(self, peer: str) -> None:
+        """Send a clock request to a peer, if the peer's release supports it."""
+        if self._clock is not None and self._is_supported_by(peer):
+            self._transport.send(peer, ClockRequest(self._clock.steady_ns()))
 
     def step(self, *, leads: bool) -> None:
         """Request the clock readings of the peers whose polling interval has passed.

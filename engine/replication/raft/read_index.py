@@ -1,142 +1,139 @@
 """Linearizable reads without a log record (ReadIndex, Ongaro's thesis §6.4).
 
-1. The leader notes its commit index when a read arrives.
-2. It sends the voters a heartbeat, followed on the same connection by a numbered clock request.
-3. A voter that has seen a later term reports that term before it responds to the clock request.
-4. After a majority has responded, no other leader can have existed when the read arrived. The noted index therefore
-   covers every acknowledged write, and the read proceeds once that index is delivered.
+1. The leader starts a numbered round for the reads that are waiting, and notes its commit index.
+2. It requests the voters' terms. The request is a `PreVoteRequest` for term 0, which every release refuses with its
+   current term and the request's number, and which changes no state.
+3. A response with the leader's term confirms that round and all earlier rounds. A later term deposes the leader.
+4. After a majority has confirmed a round, no other leader can have existed when its reads arrived. The noted index
+   therefore covers every acknowledged write, and the reads proceed once that index is delivered.
+
+Reads that arrive during a round share the next round. That round starts when the earlier rounds end, or after
+`ROUND_INTERVAL_S` if the voters are far away, so that a read does not wait for another read's round trip.
 """
 
-from collections.abc import Callable
-from typing import NamedTuple
+import asyncio
+from collections import deque
+from collections.abc import Callable, Iterable
+from typing import Final, NamedTuple
 
 from engine.replication.interface import ProposalCallback
 from engine.replication.raft.core import RaftCore
-from engine.replication.raft.peer_clocks import PeerClocks
-from engine.replication.raft.pysyncobj_log import PySyncObjLog
 from engine.replication.raft.sender import AppendSender
+from engine.replication.raft.settings import TIMER_RESOLUTION_S
 from engine.replication.raft.voters import VoterRegistry
+from engine.replication.transport.messages import PreVote, PreVoteRequest
+from engine.replication.transport.transport import Transport
+
+ROUND_INTERVAL_S: Final = 0.005
+"""Shortest time between the starts of two overlapping rounds."""
+ROUNDS_MAX: Final = 64
+"""Maximum number of rounds in progress."""
+ROUND_NUMBER_MIN: Final = 1 << 40
+"""Rounds are numbered from here, so that a late response to a real pre-vote cannot confirm a round."""
 
 
-class ConfirmedReads(NamedTuple):
-    """A completed ReadIndex round: the confirmed commit index and the callbacks of the waiting reads."""
+class ReadRound(NamedTuple):
+    """One confirmation of leadership, shared by all reads that were waiting when it began."""
 
+    number: int
     log_index: int
+    """The leader's commit index when the round began."""
     callbacks: tuple[ProposalCallback, ...]
-
-
-class _ReadIndexRound(NamedTuple):
-    """A ReadIndex round in progress, shared by all reads that were waiting when it began."""
-
-    log_index: int
-    """The leader's commit index when this round of leadership confirmation began."""
-    callbacks: tuple[ProposalCallback, ...]
-    request_numbers: set[int]
-    """The numbers that identify the clock requests sent to the voters to confirm leadership in this round."""
-    confirmed: set[str]
-    """The voting replicas that have confirmed this leader by responding to a request of this ReadIndex round."""
     started_at_s: float
 
 
 class ReadIndex:
-    """Confirms leadership for linearizable reads. One round runs at a time, and later reads join the next round."""
+    """Confirms leadership for linearizable reads, in rounds that may overlap."""
 
     def __init__(
         self,
         core: RaftCore,
-        wal: PySyncObjLog,
         sender: AppendSender,
-        clocks: PeerClocks,
+        transport: Transport,
         electorate: VoterRegistry,
+        *,
+        call_later: Callable[[float, Callable[[int], None], int], asyncio.TimerHandle],
+        turn_soon: Callable[[], None],
         now: Callable[[], float],
     ) -> None:
-        """Start with no round of leadership confirmation in progress."""
-        self._core, self._wal, self._sender, self._clocks = core, wal, sender, clocks
-        self._electorate, self._now = electorate, now
-        self._round: _ReadIndexRound | None = None
+        """Start with no round in progress. `turn_soon` requests a pass of the Raft event loop."""
+        self._core, self._sender, self._transport, self._electorate = core, sender, transport, electorate
+        self._call_later, self._turn_soon, self._now = call_later, turn_soon, now
+        self.rounds: deque[ReadRound] = deque()
+        """The rounds in progress, oldest first."""
+        self._next_number = ROUND_NUMBER_MIN
+        self._confirmed_numbers: dict[str, int] = {}
+        """Per peer, the number of the newest round that the peer has confirmed."""
+        self._timer: asyncio.TimerHandle | None = None
 
-    @property
-    def is_busy(self) -> bool:
-        """Whether a round of leadership confirmation (Raft ReadIndex) is in progress."""
-        return self._round is not None
-
-    def can_begin(self) -> bool:
-        """Return whether a round of leadership confirmation (Raft ReadIndex) can start.
-
-        A record of the current term must be committed, and a majority of the voters must be available to query.
-        """
-        commit_index = self._core.commit_index
-        if commit_index < self._wal.base_index or self._wal.term_at(commit_index) != self._core.term:
+    def can_confirm(self) -> bool:
+        """Return whether a record of the current term is committed, and a majority of the voters can be queried."""
+        core = self._core
+        if core.commit_index < core.wal.base_index or core.wal.term_at(core.commit_index) != core.term:
             return False
-        return self._electorate.may_campaign and self._electorate.is_majority(1 + len(self._eligible_voters()))
+        return self._electorate.may_campaign and self._electorate.is_majority(1 + len(self._list_eligible_voters()))
 
-    def begin(self, callbacks: tuple[ProposalCallback, ...]) -> None:
-        """Start a round of leadership confirmation for the given reads.
+    def begin_when_due(self, take_reads: Callable[[], tuple[ProposalCallback, ...]]) -> None:
+        """Start a round for the waiting reads, or request a turn for the time at which that round may start.
 
         Only the fastest voters are queried if they form a majority with the leader.
         """
-        self._round = _ReadIndexRound(self._core.commit_index, callbacks, set(), set(), self._now())
-        fastest_voters = [peer for peer in self._eligible_voters() if peer in self._sender.quick_voters]
-        self._send_requests(
-            fastest_voters if self._electorate.is_majority(1 + len(fastest_voters)) else self._eligible_voters()
-        )
+        now_s = self._now()
+        if len(self.rounds) >= ROUNDS_MAX:
+            return
+        if self.rounds and (wait_s := self.rounds[-1].started_at_s + ROUND_INTERVAL_S - now_s) > TIMER_RESOLUTION_S:
+            self._timer = self._timer or self._call_later(wait_s, self._end_wait, 0)
+            return
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        self.rounds.append(ReadRound(self._next_number, self._core.commit_index, take_reads(), now_s))
+        self._next_number += 1
+        fastest_voters = self._sender.quick_voters
+        are_enough = all(map(self._sender.is_confirmed_voter, fastest_voters))
+        self._send_requests(fastest_voters if are_enough else self._list_eligible_voters())
 
     def step(self) -> None:
-        """Query all voters again if they have not yet confirmed leadership for the waiting reads.
+        """Query all voters if a round is still unconfirmed. Call this once per tick."""
+        if self.rounds and not self._is_confirmed(self.rounds[-1]):
+            self._send_requests(self._list_eligible_voters())
 
-        Call this once per tick.
-        """
-        current_round = self._round
-        if (
-            current_round is not None
-            and current_round.started_at_s < self._now()
-            and not self._is_confirmed(current_round)
-        ):
-            self._send_requests(self._eligible_voters())
+    def handle_response(self, peer: str, response: PreVote) -> None:
+        """Count a peer's response as a confirmation if it carries this leader's term."""
+        if response.term == self._core.term and response.round > self._confirmed_numbers.get(peer, 0):
+            self._confirmed_numbers[peer] = response.round
 
-    def handle_response(self, peer: str, number: int) -> None:
-        """Count a peer's clock response as a confirmation of leadership, if it answers a request of the current
-        round.
-        """
-        if self._round is not None and number in self._round.request_numbers:
-            self._round.confirmed.add(peer)
+    def take_confirmed(self, applied_index: int) -> ReadRound | None:
+        """End and return the oldest round, if a majority has confirmed it and its log index has been delivered."""
+        rounds = self.rounds
+        is_complete = rounds and rounds[0].log_index <= applied_index and self._is_confirmed(rounds[0])
+        return rounds.popleft() if is_complete else None
 
-    def take_confirmed(self, applied_index: int) -> ConfirmedReads | None:
-        """End the current ReadIndex round and return its reads, if they may proceed.
+    def cancel_rounds(self) -> list[ProposalCallback]:
+        """Cancel all rounds, for example after losing leadership, and return the callbacks of their reads."""
+        callbacks = [callback for read_round in self.rounds for callback in read_round.callbacks]
+        self.rounds.clear()
+        return callbacks
 
-        They may proceed after a majority has confirmed the leader and the round's log index has been passed to the
-        service.
-        """
-        current_round = self._round
-        if current_round is None or applied_index < current_round.log_index or not self._is_confirmed(current_round):
-            return None
-        self._round = None
-        return ConfirmedReads(current_round.log_index, current_round.callbacks)
+    def _end_wait(self, _: int) -> None:
+        self._timer = None
+        self._turn_soon()
 
-    def cancel_round(self) -> tuple[ProposalCallback, ...]:
-        """Cancel the ReadIndex round in progress, for example after losing leadership, and return its reads'
-        callbacks.
-        """
-        current_round, self._round = self._round, None
-        return () if current_round is None else current_round.callbacks
+    def _is_confirmed(self, read_round: ReadRound) -> bool:
+        count = 1
+        for peer in self._electorate.other_voters:
+            count += self._confirmed_numbers.get(peer, 0) >= read_round.number
+        return self._electorate.is_majority(count)
 
-    def _is_confirmed(self, current: _ReadIndexRound) -> bool:
-        return self._electorate.is_majority(1 + len(current.confirmed.intersection(self._electorate.other_voters)))
-
-    def _eligible_voters(self) -> list[str]:
+    def _list_eligible_voters(self) -> list[str]:
         """Return the voters whose responses can confirm leadership.
 
         A peer counts only after it has acknowledged as a voter on the current connection, because it may have
         reconnected with an empty disk.
         """
-        other_voters = self._electorate.other_voters
-        return [
-            peer for peer in other_voters if self._sender.is_confirmed_voter(peer) and self._clocks.can_request(peer)
-        ]
+        return list(filter(self._sender.is_confirmed_voter, self._electorate.other_voters))
 
-    def _send_requests(self, peers: list[str]) -> None:
+    def _send_requests(self, peers: Iterable[str]) -> None:
+        request = PreVoteRequest(0, self.rounds[-1].number, 0, 0)
         for peer in peers:
-            self._sender.send_heartbeat(peer)
-            request_number = self._clocks.send_request(peer, unique=True)
-            if self._round is not None and request_number is not None:
-                self._round.request_numbers.add(request_number)
+            self._transport.send(peer, request)

@@ -21,21 +21,19 @@ from engine.replication.transport.frames import APPEND_BYTES_MAX, APPEND_RECORDS
 from engine.replication.transport.messages import Ack, Append, Promote
 from engine.replication.transport.transport import Transport
 
-# Under light load, a single small record goes first to only the fastest followers that a quorum needs. The others
-# receive it with the next heartbeat. If replicas share a machine, this leaves the CPU to the followers that the commit
-# is waiting for, and the others write several records for almost the cost of one. Large records and records in quick
-# succession go to all followers at once.
+# Under light load, the small records of one turn go first to only the fastest followers that a quorum needs. The others
+# receive them with the next heartbeat. This saves the leader a message and an acknowledgement per turn, and the other
+# followers write many records for almost the cost of one. Large records, and records that follow uncommitted ones, go
+# to all followers at once.
 
 SMALL_RECORD_BYTES_MAX: Final = LOG_RECORD_BYTES_TARGET
-"""Size of the largest log record that may be sent to the fastest followers before the others.
+"""Most bytes of records in one turn that may be sent to the fastest followers before the others.
 
-A larger record indicates bulk load, so it goes to all followers at once to keep them from lagging.
+More bytes indicate bulk load, which goes to all followers at once to keep them from lagging.
 """
+DEFERRED_RECORDS_PER_TURN_MAX: Final = 8
 DEFERRED_BYTES_MAX: Final = 512 << 10
-"""Maximum bytes of log records to hold back from the slower followers before sending them everything.
-
-A heartbeat carries only one append, so those followers would otherwise fall behind.
-"""
+"""Maximum bytes of log records to hold back from the slower followers before sending them everything."""
 DEFERRAL_S_MAX: Final = 0.01
 """Longest wait for the fastest followers to commit a log record before it is also sent to the slower ones."""
 DEFERRAL_S_MIN: Final = 0.002
@@ -87,10 +85,10 @@ class FastQuorum:
         """Stop holding back log records from the slower followers, because a new Raft term has begun."""
         self._deferred_index = self._ranked_index = 0
 
-    def record_ack(self, peer: str, log_index: int, last_index: int) -> None:
-        """Record a voter's acknowledgement. The first voter to acknowledge `last_index` is ranked fastest."""
-        if log_index == last_index > self._ranked_index:
-            self._ranked_index = last_index
+    def record_ack(self, peer: str, log_index: int) -> None:
+        """Record a voter's acknowledgement. The first voter to acknowledge a record is ranked fastest."""
+        if log_index > self._ranked_index:
+            self._ranked_index = log_index
             if log_index == self._deferred_index:
                 response_s = min(self._now() - self._sent_at_s, DEFERRAL_S_MAX)
                 self._average_response_s += (response_s - self._average_response_s) / RESPONSE_AVERAGE_RECORDS
@@ -100,9 +98,9 @@ class FastQuorum:
             self.fastest = self._order[: self._needed]
 
     def defer(self, last_index: int, size: int) -> None:
-        """Briefly hold back the log record at `last_index` (`size` bytes) from the slower followers.
+        """Briefly hold back the uncommitted records up to `last_index` (`size` bytes) from the slower followers.
 
-        The record is not held back if too many bytes already are. All earlier records must be committed.
+        The records are not held back if too many bytes already are.
         """
         if last_index <= self._deferred_index:
             return
@@ -241,10 +239,10 @@ class AppendSender:
         self.update_quorum_index()
 
     def send_records(self) -> None:
-        """Fill every follower's send window. A single small record goes to the fastest followers first."""
+        """Fill every follower's send window. A few small records go to the fastest followers first."""
         last_index = self._wal.last_index
-        if self._is_single_small_record(last_index):
-            self._fast_quorum.defer(last_index, self._wal.length_at(last_index))
+        if deferrable_bytes := self._measure_deferrable_bytes(last_index):
+            self._fast_quorum.defer(last_index, deferrable_bytes)
         for peer in list(self._transport.peers()):
             if self.followers[peer].next_index <= last_index and not self._fast_quorum.is_deferred(peer, last_index):
                 while self._send_next(peer, last_index):
@@ -280,10 +278,8 @@ class AppendSender:
         for peer in list(self._transport.peers()):
             if not self._send_next(peer, last_index, state_hash):
                 self._send_append(peer, 0, state_hash)
-
-    def send_heartbeat(self, peer: str) -> None:
-        """Send one follower an empty append message, to which it responds with its Raft term if that is higher."""
-        self._send_append(peer, 0, (0, b""))
+            while self._send_next(peer, last_index):  # deferred records may fill more than one append
+                pass
 
     @property
     def quick_voters(self) -> tuple[str, ...]:
@@ -306,7 +302,7 @@ class AppendSender:
         elif ack.success:
             follower.record_ack(ack.next_index - 1)
             if not ack.learner and peer in self._voters:
-                self._fast_quorum.record_ack(peer, ack.next_index - 1, self._wal.last_index)
+                self._fast_quorum.record_ack(peer, ack.next_index - 1)
             follower.next_index = max(follower.next_index, ack.next_index)
             if follower.learner:
                 self._promote(peer, follower)
@@ -376,11 +372,13 @@ class AppendSender:
             if follower.sent_commit_index < commit_index < follower.next_index:
                 self._send_append(peer, 0, (0, b""))
 
-    def _is_single_small_record(self, last_index: int) -> bool:
-        """Return whether exactly one small record is uncommitted and the fastest followers have all earlier ones."""
-        if last_index != self._core.commit_index + 1 or self._wal.length_at(last_index) > SMALL_RECORD_BYTES_MAX:
-            return False
-        return self._fastest_are_at(last_index - 1)
+    def _measure_deferrable_bytes(self, last_index: int) -> int:
+        """Return the size of the uncommitted records if they may go to the fastest followers first, and otherwise 0."""
+        commit_index = self._core.commit_index
+        if not (0 < last_index - commit_index <= DEFERRED_RECORDS_PER_TURN_MAX and self._fastest_are_at(commit_index)):
+            return 0
+        size = sum(map(self._wal.length_at, range(commit_index + 1, last_index + 1)))
+        return size if size <= SMALL_RECORD_BYTES_MAX else 0
 
     def _fastest_are_at(self, log_index: int) -> bool:
         """Return whether the fastest followers have acknowledged exactly the records up to `log_index`, as voters."""

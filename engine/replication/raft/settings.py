@@ -6,6 +6,8 @@ from engine.replication.transport.frames import SNAPSHOT_PIECE_BYTES
 
 TICK_S: Final = 0.04
 """Interval at which Raft's timers are checked. Messages, proposals and election timeouts do not wait for a tick."""
+TIMER_RESOLUTION_S: Final = 0.001
+"""The event loop rounds the delay of a timer to a multiple of this time."""
 
 
 class RaftSettings(NamedTuple):

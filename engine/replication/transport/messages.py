@@ -128,7 +128,10 @@ class Vote(Message, tag=8):
 
 
 class PreVoteRequest(Message, tag=9):
-    """Asks whether the receiver would vote for the sender in `term`, without changing state (Ongaro's thesis §9.6)."""
+    """Asks whether the receiver would vote for the sender in `term`, without changing state (Ongaro's thesis §9.6).
+
+    A leader also sends it with term 0, to learn the receiver's term for linearizable reads (`raft.read_index`).
+    """
 
     term: Count
     round: Count

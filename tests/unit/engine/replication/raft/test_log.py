@@ -2,6 +2,7 @@
 
 import asyncio
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from blake3 import blake3
@@ -152,11 +153,43 @@ def test_a_record_leaves_no_timer_behind_that_would_wake_the_leader_for_one_comm
     assert [one.cancelled() for one in looks] == [True, True, False]
 
 
-def test_records_that_follow_each_other_closely_go_to_all_at_once(rested):
+def test_a_record_that_follows_an_uncommitted_record_goes_to_all_followers(rested):
     for record in (b"one", b"and another"):
         rested.log.propose(record, lambda _: None)
-    rested.run(0.001)
+        rested.run(0.0005)
     assert appended(rested, "b") == appended(rested, "c") == [1, 2, 3]
+
+
+def count_disk_calls(bench):
+    """Return a function that gives the numbers of writes and syncs since this call."""
+    disk = bench.disk
+    disk.pwrite, disk.sync = Mock(wraps=disk.pwrite), Mock(wraps=disk.sync)
+    return lambda: (disk.pwrite.call_count, disk.sync.call_count)
+
+
+def test_the_records_of_one_iteration_share_a_write_a_sync_and_an_append(rested):
+    outcomes, disk_calls = [], count_disk_calls(rested)
+    rested.transport.sent.clear()
+    for _ in range(4):
+        rested.log.propose(b"record", outcomes.append)
+    rested.run(0.003)
+    rested.acknowledge("b", 5)
+    rested.run(0.0)
+    assert outcomes == [2, 3, 4, 5]
+    assert [len(append.lengths) for append in rested.list_sent(Append)] == [4]
+    assert disk_calls() == (1, 1)
+
+
+def test_the_records_of_one_append_share_a_write_a_sync_and_an_acknowledgement(make_bench):
+    follower = make_bench()
+    follower.append(1, (0, 0), [(1, b"first")])
+    follower.run()
+    follower.transport.sent.clear()
+    disk_calls = count_disk_calls(follower)
+    follower.append(1, (1, 1), [(1, b"record")] * 4, commit=1)
+    follower.run()
+    assert [ack.next_index for ack in follower.list_sent(Ack)] == [6]
+    assert disk_calls() == (1, 1)
 
 
 def test_a_large_record_goes_to_all_at_once(rested):
@@ -211,7 +244,7 @@ def test_an_ack_that_frees_the_window_is_followed_by_what_waited(make_bench):
     bench.run()
     for _ in range(3):
         bench.log.propose(bytes(80), lambda _: None)
-    bench.run(0.001)
+    bench.run(DEFERRAL_S_MAX + 0.001)
     bench.acknowledge("c", 3)
     bench.run(0.001)
     bench.transport.sent.clear()
@@ -261,6 +294,7 @@ def test_a_leader_without_a_quorum_steps_down_and_answers_unknown(leader):
 
 
 def test_barriers_that_wait_together_share_one_record(leader):
+    leader.log._sender.connection_changed("b")  # ReadIndex now has no voter to query.
     answers = []
     for _ in range(5):
         leader.log.barrier(answers.append)
@@ -274,6 +308,7 @@ def test_barriers_that_wait_together_share_one_record(leader):
 
 
 def test_a_barrier_rides_on_a_record_proposed_after_it_and_never_on_one_before(leader):
+    leader.log._sender.connection_changed("b")  # ReadIndex now has no voter to query.
     answers = []
     leader.log.propose(b"before", lambda _: None)
     leader.log.barrier(answers.append)

@@ -1,37 +1,16 @@
 """Tests that a linearizable read needs no log record if a majority confirms the leader."""
 
-from functools import partial
-
 import pytest
 
-from engine.replication.interface import ClockReading
-from engine.replication.raft.boot import HostEnvironment
+from engine.replication.raft.read_index import ROUND_INTERVAL_S, ROUNDS_MAX
 from engine.replication.raft.settings import TICK_S
-from engine.replication.transport.messages import Append, ClockRequest, ClockResponse, StaleTerm
-from tests.support.replication import raft_harness
+from engine.replication.transport.messages import PreVote, PreVoteRequest
 from tests.support.replication.raft_harness import OLD, hello
 
 
-class Clock:
-    """It stands still: questions are told apart all the same."""
-
-    def steady_ns(self) -> int:
-        return 77
-
-    def reading(self) -> ClockReading:
-        return ClockReading(1000, 2000)
-
-    def record_peer_reading(self, peer: str, reading: ClockReading, asked_ns: int, *, leads: bool) -> None:
-        """It is as it is."""
-
-
 @pytest.fixture
-def leader(make_bench, monkeypatch):
+def leader(make_bench):
     """It leads, both followers hold its term's first record, and no tick is near."""
-    monkeypatch.setattr(raft_harness, "HostEnvironment", partial(HostEnvironment, clock=Clock()))
-    monkeypatch.setattr(
-        "engine.replication.raft.peer_clocks.LEADER_CLOCK_POLL_INTERVAL_S", 1.0
-    )  # those questions are no round's
     bench = make_bench()
     bench.elect()
     bench.run()
@@ -43,11 +22,11 @@ def leader(make_bench, monkeypatch):
 
 
 def questions(bench, peer: str) -> list[int]:
-    return [request.asked_ns for request in bench.list_sent(ClockRequest, peer)]
+    return [request.round for request in bench.list_sent(PreVoteRequest, peer)]
 
 
 def answer(bench, peer: str, number: int) -> None:
-    bench.receive(peer, ClockResponse(number, 1, 1))
+    bench.receive(peer, PreVote(bench.log.status().term, number, False))
 
 
 def ask(bench) -> list[int | None]:
@@ -61,8 +40,6 @@ def test_a_read_is_confirmed_by_one_follower_of_two_without_a_record(leader):
     answers = ask(leader)
     assert answers == []
     (number,) = questions(leader, "b")
-    kinds = [type(message) for to, message, _ in leader.transport.sent if to == "b"]
-    assert kinds[-2:] == [Append, ClockRequest], "the heartbeat goes first"
     assert not questions(leader, "c")
     answer(leader, "b", number)
     assert answers == [1]
@@ -75,7 +52,7 @@ def test_an_answer_to_an_earlier_question_confirms_nothing(leader):
     answer(leader, "b", number)
     second = ask(leader)
     answer(leader, "b", number)
-    answer(leader, "b", 77)
+    answer(leader, "b", 1)
     assert (first, second) == ([1], [])
     answer(leader, "b", questions(leader, "b")[-1])
     assert second == [1]
@@ -116,8 +93,7 @@ def test_a_read_is_not_answered_before_all_that_was_committed_is_handed_over(lea
 
 def test_a_voter_that_knows_a_later_term_ends_the_read(leader):
     answers = ask(leader)
-    leader.receive("b", StaleTerm(leader.log.status().term + 1))
-    answer(leader, "b", questions(leader, "b")[0])
+    leader.receive("b", PreVote(leader.log.status().term + 1, questions(leader, "b")[0], False))
     assert answers == [None]
 
 
@@ -138,11 +114,38 @@ def test_a_replica_that_lost_its_memory_confirms_nothing(leader):
     assert answers == [2]
 
 
-def test_followers_of_an_earlier_release_are_sent_a_record(leader):
+def test_followers_of_the_first_release_confirm_reads_too(leader):
     for peer in "bc":
         assert leader.transport.handshake.validate_hello(hello(peer, boot=OLD)) is None
     answers = ask(leader)
-    assert leader.log.status().last_index == 2
-    leader.acknowledge("b", 2)
-    leader.run()
-    assert answers == [2]
+    answer(leader, "b", questions(leader, "b")[0])
+    assert answers == [1]
+
+
+def test_a_read_does_not_wait_for_the_slow_round_of_an_earlier_read(leader):
+    first, second = ask(leader), ask(leader)
+    leader.run(ROUND_INTERVAL_S)
+    third = ask(leader)
+    leader.run(ROUND_INTERVAL_S)
+    numbers = sorted(set(questions(leader, "b")))
+    assert len(numbers) == 3
+    answer(leader, "b", numbers[1])
+    assert (first, second, third) == ([1], [1], [])
+    answer(leader, "b", numbers[2])
+    assert third == [1]
+
+
+def test_rounds_are_bounded_and_all_end_when_leadership_is_lost(leader):
+    reads = []
+    for _ in range(ROUNDS_MAX + 5):
+        reads.append(ask(leader))
+        leader.run(ROUND_INTERVAL_S)
+    assert len(set(questions(leader, "b"))) == ROUNDS_MAX
+    leader.run(1.0)
+    assert reads == [[None]] * (ROUNDS_MAX + 5)
+
+
+def test_the_only_voter_confirms_a_read_without_a_tick(make_bench):
+    bench = make_bench(members=("a",))
+    bench.run(1.0)
+    assert ask(bench) == [1]
