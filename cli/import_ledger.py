@@ -14,8 +14,8 @@ from apps.beancount.posting import PostingPace, connect
 from apps.beancount.source import BeancountFile, read_source
 from apps.common.connection import LedgerInfo, Server
 from apps.common.output import json_option, print_json, print_table, progress_bar
+from apps.common.settings_changes import build_add_ledger_request, require_in_use
 from apps.common.values import format_amount, format_timestamp, id_text
-from cli.admin.ledgers import build_add_ledger_request, require_in_use
 from cli.options import with_server
 from engine.core.bounds import BATCH_TRANSFERS_MAX
 from engine.core.settings import Ledger

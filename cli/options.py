@@ -6,23 +6,21 @@ from contextlib import AbstractContextManager
 from datetime import date
 from pathlib import Path
 from typing import Any, Final, TypeVar, cast
-from unicodedata import normalize
 
 import click
 
-from apps.common.account_names import TYPED_IDS_KEY
+from apps.common.account_names import TYPED_IDS_KEY, format_typed_id
 from apps.common.cluster_file import FILE_NAME, LEDGER_PATTERN, REPLICA_NAMES, load_folder_config
 from apps.common.cluster_reader import AllGroupsServer, cluster_reader
 from apps.common.conflicts import format_conflict_warning
 from apps.common.connection import STALE
-from apps.common.output import read_member_docstrings
+from apps.common.output import explain_outcome
 from apps.common.target import ClusterTarget
 from apps.common.values import id_text, parse_id, parse_time
 from engine.config import ROUTERS_MAX, split_address
 from engine.core.outcomes import is_conflict
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.adaptive_timeout import USUAL_CALLER_TIMEOUT_S
-from postingengine.ids import NAME_PREFIX
 from postingengine.v1.outcomes import Outcome
 from postingengine.v1.types_pb2 import Basis
 
@@ -71,23 +69,6 @@ def _parse_id_argument(text: str) -> bytes:
     if ctx is not None:
         ctx.meta.setdefault(TYPED_IDS_KEY, {})[id] = text
     return id
-
-
-def _get_typed_text(id: bytes) -> str:
-    ctx = click.get_current_context(silent=True)
-    return "" if ctx is None else str(ctx.meta.get(TYPED_IDS_KEY, {}).get(id, ""))
-
-
-def format_typed_id(id: bytes) -> str:
-    """Format an id for a message: `name:TEXT (UUID)` if the user typed a name, otherwise the UUID alone."""
-    typed_text = _get_typed_text(id)
-    return f"{typed_text} ({id_text(id)})" if typed_text.startswith(NAME_PREFIX) else id_text(id)
-
-
-def get_typed_name(id: bytes) -> str:
-    """Return TEXT if the user typed this id as `name:TEXT`, otherwise an empty string."""
-    typed_text = _get_typed_text(id)
-    return normalize("NFC", typed_text.removeprefix(NAME_PREFIX)) if typed_text.startswith(NAME_PREFIX) else ""
 
 
 def _validate_ledger_spec(text: str) -> str:
@@ -346,14 +327,6 @@ def build_transfer_refusal(transfer_id: bytes, outcome: int, detail: str = "") -
 def build_account_refusal(command_id: bytes, outcome: int) -> EngineStopped:
     """Build the error for a refused request to create or update an account."""
     return EngineStopped(ExitCode.REFUSED, _format_refusal(command_id, outcome))
-
-
-def explain_outcome(outcome: int) -> str:
-    """Return the explanation of an outcome as a clause: lower case at the start and no final period."""
-    explanation = (
-        read_member_docstrings(Outcome).get(Outcome(outcome).name, "see `posting-engine errors outcomes`").rstrip(".")
-    )
-    return f"{explanation[:1].lower()}{explanation[1:]}"
 
 
 def _format_refusal(request_id: bytes, outcome: int) -> str:

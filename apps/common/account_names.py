@@ -5,6 +5,7 @@ import uuid
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Final
+from unicodedata import normalize
 
 import click
 
@@ -108,3 +109,20 @@ def with_names(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> list[li
 def _current_name_reader() -> ReadNames | None:
     ctx = click.get_current_context(silent=True)
     return None if ctx is None else ctx.meta.get(_NAME_READER_KEY)
+
+
+def _get_typed_text(id: bytes) -> str:
+    ctx = click.get_current_context(silent=True)
+    return "" if ctx is None else str(ctx.meta.get(TYPED_IDS_KEY, {}).get(id, ""))
+
+
+def format_typed_id(id: bytes) -> str:
+    """Format an id for a message: `name:TEXT (UUID)` if the user typed a name, otherwise the UUID alone."""
+    typed_text = _get_typed_text(id)
+    return f"{typed_text} ({id_text(id)})" if typed_text.startswith(NAME_PREFIX) else id_text(id)
+
+
+def get_typed_name(id: bytes) -> str:
+    """Return TEXT if the user typed this id as `name:TEXT`, otherwise an empty string."""
+    typed_text = _get_typed_text(id)
+    return normalize("NFC", typed_text.removeprefix(NAME_PREFIX)) if typed_text.startswith(NAME_PREFIX) else ""

@@ -20,6 +20,7 @@ from rich.text import Text
 from apps.common.account_names import with_names
 from engine.formatting import escape_for_terminal, escape_json_for_terminal
 from engine.rpc.process.logs import format_utc_time
+from postingengine.v1.outcomes import Outcome
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 
@@ -71,6 +72,11 @@ def add_large_number_strings(value: Any) -> Any:
 def print_line(line: str) -> None:
     """Print one line of text."""
     click.echo(escape_for_terminal(line))
+
+
+def print_note(line: str) -> None:
+    """Print one line of progress or a warning on standard error, which keeps standard output free for results."""
+    click.echo(escape_for_terminal(line), err=True)
 
 
 def print_timestamped(line: str) -> None:
@@ -189,3 +195,11 @@ def read_member_docstrings(members: type[Enum]) -> dict[str, str]:
             case ast.Assign(targets=[ast.Name(id=name)]), ast.Expr(value=ast.Constant(value=str(text))):
                 docstrings[name] = " ".join(text.split())
     return docstrings
+
+
+def explain_outcome(outcome: int) -> str:
+    """Return the explanation of an outcome as a clause: lower case at the start and no final period."""
+    explanation = (
+        read_member_docstrings(Outcome).get(Outcome(outcome).name, "see `posting-engine errors outcomes`").rstrip(".")
+    )
+    return f"{explanation[:1].lower()}{explanation[1:]}"

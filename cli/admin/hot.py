@@ -4,6 +4,7 @@ from typing import Final
 
 import click
 
+from apps.common.account_reads import fetch_account_ledger
 from apps.common.cluster_reader import ClusterReader
 from apps.common.connection import (
     Server,
@@ -14,7 +15,6 @@ from apps.common.connection import (
 )
 from apps.common.output import json_option, print_json, print_line, print_table
 from apps.common.values import NS_PER_S, format_amount, id_text
-from cli.ledger.accounts import fetch_account_ledger
 from cli.options import ID, with_cluster, with_server
 from postingengine.amounts import unsigned
 from postingengine.v1.admin_service_pb2 import (

@@ -1,8 +1,5 @@
 """The `ledgers` commands, which list, add and rename the cluster's currencies and assets."""
 
-import getpass
-import socket
-from collections.abc import Sequence
 from typing import Final
 
 import click
@@ -11,59 +8,25 @@ from click.core import ParameterSource
 
 from apps.common.cluster_file import parse_ledgers
 from apps.common.cluster_reader import ClusterReader
-from apps.common.connection import Server, format_unreachable_group, unreachable_group_json
+from apps.common.connection import Server, unreachable_group_json
 from apps.common.output import json_option, print_json, print_line, print_table
+from apps.common.settings_changes import (
+    build_add_ledger_request,
+    build_incomplete_error,
+    get_operator_name,
+    require_in_use,
+)
 from apps.common.target import ClusterTarget
 from cli.options import NEW_LEDGER, server_options, with_cluster
 from engine.config import format_ledger_entry
 from engine.core.settings import Ledger
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.rpc.faults import Reason, fault_from_status
-from engine.settings.ledgers import CHANGED_BY_BYTES_MAX
 from postingengine.v1.admin_service_pb2 import (
-    AddLedgerRequest,
     AddLedgerResponse,
     RenameLedgerRequest,
     RenameLedgerResponse,
-    UnreachableGroup,
 )
 from postingengine.v1.types_pb2 import Ledger as LedgerMessage
-
-
-def get_operator_name() -> str:
-    """Return `user@host` for the current process, to record in the settings history."""
-    try:
-        user = getpass.getuser()
-    except (KeyError, OSError):  # A container's user id may have no name.
-        user = "somebody"
-    return f"{user}@{socket.gethostname()}".encode()[:CHANGED_BY_BYTES_MAX].decode(errors="ignore")
-
-
-def build_add_ledger_request(ledger: Ledger, requested_by: str | None = None) -> AddLedgerRequest:
-    """Build the request that adds a ledger. Ledger number 0 selects the next free number."""
-    changed_by = get_operator_name() if requested_by is None else requested_by
-    return AddLedgerRequest(code=ledger.code, scale=ledger.scale, ledger=ledger.ledger, changed_by=changed_by)
-
-
-def require_in_use(response: AddLedgerResponse) -> None:
-    """Raise `EngineStopped` if any group has not yet stored the new ledger."""
-    if not response.in_use:
-        raise build_incomplete_error(f"{response.ledger.code} is not in use yet", response.unreachable)
-
-
-def build_incomplete_error(
-    problem: str, missing: Sequence[UnreachableGroup], next_step: str = "repeat this command"
-) -> EngineStopped:
-    """Build the error for a change that did not reach every group. It names those groups and the next step.
-
-    A standby refuses all changes, so its own message is returned instead.
-    """
-    faults = [fault_from_status(group.fault) for group in missing]
-    if standby_faults := [fault for fault in faults if fault is not None and fault.reason == Reason.STANDBY]:
-        return EngineStopped(ExitCode.REFUSED, standby_faults[0].message)
-    details = "; ".join(map(format_unreachable_group, missing))
-    return EngineStopped(ExitCode.INCOMPLETE, f"{problem}: {details}; then {next_step}, which finishes the work")
-
 
 LEDGER_NUMBER_MAX: Final = (1 << 32) - 1
 

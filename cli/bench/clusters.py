@@ -18,8 +18,8 @@ from apps.bench.plan import Plan
 from apps.common.cluster_file import FILE_NAME, ClusterShape, is_port_free, load_folder_config, write_new_cluster
 from apps.common.cluster_reader import AllGroupsServer
 from apps.common.connection import Server
+from apps.common.settings_changes import build_add_ledger_request, require_in_use
 from apps.common.target import ClusterTarget
-from cli.admin.ledgers import build_add_ledger_request, require_in_use
 from cli.cluster.up_process import UpProcess
 from engine.core.settings import Ledger
 from engine.exit_codes import EngineStopped, ExitCode

@@ -16,13 +16,13 @@ from apps.common.cluster_file import load_folder_config
 from apps.common.cluster_reader import AllGroupsServer
 from apps.common.connection import Server
 from apps.common.output import print_json, print_line
+from apps.common.settings_changes import build_add_ledger_request, require_in_use
 from apps.common.target import ClusterTarget
 from chaos.history import History, InvalidHistory, RunAccount, read_history
 from chaos.judge import CheckResult, Verdict, judge
 from chaos.report.page import render_report_page
 from chaos.report.summary import build_json_report, format_report_lines, summarize_run
 from chaos.workload.runner import RunPlan, RunProgress, run, settle
-from cli.admin.ledgers import build_add_ledger_request, require_in_use
 from cli.chaos.cluster import build_injector
 from cli.chaos.sandbox_cluster import enter_private_network, run_sandbox_cluster
 from cli.options import server_options

@@ -16,12 +16,12 @@ from apps.common.connection import (
 )
 from apps.common.event_stream import build_event_client
 from apps.common.output import json_option, print_json, print_line, print_table
+from apps.common.settings_changes import build_incomplete_error, get_operator_name
 from apps.common.target import ClusterTarget
 from apps.common.values import NS_PER_S, format_timestamp
 from apps.matching.dates import parse_day
 from apps.matching.statement_ledger import is_statement_ledger
-from cli.admin.ledgers import build_incomplete_error, get_operator_name
-from cli.day.matching import find_unmatched_at_cutoff
+from apps.matching_session.aging import find_unmatched_at_cutoff
 from cli.day.report import build_report, format_report_csv, print_report, render_report_html, report_to_json
 from cli.options import DateType, server_options, with_cluster
 from engine.core.business_days import MIDNIGHT_MINUTES, WEEKDAYS

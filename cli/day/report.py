@@ -12,9 +12,10 @@ from apps.common.account_names import with_names
 from apps.common.output import print_line, print_table
 from apps.common.values import format_amount, format_timestamp, id_text
 from apps.matching.statement_ledger import is_statement_ledger
+from apps.matching_session.aging import UnmatchedSummary
 from apps.statements.spreadsheet import escape_cell
 from cli.day.matching import COLUMNS as UNMATCHED_COLUMNS
-from cli.day.matching import UnmatchedSummary, format_unmatched_row, unmatched_to_json
+from cli.day.matching import format_unmatched_row, unmatched_to_json
 from engine.formatting import escape_for_terminal
 from postingengine.amounts import signed, unsigned
 from postingengine.v1.day_report_pb2 import DayLine, GroupDay, LateTransfer, ReservationAge

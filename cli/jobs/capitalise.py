@@ -1,35 +1,15 @@
 """Defines `posting-engine job run capitalise`, which credits each account with the interest that it has earned."""
 
-from collections.abc import Mapping
 from datetime import date
-from typing import Final
 
 import click
 
 from apps.common.connection import Server
-from apps.common.values import id_text
-from apps.jobs.products import CapitalisationFinished, CapitalisationStarted, InterestProduct
-from apps.jobs.transfers import IdArray, derive_retry_id, read_all
-from apps.matching.lines import MatchingError
-from cli.jobs.exemption import apply_limit_exemption
-from cli.jobs.interest import (
-    CAPITALISE,
-    append_note,
-    build_accruals,
-    build_interest_credits,
-    build_product_job,
-    load_accruals,
-    load_closed_days,
-    load_product,
-)
-from cli.jobs.runner import JobInput, JobOptions, job_options, run_postings, translate_job_errors, with_client
+from apps.job_runs.capitalisation import capitalise
+from apps.job_runs.client import translate_job_errors
+from cli.jobs.options import JobOptions, job_options
 from cli.ledger.accounts import CODE_MAX
 from cli.options import DateType, with_router
-from engine.exit_codes import EngineStopped, ExitCode
-from postingengine import AsyncClient
-from postingengine.v1.outcomes import Outcome
-
-ACCOUNT_CLOSED_OUTCOMES: Final = (Outcome.CREDIT_ACCOUNT_CLOSED, Outcome.DEBIT_ACCOUNT_CLOSED)
 
 
 @click.command(name="capitalise")
@@ -56,92 +36,4 @@ def command(server: Server, day: str, ledger: str, code: int, chosen: JobOptions
     account stays in the accrued interest account, and is reported as a failure only the first time.
     """
     with translate_job_errors(server):
-        last_day, ledger_number = date.fromisoformat(day), server.ledger(ledger).number
-        days = load_closed_days(server, last_day)
-        product = load_product(server, ledger_number, code)
-        if not product.terms_notes:
-            raise MatchingError("nothing was agreed about these accounts yet: `job run interest` comes first")
-        if product.last_capitalisation_day is not None and product.last_capitalisation_day > last_day:
-            raise MatchingError(
-                f"interest was credited until {product.last_capitalisation_day}, which already includes {last_day}"
-            )
-        if product.last_capitalisation_day != last_day and not product.is_capitalisation_finished:
-            message = f"crediting interest until {product.last_capitalisation_day} was stopped half-way"
-            raise MatchingError(f"{message}: run it to its end first, with --day {product.last_capitalisation_day}")
-        if len(
-            build_accruals(
-                server,
-                product,
-                [closed_day for closed_day in days if closed_day <= last_day],
-                load_accruals(server, product, days),
-            ).rows
-        ):
-            raise MatchingError(
-                f"interest until {last_day} is not in the books yet: run `job run interest --day {last_day}` first"
-            )
-        if product.last_capitalisation_day != last_day:
-            product = append_note(server, product, CapitalisationStarted(last_day))
-        _credit_accounts(server, product, last_day, chosen)
-
-
-def _credit_accounts(server: Server, product: InterestProduct, last_day: date, chosen: JobOptions) -> None:
-    """Credit each account with its interest through `last_day`, and record that this capitalisation finished.
-
-    It counts as finished even if some credits are refused, because the next run credits those accounts.
-    """
-    refused_indexes = list[int]()
-
-    def told(index: int) -> Mapping[str, str]:
-        refused_indexes.append(index)
-        return {}
-
-    postings = apply_limit_exemption(
-        server, build_interest_credits(server, product, last_day)._replace(describe_row=told)
-    )
-    try:
-        run_postings(
-            server,
-            build_product_job(product, CAPITALISE, last_day),
-            postings,
-            chosen,
-            JobInput("what each account earned", ()),
-        )
-    except EngineStopped as error:
-        if not refused_indexes:  # Refusals are reported only after all rows were posted.
-            raise
-        _mark_finished(server, product, last_day)
-        refused_accounts = postings.accounts[refused_indexes]
-        if error.code != ExitCode.REFUSED or not with_client(
-            server, lambda client: _were_closed(client, product, refused_accounts)
-        ):
-            raise
-        accrued_id = id_text(product.accrued)
-        click.echo(
-            f"these were closed before: their interest stays in {accrued_id} until you post it elsewhere", err=True
-        )
-    else:
-        _mark_finished(server, product, last_day)
-
-
-async def _were_closed(client: AsyncClient, product: InterestProduct, accounts: IdArray) -> bool:
-    """Return whether an earlier attempt to credit interest already found all of these accounts closed.
-
-    Closing an account is permanent.
-    """
-    *earlier_jobs, current_job = (
-        build_product_job(product, CAPITALISE, note.day)
-        for note in product.notes
-        if isinstance(note, CapitalisationStarted)
-    )
-    attempt_ids = [[derive_retry_id(id.tobytes()) for id in current_job.derive_transfer_ids(accounts)]]
-    attempt_ids += ([id.tobytes() for id in job.derive_transfer_ids(accounts)] for job in earlier_jobs[-1:])
-    stored_transfers = [await read_all(client.transfers, ids) for ids in attempt_ids]
-    return all(
-        any(record and record.outcome in ACCOUNT_CLOSED_OUTCOMES for record in attempts)
-        for attempts in zip(*stored_transfers, strict=True)
-    )
-
-
-def _mark_finished(server: Server, product: InterestProduct, last_day: date) -> None:
-    if CapitalisationFinished(last_day) not in product.notes:
-        append_note(server, product, CapitalisationFinished(last_day))
+        capitalise(server, server.ledger(ledger).number, code, date.fromisoformat(day), chosen.to_run_options(server))

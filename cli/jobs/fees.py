@@ -1,55 +1,19 @@
 """Defines `posting-engine job run fees`, which charges accounts their monthly fees."""
 
-import asyncio
-import re
-from collections.abc import Sequence
 from datetime import date
-from typing import Final, NamedTuple
 
 import click
 
 from apps.common.connection import LedgerInfo, Server
-from apps.common.values import format_amount, id_text, parse_amount
-from apps.jobs.input_fingerprint import INPUT_NOTE, is_note
-from apps.jobs.transfers import Job, as_amounts, as_ids, build_transfer_rows
+from apps.common.values import parse_amount
+from apps.job_runs.fees import FeeTerms, charge_fees
 from apps.statements.monthly_statement import (
-    PAGE_ENTRIES,
     MonthType,
-    StatementPeriod,
-    build_closed_period,
-    load_days_before_first_close,
-    load_interest_accounts,
-    month_end,
 )
-from cli.jobs.exemption import apply_limit_exemption
-from cli.jobs.runner import JobInput, JobOptions, JobPostings, job_options, name_option, run_postings, with_client
-from cli.ledger.accounts import fetch_account_ledger
+from cli.jobs.options import JobOptions, job_options, name_option
 from cli.ledger.submit import CODE_MAX
 from cli.options import ID, with_router
 from cli.texts import DESCRIPTION
-from engine.exit_codes import EngineStopped, ExitCode
-from postingengine import AccountFlag, AsyncClient, Kind, Side
-from postingengine.ids import NO_ID
-from postingengine.texts import with_texts
-from postingengine.v1.admin_service_pb2 import ReadDaysRequest
-
-CONCURRENT_COUNTS_MAX: Final = 32
-FEE_EXEMPT_FLAGS: Final = AccountFlag.CLOSED | AccountFlag.TRANSIT | AccountFlag.SHARE
-PAYMENT_KINDS: Final = frozenset({Kind.POST, Kind.COMMIT})
-_LEGACY_NOTE_PATTERN: Final = re.compile(r"([\d.]+) a payment, to ")
-"""Matches the summary of a fee job's input as older versions stored it.
-
-Those versions charged for all earlier payments together with those of the first closed month.
-"""
-
-
-class FeeTerms(NamedTuple):
-    """The account that receives the fees, the account codes that pay them, and the prices in minor units."""
-
-    to: bytes
-    codes: tuple[int, ...]
-    flat: int
-    per_payment: int
 
 
 @click.command(name="fees")
@@ -94,53 +58,14 @@ def command(
     """
     if not (amount or per_payment):
         raise click.UsageError("Say how much: --amount, --per-payment, or both.")
-    days = server.call(server.admin.ReadDays, ReadDaysRequest()).days
-    first_closed_day = date.fromisoformat(days.closed[0].date) if days.closed else date.min
-    period = build_closed_period(
-        month, days, load_days_before_first_close(server, days) if month <= first_closed_day else ()
-    )
     ledger_info = server.ledger(ledger)
-    if (payee_ledger := fetch_account_ledger(server, to)) != ledger_info.number:  # Check before the terms are stored.
-        raise EngineStopped(
-            ExitCode.REFUSED, f"the account --to is in {server.code(payee_ledger)}, and fees in {ledger_info.code}"
-        )
     terms = FeeTerms(
         to,
         tuple(sorted(codes)),
         _parse_price(amount, "--amount", ledger_info),
         _parse_price(per_payment, "--per-payment", ledger_info),
     )
-    fees: dict[bytes, int] = with_client(server, lambda client: _compute_fees(client, ledger_info, period, terms))
-    accounts, job = as_ids(fees), Job("fees", period.last, ledger_info.number, name, period.month)
-    reference, text = with_texts(NO_ID, f"fees of {period.month}" if description is None else description)
-    (credit,), (reference_words,) = as_ids([to]), as_ids([reference])
-    rows = build_transfer_rows(
-        job, accounts, accounts, credit, as_amounts(fees.values()), reference=reference_words, is_dated=False
-    )
-    flat, per_payment_text = (format_amount(price, ledger_info.scale) for price in (terms.flat, terms.per_payment))
-    job_input = JobInput(
-        f"{flat} {ledger_info.code}, {per_payment_text} a payment of the month, to {id_text(to)}",
-        [to, reference, *(str(price).encode() for price in (terms.flat, terms.per_payment))],
-        # Each code has its own terms. An account pays once, whichever other codes are given with its own.
-        [job._replace(name=f"{code} {name}".rstrip()) for code in terms.codes],
-    )
-    if terms.per_payment and period.last < first_closed_day:
-        first_month_jobs = [code_job._replace(day=month_end(first_closed_day)) for code_job in job_input.jobs]
-        with_client(server, lambda client: _require_uncharged(client, first_month_jobs, period.month))
-    postings = JobPostings(rows, accounts, texts={reference: text} if text else None)
-    run_postings(server, job, apply_limit_exemption(server, postings), chosen, job_input)
-
-
-async def _require_uncharged(client: AsyncClient, first_month_jobs: Sequence[Job], month: str) -> None:
-    """Raise `EngineStopped` if the per-payment fees for `month` were already charged by an older version.
-
-    When older versions billed the first closed month, they also charged for all earlier payments.
-    """
-    for note in await client.accounts([job.derive_key(INPUT_NOTE) for job in first_month_jobs]):
-        match = _LEGACY_NOTE_PATTERN.search(note.description) if note else None
-        if match and match[1].strip("0."):
-            message = f"its payments were charged with those of {first_month_jobs[0].day:%Y-%m}, by an older version"
-            raise EngineStopped(ExitCode.REFUSED, f"{month} is paid for: {message}")
+    charge_fees(server, ledger_info, month, terms, chosen.to_run_options(server), name=name, description=description)
 
 
 def _parse_price(text: str | None, option: str, ledger: LedgerInfo) -> int:
@@ -148,51 +73,3 @@ def _parse_price(text: str | None, option: str, ledger: LedgerInfo) -> int:
         return 0 if text is None else parse_amount(text, ledger.scale)
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint=option) from error
-
-
-async def _compute_fees(
-    client: AsyncClient, ledger: LedgerInfo, period: StatementPeriod, terms: FeeTerms
-) -> dict[bytes, int]:
-    """Return each account's fee in minor units, omitting accounts that owe nothing."""
-    permits, fees = asyncio.Semaphore(CONCURRENT_COUNTS_MAX), dict[bytes, int]()
-    labels = [(ledger.number, code) for code in terms.codes] if terms.per_payment else []
-    interest_accounts = frozenset((await load_interest_accounts(client, labels)).values())
-
-    async def fee(account: bytes) -> int:
-        if not terms.per_payment or account in interest_accounts:
-            return terms.flat
-        async with permits:
-            return terms.flat + terms.per_payment * await _count_payments(
-                client, account, period, interest_accounts | {terms.to}
-            )
-
-    async for page in client.account_pages(ledger=ledger.number, codes=terms.codes):
-        charged_accounts = [
-            bytes(state.id)
-            for state in page
-            if state.created_at <= period.until_ns
-            and not state.flags & FEE_EXEMPT_FLAGS
-            and state.id != terms.to
-            and not is_note(state)
-        ]
-        fees |= zip(charged_accounts, await asyncio.gather(*map(fee, charged_accounts)), strict=True)
-    return {account: units for account, units in fees.items() if units}
-
-
-async def _count_payments(
-    client: AsyncClient, account: bytes, period: StatementPeriod, excluded_accounts: frozenset[bytes]
-) -> int:
-    """Count the account's outgoing payments in the period, except those to `excluded_accounts` (fees and interest).
-
-    A leg that moved nothing, such as an unused source of a payment, is not a payment.
-    """
-    entries = client.statement(
-        account, from_time=period.after_ns + 1, to_time=period.until_ns + 1, page_entries=PAGE_ENTRIES
-    )
-    return sum(
-        [
-            entry.side is Side.DEBIT and entry.kind in PAYMENT_KINDS and entry.counter_account not in excluded_accounts
-            async for entry in entries
-            if entry.amount
-        ]
-    )

@@ -9,6 +9,7 @@ from typing import Any, Final, NamedTuple
 import click
 import grpc
 
+from apps.common.account_names import format_typed_id
 from apps.common.connection import Server, status_code
 from apps.common.output import json_option
 from apps.common.references import Reference
@@ -26,7 +27,7 @@ from cli.ledger.submit import (
     resolve_ledger,
     timeout_option,
 )
-from cli.options import ID, format_typed_id, with_server
+from cli.options import ID, with_server
 from cli.texts import description_option, metadata_option, reference_option
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import (

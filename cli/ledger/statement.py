@@ -5,6 +5,7 @@ from typing import Final
 
 import click
 
+from apps.common.account_reads import fetch_account_ledger
 from apps.common.connection import (
     LimitedListing,
     Server,
@@ -18,7 +19,6 @@ from apps.common.connection import (
 from apps.common.output import json_option, print_json_list, print_table
 from apps.common.references import format_reference
 from apps.common.values import format_amount, format_timestamp, id_text
-from cli.ledger.accounts import fetch_account_ledger
 from cli.options import BASIS_BY_NAME, ID, TIME, basis_option, stale_option, with_server_to_read
 from cli.texts import add_description_column, text_fields_to_json
 from postingengine.amounts import signed, unsigned

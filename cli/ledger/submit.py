@@ -8,6 +8,7 @@ import click
 import grpc
 from google.rpc.status_pb2 import Status
 
+from apps.common.account_reads import fetch_account_ledger
 from apps.common.connection import (
     RETRY_PAUSE_S,
     TRANSIENT_CODES,
@@ -23,7 +24,7 @@ from apps.common.connection import (
 )
 from apps.common.output import print_json, print_table
 from apps.common.values import format_amount, format_timestamp, id_text, parse_amount
-from cli.ledger.accounts import describe_remaining_limit, fetch_account_ledger
+from cli.ledger.accounts import describe_remaining_limit
 from cli.options import ID, build_transfer_refusal
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.formatting import escape_for_terminal

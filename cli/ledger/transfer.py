@@ -5,6 +5,7 @@ from typing import Final
 import click
 import grpc
 
+from apps.common.account_names import format_typed_id
 from apps.common.connection import (
     STALE,
     Server,
@@ -14,7 +15,7 @@ from apps.common.connection import (
     require_complete,
     status_code,
 )
-from apps.common.output import json_option, print_json, print_line, print_table
+from apps.common.output import explain_outcome, json_option, print_json, print_line, print_table
 from apps.common.references import format_reference
 from apps.common.transfer_display import (
     chain_state_name,
@@ -29,7 +30,7 @@ from apps.common.transfer_history import PayerFunds, describe_wait, funds_at_ref
 from apps.common.values import format_amount as amount_text
 from apps.common.values import format_timestamp, id_text
 from cli.ledger.transfers import format_optional_id, get_flag_names, transfer_to_json
-from cli.options import ID, explain_outcome, format_typed_id, stale_option, with_server_to_read
+from cli.options import ID, stale_option, with_server_to_read
 from cli.texts import format_metadata
 from engine.exit_codes import EngineStopped
 from postingengine import AMOUNT_ALL

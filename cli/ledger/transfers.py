@@ -5,6 +5,7 @@ from typing import NamedTuple
 
 import click
 
+from apps.common.account_reads import fetch_account_ledger
 from apps.common.cluster_reader import MergedTransaction, build_cluster_reader, merge_transactions
 from apps.common.connection import (
     Server,
@@ -29,7 +30,6 @@ from apps.common.transfer_display import (
     reservation_state_name,
 )
 from apps.common.values import format_amount, format_requested_amount, format_timestamp, id_text, parse_amount
-from cli.ledger.accounts import fetch_account_ledger
 from cli.options import ID, TIME, stale_option, with_server_to_read
 from cli.texts import (
     add_description_column,

@@ -25,29 +25,21 @@ from apps.matching.settlement import (
     read_mapping,
 )
 from apps.matching.statement_ledger import find_open_item, has_line_or_entry
+from apps.matching_session.folder_watch import watch_folder
+from apps.matching_session.metrics import OpenItemMetrics, serve_metrics
+from apps.matching_session.reconciliation import compare_balances, count_by_state, format_count, summarize_payouts
+from apps.matching_session.session import MatchingSession, MatchOptions, translate_errors
 from apps.relay.runner import stop_on_sigterm
-from cli.matching.folder_watch import (
-    ChangeReporter,
-    OpenItemMetrics,
-    parse_metrics_address,
-    serve_metrics,
-    watch_folder,
-)
-from cli.matching.session import (
-    MatchingSession,
-    MatchOptions,
+from cli.matching.change_reporter import ChangeReporter
+from cli.matching.output import (
     balance_gap_to_json,
-    compare_balances,
-    count_by_state,
     describe_balance_gap,
-    format_count,
     item_to_json,
     print_reconciliation,
     statement_gap_to_json,
-    summarize_payouts,
-    translate_errors,
 )
 from cli.options import ID, Command, with_router
+from engine.config import LOOPBACK, split_address
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import Side, as_id
 
@@ -82,6 +74,18 @@ money_in_option = click.option(
     type=click.Choice(list(SIDE_BY_OPTION)),
     help="The side of the account on which money comes in.  [default: the side stored at the first import, or debits]",
 )
+
+
+def parse_metrics_address(ctx: click.Context, param: click.Parameter, value: str | None) -> str | None:
+    """Validate a --metrics value, turning a bare port into a loopback address."""
+    if value is None:
+        return None
+    address = f"{LOOPBACK}:{value}" if value.isdecimal() else value
+    try:
+        split_address(address)
+    except ValueError as error:
+        raise click.BadParameter(str(error), ctx=ctx, param=param) from error
+    return address
 
 
 def account_options(command: Command) -> Command:

@@ -9,8 +9,8 @@ import click
 from apps.common.cluster_reader import ClusterReader
 from apps.common.connection import unreachable_group_json
 from apps.common.output import json_option, print_json, print_line, print_table
+from apps.common.settings_changes import build_incomplete_error
 from apps.common.values import format_timestamp
-from cli.admin.ledgers import build_incomplete_error
 from cli.options import with_cluster
 from engine.core.roles import ALL_LEDGERS, PER_LEDGER_ROLES, Policy, Role
 from engine.exit_codes import EngineStopped, ExitCode

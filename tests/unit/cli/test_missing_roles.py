@@ -6,8 +6,8 @@ from typing import Any, cast
 import pytest
 
 from apps.common.connection import LedgerInfo, Server
+from apps.matching_session.aging import find_unmatched_at_cutoff
 from apps.statements.monthly_statement import load_ledgers_at
-from cli.day.matching import find_unmatched_at_cutoff
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import PERMISSION_DENIED, CallFailed, Fault, Reason, fault_to_status, unavailable
 from postingengine import Client, NotAllowed, Unavailable

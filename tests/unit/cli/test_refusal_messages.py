@@ -5,9 +5,10 @@ from click.testing import CliRunner
 
 from apps.beancount.importer import ImportReport
 from apps.common.conflicts import CONFLICT_NAME_PREFIX
-from cli.jobs.runner import build_unserved_error
+from apps.common.output import explain_outcome
+from apps.job_runs.runner import build_unserved_error
 from cli.main import posting_engine
-from cli.options import build_account_refusal, build_transfer_refusal, explain_outcome
+from cli.options import build_account_refusal, build_transfer_refusal
 from engine.core.outcomes import is_conflict
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine.v1.outcomes import Outcome

@@ -12,9 +12,9 @@ import pytest
 from click.testing import CliRunner
 
 from apps.common.values import id_text
+from apps.job_runs import payroll, runner
 from apps.jobs.bulk_poster import JobPace
 from apps.jobs.input_fingerprint import DATE_DISTANCE_DAYS_MAX, explain_unusual_day
-from cli.jobs import payroll, runner
 from cli.main import posting_engine
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import AsyncClient

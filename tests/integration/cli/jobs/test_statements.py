@@ -15,6 +15,7 @@ from typing import Any, cast
 import pytest
 
 from apps.common.values import format_timestamp, id_text, parse_time
+from apps.job_runs.statements import _open_writer
 from apps.matching.lines import AccountCurrency
 from apps.matching.reader import ReadOptions, read_file
 from apps.statements import pdf
@@ -26,7 +27,6 @@ from apps.statements.monthly_statement import (
     build_closed_period,
 )
 from apps.statements.pdf_workers import write_atomically
-from cli.jobs.statements import _open_writer
 from engine.exit_codes import EngineStopped
 from postingengine import Account, AccountFlag, AsyncClient, Balance, Entry, Kind, Ledger, ReadPoint, Side, Transfer
 from postingengine.accounts import AccountState
@@ -195,7 +195,7 @@ def test_letters_that_no_font_has_are_named(
 ) -> None:
     monkeypatch.setattr(pdf, "_find_dejavu_folder", lambda: None)
     monkeypatch.setattr(pdf, "is_rendered", lambda *_: True)
-    with _open_writer("pdf") as write:
+    with _open_writer("pdf", 1) as write:
         write(tmp_path / "a.pdf", filled("Café", 1, 1))
         write(tmp_path / "b.pdf", filled("rent 中", 1, 1))
     assert re.match(r"1 statements, such as .*b\.pdf, show a mark .* \(中\): install", capsys.readouterr().err)

@@ -14,12 +14,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from apps.common.connection import Server
+from apps.job_runs.interest import INTEREST, build_product_job, load_accruals
 from apps.jobs.day_counts import CONVENTIONS
 from apps.jobs.interest import WEIGHTED_UNITS_PER_MINOR_UNIT, InterestTerms, compute_due, compute_weights
 from apps.jobs.products import CapitalisationStarted, InterestProduct, TermsNote, TermsRequest, resolve_new_terms
 from apps.jobs.transfers import as_ids
 from apps.matching.lines import MatchingError
-from cli.jobs.interest import INTEREST, build_product_job, load_accruals
 from cli.main import posting_engine
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine.v1.outcome_pb2 import Outcome

@@ -14,9 +14,10 @@ from apps.common.connection import Server
 from apps.common.values import id_text
 from apps.matching.reader import ReadOptions
 from apps.matching.settlement import read_mapping
+from apps.matching_session.folder_watch import watch_folder
+from apps.matching_session.session import MatchingSession, MatchOptions
 from cli.matching import match as command
-from cli.matching.folder_watch import ChangeReporter, watch_folder
-from cli.matching.session import MatchingSession, MatchOptions
+from cli.matching.change_reporter import ChangeReporter
 from tests.support.apps.matching_session import OTHER, OURS, again_of, client, pay, saved, session, statement
 from tests.support.apps.statement_client import ListedClient
 

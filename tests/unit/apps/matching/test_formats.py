@@ -7,10 +7,10 @@ import pytest
 
 from apps.beancount.source import read_source
 from apps.common.values import parse_id
+from apps.job_runs.payroll import read_payroll_file
 from apps.jobs.payroll import Payroll, read_payroll
 from apps.matching.lines import AccountCurrency, MatchingError
 from apps.matching.reader import ReadOptions, read_file
-from cli.jobs.payroll import _read_payroll_file
 from engine.exit_codes import EngineStopped
 
 EUR = AccountCurrency("EUR", 2)
@@ -32,7 +32,7 @@ UNSUPPORTED = [
 
 
 def payroll_in(path: Path) -> Payroll:
-    return _read_payroll_file(path, None, lambda text: read_payroll(text, EUR, parse_id))
+    return read_payroll_file(path, None, lambda text: read_payroll(text, EUR, parse_id))
 
 
 @pytest.mark.parametrize(("file_name", "encoding"), [("a.txt", "cp1252"), ("a.csv", "utf-8-sig"), ("a.xml", "utf-16")])

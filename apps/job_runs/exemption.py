@@ -1,12 +1,10 @@
-"""Exempts the bank's own postings, such as fees and interest, from customers' velocity limits (per payment, day and
-month).
-"""
-
-import click
+"""Exempts the bank's own postings, such as fees and interest, from customers' velocity limits."""
 
 from apps.common.connection import Server
+from apps.common.output import print_note
+from apps.job_runs.client import with_client
+from apps.job_runs.runner import JobPostings
 from apps.jobs.transfers import may_exempt, with_exemption
-from cli.jobs.runner import JobPostings, with_client
 from postingengine.v1.admin_service_pb2 import ReadDaysRequest
 
 
@@ -25,6 +23,6 @@ def apply_limit_exemption(server: Server, postings: JobPostings) -> JobPostings:
     elif not with_client(server, lambda client: may_exempt(client, postings.rows)):
         obstacle = "you do not have the role force"
     if obstacle:
-        click.echo(f"warning: customers' limits will check and count these postings, because {obstacle}", err=True)
+        print_note(f"warning: customers' limits will check and count these postings, because {obstacle}")
     rows = with_client(server, lambda client: with_exemption(client, postings.rows, is_exempt=not obstacle))
     return postings._replace(rows=rows)

@@ -6,7 +6,7 @@ import pytest
 
 from apps.matching.ordering import is_same_account
 from apps.matching.reader import ReadOptions
-from cli.matching.session import MatchingSession
+from apps.matching_session.session import MatchingSession
 from tests.support.apps.matching_session import client, next_day, saved, session
 from tests.support.apps.statement_files import CAMT
 

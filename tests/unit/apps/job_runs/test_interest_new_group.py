@@ -6,7 +6,7 @@ from typing import Any, Self
 
 import pytest
 
-from cli.jobs import interest
+from apps.job_runs import interest
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import CallFailed, Reason, invalid, refused
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest, DescribeClusterResponse

@@ -1,15 +1,15 @@
-"""`job run payroll --dry-run`: reports what a run would pay, and writes nothing to the ledger."""
+"""Predicts the results of a payroll for `--dry-run`, and writes nothing to the ledger."""
 
 from collections.abc import Sequence
+from typing import NamedTuple
 
 from apps.common.connection import Server
-from apps.common.output import print_json, print_line, print_table
 from apps.common.values import format_amount, id_text
+from apps.job_runs.client import with_client
+from apps.job_runs.runner import JobInput, JobPostings
 from apps.jobs.input_fingerprint import compute_fingerprint, record_input
 from apps.jobs.transfers import Job, derive_retry_id, read_all
-from cli.jobs.runner import UNSERVED_SHOWN_MAX, JobInput, JobPostings, join_non_empty, with_client
 from engine.core.formats.records import AMOUNT, ID
-from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import Account, AccountFlag, AsyncClient, IdBytes, as_id
 from postingengine.accounts import AccountState
 from postingengine.results import NO_POSITION, REPLAYED, TOOK_EFFECT_MAX, Result
@@ -33,10 +33,21 @@ class DryRunClient(AsyncClient):
         return Result(IdBytes(as_id(account.id)), outcome, 0, 0, NO_POSITION, flags)
 
 
+class Preview(NamedTuple):
+    """The predicted results of a run."""
+
+    payable: int
+    total: str
+    """The sum of the payable amounts, as a decimal number."""
+    paid_before: int
+    refused: list[dict[str, str]]
+    """The account, amount and reason of each payment that would be refused."""
+
+
 def preview_postings(
-    server: Server, job: Job, payer: bytes, postings: JobPostings, job_input: JobInput | None, *, as_json: bool
-) -> None:
-    """Print what `run_postings` would pay. Raise `EngineStopped` if some payments would be refused."""
+    server: Server, job: Job, payer: bytes, postings: JobPostings, job_input: JobInput | None
+) -> Preview:
+    """Predict the results of `run_postings`."""
     if job_input is not None:
         with_client(
             server,
@@ -45,7 +56,7 @@ def preview_postings(
         )
     amounts = [low | high << 64 for low, high in postings.rows[:, AMOUNT : AMOUNT + 2].tolist()]
     reasons = with_client(server, lambda client: _predict_refusals(client, job, payer, postings, amounts), DryRunClient)
-    scale, currency = server.scale(job.ledger), server.code(job.ledger)
+    scale = server.scale(job.ledger)
     payable_amounts = [amounts[row] for row, reason in reasons.items() if reason is None]
     total, paid_before = format_amount(sum(payable_amounts), scale), len(amounts) - len(reasons)
     refused_payments = [
@@ -57,30 +68,7 @@ def preview_postings(
         for row, reason in reasons.items()
         if reason is not None
     ]
-    if as_json:
-        header = {"job": job.kind, "day": str(job.day), "name": job.name, "ledger": currency, "dry_run": True}
-        counts = {"would_pay": len(payable_amounts), "paid_before": paid_before, "unserved": len(refused_payments)}
-        print_json(header | counts | {"would_credit": total, "items": refused_payments})
-    else:
-        summary = join_non_empty(
-            f"{len(payable_amounts)} would be paid, {total} {currency} in total",
-            paid_before and f"{paid_before} paid before",
-            len(refused_payments) and f"{len(refused_payments)} would be refused",
-        )
-        print_line(f"{job}, dry run: {summary}; nothing was posted")
-        if refused_payments:
-            print_table(
-                list(refused_payments[0]),
-                [list(line.values()) for line in refused_payments[:UNSERVED_SHOWN_MAX]],
-                numbers=("amount",),
-            )
-        if len(refused_payments) > UNSERVED_SHOWN_MAX:
-            print_line(f"and {len(refused_payments) - UNSERVED_SHOWN_MAX} more: --json lists all of them")
-    if refused_payments:
-        message = (
-            f"{len(refused_payments)} of {len(amounts)} payments would be refused: fix the reasons before the real run"
-        )
-        raise EngineStopped(ExitCode.REFUSED, message)
+    return Preview(len(payable_amounts), total, paid_before, refused_payments)
 
 
 async def _predict_refusals(

@@ -20,16 +20,12 @@ from apps.matching.lines import MatchingError, ParsedLine, ParsedStatement, is_f
 from apps.matching.matcher import MatchState, OpenItem
 from apps.matching.settlement import read_mapping
 from apps.matching.statement_ledger import StatementLedger, find_open_item, suggest_match_over_repair
-from cli.matching import session as match_session
-from cli.matching.folder_watch import ChangeReporter, watch_folder
-from cli.matching.session import (
-    MatchingSession,
-    MatchOptions,
-    compare_balances,
-    describe_opening_difference,
-    describe_skipped_batches,
-    summarize_payouts,
-)
+from apps.matching_session import session as match_session
+from apps.matching_session.folder_watch import watch_folder
+from apps.matching_session.reconciliation import compare_balances, summarize_payouts
+from apps.matching_session.session import MatchingSession, MatchOptions
+from cli.matching.change_reporter import ChangeReporter
+from cli.matching.output import describe_opening_difference, describe_skipped_batches
 from engine.exit_codes import EngineStopped
 from postingengine import Client, Fault, Flag, Side, Transfer, as_id, id_of_name
 from postingengine.faults import Told

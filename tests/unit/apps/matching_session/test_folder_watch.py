@@ -15,8 +15,10 @@ from apps.matching.deduplicate import find_new_lines
 from apps.matching.entries import EntryTable
 from apps.matching.lines import ParsedLine, ParsedStatement
 from apps.matching.matcher import match_lines
-from cli.matching.folder_watch import ChangeReporter, FolderWatcher, OpenItemMetrics, serve_metrics
-from cli.matching.session import Reconciliation
+from apps.matching_session.folder_watch import FolderWatcher
+from apps.matching_session.metrics import OpenItemMetrics, serve_metrics
+from apps.matching_session.reconciliation import Reconciliation
+from cli.matching.change_reporter import ChangeReporter
 from postingengine import Entry
 from tests.support.apps.matching_samples import entry, lines
 from tests.support.apps.statement_files import EURO

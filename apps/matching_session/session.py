@@ -1,23 +1,21 @@
-"""Reconciles one account with its bank statements: imports and withdraws statement files, resolves unmatched items, and
-formats the results.
-"""
+"""Imports and withdraws one account's statement files, and resolves its unmatched items."""
 
-from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from datetime import date, timedelta
 from functools import partial
-from itertools import chain, dropwhile, islice, pairwise
+from itertools import chain, dropwhile, islice
 from pathlib import Path
 from typing import Final, NamedTuple
 
-import click
-
+from apps.common.account_reads import fetch_account_ledger
 from apps.common.conflicts import format_conflict_warning
 from apps.common.connection import Server
-from apps.common.output import print_line, print_table
-from apps.common.values import format_amount, id_text
+from apps.common.output import explain_outcome, print_note
+from apps.common.settings_changes import build_add_ledger_request, require_in_use
+from apps.common.values import id_text
 from apps.matching.balances import BalanceGap, collect_day_balances, find_balance_gaps
 from apps.matching.deduplicate import (
     collect_file_line_ids,
@@ -37,9 +35,8 @@ from apps.matching.lines import (
     StoredLine,
     is_bank_line,
     is_batch_end,
-    is_fee_of,
 )
-from apps.matching.matcher import UNMATCHED_STATES, MatchResult, MatchState, OpenItem, find_entry_conflict, match_lines
+from apps.matching.matcher import UNMATCHED_STATES, MatchState, OpenItem, find_entry_conflict, match_lines
 from apps.matching.ordering import (
     StatementGap,
     check_account_number,
@@ -70,306 +67,17 @@ from apps.matching.statement_ledger import (
     suggest_match_over_repair,
 )
 from apps.matching.suggestions import RUN_DAYS_MAX
-from cli.admin.ledgers import build_add_ledger_request, require_in_use
-from cli.ledger.accounts import fetch_account_ledger
-from cli.options import explain_outcome
+from apps.matching_session.reconciliation import (
+    Reconciliation,
+    count_rows,
+    find_skipped_batches,
+    format_count,
+)
 from engine.core.business_days import ClosedDay
 from engine.core.outcomes import is_conflict
 from engine.core.settings import Ledger
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.formatting import escape_for_terminal
 from postingengine import Client, Fault, Flag, InvalidRequest, Side, Transfer
-
-# The output of `posting-engine match`: counts by state, payout summaries and open items.
-
-COLUMNS: Final = ("state", "date", "amount", "difference", "item", "reference", "text", "perhaps")
-NUMERIC_COLUMNS: Final = ("amount", "difference")
-BATCH_DIGITS_MAX, SKIPPED_BATCHES_MAX = 5, 10
-"""Limits for detecting missing payout batches of a payment provider from gaps in their numbers.
-
-Batch numbers with more digits, or numbers further apart, are not treated as consecutive.
-"""
-
-
-class Reconciliation(NamedTuple):
-    """An account's bank statement lines and ledger entries, together with the result of matching them."""
-
-    lines: list[StoredLine]
-    entries: EntryTable
-    decision: MatchResult
-    scale: int
-
-    def format_amount(self, units: int) -> str:
-        """Format an amount in the account's minor units as a decimal number."""
-        return format_amount(units, self.scale)
-
-    def get_item_day(self, item: OpenItem) -> date:
-        """Return the date of an unmatched item: that of its first bank statement line, or of its first ledger entry if
-        it has no line.
-        """
-        return self.lines[item.lines[0]].day if item.lines else self.entries.day(item.entries[0])
-
-
-def format_count(count: int, noun: str) -> str:
-    """Format a count with its noun, adding an "s" unless the count is 1."""
-    return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
-
-
-def count_rows(lines: Sequence[StoredLine]) -> int:
-    """Count bank statement lines, treating a payment and its fee as one line if they came from the same row of
-    a file.
-    """
-    return len(lines) - sum(is_fee_of(line, previous_line) for previous_line, line in pairwise(lines))
-
-
-def count_by_state(reconciliation: Reconciliation) -> dict[str, dict[str, int]]:
-    """Count the bank statement lines and ledger entries in each match state that occurs.
-
-    A payment and its fee count as one line.
-    """
-    states = reconciliation.decision.lines
-    lines, entries = Counter(states), Counter(reconciliation.decision.entries)
-    for index, (previous_line, line) in enumerate(pairwise(reconciliation.lines)):
-        if states[index] is states[index + 1] and is_fee_of(line, previous_line):
-            lines[states[index]] -= 1
-    return {
-        state.value: {"lines": lines[state], "entries": entries[state]}
-        for state in MatchState
-        if state in lines | entries
-    }
-
-
-def compare_balances(reconciliation: Reconciliation) -> dict[str, dict[str, int]]:
-    """Return the bank's balance and the ledger's balance for the account, in minor units. Both are given as of the
-    start of the first statement and as of now.
-
-    The result is empty without bank statements. A difference between the opening balances does not appear as an
-    unmatched item.
-    """
-    bank_lines = [line for line in reconciliation.lines if is_bank_line(line)]
-    states = zip(reconciliation.entries.amounts, reconciliation.decision.entries, strict=True)
-    earlier_total = sum(amount for amount, state in states if state is MatchState.EARLIER)
-    opening_balances = {
-        "bank": sum(line.amount for line in bank_lines if line.kind == LineKind.OPENING),
-        "ours": earlier_total,
-    }
-    now = {"bank": sum(line.amount for line in bank_lines), "ours": sum(reconciliation.entries.amounts)}
-    return {"opening": opening_balances, "now": now} if bank_lines else {}
-
-
-def describe_opening_difference(reconciliation: Reconciliation) -> str:
-    """Return a warning if the first bank statement's opening balance differs from the total of the ledger entries
-    before it.
-
-    Otherwise return an empty string.
-    """
-    opening_balances = compare_balances(reconciliation).get("opening")
-    if opening_balances is None or opening_balances["bank"] == opening_balances["ours"]:
-        return ""
-    bank, our_balance = map(reconciliation.format_amount, opening_balances.values())
-    message = f"the first statement opens with {bank}, and our `earlier` entries add up to {our_balance}"
-    return f"{message}: payments that were in transit then, or earlier statements, may explain the difference"
-
-
-def summarize_payouts(lines: Iterable[StoredLine], batches: Mapping[str, int]) -> dict[str, dict[str, int]]:
-    """Return the totals of each payout batch from a payment provider, by kind of line (such as payment, refund or fee),
-    in minor units.
-
-    `batches` is `MatchingSession.batches`.
-    """
-    totals: dict[str, dict[str, int]] = defaultdict(lambda: {kind.name.lower(): 0 for kind in BATCH_LINE_KINDS})
-    for line in lines:
-        if line.kind in BATCH_LINE_KINDS and line.batch in batches:
-            totals[line.batch][LineKind(line.kind).name.lower()] += line.amount
-    for batch, totals_by_kind in totals.items():
-        totals_by_kind["payment"] -= batches[batch]
-        totals_by_kind["other"] += batches[batch]
-    return {batch: totals_by_kind | {"rest": sum(totals_by_kind.values())} for batch, totals_by_kind in totals.items()}
-
-
-BATCH_LINE_KINDS: Final = (LineKind.PAYMENT, LineKind.REFUND, LineKind.FEE, LineKind.OTHER, LineKind.PAYOUT)
-
-
-def print_reconciliation(reconciliation: Reconciliation, batches: Mapping[str, int], items: Sequence[OpenItem]) -> None:
-    """Print a bank reconciliation: the counts by match state, the payout summaries, the unmatched items and any
-    warnings.
-    """
-    rows = [
-        (state, str(count["lines"]), str(count["entries"])) for state, count in count_by_state(reconciliation).items()
-    ]
-    print_table(["state", "lines", "entries"], rows, numbers=["lines", "entries"])
-    for batch, totals_by_kind in summarize_payouts(reconciliation.lines, batches).items():
-        other_text = (
-            f", {reconciliation.format_amount(totals_by_kind['other'])} other" if totals_by_kind["other"] else ""
-        )
-        sums = (
-            f"{reconciliation.format_amount(totals_by_kind['payment'])} paid, "
-            f"{reconciliation.format_amount(totals_by_kind['refund'])} refunded"
-        )
-        total = (
-            f"{reconciliation.format_amount(-totals_by_kind['payout'])} paid out, rest "
-            f"{reconciliation.format_amount(totals_by_kind['rest'])}"
-        )
-        print_line(
-            f"batch {batch}: {sums}, {reconciliation.format_amount(totals_by_kind['fee'])} fees{other_text}: {total}"
-        )
-    if items:
-        print_table(COLUMNS, [_build_item_row(reconciliation, item) for item in items], numbers=NUMERIC_COLUMNS)
-    for warning in filter(
-        None, (describe_opening_difference(reconciliation), describe_skipped_batches(reconciliation.lines))
-    ):
-        click.echo(warning, err=True)
-
-
-def describe_skipped_batches(lines: Iterable[StoredLine]) -> str:
-    """Return a warning about a payment provider's batch numbers that are missing between the imported batches, or an
-    empty string.
-    """
-    missing_batches = [
-        str(batch_number) for skipped_range in _find_skipped_batches(lines) for batch_number in skipped_range
-    ]
-    return (
-        f"no file had the batch {', '.join(missing_batches[-SKIPPED_BATCHES_MAX:])}: import its report"
-        if missing_batches
-        else ""
-    )
-
-
-def _find_skipped_batches(lines: Iterable[StoredLine]) -> dict[range, tuple[date, date]]:
-    """Return each range of a payment provider's batch numbers that is missing between imported payouts, with the dates
-    of the payouts before and after it.
-    """
-    payout_days = {line.batch: line.day for line in lines if line.kind == LineKind.PAYOUT}
-    days = {
-        int(batch): day for batch, day in payout_days.items() if batch.isdecimal() and len(batch) <= BATCH_DIGITS_MAX
-    }
-    dates_by_range = {
-        range(previous_batch + 1, next_batch): (days[previous_batch], days[next_batch])
-        for previous_batch, next_batch in pairwise(sorted(days))
-    }
-    return {
-        skipped_range: payout_dates
-        for skipped_range, payout_dates in dates_by_range.items()
-        if 0 < len(skipped_range) <= SKIPPED_BATCHES_MAX
-    }
-
-
-def item_to_json(reconciliation: Reconciliation, item: OpenItem) -> dict[str, object]:
-    """Convert an unmatched reconciliation item (statement lines, ledger entries or both) to its JSON form, with amounts
-    in minor units.
-    """
-    return {
-        "state": item.state.value,
-        "difference": item.difference,
-        "lines": [_line_to_json(reconciliation.lines[index]) for index in item.lines],
-        "entries": [_entry_to_json(reconciliation.entries, index) for index in item.entries],
-        "perhaps": list_suggested_ids(reconciliation, item),
-        "together": list_combination_ids(reconciliation, item),
-        "among": item.candidate_count,
-    }
-
-
-def statement_gap_to_json(gap: StatementGap) -> dict[str, object]:
-    """Convert a gap in the bank's statement numbers to its JSON form."""
-    numbers = {"first": gap.before.number + 1, "last": gap.after.number - 1}
-    return numbers | {"after": str(gap.before.day), "before": str(gap.after.day)}
-
-
-def balance_gap_to_json(hole: BalanceGap) -> dict[str, object]:
-    """Convert a period in which the bank's stated balances show missing statement lines to its JSON form, with the
-    amount in minor units.
-    """
-    return {"from": str(hole.first), "to": str(hole.last), "amount": hole.amount}
-
-
-def describe_balance_gap(reconciliation: Reconciliation, hole: BalanceGap) -> str:
-    """Describe for the user a period in which the bank's stated balances show that statement lines are missing."""
-    days = f"of {hole.first}" if hole.first == hole.last else f"from {hole.first} to {hole.last}"
-    message = f"lines {days} that add up to {reconciliation.format_amount(hole.amount)}, as the files' balances say"
-    return f"{message}: import a file that covers that whole period"
-
-
-def format_item(reconciliation: Reconciliation, item: OpenItem) -> str:
-    """Format an unmatched reconciliation item as one line of text."""
-    return "  ".join(filter(None, _build_item_row(reconciliation, item)))
-
-
-def list_suggested_ids(reconciliation: Reconciliation, item: OpenItem) -> list[str]:
-    """Return the ids of the ledger entries that could each, alone, match an unmatched bank statement line.
-
-    If the unmatched item has only ledger entries, return the ids of such statement lines instead.
-    """
-    return _format_counterpart_ids(reconciliation, item, item.suggested)
-
-
-def list_combination_ids(reconciliation: Reconciliation, item: OpenItem) -> list[str]:
-    """Return the ids of the ledger entries that could together match an unmatched bank statement line.
-
-    If the unmatched item has only ledger entries, return the ids of such statement lines instead.
-    """
-    return _format_counterpart_ids(reconciliation, item, item.combination)
-
-
-def _format_counterpart_ids(reconciliation: Reconciliation, item: OpenItem, indexes: Iterable[int]) -> list[str]:
-    return [
-        id_text(reconciliation.entries.id(index) if item.lines else reconciliation.lines[index].id) for index in indexes
-    ]
-
-
-def _line_to_json(line: StoredLine) -> dict[str, object]:
-    return {
-        "id": id_text(line.id),
-        "date": str(line.day),
-        "amount": line.amount,
-        "reference": line.reference,
-        "text": line.text,
-        "batch": line.batch,
-    }
-
-
-def _entry_to_json(entries: EntryTable, index: int) -> dict[str, object]:
-    return {
-        "transfer": id_text(entries.id(index)),
-        "date": str(entries.day(index)),
-        "amount": entries.amounts[index],
-        "reference": _format_reference(entries, index),
-    }
-
-
-def _format_reference(entries: EntryTable, index: int) -> str:
-    key = entries.keys[index]
-    return key if isinstance(key, str) else id_text(key) if key else ""
-
-
-def _build_item_row(reconciliation: Reconciliation, item: OpenItem) -> list[str]:
-    """Return the table row for an unmatched item, showing its first bank statement line, or its first ledger entry if
-    it has no line.
-    """
-    if item.lines:
-        line = reconciliation.lines[item.lines[0]]
-        cells = [str(line.day), reconciliation.format_amount(line.amount), id_text(line.id), line.reference, line.text]
-    else:
-        index = item.entries[0]
-        entries = reconciliation.entries
-        id, amount = id_text(entries.id(index)), reconciliation.format_amount(entries.amounts[index])
-        cells = [str(entries.day(index)), amount, id, _format_reference(entries, index), "ours"]
-    day, amount, id, reference, text = cells
-    suggestion = next(iter(list_suggested_ids(reconciliation, item)), "") or " ".join(
-        list_combination_ids(reconciliation, item)
-    )
-    if item.candidate_count and item.lines:
-        suggestion = f"not ruled out: {item.candidate_count} open"
-    return [
-        item.state.value,
-        day,
-        amount,
-        reconciliation.format_amount(item.difference),
-        id,
-        reference,
-        text,
-        suggestion,
-    ]
-
 
 SIDE_CHECK_LINES_MAX: Final = 200
 """Maximum number of statement lines that the first import matches as a trial, to verify whether incoming money debits
@@ -498,7 +206,7 @@ class MatchingSession:
         if (ledger := self.statement_ledger.load_ledger_number()) is not None:
             self.statement_ledger.save_money_in_side(money_in_side, ledger)
         repairs_note = f"; reverse the {format_count(repairs, 'repair')} from before, now open" if repairs else ""
-        click.echo(f"money comes in on the {money_in_side.name.lower()}s from now on{repairs_note}", err=True)
+        print_note(f"money comes in on the {money_in_side.name.lower()}s from now on{repairs_note}")
 
     def clear_entries(self) -> None:
         """Discard the account's cached ledger entries, so that the next reconciliation reads all of them again."""
@@ -535,7 +243,7 @@ class MatchingSession:
                         if statements_by_path[path][0].skipped_note
                         else ""
                     )
-                    click.echo(escape_for_terminal(f"{path}: {summary}{left_out}"), err=True)
+                    print_note(f"{path}: {summary}{left_out}")
             if len(deferred_errors) == len(pending_paths):
                 return errors_by_path | deferred_errors
             pending_paths = list(deferred_errors)
@@ -577,7 +285,7 @@ class MatchingSession:
             ):
                 self.statement_ledger.delete_statement_numbers(withdrawn_numbers, self._ensure_statement_ledger())
                 self.statement_numbers -= withdrawn_numbers
-            click.echo(escape_for_terminal(f"{path}: {format_count(len(lines), 'line')} withdrawn"), err=True)
+            print_note(f"{path}: {format_count(len(lines), 'line')} withdrawn")
         if (self.bank_account_numbers or self._zero_balance_day) and not any(map(is_bank_line, self.lines)):
             self.statement_ledger.delete_bank_account_notes(self._ensure_statement_ledger())
             self.bank_account_numbers.clear()
@@ -704,7 +412,7 @@ class MatchingSession:
         server, code = self._server, f"{self.account_currency.currency}{LEDGER_SUFFIX}"
         ledger_number = next((ledger.number for ledger in server.ledgers.values() if ledger.code == code), None)
         if ledger_number is None:
-            click.echo(escape_for_terminal(f"new ledger: {code}"), err=True)
+            print_note(f"new ledger: {code}")
             response = server.call(
                 server.admin.AddLedger, build_add_ledger_request(Ledger(0, code, self.account_currency.scale))
             )
@@ -829,7 +537,7 @@ class MatchingSession:
     ) -> list[RepairObjection]:
         missing_periods = [(gap.first, gap.last) for gap in self.find_balance_gaps()]
         missing_periods += ((gap.before.day, gap.after.day) for gap in self.find_missing_statements())
-        missing_periods += _find_skipped_batches(reconciliation.lines).values()
+        missing_periods += find_skipped_batches(reconciliation.lines).values()
         coverage_end = max(
             chain((record.day for record in reconciliation.lines), (record.day for record in self.statement_numbers)),
             default=date.min,
@@ -907,10 +615,7 @@ class MatchingSession:
                 is None
             ):
                 self.repair(reconciliation, item, other, anyway=True)
-                click.echo(
-                    escape_for_terminal(f"a difference of {reconciliation.format_amount(item.difference)} is booked"),
-                    err=True,
-                )
+                print_note(f"a difference of {reconciliation.format_amount(item.difference)} is booked")
 
     def _read_entries(self) -> None:
         """Read the account's new ledger entries.
