@@ -55,17 +55,17 @@ def _build_enum_rows(members: type[IntEnum]) -> list[ErrorTableRow]:
 
 
 def _build_fault_rows() -> list[ErrorTableRow]:
-    """Return a table row for each fault reason that the API can report in a gRPC ErrorInfo, starting with the field
-    validation faults.
+    """Return one table row per fault reason that the API can report, starting with the field validation faults.
+
+    If several layers report one reason, the last definition counts, because it is the most general.
     """
-    field_faults: list[ErrorTableRow] = [
-        {"reason": fault.name, "field": field, "meaning": message} for fault, (field, message) in FAULT_TEXTS.items()
-    ]
-    return field_faults + [
-        {"reason": name, "field": "", "meaning": meaning}
-        for members in (PlanFault, Reason)
-        for name, meaning in _get_member_meanings(members).items()
-    ]
+    rows: dict[str, ErrorTableRow] = {
+        fault.name: {"reason": fault.name, "field": field, "meaning": message}
+        for fault, (field, message) in FAULT_TEXTS.items()
+    }
+    for name, meaning in (_get_member_meanings(PlanFault) | _get_member_meanings(Reason)).items():
+        rows[name] = {"reason": name, "field": "", "meaning": meaning}
+    return list(rows.values())
 
 
 def _get_member_meanings(members: type[Enum]) -> dict[str, str]:

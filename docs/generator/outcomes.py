@@ -23,8 +23,6 @@ SECTIONS: Final = {
 def render() -> Iterator[str]:
     """Yield the Markdown blocks of the page."""
     tables = json.loads(CliRunner().invoke(posting_engine, ["errors", "--json"], catch_exceptions=False).stdout)
-    # If several layers report one reason, the last definition is the most general.
-    tables["faults"] = list({row["reason"]: row for row in tables["faults"]}.values())
     yield "# Outcomes, faults and exit codes"
     yield "`posting-engine errors` prints the same lists."
     for name, introduction in SECTIONS.items():

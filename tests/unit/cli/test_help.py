@@ -147,3 +147,8 @@ def test_an_option_that_nobody_could_answer_is_refused_at_once(option: list[str]
     done = CliRunner().invoke(posting_engine, ["balance", "name:a", *option])
     assert done.exit_code == ExitCode.USAGE
     assert told in done.output
+
+
+def test_errors_lists_each_fault_once():
+    faults = json.loads(CliRunner().invoke(posting_engine, ["errors", "faults", "--json"]).output)["faults"]
+    assert len(faults) == len({fault["reason"] for fault in faults})
