@@ -22,6 +22,17 @@ from docs.generator.markdown import (
 from postingengine import testing
 
 SIGNATURE_COLUMNS: Final = 100
+INTERNAL_METHODS: Final = {
+    "Client": ("begin_anew", "go_on", "leave_grpc", "let_go"),
+    "AsyncClient": ("saw", "submit_later", "submit_now", "take_over"),
+    "InvalidItem": ("of_item",),
+    "Metadata": ("clear", "pop", "popitem", "setdefault", "update"),
+}
+"""Methods that the reference omits, by class, because applications have no use for them.
+
+They serve the fork hooks and the client itself, or only raise an error. Their public names stay, because they were
+released.
+"""
 
 
 def render() -> Iterator[str]:
@@ -77,6 +88,7 @@ def _render_class(owner: type, heading: str, omitted: frozenset[str] = frozenset
     fields = {name: text for name, text in read_attribute_docs(owner).items() if not callable(members.get(name))}
     attributes = fields | properties
     yield format_table(("name", "meaning"), [(f"`{name}`", text or "") for name, text in attributes.items()])
+    omitted = omitted.union(INTERNAL_METHODS.get(owner.__name__, ()))
     for name, value in sorted(members.items()):
         if name not in omitted and (inspect.isfunction(value) or isinstance(value, classmethod | staticmethod)):
             yield from _render_function(f"{owner.__name__}.{name}", getattr(owner, name), heading)

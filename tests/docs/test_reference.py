@@ -5,6 +5,8 @@ import unicodedata
 
 import pytest
 
+import postingengine
+from docs.generator import python_client
 from docs.generator.pages import FOLDER, GENERATORS, render_page
 from postingengine import id_of_name
 
@@ -32,3 +34,12 @@ def test_the_specified_name_hash_matches_the_client():
     for name, expected in vectors:
         for spelling in (name, unicodedata.normalize("NFD", name)):
             assert str(namespace["compute_id"](spelling)) == str(id_of_name(spelling)) == expected
+
+
+def test_internal_client_methods_exist_but_are_left_out_of_the_reference():
+    headings = {block.lstrip("# ") for block in python_client.render() if block.startswith("#")}
+    assert "Client.post" in headings
+    for owner, methods in python_client.INTERNAL_METHODS.items():
+        for method in methods:
+            assert callable(getattr(getattr(postingengine, owner), method))
+            assert f"{owner}.{method}" not in headings
