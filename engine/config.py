@@ -13,6 +13,7 @@ import re
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from enum import Enum
+from fractions import Fraction
 from pathlib import Path
 from typing import Any, Final
 
@@ -182,7 +183,7 @@ class ReplicaConfig(_Section, frozen=True):
         _bind_to_loopback(self)
 
 
-class GroupConfig(_Section, frozen=True):
+class GroupConfig(_Section, frozen=True, omit_defaults=True):
     """One entry of the `groups` list: a group of replicas that stores one shard of the accounts."""
 
     group: int
@@ -197,9 +198,14 @@ class GroupConfig(_Section, frozen=True):
     setting.
     """
     splits: int | None = None
-    """The number of the source group from which this group takes half of the slots.
+    """The number of the source group from which this group takes its slots.
 
     Set it only on a group that is added to a running cluster, and omit `slots` there.
+    """
+    share: str | float | None = None
+    """The share of the source group's slots that this group takes, such as `1/3` or `0.25`. The default is half.
+
+    It needs `splits`. A change has no effect after the group has taken over its accounts.
     """
 
 
@@ -546,6 +552,28 @@ class ClusterConfig(_Section, frozen=True):
     """
 
 
+DEFAULT_SHARE: Final = Fraction(1, 2)
+_SHARE_PATTERN: Final = re.compile(r"[0-9]{1,20}/[1-9][0-9]{0,20}|0?\.[0-9]{1,20}")
+
+
+def parse_share(value: str | float | None) -> Fraction:
+    """Parse the share of its source's slots that a new group takes. Raises ValueError unless it is between 0 and 1."""
+    if value is None:
+        return DEFAULT_SHARE
+    if not _SHARE_PATTERN.fullmatch(text := str(value)) or not 0 < Fraction(text) < 1:
+        raise ValueError(f"share must be a fraction above 0 and below 1, such as 1/3 or 0.25; got {text[:40]!r}")
+    return Fraction(text)
+
+
+def _find_share_problems(group: GroupConfig) -> Iterator[str]:
+    if group.share is not None and group.splits is None:
+        yield f"group {group.group}: share needs `splits`; use `slots` to give the initial groups unequal shares"
+    try:
+        parse_share(group.share)
+    except ValueError as error:
+        yield f"group {group.group}: {error}"
+
+
 def load_config(path: Path) -> ClusterConfig:
     """Read and validate a cluster.yml, and make its relative folders absolute.
 
@@ -708,6 +736,7 @@ def _group_problems(groups: tuple[GroupConfig, ...]) -> Iterator[str]:
             if not NAME_PATTERN.fullmatch(replica.id):
                 yield f"group {group.group}: replica id {replica.id!r} must be letters, digits, '-', '_' or '.'"
         yield from _find_duplicates(f"group {group.group}: replica id", (replica.id for replica in group.replicas))
+        yield from _find_share_problems(group)
         if group.splits is not None and (not 0 <= group.splits < group.group or group.slots):
             yield (
                 f"group {group.group}: splits must name a group with a lower number, and cannot be combined with slots"

@@ -1,39 +1,33 @@
 """The `groups` commands, which list shard groups, add a group and analyze cross-group traffic."""
 
-import re
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import closing
+from fractions import Fraction
 from functools import cache
 from itertools import islice
-from pathlib import Path
 from typing import Final, NamedTuple
 
 import click
-import msgspec
+from apps.common.settings_changes import build_incomplete_error
 
 from apps.common.cluster_file import (
     FILE_NAME,
     REPLICA_NAMES,
-    REPLICA_PORT_KEYS,
-    find_free_ports,
-    format_group_section,
     load_folder_config,
-    loopback_address,
 )
 from apps.common.cluster_reader import ClusterReader, build_cluster_reader, cluster_reader
 from apps.common.connection import Server, require_complete
 from apps.common.event_stream import build_event_client, events_until_now, translate_stream_faults
+from apps.common.group_sections import add_group
 from apps.common.output import json_option, print_json, print_line, print_table
 from apps.common.target import ClusterTarget
 from apps.common.values import NS_PER_S, format_timestamp, id_text
-from cli.admin.ledgers import build_incomplete_error
 from cli.cluster.kernels import compile_with_progress
-from cli.cluster.up_state import write_atomically
 from cli.options import TIME, server_options, with_cluster, with_server
 from cli.security.certs import certify_new_groups
-from engine.config import ClusterConfig, group_config, load_config, parse_config, resolve_config_folder, split_address
+from engine.config import DEFAULT_SHARE, ClusterConfig, group_config, parse_share
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import AccountFlag, Client, EventKind, Unavailable
 from postingengine.following import Wanted
@@ -118,65 +112,6 @@ def _sum_by_account(pairs: Mapping[tuple[bytes, bytes], int]) -> Counter[bytes]:
     return counts
 
 
-# Adding a group to cluster.yml. The new section follows the last group, and the rest of the file is unchanged.
-
-PORTS_PER_REPLICA: Final = len(REPLICA_PORT_KEYS)
-_PORT_PATTERN: Final = re.compile(r":[ \t]*(\d+)")
-_GROUPS_KEY: Final = re.compile(r"^groups:[ \t]*(#.*)?$", re.MULTILINE)
-_NEXT_KEY: Final = re.compile(r"^[^\s#-]", re.MULTILINE)
-_TRAILING_COMMENTS: Final = re.compile(r"(\n[ \t]*(#.*)?)*\n?$")
-"""Matches the blank lines and comments before the next key, which belong to that key."""
-
-
-def add_group(path: Path, splits: int, replicas: int) -> int:
-    """Append a group with the next free number to cluster.yml, and return that number."""
-    group = len(load_config(path).groups)
-    write_group(path, group, replicas, splits)
-    return group
-
-
-def write_group(path: Path, group: int, replicas: int, splits: int | None = None) -> None:
-    """Append a group to cluster.yml, using free local ports above those already in the file.
-
-    `splits` is the source group, half of whose accounts the new group takes over. Pass None if the group already has
-    accounts. If `EngineStopped` is raised, the file is unchanged.
-    """
-    config, text = load_config(path), path.read_text()
-    # A configured port is reserved even if no process listens on it now.
-    used_ports = {int(port_text) for port_text in _PORT_PATTERN.findall(text)}
-    last_port = split_address(config.groups[-1].replicas[-1].grpc)[1]
-    while last_port + 1 in used_ports:
-        last_port += 1
-    addresses = map(loopback_address, find_free_ports(PORTS_PER_REPLICA * replicas, used_ports, after=last_port))
-    section = format_group_section(group, replicas, addresses, splits)
-    new_text = _insert_group_section(text, section)
-    if new_text is None or not _adds_one_group(config, new_text, path):
-        message = f"{path} does not have the layout that `posting-engine init` writes: add this to its groups yourself"
-        raise EngineStopped(ExitCode.CONFIG_INVALID, f"{message}:\n{section}")
-    write_atomically(path, new_text)
-
-
-def _insert_group_section(text: str, section: str) -> str | None:
-    """Return the file's text with `section` inserted after the last group, or None if it has no `groups:` block."""
-    groups_key = _GROUPS_KEY.search(text)
-    if groups_key is None:
-        return None
-    next_key = _NEXT_KEY.search(text, groups_key.end())
-    end = len(text) if next_key is None else next_key.start()
-    gap = _TRAILING_COMMENTS.search(text, groups_key.end(), end)
-    end = end if gap is None else gap.start()
-    return f"{text[:end]}\n{section}{text[end:] or chr(10)}"
-
-
-def _adds_one_group(before: ClusterConfig, text: str, path: Path) -> bool:
-    """Return whether `text` parses to the configuration `before` plus exactly one group."""
-    try:
-        new_config = parse_config(text.encode(), folder=resolve_config_folder(path), name=str(path))
-    except EngineStopped:
-        return False
-    return msgspec.structs.replace(new_config, groups=new_config.groups[:-1]) == before
-
-
 HOUR_NS: Final = 3600 * NS_PER_S
 ACCOUNTS_MAX: Final = 10
 IDS_MAX: Final = 8190
@@ -230,11 +165,20 @@ def list_groups(cluster: ClusterReader, as_json: bool) -> None:
     type=click.IntRange(0),
     help="Source group to take accounts from. Defaults to the group with the most accounts.",
 )
+@click.option(
+    "--share",
+    type=parse_share,
+    metavar="FRACTION",
+    default=str(DEFAULT_SHARE),
+    show_default=True,
+    help="Share of the source group's accounts that the new group takes, such as 1/3 or 0.25.",
+)
 @server_options
-def add(target: ClusterTarget, replicas: int | None, split: int | None) -> None:
+def add(target: ClusterTarget, replicas: int | None, split: int | None, share: Fraction) -> None:
     """Add a shard group to the running cluster.
 
-    The new group takes over half of the source group's accounts while both keep serving.
+    The new group takes over a share of the source group's accounts while both keep serving. To turn one group into
+    three equal ones, add a group with `--share 1/3`, and then another with the default.
 
     This command adds the group to the folder's cluster.yml with ports on this machine. Edit the addresses if the
     replicas run elsewhere. Then run `posting-engine up --reload`. Without `up`, give every router and node the new
@@ -245,8 +189,11 @@ def add(target: ClusterTarget, replicas: int | None, split: int | None) -> None:
     with cluster_reader(target.server, target.folder, target.deadline, target.credentials()) as cluster:
         source = _choose_source_group(config, cluster, split)
     replicas = replicas or len(group_config(config, source).replicas)
-    group = add_group(target.folder / FILE_NAME, source, replicas)
-    print_line(f"group {group} is in {target.folder / FILE_NAME}, and will take over half of group {source}'s accounts")
+    group = add_group(target.folder / FILE_NAME, source, replicas, share)
+    portion = "half" if share == DEFAULT_SHARE else share
+    print_line(
+        f"group {group} is in {target.folder / FILE_NAME}, and will take over {portion} of group {source}'s accounts"
+    )
     certify_new_groups(config, target.folder)
     print_line(f"now run `posting-engine up --reload --folder {target.folder}`")
     print_line(f"`posting-engine groups list --folder {target.folder}` shows when it has them")
@@ -340,7 +287,7 @@ def _crossing_to_json(stats: AccountCrossingStats) -> dict[str, object]:
 
 
 def _choose_source_group(config: ClusterConfig, cluster: ClusterReader, requested_group: int | None) -> int:
-    """Return the group from which a new group will take half of the accounts.
+    """Return the group from which a new group will take its accounts.
 
     Raises `EngineStopped` if no group can be added now.
     """

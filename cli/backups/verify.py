@@ -1,15 +1,11 @@
 """The `verify` command, which checks a stopped replica's data folder or a backup archive offline."""
 
-import contextlib
-import fcntl
-import os
-from collections.abc import Iterator
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Final
 
 import click
 
+from apps.backups.read_only_folder import open_lockable_view
 from apps.common.output import json_option, print_json
 from cli.cluster.kernels import compile_with_progress
 from engine.config import load_config
@@ -18,50 +14,6 @@ from engine.exit_codes import EngineStopped, ExitCode, require
 if TYPE_CHECKING:
     from engine.replication.inspection import LogReport
     from engine.storage.verify.report import AuditedHead, VerificationReport
-
-
-# Opening a data folder locks a file for writing, so a read-only copy is opened through a folder of symbolic links.
-
-LOCK_FILE: Final = "lock"
-
-
-@contextlib.contextmanager
-def open_lockable_view(folder: Path) -> Iterator[Path]:
-    """Yield a path through which a data folder can be locked and opened, even if the folder is read-only.
-
-    The path is the folder itself if it is writable, and otherwise a temporary folder of symlinks. Raises
-    `EngineStopped` if another process has the folder open. Error messages name the original folder.
-    """
-    if not folder.is_dir() or _is_writable(folder):
-        yield folder
-        return
-    with TemporaryDirectory(prefix="posting-engine-") as links, _hold_folder_lock(folder):
-        for entry in folder.iterdir():
-            if entry.name != LOCK_FILE:
-                (Path(links) / entry.name).symlink_to(entry.resolve())
-        try:
-            yield Path(links)
-        except EngineStopped as error:
-            raise EngineStopped(error.code, str(error).replace(links, str(folder))) from error
-
-
-def _is_writable(folder: Path) -> bool:
-    lock = folder / LOCK_FILE
-    return os.access(lock if lock.exists() else folder, os.W_OK, effective_ids=os.access in os.supports_effective_ids)
-
-
-@contextlib.contextmanager
-def _hold_folder_lock(folder: Path) -> Iterator[None]:
-    """Hold the folder's lock through a read-only file descriptor, if the folder has a lock file."""
-    with contextlib.ExitStack() as stack:
-        if (folder / LOCK_FILE).exists():
-            file = stack.enter_context((folder / LOCK_FILE).open("rb"))
-            try:
-                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except BlockingIOError as error:
-                message = f"another process has {folder} open: stop it, or use another folder"
-                raise EngineStopped(ExitCode.FOLDER_IN_USE, message) from error
-        yield
 
 
 HASH_DIGITS: Final = 64

@@ -22,6 +22,7 @@ from apps.common.cluster_file import (
     DEFAULT_LEDGERS,
     FILE_NAME,
     LOOPBACK,
+    PROMOTING_FILE,
     ClusterShape,
     load_or_create_config,
     parse_ledgers,
@@ -45,7 +46,6 @@ from cli.cluster.supervisor import (
 )
 from cli.cluster.up_state import (
     HALT_FILE,
-    PROMOTING_FILE,
     clear_halt_marker,
     find_supervisor_pid,
     hold_supervisor_lock,

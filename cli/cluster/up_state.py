@@ -21,8 +21,6 @@ from engine.rpc.sockets import address_in_use
 
 LOCK_FILE: Final = "up.lock"
 _PROMOTE_LOCK_TEXT: Final = " under `promote`"
-PROMOTING_FILE: Final = "promoting"
-"""Marker file that exists in a standby's folder while a promotion is in progress."""
 PORT_FREE_TIMEOUT_S: Final = 5.0
 """How long to wait for the cluster's port to become free. The processes of a killed supervisor exit sooner."""
 POLL_INTERVAL_S: Final = 0.1

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from apps.common.cluster_file import FILE_NAME, load_folder_config
+from apps.common.cluster_file import FILE_NAME, append_security_section, load_folder_config
 from apps.common.credentials import OPERATOR
 from apps.common.output import print_line
 from cli.cluster.up_state import write_atomically
@@ -23,8 +23,6 @@ from engine.config import (
     parse_config,
     resolve_config_folder,
 )
-from engine.core.roles import Policy
-from engine.core.settings import Settings
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.security.certificates import AUTHORITY_FILE
 
@@ -32,9 +30,6 @@ if TYPE_CHECKING:
     from cli.security.certificates import CertificateSpec
 
 VALIDITY_DAYS_DEFAULT: Final = 365
-_SECURITY_SECTION: Final = (
-    "\n# TLS with certificates on both sides, on every port: `posting-engine certs` makes them.\nsecurity: {}\n"
-)
 
 
 def secure_cluster(path: Path) -> ClusterConfig:
@@ -68,22 +63,6 @@ def certify_new_groups(config: ClusterConfig, folder: Path) -> None:
             print_line(
                 f"first get certificates for the new replicas, by `posting-engine certs --folder {folder}`: {error}"
             )
-
-
-def append_security_section(text: str) -> str:
-    """Return the text of a cluster.yml with a `security` section appended."""
-    return text.rstrip("\n") + "\n" + _SECURITY_SECTION
-
-
-def was_secure(archive: Path | None, settings: Settings) -> bool:
-    """Return whether the source cluster of a restore or standby authenticated its callers.
-
-    That is the case if it used TLS, or used roles, which require TLS. `archive` is None if the source cluster's archive
-    is lost.
-    """
-    from engine.storage.archive.manifest import is_secure
-
-    return settings.roles.policy is not Policy.OFF or (archive is not None and is_secure(archive))
 
 
 def print_start_instructions(folder: Path, *, secure: bool, promoted: bool = False) -> None:

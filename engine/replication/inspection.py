@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 import msgspec
+from blake3 import blake3
 
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.replication.raft.boot import LOG_FOLDER, require_log_covers_store
@@ -141,24 +142,38 @@ NO_VOTE: Final = None
 
 
 def create_restored_logs(
-    cluster: str, group: int, folders: Mapping[str, Path], log_index: int, term: int, *, now_ns: int
+    cluster: str,
+    group: int,
+    folders: Mapping[str, Path],
+    members: Sequence[str],
+    log_index: int,
+    term: int,
+    *,
+    now_ns: int,
 ) -> None:
-    """Create an empty log that starts after `log_index` for every replica of a restored group.
+    """Create an empty log that starts after `log_index` for some or all `members` of a restored group.
+
+    The incarnations derive from the new cluster id, so that logs created on different machines know each other.
 
     Each folder must be new and empty, and must not be used before this function returns. Raises `EngineStopped`.
     """
     disk = Disk()
-    identities = {name: make_identity(cluster, group, name, now_ns=now_ns) for name in folders}
+    identities = {
+        name: make_identity(
+            cluster, group, name, now_ns=now_ns, nonce=blake3(f"{cluster}/{group}/{name}".encode()).digest(16)
+        )
+        for name in members
+    }
     for name, folder in folders.items():
         disk.make_folder(folder)
-        records = folder if len(folders) == 1 else folder / LOG_FOLDER
+        records = folder if len(members) == 1 else folder / LOG_FOLDER
         log = SegmentedLog.open(records, LogIdentity(cluster, group, name), disk=disk)
         try:
             log.reset(log_index, term)
             log.save_vote(term, NO_VOTE)
         finally:
             log.close()
-        if len(folders) > 1:  # a single-replica log needs no identity file
+        if len(members) > 1:  # a single-replica log needs no identity file
             peers = {
                 peer: KnownPeer(identity.incarnation, identity.made_at_ns, len(FEATURE_TAGS))
                 for peer, identity in identities.items()

@@ -38,6 +38,7 @@ from engine.storage.cold.cold_storage import ColdStorage
 from engine.storage.environment import DATA_FILE
 from engine.storage.files import sync_descriptor, sync_folder
 from engine.storage.folder import STANDBY_FILE, DataFolder, FolderIdentity, open_existing, open_folder, reassign_folder
+from engine.storage.journal.journal import JournalHead
 from engine.storage.recovery import StoreLimits
 from engine.storage.store import MAP_BYTES_MAX
 
@@ -48,6 +49,8 @@ MAP_BYTES_PER_JOURNAL_BYTE: Final = 4
 
 The id index is smaller than the journal, and doubles during a merge.
 """
+PROMOTED_BY: Final = "promotion of a standby of cluster {cluster_id}"
+"""The author of a promotion's changes in the settings history."""
 COLD_ROW_BYTES_MAX: Final = 1024
 """A generous size of a cold journal row with its share of a block, because an archive knows only the number of rows."""
 
@@ -70,8 +73,8 @@ def restore(
     depend on data that another group lost. `report` receives progress messages. Raises `EngineStopped`.
     """
     settings_by_group: dict[int, Settings] = {}
-    limits = {archived_group.group: _store_limits(archived_group) for archived_group in manifest.groups}
-    end_times_ns = _restore_end_times(archive, manifest, tails, until_ns, beyond=beyond)
+    limits = {archived_group.group: choose_store_limits(archived_group) for archived_group in manifest.groups}
+    end_times_ns = choose_end_times(archive, manifest, tails, until_ns, beyond=beyond)
     for archived_entry in manifest.groups:
         group = archived_entry.group
         with _open_first_folder(layout, cluster_id, group) as folder:
@@ -97,7 +100,7 @@ def prepare_standby(
         with _open_first_folder(layout, manifest.cluster_id, group_number) as folder:
             blocks = read_blocks(archive, archived_group, until_ns)
             settings_by_group[group_number] = rebuild_store(
-                folder, group_number, blocks, _store_limits(archived_group), archived_group.path
+                folder, group_number, blocks, choose_store_limits(archived_group), archived_group.path
             )
             _copy_store(folder, manifest.cluster_id, group_number, folders)
         for path in folders.values():
@@ -122,7 +125,7 @@ def order_intact_first(
             try:
                 with open_existing(path) as folder:
                     folder_states[name] = read_store_progress(
-                        folder, group, _store_limits(archived_group, cold_storage)
+                        folder, group, choose_store_limits(archived_group, cold_storage)
                     )
             except EngineStopped as error:
                 if error.code not in (ExitCode.DATA_DAMAGED, ExitCode.DATA_MISSING) or len(folders) == 1:
@@ -161,8 +164,10 @@ def promote(
     `until_ns` must be used too. Raises `EngineStopped`.
     """
     settings_by_group = {group: state.settings for group, state in folder_states.items()}
-    limits = {archived_group.group: _store_limits(archived_group, cold_storage) for archived_group in manifest.groups}
-    end_times_ns = {} if archive is None else _restore_end_times(archive, manifest, tails, until_ns, beyond=beyond)
+    limits = {
+        archived_group.group: choose_store_limits(archived_group, cold_storage) for archived_group in manifest.groups
+    }
+    end_times_ns = {} if archive is None else choose_end_times(archive, manifest, tails, until_ns, beyond=beyond)
     for archived_entry in manifest.groups:
         group_number = archived_entry.group
         name, path = next(iter(layout[group_number].items()))
@@ -170,20 +175,31 @@ def promote(
         (path / STANDBY_FILE).unlink(missing_ok=True)
         if archive is not None and settings_by_group[group_number].cluster_id != cluster_id:
             with _open_first_folder(layout, cluster_id, group_number) as folder:
-                blocks = _read_blocks_after(
-                    archive, archived_entry, folder_states[group_number], end_times_ns[group_number]
+                state, end_ns = folder_states[group_number], end_times_ns[group_number]
+                settings_by_group[group_number] = catch_up(
+                    folder, state, archive, archived_entry, tails, end_ns, limits[group_number]
                 )
-                settings_by_group[group_number] = rebuild_store(folder, group_number, blocks, limits[group_number])
-                if tail := _tail_until(tails.get(group_number, ()), end_times_ns[group_number]):
-                    settings_by_group[group_number] = apply_tail(folder, archived_entry, tail, limits[group_number])
             omission_note = _format_omission(archived_entry, end_times_ns[group_number], beyond=beyond)
             report(f"group {group_number} has all that the archive has{omission_note}")
-    _finalize_cluster(
-        layout, cluster_id, settings_by_group, limits, f"promotion of a standby of cluster {manifest.cluster_id}"
-    )
+    _finalize_cluster(layout, cluster_id, settings_by_group, limits, PROMOTED_BY.format(cluster_id=manifest.cluster_id))
 
 
-def _restore_end_times(
+def catch_up(
+    folder: DataFolder,
+    state: StoreProgress,
+    archive: Path,
+    group: ArchivedGroup,
+    tails: Tails,
+    until_ns: int,
+    limits: StoreLimits,
+) -> Settings:
+    """Apply the archive up to `until_ns` to a standby's store that has reached `state`, and return its settings."""
+    settings = rebuild_store(folder, group.group, _read_blocks_after(archive, group, state, until_ns), limits)
+    tail = _tail_until(tails.get(group.group, ()), until_ns)
+    return apply_tail(folder, group, tail, limits) if tail else settings
+
+
+def choose_end_times(
     archive: Path, manifest: ArchiveManifest, tails: Tails, until_ns: int, *, beyond: bool
 ) -> Mapping[int, int]:
     """Return, for each group, the time up to which its records are restored."""
@@ -239,11 +255,18 @@ def _finalize_cluster(
             changes = plan_settings_changes(cluster_id, settings_by_group[group], list(settings_by_group.values()))
             head, settings_by_group[group] = append_settings_changes(folder, group, changes, caller, limits[group])
             _copy_store(folder, cluster_id, group, layout[group])
-            logs = {name: path / LOG_FOLDER for name, path in layout[group].items()}
-            for log in logs.values():
-                shutil.rmtree(log, ignore_errors=True)  # left by an interrupted promotion
-            create_restored_logs(cluster_id, group, logs, head.log_index, head.term, now_ns=now_ns)
+            create_logs(cluster_id, group, layout[group], list(layout[group]), head, now_ns)
     return settings_by_group[min(settings_by_group)]
+
+
+def create_logs(
+    cluster_id: str, group: int, folders: Mapping[str, Path], members: Sequence[str], head: JournalHead, now_ns: int
+) -> None:
+    """Create empty logs that continue after `head` in the data folders of some or all of a group's `members`."""
+    logs = {name: path / LOG_FOLDER for name, path in folders.items()}
+    for log in logs.values():
+        shutil.rmtree(log, ignore_errors=True)  # left by an interrupted promotion
+    create_restored_logs(cluster_id, group, logs, members, head.log_index, head.term, now_ns=now_ns)
 
 
 def _tail_until(records: Sequence[TailRecord], until_ns: int) -> list[TailRecord]:
@@ -251,7 +274,7 @@ def _tail_until(records: Sequence[TailRecord], until_ns: int) -> list[TailRecord
     return [record for record in records if read_record_times(record)[0] <= until_ns]
 
 
-def _store_limits(group: ArchivedGroup, cold_storage: ColdStorage | None = None) -> StoreLimits:
+def choose_store_limits(group: ArchivedGroup, cold_storage: ColdStorage | None = None) -> StoreLimits:
     """Return store limits large enough for a group's archived journal. They reserve address space, not disk."""
     held_bytes = sum(block_file.bytes for block_file in group.parts)
     cold_bytes = 0 if group.cold is None else COLD_ROW_BYTES_MAX * group.cold.position

@@ -55,8 +55,12 @@ def test_a_standby_follows_and_takes_over(cluster: Cluster, tmp_path: Path) -> N
 
         cluster.close()
         assert set(standby.stop("router", *standby.nodes)) == {0}, standby.outputs()
-        promoted = run("promote", "--folder", str(folder))
-        assert promoted.returncode == 0, promoted.stderr
+        for flag, absent_name in (("--new-plan", "b"), ("--plan", "a")):  # Each replica has its own machine.
+            absent_folders = [path.rename(path.with_name("absent")) for path in folder.glob(f"group-*/{absent_name}")]
+            promoted = run("promote", "--folder", str(folder), flag, str(tmp_path / "plan"))
+            assert (promoted.returncode, promoted.stderr.count("is promoted")) == (0, 2), promoted.stderr
+            for path in absent_folders:
+                path.rename(path.with_name(absent_name))
         assert "What was acknowledged later is missing" in promoted.stdout
         again = run("promote", "--folder", str(folder))
         assert (again.returncode, "is not a standby's" in again.stderr) == (ExitCode.REFUSED, True)

@@ -10,10 +10,13 @@ import logging
 import math
 import random
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from fractions import Fraction
 from typing import Final
 
 import numpy as np
+import numpy.typing as npt
 
+from engine.config import group_config, parse_share
 from engine.core.formats.records import AccountFlag
 from engine.core.reshard_history import build_moved_slot_mask
 from engine.core.settings import Settings, SlotCutover, list_slot_owners
@@ -173,8 +176,8 @@ class CutoverDriver:
     def _plan_cutover(self) -> SlotCutover | None:
         """Choose the account hash slots to move to the new group, or return None if there is nothing to move.
 
-        The upper half of the source group's slots moves. A slot stays if it holds a bucket of a split account. Runs on
-        the apply thread.
+        The configured share of the source group's slots moves, from the highest down. A slot stays if it holds a bucket
+        of a split account. Runs on the apply thread.
         """
         book = self._replica.machine.book
         settings, rows = book.settings, book.account_rows()
@@ -182,8 +185,8 @@ class CutoverDriver:
             return None
         source_slots = np.array(list_slot_owners(settings)) == self._source
         bucket_ids = rows[rows[:, 14] & np.uint64(AccountFlag.BUCKET << 16) != 0, :2]
-        moving_slots = source_slots.copy()
-        moving_slots[np.flatnonzero(source_slots)[: (int(source_slots.sum()) + 1) // 2]] = False
+        identity = self._replica.identity
+        moving_slots = select_share(source_slots, parse_share(group_config(identity.config, identity.group).share))
         moving_slots[book.compute_slots(bucket_ids)] = False
         cutover = SlotCutover(self._source, self._replica.identity.group, _mask_to_ranges(moving_slots))
         return cutover if cutover.slots and build_moved_slot_mask(cutover).any() else None
@@ -213,6 +216,17 @@ class CutoverDriver:
 def find_own_cutover(settings: Settings, group: int) -> SlotCutover | None:
     """Return the cutover that created `group`, or None if the group has existed since the cluster was created."""
     return next((cutover for cutover in settings.cuts if cutover.group == group), None)
+
+
+def select_share(source_slots: npt.NDArray[np.bool_], share: Fraction) -> npt.NDArray[np.bool_]:
+    """Return a mask of the highest slots that make up `share` of a group's slots.
+
+    Each group gets at least one slot, unless the source has only one.
+    """
+    slots, selected = np.flatnonzero(source_slots), np.zeros_like(source_slots)
+    moving_count = max(1, math.floor(len(slots) * share))
+    selected[slots[max(1, len(slots) - moving_count) :]] = True
+    return selected
 
 
 def _mask_to_ranges(slots: "np.typing.NDArray[np.bool_]") -> tuple[tuple[int, int], ...]:

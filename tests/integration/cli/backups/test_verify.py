@@ -11,7 +11,7 @@ from tempfile import TemporaryDirectory
 import pytest
 from click.testing import CliRunner
 
-from cli.backups.verify import open_lockable_view
+from apps.backups.read_only_folder import open_lockable_view
 from cli.cluster import kernels
 from cli.main import posting_engine
 from engine.exit_codes import EngineStopped, ExitCode

@@ -3,14 +3,18 @@
 import re
 from pathlib import Path
 
+import numpy as np
 import pytest
+from click.testing import CliRunner
 
 from apps.common import cluster_file
 from apps.common.cluster_file import DEFAULT_LEDGERS, FILE_NAME, ClusterShape, write_new_cluster
-from cli.admin.groups import PORTS_PER_REPLICA, add_group
+from apps.common.group_sections import PORTS_PER_REPLICA, add_group
+from cli.admin.groups import add
 from cli.security.certs import certify_new_groups, secure_cluster
-from engine.config import load_config
+from engine.config import load_config, parse_share
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.service.resharding.cutover_driver import select_share
 
 
 def test_a_group_is_added_and_all_else_stays(tmp_path: Path) -> None:
@@ -66,3 +70,30 @@ def test_a_group_is_added_where_the_key_of_the_authority_is_kept_elsewhere(
     add_group(tmp_path / FILE_NAME, splits=0, replicas=1)
     certify_new_groups(config, tmp_path)
     assert f"by `posting-engine certs --folder {tmp_path}`" in capsys.readouterr().out
+
+
+def test_shares_of_a_third_and_a_half_make_three_equal_groups(tmp_path: Path) -> None:
+    write_new_cluster(tmp_path, DEFAULT_LEDGERS, ClusterShape(1, 1))
+    add_group(path := tmp_path / FILE_NAME, splits=0, replicas=1, share=parse_share("1/3"))
+    add_group(path, splits=0, replicas=1)
+    assert path.read_text().count("share:") == 1, "earlier releases must be able to read the default"
+    owners = np.zeros(4096, np.int64)
+    for group in load_config(path).groups[1:]:
+        owners[select_share(owners == 0, parse_share(group.share))] = group.group
+    assert np.bincount(owners).tolist() == [1366, 1365, 1365]
+
+
+@pytest.mark.parametrize(("share", "slots", "moved"), [(0.25, 8, 2), ("0.001", 8, 1), (".999", 8, 7), (None, 1, 0)])
+def test_a_share_leaves_neither_group_without_slots(share, slots, moved) -> None:
+    assert select_share(np.arange(4096) < slots, parse_share(share)).sum() == moved
+
+
+@pytest.mark.parametrize("share", ["0", "1", "0.0", "3/2", "1/0", "-1/3", ".nan", "1e-999999999", "a third"])
+def test_an_invalid_share_is_rejected_as_a_flag_and_in_the_file(tmp_path: Path, share: str) -> None:
+    write_new_cluster(tmp_path, DEFAULT_LEDGERS, ClusterShape(1, 1))
+    result = CliRunner().invoke(add, ["--folder", str(tmp_path), "--share", share])
+    assert result.exit_code == ExitCode.USAGE and "such as 1/3" in result.output
+    add_group(path := tmp_path / FILE_NAME, splits=0, replicas=1, share=parse_share("1/3"))
+    path.write_text(path.read_text().replace("1/3", share))
+    with pytest.raises(EngineStopped, match="group 1: share must be"):
+        load_config(path)

@@ -13,11 +13,11 @@ from unittest.mock import Mock
 import pytest
 from click.testing import CliRunner, Result
 
+from apps.backups import primary_check
+from apps.backups.backup import mark_secure_if_tls
+from apps.common.cluster_file import PROMOTING_FILE
 from apps.common.credentials import load_operator_credentials
-from cli.admin.groups import write_group
-from cli.backups import standby as promote_command
-from cli.backups.backup import mark_secure_if_tls
-from cli.cluster.up_state import PROMOTING_FILE
+from apps.common.group_sections import write_group
 from cli.main import posting_engine
 from engine.config import ColdHistoryConfig, load_config
 from engine.exit_codes import EngineStopped, ExitCode
@@ -102,7 +102,7 @@ def test_a_cluster_that_lives_is_not_replaced_unasked(
             go_on(machine, archive, SECOND)
 
     clock = {"time_ns": lambda: newest_ns + int((ends_ago_s + slept[0]) * 1e9), "monotonic": lambda: slept[0]}
-    monkeypatch.setattr(promote_command, "time", SimpleNamespace(sleep=sleep, **clock))
+    monkeypatch.setattr(primary_check, "time", SimpleNamespace(sleep=sleep, **clock))
     grows = ends_ago_s < 60
     if grows:
         assert "the primary cluster is alive" in refused(tmp_path / "standby", ExitCode.REFUSED)
@@ -114,7 +114,7 @@ def test_a_cluster_that_lives_is_not_replaced_unasked(
         grows = False
     before_s = slept[0]
     promoted(tmp_path / "standby")
-    assert slept[0] - before_s < promote_command.ARCHIVE_IDLE_S + 1
+    assert slept[0] - before_s < primary_check.ARCHIVE_IDLE_S + 1
     assert ends_ago_s < 60 or not slept[0]
 
 
@@ -140,14 +140,12 @@ def test_a_backup_that_waits_for_a_silent_group_is_not_taken_for_the_end_of_all(
         )
 
     clock = {"time_ns": lambda: int((10 + slept[0]) * 1e9), "monotonic": lambda: slept[0]}
-    monkeypatch.setattr(
-        promote_command, "time", SimpleNamespace(sleep=lambda _: slept.append(slept.pop() + 1), **clock)
-    )
+    monkeypatch.setattr(primary_check, "time", SimpleNamespace(sleep=lambda _: slept.append(slept.pop() + 1), **clock))
     with open_archive(tmp_path / "archive", CLUSTER) if is_followed else nullcontext():
-        monkeypatch.setattr("engine.storage.archive.manifest.read_manifest", manifest)
-        monkeypatch.setattr("engine.storage.archive.tail.read_tail", lambda *_: None if is_led else ())
+        monkeypatch.setattr(primary_check, "read_manifest", manifest)
+        monkeypatch.setattr(primary_check, "read_tail", lambda *_: None if is_led else ())
         with pytest.raises(EngineStopped, match="is alive") if waits_s is None else nullcontext():
-            promote_command._require_primary_lost(tmp_path / "archive")
+            primary_check.require_primary_lost(tmp_path / "archive", print)
     assert waits_s is None or slept[0] == pytest.approx(waits_s, abs=1)
 
 

@@ -14,8 +14,8 @@ import msgspec
 import numpy as np
 import pytest
 
-from cli.backups.backup import explain_shortfall
-from cli.backups.journal_copy import BackupResult
+from apps.backups.backup import explain_shortfall
+from apps.backups.journal_copy import BackupResult
 from engine.core.cross_group.states import Step
 from engine.core.formats.log_record import decode_log_record, encode_log_record
 from engine.storage.archive.manifest import ArchivedGroup, ArchiveManifest

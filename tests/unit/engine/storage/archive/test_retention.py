@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from cli.backups.backup import choose_archive, remove_expired_archives
+from apps.backups.rotation import choose_archive, remove_expired_archives
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.archive.manifest import ArchivedGroup, ArchiveManifest, newest_archive, write_manifest
 

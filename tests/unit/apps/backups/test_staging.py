@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from cli.backups.staging import staged_cluster
+from apps.backups.staging import staged_cluster
 from engine.exit_codes import EngineStopped, ExitCode
 
 CLUSTER_ENTRIES = ["cluster.yml", "group-0", "group-1"]

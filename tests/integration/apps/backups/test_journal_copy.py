@@ -12,9 +12,11 @@ import grpc
 import pytest
 from click.testing import CliRunner
 
-from cli.backups import backup
-from cli.backups import journal_copy as backing_up
-from cli.backups.journal_copy import MARK_TIME, READ_JOURNAL, BackupResult, JournalCopier
+from apps.backups import backup
+from apps.backups import journal_copy as backing_up
+from apps.backups import source as backup_source
+from apps.backups.journal_copy import MARK_TIME, READ_JOURNAL, BackupResult, JournalCopier
+from apps.common.output import print_timestamped
 from cli.main import posting_engine
 from cli.security.certs import secure_cluster
 from engine.core.reshard_history import LOG_INDEX_SHIFT
@@ -259,7 +261,7 @@ def test_where_another_archive_cannot_be_begun_the_one_before_goes_on(
 ) -> None:
     cluster, kept = described("a:1", group_1="b:1"), tmp_path / "kept"
     reader = SimpleNamespace(description=cluster, unknown_groups=())
-    monkeypatch.setattr(backup, "cluster_reader", lambda *_: nullcontext(reader))
+    monkeypatch.setattr(backup_source, "cluster_reader", lambda *_: nullcontext(reader))
     command = ["backup", str(kept), "--keep", "30", "--server", "a:1", "--deadline", "0.2"]
     replicas |= {"a:1": Replica(machine_at(10), 10, leads=True), "b:1": Replica(machine_at(20), 20, leads=True)}
     assert CliRunner().invoke(posting_engine, command).exit_code == 0
@@ -305,9 +307,11 @@ def test_a_backup_that_starts_with_its_cluster_waits_until_that_knows_its_groups
     begins = DescribeClusterResponse(cluster_id=CLUSTER, groups=[GroupDescription(group=0)])
     told = chain([begins] * 3, repeat(described("a:1")))
     monkeypatch.setattr(
-        backup, "cluster_reader", lambda *_: nullcontext(SimpleNamespace(description=next(told), unknown_groups=()))
+        backup_source,
+        "cluster_reader",
+        lambda *_: nullcontext(SimpleNamespace(description=next(told), unknown_groups=())),
     )
-    monkeypatch.setattr(backup, "STARTUP_POLL_INTERVAL_S", 0)
+    monkeypatch.setattr(backup_source, "STARTUP_POLL_INTERVAL_S", 0)
     replicas["a:1"] = Replica(machine_at(10), 10, leads=True)
     assert CliRunner().invoke(posting_engine, ["backup", str(tmp_path / "archive"), "--server", "a:1"]).exit_code == 0
     assert [one.log_index for one in read_manifest(tmp_path / "archive").groups] == [10]
@@ -325,8 +329,8 @@ def test_a_backup_begun_in_plain_text_shows_a_certificate_once_its_cluster_wants
         secure_cluster(path)
         return nullcontext(SimpleNamespace(description=DescribeClusterResponse(), unknown_groups=[]))
 
-    monkeypatch.setattr(backup, "cluster_reader", reader)
-    monkeypatch.setattr(backup, "STARTUP_POLL_INTERVAL_S", 0)
+    monkeypatch.setattr(backup_source, "cluster_reader", reader)
+    monkeypatch.setattr(backup_source, "STARTUP_POLL_INTERVAL_S", 0)
     CliRunner().invoke(posting_engine, ["backup", str(tmp_path / "archive"), "--follow", "--folder", str(tmp_path)])
     assert shown == [False, True]
 
@@ -359,7 +363,7 @@ async def test_an_archive_that_follows_says_when_what_happened_and_ends_when_its
 
     monkeypatch.setattr(copier, "copy", once_then_fail)
     with open_archive(tmp_path / "archive", CLUSTER) as writer, pytest.raises(EngineStopped) as stopped:
-        await backup._copy_continuously(copier, writer, lambda: cluster)
+        await backup._copy_continuously(copier, writer, lambda: cluster, print_timestamped)
     assert stopped.value.code is ExitCode.DISK_FULL
     followed, failed, shut_out = capsys.readouterr().out.splitlines()
     assert "the archive falls behind, as it speaks TLS" in shut_out
@@ -371,7 +375,7 @@ async def test_an_archive_that_follows_says_when_what_happened_and_ends_when_its
 def test_a_second_backup_is_refused_before_it_waits_for_anything(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(backup, "cluster_reader", None)
+    monkeypatch.setattr(backup_source, "cluster_reader", None)
     with open_archive(tmp_path / "archive", CLUSTER):
         stopped = CliRunner().invoke(posting_engine, ["backup", str(tmp_path / "archive"), "--server", "a:1"]).exception
     assert isinstance(stopped, EngineStopped) and stopped.code is ExitCode.FOLDER_IN_USE

@@ -23,6 +23,7 @@ from typing import Final
 
 from apps.common.cluster_file import FILE_NAME
 from engine.exit_codes import EngineStopped, ExitCode, require
+from engine.storage.archive.writer import translate_archive_errors
 from engine.storage.files import folder_contents, sync_folder, sync_parent, write_durably
 
 STAGING_FOLDER: Final = ".restoring"
@@ -37,8 +38,6 @@ def staged_cluster(target: Path, archive: Path) -> Iterator[Path]:
 
     A failure leaves `target` as it was. Raises `EngineStopped` if `target` is not empty or lies inside the archive.
     """
-    from engine.storage.archive.writer import translate_archive_errors
-
     require(
         archive.resolve() not in (target, *target.parents),
         ExitCode.REFUSED,
