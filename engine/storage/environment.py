@@ -220,6 +220,11 @@ class RecordPayloadStore(Generic[Value]):
             self.has_any = self._database is not None and transaction.stat(self._database)["entries"] > 0
             """Whether this store holds any value. If it is empty, lookups are skipped."""
 
+    @property
+    def has_unsaved(self) -> bool:
+        """Whether any value is only in memory."""
+        return bool(self._unsaved or self._saving)
+
     def begin_save(self) -> None:
         """Mark all values added so far as part of the background write to disk that is about to start."""
         if self._unsaved:

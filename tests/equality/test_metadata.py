@@ -1,5 +1,6 @@
 """Tests metadata on any number of groups, with split accounts, added groups and unfinished upgrades."""
 
+import asyncio
 import random
 from collections.abc import Mapping
 from itertools import combinations
@@ -287,9 +288,9 @@ def test_accounts_are_found_by_their_current_pairs(
                 assert await update(caller, f"u{version}{name}", name, version, **fields) == "ACCOUNT_UPDATED"
             await caller.say(after)
             assert [await read_account(caller, name) for name in NAMES] == [(name, metadata[name]) for name in NAMES]
-            for pairs in FILTERS:
-                expected = sorted(name for name in metadata if has_pairs(metadata[name], pairs))
-                assert await find_accounts(caller, metadata=pairs) == expected, pairs
+            results = await asyncio.gather(*(find_accounts(caller, metadata=pairs) for pairs in FILTERS))
+            for pairs, found in zip(FILTERS, results, strict=True):
+                assert found == sorted(name for name in metadata if has_pairs(metadata[name], pairs)), pairs
 
     lived(layout, "", check)
 

@@ -8,14 +8,23 @@ from unittest import mock
 import grpc
 import pytest
 
-from engine.service.reading import view_batches
+from engine.service.reading import list_batches, search_batches, view_batches
 from engine.service.reading.statements import StatementReader
 from engine.storage.state_machine import StateMachine
+from engine.storage.views import term_search
 from postingengine.amounts import signed, uint128
-from postingengine.v1.finding_pb2 import ListTransfersRequest, ListTransfersResponse
+from postingengine.v1.finding_pb2 import (
+    ListAccountsRequest,
+    ListAccountsResponse,
+    ListTransfersRequest,
+    ListTransfersResponse,
+)
+from postingengine.v1.history_pb2 import GetTransferHistoryRequest, GetTransferHistoryResponse
 from postingengine.v1.posting_service_pb2 import (
     GetBalanceAtRequest,
     GetBalanceAtResponse,
+    GetChainRequest,
+    GetChainResponse,
     ListEntriesRequest,
     ListEntriesResponse,
 )
@@ -94,6 +103,36 @@ def test_batched_reads_equal_single_reads(layout):
     lived(layout, HISTORY, scenario)
 
 
+@pytest.mark.parametrize("layout", [Layout(1), TWO], ids=["one group", "two groups"])
+def test_batched_searches_equal_single_searches(layout):
+    async def scenario(caller):
+        found = await read_all(caller, ListTransfersRequest(reference=id_of("r")))
+        assert [item.transfer.id for item in found] == [id_of(name) for name in ("t1", "h1", "c1", "v1", "v2")]
+        time_range = {"from_time": found[1].timestamp, "to_time": found[-1].timestamp}
+        filters = [{}, {"with_refusals": True, "newest_first": True}, {"account": id_of("h")}, time_range]
+        requests = [ListTransfersRequest(reference=id_of(name), **fields) for name in "rqx" for fields in filters]
+        with mock.patch.object(search_batches, "list_transfers", side_effect=AssertionError):
+            batched = await asyncio.gather(*(read_all(caller, request) for request in requests))
+        with mock.patch.object(list_batches, "is_term_search", return_value=False):
+            assert batched == [await read_all(caller, request) for request in requests]
+        with mock.patch.object(term_search, "RARE_ENTRIES_MAX", 1):
+            assert batched == await asyncio.gather(*(read_all(caller, request) for request in requests))
+        assert found == await read_all(caller, ListTransfersRequest(reference=id_of("r"), page_size=2))
+
+    lived(
+        layout, HISTORY + "reverse a b 1 id=v2 of=c1\nreverse a b 1 id=v3 of=t1 ref=q\npost a h 1 id=t6 ref=q", scenario
+    )
+
+
+def test_chains_that_are_read_together_keep_their_own_legs():
+    async def scenario(caller):
+        chains = await asyncio.gather(*(caller.ask(GetChainRequest(id=id_of(leg)), GetChainResponse) for leg in "wxv"))
+        legs = [[leg.transfer.id for leg in chain.legs] for chain in chains]
+        assert legs == [[*map(id_of, names)] for names in ("vw", "xyz", "vw")]
+
+    lived(TWO, "post a h 1 id=v + post a b 1 id=w\npost a b 1 id=x + post a h 1 id=y + post a h 1 id=z", scenario)
+
+
 def test_reads_after_a_payment_need_no_save():
     async def scenario(caller):
         await caller.say("post a b 5 id=t ref=r")
@@ -101,6 +140,8 @@ def test_reads_after_a_payment_need_no_save():
             (entry,) = await read_all(caller, ListEntriesRequest(account=id_of("a")))
             assert len(await read_all(caller, ListTransfersRequest(account=id_of("a")))) == 1
             assert len(await read_all(caller, ListTransfersRequest(reference=id_of("r")))) == 1
+            assert (await caller.ask(GetTransferHistoryRequest(id=id_of("t")), GetTransferHistoryResponse)).events
+            assert not (await caller.ask(ListAccountsRequest(name="nobody"), ListAccountsResponse)).accounts
             request = GetBalanceAtRequest(account=id_of("a"), time=entry.timestamp, after_transfer=id_of("t"))
             balance, has_entry, ledger = await read_all(caller, request)
         assert (signed(balance.balance), has_entry, ledger) == (-5, True, 1)

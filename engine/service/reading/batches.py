@@ -1,7 +1,8 @@
 """The steps that a replica's batch handlers share: parsing the requests, and running one job for all of them."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+import contextlib
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import Any, Final, TypeVar
 
 from google.protobuf.message import DecodeError, Message
@@ -16,6 +17,8 @@ from postingengine.v1.types_pb2 import Consistency
 Request = TypeVar("Request", bound=Message)
 T = TypeVar("T")
 
+SHARED_ATTEMPT_S_MAX: Final = 0.25
+"""How long one search can delay the other searches of its batch, before each continues alone."""
 _LINEARIZABLE: Final = Consistency(linearizable=Consistency.Linearizable()).SerializeToString()
 
 
@@ -68,6 +71,28 @@ async def run_shared_job(replica: Replica, reads: Sequence[Read], consistency: C
             raise
 
     return await replica.read(consistency, max([read.deadline_s for read in reads]), run, is_short=True)
+
+
+async def serve_together(
+    batch: Sequence[tuple[Read, T]],
+    read_together: Callable[[list[T], float], Awaitable[dict[int, bytes]]],
+    read_alone: Callable[[T, float], Coroutine[Any, Any, bytes]],
+) -> None:
+    """Make one short attempt for all reads, and let each read that gets no response continue alone.
+
+    Both functions receive a deadline. `read_together` returns responses by index. Its failure is not reported, because
+    the cause may be any one of the reads.
+    """
+    now_s, responses = asyncio.get_running_loop().time(), dict[int, bytes]()
+    remaining_s = min(read.deadline_s for read, _ in batch) - now_s
+    with contextlib.suppress(CallFailed, ChunksMissing):
+        until_s = now_s + min(SHARED_ATTEMPT_S_MAX, remaining_s / 4)
+        responses = await read_together([query for _, query in batch], until_s)
+    for index, (read, query) in enumerate(batch):
+        if index in responses:
+            read.finish(responses[index])
+        else:
+            read.continue_with(read_alone(query, read.deadline_s))
 
 
 def get_snapshot_ns(read: Read) -> int:

@@ -5,6 +5,7 @@ logs for a cross-group transaction carries every leg.
 """
 
 from functools import partial
+from itertools import islice
 
 import numpy as np
 
@@ -12,27 +13,50 @@ from engine.core.formats.records import ID, LAST_WORD, Words, copy_word_pairs
 from engine.rpc.faults import NOT_FOUND, CallFailed, Fault, Reason
 from engine.rpc.message_codec import ids_to_words
 from engine.rpc.read_checks import require_transfer_id
+from engine.rpc.reads.queue import BatchHandler, Read
+from engine.service.reading.accounts import SHORT_IDS_MAX
 from engine.service.reading.atomic_reads import CURRENT_STATE
+from engine.service.reading.batches import parse_batches, serve_together
 from engine.service.reading.transfers import read_transfers
 from engine.service.replica import Replica
 from engine.storage.journal.rows import has_next_leg
 from postingengine.v1.posting_service_pb2 import GetChainRequest, GetChainResponse
 
 
-async def get_chain(replica: Replica, request: GetChainRequest, deadline_s: float) -> GetChainResponse:
-    """Serve GetChain. Raises `CallFailed`, for example if this group does not store the transfer."""
-    require_transfer_id(request.id)
-    ids = await replica.read(request.consistency, deadline_s, partial(_find_leg_ids, replica, request.id))
-    is_stale = request.consistency.WhichOneof("level") == "stale"
-    transfers, read_at = await read_transfers(
-        replica, ids, request.consistency if is_stale else CURRENT_STATE, deadline_s
-    )
-    legs = [transfer for transfer in transfers if transfer is not None]
-    if not legs:
+def build_chain_handler(replica: Replica) -> BatchHandler:
+    """Return the batch handler of GetChain."""
+
+    async def read_alone(request: GetChainRequest, deadline_s: float) -> bytes:
+        if responses := await _read_chains(replica, [request], deadline_s):
+            return responses[0]
         raise CallFailed(
             Fault(NOT_FOUND, Reason.TRANSFER_NOT_FOUND, "no transfer with that id is stored here", field="id")
         )
-    return GetChainResponse(legs=legs, read_at=read_at[:1])
+
+    async def serve(reads: list[Read], requests: list[GetChainRequest]) -> None:
+        if len(reads) == 1:
+            reads[0].continue_with(read_alone(requests[0], reads[0].deadline_s))
+        else:
+            await serve_together([*zip(reads, requests, strict=True)], partial(_read_chains, replica), read_alone)
+
+    return parse_batches(GetChainRequest, lambda request: require_transfer_id(request.id), serve)
+
+
+async def _read_chains(replica: Replica, requests: list[GetChainRequest], deadline_s: float) -> dict[int, bytes]:
+    """Return the responses by index, without those for unknown transfers. Raises `CallFailed`."""
+    consistency = requests[0].consistency
+    chains = await replica.read(consistency, deadline_s, lambda: [_find_leg_ids(replica, item.id) for item in requests])
+    if len(chains) > 1:  # A long chain would delay the others, so it is left for a read of its own.
+        chains = [ids if len(ids) <= SHORT_IDS_MAX else ids[:0] for ids in chains]
+    transfers, read_at = await read_transfers(
+        replica, np.concatenate(chains), consistency if consistency.HasField("stale") else CURRENT_STATE, deadline_s
+    )
+    remaining = iter(transfers)
+    return {
+        item: GetChainResponse(legs=legs, read_at=read_at[:1]).SerializeToString()
+        for item, ids in enumerate(chains)
+        if (legs := [leg for leg in islice(remaining, len(ids)) if leg is not None])
+    }
 
 
 def _find_leg_ids(replica: Replica, transfer_id: bytes) -> Words:

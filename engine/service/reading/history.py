@@ -108,7 +108,9 @@ async def get_history(
     )
     if fault is not None:
         raise CallFailed(fault._replace(item=None))
-    read_views = partial(statements.read_views, None, TIME_MAX - 1, CURRENT_STATE, deadline_s)
+    read_views = partial(
+        statements.read_views, None, TIME_MAX - 1, CURRENT_STATE, deadline_s, needs_save=request.with_repeats
+    )
     family: _TransferFamily = await read_views(partial(_collect_dependents, transfer=request.id))
     step_positions = await replica.read(
         CURRENT_STATE, deadline_s, partial(_locate_steps, replica.machine, family, lookup_response.read_at[0].as_of)

@@ -1,6 +1,8 @@
 """Serves batches of ListTransfers requests for the transfers or open reservations of accounts (`view_batches`)."""
 
+import asyncio
 from functools import lru_cache, partial
+from itertools import compress
 from typing import Final, NamedTuple, cast
 
 import numpy as np
@@ -10,10 +12,12 @@ from engine.core.formats.records import TIMESTAMP
 from engine.core.kernel.arrays import RESERVATION_HIGH_WATER
 from engine.rpc.message_codec import ID_BYTES
 from engine.rpc.page_tokens import make_token, token_arguments
+from engine.rpc.reads.queue import Read
 from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.reading.final_accounts import FinalAccounts
 from engine.service.reading.listed_transfers import select_listed_messages
 from engine.service.reading.search import list_transfers, parse_page_request, parse_transfer_criteria
+from engine.service.reading.search_batches import SearchBatchReader, is_term_search
 from engine.service.reading.statements import StatementReader
 from engine.service.reading.transfers import EncodedTransfers, encode_transfers_at
 from engine.service.reading.view_batches import ViewBatchReader, plan_jobs
@@ -59,6 +63,19 @@ class ListBatchReader(ViewBatchReader[ListTransfersRequest, _ListQuery]):
 
     def __init__(self, replica: Replica, statements: StatementReader) -> None:
         super().__init__(replica, statements, ListTransfersRequest)
+        self._searches = SearchBatchReader(replica, statements)
+
+    async def _serve(self, reads: list[Read], requests: list[ListTransfersRequest]) -> None:
+        is_list = [not is_term_search(request) for request in requests]
+        if all(is_list):
+            await super()._serve(reads, requests)
+            return
+        parts = [
+            self._searches.serve([(reads[item], requests[item]) for item in range(len(reads)) if not is_list[item]])
+        ]
+        if any(is_list):
+            parts.append(super()._serve([*compress(reads, is_list)], [*compress(requests, is_list)]))
+        await asyncio.gather(*parts)
 
     def _parse(self, request: ListTransfersRequest, snapshot_ns: int) -> _ListQuery | None:
         account = request.account

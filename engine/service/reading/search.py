@@ -1,4 +1,4 @@
-"""ListTransfers and ListAccounts: find matching ids in the read models, then read each item as a lookup by id would.
+"""ListTransfers: finds matching ids in the read models, and then reads each transfer as a lookup by id would.
 
 A request with `visible_ledgers` is served as if the other ledgers did not exist. Their items are dropped before a page
 is cut, because a page's length and its token would otherwise reveal them.
@@ -9,42 +9,33 @@ import time
 from collections.abc import Callable, Collection
 from functools import partial
 from itertools import compress
-from typing import Final, NamedTuple
+from typing import Final
 
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.account_metadata import FIRST_VERSION, AccountMetadata, normalize_account_name
 from engine.core.formats.records import (
-    ID,
-    LAST_WORD,
-    LEDGER,
     REFERENCE,
     TIMESTAMP,
     Kind,
-    Words,
-    extract_codes,
-    extract_kinds,
 )
 from engine.core.kernel.accounts import LEDGER_WORD
-from engine.core.kernel.u128 import ALL_ONES
 from engine.core.ledger_state import LedgerState
-from engine.core.name_pattern import NamePattern
-from engine.rpc.faults import CallFailed, Fault, Reason, deadline_passed, invalid, unavailable
+from engine.rpc.faults import CallFailed, Fault, Reason, invalid, unavailable
 from engine.rpc.message_codec import ID_BYTES, ids_to_words
 from engine.rpc.page_tokens import invalid_token_error, make_token, read_token, resolve_page_size, token_arguments
-from engine.rpc.read_checks import require_search_filter, select_accounts_with_pairs
+from engine.rpc.read_checks import require_search_filter
 from engine.rpc.texts import parse_metadata_filter, resolve_search_reference
 from engine.service.reading.account_encoding import placed_elsewhere_fault
-from engine.service.reading.accounts import IDS_PER_JOB_MAX, SHORT_IDS_MAX, get_accounts
+from engine.service.reading.accounts import IDS_PER_JOB_MAX, SHORT_IDS_MAX
 from engine.service.reading.atomic_reads import CURRENT_STATE, wait_for_expiry
 from engine.service.reading.final_accounts import read_account_labels
 from engine.service.reading.inherited_references import find_chains_with_own_originals, read_inherited_references
 from engine.service.reading.listed_transfers import select_listed_messages
-from engine.service.reading.snapshot_reads import accounts_at, advance_log_time
 from engine.service.reading.statements import StatementReader
 from engine.service.reading.transfers import encode_transfers_at
 from engine.service.replica import Replica
+from engine.storage.jit import LOW_32_MASK
 from engine.storage.state_machine import StateMachine
 from engine.storage.views.query_types import TIME_MAX
 from engine.storage.views.transfer_search import (
@@ -58,19 +49,15 @@ from engine.storage.views.transfer_search import (
 from engine.storage.views.views import SearchIndexNotReady, Views
 from postingengine.amounts import unsigned
 from postingengine.v1.finding_pb2 import (
-    ListAccountsRequest,
-    ListAccountsResponse,
     ListTransfersRequest,
     ListTransfersResponse,
 )
-from postingengine.v1.posting_service_pb2 import GetAccountsRequest
 from postingengine.v1.statement_pb2 import EntrySide
 
 CODES_MAX: Final = 1024
 CODE_MAX: Final = 0xFFFF
 _SIDES: Final = frozenset(EntrySide.values())
 NO_ACCOUNT_MESSAGE: Final = "side and open_holds require an account: name one"
-_SEARCH_LATE: Final = deadline_passed("the search did not finish before the deadline; narrow it, or allow more time")
 
 
 async def list_transfers(
@@ -88,7 +75,7 @@ async def list_transfers(
     arguments = token_arguments(request)
     page_range = parse_page_request(request, arguments)
     account = None if criteria.is_by_reference else criteria.account
-    find_page = partial(_find_transfer_page, replica, criteria, page_range, _to_monotonic(deadline_s))
+    find_page = partial(_find_transfer_page, replica, criteria, page_range, to_monotonic(deadline_s))
     find_awaited = find_chains_with_own_originals if criteria.is_by_reference else None
     matches, until_ns = await statements.read_views(
         account,
@@ -202,15 +189,15 @@ def _find_request_fault(request: ListTransfersRequest) -> Fault | None:
     )
 
 
-def _to_monotonic(deadline_s: float) -> float:
+def to_monotonic(deadline_s: float) -> float:
     """Convert a deadline from event loop time to the monotonic clock, which reader threads use."""
     return time.monotonic() + deadline_s - asyncio.get_running_loop().time()
 
 
-def _is_in_ledgers(book: LedgerState, account: bytes, ledgers: Collection[int]) -> bool:
+def is_in_ledgers(book: LedgerState, account: bytes, ledgers: Collection[int]) -> bool:
     """Return whether this group has the account, and the account is in one of `ledgers`."""
     row_index = book.locate_accounts(ids_to_words([account]))[0]
-    return bool(row_index >= 0) and int(book.tables.accounts[row_index, LEDGER_WORD] & _LOWER) in ledgers
+    return bool(row_index >= 0) and int(book.tables.accounts[row_index, LEDGER_WORD] & LOW_32_MASK) in ledgers
 
 
 def _find_transfer_page(
@@ -228,7 +215,7 @@ def _find_transfer_page(
     """
     account, ledgers = None if criteria.is_by_reference else criteria.account, criteria.visible_ledgers
     book = replica.machine.book
-    if ledgers and account and not _is_in_ledgers(book, account, ledgers):
+    if ledgers and account and not is_in_ledgers(book, account, ledgers):
         if book.tables.slot_is_ours[book.compute_slots(ids_to_words([account]))[0]]:
             return None
         raise CallFailed(placed_elsewhere_fault(book.group, "account"))  # As if this group had no bucket of it.
@@ -311,257 +298,3 @@ async def _add_transfers(
             is_reported = np.isin(encoded.coordinators, [replica.identity.group, *criteria.substituted_groups])
             messages = list(compress(messages, is_reported | is_inherited[part]))
         response.MergeFromString(b"".join(messages))
-
-
-# ListAccounts. A search by reference uses the read models, and a search by name or by metadata uses its own index.
-# Any other search scans the account table, which only grows.
-#
-# The matching accounts are then read as GetAccounts reads them.
-
-SCAN_ROWS_MAX: Final = 1 << 20
-"""Maximum rows of the account table that are scanned for one page."""
-SCAN_CHUNK_ROWS: Final = 1 << 14
-INDEX_KEY_BYTES_MAX: Final = 480
-"""The longest key in a page token. With the index's own prefix or suffix, it stays within LMDB's limit of 511 bytes."""
-_NO_METADATA: Final = AccountMetadata(FIRST_VERSION)
-_LOWER: Final = np.uint64(0xFFFFFFFF)
-_SIXTEEN_BITS: Final = np.uint64(0xFFFF)
-
-
-class _AccountMatches(NamedTuple):
-    """One page of an account search: the journal positions at which the matching accounts were created.
-
-    If there may be more matches, it also holds the journal position or account table index to resume after.
-    """
-
-    positions: npt.NDArray[np.uint64]
-    resume_after: int | None
-
-
-class _NameCursor(NamedTuple):
-    """The state in the page token of a search by name or by metadata."""
-
-    key: bytes = b""
-    """The key of the index at which the search continues; empty on the first page."""
-    log_index: int | None = None
-    """The log index at which the search began, so that every page sorts accounts by the names that they had then.
-
-    None on the first page and in an earlier release's page token.
-    """
-
-
-async def list_accounts(
-    replica: Replica, statements: StatementReader, request: ListAccountsRequest, deadline_s: float, moment_ns: int = 0
-) -> ListAccountsResponse:
-    """Serve one page of ListAccounts. Raises `CallFailed`.
-
-    If `moment_ns` is set, the page covers all accounts that existed at that time, with their balances at that time.
-    """
-    reference_forms = resolve_search_reference(request)
-    fault = optional_id_fault(request.reference, "reference") or codes_fault(list(request.codes))
-    if fault is not None:
-        raise CallFailed(fault)
-    arguments = token_arguments(request)
-    request.name = normalize_account_name(request.name)
-    state = read_token(request.page_token, arguments) if request.page_token else []
-    job: Callable[[Views, int], tuple[list[bytes], int | _NameCursor | None]]
-    parse_metadata_filter(request.metadata)
-    request.page_size = resolve_page_size(request.page_size)
-    if is_indexed_in_store := bool(request.name or request.metadata) and not request.reference:
-        job = partial(_find_in_index, replica, request, _name_cursor(state), _to_monotonic(deadline_s))
-    else:
-        (cursor,) = parse_integer_cursor(state, 1) if state else (-1,)
-        job = partial(_find_accounts, replica, request, reference_forms, cursor, _to_monotonic(deadline_s))
-    await advance_log_time(replica, moment_ns, deadline_s)
-    ids, next_cursor = await statements.read_views(
-        None, TIME_MAX - 1, request.consistency, deadline_s, job, needs_save=is_indexed_in_store
-    )
-    response = ListAccountsResponse()
-    if next_cursor is not None:
-        response.next_page_token = make_token(
-            arguments, (next_cursor,) if isinstance(next_cursor, int) else (*next_cursor,)
-        )
-    if ids:
-        is_stale = request.consistency.WhichOneof("level") == "stale"
-        consistency = request.consistency if is_stale else CURRENT_STATE
-        lookup = GetAccountsRequest(ids=ids, consistency=consistency)
-        pending_response = (
-            accounts_at(replica, lookup, moment_ns, deadline_s)
-            if moment_ns
-            else get_accounts(replica, lookup, deadline_s)
-        )
-        # An update may have changed an account's metadata since the index was read.
-        response.accounts.extend(select_accounts_with_pairs((await pending_response).accounts, request.metadata))
-    return response
-
-
-def _find_accounts(
-    replica: Replica,
-    request: ListAccountsRequest,
-    forms: tuple[bytes, ...],
-    after: int,
-    until_s: float,
-    views: Views,
-    _: int,
-) -> tuple[list[bytes], int | None]:
-    """Return one page of account ids from a search by reference or a scan of the account table, and the cursor to
-    resume after.
-
-    Runs on a reader thread.
-    """
-    if request.reference:
-        try:
-            matches = _find_by_reference(replica, views, request, forms, after, until_s)
-        except SearchIndexNotReady as error:
-            raise still_indexing_error(error) from error
-    else:
-        # Read the journal's end before the scan, so that accounts created from now on lie after it.
-        end = replica.machine.store.journal.recent.end
-        matches = _scan_account_table(replica.machine.book, request, after, request.page_size, end)
-    rows = replica.machine.store.rows_at(matches.positions)
-    rows = np.ascontiguousarray(rows[_match_creation_rows(rows, request, forms)][:, ID : ID + 2])
-    packed_ids = rows[_are_at_home(replica.machine.book, rows)].tobytes()
-    ids = [packed_ids[offset : offset + ID_BYTES] for offset in range(0, len(packed_ids), ID_BYTES)]
-    return _filter_by_metadata(replica, ids, request), matches.resume_after
-
-
-def _find_by_reference(
-    replica: Replica, views: Views, request: ListAccountsRequest, forms: tuple[bytes, ...], after: int, until_s: float
-) -> _AccountMatches:
-    """Return one page of the visible accounts that the index lists under the request's reference."""
-    limit, positions = request.page_size, np.empty(0, np.uint64)
-    count = limit + 1
-    while True:
-        candidates, cursor, _ = views.find_accounts((request.reference, *forms), after, count)
-        if request.visible_ledgers:
-            ledgers = replica.machine.store.rows_at(candidates)[:, LEDGER] & _LOWER
-            candidates = candidates[np.isin(ledgers, list(request.visible_ledgers))]
-        positions = np.concatenate((positions, candidates))
-        if len(positions) > limit:
-            return _AccountMatches(positions[:limit], int(positions[limit - 1]))
-        if cursor is None:
-            return _AccountMatches(positions, None)
-        if time.monotonic() >= until_s:
-            raise CallFailed(_SEARCH_LATE)
-        after, count = cursor, min(4 * count, SCAN_CHUNK_ROWS)
-
-
-def _find_in_index(
-    replica: Replica, request: ListAccountsRequest, cursor: _NameCursor, until_s: float, _: Views, __: int
-) -> tuple[list[bytes], _NameCursor | None]:
-    """Return one page of account ids from a search by name or by metadata, and the next cursor.
-
-    A search by name returns an account if its name matched when the search began and still matches now. Runs on a
-    reader thread.
-    """
-    book, metadata_store = replica.machine.book, replica.machine.store.account_metadata
-    limit, visible_ledgers = request.page_size, frozenset(request.visible_ledgers)
-
-    def is_visible(account: bytes) -> bool:
-        if not visible_ledgers or _is_in_ledgers(book, account, visible_ledgers):
-            return True
-        if time.monotonic() >= until_s:  # Only the deadline limits the number of skipped accounts.
-            raise CallFailed(_SEARCH_LATE)
-        return False
-
-    # `read_views` has saved every acknowledged update, unless the read is stale.
-    log_index = replica.machine.synced_log_index if cursor.log_index is None else cursor.log_index
-    if request.name:
-        ids, next_key = metadata_store.find(
-            NamePattern(request.name), cursor=cursor.key, count=limit, log_index=log_index, is_visible=is_visible
-        )
-    else:
-        pairs = parse_metadata_filter(request.metadata)
-        ids, next_key = metadata_store.texts.find(pairs, cursor=cursor.key, count=limit, is_visible=is_visible)
-    id_words = ids_to_words(ids)
-    row_indexes = book.locate_accounts(id_words)
-    is_match = (row_indexes >= 0) & _are_at_home(book, id_words)  # This also drops accounts whose creation was refused.
-    is_match &= _match_table_rows(book.account_rows()[row_indexes], request)
-    matches = [ids[match_index] for match_index in np.flatnonzero(is_match).tolist()]
-    next_cursor = _NameCursor(next_key, log_index) if next_key else None
-    return _filter_by_metadata(replica, matches, request), next_cursor
-
-
-def _are_at_home(book: LedgerState, ids: Words) -> npt.NDArray[np.bool_]:
-    """Return a mask of the account ids that hash to this group, which makes it their home group.
-
-    After resharding, the journal also holds the creation of accounts that another group owns. This group may still have
-    buckets of those accounts.
-    """
-    return (
-        np.ones(len(ids), np.bool_) if book.reshard_view is None else book.tables.slot_is_ours[book.compute_slots(ids)]
-    )
-
-
-def _filter_by_metadata(replica: Replica, accounts: list[bytes], request: ListAccountsRequest) -> list[bytes]:
-    """Return the accounts that pass the request's filters by name and for system-owned accounts (`with_kept`)."""
-    metadata, pattern = replica.machine.store.account_metadata.read(accounts), NamePattern(request.name)
-
-    def passes(account_metadata: AccountMetadata) -> bool:
-        is_visible = not account_metadata.kept_by or request.with_kept or bool(request.reference)
-        return is_visible and (not request.name or pattern.matches(account_metadata.name))
-
-    return [account for account in accounts if passes(metadata.get(account, _NO_METADATA))]
-
-
-def _name_cursor(state: list[object]) -> _NameCursor:
-    """Return the cursor of an account search by name from a decoded page token.
-
-    Raises `CallFailed` if the token is malformed.
-    """
-    match state:
-        case []:
-            return _NameCursor()
-        case [bytes(key)] if len(key) <= INDEX_KEY_BYTES_MAX:
-            return _NameCursor(key)
-        case [bytes(key), int(log_index)] if len(key) <= INDEX_KEY_BYTES_MAX:
-            return _NameCursor(key, log_index)
-    raise invalid_token_error()
-
-
-def _scan_account_table(
-    book: LedgerState, request: ListAccountsRequest, after: int, limit: int, end_position: int
-) -> _AccountMatches:
-    """Scan the account table from the row that follows `after`. This is safe off the apply thread, because a row's
-    ledger and code never change.
-
-    Accounts created at or after `end_position`, the journal's end, are skipped, because their rows may not be in the
-    journal yet.
-    """
-    # Read the count first. The table may grow concurrently, and the later table contains at least that many rows.
-    count, tables = book.account_count, book.tables
-    matches, end = np.empty(0, np.int64), min(count, after + 1 + SCAN_ROWS_MAX)
-    for start in range(after + 1, end, SCAN_CHUNK_ROWS):
-        rows = tables.accounts[start : min(start + SCAN_CHUNK_ROWS, end)]
-        is_match = (rows[:, 0] != ALL_ONES) & (rows[:, 15] < np.uint64(end_position))  # Skip system accounts.
-        matches = np.concatenate((matches, start + np.flatnonzero(is_match & _match_table_rows(rows, request))))
-        if len(matches) > limit:
-            return _AccountMatches(tables.accounts[matches[:limit], 15], int(matches[limit - 1]))
-    return _AccountMatches(tables.accounts[matches, 15], end - 1 if end < count else None)
-
-
-def _match_table_rows(rows: Words, request: ListAccountsRequest) -> npt.NDArray[np.bool_]:
-    """Return a mask of the account table's rows, shape (n, 16), that pass the filters by ledger and code."""
-    is_match = np.ones(len(rows), np.bool_)
-    if request.ledger:
-        is_match &= rows[:, LEDGER_WORD] & _LOWER == request.ledger
-    if request.visible_ledgers:
-        is_match &= np.isin(rows[:, LEDGER_WORD] & _LOWER, list(request.visible_ledgers))
-    if request.codes:
-        is_match &= np.isin(rows[:, 14] & _SIXTEEN_BITS, list(request.codes))
-    return is_match
-
-
-def _match_creation_rows(rows: Words, request: ListAccountsRequest, forms: tuple[bytes, ...]) -> npt.NDArray[np.bool_]:
-    """Return a mask of the journal rows that create an account matching the request.
-
-    Buckets of split accounts never match, because other row kinds create them.
-    """
-    is_match: npt.NDArray[np.bool_] = extract_kinds(rows[:, LAST_WORD]) == Kind.CREATE_ACCOUNT
-    if request.ledger:
-        is_match &= rows[:, LEDGER] & _LOWER == request.ledger
-    if request.codes:
-        is_match &= np.isin(extract_codes(rows[:, LAST_WORD]), list(request.codes))
-    if request.reference:
-        is_match &= field_matches_any(rows, REFERENCE, (request.reference, *forms))
-    return is_match

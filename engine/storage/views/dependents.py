@@ -117,7 +117,7 @@ class DependentFinder:
                 break
             found.append(dependents)
             rows = self._journal.rows_at(dependents.positions)
-            may_have_undecided |= self._has_undecided(rows, dependents.positions)
+            may_have_undecided |= bool(self.select_undecided(rows, dependents.positions).any())
             is_commit = extract_kinds(rows[:, LAST_WORD]) == Kind.COMMIT
             original_rows, original_positions = rows[is_commit], dependents.positions[is_commit]
         return Dependents(_concatenate(found).in_time_order(), may_have_undecided)
@@ -128,7 +128,7 @@ class DependentFinder:
         Both bounds on the booking time are inclusive. An entry does not name its kind of term, so this selects all
         entries that are not marked as a reference that this group reports.
         """
-        first_position, words, times = self._read_entries(run)
+        first_position, words, times = self.read_entries(run)
         is_selected = (words & ONE == 0) & (times >= np.uint64(from_ns)) & (times <= np.uint64(until_ns))
         return IndexedRows(_positions(words[is_selected], first_position), times[is_selected]).in_time_order(), len(
             words
@@ -144,14 +144,15 @@ class DependentFinder:
         is_reported[is_reported] = self._is_credited_in(rows[is_reported], positions[is_reported], substituted_groups)
         return is_reported
 
-    def _has_undecided(self, rows: Words, positions: U64Array) -> bool:
-        """Return whether a transfer that this group must report has a prepared row among `rows`, but no later row."""
+    def select_undecided(self, rows: Words, positions: U64Array) -> Mask:
+        """Return which rows prepare a transfer that this group must report and that has no later row among `rows`."""
         is_prepared = _is_prepared(rows)
         if not is_prepared.any():
-            return False
+            return is_prepared
         ids = copy_word_pairs(rows, ID).view("V16").reshape(-1)
-        is_undecided = is_prepared & ~np.isin(ids, ids[~is_prepared])
-        return bool(self._is_credited_in(rows[is_undecided], positions[is_undecided], ()).any())
+        is_undecided: Mask = is_prepared & ~np.isin(ids, ids[~is_prepared])
+        is_undecided[is_undecided] = self._is_credited_in(rows[is_undecided], positions[is_undecided], ())
+        return is_undecided
 
     def _is_credited_in(self, rows: Words, positions: U64Array, other_groups: Collection[int]) -> Mask:
         """Return which rows come from this group's own log, and ran their credit side here or in `other_groups`."""
@@ -178,7 +179,7 @@ class DependentFinder:
             return None
         found, count = [_NO_ROWS], 0
         for run in chain(runs.select(is_wanted), [None]):
-            run_position, words, times = self._read_entries(run)
+            run_position, words, times = self.read_entries(run)
             indexes = (
                 self._snapshot.find_search_entries(term_hashes) if run is None else _find_in_run(words, term_hashes)
             )
@@ -189,7 +190,7 @@ class DependentFinder:
                 found.append(IndexedRows(_positions(words[indexes], run_position), times[indexes]))
         return _concatenate(found)
 
-    def _read_entries(self, run: ViewRunInfo | None) -> tuple[int, U64Array, U64Array]:
+    def read_entries(self, run: ViewRunInfo | None) -> tuple[int, U64Array, U64Array]:
         """Return the first journal position of a run, or of the tail, with its index entries and their times."""
         if run is None:
             return self._snapshot.tail_position, *self._snapshot.search_entries

@@ -78,6 +78,7 @@ from engine.storage.views.small_blocks import SMALL_BLOCK_ROWS, build_joined_blo
 from engine.storage.views.statements import StatementReader
 from engine.storage.views.tail import RUN_ROWS, ViewsTail
 from engine.storage.views.tail_links import ROWS_PER_STEP
+from engine.storage.views.term_search import SearchTerms, TermMatches, TermSearcher
 from engine.storage.views.text_index import TextIndexTail, ViewsTailWithTexts
 from engine.storage.views.transfer_search import (
     SearchPageRequest,
@@ -435,6 +436,14 @@ class Views:
             return None
         with self._open_searcher(None if query.is_by_reference else query.account) as searcher:
             return searcher.search_page(query, account, page_request)
+
+    def find_by_terms(
+        self, searches: list[SearchTerms], criteria: TransferSearchQuery
+    ) -> tuple[TermMatches | None, ViewsProgress]:
+        """Return the result of `TermSearcher.find`, or None while the index is being built, and the views' progress."""
+        with self._open_snapshot() as (snapshot, reader):
+            searcher = TermSearcher(snapshot, reader, self._journal, self._book, self._texts)
+            return None if snapshot.runs.unindexed else searcher.find(searches, criteria), snapshot.covered
 
     def find_accounts(
         self, references: Iterable[bytes], after_position: int, limit: int

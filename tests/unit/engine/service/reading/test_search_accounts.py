@@ -5,7 +5,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from engine.core.formats.records import Words
-from engine.service.reading import search as found_accounts
+from engine.service.reading import account_search
 from postingengine.v1.finding_pb2 import ListAccountsRequest
 from tests.support.storage.histories import History, apply_all, opened
 
@@ -19,9 +19,7 @@ def test_an_account_that_the_journal_is_yet_to_get_is_listed_the_next_time(tmp_p
         replica: Any = SimpleNamespace(machine=machine)
 
         def found() -> tuple[int, int | None]:
-            ids, behind = found_accounts._find_accounts(
-                replica, ListAccountsRequest(page_size=100), (), -1, 0.0, none, 0
-            )
+            ids, behind = account_search._find_accounts(replica, ListAccountsRequest(page_size=100), (), -1, 0.0, none)
             return len(ids), behind
 
         apply_all(machine, [settings])
@@ -44,5 +42,5 @@ def test_a_table_that_grows_while_it_is_listed_has_an_end(tmp_path: Path) -> Non
     with opened(tmp_path / "data") as machine:
         apply_all(machine, [*History(1, ACCOUNTS).first_records()])
         book: Any = Growing(machine.book.account_rows())
-        found = found_accounts._scan_account_table(book, ListAccountsRequest(), -1, 100, machine.book.next_position)
+        found = account_search._scan_account_table(book, ListAccountsRequest(), -1, 100, machine.book.next_position)
     assert (len(found.positions), found.resume_after) == (ACCOUNTS, None)

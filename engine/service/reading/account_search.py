@@ -1,0 +1,377 @@
+"""ListAccounts: finds the ids of the matching accounts, and then reads the accounts as GetAccounts does.
+
+A search by reference uses the read models, and a search by name or by metadata uses its own index. Any other search
+scans the account table, which only grows. Accounts outside `visible_ledgers` are dropped before a page is cut, because
+the page's length and its token would otherwise reveal them.
+"""
+
+import contextlib
+import time
+from functools import partial
+from typing import Final, NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+
+from engine.core.account_metadata import FIRST_VERSION, AccountMetadata, normalize_account_name
+from engine.core.formats.records import (
+    ID,
+    LAST_WORD,
+    LEDGER,
+    REFERENCE,
+    Kind,
+    Words,
+    extract_codes,
+    extract_kinds,
+)
+from engine.core.kernel.accounts import LEDGER_WORD
+from engine.core.kernel.u128 import ALL_ONES
+from engine.core.ledger_state import LedgerState
+from engine.core.name_pattern import NamePattern
+from engine.rpc.faults import CallFailed, deadline_passed
+from engine.rpc.message_codec import ID_BYTES, ids_to_words
+from engine.rpc.page_tokens import invalid_token_error, make_token, read_token, resolve_page_size, token_arguments
+from engine.rpc.read_checks import select_accounts_with_pairs
+from engine.rpc.reads.queue import Read
+from engine.rpc.texts import parse_metadata_filter, resolve_search_reference
+from engine.service.reading.account_batches import BATCH_IDS_MAX
+from engine.service.reading.accounts import get_accounts
+from engine.service.reading.atomic_reads import CURRENT_STATE
+from engine.service.reading.batches import get_snapshot_ns, parse_batches, serve_together
+from engine.service.reading.search import (
+    codes_fault,
+    is_in_ledgers,
+    optional_id_fault,
+    parse_integer_cursor,
+    still_indexing_error,
+    to_monotonic,
+)
+from engine.service.reading.snapshot_reads import accounts_at, advance_log_time
+from engine.service.reading.statements import StatementReader
+from engine.service.replica import Replica
+from engine.storage.cold.cold_blocks import limit_fetching
+from engine.storage.views.query_types import TIME_MAX
+from engine.storage.views.transfer_search import (
+    field_matches_any,
+)
+from engine.storage.views.views import SearchIndexNotReady, Views
+from postingengine.v1.account_pb2 import AccountAnswer
+from postingengine.v1.finding_pb2 import (
+    ListAccountsRequest,
+    ListAccountsResponse,
+)
+from postingengine.v1.posting_service_pb2 import GetAccountsRequest
+
+_SEARCH_LATE: Final = deadline_passed("the search did not finish before the deadline; narrow it, or allow more time")
+SCAN_ROWS_MAX: Final = 1 << 20
+"""Maximum rows of the account table that are scanned for one page."""
+SCAN_CHUNK_ROWS: Final = 1 << 14
+INDEX_KEY_BYTES_MAX: Final = 480
+"""The longest key in a page token. With the index's own prefix or suffix, it stays within LMDB's limit of 511 bytes."""
+_NO_METADATA: Final = AccountMetadata(FIRST_VERSION)
+_LOWER: Final = np.uint64(0xFFFFFFFF)
+_SIXTEEN_BITS: Final = np.uint64(0xFFFF)
+
+
+class _AccountMatches(NamedTuple):
+    """One page of an account search: the journal positions at which the matching accounts were created.
+
+    If there may be more matches, it also holds the journal position or account table index to resume after.
+    """
+
+    positions: npt.NDArray[np.uint64]
+    resume_after: int | None
+
+
+class _NameCursor(NamedTuple):
+    """The state in the page token of a search by name or by metadata."""
+
+    key: bytes = b""
+    """The key of the index at which the search continues; empty on the first page."""
+    log_index: int | None = None
+    """The log index at which the search began, so that every page sorts accounts by the names that they had then.
+
+    None on the first page and in an earlier release's page token.
+    """
+
+
+_IdPage = tuple[list[bytes], int | _NameCursor | None]
+"""The ids on one page, and the cursor of the next page."""
+
+
+class _AccountSearch(NamedTuple):
+    request: ListAccountsRequest
+    token_arguments: tuple[object, ...]
+    reference_forms: tuple[bytes, ...]
+    cursor: int | _NameCursor
+    snapshot_ns: int
+    """If set, the page covers all accounts that existed at that time, with their balances at that time."""
+
+
+class AccountSearchReader:
+    """Serves batches of ListAccounts with one search job and one lookup. Use it only on the event loop."""
+
+    def __init__(self, replica: Replica, statements: StatementReader) -> None:
+        self._replica, self._statements = replica, statements
+        self.handler = parse_batches(ListAccountsRequest, lambda _: None, self._serve)
+
+    async def _serve(self, reads: list[Read], requests: list[ListAccountsRequest]) -> None:
+        batch = list[tuple[Read, _AccountSearch]]()
+        for read, request in zip(reads, requests, strict=True):
+            try:
+                search = _parse_search(request, get_snapshot_ns(read))
+            except CallFailed as error:
+                read.finish(error.fault)
+                continue
+            is_scan = not (request.reference or request.metadata or request.name) or "*" in request.name
+            if is_scan or request.page_token or len(reads) == 1:
+                read.continue_with(self._read_alone(search, read.deadline_s))
+            else:
+                batch.append((read, search))
+        if batch:
+            await serve_together(batch, self._read_together, self._read_alone)
+
+    async def _read_alone(self, search: _AccountSearch, deadline_s: float) -> bytes:
+        return (await self._read_together([search], deadline_s))[0]
+
+    async def _read_together(self, searches: list[_AccountSearch], deadline_s: float) -> dict[int, bytes]:
+        """Return the responses of the first searches by index, and always the first one. Raises `CallFailed`."""
+        replica, consistency, snapshot_ns = self._replica, searches[0].request.consistency, searches[0].snapshot_ns
+        await advance_log_time(replica, snapshot_ns, deadline_s)
+        follow_up, needs_save = consistency if consistency.HasField("stale") else CURRENT_STATE, False
+        if follow_up is CURRENT_STATE and any(isinstance(search.cursor, _NameCursor) for search in searches):
+            needs_save = await replica.read(consistency, deadline_s, self._has_unsaved_changes, is_short=True)
+            consistency = follow_up
+        job = partial(self._find_pages, searches, to_monotonic(deadline_s))
+        pages = await self._statements.read_views(
+            None, TIME_MAX - 1, consistency, deadline_s, job, needs_save=needs_save
+        )
+        accounts, responses = dict[bytes, AccountAnswer](), dict[int, bytes]()
+        if ids := list(dict.fromkeys(account for page_ids, _ in pages for account in page_ids)):
+            lookup = GetAccountsRequest(ids=ids, consistency=follow_up)
+            result = await (
+                accounts_at(replica, lookup, snapshot_ns, deadline_s)
+                if snapshot_ns
+                else get_accounts(replica, lookup, deadline_s)
+            )
+            accounts = dict(zip(ids, result.accounts, strict=True))
+        for item, (page_ids, cursor) in enumerate(pages):
+            # An update may have changed an account's metadata since the index was read.
+            listed = select_accounts_with_pairs(map(accounts.__getitem__, page_ids), searches[item].request.metadata)
+            response = ListAccountsResponse(accounts=listed)
+            if cursor is not None:
+                state = (cursor,) if isinstance(cursor, int) else (*cursor,)
+                response.next_page_token = make_token(searches[item].token_arguments, state)
+            responses[item] = response.SerializeToString()
+        return responses
+
+    def _has_unsaved_changes(self) -> bool:
+        """Return whether the indexes of names and metadata, which only a save updates, are missing a change."""
+        store = self._replica.machine.store.account_metadata
+        return store.has_unsaved or store.texts.has_unsaved
+
+    def _find_pages(self, searches: list[_AccountSearch], until_s: float, views: Views, _: int) -> list[_IdPage]:
+        """Return the pages of as many searches as one lookup can hold. Runs on a reader thread."""
+        pages, id_count = list[_IdPage](), 0
+        with limit_fetching({}) if len(searches) > 1 else contextlib.nullcontext():
+            for search in searches:
+                page: _IdPage = (
+                    _find_in_index(self._replica, search.request, search.cursor, until_s)
+                    if isinstance(search.cursor, _NameCursor)
+                    else _find_accounts(
+                        self._replica, search.request, search.reference_forms, search.cursor, until_s, views
+                    )
+                )
+                id_count += len(page[0])
+                if pages and id_count > BATCH_IDS_MAX:
+                    break
+                pages.append(page)
+        return pages
+
+
+def _parse_search(request: ListAccountsRequest, snapshot_ns: int) -> _AccountSearch:
+    """Validate a request, and normalize it in place. Raises `CallFailed`."""
+    reference_forms = resolve_search_reference(request)
+    fault = optional_id_fault(request.reference, "reference") or codes_fault(list(request.codes))
+    if fault is not None:
+        raise CallFailed(fault)
+    arguments = token_arguments(request)
+    request.name = normalize_account_name(request.name)
+    state = read_token(request.page_token, arguments) if request.page_token else []
+    parse_metadata_filter(request.metadata)
+    request.page_size = resolve_page_size(request.page_size)
+    if (request.name or request.metadata) and not request.reference:
+        return _AccountSearch(request, arguments, (), _name_cursor(state), snapshot_ns)
+    (cursor,) = parse_integer_cursor(state, 1) if state else (-1,)
+    return _AccountSearch(request, arguments, reference_forms, cursor, snapshot_ns)
+
+
+def _find_accounts(
+    replica: Replica,
+    request: ListAccountsRequest,
+    forms: tuple[bytes, ...],
+    after: int,
+    until_s: float,
+    views: Views,
+) -> tuple[list[bytes], int | None]:
+    """Return one page of account ids from a search by reference or a scan of the account table, and the cursor to
+    resume after.
+
+    Runs on a reader thread.
+    """
+    if request.reference:
+        try:
+            matches = _find_by_reference(replica, views, request, forms, after, until_s)
+        except SearchIndexNotReady as error:
+            raise still_indexing_error(error) from error
+    else:
+        # Read the journal's end before the scan, so that accounts created from now on lie after it.
+        end = replica.machine.store.journal.recent.end
+        matches = _scan_account_table(replica.machine.book, request, after, request.page_size, end)
+    rows = replica.machine.store.rows_at(matches.positions)
+    rows = np.ascontiguousarray(rows[_match_creation_rows(rows, request, forms)][:, ID : ID + 2])
+    packed_ids = rows[_are_at_home(replica.machine.book, rows)].tobytes()
+    ids = [packed_ids[offset : offset + ID_BYTES] for offset in range(0, len(packed_ids), ID_BYTES)]
+    return _filter_by_metadata(replica, ids, request), matches.resume_after
+
+
+def _find_by_reference(
+    replica: Replica, views: Views, request: ListAccountsRequest, forms: tuple[bytes, ...], after: int, until_s: float
+) -> _AccountMatches:
+    """Return one page of the visible accounts that the index lists under the request's reference."""
+    limit, positions = request.page_size, np.empty(0, np.uint64)
+    count = limit + 1
+    while True:
+        candidates, cursor, _ = views.find_accounts((request.reference, *forms), after, count)
+        if request.visible_ledgers:
+            ledgers = replica.machine.store.rows_at(candidates)[:, LEDGER] & _LOWER
+            candidates = candidates[np.isin(ledgers, list(request.visible_ledgers))]
+        positions = np.concatenate((positions, candidates))
+        if len(positions) > limit:
+            return _AccountMatches(positions[:limit], int(positions[limit - 1]))
+        if cursor is None:
+            return _AccountMatches(positions, None)
+        if time.monotonic() >= until_s:
+            raise CallFailed(_SEARCH_LATE)
+        after, count = cursor, min(4 * count, SCAN_CHUNK_ROWS)
+
+
+def _find_in_index(
+    replica: Replica, request: ListAccountsRequest, cursor: _NameCursor, until_s: float
+) -> tuple[list[bytes], _NameCursor | None]:
+    """Return one page of account ids from a search by name or by metadata, and the next cursor.
+
+    A search by name returns an account if its name matched when the search began and still matches now. Runs on a
+    reader thread.
+    """
+    book, metadata_store = replica.machine.book, replica.machine.store.account_metadata
+    limit, visible_ledgers = request.page_size, frozenset(request.visible_ledgers)
+
+    def is_visible(account: bytes) -> bool:
+        if not visible_ledgers or is_in_ledgers(book, account, visible_ledgers):
+            return True
+        if time.monotonic() >= until_s:  # Only the deadline limits the number of skipped accounts.
+            raise CallFailed(_SEARCH_LATE)
+        return False
+
+    # Every acknowledged update has been saved, unless the read is stale.
+    log_index = replica.machine.synced_log_index if cursor.log_index is None else cursor.log_index
+    if request.name:
+        ids, next_key = metadata_store.find(
+            NamePattern(request.name), cursor=cursor.key, count=limit, log_index=log_index, is_visible=is_visible
+        )
+    else:
+        pairs = parse_metadata_filter(request.metadata)
+        ids, next_key = metadata_store.texts.find(pairs, cursor=cursor.key, count=limit, is_visible=is_visible)
+    id_words = ids_to_words(ids)
+    row_indexes = book.locate_accounts(id_words)
+    is_match = (row_indexes >= 0) & _are_at_home(book, id_words)  # This also drops accounts whose creation was refused.
+    is_match &= _match_table_rows(book.account_rows()[row_indexes], request)
+    matches = [ids[match_index] for match_index in np.flatnonzero(is_match).tolist()]
+    next_cursor = _NameCursor(next_key, log_index) if next_key else None
+    return _filter_by_metadata(replica, matches, request), next_cursor
+
+
+def _are_at_home(book: LedgerState, ids: Words) -> npt.NDArray[np.bool_]:
+    """Return a mask of the account ids that hash to this group, which makes it their home group.
+
+    After resharding, the journal also holds the creation of accounts that another group owns. This group may still have
+    buckets of those accounts.
+    """
+    return (
+        np.ones(len(ids), np.bool_) if book.reshard_view is None else book.tables.slot_is_ours[book.compute_slots(ids)]
+    )
+
+
+def _filter_by_metadata(replica: Replica, accounts: list[bytes], request: ListAccountsRequest) -> list[bytes]:
+    """Return the accounts that pass the request's filters by name and for system-owned accounts (`with_kept`)."""
+    metadata, pattern = replica.machine.store.account_metadata.read(accounts), NamePattern(request.name)
+
+    def passes(account_metadata: AccountMetadata) -> bool:
+        is_visible = not account_metadata.kept_by or request.with_kept or bool(request.reference)
+        return is_visible and (not request.name or pattern.matches(account_metadata.name))
+
+    return [account for account in accounts if passes(metadata.get(account, _NO_METADATA))]
+
+
+def _name_cursor(state: list[object]) -> _NameCursor:
+    """Return the cursor of an account search by name from a decoded page token.
+
+    Raises `CallFailed` if the token is malformed.
+    """
+    match state:
+        case []:
+            return _NameCursor()
+        case [bytes(key)] if len(key) <= INDEX_KEY_BYTES_MAX:
+            return _NameCursor(key)
+        case [bytes(key), int(log_index)] if len(key) <= INDEX_KEY_BYTES_MAX:
+            return _NameCursor(key, log_index)
+    raise invalid_token_error()
+
+
+def _scan_account_table(
+    book: LedgerState, request: ListAccountsRequest, after: int, limit: int, end_position: int
+) -> _AccountMatches:
+    """Scan the account table from the row that follows `after`. This is safe off the apply thread, because a row's
+    ledger and code never change.
+
+    Accounts created at or after `end_position`, the journal's end, are skipped, because their rows may not be in the
+    journal yet.
+    """
+    # Read the count first. The table may grow concurrently, and the later table contains at least that many rows.
+    count, tables = book.account_count, book.tables
+    matches, end = np.empty(0, np.int64), min(count, after + 1 + SCAN_ROWS_MAX)
+    for start in range(after + 1, end, SCAN_CHUNK_ROWS):
+        rows = tables.accounts[start : min(start + SCAN_CHUNK_ROWS, end)]
+        is_match = (rows[:, 0] != ALL_ONES) & (rows[:, 15] < np.uint64(end_position))  # Skip system accounts.
+        matches = np.concatenate((matches, start + np.flatnonzero(is_match & _match_table_rows(rows, request))))
+        if len(matches) > limit:
+            return _AccountMatches(tables.accounts[matches[:limit], 15], int(matches[limit - 1]))
+    return _AccountMatches(tables.accounts[matches, 15], end - 1 if end < count else None)
+
+
+def _match_table_rows(rows: Words, request: ListAccountsRequest) -> npt.NDArray[np.bool_]:
+    """Return a mask of the account table's rows, shape (n, 16), that pass the filters by ledger and code."""
+    is_match = np.ones(len(rows), np.bool_)
+    if request.ledger:
+        is_match &= rows[:, LEDGER_WORD] & _LOWER == request.ledger
+    if request.visible_ledgers:
+        is_match &= np.isin(rows[:, LEDGER_WORD] & _LOWER, list(request.visible_ledgers))
+    if request.codes:
+        is_match &= np.isin(rows[:, 14] & _SIXTEEN_BITS, list(request.codes))
+    return is_match
+
+
+def _match_creation_rows(rows: Words, request: ListAccountsRequest, forms: tuple[bytes, ...]) -> npt.NDArray[np.bool_]:
+    """Return a mask of the journal rows that create an account matching the request.
+
+    Buckets of split accounts never match, because other row kinds create them.
+    """
+    is_match: npt.NDArray[np.bool_] = extract_kinds(rows[:, LAST_WORD]) == Kind.CREATE_ACCOUNT
+    if request.ledger:
+        is_match &= rows[:, LEDGER] & _LOWER == request.ledger
+    if request.codes:
+        is_match &= np.isin(extract_codes(rows[:, LAST_WORD]), list(request.codes))
+    if request.reference:
+        is_match &= field_matches_any(rows, REFERENCE, (request.reference, *forms))
+    return is_match
