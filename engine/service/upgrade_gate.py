@@ -2,12 +2,14 @@
 
 The readers are the group's replicas and the backup processes that copy its journal. Each reports the format level of
 its release (`engine.replication.interface.FORMAT_LEVEL`). A replica that has never reported counts as level 0.
+During a reversible upgrade, the format pin stands for the release to which the group may be rolled back.
 """
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final
 
+from engine.core.format_pin import NamedCursor, find_pinned_level
 from engine.replication.interface import FORMAT_LEVEL, LEVEL_7, ReplicatedLog
 from engine.rpc.faults import CallFailed, Fault, Reason, refused
 from engine.rpc.texts import Texts, has_metadata
@@ -27,9 +29,18 @@ OUTDATED_BACKUP_MESSAGE: Final = (
 class UpgradeGate:
     """Decides which format levels a group's leader may log. Use it only on the event loop."""
 
-    def __init__(self, group: int, log: ReplicatedLog, now_s: Callable[[], float]) -> None:
-        """Read the replicas' levels from `log`, and time the reports of backups with `now_s`."""
+    def __init__(
+        self,
+        group: int,
+        log: ReplicatedLog,
+        now_s: Callable[[], float],
+        read_cursors: Callable[[], Sequence[NamedCursor]] = tuple,
+    ) -> None:
+        """Read the replicas' levels from `log` and the pin from `read_cursors`. `now_s` times the backups' reports."""
         self._group, self._log, self._now_s = group, log, now_s
+        self._read_cursors = read_cursors
+        self._scanned_cursors: Sequence[NamedCursor] = ()
+        self._pinned_level: int | None = None
         self._backup_reported_s: dict[int, float] = {}
         """The time of the latest report by a backup, for each level below this release's."""
 
@@ -37,8 +48,20 @@ class UpgradeGate:
         """Return whether the next log record may use the formats of `level`."""
         return self.find_fault("newer formats", level) is None
 
+    def is_pinned_below(self, level: int) -> bool:
+        """Return whether a reversible upgrade keeps this group from using `level`."""
+        if (cursors := self._read_cursors()) is not self._scanned_cursors:  # Each change makes a new tuple.
+            self._scanned_cursors, self._pinned_level = cursors, find_pinned_level(cursors)
+        return self._pinned_level is not None and self._pinned_level < level
+
     def find_fault(self, feature: str, level: int) -> Fault | None:
         """Return the fault that refuses `feature`, which needs the formats of `level`, or None if it may be logged."""
+        if self.is_pinned_below(level):
+            message = (
+                f"group {self._group} can still be rolled back to a release that does not support {feature}: "
+                "run `posting-engine upgrade --finalize`, and retry with the same ids"
+            )
+            return refused(Reason.CALL_UNKNOWN, message)
         status = self._log.status()
         for peer in status.peers:
             if peer.replica != status.replica and peer.format_level < level:
