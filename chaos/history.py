@@ -18,7 +18,8 @@ A line with `over` marks the end of the load. Only retries and the final reads f
 was interrupted, in which case the file may be missing requests that were sent.
 
 A tester may append notes such as `{"note": "killed a"}`, which take the time of the preceding line. Notes from the
-fault injector have a `kind`, by which reports group them. `REMARK` and `UNREPAIRED` notes are not faults.
+fault injector have a `kind`, by which reports group them. `REMARK` and `UNREPAIRED` notes are not faults. Their text
+is that of their fault, followed by a colon and the details.
 
 Unparseable lines are skipped. Calls are numbered consecutively, so that missing calls can be detected.
 """
@@ -49,6 +50,9 @@ STATEMENT: Final = "statement"
 EVENTS: Final = "events"
 REMARK: Final = ""
 """The `kind` of a history note that only adds details about an injected fault."""
+UNDONE: Final = "undone"
+RECOVERED: Final = "recovered"
+"""The remarks that mark the end of a fault, and the end of the cluster's recovery from it."""
 UNREPAIRED: Final = "unmended"
 """The `kind` of a history note that reports a fault that could not be injected or repaired."""
 
@@ -231,6 +235,8 @@ class History:
     missing_calls: list[range] = field(default_factory=list)
     """The ranges of call numbers whose request lines are missing."""
     skipped_lines: list[SkippedLine] = field(default_factory=list)
+    planned_faults: list[str] = field(default_factory=list)
+    """The kinds of fault that the run's injector could choose from."""
 
     @property
     def is_complete(self) -> bool:
@@ -295,7 +301,9 @@ class HistoryWriter:
         """Close the file and release its lock."""
         os.close(self._file)
 
-    def write_header(self, run: str, accounts: dict[str, RunAccount], *, began_at: str, ledger: int) -> None:
+    def write_header(
+        self, run: str, accounts: dict[str, RunAccount], *, began_at: str, ledger: int, faults: Iterable[str] = ()
+    ) -> None:
         """Write the header line, which identifies the run and its accounts."""
         encoded_accounts = {name: _encode_account(account) for name, account in accounts.items()}
         self._write(
@@ -305,6 +313,7 @@ class HistoryWriter:
                 "began_at": began_at,
                 "ledger": ledger,
                 "accounts": encoded_accounts,
+                "faults": list(faults),
             }
         )
 
@@ -378,6 +387,7 @@ def read_history(path: Path) -> History:
         history = History(
             header["run"], accounts, [], header["began_at"], header["ledger"], skipped_lines=skipped_lines
         )
+        history.planned_faults += map(str, header.get("faults", ()))
     except (AttributeError, KeyError, TypeError) as error:
         raise InvalidHistory(f"{path}, line 1: a field is missing or wrong: {error!r}") from error
     calls: dict[int, RecordedCall] = {}

@@ -2,7 +2,7 @@
  *
  * The environment variable BAD_MACHINE names a shared file that holds a `struct troubles`. bad_machine.py writes it.
  *
- * The library intercepts libc calls to change the wall clock, the duration and result of a sync, and whether a file
+ * The library intercepts libc calls to change the wall clock, the result of a sync, and whether a file
  * may grow. As on a real machine, monotonic clocks are unaffected, and a full disk still accepts writes to space that
  * is already allocated.
  */
@@ -31,7 +31,6 @@
 
 struct troubles {
     int64_t clock_ahead_ns;
-    int64_t sync_delay_us;
     int32_t sync_error;
     int32_t is_full;
 };
@@ -124,10 +123,9 @@ long syscall(long number, ...) {
     return next(number, a[0], a[1], a[2], a[3], a[4], a[5]);
 }
 
-/* Slow and failing syncs. */
+/* Failing syncs. */
 
 static int sync_with_faults(int (*sync)(int), int file) {
-    if (troubles->sync_delay_us) usleep((useconds_t)troubles->sync_delay_us);
     if (troubles->sync_error) {
         errno = troubles->sync_error;
         return -1;

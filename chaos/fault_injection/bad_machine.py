@@ -1,4 +1,4 @@
-"""Simulates disk and clock faults for the processes of one machine.
+"""Simulates disk errors and clock faults for the processes of one machine.
 
 `bad_machine.c` is compiled on demand and loaded into each process with LD_PRELOAD. It reads a small memory-mapped
 control file that `FaultyMachine` writes. A change takes effect immediately, in running and future processes.
@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 from chaos.fault_injection.folders import ReplaceNode
 from chaos.fault_injection.injector import FaultAction, FaultContext, InjectableFault
-from chaos.fault_injection.processes import FAULT_DURATIONS_S, get_fault_scope
+from chaos.fault_injection.processes import get_fault_scope
 
 SOURCE: Final = Path(__file__).with_suffix(".c")
 COMPILE_S_MAX: Final = 60.0
@@ -24,16 +24,14 @@ CLOCK_SKEWS_S: Final = (0.5, 5.0, 60.0, 3600.0)
 
 A group adopts a shift of up to ten seconds in its timestamps immediately (see `engine.service.writing.clock`).
 """
-SYNC_DELAYS_MS: Final = (5, 50, 500)
 NS_PER_S: Final = 10**9
-_CONTROL_FILE_LAYOUT: Final = struct.Struct("<qqii")
+_CONTROL_FILE_LAYOUT: Final = struct.Struct("<qii")
 
 
 class MachineFaults(NamedTuple):
     """The disk and clock faults of one machine. The defaults describe a healthy machine."""
 
     clock_ahead_ns: int = 0
-    sync_delay_us: int = 0
     sync_error: int = 0
     """The `errno` with which every sync fails, or 0 if syncs succeed."""
     is_full: bool = False
@@ -83,9 +81,6 @@ def disk_and_clock_faults(
     """Yield the disk and clock faults for each node. `machines` maps each node's name to its machine."""
     for name, machine in machines.items():
 
-        def slow() -> MachineFaults:
-            return MachineFaults(sync_delay_us=1000 * rng.choice(SYNC_DELAYS_MS))
-
         def full() -> MachineFaults:
             return MachineFaults(is_full=True)
 
@@ -96,27 +91,24 @@ def disk_and_clock_faults(
             return MachineFaults(clock_ahead_ns=int(rng.choice(CLOCK_SKEWS_S) * rng.choice((-1, 1)) * NS_PER_S))
 
         place = get_fault_scope(name)
-        yield InjectableFault("slow the disk of", name, place, _build_machine_action(machine, slow, rng))
-        yield InjectableFault("fill the disk of", name, place, _build_machine_action(machine, full, rng))
-        yield InjectableFault("set the clock of", name, place, _build_machine_action(machine, wrong, rng))
+        yield InjectableFault("fill the disk of", name, place, _build_machine_action(machine, full))
+        yield InjectableFault("set the clock of", name, place, _build_machine_action(machine, wrong))
         yield InjectableFault(
             "fail the disk of",
             name,
             place,
-            _followed_by_replacement(name, _build_machine_action(machine, failing, rng), replace),
+            _followed_by_replacement(name, _build_machine_action(machine, failing), replace),
         )
 
 
-def _build_machine_action(
-    machine: FaultyMachine, troubles: Callable[[], MachineFaults], rng: random.Random
-) -> FaultAction:
-    async def trouble(hurt: FaultContext) -> str:
+def _build_machine_action(machine: FaultyMachine, troubles: Callable[[], MachineFaults]) -> FaultAction:
+    async def trouble(context: FaultContext) -> str:
         chosen_faults = troubles()
         machine.set_faults(chosen_faults)
-        if description := _describe_faults(chosen_faults):
-            hurt.remark(description)
+        if chosen_faults.clock_ahead_ns:
+            context.remark(f"by {chosen_faults.clock_ahead_ns / NS_PER_S:+g} s")
         try:
-            await hurt.sleep(rng.choice(FAULT_DURATIONS_S))
+            await context.sleep(context.duration_s)
         finally:
             machine.set_faults(MachineFaults())
         return ""
@@ -124,14 +116,8 @@ def _build_machine_action(
     return trouble
 
 
-def _describe_faults(faults: MachineFaults) -> str:
-    if faults.clock_ahead_ns:
-        return f"its clock is {faults.clock_ahead_ns / NS_PER_S:+g} s from the others'"
-    return f"each sync takes {faults.sync_delay_us // 1000} ms more" if faults.sync_delay_us else ""
-
-
 def _followed_by_replacement(name: str, fault: FaultAction, replace: ReplaceNode) -> FaultAction:
-    async def do(hurt: FaultContext) -> str:
-        return await fault(hurt) or await replace(name)
+    async def do(context: FaultContext) -> str:
+        return await fault(context) or await replace(name)
 
     return do

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from chaos.fault_injection.injector import FaultAction, FaultContext, InjectableFault
-from chaos.fault_injection.processes import FAULT_DURATIONS_S, ProcessLister, get_fault_scope, send_signal
+from chaos.fault_injection.processes import ProcessLister, get_fault_scope, send_signal
 
 ReplaceNode = Callable[[str], Awaitable[str]]
 """Replaces a node that lost its folder, as an operator would. Returns an error message or an empty string."""
@@ -37,10 +37,10 @@ def folder_faults(
             "empty the folder of",
             name,
             get_fault_scope(name),
-            _build_data_loss_action(name, empty, processes, replace, rng),
+            _build_data_loss_action(name, empty, processes, replace),
         )
         yield InjectableFault(
-            "flip a bit of", name, get_fault_scope(name), _build_data_loss_action(name, flip, processes, replace, rng)
+            "flip a bit of", name, get_fault_scope(name), _build_data_loss_action(name, flip, processes, replace)
         )
 
 
@@ -61,13 +61,13 @@ def flip_bit(folder: Path, rng: random.Random) -> str:
 
 
 def _build_data_loss_action(
-    name: str, damage: Callable[[FaultContext], str], processes: ProcessLister, replace: ReplaceNode, rng: random.Random
+    name: str, damage: Callable[[FaultContext], str], processes: ProcessLister, replace: ReplaceNode
 ) -> FaultAction:
     async def lose(context: FaultContext) -> str:
         """Damage the folder, kill the node so that it restarts on the damaged data, and then replace it."""
         error_message = damage(context)
         send_signal(processes().get(name), signal.SIGKILL)
-        await context.sleep(rng.choice(FAULT_DURATIONS_S))
+        await context.sleep(context.duration_s)
         return await replace(name) or error_message
 
     return lose

@@ -6,7 +6,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from chaos.history import REMARK, UNREPAIRED
+from chaos.fault_injection.kinds import GRACEFUL_RESTART
+from chaos.history import RECOVERED, REMARK, UNDONE, UNREPAIRED
 
 CLUSTER_SCOPE: Final = ""
 """The scope of a fault that may affect any process. No other fault runs at the same time."""
@@ -14,19 +15,20 @@ KINDS_PER_ROUND: Final = 3
 FAULTS_PER_ROUND: Final = 6
 QUIET_PERIOD_INTERVALS: Final = 2.0
 """Length of the quiet period between rounds, as a multiple of the mean interval between faults."""
+FAULT_DURATIONS_S: Final = (0.2, 1.0, 5.0)
+"""The default durations of a fault: shorter than a Raft leader election, about as long, and much longer."""
 RECOVERY_S_MAX: Final = 60.0
 POLL_INTERVAL_S: Final = 0.25
 
 
 class FaultContext(NamedTuple):
-    """The callbacks that the fault injector gives to a running fault, for sleeping and for writing remarks to the run's
-    history file.
-    """
+    """The callbacks and the duration that the fault injector gives to a running fault."""
 
     sleep: Callable[[float], Awaitable[None]]
     """Sleeps for the given number of seconds, but returns early when fault injection ends."""
     remark: Callable[[str], None]
     """Adds a remark with details of the fault to the history."""
+    duration_s: float
 
 
 FaultAction = Callable[[FaultContext], Awaitable[str]]
@@ -73,6 +75,7 @@ class FaultInjector:
         every_s: float,
         rng: random.Random,
         check_health: HealthCheck = _assume_healthy,
+        durations_s: Sequence[float] = FAULT_DURATIONS_S,
     ) -> None:
         """Set up the injector.
 
@@ -80,7 +83,8 @@ class FaultInjector:
         another fault.
         """
         self._faults, self._every_s, self._rng, self._check_health = faults, every_s, rng, check_health
-        self._ended = asyncio.Event()
+        self._durations_s, self._ended = durations_s, asyncio.Event()
+        self.kinds = list(dict.fromkeys(fault.kind for fault in faults))
         self._active_faults: dict[asyncio.Task[None], str] = {}
         """The running fault tasks, each with the part of the cluster that it affects, such as one group."""
 
@@ -90,13 +94,12 @@ class FaultInjector:
 
     async def run(self, note: NoteCallback) -> None:
         """Inject faults until `end` is called and all are undone. `note` records each fault before it starts."""
-        kinds = list(dict.fromkeys(fault.kind for fault in self._faults))
-        deck: list[str] = []
+        kinds, deck = self.kinds, list[str]()
         try:
             while kinds and not self._ended.is_set():
-                # draw from a shuffled deck, so every kind is used
+                # A shuffled deck uses every kind. The restart comes last, because it could take all of a short run.
                 while len(deck) < min(KINDS_PER_ROUND, len(kinds)):
-                    deck += self._rng.sample(kinds, len(kinds))
+                    deck += sorted(self._rng.sample(kinds, len(kinds)), key=lambda kind: kind == GRACEFUL_RESTART)
                 mixture, deck = deck[:KINDS_PER_ROUND], deck[KINDS_PER_ROUND:]
                 for fault_index in range(FAULTS_PER_ROUND):
                     await self._pause(self._every_s * self._rng.uniform(0.5, 1.5))
@@ -137,18 +140,22 @@ class FaultInjector:
                 await self._ended.wait()
 
     async def _run_fault(self, fault: InjectableFault, note: NoteCallback) -> None:
+        def remark(text: str) -> None:
+            note(f"{fault}: {text}", REMARK)
+
         note(str(fault), fault.kind)
         try:
-            error_message = await fault.action(
-                FaultContext(self._pause, lambda remark: note(f"{fault}: {remark}", REMARK))
-            )
+            error_message = await fault.action(FaultContext(self._pause, remark, self._rng.choice(self._durations_s)))
         except (OSError, RuntimeError) as error:
             error_message = str(error)
         if error_message:
             note(f"{fault}: {error_message}", UNREPAIRED)
+        remark(UNDONE)
         problem = await self._wait_for_recovery(fault.scope)
         if problem:
             note(f"{fault}: {RECOVERY_S_MAX:g} s later {problem}", UNREPAIRED)
+        else:
+            remark(RECOVERED)
 
     async def _wait_for_recovery(self, place: str) -> str:
         """Wait up to `RECOVERY_S_MAX` for a part of the cluster, such as one group, to recover from a fault.

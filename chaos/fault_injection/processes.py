@@ -2,7 +2,6 @@
 
 import asyncio
 import os
-import random
 import signal
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -18,8 +17,6 @@ TERMINATION_GRACE_S: Final = 5.0
 """How long a fault command has to undo its fault after SIGTERM, before it receives SIGKILL."""
 POLL_INTERVAL_S: Final = 0.05
 NOT_RUNNING_MESSAGE: Final = "it does not run, or belongs to another user"
-FAULT_DURATIONS_S: Final = (0.2, 1.0, 5.0)
-"""The possible durations of a fault in seconds: shorter than a Raft leader election, about as long, and much longer."""
 
 
 def get_fault_scope(process: str) -> str:
@@ -30,11 +27,11 @@ def get_fault_scope(process: str) -> str:
     return f"group {name.partition('/')[0]}" if role == "node" else "routers"
 
 
-def process_faults(processes: ProcessLister, rng: random.Random) -> Iterator[InjectableFault]:
+def process_faults(processes: ProcessLister) -> Iterator[InjectableFault]:
     """Yield a kill fault and a freeze fault for each process that is currently running."""
     for name in processes():
         yield InjectableFault("kill", name, get_fault_scope(name), _build_kill_action(processes, name))
-        yield InjectableFault("freeze", name, get_fault_scope(name), _build_freeze_action(processes, name, rng))
+        yield InjectableFault("freeze", name, get_fault_scope(name), _build_freeze_action(processes, name))
 
 
 def command_faults(commands: Sequence[str]) -> Iterator[InjectableFault]:
@@ -59,13 +56,13 @@ def _build_kill_action(processes: ProcessLister, name: str) -> FaultAction:
     return kill
 
 
-def _build_freeze_action(processes: ProcessLister, name: str, rng: random.Random) -> FaultAction:
+def _build_freeze_action(processes: ProcessLister, name: str) -> FaultAction:
     async def freeze(context: FaultContext) -> str:
         process = processes().get(name)
         if not send_signal(process, signal.SIGSTOP):
             return NOT_RUNNING_MESSAGE
         try:
-            await context.sleep(rng.choice(FAULT_DURATIONS_S))
+            await context.sleep(context.duration_s)
         finally:
             send_signal(process, signal.SIGCONT)
         return ""

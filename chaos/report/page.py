@@ -7,8 +7,9 @@ from typing import Final
 
 from chaos.history import POST, History
 from chaos.judge import CheckResult, Verdict
-from chaos.report.plots import Axes, PlotSeries, ShadedBand, format_number, plot
-from chaos.report.summary import NS_PER_S, RunSummary, format_report_lines
+from chaos.report.fault_impacts import NS_PER_S
+from chaos.report.plots import Axes, PlotSeries, ShadedBand, TimelineBar, format_number, plot, plot_bars
+from chaos.report.summary import RunSummary, format_report_lines, format_verdict
 
 # HTML helpers shared with the benchmark reports. Each page is self-contained and loads no external resources.
 
@@ -16,7 +17,7 @@ STYLE: Final = """
 body { font: 15px/1.5 system-ui, sans-serif; margin: 2rem auto; max-width: 62rem; padding: 0 1rem; color: #1f2937; }
 svg { width: 100%; max-width: 800px; } svg text { font-size: 12px; fill: #374151; }
 pre { white-space: pre-wrap; }
-.grid { stroke: #e5e7eb; } .band { fill: #f3f4f6; stroke: #d1d5db; }
+.grid { stroke: #e5e7eb; } .band { fill: #6b728014; stroke: #d1d5db; }
 table { border-collapse: collapse; } td, th { padding: .15rem .8rem .15rem 0; text-align: left; }
 td.number { text-align: right; font-variant-numeric: tabular-nums; } .void { color: #b91c1c; font-weight: bold; }
 """
@@ -62,42 +63,37 @@ TIMELINE_BUCKETS_MAX: Final = 240
 """Maximum number of time buckets in the timeline."""
 TIMELINE_BUCKET_S_MIN: Final = 0.25
 FAULT_MARKER_WIDTH: Final = 1 / 400
-"""Width of a fault's marker, as a fraction of the timeline."""
+"""Minimum width of a fault's marker, as a fraction of the timeline."""
+NUMBERED_BANDS_MAX: Final = 30
+"""The most faults whose numbers fit into a plot."""
+FAULTS_HEADING: Final = (
+    "<h2>Faults</h2><p>A bar is dark while its fault lasts, and light until the cluster has recovered. "
+    "A wait includes retries, and counts for every fault that it overlaps.</p>"
+)
 
 
 def render_report_page(history: History, summary: RunSummary, judgement: CheckResult) -> str:
     """Return the HTML report of a run."""
-    verdict = judgement.verdict
+    verdict, is_sound = format_verdict(summary, judgement), judgement.verdict is Verdict.PASSED and not summary.caveat
     text_report = "\n".join(format_report_lines(summary, judgement))
     metrics = {
         name.replace("_", " "): value
         for name, value in vars(summary).items()
-        if name not in ("faults", "refusals", "unmended", "skipped")
+        if name not in ("faults", "not_injected", "refusals", "unmended", "skipped")
     }
-    faults = [
-        (
-            f"{fault.at_s:.1f} s",
-            fault.note,
-            fault.under_way,
-            "never answered" if fault.longest_wait_s is None else fault.longest_wait_s,
-        )
-        for fault in summary.faults
-    ]
     html_parts = [
         "<h2>Timeline</h2>",
         *_render_timeline(history, summary),
-        "<h2>Faults</h2>" if faults else "",
-        render_table(("time", "fault", "payments in flight", "longest wait, s"), faults) if faults else "",
         "<h2>Metrics</h2>",
         render_key_value_table(metrics),
         "<h2>Text report</h2>",
         f"<pre>{escape(text_report)}</pre>",
     ]
-    return render_document(f"Chaos run {history.run}", verdict, html_parts, sound=verdict is Verdict.PASSED)
+    return render_document(f"Chaos run {history.run}", verdict, html_parts, sound=is_sound)
 
 
 def _render_timeline(history: History, summary: RunSummary) -> list[str]:
-    """Return two plots over time: responses per second, and the latency of the slowest response."""
+    """Return plots over time of the responses per second, of the slowest response, and of the faults."""
     step_s = max(TIMELINE_BUCKET_S_MIN, summary.lasted_s / TIMELINE_BUCKETS_MAX)
     answers, slowest_s, failures = Counter[int](), dict[int, float](), Counter[int]()
     for call in history.calls:
@@ -108,9 +104,14 @@ def _render_timeline(history: History, summary: RunSummary) -> list[str]:
             else:
                 answers[step] += 1
                 slowest_s[step] = max(slowest_s.get(step, 0.0), (call.responded_ns - call.sent_ns) / NS_PER_S)
-    steps = range(max([*answers, *failures], default=0) + 1)
+    fault_ends = (int(fault.end_s / step_s) + 1 for fault in summary.faults)
+    steps = range(max([*answers, *failures, *fault_ends], default=0) + 1)
     width_s = summary.lasted_s * FAULT_MARKER_WIDTH
-    bands = [ShadedBand("", fault.at_s, fault.at_s + width_s) for fault in summary.faults]
+    bands, bars = [], []
+    for number, fault in enumerate(summary.faults, 1):
+        name = str(number) if len(summary.faults) <= NUMBERED_BANDS_MAX else ""
+        bands.append(ShadedBand(name, fault.at_s, max(fault.end_s, fault.at_s + width_s)))
+        bars.append(TimelineBar(f"{number}. {fault}", fault.at_s, fault.at_s + (fault.duration_s or 0), fault.end_s))
     rates = [
         PlotSeries("answered", [(step * step_s, answers[step] / step_s) for step in steps]),
         PlotSeries("without answer", [(step * step_s, failures[step] / step_s) for step in steps]),
@@ -119,4 +120,5 @@ def _render_timeline(history: History, summary: RunSummary) -> list[str]:
     return [
         plot(rates, Axes("seconds since the start", "posts a second", bands=bands)),
         plot(waits, Axes("seconds since the start", "seconds", bands=bands)),
+        *([FAULTS_HEADING, plot_bars(bars, steps[-1] * step_s, "faults")] if bars else []),
     ]

@@ -11,6 +11,7 @@ MARGIN_LEFT: Final = 64
 MARGIN_RIGHT: Final = 150
 MARGIN_TOP: Final = 14
 MARGIN_BOTTOM: Final = 42
+BAR_ROW_HEIGHT: Final = 32
 TICKS: Final = 6
 DOTS_MAX: Final = 10
 """A series with at most this many points also gets dot markers, because a single point draws no line."""
@@ -31,6 +32,15 @@ class ShadedBand(NamedTuple):
 
     name: str
     first: float
+    last: float
+
+
+class TimelineBar(NamedTuple):
+    """A labelled period that is drawn dark from `first` to `middle`, and light from there to `last`."""
+
+    label: str
+    first: float
+    middle: float
     last: float
 
 
@@ -99,6 +109,23 @@ def plot(lines: Sequence[PlotSeries], axes: Axes) -> str:
     )
     for series_index, line in enumerate(lines):
         svg_parts.append(_render_series(scale, line, series_index))
+    return "".join((*svg_parts, "</svg>"))
+
+
+def plot_bars(bars: Sequence[TimelineBar], x_max: float, title: str) -> str:
+    """Draw one row per bar, in line with a chart whose x axis runs from 0 to `x_max`. Return the `<svg>` element."""
+    scale = _Scale([PlotSeries("", [(0.0, 1.0), (x_max, 1.0)])], Axes("", ""))
+    svg_parts = [f'<svg viewBox="0 0 {WIDTH} {BAR_ROW_HEIGHT * len(bars)}" role="img" aria-label="{escape(title)}">']
+    for row, bar in enumerate(bars):
+        top = BAR_ROW_HEIGHT * row
+        svg_parts.append(f'<text x="{MARGIN_LEFT}" y="{top + 13}">{escape(bar.label)}</text>')
+        for first, last, colour in (
+            (0.0, x_max, "#f3f4f6"),
+            (bar.first, bar.last, "#fdba74"),
+            (bar.first, bar.middle, COLOURS[1]),
+        ):
+            left, width = scale.x(first), max(2.0, scale.x(last) - scale.x(first))
+            svg_parts.append(f'<rect x="{left:.1f}" y="{top + 18}" width="{width:.1f}" height="7" fill="{colour}"/>')
     return "".join((*svg_parts, "</svg>"))
 
 

@@ -8,33 +8,14 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Final
 
-from chaos.history import REMARK, UNREPAIRED, History, HistoryNote
-from chaos.judge import CheckResult, Promise
-from chaos.judge.facts import NEVER, ObservedPayment
+from chaos.fault_injection.kinds import GRACEFUL_RESTART
+from chaos.history import UNREPAIRED, History
+from chaos.judge import CheckResult, Promise, Verdict
+from chaos.judge.facts import ObservedPayment
 from chaos.report.explanations import explain_fault, explain_refusal
+from chaos.report.fault_impacts import LATENCY_DIGITS, NS_PER_S, FaultImpact, measure_fault_impacts
 
-NS_PER_S: Final = 10**9
-LATENCY_DIGITS: Final = 4
 SKIPPED_LINES_SHOWN_MAX: Final = 5
-
-
-@dataclass(frozen=True)
-class FaultImpact:
-    """One injected or manually noted fault, and its effect on the payments around it."""
-
-    at_s: float
-    note: str
-    kind: str
-    under_way: int
-    """The number of payments in flight at the time of the fault.
-
-    If a tester noted the fault by hand, the payments are also counted one second later, and the higher count is used.
-    """
-    longest_wait_s: float | None
-    """The longest wait after the fault among payments in flight or sent within the next second.
-
-    This is None if one of those payments never received a response.
-    """
 
 
 @dataclass(frozen=True)
@@ -83,10 +64,21 @@ class RunSummary:
     """The longest period under load in which requests were waiting and none received a response."""
     longest_gap_at_s: float
     faults: list[FaultImpact]
+    not_injected: list[str]
+    """The kinds of fault that were selected, but whose turn did not come before the load ended."""
     unmended: list[str]
     """Descriptions of the faults that could not be injected, or from which the cluster did not recover in time."""
     skipped: list[str]
     """Descriptions of the history lines that could not be parsed."""
+
+    @property
+    def caveat(self) -> str:
+        """The reason why a pass says nothing about failures, or an empty string."""
+        if any(fault.kind != GRACEFUL_RESTART for fault in self.faults):
+            return ""
+        if self.faults:
+            return "the only fault was a graceful restart"
+        return "no fault was injected" if self.not_injected else ""
 
     @property
     def kinds(self) -> list[FaultKindSummary]:
@@ -127,9 +119,8 @@ def summarize_run(history: History, judgement: CheckResult) -> RunSummary:
         worst_s=round(waits[-1], LATENCY_DIGITS),
         longest_gap_s=round(gap_s, LATENCY_DIGITS),
         longest_gap_at_s=round(gap_at_s, LATENCY_DIGITS),
-        faults=[
-            _measure_fault_impact(note, payments) for note in history.notes if note.kind not in (REMARK, UNREPAIRED)
-        ],
+        faults=measure_fault_impacts(history, payments),
+        not_injected=[kind for kind in history.planned_faults if all(note.kind != kind for note in history.notes)],
         unmended=[note.text for note in history.notes if note.kind == UNREPAIRED],
         skipped=[f"line {line.line}, {line.text!r}" for line in history.skipped_lines],
     )
@@ -147,7 +138,14 @@ def format_report_lines(summary: RunSummary, judgement: CheckResult, page_path: 
     yield from _format_findings(judgement)
     if page_path is not None:
         yield f"report with a timeline: {page_path}"
-    yield str(judgement.verdict)
+    yield format_verdict(summary, judgement)
+
+
+def format_verdict(summary: RunSummary, judgement: CheckResult) -> str:
+    """Return the verdict, with a warning if the run passed without meeting a failure."""
+    if judgement.verdict is Verdict.PASSED and summary.caveat:
+        return f"{judgement.verdict}, but {summary.caveat}: use a longer --for or other --faults to test failures"
+    return str(judgement.verdict)
 
 
 def _format_statistics(summary: RunSummary) -> Iterator[str]:
@@ -172,6 +170,12 @@ def _format_statistics(summary: RunSummary) -> Iterator[str]:
     for kind in summary.kinds:
         yield f"  {kind.kind}: {kind.times}, {kind.hit} hit; {_format_waits(kind)}"
         yield f"    {explain_fault(kind.kind)}"
+    yield "faults in order:" if summary.faults else "no fault was noted in the history"
+    for number, fault in enumerate(summary.faults, 1):
+        yield f"  {number}. at {fault.at_s:.1f} s, {fault}"
+    if summary.not_injected:
+        kinds = ", ".join(kind.removesuffix(" of") for kind in summary.not_injected)
+        yield f"not injected before the load ended: {kinds}"
     for sentence in summary.unmended:
         yield f"not as planned: {sentence}"
     for sentence in summary.skipped[:SKIPPED_LINES_SHOWN_MAX]:
@@ -195,6 +199,7 @@ def build_json_report(summary: RunSummary, judgement: CheckResult) -> dict[str, 
     """Return the JSON report as a dictionary."""
     return {
         "verdict": judgement.verdict,
+        "caveat": summary.caveat,
         "promises": {promise.name: judgement.promise_status(promise) for promise in Promise},
         "broken": {promise.name: times for promise, times in judgement.broken.items()},
         "examples": [
@@ -229,32 +234,6 @@ def _format_waits(kind: FaultKindSummary) -> str:
         for wait_s in (kind.median_wait_s, kind.worst_wait_s)
     )
     return f"{median} (median), {worst} (worst)"
-
-
-def _measure_fault_impact(note: HistoryNote, payments: list[ObservedPayment]) -> FaultImpact:
-    # Ignore payments that were rejected without being logged, because they are not waiting for a response.
-    soon_ns = note.at_ns + NS_PER_S
-    waiting_payments = [
-        payment
-        for payment in payments
-        if (payment.responses or payment.took_effect is None) and payment.first_response_ns > note.at_ns
-    ]
-    affected_payments = [payment for payment in waiting_payments if payment.first_sent_ns < soon_ns]
-    under_way = sum(payment.first_sent_ns < note.at_ns for payment in waiting_payments)
-    if note.kind is None:  # a note written by hand may be slightly early or late
-        under_way = max(under_way, sum(payment.first_response_ns > soon_ns for payment in affected_payments))
-    longest_s = (
-        max(
-            (payment.first_response_ns - max(payment.first_sent_ns, note.at_ns) for payment in affected_payments),
-            default=0,
-        )
-        / NS_PER_S
-    )
-    all_answered = all(payment.first_response_ns < NEVER for payment in affected_payments)
-    at_s = round(note.at_ns / NS_PER_S, LATENCY_DIGITS)
-    return FaultImpact(
-        at_s, note.text, note.kind or note.text, under_way, round(longest_s, LATENCY_DIGITS) if all_answered else None
-    )
 
 
 def _find_longest_gap(history: History) -> tuple[float, float]:

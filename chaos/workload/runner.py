@@ -81,7 +81,11 @@ async def run(
     accounts = build_run_accounts(name, plan.day_max)
     with HistoryWriter(path) as writer:
         writer.write_header(
-            name, accounts, began_at=datetime.now(UTC).isoformat(timespec="seconds"), ledger=plan.ledger
+            name,
+            accounts,
+            began_at=datetime.now(UTC).isoformat(timespec="seconds"),
+            ledger=plan.ledger,
+            faults=injector.kinds if injector else (),
         )
         begin_ns = await _open_accounts(servers[0], accounts, plan.ledger)
         recorder = CallRecorder(servers, writer, accounts, plan.ledger)

@@ -9,13 +9,14 @@ import sys
 import time
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from apps.common.cluster_file import FILE_NAME
 from apps.common.connection import Server
 from apps.common.credentials import load_operator_credentials
 from chaos.fault_injection.folders import folder_faults
 from chaos.fault_injection.injector import CLUSTER_SCOPE, FaultContext, FaultInjector, InjectableFault
+from chaos.fault_injection.kinds import FAULT_KINDS, GRACEFUL_RESTART
 from chaos.fault_injection.processes import command_faults, get_fault_scope, process_faults, send_signal
 from cli.chaos.sandbox_cluster import SandboxCluster
 from cli.cluster.supervisor import RELOAD
@@ -72,7 +73,7 @@ class SupervisedCluster:
                 return str(error)
             return ""
 
-        return InjectableFault("restart all", "", CLUSTER_SCOPE, restart_all)
+        return InjectableFault(GRACEFUL_RESTART, "", CLUSTER_SCOPE, restart_all)
 
     async def replace(self, node: str) -> str:
         """Delete a node's data folder and run the `replace` command for it.
@@ -171,23 +172,35 @@ def _find_replica_problem(replica: ReplicaDescription, leader: ReplicaDescriptio
 # Building the set of faults for a run.
 
 
-def build_injector(
-    folder: Path | None, sandbox: SandboxCluster | None, commands: Sequence[str], every_s: float, seed: int
-) -> FaultInjector | None:
+class FaultPlan(NamedTuple):
+    """The faults that a tester has chosen for a run."""
+
+    kinds: Sequence[str]
+    """The built-in kinds, as keys of `FAULT_KINDS`."""
+    commands: Sequence[str]
+    every_s: float
+    durations_s: Sequence[float]
+    seed: int
+
+
+def build_injector(folder: Path | None, sandbox: SandboxCluster | None, plan: FaultPlan) -> FaultInjector | None:
     """Build the fault injector for a run, or return None if the tester injects faults by hand.
 
-    `folder` is the local cluster to attack, or None to run only `commands`. `sandbox` adds network, disk and clock
-    faults for a cluster that `--start` created.
+    `folder` is the local cluster to break, or None to run only the plan's commands. `sandbox` adds network, disk and
+    clock faults for a cluster that `--start` created. Raises `EngineStopped` if none of the chosen faults is possible.
     """
-    rng = random.Random(seed)
+    rng, faults = random.Random(plan.seed), list(command_faults(plan.commands))
     if folder is None:
-        return FaultInjector(list(command_faults(commands)), every_s, rng) if commands else None
+        return FaultInjector(faults, plan.every_s, rng) if faults else None
     cluster = SupervisedCluster(folder)
-    faults = [
-        *command_faults(commands),
-        *process_faults(cluster.processes, rng),
+    built_in_faults = [
+        *process_faults(cluster.processes),
         *folder_faults(cluster.folders, cluster.processes, cluster.replace, rng),
         cluster.build_restart_fault(),
         *(sandbox.faults(cluster.replace, rng) if sandbox else ()),
     ]
-    return FaultInjector(faults, every_s, rng, cluster.find_problem)
+    faults += (fault for fault in built_in_faults if fault.kind in plan.kinds)
+    if not faults:
+        options = ", ".join(FAULT_KINDS[kind].option for kind in plan.kinds)
+        raise EngineStopped(ExitCode.USAGE, f"{options} cannot be injected into this cluster: choose other --faults")
+    return FaultInjector(faults, plan.every_s, rng, cluster.find_problem, plan.durations_s)

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import random
+import shutil
 import signal
 import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
@@ -18,13 +19,15 @@ from apps.common.connection import Server
 from apps.common.output import print_json, print_line
 from apps.common.settings_changes import build_add_ledger_request, require_in_use
 from apps.common.target import ClusterTarget
+from chaos.fault_injection.injector import FAULT_DURATIONS_S
+from chaos.fault_injection.kinds import FAULT_FAMILIES, FAULT_KINDS, FAULT_OPTIONS, Requirement, parse_fault_kinds
 from chaos.history import History, InvalidHistory, RunAccount, read_history
 from chaos.judge import CheckResult, Verdict, judge
 from chaos.report.page import render_report_page
 from chaos.report.summary import build_json_report, format_report_lines, summarize_run
 from chaos.workload.runner import RunPlan, RunProgress, run, settle
-from cli.chaos.cluster import build_injector
-from cli.chaos.sandbox_cluster import enter_private_network, run_sandbox_cluster
+from cli.chaos.cluster import FaultPlan, build_injector
+from cli.chaos.sandbox_cluster import GROUPS_MAX, SHAPE, run_sandbox_cluster
 from cli.options import server_options
 from engine.core.settings import Ledger
 from engine.exit_codes import EngineStopped, ExitCode
@@ -44,6 +47,7 @@ RATE_DEFAULT: Final = 50.0
 RATE_MAX: Final = 2000.0
 SETTLE_S_DEFAULT: Final = 60.0
 FAULT_EVERY_S_DEFAULT: Final = 5.0
+FAULT_S_MAX: Final = 3600.0
 SEED_BITS: Final = 32
 VERDICT_EXITS: Final = {
     Verdict.BROKEN: (ExitCode.CHECK_FAILED, "the cluster broke a promise: keep its folders and the history"),
@@ -99,8 +103,26 @@ history_argument = click.argument("history", type=click.Path(exists=True, dir_ok
     "--start",
     "own",
     type=click.Path(file_okay=False, path_type=Path),
-    help="Start two groups of three replicas in this new folder and inject faults, including network, disk "
+    help="Start a test cluster in this new folder and inject faults, including network, disk "
     "and clock faults. Faults that this machine cannot simulate are skipped and reported.",
+)
+@click.option(
+    "--groups",
+    type=click.IntRange(1, GROUPS_MAX),
+    help=f"Number of groups of three replicas that --start creates. [default: {SHAPE.groups}]",
+)
+@click.option(
+    "--faults",
+    "fault_names",
+    metavar="NAMES",
+    multiple=True,
+    help=f"Faults that --start or --break injects, separated by commas: {', '.join(FAULT_OPTIONS)}; "
+    f"or the families {', '.join(FAULT_FAMILIES)}. [default: all]",
+)
+@click.option(
+    "--fault-for",
+    type=click.FloatRange(0.1, FAULT_S_MAX),
+    help="Seconds that each fault of --start or --break lasts. [default: 0.2, 1 or 5 at random]",
 )
 @click.option("--seed", type=click.IntRange(0), help="Random seed, to repeat the choices of an earlier run.")
 @click.option(
@@ -131,6 +153,9 @@ def chaos(
     settle_s: float,
     breaks: bool,
     own: Path | None,
+    groups: int | None,
+    fault_names: tuple[str, ...],
+    fault_for: float | None,
     seed: int | None,
     commands: tuple[str, ...],
     fault_every: float,
@@ -156,12 +181,18 @@ def chaos(
     if not path.parent.is_dir():
         raise EngineStopped(ExitCode.USAGE, f"there is no folder {path.parent} for the history: make it first")
     seed = random.getrandbits(SEED_BITS) if seed is None else seed
+    if groups and not own:
+        raise EngineStopped(ExitCode.USAGE, f"--groups {groups} sets the size of a new cluster: add --start FOLDER")
+    if (fault_names or fault_for) and not (own or breaks):
+        message = "--faults and --fault-for need a cluster on this machine: add --start FOLDER or --break"
+        raise EngineStopped(ExitCode.USAGE, message)
+    kinds = _select_fault_kinds(fault_names, commands, has_sandbox=own is not None)
+    faults = FaultPlan(kinds, commands, fault_every, (fault_for,) if fault_for else FAULT_DURATIONS_S, seed)
     if own is not None:
-        enter_private_network()
         target = ClusterTarget(None, own, target.deadline, *(None,) * 4)
     with _handle_interrupt(path), ExitStack() as stack:
-        sandbox = stack.enter_context(run_sandbox_cluster(own)) if own else None
-        injector = build_injector(target.folder if breaks or own else None, sandbox, commands, fault_every, seed)
+        sandbox = stack.enter_context(run_sandbox_cluster(own, groups, kinds)) if own else None
+        injector = build_injector(target.folder if breaks or own else None, sandbox, faults)
         server = stack.enter_context(target.connect(AllGroupsServer))
         for address in also:  # otherwise a wrong address would go unnoticed for the whole run
             with target._replace(server=address).connect(AllGroupsServer) as other_server:
@@ -208,6 +239,24 @@ def settle_later(target: ClusterTarget, history: Path, settle_s: float) -> None:
 def judge_again(history: Path, as_json: bool) -> None:
     """Check a HISTORY again and rewrite its reports."""
     _check_and_report(history, as_json)
+
+
+def _select_fault_kinds(names: Sequence[str], commands: Sequence[str], *, has_sandbox: bool) -> list[str]:
+    """Return the kinds that `--faults` selects. Raises `EngineStopped` if the run cannot inject one of them."""
+    for command in commands:
+        if command in (*FAULT_OPTIONS, *FAULT_FAMILIES) and (command == "kill" or not shutil.which(command)):
+            raise EngineStopped(ExitCode.USAGE, f"--fault runs a shell command: use --faults {command} instead")
+    if not names:
+        return list(FAULT_KINDS)
+    try:
+        kinds = parse_fault_kinds(",".join(names))
+    except ValueError as error:
+        raise EngineStopped(ExitCode.USAGE, f"--faults: {error}") from error
+    for kind in (FAULT_KINDS[name] for name in kinds):
+        if kind.requirement >= Requirement.SANDBOX and not has_sandbox:
+            message = f"the fault {kind.option} needs simulated hosts: use --start FOLDER instead of --break"
+            raise EngineStopped(ExitCode.USAGE, message)
+    return kinds
 
 
 def _require_same_cluster(server: Server, other: Server) -> None:

@@ -16,9 +16,9 @@ from typing import Any, Final
 import msgspec
 import pytest
 
-from chaos.fault_injection.machines import VirtualNetwork
 from tests.support.processes.cluster import COMMAND, START_S_MAX, STOP_S_MAX, Cluster, started
 from tests.support.processes.forked_servers import Forked
+from tests.support.processes.virtual_network import VirtualNetwork
 
 pytestmark = pytest.mark.long
 

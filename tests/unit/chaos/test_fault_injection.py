@@ -17,8 +17,9 @@ from chaos.fault_injection import processes as acting
 from chaos.fault_injection.bad_machine import FaultyMachine, MachineFaults, compile_fault_library
 from chaos.fault_injection.folders import flip_bit, folder_faults
 from chaos.fault_injection.injector import CLUSTER_SCOPE, FaultContext, FaultInjector, InjectableFault
+from chaos.fault_injection.kinds import GRACEFUL_RESTART
 from chaos.fault_injection.processes import NOT_RUNNING_MESSAGE, command_faults, process_faults
-from chaos.history import UNREPAIRED
+from chaos.history import REMARK, UNREPAIRED
 from tests.simulation.virtual_loop import virtually
 
 SLEEPER = [sys.executable, "-S", "-c", "import time; time.sleep(60)"]
@@ -26,6 +27,8 @@ SLEEPER = [sys.executable, "-S", "-c", "import time; time.sleep(60)"]
 
 class Patient:
     """Lets faults last as long as the test does, and keeps what they tell."""
+
+    duration_s = 1.0
 
     def __init__(self) -> None:
         self.told: list[str] = []
@@ -58,13 +61,13 @@ def named(faults: Iterator[InjectableFault]) -> dict[str, InjectableFault]:
 
 
 async def test_a_kill_ends_the_process_of_that_name(process: "subprocess.Popen[bytes]") -> None:
-    faults = named(process_faults(lambda: {"node 0/a": process.pid}, random.Random(1)))
+    faults = named(process_faults(lambda: {"node 0/a": process.pid}))
     assert await faults["kill node 0/a"].action(Hasty()) == ""
     assert process.wait(60) == -signal.SIGKILL
 
 
 async def test_a_frozen_process_goes_on_even_if_the_run_ends(process: "subprocess.Popen[bytes]") -> None:
-    faults = named(process_faults(lambda: {"node 0/a": process.pid}, random.Random(1)))
+    faults = named(process_faults(lambda: {"node 0/a": process.pid}))
     freezing = asyncio.ensure_future(faults["freeze node 0/a"].action(Patient()))
     while state_of(process) != "T":
         await asyncio.sleep(0.001)
@@ -76,7 +79,7 @@ async def test_a_frozen_process_goes_on_even_if_the_run_ends(process: "subproces
 
 async def test_what_does_not_run_is_said() -> None:
     names = iter([{"node 0/a": 1}, {}])
-    faults = named(process_faults(lambda: next(names), random.Random(1)))
+    faults = named(process_faults(lambda: next(names)))
     assert await faults["kill node 0/a"].action(Hasty()) == NOT_RUNNING_MESSAGE
 
 
@@ -91,7 +94,12 @@ async def test_each_fault_is_noted_before_it_is_done_and_a_command_that_fails_af
             breaker.end()
 
     await breaker.run(note)
-    assert told == [(command, command, False), (f"{command}: it ended with 3", UNREPAIRED, True)]
+    assert told == [
+        (command, command, False),
+        (f"{command}: it ended with 3", UNREPAIRED, True),
+        (f"{command}: undone", REMARK, True),
+        (f"{command}: recovered", REMARK, True),
+    ]
 
 
 async def test_a_command_that_never_ends_is_ended(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -111,7 +119,7 @@ async def test_a_command_that_runs_when_the_load_ends_is_ended_and_may_mend_what
     breaker.end()
     await asyncio.wait_for(breaking, 60)
     assert mended.exists()
-    assert "it still ran when the load ended" in told[-1]
+    assert "it still ran when the load ended" in told[1]
 
 
 class Scene:
@@ -163,7 +171,32 @@ def test_a_place_is_broken_again_only_once_it_is_whole_and_what_it_lacks_too_lon
 
     virtually(play())
     assert set(asked) == {("group 0", 1)}
-    assert told == [("break group 0", "break group 0"), (UNREPAIRED, "break group 0: 60 s later nobody leads it")]
+    assert told == [
+        ("break group 0", "break group 0"),
+        (REMARK, "break group 0: undone"),
+        (UNREPAIRED, "break group 0: 60 s later nobody leads it"),
+    ]
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_the_graceful_restart_comes_after_the_other_kinds_and_faults_get_the_chosen_duration(seed):
+    injected = []
+
+    def build_fault(kind):
+        async def inject(context):
+            injected.append((kind, context.duration_s))
+            return ""
+
+        return InjectableFault(kind, "", CLUSTER_SCOPE, inject)
+
+    async def play():
+        faults = list(map(build_fault, (GRACEFUL_RESTART, "kill")))
+        injector = FaultInjector(faults, 1.0, random.Random(seed), durations_s=[7.0])
+        asyncio.get_running_loop().call_later(4, injector.end)
+        await injector.run(lambda *_: None)
+
+    virtually(play())
+    assert injected[:2] == [("kill", 7.0), (GRACEFUL_RESTART, 7.0)]
 
 
 def test_one_bit_changes_where_something_is_written(tmp_path: Path) -> None:

@@ -5,8 +5,9 @@ from pathlib import Path
 from unittest.mock import Mock
 
 from chaos.fault_injection.bad_machine import disk_and_clock_faults
+from chaos.fault_injection.delays import delay_faults
 from chaos.fault_injection.folders import folder_faults
-from chaos.fault_injection.machines import network_faults
+from chaos.fault_injection.kinds import FAULT_KINDS
 from chaos.fault_injection.processes import process_faults
 from chaos.judge.outcomes import ORIGINAL_REFUSAL_CHECKS
 from chaos.report.explanations import FAULT_EXPLANATIONS, REFUSAL_EXPLANATIONS, explain_refusal
@@ -17,13 +18,13 @@ from postingengine import Outcome
 def test_every_built_in_fault_is_explained(tmp_path: Path) -> None:
     node, rng = "node 0/a", random.Random(1)
     faults = [
-        *process_faults(Mock(return_value=[node]), rng),
+        *process_faults(Mock(return_value=[node])),
         *folder_faults({node: tmp_path}, Mock(), Mock(), rng),
-        *network_faults(Mock(), {node: "0a"}, rng),
+        *delay_faults(Mock(hosts=[node]), rng),
         *disk_and_clock_faults({node: Mock()}, Mock(), rng),
         SupervisedCluster.build_restart_fault(Mock()),
     ]
-    assert {fault.kind for fault in faults} == FAULT_EXPLANATIONS.keys()
+    assert {fault.kind for fault in faults} == FAULT_EXPLANATIONS.keys() == FAULT_KINDS.keys()
 
 
 def test_the_explained_refusals_exist_and_cover_those_of_reservations() -> None:

@@ -110,8 +110,7 @@ def test_a_file_that_is_no_history_is_refused(tmp_path: Path) -> None:
     assert done.exception.code is ExitCode.USAGE
 
 
-def test_a_folder_with_anything_in_it_is_not_broken(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("POSTING_ENGINE_CHAOS_NETWORK", "none, in this test")
+def test_a_folder_with_anything_in_it_is_not_broken(tmp_path: Path) -> None:
     (tmp_path / "ledger").mkdir()
     (tmp_path / "ledger" / "cluster.yml").write_text("somebody's\n")
     options = ["--start", str(tmp_path / "ledger"), "--history", str(tmp_path / "run.jsonl")]
@@ -253,3 +252,57 @@ def test_no_path_is_printed_if_the_page_cannot_be_written(tmp_path: Path) -> Non
     result = judged(history(tmp_path / "run.jsonl"))
     assert "the report could not be written" in result.stderr
     assert "run.html" not in result.stdout
+
+
+@pytest.mark.parametrize(
+    ("kinds", "caveat"),
+    [
+        ([], "no fault was injected"),
+        (["restart all"], "the only fault was a graceful restart"),
+        (["restart all", "kill"], ""),
+    ],
+)
+def test_a_run_without_a_failure_gets_no_bare_pass(tmp_path, kinds, caveat):
+    path = history(tmp_path / "run.jsonl")
+    header, *lines = (line for line in map(json.loads, path.read_text().splitlines()) if "note" not in line)
+    lines = [header | {"faults": ["kill", "restart all"]}, *lines, *({"note": kind, "kind": kind} for kind in kinds)]
+    path.write_text("".join(f"{json.dumps(line)}\n" for line in lines))
+    result, report = judged(path), json.loads((tmp_path / "run.json").read_text())
+    assert (result.exit_code, report["verdict"], report["caveat"]) == (0, "PASSED", caveat)
+    assert result.stdout.splitlines()[-1].partition(":")[0] == (f"PASSED, but {caveat}" if caveat else "PASSED")
+    assert ("not injected before the load ended: kill" in result.stdout) == bool(caveat)
+
+
+def test_each_fault_is_labelled_with_its_duration_and_the_longest_wait_until_recovery(tmp_path):
+    path, second_ns, fault = history(tmp_path / "run.jsonl"), 10**9, "slow the disk of node 0/a"
+    with HistoryWriter.reopen(path)[0] as writer:
+        writer.write_note(10 * second_ns, fault, "slow the disk of")
+        writer.write_note(11 * second_ns, "kill node 1/a", "kill")
+        for at_s, remark in ((10, "by 200 ms"), (15, "undone"), (17, "recovered")):
+            writer.write_note(at_s * second_ns, f"{fault}: {remark}", REMARK)
+        for sent_s, answered_s in ((14, 17), (18, 29)):
+            number = writer.write_request(
+                sent_s * second_ns, POST, "payments", legs=[LEG._replace(id=f"{sent_s}" * 16)]
+            )
+            writer.write_response(number, answered_s * second_ns, [LegResult("POSTED", sent_s, 0, sent_s, False)])
+    for report in (judged(path).output, (tmp_path / "run.html").read_text().rpartition("</svg>")[0]):
+        assert f"{fault} (by 200 ms): lasted 5.0 s, recovery 2.0 s, longest wait 3.00 s" in report
+        assert "kill node 1/a: longest wait 0.00 s" in report
+
+
+@pytest.mark.parametrize(
+    ("options", "advice"),
+    [
+        ("--start new --faults kill,slow", "'slow' is not a fault; choose from kill,"),
+        ("--break --faults disk", "slow-disk needs simulated hosts"),
+        ("--faults kill", "add --start FOLDER or --break"),
+        ("--break --groups 3", "add --start FOLDER"),
+        ("--start new --fault hung-disk", "use --faults hung-disk"),
+    ],
+)
+def test_an_impossible_choice_of_faults_is_refused_before_anything_starts(tmp_path, monkeypatch, options, advice):
+    monkeypatch.chdir(tmp_path)
+    error = CliRunner().invoke(posting_engine, ["chaos", *options.split()]).exception
+    assert error.code is ExitCode.USAGE
+    assert advice in str(error)
+    assert not list(tmp_path.iterdir())

@@ -4,16 +4,11 @@ A partition drops packets silently and resets no connection, just like a machine
 and iproute2. Deleting the namespaces removes every change.
 """
 
-import asyncio
 import os
-import random
 import shutil
 import subprocess
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable
 from typing import Final
-
-from chaos.fault_injection.injector import FaultAction, FaultContext, InjectableFault
-from chaos.fault_injection.processes import FAULT_DURATIONS_S, get_fault_scope
 
 SUBNET_PREFIX: Final = "10.77.0."
 IP_COMMAND_TIMEOUT_S: Final = 60.0
@@ -24,12 +19,9 @@ UNUSED_MAC_ADDRESS: Final = "02:00:00:00:00:01"
 class VirtualNetwork:
     """A set of named network namespaces, each with an address on the same virtual network."""
 
-    def __init__(self, names: Iterable[str], here: str | None = None) -> None:
-        """Create the namespaces. Raises RuntimeError with the reason if that is not possible.
-
-        `here` names the machine that this process runs on. Its namespace must already exist and be private.
-        """
-        self.names, self._here = tuple(names), here
+    def __init__(self, names: Iterable[str]) -> None:
+        """Create the namespaces. Raises RuntimeError with the reason if that is not possible."""
+        self.names = tuple(names)
         self._switch = f"pe{os.getpid()}-switch"
         try:
             self._make()
@@ -43,7 +35,7 @@ class VirtualNetwork:
 
     def command_prefix(self, name: str) -> list[str]:
         """Return the command prefix that runs a program on the named machine."""
-        return [] if name == self._here else ["ip", "netns", "exec", self._namespace(name)]
+        return ["ip", "netns", "exec", self._namespace(name)]
 
     def isolate(self, name: str) -> None:
         """Drop all traffic to and from a machine."""
@@ -86,13 +78,7 @@ class VirtualNetwork:
         _run_ip("-n", self._switch, "link", "set", "switch", "up")
         for name, hardware in self._mac_addresses.items():
             namespace, port = self._namespace(name), f"to-{name}"
-            _run_ip(
-                *(
-                    ("netns", "attach", namespace, str(os.getpid()))
-                    if name == self._here
-                    else ("netns", "add", namespace)
-                )
-            )
+            _run_ip("netns", "add", namespace)
             cable = ("type", "veth", "peer", "name", "eth0", "address", hardware, "netns", namespace)
             _run_ip("-n", self._switch, "link", "add", port, *cable)
             _run_ip("-n", self._switch, "link", "set", port, "master", "switch")
@@ -123,27 +109,3 @@ def _run_ip(*arguments: str) -> None:
     )
     if result.returncode:
         raise RuntimeError(f"no network namespaces here: 'ip {' '.join(arguments)}' says {result.stderr.strip()!r}")
-
-
-def network_faults(machines: VirtualNetwork, nodes: Mapping[str, str], rng: random.Random) -> Iterator[InjectableFault]:
-    """Yield the network partition faults for each node. `nodes` maps each node's name to its machine."""
-    for name, machine in nodes.items():
-        partitions = {"cut off": machines.isolate, "mute": machines.mute, "deafen": machines.deafen}
-        for kind, partition in partitions.items():
-            yield InjectableFault(
-                kind, name, get_fault_scope(name), _build_partition_action(machines, machine, partition, rng)
-            )
-
-
-def _build_partition_action(
-    machines: VirtualNetwork, machine: str, partition: Callable[[str], None], rng: random.Random
-) -> FaultAction:
-    async def cut(context: FaultContext) -> str:
-        try:
-            await asyncio.to_thread(partition, machine)
-            await context.sleep(rng.choice(FAULT_DURATIONS_S))
-        finally:
-            await asyncio.shield(asyncio.to_thread(machines.reconnect, machine))
-        return ""
-
-    return cut
