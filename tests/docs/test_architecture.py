@@ -39,6 +39,19 @@ def test_each_invariant_names_tests_that_exist() -> None:
         assert name in {one.name for one in ast.walk(tree) if hasattr(one, "name")}, f"{path}::{name}"
 
 
+def is_quick(path: str, name: str) -> bool:
+    """Return whether neither a test function nor its module is marked `long`."""
+    source = (ROOT / path).read_text()
+    (function,) = (node for node in ast.parse(source).body if getattr(node, "name", None) == name)
+    is_module_long = re.search(r"^pytestmark = .*mark\.long", source, re.MULTILINE)
+    return not is_module_long and "pytest.mark.long" not in map(ast.unparse, function.decorator_list)
+
+
+def test_each_invariant_has_a_quick_test() -> None:
+    for invariant, _, tests in ROW.findall(PAGE):
+        assert any(is_quick(path, name) for path, name in TEST.findall(tests)), invariant
+
+
 def test_links_lead_to_existing_files() -> None:
     for page in (ROOT / "ARCHITECTURE.md", ROOT / "README.md", *(ROOT / "docs").rglob("*.md")):
         for target in re.findall(r"\]\(([^)#:]+)\)", page.read_text()):

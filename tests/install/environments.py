@@ -12,6 +12,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
+from engine.core.compiler.machine_code import find_cache_root
 from tests.support.paths import ROOT
 
 PIP: Final = (getattr(sys, "_base_executable", sys.executable), "-m", "pip", "--disable-pip-version-check")
@@ -53,6 +54,17 @@ class Environment:
         done = subprocess.run(command, env=merged, capture_output=True, text=True, check=False, timeout=INSTALL_S_MAX)
         assert done.returncode == 0, done.stderr[-4000:]
         return done.stdout + done.stderr
+
+    def copy_kernels(self, except_module: str) -> Path:
+        """Copy this checkout's machine code into the installed server's cache, and return that cache folder.
+
+        The first start then compiles only one module, instead of repeating the minutes of `make setup`.
+        """
+        (engine,) = self.bin.parent.glob("lib/*/site-packages/posting_engine/engine")
+        for kernel in find_cache_root().glob("kernel-*"):
+            if kernel.is_dir() and not any(kernel.glob(f"{except_module}.*")):
+                shutil.copytree(kernel, engine / "__pycache__" / kernel.name)
+        return engine / "__pycache__"
 
     def run(self, *command: str, cwd: Path) -> str:
         """Run a program of the environment in a folder that is also on its path; return what it prints."""

@@ -57,7 +57,9 @@ def test_a_git_url_of_the_server_is_all_it_takes_and_what_is_not_compiled_is_com
     environment, service = Environment(tmp_path / "environment"), service_in(tmp_path / "service")
     told = environment.install(url, environment={"POSTING_ENGINE_NOT_COMPILED": "1"})
     assert not {name for name in names_asked_for(told) if "posting" in name}
+    cache = environment.copy_kernels(except_module="memtable")
     with environment.up(service) as (address, said):
+        assert any(cache.glob("kernel-*/memtable.*"))
         assert said.count("Compiling the engine's kernels, once for this installation") == 1
         assert environment.run("python", "pay.py", address, cwd=service) == PAID
 

@@ -9,12 +9,10 @@ from tests.interleavings.checker import check, sweep
 from tests.interleavings.planted_faults import PLANTED_FAULTS, plant
 from tests.interleavings.scenario import parse_script
 from tests.interleavings.schedules import generate_scenario
-
-QUICK_SEEDS = range(1, 4)
-LONG_SEEDS = range(4, 28)
+from tests.support.seeds import seeds
 
 
-@pytest.mark.parametrize("seed", [*QUICK_SEEDS, *(pytest.param(seed, marks=pytest.mark.long) for seed in LONG_SEEDS)])
+@pytest.mark.parametrize("seed", seeds(3, 27, first=1))
 def test_every_interleaving_responds_like_one_group(seed: int) -> None:
     assert main(["--seeds", "1", "--seed", str(seed), "--jobs", "1"]) == 0
 

@@ -11,7 +11,7 @@ from engine.core.outcomes import Outcome
 from engine.core.validation import Fault
 from tests.support.core.histories import OF_LIMITS
 from tests.support.core.model_and_kernel import run_history
-from tests.support.seeds import at_length, play, require_all
+from tests.support.seeds import at_length, extra_seed_ranges, play, require_all
 
 SEEDS = (1, 9, 11, 18, 21, 50, 54, 103, 310, 353, 387, 401)
 """Few whose histories together come upon everything below."""
@@ -58,6 +58,11 @@ def test_every_outcome_fault_and_event_is_reached_and_the_same_in_both() -> None
 @pytest.mark.long
 def test_many_histories_are_the_same_in_both() -> None:
     at_length(EVERYTHING, history, SEEDS)
+
+
+@pytest.mark.parametrize("seeds", extra_seed_ranges())
+def test_model_and_kernel_agree_on_extra_seeds(seeds: range) -> None:
+    assert any(play(seeds, history).values())
 
 
 # What a unit that was short had held is forgotten; another hold takes its position, and the same deadline.

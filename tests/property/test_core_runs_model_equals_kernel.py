@@ -8,7 +8,7 @@ import pytest
 from engine.core.model.runs import SkipReason
 from engine.storage.verify.verify import verify
 from tests.support.core.run_histories import play_run_history
-from tests.support.seeds import at_length, play, require_all
+from tests.support.seeds import at_length, extra_seed_ranges, play, require_all
 from tests.support.storage.histories import ROOMY, TINY, scratch_folder
 from tests.support.storage.stored_twins import StoredTwins
 
@@ -73,6 +73,11 @@ def test_a_store_that_restarts_has_the_models_rows_balances_responses_and_caller
 @pytest.mark.long
 def test_many_histories_are_the_same_in_both() -> None:
     at_length(SITUATIONS, play_in_memory, SEEDS)
+
+
+@pytest.mark.parametrize("seeds", extra_seed_ranges())
+def test_model_and_kernel_agree_on_extra_seeds(seeds: range) -> None:
+    assert any(play(seeds, play_in_memory).values())
 
 
 @pytest.mark.long

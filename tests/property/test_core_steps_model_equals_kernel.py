@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from engine.core.formats.records import CALLER_TRANSFER_KINDS, Kind
 from engine.core.outcomes import Outcome
 from tests.support.core.step_histories import HistoryOfLives, run_step_history
-from tests.support.seeds import at_length, play, require_all
+from tests.support.seeds import at_length, extra_seed_ranges, play, require_all
 
 SEEDS = (33, 58, 68, 114, 123, 127, 385, 469, 499, 647, 651, 919)
 """Few whose histories together come upon all `HAPPENINGS`."""
@@ -79,6 +79,12 @@ def test_chains_that_live_within_one_record_are_the_same_in_both() -> None:
 def test_many_histories_are_the_same_in_both() -> None:
     at_length(HAPPENINGS, history, SEEDS)
     at_length(WORDS_OF_LIVES, lives, SEEDS_OF_LIVES)
+
+
+@pytest.mark.parametrize("seeds", extra_seed_ranges())
+def test_model_and_kernel_agree_on_extra_seeds(seeds: range) -> None:
+    assert any(play(seeds, history).values())
+    assert any(play(seeds, lives).values())
 
 
 # A chain that no router lays out: a leg moves between share accounts, the next one spends from the head.

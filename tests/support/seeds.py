@@ -1,4 +1,4 @@
-"""Runs seeded random histories: a few seeds in regular test runs, and many in long runs."""
+"""Runs seeded random histories: a few seeds in every test run, and more in the timed search."""
 
 from collections.abc import Callable, Iterable
 from random import Random
@@ -6,7 +6,8 @@ from typing import Any, Final
 
 import pytest
 
-AT_LENGTH: Final = range(1_000)
+AT_LENGTH: Final = range(100)
+CANDIDATE_SEEDS: Final = range(1_000)
 Play = Callable[[Random], Iterable[Any]]
 """A function that runs one history and returns the situations it covered, or raises AssertionError."""
 
@@ -16,6 +17,13 @@ def seeds(few: int, many: int, first: int = 0) -> list[Any]:
     marks = [pytest.mark.long, pytest.mark.extra_seed]
     at_length = (pytest.param(seed, marks=marks) for seed in range(first + few, first + many))
     return [*range(first, first + few), *at_length]
+
+
+def extra_seed_ranges() -> list[Any]:
+    """Return the seeds beyond `AT_LENGTH` as test parameters for the search, each a range of ten seeds."""
+    marks = [pytest.mark.long, pytest.mark.extra_seed]
+    firsts = CANDIDATE_SEEDS[len(AT_LENGTH) :: 10]
+    return [pytest.param(range(first, first + 10), marks=marks, id=f"{first}-{first + 9}") for first in firsts]
 
 
 def play(numbers: Iterable[int], history: Play) -> dict[int, set[Any]]:
@@ -48,7 +56,7 @@ def few_of(wanted: Iterable[Any], found: dict[int, set[Any]]) -> list[int]:
 
 def at_length(wanted: Iterable[Any], history: Play, chosen: Iterable[int]) -> None:
     """Run many seeds. If the chosen seeds miss a wanted situation, fail and suggest seeds that cover all of them."""
-    wanted, found = set(wanted), play(AT_LENGTH, history)
-    few = few_of(wanted, found)
+    play(AT_LENGTH, history)
+    wanted = set(wanted)
     missing = wanted.difference(*play(chosen, history).values())
-    assert not missing, f"choose the seeds {few}"
+    assert not missing, f"choose the seeds {few_of(wanted, play(CANDIDATE_SEEDS, history))}"

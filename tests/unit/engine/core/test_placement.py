@@ -77,15 +77,20 @@ def test_slots_are_pinned() -> None:
     ] == [1438, 1438, 568]
 
 
+def count_repeats(numbers: np.ndarray) -> int:
+    """Count the numbers that equal an earlier number. Sorting is much faster than `np.unique` for random numbers."""
+    return int((np.diff(np.sort(numbers)) == 0).sum())
+
+
 @pytest.mark.parametrize("form", FORMS)
 def test_ids_of_any_form_are_spread_as_random_ones(form: str) -> None:
     words = np.frombuffer(b"".join(map(FORMS[form], range(COUNT))), "<u8").reshape(-1, 2).copy()
     hashes = np.empty(COUNT, np.uint64)
     for seed in SEEDS:
         fingerprint_ids(words, np.uint64(seed), hashes)
-        assert len(np.unique(hashes)) == COUNT
+        assert count_repeats(hashes) == 0
         for part in (hashes >> np.uint64(32), hashes & np.uint64((1 << 32) - 1)):
-            assert COUNT - len(np.unique(part)) < 12, "of 100,000 random numbers of 32 bits one or two meet"
+            assert count_repeats(part) < 12, "of 100,000 random numbers of 32 bits one or two meet"
         for shift in (52, 26, 0):
             filled = np.bincount(
                 ((hashes >> np.uint64(shift)) & np.uint64(SLOTS - 1)).astype(np.int64), minlength=SLOTS

@@ -12,6 +12,7 @@ import pytest
 
 from engine.service.reused_ids import announcer, findings, posted_ids
 from tests.simulation.virtual_loop import virtually
+from tests.support.seeds import seeds
 from tests.support.service.announcing_groups import AnnouncingCluster
 
 PROMPT_S = 5
@@ -207,7 +208,7 @@ def test_more_suspects_than_the_list_holds_are_all_counted(tmp_path: Path) -> No
     run(story, tmp_path, groups=2)
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", seeds(2, 8))
 def test_every_reused_id_is_found_whatever_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     monkeypatch.setattr(findings, "SUSPECTED_IDS_MAX", 3)
     monkeypatch.setattr(posted_ids, "ANNOUNCED_ROWS_MAX", 40)
