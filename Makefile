@@ -23,6 +23,8 @@ unexport PYTHONDONTWRITEBYTECODE
 PROCESSES ?= $(shell nproc)
 SEEDS ?= 500
 SEED ?= 1
+SEARCH_SECONDS ?= 120
+SEARCH_ORDER ?= $(shell git rev-parse --short=8 HEAD 2>/dev/null)
 KILLS ?= 50
 IMAGES ?= 200
 BENCH_GROUPS ?= 2
@@ -40,13 +42,14 @@ ALONE = lock=$${TMPDIR:-/tmp}/posting-engine-bench.lock; flock --nonblock $$lock
 MAKEFLAGS += --jobs=2
 
 .DELETE_ON_ERROR:
-.PHONY: help setup setup-runtime debian s3-server requirements proto reference docs baseline check format test test-quick test-failed test-long demo image up \
+.PHONY: help setup setup-runtime debian s3-server requirements proto reference docs baseline check format test \
+	test-quick test-unit test-failed test-long test-search demo image up \
 	bench-smoke bench-secure bench-contention bench-peers bench-sizes chaos chaos-controls crashpoints simulate clean $(OPTIONAL)
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 16
 
-setup: $(BUILD)/dev.stamp $(BUILD)/kernels.stamp ## install everything for development into .venv
+setup: $(BUILD)/dev.stamp $(BUILD)/kernels.stamp $(BUILD)/mypy.stamp $(BUILD)/pytest.stamp ## install everything for development into .venv
 
 setup-runtime: $(BUILD)/runtime.stamp $(BUILD)/kernels.stamp ## install only the engine into .venv
 
@@ -83,6 +86,16 @@ $(BUILD)/kernels.stamp: $(BUILD)/runtime.stamp $(wildcard engine/core/*.py engin
 	$(if $(HOME),NUMBA_CACHE_DIR=$(or $(XDG_CACHE_HOME),$(HOME)/.cache)/posting-engine) $(BIN)/posting-engine warm-up
 	@touch $@
 
+# Fill the caches of mypy and pytest once. Without its cache, every pytest worker would compile all test files. Errors
+# are left for `make test` to report.
+$(BUILD)/mypy.stamp: $(BUILD)/dev.stamp
+	$(BIN)/mypy --strict $(PACKAGES) >/dev/null || true
+	@touch $@
+
+$(BUILD)/pytest.stamp: $(BUILD)/dev.stamp | $(BUILD)/kernels.stamp
+	$(BIN)/pytest -qq --collect-only >/dev/null || true
+	@touch $@
+
 debian: ## install the missing packages of requirements/debian.txt, if apt-get can
 	@export DEBIAN_FRONTEND=noninteractive; missing=; \
 	for name in $$(sed 's/#.*//' requirements/debian.txt); do \
@@ -114,7 +127,7 @@ docs: $(BUILD)/site.stamp ## build the manual as a site in .build/site; fails on
 baseline: $(BUILD)/dev.stamp ## record the current gRPC API as the one that later changes must not break
 	$(BIN)/python proto/contract.py baseline
 
-check: $(BUILD)/dev.stamp ## check formatting, lint, types, imports, generated code and API compatibility
+check: $(BUILD)/mypy.stamp ## check formatting, lint, types, imports, generated code and API compatibility
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 	$(BIN)/mypy --strict $(PACKAGES)
@@ -128,20 +141,28 @@ format: $(BUILD)/dev.stamp ## format the code and apply ruff's fixes
 test: ## run the checks and every test that is not marked long
 	$(MAKE) --keep-going check test-quick
 
-# An idle worker takes tests from the others. A test that hangs times out and prints its stack.
-PYTEST = $(BIN)/pytest -q --dist=worksteal --max-worker-restart=4
+# A test that hangs times out and prints its stack. Tests spend part of their time waiting, so an extra worker keeps the
+# CPUs busy.
+PYTEST = $(BIN)/pytest -q --numprocesses=$$(($(PROCESSES) + 1)) --max-worker-restart=4
+# Each worker gets consecutive tests, which share their module's cluster. An idle worker takes tests from the others.
+PYTEST_ALL = $(PYTEST) --dist=worksteal --record-durations=$(BUILD)/$@-durations.tsv
 
-# Quick tests spend nearly half of their time waiting, so two extra workers keep the CPUs busy.
 test-quick: setup
-	$(PYTEST) --numprocesses=$$(($(PROCESSES) + 2)) --timeout=300 -m "not long"
+	$(PYTEST_ALL) --timeout=300 -m "not long"
+
+test-unit: setup ## run only the quick unit tests
+	$(PYTEST_ALL) --timeout=300 -m "not long" tests/unit
 
 test-failed: ## rerun the failed tests of the last run, one at a time
 	$(BIN)/pytest -q --timeout=900 --last-failed --last-failed-no-failures=none
 
-# If TEST_DEADLINE is a Unix time, no long test starts after it. TEST_MARKS narrows the selection.
+# If TEST_DEADLINE is a Unix time, a test that has not started by then fails the run.
 test-long: setup debian s3-server ## run the long tests, and the random tests with more examples
-	HYPOTHESIS_PROFILE=ci $(PYTEST) --numprocesses=$(PROCESSES) --timeout=900 $(TEST_DEADLINE:%=--deadline=%) \
-		-m "(long or hypothesis)$(if $(TEST_MARKS), and ($(TEST_MARKS)))"
+	HYPOTHESIS_PROFILE=ci $(PYTEST_ALL) --timeout=900 $(TEST_DEADLINE:%=--deadline=%) \
+		-m "(long or hypothesis) and not extra_seed"
+
+test-search: setup ## try extra seeds of the random tests: SEARCH_SECONDS=number SEARCH_ORDER=any text
+	$(PYTEST) --maxschedchunk=1 --timeout=300 -m extra_seed --search=$(SEARCH_SECONDS) --search-order="$(SEARCH_ORDER)"
 
 demo: $(BUILD)/beancount.stamp $(BUILD)/kernels.stamp ## import a sample ledger while a leader is killed
 	$(BIN)/posting-engine demo

@@ -10,7 +10,7 @@ import os
 import pytest
 from hypothesis import HealthCheck, settings
 
-pytest_plugins = ["tests.support.deadline", "tests.support.fixtures"]
+pytest_plugins = ["tests.support.durations", "tests.support.fixtures", "tests.support.selection"]
 
 SLOW = [HealthCheck.too_slow]
 

@@ -13,7 +13,7 @@ from tests.support.paths import ROOT
 SCRIPT = ROOT / ".ci" / "run"
 FAKE_MAKE = """#!/bin/sh
 cd "$(dirname "$0")"
-echo "$*${TEST_MARKS:+: $TEST_MARKS}" >>calls
+echo "$*" >>calls
 number=$(wc -l <calls)
 echo "$PREVIOUS_RELEASE" >previous-release
 cat "output-$number"
@@ -27,7 +27,7 @@ FIRST = "tests/test_a.py::test_first"
 SECOND = "tests/test_b.py::test_second[a - b]"
 TWO_FAILURES = f"FAILED {FIRST} - assert [1] == [2]\nERROR {SECOND} - OSError\n1 failed, 90 passed, 1 error in 3.21s"
 LONG_TESTS_PASS = ("10 passed, 1 skipped, 4 deselected in 65.00s (0:01:05)", 0)
-LONG_CALLS = ["test-long: not extra_seed", "test-long: extra_seed"]
+LONG_CALLS = ["test-long", "test-search"]
 
 
 class Report(NamedTuple):
@@ -103,10 +103,22 @@ def test_a_session_that_did_not_run_all_tests_fails_without_a_retry(tmp_path: Pa
     assert report == (1, "10 passed, 1 skipped, 1 error", [], ["test", *LONG_CALLS])
 
 
-def test_unreached_tests_are_not_counted_as_passed(tmp_path: Path) -> None:
-    seeds = ("5 passed, 7 unreached in 9.00s", 0)
+def test_unreached_tests_fail_the_run_even_if_the_retry_passes(tmp_path: Path) -> None:
+    long = (f"FAILED {FIRST}\n1 failed, 5 passed, 7 unreached in 9.00s", 2)
+    report = run_ci(tmp_path, ("90 passed in 3.21s", 0), long, ("1 passed in 0.50s", 0))
+    assert report[:2] == (1, "95 passed, 1 flaky, 7 unreached, 1 error")
+
+
+def test_seeds_that_the_search_did_not_try_are_not_counted(tmp_path: Path) -> None:
+    seeds = ("5 passed, 7 unsampled in 9.00s", 0)
     report = run_ci(tmp_path, ("90 passed in 3.21s", 0), LONG_TESTS_PASS, extra_seeds=seeds)
-    assert report[:2] == (0, "105 passed, 7 unreached, 1 skipped")
+    assert report[:2] == (0, "105 passed, 1 skipped")
+
+
+def test_the_search_is_skipped_shortly_before_the_deadline(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("DEADLINE_SECONDS", "500")
+    report = run_ci(tmp_path, ("90 passed in 3.21s", 0), LONG_TESTS_PASS)
+    assert report == (0, "100 passed, 1 skipped", [], ["test", "test-long"])
 
 
 def test_extra_seeds_that_hang_fail_the_run(tmp_path: Path) -> None:
@@ -119,7 +131,7 @@ def test_extra_seeds_that_hang_fail_the_run(tmp_path: Path) -> None:
     [
         ("print('compiled')", 4600, 0, "compiled"),
         ("raise SystemExit(1)", 4600, 1, "The previous release does not compile"),
-        ("", 0, 0, "skipped, because the previous release was not compiled before the deadline"),
+        ("", 0, 1, "The previous release was not compiled before the deadline"),
         (None, 4600, 0, "skipped, because this clone has no commit 59b1e38d"),
     ],
     ids=["compiled", "broken", "late", "shallow clone"],

@@ -1,0 +1,73 @@
+"""Tests the pytest plugins that select tests, limit a run's time and record durations."""
+
+import os
+import re
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.paths import ROOT
+
+SAMPLE_TESTS = """
+import pytest
+
+@pytest.mark.quick_cases(2)
+@pytest.mark.parametrize("seed", [*range(8), pytest.param(8, marks=pytest.mark.long)])
+def test_random(seed): pass
+"""
+
+
+@pytest.fixture
+def run_pytest(tmp_path):
+    """Return a function that runs the sample tests, checks the exit code and the last line, and returns the output."""
+    (tmp_path / "pytest.ini").write_text("[pytest]\nmarkers =\n long\n quick_cases\n")
+    (tmp_path / "test_sample.py").write_text(SAMPLE_TESTS)
+    plugins = "xdist.plugin,tests.support.selection,tests.support.durations"
+    environment = os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_PLUGINS": plugins, "PYTEST_ADDOPTS": ""}
+
+    def run(*options, summary, exit_code=0):
+        command = [sys.executable, "-m", "pytest", "-q", *options, tmp_path]
+        process = subprocess.run(
+            command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=120, check=False
+        )
+        assert process.returncode == exit_code, process.stdout + process.stderr
+        assert process.stdout.splitlines()[-1].startswith(f"{summary} in ")
+        return process.stdout
+
+    return run
+
+
+def test_cases_beyond_the_quick_cases_are_long(run_pytest):
+    run_pytest("-m", "long", summary="7 passed, 2 deselected")
+
+
+def test_a_test_that_misses_the_deadline_fails_the_run(run_pytest):
+    output = run_pytest("-n1", "--deadline=1", summary="9 unreached", exit_code=1)
+    assert "UNREACHED tests in test_sample.py" in output
+
+
+def test_a_future_deadline_leaves_no_test_unreached(run_pytest):
+    assert "UNREACHED" not in run_pytest(f"--deadline={2**40}", summary="9 passed")
+
+
+@pytest.mark.long
+def test_a_search_prints_its_seeds_in_a_repeatable_order(run_pytest):
+    outputs = (run_pytest("--search=600", f"--search-order={order}", summary="9 passed") for order in "aab")
+    first, repeated, other = (re.search(r"SEARCHED \S+::test_random (.*)", output)[1].split() for output in outputs)
+    assert first == repeated != other
+    assert sorted(first) == [f"[{seed}]" for seed in range(9)]
+
+
+@pytest.mark.long
+def test_a_search_that_runs_out_of_time_passes(run_pytest):
+    assert "SEARCHED" not in run_pytest("-n1", "--search=0", summary="9 unsampled")
+
+
+@pytest.mark.long
+def test_all_durations_are_recorded_and_only_quick_tests_are_called_expensive(run_pytest, tmp_path):
+    (tmp_path / "conftest.py").write_text("from tests.support import durations\ndurations.QUICK_TEST_CPU_S_MAX = -1")
+    output = run_pytest("-n1", f"--record-durations={tmp_path / 'durations.tsv'}", summary="9 passed")
+    _, *rows = (line.split("\t") for line in (tmp_path / "durations.tsv").read_text().splitlines())
+    assert sorted(row[2] for row in rows) == [f"test_sample.py::test_random[{seed}]" for seed in range(9)]
+    assert output.count("EXPENSIVE") == 2

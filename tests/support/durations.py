@@ -1,0 +1,64 @@
+"""A pytest plugin that records what each test costs, and names the quick tests that have become expensive.
+
+CPU time counts the test process and the children that it waited for, so it omits servers that a fork server started.
+A shared fixture counts toward the first test that uses it. No duration fails a run, because machines differ in speed.
+"""
+
+import os
+import time
+from collections import Counter
+from pathlib import Path
+
+import pytest
+
+QUICK_TEST_CPU_S_MAX = 3.0
+
+
+def pytest_addoption(parser):
+    parser.addoption("--record-durations", type=Path, metavar="FILE", help="write each test's CPU and wall time here")
+
+
+def pytest_configure(config):
+    if path := config.getoption("record_durations"):
+        config.pluginmanager.register(DurationRecorder(path))
+
+
+def read_cpu_s():
+    times = os.times()
+    return time.process_time() + times.children_user + times.children_system
+
+
+class DurationRecorder:
+    """Measures tests in the process that runs them, and adds up their reports in the main process."""
+
+    def __init__(self, path):
+        self._path = path
+        self._previous_cpu_s = 0.0
+        self._cpu_s, self._wall_s, self._long_tests = Counter(), Counter(), set()
+
+    def pytest_collection_finish(self):
+        self._previous_cpu_s = read_cpu_s()
+
+    @pytest.hookimpl(wrapper=True)
+    def pytest_runtest_makereport(self):
+        report = yield
+        cpu_s = read_cpu_s()
+        report.cpu_s, self._previous_cpu_s = cpu_s - self._previous_cpu_s, cpu_s
+        return report
+
+    def pytest_runtest_logreport(self, report):
+        self._cpu_s[report.nodeid] += getattr(report, "cpu_s", 0.0)  # The report of a crashed worker has no CPU time.
+        self._wall_s[report.nodeid] += report.duration
+        if "long" in report.keywords:
+            self._long_tests.add(report.nodeid)
+
+    def pytest_terminal_summary(self, terminalreporter, config):
+        if hasattr(config, "workerinput"):
+            return
+        lines = ["cpu_s\twall_s\ttest\n"]
+        for test, cpu_s in self._cpu_s.most_common():
+            lines.append(f"{cpu_s:.3f}\t{self._wall_s[test]:.3f}\t{test}\n")
+            if cpu_s > QUICK_TEST_CPU_S_MAX and test not in self._long_tests:
+                terminalreporter.write_line(f"EXPENSIVE quick test, {cpu_s:.1f} s of CPU: {test}")
+        self._path.write_text("".join(lines))
+        terminalreporter.write_line(f"The tests used {self._cpu_s.total():.0f} s of CPU. {self._path} lists each test.")
