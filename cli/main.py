@@ -11,6 +11,7 @@ from typing import Any, Final, NoReturn
 
 import click
 
+from cli.cluster.server_imports import import_without_collections
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.formatting import escape_for_terminal
 
@@ -128,7 +129,7 @@ class LazyGroup(click.Group):
         if name not in COMMANDS:
             return None
         module, attribute = COMMANDS[name]
-        with _exit_on_ctrl_c():
+        with _exit_on_ctrl_c(), import_without_collections():
             command: click.Command = getattr(importlib.import_module(module), attribute)
         return command
 

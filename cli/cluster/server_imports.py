@@ -1,4 +1,4 @@
-"""Keeps the garbage collector from slowing down the imports of a server process."""
+"""Keeps the garbage collector from slowing down the imports of a server or a command."""
 
 import gc
 from collections.abc import Iterator
