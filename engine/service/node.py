@@ -43,7 +43,6 @@ from engine.rpc.tcp_transport.frames import (
     POST_TRANSFERS,
     READ_FRAME,
     READ_METHODS,
-    STEP,
     encode_greeting,
 )
 from engine.rpc.tcp_transport.server import ReplicaTransportServer
@@ -55,7 +54,6 @@ from engine.service.api.peers import RAW_PEER_METHODS, PeerServicer
 from engine.service.api.posting import RAW_METHODS, PostingServicer
 from engine.service.api.read_frames import ReadFrameHandler
 from engine.service.api.single_posts import SinglePostHandler
-from engine.service.api.single_steps import SingleStepHandler
 from engine.service.background_tasks import cancel_and_wait, start_background_task
 from engine.service.cold.mover import HistoryMover, build_history_mover
 from engine.service.data_marker import has_data, require_data_present
@@ -553,10 +551,7 @@ def _make_servers(
         POST_TRANSFERS: wrap(POST_TRANSFERS, build_bytes_handler(posting, "PostTransfers")),
         **{path: wrap(path, build_bytes_handler(peer, path.rpartition("/")[2])) for path in PEER_METHODS},
     }
-    short_handlers = {
-        POST_TRANSFERS: traces.wrap_short(SinglePostHandler(replica, None).accept),
-        STEP: traces.wrap_short(SingleStepHandler(replica).accept),
-    }
+    short_handlers = {POST_TRANSFERS: traces.wrap_short(SinglePostHandler(replica, None).accept)}
     server_greeting = encode_greeting(replica_identity.config.cluster_id, replica_identity.group)
     wrap_with_check = with_placement_check(replica, wrap)
     binary_handlers |= {

@@ -18,8 +18,9 @@ from engine.core.formats.log_record import RecordKind, read_record_kind
 from engine.core.formats.records import Words
 from engine.core.settings import Settings, encode_settings
 from engine.exit_codes import EngineStopped, ExitCode, JournalDamaged
-from engine.replication.interface import HealthSeverity, NotProposed, ReplicaHealth, ReplicatedLog, Role
-from engine.rpc.faults import CallFailed, Fault, Reason, deadline_passed, overloaded, unavailable
+from engine.replication.interface import LEVEL_7, HealthSeverity, NotProposed, ReplicaHealth, ReplicatedLog, Role
+from engine.rpc.deadlines import DeadlineWatch
+from engine.rpc.faults import CallFailed, Fault, Reason, deadline_passed, outcome_unknown, overloaded, unavailable
 from engine.rpc.texts import NO_TEXTS, Texts, select_referenced_texts
 from engine.service.background_tasks import start_shared_task
 from engine.service.cold.fetching import FetchingApplier
@@ -34,15 +35,18 @@ from engine.service.reused_ids.checker import IdChecker
 from engine.service.reused_ids.findings import ReusedIdFindings
 from engine.service.upgrade_gate import UpgradeGate
 from engine.service.writing.applier import Applier
-from engine.service.writing.batcher import AnyStepSubmission, Batcher
+from engine.service.writing.batcher import Batcher
 from engine.service.writing.bucket_scanner import BucketScanner
 from engine.service.writing.clock import GroupClock
 from engine.service.writing.cross_group_pause import CrossGroupPause
 from engine.service.writing.in_doubt import InDoubtResolver, InDoubtStepCache
-from engine.service.writing.step_queue import SingleStep, SingleStepSubmission, StepSubmission
+from engine.service.writing.run_queue import RunSubmission
+from engine.service.writing.single_step import SingleStep
+from engine.service.writing.step_queue import StepSubmission
 from engine.service.writing.submission import (
     RECORD_WAIT_S_MAX,
     Caller,
+    QueuedRequest,
     Submission,
     count_duplicate_transfers,
 )
@@ -52,6 +56,7 @@ from engine.storage.state_machine import StateMachine
 from postingengine.v1.types_pb2 import Consistency, ReadPoint
 
 T = TypeVar("T")
+Steps = TypeVar("Steps", StepSubmission, RunSubmission)
 LOG: Final = logging.getLogger(__name__)
 
 SPACE_CHECK_INTERVAL_S: Final = 1.0
@@ -73,6 +78,7 @@ It is short because the replica may have stopped applying.
 """
 _LEADER: Final = Role.LEADER
 _DEADLINE_PASSED_MESSAGE: Final = "the deadline passed before this could be answered; retry with a longer one"
+_STEPS_EXPIRED: Final = outcome_unknown("no answer before the deadline; send the same steps again")
 _NO_SETTINGS_MESSAGE: Final = "this group has no settings yet; its first leader is about to log them"
 _COPYING_MESSAGE: Final = "this new group is still copying its accounts; send the request to the source group"
 _CATCHING_UP_MESSAGE: Final = "this replica has just become leader and is catching up; retry now"
@@ -110,12 +116,15 @@ class Replica:
         members = self.members = place.members or GroupAddresses(place.config, place.group, place.replica.id)
         self._quorum_monitor = QuorumMonitor(log, place.group, members.peers, self._loop.time)
         self.started_s = self._loop.time()
-        self.gate = UpgradeGate(place.group, log, self._loop.time)
+        self.gate = UpgradeGate(place.group, log, self._loop.time, lambda: machine.book.cursors)
         self.batcher, self.applier = self._build_write_path(failed)
         self.transaction_waiter = TransactionWaiter(machine, self.applier, self.now_ns)
         self.deadlock_detector = DeadlockDetector(self.now_ns)
         self.refusal_prover = RefusalProver(machine, self.applier, self.now_ns)
         self.recalls = Recalls(self, BucketScanner(machine))
+        self.batcher.context.is_upgraded = lambda: self.gate.allows(LEVEL_7)
+        self.batcher.context.has_buckets = lambda: self.recalls.buckets.has_buckets
+        self._step_deadlines = DeadlineWatch[QueuedRequest](self._loop, lambda steps: steps.fail(_STEPS_EXPIRED))
         self._in_doubt = InDoubtResolver(
             machine, self.applier, self.batcher, self.transaction_waiter, self.now_ns, self.recalls
         )
@@ -265,7 +274,7 @@ class Replica:
         """
         await self.wait_for_accounts(deadline_s)
         self.settings()
-        own_texts = select_referenced_texts(rows, texts) if texts else texts
+        own_texts = select_referenced_texts(rows, texts) if texts and not caller.texts else texts
         if own_texts:
             self.gate.require_texts(own_texts)
         if self.recalls.needs_attention(rows):
@@ -314,39 +323,19 @@ class Replica:
         """Log and apply two-phase commit steps (`Batcher.step`) by `deadline_s`, which is in event loop time."""
         return await self.submit_steps(StepSubmission(steps, caller, deadline_s, self._loop))
 
-    async def submit_steps(self, submission: AnyStepSubmission) -> AnyStepSubmission:
+    async def submit_steps(self, submission: Steps) -> Steps:
         """Log and apply ordinary steps or runs, unless resharding forbids them. Raises `CallFailed`."""
         self.cross_group_pause.require_current_placement(submission, self.settings())
         if self.cross_group_pause.is_active:
             await self.cross_group_pause.wait_until_allowed(submission)
         starts_transaction = submission.starts_transaction
-        expiry, in_flight_counter = (
-            self._loop.call_at(submission.deadline_s, submission.expire),
-            self.cross_group_pause.count_in_flight(begins=starts_transaction),
-        )
+        in_flight_counter = self.cross_group_pause.count_in_flight(begins=starts_transaction)
+        self._step_deadlines.add(submission)
         try:
             return await self.batcher.step(submission)
         finally:
             in_flight_counter[0] -= starts_transaction
-            expiry.cancel()
-
-    def can_step_single(self) -> bool:
-        """Return whether a single step may skip `step` and go straight to `submit_single_step`.
-
-        The step must have nothing to wait for: no other record, no cutover, no recall and no step that is in doubt.
-        """
-        return (
-            self.batcher.is_idle
-            and self.can_post_single()
-            and not (self.cross_group_pause.is_active or self.steps_in_doubt.has_entries)
-        )
-
-    def submit_single_step(self, submission: SingleStepSubmission) -> None:
-        """Do the work of `submit_steps` without waiting. `can_step_single` must be true. Raises `CallFailed`."""
-        self.cross_group_pause.require_current_placement(submission, self.settings())
-        self.batcher.step_single(submission)
-        if not submission.has_ended() and submission.starts_transaction:
-            submission.in_flight_counter = self.cross_group_pause.count_in_flight(begins=True)
+            self._step_deadlines.discard(submission)
 
     def fail(self, stopped: EngineStopped) -> None:
         """End the process with a fatal error."""

@@ -16,11 +16,13 @@ from engine.core.formats.log_record import (
     RULES_6,
     RULES_9,
     RULES_15,
+    WITHDRAWAL_RULES,
     RecordKind,
     encode_log_record,
     encode_single_step,
 )
 from engine.core.formats.records import LAST_WORD, Kind, Words, as_words, extract_kinds
+from engine.core.formats.versions import VERSION_TABLE
 from engine.core.split.marks import AccountMark, build_mark
 from engine.service.recall.needs import Need
 from engine.service.recall.peers import Reading
@@ -68,7 +70,11 @@ async def _claim_nothing(_: object, transfers: Words, *__: object, **___: object
     return np.arange(len(transfers)), BatchResults(len(transfers))
 
 
-_NO_WITHDRAWALS: Final = {f"{_STEP_QUEUE}.RULES_17": RULES_15}
+_NO_WITHDRAWALS: Final = {
+    "engine.core.formats.versions.VERSION_TABLE": [
+        (RULES_15 if version == WITHDRAWAL_RULES else version, features) for version, features in VERSION_TABLE
+    ]
+}
 
 PLANTED_FAULTS: Final[Mapping[str, Mapping[str, object]]] = {
     "full-reversal-sees-one-bucket": _log_steps_without_bucket_rules(for_reversals=True),

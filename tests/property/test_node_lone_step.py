@@ -7,11 +7,12 @@ from hypothesis import strategies as st
 from engine.core.cross_group.batched_transactions import batched_digests
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import StepsDecodeError, build_batched_steps, decode_steps, encode_steps
+from engine.core.feature_scan import scan_steps
 from engine.core.formats.records import Flag, Kind, as_words
 from engine.core.validation import SingleTransferValidator
 from engine.rpc.faults import CallFailed
-from engine.service.api.transaction_steps import validate_steps
-from engine.service.writing.step_queue import parse_single_step
+from engine.service.api.step_validation import validate_steps
+from engine.service.writing.single_step import parse_single_step
 from engine.storage.journal.step_rows import read_remote_times
 from tests.support.core.protocol_rows import row
 
@@ -49,6 +50,7 @@ def test_a_step_by_itself_is_logged_as_one_among_thousands(
     assert is_batched and (single_step.row, single_step.step) == (rows, found.steps["step"][0])
     assert single_step.payload == encode_steps(found._replace(compact=True))
     assert single_step.remote_time_ns == read_remote_times(found).max(initial=0)
+    assert single_step.scan() == scan_steps(found)
     again = single_step.record()
     assert [field.tobytes() for field in again[:4]] == [field.tobytes() for field in found[:4]] and again.compact
 

@@ -5,7 +5,6 @@ from collections import Counter
 
 import pytest
 
-from engine.service.api.single_steps import SingleStepCall
 from router.short_cross_group import ShortCrossGroupPost
 from tests.simulation.groups.faults import GROUP_FAULTS
 from tests.simulation.groups.scenario import Shape, run_seed
@@ -83,7 +82,7 @@ def test_single_transfers_take_the_short_paths_and_are_handed_over(monkeypatch):
         method = getattr(owner, name)
         monkeypatch.setattr(owner, name, lambda *arguments: (calls.update([name]), method(*arguments))[1])
 
-    stages = {"_respond": ShortCrossGroupPost, "hand_over": ShortCrossGroupPost, "on_end": SingleStepCall}
+    stages = {"_respond": ShortCrossGroupPost, "hand_over": ShortCrossGroupPost}
     for name, owner in stages.items():
         count(owner, name)
     for seed in range(1, SEEDS_MAX):

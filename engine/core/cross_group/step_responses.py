@@ -16,7 +16,8 @@ builds a `TransactionState` for the driver.
 
 import struct
 from collections.abc import Iterable, Sequence
-from typing import Final, NamedTuple
+from itertools import accumulate, pairwise
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -101,6 +102,8 @@ Nothing was logged and the state is NONE. The reason CHAIN_ABORTED means that th
 """
 
 _HEADER: Final = struct.Struct("<HHIII")
+_COUNT_FIELDS: Final = ("amounts", "holds", "chain_bytes")
+"""The fields in which a response counts its share of each later section."""
 _LOW_64_BITS: Final = (1 << 64) - 1
 
 
@@ -168,9 +171,7 @@ def _counts_match(responses: StepResponses) -> bool:
     if len(entries) == 1:  # This shortcut for a single transfer takes a third of the time.
         *_, reservations, _, _, _, amounts, chain_bytes = entries[0].item()
         return (amounts, reservations, chain_bytes) == section_sizes
-    return (
-        tuple(int(entries[field].sum(dtype=np.int64)) for field in ("amounts", "holds", "chain_bytes")) == section_sizes
-    )
+    return tuple(int(entries[field].sum(dtype=np.int64)) for field in _COUNT_FIELDS) == section_sizes
 
 
 def blank_step_responses(count: int) -> StepResponses:
@@ -181,17 +182,50 @@ def blank_step_responses(count: int) -> StepResponses:
 
 def split_step_responses(responses: StepResponses, counts: Sequence[int]) -> list[StepResponses]:
     """Split a group's responses into sets of the given sizes, one per caller whose steps shared a log record."""
-    edges = np.concatenate(([0], np.cumsum(np.array(counts, np.int64))))
-    ends = {field: _section_offsets(responses, field)[edges] for field in ("amounts", "holds", "chain_bytes")}
-    return [
-        StepResponses(
-            responses.entries[edges[index] : edges[index + 1]],
-            responses.amounts[ends["amounts"][index] : ends["amounts"][index + 1]],
-            responses.reservations[ends["holds"][index] : ends["holds"][index + 1]],
-            responses.transactions[ends["chain_bytes"][index] : ends["chain_bytes"][index + 1]],
-        )
-        for index in range(len(counts))
-    ]
+    if len(counts) == 1:
+        return [responses]
+    edges = [0, *accumulate(counts)]
+    sections: list[list[Any]] = [[responses.entries[start:end] for start, end in pairwise(edges)]]
+    for field, section in zip(_COUNT_FIELDS, responses[1:], strict=True):
+        if len(section):
+            ranges = pairwise(_section_offsets(responses, field)[edges].tolist())
+            sections.append([section[start:end] for start, end in ranges])
+        else:
+            sections.append([section] * len(counts))
+    return list(map(StepResponses, *sections))
+
+
+def take_responses(responses: StepResponses, indexes: npt.NDArray[np.int64]) -> StepResponses:
+    """Return a copy of the responses at `indexes`, in that order."""
+    entries, amounts, reservations, transactions = responses
+    if len(amounts):
+        amounts = amounts.take(_locate_section_entries(entries["amounts"], indexes))
+    if len(reservations):
+        reservations = reservations.take(_locate_section_entries(entries["holds"], indexes))
+    if transactions:  # The size of an encoded transaction is a multiple of 4.
+        offsets = _locate_section_entries(entries["chain_bytes"] // 4, indexes)
+        transactions = np.frombuffer(transactions, np.uint32).take(offsets).tobytes()
+    return StepResponses(entries.take(indexes), amounts, reservations, transactions)
+
+
+def _locate_section_entries(counts: npt.NDArray[Any], indexes: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
+    """Return the offsets of the entries of the responses at `indexes`, given every response's number of entries."""
+    taken_counts = counts[indexes].astype(np.int64)
+    offsets: npt.NDArray[np.int64] = (counts.cumsum(dtype=np.int64)[indexes] - taken_counts.cumsum()).repeat(
+        taken_counts
+    )
+    return offsets + np.arange(len(offsets))
+
+
+def merge_responses(
+    responses: StepResponses, indexes: npt.NDArray[np.int64], replacements: StepResponses
+) -> StepResponses:
+    """Return `responses` with the k entries at the ascending `indexes` replaced by the k `replacements`."""
+    if len(indexes) in (0, count := len(responses.entries)):
+        return replacements if len(indexes) else responses
+    sources = np.arange(count)
+    sources[indexes] = np.arange(count, count + len(indexes))
+    return take_responses(join_step_responses((responses, replacements)), sources)
 
 
 def join_step_responses(parts: Sequence[StepResponses]) -> StepResponses:
@@ -245,63 +279,46 @@ class ReportedState(NamedTuple):
 
 def build_step_responses(states: Iterable[ReportedState]) -> StepResponses:
     """Build the arrays of responses to two-phase commit steps from individual transaction states."""
-    return join_step_responses([_build_response(state) for state in states])
-
-
-def _build_response(reported_state: ReportedState) -> StepResponses:
-    responses, logged_state = blank_step_responses(1), reported_state.logged
-    response = responses.entries
-    response["flags"], response["reason"], response["leg"] = (
-        reported_state.flags,
-        reported_state.reason,
-        reported_state.leg,
+    entries, transactions = list[tuple[object, ...]](), list[bytes]()
+    all_amounts, all_reservations = list[tuple[int, ...]](), list[tuple[int, ...]]()
+    for logged, flags, digest, reason, leg in states:
+        if logged is None:
+            entries.append((State.NONE, flags, reason, leg, 0, 0, 0, b"", 0, 0))
+            continue
+        transaction = b"" if digest in (b"", logged.transaction.digest) else encode_transaction(logged.transaction)
+        amounts, reservations = _list_amount_entries(logged), _list_reservation_entries(logged)
+        state = State.NONE if logged.state is State.WITHDRAWN else logged.state
+        outcome = state, flags | OTHER_TRANSACTION * bool(transaction), logged.reason, logged.leg
+        identity = logged.position, logged.timestamp_ns, logged.transaction.digest
+        entries.append((*outcome, len(reservations), *identity, len(amounts), len(transaction)))
+        all_amounts += amounts
+        all_reservations += reservations
+        transactions.append(transaction)
+    return StepResponses(
+        np.array(entries, STEP_RESPONSE),
+        np.array(all_amounts, STEP_AMOUNT),
+        np.array(all_reservations, STEP_RESERVATION),
+        b"".join(transactions),
     )
-    if logged_state is None:
-        return responses
-    is_other_transaction = reported_state.digest not in (b"", logged_state.transaction.digest)
-    transaction = encode_transaction(logged_state.transaction) if is_other_transaction else b""
-    amounts, reservations = _amount_entries(logged_state), _reservation_entries(logged_state)
-    response["state"], response["reason"], response["leg"] = logged_state.state, logged_state.reason, logged_state.leg
-    if logged_state.state is State.WITHDRAWN:
-        response["state"] = State.NONE
-    response["flags"] |= OTHER_TRANSACTION if is_other_transaction else 0
-    response["position"], response["timestamp"] = logged_state.position, logged_state.timestamp_ns
-    response["digest"] = np.void(logged_state.transaction.digest)
-    response["holds"], response["amounts"], response["chain_bytes"] = len(reservations), len(amounts), len(transaction)
-    return StepResponses(response, amounts, reservations, transaction)
 
 
-def _amount_entries(logged: TransactionState) -> npt.NDArray[np.void]:
+def _list_amount_entries(logged: TransactionState) -> list[tuple[int, ...]]:
     if logged.state in (State.RELEASED, State.WITHDRAWN):
-        return np.empty(0, STEP_AMOUNT)  # No money moved.
+        return []  # No money moved.
     returned_amounts = logged.given_back or (0,) * len(logged.amounts)
-    entries = [
+    return [
         (leg, 0, amount & _LOW_64_BITS, amount >> 64, returned_amount & _LOW_64_BITS, returned_amount >> 64)
         for leg, (amount, returned_amount) in enumerate(zip(logged.amounts, returned_amounts, strict=True))
         if returned_amount or amount != requested_leg_amount(logged.transaction, leg)
     ]
-    return np.array(entries, STEP_AMOUNT)
 
 
-def _reservation_entries(logged: TransactionState) -> npt.NDArray[np.void]:
-    entries = (
-        [
-            (
-                leg,
-                reservation.state,
-                0,
-                0,
-                reservation.remaining & _LOW_64_BITS,
-                reservation.remaining >> 64,
-                reservation.expired & _LOW_64_BITS,
-                reservation.expired >> 64,
-            )
-            for leg, reservation in zip(logged.transaction.reservation_legs, logged.reservations, strict=True)
-        ]
-        if logged.reservations
-        else []
-    )
-    return np.array(entries, STEP_RESERVATION)
+def _list_reservation_entries(logged: TransactionState) -> list[tuple[int, ...]]:
+    legs = logged.transaction.reservation_legs if logged.reservations else ()
+    return [
+        (leg, state, 0, 0, remaining & _LOW_64_BITS, remaining >> 64, expired & _LOW_64_BITS, expired >> 64)
+        for leg, (state, remaining, expired) in zip(legs, logged.reservations, strict=True)
+    ]
 
 
 def doubts_plan(responses: npt.NDArray[np.void] | np.void) -> npt.NDArray[np.bool_]:
@@ -316,7 +333,7 @@ def read_states(
     responses: StepResponses, transactions: Sequence[PlannedTransaction], group: int
 ) -> list[TransactionState | None]:
     """Return the state that `group` reported for each of `transactions`, or None where the group has no state."""
-    ends = [_section_offsets(responses, field).tolist() for field in ("amounts", "holds", "chain_bytes")]
+    ends = [_section_offsets(responses, field).tolist() for field in _COUNT_FIELDS]
     return [
         _decode_state(
             responses, step_index, transaction, group, *(slice(end[step_index], end[step_index + 1]) for end in ends)
@@ -331,7 +348,7 @@ def read_state(
     """Decode the transaction state in the response at index `number`. `read_states` is faster for many responses."""
     if len(responses.entries) == 1:
         return _decode_state(responses, number, transaction, group, slice(None), slice(None), slice(None))
-    ends = [_section_offsets(responses, field) for field in ("amounts", "holds", "chain_bytes")]
+    ends = [_section_offsets(responses, field) for field in _COUNT_FIELDS]
     return _decode_state(responses, number, transaction, group, *(slice(end[number], end[number + 1]) for end in ends))
 
 

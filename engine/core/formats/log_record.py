@@ -113,6 +113,7 @@ RULES_15: Final = 15
 RULES_16: Final = 16
 RULES_17: Final = 17
 """The RULES constants are the format versions that changed the rules. The module docstring lists the changes."""
+CLAIMS_VERSION: Final = 13
 READABLE_VERSIONS: Final = range(1, RULES_17 + 1)
 """The log record format versions that this engine can read."""
 

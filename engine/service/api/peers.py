@@ -4,14 +4,7 @@ lookups and settings changes.
 
 from typing import Final, TypeAlias
 
-from google.protobuf.message import DecodeError
-
-from engine.core.cross_group.step_record import StepRecord, StepsDecodeError, decode_steps
-from engine.core.cross_group.step_responses import encode_step_responses
 from engine.core.formats.records import RECORD_BYTES
-from engine.core.runs.request import is_run_payload
-from engine.core.runs.results import encode_results
-from engine.core.validation import SingleTransferValidator
 from engine.peer.v1.peer_service_pb2 import (
     AnnounceIdsRequest,
     AnnounceIdsResponse,
@@ -36,31 +29,23 @@ from engine.peer.v1.peer_service_pb2 import (
     ReadSnapshotRequest,
     ReadSnapshotResponse,
     StepRequest,
-    StepResponse,
 )
 from engine.rpc.batch import clamp_attempt
-from engine.rpc.faults import FAILED_PRECONDITION, CallFailed, Fault, Reason, invalid, unreadable
+from engine.rpc.faults import FAILED_PRECONDITION, CallFailed, Fault, Reason
 from engine.rpc.grpc.server import Context, deadline_s
-from engine.rpc.message_parts import split_leading_field
-from engine.rpc.steps import ANY_PLACEMENT
 from engine.rpc.texts import read_texts
 from engine.service.api.buckets import BucketIndex, make_buckets, merge_buckets, read_buckets
 from engine.service.api.callers import (
-    IDS_NOT_CLAIMED,
     caller_identity,
-    is_missing_claims,
     parse_request_metadata,
-    require_epoch,
 )
-from engine.service.api.id_claims import log_claims, starts_caller_transfers
+from engine.service.api.id_claims import log_claims
 from engine.service.api.ledgers import change_ledgers
-from engine.service.api.runs import handle_runs
-from engine.service.api.transaction_steps import handle_steps, validate_steps
+from engine.service.api.step_requests import StepRequestHandler, parse_step_request
 from engine.service.replica import Replica
 from engine.service.resharding.source_snapshot import SnapshotExporter
 from engine.service.reused_ids.checker import IdChecker
 from engine.service.reused_ids.worker import find_ids
-from engine.service.writing.step_queue import SingleStep, parse_single_step
 from engine.service.writing.submission import Caller
 
 _Request: TypeAlias = (
@@ -79,8 +64,6 @@ _Request: TypeAlias = (
 )
 
 RAW_PEER_METHODS: Final = frozenset({"Step"})
-STEPS_MAX: Final = 8190
-"""Maximum number of two-phase commit steps per call, which equals the maximum number of transfers per batch."""
 
 
 class PeerServicer:
@@ -88,31 +71,18 @@ class PeerServicer:
 
     def __init__(self, replica: Replica, exporter: SnapshotExporter | None = None) -> None:
         self._replica, self._exporter = replica, exporter
-        self._directory, self._validator = BucketIndex(), SingleTransferValidator()
+        self._directory, self._steps = BucketIndex(), StepRequestHandler(replica)
         self._default_timeout_s = replica.identity.config.limits.post_deadline_ms_default / 1000
 
     async def Step(self, data: bytes, context: Context) -> bytes:  # noqa: N802 - the contract's name
-        """Log and apply ordinary steps or runs, after checking the request's cluster, group and placement epoch.
+        """Log and apply ordinary steps or runs, or serve the parts of a combined request.
 
         The method takes and returns serialized messages, so that the rows of a request need not be copied.
         """
-        request, rows = _parse_step_request(data)
-        caller = check_step_request(self._replica, request, rows, context)
-        deadline, payload = deadline_s(context, self._default_timeout_s), request.steps
-        if is_run_payload(payload):
-            submission = await handle_runs(self._replica, rows, payload, caller, deadline)
-            answers, log_index = encode_results(submission.results), submission.log_index
-        else:
-            is_retry, rows = request.attempt > 1, bytes(rows)
-            steps: StepRecord | SingleStep | None = (
-                None if is_retry else parse_single_step(rows, payload, request.group, self._validator)
-            )
-            if steps is None:
-                record = _decode_steps(rows, payload)
-                steps = record._replace(compact=validate_steps(record, request.group))
-            result = await handle_steps(self._replica, steps, caller, deadline, check_stored_first=is_retry)
-            answers, log_index = encode_step_responses(result.answers), result.log_index
-        return StepResponse(answers=answers, log_index=log_index).SerializeToString()
+        request, rows = parse_step_request(data)
+        self._require_same_cluster(request)
+        response = await self._steps.serve(request, rows, context, deadline_s(context, self._default_timeout_s))
+        return response.SerializeToString()
 
     async def MakeBuckets(self, request: MakeBucketsRequest, context: Context) -> MakeBucketsResponse:  # noqa: N802
         """Create buckets of split accounts through the log."""
@@ -197,54 +167,13 @@ class PeerServicer:
         return self._replica.id_checker
 
     def _require_same_cluster(self, request: _Request) -> None:
-        _require_destination(self._replica, request)
-
-
-def check_step_request(replica: Replica, request: StepRequest, rows: bytes | memoryview, context: Context) -> Caller:
-    """Check a Step request's cluster, group, placement epoch and claims, and return its caller. Raises `CallFailed`."""
-    _require_destination(replica, request)
-    sender, epoch = parse_request_metadata(context), request.placement_epoch
-    if epoch != ANY_PLACEMENT:
-        require_epoch(epoch, replica)
-        if is_missing_claims(sender, replica) and starts_caller_transfers(rows, request.steps):
-            raise CallFailed(IDS_NOT_CLAIMED)
-    identity = sender.identity or caller_identity(context)
-    return Caller(identity, clamp_attempt(request.attempt), epoch=None if epoch == ANY_PLACEMENT else epoch)
-
-
-def _require_destination(replica: Replica, request: _Request) -> None:
-    identity = replica.identity
-    if request.cluster_id != identity.config.cluster_id:
-        raise CallFailed(
-            _wrong_destination_fault(
-                f"this request is for cluster {request.cluster_id}, but this node belongs to another cluster"
-            )
-        )
-    if request.group != identity.group:
-        raise CallFailed(
-            _wrong_destination_fault(f"this node serves group {identity.group}, not group {request.group}")
-        )
-
-
-def _parse_step_request(data: bytes) -> tuple[StepRequest, bytes | memoryview]:
-    """Return a request and its rows. If the rows lead the message, they are a view and the request omits them."""
-    leading_rows, other_fields = split_leading_field(StepRequest.ROWS_FIELD_NUMBER, data)
-    try:
-        request = StepRequest.FromString(bytes(other_fields))
-    except DecodeError as error:
-        raise CallFailed(unreadable(StepRequest.DESCRIPTOR.name)) from error
-    return request, request.rows or leading_rows or b""
-
-
-def _decode_steps(rows: bytes, payload: bytes) -> StepRecord:
-    try:
-        record = decode_steps(rows, payload)
-    except StepsDecodeError as error:
-        raise CallFailed(invalid(Reason.STEPS_UNREADABLE, str(error), field="steps")) from error
-    if not 1 <= len(record.steps) <= STEPS_MAX:
-        message = f"a call carries 1 to {STEPS_MAX} steps, not {len(record.steps)}; split it"
-        raise CallFailed(invalid(Reason.BATCH_TOO_LARGE if len(record.steps) else Reason.BATCH_EMPTY, message))
-    return record
+        identity = self._replica.identity
+        if request.cluster_id != identity.config.cluster_id:
+            message = f"this request is for cluster {request.cluster_id}, but this node belongs to another cluster"
+            raise CallFailed(_wrong_destination_fault(message))
+        if request.group != identity.group:
+            message = f"this node serves group {identity.group}, not group {request.group}"
+            raise CallFailed(_wrong_destination_fault(message))
 
 
 def _wrong_destination_fault(message: str) -> Fault:

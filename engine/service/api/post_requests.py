@@ -1,6 +1,7 @@
 """Posts a batch: reads the request, validates its items, logs the valid ones, and returns the results in order."""
 
 from collections.abc import Callable
+from functools import partial
 from typing import TypeAlias
 
 import msgspec
@@ -8,10 +9,11 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.batch_io import NO_POSITION
-from engine.core.batch_routing import are_unflagged_posts
+from engine.core.feature_scan import scan_transfers
+from engine.core.formats import versions
 from engine.core.formats.records import Words, find_adjustments
-from engine.core.variable_legs import find_variable_legs, has_variable_leg
-from engine.core.velocity_limits import find_exempt_rows, has_exempt_row
+from engine.core.variable_legs import find_variable_legs
+from engine.core.velocity_limits import find_exempt_rows
 from engine.replication.interface import LEVEL_7
 from engine.rpc.batch import Batch, read_batch
 from engine.rpc.checks import find_item_faults, refuse_commands, spread_over_chains
@@ -36,9 +38,11 @@ from engine.service.api.callers import (
     peer_address,
     truncate_identity,
 )
+from engine.service.api.lookups import is_probably_stored, run_lookup
 from engine.service.reading.moved_amounts import read_moved_amounts
 from engine.service.replica import Replica
 from engine.service.writing.submission import Caller, Priority, Submission, words_of_results
+from engine.storage.stored_outcomes import read_stored_results
 
 CountResults: TypeAlias = Callable[[Results, list[Fault]], None]
 """Callback that records a batch's results and faults in the metrics."""
@@ -125,7 +129,9 @@ async def _serialize_response(
         count(response.results, response.faults)
     batch, moved = request.batch, None
     is_open = mask_open_amounts(batch.words)
-    if not batch.is_packed or (is_open is not None and reports_amounts(request.sender, replica)):
+    if not batch.is_packed or (
+        is_open is not None and (request.caller.never_waits or reports_amounts(request.sender, replica))
+    ):
         moved = await read_moved_amounts(replica, batch.words, response.results, is_open, deadline_s)
     return serialize_post_response(response, moved, is_packed=batch.is_packed)
 
@@ -136,11 +142,11 @@ def reports_amounts(sender: RequestMetadata, replica: Replica) -> bool:
 
 
 _GATED_FEATURES = (
-    ("LIMIT_EXEMPT", LEVEL_7, has_exempt_row, find_exempt_rows),
-    ("balancing legs and reservations", LEVEL_7, has_variable_leg, find_variable_legs),
-    ("ADJUST", LEVEL_7, lambda rows: find_adjustments(rows).any(), find_adjustments),
+    ("LIMIT_EXEMPT", LEVEL_7, versions.LIMIT_EXEMPT, find_exempt_rows),
+    ("balancing legs and reservations", LEVEL_7, versions.VARIABLE_LEG, find_variable_legs),
+    ("ADJUST", LEVEL_7, versions.ADJUSTMENT, find_adjustments),
 )
-"""The transfers that get a fault until every replica supports them: a name, a format level, a test and a row mask."""
+"""The transfers that get a fault until every replica supports them: a name, a format level, a bit and a row mask."""
 
 
 async def post(
@@ -151,9 +157,9 @@ async def post(
     `faults` lists the items that failed decoding. `texts` holds the descriptions and text references that the rows
     refer to. Raises `CallFailed` if the batch was not admitted or no item got a result.
     """
-    all_faults = find_item_faults(rows, faults)
-    for feature, format_level, is_used, find_rows in () if are_unflagged_posts(rows) else _GATED_FEATURES:
-        if not is_used(rows) or not (version_fault := replica.gate.find_fault(feature, format_level)):
+    all_faults, features = find_item_faults(rows, faults), scan_transfers(rows)
+    for feature, format_level, feature_bit, find_rows in _GATED_FEATURES if features else ():
+        if not features & feature_bit or not (version_fault := replica.gate.find_fault(feature, format_level)):
             continue
         items = np.flatnonzero(spread_over_chains(rows, find_rows(rows))).tolist()
         all_faults = sorted(
@@ -164,6 +170,12 @@ async def post(
         )
     if all_faults:
         return await _post_valid(replica, rows, all_faults, caller, deadline_s, texts)
+    if caller.never_waits and is_probably_stored(replica, rows[-1:]):
+        read = partial(read_stored_results, replica.machine, rows)
+        results = await run_lookup(replica, read, len(rows), caller, deadline_s, is_linearizable=False)
+        if results is not None:
+            replica.note_duplicates(len(rows))
+            return BatchResponse(results, [], ((replica.identity.group, replica.machine.applied_index),))
     return _build_response(replica, await replica.post(rows, caller, deadline_s, texts))
 
 
@@ -184,19 +196,18 @@ async def _post_valid(
     items = np.flatnonzero(is_valid)
     if not len(items):
         return BatchResponse(empty_results(len(rows)), faults, ())
-    submission = await replica.post(np.ascontiguousarray(rows[items]), caller, deadline_s, texts)
+    submission = await replica.post(np.ascontiguousarray(rows[items]), caller.select_rows(is_valid), deadline_s, texts)
     return _merge_results(replica, items, len(rows), faults, submission)
 
 
 def _raise_if_all_missing(submission: Submission) -> None:
     """Fail the whole call if every item of the batch has the same fault, instead of repeating that fault per item.
 
-    This does not apply to a batch that several callers share.
+    This does not apply to a batch that several callers share, unless it is part of a combined request.
     """
-    if (
-        submission.caller.is_shared
-        or sum(missing_range.rows for missing_range in submission.missing) < submission.count
-    ):
+    if (submission.caller.is_shared and not submission.caller.never_waits) or sum(
+        missing_range.rows for missing_range in submission.missing
+    ) < submission.count:
         return
     if len({missing_range.fault for missing_range in submission.missing}) == 1:
         raise CallFailed(submission.missing[0].fault)

@@ -2,6 +2,7 @@
 
 The recall runs in the background, because a request carries the steps of many callers, which must not wait for a slow
 group. If it takes longer than `STEP_WAIT_S_MAX`, the step is reported as in doubt, and its retry collects the response.
+A combined request does not wait at all.
 
 A chain can use one account in several buckets. No mark is true for such a chain, because its legs in the other groups
 change what it has. The recall then only gathers money, and the final response is SHORT if that is not enough
@@ -15,15 +16,17 @@ from typing import Any, Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
+from msgspec.structs import replace
 
 from engine.core.cross_group.states import Step
-from engine.core.cross_group.step_record import StepRecord, measured_step_mask, select_steps
+from engine.core.cross_group.step_record import StepRecord, measured_step_mask
 from engine.core.cross_group.step_responses import (
     IN_DOUBT,
     SHORT,
     StepResponses,
     blank_step_responses,
     join_step_responses,
+    merge_responses,
     split_step_responses,
 )
 from engine.core.split.buckets import is_share_id
@@ -33,9 +36,8 @@ from engine.service.recall.recalls import EXTENSION_S
 from engine.service.recall.waits import RecallWait
 from engine.service.replica import Replica
 from engine.service.writing.in_doubt import accounts_in_doubt, build_step_keys
-from engine.service.writing.step_queue import StepSubmission, slice_steps
+from engine.service.writing.step_queue import StepSubmission, select_callers_steps, slice_steps
 from engine.service.writing.submission import Caller
-from engine.storage.cross_group.stored_responses import merge_responses
 
 Mask = npt.NDArray[np.bool_]
 
@@ -109,9 +111,11 @@ async def recall_steps(
             indexes_by_spread.setdefault(_list_spread_accounts(replica, record, index), []).append(index)
     futures = [pending_steps[key] for key in keys]
     for spread_accounts, indexes in indexes_by_spread.items():
-        own_steps = select_steps(record, np.isin(np.arange(len(keys)), indexes))
-        _RecalledSteps(replica, own_steps, caller, spread_accounts).start(deadline_s + EXTENSION_S)
-    await asyncio.wait(futures, timeout=max(0.0, min(STEP_WAIT_S_MAX, (deadline_s - loop.time()) / 2)))
+        own_steps, own_caller = select_callers_steps(record, caller, np.isin(np.arange(len(keys)), indexes))
+        own_caller = replace(own_caller, never_waits=False)
+        _RecalledSteps(replica, own_steps, own_caller, spread_accounts).start(deadline_s + EXTENSION_S)
+    if not caller.never_waits:
+        await asyncio.wait(futures, timeout=max(0.0, min(STEP_WAIT_S_MAX, (deadline_s - loop.time()) / 2)))
     for key, future in zip(keys, futures, strict=True):
         if future.done():
             _forget(replica, key, future)
@@ -189,8 +193,8 @@ class _RecalledSteps:
         underfunded = build_provisional_responses(len(is_logged), SHORT)
         if not is_logged.any():
             return StepBatchResult(underfunded, 0)
-        record = select_steps(self._record, is_logged)
-        submission = StepSubmission(record, self._caller, deadline_s, asyncio.get_running_loop())
+        record, caller = select_callers_steps(self._record, self._caller, is_logged)
+        submission = StepSubmission(record, caller, deadline_s, asyncio.get_running_loop())
         submission.marks = marks
         await self._replica.submit_steps(submission)
         responses = submission.joined_responses()
@@ -207,7 +211,7 @@ class _RecalledSteps:
         for key, response, is_step_open in zip(build_step_keys(self._record), responses, is_open, strict=True):
             if not is_step_open:
                 self._resolve(key, StepBatchResult(response, outcomes.log_index))
-        self._record = select_steps(self._record, is_open)
+        self._record, self._caller = select_callers_steps(self._record, self._caller, is_open)
 
     def _finish(self, error: CallFailed | None) -> None:
         """Give the remaining steps the error, or else report them as underfunded."""

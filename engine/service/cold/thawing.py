@@ -5,11 +5,9 @@ import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from itertools import compress
 from typing import Any, Final
 
 import numpy as np
-from msgspec.structs import replace
 
 from engine.core.formats.records import Words, as_words
 from engine.replication.interface import ReplicatedLog, Role
@@ -20,7 +18,7 @@ from engine.service.background_tasks import start_shared_task
 from engine.service.cold.fetching import fetch_chunks, require_bounded_size
 from engine.service.writing.applier import Applier
 from engine.service.writing.batcher import AnyStepSubmission, Batcher
-from engine.service.writing.submission import Caller, Submission
+from engine.service.writing.submission import Caller, MustWait, Submission
 from engine.storage.cold.cold_storage import PARALLEL_CHUNKS, ColdStorage
 from engine.storage.cold.moves import repack_chunk
 from engine.storage.cold.needs import Request, SingleTransferCheck, find_chunks_to_thaw, mask_cold_rows
@@ -76,7 +74,7 @@ class ThawingBatcher(Batcher):
         with self._track_request() as token:
             wait_s = 0.0 if caller.is_merged else SHARED_WAIT_S_MAX if caller.is_shared else math.inf
             try:
-                await self._thaw_for(token, rows, deadline_s, wait_s)
+                await self._thaw_for(token, rows, caller, deadline_s, wait_s)
             except CallFailed as error:
                 if caller.is_merged:  # This makes the router send each call in a request of its own.
                     raise CallFailed(error.fault._replace(logged=Logged.NO)) from error
@@ -95,7 +93,7 @@ class ThawingBatcher(Batcher):
         submission = Submission(rows, caller, future, first_seen_ns=now_ns, arrived_s=now_s, deadline_s=deadline_s)
         submission.fail_rows(np.flatnonzero(is_cold), fault)
         if len(hot_rows := np.flatnonzero(~is_cold)):
-            caller = replace(caller, row_identities=tuple(compress(caller.row_identities, ~is_cold)))
+            caller = caller.select_rows(~is_cold)
             submission.merge_retry(hot_rows, await super().post(rows[hot_rows], caller, deadline_s, texts))
         return submission
 
@@ -109,7 +107,7 @@ class ThawingBatcher(Batcher):
             else submission.record
         )
         with self._track_request() as token:
-            await self._thaw_for(token, request, submission.deadline_s, SHARED_WAIT_S_MAX)
+            await self._thaw_for(token, request, submission.caller, submission.deadline_s, SHARED_WAIT_S_MAX)
             return await super().step(submission)
 
     def may_need_thaw(self, row: bytes) -> bool:
@@ -155,7 +153,9 @@ class ThawingBatcher(Batcher):
         finally:
             del self._requests[token]
 
-    async def _thaw_for(self, token: object, request: Request, deadline_s: float, wait_s_max: float) -> None:
+    async def _thaw_for(
+        self, token: object, request: Request, caller: Caller, deadline_s: float, wait_s_max: float
+    ) -> None:
         catalog = self._machine.store.cold
         if not catalog.state.end.position:
             return
@@ -164,6 +164,8 @@ class ThawingBatcher(Batcher):
         is_small = len(request if isinstance(request, np.ndarray) else request.rows) <= INLINE_ROWS_MAX
         is_short = is_small and catalog.saved_state.end == catalog.state.end  # Otherwise the check saves the store.
         while chunks := await self._run_check(check, deadline_s, is_short=is_short):
+            if caller.never_waits:
+                raise MustWait
             await self._wait_for_thaws(chunks, min(deadline_s - self._loop.time(), wait_s_max))
         if (fault := self._requests[token]) is not None:
             raise CallFailed(fault)

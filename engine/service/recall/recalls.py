@@ -56,8 +56,6 @@ class Recalls:
 
     def __init__(self, replica: "Replica", buckets: BucketScanner) -> None:
         self._replica, self.buckets, self.turns = replica, buckets, Turns()
-        replica.batcher.uses_bucket_rules = lambda: buckets.has_buckets and self.allows_marks()
-        replica.batcher.steps.gate = replica.gate
         self.rounds: Rounds | None = None
         self.pending_steps = dict[bytes, asyncio.Future[Any]]()
         """The responses that recalls owe to two-phase commit steps (`engine.service.api.underfunded_steps`)."""
@@ -96,6 +94,11 @@ class Recalls:
     def is_taking_over(self) -> bool:
         """Whether this replica has become the leader, and has not yet read the debts of the other groups."""
         return self._checked_leadership != self._replica.leader_changes and self._replica.is_leader
+
+    def may_delay(self, use: BucketUse) -> bool:
+        """Return whether `wait_for_buckets` or `pay_forced_debts` could make a call wait for other groups."""
+        is_delayed = use.is_forced | use.is_bucket & use.select(self.turns.seals.accounts)
+        return bool(is_delayed.any() or (self.is_taking_over and use.is_spending.any()))
 
     async def wait_for_buckets(self, use: BucketUse, deadline_s: float) -> None:
         """Delay a call while its buckets are sealed, and delay spending while this leader is taking over."""

@@ -2,7 +2,8 @@
 
 Requests that arrive in one event loop iteration share a record. An idle batcher proposes a record immediately. While
 records are in flight, a record less than half full waits for one to complete, so load makes records fuller rather than
-more numerous. A bulk backlog makes them up to four times as large.
+more numerous. A bulk backlog makes them up to four times as large. Small records overlap only if they wait for the
+network or the disk (`pipeline_pacer`).
 
 Steps of open cross-group transactions go before new transfers, because they release reserved money. Use this module
 only on the event loop.
@@ -12,8 +13,7 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Callable, Iterable
-from functools import partial
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from engine import short_path
 from engine.config import LimitsConfig
@@ -26,15 +26,16 @@ from engine.replication.interface import NotProposed, ReplicatedLog
 from engine.rpc.deadlines import DeadlineWatch
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, invalid, overloaded, stale_placement, unavailable
 from engine.rpc.texts import NO_TEXTS, Texts
-from engine.service.writing.claim_queue import ClaimQueue
+from engine.service.writing.claim_queue import ClaimQueue, ClaimSubmission
 from engine.service.writing.clock import TimestampSource
 from engine.service.writing.map_budget import MapBudget
+from engine.service.writing.marked_queue import MarkedQueue, MarkedSubmission
+from engine.service.writing.request_queue import QueueContext, RequestQueue
 from engine.service.writing.run_queue import RunQueue, RunSubmission
-from engine.service.writing.step_queue import SingleStepSubmission, StepQueue, StepSubmission
+from engine.service.writing.step_queue import StepQueue, StepSubmission
 from engine.service.writing.submission import (
     RECORD_WAIT_S_MAX,
     Caller,
-    DuplicateTally,
     Proposal,
     ProposalTracker,
     RecordResults,
@@ -48,7 +49,7 @@ from engine.service.writing.transfer_queue import TransferQueue
 
 LOG: Final = logging.getLogger(__name__)
 
-AnyStepSubmission = TypeVar("AnyStepSubmission", StepSubmission, RunSubmission)
+AnyStepSubmission = TypeVar("AnyStepSubmission", StepSubmission, RunSubmission, MarkedSubmission)
 
 _RESULT_BYTES: Final = RESULT_DTYPE.itemsize
 APPLY_CHECK_RETRY_S: Final = 0.1
@@ -77,32 +78,26 @@ class Batcher:
         """
         self._on_fatal_error = failed
         self._limits, self._clock_ns, self._loop, self._address_of = limits, clock_ns, loop, address_of
-        self._proposals = ProposalTracker(log, loop, self._pump_soon)
-        self.duplicates = DuplicateTally()
-        self.uses_bucket_rules: Callable[[], bool] = lambda: False
-        """Callback that decides whether the next log record may have format version 9."""
-        self.steps = StepQueue(
-            limits, clock_ns=clock_ns, loop=loop, duplicates=self.duplicates, uses_bucket_rules=self._uses_bucket_rules
+        context = self.context = QueueContext(limits, clock_ns, loop, self._pump_soon)
+        self.duplicates, self._pacer = context.duplicates, context.pacer
+        self._proposals = ProposalTracker(log, loop, self._pump_soon, context.pacer.record_commit)
+        self.steps, self.runs, self._marked = StepQueue(context), RunQueue(context), MarkedQueue(context)
+        self._claims, self._transfers = ClaimQueue(context), TransferQueue(context, self._keeps_order)
+        self._queues: tuple[RequestQueue[Any, Any], ...] = (
+            self._marked,
+            self.steps,
+            self.runs,
+            self._claims,
+            self._transfers,
         )
-        self.runs = RunQueue(limits, clock_ns=clock_ns, loop=loop, duplicates=self.duplicates)
-        self._transfers = TransferQueue(
-            limits,
-            clock_ns=clock_ns,
-            loop=loop,
-            duplicates=self.duplicates,
-            wake=self._pump_soon,
-            keeps_order=self._keeps_order,
-            uses_bucket_rules=self._uses_bucket_rules,
-        )
+        """The queues, in the order in which their records are proposed."""
         self._deadlines = DeadlineWatch(loop, self._transfers.expire)
-        self._step_deadlines = DeadlineWatch[SingleStepSubmission](loop, SingleStepSubmission.expire)
         self.needs_ordered_record: Callable[[bool], bool] = lambda _: False
         """Callback that decides whether the next log record must process each call's transfers strictly in order.
 
         Its argument says whether any two-phase commit steps are proposed but not yet applied.
         """
         self._texts = TextQueue(clock_ns)
-        self._claims = ClaimQueue(clock_ns)
         self.map_budget = MapBudget(limits.store_map_bytes_max)
         self._ready_proposals: deque[Proposal] = deque()
         """Log records that are built and wait to be proposed.
@@ -133,12 +128,12 @@ class Batcher:
     @property
     def waiting_rows(self) -> int:
         """The number of transfer rows waiting to be logged."""
-        return self._transfers.waiting_rows
+        return self._transfers.waiting_bytes // RECORD_BYTES
 
     @property
     def refused_rows(self) -> int:
         """The number of transfer rows refused at admission since the process started."""
-        return self._transfers.refused_rows
+        return self._transfers.refused_bytes // RECORD_BYTES
 
     @property
     def queue_age_s(self) -> float:
@@ -159,7 +154,9 @@ class Batcher:
         if ends_in_open_chain(rows):  # The log record would link the last row to the next caller's first row.
             raise CallFailed(_CHAIN_OPEN)
         size_bytes = self._admit_rows(rows.nbytes, caller, texts)
-        submission = self._transfers.admit(rows, caller, deadline_s)
+        now_ns, now_s, future = self._clock_ns(), self._loop.time(), self._loop.create_future()
+        submission = Submission(rows, caller, future, first_seen_ns=now_ns, arrived_s=now_s, deadline_s=deadline_s)
+        self._transfers.admit(submission)
         self._pump_soon()
         self._deadlines.add(submission)
         self.map_budget.begin(size_bytes)
@@ -171,7 +168,7 @@ class Batcher:
             self.map_budget.finish(size_bytes)
 
     def may_need_thaw(self, row: bytes) -> bool:
-        """Return whether a transfer may need cold history, which rules out `post_single` and `step_single`."""
+        """Return whether a transfer may need cold history, which rules out `post_single`."""
         return False
 
     def post_single(self, submission: SingleSubmission, texts: Texts) -> None:
@@ -185,7 +182,7 @@ class Batcher:
         is_alone = not texts and self.is_idle and short_path.is_taken()
         proposal = self._transfers.build_single_record(submission) if is_alone else None
         if proposal is None:
-            self._transfers.enqueue(submission)
+            self._transfers.admit(submission)
             self._pump_soon()
         else:
             self._propose_at_once(proposal)
@@ -216,14 +213,16 @@ class Batcher:
         self.map_budget.finish(submission.size_bytes)
 
     async def step(self, submission: AnyStepSubmission) -> AnyStepSubmission:
-        """Log and apply two-phase commit steps, and return after each has a response. Raises `CallFailed` if any step
-        has none.
+        """Log and apply steps, runs or marked transfers, and return after all have responses. Raises `CallFailed`.
 
         With a nearly full disk, steps that reserve money are refused and all other steps are accepted.
         """
         size_bytes = self._admit_steps(submission)
+        submission.first_seen_ns = self._clock_ns()
         if isinstance(submission, RunSubmission):
             self.runs.admit(submission)
+        elif isinstance(submission, MarkedSubmission):
+            self._marked.admit(submission)
         else:
             self.steps.admit(submission)
         self._pump_soon()
@@ -234,20 +233,8 @@ class Batcher:
         finally:
             self.map_budget.finish(size_bytes)
 
-    def step_single(self, submission: SingleStepSubmission) -> None:
-        """Do the work of `step` for a single step, which is proposed before this method returns.
-
-        `is_idle` must be true. Raises `CallFailed` if the step is not admitted.
-        """
-        size_bytes = self._admit_steps(submission)
-        self._propose_at_once(self.steps.build_single_record(submission))
-        if not submission.has_ended():
-            submission.on_release = partial(self._release_step, size_bytes)
-            self._step_deadlines.add(submission)
-            self.map_budget.begin(size_bytes)
-
-    def _admit_steps(self, submission: StepSubmission | RunSubmission) -> int:
-        """Raise `CallFailed` unless this leader accepts the steps, and return their size in bytes."""
+    def _admit_steps(self, submission: AnyStepSubmission) -> int:
+        """Raise `CallFailed` unless this leader accepts the steps. Queue their texts, and return the size of both."""
         if submission.caller.epoch is None and self._is_replacing_placement:
             raise CallFailed(_PLACEMENT_CHANGING_FAULT)
         self._require_current_placement(submission.caller)
@@ -255,13 +242,13 @@ class Batcher:
             submission.starts_transaction or self.refusal.reason != Reason.DISK_NEARLY_FULL
         ):
             raise CallFailed(self.refusal)
+        texts = submission.caller.texts
+        size_bytes = submission.queued_bytes + (_text_bytes(texts) if texts else 0)
         if submission.starts_transaction:
-            self.map_budget.require_room(submission.queued_bytes)
-        return submission.queued_bytes
-
-    def _release_step(self, size_bytes: int, submission: SingleStepSubmission) -> None:
-        self._step_deadlines.discard(submission)
-        self.map_budget.finish(size_bytes)
+            self.map_budget.require_room(size_bytes)
+        if texts:
+            self._texts.put(texts)
+        return size_bytes
 
     async def log_claims(self, claims: bytes, caller: Caller) -> bytes:
         """Log and apply encoded id claims, and return their conflicts, one byte each. Raises `CallFailed`."""
@@ -269,11 +256,13 @@ class Batcher:
             raise CallFailed(self.refusal)
         self._require_current_placement(caller)
         self.map_budget.require_room(len(claims))
-        conflicts = self._claims.admit(claims)
+        submission = ClaimSubmission(claims, self._loop)
+        self._claims.admit(submission)
         self._pump_soon()
         self.map_budget.begin(len(claims))
         try:
-            return await conflicts
+            await submission.done
+            return submission.conflicts
         finally:
             self.map_budget.finish(len(claims))
 
@@ -342,6 +331,10 @@ class Batcher:
         """
         if self._is_replacing_placement or (caller.epoch is not None and caller.epoch < self.placement_epoch()):
             raise CallFailed(stale_placement(_MOVING_MESSAGE))
+
+    def has_applied_texts(self, texts: Texts) -> bool:
+        """Return whether `texts` are known to be stored, so that `log_texts` would have nothing to do."""
+        return self._texts.has_applied(texts)
 
     async def log_texts(self, texts: Texts, *, frees: bool) -> None:
         """Log the descriptions and text references of transfers, and wait until they are applied. Raises `CallFailed`.
@@ -422,10 +415,8 @@ class Batcher:
         for proposal in held_proposals:
             proposal.on_failure(fault)
         self._texts.fail_queued(fault)
-        self.steps.fail_queued(fault)
-        self.runs.fail_queued(fault)
-        self._claims.fail_queued(fault)
-        self._transfers.fail_queued(fault)
+        for queue in self._queues:
+            queue.fail_queued(fault)
 
     def fail_overdue(self, wait_s: float = RECORD_WAIT_S_MAX) -> None:
         """Fail in-flight records that have had no result for `wait_s` seconds, which frees their capacity."""
@@ -443,14 +434,10 @@ class Batcher:
     # Moving requests from the queues into the log.
 
     def _has_queued_work(self) -> bool:
-        return bool(
-            self._ready_proposals
-            or self._transfers.has_pending
-            or self.steps.has_pending
-            or self.runs.has_pending
-            or self._claims.has_pending
-            or self._texts.needs_flush
-        )
+        for queue in self._queues:
+            if queue.has_pending:
+                return True
+        return bool(self._ready_proposals) or self._texts.needs_flush
 
     def _pump_soon(self) -> None:
         if not self._pump_due:
@@ -458,19 +445,24 @@ class Batcher:
             self._loop.call_soon(self._pump)
 
     def _pump(self) -> None:
-        self._pump_due, self._may_have_queued_work = False, True
+        """Propose every record that is due. The log writes and sends the records of one call together."""
+        self._pump_due, self._may_have_queued_work = False, self._has_queued_work()
+        if not self._may_have_queued_work:
+            return
+        records_before = self._proposals.records
+        self._pacer.begin_turn()
         try:
-            while self._proposals.records < self._limits.log_records_in_flight_max:
-                proposal = self._next_record()
-                self._may_have_queued_work = self._has_queued_work()
-                if proposal is None:
-                    return
-                is_last = not self._may_have_queued_work
-                if not self._try_propose(proposal, at_once=is_last and not self._proposals.records) or is_last:
-                    self._may_have_queued_work = bool(self._ready_proposals)
-                    return
+            self._propose_due_records()
         except Exception as error:
             self._stop_on_error(error)
+        self._pacer.end_turn(self._proposals.records - records_before, has_queued_work=self._may_have_queued_work)
+
+    def _propose_due_records(self) -> None:
+        while self._proposals.records < self._limits.log_records_in_flight_max and (proposal := self._next_record()):
+            is_last = not self._has_queued_work()
+            if not self._try_propose(proposal, at_once=is_last and not self._proposals.records) or is_last:
+                self._may_have_queued_work = bool(self._ready_proposals)
+                return
 
     def _stop_on_error(self, error: Exception) -> None:
         """End the process after an internal error, so that another replica replaces this broken leader."""
@@ -482,23 +474,17 @@ class Batcher:
     def _next_record(self) -> Proposal | None:
         """Return the next log record to propose: one that is already built and waiting, or else a new one.
 
-        Descriptions and text references go first, then two-phase commit steps, runs, id claims and transfers.
+        Descriptions and text references go first. Runs of open transactions overtake new steps.
         """
         if not self._ready_proposals:
-            proposal = (
-                self.steps.next_record()
-                or self.runs.next_record()
-                or self._claims.next_record()
-                or self._transfers.next_record()
-            )
+            proposal = self.runs.next_record() if self.runs.has_urgent and not self.steps.has_urgent else None
+            for queue in self._queues:
+                proposal = proposal or queue.next_record()
             if self._texts.has_pending and (proposal is not None or self._texts.needs_flush):
                 self._ready_proposals.extend(self._texts.take_records())
             if proposal is not None:
                 self._ready_proposals.append(proposal)
         return self._ready_proposals.popleft() if self._ready_proposals else None
-
-    def _uses_bucket_rules(self) -> bool:
-        return self.uses_bucket_rules()
 
     def _keeps_order(self) -> bool:
         return self.needs_ordered_record(self.steps.are_in_flight or self.runs.are_in_flight)

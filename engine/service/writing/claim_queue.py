@@ -1,96 +1,60 @@
-"""Queues the id claims of many requests (`engine.core.id_claims`), and packs them into shared log records.
-
-Use this module only on the event loop.
-"""
+"""Queues the id claims of many requests (`engine.core.id_claims`), and packs them into shared log records."""
 
 import asyncio
-from collections import deque
-from collections.abc import Callable
-from functools import partial
-from typing import Final, NamedTuple, cast
+import math
+from typing import Final, cast
 
-from engine.core.formats.log_record import RULES_13, RecordKind, encode_log_record
+from engine.core.formats.log_record import CLAIMS_VERSION, RecordKind, encode_log_record
 from engine.core.id_claims import CLAIM_BYTES, ClaimResults
-from engine.rpc.faults import CallFailed, Fault, overloaded
-from engine.service.writing.submission import Proposal, Results, should_propose_now
+from engine.rpc.faults import Fault
+from engine.service.writing.request_queue import QueueContext, RequestQueue
+from engine.service.writing.submission import QueuedRequest, Results
 
 RECORD_BYTES_TARGET: Final = 256 << 10
 WAITING_BYTES_MAX: Final = 16 << 20
 
 
-class _ClaimRequest(NamedTuple):
-    claims: bytes
-    conflicts: "asyncio.Future[bytes]"
+class ClaimSubmission(QueuedRequest):
+    """The encoded claims of one request. Its caller enforces the deadline, by cancelling `done`."""
 
-
-class ClaimQueue:
-    """The id claims that wait to be logged."""
-
-    def __init__(self, clock_ns: Callable[[], int]) -> None:
-        """Start with an empty queue. `clock_ns` timestamps the records."""
-        self._clock_ns = clock_ns
-        self._waiting = deque[_ClaimRequest]()
-        self._waiting_bytes = self._records_in_flight = 0
+    def __init__(self, claims: bytes, loop: asyncio.AbstractEventLoop) -> None:
+        self.claims, self.done, self.deadline_s = claims, loop.create_future(), math.inf
+        self.conflicts = b""
+        """One byte per claim, after the claims were applied."""
 
     @property
-    def has_pending(self) -> bool:
-        """Whether any claim is queued."""
-        return bool(self._waiting)
+    def queued_bytes(self) -> int:
+        """The size of the claims."""
+        return len(self.claims)
 
-    def admit(self, claims: bytes) -> "asyncio.Future[bytes]":
-        """Queue encoded claims, and return a future for their conflicts, one byte each.
 
-        Raises `CallFailed` (RESOURCE_EXHAUSTED) if the queue is full.
-        """
-        if self._waiting_bytes + len(claims) > WAITING_BYTES_MAX:
-            raise CallFailed(overloaded(f"{self._waiting_bytes} bytes of id claims wait to be logged; retry later"))
-        self._waiting.append(_ClaimRequest(claims, asyncio.get_running_loop().create_future()))
-        self._waiting_bytes += len(claims)
-        return self._waiting[-1].conflicts
+class ClaimQueue(RequestQueue[ClaimSubmission, ClaimSubmission]):
+    """The id claims that wait to be logged. Use it only on the event loop."""
 
-    def next_record(self) -> Proposal | None:
-        """Return the next record of claims, or None if it should wait for more claims."""
-        if not self._waiting or not should_propose_now(
-            self._records_in_flight, self._waiting_bytes, RECORD_BYTES_TARGET
-        ):
-            return None
-        requests, size = list[_ClaimRequest](), 0
-        while self._waiting and size < RECORD_BYTES_TARGET:
-            request = self._waiting.popleft()
-            self._waiting_bytes -= len(request.claims)
-            if not request.conflicts.done():  # Otherwise its deadline has passed.
-                requests.append(request)
-                size += len(request.claims)
-        if not requests:
-            return None
-        payload = b"".join(request.claims for request in requests)
-        record = encode_log_record(
-            RecordKind.CLAIMS, b"", timestamp_ns=self._clock_ns(), callers=[], extra=payload, version=RULES_13
+    contents = "id claims"
+
+    def __init__(self, context: QueueContext) -> None:
+        super().__init__(context, bytes_max=WAITING_BYTES_MAX, bytes_target=RECORD_BYTES_TARGET)
+
+    def _fill(self) -> list[ClaimSubmission]:
+        submissions, size_bytes = list[ClaimSubmission](), 0
+        while size_bytes < RECORD_BYTES_TARGET and (submission := self._peek_next()):
+            submissions.append(self._pop_next())
+            size_bytes += submission.queued_bytes
+        return submissions
+
+    def _encode(self, parts: list[ClaimSubmission]) -> bytes:
+        payload, now_ns = b"".join(submission.claims for submission in parts), self._context.clock_ns()
+        return encode_log_record(
+            RecordKind.CLAIMS, b"", timestamp_ns=now_ns, callers=[], extra=payload, version=CLAIMS_VERSION
         )
-        self._records_in_flight += 1
-        return Proposal(record, partial(self._on_applied, requests), partial(self._on_lost, requests))
 
-    def fail_queued(self, fault: Fault) -> None:
-        """Fail all claims that are not yet in a record with `fault`."""
-        requests, self._waiting_bytes = list(self._waiting), 0
-        self._waiting.clear()
-        _fail(requests, fault)
-
-    def _on_applied(self, requests: list[_ClaimRequest], _: int, results: "Results | bytes") -> None:
-        self._records_in_flight -= 1
+    def _store_results(self, parts: list[ClaimSubmission], log_index: int, results: "Results | bytes") -> None:
         conflicts, start = cast(ClaimResults, results).conflicts, 0
-        for request in requests:
-            end = start + len(request.claims) // CLAIM_BYTES
-            if not request.conflicts.done():
-                request.conflicts.set_result(conflicts[start:end].tobytes())
-            start = end
+        for submission in parts:
+            end = start + len(submission.claims) // CLAIM_BYTES
+            submission.conflicts, start = conflicts[start:end].tobytes(), end
+            submission.complete()
 
-    def _on_lost(self, requests: list[_ClaimRequest], fault: Fault) -> None:
-        self._records_in_flight -= 1
-        _fail(requests, fault)
-
-
-def _fail(requests: list[_ClaimRequest], fault: Fault) -> None:
-    for request in requests:
-        if not request.conflicts.done():
-            request.conflicts.set_exception(CallFailed(fault))
+    def _fail_part(self, part: ClaimSubmission, fault: Fault) -> None:
+        part.fail(fault)

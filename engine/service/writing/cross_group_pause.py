@@ -22,6 +22,7 @@ from engine.rpc.faults import CallFailed, Reason, overloaded, stale_placement, u
 from engine.service.writing.applier import Applier
 from engine.service.writing.run_queue import RunSubmission
 from engine.service.writing.step_queue import StepSubmission
+from engine.service.writing.submission import MustWait
 from engine.storage.state_machine import StateMachine
 
 PAUSE_S_MAX: Final = 3.0
@@ -139,6 +140,8 @@ class CrossGroupPause:
         if submission.caller.epoch is None or not submission.starts_transaction:
             return
         if submission.only_starts_transfers and self._paused_until_s:
+            if submission.caller.never_waits:
+                raise MustWait
             until_s = min(self._paused_until_s, submission.deadline_s)
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(until_s):
@@ -202,7 +205,7 @@ class CrossGroupPause:
                 self._groups - {slot_range.group for slot_range in settings.slots},
             )
         if self._groups_without_slots and np.isin(submission.record.sides, tuple(self._groups_without_slots)).any():
-            raise CallFailed(_NEW_GROUP_UNKNOWN_FAULT)
+            raise MustWait if submission.caller.never_waits else CallFailed(_NEW_GROUP_UNKNOWN_FAULT)
         # Check for resharding first, because `record` decodes a single step into arrays.
         is_resharded = self._machine.book.reshard_view is not None
         if is_resharded and submission.starts_transaction and self._uses_old_placement(submission.record):

@@ -17,7 +17,7 @@ import asyncio
 import hashlib
 from collections.abc import Callable
 from functools import partial
-from typing import Final, NamedTuple, cast
+from typing import Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -37,8 +37,7 @@ from engine.service.recall.waits import RecallWait
 from engine.service.writing.applier import Applier
 from engine.service.writing.batcher import Batcher
 from engine.service.writing.marked_queue import MarkedSubmission
-from engine.service.writing.step_queue import StepSubmission
-from engine.service.writing.submission import Caller, Submission
+from engine.service.writing.submission import Caller, MustWait, Submission
 from engine.service.writing.transaction_waiters import TransactionWaiter
 from engine.storage.cross_group.open_transactions import OpenReferences
 from engine.storage.state_machine import StateMachine
@@ -123,11 +122,13 @@ class InDoubtResolver:
     async def post_on_buckets(self, rows: Words, caller: Caller, deadline_s: float, texts: Texts) -> Submission:
         """Log and resolve a call for which `Recalls.needs_attention` is true. Raises `CallFailed`."""
         recalls, use = self._recalls, self._recalls.classify(rows)
+        if caller.never_waits and recalls.may_delay(use):
+            raise MustWait
         await recalls.wait_for_buckets(use, deadline_s)
         is_indebted, needs_mark_rules = recalls.find_indebted_sides(use).any(), use.needs_mark_rules.any()
         if needs_mark_rules and not recalls.allows_marks():
             raise CallFailed(UPGRADE_FAULT)
-        if texts and (is_indebted or needs_mark_rules):
+        if texts and not caller.texts and (is_indebted or needs_mark_rules):
             await self._batcher.log_texts(texts, frees=False)
         async with recalls.pause_for_freezes(use, deadline_s):
             if is_indebted or needs_mark_rules:
@@ -244,7 +245,7 @@ class InDoubtResolver:
         if recalls.turns.debts and recalls.find_indebted_sides(recalls.classify(rows), marks).any():
             submission.results["flags"] = ResultFlag.SHORT
         else:
-            await self._batcher.step(cast(StepSubmission, submission))
+            await self._batcher.step(submission)
         return submission
 
     def _wrap(self, rows: Words, caller: Caller, marks: bytes, deadline_s: float) -> MarkedSubmission:

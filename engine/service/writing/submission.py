@@ -7,6 +7,7 @@ import logging
 from collections import deque
 from collections.abc import Callable, Iterable
 from enum import Enum
+from itertools import compress, groupby
 from typing import Final, NamedTuple, TypeAlias
 
 import msgspec
@@ -19,12 +20,14 @@ from engine.core.cross_group.states import State, Step
 from engine.core.cross_group.step_record import StepRecord
 from engine.core.cross_group.step_responses import ON_RECORD, OTHER_TRANSACTION, StepResponses
 from engine.core.formats.log_record import DUPLICATES, NO_DUPLICATES
-from engine.core.formats.records import LINKED_BIT, Kind, Words, extract_kinds
+from engine.core.formats.log_record import Caller as RecordCaller
+from engine.core.formats.records import LINKED_BIT, RECORD_BYTES, Kind, Words, extract_kinds
 from engine.core.id_claims import ClaimResults
 from engine.core.outcomes import ResultFlag
 from engine.core.runs.results import RunResults
 from engine.replication.interface import IMMEDIATE_RECORD_BYTES_MAX, ReplicatedLog
 from engine.rpc.faults import CallFailed, Fault, Reason, invalid, outcome_unknown
+from engine.rpc.texts import Texts
 
 LOG: Final = logging.getLogger(__name__)
 
@@ -75,7 +78,87 @@ class Caller(msgspec.Struct, frozen=True):
     is_tentative: bool = False
     """Whether a transfer that would be refused is reported as in doubt, so that the router can send it again later."""
     row_identities: tuple[str, ...] = ()
-    """The identity to record for each transfer of a shared batch. It is ignored if only some of them are submitted."""
+    """The identity to record for each row of several callers. It is ignored unless it has one entry per row."""
+    never_waits: bool = False
+    """Whether the batch is part of a combined request, which may wait only for this group's log. See `MustWait`."""
+    texts: Texts = {}
+    """The texts that came with a part of a combined request, which are logged ahead of any of its rows."""
+
+    @property
+    def is_recovery_worker(self) -> bool:
+        """Whether the caller retries steps of open transactions, as a recovery worker always does."""
+        return self.epoch is None and self.attempt > 1
+
+    def select_rows(self, is_selected: npt.NDArray[np.bool_]) -> "Caller":
+        """Return the caller of the rows that a mask selects."""
+        if len(self.row_identities) != len(is_selected):
+            return self
+        return msgspec.structs.replace(self, row_identities=tuple(compress(self.row_identities, is_selected.tolist())))
+
+    def list_ranges(self, first_row: int, row_count: int, total_rows: int) -> list[tuple[str, int]]:
+        """Divide consecutive rows of a batch of `total_rows` by identity, and return each identity and row count."""
+        if len(self.row_identities) != total_rows:
+            return [(self.identity, row_count)]
+        ranges = groupby(self.row_identities[first_row : first_row + row_count])
+        return [(identity, len(list(rows))) for identity, rows in ranges]
+
+
+class MustWait(Exception):
+    """Raised instead of holding a caller that `never_waits`. None of its rows has been logged."""
+
+
+class CallerTable:
+    """Builds the caller table of one log record."""
+
+    def __init__(self) -> None:
+        self.entries: list[RecordCaller] = []
+        self._row_count = 0
+
+    def add(
+        self, caller: Caller, ranges: Iterable[tuple[str, int]], first_seen_ns: int, *, is_in_order: bool = False
+    ) -> None:
+        """Attribute the record's next rows to the identities of `ranges`, as returned by `Caller.list_ranges`."""
+        options = first_seen_ns, caller.attempt, is_in_order, is_in_order and caller.is_tentative
+        for identity, row_count in ranges:
+            if row_count:
+                self.entries.append(RecordCaller(self._row_count, row_count, identity, *options))
+                self._row_count += row_count
+
+
+class QueuedRequest:
+    """The base of every request that waits in a `RequestQueue`. Use it only on the event loop."""
+
+    __slots__ = ("arrived_s", "deadline_s", "done")
+
+    arrived_s: float
+    deadline_s: float
+    """The event loop time after which the request must not be logged."""
+    done: "asyncio.Future[None]"
+    """Resolves after the request has its results, or fails with `CallFailed`."""
+
+    @property
+    def queued_bytes(self) -> int:
+        """The size of the part of the request that is not in a log record yet."""
+        raise NotImplementedError
+
+    @property
+    def is_new_work(self) -> bool:
+        """Whether an overloaded leader may refuse the request, because no open transaction depends on it."""
+        return True
+
+    def has_ended(self) -> bool:
+        """Return whether the caller has received its results or a fault, or has stopped waiting."""
+        return self.done.done()
+
+    def complete(self) -> None:
+        """Wake the caller, unless the request has ended."""
+        if not self.done.done():
+            self.done.set_result(None)
+
+    def fail(self, fault: Fault) -> None:
+        """Fail the request unless it has ended. If it is still queued, it will not be logged."""
+        if not self.done.done():
+            self.done.set_exception(CallFailed(fault))
 
 
 class MissingRows(NamedTuple):
@@ -88,7 +171,7 @@ class MissingRows(NamedTuple):
     fault: Fault
 
 
-class Submission:
+class Submission(QueuedRequest):
     """One call's validated transfers or account commands on their way through the log, and their results.
 
     The rows have shape (n, 16) with n > 0, and are C-contiguous. `done` resolves after each row has an outcome in
@@ -99,11 +182,8 @@ class Submission:
     __slots__ = (
         "_rows",
         "_split_points",
-        "arrived_s",
         "caller",
         "count",
-        "deadline_s",
-        "done",
         "first_seen_ns",
         "in_flight",
         "log_index",
@@ -140,7 +220,12 @@ class Submission:
     @property
     def caller_entries(self) -> int:
         """The most entries that this call needs in the caller table of a log record."""
-        return self.count if len(self.caller.row_identities) == self.count else 1
+        return len(self.caller.list_ranges(0, self.count, self.count)) if self.caller.row_identities else 1
+
+    @property
+    def queued_bytes(self) -> int:
+        """The size of this call's rows that are not in a log record yet."""
+        return (self.count - self.next_row) * RECORD_BYTES
 
     @property
     def waiting_rows(self) -> int:
@@ -195,18 +280,18 @@ class Submission:
         """Return the bytes of `count` rows starting at index `first`, without copying."""
         return self._rows[first : first + count].data.cast("B")
 
-    def fail_unlogged_rows(self, fault: Fault) -> int:
-        """Give a fault to this call's transfers that are not in a log record yet, and return their number."""
-        rows = self.waiting_rows
-        if rows:
+    def fail(self, fault: Fault) -> None:
+        """Give a fault to this call's transfers that are not in a log record yet."""
+        if rows := self.waiting_rows:
             self.missing.append(MissingRows(self.next_row, rows, fault))
             self.next_row = self.count
         self.complete_if_done()
-        return rows
 
-    def has_ended(self) -> bool:
-        """Return whether the caller has received its results or a fault, or has stopped waiting."""
-        return self.done.done()
+    def fail_proposed_rows(self, first: int, count: int, fault: Fault) -> None:
+        """Give a fault to consecutive rows whose log record was lost or was not accepted."""
+        self.missing.append(MissingRows(first, count, fault))
+        self.in_flight -= 1
+        self.complete_if_done()
 
     def abort(self, fault: Fault) -> None:
         """Fail the whole call with `fault`. It must not have ended."""
@@ -329,8 +414,6 @@ def words_of_results(results: npt.NDArray[np.void]) -> Words:
 
 RECORD_WAIT_S_MAX: Final = 60.0
 """Timeout after which a proposed record without a result is reported as having an unknown outcome."""
-SMALL_RECORDS_IN_FLIGHT_MAX: Final = 1
-"""Limit on a queue's in-flight log records, at which the queue proposes only records that are at least half full."""
 OUTCOME_UNKNOWN_MESSAGE: Final = "the outcome is unknown because the log did not confirm the record; retry the same ids"
 
 Results: TypeAlias = "npt.NDArray[np.void] | StepResponses | RunResults | ClaimResults"
@@ -339,14 +422,6 @@ two-phase commit step, or the results of runs or of id claims.
 """
 SingleResult: TypeAlias = bytes | StepResponses
 """The packed result of a single transfer, or the response to a single step."""
-
-
-def should_propose_now(in_flight: int, queued_size: int, target: int) -> bool:
-    """Return whether a queue should propose a record now: if it is idle, or if the record would be at least half full.
-
-    `in_flight` counts the queue's records. `queued_size` and `target` must use the same unit.
-    """
-    return in_flight < SMALL_RECORDS_IN_FLIGHT_MAX or queued_size * 2 >= target
 
 
 NOT_LOGGED: Final = (0, 0)
@@ -387,9 +462,18 @@ class ProposalTracker:
     """Tracks a leader's proposed records until each is applied or lost. Use it only on the event loop."""
 
     def __init__(
-        self, log: ReplicatedLog, loop: asyncio.AbstractEventLoop, on_capacity_freed: Callable[[], None]
+        self,
+        log: ReplicatedLog,
+        loop: asyncio.AbstractEventLoop,
+        on_capacity_freed: Callable[[], None],
+        on_commit: Callable[[int, float], None],
     ) -> None:
-        """Start empty. `on_capacity_freed` is called after a record was lost or timed out."""
+        """Start empty.
+
+        `on_capacity_freed` is called after a record was lost or timed out. `on_commit` receives the size of each
+        committed record, and the seconds since its proposal.
+        """
+        self._on_commit = on_commit
         self._log, self._loop, self._on_capacity_freed = log, loop, on_capacity_freed
         self._proposals: deque[Proposal] = deque()
         self._by_entry: dict[tuple[int, int], Proposal] = {}
@@ -406,15 +490,17 @@ class ProposalTracker:
 
         Raises `NotProposed` if the log accepts no record now, and `CallFailed` if this record is too large.
         """
-        if len(proposal.record) > LOG_RECORD_BYTES_MAX:
+        if (record_bytes := len(proposal.record)) > LOG_RECORD_BYTES_MAX:
             message = (
-                f"the request needs a log record of {len(proposal.record)} bytes, but the maximum is "
+                f"the request needs a log record of {record_bytes} bytes, but the maximum is "
                 f"{LOG_RECORD_BYTES_MAX}; send a smaller request"
             )
             raise CallFailed(invalid(Reason.BATCH_TOO_LARGE, message))
 
         def proposed(log_index: int | None) -> None:
-            if log_index is None and not proposal.settled:
+            if log_index is not None:
+                self._on_commit(record_bytes, self._loop.time() - proposal.proposed_s)
+            elif not proposal.settled:
                 self._settle(proposal)
                 proposal.on_failure(outcome_unknown(OUTCOME_UNKNOWN_MESSAGE))
                 self._on_capacity_freed()
@@ -512,15 +598,11 @@ def count_duplicate_prepares(record: StepRecord, answers: npt.NDArray[np.void], 
     participant except the coordinator receives that step, so only the lowest-numbered of those groups counts the
     transfer. A retried dependent transfer may be routed to different groups, and is then not counted.
     """
-    steps, is_on_record = record.steps, answers["flags"] & (ON_RECORD | OTHER_TRANSACTION) == ON_RECORD
-    repeated_steps = steps[is_on_record & (steps["step"] == Step.RESERVE) & (answers["state"] != State.NONE)]
-    return sum(
-        int(step_entry["legs"])
-        for step_entry in repeated_steps
-        if step_entry["legs"] == 1 or _first_participant(record, step_entry) == group
-    )
-
-
-def _first_participant(record: StepRecord, step: np.void) -> int:
-    sides = record.sides[step["first_row"] : step["first_row"] + step["rows"]]
-    return int(sides[sides != step["decider"]].min())
+    steps, is_repeated = record.steps, answers["flags"] & (ON_RECORD | OTHER_TRANSACTION) == ON_RECORD
+    is_repeated &= (steps["step"] == int(Step.RESERVE)) & (answers["state"] != int(State.NONE))
+    if not (count := int(np.count_nonzero(is_repeated))) or len(steps) == len(record.rows):
+        return count
+    is_earlier_group = (record.sides < group) & (record.sides != steps["decider"].repeat(steps["rows"])[:, None])
+    has_earlier_group = np.logical_or.reduceat(is_earlier_group.any(axis=1), steps["first_row"])
+    has_own_leg = np.logical_or.reduceat((record.sides == group).any(axis=1), steps["first_row"])
+    return int(steps["legs"][is_repeated & ((steps["legs"] == 1) | has_own_leg & ~has_earlier_group)].sum())

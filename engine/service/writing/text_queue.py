@@ -73,6 +73,10 @@ class TextQueue:
         """Return whether the description or text reference under any of these keys is still queued or in flight."""
         return any(reference in self._waiting or reference in self._in_flight for reference in texts)
 
+    def has_applied(self, texts: Texts) -> bool:
+        """Return whether this leader has recently logged and applied all of `texts`."""
+        return texts.keys() <= self._recently_logged.keys() and self._in_flight.isdisjoint(texts)
+
     def add_waiter(self) -> "asyncio.Future[None]":
         """Return a future that resolves after all queued descriptions and text references are applied, or fails with
         `CallFailed`.

@@ -14,117 +14,32 @@ from typing import Final
 import msgspec
 import numpy as np
 
-from engine.config import LimitsConfig
-from engine.core.batch_routing import are_unflagged_posts
 from engine.core.bounds import IDENTITY_BYTES_MAX, LOG_RECORD_CALLERS_MAX, SHARED_RECORD_BYTES_MAX
+from engine.core.feature_scan import scan_transfers
+from engine.core.formats import versions
 from engine.core.formats.log_record import (
     CALLER,
-    FORMAT_VERSION,
     HEADER_BYTES,
-    RULES_6,
-    RULES_7,
-    RULES_9,
-    RULES_11,
-    RULES_14,
-    RULES_15,
-    VELOCITY_LIMITS_VERSION,
     RecordKind,
     encode_log_record,
     encode_single_transfer,
 )
-from engine.core.formats.log_record import Caller as RecordCaller
-from engine.core.formats.records import RECORD_BYTES, Words, as_words, find_adjustments
-from engine.core.variable_legs import has_variable_leg
-from engine.core.velocity_limits import has_exempt_row
-from engine.rpc.faults import CallFailed, Fault, deadline_passed, outcome_unknown, overloaded
+from engine.core.formats.records import RECORD_BYTES, as_words
+from engine.rpc.faults import Fault, outcome_unknown
+from engine.service.writing.request_queue import EXPIRED_IN_QUEUE, QueueContext, RequestQueue
 from engine.service.writing.submission import (
-    Caller,
-    DuplicateTally,
-    MissingRows,
+    CallerTable,
     Priority,
     Proposal,
     Results,
     SingleSubmission,
     Submission,
-    should_propose_now,
 )
-
-# Admission control: one queue for live posts and one for bulk, with a shared size limit.
-#
-# A queue also stops admitting requests if its oldest submission has waited too long. A request that is refused here has
-# not been logged.
 
 LIVE_RECORDS_PER_BULK_RECORD: Final = 3
 """Maximum number of consecutive log records that take small, latency-sensitive batches first while bulk batches are
 waiting, so that bulk batches are not starved.
 """
-
-
-class AdmissionQueue:
-    """The calls whose transfers wait to be logged, in two first-in, first-out queues: live (latency-sensitive) and
-    bulk.
-    """
-
-    def __init__(self, *, bytes_max: int, age_s_max: float, live_rows_max: int) -> None:
-        self.live: deque[Submission] = deque()
-        self.bulk: deque[Submission] = deque()
-        self._bytes_max = bytes_max
-        self._age_s_max = age_s_max
-        self._live_rows_max = live_rows_max
-        self._live_first_streak = 0
-        self.waiting_rows = 0
-        self.refused_rows = 0
-        """The total number of transfers and account commands that were refused because the queue was overloaded."""
-
-    def __bool__(self) -> bool:
-        """Return whether either queue holds a submission."""
-        return bool(self.live or self.bulk)
-
-    def admit(self, submission: Submission, now_s: float) -> None:
-        """Add a call to the end of the live or the bulk queue.
-
-        Raises `CallFailed` (RESOURCE_EXHAUSTED) if the queues are full, or if the oldest call in that queue has waited
-        too long.
-        """
-        queue = self.live if self.priority_of(submission) is Priority.LIVE else self.bulk
-        self.refused_rows += submission.count  # until it is admitted
-        if (self.waiting_rows + submission.count) * RECORD_BYTES > self._bytes_max:
-            raise CallFailed(
-                overloaded(f"{self.waiting_rows} transfers wait to be logged, the most allowed; slow down")
-            )
-        if queue and now_s - queue[0].arrived_s > self._age_s_max:
-            age_ms = int((now_s - queue[0].arrived_s) * 1000)
-            raise CallFailed(overloaded(f"transfers wait {age_ms} ms to be logged, longer than allowed; slow down"))
-        queue.append(submission)
-        self.refused_rows -= submission.count
-        self.waiting_rows += submission.count
-
-    def priority_of(self, submission: Submission) -> Priority:
-        """Return the priority that the caller set, or else derive it from the submission's size."""
-        if submission.caller.priority is not None:
-            return submission.caller.priority
-        return Priority.LIVE if submission.count <= self._live_rows_max else Priority.BULK
-
-    def age_s(self, now_s: float) -> float:
-        """Return how long the oldest queued call has waited, in seconds."""
-        return max((now_s - queue[0].arrived_s for queue in (self.live, self.bulk) if queue), default=0.0)
-
-    def queues_in_turn(self) -> "tuple[deque[Submission], deque[Submission]]":
-        """Return the queues in the order in which the next log record is filled from them."""
-        if self.live and self.bulk:
-            if self._live_first_streak >= LIVE_RECORDS_PER_BULK_RECORD:
-                self._live_first_streak = 0
-                return self.bulk, self.live
-            self._live_first_streak += 1
-        return self.live, self.bulk
-
-    def drain(self) -> list[Submission]:
-        """Remove and return all queued submissions."""
-        submissions = [*self.live, *self.bulk]
-        self.live.clear()
-        self.bulk.clear()
-        self.waiting_rows = 0
-        return submissions
 
 
 # Most callers send their next batch as soon as the previous one is answered.
@@ -187,6 +102,10 @@ class ReturningCallerPredictor:
         if self._answered_rows and self._loop.time() <= self._until_s:
             self._arrived_rows += rows
 
+    def stop_waiting(self) -> None:
+        """End the current wait for just-answered callers."""
+        self._until_s = 0.0
+
     def should_wait(self) -> bool:
         """Return whether queued transfers should wait for just-answered callers to post again, and set a wake-up timer
         if so.
@@ -214,7 +133,6 @@ LOG_RECORD_ROWS_MAX: Final = SHARED_RECORD_BYTES_MAX // RECORD_BYTES
 CALLER_BYTES_MAX: Final = CALLER.size + IDENTITY_BYTES_MAX
 """Maximum space that one caller's entry takes in a log record."""
 PADDING_BYTES_MAX: Final = 7
-_DEADLINE_PASSED: Final = "the deadline passed while the request waited to be logged; retry with a longer deadline"
 _NOT_ANSWERED: Final = "no answer before the deadline; retry the same ids"
 
 
@@ -231,40 +149,23 @@ class SubmissionSlice(msgspec.Struct, frozen=True):
     """
 
 
-class TransferQueue:
-    """Queues transfer submissions and fills log records from them. Use it only on the event loop."""
+class TransferQueue(RequestQueue[Submission, SubmissionSlice]):
+    """Queues transfers, with live calls ahead of bulk calls. Use it only on the event loop."""
 
-    def __init__(
-        self,
-        limits: LimitsConfig,
-        *,
-        clock_ns: Callable[[], int],
-        loop: asyncio.AbstractEventLoop,
-        duplicates: DuplicateTally,
-        wake: Callable[[], None] = lambda: None,
-        keeps_order: Callable[[], bool] = lambda: False,
-        uses_bucket_rules: Callable[[], bool] = lambda: False,
-    ) -> None:
-        """Set up empty queues.
+    contents = "transfers"
 
-        `clock_ns` is the leader's clock (UTC). `wake` is called when queued transfers have waited long enough to be
-        logged. `keeps_order` reports whether the next log record must process each call's transfers strictly in order.
-        `uses_bucket_rules` reports whether it may have format version 9, which keeps that order behind underfunded
-        buckets too.
-        """
-        self._keeps_order, self._uses_bucket_rules = keeps_order, uses_bucket_rules
-        self._clock_ns, self._loop, self._duplicates = clock_ns, loop, duplicates
-        self._queue = AdmissionQueue(
-            bytes_max=limits.admission_queue_bytes_max,
-            age_s_max=limits.queue_age_ms_max / 1000,
-            live_rows_max=limits.live_batch_transfers_max,
-        )
+    def __init__(self, context: QueueContext, keeps_order: Callable[[], bool]) -> None:
+        """`keeps_order` reports whether the next log record must process each call's transfers strictly in order."""
+        limits, self._keeps_order = context.limits, keeps_order
         self._rows_target = max(1, limits.log_record_bytes_target // RECORD_BYTES)
+        super().__init__(
+            context, bytes_max=limits.admission_queue_bytes_max, bytes_target=self._rows_target * RECORD_BYTES
+        )
         bulk_rows = min(BULK_TARGET_MULTIPLIER * self._rows_target, LOG_RECORD_ROWS_MAX // 2)
         self._bulk_rows_target = max(self._rows_target, bulk_rows)
         self._rows_in_flight_max = limits.log_records_in_flight_max * self._rows_target
-        self._in_flight = self._rows_in_flight = 0
-        self._returning = ReturningCallerPredictor(loop, wake)
+        self._rows_in_flight = self._live_first_streak = 0
+        self._returning = ReturningCallerPredictor(context.loop, context.wake)
         self._had_one_caller = True
         """Whether the last log record that was filled from the queue had only one caller."""
         self._alone_since_s = 0.0
@@ -275,43 +176,12 @@ class TransferQueue:
         None until a call that could need such ordering is added to the record.
         """
 
-    @property
-    def age_s(self) -> float:
-        """How long, in seconds, the oldest queued call has waited for its transfers to be logged."""
-        return self._queue.age_s(self._loop.time())
-
-    @property
-    def waiting_rows(self) -> int:
-        """The number of transfers and account commands that wait to be logged."""
-        return self._queue.waiting_rows
-
-    @property
-    def refused_rows(self) -> int:
-        """The number of transfers and account commands that were refused for overload since the process started."""
-        return self._queue.refused_rows
-
-    @property
-    def has_pending(self) -> bool:
-        """Whether any submission is waiting to be logged."""
-        return bool(self._queue.live or self._queue.bulk)
-
-    def admit(self, rows: Words, caller: Caller, deadline_s: float) -> Submission:
-        """Queue one call's transfers or account commands, and return the `Submission` that tracks them.
-
-        Raises `CallFailed` (RESOURCE_EXHAUSTED) if the queue is full or its oldest call has waited too long.
-        """
-        result_future: asyncio.Future[None] = self._loop.create_future()
-        now_s = self._loop.time()
-        submission = Submission(
-            rows, caller, result_future, first_seen_ns=self._clock_ns(), arrived_s=now_s, deadline_s=deadline_s
-        )
-        self.enqueue(submission)
-        return submission
-
-    def enqueue(self, submission: Submission) -> None:
-        """Queue a submission. Raises `CallFailed` as `admit` does."""
-        self._queue.admit(submission, submission.arrived_s)
-        self._returning.record_arrival(submission.count)
+    def admit(self, request: Submission) -> None:
+        """Queue a call. Raises `CallFailed` (RESOURCE_EXHAUSTED) if the queue is full or has waited too long."""
+        super().admit(request)
+        self._returning.record_arrival(request.count)
+        if request.caller.never_waits:  # Its record should share a sync with the other parts of its request.
+            self._returning.stop_waiting()
 
     def build_single_record(self, submission: SingleSubmission) -> Proposal | None:
         """Build a log record for a single transfer without queuing it.
@@ -319,7 +189,7 @@ class TransferQueue:
         Returns None if other transfers are queued or likely to arrive, because they should share the record.
         """
         caller = submission.caller
-        if self._queue.waiting_rows or not self._had_one_caller or caller.is_tentative:
+        if self.waiting_bytes or not self._had_one_caller or caller.is_tentative:
             return None
         if submission.arrived_s >= submission.deadline_s:
             return None
@@ -327,9 +197,9 @@ class TransferQueue:
         self._in_flight += 1
         self._rows_in_flight += 1
         record = encode_single_transfer(
-            submission.row, caller.identity, caller.attempt, submission.first_seen_ns, self._duplicates.take()
+            submission.row, caller.identity, caller.attempt, submission.first_seen_ns, self._context.duplicates.take()
         )
-        on_lost = partial(self._on_lost, [SubmissionSlice(submission, 0, 0, 1, False)], 1)
+        on_lost = partial(self._on_lost, [SubmissionSlice(submission, 0, 0, 1, False)])
         return Proposal(record, partial(self._on_single_applied, submission), on_lost)
 
     def expire(self, submission: Submission) -> None:
@@ -337,66 +207,51 @@ class TransferQueue:
         if submission.has_ended():
             return
         if submission.waiting_rows == submission.count:
-            self._queue.waiting_rows -= submission.fail_unlogged_rows(deadline_passed(_DEADLINE_PASSED))
+            self.waiting_bytes -= submission.queued_bytes
+            submission.fail(EXPIRED_IN_QUEUE)
         else:
             submission.abort(outcome_unknown(_NOT_ANSWERED))
 
-    def next_record(self) -> Proposal | None:
-        """Build the next log record from the queued transfers, or return None if no record is due."""
-        queue = self._queue
-        while (queue.live or queue.bulk) and self._is_ready():
-            slices: list[SubmissionSlice] = []
-            rows, target, self._is_in_order = 0, self._next_rows_target(), None
-            for submissions in queue.queues_in_turn():
-                rows = self._fill(submissions, slices, rows, target) if submissions else rows
-            if slices:  # empty if every queued submission had expired
-                if not self._in_flight:
-                    self._alone_since_s = self._loop.time()
-                self._in_flight += 1
-                self._rows_in_flight += rows
-                self._had_one_caller = len(slices) == 1
-                return Proposal(
-                    self._encode(slices), partial(self._on_applied, slices, rows), partial(self._on_lost, slices, rows)
-                )
-        return None
+    def _is_urgent(self, request: Submission) -> bool:
+        if request.caller.priority is None:
+            return request.count <= self._context.limits.live_batch_transfers_max
+        return request.caller.priority is Priority.LIVE
 
-    def fail_queued(self, fault: Fault) -> None:
-        """Give `fault` to every queued transfer that is not in a log record yet."""
-        for submission in self._queue.drain():
-            submission.fail_unlogged_rows(fault)
-
-    def _is_ready(self) -> bool:
+    def _is_due(self) -> bool:
         """Return whether a log record should be built from the queued transfers now.
 
         Bulk batches are also limited by the number of transfers in flight, so that their larger records do not delay
         the next latency-sensitive batch any further.
         """
-        if not self._queue.live and self._rows_in_flight >= self._rows_in_flight_max:
+        if not self._urgent and self._rows_in_flight >= self._rows_in_flight_max:
             return False
-        waiting_rows = self._queue.waiting_rows
-        if not self._in_flight and waiting_rows < self._rows_target and self._returning.should_wait():
-            return False
-        return should_propose_now(self._in_flight, waiting_rows, self._rows_target)
+        if self._in_flight or self.waiting_bytes >= self._bytes_target or self._context.pacer.is_pipelining:
+            return super()._is_due()
+        return not self._returning.should_wait()
 
-    def _next_rows_target(self) -> int:
-        """Return the number of transfers at which the next log record counts as full."""
-        return self._rows_target if self._queue.live else self._bulk_rows_target
+    def _fill(self) -> list[SubmissionSlice]:
+        parts, queues = list[SubmissionSlice](), (self._urgent, self._ordinary)
+        if self._urgent and self._ordinary:
+            self._live_first_streak += 1
+            if self._live_first_streak > LIVE_RECORDS_PER_BULK_RECORD:
+                self._live_first_streak, queues = 0, (self._ordinary, self._urgent)
+        rows, target, self._is_in_order = 0, self._rows_target if self._urgent else self._bulk_rows_target, None
+        for submissions in queues:
+            rows = self._fill_from(submissions, parts, rows, target) if submissions else rows
+        if parts:
+            if not self._in_flight:
+                self._alone_since_s = self._loop.time()
+            self._rows_in_flight += parts[-1].record_row + parts[-1].rows
+            self._had_one_caller = len(parts) == 1
+        return parts
 
-    def _fill(self, submissions: "deque[Submission]", parts: list[SubmissionSlice], rows: int, target: int) -> int:
+    def _fill_from(self, submissions: "deque[Submission]", parts: list[SubmissionSlice], rows: int, target: int) -> int:
         """Move transfers from one queue into `parts`, the contents of the next log record, until that record is full.
 
         Returns the number of transfers in the record, or `target` if no more can be added.
         """
-        now_s = self._loop.time()
         callers = sum(call_slice.submission.caller_entries for call_slice in parts)
-        while submissions and rows < target:
-            submission = submissions[0]
-            if now_s >= submission.deadline_s or submission.has_ended():
-                # Expired work is not logged. Check both, because the expiry timer may fire slightly before the
-                # deadline.
-                self._queue.waiting_rows -= submission.fail_unlogged_rows(deadline_passed(_DEADLINE_PASSED))
-                submissions.popleft()
-                continue
+        while rows < target and (submission := self._peek(submissions)):
             callers += submission.caller_entries
             rows_max = _rows_max(callers)
             if rows >= rows_max or callers > LOG_RECORD_CALLERS_MAX:
@@ -413,7 +268,7 @@ class TransferQueue:
                 first_row, taken_count = submission.take(submission.first_chain_rows())
             parts.append(SubmissionSlice(submission, first_row, rows, taken_count, is_in_order))
             submission.in_flight += 1
-            self._queue.waiting_rows -= taken_count
+            self.waiting_bytes -= taken_count * RECORD_BYTES
             rows += taken_count
             if submission.next_row == submission.count:
                 submissions.popleft()
@@ -425,48 +280,36 @@ class TransferQueue:
         if not submission.needs_ordering:
             return False
         if self._is_in_order is None:
-            self._is_in_order = self._uses_bucket_rules() or self._keeps_order()
+            self._is_in_order = self._context.uses_bucket_rules() or self._keeps_order()
         return self._is_in_order
 
     def _encode(self, parts: list[SubmissionSlice]) -> bytes:
-        pieces = [call_slice.submission.rows_bytes(call_slice.first_row, call_slice.rows) for call_slice in parts]
-        callers = [entry for call_slice in parts for entry in _caller_entries(call_slice)]
+        pieces, table, features, are_all_resent = [], CallerTable(), 0, True
+        for part in parts:
+            submission, caller = part.submission, part.submission.caller
+            pieces.append(submission.rows_bytes(part.first_row, part.rows))
+            ranges = caller.list_ranges(part.first_row, part.rows, submission.count)
+            table.add(caller, ranges, submission.first_seen_ns, is_in_order=part.is_in_order)
+            if caller.names_limits:
+                features |= versions.SETS_LIMITS
+            if part.is_in_order:
+                features |= versions.CALL_ORDER | versions.TENTATIVE_CALL * caller.is_tentative
+                are_all_resent &= caller.resends_waiting
+        if features & versions.CALL_ORDER and are_all_resent:
+            features |= versions.RESENT_CALLS
         rows = pieces[0] if len(pieces) == 1 else b"".join(pieces)
-        duplicate_summary = self._duplicates.take()
-        version = (
-            VELOCITY_LIMITS_VERSION
-            if any(call_slice.submission.caller.names_limits for call_slice in parts)
-            else FORMAT_VERSION
-        )
-        if self._is_in_order and any(call_slice.is_in_order for call_slice in parts):
-            version = RULES_6
-        words = as_words(rows)
-        may_use_features = not are_unflagged_posts(words)
-        if may_use_features and has_exempt_row(words):
-            version = RULES_7
-        ordered_callers = [call_slice.submission.caller for call_slice in parts if call_slice.is_in_order]
-        # A router of an earlier release would not resend the transfers that wait behind an underfunded bucket.
-        if ordered_callers and all(caller.resends_waiting for caller in ordered_callers) and self._uses_bucket_rules():
-            version = RULES_9
-        if any(caller.is_tentative for caller in ordered_callers):
-            version = RULES_11
-        if may_use_features and has_variable_leg(words):
-            version = RULES_14
-        if may_use_features and find_adjustments(words).any():
-            version = RULES_15
         return encode_log_record(
             RecordKind.EVENTS,
             rows,
-            timestamp_ns=self._clock_ns(),
-            callers=callers,
-            version=version,
-            duplicates=duplicate_summary,
+            timestamp_ns=self._context.clock_ns(),
+            callers=table.entries,
+            version=self._context.choose_version(features | scan_transfers(as_words(rows))),
+            duplicates=self._context.duplicates.take(),
         )
 
-    # Callbacks for applied and lost records.
-
-    def _on_applied(self, parts: list[SubmissionSlice], rows: int, log_index: int, results: "Results | bytes") -> None:
-        self._release_capacity(rows)
+    def _store_results(self, parts: list[SubmissionSlice], log_index: int, results: "Results | bytes") -> None:
+        rows = parts[-1].record_row + parts[-1].rows
+        self._rows_in_flight -= rows
         if isinstance(results, bytes):
             parts[0].submission.store_results(parts[0].first_row, results, log_index)
         elif isinstance(results, np.ndarray):
@@ -486,30 +329,9 @@ class TransferQueue:
         elif isinstance(results, np.ndarray):
             submission.store_results(0, results.tobytes(), log_index)
 
-    def _on_lost(self, parts: list[SubmissionSlice], rows: int, fault: Fault) -> None:
-        self._release_capacity(rows)
-        for call_slice in parts:
-            submission = call_slice.submission
-            submission.missing.append(MissingRows(call_slice.first_row, call_slice.rows, fault))
-            submission.in_flight -= 1
-            submission.complete_if_done()
-
-    def _release_capacity(self, rows: int) -> None:
-        self._in_flight -= 1
-        self._rows_in_flight -= rows
-
-
-def _caller_entries(call_slice: SubmissionSlice) -> list[RecordCaller]:
-    """Return the entries of a log record's caller table for one call's transfers."""
-    submission, first_row, record_row = call_slice.submission, call_slice.first_row, call_slice.record_row
-    caller, seen_ns = submission.caller, submission.first_seen_ns
-    if submission.caller_entries == 1 or call_slice.is_in_order:
-        options = caller.attempt, call_slice.is_in_order, caller.is_tentative
-        return [RecordCaller(record_row, call_slice.rows, caller.identity, seen_ns, *options)]
-    identities = caller.row_identities[first_row : first_row + call_slice.rows]
-    return [
-        RecordCaller(row, 1, identity, seen_ns, caller.attempt) for row, identity in enumerate(identities, record_row)
-    ]
+    def _fail_part(self, part: SubmissionSlice, fault: Fault) -> None:
+        self._rows_in_flight -= part.rows
+        part.submission.fail_proposed_rows(part.first_row, part.rows, fault)
 
 
 def _rows_max(callers: int) -> int:

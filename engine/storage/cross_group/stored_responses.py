@@ -9,7 +9,7 @@ Three rules keep many steps that meet one long chain from each receiving a copy 
 3. After `LONG_CHAIN_LEGS_PER_CALL_MAX`, a step that would receive more legs than it has is reported as in doubt.
 """
 
-from typing import Any, Final, TypeAlias
+from typing import Final
 
 import numpy as np
 import numpy.typing as npt
@@ -31,6 +31,7 @@ from engine.core.cross_group.step_responses import (
     StepResponses,
     blank_step_responses,
     build_step_responses,
+    merge_responses,
 )
 from engine.core.formats.records import Words, extract_outcomes
 from engine.core.outcomes import Outcome
@@ -45,7 +46,6 @@ _ASK: Final = int(Step.ASK)
 _NO_POSITION: Final = np.uint64(NO_POSITION)
 LONG_CHAIN_LEGS_PER_CALL_MAX: Final = 2 * CHAIN_LEGS_MAX
 """The most legs of long chains that one set of responses reports beyond the legs of the steps' own transactions."""
-Entries: TypeAlias = npt.NDArray[Any]
 
 
 def are_responses_complete(has_changed: npt.NDArray[np.bool_], kinds: frozenset[int]) -> bool:
@@ -249,32 +249,3 @@ def mask_long_chain_expiries(steps: npt.NDArray[np.void]) -> npt.NDArray[np.bool
     """Return which steps, of dtype `STEP`, expire a reservation of a long chain, and therefore receive no state."""
     is_expiry: npt.NDArray[np.bool_] = (steps["legs"] > SHORT_CHAIN_LEGS_MAX) & (steps["step"] == Step.EXPIRE)
     return is_expiry
-
-
-def merge_responses(
-    responses: StepResponses, indexes: npt.NDArray[np.int64], replacements: StepResponses
-) -> StepResponses:
-    """Return `responses` with the k entries at the ascending `indexes` replaced by the k `replacements`."""
-    if not len(indexes):
-        return responses
-    merged_entries = responses.entries.copy()
-    merged_entries[indexes] = replacements.entries
-    is_replaced = np.zeros(len(merged_entries), np.bool_)
-    is_replaced[indexes] = True
-
-    def interleaved(field: str, original_entries: Entries, replacement_entries: Entries) -> Entries:
-        is_replacement = np.repeat(is_replaced, merged_entries[field])
-        entries = np.empty(len(is_replacement), original_entries.dtype)
-        entries[is_replacement] = replacement_entries
-        entries[~is_replacement] = original_entries[np.repeat(~is_replaced, responses.entries[field])]
-        return entries
-
-    encoded_transactions = interleaved(
-        "chain_bytes", *(np.frombuffer(source.transactions, np.uint8) for source in (responses, replacements))
-    )
-    return StepResponses(
-        merged_entries,
-        interleaved("amounts", responses.amounts, replacements.amounts),
-        interleaved("holds", responses.reservations, replacements.reservations),
-        encoded_transactions.tobytes(),
-    )

@@ -224,9 +224,6 @@ def deploy(seed: int, shape: Shape) -> Iterator[Deployment]:
         class ThreadlessApplier(SimulatedApplier, Applier):
             rng, watched = deployment.rng, deployment.watched
 
-            def check_at_once(self, check):
-                return not self._queue and check()
-
         class ColdApplier(FetchingApplier, ThreadlessApplier):
             """The engine's fetching of cold chunks, on top of the simulated apply thread."""
 

@@ -27,7 +27,7 @@ async def _skip_wait(*_: object) -> None:
 PLANTED_FAULTS: Mapping[str, Mapping[str, object]] = {
     "deposed-leader-serves-reads": {"engine.service.replica.Replica.barrier": _skip_wait},
     "recall-covers-64-accounts": {"engine.service.recall.needs.BucketUse.list_needs": _list_first_needs},
-    "long-chain-is-rejected-across-groups": {"engine.service.api.transaction_steps.CHAIN_LEGS_MAX": 7596},
+    "long-chain-is-rejected-across-groups": {"engine.core.cross_group.step_checks.CHAIN_LEGS_MAX": 7596},
     "indebted-account-pays-in-batch": {
         "engine.service.recall.recalls.Recalls.find_indebted_sides": _ignore_debts_in_shared_rounds
     },

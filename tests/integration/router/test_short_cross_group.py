@@ -22,7 +22,6 @@ from engine.rpc.message_codec import transfers_to_rows
 from engine.rpc.short_calls import ShortCall
 from engine.rpc.tcp_transport.frames import STEP
 from engine.rpc.texts import Texts
-from engine.service.api.single_steps import SingleStepCall
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse
 from postingengine.v1.transfer_pb2 import Transfer
 from postingengine.wire import packed_request
@@ -88,7 +87,7 @@ async def caller(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
         short = ShortCaller(cluster)
         await cluster.node.make_accounts(short.payer, short.payee)
         count_stage(ShortCrossGroupPost, "hand_over")
-        count_stage(SingleStepCall, "on_end")
+        count_stage(ShortCrossGroupPost, "_respond")
         yield short
         await cluster.router._posting.background.drain()
         assert (cluster.router._posting.background.rows, cluster.router._posting.background.left_to_recovery) == (0, 0)
@@ -103,7 +102,7 @@ async def test_posts_and_reservations_finish_on_the_short_path(
     transfers = [cluster.pay(caller.payer, caller.payee, next(amounts)) for _ in range(7)]
     transfers.append(cluster.pay(caller.payer, caller.payee, 100, kind=Kind.RESERVE))
     results = [await caller.post(transfer) for transfer in transfers]
-    assert caller.stages["on_end"] > 0 and not caller.stages["hand_over"]
+    assert caller.stages["_respond"] > 0 and not caller.stages["hand_over"]
     assert not cluster.router._posting.state.claims.open and cluster.router._posting.state.claims.postponed is None
     assert (await cluster.balance(caller.payer), await cluster.balance(caller.payee)) == (-28, 28)
     for transfer, result in zip(transfers, results, strict=True):

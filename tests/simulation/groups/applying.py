@@ -102,6 +102,10 @@ class SimulatedApplier:
         self._turn_soon()
         return await done
 
+    def check_at_once(self, check: Callable[[], bool]) -> bool:
+        """Return whether the queue is idle and `check` is true."""
+        return not self._queue and check()
+
     async def wait_until_delivered(self, log_index: int) -> None:
         """Wait until the log has delivered all records up to `log_index`."""
         await self._delivery.wait_for(log_index)

@@ -20,7 +20,8 @@ from engine.service.api import transaction_steps
 from engine.service.replica import Replica
 from engine.service.writing.cross_group_pause import CrossGroupPause
 from engine.service.writing.run_queue import RunSubmission
-from engine.service.writing.step_queue import SingleStep, slice_steps
+from engine.service.writing.single_step import SingleStep
+from engine.service.writing.step_queue import slice_steps
 from engine.storage.state_machine import StateMachine
 from router.posting.plain_posts import PlainPosts
 

@@ -14,13 +14,12 @@ from engine.replication.interface import ReplicatedLog
 from engine.replication.new_group_log import NewGroupLog
 from engine.rpc.grpc.server import CallLimiter, HandlerDecorator, Service, method_handlers, wrap_unary_handler
 from engine.rpc.streams import Streams
-from engine.rpc.tcp_transport.frames import POST_TRANSFERS, STEP
+from engine.rpc.tcp_transport.frames import POST_TRANSFERS
 from engine.service.api.admin import AdminServicer
 from engine.service.api.callers import with_placement_check
 from engine.service.api.peers import RAW_PEER_METHODS, PeerServicer
 from engine.service.api.posting import RAW_METHODS, PostingServicer
 from engine.service.api.single_posts import SinglePostHandler
-from engine.service.api.single_steps import SingleStepHandler
 from engine.service.node import _make_recovery_worker
 from engine.service.recovery.group_clients import PeerGroupClients
 from engine.service.recovery.worker import RecoveryWorker
@@ -140,11 +139,8 @@ class Node:
         handlers = _handlers(replica, worker, neighbours, self.statements(replica, folder.views))
         if self.serves_short_calls:
             calls = CallLimiter(self.place.config.limits.calls_max)
-            for method, short in (
-                (POST_TRANSFERS, SinglePostHandler(replica, None)),
-                (STEP, SingleStepHandler(replica)),
-            ):
-                handlers[method] = offer_first(short.accept, handlers[method], calls)
+            accept = SinglePostHandler(replica, None).accept
+            handlers[POST_TRANSFERS] = offer_first(accept, handlers[POST_TRANSFERS], calls)
         self.wire.endpoints[self.address] = Endpoint(process, handlers)
         self.replica = replica
         await replica.start()

@@ -12,7 +12,7 @@ from engine.core.cross_group.step_record import StepRecord, build_steps
 from engine.core.cross_group.step_responses import blank_step_responses
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, invalid, overloaded, stale_placement
 from engine.rpc.steps import ANY_PLACEMENT, StepReplies, StepRequestOptions
-from engine.service.api.peers import STEPS_MAX
+from engine.service.api.step_validation import STEPS_MAX
 from router.posting import step_sender as chains_sending
 from router.posting.merged_batch import BULK_REQUEST_ROWS_MAX, VECTORIZED_ROWS_MAX
 from router.posting.step_sender import NEW_TRANSACTION_REQUESTS_MAX, REQUEST_ROWS_TARGET, StepSender

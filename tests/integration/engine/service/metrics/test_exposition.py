@@ -4,7 +4,6 @@ import asyncio
 import time
 from pathlib import Path
 
-import numpy as np
 import pytest
 from click.testing import CliRunner
 
@@ -12,12 +11,9 @@ from cli.main import posting_engine
 from engine.config import metrics_address, parse_config
 from engine.core.ledger_state import LedgerState
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.rpc.faults import CallFailed
 from engine.rpc.process.metrics import Histogram, MetricsServer
 from engine.service.metrics import exposition
 from engine.service.metrics import exposition as many_rows
-from engine.service.writing.submission import Caller, Submission
-from engine.service.writing.transfer_queue import AdmissionQueue
 from postingengine.v1.account_pb2 import AccountFlag
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest, NoteBackupRequest
 from postingengine.v1.event_pb2 import GroupPosition, KeepPlaceRequest, SubscriptionAction
@@ -190,22 +186,6 @@ async def test_a_node_tells_where_its_metrics_and_its_peers_are(tmp_path: Path) 
 
 def _version(told: Figures) -> tuple[str, ...]:
     return next(name[4:] for name in told if name[0] == "posting_engine_replica")
-
-
-async def test_what_is_refused_by_admission_is_counted() -> None:
-    queue = AdmissionQueue(bytes_max=10 * 128, age_s_max=1.0, live_rows_max=4)
-    done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-
-    def rows(count: int, arrived_s: float) -> Submission:
-        words = np.zeros((count, 16), np.uint64)
-        return Submission(words, Caller("a", 1), done, first_seen_ns=0, arrived_s=arrived_s, deadline_s=9.0)
-
-    queue.admit(rows(4, 0.0), 0.0)
-    for refused, now_s in ((rows(7, 0.5), 0.5), (rows(2, 2.0), 2.0)):  # too many; the oldest waits too long
-        with pytest.raises(CallFailed):
-            queue.admit(refused, now_s)
-    queue.admit(rows(6, 2.0), 2.0)  # the other queue
-    assert (queue.refused_rows, queue.waiting_rows) == (9, 10)
 
 
 async def test_without_an_address_nothing_listens_and_nothing_is_counted(tmp_path: Path) -> None:

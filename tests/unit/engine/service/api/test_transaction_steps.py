@@ -45,7 +45,7 @@ class Record:
         self.machine = self
         self.identity = SimpleNamespace(group=0)
         self.deadlock_detector = SimpleNamespace(awaiting_proof={})
-        self.recalls = SimpleNamespace(rules=SimpleNamespace(has_buckets=False))
+        self.recalls = SimpleNamespace(buckets=SimpleNamespace(has_buckets=False))
         self.duplicates, self.applied_index = 0, 7
         self.unapplied: list[TransactionState] = []
         """Committed by an earlier leader."""
@@ -63,7 +63,7 @@ class Record:
     async def barrier(self) -> None:
         self.states.update({logged.transaction.transaction_id: logged for logged in self.unapplied})
 
-    async def run(self, job: Any) -> Any:
+    async def run(self, job: Any, *, is_short: bool = False) -> Any:
         return job()
 
     def read_stored_responses(self, record: StepRecord) -> StepResponses:

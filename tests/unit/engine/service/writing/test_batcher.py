@@ -3,7 +3,6 @@ import asyncio
 import numpy as np
 import pytest
 
-from engine.config import LimitsConfig
 from engine.core.batch_io import RESULT_DTYPE
 from engine.core.bounds import IDENTITY_BYTES_MAX, LOG_RECORD_BYTES_TARGET
 from engine.core.formats.log_record import FORMAT_VERSION, IN_ORDER, RULES_6, RULES_11, TENTATIVE
@@ -12,16 +11,17 @@ from engine.exit_codes import ExitCode
 from engine.replication.interface import NotProposed
 from engine.rpc.faults import RESOURCE_EXHAUSTED, UNAVAILABLE, CallFailed, Reason, unavailable
 from engine.service.writing.batcher import APPLY_CHECK_RETRY_S
+from engine.service.writing.pipeline_pacer import INTERVAL_S_MIN, SLOW_COMMITS_MIN
 from engine.service.writing.submission import (
     RECORD_WAIT_S_MAX,
     Caller,
-    DuplicateTally,
     Priority,
     ProposalTracker,
     RecordResults,
     Submission,
 )
 from engine.service.writing.transfer_queue import TransferQueue
+from tests.simulation.virtual_loop import virtually
 from tests.support.fake_time import let_pass
 from tests.support.reference_cycles import record_cyclic_garbage
 from tests.support.service.batcher_harness import NOW_NS, BatcherBench, expected_failures
@@ -327,12 +327,13 @@ async def test_a_submission_of_which_nothing_is_logged_at_its_deadline_is_told_s
 
 
 async def test_what_a_timer_ended_before_the_clock_has_its_deadline_is_not_taken_again() -> None:
-    loop = asyncio.get_running_loop()
-    queue = TransferQueue(LimitsConfig(), clock_ns=lambda: NOW_NS, loop=loop, duplicates=DuplicateTally())
-    early = queue.admit(rows(2), ME, loop.time() + 60)
+    bench = Bench()
+    queue, deadline_s = TransferQueue(bench.batcher.context, lambda: False), bench.loop.time() + 60
+    early = Submission(rows(2), ME, bench.loop.create_future(), first_seen_ns=0, arrived_s=0, deadline_s=deadline_s)
+    queue.admit(early)
     queue.expire(early)
     assert queue.next_record() is None
-    assert (queue.has_pending, queue.waiting_rows) == (False, 0)
+    assert (queue.has_pending, queue.waiting_bytes) == (False, 0)
     assert [part.fault.reason for part in early.missing] == ["DEADLINE_PASSED"]
     assert early.done.done()
 
@@ -511,3 +512,41 @@ async def test_a_call_that_is_kept_in_order_goes_whole_and_in_no_record_of_other
     assert told == [(FORMAT_VERSION, 3, []), (RULES_6, 8190, [[0, 8190]])]
     for task in tasks:
         task.cancel()
+
+
+async def test_refused_rows_are_counted_and_an_old_live_queue_still_admits_bulk():
+    bench = Bench(admission_queue_bytes_max=10 * 128, queue_age_ms_max=10_000, live_batch_transfers_max=4)
+    admitted = []
+    for count in (1, 4):
+        admitted.append(bench.post(rows(count)))
+        await bench.settle()
+    await refused(bench.post(rows(7)))
+    let_pass(11)
+    await refused(bench.post(rows(2)))
+    admitted.append(bench.post(rows(6)))
+    await bench.settle()
+    assert (bench.batcher.refused_rows, bench.batcher.waiting_rows) == (9, 10)
+    await answered(bench, *admitted)
+
+
+@pytest.mark.parametrize(
+    ("last_commit_s", "last_rows", "record_sizes"),
+    [(0.07, 1, [1, 2, 1]), (0.001, 1, [1]), (0.07, 1000, [1])],
+    ids=["distant replicas", "busy CPU", "bulk traffic"],
+)
+def test_small_records_overlap_only_if_every_small_record_commits_slowly(last_commit_s, last_rows, record_sizes):
+    async def run():
+        bench = Bench()
+        for commit_s, count in [(0.07, 1)] * SLOW_COMMITS_MIN + [(last_commit_s, last_rows)]:
+            post = bench.post(rows(count))
+            await asyncio.sleep(commit_s)
+            await answered(bench, post)
+            await asyncio.sleep(1)
+        posts = []
+        for intervals in (0.2, 0.2, 3, 3):
+            posts.append(bench.post(rows(1)))
+            await asyncio.sleep(intervals * INTERVAL_S_MIN)
+        assert [len(record.rows) for record in bench.log.records()] == record_sizes
+        await answered(bench, *posts)
+
+    virtually(run())

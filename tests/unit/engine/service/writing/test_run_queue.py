@@ -13,6 +13,7 @@ from engine.core.formats.records import RECORD_BYTES
 from engine.core.runs.request import SETTLED_ROWS_MAX, RunRequest, decode_runs, require_valid_runs
 from engine.core.runs.results import RunResults
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, overloaded, unavailable
+from engine.service.writing.request_queue import CONTINUATION_BYTES_FACTOR
 from engine.service.writing.run_queue import REQUEST_BYTES_MAX, RunSubmission
 from engine.service.writing.submission import Caller, RecordResults
 from tests.support.core.protocol_rows import row
@@ -24,6 +25,7 @@ from tests.support.service.scripted_log import TERM
 
 pytestmark = pytest.mark.usefixtures("no_failures")
 ROUTER = Caller("router", 1)
+STARTING_ROUTER = Caller("router", 1, epoch=1)
 SETTLEMENT = Settlement(5, 50, 60, 4)
 
 
@@ -156,7 +158,7 @@ async def test_a_lost_record_leaves_the_outcome_unknown_and_frees_the_queue() ->
 
 async def test_the_queue_is_bounded_by_the_journal_rows_that_it_can_produce() -> None:
     bench = Bench()
-    limit_rows = LimitsConfig().step_queue_bytes_max // RECORD_BYTES
+    limit_rows = CONTINUATION_BYTES_FACTOR * LimitsConfig().step_queue_bytes_max // RECORD_BYTES
     for _ in range(limit_rows // 1024):
         bench.submit(SETTLEMENT._replace(length=1024))
     fault = await read_fault(bench.submit(SETTLEMENT._replace(length=1024)))
@@ -166,15 +168,16 @@ async def test_the_queue_is_bounded_by_the_journal_rows_that_it_can_produce() ->
     assert bench.batcher.runs.waiting_bytes == 0
 
 
-async def test_a_queue_that_has_waited_too_long_admits_nothing() -> None:
+async def test_a_queue_that_has_waited_too_long_admits_only_open_transactions() -> None:
     bench = Bench(queue_age_ms_max=500)
     for name in ("in flight", "queued"):
-        bench.submit(reserve(name))
+        bench.submit(reserve(name), caller=STARTING_ROUTER)
         await bench.settle()
     let_pass(1)
-    assert (await read_fault(bench.submit(reserve("new")))).reason == Reason.OVERLOADED
+    assert (await read_fault(bench.submit(reserve("new"), caller=STARTING_ROUTER))).reason == Reason.OVERLOADED
+    bench.submit(decide("open"))
     await bench.apply_next()
-    assert list_runs(read_request(await bench.apply_next())) == [reserve("queued")]
+    assert list_runs(read_request(await bench.apply_next())) == [decide("open"), reserve("queued")]
 
 
 async def test_a_nearly_full_disk_refuses_reservations_but_lets_open_transactions_finish() -> None:

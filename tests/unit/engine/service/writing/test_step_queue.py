@@ -21,7 +21,7 @@ from tests.support.service.batcher_harness import BatcherBench
 from tests.support.service.scripted_log import TERM
 
 pytestmark = pytest.mark.usefixtures("no_failures")
-ROUTER = Caller("router", 1)
+ROUTER = Caller("router", 1, epoch=1)
 LONG = Caller("x" * IDENTITY_BYTES_MAX, 1)
 
 
@@ -95,9 +95,9 @@ async def test_steps_of_callers_of_one_turn_share_a_record_and_each_gets_its_own
     bench = Bench()
     first, second = bench.step(steps(Step.RESERVE, 1, 2)), bench.step(steps(Step.COMMIT, 3, amounts=(4,)))
     await bench.settle()
-    assert bench.logged() == [[1, 2, 3]]
+    assert bench.logged() == [[3, 1, 2]]
     (record,) = bench.log.records()
-    assert [(one.first_row, one.rows, one.identity) for one in record.callers] == [(0, 2, "router"), (2, 1, "router")]
+    assert [(one.first_row, one.rows, one.identity) for one in record.callers] == [(0, 1, "router"), (1, 2, "router")]
     assert decode_steps(record.rows, record.extra).amounts["amount_low"].tolist() == [4]
     bench.answer_next()
     assert positions(await first) == [1, 2]
@@ -309,3 +309,25 @@ async def test_an_oversized_record_fails_only_its_own_request():
         with pytest.raises(CallFailed) as failure:
             await request
         assert failure.value.fault.reason == Reason.BATCH_TOO_LARGE
+
+
+async def test_an_overloaded_queue_refuses_prepares_and_logs_final_steps_first():
+    bench, admitted = Bench(log_records_in_flight_max=1, step_queue_bytes_max=1000), []
+    for record in (steps(Step.RESERVE, 1), steps(Step.RESERVE, 2, 3, 4, 5, 6), steps(Step.COMMIT, 7, 8)):
+        admitted.append(bench.step(record))
+        await bench.settle()
+    assert (await refused(bench.step(steps(Step.RESERVE, 9)))).reason == Reason.OVERLOADED
+    bench.answer_next()
+    assert bench.logged() == [[7, 8, 2, 3, 4, 5, 6]]
+    bench.answer_next()
+    await asyncio.gather(*admitted)
+
+
+async def test_callers_keep_their_rows_if_a_request_spans_several_records():
+    bench, caller = Bench(log_record_bytes_target=RECORD_BYTES), Caller("", 1, row_identities=tuple("aabbbbbbcccc"))
+    submission = StepSubmission(steps(Step.RESERVE, *range(1, 7), legs=2), caller, bench.loop.time() + 60, bench.loop)
+    request = bench.loop.create_task(bench.batcher.step(submission))
+    await bench.settle()
+    tables = [[entry[:3] for entry in record.callers] for record in bench.log.records()]
+    assert tables == [[(0, 2, "a"), (2, 2, "b")], [(0, 4, "b")], [(0, 4, "c")]]
+    request.cancel()

@@ -1,0 +1,108 @@
+"""Decodes and validates the two-phase commit steps of a request, and checks that the group may log their features.
+
+A correct router or recovery worker never sends invalid steps, so one invalid step fails all steps that came with it.
+"""
+
+from typing import Final
+
+import numpy as np
+
+from engine.core.bounds import BATCH_TRANSFERS_MAX, CHAIN_LEGS_MAX, LEGACY_CHAIN_LEGS_MAX, TRANSACTION_GROUPS_MAX
+from engine.core.code_sets import is_one_of
+from engine.core.cross_group.plan import PlanFault
+from engine.core.cross_group.states import STEPS_WITH_ALL_LEGS, Step
+from engine.core.cross_group.step_checks import StepError, find_invalid_step
+from engine.core.cross_group.step_record import StepRecord, StepsDecodeError, decode_steps, step_words
+from engine.core.formats import versions
+from engine.core.kernel.step_payload import are_single_transfer_steps
+from engine.core.validation import fault_text
+from engine.replication.interface import LEVEL_7, LEVEL_8
+from engine.rpc.faults import CallFailed, Reason, invalid
+from engine.service.account_metadata import outdated_replicas
+from engine.service.replica import Replica
+from engine.service.writing.single_step import SingleStep
+from engine.service.writing.submission import Caller
+
+STEPS_MAX: Final = BATCH_TRANSFERS_MAX
+"""Maximum number of two-phase commit steps per call, or per part of a combined request."""
+
+_ERROR_TEXTS: Final[dict[StepError, tuple[str, str]]] = {
+    StepError.UNKNOWN_STEP: (Reason.STEPS_UNREADABLE, "is of no kind that this engine knows"),
+    StepError.INVALID_GROUP: (Reason.PLAN_DIFFERS, "names an invalid group number"),
+    StepError.WRONG_GROUP: (Reason.PLAN_DIFFERS, "has a plan that gives this group no part in it"),
+    StepError.INVALID_LEG: (Reason.STEPS_UNREADABLE, "names a leg that its chain does not have"),
+    StepError.INVALID_REASON: (Reason.STEPS_UNREADABLE, "must have a reason if and only if it is an ABORT"),
+    StepError.TOO_MANY_LEGS: (PlanFault.CHAIN_TOO_LONG, f"has a chain of more than {CHAIN_LEGS_MAX} legs: split it"),
+    StepError.INCOMPLETE_CHAIN: (Reason.STEPS_UNREADABLE, "does not carry the complete chain that it names"),
+    StepError.TOO_MANY_GROUPS: (Reason.PLAN_DIFFERS, f"has a chain over more than {TRANSACTION_GROUPS_MAX} groups"),
+    StepError.INVALID_RESOLVED_LEG: (Reason.PLAN_DIFFERS, "has an invalid resolved leg"),
+    StepError.UNRESOLVED_LEG: (
+        Reason.PLAN_DIFFERS,
+        "leaves a leg unresolved, or names the wrong coordinator for its original",
+    ),
+    StepError.UNRESOLVED_REVERSAL: (
+        Reason.PLAN_DIFFERS,
+        "reverses all that is left of a transfer, so its plan must state the amount",
+    ),
+    StepError.MISPLACED_LEG: (Reason.PLAN_DIFFERS, "places a leg in different groups than its original transfer"),
+    StepError.WRONG_DIGEST: (Reason.PLAN_DIFFERS, "has a digest that does not match its transfers and plan"),
+}
+
+
+def read_valid_steps(rows: bytes, payload: bytes, group: int) -> StepRecord:
+    """Decode steps. Raises `CallFailed` (INVALID_ARGUMENT) unless `group` may log all of them."""
+    try:
+        record = decode_steps(rows, payload)
+    except StepsDecodeError as error:
+        raise CallFailed(invalid(Reason.STEPS_UNREADABLE, str(error), field="steps")) from error
+    if not 1 <= len(record.steps) <= STEPS_MAX:
+        message = f"a call carries 1 to {STEPS_MAX} steps, not {len(record.steps)}; split it"
+        raise CallFailed(invalid(Reason.BATCH_TOO_LARGE if len(record.steps) else Reason.BATCH_EMPTY, message))
+    return StepRecord(record.rows, record.steps, record.sides, record.amounts, validate_steps(record, group))
+
+
+def validate_steps(record: StepRecord, group: int) -> bool:
+    """Return whether valid steps fit the compact format. Raises `CallFailed` (INVALID_ARGUMENT) for invalid steps."""
+    if (invalid_step := find_invalid_step(record, group)) is not None:
+        error, index, transfer_fault = invalid_step
+        if transfer_fault:
+            reason, field, message = fault_text(transfer_fault)
+            raise CallFailed(invalid(reason, message, field=field, item=index))
+        reason, problem = _ERROR_TEXTS[error]
+        raise CallFailed(invalid(reason, f"step {index} for group {group} {problem}", field="steps", item=index))
+    if len(record.steps) != len(record.rows):
+        return False
+    rows, sides = np.ascontiguousarray(record.rows), np.ascontiguousarray(record.sides)
+    return bool(are_single_transfer_steps(step_words(record.steps), rows, sides, np.uint64(group)))
+
+
+def require_supported_steps(replica: Replica, steps: StepRecord | SingleStep, features: int, caller: Caller) -> None:
+    """Raise `CallFailed` if steps with these `features` (`versions`) must wait until an upgrade has finished.
+
+    A recovery worker may continue any chain, because every group had accepted the chain before any group prepared it.
+    """
+    if features & versions.LIMIT_EXEMPT:
+        replica.gate.require("LIMIT_EXEMPT", LEVEL_7)
+    if features & versions.ADJUSTMENT:
+        replica.gate.require("ADJUST", LEVEL_7)
+    if features & versions.MEASURED_STEP and (outdated_ids := outdated_replicas(replica)):
+        message = (
+            f"replica {outdated_ids[0]} of group {replica.identity.group} would stop at these steps: finish the upgrade"
+        )
+        raise CallFailed(invalid(Reason.STEPS_UNREADABLE, message))
+    if isinstance(steps, SingleStep) or caller.is_recovery_worker:
+        return
+    # These faults call the steps invalid, so that the router sends the other steps of a shared request separately.
+    if features & versions.VARIABLE_LEG and (
+        fault := replica.gate.find_fault("balancing legs and reservations", LEVEL_7)
+    ):
+        raise CallFailed(invalid(Reason.STEPS_UNREADABLE, fault.message))
+    if features & versions.RESOLVED_PLAN and (fault := replica.gate.find_fault("resolved plans", LEVEL_7)):
+        has_all_legs = is_one_of(steps.steps["step"], tuple(STEPS_WITH_ALL_LEGS)).repeat(steps.steps["rows"])
+        if has_all_legs[steps.amounts["row"][steps.amounts["original_coordinator"] != 0]].any():
+            raise CallFailed(invalid(Reason.STEPS_UNREADABLE, fault.message))
+    if len(steps.rows) > LEGACY_CHAIN_LEGS_MAX:
+        long_steps = steps.steps["step"][steps.steps["rows"] > LEGACY_CHAIN_LEGS_MAX]
+        fault = replica.gate.find_fault(f"chains of more than {LEGACY_CHAIN_LEGS_MAX} legs", LEVEL_8)
+        if fault and is_one_of(long_steps, (Step.ASK, Step.RESERVE)).any():
+            raise CallFailed(invalid(PlanFault.CHAIN_TOO_LONG, fault.message))
