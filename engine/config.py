@@ -104,6 +104,9 @@ def _find_pitfalls_in_node(node: Any, seen: set[int]) -> Iterator[str]:
 
 CONFIG_BYTES_MAX: Final = 1 << 20
 REPLICAS_MAX: Final = 9
+LEADER_PRIORITY_MAX: Final = 1000
+ELECTION_TIMEOUT_MS_MIN: Final = 150
+ELECTION_TIMEOUT_MS_MAX: Final = 5000
 ROUTERS_MAX: Final = 64
 ROUTER_PROCESSES_MAX: Final = 64
 LEDGER_CODE_CHARACTERS_MAX: Final = 32
@@ -147,7 +150,7 @@ def _bind_to_loopback(section: "ReplicaConfig | RouterConfig") -> None:
         msgspec.structs.force_setattr(section, "metrics", f"{LOOPBACK}:{section.metrics}")
 
 
-class ReplicaConfig(_Section, frozen=True):
+class ReplicaConfig(_Section, frozen=True, omit_defaults=True):
     """One entry of a group's `replicas` list: the name, addresses and data folder of a replica."""
 
     id: str
@@ -176,6 +179,12 @@ class ReplicaConfig(_Section, frozen=True):
     """Optional host:port on which the replica serves Prometheus metrics.
 
     A bare port number listens on 127.0.0.1. Without this key the replica serves no metrics.
+    """
+    leader_priority: int = 0
+    """How strongly the group prefers this replica as its leader, from 0 to 1000.
+
+    A leader hands over to a voter with a higher priority after that voter has been healthy and current for 30 seconds.
+    Raise it for the replicas that are nearest to your callers.
     """
 
     def __post_init__(self) -> None:
@@ -242,7 +251,7 @@ class RouterConfig(_Section, frozen=True, omit_defaults=True):
         _bind_to_loopback(self)
 
 
-class LimitsConfig(_Section, frozen=True):
+class LimitsConfig(_Section, frozen=True, omit_defaults=True):
     """The `limits` section: resource limits and timeouts of each process.
 
     Processes may use different values, because no limit affects how a log record is applied.
@@ -317,6 +326,12 @@ class LimitsConfig(_Section, frozen=True):
     """Interval in milliseconds at which a leader checks for expired reservations.
 
     Lower it if an idle group must release expired funds sooner.
+    """
+    election_timeout_ms: int = ELECTION_TIMEOUT_MS_MIN
+    """Shortest time in milliseconds, from 150 to 5000, for which a follower waits for its leader before an election.
+
+    The actual wait is random, up to twice this value. A leader steps down after four times this value without a
+    majority. Raise it if distant replicas or lost packets cause elections, at the cost of a slower failover.
     """
     courier_grace_ms: int = 2000
     """Milliseconds for which a cross-group transaction may stay open before a leader's recovery worker takes it over.
@@ -735,6 +750,11 @@ def _group_problems(groups: tuple[GroupConfig, ...]) -> Iterator[str]:
         for replica in group.replicas:
             if not NAME_PATTERN.fullmatch(replica.id):
                 yield f"group {group.group}: replica id {replica.id!r} must be letters, digits, '-', '_' or '.'"
+            if not 0 <= replica.leader_priority <= LEADER_PRIORITY_MAX:
+                yield (
+                    f"group {group.group}: leader_priority of replica {replica.id} must be from 0 to "
+                    f"{LEADER_PRIORITY_MAX}; got {replica.leader_priority}"
+                )
         yield from _find_duplicates(f"group {group.group}: replica id", (replica.id for replica in group.replicas))
         yield from _find_share_problems(group)
         if group.splits is not None and (not 0 <= group.splits < group.group or group.slots):
@@ -811,11 +831,14 @@ def _limit_problems(limits: LimitsConfig) -> Iterator[str]:
     for key in ("admission_queue_bytes_max", "step_queue_bytes_max", "segment_bytes", "store_map_bytes_max"):
         if getattr(limits, key) < SHARED_RECORD_BYTES_MAX:
             yield f"limits: {key} must be at least {SHARED_RECORD_BYTES_MAX}, the size of a full log record"
+    if limits.election_timeout_ms < ELECTION_TIMEOUT_MS_MIN:
+        yield f"limits: election_timeout_ms must be at least {ELECTION_TIMEOUT_MS_MIN}"
     if limits.log_retained_bytes_max < limits.log_retained_bytes_min:
         yield "limits: log_retained_bytes_max must be at least log_retained_bytes_min"
 
 
 _LIMIT_UPPER_BOUNDS: Final = {
+    "election_timeout_ms": ELECTION_TIMEOUT_MS_MAX,
     "log_record_bytes_target": BATCH_BYTES_MAX,
     "segment_bytes": SEGMENT_BYTES_MAX,
     "store_map_bytes_max": STORE_MAP_BYTES_MAX,

@@ -110,7 +110,7 @@ groups:
       - alert: PostingEngineTransfersUnanswered
         expr: |
           sum by (cluster) (rate(posting_engine_router_transfers_unanswered_total{
-            reason=~"fate_unknown|group_unreachable|deadline_passed|not_leader|not_ready"}[5m])) > 0.1
+            reason=~"fate_unknown|group_unreachable|router_cut_off|deadline_passed|not_leader|not_ready"}[5m])) > 0.1
         for: 5m
         labels: {severity: critical}
         annotations:
@@ -146,6 +146,14 @@ groups:
         annotations:
           summary: Disk syncs on replica {{ $labels.replica }} of group {{ $labels.group }} take {{ $value | humanizeDuration }}
           description: The value is the 99th percentile. Every transfer waits for a sync of the log, so a slow disk delays all writes.
+
+      - alert: PostingEngineDiskStalled
+        # The range keeps the alert firing after the replica has exited, which it does after a stall of 60 s.
+        expr: max_over_time(posting_engine_sync_stall_seconds[5m]) >= 10
+        labels: {severity: critical}
+        annotations:
+          summary: The disk of replica {{ $labels.replica }} of group {{ $labels.group }} stalled for {{ $value | humanizeDuration }}
+          description: A stalled replica does not count towards a majority. Check its disk, and restart no other replica of the group.
 
       - alert: PostingEngineReusedId
         expr: max by (cluster, group) (posting_engine_reused_ids_open) > 0

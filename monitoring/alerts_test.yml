@@ -29,6 +29,21 @@ tests:
               summary: A cross-group transaction has been open for 3m 45s in group 0
               description: A participating group is down; `posting-engine open` shows which. The transaction finishes after that group recovers.
 
+  - name: one disk stalls briefly, and another hangs until its replica exits
+    interval: 15s
+    input_series:
+      - {series: 'posting_engine_sync_stall_seconds{cluster="c", group="0", replica="a"}', values: 0 2 0x10}
+      - {series: 'posting_engine_sync_stall_seconds{cluster="c", group="0", replica="b"}', values: 0 5+15x3 stale}
+    alert_rule_test:
+      - {eval_time: 15s, alertname: PostingEngineDiskStalled}
+      - eval_time: 2m
+        alertname: PostingEngineDiskStalled
+        exp_alerts:
+          - exp_labels: {severity: critical, cluster: c, group: "0", replica: b}
+            exp_annotations:
+              summary: The disk of replica b of group 0 stalled for 50s
+              description: A stalled replica does not count towards a majority. Check its disk, and restart no other replica of the group.
+
   - name: two of three replicas are down, and the third still believes that it is the leader
     interval: 15s
     input_series:

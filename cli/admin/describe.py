@@ -73,6 +73,7 @@ REPLICA_STATUS_FIELDS: Final = (
     "read_model_lag",
     "uptime_ms",
     "stale_ms",
+    "sync_stall_ms",
 )
 
 
@@ -179,6 +180,11 @@ def _collect_warnings(group: GroupDescription) -> list[str]:
         warnings += [
             f"{replica_name}: {problem}" for problem in (replica.shortage, replica.damage, replica.copying) if problem
         ]
+        if replica.sync_stall_ms:
+            warnings.append(
+                f"{replica_name}: its disk has not finished a sync for {replica.sync_stall_ms // 1000} s: check the "
+                "disk and its I/O quota, and restart no other replica of the group"
+            )
     versions = sorted({member.version for member in group.replicas} - {""})
     version_warnings = [f"group {group.group} runs versions {' and '.join(versions)}: finish its upgrade"] * (
         len(versions) > 1
@@ -200,7 +206,9 @@ def _warn_lagging_replicas(group: GroupDescription) -> list[str]:
         f"replica {replica.replica} of group {group.group} has been behind its leader for "
         f"{replica.stale_ms // 1000} s: if it makes no progress, check the network between their `peer` addresses"
         for replica in group.replicas
-        if replica.stale_ms > LAG_MS_MAX and replica.role != ReplicaRole.REPLICA_ROLE_LEADER
+        if replica.stale_ms > LAG_MS_MAX
+        and not replica.sync_stall_ms
+        and replica.role != ReplicaRole.REPLICA_ROLE_LEADER
     ]
 
 

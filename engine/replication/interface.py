@@ -42,6 +42,8 @@ class HealthSeverity(IntEnum):
     DAMAGED = 2
     FULL = 3
     """The replica is low on disk space and refuses writes."""
+    STALLED = 4
+    """A sync of the log is overdue. Earlier releases read this as FULL, so they too avoid the replica as leader."""
 
 
 class ReplicaHealth(NamedTuple):
@@ -54,7 +56,7 @@ class ReplicaHealth(NamedTuple):
     @property
     def is_full(self) -> bool:
         """Whether the replica is so low on disk space that it would refuse writes if it were the leader."""
-        return self.severity >= HealthSeverity.FULL
+        return self.severity == HealthSeverity.FULL
 
 
 IMMEDIATE_RECORD_BYTES_MAX: Final = segmented_log.IMMEDIATE_RECORD_BYTES_MAX
@@ -120,6 +122,8 @@ class LogStatus(NamedTuple):
     peers: tuple[ReplicaStatus, ...]
     voters: tuple[str, ...] = ()
     """The replicas that vote and count towards a quorum, or empty if they are not known yet."""
+    sync_stall_s: float = 0.0
+    """The age of the log's running write or sync if that is at least a second, and otherwise 0."""
 
 
 class ClockReading(NamedTuple):

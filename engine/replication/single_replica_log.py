@@ -197,6 +197,7 @@ class SingleReplicaLog:
             log.durable_index,
             log.payload_bytes,
             (own_status,),
+            sync_stall_s=log.stall_s,
         )
 
     def on_role_change(self, listener: Callable[[Role, int], None]) -> None:

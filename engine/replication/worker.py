@@ -9,13 +9,14 @@ from typing import Final, Protocol
 from engine import short_path
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.host import threads
+from engine.replication.watchdog import HUNG_DISK_MESSAGE, STALL_S_MAX, DiskWatchdog
 
 DiskJob = Callable[[], None]
 """A blocking disk operation. It may raise only `EngineStopped`."""
 JobCallback = Callable[[EngineStopped | None], None]
 """Callback that runs on the event loop after a job, with the job's failure or None."""
 
-WAIT_S_MAX: Final = 60.0
+WAIT_S_MAX: Final = STALL_S_MAX
 """How long the event loop may block on the disk, for example to persist a vote, before the disk counts as failed."""
 FAST_JOB_S_MAX: Final = 0.002
 """A disk job, such as a write with its sync, counts as fast if it finishes within this many seconds."""
@@ -47,6 +48,10 @@ apply to `Worker.run_inline`, whose caller knows that no other request is waitin
 class Worker(Protocol):
     """Runs disk jobs one at a time, in submission order."""
 
+    @property
+    def stall_s(self) -> float:
+        """The seconds for which the disk has been stalled in the current job (see `watchdog`), or 0."""
+
     def submit(self, job: DiskJob, on_done: JobCallback, *, brief: bool = False) -> None:
         """Run `job` off the event loop, then call `on_done` on the loop. If `brief` is set, both may run inline."""
 
@@ -76,6 +81,8 @@ class DiskSpeedTracker:
     def __init__(self) -> None:
         """Start by assuming that the disk is slow."""
         self.fast_jobs_needed, self._ended_s = FAST_JOBS_AFTER_SLOW_JOB, 0.0
+        self.running_since_s: float | None = None
+        """The monotonic time at which the job in progress began, or None."""
         self.tolerance = 0
         """The number of further medium-speed jobs that would end the short path, or 0 if it has ended."""
 
@@ -87,9 +94,9 @@ class DiskSpeedTracker:
 
     def run(self, job: DiskJob) -> EngineStopped | None:
         """Run a job and record its duration. Return its failure, or None if it succeeded."""
-        started_s = time.monotonic()
+        self.running_since_s = started_s = time.monotonic()
         failure = _run_catching_failure(job)
-        self._ended_s = time.monotonic()
+        self.running_since_s, self._ended_s = None, time.monotonic()
         duration_s = self._ended_s - started_s
         if duration_s > FAST_JOB_S_MAX:
             needed_count = FAST_JOBS_AFTER_SLOW_JOB if duration_s >= SLOW_JOB_S_MIN else FAST_JOBS_AFTER_MEDIUM_JOB
@@ -109,7 +116,7 @@ class ThreadWorker:
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, name: str = "log-sync") -> None:
-        """Start the thread. Completion callbacks run on `loop`."""
+        """Start the thread and its watchdog. Completion callbacks run on `loop`."""
         self._loop = loop
         self._jobs: queue.SimpleQueue[tuple[DiskJob, JobCallback] | None] = queue.SimpleQueue()
         self._finished: queue.SimpleQueue[tuple[JobCallback, EngineStopped | None]] = queue.SimpleQueue()
@@ -117,6 +124,13 @@ class ThreadWorker:
         self._disk_speed = DiskSpeedTracker()
         self._thread = threads.create_thread(name, self._run)
         self._thread.start()
+        self._watchdog = DiskWatchdog(lambda: self._disk_speed.running_since_s)
+        self._watchdog.start()
+
+    @property
+    def stall_s(self) -> float:
+        """The seconds for which the disk has been stalled in the current job, or 0."""
+        return self._watchdog.stall_s
 
     def submit(self, job: DiskJob, on_done: JobCallback, *, brief: bool = False) -> None:
         """Queue a disk job for the worker thread, or run it right here if it is brief and the disk is fast and idle.
@@ -142,8 +156,7 @@ class ThreadWorker:
             try:
                 self._finish(self._finished.get(timeout=WAIT_S_MAX))
             except queue.Empty:
-                message = f"the disk did not answer for {WAIT_S_MAX:.0f} s; check its health, then restart"
-                raise EngineStopped(ExitCode.SYNC_FAILED, message) from None
+                raise EngineStopped(ExitCode.SYNC_FAILED, HUNG_DISK_MESSAGE) from None
 
     def call_soon(self, callback: Callable[[], None]) -> None:
         """Schedule `callback` on the event loop."""
@@ -154,6 +167,7 @@ class ThreadWorker:
         if self._thread.is_alive():
             self._jobs.put(None)
             self._thread.join(WAIT_S_MAX)
+        self._watchdog.stop()
 
     def _run(self) -> None:
         while (queued_job := self._jobs.get()) is not None:
@@ -180,6 +194,8 @@ class ThreadWorker:
 
 class ImmediateWorker:
     """Runs each job inside `submit`. Offline commands use it, as do simulations that control their own scheduling."""
+
+    stall_s = 0.0
 
     def __init__(self) -> None:
         """Start with no deferred callbacks."""

@@ -96,8 +96,10 @@ def _build_raft_log(
         snapshots,
         stop_process=failed,
         settings=RaftSettings(
-            retained_bytes_min=limits.log_retained_bytes_min, retained_bytes_max=limits.log_retained_bytes_max
-        ),
+            retained_bytes_min=limits.log_retained_bytes_min,
+            retained_bytes_max=limits.log_retained_bytes_max,
+            leader_priority=place.replica.leader_priority,
+        ).with_election_timeout(limits.election_timeout_ms / 1000),
         machine=real_environment()._replace(
             segment_bytes=_choose_segment_bytes(place), disk=disk, clock=clock, addresses=members
         ),

@@ -13,6 +13,7 @@ CONNECT_EVERY_S = 0.05
 SILENCE_S_MAX = 1.0
 """The time until a silent partition is noticed, which models the real transport's pings."""
 QUEUED_FRAMES_MAX = 64
+PART_BYTES = 500
 
 
 @dataclass
@@ -77,6 +78,10 @@ class Network:
         self.cut: set[tuple[str, str]] = set()
         self.slow: set[str] = set()
         self.queued: dict[tuple[str, str], int] = {(a, b): 0 for a in replicas for b in replicas}
+        self.distance_s = 0.0
+        """A fixed one-way delay between any two replicas."""
+        self.bytes_per_s: float | None = None
+        """If set, a frame arrives in parts at this rate, and delays the frames after it."""
         self.messages = 0
         self._hoard: dict[tuple[str, str], tuple[int, int, bytes]] = {}
         """The highest acknowledgment on each connection, kept so that it can be redelivered much later."""
@@ -94,10 +99,15 @@ class Network:
             return
         for _ in range(2 if rng.random() < weather.duplicate else 1):
             at = self.loop.time() + rng.uniform(0.0001, weather.delay_s * (20 if receiver in self.slow else 1))
+            at += self.distance_s
             if rng.random() < weather.long_delay:
                 at += rng.uniform(0.0, weather.long_delay_s)
             elif rng.random() >= weather.reorder:
                 at = max(at, self._last_arrival_s.get((sender, receiver), 0.0))
+                if self.bytes_per_s is not None:
+                    for offset in range(PART_BYTES, len(frame), PART_BYTES):
+                        self.loop.call_at(at + offset / self.bytes_per_s, self._arrive_in_part, sender, receiver, epoch)
+                    at += len(frame) / self.bytes_per_s
                 self._last_arrival_s[sender, receiver] = at
             self.queued[sender, receiver] += 1
             self.loop.call_at(at, self._arrive, sender, receiver, frame, epoch)
@@ -142,6 +152,7 @@ class Network:
         """Remove all partitions, slowdowns and random network faults."""
         self.cut.clear()
         self.slow.clear()
+        self.distance_s, self.bytes_per_s = 0.0, None
         self.weather = Weather()
 
     # Internals.
@@ -156,6 +167,11 @@ class Network:
             del transport.connected[peer]
             if transport.receiver is not None:
                 transport.receiver.disconnected(peer)
+
+    def _arrive_in_part(self, sender: str, receiver: str, epoch: int) -> None:
+        end = self.ends.get(receiver)
+        if end and end.receiver and end.connected.get(sender) == epoch and (sender, receiver) not in self.cut:
+            end.receiver.receiving(sender)
 
     def _arrive(self, sender: str, receiver: str, frame: bytes, epoch: int) -> None:
         self.queued[sender, receiver] -= 1

@@ -60,6 +60,7 @@ class Replica:
         self.rng = random.Random(rng.getrandbits(64))
         self.disk = SimulatedDisk(name, self.rng)
         self.store = SimulatedStore(name, self.disk, self.rng, history)
+        self.settings = SETTINGS
         self.log: RaftLog | None = None
         self.worker: SimulatedWorker | None = None
         self.stopped_by: EngineStopped | None = None
@@ -110,7 +111,7 @@ class Replica:
             SimulatedTransport(self.network, self.name),
             self.store,
             stop_process=self._stop_process,
-            settings=SETTINGS,
+            settings=self.settings,
             machine=machine,
         )
         log.on_role_change(self._role_changed)

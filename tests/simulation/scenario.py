@@ -40,6 +40,8 @@ BLACKOUTS = "blackouts"
 
 It injects no other faults, because they keep the group too busy for the short path.
 """
+REGIONS = "regions"
+"""The name of the focus in which the replicas have priorities, and are far apart until the faults end."""
 CALM_S_MAX = 20.0
 """After healing, all must agree within this much virtual time."""
 
@@ -76,7 +78,7 @@ class Plan:
             members=("a", "b", "c", "d", "e")
             if focus == VOTERS or rng.random() < (0.7 if focus == "split" else 0.25)
             else ("a", "b", "c"),
-            weights=obsessions(rng, ACTIONS, "split" if focus == VOTERS else focus),
+            weights=obsessions(rng, ACTIONS, {VOTERS: "split", REGIONS: "slow"}.get(focus, focus)),
         )
 
 
@@ -103,6 +105,10 @@ class Scenario:
         self.network.voted = self._voted
         for replica in self.replicas.values():
             replica.failed = self.failed
+        if focus == REGIONS:
+            self.network.distance_s, self.network.bytes_per_s = 0.025, 500_000
+            for priority, replica in enumerate(self.replicas.values()):
+                replica.settings = SETTINGS._replace(leader_priority=priority)
         loop.set_exception_handler(self._callback_raised)
 
     async def run(self) -> None:

@@ -22,6 +22,8 @@ class SimulatedWorker:
         self._jobs: deque[tuple[DiskJob, JobCallback]] = deque()
         self._timer: asyncio.TimerHandle | None = None
         self.delay_s = 0.002
+        self.delay_s_min = 0.0001
+        self.stall_s = 0.0
         self.dead = False
 
     def submit(self, job: DiskJob, done: JobCallback, *, brief: bool = False) -> None:
@@ -74,7 +76,7 @@ class SimulatedWorker:
 
     def _wake(self) -> None:
         if self._timer is None and self._jobs:
-            self._timer = self._loop.call_later(self._rng.uniform(0.0001, self.delay_s), self._due)
+            self._timer = self._loop.call_later(self._rng.uniform(self.delay_s_min, self.delay_s), self._due)
 
     def _due(self) -> None:
         self._timer = None

@@ -9,6 +9,7 @@ from engine.exit_codes import EngineStopped
 from engine.replication.raft.boot import HostEnvironment, OpenedLog, ReplicaPlacement
 from engine.replication.raft.components import RaftComponents
 from engine.replication.raft.core import CoreOwner, RaftCore
+from engine.replication.raft.disk_speed import DiskSampler
 from engine.replication.raft.election import Election
 from engine.replication.raft.follower_acks import AckTracker, StateHashes
 from engine.replication.raft.leadership_transfer import ApplyProgress, LeadershipTransfer
@@ -60,7 +61,15 @@ def build_components(owner: CoreOwner, opened_log: OpenedLog, dependencies: Raft
     core = _build_core(owner, opened_log, dependencies, electorate)
     core.set_voters(electorate.other_voters)
     wal.set_commit_source(lambda: core.commit_index)
-    backlog = ApplyProgress(dependencies.placement.replica, transport, membership.supports_progress_reports, now)
+    disk = DiskSampler(wal.segmented_log)
+    backlog = ApplyProgress(
+        dependencies.placement.replica,
+        transport,
+        membership.supports_progress_reports,
+        now,
+        disk=disk,
+        leader_priority=settings.leader_priority,
+    )
     installer = SnapshotInstaller(core, wal, membership, dependencies.hashes, backlog, dependencies.schedule_turn)
     snapshots_out = SnapshotSender(
         dependencies.store,
@@ -82,7 +91,7 @@ def build_components(owner: CoreOwner, opened_log: OpenedLog, dependencies: Raft
         electorate=electorate,
     )
     electorate.on_change(partial(_apply_voter_change, core, sender, electorate, dependencies.schedule_turn))
-    leadership_transfer = LeadershipTransfer(core, wal, sender, backlog, transport, settings, now=now)
+    leadership_transfer = LeadershipTransfer(core, wal, sender, backlog, transport, settings, disk=disk, now=now)
     election = Election(
         core,
         electorate,
@@ -128,6 +137,7 @@ def build_components(owner: CoreOwner, opened_log: OpenedLog, dependencies: Raft
         ),
         addresses=AddressExchange(dependencies.machine.addresses, transport, membership.supports_addresses),
         hashes=dependencies.hashes,
+        disk=disk,
         backlog=backlog,
         transport=transport,
         now=now,

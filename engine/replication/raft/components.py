@@ -4,6 +4,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from engine.replication.raft.core import RaftCore
+from engine.replication.raft.disk_speed import DiskSampler
 from engine.replication.raft.election import Election
 from engine.replication.raft.follower_acks import AckTracker, StateHashes
 from engine.replication.raft.identity import Membership
@@ -41,6 +42,7 @@ class RaftComponents:
     read_index: ReadIndex
     addresses: AddressExchange
     hashes: StateHashes
+    disk: DiskSampler
     backlog: ApplyProgress
     transport: Transport
     now: Callable[[], float]

@@ -123,6 +123,8 @@ class Election:
         self._leader_heard_at_s = now_s = self._now()
         self._adaptive_timeout.record_leader_message(term, now_s)
         self._core.timeout_multiplier = self._adaptive_timeout.timeout_multiplier
+        if self._leaderless_since_s is not None:
+            self._round += 1  # pre-votes that are still on their way must not depose this leader
         self._leaderless_since_s = None
         self._has_pre_vote_quorum = False
 

@@ -43,6 +43,12 @@ class AckTracker:
         else:
             self._response_due = True
 
+    def repeat_ack(self, leader: str, term: int) -> bool:
+        """Make a response due, and return True, if this log has accepted an append from `leader` in `term`."""
+        is_followed = leader == self._leader and term == self._term
+        self._response_due |= is_followed
+        return is_followed
+
     def take_due_ack(self, term: int, durable_index: int) -> tuple[str, Ack] | None:
         """Return the leader's id and the acknowledgement to send to it, or None if none is due.
 

@@ -86,6 +86,16 @@ class MessageDispatcher:
         handler = self._handlers.get(type(message))
         return None if handler is None else handler(peer, message, payload)
 
+    def handle_partial_message(self, peer: str) -> None:
+        """Treat a part of a large message from the leader as a heartbeat, and respond to it.
+
+        Real heartbeats queue behind that message, which can take longer than an election timeout on a distant link.
+        """
+        core = self._components.core
+        if not core.is_taking_over and self._components.acks.repeat_ack(peer, core.term):
+            self._components.election.record_leader_message(core.term)
+            core.postpone_campaign(core.random_timeout_s())
+
     def reject_append(self, peer: str, next_index: int, *, reset: bool) -> None:
         """Report to the leader that its append was not accepted. With `reset`, it must resend from `next_index`."""
         learner = not self._components.membership.voter

@@ -1,8 +1,9 @@
 """Transfers leadership to a follower that is ready to serve (Ongaro's thesis §3.10).
 
-A transfer starts on request, or because the leader's disk or apply thread is failing. Every transfer goes through
-`LeadershipTransfer.begin`, which reports any unmet condition. The leader keeps accepting writes until all conditions
-are met. It then pauses proposals briefly, so that the follower can receive the complete log.
+A transfer starts on request, because the leader's disk or apply thread is failing, or because a follower has a higher
+priority. Every transfer goes through `LeadershipTransfer.begin`, which reports any unmet condition. The leader keeps
+accepting writes until all conditions are met. It then pauses proposals briefly, so that the follower can receive the
+complete log.
 """
 
 import logging
@@ -10,8 +11,10 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-from engine.replication.interface import FORMAT_LEVEL, ReplicaHealth
+from engine.replication.interface import FORMAT_LEVEL, HealthSeverity, ReplicaHealth
 from engine.replication.raft.core import RaftCore
+from engine.replication.raft.disk_speed import FASTER_DISK_RATIO_MIN, SLOW_SYNC_S_MIN, DiskSampler
+from engine.replication.raft.leader_priority import Probation
 from engine.replication.raft.pysyncobj_log import PySyncObjLog
 from engine.replication.raft.sender import AppendSender
 from engine.replication.raft.settings import TICK_S, RaftSettings
@@ -28,6 +31,8 @@ CAUGHT_UP_LAG_S: Final = 0.5
 SIGNIFICANT_LEAD_RECORDS: Final = 256
 """A replica that has applied this many more log records than another could start serving noticeably sooner."""
 HEALTH_MESSAGE_CHARACTERS_MAX: Final = 1000
+STALLED_DISK: Final = ReplicaHealth(HealthSeverity.STALLED, "a sync of its log is overdue: check its disk")
+_NO_REPORT: Final = ReplicaProgress(0)
 
 
 class ApplyProgress:
@@ -37,7 +42,14 @@ class ApplyProgress:
     """
 
     def __init__(
-        self, replica: str, transport: Transport, knows: Callable[[str], bool], now: Callable[[], float]
+        self,
+        replica: str,
+        transport: Transport,
+        knows: Callable[[str], bool],
+        now: Callable[[], float],
+        *,
+        disk: DiskSampler,
+        leader_priority: int,
     ) -> None:
         """Start with no progress recorded.
 
@@ -46,8 +58,9 @@ class ApplyProgress:
         self._transport, self._is_supported_by, self._now = transport, knows, now
         self._delivered_index = self._processed_index = self._store_index = 0
         self._last_report, self._next_report_s = ReplicaProgress(0), 0.0
-        self._replica, self._health = replica, {replica: ReplicaHealth()}
-        self._peers: dict[str, int] = {}
+        self._replica, self._service_health = replica, ReplicaHealth()
+        self._disk, self._leader_priority = disk, leader_priority
+        self._reports: dict[str, ReplicaProgress] = {}
         self.unconfirmed_s: dict[str, float] = {}
         """Per peer, the seconds since a majority last confirmed it as leader, from its latest progress report."""
         self._committed: deque[tuple[float, int]] = deque()
@@ -88,11 +101,11 @@ class ApplyProgress:
     @property
     def health(self) -> ReplicaHealth:
         """This replica's current health problem."""
-        return self._health[self._replica]
+        return STALLED_DISK if self._disk.is_stalled else self._service_health
 
     def report_health(self, trouble: ReplicaHealth) -> None:
         """Set this replica's health problem. The next progress report sends it to the peers."""
-        self._health[self._replica] = trouble
+        self._service_health = trouble
 
     def step(self, commit_index: int) -> None:
         """Sample the commit index, and send the peers this replica's applied index and health if they have changed.
@@ -116,35 +129,45 @@ class ApplyProgress:
     def _build_report(self, unconfirmed_ms: int = 0) -> ReplicaProgress:
         severity, message = self.health
         return ReplicaProgress(
-            self.applied_index, int(severity), message[:HEALTH_MESSAGE_CHARACTERS_MAX], unconfirmed_ms, FORMAT_LEVEL
+            self.applied_index,
+            int(severity),
+            message[:HEALTH_MESSAGE_CHARACTERS_MAX],
+            unconfirmed_ms,
+            FORMAT_LEVEL,
+            round(self._disk.sync_s * 1000),
+            self._leader_priority,
         )
 
     # The peers' progress.
 
     def handle_report(self, peer: str, report: ReplicaProgress) -> None:
         """Record a peer's report of its progress and health."""
-        self._peers[peer], self._health[peer] = report.log_index, ReplicaHealth(report.grade, report.trouble)
+        self._reports[peer] = report
         self.unconfirmed_s[peer] = report.unconfirmed_ms / 1000
 
     def forget(self, peer: str) -> None:
         """Discard the progress and health of a peer that has disconnected."""
-        self._peers.pop(peer, None)
-        self._health.pop(peer, None)
+        self._reports.pop(peer, None)
+
+    def get_report(self, peer: str) -> ReplicaProgress:
+        """Return a peer's latest report, or a report of zeros if it has sent none."""
+        return self._reports.get(peer, _NO_REPORT)
 
     def get_health(self, replica: str) -> ReplicaHealth:
         """Return the last reported health problem of any replica, including this one."""
-        return self._health.get(replica, ReplicaHealth())
+        report = self.get_report(replica)
+        return self.health if replica == self._replica else ReplicaHealth(report.grade, report.trouble)
 
     def get_peer_applied_index(self, peer: str) -> int | None:
         """Return a peer's applied index, or None if it has not reported one."""
-        return self._peers.get(peer)
+        return self._reports[peer].log_index if peer in self._reports else None
 
     def describe_progress(self, peer: str, match_index: int, last_index: int) -> str:
         """Describe how much of the log a peer has, for a status message.
 
         The peer's applied index is used until the peer has sent this leader an acknowledgement.
         """
-        return f"it has record {match_index or self._peers.get(peer, 0)} of {last_index}"
+        return f"it has record {match_index or self.get_report(peer).log_index} of {last_index}"
 
     def can_serve(self, peer: str) -> bool:
         """Return whether a peer has applied enough log records to serve requests as leader.
@@ -152,18 +175,16 @@ class ApplyProgress:
         It must be caught up, or have applied as many records as this replica. A peer that does not report its progress
         is assumed to be caught up.
         """
-        peer_applied_index = self._peers.get(peer)
+        peer_applied_index = self.get_peer_applied_index(peer)
         return peer_applied_index is None or peer_applied_index >= min(self._caught_up_index, self.applied_index)
 
     def is_far_behind(self, peer: str) -> bool:
         """Return whether a peer has applied so many more log records than this replica that it could serve sooner."""
-        return self._peers.get(peer, 0) >= self.applied_index + SIGNIFICANT_LEAD_RECORDS
+        return self.get_report(peer).log_index >= self.applied_index + SIGNIFICANT_LEAD_RECORDS
 
 
 SUCCESSOR_LAG_RECORDS_MAX: Final = 256
 """Maximum number of log records that the next leader may be missing, because writes pause while it catches up."""
-SUCCESSOR_SILENCE_S_MAX: Final = 0.3
-"""A follower that has not responded for this long (ten heartbeats) is not chosen as the next leader."""
 TRANSFER_RETRY_DELAY_S: Final = 1.0
 """Minimum delay after a failed leadership transfer before writes may be paused for another attempt."""
 INHERITED_BACKLOG_S_MAX: Final = 0.3
@@ -177,10 +198,12 @@ APPLY_STALL_S_MAX: Final = 0.2
 Load that slows all replicas equally does not trigger this. The time is counted in ticks, so it excludes periods in
 which the process gets no CPU.
 """
+DISK_LAGGING_S_MAX: Final = 2.0
+"""A leader transfers leadership if its disk keeps lagging behind the quorum for this long (see `disk_speed`)."""
 STALL_BACKOFF_WINDOW_S: Final = 600.0
-"""How long a leadership transfer that was caused by a stalled apply thread is remembered.
+"""How long a leadership transfer that was caused by a stalled apply thread or a lagging disk is remembered.
 
-Each remembered transfer doubles the stall timeout. Leadership would otherwise rotate endlessly if the workload stalls
+Each remembered transfer doubles both timeouts. Leadership would otherwise rotate endlessly if the workload stalls
 whichever replica leads.
 """
 
@@ -199,6 +222,7 @@ class LeadershipTransfer:
         transport: Transport,
         settings: RaftSettings,
         *,
+        disk: DiskSampler,
         now: Callable[[], float],
     ) -> None:
         """Start with no leadership transfer in progress. `now` returns monotonic time in seconds."""
@@ -208,13 +232,12 @@ class LeadershipTransfer:
         self._backlog = backlog
         self._transport = transport
         self._settings = settings
-        self._now = now
+        self._disk, self._now = disk, now
+        self.probation = Probation(now)
         self._deadline_s: float | None = None
         self._retry_at_s = 0.0
         self._timeout_now_sent = False
         self._candidates: tuple[str, ...] = ()
-        self._disk_lag: tuple[int, float] | None = None
-        """A committed log index that is not yet durable on this leader's disk, and the time when that was noticed."""
         self._inherited_backlog: tuple[int, float] | None = None
         """The last log index and the time at this leader's election. Cleared after that index is applied."""
         self._stuck: tuple[int, int] | None = None
@@ -258,13 +281,14 @@ class LeadershipTransfer:
     def begin_term(self) -> None:
         """Reset the leadership transfer state after this replica has been elected leader."""
         self.end()
+        self._disk.reset_lag()
         self._inherited_backlog, self._retry_at_s = (self._wal.last_index, self._now()), 0.0
 
     def end(self) -> None:
         """Cancel any leadership transfer and reset the leader's health checks, after this replica's Raft role
         changed.
         """
-        self._deadline_s = self._disk_lag = self._inherited_backlog = self._stuck = None
+        self._deadline_s = self._inherited_backlog = self._stuck = None
 
     def step(self) -> None:
         """Check the leader's health, and ask the next leader to campaign (`TimeoutNow`) once it has the whole log.
@@ -272,11 +296,12 @@ class LeadershipTransfer:
         A leadership transfer that has timed out is abandoned. Call this on the leader once per timer tick. During a
         transfer, call it on every pass of the Raft event loop.
         """
-        self._check_disk_lag()
         self._check_inherited_backlog()
         if not self.active:
             self._check_apply_stall()
+            self._check_disk_lag()
             self._check_disk_space()
+            self._check_priority()
         if self._deadline_s is None:
             return
         peer = self._choose_successor(self._candidates)
@@ -287,12 +312,15 @@ class LeadershipTransfer:
             self._timeout_now_sent = True
 
     def _choose_successor(self, among: tuple[str, ...]) -> str | None:
-        """Return the best follower to become leader, preferring a ready one, then a healthy one, then the
-        longest log.
-        """
+        """Return the follower that is best by readiness, health, disk speed, priority and log length, in that order."""
         voters = [peer for peer in self._transport.peers() if self._sender.most_advanced([peer])]
         ranks = {
-            peer: (bool(self._unmet_condition(peer)), self._backlog.get_health(peer).severity)
+            peer: (
+                bool(self._unmet_condition(peer)),
+                self._backlog.get_health(peer).severity,
+                self._has_slow_disk(peer),
+                -self._backlog.get_report(peer).leader_priority,
+            )
             for peer in voters
             if not among or peer in among
         }
@@ -301,8 +329,10 @@ class LeadershipTransfer:
     def _unmet_condition(self, peer: str) -> str:
         """Return the condition that a follower must meet before it can become leader, or "" if it can take over now."""
         last_index, match_index = self._wal.last_index, self._sender.followers[peer].match_index
-        if self._now() - (self._core.last_response_at_s(peer) or 0.0) > SUCCESSOR_SILENCE_S_MAX:
+        if self._now() - (self._core.last_response_at_s(peer) or 0.0) > self._settings.election_s_max:
             return "answer"
+        if self._backlog.get_health(peer).severity == HealthSeverity.STALLED:
+            return "finish an overdue sync of its disk"
         if self._backlog.get_health(peer).is_full and not self._backlog.health.is_full:
             return "have room"
         if last_index - match_index > SUCCESSOR_LAG_RECORDS_MAX:
@@ -314,19 +344,52 @@ class LeadershipTransfer:
             )
         return "be asked again, as it did not take over in time" if self._now() < self._retry_at_s else ""
 
+    def _get_sync_s(self, peer: str) -> float:
+        return self._backlog.get_report(peer).sync_ms / 1000
+
+    def _has_slow_disk(self, peer: str) -> bool:
+        """Return whether a follower's disk is slow, and clearly slower than the fastest disk of the group."""
+        fastest_s = min(self._disk.sync_s, *map(self._get_sync_s, self._transport.peers()))
+        return self._get_sync_s(peer) >= max(SLOW_SYNC_S_MIN, FASTER_DISK_RATIO_MIN * fastest_s)
+
+    def _compute_backoff(self) -> int:
+        """Return the factor by which this replica's recent transfers stretch the timeouts for stalls and lag."""
+        since_s = self._now() - STALL_BACKOFF_WINDOW_S
+        self._stall_transfer_times_s = [time_s for time_s in self._stall_transfer_times_s if time_s > since_s]
+        return 1 << len(self._stall_transfer_times_s)
+
+    def _check_priority(self) -> None:
+        """Transfer leadership to a healthy voter with a higher priority, after that voter's probation."""
+        proven_peers = self.probation.select_proven(
+            peer
+            for peer in self._transport.peers()
+            if self._backlog.get_report(peer).leader_priority > self._settings.leader_priority
+            and not (
+                self._backlog.get_health(peer).severity or self._has_slow_disk(peer) or self._unmet_condition(peer)
+            )
+        )
+        if proven_peers and not self.active and not self.begin(*proven_peers):
+            self.probation.restart()
+            log.info("replica %s has a higher leader_priority: handing over", " or ".join(proven_peers))
+
     def _check_disk_lag(self) -> None:
-        """Transfer leadership if this leader's disk lags behind the quorum.
+        """Transfer leadership if this leader's disk lags behind the quorum, and a follower has a faster disk.
 
         A slow or hung disk stops the leader from applying records but not from sending heartbeats, so the followers
         would not notice.
         """
-        if self._disk_lag is None or self._wal.durable_index >= self._disk_lag[0]:
-            is_behind = self._wal.durable_index < self._core.commit_index
-            self._disk_lag = (self._core.commit_index, self._now()) if is_behind else None
-        elif self._now() - self._disk_lag[1] > self._settings.own_disk_lag_s_max:
-            self._disk_lag = None
-            if not self.active and not self.begin():
-                log.warning("this leader's disk is behind its followers': handing over")
+        disk = self._disk
+        is_stuck = disk.stuck_s >= self._settings.own_disk_lag_s_max
+        if self.active or not (is_stuck or disk.lagging_s >= DISK_LAGGING_S_MAX * self._compute_backoff()):
+            return
+        sync_s_max = max(disk.sync_s, disk.stuck_s) / FASTER_DISK_RATIO_MIN
+        faster_peers = [peer for peer in self._transport.peers() if self._get_sync_s(peer) <= sync_s_max]
+        # Commits would still wait for a slow disk unless the faster disks form a majority.
+        would_gain = faster_peers and (is_stuck or 2 * len(faster_peers) > len(self._core.otherNodes) + 1)
+        if would_gain and not self.begin(*faster_peers):
+            if not is_stuck:
+                self._stall_transfer_times_s.append(self._now())
+            log.warning("this leader's disk is behind its followers': handing over")
 
     def _check_inherited_backlog(self) -> None:
         """Transfer leadership if this replica was elected with many unapplied log records and a peer is far ahead."""
@@ -354,12 +417,7 @@ class LeadershipTransfer:
         if not peers_ahead:
             return
         self._stuck_s += TICK_S
-        self._stall_transfer_times_s = [
-            transferred_at_s
-            for transferred_at_s in self._stall_transfer_times_s
-            if self._now() - transferred_at_s < STALL_BACKOFF_WINDOW_S
-        ]
-        if self._stuck_s >= APPLY_STALL_S_MAX * 2 ** len(self._stall_transfer_times_s) and not self.begin(*peers_ahead):
+        if self._stuck_s >= APPLY_STALL_S_MAX * self._compute_backoff() and not self.begin(*peers_ahead):
             self._stall_transfer_times_s.append(self._now())
             log.warning(
                 "this leader is stalled on records that %s already applied: handing over", " and ".join(peers_ahead)

@@ -275,6 +275,7 @@ def build_log_status(
         wal.log_bytes,
         (own_status, *peers),
         electorate.voters.members if electorate.is_known else (),
+        wal.segmented_log.stall_s,
     )
 
 
@@ -354,15 +355,10 @@ class TurnScheduler:
         is_due, self._tick_is_due = self._tick_is_due, False
         return is_due
 
-    def detect_pause(self) -> bool:
-        """Return whether the time since the previous call shows that the process was paused.
-
-        Call this once per tick.
-        """
-        now = self._now()
-        was_paused = now - self._turned_at_s > TICK_S + TICK_DELAY_S_MAX
-        self._turned_at_s = now
-        return was_paused
+    def measure_tick(self) -> float:
+        """Return the seconds since the previous call. Call this once per tick."""
+        previous_s, self._turned_at_s = self._turned_at_s, self._now()
+        return self._turned_at_s - previous_s
 
     def halt(self, stopped: EngineStopped) -> None:
         """Stop all sending, writing and applying, and stop the process. Only the first error is reported."""
@@ -456,6 +452,12 @@ class TransportListener:
     def drained(self, peer: str) -> None:
         """Schedule a pass of the Raft event loop, because the peer's write buffer has room for more messages."""
         self._scheduler.request_turn()
+
+    def receiving(self, peer: str) -> None:
+        """Count a part of a large message as a sign of life, about once per tick. The next turn sends the response."""
+        if (now_s := self._now()) - self._last_message_at_s[peer] >= TICK_S:
+            self._last_message_at_s[peer] = now_s
+            self._inbox.handle_partial_message(peer)
 
     def received(self, peer: str, message: AnyMessage, payload: memoryview) -> None:
         """Dispatch a peer's message, and halt the log if that raises a fatal error."""
@@ -592,7 +594,7 @@ class RaftLog:
             components.leadership_transfer,
             components.election,
         )
-        self._clocks, self._read_index = components.clocks, components.read_index
+        self._clocks, self._read_index, self._disk = components.clocks, components.read_index, components.disk
         self._electorate, self._changer = components.electorate, components.changer
         self._snapshots_out, self._snapshots_in = components.snapshots_out, components.snapshots_in
         self._catch_up_retention, self._backlog = components.catch_up_retention, components.backlog
@@ -737,7 +739,10 @@ class RaftLog:
         return core.applied_index < min(core.commit_index, self._wal.durable_index)
 
     def _tick(self) -> None:
-        if self._scheduler.detect_pause():
+        elapsed_s = self._scheduler.measure_tick()
+        self._disk.sample(elapsed_s, self._core.commit_index)
+        self._leadership_transfer.probation.observe_leader(self._core.leader)
+        if elapsed_s > TICK_S + TICK_DELAY_S_MAX:
             self._core.postpone_campaign(CAMPAIGN_DELAY_AFTER_PAUSE_S)
             self._core.record_pause()
         may_campaign = self._election.before_tick()

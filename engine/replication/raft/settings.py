@@ -11,11 +11,9 @@ TIMER_RESOLUTION_S: Final = 0.001
 
 
 class RaftSettings(NamedTuple):
-    """Raft timeouts and limits, chosen for replicas within one region.
+    """Raft timeouts and limits.
 
-    An operator can set only `retained_bytes_min` and `retained_bytes_max`, through `log_retained_bytes_min` and
-    `log_retained_bytes_max` under `limits` in cluster.yml. The other values are fixed in production, and only tests
-    override them.
+    cluster.yml sets the election timeout, the leader priority and the retained bytes. Only tests override the others.
     """
 
     election_s_min: float = 0.15
@@ -28,7 +26,7 @@ class RaftSettings(NamedTuple):
     transfer_s_max: float = 0.6
     """Longest time for which a leadership transfer may pause proposals."""
     own_disk_lag_s_max: float = 0.4
-    """A leader transfers leadership if its own disk writes lag behind the quorum's for this many seconds.
+    """A leader transfers leadership if a single sync of its own lags behind the quorum's for this many seconds.
 
     The leader cannot apply a record until that record is on its own disk.
     """
@@ -51,3 +49,15 @@ class RaftSettings(NamedTuple):
     """A snapshot piece is resent if the transfer makes no progress for this long."""
     hashes_max: int = 4096
     """Number of (log index, state hash) pairs kept for comparison with the leader's."""
+    leader_priority: int = 0
+    """This replica's priority. A leader transfers leadership to a healthy voter with a higher priority."""
+
+    def with_election_timeout(self, timeout_s: float) -> "RaftSettings":
+        """Return these settings with a new shortest election timeout, and the dependent timeouts scaled with it."""
+        scale = timeout_s / self.election_s_min
+        return self._replace(
+            election_s_min=timeout_s,
+            election_s_max=scale * self.election_s_max,
+            leader_fallback_s=scale * self.leader_fallback_s,
+            transfer_s_max=scale * self.transfer_s_max,
+        )

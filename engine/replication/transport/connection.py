@@ -46,6 +46,9 @@ class ConnectionOwner(Protocol):
     def received(self, connection: "PeerConnection", message: AnyMessage, payload: memoryview) -> None:
         """Handle a frame from an accepted peer."""
 
+    def receiving(self, connection: "PeerConnection") -> None:
+        """Handle the arrival of a part of a large frame."""
+
     def drained(self, connection: "PeerConnection") -> None:
         """Handle the event that a connection's write buffer, which was full, has room again."""
 
@@ -118,6 +121,8 @@ class PeerConnection(asyncio.BufferedProtocol):
             else:
                 self._filled += nbytes
                 self._parse_frames()
+            if self._large_frame is not None:
+                self._owner.receiving(self)
         except FrameRefused as error:
             self.refuse(f"{error}; {UNKNOWN_PEER_ADVICE if self.peer is None else CORRUPT_FRAME_ADVICE}")
 

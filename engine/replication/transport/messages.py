@@ -240,6 +240,10 @@ class ReplicaProgress(Message, tag=19, forbid_unknown_fields=False):
 
     Earlier releases neither send nor read it.
     """
+    sync_ms: Count = 0
+    """The recent average duration of the sender's syncs (`raft.disk_speed`)."""
+    leader_priority: Count = 0
+    """The sender's `leader_priority` in its own cluster.yml."""
 
 
 AnyMessage = (

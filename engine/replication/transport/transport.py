@@ -70,6 +70,9 @@ class Receiver(Protocol):
     def drained(self, peer: str) -> None:
         """Handle a peer's connection becoming writable again."""
 
+    def receiving(self, peer: str) -> None:
+        """Handle the arrival of a part of a large message, which shows that the peer is alive."""
+
     def received(self, peer: str, message: AnyMessage, payload: memoryview) -> None:
         """Handle a peer's message. Raises `FrameRefused` if the payload does not match the header."""
 
@@ -239,6 +242,11 @@ class AsyncioTransport:
             self._handle_refusal(connection, connection.peer, message)
         else:
             self._receiver.received(connection.peer, message, payload)
+
+    def receiving(self, connection: PeerConnection) -> None:
+        """Notify the receiver that a part of a large message has arrived."""
+        if connection.peer is not None:
+            self._receiver.receiving(connection.peer)
 
     def drained(self, connection: PeerConnection) -> None:
         """Notify the receiver that a peer's write buffer has room again."""

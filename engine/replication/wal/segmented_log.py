@@ -328,6 +328,16 @@ class SegmentedLog:
         return self._tail.batch.serial if self._tail.batch.writes else self._tail.batch.serial - 1
 
     @property
+    def is_syncing(self) -> bool:
+        """Whether a write batch is in flight."""
+        return self._in_flight is not None
+
+    @property
+    def stall_s(self) -> float:
+        """The seconds for which the disk has been stalled (see `engine.replication.watchdog`), or 0."""
+        return self._worker.stall_s
+
+    @property
     def payload_bytes(self) -> int:
         """The total payload size of all retained entries, which log retention is based on."""
         return self.index.payload_bytes

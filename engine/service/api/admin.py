@@ -396,6 +396,7 @@ class AdminServicer:
             clock_warning=replica.clock_monitor.warning,
             shortage=replica.space_warning,
             damage=replica.damage,
+            sync_stall_ms=round(status.sync_stall_s * 1000),
             voters=status.voters,
             copying=replica.log.copy_progress if isinstance(replica.log, NewGroupLog) else "",
             standby=_describe_standby(replica.log) if isinstance(replica.log, ArchiveLog) else None,

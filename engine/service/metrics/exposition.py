@@ -259,6 +259,9 @@ class NodeMetrics:
         yield counter(
             "reread_bytes", "Bytes of journal and log verified by the background scrub.", self._replica.reread_bytes
         )
+        yield gauge(
+            "sync_stall_seconds", "Age of the log's running disk sync, or 0 if under a second.", status.sync_stall_s
+        )
         yield histogram_metric(
             PREFIX + "sync_seconds", "Duration of the log's disk syncs.", {"": self._disk.sync_times}
         )

@@ -28,6 +28,9 @@ class Side:
     def disconnected(self, peer):
         self.peers.remove(peer)
 
+    def receiving(self, peer):
+        """Ignore a part of a large message."""
+
     def drained(self, peer):
         """Do nothing, because these tests do not wait for the send buffer to drain."""
 

@@ -35,6 +35,14 @@ def test_a_replica_that_answers_and_hears_no_leader_is_named() -> None:
     assert versions.startswith("note: group 0 runs versions 0.0 and ")
 
 
+def test_a_replica_that_lags_because_of_its_disk_does_not_blame_the_network() -> None:
+    cluster = described(leader(0))
+    cluster.groups[0].replicas.add(replica="b", role="REPLICA_ROLE_FOLLOWER", stale_ms=30_000, sync_stall_ms=30_000)
+    output = run("describe", {"DescribeCluster": cluster})[0]
+    assert "replica b of group 0: its disk has not finished a sync for 30 s" in output
+    assert "network" not in output
+
+
 def test_a_standby_refuses_a_ledger_in_one_sentence_that_promises_nothing() -> None:
     refusals = [messages.UnreachableGroup(group=group, fault=fault_to_status(STANDBY_FAULT)) for group in range(4)]
     answers = {

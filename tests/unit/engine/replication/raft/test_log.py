@@ -246,7 +246,7 @@ def test_an_ack_that_frees_the_window_is_followed_by_what_waited(make_bench):
         bench.log.propose(bytes(80), lambda _: None)
     bench.run(DEFERRAL_S_MAX + 0.001)
     bench.acknowledge("c", 3)
-    bench.run(0.001)
+    bench.run(DEFERRAL_S_MAX + 0.001)
     bench.transport.sent.clear()
     bench.acknowledge("b", 3)  # long committed: but a record waits for room
     bench.run(0.001)
@@ -374,6 +374,16 @@ def test_who_hears_a_leader_grants_no_pre_vote(make_bench):
     bench.run(0.2)
     bench.receive("c", PreVoteRequest(4, 2, 9, 3))
     assert bench.list_sent(PreVote, "c")[1].granted
+
+
+def test_a_late_pre_vote_starts_no_campaign_after_the_leader_has_responded(make_bench):
+    bench = make_bench()
+    bench.append(3, (0, 0), [(3, b"one")], commit=1)
+    bench.run(0.35)
+    bench.append(3, (1, 3), [], commit=1)
+    bench.receive("c", PreVote(3, bench.list_sent(PreVoteRequest)[-1].round, True))
+    bench.run()
+    assert bench.list_sent(VoteRequest) == []
 
 
 def test_a_shorter_log_gets_no_pre_vote_and_no_vote(make_bench):

@@ -8,7 +8,7 @@ import pytest
 
 from tests.simulation.faults import FAULTS
 from tests.simulation.history import Violation
-from tests.simulation.scenario import BLACKOUTS, VOTERS, run_seed
+from tests.simulation.scenario import BLACKOUTS, REGIONS, VOTERS, run_seed
 from tests.support.seeds import seeds
 
 SEEDS_MAX = 60
@@ -54,6 +54,12 @@ def test_no_promise_is_broken_while_who_votes_changes(last):
 @pytest.mark.parametrize("seed", seeds(2, 50, first=1))
 def test_a_single_record_survives_a_blackout_at_its_acknowledgement(seed):
     assert sum("blackout" in event for event in run_seed(seed, focus=BLACKOUTS).events) > 0
+
+
+@pytest.mark.parametrize("seed", seeds(2, 20, first=1))
+def test_distant_replicas_with_priorities_keep_every_invariant(seed, monkeypatch):
+    monkeypatch.setattr("engine.replication.raft.leader_priority.PROBATION_S", 0.0)
+    assert len(run_seed(seed, focus=REGIONS).acknowledged) > 0
 
 
 def test_a_seed_tells_the_same_story_again():

@@ -58,3 +58,12 @@ async def test_a_closing_connection_drops_messages():
     connection.close()
     feed(connection, FRAME)
     owner.received.assert_not_called()
+
+
+async def test_each_part_of_a_large_frame_is_reported_before_the_frame_is_complete():
+    connection, owner, _ = connect()
+    append, part = Append(3, 0, 0, 0, [3], [90_000], [0]), bytes(30_000)
+    feed(connection, FRAME, encode_frame(append, [part] * 3) + part, part)
+    assert (owner.receiving.call_count, list_received(owner)) == (2, [(ACK, b"")])
+    feed(connection, part)
+    assert (owner.receiving.call_count, list_received(owner)[1:]) == (2, [(append, 3 * part)])
