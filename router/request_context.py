@@ -13,7 +13,7 @@ from google.protobuf.message_factory import GetMessageClass
 from prometheus_client.metrics_core import CounterMetricFamily, Metric
 
 from engine.config import LimitsConfig
-from engine.core.formats.records import Words
+from engine.core.formats.records import ID, Words
 from engine.rpc.batch import read_batch
 from engine.rpc.faults import (
     ABORTED,
@@ -136,7 +136,7 @@ class FailureLog:
         """
         cluster_faults = [fault for fault in faults if fault.code in CLUSTER_FAULT_CODES]
         if cluster_faults and self._rate_limit.allows():
-            first_failed_id = transfers[cluster_faults[0].item or 0, :2].tobytes()
+            first_failed_id = transfers[cluster_faults[0].item or 0, ID : ID + 2].tobytes()
             message = (
                 f"{len(cluster_faults)} of {len(transfers)} transfers have no outcome: {cluster_faults[0].message}"
             )

@@ -12,7 +12,7 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.cross_group.step_record import Sides
-from engine.core.formats.records import LINKED_BIT, Words
+from engine.core.formats.records import CREDIT, DEBIT, LAST_WORD, LINKED_BIT, Words
 from engine.core.id_tables import hash_ids
 from engine.core.split.buckets import AccountPlacement
 from engine.core.split.pools import AccountSide
@@ -90,7 +90,10 @@ class SplitMap:
         """
         if not self.splits:
             return BatchRouting(homes, None)
-        debit, credit = self._look_up_epochs(transfers[:, 2:4]), self._look_up_epochs(transfers[:, 4:6])
+        debit, credit = (
+            self._look_up_epochs(transfers[:, DEBIT : DEBIT + 2]),
+            self._look_up_epochs(transfers[:, CREDIT : CREDIT + 2]),
+        )
         by_map = (np.minimum(debit, credit) != _NEVER_SPLIT) & _single_transfer_mask(transfers)
         if not by_map.any():
             return BatchRouting(homes, None)
@@ -123,7 +126,7 @@ class SplitMap:
 
 def _single_transfer_mask(transfers: Words) -> npt.NDArray[np.bool_]:
     """Return a mask of the transfers that are not part of a chain."""
-    is_linked = (transfers[:, 15] & LINKED_BIT) != 0
+    is_linked = (transfers[:, LAST_WORD] & LINKED_BIT) != 0
     is_single: npt.NDArray[np.bool_] = ~is_linked
     is_single[1:] &= ~is_linked[:-1]
     return is_single

@@ -52,7 +52,7 @@ import numpy.typing as npt
 from numba import types
 
 from engine.core.compiler.jit import CONTIGUOUS_REQUEST_ROWS_TYPE, cached_jit
-from engine.core.formats.records import LAST_WORD, LINKED_BIT, RECORD_WORDS, Words
+from engine.core.formats.records import ID, LAST_WORD, LINKED_BIT, RECORD_WORDS, Words
 from engine.core.outcomes import Outcome
 from engine.core.placement import hash_id
 
@@ -97,7 +97,7 @@ class ClaimResults(NamedTuple):
 def _fill_claims(transfers: Words, claims: Words) -> None:
     chain_start, digest_low, digest_high = 0, _SEEDS[0], _SEEDS[1]
     for row in range(len(transfers)):
-        claims[row, 0], claims[row, 1] = transfers[row, 0], transfers[row, 1]
+        claims[row, 0], claims[row, 1] = transfers[row, ID], transfers[row, ID + 1]
         for word in range(0, RECORD_WORDS, 2):
             digest_low = hash_id(transfers[row, word], transfers[row, word + 1], digest_low)
             digest_high = hash_id(transfers[row, word + 1], transfers[row, word], digest_high)

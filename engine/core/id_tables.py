@@ -13,7 +13,7 @@ from engine.core.bounds import GROUPS_MAX
 from engine.core.compiler.direct_calls import skip_type_checks
 from engine.core.compiler.jit import REQUEST_ROWS_TYPE, cached_jit
 from engine.core.compiler.prefetch import prefetch
-from engine.core.formats.records import Words
+from engine.core.formats.records import ID, Words
 from engine.core.placement import hash_id
 
 CLAIM_SLOTS_MIN: Final = 1 << 12
@@ -68,7 +68,9 @@ def _claim_ids(
     """
     slot_mask, refused_count = np.uint64(len(table) - 1), 0
     for row_index in range(len(rows)):
-        claimed_hashes[row_index] = max(hash_id(rows[row_index, 0], rows[row_index, 1], seed) & _ID_MASK, _ID_HASH_MIN)
+        claimed_hashes[row_index] = max(
+            hash_id(rows[row_index, ID], rows[row_index, ID + 1], seed) & _ID_MASK, _ID_HASH_MIN
+        )
     for row_index in range(len(rows)):
         _prefetch_later_slot(table, claimed_hashes, row_index)
         id_hash = claimed_hashes[row_index]
@@ -225,8 +227,8 @@ def _record_groups(
     count = 0
     for row_index in range(len(rows)):
         later_row = min(row_index + _PREFETCH_DISTANCE, len(rows) - 1)
-        prefetch(table, np.int64(hash_id(rows[later_row, 0], rows[later_row, 1], _SEED) & _RECENT_SLOT_MASK), 0)
-        id_hash = hash_id(rows[row_index, 0], rows[row_index, 1], _SEED)
+        prefetch(table, np.int64(hash_id(rows[later_row, ID], rows[later_row, ID + 1], _SEED) & _RECENT_SLOT_MASK), 0)
+        id_hash = hash_id(rows[row_index, ID], rows[row_index, ID + 1], _SEED)
         slot = np.int64(id_hash & _RECENT_SLOT_MASK)
         stored_entry, credit_group = table[slot], np.uint64(sides[row_index, 1])
         if (stored_entry ^ id_hash) & _ID_MASK != _EMPTY:
@@ -268,7 +270,7 @@ class RecentIds:
 
     def overwrite(self, rows: Words, sides: npt.NDArray[np.uint16]) -> None:
         """Cache the groups to which these transfers are sent, replacing any earlier entries for their ids."""
-        id_hashes = hash_ids(rows[:, :2], 0)
+        id_hashes = hash_ids(rows[:, ID : ID + 2], 0)
         self._table[(id_hashes & _RECENT_SLOT_MASK).astype(np.int64)] = (
             id_hashes & _ID_MASK | sides[:, 0].astype(np.uint64) << _DEBIT_GROUP_SHIFT | sides[:, 1]
         )

@@ -58,7 +58,7 @@ from engine.core.bounds import (
     SLOTS,
 )
 from engine.core.business_days import CalendarState, DayEnds, find_day_start, find_month_end, find_period_ends
-from engine.core.formats.records import ACCOUNT_DTYPE, LEDGER, RECORD_WORDS, Words
+from engine.core.formats.records import ACCOUNT_DTYPE, FLAGS_WORD, ID, LEDGER, OPEN, RECORD_WORDS, Words
 from engine.core.kernel.arrays import (
     ACCOUNT_COUNT,
     ACCOUNT_REMOTE,
@@ -329,8 +329,8 @@ class LedgerState:
         cutover. Raises `EngineStopped(DATA_DAMAGED)` if the number of account rows differs from `scalars`.
         """
         open_rows, transactions = (
-            reservation_rows[reservation_rows[:, 15] != 0],
-            transaction_rows[transaction_rows[:, 15] != 0],
+            reservation_rows[reservation_rows[:, OPEN] != 0],
+            transaction_rows[transaction_rows[:, OPEN] != 0],
         )
         capacities = (
             round_up_capacity(scalars.account_count),
@@ -530,7 +530,7 @@ class LedgerState:
         if self.reshard_view is None:
             return np.arange(len(rows))
         return np.flatnonzero(
-            (self.locate_accounts(rows[:, :2]) != ACCOUNT_REMOTE) | (rows[:, 0] == INTERNAL_ID_PREFIX)
+            (self.locate_accounts(rows[:, ID : ID + 2]) != ACCOUNT_REMOTE) | (rows[:, ID] == INTERNAL_ID_PREFIX)
         )
 
     def account(self, account_id: bytes) -> npt.NDArray[np.void] | None:
@@ -544,7 +544,7 @@ class LedgerState:
         The module docstring has the layout.
         """
         rows = self.tables.reservations[: int(self.tables.counters[RESERVATION_HIGH_WATER])]
-        open_rows: Words = rows[rows[:, 15] != 0]
+        open_rows: Words = rows[rows[:, OPEN] != 0]
         return open_rows
 
     def find_reservations(self, ids: Words) -> npt.NDArray[np.int64]:
@@ -571,7 +571,7 @@ class LedgerState:
         The module docstring has the layout.
         """
         rows = self.tables.transactions[: int(self.tables.counters[TRANSACTION_HIGH_WATER])]
-        open_rows: Words = rows[rows[:, 15] != 0]
+        open_rows: Words = rows[rows[:, OPEN] != 0]
         return open_rows
 
     def find_transactions(self, ids: Words) -> npt.NDArray[np.int64]:
@@ -721,7 +721,7 @@ class LedgerState:
         """Replace all open reservations with `rows`, shape (n, 16), which must not outnumber the current ones."""
         tables, count = self.tables, len(rows)
         tables.reservations[:count] = rows
-        tables.reservations[count : int(tables.counters[RESERVATION_HIGH_WATER]), 15] = 0
+        tables.reservations[count : int(tables.counters[RESERVATION_HIGH_WATER]), OPEN] = 0
         tables.reservation_slots[:] = 0
         tables.counters[RESERVATION_COUNT] = tables.counters[RESERVATION_HIGH_WATER] = count
         tables.counters[FREE_RESERVATION_COUNT] = 0
@@ -789,7 +789,7 @@ def find_velocity_rows(accounts: Words) -> npt.NDArray[np.int64]:
 
     `accounts` has shape (n, 16). An account has either two such rows (debit and credit) or none.
     """
-    flag_words = accounts[:, 14]
+    flag_words = accounts[:, FLAGS_WORD]
     pairs = (flag_words[flag_words & np.uint64(sum(VELOCITY_FLAGS) << 16) != 0] >> np.uint64(32)).astype(np.int64)
     return np.stack((2 * pairs - 2, 2 * pairs - 1), axis=1).reshape(-1)
 

@@ -15,6 +15,7 @@ from numba.extending import intrinsic
 
 from engine.core.bounds import SLOTS
 from engine.core.compiler.jit import REQUEST_ROWS_TYPE, cached_jit
+from engine.core.formats.words import SHIFT_32
 from engine.core.settings import LEGACY_HASH_VERSION
 
 _MIX_1: Final = np.uint64(0x9E3779B97F4A7C15)
@@ -22,7 +23,6 @@ _MIX_2: Final = np.uint64(0xC2B2AE3D27D4EB4F)
 _MIX_3: Final = np.uint64(0xA0761D6478BD642F)
 _MIX_4: Final = np.uint64(0xE7037ED1A0B428DB)
 _SHIFT_29: Final = np.uint64(29)
-_SHIFT_32: Final = np.uint64(32)
 _SLOT_SHIFT: Final = np.uint64(52)
 _LEGACY_HASH_VERSION: Final = np.uint64(LEGACY_HASH_VERSION)
 
@@ -63,12 +63,12 @@ def hash_id(low: np.uint64, high: np.uint64, seed: np.uint64) -> np.uint64:
 @cached_jit("u8(u8, u8, u8)", inline="always")
 def legacy_hash(low: np.uint64, high: np.uint64, seed: np.uint64) -> np.uint64:
     """Hash an id with the original hash function, which older clusters' slots and stored hashes depend on."""
-    mixed_hash = (low ^ seed ^ ((high ^ (seed >> _SHIFT_32)) * _MIX_2)) * _MIX_1
-    mixed_hash ^= mixed_hash >> _SHIFT_32
+    mixed_hash = (low ^ seed ^ ((high ^ (seed >> SHIFT_32)) * _MIX_2)) * _MIX_1
+    mixed_hash ^= mixed_hash >> SHIFT_32
     mixed_hash *= _MIX_2
     mixed_hash ^= mixed_hash >> _SHIFT_29
     mixed_hash *= _MIX_1
-    mixed_hash ^= mixed_hash >> _SHIFT_32
+    mixed_hash ^= mixed_hash >> SHIFT_32
     return mixed_hash
 
 

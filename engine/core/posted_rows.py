@@ -19,11 +19,10 @@ from engine.core.formats.records import (
     STEP_SHIFT,
     Words,
 )
+from engine.core.formats.words import BYTE_MASK, LOW_16_MASK
 from engine.core.outcomes import FIRST_CONFLICT
 from engine.core.placement import hash_id
 
-_KIND_MASK: Final = np.uint64(0xFF)
-_OUTCOME_MASK: Final = np.uint64(0xFFFF)
 _KIND_MIN: Final = np.uint64(min(CALLER_TRANSFER_KINDS))
 _KIND_MAX: Final = np.uint64(max(CALLER_TRANSFER_KINDS))
 _NO_OUTCOME: Final = np.uint64(0)
@@ -51,7 +50,7 @@ def _list_posted_rows(
             prefetch(rows, row_index + _PREFETCH_DISTANCE, ID)
             prefetch(rows, row_index + _PREFETCH_DISTANCE, LAST_WORD)
         last_word, low, high = rows[row_index, LAST_WORD], rows[row_index, ID], rows[row_index, ID + 1]
-        kind, outcome = (last_word >> KIND_SHIFT) & _KIND_MASK, (last_word >> OUTCOME_SHIFT) & _OUTCOME_MASK
+        kind, outcome = (last_word >> KIND_SHIFT) & BYTE_MASK, (last_word >> OUTCOME_SHIFT) & LOW_16_MASK
         is_own_decision = last_word >> STEP_SHIFT in (_LOCAL_STEP, _DECIDE_STEP)
         if is_own_decision and _KIND_MIN <= kind <= _KIND_MAX and _NO_OUTCOME < outcome < _FIRST_CONFLICT:
             positions[count], fingerprints[count] = first_position + row_index, hash_id(low, high, seed)

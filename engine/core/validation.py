@@ -6,13 +6,20 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.compiler.direct_calls import skip_type_checks
-from engine.core.formats.records import CALLER_TRANSFER_KINDS, RECORD_BYTES, VARIABLE_FLAGS, Flag, Kind, Words
+from engine.core.formats.records import (
+    CALLER_TRANSFER_KINDS,
+    KIND_BYTE,
+    RECORD_BYTES,
+    VARIABLE_FLAGS,
+    Flag,
+    Kind,
+    Words,
+)
 from engine.core.kernel.check_request import find_faults
 from engine.core.request_faults import FAULT_TEXTS, Fault
 
 __all__ = ["Fault", "FaultText", "SingleTransferValidator", "fault_text", "faults_of"]
 
-_KIND_BYTE: Final = 122
 _FLAGS_BYTE: Final = 123
 _LINKED: Final = int(Flag.LINKED)
 _NO_SEED: Final = np.uint64(0)
@@ -59,9 +66,9 @@ class SingleTransferValidator:
         The result is false for a balancing reservation, because only the general paths check that every replica
         supports it.
         """
-        if len(row) != RECORD_BYTES or row[_KIND_BYTE] not in CALLER_TRANSFER_KINDS or row[_FLAGS_BYTE] & _LINKED:
+        if len(row) != RECORD_BYTES or row[KIND_BYTE] not in CALLER_TRANSFER_KINDS or row[_FLAGS_BYTE] & _LINKED:
             return False
-        if row[_FLAGS_BYTE] & VARIABLE_FLAGS and row[_KIND_BYTE] == Kind.RESERVE:
+        if row[_FLAGS_BYTE] & VARIABLE_FLAGS and row[KIND_BYTE] == Kind.RESERVE:
             return False
         self._row[:] = row
         _find_faults(self._batch, self._slots, _NO_SEED, self._faults)  # Only chains write to the slots.

@@ -52,6 +52,7 @@ from engine.core.formats.records import (
     extract_flags,
     extract_kinds,
 )
+from engine.core.formats.words import LOW_64_BITS
 from engine.core.limit_zones import ZONE_NUMBERS
 
 NO_LIMIT: Final = AMOUNT_ALL
@@ -81,7 +82,6 @@ ZONE_BIT: Final = LIMIT_BITS - 1
 SPILL_BITS: Final = 11
 ZEROS_BITS: Final = 5
 NO_LIMIT_CODE: Final = 31
-_LOW_WORD_MASK: Final = (1 << 64) - 1
 _EXEMPT: Final = int(LIMIT_EXEMPT_BIT)
 
 
@@ -133,7 +133,7 @@ def decode_velocity_row(words: Sequence[int]) -> VelocityLimit:
 
 
 def _split_amount(amount: int) -> tuple[int, int]:
-    return amount & _LOW_WORD_MASK, amount >> 64
+    return amount & LOW_64_BITS, amount >> 64
 
 
 def _read_amount(words: Sequence[int], word_offset: int) -> int:
@@ -198,7 +198,7 @@ def _encode_limit(limit: int | None) -> int:
 def _extract_limit_fields(command: Event) -> list[int]:
     packed_limits = int.from_bytes(command.credit + command.followed, "little") | command.effective_at << 256
     words = [
-        packed_limits >> 64 * word_index & _LOW_WORD_MASK if command.flags & SETS_LIMITS_FLAG else 0
+        packed_limits >> 64 * word_index & LOW_64_BITS if command.flags & SETS_LIMITS_FLAG else 0
         for word_index in range(len(LIMIT_WORDS))
     ]
     last_field = sum(word >> LIMIT_BITS << SPILL_BITS * word_index for word_index, word in enumerate(words))

@@ -6,7 +6,7 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.batch_routing import are_unflagged_posts
-from engine.core.formats.records import Flag, Kind, Words
+from engine.core.formats.records import LAST_WORD, Flag, Kind, Words
 from engine.core.validation import fault_text, faults_of
 from engine.rpc.faults import Fault, invalid
 
@@ -18,7 +18,6 @@ transfers.
 """
 _COMMANDS: Final = int(_COMMAND_KINDS)
 _WITHOUT_KIND = ~np.uint64(0xFF << 16)
-_KIND_WORD: Final = 15
 _LINKED: Final = np.uint64(Flag.LINKED << 24)
 
 
@@ -48,7 +47,7 @@ def spread_over_chains(rows: Words, mask: npt.NDArray[np.bool_]) -> npt.NDArray[
     """
     if not mask.any():
         return mask
-    kind_words = rows[:, _KIND_WORD]
+    kind_words = rows[:, LAST_WORD]
     links_to_next = ((kind_words & _LINKED) != 0) & ((kind_words & _COMMAND_KINDS) == 0)
     chain_numbers = np.concatenate(([0], np.cumsum(~links_to_next[:-1])))
     extended_mask: npt.NDArray[np.bool_] = np.isin(chain_numbers, chain_numbers[mask])
@@ -60,11 +59,11 @@ def refuse_commands(rows: Words) -> None:
 
     Account commands must use their own RPCs, which require their own roles.
     """
-    if len(rows) == 1 and not rows.item(0, _KIND_WORD) & _COMMANDS:
+    if len(rows) == 1 and not rows.item(0, LAST_WORD) & _COMMANDS:
         return  # Fast path for a single transfer, about ten times faster than the array code.
-    kind_words = rows[:, _KIND_WORD]
+    kind_words = rows[:, LAST_WORD]
     if not are_unflagged_posts(rows) and np.bitwise_or.reduce(kind_words) & _COMMAND_KINDS:
-        rows[kind_words & _COMMAND_KINDS != 0, _KIND_WORD] &= _WITHOUT_KIND
+        rows[kind_words & _COMMAND_KINDS != 0, LAST_WORD] &= _WITHOUT_KIND
 
 
 def _build_item_fault(codes: npt.NDArray[np.uint16], item: int) -> Fault:

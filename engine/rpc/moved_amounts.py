@@ -13,7 +13,7 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.batch_routing import are_unflagged_posts
-from engine.core.formats.records import AMOUNT_ALL, Flag, Kind, Words
+from engine.core.formats.records import AMOUNT_ALL, KIND_BYTE, Flag, Kind, Words
 from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX
 from postingengine.v1.transfer_pb2 import StoredTransfer
 
@@ -24,7 +24,6 @@ UNKNOWN_AMOUNT: Final = AMOUNT_ALL
 AMOUNT_WORDS: Final = slice(6, 8)
 _ALL_ONES: Final = np.uint64(0xFFFF_FFFF_FFFF_FFFF)
 _POST: Final = int(Kind.POST)
-_KIND_OFFSET: Final = 122
 _FLAGS_OFFSET: Final = 123
 _AMOUNT_TOP_OFFSET: Final = 63
 _SMALL_BATCH_ROWS_MAX: Final = 8
@@ -39,7 +38,7 @@ _OPEN_FLAGS: Final = 0xFF & ~_STATED_FLAGS
 
 def has_open_amount(row: bytes) -> bool:
     """Return whether a packed transfer may move another amount than the amount that it states."""
-    kind = row[_KIND_OFFSET]
+    kind = row[KIND_BYTE]
     may_move_all = kind != _POST and row[_AMOUNT_TOP_OFFSET] == 0xFF  # A post of `AMOUNT_ALL` never takes effect.
     return bool(row[_FLAGS_OFFSET] & _OPEN_FLAGS or kind not in _STATED_KINDS or may_move_all)
 
@@ -53,9 +52,9 @@ def mask_open_amounts(rows: Words) -> npt.NDArray[np.bool_] | None:
         return None
     row_bytes = rows.view(np.uint8)
     is_open: npt.NDArray[np.bool_] = (
-        _IS_OPEN_KIND[row_bytes[:, _KIND_OFFSET]]
+        _IS_OPEN_KIND[row_bytes[:, KIND_BYTE]]
         | (row_bytes[:, _FLAGS_OFFSET] & _OPEN_FLAGS != 0)
-        | ((row_bytes[:, _KIND_OFFSET] != _POST) & (row_bytes[:, _AMOUNT_TOP_OFFSET] == 0xFF))
+        | ((row_bytes[:, KIND_BYTE] != _POST) & (row_bytes[:, _AMOUNT_TOP_OFFSET] == 0xFF))
     )
     return is_open if is_open.any() else None
 

@@ -25,7 +25,7 @@ import numpy as np
 import xxhash
 
 from engine.core.code_sets import is_one_of
-from engine.core.formats.records import DEBIT, ID, LAST_WORD, Kind, Words, extract_kinds, extract_outcomes
+from engine.core.formats.records import DEBIT, ID, KIND_BYTE, LAST_WORD, Kind, Words, extract_kinds, extract_outcomes
 from engine.core.formats.texts import FIRST_METADATA_KIND, TextKind, extract_encoded_pairs, extract_text
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.environment import RecordPayloadStore, read_prefixed_items
@@ -37,7 +37,6 @@ INDEX_SEEKS_PER_PAGE_MAX: Final = 1 << 16
 """Approximate limit on the index lookups for one page of a search, which bounds a search for pairs that rarely meet."""
 _BY_ID: Final = b"t"
 _BY_PAIR: Final = b"p"
-_KIND_BYTE: Final = 122
 _COMMAND_KINDS: Final = (Kind.CREATE_ACCOUNT, Kind.UPDATE_ACCOUNT)
 _FIRST_COMMAND_KIND: Final = int(min(_COMMAND_KINDS))
 
@@ -145,7 +144,7 @@ def compute_account_texts(
 
     `rows` has shape (n, 16). `read_current` returns the texts that accounts had before the rows.
     """
-    if not len(rows) or rows.view(np.uint8)[:, _KIND_BYTE].max() < _FIRST_COMMAND_KIND:
+    if not len(rows) or rows.view(np.uint8)[:, KIND_BYTE].max() < _FIRST_COMMAND_KIND:
         return {}
     last_words = rows[:, LAST_WORD]
     took_effect = extract_outcomes(last_words) <= LAST_EFFECTIVE_OUTCOME

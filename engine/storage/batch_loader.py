@@ -24,7 +24,9 @@ from engine.core.cross_group.states import State, Step
 from engine.core.cross_group.step_record import StepRecord, step_words
 from engine.core.formats.records import (
     AMOUNT,
+    CREATION_POSITION,
     FOLLOWED,
+    ID,
     KIND_SHIFT,
     LAST_WORD,
     OUTCOME_SHIFT,
@@ -58,8 +60,6 @@ _RESERVE_META: Final = (np.uint64(Kind.RESERVE) << KIND_SHIFT) | (np.uint64(Outc
 """The final 64-bit word of a posted reservation's journal row, with its kind and outcome but no code or flags."""
 _REGISTERED_STEPS: Final = FIRST_STEPS | LATER_STEPS
 _WITHDRAWN: Final = np.uint8(State.WITHDRAWN)
-_POSITION_WORD: Final = 15
-"""Index of the 64-bit word in an account's table row that holds the journal position of the account's creation."""
 
 
 class BatchLoader:
@@ -88,7 +88,11 @@ class BatchLoader:
 
         `steps` is required if the batch holds steps of chains, because withdrawals affect each step differently.
         """
-        reservations = self._book.find_local_reservations(batch[:, 8:10]) if lookup.dependent_count else _NO_INDEXES
+        reservations = (
+            self._book.find_local_reservations(batch[:, FOLLOWED : FOLLOWED + 2])
+            if lookup.dependent_count
+            else _NO_INDEXES
+        )
         return self._load_matches(batch, lookup, reservations, steps)
 
     def load_for_events(self, batch: Words, lookup: BatchLookup) -> PreloadedRows:
@@ -100,7 +104,7 @@ class BatchLoader:
         # A retried RESERVE may also be the original of a dependent transfer in this batch.
         if not lookup.dependent_count or len(lookup.own_matches.key_indexes):
             return self.load_from_lookup(batch, lookup)
-        reservations = self._book.find_local_reservations(batch[:, 8:10])
+        reservations = self._book.find_local_reservations(batch[:, FOLLOWED : FOLLOWED + 2])
         dependent_rows = np.flatnonzero((reservations >= 0) & (lookup.original_keys != 0))
         if not len(dependent_rows):
             return self._load_matches(batch, lookup, reservations)
@@ -131,7 +135,7 @@ class BatchLoader:
 
         `work` must have been allocated with `build_reservation_preload`. Returns whether the reservation was found.
         """
-        index = self._book.find_local_reservations(work.batch[:, 8:10]).item(0)
+        index = self._book.find_local_reservations(work.batch[:, FOLLOWED : FOLLOWED + 2]).item(0)
         if index < 0:
             return False
         work.preloaded_rows[0] = self._book.tables.reservations[index]
@@ -151,9 +155,9 @@ class BatchLoader:
             self._find_originals(batch, lookup, reservations) if lookup.dependent_count else NO_MATCHES,
         )
         if len(own_matches.key_indexes):
-            own_matches = narrow_to_first_rows(self._journal, batch[:, 0:2], own_matches)
+            own_matches = narrow_to_first_rows(self._journal, batch[:, ID : ID + 2], own_matches)
         if len(original_matches.key_indexes):
-            original_matches = narrow_to_first_rows(self._journal, batch[:, 8:10], original_matches)
+            original_matches = narrow_to_first_rows(self._journal, batch[:, FOLLOWED : FOLLOWED + 2], original_matches)
         if not len(own_matches.key_indexes) and not len(original_matches.key_indexes) and not len(creates):
             return build_empty_preload(len(batch))
         positions, index = _unique_positions(
@@ -163,9 +167,11 @@ class BatchLoader:
         own_index, original_index, created_index = np.split(
             index, np.cumsum([len(own_matches.key_indexes), len(original_matches.key_indexes)])
         )
-        id_row = match_rows_to_ids(batch[:, 0:2], own_matches.key_indexes, stored_rows.rows, own_index)
+        id_row = match_rows_to_ids(batch[:, ID : ID + 2], own_matches.key_indexes, stored_rows.rows, own_index)
         id_row[creates] = created_index
-        original_row = match_rows_to_ids(batch[:, 8:10], original_matches.key_indexes, stored_rows.rows, original_index)
+        original_row = match_rows_to_ids(
+            batch[:, FOLLOWED : FOLLOWED + 2], original_matches.key_indexes, stored_rows.rows, original_index
+        )
         own_unmatched, original_unmatched = (
             id_row[own_matches.key_indexes] < 0,
             original_row[original_matches.key_indexes] < 0,
@@ -214,7 +220,7 @@ class BatchLoader:
         return [owner.position for owner in self.transaction_states.find_owners(batch[rows, FOLLOWED : FOLLOWED + 2])]
 
     def _find_id_holders(self, batch: Words, steps: StepRecord | None, rows: list[int]) -> list[int]:
-        owners = self.transaction_states.find_owners(batch[rows, 0:2])
+        owners = self.transaction_states.find_owners(batch[rows, ID : ID + 2])
         return list(map(partial(self._choose_id_holder, batch, steps), rows, owners))
 
     def _choose_id_holder(self, batch: Words, steps: StepRecord | None, row: int, owner: IdOwner) -> int:
@@ -228,7 +234,7 @@ class BatchLoader:
         if owner.binding_position >= 0 and (step is None or not states.is_same_chain(owner.binding_position, step)):
             return owner.binding_position
         if owner.fence_position >= 0 and step is not None and step["first_row"] == row and _is_fenceable(step):
-            fence_ns = states.read_fence_ns(owner.fence_position, batch[row, 0:2].tobytes())
+            fence_ns = states.read_fence_ns(owner.fence_position, batch[row, ID : ID + 2].tobytes())
             return owner.fence_position if int(step["attempt"]) <= fence_ns else -1
         return owner.position
 
@@ -241,7 +247,9 @@ class BatchLoader:
         """
         indexes = original_row[(original_row >= 0) & (extract_kinds(batch[:, LAST_WORD]) == Kind.REVERSE)]
         if len(indexes) and (holders := self.locked_originals.find_holders()):
-            is_locked = np.isin(np.ascontiguousarray(rows[indexes, 0:2]).view("V16")[:, 0], np.array([*holders], "V16"))
+            is_locked = np.isin(
+                np.ascontiguousarray(rows[indexes, ID : ID + 2]).view("V16")[:, 0], np.array([*holders], "V16")
+            )
             is_locked &= extract_kinds(rows[indexes, LAST_WORD]) != Kind.RESERVE
             end_codes[indexes[is_locked]] = ReservationEnd.LOCKED
 
@@ -309,7 +317,7 @@ class BatchLoader:
         They are the transaction's state, the hash of its plan, the groups of both accounts, the coordinator and the
         released amount. States are read only for transfers that the batch refers to.
         """
-        if not (rows[:, 15] >> STEP_SHIFT).any() and self._book.reshard_view is None:
+        if not (rows[:, LAST_WORD] >> STEP_SHIFT).any() and self._book.reshard_view is None:
             return build_local_fields(len(rows), self._book.group)
         steps = self.transaction_states.read_step_details(rows, positions)
         # The extra last element absorbs the index -1, which means no row.
@@ -339,7 +347,7 @@ class BatchLoader:
 
         The coordinator identifies the reservation by the current hash when it ends the reservation.
         """
-        reservation_rows = np.flatnonzero((states == State.HELD) & (extract_kinds(rows[:, 15]) == Kind.RESERVE))
+        reservation_rows = np.flatnonzero((states == State.HELD) & (extract_kinds(rows[:, LAST_WORD]) == Kind.RESERVE))
         spans = self.transaction_states.read_spans(positions[reservation_rows].tolist())
         digests = b"".join(span.state.transaction.digest for span in spans)
         steps.digest[reservation_rows] = np.frombuffer(digests, np.uint64).reshape(-1, 2)
@@ -374,10 +382,10 @@ class BatchLoader:
 
         Return their indexes in the batch, and the journal positions at which those accounts were created.
         """
-        creates = np.flatnonzero(extract_kinds(batch[:, 15]) == Kind.CREATE_ACCOUNT)
-        accounts = self._book.find_accounts(batch[creates, 0:2])
+        creates = np.flatnonzero(extract_kinds(batch[:, LAST_WORD]) == Kind.CREATE_ACCOUNT)
+        accounts = self._book.find_accounts(batch[creates, ID : ID + 2])
         exists = accounts >= 0
-        return creates[exists], self._book.tables.accounts[accounts[exists], _POSITION_WORD]
+        return creates[exists], self._book.tables.accounts[accounts[exists], CREATION_POSITION]
 
     def _read_selected_totals(self, rows: Words, indexes: npt.NDArray[np.int64]) -> DependentTotals:
         """Return the reversed amount, expired amount and end state of the transfers at `indexes`, and zeros for the
@@ -387,7 +395,7 @@ class BatchLoader:
         totals = DependentTotals(zeros, zeros.copy(), np.zeros(len(rows), np.uint8))
         candidates = indexes[self._needs_dependent_totals(rows[indexes])]
         if len(candidates):
-            indexed_totals = self.ids.read_dependent_totals(np.ascontiguousarray(rows[candidates, 0:2]))
+            indexed_totals = self.ids.read_dependent_totals(np.ascontiguousarray(rows[candidates, ID : ID + 2]))
             totals.reversed[candidates] = indexed_totals.reversed
             totals.expired[candidates] = indexed_totals.expired
             totals.ended[candidates] = indexed_totals.ended
@@ -400,11 +408,11 @@ class BatchLoader:
         These are the transfers that took effect, except open reservations. An open reservation may have partial
         COMMITs, whose index entries would wrongly mark it as ended.
         """
-        kinds, outcomes = extract_kinds(rows[:, 15]), extract_outcomes(rows[:, 15])
+        kinds, outcomes = extract_kinds(rows[:, LAST_WORD]), extract_outcomes(rows[:, LAST_WORD])
         needs_totals = (outcomes >= 1) & (outcomes <= EFFECTIVE_OUTCOME_MAX) & is_one_of(kinds, _ORIGINAL_KINDS)
         reserves = np.flatnonzero(needs_totals & (kinds == Kind.RESERVE))
         if len(reserves):
-            needs_totals[reserves] = self._book.find_reservations(rows[reserves, 0:2]) < 0
+            needs_totals[reserves] = self._book.find_reservations(rows[reserves, ID : ID + 2]) < 0
         return needs_totals
 
 

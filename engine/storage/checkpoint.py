@@ -19,9 +19,8 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.business_days import DayEnds
-from engine.core.formats.records import RECORD_BYTES, RECORD_WORDS, Words
+from engine.core.formats.records import OPEN, RECORD_BYTES, RECORD_WORDS, Words
 from engine.core.kernel.arrays import RESERVATION_HIGH_WATER
-from engine.core.kernel.reservations import OPEN
 from engine.core.ledger_state import CHUNK_ROWS, LedgerScalars, LedgerState, find_velocity_rows
 from engine.core.limit_zones import LimitZones
 from engine.core.settings import Settings

@@ -24,11 +24,14 @@ import numpy.typing as npt
 
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import has_resolved_legs
-from engine.core.formats.log_record import HEADER, RULES_10, Caller, read_callers, read_format_version
+from engine.core.formats.log_record import HEADER, RESOLVED_PLAN_RULES, Caller, read_callers, read_format_version
 from engine.core.formats.record_objects import Event, unpack
 from engine.core.formats.records import (
     AMOUNT,
+    CREDIT,
+    DEBIT,
     LAST_WORD,
+    LEDGER,
     RECORD_BYTES,
     REFERENCE,
     STEP_SHIFT,
@@ -43,6 +46,7 @@ from engine.core.formats.records import (
     to_signed,
 )
 from engine.core.formats.texts import ResolvedReference, may_have_texts
+from engine.core.formats.words import LOW_32_MASK
 from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX, FIRST_CONFLICT, LAST_CONFLICT, Outcome
 from engine.core.velocity_limits import SETS_LIMITS_FLAG, find_limit_commands, without_limits
 from engine.storage.journal.block import Block
@@ -73,7 +77,6 @@ EVENT_KINDS: Final = frozenset(
 """The kinds of journal row that are published as events."""
 
 _EFFECT_MAX: Final = np.uint64(EFFECTIVE_OUTCOME_MAX)
-_LEDGER_MASK: Final = np.uint64(0xFFFFFFFF)
 ID_BYTES: Final = 16
 PYTHON_LOOP_ROWS_MAX: Final = 256
 """For a block of up to this many rows, a Python loop matches accounts faster than NumPy calls do."""
@@ -193,11 +196,11 @@ class EventReader:
         is_selected[:first_row] = False
         if has_steps:
             is_selected &= self._is_published_here(block)
-            is_selected &= (rows[:, 2] != _SYSTEM_ACCOUNT_WORD) & (
-                rows[:, 4] != _SYSTEM_ACCOUNT_WORD
+            is_selected &= (rows[:, DEBIT] != _SYSTEM_ACCOUNT_WORD) & (
+                rows[:, CREDIT] != _SYSTEM_ACCOUNT_WORD
             )  # Exclude moves between buckets.
         if len(self._ledgers):
-            ledgers = rows[:, 14] & _LEDGER_MASK  # A binary search is much faster than np.isin for a few rows.
+            ledgers = rows[:, LEDGER] & LOW_32_MASK  # A binary search is much faster than np.isin for a few rows.
             is_selected &= self._ledgers.take(self._ledgers.searchsorted(ledgers), mode="clip") == ledgers
         if len(self._account_high_words):
             is_selected &= self._matches_accounts(rows)
@@ -225,7 +228,7 @@ class EventReader:
         """
         steps = read_row_steps(block.rows)
         is_decision = _IS_DECISION_STEP[steps]
-        if is_decision.any() or read_format_version(block.preamble) >= RULES_10:
+        if is_decision.any() or read_format_version(block.preamble) >= RESOLVED_PLAN_RULES:
             record = decode_block_steps(block)
             if record is not None:
                 coordinators = np.repeat(record.steps["decider"], record.steps["rows"])
@@ -243,7 +246,7 @@ class EventReader:
 
     def _matches_accounts(self, rows: Words) -> npt.NDArray[np.bool_]:
         """Return which journal rows debit, credit or create an account that the subscriber's filter lists."""
-        creates = extract_kinds(rows[:, 15]) == Kind.CREATE_ACCOUNT
+        creates = extract_kinds(rows[:, LAST_WORD]) == Kind.CREATE_ACCOUNT
         if len(rows) <= PYTHON_LOOP_ROWS_MAX:
             data, accounts = rows.tobytes(), self._filter.accounts
             sides = (
@@ -318,13 +321,13 @@ class _EventCollector:
                 return False
             first_omitted = int(row_indexes[free_slots])
             self._cursor = JournalEventCursor(
-                header.first_position + first_omitted, before_ns=int(block.rows[first_omitted - 1, 13])
+                header.first_position + first_omitted, before_ns=int(block.rows[first_omitted - 1, TIMESTAMP])
             )
             self._append_rows(block, last_words, row_indexes[:free_slots])
             return False
         self._append_rows(block, last_words, row_indexes)
         if header.end_position >= self._cursor.position:  # Otherwise the cursor's position is in a later block.
-            before_ns = int(block.rows[-1, 13]) if len(block.rows) else self._cursor.before_ns
+            before_ns = int(block.rows[-1, TIMESTAMP]) if len(block.rows) else self._cursor.before_ns
             self._cursor = JournalEventCursor(header.end_position, header.log_index, before_ns)
         self._as_of_ns = header.timestamp_ns
         return True
@@ -357,7 +360,7 @@ class _EventCollector:
             if IS_LATER_STEP[read_row_steps(rows)].any():
                 self._append_booking_times(block, row_indexes)
             rows = rows.copy()
-            rows[:, 15] &= _WITHOUT_STEP_MASK
+            rows[:, LAST_WORD] &= _WITHOUT_STEP_MASK
         if extract_flags(last_words).max() >= SETS_LIMITS_FLAG:
             limit_rows = find_limit_commands(rows)
             self._limit_commands += zip(
@@ -465,7 +468,7 @@ def _count_expiry_rows(block: Block) -> int:
 
     These EXPIRE rows result from the log record's timestamp passing the reservations' deadlines.
     """
-    last_words = block.rows[:, 15]
+    last_words = block.rows[:, LAST_WORD]
     if not len(last_words) or (int(last_words[0]) >> 16) & 0xFF != Kind.EXPIRE:
         return 0
     return int(((extract_kinds(last_words) == Kind.EXPIRE) & (last_words >> STEP_SHIFT == 0)).sum())

@@ -15,13 +15,6 @@ from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX
 
 __all__ = ["copy_row", "entry", "helper", "outlined"]
 
-# These are typed constants because Numba converts the combination of a u64 and a Python int to a float.
-BYTE_MASK: Final = np.uint64(0xFF)
-LOW_16_MASK: Final = np.uint64(0xFFFF)
-LOW_32_MASK: Final = np.uint64(0xFFFFFFFF)
-SHIFT_16: Final = np.uint64(16)
-SHIFT_32: Final = np.uint64(32)
-SHIFT_48: Final = np.uint64(48)
 LAST_EFFECTIVE_OUTCOME: Final = np.uint64(EFFECTIVE_OUTCOME_MAX)
 """The highest outcome value that means a transfer took effect."""
 

@@ -43,8 +43,8 @@ from engine.core.cross_group.step_responses import (
 )
 from engine.core.cross_group.step_summary import StepSummary, summarize_steps
 from engine.core.formats.log_record import (
-    RULES_8,
-    RULES_12,
+    MARK_RULES,
+    RUN_RULES,
     LogRecord,
     LogRecordDamaged,
     RecordKind,
@@ -569,7 +569,7 @@ class StateMachine:
         loaded_record: LoadedEvents | LoadedSteps | None = None
         if kind == RecordKind.EVENTS:
             loaded_record = load_events(self.loader, self._ids, self._decode(log_index, record), is_preload=True)
-        elif kind == RecordKind.STEPS and read_format_version(record) != RULES_8:  # Runs are not preloaded.
+        elif kind == RecordKind.STEPS and read_format_version(record) != RUN_RULES:  # Runs are not preloaded.
             with _translate_step_errors(log_index):
                 loaded_record = preload_first_steps(self.loader, self._ids, self._decode(log_index, record))
         if loaded_record is not None:
@@ -820,7 +820,7 @@ class StateMachine:
         self, log_index: int, term: int, loaded_events: LoadedEvents, *, was_preloaded: bool = False
     ) -> Results:
         record, buffer, lookup, kernel_input = loaded_events
-        if record.version >= RULES_12:
+        if record.version >= MARK_RULES:
             kernel_input = attach_marks(self.book, kernel_input, read_encoded_marks(record.preamble))
         result = apply_staged_batch(self.book, kernel_input, record.timestamp_ns, record.version)
         self._pending_block = PendingBlock(log_index, term, record, result, buffer, None, lookup, was_preloaded)
@@ -833,7 +833,7 @@ class StateMachine:
         self, log_index: int, term: int, loaded_steps: LoadedSteps, *, was_preloaded: bool = False
     ) -> StepResponses:
         record, buffer, lookup, kinds, kernel_input = loaded_steps
-        if record.version >= RULES_12:
+        if record.version >= MARK_RULES:
             kernel_input = attach_marks(self.book, kernel_input, read_encoded_marks(record.preamble))
         result, steps = (
             apply_staged_steps(self.book, kernel_input, record.timestamp_ns, record.version),

@@ -29,13 +29,13 @@ from engine.core.formats.records import (
     copy_word_pairs,
     extract_outcomes,
 )
+from engine.core.formats.words import SHIFT_32
 from engine.core.kernel import reservations
 from engine.core.kernel.u128 import ALL_ONES
 from engine.core.outcomes import Outcome
 from engine.formatting import NS_PER_S
 from engine.storage import transfer_status as status
 from engine.storage.cold.id_matches import narrow_by_id_checks, narrow_to_ends
-from engine.storage.jit import SHIFT_32
 from engine.storage.journal.compact_block import Indexes, Positions
 from engine.storage.journal.row_reader import FIRST_POSITION, SIDES, TRANSACTION_ID, Mask, RowBuffers
 from engine.storage.journal.step_rows import read_row_steps

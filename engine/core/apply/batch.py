@@ -13,8 +13,17 @@ import numpy.typing as npt
 from engine.core.apply.cutover import apply_slot_cutover, can_apply_cutover
 from engine.core.batch_io import NO_ORIGINS, RESULT_DTYPE, BatchResult, PreloadedRows
 from engine.core.business_days import DayEnds
-from engine.core.formats.log_record import FORMAT_VERSION, NO_ORDERED_RANGES, RULES_2
-from engine.core.formats.records import LAST_WORD, RECORD_WORDS, Kind, Words, extract_kinds, extract_outcomes
+from engine.core.formats.log_record import FORMAT_VERSION, IN_DOUBT_RULES, NO_ORDERED_RANGES
+from engine.core.formats.records import (
+    AMOUNT,
+    LAST_WORD,
+    RECORD_WORDS,
+    TIMESTAMP,
+    Kind,
+    Words,
+    extract_kinds,
+    extract_outcomes,
+)
 from engine.core.kernel.apply import apply_batch, scan_batch
 from engine.core.kernel.arrays import (
     DEADLINE_COUNT,
@@ -211,7 +220,7 @@ def advance_time(ledger_state: LedgerState, timestamp_ns: int) -> BatchResult:
 def _adopt_settings(ledger_state: LedgerState, settings: Settings, time_ns: int) -> BatchResult:
     """Put new settings into effect, and write the SETTINGS row that marks the change in the journal."""
     rows = np.zeros((1, RECORD_WORDS), np.uint64)
-    rows[0, 13], rows[0, 15] = time_ns, _SETTINGS_META
+    rows[0, TIMESTAMP], rows[0, LAST_WORD] = time_ns, _SETTINGS_META
     old_settings = ledger_state.settings
     ledger_state.adopt_settings(record_change_position(old_settings, settings, ledger_state.next_position))
     if old_settings is None or old_settings.days.calendar != settings.days.calendar:
@@ -233,8 +242,8 @@ def replay_rows(ledger_state: LedgerState, rows: Words, timestamp_ns: int, origi
     contradicts the ledger state, which is then unusable.
     """
     writable = np.array(rows, np.uint64, order="C")
-    is_time_valid = not len(rows) or timestamp_ns <= int(writable[0, 13])
-    kinds = extract_kinds(writable[:, 15])
+    is_time_valid = not len(rows) or timestamp_ns <= int(writable[0, TIMESTAMP])
+    kinds = extract_kinds(writable[:, LAST_WORD])
     accounts_max = int((kinds == Kind.CREATE_ACCOUNT).sum()) + 2 * int((kinds == Kind.BUCKET).sum())
     ledger_state.ensure_capacity(accounts_max, int(((kinds == Kind.RESERVE) | (kinds == Kind.ADJUST)).sum()))
     ledger_state.ensure_velocity_capacity(2 * len(find_limit_commands(writable)))
@@ -383,7 +392,7 @@ def advance_position(ledger_state: LedgerState, rows: Words, time_ns: int, rules
         counters = ledger_state.tables.counters
         counters[LAST_TIMESTAMP] = rows.item(-1, 13)
         counters[NEXT_POSITION] = counters.item(NEXT_POSITION) + len(rows)
-    elif rules >= RULES_2:
+    elif rules >= IN_DOUBT_RULES:
         ledger_state.tables.counters[LAST_TIMESTAMP] = time_ns
 
 
@@ -393,7 +402,9 @@ def collect_requested_amounts(
     """Return the indices and requested amounts of the journal rows that moved a different amount than was requested."""
     if not work.counts[HAS_AMOUNT_DIFFERENCES]:
         return NO_REQUESTED_AMOUNTS
-    differing_rows = np.flatnonzero((work.batch[:stored_count, 6:8] != work.requested[:stored_count]).any(axis=1))
+    differing_rows = np.flatnonzero(
+        (work.batch[:stored_count, AMOUNT : AMOUNT + 2] != work.requested[:stored_count]).any(axis=1)
+    )
     return (differing_rows + expired_count).astype(np.uint32), work.requested[differing_rows]
 
 

@@ -16,8 +16,20 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.formats.records import COUNTER_MODULUS, CREDIT, DEBIT, ID, AccountFlag, Words
+from engine.core.formats.records import (
+    COUNTER_MODULUS,
+    CREDIT,
+    DEBIT,
+    FLAGS_WORD,
+    ID,
+    LEDGER,
+    LEDGER_WORD,
+    AccountFlag,
+    Words,
+)
+from engine.core.formats.words import LOW_16_MASK, LOW_32_MASK, SHIFT_16, SHIFT_32
 from engine.core.id_tables import hash_ids
+from engine.core.kernel.reservations import ROWS
 from engine.core.ledger_state import LedgerState
 from engine.core.reshard_history import INTERNAL_ID_PREFIX, build_moved_slot_mask
 from engine.core.settings import SlotCutover
@@ -33,8 +45,6 @@ _OVERDRAFT: Final = slice(10, 12)
 A share account, which books money moved between the buckets of a split account, reuses this field. There it holds the
 total amount that was reserved and then returned.
 """
-_LEDGER_WORD: Final = 13
-_FLAGS_WORD: Final = 14
 _TRANSIT: Final = np.uint64(AccountFlag.TRANSIT << 16)
 _BUCKET: Final = np.uint64(AccountFlag.BUCKET << 16)
 _SHARE: Final = np.uint64(AccountFlag.SHARE << 16)
@@ -43,15 +53,8 @@ _LIMITS_AND_CODE: Final = np.uint64(
 )
 _TRANSIT_KIND: Final = 1
 _SHARE_KIND: Final = 2
-_MASK_16: Final = np.uint64(0xFFFF)
-_MASK_32: Final = np.uint64(0xFFFF_FFFF)
-_SHIFT_16: Final = np.uint64(16)
-_SHIFT_32: Final = np.uint64(32)
-_SHIFT_48: Final = np.uint64(48)
 # Word offsets in the row of an open reservation (`engine.core.ledger_state`).
 _REMAINING: Final = slice(6, 8)
-_ROWS_WORD: Final = 13
-_GROUPS_WORD: Final = 14
 _NO_ROWS: Final = np.uint64((1 << 64) - 1)
 
 
@@ -63,10 +66,12 @@ def can_apply_cutover(ledger_state: LedgerState, cutover: SlotCutover) -> bool:
     """
     if ledger_state.open_transaction_count:
         return False
-    flags = ledger_state.account_rows()[:, _FLAGS_WORD]
+    flags = ledger_state.account_rows()[:, FLAGS_WORD]
     return (
         ledger_state.group != cutover.source
-        or not (flags[_is_on_moved_slot(ledger_state, ledger_state.account_rows()[:, :2], cutover)] & _BUCKET).any()
+        or not (
+            flags[_is_on_moved_slot(ledger_state, ledger_state.account_rows()[:, ID : ID + 2], cutover)] & _BUCKET
+        ).any()
     )
 
 
@@ -101,7 +106,7 @@ def _apply_as_source(ledger_state: LedgerState, cutover: SlotCutover, time_ns: i
     """
     transit_rows = _ensure_transit_accounts(ledger_state, cutover, cutover.group, time_ns)
     accounts = ledger_state.account_rows()
-    is_moved_account = _is_on_moved_slot(ledger_state, accounts[:, :2], cutover)
+    is_moved_account = _is_on_moved_slot(ledger_state, accounts[:, ID : ID + 2], cutover)
     reservations = ledger_state.open_reservations()
     debit, credit = _unpack_account_rows(reservations)
     side_moves = (_select_by_row(is_moved_account, debit), _select_by_row(is_moved_account, credit))
@@ -120,9 +125,9 @@ def _apply_as_source(ledger_state: LedgerState, cutover: SlotCutover, time_ns: i
     _reassign_reservations(affected_reservations, debit, credit, cutover)
     reservations[affected_indices] = affected_reservations
     is_coordinated_here = _read_coordinators(reservations) == cutover.source
-    ledger_state.replace_reservations(reservations[is_coordinated_here | (reservations[:, _ROWS_WORD] != _NO_ROWS)])
+    ledger_state.replace_reservations(reservations[is_coordinated_here | (reservations[:, ROWS] != _NO_ROWS)])
     for ledger, row in transit_rows.items():
-        sums = _sum_posted(accounts, is_moved_account & (accounts[:, _LEDGER_WORD] & _MASK_32 == ledger))
+        sums = _sum_posted(accounts, is_moved_account & (accounts[:, LEDGER_WORD] & LOW_32_MASK == ledger))
         for word in (_DEBITS, _CREDITS):
             _add_to_counter(accounts, row, word, sums[word])
     _clear_accounts(accounts, is_moved_account)
@@ -135,7 +140,7 @@ def _apply_as_new_group(ledger_state: LedgerState, cutover: SlotCutover, time_ns
     """
     transit_rows = _ensure_transit_accounts(ledger_state, cutover, cutover.source, time_ns)
     accounts = ledger_state.account_rows()
-    is_moved_account = _is_on_moved_slot(ledger_state, accounts[:, :2], cutover)
+    is_moved_account = _is_on_moved_slot(ledger_state, accounts[:, ID : ID + 2], cutover)
     reservations = ledger_state.open_reservations()
     debit, credit = _unpack_account_rows(reservations)
     reservations = reservations[
@@ -153,11 +158,11 @@ def _apply_as_new_group(ledger_state: LedgerState, cutover: SlotCutover, time_ns
     _adjust_reserved(accounts, np.where(is_remote[0], debit, -1), np.where(is_remote[1], credit, -1), reservations, +1)
     _reassign_reservations(reservations, debit, credit, cutover)
     for ledger, row in transit_rows.items():
-        sums = _sum_posted(accounts, is_moved_account & (accounts[:, _LEDGER_WORD] & _MASK_32 == ledger))
+        sums = _sum_posted(accounts, is_moved_account & (accounts[:, LEDGER_WORD] & LOW_32_MASK == ledger))
         _add_to_counter(accounts, row, _DEBITS, sums[_CREDITS])
         _add_to_counter(accounts, row, _CREDITS, sums[_DEBITS])
     # Only an account's home group keeps its overdraft limit.
-    accounts[accounts[:, _FLAGS_WORD] & (_BUCKET | _SHARE) != 0, _OVERDRAFT] = 0
+    accounts[accounts[:, FLAGS_WORD] & (_BUCKET | _SHARE) != 0, _OVERDRAFT] = 0
     _recreate_share_accounts(ledger_state, cutover.group, time_ns)
     first_position = ledger_state.next_position + 1
     ledger_state.cursors = tuple(
@@ -182,7 +187,7 @@ def _apply_as_other_group(ledger_state: LedgerState, cutover: SlotCutover, time_
     affected_indices = np.flatnonzero(remote_side_moves[0] | remote_side_moves[1])
     if not len(affected_indices):
         return
-    ledgers = np.unique(reservations[affected_indices, _GROUPS_WORD] & _MASK_32)
+    ledgers = np.unique(reservations[affected_indices, LEDGER] & LOW_32_MASK)
     transit_rows = {
         ledger: _ensure_transit_account(ledger_state, cutover.group, ledger, time_ns) for ledger in ledgers.tolist()
     }
@@ -195,7 +200,7 @@ def _apply_as_other_group(ledger_state: LedgerState, cutover: SlotCutover, time_
     )
     _adjust_reserved(accounts, *old_account_rows, affected_reservations, -1)
     _adjust_reserved(accounts, new_account_rows[0], new_account_rows[1], affected_reservations, +1)
-    affected_reservations[:, _ROWS_WORD] = _pack_account_rows(new_account_rows[0], new_account_rows[1])
+    affected_reservations[:, ROWS] = _pack_account_rows(new_account_rows[0], new_account_rows[1])
     reservations[affected_indices] = affected_reservations
     ledger_state.replace_reservations(reservations)
 
@@ -208,16 +213,16 @@ def _unpack_account_rows(reservations: Words) -> tuple[Rows, Rows]:
 
     Both indices are -1 if both accounts belong to other groups.
     """
-    packed_rows = reservations[:, _ROWS_WORD]
+    packed_rows = reservations[:, ROWS]
     has_no_rows = packed_rows == _NO_ROWS
     return (
-        np.where(has_no_rows, -1, (packed_rows & _MASK_32).astype(np.int64)),
-        np.where(has_no_rows, -1, (packed_rows >> _SHIFT_32).astype(np.int64)),
+        np.where(has_no_rows, -1, (packed_rows & LOW_32_MASK).astype(np.int64)),
+        np.where(has_no_rows, -1, (packed_rows >> SHIFT_32).astype(np.int64)),
     )
 
 
 def _pack_account_rows(debit: Rows, credit: Rows) -> npt.NDArray[np.uint64]:
-    packed_rows: npt.NDArray[np.uint64] = debit.astype(np.uint64) | credit.astype(np.uint64) << _SHIFT_32
+    packed_rows: npt.NDArray[np.uint64] = debit.astype(np.uint64) | credit.astype(np.uint64) << SHIFT_32
     return np.where(debit < 0, _NO_ROWS, packed_rows)
 
 
@@ -226,15 +231,15 @@ def _reassign_reservations(reservations: Words, debit: Rows, credit: Rows, cutov
 
     Local reservations become cross-group reservations, with the source group as coordinator.
     """
-    reservations[:, _ROWS_WORD] = _pack_account_rows(debit, credit)
-    is_local = reservations[:, _GROUPS_WORD] >> _SHIFT_32 == 0
-    groups = np.uint64(cutover.source + 1) | np.uint64(cutover.group + 1) << _SHIFT_16
-    reservations[is_local, _GROUPS_WORD] |= groups << _SHIFT_32
+    reservations[:, ROWS] = _pack_account_rows(debit, credit)
+    is_local = reservations[:, LEDGER] >> SHIFT_32 == 0
+    groups = np.uint64(cutover.source + 1) | np.uint64(cutover.group + 1) << SHIFT_16
+    reservations[is_local, LEDGER] |= groups << SHIFT_32
 
 
 def _read_coordinators(reservations: Words) -> npt.NDArray[np.int64]:
     """Return the coordinator group of each reservation, or -1 for a local reservation."""
-    return ((reservations[:, _GROUPS_WORD] >> _SHIFT_32) & _MASK_16).astype(np.int64) - 1
+    return ((reservations[:, LEDGER] >> SHIFT_32) & LOW_16_MASK).astype(np.int64) - 1
 
 
 def _adjust_reserved(accounts: Words, debit: Rows, credit: Rows, reservations: Words, sign: int) -> None:
@@ -261,12 +266,14 @@ def _select_by_row(account_mask: Mask, rows: Rows) -> Mask:
 
 def _is_non_transit(accounts: Words, rows: Rows) -> Mask:
     """Return which account table indices refer to an account other than a transit account. Index -1 gives False."""
-    mask: Mask = (accounts[rows, _FLAGS_WORD] & _TRANSIT == 0) & (rows >= 0)
+    mask: Mask = (accounts[rows, FLAGS_WORD] & _TRANSIT == 0) & (rows >= 0)
     return mask
 
 
 def _is_transit_with(accounts: Words, rows: Rows, group: int) -> Mask:
-    mask: Mask = ~_is_non_transit(accounts, rows) & (rows >= 0) & (accounts[rows, 1] >> _SHIFT_16 & _MASK_16 == group)
+    mask: Mask = (
+        ~_is_non_transit(accounts, rows) & (rows >= 0) & (accounts[rows, ID + 1] >> SHIFT_16 & LOW_16_MASK == group)
+    )
     return mask
 
 
@@ -278,7 +285,9 @@ def _ensure_transit_accounts(
     Returns their account table indices, keyed by ledger.
     """
     accounts = ledger_state.account_rows()
-    ledgers = np.unique(accounts[_is_on_moved_slot(ledger_state, accounts[:, :2], cutover), _LEDGER_WORD] & _MASK_32)
+    ledgers = np.unique(
+        accounts[_is_on_moved_slot(ledger_state, accounts[:, ID : ID + 2], cutover), LEDGER_WORD] & LOW_32_MASK
+    )
     return {ledger: _ensure_transit_account(ledger_state, other_group, ledger, time_ns) for ledger in ledgers.tolist()}
 
 
@@ -290,13 +299,13 @@ def _ensure_transit_account(ledger_state: LedgerState, other_group: int, ledger:
         return row
     new_account = np.zeros(16, np.uint64)
     new_account[ID : ID + 2], new_account[12], new_account[15] = account_id[0], time_ns, ledger_state.next_position
-    new_account[_LEDGER_WORD], new_account[_FLAGS_WORD] = ledger | 1 << 32, _TRANSIT
+    new_account[LEDGER_WORD], new_account[FLAGS_WORD] = ledger | 1 << 32, _TRANSIT
     return ledger_state.add_account(new_account, int(hash_ids(account_id, ledger_state.hash_seed)[0]))
 
 
 def _map_to_transit_rows(transit_rows: dict[int, int], reservations: Words) -> Rows:
     """Return, for each reservation, the account table index of the transit account in the reservation's ledger."""
-    return np.array([transit_rows[ledger] for ledger in (reservations[:, _GROUPS_WORD] & _MASK_32).tolist()], np.int64)
+    return np.array([transit_rows[ledger] for ledger in (reservations[:, LEDGER] & LOW_32_MASK).tolist()], np.int64)
 
 
 def _recreate_share_accounts(ledger_state: LedgerState, group: int, time_ns: int) -> None:
@@ -305,7 +314,7 @@ def _recreate_share_accounts(ledger_state: LedgerState, group: int, time_ns: int
     This is necessary because a share account's id contains its group's number. The old share accounts are no longer
     used.
     """
-    for head in np.flatnonzero(ledger_state.account_rows()[:, _FLAGS_WORD] & _BUCKET != 0).tolist():
+    for head in np.flatnonzero(ledger_state.account_rows()[:, FLAGS_WORD] & _BUCKET != 0).tolist():
         head_account = ledger_state.account_rows()[head].copy()
         new_account = np.zeros(16, np.uint64)
         new_account[0], new_account[1] = (
@@ -313,10 +322,10 @@ def _recreate_share_accounts(ledger_state: LedgerState, group: int, time_ns: int
             _SHARE_KIND | group << 16 | ledger_state.account_count << 32,
         )
         new_account[12], new_account[15] = time_ns, ledger_state.next_position
-        new_account[_LEDGER_WORD] = int(head_account[_LEDGER_WORD] & _MASK_32) | 1 << 32
-        new_account[_FLAGS_WORD] = head_account[_FLAGS_WORD] & _LIMITS_AND_CODE | _SHARE | np.uint64(head + 1 << 32)
+        new_account[LEDGER_WORD] = int(head_account[LEDGER_WORD] & LOW_32_MASK) | 1 << 32
+        new_account[FLAGS_WORD] = head_account[FLAGS_WORD] & _LIMITS_AND_CODE | _SHARE | np.uint64(head + 1 << 32)
         share = ledger_state.add_account(new_account, int(hash_ids(new_account[None, :2], ledger_state.hash_seed)[0]))
-        ledger_state.account_rows()[head, _FLAGS_WORD] = head_account[_FLAGS_WORD] & _MASK_32 | np.uint64(
+        ledger_state.account_rows()[head, FLAGS_WORD] = head_account[FLAGS_WORD] & LOW_32_MASK | np.uint64(
             share + 1 << 32
         )
 
@@ -328,9 +337,9 @@ def _clear_accounts(accounts: Words, is_foreign: Mask) -> None:
     this group's bucket, and must accept the flags from the account's home group as newer.
     """
     accounts[is_foreign, _COUNTERS] = 0
-    is_foreign &= accounts[:, _FLAGS_WORD] & (_TRANSIT | _SHARE | _BUCKET) == 0
+    is_foreign &= accounts[:, FLAGS_WORD] & (_TRANSIT | _SHARE | _BUCKET) == 0
     accounts[is_foreign, _OVERDRAFT] = 0
-    accounts[is_foreign, _LEDGER_WORD] &= _MASK_32
+    accounts[is_foreign, LEDGER_WORD] &= LOW_32_MASK
 
 
 def _sum_posted(accounts: Words, account_mask: Mask) -> dict[int, int]:
@@ -343,7 +352,12 @@ def _sum_posted(accounts: Words, account_mask: Mask) -> dict[int, int]:
 def _split_into_limbs(amounts: Words) -> Words:
     """Split amounts, shape (n, 2), into 32-bit limbs, shape (n, 4), which can be summed without losing a carry."""
     return np.stack(
-        (amounts[:, 0] & _MASK_32, amounts[:, 0] >> _SHIFT_32, amounts[:, 1] & _MASK_32, amounts[:, 1] >> _SHIFT_32),
+        (
+            amounts[:, 0] & LOW_32_MASK,
+            amounts[:, 0] >> SHIFT_32,
+            amounts[:, 1] & LOW_32_MASK,
+            amounts[:, 1] >> SHIFT_32,
+        ),
         axis=1,
     )
 
@@ -360,8 +374,8 @@ def _add_limb_sums(counters: Words, limbs: Words, sign: int) -> Words:
     A negative `sign` subtracts instead. The arithmetic is modulo 2^128.
     """
     for limb in range(3):
-        limbs[:, limb + 1] += limbs[:, limb] >> _SHIFT_32
-    low, high = (limbs[:, limb] & _MASK_32 | limbs[:, limb + 1] << _SHIFT_32 for limb in (0, 2))
+        limbs[:, limb + 1] += limbs[:, limb] >> SHIFT_32
+    low, high = (limbs[:, limb] & LOW_32_MASK | limbs[:, limb + 1] << SHIFT_32 for limb in (0, 2))
     if sign < 0:
         return np.stack((counters[:, 0] - low, counters[:, 1] - high - (counters[:, 0] < low)), axis=1)
     new_low = counters[:, 0] + low

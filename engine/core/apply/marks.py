@@ -6,6 +6,7 @@ import numpy as np
 
 from engine.core.apply.batch import StagedBatch
 from engine.core.apply.steps import StagedSteps
+from engine.core.formats.words import LOW_64_BITS
 from engine.core.ledger_state import LedgerState
 from engine.core.split.buckets import AccountPresence, parse_bucket_report, read_states_at
 from engine.core.split.marks import decode_marks, resolve_mark
@@ -13,7 +14,6 @@ from engine.core.split.marks import decode_marks, resolve_mark
 Staged = TypeVar("Staged", StagedBatch, StagedSteps)
 
 _MAGNITUDE_MAX: Final = (1 << 128) - 1
-_LOW_64_BITS: Final = (1 << 64) - 1
 
 
 def attach_marks(ledger_state: LedgerState, staged: Staged, encoded_marks: bytes) -> Staged:
@@ -32,5 +32,5 @@ def attach_marks(ledger_state: LedgerState, staged: Staged, encoded_marks: bytes
         is_exact, elsewhere = resolve_mark(marks[index], report.bucket)
         for amount in elsewhere:
             magnitude = min(abs(amount), _MAGNITUDE_MAX)
-            entries.append((int(head_rows[index]), is_exact, amount < 0, magnitude & _LOW_64_BITS, magnitude >> 64))
+            entries.append((int(head_rows[index]), is_exact, amount < 0, magnitude & LOW_64_BITS, magnitude >> 64))
     return staged._replace(work=staged.work._replace(marks=np.array(entries, np.uint64))) if entries else staged

@@ -18,8 +18,8 @@ from engine.core.compiler.direct_calls import skip_type_checks
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import COMPACT_VERSION, PAYLOAD_HEADER, decode_steps
 from engine.core.cross_group.step_summary import summarize_steps
-from engine.core.formats.log_record import CALLER, FORMAT_VERSION, HEADER, HEADER_BYTES, RULES_9, RecordKind
-from engine.core.formats.records import AMOUNT, RECORD_BYTES, RECORD_WORDS, TIMESTAMP, Kind
+from engine.core.formats.log_record import BUCKET_RULES, CALLER, FORMAT_VERSION, HEADER, HEADER_BYTES, RecordKind
+from engine.core.formats.records import AMOUNT, KIND_BYTE, RECORD_BYTES, RECORD_WORDS, TIMESTAMP, Kind
 from engine.core.kernel.arrays import (
     HAS_AMOUNT_DIFFERENCES,
     HAS_ORIGINS,
@@ -50,9 +50,8 @@ TAIL_BYTES: Final = RECORD_BYTES + PAYLOAD_BYTES
 """Size of the transfer and the payload, with which the log record ends."""
 
 _STEPS: Final = int(RecordKind.STEPS)
-_VERSIONS: Final = (FORMAT_VERSION, RULES_9)
+_VERSIONS: Final = (FORMAT_VERSION, BUCKET_RULES)
 _KINDS: Final = (int(Kind.POST), int(Kind.RESERVE))
-_KIND_OFFSET: Final = 122
 _decode_step_runs: Final = skip_type_checks(decode_step_runs)
 _scan_steps: Final = skip_type_checks(scan_steps)
 _apply_step_batch: Final = skip_type_checks(apply_step_batch)
@@ -70,7 +69,7 @@ def read_single_step_header(data: bytes | memoryview) -> tuple[int, int] | None:
         return None
     if len(data) != HEADER_BYTES + callers * CALLER.size + names_bytes + padding + TAIL_BYTES:
         return None
-    is_supported = is_single_step_payload(bytes(data[-PAYLOAD_BYTES:])) and data[_KIND_OFFSET - TAIL_BYTES] in _KINDS
+    is_supported = is_single_step_payload(bytes(data[-PAYLOAD_BYTES:])) and data[KIND_BYTE - TAIL_BYTES] in _KINDS
     return (time_ns, version) if is_supported and xxhash.xxh3_64_intdigest(data[8:]) == checksum else None
 
 

@@ -41,7 +41,20 @@ from engine.core.cross_group.step_record import (
 from engine.core.cross_group.step_responses import STEP_RESERVATION, STEP_RESPONSE, StepResponses
 from engine.core.cross_group.step_summary import StepSummary
 from engine.core.formats.log_record import FORMAT_VERSION
-from engine.core.formats.records import AMOUNT, CREDIT, DEBIT, LAST_WORD, Kind, Words, copy_word_pairs, extract_kinds
+from engine.core.formats.records import (
+    AMOUNT,
+    CREDIT,
+    DEBIT,
+    LAST_WORD,
+    LEG_MASK,
+    LEG_SHIFT,
+    STEP_SHIFT,
+    TIMESTAMP,
+    Kind,
+    Words,
+    copy_word_pairs,
+    extract_kinds,
+)
 from engine.core.kernel.arrays import (
     ACCOUNT_NOT_FOUND,
     FIRST_POSITION,
@@ -62,9 +75,6 @@ _NO_RESOLVED_LEGS: Final = np.empty(0, np.uint64)
 _NOTHING_SPENT_LATER: Final = np.empty(0, np.uint8)
 _RESPONSE_WORDS: Final = STEP_RESPONSE.itemsize // 8
 _STEPS_WITHOUT_AMOUNTS: Final = (int(Step.EXPIRE), int(Step.RELEASE))
-_LEG_SHIFT: Final = np.uint64(48)
-_LEG_MASK: Final = np.uint64(0x1FFF)
-_STEP_SHIFT: Final = np.uint64(61)
 
 
 class StagedSteps(NamedTuple):
@@ -141,7 +151,9 @@ def build_step_result(
     amounts = np.empty(0, STEP_AMOUNT)
     if work.counts[HAS_AMOUNT_DIFFERENCES]:
         amounts = sparse_amounts(
-            work.requested[:stored_count], work.batch[:stored_count, 6:8], arrays.returned[:stored_count]
+            work.requested[:stored_count],
+            work.batch[:stored_count, AMOUNT : AMOUNT + 2],
+            arrays.returned[:stored_count],
         )
     can_reuse_payload = payload and not len(amounts) and bool(arrays.changed.all())
     journal_payload = (
@@ -173,8 +185,8 @@ def replay_steps(
     `extra` and `origins` come from the block's `StepBatchResult`, and `rules` is the format version of its log record.
     Raises `EngineStopped(DATA_DAMAGED)` if a step contradicts the ledger state.
     """
-    kinds = extract_kinds(rows[:, 15])
-    expiry_count = int(((kinds == Kind.EXPIRE) & (rows[:, 15] >> _STEP_SHIFT == 0)).sum())
+    kinds = extract_kinds(rows[:, LAST_WORD])
+    expiry_count = int(((kinds == Kind.EXPIRE) & (rows[:, LAST_WORD] >> STEP_SHIFT == 0)).sum())
     if expiry_count:
         replay_rows(ledger_state, rows[:expiry_count], timestamp_ns)
     if not extra:
@@ -197,7 +209,7 @@ def replay_steps(
     position = ledger_state.next_position
     work.counts[FIRST_POSITION] = position  # The step rows come after the expiry rows, which were replayed above.
     replayed_count = (
-        replay_step_rows(ledger_state.tables, work, arrays) if int(steps.rows[0, 13]) >= timestamp_ns else 0
+        replay_step_rows(ledger_state.tables, work, arrays) if int(steps.rows[0, TIMESTAMP]) >= timestamp_ns else 0
     )
     require(replayed_count == len(steps.steps), ExitCode.DATA_DAMAGED, _REPLAY_FAILED_MESSAGE.format(position))
 
@@ -217,7 +229,7 @@ def _allocate_step_arrays(
     requested_amounts, returned_amounts = copy_word_pairs(rows, AMOUNT), np.zeros((len(rows), 2), np.uint64)
     if len(record.amounts):
         moved_amounts, returned_amounts = dense_amounts(requested_amounts, record.amounts)
-        rows[:, 6:8] = moved_amounts
+        rows[:, AMOUNT : AMOUNT + 2] = moved_amounts
     work = allocate_work_arrays(rows, preloaded_rows, legs_max)._replace(
         debit_rows=np.full(len(rows), ACCOUNT_NOT_FOUND, np.int64),
         credit_rows=np.full(len(rows), ACCOUNT_NOT_FOUND, np.int64),
@@ -290,8 +302,8 @@ def _build_step_responses(work: WorkArrays, arrays: StepArrays, amounts: npt.NDA
     responses = arrays.responses.reshape(-1).view(STEP_RESPONSE)
     if len(amounts):
         # Storage completes the response to an EXPIRE, and the response to a RELEASE needs no amounts.
-        amounts = amounts[~is_one_of(work.batch[amounts["row"], 15] >> _STEP_SHIFT, _STEPS_WITHOUT_AMOUNTS)]
+        amounts = amounts[~is_one_of(work.batch[amounts["row"], LAST_WORD] >> STEP_SHIFT, _STEPS_WITHOUT_AMOUNTS)]
         rows = amounts["row"].copy()
-        amounts["row"] = (work.batch[rows, 15] >> _LEG_SHIFT) & _LEG_MASK
+        amounts["row"] = (work.batch[rows, LAST_WORD] >> LEG_SHIFT) & LEG_MASK
         responses["amounts"] += np.bincount(work.row_step[rows], minlength=len(responses)).astype(np.uint32)
     return StepResponses(responses, amounts, np.empty(0, STEP_RESERVATION), b"")

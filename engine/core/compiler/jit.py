@@ -287,7 +287,7 @@ def cached_jit(signature: Any, **options: Any) -> Callable[[Function], Function]
     """Return a decorator that compiles a function outside the kernel at import time, or loads it from the cache."""
 
     def compile_now(function: Function) -> Function:
-        return cast(Function, _compile(function, signature, find_cache_root(), **options))
+        return cast(Function, _compile(function, signature, find_cache_root(), no_cfunc_wrapper=True, **options))
 
     return compile_now
 

@@ -14,6 +14,7 @@ from numba import types
 
 from engine.core.compiler.jit import cached_jit
 from engine.core.cross_group.plan import DIGEST_BYTES, DIGEST_PERSON
+from engine.core.formats.words import SHIFT_16, SHIFT_24, SHIFT_32, SHIFT_40, SHIFT_48
 
 HEAD_WORDS: Final = 2
 ROW_WORDS: Final = 16
@@ -59,11 +60,6 @@ _FIRST_BLOCK_BYTES: Final = np.uint64(128)
 _MESSAGE_BYTES: Final = np.uint64(144)
 _ONES: Final = np.uint64(0xFFFF_FFFF_FFFF_FFFF)
 _ZERO: Final = np.uint64(0)
-_16: Final = np.uint64(16)
-_24: Final = np.uint64(24)
-_32: Final = np.uint64(32)
-_40: Final = np.uint64(40)
-_48: Final = np.uint64(48)
 _63: Final = np.uint64(63)
 _1: Final = np.uint64(1)
 
@@ -84,13 +80,13 @@ def _mix(v: npt.NDArray[np.uint64], m: npt.NDArray[np.uint64], a: int, b: int, c
     for lane in range(LANES):
         word_a = v[a, lane] + v[b, lane] + m[x, lane]
         word_d = v[d, lane] ^ word_a
-        word_d = (word_d >> _32) | (word_d << _32)
+        word_d = (word_d >> SHIFT_32) | (word_d << SHIFT_32)
         word_c = v[c, lane] + word_d
         word_b = v[b, lane] ^ word_c
-        word_b = (word_b >> _24) | (word_b << _40)
+        word_b = (word_b >> SHIFT_24) | (word_b << SHIFT_40)
         word_a = word_a + word_b + m[y, lane]
         word_d = word_d ^ word_a
-        word_d = (word_d >> _16) | (word_d << _48)
+        word_d = (word_d >> SHIFT_16) | (word_d << SHIFT_48)
         word_c = word_c + word_d
         word_b = word_b ^ word_c
         word_b = (word_b >> _63) | (word_b << _1)

@@ -26,12 +26,10 @@ from engine.core.cross_group.step_record import (
     read_words,
 )
 from engine.core.formats.records import Words
+from engine.core.formats.words import BYTE_MASK, LOW_32_MASK, SHIFT_32
 from engine.core.kernel.step_payload import RUN_WORDS, TIME_INCREMENT_SHIFT
 
-_STEPS_MASK: Final = np.uint64(0xFFFF_FFFF)
-_BYTE: Final = np.uint64(0xFF)
 _RESERVED_BYTE_MASK: Final = np.uint64(0xFF << 40)
-_SHIFT_32: Final = np.uint64(32)
 _INCREMENT_SHIFT: Final = np.uint64(TIME_INCREMENT_SHIFT)
 _BELOW_INCREMENT_MASK: Final = np.uint64((1 << TIME_INCREMENT_SHIFT) - 1)
 _ONE: Final = np.uint64(1)
@@ -129,8 +127,8 @@ def _expand_sides(runs: Words, sides: npt.NDArray[np.uint32]) -> bool:
     """Write both groups of each step as one number, and return whether the runs have exactly `len(sides)` steps."""
     end = 0
     for run_index in range(len(runs)):
-        start, end = end, end + np.int64(runs[run_index, 0] & _STEPS_MASK)  # type: ignore[assignment]
-        sides[start:end] = np.uint32(runs[run_index, 1] & _STEPS_MASK)
+        start, end = end, end + np.int64(runs[run_index, 0] & LOW_32_MASK)  # type: ignore[assignment]
+        sides[start:end] = np.uint32(runs[run_index, 1] & LOW_32_MASK)
     return end == len(sides)
 
 
@@ -139,9 +137,9 @@ def _expand_decision_times(runs: Words, times: npt.NDArray[np.uint64]) -> bool:
     """Write each step's decision time or 0, and return whether the runs have exactly `len(times)` steps."""
     end = 0
     for run_index in range(len(runs)):
-        start, end = end, end + np.int64(runs[run_index, 0] & _STEPS_MASK)  # type: ignore[assignment]
+        start, end = end, end + np.int64(runs[run_index, 0] & LOW_32_MASK)  # type: ignore[assignment]
         time_ns, increment_ns = runs[run_index, 2], runs[run_index, 1] >> _INCREMENT_SHIFT
-        if not _CARRIES_DECISION_TIME[(runs[run_index, 0] >> _SHIFT_32) & _BYTE]:
+        if not _CARRIES_DECISION_TIME[(runs[run_index, 0] >> SHIFT_32) & BYTE_MASK]:
             time_ns = increment_ns = np.uint64(0)
         for index in range(start, min(end, len(times))):
             times[index] = time_ns
@@ -176,12 +174,12 @@ def _is_canonical(payload: bytes) -> bool:
 def _are_canonical_runs(runs: Words, needs_increments: bool) -> bool:
     has_increments = False
     for index in range(len(runs)):
-        length, increment_ns = runs[index, 0] & _STEPS_MASK, runs[index, 1] >> _INCREMENT_SHIFT
+        length, increment_ns = runs[index, 0] & LOW_32_MASK, runs[index, 1] >> _INCREMENT_SHIFT
         if runs[index, 0] & _RESERVED_BYTE_MASK or increment_ns > np.uint64(length > _ONE):
             return False
         has_increments |= increment_ns == _ONE
         if index + 1 < len(runs):
-            differences = (runs[index + 1, 0] ^ runs[index, 0]) >> _SHIFT_32
+            differences = (runs[index + 1, 0] ^ runs[index, 0]) >> SHIFT_32
             differences |= (runs[index + 1, 1] ^ runs[index, 1]) & _BELOW_INCREMENT_MASK
             gap_ns = runs[index + 1, 2] - runs[index, 2]
             if not differences and (gap_ns <= _ONE if length == _ONE else gap_ns == increment_ns * length):

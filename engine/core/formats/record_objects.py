@@ -5,9 +5,9 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from engine.core.formats.records import LEG_SHIFT, STEP_SHIFT, Flag, Kind
+from engine.core.formats.words import LOW_64_BITS
 
 NO_ID: Final = bytes(16)
-_LOW_WORD_MASK: Final = (1 << 64) - 1
 _STEP_IN_LEG: Final = int(STEP_SHIFT - LEG_SHIFT)
 RECORD_STRUCT: Final = struct.Struct("<16s16s16sQQ16s16sQQIIHBBHH")
 """The `struct` layout of a 128-byte transfer or account command, equivalent to `records.RECORD_DTYPE`."""
@@ -97,7 +97,7 @@ def pack(event: Event) -> bytes:
         event.id,
         event.debit,
         event.credit,
-        event.amount & _LOW_WORD_MASK,
+        event.amount & LOW_64_BITS,
         event.amount >> 64,
         event.followed,
         event.reference,

@@ -33,6 +33,8 @@ from typing import Final, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.formats.words import BYTE_MASK, LOW_16_MASK
+
 RECORD_BYTES: Final = 128
 RECORD_WORDS: Final = 16
 
@@ -240,6 +242,23 @@ FLAGS_SHIFT: Final = np.uint64(24)
 OUTCOME_SHIFT: Final = np.uint64(32)
 LEG_SHIFT: Final = np.uint64(48)
 STEP_SHIFT: Final = np.uint64(61)
+LEG_MASK: Final = np.uint64(0x1FFF)
+KIND_BYTE: Final = 122
+"""The offset of the `Kind` in a record's bytes."""
+
+# Word offsets in a row of the account table (`ACCOUNT_DTYPE`).
+
+DEBITS_POSTED: Final = 2
+CREDITS_POSTED: Final = 4
+DEBITS_RESERVED: Final = 6
+CREDITS_RESERVED: Final = 8
+OVERDRAFT: Final = 10
+LEDGER_WORD: Final = 13
+FLAGS_WORD: Final = 14
+CREATION_POSITION: Final = 15
+
+OPEN: Final = 15
+"""The offset of the word that is 0 in a free row of the tables of reservations and open transactions."""
 
 
 # Functions that extract fields from the last words of a whole batch. `engine.core.kernel.stored_records` has the
@@ -248,35 +267,31 @@ STEP_SHIFT: Final = np.uint64(61)
 Column = npt.NDArray[np.uint64]
 """An array of shape (n,) that holds the final 64-bit word of each of `n` records, or one field extracted from it."""
 
-_KIND_BYTE: Final = 122
-_BYTE: Final = np.uint64(0xFF)
-_SIXTEEN_BITS: Final = np.uint64(0xFFFF)
-
 
 def extract_codes(last_words: Column) -> Column:
     """Extract each record's 16-bit `code` field, given the final 64-bit word of each 128-byte record."""
-    return last_words & _SIXTEEN_BITS
+    return last_words & LOW_16_MASK
 
 
 def extract_kinds(last_words: Column) -> Column:
     """Extract each record's operation type (`Kind`), given the final 64-bit word of each 128-byte record."""
-    return (last_words >> KIND_SHIFT) & _BYTE
+    return (last_words >> KIND_SHIFT) & BYTE_MASK
 
 
 def find_adjustments(rows: Words) -> npt.NDArray[np.bool_]:
     """Return which of the records, shape (n, 16), adjust a reservation."""
-    is_adjustment: npt.NDArray[np.bool_] = rows.view(np.uint8)[:, _KIND_BYTE] == Kind.ADJUST
+    is_adjustment: npt.NDArray[np.bool_] = rows.view(np.uint8)[:, KIND_BYTE] == Kind.ADJUST
     return is_adjustment
 
 
 def extract_flags(last_words: Column) -> Column:
     """Extract each record's `Flag` bits, given the final 64-bit word of each 128-byte record."""
-    return (last_words >> FLAGS_SHIFT) & _BYTE
+    return (last_words >> FLAGS_SHIFT) & BYTE_MASK
 
 
 def extract_outcomes(last_words: Column) -> Column:
     """Extract each record's `Outcome` code, given the final 64-bit word of each 128-byte record."""
-    return (last_words >> OUTCOME_SHIFT) & _SIXTEEN_BITS
+    return (last_words >> OUTCOME_SHIFT) & LOW_16_MASK
 
 
 # Counters that wrap around at 2^128.

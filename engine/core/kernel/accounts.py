@@ -11,16 +11,24 @@ import numpy as np
 from engine.core.compiler.jit import helper, outlined
 from engine.core.formats.records import (
     AMOUNT,
+    CREDITS_POSTED,
+    CREDITS_RESERVED,
     DEBIT,
+    DEBITS_POSTED,
+    DEBITS_RESERVED,
     FLAGS_SHIFT,
+    FLAGS_WORD,
     ID,
     LAST_WORD,
     LEDGER,
+    LEDGER_WORD,
+    OVERDRAFT,
     SHARE_NETTING_THRESHOLD,
     TIMESTAMP,
     AccountFlag,
     Words,
 )
+from engine.core.formats.words import LOW_16_MASK, LOW_32_MASK, SHIFT_8, SHIFT_16, SHIFT_32
 from engine.core.kernel.arrays import (
     ACCOUNT_COUNT,
     ACCOUNT_NOT_FOUND,
@@ -28,9 +36,9 @@ from engine.core.kernel.arrays import (
     DAY_END_NS,
     DEFAULT_ZONE,
     HASH_SEED,
+    IN_DOUBT_RULES,
     MONTH_END_NS,
     NOW,
-    RULES_2,
     VELOCITY_ROW_COUNT,
     LedgerTables,
     U64Array,
@@ -71,14 +79,6 @@ from engine.core.velocity_limits import (
     ZONE_SHIFT,
 )
 
-DEBITS_POSTED: Final = 2
-CREDITS_POSTED: Final = 4
-DEBITS_RESERVED: Final = 6
-CREDITS_RESERVED: Final = 8
-OVERDRAFT: Final = 10
-LEDGER_WORD: Final = 13
-FLAGS_WORD: Final = 14
-
 DEBIT_LIMITED: Final = np.uint64(AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS << 16)
 CREDIT_LIMITED: Final = np.uint64(AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS << 16)
 FROZEN: Final = np.uint64(AccountFlag.FROZEN << 16)
@@ -91,13 +91,7 @@ _BUCKET_OR_SHARE: Final = np.uint64((AccountFlag.BUCKET | AccountFlag.SHARE) << 
 _STATUS_FLAGS: Final = np.uint64((AccountFlag.FROZEN | AccountFlag.CLOSED) << 16)
 _NON_STATUS_MASK: Final = np.uint64(0xFFFFFFFFFFFFFFFF ^ ((AccountFlag.FROZEN | AccountFlag.CLOSED) << 16))
 
-MASK_16: Final = np.uint64(0xFFFF)
-MASK_32: Final = np.uint64(0xFFFFFFFF)
 _ACCOUNT_FLAGS_MASK: Final = np.uint64(0xFF ^ SETS_LIMITS_FLAG)
-_SHIFT_8: Final = np.uint64(8)
-_SHIFT_16: Final = np.uint64(16)
-_SHIFT_24: Final = np.uint64(24)
-SHIFT_32: Final = np.uint64(32)
 _NETTING_THRESHOLD_HIGH: Final = np.uint64(SHARE_NETTING_THRESHOLD >> 64)
 CHUNK_SHIFT: Final = 12
 """The right shift that converts a table row's index to the index of its chunk.
@@ -193,7 +187,7 @@ def overflows(accounts: Words, account_row: I64, posted: I64, reserved: I64, low
     _, sum_high = add(used_low, used_high, low, high)
     if high < TOP_BIT and sum_high < TOP_BIT:
         return False
-    return bool(rules < RULES_2 or accounts[account_row, FLAGS_WORD] & TRANSIT == ZERO)
+    return bool(rules < IN_DOUBT_RULES or accounts[account_row, FLAGS_WORD] & TRANSIT == ZERO)
 
 
 @helper
@@ -349,7 +343,7 @@ def is_ledger_known(tables: LedgerTables, ledger: U64) -> bool:
 @outlined
 def check_account_creation(tables: LedgerTables, work: WorkArrays, record_index: I64, account_row: I64) -> U64:
     """Return the first reason to refuse a CREATE_ACCOUNT for an account that does not exist yet, or `ACCEPTED`."""
-    if not is_ledger_known(tables, work.batch[record_index, LEDGER] & MASK_32):
+    if not is_ledger_known(tables, work.batch[record_index, LEDGER] & LOW_32_MASK):
         return OUTCOME_LEDGER_UNKNOWN
     if account_row == ACCOUNT_REMOTE:
         return OUTCOME_ACCOUNT_IN_ANOTHER_GROUP
@@ -366,9 +360,9 @@ def create_account(tables: LedgerTables, rows: Words, row_index: I64, position: 
     account[0], account[1] = rows[row_index, ID], rows[row_index, ID + 1]
     account[OVERDRAFT], account[OVERDRAFT + 1] = rows[row_index, AMOUNT], rows[row_index, AMOUNT + 1]
     account[12] = rows[row_index, TIMESTAMP]
-    account[LEDGER_WORD] = (rows[row_index, LEDGER] & MASK_32) | (ONE << SHIFT_32)
-    account[FLAGS_WORD] = (rows[row_index, LAST_WORD] & MASK_16) | (
-        ((rows[row_index, LAST_WORD] >> FLAGS_SHIFT) & _ACCOUNT_FLAGS_MASK) << _SHIFT_16
+    account[LEDGER_WORD] = (rows[row_index, LEDGER] & LOW_32_MASK) | (ONE << SHIFT_32)
+    account[FLAGS_WORD] = (rows[row_index, LAST_WORD] & LOW_16_MASK) | (
+        ((rows[row_index, LAST_WORD] >> FLAGS_SHIFT) & _ACCOUNT_FLAGS_MASK) << SHIFT_16
     )
     account[15] = position
     insert_entry(tables.account_slots, hash_id(account[0], account[1], tables.counters[HASH_SEED]), account_row)
@@ -379,7 +373,7 @@ def create_account(tables: LedgerTables, rows: Words, row_index: I64, position: 
 @outlined
 def check_account_update(tables: LedgerTables, work: WorkArrays, record_index: I64, account_row: I64) -> U64:
     """Return the first reason to refuse an UPDATE_ACCOUNT, or `ACCEPTED`."""
-    ledger = work.batch[record_index, LEDGER] & MASK_32
+    ledger = work.batch[record_index, LEDGER] & LOW_32_MASK
     if not is_ledger_known(tables, ledger):
         return OUTCOME_LEDGER_UNKNOWN
     if account_row == ACCOUNT_REMOTE or (
@@ -390,13 +384,13 @@ def check_account_update(tables: LedgerTables, work: WorkArrays, record_index: I
     if account_row == ACCOUNT_NOT_FOUND:
         return OUTCOME_ACCOUNT_ID_RESERVED if work.batch[record_index, DEBIT] == ALL_ONES else OUTCOME_ACCOUNT_UNKNOWN
     accounts, low, high = tables.accounts, work.batch[record_index, AMOUNT], work.batch[record_index, AMOUNT + 1]
-    if accounts[account_row, LEDGER_WORD] & MASK_32 != ledger:
+    if accounts[account_row, LEDGER_WORD] & LOW_32_MASK != ledger:
         return OUTCOME_DEBIT_ACCOUNT_OF_ANOTHER_LEDGER
     if accounts[account_row, LEDGER_WORD] >> SHIFT_32 != work.batch[record_index, LEDGER] >> SHIFT_32:
         return OUTCOME_ACCOUNT_VERSION_DIFFERS
     if accounts[account_row, FLAGS_WORD] & CLOSED != ZERO:
         return OUTCOME_ACCOUNT_CLOSED
-    if (work.batch[record_index, LAST_WORD] >> _SHIFT_8) & CLOSED != ZERO and _has_funds(accounts, account_row):
+    if (work.batch[record_index, LAST_WORD] >> SHIFT_8) & CLOSED != ZERO and _has_funds(accounts, account_row):
         return OUTCOME_ACCOUNT_NOT_EMPTY
     is_lowered = is_less(low, high, accounts[account_row, OVERDRAFT], accounts[account_row, OVERDRAFT + 1])
     if is_lowered and _is_limit_below_use(accounts, account_row, low, high):
@@ -416,8 +410,18 @@ def _bucket_has_funds(accounts: Words, head: I64) -> bool:
     for word in range(DEBITS_RESERVED, OVERDRAFT):
         reserved_bits |= accounts[head, word] | accounts[share, word]
     # Both sums wrap modulo 2^128, which preserves equality.
-    debit_low, debit_high = add(accounts[head, 2], accounts[head, 3], accounts[share, 2], accounts[share, 3])
-    credit_low, credit_high = add(accounts[head, 4], accounts[head, 5], accounts[share, 4], accounts[share, 5])
+    debit_low, debit_high = add(
+        accounts[head, DEBITS_POSTED],
+        accounts[head, DEBITS_POSTED + 1],
+        accounts[share, DEBITS_POSTED],
+        accounts[share, DEBITS_POSTED + 1],
+    )
+    credit_low, credit_high = add(
+        accounts[head, CREDITS_POSTED],
+        accounts[head, CREDITS_POSTED + 1],
+        accounts[share, CREDITS_POSTED],
+        accounts[share, CREDITS_POSTED + 1],
+    )
     return bool(reserved_bits | (debit_low ^ credit_low) | (debit_high ^ credit_high) != ZERO)
 
 
@@ -426,10 +430,13 @@ def _has_funds(accounts: Words, account_row: I64) -> bool:
     if accounts[account_row, FLAGS_WORD] & BUCKET != ZERO:
         return _bucket_has_funds(accounts, account_row)
     reserved_bits = (
-        accounts[account_row, 6] | accounts[account_row, 7] | accounts[account_row, 8] | accounts[account_row, 9]
+        accounts[account_row, DEBITS_RESERVED]
+        | accounts[account_row, DEBITS_RESERVED + 1]
+        | accounts[account_row, CREDITS_RESERVED]
+        | accounts[account_row, CREDITS_RESERVED + 1]
     )
-    balance_difference_bits = (accounts[account_row, 2] ^ accounts[account_row, 4]) | (
-        accounts[account_row, 3] ^ accounts[account_row, 5]
+    balance_difference_bits = (accounts[account_row, DEBITS_POSTED] ^ accounts[account_row, CREDITS_POSTED]) | (
+        accounts[account_row, DEBITS_POSTED + 1] ^ accounts[account_row, CREDITS_POSTED + 1]
     )
     return bool(reserved_bits | balance_difference_bits != ZERO)
 
@@ -463,7 +470,7 @@ def update_account(tables: LedgerTables, rows: Words, row_index: I64, account_ro
     account[OVERDRAFT], account[OVERDRAFT + 1] = rows[row_index, AMOUNT], rows[row_index, AMOUNT + 1]
     account[LEDGER_WORD] += ONE << SHIFT_32
     account[FLAGS_WORD] = (account[FLAGS_WORD] & _NON_STATUS_MASK) | (
-        (rows[row_index, LAST_WORD] >> _SHIFT_8) & _STATUS_FLAGS
+        (rows[row_index, LAST_WORD] >> SHIFT_8) & _STATUS_FLAGS
     )
     _set_limits(tables, rows, row_index, account_row)
     mark_account_dirty(tables, account_row)
@@ -625,7 +632,7 @@ def detach_velocity_rows(tables: LedgerTables, account_row: I64) -> None:
         velocity_row = find_velocity_row(tables.accounts, account_row, side)
         if velocity_row >= 0:
             tables.velocity_rows[velocity_row, :] = ZERO
-    tables.accounts[account_row, FLAGS_WORD] &= MASK_32 ^ HAS_DEBIT_VELOCITY ^ HAS_CREDIT_VELOCITY ^ _ZONE_FLAGS
+    tables.accounts[account_row, FLAGS_WORD] &= LOW_32_MASK ^ HAS_DEBIT_VELOCITY ^ HAS_CREDIT_VELOCITY ^ _ZONE_FLAGS
 
 
 @outlined

@@ -21,16 +21,18 @@ from typing import Final
 import numpy as np
 
 from engine.core.compiler.jit import helper, outlined
-from engine.core.formats.records import AMOUNT, FOLLOWED, LAST_WORD, LEDGER, STEP_SHIFT, Words
-from engine.core.kernel.accounts import (
+from engine.core.formats.records import (
+    AMOUNT,
     CREDITS_RESERVED,
     DEBITS_RESERVED,
-    SHIFT_32,
-    add_velocity_usage,
-    increase_counter,
-    mark_account_dirty,
-    settle_velocity_usage,
+    FOLLOWED,
+    LAST_WORD,
+    LEDGER,
+    STEP_SHIFT,
+    Words,
 )
+from engine.core.formats.words import SHIFT_32
+from engine.core.kernel.accounts import add_velocity_usage, increase_counter, mark_account_dirty, settle_velocity_usage
 from engine.core.kernel.arrays import LedgerTables
 from engine.core.kernel.constants import STEP_RELEASE
 from engine.core.kernel.open_transactions import PREPARED_AMOUNT, PREPARED_AT

@@ -5,7 +5,7 @@ from typing import Final
 import numpy as np
 
 from engine.core.compiler.jit import entry, helper, outlined
-from engine.core.formats.records import CREDIT, DEBIT, FOLLOWED, ID, LAST_WORD, Words
+from engine.core.formats.records import CREATION_POSITION, CREDIT, DEBIT, FOLLOWED, ID, LAST_WORD, Words
 from engine.core.kernel.accounts import (
     ACCEPTED,
     SETS_LIMITS_BIT,
@@ -66,7 +66,6 @@ from engine.core.kernel.tables import (
 )
 from engine.core.kernel.u128 import I64, ONE, ZERO
 
-_POSITION_WORD: Final = 15
 _LOOKUP_BLOCK_RECORDS: Final = 128
 """The number of records whose accounts and reservations are looked up together before they are validated.
 
@@ -219,7 +218,7 @@ def _find_stored_creation(tables: LedgerTables, work: WorkArrays, record_index: 
 
     The returned index counts the preloaded journal rows first, and then the rows that this batch has written.
     """
-    position = tables.accounts[account_row, _POSITION_WORD]
+    position = tables.accounts[account_row, CREATION_POSITION]
     if position >= work.counts[FIRST_POSITION]:
         return np.int64(position - work.counts[FIRST_POSITION]) + len(work.preloaded_rows)
     if work.id_row[record_index] < 0:

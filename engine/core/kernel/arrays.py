@@ -95,15 +95,15 @@ this value is set to the end of its range. The value is 0 until that happens.
 """
 WORK_COUNT_WORDS: Final = 9
 
-RULES_2: Final = np.uint64(log_record.RULES_2)
-RULES_3: Final = np.uint64(log_record.RULES_3)
-RULES_5: Final = np.uint64(log_record.RULES_5)
-RULES_9: Final = np.uint64(log_record.RULES_9)
-RULES_11: Final = np.uint64(log_record.RULES_11)
-RULES_12: Final = np.uint64(log_record.RULES_12)
-RULES_13: Final = np.uint64(log_record.RULES_13)
-RULES_14: Final = np.uint64(log_record.RULES_14)
-RULES_17: Final = np.uint64(log_record.RULES_17)
+IN_DOUBT_RULES: Final = np.uint64(log_record.IN_DOUBT_RULES)
+PEAK_NEED_RULES: Final = np.uint64(log_record.PEAK_NEED_RULES)
+MEASURED_STEP_RULES: Final = np.uint64(log_record.MEASURED_STEP_RULES)
+BUCKET_RULES: Final = np.uint64(log_record.BUCKET_RULES)
+TENTATIVE_RULES: Final = np.uint64(log_record.TENTATIVE_RULES)
+MARK_RULES: Final = np.uint64(log_record.MARK_RULES)
+REPLANNING_RULES: Final = np.uint64(log_record.REPLANNING_RULES)
+VARIABLE_LEG_RULES: Final = np.uint64(log_record.VARIABLE_LEG_RULES)
+WITHDRAWAL_RULES: Final = np.uint64(log_record.WITHDRAWAL_RULES)
 TENTATIVE: Final = np.uint64(log_record.TENTATIVE)
 
 # Word offsets in an entry of `WorkArrays.marks`.

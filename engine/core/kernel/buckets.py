@@ -9,20 +9,16 @@ from typing import Final
 import numpy as np
 
 from engine.core.compiler.jit import outlined
-from engine.core.formats.records import DEBIT, LAST_WORD, LEDGER, TIMESTAMP, Words
+from engine.core.formats.records import DEBIT, FLAGS_WORD, LAST_WORD, LEDGER, LEDGER_WORD, TIMESTAMP, Words
+from engine.core.formats.words import LOW_16_MASK, LOW_32_MASK, SHIFT_16, SHIFT_32
 from engine.core.kernel.accounts import (
     ACCEPTED,
     BUCKET,
     CLOSED,
     CREDIT_LIMITED,
     DEBIT_LIMITED,
-    FLAGS_WORD,
-    LEDGER_WORD,
-    MASK_16,
-    MASK_32,
     PAUSED,
     SHARE,
-    SHIFT_32,
     detach_velocity_rows,
     has_velocity_limits,
     is_ledger_known,
@@ -54,7 +50,6 @@ from engine.core.outcomes import ResultFlag
 from engine.core.placement import hash_id
 from engine.core.split.buckets import BUCKET_COPIED_FLAGS, PAUSING_FLAG, RESUMING_FLAG
 
-_SHIFT_16: Final = np.uint64(16)
 _SHARE_KIND: Final = np.uint64(2)
 _LIMITS: Final = DEBIT_LIMITED | CREDIT_LIMITED
 _COPIED_FLAGS: Final = np.uint64(BUCKET_COPIED_FLAGS)
@@ -90,7 +85,7 @@ def apply_bucket(tables: LedgerTables, work: WorkArrays, record_index: I64, row_
 @outlined
 def _check_bucket(tables: LedgerTables, work: WorkArrays, record_index: I64, account_row: I64) -> U64:
     """Return the first reason to refuse creating this group's bucket of a split account, or `ACCEPTED`."""
-    ledger = work.batch[record_index, LEDGER] & MASK_32
+    ledger = work.batch[record_index, LEDGER] & LOW_32_MASK
     if not is_ledger_known(tables, ledger):
         return OUTCOME_LEDGER_UNKNOWN
     if work.batch[record_index, DEBIT] == ALL_ONES:
@@ -99,7 +94,7 @@ def _check_bucket(tables: LedgerTables, work: WorkArrays, record_index: I64, acc
         return ACCEPTED
     if account_row == ACCOUNT_NOT_FOUND:
         return OUTCOME_ACCOUNT_UNKNOWN
-    if tables.accounts[account_row, LEDGER_WORD] & MASK_32 != ledger:
+    if tables.accounts[account_row, LEDGER_WORD] & LOW_32_MASK != ledger:
         return OUTCOME_DEBIT_ACCOUNT_OF_ANOTHER_LEDGER
     if tables.accounts[account_row, FLAGS_WORD] & (CLOSED | BUCKET) == CLOSED:
         return OUTCOME_ACCOUNT_CLOSED
@@ -137,14 +132,14 @@ def create_bucket(tables: LedgerTables, rows: Words, row_index: I64, position: U
     bucket's flags.
     """
     low, high, timestamp_ns = rows[row_index, DEBIT], rows[row_index, DEBIT + 1], rows[row_index, TIMESTAMP]
-    ledger, code = rows[row_index, LEDGER] & MASK_32, rows[row_index, LAST_WORD] & MASK_16
+    ledger, code = rows[row_index, LEDGER] & LOW_32_MASK, rows[row_index, LAST_WORD] & LOW_16_MASK
     row_flags = extract_flag_bits(rows[row_index, LAST_WORD])
-    flags = (row_flags & _COPIED_FLAGS) << _SHIFT_16 | (PAUSED if row_flags & _PAUSE != ZERO else ZERO)
+    flags = (row_flags & _COPIED_FLAGS) << SHIFT_16 | (PAUSED if row_flags & _PAUSE != ZERO else ZERO)
     head = find_account_anywhere(tables, low, high)
     if head >= 0 and tables.accounts[head, FLAGS_WORD] & BUCKET != ZERO:
-        other_bits = tables.accounts[head, FLAGS_WORD] & ~(MASK_16 << _SHIFT_16)
+        other_bits = tables.accounts[head, FLAGS_WORD] & ~(LOW_16_MASK << SHIFT_16)
         tables.accounts[head, FLAGS_WORD] = other_bits | flags | BUCKET
-        tables.accounts[head, LEDGER_WORD] = ledger | (rows[row_index, LEDGER] & ~MASK_32)
+        tables.accounts[head, LEDGER_WORD] = ledger | (rows[row_index, LEDGER] & ~LOW_32_MASK)
         mark_account_dirty(tables, head)
         return
     if head < 0:
@@ -153,10 +148,10 @@ def create_bucket(tables: LedgerTables, rows: Words, row_index: I64, position: U
     detach_velocity_rows(tables, head)
     group, share_row = tables.counters[GROUP], tables.counters[ACCOUNT_COUNT]
     share = _append_account(
-        tables, ALL_ONES, _SHARE_KIND | (group << _SHIFT_16) | (share_row << SHIFT_32), timestamp_ns, position
+        tables, ALL_ONES, _SHARE_KIND | (group << SHIFT_16) | (share_row << SHIFT_32), timestamp_ns, position
     )
-    limits = tables.accounts[head, FLAGS_WORD] & (_LIMITS | MASK_16)
-    tables.accounts[share, LEDGER_WORD] = (tables.accounts[head, LEDGER_WORD] & MASK_32) | (ONE << SHIFT_32)
+    limits = tables.accounts[head, FLAGS_WORD] & (_LIMITS | LOW_16_MASK)
+    tables.accounts[share, LEDGER_WORD] = (tables.accounts[head, LEDGER_WORD] & LOW_32_MASK) | (ONE << SHIFT_32)
     tables.accounts[share, FLAGS_WORD] = limits | SHARE | ((np.uint64(head) + ONE) << SHIFT_32)
     tables.accounts[head, FLAGS_WORD] |= BUCKET | ((np.uint64(share) + ONE) << SHIFT_32)
     mark_account_dirty(tables, head)

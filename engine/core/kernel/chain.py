@@ -19,12 +19,12 @@ from engine.core.kernel.accounts import (
 )
 from engine.core.kernel.adjustments import apply_adjustment
 from engine.core.kernel.arrays import (
+    BUCKET_RULES,
     FIRST_POSITION,
     GROUP,
     HAS_ORIGINS,
     INCONSISTENT,
     NOW,
-    RULES_9,
     RULES_VERSION,
     UNDO_COUNT,
     VELOCITY_ROW_COUNT,
@@ -247,7 +247,7 @@ def _discard_chain(
     for record_index in range(failed_index - 1, start - 1, -1):
         remove_from_id_table(work, work.hashes[record_index], row_index + record_index - start)
     in_doubt = refusal & IN_DOUBT_BIT != ZERO
-    is_waiting = (in_doubt or work.counts[RULES_VERSION] >= RULES_9) and activate_wait_table(work, start)
+    is_waiting = (in_doubt or work.counts[RULES_VERSION] >= BUCKET_RULES) and activate_wait_table(work, start)
     for record_index in range(start, end):
         write_provisional_result(
             work, record_index, failed_index - start, refusal & ~_PROVISIONAL, in_doubt, tables.counters[GROUP]

@@ -8,18 +8,23 @@ from typing import Final
 import numpy as np
 
 from engine.core.compiler.jit import helper, outlined
-from engine.core.formats.records import AMOUNT, LAST_WORD, Flag, Words
+from engine.core.formats.records import (
+    AMOUNT,
+    CREDITS_POSTED,
+    CREDITS_RESERVED,
+    DEBITS_POSTED,
+    DEBITS_RESERVED,
+    FLAGS_WORD,
+    LAST_WORD,
+    Flag,
+    Words,
+)
+from engine.core.formats.words import SHIFT_32
 from engine.core.kernel.accounts import (
     ACCEPTED,
     BUCKET,
     CREDIT_LIMITED,
-    CREDITS_POSTED,
-    CREDITS_RESERVED,
     DEBIT_LIMITED,
-    DEBITS_POSTED,
-    DEBITS_RESERVED,
-    FLAGS_WORD,
-    SHIFT_32,
     TRANSIT,
     compute_available,
     exceeds_limit,
@@ -28,12 +33,12 @@ from engine.core.kernel.accounts import (
     sum_used,
 )
 from engine.core.kernel.arrays import (
+    BUCKET_RULES,
+    IN_DOUBT_RULES,
     LEG_REMOTE,
+    MARK_RULES,
+    MEASURED_STEP_RULES,
     NOW,
-    RULES_2,
-    RULES_5,
-    RULES_9,
-    RULES_12,
     RULES_VERSION,
     LedgerTables,
     WorkArrays,
@@ -80,7 +85,7 @@ The fallback applies if reserving the requested amount would overflow the accoun
 @helper
 def is_full_reversal(work: WorkArrays, record_index: I64) -> bool:
     """Return whether a REVERSE record requests the whole remaining amount of its original."""
-    if work.counts[RULES_VERSION] < RULES_2:
+    if work.counts[RULES_VERSION] < IN_DOUBT_RULES:
         return False
     low, high = read_requested_amount(work, record_index)
     return bool(low & high == ALL_ONES)
@@ -116,27 +121,30 @@ def check_variable_amount(
     is_debit_remote = has_local_side and tables.accounts[debit, FLAGS_WORD] & TRANSIT != ZERO
     is_credit_remote = has_local_side and tables.accounts[credit, FLAGS_WORD] & TRANSIT != ZERO
     by_credit = (
-        extract_flag_bits(last_word) & BALANCING == FLAG_BALANCING_CREDIT and work.counts[RULES_VERSION] >= RULES_2
+        extract_flag_bits(last_word) & BALANCING == FLAG_BALANCING_CREDIT
+        and work.counts[RULES_VERSION] >= IN_DOUBT_RULES
     )
     if has_local_side and not is_coordinator and (is_reversal or (by_credit and is_credit_remote)):
-        must_cover = is_reversal and work.counts[RULES_VERSION] >= RULES_9
+        must_cover = is_reversal and work.counts[RULES_VERSION] >= BUCKET_RULES
         if must_cover and is_less(prepared_low, prepared_high, low, high):
             low, high = prepared_low, prepared_high  # The router read the remaining amount from the coordinator.
         refusal, capped_low, capped_high = ACCEPTED, low, high
-        if must_cover or work.counts[RULES_VERSION] >= RULES_12:
+        if must_cover or work.counts[RULES_VERSION] >= MARK_RULES:
             refusal, capped_low, capped_high = _check_buckets_can_prepare(tables, work, record_index, low, high)
         if refusal == ACCEPTED:
             refusal = _check_prepare_in_doubt(tables, work, record_index, low, high)
         low, high = _compute_preparable_amount(tables, work, record_index, capped_low, capped_high)
         return refusal, low, high
-    caps_by_credit = by_credit and is_debit_remote and (is_coordinator or work.counts[RULES_VERSION] < RULES_5)
+    caps_by_credit = (
+        by_credit and is_debit_remote and (is_coordinator or work.counts[RULES_VERSION] < MEASURED_STEP_RULES)
+    )
     determines_amount = (is_reversal and is_coordinator) or caps_by_credit
     if caps_by_credit:
         low, high = read_requested_amount(work, record_index)
     refusal = ACCEPTED
     if has_local_side and not is_reversal:
         refusal, low, high = cap_balancing_amount(tables, work, record_index, low, high)
-    if has_local_side and refusal == ACCEPTED and (low | high != ZERO or work.counts[RULES_VERSION] < RULES_2):
+    if has_local_side and refusal == ACCEPTED and (low | high != ZERO or work.counts[RULES_VERSION] < IN_DOUBT_RULES):
         refusal = check_balance_limits(tables, work, record_index, low, high)
     if (
         determines_amount
@@ -172,7 +180,7 @@ def cap_balancing_amount(
         return reason | UNDERFUNDED_BIT, low, high
     if reason != ACCEPTED and has_undecided(tables, work, tightest_row):
         return reason | IN_DOUBT_BIT, low, high
-    if work.counts[RULES_VERSION] >= RULES_2:
+    if work.counts[RULES_VERSION] >= IN_DOUBT_RULES:
         if by_debit:
             low, high = _cap_at_overflow(accounts, debit, DEBITS_POSTED, DEBITS_RESERVED, low, high)
         if by_credit:
@@ -191,9 +199,13 @@ def check_bucket_covers(
     """
     accounts, by_credit = tables.accounts, reason == OUTCOME_CREDIT_LIMIT_EXCEEDED
     account_row = work.credit_rows[record_index] if by_credit else work.debit_rows[record_index]
-    if work.counts[RULES_VERSION] < RULES_5 or account_row < 0 or accounts[account_row, FLAGS_WORD] & BUCKET == ZERO:
+    if (
+        work.counts[RULES_VERSION] < MEASURED_STEP_RULES
+        or account_row < 0
+        or accounts[account_row, FLAGS_WORD] & BUCKET == ZERO
+    ):
         return ACCEPTED
-    if work.counts[RULES_VERSION] >= RULES_9 and extract_kind(work.batch[record_index, LAST_WORD]) == REVERSE:
+    if work.counts[RULES_VERSION] >= BUCKET_RULES and extract_kind(work.batch[record_index, LAST_WORD]) == REVERSE:
         return ACCEPTED  # `_check_buckets_can_prepare` has checked it.
     available_low, available_high = _cap_at_available(accounts, account_row, np.int64(by_credit), low, high)
     return reason | UNDERFUNDED_BIT if is_less(available_low, available_high, low, high) else ACCEPTED

@@ -28,6 +28,7 @@ from engine.core.formats.records import (
     Flag,
     Words,
 )
+from engine.core.formats.words import BYTE_MASK, LOW_16_MASK, LOW_32_MASK, SHIFT_32
 from engine.core.kernel.arrays import U64_NUMBER, WORDS_TYPE, U64Array
 from engine.core.kernel.constants import (
     FAULT_ACCOUNT_CLOSED_AT_CREATION,
@@ -91,23 +92,15 @@ _CLOSED: Final = np.uint64(AccountFlag.CLOSED)
 _NAMES_LIMITS: Final = np.uint64(SETS_LIMITS_FLAG)
 _ACCOUNT_FLAGS: Final = _LIMITS | _FROZEN | _CLOSED
 
-_MASK_8: Final = np.uint64(0xFF)
-_MASK_16: Final = np.uint64(0xFFFF)
-_MASK_32: Final = np.uint64(0xFFFFFFFF)
-_SHIFT_16: Final = np.uint64(16)
-_SHIFT_24: Final = np.uint64(24)
-_SHIFT_32: Final = np.uint64(32)
-_SHIFT_48: Final = np.uint64(48)
-
 
 @helper
 def _read_kind(row: U64Array) -> U64:
-    return (row[LAST_WORD] >> KIND_SHIFT) & _MASK_8
+    return (row[LAST_WORD] >> KIND_SHIFT) & BYTE_MASK
 
 
 @helper
 def _read_flags(row: U64Array) -> U64:
-    return (row[LAST_WORD] >> FLAGS_SHIFT) & _MASK_8
+    return (row[LAST_WORD] >> FLAGS_SHIFT) & BYTE_MASK
 
 
 @helper
@@ -130,7 +123,7 @@ def _check_common_fields(row: U64Array) -> I64:
         return FAULT_KIND_UNKNOWN
     if row[TIMESTAMP] != ZERO:
         return FAULT_TIMESTAMP_NOT_ZERO
-    if (row[LAST_WORD] >> OUTCOME_SHIFT) & _MASK_16 != ZERO:
+    if (row[LAST_WORD] >> OUTCOME_SHIFT) & LOW_16_MASK != ZERO:
         return FAULT_OUTCOME_NOT_ZERO
     if row[LAST_WORD] >> LEG_SHIFT != ZERO:
         return FAULT_LEG_NOT_ZERO
@@ -185,7 +178,7 @@ def _check_transfer_flags(row: U64Array) -> I64:
     if flags & _BALANCING != ZERO and kind > KIND_RESERVE:
         return FAULT_BALANCING_OF_WRONG_KIND
     can_expire = kind == KIND_RESERVE or kind == KIND_ADJUST
-    return FAULT_TIMEOUT_UNEXPECTED if not can_expire and row[LEDGER] >> _SHIFT_32 != ZERO else FAULT_NONE
+    return FAULT_TIMEOUT_UNEXPECTED if not can_expire and row[LEDGER] >> SHIFT_32 != ZERO else FAULT_NONE
 
 
 @helper
@@ -208,7 +201,7 @@ def _has_limits(row: U64Array) -> bool:
 @helper
 def _check_account_flags(row: U64Array) -> I64:
     flags, is_creation = _read_flags(row), _read_kind(row) == KIND_CREATE_ACCOUNT
-    if is_creation and row[LEDGER] >> _SHIFT_32 != ZERO:
+    if is_creation and row[LEDGER] >> SHIFT_32 != ZERO:
         return FAULT_TIMEOUT_UNEXPECTED
     if flags & _LIMITS == _LIMITS:
         return FAULT_ACCOUNT_LIMITED_BOTH_WAYS
@@ -240,7 +233,7 @@ def _check_account_command(row: U64Array) -> I64:
         return FAULT_CREDIT_ACCOUNT_UNEXPECTED
     if not has_limits and row[EFFECTIVE_AT] != ZERO:
         return FAULT_EFFECTIVE_AT_UNEXPECTED
-    return FAULT_EXPECTED_VERSION_ZERO if not is_creation and row[LEDGER] >> _SHIFT_32 == ZERO else FAULT_NONE
+    return FAULT_EXPECTED_VERSION_ZERO if not is_creation and row[LEDGER] >> SHIFT_32 == ZERO else FAULT_NONE
 
 
 @helper
@@ -250,7 +243,7 @@ def _check_record(row: U64Array) -> I64:
     if fault != FAULT_NONE:
         return fault
     fault = _check_transfer_fields(row) if _read_kind(row) <= KIND_ADJUST else _check_account_command(row)
-    return FAULT_LEDGER_ZERO if fault == FAULT_NONE and row[LEDGER] & _MASK_32 == ZERO else fault
+    return FAULT_LEDGER_ZERO if fault == FAULT_NONE and row[LEDGER] & LOW_32_MASK == ZERO else fault
 
 
 @helper
@@ -279,7 +272,9 @@ def _is_duplicate_in_chain(
 def _continues_payment(previous_leg: U64Array, leg: U64Array) -> bool:
     """Return whether a leg follows a balancing leg of the same kind, ledger and amount."""
     differing_bits = (previous_leg[AMOUNT] ^ leg[AMOUNT]) | (previous_leg[AMOUNT + 1] ^ leg[AMOUNT + 1])
-    differing_bits |= ((previous_leg[LEDGER] ^ leg[LEDGER]) & _MASK_32) | (_read_kind(previous_leg) ^ _read_kind(leg))
+    differing_bits |= ((previous_leg[LEDGER] ^ leg[LEDGER]) & LOW_32_MASK) | (
+        _read_kind(previous_leg) ^ _read_kind(leg)
+    )
     return bool(differing_bits == ZERO and _read_flags(previous_leg) & _BALANCING != ZERO)
 
 

@@ -10,14 +10,23 @@ import numpy as np
 
 from engine.core.batch_io import ReservationEnd
 from engine.core.compiler.jit import helper, outlined
-from engine.core.formats.records import AMOUNT, CREDIT, DEBIT, EFFECTIVE_AT, FOLLOWED, LAST_WORD, LEDGER
+from engine.core.formats.records import (
+    AMOUNT,
+    CREDIT,
+    DEBIT,
+    EFFECTIVE_AT,
+    FLAGS_WORD,
+    FOLLOWED,
+    LAST_WORD,
+    LEDGER,
+    LEDGER_WORD,
+    OPEN,
+)
+from engine.core.formats.words import LOW_32_MASK
 from engine.core.kernel.accounts import (
     ACCEPTED,
     CLOSED,
-    FLAGS_WORD,
     FROZEN,
-    LEDGER_WORD,
-    MASK_32,
     PAUSED,
     check_account_update,
     has_velocity_rows,
@@ -30,9 +39,9 @@ from engine.core.kernel.arrays import (
     CLOSED_DATE,
     CLOSED_THROUGH,
     HASH_SEED,
+    IN_DOUBT_RULES,
     LEG_REMOTE,
     RECORD_TIME,
-    RULES_2,
     RULES_VERSION,
     LedgerTables,
     U64Array,
@@ -83,7 +92,6 @@ from engine.core.kernel.open_transactions import is_reservation_in_use
 from engine.core.kernel.reservations import (
     COMMITTED,
     DEADLINE,
-    OPEN,
     RELEASED,
     REMAINING,
     RESERVED,
@@ -203,13 +211,13 @@ def _check_accounts(tables: LedgerTables, work: WorkArrays, record_index: I64, i
     debit, credit, ledger = (
         work.debit_rows[record_index],
         work.credit_rows[record_index],
-        work.batch[record_index, LEDGER] & MASK_32,
+        work.batch[record_index, LEDGER] & LOW_32_MASK,
     )
     if debit >= 0 and credit >= 0:
         differing_bits = (tables.accounts[debit, LEDGER_WORD] ^ ledger) | (
             tables.accounts[credit, LEDGER_WORD] ^ ledger
         )
-        if differing_bits & MASK_32 == ZERO:
+        if differing_bits & LOW_32_MASK == ZERO:
             # The ledger must exist, because accounts are created only in known ledgers and no ledger is ever removed.
             return ACCEPTED
     return _check_account_placement(tables, work, record_index, is_coordinator)
@@ -225,14 +233,14 @@ def _check_account_placement(tables: LedgerTables, work: WorkArrays, record_inde
     debit, credit, ledger = (
         work.debit_rows[record_index],
         work.credit_rows[record_index],
-        work.batch[record_index, LEDGER] & MASK_32,
+        work.batch[record_index, LEDGER] & LOW_32_MASK,
     )
     if not is_ledger_known(tables, ledger):
         return OUTCOME_LEDGER_UNKNOWN
     is_original_missing = extract_kind(work.batch[record_index, LAST_WORD]) > RESERVE and _is_original_missing(
         tables, work, record_index
     )
-    if is_original_missing and (is_coordinator or work.counts[RULES_VERSION] < RULES_2):
+    if is_original_missing and (is_coordinator or work.counts[RULES_VERSION] < IN_DOUBT_RULES):
         # This precedes the slot map check, because a dependent transfer is routed by its original.
         return OUTCOME_FOLLOWED_MISSING
     if (debit == ACCOUNT_NOT_FOUND and work.batch[record_index, DEBIT] == ALL_ONES) or (
@@ -241,7 +249,7 @@ def _check_account_placement(tables: LedgerTables, work: WorkArrays, record_inde
         return OUTCOME_ACCOUNT_ID_RESERVED
     has_foreign_account = debit == ACCOUNT_REMOTE or credit == ACCOUNT_REMOTE
     if has_foreign_account and (
-        extract_kind(work.batch[record_index, LAST_WORD]) <= RESERVE or work.counts[RULES_VERSION] < RULES_2
+        extract_kind(work.batch[record_index, LAST_WORD]) <= RESERVE or work.counts[RULES_VERSION] < IN_DOUBT_RULES
     ):
         return OUTCOME_ACCOUNT_IN_ANOTHER_GROUP
     refusal = _check_accounts_exist(tables, debit, credit, ledger)
@@ -260,9 +268,9 @@ def _check_accounts_exist(tables: LedgerTables, debit: I64, credit: I64, ledger:
         return OUTCOME_DEBIT_ACCOUNT_UNKNOWN
     if credit == ACCOUNT_NOT_FOUND:
         return OUTCOME_CREDIT_ACCOUNT_UNKNOWN
-    if debit >= 0 and tables.accounts[debit, LEDGER_WORD] & MASK_32 != ledger:
+    if debit >= 0 and tables.accounts[debit, LEDGER_WORD] & LOW_32_MASK != ledger:
         return OUTCOME_DEBIT_ACCOUNT_OF_ANOTHER_LEDGER
-    if credit >= 0 and tables.accounts[credit, LEDGER_WORD] & MASK_32 != ledger:
+    if credit >= 0 and tables.accounts[credit, LEDGER_WORD] & LOW_32_MASK != ledger:
         return OUTCOME_CREDIT_ACCOUNT_OF_ANOTHER_LEDGER
     return ACCEPTED
 
@@ -301,7 +309,7 @@ def _explain_mismatch(
     the transfer.
     """
     if (
-        work.counts[RULES_VERSION] < RULES_2
+        work.counts[RULES_VERSION] < IN_DOUBT_RULES
         or refusal < OUTCOME_FOLLOWED_OF_WRONG_KIND
         or refusal > OUTCOME_FOLLOWED_CREDIT_ACCOUNT_DIFFERS
     ):
@@ -317,7 +325,7 @@ def _explain_mismatch(
         debit = find_account(tables, dependent[DEBIT], dependent[DEBIT + 1])
     if not _mentions_account(original, dependent[CREDIT], dependent[CREDIT + 1]):
         credit = find_account(tables, dependent[CREDIT], dependent[CREDIT + 1])
-    account_refusal = _check_accounts_exist(tables, debit, credit, dependent[LEDGER] & MASK_32)
+    account_refusal = _check_accounts_exist(tables, debit, credit, dependent[LEDGER] & LOW_32_MASK)
     return account_refusal if account_refusal != ACCEPTED else refusal
 
 
@@ -376,7 +384,7 @@ def _check_open_reservation(
     reservation, dependent = tables.reservations[reservation_row], work.batch[record_index]
     low, high, refusal = dependent[AMOUNT], dependent[AMOUNT + 1], ACCEPTED
     is_coordinated_locally = is_coordinated_here(tables, reservation_row)
-    if (reservation[LEDGER] ^ dependent[LEDGER]) & MASK_32 != ZERO:
+    if (reservation[LEDGER] ^ dependent[LEDGER]) & LOW_32_MASK != ZERO:
         refusal = OUTCOME_FOLLOWED_OF_ANOTHER_LEDGER
     elif reservation[DEBIT] != dependent[DEBIT] or reservation[DEBIT + 1] != dependent[DEBIT + 1]:
         refusal = OUTCOME_FOLLOWED_DEBIT_ACCOUNT_DIFFERS
@@ -454,7 +462,7 @@ def _check_matches_original(work: WorkArrays, record_index: I64, stored_index: I
         if stored_index < preloaded_count
         else work.batch[stored_index - preloaded_count]
     )
-    if (original[LEDGER] ^ dependent[LEDGER]) & MASK_32 != ZERO:
+    if (original[LEDGER] ^ dependent[LEDGER]) & LOW_32_MASK != ZERO:
         return OUTCOME_FOLLOWED_OF_ANOTHER_LEDGER
     if original[DEBIT] != dependent[DEBIT] or original[DEBIT + 1] != dependent[DEBIT + 1]:
         return OUTCOME_FOLLOWED_DEBIT_ACCOUNT_DIFFERS

@@ -26,19 +26,25 @@ from typing import Final
 import numpy as np
 
 from engine.core.compiler.jit import entry, helper, outlined
-from engine.core.formats.records import CREDIT, DEBIT, FOLLOWED, ID, LAST_WORD
+from engine.core.formats.records import (
+    CREDIT,
+    CREDITS_RESERVED,
+    DEBIT,
+    DEBITS_RESERVED,
+    FLAGS_WORD,
+    FOLLOWED,
+    ID,
+    LAST_WORD,
+    OPEN,
+)
+from engine.core.formats.words import LOW_32_MASK, SHIFT_32
 from engine.core.kernel.accounts import (
     BUCKET,
     CREDIT_LIMITED,
-    CREDITS_RESERVED,
     DEBIT_LIMITED,
-    DEBITS_RESERVED,
-    FLAGS_WORD,
     HAS_CREDIT_VELOCITY,
     HAS_DEBIT_VELOCITY,
-    MASK_32,
     SHARE,
-    SHIFT_32,
     compute_spending_cap,
     sum_used,
 )
@@ -46,15 +52,15 @@ from engine.core.kernel.arrays import (
     ACCOUNT_COUNT,
     GROUP,
     HASH_SEED,
+    IN_DOUBT_RULES,
     MARK_HEAD,
     RECORD_TIME,
     REMOTE_DEADLINE_COUNT,
     RESERVATION_HIGH_WATER,
-    RULES_2,
-    RULES_11,
     RULES_VERSION,
     TABLES_TYPE,
     TENTATIVE,
+    TENTATIVE_RULES,
     WAIT_RANGE_END,
     LedgerTables,
     WorkArrays,
@@ -81,7 +87,6 @@ IN_DOUBT_BIT: Final = np.uint64(1 << 17)
 _BUCKET_OR_SHARE: Final = BUCKET | SHARE
 _REMAINING: Final = 6
 _ROWS: Final = 13
-_OPEN: Final = 15
 _LIMITED: Final = DEBIT_LIMITED | CREDIT_LIMITED | HAS_DEBIT_VELOCITY | HAS_CREDIT_VELOCITY
 _BALANCING: Final = FLAG_BALANCING_DEBIT | FLAG_BALANCING_CREDIT
 # Flag bits in the last word of a `WorkArrays.wait_table` entry. The upper 32 bits hold the entry's `WAIT_RANGE_END`, so
@@ -119,7 +124,7 @@ def sum_overdue(tables: LedgerTables, time_ns: U64, account_row: I64, side_shift
             reservation = tables.reservations[heap[heap_index, 2]]
             if (
                 not is_remote_entry_stale(tables, heap_index)
-                and np.int64((reservation[_ROWS] >> side_shift) & MASK_32) == account_row
+                and np.int64((reservation[_ROWS] >> side_shift) & LOW_32_MASK) == account_row
             ):
                 low, high = add(low, high, reservation[_REMAINING], reservation[_REMAINING + 1])
             heap_index = 2 * heap_index + 1
@@ -151,7 +156,7 @@ def sum_undecided(tables: LedgerTables, work: WorkArrays, account_row: I64) -> t
     The amounts are zero for a bucket of a split account without a mark, because other buckets matter too.
     """
     is_bucket = tables.accounts[account_row, FLAGS_WORD] & _BUCKET_OR_SHARE != ZERO
-    if work.counts[RULES_VERSION] < RULES_2 or (is_bucket and find_mark(work, account_row) < 0):
+    if work.counts[RULES_VERSION] < IN_DOUBT_RULES or (is_bucket and find_mark(work, account_row) < 0):
         return ZERO, ZERO, ZERO, ZERO
     counters, time_ns = tables.in_doubt[account_row], work.counts[RECORD_TIME]
     debits_low, debits_high, credits_low, credits_high = counters[0], counters[1], counters[2], counters[3]
@@ -251,7 +256,7 @@ def mark_update_in_doubt(tables: LedgerTables, work: WorkArrays, account_row: I6
 @outlined
 def is_tentative(work: WorkArrays, start: I64) -> bool:
     """Return whether the transfer at batch index `start` must be reported as in doubt instead of being refused."""
-    if work.counts[RULES_VERSION] < RULES_11:
+    if work.counts[RULES_VERSION] < TENTATIVE_RULES:
         return False
     record_index, ranges = np.uint64(start), work.ordered_ranges
     for range_index in range(len(ranges)):
@@ -398,7 +403,7 @@ def rebuild_in_doubt(tables: LedgerTables) -> None:
                 tables.in_doubt[account_row, word] = account[DEBITS_RESERVED + word]
     for reservation_row in range(np.int64(tables.counters[RESERVATION_HIGH_WATER])):
         reservation = tables.reservations[reservation_row]
-        if reservation[_OPEN] != ZERO and reservation[_ROWS] != ALL_ONES:
+        if reservation[OPEN] != ZERO and reservation[_ROWS] != ALL_ONES:
             low, high = reservation[_REMAINING], reservation[_REMAINING + 1]
-            adjust_in_doubt(tables, np.int64(reservation[_ROWS] & MASK_32), DEBITS_RESERVED, low, high, False)
+            adjust_in_doubt(tables, np.int64(reservation[_ROWS] & LOW_32_MASK), DEBITS_RESERVED, low, high, False)
             adjust_in_doubt(tables, np.int64(reservation[_ROWS] >> SHIFT_32), CREDITS_RESERVED, low, high, False)

@@ -12,19 +12,23 @@ from typing import Final
 import numpy as np
 
 from engine.core.compiler.jit import helper, outlined
-from engine.core.formats.records import AMOUNT, LAST_WORD
+from engine.core.formats.records import (
+    AMOUNT,
+    CREDITS_POSTED,
+    CREDITS_RESERVED,
+    DEBITS_POSTED,
+    DEBITS_RESERVED,
+    FLAGS_WORD,
+    LAST_WORD,
+    OVERDRAFT,
+)
+from engine.core.formats.words import SHIFT_8
 from engine.core.kernel.accounts import (
     ACCEPTED,
     BUCKET,
     CLOSED,
     CREDIT_LIMITED,
-    CREDITS_POSTED,
-    CREDITS_RESERVED,
     DEBIT_LIMITED,
-    DEBITS_POSTED,
-    DEBITS_RESERVED,
-    FLAGS_WORD,
-    OVERDRAFT,
     add_signed,
     compute_available,
     compute_spending_cap,
@@ -36,7 +40,7 @@ from engine.core.kernel.arrays import (
     MARK_AMOUNT,
     MARK_IS_EXACT,
     MARK_IS_NEGATIVE,
-    RULES_12,
+    MARK_RULES,
     RULES_VERSION,
     LedgerTables,
     WorkArrays,
@@ -56,7 +60,6 @@ UNDERFUNDED_BIT: Final = np.uint64(1 << 16)
 
 Nothing is stored, and the leader recalls the other buckets.
 """
-_SHIFT_8: Final = np.uint64(8)
 
 
 @helper
@@ -141,7 +144,7 @@ def compute_balancing_cap(tables: LedgerTables, work: WorkArrays, account_row: I
     posted, reserved, opposite_word, limit_flag = _describe_side(side)
     low, high = compute_available(tables.accounts, account_row, posted, reserved, opposite_word, limit_flag)
     flags = tables.accounts[account_row, FLAGS_WORD]
-    if flags & BUCKET == ZERO or work.counts[RULES_VERSION] < RULES_12:
+    if flags & BUCKET == ZERO or work.counts[RULES_VERSION] < MARK_RULES:
         return bool(flags & BUCKET == ZERO), low, high
     if flags & limit_flag == ZERO:
         low = high = ZERO
@@ -167,12 +170,12 @@ def check_split_update(tables: LedgerTables, work: WorkArrays, record_index: I64
         or refusal == OUTCOME_LIMIT_BELOW_USE
         or refusal == OUTCOME_ACCOUNT_IS_SPLIT
     )
-    if work.counts[RULES_VERSION] < RULES_12 or not depends_on_balance:
+    if work.counts[RULES_VERSION] < MARK_RULES or not depends_on_balance:
         return refusal
     accounts = tables.accounts
     if accounts[head, FLAGS_WORD] & BUCKET == ZERO:
         return refusal
-    if (work.batch[record_index, LAST_WORD] >> _SHIFT_8) & CLOSED != ZERO:
+    if (work.batch[record_index, LAST_WORD] >> SHIFT_8) & CLOSED != ZERO:
         mark_index = find_mark(work, head)
         if mark_index < 0 or work.marks[mark_index, MARK_IS_EXACT] == ZERO:
             return OUTCOME_ACCOUNT_NOT_EMPTY | UNDERFUNDED_BIT

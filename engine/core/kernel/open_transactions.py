@@ -18,15 +18,16 @@ from engine.core.formats.records import (
     ID,
     LAST_WORD,
     LEDGER,
+    OPEN,
     REFERENCE,
     Flag,
     Words,
 )
-from engine.core.kernel.accounts import MASK_32, SHIFT_32
+from engine.core.formats.words import LOW_16_MASK, LOW_32_MASK, SHIFT_16, SHIFT_32, SHIFT_48
 from engine.core.kernel.arrays import (
     FREE_TRANSACTION_COUNT,
     HASH_SEED,
-    RULES_3,
+    PEAK_NEED_RULES,
     TABLES_TYPE,
     TRANSACTION_COUNT,
     TRANSACTION_HIGH_WATER,
@@ -50,8 +51,8 @@ from engine.core.placement import hash_id, legacy_hash
 DIGEST: Final = 2
 PREPARED_AMOUNT: Final = 4
 POSITION: Final = 6
-_PLAN: Final = 7
-_DEADLINE: Final = 8
+PLAN: Final = 7
+ABORT_AT: Final = 8
 PREPARED_AT: Final = 9
 ACCOUNTS: Final = 10
 FIELD_HASH: Final = 11
@@ -59,7 +60,6 @@ _RESERVATION_HASHES: Final = 12
 """The offset, in an open transaction's row, of three 64-bit hashes of the reservation ids that it commits or
 releases.
 """
-_OPEN: Final = 15
 _ANY_RESERVATION: Final = ALL_ONES
 """A wildcard that matches every reservation id.
 
@@ -72,9 +72,6 @@ STEP_TIME: Final = 4
 STEP_ROWS: Final = 5
 STEP_META: Final = 6
 STEP_ATTEMPT: Final = 7
-_MASK_16: Final = np.uint64(0xFFFF)
-_SHIFT_16: Final = np.uint64(16)
-_SHIFT_48: Final = np.uint64(48)
 _LEG_MASK: Final = np.uint64(0x1FFF << 48)
 _BALANCING: Final = np.uint64(Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT)
 _PREFETCH_DISTANCE: Final = 16
@@ -93,13 +90,13 @@ def read_first_record(steps: Words, step_index: I64) -> I64:
 @helper
 def read_record_count(steps: Words, step_index: I64) -> I64:
     """Return the number of transfers that a two-phase commit step carries."""
-    return np.int64((steps[step_index, STEP_ROWS] >> SHIFT_32) & _MASK_16)
+    return np.int64((steps[step_index, STEP_ROWS] >> SHIFT_32) & LOW_16_MASK)
 
 
 @helper
 def read_coordinator(steps: Words, step_index: I64) -> U64:
     """Return the group that coordinates the transaction of an encoded two-phase commit step."""
-    return steps[step_index, STEP_ROWS] >> _SHIFT_48
+    return steps[step_index, STEP_ROWS] >> SHIFT_48
 
 
 @helper
@@ -108,13 +105,13 @@ def read_step_reason(steps: Words, step_index: I64) -> U64:
 
     Only ABORT steps, and steps whose amount the router determined for a split account, carry a reason.
     """
-    return steps[step_index, STEP_META] & _MASK_16
+    return steps[step_index, STEP_META] & LOW_16_MASK
 
 
 @helper
 def read_step_leg(steps: Words, step_index: I64) -> I64:
     """Return which transfer of its transaction a two-phase commit ABORT or EXPIRE step refers to, as a leg number."""
-    return np.int64((steps[step_index, STEP_META] >> _SHIFT_16) & _MASK_16)
+    return np.int64((steps[step_index, STEP_META] >> SHIFT_16) & LOW_16_MASK)
 
 
 @helper
@@ -122,13 +119,13 @@ def read_leg_count(steps: Words, step_index: I64) -> U64:
     """Return the number of transfers in a two-phase commit step's whole transaction, including those of other
     groups.
     """
-    return (steps[step_index, STEP_META] >> SHIFT_32) & _MASK_16
+    return (steps[step_index, STEP_META] >> SHIFT_32) & LOW_16_MASK
 
 
 @helper
 def read_step_kind(steps: Words, step_index: I64) -> U64:
     """Return the type (`Step`) of an encoded two-phase commit step, such as RESERVE or COMMIT."""
-    return (steps[step_index, STEP_META] >> _SHIFT_48) & np.uint64(0xFF)
+    return (steps[step_index, STEP_META] >> SHIFT_48) & np.uint64(0xFF)
 
 
 @helper
@@ -153,7 +150,7 @@ def has_transaction_id(tables: LedgerTables, transaction_row: I64, steps: Words,
     """
     transaction = tables.transactions[transaction_row]
     differing_bits = (transaction[0] ^ steps[step_index, 0]) | (transaction[1] ^ steps[step_index, 1])
-    return bool(differing_bits == ZERO and transaction[_OPEN] != ZERO)
+    return bool(differing_bits == ZERO and transaction[OPEN] != ZERO)
 
 
 @helper
@@ -165,7 +162,7 @@ def was_prepared_by_run(tables: LedgerTables, transaction_row: I64) -> bool:
 @helper
 def read_prepared_coordinator(tables: LedgerTables, transaction_row: I64) -> U64:
     """Return the group that coordinates an open transaction."""
-    return (tables.transactions[transaction_row, _PLAN] >> _SHIFT_16) & _MASK_16
+    return (tables.transactions[transaction_row, PLAN] >> SHIFT_16) & LOW_16_MASK
 
 
 @helper
@@ -203,8 +200,8 @@ def hash_leg_fields(tables: LedgerTables, work: WorkArrays, record_index: I64) -
     field_hash = _extend_hash(field_hash, record[FOLLOWED], record[FOLLOWED + 1])
     field_hash = _extend_hash(field_hash, record[REFERENCE], record[REFERENCE + 1])
     field_hash = _extend_hash(field_hash, record[EFFECTIVE_AT], record[LEDGER])
-    sides = np.uint64(work.sides[record_index, 0]) | (np.uint64(work.sides[record_index, 1]) << _SHIFT_16)
-    field_hash = _extend_hash(field_hash, record[LAST_WORD] & (MASK_32 | _LEG_MASK), sides)
+    sides = np.uint64(work.sides[record_index, 0]) | (np.uint64(work.sides[record_index, 1]) << SHIFT_16)
+    field_hash = _extend_hash(field_hash, record[LAST_WORD] & (LOW_32_MASK | _LEG_MASK), sides)
     return field_hash if field_hash != ZERO else ONE
 
 
@@ -250,16 +247,16 @@ def open_transaction(
     for word in range(4):
         transaction[word] = steps[step_index, word]
     transaction[PREPARED_AMOUNT], transaction[PREPARED_AMOUNT + 1], transaction[POSITION] = low, high, position
-    transaction[_PLAN] = read_leg_count(steps, step_index) | (read_coordinator(steps, step_index) << _SHIFT_16)
-    transaction[_DEADLINE], transaction[PREPARED_AT], transaction[ACCOUNTS] = (
+    transaction[PLAN] = read_leg_count(steps, step_index) | (read_coordinator(steps, step_index) << SHIFT_16)
+    transaction[ABORT_AT], transaction[PREPARED_AT], transaction[ACCOUNTS] = (
         steps[step_index, STEP_TIME],
         timestamp_ns,
         packed_accounts,
     )
     transaction[FIELD_HASH] = ZERO if was_prepared_by_run(tables, transaction_row) else field_hash
-    for word in range(FIELD_HASH + 1, _OPEN):
+    for word in range(FIELD_HASH + 1, OPEN):
         transaction[word] = ZERO
-    transaction[_OPEN] = rules if rules >= RULES_3 else ONE
+    transaction[OPEN] = rules if rules >= PEAK_NEED_RULES else ONE
     insert_entry(
         tables.transaction_slots, hash_id(transaction[0], transaction[1], counters[HASH_SEED]), transaction_row
     )
@@ -270,7 +267,7 @@ def open_transaction(
 @helper
 def read_prepare_version(tables: LedgerTables, transaction_row: I64) -> U64:
     """Return the format version of the log record that prepared a transaction, or 1 if it is below 3."""
-    version: U64 = tables.transactions[transaction_row, _OPEN]
+    version: U64 = tables.transactions[transaction_row, OPEN]
     return version
 
 
@@ -280,7 +277,7 @@ def has_prepared_peak_need(tables: LedgerTables, transaction_row: I64) -> bool:
 
     Before log format version 3, only the need after the last transfer was reserved (`engine.core.kernel.prepare`).
     """
-    return bool(tables.transactions[transaction_row, _OPEN] >= RULES_3)
+    return bool(tables.transactions[transaction_row, OPEN] >= PEAK_NEED_RULES)
 
 
 @outlined
@@ -293,8 +290,8 @@ def track_reservations(
         kind = extract_kind(work.batch[first_row + leg, LAST_WORD])
         if work.debit_rows[first_record + leg] < 0 or (kind != COMMIT and kind != RELEASE):
             continue
-        if next_word == _OPEN:
-            tables.transactions[transaction_row, _OPEN - 1] = _ANY_RESERVATION
+        if next_word == OPEN:
+            tables.transactions[transaction_row, OPEN - 1] = _ANY_RESERVATION
             return
         tables.transactions[transaction_row, next_word] = _hash_reservation_id(tables, work, first_row + leg)
         next_word += 1
@@ -314,11 +311,11 @@ def is_reservation_in_use(tables: LedgerTables, work: WorkArrays, record_index: 
     reservation_hash = _hash_reservation_id(tables, work, record_index)
     for transaction_row in range(np.int64(tables.counters[TRANSACTION_HIGH_WATER])):
         transaction = tables.transactions[transaction_row]
-        if transaction[_OPEN] != ZERO and (
+        if transaction[OPEN] != ZERO and (
             transaction[_RESERVATION_HASHES] == reservation_hash
             or transaction[_RESERVATION_HASHES + 1] == reservation_hash
-            or transaction[_OPEN - 1] == reservation_hash
-            or transaction[_OPEN - 1] == _ANY_RESERVATION
+            or transaction[OPEN - 1] == reservation_hash
+            or transaction[OPEN - 1] == _ANY_RESERVATION
         ):
             return True
     return False
@@ -328,7 +325,7 @@ def is_reservation_in_use(tables: LedgerTables, work: WorkArrays, record_index: 
 def close_transaction(tables: LedgerTables, transaction_row: I64) -> None:
     """Remove a transaction from the table after its coordinator's decision has been applied."""
     delete_entry(tables.transaction_slots, tables.transactions, transaction_row, tables.counters[HASH_SEED])
-    tables.transactions[transaction_row, _OPEN] = ZERO
+    tables.transactions[transaction_row, OPEN] = ZERO
     tables.free_transactions[tables.counters[FREE_TRANSACTION_COUNT]] = np.uint64(transaction_row)
     tables.counters[FREE_TRANSACTION_COUNT] += ONE
     tables.counters[TRANSACTION_COUNT] -= ONE

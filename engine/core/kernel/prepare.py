@@ -21,15 +21,18 @@ from typing import Final
 import numpy as np
 
 from engine.core.compiler.jit import helper, outlined
-from engine.core.formats.records import AMOUNT, LAST_WORD, STEP_SHIFT
-from engine.core.kernel.accounts import (
+from engine.core.formats.records import (
+    AMOUNT,
     CREDITS_RESERVED,
     DEBITS_RESERVED,
     FLAGS_WORD,
+    LAST_WORD,
     LEDGER_WORD,
-    MASK_32,
+    STEP_SHIFT,
+)
+from engine.core.formats.words import LOW_32_MASK, SHIFT_16, SHIFT_32, SHIFT_40
+from engine.core.kernel.accounts import (
     SHARE,
-    SHIFT_32,
     TRANSIT,
     add_returned_amount,
     decrease_counter,
@@ -43,8 +46,8 @@ from engine.core.kernel.arrays import (
     FIRST_TIMESTAMP,
     GROUP,
     HASH_SEED,
-    RULES_3,
-    RULES_14,
+    PEAK_NEED_RULES,
+    VARIABLE_LEG_RULES,
     LedgerTables,
     StepArrays,
     WorkArrays,
@@ -65,7 +68,6 @@ from engine.core.placement import hash_id
 # ledger. The first stored RESERVE or DECIDE step that needs the account creates it, even if that step is refused.
 
 _TRANSIT_KIND: Final = np.uint64(1)
-_SHIFT_16: Final = np.uint64(16)
 
 
 @helper
@@ -74,7 +76,7 @@ def build_transit_id_high(other_group: U64, ledger: U64) -> U64:
 
     The lower 64 bits are all ones.
     """
-    return _TRANSIT_KIND | (other_group << _SHIFT_16) | ((ledger & MASK_32) << SHIFT_32)
+    return _TRANSIT_KIND | (other_group << SHIFT_16) | ((ledger & LOW_32_MASK) << SHIFT_32)
 
 
 @helper
@@ -92,7 +94,7 @@ def ensure_transit_account(
     An unknown ledger gives `ACCOUNT_NOT_FOUND`.
     """
     account_row = find_transit_account(tables, other_group, ledger)
-    if account_row >= 0 or not is_ledger_known(tables, ledger & MASK_32):
+    if account_row >= 0 or not is_ledger_known(tables, ledger & LOW_32_MASK):
         return account_row
     account_row = np.int64(tables.counters[ACCOUNT_COUNT])
     tables.counters[ACCOUNT_COUNT] += ONE
@@ -100,7 +102,7 @@ def ensure_transit_account(
     account[:] = ZERO
     account[0], account[1] = ALL_ONES, build_transit_id_high(other_group, ledger)
     account[12], account[15] = timestamp_ns, position
-    account[LEDGER_WORD] = (ledger & MASK_32) | (ONE << SHIFT_32)
+    account[LEDGER_WORD] = (ledger & LOW_32_MASK) | (ONE << SHIFT_32)
     account[FLAGS_WORD] = TRANSIT
     insert_entry(tables.account_slots, hash_id(account[0], account[1], tables.counters[HASH_SEED]), account_row)
     mark_account_dirty(tables, account_row)
@@ -108,7 +110,6 @@ def ensure_transit_account(
 
 
 _MIX: Final = np.uint64(0x9E3779B97F4A7C15)
-_SHIFT_40: Final = np.uint64(40)
 # Word offsets in an entry of `StepArrays.nets`.
 _OUTFLOW: Final = 1
 _INFLOW: Final = 3
@@ -192,7 +193,7 @@ def adjust_prepared_needs(
     is the format version under which the transaction was prepared. Each account needs its largest running total after
     any leg, counting money that legs free from reservations. Before version 3, only the last total counted.
     """
-    account_entry_count, uses_peak_need, is_exact, has_move = np.int64(0), rules >= RULES_3, False, False
+    account_entry_count, uses_peak_need, is_exact, has_move = np.int64(0), rules >= PEAK_NEED_RULES, False, False
     for leg in range(leg_count):
         record_index, row_index = first_record + leg, first_row + leg
         last_word = work.batch[row_index, LAST_WORD]
@@ -212,7 +213,7 @@ def adjust_prepared_needs(
                 add_returned_amount(tables, work.debit_rows[record_index], unused_low, unused_high)
                 add_returned_amount(tables, work.credit_rows[record_index], unused_low, unused_high)
         counts_return = (kind == COMMIT or kind == RELEASE) and (
-            rules < RULES_14
+            rules < VARIABLE_LEG_RULES
             or is_resolved(steps, record_index)
             or can_use_return(tables, work, steps, record_index, row_index)
         )
@@ -347,7 +348,7 @@ def _find_or_add_entry(steps: StepArrays, account_row: I64, account_entry_count:
     Return its index and the new number of entries.
     """
     mask = np.uint64(len(steps.net_slots) - 1)
-    slot = ((np.uint64(account_row) * _MIX) >> _SHIFT_40) & mask
+    slot = ((np.uint64(account_row) * _MIX) >> SHIFT_40) & mask
     while steps.net_slots[slot] != 0:
         entry_index = np.int64(steps.net_slots[slot]) - 1
         if steps.nets[entry_index, 0] == np.uint64(account_row):
@@ -390,7 +391,7 @@ def _adjust_prepared_account(
     adjust_in_doubt(tables, account_row, DEBITS_RESERVED, outflow_low, outflow_high, is_preparing)
     adjust_in_doubt(tables, account_row, CREDITS_RESERVED, inflow_low, inflow_high, is_preparing)
     mark_account_dirty(tables, account_row)
-    ledger, ledger_entry = tables.accounts[account_row, LEDGER_WORD] & MASK_32, account_entry_count
+    ledger, ledger_entry = tables.accounts[account_row, LEDGER_WORD] & LOW_32_MASK, account_entry_count
     while ledger_entry < account_entry_count + ledger_entry_count and nets[ledger_entry, 0] != ledger:
         ledger_entry += 1
     if ledger_entry == account_entry_count + ledger_entry_count:

@@ -8,24 +8,23 @@ from engine.core.batch_io import ReservationEnd
 from engine.core.compiler.jit import entry, helper, outlined
 from engine.core.formats.records import (
     AMOUNT,
+    CREDITS_POSTED,
+    CREDITS_RESERVED,
+    DEBITS_POSTED,
+    DEBITS_RESERVED,
     EFFECTIVE_AT,
     FOLLOWED,
     LAST_WORD,
     LEDGER,
+    OPEN,
     REFERENCE,
     TIMESTAMP,
     Kind,
     Words,
 )
+from engine.core.formats.words import LOW_16_MASK, LOW_32_MASK, SHIFT_32
 from engine.core.kernel.accounts import (
     CHUNK_SHIFT,
-    CREDITS_POSTED,
-    CREDITS_RESERVED,
-    DEBITS_POSTED,
-    DEBITS_RESERVED,
-    MASK_16,
-    MASK_32,
-    SHIFT_32,
     add_returned_amount,
     decrease_counter,
     increase_counter,
@@ -64,12 +63,12 @@ from engine.core.placement import hash_id
 # The remote heap must not have two live entries for one reservation, because its entries are summed. Its entries
 # therefore add the row's `deadline_moves` to the position, so that an entry stays stale if its deadline returns.
 
-_POSITION_WORD: Final = 12
-_DEADLINE_WORD: Final = 10
-_GROUPS_WORD: Final = 14
-_OPEN_WORD: Final = 15
-_SHIFT_32: Final = np.uint64(32)
-_MASK_16: Final = np.uint64(0xFFFF)
+REMAINING: Final = 6
+RESERVED: Final = 8
+DEADLINE: Final = 10
+RESERVED_AT: Final = 11
+POSITION: Final = 12
+ROWS: Final = 13
 
 
 @helper
@@ -129,10 +128,10 @@ def _is_stale(tables: LedgerTables, heap: U64Array, heap_index: I64, move_count:
     """Return whether an entry in an expiry heap refers to a reservation that has ended or has another deadline."""
     reservation_row = heap[heap_index, 2]
     return bool(
-        tables.reservations[reservation_row, _OPEN_WORD] == ZERO
-        or tables.reservations[reservation_row, _POSITION_WORD] + move_count != heap[heap_index, 1]
+        tables.reservations[reservation_row, OPEN] == ZERO
+        or tables.reservations[reservation_row, POSITION] + move_count != heap[heap_index, 1]
         # A rolled-back transfer frees its position, so a new reservation can have the same row and position.
-        or tables.reservations[reservation_row, _DEADLINE_WORD] != heap[heap_index, 0]
+        or tables.reservations[reservation_row, DEADLINE] != heap[heap_index, 0]
     )
 
 
@@ -149,8 +148,8 @@ def schedule_expiry(tables: LedgerTables, reservation_row: I64, is_local: bool) 
     it.
     """
     deadline, position = (
-        tables.reservations[reservation_row, _DEADLINE_WORD],
-        tables.reservations[reservation_row, _POSITION_WORD],
+        tables.reservations[reservation_row, DEADLINE],
+        tables.reservations[reservation_row, POSITION],
     )
     if is_local:
         push_deadline(tables, tables.deadlines, np.int64(DEADLINE_COUNT), deadline, position, reservation_row)
@@ -168,24 +167,16 @@ def rebuild_deadline_heaps(tables: LedgerTables, row_count: I64) -> None:
     tables.counters[DEADLINE_COUNT] = tables.counters[REMOTE_DEADLINE_COUNT] = ZERO
     for reservation_row in range(row_count):
         if (
-            tables.reservations[reservation_row, _OPEN_WORD] != ZERO
-            and ZERO < tables.reservations[reservation_row, _DEADLINE_WORD] < TOP_BIT
+            tables.reservations[reservation_row, OPEN] != ZERO
+            and ZERO < tables.reservations[reservation_row, DEADLINE] < TOP_BIT
         ):
-            coordinator_plus_one = (tables.reservations[reservation_row, _GROUPS_WORD] >> _SHIFT_32) & _MASK_16
+            coordinator_plus_one = (tables.reservations[reservation_row, LEDGER] >> SHIFT_32) & LOW_16_MASK
             schedule_expiry(
                 tables,
                 np.int64(reservation_row),
                 coordinator_plus_one == ZERO or coordinator_plus_one == tables.counters[GROUP] + ONE,
             )
 
-
-REMAINING: Final = 6
-RESERVED: Final = 8
-DEADLINE: Final = 10
-RESERVED_AT: Final = 11
-POSITION: Final = 12
-ROWS: Final = 13
-OPEN: Final = 15
 
 COMMITTED: Final = np.uint8(ReservationEnd.COMMITTED)
 RELEASED: Final = np.uint8(ReservationEnd.RELEASED)
@@ -198,7 +189,7 @@ _EXPIRED_META: Final = np.uint64((Outcome.POSTED << 32) | (Kind.EXPIRE << 16))
 @helper
 def read_debit_row(tables: LedgerTables, reservation_row: I64) -> I64:
     """Return the account table index of a reservation's debit account."""
-    return np.int64(tables.reservations[reservation_row, ROWS] & MASK_32)
+    return np.int64(tables.reservations[reservation_row, ROWS] & LOW_32_MASK)
 
 
 @helper
@@ -216,7 +207,7 @@ def mark_reservation_dirty(tables: LedgerTables, reservation_row: I64) -> None:
 @helper
 def is_coordinated_here(tables: LedgerTables, reservation_row: I64) -> bool:
     """Return whether this group decides a reservation's outcome, because it is local or this group coordinates it."""
-    coordinator_plus_one = (tables.reservations[reservation_row, LEDGER] >> SHIFT_32) & MASK_16
+    coordinator_plus_one = (tables.reservations[reservation_row, LEDGER] >> SHIFT_32) & LOW_16_MASK
     return bool(coordinator_plus_one == ZERO or coordinator_plus_one == tables.counters[GROUP] + ONE)
 
 
@@ -370,7 +361,7 @@ def open_reservation(
     reservation[RESERVED_AT] = rows[row_index, TIMESTAMP]
     reservation[POSITION] = position
     reservation[ROWS] = np.uint64(debit) | (np.uint64(credit) << SHIFT_32) if debit >= 0 else ALL_ONES
-    reservation[LEDGER] = (rows[row_index, LEDGER] & MASK_32) | (groups << SHIFT_32)
+    reservation[LEDGER] = (rows[row_index, LEDGER] & LOW_32_MASK) | (groups << SHIFT_32)
     list_reservation(tables, reservation_row)
     if debit >= 0:
         increase_counter(tables.accounts, debit, DEBITS_RESERVED, rows[row_index, AMOUNT], rows[row_index, AMOUNT + 1])
@@ -473,7 +464,7 @@ def _write_expiry(tables: LedgerTables, rows: Words, row_index: I64, reservation
     rows[row_index, FOLLOWED], rows[row_index, FOLLOWED + 1] = reservation[0], reservation[1]
     rows[row_index, REFERENCE], rows[row_index, REFERENCE + 1], rows[row_index, EFFECTIVE_AT] = ZERO, ZERO, ZERO
     rows[row_index, TIMESTAMP] = timestamp_ns
-    rows[row_index, LEDGER] = reservation[LEDGER] & MASK_32
+    rows[row_index, LEDGER] = reservation[LEDGER] & LOW_32_MASK
     rows[row_index, LAST_WORD] = _EXPIRED_META
 
 

@@ -12,7 +12,7 @@ from engine.core.batch_io import ReservationEnd
 from engine.core.compiler.jit import helper, outlined
 from engine.core.formats.records import AMOUNT, FOLLOWED, LAST_WORD
 from engine.core.kernel.accounts import ACCEPTED
-from engine.core.kernel.arrays import GROUP, RULES_13, RULES_VERSION, LedgerTables, StepArrays, WorkArrays
+from engine.core.kernel.arrays import GROUP, REPLANNING_RULES, RULES_VERSION, LedgerTables, StepArrays, WorkArrays
 from engine.core.kernel.check_transfer import LOCKED, check_transfer
 from engine.core.kernel.constants import (
     FLAG_KEEP_REST,
@@ -93,7 +93,7 @@ def can_be_planned_again(
     tables: LedgerTables, work: WorkArrays, steps: StepArrays, first_record: I64, leg_count: I64
 ) -> bool:
     """Return whether this participant coordinates all originals of a resolved plan, and therefore prepares first."""
-    if work.counts[RULES_VERSION] < RULES_13:
+    if work.counts[RULES_VERSION] < REPLANNING_RULES:
         return False
     own_number = tables.counters[GROUP] + ONE
     for record_index in range(first_record, first_record + leg_count):

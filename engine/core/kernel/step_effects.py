@@ -1,4 +1,4 @@
-"""Finds the accounts of cross-group transfers (legs), and executes the transfers after their transaction is decided.
+"""Finds the accounts of cross-group transfers (legs), prepares them, and executes them after the decision.
 
 A transit account stands in for an account of another group. A leg with two remote sides has no accounts here
 (`LEG_REMOTE`). Applying and replaying two-phase commit steps both use this module, so that they cannot diverge.
@@ -10,23 +10,25 @@ from typing import Final
 import numpy as np
 
 from engine.core.compiler.jit import helper, outlined
-from engine.core.formats.records import AMOUNT, CREDIT, DEBIT, FOLLOWED, LAST_WORD, LEDGER, STEP_SHIFT
+from engine.core.formats.records import AMOUNT, CREDIT, DEBIT, FOLLOWED, LAST_WORD, LEDGER, STEP_SHIFT, TIMESTAMP
+from engine.core.formats.words import LOW_32_MASK, SHIFT_16
+from engine.core.kernel.accounts import add_velocity_usage as count_payment
 from engine.core.kernel.accounts import (
-    MASK_32,
     has_day_ended,
     has_velocity_rows,
     post_via_transit,
     refund_velocity_usage,
     settle_velocity_usage,
 )
-from engine.core.kernel.accounts import add_velocity_usage as count_payment
-from engine.core.kernel.adjustments import apply_adjustment
+from engine.core.kernel.adjustments import apply_adjustment, prepare_adjustment
 from engine.core.kernel.arrays import (
     ACCOUNT_NOT_FOUND,
     FIRST_POSITION,
     FIRST_TIMESTAMP,
     GROUP,
     LEG_REMOTE,
+    PEAK_NEED_RULES,
+    RULES_VERSION,
     VELOCITY_ROW_COUNT,
     LedgerTables,
     StepArrays,
@@ -34,8 +36,21 @@ from engine.core.kernel.arrays import (
 )
 from engine.core.kernel.buckets import truncate_accounts
 from engine.core.kernel.constants import FLAG_KEEP_REST, KIND_ADJUST, STEP_RELEASE
-from engine.core.kernel.open_transactions import PREPARED_AMOUNT, PREPARED_AT
-from engine.core.kernel.prepare import ensure_transit_account, find_transit_account
+from engine.core.kernel.open_transactions import (
+    PREPARED_AMOUNT,
+    PREPARED_AT,
+    compute_stored_field_hash,
+    open_transaction,
+    pack_account_rows,
+    read_coordinator,
+    track_reservations,
+)
+from engine.core.kernel.prepare import (
+    adjust_prepared_leg,
+    adjust_prepared_needs,
+    ensure_transit_account,
+    find_transit_account,
+)
 from engine.core.kernel.reservations import (
     COMMITTED,
     RELEASED,
@@ -47,7 +62,7 @@ from engine.core.kernel.reservations import (
     release_reservation,
     reserve,
 )
-from engine.core.kernel.resolved_legs import read_original_coordinator
+from engine.core.kernel.resolved_legs import read_original_coordinator, set_original_locks
 from engine.core.kernel.stored_records import (
     COMMIT,
     POST,
@@ -62,7 +77,6 @@ from engine.core.kernel.tables import find_account, find_account_anywhere, find_
 from engine.core.kernel.u128 import ALL_ONES, I64, ONE, U64, ZERO, add, subtract
 from engine.core.kernel.variable_legs import is_variable
 
-_SHIFT_16: Final = np.uint64(16)
 _SHARE_KIND: Final = np.uint64(2)
 
 # ---- Finding a leg's accounts ----
@@ -136,9 +150,12 @@ def is_share_transfer(work: WorkArrays, record_index: I64) -> bool:
     Such a transfer is between two internal share accounts. The group in each account's id must match the group given
     for that side of the transfer.
     """
-    debit, credit = work.batch[record_index, DEBIT + 1] & MASK_32, work.batch[record_index, CREDIT + 1] & MASK_32
-    is_debit_share = debit == _SHARE_KIND | (np.uint64(work.sides[record_index, 0]) << _SHIFT_16)
-    is_credit_share = credit == _SHARE_KIND | (np.uint64(work.sides[record_index, 1]) << _SHIFT_16)
+    debit, credit = (
+        work.batch[record_index, DEBIT + 1] & LOW_32_MASK,
+        work.batch[record_index, CREDIT + 1] & LOW_32_MASK,
+    )
+    is_debit_share = debit == _SHARE_KIND | (np.uint64(work.sides[record_index, 0]) << SHIFT_16)
+    is_credit_share = credit == _SHARE_KIND | (np.uint64(work.sides[record_index, 1]) << SHIFT_16)
     return bool(
         work.batch[record_index, DEBIT] & work.batch[record_index, CREDIT] == ALL_ONES
         and is_debit_share
@@ -157,7 +174,7 @@ def _find_side_transit(tables: LedgerTables, work: WorkArrays, record_index: I64
     if (
         record_index > 0
         and work.sides[record_index - 1, side] == work.sides[record_index, side]
-        and (work.batch[record_index - 1, LEDGER] ^ ledger) & MASK_32 == ZERO
+        and (work.batch[record_index - 1, LEDGER] ^ ledger) & LOW_32_MASK == ZERO
     ):
         transit_row = work.debit_rows[record_index - 1] if side == 0 else work.credit_rows[record_index - 1]
         if transit_row >= 0:
@@ -296,7 +313,7 @@ def pack_reservation_groups(
     other_group = (
         work.sides[row_index, 1] if work.sides[row_index, 0] == tables.counters[GROUP] else work.sides[row_index, 0]
     )
-    return (coordinator + ONE) | ((np.uint64(other_group) + ONE) << _SHIFT_16)
+    return (coordinator + ONE) | ((np.uint64(other_group) + ONE) << SHIFT_16)
 
 
 @helper
@@ -390,3 +407,58 @@ def _settle_original(
     steps.returned[row_index, 0], steps.returned[row_index, 1] = reservation[REMAINING], reservation[REMAINING + 1]
     release_reservation(tables, reservation_row)
     return True, end_code
+
+
+@helper
+def prepare_transaction(
+    tables: LedgerTables,
+    work: WorkArrays,
+    steps: StepArrays,
+    step_index: I64,
+    first_record: I64,
+    row_index: I64,
+    leg_count: I64,
+) -> None:
+    """Reserve the funds for a cross-group transaction that this participant accepted, and add it to the open
+    transactions.
+    """
+    low = high = packed_accounts = field_hash = ZERO
+    if leg_count == 1:
+        low, high = work.batch[row_index, AMOUNT], work.batch[row_index, AMOUNT + 1]
+        debit, credit = work.debit_rows[first_record], work.credit_rows[first_record]
+        adjust_prepared_leg(tables, extract_kind(work.batch[row_index, LAST_WORD]), debit, credit, low, high, True)
+        if extract_kind(work.batch[row_index, LAST_WORD]) == KIND_ADJUST:
+            prepare_adjustment(tables, work.batch, row_index)
+        packed_accounts, field_hash = (
+            pack_account_rows(debit, credit),
+            compute_stored_field_hash(tables, work, row_index),
+        )
+    else:
+        adjust_prepared_needs(
+            tables,
+            work,
+            steps,
+            first_record,
+            row_index,
+            leg_count,
+            read_coordinator(steps.steps, step_index),
+            True,
+            work.counts[RULES_VERSION],
+        )
+        set_original_locks(tables, work, steps, first_record, row_index, leg_count, True)
+    add_prepared_usage(tables, work, first_record, row_index, leg_count)
+    position, rules = work.counts[FIRST_POSITION] + np.uint64(row_index), work.counts[RULES_VERSION]
+    transaction_row = open_transaction(
+        tables,
+        steps.steps,
+        step_index,
+        low,
+        high,
+        packed_accounts,
+        field_hash,
+        work.batch[row_index, TIMESTAMP],
+        position,
+        rules,
+    )
+    if field_hash == ZERO and rules >= PEAK_NEED_RULES:
+        track_reservations(tables, work, transaction_row, first_record, row_index, leg_count)

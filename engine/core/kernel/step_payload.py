@@ -14,6 +14,7 @@ from engine.core.bounds import GROUPS_MAX
 from engine.core.compiler.jit import entry, helper
 from engine.core.cross_group.states import Step
 from engine.core.formats.records import FLAGS_SHIFT, ID, LAST_WORD, Words
+from engine.core.formats.words import BYTE_MASK, LOW_16_MASK, LOW_32_MASK, SHIFT_16, SHIFT_32, SHIFT_48
 from engine.core.kernel.arrays import U64_NUMBER, WORDS_TYPE
 from engine.core.kernel.constants import FLAG_LINKED, STEP_ABORT, STEP_ASK, STEP_DECIDE, STEP_RESERVE
 from engine.core.kernel.u128 import I64, ONE, U64, ZERO
@@ -40,13 +41,6 @@ _ROWS: Final = 5
 _META: Final = 6
 _RESERVED: Final = 7
 
-_MASK_8: Final = np.uint64(0xFF)
-_MASK_16: Final = np.uint64(0xFFFF)
-_MASK_32: Final = np.uint64(0xFFFF_FFFF)
-_SHIFT_16: Final = np.uint64(16)
-_SHIFT_24: Final = np.uint64(24)
-_SHIFT_32: Final = np.uint64(32)
-_SHIFT_48: Final = np.uint64(48)
 _BELOW_INCREMENT_MASK: Final = np.uint64((1 << TIME_INCREMENT_SHIFT) - 1)
 _ONE_LEG: Final = np.uint64(1 << 32)
 _ONE_LEG_MASK: Final = np.uint64(0xFF00_FFFF_FFFF_0000)
@@ -65,7 +59,7 @@ def _is_single_transfer_step(steps: Words, rows: Words, step_index: I64) -> bool
     That transfer must be at the step's own index in `rows`, and have the same id as the transaction.
     """
     rows_word = steps[step_index, _ROWS]
-    has_own_row = rows_word & _MASK_32 == np.uint64(step_index) and (rows_word >> _SHIFT_32) & _MASK_16 == ONE
+    has_own_row = rows_word & LOW_32_MASK == np.uint64(step_index) and (rows_word >> SHIFT_32) & LOW_16_MASK == ONE
     is_single_leg = steps[step_index, _META] & _ONE_LEG_MASK == _ONE_LEG and steps[step_index, _RESERVED] == ZERO
     has_row_id = (steps[step_index, 0] ^ rows[step_index, ID]) | (
         steps[step_index, 1] ^ rows[step_index, ID + 1]
@@ -79,11 +73,11 @@ def _extends_run(run: npt.NDArray[np.uint64], first_word: U64, second_word: U64,
 
     A run's second step sets its time increment, which must be 0 or 1 ns.
     """
-    if run[0] & ~_MASK_32 != first_word or run[1] & _BELOW_INCREMENT_MASK != second_word:
+    if run[0] & ~LOW_32_MASK != first_word or run[1] & _BELOW_INCREMENT_MASK != second_word:
         return False
-    if run[0] & _MASK_32 == ONE and time_ns - run[2] <= ONE:
-        run[1] |= (time_ns - run[2]) << _SHIFT_48
-    return bool(run[2] + (run[0] & _MASK_32) * (run[1] >> _SHIFT_48) == time_ns)
+    if run[0] & LOW_32_MASK == ONE and time_ns - run[2] <= ONE:
+        run[1] |= (time_ns - run[2]) << SHIFT_48
+    return bool(run[2] + (run[0] & LOW_32_MASK) * (run[1] >> SHIFT_48) == time_ns)
 
 
 @helper
@@ -111,10 +105,10 @@ def encode_step_runs(steps: Words, rows: Words, sides: npt.NDArray[np.uint16], r
         if not _is_single_transfer_step(steps, rows, step_index):
             return np.int64(-1)
         meta_word, time_ns = steps[step_index, _META], steps[step_index, _TIME]
-        step, coordinator = (meta_word >> _SHIFT_48) & _MASK_8, steps[step_index, _ROWS] >> _SHIFT_48
-        first_word = (step << _SHIFT_32) | (coordinator << _SHIFT_48)
-        groups = np.uint64(sides[step_index, 0]) | (np.uint64(sides[step_index, 1]) << _SHIFT_16)
-        second_word = groups | ((meta_word & _MASK_16) << _SHIFT_32)
+        step, coordinator = (meta_word >> SHIFT_48) & BYTE_MASK, steps[step_index, _ROWS] >> SHIFT_48
+        first_word = (step << SHIFT_32) | (coordinator << SHIFT_48)
+        groups = np.uint64(sides[step_index, 0]) | (np.uint64(sides[step_index, 1]) << SHIFT_16)
+        second_word = groups | ((meta_word & LOW_16_MASK) << SHIFT_32)
         run_count = append_to_runs(runs, run_count, first_word, second_word, time_ns)
         digests[step_index, 0], digests[step_index, 1] = steps[step_index, 2], steps[step_index, 3]
     return run_count
@@ -130,22 +124,22 @@ def decode_step_runs(runs: Words, rows: Words, digests: Words, steps: Words, sid
     step_index, step_count = np.int64(0), np.int64(len(steps))
     for run_index in range(np.int64(len(runs))):
         first_word, second_word = runs[run_index, 0], runs[run_index, 1]
-        length = np.int64(first_word & _MASK_32)
+        length = np.int64(first_word & LOW_32_MASK)
         if length == 0 or length > step_count - step_index:
             return False
-        rows_word = (ONE << _SHIFT_32) | (first_word & (_MASK_16 << _SHIFT_48))
+        rows_word = (ONE << SHIFT_32) | (first_word & (LOW_16_MASK << SHIFT_48))
         meta_word = (
-            ((second_word >> _SHIFT_32) & _MASK_16) | _ONE_LEG | (((first_word >> _SHIFT_32) & _MASK_8) << _SHIFT_48)
+            ((second_word >> SHIFT_32) & LOW_16_MASK) | _ONE_LEG | (((first_word >> SHIFT_32) & BYTE_MASK) << SHIFT_48)
         )
-        increment_ns = second_word >> _SHIFT_48
+        increment_ns = second_word >> SHIFT_48
         for run_offset in range(length):
             steps[step_index, 0], steps[step_index, 1] = rows[step_index, ID], rows[step_index, ID + 1]
             steps[step_index, 2], steps[step_index, 3] = digests[step_index, 0], digests[step_index, 1]
             steps[step_index, _TIME] = runs[run_index, 2] + np.uint64(run_offset) * increment_ns
             steps[step_index, _ROWS] = rows_word | np.uint64(step_index)
             steps[step_index, _META], steps[step_index, _RESERVED] = meta_word, ZERO
-            sides[step_index, 0] = np.uint16(second_word & _MASK_16)
-            sides[step_index, 1] = np.uint16((second_word >> _SHIFT_16) & _MASK_16)
+            sides[step_index, 0] = np.uint16(second_word & LOW_16_MASK)
+            sides[step_index, 1] = np.uint16((second_word >> SHIFT_16) & LOW_16_MASK)
             step_index += 1
     return bool(step_index == step_count)
 
@@ -154,7 +148,7 @@ def decode_step_runs(runs: Words, rows: Words, digests: Words, steps: Words, sid
 def _is_for_group(steps: Words, sides: npt.NDArray[np.uint16], step_index: I64, step: U64, group: U64) -> bool:
     """Return whether a two-phase commit step is valid for this group's role as coordinator or participant."""
     debit, credit = np.uint64(sides[step_index, 0]), np.uint64(sides[step_index, 1])
-    coordinator = steps[step_index, _ROWS] >> _SHIFT_48
+    coordinator = steps[step_index, _ROWS] >> SHIFT_48
     if debit >= _GROUPS or credit >= _GROUPS or coordinator >= _GROUPS:
         return False
     if coordinator == group:
@@ -171,10 +165,10 @@ def are_single_transfer_steps(steps: Words, rows: Words, sides: npt.NDArray[np.u
     """
     for step_index in range(np.int64(len(steps))):
         meta_word = steps[step_index, _META]
-        step = (meta_word >> _SHIFT_48) & _MASK_8
+        step = (meta_word >> SHIFT_48) & BYTE_MASK
         if step == ZERO or step > _LAST_STEP or not _is_single_transfer_step(steps, rows, step_index):
             return False
-        if (meta_word & _MASK_16 != ZERO) != (step == STEP_ABORT) or not _is_for_group(
+        if (meta_word & LOW_16_MASK != ZERO) != (step == STEP_ABORT) or not _is_for_group(
             steps, sides, step_index, step, group
         ):
             return False

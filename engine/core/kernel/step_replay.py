@@ -9,14 +9,11 @@ import numpy as np
 
 from engine.core.batch_io import ReservationEnd
 from engine.core.compiler.jit import entry, helper, outlined
-from engine.core.formats.records import AMOUNT, ID, LAST_WORD, STEP_SHIFT, TIMESTAMP
-from engine.core.kernel.adjustments import end_prepared_adjustment, prepare_adjustment
+from engine.core.formats.records import AMOUNT, ID, LAST_WORD, OPEN, STEP_SHIFT, TIMESTAMP
+from engine.core.kernel.adjustments import end_prepared_adjustment
 from engine.core.kernel.arrays import (
-    FIRST_POSITION,
     LAST_TIMESTAMP,
     NEXT_POSITION,
-    RULES_3,
-    RULES_VERSION,
     STEPS_TYPE,
     TABLES_TYPE,
     WORK_TYPE,
@@ -40,10 +37,8 @@ from engine.core.kernel.open_transactions import (
     ACCOUNTS,
     PREPARED_AMOUNT,
     close_transaction,
-    compute_stored_field_hash,
     find_transaction,
     has_same_digest,
-    open_transaction,
     pack_account_rows,
     read_coordinator,
     read_first_record,
@@ -51,17 +46,16 @@ from engine.core.kernel.open_transactions import (
     read_prepare_version,
     read_record_count,
     read_step_kind,
-    track_reservations,
 )
 from engine.core.kernel.prepare import adjust_prepared_leg, adjust_prepared_needs, refund_unused_amount
-from engine.core.kernel.reservations import OPEN, apply_remote_settlement
+from engine.core.kernel.reservations import apply_remote_settlement
 from engine.core.kernel.resolved_legs import set_original_locks
 from engine.core.kernel.step_effects import (
-    add_prepared_usage,
     create_leg_transit,
     execute_leg,
     find_leg_accounts,
     is_transit_missing,
+    prepare_transaction,
     settle_prepared_usage,
 )
 from engine.core.kernel.stored_records import extract_kind, extract_outcome
@@ -87,67 +81,13 @@ def _replay_step(
             create_leg_transit(tables, work, record_index, first_record)
     if step == STEP_RESERVE:
         if outcome == OUTCOME_SECURED:
-            _replay_prepare(tables, work, steps, step_index, first_record, leg_count)
+            prepare_transaction(tables, work, steps, step_index, first_record, first_record, leg_count)
         return True
     if step == STEP_DECIDE:
         return outcome != OUTCOME_POSTED or _replay_legs(
             tables, work, steps, step_index, first_record, leg_count, work.batch[first_record, TIMESTAMP]
         )
     return _replay_decision(tables, work, steps, step_index, first_record, leg_count)
-
-
-@helper
-def _replay_prepare(
-    tables: LedgerTables, work: WorkArrays, steps: StepArrays, step_index: I64, first_record: I64, leg_count: I64
-) -> None:
-    """Replay an accepted prepare (RESERVE step) of a cross-group transaction: reserve its funds, and mark it as
-    open.
-    """
-    low, high, packed_accounts, field_hash = (
-        work.batch[first_record, AMOUNT],
-        work.batch[first_record, AMOUNT + 1],
-        ZERO,
-        ZERO,
-    )
-    if leg_count == 1:
-        debit, credit = work.debit_rows[first_record], work.credit_rows[first_record]
-        adjust_prepared_leg(tables, extract_kind(work.batch[first_record, LAST_WORD]), debit, credit, low, high, True)
-        if extract_kind(work.batch[first_record, LAST_WORD]) == KIND_ADJUST:
-            prepare_adjustment(tables, work.batch, first_record)
-        packed_accounts, field_hash = (
-            pack_account_rows(debit, credit),
-            compute_stored_field_hash(tables, work, first_record),
-        )
-    else:
-        low = high = ZERO
-        adjust_prepared_needs(
-            tables,
-            work,
-            steps,
-            first_record,
-            first_record,
-            leg_count,
-            read_coordinator(steps.steps, step_index),
-            True,
-            work.counts[RULES_VERSION],
-        )
-        set_original_locks(tables, work, steps, first_record, first_record, leg_count, True)
-    add_prepared_usage(tables, work, first_record, first_record, leg_count)
-    position, rules = work.counts[FIRST_POSITION] + np.uint64(first_record), work.counts[RULES_VERSION]
-    transaction_row = open_transaction(
-        tables,
-        steps.steps,
-        step_index,
-        low,
-        high,
-        packed_accounts,
-        field_hash,
-        work.batch[first_record, TIMESTAMP],
-        position,
-        rules,
-    )
-    if field_hash == ZERO and rules >= RULES_3:
-        track_reservations(tables, work, transaction_row, first_record, first_record, leg_count)
 
 
 @outlined

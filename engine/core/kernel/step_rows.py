@@ -8,8 +8,18 @@ import numpy as np
 
 from engine.core.compiler.jit import helper, outlined
 from engine.core.cross_group.step_responses import IN_DOUBT, ON_RECORD, SHORT
-from engine.core.formats.records import AMOUNT, FOLLOWED, ID, LAST_WORD, LEG_SHIFT, OUTCOME_SHIFT, STEP_SHIFT, TIMESTAMP
-from engine.core.kernel.accounts import MASK_32, SHIFT_32
+from engine.core.formats.records import (
+    AMOUNT,
+    FOLLOWED,
+    ID,
+    LAST_WORD,
+    LEG_MASK,
+    LEG_SHIFT,
+    OUTCOME_SHIFT,
+    STEP_SHIFT,
+    TIMESTAMP,
+)
+from engine.core.formats.words import LOW_32_MASK, SHIFT_8, SHIFT_16, SHIFT_32
 from engine.core.kernel.arrays import (
     FIRST_POSITION,
     FIRST_TIMESTAMP,
@@ -30,10 +40,6 @@ from engine.core.kernel.stored_records import (
 from engine.core.kernel.u128 import ALL_ONES, I64, ONE, U8, U64, ZERO
 from engine.core.placement import hash_id
 
-_SHIFT_8: Final = np.uint64(8)
-_SHIFT_16: Final = np.uint64(16)
-_SHIFT_48: Final = np.uint64(48)
-_LEG_MASK: Final = np.uint64(0x1FFF)
 _ON_RECORD: Final = np.uint64(ON_RECORD)
 _SHORT: Final = np.uint64(SHORT)
 _IN_DOUBT: Final = np.uint64(IN_DOUBT)
@@ -110,7 +116,7 @@ def matches_stored_leg(work: WorkArrays, steps: StepArrays, step_index: I64, rec
         if word < 6 or (word > 7 and word != 13):
             differing_bits |= stored_row[word] ^ work.batch[record_index, word]
     differing_bits |= (stored_row[LAST_WORD] ^ work.batch[record_index, LAST_WORD]) & (
-        MASK_32 | (_LEG_MASK << LEG_SHIFT)
+        LOW_32_MASK | (LEG_MASK << LEG_SHIFT)
     )
     return bool(
         differing_bits == ZERO and sides[0] == work.sides[record_index, 0] and sides[1] == work.sides[record_index, 1]
@@ -151,7 +157,7 @@ def store_step_row(
         steps.returned[row_index, 0] = steps.returned[row_index, 1] = ZERO
     batch[row_index, TIMESTAMP] = work.counts[FIRST_TIMESTAMP] + np.uint64(row_index)
     batch[row_index, LAST_WORD] = (
-        (batch[row_index, LAST_WORD] & MASK_32)
+        (batch[row_index, LAST_WORD] & LOW_32_MASK)
         | (outcome << OUTCOME_SHIFT)
         | (np.uint64(leg) << LEG_SHIFT)
         | (step << STEP_SHIFT)
@@ -188,7 +194,7 @@ def write_changed_response(
     The step's journal rows start at `row_index`.
     """
     responses = steps.responses
-    responses[step_index, 0] = np.uint64(state) | (reason << _SHIFT_16) | (np.uint64(leg) << SHIFT_32)
+    responses[step_index, 0] = np.uint64(state) | (reason << SHIFT_16) | (np.uint64(leg) << SHIFT_32)
     responses[step_index, 1] = work.counts[FIRST_POSITION] + np.uint64(row_index)
     responses[step_index, 2] = work.batch[row_index, TIMESTAMP]
     responses[step_index, 3] = steps.steps[step_index, STEP_DIGEST]
@@ -207,7 +213,7 @@ def write_provisional_response(steps: StepArrays, step_index: I64, reason: U64, 
     for word in range(6):
         responses[step_index, word] = ZERO
     flag = _IN_DOUBT if in_doubt else _SHORT
-    responses[step_index, 0] = (flag << _SHIFT_8) | (reason << _SHIFT_16) | (np.uint64(leg) << SHIFT_32)
+    responses[step_index, 0] = (flag << SHIFT_8) | (reason << SHIFT_16) | (np.uint64(leg) << SHIFT_32)
     responses[step_index, 1] = ALL_ONES
     steps.changed[step_index] = False
 
@@ -221,7 +227,7 @@ def write_ignored_response(work: WorkArrays, steps: StepArrays, step_index: I64,
     responses = steps.responses
     for word in range(6):
         responses[step_index, word] = ZERO
-    responses[step_index, 0] = _ON_RECORD << _SHIFT_8
+    responses[step_index, 0] = _ON_RECORD << SHIFT_8
     responses[step_index, 1] = read_stored_position(work, existing_index) if existing_index >= 0 else ALL_ONES
     steps.changed[step_index] = False
 

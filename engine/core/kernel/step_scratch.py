@@ -3,26 +3,19 @@
 import numpy as np
 
 from engine.core.compiler.jit import helper, outlined
-from engine.core.formats.records import AMOUNT, LAST_WORD
-from engine.core.kernel.accounts import (
-    ACCEPTED,
-    CREDITS_RESERVED,
-    DEBITS_RESERVED,
-    increase_counter,
-    post_amount,
-    refund_velocity_usage,
-)
+from engine.core.formats.records import AMOUNT, CREDITS_RESERVED, DEBITS_RESERVED, LAST_WORD
+from engine.core.kernel.accounts import ACCEPTED, increase_counter, post_amount, refund_velocity_usage
 from engine.core.kernel.accounts import add_velocity_usage as count_payment
 from engine.core.kernel.arrays import (
     GROUP,
+    IN_DOUBT_RULES,
     INCONSISTENT,
+    PEAK_NEED_RULES,
     RECORD_TIME,
-    RULES_2,
-    RULES_3,
-    RULES_14,
-    RULES_17,
     RULES_VERSION,
     UNDO_COUNT,
+    VARIABLE_LEG_RULES,
+    WITHDRAWAL_RULES,
     LedgerTables,
     StepArrays,
     WorkArrays,
@@ -108,8 +101,11 @@ def check_legs(
     An ABORT step carries no bounds, so from its first bounded leg on only the checks without an amount are made.
     """
     first_record, leg_count = read_first_record(steps.steps, step_index), read_record_count(steps.steps, step_index)
-    coordinator, can_be_original = read_coordinator(steps.steps, step_index), work.counts[RULES_VERSION] >= RULES_2
-    uses_peak_need = work.counts[RULES_VERSION] >= RULES_3
+    coordinator, can_be_original = (
+        read_coordinator(steps.steps, step_index),
+        work.counts[RULES_VERSION] >= IN_DOUBT_RULES,
+    )
+    uses_peak_need = work.counts[RULES_VERSION] >= PEAK_NEED_RULES
     work.counts[UNDO_COUNT] = ZERO
     refusal, failed_leg, listed_end = ACCEPTED, np.int64(0), first_record
     step, unpaid_low, unpaid_high = read_step_kind(steps.steps, step_index), ZERO, ZERO
@@ -165,7 +161,7 @@ def check_legs(
         listed_end -= 1
         remove_from_id_table(work, work.hashes[listed_end], listed_end)
     roll_back(tables, work)
-    if work.counts[RULES_VERSION] >= RULES_17 and _doubts_plan(
+    if work.counts[RULES_VERSION] >= WITHDRAWAL_RULES and _doubts_plan(
         step, read_step_attempt(steps.steps, step_index), refusal
     ):
         refusal = OUTCOME_CHAIN_ABORTED | IN_DOUBT_BIT
@@ -236,7 +232,9 @@ def _check_expected_return(
         return OUTCOME_CHAIN_ABORTED if is_less(returned_low, returned_high, expected_low, expected_high) else ACCEPTED
     if returned_low | returned_high == ZERO:
         return ACCEPTED
-    if work.counts[RULES_VERSION] >= RULES_14 and not can_use_return(tables, work, steps, record_index, record_index):
+    if work.counts[RULES_VERSION] >= VARIABLE_LEG_RULES and not can_use_return(
+        tables, work, steps, record_index, record_index
+    ):
         return ACCEPTED
     if is_reservation_in_use(tables, work, record_index):
         return OUTCOME_AMOUNT_EXCEEDS_RESERVATION | IN_DOUBT_BIT

@@ -20,35 +20,35 @@ from engine.core.formats.records import (
     AMOUNT,
     DEBIT,
     EFFECTIVE_AT,
+    FLAGS_WORD,
     FOLLOWED,
     ID,
     LAST_WORD,
     LEDGER,
+    OPEN,
     REFERENCE,
     TIMESTAMP,
     Kind,
 )
-from engine.core.kernel.accounts import ACCEPTED, BUCKET, FLAGS_WORD, MASK_32, SHIFT_32
+from engine.core.formats.words import LOW_32_MASK, SHIFT_32
+from engine.core.kernel.accounts import ACCEPTED, BUCKET
 from engine.core.kernel.adjustments import (
     end_prepared_adjustment,
     is_being_adjusted,
     is_decided_difference,
-    prepare_adjustment,
 )
 from engine.core.kernel.arrays import (
     ACCOUNT_COUNT,
-    FIRST_POSITION,
+    BUCKET_RULES,
     GROUP,
-    RULES_2,
-    RULES_3,
-    RULES_5,
-    RULES_9,
-    RULES_12,
-    RULES_14,
-    RULES_17,
+    IN_DOUBT_RULES,
+    MARK_RULES,
+    MEASURED_STEP_RULES,
     RULES_VERSION,
     STEPS_TYPE,
     TABLES_TYPE,
+    VARIABLE_LEG_RULES,
+    WITHDRAWAL_RULES,
     WORK_TYPE,
     LedgerTables,
     StepArrays,
@@ -92,14 +92,11 @@ from engine.core.kernel.open_transactions import (
     PREPARED_AMOUNT,
     PREPARED_AT,
     close_transaction,
-    compute_stored_field_hash,
     find_transaction,
     has_prepared_peak_need,
     has_same_digest,
     has_transaction_id,
     hash_leg_fields,
-    open_transaction,
-    pack_account_rows,
     read_coordinator,
     read_first_record,
     read_leg_count,
@@ -109,19 +106,18 @@ from engine.core.kernel.open_transactions import (
     read_step_kind,
     read_step_leg,
     read_step_reason,
-    track_reservations,
 )
 from engine.core.kernel.prepare import adjust_prepared_leg, adjust_prepared_needs, can_use_return, refund_unused_amount
-from engine.core.kernel.reservations import OPEN, REMAINING, apply_remote_settlement, is_coordinated_here, mark_ended
+from engine.core.kernel.reservations import REMAINING, apply_remote_settlement, is_coordinated_here, mark_ended
 from engine.core.kernel.resolved_legs import is_resolved, read_original_coordinator, set_original_locks
 from engine.core.kernel.step_effects import (
-    add_prepared_usage,
     create_leg_transit,
     execute_leg,
     find_leg_accounts,
     find_local_sides,
     find_remote_sides,
     is_transit_missing,
+    prepare_transaction,
     remove_new_transits,
     settle_prepared_usage,
 )
@@ -178,7 +174,9 @@ def is_valid_decision(
     first_record, leg_count = read_first_record(steps.steps, step_index), read_record_count(steps.steps, step_index)
     if np.int64(read_leg_count(steps.steps, step_index)) < leg_count:
         return False
-    needs_requested_amount = read_leg_count(steps.steps, step_index) > 1 and work.counts[RULES_VERSION] >= RULES_2
+    needs_requested_amount = (
+        read_leg_count(steps.steps, step_index) > 1 and work.counts[RULES_VERSION] >= IN_DOUBT_RULES
+    )
     is_exact = False
     for record_index in range(first_record, first_record + leg_count):
         if not _is_prepared_leg(tables, work, steps, step_index, record_index, transaction_row):
@@ -212,7 +210,7 @@ def is_valid_decision(
                 has_prepared_peak_need(tables, transaction_row)
                 and read_leg_count(steps.steps, step_index) > 1
                 and (
-                    read_prepare_version(tables, transaction_row) < RULES_14
+                    read_prepare_version(tables, transaction_row) < VARIABLE_LEG_RULES
                     or can_use_return(tables, work, steps, record_index, record_index)
                 )
             ):
@@ -374,7 +372,7 @@ def choose_first_refusal(
     from `row_index` on.
     """
     first_record, leg_count = read_first_record(steps.steps, step_index), read_record_count(steps.steps, step_index)
-    if work.counts[RULES_VERSION] < RULES_2 or _RANKS[reason] == 0:
+    if work.counts[RULES_VERSION] < IN_DOUBT_RULES or _RANKS[reason] == 0:
         return reason, failed_leg
     account_count = np.int64(tables.counters[ACCOUNT_COUNT])
     for record_index in range(first_record, first_record + leg_count):
@@ -435,7 +433,7 @@ def apply_remote_expiry(
     returned_low, returned_high = steps.returned[record_index, 0], steps.returned[record_index, 1]
     for word in range(2, 6):
         work.batch[record_index, word] = tables.reservations[reservation_row, word]
-    work.batch[record_index, LEDGER] = tables.reservations[reservation_row, LEDGER] & MASK_32
+    work.batch[record_index, LEDGER] = tables.reservations[reservation_row, LEDGER] & LOW_32_MASK
     apply_remote_settlement(
         tables, reservation_row, ZERO, ZERO, returned_low, returned_high, np.uint64(_EXPIRED), False
     )
@@ -579,7 +577,7 @@ def _has_outdated_route(tables: LedgerTables, work: WorkArrays, record_index: I6
         work.debit_rows[record_index],
         work.credit_rows[record_index],
     )
-    if work.counts[RULES_VERSION] < (RULES_12 if extract_flag_bits(last_word) & BALANCING != ZERO else RULES_9):
+    if work.counts[RULES_VERSION] < (MARK_RULES if extract_flag_bits(last_word) & BALANCING != ZERO else BUCKET_RULES):
         return False
     has_bucket = (debit >= 0 and tables.accounts[debit, FLAGS_WORD] & BUCKET != ZERO) or (
         credit >= 0 and tables.accounts[credit, FLAGS_WORD] & BUCKET != ZERO
@@ -668,63 +666,8 @@ def _accept_transaction(
                 tables, work, steps, first_record + leg, row_index + leg, step_index, work.batch[row_index, TIMESTAMP]
             )
     else:
-        _prepare_transaction(tables, work, steps, step_index, first_record, row_index, leg_count)
+        prepare_transaction(tables, work, steps, step_index, first_record, row_index, leg_count)
     return row_index + leg_count
-
-
-@helper
-def _prepare_transaction(
-    tables: LedgerTables,
-    work: WorkArrays,
-    steps: StepArrays,
-    step_index: I64,
-    first_record: I64,
-    row_index: I64,
-    leg_count: I64,
-) -> None:
-    """Reserve the funds for a cross-group transaction that this participant accepted, and add it to the open
-    transactions.
-    """
-    low = high = packed_accounts = field_hash = ZERO
-    if leg_count == 1:
-        low, high = work.batch[row_index, AMOUNT], work.batch[row_index, AMOUNT + 1]
-        debit, credit = work.debit_rows[first_record], work.credit_rows[first_record]
-        adjust_prepared_leg(tables, extract_kind(work.batch[row_index, LAST_WORD]), debit, credit, low, high, True)
-        if extract_kind(work.batch[row_index, LAST_WORD]) == KIND_ADJUST:
-            prepare_adjustment(tables, work.batch, row_index)
-        packed_accounts, field_hash = (
-            pack_account_rows(debit, credit),
-            compute_stored_field_hash(tables, work, row_index),
-        )
-    else:
-        adjust_prepared_needs(
-            tables,
-            work,
-            steps,
-            first_record,
-            row_index,
-            leg_count,
-            read_coordinator(steps.steps, step_index),
-            True,
-            work.counts[RULES_VERSION],
-        )
-        set_original_locks(tables, work, steps, first_record, row_index, leg_count, True)
-    add_prepared_usage(tables, work, first_record, row_index, leg_count)
-    position, rules = work.counts[FIRST_POSITION] + np.uint64(row_index), work.counts[RULES_VERSION]
-    transaction_row = open_transaction(
-        tables,
-        steps.steps,
-        step_index,
-        low,
-        high,
-        packed_accounts,
-        field_hash,
-        work.batch[row_index, TIMESTAMP],
-        position,
-        rules,
-    )
-    if field_hash == ZERO and rules >= RULES_3:
-        track_reservations(tables, work, transaction_row, first_record, row_index, leg_count)
 
 
 @helper
@@ -819,7 +762,7 @@ def _apply_abort(tables: LedgerTables, work: WorkArrays, steps: StepArrays, step
     existing_index = find_stored_by_id(work, read_first_record(steps.steps, step_index))
     failed_leg = read_step_leg(steps.steps, step_index)
     is_coordinator = _fits_group_role(tables, steps, step_index, STEP_ABORT)
-    if existing_index >= 0 or (not is_coordinator and work.counts[RULES_VERSION] < RULES_2):
+    if existing_index >= 0 or (not is_coordinator and work.counts[RULES_VERSION] < IN_DOUBT_RULES):
         write_ignored_response(work, steps, step_index, existing_index)
         return row_index
     first_record, leg_count = read_first_record(steps.steps, step_index), read_record_count(steps.steps, step_index)
@@ -839,7 +782,7 @@ def _withdraws(work: WorkArrays, steps: StepArrays, step_index: I64) -> bool:
 
     The chain's ids stay taken until the end of the log record. Storage then hides its rows from its next attempt.
     """
-    return bool(read_step_attempt(steps.steps, step_index) != ZERO and work.counts[RULES_VERSION] >= RULES_17)
+    return bool(read_step_attempt(steps.steps, step_index) != ZERO and work.counts[RULES_VERSION] >= WITHDRAWAL_RULES)
 
 
 @outlined
@@ -989,7 +932,7 @@ def _free_single_leg(tables: LedgerTables, work: WorkArrays, first_record: I64, 
         tables.transactions[transaction_row, ACCOUNTS],
         extract_kind(work.batch[first_record, LAST_WORD]),
     )
-    debit, credit = np.int64(packed_accounts & MASK_32), np.int64(packed_accounts >> SHIFT_32)
+    debit, credit = np.int64(packed_accounts & LOW_32_MASK), np.int64(packed_accounts >> SHIFT_32)
     work.debit_rows[first_record], work.credit_rows[first_record] = debit, credit
     adjust_prepared_leg(
         tables,
@@ -1022,7 +965,7 @@ def scan_steps(tables: LedgerTables, work: WorkArrays, steps: StepArrays) -> tup
         is_measured = (
             step == STEP_RESERVE
             and read_step_reason(steps.steps, step_index) != ZERO
-            and work.counts[RULES_VERSION] >= RULES_5
+            and work.counts[RULES_VERSION] >= MEASURED_STEP_RULES
         )
         for record_index in range(first_record, first_record + leg_count):
             if is_resolved(steps, record_index):
@@ -1094,7 +1037,7 @@ def _look_up_step(tables: LedgerTables, work: WorkArrays, steps: StepArrays, ste
         )
         if transaction_row >= 0 and tables.transactions[transaction_row, ACCOUNTS] != ALL_ONES:
             packed_accounts = tables.transactions[transaction_row, ACCOUNTS]
-            for account_row in (np.int64(packed_accounts & MASK_32), np.int64(packed_accounts >> SHIFT_32)):
+            for account_row in (np.int64(packed_accounts & LOW_32_MASK), np.int64(packed_accounts >> SHIFT_32)):
                 prefetch_row(tables.accounts, account_row)
                 prefetch(tables.in_doubt, account_row, 0)
 

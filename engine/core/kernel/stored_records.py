@@ -20,6 +20,7 @@ from engine.core.formats.records import (
     KIND_SHIFT,
     LAST_WORD,
     LEDGER,
+    LEG_MASK,
     LEG_SHIFT,
     LIMIT_EXEMPT_BIT,
     OUTCOME_SHIFT,
@@ -27,7 +28,7 @@ from engine.core.formats.records import (
     TIMESTAMP,
     Kind,
 )
-from engine.core.kernel.accounts import MASK_16, MASK_32, SHIFT_32
+from engine.core.formats.words import BYTE_MASK, LOW_16_MASK, LOW_32_MASK, SHIFT_16, SHIFT_32
 from engine.core.kernel.arrays import FIRST_POSITION, FIRST_TIMESTAMP, HAS_AMOUNT_DIFFERENCES, LedgerTables, WorkArrays
 from engine.core.kernel.constants import (
     FLAG_LINKED,
@@ -53,12 +54,6 @@ from engine.core.kernel.constants import (
 )
 from engine.core.kernel.u128 import ALL_ONES, I64, ONE, U8, U64, ZERO
 
-_MASK_8: Final = np.uint64(0xFF)
-_SHIFT_16: Final = np.uint64(16)
-_SHIFT_24: Final = np.uint64(24)
-_SHIFT_48: Final = np.uint64(48)
-_LEG_MASK: Final = np.uint64(0x1FFF)
-_U32_ONE: Final = np.uint32(1)
 POST: Final = np.uint64(Kind.POST)
 RESERVE: Final = np.uint64(Kind.RESERVE)
 COMMIT: Final = np.uint64(Kind.COMMIT)
@@ -70,13 +65,13 @@ UPDATE_ACCOUNT: Final = np.uint64(Kind.UPDATE_ACCOUNT)
 @helper
 def extract_kind(last_word: U64) -> U64:
     """Extract a record's operation type (`Kind`) from the final 64-bit word of its 128-byte row."""
-    return (last_word >> KIND_SHIFT) & _MASK_8
+    return (last_word >> KIND_SHIFT) & BYTE_MASK
 
 
 @helper
 def extract_flag_bits(last_word: U64) -> U64:
     """Extract a record's flags from the final 64-bit word of its 128-byte row."""
-    return (last_word >> FLAGS_SHIFT) & _MASK_8
+    return (last_word >> FLAGS_SHIFT) & BYTE_MASK
 
 
 @helper
@@ -98,13 +93,13 @@ def is_payment(last_word: U64) -> bool:
 @helper
 def extract_outcome(last_word: U64) -> U64:
     """Extract a stored record's outcome code from the final 64-bit word of its 128-byte row."""
-    return (last_word >> OUTCOME_SHIFT) & MASK_16
+    return (last_word >> OUTCOME_SHIFT) & LOW_16_MASK
 
 
 @helper
 def extract_leg(last_word: U64) -> U64:
     """Extract a stored transfer's index within its linked chain from the final 64-bit word of its 128-byte row."""
-    return (last_word >> LEG_SHIFT) & _LEG_MASK
+    return (last_word >> LEG_SHIFT) & LEG_MASK
 
 
 @helper
@@ -209,7 +204,7 @@ def write_replayed_result(work: WorkArrays, record_index: I64, stored_index: I64
         if stored_index < preloaded_count
         else work.batch[stored_index - preloaded_count, TIMESTAMP]
     )
-    outcome = extract_outcome(read_stored_last_word(work, stored_index)) | (RESULT_FLAG_REPLAYED << _SHIFT_16)
+    outcome = extract_outcome(read_stored_last_word(work, stored_index)) | (RESULT_FLAG_REPLAYED << SHIFT_16)
     write_result(work, record_index, read_stored_position(work, stored_index), timestamp_ns, outcome, group)
 
 
@@ -222,7 +217,7 @@ def write_unstored_result(work: WorkArrays, record_index: I64, outcome: U64, gro
 @helper
 def write_redirect_result(work: WorkArrays, record_index: I64, coordinator: I64) -> None:
     """Write a DECIDED_ELSEWHERE result, which redirects the record to the coordinator and stores nothing."""
-    write_result(work, record_index, ALL_ONES, ZERO, RESULT_FLAG_DECIDED_ELSEWHERE << _SHIFT_16, np.uint64(coordinator))
+    write_result(work, record_index, ALL_ONES, ZERO, RESULT_FLAG_DECIDED_ELSEWHERE << SHIFT_16, np.uint64(coordinator))
 
 
 @helper
@@ -252,7 +247,7 @@ def write_provisional_result(
         record_index,
         np.uint64(leg),
         reason,
-        (RESULT_FLAG_IN_DOUBT if in_doubt else RESULT_FLAG_SHORT) << _SHIFT_16,
+        (RESULT_FLAG_IN_DOUBT if in_doubt else RESULT_FLAG_SHORT) << SHIFT_16,
         group,
     )
 
@@ -279,7 +274,7 @@ def store_row(
     timestamp_ns = work.counts[FIRST_TIMESTAMP] + np.uint64(row_index)
     batch[row_index, TIMESTAMP] = timestamp_ns
     batch[row_index, LAST_WORD] = (
-        (batch[row_index, LAST_WORD] & MASK_32) | (outcome << OUTCOME_SHIFT) | (leg << LEG_SHIFT)
+        (batch[row_index, LAST_WORD] & LOW_32_MASK) | (outcome << OUTCOME_SHIFT) | (leg << LEG_SHIFT)
     )
     write_result(work, record_index, work.counts[FIRST_POSITION] + np.uint64(row_index), timestamp_ns, outcome, group)
 
@@ -301,7 +296,7 @@ def rewrite_as_refused(work: WorkArrays, record_index: I64, row_index: I64, outc
         work.requested[row_index, 0],
         work.requested[row_index, 1],
     )
-    work.batch[row_index, LAST_WORD] = (work.batch[row_index, LAST_WORD] & ~(MASK_16 << OUTCOME_SHIFT)) | (
+    work.batch[row_index, LAST_WORD] = (work.batch[row_index, LAST_WORD] & ~(LOW_16_MASK << OUTCOME_SHIFT)) | (
         outcome << OUTCOME_SHIFT
     )
     work.results[record_index, 2] = outcome | (group << SHIFT_32)
@@ -327,7 +322,7 @@ def find_id_conflict(work: WorkArrays, record_index: I64, stored_index: I64) -> 
     requested_low, requested_high = read_stored_requested(work, stored_index)
     if extract_kind(last_word) != extract_kind(stored_last_word):
         return OUTCOME_ID_REUSED_WITH_DIFFERENT_KIND
-    if ledger_timeout & MASK_32 != ZERO:
+    if ledger_timeout & LOW_32_MASK != ZERO:
         return OUTCOME_ID_REUSED_WITH_DIFFERENT_LEDGER
     if record[DEBIT] != stored_record[DEBIT] or record[DEBIT + 1] != stored_record[DEBIT + 1]:
         return OUTCOME_ID_REUSED_WITH_DIFFERENT_DEBIT_ACCOUNT
@@ -346,7 +341,7 @@ def find_id_conflict(work: WorkArrays, record_index: I64, stored_index: I64) -> 
             if extract_kind(last_word) == UPDATE_ACCOUNT
             else OUTCOME_ID_REUSED_WITH_DIFFERENT_TIMEOUT
         )
-    if (last_word ^ stored_last_word) & MASK_16 != ZERO:
+    if (last_word ^ stored_last_word) & LOW_16_MASK != ZERO:
         return OUTCOME_ID_REUSED_WITH_DIFFERENT_CODE
     if record[REFERENCE] != stored_record[REFERENCE] or record[REFERENCE + 1] != stored_record[REFERENCE + 1]:
         return OUTCOME_ID_REUSED_WITH_DIFFERENT_REFERENCE

@@ -11,7 +11,7 @@ import numpy.typing as npt
 
 from engine.core.compiler.jit import entry, helper, outlined
 from engine.core.compiler.prefetch import prefetch
-from engine.core.formats.records import ID, AccountFlag, Words
+from engine.core.formats.records import FLAGS_WORD, ID, OPEN, AccountFlag, Words
 from engine.core.kernel.arrays import (
     ACCOUNT_NOT_FOUND,
     ACCOUNT_REMOTE,
@@ -45,8 +45,6 @@ _ROW_MASK: Final = np.uint64(0xFFFFFFFF)
 _FINGERPRINT_MASK: Final = np.uint64(0xFFFFFFFF00000000)
 _LOOKUP_BLOCK_IDS: Final = 32
 """The number of ids that are looked up together, so that their cache misses overlap."""
-_OPEN_WORD: Final = 15
-_FLAGS_WORD: Final = 14
 _BUCKET: Final = np.uint64(AccountFlag.BUCKET << 16)
 
 
@@ -179,7 +177,7 @@ def find_account(tables: LedgerTables, low: U64, high: U64) -> I64:
 @outlined
 def _find_bucket(tables: LedgerTables, id_hash: U64, low: U64, high: U64) -> I64:
     row = find_hashed(tables.account_slots, tables.accounts, id_hash, low, high)
-    return row if row >= 0 and tables.accounts[row, _FLAGS_WORD] & _BUCKET != ZERO else ACCOUNT_REMOTE
+    return row if row >= 0 and tables.accounts[row, FLAGS_WORD] & _BUCKET != ZERO else ACCOUNT_REMOTE
 
 
 @helper
@@ -230,7 +228,7 @@ def index_reservations(slots: U64Array, rows: Words, row_count: I64, seed: U64) 
     hash table.
     """
     for row in range(row_count):
-        if rows[row, _OPEN_WORD] != ZERO:
+        if rows[row, OPEN] != ZERO:
             insert_entry(slots, hash_id(rows[row, ID], rows[row, ID + 1], seed), np.int64(row))
 
 

@@ -8,7 +8,9 @@ from typing import Final
 import numpy as np
 
 from engine.core.compiler.jit import helper, outlined
-from engine.core.kernel.accounts import BUCKET, FLAGS_WORD, OVERDRAFT, SHIFT_32, find_velocity_row, has_velocity_rows
+from engine.core.formats.records import FLAGS_WORD, OVERDRAFT
+from engine.core.formats.words import SHIFT_32
+from engine.core.kernel.accounts import BUCKET, find_velocity_row, has_velocity_rows
 from engine.core.kernel.arrays import UNDO_COUNT, LedgerTables, WorkArrays
 from engine.core.kernel.reservations import REMAINING, mark_reservation_dirty, relist_reservation, unlist_reservation
 from engine.core.kernel.u128 import I64, ONE, U64, ZERO

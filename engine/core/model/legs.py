@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from engine.core.cross_group.plan import LegGroups
 from engine.core.cross_group.required_funds import LegAmounts, required_reservations
 from engine.core.cross_group.states import State, TransactionState
-from engine.core.formats.log_record import RULES_2, RULES_5, RULES_9, RULES_12
+from engine.core.formats.log_record import BUCKET_RULES, IN_DOUBT_RULES, MARK_RULES, MEASURED_STEP_RULES
 from engine.core.formats.record_objects import Event
 from engine.core.formats.records import AMOUNT_ALL, DEPENDENT_KINDS, AccountFlag, Flag, Kind, to_signed
 from engine.core.model.rules import (
@@ -232,9 +232,13 @@ class LegRules(LedgerRules):
         debit or the credit side.
         """
         accounts, by_credit = self.find_leg_accounts(leg.event, leg.side), reason is Outcome.CREDIT_LIMIT_EXCEEDED
-        if self.rules < RULES_5 or accounts is None or not (bucket := self.accounts[accounts[by_credit]]).is_head:
+        if (
+            self.rules < MEASURED_STEP_RULES
+            or accounts is None
+            or not (bucket := self.accounts[accounts[by_credit]]).is_head
+        ):
             return None
-        if self.rules >= RULES_9 and leg.event.kind == Kind.REVERSE:
+        if self.rules >= BUCKET_RULES and leg.event.kind == Kind.REVERSE:
             return None  # `_check_buckets_can_prepare` has checked it.
         available = self.available_to_credit(bucket) if by_credit else self.available_to_debit(bucket)
         return Underfunded(reason) if max(0, available) < leg.amount + leg.returned else None
@@ -244,7 +248,10 @@ class LegRules(LedgerRules):
 
         A bucket need not cover more than a marked account has.
         """
-        if self.rules < (RULES_9 if local_event.kind == Kind.REVERSE else RULES_12) or local_event.flags & Flag.FORCE:
+        if (
+            self.rules < (BUCKET_RULES if local_event.kind == Kind.REVERSE else MARK_RULES)
+            or local_event.flags & Flag.FORCE
+        ):
             return None
         amount = self._amount_to_prepare_max(local_event)
         for side, account_id in enumerate(self._order_accounts(local_event)):
@@ -266,7 +273,7 @@ class LegRules(LedgerRules):
         ran here. Before format version 12, a balancing transfer was exempt too.
         """
         event = leg.event
-        if self.rules < (RULES_12 if event.flags & _BALANCING else RULES_9):
+        if self.rules < (MARK_RULES if event.flags & _BALANCING else BUCKET_RULES):
             return False
         accounts = (self.accounts.get(account_id) for account_id in self.find_leg_accounts(event, leg.side) or ())
         has_bucket = any(account is not None and account.is_head for account in accounts)
@@ -280,10 +287,10 @@ class LegRules(LedgerRules):
         if self.is_full_reversal(event):
             return AmountRole.FINDS if is_coordinator else AmountRole.SECURES
         by_credit = event.kind <= Kind.RESERVE and event.flags & _BALANCING == Flag.BALANCING_CREDIT
-        if not by_credit or self.rules < RULES_2 or side.debit == side.credit:
+        if not by_credit or self.rules < IN_DOUBT_RULES or side.debit == side.credit:
             return AmountRole.GIVEN
         if side.credit == self.group:
-            return AmountRole.FINDS if is_coordinator or self.rules < RULES_5 else AmountRole.GIVEN
+            return AmountRole.FINDS if is_coordinator or self.rules < MEASURED_STEP_RULES else AmountRole.GIVEN
         return AmountRole.SECURES if side.debit == self.group and not is_coordinator else AmountRole.GIVEN
 
     def _compute_preparable_amount(self, local_event: Event) -> int:
@@ -350,7 +357,7 @@ class LegRules(LedgerRules):
         if local_event.kind != Kind.REVERSE:
             return local_event.amount
         original_amount = self.history[local_event.followed].moved
-        return min(original_amount, local_event.amount) if self.rules >= RULES_9 else original_amount
+        return min(original_amount, local_event.amount) if self.rules >= BUCKET_RULES else original_amount
 
     def _choose_remote_refusal(self, leg: StepLeg) -> Outcome:
         """Return the refusal reason for a cross-group transfer whose amount exceeds what the other group could
@@ -377,7 +384,7 @@ class LegRules(LedgerRules):
         if event.ledger not in self.ledgers:
             return Outcome.LEDGER_UNKNOWN
         is_original_missing = event.kind in DEPENDENT_KINDS and self._is_original_missing(event)
-        if is_original_missing and (is_coordinator or self.rules < RULES_2):
+        if is_original_missing and (is_coordinator or self.rules < IN_DOUBT_RULES):
             return Outcome.FOLLOWED_MISSING
         is_local = [group == self.group for group in side]
         refusal = self._check_account_placement(
@@ -430,7 +437,7 @@ class LegRules(LedgerRules):
         )
         if is_payment(leg.event):
             self.add_velocity_usage(accounts, leg.amount)
-        if self.rules >= RULES_2:
+        if self.rules >= IN_DOUBT_RULES:
             tentative_record = StoredRecord(leg.event, Outcome.POSTED, 0, self.time, RecordedChain(), leg.amount)
             tentative_record.placement = self.build_placement(leg, transaction_id, coordinator)
             self.history[leg.event.id] = tentative_record

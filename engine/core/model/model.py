@@ -13,7 +13,7 @@ from engine.core.batch_io import NO_POSITION
 from engine.core.bounds import EXPIRIES_PER_RECORD_MAX
 from engine.core.business_days import DayEnds
 from engine.core.cross_group.bounded_legs import is_variable
-from engine.core.formats.log_record import RULES_2, RULES_9, RULES_11
+from engine.core.formats.log_record import BUCKET_RULES, IN_DOUBT_RULES, TENTATIVE_RULES
 from engine.core.formats.record_objects import Event, pack, unpack
 from engine.core.formats.records import DEPENDENT_KINDS, AccountFlag, Flag, Kind
 from engine.core.id_claims import CLAIM_BYTES, FIELD_CONFLICTS
@@ -132,9 +132,9 @@ class Model(LedgerRules):
             self._waiting_events = waiting_by_range.get(
                 next((ordered_range for ordered_range in in_order if len(results) in ordered_range), None), []
             )
-            self._is_tentative = self.rules >= RULES_11 and any(len(results) in rows for rows in tentative)
+            self._is_tentative = self.rules >= TENTATIVE_RULES and any(len(results) in rows for rows in tentative)
             results += self._store_as_failed(events) if chain_index in refused_chains else self._apply_chain(events)
-            is_underfunded = results[-1].flags & ResultFlag.SHORT and self.rules >= RULES_9
+            is_underfunded = results[-1].flags & ResultFlag.SHORT and self.rules >= BUCKET_RULES
             if results[-1].flags & ResultFlag.IN_DOUBT or is_underfunded:
                 self._waiting_events += events
         return self._finish_batch(results)
@@ -214,7 +214,7 @@ class Model(LedgerRules):
 
     def _finish_batch(self, results: list[ModelResult]) -> ModelBatchResult:
         """Advance the time and the journal position past the current log record, and return its result."""
-        if not self._rows and self.rules >= RULES_2:
+        if not self._rows and self.rules >= IN_DOUBT_RULES:
             self.last_timestamp = self.time
         if self._rows:
             self.last_timestamp = self.time + len(self._rows) - 1

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
 from engine.core.business_days import CalendarState, DayEnds, find_day_start, find_month_end, find_period_ends
-from engine.core.formats.log_record import FORMAT_VERSION, RULES_2, RULES_12
+from engine.core.formats.log_record import FORMAT_VERSION, IN_DOUBT_RULES, MARK_RULES
 from engine.core.formats.record_objects import Event
 from engine.core.formats.records import (
     AMOUNT_ALL,
@@ -225,7 +225,7 @@ class LedgerRules:
         ):
             return Outcome.ACCOUNT_ID_RESERVED
         foreign_sides = [side for side in sides if self.is_remote(side[0])]
-        if foreign_sides and (event.kind not in DEPENDENT_KINDS or self.rules < RULES_2):
+        if foreign_sides and (event.kind not in DEPENDENT_KINDS or self.rules < IN_DOUBT_RULES):
             return Outcome.ACCOUNT_IN_ANOTHER_GROUP
         refusal = self._check_accounts_exist([side for side in sides if side not in foreign_sides], event.ledger)
         if refusal is not None or not foreign_sides or is_original_missing:
@@ -270,7 +270,7 @@ class LedgerRules:
 
     def is_full_reversal(self, event: Event) -> bool:
         """Return whether a transfer is a REVERSE of the whole remaining amount of its original."""
-        return event.kind == Kind.REVERSE and event.amount == AMOUNT_ALL and self.rules >= RULES_2
+        return event.kind == Kind.REVERSE and event.amount == AMOUNT_ALL and self.rules >= IN_DOUBT_RULES
 
     def _explain_mismatch(self, event: Event, original: StoredRecord) -> Outcome | None:
         """Check that a commit, release or reversal matches its original transfer's kind, ledger and accounts.
@@ -280,7 +280,7 @@ class LedgerRules:
         book that side of the transfer.
         """
         refusal = self._check_matches_original(event, original)
-        if refusal is None or self.rules < RULES_2:
+        if refusal is None or self.rules < IN_DOUBT_RULES:
             return refusal
         original_event = original.event
         sides = ((event.debit, *_DEBIT_REFUSALS), (event.credit, *_CREDIT_REFUSALS))
@@ -355,7 +355,7 @@ class LedgerRules:
         if (refusal := self._check_balancing_sides(event)) is not None:
             return refusal
         debit, credit, amount = self.accounts[event.debit], self.accounts[event.credit], self.amount_to_move(event)
-        if amount == 0 and self.rules >= RULES_2:
+        if amount == 0 and self.rules >= IN_DOUBT_RULES:
             return None
         is_reversal = event.kind == Kind.REVERSE
         if self._overflows(debit, (debit.credits if is_reversal else debit.debits).used + amount):
@@ -430,7 +430,9 @@ class LedgerRules:
 
         Transit accounts wrap around instead.
         """
-        return used_amount >= BALANCE_BOUND and not (account.flags & AccountFlag.TRANSIT and self.rules >= RULES_2)
+        return used_amount >= BALANCE_BOUND and not (
+            account.flags & AccountFlag.TRANSIT and self.rules >= IN_DOUBT_RULES
+        )
 
     def _build_overflow_refusal(self, account_id: bytes, side: str, amount: int, reason: Outcome) -> Outcome | InDoubt:
         """Return the refusal for a transfer that would overflow an account's counters.
@@ -447,7 +449,7 @@ class LedgerRules:
         The amounts are zero for a bucket without a mark, because the other buckets matter too. They are also
         zero under format version 1, which had no in-doubt results.
         """
-        if self.rules < RULES_2 or (self.accounts[account_id].partner and account_id not in self.marks):
+        if self.rules < IN_DOUBT_RULES or (self.accounts[account_id].partner and account_id not in self.marks):
             return UndecidedAmounts()
         prepared_amounts, overdue = self.in_doubt.get(account_id, UndecidedAmounts()), self._sum_overdue(account_id)
         return UndecidedAmounts(prepared_amounts.debits + overdue.debits, prepared_amounts.credits + overdue.credits)
@@ -513,7 +515,7 @@ class LedgerRules:
             original = self.history[event.followed]
             return original.moved - original.reversed
         sides = self._list_balancing_sides(event)
-        if self.rules < RULES_2:
+        if self.rules < IN_DOUBT_RULES:
             return min([event.amount, *(side.available for side in sides)])
         return min([event.amount, *(min(side.available, BALANCE_BOUND - 1 - side.used) for side in sides)])
 
@@ -532,7 +534,7 @@ class LedgerRules:
     def _describe_balancing_side(self, account_id: bytes, side: int) -> BalancingSide:
         account = self.accounts[account_id]
         available, is_complete = max(0, self.local_available(account, side)), not account.is_head
-        if account.is_head and self.rules >= RULES_12:
+        if account.is_head and self.rules >= MARK_RULES:
             if not account.flags & SIDE_LIMIT_FLAGS[side]:
                 available = 0  # The other buckets may be negative.
             if (whole_amount := self.whole_available(account_id, side)) is not None:
@@ -822,7 +824,7 @@ class LedgerRules:
             return Outcome.ACCOUNT_VERSION_DIFFERS
         if account.flags & AccountFlag.CLOSED:
             return Outcome.ACCOUNT_CLOSED
-        if account.is_head and self.rules >= RULES_12:
+        if account.is_head and self.rules >= MARK_RULES:
             return self._check_split_update(event, account)
         if event.flags & AccountFlag.CLOSED and not self._is_empty(account):
             return Outcome.ACCOUNT_NOT_EMPTY

@@ -20,7 +20,7 @@ from engine.core.cross_group.plan import LegGroups, PlannedTransaction, Transact
 from engine.core.cross_group.states import State, Step, StepCommand, TransactionState
 from engine.core.cross_group.step_record import build_steps, encode_steps
 from engine.core.cross_group.step_responses import SHORT, ReportedState
-from engine.core.formats.log_record import RULES_8
+from engine.core.formats.log_record import RUN_RULES
 from engine.core.formats.record_objects import pack, unpack
 from engine.core.model.legs import StepLeg, build_transit_id
 from engine.core.model.rules import is_internal_account
@@ -68,7 +68,7 @@ class RunModel(StepModel):
 
     def apply_runs(self, request: RunRequest, timestamp_ns: int) -> ModelRunResult:
         """Apply a valid request as one log record, whose header has the time `timestamp_ns`."""
-        previous_rules, self.rules = self.rules, RULES_8
+        previous_rules, self.rules = self.rules, RUN_RULES
         self._start_batch(timestamp_ns)
         self._expire_due()
         first_position, earlier_ids = self._next_row_position, set[bytes]()
@@ -123,7 +123,7 @@ class RunModel(StepModel):
         """Return why a settlement does not commit the open transaction at one of its positions, or None if it does."""
         if state is None:
             return SkipReason.NOT_OPEN
-        if self.prepare_versions[state.transaction.transaction_id] != RULES_8:
+        if self.prepare_versions[state.transaction.transaction_id] != RUN_RULES:
             return SkipReason.NOT_FROM_RUN
         if state.timestamp_ns != prepared_ns:
             return SkipReason.OTHER_TIME

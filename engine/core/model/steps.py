@@ -44,9 +44,16 @@ from engine.core.cross_group.step_record import (
     split_into_words,
 )
 from engine.core.cross_group.step_responses import IN_DOUBT, SHORT, ReportedState
-from engine.core.formats.log_record import RULES_2, RULES_3, RULES_5, RULES_13, RULES_14, RULES_17
+from engine.core.formats.log_record import (
+    IN_DOUBT_RULES,
+    MEASURED_STEP_RULES,
+    PEAK_NEED_RULES,
+    REPLANNING_RULES,
+    VARIABLE_LEG_RULES,
+    WITHDRAWAL_RULES,
+)
 from engine.core.formats.record_objects import Event, pack, unpack
-from engine.core.formats.records import DEPENDENT_KINDS, Flag, Kind, as_words
+from engine.core.formats.records import AMOUNT, DEPENDENT_KINDS, Flag, Kind, as_words
 from engine.core.model.legs import StepLeg, is_share_transfer
 from engine.core.model.model import Model, ModelResult
 from engine.core.model.rules import InDoubt, Refusal, Underfunded
@@ -78,14 +85,14 @@ class DecodedStep(NamedTuple):
 
 def decode_model_steps(record: StepRecord, rules: int) -> list[DecodedStep]:
     """Decode the two-phase commit steps of a log record into Python values. `rules` is the record's format version."""
-    amounts, returned_amounts = dense_amounts(record.rows[:, 6:8], record.amounts)
+    amounts, returned_amounts = dense_amounts(record.rows[:, AMOUNT : AMOUNT + 2], record.amounts)
     steps = []
     coordinator_by_row = {
         resolved.leg: resolved.coordinator for resolved in read_resolved_legs(record.amounts, 0, len(record.rows))
     }
     for entry in record.steps:
         step, first_row = Step(int(entry["step"])), int(entry["first_row"])
-        is_measured = step is Step.RESERVE and entry["reason"] != 0 and rules >= RULES_5
+        is_measured = step is Step.RESERVE and entry["reason"] != 0 and rules >= MEASURED_STEP_RULES
         legs = []
         for row_index in range(first_row, first_row + int(entry["rows"])):
             event = next(unpack(record.rows[row_index].tobytes()))
@@ -264,7 +271,11 @@ class StepModel(VariableLegRules, Model):
     def _withdraws(self, decoded_step: DecodedStep) -> bool:
         """Return whether a step only withdraws an attempt, although it is an ABORT or a RELEASE."""
         is_fence = decoded_step.step is Step.ABORT and decoded_step.coordinator == self.group
-        return bool(decoded_step.attempt) and self.rules >= RULES_17 and (is_fence or decoded_step.step is Step.RELEASE)
+        return (
+            bool(decoded_step.attempt)
+            and self.rules >= WITHDRAWAL_RULES
+            and (is_fence or decoded_step.step is Step.RELEASE)
+        )
 
     def _find_id_holder(self, decoded_step: DecodedStep, leg_id: bytes) -> StoredRecord | None:
         """Return the record that keeps a step from using an id: its owner, or a withdrawn prepare of another chain."""
@@ -324,7 +335,7 @@ class StepModel(VariableLegRules, Model):
         if existing_position == NO_POSITION and decoded_step.step in VALIDATED_STEPS:
             existing_position = self._find_plan_mismatch(decoded_step)
         is_coordinator = decoded_step.coordinator == self.group
-        records_refusal = decoded_step.step is Step.ABORT and self.rules >= RULES_2
+        records_refusal = decoded_step.step is Step.ABORT and self.rules >= IN_DOUBT_RULES
         if existing_position != NO_POSITION or (
             is_coordinator == (decoded_step.step is Step.RESERVE) and not records_refusal
         ):
@@ -361,7 +372,7 @@ class StepModel(VariableLegRules, Model):
                 for leg, returned_amount in zip(legs, returned_amounts, strict=True)
             ]
             self.adjust_prepared_needs(
-                prepared_legs, decoded_step.coordinator, +1, position, uses_peak_need=self.rules >= RULES_3
+                prepared_legs, decoded_step.coordinator, +1, position, uses_peak_need=self.rules >= PEAK_NEED_RULES
             )
             self.set_original_locks(legs, is_locked=True)
             for leg in legs:
@@ -464,7 +475,7 @@ class StepModel(VariableLegRules, Model):
 
     def _doubts_plan(self, decoded_step: DecodedStep, reason: int) -> bool:
         """Return whether a chain's refusal must not be stored, because its plan is or may be out of date."""
-        if self.rules < RULES_17:
+        if self.rules < WITHDRAWAL_RULES:
             return False
         if reason == Outcome.CHAIN_ABORTED:  # A driver of an earlier release names no attempt, and cannot withdraw one.
             return decoded_step.step is not Step.DECIDE or decoded_step.attempt != 0
@@ -530,7 +541,7 @@ class StepModel(VariableLegRules, Model):
     def _can_be_planned_again(self, decoded_step: DecodedStep) -> bool:
         """Return whether this participant coordinates all originals of a resolved plan, and so prepares first."""
         coordinators = {leg.original_coordinator for leg in decoded_step.legs if leg.is_resolved}
-        return self.rules >= RULES_13 and coordinators == {self.group}
+        return self.rules >= REPLANNING_RULES and coordinators == {self.group}
 
     def _compute_expected_return(self, leg: StepLeg, is_coordinator: bool) -> int | None:
         """Return the amount that a participant expects a commit or release to free, which later transfers may spend.
@@ -541,14 +552,14 @@ class StepModel(VariableLegRules, Model):
         if leg.is_resolved:
             return leg.returned
         event, accounts = leg.event, self.find_leg_accounts(leg.event, leg.side)
-        if self.rules < RULES_3 or event.kind not in _ENDING_KINDS or (accounts is None and not is_coordinator):
+        if self.rules < PEAK_NEED_RULES or event.kind not in _ENDING_KINDS or (accounts is None and not is_coordinator):
             return 0
         keeps_remaining = event.kind == Kind.COMMIT and event.flags & Flag.KEEP_REST
         moved_amount = leg.amount if event.kind == Kind.COMMIT else 0
         returned_amount = 0 if keeps_remaining else self.history[event.followed].remaining - moved_amount
         if is_coordinator:
             return None if returned_amount < leg.returned else 0
-        if not returned_amount or (self.rules >= RULES_14 and self.group not in leg.groups_using_return):
+        if not returned_amount or (self.rules >= VARIABLE_LEG_RULES and self.group not in leg.groups_using_return):
             return 0
         return None if self._is_reservation_in_use(event.followed) else returned_amount
 
@@ -558,7 +569,10 @@ class StepModel(VariableLegRules, Model):
         The kernel tracks three reservations per transaction, so a transaction with more matches every reservation.
         """
         for state in self.states.values():
-            if state.state is State.RESERVED and self.prepare_versions[state.transaction.transaction_id] >= RULES_3:
+            if (
+                state.state is State.RESERVED
+                and self.prepare_versions[state.transaction.transaction_id] >= PEAK_NEED_RULES
+            ):
                 reservation_ids = self.list_settled_reservations(state.transaction)
                 if (
                     reservation_id in reservation_ids[:TRACKED_RESERVATIONS_MAX]
@@ -684,7 +698,7 @@ class StepModel(VariableLegRules, Model):
         self._refund_unused_amounts(decoded_step, transaction_state)
         prepared_legs, uses_peak_need = (
             self._with_prepared_amounts(legs, transaction_state),
-            self.prepare_versions[decoded_step.transaction_id] >= RULES_3,
+            self.prepare_versions[decoded_step.transaction_id] >= PEAK_NEED_RULES,
         )
         self.adjust_prepared_needs(prepared_legs, decoded_step.coordinator, -1, position, uses_peak_need=uses_peak_need)
         self.set_original_locks(legs, is_locked=False)
@@ -733,7 +747,7 @@ class StepModel(VariableLegRules, Model):
                 self.add_returned_amount(self.find_leg_accounts(leg.event, leg.side), decided_leg.returned)
         is_chain = transaction_state.transaction.leg_count > 1
         if decoded_step.step is Step.RELEASE or (is_chain and self.has_move_leg(legs)):
-            uses_peak_need = self.prepare_versions[decoded_step.transaction_id] >= RULES_3
+            uses_peak_need = self.prepare_versions[decoded_step.transaction_id] >= PEAK_NEED_RULES
             for account_id, amounts in self.compute_required_funds(legs, uses_peak_need).items():
                 self.add_returned_amount([account_id], sum(amounts))
         elif transaction_state.transaction.leg_count == 1 and legs[0].event.kind not in (*_ENDING_KINDS, Kind.ADJUST):
@@ -784,14 +798,15 @@ class StepModel(VariableLegRules, Model):
                 leg.amount == leg.event.amount
                 or leg.is_resolved
                 or transaction_state.transaction.leg_count == 1
-                or self.rules < RULES_2
+                or self.rules < IN_DOUBT_RULES
             )
             uses_peak_need = (
                 transaction_state.transaction.leg_count > 1
-                and self.prepare_versions[decoded_step.transaction_id] >= RULES_3
+                and self.prepare_versions[decoded_step.transaction_id] >= PEAK_NEED_RULES
             )
             relies_on_return = uses_peak_need and (
-                self.prepare_versions[decoded_step.transaction_id] < RULES_14 or self.group in leg.groups_using_return
+                self.prepare_versions[decoded_step.transaction_id] < VARIABLE_LEG_RULES
+                or self.group in leg.groups_using_return
             )
             is_expected_return = (
                 not relies_on_return

@@ -19,7 +19,7 @@ from engine.core.apply.batch import (
 )
 from engine.core.batch_io import RESULT_DTYPE, BatchResult, PreloadedRows
 from engine.core.cross_group.step_record import STEP
-from engine.core.formats.log_record import RULES_8
+from engine.core.formats.log_record import RUN_RULES
 from engine.core.formats.records import Words
 from engine.core.kernel.arrays import FIRST_POSITION, FIRST_TIMESTAMP, INCONSISTENT
 from engine.core.kernel.step_payload import RUN_WORDS
@@ -78,7 +78,7 @@ def apply_run_record(
     work = allocate_work_arrays(batch, preloaded_rows, 0)
     time_ns = clamp_record_time(ledger_state, timestamp_ns)
     expiry_rows = expire_reservations(ledger_state, time_ns)
-    start_batch(ledger_state, work, time_ns, len(expiry_rows), RULES_8)
+    start_batch(ledger_state, work, time_ns, len(expiry_rows), RUN_RULES)
     is_skipped, stored_runs = np.empty(len(batch), np.bool_), np.empty((len(batch), RUN_WORDS), np.uint64)
     accepted_count = run_count = 0
     if row_count:
@@ -96,7 +96,7 @@ def apply_run_record(
         if stored_count - accepted_count < len(batch) - row_count:
             settled_ranges = _join_into_ranges(expand_ranges(settled_ranges)[~is_skipped[row_count:]])
     rows = np.concatenate((expiry_rows, batch[:stored_count])) if len(expiry_rows) else batch[:stored_count]
-    advance_position(ledger_state, rows, time_ns, RULES_8)
+    advance_position(ledger_state, rows, time_ns, RUN_RULES)
     skipped = NONE_SKIPPED if accepted_count == row_count else np.flatnonzero(is_skipped[:row_count])
     return AppliedRuns(
         BatchResult(rows, *NO_REQUESTED_AMOUNTS, _NO_RESULTS, time_ns),

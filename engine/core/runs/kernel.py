@@ -25,10 +25,9 @@ from engine.core.formats.records import (
     TIMESTAMP,
     Words,
 )
+from engine.core.formats.words import LOW_32_MASK, SHIFT_32
 from engine.core.kernel.accounts import (
     ACCEPTED,
-    MASK_32,
-    SHIFT_32,
     add_velocity_usage,
     has_velocity_rows,
     post_via_transit,
@@ -114,7 +113,7 @@ def _store_row(work: WorkArrays, record_index: I64, row_index: I64, step: U64, o
             batch[row_index, word] = batch[record_index, word]
     batch[row_index, TIMESTAMP] = work.counts[FIRST_TIMESTAMP] + np.uint64(row_index)
     batch[row_index, LAST_WORD] = (
-        (batch[row_index, LAST_WORD] & MASK_32) | (outcome << OUTCOME_SHIFT) | (step << STEP_SHIFT)
+        (batch[row_index, LAST_WORD] & LOW_32_MASK) | (outcome << OUTCOME_SHIFT) | (step << STEP_SHIFT)
     )
 
 
@@ -227,7 +226,7 @@ def apply_runs(
                 _prefetch_rows(tables, work, record_index + _STAGE_ROWS, is_coordinator)
             if record_index < start:
                 continue
-            ledger = work.batch[record_index, LEDGER] & MASK_32
+            ledger = work.batch[record_index, LEDGER] & LOW_32_MASK
             if transit_row < 0 or ledger != transit_ledger:
                 other_group = debit_group if is_coordinator else credit_group
                 transit_row, transit_ledger = find_transit_account(tables, other_group, ledger), ledger
@@ -250,7 +249,7 @@ def _prefetch_transactions(tables: LedgerTables, id_hash: U64) -> None:
     slots = tables.transaction_slots
     slot = id_hash & np.uint64(len(slots) - 1)
     while slots[slot] != ZERO:
-        prefetch_row(tables.transactions, np.int64((slots[slot] & MASK_32) - ONE))
+        prefetch_row(tables.transactions, np.int64((slots[slot] & LOW_32_MASK) - ONE))
         slot = (slot + ONE) & np.uint64(len(slots) - 1)
 
 
@@ -261,7 +260,7 @@ def _find_transaction(tables: LedgerTables, work: WorkArrays, record_index: I64)
     transaction_row = find_hashed(tables.transaction_slots, tables.transactions, work.hashes[record_index], low, high)
     work.stored_indices[record_index] = transaction_row
     if transaction_row >= 0 and was_prepared_by_run(tables, transaction_row):
-        debit = np.int64(tables.transactions[transaction_row, ACCOUNTS] & MASK_32)
+        debit = np.int64(tables.transactions[transaction_row, ACCOUNTS] & LOW_32_MASK)
         prefetch_row(tables.accounts, debit)
         prefetch(tables.in_doubt, debit, 0)
 
@@ -282,7 +281,7 @@ def _is_named_by(tables: LedgerTables, transaction_row: I64, settlements: Words,
 def _commit(tables: LedgerTables, work: WorkArrays, row_index: I64, transaction_row: I64) -> None:
     """Post the amount that an open transaction reserved, and close the transaction."""
     transaction, row = tables.transactions[transaction_row], work.batch[row_index]
-    debit, credit = np.int64(transaction[ACCOUNTS] & MASK_32), np.int64(transaction[ACCOUNTS] >> SHIFT_32)
+    debit, credit = np.int64(transaction[ACCOUNTS] & LOW_32_MASK), np.int64(transaction[ACCOUNTS] >> SHIFT_32)
     low, high = transaction[PREPARED_AMOUNT], transaction[PREPARED_AMOUNT + 1]
     if low != row[AMOUNT] or high != row[AMOUNT + 1]:
         work.counts[INCONSISTENT] = ONE

@@ -29,6 +29,7 @@ from engine.core.cross_group.step_record import (
     read_words,
 )
 from engine.core.formats.records import LAST_WORD, RECORD_BYTES, RECORD_WORDS, Flag, Kind, Words
+from engine.core.formats.words import BYTE_MASK, LOW_16_MASK, LOW_32_MASK, SHIFT_16, SHIFT_32, SHIFT_48
 from engine.core.kernel.arrays import U64_NUMBER
 from engine.core.kernel.constants import STEP_DECIDE, STEP_RESERVE
 from engine.core.kernel.step_payload import RUN_WORDS
@@ -55,19 +56,13 @@ NO_SETTLEMENTS: Final[Words] = np.empty((0, SETTLEMENT_WORDS), np.uint64)
 _VERSION_BYTES: Final = RUNS_VERSION.to_bytes(2, "little")
 _STEP_OFFSET: Final = 4
 """The offset of the `Step` in the bytes of a run."""
-_MASK_8: Final = np.uint64(0xFF)
-_MASK_16: Final = np.uint64(0xFFFF)
-_MASK_32: Final = np.uint64(0xFFFF_FFFF)
-_SHIFT_16: Final = np.uint64(16)
-_SHIFT_32: Final = np.uint64(32)
-_SHIFT_48: Final = np.uint64(48)
 _GROUPS: Final = np.uint64(GROUPS_MAX)
 _TIME_LIMIT: Final = np.uint64(1 << 63)
 _KIND_AND_SPECIAL_FLAGS: Final = np.uint64(
     0xFF << 16 | (Flag.LINKED | Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT) << 24
 )
 _PLAIN_POST: Final = np.uint64(Kind.POST << 16)
-_ONE_NS_INCREMENT: Final = ONE << _SHIFT_48
+_ONE_NS_INCREMENT: Final = ONE << SHIFT_48
 
 
 class RunRequest(NamedTuple):
@@ -100,7 +95,7 @@ class RunRequest(NamedTuple):
     def sides(self) -> Sides:
         """The debit group and credit group of each of the `n` rows, shape (n, 2)."""
         groups = np.ascontiguousarray(self.runs).view(np.uint16)[:, 4:6]
-        return np.repeat(groups, (self.runs[:, 0] & _MASK_32).astype(np.int64), axis=0)
+        return np.repeat(groups, (self.runs[:, 0] & LOW_32_MASK).astype(np.int64), axis=0)
 
     def read_remote_times(self) -> npt.NDArray[np.uint64]:
         """Return the other groups' timestamps in this request, which the time of its log record must not precede."""
@@ -165,13 +160,13 @@ def describe_as_steps(request: RunRequest) -> StepRecord:
     Each settled transfer has a row of zeros and the coordinator on both sides, because its row is in the journal.
     """
     counts, coordinators = (
-        request.settlements[:, SETTLEMENT_COUNT] & _MASK_32,
-        request.settlements[:, SETTLEMENT_COUNT] >> _SHIFT_32,
+        request.settlements[:, SETTLEMENT_COUNT] & LOW_32_MASK,
+        request.settlements[:, SETTLEMENT_COUNT] >> SHIFT_32,
     )
     commit_runs = np.column_stack(
         (
-            counts | np.uint64(Step.COMMIT << 32) | coordinators << _SHIFT_48,
-            coordinators | coordinators << _SHIFT_16 | _ONE_NS_INCREMENT,
+            counts | np.uint64(Step.COMMIT << 32) | coordinators << SHIFT_48,
+            coordinators | coordinators << SHIFT_16 | _ONE_NS_INCREMENT,
             request.settlements[:, SETTLEMENT_DECIDED_NS],
         )
     )
@@ -206,22 +201,22 @@ def is_plain_post(last_word: U64) -> bool:
 @helper
 def build_run_words(step: U64, debit_group: U64, credit_group: U64) -> tuple[U64, U64]:
     """Return the first two words of a run between two groups, without its number of transfers."""
-    return (step << _SHIFT_32) | (credit_group << _SHIFT_48), debit_group | (credit_group << _SHIFT_16)
+    return (step << SHIFT_32) | (credit_group << SHIFT_48), debit_group | (credit_group << SHIFT_16)
 
 
 @helper
 def read_run(runs: Words, run_index: I64) -> tuple[I64, U64, U64, U64]:
     """Return a run's number of transfers, step, debit group and credit group."""
     first_word, second_word = runs[run_index, 0], runs[run_index, 1]
-    step = (first_word >> _SHIFT_32) & _MASK_8
-    return np.int64(first_word & _MASK_32), step, second_word & _MASK_16, (second_word >> _SHIFT_16) & _MASK_16
+    step = (first_word >> SHIFT_32) & BYTE_MASK
+    return np.int64(first_word & LOW_32_MASK), step, second_word & LOW_16_MASK, (second_word >> SHIFT_16) & LOW_16_MASK
 
 
 @helper
 def read_settlement(settlements: Words, index: I64) -> tuple[I64, U64]:
     """Return a settlement's number of transfers and its coordinator."""
     word = settlements[index, SETTLEMENT_COUNT]
-    return np.int64(word & _MASK_32), word >> _SHIFT_32
+    return np.int64(word & LOW_32_MASK), word >> SHIFT_32
 
 
 @entry((READ_ONLY_WORDS_TYPE, READ_ONLY_WORDS_TYPE, U64_NUMBER))

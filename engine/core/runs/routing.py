@@ -13,6 +13,7 @@ from numba import types
 from engine.core.compiler.jit import CONTIGUOUS_REQUEST_ROWS_TYPE, entry, helper
 from engine.core.cross_group.step_record import Sides
 from engine.core.formats.records import LAST_WORD, RECORD_WORDS, Words
+from engine.core.formats.words import LOW_16_MASK, LOW_32_MASK, SHIFT_16, SHIFT_32
 from engine.core.kernel.arrays import I64_TYPE, U64_NUMBER, U64_TYPE, WORDS_TYPE
 from engine.core.kernel.constants import STEP_RESERVE
 from engine.core.kernel.tables import prefetch_row
@@ -48,10 +49,6 @@ _RESERVE: Final = np.uint8(Phase.RESERVE)
 _DECIDE: Final = np.uint8(Phase.DECIDE)
 _PHASES_TYPE: Final = types.Array(types.uint8, 1, "C")
 _SIDES_TYPE: Final = types.Array(types.uint16, 2, "C", readonly=True)
-_MASK_16: Final = np.uint64(0xFFFF)
-_SHIFT_16: Final = np.uint64(16)
-_MASK_32: Final = np.uint64(0xFFFF_FFFF)
-_SHIFT_32: Final = np.uint64(32)
 _PREFETCH_DISTANCE: Final = 10
 
 
@@ -70,10 +67,10 @@ def assign_first_phases(transfers: Words, sides: Sides, phases: Phases) -> I64:
 def _build_sort_key(phases: Phases, sides: Sides, row: U64, group_count: U64) -> U64:
     """Pack a transfer's index (32 bits), the number of its request (16 bits) and its other group (16 bits)."""
     if phases[row] == _ORDINARY:
-        return row << _SHIFT_32
+        return row << SHIFT_32
     target_side = np.uint64(phases[row] == _DECIDE)
     request = np.uint64(phases[row]) * group_count + np.uint64(sides[row, target_side])
-    return row << _SHIFT_32 | request << _SHIFT_16 | np.uint64(sides[row, ONE - target_side])
+    return row << SHIFT_32 | request << SHIFT_16 | np.uint64(sides[row, ONE - target_side])
 
 
 @helper
@@ -105,15 +102,15 @@ def sort_into_requests(
     keys = sorted_rows  # The last pass overwrites the keys, after they have been copied to `by_other_group`.
     for index in range(len(rows)):
         keys[index] = key = _build_sort_key(phases, sides, np.uint64(rows[index]), np.uint64(group_count))
-        ends[key >> _SHIFT_16 & _MASK_16] += 1
-        starts[key & _MASK_16] += 1
+        ends[key >> SHIFT_16 & LOW_16_MASK] += 1
+        starts[key & LOW_16_MASK] += 1
     _convert_counts_to_starts(starts)
     _convert_counts_to_starts(ends)
     for index in range(len(rows)):
-        by_other_group[_take_next_index(starts, np.uint64(keys[index]) & _MASK_16)] = keys[index]
+        by_other_group[_take_next_index(starts, np.uint64(keys[index]) & LOW_16_MASK)] = keys[index]
     for index in range(len(rows)):
         key = np.uint64(by_other_group[index])
-        sorted_rows[_take_next_index(ends, key >> _SHIFT_16 & _MASK_16)] = key >> _SHIFT_32
+        sorted_rows[_take_next_index(ends, key >> SHIFT_16 & LOW_16_MASK)] = key >> SHIFT_32
 
 
 @entry((READ_ONLY_WORDS_TYPE, _SIDES_TYPE, I64_TYPE, U64_NUMBER, U64_NUMBER, U64_TYPE, WORDS_TYPE, WORDS_TYPE))
@@ -182,17 +179,17 @@ def pack_settlements(
         # A transfer is never booked before it was prepared, even if the groups' clocks differ.
         booked_ns, coordinator = max(decided_ns[row], prepared_ns[row]), np.uint64(sides[row, 1])
         if last >= 0:
-            count = settlements[last, SETTLEMENT_COUNT] & _MASK_32
+            count = settlements[last, SETTLEMENT_COUNT] & LOW_32_MASK
             if (
                 settlements[last, SETTLEMENT_POSITION] + count == positions[row]
                 and settlements[last, SETTLEMENT_PREPARED_NS] + count == prepared_ns[row]
                 and settlements[last, SETTLEMENT_DECIDED_NS] + count == booked_ns
-                and settlements[last, SETTLEMENT_COUNT] >> _SHIFT_32 == coordinator
+                and settlements[last, SETTLEMENT_COUNT] >> SHIFT_32 == coordinator
             ):
                 settlements[last, SETTLEMENT_COUNT] += ONE
                 continue
         last += 1
         settlements[last, SETTLEMENT_POSITION], settlements[last, SETTLEMENT_DECIDED_NS] = positions[row], booked_ns
         settlements[last, SETTLEMENT_PREPARED_NS] = prepared_ns[row]
-        settlements[last, SETTLEMENT_COUNT] = ONE | (coordinator << _SHIFT_32)
+        settlements[last, SETTLEMENT_COUNT] = ONE | (coordinator << SHIFT_32)
     return last + 1

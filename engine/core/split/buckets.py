@@ -16,7 +16,19 @@ import numpy.typing as npt
 
 from engine.core.cross_group.plan import LegGroups
 from engine.core.formats.record_objects import Event, pack
-from engine.core.formats.records import AccountFlag, Kind, Words
+from engine.core.formats.records import (
+    CREATION_POSITION,
+    CREDITS_RESERVED,
+    DEBITS_POSTED,
+    FLAGS_WORD,
+    ID,
+    LEDGER_WORD,
+    OVERDRAFT,
+    AccountFlag,
+    Kind,
+    Words,
+)
+from engine.core.formats.words import LOW_32_MASK
 from engine.core.split.pools import AccountCounters, BucketBalances
 
 INTERNAL_PREFIX: Final = b"\xff" * 8
@@ -45,7 +57,6 @@ RESUMING_FLAG: Final = 32
 FIRST_AMOUNT_WORD: Final = 7
 """The index of `overdraft_low` among the 64-bit words of a `BUCKET_STATE`. All later fields are amounts too."""
 _BUCKET: Final = np.uint64(AccountFlag.BUCKET << 16)
-_LOW_HALF: Final = np.uint64(0xFFFFFFFF)
 _PARTNER_SHIFT: Final = np.uint64(32)
 _GROUP_SHIFT: Final = np.uint64(48)
 
@@ -164,14 +175,18 @@ def read_states_at(accounts: Words, group: int, rows: npt.NDArray[np.int64]) -> 
     """Return the `BUCKET_STATE` of the split or ordinary accounts at the indexes `rows` of a group's account table."""
     heads = accounts[rows]
     words = np.zeros((len(rows), BUCKET_STATE.itemsize // 8), np.uint64)
-    is_split = (heads[:, 14] & _BUCKET) != 0
+    is_split = (heads[:, FLAGS_WORD] & _BUCKET) != 0
     presence = np.where(is_split, np.uint64(AccountPresence.BUCKET), np.uint64(AccountPresence.ACCOUNT))
-    words[:, 0:2], words[:, 4] = heads[:, 0:2], heads[:, 13]
-    words[:, 5] = heads[:, 14] & _LOW_HALF | presence << _PARTNER_SHIFT | np.uint64(group) << _GROUP_SHIFT
-    words[:, 7:9], words[:, 11:19] = heads[:, 10:12], heads[:, 2:10]
-    shares = accounts[(heads[is_split, 14] >> _PARTNER_SHIFT).astype(np.int64) - 1]
-    words[is_split, 2:4], words[is_split, 6], words[is_split, 9:11] = shares[:, 0:2], shares[:, 15], shares[:, 10:12]
-    words[is_split, 19:27] = shares[:, 2:10]
+    words[:, 0:2], words[:, 4] = heads[:, ID : ID + 2], heads[:, LEDGER_WORD]
+    words[:, 5] = heads[:, FLAGS_WORD] & LOW_32_MASK | presence << _PARTNER_SHIFT | np.uint64(group) << _GROUP_SHIFT
+    words[:, 7:9], words[:, 11:19] = heads[:, OVERDRAFT : OVERDRAFT + 2], heads[:, DEBITS_POSTED : CREDITS_RESERVED + 2]
+    shares = accounts[(heads[is_split, FLAGS_WORD] >> _PARTNER_SHIFT).astype(np.int64) - 1]
+    words[is_split, 2:4], words[is_split, 6], words[is_split, 9:11] = (
+        shares[:, ID : ID + 2],
+        shares[:, CREATION_POSITION],
+        shares[:, OVERDRAFT : OVERDRAFT + 2],
+    )
+    words[is_split, 19:27] = shares[:, DEBITS_POSTED : CREDITS_RESERVED + 2]
     return words.view(BUCKET_STATE).reshape(-1)
 
 

@@ -11,9 +11,20 @@ import numpy.typing as npt
 from engine.core.batch_io import NO_POSITION
 from engine.core.bounds import BATCH_TRANSFERS_MAX
 from engine.core.cross_group.states import Step
-from engine.core.formats.records import RECORD_BYTES, RECORD_DTYPE, AccountFlag, Words, extract_kinds
+from engine.core.formats.records import (
+    CREATION_POSITION,
+    FLAGS_WORD,
+    ID,
+    RECORD_BYTES,
+    RECORD_DTYPE,
+    AccountFlag,
+    Words,
+    extract_kinds,
+)
 from engine.core.formats.records import Kind as RecordKind
-from engine.core.kernel.accounts import BUCKET, FLAGS_WORD, MASK_16
+from engine.core.formats.words import LOW_16_MASK
+from engine.core.kernel.accounts import BUCKET
+from engine.core.kernel.open_transactions import PLAN
 from engine.core.kernel.reservations import REMAINING, ROWS
 from engine.core.ledger_state import LedgerState
 from engine.core.outcomes import Outcome, ResultFlag
@@ -42,8 +53,6 @@ BUCKETS_PAGE_MAX: Final = 4096
 ACCOUNTS_PER_SCAN: Final = 1 << 18
 """Number of accounts scanned per apply-thread job, which takes a few milliseconds."""
 _STATE_WORDS: Final = BUCKET_STATE.itemsize // 8
-_PLAN_WORD: Final = 7
-"""The word of an open transaction whose low 16 bits count its legs."""
 _PARTNER_SHIFT: Final = np.uint64(32)
 _GROUP_SHIFT: Final = np.uint64(48)
 _SHARE: Final = np.uint64(AccountFlag.SHARE << 16)
@@ -83,7 +92,7 @@ class BucketIndex:
         if book is not self._book or book.account_count < self._scanned_count:
             self._book, self._scanned_count, self._shares = book, 0, np.empty(0, np.int64)
         end = min(self._scanned_count + ACCOUNTS_PER_SCAN, book.account_count)
-        share_flags = book.account_rows()[self._scanned_count : end, 14] & _SHARE
+        share_flags = book.account_rows()[self._scanned_count : end, FLAGS_WORD] & _SHARE
         self._shares = np.concatenate((self._shares, np.flatnonzero(share_flags) + self._scanned_count))
         self._scanned_count = end
         return end == book.account_count
@@ -99,9 +108,9 @@ class BucketIndex:
     def page(self, book: LedgerState, from_epoch: int, size: int) -> BucketPage:
         """Return up to `size` buckets of split accounts that were created at or after journal position `from_epoch`."""
         rows, shares = book.account_rows(), self.shares(book)
-        epochs = rows[shares, 15]
+        epochs = rows[shares, CREATION_POSITION]
         start_index = int(np.searchsorted(epochs, np.uint64(from_epoch)))
-        heads = (rows[shares[start_index : start_index + size], 14] >> _PARTNER_SHIFT).astype(np.int64) - 1
+        heads = (rows[shares[start_index : start_index + size], FLAGS_WORD] >> _PARTNER_SHIFT).astype(np.int64) - 1
         end = start_index + size
         return BucketPage(read_states_at(rows, book.group, heads), int(epochs[end]) if end < len(epochs) else 0)
 
@@ -244,7 +253,7 @@ def _find_chains_with_moves(replica: Replica, account_rows: npt.NDArray[np.int64
     flags = tables.accounts[account_rows, FLAGS_WORD]
     share_rows = (flags[flags & BUCKET != 0] >> _PARTNER_SHIFT).astype(np.int64) - 1
     transactions = replica.machine.find_transactions_on(share_rows)
-    chains: OpenReferences = transactions[tables.transactions[transactions[:, 0], _PLAN_WORD] & MASK_16 > 1]
+    chains: OpenReferences = transactions[tables.transactions[transactions[:, 0], PLAN] & LOW_16_MASK > 1]
     return chains
 
 
@@ -304,7 +313,7 @@ def _find_unsettled(
     if waits_for_moves:
         transactions = np.concatenate((transactions, chains_with_moves))
     is_other_transaction = [
-        book.tables.transactions[row, 0:2].tobytes() not in requester_ids for row in transactions[:, 0].tolist()
+        book.tables.transactions[row, ID : ID + 2].tobytes() not in requester_ids for row in transactions[:, 0].tolist()
     ]
     overdue = replica.machine.find_overdue_on(local_indexes, replica.now_ns())
     return np.concatenate((transactions[np.array(is_other_transaction, np.bool_)], overdue))

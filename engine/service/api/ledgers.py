@@ -7,7 +7,8 @@ import asyncio
 import numpy as np
 
 from engine.core.business_days import encode_days
-from engine.core.formats.records import Words
+from engine.core.formats.records import LEDGER, Words
+from engine.core.formats.words import LOW_32_MASK
 from engine.core.limit_zones import LimitZone
 from engine.core.roles import encode_roles
 from engine.core.settings import Settings
@@ -30,8 +31,6 @@ from engine.service.replica import Replica
 from engine.service.resharding.cutover_participant import end_attempt, log_cutover, log_cutover_announcement
 from engine.settings.ledgers import ledger_messages
 from postingengine.v1.types_pb2 import Consistency
-
-_LOW_32_BITS = np.uint64(0xFFFFFFFF)
 
 
 async def change_ledgers(
@@ -124,7 +123,7 @@ def find_inactive_ledger_faults(settings: Settings, accounts: Words) -> list[Fau
     """
     if not settings.announced:
         return []
-    ledgers = accounts[:, 14] & _LOW_32_BITS
+    ledgers = accounts[:, LEDGER] & LOW_32_MASK
     codes = {ledger.ledger: ledger.code for ledger in settings.ledgers}
     items = np.flatnonzero(np.isin(ledgers, settings.announced)).tolist()
     return [_inactive_ledger_fault(item, codes[int(ledgers[item])]) for item in items]

@@ -10,7 +10,7 @@ import numpy as np
 import numpy.typing as npt
 from google.protobuf.message import Message
 
-from engine.core.formats.records import RECORD_DTYPE, AccountFlag, Words
+from engine.core.formats.records import DEBIT, ID, RECORD_DTYPE, AccountFlag, Words
 from engine.core.outcomes import Outcome
 from engine.core.velocity_limits import find_limit_commands
 from engine.rpc.batch import clamp_attempt, require_count
@@ -147,14 +147,16 @@ class FreezeWaiter:
         if not len(items):
             return answered
         results, faults = answered.results.copy(), list(answered.faults)
-        earlier_by_update = await self._find_earlier_transactions(rows[items, 2:4], results["position"][items])
+        earlier_by_update = await self._find_earlier_transactions(
+            rows[items, DEBIT : DEBIT + 2], results["position"][items]
+        )
         unfinished_transactions = await self._replica.transaction_waiter.wait_until_finished(
             np.concatenate(earlier_by_update), deadline_s
         )
         now_ns = self._replica.machine.book.last_timestamp_ns
         for item, earlier_transactions in zip(items.tolist(), earlier_by_update, strict=True):
             update_id, still_open = (
-                rows[item, 0:2].tobytes(),
+                rows[item, ID : ID + 2].tobytes(),
                 earlier_transactions[
                     np.isin(earlier_transactions[:, _POSITION_COLUMN], unfinished_transactions[:, _POSITION_COLUMN])
                 ],

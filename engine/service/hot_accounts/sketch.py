@@ -18,7 +18,8 @@ import numpy.typing as npt
 
 from engine.core.compiler.jit import entry, helper, outlined
 from engine.core.cross_group.states import Step
-from engine.core.formats.records import KIND_SHIFT, STEP_SHIFT, Kind, Words
+from engine.core.formats.records import CREDIT, DEBIT, KIND_SHIFT, LAST_WORD, STEP_SHIFT, Kind, Words
+from engine.core.formats.words import BYTE_MASK, SHIFT_32
 from engine.core.kernel.tables import find_hashed, insert_entry
 from engine.core.kernel.u128 import I64, ONE, U64, ZERO
 from engine.core.placement import hash_id, slot_from_hash
@@ -55,9 +56,7 @@ and samples drawn.
 """
 _MIX_1: Final = np.uint64(0x9E3779B97F4A7C15)
 _MIX_2: Final = np.uint64(0xC2B2AE3D27D4EB4F)
-_SHIFT_32: Final = np.uint64(32)
 
-_BYTE: Final = np.uint64(0xFF)
 _POST: Final = np.uint64(Kind.POST)
 _REVERSE: Final = np.uint64(Kind.REVERSE)
 _STEP_NONE: Final = np.uint64(Step.NONE)
@@ -160,9 +159,9 @@ def _next_random(totals: npt.NDArray[np.uint64]) -> U64:
     """Return the next number below 2^32 from a deterministic pseudo-random sequence."""
     totals[_SAMPLES_DRAWN] += ONE
     mixed_bits = totals[_SAMPLES_DRAWN] * _MIX_1
-    mixed_bits ^= mixed_bits >> _SHIFT_32
+    mixed_bits ^= mixed_bits >> SHIFT_32
     mixed_bits *= _MIX_2
-    return mixed_bits >> _SHIFT_32
+    return mixed_bits >> SHIFT_32
 
 
 @entry("void(u8[:, ::1], b1[::1], u8, u8, u8[:, ::1], u8[::1], u8[::1])")
@@ -181,26 +180,28 @@ def _count_rows(
     """
     sample_weight = np.uint64(max(1, (len(rows) + ROWS_COUNTED_MAX - 1) // ROWS_COUNTED_MAX))
     for start_row in range(0, len(rows), np.int64(sample_weight)):
-        row = start_row + np.int64((_next_random(totals) * sample_weight) >> _SHIFT_32)
+        row = start_row + np.int64((_next_random(totals) * sample_weight) >> SHIFT_32)
         if row >= len(rows):
             continue
-        kind = (rows[row, 15] >> KIND_SHIFT) & _BYTE
-        step = rows[row, 15] >> STEP_SHIFT
+        kind = (rows[row, LAST_WORD] >> KIND_SHIFT) & BYTE_MASK
+        step = rows[row, LAST_WORD] >> STEP_SHIFT
         if kind < _POST or kind > _REVERSE or step > _STEP_FIRST_MAX:
             continue
-        debit = hash_id(rows[row, 2], rows[row, 3], seed)
-        credit = hash_id(rows[row, 4], rows[row, 5], seed)
-        debit_here = slot_is_ours[slot_from_hash(debit, rows[row, 2], rows[row, 3], seed, placement_hash)]
-        credit_here = slot_is_ours[slot_from_hash(credit, rows[row, 4], rows[row, 5], seed, placement_hash)]
+        debit = hash_id(rows[row, DEBIT], rows[row, DEBIT + 1], seed)
+        credit = hash_id(rows[row, CREDIT], rows[row, CREDIT + 1], seed)
+        debit_here = slot_is_ours[slot_from_hash(debit, rows[row, DEBIT], rows[row, DEBIT + 1], seed, placement_hash)]
+        credit_here = slot_is_ours[
+            slot_from_hash(credit, rows[row, CREDIT], rows[row, CREDIT + 1], seed, placement_hash)
+        ]
         # A row without a step ran in one group, because the other account has a bucket here.
         cross_group_weight = sample_weight if debit_here != credit_here and step != _STEP_NONE else ZERO
         totals[_TRANSFERS] += sample_weight
         totals[_CROSS_GROUP_TRANSFERS] += cross_group_weight
         if debit_here:
-            low, high = rows[row, 2], rows[row, 3]
+            low, high = rows[row, DEBIT], rows[row, DEBIT + 1]
             _count_entry(counters, slots, totals, debit, low, high, _DEBITS, cross_group_weight, sample_weight, seed)
         if credit_here:
-            low, high = rows[row, 4], rows[row, 5]
+            low, high = rows[row, CREDIT], rows[row, CREDIT + 1]
             _count_entry(counters, slots, totals, credit, low, high, _CREDITS, cross_group_weight, sample_weight, seed)
 
 

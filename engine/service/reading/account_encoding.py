@@ -9,6 +9,7 @@ import numpy.typing as npt
 
 from engine.core import velocity_limits
 from engine.core.formats.records import AccountFlag, Words
+from engine.core.formats.words import LOW_64_BITS
 from engine.rpc.faults import FAILED_PRECONDITION, NOT_FOUND, Fault, Reason, fault_to_status, with_item_index
 from engine.rpc.message_codec import LIMIT_FIELDS
 from postingengine.amounts import uint128
@@ -19,7 +20,6 @@ from postingengine.v1.types_pb2 import ReadPoint
 from postingengine.wire import varint
 
 _NOT_FOUND: Final = Fault(NOT_FOUND, Reason.ACCOUNT_NOT_FOUND, "there is no account with that id", field="ids")
-_WORD_MASK: Final = (1 << 64) - 1
 _AVAILABLE_MAX: Final = (1 << 127) - 1
 _SHARE: Final = AccountFlag.SHARE.value
 _LIMITS_CREDITS: Final = AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS.value
@@ -125,8 +125,8 @@ def _encode_state(snapshot: AccountSnapshot, row_index: int, words: list[int]) -
         _AMOUNT_2, credits_low, _HIGH_TAG, credits_high,
         _AMOUNT_3, debits_reserved_low, _HIGH_TAG, debits_reserved_high,
         _AMOUNT_4, credits_reserved_low, _HIGH_TAG, credits_reserved_high,
-        _AMOUNT_5, balance & _WORD_MASK, _HIGH_TAG, balance >> 64 & _WORD_MASK,
-        _AMOUNT_6, available & _WORD_MASK, _HIGH_TAG, available >> 64 & _WORD_MASK,
+        _AMOUNT_5, balance & LOW_64_BITS, _HIGH_TAG, balance >> 64 & LOW_64_BITS,
+        _AMOUNT_6, available & LOW_64_BITS, _HIGH_TAG, available >> 64 & LOW_64_BITS,
     )  # fmt: skip
     created = _pack_created_at(_CREATED_AT_TAG, created_at)
     return b"".join(

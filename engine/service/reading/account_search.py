@@ -15,16 +15,19 @@ import numpy.typing as npt
 
 from engine.core.account_metadata import FIRST_VERSION, AccountMetadata, normalize_account_name
 from engine.core.formats.records import (
+    CREATION_POSITION,
+    FLAGS_WORD,
     ID,
     LAST_WORD,
     LEDGER,
+    LEDGER_WORD,
     REFERENCE,
     Kind,
     Words,
     extract_codes,
     extract_kinds,
 )
-from engine.core.kernel.accounts import LEDGER_WORD
+from engine.core.formats.words import LOW_16_MASK, LOW_32_MASK
 from engine.core.kernel.u128 import ALL_ONES
 from engine.core.ledger_state import LedgerState
 from engine.core.name_pattern import NamePattern
@@ -69,8 +72,6 @@ SCAN_CHUNK_ROWS: Final = 1 << 14
 INDEX_KEY_BYTES_MAX: Final = 480
 """The longest key in a page token. With the index's own prefix or suffix, it stays within LMDB's limit of 511 bytes."""
 _NO_METADATA: Final = AccountMetadata(FIRST_VERSION)
-_LOWER: Final = np.uint64(0xFFFFFFFF)
-_SIXTEEN_BITS: Final = np.uint64(0xFFFF)
 
 
 class _AccountMatches(NamedTuple):
@@ -244,7 +245,7 @@ def _find_by_reference(
     while True:
         candidates, cursor, _ = views.find_accounts((request.reference, *forms), after, count)
         if request.visible_ledgers:
-            ledgers = replica.machine.store.rows_at(candidates)[:, LEDGER] & _LOWER
+            ledgers = replica.machine.store.rows_at(candidates)[:, LEDGER] & LOW_32_MASK
             candidates = candidates[np.isin(ledgers, list(request.visible_ledgers))]
         positions = np.concatenate((positions, candidates))
         if len(positions) > limit:
@@ -343,22 +344,24 @@ def _scan_account_table(
     matches, end = np.empty(0, np.int64), min(count, after + 1 + SCAN_ROWS_MAX)
     for start in range(after + 1, end, SCAN_CHUNK_ROWS):
         rows = tables.accounts[start : min(start + SCAN_CHUNK_ROWS, end)]
-        is_match = (rows[:, 0] != ALL_ONES) & (rows[:, 15] < np.uint64(end_position))  # Skip system accounts.
+        is_match = (rows[:, ID] != ALL_ONES) & (
+            rows[:, CREATION_POSITION] < np.uint64(end_position)
+        )  # Skip system accounts.
         matches = np.concatenate((matches, start + np.flatnonzero(is_match & _match_table_rows(rows, request))))
         if len(matches) > limit:
-            return _AccountMatches(tables.accounts[matches[:limit], 15], int(matches[limit - 1]))
-    return _AccountMatches(tables.accounts[matches, 15], end - 1 if end < count else None)
+            return _AccountMatches(tables.accounts[matches[:limit], CREATION_POSITION], int(matches[limit - 1]))
+    return _AccountMatches(tables.accounts[matches, CREATION_POSITION], end - 1 if end < count else None)
 
 
 def _match_table_rows(rows: Words, request: ListAccountsRequest) -> npt.NDArray[np.bool_]:
     """Return a mask of the account table's rows, shape (n, 16), that pass the filters by ledger and code."""
     is_match = np.ones(len(rows), np.bool_)
     if request.ledger:
-        is_match &= rows[:, LEDGER_WORD] & _LOWER == request.ledger
+        is_match &= rows[:, LEDGER_WORD] & LOW_32_MASK == request.ledger
     if request.visible_ledgers:
-        is_match &= np.isin(rows[:, LEDGER_WORD] & _LOWER, list(request.visible_ledgers))
+        is_match &= np.isin(rows[:, LEDGER_WORD] & LOW_32_MASK, list(request.visible_ledgers))
     if request.codes:
-        is_match &= np.isin(rows[:, 14] & _SIXTEEN_BITS, list(request.codes))
+        is_match &= np.isin(rows[:, FLAGS_WORD] & LOW_16_MASK, list(request.codes))
     return is_match
 
 
@@ -369,7 +372,7 @@ def _match_creation_rows(rows: Words, request: ListAccountsRequest, forms: tuple
     """
     is_match: npt.NDArray[np.bool_] = extract_kinds(rows[:, LAST_WORD]) == Kind.CREATE_ACCOUNT
     if request.ledger:
-        is_match &= rows[:, LEDGER] & _LOWER == request.ledger
+        is_match &= rows[:, LEDGER] & LOW_32_MASK == request.ledger
     if request.codes:
         is_match &= np.isin(extract_codes(rows[:, LAST_WORD]), list(request.codes))
     if request.reference:

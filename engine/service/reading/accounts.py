@@ -16,7 +16,7 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core import velocity_limits
-from engine.core.formats.records import ACCOUNT_DTYPE, COUNTER_MODULUS, REFERENCE, Words
+from engine.core.formats.records import ACCOUNT_DTYPE, COUNTER_MODULUS, DEBITS_RESERVED, REFERENCE, Words
 from engine.core.formats.texts import decode_pairs, may_have_text
 from engine.core.ledger_state import LedgerState, find_velocity_rows
 from engine.core.limit_zones import BUSINESS_DAYS
@@ -42,11 +42,6 @@ IDS_PER_JOB_MAX: Final = 1024
 """Maximum ids that one job on the apply thread looks up in the journal, so that a large read does not delay posting."""
 SHORT_IDS_MAX: Final = 64
 """Maximum number of ids in a short read, which may run on the event loop while the apply thread is idle."""
-_RESERVED_WORD: Final = 6
-"""Index of the first 64-bit word of the reserved amounts in an account's row of the account table.
-
-The order is debits low, debits high, credits low, credits high.
-"""
 
 
 async def get_accounts(replica: Replica, request: GetAccountsRequest, deadline_s: float) -> GetAccountsResponse:
@@ -122,7 +117,7 @@ def copy_without_prepared_funds(book: LedgerState, accounts: npt.NDArray[np.int6
     rows, prepared_funds = book.account_rows()[accounts], book.tables.in_doubt[accounts]
     if prepared_funds.any():
         for low in (0, 2):
-            column = _RESERVED_WORD + low
+            column = DEBITS_RESERVED + low
             borrow = rows[:, column] < prepared_funds[:, low]
             rows[:, column] -= prepared_funds[:, low]
             rows[:, column + 1] -= prepared_funds[:, low + 1] + borrow

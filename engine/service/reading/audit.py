@@ -16,12 +16,17 @@ from engine.core.formats.log_record import RULES_3
 from engine.core.formats.records import (
     ACCOUNT_DTYPE,
     COUNTER_MODULUS,
+    ID,
+    LAST_WORD,
+    LEDGER_WORD,
     AccountFlag,
     Kind,
     Words,
     extract_kinds,
     to_signed,
 )
+from engine.core.formats.words import LOW_16_MASK, LOW_32_MASK, SHIFT_16, SHIFT_32
+from engine.core.kernel.open_transactions import PLAN, PREPARED_AMOUNT
 from engine.core.ledger_state import LedgerState
 from engine.core.split.buckets import parse_bucket_report, read_states_at
 from engine.service.reading.open_list import LINEARIZABLE
@@ -48,18 +53,11 @@ _LOCAL_CREDIT_PLACEHOLDER: Final = b"2"
 
 The totals do not depend on the actual account.
 """
-_LEDGER: Final = 13
-"""Index of the 64-bit word that holds the ledger number in a row of the account table."""
 # Word indexes in the row of an open transaction (see `engine.core.ledger_state`).
 _POSITION: Final = 6
-_PLAN: Final = 7
 _ACCOUNT_ROWS: Final = 10
 _RULES: Final = 15
-_M16: Final = np.uint64(0xFFFF)
-_M32: Final = np.uint64(0xFFFF_FFFF)
 _0: Final = np.uint64(0)
-_16: Final = np.uint64(16)
-_32: Final = np.uint64(32)
 
 TransitKey = tuple[int, int]
 """Identifies a transit account as (other group, ledger)."""
@@ -102,7 +100,7 @@ def sum_open_transactions(machine: StateMachine) -> OpenTransactionTotals:
     """
     rows = machine.book.open_transactions()
     rows = rows[np.argsort(rows[:, _POSITION])]
-    is_batched = rows[:, _PLAN] & _M16 == 1
+    is_batched = rows[:, PLAN] & LOW_16_MASK == 1
     current_legs = merge_batched_legs(
         machine.book, rows[is_batched], machine.loader.stored_rows_at(rows[is_batched, _POSITION]).rows
     )
@@ -148,19 +146,32 @@ def merge_batched_legs(book: LedgerState, transactions: Words, first_rows: Words
     if not len(transactions):
         return []
     account_rows = transactions[:, _ACCOUNT_ROWS]
-    debit, credit = (book.tables.accounts[side.astype(np.int64)] for side in (account_rows & _M32, account_rows >> _32))
+    debit, credit = (
+        book.tables.accounts[side.astype(np.int64)] for side in (account_rows & LOW_32_MASK, account_rows >> SHIFT_32)
+    )
     # Share accounts are system accounts too, but they do not stand for another group.
     is_incoming, is_outgoing = are_transit(debit), are_transit(credit)
-    peers = np.where(is_incoming, debit[:, 1], credit[:, 1]) >> _16 & _M16
-    kinds = extract_kinds(first_rows[:, 15])
+    peers = np.where(is_incoming, debit[:, 1], credit[:, 1]) >> SHIFT_16 & LOW_16_MASK
+    kinds = extract_kinds(first_rows[:, LAST_WORD])
     # One leg of a longer chain can be reversed by a separate transaction whose coordinator owns neither account.
     keys = np.stack(
-        (kinds, debit[:, _LEDGER] & _M32, is_incoming, is_outgoing, np.where(is_incoming | is_outgoing, peers, _0)),
+        (
+            kinds,
+            debit[:, LEDGER_WORD] & LOW_32_MASK,
+            is_incoming,
+            is_outgoing,
+            np.where(is_incoming | is_outgoing, peers, _0),
+        ),
         axis=1,
     )
     unique_keys, key_indexes = np.unique(keys.astype(np.uint64), axis=0, return_inverse=True)
     return [
-        [_batched_leg(_LegKey(*fields), _sum_amounts(transactions[key_indexes.reshape(-1) == key_index, 4:6]))]
+        [
+            _batched_leg(
+                _LegKey(*fields),
+                _sum_amounts(transactions[key_indexes.reshape(-1) == key_index, PREPARED_AMOUNT : PREPARED_AMOUNT + 2]),
+            )
+        ]
         for key_index, fields in enumerate(unique_keys.tolist())
     ]
 
@@ -210,7 +221,9 @@ def _transit_changes(legs: Iterable[GroupLeg]) -> Iterator[tuple[TransitKey, int
 
 def are_transit(rows: Words) -> npt.NDArray[np.bool_]:
     """Return a mask, shape (n,), of the account rows, shape (n, 16), that are transit accounts."""
-    is_transit: npt.NDArray[np.bool_] = (rows[:, 0] == _SYSTEM_ID_PREFIX) & (rows[:, 1] & _M16 == _TRANSIT_TAG)
+    is_transit: npt.NDArray[np.bool_] = (rows[:, ID] == _SYSTEM_ID_PREFIX) & (
+        rows[:, ID + 1] & LOW_16_MASK == _TRANSIT_TAG
+    )
     return is_transit
 
 
@@ -274,7 +287,7 @@ def _list_buckets(book: LedgerState) -> defaultdict[int, list[AuditedBucket]]:
     """Return, by ledger, this group's buckets that are closed or not empty."""
     rows, buckets = book.account_rows(), defaultdict[int, list[AuditedBucket]](list)
     indexes = np.flatnonzero(rows.reshape(-1).view(ACCOUNT_DTYPE)["flags"] & int(AccountFlag.BUCKET))
-    for state in read_states_at(rows, book.group, indexes[book.locate_accounts(rows[indexes, :2]) == indexes]):
+    for state in read_states_at(rows, book.group, indexes[book.locate_accounts(rows[indexes, ID : ID + 2]) == indexes]):
         report = parse_bucket_report(state)
         head = report.bucket.head
         bucket = AuditedBucket(
@@ -296,7 +309,7 @@ def _find_unenforced_overdrafts(book: LedgerState) -> npt.NDArray[np.void]:
     indexes = np.flatnonzero(accounts["overdraft_low"] | accounts["overdraft_high"])
     # A share account keeps another total in the place of the overdraft limit.
     indexes = indexes[accounts["flags"][indexes] & int(limits | AccountFlag.CLOSED | AccountFlag.SHARE) == 0]
-    unenforced: npt.NDArray[np.void] = accounts[indexes[book.locate_accounts(rows[indexes, :2]) >= 0]]
+    unenforced: npt.NDArray[np.void] = accounts[indexes[book.locate_accounts(rows[indexes, ID : ID + 2]) >= 0]]
     return unenforced
 
 

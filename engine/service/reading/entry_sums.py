@@ -13,7 +13,7 @@ import numpy as np
 import xxhash
 
 from engine.core.business_days import ClosedDay, format_day_ordinal
-from engine.core.formats.records import Words
+from engine.core.formats.records import ID, Words
 from engine.core.settings import Settings
 from engine.formatting import EPOCH
 from engine.rpc.faults import CallFailed, Reason, deadline_passed, invalid, refused
@@ -259,7 +259,7 @@ class EntrySums:
         cell_by_account[rows] = 0 if cells else np.arange(len(rows))
         weighing = weighing._replace(account_cells=cell_by_account)
         journal, book = machine.store.journal, machine.book
-        ids, label = book.tables.accounts[rows, :2], query.ledger << 16 | query.code
+        ids, label = book.tables.accounts[rows, ID : ID + 2], query.ledger << 16 | query.code
         if not cells:
             account_query = AccountSumQuery(label, ids, query.calendar, weighing)
             return ids, self._account_sum_cache.compute_sums(journal, book, extent.position, account_query)

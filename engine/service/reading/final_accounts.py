@@ -8,8 +8,18 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from engine.core.formats.records import AMOUNT, DEBIT, AccountFlag, Words
-from engine.core.kernel.accounts import DEBITS_POSTED, DEBITS_RESERVED, FLAGS_WORD, LEDGER_WORD
+from engine.core.formats.records import (
+    AMOUNT,
+    DEBIT,
+    DEBITS_POSTED,
+    DEBITS_RESERVED,
+    FLAGS_WORD,
+    LEDGER_WORD,
+    AccountFlag,
+    Words,
+)
+from engine.core.formats.words import LOW_16_MASK, LOW_32_MASK, SHIFT_32
+from engine.core.kernel.open_transactions import ACCOUNTS, PLAN
 from engine.core.ledger_state import LedgerState
 from engine.rpc.message_codec import ids_to_words
 from engine.service.reading.atomic_reads import CURRENT_STATE
@@ -21,7 +31,6 @@ from engine.storage.cross_group.open_transactions import (
     RESERVED_NS_COLUMN,
     OpenReferences,
 )
-from engine.storage.jit import LOW_16_MASK, LOW_32_MASK, SHIFT_32
 from engine.storage.state_machine import StateMachine
 from engine.storage.views.account_pages import Mask
 from engine.storage.views.entry_loops import I64Array, U64Array
@@ -31,9 +40,6 @@ from postingengine.v1.types_pb2 import Consistency
 
 BUCKET_BIT: Final = np.uint64(AccountFlag.BUCKET << 16)
 _NO_REFERENCES: Final[OpenReferences] = np.empty((0, REFERENCE_COLUMNS), np.int64)
-_LEG_COUNT_WORD: Final = 7
-_ACCOUNT_ROWS_WORD: Final = 10
-"""Words of an open transaction's row (`engine.core.ledger_state`)."""
 
 
 class FinalAccounts(NamedTuple):
@@ -130,9 +136,9 @@ def _match_transactions(
 def _list_leg_accounts(machine: StateMachine, transactions: OpenReferences) -> tuple[I64Array, I64Array]:
     """Return the index of the transaction and the account table row for each side of each leg."""
     table, table_rows = machine.book.tables.transactions, transactions[:, 0]
-    leg_counts = (table[table_rows, _LEG_COUNT_WORD] & LOW_16_MASK).astype(np.int64)
+    leg_counts = (table[table_rows, PLAN] & LOW_16_MASK).astype(np.int64)
     singles, chains = np.flatnonzero(leg_counts == 1), np.flatnonzero(leg_counts != 1)
-    sides = table[table_rows[singles], _ACCOUNT_ROWS_WORD]
+    sides = table[table_rows[singles], ACCOUNTS]
     owners, rows = [singles, singles], [(sides & LOW_32_MASK).astype(np.int64), (sides >> SHIFT_32).astype(np.int64)]
     if len(chains):
         starts = transactions[chains, POSITION_COLUMN]

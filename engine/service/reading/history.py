@@ -15,7 +15,17 @@ import numpy as np
 from engine.core.cross_group.states import Step
 from engine.core.formats.log_record import read_callers
 from engine.core.formats.record_objects import Event, unpack
-from engine.core.formats.records import ID, LAST_WORD, LEG_SHIFT, TIMESTAMP, Kind, extract_outcomes
+from engine.core.formats.records import (
+    CREDIT,
+    DEBIT,
+    ID,
+    LAST_WORD,
+    LEG_MASK,
+    LEG_SHIFT,
+    TIMESTAMP,
+    Kind,
+    extract_outcomes,
+)
 from engine.core.outcomes import Outcome, took_effect
 from engine.rpc.faults import CallFailed, fault_from_status
 from engine.rpc.message_codec import ID_BYTES, ids_to_words
@@ -50,7 +60,6 @@ UNDECIDED_WAIT_S_MAX: Final = 0.5
 
 If a transaction is still open after this time, the balances that it could change are omitted.
 """
-_LEG_MASK: Final = np.uint64(0x1FFF)
 _FIRST_STEPS: Final = (
     TransferStep.TRANSFER_STEP_JUDGED,
     TransferStep.TRANSFER_STEP_RESERVED,
@@ -176,7 +185,7 @@ def _locate_steps(machine: StateMachine, family: _TransferFamily, as_of_ns: int)
     outcomes = extract_outcomes(rows[:, LAST_WORD])
     prepared_indexes = np.flatnonzero((step_rows.step == Step.RESERVE) & (outcomes == Outcome.SECURED))
     open_transactions = machine.find_transactions_on(
-        machine.book.find_accounts(np.ascontiguousarray(rows[:, 2:6]).reshape(-1, 2))
+        machine.book.find_accounts(np.ascontiguousarray(rows[:, DEBIT : CREDIT + 2]).reshape(-1, 2))
     )
     last_ns = machine.book.last_timestamp_ns if len(prepared_indexes) else int(rows[:, TIMESTAMP].max(initial=0))
     is_own = np.isin(open_transactions[:, 1], positions.astype(np.int64))
@@ -238,7 +247,7 @@ def _read_retries(_views: Views, _log_index: int, replica: Replica, events: list
     events_by_position = {candidate.position: candidate for candidate in events if candidate.step in _FIRST_STEPS}
     legs = (
         replica.machine.store.journal.rows_at(np.array([*events_by_position], np.uint64))[:, LAST_WORD] >> LEG_SHIFT
-        & _LEG_MASK
+        & LEG_MASK
     )
     for (position, event), leg in zip([*events_by_position.items()], legs.tolist(), strict=True):
         # A retry of a cross-group transaction is recorded under the transaction's first row.
@@ -275,7 +284,7 @@ def _find_row(block: Block, transfer: bytes, first: int) -> int | None:
     none.
     """
     low, high = np.frombuffer(transfer, np.uint64)
-    matches = np.flatnonzero((block.rows[first:, 0] == low) & (block.rows[first:, 1] == high))
+    matches = np.flatnonzero((block.rows[first:, ID] == low) & (block.rows[first:, ID + 1] == high))
     return first + int(matches[0]) if len(matches) else None
 
 

@@ -25,11 +25,12 @@ from engine.core.formats.records import (
     extract_kinds,
 )
 from engine.core.formats.texts import may_have_text
+from engine.core.formats.words import LOW_16_MASK, LOW_32_MASK
+from engine.core.kernel.open_transactions import PLAN
 from engine.service.reading.accounts import IDS_PER_JOB_MAX, SHORT_IDS_MAX
 from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.replica import Replica
 from engine.storage.cross_group.open_transactions import OpenReferences
-from engine.storage.jit import LOW_16_MASK, LOW_32_MASK
 from engine.storage.state_machine import StateMachine
 from engine.storage.views.dependents import is_dependent, lacks_reference
 from engine.storage.views.search_index import concatenate_ranges
@@ -37,8 +38,6 @@ from postingengine.v1.posting_service_pb2 import ListEntriesResponse
 
 ORIGINALS_MAX: Final = 2
 """The longest path to a reference: from a reversal to its commit, and from there to the reservation."""
-_LEG_COUNT_WORD: Final = 7
-"""The word of an open transaction's row whose low 16 bits hold its number of legs (`engine.core.ledger_state`)."""
 
 
 async def read_inherited_references(
@@ -84,7 +83,7 @@ def find_chains_with_own_originals(machine: StateMachine, until_ns: int) -> Open
     is therefore missing from the search index. Runs on the apply thread.
     """
     waiting = machine.find_waiting(until_ns)
-    leg_counts = (machine.book.tables.transactions[waiting[:, 0], _LEG_COUNT_WORD] & LOW_16_MASK).astype(np.int64)
+    leg_counts = (machine.book.tables.transactions[waiting[:, 0], PLAN] & LOW_16_MASK).astype(np.int64)
     chains: OpenReferences = waiting[leg_counts > 1]
     leg_counts = leg_counts[leg_counts > 1]
     if not len(chains):

@@ -10,8 +10,10 @@ import numpy.typing as npt
 
 from engine.core.cross_group.plan import LegGroups
 from engine.core.formats.record_objects import Event, unpack
-from engine.core.formats.records import LEDGER, RECORD_WORDS, Words, as_words
+from engine.core.formats.records import LEDGER, OPEN, RECORD_WORDS, Words, as_words
+from engine.core.formats.words import LOW_32_MASK
 from engine.core.kernel.arrays import RESERVATION_HIGH_WATER
+from engine.core.kernel.reservations import POSITION
 from engine.core.kernel.u128 import TOP_BIT
 from engine.core.ledger_state import LedgerState
 from engine.rpc.message_codec import id_or_empty
@@ -20,7 +22,6 @@ from engine.service.reading.accounts import IDS_PER_JOB_MAX
 from engine.service.reading.atomic_reads import CURRENT_STATE, fill_in_texts, wait_for_expiry
 from engine.service.replica import Replica
 from engine.storage.cross_group.open_transactions import OpenReferences, OpenTransaction, list_reservations_after
-from engine.storage.jit import LOW_32_MASK
 from postingengine.amounts import uint128
 from postingengine.v1.admin_service_pb2 import ListOpenRequest, ListOpenResponse, OpenLeg, OpenReservation
 from postingengine.v1.admin_service_pb2 import OpenChain as OpenChainMessage
@@ -30,7 +31,6 @@ from postingengine.v1.types_pb2 import Consistency, ReadPoint
 TRANSACTIONS: Final = 0
 RESERVATIONS: Final = 1
 _TIMESTAMP: Final = 11
-_POSITION: Final = 12
 _NO_ROWS: Final[Words] = np.empty((0, RECORD_WORDS), np.uint64)
 LINEARIZABLE: Final = Consistency(linearizable=Consistency.Linearizable())
 ROWS_PER_JOB_MAX: Final = 1 << 17
@@ -39,7 +39,6 @@ ROWS_PER_JOB_MAX: Final = 1 << 17
 A larger table is scanned in several jobs, because posts wait while a job runs.
 """
 _RESERVATION_LEDGER: Final = 14
-_OPEN: Final = 15
 EXPIRY_DELAY_NS_MAX: Final = 3 * 10**9
 """A healthy coordinator reports an expiry to the other groups within this time."""
 
@@ -84,7 +83,7 @@ async def list_open(
         page = await replica.read(CURRENT_STATE, deadline_s, lambda: _copy_page(replica, *cursor, size))
     if page.pending_scan is not None:
         page = await _with_reservations(replica, page, *page.pending_scan, ledgers, deadline_s)
-    reserve_events = await _read_reserve_events(replica, page.reservations[:, _POSITION], deadline_s)
+    reserve_events = await _read_reserve_events(replica, page.reservations[:, POSITION], deadline_s)
     now_ns = time.time_ns()
     response = ListOpenResponse(
         reservations=[
@@ -131,7 +130,7 @@ def _copy_page(replica: Replica, list_kind: int, after: int, size: int) -> _Open
         return _OpenItemsPage(transactions, _NO_ROWS, None, replica.read_point(), (after, room))
     rows = list_reservations_after(replica.machine.book, after, room + 1)
     page_rows = rows[:room]
-    next_cursor = (RESERVATIONS, int(page_rows[-1, _POSITION]) if room else -1) if len(rows) > room else None
+    next_cursor = (RESERVATIONS, int(page_rows[-1, POSITION]) if room else -1) if len(rows) > room else None
     return _OpenItemsPage(transactions, page_rows, next_cursor, replica.read_point())
 
 
@@ -193,10 +192,10 @@ def _scan_oldest_reservations(
     """
     high = int(book.tables.counters[RESERVATION_HIGH_WATER])
     table = book.tables.reservations[first : min(first + ROWS_PER_JOB_MAX, high)]
-    matches = np.flatnonzero((table[:, _POSITION] >= np.uint64(after + 1)) & (table[:, _OPEN] != 0))
+    matches = np.flatnonzero((table[:, POSITION] >= np.uint64(after + 1)) & (table[:, OPEN] != 0))
     if ledgers:
         matches = matches[np.isin(table[matches, _RESERVATION_LEDGER] & LOW_32_MASK, ledgers)]
-    positions = table[matches, _POSITION].astype(np.int64)
+    positions = table[matches, POSITION].astype(np.int64)
     oldest_indexes = np.argsort(positions, kind="stable")[:count]
     return np.stack((positions[oldest_indexes], matches[oldest_indexes] + first)), first + ROWS_PER_JOB_MAX >= high
 
@@ -207,7 +206,7 @@ def _copy_if_open(book: LedgerState, candidates: npt.NDArray[np.int64]) -> Words
     `candidates` holds their journal positions and their indexes in the reservation table. Runs on the apply thread.
     """
     rows: Words = book.tables.reservations[candidates[1] % len(book.tables.reservations)]
-    open_rows: Words = rows[(rows[:, _POSITION].astype(np.int64) == candidates[0]) & (rows[:, _OPEN] != 0)]
+    open_rows: Words = rows[(rows[:, POSITION].astype(np.int64) == candidates[0]) & (rows[:, OPEN] != 0)]
     return open_rows
 
 
@@ -288,7 +287,7 @@ def _build_reservation_message(row: Words, reserve_event: Event, group: int, now
         deadline=int(row[10] & ~TOP_BIT),  # The top bit is the reservation's lock.
         age_ns=max(0, now_ns - int(row[_TIMESTAMP])),
         group=group,
-        position=int(row[_POSITION]),
+        position=int(row[POSITION]),
         decider=coordinator - 1 if coordinator else group,
         code=reserve_event.code,
         reference=id_or_empty(reserve_event.reference),

@@ -7,6 +7,7 @@ import numpy as np
 from engine.core.formats.record_objects import NO_ID
 from engine.core.formats.records import LAST_WORD, LEDGER, Words
 from engine.core.formats.texts import ResolvedReference, list_text_keys
+from engine.core.formats.words import LOW_32_MASK
 from engine.rpc.page_tokens import make_token, resolve_page_size
 from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.reading.statements import StatementReader, parse_statement_cursor, require_account_id
@@ -16,7 +17,6 @@ from engine.storage.views.views import Views
 from postingengine.v1.posting_service_pb2 import ListEntriesRequest, ListEntriesResponse
 from postingengine.v1.transfer_pb2 import PackedText
 
-_LEDGER_MASK: Final = np.uint64(0xFFFFFFFF)
 _CODE_AND_KIND_MASK: Final = np.uint64(0xFFFFFF)
 
 
@@ -54,7 +54,7 @@ def _mask_internal_fields(rows: Words) -> Words:
     is zero.
     """
     entries = rows.copy()
-    entries[:, LEDGER] &= _LEDGER_MASK
+    entries[:, LEDGER] &= LOW_32_MASK
     entries[:, LAST_WORD] &= _CODE_AND_KIND_MASK
     return entries
 

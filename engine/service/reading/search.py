@@ -15,11 +15,12 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.formats.records import (
+    LEDGER_WORD,
     REFERENCE,
     TIMESTAMP,
     Kind,
 )
-from engine.core.kernel.accounts import LEDGER_WORD
+from engine.core.formats.words import LOW_32_MASK
 from engine.core.ledger_state import LedgerState
 from engine.rpc.faults import CallFailed, Fault, Reason, invalid, unavailable
 from engine.rpc.message_codec import ID_BYTES, ids_to_words
@@ -35,7 +36,6 @@ from engine.service.reading.listed_transfers import select_listed_messages
 from engine.service.reading.statements import StatementReader
 from engine.service.reading.transfers import encode_transfers_at
 from engine.service.replica import Replica
-from engine.storage.jit import LOW_32_MASK
 from engine.storage.state_machine import StateMachine
 from engine.storage.views.query_types import TIME_MAX
 from engine.storage.views.transfer_search import (

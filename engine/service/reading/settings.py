@@ -10,7 +10,7 @@ import numpy as np
 
 from engine.core.formats.log_record import read_callers
 from engine.core.formats.record_objects import NO_ID
-from engine.core.formats.records import Kind, as_words, extract_kinds
+from engine.core.formats.records import LAST_WORD, Kind, as_words, extract_kinds
 from engine.core.formats.texts import ResolvedReference
 from engine.core.settings import Settings
 from engine.core.settings_change import describe_settings
@@ -96,7 +96,7 @@ class SettingsEventDescriber:
         """
         if settings is None or Kind.SETTINGS not in events.kinds:
             return events
-        indexes = np.flatnonzero(extract_kinds(as_words(events.packed)[:, 15]) == Kind.SETTINGS).tolist()
+        indexes = np.flatnonzero(extract_kinds(as_words(events.packed)[:, LAST_WORD]) == Kind.SETTINGS).tolist()
         with self._lock:
             self._read_new_records(journal, settings)
             descriptions = {

@@ -18,6 +18,7 @@ import numpy as np
 from engine.core.cross_group.states import Step
 from engine.core.formats.record_objects import Event, unpack
 from engine.core.formats.records import CREDIT, DEBIT, TIMESTAMP, Flag, Kind, to_signed
+from engine.core.kernel.reservations import REMAINING
 from engine.core.outcomes import took_effect
 from engine.core.split.pools import AccountCounters
 from engine.formatting import NS_PER_S
@@ -338,7 +339,9 @@ def _compute_effects(
             sides = loader.transaction_states.read_step_details(reservation, position).sides[0].tolist()
         elif loader.versions_at(position)[0] < COMMITTED_TOTALS_VERSION:
             return sides, (None, None)
-        returned = join_words(compute_uncommitted_amounts(loader, reservation_id, reservation[:, 6:8])[0])
+        returned = join_words(
+            compute_uncommitted_amounts(loader, reservation_id, reservation[:, REMAINING : REMAINING + 2])[0]
+        )
     posted_amount = amount if kind in (Kind.POST, Kind.COMMIT) else 0
     reserved_change = {Kind.POST: 0, Kind.RESERVE: amount, Kind.ADJUST: to_signed(amount), Kind.EXPIRE: -amount}.get(
         Kind(kind), -posted_amount - returned

@@ -17,7 +17,7 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.config import group_config, parse_share
-from engine.core.formats.records import AccountFlag
+from engine.core.formats.records import FLAGS_WORD, ID, AccountFlag
 from engine.core.reshard_history import build_moved_slot_mask
 from engine.core.settings import Settings, SlotCutover, list_slot_owners
 from engine.core.settings_change import AwaitCutover, MoveSlots, SettingsChange
@@ -184,7 +184,7 @@ class CutoverDriver:
         if settings is None or not book.is_source_copy:
             return None
         source_slots = np.array(list_slot_owners(settings)) == self._source
-        bucket_ids = rows[rows[:, 14] & np.uint64(AccountFlag.BUCKET << 16) != 0, :2]
+        bucket_ids = rows[rows[:, FLAGS_WORD] & np.uint64(AccountFlag.BUCKET << 16) != 0, ID : ID + 2]
         identity = self._replica.identity
         moving_slots = select_share(source_slots, parse_share(group_config(identity.config, identity.group).share))
         moving_slots[book.compute_slots(bucket_ids)] = False

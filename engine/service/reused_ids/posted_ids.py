@@ -9,12 +9,12 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.bounds import SLOTS
-from engine.core.formats.records import LAST_WORD, LEG_SHIFT, RECORD_BYTES, Words, as_words
+from engine.core.formats.records import LAST_WORD, LEG_MASK, LEG_SHIFT, RECORD_BYTES, Words, as_words
 from engine.core.posted_rows import PostedRows
 from engine.core.settings import Settings
 from engine.service.reused_ids.findings import ComparisonCursor
 from engine.storage.journal.block import BLOCK_BYTES_MAX, Block, read_block_layout
-from engine.storage.journal.step_rows import LEG_MASK, decode_block_steps, read_block_sides
+from engine.storage.journal.step_rows import decode_block_steps, read_block_sides
 from engine.storage.store import Store
 
 LOOKUP_IDS_MAX: Final = 8190

@@ -4,7 +4,8 @@ from typing import Final
 
 import numpy as np
 
-from engine.core.kernel.accounts import BUCKET, FLAGS_WORD, SHARE
+from engine.core.formats.records import FLAGS_WORD
+from engine.core.kernel.accounts import BUCKET, SHARE
 from engine.core.ledger_state import LedgerState
 from engine.storage.state_machine import StateMachine
 

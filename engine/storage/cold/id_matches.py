@@ -15,12 +15,12 @@ from collections.abc import Callable
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.formats.records import ID, LAST_WORD, LEG_SHIFT, Words, copy_word_pairs, extract_outcomes
+from engine.core.formats.records import ID, LAST_WORD, LEG_MASK, LEG_SHIFT, Words, copy_word_pairs, extract_outcomes
 from engine.core.outcomes import Outcome
 from engine.storage.cold.id_checks import compute_end_checks, compute_id_checks
 from engine.storage.ids.index import IdSearch, IndexMatches
 from engine.storage.journal.journal import Journal
-from engine.storage.journal.step_rows import IS_LATER_STEP, LEG_MASK, mask_withdrawable_rows, read_row_steps
+from engine.storage.journal.step_rows import IS_LATER_STEP, mask_withdrawable_rows, read_row_steps
 
 
 def narrow_by_id_checks(journal: Journal, ids: Words, matches: IndexMatches) -> IndexMatches:

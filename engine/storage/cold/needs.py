@@ -14,6 +14,7 @@ from engine.core.formats.records import (
     DEPENDENT_KINDS,
     FOLLOWED,
     ID,
+    KIND_BYTE,
     LAST_WORD,
     RECORD_BYTES,
     Kind,
@@ -30,7 +31,6 @@ from engine.storage.journal.step_rows import ids_to_words
 from engine.storage.state_machine import StateMachine
 
 _IS_DEPENDENT: Final = np.isin(np.arange(256), list(DEPENDENT_KINDS))
-_KIND_OFFSET: Final = 122
 _NO_POSITIONS: Final = np.empty(0, np.uint64)
 
 
@@ -72,7 +72,7 @@ class SingleTransferCheck:
     def is_independent_of_journal(self, row: bytes) -> bool:
         """Return true only if a transfer has a new id and no original. Call this on the apply thread."""
         self._buffer[:] = row
-        return row[_KIND_OFFSET] not in DEPENDENT_KINDS and self._machine.loader.ids.is_certainly_new(
+        return row[KIND_BYTE] not in DEPENDENT_KINDS and self._machine.loader.ids.is_certainly_new(
             self._rows, self._keys
         )
 

@@ -4,7 +4,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 import msgspec
 
-from engine.core.formats.log_record import RULES_16, RecordKind, encode_log_record
+from engine.core.formats.log_record import COLD_HISTORY_RULES, RecordKind, encode_log_record
 
 PIECE_BYTES: Final = 512 << 10
 """Size of the pieces in which a chunk is thawed, because a chunk can exceed a log record. Stored keys depend on it."""
@@ -60,7 +60,9 @@ ColdChange: TypeAlias = AddObject | ReleaseCopies | ThawPiece
 def encode_cold_record(change: ColdChange, timestamp_ns: int) -> bytes:
     """Return the log record that carries `change`."""
     extra = msgspec.msgpack.encode(change)
-    return encode_log_record(RecordKind.COLD, b"", timestamp_ns=timestamp_ns, callers=[], extra=extra, version=RULES_16)
+    return encode_log_record(
+        RecordKind.COLD, b"", timestamp_ns=timestamp_ns, callers=[], extra=extra, version=COLD_HISTORY_RULES
+    )
 
 
 def decode_cold_change(payload: bytes) -> ColdChange:

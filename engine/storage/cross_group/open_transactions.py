@@ -13,25 +13,21 @@ import numpy.typing as npt
 
 from engine.core.cross_group.excerpts import is_long_held_chain
 from engine.core.cross_group.states import TransactionState
-from engine.core.formats.log_record import RULES_3
-from engine.core.formats.records import Words
+from engine.core.formats.log_record import PEAK_NEED_RULES
+from engine.core.formats.records import CREDIT, DEBIT, ID, LEDGER, OPEN, Words
+from engine.core.formats.words import LOW_16_MASK, LOW_32_MASK, SHIFT_32
 from engine.core.kernel.arrays import REMOTE_DEADLINE_COUNT, RESERVATION_HIGH_WATER, TRANSACTION_HIGH_WATER
+from engine.core.kernel.open_transactions import ABORT_AT, ACCOUNTS, PLAN, PREPARED_AT
+from engine.core.kernel.open_transactions import POSITION as PREPARED_POSITION
+from engine.core.kernel.reservations import DEADLINE, POSITION, RESERVED_AT, ROWS
 from engine.core.ledger_state import LedgerState
 from engine.storage.cross_group.held_chains import StateSpan
 from engine.storage.cross_group.transaction_states import TransactionStateReader
-from engine.storage.jit import LOW_16_MASK, LOW_32_MASK, SHIFT_32, entry, helper
+from engine.storage.jit import entry, helper
 from engine.storage.journal.journal import Journal
 
 CACHED_STATES_MAX: Final = 1 << 14
 """Maximum number of transaction states in each cache, which takes about 25 MB."""
-_PREPARED_POSITION_WORD: Final = 6
-"""Index of the 64-bit word that holds the journal position in a row of the table of open transactions."""
-# Word indexes in an open reservation's row (`engine.core.ledger_state`).
-_RESERVED_AT_WORD: Final = 11
-_POSITION_WORD: Final = 12
-_ACCOUNT_ROWS_WORD: Final = 13
-_LEDGER_WORD: Final = 14
-_OPEN_WORD: Final = 15
 
 
 class OpenTransaction(NamedTuple):
@@ -56,12 +52,12 @@ class OpenTransaction(NamedTuple):
     """The legs of a long chain whose reservations are overdue. `stored_state` then has no reservations."""
 
 
-def list_open_transaction_ages(book: LedgerState) -> Words:
+def list_open_transaction_ages(ledger_state: LedgerState) -> Words:
     """Return the journal position and prepare time in ns of each open transaction, shape (n, 2), in any order.
 
     This is faster than copying the rows when tens of thousands are open.
     """
-    tables = book.tables
+    tables = ledger_state.tables
     row_count = int(tables.counters[TRANSACTION_HIGH_WATER])
     ages = np.empty((row_count, 2), np.uint64)
     return ages[: _list_ages(tables.transactions, row_count, ages)]
@@ -75,8 +71,8 @@ def _list_ages(rows: Words, row_count: int, ages: Words) -> int:
     """
     count = 0
     for row in range(row_count):
-        if rows[row, 15] != np.uint64(0):
-            ages[count, 0], ages[count, 1] = rows[row, 6], rows[row, 9]
+        if rows[row, OPEN] != np.uint64(0):
+            ages[count, 0], ages[count, 1] = rows[row, PREPARED_POSITION], rows[row, PREPARED_AT]
             count += 1
     return count
 
@@ -95,19 +91,19 @@ RESERVED_NS_COLUMN: Final = 3
 _SPAN_COLUMNS: Final = 3
 
 
-def find_prepared_until(book: LedgerState, moment_ns: int) -> OpenReferences:
+def find_prepared_until(ledger_state: LedgerState, moment_ns: int) -> OpenReferences:
     """Return references to the open transactions prepared at or before `moment_ns`. Call it on the apply thread."""
-    row_count = int(book.tables.counters[TRANSACTION_HIGH_WATER])
+    row_count = int(ledger_state.tables.counters[TRANSACTION_HIGH_WATER])
     references = np.empty((row_count, REFERENCE_COLUMNS), np.int64)
-    return references[: _list_waiting(book.tables.transactions, row_count, np.uint64(moment_ns), references)]
+    return references[: _list_waiting(ledger_state.tables.transactions, row_count, np.uint64(moment_ns), references)]
 
 
 @helper
 def _write_reference(rows: Words, row: int, references: OpenReferences, index: int) -> None:
     """Write the reference to the open transaction in table row `row` into `references` at `index`."""
-    references[index, 0], references[index, 1] = row, np.int64(rows[row, 6])
-    references[index, 2] = np.int64((rows[row, 7] >> np.uint64(16)) & LOW_16_MASK)
-    references[index, 3] = np.int64(rows[row, 9])
+    references[index, 0], references[index, 1] = row, np.int64(rows[row, PREPARED_POSITION])
+    references[index, 2] = np.int64((rows[row, PLAN] >> np.uint64(16)) & LOW_16_MASK)
+    references[index, 3] = np.int64(rows[row, PREPARED_AT])
 
 
 @entry("i8(u8[:, ::1], i8, u8, i8[:, ::1])")
@@ -115,7 +111,7 @@ def _list_waiting(rows: Words, row_count: int, moment_ns: np.uint64, references:
     """Fill `references` with the open transactions prepared at or before `moment_ns`, and return their count."""
     count = 0
     for row in range(row_count):
-        if rows[row, 15] != np.uint64(0) and rows[row, 9] <= moment_ns:
+        if rows[row, OPEN] != np.uint64(0) and rows[row, PREPARED_AT] <= moment_ns:
             _write_reference(rows, row, references, count)
             count += 1
     return count
@@ -128,9 +124,9 @@ class AccountTransactionFinder:
     coordinator is down.
     """
 
-    def __init__(self, book: LedgerState, journal: Journal) -> None:
+    def __init__(self, ledger_state: LedgerState, journal: Journal) -> None:
         """Keep references to the ledger state and the journal, which change only between calls."""
-        self._book, self._journal = book, journal
+        self._ledger_state, self._journal = ledger_state, journal
         self._spans = np.zeros((0, _SPAN_COLUMNS), np.int64)
         """Locates the cached accounts of each open multi-leg transaction, with one row per row of the transaction
         table.
@@ -147,11 +143,11 @@ class AccountTransactionFinder:
         `accounts` holds indexes into the account table. Negative indexes are ignored.
         """
         transactions, row_count = (
-            self._book.tables.transactions,
-            int(self._book.tables.counters[TRANSACTION_HIGH_WATER]),
+            self._ledger_state.tables.transactions,
+            int(self._ledger_state.tables.counters[TRANSACTION_HIGH_WATER]),
         )
         wanted_accounts = np.unique(accounts[accounts >= 0])
-        if not self._book.open_transaction_count or not len(wanted_accounts):
+        if not self._ledger_state.open_transaction_count or not len(wanted_accounts):
             return _NOTHING_OPEN
         self._cache_leg_accounts(transactions, row_count)
         references = np.empty((row_count, REFERENCE_COLUMNS), np.int64)
@@ -169,10 +165,13 @@ class AccountTransactionFinder:
         rows = rows[: _list_uncached(transactions, row_count, self._spans, rows)]
         if not len(rows):
             return
-        rows = rows[np.argsort(transactions[rows, 6])]
-        positions, legs = transactions[rows, 6].astype(np.int64), (transactions[rows, 7] & LOW_16_MASK).astype(np.int64)
+        rows = rows[np.argsort(transactions[rows, PREPARED_POSITION])]
+        positions, legs = (
+            transactions[rows, PREPARED_POSITION].astype(np.int64),
+            (transactions[rows, PLAN] & LOW_16_MASK).astype(np.int64),
+        )
         stored_legs = self._journal.stored_rows_at(_concatenate_ranges(positions, legs).astype(np.uint64)).rows
-        leg_accounts = self._book.find_accounts(stored_legs[:, 2:6].reshape(-1, 2))
+        leg_accounts = self._ledger_state.find_accounts(stored_legs[:, DEBIT : CREDIT + 2].reshape(-1, 2))
         if self._leg_accounts_end + len(leg_accounts) > len(self._leg_accounts):
             self._compact_cache(transactions[:row_count], len(leg_accounts))
         ends = self._leg_accounts_end + 2 * np.cumsum(legs)
@@ -183,7 +182,9 @@ class AccountTransactionFinder:
     def _compact_cache(self, transactions: Words, extra_count: int) -> None:
         """Drop the cached accounts of transactions that have ended, and allocate twice the space that is needed."""
         spans = self._spans[: len(transactions)]
-        is_open = (transactions[:, 15] != 0) & (spans[:, 0] == transactions[:, 6].astype(np.int64) + 1)
+        is_open = (transactions[:, OPEN] != 0) & (
+            spans[:, 0] == transactions[:, PREPARED_POSITION].astype(np.int64) + 1
+        )
         spans[~is_open] = 0
         lengths = spans[:, 2] - spans[:, 1]
         live_accounts = self._leg_accounts[_concatenate_ranges(spans[:, 1], lengths)]
@@ -218,8 +219,8 @@ def _list_uncached(
     """
     count = 0
     for row in range(row_count):
-        is_open = rows[row, 15] != np.uint64(0) and rows[row, 7] & LOW_16_MASK != np.uint64(1)
-        if is_open and spans[row, 0] != np.int64(rows[row, 6]) + 1:
+        is_open = rows[row, OPEN] != np.uint64(0) and rows[row, PLAN] & LOW_16_MASK != np.uint64(1)
+        if is_open and spans[row, 0] != np.int64(rows[row, PREPARED_POSITION]) + 1:
             uncached_rows[count] = row
             count += 1
     return count
@@ -239,12 +240,12 @@ def _list_on_accounts(
     """
     count = 0
     for row in range(row_count):
-        if rows[row, 15] == np.uint64(0):
+        if rows[row, OPEN] == np.uint64(0):
             continue
         touches = False
-        if rows[row, 7] & LOW_16_MASK == np.uint64(1):
-            touches = _is_among(accounts, np.int64(rows[row, 10] & LOW_32_MASK)) or _is_among(
-                accounts, np.int64(rows[row, 10] >> SHIFT_32)
+        if rows[row, PLAN] & LOW_16_MASK == np.uint64(1):
+            touches = _is_among(accounts, np.int64(rows[row, ACCOUNTS] & LOW_32_MASK)) or _is_among(
+                accounts, np.int64(rows[row, ACCOUNTS] >> SHIFT_32)
             )
         else:
             for index in range(spans[row, 1], spans[row, 2]):
@@ -258,29 +259,29 @@ def _list_on_accounts(
 _NOTHING_OPEN: Final[OpenReferences] = np.empty((0, REFERENCE_COLUMNS), np.int64)
 
 
-def find_overdue_on(book: LedgerState, accounts: npt.NDArray[np.int64], now_ns: int) -> OpenReferences:
+def find_overdue_on(ledger_state: LedgerState, accounts: npt.NDArray[np.int64], now_ns: int) -> OpenReferences:
     """Return references to the overdue reservations on `accounts` that another group coordinates."""
-    rows = _find_overdue_rows(book, now_ns)
+    rows = _find_overdue_rows(ledger_state, now_ns)
     if not len(rows):  # The usual case.
         return _NOTHING_OPEN
-    sides = book.tables.reservations[rows, _ACCOUNT_ROWS_WORD]
+    sides = ledger_state.tables.reservations[rows, ROWS]
     is_on_accounts = np.isin(np.stack((sides & LOW_32_MASK, sides >> SHIFT_32)).astype(np.int64), accounts).any(axis=0)
-    return _build_reservation_references(book, rows[is_on_accounts])
+    return _build_reservation_references(ledger_state, rows[is_on_accounts])
 
 
-def _build_reservation_references(book: LedgerState, rows: npt.NDArray[np.int64]) -> OpenReferences:
-    reservations = book.tables.reservations[rows]
-    coordinators = (reservations[:, _LEDGER_WORD] >> SHIFT_32 & LOW_16_MASK) - np.uint64(1)
-    columns = reservations[:, _POSITION_WORD], coordinators, reservations[:, _RESERVED_AT_WORD]
+def _build_reservation_references(ledger_state: LedgerState, rows: npt.NDArray[np.int64]) -> OpenReferences:
+    reservations = ledger_state.tables.reservations[rows]
+    coordinators = (reservations[:, LEDGER] >> SHIFT_32 & LOW_16_MASK) - np.uint64(1)
+    columns = reservations[:, POSITION], coordinators, reservations[:, RESERVED_AT]
     return np.stack((-1 - rows, *(column.astype(np.int64) for column in columns)), axis=1)
 
 
-def _find_overdue_rows(book: LedgerState, now_ns: int) -> npt.NDArray[np.int64]:
+def _find_overdue_rows(ledger_state: LedgerState, now_ns: int) -> npt.NDArray[np.int64]:
     """Return the ascending reservation table indexes of the overdue reservations that another group must end.
 
     The cost depends only on the number overdue, not the number open, because every account read calls this.
     """
-    tables = book.tables
+    tables = ledger_state.tables
     count = int(tables.counters[REMOTE_DEADLINE_COUNT])
     rows = np.empty(count, np.int64)
     heap, moves = tables.remote_deadlines, tables.deadline_moves
@@ -299,8 +300,8 @@ def _list_overdue(
     while True:
         if node < count and heap[node, 0] <= now_ns:
             row = heap[node, 2]
-            is_current = rows[row, _POSITION_WORD] + moves[row] == heap[node, 1] and rows[row, 10] == heap[node, 0]
-            if rows[row, _OPEN_WORD] != np.uint64(0) and is_current:
+            is_current = rows[row, POSITION] + moves[row] == heap[node, 1] and rows[row, DEADLINE] == heap[node, 0]
+            if rows[row, OPEN] != np.uint64(0) and is_current:
                 overdue_rows[overdue_count] = np.int64(row)
                 overdue_count += 1
             node = 2 * node + 1
@@ -312,9 +313,9 @@ def _list_overdue(
         node += 1
 
 
-def check_still_open(book: LedgerState, references: OpenReferences) -> npt.NDArray[np.bool_]:
+def check_still_open(ledger_state: LedgerState, references: OpenReferences) -> npt.NDArray[np.bool_]:
     """Return which of the `references`, shape (n, 4), still point to an open transaction or reservation."""
-    transactions, reservations = book.tables.transactions, book.tables.reservations
+    transactions, reservations = ledger_state.tables.transactions, ledger_state.tables.reservations
     is_reservation = references[:, 0] < 0
     rows = np.where(is_reservation, -1 - references[:, 0], references[:, 0])
     transaction_words, reservation_words = (
@@ -329,14 +330,14 @@ def check_still_open(book: LedgerState, references: OpenReferences) -> npt.NDArr
 
 
 def describe_oldest_open(
-    book: LedgerState, state_reader: TransactionStateReader, references: OpenReferences, count: int
+    ledger_state: LedgerState, state_reader: TransactionStateReader, references: OpenReferences, count: int
 ) -> list[OpenTransaction]:
     """Return the details of up to `count` referenced transactions that are still open, oldest first."""
-    open_references = references[check_still_open(book, references)]
+    open_references = references[check_still_open(ledger_state, references)]
     oldest_references = open_references[np.argsort(open_references[:, RESERVED_NS_COLUMN], kind="stable")][:count]
-    transactions, reservations = book.tables.transactions, book.tables.reservations
+    transactions, reservations = ledger_state.tables.transactions, ledger_state.tables.reservations
     deadlines = [
-        int(transactions[row, 8] if row >= 0 else reservations[-1 - row, 10])
+        int(transactions[row, ABORT_AT] if row >= 0 else reservations[-1 - row, DEADLINE])
         for row in oldest_references[:, 0].tolist()
     ]
     positions = oldest_references[:, POSITION_COLUMN].tolist()
@@ -346,7 +347,9 @@ def describe_oldest_open(
     def list_overdue_legs(positions: range, first_position: int) -> tuple[int, ...]:
         rows, row_positions = -1 - open_references[:, 0], open_references[:, POSITION_COLUMN]
         rows = rows[(row_positions >= positions.start) & (row_positions < positions.stop)]
-        return tuple(np.unique(state_reader.find_first_positions(reservations[rows, 0:2]) - first_position).tolist())
+        return tuple(
+            np.unique(state_reader.find_first_positions(reservations[rows, ID : ID + 2]) - first_position).tolist()
+        )
 
     def describe(position: int, deadline_ns: int) -> OpenTransaction:
         state, span_positions = spans[position]
@@ -359,10 +362,10 @@ def describe_oldest_open(
 
 
 def list_open_transactions(
-    book: LedgerState, state_reader: TransactionStateReader, after_position: int, count: int
+    ledger_state: LedgerState, state_reader: TransactionStateReader, after_position: int, count: int
 ) -> list[OpenTransaction]:
     """Return up to `count` prepared transactions after `after_position` that await a decision, in order of position."""
-    return OpenTransactionLister(book, state_reader).list_prepared(after_position, count)
+    return OpenTransactionLister(ledger_state, state_reader).list_prepared(after_position, count)
 
 
 class _StateCache:
@@ -410,14 +413,14 @@ class OpenTransactionLister:
     Use it only on the apply thread.
     """
 
-    def __init__(self, book: LedgerState, state_reader: TransactionStateReader) -> None:
+    def __init__(self, ledger_state: LedgerState, state_reader: TransactionStateReader) -> None:
         """Keep references to the ledger state and the transaction state reader, which change only between calls."""
-        self._book, self._state_reader = book, state_reader
+        self._ledger_state, self._state_reader = ledger_state, state_reader
         self._reset_caches()
 
     def _reset_caches(self) -> None:
         self._reshard_history, self._prepared_cache, self._reservation_cache = (
-            self._book.reshard_view,
+            self._ledger_state.reshard_view,
             _StateCache(),
             _StateCache(),
         )
@@ -425,26 +428,26 @@ class OpenTransactionLister:
     def list_prepared(self, after_position: int, count: int) -> list[OpenTransaction]:
         """Return up to `count` prepared transactions that await a decision, in journal order after `after_position`."""
         self._reset_after_cutover()
-        table = self._book.tables.transactions[: int(self._book.tables.counters[TRANSACTION_HIGH_WATER])]
+        table = self._ledger_state.tables.transactions[
+            : int(self._ledger_state.tables.counters[TRANSACTION_HIGH_WATER])
+        ]
         if after_position < 0:
-            self._prepared_cache.evict_closed(
-                table[table[:, _OPEN_WORD] != 0, _PREPARED_POSITION_WORD].astype(np.int64)
-            )
-        return self._describe_prepared(_page_open_rows(table, _PREPARED_POSITION_WORD, after_position, count))
+            self._prepared_cache.evict_closed(table[table[:, OPEN] != 0, PREPARED_POSITION].astype(np.int64))
+        return self._describe_prepared(_page_open_rows(table, PREPARED_POSITION, after_position, count))
 
     def find_waiting(self, moment_ns: int) -> OpenReferences:
         """Return references to the open transactions prepared at or before `moment_ns`, in order of position.
 
         There may be a hundred thousand, so pass them to `describe` a few at a time.
         """
-        references = _sort_by_position(find_prepared_until(self._book, moment_ns))
+        references = _sort_by_position(find_prepared_until(self._ledger_state, moment_ns))
         self._prepared_cache.evict_closed(references[:, POSITION_COLUMN])
         return references
 
     def find_overdue(self, now_ns: int) -> OpenReferences:
         """Return references to the overdue reservations that other groups coordinate, in journal order."""
         references = _sort_by_position(
-            _build_reservation_references(self._book, _find_overdue_rows(self._book, now_ns))
+            _build_reservation_references(self._ledger_state, _find_overdue_rows(self._ledger_state, now_ns))
         )
         self._reservation_cache.evict_closed(references[:, POSITION_COLUMN])
         return references
@@ -454,14 +457,14 @@ class OpenTransactionLister:
         reservations.
         """
         self._reset_after_cutover()
-        rows, tables = references[check_still_open(self._book, references), 0], self._book.tables
+        rows, tables = references[check_still_open(self._ledger_state, references), 0], self._ledger_state.tables
         return self._describe_prepared(tables.transactions[rows[rows >= 0]]) + self._describe_reservations(
             tables.reservations[-1 - rows[rows < 0]]
         )
 
     def _reset_after_cutover(self) -> None:
         # A cutover has moved accounts, so the cached plans are out of date.
-        if self._reshard_history is not self._book.reshard_view:
+        if self._reshard_history is not self._ledger_state.reshard_view:
             self._reset_caches()
 
     def _describe_prepared(self, rows: Words) -> list[OpenTransaction]:
@@ -470,9 +473,9 @@ class OpenTransactionLister:
                 self._prepared_cache.get_or_read(position, 0, self._state_reader.prepared_state_at),
                 deadline_ns,
                 position,
-                rules >= RULES_3,
+                rules >= PEAK_NEED_RULES,
             )
-            for position, deadline_ns, rules in rows[:, [_PREPARED_POSITION_WORD, 8, _OPEN_WORD]].tolist()
+            for position, deadline_ns, rules in rows[:, [PREPARED_POSITION, 8, OPEN]].tolist()
         ]
 
     def _describe_reservations(self, rows: Words) -> list[OpenTransaction]:
@@ -485,8 +488,8 @@ class OpenTransactionLister:
 
         @cache
         def find_first_positions() -> dict[int, int]:
-            first_positions = self._state_reader.find_first_positions(rows[:, 0:2])
-            return dict(zip(rows[:, _POSITION_WORD].tolist(), first_positions.tolist(), strict=True))
+            first_positions = self._state_reader.find_first_positions(rows[:, ID : ID + 2])
+            return dict(zip(rows[:, POSITION].tolist(), first_positions.tolist(), strict=True))
 
         def read_state(position: int) -> TransactionState:
             nonlocal span
@@ -497,8 +500,8 @@ class OpenTransactionLister:
             return span.state
 
         for row in rows.tolist():
-            position, deadline_ns = row[_POSITION_WORD], row[10]
-            change_key = row[6] | row[7] << 64 | row[_OPEN_WORD] << 128
+            position, deadline_ns = row[POSITION], row[10]
+            change_key = row[6] | row[7] << 64 | row[OPEN] << 128
             state = self._reservation_cache.get_or_read(position, change_key, read_state)
             legs: tuple[int, ...] = (
                 (find_first_positions()[position] - state.position,) if is_long_held_chain(state) else ()
@@ -515,14 +518,14 @@ def _sort_by_position(references: OpenReferences) -> OpenReferences:
     return references[np.argsort(references[:, POSITION_COLUMN], kind="stable")]
 
 
-def list_reservations_after(book: LedgerState, after_position: int, count: int) -> Words:
+def list_reservations_after(ledger_state: LedgerState, after_position: int, count: int) -> Words:
     """Return up to `count` open reservations, shape (n, 16), in journal order after `after_position`.
 
     Call it on the apply thread. Only that page is copied, because millions may be open.
     """
     return _page_open_rows(
-        book.tables.reservations[: int(book.tables.counters[RESERVATION_HIGH_WATER])],
-        _POSITION_WORD,
+        ledger_state.tables.reservations[: int(ledger_state.tables.counters[RESERVATION_HIGH_WATER])],
+        POSITION,
         after_position,
         count,
     )
@@ -533,7 +536,7 @@ def _page_open_rows(table: Words, position_word: int, after_position: int, count
 
     Only entries whose journal position is after `after_position` are returned.
     """
-    indexes = np.flatnonzero((table[:, position_word] >= np.uint64(after_position + 1)) & (table[:, _OPEN_WORD] != 0))
+    indexes = np.flatnonzero((table[:, position_word] >= np.uint64(after_position + 1)) & (table[:, OPEN] != 0))
     if len(indexes) > count:
         indexes = indexes[np.argpartition(table[indexes, position_word], count)[:count]]
     page: Words = table[indexes[np.argsort(table[indexes, position_word], kind="stable")]]

@@ -7,7 +7,7 @@ import numpy as np
 from engine.core.batch_io import PreloadedRows
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import StepsDecodeError
-from engine.core.formats.log_record import RULES_8, LogRecord
+from engine.core.formats.log_record import RUN_RULES, LogRecord
 from engine.core.formats.records import ID, LAST_WORD, RECORD_BYTES, RECORD_WORDS, STEP_SHIFT, Words
 from engine.core.runs.apply import expand_ranges, list_settled_ranges
 from engine.core.runs.request import SETTLED_ROWS_MAX, RunRequest, decode_runs, require_valid_runs
@@ -32,7 +32,7 @@ class LoadedRuns(NamedTuple):
 
 def load_runs(loader: BatchLoader, journal: Journal, record: LogRecord, group: int) -> LoadedRuns:
     """Load the record that is applied next, and add its ids to the Bloom filter. Raises `StepsDecodeError`."""
-    if record.version != RULES_8:
+    if record.version != RUN_RULES:
         raise StepsDecodeError(f"a log record of version {record.version} cannot hold runs")
     row_count, request = len(record.rows), decode_runs(record.rows, record.extra)
     batch_rows = row_count + min(request.settled_count, SETTLED_ROWS_MAX)

@@ -28,8 +28,23 @@ from engine.core.cross_group.plan import (
 from engine.core.cross_group.states import ReservationState, State, Step, TransactionState
 from engine.core.cross_group.step_record import StepRecord, read_resolved_legs
 from engine.core.cross_group.step_responses import STEP_RESERVATION
-from engine.core.formats.records import LEG_SHIFT, LINKED_BIT, STEP_SHIFT, Kind, Words, extract_kinds, extract_outcomes
+from engine.core.formats.records import (
+    AMOUNT,
+    ID,
+    LAST_WORD,
+    LEG_MASK,
+    LEG_SHIFT,
+    LINKED_BIT,
+    OPEN,
+    STEP_SHIFT,
+    TIMESTAMP,
+    Kind,
+    Words,
+    extract_kinds,
+    extract_outcomes,
+)
 from engine.core.kernel.open_transactions import POSITION
+from engine.core.kernel.reservations import REMAINING
 from engine.core.ledger_state import LedgerState
 from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX, Outcome
 from engine.core.reshard_history import ReshardView
@@ -42,7 +57,6 @@ from engine.storage.journal.journal import Journal
 from engine.storage.journal.rows import has_next_leg
 from engine.storage.journal.step_rows import (
     IS_LATER_STEP,
-    LEG_MASK,
     StepRows,
     decode_block_steps,
     describe_local_rows,
@@ -136,7 +150,7 @@ class TransactionStateReader:
         `rows` has shape (m, 16), and `positions` holds their ascending journal positions.
         """
         details = describe_local_rows(rows, positions, self._group)
-        step_indexes = np.flatnonzero(rows[:, 15] >> STEP_SHIFT)
+        step_indexes = np.flatnonzero(rows[:, LAST_WORD] >> STEP_SHIFT)
         if len(step_indexes):
             self._journal.fill_steps(positions[step_indexes], step_indexes, details)
         return (
@@ -152,10 +166,12 @@ class TransactionStateReader:
 
         Account commands are left unchanged, because each is routed to wherever its account is now.
         """
-        local_indexes = np.flatnonzero((details.step == Step.NONE) & (extract_kinds(rows[:, 15]) < Kind.CREATE_ACCOUNT))
+        local_indexes = np.flatnonzero(
+            (details.step == Step.NONE) & (extract_kinds(rows[:, LAST_WORD]) < Kind.CREATE_ACCOUNT)
+        )
         groups = reshard_history.groups_at(positions[local_indexes])
         details.coordinator[local_indexes], details.sides[local_indexes] = groups, groups[:, None]
-        transfer_rows = np.flatnonzero(extract_kinds(rows[:, 15]) < Kind.CREATE_ACCOUNT)
+        transfer_rows = np.flatnonzero(extract_kinds(rows[:, LAST_WORD]) < Kind.CREATE_ACCOUNT)
         details.sides[transfer_rows] = reshard_history.remap_sides(
             rows[transfer_rows], positions[transfer_rows], details.sides[transfer_rows]
         )
@@ -166,7 +182,7 @@ class TransactionStateReader:
 
         A cross-group row must come from the step that started its transaction here: RESERVE, DECIDE or ABORT.
         """
-        outcomes = extract_outcomes(rows[:, 15])
+        outcomes = extract_outcomes(rows[:, LAST_WORD])
         states = np.zeros(len(rows), np.uint8)
         states[steps.step == Step.ABORT] = State.TOMBSTONE
         states[outcomes == Outcome.WITHDRAWN] = State.WITHDRAWN
@@ -187,11 +203,11 @@ class TransactionStateReader:
 
         A transaction that another group now coordinates counts as committed rather than posted.
         """
-        group, outcomes = np.uint16(self._group), extract_outcomes(rows[:, 15])
+        group, outcomes = np.uint16(self._group), extract_outcomes(rows[:, LAST_WORD])
         has_remote_coordinator = steps.coordinator != group
         is_now_cross_group = (steps.step == Step.NONE) & (has_remote_coordinator | (steps.sides != group).any(axis=1))
         states[is_now_cross_group] = np.where(
-            extract_kinds(rows[is_now_cross_group, 15]) == Kind.RESERVE, State.HELD, State.POSTED
+            extract_kinds(rows[is_now_cross_group, LAST_WORD]) == Kind.RESERVE, State.HELD, State.POSTED
         )
         states[is_now_cross_group & (outcomes > EFFECTIVE_OUTCOME_MAX)] = State.REFUSED
         states[has_remote_coordinator & (states == State.POSTED)] = State.COMMITTED
@@ -300,7 +316,7 @@ class TransactionStateReader:
             indexes, positions = id_indexes[is_left][earliest], candidates[is_left][earliest]
             unused_from[indexes] = positions + 1
             rows = self._journal.stored_rows_at(positions.astype(np.uint64)).rows
-            may_own = (rows[:, 0:2] == ids[indexes]).all(axis=1) & ~IS_LATER_STEP[read_row_steps(rows)]
+            may_own = (rows[:, ID : ID + 2] == ids[indexes]).all(axis=1) & ~IS_LATER_STEP[read_row_steps(rows)]
             for bound in np.flatnonzero(may_own & (bindings[indexes] >= 0)).tolist():
                 may_own[bound] = self._is_next_attempt(int(bindings[indexes[bound]]), int(positions[bound]))
             indexes, positions = indexes[may_own], positions[may_own]
@@ -324,7 +340,7 @@ class TransactionStateReader:
     def _find_step_at(self, position: int) -> np.void | None:
         """Return the step, of dtype `STEP`, that stored the row at `position`, or None for a local transfer."""
         block, record, row_index = self._locate_row(position)
-        if record is None or not block.rows[row_index, 15] >> STEP_SHIFT:
+        if record is None or not block.rows[row_index, LAST_WORD] >> STEP_SHIFT:
             return None
         return find_step_of_row(record, row_index - len(block.rows) + len(record.rows))
 
@@ -379,11 +395,11 @@ class TransactionStateReader:
 
     def _decode_span(self, position: int, ending_positions: Mapping[int, int] | None) -> StateSpan:
         block, record, row_index = self._locate_row(position)
-        if record is None or not block.rows[row_index, 15] >> STEP_SHIFT:
+        if record is None or not block.rows[row_index, LAST_WORD] >> STEP_SHIFT:
             state = self._local_state(block, row_index)
             return StateSpan(state, range(state.position, state.position + state.transaction.leg_count))
         step = _extract_step(block, record, row_index)
-        if Step(int(step.rows[0, 15] >> STEP_SHIFT)) in _NON_FIRST_STEPS:
+        if Step(int(step.rows[0, LAST_WORD] >> STEP_SHIFT)) in _NON_FIRST_STEPS:
             state = self.read_span(int(self.find_first_positions(step.transaction_id, include_withdrawn=True)[0])).state
         else:
             state = self._build_state(step, ending_position=(ending_positions or {}).get(step.first_position))
@@ -440,9 +456,9 @@ class TransactionStateReader:
             transaction = self._replan_after_resharding(
                 self._book.reshard_view, step.rows, step.first_position, transaction
             )
-        position, timestamp_ns = step.first_position, int(step.rows[0, 13])
+        position, timestamp_ns = step.first_position, int(step.rows[0, TIMESTAMP])
         later_step = None
-        if state is None and extract_outcomes(step.rows[:1, 15])[0] == Outcome.SECURED:
+        if state is None and extract_outcomes(step.rows[:1, LAST_WORD])[0] == Outcome.SECURED:
             later_step = self._find_ending_step(step) if ending_position is None else self._read_step(ending_position)
             state = (
                 State.RESERVED
@@ -456,7 +472,10 @@ class TransactionStateReader:
             return TransactionState(
                 transaction, state, reason=reason, leg=leg, position=position, timestamp_ns=timestamp_ns
             )
-        amounts, released_amounts = _words_to_amounts(step.rows[:, 6:8]), _words_to_amounts(step.released_amount)
+        amounts, released_amounts = (
+            _words_to_amounts(step.rows[:, AMOUNT : AMOUNT + 2]),
+            _words_to_amounts(step.released_amount),
+        )
         if later_step is not None and state in (State.COMMITTED, State.HELD):
             _overlay_decided_amounts(later_step, amounts, released_amounts)
         stored_state = TransactionState(
@@ -493,7 +512,7 @@ class TransactionStateReader:
             step.sides[:1].copy(),
             np.array([step.coordinator], np.uint16),
             np.array([len(step.rows)], np.uint16),
-            np.array([(extract_kinds(step.rows[:, 15]) == Kind.RESERVE).any()]),
+            np.array([(extract_kinds(step.rows[:, LAST_WORD]) == Kind.RESERVE).any()]),
             step.released_amount[:1],
         )
         if self._book.reshard_view is not None:
@@ -537,25 +556,28 @@ class TransactionStateReader:
 
         `rows` has shape (n, 16). This group must coordinate each reservation, or own one of its accounts.
         """
-        ids = np.ascontiguousarray(rows[:, 0:2])
+        ids = np.ascontiguousarray(rows[:, ID : ID + 2])
         table_rows, totals = self._book.find_reservations(ids), self._ids.read_dependent_totals(ids)
         reservations, end_states = np.zeros(len(rows), STEP_RESERVATION), totals.ended.copy()
         is_open = table_rows >= 0
         open_rows = self._book.tables.reservations[table_rows[is_open]]
-        end_states[is_open] = open_rows[:, 15] - np.uint64(1)
-        reservations["rest_low"][is_open], reservations["rest_high"][is_open] = open_rows[:, 6], open_rows[:, 7]
+        end_states[is_open] = open_rows[:, OPEN] - np.uint64(1)
+        reservations["rest_low"][is_open], reservations["rest_high"][is_open] = (
+            open_rows[:, REMAINING],
+            open_rows[:, REMAINING + 1],
+        )
         is_expired = end_states == ReservationEnd.EXPIRED
         reservations["expired_low"][is_expired], reservations["expired_high"][is_expired] = totals.expired[is_expired].T
         reservations["state"] = _STATE_BY_ENDED[end_states]
         return reservations
 
     def _local_state(self, block: Block, row_index: int) -> TransactionState:
-        first_row = row_index - int((block.rows[row_index, 15] >> LEG_SHIFT) & LEG_MASK)
-        end = _find_chain_end(block.rows[:, 15], first_row)
+        first_row = row_index - int((block.rows[row_index, LAST_WORD] >> LEG_SHIFT) & LEG_MASK)
+        end = _find_chain_end(block.rows[:, LAST_WORD], first_row)
         rows, requested_amounts = block.rows[first_row:end], _read_requested_amounts(block, first_row, end)
         position = block.header.first_position + first_row
         # These are the new legs of a chain that reused a stored id. Its other legs were not stored.
-        is_partial_chain = bool(rows[-1, 15] & LINKED_BIT)
+        is_partial_chain = bool(rows[-1, LAST_WORD] & LINKED_BIT)
         group = self._group if is_partial_chain else self._book.group_at(position)
         transaction = build_transaction(
             _encode_transfer_fields(rows, requested_amounts),
@@ -563,13 +585,15 @@ class TransactionStateReader:
         )
         if self._book.reshard_view is not None and not is_partial_chain:
             transaction = self._replan_after_resharding(self._book.reshard_view, rows, position, transaction)
-        stored_state = TransactionState(transaction, State.REFUSED, position=position, timestamp_ns=int(rows[0, 13]))
+        stored_state = TransactionState(
+            transaction, State.REFUSED, position=position, timestamp_ns=int(rows[0, TIMESTAMP])
+        )
         reason, leg = _find_deciding_outcome(rows)
         if reason not in (Outcome.POSTED, Outcome.ACCOUNT_UPDATED):
             return stored_state._replace(reason=reason, leg=leg)
         state = State.POSTED if transaction.coordinator == self._group else State.COMMITTED
         state = State.HELD if transaction.reservation_legs else state
-        return stored_state._replace(state=state, amounts=tuple(_words_to_amounts(rows[:, 6:8])))
+        return stored_state._replace(state=state, amounts=tuple(_words_to_amounts(rows[:, AMOUNT : AMOUNT + 2])))
 
 
 _NON_FIRST_STEPS: Final = frozenset({Step.COMMIT, Step.HOLD, Step.RELEASE, Step.EXPIRE})
@@ -589,7 +613,7 @@ def _find_chain_end(last_words: npt.NDArray[np.uint64], first_row: int) -> int:
 
 def _read_ended_states(rows: Words) -> npt.NDArray[np.uint8]:
     """Return the state in which each row of a COMMIT, HOLD or RELEASE step, shape (n, 16), leaves its transaction."""
-    is_withdrawn = extract_outcomes(rows[:, 15]) == Outcome.WITHDRAWN
+    is_withdrawn = extract_outcomes(rows[:, LAST_WORD]) == Outcome.WITHDRAWN
     return np.where(is_withdrawn, np.uint8(State.WITHDRAWN), _STATE_BY_LATER_STEP[read_row_steps(rows)])
 
 
@@ -602,7 +626,7 @@ def match_rows_to_ids(
     COMMIT, HOLD and RELEASE are ignored, because an earlier row always has the same id.
     """
     first_rows = np.full(len(ids), -1, np.int64)
-    is_match = (rows[row_indexes, 0] == ids[id_indexes, 0]) & (rows[row_indexes, 1] == ids[id_indexes, 1])
+    is_match = (rows[row_indexes, ID] == ids[id_indexes, 0]) & (rows[row_indexes, ID + 1] == ids[id_indexes, 1])
     steps = read_row_steps(rows)
     if steps.any():
         is_match &= ~IS_LATER_STEP[steps][row_indexes]
@@ -652,9 +676,12 @@ def _extract_step(block: Block, record: StepRecord, row_index: int) -> _StoredSt
 
 def _overlay_decided_amounts(later_step: _StoredStep, amounts: list[int], released_amounts: list[int]) -> None:
     """Overwrite the prepared amounts of this group's legs with the amounts that the coordinator decided."""
-    legs = ((later_step.rows[:, 15] >> LEG_SHIFT) & LEG_MASK).tolist()
+    legs = ((later_step.rows[:, LAST_WORD] >> LEG_SHIFT) & LEG_MASK).tolist()
     decided_amounts = zip(
-        legs, _words_to_amounts(later_step.rows[:, 6:8]), _words_to_amounts(later_step.released_amount), strict=True
+        legs,
+        _words_to_amounts(later_step.rows[:, AMOUNT : AMOUNT + 2]),
+        _words_to_amounts(later_step.released_amount),
+        strict=True,
     )
     for leg, amount, released_amount in decided_amounts:
         amounts[leg], released_amounts[leg] = amount, released_amount
@@ -665,7 +692,7 @@ def _read_requested_amounts(block: Block, first: int, end: int) -> Words:
 
     The result has shape (end - first, 2).
     """
-    requested_amounts = block.rows[first:end, 6:8].copy()
+    requested_amounts = block.rows[first:end, AMOUNT : AMOUNT + 2].copy()
     if len(block.requested_index):
         low, high = np.searchsorted(block.requested_index, (first, end))
         requested_amounts[block.requested_index[low:high].astype(np.int64) - first] = block.requested_amount[low:high]
@@ -681,13 +708,13 @@ def _build_transaction(step: _StoredStep) -> PlannedTransaction:
 
 def _encode_transfer_fields(rows: Words, requested: Words) -> bytes:
     request_rows = rows.copy()
-    request_rows[:, 6:8] = requested
+    request_rows[:, AMOUNT : AMOUNT + 2] = requested
     return rows_as_requested(request_rows)
 
 
 def _find_deciding_outcome(rows: Words) -> tuple[int, int]:
     """Return the outcome that explains how a transaction ended, and the index of the leg that has it."""
-    outcomes = extract_outcomes(rows[:, 15]).tolist()
+    outcomes = extract_outcomes(rows[:, LAST_WORD]).tolist()
     specific_outcomes = [(outcome, leg) for leg, outcome in enumerate(outcomes) if outcome != Outcome.CHAIN_FAILED]
     return specific_outcomes[0] if specific_outcomes else (int(Outcome.CHAIN_FAILED), 0)
 

@@ -12,8 +12,9 @@ import numpy.typing as npt
 
 from engine.core.apply.batch import as_kernel_array
 from engine.core.formats.records import CREDIT, ID, LAST_WORD, LINKED_BIT, OUTCOME_SHIFT, STEP_SHIFT, TIMESTAMP, Words
+from engine.core.formats.words import LOW_16_MASK
 from engine.core.kernel.constants import OUTCOME_SECURED, STEP_RESERVE
-from engine.storage.jit import LOW_16_MASK, entry
+from engine.storage.jit import entry
 from engine.storage.journal.journal import Journal
 
 REFUSALS_MAX: Final = 1 << 16

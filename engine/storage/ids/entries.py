@@ -51,7 +51,20 @@ import numpy.typing as npt
 
 from engine.core.batch_io import ReservationEnd
 from engine.core.cross_group.states import Step
-from engine.core.formats.records import DEPENDENT_KINDS, KIND_SHIFT, OUTCOME_SHIFT, STEP_SHIFT, Kind, Words
+from engine.core.formats.records import (
+    AMOUNT,
+    DEPENDENT_KINDS,
+    FOLLOWED,
+    ID,
+    KIND_SHIFT,
+    LAST_WORD,
+    LEDGER,
+    OUTCOME_SHIFT,
+    STEP_SHIFT,
+    Kind,
+    Words,
+)
+from engine.core.formats.words import BYTE_MASK, LOW_16_MASK, SHIFT_32, SHIFT_48
 from engine.core.kernel.constants import (
     KIND_ADJUST,
     KIND_CREATE_ACCOUNT,
@@ -68,7 +81,7 @@ from engine.core.kernel.constants import (
 )
 from engine.core.kernel.u128 import ONE, ZERO
 from engine.core.placement import hash_id
-from engine.storage.jit import BYTE_MASK, LAST_EFFECTIVE_OUTCOME, LOW_16_MASK, SHIFT_32, SHIFT_48, entry, helper
+from engine.storage.jit import LAST_EFFECTIVE_OUTCOME, entry, helper
 
 
 class EntryFamily(IntEnum):
@@ -152,11 +165,11 @@ def fingerprint_batch(
     """
     dependent_count, create_count = 0, 0
     for row in range(len(batch)):
-        kind = (batch[row, 15] >> KIND_SHIFT) & BYTE_MASK
-        own_keys[row] = fingerprint(batch[row, 0], batch[row, 1], seed) if has_own_id(kind) else ZERO
+        kind = (batch[row, LAST_WORD] >> KIND_SHIFT) & BYTE_MASK
+        own_keys[row] = fingerprint(batch[row, ID], batch[row, ID + 1], seed) if has_own_id(kind) else ZERO
         original_keys[row] = ZERO
         if kind >= _FIRST_DEPENDENT_KIND and kind <= _LAST_DEPENDENT_KIND:
-            original_keys[row] = fingerprint(batch[row, 8], batch[row, 9], seed)
+            original_keys[row] = fingerprint(batch[row, FOLLOWED], batch[row, FOLLOWED + 1], seed)
             dependent_count += 1
         create_count += int(kind == KIND_CREATE_ACCOUNT)
     return dependent_count, create_count
@@ -177,8 +190,10 @@ def build_id_entries(rows: Words, first_position: np.uint64, seed: np.uint64, en
     """
     count = 0
     for row in range(len(rows)):
-        if has_own_id((rows[row, 15] >> KIND_SHIFT) & BYTE_MASK) and _is_local_or_first_step(rows[row, 15]):
-            entries[count, 0] = fingerprint(rows[row, 0], rows[row, 1], seed)
+        if has_own_id((rows[row, LAST_WORD] >> KIND_SHIFT) & BYTE_MASK) and _is_local_or_first_step(
+            rows[row, LAST_WORD]
+        ):
+            entries[count, 0] = fingerprint(rows[row, ID], rows[row, ID + 1], seed)
             entries[count, 1] = first_position + np.uint64(row)
             count += 1
     return count
@@ -193,9 +208,9 @@ def build_dependent_entries(rows: Words, first_position: np.uint64, seed: np.uin
     """
     count = 0
     for row in range(len(rows)):
-        kind = (rows[row, 15] >> KIND_SHIFT) & BYTE_MASK
-        outcome = (rows[row, 15] >> OUTCOME_SHIFT) & LOW_16_MASK
-        step = rows[row, 15] >> STEP_SHIFT
+        kind = (rows[row, LAST_WORD] >> KIND_SHIFT) & BYTE_MASK
+        outcome = (rows[row, LAST_WORD] >> OUTCOME_SHIFT) & LOW_16_MASK
+        step = rows[row, LAST_WORD] >> STEP_SHIFT
         is_expiry = kind == KIND_EXPIRE
         is_dependent = (
             kind >= _FIRST_DEPENDENT_KIND
@@ -207,30 +222,34 @@ def build_dependent_entries(rows: Words, first_position: np.uint64, seed: np.uin
             is_dependent = False
         if not is_expiry and not is_dependent:
             continue
-        low, high = (rows[row, 0], rows[row, 1]) if is_expiry else (rows[row, 8], rows[row, 9])
+        low, high = (rows[row, ID], rows[row, ID + 1]) if is_expiry else (rows[row, FOLLOWED], rows[row, FOLLOWED + 1])
         entry = entries[count]
         entry[0], entry[1], entry[2], entry[3], entry[4] = fingerprint(low, high, seed), low, high, ZERO, ZERO
         if kind == KIND_ADJUST:
-            entry[0], entry[3], entry[4] = committed_key(committed_key(entry[0])), rows[row, 6], rows[row, 7]
-            has_timeout = rows[row, 14] >> SHIFT_32 != ZERO
+            entry[0], entry[3], entry[4] = (
+                committed_key(committed_key(entry[0])),
+                rows[row, AMOUNT],
+                rows[row, AMOUNT + 1],
+            )
+            has_timeout = rows[row, LEDGER] >> SHIFT_32 != ZERO
             entry[5] = ((first_position + np.uint64(row)) << POSITION_SHIFT if has_timeout else ZERO) | ONE
             count += 1
             continue
         end_state = _COMMITTED
         if is_expiry:
             end_state = _EXPIRED
-            entry[3], entry[4] = rows[row, 6], rows[row, 7]
+            entry[3], entry[4] = rows[row, AMOUNT], rows[row, AMOUNT + 1]
         elif kind == KIND_RELEASE:
             end_state = _RELEASED
         elif kind == KIND_REVERSE:
             end_state = ZERO
-            entry[3], entry[4] = rows[row, 6], rows[row, 7]
+            entry[3], entry[4] = rows[row, AMOUNT], rows[row, AMOUNT + 1]
         entry[5] = ((first_position + np.uint64(row)) << POSITION_SHIFT) | end_state
         count += 1
         if end_state == _COMMITTED:
             committed_entry = entries[count]
             committed_entry[0], committed_entry[1], committed_entry[2] = committed_key(entry[0]), low, high
-            committed_entry[3], committed_entry[4] = rows[row, 6], rows[row, 7]
+            committed_entry[3], committed_entry[4] = rows[row, AMOUNT], rows[row, AMOUNT + 1]
             committed_entry[5] = (first_position + np.uint64(row)) << POSITION_SHIFT
             count += 1
     return count

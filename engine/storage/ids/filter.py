@@ -18,8 +18,9 @@ from numba.extending import intrinsic
 
 from engine.core.compiler.direct_calls import skip_type_checks
 from engine.core.compiler.prefetch import prefetch
+from engine.core.formats.words import SHIFT_32
 from engine.core.kernel.u128 import ONE
-from engine.storage.jit import SHIFT_32, entry, helper
+from engine.storage.jit import entry, helper
 
 KEYS_PER_BLOCK: Final = 16
 SEGMENT_KEYS: Final = 1 << 21

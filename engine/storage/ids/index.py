@@ -16,7 +16,7 @@ from engine.core.compiler.direct_calls import skip_type_checks
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import step_words
 from engine.core.formats.log_record import RecordKind, read_record_kind
-from engine.core.formats.records import FOLLOWED, LAST_WORD, LEG_SHIFT, STEP_SHIFT, Kind, Words, copy_word_pairs
+from engine.core.formats.records import FOLLOWED, ID, LAST_WORD, LEG_SHIFT, STEP_SHIFT, Kind, Words, copy_word_pairs
 from engine.core.id_claims import decode_claims
 from engine.storage.ids.claims import ClaimDecision, decide_claims
 from engine.storage.ids.entries import (
@@ -472,7 +472,9 @@ class IdempotencyIndex:
         leg_rows = find_non_first_legs(rows)
         if not len(leg_rows) or self._mask_stored is None:
             return leg_rows[:0]
-        ids, first_occurrence, id_index = np.unique(rows[leg_rows, :2], axis=0, return_index=True, return_inverse=True)
+        ids, first_occurrence, id_index = np.unique(
+            rows[leg_rows, ID : ID + 2], axis=0, return_index=True, return_inverse=True
+        )
         id_index = id_index.reshape(-1)
         is_duplicate = first_occurrence[id_index] != np.arange(len(leg_rows))  # Duplicates within these rows.
         if len((matches := self.find_ids(np.ascontiguousarray(ids))).key_indexes):
@@ -584,7 +586,7 @@ def is_entire_batch(rows: Words, lookup: BatchLookup) -> bool:
 
     That is the case if every transfer was stored and no reservation expiry (EXPIRE row) precedes them.
     """
-    return len(rows) == len(lookup.keys) > 0 and (int(rows[0, 15]) >> 16) & 0xFF != Kind.EXPIRE
+    return len(rows) == len(lookup.keys) > 0 and (int(rows[0, LAST_WORD]) >> 16) & 0xFF != Kind.EXPIRE
 
 
 def read_later_steps(block: Block) -> LaterSteps | None:

@@ -12,7 +12,8 @@ import numpy.typing as npt
 
 from engine.core.compiler.prefetch import prefetch
 from engine.core.formats.records import Words
-from engine.storage.jit import SHIFT_32, entry, helper
+from engine.core.formats.words import SHIFT_32
+from engine.storage.jit import entry, helper
 
 PARTITIONS: Final = 256
 _PARTITION_SHIFT: Final = np.uint64(56)

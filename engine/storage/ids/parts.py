@@ -27,11 +27,12 @@ import numpy.typing as npt
 import xxhash
 
 from engine.core.formats.records import Words
+from engine.core.formats.words import LOW_32_MASK, SHIFT_32
 from engine.core.kernel.u128 import ONE, ZERO
 from engine.storage.environment import has_valid_checksum
 from engine.storage.ids.filter import probe_block, select_bit
 from engine.storage.ids.memtable import can_combine, combine_entries
-from engine.storage.jit import LOW_32_MASK, SHIFT_32, copy_row, entry, helper, load_word, prefetch_address
+from engine.storage.jit import copy_row, entry, helper, load_word, prefetch_address
 
 EncodedPart: TypeAlias = npt.NDArray[np.uint64]
 

@@ -18,11 +18,12 @@ import numpy.typing as npt
 from engine.core.compiler.byte_order import swap_bytes
 from engine.core.compiler.direct_calls import skip_type_checks
 from engine.core.formats.records import KIND_SHIFT, LAST_WORD, RECORD_WORDS, Words
+from engine.core.formats.words import BYTE_MASK, SHIFT_32
 from engine.core.kernel.u128 import ONE, ZERO
 from engine.storage.ids.entries import RANGE_WORDS, EntryFamily, fingerprint, has_own_id
 from engine.storage.ids.memtable import Memtable, raise_greatest_id
 from engine.storage.ids.parts import OLD
-from engine.storage.jit import BYTE_MASK, SHIFT_32, entry, helper
+from engine.storage.jit import entry, helper
 
 CACHED_CEILINGS: Final = 1 << 12
 """Number of slots in the direct-mapped cache of ceilings, a power of two."""

@@ -18,8 +18,9 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.formats.records import Words
+from engine.core.formats.words import BYTE_MASK, SHIFT_16
 from engine.core.kernel.u128 import ONE, ZERO
-from engine.storage.jit import BYTE_MASK, SHIFT_16, entry, helper
+from engine.storage.jit import entry, helper
 
 RANGE_ROWS_MIN: Final = 8
 """Shorter ranges keep their `IDS` entries. At most 17 entries therefore share the key of one span."""

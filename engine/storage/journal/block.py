@@ -37,7 +37,7 @@ from blake3 import blake3
 
 from engine.core.batch_io import NO_ORIGINS, BatchResult, StepBatchResult
 from engine.core.bounds import EXPIRIES_PER_RECORD_MAX, LOG_RECORD_BYTES_MAX
-from engine.core.formats.records import RECORD_BYTES, RECORD_WORDS, Words
+from engine.core.formats.records import AMOUNT, RECORD_BYTES, RECORD_WORDS, Words
 
 FORMAT_VERSION: Final = 1
 FORMAT_VERSION_WITH_ORIGINS: Final = 2
@@ -140,7 +140,7 @@ class Block(NamedTuple):
 
     def requested_amounts(self) -> Words:
         """Return the amount that each of the block's `k` transfers requested, as a writable array of shape (k, 2)."""
-        amounts = self.rows[:, 6:8].copy()
+        amounts = self.rows[:, AMOUNT : AMOUNT + 2].copy()
         amounts[self.requested_index] = self.requested_amount
         return amounts
 

@@ -34,7 +34,16 @@ from numba import types
 
 from engine.core.compiler.jit import cached_jit
 from engine.core.cross_group.states import Step
-from engine.core.formats.records import LEDGER, OUTCOME_SHIFT, RECORD_BYTES, RECORD_WORDS, STEP_SHIFT, Words
+from engine.core.formats.records import (
+    LAST_WORD,
+    LEDGER,
+    OUTCOME_SHIFT,
+    RECORD_BYTES,
+    RECORD_WORDS,
+    STEP_SHIFT,
+    TIMESTAMP,
+    Words,
+)
 from engine.core.outcomes import Outcome
 from engine.storage.journal.block import (
     BLOCK_BYTES_MAX,
@@ -52,9 +61,6 @@ COMPACT_VERSION_FLAG: Final = 128
 RANGE_BYTES: Final = 16
 SAVED_BYTES_MIN: Final = 4096
 """A block is compacted only if that saves this much, because compacting has a fixed cost in every save and read."""
-TIMESTAMP_WORD: Final = 13
-OUTCOME_WORD: Final = 15
-"""The word of a row that holds its code, kind, flags, outcome, leg and step."""
 
 _VERSION_OFFSET: Final = 8
 _COUNTS_OFFSET: Final = 48
@@ -196,12 +202,12 @@ def _check_commits(
             next_position = min(next_position, max(start, source_end))
         for position in range(max(start, source_start), min(end, source_end)):
             source, index = np.uint64(position - source_start), np.uint64(position + distance - first_position)
-            for word in range(TIMESTAMP_WORD):
+            for word in range(TIMESTAMP):
                 differences |= source_rows[source, word] ^ rows[index, word]
-            outcome_word = source_rows[source, OUTCOME_WORD]
-            differences |= (timestamp_ns + index) ^ rows[index, TIMESTAMP_WORD]
+            outcome_word = source_rows[source, LAST_WORD]
+            differences |= (timestamp_ns + index) ^ rows[index, TIMESTAMP]
             differences |= source_rows[source, LEDGER] ^ rows[index, LEDGER]
-            differences |= (outcome_word & _CODE_KIND_FLAGS_MASK | _POSTED_COMMIT_BITS) ^ rows[index, OUTCOME_WORD]
+            differences |= (outcome_word & _CODE_KIND_FLAGS_MASK | _POSTED_COMMIT_BITS) ^ rows[index, LAST_WORD]
             differences |= np.uint64(outcome_word >> STEP_SHIFT == _COMMIT_STEP)
     return _MISMATCH if differences else next_position
 
@@ -226,7 +232,7 @@ def restore_rows(block: CompactBlock, positions: Positions, locate_source: Sourc
     for source_rows, source_indexes, indexes in _locate_sources(block, positions, locate_source):
         if not _restore_commits(source_rows, source_indexes, output, indexes):
             raise BlockDamaged("the block commits a row that is itself a COMMIT")
-    output[:, TIMESTAMP_WORD] = block.omitted_timestamps(positions)
+    output[:, TIMESTAMP] = block.omitted_timestamps(positions)
 
 
 @cached_jit(types.boolean(_ROWS_TYPE, types.int64[::1], _WRITABLE_ROWS_TYPE, types.int64[::1]), nogil=True)
@@ -234,11 +240,11 @@ def _restore_commits(source_rows: Words, source_indexes: Indexes, rows: Words, i
     """Write the COMMIT rows of the selected source rows, without timestamps. Return False if a source is a COMMIT."""
     for number in range(len(indexes)):
         source, index = np.uint64(source_indexes[number]), np.uint64(indexes[number])
-        for word in range(OUTCOME_WORD):
+        for word in range(LAST_WORD):
             rows[index, word] = source_rows[source, word]
-        if source_rows[source, OUTCOME_WORD] >> STEP_SHIFT == _COMMIT_STEP:
+        if source_rows[source, LAST_WORD] >> STEP_SHIFT == _COMMIT_STEP:
             return False
-        rows[index, OUTCOME_WORD] = source_rows[source, OUTCOME_WORD] & _CODE_KIND_FLAGS_MASK | _POSTED_COMMIT_BITS
+        rows[index, LAST_WORD] = source_rows[source, LAST_WORD] & _CODE_KIND_FLAGS_MASK | _POSTED_COMMIT_BITS
     return True
 
 

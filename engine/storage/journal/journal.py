@@ -168,7 +168,7 @@ class Journal:
         """Return the position after the last applied row, saved or not, whose timestamp is at or before `time_ns`."""
         position = self.position_after_time(time_ns)
         for block in self.applied_blocks_from(position):
-            earlier_rows = int((block.rows[:, 13] <= np.uint64(time_ns)).sum())
+            earlier_rows = int((block.rows[:, TIMESTAMP] <= np.uint64(time_ns)).sum())
             position = block.header.first_position + earlier_rows
             if earlier_rows < len(block.rows):
                 break
@@ -389,10 +389,6 @@ class Journal:
     def rows_at(self, positions: npt.NDArray[np.uint64]) -> Words:
         """Return the rows at `positions`, shape (m,), as an array of shape (m, 16) in the same order."""
         return self.read(positions).rows
-
-    def requested_amounts_at(self, positions: npt.NDArray[np.uint64]) -> Words:
-        """Return the amounts, shape (m, 2), originally requested by the transfers at the `m` journal `positions`."""
-        return self.stored_rows_at(positions).requested
 
     def stored_rows_at(self, positions: npt.NDArray[np.uint64]) -> StoredRows:
         """Return the journal rows at `positions`, shape (m,), in the same order.

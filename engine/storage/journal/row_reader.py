@@ -22,7 +22,7 @@ import numpy.typing as npt
 from engine.core.compiler.jit import entry, helper, outlined
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import COMPACT_VERSION, RUNS_VERSION, STEPS_VERSION
-from engine.core.formats.log_record import RULES_2
+from engine.core.formats.log_record import IN_DOUBT_RULES
 from engine.core.formats.records import AMOUNT, ID, LAST_WORD, RECORD_BYTES, RECORD_WORDS, TIMESTAMP, Kind, Words
 from engine.core.outcomes import Outcome
 from engine.storage.jit import load_word
@@ -342,7 +342,7 @@ def _copy_details(
             _describe_only_leg(row, details)
         details[FIRST_POSITION] = sections.first_position + local_count + first_row
         _copy_released_amount(memory, payload, step_row, details)
-        carries_decision = step == _COMMIT_STEP or (step == _HOLD_STEP and record_version >= RULES_2)
+        carries_decision = step == _COMMIT_STEP or (step == _HOLD_STEP and record_version >= IN_DOUBT_RULES)
         if carries_decision and np.uint64(0) < time_ns <= sections.timestamp_ns:
             details[BOOKED_NS] = time_ns + np.uint64(leg)
 

@@ -8,14 +8,12 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.formats.records import RECORD_WORDS, Words
+from engine.core.formats.records import LEG_MASK, LEG_SHIFT, RECORD_WORDS, Words
 from engine.core.reshard_history import POSITION_INFINITY
 from engine.storage.journal.block import Block, BlockLayout, decode_block, read_block_layout
 from engine.storage.journal.row_reader import RowReader
 
-_LEG_SHIFT: Final = np.uint64(48)
 _STEP_SHIFT: Final = np.uint64(13)
-_LEG_MASK: Final = np.uint64(0x1FFF)
 
 BlockLocator: TypeAlias = Callable[[int], tuple[BlockLayout, memoryview]]
 """A function that returns the layout and the bytes of the block that holds a journal position."""
@@ -63,9 +61,9 @@ def has_next_leg(last_words: npt.NDArray[np.uint64], next_last_words: npt.NDArra
 
     Each row is represented by its final 64-bit word, which holds its leg number.
     """
-    step_and_leg, next_step_and_leg = last_words >> _LEG_SHIFT, next_last_words >> _LEG_SHIFT
+    step_and_leg, next_step_and_leg = last_words >> LEG_SHIFT, next_last_words >> LEG_SHIFT
     continues: npt.NDArray[np.bool_] = (step_and_leg >> _STEP_SHIFT == next_step_and_leg >> _STEP_SHIFT) & (
-        next_step_and_leg & _LEG_MASK > step_and_leg & _LEG_MASK
+        next_step_and_leg & LEG_MASK > step_and_leg & LEG_MASK
     )
     return continues
 

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import lmdb
 import numpy as np
 
+from engine.core.formats.records import TIMESTAMP
 from engine.core.reshard_history import POSITION_INFINITY
 from engine.exit_codes import EngineStopped, ExitCode, JournalDamaged
 from engine.storage.cold.cold_blocks import ColdBlocks
@@ -37,7 +38,6 @@ from engine.storage.journal.block import (
     view_block_rows,
 )
 from engine.storage.journal.compact_block import (
-    TIMESTAMP_WORD,
     CompactBlock,
     Indexes,
     Positions,
@@ -185,9 +185,9 @@ class SavedBlocks:
         if is_compact(value):
             block = self._decode_compact(self._map_value(cursor))
             omitted_timestamps = block.omitted_timestamps(block.omitted_positions())
-            timestamps = np.concatenate((block.stored_rows()[:, TIMESTAMP_WORD], omitted_timestamps))
+            timestamps = np.concatenate((block.stored_rows()[:, TIMESTAMP], omitted_timestamps))
         else:
-            timestamps = view_block_rows(value, self._decode_header(value))[:, TIMESTAMP_WORD]
+            timestamps = view_block_rows(value, self._decode_header(value))[:, TIMESTAMP]
         return int((timestamps <= np.uint64(time_ns)).sum())
 
     def decode(self, data: memoryview) -> Block:

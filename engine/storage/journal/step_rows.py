@@ -33,8 +33,17 @@ from engine.core.cross_group.step_record import (
 )
 from engine.core.cross_group.step_summary import decision_times as decided_times
 from engine.core.cross_group.step_summary import sides_of_payload
-from engine.core.formats.log_record import RULES_2, RecordKind, read_format_version, read_record_kind
-from engine.core.formats.records import LEG_SHIFT, LINKED_BIT, STEP_SHIFT, Words, extract_outcomes
+from engine.core.formats.log_record import IN_DOUBT_RULES, RecordKind, read_format_version, read_record_kind
+from engine.core.formats.records import (
+    LAST_WORD,
+    LEG_MASK,
+    LEG_SHIFT,
+    LINKED_BIT,
+    STEP_SHIFT,
+    TIMESTAMP,
+    Words,
+    extract_outcomes,
+)
 from engine.core.kernel.constants import STEP_HOLD
 from engine.core.outcomes import Outcome
 from engine.exit_codes import EngineStopped, ExitCode
@@ -52,7 +61,6 @@ from engine.storage.journal.row_reader import (
     RowBuffers,
 )
 
-LEG_MASK: Final = np.uint64(0x1FFF)
 LATER_STEPS: Final = frozenset({int(step) for step in (Step.COMMIT, Step.RELEASE, Step.HOLD)})
 """The two-phase commit steps that commit or abort a transaction that this group prepared earlier."""
 FIRST_STEPS: Final = frozenset({int(step) for step in (Step.RESERVE, Step.DECIDE, Step.ABORT)})
@@ -100,12 +108,15 @@ class StepRows(NamedTuple):
 
 def read_row_steps(rows: Words) -> npt.NDArray[np.uint8]:
     """Return the two-phase commit `Step` that stored each journal row, or NONE if local. `rows` has shape (m, 16)."""
-    return (rows[:, 15] >> STEP_SHIFT).astype(np.uint8)
+    return (rows[:, LAST_WORD] >> STEP_SHIFT).astype(np.uint8)
 
 
 def mask_withdrawable_rows(rows: Words) -> npt.NDArray[np.bool_]:
     """Return which journal rows, shape (m, 16), prepare a leg of a chain or record a withdrawal."""
-    outcomes, is_leg = extract_outcomes(rows[:, 15]), rows[:, 15] & (LINKED_BIT | LEG_MASK << LEG_SHIFT) != 0
+    outcomes, is_leg = (
+        extract_outcomes(rows[:, LAST_WORD]),
+        rows[:, LAST_WORD] & (LINKED_BIT | LEG_MASK << LEG_SHIFT) != 0,
+    )
     is_withdrawable: npt.NDArray[np.bool_] = (outcomes == Outcome.WITHDRAWN) | (outcomes == Outcome.SECURED) & is_leg
     return is_withdrawable
 
@@ -154,8 +165,8 @@ def read_booking_times(block: Block) -> npt.NDArray[np.uint64] | None:
         raise _build_damaged_error(block, error) from error
     if decision_times is None:
         return None
-    if read_format_version(block.preamble) < RULES_2:
-        decision_times[rows[:, 15] >> STEP_SHIFT == STEP_HOLD] = 0
+    if read_format_version(block.preamble) < IN_DOUBT_RULES:
+        decision_times[rows[:, LAST_WORD] >> STEP_SHIFT == STEP_HOLD] = 0
     booking_times, all_rows = np.empty(len(block.rows), np.uint64), block.rows
     has_decision_time = _choose_booking_times(
         all_rows if all_rows.flags.aligned else np.array(all_rows),
@@ -178,9 +189,11 @@ def _choose_booking_times(
     """
     local_row_count, has_decision_time = len(rows) - len(decision_times), False
     for index in range(len(rows)):
-        booking_times[index] = rows[index, 13]
+        booking_times[index] = rows[index, TIMESTAMP]
         if index >= local_row_count and np.uint64(0) < decision_times[index - local_row_count] <= record_ns:
-            booking_times[index] = decision_times[index - local_row_count] + ((rows[index, 15] >> LEG_SHIFT) & LEG_MASK)
+            booking_times[index] = decision_times[index - local_row_count] + (
+                (rows[index, LAST_WORD] >> LEG_SHIFT) & LEG_MASK
+            )
             has_decision_time = True
     return has_decision_time
 
@@ -201,7 +214,7 @@ def describe_local_rows(rows: Words, positions: npt.NDArray[np.uint64], group: i
     The caller may then overwrite the details of the cross-group rows.
     """
     count = len(rows)
-    leg = (rows[:, 15] >> LEG_SHIFT) & LEG_MASK
+    leg = (rows[:, LAST_WORD] >> LEG_SHIFT) & LEG_MASK
     return StepRows(
         np.zeros(count, np.uint8),
         (positions - leg).astype(np.int64),

@@ -13,7 +13,19 @@ import numpy.typing as npt
 
 from engine.core.cross_group.required_funds import legs_in_group, prepared_by_ledger
 from engine.core.cross_group.states import TransactionState
-from engine.core.formats.records import AccountFlag, Words, to_signed, unwrap_totals
+from engine.core.formats.records import (
+    DEBITS_POSTED,
+    FLAGS_WORD,
+    ID,
+    LEDGER,
+    LEDGER_WORD,
+    OPEN,
+    AccountFlag,
+    Words,
+    to_signed,
+    unwrap_totals,
+)
+from engine.core.formats.words import LOW_16_MASK, LOW_32_MASK, SHIFT_32
 from engine.core.kernel.arrays import (
     I64_NUMBER,
     RESERVATION_HIGH_WATER,
@@ -23,24 +35,16 @@ from engine.core.kernel.arrays import (
     LedgerTables,
     U64Array,
 )
+from engine.core.kernel.reservations import REMAINING, ROWS
 from engine.core.kernel.tables import is_home_group
 from engine.core.kernel.u128 import ALL_ONES, I64, ONE, U64, ZERO
 from engine.core.ledger_state import LedgerState
-from engine.storage.jit import LOW_32_MASK, SHIFT_32, entry, helper
+from engine.storage.jit import entry, helper
 
 _FLAGS_SHIFT: Final = np.uint64(16)
 _OTHER_GROUP_SHIFT: Final = np.uint64(16)
 """Bit offset of the counterparty group's number within the upper 64 bits of a transit account's id."""
-_FLAGS_MASK: Final = np.uint64(0xFFFF)
-# Word indexes in an account's row and in an open reservation's row (`engine.core.ledger_state`).
-_COUNTERS_WORD: Final = 2
-_LEDGER_WORD: Final = 13
-_CODE_AND_FLAGS_WORD: Final = 14
 _BUCKET_BIT: Final = np.uint64(AccountFlag.BUCKET << 16)
-_REMAINING_WORD: Final = 6
-_ACCOUNT_ROWS_WORD: Final = 13
-_RESERVATION_LEDGER_WORD: Final = 14
-_OPEN_WORD: Final = 15
 
 _ROW_COUNT_WORD: Final = 16
 _CUSTOMER_COUNT_WORD: Final = 17
@@ -132,19 +136,19 @@ def _add_accounts(tables: LedgerTables, count: int, is_resharded: int, ledgers: 
     """
     rows, index = tables.accounts, np.int64(0)
     for row in range(count):
-        low = rows[row, 0]
+        low = rows[row, ID]
         if (
             is_resharded
             and low != ALL_ONES
-            and rows[row, _CODE_AND_FLAGS_WORD] & _BUCKET_BIT == ZERO
-            and not is_home_group(tables, low, rows[row, 1])
+            and rows[row, FLAGS_WORD] & _BUCKET_BIT == ZERO
+            and not is_home_group(tables, low, rows[row, ID + 1])
         ):
             continue
-        index = _find_ledger_index(ledgers, rows[row, _LEDGER_WORD] & LOW_32_MASK, index)
+        index = _find_ledger_index(ledgers, rows[row, LEDGER_WORD] & LOW_32_MASK, index)
         if index < 0:
             return False
         for word in range(8):
-            _accumulate(sums, index, np.int64(word), rows[row, _COUNTERS_WORD + word])
+            _accumulate(sums, index, np.int64(word), rows[row, DEBITS_POSTED + word])
         sums[index, _ROW_COUNT_WORD] += ONE
         if low != ALL_ONES:
             sums[index, _CUSTOMER_COUNT_WORD] += ONE
@@ -159,21 +163,24 @@ def _add_reservations(tables: LedgerTables, count: int, _: int, ledgers: U64Arra
     """
     rows, index = tables.reservations, np.int64(0)
     for row in range(count):
-        if rows[row, _OPEN_WORD] == ZERO or rows[row, _ACCOUNT_ROWS_WORD] == ALL_ONES:
+        if rows[row, OPEN] == ZERO or rows[row, ROWS] == ALL_ONES:
             continue
-        index = _find_ledger_index(ledgers, rows[row, _RESERVATION_LEDGER_WORD] & LOW_32_MASK, index)
+        index = _find_ledger_index(ledgers, rows[row, LEDGER] & LOW_32_MASK, index)
         if index < 0:
             return False
         for word in range(2):
-            _accumulate(sums, index, np.int64(word), rows[row, _REMAINING_WORD + word])
+            _accumulate(sums, index, np.int64(word), rows[row, REMAINING + word])
         sums[index, _ROW_COUNT_WORD] += ONE
     return True
 
 
-def trial_balances(book: LedgerState) -> list[TrialBalance]:
+def trial_balances(ledger_state: LedgerState) -> list[TrialBalance]:
     """Return the trial balance of every ledger that has accounts. The ledger state must not change during the call."""
     sums_by_ledger = _sum_by_ledger(
-        _add_accounts, book, book.account_count, book.tables.accounts[: book.account_count, _LEDGER_WORD]
+        _add_accounts,
+        ledger_state,
+        ledger_state.account_count,
+        ledger_state.tables.accounts[: ledger_state.account_count, LEDGER_WORD],
     )
     return [
         TrialBalance(
@@ -186,15 +193,15 @@ def trial_balances(book: LedgerState) -> list[TrialBalance]:
     ]
 
 
-def transit_balances(book: LedgerState) -> list[TransitBalance]:
+def transit_balances(ledger_state: LedgerState) -> list[TransitBalance]:
     """Return all transit accounts, sorted by other group and ledger.
 
     The ledger state must not change during the call.
     """
-    rows = book.account_rows()
+    rows = ledger_state.account_rows()
     balances = [
         TransitBalance(
-            *(int(row[1] >> _OTHER_GROUP_SHIFT & _FLAGS_MASK), int(row[_LEDGER_WORD] & LOW_32_MASK)),
+            *(int(row[1] >> _OTHER_GROUP_SHIFT & LOW_16_MASK), int(row[LEDGER_WORD] & LOW_32_MASK)),
             *(_read_amount(row, word) for word in (2, 4, 6, 8)),
         )
         for row in rows[_are_transit(rows)]
@@ -203,7 +210,7 @@ def transit_balances(book: LedgerState) -> list[TransitBalance]:
 
 
 def _are_transit(rows: Words) -> npt.NDArray[np.bool_]:
-    flags = (rows[:, _CODE_AND_FLAGS_WORD] >> _FLAGS_SHIFT) & _FLAGS_MASK
+    flags = (rows[:, FLAGS_WORD] >> _FLAGS_SHIFT) & LOW_16_MASK
     is_transit: npt.NDArray[np.bool_] = (flags & np.uint64(AccountFlag.TRANSIT)) != 0
     return is_transit
 
@@ -212,15 +219,15 @@ def _read_amount(row: npt.NDArray[np.uint64], word: int) -> int:
     return int(row[word]) | int(row[word + 1]) << 64
 
 
-def reserved_totals(book: LedgerState) -> dict[int, int]:
+def reserved_totals(ledger_state: LedgerState) -> dict[int, int]:
     """Return the total remaining amount of open reservations on this group's accounts, by ledger.
 
     Together with `prepared_totals`, this equals the accounts' reserved amounts on each side (I7). The ledger state must
     not change during the call.
     """
-    count = int(book.tables.counters[RESERVATION_HIGH_WATER])
+    count = int(ledger_state.tables.counters[RESERVATION_HIGH_WATER])
     sums_by_ledger = _sum_by_ledger(
-        _add_reservations, book, count, book.tables.reservations[:count, _RESERVATION_LEDGER_WORD]
+        _add_reservations, ledger_state, count, ledger_state.tables.reservations[:count, LEDGER]
     )
     return {ledger: _assemble_total(ledger_sums, 0) for ledger, ledger_sums in sums_by_ledger.items()}
 
@@ -246,7 +253,7 @@ def prepared_totals(
 
 def _sum_by_ledger(
     add: Callable[[LedgerTables, int, int, U64Array, Words], bool],
-    book: LedgerState,
+    ledger_state: LedgerState,
     count: int,
     ledger_words: npt.NDArray[np.uint64],
 ) -> dict[int, list[int]]:
@@ -254,12 +261,12 @@ def _sum_by_ledger(
 
     `ledger_words` holds each row's ledger, and is used if the settings do not list every ledger.
     """
-    is_resharded, ledgers = int(book.reshard_view is not None), book.tables.ledgers
+    is_resharded, ledgers = int(ledger_state.reshard_view is not None), ledger_state.tables.ledgers
     sums = np.zeros((len(ledgers), _ACCUMULATOR_WORDS), np.uint64)
-    if not add(book.tables, count, is_resharded, ledgers, sums):
+    if not add(ledger_state.tables, count, is_resharded, ledgers, sums):
         ledgers = np.unique(ledger_words & LOW_32_MASK)
         sums = np.zeros((len(ledgers), _ACCUMULATOR_WORDS), np.uint64)
-        add(book.tables, count, is_resharded, ledgers, sums)
+        add(ledger_state.tables, count, is_resharded, ledgers, sums)
     return {
         ledger: ledger_sums
         for ledger, ledger_sums in zip(ledgers.tolist(), sums.tolist(), strict=True)

@@ -15,13 +15,13 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.business_days import DAY_NS
-from engine.core.formats.records import CREDIT, DEBIT, TIMESTAMP, AccountFlag
+from engine.core.formats.records import CREDIT, DEBIT, FLAGS_WORD, LEDGER_WORD, TIMESTAMP, AccountFlag
+from engine.core.formats.words import LOW_16_MASK, LOW_32_MASK, SHIFT_16, SHIFT_32
 from engine.core.ledger_state import LedgerState
 from engine.exit_codes import EngineStopped
 from engine.formatting import EARLY_DATE_ORDINAL_MAX
 from engine.storage.environment import seal, unseal
 from engine.storage.files import write_durably
-from engine.storage.jit import LOW_32_MASK, SHIFT_16, SHIFT_32
 from engine.storage.journal.block import Block
 from engine.storage.journal.journal import Journal
 from engine.storage.sums.day_totals import MovementBatcher
@@ -84,7 +84,6 @@ _DATE_LIMIT: Final = np.uint64(1 << 20)
 A smaller value is a date in days since 1970. Any other value is a time in ns whose business day was not closed yet.
 """
 _DATE_BITS: Final = np.uint64(20)
-_CODE_MASK: Final = np.uint64(0xFFFF)
 _SYSTEM_ACCOUNT_BITS: Final = np.uint64((AccountFlag.TRANSIT | AccountFlag.SHARE) << 16)
 
 U64s = npt.NDArray[np.uint64]
@@ -171,9 +170,9 @@ class _DateSumAccumulator:
             for key, piece in zip(keys, packed_sums, strict=True)
         }
         rows = book.tables.accounts[:account_count]
-        labels = (rows[:, 13] & LOW_32_MASK) << SHIFT_16 | rows[:, 14] & _CODE_MASK
+        labels = (rows[:, LEDGER_WORD] & LOW_32_MASK) << SHIFT_16 | rows[:, FLAGS_WORD] & LOW_16_MASK
         # System-owned accounts have no customer entries. No ledger is 0, so label 0 is free.
-        labels[rows[:, 14] & _SYSTEM_ACCOUNT_BITS != 0] = 0
+        labels[rows[:, FLAGS_WORD] & _SYSTEM_ACCOUNT_BITS != 0] = 0
         self._labels, label_indexes = np.unique(labels, return_inverse=True)
         self._label_indexes = label_indexes.reshape(-1).astype(np.uint64)
 

@@ -17,6 +17,7 @@ from engine.core.formats.records import (
     FOLLOWED,
     ID,
     LAST_WORD,
+    OPEN,
     REFERENCE,
     TIMESTAMP,
     Kind,
@@ -27,7 +28,7 @@ from engine.core.formats.records import (
     extract_outcomes,
 )
 from engine.core.kernel.arrays import RESERVATION_HIGH_WATER
-from engine.core.kernel.reservations import OPEN, POSITION, RESERVED_AT
+from engine.core.kernel.reservations import POSITION, RESERVED_AT
 from engine.core.ledger_state import LedgerState
 from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX
 from engine.storage.batch_loader import BatchLoader

@@ -18,9 +18,13 @@ from engine.core.formats.log_record import RecordKind, read_duplicate_count, rea
 from engine.core.formats.records import (
     COUNTER_MODULUS,
     CREDIT,
+    CREDITS_POSTED,
     DEBIT,
+    DEBITS_POSTED,
+    FLAGS_WORD,
     LAST_WORD,
     LEDGER,
+    LEDGER_WORD,
     TIMESTAMP,
     AccountFlag,
     Kind,
@@ -29,11 +33,11 @@ from engine.core.formats.records import (
     extract_outcomes,
     to_signed,
 )
+from engine.core.formats.words import LOW_16_MASK, LOW_32_MASK, SHIFT_32
 from engine.core.kernel.u128 import ALL_ONES
 from engine.core.ledger_state import LedgerState
 from engine.core.outcomes import Outcome
 from engine.exit_codes import ExitCode, require
-from engine.storage.jit import LOW_32_MASK, SHIFT_32
 from engine.storage.journal.block import Block
 from engine.storage.journal.journal import Journal
 from engine.storage.journal.step_rows import decode_block_steps, read_block_sides, read_booking_times, read_row_steps
@@ -134,7 +138,6 @@ ACCOUNTS_PER_COPY: Final = 1 << 15
 """Number of accounts that one call copies on the apply thread, while payments wait."""
 LISTED_LATE_TRANSFERS_MAX: Final = 10_000
 """Maximum number of backdated transfers that a report lists individually. The totals include all of them."""
-_CODE_MASK: Final = np.uint64(0xFFFF)
 _FLAGS_SHIFT: Final = np.uint64(16)
 _SYSTEM_ACCOUNT_FLAGS: Final = np.uint64(AccountFlag.TRANSIT | AccountFlag.SHARE)
 _TRANSIT_FLAG: Final = np.uint64(AccountFlag.TRANSIT)
@@ -233,7 +236,11 @@ def copy_account_totals(book: LedgerState, first: int = 0) -> AccountTotalsCopy:
     Call it on the apply thread, where it delays payments.
     """
     rows = book.account_rows()[first : first + ACCOUNTS_PER_COPY]
-    return AccountTotalsCopy(rows[:, 2:6].copy(), rows[:, 13:15].copy(), np.array([book.next_position], np.uint64))
+    return AccountTotalsCopy(
+        rows[:, DEBITS_POSTED : CREDITS_POSTED + 2].copy(),
+        rows[:, LEDGER_WORD : FLAGS_WORD + 1].copy(),
+        np.array([book.next_position], np.uint64),
+    )
 
 
 def concatenate_account_totals(parts: Sequence[AccountTotalsCopy]) -> AccountTotalsCopy:
@@ -276,8 +283,8 @@ class _DayAccumulator:
     ) -> None:
         self._window, self._group, self._copied_at = window, book.group, accounts.positions
         self._ledgers = np.array(ledgers, np.uint64)
-        flags = accounts.labels[:, 1] >> _FLAGS_SHIFT & _CODE_MASK
-        code = np.where(flags & _TRANSIT_FLAG != 0, _IN_TRANSIT_CODE, accounts.labels[:, 1] & _CODE_MASK)
+        flags = accounts.labels[:, 1] >> _FLAGS_SHIFT & LOW_16_MASK
+        code = np.where(flags & _TRANSIT_FLAG != 0, _IN_TRANSIT_CODE, accounts.labels[:, 1] & LOW_16_MASK)
         keys, key_indexes = np.unique(
             (accounts.labels[:, 0] & LOW_32_MASK) << _LEDGER_SHIFT | code, return_inverse=True
         )
@@ -312,7 +319,7 @@ class _DayAccumulator:
         lines = [
             AccountCodeTotals(
                 key >> int(_LEDGER_SHIFT),
-                None if key & int(_IN_TRANSIT_CODE) else key & int(_CODE_MASK),
+                None if key & int(_IN_TRANSIT_CODE) else key & int(LOW_16_MASK),
                 to_signed(closing_balances[index] - self._net_within_day[index]),
                 self._debits[index] % COUNTER_MODULUS,
                 self._credits[index] % COUNTER_MODULUS,

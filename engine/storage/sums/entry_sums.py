@@ -16,12 +16,13 @@ import numpy.typing as npt
 from numba import types
 
 from engine.core.business_days import DAY_NS, ClosedDay
-from engine.core.formats.records import CREDIT, DEBIT, AccountFlag, Words
+from engine.core.formats.records import CREDIT, DEBIT, FLAGS_WORD, LEDGER_WORD, AccountFlag, Words
+from engine.core.formats.words import LOW_32_MASK, SHIFT_32
 from engine.core.kernel.u128 import ALL_ONES, I64, ONE, TOP_BIT, U64, ZERO
 from engine.core.ledger_state import LedgerState
 from engine.exit_codes import ExitCode, require
 from engine.formatting import EARLY_DATE_ORDINAL_MAX
-from engine.storage.jit import LOW_32_MASK, SHIFT_32, entry, helper
+from engine.storage.jit import entry, helper
 from engine.storage.journal.block import Block
 from engine.storage.journal.journal import Journal
 from engine.storage.journal.step_rows import read_block_sides, read_booking_times
@@ -111,20 +112,21 @@ def build_closed_day_arrays(days: Sequence[ClosedDay], epoch: int) -> ClosedDayA
     )
 
 
-def find_accounts_with_code(book: LedgerState, count: int, ledger: int, code: int) -> CellArray:
+def find_accounts_with_code(ledger_state: LedgerState, count: int, ledger: int, code: int) -> CellArray:
     """Return the rows of the accounts with this ledger and code, among the first `count` accounts.
 
     Any thread may call this, because an account's ledger and code never change.
     """
-    rows = book.tables.accounts[:count]
+    rows = ledger_state.tables.accounts[:count]
     return np.flatnonzero(
-        (rows[:, 13] & LOW_32_MASK == np.uint64(ledger)) & (rows[:, 14] & _LABEL_MASK == np.uint64(code))
+        (rows[:, LEDGER_WORD] & LOW_32_MASK == np.uint64(ledger))
+        & (rows[:, FLAGS_WORD] & _LABEL_MASK == np.uint64(code))
     )
 
 
 def sum_entries(
     journal: Journal,
-    book: LedgerState,
+    ledger_state: LedgerState,
     position_range: tuple[int, int],
     cells: int,
     calendar: ClosedDayArrays,
@@ -136,7 +138,7 @@ def sum_entries(
     up to the calendar's end has been decided. Any thread that may read the store can call this. Raises `SumsTooLarge`.
     """
     sums = allocate_sums(cells)
-    add_position_range(journal, book, position_range, calendar, weighing, sums)
+    add_position_range(journal, ledger_state, position_range, calendar, weighing, sums)
     return sums
 
 
@@ -147,7 +149,7 @@ def allocate_sums(cells: int) -> EntrySums:
 
 def add_position_range(
     journal: Journal,
-    book: LedgerState,
+    ledger_state: LedgerState,
     position_range: tuple[int, int],
     calendar: ClosedDayArrays,
     weighing: EntryWeighting,
@@ -157,15 +159,15 @@ def add_position_range(
 
     Rows that resharding copied from a source group are skipped.
     """
-    extractor = MovementExtractor(book)
-    for block in read_own_blocks(journal, book, *position_range):
+    extractor = MovementExtractor(ledger_state)
+    for block in read_own_blocks(journal, ledger_state, *position_range):
         movements = extractor.extract(block)
         add_entries(block.rows, movements, calendar, weighing, sums)
 
 
-def read_own_blocks(journal: Journal, book: LedgerState, position: int, end: int) -> Iterator[Block]:
+def read_own_blocks(journal: Journal, ledger_state: LedgerState, position: int, end: int) -> Iterator[Block]:
     """Yield the journal blocks from `position` up to `end`, except those that resharding copied from another group."""
-    start_position = max(position, book.first_own_position)
+    start_position = max(position, ledger_state.first_own_position)
     for block in journal.blocks_within(start_position, end):
         if block.header.end_position > start_position:
             yield block
@@ -174,15 +176,15 @@ def read_own_blocks(journal: Journal, book: LedgerState, position: int, end: int
 class MovementExtractor:
     """Extracts the posted transfers of one journal block at a time into reusable arrays."""
 
-    def __init__(self, book: LedgerState) -> None:
-        self._book, self._buffer = book, allocate_movements(_INITIAL_BUFFER_ROWS)
+    def __init__(self, ledger_state: LedgerState) -> None:
+        self._ledger_state, self._buffer = ledger_state, allocate_movements(_INITIAL_BUFFER_ROWS)
 
     def extract(self, block: Block) -> Movements:
         """Return the accounts, amounts and times of a journal block's posted transfers, valid until the next call."""
         if len(block.rows) > len(self._buffer.offsets):
             self._buffer = allocate_movements(len(block.rows))
         count = collect_movements(
-            block.rows, read_booking_times(block), read_block_sides(block), 0, self._book, self._buffer, 0
+            block.rows, read_booking_times(block), read_block_sides(block), 0, self._ledger_state, self._buffer, 0
         )
         first_position = block.header.first_position
         require(count >= 0, ExitCode.DATA_DAMAGED, f"the block at position {first_position} names unknown accounts")

@@ -12,8 +12,8 @@ from msgspec import structs
 from engine.core.batch_io import ReservationEnd
 from engine.core.code_sets import is_one_of
 from engine.core.cross_group.states import Step
-from engine.core.formats.log_record import RULES_10, RecordKind, read_format_version, read_record_kind
-from engine.core.formats.records import COUNTER_MODULUS, DEPENDENT_KINDS, Kind, Words, as_records
+from engine.core.formats.log_record import RESOLVED_PLAN_RULES, RecordKind, read_format_version, read_record_kind
+from engine.core.formats.records import COUNTER_MODULUS, DEPENDENT_KINDS, ID, Kind, Words, as_records
 from engine.core.id_claims import decode_claims
 from engine.core.kernel.open_transactions import FIELD_HASH
 from engine.core.ledger_state import LedgerState
@@ -104,7 +104,7 @@ class IdIndexChecker:
         records, steps = as_records(block.rows), read_row_steps(block.rows)
         indexed_rows = np.flatnonzero(is_one_of(records["kind"], _KINDS_WITH_ID) & ~is_one_of(steps, _NON_FIRST_STEPS))
         entry_count = self._check_lookups(
-            block.rows[indexed_rows, 0:2],
+            block.rows[indexed_rows, ID : ID + 2],
             indexed_rows + block.header.first_position,
             np.isin(indexed_rows, find_non_first_legs(block.rows)),
         )
@@ -117,7 +117,7 @@ class IdIndexChecker:
         if block.header.end_position <= self._covered:
             self._expected_run_entries += entry_count
         is_optional = (records["kind"] == Kind.REVERSE) & is_one_of(steps, _NON_FIRST_STEPS)
-        if is_optional.any() and read_format_version(block.preamble) >= RULES_10:
+        if is_optional.any() and read_format_version(block.preamble) >= RESOLVED_PLAN_RULES:
             is_optional[:] = False  # This participant may coordinate the originals.
         is_dependent = is_one_of(records["kind"], (*DEPENDENT_KINDS, Kind.EXPIRE)) & (steps != Step.RESERVE)
         for index in np.flatnonzero(is_dependent).tolist():
@@ -181,7 +181,7 @@ class IdIndexChecker:
             is_earlier = (may_repeat & (hit_counts == 0))[key_indexes] & (indexed_positions < positions[key_indexes])
             earlier_positions, index = np.unique(entries[is_earlier, 1], return_inverse=True)
             is_same_id = (
-                self._journal.rows_at(earlier_positions)[index.reshape(-1), :2] == ids[key_indexes[is_earlier]]
+                self._journal.rows_at(earlier_positions)[index.reshape(-1), ID : ID + 2] == ids[key_indexes[is_earlier]]
             ).all(axis=1)
             hit_counts[key_indexes[is_earlier][is_same_id]] = 1
         if (hit_counts != 1).any():
@@ -229,7 +229,7 @@ def check_checkpoint(checkpoints: Checkpoints, group: int, book: LedgerState) ->
     )
     differing_rows = np.flatnonzero((saved_state.account_rows() != book.account_rows()).any(axis=1))
     if len(differing_rows):
-        account_id = book.account_rows()[differing_rows[0], 0:2].tobytes().hex()
+        account_id = book.account_rows()[differing_rows[0], ID : ID + 2].tobytes().hex()
         raise build_mismatch_error(
             f"{subject} has another account {account_id} than the journal gives, and {len(differing_rows) - 1} others"
         )

@@ -13,8 +13,8 @@ from engine.core.cross_group.states import STEPS_WITH_ALL_LEGS, LegValidation, S
 from engine.core.cross_group.step_record import STEP_AMOUNT, StepRecord, find_bound_rows, measured_step_mask
 from engine.core.cross_group.step_responses import ReportedState
 from engine.core.formats.log_record import (
-    RULES_8,
-    RULES_12,
+    MARK_RULES,
+    RUN_RULES,
     RecordKind,
     read_encoded_marks,
     read_format_version,
@@ -23,9 +23,13 @@ from engine.core.formats.log_record import (
 from engine.core.formats.record_objects import Event, unpack
 from engine.core.formats.records import (
     ACCOUNT_DTYPE,
+    AMOUNT,
     AMOUNT_ALL,
+    LAST_WORD,
+    LEG_MASK,
     LEG_SHIFT,
     RECORD_BYTES,
+    TIMESTAMP,
     AccountFlag,
     Flag,
     Kind,
@@ -42,7 +46,7 @@ from engine.core.settings import decode_settings
 from engine.core.settings_change import decode_change
 from engine.core.split.marks import decode_marks
 from engine.storage.journal.block import Block
-from engine.storage.journal.step_rows import LEG_MASK, decode_block_steps
+from engine.storage.journal.step_rows import decode_block_steps
 from engine.storage.verify.report import build_mismatch_error, expect
 
 _AMOUNT_BITS: Final = 64
@@ -154,7 +158,9 @@ class OutcomeChecker:
         }
         actual_digests = {row[0:2].tobytes(): row[2:4].tobytes() for row in book.open_transactions()}
         digests = {  # A transaction that a run prepared has no digest in the ledger state.
-            stored_id: bytes(DIGEST_BYTES) if model.prepare_versions[stored_id] == RULES_8 else state.transaction.digest
+            stored_id: bytes(DIGEST_BYTES)
+            if model.prepare_versions[stored_id] == RUN_RULES
+            else state.transaction.digest
             for stored_id, state in prepared_states.items()
         }
         expect(digests == actual_digests, "the open cross-group transactions differ from those that the rules give")
@@ -176,7 +182,7 @@ class OutcomeChecker:
         steps = decode_block_steps(block)
         if steps is not None:
             steps = with_digests(steps)
-            refused_rows = steps.rows[extract_outcomes(steps.rows[:, 15]) > EFFECTIVE_OUTCOME_MAX]
+            refused_rows = steps.rows[extract_outcomes(steps.rows[:, LAST_WORD]) > EFFECTIVE_OUTCOME_MAX]
             self._model.refusals = {event.id: event.outcome for event in unpack(refused_rows.tobytes())}
             step_result = self._model.apply_steps(
                 self._add_bucket_amounts(_restore_logged_steps(block, steps), block), time_ns
@@ -194,9 +200,9 @@ class OutcomeChecker:
         which the bucket would be underfunded, so the available amount is taken from the reference model. From format
         version 12 on, the record's marks give the amount.
         """
-        if self._model.rules >= RULES_12:
+        if self._model.rules >= MARK_RULES:
             return steps
-        outcomes = extract_outcomes(block.rows[len(block.rows) - len(steps.rows) :, 15])
+        outcomes = extract_outcomes(block.rows[len(block.rows) - len(steps.rows) :, LAST_WORD])
         has_reported_amount = np.repeat(
             (steps.steps["step"] == Step.DECIDE) | measured_step_mask(steps.steps), steps.steps["rows"]
         )
@@ -245,12 +251,12 @@ def _restore_logged_steps(block: Block, steps: StepRecord) -> StepRecord:
     They have the requested amounts, and no timestamps or outcomes.
     """
     rows = steps.rows.copy()
-    rows[:, 6:8] = block.requested_amounts()[len(block.rows) - len(rows) :]
-    rows[:, 13] = 0
+    rows[:, AMOUNT : AMOUNT + 2] = block.requested_amounts()[len(block.rows) - len(rows) :]
+    rows[:, TIMESTAMP] = 0
     has_all_legs = np.repeat(is_one_of(steps.steps["step"], tuple(STEPS_WITH_ALL_LEGS)), steps.steps["rows"])
-    leg = np.where(has_all_legs, np.uint64(0), (rows[:, 15] >> LEG_SHIFT) & LEG_MASK)
-    outcomes = extract_outcomes(rows[:, 15])
-    rows[:, 15] = (rows[:, 15] & _CALLER_BITS_MASK) | leg << LEG_SHIFT
+    leg = np.where(has_all_legs, np.uint64(0), (rows[:, LAST_WORD] >> LEG_SHIFT) & LEG_MASK)
+    outcomes = extract_outcomes(rows[:, LAST_WORD])
+    rows[:, LAST_WORD] = (rows[:, LAST_WORD] & _CALLER_BITS_MASK) | leg << LEG_SHIFT
     return steps._replace(rows=rows, amounts=_restore_logged_amounts(steps, rows, outcomes))
 
 

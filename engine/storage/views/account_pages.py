@@ -20,11 +20,11 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.formats.records import DEBIT, LAST_WORD, Kind, Words, extract_kinds
+from engine.core.formats.words import LOW_32_MASK, SHIFT_32
 from engine.core.kernel import reservations
 from engine.core.kernel.arrays import RESERVATION_HIGH_WATER
 from engine.core.kernel.u128 import ALL_ONES, ZERO
 from engine.core.ledger_state import LedgerState
-from engine.storage.jit import LOW_32_MASK, SHIFT_32
 from engine.storage.journal.journal import Journal
 from engine.storage.views import run as run_format
 from engine.storage.views.entry_loops import (

@@ -9,7 +9,7 @@ from typing import Final
 import numpy as np
 
 from engine.core.formats.records import AMOUNT, Words
-from engine.storage.jit import LOW_32_MASK, SHIFT_32
+from engine.core.formats.words import LOW_32_MASK, SHIFT_32
 from engine.storage.journal.journal import Journal
 from engine.storage.views.run import SUMMED_ENTRIES_MIN, RunSection, RunSections
 from engine.storage.views.run_list import RunList, ViewRunInfo

@@ -38,11 +38,11 @@ from engine.core.formats.records import (
     extract_kinds,
     extract_outcomes,
 )
+from engine.core.formats.words import LOW_32_MASK
 from engine.core.id_tables import hash_ids
 from engine.core.kernel.u128 import ONE
 from engine.core.ledger_state import LedgerState
 from engine.core.outcomes import Outcome
-from engine.storage.jit import LOW_32_MASK
 from engine.storage.journal.journal import Journal
 from engine.storage.journal.step_rows import describe_local_rows, read_row_steps
 from engine.storage.views.query_types import ViewsSnapshot

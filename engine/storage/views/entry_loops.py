@@ -10,9 +10,10 @@ import numpy.typing as npt
 from numba import types
 
 from engine.core.formats.records import TIMESTAMP, Words
+from engine.core.formats.words import LOW_32_MASK, SHIFT_32
 from engine.core.kernel.u128 import ALL_ONES, ONE, ZERO
 from engine.core.placement import hash_id
-from engine.storage.jit import LOW_32_MASK, SHIFT_32, copy_row, entry, helper
+from engine.storage.jit import copy_row, entry, helper
 
 I64Array: TypeAlias = npt.NDArray[np.int64]
 U32Array: TypeAlias = npt.NDArray[np.uint32]

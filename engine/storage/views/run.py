@@ -27,8 +27,9 @@ import numpy.typing as npt
 
 from engine.core.compiler.prefetch import prefetch
 from engine.core.formats.records import Words
+from engine.core.formats.words import LOW_32_MASK, SHIFT_32
 from engine.core.kernel.u128 import ONE, ZERO
-from engine.storage.jit import LOW_32_MASK, SHIFT_32, entry, helper
+from engine.storage.jit import entry, helper
 from engine.storage.read_ahead import preload_if_small
 from engine.storage.views.booking_ranges import BookingRanges, find_booking_ranges
 from engine.storage.views.tail import Movements

@@ -26,7 +26,20 @@ from numba import types
 
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import Sides
-from engine.core.formats.records import KIND_SHIFT, OUTCOME_SHIFT, STEP_SHIFT, Words
+from engine.core.formats.records import (
+    CREDIT,
+    DEBIT,
+    FOLLOWED,
+    ID,
+    KIND_SHIFT,
+    LAST_WORD,
+    OUTCOME_SHIFT,
+    REFERENCE,
+    STEP_SHIFT,
+    TIMESTAMP,
+    Words,
+)
+from engine.core.formats.words import BYTE_MASK, LOW_16_MASK, LOW_32_MASK, SHIFT_32
 from engine.core.id_tables import hash_ids
 from engine.core.kernel.constants import (
     KIND_ADJUST,
@@ -43,7 +56,7 @@ from engine.core.kernel.u128 import ALL_ONES, ONE, ZERO
 from engine.core.ledger_state import LedgerState
 from engine.core.placement import hash_id
 from engine.core.runs.request import is_run_payload
-from engine.storage.jit import BYTE_MASK, LAST_EFFECTIVE_OUTCOME, LOW_16_MASK, LOW_32_MASK, SHIFT_32, entry, helper
+from engine.storage.jit import LAST_EFFECTIVE_OUTCOME, entry, helper
 from engine.storage.journal.block import Block
 from engine.storage.journal.step_rows import decode_block_steps, read_row_steps
 
@@ -123,39 +136,53 @@ def _collect_entries(
     """
     local_row_count = len(rows) - len(sides)
     for row in range(len(rows)):
-        last_word = rows[row, 15]
+        last_word = rows[row, LAST_WORD]
         kind, outcome = (last_word >> KIND_SHIFT) & BYTE_MASK, (last_word >> OUTCOME_SHIFT) & LOW_16_MASK
         took_effect = outcome != ZERO and outcome <= LAST_EFFECTIVE_OUTCOME
         offset_bits = (first_offset + np.uint64(row)) << ONE
-        booked_ns = times[row] if len(times) else rows[row, 13]
-        has_reference = rows[row, 10] | rows[row, 11] != ZERO
+        booked_ns = times[row] if len(times) else rows[row, TIMESTAMP]
+        has_reference = rows[row, REFERENCE] | rows[row, REFERENCE + 1] != ZERO
         if kind == KIND_CREATE_ACCOUNT:
             if has_reference and took_effect:
                 salted_seed = seed ^ _ACCOUNT_REFERENCE_SALT_U64
                 count = _append_entry(
-                    entries, entry_times, count, rows[row, 10:12], salted_seed, offset_bits | ONE, booked_ns
+                    entries,
+                    entry_times,
+                    count,
+                    rows[row, REFERENCE : REFERENCE + 2],
+                    salted_seed,
+                    offset_bits | ONE,
+                    booked_ns,
                 )
             continue
         if kind == KIND_EXPIRE:  # An EXPIRE row carries its reservation's id.
             count = _append_entry(
-                entries, entry_times, count, rows[row, 0:2], seed ^ _ORIGINAL_SALT_U64, offset_bits, booked_ns
+                entries, entry_times, count, rows[row, ID : ID + 2], seed ^ _ORIGINAL_SALT_U64, offset_bits, booked_ns
             )
             continue
         is_id_conflict = _CONFLICT_MIN <= outcome <= _CONFLICT_MAX  # The id belongs to another transfer.
-        if kind == ZERO or kind > KIND_ADJUST or is_id_conflict or ALL_ONES in (rows[row, 2], rows[row, 4]):
+        if kind == ZERO or kind > KIND_ADJUST or is_id_conflict or ALL_ONES in (rows[row, DEBIT], rows[row, CREDIT]):
             continue
         if outcome == OUTCOME_WITHDRAWN:
             continue  # The chain has not ended, because it can run again.
         if kind >= KIND_COMMIT:
             count = _append_entry(
-                entries, entry_times, count, rows[row, 8:10], seed ^ _ORIGINAL_SALT_U64, offset_bits, booked_ns
+                entries,
+                entry_times,
+                count,
+                rows[row, FOLLOWED : FOLLOWED + 2],
+                seed ^ _ORIGINAL_SALT_U64,
+                offset_bits,
+                booked_ns,
             )
         if last_word >> STEP_SHIFT == STEP_RESERVE and outcome == OUTCOME_SECURED:
             continue  # A later step ends this transaction and is indexed instead.
         if has_reference:
             entry_word = offset_bits | (ONE if row < local_row_count or is_reported[row - local_row_count] else ZERO)
             salted_seed = seed ^ _REFERENCE_SALT_U64
-            count = _append_entry(entries, entry_times, count, rows[row, 10:12], salted_seed, entry_word, booked_ns)
+            count = _append_entry(
+                entries, entry_times, count, rows[row, REFERENCE : REFERENCE + 2], salted_seed, entry_word, booked_ns
+            )
         if took_effect and kind in (KIND_POST, KIND_COMMIT, KIND_REVERSE):
             continue
         for side in range(2):
@@ -273,16 +300,18 @@ class SearchIndexTail:
         self._entries = SearchEntries(np.empty(0, np.uint64), np.empty(0, np.uint64))
         self._count = 0
 
-    def append(self, block: Block, offset: int, book: LedgerState, sides: Sides | None, times: U64Array | None) -> None:
+    def append(
+        self, block: Block, offset: int, ledger_state: LedgerState, sides: Sides | None, times: U64Array | None
+    ) -> None:
         """Append the search index entries of a journal block that starts `offset` rows after the first indexed row.
 
         `sides` holds the groups that own the accounts of its cross-group transfers, and `times` holds the booking
         times. Both are None if the block has no two-phase commit steps.
         """
-        rows, group = block.rows, book.group_at(block.header.first_position)
+        rows, group = block.rows, ledger_state.group_at(block.header.first_position)
         self._ensure_capacity(ENTRIES_PER_ROW_MAX * len(rows))
         is_reported = _NO_REPORTED_FLAGS if sides is None else _is_reported_here(block, sides, group)
-        if not book.is_own_row(block.header.first_position):
+        if not ledger_state.is_own_row(block.header.first_position):
             step_row_count = 0 if sides is None else len(sides)
             local_sides = np.full((len(rows) - step_row_count, 2), group, np.uint16)
             sides = local_sides if sides is None else np.concatenate((local_sides, sides))
@@ -294,7 +323,7 @@ class SearchIndexTail:
             is_reported,
             np.uint64(group),
             np.uint64(offset),
-            np.uint64(book.hash_seed),
+            np.uint64(ledger_state.hash_seed),
             *self._entries,
             self._count,
         )

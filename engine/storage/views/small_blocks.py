@@ -11,7 +11,7 @@ from typing import Final
 from engine.core.apply.batch import NO_REQUESTED_AMOUNTS
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import COMPACT_VERSION, PAYLOAD_HEADER
-from engine.core.formats.log_record import RULES_2, RecordKind
+from engine.core.formats.log_record import IN_DOUBT_RULES, RecordKind
 from engine.core.formats.records import RECORD_BYTES, as_words
 from engine.core.kernel.step_payload import RUN_WORDS
 from engine.storage.journal.block import HEADER_BYTES, Block, decode_block, peek_header
@@ -45,7 +45,7 @@ def join_small_blocks(blocks: Iterable[PackedBlock], rows_max: int) -> Iterator[
         rows_end = rows_start + row_count * RECORD_BYTES
         has_steps = (
             kind == _STEPS
-            and version >= RULES_2
+            and version >= IN_DOUBT_RULES
             and 0 < row_count < SMALL_BLOCK_ROWS
             and _has_joinable_steps(data, rows_end, row_count, extra_bytes)
         )

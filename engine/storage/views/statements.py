@@ -10,8 +10,9 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.formats.records import RECORD_WORDS, Words
-from engine.storage.jit import LOW_32_MASK, SHIFT_32, entry
+from engine.core.formats.records import AMOUNT, EFFECTIVE_AT, RECORD_WORDS, TIMESTAMP, Words
+from engine.core.formats.words import LOW_32_MASK, SHIFT_32
+from engine.storage.jit import entry
 from engine.storage.journal.journal import Journal
 from engine.storage.views.query_types import (
     TIME_MAX,
@@ -95,7 +96,7 @@ def fill_running_totals(total: U64Array, rows: Words, is_debit: npt.NDArray[np.b
     `total` holds the opening totals.
     """
     for line in range(len(rows)):
-        add_to_side(total, 0 if is_debit[line] else 1, rows[line, 6], rows[line, 7])
+        add_to_side(total, 0 if is_debit[line] else 1, rows[line, AMOUNT], rows[line, AMOUNT + 1])
         for word in range(4):
             sums[line, word] = total[word]
 
@@ -107,9 +108,9 @@ def read_lines(journal: Journal, first_position: int, entries: U32Array, basis: 
     """
     positions = (entries >> np.uint32(1)).astype(np.uint64) + np.uint64(first_position)
     rows = journal.rows_with_booking_times(positions)
-    times = rows[:, 13].copy()
+    times = rows[:, TIMESTAMP].copy()
     if basis is StatementBasis.VALUE:
-        times = np.where(rows[:, 12] != 0, rows[:, 12], times)
+        times = np.where(rows[:, EFFECTIVE_AT] != 0, rows[:, EFFECTIVE_AT], times)
     return StatementLines(rows, positions, (entries & np.uint32(1)).astype(np.bool_), times)
 
 
@@ -173,7 +174,7 @@ class BalanceAccumulator:
     def _add_pending_rows(self) -> None:
         if self._positions:
             is_debit = np.concatenate(self._debited)
-            amounts = self._journal.rows_at(np.concatenate(self._positions))[:, 6:8]
+            amounts = self._journal.rows_at(np.concatenate(self._positions))[:, AMOUNT : AMOUNT + 2]
             self.add_amounts(amounts[is_debit], 0)
             self.add_amounts(amounts[~is_debit], 1)
             self._positions, self._debited = [], []

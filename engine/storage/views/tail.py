@@ -20,8 +20,22 @@ import numpy.typing as npt
 from numba import types
 
 from engine.core.cross_group.step_record import Sides
-from engine.core.formats.log_record import RULES_8, read_format_version
-from engine.core.formats.records import ID, KIND_SHIFT, OUTCOME_SHIFT, STEP_SHIFT, Words
+from engine.core.formats.log_record import RUN_RULES, read_format_version
+from engine.core.formats.records import (
+    AMOUNT,
+    CREDIT,
+    DEBIT,
+    EFFECTIVE_AT,
+    ID,
+    KIND_SHIFT,
+    LAST_WORD,
+    LEDGER,
+    OUTCOME_SHIFT,
+    STEP_SHIFT,
+    TIMESTAMP,
+    Words,
+)
+from engine.core.formats.words import BYTE_MASK, LOW_16_MASK, LOW_32_MASK
 from engine.core.kernel.constants import KIND_COMMIT, KIND_POST, KIND_REVERSE, STEP_RESERVE
 from engine.core.kernel.prepare import build_transit_id_high
 from engine.core.kernel.tables import find_hashed, prefetch_matching_id, prefetch_row, prefetch_slot
@@ -29,7 +43,7 @@ from engine.core.kernel.u128 import ALL_ONES, ZERO
 from engine.core.ledger_state import LedgerState
 from engine.core.placement import hash_id
 from engine.core.runs.request import are_reserve_runs
-from engine.storage.jit import BYTE_MASK, LAST_EFFECTIVE_OUTCOME, LOW_16_MASK, entry, helper
+from engine.storage.jit import LAST_EFFECTIVE_OUTCOME, entry, helper
 from engine.storage.journal.block import Block
 from engine.storage.journal.step_rows import read_block_sides, read_booking_times
 from engine.storage.views.search_index import NEVER_NS, SearchEntries, SearchIndexTail
@@ -40,7 +54,6 @@ RUN_ROWS: Final = 1 << 19
 
 _SPARE_ROWS_DIVISOR: Final = 16
 """The arrays have this fraction of spare room, because the last block of a run usually crosses the run's limit."""
-_LEDGER_MASK: Final = np.uint64(0xFFFFFFFF)
 _STAGE_ROWS: Final = 5
 """Number of journal rows by which each stage of prefetching runs ahead of the next stage."""
 
@@ -128,7 +141,7 @@ def _prefetch_ahead(
         prefetch_row(rows, np.int64(index + 4 * _STAGE_ROWS))
     for stage in range(1, 3):
         row = index + stage * _STAGE_ROWS
-        if row >= len(rows) or not _is_movement(rows[row, 15]):
+        if row >= len(rows) or not _is_movement(rows[row, LAST_WORD]):
             continue
         for side in range(2):
             if _read_side(sides, len(rows), row, side, group) == group:
@@ -178,7 +191,7 @@ def _collect_movements(
     transit, transit_id = -1, ZERO
     for index in range(len(rows)):
         _prefetch_ahead(slots, accounts, seed, rows, sides, group, index)
-        if not _is_movement(rows[index, 15]):
+        if not _is_movement(rows[index, LAST_WORD]):
             continue
         debit_side = _read_side(sides, len(rows), index, 0, group)
         credit_side = _read_side(sides, len(rows), index, 1, group)
@@ -186,25 +199,25 @@ def _collect_movements(
             continue
         if debit_side != credit_side:  # Consecutive rows usually share a transit account.
             other_group = credit_side if debit_side == group else debit_side
-            wanted_id = build_transit_id_high(other_group, rows[index, 14] & _LEDGER_MASK)
+            wanted_id = build_transit_id_high(other_group, rows[index, LEDGER] & LOW_32_MASK)
             if wanted_id != transit_id:
                 transit, transit_id = _find_account_row(slots, accounts, seed, ALL_ONES, wanted_id), wanted_id
         debit = credit = transit
         if debit_side == group:
-            debit = _find_account_row(slots, accounts, seed, rows[index, 2], rows[index, 3])
+            debit = _find_account_row(slots, accounts, seed, rows[index, DEBIT], rows[index, DEBIT + 1])
         if credit_side == group:
-            credit = _find_account_row(slots, accounts, seed, rows[index, 4], rows[index, 5])
+            credit = _find_account_row(slots, accounts, seed, rows[index, CREDIT], rows[index, CREDIT + 1])
         if debit < 0 or credit < 0:
             return -1
-        if (rows[index, 15] >> KIND_SHIFT) & BYTE_MASK == KIND_REVERSE:
+        if (rows[index, LAST_WORD] >> KIND_SHIFT) & BYTE_MASK == KIND_REVERSE:
             debit, credit = credit, debit
         offsets[count] = first_offset + np.uint64(index)
         debit_accounts[count], credit_accounts[count] = debit, credit
-        amounts[count, 0], amounts[count, 1] = rows[index, 6], rows[index, 7]
-        dated[count] = rows[index, 12] != ZERO
-        booked_ns[count] = times[index] if len(times) else rows[index, 13]
-        late[count] = booked_ns[count] != rows[index, 13]
-        value_ns[count] = rows[index, 12] if dated[count] else booked_ns[count]
+        amounts[count, 0], amounts[count, 1] = rows[index, AMOUNT], rows[index, AMOUNT + 1]
+        dated[count] = rows[index, EFFECTIVE_AT] != ZERO
+        booked_ns[count] = times[index] if len(times) else rows[index, TIMESTAMP]
+        late[count] = booked_ns[count] != rows[index, TIMESTAMP]
+        value_ns[count] = rows[index, EFFECTIVE_AT] if dated[count] else booked_ns[count]
         count += 1
     return count
 
@@ -218,7 +231,7 @@ def collect_movements(
     times: npt.NDArray[np.uint64] | None,
     sides: Sides | None,
     offset: int,
-    book: LedgerState,
+    ledger_state: LedgerState,
     movements: Movements,
     count: int,
     group: int | None = None,
@@ -229,23 +242,25 @@ def collect_movements(
     `times` and `sides` come from `read_booking_times` and `read_block_sides` in `engine.storage.journal.step_rows`.
     `group` is the group that logged the rows, if that is not the ledger state's group.
     """
-    tables = book.tables  # Read this once, because the apply thread replaces the whole object when a table grows.
+    tables = (
+        ledger_state.tables
+    )  # Read this once, because the apply thread replaces the whole object when a table grows.
     return _collect_movements(
         rows if rows.flags.aligned else np.array(rows),
         _NO_TIMES if times is None else times,
         _NO_SIDES if sides is None else sides,
-        np.uint64(book.group if group is None else group),
+        np.uint64(ledger_state.group if group is None else group),
         np.uint64(offset),
         tables.account_slots,
         tables.accounts,
-        np.uint64(book.hash_seed),
+        np.uint64(ledger_state.hash_seed),
         *movements,
         count,
     )
 
 
-def _is_system_owned(book: LedgerState, account_rows: npt.NDArray[np.uint32]) -> npt.NDArray[np.bool_]:
-    is_system_owned: npt.NDArray[np.bool_] = book.tables.accounts[account_rows, ID] == ALL_ONES
+def _is_system_owned(ledger_state: LedgerState, account_rows: npt.NDArray[np.uint32]) -> npt.NDArray[np.bool_]:
+    is_system_owned: npt.NDArray[np.bool_] = ledger_state.tables.accounts[account_rows, ID] == ALL_ONES
     return is_system_owned
 
 
@@ -276,29 +291,29 @@ class ViewsTail:
         self.links = EntryLinks(rows), EntryLinks(rows)
         """The links of the movements and of the search entries."""
 
-    def append(self, block: Block, book: LedgerState) -> bool:
+    def append(self, block: Block, ledger_state: LedgerState) -> bool:
         """Add a journal block's posted transfers and search index entries to the in-memory index.
 
         If an account is not in the ledger state yet, add nothing and return False.
         """
         rows, sides = block.rows, read_block_sides(block)
-        has_runs = sides is not None and read_format_version(block.preamble) == RULES_8
+        has_runs = sides is not None and read_format_version(block.preamble) == RUN_RULES
         if has_runs:
             self._run_block_count += 1
-            self.is_system_owned = partial(_is_system_owned, book)
+            self.is_system_owned = partial(_is_system_owned, ledger_state)
         if has_runs and are_reserve_runs(block.extra, len(rows)):  # These transfers are indexed when they are settled.
             self.end_position += len(rows)
             return True
         times = read_booking_times(block)
         self._ensure_capacity(len(rows))
         if len(rows):  # Update the bound before readers can see the rows.
-            self.first_ns = min(self.first_ns, int(rows[0, 13] if times is None else times.min()))
+            self.first_ns = min(self.first_ns, int(rows[0, TIMESTAMP] if times is None else times.min()))
         offset = self.end_position - self.first_position
-        group = book.group_at(block.header.first_position)
-        count = collect_movements(rows, times, sides, offset, book, self._movements, self._count, group)
+        group = ledger_state.group_at(block.header.first_position)
+        count = collect_movements(rows, times, sides, offset, ledger_state, self._movements, self._count, group)
         if count < 0:
             return False
-        self._search_entries.append(block, offset, book, sides, times)
+        self._search_entries.append(block, offset, ledger_state, sides, times)
         self._count = count
         self.end_position += len(rows)
         return True

@@ -16,10 +16,10 @@ import xxhash
 from engine.core.cross_group.step_record import Sides
 from engine.core.formats.records import REFERENCE, Words, copy_word_pairs
 from engine.core.formats.texts import FIRST_METADATA_KIND, extract_encoded_pairs
+from engine.core.formats.words import LOW_32_MASK
 from engine.core.id_tables import hash_ids
 from engine.core.kernel.u128 import ONE
 from engine.core.ledger_state import LedgerState
-from engine.storage.jit import LOW_32_MASK
 from engine.storage.journal.block import Block
 from engine.storage.journal.texts import StoredTexts, restore_references
 from engine.storage.views.search_index import HASH_MASK, REFERENCE_SALT, SearchEntries, SearchIndexTail, U64Array

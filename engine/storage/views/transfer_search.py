@@ -29,6 +29,7 @@ from engine.core.formats.records import (
     ID,
     LAST_WORD,
     LEDGER,
+    OPEN,
     RECORD_WORDS,
     REFERENCE,
     TIMESTAMP,
@@ -40,12 +41,13 @@ from engine.core.formats.records import (
 )
 from engine.core.formats.records import FOLLOWED as FOLLOWED_ID
 from engine.core.formats.texts import extract_encoded_pairs
+from engine.core.formats.words import LOW_32_MASK, LOW_64_BITS, SHIFT_32
 from engine.core.id_tables import hash_ids
 from engine.core.kernel.arrays import RESERVATION_HIGH_WATER
-from engine.core.kernel.reservations import OPEN, POSITION, RESERVED_AT, ROWS
+from engine.core.kernel.reservations import POSITION, RESERVED_AT, ROWS
 from engine.core.kernel.u128 import ONE
 from engine.core.ledger_state import LedgerState
-from engine.storage.jit import LAST_EFFECTIVE_OUTCOME, LOW_32_MASK, SHIFT_32
+from engine.storage.jit import LAST_EFFECTIVE_OUTCOME
 from engine.storage.journal.journal import Journal
 from engine.storage.journal.step_rows import read_row_steps
 from engine.storage.journal.texts import StoredTexts, restore_references
@@ -80,7 +82,6 @@ SearchSortKey: TypeAlias = tuple[int, int]
 _RowSelector: TypeAlias = Callable[[Words, U64Array], npt.NDArray[np.bool_]]
 """A function that selects among journal rows, shape (n, 16), given the rows and their positions."""
 
-_MASK_64: Final = (1 << 64) - 1
 _NO_HASHES: Final = np.empty(0, np.uint64)
 _SEARCH_INDEX_SECTION: Final = RunSection.MENTIONS
 
@@ -678,7 +679,7 @@ def _is_amount_below(rows: Words, amount: int) -> npt.NDArray[np.bool_]:
     """Return which transfer rows have an amount below `amount`, which may be as large as 2^128."""
     if amount > AMOUNT_MAX:
         return np.ones(len(rows), np.bool_)
-    low, high = np.uint64(amount & _MASK_64), np.uint64(amount >> 64)
+    low, high = np.uint64(amount & LOW_64_BITS), np.uint64(amount >> 64)
     is_below: npt.NDArray[np.bool_] = (rows[:, AMOUNT + 1] < high) | (
         (rows[:, AMOUNT + 1] == high) & (rows[:, AMOUNT] < low)
     )

@@ -20,7 +20,7 @@ import numpy as np
 
 from engine.core.cross_group.states import Step
 from engine.core.formats.record_objects import Event, unpack
-from engine.core.formats.records import RECORD_BYTES, Flag, Kind, Words, to_signed
+from engine.core.formats.records import RECORD_BYTES, TIMESTAMP, Flag, Kind, Words, to_signed
 from engine.core.kernel.tables import find_rows
 from engine.core.ledger_state import LedgerState
 from engine.core.outcomes import took_effect
@@ -666,7 +666,7 @@ class Views:
         """Add the next block to the tail, or return False if an account is not visible yet. Hold `_tail_lock`."""
         if not self._tail.append(block, self._book):
             return False
-        last_ns = int(block.rows[-1, 13]) if len(block.rows) else self._covered.timestamp_ns
+        last_ns = int(block.rows[-1, TIMESTAMP]) if len(block.rows) else self._covered.timestamp_ns
         self._last_hash = block.header.hash
         self._publish(ViewsProgress(block.header.log_index, block.header.end_position, last_ns))
         return True
@@ -869,7 +869,7 @@ def rebuild_run(
             if block.header.row_count:
                 message = f"the block at position {block.header.first_position} names an account that is not there"
                 require(tail.append(block, book), ExitCode.CHECK_FAILED, message)
-                last_ns = int(block.rows[-1, 13])
+                last_ns = int(block.rows[-1, TIMESTAMP])
     info, sections = make_run(tail, last_ns)
     if run.first_booked_ns == NOT_RECORDED:
         info = msgspec.structs.replace(info, first_booked_ns=NOT_RECORDED, last_booked_ns=NOT_RECORDED)

@@ -11,7 +11,7 @@ from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.cross_group.states import State, Step, StepCommand
 from engine.core.cross_group.step_record import build_steps
 from engine.core.cross_group.step_responses import SHORT
-from engine.core.formats.log_record import FORMAT_VERSION, RULES_5
+from engine.core.formats.log_record import FORMAT_VERSION, MEASURED_STEP_RULES
 from engine.core.formats.record_objects import Event, unpack
 from engine.core.formats.records import AccountFlag, Flag, Kind
 from engine.core.kernel.arrays import DEADLINE_COUNT
@@ -402,7 +402,9 @@ def test_formats_of_buckets_are_for_ever() -> None:
 
 
 @pytest.mark.parametrize("step", [Step.RESERVE, Step.DECIDE])
-@pytest.mark.parametrize(("rules", "keeps", "flags"), [(RULES_5, 6, 0), (RULES_5, 7, SHORT), (FORMAT_VERSION, 7, 0)])
+@pytest.mark.parametrize(
+    ("rules", "keeps", "flags"), [(MEASURED_STEP_RULES, 6, 0), (MEASURED_STEP_RULES, 7, SHORT), (FORMAT_VERSION, 7, 0)]
+)
 def test_a_bucket_keeps_what_a_measured_step_says_that_others_owe(
     step: Step, rules: int, keeps: int, flags: int
 ) -> None:
