@@ -64,7 +64,7 @@ COMMANDS_BY_TASK: Final = {
         "console": ("cli.console", "console"),
         "hot": ("cli.admin.hot", "hot"),
         "settings": ("cli.admin.describe", "settings"),
-        "targets": ("cli.admin.describe", "targets"),
+        "targets": ("cli.admin.targets", "targets"),
         "probe": ("cli.probe", "probe"),
     },
     "Scale and maintain": {

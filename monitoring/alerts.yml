@@ -1,5 +1,5 @@
 # Prometheus alert rules for the posting engine. List this file under `rule_files` in prometheus.yml.
-# The labels cluster, group, replica and router come from the target file that `posting-engine targets` writes. Targets of
+# The labels cluster, group, replica, router and gateway come from the file that `posting-engine targets` writes. Targets of
 # a standby cluster also have the label standby. Some rules exclude them, because a standby has no leaders or backups.
 # alerts_test.yml tests the rules against simulated outages.
 groups:
@@ -184,3 +184,27 @@ groups:
         annotations:
           summary: The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}
           description: "Run `posting-engine certs --renew` to issue new certificates. No restart is needed."
+
+      - alert: PostingEngineGatewaysDown
+        expr: max by (cluster) (up{job="posting-engine", gateway!="", standby=""}) == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: No HTTP gateway is responding
+
+      # The operation `other` includes the probes, which would hide the failures of a quiet gateway.
+      - alert: PostingEngineGatewayErrors
+        expr: |
+          sum by (cluster, gateway) (rate(posting_engine_gateway_request_seconds_count{operation!="other", status=~"429|5.."}[2m]))
+          / sum by (cluster, gateway) (rate(posting_engine_gateway_request_seconds_count{operation!="other"}[2m])) > 0.01
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: The gateway {{ $labels.gateway }} fails {{ $value | humanizePercentage }} of its requests
+
+      - alert: PostingEngineGatewayBusy
+        expr: rate(process_cpu_seconds_total{job="posting-engine", gateway!=""}[5m]) > 0.85
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The gateway {{ $labels.gateway }} uses nearly all of its core

@@ -215,3 +215,33 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, cluster: c, group: "1"}
             exp_annotations: {summary: "An object with the history of group 1 is missing or damaged"}
+
+  - name: one gateway is busy and failing, another only refuses payments and restarts, and a cluster has lost its gateway
+    interval: 1m
+    input_series:
+      - {series: 'up{job="posting-engine", cluster="c", gateway="a"}', values: 1x20}
+      - {series: 'up{job="posting-engine", cluster="c", gateway="b"}', values: 1x16 0x3}
+      - {series: 'up{job="posting-engine", cluster="d", gateway="a"}', values: 0x20}
+      - {series: 'process_cpu_seconds_total{job="posting-engine", cluster="c", gateway="a"}', values: 0+58x20}
+      - {series: 'process_cpu_seconds_total{job="posting-engine", cluster="c", gateway="b"}', values: 0+30x20}
+      - {series: 'posting_engine_gateway_request_seconds_count{cluster="c", gateway="a", operation="create_transfer", status="201"}', values: 0+90x20}
+      - {series: 'posting_engine_gateway_request_seconds_count{cluster="c", gateway="a", operation="create_transfer", status="503"}', values: 0+10x20}
+      - {series: 'posting_engine_gateway_request_seconds_count{cluster="c", gateway="a", operation="other", status="200"}', values: 0+9000x20}
+      - {series: 'posting_engine_gateway_request_seconds_count{cluster="c", gateway="b", operation="create_transfer", status="422"}', values: 0+90x20}
+      - {series: 'posting_engine_gateway_request_seconds_count{cluster="c", gateway="b", operation="create_transfer", status="503"}', values: 0x15 50x4}
+    alert_rule_test:
+      - eval_time: 19m
+        alertname: PostingEngineGatewaysDown
+        exp_alerts:
+          - exp_labels: {severity: critical, cluster: d}
+            exp_annotations: {summary: No HTTP gateway is responding}
+      - eval_time: 17m
+        alertname: PostingEngineGatewayErrors
+        exp_alerts:
+          - exp_labels: {severity: critical, cluster: c, gateway: a}
+            exp_annotations: {summary: The gateway a fails 10% of its requests}
+      - eval_time: 19m
+        alertname: PostingEngineGatewayBusy
+        exp_alerts:
+          - exp_labels: {severity: warning, job: posting-engine, cluster: c, gateway: a}
+            exp_annotations: {summary: The gateway a uses nearly all of its core}

@@ -15,6 +15,7 @@ import pytest
 import yaml
 
 from cli.cluster.children import FATAL_EXIT_CODES
+from cli.gateway import gateway
 from cli.main import posting_engine
 from engine.config import ClusterConfig, parse_config, replica_config, split_address
 from engine.exit_codes import ExitCode
@@ -96,13 +97,13 @@ def test_replicas_of_a_group_never_share_a_machine() -> None:
 
 
 def secure_variant(name: str) -> dict[str, Any]:
-    """Return the first resource of a manifest after replacing each gRPC probe as its header instructs."""
-    text = re.sub(r"grpc: \{port.*\n *# secure: ", "", (DEPLOY / "kubernetes" / name).read_text())
+    """Return the first resource of a manifest after replacing each plaintext line as its header instructs."""
+    text = re.sub(r"\w+: .*\n *# secure: ", "", (DEPLOY / "kubernetes" / name).read_text())
     workload: dict[str, Any] = next(yaml.safe_load_all(text))
     return workload
 
 
-@pytest.mark.parametrize("name", ["group-0.yaml", "routers.yaml"])
+@pytest.mark.parametrize("name", ["group-0.yaml", "routers.yaml", "gateways.yaml"])
 def test_the_secure_variant_has_no_probe_that_needs_plain_text(name: str) -> None:
     workload = secure_variant(name)
     kubernetes_validate.validate(workload, KUBERNETES, strict=True)
@@ -159,6 +160,21 @@ def test_an_archive_follows_as_a_service_on_machines_and_in_kubernetes() -> None
         taken = command.make_context(name, arguments).params
         assert taken["follow"] and taken["archive"].is_absolute()
     assert "RestartSec=60" in unit, "it must leave time to make room"
+
+
+def test_the_gateways_use_the_routers_service_and_accept_the_name_of_their_own() -> None:
+    (container,) = next(item for item in resources("Deployment") if item["metadata"]["name"] == "gateways")["spec"][
+        "template"
+    ]["spec"]["containers"]
+    options = gateway.make_context("gateway", container["args"][1:]).params
+    services = {
+        item["spec"]["selector"]["app"]: (item["metadata"]["name"], item["spec"]["ports"][0]["port"])
+        for item in resources("Service")
+    }
+    assert split_address(options["server"]) == services["posting-engine-router"]
+    name, port = services["posting-engine-gateway"]
+    assert name in options["host_names"]
+    assert split_address(options["listen"])[1] == container["readinessProbe"]["httpGet"]["port"] == port
 
 
 def test_a_lost_volume_is_replaced_where_its_replica_looks_for_it() -> None:

@@ -18,6 +18,7 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
+from apps.gateway.monitoring import GatewayMetrics
 from cli.main import posting_engine
 from engine.config import ClusterConfig, ColdHistoryConfig, metrics_address, split_address
 from engine.core.outcomes import Outcome
@@ -34,7 +35,7 @@ NAMES: Final = re.compile(r"\b(?:posting_engine|process)_[a-z_]+")
 OF_HISTOGRAMS: Final = re.compile(r"_(bucket|sum|count)$")
 WAIT_S_MAX: Final = 60.0
 SCRAPE_S: Final = 0.2
-MAY_BE_EMPTY: Final = {"Failed requests", "Hot accounts", "Subscription lag"}
+MAY_BE_EMPTY: Final = {"Failed requests", "Hot accounts", "Subscription lag", "Gateway responses", "Gateway latency"}
 """Panels without figures while nothing of the kind happened."""
 
 
@@ -102,6 +103,7 @@ async def test_each_metric_that_a_rule_or_a_panel_names_is_told_by_a_live_cluste
     }
     reference = (ROOT / "docs" / "reference" / "metrics.md").read_text()
     assert not [name for name in names if name.startswith("posting_engine_") and f"`{name}`" not in reference]
+    names |= set(re.findall(r"^# TYPE (\w+)", GatewayMetrics(int).render().decode(), re.MULTILINE))
     assert len(asked) > 20
     assert not [name for name in asked if name not in names and OF_HISTOGRAMS.sub("", name) not in names]
 
@@ -231,6 +233,12 @@ def test_targets_name_who_it_is_and_an_address_that_can_be_reached(tmp_path: Pat
     common = {"job": "posting-engine", "cluster": config.cluster_id}
     assert found[1]["labels"] == common | {"group": "1", "replica": "a"}
     assert found[2]["labels"] == common | {"router": "0"}
+
+
+@pytest.mark.parametrize("url", ["ftp://192.0.2.9:21", "192.0.2.9", "0.0.0.0:80", "192.0.2.9:x", "192.0.2.9:80/v1"])
+def test_an_unusable_gateway_address_is_rejected(url: str) -> None:
+    result = CliRunner().invoke(posting_engine, ["targets", "--gateway", url])
+    assert result.exit_code == ExitCode.USAGE and "--gateway" in result.output
 
 
 def test_targets_of_a_standby_say_so(tmp_path: Path) -> None:

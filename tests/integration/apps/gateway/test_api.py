@@ -1,5 +1,6 @@
 """The HTTP API against a real cluster of two groups, including the checks against its OpenAPI document."""
 
+import json
 import os
 import shutil
 import subprocess
@@ -17,6 +18,7 @@ import pytest
 from apps.gateway.application import OPERATIONS
 from postingengine import Client, id_of_name
 from tests.support.clusters.gateway_cluster import WAIT_S_MAX, GatewayCluster, gateway_cluster, read_events
+from tests.support.manual.runbook import advised
 
 pytestmark = pytest.mark.long
 
@@ -553,6 +555,14 @@ def test_health_and_metrics(books: Books) -> None:
     assert books.get("/readyz") == {"status": "ready"}
     metrics = books.http.get("/metrics").text
     assert 'posting_engine_gateway_request_seconds_count{operation="create_transfer",status="201"}' in metrics
+
+
+def test_the_runbooks_commands_show_the_leaders_and_list_the_gateway_for_prometheus(cluster: GatewayCluster) -> None:
+    assert "leader" in cluster.run(*advised("GatewaysDown", "GatewayErrors"))
+    target = json.loads(cluster.run(*advised("GatewayBusy")[:-1], cluster.url))[-1]
+    (address,), labels = target["targets"], target["labels"]
+    assert (labels["job"], labels["gateway"]) == ("posting-engine", address)
+    assert f"{labels['__scheme__']}://{address}" == cluster.url
 
 
 def run_tool(*command: str, folder: Path) -> str:

@@ -1,0 +1,108 @@
+"""The `targets` command, which lists the processes that Prometheus should scrape."""
+
+import json
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Final
+from urllib.parse import urlsplit
+
+import click
+
+from apps.common.cluster_file import FILE_NAME
+from apps.common.output import print_json
+from cli.cluster.up_state import write_atomically
+from cli.options import config_option, folder_option
+from engine.config import (
+    ClusterConfig,
+    ReplicaConfig,
+    RouterConfig,
+    SecurityConfig,
+    load_config,
+    metrics_address,
+    split_address,
+)
+from engine.exit_codes import EngineStopped, ExitCode
+
+PROMETHEUS_JOB: Final = "posting-engine"
+"""The `job` label that the rules in monitoring/alerts.yml match, whatever the scrape configuration is named."""
+WILDCARD_HOSTS: Final = ("0.0.0.0", "::")
+
+ScrapeTarget = dict[str, list[str] | dict[str, str]]
+
+
+def _parse_gateway(url: str) -> tuple[str, str]:
+    """Return the scheme, which may be empty, and the address of a gateway. Raises ValueError."""
+    parts = urlsplit(url if "://" in url else f"//{url}")
+    has_other_parts = parts.path.strip("/") or parts.query or "@" in parts.netloc
+    if parts.scheme not in ("", "http", "https") or parts.hostname in (None, *WILDCARD_HOSTS) or has_other_parts:
+        raise ValueError("give only the scheme, host and port at which Prometheus reaches the gateway")
+    if not parts.port:
+        raise ValueError(f"{url!r} has no port: add the port of the gateway's --listen")
+    return parts.scheme, parts.netloc
+
+
+@click.command()
+@click.argument("file", type=click.Path(dir_okay=False, path_type=Path), required=False)
+@click.option(
+    "--gateway",
+    "gateways",
+    type=_parse_gateway,
+    metavar="URL",
+    multiple=True,
+    help="URL or host:port of an HTTP gateway, which cluster.yml does not list. May be repeated.",
+)
+@folder_option
+@config_option
+def targets(file: Path | None, gateways: Sequence[tuple[str, str]], folder: Path, config_path: Path | None) -> None:
+    """Write the cluster's Prometheus scrape targets.
+
+    Reads cluster.yml and writes the targets to FILE, or prints them if FILE is omitted. Prometheus loads FILE through
+    `file_sd_configs` and reloads it after each change; see monitoring/prometheus.yml.
+
+    Each target has the label `cluster`, and either `group` and `replica`, `router` or `gateway`. A standby's targets
+    also have the label `standby`.
+    """
+    path = config_path or folder / FILE_NAME
+    config = load_config(path)
+    scrape_targets = list(build_scrape_targets(config, gateways))
+    if not scrape_targets:
+        message = f"no process in {path} has a metrics address: give each one, such as metrics: 9100, and restart it"
+        raise EngineStopped(ExitCode.CONFIG_INVALID, message)
+    if file is None:
+        print_json(scrape_targets)
+        return
+    try:
+        write_atomically(file, json.dumps(scrape_targets, indent=2) + "\n")
+    except OSError as error:
+        raise EngineStopped(
+            ExitCode.USAGE, f"{file} cannot be written ({error.strerror}): name another file"
+        ) from error
+
+
+def build_scrape_targets(config: ClusterConfig, gateways: Sequence[tuple[str, str]]) -> Iterator[ScrapeTarget]:
+    """Yield a Prometheus target, in `file_sd_configs` format, for each process that serves metrics."""
+    common_labels = {"job": PROMETHEUS_JOB, "cluster": config.cluster_id}
+    if config.standby is not None:  # A standby has the same cluster id as its primary, and it has no leader.
+        common_labels["standby"] = "yes"
+    if isinstance(config.security, SecurityConfig):
+        common_labels["__scheme__"] = "https"
+    for group in config.groups:
+        for replica in group.replicas:
+            yield from _build_process_target(
+                replica, common_labels | {"group": str(group.group), "replica": replica.id}
+            )
+    for router_number, router in enumerate(config.routers):
+        yield from _build_process_target(router, common_labels | {"router": str(router_number)})
+    for scheme, address in gateways:
+        labels = common_labels | {"gateway": address} | ({"__scheme__": scheme} if scheme else {})
+        yield {"targets": [address], "labels": labels}
+
+
+def _build_process_target(section: ReplicaConfig | RouterConfig, labels: dict[str, str]) -> Iterator[ScrapeTarget]:
+    address = metrics_address(section)
+    if address is None:
+        return
+    host, port = split_address(address)
+    if host in WILDCARD_HOSTS:  # A wildcard address cannot be scraped, so use the host of the gRPC address.
+        address = f"{section.grpc.rpartition(':')[0]}:{port}"
+    yield {"targets": [address], "labels": labels}
