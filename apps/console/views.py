@@ -13,6 +13,7 @@ from apps.console.live import LiveFeed, PollResult
 from apps.console.queries import AccountDetails, readable_by
 from apps.console.rendering import Renderer
 from apps.console.visitors import Visitor
+from engine.core.format_pin import is_pin
 from engine.core.roles import Role
 from postingengine.amounts import signed
 from postingengine.v1.admin_service_pb2 import SubscriptionPlace
@@ -105,7 +106,9 @@ def _subscriptions(snapshot: ClusterSnapshot) -> Iterator[tuple[str, list[Subscr
     """Yield each named subscription with its cursor in each group, or None where the cursor is unknown."""
     unavailable = {group.number for group in snapshot.groups if group.fault}
     cursors_by_group = [
-        {} if group.group in unavailable else {cursor.subscription: cursor for cursor in group.subscriptions}
+        {}
+        if group.group in unavailable
+        else {cursor.subscription: cursor for cursor in group.subscriptions if not is_pin(cursor)}
         for group in snapshot.description.groups
     ]
     for name in sorted({name for cursors in cursors_by_group for name in cursors}):

@@ -1,13 +1,10 @@
-"""The `describe`, `targets` and `settings` commands, which report a cluster's status and configuration."""
+"""The `describe` and `settings` commands, which report a cluster's status and configuration."""
 
-import json
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Final
 
 import click
 
-from apps.common.cluster_file import FILE_NAME
 from apps.common.cluster_reader import ClusterReader
 from apps.common.connection import (
     format_age,
@@ -17,20 +14,13 @@ from apps.common.connection import (
     unreachable_group_json,
 )
 from apps.common.output import json_option, print_json, print_line, print_table
+from apps.common.reversible_upgrade import describe_pin
 from apps.common.values import format_timestamp
-from cli.cluster.up_state import write_atomically
-from cli.options import config_option, folder_option, with_cluster
+from cli.options import with_cluster
 from engine.config import (
     LEDGERS_ADDED_PREFIX,
-    ClusterConfig,
-    ReplicaConfig,
-    RouterConfig,
-    SecurityConfig,
-    load_config,
-    metrics_address,
-    split_address,
 )
-from engine.exit_codes import EngineStopped, ExitCode
+from engine.core.format_pin import find_pinned_level
 from postingengine.v1.admin_service_pb2 import (
     DescribeClusterResponse,
     GroupDescription,
@@ -115,6 +105,10 @@ def _print_description(description: DescribeClusterResponse, cluster: ClusterRea
         )
     for unreachable_group in description.unreachable:
         print_line(f"missing: {format_unreachable_group(unreachable_group)}")
+    _print_notes(description, cluster)
+
+
+def _print_notes(description: DescribeClusterResponse, cluster: ClusterReader) -> None:
     for unknown_group in cluster.unknown_groups:
         print_line(f"note: {unknown_group.fault.message}")
     for group in description.groups:
@@ -124,6 +118,8 @@ def _print_description(description: DescribeClusterResponse, cluster: ClusterRea
     for group in description.groups:
         for note in (*_describe_standbys(group), *_collect_warnings(group)):
             print_line(f"note: {note}")
+    if pin_note := describe_pin(description):
+        print_line(f"note: {pin_note}")
     for address in (router for router, is_serving in cluster.routers.items() if not is_serving):
         print_line(f"note: the router at {address} does not serve")
     for difference in description.differences:
@@ -285,6 +281,7 @@ def _group_to_json(group: GroupDescription) -> dict[str, object]:
     return {
         "group": group.group,
         "leader": group.leader,
+        "pinned_format_level": find_pinned_level(group.subscriptions),
         "slots": [[slot_range.first, slot_range.last] for slot_range in group.slots],
         "accounts": group.accounts if has_status else None,
         "open_reservations": group.open_reservations if has_status else None,
@@ -302,6 +299,7 @@ def _replica_to_json(replica: ReplicaDescription) -> dict[str, object]:
         "role": _format_role(replica),
         **{name: getattr(replica, name) if is_described else None for name in REPLICA_STATUS_FIELDS},
         "version": replica.version,
+        "format_level": replica.format_level or None,
         "clock_ahead_ms": replica.clock_ahead_ms if is_described else None,
         "clock_warning": replica.clock_warning,
         "shortage": replica.shortage,
@@ -321,69 +319,6 @@ def _last_status_to_json(replica: ReplicaDescription) -> dict[str, object]:
     last_report = replica.last
     status = {"role": _format_role(last_report), "term": last_report.term, "applied_index": last_report.applied_index}
     return {"heard_ms_ago": replica.last_heard_ms, **status}
-
-
-PROMETHEUS_JOB: Final = "posting-engine"
-"""The `job` label that the rules in monitoring/alerts.yml match, whatever the scrape configuration is named."""
-WILDCARD_HOSTS: Final = ("0.0.0.0", "::")
-
-ScrapeTarget = dict[str, list[str] | dict[str, str]]
-
-
-@click.command()
-@click.argument("file", type=click.Path(dir_okay=False, path_type=Path), required=False)
-@folder_option
-@config_option
-def targets(file: Path | None, folder: Path, config_path: Path | None) -> None:
-    """Write the cluster's Prometheus scrape targets.
-
-    Reads cluster.yml and writes the targets to FILE, or prints them if FILE is omitted. Prometheus loads FILE through
-    `file_sd_configs` and reloads it after each change; see monitoring/prometheus.yml.
-
-    Each target has the label `cluster`, and either `group` and `replica` or `router`. A standby's targets also have the
-    label `standby`.
-    """
-    path = config_path or folder / FILE_NAME
-    config = load_config(path)
-    scrape_targets = list(build_scrape_targets(config))
-    if not scrape_targets:
-        message = f"no process in {path} has a metrics address: give each one, such as metrics: 9100, and restart it"
-        raise EngineStopped(ExitCode.CONFIG_INVALID, message)
-    if file is None:
-        print_json(scrape_targets)
-        return
-    try:
-        write_atomically(file, json.dumps(scrape_targets, indent=2) + "\n")
-    except OSError as error:
-        raise EngineStopped(
-            ExitCode.USAGE, f"{file} cannot be written ({error.strerror}): name another file"
-        ) from error
-
-
-def build_scrape_targets(config: ClusterConfig) -> Iterator[ScrapeTarget]:
-    """Yield a Prometheus target, in `file_sd_configs` format, for each process that serves metrics."""
-    common_labels = {"job": PROMETHEUS_JOB, "cluster": config.cluster_id}
-    if config.standby is not None:  # A standby has the same cluster id as its primary, and it has no leader.
-        common_labels["standby"] = "yes"
-    if isinstance(config.security, SecurityConfig):
-        common_labels["__scheme__"] = "https"
-    for group in config.groups:
-        for replica in group.replicas:
-            yield from _build_process_target(
-                replica, common_labels | {"group": str(group.group), "replica": replica.id}
-            )
-    for router_number, router in enumerate(config.routers):
-        yield from _build_process_target(router, common_labels | {"router": str(router_number)})
-
-
-def _build_process_target(section: ReplicaConfig | RouterConfig, labels: dict[str, str]) -> Iterator[ScrapeTarget]:
-    address = metrics_address(section)
-    if address is None:
-        return
-    host, port = split_address(address)
-    if host in WILDCARD_HOSTS:  # A wildcard address cannot be scraped, so use the host of the gRPC address.
-        address = f"{section.grpc.rpartition(':')[0]}:{port}"
-    yield {"targets": [address], "labels": labels}
 
 
 @click.command()

@@ -10,7 +10,6 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 import click
-from apps.common.settings_changes import build_incomplete_error
 
 from apps.common.cluster_file import (
     FILE_NAME,
@@ -22,6 +21,8 @@ from apps.common.connection import Server, require_complete
 from apps.common.event_stream import build_event_client, events_until_now, translate_stream_faults
 from apps.common.group_sections import add_group
 from apps.common.output import json_option, print_json, print_line, print_table
+from apps.common.reversible_upgrade import find_cluster_pin
+from apps.common.settings_changes import build_incomplete_error
 from apps.common.target import ClusterTarget
 from apps.common.values import NS_PER_S, format_timestamp, id_text
 from cli.cluster.kernels import compile_with_progress
@@ -188,6 +189,9 @@ def add(target: ClusterTarget, replicas: int | None, split: int | None, share: F
     config = load_folder_config(target.folder)
     with cluster_reader(target.server, target.folder, target.deadline, target.credentials()) as cluster:
         source = _choose_source_group(config, cluster, split)
+        if share != DEFAULT_SHARE and find_cluster_pin(cluster.description) is not None:
+            problem = "a reversible upgrade is open, and the previous release may reject `share` in cluster.yml"
+            raise EngineStopped(ExitCode.REFUSED, f"{problem}: run `posting-engine upgrade --finalize` first")
     replicas = replicas or len(group_config(config, source).replicas)
     group = add_group(target.folder / FILE_NAME, source, replicas, share)
     portion = "half" if share == DEFAULT_SHARE else share

@@ -16,6 +16,13 @@ from apps.common.cluster_file import load_folder_config
 from apps.common.cluster_reader import cluster_reader
 from apps.common.connection import Server, wait_until_serving
 from apps.common.output import print_line
+from apps.common.reversible_upgrade import (
+    choose_pin_level,
+    delete_pin,
+    describe_pin,
+    list_finalizable_pins,
+    pin_formats,
+)
 from apps.common.target import ClusterTarget
 from cli.admin.describe import get_voters
 from cli.admin.replicas import transfer_leadership
@@ -24,7 +31,9 @@ from cli.cluster.up import LOGS_FOLDER, reload_cluster
 from cli.cluster.up_state import find_supervisor_pid, loads_anew, read_running_cluster
 from cli.options import server_options
 from engine.config import ClusterConfig, split_address
+from engine.core.format_pin import find_pinned_level
 from engine.exit_codes import EngineStopped, ExitCode, require
+from engine.replication.interface import FORMAT_LEVEL
 from engine.rpc.grpc.server import CAUGHT_UP
 from engine.rpc.process.process import installed_version
 from engine.service.store_size import is_store_limit
@@ -65,8 +74,25 @@ class UpgradeChecks(NamedTuple):
     help="Command that restarts one process, for clusters that `up` does not run. It receives the arguments "
     "`node GROUP REPLICA HOST` or `router NUMBER HOST`.",
 )
+@click.option(
+    "--reversible",
+    is_flag=True,
+    help="Write nothing that the running release cannot read until --finalize, so that you can roll back.",
+)
+@click.option(
+    "--no-restart",
+    is_flag=True,
+    help="With --reversible: only prepare the cluster, because another tool restarts the processes afterwards.",
+)
+@click.option(
+    "--finalize",
+    is_flag=True,
+    help="End a reversible upgrade and allow the new formats. No rollback is possible afterwards.",
+)
 @server_options
-def upgrade(target: ClusterTarget, only_checks: bool, restart: str | None) -> None:
+def upgrade(
+    target: ClusterTarget, only_checks: bool, restart: str | None, reversible: bool, no_restart: bool, finalize: bool
+) -> None:
     """Upgrade the cluster with a rolling restart.
 
     Install the new version on every machine first. The command then restarts one process at a time, and waits for each
@@ -75,9 +101,71 @@ def upgrade(target: ClusterTarget, only_checks: bool, restart: str | None) -> No
 
     If the command is interrupted or a process fails to start, the remaining processes keep running unchanged. Run it
     again to continue.
+
+    To roll back a reversible upgrade, install the previous version again and run its `upgrade` command.
     """
+    if finalize and (reversible or no_restart):
+        raise click.UsageError("--finalize ends a reversible upgrade: pass it without --reversible and --no-restart")
+    if no_restart and (restart or not reversible):
+        raise click.UsageError("--no-restart needs --reversible, and cannot be combined with --restart")
+    if finalize:
+        _finalize(target, only_checks=only_checks)
+        return
+    if no_restart:
+        _make_reversible(target, only_checks=only_checks)
+        return
     config, target_version = load_folder_config(target.folder), installed_version()
     supervisor = find_supervisor_pid(target.folder / LOGS_FOLDER)
+    _require_restartable(target, config, target_version, supervisor, restart, only_checks=only_checks)
+    if reversible:
+        _make_reversible(target, only_checks=only_checks)
+    if only_checks:
+        print_line(f"Nothing stands in the way: all would be restarted with version {target_version}.")
+        return
+    if supervisor is not None:
+        _restart_under_supervisor(target, config, target_version)
+    else:
+        with target.connect() as server:
+            _restart_all(server, target, config, shlex.split(restart or ""), target_version)
+    print_line(f"All processes run version {target_version}.")
+    if reversible:
+        print_line("To keep it, run `posting-engine upgrade --finalize`.")
+        print_line("To roll back, install the previous version and run its `posting-engine upgrade`.")
+
+
+def _make_reversible(target: ClusterTarget, *, only_checks: bool) -> None:
+    with target.connect() as server:
+        level = choose_pin_level(server)
+        if not only_checks:
+            pin_formats(server, level)
+    print_line(f"The cluster {'would keep' if only_checks else 'keeps'} to format level {level} until --finalize.")
+    if level == FORMAT_LEVEL:
+        print_line("note: the cluster already uses this version's formats, so it cannot return to a lower level")
+
+
+def _finalize(target: ClusterTarget, *, only_checks: bool) -> None:
+    with target.connect() as server:
+        pins = list_finalizable_pins(server, installed_version())
+        for name in () if only_checks else pins:
+            delete_pin(server, name)
+    if not pins:
+        print_line("No reversible upgrade is open, so there is nothing to finalize.")
+    elif only_checks:
+        print_line("The upgrade can be finalized.")
+    else:
+        print_line("The upgrade is final. The cluster may now use the new formats, and cannot be rolled back.")
+
+
+def _require_restartable(
+    target: ClusterTarget,
+    config: ClusterConfig,
+    target_version: str,
+    supervisor: int | None,
+    restart: str | None,
+    *,
+    only_checks: bool,
+) -> None:
+    """Print the notes of the checks before an upgrade, and raise `EngineStopped` if a check fails."""
     with cluster_reader(target.server, target.folder, target.deadline, target.credentials()) as cluster:
         checks = check_upgrade(cluster.description, target_version)
         checks.refused.extend(find_omitted_members(config, cluster.description))
@@ -102,38 +190,36 @@ def upgrade(target: ClusterTarget, only_checks: bool, restart: str | None) -> No
         print_line(f"note: {note}")
     if checks.refused:
         raise EngineStopped(ExitCode.REFUSED, "nothing is restarted: " + "; ".join(checks.refused))
-    if only_checks:
-        print_line(f"Nothing stands in the way: all would be restarted with version {target_version}.")
-        return
-    if supervisor is not None:
-        start_s = time.monotonic()
-        reload_cluster(target.folder)
-        with cluster_reader(target.server, target.folder, target.deadline, target.credentials()) as cluster:
-            description = cluster.description
-        if stale_replicas := find_unrestarted_replicas(description, time.monotonic() - start_s):
-            problem = f"{' and '.join(stale_replicas)} kept running, for example because cluster.yml only added groups"
-            raise EngineStopped(ExitCode.INCOMPLETE, f"{problem}: run this again")
-        for group in description.groups:
-            for replica in group.replicas:
-                require_version(replica, group.group, target_version)
-        for router in config.routers:
-            require_router_version(router.grpc, target, target_version)
-    else:
-        with target.connect() as server:
-            _restart_all(server, target, config, shlex.split(restart or ""), target_version)
-    print_line(f"All processes run version {target_version}.")
+
+
+def _restart_under_supervisor(target: ClusterTarget, config: ClusterConfig, target_version: str) -> None:
+    """Make `up` restart every process, and check that each then runs `target_version`."""
+    start_s = time.monotonic()
+    reload_cluster(target.folder)
+    with cluster_reader(target.server, target.folder, target.deadline, target.credentials()) as cluster:
+        description = cluster.description
+    if stale_replicas := find_unrestarted_replicas(description, time.monotonic() - start_s):
+        problem = f"{' and '.join(stale_replicas)} kept running, for example because cluster.yml only added groups"
+        raise EngineStopped(ExitCode.INCOMPLETE, f"{problem}: run this again")
+    for group in description.groups:
+        for replica in group.replicas:
+            require_version(replica, group.group, target_version)
+    for router in config.routers:
+        require_router_version(router.grpc, target, target_version)
 
 
 def check_upgrade(description: DescribeClusterResponse, version: str) -> UpgradeChecks:
     """Check whether every process can be restarted in turn while the cluster keeps serving."""
-    checks = UpgradeChecks([], [])
+    checks = UpgradeChecks([], list(filter(None, [describe_pin(description)])))
     for group in description.groups:
         checks.refused.extend(_find_group_problems(group))
         if (count := len(_get_quorum_members(group))) <= 2:
             size = "one replica" if count == 1 else "two replicas, and needs both"
             checks.notes.append(f"group {group.group} has {size}: its callers wait while one restarts")
+        if (pinned_level := find_pinned_level(group.subscriptions)) is not None and pinned_level <= FORMAT_LEVEL:
+            continue  # A newer release may be rolled back to this one.
         for replica in group.replicas:
-            if _parse_version(replica.version) > _parse_version(version):
+            if replica.format_level > FORMAT_LEVEL or _parse_version(replica.version) > _parse_version(version):
                 problem = f"replica {replica.replica} of group {group.group} runs version {replica.version}"
                 checks.refused.append(f"{problem}, and {version} is installed here, which may not read what it wrote")
     return checks

@@ -34,6 +34,7 @@ from cli.ledger.accounts import require_accounts_exist
 from cli.ledger.event_options import EventFilterOptions, build_event_filter, with_event_filter
 from cli.options import with_cluster, with_server
 from cli.texts import format_metadata
+from engine.core.format_pin import is_pin
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.formatting import escape_json_for_terminal
 from postingengine import AccountFlag, Client, Event, EventKind, Fault
@@ -324,7 +325,9 @@ def forget(server: Server, name: str) -> None:
 
 def _list_cursors(description: DescribeClusterResponse) -> list[tuple[int, SubscriptionPlace]]:
     """Return (group, cursor) for each subscription in each group, sorted by subscription name and group."""
-    cursors = [(group.group, cursor) for group in description.groups for cursor in group.subscriptions]
+    cursors = [
+        (group.group, cursor) for group in description.groups for cursor in group.subscriptions if not is_pin(cursor)
+    ]
     return sorted(cursors, key=lambda entry: (entry[1].subscription, entry[0]))
 
 

@@ -1,8 +1,13 @@
 #!/bin/sh
 # Restarts the replicas one at a time, without taking away any group's majority.
 #
-#   rollout.sh          restarts the replicas whose pod template changed, for example after a new image
-#   rollout.sh --all    restarts every replica, for example after a change to cluster.yml
+#   rollout.sh                 restarts the replicas whose pod template changed, for example after a new image
+#   rollout.sh --all           restarts every replica, for example after a change to cluster.yml
+#   rollout.sh --reversible    first pins the running release's formats, so that the old image can be rolled out again
+#   rollout.sh --finalize      ends a reversible upgrade, and restarts nothing
+#
+# The last two run `posting-engine upgrade` in a router's pod. A secure cluster needs an operator's certificate, so run
+# `posting-engine upgrade --reversible --no-restart` and `posting-engine upgrade --finalize` yourself there.
 #
 # Pods are evicted and never deleted, so the API server checks the group's PodDisruptionBudget for each pod. It refuses
 # the eviction while another replica of the group is down or behind. The script stops at the first pod that cannot be
@@ -14,10 +19,21 @@ TIMEOUT_S=${TIMEOUT_S:-1800}
 POLL_INTERVAL_S=${POLL_INTERVAL_S:-2}
 READY='{.status.conditions[?(@.type=="Ready")].status}'
 
+# The routers must have the new image first, because the old one may not know the options. The newest pod is
+# chosen, because old pods may still be stopping.
+upgrade() {
+  kubectl --namespace "$NAMESPACE" rollout status deployment/routers --timeout "${TIMEOUT_S}s"
+  pod=$(kubectl --namespace "$NAMESPACE" get pods --selector app=posting-engine-router \
+    --sort-by .metadata.creationTimestamp --output 'jsonpath={.items[-1:].metadata.name}')
+  kubectl --namespace "$NAMESPACE" exec "$pod" -- posting-engine upgrade --server 127.0.0.1:7000 "$@"
+}
+
 case "$*" in
   "") restart_all=false ;;
   --all) restart_all=true ;;
-  *) echo "usage: $0 [--all]" >&2; exit 2 ;;
+  --reversible) upgrade --reversible --no-restart; restart_all=false ;;
+  --finalize) upgrade --finalize; exit ;;
+  *) echo "usage: $0 [--all | --reversible | --finalize]" >&2; exit 2 ;;
 esac
 
 get() {

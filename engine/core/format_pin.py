@@ -1,6 +1,6 @@
 """The format pin, which keeps a group at an earlier release's format level during a reversible upgrade.
 
-The pin must be in the log before the first replica is upgraded, and must stay readable after a rollback. It is therefore
+The pin must be in the log before the first replica is upgraded, and must stay readable after a rollback. It is thus
 stored as the cursor of a subscription with a reserved name, which 59b1e38d can already log, checkpoint and copy.
 
 1. `upgrade --reversible` stores the pin in every group, and only then restarts processes.

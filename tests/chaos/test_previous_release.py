@@ -1,4 +1,4 @@
-"""Tests a rolling upgrade from the previous release, with real processes of both releases under cross-group load.
+"""Tests upgrades from the previous release and rollbacks to it, with real processes of both releases under load.
 
 Set PREVIOUS_RELEASE to a folder with the source of commit 59b1e38d, as `.ci/run` does. That source runs with this
 checkout's dependencies. The tests are skipped without the variable.
@@ -15,13 +15,19 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Final
 
+import grpc
+import msgspec
 import pytest
 
+from engine.core.bounds import LEGACY_CHAIN_LEGS_MAX
 from engine.storage.archive.manifest import is_archive, read_manifest
 from engine.storage.padding import PADDING_DATABASE
 from engine.storage.store import Store
 from postingengine.v1.admin_service_pb2 import ListOpenRequest, OpenChain
 from postingengine.v1.admin_service_pb2_grpc import AdminServiceStub
+from postingengine.v1.posting_service_pb2 import PostTransfersRequest
+from postingengine.v1.posting_service_pb2_grpc import PostingServiceStub
+from postingengine.v1.transfer_pb2 import TRANSFER_FLAG_LINKED
 from tests.chaos.mixed_cluster import MixedCluster
 from tests.chaos.runs import BATCH_TRANSFERS, BatchCaller, count_run_transfers, read_run_records
 from tests.chaos.waits import at_rest, until_fallen
@@ -45,8 +51,10 @@ EAGER_PADDING_COMMAND: Final = (
 """Runs the code under test so that it pads even a small store."""
 SHORT_LOG_LIMITS: Final = "limits: {segment_bytes: 1400000, log_retained_bytes_min: 1, log_retained_bytes_max: 1400000}"
 GROUPS: Final = 2
-STAGE_TRANSFERS: Final = 20 * BATCH_TRANSFERS
+STAGE_TRANSFERS: Final = 10 * BATCH_TRANSFERS
 """The number of transfers that are answered in each stage of an upgrade."""
+CALL_PAUSE_S: Final = 0.1
+"""The pause before each call, which leaves the CPUs to the processes that are starting."""
 UNANSWERED_REQUESTS_MAX: Final = 4 * BATCH_TRANSFERS
 
 pytestmark = [pytest.mark.long, pytest.mark.skipif(not CHECKOUT, reason="PREVIOUS_RELEASE names no checkout")]
@@ -59,6 +67,17 @@ class RetryingCaller(BatchCaller):
 
     def _new_ask(self) -> Ask:
         return self.books.unknown.pop(0) if len(self.books.unknown) > UNANSWERED_REQUESTS_MAX else super()._new_ask()
+
+    def build_long_chain(self) -> Ask:
+        """Return a cross-group chain that is too long for the previous release."""
+        legs = [self._transfer(*self.random.sample(self.banks, 2), 1) for _ in range(LEGACY_CHAIN_LEGS_MAX + 1)]
+        for leg in legs[:-1]:
+            leg.flags.append(TRANSFER_FLAG_LINKED)
+        return Ask(legs)
+
+    async def _post(self, *arguments, **options) -> bool:
+        await asyncio.sleep(CALL_PAUSE_S)
+        return await super()._post(*arguments, **options)
 
 
 @pytest.fixture
@@ -166,62 +185,118 @@ async def retry_runs_through_old_router(cluster: MixedCluster, caller: BatchCall
     await restart(cluster, "router")
 
 
-async def test_a_rolling_upgrade_with_open_transactions_loses_nothing(
+async def switch_group_with_open_transactions(cluster: MixedCluster, caller: BatchCaller, *, is_old: bool) -> None:
+    """Move group 0 and one router to the other release, which must finish the transactions that were left open.
+
+    Group 1 and `router1` keep their release.
+    """
+    async with load(cluster, caller, *cluster.routers):
+        await restart(cluster, "router", "a", is_old=is_old)
+        await wait_for_transfers(caller)
+    async with load(cluster, caller, "router1"):
+        await run_new(cluster, "lead", "b")
+        await wait_for_transfers(caller)
+        cluster.kill("1a")
+        async with asyncio.timeout(HEAL_S_MAX):
+            while not await list_open_transactions(cluster, 0):
+                await asyncio.sleep(0.1)
+    cluster.kill("router1")
+    await restart(cluster, "b", "c", is_old=is_old)
+    assert await list_open_transactions(cluster, 0)
+    cluster.start("1a", "router1")
+    await check_books(cluster, caller, "router")
+
+
+async def run_new(cluster: MixedCluster, *arguments: str) -> str:
+    """Run a command of the code under test, which must succeed, and return its output."""
+    options = ("--folder", str(cluster.folder), "--deadline", str(HEAL_S_MAX))
+    result = await asyncio.to_thread(run, *arguments, *options, timeout_s=600)
+    assert result.returncode == 0, result.stderr + cluster.outputs()
+    return result.stdout
+
+
+async def upgrade_reversibly(cluster: MixedCluster) -> None:
+    """Run `upgrade --reversible`, and act as the service manager that restarts each process with the new release."""
+    (requests := cluster.folder / "restarts").touch()
+    command = f"""sh -c 'echo "$@" >> "$0"' '{requests}'"""
+    upgrade, done_count = asyncio.create_task(run_new(cluster, "upgrade", "--reversible", "--restart", command)), 0
+    while not upgrade.done():
+        for line in requests.read_text().splitlines()[done_count:]:
+            kind, number, replica, *_ = line.split()
+            await restart(
+                cluster, cluster.routers[int(number)] if kind == "router" else f"{int(number) or ''}{replica}"
+            )
+            done_count += 1
+        await asyncio.sleep(0.1)
+    await upgrade
+
+
+async def test_an_upgrade_is_rolled_back_repeated_and_finalized_without_losing_anything(
     open_old_cluster: OpenCluster, tmp_path: Path
 ) -> None:
-    cluster = open_old_cluster(init_old(tmp_path / "cluster", replicas=3, routers=2))
+    path = init_old(tmp_path / "cluster", replicas=3, routers=2) / "cluster.yml"
+    config = msgspec.yaml.decode(path.read_bytes())
+    del config["groups"][1]["replicas"][1:]  # Without an old peer, only the pin holds this group back.
+    path.write_bytes(msgspec.yaml.encode(config))
+    cluster = open_old_cluster(path.parent)
     caller = await open_caller(cluster)
+    long_chain = caller.build_long_chain()
 
-    # A new router serves old groups, and then a group in which one replica is still old.
-    async with load(cluster, caller, *cluster.routers):
-        await wait_for_transfers(caller)
-        await restart(cluster, "router")
-        await wait_for_transfers(caller)
-        await restart(cluster, "a", "b")
-        await restart(cluster, "c", is_old=True)  # A new replica takes the lead.
-        await wait_for_transfers(caller)
-        await restart(cluster, "a", "b", is_old=True)  # The upgrade can still be rolled back.
-        await wait_for_transfers(caller)
-    await check_books(cluster, caller, "router")
-
-    # The old release leaves transactions open in group 0, which is upgraded while their coordinator is down.
-    async with load(cluster, caller, "router1"):
-        await wait_for_transfers(caller)
-        cluster.kill(*cluster.replicas_of(1))
-        await wait_until(lambda: caller.books.unknown)
-    await restart(cluster, "router1", is_old=True)
-    await restart(cluster, *cluster.replicas)
-    open_transactions = await list_open_transactions(cluster, 0)
-    assert open_transactions
-    cluster.start(*cluster.replicas_of(1))
-    await check_books(cluster, caller, "router")
-
-    # Group 0 is upgraded, while group 1 is old.
-    async with load(cluster, caller, *cluster.routers):
-        await wait_for_transfers(caller)
+    # The first upgrade. The old router retries the new router's requests before and after group 1 is upgraded.
+    assert "format level 7" in await run_new(cluster, "upgrade", "--reversible", "--no-restart")
+    await switch_group_with_open_transactions(cluster, caller, is_old=False)
     await retry_runs_through_old_router(cluster, caller, "router-before-decide-sent")
-
-    # Both groups are upgraded, while one router is old.
     async with load(cluster, caller, *cluster.routers):
-        await restart(cluster, *cluster.replicas_of(1))
+        await restart(cluster, "1a")
         await wait_for_transfers(caller)
     for point in ("router-before-decide-sent", "router-after-decide-sent"):
         await retry_runs_through_old_router(cluster, caller, point)
-
     async with load(cluster, caller, *cluster.routers):
         await restart(cluster, "router1")
         await wait_for_transfers(caller)
+    assert "upgrade --finalize" in await read_fault(cluster, long_chain)
+
+    # The rollback.
+    run_old("upgrade", "--check", "--folder", cluster.folder, "--deadline", HEAL_S_MAX)
+    await switch_group_with_open_transactions(cluster, caller, is_old=True)
+    async with load(cluster, caller, *cluster.routers):
+        cluster.kill("1a")  # The old release must replay the new release's log.
+        await asyncio.to_thread(run_old, "verify", cluster.data_folder("1a"))
+        await restart(cluster, "1a", "router1", is_old=True)
+        await wait_for_transfers(caller)
     await check_books(cluster, caller, "router1")
     assert await caller.check_answers(caller.books.told) == []
+
+    # The second upgrade. The old release computes the same outcomes for everything that was logged until its end.
+    async with load(cluster, caller, *cluster.routers):
+        await upgrade_reversibly(cluster)
+        await wait_for_transfers(caller)
+    await check_books(cluster, caller, "router")
     counts = count_run_transfers(cluster, tmp_path / "archive")
-    print(f"{len(caller.books.told)} requests, {len(open_transactions)} open at the upgrade, in runs: {dict(counts)}")
     assert min(counts["reserved"], counts["decided"], counts["skipped"], counts["settled"]) > 0
+    run_old("verify", tmp_path / "archive")
+
+    async with load(cluster, caller, *cluster.routers):
+        assert "The upgrade is final" in await run_new(cluster, "upgrade", "--finalize")
+        await wait_for_transfers(caller)
+    await caller.settle()
+    assert await caller.check_answers(caller.books.told) == []
+    caller.books.unknown.append(long_chain)
+    await check_books(cluster, caller, "router1")
+    assert long_chain.took_effect
     assert set(cluster.stop(*cluster.routers, *cluster.nodes)) == {0}, cluster.outputs()
     assert cluster.verify(cluster.nodes) == []
 
-    # The old release computes the same outcomes for everything that the new release has logged.
-    for group in range(GROUPS):
-        run_old("verify", cluster.data_folder(cluster.replicas_of(group)[0]))
+
+async def read_fault(cluster: MixedCluster, chain: Ask) -> str:
+    """Post a chain, and return the message of its first leg's fault."""
+    async with open_channel(cluster.router) as channel:
+        request = PostTransfersRequest(transfers=chain.legs)
+        try:
+            response = await PostingServiceStub(channel).PostTransfers(request, timeout=HEAL_S_MAX, wait_for_ready=True)
+        except grpc.aio.AioRpcError as error:
+            return error.details()
+        return response.results[0].fault.message
 
 
 async def list_open_transactions(cluster: MixedCluster, group: int) -> list[OpenChain]:

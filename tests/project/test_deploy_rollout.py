@@ -42,3 +42,15 @@ def test_an_outdated_replica_that_is_down_is_restarted_first(tmp_path: Path) -> 
 
 def test_no_healthy_replica_is_restarted_while_another_stays_down(tmp_path: Path) -> None:
     assert roll_out(tmp_path, ["new down", "old ready", "old ready"], timeout_s=0) == (1, [])
+
+
+def test_a_reversible_rollout_pins_the_formats_before_the_first_restart(tmp_path: Path) -> None:
+    assert roll_out(tmp_path, ["old ready"] * 3, "--reversible") == (0, ["--reversible --no-restart", 0, 1, 2])
+
+
+def test_a_reversible_rollout_restarts_nothing_if_the_pin_fails(tmp_path: Path) -> None:
+    assert roll_out(tmp_path, ["old ready", "old down"], "--reversible") == (1, [])
+
+
+def test_finalizing_restarts_nothing(tmp_path: Path) -> None:
+    assert roll_out(tmp_path, ["old ready"] * 3, "--finalize") == (0, ["--finalize"])

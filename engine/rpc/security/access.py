@@ -17,6 +17,7 @@ import numpy as np
 import numpy.typing as npt
 from google.protobuf.message import DecodeError, Message
 
+from engine.core.format_pin import is_pin
 from engine.core.formats.records import Flag, Words
 from engine.core.roles import ALL_LEDGERS, Policy, Role, Roles
 from engine.rpc.faults import (
@@ -367,6 +368,12 @@ class RoleRequirement(NamedTuple):
     filter_response: ResponseFilter | None = None
     search_type: type[_LedgerSearch] | None = None
     """The type of the request, if the RPC is a search that `visible_ledgers` narrows."""
+    is_for_operators: Callable[[bytes], bool] | None = None
+    """Selects the requests that need the role `operate` in all ledgers instead."""
+
+    def for_request(self, request: bytes) -> "RoleRequirement":
+        """Return the requirement that applies to one request."""
+        return _OPERATE if self.is_for_operators is not None and self.is_for_operators(request) else self
 
 
 def require_all_ledgers(_: bytes) -> Iterable[int]:
@@ -416,6 +423,10 @@ def _keep_place_ledgers(request: bytes) -> Iterable[int]:
     parsed_message = _parse_or_empty(KeepPlaceRequest, request)
     is_deletion = parsed_message.action == SubscriptionAction.SUBSCRIPTION_ACTION_FORGET
     return (ALL_LEDGERS,) if is_deletion else parsed_message.ledgers or (ALL_LEDGERS,)
+
+
+def _changes_format_pin(request: bytes) -> bool:
+    return is_pin(_parse_or_empty(KeepPlaceRequest, request))
 
 
 def _make_account_lookup(message_type: Any) -> Callable[[bytes], bytes]:
@@ -492,7 +503,7 @@ ROLE_REQUIREMENTS: Final[dict[str, RoleRequirement]] = {
     _POSTING + "ListLedgers": RoleRequirement(_ANY_ROLE),
     _POSTING + "MakeIds": RoleRequirement(_ANY_ROLE),
     _POSTING + "Subscribe": RoleRequirement((Role.READ,), _subscribe_ledgers),
-    _POSTING + "KeepPlace": RoleRequirement((Role.READ,), _keep_place_ledgers),
+    _POSTING + "KeepPlace": RoleRequirement((Role.READ,), _keep_place_ledgers, is_for_operators=_changes_format_pin),
     _ADMIN + "DescribeCluster": RoleRequirement(_ANY_ROLE),
     _ADMIN + "ListOpen": RoleRequirement(
         (Role.AUDIT, Role.OPERATE),

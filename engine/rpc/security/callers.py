@@ -429,7 +429,7 @@ class _SecuredMethod:
         self, requirement: RoleRequirement, request: Any, trusted_context: _AuthenticatedContext
     ) -> Any:
         """Run the method if the caller has the required role. Raises `CallFailed` otherwise."""
-        scope = self._rules.access.get_scope(trusted_context.identity.name, requirement)
+        scope = self._rules.access.get_scope(trusted_context.identity.name, requirement.for_request(request))
         if scope is None:
             return await self._behaviour(request, trusted_context)
         request = scope.check_request(request)

@@ -8,7 +8,14 @@ from engine.config import ReplicaConfig, SecurityConfig, metrics_address, settin
 from engine.core.roles import encode_roles
 from engine.core.settings import Settings
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest, ChangeLedgersResponse
-from engine.replication.interface import LogStatus, MembershipChangeRefused, NotProposed, ReplicaStatus, Role
+from engine.replication.interface import (
+    FORMAT_LEVEL,
+    LogStatus,
+    MembershipChangeRefused,
+    NotProposed,
+    ReplicaStatus,
+    Role,
+)
 from engine.replication.new_group_log import NewGroupLog
 from engine.rpc.faults import (
     FAILED_PRECONDITION,
@@ -391,6 +398,7 @@ class AdminServicer:
             read_model_lag=self._statements.lag(),
             uptime_ms=replica.uptime_ms(),
             version=VERSION,
+            format_level=FORMAT_LEVEL,
             metrics_address=metrics_address(replica.identity.replica) or "",
             clock_ahead_ms=round(replica.clock.clock_ahead_ns / MILLISECOND_NS),
             clock_warning=replica.clock_monitor.warning,

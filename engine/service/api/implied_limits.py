@@ -12,6 +12,8 @@ replicas of every release apply alike.
 
 For example, an earlier release created the account A with an overdraft limit of 50 and no flags. The retry conflicts in
 step 1 and is a replay in step 2, and A stays unlimited.
+
+During a reversible upgrade, a new account must name its limit, because 59b1e38d would report a conflict for its retry.
 """
 
 from typing import Final
@@ -20,15 +22,22 @@ import numpy as np
 
 from engine.core.formats.records import AMOUNT, FLAGS_SHIFT, LAST_WORD, AccountFlag, Kind, Words, extract_kinds
 from engine.core.outcomes import Outcome
-from engine.rpc.faults import CallFailed, Fault, Logged, with_item_index
+from engine.replication.interface import LEVEL_8
+from engine.rpc.faults import CallFailed, Fault, Logged, Reason, refused, with_item_index
 from engine.rpc.responses import BatchResponse
 from engine.rpc.texts import Texts
 from engine.service.api.post_requests import fault_item_index, post
 from engine.service.replica import Replica
 from engine.service.writing.submission import Caller
+from postingengine.v1.types_pb2 import Consistency
 
 _DEBIT_LIMIT: Final = np.uint64(AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS) << FLAGS_SHIFT
 _CREDIT_LIMIT: Final = np.uint64(AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS) << FLAGS_SHIFT
+_LIMIT_NOT_NAMED: Final = refused(
+    Reason.CALL_UNKNOWN,
+    "an overdraft limit does not imply the debit limit while the upgrade can be rolled back: add the flag "
+    "DEBITS_MUST_NOT_EXCEED_CREDITS to the account, or retry after `posting-engine upgrade --finalize`",
+)
 
 
 async def post_with_implied_limits(
@@ -40,6 +49,13 @@ async def post_with_implied_limits(
         & (rows[:, LAST_WORD] & (_DEBIT_LIMIT | _CREDIT_LIMIT) == 0)
         & (rows[:, AMOUNT] | rows[:, AMOUNT + 1] != 0)
     )
+    if implies_limit.any() and replica.gate.is_pinned_below(LEVEL_8):
+        ids = np.ascontiguousarray(rows[:, :2])
+        is_new = await replica.read(Consistency(), deadline_s, lambda: replica.machine.book.locate_accounts(ids) < 0)
+        new_items = set(np.flatnonzero(implies_limit & is_new).tolist()) - set(map(fault_item_index, faults))
+        faults = sorted(
+            [*faults, *(with_item_index(_LIMIT_NOT_NAMED, item) for item in new_items)], key=fault_item_index
+        )
     limited_rows = rows.copy()
     limited_rows[implies_limit, LAST_WORD] |= _DEBIT_LIMIT
     response = await post(replica, limited_rows, faults, caller, deadline_s, texts)

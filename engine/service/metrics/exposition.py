@@ -7,13 +7,14 @@ them too. Metrics that need a consistent ledger state are read in a job on the a
 import asyncio
 import time
 from collections.abc import Callable, Iterable, Iterator
-from itertools import chain
+from itertools import chain, filterfalse
 from typing import Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, Metric
 
+from engine.core.format_pin import is_pin
 from engine.core.kernel.arrays import RESERVATION_HIGH_WATER
 from engine.core.ledger_state import LedgerState
 from engine.replication.interface import Role
@@ -362,7 +363,7 @@ class NodeMetrics:
             "Journal rows that a named subscription has not processed yet.",
             labels=("subscription",),
         )
-        for cursor in self._replica.machine.book.cursors:
+        for cursor in filterfalse(is_pin, self._replica.machine.book.cursors):
             subscription_lag.add_metric((cursor.subscription,), max(0, book.next_position - cursor.position))
         yield subscription_lag
 

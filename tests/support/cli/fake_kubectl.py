@@ -15,8 +15,8 @@ def ready_condition(pod: str) -> bool:
     return pod.endswith("ready")
 
 
-def run(arguments: list[str], pods: list[str], evicted: list[int]) -> str:
-    """Return the output of a command, and update the state in place."""
+def run(arguments: list[str], pods: list[str], evicted: list[int | str]) -> str:  # noqa: PLR0911
+    """Return the output of a command, and update the state in place. `evicted` also gets the upgrade commands."""
     match arguments:
         case ["create", "--raw", path, "--filename", "-"] if path.endswith("/eviction"):
             number = int(json.load(sys.stdin)["metadata"]["name"].removeprefix("group-0-"))
@@ -24,6 +24,13 @@ def run(arguments: list[str], pods: list[str], evicted: list[int]) -> str:
                 sys.exit("Cannot evict pod as it would violate the pod's disruption budget.")
             pods[number] = "new starting"
             evicted.append(number)
+            return ""
+        case ["--namespace", _, "rollout", "status", *_] | [_, _, "get", "pods", _, "app=posting-engine-router", *_]:
+            return "router"
+        case ["--namespace", _, "exec", "router", "--", "posting-engine", "upgrade", "--server", _, *options]:
+            if not any(map(ready_condition, pods[1:])):
+                sys.exit("group 0 has no leader")
+            evicted.append(" ".join(options))
             return ""
         case ["--namespace", _, "get", "statefulsets", *_]:
             return "group-0"
