@@ -19,9 +19,10 @@ from typing import Any, Final
 
 from apps.bench.local_cluster import BenchCluster
 from apps.bench.machine import MachineConditions
-from bench.bulk import BATCH_TRANSFERS, BATCHES_PER_MILLION, LEDGER, BulkLoad, create_accounts, open_stub
+from bench.bulk import BATCHES_PER_MILLION
 from bench.cluster import print_progress, run_benchmark, running_cluster, stop
 from bench.options import at_least, create_parser
+from bench.uniform_load import UniformLoad
 from postingengine.testing import executable
 
 SEED: Final = 1
@@ -39,42 +40,36 @@ def main() -> None:
         print_progress("restoring")
         report["restore_s"] = time_command("restore", str(archive), "--to", str(restore_folder), "--replicas", "1")
         with running_cluster(restore_folder.parent, replicas=1) as cluster:
-            report["differences"] = asyncio.run(_count_wrong_balances(cluster, load))
+            report["differences"] = asyncio.run(load.count_wrong_balances(cluster))
     print(json.dumps({**machine.figures(), **report}))
     if report["differences"]:
         sys.exit("the restored balances do not match the posted batches, so the results above are invalid")
 
 
-async def _back_up(cluster: BenchCluster, folder: Path, options: argparse.Namespace) -> tuple[dict[str, Any], BulkLoad]:
+async def _back_up(
+    cluster: BenchCluster, folder: Path, options: argparse.Namespace
+) -> tuple[dict[str, Any], UniformLoad]:
     backup = ("backup", str(folder / "archive"), "--server", cluster.router)
-    channel, stub = open_stub(cluster.router, cluster.credentials)
-    async with channel:
-        load = BulkLoad(SEED)
-        await create_accounts(stub, load.ids, ledger=LEDGER)
-        for _ in range(options.millions):
-            await load.post(stub, BATCHES_PER_MILLION)
-            print_progress(f"{load.batches * BATCH_TRANSFERS / 1e6:.0f} million transfers are posted")
-        print_progress("the first backup")
-        first_s = await asyncio.to_thread(time_command, *backup)
-        await load.post(stub, BATCHES_PER_MILLION // 10)
-        next_s = await asyncio.to_thread(time_command, *backup)
-        rates_without_backup, rates_with_backup = list[float](), list[float]()
-        for _ in range(options.turns):
-            print_progress("posting a million transfers without a backup, then a million during a backup")
-            rates_without_backup.append(await load.post(stub, BATCHES_PER_MILLION))
-            with _continuous_backup(backup, folder / "following.txt"):
-                rates_with_backup.append(await load.post(stub, BATCHES_PER_MILLION))
-        await asyncio.to_thread(time_command, *backup)
+    load = UniformLoad(cluster, SEED)
+    await load.create_accounts()
+    for million in range(1, options.millions + 1):
+        await load.post(BATCHES_PER_MILLION)
+        print_progress(f"{million} million transfers are posted")
+    print_progress("the first backup")
+    first_s = await asyncio.to_thread(time_command, *backup)
+    await load.post(BATCHES_PER_MILLION // 10)
+    next_s = await asyncio.to_thread(time_command, *backup)
+    rates_without_backup, rates_with_backup = list[float](), list[float]()
+    for _ in range(options.turns):
+        print_progress("posting a million transfers without a backup, then a million during a backup")
+        rates_without_backup.append((await load.post(BATCHES_PER_MILLION)).per_s)
+        with _continuous_backup(backup, folder / "following.txt"):
+            rates_with_backup.append((await load.post(BATCHES_PER_MILLION)).per_s)
+    await asyncio.to_thread(time_command, *backup)
     ratio = (
         statistics.median(rates_with_backup) / statistics.median(rates_without_backup) if rates_without_backup else None
     )
     return {"first_backup_s": first_s, "next_backup_s": next_s, "rate_beside_a_backup": ratio}, load
-
-
-async def _count_wrong_balances(cluster: BenchCluster, load: BulkLoad) -> int:
-    channel, stub = open_stub(cluster.router, cluster.credentials)
-    async with channel:
-        return await load.count_wrong_balances(stub)
 
 
 @contextmanager

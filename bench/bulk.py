@@ -1,4 +1,7 @@
-"""Posts packed batches from one asyncio client with a few calls in flight, and checks every result."""
+"""Creates accounts, posts prepared batches and reads balances.
+
+Use `bench.uniform_load` for bulk load, unless a benchmark chooses the rows itself or must not pause between two series.
+"""
 
 import asyncio
 import time
@@ -130,6 +133,6 @@ class BulkLoad:
         run = await post_batches(stub, self.take(count))
         return run.posted / run.seconds
 
-    async def count_wrong_balances(self, stub: Stub, moved: npt.NDArray[np.int64] | int = 0) -> int:
-        """Count the accounts with a wrong balance. `moved` holds balance changes made outside these batches."""
-        return int((await read_balances(stub, self.ids) != self.expected + moved).sum())
+    async def count_wrong_balances(self, stub: Stub) -> int:
+        """Count the accounts with a wrong balance."""
+        return int((await read_balances(stub, self.ids) != self.expected).sum())

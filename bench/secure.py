@@ -16,15 +16,14 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Final, NamedTuple
 
-import numpy as np
-
 from apps.bench.local_cluster import BenchCluster, wait_until_idle
 from apps.bench.machine import MachineConditions
 from apps.common.credentials import select_credentials
-from bench.bulk import LEDGER, BulkLoad, Stub, create_accounts, open_stub, post_batches
+from bench.bulk import LEDGER
 from bench.cluster import print_progress, run_benchmark, running_cluster
 from bench.options import at_least, create_parser
 from bench.single import SingleRun, post_singles, round_robin_pairs
+from bench.uniform_load import UniformLoad
 from engine.config import REPLICAS_MAX
 from postingengine.certificates import Shown
 
@@ -39,7 +38,7 @@ class ClusterUnderTest(NamedTuple):
     cluster: BenchCluster
     credentials: Shown | None
     """Credentials that include the certificate paths, which the client needs to use the binary transport."""
-    stub: Stub
+    load: UniformLoad
 
 
 def main() -> None:
@@ -73,43 +72,31 @@ def _parse_options() -> argparse.Namespace:
 
 async def _run(plain: BenchCluster, secure: BenchCluster, options: argparse.Namespace) -> dict[str, object]:
     credentials = select_credentials(None, secure.folder, None, None, None)
-    plain_channel, plain_stub = open_stub(plain.router)
-    secure_channel, secure_stub = open_stub(secure.router, secure.credentials)
-    async with plain_channel, secure_channel:
-        sides = {
-            PLAIN: ClusterUnderTest(plain, None, plain_stub),
-            SECURE: ClusterUnderTest(secure, credentials, secure_stub),
-        }
-        return await _compare(sides, options)
-
-
-async def _compare(sides: dict[str, ClusterUnderTest], options: argparse.Namespace) -> dict[str, object]:
-    load = BulkLoad(options.seed, ACCOUNTS)
-    ids, packed_batches = load.ids, load.take((options.turns + 1) * options.batches)
-    balance_changes = {name: np.zeros(ACCOUNTS, np.int64) for name in sides}
+    sides = {
+        PLAIN: ClusterUnderTest(plain, None, UniformLoad(plain, options.seed, ACCOUNTS)),
+        SECURE: ClusterUnderTest(secure, credentials, UniformLoad(secure, options.seed, ACCOUNTS)),
+    }
     for side in sides.values():
-        await create_accounts(side.stub, ids, ledger=LEDGER)
-
+        await side.load.create_accounts()
     cpu_us: dict[str, list[float]] = defaultdict(list)
 
-    async def bulk(name: str, turn: int) -> float:
-        round_batches, before_s = (
-            packed_batches[turn * options.batches : (turn + 1) * options.batches],
-            _cpu_s(sides[name]),
-        )
-        run = await post_batches(sides[name].stub, round_batches)
-        cpu_us[f"bulk_cpu_us_{name}"].append((_cpu_s(sides[name]) - before_s) / run.posted * 1e6)
-        return run.posted / run.seconds
+    async def bulk(name: str) -> float:
+        cluster = sides[name].cluster
+        before_s = cluster.read_server_cpu_s()
+        run = await sides[name].load.post(options.batches)
+        cpu_s = cluster.read_server_cpu_s() - before_s + run.client_cpu_s
+        cpu_us[f"bulk_cpu_us_{name}"].append(cpu_s / run.posted * 1e6)
+        return run.per_s
 
     async def singles(name: str, count: int, in_flight: int) -> SingleRun:
         side, pairs = sides[name], round_robin_pairs(ACCOUNTS, count)
         run = await post_singles(
-            side.cluster.router, ids, pairs, LEDGER, in_flight=in_flight, credentials=side.credentials
+            side.cluster.router, side.load.ids, pairs, LEDGER, in_flight=in_flight, credentials=side.credentials
         )
-        balance_changes[name] += run.balance_changes
+        side.load.expected += run.balance_changes
         return run
 
-    async def in_flight(name: str, _: int) -> float:
+    async def in_flight(name: str) -> float:
         before_s = _cpu_s(sides[name])
         run = await singles(name, options.singles, SINGLES_IN_FLIGHT)
         cpu_us[f"in_flight_{SINGLES_IN_FLIGHT}_cpu_us_{name}"].append(
@@ -117,7 +104,7 @@ async def _compare(sides: dict[str, ClusterUnderTest], options: argparse.Namespa
         )
         return run.posted / run.seconds
 
-    async def alone(name: str, _: int) -> float:
+    async def alone(name: str) -> float:
         return statistics.median((await singles(name, options.idle_posts, 1)).latencies_ms)
 
     print_progress(f"bulk, in {options.turns + 1} rounds")
@@ -137,20 +124,18 @@ async def _compare(sides: dict[str, ClusterUnderTest], options: argparse.Namespa
         **{f"idle_post_ms_p50_{name}": round(statistics.median(values), 2) for name, values in latencies.items()},
         "idle_post_ms_more": round(statistics.median(map(float.__sub__, latencies[SECURE], latencies[PLAIN])), 2),
         **{metric: round(statistics.median(values), 2) for metric, values in cpu_us.items()},
-        "differences": sum(
-            [await load.count_wrong_balances(side.stub, balance_changes[name]) for name, side in sides.items()]
-        ),
+        "differences": sum([await side.load.count_wrong_balances(side.cluster) for side in sides.values()]),
     }
 
 
-async def _measure_alternately(measure: Callable[[str, int], Awaitable[float]], turns: int) -> dict[str, list[float]]:
+async def _measure_alternately(measure: Callable[[str], Awaitable[float]], turns: int) -> dict[str, list[float]]:
     """Measure the plaintext and TLS clusters in alternating order, and return their results without the warm-up
     round.
     """
     results: dict[str, list[float]] = {PLAIN: [], SECURE: []}
     for turn in range(turns + 1):
         for name in (PLAIN, SECURE) if turn % 2 else (SECURE, PLAIN):
-            results[name].append(await measure(name, turn))
+            results[name].append(await measure(name))
     return {name: values[1:] for name, values in results.items()}
 
 

@@ -19,26 +19,18 @@ import time
 from pathlib import Path
 from typing import Final
 
-import numpy as np
-
-from apps.bench.batches import account_ids, expected_balances, uniform_batch
 from apps.bench.local_cluster import BenchCluster, wait_until_idle
 from apps.bench.machine import MachineConditions, read_cpu_ticks
 from bench.bulk import (
     ACCOUNTS,
     BATCH_TRANSFERS,
-    CALLS_IN_FLIGHT,
     LEDGER,
-    BulkRun,
-    create_accounts,
-    open_stub,
-    post_batches,
-    read_balances,
 )
 from bench.cluster import print_progress, run_benchmark, running_cluster
 from bench.cross import CrossOptions, measure_cross_group
 from bench.options import at_least, create_parser
 from bench.single import SingleRun, post_one_by_one, post_singles, round_robin_pairs
+from bench.uniform_load import LoadRun, UniformLoad
 from engine.config import REPLICAS_MAX
 from postingengine.amounts import uint128
 from postingengine.v1.account_pb2 import Limits
@@ -76,9 +68,7 @@ def _parse_options() -> argparse.Namespace:
     )
     parser.add_argument("--limits", action="store_true", help="give every payer in the one-group run velocity limits")
     parser.add_argument("--secure", action="store_true", help="use TLS on every port")
-    parser.add_argument(
-        "--seed", type=at_least(0), default=1, help="random seed; the same seed posts the same transfers"
-    )
+    parser.add_argument("--seed", type=at_least(0), default=1, help="random seed for accounts and amounts")
     return parser.parse_args()
 
 
@@ -93,49 +83,40 @@ def _run_cross_group(options: argparse.Namespace) -> dict[str, object]:
 
 
 async def _run(cluster: BenchCluster, options: argparse.Namespace) -> dict[str, object]:
-    rng = np.random.default_rng(options.seed)
-    ids = account_ids(ACCOUNTS, options.seed)
-    count = WARM_UP_BATCHES + options.batches
-    batches = [
-        uniform_batch(ids, BATCH_TRANSFERS, 1 + batch_index * BATCH_TRANSFERS, ledger=LEDGER, rng=rng)
-        for batch_index in range(count)
-    ]
-    channel, stub = open_stub(cluster.router, cluster.credentials)
-    async with channel:
-        await create_accounts(stub, ids, ledger=LEDGER, debit_limits=GENEROUS_LIMITS if options.limits else None)
-        packed_batches = [batch.tobytes() for batch in batches]
-        await post_batches(stub, packed_batches[:WARM_UP_BATCHES], in_flight=CALLS_IN_FLIGHT)
-        nodes_before, client_before, disk_before = cluster.node_usage(), time.process_time(), cluster.data_bytes()
-        router_before = cluster.router_usage()
-        print_progress(f"bulk: {options.batches} batches of {BATCH_TRANSFERS} transfers")
-        bulk = await post_batches(stub, packed_batches[WARM_UP_BATCHES:], in_flight=CALLS_IN_FLIGHT)
-        nodes_after, client_after = cluster.node_usage(), time.process_time()
-        router_after = cluster.router_usage()
-        disk = cluster.data_bytes()
-        pairs = round_robin_pairs(ACCOUNTS, options.singles)
-        print_progress(f"{options.singles} single posts, {SINGLES_IN_FLIGHT} in flight")
-        cpu_before_singles_s = _cpu_s(cluster)
-        singles = await post_singles(
-            cluster.router, ids, pairs, LEDGER, in_flight=SINGLES_IN_FLIGHT, credentials=cluster.credentials
-        )
-        singles_cpu_us = _cpu_us_per_post(cpu_before_singles_s, _cpu_s(cluster), singles.posted / 1e6)
-        print_progress("waiting until the replicas are idle")
-        idle_after_s = await wait_until_idle(cluster)
-        print_progress(f"{options.idle_posts} posts, one at a time")
-        cpu_before_idle_s, processors_before = _cpu_s(cluster), read_cpu_ticks()
-        idle_pairs = round_robin_pairs(ACCOUNTS, options.idle_posts)
-        idle = await post_one_by_one(cluster.router, ids, idle_pairs, LEDGER, cluster.credentials)
-        idle_cpu_us = _cpu_us_per_post(cpu_before_idle_s, _cpu_s(cluster), idle.posted / 1e6)
-        idle_stolen_share = read_cpu_ticks().stolen_share_since(processors_before)
-        actual_balances = await read_balances(stub, ids)
-    predicted_balances = expected_balances(batches, ids) + singles.balance_changes + idle.balance_changes
+    load, count = UniformLoad(cluster, options.seed), WARM_UP_BATCHES + options.batches
+    ids = load.ids
+    await load.create_accounts(GENEROUS_LIMITS if options.limits else None)
+    await load.post(WARM_UP_BATCHES)
+    nodes_before, disk_before = cluster.node_usage(), cluster.data_bytes()
+    router_before = cluster.router_usage()
+    print_progress(f"bulk: {options.batches} batches of {BATCH_TRANSFERS} transfers")
+    bulk = await load.post(options.batches)
+    nodes_after = cluster.node_usage()
+    router_after = cluster.router_usage()
+    disk = cluster.data_bytes()
+    pairs = round_robin_pairs(ACCOUNTS, options.singles)
+    print_progress(f"{options.singles} single posts, {SINGLES_IN_FLIGHT} in flight")
+    cpu_before_singles_s = _cpu_s(cluster)
+    singles = await post_singles(
+        cluster.router, ids, pairs, LEDGER, in_flight=SINGLES_IN_FLIGHT, credentials=cluster.credentials
+    )
+    singles_cpu_us = _cpu_us_per_post(cpu_before_singles_s, _cpu_s(cluster), singles.posted / 1e6)
+    print_progress("waiting until the replicas are idle")
+    idle_after_s = await wait_until_idle(cluster)
+    print_progress(f"{options.idle_posts} posts, one at a time")
+    cpu_before_idle_s, processors_before = _cpu_s(cluster), read_cpu_ticks()
+    idle_pairs = round_robin_pairs(ACCOUNTS, options.idle_posts)
+    idle = await post_one_by_one(cluster.router, ids, idle_pairs, LEDGER, cluster.credentials)
+    idle_cpu_us = _cpu_us_per_post(cpu_before_idle_s, _cpu_s(cluster), idle.posted / 1e6)
+    idle_stolen_share = read_cpu_ticks().stolen_share_since(processors_before)
+    load.expected += singles.balance_changes + idle.balance_changes
     cpu = [(b.cpu_s - a.cpu_s) / bulk.posted * 1e6 for a, b in zip(nodes_before, nodes_after, strict=True)]
     router_cpu = sum(b.cpu_s - a.cpu_s for a, b in zip(router_before, router_after, strict=True))
     return {
         "replicas": options.replicas,
         **_bulk_metrics(bulk, cpu),
         "router_cpu_us_per_transfer": round(router_cpu / bulk.posted * 1e6, 3),
-        "client_cpu_us_per_transfer": round((client_after - client_before) / bulk.posted * 1e6, 3),
+        "client_cpu_us_per_transfer": round(bulk.client_cpu_s / bulk.posted * 1e6, 3),
         **_single_metrics(singles, idle),
         f"in_flight_{SINGLES_IN_FLIGHT}_cpu_us": singles_cpu_us,
         "idle_post_cpu_us": idle_cpu_us,
@@ -145,7 +126,7 @@ async def _run(cluster: BenchCluster, options: argparse.Namespace) -> dict[str, 
         "bytes_on_disk_per_transfer": round(disk / len(cluster.node_pids) / (count * BATCH_TRANSFERS)),
         "bytes_on_disk_growth_per_transfer": round((disk - disk_before) / len(cluster.node_pids) / bulk.posted),
         "transfers": count * BATCH_TRANSFERS + singles.posted + idle.posted,
-        "differences": int((actual_balances != predicted_balances).sum()),
+        "differences": await load.count_wrong_balances(cluster),
     }
 
 
@@ -163,11 +144,11 @@ def _cpu_us_per_post(before: dict[str, float], after: dict[str, float], million_
     return {side: round((after[side] - before[side]) / million_posts, 1) for side in before}
 
 
-def _bulk_metrics(bulk: BulkRun, cpu_us: list[float]) -> dict[str, object]:
+def _bulk_metrics(bulk: LoadRun, cpu_us: list[float]) -> dict[str, object]:
     return {
-        "bulk_transfers_per_s": round(bulk.posted / bulk.seconds),
-        "bulk_call_ms_p50": round(statistics.median(bulk.latencies_ms), 1),
-        "bulk_call_ms_p99": round(bulk.latencies_ms[int(len(bulk.latencies_ms) * 0.99)], 1),
+        "bulk_transfers_per_s": round(bulk.per_s),
+        "bulk_call_ms_p50": round(bulk.call_ms_p50, 1),
+        "bulk_call_ms_p99": round(bulk.call_ms_p99, 1),
         "replica_cpu_us_per_transfer": round(max(cpu_us), 3),
         "replica_cpu_us_per_transfer_each": [round(replica_us, 3) for replica_us in cpu_us],
     }

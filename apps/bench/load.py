@@ -85,8 +85,21 @@ class _StreamState(NamedTuple):
 class Load:
     """Runs all streams of a plan on one event loop, and predicts the balances from the responses."""
 
-    def __init__(self, post: PostBatch, plan: Plan, accounts: RunAccounts, share: Share, retry_s: float) -> None:
-        """Prepare the load. `retry_s` is the time allowed after the load for learning unknown outcomes."""
+    def __init__(
+        self,
+        post: PostBatch,
+        plan: Plan,
+        accounts: RunAccounts,
+        share: Share,
+        retry_s: float,
+        *,
+        calls_max: int | None = None,
+    ) -> None:
+        """Prepare the load. `retry_s` is the time allowed after the load for learning unknown outcomes.
+
+        With `calls_max`, each stream ends after that many calls, even if its time is not over. Those calls are
+        generated now, so that generating them takes no CPU time from a cluster on the same machine.
+        """
         self._post, self._plan, self._retry_s = post, plan, retry_s
         self.changes = np.zeros(len(accounts.ids), np.int64)
         """The change of each account's balance that the posted transfers should have caused."""
@@ -95,6 +108,8 @@ class Load:
             identity = (share.generator, share.process, number)
             traffic_rng, arrivals_rng = np.random.default_rng([plan.seed, *identity]).spawn(2)
             calls = generate_calls(stream, accounts, traffic_rng, derive_seed(plan.run, "transfers", *identity))
+            if calls_max is not None:
+                calls = iter(list(itertools.islice(calls, calls_max)))
             schedule, slots = share.build_schedule(plan, stream), asyncio.Semaphore(stream.concurrency)
             self._streams.append(_StreamState(stream, Recorder(plan), calls, schedule, arrivals_rng, slots))
         self._origin_s, self._end_s = 0.0, plan.duration_s

@@ -37,7 +37,7 @@ from bench.contention.figures import HOT_MIXES, drain_metrics, payroll_metrics, 
 from bench.contention.journals import JournalRowCounter
 from bench.contention.mixes import MixGenerator, MixShares
 from bench.contention.page import render_page
-from bench.contention.payroll import PayrollOptions, PayrollResult, PayrollRun
+from bench.contention.payroll import run_payroll
 from bench.contention.ratios import UNIFORM, MixRates, RatioBenchmark, RatioOptions
 from bench.contention.sending import RetryingSender
 from bench.options import (
@@ -48,7 +48,6 @@ from bench.options import (
     parse_non_negative,
     parse_positive,
     parse_positive_seconds,
-    parse_seconds,
     parse_signed_fraction,
     subset_type,
 )
@@ -70,12 +69,16 @@ def main() -> None:
         tempfile.TemporaryDirectory(prefix="bench-contention-") as name,
         running_cluster(Path(name), replicas=options.replicas, groups=options.groups) as cluster,
     ):
-        figures, ratios, payroll = asyncio.run(_run(cluster, options))
+        figures, ratios = asyncio.run(_run(cluster, options))
+    if "payroll" in options.workloads:
+        if options.phase_s < (needed_s := LIVE_SAMPLES_MIN / options.live_rate):
+            print_progress(f"below {needed_s:.0f} s, a phase has fewer than {LIVE_SAMPLES_MIN} live samples")
+        figures |= payroll_metrics(run_payroll(options, folder))
     if "drain" in options.workloads and options.buckets > 1:
         figures |= _run_split_drain(options)
     figures = machine.figures() | figures
     (folder / "contention.json").write_text(json.dumps(figures) + "\n")
-    (folder / "contention.html").write_text(render_page(figures, vars(options), ratios, payroll))
+    (folder / "contention.html").write_text(render_page(figures, vars(options), ratios))
     print(f"the plots are in {folder / 'contention.html'}", file=sys.stderr)
     print(json.dumps(figures))
     if figures["differences"] or not figures["books_balanced"]:
@@ -118,11 +121,8 @@ async def _drain_split(cluster: BenchCluster, options: argparse.Namespace) -> tu
     return drain_result, check_result
 
 
-async def _run(
-    cluster: BenchCluster, options: argparse.Namespace
-) -> tuple[dict[str, object], MixRates | None, PayrollResult | None]:
-    employees = options.employees if "payroll" in options.workloads else 0
-    accounts = generate_accounts(cluster, ordinary=options.accounts, employees=employees, seed=options.seed)
+async def _run(cluster: BenchCluster, options: argparse.Namespace) -> tuple[dict[str, object], MixRates | None]:
+    accounts = generate_accounts(cluster, ordinary=options.accounts, employees=0, seed=options.seed)
     channel, stub = open_stub(cluster.router)
     async with channel:
         await create_workload_accounts(stub, accounts)
@@ -134,7 +134,7 @@ async def _run(
     )
     gc.freeze()
     auditor, journals = ClusterAuditor(cluster.router, options.groups), JournalRowCounter(cluster.metrics)
-    workloads, ratios, payroll, check_results = options.workloads, None, None, list[ConservationResult]()
+    workloads, ratios, check_results = options.workloads, None, list[ConservationResult]()
     figures: dict[str, object] = {name: getattr(options, name) for name in ("groups", "replicas", "seed")}
     if set(workloads) & set(MIXES):
         ratios = await RatioBenchmark(sender, auditor, journals, mix, expected_balances, _ratio_options(options)).run()
@@ -149,12 +149,6 @@ async def _run(
         split_ratios = await RatioBenchmark(sender, auditor, journals, mix, expected_balances, hot_options).run()
         figures |= ratio_metrics(split_ratios, without=False)
         check_results.append(await check_conservation(cluster.router, auditor, expected_balances))
-    if "payroll" in workloads:
-        payroll = await PayrollRun(
-            sender, accounts, mix, expected_balances, _payroll_options(options), options.seed
-        ).run()
-        figures |= payroll_metrics(payroll)
-        check_results.append(await check_conservation(cluster.router, auditor, expected_balances))
     if "drain" in workloads:
         print_progress("the drain")
         figures |= drain_metrics(await drain(sender, accounts, mix, expected_balances, money=options.drain_money))
@@ -163,28 +157,12 @@ async def _run(
     await auditor.close()
     figures["differences"] = sum(result.differences for result in check_results)
     figures["books_balanced"] = all(result.balanced for result in check_results)
-    return figures, ratios, payroll
+    return figures, ratios
 
 
 def _ratio_options(options: argparse.Namespace) -> RatioOptions:
     mixes = tuple(name for name in MIXES if name in options.workloads and name != UNIFORM)
     return RatioOptions(mixes, options.rounds, options.slice_s, options.batch, options.in_flight, options.rate)
-
-
-def _payroll_options(options: argparse.Namespace) -> PayrollOptions:
-    needed_s = LIVE_SAMPLES_MIN / options.live_rate
-    if min(options.phase_s, options.payroll_s) < needed_s:
-        print(f"note: below {needed_s:.0f} s a phase has fewer than {LIVE_SAMPLES_MIN} live samples", file=sys.stderr)
-    return PayrollOptions(
-        options.live_rate,
-        options.payroll_rate,
-        options.phase_s,
-        options.payroll_s,
-        options.cards_share,
-        max(0.0, options.cross_share),
-        options.capture_s,
-        options.in_flight,
-    )
 
 
 def _parse_options() -> argparse.Namespace:
@@ -229,20 +207,11 @@ def _parse_options() -> argparse.Namespace:
         "--zipf-exponent", type=parse_non_negative, default=1.1, help="Zipf exponent; larger values are more skewed"
     )
     payroll = parser.add_argument_group("payroll")
-    payroll.add_argument("--employees", type=at_least(1), default=60_000, help="employees per payroll")
+    payroll.add_argument("--employees", type=at_least(2), default=60_000, help="employees per payroll")
     payroll.add_argument("--live-rate", type=parse_positive, default=450.0, help="live payments per second")
     payroll.add_argument("--payroll-rate", type=parse_positive, default=20_000.0, help="wage payments per second")
     payroll.add_argument(
-        "--phase-s", type=parse_positive_seconds, default=24.0, help="seconds before and after the payrolls"
-    )
-    payroll.add_argument(
-        "--payroll-s", type=parse_positive_seconds, default=32.0, help="seconds of back-to-back payrolls"
-    )
-    payroll.add_argument(
-        "--cards-share", type=parse_fraction, default=0.5, help="share of payers with a reservation and its capture"
-    )
-    payroll.add_argument(
-        "--capture-s", type=parse_seconds, default=1.0, help="seconds from a reservation to its capture"
+        "--phase-s", type=parse_positive_seconds, default=24.0, help="seconds before, during and after the payroll"
     )
     parser.add_argument(
         "--buckets",

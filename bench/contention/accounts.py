@@ -12,7 +12,7 @@ import numpy.typing as npt
 from apps.bench.local_cluster import BenchCluster
 from bench.bulk import ACCOUNTS_PER_CALL, create_accounts, open_stub
 from bench.contention.sending import PAUSE_S, RETRYABLE_CODES
-from bench.cross import account_groups
+from bench.uniform_load import account_groups
 from postingengine.v1 import admin_service_pb2_grpc, posting_service_pb2_grpc
 from postingengine.v1.account_pb2 import AccountFlag
 from postingengine.v1.admin_service_pb2 import SplitAccountRequest

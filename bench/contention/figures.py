@@ -6,8 +6,8 @@ The suffix `_without_buckets` marks metrics that were measured before the hot ac
 import statistics
 from typing import Final
 
+from apps.bench.summary import Summary
 from bench.contention.drain import DrainResult
-from bench.contention.payroll import PHASES, PayrollResult
 from bench.contention.ratios import UNIFORM, MixRates
 
 UNSPLIT_SUFFIX: Final = "_without_buckets"
@@ -45,18 +45,18 @@ def ratio_metrics(ratios: MixRates, *, without: bool = True) -> dict[str, object
     return figures
 
 
-def payroll_metrics(payroll: PayrollResult) -> dict[str, object]:
-    """Return the latency of live payments before, during and after the payrolls, and the payroll's own metrics."""
-    figures: dict[str, object] = {"payroll_p99_during_over_before": round(payroll.p99_during_over_before, DIGITS)}
-    for phase in PHASES:
-        figures[f"payroll_p50_ms_{phase}"] = round(payroll.percentile_ms(phase, 50), 2)
-        figures[f"payroll_p99_ms_{phase}"] = round(payroll.percentile_ms(phase, 99), 2)
-        figures[f"payroll_live_samples_{phase}"] = len(payroll.samples[phase])
-    figures["payroll_runs"] = round(payroll.payrolls, 1)
-    figures["payroll_wages_per_s"] = round(payroll.paid.per_s)
-    figures["payroll_last_batch_late_s"] = round(payroll.late_s, 2)
-    figures["payroll_sent_again"] = payroll.sent_again
-    return figures
+def payroll_metrics(payroll: Summary) -> dict[str, object]:
+    """Return the latency of live payments before, during and after the payroll, and the rate of the wages."""
+    live, wages = ({phase.phase: phase for phase in stream.phases} for stream in payroll.streams)
+    figures: dict[str, object] = {"payroll_wages_per_s": round(wages["during"].transfers_per_s)}
+    for name, phase in live.items():
+        if not phase.calls:
+            raise RuntimeError(f"no live payment was due {name} the payroll: choose a higher --live-rate")
+        figures[f"payroll_p50_ms_{name}"] = round(phase.latency_ms["p50"], 2)
+        figures[f"payroll_p99_ms_{name}"] = round(phase.latency_ms["p99"], 2)
+        figures[f"payroll_live_samples_{name}"] = phase.calls
+    ratio = live["during"].latency_ms["p99"] / live["before"].latency_ms["p99"]
+    return figures | {"payroll_p99_during_over_before": round(ratio, DIGITS)}
 
 
 def drain_metrics(drain_result: DrainResult, *, without: bool = True) -> dict[str, object]:

@@ -18,8 +18,7 @@ from engine.core.formats.records import RECORD_WORDS, Kind, Words
 IntArray = npt.NDArray[np.int64]
 ZIPF_RANK_MIN: Final = 1
 NO_PARTNER: Final = (
-    "accounts are so few that one has nobody to pay in the groups that the shares ask for: "
-    "choose more --accounts, or more --employees"
+    "accounts are so few that one has nobody to pay in the groups that the shares ask for: choose more --accounts"
 )
 _ANY: Final = -1
 """Marks a transfer that may be either local or cross-group."""

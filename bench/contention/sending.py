@@ -27,12 +27,11 @@ Outcomes = npt.NDArray[np.uint16]
 
 
 class RetryingSender:
-    """Posts packed batches to a router and counts the retries."""
+    """Posts packed batches to a router, and retries each until it has its outcomes."""
 
     def __init__(self, address: str) -> None:
         self._channel = open_channel(address)
         self._post: Any = self._channel.unary_unary(POST_TRANSFERS)
-        self.sent_again = 0
 
     async def close(self) -> None:
         """Close the channel."""
@@ -47,7 +46,6 @@ class RetryingSender:
             if response is not None and not response.faults:
                 return np.frombuffer(response.packed_results, RESULT_DTYPE)["outcome"]
             attempt += 1
-            self.sent_again += 1
             await asyncio.sleep(PAUSE_S)
         raise RuntimeError(f"a batch has no outcome after {OUTCOME_S_MAX:g} s and {attempt - 1} attempts: {response}")
 

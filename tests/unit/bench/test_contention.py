@@ -2,16 +2,17 @@
 
 import argparse
 import asyncio
+from types import SimpleNamespace
 from xml.etree import ElementTree
 
 import numpy as np
 import pytest
 
+from apps.bench.summary import PhaseSummary
 from bench.contention.__main__ import MIXES, _workloads
 from bench.contention.accounts import (
     BANK,
     DRAINED_ACCOUNT,
-    EMPLOYER,
     FEES,
     PAYER,
     SPECIAL_ACCOUNT_COUNT,
@@ -23,7 +24,6 @@ from bench.contention.figures import payroll_metrics, ratio_metrics
 from bench.contention.journals import JournalRows, parse_journal_rows
 from bench.contention.mixes import MixGenerator, MixShares
 from bench.contention.page import render_page
-from bench.contention.payroll import WARM_UP_S, LatencySample, PayrollOptions, PayrollResult, PayrollRun
 from bench.contention.ratios import MixRates
 from bench.contention.sending import Outcomes, SliceResult
 from chaos.report.plots import Axes, PlotSeries, ShadedBand, plot
@@ -88,9 +88,6 @@ def test_accounts_that_are_too_few_for_the_shares_are_told_and_not_searched_for_
     for name in ("uniform", "hot-credit"):
         with pytest.raises(RuntimeError, match="choose more --accounts"):
             made.batch(name, 10)
-    options = PayrollOptions(1000, 1000, 2, 3, 0, 0, 0.5, 4)
-    with pytest.raises(RuntimeError, match="more --employees"):
-        PayrollRun(None, lonely, made, ExpectedBalances(lonely.ids), options, seed=1)._schedule_live_payments(1)  # type: ignore[arg-type]
 
 
 def test_the_hot_account_is_in_every_transfer_on_its_side() -> None:
@@ -143,7 +140,6 @@ class Purse:
 
     def __init__(self, *, refuses_at: int | None = None, gives_more: int = 0) -> None:
         self.money, self.refuses_at, self.gives_more, self.asked = 0, refuses_at, gives_more, 0
-        self.sent_again = 0
 
     async def post(self, packed: bytes) -> Outcomes:
         row = as_records(np.frombuffer(packed, "<u8").reshape(-1, 16))[0]
@@ -170,40 +166,6 @@ async def test_the_drain_tells_false_refusals_and_overdrafts_from_an_account_tha
     assert await drained_of(Purse(gives_more=3)) == (0, 3, 0)
 
 
-def live_rows(cards: float) -> tuple[Words, list[float]]:
-    options = PayrollOptions(1000, 1000, 2, 3, cards, 0.2, 0.5, 4)
-    run = PayrollRun(None, cast(), mix(), ExpectedBalances(cast().ids), options, seed=1)  # type: ignore[arg-type]
-    live = run._schedule_live_payments(WARM_UP_S + 7)
-    by_number = {one.number: one for one in live}
-    assert len(by_number) == len(live)
-    for one in live:
-        if one.after is not None:
-            first = by_number[one.after]
-            assert one.at_s == first.at_s + 0.5
-            assert (one.row[0, 8:10] == first.row[0, 0:2]).all()
-    return np.concatenate([one.row for one in live]), [one.at_s for one in live]
-
-
-@pytest.mark.parametrize("cards", [0, 0.5, 1])
-def test_live_payments_are_due_at_the_rate_that_is_wanted_and_captures_follow_their_reservations(cards: float) -> None:
-    words, at_s = live_rows(cards)
-    kinds = as_records(words)["kind"]
-    assert not faults_of(words).any()
-    assert at_s == sorted(at_s)
-    assert len(words) == pytest.approx(1000 * (WARM_UP_S + 7), rel=0.02)
-    assert (kinds == Kind.RESERVE).sum() == (kinds == Kind.COMMIT).sum()
-    assert crossing_share(cast(), [words]) == pytest.approx(0.2, abs=0.03)
-    assert (kinds == Kind.RESERVE).mean() == pytest.approx(cards / (1 + cards), abs=0.03)
-
-
-def test_wages_are_paid_by_the_employer_to_all_employees_in_turn() -> None:
-    options = PayrollOptions(1000, 1000, 2, 3, 0.5, 0, 0.5, 4)
-    wages = np.concatenate(PayrollRun(None, cast(), mix(), ExpectedBalances(cast().ids), options, 1)._build_wages())  # type: ignore[arg-type]
-    assert len(wages) == 3000
-    assert (wages[:, 2:4] == cast().ids[EMPLOYER]).all()
-    assert len(np.unique(wages[:PEOPLE, 4])) == PEOPLE
-
-
 RATIOS = MixRates(
     {"uniform": [100.0, 200.0, 100.0], "hot-credit": [50.0, 160.0, 90.0]},
     {"uniform": 0.0, "hot-credit": 0.5},
@@ -211,15 +173,6 @@ RATIOS = MixRates(
     SliceResult(100, 1.0, []),
     3,
     7,
-)
-SAMPLES = [LatencySample(number / 10, 1.0 + number) for number in range(100)]
-PAYROLL = PayrollResult(
-    {"before": SAMPLES, "during": [LatencySample(10 + due, 3 * ms) for due, ms in SAMPLES], "after": SAMPLES},
-    (10.0, 20.0),
-    SliceResult(1000, 2.0, []),
-    0.1,
-    1.0,
-    0,
 )
 
 
@@ -235,14 +188,13 @@ def test_ratios_are_medians_of_the_same_rounds_and_what_had_no_buckets_is_named_
 
 
 def test_the_price_of_a_payroll_is_the_quotient_of_the_p99s() -> None:
-    figures = payroll_metrics(PAYROLL)
+    p99s_ms = {"before": 10.0, "during": 30.0, "after": 20.0}
+    stream = SimpleNamespace(
+        phases=[PhaseSummary(name, 50.0, 100, {"p50": 1.0, "p99": ms}) for name, ms in p99s_ms.items()]
+    )
+    figures = payroll_metrics(SimpleNamespace(streams=[stream, stream]))
     assert figures["payroll_p99_during_over_before"] == 3.0
     assert figures["payroll_live_samples_during"] == 100
-
-
-def test_the_p50_of_an_even_number_of_payments_is_the_median() -> None:
-    figures = payroll_metrics(PAYROLL)  # The latencies before the payroll are 1 to 100 ms.
-    assert (figures["payroll_p50_ms_before"], figures["payroll_p99_ms_before"]) == (50.5, 100.0)
 
 
 def test_a_plot_is_well_formed_and_draws_every_line_within_its_frame() -> None:
@@ -262,8 +214,8 @@ def test_a_plot_is_well_formed_and_draws_every_line_within_its_frame() -> None:
 @pytest.mark.parametrize("differences", [0, 4])
 def test_the_page_loads_nothing_and_says_whether_its_figures_count(differences: int) -> None:
     figures = {"a_figure": 12.5, "differences": differences, "books_balanced": True}
-    text = render_page(figures, {"seed": 1}, RATIOS, PAYROLL)
-    assert text.count("<svg") == 4
+    text = render_page(figures, {"seed": 1}, RATIOS)
+    assert text.count("<svg") == 2
     assert not {"http:", "https:", "<script", "<link", "src=", "url("} & set(text.split('"') + text.split())
     assert ("are invalid" in text) == bool(differences)
 

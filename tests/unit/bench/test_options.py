@@ -32,7 +32,7 @@ def test_help_names_the_command_and_every_default(bench_run: RunBenchmark) -> No
         (["bench.peers", "--server", "127.0.0.1:1", "--tigerbeetle", "it"], "leave --tigerbeetle out"),
         (["bench.contention", "--live-rate", "0"], "0 is not a number above 0"),
         (["bench.contention", "--zipf-exponent", "inf"], "inf is not a number from 0 on"),
-        (["bench.contention", "--cards-share", "-1"], "-1 is not a share from 0 to 1"),
+        (["bench.contention", "--holds-share", "-1"], "-1 is not a share from 0 to 1"),
         (["bench.contention", "--buckets", "65"], "65 is not a whole number from 1 to 64"),
         (["bench.smoke", "--seed", "-1"], "-1 is not a whole number from 0 on"),
         (["bench.smoke", "--replicas", "none"], "none is not a whole number"),

@@ -1,0 +1,21 @@
+"""Tests the counted load that the developers' benchmarks take from the load generator."""
+
+import pytest
+
+from apps.bench.local_cluster import BenchCluster
+from bench.uniform_load import UniformLoad
+
+
+async def test_the_load_posts_the_requested_batches_and_notices_refusals_and_wrong_balances(
+    posting_engine, monkeypatch
+):
+    monkeypatch.setattr("bench.uniform_load.BATCH_TRANSFERS", 10)  # Other tests share the engine.
+    cluster = BenchCluster(posting_engine.folder, posting_engine.address, (), ())
+    load = UniformLoad(cluster, seed=8203, accounts=5)
+    with pytest.raises(RuntimeError, match=r"10 transfers were not posted.*ACCOUNT_UNKNOWN"):
+        await load.post(1)
+    await load.create_accounts()
+    assert [(await load.post(3, rate=rate)).posted for rate in (None, 10_000)] == [30, 30]
+    assert await load.count_wrong_balances(cluster) == 0
+    load.expected[0] += 1
+    assert await load.count_wrong_balances(cluster) == 1
