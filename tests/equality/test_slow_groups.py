@@ -275,7 +275,7 @@ def test_a_hold_with_a_description_expires_though_the_group_that_decides_it_is_n
         answer = one.loop.run_until_complete(one.call("PostTransfers", request, PostTransfersResponse, 5))
         assert answer.results[0].outcome == 1
         one.nodes[1].replica.space_warning = "the disk is nearly full"
-        one.nodes[1].replica._update_write_refusal()
+        one.nodes[1].replica.update_write_refusal()
 
     played("account a\naccount b", "wait 3\nread a => posted 0/0", holds_and_fills)
 
@@ -343,7 +343,7 @@ def test_a_nearly_full_group_keeps_no_description_of_what_it_does_not_take(
         await Player(one).play(read_lines("account a\naccount b"))
         full, (payment,) = one.nodes[1].replica, transfers_of(read_lines(line)[0].act.chains[0])
         full.space_warning = "the disk is nearly full"
-        full._update_write_refusal()
+        full.update_write_refusal()
         before, payment.description = full.machine.applied_index, "hotel"
         request = PostTransfersRequest(transfers=[payment], shared=True)
         answer = await one.call("PostTransfers", request, PostTransfersResponse, 5)

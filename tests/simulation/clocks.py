@@ -326,7 +326,7 @@ def clocked_world(seed: int, members: tuple[str, ...] = ("a", "b", "c")) -> Iter
         watched = staticmethod(world.applied)  # type: ignore[assignment]
 
     try:
-        with mock.patch("engine.service.replica.Applier", Applier):
+        with mock.patch("engine.service.replica_core.Applier", Applier):
             yield world
     except Violation as violation:
         violation.history = world  # type: ignore[attr-defined]

@@ -337,7 +337,7 @@ class StatementReader:
         The age includes the lag of the read models behind this replica.
         """
         replica = self._replica
-        since_s = replica.last_current_s(consistency)
+        since_s = replica.reader.last_current_s(consistency)
         if since_s is None:
             return
         age_ns = int((time.monotonic() - since_s) * NS_PER_S)

@@ -27,7 +27,7 @@ import logging
 from collections import Counter
 from collections.abc import AsyncIterator, Collection, Sequence
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Final, cast
+from typing import Final
 
 import numpy as np
 
@@ -44,12 +44,9 @@ from engine.core.split.buckets import (
 from engine.peer.v1.peer_service_pb2 import ReadBucketsRequest
 from engine.rpc.faults import CallFailed
 from engine.service.recall.peers import BucketPeers
+from engine.service.replica_core import ReplicaCore
 from engine.service.writing.marked_queue import MarkedSubmission
-from engine.service.writing.step_queue import StepSubmission
 from engine.service.writing.submission import Caller, Submission
-
-if TYPE_CHECKING:
-    from engine.service.replica import Replica
 
 LOG: Final = logging.getLogger(__name__)
 
@@ -63,7 +60,7 @@ RESUME_S_MAX: Final = 5.0
 class Pauses:
     """The pauses that one leader has requested or received. Use it only on the event loop."""
 
-    def __init__(self, replica: "Replica", peers: BucketPeers) -> None:
+    def __init__(self, replica: ReplicaCore, peers: BucketPeers) -> None:
         self._replica, self._peers = replica, peers
         self._updating_counts = Counter[bytes]()
         """The number of running updates of each account whose home is this group."""
@@ -153,11 +150,11 @@ class Pauses:
     async def _log(self, rows: Words, caller: Caller, deadline_s: float) -> Submission:
         """Queue BUCKET records without yielding first, so that they are logged in the order of the calls."""
         submission = MarkedSubmission(rows, caller, b"", now_ns=self._replica.now_ns(), deadline_s=deadline_s)
-        await self._replica.batcher.step(cast(StepSubmission, submission))
+        await self._replica.batcher.step(submission)
         return submission
 
 
-def read_local_buckets(replica: "Replica", accounts: Sequence[bytes]) -> dict[bytes, BucketReport]:
+def read_local_buckets(replica: ReplicaCore, accounts: Sequence[bytes]) -> dict[bytes, BucketReport]:
     """Return this replica's rows of those of the accounts that it has. Only the apply thread sees exact balances."""
     book = replica.machine.book
     head_rows = book.locate_accounts(np.frombuffer(b"".join(accounts), np.uint64).reshape(-1, 2))

@@ -5,7 +5,7 @@ import logging
 import secrets
 from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 import numpy as np
 
@@ -23,10 +23,8 @@ from engine.rpc.faults import CallFailed, deadline_passed
 from engine.rpc.group_client import GroupClient, epoch_metadata
 from engine.rpc.message_codec import ID_BYTES
 from engine.rpc.steps import ANY_PLACEMENT, StepRequestOptions, send_steps
+from engine.service.replica_core import ReplicaCore
 from engine.service.writing.submission import Caller
-
-if TYPE_CHECKING:
-    from engine.service.replica import Replica
 
 T = TypeVar("T")
 LOG: Final = logging.getLogger(__name__)
@@ -98,7 +96,7 @@ class _Move(NamedTuple):
 class BucketPeers:
     """Sends the requests of one leader's recalls. Use it only on the event loop."""
 
-    def __init__(self, replica: "Replica", connections: Connections) -> None:
+    def __init__(self, replica: ReplicaCore, connections: Connections) -> None:
         self._replica, self._connections, self._group = replica, connections, replica.identity.group
         self.identity = f"recall of group {self._group}"
         self._tasks = set[asyncio.Task[Any]]()

@@ -4,7 +4,7 @@ import asyncio
 import logging
 from collections.abc import Coroutine
 from contextlib import AbstractAsyncContextManager, nullcontext
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import numpy as np
 
@@ -20,10 +20,8 @@ from engine.service.recall.peers import BucketPeers, Connections
 from engine.service.recall.rounds import Rounds
 from engine.service.recall.turns import SEAL_S_MAX, Turns
 from engine.service.recall.waits import RecallWait
+from engine.service.replica_core import ReplicaCore
 from engine.service.writing.bucket_scanner import BucketScanner
-
-if TYPE_CHECKING:
-    from engine.service.replica import Replica
 
 LOG: Final = logging.getLogger(__name__)
 
@@ -54,7 +52,7 @@ _UPDATE_BITS: Final = Kind.UPDATE_ACCOUNT << 16
 class Recalls:
     """The recalls of one replica. It runs none before `connect`. Use it only on the event loop."""
 
-    def __init__(self, replica: "Replica", buckets: BucketScanner) -> None:
+    def __init__(self, replica: ReplicaCore, buckets: BucketScanner) -> None:
         self._replica, self.buckets, self.turns = replica, buckets, Turns()
         self.rounds: Rounds | None = None
         self.pending_steps = dict[bytes, asyncio.Future[Any]]()

@@ -5,7 +5,7 @@ import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import AsyncExitStack
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from engine.core.formats.records import AccountFlag
 from engine.core.split.buckets import PAUSED_FLAG
@@ -26,9 +26,7 @@ from engine.service.recall.needs import Need, Needs, combine_needs
 from engine.service.recall.pauses import Pauses
 from engine.service.recall.peers import REQUEST_S_MAX, BucketPeers, Reading
 from engine.service.recall.turns import Turn, Turns
-
-if TYPE_CHECKING:
-    from engine.service.replica import Replica
+from engine.service.replica_core import ReplicaCore
 
 LOG: Final = logging.getLogger(__name__)
 
@@ -151,7 +149,7 @@ class Rounds:
     Funding has its own queue, so that payments go on while a judging round waits for an unavailable group.
     """
 
-    def __init__(self, replica: "Replica", peers: BucketPeers, turns: Turns) -> None:
+    def __init__(self, replica: ReplicaCore, peers: BucketPeers, turns: Turns) -> None:
         self._replica, self.peers, self._turns, self._group = replica, peers, turns, replica.identity.group
         self.pauses = Pauses(replica, peers)
         self.funding, self.judging = RoundQueue(self._run_funding), RoundQueue(self._run_judging)

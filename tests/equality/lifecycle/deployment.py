@@ -233,7 +233,7 @@ def deploy(seed: int, shape: Shape) -> Iterator[Deployment]:
             _product(deployment),
             _deterministic(deployment, seed),
             mock.patch("tests.simulation.groups.node.open_state_machine", deployment.open_store),
-            mock.patch("engine.service.replica.FetchingApplier", ColdApplier),
+            mock.patch("engine.service.replica_core.FetchingApplier", ColdApplier),
             mock.patch("engine.service.cold.fetching.run_detached", _run_inline),
         ):
             stack.enter_context(context)

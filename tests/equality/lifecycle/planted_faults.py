@@ -25,7 +25,7 @@ async def _skip_wait(*_: object) -> None:
 
 
 PLANTED_FAULTS: Mapping[str, Mapping[str, object]] = {
-    "deposed-leader-serves-reads": {"engine.service.replica.Replica.barrier": _skip_wait},
+    "deposed-leader-serves-reads": {"engine.service.consistent_reads.ConsistentReader.barrier": _skip_wait},
     "recall-covers-64-accounts": {"engine.service.recall.needs.BucketUse.list_needs": _list_first_needs},
     "long-chain-is-rejected-across-groups": {"engine.core.cross_group.step_checks.CHAIN_LEGS_MAX": 7596},
     "indebted-account-pays-in-batch": {

@@ -58,6 +58,10 @@ STORE = StoreLimits(
 class SimulatedReplica(Replica):
     """A replica that never checks its free disk space, because that check needs a thread."""
 
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self.maintenance._measure_space = self._measure_space
+
     async def _measure_space(self) -> None:
         """Skip the disk space measurement."""
 

@@ -175,7 +175,7 @@ def _product(world: World) -> Iterator[None]:
 
     with ExitStack() as patches:
         patches.enter_context(mock.patch("engine.rpc.group_client.GroupClient", Client))
-        patches.enter_context(mock.patch("engine.service.replica.Applier", Applier))
+        patches.enter_context(mock.patch("engine.service.replica_core.Applier", Applier))
         patches.enter_context(mock.patch("engine.failpoints.os", Killing))
         # The simulated routers are never quiet for this long, and would otherwise rarely take the short path.
         patches.enter_context(mock.patch("router.posting.immediate_steps.BUSY_S", 0.0))

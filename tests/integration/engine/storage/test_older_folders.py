@@ -12,7 +12,7 @@ import pytest
 from engine.config import ClusterConfig, initial_settings
 from engine.core.placement import compute_account_slot
 from engine.core.settings import LEGACY_HASH_VERSION, Settings, list_slot_owners
-from engine.service import replica
+from engine.service import maintenance
 from engine.storage.ids.run_store import KEY, MANIFEST_KEY
 from engine.storage.verify.verify import verify
 from postingengine.v1.admin_service_pb2 import (
@@ -107,7 +107,7 @@ async def test_a_cluster_of_the_first_hash_keeps_its_accounts_where_they_are(
     owners = list_slot_owners(initial_settings(config))
     homes = [owners[compute_account_slot(one, config.hash_seed, LEGACY_HASH_VERSION)] for one in ACCOUNTS]
     with monkeypatch.context() as then:
-        then.setattr(replica, "initial_settings", settings_of_then)
+        then.setattr(maintenance, "initial_settings", settings_of_then)
         async with running(config) as cluster:
             made = await cluster.node.make_accounts(*ACCOUNTS)
             assert [one.group for one in made] == homes

@@ -9,7 +9,7 @@ import pytest_asyncio
 from cli.security.certificates import build_client_specs, issue_certificates
 from engine.rpc.reads.sender import ReadSender
 from engine.rpc.security.certificates import client_name, spiffe_uri
-from engine.service.replica import Replica
+from engine.service.consistent_reads import ConsistentReader
 from engine.service.writing import transaction_waiters
 from postingengine import AsyncClient, Client, Consistency, Fault, NotFound
 from postingengine.sending.endpoints import Endpoint
@@ -67,9 +67,9 @@ async def streaming_client(cluster, name="admin", transport="binary"):
 @pytest.mark.parametrize("transport", ["binary", "grpc"])
 @pytest.mark.parametrize("name", ["admin", "shop"])
 async def test_concurrent_reads_share_confirmations_and_get_their_own_results(cluster, monkeypatch, name, transport):
-    confirmations, barrier = [], Replica.barrier
+    confirmations, barrier = [], ConsistentReader.barrier
     async with streaming_client(cluster, name, transport) as client:
-        monkeypatch.setattr(Replica, "barrier", lambda replica: confirmations.append(1) or barrier(replica))
+        monkeypatch.setattr(ConsistentReader, "barrier", lambda reader: confirmations.append(1) or barrier(reader))
         monkeypatch.delattr(Endpoint, "call")
         reads = map(client.balance, (UNKNOWN, DOLLARS, *cluster.wallets))
         unknown, dollars, *balances = await asyncio.gather(*reads, return_exceptions=True)

@@ -3,15 +3,14 @@
 import asyncio
 import threading
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any
+from unittest import mock
 
 import pytest
 
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.service import snapshots
 from engine.service.background_tasks import cancel_and_wait, start_background_task
-from engine.service.replica import Replica
+from engine.service.maintenance import Maintenance
 from engine.service.snapshots import StoreSnapshots
 from engine.storage import snapshot
 from engine.storage.folder import open_folder
@@ -34,19 +33,12 @@ def test_a_store_that_another_one_replaces_has_the_room_that_it_had(tmp_path: Pa
 async def test_a_replica_ends_whose_upkeep_fails() -> None:
     stopped: list[EngineStopped] = []
 
-    async def start(*_: object) -> None:
-        """Begin."""
-
-    async def keep_up() -> None:
-        raise KeyError("what nobody thought of")
-
-    log = SimpleNamespace(on_role_change=lambda _: None, start=start)
-    applier = SimpleNamespace(start=lambda: None, put=None)
-    replica: Any = SimpleNamespace(log=log, applier=applier, machine=SimpleNamespace(applied_index=0))
-    replica._run_maintenance, replica._on_fatal_error, replica._role_changed = keep_up, stopped.append, None
-    replica._on_maintenance_exit = lambda upkeep: Replica._on_maintenance_exit(replica, upkeep)
-    await Replica.start(replica)
-    await asyncio.wait({replica._maintenance_task})
+    replica = mock.MagicMock(fail=stopped.append)
+    replica.identity.config.limits.tick_ms = 0
+    replica.clock_monitor.check.side_effect = KeyError("what nobody thought of")
+    maintenance = Maintenance(replica, lambda: None)
+    maintenance.start()
+    await asyncio.wait({maintenance._task})
     await asyncio.sleep(0)
     assert [one.code for one in stopped] == [ExitCode.FAILED]
     assert "what nobody thought of" in str(stopped[0])

@@ -1,0 +1,142 @@
+"""Runs reads of a replica's applied state at the consistency level that their callers request."""
+
+import asyncio
+import time
+from collections.abc import Callable
+from functools import partial
+from math import ceil
+from typing import Final, TypeVar, cast
+
+from engine.replication.interface import NotProposed, ReplicatedLog
+from engine.rpc.faults import CallFailed, Reason, deadline_passed, overloaded, unavailable
+from engine.service.background_tasks import start_shared_task
+from engine.service.replica_identity import GroupAddresses
+from engine.service.writing.applier import Applier
+from engine.service.writing.batcher import Batcher
+from engine.storage.state_machine import StateMachine
+from postingengine.v1.types_pb2 import Consistency, ReadPoint
+
+T = TypeVar("T")
+_DEADLINE_PASSED_MESSAGE: Final = "the deadline passed before this could be answered; retry with a longer one"
+
+
+class ConsistentReader:
+    """Delays each read until the applied state is fresh enough for it. Use it only on the event loop."""
+
+    def __init__(
+        self,
+        group: int,
+        members: GroupAddresses,
+        machine: StateMachine,
+        log: ReplicatedLog,
+        batcher: Batcher,
+        applier: Applier,
+        now_ns: Callable[[], int],
+    ) -> None:
+        """`now_ns` returns the timestamp that a new log record would get."""
+        self._group, self._members, self._machine, self._log = group, members, machine, log
+        self._batcher, self._applier, self._now_ns, self._loop = batcher, applier, now_ns, asyncio.get_running_loop()
+        self._advance_task: asyncio.Task[None] | None = None
+        self._read_since_s: float | None = None
+
+    async def read(
+        self, consistency: Consistency, deadline_s: float, job: Callable[[], T], *, is_short: bool = False
+    ) -> T:
+        """Run a read job (`Applier.run`) after the state meets the requested consistency. Raises `CallFailed`."""
+        try:
+            async with asyncio.timeout_at(deadline_s):
+                await self._wait_for_consistency(consistency)
+                if consistency.WhichOneof("level") not in ("stale", "at_least"):
+                    return await self.run_after_expiry(job, is_short=is_short)
+                job_with_age = partial(self._with_age, self.last_current_s(consistency), job)
+                return await self._applier.run(job_with_age, is_short=is_short)
+        except TimeoutError:
+            raise CallFailed(deadline_passed(_DEADLINE_PASSED_MESSAGE)) from None
+
+    async def advance_time(self, to_ns: int) -> bool:
+        """Log an empty record no earlier than `to_ns`, or wait for one that another caller is already logging.
+
+        Returns whether this call logged the record. Raises `CallFailed`.
+        """
+        if is_own := self._advance_task is None or self._advance_task.done():
+            self._advance_task = start_shared_task(self._batcher.advance_time(to_ns))
+        await asyncio.shield(self._advance_task)
+        return is_own
+
+    def read_point(self) -> ReadPoint:
+        """Return the log index, group time and staleness of the state being read. Runs on the apply thread."""
+        return ReadPoint(
+            group=self._group,
+            log_index=self._machine.applied_index,
+            as_of=self._machine.book.last_timestamp_ns,
+            stale_ms=None if self._read_since_s is None else ceil((time.monotonic() - self._read_since_s) * 1000),
+        )
+
+    def last_current_s(self, consistency: Consistency) -> float | None:
+        """For a stale read, return the monotonic time at which this replica was last known to be up to date.
+
+        Call this before queuing the job, because records delivered while the job waits do not make its result fresher.
+        """
+        if consistency.WhichOneof("level") != "stale":
+            return None
+        age_s = self._log.staleness_s()
+        return None if age_s is None else time.monotonic() - age_s
+
+    async def barrier(self) -> None:
+        """Wait until a quorum has confirmed this replica's leadership and all earlier commits are queued for the apply
+        thread.
+
+        Raises `CallFailed`.
+        """
+        barrier_future: asyncio.Future[int | None] = self._loop.create_future()
+        if self._batcher.refusal is not None and self._batcher.refusal.reason == Reason.STANDBY:
+            raise CallFailed(self._batcher.refusal)
+        try:
+            self._log.barrier(lambda index: None if barrier_future.done() else barrier_future.set_result(index))
+        except NotProposed as error:
+            leader = self._members.address_of(error.leader)
+            fault = unavailable(Reason.NOT_LEADER, str(error), leader=leader)
+            raise CallFailed(overloaded(str(error)) if error.full else fault) from error
+        if await barrier_future is None:
+            raise CallFailed(unavailable(Reason.NOT_LEADER, "this replica stopped leading; ask its group's leader"))
+
+    async def run_after_expiry(self, job: Callable[[], T], *, is_short: bool = False) -> T:
+        """Run a job on the apply thread after expiring every reservation that is already due, so that a read agrees
+        with the next write.
+        """
+        read_time_ns = self._now_ns()
+
+        def run() -> tuple[bool, T | None]:
+            due_ns = self._machine.book.next_deadline_ns()
+            is_due = due_ns is not None and due_ns <= read_time_ns
+            return is_due, None if is_due else self._with_age(None, job)
+
+        while True:
+            is_due, result = await self._applier.run(run, is_short=is_short)
+            if not is_due:
+                return cast("T", result)
+            await self.advance_time(read_time_ns)  # pass the time explicitly, because the clock may have been set back
+
+    def _with_age(self, since_s: float | None, job: Callable[[], T]) -> T:
+        """Run a read job on the apply thread, after recording when this replica was last up to date, so that
+        `read_point` can report the staleness.
+        """
+        self._read_since_s = since_s
+        return job()
+
+    async def _wait_for_consistency(self, consistency: Consistency) -> None:
+        """Wait until every record that a read at this consistency level must see has been queued for the apply
+        thread.
+        """
+        level = consistency.WhichOneof("level")
+        if level == "stale":
+            return
+        if level == "at_least":
+            required_indexes = [
+                group_index.log_index
+                for group_index in consistency.at_least.log_indexes
+                if group_index.group == self._group
+            ]
+            await self._applier.wait_until_delivered(max(required_indexes, default=0))
+            return
+        await self.barrier()

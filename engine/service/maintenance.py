@@ -1,0 +1,148 @@
+"""A replica's periodic work: health checks, expiry without traffic, log truncation and the group's first record."""
+
+import asyncio
+import logging
+from collections.abc import Callable
+from typing import Final
+
+from engine.config import initial_settings
+from engine.core.formats.log_record import RecordKind
+from engine.core.settings import encode_settings
+from engine.exit_codes import EngineStopped, ExitCode
+from engine.replication.interface import HealthSeverity, ReplicaHealth
+from engine.rpc.faults import CallFailed
+from engine.service.health_monitors import QuorumMonitor
+from engine.service.replica_core import ReplicaCore
+from engine.service.writing.submission import RECORD_WAIT_S_MAX
+
+LOG: Final = logging.getLogger(__name__)
+
+SPACE_CHECK_INTERVAL_S: Final = 1.0
+"""Interval between measurements of the free space for the log and the store."""
+EX_LEADER_PROPOSAL_TIMEOUT_S: Final = 0.5
+"""How long callers wait for a proposed record after this replica lost leadership.
+
+It is short because the replica may have stopped applying.
+"""
+
+
+class Maintenance:
+    """Runs one replica's periodic work in a task. Use it only on the event loop."""
+
+    def __init__(self, replica: ReplicaCore, on_tick: Callable[[], None]) -> None:
+        """`on_tick` does the periodic work of other components."""
+        self._replica, self._on_tick, self._loop = replica, on_tick, asyncio.get_running_loop()
+        self._quorum_monitor = QuorumMonitor(
+            replica.log, replica.identity.group, replica.members.peers, self._loop.time
+        )
+        self._task: asyncio.Task[None] | None = None
+        self._initial_settings_task: asyncio.Task[None] | None = None
+
+    def start(self) -> None:
+        """Start the periodic work, after the log has started."""
+        self._task = asyncio.create_task(self._run())
+        self._task.add_done_callback(self._on_exit)
+
+    def stop(self) -> None:
+        """Cancel all work."""
+        for task in (self._task, self._initial_settings_task):
+            if task is not None:
+                task.cancel()
+
+    def ensure_settings(self) -> None:
+        """Start proposing the initial settings if this replica leads a group that has none."""
+        replica = self._replica
+        if (
+            replica.is_leader
+            and replica.machine.book.settings is None
+            and (self._initial_settings_task is None or self._initial_settings_task.done())
+        ):
+            self._initial_settings_task = asyncio.create_task(self._propose_settings())
+
+    async def _propose_settings(self) -> None:
+        """Propose the initial settings as the group's first record, unless an earlier leader has already logged
+        them.
+        """
+        replica = self._replica
+        try:
+            await replica.barrier()
+            settings = await replica.applier.run(lambda: replica.machine.book.settings)
+        except CallFailed as error:
+            LOG.info("the group's settings wait: %s", error)
+            return
+        if settings is None and replica.is_leader and not replica.is_stopping:
+            replica.batcher.propose_without_rows(
+                RecordKind.SETTINGS, encode_settings(initial_settings(replica.identity.config))
+            )
+
+    async def _run(self) -> None:
+        """On every tick, run the health monitors, expire reservations, fail overdue proposals and truncate the saved
+        log.
+        """
+        replica = self._replica
+        space_s = 0.0
+        while True:
+            await asyncio.sleep(replica.identity.config.limits.tick_ms / 1000)
+            replica.clock_monitor.check(leads=replica.is_leader)
+            self._quorum_monitor.check()
+            self.ensure_settings()
+            self._expire_due()
+            self._on_tick()
+            replica.batcher.fail_overdue(
+                RECORD_WAIT_S_MAX if replica.leads_log or replica.is_stopping else EX_LEADER_PROPOSAL_TIMEOUT_S
+            )
+            replica.log.truncate_below(replica.machine.synced_log_index)
+            if self._loop.time() >= space_s or replica.batcher.map_budget.needs_measurement:
+                space_s = self._loop.time() + SPACE_CHECK_INTERVAL_S
+                await self._measure_space()
+            replica.log.report_health(self._health_problem())
+
+    def _health_problem(self) -> ReplicaHealth:
+        replica = self._replica
+        clock = replica.clock_monitor.warning if replica.clock.is_skewed else ""
+        problems = (
+            (HealthSeverity.FULL, replica.space_warning),
+            (HealthSeverity.DAMAGED, replica.damage),
+            (HealthSeverity.CLOCK_WRONG, clock),
+        )
+        return next((ReplicaHealth(grade, sentence) for grade, sentence in problems if sentence), ReplicaHealth())
+
+    def _on_exit(self, task: "asyncio.Task[None]") -> None:
+        """End the process if the maintenance task failed, because the replica would otherwise never expire
+        reservations.
+        """
+        replica = self._replica
+        if not task.cancelled() and (error := task.exception()) is not None:
+            message = f"this replica's maintenance task failed ({error!r}); report this, and restart the node"
+            replica.fail(error if isinstance(error, EngineStopped) else EngineStopped(ExitCode.FAILED, message))
+
+    def _expire_due(self) -> None:
+        """Log an empty record if a reservation is due and the leader is idle, so that it expires without traffic."""
+        replica = self._replica
+        if not replica.is_leader or replica.batcher.in_flight or replica.is_stopping:
+            return
+        due_ns = replica.machine.book.next_deadline_ns()
+        if due_ns is not None and due_ns <= replica.clock.stamp_ns():
+            replica.batcher.propose_without_rows(RecordKind.EVENTS)
+
+    async def _measure_space(self) -> None:
+        """Measure free space, and refuse writes while the disk or the store's memory map is nearly full.
+
+        Reads continue.
+        """
+        replica = self._replica
+        budget, saved_index = replica.batcher.map_budget, replica.machine.synced_log_index
+        try:
+            spare_bytes = replica.identity.config.limits.disk_free_bytes_min
+            space = await self._loop.run_in_executor(None, replica.machine.space, spare_bytes)
+        except OSError as error:
+            LOG.warning("the free space cannot be measured: %s", error)
+            return
+        replica.disk_bytes_free = space.disk_bytes_free
+        budget.record_measurement(
+            space.map_bytes_used, saved_index=saved_index, applied_index=replica.machine.applied_index
+        )
+        previous_warning, replica.space_warning = replica.space_warning, space.nearly_full or budget.shortage
+        replica.update_write_refusal()
+        if replica.space_warning and not previous_warning:
+            LOG.warning("writes are refused while this replica leads: %s", replica.space_warning)

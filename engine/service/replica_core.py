@@ -1,0 +1,248 @@
+"""The part of a replica on which its other components build: its role, its log, and access to its applied state."""
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from typing import Final, TypeVar
+
+from msgspec.structs import replace
+
+from engine.core.cross_group.step_record import StepRecord
+from engine.core.settings import Settings
+from engine.exit_codes import EngineStopped, JournalDamaged
+from engine.replication.interface import LEVEL_7, ReplicatedLog, Role
+from engine.rpc.deadlines import DeadlineWatch
+from engine.rpc.faults import CallFailed, Fault, Reason, deadline_passed, outcome_unknown, overloaded, unavailable
+from engine.rpc.texts import Texts
+from engine.service.cold.fetching import FetchingApplier
+from engine.service.cold.thawing import ThawingBatcher
+from engine.service.consistent_reads import ConsistentReader
+from engine.service.health_monitors import ClockMonitor
+from engine.service.replica_identity import GroupAddresses, ReplicaIdentity
+from engine.service.upgrade_gate import UpgradeGate
+from engine.service.writing.applier import Applier
+from engine.service.writing.batcher import Batcher
+from engine.service.writing.clock import GroupClock
+from engine.service.writing.cross_group_pause import CrossGroupPause
+from engine.service.writing.run_queue import RunSubmission
+from engine.service.writing.single_step import SingleStep
+from engine.service.writing.step_queue import StepSubmission
+from engine.service.writing.submission import (
+    Caller,
+    QueuedRequest,
+)
+from engine.storage.state_machine import StateMachine
+from postingengine.v1.types_pb2 import Consistency, ReadPoint
+
+T = TypeVar("T")
+Steps = TypeVar("Steps", StepSubmission, RunSubmission)
+
+_DEADLINE_PASSED_MESSAGE: Final = "the deadline passed before this could be answered; retry with a longer one"
+_STEPS_EXPIRED: Final = outcome_unknown("no answer before the deadline; send the same steps again")
+_NO_SETTINGS_MESSAGE: Final = "this group has no settings yet; its first leader is about to log them"
+_COPYING_MESSAGE: Final = "this new group is still copying its accounts; send the request to the source group"
+_CATCHING_UP_MESSAGE: Final = "this replica has just become leader and is catching up; retry now"
+
+
+class ReplicaCore:
+    """Connects a replica's log, batcher, apply thread and state machine. Use it only on the event loop.
+
+    Recalls and maintenance depend only on this class. `engine.service.replica.Replica` adds and runs them.
+    """
+
+    def __init__(
+        self,
+        place: ReplicaIdentity,
+        machine: StateMachine,
+        log: ReplicatedLog,
+        failed: Callable[[EngineStopped], None],
+        clock: GroupClock,
+    ) -> None:
+        """`failed` receives errors that must end the process."""
+        self.identity, self.machine, self.log, self.clock = place, machine, log, clock
+        self._loop = asyncio.get_running_loop()
+        self.clock_monitor = ClockMonitor(
+            self.clock,
+            log,
+            replica=place.replica.id,
+            group=place.group,
+            last_record_ns=lambda: machine.book.last_timestamp_ns,
+            now=self._loop.time,
+        )
+        self.members = place.members or GroupAddresses(place.config, place.group, place.replica.id)
+        self.started_s = self._loop.time()
+        self.gate = UpgradeGate(place.group, log, self._loop.time, lambda: machine.book.cursors)
+        self.batcher, self.applier = self._build_write_path(failed)
+        self.reader = ConsistentReader(place.group, self.members, machine, log, self.batcher, self.applier, self.now_ns)
+        self.batcher.context.is_upgraded = lambda: self.gate.allows(LEVEL_7)
+        self.batcher.placement_epoch = partial(getattr, self, "placement_epoch")
+        self._step_deadlines = DeadlineWatch[QueuedRequest](self._loop, lambda steps: steps.fail(_STEPS_EXPIRED))
+        self.cross_group_pause = CrossGroupPause(machine, self.applier, place.config)
+        self._on_fatal_error = failed
+        self._role = Role.FOLLOWER
+        self.leader_changes = 0
+        """The number of times that this replica gained or lost leadership."""
+        self.space_warning = ""
+        """A sentence explaining why writes are refused for lack of space. Empty if there is enough space."""
+        self.damage = ""
+        """A sentence describing damage found in the journal or log. Empty if none was found."""
+        self.disk_bytes_free: int | None = None
+        """Free space on the store's disk, or None before the first measurement."""
+        self.is_stopping = self._is_taking_over = False
+
+    def _build_write_path(self, failed: Callable[[EngineStopped], None]) -> tuple[Batcher, Applier]:
+        machine, log, limits = self.machine, self.log, self.identity.config.limits
+        storage = machine.store.cold_storage
+        build_applier = Applier if storage is None else partial(FetchingApplier, storage)
+        batcher = ThawingBatcher(
+            storage,
+            machine,
+            log,
+            replace(limits, store_map_bytes_max=machine.store.map_bytes_max),
+            clock_ns=self.clock.stamp_ns,
+            loop=self._loop,
+            address_of=self.members.address_of,
+            failed=failed,
+        )
+        applier: Applier = build_applier(
+            machine,
+            log,
+            self._loop,
+            answered=batcher.deliver_results,
+            failed=failed,
+            group_records_max=limits.apply_group_records_max,
+        )
+        batcher.applier, applier.has_waiting_callers = applier, batcher.has_proposals
+        applier.set_single_result_receiver(batcher.deliver_single_result)
+        batcher.set_preloader(applier.prepare)
+        return batcher, applier
+
+    @property
+    def is_leader(self) -> bool:
+        """Whether this replica believes that it is the leader of a group that owns accounts.
+
+        False while a group added by resharding is still copying its source group's journal.
+        """
+        return self._role is Role.LEADER and not self.machine.book.is_source_copy
+
+    @property
+    def leads_log(self) -> bool:
+        """Whether this replica leads the group's log, even if the group is still copying its accounts."""
+        return self._role is Role.LEADER
+
+    @property
+    def placement_epoch(self) -> int:
+        """The version of the account-to-group placement in the applied settings, or 0 before there are any settings."""
+        settings = self.machine.book.settings
+        return 0 if settings is None else settings.placement_epoch
+
+    def settings(self) -> Settings:
+        """Return the replicated settings; raises `CallFailed` before the group's first record was applied."""
+        settings = self.machine.book.settings
+        if settings is None or self.machine.book.is_source_copy:
+            raise CallFailed(self._not_ready())
+        return settings
+
+    def now_ns(self) -> int:
+        """Return the time that this replica would give a record now, ns UTC."""
+        return self.clock.stamp_ns()
+
+    async def wait_for_accounts(self, deadline_s: float) -> None:
+        """Wait briefly for the resharding cutover if this replica leads a new group that does not own its accounts yet.
+
+        Requests can arrive just before the group has replayed the cutover record.
+        """
+        if self.machine.book.is_source_copy and self.leads_log:
+            await self.cross_group_pause.wait_for_accounts(deadline_s)
+
+    async def read(
+        self, consistency: Consistency, deadline_s: float, job: Callable[[], T], *, is_short: bool = False
+    ) -> T:
+        """Run a read job (`Applier.run`) after the state meets the requested consistency. Raises `CallFailed`."""
+        await self.wait_for_accounts(deadline_s)
+        if self.machine.book.is_source_copy:
+            raise CallFailed(self._not_ready())
+        return await self.reader.read(consistency, deadline_s, job, is_short=is_short)
+
+    async def barrier(self) -> None:
+        """Wait until a read would be linearizable (`ConsistentReader.barrier`). Raises `CallFailed`."""
+        await self.reader.barrier()
+
+    async def advance_time(self, to_ns: int) -> bool:
+        """Advance group time for a read (`ConsistentReader.advance_time`). Raises `CallFailed`."""
+        return await self.reader.advance_time(to_ns)
+
+    def read_point(self) -> ReadPoint:
+        """Return the log index, group time and staleness of the state being read. Runs on the apply thread."""
+        return self.reader.read_point()
+
+    async def log_texts(self, texts: Texts, deadline_s: float, *, frees: bool) -> None:
+        """Log descriptions and text references that later transfers will refer to, and wait until they are applied.
+
+        Raises `CallFailed`.
+        """
+        if not self.is_leader:
+            raise CallFailed(self.not_leader_fault())
+        self.gate.require_texts(texts)
+        try:
+            async with asyncio.timeout_at(deadline_s):
+                await self.batcher.log_texts(texts, frees=frees)
+        except TimeoutError:
+            raise CallFailed(deadline_passed(_DEADLINE_PASSED_MESSAGE)) from None
+
+    async def step(self, steps: StepRecord | SingleStep, caller: Caller, deadline_s: float) -> StepSubmission:
+        """Log and apply two-phase commit steps (`Batcher.step`) by `deadline_s`, which is in event loop time."""
+        return await self.submit_steps(StepSubmission(steps, caller, deadline_s, self._loop))
+
+    async def submit_steps(self, submission: Steps) -> Steps:
+        """Log and apply ordinary steps or runs, unless resharding forbids them. Raises `CallFailed`."""
+        self.cross_group_pause.require_current_placement(submission, self.settings())
+        if self.cross_group_pause.is_active:
+            await self.cross_group_pause.wait_until_allowed(submission)
+        starts_transaction = submission.starts_transaction
+        in_flight_counter = self.cross_group_pause.count_in_flight(begins=starts_transaction)
+        self._step_deadlines.add(submission)
+        try:
+            return await self.batcher.step(submission)
+        finally:
+            in_flight_counter[0] -= starts_transaction
+            self._step_deadlines.discard(submission)
+
+    def fail(self, stopped: EngineStopped) -> None:
+        """End the process with a fatal error."""
+        self._on_fatal_error(stopped)
+
+    def handle_journal_damage(self, journal: JournalDamaged) -> CallFailed:
+        """Handle journal damage found by a read, and return the error for the caller.
+
+        If the group has other replicas, this process ends so that they serve instead. A group's only replica keeps
+        serving its undamaged data.
+        """
+        self.damage = str(journal)
+        if len(self.members.replicas) > 1:
+            self._on_fatal_error(journal)
+        return CallFailed(unavailable(Reason.NOT_READY, str(journal)))
+
+    def not_leader_fault(self) -> Fault:
+        """Return the fault for a request that only the leader can serve."""
+        if self.batcher.refusal is not None and self.batcher.refusal.reason == Reason.STANDBY:
+            return self.batcher.refusal
+        leader = self.members.address_of(self.log.status().leader)
+        return unavailable(Reason.NOT_LEADER, "this replica does not lead its group", leader=leader)
+
+    def _not_ready(self) -> Fault:
+        if self.machine.book.is_source_copy:
+            leader = "" if self.leads_log else self.members.address_of(self.log.status().leader)
+            return unavailable(Reason.NOT_READY, _COPYING_MESSAGE, leader=leader)
+        return unavailable(Reason.NOT_READY, _NO_SETTINGS_MESSAGE) if self.is_leader else self.not_leader_fault()
+
+    def update_write_refusal(self) -> None:
+        """Set or clear the fault with which writes are refused during catch-up or disk shortage.
+
+        A follower sets none, because its callers must get NOT_LEADER and look for the leader.
+        """
+        if not self.is_stopping and self._is_taking_over and self.is_leader:
+            self.batcher.refusal = unavailable(Reason.NOT_READY, _CATCHING_UP_MESSAGE)
+        elif not self.is_stopping:
+            is_short = self.space_warning and self.is_leader
+            self.batcher.refusal = overloaded(self.space_warning, reason=Reason.DISK_NEARLY_FULL) if is_short else None
