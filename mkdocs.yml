@@ -91,6 +91,7 @@ nav:
       - internals/id-claims.md
       - internals/formats.md
       - internals/raft.md
+      - internals/writes.md
       - internals/reads.md
       - internals/routing.md
       - internals/short-path.md
