@@ -399,6 +399,7 @@ def is_group_unavailable(fault: Status) -> bool:
     engine_fault = fault_from_status(fault)
     return engine_fault is not None and engine_fault.reason in (
         Reason.GROUP_UNREACHABLE,
+        Reason.ROUTER_CUT_OFF,
         Reason.FATE_UNKNOWN,
         Reason.DEADLINE_PASSED,
     )

@@ -72,6 +72,8 @@ class Reason(StrEnum):
     """The outcome is unknown, because the request may have been logged. Retry with the same ids."""
     GROUP_UNREACHABLE = "GROUP_UNREACHABLE"
     """No replica of the group responds. Retry with the same ids."""
+    ROUTER_CUT_OFF = "ROUTER_CUT_OFF"
+    """This router cannot reach a leader that its followers can reach. Retry at another router with the same ids."""
     GROUP_UNKNOWN = "GROUP_UNKNOWN"
     """The cluster has no group with that number."""
     SUBSCRIPTION_TAKEN = "SUBSCRIPTION_TAKEN"

@@ -20,9 +20,11 @@ import grpc
 from engine.config import ClusterConfig, GroupConfig
 from engine.rpc import faults
 from engine.rpc.adaptive_timeout import ADAPTIVE_TIMEOUT_S_MAX, AdaptiveTimeout
+from engine.rpc.cut_off import CutOffDetector
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason
 from engine.rpc.message_parts import MessageParts, count_bytes, join_parts
 from engine.rpc.process.logs import REFUSED_CONNECTIONS
+from engine.rpc.reads.near_replicas import NearReplicas, accepts_follower
 from engine.rpc.reads.queue import Read
 from engine.rpc.reads.sender import ReadSender
 from engine.rpc.security.certificates import Security
@@ -81,6 +83,8 @@ class LeaderWatch:
         is called with the new leader's address, which is always in `addresses`.
         """
         self._query_leader, self.addresses, self._on_new_leader = query_leader, tuple(addresses), on_new_leader
+        self.on_unresponsive_leader: Callable[[str], None] = lambda _: None
+        """Called with the address of an unresponsive replica that the other replicas still follow."""
         self._waiting: dict[asyncio.Timeout, tuple[str, float]] = {}
         self._last_response_s: dict[str, float] = {}
         self._check_timer: asyncio.TimerHandle | None = None
@@ -89,7 +93,7 @@ class LeaderWatch:
     async def wait_for_response(self, address: str, pending_response: Awaitable[bytes]) -> bytes:
         """Wait for a replica's response.
 
-        Raises TimeoutError if the replica is unresponsive and another replica has become leader.
+        Raises TimeoutError if the call is interrupted, for example because another replica has become leader.
         """
         loop = asyncio.get_running_loop()
         async with asyncio.timeout(None) as timeout:
@@ -125,10 +129,24 @@ class LeaderWatch:
         }
 
     async def _switch_to_new_leader(self, unresponsive: set[str]) -> None:
-        newest_claim = max((claim for claim in await self._collect_claims(unresponsive) if claim.address), default=None)
-        if newest_claim is None or newest_claim.address in unresponsive or newest_claim.address not in self.addresses:
-            return
-        self._on_new_leader(newest_claim.address)
+        leader = await self.find_leader(unresponsive)
+        if leader in unresponsive:
+            self.on_unresponsive_leader(leader)
+        elif leader in self.addresses:
+            self._on_new_leader(leader)
+            self.interrupt(unresponsive)
+
+    async def find_leader(self, unresponsive: set[str]) -> str:
+        """Return the address of the leader according to the other replicas, or an empty string."""
+        claims = [claim for claim in await self._collect_claims(unresponsive) if claim.address]
+        return max(claims).address if claims else ""
+
+    def has_responded(self, address: str, since_s: float) -> bool:
+        """Return whether a replica has responded to a call after the event loop time `since_s`."""
+        return self._last_response_s.get(address, 0.0) > since_s
+
+    def interrupt(self, unresponsive: set[str]) -> None:
+        """Make the pending calls to these replicas raise TimeoutError."""
         for timeout in [
             pending_timeout for pending_timeout, (address, _) in self._waiting.items() if address in unresponsive
         ]:
@@ -229,6 +247,8 @@ ATTEMPT_S_MAX: Final = 5.0
 It keeps a paused replica from using up the whole deadline. Reads get the whole deadline, because a retry would restart
 them from scratch.
 """
+FOLLOWER_READ_S_MAX: Final = 1.0
+"""Time after which a stale read that went to a follower is sent to the leader instead."""
 PAUSE_S_MIN: Final = 0.01
 PAUSE_S_MAX: Final = 0.2
 CHANNEL_DRAIN_S_MAX: Final = 30.0
@@ -309,6 +329,16 @@ class GroupClient:
         """The addresses on which each replica serves, by replica id."""
         self._credentials = credentials
         self._refresh_task: asyncio.Task[None] | None = None
+        self._near_replicas: NearReplicas | None = None
+        self._cut_off = CutOffDetector(
+            self._is_reachable, self._is_followed, lambda leader: self._watch.interrupt({leader})
+        )
+
+    def configure_for_router(self, *, has_other_routers: bool) -> None:
+        """Send stale reads to a near replica. With other routers, fail quickly while cut off from the leader."""
+        self._near_replicas = NearReplicas(self._query_leader)
+        if has_other_routers:
+            self._watch.on_unresponsive_leader = self._cut_off.suspect
 
     def reconnect(self, credentials: grpc.ChannelCredentials) -> None:
         """Open new channels with new credentials. Calls in flight may finish on the old channels."""
@@ -325,6 +355,9 @@ class GroupClient:
     async def close(self) -> None:
         """Close every channel."""
         self._watch.close()
+        self._cut_off.close()
+        if self._near_replicas is not None:
+            self._near_replicas.close()
         if self._refresh_task is not None:
             self._refresh_task.cancel()
         for task in (*self._retiring, *self._probe_tasks.values()):
@@ -376,7 +409,12 @@ class GroupClient:
             self._pending_count -= 1
 
     async def call(self, method: str, request: MessageParts, deadline_s: float, metadata: Metadata = ()) -> bytes:
-        """Send a request to the group's leader, retrying until the deadline, and return only the response bytes."""
+        """Send a request to the group's leader, retrying until the deadline, and return only the response bytes.
+
+        A router's stale read may go to a nearer follower instead.
+        """
+        if isinstance(request, bytes) and self.is_leader_far and (follower := self.choose_follower(method, request)):
+            return await self.read_from_follower(follower, method, request, deadline_s, metadata)
         if (
             method in read_frames.METHOD_NUMBERS
             and count_bytes(request) <= read_frames.REQUEST_BYTES_MAX
@@ -385,6 +423,36 @@ class GroupClient:
             # The reads of all callers share frames, because a group does not record who reads.
             metadata = tuple(entry for entry in metadata if entry[0] != CALLER_KEY)
             return await self.reads.get_queue(method).call(join_parts(request), deadline_s, metadata)
+        return (await self.request(method, request, deadline_s, metadata)).data
+
+    @property
+    def is_leader_far(self) -> bool:
+        """Whether `choose_follower` is worth calling."""
+        return (
+            self._near_replicas is not None and len(self.addresses) > 1 and self._near_replicas.seems_far(self._leader)
+        )
+
+    def choose_follower(self, method: str, request: bytes) -> str:
+        """Return the address of a near follower that should serve this request, or an empty string."""
+        if self._near_replicas is None or not accepts_follower(method, request):
+            return ""
+        address = self._near_replicas.choose(self.addresses, self._leader)
+        return "" if address == self._leader else address
+
+    async def read_from_follower(
+        self, address: str, method: str, request: bytes, deadline_s: float, metadata: Metadata
+    ) -> bytes:
+        """Send a stale read to a follower, and to the leader after any failure. Raises `CallFailed`."""
+        timeout_s = max(min(FOLLOWER_READ_S_MAX, (deadline_s - time.monotonic()) / 2), ATTEMPT_S_MIN)
+        try:
+            return await self._send(address, method, request, timeout_s, metadata)
+        except grpc.aio.AioRpcError as error:
+            fault = faults.fault_from_rpc_error(error)
+        except TransportCallFailed as transport_error:
+            fault = transport_error.fault
+        is_unavailable = fault is None or fault.code in (faults.UNAVAILABLE, faults.DEADLINE_EXCEEDED)
+        if is_unavailable and self._near_replicas is not None:
+            self._near_replicas.record_failure(address)
         return (await self.request(method, request, deadline_s, metadata)).data
 
     @cached_property
@@ -401,7 +469,7 @@ class GroupClient:
     ) -> bytes:
         """Send a frame of reads to the leader once, and return its last results. Raises `TransportCallFailed`."""
         connection = None if self._links is None else self._links.get_ready_connection(self._leader, READ_FRAME)
-        if connection is None or timeout_s <= 0:
+        if connection is None or timeout_s <= 0 or self._cut_off.address:
             return _NO_RESULTS
         timeout_s = min(timeout_s, read_frames.TIMEOUT_MS_MAX / 1000)
         call = connection.call_in_parts(READ_FRAME, frame, timeout_s, metadata, on_part)
@@ -424,7 +492,7 @@ class GroupClient:
 
         Unless the call gets a response promptly, its sender must pass it to `request`, which waits and retries.
         """
-        if self._links is None or self.responsiveness.is_suspected:
+        if self._links is None or self.responsiveness.is_suspected or self._cut_off.address:
             return None
         connection = self._links.get_ready_connection(self._leader, method)
         if connection is None:
@@ -462,6 +530,7 @@ class GroupClient:
                 )
             if left_s <= time_needed_s:
                 raise CallFailed(self._record_no_response(started_s, deadline_s, may_be_logged or started is not None))
+            self._require_not_cut_off(started, may_be_logged=may_be_logged)
             timeout_s = min(left_s, attempt_s)
             address, sent_s = (self._leader, sent_s) if started is None else (started.address, started.sent_s)
             pending_response, started = (
@@ -536,6 +605,7 @@ class GroupClient:
 
         Raises `grpc.aio.AioRpcError` if the call fails or the server belongs to another cluster.
         """
+        sent_s = time.monotonic()
         try:
             description = DescribeClusterResponse.FromString(await self._round_trip(address, timeout_s))
         except grpc.aio.AioRpcError as error:
@@ -550,6 +620,8 @@ class GroupClient:
         self._foreign_addresses.discard(address)
         for section in description.groups:
             for replica in section.replicas if section.group == self.group else ():
+                if replica.uptime_ms and self._near_replicas is not None:  # Only its own entry has an uptime.
+                    self._near_replicas.record_report(address, replica, time.monotonic() - sent_s)
                 if replica.HasField("served_at"):
                     self.set_replica_addresses(replica.replica, replica.served_at)
         return description
@@ -654,6 +726,34 @@ class GroupClient:
         except grpc.aio.AioRpcError:
             return None
 
+    async def _is_reachable(self, address: str) -> bool:
+        """Probe a replica, and return whether it responded to the probe or to any call meanwhile."""
+        sent_s = asyncio.get_running_loop().time()
+        try:
+            await self.describe(address, self.probe_timeout_s(address, LEADER_QUERY_TIMEOUT_S))
+        except grpc.aio.AioRpcError as error:
+            is_lost = error.code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
+            return not is_lost or self._watch.has_responded(address, sent_s)
+        return True
+
+    async def _is_followed(self, address: str) -> bool:
+        return await self._watch.find_leader({address}) == address
+
+    def _require_not_cut_off(self, started: StartedCall | FailedCall | None, *, may_be_logged: bool) -> None:
+        """Raise the `CallFailed` that sends a caller to another router, if this router is cut off from the leader.
+
+        The fault has no retry delay, so that this router does not retry the request itself.
+        """
+        if self._cut_off.address != self._leader:
+            return
+        if isinstance(started, StartedCall):
+            started.abandon()
+        message = (
+            f"this router cannot reach the leader of group {self.group}; retry at another router with the same ids"
+        )
+        logged = Logged.UNKNOWN if may_be_logged or started is not None else Logged.NO
+        raise CallFailed(Fault(faults.UNAVAILABLE, Reason.ROUTER_CUT_OFF, message, logged, group=self.group))
+
     def _set_leader(self, leader: str) -> None:
         self._leader = leader
 
@@ -678,6 +778,8 @@ class GroupClient:
         if fault is not None and fault.leader in self.addresses and fault.leader != tried_address:
             self._leader = fault.leader
             return True
+        if fault is None:  # A firewall may reject connections, so that no call waits for long.
+            self._watch.on_unresponsive_leader(tried_address)
         self._refresh_if_unknown("" if fault is None else fault.leader)
         if self._leader == tried_address and (fault is None or fault.reason in RETRY_ELSEWHERE_REASONS):
             self._leader = self.next_address(tried_address)

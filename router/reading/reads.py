@@ -17,6 +17,7 @@ from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Fault, Reason
 from engine.rpc.large_responses import append_with_yields
 from engine.rpc.message_codec import ID_BYTES
+from engine.rpc.reads.near_replicas import reading_from_leaders
 from engine.rpc.reads.queue import LOOKUPS, PAGES, Read, ReadResult
 from postingengine.v1 import account_pb2
 from postingengine.v1 import posting_service_pb2 as api
@@ -371,7 +372,8 @@ class ReadHandlers:
         request = api.GetAccountsRequest(ids=[account], consistency=stale_consistency)
         group = self._directory.placement.home_group(account)
         try:
-            response = await call_group("GetAccounts", group, request, api.GetAccountsResponse)
+            with reading_from_leaders():
+                response = await call_group("GetAccounts", group, request, api.GetAccountsResponse)
         except CallFailed as error:
             if error.fault.code == faults.INVALID_ARGUMENT:
                 return False

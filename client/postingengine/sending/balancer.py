@@ -6,6 +6,8 @@
 3. A call uses the current connection if that is idle, and otherwise the connection with the fewest calls in flight.
 4. The current connection moves to a random router now and then, which spreads clients that make one call at a time.
 
+Steps 3 and 4 use only the healthy routers whose round trips are nearly the shortest, so calls stay in their region.
+
 A connection that fails is avoided for a while. If no connection is known to be healthy, the addresses are tried in
 order. Nodes and older routers do not identify themselves, so they are used only in that way.
 """
@@ -13,7 +15,9 @@ order. Nodes and older routers do not identify themselves, so they are used only
 import asyncio
 import random
 import time
+from collections import defaultdict, deque
 from collections.abc import Sequence
+from math import inf
 from typing import Final
 
 from postingengine.certificates import Shown
@@ -33,9 +37,39 @@ STEADY_S: Final = 10.0
 CALLS_BEFORE_FIRST_MOVE: Final = 32
 CALLS_BETWEEN_MOVES_MIN: Final = 1024
 MOVE_INTERVAL_S: Final = 60.0
+NEAR_MARGIN_S: Final = 0.01
+"""A router is near if its round trip exceeds the shortest by at most this time, or by at most a half."""
+PROBES_MAX: Final = 3
+"""Number of probes per search for a router that seems far, because connecting and load also cause delay."""
+ROUND_TRIPS_KEPT: Final = 12
+ROUTER_CUT_OFF: Final = "ROUTER_CUT_OFF"
+"""The fault reason with which a router sends its callers to another router."""
 
 pick_index: Final = random.SystemRandom().randrange
 """Return a random index. Forked or seeded processes would all make the same choice with the shared generator."""
+
+
+class RouterDistances:
+    """The shortest recent round trip to each router address."""
+
+    def __init__(self) -> None:
+        self._round_trips_s = defaultdict[str, deque[float]](lambda: deque(maxlen=ROUND_TRIPS_KEPT))
+        self._distances_s = defaultdict[str, float](lambda: inf)
+
+    def record(self, address: str, round_trip_s: float) -> None:
+        """Add a measured round trip."""
+        self._round_trips_s[address].append(round_trip_s)
+        self._distances_s[address] = min(self._round_trips_s[address])
+
+    def is_local(self, address: str) -> bool:
+        """Return whether a router is near, however near the others are."""
+        return self._distances_s[address] <= NEAR_MARGIN_S
+
+    def select_near(self, addresses: Sequence[str]) -> list[str]:
+        """Return the addresses whose round trips are nearly the shortest among `addresses`."""
+        shortest_s = min(map(self._distances_s.__getitem__, addresses), default=0.0)
+        limit_s = shortest_s + max(NEAR_MARGIN_S, shortest_s / 2)
+        return [address for address in addresses if self._distances_s[address] <= limit_s]
 
 
 class MoveSchedule:
@@ -51,6 +85,10 @@ class MoveSchedule:
     def hasten(self) -> None:
         """Make the next move due soon, because the router has returned a transient error."""
         self._calls_left, self._earliest_s = 1, min(self._earliest_s, time.monotonic() + AVOID_FIRST_S)
+
+    def expect_return(self) -> None:
+        """Let the next move wait for few calls, because a nearer router may recover meanwhile."""
+        self._calls_left = min(self._calls_left, CALLS_BEFORE_FIRST_MOVE)
 
     def count_call(self) -> bool:
         """Count a call, and return whether a move is due."""
@@ -83,6 +121,9 @@ class Endpoints:
         """The connection for event streams, and for other calls while it is idle."""
         self._healthy: list[Endpoint] = []
         """One connection to each router process that is known to be serving."""
+        self._near: list[Endpoint] = []
+        """The healthy connections to the nearest routers."""
+        self._distances = RouterDistances()
         self._avoided: dict[Endpoint, tuple[float, float]] = {}
         """For each connection that has failed: until when it is avoided, and for how many seconds."""
         self._moves = MoveSchedule() if len(addresses) > 1 else None
@@ -110,31 +151,38 @@ class Endpoints:
             self._start_discovery()
         if not current.calls:
             return current
-        return min((current, *self._healthy), key=lambda endpoint: endpoint.calls)
+        return min((current, *self._near), key=lambda endpoint: endpoint.calls)
 
     def find(self, address: str) -> Endpoint:
         """Return a connection to this address, preferring the current connection."""
         return next(endpoint for endpoint in (self.current, *self._all) if endpoint.address == address)
 
-    def avoid(self, endpoint: Endpoint) -> None:
+    def handle_item_error(self, endpoint: Endpoint, reason: str) -> None:
+        """Choose another connection for the retry of an item that had a transient error with this reason."""
+        if reason == ROUTER_CUT_OFF:
+            self.fail_over(endpoint)
+        else:
+            self._avoid(endpoint)
+
+    def _avoid(self, endpoint: Endpoint) -> None:
         """Prefer other healthy connections for a while, because this connection returned a transient error."""
         if endpoint in self._healthy:
-            self._healthy.remove(endpoint)
+            self._set_healthy(endpoint, is_healthy=False)
             now_s = self._loop.time()
             until_s, pause_s = self._avoided.get(endpoint, (0.0, 0.0))
             pause_s = min(2 * pause_s, AVOID_S_MAX) if pause_s and now_s - until_s < STEADY_S else AVOID_FIRST_S
             self._avoided[endpoint] = now_s + pause_s, pause_s
             self._next_discovery_s = min(self._next_discovery_s, now_s + pause_s)
         if endpoint is self.current and self._healthy and not endpoint.reaches_leader:
-            self.current = self._healthy[pick_index(len(self._healthy))]
+            self._move()
 
     def fail_over(self, failed: Endpoint) -> None:
         """Switch to a healthy connection or to the next address, unless another failed call has already done so."""
-        self.avoid(failed)
+        self._avoid(failed)
         if failed is not self.current:
             return
         if self._healthy:
-            self.current = self._healthy[pick_index(len(self._healthy))]
+            self._move()
         else:
             index = next(index for index, endpoints in enumerate(self._by_address) if failed in endpoints)
             self.current = self._by_address[(index + 1) % len(self._by_address)][0]
@@ -146,6 +194,7 @@ class Endpoints:
             discovery.cancel()
             await asyncio.wait({discovery})
         self._healthy.clear()
+        self._near.clear()
         await asyncio.gather(*(endpoint.close() for endpoint in self._all))
 
     async def pause(self) -> None:
@@ -164,6 +213,26 @@ class Endpoints:
     @property
     def _all(self) -> list[Endpoint]:
         return [endpoint for endpoints in self._by_address for endpoint in endpoints]
+
+    def _set_healthy(self, endpoint: Endpoint, *, is_healthy: bool) -> None:
+        if is_healthy != (endpoint in self._healthy):
+            (self._healthy.append if is_healthy else self._healthy.remove)(endpoint)
+        near_addresses = self._distances.select_near([healthy.address for healthy in self._healthy])
+        self._near[:] = [healthy for healthy in self._healthy if healthy.address in near_addresses]
+
+    def _move(self) -> None:
+        self.current = self._near[pick_index(len(self._near))]
+
+    async def _identify(self, endpoint: Endpoint) -> RouterProcess | None:
+        """Return the router process behind a connection, and measure its distance."""
+        for _ in range(PROBES_MAX if len(self) > 1 else 1):
+            sent_s = self._loop.time()
+            if (process := await endpoint.identify()) is None:
+                break
+            self._distances.record(endpoint.address, self._loop.time() - sent_s)
+            if self._distances.is_local(endpoint.address):
+                break
+        return process
 
     def _start_discovery(self) -> None:
         if not self._is_paused:
@@ -184,8 +253,9 @@ class Endpoints:
         async with asyncio.TaskGroup() as searches:
             for endpoints in self._by_address:
                 searches.create_task(self._discover_address(endpoints, process.cluster_id))
-        if self._is_move_due and self._healthy and not self.current.reaches_leader:
-            self.current = self._healthy[pick_index(len(self._healthy))]
+        is_far = self.current in self._healthy and self.current not in self._near
+        if is_far or (self._is_move_due and self._healthy and not self.current.reaches_leader):
+            self._move()
         self._is_move_due = False
 
     async def _discover_address(self, endpoints: list[Endpoint], cluster_id: str) -> None:
@@ -215,16 +285,14 @@ class Endpoints:
         """
         for _ in range(1 + redials):
             avoided_before = self._avoided.get(endpoint)
-            process = await endpoint.identify()
+            process = await self._identify(endpoint)
             if self._avoided.get(endpoint) != avoided_before:
                 break  # A call failed on the connection meanwhile.
             is_usable = process is not None and process.cluster_id == cluster_id
             if process is not None and is_usable and process.id not in reached_ids:
-                if endpoint not in self._healthy:
-                    self._healthy.append(endpoint)
+                self._set_healthy(endpoint, is_healthy=True)
                 return process
-            if endpoint in self._healthy:
-                self._healthy.remove(endpoint)
+            self._set_healthy(endpoint, is_healthy=False)
             if endpoint is self.current or endpoint.calls:
                 break
             endpoint.disconnect()

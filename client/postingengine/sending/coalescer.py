@@ -149,7 +149,7 @@ class Coalescer:
         batch.attempts = 1
         try:
             if not isinstance(response, ErrorStatus):
-                self._handle_response(batch, response)
+                self._handle_final_response(batch, self._endpoints.find(address), response)
         except ValueError as error:
             response = ErrorStatus(grpc.StatusCode.UNKNOWN, str(error))
         if isinstance(response, ErrorStatus):
@@ -332,7 +332,7 @@ class Coalescer:
     def _handle_final_response(self, batch: Batch, endpoint: Endpoint, response: PostTransfersResponse) -> None:
         self._handle_response(batch, response)
         if response.faults and batch.last_status is not None and batch.last_status.is_transient:
-            self._endpoints.avoid(endpoint)
+            self._endpoints.handle_item_error(endpoint, batch.last_status.reason)
 
     async def _send(self) -> None:
         """Send the next batch, and schedule another task for any batches that remain."""

@@ -24,7 +24,7 @@ from postingengine.faults import ErrorStatus, decode_status
 from postingengine.ids import ID_BYTES
 from postingengine.results import PACKED_RESULT, Result, read_moved, result_of
 from postingengine.sending import forking
-from postingengine.sending.balancer import MoveSchedule, pick_index
+from postingengine.sending.balancer import PROBES_MAX, ROUTER_CUT_OFF, MoveSchedule, RouterDistances, pick_index
 from postingengine.sending.batch import Waiter
 from postingengine.sending.blocking_leaders import create_leader_links, parse_routes_headers
 from postingengine.sending.endpoints import (
@@ -140,8 +140,9 @@ class DirectSender:
         self._moves = MoveSchedule() if spread_load and len(places) > 1 else None
         self._process: RouterProcess | None = None
         """The router process of the current stream, or None if the server does not accept spread load."""
-        self._next_stream: tuple[int, Future[StreamCall]] | None = None
-        """The index of the router to which posts are moving, and the stream that is being opened to it."""
+        self._distances = RouterDistances()
+        self._next_stream: Future[tuple[int, StreamCall] | None] | None = None
+        """The search for the router to which posts will move, which yields that router's index and an open stream."""
         self._batch_number = self._failures = 0
         self._last_response_s = self._resume_s = 0.0
         """Monotonic time of the last response, and the time until which posts must go through the background batcher
@@ -190,7 +191,7 @@ class DirectSender:
         self._upgrader.end()
         next_stream, self._next_stream = self._next_stream, None
         if next_stream is not None:
-            next_stream[1].add_done_callback(close_abandoned)
+            next_stream.add_done_callback(_close_unused_stream)
         for call in calls:
             if call is not None:
                 call.close()
@@ -336,7 +337,10 @@ class DirectSender:
             if isinstance(response, ErrorStatus)
             else [decode_status(fault.status) for fault in response.faults]
         )
-        if self._moves is not None and any(status.is_transient for status in statuses):
+        if any(status.reason == ROUTER_CUT_OFF for status in statuses):
+            self._disconnect_router()
+            self._choose_next_target()
+        elif self._moves is not None and any(status.is_transient for status in statuses):
             self._moves.hasten()
         return IncompleteAttempt(address, response)
 
@@ -355,8 +359,13 @@ class DirectSender:
             result.moved = read_moved(response.packed_moved, index)
         return decoded
 
+    def _choose_next_target(self) -> None:
+        self._target_index = (self._target_index + 1) % len(self._targets)
+        if self._moves is not None:
+            self._moves.expect_return()
+
     def _move_if_due(self) -> bool:
-        """Move to a random router now and then, so that clients with the same addresses do not all use the first.
+        """Move to a random near router now and then, so that clients do not all use the first of their addresses.
 
         The new stream is opened in the background, so an unreachable router delays no post. Returns whether the sender
         has just moved.
@@ -364,18 +373,19 @@ class DirectSender:
         if self._moves is None or self._process is None:
             return False
         if self._next_stream is None:
-            if self._moves.count_call() and (index := pick_index(len(self._targets))) != self._target_index:
-                self._next_stream = index, connect_in_thread(partial(_open_stream, self._targets[index]))
+            if self._moves.count_call():
+                search = partial(_open_near_stream, self._targets, self._process.cluster_id, self._distances)
+                self._next_stream = connect_in_thread(search)
             return False
-        index, future = self._next_stream
-        if not future.done():
+        if not self._next_stream.done():
             return False
-        self._next_stream = None
-        if future.exception() is not None:
+        future, self._next_stream = self._next_stream, None
+        if future.exception() is not None or (opened_stream := future.result()) is None:
             return False
-        call = future.result()
-        process = parse_process_headers(bytes(call.headers))
-        if process is None or process.cluster_id != self._process.cluster_id:
+        index, call = opened_stream
+        if not self._distances.is_local(self._targets[index].address):
+            self._moves.expect_return()
+        if index == self._target_index:
             call.close()
             return False
         self._disconnect_router()
@@ -516,7 +526,7 @@ class DirectSender:
         if isinstance(self._call, BinaryConnection):
             self._upgrader.record_failure()
         self.disconnect()
-        self._target_index = (self._target_index + 1) % len(self._targets)
+        self._choose_next_target()
         self._failures += 1
         self._resume_s = now_s + pause_s(status, self._failures, len(self._targets))
         return status
@@ -546,16 +556,57 @@ def _connect_with_deadline(target: DirectTarget, until_s: float) -> socket.socke
         raise
 
 
-def _open_stream(target: DirectTarget) -> StreamCall:
+def _open_near_stream(
+    targets: Sequence[DirectTarget], cluster_id: str, distances: RouterDistances
+) -> tuple[int, StreamCall] | None:
+    """Open a stream to a random one of the cluster's nearest working routers. Return its index and the stream."""
+    untried_indexes, distant_indexes = list(range(len(targets))), dict[str, int]()
+    while untried_indexes:
+        index = untried_indexes.pop(pick_index(len(untried_indexes)))
+        address = targets[index].address
+        for _ in range(PROBES_MAX):
+            if (call := _probe_router(targets[index], cluster_id, distances)) is None:
+                break
+            if distances.is_local(address):
+                return index, call
+            call.close()
+            distant_indexes[address] = index
+    for address in distances.select_near(list(distant_indexes)):
+        if (call := _probe_router(targets[distant_indexes[address]], cluster_id, distances)) is not None:
+            return distant_indexes[address], call
+    return None
+
+
+def _probe_router(target: DirectTarget, cluster_id: str, distances: RouterDistances) -> StreamCall | None:
+    """Open a stream and record its round trip. Return None unless a router of this cluster responds."""
+    try:
+        call = _open_stream(target, distances)
+    except (OSError, CallEnded):
+        return None
+    process = parse_process_headers(bytes(call.headers))
+    if process is not None and process.cluster_id == cluster_id:
+        return call
+    call.close()
+    return None
+
+
+def _close_unused_stream(search: "Future[tuple[int, StreamCall] | None]") -> None:
+    if search.exception() is None and (opened_stream := search.result()) is not None:
+        opened_stream[1].close()
+
+
+def _open_stream(target: DirectTarget, distances: RouterDistances | None = None) -> StreamCall:
     """Open a posting stream and wait for its response headers. Raise `CallEnded` or OSError on failure."""
     timeout_s = CONNECT_MS_MAX / 1000
-    connection = _open_socket(target, timeout_s)
+    connection, sent_s = _open_socket(target, timeout_s), time.monotonic()
     try:
         call = StreamCall(connection, target.address, STREAM_TRANSFERS, is_secure=target.credentials is not None)
         call.wait_for_headers(time.monotonic() + timeout_s)
     except BaseException:
         connection.close()
         raise
+    if distances is not None:
+        distances.record(target.address, time.monotonic() - sent_s)
     return call
 
 

@@ -108,7 +108,7 @@ class Attempts:
         """
         self._last_engine_status, self._connection_error = status, None
         if self._last_endpoint is not None:
-            self._endpoints.avoid(self._last_endpoint)
+            self._endpoints.handle_item_error(self._last_endpoint, status.reason)
 
     def left_s(self) -> float:
         """Return the seconds left until the deadline."""

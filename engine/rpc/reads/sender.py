@@ -31,6 +31,18 @@ class ReadCarrier(Protocol):
     def leader(self) -> str:
         """The address of the presumed leader."""
 
+    @property
+    def is_leader_far(self) -> bool:
+        """Whether a follower could be much nearer than the leader."""
+
+    def choose_follower(self, method: str, request: bytes) -> str:
+        """Return the address of a near follower that should serve this request, or an empty string."""
+
+    async def read_from_follower(
+        self, address: str, method: str, request: bytes, deadline_s: float, metadata: Metadata
+    ) -> bytes:
+        """Send a stale read to a follower, and to the leader after any failure."""
+
     def can_send_frames(self, metadata: Metadata) -> bool:
         """Return whether reads with this metadata can be sent in a frame now."""
 
@@ -57,7 +69,11 @@ class ReadSender:
         self._queues: dict[str, ReadQueue] = {}
 
     def submit(self, method: str, reads: Sequence[Read]) -> None:
-        """Send reads that have equal metadata. Each finishes with the leader's response or a fault."""
+        """Send reads that have equal metadata. Each finishes with the group's response or a fault."""
+        if self._carrier.is_leader_far:
+            reads = [read for read in reads if not self._divert_to_follower(method, read)]
+            if not reads:
+                return
         is_framed = method in METHOD_NUMBERS and self._carrier.can_send_frames(reads[0].metadata)
         size_max = REQUEST_BYTES_MAX if is_framed else -1
         small_reads = [read for read in reads if len(read.request) <= size_max]
@@ -73,6 +89,14 @@ class ReadSender:
             expire = partial(self._expire, method)
             queue = self._queues[method] = ReadQueue(partial(self._send, method), _LIMITS, expire=expire)
         return queue
+
+    def _divert_to_follower(self, method: str, read: Read) -> bool:
+        carrier = self._carrier
+        if follower := carrier.choose_follower(method, read.request):
+            read.continue_with(
+                carrier.read_from_follower(follower, method, read.request, read.deadline_s, read.metadata)
+            )
+        return bool(follower)
 
     def _expire(self, method: str, read: Read) -> None:
         """Let the group client explain a timeout, and note that the group may be unresponsive."""

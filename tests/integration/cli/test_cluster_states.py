@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import click
@@ -261,6 +262,13 @@ async def test_the_page_for_the_night_heals_disks_and_replicas(tmp_path: Path, m
         group.leave_room("c", 0)
         await group.until_figure("c", lambda told: not told["disk_nearly_full"])
         assert "the disk of" not in await group.do("describe")
+
+        with monkeypatch.context() as patch:
+            patch.setattr(
+                group.replicas["c"].log._wal.segmented_log._worker, "_watchdog", SimpleNamespace(stall_s=12.0)
+            )
+            await group.until_figure("c", lambda metrics: metrics["sync_stall_seconds"] == 12)
+            assert "replica c of group 0: its disk has not finished a sync" in await group.do(*advised("DiskStalled"))
 
         async with _far_behind(group, "c"):
             await group.do(*advised("ReplicaBehind"))

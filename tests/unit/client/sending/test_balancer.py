@@ -3,7 +3,7 @@
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from itertools import count
 
 import pytest
@@ -21,6 +21,18 @@ from tests.support.ports import free_address
 A, B = bytes([1]) * 16, bytes([2]) * 16
 WAIT_S_MAX = 30.0
 PROCESS_IDS = count()
+
+
+@pytest.fixture(autouse=True)
+def distances(monkeypatch: pytest.MonkeyPatch) -> dict[str, float]:
+    """Replace the measured round trips, which depend on load, with those in the returned dictionary, or with 1 ms."""
+    seconds_by_address, record = dict[str, float](), balancer.RouterDistances.record
+    monkeypatch.setattr(
+        balancer.RouterDistances,
+        "record",
+        lambda self, address, _: record(self, address, seconds_by_address.get(address, 0.001)),
+    )
+    return seconds_by_address
 
 
 def identity(cluster: str = "ours") -> tuple[tuple[str, str], ...]:
@@ -78,7 +90,7 @@ async def test_a_client_with_one_call_at_a_time_moves_to_the_router_that_it_pick
         router(identity()) as (second, second_fake),
         AsyncClient([first, second]) as client,
     ):
-        healthy = client._get_loop_state().endpoints._healthy
+        healthy = client._get_loop_state().endpoints._near
         monkeypatch.setattr(balancer, "pick_index", lambda _: [endpoint.address for endpoint in healthy].index(second))
         await post_until(client, lambda: second_fake.batches, calls=1)
         calls_before = len(first_fake.batches)
@@ -109,7 +121,7 @@ async def test_a_router_that_cannot_reach_a_group_is_avoided_and_later_used_agai
 def test_single_blocking_posts_move_only_to_a_router_of_the_same_cluster(
     monkeypatch: pytest.MonkeyPatch, cluster: str, moves: bool
 ) -> None:
-    monkeypatch.setattr(direct, "pick_index", lambda _: 1)
+    monkeypatch.setattr(direct, "pick_index", lambda count: count - 1)
     with (
         Served(identity()) as first,
         Served(identity(cluster)) as second,
@@ -120,3 +132,43 @@ def test_single_blocking_posts_move_only_to_a_router_of_the_same_cluster(
             assert client.post(A, B, 1, ledger=1).posted
         assert len(second.fake.batches) == (20 if moves else 0)
         assert client._running_loop is None, "a post left the caller's thread"
+
+
+async def test_concurrent_calls_leave_a_far_router_and_return_only_if_the_near_routers_fail(distances) -> None:
+    async with router(identity()) as (far, far_fake), AsyncExitStack() as region:
+        near_routers = dict([await region.enter_async_context(router(identity())) for _ in range(2)])
+        distances[far] = 0.03
+        async with AsyncClient([far, *near_routers]) as client:
+            await post_until(client, lambda: client._get_loop_state().endpoints.current.address != far)
+            far_count = len(far_fake.batches)
+            await post_until(client, lambda: all(len(fake.batches) > 30 for fake in near_routers.values()))
+            assert len(far_fake.batches) == far_count
+            await region.aclose()
+            await post_concurrently(client)
+            assert len(far_fake.batches) > far_count
+
+
+@pytest.mark.parametrize(
+    ("first_s", "second_s", "moves"), [(0.001, 0.03, False), (0.03, 0.07, False), (0.07, 0.03, True)]
+)
+def test_single_blocking_posts_use_the_nearest_router(monkeypatch, distances, first_s, second_s, moves) -> None:
+    monkeypatch.setattr(direct, "pick_index", lambda count: 0 if moves else count - 1)
+    with Served(identity()) as first, Served(identity()) as second, Client([first.address, second.address]) as client:
+        distances.update({first.address: first_s, second.address: second_s})
+        until(lambda: client.post(A, B, 1, ledger=1) and second.fake.streams_opened and not client._direct._next_stream)
+        assert client.post(A, B, 1, ledger=1).posted
+        assert bool(second.fake.batches) is moves
+
+
+@pytest.mark.parametrize("spread_load", [True, False])
+def test_a_router_that_is_cut_off_gets_no_second_attempt(spread_load) -> None:
+    transfer_id, fault = bytes([7]) * 16, faults.Fault(faults.UNAVAILABLE, faults.Reason.ROUTER_CUT_OFF, "cut off")
+    with (
+        Served(identity()) as first,
+        Served(identity()) as second,
+        Client([first.address, second.address], spread_load=spread_load) as client,
+    ):
+        first.fake.item_faults[transfer_id] = deque([fault] * 1000)
+        assert client.post_transfer(Transfer(A, B, 1, 1, id=transfer_id)).posted
+        assert client.post(A, B, 1, ledger=1).posted
+        assert (len(first.fake.batches), len(second.fake.batches)) == (1, 2)
