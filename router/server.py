@@ -112,6 +112,7 @@ class Router:
     ) -> GroupClient:
         factory = None if self._tracing is None else partial(TracedGroupClient, self._tracing)
         client = create_group_client(config, section, security, factory)
+        client.configure_for_router(has_other_routers=len(config.routers) > 1)
         client.reads.on_wait = self._hurry_final_steps
         return client
 
