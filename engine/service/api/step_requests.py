@@ -47,6 +47,7 @@ from engine.rpc.checks import refuse_commands
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, after_unknown, fault_to_status, invalid, unreadable
 from engine.rpc.grpc.server import Context
 from engine.rpc.message_parts import split_leading_field
+from engine.rpc.tcp_transport.frames import FRAME_BYTES_MAX
 from engine.rpc.texts import NO_TEXTS, read_texts
 from engine.service.api.buckets import missing_buckets
 from engine.service.api.callers import (
@@ -71,6 +72,11 @@ from engine.service.writing.submission import Caller, MustWait, Priority, ends_i
 PARTS_MAX: Final = 1024
 PART_CALLERS_MAX: Final = 1024
 """The most caller ranges in one part. Their entries fit in a log record next to a full batch."""
+ANSWERS_BYTES_MAX: Final = FRAME_BYTES_MAX - (512 << 10)
+"""The most bytes of answers in one response. The rest of a frame holds a fault for every part."""
+_ANSWERS_TOO_LARGE: Final = invalid(
+    Reason.BATCH_TOO_LARGE, "the responses to these ids do not fit in one message; send them again in smaller batches"
+)._replace(logged=Logged.UNKNOWN)
 _LEADER_REASONS: Final = frozenset(
     {Reason.NOT_LEADER, Reason.NOT_READY, Reason.STOPPING, Reason.STANDBY, Reason.FATE_UNKNOWN}
 )
@@ -136,7 +142,7 @@ class StepRequestHandler:
             for task in tasks:
                 task.cancel()
         format_level = next(filter(replica.gate.allows, range(FORMAT_LEVEL, LEVEL_7 - 1, -1)), 0)
-        return StepResponse(parts=_encode_faults(results), format_level=format_level)
+        return StepResponse(parts=_collect_responses(results), format_level=format_level)
 
     async def _serve_part(
         self, part: RequestPart, rows: memoryview, identity: str, deadline_s: float
@@ -233,17 +239,23 @@ class StepRequestHandler:
         )
 
 
-def _encode_faults(results: list[PartResponse | Fault]) -> list[PartResponse]:
+def _collect_responses(results: list[PartResponse | Fault]) -> list[PartResponse]:
     """Return the response to each part. Raises `CallFailed` if the sender must repeat the whole request."""
     faults = [result for result in results if isinstance(result, Fault)]
     for fault in faults:
         if fault.reason in _LEADER_REASONS:
             is_unlogged = sum(other.logged is Logged.NO for other in faults) == len(results)
             raise CallFailed(fault if is_unlogged else after_unknown(fault))
-    return [
-        PartResponse(fault=fault_to_status(result).SerializeToString()) if isinstance(result, Fault) else result
-        for result in results
-    ]
+    responses = [_encode_fault(result) if isinstance(result, Fault) else result for result in results]
+    sizes = [len(response.answers) for response in responses]
+    while sum(sizes) > ANSWERS_BYTES_MAX:  # Conflicts repeat stored chains, so answers can be far larger than requests.
+        largest = sizes.index(max(sizes))
+        responses[largest], sizes[largest] = _encode_fault(_ANSWERS_TOO_LARGE), 0
+    return responses
+
+
+def _encode_fault(fault: Fault) -> PartResponse:
+    return PartResponse(fault=fault_to_status(fault).SerializeToString())
 
 
 def _build_invalid_part_error(message: str) -> CallFailed:

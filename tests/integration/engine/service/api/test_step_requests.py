@@ -182,3 +182,12 @@ async def test_lookups_describe_originals_and_home_accounts(leader):
     assert (originals["sides"][:2].tolist(), originals["coordinator"][:2].tolist()) == ([[0, 0], [0, 1]], [0, 1])
     assert originals["accounts"][:2].tobytes() == local[16:48] + prepared.rows[16:48]
     assert np.frombuffer(flags.answers, "<u4").tolist() == [0, LIMITED, UNKNOWN_FLAGS]
+
+
+async def test_oversized_answers_fail_only_their_own_part(leader, monkeypatch):
+    monkeypatch.setattr("engine.service.api.step_requests.ANSWERS_BYTES_MAX", 100)
+    oversized, posted = await leader.send(
+        build_part(peer.PART_KIND_ORIGINALS, payload=bytes(48)), transfers_part(leader.build_local())
+    )
+    assert fault_from_status(Status.FromString(oversized.fault)).reason == Reason.BATCH_TOO_LARGE
+    assert read_results(posted)["outcome"].tolist() == [Outcome.POSTED]
