@@ -19,7 +19,7 @@ from engine.core.cross_group.digests import HEAD_WORDS, digest_all
 from engine.core.cross_group.plan import DIGEST_BYTES, DIGEST_PERSON, PLAN_VERSION, RESOLVED_PLAN_VERSION
 from engine.core.cross_group.states import STEPS_WITH_ALL_LEGS, Step
 from engine.core.cross_group.step_fields import DIGEST_WORD, SIDES_TYPE, read_kind_and_flags, read_row_range, read_step
-from engine.core.cross_group.step_record import Sides, StepRecord, step_words
+from engine.core.cross_group.step_record import STEP, Sides, StepRecord, step_words
 from engine.core.formats.records import (
     AMOUNT,
     DEBIT,
@@ -49,7 +49,8 @@ _HALF_BITS: Final = np.uint64(32)
 _HASH_MULTIPLIER: Final = np.uint64(0x9E37_79B9_7F4A_7C15)
 _AMOUNT_HALVES: Final = 10
 """The size of a `STEP_AMOUNT` in 32-bit halves of words. It starts with the row and the original's coordinator."""
-_LEG_HALVES_MAX: Final = 2 * (HEAD_WORDS + RECORD_WORDS) + _AMOUNT_HALVES
+_SINGLE_LEG_HALVES: Final = 2 * (HEAD_WORDS + RECORD_WORDS)
+_LEG_HALVES_MAX: Final = _SINGLE_LEG_HALVES + _AMOUNT_HALVES
 _VECTOR_HASH_STEPS_MIN: Final = 16
 _EMPTY_HASH: Final = hashlib.blake2b(digest_size=DIGEST_BYTES, person=DIGEST_PERSON)
 
@@ -90,31 +91,51 @@ def find_invalid_step(record: StepRecord, group: int) -> InvalidStep | None:
     error, index = _check_steps(steps, rows, sides, amounts, group, CHAIN_LEGS_MAX, scratch)
     if error:
         return InvalidStep(StepError(error), index)
-    transfers, claimed_digests = np.empty(rows.shape, np.uint64), np.empty((len(steps), 2), np.uint64)
-    encodings, ends = np.empty(_LEG_HALVES_MAX * len(rows), np.uint32), np.zeros(len(steps) + 1, np.int64)
-    count, row_count = _encode_transactions(steps, rows, sides, amounts, transfers, encodings, ends, claimed_digests)
-    if not count:
+    transfers, encodings, ends, claimed_digests = _encode_complete_steps(steps, rows, sides, amounts)
+    if not len(transfers):
         return None
-    if np.count_nonzero(faults := faults_of(transfers[:row_count])):
+    if np.count_nonzero(faults := faults_of(transfers)):
         row, indexes = np.flatnonzero(faults)[0], _list_complete_steps(record)
         return InvalidStep(
             StepError.INVALID_TRANSFER, indexes.repeat(record.steps["rows"][indexes]).item(row), faults.item(row)
         )
-    digests = _hash_encodings(encodings, ends[: count + 1], has_chains=row_count > count)
-    if digests == claimed_digests[:count].tobytes():
+    digests = _hash_encodings(encodings, ends)
+    if digests == claimed_digests.tobytes():
         return None
-    is_wrong = (np.frombuffer(digests, np.uint64).reshape(-1, 2) != claimed_digests[:count]).any(axis=1)
+    is_wrong = (np.frombuffer(digests, np.uint64).reshape(-1, 2) != claimed_digests).any(axis=1)
     return InvalidStep(StepError.WRONG_DIGEST, _list_complete_steps(record)[is_wrong].item(0))
+
+
+def encode_transactions(
+    rows: Words, sides: Sides, leg_counts: Indexes, coordinators: npt.NDArray[np.uint16]
+) -> tuple[Halves, Indexes, bytes]:
+    """Encode consecutive transactions without resolved legs, and return the encodings, their lengths and digests."""
+    steps = np.zeros(len(leg_counts), STEP)
+    steps["step"], steps["decider"] = Step.ASK, coordinators
+    steps["first_row"], steps["rows"] = leg_counts.cumsum() - leg_counts, leg_counts
+    no_amounts = np.empty((0, _AMOUNT_HALVES), np.uint32)
+    _, encodings, ends, _ = _encode_complete_steps(step_words(steps), rows, np.ascontiguousarray(sides), no_amounts)
+    return encodings, np.diff(ends), _hash_encodings(encodings, ends)
+
+
+def _encode_complete_steps(
+    steps: Words, rows: Words, sides: Sides, amounts: Halves
+) -> tuple[Words, Halves, Indexes, Words]:
+    """For the steps that carry all legs, return their transfers, encodings, the encodings' bounds and their digests."""
+    transfers, claimed_digests = np.empty(rows.shape, np.uint64), np.empty((len(steps), 2), np.uint64)
+    encodings, ends = np.empty(_LEG_HALVES_MAX * len(rows), np.uint32), np.zeros(len(steps) + 1, np.int64)
+    count, row_count = _encode_transactions(steps, rows, sides, amounts, transfers, encodings, ends, claimed_digests)
+    return transfers[:row_count], encodings[: ends.item(count)], ends[: count + 1], claimed_digests[:count]
 
 
 def _list_complete_steps(record: StepRecord) -> Indexes:
     return np.flatnonzero(np.isin(record.steps["step"], list(STEPS_WITH_ALL_LEGS)))
 
 
-def _hash_encodings(encodings: Halves, ends: Indexes, *, has_chains: bool) -> bytes:
+def _hash_encodings(encodings: Halves, ends: Indexes) -> bytes:
     """Return the concatenated digests of the encoded transactions between consecutive `ends`."""
-    if not has_chains and len(ends) > _VECTOR_HASH_STEPS_MIN:
-        words = encodings[: ends[-1]].view(np.uint64).reshape(-1, HEAD_WORDS + RECORD_WORDS)
+    if len(ends) > _VECTOR_HASH_STEPS_MIN and len(encodings) == (len(ends) - 1) * _SINGLE_LEG_HALVES:
+        words = encodings.view(np.uint64).reshape(-1, HEAD_WORDS + RECORD_WORDS)
         digest_words = np.empty((len(words), 2), np.uint64)
         digest_all(words[:, :HEAD_WORDS].copy(), words[:, HEAD_WORDS:].copy(), digest_words)
         return digest_words.tobytes()

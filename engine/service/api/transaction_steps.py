@@ -69,8 +69,8 @@ ACCOUNT_PAIRS_PER_JOB_MAX: Final = 64
 BLOCKERS_MAX: Final = 32
 """Maximum number of blocking transactions examined per lookup, oldest first."""
 
-MULTI_LEG_PER_JOB_MAX: Final = 64
-"""Maximum number of multi-leg transactions read per apply-thread job, which takes about 20 ms."""
+MULTI_LEG_PER_JOB_MAX: Final = 128
+"""Maximum number of multi-leg transactions read per apply-thread job, so that a job stays short."""
 
 _TOO_MANY_CHAINS_MESSAGE: Final = "these ids belong to more long chains than one response can hold; send fewer at once"
 _FINAL_STATES: Final = (State.POSTED, State.COMMITTED, State.REFUSED, State.TOMBSTONE)

@@ -8,8 +8,9 @@ from typing import Final
 
 import numpy as np
 
-from engine.core.cross_group.resolved_plan import list_locked_originals
-from engine.core.formats.log_record import RULES_10
+from engine.core.cross_group.step_record import has_resolved_legs
+from engine.core.formats.log_record import RESOLVED_PLAN_RULES
+from engine.core.formats.records import FOLLOWED
 from engine.core.kernel.arrays import TRANSACTION_HIGH_WATER
 from engine.core.kernel.open_transactions import POSITION
 from engine.core.ledger_state import LedgerState
@@ -35,17 +36,28 @@ class LockedOriginals:
             return {}
         tables = self._book.tables
         transactions = tables.transactions[: int(tables.counters[TRANSACTION_HIGH_WATER])]
-        rows = np.flatnonzero(transactions[:, _VERSION_WORD] >= RULES_10)
+        rows = np.flatnonzero(transactions[:, _VERSION_WORD] >= RESOLVED_PLAN_RULES)
         rows = rows[transactions[rows, _PLAN_WORD] & _LEG_COUNT_MASK > 1]
         positions = transactions[rows, POSITION].tolist()
-        self._ids_by_position = {position: self._read_locked_ids(position) for position in positions}
+        known_ids, block_end = self._ids_by_position, 0
+        for position in sorted(set(positions).difference(known_ids)):
+            if position >= block_end:
+                block_ids, block_end = self._read_block_locks(position)
+                known_ids |= block_ids
+        self._ids_by_position = {position: known_ids.get(position, []) for position in positions}
         return {
             original_id: row
             for row, position in zip(rows.tolist(), positions, strict=True)
             for original_id in self._ids_by_position[position]
         }
 
-    def _read_locked_ids(self, position: int) -> list[bytes]:
-        if position in self._ids_by_position:
-            return self._ids_by_position[position]
-        return list_locked_originals(self._state_reader.prepared_state_at(position).transaction, self._book.group)
+    def _read_block_locks(self, position: int) -> tuple[dict[int, list[bytes]], int]:
+        """Return the originals that the steps of a journal block lock, by step position, and the end of that block."""
+        block, record, _ = self._state_reader.locate_row(position)
+        ids_by_position, end = dict[int, list[bytes]](), block.header.end_position
+        if record is not None and has_resolved_legs(record.amounts):
+            rows = record.amounts["row"][record.amounts["original_coordinator"] == self._book.group + 1]
+            first_rows = record.steps["first_row"].repeat(record.steps["rows"])[rows].tolist()
+            for first_row, original_id in zip(first_rows, record.rows[rows, FOLLOWED : FOLLOWED + 2], strict=True):
+                ids_by_position.setdefault(end - len(record.rows) + first_row, []).append(original_id.tobytes())
+        return ids_by_position, end

@@ -1,6 +1,6 @@
 """Responds to two-phase commit requests from stored transaction state, without logging or changing anything.
 
-Responses for single-leg transactions are built as arrays for a whole batch. All others are built one at a time.
+Responses for single transfers and short chains are built as arrays (`short_transactions`), and others one at a time.
 
 Three rules keep many steps that meet one long chain from each receiving a copy of it:
 
@@ -16,32 +16,26 @@ import numpy.typing as npt
 
 from engine.core.batch_io import NO_POSITION
 from engine.core.bounds import CHAIN_LEGS_MAX
-from engine.core.code_sets import is_one_of
 from engine.core.cross_group.chain_expiries import RESERVATION_QUERY_ATTEMPT
 from engine.core.cross_group.excerpts import PROBE_ATTEMPT, SHORT_CHAIN_LEGS_MAX, build_excerpt
 from engine.core.cross_group.states import State, Step
-from engine.core.cross_group.step_record import StepRecord, sparse_amounts
+from engine.core.cross_group.step_record import StepRecord
 from engine.core.cross_group.step_responses import (
     IN_DOUBT,
     ON_RECORD,
     SHORT,
-    STEP_RESERVATION,
-    STEP_RESPONSE,
     ReportedState,
     StepResponses,
     blank_step_responses,
     build_step_responses,
     merge_responses,
 )
-from engine.core.formats.records import Words, extract_outcomes
 from engine.core.outcomes import Outcome
+from engine.storage.cross_group.short_transactions import MatchedRows, ShortTransactionReader
 from engine.storage.cross_group.transaction_states import TransactionStateReader
 from engine.storage.journal.journal import Journal
-from engine.storage.journal.rows import StoredRows
-from engine.storage.journal.step_rows import FIRST_STEPS, StepRows, ids_to_words
+from engine.storage.journal.step_rows import ids_to_words
 
-_FIRST_STEPS: Final = tuple(sorted(FIRST_STEPS))
-_REFUSED_STATES: Final = (State.REFUSED, State.TOMBSTONE)
 _ASK: Final = int(Step.ASK)
 _NO_POSITION: Final = np.uint64(NO_POSITION)
 LONG_CHAIN_LEGS_PER_CALL_MAX: Final = 2 * CHAIN_LEGS_MAX
@@ -63,6 +57,7 @@ class StoredStateResponder:
     def __init__(self, state_reader: TransactionStateReader, journal: Journal) -> None:
         """Keep references to the transaction state reader and the journal."""
         self._state_reader, self._journal = state_reader, journal
+        self._short_transactions = ShortTransactionReader(state_reader, journal)
 
     def respond_by_id(self, record: StepRecord) -> StepResponses:
         """Respond to each two-phase commit step with the state stored under its transaction id."""
@@ -122,37 +117,32 @@ class StoredStateResponder:
         located_indexes = np.flatnonzero((positions != _NO_POSITION) & ~mask_long_chain_expiries(steps))
         if not len(located_indexes):
             return blank_responses
-        distinct_positions, index = np.unique(positions[located_indexes], return_inverse=True)
-        stored_rows = self._journal.stored_rows_at(distinct_positions)
-        step_details = self._state_reader.read_step_details(stored_rows.rows, distinct_positions)
-        is_single_leg = is_one_of(step_details.step, _FIRST_STEPS) & (step_details.leg_count == 1)
-        states = self._state_reader.read_states(stored_rows.rows, step_details)
-        if self._state_reader.is_resharded:  # Resharding may have changed a reservation's plan.
-            is_single_leg &= states != State.HELD
-        is_same_digest = (step_details.digest[index] == ids_to_words(steps["digest"][located_indexes])).all(axis=1)
-        is_vectorized = is_single_leg[index] & is_same_digest
-        responses = merge_responses(
-            blank_responses,
-            located_indexes[is_vectorized],
-            self._respond_single_leg(stored_rows, step_details, states, distinct_positions, index[is_vectorized])
-            if is_vectorized.any()
-            else blank_responses,
+        positions = positions[located_indexes]
+        stored = self._journal.stored_rows_at(positions)
+        details = self._state_reader.read_step_details(stored.rows, positions)
+        states = self._state_reader.read_states(stored.rows, details)
+        matches = MatchedRows(steps.take(located_indexes), positions, stored, details, states)
+        short_indexes, short_responses, is_valid = self._short_transactions.respond(matches)
+        responses = merge_responses(blank_responses, located_indexes[short_indexes], short_responses)
+        if np.count_nonzero(is_valid) == len(located_indexes):
+            return responses
+        others = np.delete(np.arange(len(located_indexes)), short_indexes[is_valid])
+        return merge_responses(responses, located_indexes[others], self._respond_to_others(matches.select(others)))
+
+    def _respond_to_others(self, matches: MatchedRows) -> StepResponses:
+        """Respond to steps that met a long chain, a withdrawn attempt, or a different chain with a resolved plan."""
+        steps, positions, _, details, states = matches
+        is_withdrawn = states == State.WITHDRAWN
+        # Other transactions see a withdrawn prepare as released.
+        for index in np.flatnonzero(is_withdrawn & (details.step == Step.RESERVE)).tolist():
+            is_withdrawn[index] = self._state_reader.is_same_chain(int(positions[index]), steps[index])
+        fences = self._respond_withdrawn(steps[is_withdrawn], positions[is_withdrawn])
+        responses = merge_responses(blank_step_responses(len(steps)), np.flatnonzero(is_withdrawn), fences)
+        indexes = np.flatnonzero(~is_withdrawn)
+        ending_positions = self._state_reader.find_ending_positions(details, indexes)
+        return merge_responses(
+            responses, indexes, self._respond_individually(steps[indexes], positions[indexes], ending_positions)
         )
-        is_withdrawn = states[index] == State.WITHDRAWN
-        for located in np.flatnonzero(is_withdrawn & (step_details.step[index] == Step.RESERVE)).tolist():
-            step_index = located_indexes[located]  # Other transactions see a withdrawn prepare as released.
-            is_withdrawn[located] = self._state_reader.is_same_chain(int(positions[step_index]), steps[step_index])
-        if is_withdrawn.any():
-            withdrawn_indexes = located_indexes[is_withdrawn]
-            fences = self._respond_withdrawn(steps[withdrawn_indexes], positions[withdrawn_indexes])
-            responses = merge_responses(responses, withdrawn_indexes, fences)
-        is_individual = ~is_vectorized & ~is_withdrawn
-        individual_indexes = located_indexes[is_individual]
-        ending_positions = self._state_reader.find_ending_positions(step_details, index[is_individual])
-        individual_responses = self._respond_individually(
-            steps[individual_indexes], positions[individual_indexes], ending_positions
-        )
-        return merge_responses(responses, individual_indexes, individual_responses)
 
     def _respond_individually(
         self, steps: npt.NDArray[np.void], positions: npt.NDArray[np.uint64], ending_positions: dict[int, int]
@@ -184,65 +174,6 @@ class StoredStateResponder:
             if fence_ns and steps["legs"][index] > 1:
                 responses.entries["reason"][index], responses.entries["timestamp"][index] = Outcome.WITHDRAWN, fence_ns
         return responses
-
-    def _respond_single_leg(
-        self,
-        stored: StoredRows,
-        step_details: StepRows,
-        states: npt.NDArray[np.uint8],
-        positions: npt.NDArray[np.uint64],
-        indexes: npt.NDArray[np.int64],
-    ) -> StepResponses:
-        """Build two-phase commit responses for the single-leg transactions at `indexes`, shape (k,), in `stored`."""
-        state = states[indexes]
-        responses = np.zeros(len(indexes), STEP_RESPONSE)
-        responses["state"], responses["flags"] = state, ON_RECORD
-        is_refused = is_one_of(state, _REFUSED_STATES)
-        outcomes = extract_outcomes(stored.rows[indexes, 15])
-        responses["reason"] = np.where(is_refused, outcomes, int(Outcome.UNSPECIFIED))
-        responses["position"], responses["timestamp"] = positions[indexes], stored.rows[indexes, 13]
-        responses["digest"] = np.ascontiguousarray(step_details.digest[indexes]).view("V16").reshape(-1)
-        moved_amounts, released_amounts = stored.rows[indexes, 6:8].copy(), step_details.released_amount[indexes].copy()
-        is_held = state == State.HELD
-        responses["holds"][is_held] = 1
-        reservations = (
-            self._state_reader.read_reservation_states(stored.rows[indexes[is_held]])
-            if is_held.any()
-            else np.empty(0, STEP_RESERVATION)
-        )
-        has_decision_row = (state == State.COMMITTED) | is_held
-        has_decision_row &= (
-            step_details.step[indexes] == Step.RESERVE
-        )  # Otherwise this group decided it, possibly before a cutover.
-        self._overlay_decided_amounts(
-            step_details, indexes, np.flatnonzero(has_decision_row), moved_amounts, released_amounts
-        )
-        requested_amounts = stored.requested[indexes]
-        moved_nothing = is_refused | (state == State.RELEASED)
-        moved_amounts[moved_nothing], released_amounts[moved_nothing] = requested_amounts[moved_nothing], np.uint64(0)
-        amounts = sparse_amounts(requested_amounts, moved_amounts, released_amounts)
-        np.add.at(responses["amounts"], amounts["row"], 1)
-        amounts["row"] = 0
-        return StepResponses(responses, amounts, reservations, b"")
-
-    def _overlay_decided_amounts(
-        self,
-        prepares: StepRows,
-        indexes: npt.NDArray[np.int64],
-        committed: npt.NDArray[np.int64],
-        moved: Words,
-        released_amounts: Words,
-    ) -> None:
-        """Overwrite the prepared amounts in `moved` and `released_amounts` with the coordinator's decided amounts."""
-        if not len(committed):
-            return
-        decision_positions = self._state_reader.find_later_step_positions(
-            prepares.transaction_id[indexes[committed]], prepares.first_position[indexes[committed]]
-        )
-        distinct_positions, index = np.unique(decision_positions.astype(np.uint64), return_inverse=True)
-        rows = self._journal.stored_rows_at(distinct_positions).rows
-        step_details = self._state_reader.read_step_details(rows, distinct_positions)
-        moved[committed], released_amounts[committed] = rows[index, 6:8], step_details.released_amount[index]
 
 
 def mask_long_chain_expiries(steps: npt.NDArray[np.void]) -> npt.NDArray[np.bool_]:

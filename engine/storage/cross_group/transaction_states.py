@@ -133,7 +133,8 @@ class TransactionStateReader:
         self._held_chains, self._held_chains_view = HeldChainCache(), book.reshard_view
 
     @property
-    def _group(self) -> int:
+    def group(self) -> int:
+        """The number of this group."""
         # Not cached, because a cutover turns a copy of the source group's state into the new group's.
         return self._book.group
 
@@ -149,7 +150,7 @@ class TransactionStateReader:
 
         `rows` has shape (m, 16), and `positions` holds their ascending journal positions.
         """
-        details = describe_local_rows(rows, positions, self._group)
+        details = describe_local_rows(rows, positions, self.group)
         step_indexes = np.flatnonzero(rows[:, LAST_WORD] >> STEP_SHIFT)
         if len(step_indexes):
             self._journal.fill_steps(positions[step_indexes], step_indexes, details)
@@ -203,7 +204,7 @@ class TransactionStateReader:
 
         A transaction that another group now coordinates counts as committed rather than posted.
         """
-        group, outcomes = np.uint16(self._group), extract_outcomes(rows[:, LAST_WORD])
+        group, outcomes = np.uint16(self.group), extract_outcomes(rows[:, LAST_WORD])
         has_remote_coordinator = steps.coordinator != group
         is_now_cross_group = (steps.step == Step.NONE) & (has_remote_coordinator | (steps.sides != group).any(axis=1))
         states[is_now_cross_group] = np.where(
@@ -325,7 +326,7 @@ class TransactionStateReader:
                 if withdrawal < 0:
                     owners[index], fences[index], bindings[index] = position, -1, -1
                     continue
-                unused_from[index] = self._locate_row(withdrawal)[0].header.end_position
+                unused_from[index] = self.locate_row(withdrawal)[0].header.end_position
                 if withdrawal > position:
                     fences[index], bindings[index] = -1, position
                 elif withdrawal == position:  # A fence is its own withdrawal, and covers only its first id.
@@ -339,7 +340,7 @@ class TransactionStateReader:
 
     def _find_step_at(self, position: int) -> np.void | None:
         """Return the step, of dtype `STEP`, that stored the row at `position`, or None for a local transfer."""
-        block, record, row_index = self._locate_row(position)
+        block, record, row_index = self.locate_row(position)
         if record is None or not block.rows[row_index, LAST_WORD] >> STEP_SHIFT:
             return None
         return find_step_of_row(record, row_index - len(block.rows) + len(record.rows))
@@ -394,7 +395,7 @@ class TransactionStateReader:
         return self._held_chains.find(position)
 
     def _decode_span(self, position: int, ending_positions: Mapping[int, int] | None) -> StateSpan:
-        block, record, row_index = self._locate_row(position)
+        block, record, row_index = self.locate_row(position)
         if record is None or not block.rows[row_index, LAST_WORD] >> STEP_SHIFT:
             state = self._local_state(block, row_index)
             return StateSpan(state, range(state.position, state.position + state.transaction.leg_count))
@@ -420,7 +421,8 @@ class TransactionStateReader:
         """Return the state of the transaction that starts at a journal position. It must be prepared and still open."""
         return self._build_state(self._read_step(position), State.RESERVED)
 
-    def _locate_row(self, position: int) -> tuple[Block, StepRecord | None, int]:
+    def locate_row(self, position: int) -> tuple[Block, StepRecord | None, int]:
+        """Return the block of a journal position, its step record if it has one, and the index of the row."""
         for block, record in self._cached_blocks:
             if block.header.first_position <= position < block.header.end_position:
                 return block, record, position - block.header.first_position
@@ -434,7 +436,7 @@ class TransactionStateReader:
         return (*self._cached_blocks[0], position - loaded_block.header.first_position)
 
     def _read_step(self, position: int) -> _StoredStep:
-        block, record, row_index = self._locate_row(position)
+        block, record, row_index = self.locate_row(position)
         if record is None:
             raise AssertionError(f"the row at position {position} does not belong to a cross-group step")
         return _extract_step(block, record, row_index)
@@ -538,9 +540,9 @@ class TransactionStateReader:
             self._book.find_reservations(ids),
             self._ids.read_dependent_totals(np.ascontiguousarray(ids)),
         )
-        is_coordinator, reservations = transaction.coordinator == self._group, []
+        is_coordinator, reservations = transaction.coordinator == self.group, []
         for index, leg in enumerate(transaction.reservation_legs):
-            if not is_coordinator and self._group not in transaction.plan.sides[leg]:
+            if not is_coordinator and self.group not in transaction.plan.sides[leg]:
                 reservations.append(ReservationState(State.NONE, 0))
                 continue
             end_state, remaining_amount = int(totals.ended[index]), 0
@@ -578,7 +580,7 @@ class TransactionStateReader:
         position = block.header.first_position + first_row
         # These are the new legs of a chain that reused a stored id. Its other legs were not stored.
         is_partial_chain = bool(rows[-1, LAST_WORD] & LINKED_BIT)
-        group = self._group if is_partial_chain else self._book.group_at(position)
+        group = self.group if is_partial_chain else self._book.group_at(position)
         transaction = build_transaction(
             _encode_transfer_fields(rows, requested_amounts),
             TransactionPlan((LegGroups(group, group),) * len(rows), group),
@@ -591,7 +593,7 @@ class TransactionStateReader:
         reason, leg = _find_deciding_outcome(rows)
         if reason not in (Outcome.POSTED, Outcome.ACCOUNT_UPDATED):
             return stored_state._replace(reason=reason, leg=leg)
-        state = State.POSTED if transaction.coordinator == self._group else State.COMMITTED
+        state = State.POSTED if transaction.coordinator == self.group else State.COMMITTED
         state = State.HELD if transaction.reservation_legs else state
         return stored_state._replace(state=state, amounts=tuple(_words_to_amounts(rows[:, AMOUNT : AMOUNT + 2])))
 
