@@ -8,7 +8,7 @@ from typing import Final
 import grpc
 
 from engine.core.cross_group.states import Step
-from engine.core.formats.log_record import RULES_8, decode_log_record, read_format_version
+from engine.core.formats.log_record import RUN_RULES, decode_log_record, read_format_version
 from engine.service.resharding.peer_clients import READ_JOURNAL
 from engine.storage.archive.reader import read_blocks
 from engine.storage.journal.block import decode_block
@@ -52,7 +52,7 @@ def read_run_records(cluster: Cluster, group: int) -> Iterator[tuple[int, bytes]
         read = channel.unary_unary(READ_JOURNAL, ReadJournalRequest.SerializeToString, ReadJournalResponse.FromString)
         while page := read(request, timeout=PATIENT_CALL_S, wait_for_ready=True).records:
             yield from (
-                (entry.log_index, entry.record) for entry in page if read_format_version(entry.record) == RULES_8
+                (entry.log_index, entry.record) for entry in page if read_format_version(entry.record) == RUN_RULES
             )
             request.after_log_index = page[-1].log_index
 
@@ -71,7 +71,7 @@ def count_run_transfers(cluster: Cluster, archive: Path) -> Counter[str]:
     for group in back_up(cluster, archive).groups:
         records = dict(read_run_records(cluster, group.group))
         for block in (decode_block(data) for _, data in read_blocks(archive, group)):
-            if read_format_version(block.preamble) != RULES_8:
+            if read_format_version(block.preamble) != RUN_RULES:
                 continue
             steps = decode_block_steps(block)
             stored = Counter([] if steps is None else steps.steps["step"].tolist())

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from engine.core.formats.log_record import RULES_12, read_format_version
+from engine.core.formats.log_record import MARK_RULES, read_format_version
 from engine.rpc.faults import Reason
 from engine.service.recall.recalls import Recalls
 from tests.equality.acts import read_lines
@@ -133,7 +133,7 @@ def test_nor_do_they_pay_what_another_bucket_holds_for_it(first: str, second: st
 def test_an_overdraft_is_paid_back_in_the_payers_own_group() -> None:
     async def story(one: Cluster, player: Player) -> list[str]:
         told = await player.play_on(read_lines(f"{PAID_BACK}\nread c\n{PAID_BACK}\nread b"))
-        assert (versions(one, 0), versions(one, 1)) == ({3}, {3, RULES_12})
+        assert (versions(one, 0), versions(one, 1)) == ({3}, {3, MARK_RULES})
         return told
 
     assert after_overdraft(story) == ["POSTED", "posted 8/8, available 40", "POSTED replayed", "posted 8/0"]

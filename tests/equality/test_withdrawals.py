@@ -6,7 +6,7 @@ from typing import Final
 import pytest
 
 from engine.core.cross_group.states import Step
-from engine.core.formats.log_record import RULES_17, read_format_version
+from engine.core.formats.log_record import WITHDRAWAL_RULES, read_format_version
 from engine.replication.interface import LEVEL_7
 from tests.equality.cluster import OTHER_ROUTER
 from tests.support.router.split_cluster import SplitCluster, run_scenario
@@ -33,7 +33,7 @@ def list_groups_with_version_17(cluster: SplitCluster) -> list[int]:
     return [
         group
         for group, log in enumerate(cluster.simulated.logs)
-        if any(record and read_format_version(record) >= RULES_17 for _, record in log.committed)
+        if any(record and read_format_version(record) >= WITHDRAWAL_RULES for _, record in log.committed)
     ]
 
 

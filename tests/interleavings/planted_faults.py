@@ -12,10 +12,10 @@ from unittest import mock
 import numpy as np
 
 from engine.core.formats.log_record import (
+    ADJUSTMENT_RULES,
+    BUCKET_RULES,
+    CALL_ORDER_RULES,
     FORMAT_VERSION,
-    RULES_6,
-    RULES_9,
-    RULES_15,
     WITHDRAWAL_RULES,
     RecordKind,
     encode_log_record,
@@ -33,7 +33,7 @@ _STEP_QUEUE: Final = "engine.service.writing.step_queue"
 
 
 def _encode_without_bucket_rules(kind: RecordKind, rows: bytes, *, version: int, **fields: Any) -> bytes:
-    return encode_log_record(kind, rows, version=RULES_6 if version == RULES_9 else version, **fields)
+    return encode_log_record(kind, rows, version=CALL_ORDER_RULES if version == BUCKET_RULES else version, **fields)
 
 
 def _log_steps_without_bucket_rules(*, for_reversals: bool) -> Mapping[str, object]:
@@ -43,7 +43,7 @@ def _log_steps_without_bucket_rules(*, for_reversals: bool) -> Mapping[str, obje
     """
 
     def choose_version(version: int, rows: bytes) -> int:
-        return FORMAT_VERSION if version == RULES_9 and for_reversals == _has_reversal(as_words(rows)) else version
+        return FORMAT_VERSION if version == BUCKET_RULES and for_reversals == _has_reversal(as_words(rows)) else version
 
     def encode(kind: RecordKind, rows: bytes, *, version: int, **fields: Any) -> bytes:
         return encode_log_record(kind, rows, version=choose_version(version, rows), **fields)
@@ -72,7 +72,7 @@ async def _claim_nothing(_: object, transfers: Words, *__: object, **___: object
 
 _NO_WITHDRAWALS: Final = {
     "engine.core.formats.versions.VERSION_TABLE": [
-        (RULES_15 if version == WITHDRAWAL_RULES else version, features) for version, features in VERSION_TABLE
+        (ADJUSTMENT_RULES if version == WITHDRAWAL_RULES else version, features) for version, features in VERSION_TABLE
     ]
 }
 

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from engine.core.cross_group.step_record import decode_steps
-from engine.core.formats.log_record import RULES_17, RecordKind, decode_log_record
+from engine.core.formats.log_record import WITHDRAWAL_RULES, RecordKind, decode_log_record
 from engine.core.formats.records import Words, as_records
 from engine.core.runs.request import decode_runs, is_run_payload
 from engine.storage.cold.needs import Request, find_chunks_to_thaw
@@ -219,7 +219,7 @@ def test_withdrawals_need_only_the_chunks_that_the_leader_thawed(seed: int) -> N
     with scratch_folder() as folder, ExitStack() as stack:
         twins = StoredTwins(folder / "source", ROOMY, Random(seed))
         stack.callback(twins.release)
-        run_step_history(Random(seed), 48, WithdrawalHistory, RULES_17, twins)
+        run_step_history(Random(seed), 48, WithdrawalHistory, WITHDRAWAL_RULES, twins)
         assert twins.events["RELEASE chain WITHDRAWN"] and twins.events["ABORT chain WITHDRAWN"]
         pair = ReplicaPair(stack, folder, OURS, seed)
         for record, _, _ in twins._log:

@@ -10,7 +10,7 @@ import pytest
 from engine.core.cross_group.states import State, Step, StepCommand
 from engine.core.cross_group.step_record import StepRecord, build_steps
 from engine.core.cross_group.step_responses import read_states
-from engine.core.formats.log_record import RULES_15, RULES_17
+from engine.core.formats.log_record import ADJUSTMENT_RULES, WITHDRAWAL_RULES
 from engine.core.model.steps import ModelStepResult
 from engine.core.outcomes import Outcome
 from engine.storage.verify.verify import verify
@@ -32,7 +32,9 @@ class WithdrawalTwins(StoredTwins):
     def apply_steps(self, record: StepRecord, timestamp_ns: int, rules: int | None = None) -> ModelStepResult:
         owners_before = {transfer_id: stored.position for transfer_id, stored in self.model.history.items()}
         bound_positions = {leg.position for leg in self.model.bound_ids.values()}
-        result = super().apply_steps(record, timestamp_ns, rules or self._random.choice((RULES_15, *[RULES_17] * 9)))
+        result = super().apply_steps(
+            record, timestamp_ns, rules or self._random.choice((ADJUSTMENT_RULES, *[WITHDRAWAL_RULES] * 9))
+        )
         for step, response, entry in zip(record.steps, result.responses, self.responses.entries, strict=True):
             transaction_id, is_chain = step["chain_id"].tobytes(), step["legs"] > 1
             fence, logged = self.model.fences.get(transaction_id), self.model.states.get(transaction_id)
@@ -76,7 +78,7 @@ def play_history(seed: int) -> Counter[str]:
     with scratch_folder() as scratch:
         twins = WithdrawalTwins(scratch / "data", random.choice((TINY, TINY, ROOMY)), copy(random))
         try:
-            run_step_history(random, RECORDS, WithdrawalHistory, RULES_15, twins)
+            run_step_history(random, RECORDS, WithdrawalHistory, ADJUSTMENT_RULES, twins)
             twins.restore()
             twins.compare_owners()
             twins.machine.close()

@@ -97,24 +97,9 @@ VARIABLE_LEG_RULES: Final = 14
 ADJUSTMENT_RULES: Final = 15
 COLD_HISTORY_RULES: Final = 16
 WITHDRAWAL_RULES: Final = 17
-RULES_2: Final = 2
-RULES_3: Final = 3
-RULES_5: Final = 5
-RULES_6: Final = 6
-RULES_7: Final = 7
-RULES_8: Final = 8
-RULES_9: Final = 9
-RULES_10: Final = 10
-RULES_11: Final = 11
-RULES_12: Final = 12
-RULES_13: Final = 13
-RULES_14: Final = 14
-RULES_15: Final = 15
-RULES_16: Final = 16
-RULES_17: Final = 17
 """The RULES constants are the format versions that changed the rules. The module docstring lists the changes."""
 CLAIMS_VERSION: Final = 13
-READABLE_VERSIONS: Final = range(1, RULES_17 + 1)
+READABLE_VERSIONS: Final = range(1, WITHDRAWAL_RULES + 1)
 """The log record format versions that this engine can read."""
 
 HEADER: Final = struct.Struct("<QHHIQIIIIQ16s")
@@ -229,7 +214,7 @@ class LogRecord(NamedTuple):
 
         Each of the `r` ranges holds the first row, the row count and the caller's flags. Shape (r, 3).
         """
-        if self.version < RULES_6:
+        if self.version < CALL_ORDER_RULES:
             return NO_ORDERED_RANGES
         table = self.preamble[HEADER_BYTES : HEADER_BYTES + HEADER.unpack_from(self.preamble)[5] * CALLER.size]
         ranges = [(first_row, count, flags) for first_row, count, _, _, flags, _ in CALLER.iter_unpack(table) if flags]

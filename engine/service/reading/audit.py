@@ -12,7 +12,7 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.cross_group.required_funds import GroupLeg, legs_in_group, prepared_by_ledger
-from engine.core.formats.log_record import RULES_3
+from engine.core.formats.log_record import PEAK_NEED_RULES
 from engine.core.formats.records import (
     ACCOUNT_DTYPE,
     COUNTER_MODULUS,
@@ -108,7 +108,7 @@ def sum_open_transactions(machine: StateMachine) -> OpenTransactionTotals:
     for position, rules in rows[~is_batched][:, [_POSITION, _RULES]].tolist():
         state = machine.loader.transaction_states.state_at(position)
         legs = legs_in_group(state.transaction, state.amounts, machine.book.group, state.given_back)
-        (current_legs if rules >= RULES_3 else legacy_legs).append(list(legs))
+        (current_legs if rules >= PEAK_NEED_RULES else legacy_legs).append(list(legs))
     return sum_legs(len(rows), current_legs, legacy_legs)
 
 
@@ -120,7 +120,7 @@ def sum_legs(
     """Sum the reserved funds and pending transit amounts of open cross-group transactions, given each one's transfers
     in this group.
 
-    `legacy_legs` holds transactions that were prepared before `log_record.RULES_3`, which reserved funds differently.
+    `legacy_legs` holds transactions that were prepared before `PEAK_NEED_RULES`, which reserved funds differently.
     """
     prepared_funds, pending_amounts = defaultdict[int, int](int), defaultdict[TransitKey, int](int)
     for has_current_rules, legs in (

@@ -24,7 +24,7 @@ from engine.core.cross_group.states import State, Step
 from engine.core.cross_group.step_record import StepRecord, encode_steps
 from engine.core.cross_group.step_responses import IN_DOUBT, SHORT, build_step_responses
 from engine.core.cross_group.step_summary import summarize_steps
-from engine.core.formats.log_record import FORMAT_VERSION, IN_ORDER, RULES_3, RULES_8, TENTATIVE
+from engine.core.formats.log_record import FORMAT_VERSION, IN_ORDER, PEAK_NEED_RULES, RUN_RULES, TENTATIVE
 from engine.core.formats.record_objects import Event, pack, unpack
 from engine.core.formats.records import RECORD_DTYPE, RECORD_WORDS, AccountFlag, Flag, Kind, Words, as_words
 from engine.core.ledger_state import LedgerState
@@ -161,9 +161,9 @@ class Twins:
         batch = np.vstack([request.rows, *named_rows])
         applied = apply_run_record(self.book, request, batch, self.known.known(batch), timestamp_ns)
         if len(applied.batch.rows):
-            replay_steps(self.replayed, applied.batch.rows, applied.extra, applied.batch.timestamp_ns, RULES_8)
+            replay_steps(self.replayed, applied.batch.rows, applied.extra, applied.batch.timestamp_ns, RUN_RULES)
         else:
-            advance_position(self.replayed, applied.batch.rows, applied.batch.timestamp_ns, RULES_8)
+            advance_position(self.replayed, applied.batch.rows, applied.batch.timestamp_ns, RUN_RULES)
         self.known.add(applied.batch, applied.extra)
         is_skipped = [reason is not None for reason in expected.skip_reasons]
         left_no_row = [False] * len(batch) if applied.is_skipped is None else applied.is_skipped.tolist()
@@ -353,11 +353,11 @@ def chain_rows(model: StepModel) -> list[list[int]]:
             both = numbers[accounts[0]] | numbers[accounts[1]] << 32 if one and accounts else 0
             body = body_kept(model, chain)
             rules = model.prepare_versions[chain.transaction_id]
-            if rules == RULES_8:  # A run stores neither a digest nor a hash of the fields.
+            if rules == RUN_RULES:  # A run stores neither a digest nor a hash of the fields.
                 words[2:4], body = (0, 0), 0
-            holds = holds_noted(model, chain) if rules >= RULES_3 else [0, 0, 0]
+            holds = holds_noted(model, chain) if rules >= PEAK_NEED_RULES else [0, 0, 0]
             words += [model.abort_deadlines_ns[chain.transaction_id], logged.timestamp_ns, both, body, *holds]
-            rows.append([*words, rules if rules >= RULES_3 else 1])
+            rows.append([*words, rules if rules >= PEAK_NEED_RULES else 1])
     return rows
 
 

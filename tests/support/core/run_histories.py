@@ -10,7 +10,7 @@ from engine.core.business_days import DayEnds
 from engine.core.cross_group.plan import LegGroups, TransactionPlan, build_transaction
 from engine.core.cross_group.states import State, Step, StepCommand, TransactionState
 from engine.core.cross_group.step_record import StepRecord, build_steps, join_steps
-from engine.core.formats.log_record import RULES_8
+from engine.core.formats.log_record import RUN_RULES
 from engine.core.formats.record_objects import NO_ID, Event, pack, unpack
 from engine.core.formats.records import Flag, Kind, as_words
 from engine.core.model.runs import ModelRunResult
@@ -133,7 +133,7 @@ class RunHistory(StepHistory):
     def steps(self) -> StepRecord:
         """Return either arbitrary steps, or only decisions for transfers that runs prepared."""
         versions = self.steps_model.prepare_versions
-        states = [state for state in self.list_open_states() if versions[state.transaction.transaction_id] == RULES_8]
+        states = [state for state in self.list_open_states() if versions[state.transaction.transaction_id] == RUN_RULES]
         if not states or self.chance(2):
             return super().steps()
         step = self.random.choice((Step.COMMIT, Step.RELEASE))

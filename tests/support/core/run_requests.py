@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from engine.core.cross_group.states import Step
-from engine.core.formats.log_record import RULES_8, Caller, RecordKind, encode_log_record
+from engine.core.formats.log_record import RUN_RULES, Caller, RecordKind, encode_log_record
 from engine.core.formats.records import RECORD_BYTES, RECORD_WORDS, Words
 from engine.core.runs.request import RunRequest, encode_runs
 
@@ -85,5 +85,5 @@ def encode_run_record(request: RunRequest, timestamp_ns: int, callers: Sequence[
         timestamp_ns=timestamp_ns,
         callers=list(callers) or [only_caller],
         extra=encode_payload(request),
-        version=RULES_8,
+        version=RUN_RULES,
     )

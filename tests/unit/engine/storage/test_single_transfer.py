@@ -8,8 +8,8 @@ import pytest
 
 from engine import short_path
 from engine.core.formats.log_record import (
+    BUCKET_RULES,
     NO_DUPLICATES,
-    RULES_9,
     Caller,
     RecordKind,
     decode_log_record,
@@ -118,14 +118,14 @@ def test_a_single_transfer_is_encoded_like_a_batch_of_one(identity: str) -> None
 @pytest.mark.parametrize("identity", ["", "12345678", "zürich"])
 def test_a_single_step_is_encoded_like_a_batch_of_one(identity: str) -> None:
     row, payload, duplicates = bytes(range(128)), bytes(range(56)), bytes(range(len(NO_DUPLICATES)))
-    record = encode_single_step(row, payload, (identity, 70_000, GENESIS_NS - 5), GENESIS_NS, RULES_9, duplicates)
+    record = encode_single_step(row, payload, (identity, 70_000, GENESIS_NS - 5), GENESIS_NS, BUCKET_RULES, duplicates)
     assert record == encode_log_record(
         RecordKind.STEPS,
         row,
         timestamp_ns=GENESIS_NS,
         callers=[Caller(0, 1, identity, GENESIS_NS - 5, 70_000)],
         extra=payload,
-        version=RULES_9,
+        version=BUCKET_RULES,
         duplicates=duplicates,
     )
 

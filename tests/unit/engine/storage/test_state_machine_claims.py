@@ -5,7 +5,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from engine.core.formats.log_record import RULES_13, RecordKind, encode_log_record
+from engine.core.formats.log_record import CLAIMS_VERSION, RecordKind, encode_log_record
 from engine.core.id_claims import ClaimResults, build_claims
 from engine.core.model.model import Model
 from engine.storage.ids.entries import EntryFamily
@@ -25,7 +25,7 @@ def random_claims(rng: np.random.Generator, ids: np.ndarray) -> bytes:
 
 def check_claims(machine: StateMachine, model: Model, payload: bytes) -> None:
     record = encode_log_record(
-        RecordKind.CLAIMS, b"", timestamp_ns=GENESIS_NS, callers=[], extra=payload, version=RULES_13
+        RecordKind.CLAIMS, b"", timestamp_ns=GENESIS_NS, callers=[], extra=payload, version=CLAIMS_VERSION
     )
     results = machine.apply(machine.applied_index + 1, 1, record)
     assert isinstance(results, ClaimResults)

@@ -13,7 +13,7 @@ from engine.core.cross_group.plan import LegGroups, PlannedTransaction, Transact
 from engine.core.cross_group.states import State, Step, StepCommand
 from engine.core.cross_group.step_record import build_steps, encode_steps
 from engine.core.cross_group.step_responses import ON_RECORD, OTHER_TRANSACTION, StepResponses
-from engine.core.formats.log_record import RULES_7, RecordKind, encode_log_record
+from engine.core.formats.log_record import LIMIT_EXEMPT_RULES, RecordKind, encode_log_record
 from engine.core.formats.record_objects import Event, pack
 from engine.core.formats.records import Kind
 from engine.core.runs.results import RunResults
@@ -158,7 +158,9 @@ def test_a_settlement_ignores_a_refused_row_that_has_the_id_of_an_open_transacti
 def test_a_record_that_no_leader_would_log_stops_the_replica(payments: Payments, is_valid: bool) -> None:
     request = build_request(Run(Step.RESERVE, 0 if is_valid else 2, 1, [payments.payment(1).rows]))
     rows, payload = request.rows.tobytes(), encode_payload(request)
-    old_record = encode_log_record(RecordKind.STEPS, rows, timestamp_ns=1, callers=[], extra=payload, version=RULES_7)
+    old_record = encode_log_record(
+        RecordKind.STEPS, rows, timestamp_ns=1, callers=[], extra=payload, version=LIMIT_EXEMPT_RULES
+    )
     with pytest.raises(EngineStopped, match="cannot hold runs" if is_valid else "not plain posts"):
         payments.world.log(0, old_record if is_valid else encode_run_record(request, payments.tick()))
 

@@ -7,7 +7,7 @@ import pytest
 from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.cross_group.states import State, Step, StepCommand
 from engine.core.cross_group.step_responses import IN_DOUBT, SHORT
-from engine.core.formats.log_record import RULES_7, RULES_9
+from engine.core.formats.log_record import BUCKET_RULES, LIMIT_EXEMPT_RULES
 from engine.core.formats.records import AMOUNT_ALL, AccountFlag, Flag, Kind
 from engine.core.outcomes import Outcome, ResultFlag
 from tests.support.core.buckets import LIMITED, Buckets
@@ -25,7 +25,9 @@ def start_story(rules: int, flags: int = LIMITED) -> Buckets:
     return story
 
 
-@pytest.mark.parametrize(("rules", "second_flags"), [(RULES_7, ResultFlag.NONE), (RULES_9, ResultFlag.IN_DOUBT)])
+@pytest.mark.parametrize(
+    ("rules", "second_flags"), [(LIMIT_EXEMPT_RULES, ResultFlag.NONE), (BUCKET_RULES, ResultFlag.IN_DOUBT)]
+)
 def test_only_dependent_transfers_wait_behind_an_underfunded_bucket(rules: int, second_flags: int) -> None:
     story = start_story(rules)
     story.bring(ALICE, 5)
@@ -55,7 +57,7 @@ def prepare_full_reversal(story: Buckets, flags: int) -> PlannedTransaction:
     ("flags", "reason"), [(LIMITED, Outcome.INSUFFICIENT_FUNDS), (CAPPED, Outcome.CREDIT_LIMIT_EXCEEDED)]
 )
 def test_a_bucket_prepares_a_full_reversal_only_if_it_covers_the_remaining_amount(flags: int, reason: Outcome) -> None:
-    story = start_story(RULES_9, flags)
+    story = start_story(BUCKET_RULES, flags)
     reversal = prepare_full_reversal(story, flags)
     unmeasured, too_large, covered = story.run(
         StepCommand(Step.RESERVE, OURS, reversal),
@@ -68,25 +70,25 @@ def test_a_bucket_prepares_a_full_reversal_only_if_it_covers_the_remaining_amoun
 
 
 def test_an_older_record_prepares_a_part_of_a_full_reversal() -> None:
-    story = start_story(RULES_7)
+    story = start_story(LIMIT_EXEMPT_RULES)
     (response,) = story.run(StepCommand(Step.RESERVE, OURS, prepare_full_reversal(story, LIMITED))).responses
     assert response.logged is not None and response.logged.amounts == (6,)
 
 
 @pytest.mark.parametrize("kind", [Kind.POST, Kind.COMMIT])
 def test_a_bucket_stores_no_refusal_for_a_step_that_an_outdated_map_routed(kind: Kind) -> None:
-    story = start_story(RULES_9)
+    story = start_story(BUCKET_RULES)
     fields = {"followed": MISSING_ID} if kind is Kind.COMMIT else {"ledger": 99}
     step = StepCommand(Step.RESERVE, OURS, story.out(1, kind, **fields))
     result = story.run(step)
     assert (result.responses[0].flags, result.responses[0].reason) == (IN_DOUBT, Outcome.ACCOUNT_IS_SPLIT)
     assert not result.rows
-    story.twins.rules = RULES_7
+    story.twins.rules = LIMIT_EXEMPT_RULES
     assert story.states(step) == [State.REFUSED]
 
 
 def test_a_bucket_still_prepares_and_refuses_steps_that_any_map_may_route_to_it() -> None:
-    story = start_story(RULES_9)
+    story = start_story(BUCKET_RULES)
     story.bring(ALICE, 10)
     reservation = story.out(5, Kind.RESERVE)
     assert story.states(
@@ -100,5 +102,5 @@ def test_a_bucket_still_prepares_and_refuses_steps_that_any_map_may_route_to_it(
 
 @pytest.mark.parametrize("first_seed", [0, 20])
 def test_random_histories_are_the_same_in_model_and_kernel(first_seed: int) -> None:
-    histories = [run_step_history(Random(seed), 16, rules=RULES_9) for seed in range(first_seed, first_seed + 20)]
+    histories = [run_step_history(Random(seed), 16, rules=BUCKET_RULES) for seed in range(first_seed, first_seed + 20)]
     assert any(account.is_head for twins in histories for account in twins.model.accounts.values())

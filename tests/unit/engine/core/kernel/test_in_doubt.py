@@ -7,7 +7,7 @@ import pytest
 from engine.core.apply.batch import apply_events
 from engine.core.batch_io import build_empty_preload
 from engine.core.cross_group.states import State, Step, StepCommand
-from engine.core.formats.log_record import RULES_9, RULES_11
+from engine.core.formats.log_record import BUCKET_RULES, TENTATIVE_RULES
 from engine.core.formats.record_objects import Event, pack
 from engine.core.formats.records import AccountFlag, Flag, Kind, as_words
 from engine.core.ledger_state import LedgerState
@@ -215,7 +215,7 @@ def test_a_call_fares_as_if_all_of_it_had_waited(seed: int) -> None:
     assert play(waits=False) == play(waits=True)
 
 
-@pytest.mark.parametrize(("rules", "outcome"), [(RULES_9, Outcome.INSUFFICIENT_FUNDS), (RULES_11, 0)])
+@pytest.mark.parametrize(("rules", "outcome"), [(BUCKET_RULES, Outcome.INSUFFICIENT_FUNDS), (TENTATIVE_RULES, 0)])
 def test_only_a_tentative_range_stores_no_refusal(rules: int, outcome: int) -> None:
     story = Doubts()
     story.twins.rules = rules
@@ -228,7 +228,7 @@ def test_only_a_tentative_range_stores_no_refusal(rules: int, outcome: int) -> N
 def test_a_tentative_call_and_its_resent_transfers_have_the_outcomes_of_one_call(seed: int) -> None:
     def play(*, is_tentative: bool) -> tuple[list[int], list[tuple[int, ...]]]:
         story, random = Doubts(), Random(seed)
-        story.twins.rules = RULES_11
+        story.twins.rules = TENTATIVE_RULES
         free, limited = ([story.new_account() for _ in range(2)] for _ in range(2))
         story.create(*free)
         story.create(*limited, flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS)

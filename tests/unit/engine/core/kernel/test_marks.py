@@ -5,7 +5,7 @@ from random import Random
 import pytest
 
 from engine.core.cross_group.states import State, Step, StepCommand
-from engine.core.formats.log_record import RULES_9, RULES_12
+from engine.core.formats.log_record import BUCKET_RULES, MARK_RULES
 from engine.core.formats.record_objects import Event
 from engine.core.formats.records import AccountFlag, Flag, Kind
 from engine.core.model.rules import LedgerRules
@@ -33,7 +33,7 @@ def mark_account(
 
 def start_story(flags: int = LIMITED) -> Buckets:
     story = Buckets(flags)
-    story.twins.rules = RULES_12
+    story.twins.rules = MARK_RULES
     return story
 
 
@@ -95,7 +95,7 @@ def test_a_side_without_a_limit_is_balanced_only_by_an_exact_mark() -> None:
 
 def test_an_older_record_balances_by_the_local_bucket() -> None:
     story = start_story(AccountFlag.NONE)
-    story.twins.rules = RULES_9
+    story.twins.rules = BUCKET_RULES
     sweep = story.event(Kind.POST, ALICE, BOB, 25, flags=Flag.BALANCING_DEBIT)
     assert apply(story, None, story.event(Kind.POST, BOB, ALICE, 30), sweep)[1] is Outcome.POSTED
 
@@ -121,7 +121,7 @@ def test_a_closing_is_validated_against_all_buckets(elsewhere: AccountCounters, 
 def run_marked_history(random: Random) -> int:
     """Apply random records with random marks to the model and the kernel, and return the number of marks."""
     twins, marks = Twins(), list[AccountMark]()
-    twins.rules, history = RULES_12, StepHistory(random, twins.model)
+    twins.rules, history = MARK_RULES, StepHistory(random, twins.model)
 
     def draw_marks() -> list[AccountMark]:
         heads = [account for account, row in twins.model.accounts.items() if row.is_head and random.random() < 0.8]

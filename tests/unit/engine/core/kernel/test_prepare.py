@@ -5,7 +5,7 @@ import pytest
 from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.cross_group.states import State, Step, StepCommand
 from engine.core.cross_group.step_record import build_steps
-from engine.core.formats.log_record import FORMAT_VERSION, RULES_5
+from engine.core.formats.log_record import FORMAT_VERSION, MEASURED_STEP_RULES
 from engine.core.formats.records import Flag, Kind
 from engine.core.outcomes import Outcome
 from tests.support.core.scenario import ALICE, BOB, CAROL
@@ -114,7 +114,7 @@ def test_the_coordinator_refuses_a_chain_that_counts_on_more_than_it_can_free() 
     assert story.balances(BOB) == (0, 10, 0, 0)
 
 
-@pytest.mark.parametrize(("rules", "secured"), [(FORMAT_VERSION, 7), (RULES_5, 3)])
+@pytest.mark.parametrize(("rules", "secured"), [(FORMAT_VERSION, 7), (MEASURED_STEP_RULES, 3)])
 @pytest.mark.parametrize("flag", [Flag.BALANCING_DEBIT, Flag.BALANCING_CREDIT])
 def test_a_measured_transfer_secures_no_more_from_version_5_on(flag: Flag, rules: int, secured: int) -> None:
     story = FarStory()

@@ -12,7 +12,7 @@ from engine.core.cross_group.plan import (
 )
 from engine.core.cross_group.states import State, Step, StepCommand
 from engine.core.cross_group.step_responses import IN_DOUBT
-from engine.core.formats.log_record import RULES_10, RULES_13
+from engine.core.formats.log_record import REPLANNING_RULES, RESOLVED_PLAN_RULES
 from engine.core.formats.record_objects import Event
 from engine.core.formats.records import AMOUNT_ALL, Flag, Kind
 from engine.core.outcomes import Outcome, ResultFlag
@@ -65,7 +65,7 @@ def test_another_reversal_waits_for_the_decision(decision: Step, outcome: Outcom
 
 
 @pytest.mark.parametrize(("requested", "amount", "returned"), [(AMOUNT_ALL, 7, 0), (AMOUNT_ALL, 4, 0), (4, 4, 3)])
-@pytest.mark.parametrize("rules", [RULES_10, RULES_13])
+@pytest.mark.parametrize("rules", [RESOLVED_PLAN_RULES, REPLANNING_RULES])
 def test_a_plan_with_outdated_amounts_is_not_prepared(requested: int, amount: int, returned: int, rules: int) -> None:
     story = FarStory()
     story.twins.rules = rules
@@ -73,14 +73,14 @@ def test_a_plan_with_outdated_amounts_is_not_prepared(requested: int, amount: in
     story.tell(reservation, story.event(Kind.COMMIT, ALICE, BOB, 2, followed=reservation.id, flags=Flag.KEEP_REST))
     commit = story.event(Kind.COMMIT, ALICE, BOB, requested, followed=reservation.id)
     (response,) = story.run(StepCommand(Step.RESERVE, OURS, build_chain(story, commit, amount, returned))).responses
-    if rules == RULES_13:
+    if rules == REPLANNING_RULES:
         assert (response.logged, response.flags, response.reason) == (None, IN_DOUBT, Outcome.CHAIN_ABORTED)
     else:
         assert response.logged is not None
         assert (response.logged.state, response.logged.reason) == (State.REFUSED, Outcome.CHAIN_ABORTED)
 
 
-@pytest.mark.parametrize(("first_seed", "rules"), [(0, RULES_10), (20, RULES_13)])
+@pytest.mark.parametrize(("first_seed", "rules"), [(0, RESOLVED_PLAN_RULES), (20, REPLANNING_RULES)])
 def test_random_histories_are_the_same_in_model_and_kernel(first_seed: int, rules: int) -> None:
     states = Counter[State]()
     for seed in range(first_seed, first_seed + 20):

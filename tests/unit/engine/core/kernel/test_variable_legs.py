@@ -9,7 +9,7 @@ from engine.core.cross_group.bounded_legs import is_variable, list_variable_legs
 from engine.core.cross_group.plan import LegGroups, PlannedTransaction, TransactionPlan, build_transaction
 from engine.core.cross_group.states import State, Step, StepCommand
 from engine.core.cross_group.step_record import build_steps
-from engine.core.formats.log_record import RULES_13, RULES_14
+from engine.core.formats.log_record import REPLANNING_RULES, VARIABLE_LEG_RULES
 from engine.core.formats.record_objects import Event, pack, unpack
 from engine.core.formats.records import AMOUNT_ALL, AccountFlag, Flag, Kind, as_words
 from engine.core.outcomes import Outcome, took_effect
@@ -45,7 +45,7 @@ def test_a_remainder_leg_must_continue_a_payment(rows: bytes, fault: Fault) -> N
     assert faults_of(as_words(rows))[-1] == fault
 
 
-def start_story(rules: int = RULES_14) -> Story:
+def start_story(rules: int = VARIABLE_LEG_RULES) -> Story:
     """Return a group in which Alice can spend 5."""
     story = Story()
     story.twins.rules = rules
@@ -72,7 +72,9 @@ def test_a_participant_posts_any_amount_up_to_its_bound(decided: int, state: int
     assert story.balances(ALICE) == balances
 
 
-@pytest.mark.parametrize(("rules", "spends_return"), [(RULES_13, False), (RULES_14, False), (RULES_14, True)])
+@pytest.mark.parametrize(
+    ("rules", "spends_return"), [(REPLANNING_RULES, False), (VARIABLE_LEG_RULES, False), (VARIABLE_LEG_RULES, True)]
+)
 def test_a_participant_expects_a_return_only_if_a_later_leg_can_use_it(rules: int, spends_return: bool) -> None:
     story, side = start_story(rules), LegGroups(OURS, FAR)
     reservation = story.event(Kind.RESERVE, ALICE, STRANGER, 5)
@@ -82,7 +84,7 @@ def test_a_participant_expects_a_return_only_if_a_later_leg_can_use_it(rules: in
     rows += pack(story.event(Kind.POST, *(ALICE, STRANGER)[:: 1 if spends_return else -1], 1))
     chain = build_transaction(rows, TransactionPlan((side, side if spends_return else LegGroups(FAR, OURS)), FAR))
     send(story, Step.RESERVE, chain)
-    relies_on_return = spends_return or rules < RULES_14
+    relies_on_return = spends_return or rules < VARIABLE_LEG_RULES
     assert story.twins.model.states[chain.transaction_id].given_back == ((3, 0) if relies_on_return else ())
     assert send(story, Step.COMMIT, chain, (2, 1), (1, 0)) == (State.NONE if relies_on_return else State.COMMITTED)
 
@@ -140,7 +142,7 @@ def count_cases(seeds: range) -> Counter[str]:
     """Play random histories, which must be the same in the model and the kernel, and count the cases they reach."""
     cases = Counter[str]()
     for seed in seeds:
-        model = run_step_history(Random(seed), 16, VariableHistory, RULES_14).model
+        model = run_step_history(Random(seed), 16, VariableHistory, VARIABLE_LEG_RULES).model
         for logged in model.states.values():
             if legs := list_variable_legs(logged.transaction):
                 cases[logged.state.name] += 1

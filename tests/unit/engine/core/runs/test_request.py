@@ -8,7 +8,7 @@ import pytest
 from engine.core.bounds import GROUPS_MAX
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import StepsDecodeError, decode_steps
-from engine.core.formats.log_record import RULES_8, Caller, decode_log_record
+from engine.core.formats.log_record import RUN_RULES, Caller, decode_log_record
 from engine.core.formats.records import Flag, Kind
 from engine.core.runs.request import (
     SETTLED_ROWS_MAX,
@@ -52,7 +52,7 @@ def test_the_bytes_of_log_record_8_are_pinned() -> None:
     callers = (Caller(0, 3, "cards", 990, 1), Caller(3, 3, "payroll", 995, 2))
     assert encode_run_record(REQUEST, 1_000, callers) == read_golden("log_record_8.hex")
     record = decode_log_record(read_golden("log_record_8.hex"))
-    assert (record.version, record.timestamp_ns, record.callers) == (RULES_8, 1_000, callers)
+    assert (record.version, record.timestamp_ns, record.callers) == (RUN_RULES, 1_000, callers)
     assert (record.rows.tobytes(), record.extra) == (REQUEST.rows.tobytes(), read_golden("steps_4.hex"))
 
 

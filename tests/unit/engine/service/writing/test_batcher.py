@@ -5,7 +5,7 @@ import pytest
 
 from engine.core.batch_io import RESULT_DTYPE
 from engine.core.bounds import IDENTITY_BYTES_MAX, LOG_RECORD_BYTES_TARGET
-from engine.core.formats.log_record import FORMAT_VERSION, IN_ORDER, RULES_6, RULES_11, TENTATIVE
+from engine.core.formats.log_record import CALL_ORDER_RULES, FORMAT_VERSION, IN_ORDER, TENTATIVE, TENTATIVE_RULES
 from engine.core.formats.records import Flag, Kind, Words
 from engine.exit_codes import ExitCode
 from engine.replication.interface import NotProposed
@@ -495,7 +495,7 @@ async def test_only_a_tentative_call_is_marked_as_tentative_in_its_record() -> N
     tasks = [bench.post(rows(2), ME), bench.post(rows(1, first=3), Caller("router", 1, is_tentative=True))]
     await bench.settle()
     record = bench.log.commit_next()[1]
-    assert (record.version, record.ordered_ranges.tolist()) == (RULES_11, [[2, 1, IN_ORDER | TENTATIVE]])
+    assert (record.version, record.ordered_ranges.tolist()) == (TENTATIVE_RULES, [[2, 1, IN_ORDER | TENTATIVE]])
     assert [caller.is_tentative for caller in record.callers] == [False, True]
     for task in tasks:
         task.cancel()
@@ -509,7 +509,7 @@ async def test_a_call_that_is_kept_in_order_goes_whole_and_in_no_record_of_other
     await bench.settle()
     records = [bench.log.commit_next()[1] for _ in range(2)]
     told = [(one.version, len(one.rows), one.ordered_ranges[:, :2].tolist()) for one in records]
-    assert told == [(FORMAT_VERSION, 3, []), (RULES_6, 8190, [[0, 8190]])]
+    assert told == [(FORMAT_VERSION, 3, []), (CALL_ORDER_RULES, 8190, [[0, 8190]])]
     for task in tasks:
         task.cancel()
 

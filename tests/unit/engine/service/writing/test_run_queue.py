@@ -8,7 +8,7 @@ import pytest
 from engine.config import LimitsConfig
 from engine.core.bounds import BATCH_TRANSFERS_MAX, IDENTITY_BYTES_MAX
 from engine.core.cross_group.states import Step
-from engine.core.formats.log_record import RULES_8, LogRecord, RecordKind
+from engine.core.formats.log_record import RUN_RULES, LogRecord, RecordKind
 from engine.core.formats.records import RECORD_BYTES
 from engine.core.runs.request import SETTLED_ROWS_MAX, RunRequest, decode_runs, require_valid_runs
 from engine.core.runs.results import RunResults
@@ -72,7 +72,7 @@ async def test_requests_share_a_record_and_each_gets_its_own_positions_and_skips
     bench = Bench()
     tasks = [bench.submit(reserve("a", "b", "c")), bench.submit(SETTLEMENT), bench.submit(decide("d", "e"))]
     record = await bench.apply_next(1, 3)
-    assert (record.kind, record.version) == (RecordKind.STEPS, RULES_8)
+    assert (record.kind, record.version) == (RecordKind.STEPS, RUN_RULES)
     assert list_runs(read_request(record)) == [reserve("a", "b", "c"), decide("d", "e")]
     assert list_settlements(read_request(record)) == [SETTLEMENT]
     first, _, last = (task.result().results for task in tasks)
