@@ -10,12 +10,12 @@ from prometheus_client.metrics_core import CounterMetricFamily, Metric
 from engine.core.batch_io import RESULT_DTYPE
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.core.value_counts import count_distinct_values
+from engine.rpc.driver.background import BackgroundCommits
 from engine.rpc.faults import INTERNAL_ERROR, Fault, fault_from_status
 from engine.rpc.grpc.server import CallLimiter
 from engine.rpc.process.metrics import PREFIX, counter, gauge
 from engine.rpc.responses import Results, empty_results
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse
-from router.posting.network import BackgroundCommits
 from router.split.buckets import BucketManager
 from router.split.maintenance import SplitMaintenance
 
@@ -49,9 +49,9 @@ class TransferCounters:
         for word, count in count_distinct_values(outcome_words, _OUTCOME_AND_FLAGS):
             self._count(word & 0xFFFF, word >> 16, count)
 
-    def count_outcome(self, outcome: int) -> None:
-        """Count the outcome of one transfer that is not a retry."""
-        self._outcomes[outcome] += 1
+    def count_outcome(self, outcome: int, flags: int) -> None:
+        """Count the result of one transfer."""
+        self._count(outcome, flags, 1)
 
     def count_failed_batch(self, fault: Fault, transfers: int) -> None:
         """Count the transfers of a batch that failed as a whole."""

@@ -4,7 +4,7 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from functools import cache, partial
+from functools import partial
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -12,11 +12,15 @@ import numpy.typing as npt
 
 from engine.config import LimitsConfig
 from engine.core.batch_routing import are_unflagged_posts
+from engine.core.cross_group.states import Step
 from engine.core.formats.records import Words
 from engine.core.id_tables import RecentIds
 from engine.failpoints import Failpoint, is_armed, reach
 from engine.rpc.batch import SHARED_BATCH_GRACE_S, Batch, read_batch
 from engine.rpc.checks import find_item_faults, refuse_commands
+from engine.rpc.driver.lanes import Lanes
+from engine.rpc.driver.origin import Origin
+from engine.rpc.driver.sender import StepFailpoints
 from engine.rpc.faults import CallFailed, Fault, Reason, time_to_answer_s, unavailable, with_item_index
 from engine.rpc.group_client import IDS_CLAIMED, GroupClient, epoch_metadata
 from engine.rpc.grpc.server import Context
@@ -24,10 +28,9 @@ from engine.rpc.moved_amounts import mask_open_amounts
 from engine.rpc.responses import BatchResponse, empty_results, serialize_post_response
 from engine.rpc.security.callers import apply_caller_limits, denied_transfers, limit_short_calls, may_post_anything
 from engine.rpc.short_calls import ShortCall
-from engine.rpc.steps import StepRequestOptions
+from engine.rpc.steps import ANY_PLACEMENT, StepRequestOptions
 from engine.rpc.streams import NumberedBatch, PostBatch, SendPartialResponse, Streams
 from engine.rpc.tcp_transport.frames import Metadata
-from engine.rpc.texts import GroupTexts
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest
 from postingengine.wire import DIRECT_POST, DIRECT_POSTS_TAG
 from router.directory import ClusterDirectory
@@ -35,21 +38,17 @@ from router.metrics import TransferCounters
 from router.posting.background_work import GRACE_FACTOR, STILL_IN_PROGRESS, BackgroundWork
 from router.posting.batch_results import BatchResults
 from router.posting.classify import RowIndexes
-from router.posting.dispatch import BatchDispatcher, PartialResultsCallback, PostingState
+from router.posting.dispatch import BatchDispatcher, PartialResultsCallback
 from router.posting.gathered_calls import CallGatherer
-from router.posting.general_driver import SenderLookup
 from router.posting.id_claims import IdClaimer
-from router.posting.immediate_steps import ImmediateStepSender
-from router.posting.local_posts import post_local, post_merged_calls, post_with_retries
-from router.posting.merge_queue import SMALL_CALL_ROWS_MAX
-from router.posting.merged_posts import MergedPostSender
-from router.posting.network import BackgroundCommits, GroupNetwork
+from router.posting.local_posts import post_local, post_with_retries
+from router.posting.network import SMALL_CALL_ROWS_MAX, GroupNetwork
+from router.posting.single_calls import SingleCallHandler
+from router.posting.state import PostingState
 from router.reading.fan_out import GroupFanOut
 from router.request_context import FailureLog, ServerContext, caller_metadata, request_deadline_s
 from router.results import look_up_moved_amounts
-from router.short_cross_group import ShortCrossGroupHandler
 from router.split.buckets import BucketManager
-from router.texts import BatchTextSender
 
 AddBalances = Callable[[bytes, bytes, float, ServerContext], Awaitable[bytes]]
 """A function that takes a request, its response, a deadline and the context, and adds balances to the response."""
@@ -61,6 +60,14 @@ BULK_MARGIN_FRACTION: Final = 0.15
 BULK_MARGIN_S_MAX: Final = 1.0
 DRAIN_S_MAX: Final = 2.0
 """How long a stopping router waits for its background COMMIT steps. Recovery workers finish the rest."""
+FAILPOINTS: Final = StepFailpoints(
+    before={
+        Step.RESERVE: Failpoint.ROUTER_BEFORE_RESERVE_SENT,
+        Step.DECIDE: Failpoint.ROUTER_BEFORE_DECIDE_SENT,
+        Step.COMMIT: Failpoint.ROUTER_BEFORE_COMMIT_SENT,
+    },
+    after={Step.DECIDE: Failpoint.ROUTER_AFTER_DECIDE_SENT, Step.COMMIT: Failpoint.ROUTER_AFTER_COMMIT_SENT},
+)
 _DIRECT_POST: Final = np.dtype([("id", "<u8", 2), ("group", "<u2")])
 _ANNOUNCEMENT_LENGTH_BYTES_MAX: Final = 2
 """An announcement has at most 16 KiB, so its length is a varint of at most this many bytes."""
@@ -94,26 +101,24 @@ class PostHandlers:
         self.add_balances: AddBalances | None = None
         """The function that serves `with_balances`. The server sets it after it has created the read handlers."""
         self.directory, self._limits, self.buckets = directory, limits, buckets
-        send_merged = partial(post_merged_calls, directory.client)
-        self._merged_sender = MergedPostSender(
-            send_merged, limits.live_batch_transfers_max, partial(send_merged, is_bulk=True)
-        )
         self._id_claimer = IdClaimer(directory)
         unfinished = BackgroundWork(lambda group: directory.client(group).is_unresponsive)
-        self.state, self.background = PostingState(RecentIds(), unfinished=unfinished), BackgroundCommits()
-        self.sender_of = cache(lambda group: ImmediateStepSender(directory.client(group), directory.config.cluster_id))
-        """Returns a group's only step sender. Raises `CallFailed` if cluster.yml does not list the group."""
+        self.state = PostingState(RecentIds(), unfinished=unfinished)
+        self.lanes = Lanes(directory.client, directory.config.cluster_id, FAILPOINTS)
+        self.background = self.lanes.background
         # A gathered batch must stay small enough to count as live traffic in its groups.
         self._gatherer = CallGatherer(
             self.post, limits.live_batch_transfers_max, lambda: directory.placement.single_group is not None
         )
-        self._short_cross_group = ShortCrossGroupHandler(self)
+        self._single_calls = SingleCallHandler(self, self.transfer_counters.count_outcome)
         self._fan_out = GroupFanOut(directory.client, directory.replicas)
-        self._texts = GroupTexts(directory.config.cluster_id, directory.client)
 
     async def drain(self) -> None:
         """Wait up to `DRAIN_S_MAX` for the steps that are still being sent in the background."""
-        await asyncio.wait({asyncio.create_task(self.background.drain())}, timeout=DRAIN_S_MAX)
+        self.background.hurry()
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self.background.drain(), DRAIN_S_MAX)
+        self.lanes.close()
 
     async def post_transfers(self, request: bytes, context: ServerContext) -> bytes:
         """Serve one PostTransfers call, taking and returning serialized messages."""
@@ -141,7 +146,7 @@ class PostHandlers:
         """
         if request.startswith(DIRECT_POSTS_TAG):
             request = self._record_direct_posts(request)
-        return self._short_cross_group.accept(request, context)
+        return self._single_calls.accept(request, context, self.buckets.map)
 
     def _record_direct_posts(self, request: bytes) -> bytes:
         """Remember the groups of the announced ids (`DIRECT_POSTS_TAG`), and return the rest of the request.
@@ -165,7 +170,7 @@ class PostHandlers:
     def post(
         self, request: bytes, deadline_s: float, context: ServerContext, send_partial: SendPartialResponse | None = None
     ) -> Awaitable[bytes]:
-        """Post a serialized request on the general path, by a monotonic deadline. Raises `CallFailed`."""
+        """Post a serialized request as a batch, by a monotonic deadline. Raises `CallFailed`."""
         if request[: len(DIRECT_POSTS_TAG)] == DIRECT_POSTS_TAG:
             request = self._record_direct_posts(request)
         single_group = self.directory.placement.single_group
@@ -215,7 +220,7 @@ class PostHandlers:
             else _partial_response_sender(send_partial, is_open)
         )
         posting_deadline_s = deadline_s - compute_bulk_margin_s(len(batch.words), deadline_s - time.monotonic())
-        response = await self._post_valid(
+        response, known_amounts = await self._post_valid(
             _PostRequest(batch, posting_deadline_s, caller_metadata(context)), item_faults, on_partial
         )
         reportable_faults = [
@@ -226,7 +231,9 @@ class PostHandlers:
             self._failures.log_transfers(batch.words, reportable_faults, context)
         moved = None
         if is_open is not None or not batch.is_packed:
-            moved = await look_up_moved_amounts(self._fan_out, batch.words, response, is_open, deadline_s)
+            moved = await look_up_moved_amounts(
+                self._fan_out, batch.words, response, is_open, deadline_s, known_amounts
+            )
         data = serialize_post_response(response, moved, is_packed=batch.is_packed)
         if batch.with_balances and self.add_balances:
             data = await self.add_balances(request, data, deadline_s, context)
@@ -237,9 +244,10 @@ class PostHandlers:
 
     async def _post_valid(
         self, request: _PostRequest, invalid: list[Fault], send_partial: PartialResultsCallback | None
-    ) -> BatchResponse:
+    ) -> tuple[BatchResponse, dict[int, int]]:
         """Post the items that passed validation, and return outcomes and faults in the order of the request.
 
+        The second result has the amounts moved that need no lookup, by item.
         Raises `CallFailed` if a single caller's batch has the same fault for every item.
         """
         transfers, items = request.batch.words, None
@@ -250,7 +258,7 @@ class PostHandlers:
             transfers = transfers[items]
         posted = await self._post_rows(transfers, request, send_partial)
         if items is None and not posted.faults:  # The usual case.
-            return BatchResponse(posted.results, invalid, sorted(posted.log_indexes.items()))
+            return BatchResponse(posted.results, invalid, sorted(posted.log_indexes.items())), posted.moved
         items = np.arange(len(transfers)) if items is None else items
         batch, count = request.batch, len(request.batch.words)
         posting_faults = [with_item_index(fault, int(items[row])) for row, fault in posted.faults.items()]
@@ -264,7 +272,7 @@ class PostHandlers:
         results = empty_results(count)
         results[items] = posted.results
         faults = sorted(invalid + posting_faults, key=lambda fault: fault.item or 0)
-        return BatchResponse(results, faults, sorted(posted.log_indexes.items()))
+        return BatchResponse(results, faults, sorted(posted.log_indexes.items())), {} if invalid else posted.moved
 
     async def _post_rows(
         self, transfers: Words, request: _PostRequest, send_partial: PartialResultsCallback | None = None
@@ -287,12 +295,8 @@ class PostHandlers:
         self, transfers: Words, request: _PostRequest, send_partial: PartialResultsCallback | None = None
     ) -> BatchResults:
         batch, deadline_s, caller = request
-        sender_of: SenderLookup = self.sender_of
-        if batch.texts:  # The unused ids of a conflicting chain are recorded with their texts.
-            sender_of = BatchTextSender(self._texts, batch.texts).wrap_senders(sender_of)
-        rows, results = await self._id_claimer.claim(
-            transfers, sender_of, caller, deadline_s, is_shared=batch.is_shared
-        )
+        origin = Origin(StepRequestOptions(caller, ANY_PLACEMENT), deadline_s, texts=batch.texts)
+        rows, results = await self._id_claimer.claim(transfers, self.lanes, origin, is_shared=batch.is_shared)
         request = request._replace(caller=(*caller, IDS_CLAIMED))
         if len(rows) == len(transfers):
             return await self._route_and_post(transfers, request, send_partial)
@@ -341,23 +345,20 @@ class PostHandlers:
 
     def _create_dispatcher(self, transfers: Words, request: _PostRequest) -> BatchDispatcher:
         batch, deadline_s, caller = request
-        placement, sender_of = self.directory.placement, self.sender_of
+        placement = self.directory.placement
         sent_as = StepRequestOptions(caller, placement.epoch, batch.attempt)
         network = GroupNetwork(
-            sender_of,
+            self.lanes,
             partial(post_local, self.directory.client, sent_as, batch),
             placement.group_of_slot,
             placement.hash_seed,
-            self.background,
             self.buckets.posting_services(),
             placement.placement_hash,
+            self._limits.live_batch_transfers_max,
         )
-        if batch.texts:
-            text_sender = BatchTextSender(self._texts, batch.texts)
-            text_sender.start_sending(transfers, network.home_groups(transfers), deadline_s)
-            network = network._replace(sender_of=text_sender.wrap_senders(sender_of))
-        merged_sender = None if batch.texts else self._merged_sender
-        return BatchDispatcher(transfers, network, sent_as, deadline_s, self.state, merged_sender)
+        dispatcher = BatchDispatcher(transfers, network, sent_as, deadline_s, self.state, batch.texts)
+        dispatcher.origin.hurries_final_steps = batch.with_balances
+        return dispatcher
 
 
 def _partial_response_sender(

@@ -23,7 +23,14 @@ BACKGROUND_ROWS_MAX: Final = 1 << 16
 
 Above this limit, a batch waits for all of its transfers.
 """
-GRACE_FACTOR: Final = 3
+WHOLE_RESPONSE_WAIT_S: Final = 0.04
+"""How long the first outcomes of a shared batch wait for the others before a partial response is sent.
+
+Callers that are answered together return together, and their next transfers then share requests and log records.
+"""
+FEW_TRANSFERS_MAX: Final = 4
+"""A batch of this size gets its partial response at once, because so few callers gain nothing from staying together."""
+GRACE_FACTOR: Final = 4
 """A batch's other posting tasks count as slow after this multiple of the time that its fastest task took.
 
 They always get at least `SHARED_BATCH_GRACE_S`.
@@ -108,10 +115,15 @@ class BackgroundWork:
         event loop's clock.
         """
 
-        def report_finished(finished_tasks: "Set[asyncio.Task[None]]") -> None:
-            rows = [running_part.rows for running_part in parts if running_part.task in finished_tasks]
-            if on_partial is not None and rows:
-                on_partial(np.concatenate(rows))
+        def list_ended_rows() -> RowIndexes:
+            return np.flatnonzero(results.mask_ended(np.arange(len(transfers))))
+
+        def has_outcomes() -> bool:
+            return bool(len(list_ended_rows())) or any(map(_has_ended, earlier_rows.values()))
+
+        def report_ended() -> None:
+            if on_partial is not None and len(rows := list_ended_rows()):
+                on_partial(rows)
 
         tasks = {
             running_part.task: running_part.groups
@@ -122,7 +134,7 @@ class BackgroundWork:
             unfinished_tasks = await (
                 _wait_for_tasks(tasks.keys(), until_s)
                 if waits_for_all
-                else self._find_slow_tasks(tasks, report_finished)
+                else self._find_slow_tasks(tasks, has_outcomes, report_ended, len(transfers))
             )
         except asyncio.CancelledError:
             for running_part in parts:
@@ -134,11 +146,12 @@ class BackgroundWork:
         slow_parts = [running_part for running_part in parts if running_part.task in unfinished_tasks]
         result = results.copy() if slow_parts else results
         for running_part in slow_parts:
-            self.continue_in_background(transfers, results, running_part)
-            result.fail(running_part.rows, self._pending_fault(running_part.groups))
+            open_rows = running_part.rows[~results.mask_ended(running_part.rows)]
+            self.continue_in_background(transfers, results, running_part._replace(rows=open_rows))
+            result.fail(open_rows, self._pending_fault(running_part.groups))
         pending_rows = defaultdict[asyncio.Task[None], list[int]](list)
         for row, background_row in earlier_rows.items():
-            if background_row.part.task in unfinished_tasks:
+            if background_row.part.task in unfinished_tasks and not _has_ended(background_row):
                 pending_rows[background_row.part.task].append(row)
             else:
                 _copy_background_result(result, row, background_row)
@@ -175,32 +188,39 @@ class BackgroundWork:
         return {row: background_row for row, background_row in tracked_rows.items() if row not in incomplete_rows}
 
     async def _find_slow_tasks(
-        self, tasks: "Mapping[asyncio.Task[None], Set[int]]", on_first_done: "Callable[[Set[asyncio.Task[None]]], None]"
+        self,
+        tasks: "Mapping[asyncio.Task[None], Set[int]]",
+        has_outcomes: Callable[[], bool],
+        report_ended: Callable[[], None],
+        transfer_count: int,
     ) -> "set[asyncio.Task[None]]":
-        """Wait for tasks, each mapped to its groups, and return those that take much longer than the first to finish.
+        """Wait for tasks, each mapped to its groups, and return those that take much longer than the first outcome.
 
-        If no task finishes while a group is unresponsive, all tasks are returned. If the groups are only busy, the wait
-        continues, because retries would add load. `on_first_done` is called with the finished tasks if others are
-        slower.
+        If there is no outcome while a group is unresponsive, all tasks are returned. If the groups are only busy, the
+        wait continues, because retries would add load. `report_ended` is called if some tasks are slower than others.
         """
         if not tasks:
             return set()
         loop, groups = asyncio.get_running_loop(), frozenset[int]().union(*tasks.values())
-        started_s, unfinished_tasks = loop.time(), set(tasks)
+        started_s, took_s, unfinished_tasks = loop.time(), 0.0, set(tasks)
         while True:
             finished_tasks, unfinished_tasks = await asyncio.wait(
-                unfinished_tasks, timeout=SHARED_BATCH_WAIT_S, return_when=asyncio.FIRST_COMPLETED
+                unfinished_tasks,
+                timeout=max(SHARED_BATCH_GRACE_S, min(took_s, SHARED_BATCH_WAIT_S)),
+                return_when=asyncio.FIRST_COMPLETED,
             )
-            if finished_tasks or any(map(self._is_unresponsive, groups)):
+            took_s = loop.time() - started_s
+            if finished_tasks or has_outcomes():
                 break
-        took_s = loop.time() - started_s
-        # Tasks with no more groups than the first finish at about the same time, so report them in one message.
-        group_count = max((len(tasks[task]) for task in finished_tasks), default=-1)
-        if similar_tasks := {task for task in unfinished_tasks if len(tasks[task]) <= group_count}:
-            newly_done, _ = await asyncio.wait(similar_tasks, timeout=took_s)
-            finished_tasks, unfinished_tasks = finished_tasks | newly_done, unfinished_tasks - newly_done
-        if finished_tasks and unfinished_tasks:
-            on_first_done(finished_tasks)
+            if took_s >= SHARED_BATCH_WAIT_S and any(map(self._is_unresponsive, groups)):
+                return unfinished_tasks
+        awaited_tasks, wait_s = unfinished_tasks, WHOLE_RESPONSE_WAIT_S
+        if transfer_count <= FEW_TRANSFERS_MAX:  # Tasks with no more groups than the first end at about the same time.
+            group_count = max((len(tasks[task]) for task in finished_tasks), default=0)
+            awaited_tasks, wait_s = {task for task in unfinished_tasks if len(tasks[task]) <= group_count}, took_s
+        await _wait_for_tasks(awaited_tasks, loop.time() + wait_s)
+        if unfinished_tasks := {task for task in unfinished_tasks if not task.done()}:
+            report_ended()
             _, unfinished_tasks = await asyncio.wait(
                 unfinished_tasks, timeout=max(SHARED_BATCH_GRACE_S, GRACE_FACTOR * took_s)
             )
@@ -250,12 +270,18 @@ async def _wait_for_tasks(tasks: "Set[asyncio.Task[None]]", until_s: float | Non
     return (await asyncio.wait(tasks, timeout=remaining_s))[1]
 
 
+def _has_ended(background_row: BackgroundRow) -> bool:
+    results, row = background_row.results, background_row.row
+    _, _, outcome, flags, _ = results.results.item(row)
+    return bool(outcome) and flags in (0, ResultFlag.REPLAYED)
+
+
 def _copy_background_result(result: BatchResults, row: int, background_row: BackgroundRow) -> None:
     """Copy the outcome or fault of a transfer that finished in the background into the results of its retry."""
     results, rows = background_row.results, np.array([row])
     if background_row.row in results.recorded:
         result.recorded.add(row)
-    if background_row.part.task.cancelled() or background_row.part.task.exception() is not None:
+    if (task := background_row.part.task).done() and (task.cancelled() or task.exception() is not None):
         result.fail(rows, outcome_unknown("the router failed while posting this transfer; retry with the same ids"))
     elif background_row.row in results.faults:
         result.recorded.add(row)  # Another router may have posted the row since this fault.

@@ -112,7 +112,7 @@ def plan_tentative_pass(context: BatchContext, *, is_plain: bool) -> RowIndexes 
         dependencies = _analyze(transfers, _list_ordering_sides(context), _list_known_limits(context))
         unsent_rows = np.flatnonzero(dependencies.assign_stages(is_strict=True))
         return unsent_rows if len(unsent_rows) else None
-    is_retry = context.sent_as.attempt > 1
+    is_retry = context.origin.sent_as.attempt > 1
     if is_plain and not is_retry:
         return _NO_ROWS
     dependencies = BatchDependencies(transfers, _list_ordering_sides(context))
@@ -176,7 +176,7 @@ def _find_first_dependent(context: BatchContext) -> int:
     return int(BatchDependencies(context.transfers, unordered_sides).assign_stages().nonzero()[0][0])
 
 
-def _mask_cross_group_posts(context: BatchContext) -> Mask:
+def mask_cross_group_posts(context: BatchContext) -> Mask:
     """Return a mask of the unlinked posts between two groups that runs can carry."""
     phases, sides = np.empty(len(context.transfers), np.uint8), np.ascontiguousarray(context.sides)
     assign_first_phases(np.ascontiguousarray(context.transfers), sides, phases)
@@ -190,7 +190,7 @@ def _can_be_tentative(context: BatchContext) -> Mask:
 
     Balancing transfers are left out, because a group would accept them with too small an amount.
     """
-    can_be_tentative = _mask_cross_group_posts(context)
+    can_be_tentative = mask_cross_group_posts(context)
     for rows in classify_batch(context.transfers, context.sides).local.values():
         can_be_tentative[rows] = True
     if len(balancing_rows := find_balancing_rows(context.transfers)):
@@ -372,7 +372,7 @@ class DeferredPoster:
             return False
         self._is_decision_checked[rows] = True
         context = self._context._replace(deadline_s=self._read_deadline_s())
-        posts = unchecked_rows[_mask_cross_group_posts(context)[unchecked_rows]]
+        posts = unchecked_rows[mask_cross_group_posts(context)[unchecked_rows]]
         if not len(posts) or self._analyze(rows).assign_stages(is_strict=True).max() < UNCHECKED_STAGES_MAX:
             return False
         is_decided = np.zeros(len(context.transfers), np.bool_)

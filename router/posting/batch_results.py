@@ -11,17 +11,19 @@ from engine.core.cross_group.driver import leg_outcomes
 from engine.core.cross_group.move_legs import has_same_transfers, list_caller_legs
 from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.cross_group.states import TransactionState
+from engine.core.cross_group.step_replies import StepReply
+from engine.core.cross_group.step_responses import ON_RECORD, OTHER_TRANSACTION
+from engine.core.formats.records import RECORD_BYTES, Kind, Words
 from engine.core.outcomes import FIRST_CONFLICT, LAST_CONFLICT, Outcome, ResultFlag
 from engine.core.row_copies import scatter_results
 from engine.rpc.faults import Fault, Logged, Reason, after_unknown, with_item_index
 from engine.rpc.responses import BatchResponse, Results, empty_results
 from router.posting.classify import RowIndexes
-from router.posting.general_driver import GeneralDriver, StepReply
 from router.posting.network import LocalPostResponse
-from router.posting.single_transfer import SingleTransferDriver
-from router.posting.vectorized_driver import VectorizedDriver
 
 _UNDECIDED_FLAGS: Final = np.uint16(ResultFlag.DECIDED_ELSEWHERE | ResultFlag.SHORT | ResultFlag.IN_DOUBT)
+_POSTED, _REPLAYED, _RELEASE = int(Outcome.POSTED), int(ResultFlag.REPLAYED), int(Kind.RELEASE)
+_KIND_OFFSET: Final = 122
 
 
 class BatchResults:
@@ -52,6 +54,8 @@ class BatchResults:
 
         A later fault must not claim that they were not logged.
         """
+        self.moved: dict[int, int] = {}
+        """The amounts that groups have reported with their outcomes, by index. Other open amounts need a lookup."""
         self.log_indexes: dict[int, int] = {}
         """Maps each group to an index of its replicated log by which this batch's outcomes have been applied."""
 
@@ -138,65 +142,45 @@ class BatchResults:
         blocked_rows = rows[(flags & (ResultFlag.SHORT | ResultFlag.IN_DOUBT)) != 0]
         return UndecidedRows((flags & ResultFlag.DECIDED_ELSEWHERE) != 0, rows[missing_bucket_indexes], blocked_rows)
 
-    def store_vectorized(self, rows: RowIndexes, driver: VectorizedDriver, driver_rows: RowIndexes) -> None:
-        """Store a vectorized driver's results for transfers with the batch indexes `rows` and driver indexes
-        `driver_rows`.
-        """
-        self.store_outcomes(rows, _clear_conflict_details(driver.results(driver_rows)))
-        indexes_by_fault: dict[Fault, list[int]] = {}
-        for index, driver_row in enumerate(driver_rows.tolist()) if driver.faults else ():
-            if fault := driver.faults.get(driver_row):
-                indexes_by_fault.setdefault(fault, []).append(index)
-        for fault, indexes in indexes_by_fault.items():
-            self.fail(rows[indexes], fault)
-        for index in np.flatnonzero(driver.is_stale[driver_rows] | driver.is_general[driver_rows]).tolist():
-            row, driver_row = int(rows[index]), int(driver_rows[index])
-            if driver.is_stale[driver_row]:
-                self.stale.append(row)
-                if driver.is_begun(driver_row):
-                    self.newly_logged.add(row)
-            if driver.is_on_record(driver_row):
-                self.recorded.add(row)
-        if (is_deferred := driver.is_deferred[driver_rows]).any():
-            self.defer(rows[is_deferred])
-            prepared_rows = rows[is_deferred & driver.begun_mask(driver_rows)].tolist()
-            self.newly_logged.update(prepared_rows)
-            self.recorded.update(prepared_rows)
-        self.note_log_indexes(driver.log_indexes)
-
-    def store_single(self, row: int, driver: SingleTransferDriver, coordinator: int) -> None:
-        """Store the POSTED result of a single-transfer driver."""
-        self.results[row] = (driver.position, driver.timestamp, Outcome.POSTED, 0, coordinator)
-        self.note_log_indexes(driver.log_indexes)
-
-    def store_general(
-        self, rows: RowIndexes, driver: GeneralDriver, logged: TransactionState, *, replayed: bool
+    def store_decision(
+        self, first_row: int, own: PlannedTransaction, logged: TransactionState, *, is_replay: bool = False
     ) -> None:
-        """Store the outcome of each leg of a transaction that `GeneralDriver` drove to the decision `logged`.
+        """Store the outcome of each leg of the transaction `own`, given the decision that may be reported."""
+        decided, results = logged.transaction, self.results
+        coordinator = decided.plan.coordinator
+        if decided is not own and not has_same_transfers(decided, own):
+            for row, outcome in enumerate(leg_outcomes(own, logged), first_row):
+                results[row] = NO_POSITION, 0, outcome, 0, coordinator
+            return
+        # A decision under another plan must come from an earlier attempt.
+        flags, legs = _REPLAYED if is_replay or decided.digest != own.digest else 0, list_caller_legs(decided)
+        for row, (leg, outcome) in enumerate(zip(legs, leg_outcomes(own, logged), strict=True), first_row):
+            if FIRST_CONFLICT <= outcome <= LAST_CONFLICT:  # The other details would describe the other transfer.
+                results[row] = NO_POSITION, 0, outcome, 0, coordinator
+            else:
+                results[row] = logged.position + leg, logged.timestamp_ns + leg, outcome, flags, coordinator
+            if outcome == _POSTED and not flags and decided.rows[leg * RECORD_BYTES + _KIND_OFFSET] != _RELEASE:
+                self.moved[row] = logged.amounts[leg]
 
-        If `replayed` is true, the transfers are marked as replays in any case.
-        """
-        transaction = driver.own
-        results = empty_results(len(rows))
-        results["outcome"], results["group"] = leg_outcomes(transaction, logged), logged.transaction.coordinator
-        if has_same_transfers(logged.transaction, transaction):
-            legs = np.array(list_caller_legs(logged.transaction), np.uint64)
-            results["position"], results["timestamp"] = logged.position + legs, logged.timestamp_ns + legs
-            # A decision under another plan must come from an earlier attempt.
-            is_replay = replayed or driver.replayed or logged.transaction.digest != transaction.digest
-            results["flags"] = ResultFlag.REPLAYED if is_replay else 0
-        self.results[rows] = _clear_conflict_details(results)
-        self.note_log_indexes(driver.log_indexes)
+    def store_moved(self, rows: RowIndexes, moved: Words) -> None:
+        """Store the amounts, shape (n, 2), that a group has reported for local transfers."""
+        self.moved.update(zip(rows.tolist(), [low | high << 64 for low, high in moved.tolist()], strict=True))
 
-    def store_refused_ids(self, rows: RowIndexes, refused: PlannedTransaction, reply: StepReply) -> None:
+    def mask_ended(self, rows: RowIndexes) -> npt.NDArray[np.bool_]:
+        """Return which of these transfers have an outcome, a final fault or a stale mark."""
+        is_ended = ~mask_undecided(self.results[rows])
+        failed_rows = [row for row, fault in self.faults.items() if fault.reason != Reason.BUCKET_MISSING]
+        return is_ended | np.isin(rows, failed_rows + self.stale) if failed_rows or self.stale else is_ended
+
+    def store_refused_ids(self, rows: RowIndexes, reply: StepReply) -> None:
         """Store the journal position and time at which a conflicting chain's unused ids were recorded as refused."""
         logged_state = reply.logged
-        if logged_state is not None and logged_state.transaction.digest == refused.digest:
+        if logged_state is not None and not reply.flags & OTHER_TRANSACTION:
             legs = np.arange(len(rows), dtype=np.uint64)
             self.results["position"][rows] = logged_state.position + legs
             self.results["timestamp"][rows] = logged_state.timestamp_ns + legs
-            self.results["group"][rows] = refused.coordinator
-            self.results["flags"][rows] = ResultFlag.REPLAYED if reply.on_record else 0
+            self.results["group"][rows] = logged_state.transaction.coordinator
+            self.results["flags"][rows] = ResultFlag.REPLAYED if reply.flags & ON_RECORD else 0
 
     def fail(self, rows: RowIndexes, fault: Fault) -> None:
         """Give the transfers at the indexes `rows` a fault, or mark them for rerouting if the fault is
@@ -225,22 +209,10 @@ class BatchResults:
             self.note_log_index(group, log_index)
 
 
-def read_final_results(driver: VectorizedDriver, driver_rows: RowIndexes) -> Results | None:
-    """Return a vectorized driver's results for these settled transfers, or None unless every one has its outcome."""
-    if driver.faults or (driver.is_stale | driver.is_general | driver.is_deferred)[driver_rows].any():
-        return None
-    return _clear_conflict_details(driver.results(driver_rows))
-
-
-def _clear_conflict_details(results: Results) -> Results:
-    """Clear the position, timestamp and flags of results that report a reused id, because they describe the other
-    transfer.
-    """
-    for index in np.flatnonzero(
-        (results["outcome"] >= FIRST_CONFLICT) & (results["outcome"] <= LAST_CONFLICT)
-    ).tolist():
-        results["position"][index], results["timestamp"][index], results["flags"][index] = NO_POSITION, 0, 0
-    return results
+def mask_undecided(results: Results) -> npt.NDArray[np.bool_]:
+    """Return which results are no outcomes."""
+    is_undecided: npt.NDArray[np.bool_] = (results["outcome"] == 0) | (results["flags"] & _UNDECIDED_FLAGS != 0)
+    return is_undecided
 
 
 class UndecidedRows(NamedTuple):

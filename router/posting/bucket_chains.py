@@ -10,7 +10,7 @@ The moves depend on those debts, so a chain that can be neither funded nor refus
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from typing import Final
 
 from engine.core.bounds import CHAIN_LEGS_MAX
@@ -22,15 +22,17 @@ from engine.core.cross_group.move_legs import (
     spends_own_inflow,
     sum_bucket_needs,
 )
-from engine.core.cross_group.plan import PlanFault, PlannedTransaction
+from engine.core.cross_group.plan import LEG_SUMMARY, PlanFault, PlannedTransaction
 from engine.core.cross_group.required_funds import legs_in_group, prepared_by_account
 from engine.core.cross_group.states import State, TransactionState
-from engine.core.formats.record_objects import unpack
 from engine.core.outcomes import Outcome
 from engine.core.split.pools import AccountSide
+from engine.rpc.driver.transaction import BucketUnderfunded, TransactionDriver
 from engine.rpc.faults import FAILED_PRECONDITION, CallFailed, Fault
-from router.posting.general_driver import BucketUnderfunded, GeneralDriver, TransactionPlanner
+from router.posting.lookups import query_groups
 from router.posting.network import SplitAccountServices
+from router.posting.planner import TransactionPlanner
+from router.posting.refusals import refuse
 
 RECALLS_MAX: Final = 3
 """How often one plan is sent while the account has enough, but other payments take the recalled money first."""
@@ -44,27 +46,27 @@ _NO_ROOM_FOR_MOVES: Final = Fault(
 
 
 async def drive_on_buckets(
-    driver: GeneralDriver, planner: TransactionPlanner, splits: SplitAccountServices, deadline_s: float
+    driver: TransactionDriver, planner: TransactionPlanner, splits: SplitAccountServices, deadline_s: float
 ) -> TransactionState:
     """Drive any transaction to its decision. Raises the same exceptions as `drive_to_decision`."""
-    if not driver.states and planner.may_resolve and planner.mismatched_leg is None:
+    if planner.original_ids and not driver.states and planner.may_resolve and planner.mismatched_leg is None:
         await _plan_funding(driver, planner, splits, deadline_s)
     if driver.own.digest == planner.doubted_digest:
         driver.context = driver.context._replace(confirmed_digest=driver.own.digest)
     for _ in range(RECALLS_MAX):
         try:
-            return await driver.drive_to_decision(deadline_s)
+            return await driver.drive_to_decision()
         except BucketUnderfunded as error:
             transaction = error.transaction
             if not error.has_leg or not (sides := await _find_spread_accounts(transaction, splits, deadline_s)):
                 raise
         await _refuse_if_underfunded(driver, transaction, sides, planner, splits, deadline_s)
     driver.context = driver.context._replace(must_withdraw=True)
-    return await driver.drive_to_decision(deadline_s)
+    return await driver.drive_to_decision()
 
 
 async def _plan_funding(
-    driver: GeneralDriver, planner: TransactionPlanner, splits: SplitAccountServices, deadline_s: float
+    driver: TransactionDriver, planner: TransactionPlanner, splits: SplitAccountServices, deadline_s: float
 ) -> None:
     """Add the move legs that a new chain needs if its groups are upgraded, and refuse it if debts leave too little.
 
@@ -77,7 +79,7 @@ async def _plan_funding(
     effects = _list_effects(chain, sides)
     self_funded_accounts = [account for account in sides if spends_own_inflow(effects[account])]
     if self_funded_accounts and not driver.own.plan.resolved:  # The groups of a resolved plan were already queried.
-        await driver.query_groups(deadline_s)
+        await query_groups(driver)
         if driver.states:
             return
     debts = defaultdict[bytes, dict[int, int]](dict)
@@ -94,9 +96,9 @@ async def _plan_funding(
             (await splits.read_limited_account(account, chain.groups, deadline_s))._replace(debts=debts[account])
             for account in move_counts
         ]
-        plain_plan = driver.replace_plan(insert_move_legs(chain, accounts))
-        if not await driver.query_groups(deadline_s):
-            driver.replace_plan(plain_plan)
+        plain_plan, driver.own = driver.own, insert_move_legs(chain, accounts)
+        if not await query_groups(driver):
+            driver.own = plain_plan
     if not driver.states and (is_too_long or any(debts.values())):
         await _refuse_if_underfunded(driver, driver.own, sides, planner, splits, deadline_s)
     if is_too_long and not driver.states and not driver.context.must_withdraw:
@@ -104,7 +106,7 @@ async def _plan_funding(
 
 
 async def _refuse_if_underfunded(
-    driver: GeneralDriver,
+    driver: TransactionDriver,
     transaction: PlannedTransaction,
     sides: Mapping[bytes, AccountSide],
     planner: TransactionPlanner,
@@ -120,7 +122,7 @@ async def _refuse_if_underfunded(
         for account, side in sides.items()
     }
     was_new = not driver.states
-    await driver.query_groups(deadline_s)  # Another driver may have prepared the chain during the readings.
+    await query_groups(driver)  # Another driver may have prepared the chain during the readings.
     if was_new and any(state.transaction.digest != transaction.digest for state in driver.states.values()):
         return
     refusals = list[tuple[int, Outcome]]()
@@ -137,7 +139,7 @@ async def _refuse_if_underfunded(
             driver.context = driver.context._replace(must_withdraw=True)
             return
         leg, reason = min(refusals)
-        await driver.refuse(transaction, reason, leg, deadline_s)
+        await refuse(driver, transaction, reason, leg)
         if transaction.coordinator not in driver.states and was_new:  # The chain must not be sent without this proof.
             driver.context = driver.context._replace(must_withdraw=True)
 
@@ -174,13 +176,12 @@ async def _find_spread_accounts(
     chain: PlannedTransaction, splits: SplitAccountServices, deadline_s: float
 ) -> dict[bytes, AccountSide]:
     """Return the limited side of each split account that a transaction uses in several groups."""
-    group_counts = Counter(account for account, _ in set(_list_placements(chain))) if chain.leg_count > 1 else {}
-    if not (accounts := sorted(account for account, count in group_counts.items() if count > 1)):
+    groups_by_account: dict[bytes, set[int]] = {}
+    for (debit, credit, _, _), side in zip(LEG_SUMMARY.iter_unpack(chain.rows), chain.plan.sides, strict=True):
+        groups_by_account.setdefault(debit, set()).add(side.debit)
+        groups_by_account.setdefault(credit, set()).add(side.credit)
+    accounts = sorted([account for account, groups in groups_by_account.items() if len(groups) > 1])
+    if not accounts or chain.leg_count == 1:
         return {}
     split_map = await splits.fetch_map(accounts, deadline_s)
     return {account: side for account in accounts if (side := split_map.limited_side(account))}
-
-
-def _list_placements(chain: PlannedTransaction) -> Iterator[tuple[bytes, int]]:
-    for event, groups in zip(unpack(chain.rows), chain.plan.sides, strict=True):
-        yield from zip((event.debit, event.credit), groups, strict=True)

@@ -11,6 +11,7 @@ or if the batch releases a part of them. Both forms report the same conflicts.
 
 import asyncio
 import os
+from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from functools import cached_property, partial
@@ -26,17 +27,17 @@ from engine.core.cross_group.move_legs import read_caller_rows
 from engine.core.cross_group.plan import LegGroups, TransactionPlan, build_transaction, chain_starts
 from engine.core.cross_group.states import REFUSED_STATES, State, Step, TransactionState
 from engine.core.cross_group.step_record import Sides, build_batched_steps
-from engine.core.cross_group.step_responses import OTHER_TRANSACTION, StepResponses, read_state
+from engine.core.cross_group.step_replies import read_replies
+from engine.core.cross_group.step_responses import OTHER_TRANSACTION, StepResponses, encode_step_responses
 from engine.core.formats.records import LINKED_BIT, RECORD_BYTES, Words
 from engine.core.id_span import IdSpan, find_id_span
 from engine.core.id_tables import CLAIM_REFUSED, ClaimedIds
 from engine.core.outcomes import is_conflict
-from engine.rpc.steps import ANY_PLACEMENT, StepRequestOptions
-from router.posting.batch_results import BatchResults
+from engine.rpc.driver.items import QueriesItem
+from engine.rpc.driver.lanes import Lane, Lanes
+from engine.rpc.driver.origin import Origin
 from router.posting.classify import RowIndexes
-from router.posting.general_driver import GeneralDriver, SenderLookup
 from router.posting.network import BatchContext
-from router.posting.step_sender import Sender
 
 IN_DOUBT_CLAIM_S: Final = 5.0
 """How long a transfer id stays claimed after an unknown outcome, because the request may still reach its group."""
@@ -220,7 +221,7 @@ It exceeds `LOOKUP_IDS_MAX`, because the group reads most of those records toget
 class IdConflict(NamedTuple):
     """A chain with an id that belongs to a different transfer."""
 
-    rows: RowIndexes
+    rows: range
     logged: TransactionState
     """The other transfer's state, from a group that has it on record."""
 
@@ -239,7 +240,7 @@ async def find_id_conflicts(context: BatchContext, groups_by_row: Mapping[int, I
 
     `groups_by_row` maps a transfer's index in the batch to the groups to query. Raises `CallFailed`.
     """
-    look_up = partial(_look_up_ids, context.transfers, context.network.sender_of, context.sent_as, context.deadline_s)
+    look_up = partial(_look_up_ids, context.transfers, context.network.lanes, _build_query_origin(context))
     in_other_groups, other_states = await look_up(groups_by_row), dict[int, TransactionState]()
     for row, states in in_other_groups.items():
         transfer = context.transfers[row].tobytes()
@@ -248,16 +249,16 @@ async def find_id_conflicts(context: BatchContext, groups_by_row: Mapping[int, I
     in_own_groups = await look_up({row: set(context.sides[row].tolist()) for row in other_states})
     # If a row's own groups know its id, they detect the conflict themselves.
     owner_by_row = {row: state for row, state in other_states.items() if row not in in_own_groups}
-    ends = np.append(chain_starts(context.transfers), len(context.transfers)) if owner_by_row else np.empty(0, np.int64)
+    ends = [*chain_starts(context.transfers).tolist(), len(context.transfers)] if owner_by_row else []
     conflicts, groups_by_leg = dict[int, IdConflict](), dict[int, Iterable[int]]()
     for row, owner_state in sorted(owner_by_row.items()):
-        if (index := int(np.searchsorted(ends, row, side="right")) - 1) not in conflicts:
-            rows = np.arange(ends[index], ends[index + 1])
+        if (index := bisect_right(ends, row) - 1) not in conflicts:
+            rows = range(ends[index], ends[index + 1])
             conflicts[index] = IdConflict(rows, owner_state)
-            groups_by_leg.update(dict.fromkeys(rows.tolist() if len(rows) > 1 else (), groups_by_row[row]))
+            groups_by_leg.update(dict.fromkeys(rows if len(rows) > 1 else (), groups_by_row[row]))
     states_by_leg = await look_up(groups_by_leg)  # The owner may have more of a chain's ids than its excerpt shows.
-    for index, conflict in conflicts.items():
-        excerpts = (state for row in conflict.rows.tolist() for state in states_by_leg.get(row, ()) if state)
+    for index, conflict in conflicts.items() if states_by_leg else ():
+        excerpts = (state for row in conflict.rows for state in states_by_leg.get(row, ()) if state)
         conflicts[index] = conflict._replace(logged=join_excerpts(conflict.logged, excerpts))
     return IdLookupResult(list(conflicts.values()), in_other_groups.keys())
 
@@ -274,8 +275,8 @@ async def find_known_rows(context: BatchContext, rows: RowIndexes, *, is_debit_o
         )
         return np.concatenate(halves)
     transfers, sides = context.transfers.take(rows, axis=0), context.sides.take(rows, axis=0)
-    senders = [context.network.sender_of(group) for group in sorted(set(sides[0, : 2 - is_debit_only].tolist()))]
-    responses = await _request_states(transfers, sides, senders, context.sent_as, context.deadline_s)
+    lanes = [context.network.lanes[group] for group in sorted(set(sides[0, : 2 - is_debit_only].tolist()))]
+    responses = await _request_states(transfers, sides, lanes, _build_query_origin(context))
     is_known: npt.NDArray[np.bool_] = np.logical_or.reduce([response.entries["state"] != 0 for response in responses])
     return rows[is_known]
 
@@ -288,22 +289,20 @@ async def find_decided_rows(context: BatchContext, rows: RowIndexes) -> RowIndex
     decided_rows = []
     for part in np.array_split(rows, -(-len(rows) // KNOWN_LOOKUP_IDS_MAX)):
         transfers, sides = context.transfers.take(part, axis=0), context.sides.take(part, axis=0)
-        senders = [context.network.sender_of(int(sides[0, 1]))]
-        (responses,) = await _request_states(transfers, sides, senders, context.sent_as, context.deadline_s)
+        lanes = [context.network.lanes[int(sides[0, 1])]]
+        (responses,) = await _request_states(transfers, sides, lanes, _build_query_origin(context))
         is_decided = np.isin(responses.entries["state"], (State.POSTED, State.REFUSED))
         decided_rows.append(part[is_decided & (responses.entries["flags"] & OTHER_TRANSACTION == 0)])
     return np.concatenate(decided_rows)
 
 
-async def find_logged_chains(
-    transfers: Words, groups: Sequence[int], sender_of: SenderLookup, sent_as: StepRequestOptions, deadline_s: float
-) -> list[int]:
+async def find_logged_chains(transfers: Words, groups: Sequence[int], lanes: Lanes, origin: Origin) -> list[int]:
     """Return the indexes of the transfers, shape (n, 16), whose whole chain one of `groups` has logged.
 
     Raises `CallFailed`.
     """
     starts, logged_rows = chain_starts(transfers).tolist(), list[int]()
-    look_up = partial(_look_up_ids, transfers, sender_of, sent_as, deadline_s)
+    look_up = partial(_look_up_ids, transfers, lanes, origin)
     states_by_row = await look_up(dict.fromkeys(starts, groups))
     linked_starts = [start for start in states_by_row if transfers[start, 15] & LINKED_BIT]
     for whole_states in await asyncio.gather(*(look_up({start: groups}, attempt=0) for start in linked_starts)):
@@ -315,41 +314,29 @@ async def find_logged_chains(
     return logged_rows
 
 
-async def record_unused_ids(
-    results: BatchResults,
-    rows: RowIndexes,
-    legs: Words,
-    sides: Sequence[LegGroups],
-    sender_of: SenderLookup,
-    sent_as: StepRequestOptions,
-    deadline_s: float,
-) -> None:
-    """Record the other legs of a chain with an id conflict as refused, so that lookups find them as on one group.
-
-    `legs` is a copy of the transfers at the indexes `rows`, and `sides` holds their groups. Raises `CallFailed`.
-    """
-    legs[-1, 15] &= ~LINKED_BIT
-    refused = build_transaction(legs.tobytes(), TransactionPlan(tuple(sides), sides[-1].credit))
-    reply = await GeneralDriver(refused, sender_of, sent_as, 0).refuse_unused_ids(deadline_s)
-    results.store_refused_ids(rows, refused, reply)
-
-
 async def _request_states(
     transfers: Words,
     sides: Sides,
-    senders: Sequence[Sender],
-    sent_as: StepRequestOptions,
-    deadline_s: float,
+    lanes: Sequence[Lane],
+    origin: Origin,
     attempt: int = PROBE_ATTEMPT,
 ) -> list[StepResponses]:
-    """Query each sender's group for the state under each transfer's id. This clears the LINKED flags in `transfers`."""
+    """Query each lane's group for the state under each transfer's id. This clears the LINKED flags in `transfers`."""
     transfers[:, 15] &= ~LINKED_BIT
     record = build_batched_steps(transfers, sides, batched_digests(transfers, sides), Step.ASK)
     record.steps["attempt"] = attempt
     # Skip the epoch check, because stale rows are posted again without repeating this lookup.
-    sent_as = sent_as._replace(placement_epoch=ANY_PLACEMENT)
-    replies = await asyncio.gather(*(sender.send_with_retries(record, sent_as, deadline_s) for sender in senders))
-    return [reply.answers for reply in replies]
+    items = [QueriesItem(origin, record, is_open=True) for _ in lanes]
+    for lane, item in zip(lanes, items, strict=True):
+        lane.put(item)
+    return [await item.wait() for item in items]
+
+
+def _build_query_origin(context: BatchContext) -> Origin:
+    """Return an origin with the context's deadline, which is earlier than the call's for reads that only save time."""
+    origin = Origin(context.origin.sent_as, context.deadline_s)
+    origin.is_bulk = context.origin.is_bulk
+    return origin
 
 
 def _choose_id_owner(logged: Sequence[TransactionState]) -> TransactionState:
@@ -364,9 +351,8 @@ def _choose_id_owner(logged: Sequence[TransactionState]) -> TransactionState:
 
 async def _look_up_ids(
     transfers: Words,
-    sender_of: SenderLookup,
-    sent_as: StepRequestOptions,
-    deadline_s: float,
+    lanes: Lanes,
+    origin: Origin,
     groups_by_row: Mapping[int, Iterable[int]],
     attempt: int = PROBE_ATTEMPT,
 ) -> dict[int, list[TransactionState | None]]:
@@ -383,14 +369,18 @@ async def _look_up_ids(
     async def query(group: int, rows: list[int]) -> Iterator[tuple[int, TransactionState | None]]:
         probes, plan = transfers[rows], TransactionPlan((LegGroups(group, group),), group)
         sides = np.full((len(rows), 2), group, np.uint16)
-        (responses,) = await _request_states(probes, sides, [sender_of(group)], sent_as, deadline_s, attempt)
-
-        def decode(index: int) -> TransactionState | None:
-            if responses.entries["flags"][index] & OTHER_TRANSACTION or transfers[rows[index], 15] & LINKED_BIT:
-                return read_state(responses, index, build_transaction(probes[index].tobytes(), plan), group)
-            return None
-
-        return ((rows[index], decode(index)) for index in np.flatnonzero(responses.entries["state"]).tolist())
+        (responses,) = await _request_states(probes, sides, [lanes[group]], origin, attempt)
+        indexes = np.flatnonzero(responses.entries["state"]).tolist()
+        is_other = responses.entries["flags"] & OTHER_TRANSACTION != 0
+        is_linked = transfers[rows, 15] & LINKED_BIT != 0
+        if not (is_decoded := is_other | is_linked)[indexes].any():
+            return ((rows[index], None) for index in indexes)
+        # Only a response that reports the probe itself needs the probe's transaction.
+        requested = [build_transaction(probes[0].tobytes(), plan)] * len(rows)
+        for index in np.flatnonzero(is_linked & ~is_other).tolist():
+            requested[index] = build_transaction(probes[index].tobytes(), plan)
+        replies = read_replies(encode_step_responses(responses), requested, group)
+        return ((rows[index], replies[index].logged if is_decoded[index] else None) for index in indexes)
 
     queries = (
         query(group, rows[start : start + LOOKUP_IDS_MAX])

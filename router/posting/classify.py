@@ -1,8 +1,6 @@
 """Classifies the transfers of a batch by posting path, using pure array functions.
 
-A *local* transfer or chain has every side in one group. A *batched* transfer is an unlinked transfer between two
-groups, and is driven together with the batch's other such transfers. A chain of several legs that spans groups takes
-the *general* path.
+A *local* transfer or chain has every side in one group. All others are cross-group transactions.
 """
 
 from itertools import pairwise
@@ -41,7 +39,7 @@ class ClassifiedBatch(NamedTuple):
     """Maps each group to the batch indexes of the transfers and chains that run entirely in that group."""
     batched: RowIndexes
     """The batch indexes of the unlinked cross-group transfers."""
-    general: list[RowIndexes]
+    general: list[range]
     """For each chain of several legs that spans groups, the batch indexes of its legs."""
 
 
@@ -61,10 +59,8 @@ def classify_batch(transfers: Words, sides: npt.NDArray[np.uint16]) -> Classifie
     is_local = np.minimum.reduceat(lowest, starts) == np.maximum.reduceat(highest, starts)
     is_cross_group = np.repeat(~is_local, leg_counts)
     is_single = np.repeat(leg_counts == 1, leg_counts)
-    general_chains = [
-        np.arange(starts[index], starts[index] + leg_counts[index])
-        for index in np.flatnonzero(~is_local & (leg_counts > 1))
-    ]
+    is_general = ~is_local & (leg_counts > 1)
+    general_chains = list(map(range, starts[is_general].tolist(), (starts + leg_counts)[is_general].tolist()))
     return ClassifiedBatch(
         _rows_by_group(lowest, ~is_cross_group), np.flatnonzero(is_cross_group & is_single), general_chains
     )
@@ -81,7 +77,7 @@ def exclude_rows(classified_batch: ClassifiedBatch, rows: RowIndexes) -> Classif
     return ClassifiedBatch(
         {group: path_rows for group, path_rows in local.items() if len(path_rows)},
         classified_batch.batched[~np.isin(classified_batch.batched, rows, kind="table")],
-        [path_rows for path_rows in classified_batch.general if int(path_rows[0]) not in excluded_rows],
+        [path_rows for path_rows in classified_batch.general if path_rows.start not in excluded_rows],
     )
 
 

@@ -11,19 +11,26 @@ choice. For example, a payment from two sources credits the shop twice. The shop
 shop has a limit on credits, or if a later leg spends the money and the shop has a limit on debits.
 """
 
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence, Set
+from functools import lru_cache
 from typing import Final, NamedTuple
 
 from engine.core.cross_group.bounded_legs import find_bounded_legs, list_variable_legs
-from engine.core.cross_group.plan import PlannedTransaction, build_transaction, originals_within_chain
+from engine.core.cross_group.plan import (
+    LEG_SUMMARY,
+    PlannedTransaction,
+    TransactionPlan,
+    build_transaction,
+    originals_within_chain,
+)
 from engine.core.cross_group.prepare_order import find_spending_groups
 from engine.core.formats.record_objects import Event, unpack
 from engine.core.formats.records import AccountFlag, Flag, Kind
 from engine.core.velocity_limits import VELOCITY_FLAGS
 
-ReadFlags = Callable[[Sequence[bytes], float], Awaitable[list[int]]]
-"""A function that reads the flags of some accounts by a deadline. It raises `CallFailed`."""
-
+ReadFlags = Callable[[Set[bytes]], Awaitable[Mapping[bytes, int]]]
+"""A function that reads the flags of some accounts. It raises `CallFailed`."""
+CACHED_LEGS_MAX: Final = 8
 _BALANCE_LIMITS: Final = (
     int(AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS),
     int(AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS),
@@ -39,7 +46,7 @@ class _Obstacle(NamedTuple):
 
 
 async def choose_coordinator(
-    transaction: PlannedTransaction, read_flags: ReadFlags, deadline_s: float, *, is_fixed: bool
+    transaction: PlannedTransaction, read_flags: ReadFlags, *, is_fixed: bool
 ) -> PlannedTransaction | None:
     """Return a cross-group chain with the best coordinator, or None if every choice could misjudge a leg.
 
@@ -48,24 +55,55 @@ async def choose_coordinator(
     coordinators = [transaction.coordinator] if is_fixed else _rank_coordinators(transaction)
     flags_by_account = dict[bytes, int]()
     for coordinator in coordinators:
-        obstacles = _find_obstacles(transaction, coordinator)
+        obstacles = _find_obstacles_by_shape(transaction, coordinator)
         if _Obstacle() in obstacles:
             continue
-        if accounts := sorted({obstacle.account for obstacle in obstacles} - flags_by_account.keys()):
-            flags_by_account.update(zip(accounts, await read_flags(accounts, deadline_s), strict=True))
+        if accounts := {obstacle.account for obstacle in obstacles} - flags_by_account.keys():
+            flags_by_account.update(await read_flags(accounts))
         if not any(flags_by_account[account] & flags for account, flags in obstacles):
-            if coordinator == transaction.coordinator:
-                return transaction
-            return build_transaction(transaction.rows, transaction.plan._replace(coordinator=coordinator))
+            return _assign_coordinator(transaction, coordinator)
     return None
+
+
+def order_groups(transaction: PlannedTransaction) -> PlannedTransaction:
+    """Do the work of `choose_coordinator` for a chain that has neither variable legs nor original transfers."""
+    return _assign_coordinator(transaction, _rank_coordinators(transaction)[0])
+
+
+def _assign_coordinator(transaction: PlannedTransaction, coordinator: int) -> PlannedTransaction:
+    if coordinator == transaction.coordinator:
+        return transaction
+    return build_transaction(transaction.rows, transaction.plan._replace(coordinator=coordinator))
 
 
 def _rank_coordinators(transaction: PlannedTransaction) -> list[int]:
     """Return a chain's groups, starting with the best coordinator."""
+    if transaction.coordinator == transaction.groups[-1]:
+        return list(reversed(transaction.groups))
     usual_group, spending_groups = transaction.coordinator, find_spending_groups(transaction)
     keeps_order = usual_group not in spending_groups or usual_group == max(spending_groups)
     best_group = usual_group if keeps_order else transaction.groups[-1]
     return list(dict.fromkeys((best_group, usual_group, *reversed(transaction.groups))))
+
+
+def _find_obstacles_by_shape(transaction: PlannedTransaction, coordinator: int) -> set[_Obstacle]:
+    """Return the result of `_find_obstacles`, from a cache if it depends only on which of the accounts are equal."""
+    legs = list(LEG_SUMMARY.iter_unpack(transaction.rows))
+    if len(legs) > CACHED_LEGS_MAX or max([kind for _, _, kind, _ in legs]) > Kind.RESERVE:
+        return _find_obstacles(transaction, coordinator)
+    accounts = [account for leg in legs for account in leg[:2]]
+    shape = [(accounts.index(debit), accounts.index(credit), kind, flags) for debit, credit, kind, flags in legs]
+    obstacles = _find_shape_obstacles(tuple(shape), transaction.plan, coordinator)
+    return {_Obstacle(number and accounts[number[0]], flags) for number, flags in obstacles}
+
+
+@lru_cache(1 << 12)
+def _find_shape_obstacles(
+    shape: tuple[tuple[int, ...], ...], plan: TransactionPlan, coordinator: int
+) -> set[_Obstacle]:
+    """Return the obstacles of a chain whose account ids are one-byte numbers."""
+    rows = [LEG_SUMMARY.pack(bytes([debit]), bytes([credit]), kind, flags) for debit, credit, kind, flags in shape]
+    return _find_obstacles(build_transaction(b"".join(rows), plan), coordinator)
 
 
 def _find_obstacles(transaction: PlannedTransaction, coordinator: int) -> set[_Obstacle]:

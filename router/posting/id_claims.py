@@ -14,15 +14,16 @@ from engine.core.outcomes import Outcome
 from engine.core.placement import compute_account_slots
 from engine.peer.v1.peer_service_pb2 import ClaimIdsRequest, ClaimIdsResponse
 from engine.rpc.batch import SHARED_BATCH_WAIT_S
+from engine.rpc.driver.lanes import Lanes
+from engine.rpc.driver.origin import Origin
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, unavailable
-from engine.rpc.steps import ANY_PLACEMENT, StepRequestOptions
 from engine.rpc.tcp_transport.frames import CLAIM_IDS, Metadata
 from router.directory import ClusterDirectory
 from router.posting.background_work import UNRESPONSIVE_RETRY_MS
 from router.posting.batch_results import BatchResults
-from router.posting.claims import find_logged_chains, record_unused_ids
+from router.posting.claims import find_logged_chains
 from router.posting.classify import RowIndexes, expand_to_chains, split_by_key
-from router.posting.general_driver import SenderLookup
+from router.posting.refusals import record_unused_ids
 
 STALE_PAUSE_S: Final = 0.02
 
@@ -38,14 +39,16 @@ class IdClaimer:
         """The requests in progress, including those for which a shared batch has stopped waiting."""
 
     async def claim(
-        self, transfers: Words, sender_of: SenderLookup, caller: Metadata, deadline_s: float, *, is_shared: bool
+        self, transfers: Words, lanes: Lanes, origin: Origin, *, is_shared: bool
     ) -> tuple[RowIndexes, BatchResults]:
         """Claim the ids of valid transfers, shape (n, 16), which form complete chains.
 
         Returns the indexes of the transfers that may be posted, and results with a conflict or a fault for the others.
         """
         results = BatchResults(len(transfers))
-        conflicts, failures = await self._send_claims(build_claims(transfers), caller, deadline_s, is_shared)
+        conflicts, failures = await self._send_claims(
+            build_claims(transfers), origin.sent_as.caller, origin.deadline_s, is_shared
+        )
         if not failures and not conflicts.any():
             return np.arange(len(transfers)), results
         is_blocked = np.zeros(len(transfers), np.bool_)
@@ -60,9 +63,8 @@ class IdClaimer:
             fail(rows, fault)
         conflicts[is_blocked] = 0
         if conflicts.any():
-            sent_as = StepRequestOptions(caller, ANY_PLACEMENT)
             try:
-                is_blocked[await self._refuse(transfers, conflicts, results, sender_of, sent_as, deadline_s)] = True
+                is_blocked[await self._refuse(transfers, conflicts, results, lanes, origin)] = True
             except CallFailed as error:
                 fail(np.flatnonzero(conflicts), error.fault)
         return np.flatnonzero(~is_blocked), results
@@ -138,9 +140,8 @@ class IdClaimer:
         transfers: Words,
         conflicts: npt.NDArray[np.uint8],
         results: BatchResults,
-        sender_of: SenderLookup,
-        sent_as: StepRequestOptions,
-        deadline_s: float,
+        lanes: Lanes,
+        origin: Origin,
     ) -> RowIndexes:
         """Store the outcomes of the chains that lost a claim, and return their indexes. Raises `CallFailed`.
 
@@ -148,18 +149,21 @@ class IdClaimer:
         get its stored outcome, although another transfer has claimed its id since.
         """
         rows = expand_to_chains(transfers, np.flatnonzero(conflicts))
-        logged_rows = await find_logged_chains(transfers[rows], self._directory.groups, sender_of, sent_as, deadline_s)
+        logged_rows = await find_logged_chains(transfers[rows], self._directory.groups, lanes, origin)
         rows = np.delete(rows, logged_rows)
         outcomes = np.where(conflicts[rows], conflicts[rows], Outcome.CHAIN_FAILED)
         unused_rows = rows[conflicts[rows] == 0]
         chain_numbers = np.searchsorted(chain_starts(transfers), unused_rows, side="right")
         placement = self._directory.placement
-        for legs in split_by_key(unused_rows, chain_numbers):
+
+        async def record(legs: RowIndexes) -> None:
             homes = locate_accounts(
                 transfers[legs], placement.group_of_slot, placement.hash_seed, placement.placement_hash
             )
             sides = [LegGroups(*side) for side in homes.tolist()]
-            await record_unused_ids(results, legs, transfers[legs], sides, sender_of, sent_as, deadline_s)
+            results.store_refused_ids(legs, await record_unused_ids(lanes, origin, transfers[legs], sides))
+
+        await asyncio.gather(*map(record, split_by_key(unused_rows, chain_numbers)))
         results.results["outcome"][rows] = outcomes
         return rows
 

@@ -1,6 +1,10 @@
 """The local posting path, for transfers and chains that run entirely in one group.
 
-It also creates the buckets of split accounts that a group reports as missing.
+Transfers first travel in their group's lane, where the group waits for nothing. A transfer that is in doubt gets no
+outcome there, and neither does a later one that depends on it (`engine.core.kernel.in_doubt`). The call then sends
+those transfers again in their order, in a request of its own that the group may hold.
+
+This path also creates the buckets of split accounts that a group reports as missing.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
@@ -11,17 +15,21 @@ import numpy.typing as npt
 
 from engine.core.cross_group.plan import PlannedTransaction, chain_starts
 from engine.core.formats.records import Words
-from engine.core.row_copies import gather_transfers
-from engine.rpc.faults import CallFailed
-from router.posting.batch_results import BatchResults
+from engine.rpc.driver.items import TransferOptions, TransfersItem
+from engine.rpc.driver.transaction import RECALL_UNAVAILABLE
+from engine.rpc.faults import CallFailed, Fault, Reason
+from engine.rpc.responses import empty_results
+from router.posting.batch_results import BatchResults, mask_undecided
 from router.posting.classify import RowIndexes, list_accounts
-from router.posting.general_driver import RECALL_UNAVAILABLE
 from router.posting.network import BatchContext, LocalPostResponse
 
 MISSING_BUCKET_ATTEMPTS_MAX: Final = 4
 """The maximum number of attempts to post transfers to a group that keeps reporting a missing split-account bucket."""
+_GROUP_WIDE_REASONS: Final = frozenset(
+    {Reason.GROUP_UNREACHABLE, Reason.ROUTER_CUT_OFF, Reason.FATE_UNKNOWN, Reason.DEADLINE_PASSED, Reason.OVERLOADED}
+)
 
-RedirectChains = Callable[[Sequence[RowIndexes]], Awaitable[None]]
+RedirectChains = Callable[[Sequence[range]], Awaitable[None]]
 """A function that posts chains across groups after a group reported that they have another coordinator.
 
 Each chain is given by the batch indexes of its legs.
@@ -31,9 +39,8 @@ Each chain is given by the batch indexes of its legs.
 class LocalDriver:
     """Posts those transfers and chains of a batch that run entirely in one group, without two-phase commit."""
 
-    def __init__(self, context: BatchContext, answers: BatchResults, redirect: RedirectChains) -> None:
-        """Create the driver for one batch. `redirect` takes over the transfers that another group coordinates."""
-        self._context, self.results, self._redirect = context, answers, redirect
+    def __init__(self, context: BatchContext, results: BatchResults) -> None:
+        self._context, self.results = context, results
 
     @property
     def is_tentative(self) -> bool:
@@ -48,8 +55,45 @@ class LocalDriver:
         self.results.fail(undecided_rows.blocked, RECALL_UNAVAILABLE)
         return bool(undecided_rows.elsewhere.any())
 
-    async def post(self, group: int, rows: RowIndexes) -> None:
-        """Post transfers to `group` until each has a result."""
+    async def post(self, group: int, rows: RowIndexes, redirect: RedirectChains) -> None:
+        """Post transfers to `group` until each has a result. `redirect` takes those that another group coordinates."""
+        context = self._context
+        try:
+            lane = context.network.lanes[group]
+            has_company = len(rows) < len(context.transfers) or not lane.is_idle
+            if has_company and lane.sender.accepts_combined and context.origin.can_combine:
+                rows = await self._post_in_lane(group, rows)
+        except CallFailed as error:
+            self.results.fail(rows, error.fault)
+        else:
+            if len(rows):
+                await self.post_alone(group, rows, redirect)
+
+    async def _post_in_lane(self, group: int, rows: RowIndexes) -> RowIndexes:
+        """Store the outcomes that a group gives without waiting, and return the other rows. Raises `CallFailed`."""
+        context, results = self._context, self.results
+        is_bulk = len(rows) > context.network.live_rows_max
+        options = TransferOptions(self._split_epoch(rows), context.is_tentative, is_bulk, context.is_shared)
+        context.network.lanes[group].put(item := TransfersItem(context.origin, self._select_transfers(rows), options))
+        reply = await item.ended
+        results.recorded.update(rows.tolist() if item.may_be_logged else ())
+        if isinstance(reply, Fault) and not is_worth_resending(reply):
+            raise CallFailed(reply)
+        if reply is None or isinstance(reply, Fault):
+            return rows
+        is_undecided = mask_undecided(reply.results)
+        results.store_outcomes(rows, reply.results)
+        results.note_log_index(group, item.log_index)
+        if reply.moved is not None:
+            results.store_moved(rows[~is_undecided], reply.moved[~is_undecided])
+        if len(open_rows := rows[is_undecided]):
+            results.store_outcomes(open_rows, empty_results(len(open_rows)))
+            results.recorded.update(rows[reply.is_in_doubt].tolist())
+            context.network.lanes.background.hurry()
+        return open_rows
+
+    async def post_alone(self, group: int, rows: RowIndexes, redirect: RedirectChains) -> None:
+        """Do the work of `post` in requests that no other call shares."""
         pending_rows, context = rows, self._context
         for _ in range(MISSING_BUCKET_ATTEMPTS_MAX):
             try:
@@ -68,27 +112,23 @@ class LocalDriver:
                 )
                 break
             self.results.fail(undecided_rows.blocked, RECALL_UNAVAILABLE)
-            await self._redirect(_select_chains(context.transfers, pending_rows, undecided_rows.elsewhere))
+            await redirect(_select_chains(context.transfers, pending_rows, undecided_rows.elsewhere))
             pending_rows = undecided_rows.missing_bucket
             if not len(pending_rows) or not await self._create_missing_buckets(group, pending_rows):
                 break
 
     async def _send(self, group: int, rows: RowIndexes, *, is_tentative: bool) -> LocalPostResponse:
-        context, transfers = self._context, self.select_transfers(rows)
+        context, transfers = self._context, self._select_transfers(rows)
         return await context.network.post_local(
-            group, transfers, context.deadline_s, self.split_epoch(rows), is_tentative
+            group, transfers, context.deadline_s, self._split_epoch(rows), is_tentative
         )
 
-    def select_transfers(self, rows: RowIndexes) -> Words:
+    def _select_transfers(self, rows: RowIndexes) -> Words:
         """Return the batch's transfers at the indexes `rows`, shape (n, 16). The caller must not modify them."""
         transfers = self._context.transfers
         return transfers if len(rows) == len(transfers) else transfers.take(rows, axis=0)
 
-    def copy_transfers(self, rows: RowIndexes, target: Words) -> None:
-        """Copy the batch's transfers at the indexes `rows` to `target`, shape (n, 16)."""
-        gather_transfers(self._context.transfers, rows, target)
-
-    def split_epoch(self, rows: RowIndexes) -> int:
+    def _split_epoch(self, rows: RowIndexes) -> int:
         """Return the epoch (version) of the map of split accounts if it routed any of these transfers, and
         otherwise 0.
         """
@@ -111,10 +151,17 @@ class LocalDriver:
         return True
 
 
-def _select_chains(transfers: Words, rows: RowIndexes, wanted: npt.NDArray[np.bool_]) -> list[RowIndexes]:
+def is_worth_resending(fault: Fault) -> bool:
+    """Return whether local transfers that failed in a lane could succeed in a request of their own."""
+    return fault.reason not in _GROUP_WIDE_REASONS
+
+
+def _select_chains(transfers: Words, rows: RowIndexes, wanted: npt.NDArray[np.bool_]) -> list[range]:
     """Return the batch indexes of each chain that has a leg selected by the mask `wanted`."""
     if not wanted.any():
         return []
     starts = chain_starts(transfers[rows])
     ends, is_chosen = np.append(starts[1:], len(rows)), np.logical_or.reduceat(wanted, starts)
-    return [rows[start:end] for start, end in zip(starts[is_chosen], ends[is_chosen], strict=True)]
+    return [
+        range(rows[start], rows[end - 1] + 1) for start, end in zip(starts[is_chosen], ends[is_chosen], strict=True)
+    ]

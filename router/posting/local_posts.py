@@ -15,8 +15,6 @@ from engine.rpc import faults
 from engine.rpc.batch import Batch
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason
 from engine.rpc.group_client import (
-    BULK_CALLS,
-    MERGED_CALLS,
     RESENDS_WAITING,
     RETRY_ELSEWHERE_REASONS,
     SPLIT_EPOCH_KEY,
@@ -24,7 +22,7 @@ from engine.rpc.group_client import (
     GroupClient,
     epoch_metadata,
 )
-from engine.rpc.message_parts import MessageParts, encode_varint, join_parts, prepend_field, split_leading_field
+from engine.rpc.message_parts import MessageParts, encode_varint, join_parts, prepend_field
 from engine.rpc.steps import StepRequestOptions
 from engine.rpc.tcp_transport.frames import POST_TRANSFERS, Metadata
 from engine.rpc.texts import packed_texts, select_referenced_texts
@@ -41,7 +39,6 @@ LONG_WAIT_S_MIN: Final = 1.0
 The failed attempt must have taken at least this long, and at least this much time must remain until the deadline.
 """
 _PACKED_FIELD: Final = PostTransfersRequest.PACKED_FIELD_NUMBER
-_PACKED_RESULTS_FIELD: Final = PostTransfersResponse.PACKED_RESULTS_FIELD_NUMBER
 _ATTEMPT_TAG: Final = b"\x18"
 _SHARED_FIELD: Final = b"\x20\x01"
 _FOREIGN_STATUS: Final = faults.outcome_unknown("a group gave no outcome for this transfer; retry with the same ids")
@@ -86,45 +83,18 @@ async def post_local(
     return _read_local_response(response, follows_lost_attempt)
 
 
-async def post_merged_calls(
-    client_of: Callable[[int], GroupClient],
-    group: int,
-    transfers: Words,
-    sent_as: StepRequestOptions,
-    split_epoch: int,
-    deadline_s: float,
-    is_tentative: bool,
-    *,
-    is_bulk: bool = False,
-) -> LocalPostResponse:
-    """Post the merged transfers of several calls to one group. With `client_of` bound, this is a `SendMerged`.
-
-    Transfers that get no outcome are not retried, because each call retries its own (see `merged_posts`).
-    """
-    request = prepend_field(_PACKED_FIELD, transfers, _ATTEMPT_TAG + encode_varint(1))
-    metadata = (*_routing_metadata(sent_as, split_epoch, is_tentative), MERGED_CALLS, *[BULK_CALLS] * is_bulk)
-    data, follows_lost_attempt = await client_of(group).request(POST_TRANSFERS, request, deadline_s, metadata)
-    packed_results, other_fields = split_leading_field(_PACKED_RESULTS_FIELD, data)
-    return _read_local_response(
-        PostTransfersResponse.FromString(bytes(other_fields)), follows_lost_attempt, packed_results
-    )
-
-
 def _routing_metadata(sent_as: StepRequestOptions, split_epoch: int, is_tentative: bool) -> Metadata:
     metadata: Metadata = (*sent_as.caller, *epoch_metadata(sent_as.placement_epoch), *[TENTATIVE_POST] * is_tentative)
     return (*metadata, (SPLIT_EPOCH_KEY, str(split_epoch))) if split_epoch else metadata
 
 
-def _read_local_response(
-    response: PostTransfersResponse, follows_lost_attempt: bool, packed_results: memoryview | None = None
-) -> LocalPostResponse:
-    """Convert a group's response. `packed_results` is that field's value, if it was left out of `response`."""
+def _read_local_response(response: PostTransfersResponse, follows_lost_attempt: bool) -> LocalPostResponse:
     item_faults = [
         faults.with_item_index(faults.fault_from_status(item_fault.status) or _FOREIGN_STATUS, item_fault.index)
         for item_fault in response.faults
     ]
     log_index = max((entry.log_index for entry in response.log_indexes), default=0)
-    results = np.frombuffer(packed_results or response.packed_results, RESULT_DTYPE)
+    results = np.frombuffer(response.packed_results, RESULT_DTYPE)
     return LocalPostResponse(results, item_faults, log_index, follows_lost_attempt)
 
 

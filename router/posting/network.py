@@ -1,123 +1,52 @@
-"""The context that a batch's posting paths share, and the queue of two-phase commit steps sent after the response."""
+"""The context of one batch: its transfers, their routing, and the means to reach the groups."""
 
 import asyncio
-import logging
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+import time
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
+from engine.config import LimitsConfig
 from engine.core.cross_group.move_legs import LimitedAccount
 from engine.core.cross_group.plan import locate_accounts
 from engine.core.formats.records import Words
 from engine.core.placement import compute_account_slots
 from engine.core.settings import LEGACY_HASH_VERSION
 from engine.core.split.pools import AccountSide
-from engine.rpc.faults import CallFailed, Fault
+from engine.rpc.driver.lanes import Lanes
+from engine.rpc.driver.origin import Origin
+from engine.rpc.faults import Fault
 from engine.rpc.steps import StepRequestOptions
-from router.posting.general_driver import ReadHeadroom, ReadRemainingAmounts, SenderLookup
+from engine.rpc.texts import NO_TEXTS, Texts
 from router.split_map import SplitMap
 
-# COMMIT, HOLD and RELEASE steps that are sent after the caller's response. The queue is bounded, and recovery workers
-# finish the transactions that do not fit.
+SMALL_CALL_ROWS_MAX: Final = 1000
+"""A call with more transfers than this is a bulk call, and shares no requests with small calls."""
+ABORT_DELAY_S_MIN: Final = 30.0
+"""The minimum time before recovery workers may abort a transaction, even if the request's deadline is shorter.
 
-BACKGROUND_COMMIT_ROWS_MAX: Final = 1 << 19
-"""The maximum number of transfers whose final two-phase commit steps are being sent in the background."""
-BACKGROUND_S_MAX: Final = 5.0
-"""How long the router tries to tell participants a decision in the background.
-
-By then a recovery worker has taken over.
+A patient caller retries with requests of a few seconds each. An earlier abort would refuse a payment that has the
+funds.
 """
 
-COMMIT_INTERVAL_S: Final = 0.05
-"""The interval at which the final two-phase commit steps of small batches are sent.
+ReadRemainingAmounts = Callable[[int, Sequence[bytes], float], Awaitable[Mapping[bytes, int]]]
+"""A function that reads from a group how much is left of some reservations or reversible transfers, by id.
 
-Many callers then share requests and log records. If these steps were sent immediately, they would delay the first steps
-of the same callers' next transfers.
+The read is linearizable, and unknown ids are omitted. It raises `CallFailed`.
 """
-RESERVATION_INTERVAL_S: Final = 0.01
-"""The shorter interval at which final two-phase commit steps are sent for reservations.
+ReadHeadroom = Callable[[Sequence[bytes], bytes, float], Awaitable[list[tuple[float, float]]]]
+"""A function that reads how much some accounts can be debited and credited, which is infinite without a limit.
 
-A reservation cannot be committed until all of its groups have applied it.
-"""
-IMMEDIATE_COMMIT_ROWS_MIN: Final = 256
-"""A batch with at least this many transfers sends its final two-phase commit steps at once, without a batching
-delay.
-"""
-
-logger = logging.getLogger(__name__)
-
-FinishTransaction = Callable[[float], Awaitable[None]]
-"""A function that sends a transaction's remaining two-phase commit steps by a deadline on the event loop's clock.
-
-It may raise `CallFailed`.
+It takes the accounts, the id of an open transaction not to wait for, and a deadline. It raises `CallFailed`.
 """
 
 
-class BackgroundCommits:
-    """Sends the final two-phase commit steps of transactions whose callers already have their responses."""
-
-    def __init__(self) -> None:
-        """Create an empty queue. No event loop is needed yet."""
-        self.rows = 0
-        """The number of transfers whose final two-phase commit steps are pending."""
-        self.left_to_recovery = 0
-        """The number of transfers that were left to recovery workers because the queue was full or sending failed."""
-        self._running: set[asyncio.Task[None]] = set()
-        self._hurried = asyncio.Event()
-
-    def hurry(self) -> None:
-        """End the batching delays of the pending steps, because a read is waiting for one of them."""
-        self._hurried.set()
-        self._hurried = asyncio.Event()
-
-    @property
-    def next_hurry(self) -> asyncio.Event:
-        """The event that the next call of `hurry` sets."""
-        return self._hurried
-
-    def schedule(self, rows: int, finish: FinishTransaction, interval_s: float = RESERVATION_INTERVAL_S) -> bool:
-        """Schedule `finish`, which sends the final two-phase commit steps of `rows` transfers, and return immediately.
-
-        A small batch waits until the next multiple of `interval_s`, unless that is 0. Returns False if `finish` will
-        not be called, because there are no rows or the queue is full.
-        """
-        if not rows:
-            return False
-        if self.rows + rows > BACKGROUND_COMMIT_ROWS_MAX:
-            self.left_to_recovery += rows
-            return False
-        self.rows += rows
-        task = asyncio.create_task(self._finish(rows, finish, interval_s))
-        self._running.add(task)
-        task.add_done_callback(self._running.discard)
-        return True
-
-    async def drain(self) -> None:
-        """Wait until no final two-phase commit steps are pending, including steps that are added in the meantime."""
-        while self._running:
-            await asyncio.wait(self._running)
-
-    async def _finish(self, rows: int, finish: FinishTransaction, interval_s: float) -> None:
-        loop = asyncio.get_running_loop()
-        try:
-            if interval_s and rows < IMMEDIATE_COMMIT_ROWS_MIN:
-                await sleep_unless(self._hurried, interval_s - loop.time() % interval_s)
-            await finish(loop.time() + BACKGROUND_S_MAX)
-        except CallFailed as error:
-            self.left_to_recovery += rows
-            logger.info("%d transfers are left to recovery workers: %s", rows, error)
-        finally:
-            self.rows -= rows
-
-
-async def sleep_unless(event: asyncio.Event, seconds: float) -> None:
-    """Sleep until the time has passed or the event is set."""
-    with suppress(TimeoutError):
-        async with asyncio.timeout(seconds):
-            await event.wait()
+def build_origin(sent_as: StepRequestOptions, deadline_s: float, texts: Texts = NO_TEXTS) -> Origin:
+    """Return the origin of a call that must end by `deadline_s` on the event loop's clock."""
+    abort_delay_s = max(deadline_s - asyncio.get_running_loop().time(), ABORT_DELAY_S_MIN)
+    return Origin(sent_as, deadline_s, time.time_ns() + int(abort_delay_s * 1e9), texts)
 
 
 class LocalPostResponse(NamedTuple):
@@ -136,7 +65,7 @@ class LocalPostResponse(NamedTuple):
 
 
 PostLocal = Callable[[int, Words, float, int, bool], Awaitable[LocalPostResponse]]
-"""A function that posts transfers, shape (n, 16), to the one group in which they run.
+"""A function that posts transfers, shape (n, 16), to their group in a request of their own, which it may hold.
 
 Its arguments are the group, the transfers, the deadline, the epoch of the map of split accounts, and whether the post
 is tentative (`batch_order`). The epoch is 0 if the map routed none of the transfers. It raises `CallFailed`.
@@ -179,14 +108,15 @@ class SplitAccountServices(NamedTuple):
 class GroupNetwork(NamedTuple):
     """One version of the assignment of accounts to groups, together with the means to send requests to those groups."""
 
-    sender_of: SenderLookup
+    lanes: Lanes
     post_local: PostLocal
     group_of_slot: npt.NDArray[np.uint16]
     """The group that owns each of the hash slots to which account ids map, shape (4096,)."""
     hash_seed: int
-    background: BackgroundCommits
     splits: SplitAccountServices
     placement_hash: int = LEGACY_HASH_VERSION
+    live_rows_max: int = LimitsConfig().live_batch_transfers_max
+    """The most local transfers of one call that a group treats as live traffic."""
 
     def home_groups(self, transfers: Words) -> npt.NDArray[np.uint16]:
         """Return the home groups of each transfer's debit account and credit account, shape (n, 2)."""
@@ -208,14 +138,12 @@ class BatchContext(NamedTuple):
     routed_by_map: npt.NDArray[np.bool_] | None
     """A mask of the transfers that were routed to a split account's bucket, shape (n,), or None if there are none."""
     network: GroupNetwork
-    sent_as: StepRequestOptions
+    origin: Origin
     deadline_s: float
     """The request's deadline on the event loop's clock."""
-    deadline_ns: int
-    """The UTC time after which recovery workers may abort a cross-group transaction that is stuck.
-
-    It is stuck if one of several participants has not prepared, or if a bucket of a split account stays underfunded.
-    """
+    needs_metadata_check: bool = False
+    """Whether the batch has metadata, and touches a group that is not yet known to accept it."""
+    is_shared: bool = False
     is_tentative: bool = False
     """Whether local transfers and plain posts are deferred instead of being refused (`batch_order`)."""
     expects_replays: bool = False

@@ -17,6 +17,7 @@ from engine.core.outcomes import Outcome
 from engine.core.split.buckets import AccountPresence, BucketReport, is_internal_id
 from engine.peer.v1.peer_service_pb2 import MergeBucketsRequest, MergeBucketsResponse
 from engine.rpc import faults
+from engine.rpc.driver.transaction import RECALL_UNAVAILABLE
 from engine.rpc.faults import CallFailed, Fault, Reason, outcome_unknown
 from engine.rpc.message_codec import ID_BYTES
 from postingengine.amounts import uint128, unsigned
@@ -28,7 +29,6 @@ from postingengine.v1.admin_service_pb2 import (
     SplitAccountResponse,
 )
 from router.directory import ClusterDirectory
-from router.posting.general_driver import RECALL_UNAVAILABLE
 from router.reading.fan_out import CallerContext, result_or_fault
 from router.request_context import (
     Handler,

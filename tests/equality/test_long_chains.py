@@ -13,7 +13,7 @@ import pytest
 from engine.core.bounds import CHAIN_LEGS_MAX, LEGACY_CHAIN_LEGS_MAX
 from engine.replication.interface import LEVEL_8
 from engine.storage.cross_group import stored_responses
-from router.posting import chain_window
+from router.posting import transactions
 from tests.equality.cluster import OTHER_ROUTER
 from tests.support.router.split_cluster import NO_ANSWER, run_scenario
 
@@ -61,6 +61,13 @@ REQUESTS_ON_A_CHAIN = {
     "renewals": (HOLDS, "release a b 0 id=r{0} of=t{0} + reserve a b 5 id=n{0}", CHAIN, "POSTED"),
     "single refunds": (f"{POSTS} + post a c 1 id=u{{0}}", "reverse a b 5 id=r{0} of=t{0}", BATCH, "POSTED"),
     "reused ids": (POSTS, "post a b 6 id=t{0}", BATCH, "ID_REUSED_WITH_DIFFERENT_AMOUNT"),
+    "repeated first id": (POSTS, "post a b 1{0} id=t0", BATCH, "ID_REUSED_WITH_DIFFERENT_AMOUNT"),
+    "repeated first id within a group": (
+        f"post a c 1 id=u{{0}} + {HOLDS}",
+        "post c d 1{0} id=u0",
+        BATCH,
+        "ID_REUSED_WITH_DIFFERENT_DEBIT_ACCOUNT",
+    ),
     "reused ids in another group": (POSTS, "post c d 5 id=t{0}", CHAIN, "ID_REUSED_WITH_DIFFERENT_DEBIT_ACCOUNT"),
 }
 
@@ -163,7 +170,7 @@ def test_a_longer_chain_than_earlier_releases_accept_is_prepared_only_after_the_
 
 
 def test_a_batch_prepares_few_chains_for_an_unavailable_group_and_posts_the_others(monkeypatch):
-    monkeypatch.setattr(chain_window, "RUNNING_CHAINS_MAX", 2)
+    monkeypatch.setattr(transactions, "RUNNING_MAX", 2)
     batch = repeat("post a b 1 id=t{0} + post a b 1 id=u{0} ; post a c 1 id=v{0} + post a c 1 id=w{0}", 6, BATCH)
 
     async def scenario(cluster):

@@ -78,6 +78,7 @@ def retry_after_crash(history: str, first: str, retry: str, refill: str = "") ->
     async def scenario(cluster: SplitCluster) -> str:
         if refill:
             assert await cluster.send(refill, OTHER_ROUTER) == "POSTED"
+        await cluster.drain_commits(ROUTER)
         cluster.crash_router_before(lambda call: call.has_step(Step.DECIDE, "t"))
         assert NO_ANSWER in await cluster.send(first)
         response = await cluster.send(retry, OTHER_ROUTER)

@@ -7,13 +7,12 @@ from collections import Counter
 import pytest
 
 from engine.core.cross_group.states import Step
-from engine.core.cross_group.step_record import decode_steps
-from engine.peer.v1.peer_service_pb2 import StepRequest
 from engine.service.recall.recalls import Recalls
 from engine.service.recall.turns import Turn, Turns
 from tests.equality.cluster import OTHER_ROUTER, ROUTER
 from tests.simulation.virtual_loop import virtually
 from tests.support.router.split_cluster import NO_ANSWER, Call, SplitCluster, run_scenario
+from tests.support.router.step_requests import list_parts
 
 HOMES = {"pool": 0, "a": 0, "b": 1, "c": 2}
 ACCOUNTS = "account a\naccount b\naccount c\naccount pool limit=debits\nsplit pool\nwait 11"
@@ -23,8 +22,7 @@ FUNDED = f"{ACCOUNTS}\npost a pool 50 id=in0\npost c pool 50 id=in2"
 def is_move_step(call: Call, step: Step) -> bool:
     if not call.is_method("Step"):
         return False
-    request = StepRequest.FromString(call.request)
-    return bool(decode_steps(request.rows, request.steps).steps["step"][0] == step)
+    return any(step in part.steps for part in list_parts(call.request))
 
 
 @pytest.mark.parametrize("step", [Step.RESERVE, Step.COMMIT])

@@ -5,7 +5,7 @@ from collections import Counter
 
 import pytest
 
-from router.short_cross_group import ShortCrossGroupPost
+from router.posting.single_calls import SingleCall
 from tests.simulation.groups.faults import GROUP_FAULTS
 from tests.simulation.groups.scenario import Shape, run_seed
 from tests.simulation.groups.truth import RUN_EVENTS
@@ -82,7 +82,7 @@ def test_single_transfers_take_the_short_paths_and_are_handed_over(monkeypatch):
         method = getattr(owner, name)
         monkeypatch.setattr(owner, name, lambda *arguments: (calls.update([name]), method(*arguments))[1])
 
-    stages = {"_respond": ShortCrossGroupPost, "hand_over": ShortCrossGroupPost}
+    stages = {"_on_end": SingleCall, "hand_over": SingleCall}
     for name, owner in stages.items():
         count(owner, name)
     for seed in range(1, SEEDS_MAX):

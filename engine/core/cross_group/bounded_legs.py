@@ -30,12 +30,13 @@ avoids that by its choice of the coordinator (`router.posting.coordinator_choice
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from engine.core.cross_group.plan import LegGroups, PlannedTransaction
+from engine.core.cross_group.plan import LEG_SUMMARY, LegGroups, PlannedTransaction
 from engine.core.cross_group.states import TransactionState
-from engine.core.formats.record_objects import Event, unpack
+from engine.core.formats.record_objects import Event
 from engine.core.formats.records import VARIABLE_FLAGS, Flag, Kind
 from engine.core.outcomes import build_precedence_ranks
 
+_VARIABLE_FLAGS: Final = int(VARIABLE_FLAGS)
 _OUTCOME_RANKS: Final = build_precedence_ranks().tolist()
 
 
@@ -46,8 +47,8 @@ def is_variable(event: Event) -> bool:
 
 def list_variable_legs(transaction: PlannedTransaction) -> list[int]:
     """Return the indexes of a chain's variable legs. A single transfer has none, because it has its own rules."""
-    events = unpack(transaction.rows) if transaction.leg_count > 1 else ()
-    return [leg for leg, event in enumerate(events) if is_variable(event)]
+    legs = LEG_SUMMARY.iter_unpack(transaction.rows) if transaction.leg_count > 1 else ()
+    return [leg for leg, (_, _, kind, flags) in enumerate(legs) if flags & _VARIABLE_FLAGS and kind <= Kind.RESERVE]
 
 
 def find_exact_legs(legs: Iterable[tuple[int, Event, LegGroups]], group: int) -> set[int]:

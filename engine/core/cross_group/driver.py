@@ -1,6 +1,6 @@
 """Chooses the next steps of a cross-group transaction from the states that the groups have reported.
 
-Routers and recovery workers share these pure functions, and `batched_transactions` derives its table from them. A
+Routers and recovery workers share these pure functions, and `rule_cache` remembers their usual results. A
 driver keeps the latest state that each group reported for the transaction's id. It sends the commands from
 `next_steps`, stores the states in the responses, and repeats until nothing changes. A stored state can be out of date
 but was once true, and groups ignore steps that no longer fit. Any number of drivers can therefore work on one
@@ -270,7 +270,7 @@ def _advance_attempt(
     if context.must_withdraw and transaction.leg_count > 1:
         return [build_fence_step(transaction, prepared_states)] if prepared_states else []
     if len(prepared_states) == len(transaction.participants):
-        return [_decide_command(transaction, prepared_states)]
+        return [build_decide_step(transaction, prepared_states)]
     if len(prepared_states) < sum(group in states for group in transaction.participants):
         return (
             [_request_decision(transaction, states)] if _should_query_coordinator(transaction, states, context) else []
@@ -339,7 +339,14 @@ def _should_query_coordinator(
     )
 
 
-def _decide_command(transaction: PlannedTransaction, prepared_states: list[TransactionState]) -> StepCommand:
+def build_decide_step(transaction: PlannedTransaction, prepared_states: list[TransactionState]) -> StepCommand:
+    """Return the DECIDE step that relies on the prepares of all participants."""
+    if len(prepared_states) == 1:  # One participant's amounts and bounds need no merging.
+        (logged,) = prepared_states
+        attempt_ns = logged.timestamp_ns if transaction.leg_count > 1 else 0
+        return StepCommand(
+            Step.DECIDE, transaction.coordinator, transaction, logged.amounts, logged.given_back, 0, 0, attempt_ns
+        )
     amounts = tuple(map(min, zip(*(logged_state.amounts for logged_state in prepared_states), strict=True)))
     expected_returns = [logged_state.given_back for logged_state in prepared_states if logged_state.given_back]
     given_back = list(map(max, zip(*expected_returns, strict=True)))

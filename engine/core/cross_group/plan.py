@@ -23,16 +23,17 @@ rows::
 import hashlib
 import struct
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from enum import StrEnum
+from functools import lru_cache
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
+import msgspec
 import numpy as np
 import numpy.typing as npt
 
 from engine.core.bounds import CHAIN_LEGS_MAX, GROUPS_MAX, TRANSACTION_GROUPS_MAX
-from engine.core.formats.records import AMOUNT_ALL, RECORD_BYTES, Flag, Kind, Words, as_records, as_words
+from engine.core.formats.records import AMOUNT_ALL, RECORD_BYTES, RECORD_DTYPE, Flag, Kind, Words
 from engine.core.outcomes import Outcome
 from engine.core.placement import compute_account_slots
 from engine.core.settings import LEGACY_HASH_VERSION
@@ -47,8 +48,18 @@ The hash must be cryptographic, because two different transfers with the same id
 amounts that the coordinator did not decide.
 """
 
+LEG_SUMMARY: Final = struct.Struct("<16x16s16s74xBB4x")
+"""Reads the debit account, credit account, kind and flags of a row, far faster than building an `Event`."""
 _HEADER: Final = struct.Struct("<HHHH")
 _RESOLVED_LEG: Final = struct.Struct("<HH16s16s")
+_SIDE: Final = struct.Struct("<HH")
+_AMOUNT: Final = struct.Struct("<48xQQ64x")
+_EMPTY_HASH: Final = hashlib.blake2b(digest_size=DIGEST_BYTES, person=DIGEST_PERSON)
+_CACHED_LEGS_MAX: Final = 8
+_Roles = tuple[bytes, tuple[int, ...], tuple[int, ...], tuple[int, ...], frozenset[int], tuple[int, ...]]
+"""The fields of a `PlannedTransaction` from `packed_sides` on."""
+_FLAGS_OFFSET: Final = 123
+_WITHOUT_LINK: Final = 0xFF ^ Flag.LINKED.value
 _AMOUNT_OFFSET: Final = 48
 _ORIGINAL_ID_OFFSET: Final = 64
 _KIND_OFFSET: Final = 122
@@ -66,6 +77,11 @@ _CONFLICT_FIELDS: Final = (
     (Outcome.ID_REUSED_WITH_DIFFERENT_CODE, ("code",)),
     (Outcome.ID_REUSED_WITH_DIFFERENT_REFERENCE, ("reference",)),
     (Outcome.ID_REUSED_WITH_DIFFERENT_EFFECTIVE_AT, ("effective_at",)),
+)
+_FIELD_OFFSETS: Final = {name: field[1] for name, field in (RECORD_DTYPE.fields or {}).items()}
+_CONFLICT_RANGES: Final = tuple(
+    (outcome, _FIELD_OFFSETS[names[0]], _FIELD_OFFSETS[names[-1]] + RECORD_DTYPE[names[-1]].itemsize)
+    for outcome, names in _CONFLICT_FIELDS
 )
 _M32: Final = np.uint64(0xFFFF_FFFF)
 _LINKED: Final = np.uint64(Flag.LINKED)
@@ -134,8 +150,7 @@ class TransactionPlan(NamedTuple):
 NO_ORIGINALS: Final[Mapping[int, OriginalPlacement]] = MappingProxyType({})
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class PlannedTransaction:
+class PlannedTransaction(msgspec.Struct, frozen=True, eq=False, gc=False):
     """A transfer or chain together with its *plan*: the groups that book each leg, and the coordinator.
 
     Compare two instances by `digest`, or by `rows` if the plan does not matter.
@@ -146,6 +161,9 @@ class PlannedTransaction:
     plan: TransactionPlan
     digest: bytes
     """The 16-byte BLAKE2b hash of the encoded transaction, including its format version."""
+    requested_amounts: tuple[int, ...]
+    packed_sides: bytes
+    """The groups of each leg as they are encoded, with 4 bytes per leg."""
     groups: tuple[int, ...]
     """All groups of the transaction in ascending order, including the coordinator."""
     participants: tuple[int, ...]
@@ -266,23 +284,36 @@ def build_transaction(rows: bytes, plan: TransactionPlan, first: int | None = No
 
     `first` is the group to prepare first. It is ignored unless it is a participant.
     """
-    groups = _groups_in_plan(plan)
+    is_common = len(plan.sides) <= _CACHED_LEGS_MAX and not plan.resolved
+    head, tail, roles = (_lay_out_cached if is_common else _lay_out)(
+        plan, bytes(rows[_KIND_OFFSET::RECORD_BYTES]), first
+    )
+    hasher = _EMPTY_HASH.copy()
+    hasher.update(head + rows + tail)
+    amounts = [low | high << 64 for low, high in _AMOUNT.iter_unpack(rows)]
+    return PlannedTransaction(rows, plan, hasher.digest(), tuple(amounts), *roles)
+
+
+def _lay_out(plan: TransactionPlan, kinds: bytes, first: int | None) -> tuple[bytes, bytes, _Roles]:
+    """Return the bytes before and after the rows of an encoded transaction, and the fields that its plan determines."""
+    groups, sides = _groups_in_plan(plan), b"".join([_SIDE.pack(*side) for side in plan.sides])
     participants = tuple(group for group in groups if group != plan.coordinator)
-    kinds = rows[_KIND_OFFSET::RECORD_BYTES]
     credited_groups = {
-        group for kind, side in zip(kinds, plan.sides, strict=True) for group in _credited_groups(kind, side)
+        group for kind, side in set(zip(kinds, plan.sides, strict=True)) for group in _credited_groups(kind, side)
     }
     credited_groups.update(resolved.coordinator for resolved in plan.resolved)
-    return PlannedTransaction(
-        rows,
-        plan,
-        hashlib.blake2b(_encode(rows, plan), digest_size=DIGEST_BYTES, person=DIGEST_PERSON).digest(),
+    roles = (
+        sides,
         groups,
         participants,
         (first,) if first is not None and first in participants else participants,
         frozenset(credited_groups - {plan.coordinator}),
         tuple(leg for leg, kind in enumerate(kinds) if kind == Kind.RESERVE),
     )
+    return *_encode_plan(plan, sides), roles
+
+
+_lay_out_cached: Final = lru_cache(1 << 12)(_lay_out)
 
 
 def _credited_groups(kind: int, side: LegGroups) -> tuple[int, ...]:
@@ -298,14 +329,13 @@ def encode_transaction(transaction: PlannedTransaction) -> bytes:
 
     The encoding is sent between groups, and in a response which reports that a different transaction is logged.
     """
-    return _encode(transaction.rows, transaction.plan)
+    return transaction.rows.join(_encode_plan(transaction.plan, transaction.packed_sides))
 
 
-def _encode(rows: bytes, plan: TransactionPlan) -> bytes:
-    sides = np.array(plan.sides, "<u2").tobytes() if len(plan.sides) > 1 else struct.pack("<HH", *plan.sides[0])
+def _encode_plan(plan: TransactionPlan, sides: bytes) -> tuple[bytes, bytes]:
     version = RESOLVED_PLAN_VERSION if plan.resolved else PLAN_VERSION
     header = _HEADER.pack(version, plan.coordinator, len(plan.sides), len(plan.resolved))
-    return b"".join((header, sides, bytes(-len(sides) % 8), rows, *map(_encode_resolved_leg, plan.resolved)))
+    return header + sides + bytes(-len(sides) % 8), b"".join(map(_encode_resolved_leg, plan.resolved))
 
 
 def _encode_resolved_leg(resolved: ResolvedLeg) -> bytes:
@@ -326,23 +356,28 @@ def decode_transaction(data: bytes) -> PlannedTransaction:
     rows_end = rows_offset + legs * RECORD_BYTES
     if not 1 <= legs <= CHAIN_LEGS_MAX or len(data) != rows_end + resolved_count * _RESOLVED_LEG.size:
         raise TransactionDecodeError(f"a chain of {legs} legs cannot have {len(data)} bytes")
-    sides = np.frombuffer(data, "<u2", 2 * legs, _HEADER.size).reshape(legs, 2).tolist()
     resolved = tuple(
         ResolvedLeg(leg, group, int.from_bytes(amount, "little"), int.from_bytes(returned, "little"))
         for leg, group, amount, returned in _RESOLVED_LEG.iter_unpack(data[rows_end:])
     )
-    plan = TransactionPlan(tuple(LegGroups(debit, credit) for debit, credit in sides), coordinator, resolved)
-    if _groups_in_plan(plan)[-1] >= GROUPS_MAX:
-        raise TransactionDecodeError(
-            f"a chain names group {_groups_in_plan(plan)[-1]}, and groups are below {GROUPS_MAX}"
-        )
-    return build_transaction(data[rows_offset:rows_end], plan)
+    plan = TransactionPlan(unpack_sides(data[_HEADER.size : _HEADER.size + 4 * legs]), coordinator, resolved)
+    transaction = build_transaction(data[rows_offset:rows_end], plan)
+    if transaction.groups[-1] >= GROUPS_MAX:
+        raise TransactionDecodeError(f"a chain names group {transaction.groups[-1]}, and groups are below {GROUPS_MAX}")
+    return transaction
+
+
+def unpack_sides(packed: bytes) -> tuple[LegGroups, ...]:
+    """Decode the groups of some legs, which take 4 bytes per leg."""
+    return tuple(map(_intern_side, _SIDE.iter_unpack(packed)))
+
+
+_intern_side: Final = lru_cache(1 << 12)(LegGroups._make)
 
 
 def requested_leg_amount(transaction: PlannedTransaction, leg: int) -> int:
     """Return the amount that the caller requested for a leg."""
-    offset = leg * RECORD_BYTES + _AMOUNT_OFFSET
-    return int.from_bytes(transaction.rows[offset : offset + 16], "little")
+    return transaction.requested_amounts[leg]
 
 
 def locate_accounts(
@@ -363,22 +398,27 @@ def conflict_outcomes(own: PlannedTransaction, other: PlannedTransaction) -> tup
     A leg's outcome names the first field that differs, in the order of the outcome numbers. It is
     ID_REUSED_WITH_DIFFERENT_CHAIN if no field differs, and CHAIN_FAILED if `other` does not have the leg's id.
     """
-    other_rows_by_id = {row["id"].tobytes(): row for row in _rows_without_link_flag(other)}
-    row_pairs = ((row, other_rows_by_id.get(row["id"].tobytes())) for row in _rows_without_link_flag(own))
-    return tuple(
-        Outcome.CHAIN_FAILED if other_row is None else _first_difference(row, other_row) for row, other_row in row_pairs
-    )
+    other_rows = (_index_rows if other.leg_count <= _CACHED_LEGS_MAX else _index_long_chain)(other)
+    rows = [own.rows[offset : offset + RECORD_BYTES] for offset in range(0, len(own.rows), RECORD_BYTES)]
+    return tuple(_find_first_difference(row, other_rows.get(row[:16])) for row in rows)
 
 
-def _rows_without_link_flag(transaction: PlannedTransaction) -> npt.NDArray[np.void]:
-    rows = as_records(as_words(transaction.rows)).copy()
-    rows["flags"] &= np.uint8(0xFF ^ Flag.LINKED)  # The flag describes the chain, not the leg.
-    return rows
+def _index_rows(transaction: PlannedTransaction) -> dict[bytes, bytes]:
+    rows = transaction.rows
+    return {rows[start : start + 16]: rows[start : start + RECORD_BYTES] for start in range(0, len(rows), RECORD_BYTES)}
 
 
-def _first_difference(row: np.void, other_row: np.void) -> Outcome:
-    for outcome, fields in _CONFLICT_FIELDS:
-        if any(row[field].tobytes() != other_row[field].tobytes() for field in fields):
+_index_long_chain: Final = lru_cache(4)(_index_rows)  # Many transfers of one batch can conflict with the same chain.
+
+
+def _find_first_difference(row: bytes, other_row: bytes | None) -> Outcome:
+    if other_row is None:
+        return Outcome.CHAIN_FAILED
+    for outcome, start, end in _CONFLICT_RANGES:
+        # The flag LINKED describes the chain, not the leg.
+        if row[start:end] != other_row[start:end] and (
+            start != _FLAGS_OFFSET or (row[start] ^ other_row[start]) & _WITHOUT_LINK
+        ):
             return outcome
     return Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN
 
@@ -422,6 +462,8 @@ def contains_original(other: PlannedTransaction, own: PlannedTransaction) -> boo
     transfer, a group responds with the transaction that contains the original. The group then logs nothing and has no
     state for `own`.
     """
+    if other.transaction_id == own.transaction_id:
+        return False
     other_ids = set(leg_ids(other))
     return other_ids.isdisjoint(leg_ids(own)) and not other_ids.isdisjoint(original_ids(own.rows).values())
 

@@ -13,25 +13,36 @@ A chain that spends in only one group prepares its participants concurrently, wh
 """
 
 from collections.abc import Sequence
+from typing import Final
 
-from engine.core.cross_group.bounded_legs import is_variable
-from engine.core.cross_group.plan import PlannedTransaction
-from engine.core.cross_group.required_funds import LegAmounts, required_reservations
-from engine.core.formats.record_objects import unpack
-from engine.core.formats.records import AMOUNT_ALL, Flag, Kind
+from engine.core.cross_group.plan import LEG_SUMMARY, PlannedTransaction
+from engine.core.formats.records import AMOUNT_ALL, VARIABLE_FLAGS, Flag, Kind
+
+_RESERVE, _REVERSE = int(Kind.RESERVE), int(Kind.REVERSE)
+_VARIABLE_FLAGS, _BALANCING_CREDIT = int(VARIABLE_FLAGS), int(Flag.BALANCING_CREDIT)
+_SPENDING_KINDS: Final = frozenset({Kind.POST, Kind.REVERSE, Kind.RESERVE, Kind.ADJUST})
+_DELIVERING_KINDS: Final = frozenset({Kind.POST, Kind.REVERSE, Kind.COMMIT})
 
 
 def find_spending_groups(transaction: PlannedTransaction) -> set[int]:
     """Return the groups in which a chain depends on a balance, beyond the money that its own earlier legs bring."""
-    groups, movements = set[int](), []
-    for event, side in zip(unpack(transaction.rows), transaction.plan.sides, strict=True):
-        ends = [(event.debit, side.debit), (event.credit, side.credit)]
-        debited, credited = ends[::-1] if event.kind == Kind.REVERSE else ends
-        if is_variable(event) or (event.kind == Kind.REVERSE and event.amount == AMOUNT_ALL):
-            groups.update((debited[1], credited[1]) if event.flags & Flag.BALANCING_CREDIT else (debited[1],))
-        else:
-            movements.append((LegAmounts(event.kind, event.amount, 0), debited, credited))
-    return groups | {group for (_, group), (debits, _) in required_reservations(movements, each=True).items() if debits}
+    groups: set[int] = set()
+    spent_amounts: dict[tuple[bytes, int], int] = {}
+    legs = zip(
+        LEG_SUMMARY.iter_unpack(transaction.rows), transaction.requested_amounts, transaction.plan.sides, strict=True
+    )
+    for (debit, credit, kind, flags), amount, side in legs:
+        debited, credited = (debit, side.debit), (credit, side.credit)
+        if kind == _REVERSE:
+            debited, credited = credited, debited
+        if (kind <= _RESERVE and flags & _VARIABLE_FLAGS) or (kind == _REVERSE and amount == AMOUNT_ALL):
+            groups.update((debited[1], credited[1]) if flags & _BALANCING_CREDIT else (debited[1],))
+        elif amount != AMOUNT_ALL:
+            spent_amounts[credited] = spent_amounts.get(credited, 0) - amount * (kind in _DELIVERING_KINDS)
+            spent_amounts[debited] = spent_amounts.get(debited, 0) + amount * (kind in _SPENDING_KINDS)
+            if spent_amounts[debited] > 0:
+                groups.add(debited[1])
+    return groups
 
 
 def is_ordered(transaction: PlannedTransaction) -> bool:

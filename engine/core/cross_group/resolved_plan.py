@@ -37,6 +37,7 @@ from collections.abc import Mapping, Sequence
 
 from engine.core.cross_group.bounded_legs import is_variable
 from engine.core.cross_group.plan import (
+    LEG_SUMMARY,
     LegGroups,
     OriginalPlacement,
     PlanFault,
@@ -103,6 +104,8 @@ def relies_on_returned_amount(transaction: PlannedTransaction) -> bool:
 
     The result is false for a chain that uses a split account in several buckets, which has its own checks.
     """
+    if {Kind.COMMIT, Kind.RELEASE}.isdisjoint(kind for _, _, kind, _ in LEG_SUMMARY.iter_unpack(transaction.rows)):
+        return False
     legs = list(zip(unpack(transaction.rows), transaction.plan.sides, strict=True))
     ends = {end for event, side in legs for end in zip((event.debit, event.credit), side, strict=True)}
     if any(is_variable(event) for event, _ in legs) or len(ends) > len({account for account, _ in ends}):

@@ -47,7 +47,7 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.cross_group.plan import PlannedTransaction, ResolvedLeg, requested_leg_amount
+from engine.core.cross_group.plan import ResolvedLeg, requested_leg_amount
 from engine.core.cross_group.states import STEPS_WITH_ALL_LEGS, Step, StepCommand, TransactionState
 from engine.core.formats.records import (
     LAST_WORD,
@@ -126,6 +126,9 @@ Sides = npt.NDArray[np.uint16]
 """The debit group and credit group of each of `n` transfers, shape (n, 2)."""
 
 PAYLOAD_HEADER: Final = struct.Struct("<HHIII")
+AMOUNT_LAYOUT: Final = struct.Struct("<IIQQQQ")
+_STEP_LAYOUT: Final = struct.Struct("<16s16sQIHHHHHBxQ")
+_RESERVE, _DECIDE, _APPLYING_STEPS = Step.RESERVE, Step.DECIDE, (Step.COMMIT, Step.HOLD)
 _INCREMENT_SHIFT: Final = np.uint64(TIME_INCREMENT_SHIFT)
 _CLEAR_INCREMENT_MASK: Final = np.array([~0, (1 << TIME_INCREMENT_SHIFT) - 1, ~0], np.int64).view(np.uint64)
 _LEG_OFFSET: Final = 126
@@ -418,37 +421,48 @@ def overlay_refused_bounds(amounts: npt.NDArray[np.void], source: StepRecord) ->
 
 
 def build_steps(commands: Sequence[StepCommand], times_ns: Sequence[int] = ()) -> StepRecord:
-    """Convert individual two-phase commit commands into the arrays of a `StepRecord`.
-
-    `times_ns` holds each step's `time` field, which defaults to 0. The arrays are created once at the end, because a
-    recovery worker converts thousands of commands at a time.
-    """
-    steps, rows, sides, amounts = list[tuple[object, ...]](), bytearray(), list[int](), list[tuple[int, ...]]()
-    for command, time_ns in zip(commands, times_ns or [0] * len(commands), strict=True):
-        transaction, legs, first_row = command.transaction, legs_carried(command), len(rows) // RECORD_BYTES
-        steps.append(
-            (
-                transaction.transaction_id,
-                transaction.digest,
-                time_ns,
-                first_row,
-                len(legs),
-                transaction.coordinator,
-                command.reason,
-                command.leg,
-                transaction.leg_count,
-                command.step,
-                0,
-                command.attempt_ns or command.is_tentative,
-            )
-        )
-        for leg in legs:
-            rows += _leg_row(transaction, leg, command.step not in STEPS_WITH_ALL_LEGS)
-            sides += transaction.plan.sides[leg]
-        amounts += _list_amount_entries(command, legs, first_row)
+    """Convert commands into the arrays of a `StepRecord`. `times_ns` holds each step's `time`, which defaults to 0."""
+    rows, steps, sides, amounts = map(bytearray().join, _pack_commands(commands, times_ns or [0] * len(commands)))
     return StepRecord(
-        as_words(rows), np.array(steps, STEP), np.array(sides, np.uint16).reshape(-1, 2), np.array(amounts, STEP_AMOUNT)
+        as_words(rows),
+        np.frombuffer(steps, STEP),
+        np.frombuffer(sides, np.uint16).reshape(-1, 2),
+        np.frombuffer(amounts, STEP_AMOUNT),
     )
+
+
+def encode_commands(commands: Sequence[StepCommand], times_ns: Sequence[int]) -> tuple[bytes, bytes]:
+    """Return the rows and the version 1 payload of `build_steps`, without building arrays."""
+    rows, steps, sides, amounts = _pack_commands(commands, times_ns)
+    packed_rows = b"".join(rows)
+    row_count = len(packed_rows) // RECORD_BYTES
+    header = PAYLOAD_HEADER.pack(STEPS_VERSION, 0, len(steps), row_count, len(amounts))
+    return packed_rows, b"".join((header, *steps, *sides, bytes(-4 * row_count % 8), *amounts))
+
+
+def _pack_commands(commands: Sequence[StepCommand], times_ns: Sequence[int]) -> tuple[list[bytes], ...]:
+    """Return the pieces of the rows, steps, sides and amounts of some commands."""
+    sections: tuple[list[bytes], ...] = [], [], [], []
+    (rows, steps, sides, amounts), first_row = sections, 0
+    for command, time_ns in zip(commands, times_ns, strict=True):
+        step, _, transaction, leg_amounts, given_back, reason, failed_leg, attempt_ns, is_tentative = command
+        leg_sides, coordinator, resolved = transaction.plan
+        legs: Sequence[int] = range(len(leg_sides))
+        if step in STEPS_WITH_ALL_LEGS or len(legs) == 1:
+            rows.append(transaction.rows)
+            sides.append(transaction.packed_sides)
+        else:
+            legs = legs_carried(command)
+            for leg in legs:
+                start = leg * RECORD_BYTES
+                rows.append(transaction.rows[start : start + _LEG_OFFSET] + leg.to_bytes(2, "little"))
+                sides.append(transaction.packed_sides[4 * leg : 4 * leg + 4])
+        fields = first_row, len(legs), coordinator, reason, failed_leg, len(leg_sides), step, attempt_ns or is_tentative
+        steps.append(_STEP_LAYOUT.pack(transaction.rows[:16], transaction.digest, time_ns, *fields))
+        if resolved or given_back or (leg_amounts and leg_amounts != transaction.requested_amounts):
+            amounts += [AMOUNT_LAYOUT.pack(*entry) for entry in _list_amount_entries(command, legs, first_row)]
+        first_row += len(legs)
+    return sections
 
 
 def step_time_ns(command: StepCommand, states: Mapping[int, TransactionState], deadline_ns: int) -> int:
@@ -457,18 +471,15 @@ def step_time_ns(command: StepCommand, states: Mapping[int, TransactionState], d
     `STEP` says which step carries which time. `states` holds each group's latest known state. `deadline_ns` is the time
     after which recovery workers may abort the prepared transaction.
     """
-    if command.step is Step.RESERVE:
+    if command.step is _RESERVE:
         return deadline_ns
-    if command.step is Step.DECIDE:
-        return max(
-            (states[group].timestamp_ns for group in command.transaction.participants if group in states), default=0
-        )
-    if command.step in (Step.COMMIT, Step.HOLD) and command.transaction.coordinator in states:
-        timestamps = (
-            states[group].timestamp_ns for group in (command.transaction.coordinator, command.group) if group in states
-        )
-        return max(timestamps)  # Never before the prepare, even if the groups' clocks differ.
-    return 0
+    if command.step is _DECIDE:
+        groups = command.transaction.participants
+    elif command.step in _APPLYING_STEPS and command.transaction.coordinator in states:
+        groups = command.transaction.coordinator, command.group  # Never before the prepare, even if clocks differ.
+    else:
+        return 0
+    return max([states[group].timestamp_ns for group in groups if group in states] or [0])
 
 
 def legs_carried(command: StepCommand) -> list[int]:
@@ -482,12 +493,7 @@ def legs_carried(command: StepCommand) -> list[int]:
     return [leg for leg, side in enumerate(plan.sides) if command.group in side or leg in locking_legs]
 
 
-def _leg_row(transaction: PlannedTransaction, leg: int, is_numbered: bool) -> bytes:
-    row = transaction.rows[leg * RECORD_BYTES : (leg + 1) * RECORD_BYTES]
-    return row[:_LEG_OFFSET] + leg.to_bytes(2, "little") if is_numbered else row
-
-
-def _list_amount_entries(command: StepCommand, legs: list[int], first_row: int) -> Iterator[tuple[int, ...]]:
+def _list_amount_entries(command: StepCommand, legs: Sequence[int], first_row: int) -> Iterator[tuple[int, ...]]:
     """Yield the fields of the `STEP_AMOUNT` entries of one two-phase commit step, whose rows start at `first_row`.
 
     EXPIRE has a single returned amount, for its leg. Other commands have amounts for every leg of the transaction or

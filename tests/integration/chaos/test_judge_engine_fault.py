@@ -9,9 +9,9 @@ import pytest
 from chaos.history import read_history
 from chaos.judge import Promise, judge
 from chaos.workload.runner import RunPlan, run
+from engine.rpc.driver.background import BackgroundCommits
 from engine.service.reading import atomic_reads
 from postingengine import AsyncClient
-from router.posting.network import BackgroundCommits, FinishTransaction
 from tests.support.clusters.running_cluster import running, two_groups
 
 LATE_S = 0.6
@@ -27,12 +27,8 @@ async def test_reads_that_do_not_wait_for_what_another_group_decided_are_found(
 ) -> None:
     send = BackgroundCommits.schedule
 
-    def send_late(commits: BackgroundCommits, rows: int, finish: FinishTransaction, together_s: float = 0.01) -> None:
-        async def late(deadline_s: float) -> None:
-            await asyncio.sleep(LATE_S)
-            await finish(deadline_s)
-
-        send(commits, rows, late, together_s)
+    def send_late(*arguments) -> None:
+        asyncio.get_running_loop().call_later(LATE_S, send, *arguments)
 
     monkeypatch.setattr(BackgroundCommits, "schedule", send_late)
     monkeypatch.setattr(atomic_reads, "find_undecided", lambda *_: np.zeros(0, np.int64))

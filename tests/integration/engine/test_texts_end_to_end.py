@@ -201,12 +201,8 @@ async def test_a_group_that_no_router_reached_has_the_texts_of_what_it_decides(
         async def fail(*_: object) -> None:
             raise away
 
-        texts = cluster.router._posting._texts
-        keep = texts.store
-        monkeypatch.setattr(
-            texts, "store", lambda group, *rest, **how: fail() if group == decider else keep(group, *rest, **how)
-        )
-        monkeypatch.setattr(cluster.router._posting.sender_of(decider), "_send", fail)
+        monkeypatch.setattr(cluster.router._directory.client(decider), "start_request", lambda *_: None)
+        monkeypatch.setattr(cluster.router._directory.client(decider), "request", fail)
         with pytest.raises(grpc.aio.AioRpcError, match="is in progress"):
             await cluster.node.post(paid, timeout=1)
         async with channel_to(cluster.config.groups[decider].replicas[0].grpc) as channel:

@@ -16,6 +16,7 @@ from engine.core.formats.records import Kind
 from engine.core.reshard_history import ReshardView
 from engine.core.runs.results import NONE_SKIPPED, RunResults
 from engine.core.runs.routing import Phase
+from engine.rpc.driver.items import RunsItem
 from engine.service.api import transaction_steps
 from engine.service.replica import Replica
 from engine.service.writing.cross_group_pause import CrossGroupPause
@@ -23,7 +24,6 @@ from engine.service.writing.run_queue import RunSubmission
 from engine.service.writing.single_step import SingleStep
 from engine.service.writing.step_queue import slice_steps
 from engine.storage.state_machine import StateMachine
-from router.posting.plain_posts import PlainPosts
 
 KIND_SHIFT = np.uint64(16)
 BYTE = np.uint64(0xFF)
@@ -95,7 +95,7 @@ def plan_not_checked() -> Iterator[None]:
         mock.patch.object(StateMachine, "_apply_record", judge_by),
         mock.patch("engine.storage.state_machine.decode_steps", decode),
         mock.patch("engine.service.recovery.worker.next_steps", steps),
-        mock.patch("router.posting.general_driver.next_steps", steps),
+        mock.patch("engine.core.cross_group.rule_cache.next_steps", steps),
     ):
         yield
 
@@ -159,13 +159,13 @@ def decide_run_not_logged() -> AbstractContextManager[Any]:
 
 def skips_ignored(ignoring_phase: Phase) -> AbstractContextManager[Any]:
     """Make a router treat the transfers that a group skipped in this phase as accepted."""
-    record_results = PlainPosts.record
+    receive = RunsItem.receive
 
-    def record(self: PlainPosts, phase: Phase, rows: Any, results: RunResults) -> Any:
-        skipped = NONE_SKIPPED if phase is ignoring_phase else results.skipped
-        return record_results(self, phase, rows, results._replace(skipped=skipped))
+    def ignore_skips(self: RunsItem, results: Any) -> None:
+        is_ignored = isinstance(results, RunResults) and Step[ignoring_phase.name] in self.step_kinds
+        receive(self, results._replace(skipped=NONE_SKIPPED) if is_ignored else results)
 
-    return mock.patch.object(PlainPosts, "record", record)
+    return mock.patch.object(RunsItem, "receive", ignore_skips)
 
 
 def skipped_transfer_settled() -> AbstractContextManager[Any]:

@@ -3,8 +3,11 @@
 import asyncio
 import math
 import random
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
+from functools import partial
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -18,30 +21,31 @@ from engine.core.cross_group.step_record import (
     StepRecord,
     decode_steps,
     dense_amounts,
-    encode_steps,
     read_resolved_legs,
 )
 from engine.core.cross_group.step_responses import (
     ON_RECORD,
     ReportedState,
     build_step_responses,
-    decode_step_responses,
     encode_step_responses,
 )
-from engine.core.formats.records import RECORD_BYTES, Flag, Words
+from engine.core.formats.records import RECORD_BYTES, Flag, Words, as_words
 from engine.core.outcomes import ResultFlag
 from engine.core.placement import compute_account_slot
 from engine.core.runs.request import RunRequest, decode_runs
-from engine.core.runs.results import decode_results, encode_results
-from engine.rpc.faults import CallFailed, Reason, invalid, outcome_unknown, unavailable
-from engine.rpc.responses import empty_results
-from engine.rpc.steps import RunReplies, StepReplies, StepRequestOptions
-from router.posting.network import BackgroundCommits, GroupNetwork, LocalPostResponse, SplitAccountServices
-from router.posting.step_sender import SendRuns, StepSender
+from engine.core.runs.results import encode_results
+from engine.peer.v1 import peer_service_pb2 as peer
+from engine.rpc.driver.lanes import Lanes
+from engine.rpc.faults import CallFailed, Fault, Reason, fault_to_status, invalid, outcome_unknown, unavailable
+from engine.rpc.group_client import LeaderResponse
+from engine.rpc.message_parts import join_parts
+from engine.rpc.responses import BatchResponse, empty_results, serialize_post_response
+from router.post_handlers import FAILPOINTS
+from router.posting.network import GroupNetwork, LocalPostResponse, SplitAccountServices
 from router.split_map import SplitEntry, SplitMap
-from tests.support.core.run_requests import encode_payload
 from tests.support.router.fake_groups import FakeGroups, id_of, name_of
 from tests.support.router.fake_runs import FakeRuns
+from tests.support.router.step_requests import SentPart, list_parts
 
 RETRY_S = 0.1
 HASH_SEED = 7
@@ -73,32 +77,43 @@ class Weather:
 class FakeNetwork:
     """Connects routers to fake groups over an unreliable simulated network."""
 
-    def __init__(self, groups: FakeGroups, seed: int, weather: Weather, *, sends_runs: bool = True) -> None:
-        """Create the network. The same seed produces the same faults. Clear `sends_runs` for ordinary steps only."""
-        self.groups, self.weather, self.sends_runs = groups, weather, sends_runs
+    def __init__(self, groups: FakeGroups, seed: int, weather: Weather) -> None:
+        """Create the network. The same seed produces the same faults."""
+        self.groups, self.weather = groups, weather
         self.runs = FakeRuns(groups)
         self.not_upgraded: set[int] = set()
-        """The groups that reject runs, as an earlier release does."""
+        """The groups that reject runs and combined requests, as an earlier release does."""
         self.run_requests: list[tuple[int, RunRequest]] = []
         """The group and contents of every request of runs or settlements that was sent."""
         self.down: set[int] = set()
         self.split: list[str] = []
         """The directory of split accounts, in the order in which they were split."""
         self.requests: list[tuple[int, int]] = []
-        """The (group, number of steps) of every request that was sent. Runs and settlements count per transfer."""
+        """The (group, number of steps) of every sent part with steps. Runs and settlements count per transfer."""
+        self.sent: list[tuple[int, list[SentPart]]] = []
+        """The group and the parts of every Step request."""
+        self.intercept: Callable[[int, SentPart], bytes | Fault | peer.PartResponse | None] = lambda *_: None
+        """Returns the response to a part in place of its group, or None to let the group respond."""
+        self.delays_s: dict[int, float] = {}
+        """How much longer each group takes to respond."""
+        self.unknown: set[int] = set()
+        """The groups that are missing from the routers' cluster.yml."""
         self._random = random.Random(seed)
         self._late: set[asyncio.Task[None]] = set()
 
     def router(self, split: Sequence[str] = ()) -> GroupNetwork:
-        """Return a new router's view of the network, with its own senders and a map of the given split accounts."""
-        count = len(self.groups.groups)
-        senders = {
-            at: StepSender(at, self._sender(at), self._run_sender(at) if self.sends_runs else None)
-            for at in range(count)
-        }
-        splits = self._splits(split)
-        return GroupNetwork(
-            senders.__getitem__, self.post_local, group_of_slot(count), HASH_SEED, BackgroundCommits(), splits
+        """Return a new router's view of the network, with its own lanes and a map of the given split accounts."""
+        lanes, slots = Lanes(self._connect, "", FAILPOINTS), group_of_slot(len(self.groups.groups))
+        return GroupNetwork(lanes, self.post_local, slots, HASH_SEED, self._splits(split))
+
+    def _connect(self, group):
+        if group in self.unknown:
+            raise CallFailed(unavailable(Reason.GROUP_UNKNOWN, "not in cluster.yml"))
+        return SimpleNamespace(
+            group=group,
+            request=partial(self._request, group),
+            start_request=lambda *_: None,
+            expect_prompt_response=nullcontext,
         )
 
     def _splits(self, split: Sequence[str]) -> SplitAccountServices:
@@ -140,26 +155,34 @@ class FakeNetwork:
 
     # ---- message delivery ----
 
-    def _sender(self, at: int):  # type: ignore[no-untyped-def]
-        async def send(record: StepRecord, sent_as: StepRequestOptions, deadline_s: float) -> StepReplies:
-            self.requests.append((at, len(record.steps)))
-            rows, payload = record.rows.tobytes(), encode_steps(record)
-            answers = await self._deliver(at, lambda: self._stepped(at, rows, payload), deadline_s)
-            return StepReplies(decode_step_responses(answers), 1)
+    async def _request(self, group, _method, message, deadline_s, *_):
+        self.sent.append((group, parts := list_parts(join_parts(message))))
+        self.requests += [(group, len(part.steps)) for part in parts if part.steps]
+        runs = [(group, _read_runs(part)) for part in parts if part.fields.kind == peer.PART_KIND_RUNS]
+        self.run_requests += runs
+        if group in self.not_upgraded and (runs or parts[0].is_combined):
+            raise CallFailed(invalid(Reason.STEPS_UNREADABLE, "these steps are unknown to this engine"))
+        responses = await self._deliver(
+            group, lambda: [self.intercept(group, part) or self.serve(group, part) for part in parts], deadline_s
+        )
+        if parts[0].is_combined:
+            response = peer.StepResponse(parts=map(_build_part_response, responses))
+        elif isinstance(responses[0], Fault):
+            raise CallFailed(responses[0])
+        else:
+            response = peer.StepResponse(answers=responses[0], log_index=1)
+        return LeaderResponse(response.SerializeToString(), False)
 
-        return send
-
-    def _run_sender(self, at: int) -> SendRuns:
-        async def send(request: RunRequest, sent_as: StepRequestOptions, deadline_s: float) -> RunReplies:
-            self.requests.append((at, len(request.rows) + request.settled_count))
-            received = decode_runs(request.rows.copy(), encode_payload(request))
-            self.run_requests.append((at, received))
-            if at in self.not_upgraded:
-                raise CallFailed(invalid(Reason.STEPS_UNREADABLE, "steps of format 4 are unknown to this engine"))
-            response = await self._deliver(at, lambda: encode_results(self.runs.apply(at, received)), deadline_s)
-            return RunReplies(decode_results(response, len(request.rows)), 1)
-
-        return send
+    def serve(self, group: int, part: SentPart) -> bytes | peer.PartResponse:
+        """Apply a part in a group, and return its answers. Lookups are declined, so that the router sends probes."""
+        if part.fields.kind == peer.PART_KIND_STEPS:
+            return self._stepped(group, part.rows, part.fields.payload)
+        if part.fields.kind == peer.PART_KIND_RUNS:
+            return encode_results(self.runs.apply(group, _read_runs(part)))
+        if part.fields.kind == peer.PART_KIND_TRANSFERS:
+            results = self._posted(group, as_words(part.rows))
+            return serialize_post_response(BatchResponse(results, [], [(group, 1)]), is_packed=True)
+        return peer.PartResponse(must_wait=True)
 
     async def post_local(self, at: int, words: Words, deadline_s: float, *_: object) -> LocalPostResponse:
         """Post rows whose accounts all belong to one group. Like an earlier release, it is never tentative."""
@@ -169,7 +192,7 @@ class FakeNetwork:
     async def _deliver(self, at: int, act, deadline_s: float):  # type: ignore[no-untyped-def]
         loop, weather, is_sent = asyncio.get_running_loop(), self.weather, False
         while True:
-            await asyncio.sleep(self._random.uniform(0, weather.late_s_max))
+            await asyncio.sleep(self.delays_s.get(at, 0) + self._random.uniform(0, weather.late_s_max))
             if at not in self.down and self._random.random() >= weather.lost:
                 answer, is_sent = act(), True
                 if self._random.random() < weather.twice:
@@ -270,6 +293,16 @@ class FakeNetwork:
 
     def _known(self, order: StepCommand):  # type: ignore[no-untyped-def]
         return self.groups.chain(order.transaction.rows, order.transaction.plan)
+
+
+def _read_runs(part):
+    return decode_runs(as_words(bytearray(part.rows)), part.fields.payload)
+
+
+def _build_part_response(response):
+    if isinstance(response, Fault):
+        return peer.PartResponse(fault=fault_to_status(response).SerializeToString())
+    return peer.PartResponse(answers=response, log_index=1) if isinstance(response, bytes) else response
 
 
 def _map(split: Sequence[str]) -> SplitMap:

@@ -7,8 +7,9 @@ from typing import Any, TypeVar
 from engine.core.formats.records import Words, as_words
 from engine.rpc.steps import StepRequestOptions
 from router.posting.batch_results import BatchResults
-from router.posting.dispatch import BatchDispatcher, PostingState
+from router.posting.dispatch import BatchDispatcher
 from router.posting.network import GroupNetwork
+from router.posting.state import PostingState
 from tests.model.ledger import DEBITS_LIMITED, Account
 from tests.simulation.virtual_loop import virtually
 from tests.support.router.fake_groups import FakeGroups

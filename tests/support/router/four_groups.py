@@ -4,14 +4,9 @@ import asyncio
 import random
 from itertools import permutations
 
-import pytest
-
 from engine.rpc.steps import StepRequestOptions
-from router.posting.background_work import BackgroundWork
-from router.posting.claims import IdClaimRegistry
-from router.posting.dispatch import BatchDispatcher, PostingState
-from router.posting.merge_queue import MergeQueue
-from router.posting.vectorized_driver import VectorizedDriver
+from router.posting.dispatch import BatchDispatcher
+from router.posting.state import PostingState
 from tests.model.ledger import DEBITS_LIMITED, Account
 from tests.support.core.protocol_rows import row
 from tests.support.router.fake_groups import FakeGroups
@@ -30,11 +25,10 @@ PROMPT = Weather(late_s_max=0.001)
 class FourGroups:
     """A fake network of four groups with one router."""
 
-    def __init__(self, weather: Weather = PROMPT, seed: int = 1, *, sends_runs: bool = True) -> None:
+    def __init__(self, weather: Weather = PROMPT, seed: int = 1) -> None:
         accounts = {(group, ACCOUNTS[group]): Account(credits=FUNDS, flags=DEBITS_LIMITED) for group in GROUPS}
-        self.network = FakeNetwork(FakeGroups(len(GROUPS), accounts), seed, weather, sends_runs=sends_runs)
-        self.router, self.merge_queue, self._claims = self.network.router(), MergeQueue(), IdClaimRegistry()
-        self.unfinished = BackgroundWork(lambda _: False)
+        self.network = FakeNetwork(FakeGroups(len(GROUPS), accounts), seed, weather)
+        self.router, self.state = self.network.router(), PostingState()
 
     def dispatcher(
         self, rows: list[bytes], timeout_s: float = 30.0, sent_as: StepRequestOptions = FIRST_ATTEMPT
@@ -42,13 +36,7 @@ class FourGroups:
         """Return the dispatcher for one call."""
         deadline_s = asyncio.get_running_loop().time() + timeout_s
         transfers = as_request_rows(b"".join(rows))
-        return BatchDispatcher(
-            transfers,
-            self.router,
-            sent_as,
-            deadline_s,
-            PostingState(None, self._claims, self.unfinished, self.merge_queue),
-        )
+        return BatchDispatcher(transfers, self.router, sent_as, deadline_s, self.state)
 
     def balances(self) -> list[int]:
         """Return the posted balance of each group's account."""
@@ -78,10 +66,3 @@ def expected_balances(payments: list[tuple[int, int, int]], is_posted: list[bool
         balances[debit] -= amount * posted
         balances[credit] += amount * posted
     return balances
-
-
-def count_drivers(monkeypatch: pytest.MonkeyPatch) -> list[object]:
-    """Return a list that gains an entry for every vectorized driver that is created."""
-    created, create = list[object](), VectorizedDriver.__init__
-    monkeypatch.setattr(VectorizedDriver, "__init__", lambda *args, **kwargs: created.append(create(*args, **kwargs)))
-    return created

@@ -9,10 +9,8 @@ from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple, TypeVar
 
 from engine.core.cross_group.states import Step
-from engine.core.cross_group.step_record import decode_steps
 from engine.core.split.buckets import BucketReport
 from engine.core.split.pools import AccountSide
-from engine.peer.v1.peer_service_pb2 import StepRequest
 from engine.rpc.tcp_transport.frames import Metadata
 from engine.service.recall.rounds import Rounds
 from router.split.buckets import BucketManager
@@ -22,6 +20,7 @@ from tests.equality.acts import read_lines
 from tests.equality.cluster import OTHER_ROUTER, ROUTER, Cluster, Layout, cluster
 from tests.equality.play import LATE, Player, id_of
 from tests.simulation.groups.node import Node, RouterNode
+from tests.support.router.step_requests import list_records
 
 NO_ANSWER: Final = "no answer"
 """Starts a response that is a fault instead of an outcome."""
@@ -48,8 +47,7 @@ class Call(NamedTuple):
         """Return whether the call carries this step of the transaction that starts with `transfer`."""
         if not self.is_method("Step"):
             return False
-        request = StepRequest.FromString(self.request)
-        steps = decode_steps(request.rows, request.steps).steps
+        steps = [entry for record in list_records(self.request) for entry in record.steps]
         return any(entry["step"] == step and entry["chain_id"].tobytes() == id_of(transfer) for entry in steps)
 
 

@@ -13,17 +13,22 @@ from engine.config import LimitsConfig
 from engine.core.batch_io import RESULT_DTYPE
 from engine.core.outcomes import Outcome
 from engine.core.settings import Settings, SlotRange
+from engine.peer.v1.peer_service_pb2 import StepResponse
+from engine.rpc.driver.sender import DEADLINE_MARGIN_S
 from engine.rpc.faults import CallFailed, Reason, fault_from_status, stale_placement, unavailable
 from engine.rpc.group_client import EPOCH_KEY, LeaderResponse
+from engine.rpc.message_parts import join_parts
 from engine.rpc.streams import NumberedBatch, PostBatch
+from engine.rpc.tcp_transport.frames import STEP
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
 from postingengine.v1.types_pb2 import GroupLogIndex
 from router.directory import Placement
 from router.post_handlers import ACCOUNTS_MOVING, BULK_MARGIN_S_MAX, PostHandlers
-from router.posting.merge_queue import SMALL_CALL_ROWS_MAX
+from router.posting.network import SMALL_CALL_ROWS_MAX
 from router.split.buckets import BucketManager
 from tests.support.core.protocol_rows import row
 from tests.support.router.fake_network import HASH_SEED, names_in
+from tests.support.router.step_requests import list_parts
 
 (A1, A2), (B1, B2) = names_in(0, 2, 2, "account"), names_in(1, 2, 2, "account")
 
@@ -48,7 +53,18 @@ class Client:
     def expect_prompt_response(self) -> nullcontext[None]:
         return nullcontext()
 
-    async def request(self, _: str, request: bytes, deadline_s: float, metadata: Any = ()) -> LeaderResponse:
+    def start_request(self, *_):
+        return None
+
+    async def request(self, method, request, deadline_s, metadata=(), _started=None):
+        if method != STEP:
+            return await self._post(request, deadline_s, metadata)
+        (part,) = list_parts(join_parts(request))
+        request = PostTransfersRequest(packed=part.rows).SerializeToString()
+        response = await self._post(request, deadline_s, [(EPOCH_KEY, part.fields.placement_epoch)])
+        return response._replace(data=StepResponse(parts=[{"answers": response.data}]).SerializeToString())
+
+    async def _post(self, request: bytes, deadline_s: float, metadata: Any) -> LeaderResponse:
         self.left_s.append(deadline_s - time.monotonic())
         await self.is_free.wait()
         if self.group in self.directory.down:
@@ -228,7 +244,7 @@ async def test_a_batch_of_a_stream_is_waited_for_as_long_as_its_caller_waits() -
 async def test_a_bulk_call_leaves_time_to_report_a_fault_for_each_transfer(count, margin_s):
     directory, deadlines_s = Directory(placement(1), placement(1)), []
 
-    async def fail(_method, _request, deadline_s, _metadata=()):
+    async def fail(_method, _request, deadline_s, *_):
         deadlines_s.append(deadline_s)
         raise CallFailed(unavailable(Reason.GROUP_UNREACHABLE, "down"))
 
@@ -237,5 +253,5 @@ async def test_a_bulk_call_leaves_time_to_report_a_fault_for_each_transfer(count
     request, deadline_s = PostTransfersRequest(packed=b"".join(rows)).SerializeToString(), time.monotonic() + 600
     handlers = PostHandlers(directory, LimitsConfig(), NoSplits(directory))
     response = PostTransfersResponse.FromString(await handlers.post(request, deadline_s, Context()))
-    assert set(deadlines_s) == {deadline_s - margin_s}
+    assert set(deadlines_s) == {deadline_s - margin_s - DEADLINE_MARGIN_S}
     assert [fault_from_status(fault.status).item for fault in response.faults] == list(range(1, count))

@@ -17,8 +17,9 @@ from router.posting import claims as chains_claims
 from router.posting.background_work import BackgroundWork
 from router.posting.batch_results import BatchResults
 from router.posting.claims import IdClaimRegistry
-from router.posting.dispatch import BatchDispatcher, PostingState
+from router.posting.dispatch import BatchDispatcher
 from router.posting.network import GroupNetwork
+from router.posting.state import PostingState
 from tests.support.clusters.running_cluster import running, two_groups
 from tests.support.core.protocol_rows import linked, row
 from tests.support.router.fake_network import FakeNetwork, Weather

@@ -7,6 +7,7 @@ import pytest
 import pytest_asyncio
 
 from cli.security.certificates import build_client_specs, issue_certificates
+from engine.rpc.driver.background import BackgroundCommits
 from engine.rpc.reads.sender import ReadSender
 from engine.rpc.security.certificates import client_name, spiffe_uri
 from engine.service.consistent_reads import ConsistentReader
@@ -14,7 +15,6 @@ from engine.service.writing import transaction_waiters
 from postingengine import AsyncClient, Client, Consistency, Fault, NotFound
 from postingengine.sending.endpoints import Endpoint
 from postingengine.v1.admin_service_pb2 import ChangeRolesRequest, RoleGrant
-from router.posting.network import BackgroundCommits
 from tests.support.clusters.running_cluster import CALL_S, running, two_groups, until
 from tests.support.clusters.running_node import identity
 from tests.support.security.secure_cluster import DAYS, secured, shop, shown_by
@@ -91,7 +91,7 @@ async def test_a_revoked_role_applies_to_the_next_read_of_an_open_stream(cluster
 
 async def test_a_read_that_waits_for_a_commit_hurries_it_and_delays_no_other_read(cluster, monkeypatch):
     held_commits, hurries = [], []
-    monkeypatch.setattr(BackgroundCommits, "schedule", lambda _, rows, finish, *__: held_commits.append(finish))
+    monkeypatch.setattr(BackgroundCommits, "schedule", lambda _, group, item, rows: held_commits.append((group, item)))
     monkeypatch.setattr(transaction_waiters, "FIRST_RECOVERY_AGE_NS", 10**12)
     monkeypatch.setattr(cluster.router._posting.background, "hurry", lambda: hurries.append(1))
     async with streaming_client(cluster) as client:
@@ -102,8 +102,8 @@ async def test_a_read_that_waits_for_a_commit_hurries_it_and_delays_no_other_rea
         await asyncio.gather(*map(client.balance, cluster.wallets), *stale_reads)
         await until(lambda: hurries, "the leader reports the wait")
         assert not both_sides.done()
-        for finish in held_commits:
-            await finish(asyncio.get_running_loop().time() + CALL_S)
+        for group, item in held_commits:
+            cluster.router._posting.lanes[group].put(item)
         assert [balance.posted for balance in await both_sides] == [before[0] - 5, before[1] + 5]
 
 

@@ -25,7 +25,7 @@ from engine.core.outcomes import Outcome, ResultFlag
 from engine.core.split.buckets import AccountPresence
 from engine.peer.v1.peer_service_pb2 import MakeBucketsRequest, MakeBucketsResponse
 from engine.rpc.faults import CallFailed, Reason, refused
-from engine.rpc.steps import StepRequestOptions
+from engine.rpc.steps import StepRequestOptions, send_steps
 from postingengine import AsyncClient
 from postingengine.v1.account_pb2 import AccountFlag
 from postingengine.v1.admin_service_pb2 import SplitAccountResponse
@@ -159,9 +159,9 @@ async def test_moves_on_their_way_are_explained_at_every_step(tmp_path: Path) ->
             StepCommand(Step.COMMIT, 0, chain, (500,)),
         ):
             record = build_steps([order], [time.time_ns() + 10**12 if order.step is Step.RESERVE else 0])
-            sender = cluster.router._posting.sender_of(order.group)
+            client, cluster_id = cluster.router._directory.client(order.group), cluster.config.cluster_id
             epoch = cluster.router._directory.placement.epoch
-            await sender.send_once(record, StepRequestOptions(CALLER, epoch), time.monotonic() + CALL_S)
+            await send_steps(client, cluster_id, record, StepRequestOptions(CALLER, epoch), time.monotonic() + CALL_S)
             assert all(group["balanced"] for group in json.loads(await cluster.command("audit", "--json")))
             (pair,) = json.loads(await cluster.command("reconcile", "--json"))["pairs"]
             found.append((pair["difference"], pair["on_its_way"], pair["undecided"], pair["moves"]))

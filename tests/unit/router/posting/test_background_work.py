@@ -10,15 +10,16 @@ import pytest
 from engine.core.formats.records import as_words
 from engine.core.id_tables import RecentIds
 from engine.core.outcomes import Outcome, ResultFlag
-from engine.rpc.faults import Logged
+from engine.rpc.driver.transaction import RECALL_UNAVAILABLE
+from engine.rpc.faults import Logged, cold_history_unavailable
 from engine.rpc.steps import StepRequestOptions
 from router.posting import background_work as chains_unfinished
 from router.posting.background_work import BackgroundWork, RunningPart
 from router.posting.batch_results import BatchResults
 from router.posting.classify import RowIndexes
-from router.posting.dispatch import BatchDispatcher, PartialResultsCallback, PostingState
-from router.posting.general_driver import RECALL_UNAVAILABLE
+from router.posting.dispatch import BatchDispatcher, PartialResultsCallback
 from router.posting.network import GroupNetwork
+from router.posting.state import PostingState
 from tests.model.ledger import Account
 from tests.simulation.virtual_loop import virtually
 from tests.support.core.protocol_rows import linked, row
@@ -97,6 +98,7 @@ def test_what_stays_in_a_living_group_is_answered_while_another_is_away() -> Non
 def test_what_is_done_with_is_told_before_what_takes_two_groups() -> None:
     async def work() -> None:
         shared, told = Shared(), []
+        shared.network.delays_s = {0: 0.02, 1: 0.02}
 
         def tell(answers: BatchResults, rows: RowIndexes) -> None:
             first = answers.partial_response(rows)
@@ -111,6 +113,29 @@ def test_what_is_done_with_is_told_before_what_takes_two_groups() -> None:
         await shared.post(row("alone", debit=A2, credit=A3), row("beside it", debit=A3, credit=A2), tell=tell)
         await shared.post(row("crosses, too", debit=A1, credit=B1), tell=tell)
         assert len(told) == 1, "nobody waits for more"
+
+    run(work())
+
+
+@pytest.mark.parametrize(("delay_s", "partial_responses"), [(0.0, 0), (0.07, 1)])
+def test_many_callers_get_a_partial_response_only_if_a_round_is_slow(delay_s: float, partial_responses: int) -> None:
+    async def work() -> None:
+        shared, responses = Shared(), []
+        shared.network.delays_s = {0: delay_s, 1: delay_s}
+        local_rows = [row(f"local{number}", debit=A2, credit=A3) for number in range(5)]
+        results = await shared.post(CROSSING, *local_rows, tell=lambda *response: responses.append(response))
+        assert outcomes(results) == [Outcome.POSTED] * 6 and len(responses) == partial_responses
+
+    run(work())
+
+
+def test_a_failing_step_delays_no_other_transfer_between_the_same_groups() -> None:
+    async def work() -> None:
+        shared, fault = Shared(), cold_history_unavailable("the bucket is unreachable")
+        shared.network.intercept = lambda group, part: fault if group and b"stuck" in part.rows else None
+        results = await shared.post(row("stuck", debit=A2, credit=B2), CROSSING)
+        assert outcomes(results) == [0, Outcome.POSTED] and list(results.faults) == [0]
+        assert asyncio.get_running_loop().time() < WITHIN_S / 10, "in virtual time"
 
     run(work())
 

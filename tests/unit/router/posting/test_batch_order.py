@@ -6,7 +6,8 @@ import pytest
 
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.rpc.steps import StepRequestOptions
-from router.posting.dispatch import BatchDispatcher, PostingState
+from router.posting.dispatch import BatchDispatcher
+from router.posting.state import PostingState
 from tests.support.core.protocol_rows import row
 from tests.support.router import fake_router
 from tests.support.router.fake_router import FUNDS, NAMES, as_request_rows, post, run
@@ -27,13 +28,13 @@ def retry_relay(posted_count, attempt):
         router = network.router()
         for hop in RELAY[:posted_count]:
             await post(router, hop)
-        await router.background.drain()
+        await router.lanes.background.drain()
         network.requests.clear()
         network.run_requests.clear()
         transfers, deadline_s = as_request_rows(b"".join(RELAY)), asyncio.get_running_loop().time() + 30
         sent_as = StepRequestOptions((), 1, attempt)
         retry = await BatchDispatcher(transfers, router, sent_as, deadline_s, PostingState()).run()
-        await router.background.drain()
+        await router.lanes.background.drain()
         expected_flags = [ResultFlag.REPLAYED] * posted_count + [0] * (len(RELAY) - posted_count)
         assert retry.results[["outcome", "flags"]].tolist() == [(Outcome.POSTED, flags) for flags in expected_flags]
         return network
@@ -48,6 +49,7 @@ def test_decided_posts_are_replayed_together(attempt):
 
 
 @pytest.mark.parametrize("posted_count", [0, 10, 22])
-def test_the_undecided_posts_of_a_retry_keep_their_order_and_use_runs(posted_count):
+def test_the_undecided_posts_of_a_retry_keep_their_order_and_use_runs(posted_count, monkeypatch):
+    monkeypatch.setattr("router.posting.dispatch.RUN_ROWS_MIN", 2)
     sent_rows = b"".join(request.rows.tobytes() for _, request in retry_relay(posted_count, 2).run_requests)
     assert all(hop[:16] in sent_rows for hop in RELAY[posted_count:])

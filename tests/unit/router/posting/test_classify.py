@@ -5,11 +5,11 @@ import pytest
 
 from engine.core.formats.records import Flag, Kind, Words
 from engine.core.outcomes import ResultFlag
+from engine.rpc.driver.transaction import RECALL_UNAVAILABLE
 from engine.rpc.faults import Logged
 from engine.rpc.responses import empty_results
 from router.posting.batch_results import BatchResults
 from router.posting.classify import ClassifiedBatch, classify_batch, split_by_group_pair
-from router.posting.general_driver import RECALL_UNAVAILABLE
 from router.posting.network import LocalPostResponse
 
 
@@ -25,7 +25,7 @@ def rows_of(found: ClassifiedBatch) -> dict[str, object]:
     return {
         "local": {group: rows.tolist() for group, rows in found.local.items()},
         "batched": found.batched.tolist(),
-        "individual": [rows.tolist() for rows in found.general],
+        "individual": [list(rows) for rows in found.general],
     }
 
 

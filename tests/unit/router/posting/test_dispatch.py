@@ -22,7 +22,7 @@ from tests.support.seeds import seeds
 
 async def post_and_settle(net: FakeNetwork, router: GroupNetwork, *rows: bytes) -> list[int]:
     batch = await post(router, *rows)
-    await router.background.drain()
+    await router.lanes.background.drain()
     await net.settle()
     assert not batch.faults and not batch.stale
     return batch.results["outcome"].tolist()  # type: ignore[no-any-return]
@@ -52,7 +52,7 @@ def test_a_caller_is_told_once_the_money_has_arrived_and_the_commit_follows() ->
         batch = await post(router, row("t1", debit=A1, credit=B1))
         assert batch.results["outcome"].tolist() == [Outcome.POSTED] and flags(batch) == [0]
         assert net.groups.account(0, A1).debits_reserved == 30
-        await router.background.drain()
+        await router.lanes.background.drain()
         assert net.groups.account(0, A1).debits_reserved == 0
 
     run(work())
@@ -246,7 +246,7 @@ async def history(groups: int, seed: int) -> None:
     asked = [(batch, router) for batch in batches for router in routers if chance.random() < 0.6]
     told = await asyncio.gather(*(post(router, *batch, deadline_s=20.0) for batch, router in asked))
     for router in routers:
-        await router.background.drain()
+        await router.lanes.background.drain()
     await net.settle()
     net.groups.expire()
     net.heal()
@@ -301,7 +301,7 @@ def test_balances_are_the_sums_of_what_was_told() -> None:
             assert not batch.faults
             told[at::2] = batch.results["outcome"]
         for router in routers:
-            await router.background.drain()
+            await router.lanes.background.drain()
         await net.settle()
         net.heal()
         for (_, debit, credit, amount), outcome in zip(rows, told.tolist(), strict=True):
@@ -338,6 +338,6 @@ def test_who_leaves_no_time_hears_which_group_it_waits_for() -> None:
         transfer = row("t1", debit=A1, credit=B1)
         await post(net.router(), transfer, deadline_s=2.0)
         fault = (await post(net.router(), transfer, deadline_s=0.02)).faults[0]
-        assert fault.message.startswith("group 1 gave this transfer no outcome")
+        assert fault.message.startswith("group 1 did not answer")
 
     run(work())

@@ -10,21 +10,21 @@ import numpy as np
 import pytest
 
 from engine.core.cross_group.states import Step
-from engine.core.cross_group.step_record import StepRecord
 from engine.core.cross_group.step_responses import (
     IN_DOUBT,
     SHORT,
     ReportedState,
     build_step_responses,
+    encode_step_responses,
 )
 from engine.core.formats.records import as_words
 from engine.core.outcomes import Outcome
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, outcome_unknown, overloaded, stale_placement
-from engine.rpc.steps import StepReplies, StepRequestOptions
+from engine.rpc.steps import StepRequestOptions
 from router.posting.batch_results import BatchResults
-from router.posting.dispatch import BatchDispatcher, PostingState
+from router.posting.dispatch import BatchDispatcher
 from router.posting.network import GroupNetwork
-from router.posting.step_sender import Sender
+from router.posting.state import PostingState
 from tests.model.ledger import Account
 from tests.simulation.virtual_loop import virtually
 from tests.support.core.protocol_rows import linked, row
@@ -37,36 +37,22 @@ SINGLE = row("t1", debit=A1, credit=B1)
 CHAIN = linked(row("c1", debit=A1, credit=B1), row("c2", debit=A2, credit=B2))
 BUSY = CallFailed(overloaded("too much waits"))
 
-Says = Callable[[Step, int], StepReplies | CallFailed | None]
+Says = Callable[[Step, int], bytes | CallFailed | None]
 """What a group answers to so many steps instead of its own answer."""
 
 
 class Way:
     """The way to one group, on which some steps are answered by a test."""
 
-    def __init__(self, sender: Sender) -> None:
-        self._sender, self.group = sender, sender.group
+    def __init__(self) -> None:
         self.says: Says = lambda *_: None
         self.sent: list[tuple[Step, int]] = []
         """Steps with the placement that they went by."""
 
-    async def send_once(self, record: StepRecord, sent_as: StepRequestOptions, deadline_s: float) -> StepReplies:
-        said = self._said(record, sent_as)
-        return said or await self._sender.send_once(record, sent_as, deadline_s)
-
-    async def send_with_retries(
-        self, record: StepRecord, sent_as: StepRequestOptions, deadline_s: float
-    ) -> StepReplies:
-        said = self._said(record, sent_as)
-        return said or await self._sender.send_with_retries(record, sent_as, deadline_s)
-
-    def _said(self, record: StepRecord, sent_as: StepRequestOptions) -> StepReplies | None:
-        step = Step(int(record.steps["step"][0]))
-        self.sent.append((step, sent_as.placement_epoch))
-        said = self.says(step, len(record.steps))
-        if isinstance(said, CallFailed):
-            raise said
-        return said
+    def intercept(self, part):
+        self.sent.append((step := Step(part.steps[0]), part.fields.placement_epoch))
+        response = self.says(step, len(part.steps))
+        return response.fault if isinstance(response, CallFailed) else response
 
 
 class Cluster:
@@ -76,11 +62,9 @@ class Cluster:
         accounts = {
             (at, name): Account(credits=1000) for at in range(groups) for name in names_in(at, groups, 2, "account")
         }
-        network = FakeNetwork(FakeGroups(groups, accounts), 1, Weather()).router()
-        self.ways = [Way(network.sender_of(at)) for at in range(groups)]
-        self.network: GroupNetwork = network._replace(
-            sender_of=self.ways.__getitem__, splits=network.splits._replace(read_remaining=self._away)
-        )
+        fake, self.ways = FakeNetwork(FakeGroups(groups, accounts), 1, Weather()), [Way() for _ in range(groups)]
+        network, fake.intercept = fake.router(), lambda group, part: self.ways[group].intercept(part)
+        self.network: GroupNetwork = network._replace(splits=network.splits._replace(read_remaining=self._away))
 
     async def post(self, rows: bytes) -> BatchResults:
         until_s = asyncio.get_running_loop().time() + 5.0
@@ -92,9 +76,9 @@ class Cluster:
         raise BUSY
 
 
-def unsettled(flag: int) -> StepReplies:
+def unsettled(flag: int) -> bytes:
     """Nothing is logged: it is in doubt, or short."""
-    return StepReplies(build_step_responses([ReportedState(None, flag, reason=Outcome.INSUFFICIENT_FUNDS)]), 0)
+    return encode_step_responses(build_step_responses([ReportedState(None, flag, reason=Outcome.INSUFFICIENT_FUNDS)]))
 
 
 def run(work: Coroutine[Any, Any, None]) -> None:
@@ -183,10 +167,21 @@ def test_what_is_to_be_placed_anew_has_not_the_outcome_of_another_transfer_with_
         cluster = Cluster()
         for rows in (row("t1", debit=B2, credit=B1), SINGLE):
             await cluster.post(rows)
-        said = [None, CallFailed(stale_placement("some accounts are about to move"))]
+        said = [CallFailed(stale_placement("some accounts are about to move"))]
         cluster.ways[0].says = lambda step, _: said.pop(0) if step is Step.RESERVE else None
         answers = await cluster.post(SINGLE)
         assert (answers.stale, answers.results["outcome"].tolist()) == ([0], [0])
+
+    run(work())
+
+
+@pytest.mark.parametrize("rows", [SINGLE, CHAIN])
+def test_a_step_that_stays_in_doubt_is_retried_with_growing_pauses(rows: bytes) -> None:
+    async def work() -> None:
+        cluster = Cluster()
+        cluster.ways[0].says = lambda *_: unsettled(IN_DOUBT)
+        assert "group 0 gave this" in (await cluster.post(rows)).faults[0].message
+        assert 10 < len(cluster.ways[0].sent) < 30
 
     run(work())
 

@@ -7,16 +7,15 @@ import asyncio
 import numpy as np
 import pytest
 
-from engine.core.cross_group.step_record import StepRecord
 from engine.core.formats.records import as_words
 from engine.core.id_tables import RecentIds
 from engine.core.outcomes import Outcome
-from engine.rpc.faults import CallFailed, stale_placement
-from engine.rpc.steps import ANY_PLACEMENT, StepReplies, StepRequestOptions
+from engine.rpc.faults import stale_placement
+from engine.rpc.steps import StepRequestOptions
 from router.posting.batch_results import BatchResults
-from router.posting.dispatch import BatchDispatcher, PostingState
+from router.posting.dispatch import BatchDispatcher
 from router.posting.network import GroupNetwork
-from router.posting.step_sender import StepSender
+from router.posting.state import PostingState
 from tests.support.core.protocol_rows import linked, row
 from tests.support.router.fake_router import NAMES, as_request_rows, run, world
 
@@ -91,21 +90,12 @@ def test_what_a_group_has_on_record_itself_stays_so_whatever_another_one_has() -
     run(work())
 
 
-def test_who_has_an_id_is_found_by_an_old_placement_too(monkeypatch: pytest.MonkeyPatch) -> None:
-    ask = StepSender.send_once
-
-    async def of_a_newer_one(
-        self: StepSender, record: StepRecord, sent_as: StepRequestOptions, deadline_s: float
-    ) -> StepReplies:
-        if sent_as.placement_epoch != ANY_PLACEMENT:
-            raise CallFailed(stale_placement("a group was added"))
-        return await ask(self, record, sent_as, deadline_s)
-
+def test_who_has_an_id_is_found_by_an_old_placement_too() -> None:
     async def work() -> None:
         net, recent = world(), RecentIds()
         router = net.router()
         assert outcomes(await post(router, recent, row("t1", debit=A1, credit=A2))) == [Outcome.POSTED]
-        monkeypatch.setattr(StepSender, "send_once", of_a_newer_one)
+        net.intercept = lambda _, part: stale_placement("a group was added") if part.fields.placement_epoch else None
         told = await post(router, recent, row("t1", debit=B1, credit=B2))
         assert not told.stale, "it would be posted again, and nobody asked"
         assert outcomes(told) == [Outcome.ID_REUSED_WITH_DIFFERENT_DEBIT_ACCOUNT]

@@ -53,7 +53,7 @@ async def post(net: FakeNetwork, router: GroupNetwork, *rows: bytes, deadline_s:
 
 async def settled(net: FakeNetwork, *routers: GroupNetwork) -> None:
     for router in routers:
-        await router.background.drain()
+        await router.lanes.background.drain()
     await net.settle()
     net.heal()
 

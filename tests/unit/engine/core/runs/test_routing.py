@@ -10,7 +10,7 @@ from engine.core.formats.records import Flag, Kind, as_words
 from engine.core.runs.request import require_valid_runs
 from engine.core.runs.results import RunResults
 from engine.core.runs.routing import Phase
-from router.posting.plain_posts import PlainPosts
+from engine.rpc.driver.runs import PlainPosts
 from tests.support.core.protocol_rows import row
 from tests.support.core.run_requests import Run, Settlement, list_runs, list_settlements
 
@@ -24,7 +24,8 @@ def build_posts(sides: list[tuple[int, int]], rows: list[bytes] | None = None) -
 
 def record(posts: PlainPosts, phase: Phase, rows: list[int], position: int, time_ns: int, *skipped: int) -> list[int]:
     results = RunResults(position, time_ns, np.array(skipped, np.int64))
-    return [int(index) for index in posts.record(phase, np.array(rows), results)]
+    posts.record(phase, np.array(rows), results)
+    return [index for index in rows if posts.phases[index] != Phase.ORDINARY]
 
 
 def test_only_plain_posts_between_two_groups_start_in_runs() -> None:

@@ -2,24 +2,31 @@
 
 import asyncio
 import random
-from collections.abc import Callable
-from typing import Any
 
 import numpy as np
 import pytest
 
-from engine.core.formats.records import Flag, Words
+from engine.core.formats.records import Flag, Words, as_words
 from engine.core.outcomes import Outcome, ResultFlag
-from engine.rpc.faults import CallFailed, Fault, Logged, outcome_unknown, overloaded, stale_placement, with_item_index
-from engine.rpc.responses import empty_results
+from engine.peer.v1.peer_service_pb2 import PART_KIND_TRANSFERS
+from engine.rpc.faults import (
+    CallFailed,
+    Fault,
+    Logged,
+    Reason,
+    invalid,
+    outcome_unknown,
+    overloaded,
+    stale_placement,
+    with_item_index,
+)
+from engine.rpc.responses import BatchResponse, empty_results, serialize_post_response
 from engine.rpc.steps import StepRequestOptions
-from router.posting import merge_queue, merged_batch
+from router.posting import array_queue, dispatch
 from router.posting.batch_results import BatchResults
-from router.posting.claims import IdClaimRegistry
-from router.posting.dispatch import FEW_ROWS_MAX, BatchDispatcher, PostingState
-from router.posting.merge_queue import BATCHES_IN_FLIGHT_MAX, BUSY_MERGE_WAIT_S_MAX, MERGE_WAIT_S_MAX, MergeQueue
-from router.posting.merged_posts import MergedPostSender
+from router.posting.dispatch import FEW_ROWS_MAX, BatchDispatcher
 from router.posting.network import LocalPostResponse
+from router.posting.state import PostingState
 from tests.support.core.protocol_rows import row
 from tests.support.router.fake_network import Weather
 from tests.support.router.fake_router import FUNDS, NAMES, STORM, as_request_rows, run, world
@@ -50,8 +57,8 @@ class Router:
 
     def __init__(self, weather: Weather = INSTANT, seed: int = 1) -> None:
         self.fake = world(3, weather, seed)
-        self.network = self.fake.router()._replace(post_local=self._send_alone)
-        self.merge_queue, self.claims = MergeQueue(), IdClaimRegistry()
+        self.network = self.fake.router()._replace(post_local=self._send_alone, live_rows_max=CALL_ROWS_MAX)
+        self.state, self.fake.intercept = PostingState(), self._serve_merged
         self.merged: list[tuple[int, list[str]]] = []
         """The group and the transfer ids of each merged request."""
         self.bulk: list[tuple[int, int]] = []
@@ -60,10 +67,9 @@ class Router:
         """The transfer ids of each request that a call sent for itself."""
         self.in_doubt: set[str] = set()
         """The transfers that a merged request leaves without an outcome, and for which any other request waits."""
-        self.edit_response: Callable[[LocalPostResponse], LocalPostResponse] = lambda response: response
+        self.item_faults: list[Fault] = []
         self.merged_fault: Fault | None = None
         self.alone_fault: Fault | None = None
-        self.response_delay_s = 0.0
 
     def post(self, rows: list[bytes]) -> "asyncio.Task[BatchResults]":
         dispatcher = BatchDispatcher(
@@ -71,27 +77,23 @@ class Router:
             self.network,
             StepRequestOptions((), 1),
             asyncio.get_running_loop().time() + 30,
-            PostingState(claims=self.claims, merge_queue=self.merge_queue),
-            merged_sender=MergedPostSender(self._send_merged, CALL_ROWS_MAX, self._send_bulk),
+            self.state,
         )
         return asyncio.create_task(dispatcher.run())
 
-    async def _send_merged(
-        self, group: int, transfers: Words, _: StepRequestOptions, __: int, deadline_s: float, *___: object
-    ) -> LocalPostResponse:
+    def _serve_merged(self, group, part):
+        if part.fields.kind != PART_KIND_TRANSFERS:
+            return None
+        transfers = as_words(part.rows)
         self.merged.append((group, ids_of(transfers)))
-        await asyncio.sleep(self.response_delay_s)
+        self.bulk += [(group, len(transfers))] * part.fields.is_bulk
         if self.merged_fault is not None:
-            raise CallFailed(self.merged_fault)
+            return self.merged_fault
         results = empty_results(len(transfers))
         is_in_doubt = np.array([name in self.in_doubt for name in ids_of(transfers)])
         results["flags"][is_in_doubt] = ResultFlag.IN_DOUBT
-        results[~is_in_doubt] = (await self.fake.post_local(group, transfers[~is_in_doubt], deadline_s)).results
-        return self.edit_response(LocalPostResponse(results, [], 7))
-
-    async def _send_bulk(self, group: int, transfers: Words, *arguments: Any) -> LocalPostResponse:
-        self.bulk.append((group, len(transfers)))
-        return await self._send_merged(group, transfers, *arguments)
+        results[~is_in_doubt] = self.fake._posted(group, transfers[~is_in_doubt])
+        return serialize_post_response(BatchResponse(results, self.item_faults, [(group, 7)]), is_packed=True)
 
     async def _send_alone(self, group: int, transfers: Words, deadline_s: float, *_: object) -> LocalPostResponse:
         self.alone.append(ids_of(transfers))
@@ -114,7 +116,7 @@ def test_calls_share_one_request_per_group_and_keep_their_order() -> None:
         assert outcomes(first) == [Outcome.POSTED, *ALL_POSTED, Outcome.POSTED, Outcome.INSUFFICIENT_FUNDS]
         assert outcomes(second) == [Outcome.POSTED, *ALL_POSTED, Outcome.POSTED]
         in_group_1 = [f"{prefix}{index}" for prefix in "ab" for index in range(SIZE)]
-        assert router.merged == [(0, ["all", "more", "c0"]), (1, in_group_1)] and not router.alone
+        assert sorted(router.merged) == [(0, ["all", "more", "c0"]), (1, in_group_1)] and not router.alone
         assert first.log_indexes == second.log_indexes == {0: 7, 1: 7}
         assert asyncio.get_running_loop().time() == 0, "an idle router waits for no timer"
 
@@ -125,12 +127,11 @@ def test_calls_share_one_request_per_group_and_keep_their_order() -> None:
     "rows",
     [
         within(0, "a", FEW_ROWS_MAX),
-        within(0, "a", CALL_ROWS_MAX + 1),
         [*within(0, "a"), row("b", debit=ACCOUNTS[0][2], credit=ACCOUNTS[0][3], flags=Flag.LINKED), *within(0, "c", 1)],
     ],
-    ids=["few", "many", "chain"],
+    ids=["few", "chain"],
 )
-def test_a_call_that_cannot_be_merged_sends_its_own_request(rows: list[bytes]) -> None:
+def test_a_call_for_one_idle_group_sends_its_own_request(rows: list[bytes]) -> None:
     async def work() -> None:
         router = Router()
         assert outcomes(await router.post(rows)) == [Outcome.POSTED] * len(rows)
@@ -159,7 +160,7 @@ def test_a_slow_group_delays_only_the_calls_that_touch_it() -> None:
         router, clock = Router(), asyncio.get_running_loop().time
         router.fake.down.add(2)
         slow_calls = []
-        for number in range(2 * BATCHES_IN_FLIGHT_MAX):
+        for number in range(4):
             slow_calls.append(router.post([*within(0, f"a{number}-"), *within(2, f"b{number}-")]))
             await asyncio.sleep(1)
         slow_calls.append(router.post([*within(0, "c"), *within(2, "d")]))
@@ -174,7 +175,7 @@ def test_a_slow_group_delays_only_the_calls_that_touch_it() -> None:
 def test_a_rejected_merged_request_is_sent_again_per_call() -> None:
     async def work() -> None:
         router = Router()
-        router.merged_fault = overloaded("the request is too large for the queue")
+        router.merged_fault = invalid(Reason.BATCH_TOO_LARGE, "the request is too large")
         calls = await asyncio.gather(router.post(within(0, "a")), router.post(within(0, "b")))
         assert [outcomes(posted) for posted in calls] == [ALL_POSTED] * 2
         assert [names[0] for names in router.alone] == ["a0", "b0"]
@@ -184,16 +185,13 @@ def test_a_rejected_merged_request_is_sent_again_per_call() -> None:
     run(work())
 
 
-@pytest.mark.parametrize("loss", ["none", "request", "earlier attempt", "item"])
+@pytest.mark.parametrize("loss", ["none", "request", "item"])
 def test_a_transfer_that_a_merged_request_may_have_logged_is_never_reported_as_not_logged(loss: str) -> None:
     async def work() -> None:
         router, unknown = Router(), outcome_unknown("no response")
         router.in_doubt, router.alone_fault = {"a3"}, overloaded("the queue is full")
         router.merged_fault = unknown if loss == "request" else None
-        router.edit_response = lambda response: response._replace(
-            follows_lost_attempt=loss == "earlier attempt",
-            faults=[with_item_index(unknown, SIZE + 3)] if loss == "item" else [],
-        )
+        router.item_faults = [with_item_index(unknown, SIZE + 3)] if loss == "item" else []
         _, posted = await asyncio.gather(router.post(within(0, "b")), router.post(within(0, "a")))
         assert posted.faults[3].logged is (Logged.NO if loss == "none" else Logged.UNKNOWN)
         assert posted.results[3] == empty_results(1)[0]
@@ -206,7 +204,7 @@ def test_a_transfer_that_a_merged_request_may_have_logged_is_never_reported_as_n
 def test_a_cancelled_call_sends_nothing_further_and_leaves_the_others_alone(is_sent: bool) -> None:
     async def work() -> None:
         router = Router()
-        router.in_doubt, router.response_delay_s = {"gone0"}, 1
+        router.in_doubt, router.fake.delays_s[0] = {"gone0"}, 1
         gone, staying = router.post(within(0, "gone")), router.post(within(0, "staying"))
         await asyncio.sleep(0.5 if is_sent else 0)
         gone.cancel()
@@ -216,35 +214,13 @@ def test_a_cancelled_call_sends_nothing_further_and_leaves_the_others_alone(is_s
     run(work())
 
 
-@pytest.mark.parametrize("response_delay_s", [MERGE_WAIT_S_MAX / 4, BUSY_MERGE_WAIT_S_MAX / 2])
-def test_busy_callers_divide_equally_among_the_batches_however_slow_the_group_is(response_delay_s: float) -> None:
-    async def work() -> None:
-        router, rng, callers, rounds = Router(), random.Random(1), 12, 8
-        router.response_delay_s = response_delay_s
-
-        async def call_repeatedly(caller: int) -> None:
-            for _ in range(rounds):
-                await asyncio.sleep(rng.uniform(0, response_delay_s / 2))
-                assert outcomes(await router.post(within(0, f"{caller}-"))) == ALL_POSTED
-
-        await asyncio.gather(*map(call_repeatedly, range(callers)))
-        calls_per_request = [len(names) // SIZE for _, names in router.merged]
-        assert np.median(calls_per_request[len(calls_per_request) // 3 :]) >= callers // BATCHES_IN_FLIGHT_MAX - 1
-
-    run(work())
-
-
-@pytest.mark.parametrize(
-    ("response_delay_s", "rows_min", "is_saturated"),
-    [(0.03, 12 * SIZE, True), (0.03, 12 * SIZE + 1, False), (0.004, 12 * SIZE, False)],
-    ids=["slow and busy", "only slow", "only busy"],
-)
+@pytest.mark.parametrize(("response_delay_s", "is_saturated"), [(0.03, True), (0.002, False)])
 def test_all_callers_share_one_request_only_on_a_saturated_cluster(
-    response_delay_s: float, rows_min: int, is_saturated: bool, monkeypatch: pytest.MonkeyPatch
+    response_delay_s: float, is_saturated: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def work() -> None:
         router, rng, callers = Router(), random.Random(1), 12
-        router.response_delay_s = response_delay_s
+        router.fake.delays_s[0] = response_delay_s
 
         async def call_repeatedly(caller: int) -> None:
             for _ in range(12):
@@ -255,7 +231,7 @@ def test_all_callers_share_one_request_only_on_a_saturated_cluster(
         calls_per_request = [len(names) // SIZE for _, names in router.merged]
         assert (np.median(calls_per_request[len(calls_per_request) // 3 :]) == callers) == is_saturated
 
-    monkeypatch.setattr(merge_queue, "SATURATED_ROWS_MIN", rows_min)
+    monkeypatch.setattr(array_queue, "WAIT_S_PER_ROW", 0.001)
     run(work())
 
 
@@ -268,11 +244,12 @@ def test_bulk_calls_share_requests_of_a_bounded_size_and_never_with_small_calls(
         calls = [*bulk_calls, [*within(0, "s-"), *within(1, "s+")]]
         for rows, posted in zip(calls, await asyncio.gather(*map(router.post, calls)), strict=True):
             assert outcomes(posted) == [Outcome.POSTED] * len(rows)
-        assert sorted(router.bulk) == [(0, 30), (0, 60), (0, 60), (1, 10), (1, 20), (1, 20)]
+        assert sorted(router.bulk) == [(0, 30), (0, 60), (0, 60), (1, 50)]
         assert len(router.merged) == len(router.bulk) + 2 and not router.alone
 
-    monkeypatch.setattr(merge_queue, "SMALL_CALL_ROWS_MAX", 2 * SIZE)
-    monkeypatch.setattr(merged_batch, "BULK_REQUEST_ROWS_MAX", 89)
+    monkeypatch.setattr(dispatch, "SMALL_CALL_ROWS_MAX", 2 * SIZE)
+    for module in ("router.posting.array_queue", "engine.rpc.driver.sender"):
+        monkeypatch.setattr(f"{module}.PART_SIZE_MAX", 89)
     run(work())
 
 
@@ -296,7 +273,7 @@ def test_every_call_hears_the_permanent_outcomes_despite_losses_and_cancellation
             await asyncio.sleep(rng.uniform(0, 0.1))
         await asyncio.wait([call for _, call in calls])
         final = outcomes(await router.post(rows))
-        await router.network.background.drain()
+        await router.network.lanes.background.drain()
         await router.fake.settle()
         assert router.merged and all(final)
         for indexes, call in calls:

@@ -3,19 +3,16 @@
 import asyncio
 import random
 
-import numpy as np
 import pytest
 
 from engine.core.cross_group.states import Step
-from engine.core.formats.records import Kind, as_words
+from engine.core.formats.records import Kind
 from engine.core.outcomes import Outcome, ResultFlag
-from engine.core.runs.request import RunRequest
-from engine.rpc.faults import CallFailed, Fault, Logged, Reason, outcome_unknown, overloaded, refused, stale_placement
-from engine.rpc.steps import RunReplies, StepRequestOptions
+from engine.peer.v1.peer_service_pb2 import PART_KIND_RUNS
+from engine.rpc.driver.sender import UPGRADE_CHECK_S
+from engine.rpc.faults import Fault, Logged, Reason, outcome_unknown, overloaded, refused, stale_placement
+from engine.rpc.steps import StepRequestOptions
 from router.posting.batch_results import BatchResults
-from router.posting.single_transfer import TABLE
-from router.posting.step_sender import RUNS_RETRY_S
-from router.posting.vectorized_driver import VectorizedDriver
 from tests.model.group import freeze
 from tests.support.core.protocol_rows import row
 from tests.support.router.fake_network import Weather
@@ -42,12 +39,13 @@ AFTER_THREE_POSTS = [FUNDS - 30, FUNDS + 30, FUNDS, FUNDS]
 def send_batches_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let a few transfers of one payer reach the driver together, as the transfers of a large batch do."""
     monkeypatch.setattr("router.posting.dispatch.plan_tentative_pass", lambda *_, **__: None)
+    monkeypatch.setattr("router.posting.dispatch.RUN_ROWS_MIN", 2)
 
 
 async def post(cluster: FourGroups, rows: list[bytes], sent_as: StepRequestOptions = FIRST_ATTEMPT) -> BatchResults:
     """Post one call, and wait for everything that follows its response."""
     posted = await cluster.dispatcher(rows, sent_as=sent_as).run()
-    await cluster.router.background.drain()
+    await cluster.router.lanes.background.drain()
     await cluster.network.settle()
     return posted
 
@@ -62,19 +60,20 @@ def assert_at_rest(cluster: FourGroups, balances: list[int]) -> None:
     assert not cluster.network.groups.open_states() and not cluster.network.groups.unbalanced()
 
 
-def fail_once(cluster: FourGroups, monkeypatch: pytest.MonkeyPatch, step: Step, fault: Fault) -> None:
-    """Fail the first request of runs with this step, after applying it if the fault leaves the outcome unknown."""
-    sender, faults = cluster.router.sender_of(1 if step is Step.DECIDE else 0), [fault]
-    send_runs = sender.send_runs
+def fail_once(cluster: FourGroups, step: Step, fault: Fault) -> None:
+    """Fail the first runs with this step and their retries, after applying them if the outcome is to be unknown."""
+    payloads = []
 
-    async def send(request: RunRequest, sent_as: StepRequestOptions, deadline_s: float) -> RunReplies:
-        if step not in request.step_kinds or not faults:
-            return await send_runs(request, sent_as, deadline_s)
-        if fault.logged is not Logged.NO:
-            await send_runs(request, sent_as, deadline_s)
-        raise CallFailed(faults.pop())
+    def intercept(group, part):
+        if part.fields.kind != PART_KIND_RUNS or step not in part.steps:
+            return None
+        if part.is_combined and part.fields.attempt == 1:
+            payloads.append(part.fields.payload)
+        if len(payloads) == 1 and fault.logged is not Logged.NO:
+            cluster.network.serve(group, part)
+        return fault if len(payloads) == 1 else None
 
-    monkeypatch.setattr(sender, "send_runs", send)
+    cluster.network.intercept = intercept
 
 
 def test_plain_posts_need_no_ordinary_step_and_report_the_coordinators_rows() -> None:
@@ -155,10 +154,10 @@ def test_a_group_gets_ordinary_steps_until_it_is_upgraded(old_groups: set[int]) 
         network.not_upgraded |= old_groups
         for prefix in "ab":
             assert list_results(await post(cluster, [transfer(f"{prefix}{n}", 0, 1, 5) for n in range(2)])) == [NEW] * 2
-        assert [group for group, _ in network.run_requests if group in old_groups] == [min(old_groups)]
+        assert [group for group, _ in network.run_requests if group in old_groups] == [min(old_groups)] * 2
         assert not network.runs.settled
         network.not_upgraded.clear()
-        await asyncio.sleep(RUNS_RETRY_S)
+        await asyncio.sleep(UPGRADE_CHECK_S)
         assert list_results(await post(cluster, [transfer(f"c{n}", 0, 1, 5) for n in range(2)])) == [NEW] * 2
         assert network.runs.settled == ["c0", "c1"]
         assert_at_rest(cluster, AFTER_THREE_POSTS)
@@ -176,11 +175,11 @@ def test_a_group_gets_ordinary_steps_until_it_is_upgraded(old_groups: set[int]) 
     ],
 )
 def test_a_failed_run_never_claims_that_nothing_was_logged_if_money_may_move(
-    step: Step, fault: Fault, reported: Logged, retry_result: tuple[int, int], monkeypatch: pytest.MonkeyPatch
+    step: Step, fault: Fault, reported: Logged, retry_result: tuple[int, int]
 ) -> None:
     async def work() -> None:
         cluster = FourGroups()
-        fail_once(cluster, monkeypatch, step, fault)
+        fail_once(cluster, step, fault)
         failed = await post(cluster, THREE_POSTS)
         assert [failed.faults[index].logged for index in range(3)] == [reported] * 3
         cluster.network.heal()
@@ -194,23 +193,21 @@ def test_a_failed_run_never_claims_that_nothing_was_logged_if_money_may_move(
 @pytest.mark.parametrize(
     "fault", [overloaded("no room", reason=Reason.DISK_NEARLY_FULL), refused(Reason.CALL_UNKNOWN, "an old follower")]
 )
-def test_a_run_that_is_refused_for_a_full_disk_or_an_old_follower_is_repeated_as_ordinary_steps(
-    fault: Fault, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_run_that_is_refused_for_a_full_disk_or_an_old_follower_is_repeated_as_ordinary_steps(fault: Fault) -> None:
     async def work() -> None:
         cluster = FourGroups()
-        fail_once(cluster, monkeypatch, Step.RESERVE, fault)
+        fail_once(cluster, Step.RESERVE, fault)
         assert list_results(await post(cluster, THREE_POSTS)) == [NEW] * 3
-        assert not cluster.network.run_requests
+        assert not cluster.network.runs.settled
         assert_at_rest(cluster, AFTER_THREE_POSTS)
 
     run(work())
 
 
-def test_a_run_under_an_outdated_placement_is_routed_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_run_under_an_outdated_placement_is_routed_again() -> None:
     async def work() -> None:
         cluster = FourGroups()
-        fail_once(cluster, monkeypatch, Step.RESERVE, stale_placement("accounts have moved"))
+        fail_once(cluster, Step.RESERVE, stale_placement("accounts have moved"))
         posted = await post(cluster, THREE_POSTS)
         assert sorted(posted.stale) == [0, 1, 2]
         assert_at_rest(cluster, [FUNDS] * 4)
@@ -218,12 +215,12 @@ def test_a_run_under_an_outdated_placement_is_routed_again(monkeypatch: pytest.M
     run(work())
 
 
-def test_a_failed_settlement_is_left_to_the_recovery_worker(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failed_settlement_is_left_to_the_recovery_worker() -> None:
     async def work() -> None:
         cluster = FourGroups()
-        fail_once(cluster, monkeypatch, Step.COMMIT, overloaded("busy", reason=Reason.NOT_READY))
+        fail_once(cluster, Step.COMMIT, overloaded("busy", reason=Reason.NOT_READY))
         assert list_results(await post(cluster, THREE_POSTS)) == [NEW] * 3
-        assert cluster.router.background.left_to_recovery == len(list(cluster.network.groups.open_states())) == 3
+        assert cluster.router.lanes.background.left_to_recovery == len(list(cluster.network.groups.open_states())) == 3
         cluster.network.heal()
         assert_at_rest(cluster, AFTER_THREE_POSTS)
 
@@ -255,23 +252,16 @@ def test_a_slow_coordinator_does_not_delay_the_settlement_of_its_neighbors() -> 
     run(work())
 
 
-@pytest.mark.parametrize(("slow_group", "is_settled"), [(0, False), (1, True)])
-def test_an_abandoned_transfer_is_settled_only_if_it_was_decided(slow_group: int, is_settled: bool) -> None:
+@pytest.mark.parametrize("slow_group", [0, 1])
+def test_the_prepared_transfers_of_a_cancelled_call_are_finished(slow_group: int) -> None:
     async def work() -> None:
-        cluster, reported = FourGroups(), list[int]()
-        transfers, sides = as_words(bytearray(b"".join(THREE_POSTS))), np.array([(0, 1)] * 3, np.uint16)
-        driver = VectorizedDriver(transfers, sides, cluster.router.sender_of, TABLE, FIRST_ATTEMPT, 0)
+        cluster = FourGroups()
         cluster.network.down.add(slow_group)
-        driving = asyncio.create_task(driver.drive_to_decision(30.0, lambda rows: reported.extend(rows.tolist())))
+        call = asyncio.create_task(post(cluster, THREE_POSTS))
         await asyncio.sleep(1)
-        driver.abandon(np.array([1]))
+        call.cancel()
         cluster.network.down.clear()
-        await driving
-        driver.schedule_final_steps(np.arange(3), cluster.router.background)
-        await cluster.router.background.drain()
-        assert sorted(reported) == [0, 1, 2]
-        assert cluster.network.runs.settled == list("abc" if is_settled else "ac")
-        cluster.network.heal()
+        await asyncio.sleep(1)
         assert_at_rest(cluster, AFTER_THREE_POSTS)
 
     run(work())

@@ -14,7 +14,7 @@ from engine.service.writing.submission import Caller, Priority, Submission
 from postingengine.v1.account_pb2 import AccountFlag
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
 from postingengine.v1.transfer_pb2 import Transfer
-from router.posting import merge_queue
+from router.posting import dispatch
 from router.posting.dispatch import FEW_ROWS_MAX
 from tests.support.clusters.running_cluster import CALL_S, running, two_groups, until
 from tests.support.clusters.unresponsive_group import Waiting
@@ -23,9 +23,8 @@ from tests.support.service.peer_groups import NEVER_MS
 PADDING_POSTED = [Outcome.POSTED] * FEW_ROWS_MAX
 
 
-@pytest.mark.parametrize("ignores_mark", [False, True], ids=["this release", "earlier release"])
 async def test_a_payer_in_doubt_keeps_its_order_and_delays_no_other_call(
-    ignores_mark: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     requests, may_decide = list[tuple[int, Caller]](), asyncio.Event()
     post, step = Batcher.post, Batcher.step
@@ -47,8 +46,6 @@ async def test_a_payer_in_doubt_keeps_its_order_and_delays_no_other_call(
         return await step(batcher, submission)
 
     monkeypatch.setattr(RecoveryWorker, "drive_now", lambda *_: None)
-    if ignores_mark:
-        monkeypatch.setattr("engine.service.api.post_requests.MERGED_CALLS", ("unknown-key", "yes"))
     async with running(two_groups(tmp_path, courier_grace_ms=NEVER_MS)) as cluster:
         (bank, payer, shop), (missing,) = cluster.accounts(0, 3), cluster.accounts(1)
         await cluster.node.make_accounts(bank, shop)
@@ -70,10 +67,10 @@ async def test_a_payer_in_doubt_keeps_its_order_and_delays_no_other_call(
         # The payment of 4 would fit now. It must not overtake the payment of 8, which fits after the refusal.
         in_doubt = asyncio.create_task(call(cluster.pay(payer, shop, 8), cluster.pay(payer, shop, 4)))
         unrelated = asyncio.create_task(call(cluster.pay(bank, shop)))
-        await until(lambda: bool(waiting_sizes) and (ignores_mark or unrelated.done()), "the leader waits")
-        assert waiting_sizes[0] == (requests[0][0] if ignores_mark else 2), "only the payer's own request may wait"
+        await until(lambda: bool(waiting_sizes) and unrelated.done(), "the leader waits")
+        assert waiting_sizes[0] == 2, "only the payer's own request may wait"
         assert requests[0][0] == 2 * FEW_ROWS_MAX + 3 and not in_doubt.done()
-        assert (requests[0][1].priority is Priority.LIVE) != ignores_mark
+        assert requests[0][1].priority is Priority.LIVE
         may_decide.set()
         assert await refused_later != [Outcome.POSTED]
         assert await in_doubt == [Outcome.POSTED, Outcome.INSUFFICIENT_FUNDS, *PADDING_POSTED]
@@ -90,7 +87,7 @@ async def test_merged_bulk_calls_get_no_priority_over_live_payments(
         requests.append((len(rows), caller))
         return await post(batcher, rows, caller, *arguments)
 
-    monkeypatch.setattr(merge_queue, "SMALL_CALL_ROWS_MAX", FEW_ROWS_MAX)
+    monkeypatch.setattr(dispatch, "SMALL_CALL_ROWS_MAX", FEW_ROWS_MAX)
     async with running(two_groups(tmp_path)) as cluster:
         (bank, shop), (abroad,) = cluster.accounts(0, 2), cluster.accounts(1)
         await cluster.node.make_accounts(bank, shop, abroad)

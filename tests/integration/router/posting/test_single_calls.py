@@ -25,9 +25,8 @@ from engine.rpc.texts import Texts
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse
 from postingengine.v1.transfer_pb2 import Transfer
 from postingengine.wire import packed_request
-from router import short_cross_group
-from router.posting import final_steps, immediate_steps
-from router.short_cross_group import ShortCrossGroupPost
+from router.posting import single_calls
+from router.posting.single_calls import SingleCall
 from tests.support.clusters.running_cluster import CALL_S, GROUPS, Running, running, two_groups, until
 
 
@@ -54,7 +53,7 @@ class ShortCaller:
         return cast(Any, client._links).get_ready_connection(client.leader, STEP)
 
     def offer(self, transfer: Transfer) -> ShortCall | None:
-        request = packed_request(transfers_to_rows([transfer], Texts())[0].tobytes(), 1)
+        request = packed_request(transfers_to_rows([transfer], Texts())[0].tobytes(), 1, is_shared=True)
         return self.cluster.router._posting.accept_short_call(request, cast(Any, CallerContext()))
 
     async def start(self, transfer: Transfer) -> tuple[ShortCall, "asyncio.Future[bytes | Fault]"]:
@@ -81,28 +80,24 @@ async def caller(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
         method = getattr(owner, name)
         monkeypatch.setattr(owner, name, lambda *arguments: (short.stages.update([name]), method(*arguments))[1])
 
-    monkeypatch.setattr(immediate_steps, "BUSY_S", 0.0)
-    monkeypatch.setattr(short_cross_group, "HANDOVER_S", CALL_S)
+    monkeypatch.setattr(single_calls, "HANDOVER_S", CALL_S)
     async with running(two_groups(tmp_path)) as cluster:
         short = ShortCaller(cluster)
         await cluster.node.make_accounts(short.payer, short.payee)
-        count_stage(ShortCrossGroupPost, "hand_over")
-        count_stage(ShortCrossGroupPost, "_respond")
+        count_stage(SingleCall, "hand_over")
+        count_stage(SingleCall, "_on_end")
         yield short
         await cluster.router._posting.background.drain()
         assert (cluster.router._posting.background.rows, cluster.router._posting.background.left_to_recovery) == (0, 0)
-        assert not any(cast(Any, cluster.router._posting.sender_of(group)).started_calls for group in range(GROUPS))
+        assert not cluster.router._posting.state.handed_over
 
 
-async def test_posts_and_reservations_finish_on_the_short_path(
-    caller: ShortCaller, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(final_steps, "STEPS_PER_REQUEST_MAX", 3)
+async def test_posts_and_reservations_finish_on_the_short_path(caller: ShortCaller) -> None:
     cluster, amounts = caller.cluster, count(1)
     transfers = [cluster.pay(caller.payer, caller.payee, next(amounts)) for _ in range(7)]
     transfers.append(cluster.pay(caller.payer, caller.payee, 100, kind=Kind.RESERVE))
     results = [await caller.post(transfer) for transfer in transfers]
-    assert caller.stages["_respond"] > 0 and not caller.stages["hand_over"]
+    assert caller.stages["_on_end"] > 0 and not caller.stages["hand_over"]
     assert not cluster.router._posting.state.claims.open and cluster.router._posting.state.claims.postponed is None
     assert (await cluster.balance(caller.payer), await cluster.balance(caller.payee)) == (-28, 28)
     for transfer, result in zip(transfers, results, strict=True):
@@ -136,7 +131,7 @@ async def test_an_id_that_recently_went_to_other_groups_takes_the_general_path(c
 async def test_a_post_without_an_outcome_is_handed_over_by_the_timer(
     caller: ShortCaller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(short_cross_group, "HANDOVER_S", 0.0)
+    monkeypatch.setattr(single_calls, "HANDOVER_S", 0.0)
     assert (await caller.post(caller.cluster.pay(caller.payer, caller.payee)))["outcome"] == Outcome.POSTED
     assert caller.stages["hand_over"] == 1
 
@@ -151,7 +146,7 @@ async def test_refusals_and_retries_are_reported_as_on_the_general_path(caller: 
         for flags in (0, ResultFlag.REPLAYED):
             result = await caller.post(transfer)
             assert (result["outcome"], result["flags"]) == (outcome, flags)
-    assert caller.stages["hand_over"] == 5
+    assert not caller.stages["hand_over"]
     assert await caller.cluster.balance(caller.payee) == 5
     assert caller.offer(caller.cluster.pay(caller.payer, caller.payee, 0)) is None
     assert caller.offer(caller.cluster.pay(caller.payer, caller.missing_payer)) is None
@@ -160,7 +155,7 @@ async def test_refusals_and_retries_are_reported_as_on_the_general_path(caller: 
 async def test_a_slow_lost_or_cancelled_step_moves_the_money_once(caller: ShortCaller) -> None:
     cluster = caller.cluster
     call, response = await caller.start(cluster.pay(caller.payer, caller.payee, 1))
-    cast(ShortCrossGroupPost, call).hand_over()  # The timer fires while the RESERVE step is pending.
+    cast(SingleCall, call).hand_over()  # The timer fires while the RESERVE step is pending.
     assert read_result(await response).item()[2:4] == (Outcome.POSTED, 0)
 
     _, response = await caller.start(cluster.pay(caller.payer, caller.payee, 10))
@@ -183,7 +178,7 @@ async def test_a_fault_says_that_a_step_which_the_general_path_did_not_use_may_b
 
     call, response = await caller.start(caller.cluster.pay(caller.payer, caller.payee))
     monkeypatch.setattr(caller.cluster.router._posting, "_post_over_groups", reject)
-    cast(ShortCrossGroupPost, call).hand_over()
+    cast(SingleCall, call).hand_over()
     fault = await response
     assert isinstance(fault, Fault) and fault.logged is Logged.UNKNOWN
 
@@ -205,4 +200,4 @@ async def test_an_armed_failpoint_is_reached_on_the_fast_paths(
         if point.endswith("sent"):
             await caller.cluster.node.post(caller.cluster.pay(caller.payer, caller.payee))
             await caller.cluster.router._posting.background.drain()
-    assert crashed_modules == ["short_cross_group", "single_transfer"] * 3 + ["short_cross_group"] * 2
+    assert crashed_modules == ["sender"] * 6 + ["single_calls"] * 2

@@ -1,4 +1,4 @@
-"""Follows the plain posts of one vectorized driver through runs and settlements (`engine.core.runs`)."""
+"""Follows an array of plain posts through runs and settlements (`engine.core.runs`)."""
 
 from collections.abc import Iterator
 from typing import NamedTuple
@@ -13,6 +13,7 @@ from engine.core.kernel.step_payload import RUN_WORDS
 from engine.core.runs.request import NO_ROWS, NO_RUNS, SETTLEMENT_WORDS, RunRequest
 from engine.core.runs.results import RunResults
 from engine.core.runs.routing import (
+    Indexes,
     Phase,
     assign_first_phases,
     pack_runs,
@@ -20,7 +21,6 @@ from engine.core.runs.routing import (
     record_results,
     sort_into_requests,
 )
-from router.posting.classify import RowIndexes
 
 Numbers = npt.NDArray[np.uint64]
 
@@ -30,7 +30,7 @@ class PhaseRequest(NamedTuple):
 
     phase: Phase
     group: int
-    rows: RowIndexes
+    rows: Indexes
 
 
 class PlainPosts:
@@ -47,7 +47,7 @@ class PlainPosts:
         self.prepared_ns, self.decided_positions, self.decided_ns = np.zeros((3, count), np.uint64)
         """The time of each transfer's RESERVE row, and the position and time of its DECIDE row, or 0 until known."""
 
-    def divide(self, rows: RowIndexes) -> Iterator[PhaseRequest]:
+    def divide(self, rows: Indexes) -> Iterator[PhaseRequest]:
         """Divide transfers into one request per phase and group. Those in the ORDINARY phase stay together in order."""
         group_count, sorted_rows = self._group_count, np.empty(len(rows), np.int64)
         ends, scratch = np.zeros(len(Phase) * group_count, np.int64), np.zeros(group_count + len(rows), np.int64)
@@ -58,7 +58,7 @@ class PlainPosts:
                 yield PhaseRequest(Phase(request // group_count), request % group_count, sorted_rows[start:end])
                 start = end
 
-    def build_request(self, phase: Phase, rows: RowIndexes) -> RunRequest:
+    def build_request(self, phase: Phase, rows: Indexes) -> RunRequest:
         """Return the runs or settlements for the transfers of a `PhaseRequest`."""
         if phase is Phase.SETTLE:
             settlements = np.empty((len(rows), SETTLEMENT_WORDS), np.uint64)
@@ -74,8 +74,8 @@ class PlainPosts:
         )
         return RunRequest(packed_rows, runs[:count])
 
-    def record(self, phase: Phase, rows: RowIndexes, results: RunResults) -> RowIndexes:
-        """Record a group's results for RESERVE or DECIDE runs, and return the transfers that the group accepted."""
+    def record(self, phase: Phase, rows: Indexes, results: RunResults) -> None:
+        """Record a group's results for RESERVE or DECIDE runs. A skipped transfer enters the ORDINARY phase."""
         positions, times = (
             (self._prepared_positions, self.prepared_ns)
             if phase is Phase.RESERVE
@@ -84,4 +84,3 @@ class PlainPosts:
         record_results(
             rows, results.skipped, results.first_position, results.first_timestamp_ns, self.phases, positions, times
         )
-        return np.delete(rows, results.skipped) if len(results.skipped) else rows

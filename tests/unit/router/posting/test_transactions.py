@@ -1,4 +1,4 @@
-"""Tests that one run drives the transfers between all groups, and that a slow group delays only its own transfers."""
+"""Tests that transactions between all groups share requests, and that a slow group delays only its own transfers."""
 
 import asyncio
 import random
@@ -8,16 +8,10 @@ import numpy as np
 import pytest
 
 from engine.core.cross_group.states import Step
-from engine.core.cross_group.step_record import StepRecord
-from engine.core.formats.records import as_words
+from engine.core.cross_group.step_responses import decode_step_responses, encode_step_responses
 from engine.core.outcomes import Outcome
-from engine.rpc.faults import CallFailed, Logged, Reason, unavailable
-from engine.rpc.steps import StepReplies, StepRequestOptions
-from router.posting import dispatch
+from engine.rpc.faults import Logged
 from router.posting.background_work import BackgroundWork
-from router.posting.single_transfer import TABLE
-from router.posting.step_sender import Sender, StepSender
-from router.posting.vectorized_driver import VectorizedDriver
 from tests.support.router.fake_router import STORM, run
 from tests.support.router.four_groups import (
     ACCOUNTS,
@@ -27,7 +21,6 @@ from tests.support.router.four_groups import (
     PAIRS,
     FourGroups,
     between_all_pairs,
-    count_drivers,
     draw_payments,
     expected_balances,
     transfer,
@@ -39,18 +32,16 @@ TOUCHES_SLOW_GROUP = [SLOW_GROUP in pair for pair in PAIRS]
 
 
 @pytest.mark.parametrize("is_shared", [False, True])
-def test_a_batch_is_one_run_with_one_request_per_group_and_step(
-    is_shared: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_batch_needs_one_request_per_group_and_step(is_shared: bool) -> None:
     async def work() -> None:
-        cluster, drivers = FourGroups(), count_drivers(monkeypatch)
+        cluster = FourGroups()
         batch = cluster.dispatcher(between_all_pairs("a") + between_all_pairs("b"))
         posted = await (batch.run_shared() if is_shared else batch.run())
-        await cluster.router.background.drain()
+        await cluster.router.lanes.background.drain()
         assert posted.results["outcome"].tolist() == [Outcome.POSTED] * 24
         assert posted.results["group"].tolist() == [credit for _, credit in PAIRS] * 2
         assert Counter(cluster.network.requests) == {(group, 6): 3 for group in GROUPS}
-        assert len(drivers) == 1 and not cluster.network.groups.open_states()
+        assert not cluster.network.groups.open_states()
 
     run(work())
 
@@ -81,7 +72,7 @@ def test_other_transfers_are_committed_while_a_group_is_down() -> None:
 def test_a_shared_batch_reports_the_transfers_that_avoid_a_slow_group() -> None:
     async def work() -> None:
         cluster, rows = FourGroups(), between_all_pairs("a") + between_all_pairs("b")
-        cluster.unfinished = BackgroundWork(cluster.network.down.__contains__)
+        cluster.state.unfinished = BackgroundWork(cluster.network.down.__contains__)
         cluster.network.down.add(SLOW_GROUP)
         first = await cluster.dispatcher(rows).run_shared()
         assert (first.results["outcome"] != Outcome.POSTED).tolist() == TOUCHES_SLOW_GROUP * 2
@@ -97,32 +88,24 @@ def test_a_shared_batch_reports_the_transfers_that_avoid_a_slow_group() -> None:
 def test_nothing_is_reserved_for_a_group_that_the_router_does_not_know() -> None:
     async def work() -> None:
         cluster = FourGroups()
-        sender_of = cluster.router.sender_of
-
-        def known_sender(group: int) -> Sender:
-            if group == SLOW_GROUP:
-                raise CallFailed(unavailable(Reason.GROUP_UNKNOWN, "not in cluster.yml"))
-            return sender_of(group)
-
-        cluster.router = cluster.router._replace(sender_of=known_sender)
+        cluster.network.unknown.add(SLOW_GROUP)
         posted = await cluster.dispatcher(between_all_pairs("a")).run()
-        await cluster.router.background.drain()
+        await cluster.router.lanes.background.drain()
         assert [row in posted.faults for row in range(len(PAIRS))] == TOUCHES_SLOW_GROUP
         assert not cluster.network.groups.account(0, ACCOUNTS[0]).debits_reserved
 
     run(work())
 
 
-def test_rows_are_divided_if_one_coordinator_would_receive_too_many(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_runs_are_divided_if_one_coordinator_would_receive_too_many(monkeypatch: pytest.MonkeyPatch) -> None:
     async def work() -> None:
-        cluster, drivers = FourGroups(), count_drivers(monkeypatch)
-        await cluster.dispatcher(between_all_pairs("a")).run()
-        assert len(drivers) == 1
-        await cluster.dispatcher([transfer(f"t{number}", number % 3, 3) for number in range(12)]).run()
-        assert len(drivers) == 3
+        cluster = FourGroups()
+        posted = await cluster.dispatcher([transfer(f"t{number}", number % 3, 3) for number in range(12)]).run()
+        assert (posted.results["outcome"] == Outcome.POSTED).all()
+        assert [size for group, size in cluster.network.requests if group == 3] == [6, 6]
 
-    monkeypatch.setattr(dispatch, "VECTORIZED_ROWS_MAX", 6)
-    monkeypatch.setattr("router.posting.merged_batch.VECTORIZED_ROWS_MAX", 6)
+    for module in ("router.posting.array_posts", "engine.rpc.driver.sender"):
+        monkeypatch.setattr(f"{module}.PART_SIZE_MAX", 6)
     run(work())
 
 
@@ -132,21 +115,15 @@ def test_a_decision_carries_the_time_of_its_own_participant() -> None:
     async def work() -> None:
         cluster, decide_times = FourGroups(), list[int]()
 
-        def sender_with_clock(group: int) -> Sender:
-            async def send(record: StepRecord, sent_as: StepRequestOptions, deadline_s: float) -> StepReplies:
-                decide_times.extend(record.steps["time"][record.steps["step"] == Step.DECIDE].tolist())
-                replies = await cluster.router.sender_of(group).send_once(record, sent_as, deadline_s)
-                entries = replies.answers.entries.copy()
-                entries["timestamp"] = 1000 * group + np.arange(len(entries))
-                return replies._replace(answers=replies.answers._replace(entries=entries))
+        def set_clock(group, part):
+            decide_times.extend(part.record.steps["time"][part.record.steps["step"] == Step.DECIDE].tolist())
+            responses = decode_step_responses(bytearray(cluster.network.serve(group, part)))
+            responses.entries["timestamp"] = 1000 * group + np.arange(len(responses.entries))
+            return encode_step_responses(responses)
 
-            return StepSender(group, send)
-
-        pairs = [(2, 0), (1, 0), (2, 0), (1, 0)]
-        rows = as_words(bytearray(b"".join(transfer(f"t{index}", *pair) for index, pair in enumerate(pairs))))
-        driver = VectorizedDriver(rows, np.array(pairs, np.uint16), sender_with_clock, TABLE, FIRST_ATTEMPT, 0)
-        await driver.drive_to_decision(30.0, lambda _: None)
-        assert decide_times == [1001, 1001, 2001, 2001]
+        cluster.network.intercept = set_clock
+        await cluster.dispatcher([transfer(f"t{index}", 2 - index % 2, 0) for index in range(4)]).run_shared()
+        assert sorted(decide_times) == [1000, 1001, 2000, 2001]
 
     run(work())
 
@@ -154,11 +131,12 @@ def test_a_decision_carries_the_time_of_its_own_participant() -> None:
 @pytest.mark.parametrize("seed", seeds(4, 40, first=1))
 def test_balances_match_the_outcomes_on_an_unreliable_network(seed: int) -> None:
     async def work() -> None:
-        cluster = FourGroups(STORM, seed, sends_runs=seed % 2 == 1)
+        cluster = FourGroups(STORM, seed)
+        cluster.network.not_upgraded.update(() if seed % 2 else GROUPS)
         payments = [*draw_payments(random.Random(seed), 60), (0, 1, len(GROUPS) * FUNDS + 1)]  # The last must fail.
         rows = [transfer(f"t{index}", *payment) for index, payment in enumerate(payments)]
         posted = await cluster.dispatcher(rows).run()
-        await cluster.router.background.drain()
+        await cluster.router.lanes.background.drain()
         await cluster.network.settle()
         outcomes = posted.results["outcome"].tolist()
         assert set(outcomes) == {Outcome.POSTED, Outcome.INSUFFICIENT_FUNDS}
@@ -175,36 +153,26 @@ def test_decided_transfers_are_committed_although_their_call_is_cancelled() -> N
         cluster.network.down.add(SLOW_GROUP)
         rows = [transfer(f"t{number}", 0, 1) for number in range(10)]
         call = asyncio.create_task(cluster.dispatcher([*rows, transfer("slow", SLOW_GROUP, 2)]).run())
-        while not cluster.router.background.rows:
+        while not cluster.router.lanes.background.rows:
             await asyncio.sleep(0.0001)
         call.cancel()
-        await cluster.router.background.drain()
+        await cluster.router.lanes.background.drain()
         assert cluster.balances()[:2] == [FUNDS - 10, FUNDS + 10]
         await asyncio.sleep(60)  # Let the request to the slow group reach its deadline.
 
     run(work())
 
 
-def test_a_run_waits_only_once_for_a_group_that_does_not_respond() -> None:
+def test_an_array_waits_only_once_for_a_group_that_does_not_respond() -> None:
     """The clock is virtual: the healthy pair needs two responses, and one more interval is spent on the slow group."""
-    response_s = 0.03
 
     async def work() -> None:
-        cluster, loop, settled_s = FourGroups(), asyncio.get_running_loop(), dict[int, float]()
-
-        def delayed_sender(group: int) -> Sender:
-            async def send(record: StepRecord, sent_as: StepRequestOptions, deadline_s: float) -> StepReplies:
-                await asyncio.sleep(10 if group == SLOW_GROUP else response_s)
-                return await cluster.router.sender_of(group).send_once(record, sent_as, deadline_s)
-
-            return StepSender(group, send)
-
-        pairs, started_s = [(0, 1), (0, SLOW_GROUP), (SLOW_GROUP, 1)], loop.time()
-        rows = as_words(bytearray(b"".join(transfer(f"t{index}", *pair) for index, pair in enumerate(pairs))))
-        driver = VectorizedDriver(rows, np.array(pairs, np.uint16), delayed_sender, TABLE, FIRST_ATTEMPT, 0)
-        await driver.drive_to_decision(
-            started_s + 60, lambda settled: settled_s.update(dict.fromkeys(settled.tolist(), loop.time()))
-        )
-        assert round((settled_s[0] - started_s) / response_s) == 3
+        cluster = FourGroups()
+        cluster.network.delays_s = dict.fromkeys(GROUPS, 0.03) | {SLOW_GROUP: 10}
+        pairs = 3 * [(0, 1), (0, SLOW_GROUP), (SLOW_GROUP, 1)]
+        call = asyncio.create_task(cluster.dispatcher([transfer(f"t{n}", *pair) for n, pair in enumerate(pairs)]).run())
+        await asyncio.sleep(3.5 * 0.03)
+        assert cluster.router.lanes.background.rows == 3
+        await call
 
     run(work())

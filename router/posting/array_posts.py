@@ -1,0 +1,206 @@
+"""Posts the plain posts of one or more calls as arrays, with one lane item per group and phase.
+
+Cross-group posts travel as runs and settlements (`engine.core.runs`), so no Python object is created per transfer. An
+array handles only success. It hands each transfer that a group skipped, or did not decide at once, back to its call.
+"""
+
+import asyncio
+from collections.abc import Callable, Iterator, Sequence, Set
+from functools import partial
+from itertools import accumulate
+from typing import Any, Final, NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+
+from engine.core.batch_routing import partition_unlinked
+from engine.core.outcomes import Outcome
+from engine.core.row_copies import scatter_results
+from engine.core.runs.results import RunResults
+from engine.core.runs.routing import Phase
+from engine.rpc.driver.items import AwaitedItem, RunsItem, TransferOptions, TransfersItem, TransfersReply
+from engine.rpc.driver.origin import Origin
+from engine.rpc.driver.runs import Numbers, PhaseRequest, PlainPosts
+from engine.rpc.driver.sender import PART_SIZE_MAX, may_be_item_specific
+from engine.rpc.driver.transaction import mark_in_progress
+from engine.rpc.faults import CallFailed, Fault
+from engine.rpc.responses import empty_results
+from router.posting.batch_results import BatchResults, mask_undecided
+from router.posting.classify import RowIndexes, split_by_key
+from router.posting.local_driver import is_worth_resending
+from router.posting.network import BatchContext
+
+ROUND_WAIT_S_MIN: Final = 0.01
+ROUND_WAIT_S_MAX: Final = 0.05
+"""After a round's first response, the other groups get as long again, within these bounds."""
+
+
+class ArrayCall(NamedTuple):
+    """The plain posts that one call contributes to an array."""
+
+    context: BatchContext
+    results: BatchResults
+    rows: RowIndexes
+    hand_back: Callable[[RowIndexes, Numbers], None]
+    """Takes over transfers without an outcome, with the times at which their participants prepared them, or 0."""
+    ended: "asyncio.Future[None]"
+
+
+class ArrayPoster:
+    """Posts the transfers of calls that have the same caller, routing and groups."""
+
+    def __init__(self, calls: Sequence[ArrayCall]) -> None:
+        self._calls, self._context = calls, (context := calls[0].context)
+        self._lanes, self._ends = context.network.lanes, list(accumulate(len(call.rows) for call in calls))
+        self._transfers, self._sides = _join_rows(calls, "transfers"), _join_rows(calls, "sides")
+        self._origin = origin = context.origin
+        if len(calls) > 1:
+            deadline_s = min(call.context.deadline_s for call in calls)
+            self._origin = Origin(origin.sent_as, deadline_s, max(call.context.origin.abort_ns for call in calls))
+            self._origin.is_bulk = origin.is_bulk
+        self._posts = PlainPosts(self._transfers, self._sides, self._origin.abort_ns)
+        self._results, self._log_indexes = empty_results(len(self._sides)), dict[int, int]()
+        self._may_be_logged, self._is_unreported = np.zeros((2, len(self._sides)), np.bool_)
+        self._fault_numbers, self._faults = np.zeros(len(self._sides), np.int32), list[Fault]()
+        """For each transfer, 0 or one more than the index of its fault."""
+        self._pending: dict[asyncio.Future[Any], tuple[AwaitedItem[Any], PhaseRequest]] = {}
+        """The items in the lanes. Local transfers have the phase ORDINARY."""
+
+    async def post(self) -> None:
+        """Give each transfer an outcome or a fault, or hand it back."""
+        local_rows, ready_rows, groups = partition_unlinked(self._sides)
+        self._exclude_groups(groups)
+        slow_groups = set[int]()
+        self._advance(ready_rows)
+        for group, rows in local_rows.items():
+            self._send_local(group, rows)
+        while self._pending:
+            await self._wait_for_round(slow_groups)
+            ended = [self._pending.pop(future) for future in list(self._pending) if future.done()]
+            slow_groups = {request.group for _, request in self._pending.values()}
+            self._advance(np.concatenate([self._receive(*entry) for entry in ended]))
+            if slow_groups:
+                self._report()
+        self._report()
+
+    def _exclude_groups(self, groups: Set[int]) -> None:
+        """Keep runs from reserving money for a group that cannot take part."""
+        for group in groups:
+            try:
+                lane = self._lanes[group]
+                has_texts = lane.sender.accepts_metadata or not self._context.needs_metadata_check
+                is_usable = has_texts and lane.sender.accepts_runs and lane.overload_fault is None
+            except CallFailed:
+                is_usable = False
+            if not is_usable:
+                self._posts.phases[(self._sides == group).any(axis=1)] = Phase.ORDINARY
+
+    def _send_local(self, group: int, rows: RowIndexes) -> None:
+        context, calls = self._context, self._calls
+        if group not in self._lanes:
+            self._is_unreported[rows] = True
+            return
+        uses_map = any(call.context.routed_by_map is not None for call in calls)
+        is_bulk = self._origin.is_bulk or max(len(call.rows) for call in calls) > context.network.live_rows_max
+        options = TransferOptions(context.network.splits.map.epoch * uses_map, context.is_tentative, is_bulk, False)
+        transfers = self._transfers if len(rows) == len(self._sides) else self._transfers.take(rows, axis=0)
+        self._put(TransfersItem(self._origin, transfers, options), PhaseRequest(Phase.ORDINARY, group, rows))
+
+    def _advance(self, ready_rows: RowIndexes) -> None:
+        """Queue the next phase of cross-group transfers."""
+        posts = self._posts
+        for request in _limit_sizes(posts.divide(ready_rows)):
+            phase, group, rows = request
+            if phase is Phase.ORDINARY:
+                self._is_unreported[rows] = True
+                continue
+            item = RunsItem(self._origin, posts.build_request(phase, rows), is_open=phase is not Phase.RESERVE)
+            if phase is Phase.SETTLE:
+                self._lanes.background.schedule(group, item, len(rows))
+            else:
+                self._put(item, request)
+
+    def _put(self, item: AwaitedItem[Any], request: PhaseRequest) -> None:
+        self._lanes[request.group].put(item)
+        self._pending[item.ended] = item, request
+
+    async def _wait_for_round(self, slow_groups: Set[int]) -> None:
+        """Wait for one response, and briefly for those of the other groups that were not slow in the last round."""
+        loop = asyncio.get_running_loop()
+        started_s, wait_first = loop.time(), partial(asyncio.wait, self._pending, return_when=asyncio.FIRST_COMPLETED)
+        if not (await wait_first(timeout=ROUND_WAIT_S_MAX))[0]:
+            self._report()
+            await wait_first()
+        pending = self._pending.items()
+        if others := [
+            future for future, (_, request) in pending if not future.done() and request.group not in slow_groups
+        ]:
+            await asyncio.wait(others, timeout=min(max(loop.time() - started_s, ROUND_WAIT_S_MIN), ROUND_WAIT_S_MAX))
+
+    def _receive(self, item: AwaitedItem[Any], request: PhaseRequest) -> RowIndexes:
+        """Store the response to an item, and return the transfers that need their next phase."""
+        (phase, group, rows), response = request, item.ended.result()
+        self._log_indexes[group] = max(item.log_index, self._log_indexes.get(group, 0))
+        if item.may_be_logged:
+            self._may_be_logged[rows] = True
+        if isinstance(response, RunResults):
+            self._posts.record(phase, rows, response)
+            if phase is Phase.DECIDE:
+                self._store_posted(np.delete(rows, response.skipped) if len(response.skipped) else rows, group)
+            return rows
+        self._is_unreported[rows] = True
+        if isinstance(response, TransfersReply):
+            scatter_results(response.results, rows, self._results)
+            self._may_be_logged[rows[response.is_in_doubt]] = True
+        elif response is not None and not (is_worth_resending if phase is Phase.ORDINARY else may_be_item_specific)(
+            response
+        ):
+            self._faults.append(mark_in_progress(response) if phase is Phase.DECIDE else response)
+            self._fault_numbers[rows] = len(self._faults)
+        return rows[:0]
+
+    def _store_posted(self, rows: RowIndexes, coordinator: int) -> None:
+        results = empty_results(len(rows))
+        results["position"], results["timestamp"] = self._posts.decided_positions[rows], self._posts.decided_ns[rows]
+        results["outcome"], results["group"] = Outcome.POSTED.value, coordinator
+        scatter_results(results, rows, self._results)
+        self._is_unreported[rows] = True
+
+    def _report(self) -> None:
+        """Pass the transfers that have left the array to their calls."""
+        indexes = np.flatnonzero(self._is_unreported)
+        results = self._results if len(indexes) == len(self._results) else self._results.take(indexes)
+        is_undecided, edges = mask_undecided(results), [0, *indexes.searchsorted(self._ends).tolist()]
+        self._is_unreported[:], has_undecided = False, is_undecided.any()
+        for call, offset, start, end in zip(self._calls, [0, *self._ends], edges, edges[1:], strict=False):
+            if start == end or call.ended.done():
+                continue
+            rows = call.rows if end - start == len(call.rows) else call.rows[indexes[start:end] - offset]
+            call.results.store_outcomes(rows, results[start:end])
+            call.results.note_log_indexes(self._log_indexes)
+            if has_undecided:
+                self._hand_back(call, indexes[start:end][is_undecided[start:end]], offset)
+
+    def _hand_back(self, call: ArrayCall, indexes: RowIndexes, offset: int) -> None:
+        for share in split_by_key(indexes, self._fault_numbers[indexes]):
+            rows, prepared_ns = call.rows[share - offset], self._posts.prepared_ns[share]
+            call.results.store_outcomes(rows, empty_results(len(rows)))
+            call.results.recorded.update(rows[self._may_be_logged[share] | (prepared_ns != 0)].tolist())
+            if fault_number := self._fault_numbers[share[0]]:
+                call.results.fail(rows, self._faults[fault_number - 1])
+            else:
+                call.hand_back(rows, prepared_ns)
+
+
+def _join_rows(calls: Sequence[ArrayCall], field: str) -> npt.NDArray[Any]:
+    """Return an aligned copy of the calls' rows of one array of their contexts."""
+    arrays = [(getattr(call.context, field), call.rows) for call in calls]
+    return np.concatenate([array if len(rows) == len(array) else array.take(rows, axis=0) for array, rows in arrays])
+
+
+def _limit_sizes(requests: Iterator[PhaseRequest]) -> Iterator[PhaseRequest]:
+    for request in requests:
+        count = -(-len(request.rows) // PART_SIZE_MAX)
+        yield from (
+            [request] if count == 1 else (request._replace(rows=rows) for rows in np.array_split(request.rows, count))
+        )

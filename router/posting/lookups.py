@@ -1,0 +1,110 @@
+"""Reads the facts that a plan depends on. The reads travel in the groups' lanes, so concurrent chains share them."""
+
+import asyncio
+from collections.abc import Iterable, Mapping
+from typing import Final
+
+from engine.core.bounds import LEGACY_CHAIN_LEGS_MAX
+from engine.core.cross_group.plan import PlanFault, PlannedTransaction
+from engine.core.cross_group.states import Step, StepCommand, TransactionState
+from engine.core.cross_group.step_replies import StepReply
+from engine.core.request_faults import Fault as RequestFault
+from engine.rpc.driver.items import AccountFlagsItem, LookupItem, StepItem
+from engine.rpc.driver.lanes import Lanes
+from engine.rpc.driver.origin import Origin
+from engine.rpc.driver.sender import PART_SIZE_MAX
+from engine.rpc.driver.transaction import TransactionDriver
+from engine.rpc.faults import CallFailed, Fault, Reason, refused
+from router.posting.network import BatchContext
+
+LONG_CHAINS_UNSUPPORTED: Final = refused(
+    Reason.CALL_UNKNOWN,
+    f"a group of this chain is not known to support more than {LEGACY_CHAIN_LEGS_MAX} legs across groups, and an "
+    "earlier attempt may have been posted: start all replicas and backups with this release, run "
+    "`posting-engine upgrade --finalize` if the upgrade is reversible, and retry with the same ids",
+)
+_OUTDATED_GROUP_REASONS: Final = frozenset(
+    (
+        *(Reason.PLAN_DIFFERS, Reason.STEPS_UNREADABLE, RequestFault.FLAG_UNKNOWN.name),
+        *(RequestFault.BALANCING_IN_CHAIN.name, RequestFault.BALANCING_OF_WRONG_KIND.name),
+    )
+)
+"""The reasons with which a group rejects a resolved plan or a variable leg until all of its replicas are upgraded."""
+
+
+def send_step(
+    lanes: Lanes, origin: Origin, command: StepCommand, *, is_open: bool = False
+) -> "asyncio.Future[tuple[StepReply | Fault, int]]":
+    """Queue a step that no driver follows. The future receives its response or fault, and the group's log index."""
+    ended: asyncio.Future[tuple[StepReply | Fault, int]] = asyncio.get_running_loop().create_future()
+
+    def receive(item: StepItem, reply: StepReply | Fault) -> None:
+        if not ended.done():
+            ended.set_result((reply, item.log_index))
+
+    lanes[command.group].put(StepItem(origin, command, 0, receive, is_open=is_open))
+    return ended
+
+
+async def query_group(
+    context: BatchContext, group: int, transaction: PlannedTransaction, attempt: int = 0
+) -> TransactionState | None:
+    """Return the state that a group has logged under a transaction's id. Raises `CallFailed`.
+
+    If `attempt` is `PROBE_ATTEMPT`, the state may be an excerpt.
+    """
+    command = StepCommand(Step.ASK, group, transaction, attempt_ns=attempt)
+    reply, _ = await send_step(context.network.lanes, context.origin, command)
+    return _require_reply(reply).logged
+
+
+async def query_groups(driver: TransactionDriver) -> bool:
+    """Give a driver each group's state for its id, and return False if a group rejects its plan or its legs.
+
+    A group does so until all of its replicas are upgraded. No group may prepare the plan in that case, because the
+    transaction could then neither be decided nor be refused. Raises `CallFailed`.
+    """
+    own, is_accepted = driver.own, True
+    queries = {group: send_step(driver.lanes, driver.origin, StepCommand(Step.ASK, group, own)) for group in own.groups}
+    for group, query in queries.items():
+        reply, log_index = await query
+        if isinstance(reply, Fault) and reply.reason in _OUTDATED_GROUP_REASONS:
+            is_accepted = False
+        else:
+            driver.record_reply(group, _require_reply(reply), log_index)
+    return is_accepted
+
+
+async def read_account_flags(context: BatchContext, groups_by_account: Mapping[bytes, int]) -> dict[bytes, int]:
+    """Read the flags of accounts, given their home groups. A missing account has none. Raises `CallFailed`."""
+    flags_by_account = dict[bytes, int]()
+    for item in start_lookups(context, AccountFlagsItem, groups_by_account.items()):
+        for account, (flags,) in zip(item.ids, await item.wait() or (), strict=False):
+            if flags != AccountFlagsItem.UNKNOWN:
+                flags_by_account[account] = flags
+    if others := sorted(groups_by_account.keys() - flags_by_account.keys()):
+        flags_by_account.update(
+            zip(others, await context.network.splits.read_flags(others, context.deadline_s), strict=True)
+        )
+    return flags_by_account
+
+
+def start_lookups(
+    context: BatchContext, kind: type[LookupItem], lookups: Iterable[tuple[bytes, int]]
+) -> list[LookupItem]:
+    """Queue lookups, each given as an id and a group. Raises `CallFailed` for an unknown group."""
+    ids_by_group: dict[int, list[bytes]] = {}
+    for looked_up_id, group in lookups:
+        ids_by_group.setdefault(group, []).append(looked_up_id)
+    items = []
+    for group, ids in ids_by_group.items():
+        for start in range(0, len(ids), PART_SIZE_MAX):
+            items.append(item := kind(context.origin, ids[start : start + PART_SIZE_MAX]))
+            context.network.lanes[group].put(item)
+    return items
+
+
+def _require_reply(reply: StepReply | Fault) -> StepReply:
+    if isinstance(reply, Fault):
+        raise CallFailed(LONG_CHAINS_UNSUPPORTED if reply.reason == PlanFault.CHAIN_TOO_LONG else reply)
+    return reply
