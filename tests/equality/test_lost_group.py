@@ -9,7 +9,8 @@ from engine.storage.archive.reader import compute_restore_limits, read_blocks
 from postingengine.v1.admin_service_pb2 import AuditRequest, AuditResponse
 from tests.equality.acts import read_lines
 from tests.equality.cluster import Layout, cluster
-from tests.equality.play import Player
+from tests.equality.play import Player, id_of
+from tests.support.router.split_cluster import run_scenario
 from tests.support.storage.archives import back_up
 
 LAYOUT = Layout(3, homes=(("a", 0), ("b", 1), ("c", 2), ("d", 0)))
@@ -76,3 +77,23 @@ def test_the_audit_finds_the_money_that_a_wrong_restore_locks(tmp_path: Path, mo
     backed_up = "account a limit=debits\naccount b\nsplit a\npost b a 100 id=t1"
     partly_lost = "post a b 100 id=t2\nupdate a version=1 id=u closed"
     assert play_across_restore(tmp_path, backed_up, partly_lost, "wait 1") == ["", "locked in a"]
+
+
+@pytest.mark.parametrize("skew_s", [3, -3, 25])
+def test_no_restored_time_has_a_closing_without_the_last_payment(tmp_path, skew_s):
+    async def scenario(running):
+        nodes = running.simulated.nodes
+        nodes[1].skew_s = skew_s
+        assert await running.send("post a b 100 id=last") == "POSTED"
+        nodes[1].skew_s = min(skew_s, 3)
+        assert await running.send_with_retries("update a version=1 id=closing closed") == "ACCOUNT_UPDATED"
+        return back_up(tmp_path, {node.group: node.replica.machine for node in nodes})
+
+    history = "account a limit=debits\naccount b\nsplit a\npost b a 100 id=t1\nwait 11"
+    home, bucket = run_scenario({"a": 0, "b": 1}, history, scenario).groups
+
+    def find_time(group, name):
+        return max(header.timestamp_ns for header, data in read_blocks(tmp_path, group) if id_of(name) in data)
+
+    copied_ns = find_time(bucket, "a")
+    assert find_time(bucket, "last") <= find_time(home, "closing") <= copied_ns

@@ -62,6 +62,8 @@ class Need(NamedTuple):
     """The version of the account that a closing expects, or 0 if no request closes the account."""
     is_paused: bool = False
     """Whether a transfer waits for the local bucket to be resumed."""
+    has_update: bool = False
+    """Whether a request closes the account or changes its overdraft."""
 
     def estimate(self, local_amount: int, total_amount: int, *, takes_all: bool) -> int:
         """Return how much the local bucket should have, given what it and all buckets together can spend.
@@ -96,6 +98,7 @@ def combine_needs(needs_of_calls: Iterable[Needs]) -> Needs:
             any(need.has_unknown_amount for need in parts),
             any(need.needs_all_groups for need in parts),
             max(need.closed_version for need in parts),
+            has_update=any(need.has_update for need in parts),
         )
         for account, parts in needs_by_account.items()
     }
@@ -180,6 +183,7 @@ class BucketUse:
                 bool(needs_all_groups[rows, columns].any()),
                 int(closed_versions[0]) if len(closed_versions) else 0,
                 bool(self._is_paused[rows, columns].any()),
+                bool(len(closed_versions) or self._changes_overdraft[rows, columns].any()),
             )
         return needs
 

@@ -43,7 +43,7 @@ from engine.core.split.buckets import (
 )
 from engine.peer.v1.peer_service_pb2 import ReadBucketsRequest
 from engine.rpc.faults import CallFailed
-from engine.service.recall.peers import BucketPeers
+from engine.service.recall.peers import BucketPeers, advance_past
 from engine.service.replica_core import ReplicaCore
 from engine.service.writing.marked_queue import MarkedSubmission
 from engine.service.writing.submission import Caller, Submission
@@ -140,6 +140,7 @@ class Pauses:
         counts_before = self._pause_counts[account], replica.leader_changes
         response = await self._peers.read_group(self._peers.find_home(account), ReadBucketsRequest(ids=account))
         home_report = parse_bucket_report(view_bucket_states(response.buckets)[0])
+        await advance_past(replica, response.as_of)
         # Without this comparison, the home could begin another update after its response, and have its pause
         # acknowledged before the record below ends that pause.
         may_resume = not response.is_busy and counts_before == (self._pause_counts[account], replica.leader_changes)

@@ -295,3 +295,17 @@ async def _repeat_until_answered(send: Callable[[float], Coroutine[Any, Any, T]]
         for copy in copies:
             if not copy.cancel() and not copy.cancelled():
                 copy.exception()
+
+
+async def advance_past(replica: ReplicaCore, remote_ns: int) -> bool:
+    """Make this group's later records follow another group's record in time. Raises `CallFailed`.
+
+    A restore keeps each group's records up to one time, so a record must not be earlier than the records that justify
+    it. Returns False if the other group's clock is too far ahead.
+    """
+    if max(replica.now_ns(), replica.machine.book.last_timestamp_ns) >= remote_ns:
+        return True
+    if replica.clock.stamp_ns(remote_ns) < remote_ns:
+        return False
+    await replica.batcher.advance_time(remote_ns)
+    return True

@@ -24,7 +24,7 @@ from engine.peer.v1.peer_service_pb2 import ReadBucketsRequest, Recall
 from engine.rpc.faults import CallFailed
 from engine.service.recall.needs import Need, Needs, combine_needs
 from engine.service.recall.pauses import Pauses
-from engine.service.recall.peers import REQUEST_S_MAX, BucketPeers, Reading
+from engine.service.recall.peers import REQUEST_S_MAX, BucketPeers, Reading, advance_past
 from engine.service.recall.turns import Turn, Turns
 from engine.service.replica_core import ReplicaCore
 
@@ -193,15 +193,30 @@ class Rounds:
                 if not second.is_complete or (attempt and not has_moved and _agree(first, second)):
                     break
                 first, second = second, await self._read(turn, needs, REQUEST_S_MAX, seals=seals)
+            early_accounts = await self._order_updates_after(second, needs)
             turn.has_marks = True
             marks = self._build_marks(turn, first, second) if leadership == self._leadership() else ()
-            marks = tuple(self._guard_closing(mark, needs[mark.account], second, paused) for mark in marks)
+            marks = tuple(
+                self._guard_closing(mark, needs[mark.account], second, paused)
+                for mark in marks
+                if mark.account not in early_accounts
+            )
             await self._let_calls_retry(seats, second, marks)
         finally:
             await pauses.aclose()
             self._end_turn(turn)
             if seals and self._replica.is_leader:
                 self.peers.notify(self._build_request(turn, Recall(unseals=True)))
+
+    async def _order_updates_after(self, reading: Reading, needs: Needs) -> set[bytes]:
+        """Advance this group's time past a reading, or return the accounts whose updates must wait for the clocks.
+
+        Otherwise a bucket with a fast clock pays out at second 5, the home closes the account at second 3, and a
+        restore to second 4 locks that money in (`test_no_restored_time_has_a_closing_without_the_last_payment`).
+        """
+        accounts = {account for account, need in needs.items() if need.has_update}
+        read_ns = max((response.as_of for response in reading.responses.values()), default=0)
+        return accounts if accounts and not await advance_past(self._replica, read_ns) else set()
 
     def _guard_closing(self, mark: AccountMark, need: Need, reading: Reading, paused: set[bytes]) -> AccountMark:
         """Make a mark inexact if it could close an account of which another bucket can still be paid."""
