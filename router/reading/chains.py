@@ -17,6 +17,7 @@ from postingengine.v1.posting_service_pb2 import (
     GetTransfersRequest,
     GetTransfersResponse,
 )
+from postingengine.v1.transfer_pb2 import CHAIN_STATE_REFUSED, StoredTransfer
 from router.merge_responses import serialize_transfer_fields
 from router.reading.fan_out import CallerContext
 from router.reading.reads import ReadHandlers
@@ -54,3 +55,19 @@ async def _look_up(
         if result.HasField("fault") and (fault := faults.fault_from_status(result.fault)) is not None:
             raise CallFailed(fault._replace(item=None, field="id" if fault.field else fault.field))
     return response
+
+
+def order_refused_legs(transfers: list[StoredTransfer], *, newest_first: bool) -> None:
+    """Put the legs of each refused chain in a split account's page into the order in which they were sent.
+
+    Each bucket lists its legs at the time at which it learned of the refusal, but the coordinator has stored them in
+    order. The legs exchange their times too, so that the page stays sorted by time.
+    """
+    indexes_by_coordinator = dict[int, list[int]]()
+    for index, transfer in enumerate(transfers):
+        if transfer.chain_state == CHAIN_STATE_REFUSED and transfer.group == transfer.coordinator:
+            indexes_by_coordinator.setdefault(transfer.group, []).append(index)
+    for indexes in indexes_by_coordinator.values():
+        legs = sorted((transfers[index] for index in indexes), key=lambda leg: leg.position, reverse=newest_first)
+        for index, time_ns, leg in zip(indexes, [transfers[index].timestamp for index in indexes], legs, strict=True):
+            transfers[index], leg.timestamp = leg, time_ns

@@ -36,7 +36,7 @@ from router.merge_responses import (
     to_group_record,
 )
 from router.reading.account_lists import AccountListRouter, rewind_reservation
-from router.reading.chains import get_chain
+from router.reading.chains import get_chain, order_refused_legs
 from router.reading.fan_out import (
     MOVED_REASONS,
     UNAVAILABLE_CODES,
@@ -277,6 +277,7 @@ class SearchHandlers:
         remote_indexes = [index for index, transfer in enumerate(transfers) if transfer.coordinator != transfer.group]
         if not remote_indexes:
             return transfers, set()
+        is_from_several_groups = len({transfer.group for transfer in transfers}) > 1
         ids = [transfers[index].transfer.id for index in remote_indexes]
         is_stale = query.consistency.WhichOneof("level") == "stale"
         partial = query.return_partial_success or is_stale
@@ -306,6 +307,8 @@ class SearchHandlers:
         unresponsive = {transfers[index].coordinator for index in remote_indexes if not transfers[index].outcome}
         unresponsive -= {point.group for point in coordinator_response.read_at}
         transfers = [transfer for index, transfer in enumerate(transfers) if index not in retry_refusals]
+        if query.with_refusals and is_from_several_groups and _is_search_by_account(query):
+            order_refused_legs(transfers, newest_first=query.newest_first)
         if query.open_holds:
             transfers = [transfer for transfer in transfers if transfer.reservation_state == _OPEN]
         return transfers, unresponsive
@@ -450,6 +453,10 @@ async def _choose_snapshot_time(
         return 0
     if has_passed(query.to_time - 1):
         return query.to_time - 1
+    if query.with_refusals and _is_search_by_account(query) and _is_exact(query):
+        # A bucket dates a refusal when it learns of it, which can be after the caller did. This read waits for that.
+        request = posting_service_pb2.GetAccountsRequest(ids=[query.account])
+        await call_groups(call_group, "GetAccounts", groups, request, posting_service_pb2.GetAccountsResponse)
     response_type = posting_service_pb2.GetTransfersResponse
     results = await call_groups(call_group, "GetTransfers", groups, READ_BARRIER_REQUEST, response_type)
     if query.return_partial_success and any(isinstance(result, Fault) for result in results.values()):

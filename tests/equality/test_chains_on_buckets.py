@@ -125,6 +125,12 @@ def test_a_chain_is_planned_again_if_a_bucket_becomes_negative_after_its_plan():
     assert run_scenario(HOMES, history, scenario) == "POSTED, POSTED, POSTED, POSTED"
 
 
+def test_the_legs_of_a_refused_chain_are_listed_in_their_order():
+    chain = f"{RELEASES[0]} + {RELEASES[1]} + reverse a c 1 id=back of=t1 + post c z 99 id=last"
+    for listing, order in zip(respond([chain, "list c refusals", "list c refusals newest"])[1:], (1, -1), strict=True):
+        assert re.findall(r"\b(?:r1|r2|back|last)\b", listing) == ["r1", "r2", "back", "last"][::order]
+
+
 def test_a_prepared_chain_with_moves_does_not_wait_for_the_mark_of_an_overdrawn_account():
     chain = f"{RELEASES[1]} + {RELEASES[0]} + post c z 13 id=last"
     assert respond(["post c z 7 id=forced flags=FORCE", "wait 2", chain])[-1] == "POSTED, POSTED, POSTED"
