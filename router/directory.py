@@ -128,12 +128,9 @@ class ClusterDirectory:
 
     @property
     def added_groups(self) -> set[int]:
-        """The groups that were added by resharding: those that cluster.yml marks with `splits`, and those that it does
-        not list.
-        """
-        return {section.group for section in self.config.groups if section.splits is not None} | (
-            set(self.placement.groups) - self.clients.keys()
-        )
+        """The groups that were added by resharding, according to the logs or cluster.yml, or that the file omits."""
+        configured_groups = {section.group for section in self.config.groups if section.splits is not None}
+        return configured_groups.union(self.replicas.source_groups, set(self.placement.groups) - self.clients.keys())
 
     def source_group(self, group: int) -> int | None:
         """Return the source group from which `group` took over half of the accounts, or None for an initial group.
@@ -141,7 +138,8 @@ class ClusterDirectory:
         Raises `CallFailed` if cluster.yml does not list the group.
         """
         self.client(group)
-        return next((section.splits for section in self.config.groups if section.group == group), None)
+        configured_source = next((section.splits for section in self.config.groups if section.group == group), None)
+        return self.replicas.source_groups.get(group, configured_source)
 
     @property
     def direct_post_addresses(self) -> list[str]:

@@ -174,6 +174,8 @@ def _outdated_role_warnings(leaders: Mapping[int, DescribeClusterResponse]) -> I
 
 def _merge_group(group: GroupDescription, statuses: Sequence[ReplicaStatus]) -> GroupDescription:
     merged_group = GroupDescription(group=group.group, slots=group.slots)
+    if group.HasField("source_group"):
+        merged_group.source_group = group.source_group
     # Prefer live replicas' files, because a removed replica still lists itself.
     preferred_statuses = [status for status in statuses if status.description is not None] or statuses
     configured_by_address = {

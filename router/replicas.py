@@ -64,6 +64,8 @@ class ReplicaStatusCache:
     def __init__(self) -> None:
         self._reports: dict[str, ReplicaReport] = {}
         self._unresponsive_until_s: dict[str, float] = {}
+        self.source_groups: dict[int, int] = {}
+        """The logged source of each added group. The cluster.yml of a restored cluster does not name these sources."""
 
     async def fetch_description(self, client: GroupClient, address: str, timeout_s: float) -> DescribeClusterResponse:
         """Fetch and cache one replica's description of the cluster. Raises `grpc.aio.AioRpcError`."""
@@ -77,6 +79,9 @@ class ReplicaStatusCache:
             raise
         self._unresponsive_until_s.pop(address, None)
         self._reports[address] = ReplicaReport(now_s(), description)
+        self.source_groups |= {
+            group.group: group.source_group for group in description.groups if group.HasField("source_group")
+        }
         return description
 
     async def _describe(self, client: GroupClient, address: str, timeout_s: float) -> DescribeClusterResponse | None:

@@ -91,7 +91,9 @@ class DirectNodeClient:
         self._clients = {section.group: self._build_group_client(section) for section in self._config.groups}
         replicas = ReplicaStatusCache()
         sources = {section.group: section.splits for section in self._config.groups}
-        status_reader = ClusterStatusReader(self._clients, replicas, source_of=sources.get)
+        status_reader = ClusterStatusReader(
+            self._clients, replicas, source_of=lambda group: replicas.source_groups.get(group, sources.get(group))
+        )
         settings = ClusterSettingsHandlers(status_reader, self._config, lambda: replicas.newest_placement)
         self._handlers: dict[str, Callable[[Any, CallerContext], Awaitable[Any]]] = {
             "DescribeCluster": status_reader.describe,

@@ -9,6 +9,8 @@ from postingengine.v1 import posting_service_pb2
 from postingengine.v1.day_report_pb2 import DayLine, ReportDayRequest, ReportDayResponse
 from tests.equality.acts import read_lines
 from tests.equality.cluster import OTHER_ROUTER, ROUTER, Cluster, Layout, cluster
+from tests.equality.lifecycle.backups import restore_cluster
+from tests.equality.lifecycle.deployment import Shape, deploy
 from tests.equality.play import CALL_S, DATE, Player, id_of, signed
 
 Told: TypeAlias = tuple[list[tuple[int, int]], int]
@@ -65,6 +67,22 @@ def test_a_closed_day_has_the_same_lines_by_group_once_accounts_have_moved():
 
     with cluster(1, Layout(1, grows=(0, 1))) as one:
         one.loop.run_until_complete(live())
+
+
+def test_a_closed_day_has_the_same_lines_by_group_after_a_grown_cluster_is_restored():
+    async def read_lines_by_group():
+        report = await deployment.call("ReportDay", ReportDayRequest(date=DATE, groups=[0]), ReportDayResponse, CALL_S)
+        return {day.group: list(day.lines) for day in report.groups if day.lines}
+
+    async def play():
+        await Player(deployment).play(read_lines(f"{HISTORY}close 1"))
+        expected = await read_lines_by_group()
+        await deployment.grow()
+        await restore_cluster(deployment, lost_group=-1)
+        assert await read_lines_by_group() == expected != {}
+
+    with deploy(1, Shape(Layout(1, grows=(0,)), ("a",), has_cold_history=False, is_large=False)) as deployment:
+        deployment.loop.run_until_complete(play())
 
 
 async def _before_and_behind(one: Cluster) -> tuple[list[Told], list[Told]]:

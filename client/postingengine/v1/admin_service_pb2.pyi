@@ -116,7 +116,7 @@ class StandbyPlace(_message.Message):
     def __init__(self, has_until: _Optional[int] = ..., behind_ms: _Optional[int] = ..., stays: _Optional[str] = ...) -> None: ...
 
 class GroupDescription(_message.Message):
-    __slots__ = ("group", "slots", "leader", "replicas", "accounts", "open_reservations", "subscriptions")
+    __slots__ = ("group", "slots", "leader", "replicas", "accounts", "open_reservations", "subscriptions", "source_group")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     SLOTS_FIELD_NUMBER: _ClassVar[int]
     LEADER_FIELD_NUMBER: _ClassVar[int]
@@ -124,6 +124,7 @@ class GroupDescription(_message.Message):
     ACCOUNTS_FIELD_NUMBER: _ClassVar[int]
     OPEN_RESERVATIONS_FIELD_NUMBER: _ClassVar[int]
     SUBSCRIPTIONS_FIELD_NUMBER: _ClassVar[int]
+    SOURCE_GROUP_FIELD_NUMBER: _ClassVar[int]
     group: int
     slots: _containers.RepeatedCompositeFieldContainer[SlotRange]
     leader: str
@@ -131,7 +132,8 @@ class GroupDescription(_message.Message):
     accounts: int
     open_reservations: int
     subscriptions: _containers.RepeatedCompositeFieldContainer[SubscriptionPlace]
-    def __init__(self, group: _Optional[int] = ..., slots: _Optional[_Iterable[_Union[SlotRange, _Mapping]]] = ..., leader: _Optional[str] = ..., replicas: _Optional[_Iterable[_Union[ReplicaDescription, _Mapping]]] = ..., accounts: _Optional[int] = ..., open_reservations: _Optional[int] = ..., subscriptions: _Optional[_Iterable[_Union[SubscriptionPlace, _Mapping]]] = ...) -> None: ...
+    source_group: int
+    def __init__(self, group: _Optional[int] = ..., slots: _Optional[_Iterable[_Union[SlotRange, _Mapping]]] = ..., leader: _Optional[str] = ..., replicas: _Optional[_Iterable[_Union[ReplicaDescription, _Mapping]]] = ..., accounts: _Optional[int] = ..., open_reservations: _Optional[int] = ..., subscriptions: _Optional[_Iterable[_Union[SubscriptionPlace, _Mapping]]] = ..., source_group: _Optional[int] = ...) -> None: ...
 
 class SubscriptionPlace(_message.Message):
     __slots__ = ("subscription", "position", "behind", "time")

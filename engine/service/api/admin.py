@@ -343,12 +343,17 @@ class AdminServicer:
         slots: dict[int, list[SlotRange]] = {self._replica.identity.group: []}
         for slot_range in () if settings is None else settings.slots:
             slots.setdefault(slot_range.group, []).append(SlotRange(first=slot_range.first, last=slot_range.last))
-        return [
+        descriptions = [
             self._describe_own_group(ranges)
             if group == self._replica.identity.group
             else GroupDescription(group=group, slots=ranges)
             for group, ranges in sorted(slots.items())
         ]
+        sources = {} if settings is None else {cutover.group: cutover.source for cutover in settings.cuts}
+        for description in descriptions:
+            if description.group in sources:
+                description.source_group = sources[description.group]
+        return descriptions
 
     def _describe_own_group(self, slots: list[SlotRange]) -> GroupDescription:
         replica = self._replica
