@@ -13,14 +13,19 @@ replicas of every release apply alike.
 For example, an earlier release created the account A with an overdraft limit of 50 and no flags. The retry conflicts in
 step 1 and is a replay in step 2, and A stays unlimited.
 
+An update cannot add a balance limit. An update that sets an overdraft limit without one is still accepted, because
+programs of earlier releases send it. The leader logs a warning instead.
+
 During a reversible upgrade, a new account must name its limit, because 59b1e38d would report a conflict for its retry.
 """
 
+import logging
 from typing import Final
 
 import numpy as np
 
-from engine.core.formats.records import AMOUNT, FLAGS_SHIFT, LAST_WORD, AccountFlag, Kind, Words, extract_kinds
+from engine.core.formats.records import AMOUNT, DEBIT, FLAGS_SHIFT, LAST_WORD, AccountFlag, Kind, Words, extract_kinds
+from engine.core.kernel.accounts import CREDIT_LIMITED, DEBIT_LIMITED, FLAGS_WORD
 from engine.core.outcomes import Outcome
 from engine.replication.interface import LEVEL_8
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, refused, with_item_index
@@ -30,6 +35,8 @@ from engine.service.api.post_requests import fault_item_index, post
 from engine.service.replica import Replica
 from engine.service.writing.submission import Caller
 from postingengine.v1.types_pb2 import Consistency
+
+LOG: Final = logging.getLogger(__name__)
 
 _DEBIT_LIMIT: Final = np.uint64(AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS) << FLAGS_SHIFT
 _CREDIT_LIMIT: Final = np.uint64(AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS) << FLAGS_SHIFT
@@ -59,6 +66,7 @@ async def post_with_implied_limits(
     limited_rows = rows.copy()
     limited_rows[implies_limit, LAST_WORD] |= _DEBIT_LIMIT
     response = await post(replica, limited_rows, faults, caller, deadline_s, texts)
+    _warn_of_unenforced_overdrafts(replica, rows[response.results["outcome"] == Outcome.ACCOUNT_UPDATED], caller)
     items = np.flatnonzero(implies_limit & (response.results["outcome"] == Outcome.ID_REUSED_WITH_DIFFERENT_FLAGS))
     if not len(items):
         return response
@@ -70,3 +78,19 @@ async def post_with_implied_limits(
     results[items] = retry.results
     retry_faults = [with_item_index(fault, int(items[fault_item_index(fault)])) for fault in retry.faults]
     return BatchResponse(results, sorted(response.faults + retry_faults, key=fault_item_index), response.log_indexes)
+
+
+def _warn_of_unenforced_overdrafts(replica: Replica, updates: Words, caller: Caller) -> None:
+    """Log one warning if any accepted update, shape (n, 16), has set an overdraft limit that limits nothing."""
+    ids, book = updates[updates[:, AMOUNT] | updates[:, AMOUNT + 1] != 0, DEBIT : DEBIT + 2], replica.machine.book
+    if not len(ids):
+        return
+    account_rows = book.locate_accounts(ids)
+    is_unlimited = book.tables.accounts[account_rows, FLAGS_WORD] & (DEBIT_LIMITED | CREDIT_LIMITED) == 0
+    if len(unlimited_ids := ids[is_unlimited & (account_rows >= 0)]):
+        LOG.warning(
+            "an update by %r set an overdraft limit on account %s, which has no balance limit and can therefore spend "
+            "any amount; `posting-engine audit` lists all such accounts",
+            caller.identity,
+            unlimited_ids[0].tobytes().hex(),
+        )

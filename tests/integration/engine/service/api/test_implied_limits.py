@@ -3,8 +3,9 @@
 from engine.core.outcomes import Outcome
 from engine.service.api import post_requests, posting
 from postingengine.amounts import uint128
-from postingengine.v1.account_pb2 import AccountFlag
+from postingengine.v1.account_pb2 import AccountFlag, AccountUpdate
 from postingengine.v1.admin_service_pb2 import AuditRequest
+from postingengine.v1.posting_service_pb2 import UpdateAccountsRequest
 from tests.support.clusters.running_node import WAIT_S_MAX, cluster, identity, running_node, transfer
 
 SHOP, OLD, NEW, LOAN = map(identity, range(101, 105))
@@ -34,3 +35,19 @@ async def test_only_new_accounts_get_the_debit_limit_and_the_audit_lists_the_oth
 
         (ledger,) = (await node.admin.Audit(AuditRequest(), timeout=WAIT_S_MAX)).groups[0].trial_balances
         assert (ledger.unenforced_overdrafts, list(ledger.unenforced_overdraft_accounts)) == (1, [OLD])
+
+
+async def test_an_update_whose_overdraft_limits_nothing_is_accepted_with_a_warning(tmp_path, caplog):
+    async with running_node(cluster(tmp_path)) as node:
+        await node.make_accounts(SHOP)
+        await node.make_accounts(NEW, **FIELDS)
+        updates = [
+            AccountUpdate(
+                id=identity(number), account=account, ledger=1, expected_version=1, overdraft_limit=uint128(9)
+            )
+            for number, account in enumerate((NEW, SHOP), 1)
+        ]
+        response = await node.posting.UpdateAccounts(UpdateAccountsRequest(updates=updates), timeout=WAIT_S_MAX)
+    assert [result.outcome for result in response.results] == [Outcome.ACCOUNT_UPDATED] * 2
+    (warning,) = (message for message in caplog.messages if "can therefore spend any amount" in message)
+    assert SHOP.hex() in warning
