@@ -3,11 +3,12 @@
 The first line identifies the run and its accounts. A request is written before it is sent. Requests and responses have
 `n`, the call's number, and `at`, nanoseconds on a monotonic clock that starts with the run. A request also has:
 
-- `do`: the operation, which is post, balances, own, stale, past, holds, statement or events.
+- `do`: the operation, which is post, update, balances, own, stale, past, holds, statement or events.
 - `by`: the scenario that made the call.
 - `through`: the number of the server that was tried first.
 - `legs`: for a post, the transfers that take effect together or not at all (`RecordedLeg`).
 - `names`: for a read, the account names or reservation ids.
+- `update`: for an update, the change to the account in `names` (`RecordedUpdate`).
 - `time`: for a historical read, nanoseconds since 1970.
 
 A response has either `told` (the result), or `fault` and `unknown` (whether the request may still have taken effect). A
@@ -37,6 +38,8 @@ HISTORY_FORMAT_VERSION: Final = 1
 SKIPPED_LINE_BYTES_MAX: Final = 60
 """How many bytes of an unparseable line are kept for the report."""
 POST: Final = "post"
+UPDATE: Final = "update"
+ACCOUNT_UPDATED: Final = "ACCOUNT_UPDATED"
 BALANCES: Final = "balances"
 OWN: Final = "own"
 """Name of the recorded operation that reads balances with read-your-writes consistency, so that they include the writes
@@ -80,6 +83,15 @@ class RecordedLeg(NamedTuple):
     metadata: str = ""
     """The pairs in the order of their keys, such as "order:17,shop:north"."""
     effective_at: int = 0
+
+
+class RecordedUpdate(NamedTuple):
+    """A request to freeze or unfreeze an account."""
+
+    id: str
+    version: int
+    """The version that the account must have before the update."""
+    frozen: bool
 
 
 class LegResult(NamedTuple):
@@ -195,6 +207,7 @@ class RecordedCall:
     unknown: bool = True
     pages: list[Any] = field(default_factory=list)
     unsupported: bool = False
+    update: RecordedUpdate | None = None
 
 
 class HistoryNote(NamedTuple):
@@ -327,6 +340,7 @@ class HistoryWriter:
         legs: Iterable[RecordedLeg] = (),
         names: Iterable[str] = (),
         time: int = 0,
+        update: RecordedUpdate | None = None,
     ) -> int:
         """Record a request before it is sent, and return its call number."""
         self._calls += 1
@@ -337,6 +351,8 @@ class HistoryWriter:
             line["names"] = list(names)
         if time:
             line["time"] = time
+        if update:
+            line["update"] = update._asdict()
         self._write(line)
         return self._calls
 
@@ -455,6 +471,7 @@ def _parse_request(number: int, line: dict[str, Any]) -> RecordedCall:
         tuple(RecordedLeg(**leg) for leg in line.get("legs", ())),
         tuple(line.get("names", ())),
         line.get("time", 0),
+        update=RecordedUpdate(**line["update"]) if "update" in line else None,
     )
 
 
@@ -462,6 +479,7 @@ _CALL_LINE_PREFIX: Final = b'{"n":'
 """The prefix of every request and response line. A tester's note without a newline may precede it."""
 _RESULT_TYPES: Final = {
     POST: LegResult,
+    UPDATE: LegResult,
     BALANCES: ObservedBalance,
     OWN: ObservedBalance,
     STALE: ObservedBalance,

@@ -50,6 +50,10 @@ class Feature(StrEnum):
     RESTORES = auto()
     PROMOTIONS = auto()
     CHANGES_BETWEEN_PAGES = auto()
+    NAMES = auto()
+    """The display names of accounts, and searches and totals by name."""
+    SUBSCRIPTIONS = auto()
+    NEAR_IDS = auto()
 
 
 _CHANCES: Final = {Feature.SPLITS: 0.65, Feature.TEXTS: 0.6, Feature.LARGE_REQUESTS: 0.04, Feature.UNIQUE_IDS: 0.15}

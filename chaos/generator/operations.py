@@ -24,6 +24,8 @@ class Opening:
     meta: str = ""
     """The metadata, in the notation of `parse_metadata`."""
     description: str = ""
+    label: str = ""
+    """The account's display name."""
 
 
 @dataclass(frozen=True)
@@ -79,6 +81,8 @@ class Update:
     meta: str = ""
     """The metadata, in the notation of `parse_metadata`."""
     description: str = ""
+    label: str = ""
+    """The account's display name."""
 
 
 @dataclass(frozen=True)
@@ -170,6 +174,8 @@ class List:
     ref_text: str = ""
     holds: bool = False
     """Whether to list only the open reservations of the account."""
+    copies: int = 1
+    """How often the request repeats the code."""
 
 
 @dataclass(frozen=True)
@@ -182,11 +188,12 @@ class Open:
 
 @dataclass(frozen=True)
 class Accounts:
-    """Lists all accounts, or those with the given metadata."""
+    """Lists all accounts, or those with the given metadata or display name."""
 
     page: int = 0
     then: str = ""
     meta: str = ""
+    label: str = ""
 
 
 @dataclass(frozen=True)
@@ -257,9 +264,26 @@ class Receipt:
 
 @dataclass(frozen=True)
 class Totals:
-    """Adds up the posted balances of a ledger's accounts."""
+    """Adds up the posted balances of a ledger's accounts, or of those with the given display name."""
 
     ledger: int = 1
+    label: str = ""
+
+
+@dataclass(frozen=True)
+class NearIds:
+    """Makes ids for new accounts that always share a group with an account."""
+
+    name: str
+    copies: int = 1
+    """The number of ids."""
+
+
+@dataclass(frozen=True)
+class Consume:
+    """Reads the new events of a named subscription, and stores its cursors."""
+
+    subscription: str
 
 
 @dataclass(frozen=True)
@@ -320,12 +344,25 @@ class Promote:
 
 Write: TypeAlias = Opening | Batch | Update
 Reading: TypeAlias = (
-    Read | Statement | Balance | Transfer | List | Open | Accounts | Legs | History | Receipt | Totals | Sums | Day
+    Read
+    | Statement
+    | Balance
+    | Transfer
+    | List
+    | Open
+    | Accounts
+    | Legs
+    | History
+    | Receipt
+    | Totals
+    | Sums
+    | Day
+    | NearIds
 )
 ClusterChange: TypeAlias = (
     Split | Merge | Grow | Close | Slow | Away | Back | Depose | Crash | MoveHistory | Backup | Restore | Promote
 )
-Act: TypeAlias = Write | Reading | ClusterChange | Wait | Expire | Mark
+Act: TypeAlias = Write | Reading | ClusterChange | Consume | Wait | Expire | Mark
 
 
 def build_request(*legs: Leg) -> Batch:

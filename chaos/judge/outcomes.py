@@ -7,6 +7,7 @@ from typing import Final
 
 from chaos.history import LegResult, RecordedLeg
 from chaos.judge.facts import AMOUNT_ALL, ID_REUSED_PREFIX, POSTED, HistoryFacts, ObservedPayment, is_variable
+from chaos.judge.freezes import FROZEN_REFUSALS, Freezes
 from chaos.judge.funds import is_day_limit_refusal
 from chaos.judge.holds import would_end_reservation
 from chaos.judge.promises import CheckFindings, Promise
@@ -26,7 +27,7 @@ EXTERNAL_REFUSALS: Final = {
 }
 """Refusals caused by account changes from outside the run, each mapped to the side of the affected account.
 
-A run never freezes, closes or limits its accounts after creating them.
+A run never closes or limits its accounts after creating them. `chaos.judge.freezes` checks its own freezes.
 """
 
 
@@ -145,11 +146,13 @@ def _check_refusal_reason(
 
 def _report_external_changes(facts: HistoryFacts, findings: CheckFindings) -> None:
     """Report accounts that were changed from outside the run, which makes some refusals impossible to verify."""
+    freezes = Freezes(facts)
     refusal_counts = Counter(
         (getattr(leg, EXTERNAL_REFUSALS[result.outcome]), result.outcome)
         for payment in facts.payments
         for leg, result in zip(payment.legs, payment.first_results or (), strict=False)
         if result.outcome in EXTERNAL_REFUSALS and not is_day_limit_refusal(facts, leg, result)
+        if not (result.outcome in FROZEN_REFUSALS and freezes.may_refuse(payment, leg))
     )
     for (account, outcome), times in refusal_counts.items():
         message = f"accounts were changed outside the run: {account} refused {times} payments as {outcome}"

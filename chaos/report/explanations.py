@@ -33,6 +33,8 @@ REFUSAL_EXPLANATIONS: Final = {
     "AMOUNT_EXCEEDS_ORIGINAL": "The reversal was larger than the part of the payment that was not reversed yet.",
     "AMOUNT_ALREADY_COMMITTED": "The adjustment's new total did not exceed the amount that was already committed.",
     "FOLLOWED_MISSING": "The transfer to commit, release, adjust or reverse had not taken effect.",
+    "DEBIT_ACCOUNT_FROZEN": "The debit account was frozen. The workload freezes a few accounts briefly.",
+    "CREDIT_ACCOUNT_FROZEN": "The credit account was frozen. The workload freezes a few accounts briefly.",
     "CHAIN_ABORTED": "A cross-group transaction was aborted because of a deadlock or an unavailable group.",
 }
 """The explanation of each refusal that the workload can provoke, apart from reused ids."""
@@ -50,5 +52,5 @@ def explain_refusal(outcome: str) -> str:
     if outcome.startswith(ID_REUSED_PREFIX):
         return "The id already belonged to a different transfer. The workload reuses ids on purpose."
     if outcome in EXTERNAL_REFUSALS:
-        return "The account was frozen, closed or limited from outside the run."
+        return "The account was closed or limited from outside the run."
     return "The workload should not cause this refusal. `posting-engine errors outcomes` describes it."

@@ -110,7 +110,7 @@ def _render_timeline(history: History, summary: RunSummary) -> list[str]:
     bands, bars = [], []
     for number, fault in enumerate(summary.faults, 1):
         name = str(number) if len(summary.faults) <= NUMBERED_BANDS_MAX else ""
-        bands.append(ShadedBand(name, fault.at_s, max(fault.end_s, fault.at_s + width_s)))
+        bands.append(ShadedBand(name, fault.at_s, max(fault.end_s, fault.at_s + width_s), (number - 1) % 3))
         bars.append(TimelineBar(f"{number}. {fault}", fault.at_s, fault.at_s + (fault.duration_s or 0), fault.end_s))
     rates = [
         PlotSeries("answered", [(step * step_s, answers[step] / step_s) for step in steps]),

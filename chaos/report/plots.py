@@ -33,6 +33,8 @@ class ShadedBand(NamedTuple):
     name: str
     first: float
     last: float
+    label_row: int = 0
+    """The line of text on which the name appears, so that the names of overlapping bands do not collide."""
 
 
 class TimelineBar(NamedTuple):
@@ -134,7 +136,7 @@ def _render_band(scale: _Scale, band: ShadedBand) -> str:
     return (
         f'<rect x="{left_x:.1f}" y="{MARGIN_TOP}" width="{max(0.0, right_x - left_x):.1f}" '
         f'height="{HEIGHT - MARGIN_TOP - MARGIN_BOTTOM}" class="band"/><text '
-        f'x="{(left_x + right_x) / 2:.1f}" y="{MARGIN_TOP + 12}" '
+        f'x="{(left_x + right_x) / 2:.1f}" y="{MARGIN_TOP + 12 * (1 + band.label_row)}" '
         f'text-anchor="middle">{escape(band.name)}</text>'
     )
 

@@ -17,6 +17,7 @@ from chaos.generator.operations import Batch, Expire, Leg, Opening, Transfer, pa
 from chaos.generator.transfers import EXPIRY_PERIOD_S, AccountEstimate, AccountSet, TransferGenerator
 from chaos.history import BALANCES, OWN, STALE, LegResult, RecordedLeg, RunAccount
 from chaos.judge.facts import moves_money, resolve_legs
+from chaos.workload.freezes import Freezer
 from chaos.workload.recorder import CallRecorder, format_metadata, is_unsupported
 from postingengine import AMOUNT_ALL, Fault, Flag, Kind, id_of_name, new_id
 
@@ -39,13 +40,15 @@ FEATURES: Final = frozenset(
         Feature.FIELD_LIMITS,
     }
 )
-"""The features that a scenario may turn on. A run changes neither its accounts' settings nor the cluster's."""
+"""The features that a scenario may turn on."""
 BANK: Final = "bank"
 FEES: Final = "fees"
 PAYROLL: Final = "payroll"
 WALLET_COUNT: Final = 24
 FORCED_WALLET_COUNT: Final = 6
 """The number of wallets that FORCE may overdraw. The limits of the other wallets can thus be checked."""
+FROZEN_ACCOUNTS: Final = (PAYROLL, FEES, "wallet-7")
+"""The accounts that a run freezes now and then. The first two are busy enough to be split."""
 SHOP_COUNT: Final = 6
 WALLET_FUNDS: Final = 1_500
 """A wallet's opening balance in minor units. It is low enough that some payments are refused."""
@@ -149,6 +152,7 @@ class Scenarios:
             self.read_historical_balances: 6,
             self.retry_answered_payment: 8,
             self.reuse_an_id: 4,
+            Freezer(recorder, FROZEN_ACCOUNTS, rng).freeze_briefly: 1,
         }
         """The relative frequency of each scenario."""
 

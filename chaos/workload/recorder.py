@@ -16,6 +16,7 @@ from chaos.history import (
     POST,
     STALE,
     STATEMENT,
+    UPDATE,
     HistoricalBalance,
     HistoryWriter,
     LegResult,
@@ -24,9 +25,21 @@ from chaos.history import (
     RecordedEvent,
     RecordedLeg,
     RecordedStatementLine,
+    RecordedUpdate,
     RunAccount,
 )
-from postingengine import AccountFlag, AccountState, AsyncClient, Consistency, Fault, Flag, Kind, Result, Transfer
+from postingengine import (
+    AccountFlag,
+    AccountState,
+    AccountUpdate,
+    AsyncClient,
+    Consistency,
+    Fault,
+    Flag,
+    Kind,
+    Result,
+    Transfer,
+)
 from postingengine import Event as Happened
 from postingengine.events import Place
 from postingengine.faults import fault_of
@@ -101,6 +114,25 @@ class CallRecorder:
         self._writer.write_response(call_number, self.now_ns(), leg_results)
         self.track_positions(leg_results)
         return leg_results
+
+    async def update_account(
+        self, name: str, update: RecordedUpdate, client_number: int, timeout_s: float
+    ) -> str | Fault:
+        """Freeze or unfreeze an account, and return the outcome or the `Fault`."""
+        request = AccountUpdate(
+            self._ids[name], self._ledger, update.version, frozen=update.frozen, id=bytes.fromhex(update.id)
+        )
+        number = self._writer.write_request(
+            self.now_ns(), UPDATE, "freezes", client_number, names=[name], update=update
+        )
+        try:
+            result = await self.servers[client_number].update_account(request, timeout_s=timeout_s)
+        except Fault as fault:
+            self._fail(number, fault)
+            return fault
+        response = LegResult(result.outcome.name, result.timestamp, result.group, result.position, result.replayed)
+        self._writer.write_response(number, self.now_ns(), [response])
+        return response.outcome
 
     def track_positions(self, results: Iterable[LegResult]) -> None:
         """Update the highest known journal position of each group from `results`."""

@@ -29,7 +29,7 @@
     expire 2                                      # skips two expiry periods of 1,000 seconds
 
 Only `tests.equality.lifecycle` plays `receipt t1`, `totals 1`, `depose 0`, `crash 0`, `move-history 1`, `backup`,
-`restore -1` and `promote -1`.
+`restore -1`, `promote -1`, `consume mirror` and `near-ids a`.
 
 The expected response follows `=>`. The options `of=`, `code=`, `ref=`, `day=`, `timeout=`, `ledger=`,
 `meta=k:v`, `description=`, `ref_text=` and `flags=FORCE,KEEP_REST` set the `Leg` field of the same name.
@@ -49,6 +49,7 @@ from chaos.generator.operations import (
     Batch,
     Chain,
     Close,
+    Consume,
     Crash,
     Day,
     Depose,
@@ -61,6 +62,7 @@ from chaos.generator.operations import (
     Mark,
     Merge,
     MoveHistory,
+    NearIds,
     Open,
     Opening,
     Promote,
@@ -119,6 +121,8 @@ WORDS: dict[str, type[Any]] = {
     "backup": Backup,
     "restore": Restore,
     "promote": Promote,
+    "consume": Consume,
+    "near-ids": NearIds,
 }
 
 

@@ -89,6 +89,7 @@ class LedgerModel:
         self._dependents: dict[str, list[ModelTransfer]] = {}
         self.account_texts: dict[str, tuple[str, str]] = {}
         """The metadata and description of each account."""
+        self.labels: dict[str, str] = {}
         self.updates: dict[str, Update] = {}
         """The updates that took effect, by id."""
 
@@ -107,6 +108,8 @@ class LedgerModel:
         is_chain = isinstance(item, tuple)
         events = list(events_of(item)) if is_chain else [build_command(item)]
         if is_chain and (any(map(exceeds_field_limit, item)) or faults_of(as_words(b"".join(map(pack, events)))).any()):
+            return Result(INVALID)
+        if isinstance(item, Opening) and exceeds_field_limit(item):
             return Result(INVALID)
         refused_chains = [0] if is_refused and events[0].id not in self.ledger.history else []
         outcomes = [
@@ -139,8 +142,9 @@ class LedgerModel:
 
     def _store_texts(self, command: Opening | Update) -> None:
         meta, description = self.account_texts.setdefault(command.name, (command.meta, command.description))
+        label = self.labels.setdefault(command.name, command.label)
         if isinstance(command, Update) and command.id not in self.updates:
-            self.updates[command.id] = command
+            self.updates[command.id], self.labels[command.name] = command, command.label or label
             self.account_texts[command.name] = command.meta or meta, command.description or description
 
     def predict(self, operation: object) -> None:

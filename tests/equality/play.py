@@ -434,6 +434,7 @@ def build_account(opening: Opening) -> account_pb2.Account:
         code=code_of(opening.name),
         flags=[int(flag) for flag in flags],  # type: ignore[misc]
         overdraft_limit=uint128(opening.overdraft),
+        name=opening.label,
         description=opening.description,
         metadata=parse_metadata(opening.meta),
     )
@@ -451,6 +452,7 @@ def build_update(update: Update) -> account_pb2.AccountUpdate:
         overdraft_limit=uint128(update.overdraft),
         frozen=update.frozen,
         closed=update.closed,
+        name=update.label or None,
         description=update.description or None,
         metadata=parse_metadata(update.meta),
     )
@@ -464,7 +466,7 @@ def build_search(search: List) -> finding_pb2.ListTransfersRequest:
         account=b"" if search.name == "-" else id_of(search.name),
         reference=id_of(search.ref) if search.ref else b"",
         reference_text=search.ref_text,
-        codes=[search.code] if search.code else [],
+        codes=[search.code] * search.copies if search.code else [],
         metadata=parse_metadata(search.meta),
         with_refusals=search.refusals,
         newest_first=search.newest,

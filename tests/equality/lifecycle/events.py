@@ -58,8 +58,8 @@ class _Subscriber(Context):
         self.batches.append(EventBatch(*read_answer(data), self.batches[-1].places if self.batches else {}))
 
 
-async def read_events(cluster: Deployment) -> list[EventBatch]:
-    """Return the events of an idle cluster from the beginning, including refusals."""
+async def read_events(cluster: Deployment, cursors=()) -> list[EventBatch]:
+    """Return the events of an idle cluster from the beginning or from `cursors`, including refusals."""
     router, subscriber, event_count = cluster.routers[0], _Subscriber(cluster), -1
     handler = SubscribeHandler(router.posting.buckets._directory, cluster.config.limits)
 
@@ -68,7 +68,9 @@ async def read_events(cluster: Deployment) -> list[EventBatch]:
 
     with mock.patch.object(SimulatedClient, "stream", open_stream):
         task = router.process.spawn(
-            handler.stream_events(SubscribeRequest(from_time=0, with_refusals=True), subscriber)
+            handler.stream_events(
+                SubscribeRequest(begin=cursors, from_time=None if cursors else 0, with_refusals=True), subscriber
+            )
         )
         while event_count != (event_count := sum(map(len, subscriber.batches))):
             await asyncio.sleep(QUIET_S)

@@ -3,6 +3,7 @@
 import random
 from typing import NamedTuple
 
+from chaos.generator.additions import ADDED_FEATURES, add_operations
 from chaos.generator.features import Feature, FeatureSet, draw_features
 from chaos.generator.flows import FlowGenerator
 from chaos.generator.operations import Act, Crash, Depose, Grow, MoveHistory, Opening, legs_of
@@ -54,7 +55,8 @@ def parse_history(script: str) -> History:
 
 def draw_seed_features(seed: int) -> FeatureSet:
     """Return the features of a seed."""
-    enabled, focus = draw_features(random.Random(f"features {seed}"), FEATURES, chance=0.45)
+    enabled, focus = draw_features(random.Random(f"features {seed}"), FEATURES - ADDED_FEATURES, chance=0.45)
+    enabled |= draw_features(random.Random(f"added features {seed}"), ADDED_FEATURES, chance=0.2).enabled
     if Feature.SPLITS in enabled:  # Each bucket overflows by itself, as the manual says.
         enabled -= {Feature.HUGE_AMOUNTS}
     if Feature.VELOCITY_LIMITS in enabled:  # The model lacks the calendar, which would move the limits' periods.
@@ -71,4 +73,5 @@ def generate_history(seed: int) -> History:
     for operation in generator.generate_history(2 if Feature.LARGE_REQUESTS in features.enabled else FLOWS):
         model.predict(operation)
         operations.append(operation)
+    operations = add_operations(operations, features.enabled, random.Random(f"additions {seed}"))
     return History(groups, Feature.UNIQUE_IDS in features.enabled, tuple(operations))

@@ -6,10 +6,12 @@ from itertools import accumulate
 from typing import Any
 
 from chaos.generator import operations
-from chaos.generator.limits import RECEIPTS_MAX, REQUEST_ITEMS_MAX
+from chaos.generator.limits import FILTER_CODES_MAX, NEAR_IDS_MAX, RECEIPTS_MAX, REQUEST_ITEMS_MAX
 from chaos.generator.operations import Leg, parse_metadata
 from engine.core.formats.records import AccountFlag, Flag, Kind
 from engine.core.outcomes import Outcome
+from engine.core.placement import compute_account_slots
+from engine.rpc.message_codec import ids_to_words
 from postingengine.v1 import admin_service_pb2, finding_pb2, history_pb2, statement_pb2, totals_pb2, transfer_pb2
 from postingengine.v1 import posting_service_pb2 as api
 from tests.equality.acts import text_of
@@ -32,6 +34,7 @@ from tests.equality.play import (
 )
 
 PUBLIC_FLAGS = LIMITED | AccountFlag.FROZEN | AccountFlag.CLOSED
+COPIES_MAX = {operations.Receipt: RECEIPTS_MAX, operations.NearIds: NEAR_IDS_MAX, operations.List: FILTER_CODES_MAX}
 RESERVATION_STATES = {
     None: transfer_pb2.RESERVATION_STATE_OPEN,
     Outcome.RESERVATION_ALREADY_COMMITTED: transfer_pb2.RESERVATION_STATE_COMMITTED,
@@ -66,15 +69,14 @@ class ReadChecker:
 
     async def check(self, read: operations.Reading) -> None:
         """Send a read. Raises `Violation` unless the model gives the same response."""
-        copies_max = RECEIPTS_MAX if isinstance(read, operations.Receipt) else REQUEST_ITEMS_MAX
-        is_too_large = getattr(read, "copies", 1) > copies_max
+        has_valid_size = 0 < getattr(read, "copies", 1) <= COPIES_MAX.get(type(read), REQUEST_ITEMS_MAX)
         try:
             try:
                 await CHECKS[type(read)](self, read)
-                require_equal("acceptance", True, not is_too_large)
+                require_equal("acceptance", True, has_valid_size)
             except Rejected as rejection:
                 is_unknown = hasattr(read, "id") and read.id not in self._model.transfers
-                if not (is_too_large or is_unknown):
+                if has_valid_size and not is_unknown:
                     raise Violation("rejected read", rejection) from None
         except Violation as violation:
             violation.add_note(f"in `{text_of(read)}`")
@@ -97,6 +99,7 @@ class ReadChecker:
             "texts": (dict(account.metadata), account.description),
         }
         require_equal("account", {name: observed}, {name: expect_account(self._model, name)})
+        require_equal("name", {name: account.name}, {name: self._model.labels[name]})
         expected = self._model.estimate_account(name)
         amounts = signed(balances.available), signed(balances.balance)
         require_equal("available amount", amounts, (min(expected.available, 2**127 - 1), expected.balance))
@@ -110,21 +113,36 @@ class ReadChecker:
         )
 
     async def check_accounts(self, read: operations.Accounts) -> None:
-        request = finding_pb2.ListAccountsRequest(metadata=parse_metadata(read.meta))
+        request = finding_pb2.ListAccountsRequest(metadata=parse_metadata(read.meta), name=read.label)
         states = [result.state for result in await self._read_pages(request, "accounts", read.page)]
         names = [name for name, (meta, _) in self._model.account_texts.items() if _has_pairs(meta, read.meta)]
+        names = [name for name in names if _matches_label(_fold(self._model.labels[name]), _fold(read.label))]
         require_equal("list of accounts", sorted(name_of(state.account.id) for state in states), sorted(names))
         for state in states:
             self._compare_account(state, name_of(state.account.id))
 
     async def check_totals(self, read: operations.Totals) -> None:
-        response = await self._call(totals_pb2.GetTotalsRequest(ledger=read.ledger, with_accounts=True))
-        accounts = self._model.ledger.accounts.items()
+        response = await self._call(
+            totals_pb2.GetTotalsRequest(ledger=read.ledger, name=read.label, with_accounts=True)
+        )
+        ids = (id_of(name) for name, label in self._model.labels.items() if _matches_label(label, read.label))
+        accounts = ((key, self._model.ledger.accounts[key]) for key in ids)
         expected = {key: account.counters[:2] for key, account in accounts if account.ledger == read.ledger}
         require_equal(
             "totals", {part.id: (int(part.debits), int(part.credits)) for part in response.accounts}, expected
         )
-        require_equal("totals", int(response.ledgers[0].debits), sum(debits for debits, _ in expected.values()))
+        require_equal(
+            "totals",
+            sum(int(ledger.debits) for ledger in response.ledgers),
+            sum(debits for debits, _ in expected.values()),
+        )
+
+    async def check_near_ids(self, read: operations.NearIds) -> None:
+        ids = set((await self._call(api.MakeIdsRequest(near=id_of(read.name), count=read.copies))).ids)
+        settings = (await self._cluster.find_leader(0)).replica.settings()
+        words = ids_to_words([id_of(read.name), *ids])
+        slots = set(compute_account_slots(words, 0, settings.hash_seed, settings.placement_hash).tolist())
+        require_equal("number of new ids and of their slots", (len(ids), len(slots)), (read.copies, 1))
 
     # Statements and past balances.
 
@@ -288,6 +306,14 @@ def _read_texts(message: Any) -> tuple[object, ...]:
     return message.reference_text or name_of(message.reference), message.description, dict(message.metadata)
 
 
+def _fold(label: str) -> str:
+    return label.lower().replace("é", "e")
+
+
+def _matches_label(label: str, wanted: str) -> bool:
+    return label.startswith(wanted[:-1]) if wanted.endswith("*") else wanted in ("", label)
+
+
 def _has_pairs(meta: str, wanted: str) -> bool:
     return parse_metadata(wanted).items() <= parse_metadata(meta).items()
 
@@ -296,6 +322,7 @@ CHECKS = {
     operations.Read: ReadChecker.check_account,
     operations.Accounts: ReadChecker.check_accounts,
     operations.Totals: ReadChecker.check_totals,
+    operations.NearIds: ReadChecker.check_near_ids,
     operations.Statement: ReadChecker.check_statement,
     operations.Balance: ReadChecker.check_past_balance,
     operations.Receipt: ReadChecker.check_receipt,

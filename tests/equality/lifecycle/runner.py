@@ -20,6 +20,7 @@ from tests.equality.lifecycle.deployment import Deployment, deploy
 from tests.equality.lifecycle.events import check_events, check_mirror, read_events
 from tests.equality.lifecycle.histories import History
 from tests.equality.lifecycle.reads import CHECKS, ReadChecker
+from tests.equality.lifecycle.subscriptions import Consumer
 from tests.equality.lifecycle.violations import Violation
 from tests.equality.lifecycle.writes import WriteChecker
 from tests.equality.play import DATE, ENDS, id_of, name_of, skip_periods
@@ -55,6 +56,7 @@ class _Run:
         """The time of the last backup, or 0 if the cluster or its settings have changed since."""
         self._has_new_split = False
         self._crash: asyncio.Task[None] | None = None
+        self._consumers: dict[str, Consumer] = {}
 
     async def play(self, history: Sequence[Act]) -> None:
         """Play all operations, and resend every write before the last reads and the events."""
@@ -75,6 +77,9 @@ class _Run:
         batches = await read_events(self._cluster)
         check_events(batches, self._writes.model)
         check_mirror(batches, self._writes.model)
+        for consumer in self._consumers.values():
+            await consumer.consume(self._choose_router())
+            consumer.compare(batches)
 
     def _choose_router(self) -> str:
         return self._cluster.rng.choice((ROUTER, OTHER_ROUTER))
@@ -142,6 +147,8 @@ class _Run:
                 self._backup_ns = 0
             case operations.MoveHistory(chunk_bytes):
                 await cluster.move_history(chunk_bytes)
+            case operations.Consume(name):
+                await self._consumers.setdefault(name, Consumer(cluster, name)).consume(self._choose_router())
             case operations.Backup():
                 await backups.back_up(cluster)
                 self._backup_ns = cluster.now_ns()

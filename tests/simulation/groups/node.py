@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, cast
 
@@ -39,9 +40,11 @@ from router.directory import ClusterDirectory
 from router.post_handlers import PostHandlers
 from router.reading.reads import ReadHandlers
 from router.reading.search import SearchHandlers
+from router.request_context import build_handlers
 from router.results import DerivedReads
 from router.split.buckets import BucketManager
 from router.split.splitting import AccountSplitter
+from router.subscriptions import keep_place
 from tests.simulation.groups.process import Process
 from tests.simulation.groups.virtual_time import BEGIN_NS
 from tests.simulation.groups.wire import Endpoint, Handler, Wire, offer_first
@@ -212,6 +215,7 @@ class RouterNode:
         splitting = AccountSplitter(directory, self.config.limits, buckets).handlers()
         finding = SearchHandlers(directory, self.config.limits, reading).handlers()
         served = AdminHandlers(directory, self.config.limits).handlers() | finding | reading.handlers() | splitting
+        served |= build_handlers({"KeepPlace": partial(keep_place, directory, reading)}, self.config.limits, directory)
         derived_reads = DerivedReads(served, directory, self.config.limits)
         served |= derived_reads.handlers()
         posting.add_balances = derived_reads.add_balances

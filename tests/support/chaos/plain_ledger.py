@@ -85,6 +85,8 @@ class Lie(StrEnum):
     ADJUSTMENT_IGNORED = "acknowledges an adjustment but keeps the old total"
     REMAINDER_IGNORED = "charges the last source of a payment in full"
     REFUND_TOO_LARGE = "reverses more than the original moved"
+    FREEZE_IGNORED = "acknowledges a freeze but goes on paying"
+    STAYS_FROZEN = "acknowledges an unfreeze but goes on refusing"
 
 
 class Line(NamedTuple):
@@ -118,6 +120,8 @@ class Book:
     debits: int = 0
     credits: int = 0
     on_its_way: int = 0
+    version: int = 1
+    is_frozen: bool = False
 
 
 class PlainLedger:
@@ -142,6 +146,15 @@ class PlainLedger:
             assert isinstance(one.id, bytes)
             self.books.setdefault(one.id, Book(bool(one.flags & AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS)))
         return SimpleNamespace(results=lambda: [SimpleNamespace(timestamp=self.now_ns())])
+
+    async def update_account(self, update, *, timeout_s):
+        async with self.answering(timeout_s, [update.id]):
+            book = self.books[update.account]
+            if is_new := book.version == update.expected_version:
+                book.version += 1
+                if not self.lies_now(Lie.FREEZE_IGNORED if update.frozen else Lie.STAYS_FROZEN, 1.0):
+                    book.is_frozen = update.frozen
+            return Result(IdBytes(update.id), Outcome.ACCOUNT_UPDATED, self.now_ns(), 0, NO_POSITION, int(not is_new))
 
     async def post_chain(self, transfers: Sequence[Transfer], *, timeout_s: float | None = None) -> list[Result]:
         assert timeout_s is not None
@@ -323,7 +336,7 @@ class PlainLedger:
             is_remainder = leg.flags & Flag.REMAINDER and not self.lies_now(Lie.REMAINDER_IGNORED, 0.5)
             wanted = unpaid if is_remainder else leg.amount
             resolved.append(replace(leg, amount=trial.resolve_amount(leg, wanted)))
-            unpaid, reason = wanted - resolved[-1].amount, trial.reason(resolved[-1])
+            unpaid, reason = wanted - resolved[-1].amount, trial.check_frozen(leg) or trial.reason(resolved[-1])
             if reason is not None:
                 if reason is Outcome.INSUFFICIENT_FUNDS:
                     self.hold_up(legs[0])
@@ -341,6 +354,13 @@ class PlainLedger:
             for one in legs:
                 self.take_effect(one, timestamp)
         return self.results(legs, [Outcome.POSTED] * len(legs), timestamp, group)
+
+    def check_frozen(self, leg: Transfer) -> Outcome | None:
+        if leg.kind in (Kind.RELEASE, Kind.ADJUST):
+            return None
+        if self.books[leg.debit].is_frozen:
+            return Outcome.DEBIT_ACCOUNT_FROZEN
+        return Outcome.CREDIT_ACCOUNT_FROZEN if self.books[leg.credit].is_frozen else None
 
     def check_funds(self, leg: Transfer, payer: bytes, needed: int) -> Outcome | None:
         book = self.books[payer]

@@ -7,6 +7,7 @@ from typing import get_args
 import pytest
 
 from chaos.generator import limits, operations
+from chaos.generator.additions import ADDED_FEATURES, add_operations
 from chaos.generator.features import Feature, draw_features
 from chaos.generator.flows import FlowGenerator
 from chaos.generator.transfers import AccountEstimate, TransferGenerator, draw_accounts
@@ -31,9 +32,12 @@ OPERATIONS_BY_METHOD = {
     "GetTotals": operations.Totals,
     "ListTransfers": operations.List,
     "ListAccounts": operations.Accounts,
+    "MakeIds": operations.NearIds,
+    "KeepPlace": operations.Consume,
+    "Subscribe": operations.Consume,
 }
-METHODS_WITHOUT_OPERATION = {"Subscribe", "KeepPlace", "ListLedgers", "MakeIds"}
-"""The checkers subscribe by themselves, and the other methods do not depend on accounts or transfers."""
+METHODS_WITHOUT_OPERATION = {"ListLedgers"}
+"""The methods that do not depend on accounts or transfers."""
 ENGINE_ACCOUNT_FLAGS = {
     account_pb2.ACCOUNT_FLAG_TRANSIT,
     account_pb2.ACCOUNT_FLAG_BUCKET,
@@ -58,7 +62,9 @@ def start_generator(seed, supported):
 @cache
 def generate_operations():
     supported = set(Feature) - {Feature.LARGE_REQUESTS, Feature.MISTAKES}  # Invalid requests must not count.
-    return [operation for seed in range(60) for operation in start_generator(seed, supported).generate_history(8)]
+    histories = (start_generator(seed, supported - ADDED_FEATURES).generate_history(8) for seed in range(60))
+    rng = random.Random(1)
+    return [operation for history in histories for operation in add_operations(history, supported, rng)]
 
 
 def select(kind):
@@ -87,7 +93,7 @@ def test_every_method_and_cluster_change_is_generated():
 
 def test_every_feature_and_read_has_a_checker():
     assert set(Feature) == lifecycle_histories.FEATURES | placement_histories.FEATURES
-    assert set(OPERATIONS_BY_METHOD.values()) - set(get_args(operations.Write)) <= CHECKS.keys()
+    assert set(OPERATIONS_BY_METHOD.values()) - {*get_args(operations.Write), operations.Consume} <= CHECKS.keys()
 
 
 @pytest.mark.parametrize("name", limits.FIELD_LIMITS)
@@ -97,6 +103,16 @@ def test_fields_are_generated_at_and_just_beyond_their_limit(name):
     history = (operation for generator in generators for operation in generator.generate_history(6))
     sizes = {limit.measure(leg) for operation in history for leg in operations.legs_of(operation)}
     assert {limit.size_max, limit.size_max + 1} <= sizes
+
+
+def test_account_fields_names_and_filters_are_generated_at_and_just_beyond_their_limit():
+    for kind, measure, size_max in (
+        *((operations.Opening, limit.measure, limit.size_max) for limit in limits.ACCOUNT_FIELD_LIMITS.values()),
+        (operations.Consume, lambda consume: len(consume.subscription), limits.SUBSCRIPTION_NAME_MAX),
+        (operations.NearIds, lambda read: read.copies, limits.NEAR_IDS_MAX),
+        (operations.List, lambda read: read.copies, limits.FILTER_CODES_MAX),
+    ):
+        assert {size_max, size_max + 1} <= set(map(measure, select(kind)))
 
 
 @pytest.mark.long

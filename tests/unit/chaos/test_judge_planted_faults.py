@@ -59,6 +59,8 @@ BROKEN = {
     Lie.ADJUSTMENT_IGNORED: Promise.SUMS,
     Lie.REMAINDER_IGNORED: Promise.SUMS,
     Lie.REFUND_TOO_LARGE: Promise.SUMS,
+    Lie.FREEZE_IGNORED: Promise.LIMIT,
+    Lie.STAYS_FROZEN: Promise.REFUSAL,
 }
 
 

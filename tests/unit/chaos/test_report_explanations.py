@@ -33,5 +33,5 @@ def test_the_explained_refusals_exist_and_cover_those_of_reservations() -> None:
 
 def test_other_refusals_are_explained_by_their_class() -> None:
     assert "reuses ids" in explain_refusal("ID_REUSED_WITH_DIFFERENT_AMOUNT")
-    assert "outside the run" in explain_refusal("DEBIT_ACCOUNT_FROZEN")
+    assert "outside the run" in explain_refusal("DEBIT_ACCOUNT_CLOSED")
     assert "posting-engine errors" in explain_refusal("DAY_CLOSED")
