@@ -578,7 +578,7 @@ def _open_near_stream(
 
 
 def _probe_router(target: DirectTarget, cluster_id: str, distances: RouterDistances) -> StreamCall | None:
-    """Open a stream and record its round trip. Return None unless a router of this cluster responds."""
+    """Open a stream and record the time to connect. Return None unless a router of this cluster responds."""
     try:
         call = _open_stream(target, distances)
     except (OSError, CallEnded):
@@ -598,15 +598,16 @@ def _close_unused_stream(search: "Future[tuple[int, StreamCall] | None]") -> Non
 def _open_stream(target: DirectTarget, distances: RouterDistances | None = None) -> StreamCall:
     """Open a posting stream and wait for its response headers. Raise `CallEnded` or OSError on failure."""
     timeout_s = CONNECT_MS_MAX / 1000
-    connection, sent_s = _open_socket(target, timeout_s), time.monotonic()
+    started_s, connection = time.monotonic(), _open_socket(target, timeout_s)
     try:
         call = StreamCall(connection, target.address, STREAM_TRANSFERS, is_secure=target.credentials is not None)
+        if distances is not None:  # Unlike the headers, the SETTINGS frame does not wait for a busy router's work.
+            call.wait_for_settings(time.monotonic() + timeout_s)
+            distances.record(target.address, time.monotonic() - started_s)
         call.wait_for_headers(time.monotonic() + timeout_s)
     except BaseException:
         connection.close()
         raise
-    if distances is not None:
-        distances.record(target.address, time.monotonic() - sent_s)
     return call
 
 
