@@ -203,8 +203,11 @@ class StepBatchResult(NamedTuple):
 
 def build_local_fields(row_count: int, group: int) -> CrossGroupFields:
     """Build default values of the cross-group fields of `PreloadedRows`, for transfers that involve only one group."""
-    groups, zeros = np.full((row_count, 3), group, np.uint16), np.zeros((row_count, 2), np.uint64)
-    return np.zeros(row_count, np.uint8), zeros, groups[:, :2].copy(), groups[:, 2].copy(), zeros.copy()
+    sides, coordinator = np.empty((row_count, 2), np.uint16), np.empty(row_count, np.uint16)
+    sides.fill(group)
+    coordinator.fill(group)
+    zeros = np.zeros((row_count, 2), np.uint64)
+    return np.zeros(row_count, np.uint8), zeros, sides, coordinator, zeros.copy()
 
 
 def build_empty_preload(record_count: int) -> PreloadedRows:

@@ -58,7 +58,7 @@ from engine.core.bounds import (
     SLOTS,
 )
 from engine.core.business_days import CalendarState, DayEnds, find_day_start, find_month_end, find_period_ends
-from engine.core.formats.records import ACCOUNT_DTYPE, FLAGS_WORD, ID, LEDGER, OPEN, RECORD_WORDS, Words
+from engine.core.formats.records import ACCOUNT_DTYPE, FLAGS_WORD, ID, OPEN, RECORD_WORDS, Words
 from engine.core.kernel.arrays import (
     ACCOUNT_COUNT,
     ACCOUNT_REMOTE,
@@ -245,11 +245,6 @@ def _grow_array(words: npt.NDArray[_Word], count: int) -> npt.NDArray[_Word]:
     return grown_array
 
 
-_LOCAL_LEDGER_WORD_MAX: Final = np.uint64(0xFFFF_FFFF)
-"""The largest value of the ledger field (64-bit word 14) in the row of a reservation that involves only this group.
-
-Cross-group reservations have larger values, because they store group numbers in the upper 32 bits.
-"""
 _NO_ROWS: Final[Words] = np.empty((0, RECORD_WORDS), np.uint64)
 
 
@@ -373,12 +368,12 @@ class LedgerState:
     @property
     def account_count(self) -> int:
         """The number of accounts. They occupy rows 0 to account_count - 1, because accounts are never removed."""
-        return int(self.tables.counters[ACCOUNT_COUNT])
+        return self.counter_words[ACCOUNT_COUNT]
 
     @property
     def open_reservation_count(self) -> int:
         """The number of open reservations."""
-        return int(self.tables.counters[RESERVATION_COUNT])
+        return self.counter_words[RESERVATION_COUNT]
 
     @property
     def last_timestamp_ns(self) -> int:
@@ -386,22 +381,22 @@ class LedgerState:
 
         Initially 0.
         """
-        return int(self.tables.counters[LAST_TIMESTAMP])
+        return self.counter_words[LAST_TIMESTAMP]
 
     @property
     def next_position(self) -> int:
         """The journal position that the next row will get."""
-        return int(self.tables.counters[NEXT_POSITION])
+        return self.counter_words[NEXT_POSITION]
 
     @property
     def hash_seed(self) -> int:
         """The seed for hashing ids, taken from the settings."""
-        return int(self.tables.counters[HASH_SEED])
+        return self.counter_words[HASH_SEED]
 
     @property
     def placement_hash(self) -> int:
         """The version of the hash that assigns accounts to slots, or 0 if this group owns all slots."""
-        return int(self.tables.counters[PLACEMENT_HASH])
+        return self.counter_words[PLACEMENT_HASH]
 
     def scalars(self) -> LedgerScalars:
         """Return the account count, last timestamp, next journal position and velocity limit row count.
@@ -413,7 +408,7 @@ class LedgerState:
     @property
     def velocity_row_count(self) -> int:
         """The number of rows in the velocity limit table: two for each account that has ever had a velocity limit."""
-        return int(self.tables.counters[VELOCITY_ROW_COUNT])
+        return self.counter_words[VELOCITY_ROW_COUNT]
 
     def velocity_rows(self) -> Words:
         """Return a view of the velocity limit rows, shape (n, 16). It is valid until the next record is applied."""
@@ -551,19 +546,10 @@ class LedgerState:
         """Return the row in `tables.reservations` of each id, shape (n, 2), or -1 if it is not an open reservation."""
         return self._find_rows(self.tables.reservation_slots, self.tables.reservations, ids)
 
-    def find_local_reservations(self, ids: Words) -> npt.NDArray[np.int64]:
-        """Return the reservation table index of each id that is an open reservation within this group alone, otherwise
-        -1.
-        """
-        rows = self.find_reservations(ids)
-        open_indices = np.flatnonzero(rows >= 0)
-        rows[open_indices[self.tables.reservations[rows[open_indices], LEDGER] > _LOCAL_LEDGER_WORD_MAX]] = -1
-        return rows
-
     @property
     def open_transaction_count(self) -> int:
         """The number of cross-group transactions that are prepared here and await their coordinator's decision."""
-        return int(self.tables.counters[TRANSACTION_COUNT])
+        return self.counter_words[TRANSACTION_COUNT]
 
     def open_transactions(self) -> Words:
         """Return a copy of the open transactions' rows, shape (n, 16), in table order.
@@ -767,15 +753,15 @@ class LedgerState:
             self.tables = grow_transaction_table(self.tables, rows)
 
     def _ensure_reservation_capacity(self, reservations: int) -> None:
-        counters, count_max = self.tables.counters, OPEN_RESERVATIONS_MAX
-        rows = int(counters[RESERVATION_HIGH_WATER]) + max(0, reservations - int(counters[FREE_RESERVATION_COUNT]))
+        counters, count_max = self.counter_words, OPEN_RESERVATIONS_MAX
+        rows = counters[RESERVATION_HIGH_WATER] + max(0, reservations - counters[FREE_RESERVATION_COUNT])
         require(rows <= count_max, ExitCode.APPLY_FAILED, _TABLE_FULL_MESSAGE.format("open reservations", count_max))
         if rows > len(self.tables.reservations):
             self.tables = grow_reservation_table(self.tables, rows)
-        count_max = max(int(counters[DEADLINE_COUNT]), int(counters[REMOTE_DEADLINE_COUNT]))
+        count_max = max(counters[DEADLINE_COUNT], counters[REMOTE_DEADLINE_COUNT])
         # Rebuild the heaps, because rolled-back transfers may have left many stale entries.
         if count_max + reservations > len(self.tables.deadlines):
-            rebuild_deadline_heaps(self.tables, int(counters[RESERVATION_HIGH_WATER]))
+            rebuild_deadline_heaps(self.tables, counters[RESERVATION_HIGH_WATER])
 
 
 _ROW_COUNT_MESSAGE: Final = (

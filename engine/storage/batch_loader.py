@@ -6,60 +6,69 @@ rows that are applied but not yet saved, because the journal caches those in mem
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
 from engine.core.apply.batch import as_kernel_array
 from engine.core.batch_io import (
-    CrossGroupFields,
     PreloadedRows,
     ReservationEnd,
     build_empty_preload,
     build_local_fields,
 )
-from engine.core.code_sets import is_one_of
+from engine.core.compiler.direct_calls import skip_type_checks
 from engine.core.cross_group.states import State, Step
 from engine.core.cross_group.step_record import StepRecord, step_words
 from engine.core.formats.records import (
-    AMOUNT,
     CREATION_POSITION,
     FOLLOWED,
     ID,
-    KIND_SHIFT,
     LAST_WORD,
-    OUTCOME_SHIFT,
     RECORD_WORDS,
-    STEP_SHIFT,
     TIMESTAMP,
     Kind,
     Words,
+    copy_word_pairs,
     extract_kinds,
-    extract_outcomes,
 )
 from engine.core.kernel.arrays import WorkArrays
 from engine.core.kernel.open_transactions import mark_verifiable_rows
-from engine.core.kernel.reservations import POSITION, RESERVED
 from engine.core.ledger_state import LedgerState
-from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX, Outcome
 from engine.storage.cold.id_matches import narrow_to_first_rows
 from engine.storage.cross_group.locked_originals import LockedOriginals
+from engine.storage.cross_group.state_loops import States, number_positions
 from engine.storage.cross_group.transaction_states import (
     IdOwner,
     TransactionStateReader,
     find_step_of_row,
-    match_rows_to_ids,
 )
-from engine.storage.ids.index import NO_MATCHES, BatchLookup, DependentTotals, IdempotencyIndex, IndexMatches
+from engine.storage.ids.dependent_totals import DependentTotals, allocate_totals
+from engine.storage.ids.index import NO_MATCHES, BatchLookup, IdempotencyIndex, IndexMatches
+from engine.storage.journal.compact_block import Indexes
 from engine.storage.journal.journal import Journal
+from engine.storage.journal.row_reader import Mask, RowBuffers
 from engine.storage.journal.rows import StoredRows
 from engine.storage.journal.step_rows import FIRST_STEPS, LATER_STEPS, StepRows
+from engine.storage.loader_loops import (
+    copy_reservations,
+    list_rows_with_totals,
+    mark_referenced_rows,
+    take_local_reservations,
+)
 
-_RESERVE_META: Final = (np.uint64(Kind.RESERVE) << KIND_SHIFT) | (np.uint64(Outcome.POSTED) << OUTCOME_SHIFT)
-"""The final 64-bit word of a posted reservation's journal row, with its kind and outcome but no code or flags."""
 _REGISTERED_STEPS: Final = FIRST_STEPS | LATER_STEPS
-_WITHDRAWN: Final = np.uint8(State.WITHDRAWN)
+_WITHDRAWN: Final = int(State.WITHDRAWN)
+_mark_verifiable_rows: Final = skip_type_checks(mark_verifiable_rows)
+
+
+class _ReadRows(NamedTuple):
+    """Distinct journal rows in journal order, with the end states found so far (`cross_group.state_loops`)."""
+
+    stored: RowBuffers
+    positions: npt.NDArray[np.uint64]
+    end_states: States
 
 
 class BatchLoader:
@@ -68,11 +77,11 @@ class BatchLoader:
     Use it only on the apply thread.
     """
 
-    def __init__(self, book: LedgerState, ids: IdempotencyIndex, journal: Journal) -> None:
+    def __init__(self, ledger_state: LedgerState, ids: IdempotencyIndex, journal: Journal) -> None:
         """Keep references to the ledger state, the id index and the journal, which change only between calls."""
-        self._book, self.ids, self._journal = book, ids, journal
-        self.transaction_states = TransactionStateReader(book, ids, journal)
-        self.locked_originals = LockedOriginals(book, self.transaction_states)
+        self._ledger_state, self.ids, self._journal = ledger_state, ids, journal
+        self.transaction_states = TransactionStateReader(ledger_state, ids, journal)
+        self.locked_originals = LockedOriginals(ledger_state, self.transaction_states)
 
     def load(self, batch: Words, skipped_rows: npt.NDArray[np.bool_] | None = None) -> PreloadedRows:
         """Look up the ids in a batch of transfers, shape (n, 16), and return the journal rows already stored under
@@ -88,12 +97,24 @@ class BatchLoader:
 
         `steps` is required if the batch holds steps of chains, because withdrawals affect each step differently.
         """
-        reservations = (
-            self._book.find_local_reservations(batch[:, FOLLOWED : FOLLOWED + 2])
-            if lookup.dependent_count
-            else _NO_INDEXES
+        originals = NO_MATCHES
+        if lookup.dependent_count:
+            reservations, other_keys = self._find_local_reservations(batch, lookup.original_keys)
+            originals = self.ids.find_originals(batch, other_keys)
+            if len(reservations.key_indexes):
+                originals = IndexMatches._make(map(np.concatenate, zip(reservations, originals, strict=True)))
+        return self._load_matches(batch, lookup, originals, steps)
+
+    def _find_local_reservations(
+        self, batch: Words, keys: npt.NDArray[np.uint64]
+    ) -> tuple[IndexMatches, npt.NDArray[np.uint64]]:
+        """Return the list of `take_local_reservations` for a batch's original `keys`, and the remaining keys."""
+        table_rows, other_keys = self._ledger_state.find_reservations(batch[:, FOLLOWED : FOLLOWED + 2]), keys.copy()
+        key_indexes, entries = np.empty(len(keys), np.int64), np.empty((len(keys), 2), np.uint64)
+        count = take_local_reservations(
+            self._ledger_state.tables.reservations, table_rows, other_keys, key_indexes, entries
         )
-        return self._load_matches(batch, lookup, reservations, steps)
+        return IndexMatches(key_indexes[:count], entries[:count]) if count else NO_MATCHES, other_keys
 
     def load_for_events(self, batch: Words, lookup: BatchLookup) -> PreloadedRows:
         """Return the journal rows that a log record of client requests (EVENTS) refers to, given its id index lookup.
@@ -104,115 +125,134 @@ class BatchLoader:
         # A retried RESERVE may also be the original of a dependent transfer in this batch.
         if not lookup.dependent_count or len(lookup.own_matches.key_indexes):
             return self.load_from_lookup(batch, lookup)
-        reservations = self._book.find_local_reservations(batch[:, FOLLOWED : FOLLOWED + 2])
-        dependent_rows = np.flatnonzero((reservations >= 0) & (lookup.original_keys != 0))
-        if not len(dependent_rows):
-            return self._load_matches(batch, lookup, reservations)
-        from_journal = build_empty_preload(len(batch))
-        if lookup.create_count or len(dependent_rows) < lookup.dependent_count:
-            original_keys = lookup.original_keys.copy()
-            original_keys[dependent_rows] = 0
-            from_journal = self._load_matches(batch, lookup._replace(original_keys=original_keys), _NO_INDEXES)
-        positions, first_indexes, index = _unique_with_indexes(
-            self._book.tables.reservations[reservations[dependent_rows], POSITION]
+        (dependents, entries), other_keys = self._find_local_reservations(batch, lookup.original_keys)
+        has_others = len(dependents) < lookup.dependent_count
+        from_journal = self._load_matches(
+            batch, lookup, self.ids.find_originals(batch, other_keys) if has_others else NO_MATCHES
         )
-        rows = self._book.tables.reservations[
-            reservations[dependent_rows if first_indexes is None else dependent_rows[first_indexes]]
-        ]
-        original_row = from_journal.original_row.copy()
-        original_row[dependent_rows] = len(from_journal.rows) + index
-        stored_fields = _reservations_as_stored_rows(rows, positions, self._book.group)
-        if len(from_journal.rows):
-            fields: tuple[npt.NDArray[Any], ...] = from_journal[2:-1]
-            stored_fields = tuple(np.concatenate(pair) for pair in zip(fields, stored_fields, strict=True))
-        preloaded_rows = PreloadedRows(from_journal.id_row, original_row, *stored_fields)
-        if from_journal.reserved_ns is None:
-            return preloaded_rows
-        return preloaded_rows._replace(reserved_ns=np.pad(from_journal.reserved_ns, (0, len(rows))))
+        if not len(dependents):
+            return from_journal
+        positions, index = number_positions(entries[:, 1])
+        loaded = _allocate_reservations(
+            from_journal.id_row, from_journal.original_row.copy(), positions, self._ledger_state.group
+        )
+        copy_reservations(self._ledger_state.tables.reservations, entries, index, loaded.rows, loaded.requested)
+        loaded.original_row[dependents] = len(from_journal.rows) + index
+        if not len(from_journal.rows):
+            return loaded
+        fields: list[Any] = [np.concatenate(pair) for pair in zip(from_journal[2:-1], loaded[2:-1], strict=True)]
+        if from_journal.reserved_ns is not None:
+            fields.append(np.pad(from_journal.reserved_ns, (0, len(positions))))
+        return PreloadedRows(loaded.id_row, loaded.original_row, *fields)
 
     def load_open_reservation(self, work: WorkArrays) -> bool:
         """Preload the reservation that a batch's only transfer refers to, if it is open and only in this group.
 
         `work` must have been allocated with `build_reservation_preload`. Returns whether the reservation was found.
         """
-        index = self._book.find_local_reservations(work.batch[:, FOLLOWED : FOLLOWED + 2]).item(0)
-        if index < 0:
+        (dependents, entries), _ = self._find_local_reservations(work.batch, _ANY_KEY)
+        if not len(dependents):
             return False
-        work.preloaded_rows[0] = self._book.tables.reservations[index]
-        work.preloaded_positions[0] = work.preloaded_rows.item(POSITION)
-        work.preloaded_requested[:] = _convert_reservations(work.preloaded_rows)
-        work.preloaded_sides[:] = work.preloaded_coordinator[:] = self._book.group
+        copy_reservations(
+            self._ledger_state.tables.reservations, entries, dependents, work.preloaded_rows, work.preloaded_requested
+        )
+        work.preloaded_positions[0] = entries.item(1)
+        work.preloaded_sides[:] = work.preloaded_coordinator[:] = self._ledger_state.group
         return True
 
     def _load_matches(
-        self, batch: Words, lookup: BatchLookup, reservations: npt.NDArray[np.int64], steps: StepRecord | None = None
+        self, batch: Words, lookup: BatchLookup, originals: IndexMatches, steps: StepRecord | None = None
     ) -> PreloadedRows:
+        """Read the rows of all matches in one pass over the journal, and assign them to the batch's transfers."""
         creates, created_positions = (
             self._find_existing_accounts(batch) if lookup.create_count else (_NO_INDEXES, _NO_POSITIONS)
         )
-        own_matches, original_matches = (
-            lookup.own_matches,
-            self._find_originals(batch, lookup, reservations) if lookup.dependent_count else NO_MATCHES,
-        )
-        if len(own_matches.key_indexes):
-            own_matches = narrow_to_first_rows(self._journal, batch[:, ID : ID + 2], own_matches)
-        if len(original_matches.key_indexes):
-            original_matches = narrow_to_first_rows(self._journal, batch[:, FOLLOWED : FOLLOWED + 2], original_matches)
-        if not len(own_matches.key_indexes) and not len(original_matches.key_indexes) and not len(creates):
+        if not (len(lookup.own_matches.key_indexes) or len(originals.key_indexes) or len(creates)):
             return build_empty_preload(len(batch))
-        positions, index = _unique_positions(
-            np.concatenate((own_matches.entries[:, 1], original_matches.entries[:, 1], created_positions))
+        ids, original_ids = batch[:, ID : ID + 2], batch[:, FOLLOWED : FOLLOWED + 2]
+        own = narrow_to_first_rows(self._journal, ids, lookup.own_matches)
+        originals = narrow_to_first_rows(self._journal, original_ids, originals)
+        positions, index = number_positions(
+            np.concatenate((own.entries[:, 1], originals.entries[:, 1], created_positions))
         )
-        stored_rows = self.stored_rows_at(positions)
-        own_index, original_index, created_index = np.split(
-            index, np.cumsum([len(own_matches.key_indexes), len(original_matches.key_indexes)])
+        read = self._read_rows(positions)
+        own_end, originals_end = len(own.entries), len(index) - len(creates)
+        id_row = self._match_ids(ids, own.key_indexes, index[:own_end], read)
+        original_row = self._match_ids(original_ids, originals.key_indexes, index[own_end:originals_end], read)
+        if len(creates):
+            id_row[creates] = index[originals_end:]
+        loaded = self._describe(batch, lookup, id_row, original_row, read)
+        if _WITHDRAWN in loaded.transaction_state.tobytes():
+            loaded = self._describe(batch, lookup, *self._read_owners(batch, steps, loaded))
+        if lookup.dependent_count and self._ledger_state.velocity_row_count:
+            return loaded._replace(reserved_ns=self._read_reservation_times(loaded.rows, loaded.original_row))
+        return loaded
+
+    def _match_ids(self, ids: Words, id_indexes: Indexes, row_indexes: Indexes, read: _ReadRows) -> Indexes:
+        """Return the index of each id's first row among the rows that were read, or -1."""
+        first_rows, are_all_found = self.transaction_states.match_first_rows(
+            ids, id_indexes, row_indexes, read.stored, read.end_states
         )
-        id_row = match_rows_to_ids(batch[:, ID : ID + 2], own_matches.key_indexes, stored_rows.rows, own_index)
-        id_row[creates] = created_index
-        original_row = match_rows_to_ids(
-            batch[:, FOLLOWED : FOLLOWED + 2], original_matches.key_indexes, stored_rows.rows, original_index
-        )
-        own_unmatched, original_unmatched = (
-            id_row[own_matches.key_indexes] < 0,
-            original_row[original_matches.key_indexes] < 0,
-        )
-        if own_unmatched.any() or original_unmatched.any():
+        if not are_all_found:
             # Either two ids share a fingerprint, or the disk damaged an id. Rule out damage, because it would let a
             # transfer be posted twice.
-            self._journal.verify_blocks_at(
-                positions[np.concatenate((own_index[own_unmatched], original_index[original_unmatched]))]
-            )
-        fields = self._read_cross_group_fields(stored_rows.rows, positions, id_row, original_row)
-        if (is_withdrawn := fields[0] == _WITHDRAWN).any():
-            owners = np.stack(
-                (
-                    _replace_withdrawn(id_row, is_withdrawn, positions, partial(self._find_id_holders, batch, steps)),
-                    _replace_withdrawn(
-                        original_row, is_withdrawn, positions, partial(self._find_original_owners, batch)
-                    ),
-                )
-            )
-            positions = np.union1d(positions, owners[owners >= 0].astype(np.uint64))
-            id_row, original_row = np.where(owners < 0, -1, positions.astype(np.int64).searchsorted(owners))
-            stored_rows = self.stored_rows_at(positions)
-            fields = self._read_cross_group_fields(stored_rows.rows, positions, id_row, original_row)
-        # The extra last element absorbs the index -1, which means no row.
-        is_original = np.zeros(len(stored_rows.rows) + 1, np.bool_)
-        is_original[original_row] = True
-        totals = self._read_selected_totals(stored_rows.rows, np.flatnonzero(is_original[:-1]))
-        if len(original_matches.key_indexes):
-            self._mark_locked_originals(batch, original_row, stored_rows.rows, totals.ended)
+            self._journal.verify_blocks_at(read.positions[row_indexes[first_rows[id_indexes] < 0]])
+        return first_rows
+
+    def _describe(
+        self, batch: Words, lookup: BatchLookup, id_row: Indexes, original_row: Indexes, read: _ReadRows
+    ) -> PreloadedRows:
+        """Add the transaction states and dependent totals of the stored rows that a batch refers to."""
+        stored, positions, end_states = read
+        rows, lockable = stored.rows, np.empty(len(batch), np.int64)
+        is_referenced, is_original = np.zeros(len(rows), np.bool_), np.zeros(len(rows), np.bool_)
+        lockable_count = mark_referenced_rows(batch, id_row, original_row, rows, is_referenced, is_original, lockable)
+        steps = self.transaction_states.describe_rows(stored, positions, is_referenced)
+        states = self.transaction_states.read_states(rows, steps, is_referenced, end_states)
+        if self._ledger_state.reshard_view is not None:
+            states[~is_referenced] = State.NONE
+            self._update_reservation_digests(rows, positions, states, steps)
+        totals = self._read_selected_totals(rows, is_original) if lookup.dependent_count else allocate_totals(len(rows))
+        if lockable_count:
+            self._mark_locked_originals(rows, lockable[:lockable_count], totals.ended)
         return PreloadedRows(
             id_row,
             original_row,
-            stored_rows.rows,
+            rows,
             positions,
-            stored_rows.requested,
-            stored_rows.is_last_leg,
+            stored.requested,
+            stored.is_last_leg,
             totals.ended,
             totals.reversed,
-            *fields,
-            self._read_reservation_times(stored_rows.rows, is_original[:-1]) if self._book.velocity_row_count else None,
+            states,
+            steps.digest,
+            steps.sides,
+            steps.coordinator,
+            steps.released_amount,
+        )
+
+    def _read_owners(
+        self, batch: Words, steps: StepRecord | None, loaded: PreloadedRows
+    ) -> tuple[Indexes, Indexes, _ReadRows]:
+        """Read the rows that count in place of withdrawn rows, and return the new `id_row` and `original_row` too."""
+        is_withdrawn, positions = loaded.transaction_state == _WITHDRAWN, loaded.positions
+        owners = np.stack(
+            (
+                _replace_withdrawn(
+                    loaded.id_row, is_withdrawn, positions, partial(self._find_id_holders, batch, steps)
+                ),
+                _replace_withdrawn(
+                    loaded.original_row, is_withdrawn, positions, partial(self._find_original_owners, batch)
+                ),
+            )
+        )
+        positions = np.union1d(positions, owners[owners >= 0].astype(np.uint64))
+        id_row, original_row = np.where(owners < 0, -1, positions.astype(np.int64).searchsorted(owners))
+        return id_row, original_row, self._read_rows(positions)
+
+    def _read_rows(self, positions: npt.NDArray[np.uint64]) -> _ReadRows:
+        return _ReadRows(
+            self._journal.read(positions, with_details=True), positions, np.zeros(len(positions), np.uint8)
         )
 
     def _find_original_owners(self, batch: Words, rows: list[int]) -> list[int]:
@@ -238,51 +278,31 @@ class BatchLoader:
             return owner.fence_position if int(step["attempt"]) <= fence_ns else -1
         return owner.position
 
-    def _mark_locked_originals(
-        self, batch: Words, original_row: npt.NDArray[np.int64], rows: Words, end_codes: npt.NDArray[np.uint8]
-    ) -> None:
-        """Set `end_codes` to LOCKED for those stored `rows` that the batch reverses and a prepared transaction locks.
+    def _mark_locked_originals(self, rows: Words, indexes: Indexes, end_codes: npt.NDArray[np.uint8]) -> None:
+        """Set `end_codes` to LOCKED for those of the stored `rows` at `indexes` that a prepared transaction locks.
 
-        Reservations are left out, because the ledger state holds their locks.
+        Pass no reservations, because the ledger state holds their locks.
         """
-        indexes = original_row[(original_row >= 0) & (extract_kinds(batch[:, LAST_WORD]) == Kind.REVERSE)]
-        if len(indexes) and (holders := self.locked_originals.find_holders()):
-            is_locked = np.isin(
-                np.ascontiguousarray(rows[indexes, ID : ID + 2]).view("V16")[:, 0], np.array([*holders], "V16")
+        if holders := self.locked_originals.find_holders():
+            locked_ids, ids = np.array(sorted(holders), "S16"), np.frombuffer(copy_word_pairs(rows, ID), "S16")[indexes]
+            end_codes[indexes[locked_ids.take(locked_ids.searchsorted(ids), mode="clip") == ids]] = (
+                ReservationEnd.LOCKED
             )
-            is_locked &= extract_kinds(rows[indexes, LAST_WORD]) != Kind.RESERVE
-            end_codes[indexes[is_locked]] = ReservationEnd.LOCKED
 
-    def _read_reservation_times(self, rows: Words, is_original: npt.NDArray[np.bool_]) -> npt.NDArray[np.uint64]:
+    def _read_reservation_times(self, rows: Words, original_row: Indexes) -> npt.NDArray[np.uint64]:
         """Return the time of the reservation behind each stored COMMIT that a transfer in the batch refers to.
 
-        `is_original` marks the `rows` that the batch refers to. The result is 0 for all other rows. The time is needed
+        `original_row` lists those `rows`, with -1 for none. The result is 0 for all other rows. The time is needed
         because velocity limits count a COMMIT on the day of its reservation.
         """
         times = np.zeros(len(rows), np.uint64)
-        commits = np.flatnonzero(is_original & (extract_kinds(rows[:, LAST_WORD]) == Kind.COMMIT))
+        originals = original_row[original_row >= 0]
+        commits = originals[extract_kinds(rows[originals, LAST_WORD]) == Kind.COMMIT.value]
         if len(commits):
             reservation_positions = self.find_positions(rows[commits, FOLLOWED : FOLLOWED + 2])
-            positions, index = _unique_positions(reservation_positions[reservation_positions >= 0].astype(np.uint64))
+            positions, index = number_positions(reservation_positions[reservation_positions >= 0].astype(np.uint64))
             times[commits[reservation_positions >= 0]] = self.stored_rows_at(positions).rows[index, TIMESTAMP]
         return times
-
-    def _find_originals(self, batch: Words, lookup: BatchLookup, reservations: npt.NDArray[np.int64]) -> IndexMatches:
-        """Find the earlier transfers that a batch's commits, releases and reversals refer to.
-
-        Open reservations come from the ledger state, and all others from the id index.
-        """
-        open_rows = np.flatnonzero(reservations >= 0)
-        if not len(open_rows):
-            return self.ids.find_originals(batch, lookup.original_keys)
-        remaining_keys = lookup.original_keys.copy()
-        remaining_keys[open_rows] = 0
-        matches = self.ids.find_originals(batch, remaining_keys)
-        positions = self._book.tables.reservations[reservations[open_rows], POSITION]
-        entries = np.stack((lookup.original_keys[open_rows], positions), axis=1)
-        return IndexMatches(
-            np.concatenate((open_rows, matches.key_indexes)), np.concatenate((entries, matches.entries))
-        )
 
     def load_steps(self, steps: StepRecord, kinds: frozenset[int]) -> tuple[PreloadedRows, BatchLookup | None]:
         """Return the journal rows that a log record's two-phase commit steps refer to, and the id index lookup or None.
@@ -297,48 +317,13 @@ class BatchLoader:
         skipped_rows = None
         if not kinds.isdisjoint(LATER_STEPS):
             skipped_rows = np.zeros(len(steps.rows), np.bool_)
-            mark_verifiable_rows(
-                self._book.tables, as_kernel_array(step_words(steps.steps), np.uint64), steps.rows, skipped_rows
+            _mark_verifiable_rows(
+                self._ledger_state.tables, as_kernel_array(step_words(steps.steps), np.uint64), steps.rows, skipped_rows
             )
         if not steps.compact or not kinds <= _REGISTERED_STEPS:
             return self.load_from_lookup(steps.rows, self.ids.find(steps.rows, skipped_rows), steps), None
         lookup = self.ids.find_and_register(steps.rows, skipped_rows)
         return self.load_from_lookup(steps.rows, lookup), lookup
-
-    def _read_cross_group_fields(
-        self,
-        rows: Words,
-        positions: npt.NDArray[np.uint64],
-        id_row: npt.NDArray[np.int64],
-        original_row: npt.NDArray[np.int64],
-    ) -> CrossGroupFields:
-        """Return the cross-group transaction details of stored transfers, as the posting kernel needs them.
-
-        They are the transaction's state, the hash of its plan, the groups of both accounts, the coordinator and the
-        released amount. States are read only for transfers that the batch refers to.
-        """
-        if not (rows[:, LAST_WORD] >> STEP_SHIFT).any() and self._book.reshard_view is None:
-            return build_local_fields(len(rows), self._book.group)
-        steps = self.transaction_states.read_step_details(rows, positions)
-        # The extra last element absorbs the index -1, which means no row.
-        is_referenced = np.zeros(len(rows) + 1, np.bool_)
-        is_referenced[id_row], is_referenced[original_row] = True, True
-        referenced_indexes = np.flatnonzero(is_referenced[:-1])
-        if len(referenced_indexes) == len(rows) and self._book.reshard_view is None:
-            return (
-                self.transaction_states.read_states(rows, steps),
-                steps.digest,
-                steps.sides,
-                steps.coordinator,
-                steps.released_amount,
-            )
-        states = np.zeros(len(rows), np.uint8)
-        states[referenced_indexes] = self.transaction_states.read_states(
-            rows[referenced_indexes], StepRows._make(field[referenced_indexes] for field in steps)
-        )
-        if self._book.reshard_view is not None:
-            self._update_reservation_digests(rows, positions, states, steps)
-        return states, steps.digest, steps.sides, steps.coordinator, steps.released_amount
 
     def _update_reservation_digests(
         self, rows: Words, positions: npt.NDArray[np.uint64], states: npt.NDArray[np.uint8], steps: StepRows
@@ -375,7 +360,7 @@ class BatchLoader:
 
         All three are zero for open reservations and for rows that cannot be committed, released or reversed.
         """
-        return self._read_selected_totals(rows, np.arange(len(rows)))
+        return self._read_selected_totals(as_kernel_array(rows, np.uint64), np.ones(len(rows), np.bool_))
 
     def _find_existing_accounts(self, batch: Words) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.uint64]]:
         """Find the requests in a batch that create an account that already exists.
@@ -383,91 +368,46 @@ class BatchLoader:
         Return their indexes in the batch, and the journal positions at which those accounts were created.
         """
         creates = np.flatnonzero(extract_kinds(batch[:, LAST_WORD]) == Kind.CREATE_ACCOUNT)
-        accounts = self._book.find_accounts(batch[creates, ID : ID + 2])
+        accounts = self._ledger_state.find_accounts(batch[creates, ID : ID + 2])
         exists = accounts >= 0
-        return creates[exists], self._book.tables.accounts[accounts[exists], CREATION_POSITION]
+        return creates[exists], self._ledger_state.tables.accounts[accounts[exists], CREATION_POSITION]
 
-    def _read_selected_totals(self, rows: Words, indexes: npt.NDArray[np.int64]) -> DependentTotals:
-        """Return the reversed amount, expired amount and end state of the transfers at `indexes`, and zeros for the
-        rest.
-        """
-        zeros = np.zeros((len(rows), 2), np.uint64)
-        totals = DependentTotals(zeros, zeros.copy(), np.zeros(len(rows), np.uint8))
-        candidates = indexes[self._needs_dependent_totals(rows[indexes])]
-        if len(candidates):
-            indexed_totals = self.ids.read_dependent_totals(np.ascontiguousarray(rows[candidates, ID : ID + 2]))
-            totals.reversed[candidates] = indexed_totals.reversed
-            totals.expired[candidates] = indexed_totals.expired
-            totals.ended[candidates] = indexed_totals.ended
+    def _read_selected_totals(self, rows: Words, is_wanted: Mask) -> DependentTotals:
+        """Return the result of `read_dependent_totals` for the wanted rows, and zeros for the others."""
+        totals, tables = allocate_totals(len(rows)), self._ledger_state.tables
+        indexes, ids = np.empty(len(rows), np.int64), np.empty((len(rows), 2), np.uint64)
+        open_table = tables.reservation_slots, tables.reservations, self._ledger_state.hash_seed
+        if count := list_rows_with_totals(rows, is_wanted, *open_table, indexes, ids):
+            self.ids.fill_dependent_totals(ids[:count], indexes, totals)
         return totals
-
-    def _needs_dependent_totals(self, rows: Words) -> npt.NDArray[np.bool_]:
-        """Return which stored transfers need their reversed amount, expired amount and end state read from the id
-        index.
-
-        These are the transfers that took effect, except open reservations. An open reservation may have partial
-        COMMITs, whose index entries would wrongly mark it as ended.
-        """
-        kinds, outcomes = extract_kinds(rows[:, LAST_WORD]), extract_outcomes(rows[:, LAST_WORD])
-        needs_totals = (outcomes >= 1) & (outcomes <= EFFECTIVE_OUTCOME_MAX) & is_one_of(kinds, _ORIGINAL_KINDS)
-        reserves = np.flatnonzero(needs_totals & (kinds == Kind.RESERVE))
-        if len(reserves):
-            needs_totals[reserves] = self._book.find_reservations(rows[reserves, ID : ID + 2]) < 0
-        return needs_totals
 
 
 _NO_INDEXES: Final = np.empty(0, np.int64)
+_ANY_KEY: Final = np.ones(1, np.uint64)
 _NO_POSITIONS: Final = np.empty(0, np.uint64)
-_ORIGINAL_KINDS: Final = (Kind.POST, Kind.RESERVE, Kind.COMMIT)
 
 
 def build_reservation_preload() -> PreloadedRows:
     """Build preloaded rows for a batch of one new transfer whose original is an open reservation, still to be set."""
-    fields = _reservations_as_stored_rows(np.zeros((1, RECORD_WORDS), np.uint64), np.zeros(1, np.uint64), 0)
-    return PreloadedRows(np.full(1, -1, np.int64), np.zeros(1, np.int64), *fields)
+    return _allocate_reservations(np.full(1, -1, np.int64), np.zeros(1, np.int64), np.zeros(1, np.uint64), 0)
 
 
-def _convert_reservations(reservations: Words) -> Words:
-    """Turn rows of the reservation table, shape (m, 16), into journal rows in place, and return their amounts."""
-    reserved_amounts = reservations[:, RESERVED : RESERVED + 2].copy()
-    reservations[:, AMOUNT : AMOUNT + 2], reservations[:, LAST_WORD] = reserved_amounts, _RESERVE_META
-    return reserved_amounts
-
-
-def _reservations_as_stored_rows(
-    reservations: Words, positions: npt.NDArray[np.uint64], group: int
-) -> "tuple[npt.NDArray[Any], ...]":
-    """Convert open reservations from the ledger state, shape (m, 16), into journal rows as the kernel expects them.
-
-    The array is modified in place. Only the fields that a commit or release reads are meaningful. The result holds the
-    fields of `PreloadedRows` that follow `id_row` and `original_row`.
-    """
-    count, reserved_amounts = len(reservations), _convert_reservations(reservations)
-    end_states, reversed_sums = np.zeros(count, np.uint8), np.zeros((count, 2), np.uint64)
-    return (
-        reservations,
+def _allocate_reservations(
+    id_row: Indexes, original_row: Indexes, positions: npt.NDArray[np.uint64], group: int
+) -> PreloadedRows:
+    """Allocate the preloaded rows of open reservations within one group, which `copy_reservations` then fills."""
+    count = len(positions)
+    return PreloadedRows(
+        id_row,
+        original_row,
+        np.empty((count, RECORD_WORDS), np.uint64),
         positions,
-        reserved_amounts,
+        np.empty((count, 2), np.uint64),
         np.ones(count, np.bool_),
-        end_states,
-        reversed_sums,
+        np.zeros(count, np.uint8),
+        np.zeros((count, 2), np.uint64),
         *build_local_fields(count, group),
     )
-
-
-def _unique_with_indexes(
-    positions: npt.NDArray[np.uint64],
-) -> tuple[npt.NDArray[np.uint64], npt.NDArray[np.int64] | None, npt.NDArray[np.int64]]:
-    """Return the sorted distinct positions, the index of each one's first occurrence, and each input's index among
-    them.
-
-    The second result is None if the input is already strictly ascending. That is the usual case, because transfers that
-    were reserved together are committed together.
-    """
-    if (positions[1:] > positions[:-1]).all():
-        return positions, None, np.arange(len(positions))
-    sorted_positions, first_indexes, index = np.unique(positions, return_index=True, return_inverse=True)
-    return sorted_positions, first_indexes.astype(np.int64, copy=False), index.astype(np.int64, copy=False)
 
 
 def _is_fenceable(step: np.void) -> bool:
@@ -486,9 +426,3 @@ def _replace_withdrawn(
     if rows := np.flatnonzero((row_indexes >= 0) & is_withdrawn[row_indexes]).tolist():
         found_positions[rows] = find_positions(rows)
     return found_positions
-
-
-def _unique_positions(positions: npt.NDArray[np.uint64]) -> tuple[npt.NDArray[np.uint64], npt.NDArray[np.int64]]:
-    """Return the sorted distinct positions, and the index of each input position among them."""
-    sorted_positions, _, index = _unique_with_indexes(positions)
-    return sorted_positions, index

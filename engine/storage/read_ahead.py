@@ -18,7 +18,7 @@ import numpy as np
 import numpy.typing as npt
 from numba import types
 
-from engine.core.compiler.direct_calls import skip_type_checks
+from engine.core.compiler.direct_calls import load_machine_code
 from engine.core.compiler.jit import cached_jit
 from engine.storage.environment import DATA_FILE
 
@@ -51,7 +51,7 @@ def _find_buffer_address(data: bytes | memoryview) -> int:
 
 
 # The compiled function keeps its own name, because a wheel gets the machine code of a module's members only.
-find_buffer_address: Final = skip_type_checks(_find_buffer_address)
+find_buffer_address: Final = load_machine_code(_find_buffer_address)
 
 
 def advise(address: int, size: int, advice: int) -> None:

@@ -15,6 +15,7 @@ from engine.core.formats.log_record import LogRecordDamaged, read_record_kind
 from engine.core.formats.records import Words
 from engine.core.ledger_state import LedgerState
 from engine.exit_codes import DerivedDataDamaged, EngineStopped, ExitCode
+from engine.storage.block_replay import replay_block
 from engine.storage.checkpoint import CHECKPOINT_INTERVAL_BYTES, CheckpointManifest, Checkpoints, delete_checkpoint
 from engine.storage.cold.cold_blocks import NOT_CONFIGURED_MESSAGE
 from engine.storage.cold.cold_storage import ColdStorage, ColdStorageFailed
@@ -25,8 +26,9 @@ from engine.storage.ids.index import IdempotencyIndex, IdIndexLimits, IdSearch, 
 from engine.storage.journal.block import Block, BlockDamaged, check_block, decode_block
 from engine.storage.journal.journal import Journal, JournalHead, StoreOrigin, write_head
 from engine.storage.journal.rows import RECENT_ROWS, RecentBlocks
-from engine.storage.state_machine import StateMachine, StoredState, replay_block
+from engine.storage.state_machine import StateMachine
 from engine.storage.store import MAP_BYTES_MAX, RESIDENT_BYTES_MAX, Store
+from engine.storage.stored_state import StoredState
 
 T = TypeVar("T")
 LOG: Final = logging.getLogger(__name__)

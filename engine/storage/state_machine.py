@@ -8,66 +8,39 @@ committed record must never be skipped and a half-applied record must never be b
 To cut the latency of a small record, `prepare` may load it before it is committed. `apply` may also be called in two
 halves: `begin_apply`, which returns the responses, and then `finish_apply`, which must be the next call. For a record
 with a single new transfer, `begin_apply_single` and `finish_apply_single` do the same at a fraction of the cost.
+
+This module orders those calls. `RecordApplier` runs the kernel, `JournalWriter` appends the blocks, and `Saver` writes
+them to disk.
 """
 
-from collections.abc import Callable, Iterable, Iterator
-from concurrent.futures import Future
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable
 from operator import attrgetter
-from typing import Final, NamedTuple, TypeAlias, cast
+from typing import Final, cast
 
 import numpy as np
 import numpy.typing as npt
 
 from engine.core.apply.batch import (
-    StagedBatch,
-    advance_position,
-    advance_time,
-    apply_change,
-    apply_settings,
-    apply_staged_batch,
-    replay_rows,
-    stage_batch,
+    NO_RESULTS,
 )
-from engine.core.apply.marks import attach_marks
 from engine.core.apply.single_step import PAYLOAD_BYTES, TAIL_BYTES
-from engine.core.apply.steps import StagedSteps, apply_staged_steps, build_step_result, replay_steps, stage_steps
-from engine.core.batch_io import RESULT_DTYPE, BatchResult, StepBatchResult
-from engine.core.code_sets import is_one_of
-from engine.core.cross_group.states import State, Step
-from engine.core.cross_group.step_record import StepRecord, StepsDecodeError, decode_steps
+from engine.core.apply.steps import build_step_result
+from engine.core.batch_io import RESULT_DTYPE
+from engine.core.cross_group.step_record import StepRecord
 from engine.core.cross_group.step_responses import (
-    ON_RECORD,
-    OTHER_TRANSACTION,
     StepResponses,
 )
-from engine.core.cross_group.step_summary import StepSummary, summarize_steps
 from engine.core.formats.log_record import (
-    MARK_RULES,
-    RUN_RULES,
-    LogRecord,
-    LogRecordDamaged,
     RecordKind,
     decode_log_record,
-    read_encoded_marks,
-    read_format_version,
     read_record_kind,
-    renumber_caller_rows,
 )
-from engine.core.formats.records import RECORD_BYTES, Words, as_words
-from engine.core.id_claims import ClaimResults, decode_claims
-from engine.core.ledger_state import LedgerState
-from engine.core.outcomes import ResultFlag
-from engine.core.runs.apply import apply_run_record
-from engine.core.runs.request import is_run_payload
-from engine.core.runs.results import RunResults
-from engine.core.settings import decode_settings
+from engine.core.formats.records import RECORD_BYTES, Words
 from engine.core.settings_change import decode_change
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.host import threads
+from engine.short_path import SINGLE_REQUEST_BYTES_MAX
 from engine.storage.batch_loader import BatchLoader
-from engine.storage.checkpoint import CHUNKS_COPIED_PER_SAVE, Checkpoints
-from engine.storage.cold.records import ReleaseCopies, decode_cold_change
+from engine.storage.block_replay import replay_block
 from engine.storage.cross_group.open_transactions import (
     AccountTransactionFinder,
     OpenReferences,
@@ -78,249 +51,23 @@ from engine.storage.cross_group.open_transactions import (
     find_overdue_on,
     list_open_transaction_ages,
 )
-from engine.storage.cross_group.run_loader import list_commit_rows, load_runs
-from engine.storage.cross_group.stored_responses import StoredStateResponder, are_responses_complete
-from engine.storage.environment import write_transaction
-from engine.storage.ids.index import BatchLookup, IdempotencyIndex, LaterSteps, is_entire_batch, select_later_steps
-from engine.storage.ids.stored_runs import PendingRunWrites
 from engine.storage.journal.block import (
     Block,
-    BlockBuffer,
     BlockDamaged,
-    allocate_block_buffer,
     check_block,
     decode_block,
-    encode_block,
-    encode_single_row_block,
 )
-from engine.storage.journal.journal import JournalHead, StoreOrigin, write_head
-from engine.storage.journal.rows import PackedBlock
-from engine.storage.journal.step_rows import FIRST_STEPS, LATER_STEPS
+from engine.storage.journal.journal import JournalHead, StoreOrigin
+from engine.storage.journal.step_rows import FIRST_STEPS
+from engine.storage.journal_writer import UNREPORTED_BYTES_MAX, JournalWriter, PendingBlock
+from engine.storage.record_applier import RecordApplier, Results, RetryObserver
+from engine.storage.saver import Saver
 from engine.storage.single_transfer import SingleStepLoader, SingleTransferLoader
 from engine.storage.store import Store, StoreSpace
-
-# The contents of a save are chosen on the apply thread, between two records.
-#
-# A save mostly waits for the disk, so another thread may write it while more records are applied. That is safe because
-# its contents are immutable, and it has exclusive use of the checkpoint being written until it ends.
-
-
-class SaveBatch(NamedTuple):
-    """The journal blocks, id index writes and checkpoint chunks that one LMDB transaction makes durable."""
-
-    store: Store
-    head: JournalHead
-    """The end of the journal (log index, position and hash) after the last block in this batch."""
-    blocks: list[PackedBlock]
-    journal_bytes: int
-    runs: PendingRunWrites
-    checkpoints: Checkpoints
-
-    def write(self) -> None:
-        """Write this batch of journal blocks and derived data in one synced LMDB transaction, on any thread.
-
-        Raises `EngineStopped`, after which nothing more may be written.
-        """
-        store = self.store
-        with write_transaction(store.environment, store.folder) as transaction:
-            store.append(transaction, self.blocks)
-            write_head(transaction, store.state, self.head)
-            self.runs.write(transaction)
-            self.checkpoints.write(transaction)
-            if self.blocks and not store.is_map_nearly_full:
-                store.padding.fill(transaction, self.blocks[-1])
-        store.resident.enforce_limit()  # Merges read all their input through the memory map.
-
-
-class BackgroundSaver:
-    """Writes batches of journal blocks and derived data to disk on a background thread, one batch at a time."""
-
-    def __init__(self) -> None:
-        """Create the thread that writes journal blocks to disk. It starts idle."""
-        self._thread = threads.create_thread_pool("save", gives_way=True)
-        self._save: SaveBatch | None = None
-        self._write_future: Future[None] = Future()
-
-    def begin(self, save: SaveBatch, on_done: Callable[[], None]) -> None:
-        """Start writing a batch to disk. The background thread calls `on_done` after the write succeeds or fails."""
-        self._save, self._write_future = save, self._thread.submit(save.write)
-        self._write_future.add_done_callback(lambda _: on_done())
-
-    def collect(self, *, wait: bool) -> SaveBatch | None:
-        """Return the batch that the background thread has finished writing to disk.
-
-        Returns None if there is no batch, or if the write is still running and `wait` is false. Raises `EngineStopped`
-        if the write failed.
-        """
-        if self._save is None or not (wait or self._write_future.done()):
-            return None
-        save, self._save = self._save, None
-        self._write_future.result()
-        return save
-
-    def close(self) -> None:
-        """Wait for the write to disk that is in progress, ignoring its result, and stop the background thread."""
-        self._thread.shutdown()
-
-
-# Preloading does the read-only part of applying a record before the record is committed.
-#
-# A leader is idle while it waits for a follower's acknowledgment. The preloaded data is discarded if any other record
-# is applied first, so no response and no row depends on whether a record was preloaded.
-
-
-class LoadedEvents(NamedTuple):
-    """A log record of client requests (EVENTS) and the stored transfers that it refers to, ready for the kernel."""
-
-    record: LogRecord
-    buffer: BlockBuffer
-    """The buffer in which the log record's transfers are applied in place, and which then becomes the journal block."""
-    lookup: BatchLookup
-    kernel_input: StagedBatch
-
-
-class LoadedSteps(NamedTuple):
-    """A log record of two-phase commit steps and the stored transfers that it refers to, ready for the kernel."""
-
-    record: LogRecord
-    buffer: BlockBuffer
-    lookup: BatchLookup | None
-    """The id index lookup to reuse when the log record's transfer ids are indexed, or None to index them from
-    scratch.
-    """
-    kinds: frozenset[int]
-    """The kinds of two-phase commit step (`Step` values) that occur in the log record."""
-    kernel_input: StagedSteps
-
-    @property
-    def has_later_steps(self) -> bool:
-        """Whether the log record commits or aborts a transaction prepared earlier, with a COMMIT, HOLD or
-        RELEASE step.
-        """
-        return not self.kinds.isdisjoint(LATER_STEPS)
-
-
-class PreloadedRecord(NamedTuple):
-    """A log record whose stored transfers were looked up before Raft committed it, so that applying it is faster."""
-
-    data: bytes | memoryview
-    head: JournalHead
-    """The end of the journal when the record was preloaded. The preload is stale once the journal has advanced."""
-    loaded: LoadedEvents | LoadedSteps
-
-    def is_valid_for(self, data: bytes | memoryview, head: JournalHead) -> bool:
-        """Return whether this preload is for the same record object and nothing has been applied since."""
-        return self.data is data and self.head is head
-
-
-def load_events(
-    loader: BatchLoader, ids: IdempotencyIndex, record: LogRecord, *, is_preload: bool = False
-) -> LoadedEvents:
-    """Look up the stored transfers that a log record of client requests (EVENTS) refers to, and stage it for applying.
-
-    If `is_preload` is true, the record may never be applied, so its ids are not added to the Bloom filter until
-    `IdempotencyIndex.register` is called.
-    """
-    buffer = allocate_block_buffer(len(record.preamble), len(record.rows))
-    buffer.rows[:] = record.rows
-    lookup = ids.find(buffer.rows) if is_preload else ids.find_and_register(buffer.rows)
-    return LoadedEvents(
-        record,
-        buffer,
-        lookup,
-        stage_batch(buffer.rows, loader.load_for_events(buffer.rows, lookup), record.ordered_ranges),
-    )
-
-
-def load_steps(loader: BatchLoader, record: LogRecord) -> LoadedSteps:
-    """Look up the stored transfers that a log record of two-phase commit steps refers to, and stage it for applying.
-
-    The record must be the next to be applied. Raises `StepsDecodeError`.
-    """
-    buffer, steps, summary = _read_steps(record)
-    stored_rows, lookup = loader.load_steps(steps, summary.kinds)
-    return LoadedSteps(record, buffer, lookup, summary.kinds, stage_steps(steps, stored_rows, summary))
-
-
-def preload_first_steps(loader: BatchLoader, ids: IdempotencyIndex, record: LogRecord) -> LoadedSteps | None:
-    """Preload a log record of two-phase commit steps before Raft commits it, without adding its ids to the Bloom
-    filter.
-
-    Returns None unless the record uses the compact format and every step starts a transaction in this group. Steps that
-    end a prepared transaction are not worth preloading, because no caller waits for them. Raises `StepsDecodeError`.
-    """
-    buffer, steps, summary = _read_steps(record)
-    if not steps.compact or not summary.kinds <= FIRST_STEPS:
-        return None
-    lookup = ids.find(buffer.rows)
-    kernel_input = stage_steps(steps, loader.load_from_lookup(buffer.rows, lookup), summary)
-    return LoadedSteps(record, buffer, lookup, summary.kinds, kernel_input)
-
-
-def _read_steps(record: LogRecord) -> tuple[BlockBuffer, StepRecord, StepSummary]:
-    """Copy a log record's transfers into a new journal block buffer, and decode and summarize its two-phase commit
-    steps.
-    """
-    buffer = allocate_block_buffer(len(record.preamble), len(record.rows), len(record.extra))
-    buffer.rows[:] = record.rows
-    steps = decode_steps(buffer.rows, record.extra)
-    return buffer, steps, summarize_steps(steps, record.extra)
-
-
-# Replay repeats the recorded effects of a block on the ledger state, without validating anything.
-
-
-def replay_block(book: LedgerState, block: Block) -> None:
-    """Apply the recorded effects of one journal block to a ledger state. Raises `EngineStopped(DATA_DAMAGED)`."""
-    if read_record_kind(block.preamble) == RecordKind.CHANGE:
-        apply_change(book, decode_change(block.extra), block.header.timestamp_ns)
-    elif not len(block.rows):
-        advance_position(book, block.rows, block.header.timestamp_ns, read_format_version(block.preamble))
-    elif not block.extra:
-        replay_rows(book, block.rows, block.header.timestamp_ns, block.origins)
-    elif read_record_kind(block.preamble) == RecordKind.STEPS:
-        replay_steps(
-            book, block.rows, block.extra, block.header.timestamp_ns, read_format_version(block.preamble), block.origins
-        )
-    else:
-        apply_settings(book, decode_settings(block.extra), block.header.timestamp_ns)
-
+from engine.storage.stored_state import StoredState
 
 UNSAVED_BYTES_MAX: Final = 16 << 20
 """If the unsaved journal blocks exceed this size, applying a log record waits until they are written to disk."""
-Results: TypeAlias = npt.NDArray[np.void] | StepResponses | RunResults | ClaimResults
-UNREPORTED_BYTES_MAX: Final = 64 * RECORD_BYTES
-"""Size at which the rows of single transfers are passed to the `on_rows` callbacks, even if nobody reads."""
-_NO_RESULTS: Final = np.empty(0, RESULT_DTYPE)
-_REPLAYED: Final = np.uint16(ResultFlag.REPLAYED)
-_OPENING_STEPS: Final = (Step.RESERVE, Step.DECIDE)
-
-
-class StoredState(NamedTuple):
-    """The recovered state that a state machine starts from. `engine.storage.recovery` builds it."""
-
-    store: Store
-    book: LedgerState
-    ids: IdempotencyIndex
-    checkpoints: Checkpoints
-    head: JournalHead
-
-
-class PendingBlock(NamedTuple):
-    """The effects of a log record that has changed the ledger state but has no journal block yet."""
-
-    log_index: int
-    term: int
-    record: LogRecord
-    applied: BatchResult | StepBatchResult
-    buffer: BlockBuffer | None = None
-    """The buffer in which the log record's transfers were applied, which becomes the journal block."""
-    later_steps: LaterSteps | None = None
-    lookup: BatchLookup | None = None
-    was_preloaded: bool = False
-    """Whether the log record was loaded before Raft committed it, in which case its ids are not in the Bloom filter."""
-    settled_ranges: Words | None = None
-    """The ranges of earlier journal rows that the record's last rows commit. See `PackedBlock`."""
 
 
 class StateMachine:
@@ -334,10 +81,9 @@ class StateMachine:
         self.on_rows: list[Callable[[Words], None]] = []
         """Callbacks that receive the journal rows of each applied record. They must not modify the rows or raise.
 
-        After `finish_apply_single`, they receive the rows of several records together (`report_rows`).
+        They receive the transfers of several small records together, at the latest in `report_rows`.
         """
-        self._unreported_rows = bytearray()
-        self.on_retries: list[Callable[[npt.NDArray[np.uint64], int], None]] = []
+        self.on_retries: list[RetryObserver] = []
         """Callbacks that are called when a retried transfer is given its stored outcome.
 
         They receive the journal positions of the stored transfers, and the log index of the record that carried the
@@ -350,18 +96,14 @@ class StateMachine:
 
         References to this object and registered callbacks stay valid.
         """
-        self._store, self.book, self._ids, self._checkpoints, self._head = state
-        self._saved_head = self._head
-        self._recent = self._store.journal.recent
-        self._unsaved_bytes = 0
-        self._saver = BackgroundSaver()
+        self._store, self.book, self._ids, self._checkpoints, _ = state
+        self._writer = JournalWriter(state, self._notify_rows)
+        self._saver = Saver(state, self._writer)
         self._failed = False
         """True after applying or saving has failed, and also while such an operation is half done.
 
         No new operation may start while it is set.
         """
-        self._preloaded: PreloadedRecord | None = None
-        self._pending_block: PendingBlock | None = None
         self.loader = BatchLoader(self.book, self._ids, self._store.journal)
         self._single = SingleTransferLoader(self.book, self.loader)
         self._single_step = SingleStepLoader(self.book, self.loader)
@@ -369,7 +111,8 @@ class StateMachine:
         """The log index, term and journal row of a single step that has no journal block yet."""
         self._single_head: JournalHead | None = None
         """The end of the journal when `prepare` loaded a single record, which is stale after the journal advances."""
-        self.responder = StoredStateResponder(self.loader.transaction_states, self._store.journal)
+        self._records = RecordApplier(state, self.loader, self._writer, self._report_retries)
+        self.responder = self._records.responder
         self._open_transactions = OpenTransactionLister(self.book, self.loader.transaction_states)
         self._transactions_by_account = AccountTransactionFinder(self.book, self._store.journal)
 
@@ -381,18 +124,18 @@ class StateMachine:
     @property
     def head(self) -> JournalHead:
         """The log index, next position and state hash after the last applied record, whether saved or not."""
-        return self._head
+        return self._writer.head
 
     # These two properties run no Python code, because every record reads them.
-    state_hash = cast(bytes, property(attrgetter("_head.hash")))
+    state_hash = cast(bytes, property(attrgetter("_writer.head.hash")))
     """The hash of the journal up to the last applied record. Replicas that differ at one log index have diverged."""
-    applied_index = cast(int, property(attrgetter("_head.log_index")))
+    applied_index = cast(int, property(attrgetter("_writer.head.log_index")))
     """The log index of the last applied record."""
 
     @property
     def synced_log_index(self) -> int:
         """The log index up to which all records are durable in the store, so that the Raft log may discard them."""
-        return self._saved_head.log_index
+        return self._saver.saved_head.log_index
 
     def apply(self, log_index: int, term: int, record: bytes | memoryview) -> Results:
         """Apply one committed log record in memory, and return its results.
@@ -410,16 +153,28 @@ class StateMachine:
         self.report_rows()
         return results
 
+    def apply_without_responses(self, log_index: int, term: int, record: bytes | memoryview) -> Results | None:
+        """Do the work of `apply` for a record whose results no caller waits for, except for `report_rows`.
+
+        The results may be incomplete, and serve only for metrics. They may be None for a single transfer with a new id.
+        """
+        if len(record) <= SINGLE_REQUEST_BYTES_MAX and self.begin_apply_single(log_index, record) is not None:
+            self.finish_apply_single(log_index, term)
+            return None
+        results = self.begin_apply(log_index, term, record, responds=False)
+        self.finish_apply()
+        return results
+
     def begin_apply_single(self, log_index: int, record: bytes | memoryview) -> bytes | None:
         """Apply a committed record with a single new transfer to the ledger state, and return its packed result.
 
         Call `finish_apply_single` next. Returns None, having applied nothing, if the record needs `begin_apply`.
         """
         single = self._single
-        if log_index <= self._head.log_index or self._failed or record is self._single_step.record:
+        if log_index <= self._writer.head.log_index or self._failed or record is self._single_step.record:
             return None
-        if (single.record is not record or self._single_head is not self._head) and (
-            (self._preloaded is not None and self._preloaded.data is record) or not single.load(record)
+        if (single.record is not record or self._single_head is not self._writer.head) and (
+            self._records.has_preloaded(record) or not single.load(record)
         ):
             return None
         self._failed, self._single_head = True, None
@@ -437,45 +192,33 @@ class StateMachine:
         single = self._single
         row = single.batch.finish()
         if isinstance(row, bytes):
-            position = self._head.next_position
+            position = self._writer.head.next_position
             self._ids.add_single(single.batch.work.batch, position, single.keys, is_dependent=single.is_dependent)
-            self._append_single_row(log_index, term, single.batch.time_ns, bytes(single.record[:-RECORD_BYTES]), row)
+            self._writer.append_single_row(
+                log_index, term, single.batch.time_ns, bytes(single.record[:-RECORD_BYTES]), row
+            )
         else:
-            self.report_rows()
-            self._append_block(PendingBlock(log_index, term, self._decode(log_index, single.record), row))
+            self._writer.append(PendingBlock(log_index, term, bytes(single.record[:-RECORD_BYTES]), b"", row))
         self._failed = False
         self._continue_upkeep()
-
-    def _append_single_row(
-        self, log_index: int, term: int, time_ns: int, preamble: bytes, row: bytes, extra: bytes = b""
-    ) -> None:
-        """Do the work of `_append_block` for one row whose id the caller indexes."""
-        _, _, position, previous_hash = self._head
-        data, digest = encode_single_row_block(preamble, row, log_index, term, time_ns, position, previous_hash, extra)
-        self._recent.append(PackedBlock(position, log_index, data), 1)
-        self._unsaved_bytes += len(data)
-        self._head = JournalHead(log_index, term, position + 1, digest)
-        self._unreported_rows += row
-        if len(self._unreported_rows) >= UNREPORTED_BYTES_MAX:
-            self.report_rows()
 
     def begin_apply_step(self, log_index: int, term: int, record: bytes | memoryview) -> StepResponses | None:
         """Do the work of `begin_apply` for a record with the first step of one new transfer, and return its response.
 
         Call `finish_apply` next. Returns None, having applied nothing, for any other record.
         """
-        if log_index <= self._head.log_index or self._failed:
+        if log_index <= self._writer.head.log_index or self._failed:
             return None
         self._failed = True
         responses = self._apply_single_step(log_index, term, record)
-        self._failed = self._pending_block is not None or self._pending_step is not None
+        self._failed = self._pending_step is not None
         return responses
 
     def _apply_single_step(self, log_index: int, term: int, data: bytes | memoryview) -> StepResponses | None:
         """Apply the first step of a single cross-group transfer, or return None if the record must go as a batch."""
         single = self._single_step
-        if (single.record is not data or self._single_head is not self._head) and (
-            (self._preloaded is not None and self._preloaded.data is data) or not single.load(data)
+        if (single.record is not data or self._single_head is not self._writer.head) and (
+            self._records.has_preloaded(data) or not single.load(data)
         ):
             return None
         self._single_head = None
@@ -484,26 +227,26 @@ class StateMachine:
         if (row := single.batch.finish(single.packed_response)) is not None:
             self._pending_step = log_index, term, row
             return single.responses
-        self.report_rows()
         self._single_step = SingleStepLoader(self.book, self.loader)  # The results below keep the old arrays.
-        record = self._decode(log_index, data)
+        record = decode_log_record(data)
         staged = single.batch.to_staged_steps(record.extra)
         result = build_step_result(self.book, staged, single.batch.stored_count, staged.steps.rows[:0])
-        pending_block = PendingBlock(log_index, term, record._replace(extra=result.extra), result)
-        return self._respond_to_steps(pending_block, result, staged.steps.steps, FIRST_STEPS)
+        pending_block = PendingBlock(log_index, term, record.preamble, result.extra, result)
+        return self._records.complete_responses(pending_block, result, staged.steps.steps, FIRST_STEPS)
 
     def _append_single_step(self, log_index: int, term: int, row: bytes) -> None:
         single = self._single_step
-        self._ids.add_single(single.batch.work.batch, self._head.next_position, single.keys, is_dependent=False)
+        self._ids.add_single(single.batch.work.batch, self._writer.head.next_position, single.keys, is_dependent=False)
         preamble, payload = bytes(single.record[:-TAIL_BYTES]), bytes(single.record[-PAYLOAD_BYTES:])
-        self._append_single_row(log_index, term, single.batch.time_ns, preamble, row, payload)
+        self._writer.append_single_row(log_index, term, single.batch.time_ns, preamble, row, payload)
 
     def report_rows(self) -> None:
-        """Pass the rows of recent single transfers to the `on_rows` callbacks. Call this before reading their state."""
-        if self._unreported_rows:
-            rows, self._unreported_rows = as_words(self._unreported_rows), bytearray()
-            for callback in self.on_rows:
-                callback(rows)
+        """Pass the rows of recent small records to the `on_rows` callbacks. Call this before reading their state."""
+        self._writer.report_rows()
+
+    def _notify_rows(self, rows: Words) -> None:
+        for callback in self.on_rows:
+            callback(rows)
 
     def set_origin(self, lineage: tuple[int, ...], *, is_live_copy: bool = True) -> None:
         """Declare that this empty journal will start with the journals of the groups from which resharding derived it.
@@ -532,9 +275,9 @@ class StateMachine:
 
     def _replay(self, data: bytes) -> Block:
         try:
-            header = check_block(data, self._head.hash)
+            header = check_block(data, self._writer.head.hash)
         except BlockDamaged as error:
-            message = f"the block after log index {self._head.log_index} does not follow it"
+            message = f"the block after log index {self._writer.head.log_index} does not follow it"
             raise EngineStopped(ExitCode.DATA_DAMAGED, f"{message} ({error}): start again from another copy") from error
         self.report_rows()
         self._failed = True
@@ -546,11 +289,7 @@ class StateMachine:
         elif read_record_kind(block.preamble) == RecordKind.COLD:
             self._store.cold.apply(header.log_index, block.extra)
         replay_block(self.book, block)
-        for callback in self.on_rows:
-            callback(block.rows)
-        self._recent.append(PackedBlock(header.first_position, header.log_index, data), header.row_count)
-        self._unsaved_bytes += len(data)
-        self._head = JournalHead(header.log_index, header.term, header.end_position, header.hash)
+        self._writer.append_replayed(block, data)
         self._failed = False
         return block
 
@@ -562,34 +301,30 @@ class StateMachine:
         """
         self._single_step.record = b""
         if not self._failed and (self._single.load(record) or self._single_step.load(record)):
-            self._single_head = self._head
+            self._single_head = self._writer.head
             return
         self._require_not_failed()
-        kind, log_index = read_record_kind(record), self._head.log_index + 1
-        loaded_record: LoadedEvents | LoadedSteps | None = None
-        if kind == RecordKind.EVENTS:
-            loaded_record = load_events(self.loader, self._ids, self._decode(log_index, record), is_preload=True)
-        elif kind == RecordKind.STEPS and read_format_version(record) != RUN_RULES:  # Runs are not preloaded.
-            with _translate_step_errors(log_index):
-                loaded_record = preload_first_steps(self.loader, self._ids, self._decode(log_index, record))
-        if loaded_record is not None:
-            self._preloaded = PreloadedRecord(record, self._head, loaded_record)
+        self._records.preload(record)
 
-    def begin_apply(self, log_index: int, term: int, record: bytes | memoryview) -> Results:
+    def begin_apply(self, log_index: int, term: int, record: bytes | memoryview, *, responds: bool = True) -> Results:
         """Apply a committed log record to the ledger state and return its responses, as the first half of `apply`.
 
         Call `finish_apply` next, before reading this object or its ledger state. Any other operation raises
         `EngineStopped`.
         """
-        if log_index <= self._head.log_index:
-            return _NO_RESULTS
+        if log_index <= self._writer.head.log_index:
+            return NO_RESULTS
         self._require_not_failed()
-        if (responses := self.begin_apply_step(log_index, term, record)) is not None:
+        is_single = len(record) <= SINGLE_REQUEST_BYTES_MAX
+        if is_single and (responses := self.begin_apply_step(log_index, term, record)) is not None:
             return responses
         self._failed = True
-        self.report_rows()
-        results = self._apply_record(log_index, term, record)
-        self._failed = self._pending_block is not None
+        if (
+            len(record) >= UNREPORTED_BYTES_MAX
+        ):  # Otherwise this record's rows would be copied after the collected ones.
+            self.report_rows()
+        results = self._records.apply(log_index, term, record, responds)
+        self._failed = self._records.pending_block is not None
         return results
 
     def finish_apply(self) -> None:
@@ -597,9 +332,9 @@ class StateMachine:
 
         This also copies a little more of the ledger state for any checkpoint in progress.
         """
-        pending_block, self._pending_block = self._pending_block, None
+        pending_block, self._records.pending_block = self._records.pending_block, None
         if pending_block is not None:
-            self._append_block(pending_block)
+            self._writer.append(pending_block)
             self._failed = False
         elif self._pending_step is not None:
             pending_step, self._pending_step = self._pending_step, None
@@ -609,16 +344,16 @@ class StateMachine:
 
     def _continue_upkeep(self) -> None:
         """Copy more of any checkpoint in progress, and wait for a save if too much is unsaved."""
-        self._checkpoints.continue_copy(self.book, self._head)
-        if self._unsaved_bytes > UNSAVED_BYTES_MAX:
+        self._checkpoints.continue_copy(self.book, self._writer.head)
+        if self._writer.unsaved_bytes > UNSAVED_BYTES_MAX:
             self.end_save(wait=True)
-            if self._unsaved_bytes > UNSAVED_BYTES_MAX:
+            if self._writer.unsaved_bytes > UNSAVED_BYTES_MAX:
                 self.save()
 
     def read_stored_responses(self, steps: StepRecord) -> StepResponses:
         """Respond to two-phase commit steps with the stored state of their transactions, without writing to the log."""
         responses = self.responder.respond_by_id(steps)
-        self._report_retried_steps(steps.steps, responses, 0)
+        self._records.report_retried_steps(steps.steps, responses, 0)
         return responses
 
     def list_open_transaction_ages(self) -> Words:
@@ -679,11 +414,9 @@ class StateMachine:
         The transaction also writes a bounded amount of id index and checkpoint data. Raises `EngineStopped`, after
         which the state machine is unusable.
         """
-        save = self._plan_next_save()
-        if save is not None:
-            self._failed = True
-            save.write()
-            self._complete_save(save)
+        self._require_not_failed()
+        self._failed = True
+        self._saver.save()
         self._failed = False
 
     def begin_save(self, on_done: Callable[[], None]) -> bool:
@@ -693,11 +426,11 @@ class StateMachine:
         The write also advances id index merges and checkpoints. The thread calls `on_done` at the end, and the owner
         must then call `end_save`. Returns False, and never calls `on_done`, if there is nothing to write.
         """
-        save = self._plan_next_save()
+        self._require_not_failed()
+        self._failed = True
+        has_begun = self._saver.begin(on_done)
         self._failed = False
-        if save is not None:
-            self._saver.begin(save, on_done)
-        return save is not None
+        return has_begun
 
     def end_save(self, *, wait: bool = False) -> None:
         """Record that the background write to disk has finished, if it has. If `wait` is true, wait for it first.
@@ -705,9 +438,7 @@ class StateMachine:
         Raises `EngineStopped`.
         """
         was_failed, self._failed = self._failed, True
-        save = self._saver.collect(wait=wait)
-        if save is not None:
-            self._complete_save(save)
+        self._saver.end(wait=wait)
         self._failed = was_failed
 
     def checkpoint(self) -> None:
@@ -715,11 +446,11 @@ class StateMachine:
         replay.
         """
         self.end_save(wait=True)
-        while self._checkpoints.in_progress or self._is_unsaved:
+        while self._checkpoints.in_progress or self._saver.has_unsaved_blocks:
             self.save()
-        if self._checkpoints.manifest.log_index != self._head.log_index and not self._store.is_map_nearly_full:
+        if self._checkpoints.manifest.log_index != self._writer.head.log_index and not self._store.is_map_nearly_full:
             self._checkpoints.begin(self.book)
-            self._checkpoints.continue_copy(self.book, self._head, None)
+            self._checkpoints.continue_copy(self.book, self._writer.head, None)
             while self._checkpoints.in_progress:
                 self.save()
 
@@ -754,207 +485,10 @@ class StateMachine:
         """Return the store's free disk space and its use of LMDB's memory map. Any thread may call this."""
         return self._store.space(disk_bytes_spare)
 
-    @property
-    def _is_unsaved(self) -> bool:
-        return self._saved_head.log_index < self._head.log_index
-
-    @property
-    def _is_background_idle(self) -> bool:
-        return self._ids.stored_runs.is_idle and not self._checkpoints.in_progress and not self._store.cold.pending_drop
-
-    def _decode(self, log_index: int, record: bytes | memoryview) -> LogRecord:
-        try:
-            return decode_log_record(record)
-        except LogRecordDamaged as error:
-            raise EngineStopped(
-                ExitCode.DATA_DAMAGED, f"log record {log_index}: {error}; restore or replace this replica"
-            ) from error
-
-    def _apply_record(self, log_index: int, term: int, data: bytes | memoryview) -> Results:
-        preloaded_record = self._preloaded
-        if preloaded_record is not None and preloaded_record.is_valid_for(data, self._head):
-            self._preloaded, loaded_record = None, preloaded_record.loaded
-            if isinstance(loaded_record, LoadedSteps):
-                return self._apply_steps(log_index, term, loaded_record, was_preloaded=True)
-            return self._apply_events(log_index, term, loaded_record, was_preloaded=True)
-        record = self._decode(log_index, data)
-        if record.kind == RecordKind.EVENTS:
-            return self._apply_events(log_index, term, load_events(self.loader, self._ids, record))
-        if record.kind == RecordKind.STEPS and is_run_payload(record.extra):
-            return self._apply_runs(log_index, term, record)
-        if record.kind == RecordKind.STEPS:
-            with _translate_step_errors(log_index):
-                steps = load_steps(self.loader, record)
-            return self._apply_steps(log_index, term, steps)
-        apply = self._apply_claims if record.kind == RecordKind.CLAIMS else self._apply_control_record
-        return apply(log_index, term, record)
-
-    def _apply_claims(self, log_index: int, term: int, record: LogRecord) -> ClaimResults:
-        claims = decode_claims(record.extra)
-        is_first, conflicts = self._ids.add_claims(claims)
-        if not is_first.all():
-            record = record._replace(extra=claims[is_first].tobytes())
-        self._pending_block = PendingBlock(log_index, term, record, advance_time(self.book, record.timestamp_ns))
-        return ClaimResults(conflicts)
-
-    def _apply_control_record(self, log_index: int, term: int, record: LogRecord) -> Results:
-        """Apply a log record without transfers: settings, a change of them, a change of cold history, or texts."""
-        if record.kind == RecordKind.SETTINGS:
-            result = apply_settings(self.book, decode_settings(record.extra), record.timestamp_ns)
-        elif record.kind == RecordKind.CHANGE:
-            change = decode_change(record.extra)
-            self._store.account_metadata.add_change(change)
-            result = apply_change(self.book, change, record.timestamp_ns)
-        elif record.kind == RecordKind.COLD:
-            record = record._replace(extra=self._store.cold.apply(log_index, record.extra))
-            if record.extra and isinstance(decode_cold_change(record.extra), ReleaseCopies):
-                self._ids.flush()  # Indexing the earlier records again at a start could need the released rows.
-            result = advance_time(self.book, record.timestamp_ns)
-        else:
-            self._store.texts.add_payload(record.extra)
-            result = advance_time(self.book, record.timestamp_ns)
-        self._append_block(PendingBlock(log_index, term, record, result))
-        return result.results
-
-    def _apply_events(
-        self, log_index: int, term: int, loaded_events: LoadedEvents, *, was_preloaded: bool = False
-    ) -> Results:
-        record, buffer, lookup, kernel_input = loaded_events
-        if record.version >= MARK_RULES:
-            kernel_input = attach_marks(self.book, kernel_input, read_encoded_marks(record.preamble))
-        result = apply_staged_batch(self.book, kernel_input, record.timestamp_ns, record.version)
-        self._pending_block = PendingBlock(log_index, term, record, result, buffer, None, lookup, was_preloaded)
-        is_retry = result.results["flags"] & _REPLAYED
-        if is_retry.any():
-            self._report_retries(result.results["position"][is_retry != 0], log_index)
-        return result.results
-
-    def _apply_steps(
-        self, log_index: int, term: int, loaded_steps: LoadedSteps, *, was_preloaded: bool = False
-    ) -> StepResponses:
-        record, buffer, lookup, kinds, kernel_input = loaded_steps
-        if record.version >= MARK_RULES:
-            kernel_input = attach_marks(self.book, kernel_input, read_encoded_marks(record.preamble))
-        result, steps = (
-            apply_staged_steps(self.book, kernel_input, record.timestamp_ns, record.version),
-            kernel_input.steps.steps,
-        )
-        later_steps = None
-        if loaded_steps.has_later_steps and (lookup is None or not is_entire_batch(result.rows, lookup)):
-            later_steps = select_later_steps(steps[result.changed], self.book.next_position)
-        record = record._replace(extra=result.extra)
-        pending_block = PendingBlock(log_index, term, record, result, buffer, later_steps, lookup, was_preloaded)
-        return self._respond_to_steps(pending_block, result, steps, kinds)
-
-    def _respond_to_steps(
-        self, pending_block: PendingBlock, result: StepBatchResult, steps: npt.NDArray[np.void], kinds: frozenset[int]
-    ) -> StepResponses:
-        if are_responses_complete(result.changed, kinds):
-            self._pending_block = pending_block
-            return result.responses
-        # Some responses are read from the journal, so it must have this record first.
-        self._append_block(pending_block)
-        responses = self.responder.complete_responses(steps, result.responses, result.changed, kinds)
-        self._report_retried_steps(steps, responses, pending_block.log_index)
-        return responses
-
-    def _apply_runs(self, log_index: int, term: int, record: LogRecord) -> RunResults:
-        with _translate_step_errors(log_index):
-            request, buffer, lookup, stored_rows = load_runs(self.loader, self._store.journal, record, self.book.group)
-        applied = apply_run_record(self.book, request, buffer.rows, stored_rows, record.timestamp_ns)
-        rows, ranges = applied.batch.rows, applied.settled_ranges if len(applied.settled_ranges) else None
-        stored_count = self.book.next_position - applied.results.first_position
-        record = record._replace(
-            preamble=renumber_caller_rows(record.preamble, stored_count, applied.is_skipped), extra=applied.extra
-        )
-        commits = None if is_entire_batch(rows, lookup) else list_commit_rows(rows, self.book.next_position)
-        self._pending_block = PendingBlock(
-            log_index, term, record, applied.batch, buffer, commits, lookup, False, ranges
-        )
-        return applied.results
-
-    def _report_retried_steps(self, steps: npt.NDArray[np.void], responses: StepResponses, log_index: int) -> None:
-        """Notify the retry callbacks of the prepare (RESERVE) and DECIDE requests that were given a stored outcome.
-
-        A response that reports another transaction, such as the chain of an original transfer, is not a retry.
-        """
-        step_responses = responses.entries
-        is_retry = (
-            is_one_of(steps["step"], _OPENING_STEPS)
-            & (step_responses["flags"] & (ON_RECORD | OTHER_TRANSACTION) == ON_RECORD)
-            & (step_responses["state"] != State.NONE)
-        )
-        if is_retry.any():
-            self._report_retries(step_responses["position"][is_retry], log_index)
-
     def _report_retries(self, positions: npt.NDArray[np.uint64], log_index: int) -> None:
         for callback in self.on_retries:
             callback(positions, log_index)
 
-    def _append_block(self, pending: PendingBlock) -> None:
-        """Encode an applied log record as the next journal block, index its ids and advance the end of the journal."""
-        log_index, term, record, result, buffer, later_steps, lookup, was_preloaded, settled_ranges = pending
-        row_count, end = len(result.rows), self.book.next_position
-        position = end - row_count
-        data, digest = encode_block(
-            result,
-            preamble=record.preamble,
-            extra=record.extra,
-            log_index=log_index,
-            term=term,
-            first_position=position,
-            previous_hash=self._head.hash,
-            buffer=buffer,
-        )
-        if was_preloaded and lookup is not None:
-            self._ids.register(lookup)
-        self._ids.add(result.rows, position, later_steps, lookup, settled_ranges)
-        for callback in self.on_rows:
-            callback(result.rows)
-        self._recent.append(PackedBlock(position, log_index, data, settled_ranges), row_count)
-        self._unsaved_bytes += len(data)
-        self._head = JournalHead(log_index, term, end, digest)
-
-    def _plan_next_save(self) -> SaveBatch | None:
-        """Wait for the previous write to disk, then choose the journal blocks and derived data for the next one.
-
-        Returns None if there is nothing to write. This leaves the state machine marked as failed, and the caller must
-        clear the mark.
-        """
-        self._require_not_failed()
-        self.end_save(wait=True)
-        self._failed = True
-        is_map_nearly_full = self._store.is_map_nearly_full  # The remaining space is reserved for journal blocks.
-        if self._checkpoints.is_due(self.book) and not is_map_nearly_full:
-            self._checkpoints.begin(self.book)
-        self._checkpoints.continue_copy(self.book, self._head, CHUNKS_COPIED_PER_SAVE)
-        self._checkpoints.queue_for_writing()
-        if not self._is_unsaved and self._is_background_idle:
-            return None
-        self._store.begin_save()
-        runs = self._ids.stored_runs.take_pending_writes(self._unsaved_bytes, merge=not is_map_nearly_full)
-        return SaveBatch(
-            self._store, self._head, self._recent.unsaved_blocks(), self._unsaved_bytes, runs, self._checkpoints
-        )
-
-    def _complete_save(self, save: SaveBatch) -> None:
-        if save.runs.changes_manifest:
-            self._ids.stored_runs.load_live_runs()
-        self._checkpoints.count_journal_bytes(save.journal_bytes)
-        self._store.end_save()
-        self._saved_head = save.head
-        self._unsaved_bytes -= save.journal_bytes
-        self._recent.mark_saved(save.head.log_index)
-
     def _require_not_failed(self) -> None:
         if self._failed:
             raise EngineStopped(ExitCode.APPLY_FAILED, "an earlier record could not be applied: restart this replica")
-
-
-@contextmanager
-def _translate_step_errors(log_index: int) -> Iterator[None]:
-    try:
-        yield
-    except StepsDecodeError as error:
-        message = f"log record {log_index}: {error}; restore or replace this replica"
-        raise EngineStopped(ExitCode.DATA_DAMAGED, message) from error

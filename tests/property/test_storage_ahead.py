@@ -68,7 +68,7 @@ def test_what_was_loaded_ahead_is_used_for_the_very_next_record_alone() -> None:
     with scratch_folder() as scratch, opened(scratch / "a", TINY) as machine:
         apply_all(machine, records[:-2])
         machine.prepare(records[-1])
-        ahead = machine._preloaded
+        ahead = machine._records.preloaded
         assert ahead is not None
         assert ahead.is_valid_for(records[-1], machine.head)
         assert not ahead.is_valid_for(bytes(bytearray(records[-1])), machine.head)

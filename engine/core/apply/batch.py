@@ -10,12 +10,14 @@ from typing import Final, NamedTuple, TypeVar
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.apply.array_loops import list_requested_amounts
 from engine.core.apply.cutover import apply_slot_cutover, can_apply_cutover
 from engine.core.batch_io import NO_ORIGINS, RESULT_DTYPE, BatchResult, PreloadedRows
 from engine.core.business_days import DayEnds
+from engine.core.compiler.direct_calls import skip_type_checks
+from engine.core.cross_group.step_record import Sides
 from engine.core.formats.log_record import FORMAT_VERSION, IN_DOUBT_RULES, NO_ORDERED_RANGES
 from engine.core.formats.records import (
-    AMOUNT,
     LAST_WORD,
     RECORD_WORDS,
     TIMESTAMP,
@@ -26,6 +28,7 @@ from engine.core.formats.records import (
 )
 from engine.core.kernel.apply import apply_batch, scan_batch
 from engine.core.kernel.arrays import (
+    ACCOUNT_NOT_FOUND,
     DEADLINE_COUNT,
     FIRST_POSITION,
     FIRST_TIMESTAMP,
@@ -74,6 +77,9 @@ A record mentions up to two ids and two accounts.
 _NO_ROWS: Final[Words] = np.empty((0, RECORD_WORDS), np.uint64)
 NO_REQUESTED_AMOUNTS: Final = (np.empty(0, np.uint32), np.empty((0, 2), np.uint64))
 """Empty `requested_index` and `requested_amount` arrays, for a batch in which every row moved its requested amount."""
+NO_RESULTS: Final = np.empty(0, RESULT_DTYPE)
+_NO_STEP_COLUMNS: Final = np.empty(0, np.uint8), np.empty(0, np.int64), np.empty((0, 2), np.uint16)
+_apply_batch: Final = skip_type_checks(apply_batch)
 _SETTINGS_META: Final = (Outcome.POSTED << 32) | (Kind.SETTINGS << 16)
 
 
@@ -144,8 +150,8 @@ def apply_staged_batch(
     if staged_batch.velocity_rows_max:
         ledger_state.ensure_velocity_capacity(staged_batch.velocity_rows_max)
     start_batch(ledger_state, work, time_ns, len(expiry_rows), rules)
-    stored_count = apply_batch(ledger_state.tables, work)
-    require(work.counts[INCONSISTENT] == 0, ExitCode.APPLY_FAILED, MISSING_ROW_MESSAGE)
+    stored_count = _apply_batch(ledger_state.tables, work)
+    require(not work.counts.item(INCONSISTENT), ExitCode.APPLY_FAILED, MISSING_ROW_MESSAGE)
     rows = (
         work.batch[:stored_count] if not len(expiry_rows) else np.concatenate((expiry_rows, work.batch[:stored_count]))
     )
@@ -231,7 +237,7 @@ def _adopt_settings(ledger_state: LedgerState, settings: Settings, time_ns: int)
 
 def _build_empty_result(rows: Words, time_ns: int) -> BatchResult:
     """Build the result of a log record that has no callers to respond to."""
-    return BatchResult(rows, *NO_REQUESTED_AMOUNTS, np.empty(0, RESULT_DTYPE), time_ns)
+    return BatchResult(rows, *NO_REQUESTED_AMOUNTS, NO_RESULTS, time_ns)
 
 
 def replay_rows(ledger_state: LedgerState, rows: Words, timestamp_ns: int, origins: Words = NO_ORIGINS) -> None:
@@ -274,7 +280,7 @@ MISSING_ROW_MESSAGE: Final = (
 
 def clamp_record_time(ledger_state: LedgerState, timestamp_ns: int) -> int:
     """Return a log record's timestamp, moved forward if necessary so that it is after the last journal row's."""
-    time_ns = max(timestamp_ns, int(ledger_state.tables.counters.item(LAST_TIMESTAMP)) + 1)
+    time_ns = max(timestamp_ns, ledger_state.counter_words[LAST_TIMESTAMP] + 1)
     if time_ns >= TIMESTAMP_MAX:
         raise EngineStopped(ExitCode.APPLY_FAILED, "the leader's clock is beyond the year 2262: correct the clock")
     return time_ns
@@ -283,7 +289,7 @@ def clamp_record_time(ledger_state: LedgerState, timestamp_ns: int) -> int:
 def expire_reservations(ledger_state: LedgerState, time_ns: int) -> Words:
     """Expire the reservations that are due at `time_ns`, and return one EXPIRE journal row for each, shape (n, 16)."""
     expiry_chunks, expired_count, tables = [], 0, ledger_state.tables
-    while tables.counters[DEADLINE_COUNT] and tables.deadlines[0, 0] <= time_ns:
+    while ledger_state.counter_words[DEADLINE_COUNT] and tables.deadlines.item(0) <= time_ns:
         row_count_max = min(_EXPIRY_CHUNK_ROWS, ledger_state.expiries_per_record_max - expired_count)
         expiry_chunk = np.empty((row_count_max, RECORD_WORDS), np.uint64)
         written_count = expire_due(tables, expiry_chunk, np.uint64(time_ns), np.uint64(time_ns + expired_count))
@@ -295,15 +301,27 @@ def expire_reservations(ledger_state: LedgerState, time_ns: int) -> Words:
 
 
 def allocate_work_arrays(
-    batch: Words, preloaded_rows: PreloadedRows, legs_max: int, in_order: Words = NO_ORDERED_RANGES
+    batch: Words,
+    preloaded_rows: PreloadedRows,
+    legs_max: int,
+    in_order: Words = NO_ORDERED_RANGES,
+    sides: Sides | None = None,
 ) -> WorkArrays:
-    """Allocate the kernel's work arrays for a batch. Call `start_batch` before passing them to the kernel."""
+    """Allocate the kernel's work arrays for a batch. Call `start_batch` before passing them to the kernel.
+
+    Pass `sides` if the batch holds two-phase commit steps. The arrays of `preloaded_rows` must be C-contiguous, because
+    the kernel is called without type checks.
+    """
     record_count = len(batch)
     origins = np.zeros(len(preloaded_rows.rows) + record_count, np.uint64)
-    if len(preloaded_rows.rows):
-        preloaded_rows = _as_kernel_arrays(preloaded_rows)
-        if preloaded_rows.reserved_ns is not None:
-            origins[: len(preloaded_rows.rows)] = preloaded_rows.reserved_ns
+    if preloaded_rows.reserved_ns is not None:
+        origins[: len(preloaded_rows.rows)] = preloaded_rows.reserved_ns
+    debit_rows, credit_rows = np.empty(record_count, np.int64), np.zeros(record_count, np.int64)
+    step_columns = _NO_STEP_COLUMNS
+    if sides is not None:
+        debit_rows.fill(ACCOUNT_NOT_FOUND)
+        credit_rows.fill(ACCOUNT_NOT_FOUND)
+        step_columns = np.zeros(record_count, np.uint8), np.zeros(record_count, np.int64), sides.astype(np.uint16, "C")
     return WorkArrays(
         batch,
         np.empty((record_count, 3), np.uint64),
@@ -316,8 +334,8 @@ def allocate_work_arrays(
         preloaded_rows.ended,
         preloaded_rows.reversed,
         np.empty(record_count, np.uint64),
-        np.empty(record_count, np.int64),
-        np.zeros(record_count, np.int64),
+        debit_rows,
+        credit_rows,
         np.empty(record_count, np.int64),
         np.empty((record_count, 2), np.uint64),
         np.zeros(record_count, np.uint8),
@@ -330,9 +348,7 @@ def allocate_work_arrays(
         preloaded_rows.sides,
         preloaded_rows.coordinator,
         preloaded_rows.expected_return,
-        np.empty(0, np.uint8),
-        np.empty(0, np.int64),
-        np.empty((0, 2), np.uint16),
+        *step_columns,
         origins,
         in_order,
         np.empty((1 << (_WAIT_ROWS_PER_RECORD * max(in_order[:, 1].tolist())).bit_length(), 3), np.uint64)
@@ -348,28 +364,10 @@ def start_batch(ledger_state: LedgerState, work: WorkArrays, time_ns: int, expir
     """
     counts = work.counts
     counts[RECORD_TIME] = time_ns
-    counts[FIRST_POSITION] = ledger_state.tables.counters.item(NEXT_POSITION) + expired_count
+    counts[FIRST_POSITION] = ledger_state.counter_words[NEXT_POSITION] + expired_count
     counts[FIRST_TIMESTAMP] = time_ns + expired_count
     counts[RULES_VERSION] = rules
     ledger_state.set_time(time_ns)
-
-
-def _as_kernel_arrays(preloaded_rows: PreloadedRows) -> PreloadedRows:
-    """Convert the journal rows preloaded for a batch to the dtypes and memory layout that the compiled kernel
-    expects.
-    """
-    return preloaded_rows._replace(
-        id_row=as_kernel_array(preloaded_rows.id_row, np.int64),
-        original_row=as_kernel_array(preloaded_rows.original_row, np.int64),
-        rows=as_kernel_array(preloaded_rows.rows, np.uint64),
-        positions=as_kernel_array(preloaded_rows.positions, np.uint64),
-        requested=as_kernel_array(preloaded_rows.requested, np.uint64),
-        is_last_leg=as_kernel_array(preloaded_rows.is_last_leg, np.bool_),
-        digest=as_kernel_array(preloaded_rows.digest, np.uint64),
-        sides=as_kernel_array(preloaded_rows.sides, np.uint16),
-        coordinator=as_kernel_array(preloaded_rows.coordinator, np.uint16),
-        expected_return=as_kernel_array(preloaded_rows.expected_return, np.uint64),
-    )
 
 
 def as_kernel_array(array: npt.NDArray[Scalar], dtype: type[Scalar]) -> npt.NDArray[Scalar]:
@@ -388,24 +386,23 @@ def advance_position(ledger_state: LedgerState, rows: Words, time_ns: int, rules
     From format version 2 on, a record without rows also advances the time, so that no later record gets an earlier
     time.
     """
+    counters = ledger_state.counter_words
     if len(rows):
-        counters = ledger_state.tables.counters
-        counters[LAST_TIMESTAMP] = rows.item(-1, 13)
-        counters[NEXT_POSITION] = counters.item(NEXT_POSITION) + len(rows)
+        counters[LAST_TIMESTAMP] = rows.item(-1, TIMESTAMP)
+        counters[NEXT_POSITION] += len(rows)
     elif rules >= IN_DOUBT_RULES:
-        ledger_state.tables.counters[LAST_TIMESTAMP] = time_ns
+        counters[LAST_TIMESTAMP] = time_ns
 
 
 def collect_requested_amounts(
     work: WorkArrays, stored_count: int, expired_count: int
 ) -> tuple[npt.NDArray[np.uint32], Words]:
     """Return the indices and requested amounts of the journal rows that moved a different amount than was requested."""
-    if not work.counts[HAS_AMOUNT_DIFFERENCES]:
+    if not work.counts.item(HAS_AMOUNT_DIFFERENCES):
         return NO_REQUESTED_AMOUNTS
-    differing_rows = np.flatnonzero(
-        (work.batch[:stored_count, AMOUNT : AMOUNT + 2] != work.requested[:stored_count]).any(axis=1)
-    )
-    return (differing_rows + expired_count).astype(np.uint32), work.requested[differing_rows]
+    indexes, amounts = np.empty(stored_count, np.uint32), np.empty((stored_count, 2), np.uint64)
+    count = list_requested_amounts(work.batch, work.requested, expired_count, indexes, amounts)
+    return indexes[:count], amounts[:count]
 
 
 def collect_reversal_origins(work: WorkArrays, stored_count: int, expired_count: int) -> Words:
@@ -414,7 +411,7 @@ def collect_reversal_origins(work: WorkArrays, stored_count: int, expired_count:
 
     The result becomes `BatchResult.origins`.
     """
-    if not work.counts[HAS_ORIGINS]:
+    if not work.counts.item(HAS_ORIGINS):
         return NO_ORIGINS
     last_words, times = work.batch[:stored_count, LAST_WORD], work.origins[len(work.preloaded_rows) :][:stored_count]
     rows = np.flatnonzero(

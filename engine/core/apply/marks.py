@@ -21,6 +21,8 @@ def attach_marks(ledger_state: LedgerState, staged: Staged, encoded_marks: bytes
 
     A mark has no effect if this group has no bucket of its account.
     """
+    if not encoded_marks:
+        return staged
     marks, entries = decode_marks(encoded_marks), []
     ids = np.frombuffer(b"".join(mark.account for mark in marks), np.uint64).reshape(-1, 2)
     head_rows = ledger_state.locate_accounts(ids)

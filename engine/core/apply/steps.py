@@ -9,6 +9,13 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.apply.array_loops import (
+    AMOUNT_ENTRY_WORDS,
+    list_repeated_steps,
+    list_step_amounts,
+    measure_steps,
+    spread_amounts,
+)
 from engine.core.apply.batch import (
     MISSING_ROW_MESSAGE,
     advance_position,
@@ -22,41 +29,29 @@ from engine.core.apply.batch import (
     start_batch,
 )
 from engine.core.batch_io import NO_ORIGINS, PreloadedRows, StepBatchResult, build_empty_preload
-from engine.core.code_sets import is_one_of
-from engine.core.cross_group.states import Step
+from engine.core.compiler.direct_calls import skip_type_checks
 from engine.core.cross_group.step_record import (
     STEP_AMOUNT,
     StepRecord,
     StepsDecodeError,
     decode_steps,
-    dense_amounts,
     encode_steps,
-    has_resolved_legs,
-    overlay_refused_bounds,
-    overlay_resolved_legs,
-    select_steps,
-    sparse_amounts,
     step_words,
 )
 from engine.core.cross_group.step_responses import STEP_RESERVATION, STEP_RESPONSE, StepResponses
 from engine.core.cross_group.step_summary import StepSummary
 from engine.core.formats.log_record import FORMAT_VERSION
 from engine.core.formats.records import (
-    AMOUNT,
     CREDIT,
     DEBIT,
     LAST_WORD,
-    LEG_MASK,
-    LEG_SHIFT,
     STEP_SHIFT,
     TIMESTAMP,
     Kind,
     Words,
-    copy_word_pairs,
     extract_kinds,
 )
 from engine.core.kernel.arrays import (
-    ACCOUNT_NOT_FOUND,
     FIRST_POSITION,
     HAS_AMOUNT_DIFFERENCES,
     INCONSISTENT,
@@ -74,7 +69,14 @@ from engine.exit_codes import ExitCode, require
 _NO_RESOLVED_LEGS: Final = np.empty(0, np.uint64)
 _NOTHING_SPENT_LATER: Final = np.empty(0, np.uint8)
 _RESPONSE_WORDS: Final = STEP_RESPONSE.itemsize // 8
-_STEPS_WITHOUT_AMOUNTS: Final = (int(Step.EXPIRE), int(Step.RELEASE))
+_AMOUNT_WORDS: Final = np.dtype((np.uint64, AMOUNT_ENTRY_WORDS))
+_NO_AMOUNTS: Final = np.empty(0, STEP_AMOUNT)
+_NO_AMOUNT_WORDS: Final[Words] = np.frombuffer(b"", _AMOUNT_WORDS)
+_NO_RESERVATIONS: Final = np.empty(0, STEP_RESERVATION)
+_scan_steps: Final = skip_type_checks(scan_steps)
+_apply_step_batch: Final = skip_type_checks(apply_step_batch)
+_list_step_amounts: Final = skip_type_checks(list_step_amounts)
+_list_repeated_steps: Final = skip_type_checks(list_repeated_steps)
 
 
 class StagedSteps(NamedTuple):
@@ -130,10 +132,10 @@ def apply_staged_steps(
     time_ns = clamp_record_time(ledger_state, timestamp_ns)
     expiry_rows = expire_reservations(ledger_state, time_ns)
     start_batch(ledger_state, work, time_ns, len(expiry_rows), rules)
-    transits_max, reservations_max, transactions_max = scan_steps(ledger_state.tables, work, arrays)
+    transits_max, reservations_max, transactions_max = _scan_steps(ledger_state.tables, work, arrays)
     ledger_state.ensure_capacity(transits_max, reservations_max, transactions_max)
-    stored_count = apply_step_batch(ledger_state.tables, work, arrays)
-    require(work.counts[INCONSISTENT] == 0, ExitCode.APPLY_FAILED, MISSING_ROW_MESSAGE)
+    stored_count = _apply_step_batch(ledger_state.tables, work, arrays)
+    require(not work.counts.item(INCONSISTENT), ExitCode.APPLY_FAILED, MISSING_ROW_MESSAGE)
     return build_step_result(ledger_state, staged_steps, stored_count, expiry_rows)
 
 
@@ -148,18 +150,12 @@ def build_step_result(
     )
     advance_position(ledger_state, rows, time_ns, rules)
     requested_index, requested_amount = collect_requested_amounts(work, stored_count, len(expiry_rows))
-    amounts = np.empty(0, STEP_AMOUNT)
-    if work.counts[HAS_AMOUNT_DIFFERENCES]:
-        amounts = sparse_amounts(
-            work.requested[:stored_count],
-            work.batch[:stored_count, AMOUNT : AMOUNT + 2],
-            arrays.returned[:stored_count],
-        )
-    can_reuse_payload = payload and not len(amounts) and bool(arrays.changed.all())
+    amounts, reported_amounts = _collect_amounts(steps, work, arrays, stored_count)
+    can_reuse_payload = payload and not len(amounts) and stored_count == len(steps.rows)
     journal_payload = (
         payload if can_reuse_payload else _encode_journal_payload(steps, work, arrays, stored_count, amounts)
     )
-    responses = _build_step_responses(work, arrays, amounts)
+    responses = StepResponses(np.frombuffer(arrays.responses, STEP_RESPONSE), reported_amounts, _NO_RESERVATIONS, b"")
     return StepBatchResult(
         rows,
         requested_index,
@@ -222,47 +218,35 @@ def _allocate_step_arrays(
 ) -> tuple[WorkArrays, StepArrays]:
     """Allocate the kernel's work arrays for a log record of two-phase commit steps.
 
-    Pass `are_batched` if every step is for a single transfer.
+    Pass `are_batched` if every step is for a single transfer and moves its requested amount.
     """
-    rows, step_count = record.rows, len(record.steps)
-    legs_max = 1 if are_batched else int(record.steps["rows"].max()) if step_count else 0
-    requested_amounts, returned_amounts = copy_word_pairs(rows, AMOUNT), np.zeros((len(rows), 2), np.uint64)
-    if len(record.amounts):
-        moved_amounts, returned_amounts = dense_amounts(requested_amounts, record.amounts)
-        rows[:, AMOUNT : AMOUNT + 2] = moved_amounts
-    work = allocate_work_arrays(rows, preloaded_rows, legs_max)._replace(
-        debit_rows=np.full(len(rows), ACCOUNT_NOT_FOUND, np.int64),
-        credit_rows=np.full(len(rows), ACCOUNT_NOT_FOUND, np.int64),
-        requested=requested_amounts,
-        row_state=np.zeros(len(rows), np.uint8),
-        row_step=np.zeros(len(rows), np.int64),
-        sides=np.array(record.sides, np.uint16, order="C"),
+    rows, steps, amounts = record.rows, as_kernel_array(step_words(record.steps), np.uint64), _view_amounts(record)
+    legs_max, has_chain, has_resolved_leg, may_spend_return = (
+        (1, False, False, False) if are_batched else measure_steps(steps, rows, amounts)
     )
-    original_coordinators = _NO_RESOLVED_LEGS
-    if has_resolved_legs(record.amounts):
-        original_coordinators = np.zeros(len(rows), np.uint64)
-        original_coordinators[record.amounts["row"]] = record.amounts["original_coordinator"]
-    # `legs_max` cannot be used here, because this group may own just one leg of a long transaction.
-    has_multi_leg_step = not are_batched and bool((record.steps["legs"] > 1).any())
+    work = allocate_work_arrays(rows, preloaded_rows, legs_max, sides=record.sides)
     arrays = StepArrays(
-        as_kernel_array(step_words(record.steps), np.uint64),
-        returned_amounts,
-        np.empty((step_count, _RESPONSE_WORDS), np.uint64),
-        np.zeros(step_count, np.bool_),
-        np.empty((4 * legs_max if has_multi_leg_step else 0, NET_WORDS), np.uint64),
-        np.zeros(1 << (4 * legs_max).bit_length() if has_multi_leg_step else 1, np.uint32),
-        original_coordinators,
-        _find_sides_spent_later(record) if has_multi_leg_step else _NOTHING_SPENT_LATER,
+        steps,
+        np.zeros((len(rows), 2), np.uint64),
+        np.empty((len(steps), _RESPONSE_WORDS), np.uint64),
+        np.zeros(len(steps), np.bool_),
+        np.empty((4 * legs_max if has_chain else 0, NET_WORDS), np.uint64),
+        np.zeros(1 << (4 * legs_max).bit_length() if has_chain else 1, np.uint32),
+        np.zeros(len(rows), np.uint64) if has_resolved_leg else _NO_RESOLVED_LEGS,
+        _find_sides_spent_later(record) if has_chain and may_spend_return else _NOTHING_SPENT_LATER,
     )
+    spread_amounts(amounts, rows, work.requested, arrays.returned, arrays.original_coordinators)
     return work, arrays
+
+
+def _view_amounts(record: StepRecord) -> Words:
+    return np.frombuffer(record.amounts.tobytes(), _AMOUNT_WORDS) if len(record.amounts) else _NO_AMOUNT_WORDS
 
 
 def _find_sides_spent_later(record: StepRecord) -> npt.NDArray[np.uint8]:
     """Compute `StepArrays.spent_later`. `required_funds.find_usable_returns` is the plain Python version."""
     kinds = extract_kinds(record.rows[:, LAST_WORD])
     is_returning = (kinds == Kind.COMMIT) | (kinds == Kind.RELEASE)
-    if not (is_returning[:-1] & ~is_returning[1:]).any():
-        return _NOTHING_SPENT_LATER
     keys = np.empty((len(kinds), 2, 5), np.uint64)  # The account id, its group, the side that is used, and the step.
     keys[:, :, :2], keys[:, :, 2] = record.rows[:, DEBIT : CREDIT + 2].reshape(-1, 2, 2), record.sides
     keys[:, :, 3] = (kinds == Kind.REVERSE)[:, None] ^ np.array([False, True])
@@ -277,33 +261,30 @@ def _encode_journal_payload(
     record: StepRecord, work: WorkArrays, arrays: StepArrays, stored_count: int, amounts: npt.NDArray[np.void]
 ) -> bytes:
     """Encode, for storage in the journal, the two-phase commit steps that changed their transaction's state."""
+    if not stored_count:
+        return b""
     steps = record.steps
-    if not arrays.changed.all():
+    if stored_count < len(record.rows):
         steps = steps[arrays.changed]
         ends = np.cumsum(steps["rows"], dtype=np.uint32)
         steps["first_row"] = ends - steps["rows"]
-    if not len(steps):
-        return b""
-    if len(arrays.original_coordinators):
-        amounts = overlay_resolved_legs(amounts, select_steps(record, arrays.changed).amounts)
-    if len(record.amounts) and stored_count > len(steps):
-        changed_steps = select_steps(record, arrays.changed)._replace(rows=record.rows[:stored_count])
-        amounts = overlay_refused_bounds(amounts, changed_steps)
     return encode_steps(
         StepRecord(record.rows[:stored_count], steps, work.sides[:stored_count], amounts, record.compact)
     )
 
 
-def _build_step_responses(work: WorkArrays, arrays: StepArrays, amounts: npt.NDArray[np.void]) -> StepResponses:
-    """Build the response to each two-phase commit step of an applied log record.
+def _collect_amounts(
+    record: StepRecord, work: WorkArrays, arrays: StepArrays, stored_count: int
+) -> tuple[npt.NDArray[np.void], npt.NDArray[np.void]]:
+    """Return the `STEP_AMOUNT` entries for the journal and for the responses, and count the latter in each response."""
+    if not len(record.amounts) and not work.counts.item(HAS_AMOUNT_DIFFERENCES):
+        return _NO_AMOUNTS, _NO_AMOUNTS
+    stored, reported = np.empty(stored_count, _AMOUNT_WORDS), np.empty(stored_count, _AMOUNT_WORDS)
+    entry_count, reported_count = _list_step_amounts(work, arrays, _view_amounts(record), stored, reported)
+    return np.frombuffer(stored, STEP_AMOUNT, entry_count), np.frombuffer(reported, STEP_AMOUNT, reported_count)
 
-    `amounts` lists the journal rows whose amounts differ from the request.
-    """
-    responses = arrays.responses.reshape(-1).view(STEP_RESPONSE)
-    if len(amounts):
-        # Storage completes the response to an EXPIRE, and the response to a RELEASE needs no amounts.
-        amounts = amounts[~is_one_of(work.batch[amounts["row"], LAST_WORD] >> STEP_SHIFT, _STEPS_WITHOUT_AMOUNTS)]
-        rows = amounts["row"].copy()
-        amounts["row"] = (work.batch[rows, LAST_WORD] >> LEG_SHIFT) & LEG_MASK
-        responses["amounts"] += np.bincount(work.row_step[rows], minlength=len(responses)).astype(np.uint32)
-    return StepResponses(responses, amounts, np.empty(0, STEP_RESERVATION), b"")
+
+def find_retried_positions(applied_steps: StagedSteps) -> npt.NDArray[np.uint64]:
+    """Return the journal positions of the transactions of earlier records whose RESERVE or DECIDE step was repeated."""
+    positions = np.empty(len(applied_steps.arrays.steps), np.uint64)
+    return positions[: _list_repeated_steps(applied_steps.work, applied_steps.arrays, positions)]

@@ -1,16 +1,26 @@
-"""Calls compiled functions without Numba's dispatcher, for code that passes the same arrays every time."""
+"""Calls compiled functions without Numba's dispatcher, for code that always passes arrays of the same types."""
 
 from collections.abc import Callable
 from typing import Any, TypeVar, cast
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
+checks_types = False
+"""Whether `skip_type_checks` keeps the checks. The test process sets this before it imports any compiled function."""
+
 
 def skip_type_checks(compiled: Function) -> Function:
     """Return the machine code of a compiled function's first signature, without Numba's check of the arguments.
 
-    That check takes longer than the work on a single transfer. The caller must pass arrays of exactly the compiled
+    That check takes longer than the work on a few transfers. The caller must pass arrays of exactly the compiled
     types and layouts, because anything else corrupts memory.
     """
+    if checks_types:
+        return compiled
+    return load_machine_code(compiled)
+
+
+def load_machine_code(compiled: Function) -> Function:
+    """Return the machine code of a function's first signature, for arguments that it can check by itself."""
     dispatcher = cast(Any, compiled)
     return cast(Function, dispatcher.get_overload(dispatcher.signatures[0]))

@@ -49,6 +49,7 @@ import numpy.typing as npt
 
 from engine.core.cross_group.plan import ResolvedLeg, requested_leg_amount
 from engine.core.cross_group.states import STEPS_WITH_ALL_LEGS, Step, StepCommand, TransactionState
+from engine.core.cross_group.step_layout import are_ascending_rows, check_row_ranges
 from engine.core.formats.records import (
     LAST_WORD,
     RECORD_BYTES,
@@ -131,6 +132,7 @@ _STEP_LAYOUT: Final = struct.Struct("<16s16sQIHHHHHBxQ")
 _RESERVE, _DECIDE, _APPLYING_STEPS = Step.RESERVE, Step.DECIDE, (Step.COMMIT, Step.HOLD)
 _INCREMENT_SHIFT: Final = np.uint64(TIME_INCREMENT_SHIFT)
 _CLEAR_INCREMENT_MASK: Final = np.array([~0, (1 << TIME_INCREMENT_SHIFT) - 1, ~0], np.int64).view(np.uint64)
+_STEP_WORDS: Final = np.dtype((np.uint64, STEP.itemsize // 8))
 _LEG_OFFSET: Final = 126
 _LOW_64_BITS: Final = (1 << 64) - 1
 
@@ -191,7 +193,7 @@ def _encode_runs(record: StepRecord) -> bytes:
         return b""
     if not record.stores_digests:
         return PAYLOAD_HEADER.pack(RUNS_VERSION, 0, run_count, count, 0) + runs[:run_count].tobytes()
-    version = TIME_INCREMENT_VERSION if (runs[:run_count, 1] >> _INCREMENT_SHIFT).any() else COMPACT_VERSION
+    version = TIME_INCREMENT_VERSION if np.count_nonzero(runs[:run_count, 1] >> _INCREMENT_SHIFT) else COMPACT_VERSION
     header = PAYLOAD_HEADER.pack(version, 0, run_count, count, len(record.amounts))
     return b"".join((header, runs[:run_count].data, digests.data, record.amounts.tobytes()))
 
@@ -207,8 +209,7 @@ def measured_step_mask(steps: npt.NDArray[np.void]) -> npt.NDArray[np.bool_]:
 
 def step_words(steps: npt.NDArray[np.void]) -> Words:
     """Return a view of `s` two-phase commit steps (dtype `STEP`) as eight 64-bit words each, shape (s, 8)."""
-    words: Words = np.ascontiguousarray(steps).view(np.uint64).reshape(-1, STEP.itemsize // 8)
-    return words
+    return np.frombuffer(np.ascontiguousarray(steps), _STEP_WORDS)
 
 
 def decode_steps(rows: Words | bytes | memoryview, payload: bytes | memoryview) -> StepRecord:
@@ -265,7 +266,7 @@ def _decode_runs(rows: Words, payload: bytes | memoryview, runs: int, amounts: i
     ):
         raise StepsDecodeError(f"the runs of batched steps do not have one step for each of {count} rows")
     amount_entries = np.frombuffer(payload, STEP_AMOUNT, amounts, amounts_offset)
-    record = StepRecord(rows, steps.reshape(-1).view(STEP), sides, amount_entries, True, stores_digests)
+    record = StepRecord(rows, np.frombuffer(steps, STEP), sides, amount_entries, True, stores_digests)
     _check_amounts(record)
     return record
 
@@ -292,25 +293,18 @@ def _require_complete_rows(rows: bytes | memoryview) -> bytes | memoryview:
 
 
 def _check_row_ranges(record: StepRecord) -> None:
-    if len(record.steps) == 1:  # This shortcut for a single step takes a tenth of the time.
-        if record.steps["first_row"][0] or record.steps["rows"][0] != len(record.rows) or not len(record.rows):
-            raise StepsDecodeError("the rows of the steps do not follow one another")
-        _check_amounts(record)
-        return
-    counts = record.steps["rows"].astype(np.int64)
-    ends = np.cumsum(counts)
-    if (ends[-1] if len(ends) else 0) != len(record.rows) or (record.steps["first_row"] != ends - counts).any():
+    are_contiguous, has_empty_range = check_row_ranges(
+        record.steps["first_row"], record.steps["rows"], len(record.rows)
+    )
+    if not are_contiguous:
         raise StepsDecodeError("the rows of the steps do not follow one another")
-    if (counts == 0).any():
+    if has_empty_range:
         raise StepsDecodeError("a step has no row")
     _check_amounts(record)
 
 
 def _check_amounts(record: StepRecord) -> None:
-    if not len(record.amounts):
-        return
-    row_indexes = record.amounts["row"].astype(np.int64)
-    if row_indexes[-1] >= len(record.rows) or (np.diff(row_indexes) <= 0).any():
+    if len(record.amounts) and not are_ascending_rows(record.amounts["row"], len(record.rows)):
         raise StepsDecodeError("an amount is for a row that is not there, or out of order")
 
 

@@ -77,7 +77,7 @@ def summarize_steps(record: StepRecord, payload: bytes) -> StepSummary:
             return StepSummary(_SINGLE_KIND_SETS[kind], payload if is_canonical else b"")
     runs = _read_runs_if_compact(payload)
     if runs is None:
-        return StepSummary(frozenset(np.unique(record.steps["step"]).tolist()), b"")
+        return StepSummary(frozenset(record.steps["step"].tobytes()), b"")
     kinds = frozenset(runs.tobytes()[_STEP_BYTE :: 8 * RUN_WORDS])
     return StepSummary(kinds, payload if not len(record.amounts) and _is_canonical(payload) else b"")
 

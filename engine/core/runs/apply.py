@@ -11,13 +11,15 @@ import numpy.typing as npt
 from engine.core.apply.batch import (
     MISSING_ROW_MESSAGE,
     NO_REQUESTED_AMOUNTS,
+    NO_RESULTS,
     advance_position,
     allocate_work_arrays,
     clamp_record_time,
     expire_reservations,
     start_batch,
 )
-from engine.core.batch_io import RESULT_DTYPE, BatchResult, PreloadedRows
+from engine.core.batch_io import BatchResult, PreloadedRows
+from engine.core.compiler.direct_calls import skip_type_checks
 from engine.core.cross_group.step_record import STEP
 from engine.core.formats.log_record import RUN_RULES
 from engine.core.formats.records import Words
@@ -29,7 +31,8 @@ from engine.core.runs.request import SETTLEMENT_COUNT, SETTLEMENT_POSITION, RunR
 from engine.core.runs.results import NONE_SKIPPED, RunResults
 from engine.exit_codes import ExitCode, require
 
-_NO_RESULTS: Final = np.empty(0, RESULT_DTYPE)
+_apply_runs: Final = skip_type_checks(apply_runs)
+_apply_settlements: Final = skip_type_checks(apply_settlements)
 _NO_RANGES: Final[Words] = np.empty((0, 2), np.uint64)
 _RANGE_MASKS: Final = np.array([(1 << 64) - 1, (1 << 32) - 1], np.uint64)
 
@@ -84,24 +87,24 @@ def apply_run_record(
     if row_count:
         ledger_state.ensure_capacity(0, 0, row_count)
         step_entry = np.zeros((1, STEP.itemsize // 8), np.uint64)
-        accepted_count, run_count = apply_runs(
+        accepted_count, run_count = _apply_runs(
             ledger_state.tables, work, request.runs, step_entry, is_skipped, stored_runs
         )
     stored_count, settled_ranges = accepted_count, list_settled_ranges(request.settlements)
     if len(batch) > row_count:
-        stored_count, run_count = apply_settlements(
+        stored_count, run_count = _apply_settlements(
             ledger_state.tables, work, request.settlements, row_count, stored_count, run_count, is_skipped, stored_runs
         )
-        require(work.counts[INCONSISTENT] == 0, ExitCode.APPLY_FAILED, MISSING_ROW_MESSAGE)
+        require(not work.counts.item(INCONSISTENT), ExitCode.APPLY_FAILED, MISSING_ROW_MESSAGE)
         if stored_count - accepted_count < len(batch) - row_count:
             settled_ranges = _join_into_ranges(expand_ranges(settled_ranges)[~is_skipped[row_count:]])
     rows = np.concatenate((expiry_rows, batch[:stored_count])) if len(expiry_rows) else batch[:stored_count]
     advance_position(ledger_state, rows, time_ns, RUN_RULES)
-    skipped = NONE_SKIPPED if accepted_count == row_count else np.flatnonzero(is_skipped[:row_count])
+    skipped = NONE_SKIPPED if accepted_count == row_count else is_skipped[:row_count].nonzero()[0]
     return AppliedRuns(
-        BatchResult(rows, *NO_REQUESTED_AMOUNTS, _NO_RESULTS, time_ns),
+        BatchResult(rows, *NO_REQUESTED_AMOUNTS, NO_RESULTS, time_ns),
         encode_runs(stored_runs[:run_count], stored_count) if stored_count else b"",
-        RunResults(int(work.counts[FIRST_POSITION]), int(work.counts[FIRST_TIMESTAMP]), skipped),
+        RunResults(work.counts.item(FIRST_POSITION), work.counts.item(FIRST_TIMESTAMP), skipped),
         None if stored_count == len(batch) else is_skipped,
         settled_ranges,
     )

@@ -7,8 +7,8 @@ from engine.core.ledger_state import LedgerState
 from engine.storage.archive.manifest import ArchivedGroup, read_manifest
 from engine.storage.archive.reader import read_blocks
 from engine.storage.archive.tail import extend_with_tails, read_tails
+from engine.storage.block_replay import replay_block
 from engine.storage.journal.block import decode_block
-from engine.storage.state_machine import replay_block
 from engine.storage.store import StoreRole
 from engine.storage.sums.audit import trial_balances
 from engine.storage.verify.outcomes import OutcomeChecker

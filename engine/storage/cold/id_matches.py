@@ -39,7 +39,7 @@ def narrow_to_first_rows(journal: Journal, ids: Words, matches: IndexMatches) ->
     A match is removed if its row's id check differs, or if the earliest remaining match has the id.
     """
     cold_end = journal.cold_catalog.dropping_end
-    if not (matches.entries[:, 1] < cold_end).any():
+    if not cold_end or not (matches.entries[:, 1] < cold_end).any():
         return matches
     matches = narrow_by_id_checks(journal, ids, matches)
     is_later = (matches.entries[:, 1] < cold_end) & ~_mask_earliest(matches)
@@ -62,8 +62,7 @@ def _narrow_by_checks(
     journal: Journal, ids: Words, matches: IndexMatches, compute_checks: Callable[[Words], npt.NDArray[np.uint32]]
 ) -> IndexMatches:
     catalog = journal.cold_catalog
-    is_cold = matches.entries[:, 1] < catalog.dropping_end
-    if not is_cold.any():
+    if not catalog.dropping_end or not (is_cold := matches.entries[:, 1] < catalog.dropping_end).any():
         return matches
     is_kept, wanted_checks = ~is_cold, compute_checks(ids[matches.key_indexes[is_cold]])
     is_kept[is_cold] = catalog.may_have_checks(matches.entries[is_cold, 1], wanted_checks)

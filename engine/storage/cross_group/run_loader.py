@@ -5,10 +5,10 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from engine.core.batch_io import PreloadedRows
-from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import StepsDecodeError
 from engine.core.formats.log_record import RUN_RULES, LogRecord
 from engine.core.formats.records import ID, LAST_WORD, RECORD_BYTES, RECORD_WORDS, STEP_SHIFT, Words
+from engine.core.kernel.constants import STEP_COMMIT
 from engine.core.runs.apply import expand_ranges, list_settled_ranges
 from engine.core.runs.request import SETTLED_ROWS_MAX, RunRequest, decode_runs, require_valid_runs
 from engine.storage.batch_loader import BatchLoader
@@ -38,7 +38,7 @@ def load_runs(loader: BatchLoader, journal: Journal, record: LogRecord, group: i
     batch_rows = row_count + min(request.settled_count, SETTLED_ROWS_MAX)
     buffer = allocate_block_buffer(len(record.preamble), batch_rows, len(record.extra))
     buffer.rows[:row_count] = record.rows
-    request, is_settled = request._replace(rows=buffer.rows[:row_count]), None
+    request, is_settled = RunRequest(buffer.rows[:row_count], request.runs, request.settlements), None
     if require_valid_runs(request, group):
         _copy_ranges(journal, list_settled_ranges(request.settlements), buffer.rows[row_count:])
         is_settled = np.zeros(batch_rows, np.bool_)
@@ -65,12 +65,12 @@ def _copy_cached_ranges(journal: Journal, ranges: Words, target: Words) -> bool:
         if position + count > layout.end_position:
             return False
         offset = layout.rows_offset + (position - layout.first_position) * RECORD_BYTES
-        target[start : start + count] = np.frombuffer(data, np.uint64, count * RECORD_WORDS, offset).reshape(count, -1)
+        target[start : start + count] = np.ndarray((count, RECORD_WORDS), np.uint64, data, offset)
         start += count
     return True
 
 
 def list_commit_rows(rows: Words, end_position: int) -> LaterSteps:
     """Return the ids and positions of the settled transfers among the rows of a journal block, for the id index."""
-    indexes = np.flatnonzero(rows[:, LAST_WORD] >> STEP_SHIFT == Step.COMMIT)
+    indexes = (rows[:, LAST_WORD] >> STEP_SHIFT == STEP_COMMIT).nonzero()[0]
     return LaterSteps(rows[indexes, ID : ID + 2], (indexes + (end_position - len(rows))).astype(np.uint64))

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.batch_io import NO_POSITION, ReservationEnd
+from engine.core.batch_io import ReservationEnd
 from engine.core.cross_group.plan import (
     LegGroups,
     PlannedTransaction,
@@ -43,23 +43,35 @@ from engine.core.formats.records import (
     extract_kinds,
     extract_outcomes,
 )
+from engine.core.kernel.constants import STEP_RESERVE
 from engine.core.kernel.open_transactions import POSITION
 from engine.core.kernel.reservations import REMAINING
 from engine.core.ledger_state import LedgerState
 from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX, Outcome
 from engine.core.reshard_history import ReshardView
-from engine.exit_codes import ExitCode, require
+from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.storage.cold.id_matches import narrow_by_id_checks, narrow_to_ends, narrow_to_first_rows
 from engine.storage.cross_group.held_chains import HeldChainCache, StateSpan
+from engine.storage.cross_group.state_loops import (
+    States,
+    choose_endings,
+    derive_states,
+    locate_first_rows,
+    match_rows,
+    number_positions,
+)
 from engine.storage.ids.index import IdempotencyIndex
 from engine.storage.journal.block import Block
+from engine.storage.journal.compact_block import Indexes
 from engine.storage.journal.journal import Journal
+from engine.storage.journal.row_reader import Mask, RowBuffers
 from engine.storage.journal.rows import has_next_leg
 from engine.storage.journal.step_rows import (
+    ALL_ROWS,
     IS_LATER_STEP,
     StepRows,
     decode_block_steps,
-    describe_local_rows,
+    describe_steps,
     ids_to_words,
     mask_withdrawable_rows,
     read_row_steps,
@@ -148,16 +160,26 @@ class TransactionStateReader:
     def read_step_details(self, rows: Words, positions: npt.NDArray[np.uint64]) -> StepRows:
         """Return the two-phase commit details, such as transaction id and coordinator, of stored journal rows.
 
-        `rows` has shape (m, 16), and `positions` holds their ascending journal positions.
+        `rows` has shape (m, 16), and `positions` holds their journal positions.
         """
-        details = describe_local_rows(rows, positions, self.group)
-        step_indexes = np.flatnonzero(rows[:, LAST_WORD] >> STEP_SHIFT)
-        if len(step_indexes):
-            self._journal.fill_steps(positions[step_indexes], step_indexes, details)
-        return (
-            details
-            if self._book.reshard_view is None
-            else self._apply_reshard_history(self._book.reshard_view, rows, positions, details)
+        steps, history = self._journal.read_steps(positions, self.group), self._book.reshard_view
+        return steps if history is None else self._apply_reshard_history(history, rows, positions, steps)
+
+    def describe_rows(
+        self, stored: RowBuffers, positions: npt.NDArray[np.uint64], needs_digest: Mask = ALL_ROWS
+    ) -> StepRows:
+        """Do the work of `read_step_details` for rows that have been read with their details. See `describe_steps`."""
+        steps, history = describe_steps(stored, positions, self.group, needs_digest), self._book.reshard_view
+        return steps if history is None else self._apply_reshard_history(history, stored.rows, positions, steps)
+
+    def match_first_rows(
+        self, ids: Words, id_indexes: Indexes, row_indexes: Indexes, stored: RowBuffers, end_states: States
+    ) -> tuple[Indexes, bool]:
+        """Return the index in `stored` of each id's first row or -1, and the result of `state_loops.match_rows`."""
+        first_rows, end_rows = np.empty(len(ids), np.int64), np.empty(len(end_states), np.int64)
+        cold_end = self._journal.cold_catalog.dropping_end
+        return first_rows, match_rows(
+            ids, id_indexes, row_indexes, stored.rows, stored.details, cold_end, first_rows, end_rows, end_states
         )
 
     def _apply_reshard_history(
@@ -178,23 +200,26 @@ class TransactionStateReader:
         )
         return details
 
-    def read_states(self, rows: Words, steps: StepRows) -> npt.NDArray[np.uint8]:
+    def read_states(
+        self, rows: Words, steps: StepRows, is_wanted: Mask = ALL_ROWS, end_states: States | None = None
+    ) -> npt.NDArray[np.uint8]:
         """Return this group's state for the cross-group transaction of each journal row, or NONE for a local transfer.
 
-        A cross-group row must come from the step that started its transaction here: RESERVE, DECIDE or ABORT.
+        A cross-group row must come from the step that started its transaction here: RESERVE, DECIDE or ABORT. Only the
+        states that `is_wanted` selects are valid. `end_states` comes from `match_first_rows`, and saves searches.
         """
-        outcomes = extract_outcomes(rows[:, LAST_WORD])
-        states = np.zeros(len(rows), np.uint8)
-        states[steps.step == Step.ABORT] = State.TOMBSTONE
-        states[outcomes == Outcome.WITHDRAWN] = State.WITHDRAWN
-        is_decided = steps.step == Step.DECIDE
-        states[is_decided] = np.where(steps.has_reservation[is_decided], State.HELD, State.POSTED)
-        states[(is_decided & (outcomes != Outcome.POSTED)) | (steps.step == Step.RESERVE)] = State.REFUSED
-        prepared_indexes = np.flatnonzero((steps.step == Step.RESERVE) & (outcomes == Outcome.SECURED))
-        if len(prepared_indexes):
-            states[prepared_indexes] = self._read_prepared_states(
-                steps.transaction_id[prepared_indexes], steps.first_position[prepared_indexes]
-            )
+        states = np.zeros(len(rows), np.uint8) if end_states is None else end_states.copy()
+        ids, first_positions, unknown = steps.transaction_id, steps.first_position, np.empty(len(rows), np.int64)
+        tables = self._book.tables
+        open_table = tables.transaction_slots, tables.transactions, self._book.hash_seed
+        if count := derive_states(
+            rows, ids, first_positions, steps.has_reservation, is_wanted, *open_table, states, unknown
+        ):
+            unknown = unknown[:count]
+            states[unknown] = found_states = self._find_endings(ids.take(unknown, 0), first_positions[unknown])[1]
+            if (missing := found_states.tobytes().find(0)) >= 0:
+                message = _MISSING_OUTCOME_MESSAGE.format(first_positions[unknown[missing]])
+                raise EngineStopped(ExitCode.APPLY_FAILED, message)
         return states if self._book.reshard_view is None else self._adjust_states_for_resharding(rows, steps, states)
 
     def _adjust_states_for_resharding(
@@ -212,25 +237,6 @@ class TransactionStateReader:
         )
         states[is_now_cross_group & (outcomes > EFFECTIVE_OUTCOME_MAX)] = State.REFUSED
         states[has_remote_coordinator & (states == State.POSTED)] = State.COMMITTED
-        return states
-
-    def _read_prepared_states(
-        self, transaction_ids: Words, first_positions: npt.NDArray[np.int64]
-    ) -> npt.NDArray[np.uint8]:
-        states = np.full(len(transaction_ids), State.RESERVED, np.uint8)
-        ended_indexes = np.flatnonzero(self._mask_ended(transaction_ids, first_positions))
-        if len(ended_indexes):
-            later_positions = self.find_later_step_positions(
-                transaction_ids[ended_indexes], first_positions[ended_indexes]
-            )
-            missing_indexes = np.flatnonzero(later_positions < 0)
-            require(
-                not len(missing_indexes),
-                ExitCode.APPLY_FAILED,
-                _MISSING_OUTCOME_MESSAGE.format(first_positions[ended_indexes[missing_indexes[:1]]]),
-            )
-            rows = self._journal.stored_rows_at(later_positions.astype(np.uint64)).rows
-            states[ended_indexes] = _read_ended_states(rows)
         return states
 
     def _mask_ended(self, transaction_ids: Words, first_positions: npt.NDArray[np.int64]) -> npt.NDArray[np.bool_]:
@@ -257,18 +263,17 @@ class TransactionStateReader:
 
         That is the first COMMIT, HOLD or RELEASE step after its entry in `first_positions`. The ids have shape (n, 2).
         """
+        return self._find_endings(transaction_ids, first_positions)[0]
+
+    def _find_endings(self, transaction_ids: Words, first_positions: Indexes) -> tuple[Indexes, States]:
+        """Return the result of `find_later_step_positions`, and the state that each of those steps left, or NONE."""
         matches = self._ids.find_ids(np.ascontiguousarray(transaction_ids))
         matches = matches.select(matches.entries[:, 1].astype(np.int64) > first_positions[matches.key_indexes])
         matches = narrow_to_ends(self._journal, transaction_ids, matches)
-        ends = np.full(len(transaction_ids), NO_POSITION, np.uint64)
-        if len(matches.key_indexes):
-            positions, index = np.unique(matches.entries[:, 1], return_inverse=True)
-            steps = self.read_step_details(self._journal.stored_rows_at(positions).rows, positions)
-            is_match = IS_LATER_STEP[steps.step][index] & (
-                steps.transaction_id[index] == transaction_ids[matches.key_indexes]
-            ).all(axis=1)
-            np.minimum.at(ends, matches.key_indexes[is_match], positions[index[is_match]])
-        return ends.view(np.int64)  # NO_POSITION becomes -1.
+        stored = self._journal.read(matches.entries[:, 1], with_details=True)
+        positions, states = np.empty(len(transaction_ids), np.int64), np.empty(len(transaction_ids), np.uint8)
+        choose_endings(transaction_ids, *matches, stored.rows, stored.details, positions, states)
+        return positions, states
 
     def find_first_positions(self, ids: Words, *, include_withdrawn: bool = False) -> npt.NDArray[np.int64]:
         """Return the position of the journal row that owns each of `ids`, shape (n, 2), or -1 if there is none.
@@ -276,30 +281,30 @@ class TransactionStateReader:
         With `include_withdrawn`, an id without an owner gets the position of its withdrawn prepare or its fence.
         """
         matches = narrow_to_first_rows(self._journal, ids, self._ids.find_ids(np.ascontiguousarray(ids)))
-        positions, index = np.unique(matches.entries[:, 1], return_inverse=True)
-        rows = self._journal.stored_rows_at(positions).rows
-        row_indexes = match_rows_to_ids(ids, matches.key_indexes, rows, index)
-        result_positions = np.append(positions.astype(np.int64), -1)[row_indexes]
-        first_rows = np.unique(row_indexes[row_indexes >= 0])
-        withdrawn_rows = first_rows[self._find_withdrawals(rows[first_rows], positions[first_rows]) >= 0]
-        if len(withdrawn_rows):
-            is_withdrawn = np.isin(row_indexes, withdrawn_rows)
-            owners = self.find_owners(ids[is_withdrawn])
-            result_positions[is_withdrawn] = [max(owner) if include_withdrawn else owner.position for owner in owners]
-        return result_positions
+        if not len(matches.key_indexes):
+            return np.full(len(ids), -1, np.int64)
+        positions, index = number_positions(matches.entries[:, 1])
+        stored, end_states = self._journal.read(positions, with_details=True), np.zeros(len(positions), np.uint8)
+        first_rows, _ = self.match_first_rows(ids, matches.key_indexes, index, stored, end_states)
+        first_positions, suspects = np.empty(len(ids), np.int64), np.empty(len(ids), np.int64)
+        if count := locate_first_rows(first_rows, stored.rows, positions, end_states, first_positions, suspects):
+            suspect_rows = first_rows[suspects[:count]]
+            withdrawals = self._find_withdrawals(stored.rows.take(suspect_rows, 0), positions[suspect_rows])
+            if len(withdrawn := suspects[:count][withdrawals >= 0]):
+                owners = self.find_owners(ids[withdrawn])
+                first_positions[withdrawn] = [max(owner) if include_withdrawn else owner.position for owner in owners]
+        return first_positions
 
     def _find_withdrawals(self, rows: Words, positions: npt.NDArray[np.uint64]) -> npt.NDArray[np.int64]:
-        """Return the position of the step that withdrew each of the `rows` at the ascending `positions`, or -1."""
+        """Return the position of the step that withdrew each of the `rows` at `positions`, or -1."""
         withdrawals, indexes = np.full(len(rows), -1, np.int64), np.flatnonzero(mask_withdrawable_rows(rows))
         if len(indexes):
             steps = self.read_step_details(rows[indexes], positions[indexes])
-            ends = np.where(steps.step == Step.RESERVE, -1, steps.first_position)
-            ended = np.flatnonzero((ends < 0) & self._mask_ended(steps.transaction_id, steps.first_position))
-            ends[ended] = self.find_later_step_positions(steps.transaction_id[ended], steps.first_position[ended])
-            end_rows = self._journal.stored_rows_at(ends[ends >= 0].astype(np.uint64)).rows
-            withdrawals[indexes[ends >= 0]] = np.where(
-                _read_ended_states(end_rows) == State.WITHDRAWN, ends[ends >= 0], -1
-            )
+            is_prepare = steps.step == STEP_RESERVE
+            withdrawals[indexes] = np.where(is_prepare, -1, steps.first_position)
+            if len(ended := (is_prepare & self._mask_ended(steps.transaction_id, steps.first_position)).nonzero()[0]):
+                ends, states = self._find_endings(steps.transaction_id[ended], steps.first_position[ended])
+                withdrawals[indexes[ended]] = np.where(states == State.WITHDRAWN.value, ends, -1)
         return withdrawals
 
     def find_owners(self, ids: Words) -> list[IdOwner]:
@@ -611,33 +616,6 @@ def _find_chain_end(last_words: npt.NDArray[np.uint64], first_row: int) -> int:
             return end + int(continues.argmin())
         end += len(continues)
     return end
-
-
-def _read_ended_states(rows: Words) -> npt.NDArray[np.uint8]:
-    """Return the state in which each row of a COMMIT, HOLD or RELEASE step, shape (n, 16), leaves its transaction."""
-    is_withdrawn = extract_outcomes(rows[:, LAST_WORD]) == Outcome.WITHDRAWN
-    return np.where(is_withdrawn, np.uint8(State.WITHDRAWN), _STATE_BY_LATER_STEP[read_row_steps(rows)])
-
-
-def match_rows_to_ids(
-    ids: Words, id_indexes: npt.NDArray[np.int64], rows: Words, row_indexes: npt.NDArray[np.int64]
-) -> npt.NDArray[np.int64]:
-    """For each of `ids`, shape (n, 2), return the index of the first candidate journal row with that id, or -1.
-
-    Candidate i pairs the id at `id_indexes[i]` with the row at `row_indexes[i]`. Rows of the two-phase commit steps
-    COMMIT, HOLD and RELEASE are ignored, because an earlier row always has the same id.
-    """
-    first_rows = np.full(len(ids), -1, np.int64)
-    is_match = (rows[row_indexes, ID] == ids[id_indexes, 0]) & (rows[row_indexes, ID + 1] == ids[id_indexes, 1])
-    steps = read_row_steps(rows)
-    if steps.any():
-        is_match &= ~IS_LATER_STEP[steps][row_indexes]
-    id_indexes, matched_rows = id_indexes[is_match], row_indexes[is_match]
-    if (id_indexes[1:] <= id_indexes[:-1]).any():
-        order = np.argsort(-matched_rows, kind="stable")  # Assign the earliest row last, so that it wins.
-        id_indexes, matched_rows = id_indexes[order], matched_rows[order]
-    first_rows[id_indexes] = matched_rows
-    return first_rows
 
 
 def find_step_of_row(record: StepRecord, row: int) -> np.void:

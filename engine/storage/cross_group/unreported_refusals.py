@@ -34,7 +34,6 @@ COORDINATOR_WORD: Final = 5
 
 The word is 0 if the coordinator has not been looked up.
 """
-_STEP_SHIFT: Final = int(STEP_SHIFT)
 _ZERO: Final = np.uint64(0)
 RefusalSlots = npt.NDArray[np.int64]
 
@@ -56,11 +55,9 @@ class UnreportedRefusals:
         """The number of refusals recorded since the process started."""
 
     def record_rows(self, rows: Words, first_position: int) -> None:
-        """Record the refused prepare steps among one log record's journal rows, shape (k, 16)."""
-        # Otherwise all rows are local, which is the usual case.
-        if len(rows) and rows.item(-1, LAST_WORD) >> _STEP_SHIFT:
-            rows, position = as_kernel_array(rows, np.uint64), np.uint64(first_position)
-            self._count = _append_refusals(rows, position, self._entries, self._times, self._count)
+        """Record the refused prepare steps among consecutive journal rows, shape (k, 16)."""
+        rows, position = as_kernel_array(rows, np.uint64), np.uint64(first_position)
+        self._count = _append_refusals(rows, position, self._entries, self._times, self._count)
 
     def scan_journal_end(self, journal: Journal, end: int) -> None:
         """Record the refused prepare steps among the last journal rows before position `end`."""

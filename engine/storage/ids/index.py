@@ -11,16 +11,14 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.apply.batch import as_kernel_array
-from engine.core.batch_io import ReservationEnd
 from engine.core.compiler.direct_calls import skip_type_checks
-from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import step_words
 from engine.core.formats.log_record import RecordKind, read_record_kind
-from engine.core.formats.records import FOLLOWED, ID, LAST_WORD, LEG_SHIFT, STEP_SHIFT, Kind, Words, copy_word_pairs
+from engine.core.formats.records import FOLLOWED, LAST_WORD, Kind, Words, copy_word_pairs
 from engine.core.id_claims import decode_claims
 from engine.storage.ids.claims import ClaimDecision, decide_claims
+from engine.storage.ids.dependent_totals import DependentTotals, allocate_totals, split_dependent_sums
 from engine.storage.ids.entries import (
-    ENDED_MASK,
     ENTRY_WORDS,
     POSITION_SHIFT,
     EntryFamily,
@@ -32,6 +30,7 @@ from engine.storage.ids.entries import (
     list_later_steps,
 )
 from engine.storage.ids.filter import SEGMENT_KEYS, RecentIdFilter
+from engine.storage.ids.later_legs import find_non_first_legs, number_ids
 from engine.storage.ids.memtable import MEMTABLE_ENTRIES, Memtable, sum_dependent_entries
 from engine.storage.ids.parts import OLD, RECENT
 from engine.storage.ids.ranges import IdRanges
@@ -58,12 +57,10 @@ _FILTERED: Final = (EntryFamily.IDS, EntryFamily.CLAIMS)
 """The kinds of entry whose keys are in the Bloom filter."""
 _ENTRY_ID_WORD: Final = 1
 """Offset of the id in a `FOLLOWED` or `CLAIMS` entry."""
+_ANY_SCOPE: Final = RECENT | OLD
 _NO_KEY: Final = np.uint64(0)
 _NO_KEYS: Final = np.empty(0, np.uint64)
-_LEG_MASK: Final = np.uint64((1 << int(STEP_SHIFT - LEG_SHIFT)) - 1)
-_STEP_SHIFT_FROM_LEG: Final = STEP_SHIFT - LEG_SHIFT
-_IS_FIRST_STEP: Final = np.isin(np.arange(len(Step)), [Step.RESERVE, Step.DECIDE, Step.ABORT])
-"""For each two-phase commit `Step` value, whether that step can start a cross-group transaction in this group."""
+_EXPIRE: Final = int(Kind.EXPIRE)
 
 
 class IdIndexLimits(NamedTuple):
@@ -85,7 +82,7 @@ class IndexMatches(NamedTuple):
 
     def select(self, is_selected: npt.NDArray[np.bool_]) -> "IndexMatches":
         """Return the matches that a mask of shape (r,) selects."""
-        return IndexMatches(self.key_indexes[is_selected], self.entries[is_selected])
+        return IndexMatches(self.key_indexes[is_selected], self.entries.compress(is_selected, 0))
 
 
 class Adjustments(NamedTuple):
@@ -126,20 +123,6 @@ class LaterSteps(NamedTuple):
     """The cross-group transaction id of each of the `s` commit or abort steps. Shape (s, 2)."""
     positions: npt.NDArray[np.uint64]
     """The journal position of the first row of each of the `s` commit or abort steps. Shape (s,)."""
-
-
-class DependentTotals(NamedTuple):
-    """The combined effect of reversals, commits, releases and expiries on n original transfers."""
-
-    reversed: Words
-    """For each of the `n` transfers, the total amount reversed, which is zero for a reservation. Shape (n, 2)."""
-    expired: Words
-    """For each of the `n` transfers, the amount released if it is an expired reservation, or zero. Shape (n, 2)."""
-    ended: npt.NDArray[np.uint8]
-    """For each of the `n` transfers, how its reservation ended, as a `ReservationEnd` value. Shape (n,).
-
-    The value is 0 if the transfer has no COMMIT, RELEASE or EXPIRE row.
-    """
 
 
 IdSearch: TypeAlias = Callable[[Words], IndexMatches]
@@ -271,7 +254,7 @@ class IdempotencyIndex:
         dependent_entries = self._get_scratch_array(EntryFamily.FOLLOWED, 2 * len(rows))
         count = build_dependent_entries(rows, np.uint64(first_position), self._seed, dependent_entries)
         if count:
-            self._memtables[EntryFamily.FOLLOWED].insert(dependent_entries, count)
+            self._dependent_memtable.insert(dependent_entries, count)
             self._ranges.record(dependent_entries[:count], _ENTRY_ID_WORD)
 
     def add_claims(self, claims: Words) -> ClaimDecision:
@@ -415,13 +398,13 @@ class IdempotencyIndex:
 
     def read_dependent_totals(self, ids: Words) -> DependentTotals:
         """Return the reversed amount, expired amount and end state of the transfers with `ids`, shape (n, 2)."""
-        totals = self._sum_entries(ids, key_shifts=0)
-        end_states = (totals[:, 5] & ENDED_MASK).astype(np.uint8)
-        is_reservation, amounts = (end_states != ReservationEnd.OPEN)[:, None], totals[:, 3:5]
-        zero = np.uint64(0)
-        return DependentTotals(
-            np.where(is_reservation, zero, amounts), np.where(is_reservation, amounts, zero), end_states
-        )
+        totals = allocate_totals(len(ids))
+        self.fill_dependent_totals(ids, np.arange(len(ids)), totals)
+        return totals
+
+    def fill_dependent_totals(self, ids: Words, targets: npt.NDArray[np.int64], totals: DependentTotals) -> None:
+        """Write the result of `read_dependent_totals` at the indexes `targets` of `totals`, which must be zero."""
+        split_dependent_sums(self._sum_entries(ids, key_shifts=0), targets, *totals)
 
     def read_committed_amounts(self, ids: Words) -> Words:
         """Return the total committed amount, shape (n, 2), of each reservation in `ids`, shape (n, 2).
@@ -440,7 +423,7 @@ class IdempotencyIndex:
         keys = self._fingerprint_ids(ids)
         for _ in range(key_shifts):
             convert_to_committed_keys(keys)
-        matches = self._search(EntryFamily.FOLLOWED, ids, keys, np.full(len(ids), RECENT, np.uint8))
+        matches = self._search(EntryFamily.FOLLOWED, ids, keys, _repeat_scope(RECENT, len(ids)))
         totals = np.zeros((len(ids), ENTRY_WORDS[EntryFamily.FOLLOWED]), np.uint64)
         sum_dependent_entries(ids, matches.key_indexes, matches.entries, totals)
         return totals
@@ -460,7 +443,7 @@ class IdempotencyIndex:
             entries, count = unique_entries, len(unique_entries)
         if lookup is None:
             self._filter.insert(np.ascontiguousarray(entries[:count, 0]))
-        self._memtables[EntryFamily.IDS].insert(entries, count)
+        self._id_memtable.insert(entries, count)
 
     def _find_duplicate_rows(self, rows: Words) -> npt.NDArray[np.int64]:
         """Return the indexes of the rows whose id is already indexed or occurs earlier in `rows`.
@@ -472,12 +455,8 @@ class IdempotencyIndex:
         leg_rows = find_non_first_legs(rows)
         if not len(leg_rows) or self._mask_stored is None:
             return leg_rows[:0]
-        ids, first_occurrence, id_index = np.unique(
-            rows[leg_rows, ID : ID + 2], axis=0, return_index=True, return_inverse=True
-        )
-        id_index = id_index.reshape(-1)
-        is_duplicate = first_occurrence[id_index] != np.arange(len(leg_rows))  # Duplicates within these rows.
-        if len((matches := self.find_ids(np.ascontiguousarray(ids))).key_indexes):
+        ids, id_index, is_duplicate = number_ids(rows, leg_rows, self._seed)
+        if len((matches := self.find_ids(ids)).key_indexes):
             # After a withdrawal, the new owner of an id need not be its first occurrence in `rows`.
             is_indexed = np.isin(id_index, matches.key_indexes)
             is_duplicate[is_indexed] = self._mask_stored(ids, matches, self.find_ids)[id_index[is_indexed]]
@@ -490,8 +469,9 @@ class IdempotencyIndex:
         Those ids need no place in the Bloom filter, because a search first finds the entry of the prepare step.
         """
         if later_steps is not None and len(later_steps.positions):
-            entries = np.stack((self._fingerprint_ids(later_steps.transaction_ids), later_steps.positions), axis=1)
-            self._memtables[EntryFamily.IDS].insert(entries, len(entries))
+            entries = np.empty((len(later_steps.positions), 2), np.uint64)
+            entries[:, 0], entries[:, 1] = self._fingerprint_ids(later_steps.transaction_ids), later_steps.positions
+            self._id_memtable.insert(entries, len(entries))
             self._ranges.record(later_steps.transaction_ids)
 
     def _search(
@@ -508,12 +488,15 @@ class IdempotencyIndex:
         """
         if self.stored_runs.first_recent_generation:
             self._ranges.mark_old(rows, word, keys, scopes)
-        candidates = scopes.astype(np.bool_).nonzero()[0]
-        if not len(candidates):
+        if not (candidate_count := np.count_nonzero(scopes)):
             return _NO_FAMILY_MATCHES[family]
-        key_indexes, entries = self._collect_matches(family, keys[candidates], scopes[candidates])
-        matches = IndexMatches(candidates[key_indexes], entries)
-        if self._has_settled_ranges and family == EntryFamily.IDS and len(entries):
+        if candidate_count == len(keys):
+            matches = self._collect_matches(family, keys, scopes)
+        else:
+            candidates = scopes.astype(np.bool_).nonzero()[0]
+            key_indexes, entries = self._collect_matches(family, keys[candidates], scopes[candidates])
+            matches = IndexMatches(candidates[key_indexes], entries)
+        if self._has_settled_ranges and family == EntryFamily.IDS and len(matches.entries):
             return self._include_settled_commits(matches)
         return matches
 
@@ -522,27 +505,27 @@ class IdempotencyIndex:
         key_indexes, entries = matches
         span_keys, starts = np.empty(len(entries), np.uint64), np.empty(len(entries) + 1, np.int64)
         count = list_span_keys(entries, span_keys, starts)
-        ranges = self._collect_matches(EntryFamily.SETTLED, span_keys[:count], np.full(count, RECENT | OLD, np.uint8))
+        ranges = self._collect_matches(EntryFamily.SETTLED, span_keys[:count], _repeat_scope(_ANY_SCOPE, count))
         if not len(ranges.entries):
             return matches
         distances = np.zeros(len(entries), np.uint64)
         find_commit_distances(entries, starts, *ranges, distances)
         settled_indexes = distances.nonzero()[0]
-        commit_entries = entries[settled_indexes]
+        commit_entries = entries.take(settled_indexes, 0)
         commit_entries[:, 1] += distances[settled_indexes]
         return IndexMatches(
             np.concatenate((key_indexes, key_indexes[settled_indexes])), np.concatenate((entries, commit_entries))
         )
 
     def _find_old_ranges(self, keys: npt.NDArray[np.uint64]) -> IndexMatches:
-        key_indexes, entries = self._collect_matches(EntryFamily.RANGES, keys, np.full(len(keys), OLD, np.uint8))
+        key_indexes, entries = self._collect_matches(EntryFamily.RANGES, keys, _repeat_scope(OLD, len(keys)))
         is_old = entries[:, 3] < self.stored_runs.first_recent_generation
         return IndexMatches(key_indexes[is_old], entries[is_old])
 
     def _collect_matches(
         self, family: EntryFamily, keys: npt.NDArray[np.uint64], scopes: npt.NDArray[np.uint8]
     ) -> IndexMatches:
-        capacity = len(keys) + _SPARE_MATCH_SLOTS
+        capacity = 2 * len(keys) + _SPARE_MATCH_SLOTS  # A prepared transaction that has ended has two entries.
         while True:
             key_indexes, entries = np.empty(capacity, np.int64), np.empty((capacity, ENTRY_WORDS[family]), np.uint64)
             end = self.stored_runs.find(family, keys, scopes, key_indexes, entries)
@@ -558,6 +541,12 @@ class IdempotencyIndex:
         return self._scratch[family]
 
 
+def _repeat_scope(scope: int | np.uint8, count: int) -> npt.NDArray[np.uint8]:
+    scopes = np.empty(count, np.uint8)
+    scopes.fill(scope)
+    return scopes
+
+
 def _concatenate_rows(rows: Sequence[Words]) -> Words:
     return rows[0] if len(rows) == 1 else np.concatenate(rows)
 
@@ -566,27 +555,12 @@ def _concatenate_later_steps(later_steps: Sequence[LaterSteps]) -> LaterSteps | 
     return LaterSteps(*map(np.concatenate, zip(*later_steps, strict=True))) if later_steps else None
 
 
-def find_non_first_legs(rows: Words) -> npt.NDArray[np.int64]:
-    """Return the indexes of the journal rows that are a second or later leg of a new cross-group transaction.
-
-    `rows` has shape (k, 16). These are the only rows that can repeat a stored id, because a transaction is stored with
-    all its legs even if it is refused for reusing an id.
-    """
-    steps_and_legs = rows[:, LAST_WORD] >> LEG_SHIFT
-    leg_rows = np.flatnonzero((steps_and_legs > _LEG_MASK) & (steps_and_legs & _LEG_MASK != _NO_KEY))
-    return (
-        leg_rows[_IS_FIRST_STEP[(steps_and_legs[leg_rows] >> _STEP_SHIFT_FROM_LEG).astype(np.int64)]]
-        if len(leg_rows)
-        else leg_rows
-    )
-
-
 def is_entire_batch(rows: Words, lookup: BatchLookup) -> bool:
     """Return whether a journal block's `rows` are exactly the batch of transfers that `lookup` was made for.
 
     That is the case if every transfer was stored and no reservation expiry (EXPIRE row) precedes them.
     """
-    return len(rows) == len(lookup.keys) > 0 and (int(rows[0, LAST_WORD]) >> 16) & 0xFF != Kind.EXPIRE
+    return len(rows) == len(lookup.keys) > 0 and (rows.item(LAST_WORD) >> 16) & 0xFF != _EXPIRE
 
 
 def read_later_steps(block: Block) -> LaterSteps | None:

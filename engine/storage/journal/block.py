@@ -200,7 +200,7 @@ def allocate_block_buffer(preamble_bytes: int, row_count: int, extra_bytes: int 
     rows_offset = HEADER_BYTES + preamble_bytes
     end = rows_offset + row_count * RECORD_BYTES
     data = np.empty(end + extra_bytes, np.uint8)
-    return BlockBuffer(data, data[rows_offset:end].view(np.uint64).reshape(-1, RECORD_WORDS))
+    return BlockBuffer(data, np.ndarray((row_count, RECORD_WORDS), np.uint64, data, rows_offset))
 
 
 def encode_block(
@@ -247,15 +247,15 @@ def encode_block(
         return _finish_in_place(buffer.data[:end].data, header_prefix, preamble, extra)
     pieces = (
         preamble,
-        _as_bytes(rows),
+        _as_bytes(rows) if len(rows) else b"",
         requested_indexes,
         bytes(_padding_bytes(len(requested_indexes))),
-        _as_bytes(applied.requested_amount),
-        _as_bytes(applied.origins),
+        applied.requested_amount.tobytes(),
+        applied.origins.tobytes(),
         extra,
     )
     hasher = blake3(header_prefix)
-    for piece in pieces:  # Hash piece by piece, because joining the pieces first would copy the rows twice.
+    for piece in filter(None, pieces):  # Joining the pieces first would copy the rows twice.
         hasher.update(piece)
     digest = hasher.digest()
     return b"".join((header_prefix, digest, *pieces)), digest

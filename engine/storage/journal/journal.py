@@ -43,7 +43,7 @@ from engine.storage.journal.rows import (
 from engine.storage.journal.saved_blocks import KEY, SavedBlocks, seek_position
 from engine.storage.journal.step_rows import (
     StepRows,
-    copy_step_details,
+    describe_steps,
 )
 
 if TYPE_CHECKING:
@@ -365,12 +365,9 @@ class Journal:
         if (failed_position := reader.copy_rows(output)) is not None:
             raise self._saved.build_missing_row_error(failed_position)
 
-    def fill_steps(self, positions: npt.NDArray[np.uint64], targets: npt.NDArray[np.int64], output: StepRows) -> None:
-        """Read the two-phase commit details, such as the coordinator, of the cross-group rows at `positions`.
-
-        They are written into `output` at the indexes `targets`. Both arrays have shape (k,).
-        """
-        copy_step_details(self.read(positions, with_details=True), targets, output)
+    def read_steps(self, positions: npt.NDArray[np.uint64], group: int) -> StepRows:
+        """Return the two-phase commit details of the rows at `positions`, shape (m,). `group` owns the local rows."""
+        return describe_steps(self.read(positions, with_details=True), positions, group)
 
     def versions_at(self, positions: npt.NDArray[np.uint64]) -> npt.NDArray[np.int64]:
         """Return the format version of the log record behind each journal row at `positions`, shape (m,)."""

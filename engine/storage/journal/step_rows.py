@@ -44,8 +44,7 @@ from engine.core.formats.records import (
     Words,
     extract_outcomes,
 )
-from engine.core.kernel.constants import STEP_HOLD
-from engine.core.outcomes import Outcome
+from engine.core.kernel.constants import OUTCOME_SECURED, OUTCOME_WITHDRAWN, STEP_HOLD
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.jit import entry
 from engine.storage.journal.block import Block
@@ -67,6 +66,8 @@ FIRST_STEPS: Final = frozenset({int(step) for step in (Step.RESERVE, Step.DECIDE
 """The two-phase commit steps through which a group can first learn of a cross-group transaction."""
 IS_LATER_STEP: Final = np.isin(np.arange(256), list(LATER_STEPS))
 """For each two-phase commit `Step` value, whether it commits or aborts a prepared transaction. Shape (256,)."""
+ALL_ROWS: Final = np.empty(0, np.bool_)
+"""The value of a mask argument that selects every row."""
 _ROW_COUNT_OFFSET: Final = 8
 """The byte offset of the transfer row count within the payload of a log record of two-phase commit steps."""
 
@@ -117,7 +118,7 @@ def mask_withdrawable_rows(rows: Words) -> npt.NDArray[np.bool_]:
         extract_outcomes(rows[:, LAST_WORD]),
         rows[:, LAST_WORD] & (LINKED_BIT | LEG_MASK << LEG_SHIFT) != 0,
     )
-    is_withdrawable: npt.NDArray[np.bool_] = (outcomes == Outcome.WITHDRAWN) | (outcomes == Outcome.SECURED) & is_leg
+    is_withdrawable: npt.NDArray[np.bool_] = (outcomes == OUTCOME_WITHDRAWN) | (outcomes == OUTCOME_SECURED) & is_leg
     return is_withdrawable
 
 
@@ -208,39 +209,74 @@ def _build_damaged_error(block: Block, error: StepsDecodeError) -> EngineStopped
     return EngineStopped(ExitCode.DATA_DAMAGED, f"{location}: {error}; restore or replace this replica")
 
 
-def describe_local_rows(rows: Words, positions: npt.NDArray[np.uint64], group: int) -> StepRows:
-    """Return two-phase commit details that mark all journal `rows` as local transfers within `group`.
+def describe_steps(
+    stored: RowBuffers, positions: npt.NDArray[np.uint64], group: int, needs_digest: npt.NDArray[np.bool_] = ALL_ROWS
+) -> StepRows:
+    """Return the two-phase commit details of rows that `Journal.read` has read with their details.
 
-    The caller may then overwrite the details of the cross-group rows.
+    `group` owns the local rows. A digest that is not stored is computed only if `needs_digest` selects its row.
     """
-    count = len(rows)
-    leg = (rows[:, LAST_WORD] >> LEG_SHIFT) & LEG_MASK
-    return StepRows(
-        np.zeros(count, np.uint8),
-        (positions - leg).astype(np.int64),
-        np.zeros((count, 2), np.uint64),
-        np.zeros((count, 2), np.uint64),
-        np.full((count, 2), group, np.uint16),
-        np.full(count, group, np.uint16),
-        np.zeros(count, np.uint16),
-        np.zeros(count, np.bool_),
-        np.zeros((count, 2), np.uint64),
+    count = len(positions)
+    steps = StepRows(
+        np.empty(count, np.uint8),
+        positions.astype(np.int64),
+        np.empty((count, 2), np.uint64),
+        np.empty((count, 2), np.uint64),
+        np.empty((count, 2), np.uint16),
+        np.empty(count, np.uint16),
+        np.empty(count, np.uint16),
+        np.empty(count, np.bool_),
+        np.empty((count, 2), np.uint64),
     )
+    indexes = np.empty(count, np.int64)
+    if missing_count := _split_details(stored.rows, stored.details, group, needs_digest, indexes, *steps):
+        indexes = indexes[:missing_count]
+        steps.digest[indexes] = compute_stored_digests(stored.rows.take(indexes, 0), steps.sides.take(indexes, 0))
+    return steps
 
 
-def copy_step_details(source: RowBuffers, targets: npt.NDArray[np.int64], output: StepRows) -> None:
-    """Copy the details of k cross-group journal rows into `output`, at the indexes `targets`, shape (k,)."""
-    details = source.details
-    sides, digests = details[:, SIDES : SIDES + 2].astype(np.uint16), details[:, DIGEST : DIGEST + 2]
-    if len(run_indexes := (digests[:, 0] | digests[:, 1] == 0).nonzero()[0]):
-        digests[run_indexes] = compute_stored_digests(source.rows[run_indexes], sides[run_indexes])
-    output.step[targets], output.sides[targets], output.digest[targets] = read_row_steps(source.rows), sides, digests
-    output.first_position[targets] = details[:, FIRST_POSITION]
-    output.transaction_id[targets] = details[:, TRANSACTION_ID : TRANSACTION_ID + 2]
-    output.coordinator[targets] = details[:, COORDINATOR]
-    output.leg_count[targets] = details[:, LEG_COUNT]
-    output.has_reservation[targets] = details[:, HAS_RESERVATION]
-    output.released_amount[targets] = details[:, RELEASED_AMOUNT : RELEASED_AMOUNT + 2]
+@entry(
+    "i8(u8[:, ::1], u8[:, ::1], u8, b1[::1], i8[::1], "
+    "u1[::1], i8[::1], u8[:, ::1], u8[:, ::1], u2[:, ::1], u2[::1], u2[::1], b1[::1], u8[:, ::1])"
+)
+def _split_details(
+    rows: Words,
+    details: Words,
+    group: int,
+    needs_digest: npt.NDArray[np.bool_],
+    missing_digests: npt.NDArray[np.int64],
+    step: npt.NDArray[np.uint8],
+    first_position: npt.NDArray[np.int64],
+    transaction_id: Words,
+    digest: Words,
+    sides: Sides,
+    coordinator: npt.NDArray[np.uint16],
+    leg_count: npt.NDArray[np.uint16],
+    has_reservation: npt.NDArray[np.bool_],
+    released_amount: Words,
+) -> int:
+    """Fill the fields of `StepRows`, given each row's own position in `first_position`.
+
+    List the rows whose digest must still be computed, and return their number.
+    """
+    missing_count = 0
+    for row in range(len(rows)):
+        step[row] = rows[row, LAST_WORD] >> STEP_SHIFT
+        leg_count[row], has_reservation[row] = details[row, LEG_COUNT], details[row, HAS_RESERVATION]
+        coordinator[row] = details[row, COORDINATOR] if step[row] else group
+        for word in range(2):
+            transaction_id[row, word] = details[row, TRANSACTION_ID + word]
+            digest[row, word] = details[row, DIGEST + word]
+            released_amount[row, word] = details[row, RELEASED_AMOUNT + word]
+            sides[row, word] = details[row, SIDES + word] if step[row] else group
+        if not step[row]:
+            first_position[row] -= np.int64((rows[row, LAST_WORD] >> LEG_SHIFT) & LEG_MASK)
+            continue
+        first_position[row] = details[row, FIRST_POSITION]
+        if not digest[row, 0] | digest[row, 1] and (not len(needs_digest) or needs_digest[row]):
+            missing_digests[missing_count] = row
+            missing_count += 1
+    return missing_count
 
 
 def ids_to_words(ids: npt.NDArray[np.void]) -> Words:

@@ -22,7 +22,8 @@ from engine.storage.checkpoint import Checkpoints
 from engine.storage.cold.cold_storage import ColdStorageFailed
 from engine.storage.cold.id_checks import compute_block_checks
 from engine.storage.ids.entries import EntryFamily
-from engine.storage.ids.index import IdempotencyIndex, find_non_first_legs, read_later_steps
+from engine.storage.ids.index import IdempotencyIndex, read_later_steps
+from engine.storage.ids.later_legs import find_non_first_legs
 from engine.storage.ids.settlements import count_settled_rows
 from engine.storage.journal.block import Block
 from engine.storage.journal.journal import Journal

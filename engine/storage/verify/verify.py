@@ -11,6 +11,7 @@ from engine.core.reshard_history import LOG_INDEX_SHIFT, to_own_log_index
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.account_metadata import MetadataByAccount, apply_metadata_change
 from engine.storage.account_texts import AccountTexts, compute_account_texts
+from engine.storage.block_replay import replay_block
 from engine.storage.checkpoint import Checkpoints
 from engine.storage.cold.cold_storage import ColdStorage, ColdStorageFailed
 from engine.storage.cold.id_matches import mask_stored_ids
@@ -21,7 +22,6 @@ from engine.storage.folder import DataFolder, open_existing
 from engine.storage.ids.index import IdempotencyIndex
 from engine.storage.journal.block import GENESIS_HASH, Block, BlockDamaged, check_block, decode_block
 from engine.storage.journal.journal import Journal, JournalHead
-from engine.storage.state_machine import replay_block
 from engine.storage.store import MAP_BYTES_MAX, Store
 from engine.storage.sums.audit import prepared_totals, reserved_totals, transit_balances, trial_balances
 from engine.storage.verify.derived import IdIndexChecker, check_checkpoint, check_views

@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.formats.records import DEBIT, LAST_WORD, Kind, Words, extract_kinds
+from engine.core.formats.records import DEBIT, LAST_WORD, OPEN, Kind, Words, extract_kinds
 from engine.core.formats.words import LOW_32_MASK, SHIFT_32
 from engine.core.kernel import reservations
 from engine.core.kernel.arrays import RESERVATION_HIGH_WATER
@@ -173,9 +173,7 @@ class AccountPageReader:
         is_wanted[accounts] = True
         is_side_wanted = is_wanted.take(table[:, reservations.ROWS].copy().view(np.uint32), mode="clip")
         table = table[is_side_wanted[::2] | is_side_wanted[1::2]]
-        table = table[
-            (table[:, reservations.OPEN] != 0) & (table[:, reservations.POSITION] < self._snapshot.covered.position)
-        ]
+        table = table[(table[:, OPEN] != 0) & (table[:, reservations.POSITION] < self._snapshot.covered.position)]
         sides = table[:, reservations.ROWS]
         is_on_account = (sides & LOW_32_MASK == accounts[:, None]) | (sides >> SHIFT_32 == accounts[:, None])
         queries[is_on_account.sum(axis=1) > UNCLIPPED_ENTRIES_MAX, IS_SERVED] = False

@@ -44,7 +44,7 @@ from engine.core.kernel.u128 import ONE
 from engine.core.ledger_state import LedgerState
 from engine.core.outcomes import Outcome
 from engine.storage.journal.journal import Journal
-from engine.storage.journal.step_rows import describe_local_rows, read_row_steps
+from engine.storage.journal.step_rows import read_row_steps
 from engine.storage.views.query_types import ViewsSnapshot
 from engine.storage.views.run import RunSection, U64Array
 from engine.storage.views.run_list import ViewRunInfo
@@ -156,11 +156,8 @@ class DependentFinder:
 
     def _is_credited_in(self, rows: Words, positions: U64Array, other_groups: Collection[int]) -> Mask:
         """Return which rows come from this group's own log, and ran their credit side here or in `other_groups`."""
-        book, step_rows = self._book, np.flatnonzero(read_row_steps(rows))
-        steps = describe_local_rows(rows, positions, book.group)
-        if len(step_rows):
-            step_rows = step_rows[np.argsort(positions[step_rows])]
-            self._journal.fill_steps(positions[step_rows], step_rows, steps)
+        book = self._book
+        steps = self._journal.read_steps(positions, book.group)
         is_own = (positions >= np.uint64(book.first_own_position)) & (not book.future_groups)
         is_credited: Mask = is_own & np.isin(steps.sides[:, 1], [book.group, *other_groups])
         return is_credited

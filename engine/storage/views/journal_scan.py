@@ -19,7 +19,7 @@ from engine.core.ledger_state import LedgerState
 from engine.core.outcomes import FIRST_CONFLICT, LAST_CONFLICT, Outcome
 from engine.storage.journal.journal import Journal
 from engine.storage.journal.rows import allocate_stored_rows
-from engine.storage.journal.step_rows import describe_local_rows, read_row_steps
+from engine.storage.journal.step_rows import read_row_steps
 from engine.storage.journal.texts import StoredTexts
 from engine.storage.views.query_types import ViewsProgress
 from engine.storage.views.run import U64Array
@@ -108,12 +108,7 @@ def _is_decided_here(journal: Journal, group: int, rows: Words, positions: U64Ar
     is_decided: npt.NDArray[np.bool_] = (steps == Step.NONE) | (steps == Step.DECIDE)
     abort_indexes = np.flatnonzero(steps == Step.ABORT)
     if len(abort_indexes):
-        abort_indexes, details = (
-            abort_indexes[np.argsort(positions[abort_indexes])],
-            describe_local_rows(rows, positions, group),
-        )
-        journal.fill_steps(positions[abort_indexes], abort_indexes, details)
-        is_decided[abort_indexes] = details.coordinator[abort_indexes] == group
+        is_decided[abort_indexes] = journal.read_steps(positions[abort_indexes], group).coordinator == group
     is_decided &= outcomes != Outcome.WITHDRAWN
     is_decided &= (outcomes < FIRST_CONFLICT) | (outcomes > LAST_CONFLICT)
     is_decided &= (rows[:, DEBIT] != ALL_ONES) & (rows[:, CREDIT] != ALL_ONES)

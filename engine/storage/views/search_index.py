@@ -24,7 +24,6 @@ import numpy as np
 import numpy.typing as npt
 from numba import types
 
-from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import Sides
 from engine.core.formats.records import (
     CREDIT,
@@ -55,10 +54,8 @@ from engine.core.kernel.constants import (
 from engine.core.kernel.u128 import ALL_ONES, ONE, ZERO
 from engine.core.ledger_state import LedgerState
 from engine.core.placement import hash_id
-from engine.core.runs.request import is_run_payload
 from engine.storage.jit import LAST_EFFECTIVE_OUTCOME, entry, helper
-from engine.storage.journal.block import Block
-from engine.storage.journal.step_rows import decode_block_steps, read_row_steps
+from engine.storage.views.block_rows import BlockRows
 
 U64Array = npt.NDArray[np.uint64]
 
@@ -300,17 +297,11 @@ class SearchIndexTail:
         self._entries = SearchEntries(np.empty(0, np.uint64), np.empty(0, np.uint64))
         self._count = 0
 
-    def append(
-        self, block: Block, offset: int, ledger_state: LedgerState, sides: Sides | None, times: U64Array | None
-    ) -> None:
-        """Append the search index entries of a journal block that starts `offset` rows after the first indexed row.
-
-        `sides` holds the groups that own the accounts of its cross-group transfers, and `times` holds the booking
-        times. Both are None if the block has no two-phase commit steps.
-        """
-        rows, group = block.rows, ledger_state.group_at(block.header.first_position)
+    def append(self, block: BlockRows, offset: int, ledger_state: LedgerState) -> None:
+        """Append the search index entries of journal rows that start `offset` rows after the first indexed row."""
+        rows, sides, times, group = block.rows, block.sides, block.times, block.group
         self._ensure_capacity(ENTRIES_PER_ROW_MAX * len(rows))
-        is_reported = _NO_REPORTED_FLAGS if sides is None else _is_reported_here(block, sides, group)
+        is_reported = _NO_REPORTED_FLAGS if block.is_reported is None else block.is_reported
         if not ledger_state.is_own_row(block.header.first_position):
             step_row_count = 0 if sides is None else len(sides)
             local_sides = np.full((len(rows) - step_row_count, 2), group, np.uint16)
@@ -349,17 +340,3 @@ class SearchIndexTail:
         for old_column, new_column in zip(self._entries, grown_entries, strict=True):
             new_column[: self._count] = old_column[: self._count]
         self._entries = grown_entries
-
-
-def _is_reported_here(block: Block, sides: Sides, group: int) -> npt.NDArray[np.bool_]:
-    """Return which of a block's last rows, which `sides` describes, end a transaction that this group coordinates."""
-    if is_run_payload(block.extra):  # In a run, the credit group's only step is DECIDE.
-        is_credited_here: npt.NDArray[np.bool_] = sides[:, 1] == group
-        return is_credited_here
-    steps = read_row_steps(block.rows[len(block.rows) - len(sides) :])
-    is_reported: npt.NDArray[np.bool_] = steps == Step.DECIDE
-    is_aborted = steps == Step.ABORT
-    record = decode_block_steps(block) if is_aborted.any() else None
-    if record is not None:
-        is_reported |= is_aborted & (np.repeat(record.steps["decider"], record.steps["rows"]) == group)
-    return is_reported

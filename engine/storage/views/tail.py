@@ -20,7 +20,6 @@ import numpy.typing as npt
 from numba import types
 
 from engine.core.cross_group.step_record import Sides
-from engine.core.formats.log_record import RUN_RULES, read_format_version
 from engine.core.formats.records import (
     AMOUNT,
     CREDIT,
@@ -42,10 +41,8 @@ from engine.core.kernel.tables import find_hashed, prefetch_matching_id, prefetc
 from engine.core.kernel.u128 import ALL_ONES, ZERO
 from engine.core.ledger_state import LedgerState
 from engine.core.placement import hash_id
-from engine.core.runs.request import are_reserve_runs
 from engine.storage.jit import LAST_EFFECTIVE_OUTCOME, entry, helper
-from engine.storage.journal.block import Block
-from engine.storage.journal.step_rows import read_block_sides, read_booking_times
+from engine.storage.views.block_rows import BlockRows
 from engine.storage.views.search_index import NEVER_NS, SearchEntries, SearchIndexTail
 from engine.storage.views.tail_links import EntryLinks
 
@@ -291,31 +288,25 @@ class ViewsTail:
         self.links = EntryLinks(rows), EntryLinks(rows)
         """The links of the movements and of the search entries."""
 
-    def append(self, block: Block, ledger_state: LedgerState) -> bool:
+    def append(self, block: BlockRows, ledger_state: LedgerState) -> bool:
         """Add a journal block's posted transfers and search index entries to the in-memory index.
 
         If an account is not in the ledger state yet, add nothing and return False.
         """
-        rows, sides = block.rows, read_block_sides(block)
-        has_runs = sides is not None and read_format_version(block.preamble) == RUN_RULES
-        if has_runs:
+        rows, sides, times = block.rows, block.sides, block.times
+        if block.has_runs:
             self._run_block_count += 1
             self.is_system_owned = partial(_is_system_owned, ledger_state)
-        if has_runs and are_reserve_runs(block.extra, len(rows)):  # These transfers are indexed when they are settled.
-            self.end_position += len(rows)
-            return True
-        times = read_booking_times(block)
         self._ensure_capacity(len(rows))
         if len(rows):  # Update the bound before readers can see the rows.
             self.first_ns = min(self.first_ns, int(rows[0, TIMESTAMP] if times is None else times.min()))
         offset = self.end_position - self.first_position
-        group = ledger_state.group_at(block.header.first_position)
-        count = collect_movements(rows, times, sides, offset, ledger_state, self._movements, self._count, group)
+        count = collect_movements(rows, times, sides, offset, ledger_state, self._movements, self._count, block.group)
         if count < 0:
             return False
-        self._search_entries.append(block, offset, ledger_state, sides, times)
+        self._search_entries.append(block, offset, ledger_state)
         self._count = count
-        self.end_position += len(rows)
+        self.end_position += block.header.row_count
         return True
 
     def freeze(self) -> "ViewsTail":

@@ -13,15 +13,14 @@ from typing import Final
 import numpy as np
 import xxhash
 
-from engine.core.cross_group.step_record import Sides
 from engine.core.formats.records import REFERENCE, Words, copy_word_pairs
 from engine.core.formats.texts import FIRST_METADATA_KIND, extract_encoded_pairs
 from engine.core.formats.words import LOW_32_MASK
 from engine.core.id_tables import hash_ids
 from engine.core.kernel.u128 import ONE
 from engine.core.ledger_state import LedgerState
-from engine.storage.journal.block import Block
 from engine.storage.journal.texts import StoredTexts, restore_references
+from engine.storage.views.block_rows import BlockRows
 from engine.storage.views.search_index import HASH_MASK, REFERENCE_SALT, SearchEntries, SearchIndexTail, U64Array
 from engine.storage.views.tail import RUN_ROWS, ViewsTail
 
@@ -43,16 +42,16 @@ class TextIndexTail(SearchIndexTail):
         super().__init__()
         self._texts = texts
 
-    def append(self, block: Block, offset: int, book: LedgerState, sides: Sides | None, times: U64Array | None) -> None:
+    def append(self, block: BlockRows, offset: int, book: LedgerState) -> None:
         """Append the entries of a journal block, whose rows must be as the journal stores them."""
         values = self._texts.read_row_values(block.rows)
         restored_block = block._replace(rows=restore_references(block.rows, values)) if values else block
-        super().append(restored_block, offset, book, sides, times)
+        super().append(restored_block, offset, book)
         pairs = {row: extract_encoded_pairs(value) for row, value in values.items() if value[0] == FIRST_METADATA_KIND}
         if pairs:
             # As stored, each of these rows has a reference: the key of its text.
             stored_entries = SearchIndexTail()
-            stored_entries.append(block, offset, book, sides, times)
+            stored_entries.append(block, offset, book)
             self._extend(_build_pair_entries(stored_entries.snapshot(), block.rows, offset, pairs, book.hash_seed))
 
     def _extend(self, entries: SearchEntries) -> None:

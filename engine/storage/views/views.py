@@ -20,7 +20,7 @@ import numpy as np
 
 from engine.core.cross_group.states import Step
 from engine.core.formats.record_objects import Event, unpack
-from engine.core.formats.records import RECORD_BYTES, TIMESTAMP, Flag, Kind, Words, to_signed
+from engine.core.formats.records import TIMESTAMP, Flag, Kind, Words, to_signed
 from engine.core.kernel.tables import find_rows
 from engine.core.ledger_state import LedgerState
 from engine.core.outcomes import took_effect
@@ -30,9 +30,7 @@ from engine.host import threads
 from engine.storage.cold.cold_storage import ColdStorageFailed
 from engine.storage.cold.records import Chunk
 from engine.storage.environment import CopyEnvironment
-from engine.storage.journal.block import Block
 from engine.storage.journal.journal import Journal
-from engine.storage.journal.step_rows import read_block_sides, read_booking_times
 from engine.storage.journal.texts import StoredTexts
 from engine.storage.store import MAP_BYTES_MAX, Store
 from engine.storage.views.account_pages import (
@@ -42,6 +40,7 @@ from engine.storage.views.account_pages import (
     RowSource,
     have_plain_history,
 )
+from engine.storage.views.block_rows import BlockRows, describe_block
 from engine.storage.views.carried_totals import TotalsCarrier
 from engine.storage.views.cold_runs import ColdRun, pack_run
 from engine.storage.views.journal_scan import scan_journal
@@ -74,7 +73,7 @@ from engine.storage.views.run_list import (
 )
 from engine.storage.views.run_store import ViewRunReader, ViewStore, delete_views, open_views
 from engine.storage.views.search_index import ACCOUNT_SALT, ORIGINAL_SALT, SearchEntries
-from engine.storage.views.small_blocks import SMALL_BLOCK_ROWS, build_joined_block, join_small_blocks
+from engine.storage.views.small_blocks import SMALL_BLOCK_ROWS, combine_small_blocks, join_small_blocks
 from engine.storage.views.statements import StatementReader
 from engine.storage.views.tail import RUN_ROWS, ViewsTail
 from engine.storage.views.tail_links import ROWS_PER_STEP
@@ -305,7 +304,7 @@ class Views:
                 len(blocks) > BLOCKS_PER_STEP or sum(len(block.data) for block in blocks) > SHORT_CATCH_UP_BYTES
             ):
                 return False
-            for count, block in enumerate(join_small_blocks(blocks, COMBINED_BLOCK_ROWS_MAX)):
+            for count, block in enumerate(join_small_blocks(blocks, COMBINED_BLOCK_ROWS_MAX, self._book)):
                 if is_short and (self._tail_lock.locked() or count == SHORT_CATCH_UP_BLOCKS):
                     return False
                 with self._tail_lock:
@@ -655,31 +654,32 @@ class Views:
             self._make_run()
         return self._covered is not previous_progress
 
-    def _starts_new_run(self, block: Block) -> bool:
+    def _starts_new_run(self, block: BlockRows) -> bool:
         """Return whether a cutover separates a block from the tail. See `ViewsSnapshot.from_position`."""
         history = self._book.reshard_view
         return history is not None and history.has_cutover_between(
             self._tail.first_position, block.header.first_position
         )
 
-    def _append(self, block: Block) -> bool:
+    def _append(self, block: BlockRows) -> bool:
         """Add the next block to the tail, or return False if an account is not visible yet. Hold `_tail_lock`."""
         if not self._tail.append(block, self._book):
             return False
-        last_ns = int(block.rows[-1, TIMESTAMP]) if len(block.rows) else self._covered.timestamp_ns
+        last_ns = block.last_ns or self._covered.timestamp_ns
         self._last_hash = block.header.hash
         self._publish(ViewsProgress(block.header.log_index, block.header.end_position, last_ns))
         return True
 
-    def _read_blocks_after(self, progress: ViewsProgress, rows_max: int) -> Generator[Block, None, None]:
+    def _read_blocks_after(self, progress: ViewsProgress, rows_max: int) -> Generator[BlockRows, None, None]:
         """Yield the next few saved blocks, with small ones joined into blocks of about `rows_max` rows."""
         self._journal.recent.note_progress("read models", progress.log_index)
         cached_blocks = self._journal.recent.saved_blocks_after(progress.log_index)
         if cached_blocks is not None:
-            yield from self._pace_blocks(join_small_blocks(cached_blocks[:BLOCKS_PER_STEP], rows_max))
+            yield from self._pace_blocks(join_small_blocks(cached_blocks[:BLOCKS_PER_STEP], rows_max, self._book))
             return
         with contextlib.closing(self._journal.blocks_after(progress.position, progress.log_index)) as blocks:
-            yield from combine_small_blocks(self._pace_blocks(islice(blocks, BLOCKS_PER_STEP)), rows_max)
+            combined_blocks = combine_small_blocks(islice(blocks, BLOCKS_PER_STEP), rows_max)
+            yield from self._pace_blocks(describe_block(block, self._book) for block in combined_blocks)
 
     def _tail_has_rows(self, rows: int) -> bool:
         """Return whether the in-memory part of the statement index covers at least `rows` journal rows."""
@@ -689,7 +689,7 @@ class Views:
         """Return the number of journal rows that the in-memory statement index must still add to hold `rows` rows."""
         return rows - (self._tail.end_position - self._tail.first_position)
 
-    def _pace_blocks(self, blocks: Iterable[Block]) -> Iterator[Block]:
+    def _pace_blocks(self, blocks: Iterable[BlockRows]) -> Iterator[BlockRows]:
         """Yield journal blocks for indexing, pausing between small ones unless a query is waiting or indexing lags.
 
         A joined block counts as small if its log records are small on average.
@@ -784,8 +784,8 @@ class Views:
             for block in blocks:
                 if block.header.first_position >= run.end_position:
                     break
-                sides, times = read_block_sides(block), read_booking_times(block)
-                tail.append(block, block.header.first_position - run.first_position, self._book, sides, times)
+                offset = block.header.first_position - run.first_position
+                tail.append(describe_block(block, self._book), offset, self._book)
         runs = [*self._manifest.runs]
         runs[unindexed_runs[-1]], sections = add_search_index(run, tail.snapshot())
         manifest = msgspec.structs.replace(self._manifest, runs=tuple(runs))
@@ -817,28 +817,6 @@ class SearchIndexNotReady(Exception):
         )
 
 
-def combine_small_blocks(blocks: Iterable[Block], rows_max: int) -> Iterator[Block]:
-    """Yield journal blocks, combining consecutive small blocks until they have `rows_max` rows.
-
-    Blocks with a payload besides their rows are never combined. A combined block has the header of its last block,
-    except for the first position and the row count.
-    """
-    rows, last_block = bytearray(), None
-    for block in blocks:
-        is_small = block.header.row_count < SMALL_BLOCK_ROWS and not block.extra
-        if is_small:
-            # Copy the rows, because they are valid only until the next block is read.
-            rows += block.rows.tobytes()
-            last_block = block
-        if last_block is not None and (not is_small or len(rows) >= rows_max * RECORD_BYTES):
-            yield build_joined_block(last_block, rows)
-            rows, last_block = bytearray(), None
-        if not is_small:
-            yield block
-    if last_block is not None:
-        yield build_joined_block(last_block, rows)
-
-
 def account_id_to_words(account_id: bytes) -> Words:
     """Convert a 16-byte account id to two 64-bit words, shape (1, 2), as the ledger's tables store it."""
     return np.frombuffer(account_id, np.uint64).reshape(1, 2).copy()
@@ -868,7 +846,7 @@ def rebuild_run(
         for block in takewhile(lambda block: block.header.first_position < run.end_position, blocks):
             if block.header.row_count:
                 message = f"the block at position {block.header.first_position} names an account that is not there"
-                require(tail.append(block, book), ExitCode.CHECK_FAILED, message)
+                require(tail.append(describe_block(block, book), book), ExitCode.CHECK_FAILED, message)
                 last_ns = int(block.rows[-1, TIMESTAMP])
     info, sections = make_run(tail, last_ns)
     if run.first_booked_ns == NOT_RECORDED:

@@ -81,7 +81,7 @@ def test_the_journal_is_not_asked_for_open_holds(tmp_path: Path, monkeypatch: py
         rows = reserved[[result[2] == Outcome.POSTED for result in made]][::-1].copy()
         rows["followed"], rows["kind"], rows["timeout_s"] = rows["id"], Kind.COMMIT, 0
         rows["id"] = [number_id(100 + number) for number in range(len(rows))]
-        monkeypatch.setattr(BatchLoader, "stored_rows_at", None)
+        monkeypatch.setattr(machine.store.journal, "read", None)
         (results,) = apply_all(machine, [record_of(rows, GENESIS_NS + S + 1)])
         assert {result[2] for result in results} == {Outcome.POSTED}
         assert machine.book.open_reservation_count == 0

@@ -9,7 +9,6 @@ import pytest
 from engine.core.formats.records import Words
 from engine.core.ledger_state import CHUNK_ROWS, LedgerState
 from engine.storage import checkpoint as copied_book
-from engine.storage import state_machine
 from engine.storage.checkpoint import LedgerStateCopy
 from engine.storage.verify.verify import verify
 from tests.support.storage.histories import ROOMY, apply_all, make_records, opened
@@ -62,7 +61,7 @@ def test_a_checkpoint_that_is_copied_between_records_is_true_at_one_of_them(
 ) -> None:
     monkeypatch.setattr(copied_book, "RECOPIES_PER_FIRST_COPY", 1)
     monkeypatch.setattr(copied_book, "EXTRA_COPY_STEPS", patience)
-    monkeypatch.setattr(state_machine, "CHUNKS_COPIED_PER_SAVE", 1)
+    monkeypatch.setattr("engine.storage.saver.CHUNKS_COPIED_PER_SAVE", 1)
     records = make_records(4, 40, accounts=ACCOUNTS)
     copied = []
     with opened(tmp_path, ROOMY) as machine:

@@ -29,7 +29,7 @@ from engine.service.replica import Replica
 from engine.service.writing.inline_applier import InlineApplier
 from engine.storage.cold import chunks, cold_storage, moves
 from engine.storage.cold.records import ThawPiece
-from engine.storage.state_machine import SaveBatch
+from engine.storage.saver import SaveBatch
 from engine.storage.views.views import Views
 from postingengine import AsyncClient
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest, ListEntriesRequest, PostTransfersRequest

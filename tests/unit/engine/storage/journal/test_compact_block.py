@@ -28,7 +28,7 @@ from engine.storage.journal.page_checksums import PAGE_BYTES, PAGE_CHECKSUMS_DAT
 from engine.storage.journal.pages import JournalCopyCursor, ScrubCursor, open_page, scrub_journal
 from engine.storage.journal.rows import PackedBlock, RecentBlocks
 from engine.storage.journal.saved_blocks import KEY
-from engine.storage.journal.step_rows import describe_local_rows, read_row_steps
+from engine.storage.journal.step_rows import read_row_steps
 from tests.support.storage.tampering import database as tamper_with
 
 Ranges: TypeAlias = Sequence[tuple[int, int]]
@@ -183,15 +183,8 @@ def freeze_blocks(blocks: Iterable[Block]) -> list[Any]:
     return [freeze(block) for block in blocks]
 
 
-def read_step_details(journal: Journal, rows: Words, positions: Words) -> list[Any] | None:
-    """Return the step details at `positions`. `rows` holds all rows of the journal."""
-    positions = np.sort(positions)
-    details, targets = (
-        describe_local_rows(rows[positions], positions, 0),
-        np.flatnonzero(read_row_steps(rows[positions])),
-    )
-    journal.fill_steps(positions[targets], targets, details)
-    return freeze(details)
+def read_step_details(journal: Journal, positions: Words) -> list[Any] | None:
+    return freeze(journal.read_steps(np.sort(positions), 0))
 
 
 def read_by_position(journal: Journal, rows: Words, positions: Words) -> list[Any]:
@@ -199,7 +192,7 @@ def read_by_position(journal: Journal, rows: Words, positions: Words) -> list[An
         freeze(journal.stored_rows_at(positions)),
         journal.rows_with_booking_times(positions).tobytes(),
         journal.versions_at(np.sort(positions)).tolist(),
-        read_step_details(journal, rows, positions),
+        read_step_details(journal, positions),
     ]
 
 
@@ -282,8 +275,8 @@ def test_a_leg_of_a_chain_gets_the_details_of_its_whole_step(save: Save) -> None
     compact, full = save(history.blocks), save(without_ranges(history.blocks))
     assert is_compact(compact.value(history.blocks[1]))
     for position in range(50, 56):
-        expected = read_step_details(full.journal, history.rows, as_positions([position]))
-        assert read_step_details(compact.journal, history.rows, as_positions([position])) == expected
+        expected = read_step_details(full.journal, as_positions([position]))
+        assert read_step_details(compact.journal, as_positions([position])) == expected
 
 
 def test_source_rows_are_taken_from_the_cache_of_recent_blocks(save: Save) -> None:
@@ -436,7 +429,7 @@ def list_reads(saved: SavedJournal, history: History, position: int) -> list[Cal
         lambda: freeze(saved.journal.stored_rows_at(positions)),
         lambda: freeze(saved.journal.stored_rows_at(positions.repeat(20))),
         lambda: saved.journal.rows_with_booking_times(positions).tobytes(),
-        lambda: read_step_details(saved.journal, history.rows, positions),
+        lambda: read_step_details(saved.journal, positions),
         lambda: freeze(saved.journal.block_at(position)),
         lambda: freeze(saved.journal.block_for_log_index(block.log_index)),
         lambda: freeze_blocks(saved.journal.blocks_from(position)),
@@ -480,7 +473,7 @@ def test_a_damaged_extra_section_is_detected_when_a_step_is_read(save: Save) -> 
     saved = save(history.blocks)
     saved.flip_bit(block, -1)
     with pytest.raises(JournalDamaged, match="block at position 2000 is damaged"):
-        read_step_details(saved.journal, history.rows, as_positions([len(history.rows) - 1]))
+        read_step_details(saved.journal, as_positions([len(history.rows) - 1]))
 
 
 @pytest.mark.parametrize("length", [None, 20, 200, 100_000])

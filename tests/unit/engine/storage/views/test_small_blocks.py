@@ -9,9 +9,10 @@ import pytest
 from engine.core.cross_group.states import Step
 from engine.core.ledger_state import LedgerState
 from engine.host.threads import TimeSlicer
-from engine.storage.journal.block import Block, decode_block
+from engine.storage.journal.block import decode_block
 from engine.storage.journal.rows import PackedBlock
 from engine.storage.journal.step_rows import read_row_steps
+from engine.storage.views.block_rows import BlockRows, describe_block
 from engine.storage.views.small_blocks import SMALL_BLOCK_ROWS, join_small_blocks
 from engine.storage.views.tail import ViewsTail
 from tests.support.core.single_step_histories import SingleStepHistory, record_general_path
@@ -31,7 +32,7 @@ class PastDecisionHistory(SingleStepHistory):
         return record
 
 
-def index(blocks: Iterable[Block], book: LedgerState) -> list[bytes]:
+def index(blocks: Iterable[BlockRows], book: LedgerState) -> list[bytes]:
     tail = ViewsTail(0, 1 << 12)
     for block in blocks:
         assert block.header.first_position == tail.end_position
@@ -47,13 +48,10 @@ def test_joined_blocks_of_single_steps_are_indexed_like_separate_blocks(tmp_path
         for log_index, (record, _, _) in enumerate(log, 1):
             machine.apply(log_index, 1, record)
         blocks: list[PackedBlock] = machine.store.journal.recent.unsaved_blocks()
-        joined = list(join_small_blocks(blocks, 8))
-        separate = [decode_block(block.data) for block in blocks]
-        assert sum(bool(block.extra) for block in joined) < sum(bool(block.extra) for block in separate)
-        separate_payloads = {block.extra for block in separate}
-        joined_rows = [block.rows for block in joined if block.extra not in separate_payloads]
-        if seed == 0:  # Not every history commits a single transfer next to another small block.
-            assert any(Step.COMMIT in read_row_steps(rows) for rows in joined_rows)
+        joined = list(join_small_blocks(blocks, 8, machine.book))
+        separate = [describe_block(decode_block(block.data), machine.book) for block in blocks]
+        assert len(joined) < len(separate)
+        assert any(Step.COMMIT in read_row_steps(block.rows) for block in joined)
         assert index(joined, machine.book) == index(separate, machine.book)
         machine.close()
 
@@ -69,7 +67,7 @@ def test_indexing_pauses_after_joined_blocks_but_not_after_a_batch(
         views.stop()
         for _ in range(record_count):
             machine.apply(machine.applied_index + 1, 1, history.record(rows_per_record))
-        (block,) = join_small_blocks(machine.store.journal.recent.unsaved_blocks(), 1000)
+        (block,) = join_small_blocks(machine.store.journal.recent.unsaved_blocks(), 1000, machine.book)
         assert block.header.row_count >= SMALL_BLOCK_ROWS
         with patch.object(TimeSlicer, "pause_if_due") as pause, patch.object(views, "_stopping", False):
             list(views._pace_blocks([block]))

@@ -22,9 +22,10 @@ from engine.storage.views.run import RunSection, _sort_by_time, build_run, find_
 from engine.storage.views.run_list import ViewRunInfo, ViewsManifest
 from engine.storage.views.run_store import ViewStore
 from engine.storage.views.search_index import SearchEntries
+from engine.storage.views.small_blocks import combine_small_blocks
 from engine.storage.views.statements import TIME_MAX, SideTotals, StatementBasis, StatementCursor, StatementPage
 from engine.storage.views.tail import Movements
-from engine.storage.views.views import Views, combine_small_blocks
+from engine.storage.views.views import Views
 from tests.support.storage.histories import ROOMY, History, apply_all, opened, record_of
 from tests.support.storage.views import Line, covering, lines_of, posted, views_of
 

@@ -1,0 +1,120 @@
+"""Turns the effects of log records into journal blocks in memory, indexes their ids and reports their rows."""
+
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from engine.core.batch_io import BatchResult, StepBatchResult
+from engine.core.formats.records import CALLER_TRANSFER_KINDS, KIND_BYTE, RECORD_BYTES, Words, as_words
+from engine.storage.ids.index import BatchLookup, LaterSteps
+from engine.storage.journal.block import (
+    Block,
+    BlockBuffer,
+    encode_block,
+    encode_single_row_block,
+)
+from engine.storage.journal.journal import JournalHead
+from engine.storage.journal.rows import PackedBlock
+from engine.storage.stored_state import StoredState
+
+UNREPORTED_BYTES_MAX: Final = 256 * RECORD_BYTES
+"""Size at which collected rows are passed to the observers, even if nobody reads."""
+_TRANSFER_KINDS: Final = bytes(CALLER_TRANSFER_KINDS)
+
+
+class PendingBlock(NamedTuple):
+    """The effects of a log record that has changed the ledger state but has no journal block yet."""
+
+    log_index: int
+    term: int
+    preamble: bytes
+    extra: bytes
+    applied: BatchResult | StepBatchResult
+    buffer: BlockBuffer | None = None
+    """The buffer in which the log record's transfers were applied, which becomes the journal block."""
+    later_steps: LaterSteps | None = None
+    lookup: BatchLookup | None = None
+    was_preloaded: bool = False
+    """Whether the log record was loaded before Raft committed it, in which case its ids are not in the Bloom filter."""
+    settled_ranges: Words | None = None
+    """The ranges of earlier journal rows that the record's last rows commit. See `PackedBlock`."""
+
+
+class JournalWriter:
+    """Appends blocks to the unsaved end of the journal. Use it only on the state machine's thread.
+
+    The observers receive the transfers of small records together, because each call has a fixed cost of hundreds of
+    rows. They receive any other row at once, because they derive state from account commands and settings. The reported
+    rows always end at the ledger state's `next_position`.
+    """
+
+    def __init__(self, state: StoredState, observe: Callable[[Words], None]) -> None:
+        self._ids, self._recent = state.ids, state.store.journal.recent
+        self.head = state.head
+        self.unsaved_bytes = 0
+        self._observe, self._unreported_rows = observe, bytearray()
+        self._has_reported = False
+        """False until the first block, which is reported at once so that the observers notice an installed snapshot."""
+
+    def append(self, pending: PendingBlock) -> None:
+        """Encode an applied log record as the next journal block, index its ids and advance the end of the journal."""
+        log_index, term, preamble, extra, result, buffer, later_steps, lookup, was_preloaded, settled_ranges = pending
+        rows, position = result.rows, self.head.next_position
+        data, digest = encode_block(
+            result,
+            preamble=preamble,
+            extra=extra,
+            log_index=log_index,
+            term=term,
+            first_position=position,
+            previous_hash=self.head.hash,
+            buffer=buffer,
+        )
+        if len(rows):
+            if was_preloaded and lookup is not None:
+                self._ids.register(lookup)
+            self._ids.add(rows, position, later_steps, lookup, settled_ranges)
+        if self._has_reported and (self._unreported_rows or rows.nbytes < UNREPORTED_BYTES_MAX):
+            self._collect_rows(rows.tobytes())
+        else:
+            self._report(rows)
+        self._advance(PackedBlock(position, log_index, data, settled_ranges), term, len(rows), digest)
+
+    def append_single_row(
+        self, log_index: int, term: int, time_ns: int, preamble: bytes, row: bytes, extra: bytes = b""
+    ) -> None:
+        """Do the work of `append` for one transfer whose id the caller indexes."""
+        _, _, position, previous_hash = self.head
+        data, digest = encode_single_row_block(preamble, row, log_index, term, time_ns, position, previous_hash, extra)
+        self._advance(PackedBlock(position, log_index, data), term, 1, digest)
+        self._unreported_rows += row
+        if len(self._unreported_rows) >= UNREPORTED_BYTES_MAX or not self._has_reported:
+            self.report_rows()
+
+    def append_replayed(self, block: Block, data: bytes) -> None:
+        """Append a block of another replica, whose ids the caller indexes. No rows may be unreported."""
+        header = block.header
+        self._report(block.rows)
+        self._advance(
+            PackedBlock(header.first_position, header.log_index, data), header.term, header.row_count, header.hash
+        )
+
+    def report_rows(self) -> None:
+        """Pass the collected rows to the observers."""
+        if self._unreported_rows:
+            rows, self._unreported_rows = as_words(self._unreported_rows), bytearray()
+            self._report(rows)
+
+    def _collect_rows(self, packed_rows: bytes) -> None:
+        self._unreported_rows += packed_rows
+        has_other_kinds = packed_rows[KIND_BYTE::RECORD_BYTES].strip(_TRANSFER_KINDS)
+        if has_other_kinds or len(self._unreported_rows) >= UNREPORTED_BYTES_MAX:
+            self.report_rows()
+
+    def _report(self, rows: Words) -> None:
+        self._has_reported = True
+        self._observe(rows)
+
+    def _advance(self, block: PackedBlock, term: int, row_count: int, digest: bytes) -> None:
+        self._recent.append(block, row_count)
+        self.unsaved_bytes += len(block.data)
+        self.head = JournalHead(block.log_index, term, block.first_position + row_count, digest)

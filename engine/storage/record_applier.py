@@ -1,0 +1,223 @@
+"""Applies a log record of any kind and size to the ledger state, and builds its results."""
+
+from collections.abc import Callable
+from typing import Final, TypeAlias
+
+import numpy as np
+import numpy.typing as npt
+
+from engine.core.apply.batch import (
+    advance_time,
+    apply_change,
+    apply_settings,
+    apply_staged_batch,
+)
+from engine.core.apply.marks import attach_marks
+from engine.core.apply.steps import (
+    apply_staged_steps,
+    find_retried_positions,
+)
+from engine.core.batch_io import StepBatchResult
+from engine.core.code_sets import is_one_of
+from engine.core.cross_group.states import State, Step
+from engine.core.cross_group.step_record import StepsDecodeError
+from engine.core.cross_group.step_responses import ON_RECORD, OTHER_TRANSACTION, StepResponses
+from engine.core.formats.log_record import (
+    MARK_RULES,
+    RUN_RULES,
+    LogRecord,
+    LogRecordDamaged,
+    RecordKind,
+    decode_log_record,
+    read_encoded_marks,
+    read_format_version,
+    read_record_kind,
+    renumber_caller_rows,
+)
+from engine.core.id_claims import ClaimResults, decode_claims
+from engine.core.outcomes import ResultFlag
+from engine.core.runs.apply import apply_run_record
+from engine.core.runs.request import is_run_payload
+from engine.core.runs.results import RunResults
+from engine.core.settings import decode_settings
+from engine.core.settings_change import decode_change
+from engine.exit_codes import EngineStopped, ExitCode
+from engine.storage.batch_loader import BatchLoader
+from engine.storage.cold.records import ReleaseCopies, decode_cold_change
+from engine.storage.cross_group.run_loader import list_commit_rows, load_runs
+from engine.storage.cross_group.stored_responses import StoredStateResponder
+from engine.storage.ids.index import is_entire_batch, select_later_steps
+from engine.storage.journal_writer import JournalWriter, PendingBlock
+from engine.storage.record_loader import (
+    LoadedEvents,
+    LoadedSteps,
+    PreloadedRecord,
+    load_events,
+    load_steps,
+    preload_first_steps,
+)
+from engine.storage.stored_state import StoredState
+
+Results: TypeAlias = npt.NDArray[np.void] | StepResponses | RunResults | ClaimResults
+_REPLAYED: Final = np.uint16(ResultFlag.REPLAYED)
+RetryObserver: TypeAlias = Callable[[npt.NDArray[np.uint64], int], None]
+_OPENING_STEPS: Final = (int(Step.RESERVE), int(Step.DECIDE))
+_EXPIRE: Final = int(Step.EXPIRE)
+
+
+class RecordApplier:
+    """Runs the kernel on log records. Use it only on the state machine's thread, and never after it has raised."""
+
+    def __init__(
+        self, state: StoredState, loader: BatchLoader, writer: JournalWriter, report_retries: RetryObserver
+    ) -> None:
+        self._store, self._ledger_state, self._ids = state.store, state.ledger_state, state.ids
+        self._loader, self._writer, self._report_retries = loader, writer, report_retries
+        self.responder = StoredStateResponder(loader.transaction_states, state.store.journal)
+        self.preloaded: PreloadedRecord | None = None
+        self.pending_block: PendingBlock | None = None
+        """The block of the last record, if the caller must still append it. The results do not wait for it."""
+
+    def preload(self, data: bytes | memoryview) -> None:
+        """Load the record that is expected next, without changing any state. Raises `EngineStopped`."""
+        head, kind = self._writer.head, read_record_kind(data)
+        loaded: LoadedEvents | LoadedSteps | None = None
+        try:
+            if kind == RecordKind.EVENTS:
+                loaded = load_events(self._loader, self._ids, decode_log_record(data), is_preload=True)
+            elif kind == RecordKind.STEPS and read_format_version(data) != RUN_RULES:
+                loaded = preload_first_steps(self._loader, self._ids, decode_log_record(data))
+        except (LogRecordDamaged, StepsDecodeError) as error:
+            raise _build_damage_error(head.log_index + 1, error) from error
+        if loaded is not None:
+            self.preloaded = PreloadedRecord(data, head, loaded)
+
+    def has_preloaded(self, data: bytes | memoryview) -> bool:
+        """Return whether `preload` has last loaded this record object."""
+        return self.preloaded is not None and self.preloaded.data is data
+
+    def apply(self, log_index: int, term: int, data: bytes | memoryview, responds: bool) -> Results:
+        """Apply a committed record. Responses that need stored state are completed only if `responds` is true."""
+        if self.preloaded is not None and self.preloaded.is_valid_for(data, self._writer.head):
+            self.preloaded, loaded = None, self.preloaded.loaded
+            if isinstance(loaded, LoadedSteps):
+                return self._apply_steps(log_index, term, loaded, responds, was_preloaded=True)
+            return self._apply_events(log_index, term, loaded, was_preloaded=True)
+        try:
+            record = decode_log_record(data)
+            if record.kind == RecordKind.STEPS:
+                if is_run_payload(record.extra):
+                    return self._apply_runs(log_index, term, record)
+                return self._apply_steps(log_index, term, load_steps(self._loader, record), responds)
+        except (LogRecordDamaged, StepsDecodeError) as error:
+            raise _build_damage_error(log_index, error) from error
+        if record.kind == RecordKind.EVENTS:
+            return self._apply_events(log_index, term, load_events(self._loader, self._ids, record))
+        apply = self._apply_claims if record.kind == RecordKind.CLAIMS else self._apply_control_record
+        return apply(log_index, term, record)
+
+    def _apply_claims(self, log_index: int, term: int, record: LogRecord) -> ClaimResults:
+        claims = decode_claims(record.extra)
+        is_first, conflicts = self._ids.add_claims(claims)
+        if not is_first.all():
+            record = record._replace(extra=claims[is_first].tobytes())
+        self.pending_block = PendingBlock(
+            log_index, term, record.preamble, record.extra, advance_time(self._ledger_state, record.timestamp_ns)
+        )
+        return ClaimResults(conflicts)
+
+    def _apply_control_record(self, log_index: int, term: int, record: LogRecord) -> Results:
+        """Apply a log record without transfers: settings, a change of them, a change of cold history, or texts."""
+        if record.kind == RecordKind.SETTINGS:
+            result = apply_settings(self._ledger_state, decode_settings(record.extra), record.timestamp_ns)
+        elif record.kind == RecordKind.CHANGE:
+            change = decode_change(record.extra)
+            self._store.account_metadata.add_change(change)
+            result = apply_change(self._ledger_state, change, record.timestamp_ns)
+        elif record.kind == RecordKind.COLD:
+            record = record._replace(extra=self._store.cold.apply(log_index, record.extra))
+            if record.extra and isinstance(decode_cold_change(record.extra), ReleaseCopies):
+                self._ids.flush()  # Indexing the earlier records again at a start could need the released rows.
+            result = advance_time(self._ledger_state, record.timestamp_ns)
+        else:
+            self._store.texts.add_payload(record.extra)
+            result = advance_time(self._ledger_state, record.timestamp_ns)
+        self._writer.append(PendingBlock(log_index, term, record.preamble, record.extra, result))
+        return result.results
+
+    def _apply_events(self, log_index: int, term: int, loaded: LoadedEvents, *, was_preloaded: bool = False) -> Results:
+        record, buffer, lookup, staged = loaded
+        if record.version >= MARK_RULES:
+            staged = attach_marks(self._ledger_state, staged, read_encoded_marks(record.preamble))
+        result = apply_staged_batch(self._ledger_state, staged, record.timestamp_ns, record.version)
+        self.pending_block = PendingBlock(
+            log_index, term, record.preamble, record.extra, result, buffer, None, lookup, was_preloaded
+        )
+        if not is_entire_batch(result.rows, lookup) and len(
+            retries := (result.results["flags"] & _REPLAYED).nonzero()[0]
+        ):
+            self._report_retries(result.results["position"][retries], log_index)
+        return result.results
+
+    def _apply_steps(
+        self, log_index: int, term: int, loaded: LoadedSteps, responds: bool, *, was_preloaded: bool = False
+    ) -> StepResponses:
+        record, buffer, lookup, kinds, staged = loaded
+        if record.version >= MARK_RULES:
+            staged = attach_marks(self._ledger_state, staged, read_encoded_marks(record.preamble))
+        result = apply_staged_steps(self._ledger_state, staged, record.timestamp_ns, record.version)
+        steps, later_steps, have_all_changed = staged.steps.steps, None, 0 not in result.changed.tobytes()
+        if loaded.has_later_steps and (lookup is None or not is_entire_batch(result.rows, lookup)):
+            later_steps = select_later_steps(
+                steps if have_all_changed else steps[result.changed], self._ledger_state.next_position
+            )
+        block = PendingBlock(
+            log_index, term, record.preamble, result.extra, result, buffer, later_steps, lookup, was_preloaded
+        )
+        if responds and (not have_all_changed or _EXPIRE in kinds):
+            return self.complete_responses(block, result, steps, kinds)
+        self.pending_block = block
+        if not have_all_changed and len(positions := find_retried_positions(staged)):
+            self._report_retries(positions, log_index)
+        return result.responses
+
+    def complete_responses(
+        self, block: PendingBlock, result: StepBatchResult, steps: npt.NDArray[np.void], kinds: frozenset[int]
+    ) -> StepResponses:
+        """Append the block of applied steps, and then complete the responses that must be read from the journal."""
+        self._writer.append(block)
+        responses = self.responder.complete_responses(steps, result.responses, result.changed, kinds)
+        self.report_retried_steps(steps, responses, block.log_index)
+        return responses
+
+    def _apply_runs(self, log_index: int, term: int, record: LogRecord) -> RunResults:
+        request, buffer, lookup, stored_rows = load_runs(
+            self._loader, self._store.journal, record, self._ledger_state.group
+        )
+        applied = apply_run_record(self._ledger_state, request, buffer.rows, stored_rows, record.timestamp_ns)
+        rows, end = applied.batch.rows, self._ledger_state.next_position
+        preamble = renumber_caller_rows(record.preamble, end - applied.results.first_position, applied.is_skipped)
+        ranges = applied.settled_ranges if len(applied.settled_ranges) else None
+        commits = None if ranges is None or is_entire_batch(rows, lookup) else list_commit_rows(rows, end)
+        self.pending_block = PendingBlock(
+            log_index, term, preamble, applied.extra, applied.batch, buffer, commits, lookup, False, ranges
+        )
+        return applied.results
+
+    def report_retried_steps(self, steps: npt.NDArray[np.void], responses: StepResponses, log_index: int) -> None:
+        """Report the prepare (RESERVE) and DECIDE requests that were given a stored outcome as retries.
+
+        A response that reports another transaction, such as the chain of an original transfer, is not a retry.
+        """
+        entries = responses.entries
+        is_retry = (
+            is_one_of(steps["step"], _OPENING_STEPS)
+            & (entries["flags"] & (ON_RECORD | OTHER_TRANSACTION) == ON_RECORD)
+            & (entries["state"] != State.NONE.value)
+        )
+        if len(positions := entries["position"][is_retry]):
+            self._report_retries(positions, log_index)
+
+
+def _build_damage_error(log_index: int, error: Exception) -> EngineStopped:
+    return EngineStopped(ExitCode.DATA_DAMAGED, f"log record {log_index}: {error}; restore or replace this replica")

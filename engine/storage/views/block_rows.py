@@ -1,0 +1,63 @@
+"""Describes the rows of journal blocks for the statement and search indexes."""
+
+from typing import NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+
+from engine.core.cross_group.states import Step
+from engine.core.cross_group.step_record import Sides
+from engine.core.formats.log_record import RUN_RULES, read_format_version
+from engine.core.formats.records import TIMESTAMP, Words
+from engine.core.ledger_state import LedgerState
+from engine.core.runs.request import are_reserve_runs, is_run_payload
+from engine.storage.journal.block import Block, BlockHeader
+from engine.storage.journal.step_rows import decode_block_steps, read_block_sides, read_booking_times, read_row_steps
+
+
+class BlockRows(NamedTuple):
+    """The rows of one or more consecutive journal blocks, with the details that their payloads hold."""
+
+    header: BlockHeader
+    """The header of the last block, except that the first position and the row count cover all blocks."""
+    rows: Words
+    """The `k` rows, shape (k, 16). They may be omitted if none of them needs an index entry."""
+    last_ns: int
+    """The timestamp of the last row, or 0 if the blocks have no rows."""
+    group: int
+    """The group whose log produced the rows."""
+    has_runs: bool = False
+    """Whether a row comes from a run or a settlement (`engine.core.runs`)."""
+    sides: Sides | None = None
+    """The groups that own the accounts of the last `n` rows, shape (n, 2). All other rows are local."""
+    is_reported: npt.NDArray[np.bool_] | None = None
+    """Whether `group` reports each of those `n` rows in a search of all groups."""
+    times: npt.NDArray[np.uint64] | None = None
+    """The booking times, shape (k,), or None if they equal the timestamps."""
+
+
+def describe_block(block: Block, ledger_state: LedgerState) -> BlockRows:
+    """Decode the details of one block's rows. Raises `EngineStopped(DATA_DAMAGED)`."""
+    rows, sides, group = block.rows, read_block_sides(block), ledger_state.group_at(block.header.first_position)
+    last_ns = rows.item(-1, TIMESTAMP) if len(rows) else 0
+    if sides is None:
+        return BlockRows(block.header, rows, last_ns, group)
+    has_runs = read_format_version(block.preamble) == RUN_RULES
+    if has_runs and are_reserve_runs(block.extra, len(rows)):  # These transfers are indexed when they are settled.
+        return BlockRows(block.header, rows[:0], last_ns, group, has_runs)
+    is_reported = _is_reported_here(block, sides, group)
+    return BlockRows(block.header, rows, last_ns, group, has_runs, sides, is_reported, read_booking_times(block))
+
+
+def _is_reported_here(block: Block, sides: Sides, group: int) -> npt.NDArray[np.bool_]:
+    """Return which of a block's last rows, which `sides` describes, end a transaction that this group coordinates."""
+    if is_run_payload(block.extra):  # In a run, the credit group's only step is DECIDE.
+        is_credited_here: npt.NDArray[np.bool_] = sides[:, 1] == group
+        return is_credited_here
+    steps = read_row_steps(block.rows[len(block.rows) - len(sides) :])
+    is_reported: npt.NDArray[np.bool_] = steps == Step.DECIDE
+    is_aborted = steps == Step.ABORT
+    record = decode_block_steps(block) if is_aborted.any() else None
+    if record is not None:
+        is_reported |= is_aborted & (np.repeat(record.steps["decider"], record.steps["rows"]) == group)
+    return is_reported
