@@ -38,6 +38,9 @@ class AppliedStateMachine(Protocol):
         Return one `RESULT` per transfer or account command, or one response per two-phase commit step.
         """
 
+    def apply_without_responses(self, log_index: int, term: int, record: bytes | memoryview) -> "Results | None":
+        """Apply a record whose results no caller waits for. The returned results serve only for metrics."""
+
     def prepare(self, record: bytes | memoryview) -> None:
         """Preload the data that a proposed record needs, without changing any state."""
 

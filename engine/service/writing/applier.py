@@ -6,7 +6,7 @@ because a committed record is already durable in the log. Saves run one at a tim
 the process, because a record must never be skipped.
 
 While the apply thread is idle, the event loop runs small records and short reads itself (`InlineApplier`). A follower
-does so only for the records of single requests. It collects other records and applies them together (`DelayedRecords`).
+collects its records first (`FollowerBacklog`), and builds no responses.
 """
 
 import asyncio
@@ -21,13 +21,11 @@ from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Final, TypeVar
 
-from engine import short_path
-from engine.core.formats.log_record import HEADER, RecordKind
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.host import threads
 from engine.replication.interface import ReplicatedLog
-from engine.service.writing.applied_state import AppliedStateMachine, CommittedRecord, IndexedHashes, RecordFields
-from engine.service.writing.delayed_records import DelayedRecords
+from engine.service.writing.applied_state import AppliedStateMachine, CommittedRecord, IndexedHashes
+from engine.service.writing.follower_backlog import FollowerBacklog
 from engine.service.writing.inline_applier import InlineApplier
 from engine.service.writing.submission import RecordResults, Results, SingleResult
 from engine.short_path import SINGLE_REQUEST_BYTES_MAX
@@ -35,27 +33,6 @@ from engine.short_path import SINGLE_REQUEST_BYTES_MAX
 LOG: Final = logging.getLogger(__name__)
 T = TypeVar("T")
 
-FINAL_STEPS_BYTES_MAX: Final = 16 << 10
-"""Largest record of steps that a follower applies without delay if it follows a single request.
-
-Such a record holds the COMMIT steps of recent single transfers. Delaying it would also delay the single requests after
-it, and their release would occupy the apply thread while the next ones arrive.
-"""
-BURST_RECORDS_TARGET: Final = 16
-BURST_DELAY_S_MAX: Final = 0.1
-"""A follower collects single requests until it has `BURST_RECORDS_TARGET`, or for this long, unless a reader waits.
-
-The first record of a burst costs as much as six later ones, because its code has left the processor's caches. A larger
-burst would delay the next acknowledgement by more than the duration of a post.
-"""
-BURST_GAP_S: Final = 0.003
-"""The pause before each burst, so that one post does not wait for two bursts, or for a heartbeat and a burst."""
-FOLLOWER_BURST_RECORDS_MAX: Final = 128
-"""The backlog at which a follower stops pausing between bursts, as it does while it catches up.
-
-The event loop applies at most this many records together, and then at most as many again separately. The apply thread
-receives the remainder.
-"""
 RECORDS_PER_DELIVERY_MAX: Final = 8
 """Maximum number of applied records whose results are delivered together. An empty queue delivers them sooner."""
 DELIVERY_DELAY_S_MAX: Final = 0.05
@@ -83,13 +60,6 @@ Each save delays a few posts of such a stream by milliseconds, because the save 
 """
 URGENT_SAVE_DELAY_S: Final = 0.02
 """Longest delay before a save while a reader is waiting for saved data."""
-SINGLE_POST_BYTES_MAX: Final = 400
-"""Largest log record that counts as holding a single transfer.
-
-A follower pauses between applying such records, so that new posts are not delayed.
-"""
-SINGLE_POST_BACKLOG_MAX: Final = 256
-"""Number of unapplied single-transfer log records above which a follower stops pausing between them."""
 IDLE_MAINTENANCE_INTERVAL_S: Final = 0.25
 """Interval at which an idle apply thread runs the state machine's background maintenance."""
 _let_others_run: Final[Callable[[], None]] = getattr(os, "sched_yield", lambda: None)
@@ -100,6 +70,10 @@ _APPLY_FAILED_MESSAGE: Final = (
 
 
 Job = Callable[[], None]
+
+
+class _UnawaitedRecord(CommittedRecord):
+    """A committed record whose results no caller waits for."""
 
 
 class _QueueSignal(Enum):
@@ -171,11 +145,6 @@ class Applier:
 
         The event loop updates the first count, and the apply thread updates the second.
         """
-        self._urgent_through = 0
-        """The sequence number of the latest queued job or large log record.
-
-        A follower's apply thread does not pause until it has passed that item.
-        """
         self._turn_lock = threading.Lock()
         """The lock that gives one thread at a time access to the state machine.
 
@@ -191,17 +160,10 @@ class Applier:
             count=self._count,
             applied=self._note_small,
         )
-        self._delayed = DelayedRecords[CommittedRecord](loop, self._enqueue)
+        self._backlog = FollowerBacklog(
+            loop, self._inline.apply_without_responses, lambda fields: self._enqueue(_UnawaitedRecord(*fields))
+        )
         self._is_leader = self._is_low_priority = False
-        self._burst: list[RecordFields] = []
-        """The records that a follower has collected, from the first that may hold a single post."""
-        self._burst_callback: asyncio.Handle | None = None
-        self._is_burst_due = False
-        """Whether `_burst_callback` applies those records in the next iteration of the event loop."""
-        self._follows_single = False
-        """Whether the latest committed record held a single request."""
-        self._burst_records = 0
-        """The number of records that a follower has dispatched in this iteration of the event loop."""
         self._queued_bytes = 0
         self._paused = False
         self._unsaved, self._unsaved_bytes, self._handled_bytes = 0, 0, 0
@@ -225,7 +187,7 @@ class Applier:
         self.on_apply: list[Callable[[float, Results | None], None]] = []
         """Callbacks that receive each record's duration in seconds and its results, on the thread that applied it.
 
-        The results may be None for a single transfer with a new id.
+        The results may be None for a single transfer with a new id, and a follower's may be incomplete.
         """
 
     def start(self) -> None:
@@ -234,7 +196,7 @@ class Applier:
 
     async def stop(self) -> None:
         """Apply and save what is queued, then end the thread."""
-        self._release_held()
+        self._backlog.release()
         self._enqueue(None)
         await self._loop.run_in_executor(None, self._thread.join)
 
@@ -243,98 +205,22 @@ class Applier:
         if self._machine.applied_index >= self._delivery.log_index:
             self._applied_before = log_index - 1
         self._queued_bytes += len(record)
-        if self._is_leader or (not self._burst and len(record) > SINGLE_POST_BYTES_MAX):
-            self._dispatch(log_index, term, record)
+        if self._is_leader or self.has_waiting_callers():
+            self._apply_and_respond(log_index, term, record)
         else:
-            self._burst.append((log_index, term, record))
-            if not self._is_burst_due:
-                self._schedule_burst(len(record))
+            self._backlog.add((log_index, term, record), is_awaited=self.has_subscribers or self._saves_soon())
         self._delivery.advance_to(log_index)
         if self._queued_bytes > QUEUE_BYTES_MAX and not self._paused:
             self._paused = True
             self._log.pause_applying()
 
-    def _schedule_burst(self, record_bytes: int) -> None:
-        """Decide when a follower applies its collected records, after one of `record_bytes` bytes has joined them."""
-        is_backlog = len(self._burst) >= FOLLOWER_BURST_RECORDS_MAX or record_bytes > SINGLE_POST_BYTES_MAX
-        if is_backlog or self.has_subscribers or self._saves_soon() or self.has_waiting_callers():
-            self._cancel_burst_callback()
-            self._burst_callback, self._is_burst_due = self._loop.call_soon(self._apply_collected), True
-        elif len(self._burst) in (1, BURST_RECORDS_TARGET):
-            self._start_burst_timer()
-
-    def _start_burst_timer(self) -> None:
-        self._cancel_burst_callback()
-        delay_s = BURST_GAP_S if len(self._burst) >= BURST_RECORDS_TARGET else BURST_DELAY_S_MAX
-        self._burst_callback = self._loop.call_later(delay_s, self._apply_burst)
-
-    def _cancel_burst_callback(self) -> None:
-        if self._burst_callback is not None:
-            self._burst_callback.cancel()
-        self._burst_callback, self._is_burst_due = None, False
-
-    def _apply_burst(self) -> None:
-        """Apply the oldest records that a follower has collected, and schedule the next burst."""
-        self._apply_collected(BURST_RECORDS_TARGET)
-        if self._burst:
-            self._start_burst_timer()
-
-    def _apply_collected(self, count_max: int | None = None) -> None:
-        """Apply or dispatch the oldest `count_max` records that a follower has collected, or all of them."""
-        self._cancel_burst_callback()
-        records, applied_count = self._burst[:count_max], 0
-        del self._burst[:count_max]
-        if len(records) > 1 and not (self._delayed.records or self.has_waiting_callers()):
-            applied_count = self._inline.apply_without_responses(records[:FOLLOWER_BURST_RECORDS_MAX])
-            self._follows_single |= applied_count > 0
-        for committed in records[applied_count:]:
-            self._dispatch(*committed)
-
-    def _release_held(self) -> None:
-        """Apply or queue every record that a follower is holding back, in log order."""
-        if self._burst:
-            self._apply_collected()
-        self._delayed.release()
-
-    def _dispatch(self, log_index: int, term: int, record: bytes | memoryview) -> None:
-        """Apply a record on the event loop, delay it, or queue it for the apply thread."""
-        is_single, follows_single = len(record) <= SINGLE_REQUEST_BYTES_MAX, self._follows_single
-        self._follows_single = is_single
-        if self._delayed.records or not (is_single or (follows_single and _holds_few_steps(record))):
-            self._put_batch(CommittedRecord(log_index, term, record))
-        elif not (self._is_leader or self._admit_to_burst()):
-            self._enqueue(CommittedRecord(log_index, term, record))
-        elif not self._inline.apply_single(log_index, term, record):
-            self._put_single_request(CommittedRecord(log_index, term, record))
-
-    def _put_batch(self, committed: CommittedRecord) -> None:
-        if not self._is_leader:
-            self._delayed.add(committed, has_subscribers=self.has_subscribers or self._saves_soon())
-        elif not self._inline.apply(committed):
+    def _apply_and_respond(self, log_index: int, term: int, record: bytes | memoryview) -> None:
+        """Apply a record without delay: as a single request, as a batch on the event loop, or on the apply thread."""
+        self._backlog.release()
+        if len(record) <= SINGLE_REQUEST_BYTES_MAX and self._inline.apply_single(log_index, term, record):
+            return
+        if not self._inline.apply(committed := CommittedRecord(log_index, term, record)):
             self._enqueue(committed)
-
-    def _put_single_request(self, committed: CommittedRecord) -> None:
-        """Apply a small record that `InlineApplier.apply_single` has declined.
-
-        A follower does not delay it, because the records after it would have to wait too. Their release would occupy
-        the apply thread when the next record arrives, so the event loop would never take over again.
-        """
-        if self._is_leader or not short_path.is_taken():
-            self._put_batch(committed)
-        elif self._inline.apply(committed):
-            self._inline.pack()
-        else:
-            self._enqueue(committed)
-
-    def _admit_to_burst(self) -> bool:
-        """Return whether a follower may apply one more record on the event loop without delaying its messages."""
-        if not self._burst_records:
-            self._loop.call_soon(self._end_burst)
-        self._burst_records += 1
-        return self._burst_records <= FOLLOWER_BURST_RECORDS_MAX
-
-    def _end_burst(self) -> None:
-        self._burst_records = 0
 
     def set_single_result_receiver(self, receive: Callable[[int, int, SingleResult], None]) -> None:
         """Register the callback for single transfers and steps. See `InlineApplier.on_single_result`."""
@@ -346,7 +232,7 @@ class Applier:
 
     def set_leading(self, is_leader: bool) -> None:
         """Set whether this replica is the leader, which applies records without delay because callers are waiting."""
-        self._release_held()
+        self._backlog.release()
         self._is_leader = is_leader
 
     def save_soon(self, for_s: float) -> None:
@@ -369,7 +255,7 @@ class Applier:
 
         If `is_short` is set, the job may run on the event loop while the apply thread is idle.
         """
-        self._release_held()
+        self._backlog.release()
         if is_short:
             await asyncio.sleep(0)  # yield, so that a tight read loop cannot starve other tasks
             if (result := self._read_inline(job)) is not None:
@@ -415,8 +301,6 @@ class Applier:
     def _enqueue(self, item: "CommittedRecord | Job | None") -> None:
         self._inline.pack()
         self._queued += 1
-        if not isinstance(item, CommittedRecord) or len(item.record) > SINGLE_POST_BYTES_MAX:
-            self._urgent_through = self._queued
         self._queue.put(item)
 
     def _note_small(self, hashes: IndexedHashes, size_bytes: int) -> None:
@@ -444,22 +328,22 @@ class Applier:
             return self._process(item)
 
     def _process(self, item: "CommittedRecord | Job | _QueueSignal | None") -> bool:
-        done_count, time_slicer = 0, threads.TimeSlicer()
+        done_count = 0
         record_results: list[RecordResults] = []
         hashes: list[tuple[int, bytes]] = []
         deliver_at_s = time.monotonic() + DELIVERY_DELAY_S_MAX
         while isinstance(item, CommittedRecord):
-            record_results.append(RecordResults(item.log_index, item.term, self._apply(item)))
+            self._apply(item, record_results)
             hashes.append((self._machine.applied_index, self._machine.state_hash))
             done_count += 1
             if not self._is_leader:  # on a follower, logging the next record matters more than applying
-                self._yield_cpu(time_slicer, self._done + done_count)
+                _let_others_run()
             elif time.monotonic() >= deliver_at_s:
                 break
-            if len(record_results) >= RECORDS_PER_DELIVERY_MAX or self._unsaved >= self._group_records_max:
+            if done_count >= RECORDS_PER_DELIVERY_MAX or self._unsaved >= self._group_records_max:
                 break
             item = self._next_nowait()
-        if record_results:
+        if hashes:
             handled_bytes, self._handled_bytes = self._handled_bytes, 0
             self._loop.call_soon_threadsafe(self._deliver, record_results, hashes, handled_bytes)
         if callable(item):  # after delivering results, because reads may keep arriving until then
@@ -478,17 +362,6 @@ class Applier:
             self._saves += self._machine.begin_save(lambda: self._queue.put(_WRITTEN))
         self._done += done_count
         return item is not None
-
-    def _yield_cpu(self, pieces: threads.TimeSlicer, finished_count: int) -> None:
-        """Let other threads run while a follower applies log records. `finished_count` counts finished queue items.
-
-        Sleep only between single-transfer records, because sleeping after other records costs a busy machine a tenth of
-        its throughput.
-        """
-        if finished_count <= self._urgent_through or self._queued - finished_count > SINGLE_POST_BACKLOG_MAX:
-            _let_others_run()
-        elif finished_count < self._queued:
-            pieces.pause_if_due()
 
     def _notify_saved(self) -> None:
         for callback in self.on_save:
@@ -542,12 +415,15 @@ class Applier:
         LOG.exception("apply or save failed", extra={"log_index": self._machine.applied_index}, exc_info=error)
         return EngineStopped(ExitCode.APPLY_FAILED, _APPLY_FAILED_MESSAGE.format(self._machine.applied_index, error))
 
-    def _apply(self, committed: CommittedRecord) -> Results:
+    def _apply(self, committed: CommittedRecord, awaited_results: list[RecordResults]) -> None:
         started_s = time.perf_counter()
-        results = self._machine.apply(*committed)
+        if isinstance(committed, _UnawaitedRecord):
+            results = self._machine.apply_without_responses(*committed)
+        else:
+            results = self._machine.apply(*committed)
+            awaited_results.append(RecordResults(committed.log_index, committed.term, results))
         self._count(len(committed.record), results, time.perf_counter() - started_s)
         self._handled_bytes += len(committed.record)
-        return results
 
     def _count(self, size_bytes: int, results: "Results | None", duration_s: float) -> None:
         """Count an applied record as unsaved. Runs on the thread that holds the state machine."""
@@ -571,10 +447,6 @@ class Applier:
         if self._paused and self._queued_bytes < QUEUE_BYTES_MAX // 2:
             self._paused = False
             self._log.resume_applying()
-
-
-def _holds_few_steps(record: bytes | memoryview) -> bool:
-    return len(record) <= FINAL_STEPS_BYTES_MAX and HEADER.unpack_from(record)[2] == RecordKind.STEPS
 
 
 def _no_op() -> None:

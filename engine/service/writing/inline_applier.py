@@ -120,35 +120,28 @@ class InlineApplier:
         self._on_applied(((machine.applied_index, machine.state_hash),), len(record))
         return True
 
-    def apply_without_responses(self, records: Sequence[RecordFields]) -> int:
-        """Do the work of `apply_single` for leading records for which no caller waits, and return their number."""
+    def apply_without_responses(self, records: Sequence[RecordFields]) -> bool:
+        """Apply and pack records for which no caller waits. Return False if the apply thread must apply them."""
         self.pack()
-        if self._backoff_records or not self._try_lock():
-            return 0
+        if not self._try_lock():
+            return False
         machine, hashes, total_bytes = self._machine, list[tuple[int, bytes]](), 0
         first_started_s = started_s = time.perf_counter()
         try:
             for log_index, term, record in records:
-                responses = None
-                if machine.begin_apply_single(log_index, record) is not None:
-                    machine.finish_apply_single(log_index, term)
-                elif (responses := machine.begin_apply_step(log_index, term, record)) is not None:
-                    machine.finish_apply()
-                else:
-                    break
-                hashes.append((log_index, machine.state_hash))
+                results = machine.apply_without_responses(log_index, term, record)
+                hashes.append((machine.applied_index, machine.state_hash))
                 ended_s = time.perf_counter()
-                self._count(len(record), responses, ended_s - started_s)
+                self._count(len(record), results, ended_s - started_s)
                 started_s, total_bytes = ended_s, total_bytes + len(record)
         except Exception as error:
             self._loop.call_soon(self._on_failure, error)
-            return len(records)
+            return True
         finally:
             self._turn_lock.release()
         self._note_slowness(started_s - first_started_s)
-        if hashes:
-            self._on_applied(hashes, total_bytes)
-        return len(hashes)
+        self._on_applied(hashes, total_bytes)
+        return True
 
     def apply(self, committed: CommittedRecord) -> bool:
         """Apply a small record immediately if the apply thread is idle and recent work was fast.

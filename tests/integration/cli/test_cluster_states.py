@@ -120,7 +120,7 @@ class Three:
     def not_applying(self, name: str) -> Iterator[threading.Event]:
         """Hold up what is logged from now on, until the block ends or the event is set."""
         over = threading.Event()
-        self.replicas[name].applier._delayed.release()
+        self.replicas[name].applier._backlog.release()
         self.replicas[name].applier._enqueue(partial(over.wait, 10 * CALL_S))
         try:
             yield over

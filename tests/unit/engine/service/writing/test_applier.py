@@ -11,13 +11,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from engine import short_path
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.host import threads
 from engine.service.writing import applier as applier_module
-from engine.service.writing import delayed_records, inline_applier
+from engine.service.writing import follower_backlog, inline_applier
 from engine.service.writing.applier import Applier
-from engine.service.writing.delayed_records import BULK_BYTES_MAX, DELAYED_BYTES_MAX, SUBSCRIBER_BYTES_MAX
+from engine.service.writing.follower_backlog import BACKLOG_BYTES_MAX, BULK_BYTES_MIN, BURST_BYTES, BURST_RECORDS_MAX
 from engine.service.writing.submission import RecordResults
 from tests.support.service.scripted_log import ScriptedLog
 
@@ -100,6 +99,10 @@ class Noting:
         results = self.begin_apply(log_index, term, record)
         self.finish_apply()
         return results
+
+    def apply_without_responses(self, log_index: int, term: int, record: bytes) -> str | None:
+        results = self.apply(log_index, term, record.removeprefix(SINGLE))
+        return None if record.startswith(SINGLE) else results
 
     def prepare(self, record: bytes) -> None:
         assert self.judged is None
@@ -190,6 +193,11 @@ class Bench:
                 self.changed.clear()
                 await self.changed.wait()
         assert self.told == list(range(1, count + 1))
+
+    async def wait_until_applied(self, log_index: int) -> None:
+        async with asyncio.timeout(WAIT_S_MAX):
+            while self.machine.applied_index < log_index:
+                await asyncio.sleep(0.001)
 
     @property
     def here(self) -> list[bool]:
@@ -451,8 +459,8 @@ async def test_a_follower_lets_small_records_wait_for_each_other():
     async with running(leads=False) as bench:
         bench.put(SMALL, SMALL)
         assert bench.here == []
-        await bench.told_all(2)
-        assert bench.here == [False, False]
+        await bench.wait_until_applied(2)
+        assert (bench.here, bench.told) == ([True, True], [])
 
 
 async def test_a_follower_applies_at_once_what_a_read_or_leadership_waits_for_and_what_is_much():
@@ -461,23 +469,23 @@ async def test_a_follower_applies_at_once_what_a_read_or_leadership_waits_for_an
         assert await bench.applier.run(lambda: bench.machine.applied_index) == 1
         bench.put(SMALL)
         bench.applier.set_leading(True)
-        assert bench.applier._queued == 3
+        assert bench.machine.applied_index == 2 or bench.applier._queued == 2
         bench.applier.set_leading(False)
-        bench.put(bytes(BULK_BYTES_MAX + 1))
-        assert bench.applier._queued == 4
-        bench.applier.has_subscribers = True
-        bench.put(bytes(SUBSCRIBER_BYTES_MAX + 1))
-        assert bench.applier._queued == 5
-        await bench.told_all(4)
+        queued = bench.applier._queued
+        bench.put(SMALL, bytes(BACKLOG_BYTES_MAX))
+        assert bench.applier._queued == queued + 2
+        assert await bench.applier.run(lambda: bench.machine.applied_index) == 4
+        assert (bench.told, bench.applier._queued_bytes) == ([], 0)
 
 
 async def test_a_follower_lets_its_leader_apply_bulk_first(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(delayed_records, "DELAY_S_MAX", 3600.0)
+    monkeypatch.setattr(follower_backlog, "DELAY_S_MAX", 3600.0)
     async with running(leads=False) as bench:
         bench.put(SMALL)
-        bench.put(bytes(DELAYED_BYTES_MAX + 1))
+        bench.put(bytes(BULK_BYTES_MIN))
         assert bench.applier._queued == 0
-        await bench.told_all(2)
+        await bench.wait_until_applied(2)
+        assert bench.here == [False, False]
 
 
 @pytest.mark.parametrize("leads", [True, False])
@@ -485,34 +493,6 @@ async def test_only_a_leaders_apply_thread_interrupts_others(leads: bool):
     async with running(leads=leads) as bench:
         policy = await bench.applier.run(lambda: os.sched_getscheduler(0))
     assert policy == (os.SCHED_OTHER if leads else os.SCHED_BATCH)
-
-
-@pytest.mark.parametrize(
-    ("leads", "lone", "behind", "rests_behind"),
-    [
-        (False, 3, None, [1, 2]),
-        (False, 6, None, [2, 3, 4, 5]),
-        (False, 3, bytes(applier_module.SINGLE_POST_BYTES_MAX + 1), []),
-        (False, 3, "a read", []),
-        (True, 3, None, []),
-    ],
-)
-async def test_a_follower_rests_between_lone_posts_unless_anything_waits_or_it_falls_behind(
-    monkeypatch: pytest.MonkeyPatch, leads: bool, lone: int, behind: bytes | str | None, rests_behind: list[int]
-):
-    monkeypatch.setattr(applier_module, "SINGLE_POST_BACKLOG_MAX", 4)
-    monkeypatch.setattr(short_path, "is_taken", short_path.NEVER)
-    rests = list[int]()
-    monkeypatch.setattr(threads.TimeSlicer, "pause_if_due", lambda _: rests.append(bench.machine.applied_index))
-    async with running(leads=leads) as bench:
-        with bench.applier._turn_lock:  # until all is queued
-            bench.put(*[SINGLE] * lone, *[behind] * isinstance(behind, bytes))
-            bench.applier.set_leading(leads)
-            read = asyncio.ensure_future(bench.applier.run(list) if behind == "a read" else asyncio.sleep(0))
-            await asyncio.sleep(0)
-        await read
-        await bench.told_all(lone + isinstance(behind, bytes))
-    assert rests == rests_behind
 
 
 @pytest.mark.parametrize(("piece_s", "rests"), [(0.0, 2), (3600.0, 0)])
@@ -526,7 +506,7 @@ def test_a_rest_comes_once_a_piece_is_done(monkeypatch: pytest.MonkeyPatch, piec
 
 
 async def test_a_follower_applies_by_itself_soon_what_somebody_follows(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(delayed_records, "DELAY_S_MAX", 3600.0)
+    monkeypatch.setattr(follower_backlog, "DELAY_S_MAX", 3600.0)
     async with running(leads=False) as bench:
         bench.applier.has_subscribers = True
         bench.put(SMALL)
@@ -536,7 +516,7 @@ async def test_a_follower_applies_by_itself_soon_what_somebody_follows(monkeypat
 
 
 async def test_a_follower_saves_soon_what_somebody_waits_for(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(delayed_records, "DELAY_S_MAX", 3600.0)
+    monkeypatch.setattr(follower_backlog, "DELAY_S_MAX", 3600.0)
     monkeypatch.setattr(applier_module, "SAVE_DELAY_S_MAX", 3600.0)
     async with running(leads=False) as bench:
         bench.applier.save_soon(3600.0)
@@ -573,8 +553,7 @@ async def test_posts_do_not_overtake_a_delayed_record_and_are_not_overtaken():
 
 
 BURST_TRIGGERS = {
-    "a backlog": lambda bench: bench.put(*[POST] * applier_module.FOLLOWER_BURST_RECORDS_MAX),
-    "a batch": lambda bench: bench.put(LARGE),
+    "a backlog": lambda bench: bench.put(*[POST] * BURST_RECORDS_MAX),
     "a subscriber": lambda bench: setattr(bench.applier, "has_subscribers", True),
     "a reader of saved data": lambda bench: bench.applier.save_soon(3600.0),
     "a waiting caller": lambda bench: setattr(bench.applier, "has_waiting_callers", lambda: True),
@@ -583,8 +562,7 @@ BURST_TRIGGERS = {
 
 @pytest.mark.parametrize("trigger", BURST_TRIGGERS)
 async def test_a_follower_collects_single_posts_until_they_are_needed(monkeypatch, trigger):
-    monkeypatch.setattr(applier_module, "BURST_GAP_S", 3600.0)
-    monkeypatch.setattr(applier_module, "BURST_DELAY_S_MAX", 3600.0)
+    monkeypatch.setattr(follower_backlog, "DELAY_S_MAX", 3600.0)
     async with running(leads=False) as bench:
         bench.put(POST)
         await asyncio.sleep(0)
@@ -604,17 +582,17 @@ async def test_a_follower_applies_each_incomplete_burst_after_its_delay():
         assert bench.here == [True, True]
 
 
-async def test_a_follower_applies_one_burst_per_iteration_and_keeps_the_remainder(monkeypatch):
-    monkeypatch.setattr(applier_module, "BURST_DELAY_S_MAX", 3600.0)
-    burst_records = applier_module.BURST_RECORDS_TARGET
+@pytest.mark.parametrize(("size_bytes", "burst_records"), [(100, BURST_RECORDS_MAX), (BURST_BYTES // 2, 2)])
+async def test_a_follower_applies_one_burst_per_iteration_of_the_loop(monkeypatch, size_bytes, burst_records):
+    monkeypatch.setattr(follower_backlog, "DELAY_S_MAX", 3600.0)
+    count = 3 * BURST_RECORDS_MAX + 1
     async with running(leads=False) as bench, asyncio.timeout(WAIT_S_MAX):
-        bench.put(*[POST] * (3 * burst_records + 1))
+        bench.put(*[bytes(size_bytes)] * count)
         seen_indexes = {0}
-        while bench.machine.applied_index < 3 * burst_records:
+        while bench.machine.applied_index < count:
             await asyncio.sleep(0)
             seen_indexes.add(bench.machine.applied_index)
-        assert seen_indexes == {0, burst_records, 2 * burst_records, 3 * burst_records}
-        assert await bench.applier.run(lambda: bench.machine.applied_index) == 3 * burst_records + 1
+        assert seen_indexes == {*range(0, count, burst_records), count}
 
 
 async def test_a_follower_reports_the_state_hash_after_every_record_of_a_burst():

@@ -1,0 +1,96 @@
+"""Collects a follower's committed records so that they are applied together, because no caller waits for them.
+
+The first record of a *burst* costs as much as six later ones, because its code has left the processor's caches. The
+event loop applies one burst per iteration, so that acknowledgements can leave in between. Bulk goes to the apply
+thread.
+"""
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from engine.service.writing.applied_state import RecordFields
+from engine.service.writing.inline_applier import INLINE_RECORD_BYTES_MAX
+
+BURST_RECORDS_MAX: Final = 16
+"""The number of records at which the backlog starts to drain."""
+BURST_BYTES: Final = 8 << 10
+"""The size at which a burst ends early, because a longer burst would delay the next acknowledgement too much."""
+DELAY_S_MAX: Final = 0.1
+"""Longest time for which a record waits for its burst to fill."""
+BULK_BYTES_MIN: Final = 512 << 10
+BULK_DELAY_S_MAX: Final = 0.012
+"""How long a backlog of `BULK_BYTES_MIN` waits, so that a leader on the same machine can respond first."""
+BACKLOG_BYTES_MAX: Final = 2 << 20
+"""The size above which the whole backlog goes to the apply thread at once."""
+
+
+class FollowerBacklog:
+    """Holds the records that a follower has not applied or queued yet. Use it only on the event loop."""
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        apply_inline: Callable[[Sequence[RecordFields]], bool],
+        enqueue: Callable[[RecordFields], None],
+    ) -> None:
+        """`apply_inline` applies a burst or returns False. `enqueue` gives a record to the apply thread."""
+        self._loop, self._apply_inline, self._enqueue = loop, apply_inline, enqueue
+        self._records = deque[RecordFields]()
+        self._bytes = 0
+        self._callback: asyncio.Handle | None = None
+        self._delay_s = 0.0
+        """The delay with which `_callback` was scheduled."""
+
+    def add(self, record: RecordFields, *, is_awaited: bool) -> None:
+        """Hold the next record. If a reader waits for it, the backlog drains from the next iteration of the loop on."""
+        self._records.append(record)
+        self._bytes += len(record[2])
+        if self._bytes > BACKLOG_BYTES_MAX:
+            self.release()
+        elif is_awaited or len(self._records) >= BURST_RECORDS_MAX:
+            self._drain_within(0.0)
+        else:
+            self._drain_within(BULK_DELAY_S_MAX if self._bytes >= BULK_BYTES_MIN else DELAY_S_MAX)
+
+    def release(self) -> None:
+        """Apply or queue all records now, in log order."""
+        if self._records:
+            self._apply_burst(keeps_remainder=False)
+
+    def _drain_within(self, delay_s: float) -> None:
+        if self._callback is None or delay_s < self._delay_s:
+            self._cancel_callback()
+            loop, self._delay_s = self._loop, delay_s
+            self._callback = (
+                loop.call_later(delay_s, self._apply_burst) if delay_s else loop.call_soon(self._apply_burst)
+            )
+
+    def _cancel_callback(self) -> None:
+        if self._callback is not None:
+            self._callback.cancel()
+            self._callback = None
+
+    def _apply_burst(self, *, keeps_remainder: bool = True) -> None:
+        """Apply the oldest records on the event loop. If that is not possible, queue all records."""
+        self._cancel_callback()
+        records, burst = self._records, self._take_burst()
+        if not (burst and self._apply_inline(burst)):
+            records.extendleft(reversed(burst))
+        elif records and keeps_remainder:
+            self._drain_within(0.0)
+            return
+        while records:
+            self._enqueue(records.popleft())
+        self._bytes = 0
+
+    def _take_burst(self) -> list[RecordFields]:
+        burst, burst_bytes = list[RecordFields](), 0
+        while self._records and len(burst) < BURST_RECORDS_MAX and burst_bytes < BURST_BYTES:
+            if (size := len(self._records[0][2])) > INLINE_RECORD_BYTES_MAX or self._bytes >= BULK_BYTES_MIN:
+                break
+            burst.append(self._records.popleft())
+            burst_bytes += size
+        self._bytes -= burst_bytes
+        return burst
