@@ -61,6 +61,7 @@ nav:
       - operating/retention.md
       - operating/cold-history.md
       - operating/deploy.md
+      - operating/regions.md
       - security.md
       - operating/checklist.md
       - operating/chaos.md

@@ -136,6 +136,7 @@ def main() -> int:
             *sorted(scenario.ACTIONS),
             scenario.VOTERS,
             scenario.BLACKOUTS,
+            scenario.REGIONS,
             "bodies",
             "refusals",
             "runs",
