@@ -24,6 +24,7 @@ from engine.rpc.driver.sender import StepFailpoints
 from engine.rpc.faults import CallFailed, Fault, Reason, time_to_answer_s, unavailable, with_item_index
 from engine.rpc.group_client import IDS_CLAIMED, GroupClient, epoch_metadata
 from engine.rpc.grpc.server import Context
+from engine.rpc.message_parts import decode_varint
 from engine.rpc.moved_amounts import mask_open_amounts
 from engine.rpc.responses import BatchResponse, empty_results, serialize_post_response
 from engine.rpc.security.callers import apply_caller_limits, denied_transfers, limit_short_calls, may_post_anything
@@ -153,14 +154,8 @@ class PostHandlers:
 
         A wrong entry costs only a lookup, because the router asks the group before it rejects a reused id.
         """
-        size, start = 0, len(DIRECT_POSTS_TAG)
-        for index, byte in enumerate(request[start : start + _ANNOUNCEMENT_LENGTH_BYTES_MAX]):
-            size, start = size | (byte & 0x7F) << 7 * index, start + 1
-            if byte < 0x80:
-                break
-        else:
-            return request
-        if size % _DIRECT_POST.itemsize or start + size > len(request):
+        size, start = decode_varint(request, len(DIRECT_POSTS_TAG), _ANNOUNCEMENT_LENGTH_BYTES_MAX)
+        if size < 0 or size % _DIRECT_POST.itemsize or start + size > len(request):
             return request
         posts = np.frombuffer(request[start : start + size], _DIRECT_POST)
         if self.state.recent and set(posts["group"].tolist()) <= self.directory.clients.keys():

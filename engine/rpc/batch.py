@@ -16,6 +16,7 @@ from engine.core.bounds import BATCH_TRANSFERS_MAX
 from engine.core.formats.records import RECORD_BYTES, RECORD_WORDS, Words
 from engine.rpc.faults import CallFailed, Fault, Reason, invalid, unreadable
 from engine.rpc.message_codec import transfers_to_rows
+from engine.rpc.message_parts import decode_varint
 from engine.rpc.texts import Texts, attach_packed_texts
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest
 
@@ -24,7 +25,6 @@ _ATTEMPT_TAG: Final = 0x18
 _SHARED_TAG: Final = 0x20
 _BATCH_TAGS: Final = frozenset({_PACKED_TAG, _ATTEMPT_TAG, _SHARED_TAG})
 _LENGTH_DELIMITED: Final = 2
-_VARINT_BITS_MAX: Final = 70
 SINGLE_RECORD_PREFIX: Final = b"\x12\x80\x01"
 """The protobuf bytes that begin a PostTransfers request with exactly one packed 128-byte transfer record.
 
@@ -167,31 +167,21 @@ def read_fields(data: bytes, allowed_tags: Set[int]) -> tuple[dict[int, int], di
     """Return the varint fields and the length-delimited fields of a protobuf message, each keyed by tag.
 
     Returns None if the message is malformed, repeats a field or has a tag outside `allowed_tags`. The caller then falls
-    back to the generated class. The loop avoids function calls, because every single post passes through it twice.
+    back to the generated class.
     """
     varint_fields: dict[int, int] = {}
     byte_fields: dict[int, memoryview] = {}
     view = memoryview(data)
     offset, end = 0, len(view)
-    try:
-        while offset < end:
-            tag, offset = view[offset], offset + 1
-            if tag not in allowed_tags or tag in varint_fields or tag in byte_fields:
-                return None
-            value, bits, byte = 0, 0, 0x80
-            while byte & 0x80 and bits < _VARINT_BITS_MAX:
-                byte, offset = view[offset], offset + 1
-                value |= (byte & 0x7F) << bits
-                bits += 7
-            if byte & 0x80:
-                return None
-            if tag & 7 != _LENGTH_DELIMITED:
-                varint_fields[tag] = value
-                continue
-            if offset + value > end:
-                return None
-            byte_fields[tag] = view[offset : offset + value]
-            offset += value
-    except IndexError:  # The message ends in the middle of a varint.
-        return None
+    while offset < end:
+        tag, (value, offset) = data[offset], decode_varint(data, offset + 1)
+        if value < 0 or tag not in allowed_tags or tag in varint_fields or tag in byte_fields:
+            return None
+        if tag & 7 != _LENGTH_DELIMITED:
+            varint_fields[tag] = value
+            continue
+        if offset + value > end:
+            return None
+        byte_fields[tag] = view[offset : offset + value]
+        offset += value
     return varint_fields, byte_fields

@@ -20,6 +20,7 @@ The buffers must never be modified afterwards, because a socket may still be sen
 JOINED_FIELD_BYTES_MAX: Final = 16 << 10
 """A field of at most this size is copied into its message, because that is cheaper than sending separate buffers."""
 _LENGTH_DELIMITED: Final = 2
+_VARINT_BYTES_MAX: Final = 10
 _LENGTH_BYTES_MAX: Final = 5
 _BYTES: Final = tuple(bytes((byte,)) for byte in range(256))
 
@@ -31,6 +32,16 @@ def encode_varint(number: int) -> bytes:
         varint_bytes += _BYTES[number & 0x7F | 0x80]
         number >>= 7
     return varint_bytes + _BYTES[number]
+
+
+def decode_varint(data: bytes | memoryview, offset: int, bytes_max: int = _VARINT_BYTES_MAX) -> tuple[int, int]:
+    """Return the varint at `offset` and the offset after it. The value is -1 if it is truncated or too long."""
+    number = shift = 0
+    for byte in data[offset : offset + bytes_max]:
+        number, shift, offset = number | (byte & 0x7F) << shift, shift + 7, offset + 1
+        if byte < 0x80:
+            return number, offset
+    return -1, offset
 
 
 def encode_field_header(number: int, size: int) -> bytes:
@@ -55,13 +66,8 @@ def split_leading_field(number: int, message: bytes | memoryview) -> tuple[memor
     view, tag = memoryview(message), encode_varint(number << 3 | _LENGTH_DELIMITED)
     if view[: len(tag)] != tag:
         return None, view
-    size = 0
-    for index, byte in enumerate(view[len(tag) : len(tag) + _LENGTH_BYTES_MAX]):
-        size |= (byte & 0x7F) << 7 * index
-        if byte < 0x80:
-            start = len(tag) + index + 1
-            return (view[start : start + size], view[start + size :]) if start + size <= len(view) else (None, view)
-    return None, view
+    size, start = decode_varint(view, len(tag), _LENGTH_BYTES_MAX)
+    return (view[start : start + size], view[start + size :]) if 0 <= size <= len(view) - start else (None, view)
 
 
 def join_parts(message: MessageParts) -> bytes:

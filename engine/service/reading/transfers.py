@@ -22,6 +22,7 @@ from engine.core.kernel.u128 import ALL_ONES
 from engine.rpc.faults import NOT_FOUND, Fault, Reason, fault_to_status, with_item_index
 from engine.rpc.large_responses import MESSAGES_PER_YIELD
 from engine.rpc.message_codec import ids_to_words
+from engine.rpc.message_parts import encode_field_header
 from engine.service.reading.accounts import IDS_PER_JOB_MAX, SHORT_IDS_MAX, require_ids
 from engine.service.reading.atomic_reads import CURRENT_STATE, wait_for_expiry
 from engine.service.reading.packed_transfers import encode_records
@@ -147,10 +148,9 @@ def encode_results(messages: Iterable[bytes], first_item: int = 0) -> bytes:
     )
 
 
-@cache
+@cache  # A result has less than 16 KiB.
 def _encode_result_header(length: int) -> bytes:
-    """Return the tag of field 1 and a length below 16 KiB, which is padded to two bytes."""
-    return bytes((1 << 3 | 2, length & 0x7F | 0x80, length >> 7))
+    return encode_field_header(1, length)
 
 
 @cache  # A request has at most 8190 items.
