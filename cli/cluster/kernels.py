@@ -35,16 +35,24 @@ from engine.exit_codes import ExitCode, require
 
 _PACKAGES: Final = ("engine", "router", "cli", "apps", "chaos", "postingengine")
 _MODULES_BY_WORKER: Final = (
-    ("engine.core.kernel.steps", "engine.core.kernel.step_replay"),
+    (
+        "engine.core.kernel.steps",
+        "engine.core.kernel.step_replay",
+        "engine.core.batch_dependencies",
+        "engine.core.batch_routing",
+        "engine.core.cross_group.digests",
+        "engine.service.hot_accounts.sketch",
+        "engine.storage.ids.parts",
+        "engine.storage.journal.row_reader",
+        "engine.storage.views.entry_loops",
+        "engine.storage.batch_loader",
+        "engine.storage.views.tail",
+    ),
     (
         "engine.core.kernel.apply",
         "engine.core.kernel.check_request",
         "engine.core.kernel.replay",
         "engine.core.runs.kernel",
-        "engine.service.hot_accounts.sketch",
-        "engine.core.cross_group.digests",
-        "engine.storage.ids.index",
-        "engine.storage.views.tail",
     ),
 )
 """The modules that dominate compile time, divided between two worker processes.
