@@ -26,3 +26,31 @@ def test_restarts_change_no_hash_no_answer_and_nothing_that_is_known(seed: int) 
             with opened_group(scratch / f"r{group}", group, TINY) as machine:
                 compare(lived, machine, group)
             verify(scratch / f"r{group}")
+
+
+@pytest.mark.parametrize("seed", seeds(1, 8))
+def test_a_follower_reaches_the_leaders_hashes_without_reading_stored_responses(seed: int) -> None:
+    with scratch_folder() as scratch, world(scratch, seed, RECORDS) as lived:
+        retry_count = 0
+        for group in range(GROUPS):
+            with (
+                opened_group(scratch / f"f{group}", group, TINY) as follower,
+                opened_group(scratch / f"l{group}", group, TINY) as leader,
+            ):
+                follower.responder.respond_by_position = None
+                follower_retries, leader_retries = collect_retries(follower), collect_retries(leader)
+                for log_index, logged in enumerate(lived.logs[group], 1):
+                    leader.apply(log_index, 1, logged.record)
+                    follower.apply_without_responses(log_index, 1, logged.record)
+                    assert follower.state_hash == logged.state_hash
+                assert follower_retries <= leader_retries
+                retry_count += len(follower_retries)
+        assert retry_count
+
+
+def collect_retries(machine) -> set[tuple[int, int]]:
+    retries = set()
+    machine.on_retries.append(
+        lambda positions, log_index: retries.update((row, log_index) for row in positions.tolist())
+    )
+    return retries

@@ -69,7 +69,7 @@ def plan_not_checked() -> Iterator[None]:
     A group applies COMMIT, HOLD and RELEASE to its open plan regardless of the plan they name. A driver assumes that
     every reported state is for its own plan.
     """
-    judge, machines = StateMachine._apply_record, list[StateMachine]()
+    judge, machines = StateMachine.begin_apply, list[StateMachine]()
 
     def judge_by(self: StateMachine, *record: Any) -> Any:
         machines[:] = [self]
@@ -92,8 +92,8 @@ def plan_not_checked() -> Iterator[None]:
         return next_steps(own, {group: logged._replace(transaction=own) for group, logged in states.items()}, facts)
 
     with (
-        mock.patch.object(StateMachine, "_apply_record", judge_by),
-        mock.patch("engine.storage.state_machine.decode_steps", decode),
+        mock.patch.object(StateMachine, "begin_apply", judge_by),
+        mock.patch("engine.storage.record_loader.decode_steps", decode),
         mock.patch("engine.service.recovery.worker.next_steps", steps),
         mock.patch("engine.core.cross_group.rule_cache.next_steps", steps),
     ):

@@ -2,7 +2,9 @@
 
 from pathlib import Path
 
-from engine.core.formats.records import Words
+import numpy as np
+
+from engine.core.formats.records import CALLER_TRANSFER_KINDS, LAST_WORD, Words, extract_kinds
 from engine.storage.folder import open_folder
 from engine.storage.recovery import open_state
 from engine.storage.state_machine import StateMachine
@@ -45,3 +47,18 @@ def test_a_watcher_goes_on_watching_what_a_snapshot_put_in_the_place_of_the_stat
         for index, record in enumerate(records[15:], machine.applied_index + 1):
             machine.apply(index, 1, record)
         assert watcher.positions() == machine.book.next_position - before > 0
+
+
+def test_observers_receive_transfers_together_and_other_rows_at_once(tmp_path: Path) -> None:
+    with opened(tmp_path) as machine:
+        watcher, journal, delayed_count = Watcher(machine), machine.store.journal, 0
+        lags = []
+        machine.on_rows.append(lambda _: lags.append(machine.book.next_position - watcher.positions()))
+        for log_index, record in enumerate(make_records(3, 60), 1):
+            machine.apply_without_responses(log_index, 1, record)
+            delayed_rows = journal.rows_at(np.arange(watcher.positions(), machine.head.next_position))
+            assert set(extract_kinds(delayed_rows[:, LAST_WORD]).tolist()) <= CALLER_TRANSFER_KINDS
+            delayed_count += len(delayed_rows) > 1
+        machine.report_rows()
+        assert delayed_count and not any(lags)
+        assert np.array_equal(np.concatenate(watcher.rows), journal.rows_at(np.arange(machine.head.next_position)))

@@ -1,0 +1,12 @@
+"""Tests that calls which skip Numba's type checks in production keep them in the test process."""
+
+import numpy as np
+import pytest
+
+from engine.core.compiler.direct_calls import skip_type_checks
+from engine.storage.ids.entries import convert_to_committed_keys
+
+
+def test_an_array_of_the_wrong_layout_is_rejected():
+    with pytest.raises(TypeError, match="No matching definition"):
+        skip_type_checks(convert_to_committed_keys)(np.zeros(8, np.uint64)[::2])
