@@ -93,6 +93,9 @@ async def dial(
 
     `name` is the host name to verify in the peer's certificate, if `host` is an address that was resolved from that
     name.
+
+    If this call is cancelled, the protocol may already have received data. uvloop then closes the socket without
+    calling `connection_lost`, so a caller whose protocol registers itself anywhere must make that call.
     """
     server_name = None if tls is None else name or host
     await asyncio.get_running_loop().create_connection(

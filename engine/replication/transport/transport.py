@@ -339,6 +339,7 @@ class AsyncioTransport:
                 self._warn_once(peer, f"there is no connection to replica {peer}: {why(error)}")
             except (OSError, TimeoutError):
                 connection.abort()  # the timeout can expire just after the socket has opened
+                self.on_closed(connection)  # uvloop does not report this closing (`sockets.dial`)
             if connection.is_open or peer in self._connections:
                 return
 

@@ -208,6 +208,9 @@ class ReplicaConnectionPool:
                 if isinstance(error, ssl.SSLError):
                     self._warn_once(address, why(error))
                 connection.abort()
+                # The greeting may have registered the connection just before the timeout cancelled `dial`
+                # (`test_a_connection_whose_dial_timed_out_after_the_greeting_is_not_used`).
+                connection.connection_lost(error)
             if key in self._links:
                 return
             await asyncio.sleep(pause_s)
