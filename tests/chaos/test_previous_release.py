@@ -243,7 +243,9 @@ async def test_an_upgrade_is_rolled_back_repeated_and_finalized_without_losing_a
     long_chain = caller.build_long_chain()
 
     # The first upgrade. The old router retries the new router's requests before and after group 1 is upgraded.
-    assert "format level 7" in await run_new(cluster, "upgrade", "--reversible", "--no-restart")
+    # The first command runs on the main thread, because the fork server ends with the thread that started it.
+    pinning = run("upgrade", "--reversible", "--no-restart", "--server", cluster.router, timeout_s=HEAL_S_MAX)
+    assert "format level 7" in pinning.stdout, pinning.stderr
     await switch_group_with_open_transactions(cluster, caller, is_old=False)
     await retry_runs_through_old_router(cluster, caller, "router-before-decide-sent")
     async with load(cluster, caller, *cluster.routers):
