@@ -420,7 +420,7 @@ def read_history(path: Path) -> History:
             elif call in calls:
                 _apply_response(calls[call], line)
             elif not call:
-                raise ValueError("it says of nothing")
+                raise ValueError("the history line has no call number")
         except (AttributeError, KeyError, TypeError, ValueError):
             skipped_lines.append(_build_skipped_line(line_number, text))
         else:
@@ -500,7 +500,7 @@ def _apply_response(call: RecordedCall, line: dict[str, Any]) -> None:
     if "fault" in line:
         call.fault, call.unknown, call.unsupported = line["fault"], line["unknown"], "unsupported" in line
     elif call.operation not in _PAGED_OPERATIONS and len(line["told"]) != len(call.legs or call.names):
-        raise ValueError("it does not answer what was asked")
+        raise ValueError("the number of results in the response does not match its request")
     elif call.operation not in _PAGED_OPERATIONS:
         call.result, call.unknown = [kind(*fields) for fields in line["told"]], False
     elif line["told"] == len(call.pages):  # if a page is missing, the call counts as unanswered

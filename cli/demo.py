@@ -292,8 +292,16 @@ async def _import_twice(
 
 def _check_first_import(report: ImportReport, killer: LeaderKiller, report_progress: ProgressReporter) -> None:
     report.require_clean()
-    require(killer.is_finished, ExitCode.CHECK_FAILED, "the import was over before every group's leader was killed")
-    require(report.unknown_then_asked_again > 0, ExitCode.CHECK_FAILED, "the kill left no outcome unknown")
+    require(
+        killer.is_finished,
+        ExitCode.CHECK_FAILED,
+        "the demo could not test failover, because the import finished before every group's leader was killed",
+    )
+    require(
+        report.unknown_then_asked_again > 0,
+        ExitCode.CHECK_FAILED,
+        "the demo could not test retries, because killing the leader interrupted no transfer",
+    )
     for kill, failover_ms in zip(killer.kills, killer.failovers_ms, strict=True):
         report_progress(
             f"killed the leader of group {kill.group} with {kill.in_flight} batches in flight, after "

@@ -115,7 +115,7 @@ def gateway(
     from postingengine.sending.endpoints import parse_addresses
 
     if (tls_cert is None) != (tls_key is None):
-        raise click.UsageError("--tls-cert and --tls-key belong together: pass both")
+        raise click.UsageError("--tls-cert and --tls-key must be used together: pass both")
     try:
         host, _ = split_address(listen)
         routers, cluster_ca = (parse_addresses(server), None) if server else find_routers(load_folder_config(folder))

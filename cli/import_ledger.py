@@ -178,10 +178,10 @@ async def _run_import(
             )
         if changes.disconnected_count:
             message = (
-                f"{changes.disconnected_count} transactions stay that {file} had before, on accounts that "
-                "it no longer has"
+                f"{changes.disconnected_count} transactions from an earlier import of {file} remain posted on "
+                "accounts that the file no longer has"
             )
-            click.echo(f"{message}: --gone reverse reverses them", err=True)
+            click.echo(f"{message}: pass --gone reverse to reverse them", err=True)
         if pace is None:
             return reversals
         with progress_bar("posting") as bar:

@@ -279,7 +279,9 @@ def _validate_address(ctx: click.Context, param: click.Parameter, value: str | N
 
 def _validate_deadline(ctx: click.Context, param: click.Parameter, value: float) -> float:
     if not 0 < value <= DEADLINE_S_MAX:
-        raise click.BadParameter(f"{value:g} is not above 0 and up to {DEADLINE_S_MAX:g}", ctx=ctx, param=param)
+        raise click.BadParameter(
+            f"the deadline must be above 0 and at most {DEADLINE_S_MAX:g} seconds; got {value:g}", ctx=ctx, param=param
+        )
     return value
 
 
@@ -291,7 +293,8 @@ def find_token_address(folder: Path) -> str:
     address = next((router.tokens for router in load_folder_config(folder).routers if router.tokens), None)
     if address is None:
         message = (
-            f"no router in {folder / FILE_NAME} takes tokens: give one `tokens: host:port`, or name it by --server"
+            f"no router in {folder / FILE_NAME} accepts tokens: give a router `tokens: host:port`, or pass its "
+            "address with --server"
         )
         raise EngineStopped(ExitCode.USAGE, message)
     return address

@@ -59,7 +59,7 @@ def schema_option(help_text: str) -> Callable[[Command], Command]:
 
 def _require_name(_context: click.Context, _option: click.Parameter, name: str) -> str:
     if not name:
-        raise click.BadParameter("it is empty; give a name, such as posting_engine")
+        raise click.BadParameter("the name is empty; give a name, such as posting_engine")
     return name
 
 
@@ -168,7 +168,7 @@ def compare(server: Server, url: str, schema: str, since_ns: int, as_json: bool)
             comparison = compare_copy(client, url, schema, server.deadline_s, since_ns)
     except Fault as fault:
         code = ExitCode.UNREACHABLE if fault.told.is_transient else ExitCode.REFUSED
-        raise EngineStopped(code, f"not all was compared: {fault}") from fault
+        raise EngineStopped(code, f"the comparison is incomplete: {fault}") from fault
     rows = [
         row
         for difference in comparison.differences[:DIFFERENCES_SHOWN_MAX]
@@ -367,7 +367,7 @@ def retry(url: str, state: Path, secret: Path) -> None:
                 continue
             except SinkUnavailable as error:
                 raise EngineStopped(
-                    ExitCode.UNREACHABLE, f"{error}; {accepted_count} events were taken before"
+                    ExitCode.UNREACHABLE, f"{error}; {accepted_count} events were delivered before the failure"
                 ) from error
             with database:
                 database.execute("DELETE FROM dead WHERE number = ?", [letter.number])

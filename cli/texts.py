@@ -39,9 +39,7 @@ def _parse_reference(input_text: str) -> Reference:
     if not text:
         raise ValueError("the reference is empty")
     if text == input_text != text.strip():
-        raise ValueError(
-            f"{text!r} has blanks around it: leave them out, or write text: before it if they belong to it"
-        )
+        raise ValueError(f"{text!r} has leading or trailing spaces: remove them, or add the prefix text: to keep them")
     return Reference(reference_text=text)
 
 

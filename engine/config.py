@@ -430,7 +430,7 @@ class HotAccountsConfig(_Section, frozen=True):
     def __post_init__(self) -> None:
         """Convert YAML's false, which is how an unquoted `off` parses, to OFF."""
         if self.policy is True:
-            raise ValueError("policy is off, advise or automatic")
+            raise ValueError("policy must be off, advise or automatic")
         if self.policy is False:
             msgspec.structs.force_setattr(self, "policy", HotAccountsPolicy.OFF)
 
@@ -713,7 +713,10 @@ def _find_config_problems(config: ClusterConfig) -> Iterator[str]:
     if not 0 <= config.hash_seed < 1 << 64:
         yield "hash_seed must be a number from 0 to 2^64-1"
     if config.tls is not None:
-        yield "there is no tls section: write `security: {}` instead, and make certificates by `posting-engine certs`"
+        yield (
+            "`tls` is not a valid section: write `security: {}` instead, and create certificates with "
+            "`posting-engine certs`"
+        )
     yield from _ledger_problems(config.ledgers)
     yield from _group_problems(config.groups)
     yield from _address_problems(config)
@@ -792,8 +795,8 @@ def _address_problems(config: ClusterConfig) -> Iterator[str]:
     yield from _find_duplicates("address", addresses)
     if not isinstance(config.security, SecurityConfig) and any(router.tokens for router in config.routers):
         yield (
-            "routers: tokens is for a secure cluster: write `security: {}`, because a token sent in plain "
-            "text can be stolen"
+            "routers: `tokens` requires a secure cluster: write `security: {}`, because a token sent in plain text "
+            "can be stolen"
         )
     folders = [replica.folder for group in config.groups for replica in group.replicas]
     if isinstance(config.security, SecurityConfig):
@@ -945,7 +948,7 @@ def settings_differences(config: ClusterConfig, logged: Settings) -> list[str]:
         *([ROLES_NOT_ENFORCED] if has_roles_without_tls else []),
         *([TOKEN_ISSUER_MISSING] if _accepts_tokens_without_issuer(config) else []),
         *(
-            f"cluster.yml lacks group {group}, which has accounts: bring it up to date, and reload it"
+            f"cluster.yml is missing group {group}, which has accounts: add the group to the file, and reload it"
             for group in missing_groups
         ),
         *(
@@ -969,7 +972,10 @@ def _ledger_differences(in_file: dict[int, Ledger], in_log: dict[int, Ledger]) -
             f"`posting-engine ledgers add {ledger.code}:{ledger.scale} --number {ledger.ledger}`"
             for ledger in unknown_ledgers
         )
-        yield f"ledgers in cluster.yml name {codes}, which the cluster lacks: the file adds none, use {commands}"
+        yield (
+            f"ledgers in cluster.yml name {codes}, which the cluster does not have: editing the file does not add a "
+            f"ledger, so run {commands}"
+        )
     if differing_ledgers := [
         ledger for ledger_number, ledger in in_file.items() if in_log.get(ledger_number, ledger) != ledger
     ]:

@@ -58,7 +58,7 @@ class Predecessor:
             require(
                 {b"(worker", b"(metrics)", b"(log)"}.isdisjoint(arguments),
                 ExitCode.USAGE,
-                f"process {process} is only a part of a router; give the process id of its parent",
+                f"process {process} is a child process of a router; give the process id of its parent",
             )
             require(
                 is_router,

@@ -157,7 +157,8 @@ def _missing_ledger_warnings(leaders: Mapping[int, DescribeClusterResponse]) -> 
         groups_without = [group for group, numbers in numbers_by_group.items() if numbers and number not in numbers]
         if groups_without:
             problem = (
-                f"group {', '.join(map(str, groups_without))} lacks ledger {number} ({ledger.code}), which others use"
+                f"group {', '.join(map(str, groups_without))} is missing ledger {number} ({ledger.code}), which other "
+                "groups use"
             )
             yield f"{problem}: repeat `posting-engine ledgers add {ledger.code}:{ledger.scale}`"
 
@@ -224,7 +225,9 @@ def _describe_unresponsive(status: ReplicaStatus, in_file: ReplicaDescription | 
 
 def group_not_configured_fault(group: int) -> Fault:
     """Return the fault for a group that owns accounts but is missing from cluster.yml."""
-    message = f"cluster.yml names no group {group}, which has accounts: bring the file up to date, and restart routers"
+    message = (
+        f"cluster.yml is missing group {group}, which has accounts: add the group to the file, and restart the routers"
+    )
     return faults.unavailable(Reason.GROUP_UNKNOWN, message)
 
 

@@ -373,7 +373,7 @@ def _partial_response_sender(
 
 _ROUTER_PLACEMENT_STALE: Final = unavailable(
     Reason.PLACEMENT_STALE,
-    "the router's placement is older than the groups', and no node has sent it the new one yet; try again shortly",
+    "the router's map of accounts to groups is outdated, and no node has sent the new map yet; try again shortly",
 )
 ACCOUNTS_MOVING: Final = unavailable(
     Reason.PLACEMENT_STALE, "an account of this transfer is moving to another group; retry with the same ids"

@@ -229,7 +229,7 @@ def diagnose_no_leader(group: int, descriptions: Mapping[str, DescribeClusterRes
             f"group {group} has no leader: {requirement}, and {problems}; {remedy}too many are lost, `restore` a backup"
         )
     elif 2 * responding_count <= count:
-        requirement = f"of its {count} replicas {responding_count} can be reached, and {count // 2 + 1} are needed"
+        requirement = f"only {responding_count} of its {count} replicas can be reached, and {count // 2 + 1} are needed"
         message = f"group {group} has no leader: {requirement}; start the replicas that are down at {unresponsive}"
     else:
         message = f"group {group} has no leader yet, although enough of its replicas answer; retry shortly"

@@ -69,7 +69,8 @@ async def keep_place(
     groups = directory.groups
     if len(cursors) < len(request.places) or not cursors.keys() <= set(groups):
         message = (
-            f"places must list each group at most once, and only groups of this cluster: {', '.join(map(str, groups))}"
+            "the cursors in `places` must list each group at most once, and only groups of this cluster: "
+            f"{', '.join(map(str, groups))}"
         )
         raise CallFailed(invalid(Reason.GROUP_UNKNOWN, message, field="places"))
     call_group = reading.bind_caller(caller)
@@ -204,7 +205,10 @@ class SubscribeHandler:
                 message = f"this cluster has no group {group}, only {', '.join(map(str, cluster_groups))}"
                 raise CallFailed(faults.invalid(Reason.GROUP_UNKNOWN, message, field="groups"))
         if len(set(cursor_groups)) < len(cursor_groups) or not set(cursor_groups) <= set(chosen_groups):
-            message = "begin must list each group at most once, and only groups that the subscription includes"
+            message = (
+                "the start positions in `begin` must list each group at most once, and only groups that the "
+                "subscription includes"
+            )
             raise CallFailed(faults.invalid(Reason.VALUE_OUT_OF_RANGE, message, field="begin"))
         return chosen_groups
 

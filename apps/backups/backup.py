@@ -80,7 +80,7 @@ def _copy_into(
     archive: Path, source: BackupSource, options: BackupOptions, report: Callable[[str], None]
 ) -> BackupResult:
     with open_archive(archive, source.description.cluster_id, secure=source.is_secure) as writer:
-        message = f"{archive} was begun without --complete, and refers to cold storage: name a new folder"
+        message = f"{archive} was created without --complete, and refers to cold storage: name a new folder"
         require(not (options.complete and writer.manifest.refers_to_cold_storage), ExitCode.REFUSED, message)
 
         async def run() -> BackupResult:
@@ -137,7 +137,7 @@ async def _copy_continuously(
                 await copier.refresh_addresses()
             # This error gives the cause, such as a certificate that is now required.
             except EngineStopped as error:
-                status = f"the archive falls behind, as {error}; trying again"
+                status = f"the archive is falling behind, because {error}; trying again"
         if status != last_status:
             report(status)
             last_status = status
@@ -169,7 +169,7 @@ def _recheck_next_chunk(archive: ArchiveWriter, scrub_steps: Iterator[int]) -> t
                 return scrub_archive(archive.folder, archive.manifest), ""
             remaining_bytes -= size
     except EngineStopped as error:
-        return iter(()), f"{error}; what is new is still added"
+        return iter(()), f"{error}; new records are still being archived"
     return scrub_steps, ""
 
 
@@ -196,6 +196,6 @@ def explain_shortfall(result: BackupResult) -> str:
             f"group {group} has no leader, so the archive has only the records that its replicas could send: {reason}"
         )
     if (consistent_ns := manifest.last_consistent_time(manifest.last_ns)) < manifest.last_ns:
-        problem = "the clocks of some groups are too far apart (`describe` tells which)"
-        return f"{problem}, so that no moment after {format_timestamp(consistent_ns)} can be restored yet"
+        problem = "the clocks of some groups are too far apart (`describe` shows which)"
+        return f"{problem}, so no point in time after {format_timestamp(consistent_ns)} can be restored yet"
     return ""

@@ -100,7 +100,7 @@ class JournalCopier:
         self._groups: list[GroupDescription] = []
         self._clients: dict[int, GroupClient] = {}
         self._connect_groups(_get_groups_with_slots(description))
-        message = "the cluster has just been started, and does not know its groups yet: start this again in a moment"
+        message = "the cluster has just been started, and does not know its groups yet: retry shortly"
         require(bool(self._groups), ExitCode.UNREACHABLE, message)
 
     async def close(self) -> None:
@@ -290,7 +290,8 @@ class JournalCopier:
         """
         if 0 < until_index < writer.cursor.log_index:
             raise build_diverged_error(
-                f"group {group.group} is at log index {until_index}, its archive at {writer.cursor.log_index}"
+                f"group {group.group} is at log index {until_index}, but its archive is already at "
+                f"{writer.cursor.log_index}"
             )
         addresses, last_progress_s, detail = _rank_replica_addresses(group), time.monotonic(), ""
         errors_by_address: dict[str, EngineStopped] = {}
@@ -319,7 +320,7 @@ class JournalCopier:
             if errors_by_address and (has_stalled or len(errors_by_address) == len(addresses)):
                 raise next(iter(errors_by_address.values()))
             if has_stalled:
-                raise _build_unreachable_error(f"no replica of group {group.group} sends its journal{detail}")
+                raise _build_unreachable_error(f"no replica of group {group.group} could send its journal{detail}")
             addresses = [*addresses[1:], addresses[0]]
             await asyncio.sleep(RETRY_PAUSE_S)
 

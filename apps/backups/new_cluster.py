@@ -79,7 +79,9 @@ def _choose_restore_time(archive: Path, manifest: ArchiveManifest, at_ns: int | 
     """
     first_ns, last_ns = manifest.first_ns, manifest.last_ns
     require(
-        bool(manifest.groups), ExitCode.DATA_MISSING, f"{archive} is empty: its first backup did not end, run it again"
+        bool(manifest.groups),
+        ExitCode.DATA_MISSING,
+        f"{archive} is empty, because its first backup did not finish: run `backup` again",
     )
     until_ns = manifest.last_consistent_time(last_ns if at_ns is None else at_ns)
     if not first_ns <= until_ns <= last_ns:
@@ -121,8 +123,8 @@ def add_standby_groups(
     archive, manifest, until_ns = _find_standby_start(archive_root)
     path, replicas = folder / FILE_NAME, len(config.groups[0].replicas)
     if manifest.cluster_id != config.cluster_id:
-        message = f"{folder} is a standby of another cluster than {archive} is of"
-        raise EngineStopped(ExitCode.CLUSTER_MISMATCH, f"{message}: name its own archive, or a new folder")
+        message = f"the standby {folder} and the archive {archive} belong to different clusters"
+        raise EngineStopped(ExitCode.CLUSTER_MISMATCH, f"{message}: name the standby's own archive, or a new folder")
     existing_groups = {group.group for group in config.groups}
     new_groups = [group for group in manifest.groups if group.group not in existing_groups]
     message = f"{folder} is a standby already, with all groups that {archive} has: start it, or name a new folder"

@@ -192,7 +192,9 @@ def _catch_up(
         restore.catch_up(data_folder, state, archive, group, plan.tails, plan.end_times_ns[replica.group], limits)
         state = read_store_progress(data_folder, replica.group, limits)
     if end is not None and state.head.hash != end.state_hash:
-        raise _build_mismatch_error(replica, "has another journal than the replica that added its group to the plan")
+        raise _build_mismatch_error(
+            replica, "has a different journal than the replica that added its group to the plan"
+        )
     return state
 
 

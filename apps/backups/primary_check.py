@@ -30,11 +30,11 @@ It is longer than usual because each backup round then waits for that group.
 
 def require_archive_absent(archive_root: Path) -> None:
     """Refuse `--without-archive` if the archive exists, because it may have newer data and the primary may be alive."""
-    message = f"{archive_root} is there, and may have more than this standby: leave --without-archive out"
+    message = f"the archive {archive_root} exists, and may have newer data than this standby: omit --without-archive"
     require(
         not is_archive(newest_archive(archive_root)),
         ExitCode.REFUSED,
-        f"{message}; add --yes if it is damaged, or older",
+        f"{message}; add --yes if the archive is damaged or outdated",
     )
 
 

@@ -37,7 +37,10 @@ class PromotionMarker(msgspec.Struct, frozen=True):
 def load_standby_config(folder: Path) -> ClusterConfig:
     """Load a folder's cluster.yml. Raises `EngineStopped` unless it describes a standby."""
     config = load_folder_config(folder)
-    message = f"{folder / FILE_NAME} is not a standby's: create one with `posting-engine standby ARCHIVE --to FOLDER`"
+    message = (
+        f"{folder / FILE_NAME} does not configure a standby: create one with `posting-engine standby ARCHIVE --to "
+        "FOLDER`"
+    )
     require(config.standby is not None, ExitCode.REFUSED, message)
     return config
 
@@ -50,7 +53,8 @@ def check_promotion(folder: Path, config: ClusterConfig, *, has_archive: bool) -
         load_standby_archive(folder, config)
     else:
         message = (
-            "only the archive can bring several groups to one moment: bring a copy of it back, and promote by that"
+            "a standby with several groups needs the archive to reach a consistent point in time: restore a copy of "
+            "the archive, and promote without --without-archive"
         )
         require(len(config.groups) == 1, ExitCode.REFUSED, message)
 
@@ -75,15 +79,17 @@ def load_standby_archive(folder: Path, config: ClusterConfig) -> tuple[Path, Arc
     """
     archive_root = Path(config.standby or "")
     archive = newest_archive(archive_root)
-    message = f"{archive_root} holds no archive: bring it back, or, if that is lost too, add --without-archive"
+    message = f"{archive_root} holds no archive: restore the archive or, if it is lost, add --without-archive"
     require(is_archive(archive), ExitCode.DATA_MISSING, message)
     manifest = read_manifest(archive)
     if added_group := manifest.first_unknown_group({group.group for group in config.groups}):
         message = (
-            f"group {added_group.group} was added to the cluster after this standby was made, which lacks its accounts"
+            f"group {added_group.group} was added to the cluster after this standby was created, so the standby is "
+            "missing its accounts"
         )
         raise EngineStopped(
-            ExitCode.REFUSED, f"{message}: run `posting-engine standby {archive_root} --to {folder}`, then this"
+            ExitCode.REFUSED,
+            f"{message}: run `posting-engine standby {archive_root} --to {folder}`, then repeat this command",
         )
     _require_current_archive({group.group for group in config.groups} <= {group.group for group in manifest.groups})
     return archive, manifest
@@ -181,7 +187,10 @@ def _begin_promotion(folder: Path, until_ns: int, group_states: Mapping[int, Sto
 
 def _require_current_archive(is_newest: bool) -> None:
     """Refuse an archive that ends before the standby's data, because it could not bring all groups to the same time."""
-    message = "the archive ends before what this standby has: bring its newest copy back, then start this again"
+    message = (
+        "the archive is older than this standby's data: restore the newest copy of the archive, then repeat this "
+        "command"
+    )
     require(is_newest, ExitCode.REFUSED, message)
 
 
@@ -195,5 +204,5 @@ def build_promoted_config(path: Path, config: ClusterConfig, cluster_id: str, *,
     expected_config = msgspec.structs.replace(config, cluster_id=cluster_id, standby=None)
     if parse_config(text.encode(), folder=resolve_config_folder(path), name=str(path)) != expected_config:
         message = f"{path} cannot be edited automatically: write `cluster_id` and `standby` on lines of their own"
-        raise EngineStopped(ExitCode.CONFIG_INVALID, f"{message}, then start this again")
+        raise EngineStopped(ExitCode.CONFIG_INVALID, f"{message}, then repeat this command")
     return append_security_section(text) if secure and not isinstance(config.security, SecurityConfig) else text

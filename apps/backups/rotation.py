@@ -26,7 +26,9 @@ DELETING_SUFFIX: Final = ".leaving"
 
 def choose_archive(folder: Path, keep_ns: int, now_ns: int) -> Path:
     """Return the newest archive, or the path for a new one if the newest was started at least `keep_ns` ago."""
-    message = f"{folder} is one archive, and --keep needs a folder for several: name another one"
+    message = (
+        f"{folder} is a single archive, but --keep needs a parent folder for several archives: name another folder"
+    )
     require(not is_archive(folder), ExitCode.REFUSED, message)
     newest_path, started_ns = next(reversed(list_archives(folder).items()), (None, 0))
     if newest_path is not None and now_ns - started_ns < keep_ns:
@@ -79,5 +81,5 @@ def _read_end_time_ns(archive: Path) -> int:
 def require_no_other_backup(folder: Path, *, is_rotated: bool) -> None:
     """Raise `EngineStopped` if another backup is writing to an archive, or to any archive in a rotated folder."""
     for path in list_archives(folder) if is_rotated else (folder,):
-        message = f"another backup writes to {path}: let it end, or name another folder"
+        message = f"another backup is writing to {path}: wait for it to finish, or name another folder"
         require(not is_being_written(path), ExitCode.FOLDER_IN_USE, message)

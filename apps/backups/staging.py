@@ -41,7 +41,7 @@ def staged_cluster(target: Path, archive: Path) -> Iterator[Path]:
     require(
         archive.resolve() not in (target, *target.parents),
         ExitCode.REFUSED,
-        f"{target} is within the archive, which is left as it is: name a folder elsewhere",
+        f"{target} is within the archive, which must not be modified: name a folder elsewhere",
     )
     with translate_archive_errors(target):
         _require_empty(target)
@@ -77,7 +77,7 @@ def _locked_staging_folder(target: Path) -> Iterator[Path]:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError as error:
-            message = f"another restore makes {target}: let it end, or name another folder"
+            message = f"another restore is writing to {target}: wait for it to finish, or name another folder"
             raise EngineStopped(ExitCode.FOLDER_IN_USE, message) from error
         try:
             yield staging_folder

@@ -20,8 +20,8 @@ from postingengine.v1.posting_service_pb2 import GetAccountsRequest
 from postingengine.v1.posting_service_pb2_grpc import PostingServiceStub
 
 BOOK_MISMATCH_ADVICE: Final = (
-    "say --book NAME if these are other books, --gone reverse if they are the same ones edited, --gone keep if each "
-    "file has a part of them"
+    "pass --book NAME if this is a different set of books, --gone reverse if you deleted those transactions, or "
+    "--gone keep if the books are spread over several files"
 )
 
 
@@ -151,8 +151,8 @@ class ImportComparison:
         )
         if from_several or not (from_here or (has_earliest and 2 * len(removed_legs) <= len(live))):
             message = (
-                f"{self._path} lacks {len(removed_legs)} of the {len(live)} transactions that were imported to its "
-                "accounts"
+                f"{self._path} is missing {len(removed_legs)} of the {len(live)} transactions that were imported to "
+                "its accounts"
             )
             raise EngineStopped(ExitCode.USAGE, f"{message}: {BOOK_MISMATCH_ADVICE}")
 

@@ -219,7 +219,11 @@ def resolve_ledgers(source: BeancountFile, ledgers: Sequence[LedgerInfo]) -> dic
                 raise EngineStopped(ExitCode.USAGE, f"{message}: {remedy}; decimal places cannot be changed later")
             if decimal_places(amount) > ledger.scale:
                 message = (
-                    f"{transaction.location}: {amount} {commodity} is finer than its ledger, which has {ledger.scale}"
+                    f"{transaction.location}: {amount} {commodity} has more precision than its ledger, which has "
+                    f"{ledger.scale}"
                 )
-                raise EngineStopped(ExitCode.USAGE, f"{message} decimal places: import into a cluster with a finer one")
+                raise EngineStopped(
+                    ExitCode.USAGE,
+                    f"{message} decimal places: import into a cluster whose ledger has more decimal places",
+                )
     return {code: by_code[code] for code in required_scales}

@@ -192,8 +192,8 @@ def to_imported_leg(stored: StoredTransfer) -> ImportedLeg:
     moved_amount = stored.moved if stored.outcome == Outcome.OUTCOME_POSTED else transfer.amount
     is_refused = stored.outcome not in (Outcome.OUTCOME_POSTED, Outcome.OUTCOME_UNSPECIFIED)
     if unavailable_reason := explain_unknown_reversed_amount(stored):
-        message = f"how much of transfer {id_text(transfer.id)} was reversed is {unavailable_reason}"
-        raise EngineStopped(ExitCode.UNREACHABLE, f"{message}: start the import again once it does")
+        message = f"the reversed amount of transfer {id_text(transfer.id)} is {unavailable_reason}"
+        raise EngineStopped(ExitCode.UNREACHABLE, f"{message}: start the import again after that group has recovered")
     remaining_amount = 0 if is_refused else unsigned(moved_amount) - unsigned(stored.reversed)
     return ImportedLeg(
         transfer.id,

@@ -465,8 +465,8 @@ def open_poller(target: ClusterTarget) -> Iterator[ClusterPoller]:
         except EngineStopped:  # The file is probably being edited.
             return None
         if is_secure != (identity is not None):
-            change = "is secure by now" if is_secure else "is not secure any more"
-            raise EngineStopped(ExitCode.REFUSED, f"the cluster of {target.folder} {change}: start this again")
+            change = "now requires TLS" if is_secure else "no longer uses TLS"
+            raise EngineStopped(ExitCode.REFUSED, f"the cluster of {target.folder} {change}: restart this command")
         version = current_version
         nodes.use_config(new_config)
         return _build_topology(new_config, identity)

@@ -68,7 +68,8 @@ def load_folder_config(folder: Path) -> ClusterConfig:
     path = folder / FILE_NAME
     if not path.exists():
         raise EngineStopped(
-            ExitCode.USAGE, f"{path} is not there: say where the cluster serves with --server, or name its --folder"
+            ExitCode.USAGE,
+            f"{path} does not exist: pass the cluster's address with --server, or its folder with --folder",
         )
     return load_config(path)
 
@@ -186,7 +187,9 @@ def find_free_ports(count: int, taken_ports: Collection[int] = (), after: int | 
         first_port = generator.randint(PORT_FIRST, PORT_LAST - count)
         if _are_free(ports := range(first_port, first_port + count), taken_ports):
             return list(ports)
-    raise EngineStopped(ExitCode.ADDRESS_IN_USE, f"no {count} ports in a row from {PORT_FIRST} to {PORT_LAST} are free")
+    raise EngineStopped(
+        ExitCode.ADDRESS_IN_USE, f"cannot find {count} consecutive free ports from {PORT_FIRST} to {PORT_LAST}"
+    )
 
 
 def _are_free(ports: range, taken_ports: Collection[int]) -> bool:

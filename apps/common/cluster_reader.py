@@ -230,7 +230,7 @@ class ClusterReader:
     @property
     def unknown_groups(self) -> list[UnreachableGroup]:
         """The groups that the server cannot reach, because it is a node of another group or has an old cluster.yml."""
-        message = "a node of another group was asked, which knows nothing of group {}: ask a router"
+        message = "the server is a node of another group, and cannot read group {}: connect to a router"
         unreachable_groups = {group.group: group for group in self.description.unreachable}
         return [
             unreachable_groups.get(group.group)
@@ -253,7 +253,8 @@ class ClusterReader:
                 _format_groups(entry) for entry in (self.groups, [entry.group for entry in self.unknown_groups])
             )
             message = (
-                f"a node of {own_groups} was asked, which knows nothing of {other_groups}: name a router by --server"
+                f"the server is a node of {own_groups}, and cannot read {other_groups}: pass a router's address with "
+                "--server"
             )
             raise EngineStopped(ExitCode.REFUSED, message)
 
@@ -370,13 +371,13 @@ def cluster_reader(
         routers = check_routers([router.grpc for router in config.routers], credentials)
         address = next((candidate for candidate, is_serving in routers.items() if is_serving), None)
     elif not check_routers([address], credentials)[address]:
-        click.echo(f"{address} does not serve; waiting for it for up to {deadline_s:g} s (--deadline)", err=True)
+        click.echo(f"{address} is not ready; waiting for up to {deadline_s:g} s (--deadline)", err=True)
     if address is None:
         # Imported late because commands do not need this module while a router is serving.
         from apps.common.direct_nodes import DirectNodeClient
 
         if routers:
-            click.echo(f"no router serves at {', '.join(routers)}: asking the nodes themselves", err=True)
+            click.echo(f"no router is available at {', '.join(routers)}: connecting to the nodes directly", err=True)
         with DirectNodeClient(config, deadline_s, credentials) as nodes:
             yield ClusterReader(nodes.call, deadline_s, routers).wait_for_slow_groups()
         return
@@ -482,9 +483,10 @@ class ReadOnlyServer(Server):
             and self._spans_groups()
             and (unknown_groups := build_cluster_reader(self).unknown_groups)
         ):
-            message = "this is" if b"" in self._queried_accounts else "an account here is split, and this is"
+            message = "this is" if b"" in self._queried_accounts else "a requested account is split, and this is"
             raise EngineStopped(
-                self.without_group, f"{message} one group's part: {_format_unreachable_groups(unknown_groups)}"
+                self.without_group,
+                f"{message} only one group's part of the data: {_format_unreachable_groups(unknown_groups)}",
             )
         if self._used_stale_read:
             message = "cross-group transfers in flight are not counted here"
@@ -559,7 +561,7 @@ class ReadOnlyServer(Server):
         """
         if self._missing and fault.code == NOT_FOUND:
             return EngineStopped(
-                self.without_group, f"{subject}: not found, which proves nothing, as {self._missing_groups_text}"
+                self.without_group, f"{subject}: not found, but it may exist, because {self._missing_groups_text}"
             )
         engine_fault = fault_from_status(fault)
         if (
@@ -569,7 +571,8 @@ class ReadOnlyServer(Server):
         ):
             return EngineStopped(
                 self.without_group,
-                f"{subject}: not found, which proves nothing: {_format_unreachable_groups(unknown_groups)}",
+                f"{subject}: not found, but it may exist in a group that was not read: "
+                f"{_format_unreachable_groups(unknown_groups)}",
             )
         return super().build_item_error(subject, fault)
 

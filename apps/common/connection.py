@@ -542,7 +542,7 @@ def _stale_ms(point: ReadPoint) -> int:
 
 def warn_truncated(limit: int) -> None:
     """Print a notice on standard error that the list was truncated at `limit` entries."""
-    click.echo(f"more follow: the list was cut off at --limit {limit}, and a higher one shows them", err=True)
+    click.echo(f"the list was cut off at --limit {limit}: raise --limit to see more", err=True)
 
 
 def warn_if_range_empty(from_ns: int, to_ns: int, amount_min: int = 0, amount_max: int | None = None) -> None:

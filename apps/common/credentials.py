@@ -31,7 +31,10 @@ def _load_operator_identity(config: ClusterConfig) -> Shown | None:
     try:
         return chosen(None, folder / AUTHORITY_FILE, *certificate_paths(folder, client_name(OPERATOR)))
     except ValueError as error:
-        message = f"{error}; `posting-engine certs` makes it, or name your own by --ca, --cert and --key"
+        message = (
+            f"{error}; create the certificates with `posting-engine certs`, or pass your own with --ca, --cert and "
+            "--key"
+        )
         raise EngineStopped(ExitCode.USAGE, message) from error
 
 

@@ -79,7 +79,7 @@ class _GroupEventBuffer:
         """Remove and return the next event."""
         event = self.next
         if event is None:
-            raise IndexError("no event is held")
+            raise IndexError("the event stream has no next event")
         self.cursor = Place(event.position + 1, event.journal_time)
         self._advance()
         return event
@@ -201,6 +201,6 @@ def events_until_now(
     for group, (position, _) in places_of(begin).items() if isinstance(begin, str) else ():
         if position > end.get(group, position):
             message = f"position {position} is past the end of group {group}, which is at {end[group]}"
-            raise EngineStopped(ExitCode.REFUSED, f"{message}; the cursor is of another cluster")
+            raise EngineStopped(ExitCode.REFUSED, f"{message}; the cursor belongs to another cluster")
     with closing(client.event_batches(begin, **Wanted(**filters, wait_s=timeout_s))) as batches:
         yield from merge_by_time(read_batches_until(batches, end, timeout_s, "the output is incomplete"), end)

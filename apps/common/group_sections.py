@@ -57,7 +57,10 @@ def write_group(
     section = format_group_section(group, replicas, addresses, splits, share)
     new_text = _insert_group_section(text, section)
     if new_text is None or not _adds_one_group(config, new_text, path):
-        message = f"{path} does not have the layout that `posting-engine init` writes: add this to its groups yourself"
+        message = (
+            f"{path} does not have the layout that `posting-engine init` writes: add the following section under "
+            "`groups` manually"
+        )
         raise EngineStopped(ExitCode.CONFIG_INVALID, f"{message}:\n{section}")
     write_durably(path, new_text.encode())
 

@@ -239,12 +239,18 @@ def find_accounting_problems(
         yield error
     mismatched_pairs = [pair for pair in pairs if pair.unexplained]
     if mismatched_pairs and not snapshot.at_rest:
-        message = "transfers went on while the groups were read: compare them again when there is less traffic"
+        message = (
+            "the comparison is inconclusive, because transfers were posted while the groups were read: retry when "
+            "there is less traffic"
+        )
         yield EngineStopped(ExitCode.REFUSED, message)
     elif mismatched_pairs:
         first_pair = mismatched_pairs[0]
         location = f"groups {first_pair.groups[0]} and {first_pair.groups[1]}, ledger {cluster.code(first_pair.ledger)}"
-        message = f"{location} differ by {first_pair.unexplained}: stop posting, keep their data"
+        message = (
+            f"{location} differ by {first_pair.unexplained}: stop posting, and keep their data folders for "
+            "investigation"
+        )
         yield EngineStopped(ExitCode.CHECK_FAILED, message)
     if snapshot.reused:
         yield EngineStopped(ExitCode.CHECK_FAILED, format_reused_ids(snapshot.reused))

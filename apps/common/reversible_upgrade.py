@@ -47,7 +47,7 @@ def choose_pin_level(server: Server) -> int:
     # Only 59b1e38d and later report this flag, and only after all replicas have reported their level.
     if not server.call(server.admin.ReadDays, ReadDaysRequest()).days.supports_limit_exempt:
         problem = (
-            "a replica or a backup is not known to run 59b1e38d or later, and no earlier release can be returned to"
+            "the upgrade cannot be reversible, because a replica or a backup is not known to run 59b1e38d or later"
         )
         raise EngineStopped(ExitCode.REFUSED, f"{problem}: start all replicas, or take a backup and omit --reversible")
     level = min(_find_usable_level(group) for group in description.groups if group.slots)
@@ -70,7 +70,10 @@ def pin_formats(server: Server, level: int) -> None:
     server.call(server.posting.KeepPlace, request)
     # A router reports success even if it could not reach a group.
     if unpinned_groups := _list_unpinned_groups(_describe_all_groups(server), level):
-        problem = f"group {unpinned_groups[0].group} has not logged the format pin, so nothing is restarted"
+        problem = (
+            f"group {unpinned_groups[0].group} has not confirmed that it will keep the old data formats, so nothing "
+            "is restarted"
+        )
         raise EngineStopped(ExitCode.INCOMPLETE, f"{problem}: check `posting-engine describe`, and run this again")
 
 

@@ -48,4 +48,4 @@ def build_incomplete_error(
     if standby_faults := [fault for fault in faults if fault is not None and fault.reason == Reason.STANDBY]:
         return EngineStopped(ExitCode.REFUSED, standby_faults[0].message)
     details = "; ".join(map(format_unreachable_group, missing))
-    return EngineStopped(ExitCode.INCOMPLETE, f"{problem}: {details}; then {next_step}, which finishes the work")
+    return EngineStopped(ExitCode.INCOMPLETE, f"{problem}: {details}; then {next_step} to finish the change")

@@ -22,7 +22,7 @@ def explain_unknown_reversed_amount(stored: StoredTransfer) -> str:
     """Explain why a transfer's reversed amount is unknown. Returns "" if it is known or the transfer is undecided."""
     if not stored.outcome or stored.HasField("reversed"):
         return ""
-    return f"not known: group {stored.coordinator}, which decides that, does not answer"
+    return f"not known: group {stored.coordinator}, which coordinates the transfer, does not answer"
 
 
 def expiry_time_ns(stored: StoredTransfer) -> int:

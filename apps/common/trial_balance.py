@@ -27,7 +27,8 @@ def require_balanced(groups: list[GroupAudit]) -> None:
         if not group.balanced or not sums_equal:
             location = f"group {group.read_at.group} at log index {group.read_at.log_index}"
             raise EngineStopped(
-                ExitCode.CHECK_FAILED, f"{location} is not balanced: stop posting, keep its data folders"
+                ExitCode.CHECK_FAILED,
+                f"{location} is not balanced: stop posting, and keep its data folders for investigation",
             )
 
 

@@ -193,7 +193,10 @@ class ServerPool:
             return self._connect(self._fixed_address)
         serving_addresses = [router.address for router in snapshot.routers if not router.fault] if snapshot else []
         if not serving_addresses:
-            message = "no router serves: start one to read accounts and transfers; the health of the cluster needs none"
+            message = (
+                "no router is available: start a router to read accounts and transfers; the cluster's health is "
+                "shown without one"
+            )
             raise EngineStopped(ExitCode.UNREACHABLE, message)
         return self._connect(serving_addresses[0])
 

@@ -183,7 +183,7 @@ class SearchQuery(NamedTuple):
         Raises ValueError if it can be none of them.
         """
         text = query.removeprefix(TEXT_PREFIX)
-        fault = fault_in(text, "what you look for", REFERENCE_BYTES_MAX)
+        fault = fault_in(text, "the search text", REFERENCE_BYTES_MAX)
         metadata: Mapping[str, str] = NO_METADATA
         with suppress(ValueError):
             metadata = cls.from_pairs(query.split(PAIR_SEPARATOR)).metadata
@@ -404,7 +404,7 @@ class PageQueries:
         wait_for_reservations = calls("ListTransfers", reservations_request, ListTransfersResponse())
         matches = calls.extract_accounts(wait_for_account())
         if not matches and not calls.is_partial:
-            raise NothingFound("there is no account of this id")
+            raise NothingFound("there is no account with this id")
         lines, is_complete = read_latest_entries(calls, account_id, until_ns, consistency) if matches else ([], False)
         # Entries with the same timestamp stay on one page, because the next page would skip the remaining ones.
         first_ns = lines[-DISPLAYED_ENTRIES].timestamp if len(lines) > DISPLAYED_ENTRIES else 0
@@ -611,7 +611,7 @@ class AuditReport(NamedTuple):
             )
             audits.append(restricted_audit)
         return self._replace(
-            findings=["Something is wrong: ask somebody who may audit all ledgers"] if self.findings else [],
+            findings=["A check failed: ask an auditor of all ledgers for the details"] if self.findings else [],
             audits=audits,
             pairs=[balances for balances in self.pairs if balances.ledger in ledgers],
             reused=[pair for pair in self.reused if pair[0].transfer.ledger in ledgers],
@@ -626,7 +626,7 @@ def build_audit_report(cluster: ClusterReader) -> AuditReport:
         time.time_ns(),
         [str(problem) for problem in find_accounting_problems(cluster, snapshot, pairs)],
         [
-            f"Group {unreachable.group} does not answer: its books are not among these"
+            f"Group {unreachable.group} does not answer: its balances are not included"
             for unreachable in snapshot.missing.values()
         ],
         snapshot.audits,

@@ -110,7 +110,7 @@ class SecurityMiddleware:
     def _refusal(self, scope: Scope) -> ASGIApp | None:
         if scope["method"] not in ALLOWED_METHODS:
             return PlainTextResponse(
-                "The console changes nothing: it takes GET and HEAD.\n", 405, {"Allow": "GET, HEAD"}
+                "The console is read-only: it accepts only GET and HEAD.\n", 405, {"Allow": "GET, HEAD"}
             )
         host_headers = [value.decode("latin-1") for name, value in scope["headers"] if name == b"host"]
         if len(host_headers) != 1 or parse_host(host_headers[0]) not in self._hosts:
@@ -203,7 +203,7 @@ def secure_config(target: ClusterTarget) -> ClusterConfig | None:
     if target.server is not None and target.load_identity() is None:
         return None
     if target.server is not None and not (target.folder / FILE_NAME).exists():
-        message = "the console of a secure cluster has a certificate of its own: name the --folder of the cluster"
+        message = "the console of a secure cluster needs its own certificate: pass the --folder of the cluster"
         raise EngineStopped(ExitCode.USAGE, message)
     config = load_folder_config(target.folder)
     return config if isinstance(config.security, SecurityConfig) else None

@@ -48,7 +48,9 @@ class Visitor(NamedTuple):
         self.require_roles_loaded()
         if not self._is_unrestricted and not self._granted_ledgers(*Role):
             raise EngineStopped(
-                ExitCode.REFUSED, f"{self.name} has no role in this cluster: an administrator grants it"
+                ExitCode.REFUSED,
+                f"{self.name} has no role in this cluster: an administrator can grant one with `posting-engine "
+                "roles grant`",
             )
 
     def ledgers(self, *roles: Role) -> Collection[int] | None:
@@ -77,7 +79,9 @@ class Visitor(NamedTuple):
     def require_roles_loaded(self) -> None:
         """Raise `EngineStopped` if the roles have not been loaded yet."""
         if self.access is not None and not self.access.has_roles:
-            raise EngineStopped(ExitCode.UNREACHABLE, "no node answers that knows what you may see: try again shortly")
+            raise EngineStopped(
+                ExitCode.UNREACHABLE, "your roles cannot be loaded, because no node responds: try again shortly"
+            )
 
     @property
     def _is_unrestricted(self) -> bool:

@@ -163,7 +163,9 @@ class Gateway:
 
     async def _get_readiness(self, _: IncomingRequest) -> Reply:
         if not await self._readiness.is_ready():
-            raise request_error(503, "NOT_READY", "no router serves: check the cluster with `posting-engine describe`")
+            raise request_error(
+                503, "NOT_READY", "no router is available: check the cluster with `posting-engine describe`"
+            )
         return _json_reply(200, JSON_MEDIA_TYPE, {"status": "ready"})
 
     async def _get_metrics(self, request: IncomingRequest) -> Reply:
@@ -194,7 +196,7 @@ def _no_such_operation(request: IncomingRequest, methods: Collection[str]) -> Pr
         advice = "write a slash in a name as %2F, or see /docs" if may_be_split_name else "see /docs"
         return request_error(404, "PATH_UNKNOWN", f"there is no resource at {path}: {advice}")
     allowed = ", ".join(methods)
-    problem = build_problem(405, "METHOD_NOT_ALLOWED", f"{path} takes {allowed}; got {request.scope['method']}")
+    problem = build_problem(405, "METHOD_NOT_ALLOWED", f"{path} accepts only {allowed}; got {request.scope['method']}")
     return ProblemError(problem, {"Allow": allowed})
 
 

@@ -32,7 +32,11 @@ class LimitedProtocol(HttpToolsProtocol):
         super().connection_made(transport)
         self._receiving_since_s = time.monotonic()
         if len(self.connections) > CONNECTIONS_MAX:
-            self._reject(429, "TOO_MANY_CONNECTIONS", f"the gateway has {CONNECTIONS_MAX} connections: retry shortly")
+            self._reject(
+                429,
+                "TOO_MANY_CONNECTIONS",
+                f"the gateway has reached its limit of {CONNECTIONS_MAX} connections: retry shortly",
+            )
 
     def data_received(self, data: bytes) -> None:
         """Parse the next bytes of a request."""

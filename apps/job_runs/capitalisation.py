@@ -38,14 +38,14 @@ def capitalise(server: Server, ledger: int, code: int, last_day: date, options: 
     days = load_closed_days(server, last_day)
     product = load_product(server, ledger, code)
     if not product.terms_notes:
-        raise MatchingError("nothing was agreed about these accounts yet: `job run interest` comes first")
+        raise MatchingError("these accounts have no interest terms yet: run `job run interest` first")
     if product.last_capitalisation_day is not None and product.last_capitalisation_day > last_day:
         raise MatchingError(
             f"interest was credited until {product.last_capitalisation_day}, which already includes {last_day}"
         )
     if product.last_capitalisation_day != last_day and not product.is_capitalisation_finished:
-        message = f"crediting interest until {product.last_capitalisation_day} was stopped half-way"
-        raise MatchingError(f"{message}: run it to its end first, with --day {product.last_capitalisation_day}")
+        message = f"crediting interest until {product.last_capitalisation_day} was interrupted"
+        raise MatchingError(f"{message}: finish that run first, with --day {product.last_capitalisation_day}")
     if len(
         build_accruals(
             server,
@@ -55,7 +55,7 @@ def capitalise(server: Server, ledger: int, code: int, last_day: date, options: 
         ).rows
     ):
         raise MatchingError(
-            f"interest until {last_day} is not in the books yet: run `job run interest --day {last_day}` first"
+            f"interest until {last_day} has not been accrued yet: run `job run interest --day {last_day}` first"
         )
     if product.last_capitalisation_day != last_day:
         product = append_note(server, product, CapitalisationStarted(last_day))
@@ -94,7 +94,7 @@ def _credit_accounts(server: Server, product: InterestProduct, last_day: date, o
         ):
             raise
         accrued_id = id_text(product.accrued)
-        print_note(f"these were closed before: their interest stays in {accrued_id} until you post it elsewhere")
+        print_note(f"these accounts are closed: their interest stays in {accrued_id} until you post it elsewhere")
     else:
         _mark_finished(server, product, last_day)
 

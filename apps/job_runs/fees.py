@@ -66,7 +66,9 @@ def charge_fees(
     )
     if (payee_ledger := fetch_account_ledger(server, to)) != ledger_info.number:  # Check before the terms are stored.
         raise EngineStopped(
-            ExitCode.REFUSED, f"the account --to is in {server.code(payee_ledger)}, and fees in {ledger_info.code}"
+            ExitCode.REFUSED,
+            f"the --to account is in {server.code(payee_ledger)}, but the fees are in {ledger_info.code}: choose "
+            "an account in that ledger",
         )
     fees: dict[bytes, int] = with_client(server, lambda client: _compute_fees(client, ledger_info, period, terms))
     accounts, job = as_ids(fees), Job("fees", period.last, ledger_info.number, name, period.month)
@@ -98,7 +100,7 @@ async def _require_uncharged(client: AsyncClient, first_month_jobs: Sequence[Job
         match = _LEGACY_NOTE_PATTERN.search(note.description) if note else None
         if match and match[1].strip("0."):
             message = f"its payments were charged with those of {first_month_jobs[0].day:%Y-%m}, by an older version"
-            raise EngineStopped(ExitCode.REFUSED, f"{month} is paid for: {message}")
+            raise EngineStopped(ExitCode.REFUSED, f"{month} was already billed: {message}")
 
 
 async def _compute_fees(

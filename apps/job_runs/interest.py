@@ -117,13 +117,15 @@ def load_accruals(server: Server, product: InterestProduct, days: Sequence[date]
                     raise server.build_item_error(f"the interest of {day}", result.fault)
             elif result.stored.chain_state == ChainState.CHAIN_STATE_OPEN:
                 if time.monotonic() > deadline_s:
-                    message = f"the interest of {day} is still on its way between groups, and nothing was booked"
+                    message = f"the interest of {day} is still in flight between groups, and nothing was booked"
                     raise EngineStopped(ExitCode.UNREACHABLE, f"{message}: see `posting-engine open`, and run it again")
                 time.sleep(UNDECIDED_PAUSE_S)
                 pending_lookups.append((day, id))
             elif unavailable_reason := explain_unknown_reversed_amount(result.stored):
-                message = f"how much of the interest of {day} was reversed is {unavailable_reason}"
-                raise EngineStopped(server.without_group, f"{message}; run the same again once it does")
+                message = f"the reversed amount of the interest of {day} is {unavailable_reason}"
+                raise EngineStopped(
+                    server.without_group, f"{message}; repeat the command after that group has recovered"
+                )
             elif unsigned(result.stored.moved):
                 net_amount = unsigned(result.stored.moved) - unsigned(result.stored.reversed)
                 amount_by_day[day] = (
@@ -149,7 +151,7 @@ def load_product(server: Server, ledger: int, code: int) -> InterestProduct:
         for result in results:
             if result.HasField("fault"):
                 if result.fault.code != NOT_FOUND:
-                    raise server.build_item_error("what was agreed about these accounts", result.fault)
+                    raise server.build_item_error("the interest terms of these accounts", result.fault)
                 return product
             product = product._replace(notes=(*product.notes, decode_note(result.state.account.description)))
 
@@ -170,11 +172,13 @@ def append_note(server: Server, product: InterestProduct, note: ProductNote) -> 
     )
     (result,) = server.call(server.posting.CreateAccounts, CreateAccountsRequest(accounts=[account])).results
     if result.HasField("fault"):
-        raise server.build_item_error("what was agreed about these accounts", result.fault)
+        raise server.build_item_error("the interest terms of these accounts", result.fault)
     if CONFLICT_MIN <= result.outcome <= CONFLICT_MAX:
         raise MatchingError("another process is working on the interest of these accounts: run the same command again")
     if result.outcome > TOOK_EFFECT_MAX:
-        raise MatchingError(f"the engine refused to store the interest note, with {Outcome(result.outcome).name}")
+        raise MatchingError(
+            f"the engine refused to store the interest job's state, with {Outcome(result.outcome).name}"
+        )
     return product._replace(notes=(*product.notes, note))
 
 
@@ -302,8 +306,8 @@ def _sum_all_groups(server: Server, request: SumEntriesRequest) -> list[SumEntri
                 if groups and description_after.placement_epoch == description_before.placement_epoch:
                     return [page for group_pages in pages for page in group_pages]
             if time.monotonic() > deadline_s:
-                message = "what accounts earned kept changing while it was added up, and nothing was booked"
-                raise EngineStopped(ExitCode.UNREACHABLE, f"{message}: run the same again")
+                message = "the accounts' interest kept changing while it was calculated, so nothing was booked"
+                raise EngineStopped(ExitCode.UNREACHABLE, f"{message}: run the same command again")
             time.sleep(UNDECIDED_PAUSE_S)
 
 
@@ -352,9 +356,13 @@ def _require_accounts(server: Server, product: InterestProduct, note: TermsNote)
     if not server.call(server.posting.ListAccounts, request).accounts:
         raise MatchingError(f"no account of {server.code(ledger)} has the code {product.code}: see `accounts list`")
     if note.expense == note.accrued:
-        raise MatchingError("--from and --to are the same account: name one that pays, and one that owes")
+        raise MatchingError(
+            "--from and --to are the same account: pass the expense account as --from, and the accrued-interest "
+            "account as --to"
+        )
     for option, account in (("--from", note.expense), ("--to", note.accrued)):
         if (account_ledger := fetch_account_ledger(server, bytes.fromhex(account))) != ledger:
             raise MatchingError(
-                f"the account {option} is in {server.code(account_ledger)}, and interest in {server.code(ledger)}"
+                f"the {option} account is in {server.code(account_ledger)}, but the interest is in "
+                f"{server.code(ledger)}: choose an account in that ledger"
             )

@@ -101,8 +101,8 @@ def _prepare_postings(
             paid_text = (
                 f"{id_text(account)} was paid {format_amount(amount, server.scale(ledger))} {server.code(ledger)}"
             )
-            advice = f"if that was wrong, reverse {id_text(id)} and run this again, which pays what the list says"
-            print_note(f"{paid_text}, which no line says now: {advice}")
+            advice = f"if that was wrong, reverse {id_text(id)} and run this again to pay the corrected amount"
+            print_note(f"{paid_text}, which matches no line of the corrected list: {advice}")
     else:
         job_input = JobInput(format_input_summary(len(lines), total, payer), [postings.rows.tobytes(), *payroll.texts])
         ignore_earlier = late and not explain_unusual_job_day(server, job)
@@ -133,20 +133,28 @@ async def _require_unpaid(
         async for payroll, record in payrolls:
             if ignore_earlier and payroll.job.name == job.name and payroll.job.day < job.day:
                 continue
-            end_text = f"could not serve {len(record.refused)}" if record.refused else "was stopped"
-            message = f"the {payroll.job} has lines of this list, and {end_text} when {len(record.paid)} were posted"
+            end_text = f"had {len(record.refused)} payments refused" if record.refused else "was stopped"
+            message = (
+                f"the unfinished {payroll.job} shares lines with this list, and {end_text} after {len(record.paid)} "
+                "were posted"
+            )
             name_option_text = (
                 f" --name {shlex.quote(payroll.job.name)}" if payroll.job.name else " without --name" * bool(job.name)
             )
             advice = (
                 f"continue it with --day {payroll.job.day}{name_option_text} (and --corrected, if the file was changed)"
             )
-            anyway_advice = "if its rest was paid otherwise, or these lines are to be paid once more, add --anyway"
+            anyway_advice = (
+                "if its remaining lines were paid another way, or these lines must be paid again, add --anyway"
+            )
             raise MatchingError(f"{message}; nothing was posted: {advice}; {anyway_advice}")
     if overlap := await find_same_day_payroll(client, job, payer, lines):
         message = f"the {overlap[0]} has paid {overlap[1]} of these {len(lines)} lines, and nothing was posted"
         name_option_text = f"--name {shlex.quote(overlap[0].name)}" if overlap[0].name else "no --name"
-        advice = f"with {name_option_text} and --corrected only the others are paid; with --anyway all, those once more"
+        advice = (
+            f"run with {name_option_text} and --corrected to pay only the other lines, or with --anyway to pay all "
+            "lines, including those already paid"
+        )
         raise MatchingError(f"{message}: {advice}")
 
 
@@ -156,8 +164,8 @@ async def _require_same_payer(client: AsyncClient, job: Job, payer: bytes) -> No
     """
     note, replaced_note = await client.accounts([job.derive_key(INPUT_NOTE), job.derive_key(REPLACED_NOTE)])
     if (started_payroll := note and parse_input_note(job, note)) and not started_payroll.may_have_payer(payer):
-        message = f"the {job} is that of another payer, {started_payroll.payer}, and nothing was posted"
-        raise MatchingError(f"{message}: give this one a --name of its own, or correct --from")
+        message = f"the {job} belongs to another payer, {started_payroll.payer}, and nothing was posted"
+        raise MatchingError(f"{message}: give this payroll a --name of its own, or correct --from")
     if replaced_note:
         message = f"the list of the {job} was replaced, and nothing was posted"
         raise MatchingError(f"{message}: continue with the current list, and --corrected")
@@ -166,7 +174,7 @@ async def _require_same_payer(client: AsyncClient, job: Job, payer: bytes) -> No
 async def _require_no_follow_up(client: AsyncClient, job: Job, payer: bytes, lines: Sequence[Payment]) -> None:
     """Raise `MatchingError` if another payroll has already made payments that this payroll still has outstanding."""
     if overlap := await find_follow_up_payroll(client, job, payer, lines):
-        message = f"the {overlap[0]} has paid {overlap[1]} of the lines that this one has not, and nothing was posted"
+        message = f"the {overlap[0]} has paid {overlap[1]} of this payroll's unpaid lines, and nothing was posted"
         raise MatchingError(
             f"{message}: remove those and pass --corrected, or add --anyway if they are to be paid once more"
         )
@@ -181,11 +189,11 @@ async def _load_replaced_results(client: AsyncClient, job: Job, payer: bytes, li
     started_payroll = note and parse_input_note(job, note)
     if not started_payroll:
         raise MatchingError(
-            f"the {job} was not begun, and nothing was posted: give --day and --name of the one that was"
+            f"the {job} was never started, so nothing was posted: pass the --day and --name of the payroll to correct"
         )
     record = await load_payroll_results(client, job, payer, started_payroll.payments + lines)
     if not (started_payroll.may_have_payer(payer) and (started_payroll.payer or record.paid or record.refused)):
-        raise MatchingError(f"the {job} was not begun from this account, and nothing was posted: correct --from")
+        raise MatchingError(f"the {job} was not started from this account, and nothing was posted: correct --from")
     return record
 
 

@@ -105,7 +105,7 @@ def require_day(server: Server, job: Job) -> None:
     if problem:
         message = f"{problem}, and nothing was posted: correct --day"
         raise EngineStopped(ExitCode.REFUSED, f"{message}, or add --late if the payments are to have that date")
-    print_note(f"{job.day} is past, and not closed: the payments will have that date")
+    print_note(f"{job.day} is in the past, but not closed: the payments will have that date")
 
 
 def run_postings(
@@ -156,8 +156,8 @@ def build_unserved_error(job_kind: str, unserved: list[dict[str, str]], payment_
     It includes a warning if a payment's transfer id was already used for a different transfer.
     """
     message = (
-        f"{len(unserved)} of {payment_count} could not be served: "
-        "fix the reasons, and run the same command again to pay the rest"
+        f"{len(unserved)} of {payment_count} payments could not be posted: fix the reasons, and run the same command "
+        "again to pay the rest"
     )
     if job_kind == "payroll":
         message += "; correct wrong lines in the file that --unserved writes"

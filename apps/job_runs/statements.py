@@ -131,8 +131,8 @@ def _open_writer(form: str, pdf_processes: int) -> Iterator[StatementWriter]:
     if missing_by_path:
         examples = " ".join(sorted(set[str]().union(*missing_by_path.values()))[:LETTERS_SHOWN_MAX])
         message = (
-            f"{len(missing_by_path)} statements, such as {min(missing_by_path)}, "
-            f"show a mark for letters that no font has ({examples})"
+            f"{len(missing_by_path)} statements, such as {min(missing_by_path)}, show a placeholder for characters "
+            f"that no font has ({examples})"
         )
         advice = f"name a font that has them in {pdf.FONTS_VARIABLE}" if fonts else "install fonts-dejavu-core"
         print_note(f"{message}: {advice}, and run the same again")

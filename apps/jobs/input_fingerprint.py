@@ -98,11 +98,14 @@ async def require_refused_payments(client: AsyncClient, job: Job, transfers: IdA
         record and as_id(record.transfer.debit) == id.tobytes()
         for record, id in zip(stored_transfers, accounts, strict=False)
     ):
-        message = "these accounts were to be debited, and a payroll would credit them"
-        raise MatchingError(f"{message}; nothing was posted: fix them, and rerun the job that wrote this file")
+        message = "this file lists refused debits, but a payroll would credit the accounts"
+        raise MatchingError(f"{message}; nothing was posted: fix the accounts, and rerun the job that wrote this file")
     if not any(stored_transfers) and not await has_started(client, job):
-        message = f"its column 'transfer' names none that was refused, and the {job} was not begun; nothing was posted"
-        raise MatchingError(f"{message}: use the options of the run that wrote it, or give the column another title")
+        message = (
+            f"the file's column 'transfer' names no refused transfer, and the {job} was never started; nothing was "
+            "posted"
+        )
+        raise MatchingError(f"{message}: use the options of the run that wrote the file, or rename the column")
 
 
 async def record_input(client: AsyncClient, job: Job, summary: str, digest: str) -> bool:
@@ -120,12 +123,10 @@ async def record_input(client: AsyncClient, job: Job, summary: str, digest: str)
     if result.conflict:
         stored_description = (await client.account(job.derive_key(INPUT_NOTE))).description
         if not stored_description.endswith(digest):  # Otherwise only the ledger was renamed.
-            message = f"it was started as {stored_description!r}, and this is {input_description!r}"
-            advice = (
-                "continue with the original list; under a --name of its own, all of this list is posted in addition"
-            )
+            message = f"the job was started as {stored_description!r}, but its input is now {input_description!r}"
+            advice = "continue with the original list; a new --name posts all of this list in addition"
             corrected_advice = (
-                ", and with --corrected only its unpaid lines, if this is the whole list"
+                ", and --corrected posts only its unpaid lines, provided that it is the complete list"
                 if job.kind == "payroll"
                 else ""
             )
@@ -156,4 +157,6 @@ async def _create_note(client: AsyncClient, job: Job, purpose: str, text: str) -
     result = await client.create_account(note)
     if result.posted or result.conflict:
         return result
-    raise MatchingError(f"the engine refused the job's note account {IdBytes(id)} with {result.outcome.name}")
+    raise MatchingError(
+        f"the engine refused to create the account {IdBytes(id)} that stores the job's state: {result.outcome.name}"
+    )

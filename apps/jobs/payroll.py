@@ -169,7 +169,7 @@ def read_payroll(
     lines = CompressedList(_read_lines(text, header, titles))
     total = lines.pop() if lines and _is_total(lines) else None
     if not lines:
-        raise MatchingError("it has no lines below its titles")
+        raise MatchingError("the file has no lines below its header")
     if not total and [*filter(None, titles)][-1] == "amount" and get_last_character(text).isdigit():
         _require_complete_file(lines)
     accounts = as_ids(_parse_id_cell(line, "account", parse_id) for line in lines)
@@ -178,13 +178,14 @@ def read_payroll(
     if any(TRANSFER in line.cells for line in lines):
         refused_ids = as_ids(_parse_id_cell(line, TRANSFER, parse_id) for line in lines)
         if len(np.unique(refused_ids, axis=0)) < len(lines):
-            raise MatchingError("it has a transfer twice that was refused once: remove one of the two lines")
+            raise MatchingError("the file lists the same refused transfer twice: remove one of the two lines")
     parser = _build_amount_parser(lines, [total] if total else [], account_currency, decimal)
     amounts = [_parse_amount(line, parser) for line in lines]
     if total and _parse_amount(total, parser) != sum(amounts):
-        message = f"line {total.number} has the total {total.cells['amount']}, and the lines above it add up to"
+        message = f"line {total.number} has the total {total.cells['amount']}, but the lines above it add up to"
         raise MatchingError(
-            f"{message} {whole_units(sum(amounts), account_currency.scale):f}: is one missing, or hidden by a filter?"
+            f"{message} {whole_units(sum(amounts), account_currency.scale):f}: is a line missing, or hidden by a "
+            "filter?"
         )
     if refused_ids is None:
         _require_no_sum(lines, amounts)
@@ -206,22 +207,24 @@ def _find_header(text: FileText, account_currency: AccountCurrency) -> tuple[Hea
                 duplicate_cells = " and ".join(
                     cell for cell, title in zip(header.cells, titles, strict=True) if title == duplicate_title
                 )
-                raise MatchingError(f"it has two columns {duplicate_title!r}, {duplicate_cells}: rename one")
+                raise MatchingError(f"the file has two columns {duplicate_title!r}, {duplicate_cells}: rename one")
             title = header.cells[titles.index("amount")]
             net = next((cell for cell in header.cells if _strip_title_currency(cell.lower()) in NET_PAY_TITLES), title)
             if net != title and _strip_title_currency(title.lower()) not in NET_PAY_TITLES:
-                raise MatchingError(f"it has the columns {title} and {net}: remove the one that is not to be paid")
+                raise MatchingError(
+                    f"the file has the columns {title} and {net}: remove the one that is not to be paid"
+                )
             if (unit := _parse_title(title.lower())[1]) and not _is_currency(unit, account_currency):
                 raise MatchingError(
-                    f"its column {title!r} is in {unit.upper()}, and the accounts in {account_currency.currency}"
+                    f"the column {title!r} is in {unit.upper()}, but the accounts are in {account_currency.currency}"
                 )
             if CURRENCY not in titles and not unit:
                 require_heading_currency(text, header, account_currency.currency)
             return header, titles
         missing_title = missing_titles[0] if len(missing_titles) < len(REQUIRED_TITLES) else missing_title
-    message = f"none of its first lines has the title {missing_title!r}"
+    message = f"the file has no header with the column {missing_title!r}"
     raise MatchingError(
-        f"{message}: one must name the columns account and amount; reference and description may follow"
+        f"{message}: the header must name the columns account and amount; reference and description may follow"
     )
 
 
@@ -299,7 +302,7 @@ def _read_lines(text: FileText, header: HeaderRow, titles: Sequence[str]) -> Ite
     sides = {key: "" for key, title in ignored_titles.items() if SIDE_TITLE.fullmatch(title)}
     for row in read_data_rows(text, header, keys, str.strip, allow_short_last_row=True):
         if row.line_number > LINES_MAX:
-            raise MatchingError(f"it has more than {LINES_MAX} lines: divide it, and give each part a --name")
+            raise MatchingError(f"the file has more than {LINES_MAX} lines: divide it, and give each part a --name")
         cells = {title: cell for title in TITLES if (cell := _clean_cell(title, row.cell(title)))}
         if any(
             cells.get(required_title) != header.cells[titles.index(required_title)]
@@ -312,8 +315,11 @@ def _read_lines(text: FileText, header: HeaderRow, titles: Sequence[str]) -> Ite
                 if key in sides:
                     sides[key] = sides[key] or cell
                 if cell.lower() in DO_NOT_PAY_VALUES or cell not in ("", sides.get(key, cell)):
-                    message = f"line {row.line_number} has {cell!r} under {title!r}, which is not read"
-                    raise MatchingError(f"{message}: remove the line, or that column if all are to be paid")
+                    message = (
+                        f"line {row.line_number} has {cell!r} under {title!r}, an ignored column that suggests that "
+                        "the line must not be paid"
+                    )
+                    raise MatchingError(f"{message}: remove the line, or that column if all lines are to be paid")
             says_sum = cells.get("account", "").isdecimal() and any(map(SUBTOTAL_LABEL.match, row.cells))
             yield PayrollLine(
                 row.line_number, cells if "account" in cells else _add_total_label(cells, row.cells), says_sum
@@ -374,8 +380,10 @@ def _require_complete_file(lines: Sequence[PayrollLine]) -> None:
         decimals.endswith("0") for decimals in other_decimals
     )
     if is_alike and len(_get_decimals(lines[-1])) < len(min(other_decimals)):
-        message = f"it ends within line {lines[-1].number}, whose amount has fewer decimals than all others"
-        raise MatchingError(f"{message}: wait until it is written, or if it is complete, add a line end")
+        message = (
+            f"the file may be truncated in line {lines[-1].number}, whose amount has fewer decimals than all others"
+        )
+        raise MatchingError(f"{message}: wait until the file is complete or, if it is, add a final newline")
 
 
 def _get_decimals(line: PayrollLine) -> str:
@@ -401,7 +409,8 @@ def _require_no_duplicates(lines: Sequence[PayrollLine], accounts: IdArray, amou
             duplicates.append((line.number, first_line))
     if duplicates:
         duplicates_text = ", ".join(
-            f"line {line_number} as line {first_line}" for line_number, first_line in duplicates[:DUPLICATES_SHOWN_MAX]
+            f"line {line_number} repeats line {first_line}"
+            for line_number, first_line in duplicates[:DUPLICATES_SHOWN_MAX]
         )
         overflow_note = (
             f", and {len(duplicates) - DUPLICATES_SHOWN_MAX} more" if len(duplicates) > DUPLICATES_SHOWN_MAX else ""
@@ -428,7 +437,7 @@ def _build_amount_parser(
             raise MatchingError(f"line {line.number} has no amount")
         if CURRENCY in line.cells and not _is_currency(line.cells[CURRENCY], account_currency):
             raise MatchingError(
-                f"line {line.number} is in {line.cells[CURRENCY]}, and the accounts in {account_currency.currency}"
+                f"line {line.number} is in {line.cells[CURRENCY]}, but the accounts are in {account_currency.currency}"
             )
     try:
         amounts = ((line.number, line.cells["amount"]) for line in chain(lines, total))
@@ -470,7 +479,7 @@ def _pack_texts(number: int, texts: tuple[str, str], default_description: str) -
     reference, description = texts
     if SCIENTIFIC_NOTATION.fullmatch(reference):
         message = f"line {number}: a spreadsheet shortened the reference to {reference}"
-        raise MatchingError(f"{message}: let that column hold text, and write it again")
+        raise MatchingError(f"{message}: format that column as text, and enter the reference again")
     try:
         return with_texts(reference or NO_ID, description or default_description)
     except ValueError as error:

@@ -120,7 +120,7 @@ def resolve_new_terms(
     """
     if not product.terms_notes:
         if request.percent is None or request.expense is None or request.accrued is None:
-            raise MatchingError("nothing was agreed about these accounts yet: say --percent, --from and --to")
+            raise MatchingError("these accounts have no interest terms yet: pass --percent, --from and --to")
         if request.since is not None and request.since > day:
             raise MatchingError(f"--since {request.since} is after --day {day}")
         accounts = request.expense.hex(), request.accrued.hex()
@@ -133,7 +133,7 @@ def resolve_new_terms(
     if request.expense not in (None, product.expense) or request.accrued not in (None, product.accrued):
         text = f"--from {IdBytes(product.expense)} --to {IdBytes(product.accrued)}"
         raise MatchingError(
-            f"the interest of these accounts was agreed {text}, which cannot be changed: leave both out"
+            f"the interest of these accounts was set up with {text}, which cannot be changed: leave both out"
         )
     current = next((note for note in reversed(product.terms_notes) if note.since <= day), None)
     if current is None:
@@ -144,12 +144,12 @@ def resolve_new_terms(
         return None
     if not request.allow_change:
         text = f"these accounts earn {current.percent} % {CONVENTION_NAMES[current.basis]} since {current.since}"
-        raise MatchingError(f"{text}: add --change if it is {percent} % {CONVENTION_NAMES[basis]} from {day} on")
+        raise MatchingError(f"{text}: add --change to apply {percent} % {CONVENTION_NAMES[basis]} from {day} on")
     if booked is not None and day <= booked:
-        raise MatchingError(f"interest is in the books until {booked}: it can change from a later day on")
+        raise MatchingError(f"interest is already accrued until {booked}: change the terms from a later day")
     if day < (last_terms := product.terms_notes[-1]).since:
-        text = f"{last_terms.percent} % {CONVENTION_NAMES[last_terms.basis]} was agreed from {last_terms.since} on"
-        raise MatchingError(f"{text}: it can change from that day on, and not before")
+        text = f"{last_terms.percent} % {CONVENTION_NAMES[last_terms.basis]} already applies from {last_terms.since} on"
+        raise MatchingError(f"{text}: change the terms from that day or later")
     return TermsNote(day, percent, basis, first_terms.expense, first_terms.accrued)
 
 
@@ -176,5 +176,7 @@ def decode_note(text: str) -> ProductNote:
     try:
         note: ProductNote = msgspec.json.decode(text, type=ProductNote)
     except msgspec.DecodeError as error:
-        raise MatchingError("a newer version keeps notes that this one cannot read: upgrade this command") from error
+        raise MatchingError(
+            "the interest terms were stored by a newer version, and cannot be read: upgrade this command"
+        ) from error
     return note

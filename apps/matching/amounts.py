@@ -28,7 +28,7 @@ _FIRST_GROUP: Final = re.compile(r"[1-9][0-9]{0,2}", re.ASCII)
 
 In `0,123` and `1234,567`, the digits do not match, so the comma must be a decimal separator.
 """
-_AMBIGUITY_ADVICE: Final = "write it with two decimals, or say --decimal . or --decimal ,"
+_AMBIGUITY_ADVICE: Final = "write it with two decimals, or pass --decimal . or --decimal ,"
 _CURRENCY: Final = re.compile(r"[A-Z]{3}")
 _PLAIN_SIGNED: Final = re.compile(r"[-+0-9.,]*", re.ASCII)
 _WITH_CURRENCY_CODE: Final = re.compile(r"([A-Z]{3})?([^A-Za-z]*)([A-Z]{3})?")
@@ -128,7 +128,7 @@ class AmountParser:
             sign for sign, codes in CURRENCIES_BY_SYMBOL.items() if sign in text and self._currency not in codes
         ]
         if foreign_symbols or code not in ("", self._currency):
-            raise ValueError(f"{text!r} is in {code or foreign_symbols[0]}, and the account in {self._currency}")
+            raise ValueError(f"{text!r} is in {code or foreign_symbols[0]}, but the account is in {self._currency}")
         return match[2] if match and code else text
 
     def _detect_separator(self, cells: Iterable[tuple[int, str]]) -> str:
@@ -168,14 +168,16 @@ class AmountParser:
                 ambiguous.setdefault(last_mark, (line_number, text))
         if len(example_by_separator) > 1:
             (line_number, text), (other_line, other_text) = example_by_separator["."], example_by_separator[","]
-            reason = f"{text!r} and {other_text!r} (line {other_line}) cannot both be amounts of one file"
-            raise ValueError(f"line {line_number}: {reason}: write all of them alike")
+            reason = f"{text!r} and {other_text!r} (line {other_line}) use different number formats"
+            raise ValueError(f"line {line_number}: {reason}: use one format for all amounts")
         sign = next(iter(example_by_separator), None)
         if sign is None and not ambiguous:
             return "."
         if sign is None or (sign in ambiguous and sign not in decimals):
             line_number, text = ambiguous[sign] if sign else next(iter(ambiguous.values()))
-            raise ValueError(f"line {line_number}: {text!r} could have decimals or thousands: {_AMBIGUITY_ADVICE}")
+            raise ValueError(
+                f"line {line_number}: {text!r} could have decimals or thousands separators: {_AMBIGUITY_ADVICE}"
+            )
         return sign
 
 

@@ -134,7 +134,7 @@ def read_bai2(text: FileText, account_currency: AccountCurrency) -> Iterator[Par
             counts[ACCOUNT_TRAILER] = record.records
         elif record.code == DETAIL:
             if account is None:
-                raise MatchingError(f"{location}: a booking before its account")
+                raise MatchingError(f"{location}: a transaction record comes before its account record")
             account.lines.extend([_parse_detail(fields, groups[-1].day, account, account_currency, location)])
         elif record.code in TRAILER_NAMES:
             if record.code == ACCOUNT_TRAILER:
@@ -152,9 +152,9 @@ def read_bai2(text: FileText, account_currency: AccountCurrency) -> Iterator[Par
 
 def _require_final(last_code: str, groups: list[_Group]) -> None:
     if last_code != FILE_TRAILER:
-        raise MatchingError("its last record is not 99: the file is truncated")
+        raise MatchingError("the last record is not the BAI2 trailer (99): the file is truncated")
     if groups and all(group.interim for group in groups):
-        raise MatchingError(f"{groups[0].interim}: it is an interim report: import the final one of the day")
+        raise MatchingError(f"{groups[0].interim}: the file is an interim report: import the end-of-day report")
 
 
 def _read_records(text: FileText) -> Iterator[_Record]:
@@ -173,7 +173,10 @@ def _read_records(text: FileText) -> Iterator[_Record]:
             raise MatchingError(f"line {line_number}: {code[:20]!r} is not a BAI2 record type")
         # Several files may have been concatenated.
         if code == FILE_HEADER and pending_record is not None and pending_record.code != FILE_TRAILER:
-            raise MatchingError(f"line {line_number}: the file before it has no trailer: it is truncated")
+            raise MatchingError(
+                f"line {line_number}: a new BAI2 file starts before the previous file's trailer, so the previous file "
+                "is truncated"
+            )
         pending_record = _Record(code, _split_fields(fields_text), line_number, 1)
     if pending_record is not None:
         yield pending_record
@@ -325,7 +328,7 @@ def _skip_funds_fields(fields: list[str], index: int, location: str) -> int:
     if kind != "D":
         return index + 1 + FIELDS_PER_FUNDS_TYPE.get(kind, 0)
     if not _COUNT.fullmatch(days := _get_field(fields, index + 1)):
-        raise MatchingError(f"{location}: funds type D without the number of its days")
+        raise MatchingError(f"{location}: funds type D is missing its number of distributions")
     return index + 2 + 2 * int(days)
 
 
@@ -335,13 +338,13 @@ def _require_total(record: _Record, total: int, records: int, location: str) -> 
     control_total, *count_fields = record.fields
     if control_total.strip() and _parse_units(control_total, location) != total:
         raise MatchingError(
-            f"{location}: the {section} adds up to {total}, and its control total says {int(control_total)}"
+            f"{location}: the {section} adds up to {total}, but its control total says {int(control_total)}"
         )
     counts = [field.strip() for field in count_fields if field.strip()]  # There may be an extra comma.
     is_counted = len(counts) > (record.code != ACCOUNT_TRAILER)  # Otherwise it only counts accounts or groups.
     if is_counted and _COUNT.fullmatch(counts[-1]) and int(counts[-1]) != records:
         raise MatchingError(
-            f"{location}: the {section} has {records} records, and its control total counts {int(counts[-1])}"
+            f"{location}: the {section} has {records} records, but its control total counts {int(counts[-1])}"
         )
 
 
@@ -357,8 +360,8 @@ def _to_ledger_scale(units: int, account_currency: AccountCurrency, location: st
     ledger_units, remainder = divmod(units * int(10**account_currency.scale), int(10**digits))
     if remainder:
         raise MatchingError(
-            f"{location}: {whole_units(units, digits)} is not exact: its ledger has "
-            f"{account_currency.scale} decimal places"
+            f"{location}: {whole_units(units, digits)} has too many decimals: its ledger has {account_currency.scale} "
+            "decimal places"
         )
     return ledger_units
 

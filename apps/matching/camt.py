@@ -136,7 +136,7 @@ def read_camt(data: InputFile, account_currency: AccountCurrency) -> Iterator[Pa
     except ParseError as error:
         raise _build_parse_error(error.position[0], error.code) from error
     if not statement_count:
-        raise MatchingError("it has no statement")
+        raise MatchingError("the file has no statement")
 
 
 def _read_blocks(data: InputFile) -> Iterator[bytes]:
@@ -148,7 +148,7 @@ def _read_blocks(data: InputFile) -> Iterator[bytes]:
         non_nesting_count = sum(map(block.count, (b"/>", b"<?", b"<!")))
         depth += block.count(b"<") - 2 * block.count(b"</") - non_nesting_count
         if depth > DEPTH_MAX:
-            raise MatchingError(f"its elements are nested more than {DEPTH_MAX} deep")
+            raise MatchingError(f"the XML elements are nested more than {DEPTH_MAX} deep")
         yield block
 
 
@@ -157,7 +157,7 @@ def _require_no_dtd(data: InputFile) -> None:
 
     def refuse(*_: object) -> None:
         raise MatchingError(
-            "it has a DTD, which no statement needs and which could make the parser fetch files or exhaust memory"
+            "the file has a DTD, which no statement needs and which could make the parser fetch files or exhaust memory"
         )
 
     def end(tag: str, _: object) -> None:
@@ -188,7 +188,7 @@ def _transcode_to_utf8(data: InputFile) -> InputFile:
     try:
         return _strip_declaration(DecodedText(data, encoding))
     except (LookupError, UnicodeError) as error:
-        raise MatchingError(f"it is not in the encoding that it names, {encoding}") from error
+        raise MatchingError(f"the file is not in its declared encoding, {encoding}") from error
 
 
 def _strip_declaration(text: Iterable[str]) -> InputFile:
@@ -202,10 +202,11 @@ def _require_statement(tag: str, data: InputFile) -> None:
     message_type = MESSAGE_TYPE.search(tag)
     if message_type and message_type[0] in OTHER_MESSAGES:
         raise MatchingError(
-            f"it is {message_type[0]}, {OTHER_MESSAGES[message_type[0]]}: import the end-of-day statement, camt.053"
+            f"the file is {message_type[0]}, {OTHER_MESSAGES[message_type[0]]}: import the end-of-day statement, "
+            "camt.053"
         )
     if not (message_type[0] == "camt.053" if message_type else STATEMENT_MESSAGE_TAG.encode() in data.first_chunk):
-        raise MatchingError(f"it is {message_type[0] if message_type else 'XML'}, not camt.053")
+        raise MatchingError(f"the file is {message_type[0] if message_type else 'XML'}, not camt.053")
 
 
 def _parse_statement(
@@ -369,7 +370,7 @@ def _parse_amount(parent: Element, location: str, account_currency: AccountCurre
     """Return the signed amount of a camt.053 balance or booking element, in minor units."""
     amount, side = _find(parent, "Amt"), _get_text(parent, "CdtDbtInd").upper()
     if amount is None or side not in ("CRDT", "DBIT"):
-        raise MatchingError(f"{location} has no amount with its side")
+        raise MatchingError(f"{location} is missing its amount or its debit/credit indicator")
     require_currency(amount.get("Ccy", ""), account_currency, location)
     try:
         units = parse_units(_get_text(amount).removeprefix("+"), account_currency.scale)

@@ -82,7 +82,7 @@ def require_heading_currency(text: FileText, header: HeaderRow, currency: str) -
         HEADING_CURRENCY.findall("\n".join(islice(split_into_lines(text), header.number)))
     )
     if named_currencies and currency.upper() not in named_currencies:
-        raise MatchingError(f"its heading says {min(named_currencies)}, and the accounts are in {currency}")
+        raise MatchingError(f"the file's heading says {min(named_currencies)}, but the accounts are in {currency}")
 
 
 def read_data_rows(
@@ -114,14 +114,16 @@ def read_data_rows(
         if row_index <= header.number or not any(map(str.strip, cells)):
             continue
         if len(cells) > len(titles) and any(cells[len(titles) :]):
-            raise MatchingError(f"line {line_number} has more cells than there are titles: is a text without quotes?")
+            raise MatchingError(
+                f"line {line_number} has more cells than the header: put quotes around text that contains the separator"
+            )
         if (
             date_title in columns
             and "\n" in "".join(cells)
             and _has_swallowed_rows(cells, header.separator, columns[date_title])
         ):
             raise MatchingError(
-                f"line {line_number} ends a cell that has other rows in it: remove the quote that begins it"
+                f"line {line_number} ends a quoted cell that contains other rows: remove the stray opening quote"
             )
         selected_cells = [tidy(cells[index]) if index < len(cells) else "" for index in columns.values()]
         label = min(labels.intersection(cell.strip(" :").lower() for cell in cells), default="") if labels else ""

@@ -82,6 +82,7 @@ def detect_date_order(texts: Iterable[str]) -> str | None:
             is_ambiguous |= first_field != second_field
     if len(example_by_order) > 1:
         raise ValueError(
-            f"{example_by_order['dmy']!r} and {example_by_order['mdy']!r} cannot both be dates of one file"
+            f"{example_by_order['dmy']!r} and {example_by_order['mdy']!r} put the day and the month in different "
+            "orders: use one date format"
         )
     return next(iter(example_by_order), None if is_ambiguous else "dmy")

@@ -59,7 +59,8 @@ def detect_format(name: str, start: str) -> str:
     implied_format = FORMAT_BY_EXTENSION.get(PurePath(name).suffix.lower(), detected_format)
     if implied_format != detected_format:
         raise MatchingError(
-            f"its name says {implied_format} and its content {detected_format}: rename it, or use the right file"
+            f"the file's name implies {implied_format}, but its content is {detected_format}: rename it, or use the "
+            "right file"
         )
     return detected_format
 
@@ -112,7 +113,7 @@ def decode_file(data: InputFile, encoding: str | None = None) -> DecodedText:
     first_chunk = data.first_chunk
     for start, description in BINARY_FORMAT_MESSAGES.items():
         if first_chunk.startswith(start):
-            raise MatchingError(f"it is {description}")
+            raise MatchingError(f"the file is {description}")
     bom_encoding = detect_bom(first_chunk)
     is_explicit = encoding and encoding.lower().replace("-", "") != "utf16"  # "utf-16" does not give the byte order.
     chosen_encoding = bom_encoding or (is_explicit and encoding) or _guess_encoding(first_chunk)
@@ -127,7 +128,7 @@ def decode_file(data: InputFile, encoding: str | None = None) -> DecodedText:
             ) from error
         raise MatchingError(f"line {error} is not UTF-8: name its code page, such as --encoding cp1252") from error
     if text.is_blank:
-        raise MatchingError("it is empty")
+        raise MatchingError("the file is empty")
     return text
 
 

@@ -85,16 +85,16 @@ def find_new_lines(
         if fits or (is_late and _fits_between_lines(new_lines, bank_lines, running_balances, opening_balance)):
             return assign_line_ids(account, new_lines, ids, withdrawn)
     reason = (
-        f"{statements[0].name} opens with {account_currency.format_amount(opening_balance)}, and the last one "
-        "that was matched closed with"
+        f"{statements[0].name} opens with {account_currency.format_amount(opening_balance)}, but the last imported "
+        "statement closed with"
     )
-    advice = "a statement is missing in between, or this one is older than the first"
+    advice = "a statement is missing in between, or this statement is older than the first imported statement"
     if lines and any(
         index < len(bank_lines) and bank_lines[index].day == lines[0].day
         for index in find_start_indexes(lines, bank_lines, running_balances, opening_balance)
     ):
         advice = (
-            f"other lines of {lines[0].day} were imported from that balance on: --forget their file, or "
+            f"other lines of {lines[0].day} were already imported with that opening balance: --forget their file, or "
             "export from a later date"
         )
     raise MatchingError(f"{reason} {account_currency.format_amount(running_balances[-1])}: {advice}")
@@ -358,7 +358,7 @@ def find_file_lines(
         last_day = max(stored_line.day for stored_line in lines)
         search = search._replace(others=[stored_line for stored_line in search.others if stored_line.day > last_day])
     if later_line := _find_later_line(search, lines):
-        raise MatchingError(f"lines of {later_line.day} were imported after it: forget the files that have them first")
+        raise MatchingError(f"lines of {later_line.day} were imported after this file: --forget the later files first")
     ids = {stored_line.id for stored_line in search.lines}
     remaining_lines = [stored_line for stored_line in bank_lines if stored_line.id not in ids]
     return (
@@ -412,7 +412,7 @@ def _search_lines(
 
 def _require_imported(search: _FileSearch) -> _FileSearch:
     if not search.is_remainder_withdrawn:
-        raise MatchingError("not all of its lines were imported: name the file that was imported")
+        raise MatchingError("not all lines of this file were imported: name the file that was imported")
     return search
 
 
@@ -563,7 +563,7 @@ def _list_remaining_bank_lines(
             removed_amount += stored_line.amount
         elif removed_amount:
             raise MatchingError(
-                f"lines of {stored_line.day} were imported after it: forget the files that have them first"
+                f"lines of {stored_line.day} were imported after this file: --forget the later files first"
             )
         else:
             remaining_lines.append(stored_line)
@@ -592,7 +592,7 @@ def decode_spans(spans: Sequence[str], index_by_id: Mapping[bytes, int], order: 
         ids = base64.urlsafe_b64decode(span + "=")
         first_id, last_id = ids[:ID_BYTES], ids[ID_BYTES:]
         if first_id not in index_by_id or last_id not in index_by_id:
-            raise ValueError(f"{span} names no lines")
+            raise ValueError(f"the stored range {span} refers to unknown statement lines")
         yield from order[index_by_id[first_id] : index_by_id[last_id] + 1]
 
 

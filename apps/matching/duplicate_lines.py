@@ -302,7 +302,7 @@ def require_no_duplicates(
                 "different wording"
             )
             advice = f"export from a later date, or {_FORGET_ADVICE}"
-            raise MatchingError(f"{reason}, and would be there twice: {advice}")
+            raise MatchingError(f"{reason}, and would be imported twice: {advice}")
     if statements[0].is_plain_csv:
         _require_uncovered_days(new_lines, imported_lines, numbers)
 
@@ -314,7 +314,10 @@ def _require_uncovered_days(
     covered_days = {item.day for item in imported_lines if is_bank_line(item)} | {item.day for item in numbers}
     first_day, last_day = min(covered_days, default=date.max), max(covered_days, default=date.min)
     if day := next((item.day for item in new_lines if first_day <= item.day <= last_day), None):
-        reason = f"statements already cover {first_day} to {last_day}, and its lines of {day} would be there twice"
+        reason = (
+            f"statements already cover {first_day} to {last_day}, and this file's lines of {day} would be imported "
+            "twice"
+        )
         raise MatchingError(
             f"{reason}: export from a later date, or if it is from another bank, give it an account of its own"
         )
@@ -333,7 +336,7 @@ def _require_statements_once(statements: Sequence[ParsedStatement]) -> None:
                 statement,
             )
             if first_statement is not statement and first_statement.lines == statement.lines:
-                reason = f"statement {statement.sequence} of {statement.last_day} appears twice in it"
+                reason = f"statement {statement.sequence} of {statement.last_day} appears twice in the file"
                 raise MatchingError(f"{reason}: remove one, or if the bank issued two, give the second the next number")
 
 
@@ -367,7 +370,7 @@ def _require_same_date_order(
     ):
         swapped_digests.difference_update(hash_line(account, stored_line) for stored_line in iterate_lines(statements))
         if swapped_digests.issuperset(map(turned, new_lines)):
-            reason = "its rows were imported with day and month the other way round, and would be there twice"
+            reason = "the file's rows were already imported with day and month swapped, and would be imported twice"
             raise MatchingError(f"{reason}: if that was wrong, withdraw them with --forget and the other --dates")
 
 
@@ -388,10 +391,10 @@ def _require_rows_once(new_lines: Iterable[StoredLine], imported_lines: Iterable
 
     rows = Counter(named(new_lines))
     if duplicate_row := next((row for row, count in rows.items() if count > 1), None):
-        raise MatchingError(f"the row {duplicate_row[0]} appears twice in it: remove one")
+        raise MatchingError(f"the row {duplicate_row[0]} appears twice in the file: remove one")
     if imported_row := next((row for row in named(imported_lines if rows else ()) if row in rows), None):
         reason = f"the row {imported_row[0]} was imported from another file, with another payout, day or text"
-        raise MatchingError(f"{reason}, and would be there twice: if this one is right, {_FORGET_ADVICE}")
+        raise MatchingError(f"{reason}, and would be imported twice: if this file is right, {_FORGET_ADVICE}")
 
 
 def _require_uncorrected(
@@ -440,4 +443,4 @@ def _require_uncorrected(
                     "amount here"
                 )
                 advice = f"if they are two payments, put both into this file; otherwise {_FORGET_ADVICE}"
-                raise MatchingError(f"{reason}, and would be there twice: {advice}")
+                raise MatchingError(f"{reason}, and would be imported twice: {advice}")

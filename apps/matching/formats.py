@@ -90,6 +90,6 @@ def explain_wrong_format(
     If it already names the format, the result is None too, because the reader's advice is more specific.
     """
     name = detect_format_name(start)
-    if name is None or name in readable or refusal.startswith(f"it is {name}"):
+    if name is None or name in readable or refusal.startswith(f"the file is {name}"):
         return None
-    return f"it is {name}, a format that this command does not read: export it as {expected_formats}"
+    return f"the file is {name}, a format that this command does not read: export it as {expected_formats}"

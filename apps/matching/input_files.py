@@ -51,7 +51,7 @@ def read_input_file(path: Path, bytes_max: int = FILE_BYTES_MAX, timeout_s: floa
         finally:
             os.close(file)
     except OSError as error:
-        raise InputFileError(f"it cannot be read: {error.strerror}") from error
+        raise InputFileError(f"the file cannot be read: {error.strerror}") from error
 
 
 def _read_chunks(file: int, bytes_max: int, timeout_s: float) -> Iterator[bytes]:
@@ -62,7 +62,7 @@ def _read_chunks(file: int, bytes_max: int, timeout_s: float) -> Iterator[bytes]
     poller.register(file, select.POLLIN)
     while True:
         if not is_regular and not poller.poll(timeout_s * 1000):
-            raise InputFileError(f"it is a pipe that received no data for {timeout_s:g} s")
+            raise InputFileError(f"the file is a pipe that received no data for {timeout_s:g} s")
         bytes_read = os.read(file, CHUNK_BYTES - len(chunk))
         chunk, size = chunk + bytes_read, size + len(bytes_read)
         _require_size(size, bytes_max)
@@ -75,7 +75,7 @@ def _read_chunks(file: int, bytes_max: int, timeout_s: float) -> Iterator[bytes]
 
 def _require_size(size: int, bytes_max: int) -> None:
     if size > bytes_max:
-        raise InputFileError(f"it has more than {_format_size(bytes_max)}, the most that is read")
+        raise InputFileError(f"the file exceeds the size limit of {_format_size(bytes_max)}")
 
 
 def require_short_lines(chunks: Iterable[bytes], end: bytes = b"\n", bytes_max: int = LINE_BYTES_MAX) -> None:
@@ -91,9 +91,7 @@ def require_short_lines(chunks: Iterable[bytes], end: bytes = b"\n", bytes_max: 
             if last_line_end < 0:
                 line += data.count(b"\n", 0, start)
                 subject = "a text or attribute" if end == b">" else "a line"
-                raise InputFileError(
-                    f"line {line}: {subject} of more than {_format_size(bytes_max)}, the most that is read"
-                )
+                raise InputFileError(f"line {line}: {subject} exceeds the size limit of {_format_size(bytes_max)}")
             start = last_line_end + 1
         start = data.rfind(end) + 1
         partial_line, line = data[start:], line + data.count(b"\n", 0, start)

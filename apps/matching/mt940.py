@@ -120,7 +120,7 @@ def read_mt940(text: FileText, account_currency: AccountCurrency) -> Iterator[Pa
     """
     width = detect_wrap_width(_scan_fields(_read_fields(text), frames))
     if not frames:
-        raise MatchingError("it has no statement")
+        raise MatchingError("the file has no statement")
     starts = [frame[0].line_number for frame in frames]
     for frame_number, fields in groupby(_read_fields(text), lambda field: bisect_right(starts, field.line_number)):
         yield _parse_statement(frames[frame_number - 1], _group_bookings(fields), account_currency, width)

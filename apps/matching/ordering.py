@@ -254,7 +254,7 @@ def check_account_number(
         return None
     if known_numbers and not chosen:
         known_numbers_text = ", ".join(sorted(known_numbers))
-        reason = f"it is for bank account {account_number}, but all earlier files were for {known_numbers_text}"
+        reason = f"the file is for bank account {account_number}, but all earlier files were for {known_numbers_text}"
         raise MatchingError(
             f"{reason}: choose the --account that it belongs to, or pass --number '{account_number}' if the account "
             "has two numbers"

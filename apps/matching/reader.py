@@ -104,17 +104,17 @@ def _parse_xml(data: InputFile, account_currency: AccountCurrency, encoding: str
 def _select_account(statements: Sequence[ParsedStatement], number: str | None) -> list[ParsedStatement]:
     """Return the statements of the selected account. Statements in other currencies belong to other accounts."""
     if not statements:
-        raise MatchingError("it has no statement")
+        raise MatchingError("the file has no statement")
     numbers = sorted({statement.account_number for statement in statements})
     if number is not None and number not in numbers:
-        raise MatchingError(f"it is about the account {', '.join(numbers) or 'of no number'}, not {number}")
+        raise MatchingError(f"the file is for the account {', '.join(numbers) or 'of no number'}, not {number}")
     chosen_statements = [statement for statement in statements if number in (None, statement.account_number)]
     in_currency = [statement for statement in chosen_statements if statement.currency_mismatch is None]
     if not in_currency and chosen_statements[0].currency_mismatch is not None:
         raise chosen_statements[0].currency_mismatch
     numbers = sorted({statement.account_number for statement in in_currency})
     if len(numbers) > 1:
-        raise MatchingError(f"it is about the accounts {', '.join(numbers)}: choose one with --number")
+        raise MatchingError(f"the file covers the accounts {', '.join(numbers)}: choose one with --number")
     if other_numbers := sorted({statement.account_number for statement in statements} - set(numbers)):
         skipped_parts = filter(None, (in_currency[0].skipped_note, f"the statements of {', '.join(other_numbers)}"))
         in_currency[0] = in_currency[0]._replace(skipped_note=", ".join(skipped_parts))

@@ -187,7 +187,7 @@ def check_withdrawn_line(
         return
     day = next((line.day for line in withdrawn if item.entries[0] in entries.find_by_key(line.id)), None)
     if day is not None and not min(covered_days, default=date.max) <= day <= max(covered_days, default=date.min):
-        reason = f"it repaired a line of {day} that was withdrawn, and no imported file covers that day now"
+        reason = f"the entry repaired a line of {day} that was withdrawn, and no imported file covers that day now"
         yield RepairObjection(f"{reason}: import a file that does", is_likely=False)
 
 
@@ -294,7 +294,7 @@ def _check_counterparts(subject: OpenAmount, others: Sequence[OpenAmount]) -> It
             abs(counterpart.amount - subject.amount),
         ),
     )
-    reason = f"it may be a part of the open {closest.side} {IdBytes(closest.id)}, or all of it with charges"
+    reason = f"the item may be a part of the open {closest.side} {IdBytes(closest.id)}, or all of it with charges"
     if len(others) > 1:
         reason += f", or some of {len(others)} open {'entries' if subject.side == 'line' else 'lines'}"
     advice = "commit that first" if closest.side == "reservation" else "`match accept` each line as it comes"

@@ -361,7 +361,7 @@ def _build_statements(
         unmoved_lines, balance_only_rows, gap = _analyze_paypal_rows(all_rows, mapping, formats, account_currency)
         rows = CompressedList(row for row in rows if row.line_number not in unmoved_lines)
     if not (rows or (is_paypal and all_rows)):
-        raise MatchingError("none of its rows moved money" if all_rows else "it has no rows below its titles")
+        raise MatchingError("no row of the file moved money" if all_rows else "the file has no rows below its header")
     batches: dict[str, CompressedList[CsvRow]] = defaultdict(CompressedList, {} if rows else {"": rows})
     currency_error: MatchingError | None = None
     rows_by_currency = Counter[str]()
@@ -381,12 +381,12 @@ def _build_statements(
             )
         elif currency_error is None:
             currency_error = MatchingError(
-                f"line {row.line_number} is in {currency}, and the account in {account_currency.currency}"
+                f"line {row.line_number} is in {currency}, but the account is in {account_currency.currency}"
             )
     if currency_error is not None and not (batches and mapping.has_currencies):
         advice = (
-            "; its mapping may say several_currencies = true, "
-            f'or if all amounts are in it, currency = "{default_currency}"'
+            "; in the mapping, set several_currencies = true or, if all amounts are in the account's currency, "
+            f'currency = "{default_currency}"'
         )
         raise MatchingError(f"{currency_error}{advice if batches and mapping.name not in BUILT_IN_MAPPINGS else ''}")
     del rows_by_currency[account_currency.currency.upper()]
@@ -462,7 +462,7 @@ def _read_day_balances(
         step._replace(amount=step.amount - fee) for step, fee in zip(steps, fees, strict=True)
     ) > count_consistent_steps(steps):
         raise MatchingError(
-            f"its balances say that the amounts are before their fees: in {mapping.name}, call them `gross`"
+            f"the file's balances show that its amounts are before fees: in {mapping.name}, map that column as `gross`"
         )
     return derive_day_balances(steps, is_bank_balance=mapping.is_plain)
 
@@ -496,7 +496,7 @@ def _read_table(
         else ""
     )
     advice = f"describe them with --mapping FILE, as {MAPPINGS_FOLDER / 'adyen.toml'} does"
-    raise MatchingError(f"its columns are not those of {names}{hint}: {advice}")
+    raise MatchingError(f"the file's columns do not match {names}{hint}: {advice}")
 
 
 def _add_currency_column(mapping: ColumnMapping, titles: list[str], rows: Sequence[Sequence[str]]) -> ColumnMapping:
@@ -602,7 +602,9 @@ def _check_unmapped_columns(rows: Sequence[CsvRow], mapping: ColumnMapping, form
             _require_one_account(rows, title, mapping)
         is_status = STATUS_TITLE.fullmatch(title) and title not in skip_titles
         for row in rows:
-            reason = f"line {row.line_number} has {row.cell(title)!r} under {title!r}, which is not read"
+            reason = (
+                f"line {row.line_number} has {row.cell(title)!r} under {title!r}, a column that the mapping ignores"
+            )
             if is_status and FAILED_STATUS.match(row.cell(title)):
                 raise MatchingError(
                     f"{reason}: list the values of that column that moved no money in the mapping's [skip]"
@@ -626,11 +628,11 @@ def _require_one_account(rows: Sequence[CsvRow], title: str, mapping: ColumnMapp
     cells = dict.fromkeys(row.cell(title) for row in rows)
     if len(cells) > 1 and "" not in cells and not mapping.has_no_account_column:
         first_cell, second_cell, *_ = cells
-        reason = f"it has {first_cell!r} and {second_cell!r} under {title!r}, which is not read"
+        reason = f"the file has {first_cell!r} and {second_cell!r} under {title!r}, a column that the mapping ignores"
         advice = (
             "if those are accounts of yours, make that column the mapping's `account`, and choose one with --number"
         )
-        raise MatchingError(f'{reason}: {advice}; if not, say account = "" there')
+        raise MatchingError(f'{reason}: {advice}; if not, set account = "" in the mapping')
 
 
 def _analyze_paypal_rows(
@@ -721,7 +723,7 @@ def _detect_formats(
             f"line {ambiguous_row.line_number}: {ambiguous_row.cell(date_title)!r} could begin with the day or "
             "the month"
         )
-        raise MatchingError(f"{reason}: say --dates dmy or --dates mdy")
+        raise MatchingError(f"{reason}: pass --dates dmy or --dates mdy")
     formats, title = _FileFormats(parser, order, 1), mapping.column.get("debit", "")
     is_signed = (
         title and "batch" not in mapping.column and all(_parse_amount_cell(row, title, formats) <= 0 for row in rows)
@@ -786,7 +788,10 @@ def _parse_row_amounts(row: CsvRow, mapping: ColumnMapping, formats: _FileFormat
 
     filled_titles = [title for name in ("gross", "net") if (title := mapping.column.get(name)) and row.cell(title)]
     if len(filled_titles) == 1 and {"gross", "net"} <= mapping.column.keys():  # The difference would become a fee.
-        raise MatchingError(f"line {row.line_number} has an amount under {filled_titles[0]} alone: a cell was lost")
+        raise MatchingError(
+            f"line {row.line_number} has an amount only under {filled_titles[0]}, but needs both gross and net: fill "
+            "in the missing cell"
+        )
     net = units("net") + units("credit") - units("debit") * formats.debit_sign
     if "gross" in mapping.column and not mapping.column.keys().isdisjoint(("net", "credit")):
         return _RowAmounts(units("gross"), units("gross") - net)

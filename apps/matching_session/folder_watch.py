@@ -52,7 +52,7 @@ class FolderWatcher:
             stamps = dict(self._list_files())
         except OSError as error:  # For example, a network share is being remounted.
             if not self._is_unreadable:
-                print_note(f"{self._folder} cannot be read, and is tried again: {error.strerror}")
+                print_note(f"{self._folder} cannot be read, and will be retried: {error.strerror}")
             self._is_unreadable = True
             return []
         self._is_unreadable = False
@@ -62,7 +62,8 @@ class FolderWatcher:
         incomplete_paths = {path for path in ready_paths if _may_be_incomplete(path, stamps[path])}
         for path in sorted(incomplete_paths - self._waiting):
             message = (
-                f"{path}: its last row has no line end; it is imported once it has, or after {INCOMPLETE_FILE_WAIT_S} s"
+                f"{path} may be incomplete, because its last row has no newline; it will be imported when it has one, "
+                f"or after {INCOMPLETE_FILE_WAIT_S} s"
             )
             print_note(message)
         ready_paths = [path for path in ready_paths if path not in incomplete_paths]

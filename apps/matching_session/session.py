@@ -197,8 +197,8 @@ class MatchingSession:
             self.money_in_side = previous_side
             self.clear_entries()
             message = (
-                f"{match_counts[previous_side]} of our entries match as it is, and "
-                f"{match_counts[money_in_side]} would then"
+                f"{match_counts[previous_side]} entries match with the current setting, but only "
+                f"{match_counts[money_in_side]} would match after the change"
             )
             raise MatchingError(
                 f"--money-in is not changed: {message}; reverse those first if they were posted wrongly"
@@ -373,8 +373,8 @@ class MatchingSession:
         if len(opposite_items) > (self.money_in_side is Side.DEBIT):
             opposite_side = "credits" if self.money_in_side is Side.DEBIT else "debits"
             reference = sample[opposite_items[0].lines[0]].reference or "one"
-            message = f"no line matches, and {reference} is posted the other way round"
-            raise MatchingError(f"{message}: say --money-in {opposite_side}, or reverse what was posted wrongly")
+            message = f"no line matches, and {reference} is posted with debit and credit swapped"
+            raise MatchingError(f"{message}: pass --money-in {opposite_side}, or reverse the wrong transfers")
 
     def _require_no_concurrent_import(self, new_lines: Sequence[StoredLine]) -> None:
         """Detect whether another process imported bank statements at the same time. It may have posted the same
@@ -502,10 +502,13 @@ class MatchingSession:
             raise MatchingError(f"nothing was posted: {likely_objection.message}; otherwise pass --anyway")
         if (item.candidate_count or reservation_ids is None) and not (anyway or checked):
             candidates_text = f"open entries ({item.candidate_count})" if item.candidate_count else "open reservations"
-            message = f"nothing was posted: no single item looks like it, but sums of {candidates_text} and lines"
+            message = (
+                f"nothing was posted: no single item matches, but a batched or split payment among {candidates_text} "
+                "and lines"
+            )
             raise MatchingError(
-                f"{message} cannot be ruled out; settle those first, or verify that it is not booked and "
-                "pass --checked, which unlike --anyway still stops at a specific lookalike"
+                f"{message} cannot be ruled out; settle those first, or verify that the item is not booked and pass "
+                "--checked, which unlike --anyway still refuses if it finds a likely match"
             )
         if objections and not checked:
             raise MatchingError(f"nothing was posted: {objections[0].message}; otherwise pass --checked")

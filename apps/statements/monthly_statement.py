@@ -125,8 +125,8 @@ def load_days_before_first_close(server: Server, business_days: BusinessDays) ->
         if not is_permission_denied(error):
             raise
         message = (
-            f"days before {first_closed_day.date} end by the calendar of today: reading the earlier calendar needs "
-            "the role audit"
+            f"days before {first_closed_day.date} use the current calendar's cutoff: reading the earlier calendar "
+            "needs the role audit"
         )
         click.echo(message, err=True)
         calendar = parse_calendar(business_days.calendar, 0)
@@ -180,7 +180,7 @@ def load_ledgers_at(server: Server, until_ns: int) -> dict[int, Ledger]:
     except EngineStopped as error:
         if not is_permission_denied(error):
             raise
-        click.echo("ledgers have the codes of today: reading earlier codes needs the role audit", err=True)
+        click.echo("ledgers are shown with their current codes: reading earlier codes needs the role audit", err=True)
         return ledgers
     for change in reversed(history):
         ledger_number = change.name.removeprefix(LEDGER_SETTING_PREFIX)

@@ -71,7 +71,7 @@ class PdfWorker:
             self._connection.send((path, statement))
             fault = self._connection.recv()
         except (EOFError, OSError):
-            fault = "a process that draws statements was ended"
+            fault = "a process that renders PDF statements ended unexpectedly"
         if fault:
             raise EngineStopped(ExitCode.FAILED, f"{path}: {fault}; run the same command again to continue")
 
@@ -104,7 +104,7 @@ def _serve(parent: int, connection: Connection) -> None:
         with open(read_fd, "rb") as error_pipe:  # noqa: PTH123
             error_message = error_pipe.read().decode()
         _, status = os.waitpid(child_pid, 0)
-        connection.send(error_message or (f"drawing it ended with status {status}" if status else ""))
+        connection.send(error_message or (f"the PDF renderer exited with status {status}" if status else ""))
 
 
 def _write_and_exit(path: Path, draw: Callable[[], bytes], error_fd: int) -> NoReturn:

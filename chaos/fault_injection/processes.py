@@ -16,7 +16,7 @@ COMMAND_S_MAX: Final = 120.0
 TERMINATION_GRACE_S: Final = 5.0
 """How long a fault command has to undo its fault after SIGTERM, before it receives SIGKILL."""
 POLL_INTERVAL_S: Final = 0.05
-NOT_RUNNING_MESSAGE: Final = "it does not run, or belongs to another user"
+NOT_RUNNING_MESSAGE: Final = "the process is not running, or belongs to another user"
 
 
 def get_fault_scope(process: str) -> str:
@@ -87,7 +87,7 @@ def _build_command_action(command: str) -> FaultAction:
             )
             is_done = exit_task in done_tasks
             if is_done:
-                return f"it ended with {process.returncode}" if process.returncode else ""
+                return f"the command exited with status {process.returncode}" if process.returncode else ""
             _signal_process_group(process.pid, signal.SIGTERM)  # let the command undo its fault
             for _ in range(round(TERMINATION_GRACE_S / POLL_INTERVAL_S)):
                 if not _signal_process_group(process.pid, 0):
@@ -99,8 +99,8 @@ def _build_command_action(command: str) -> FaultAction:
                 _signal_process_group(process.pid, signal.SIGKILL)
             await exit_task
         if load_end_task in done_tasks:
-            return "it still ran when the load ended and was stopped: check that it undid its fault"
-        return f"it ran for more than {COMMAND_S_MAX:g} s, and was ended"
+            return "the command was still running when the load ended and was stopped: check that it undid its fault"
+        return f"the command ran for more than {COMMAND_S_MAX:g} s, and was stopped"
 
     return run
 

@@ -12,7 +12,7 @@ def check_amounts(facts: HistoryFacts, findings: CheckFindings) -> None:
     for id, reversals in facts.reversals.items():
         original, posted = facts.find_leg(id), [pair for pair in reversals if pair[0].took_effect]
         if original is not None and (total := sum(leg.amount for _, leg in posted)) > original.amount:
-            message = f"{id} moved {original.amount}, and {total} of it was reversed"
+            message = f"{id} moved {original.amount}, but {total} of it was reversed"
             findings.add(Promise.SUMS, message, max(payment.first_response_ns for payment, _ in posted))
 
 

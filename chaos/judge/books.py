@@ -44,7 +44,7 @@ def check_statements(facts: HistoryFacts, findings: CheckFindings) -> None:
             f"{len(late_legs)} transfers were answered after the statements had been read, "
             f"{late_legs[0].id} for example"
         )
-        findings.unverified.append(f"{message}: whether they were kept could not be checked")
+        findings.unverified.append(f"{message}: their durability could not be checked")
     _check_historical_reads(facts, statements, findings)
 
 
@@ -80,8 +80,8 @@ def _check_lines(facts: HistoryFacts, statement: _Statement, findings: CheckFind
         balance += line.amount if line.side == "CREDIT" else -line.amount
         if balance != line.balance:
             message = (
-                f"the statement of {statement.name} has {line.balance} after {line.id}, and its lines add "
-                f"up to {balance}"
+                f"the statement of {statement.name} has {line.balance} after {line.id}, but its lines add up to "
+                f"{balance}"
             )
             findings.add(Promise.MONEY, message, statement.answered_ns)
             balance = line.balance
@@ -99,7 +99,9 @@ def _check_never_overdrawn(facts: HistoryFacts, statement: _Statement, findings:
     for debits, credits in statement.running_totals() if is_limited else ():
         if debits > credits:
             findings.add(
-                Promise.LIMIT, f"{statement.name} had {credits - debits} at some moment", statement.answered_ns
+                Promise.LIMIT,
+                f"{statement.name} exceeded its balance limit: its balance reached {credits - debits}",
+                statement.answered_ns,
             )
 
 
@@ -137,9 +139,16 @@ def _check_line_was_requested(
     if line.id in facts.unrecorded_ids or not facts.history.is_complete:
         return
     if not payments:
-        findings.add(Promise.MONEY, f"{statement.name} has {line.id}, which was never sent", statement.answered_ns)
+        findings.add(
+            Promise.MONEY,
+            f"the statement of {statement.name} has transfer {line.id}, which was never sent",
+            statement.answered_ns,
+        )
     elif not any(_line_matches_leg(leg, statement.name, line) for payment in payments for leg in payment.legs):
-        message = f"{statement.name} has {line.id} as {line.side}, which was sent to other accounts"
+        message = (
+            f"the statement of {statement.name} has transfer {line.id} as {line.side}, but that transfer was sent to "
+            "other accounts"
+        )
         findings.add(Promise.MONEY, message, statement.answered_ns)
     elif not any(payment.may_have_posted for payment in payments):
         message = (
@@ -178,7 +187,10 @@ def _check_leg_is_booked(
             message = f"{payment} was acknowledged, but {statement.name} has {line.amount} of {leg.id} as {line.side}"
             findings.add(Promise.MONEY, message, statement.answered_ns)
         elif line is not None and line.timestamp != result.timestamp:
-            message = f"{leg.id} was booked at {result.timestamp}, and {statement.name} has it at {line.timestamp}"
+            message = (
+                f"{leg.id} was booked at {result.timestamp}, but the statement of {statement.name} has it at "
+                f"{line.timestamp}"
+            )
             findings.add(Promise.TIME, message, statement.answered_ns)
 
 

@@ -37,8 +37,8 @@ def check_funds(facts: HistoryFacts, findings: CheckFindings) -> None:
         required_amount = sum(leg.amount for leg in payment.legs if leg.debit == account)
         if available_min >= required_amount:
             message = (
-                f"{payment} was refused as {INSUFFICIENT_FUNDS}, and {account} had at least {available_min} "
-                "available all the time"
+                f"{payment} was refused as {INSUFFICIENT_FUNDS}, but {account} had at least {available_min} available "
+                "all the time"
             )
             findings.add(Promise.REFUSAL, message, responded_ns)
 
@@ -54,7 +54,7 @@ def check_funds(facts: HistoryFacts, findings: CheckFindings) -> None:
                 <= facts.history.accounts[account].day_max
             ):
                 message = (
-                    f"{payment} was refused as {DAY_LIMIT_EXCEEDED}, and {account} had spent no more than {spent_max}"
+                    f"{payment} was refused as {DAY_LIMIT_EXCEEDED}, but {account} had spent no more than {spent_max}"
                 )
                 findings.add(Promise.REFUSAL, message, payment.first_response_ns)
 

@@ -36,10 +36,10 @@ def check_reservations(facts: HistoryFacts, findings: CheckFindings) -> None:
                 later_payment.first_sent_ns - payment.first_response_ns,
             )
             if result.outcome == "RESERVATION_EXPIRED" and after_s < 0 and longest_ns < hold.expires_s * NS_PER_S:
-                message = f"hold {id} was reported as expired {-after_s:.3f} s before its time"
+                message = f"hold {id} was reported as expired {-after_s:.3f} s before its deadline"
                 findings.add(Promise.HOLD, message, later_payment.first_response_ns)
             elif result.outcome == POSTED and after_s >= 0 and shortest_ns >= hold.expires_s * NS_PER_S:
-                message = f"hold {id} was used {after_s:.3f} s after its time"
+                message = f"hold {id} was used {after_s:.3f} s after its deadline"
                 findings.add(Promise.HOLD, message, later_payment.first_response_ns)
     _check_final_reads(facts, findings)
     for id, dependents in facts.dependent_legs.items():
@@ -81,7 +81,7 @@ def _check_used_once(
     committed_amount = sum(leg.amount for _, leg in effective if leg.kind == "COMMIT")
     if hold is not None and committed_amount > (total := max(facts.list_totals(hold))):
         last_ns = max(dependent.first_response_ns for dependent, _ in effective)
-        findings.add(Promise.SUMS, f"hold {id} was for {total}, and {committed_amount} of it was committed", last_ns)
+        findings.add(Promise.SUMS, f"hold {id} was for {total}, but {committed_amount} of it was committed", last_ns)
     later_payments = [
         dependent
         for dependent, leg in effective
@@ -110,7 +110,7 @@ def _check_remaining_amount(
         is_amount_unknown = is_variable(hold) and facts.find_posted_payment(id) is None
         low, high = 0 if is_amount_unknown else max(0, min(totals) - sum(sent_amounts)), max(totals)
     if not low <= state.remaining <= high:
-        message = f"hold {id} was {state.state} with {state.remaining} left, which can have been {low} to {high}"
+        message = f"hold {id} was {state.state} with {state.remaining} left, outside the possible range {low} to {high}"
         findings.add(Promise.SUMS, message, answered_ns)
 
 
@@ -140,7 +140,7 @@ def _check_read_is_current(
         findings.add(Promise.READ, message, answered_ns)
     elif state.remaining > remaining_max and not is_past:
         message = (
-            f"a read of hold {id} had {state.remaining} left, and all but {remaining_max} had been committed before"
+            f"a read of hold {id} had {state.remaining} left, but earlier commits had left at most {remaining_max}"
         )
         findings.add(Promise.READ, message, answered_ns)
 

@@ -82,7 +82,7 @@ def _check_payment_responses(payment: ObservedPayment, findings: CheckFindings) 
     for at_ns, results in payment.responses:
         outcomes = [result.outcome for result in results]
         if POSTED in outcomes and set(outcomes) != {POSTED}:
-            findings.add(Promise.WHOLE, f"{payment} took effect in part: {', '.join(outcomes)}", at_ns)
+            findings.add(Promise.WHOLE, f"{payment} took effect only in part: {', '.join(outcomes)}", at_ns)
     first_response, *later_responses = payment.responses or [(0, [])]
     for at_ns, results in later_responses:
         if _comparable_outcomes(results) != _comparable_outcomes(first_response[1]):
@@ -129,7 +129,11 @@ def _check_refusal_reason(
         if result.outcome != "CHAIN_FAILED"
     ]
     if not reasons:
-        findings.add(Promise.REFUSAL, f"{payment} was refused, and no leg says why", payment.first_response_ns)
+        findings.add(
+            Promise.REFUSAL,
+            f"{payment} was refused, but none of its legs has a refusal reason",
+            payment.first_response_ns,
+        )
     for leg, outcome in reasons:
         if (
             outcome in (POSTED, ABORTED)

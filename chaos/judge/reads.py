@@ -53,7 +53,11 @@ def check_reads(facts: HistoryFacts, findings: CheckFindings) -> None:
         for name, balance in zip(call.names, call.result, strict=True):
             reads_by_account[name].append((call.sent_ns, answered_ns, balance))
             if facts.history.accounts[name].is_limited and balance.available < 0 and name not in facts.forced_accounts:
-                findings.add(Promise.LIMIT, f"{name} had {balance.available} available", answered_ns)
+                findings.add(
+                    Promise.LIMIT,
+                    f"{name} exceeded its balance limit: it had {balance.available} available",
+                    answered_ns,
+                )
             _check_available_amount(name, balance, answered_ns, findings)
             for side, total in zip(SIDES, balance[:2], strict=True):
                 total_min = sums[name, side].certain.before(call.sent_ns)
@@ -130,7 +134,9 @@ def _check_available_amount(name: str, balance: ObservedBalance, answered_ns: in
         return
     available = balance.credits - balance.debits - balance.debits_reserved + balance.overdraft
     if balance.available != available:
-        message = f"a read of {name} had {balance.available} available, and its sums make that {available}"
+        message = (
+            f"a read of {name} had {balance.available} available, but the totals in the same read give {available}"
+        )
         findings.add(Promise.SUMS, message, answered_ns)
 
 

@@ -103,7 +103,7 @@ def judge(history: History) -> CheckResult:
         findings.unverified += _describe_missing_lines(history)
         checks = [check_responses_agree, check_statements]
     elif facts.unrecorded_ids:
-        message = f"the history was cut off, and lacks {len(facts.unrecorded_ids)} transfers that the books have"
+        message = f"the history was cut off, and is missing {len(facts.unrecorded_ids)} transfers that the ledger has"
         findings.unverified.append(f"{message}: balances, funds and reservations could not be checked")
     else:
         checks += [check_reads, check_amounts, check_freezes, check_funds, check_reservations]

@@ -216,8 +216,8 @@ def _warn_non_voters(group: GroupDescription) -> list[str]:
     voters = get_voters(group)
     non_voters = [replica.replica for replica in group.replicas if voters and replica.replica not in {"", *voters}]
     return [
-        f"replica {name} of group {group.group} has no vote: it gets one by "
-        f"`posting-engine replicas {' '.join([*voters, *non_voters])} --group {group.group}`"
+        f"replica {name} of group {group.group} has no vote: make it a voter with `posting-engine replicas "
+        f"{' '.join([*voters, *non_voters])} --group {group.group}`"
         for name in non_voters
     ]
 

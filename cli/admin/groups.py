@@ -254,7 +254,7 @@ def _count_unsplit_crossings(
     try:
         states = client.accounts(account_ids) if account_ids else []
     except Unavailable as fault:
-        raise EngineStopped(ExitCode.UNREACHABLE, f"which accounts are split is not known: {fault}") from fault
+        raise EngineStopped(ExitCode.UNREACHABLE, f"cannot determine which accounts are split: {fault}") from fault
     split_ids = {bytes(state.id) for state in states if state is not None and AccountFlag.BUCKET in state.flags}
     summary = count_crossings([pair for pair in pairs if split_ids.isdisjoint(pair)], group_of, ACCOUNTS_MAX)
     return summary._replace(transfers=len(pairs))
@@ -297,18 +297,16 @@ def _choose_source_group(config: ClusterConfig, cluster: ClusterReader, requeste
     """
     descriptions_by_group = {group.group: group for group in cluster.description.groups}
     if cluster.undescribed_groups:
-        raise build_incomplete_error("no group is added", cluster.undescribed_groups)
+        raise build_incomplete_error("no group was added", cluster.undescribed_groups)
     if cluster.description.cluster_id != config.cluster_id:
         raise EngineStopped(
             ExitCode.CLUSTER_MISMATCH, "the server belongs to another cluster than the folder's cluster.yml"
         )
     if not config.routers:
-        message = "only routers know which group has an account: add one to cluster.yml, and let callers use it"
+        message = "a cluster with several groups needs a router: add a router to cluster.yml, and connect callers to it"
         raise EngineStopped(ExitCode.REFUSED, message)
     if config.standby is not None:
-        raise EngineStopped(
-            ExitCode.REFUSED, "a standby has the groups of the cluster that it follows: promote it first"
-        )
+        raise EngineStopped(ExitCode.REFUSED, "a group cannot be added to a standby: promote it first")
     empty_groups = [
         group.group
         for group in config.groups

@@ -86,7 +86,7 @@ def add(cluster: ClusterReader, ledger: tuple[str, ...], number: int | None, by:
     """
     new_ledgers = parse_ledgers(ledger)
     if number is not None and len(new_ledgers) > 1:
-        raise click.UsageError("--number is for one ledger")
+        raise click.UsageError("--number cannot be used with several ledgers: add them one at a time")
     added_ledgers = []
     for new_ledger in new_ledgers:
         response = cluster.call(

@@ -69,7 +69,7 @@ def replicas(server: Server, replicas: tuple[str, ...], group: int) -> None:
         if not change.waits_for:
             print_line(f"group {group} is decided by {', '.join(voters)}")
             if len(voters) == 2:
-                print_line("note: two replicas are no better than one, as both must acknowledge")
+                print_line("note: two replicas tolerate no failure, because both must acknowledge each write")
             return
         if not waiter.wait_for_next_poll(change.waits_for):
             message = f"group {group} waits for {change.waits_for}: fix that, then run this command again"
@@ -112,7 +112,7 @@ def _require_majority(server: Server, group: int) -> None:
     for unreachable_group in description.unreachable:
         if unreachable_group.group == group and group in groups_without_majority(description):
             raise EngineStopped(
-                ExitCode.UNREACHABLE, f"nothing is changed: {format_unreachable_group(unreachable_group)}"
+                ExitCode.UNREACHABLE, f"nothing was changed: {format_unreachable_group(unreachable_group)}"
             )
 
 
@@ -149,13 +149,17 @@ def transfer_leadership(server: Server, replica: str, group: int, *, is_starting
     while (response := server.call(server.admin.TransferLeadership, request)).leader != replica:
         if response.waits_for.endswith(UNRESPONSIVE_SUFFIXES) and not is_starting:
             problem = (
-                f"replica {replica} of group {group} did not take over, as replica {response.leader}, which leads on"
+                f"replica {replica} of group {group} did not take over, because the leader, replica {response.leader}"
             )
-            raise EngineStopped(ExitCode.REFUSED, f"{problem}, does not hear it: start it, or see `describe`")
+            raise EngineStopped(ExitCode.REFUSED, f"{problem}, cannot reach it: start it, or see `describe`")
         if not waiter.wait_for_next_poll(response.waits_for):
-            leader_status = f"replica {response.leader} leads on" if response.leader else "no leader is known"
+            leader_status = (
+                f"replica {response.leader} is still the leader" if response.leader else "no leader is known"
+            )
             reason = (
-                f"the group waits for {response.waits_for}" if response.waits_for else "look at both with `describe`"
+                f"the group waits for {response.waits_for}"
+                if response.waits_for
+                else "check the replicas with `posting-engine describe`"
             )
             message = f"replica {replica} of group {group} did not take over, and {leader_status}: {reason}"
             raise EngineStopped(ExitCode.REFUSED, message)
@@ -193,12 +197,15 @@ def replace(folder: Path, config_path: Path, group: int, replica: str) -> None:
         raise EngineStopped(ExitCode.REFUSED, message)
     folder = Path(section.folder)
     if is_listening(section.grpc):
-        problem = f"replica {replica} of group {group} runs, at {section.grpc}, and has its data"
+        problem = f"replica {replica} of group {group} is running at {section.grpc} and has its data"
         remedy = "to give it another disk, stop it, and name an empty folder there in cluster.yml; then run this again"
-        raise EngineStopped(ExitCode.REFUSED, f"{problem}: nothing is to be replaced; {remedy}")
+        raise EngineStopped(ExitCode.REFUSED, f"{problem}: it needs no replacement; {remedy}")
     contents = folder_contents(folder)
     if contents and not _is_unused(folder):
-        problem = f"{folder} holds data of a replica, which starts with it as it is: if it was found damaged"
+        problem = (
+            f"{folder} already holds a replica's data, so the replica can start without `replace`: if the data is "
+            "damaged"
+        )
         raise EngineStopped(ExitCode.REFUSED, f"{problem}, name an empty folder in {config_path}, then run this again")
     _require_electable_majority(group, replica, _fetch_peer_statuses(config, group, replica))
     for entry in contents:
@@ -247,9 +254,14 @@ def _require_electable_majority(group: int, replica: str, others: list[ReplicaDe
     voters, empty_voters = assess_voters(others)
     intact_voters = [voter for voter in voters if voter not in {replica, *empty_voters}]
     if voters and 2 * len(intact_voters) <= len(voters):
-        problem = f"of {', '.join(voters)}, which vote in group {group}, no majority has its data without {replica}"
-        remedy = "bring its folder back, or `restore` a backup"
-        raise EngineStopped(ExitCode.REFUSED, f"{problem}, so no leader could fill a successor: {remedy}")
+        problem = (
+            f"without replica {replica}, no majority of the voters of group {group} ({', '.join(voters)}) still has "
+            "its data"
+        )
+        remedy = "recover the replica's data folder, or `restore` a backup"
+        raise EngineStopped(
+            ExitCode.REFUSED, f"{problem}, so no leader can be elected to copy the data to a replacement: {remedy}"
+        )
 
 
 def _choose_config_path(folder: Path, config_path: Path) -> Path:

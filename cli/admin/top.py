@@ -216,7 +216,8 @@ def _round_seconds(seconds: float | None) -> float | None:
 ROWS_MAX: Final = 5
 """Number of rows shown from each list that can have thousands of entries."""
 NO_METRICS_MESSAGE: Final = (
-    "not known: routers report them at the `metrics` addresses of cluster.yml, which --server does not name"
+    "metrics are unavailable: they come from the routers' `metrics` addresses in cluster.yml, which --server does "
+    "not provide"
 )
 UNKNOWN: Final = "-"
 
@@ -385,7 +386,7 @@ def top(target: ClusterTarget, once: bool, every: float, as_json: bool) -> None:
             if len(overview.silent) == 1
             else f"{len(overview.silent)} parts of the cluster are"
         )
-        raise EngineStopped(ExitCode.INCOMPLETE, f"{message_subject} silent; the rest is shown")
+        raise EngineStopped(ExitCode.INCOMPLETE, f"{message_subject} unresponsive, so the output is incomplete")
 
 
 def _take_sample(watch: ClusterPoller, history: MetricsHistory) -> ClusterOverview:

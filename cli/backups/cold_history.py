@@ -55,5 +55,8 @@ def repair_cold(archive: Path, config: Path) -> None:
             click.echo(f"repaired {name}")
     click.echo(f"objects checked: {checked_count}; repaired: {repaired_count}")
     if read_manifest(newest_archive(archive)).refers_to_cold_storage:
-        message = f"{archive} has no copy of the objects that were cold when it began, so they were not checked"
+        message = (
+            f"{archive} has no copy of the objects that were already in cold storage when the archive was created, so "
+            "they were not checked"
+        )
         raise EngineStopped(ExitCode.INCOMPLETE, f"{message}: use an older or complete archive, or `verify` this one")

@@ -143,9 +143,7 @@ def promote(folder: Path, is_alone: bool, is_sure: bool, new_plan: Path | None, 
         f"{folder} is a cluster of its own, with "
         f"{describe_restored_data(result.until_ns, beyond=result.has_later_writes)}."
     )
-    print_line(
-        "What was acknowledged later is missing: let callers send again, with the same ids, what they sent since then."
-    )
+    print_line("Later writes are missing, even if they were acknowledged: callers must resend them with the same ids.")
     if plan_path:
         print_line(f"Copy {plan_path} to each remaining machine, and run `posting-engine promote --plan FILE` there.")
         print_line(f"A machine without a replica needs only the new {folder / FILE_NAME}.")

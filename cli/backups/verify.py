@@ -101,7 +101,11 @@ def _verify_archive(archive: Path, outcomes: bool, as_json: bool) -> None:
     from engine.storage.archive.verify import verify_archive
 
     reports = verify_archive(archive, outcomes=outcomes)
-    require(bool(reports), ExitCode.DATA_MISSING, f"{archive} is empty: its first backup did not end, run it again")
+    require(
+        bool(reports),
+        ExitCode.DATA_MISSING,
+        f"{archive} is empty, because its first backup did not finish: run `backup` again",
+    )
     if as_json:
         print_json([report._asdict() for report in reports])
         return

@@ -144,7 +144,9 @@ def flows(**values: Any) -> None:
 def _validate(load: FlowOptions) -> None:
     validate_cluster_options(load.target)
     if load.client == "blocking" and load.callers > 1:
-        raise click.UsageError(f"a blocking process has one caller, not {load.callers}: use --processes instead")
+        raise click.UsageError(
+            f"the blocking client supports one caller per process, not {load.callers}: use --processes instead"
+        )
     if load.gateway and load.client != "http":
         raise click.UsageError("--gateway needs --client http")
     if load.client == "http" and uses_running_cluster(load.target) and not load.gateway:

@@ -228,7 +228,10 @@ def _validate_plan(plan: Plan, load: LoadOptions) -> None:
             "--generator needs the same --run and --start-at on every machine, and --output or --json for the result"
         )
     if plan.accounts < 2 * plan.generators:
-        raise click.UsageError(f"--accounts is {plan.accounts}, but each of {plan.generators} generators needs two")
+        raise click.UsageError(
+            f"--accounts is {plan.accounts}, but each of {plan.generators} generators needs two accounts: raise "
+            "--accounts"
+        )
     if plan.start_at is not None and not 0 < (wait_s := plan.start_at - time.time()) <= DURATION_S_MAX:
         raise click.UsageError(
             f"--start-at is {abs(wait_s):,.0f} s in the {'future' if wait_s > 0 else 'past'}, but it must be within "

@@ -44,7 +44,10 @@ class SupervisedCluster:
         self._logs, self._path = folder / LOGS_FOLDER, folder / FILE_NAME
         supervisor = find_supervisor_pid(self._logs)
         if supervisor is None:
-            message = f"no `posting-engine up` runs the cluster of {folder}: name its --folder, or break it by --fault"
+            message = (
+                f"`posting-engine up` is not running for {folder}: pass the --folder of a running cluster, or inject "
+                "faults with --fault"
+            )
             raise EngineStopped(ExitCode.USAGE, message)
         self._supervisor, self._config = supervisor, load_config(self._path)
         self._credentials = load_operator_credentials(self._config)
@@ -81,7 +84,7 @@ class SupervisedCluster:
         Return an error message, or an empty string on success.
         """
         if not await self._wait_until_down(node):
-            return f"it does not stay down without its folder for {REPLACE_TIMEOUT_S:g} s"
+            return f"the node did not stay down within {REPLACE_TIMEOUT_S:g} s after its data folder was removed"
         folder, (group, replica) = self.folders[node], node.removeprefix("node ").split("/")
         await asyncio.to_thread(shutil.rmtree, folder, ignore_errors=True)
         arguments = ["replace", "--config", str(self._path), "--group", group, "--replica", replica]
@@ -128,7 +131,7 @@ class SupervisedCluster:
             name for name in expected_names - self.processes().keys() if place in (CLUSTER_SCOPE, get_fault_scope(name))
         )
         if missing_names:
-            return f"{missing_names[0]} does not run"
+            return f"{missing_names[0]} is not running"
         return await asyncio.to_thread(self._query_group_problem, place)
 
     def _query_group_problem(self, place: str) -> str:

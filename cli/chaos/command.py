@@ -50,7 +50,10 @@ FAULT_EVERY_S_DEFAULT: Final = 5.0
 FAULT_S_MAX: Final = 3600.0
 SEED_BITS: Final = 32
 VERDICT_EXITS: Final = {
-    Verdict.BROKEN: (ExitCode.CHECK_FAILED, "the cluster broke a promise: keep its folders and the history"),
+    Verdict.BROKEN: (
+        ExitCode.CHECK_FAILED,
+        "the cluster violated a guarantee: keep its data folders and the history file for investigation",
+    ),
     Verdict.UNKNOWN: (
         ExitCode.INCOMPLETE,
         "not everything could be checked; `chaos settle` retries the payments that had no response",
@@ -265,7 +268,10 @@ def _require_same_cluster(server: Server, other: Server) -> None:
         connection.call(connection.admin.DescribeCluster, DescribeClusterRequest()) for connection in (server, other)
     )
     if description.cluster_id != other_description.cluster_id:
-        message = f"{other.address} serves another cluster than {server.address}: --also names routers of one"
+        message = (
+            f"{other.address} serves another cluster than {server.address}: pass only routers of the same cluster to "
+            "--also"
+        )
         raise EngineStopped(ExitCode.USAGE, message)
 
 
@@ -277,7 +283,10 @@ def _require_accounts(server: Server, accounts: Mapping[str, RunAccount]) -> Non
     responses = server.call(server.posting.GetAccounts, request).accounts
     has_account = any(response.WhichOneof("answer") == "state" for response in responses)
     if not has_account and any(response.fault.code == NOT_FOUND for response in responses):
-        message = f"{server.address} has none of the run's accounts, so it is another cluster: name the one of the run"
+        message = (
+            f"{server.address} has none of the run's accounts, so it is another cluster: connect to the cluster that "
+            "the run used"
+        )
         raise EngineStopped(ExitCode.USAGE, message)
 
 
@@ -287,7 +296,9 @@ def _handle_interrupt(path: Path) -> Iterator[None]:
     try:
         yield
     except KeyboardInterrupt as interrupt:
-        message = f"`chaos judge {path}` judges what is there" if path.exists() else "no load had begun"
+        message = (
+            f"run `chaos judge {path}` to check the history recorded so far" if path.exists() else "no load had begun"
+        )
         raise EngineStopped(ExitCode.INCOMPLETE, f"stopped: {message}") from interrupt
 
 
@@ -297,7 +308,7 @@ def _list_routers(target: ClusterTarget) -> list[str]:
 
 
 def _build_exists_error(path: Path) -> EngineStopped:
-    return EngineStopped(ExitCode.USAGE, f"{path} is there already: name a new file")
+    return EngineStopped(ExitCode.USAGE, f"{path} already exists: name a new file")
 
 
 def _ensure_ledger(server: Server, code: str) -> int:
@@ -356,7 +367,7 @@ async def _run_until_stopped(addresses: Sequence[str], credentials: Shown | None
         try:
             await work(clients, stop_event)
         except asyncio.CancelledError:
-            print_line("Stopped before all was answered.")
+            print_line("Stopped before all requests had a response.")
 
 
 def _print_progress(progress: RunProgress) -> None:

@@ -119,7 +119,7 @@ class GatewaySupervisor(Supervisor):
                 _, connection = await asyncio.open_connection(*split_address(self._gateway_address))
             except OSError:
                 if self._gateway.gave_up is not None or time.monotonic() > deadline_s:
-                    message = f"the gateway does not serve: see {self._gateway.log}"
+                    message = f"the gateway is not serving requests: see {self._gateway.log}"
                     raise EngineStopped(self._gateway.gave_up or ExitCode.UNREACHABLE, message) from None
                 await asyncio.sleep(POLL_INTERVAL_S)
             else:

@@ -93,7 +93,8 @@ def compile_once(announce: Announce) -> None:
     if is_cache_complete():
         return
     message = (
-        f"the folder {find_cache_root()} for machine code cannot be written: name another one with NUMBA_CACHE_DIR"
+        f"the cache folder {find_cache_root()} for compiled code cannot be written: name another one with "
+        "NUMBA_CACHE_DIR"
     )
     require(is_writable(find_cache_root()), ExitCode.FAILED, message)
     with _hold_compile_lock(announce):
@@ -111,7 +112,7 @@ def _hold_compile_lock(announce: Announce) -> Iterator[None]:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            announce("Another process compiles the engine's kernels: waiting for it.")
+            announce("Another process is compiling the engine's kernels: waiting for it.")
             fcntl.flock(lock, fcntl.LOCK_EX)
         yield
 

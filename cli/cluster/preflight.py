@@ -78,17 +78,20 @@ def find_omitted_members(config: ClusterConfig, description: DescribeClusterResp
         voters = get_voters(group) or assess_voters(group.replicas).voters
         if group.group not in configured_ids:
             if group.slots:
-                yield f"cluster.yml lacks group {group.group}, which has accounts: put its section back"
+                yield f"cluster.yml is missing group {group.group}, which has accounts: put its section back"
         elif missing_voters := [voter for voter in voters if voter not in configured_ids[group.group]]:
             eligible = {*voters, *(replica.replica for replica in group.replicas if replica.version)}
             remaining_replicas = " ".join(
                 [replica_id for replica_id in configured_ids[group.group] if replica_id in eligible]
                 or configured_ids[group.group]
             )
-            problem = f"cluster.yml lacks {' and '.join(missing_voters)} of group {group.group}, who can still vote"
+            problem = (
+                f"cluster.yml is missing replica {' and '.join(missing_voters)} of group {group.group}, which can "
+                "still vote"
+            )
             yield (
-                f"{problem}: put that back, or first run "
-                f"`posting-engine replicas {remaining_replicas} --group {group.group}`"
+                f"{problem}: restore the entry, or first run `posting-engine replicas {remaining_replicas} --group "
+                f"{group.group}`"
             )
 
 
@@ -107,7 +110,10 @@ async def wait_until_spare(
         )
     ):
         if time.monotonic() > deadline_s:
-            problem = f"group {group} would stop without replica {replica}, as too few others keep up with its leader"
+            problem = (
+                f"group {group} would stop without replica {replica}, because too few other replicas are caught up "
+                "with its leader"
+            )
             return f"{problem}: see `posting-engine describe`"
         await asyncio.sleep(POLL_INTERVAL_S)
     return ""
@@ -147,10 +153,10 @@ def _check_address_changes(config: ClusterConfig, running: RunningCluster) -> It
         ]
         if len(moved_replicas) > 1:
             problem = (
-                f"replicas {' and '.join(moved_replicas)} of group {group.group} have other addresses in cluster.yml"
+                f"replicas {' and '.join(moved_replicas)} of group {group.group} have new addresses in cluster.yml"
             )
-            remedy = "change one replica's with each reload, or stop `up` and start it again"
-            yield f"{problem}, and would not find each other meanwhile: {remedy}"
+            remedy = "change one replica's addresses per reload, or stop `up` and start it again"
+            yield f"{problem}, and could not reach each other during the reload: {remedy}"
 
 
 def _check_disk_space(config: ClusterConfig, groups: Iterable[GroupConfig]) -> Iterator[str]:
@@ -188,7 +194,8 @@ def _check_tls_steps(config: ClusterConfig, running: RunningCluster) -> Iterator
     for process in running.processes:
         if abs(target_step - process.step) > 1 and process.has_served and not process.restarts:
             problem = (
-                f"{process.name} runs with {steps[process.step]}, and would not reach one with {steps[target_step]}"
+                f"{process.name} runs with {steps[process.step]}, and could not connect to a process with "
+                f"{steps[target_step]}"
             )
             remedy = f"first reload with {steps[process.step + 1 if target_step > process.step else process.step - 1]}"
             yield f"{problem}: {remedy}, or stop `up` and start it again"
@@ -199,7 +206,10 @@ def _check_folders_and_ports(config: ClusterConfig, running: RunningCluster) -> 
     for group in config.groups if config.standby is None else ():
         for replica_config, process in running.pair_replicas(group):
             if has_data(Path(process.folder)) and not has_data(Path(replica_config.folder)):
-                problem = f"{process.name} has its data in {process.folder}, and none in {replica_config.folder}"
+                problem = (
+                    f"{process.name} has its data in {process.folder}, but its new folder {replica_config.folder} has "
+                    "no data"
+                )
                 yield f"{problem}: correct its folder in cluster.yml"
     if running.router_addresses is not None:
         for address in sorted(list_router_addresses(config).difference(running.router_addresses)):

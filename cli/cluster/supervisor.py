@@ -205,7 +205,7 @@ def detect_lost_data(logs: Path, config: ClusterConfig, group: int | None = None
         return None
     numbers = " and ".join(str(section.group) for section in lost_groups)
     folders = ", ".join(replica.folder for section in lost_groups for replica in section.replicas)
-    problem = f"all data of group {numbers} is gone, which was in {folders}"
+    problem = f"all data of group {numbers} is missing from {folders}"
     remedy = "mount the disk again, or restore a backup; for a new, empty cluster name another --folder"
     return EngineStopped(ExitCode.DATA_MISSING, f"{problem}: {remedy}")
 
@@ -341,7 +341,9 @@ class Supervisor:
         if not is_ready and not self._stop_requested.is_set():
             down_names = ", ".join(child.name for child in self.children if child.gave_up is not None)
             detail = f" ({down_names} stayed down, and a group needs a majority of its replicas)" if down_names else ""
-            message = f"not every process serves after {READY_S_MAX} s{detail}: see {self.children[0].log.parent}"
+            message = (
+                f"some processes are still not ready after {READY_S_MAX} s{detail}: see {self.children[0].log.parent}"
+            )
             raise EngineStopped(ExitCode.UNREACHABLE, message)
         return is_ready
 
@@ -463,7 +465,7 @@ class Supervisor:
         except EngineStopped as error:
             return str(error)
         if failed_child is not None:
-            problem = f"{failed_child.name} does not serve with the current {self._config_path}"
+            problem = f"{failed_child.name} failed to start with the current {self._config_path}"
             return f"{problem}, so the remaining processes were not restarted: see {failed_child.log}"
         down_names = ", ".join(child.name for child in self.unavailable_children)
         return down_names and (
@@ -714,7 +716,7 @@ class Supervisor:
             self._publish_retry = asyncio.get_running_loop().call_later(PUBLISH_RETRY_S, self._publish_state)
             if pending_retry is None:
                 problem = f"the ready file cannot be written ({error.strerror})"
-                self._announce(f"{problem}: the cluster runs on, and this is tried again")
+                self._announce(f"{problem}: the cluster keeps running, and the write will be retried")
 
     def format_ready_file(self) -> str:
         """Return the JSON for `up --ready-file`, which lists the address and process id of every process."""
@@ -749,7 +751,7 @@ class Supervisor:
         restart_condition = (
             "the cause is fixed"
             if child.group is not None and child.gave_up in REPAIR_CHECKS
-            else "you act and start again"
+            else "you fix the cause and restart it"
         )
         if child.group is not None and REPAIR_CHECKS.get(child.gave_up) is _FOLDER_REPLACED:
             restart_condition += (

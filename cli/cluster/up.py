@@ -194,7 +194,7 @@ def up(
             else GatewaySupervisor(config, path, logs, _announce, hosts, http_port)
         )
         if not asyncio.run(run_supervisor(supervisor, publish, on_ready)):
-            raise EngineStopped(ExitCode.FAILED, f"not every process stopped clean: see {logs}")
+            raise EngineStopped(ExitCode.FAILED, f"some processes did not stop cleanly: see {logs}")
     _print_safely("Stopped clean.")
 
 
@@ -205,7 +205,9 @@ def _require_not_half_promoted(folder: Path, config: ClusterConfig) -> None:
 
         identities = (read_identity(Path(replica.folder)) for group in config.groups for replica in group.replicas)
         if any(identity is not None and identity.cluster_id != config.cluster_id for identity in identities):
-            message = f"a promotion of {folder} was interrupted: end it by `posting-engine promote --folder {folder}`"
+            message = (
+                f"a promotion of {folder} was interrupted: finish it with `posting-engine promote --folder {folder}`"
+            )
             raise EngineStopped(ExitCode.REFUSED, message)
 
 
@@ -235,10 +237,10 @@ def reload_cluster(folder: Path, *, secure: bool = False) -> None:
     logs = folder / LOGS_FOLDER
     pid = find_supervisor_pid(logs)
     if pid is None:
-        raise EngineStopped(ExitCode.UNREACHABLE, f"no `posting-engine up` runs the cluster of {folder}: start it")
+        raise EngineStopped(ExitCode.UNREACHABLE, f"`posting-engine up` is not running for {folder}: start it")
     config = load_config(folder / FILE_NAME)  # Reports an invalid file before the supervisor is signaled.
     if secure and not isinstance(config.security, SecurityConfig):
-        message = "a cluster that runs is made secure in three steps: see `posting-engine certs --help`"
+        message = "enabling TLS on a running cluster takes three steps: see `posting-engine certs --help`"
         raise EngineStopped(ExitCode.REFUSED, f"{message}, or stop `up` and start it again with --secure")
     if secure:
         config = secure_cluster(folder / FILE_NAME)
@@ -264,7 +266,7 @@ def reload_cluster(folder: Path, *, secure: bool = False) -> None:
     except KeyboardInterrupt:  # Ctrl-C reaches this command, not the supervisor.
         with contextlib.suppress(OSError):
             (logs / HALT_FILE).touch()
-        _print_safely("Waiting for the process that is being restarted; no other one will be.", err=True)
+        _print_safely("Waiting for the current restart to finish; no further process will be restarted.", err=True)
         wait()
         clear_halt_marker(logs)
     _print_safely(f"All processes use {folder / FILE_NAME}.")
@@ -319,9 +321,10 @@ def _load_or_create_config(
         for ledger in requested_ledgers
         if (ledger.code, ledger.scale) not in existing_ledgers
     ]:
-        message = f"--ledger is for a new cluster.yml, and {folder / FILE_NAME} is there already"
+        message = f"--ledger applies only to a new cluster, but {folder / FILE_NAME} already exists"
         _print_safely(
-            f"note: {message}: once it serves, `posting-engine ledgers add {' '.join(new_ledgers)}`", err=True
+            f"note: {message}: after the cluster has started, run `posting-engine ledgers add {' '.join(new_ledgers)}`",
+            err=True,
         )
     return folder / FILE_NAME, config
 

@@ -201,7 +201,11 @@ def wait_until_reloaded(
                 ExitCode.UNREACHABLE, "the `posting-engine up` that ran the cluster has ended: start it"
             )
         if time.monotonic() > deadline_s:
-            raise EngineStopped(ExitCode.UNREACHABLE, f"process {process} still restarts the others: see its terminal")
+            raise EngineStopped(
+                ExitCode.UNREACHABLE,
+                f"timed out while `posting-engine up` (process {process}) is still restarting the cluster: see its "
+                "output",
+            )
         time.sleep(POLL_INTERVAL_S)
     if state.fault:
         raise EngineStopped(ExitCode.REFUSED if state.is_refused else ExitCode.INCOMPLETE, state.fault)

@@ -175,12 +175,15 @@ def _require_restartable(
                 None, [_wait_until_spare(section, section.leader, target, SPARE_LEADER_TIMEOUT_S) for section in groups]
             )
         )
-    no_restarter = f"no `posting-engine up` runs the cluster of {target.folder} here: pass --restart"
+    no_restarter = (
+        f"`posting-engine up` is not running for {target.folder} on this machine: pass --restart with a command that "
+        "restarts a process"
+    )
     if supervisor is not None and not loads_anew(target.folder / LOGS_FOLDER, supervisor):
         problem = (
-            f"the `up` that runs it, process {supervisor}, is of a version that starts processes with its own code"
+            f"the running `posting-engine up` (process {supervisor}) is too old to start processes with the new version"
         )
-        checks.refused.append(f"{problem}: stop it, and start it again, which upgrades all at once")
+        checks.refused.append(f"{problem}: stop it, and start it again, which upgrades all processes at once")
     elif supervisor is None and restart is None:
         (checks.notes if only_checks else checks.refused).append(no_restarter)
     if supervisor is not None:  # This also covers replicas that are down and cannot report a problem.
@@ -221,7 +224,9 @@ def check_upgrade(description: DescribeClusterResponse, version: str) -> Upgrade
         for replica in group.replicas:
             if replica.format_level > FORMAT_LEVEL or _parse_version(replica.version) > _parse_version(version):
                 problem = f"replica {replica.replica} of group {group.group} runs version {replica.version}"
-                checks.refused.append(f"{problem}, and {version} is installed here, which may not read what it wrote")
+                checks.refused.append(
+                    f"{problem}, but the installed version {version} may be unable to read that replica's data"
+                )
     return checks
 
 
@@ -277,7 +282,7 @@ def _find_group_problems(group: GroupDescription) -> Iterator[str]:
     if unresponsive and 2 * (len(voters) - len(unresponsive) - 1) <= len(voters):
         cause = f"{' and '.join(unresponsive)} {'is' if len(unresponsive) == 1 else 'are'} silent"
         effect = "would stop with one more replica down" if 2 * len(unresponsive) < len(voters) else "has no majority"
-        yield f"{name} {effect}, as {cause}: start that first"
+        yield f"{name} {effect}, because {cause}: start the missing replicas first"
     elif not group.leader and not any(member.HasField("standby") for member in group.replicas):
         yield f"{name} has no leader: see `posting-engine describe`"
     for replica in group.replicas:
@@ -292,7 +297,7 @@ def _find_group_problems(group: GroupDescription) -> Iterator[str]:
         if replica.shortage and not is_store_limit(
             replica.shortage
         ):  # A raised limit takes effect only after a restart.
-            yield f"{replica_name} lacks room: {replica.shortage}"
+            yield f"{replica_name} is low on storage: {replica.shortage}"
 
 
 def _parse_version(version: str) -> tuple[int, ...]:
@@ -345,7 +350,7 @@ def _wait_until_spare(group: GroupDescription, replica: str, target: ClusterTarg
 @contextmanager
 def _report_if_slow(subject: str, after_s: float) -> Iterator[None]:
     """Print what the command is waiting for if the block takes longer than `after_s`."""
-    message = f"Waiting, for up to an hour, for {subject}. Ctrl-C restarts no other one."
+    message = f"Waiting, for up to an hour, for {subject}. Press Ctrl-C to skip the remaining restarts."
     timer = threading.Timer(after_s, click.echo, [message], {"err": True})
     timer.start()
     try:
@@ -373,7 +378,7 @@ def _run_restart_command(command: list[str]) -> None:
     except OSError as error:
         raise EngineStopped(ExitCode.USAGE, f"{command[0]} cannot be run: {error.strerror}") from error
     if process.returncode:
-        problem = f"`{shlex.join(command)}` ended with {process.returncode}"
+        problem = f"`{shlex.join(command)}` exited with status {process.returncode}"
         raise EngineStopped(ExitCode.REFUSED, f"{problem}: the remaining processes were not restarted")
 
 
@@ -397,7 +402,7 @@ def _wait_for_health(address: str, target: ClusterTarget, condition: str) -> Non
     try:
         asyncio.run(asyncio.wait_for(wait_until_serving(address, target.credentials(), condition), RESTART_S_MAX))
     except TimeoutError:
-        problem = f"{address} does not serve again"
+        problem = f"{address} is not serving requests after its restart"
         raise EngineStopped(ExitCode.UNREACHABLE, f"{problem}: the remaining processes were not restarted") from None
 
 

@@ -214,7 +214,7 @@ def calendar(
     if days.unreachable:
         retry_command = f"`posting-engine day calendar --zone {new_calendar.time_zone}`"
         raise build_incomplete_error(
-            "some groups may still have another calendar", days.unreachable, f"run {retry_command}"
+            "some groups may still have the old calendar", days.unreachable, f"run {retry_command}"
         )
 
 
@@ -242,7 +242,9 @@ def close_next_day(cluster: ClusterReader, by: str, *, as_json: bool) -> None:
     if updated_days.unreachable:
         details = "; ".join(map(format_unreachable_group, updated_days.unreachable))
         click.echo(
-            f"some groups may still book into {days.next.date}: {details}; closing the next day ends that", err=True
+            f"some groups may still book into {days.next.date}: {details}; closing the next day also closes this day "
+            "in those groups",
+            err=True,
         )
 
 
@@ -292,7 +294,9 @@ def _parse_weekdays(text: str) -> list[int]:
     valid_names = [name.lower() for name in WEEKDAYS]
     names = _split_list(text)
     if unknown := [name for name in names if name[:3].lower() not in valid_names]:
-        raise click.BadParameter(f"{unknown[0]!r} is no weekday: write {','.join(valid_names)}", param_hint="--weekend")
+        raise click.BadParameter(
+            f"{unknown[0]!r} is not a weekday: choose from {','.join(valid_names)}", param_hint="--weekend"
+        )
     return [valid_names.index(name[:3].lower()) + 1 for name in names]
 
 

@@ -57,7 +57,7 @@ def command(
     account twice. Payment, day and month limits neither refuse nor count a fee.
     """
     if not (amount or per_payment):
-        raise click.UsageError("Say how much: --amount, --per-payment, or both.")
+        raise click.UsageError("The fee is missing: pass --amount, --per-payment, or both.")
     ledger_info = server.ledger(ledger)
     terms = FeeTerms(
         to,

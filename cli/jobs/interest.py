@@ -101,7 +101,8 @@ def command(
     """
     if chosen.rate:
         raise click.UsageError(
-            "--rate limits transfers per second, and this job posts one per day: the interest rate is --percent."
+            "--rate is not the interest rate: use --percent. --rate limits transfers per second, and this job posts "
+            "one per day."
         )
     with translate_job_errors(server):
         last_day = date.fromisoformat(day)

@@ -75,4 +75,4 @@ def command(
         if results.failed:
             print_table(["account", "reason"], list(results.failed.items())[:UNSERVED_SHOWN_MAX])
     if results.failed:
-        raise EngineStopped(ExitCode.REFUSED, f"{len(results.failed)} accounts have no statement")
+        raise EngineStopped(ExitCode.REFUSED, f"the statements of {len(results.failed)} accounts could not be written")

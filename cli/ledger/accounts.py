@@ -442,7 +442,7 @@ def create(
         with suppress(EngineStopped):  # The caller may be allowed to create accounts but not to read them.
             (existing_account,) = read_accounts(server, [account])
             if (stored_name := existing_account.state.account.name) and not is_same_text(stored_name, name):
-                message = f"The account was there already, and its name is {stored_name}, not {name}"
+                message = f"The account already exists, and its name is {stored_name}, not {name}"
                 click.echo(
                     escape_for_terminal(f"{message}: `posting-engine accounts update --name` renames it."), err=True
                 )

@@ -182,7 +182,9 @@ def _select_kind(reserve: bool, original_ids: dict[str, bytes | None]) -> tuple[
 def _parse_transfer_amount(text: str, kind: TransferKind, ledger: LedgerInfo) -> int:
     if kind == TransferKind.TRANSFER_KIND_RELEASE:
         if text.strip("0.") != "":
-            raise click.BadParameter("a release gives back all that is left: write 0", param_hint="AMOUNT")
+            raise click.BadParameter(
+                "a release always returns the whole remaining amount: pass 0 as the amount", param_hint="AMOUNT"
+            )
         return 0
     if kind in (DEPENDENT_KINDS["commit"], DEPENDENT_KINDS["reverse"]) and text == ALL_REMAINING_ARGUMENT:
         return AMOUNT_ALL

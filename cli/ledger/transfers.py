@@ -260,9 +260,7 @@ KINDS = ("post", "reserve", "commit", "release", "reverse", "adjust")
 SIDES = {"debit": EntrySide.ENTRY_SIDE_DEBIT, "credit": EntrySide.ENTRY_SIDE_CREDIT}
 COLUMNS = ("booked", "kind", "debit", "credit", "amount", "ledger", "outcome", "transfer", "reference", "code")
 
-MISSING_FILTER_MESSAGE = (
-    "name a --reference or an --account whose transfers to show, or give --metadata, --code, --from or --to"
-)
+MISSING_FILTER_MESSAGE = "a filter is required: pass --reference, --account, --metadata, --code, --from or --to"
 
 
 @click.command()

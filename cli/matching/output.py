@@ -82,7 +82,7 @@ def describe_skipped_batches(lines: Iterable[StoredLine]) -> str:
         str(batch_number) for skipped_range in find_skipped_batches(lines) for batch_number in skipped_range
     ]
     return (
-        f"no file had the batch {', '.join(missing_batches[-SKIPPED_BATCHES_MAX:])}: import its report"
+        f"no imported file contains the batch {', '.join(missing_batches[-SKIPPED_BATCHES_MAX:])}: import its report"
         if missing_batches
         else ""
     )

@@ -129,7 +129,10 @@ def _lock_folder(folder: Path) -> Iterator[None]:
             descriptor = os.open(folder, os.O_RDONLY)
             stack.callback(os.close, descriptor)
             while not _try_lock(descriptor):
-                message = f"another command changes the certificates in {folder}: end that, then run this again"
+                message = (
+                    f"another command is changing the certificates in {folder}: wait for it to finish, then run this "
+                    "again"
+                )
                 require(time.monotonic() < deadline_s, ExitCode.FOLDER_IN_USE, message)
                 time.sleep(POLL_INTERVAL_S)
         yield
@@ -301,22 +304,33 @@ def load_or_create_authority(folder: Path, cluster_id: str) -> CertificateAuthor
             key = load_pem_private_key(key_file.read_bytes(), None)
             certificate = x509.load_pem_x509_certificate(cert_file.read_bytes())
         except (OSError, ValueError, TypeError) as error:
-            problem = f"{cert_file} is there, and its key {key_file} cannot be read: bring it here"
+            problem = f"{cert_file} exists, but its key {key_file} cannot be read: restore the key file"
             raise EngineStopped(
-                ExitCode.CONFIG_INVALID, f"{problem}, or use --requests to create signing requests for its owner"
+                ExitCode.CONFIG_INVALID,
+                f"{problem}, or use --requests to create signing requests for the certificate authority",
             ) from error
         if not isinstance(key, ec.EllipticCurvePrivateKey):
             raise EngineStopped(ExitCode.CONFIG_INVALID, f"{key_file} is not an elliptic-curve key: use --requests")
         if certificate.public_key() != key.public_key():
             problem = f"{key_file} is not the key of the first authority in {cert_file}"
-            raise EngineStopped(ExitCode.CONFIG_INVALID, f"{problem}: put that first, or use --requests")
+            raise EngineStopped(
+                ExitCode.CONFIG_INVALID,
+                f"{problem}: move the matching certificate to the top of the file, or use --requests",
+            )
         return CertificateAuthority(certificate, key)
     if key_file.exists():
-        problem = f"{key_file} is there, and its certificate {cert_file} is not: bring that here"
-        raise EngineStopped(ExitCode.CONFIG_INVALID, f"{problem}, or remove the key to have another authority made")
+        problem = f"{key_file} exists, but its certificate {cert_file} is missing: restore the certificate"
+        raise EngineStopped(
+            ExitCode.CONFIG_INVALID, f"{problem}, or remove the key to create a new certificate authority"
+        )
     if any(folder.glob("*.csr")):
-        problem = f"requests in {folder} wait for your own authority, whose {AUTHORITY_FILE} is not there yet"
-        raise EngineStopped(ExitCode.CONFIG_INVALID, f"{problem}: put it there, or remove them to have one made here")
+        problem = (
+            f"{folder} has signing requests for your own certificate authority, but its {AUTHORITY_FILE} is missing"
+        )
+        raise EngineStopped(
+            ExitCode.CONFIG_INVALID,
+            f"{problem}: add that file, or remove the requests to create a new certificate authority",
+        )
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"posting-engine {cluster_id}")])
     usage = x509.KeyUsage(False, False, False, False, False, True, True, False, False)
@@ -467,8 +481,10 @@ def _revoke(folder: Path, cluster_id: str, files: Sequence[Path]) -> Path:
     except OSError as error:
         problem = f"{error.filename} cannot be read or written ({error.strerror})"
         raise EngineStopped(
-            ExitCode.USAGE, f"{problem}: name one as the file is called, such as client/shop"
+            ExitCode.USAGE, f"{problem}: identify the certificate by its file name, such as client/shop"
         ) from error
     except ValueError as error:
-        raise EngineStopped(ExitCode.USAGE, f"{path}, or a certificate that it should name, is damaged") from error
+        raise EngineStopped(
+            ExitCode.USAGE, f"the revocation list {path}, or a certificate to revoke, is damaged"
+        ) from error
     return path

@@ -61,7 +61,7 @@ def certify_new_groups(config: ClusterConfig, folder: Path) -> None:
             secure_cluster(folder / FILE_NAME)
         except EngineStopped as error:
             print_line(
-                f"first get certificates for the new replicas, by `posting-engine certs --folder {folder}`: {error}"
+                f"first get certificates for the new replicas with `posting-engine certs --folder {folder}`: {error}"
             )
 
 
@@ -73,7 +73,7 @@ def print_start_instructions(folder: Path, *, secure: bool, promoted: bool = Fal
     start, section = f"posting-engine up --folder {folder}", load_config(folder / FILE_NAME).security
     requires_tls = isinstance(section, SecurityConfig) and section.plain is PlainTextMode.REFUSED
     if secure and not requires_tls:
-        problem = "This cluster takes plain text, although its source cluster required certificates"
+        problem = "This cluster accepts unencrypted connections, although its source cluster required certificates"
         warning = f"{problem}: anyone who reaches its ports can read and post everything, whatever `roles list` says."
         click.echo(f"warning: {warning}", err=True)
     if not isinstance(section, SecurityConfig):
@@ -161,7 +161,9 @@ def certs(
 
     for name in clients:
         if not NAME_PATTERN.fullmatch(name):
-            raise EngineStopped(ExitCode.USAGE, f"a client's name is letters, digits, '-', '_' or '.', not {name!r}")
+            raise EngineStopped(
+                ExitCode.USAGE, f"a client's name may contain only letters, digits, '-', '_' or '.', not {name!r}"
+            )
     config = load_folder_config(folder) if config_path is None else load_config(config_path)
     path = folder / FILE_NAME if config_path is None else config_path
     section = config.security if isinstance(config.security, SecurityConfig) else None
@@ -190,13 +192,14 @@ def certs(
     if requests:
         paths = write_signing_requests(certificate_folder, config.cluster_id, [*specs, *existing_clients], renew=renew)
         advice = (
-            f"have them signed with all of their names, as .pem beside them and the authority's own {AUTHORITY_FILE}"
+            "have them signed with all of their subject alternative names, and save the .pem files and your "
+            f"authority's {AUTHORITY_FILE} in the same folder"
         )
     else:
         paths = issue_certificates(
             certificate_folder, config.cluster_id, [*specs, *existing_clients], days, renew=renew
         )
-        advice = f"keep {certificate_folder / 'ca.key'} to yourself"
+        advice = f"keep {certificate_folder / 'ca.key'} secret"
         if not paths:
             problems = _check_without_authority_key(certificate_folder, config.cluster_id, [*specs, *existing_clients])
     click.echo("\n".join(_describe_result(paths, advice, problems, path if section is None else None)))

@@ -149,7 +149,8 @@ def revoke(cluster: ClusterReader, name: str, role: tuple[str, ...], ledgers: tu
             changed_settings = {change.name for change in cluster.call("ReadSettings", ReadSettingsRequest()).history}
             if changed_settings.isdisjoint(_CALLER_SETTING_PREFIX + caller for caller in caller_names):
                 message = (
-                    f"nothing was taken, as no role of {name} is on record: `posting-engine roles list` has the names"
+                    f"nothing was revoked, because {name} was never granted a role: check the name with "
+                    "`posting-engine roles list`"
                 )
                 click.echo(f"warning: {message}", err=True)
 

@@ -31,7 +31,9 @@ def minor_units(amount: Amount, scale: int) -> int:
     if isinstance(amount, Decimal):
         amount = _scale_exactly(amount, scale)
     if not isinstance(amount, int) or isinstance(amount, bool):
-        raise wrong_type(f"an amount is an int of minor units or a Decimal, not a {type(amount).__name__}", "amount")
+        raise wrong_type(
+            f"an amount must be an int of minor units or a Decimal, not a {type(amount).__name__}", "amount"
+        )
     if amount < 0:
         raise _invalid_amount(
             f"{original_amount} is out of range, below zero: to move money back, swap debit and credit account"

@@ -32,7 +32,7 @@ _VERIFY_ERROR_TEXTS: Final = {
     20: "is not signed by a trusted CA",
     21: "is not signed by a trusted CA",
     REVOKED: "was revoked: request a new one",
-    26: "was not made for this purpose",
+    26: "was not issued for this purpose",
     62: "names other hosts",
     64: "names other addresses",
 }
@@ -45,12 +45,13 @@ _PROTOCOL_ERROR_TEXTS: Final = {
 _CLOSED: Final = "Socket closed"
 HUNG_UP: Final = "hung up before it answered: "
 _HANG_UP_ADVICE: Final = (
-    "it wants a certificate that it knows, has not expired and was not revoked, or is just stopping; its log says which"
+    "it may have rejected the client certificate as missing, unknown, expired or revoked, or it may be stopping; see "
+    "its log"
 )
 _GRPC_ERROR_TEXTS: Final = {
     "VERIFY_FAILED: certificate has expired": "its certificate has expired",
     "VERIFY_FAILED: certificate is not yet valid": "its certificate is not valid yet: compare the clocks",
-    "VERIFY_FAILED: unsupported certificate purpose": "its certificate was not made for this purpose",
+    "VERIFY_FAILED: unsupported certificate purpose": "its certificate was not issued for this purpose",
     "VERIFY_FAILED": "its certificate is not signed by a trusted CA",
     "Hostname Verification Check failed": "its certificate names other hosts: connect to one of those, or reissue it",
 }
@@ -117,7 +118,7 @@ def chosen(
     """
     channel_credentials = credentials_of(ca, cert, key)
     if credentials is not None and channel_credentials is not None:
-        raise ValueError("credentials= and ca=, cert= and key= exclude each other: give one or the other")
+        raise ValueError("credentials= cannot be combined with ca=, cert= or key=: give one or the other")
     if channel_credentials is None:
         return credentials if credentials is None or isinstance(credentials, Shown) else Shown(credentials)
     may_change = not any(isinstance(pem, bytes) for pem in (ca, cert, key))
@@ -141,7 +142,7 @@ def credentials_of(ca: Pem | None, cert: Pem | None, key: Pem | None) -> grpc.Ch
     if ca is None and cert is None and key is None:
         return None
     if (cert is None) is not (key is None):
-        raise ValueError("a certificate and its key belong together: give both, cert= and key=")
+        raise ValueError("a certificate and its key must be used together: give both, cert= and key=")
     if cert is None or key is None:
         return grpc.ssl_channel_credentials(None if ca is None else read_pem(ca))
     cert_and_key = read_pem(cert), read_key(key)
@@ -190,7 +191,7 @@ def _is_accessible_to_others(path: str | os.PathLike[str]) -> bool:
     try:
         status, real_path = Path(path).stat(), Path(path).resolve()
     except OSError as error:
-        raise ValueError(f"{os.fspath(path)} is gone ({error.strerror})") from error
+        raise ValueError(f"{os.fspath(path)} can no longer be read ({error.strerror})") from error
     if real_path.parent.name.startswith(SECRET_FOLDER_PREFIX) and (real_path.parents[1] / SECRET_SYMLINK).is_symlink():
         return False
     is_provided_by_root = status.st_uid == ROOT_UID != os.geteuid()
@@ -264,7 +265,7 @@ def _explain_verify_error(error_text: str) -> str:
 
 
 def _explain_protocol_error(reason: str) -> str:
-    return _PROTOCOL_ERROR_TEXTS.get(reason, f"the two sides do not agree on TLS ({reason.replace('_', ' ').lower()})")
+    return _PROTOCOL_ERROR_TEXTS.get(reason, f"the TLS handshake failed ({reason.replace('_', ' ').lower()})")
 
 
 def why(error: ssl.SSLError, certificate: str = "its certificate") -> str:

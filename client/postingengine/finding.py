@@ -163,5 +163,5 @@ def _id_filter(id: Id | None, field: Literal["account", "reference"]) -> bytes:
         return b""
     id_bytes = as_id(id, field)
     if id_bytes == NO_ID:
-        raise invalid(f"{field} is all zeros, which stands for none: leave it out", field)
+        raise invalid(f"{field} is all zeros, which is not a valid id: omit it to search without this filter", field)
     return id_bytes

@@ -39,15 +39,15 @@ def as_id(value: Id, field: str = "id") -> bytes:
     if isinstance(value, bytes):
         if len(value) == ID_BYTES:
             return value
-        raise invalid(f"{field} has {len(value)} bytes; an id has {ID_BYTES}", field, "ID_LENGTH_INVALID")
+        raise invalid(f"{field} must be {ID_BYTES} bytes; got {len(value)} bytes", field, "ID_LENGTH_INVALID")
     if isinstance(value, uuid.UUID):
         return value.bytes
     if isinstance(value, int) and not isinstance(value, bool):
         if 0 <= value < 1 << 128:
             return value.to_bytes(ID_BYTES, "big")
-        raise invalid(f"{field} is {value}; as an int it may be 0 to 2^128-1", field)
+        raise invalid(f"{field} is {value}; as an int it must be from 0 to 2^128-1", field)
     advice = ". Convert a name with id_of_name" if isinstance(value, str) else ""
-    raise wrong_type(f"{field} is a {type(value).__name__}; it may be 16 bytes, a uuid.UUID or an int{advice}", field)
+    raise wrong_type(f"{field} is a {type(value).__name__}; it must be 16 bytes, a uuid.UUID or an int{advice}", field)
 
 
 class IdSource:
@@ -128,9 +128,9 @@ def id_of_name(name: str) -> uuid.UUID:
     surrounding whitespace or starts with "name:".
     """
     if not name.strip():
-        raise ValueError("the id of a name needs a name, such as alice")
+        raise ValueError("the name must not be empty: pass a name such as alice")
     if name != name.strip():
-        raise ValueError(f"the name {name!r} begins or ends with a blank: write {name.strip()!r}")
+        raise ValueError(f"the name {name!r} begins or ends with whitespace: write {name.strip()!r}")
     if name.startswith(NAME_PREFIX):
         raise ValueError(f"the name {name!r} has the command line's prefix: write {name.removeprefix(NAME_PREFIX)!r}")
     text = unicodedata.normalize("NFC", name).encode()

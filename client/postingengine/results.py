@@ -168,7 +168,9 @@ def require_answers(packed: bytes, faults: int) -> None:
     if missing_count > faults:
         missing_count = sum(not outcome for _, _, outcome, _, _ in PACKED_RESULT.iter_unpack(packed))
     if missing_count > faults:
-        raise ValueError(f"{missing_count - faults} items were answered with neither an outcome nor a fault")
+        raise ValueError(
+            f"the server's response is invalid: {missing_count - faults} items have neither an outcome nor a fault"
+        )
 
 
 class BatchResults(Sequence[Result | Fault]):

@@ -76,7 +76,7 @@ def _run_without_loop(coroutine: Coroutine[Any, Any, Value]) -> Value:
     except StopIteration as stop_iteration:
         result: Value = stop_iteration.value
         return result
-    raise RuntimeError("a blocking call waited for an event loop")
+    raise RuntimeError("a blocking call unexpectedly needed an event loop: report this as a bug")
 
 
 def _run_on_loop(

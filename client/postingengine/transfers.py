@@ -304,7 +304,7 @@ def pack_transfers(
 def chain_records(legs: Sequence[Transfer], minors: Sequence[int], ledgers: Sequence[int] = ()) -> list[bytes]:
     """Encode the legs of a chain as `pack_transfers` does, setting LINKED on all but the last."""
     if not 1 <= len(legs) <= BATCH_TRANSFERS_MAX:
-        raise invalid(f"a chain has 1 to {BATCH_TRANSFERS_MAX} legs, not {len(legs)}", reason="CHAIN_TOO_LONG")
+        raise invalid(f"a chain must have 1 to {BATCH_TRANSFERS_MAX} legs, not {len(legs)}", reason="CHAIN_TOO_LONG")
     return pack_transfers(legs, minors, ledgers, len(legs) - 1)
 
 
@@ -353,7 +353,7 @@ def time_ns(value: Time, field_name: str, *, is_of_old: bool = False) -> int:
             raise invalid(f"{field_name} has no time zone: give it one, such as datetime.UTC", field_name)
         value = (value - _EPOCH) // _MICROSECOND * 1000
     elif not isinstance(value, (int, SupportsIndex)) or isinstance(value, bool):  # A protocol check is slow.
-        message = f"{field_name} is a {type(value).__name__}; it may be a datetime or an int of nanoseconds"
+        message = f"{field_name} is a {type(value).__name__}; it must be a datetime or an int of nanoseconds"
         raise wrong_type(message, field_name)
     elif _SECONDS_MIN <= value < _MILLISECONDS_MAX:
         unit = "seconds" if value < _MILLISECONDS_MIN else "milliseconds"
@@ -386,7 +386,7 @@ def _out_of_range(
         fault = misfit_of(value, name, maximum)
         if fault is not None:
             return fault
-    return invalid("a field does not fit the record")
+    return invalid("a field of the transfer has an invalid type or is out of range")
 
 
 def misfit_of(value: object, name: str, most: int) -> InvalidItem | None:
@@ -395,5 +395,5 @@ def misfit_of(value: object, name: str, most: int) -> InvalidItem | None:
         hint = ", the ledger's number: see ledgers()" if name == "ledger" else ""
         return wrong_type(f"{name} is a {type(value).__name__}; it must be an int{hint}", name)
     if not 0 <= value <= most:
-        return invalid(f"{name} is {value}; it may be 0 to {most}", name)
+        return invalid(f"{name} is {value}; it must be from 0 to {most}", name)
     return None

@@ -767,7 +767,7 @@ class LedgerState:
 _ROW_COUNT_MESSAGE: Final = (
     "the number of saved accounts differs from the checkpoint's count: restore or replace this replica"
 )
-_TABLE_FULL_MESSAGE: Final = "a group holds no more than {1} {0}: spread them over more groups"
+_TABLE_FULL_MESSAGE: Final = "this group has reached its limit of {1} {0}: spread them over more groups"
 
 
 def find_velocity_rows(accounts: Words) -> npt.NDArray[np.int64]:

@@ -57,7 +57,7 @@ class Fault(IntEnum):
 FAULT_TEXTS: Final[dict[Fault, tuple[str, str]]] = {
     Fault.KIND_UNKNOWN: (
         "kind",
-        "The kind is unknown, or not for callers: send POST, RESERVE, COMMIT, RELEASE, REVERSE or ADJUST.",
+        "The kind is unknown, or reserved for the engine: send POST, RESERVE, COMMIT, RELEASE, REVERSE or ADJUST.",
     ),
     Fault.TIMESTAMP_NOT_ZERO: ("timestamp", "The timestamp is assigned by the engine: leave it zero."),
     Fault.OUTCOME_NOT_ZERO: ("outcome", "The outcome is assigned by the engine: leave it zero."),
@@ -68,12 +68,18 @@ FAULT_TEXTS: Final[dict[Fault, tuple[str, str]]] = {
         "debit_account",
         "The debit account is missing: name the account that the amount leaves.",
     ),
-    Fault.DEBIT_ACCOUNT_ALL_ONES: ("debit_account", "No account has an id of all ones."),
+    Fault.DEBIT_ACCOUNT_ALL_ONES: (
+        "debit_account",
+        "The credit account's id is all ones, which is reserved for the engine: name another account.",
+    ),
     Fault.CREDIT_ACCOUNT_ZERO: (
         "credit_account",
         "The credit account is missing: name the account that the amount goes to.",
     ),
-    Fault.CREDIT_ACCOUNT_ALL_ONES: ("credit_account", "No account has an id of all ones."),
+    Fault.CREDIT_ACCOUNT_ALL_ONES: (
+        "credit_account",
+        "The credit account's id is all ones, which is reserved for the engine: name another account.",
+    ),
     Fault.ACCOUNTS_SAME: ("credit_account", "Debit and credit account are the same: name two accounts."),
     Fault.AMOUNT_ZERO: ("amount", "The amount is zero: move at least one minor unit."),
     Fault.AMOUNT_UNEXPECTED: ("amount", "RELEASE returns the whole remaining amount: leave the amount zero."),
@@ -92,16 +98,31 @@ FAULT_TEXTS: Final[dict[Fault, tuple[str, str]]] = {
     Fault.ACCOUNT_CLOSED_AT_CREATION: ("closed", "An account cannot be created closed."),
     Fault.ACCOUNT_LIMIT_IN_UPDATE: ("flags", "The limited side of an account cannot change after it is created."),
     Fault.OVERDRAFT_TOO_LARGE: ("overdraft_limit", "The overdraft limit must be below 2^127."),
-    Fault.DEBIT_ACCOUNT_UNEXPECTED: ("debit_account", "CREATE_ACCOUNT names the account by its id alone."),
-    Fault.CREDIT_ACCOUNT_UNEXPECTED: ("credit_account", "Account commands have no credit account."),
-    Fault.EFFECTIVE_AT_UNEXPECTED: ("effective_at", "Account commands take effect when they are booked."),
-    Fault.EXPECTED_VERSION_ZERO: ("expected_version", "Versions begin at 1: read the account first."),
+    Fault.DEBIT_ACCOUNT_UNEXPECTED: (
+        "debit_account",
+        "CREATE_ACCOUNT takes the new account's id in `id`: leave the debit account empty.",
+    ),
+    Fault.CREDIT_ACCOUNT_UNEXPECTED: (
+        "credit_account",
+        "Account commands have no credit account: leave the field empty.",
+    ),
+    Fault.EFFECTIVE_AT_UNEXPECTED: (
+        "effective_at",
+        "Account commands cannot have a value date: leave effective_at zero.",
+    ),
+    Fault.EXPECTED_VERSION_ZERO: (
+        "expected_version",
+        "The expected version is zero: read the account, and send its current version.",
+    ),
     Fault.CHAIN_OPEN: (
         "flags",
         "The last leg of the chain is LINKED, and no transfer follows it in the batch: leave its flag out.",
     ),
     Fault.ID_TWICE_IN_CHAIN: ("id", "The id appears twice in one chain: give each leg its own id."),
-    Fault.BALANCING_IN_CHAIN: ("flags", "An earlier release allows no balancing leg in a chain: finish the upgrade."),
+    Fault.BALANCING_IN_CHAIN: (
+        "flags",
+        "A server still runs a release that does not support balancing legs in a chain: finish the upgrade.",
+    ),
     Fault.CHAIN_INVALID: ("", "Another leg of the chain is invalid: see the error of that leg."),
     Fault.LEDGER_ZERO: ("ledger", "The ledger is zero: name the ledger of the accounts."),
     Fault.REMAINDER_WITHOUT_PAYMENT: (

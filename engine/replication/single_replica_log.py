@@ -174,9 +174,9 @@ class SingleReplicaLog:
         """
         if set(wanted) == {self._identity.replica}:
             return VoterChange((self._identity.replica,), "")
-        reason = f"cluster.yml gave it {self._identity.replica} alone when that was started"
+        reason = f"cluster.yml listed only replica {self._identity.replica} for this group when the replica started"
         raise MembershipChangeRefused(
-            f"{reason}: name the other replicas there, and start {self._identity.replica} again"
+            f"{reason}: add the other replicas to the file, and restart replica {self._identity.replica}"
         )
 
     def status(self) -> LogStatus:
@@ -383,6 +383,6 @@ def _require_log_covers_store(log: SegmentedLog, applied_index: int, folder: Pat
     require(
         applied_index <= log.last_index,
         ExitCode.DATA_MISSING,
-        f"the store has applied record {applied_index}, but the log in {folder} ends at {log.last_index}: what followed"
-        " may be lost; restore the log's folder, or restore log and store together",
+        f"the store has applied record {applied_index}, but the log in {folder} ends at {log.last_index}: later "
+        "records may be lost; restore the log's folder, or restore log and store together",
     )

@@ -101,7 +101,11 @@ def batch_from_request(request: PostTransfersRequest) -> Batch:
     """Convert a decoded `PostTransfersRequest` to a batch. Raises `CallFailed` (INVALID_ARGUMENT)."""
     if request.packed and request.transfers:
         raise CallFailed(
-            invalid(Reason.BATCH_BOTH_FORMS, "a batch is either typed or packed, not both", field="transfers")
+            invalid(
+                Reason.BATCH_BOTH_FORMS,
+                "a batch must not have both typed items and `packed` bytes: send only one form",
+                field="transfers",
+            )
         )
     if request.with_balances and (request.packed or len(request.transfers) > BALANCES_TRANSFERS_MAX):
         message = (

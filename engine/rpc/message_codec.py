@@ -187,9 +187,7 @@ def _with_limits(record: bytes, command: Account | AccountUpdate, zones: ZoneNum
         for field in LIMIT_FIELDS:
             limit = unsigned(getattr(side_limits, field)) if side_limits.HasField(field) else None
             if limit is not None and not is_encodable_limit(limit):
-                advice = (
-                    f"a limit is below 2^127, with at most {DIGITS_MAX} digits before the zeros at its end: round it"
-                )
+                advice = f"a limit must be below 2^127 and have at most {DIGITS_MAX} significant digits: round it"
                 raise _UnencodableField(Reason.VALUE_OUT_OF_RANGE, f"{side}.{field}", f"{field} is {limit}; {advice}")
             limits.append(None if limit == NO_LIMIT and isinstance(command, Account) else limit)
     if zone and isinstance(command, Account) and all(limit is None for limit in limits):
@@ -224,7 +222,7 @@ def _check_name(name: str) -> None:
     if not name:
         return
     _check_text(name, "name", NAME_BYTES_MAX)
-    fault = fault_in(normalize_account_name(name), "name, composed as Unicode's NFC,", NAME_BYTES_MAX)
+    fault = fault_in(normalize_account_name(name), "name, after Unicode NFC normalization,", NAME_BYTES_MAX)
     if fault is not None:
         raise _UnencodableField(Reason.TEXT_INVALID, "name", fault)
 
@@ -238,7 +236,7 @@ def _check_text(text: str, field: str, bytes_max: int) -> None:
 def _require_id(value: bytes, field: str) -> bytes:
     if len(value) != ID_BYTES:
         raise _UnencodableField(
-            Reason.ID_LENGTH_INVALID, field, f"{field} has {len(value)} bytes; an id has {ID_BYTES} bytes"
+            Reason.ID_LENGTH_INVALID, field, f"{field} must be {ID_BYTES} bytes; got {len(value)} bytes"
         )
     return value
 
@@ -249,7 +247,7 @@ def _optional_id(value: bytes, field: str) -> bytes:
 
 def _require_at_most(value: int, maximum: int, field: str) -> int:
     if not 0 <= value <= maximum:
-        raise _UnencodableField(Reason.VALUE_OUT_OF_RANGE, field, f"{field} is {value}; it may be 0 to {maximum}")
+        raise _UnencodableField(Reason.VALUE_OUT_OF_RANGE, field, f"{field} is {value}; it must be from 0 to {maximum}")
     return value
 
 

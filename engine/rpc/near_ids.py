@@ -31,7 +31,7 @@ def make_ids(settings: Settings, request: MakeIdsRequest) -> MakeIdsResponse:
     This takes a few milliseconds per hundred ids. Raises `CallFailed`.
     """
     if len(request.near) != ID_BYTES:
-        message = f"near has {len(request.near)} bytes; an id has {ID_BYTES}"
+        message = f"near must be an account id of {ID_BYTES} bytes; got {len(request.near)} bytes"
         raise CallFailed(invalid(Reason.ID_LENGTH_INVALID, message, field="near"))
     if not 1 <= request.count <= IDS_MAX:
         message = f"count must be from 1 to {IDS_MAX}, not {request.count}"

@@ -74,7 +74,9 @@ def resolve_page_size(requested_size: int) -> int:
     """
     if requested_size < 0:
         raise CallFailed(
-            invalid(Reason.VALUE_OUT_OF_RANGE, f"page_size is {requested_size}; ask for 1 or more", field="page_size")
+            invalid(
+                Reason.VALUE_OUT_OF_RANGE, f"page_size must not be negative; got {requested_size}", field="page_size"
+            )
         )
     return min(requested_size or PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX)
 
@@ -85,5 +87,5 @@ def _checksum(arguments: tuple[object, ...], body: bytes) -> bytes:
 
 def invalid_token_error() -> CallFailed:
     """Return the error for a page token that does not belong to the request."""
-    message = "page_token is invalid or belongs to other arguments; start again without it"
+    message = "page_token is invalid or was issued for a different request; start again without it"
     return CallFailed(invalid(Reason.PAGE_TOKEN_INVALID, message, field="page_token"))

@@ -71,5 +71,5 @@ def _read_response(task: "asyncio.Task[bytes]") -> bytes | Fault:
     except (asyncio.CancelledError, TimeoutError):
         return TIMED_OUT
     except Exception:
-        LOG.exception("a call failed after it had left the short path")
+        LOG.exception("a call failed with an unexpected error")
         return INTERNAL_ERROR

@@ -364,7 +364,7 @@ class _Stream:
         except TimeoutError:
             return TIMED_OUT
         except Exception:
-            LOG.exception("a batch of a stream failed")
+            LOG.exception("a batch on a posting stream failed with an unexpected error")
             return INTERNAL_ERROR
         finally:
             if timeout_timer is not None:

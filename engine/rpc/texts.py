@@ -194,7 +194,9 @@ def read_texts(payload: bytes) -> Texts:
     except ValueError:  # For example `TextsDamaged`, or invalid UTF-8.
         is_valid = False
     if not is_valid:
-        raise CallFailed(invalid(Reason.TEXT_INVALID, "texts is damaged or has an unknown format", field="texts"))
+        raise CallFailed(
+            invalid(Reason.TEXT_INVALID, "the field `texts` is damaged or has an unknown format", field="texts")
+        )
     return texts
 
 

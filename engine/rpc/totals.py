@@ -54,7 +54,7 @@ class TotalsHandler:
     async def get_totals(self, request: totals_pb2.GetTotalsRequest, deadline_s: float) -> totals_pb2.GetTotalsResponse:
         """Return the totals by a deadline in event loop time. Raises `CallFailed`."""
         if request.basis not in _BASES:
-            message = f"basis {request.basis} is unknown"
+            message = f"basis {request.basis} is unknown: use booking time or value date"
             raise CallFailed(faults.invalid(Reason.VALUE_OUT_OF_RANGE, message, field="basis"))
         until_ns = min(request.time or _TIME_MAX, _TIME_MAX)
         if request.from_time > until_ns:

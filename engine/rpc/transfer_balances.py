@@ -58,7 +58,8 @@ _AMOUNT_UNKNOWN: Final = unavailable(
 )
 _BUG: Final = unavailable(Reason.NOT_READY, "the server has a bug and could not read the balances")
 _ENTRY_MISSING: Final = unavailable(
-    Reason.MOMENT_UNKNOWN, "the statement does not reach this transfer yet; retry, and check that the clocks agree"
+    Reason.MOMENT_UNKNOWN,
+    "the account's statement does not include this transfer yet; retry, and check that the clocks agree",
 )
 
 

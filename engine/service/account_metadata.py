@@ -33,7 +33,8 @@ def require_upgraded(replica: Replica) -> None:
     if outdated_ids := outdated_replicas(replica):
         replica_label = f"replica {outdated_ids[0]} of group {replica.identity.group}"
         message = (
-            f"{replica_label} is of a release without names and limits: finish `posting-engine upgrade`, then retry"
+            f"{replica_label} runs a release that does not support account names and velocity limits: finish "
+            "`posting-engine upgrade`, then retry"
         )
         raise CallFailed(refused(Reason.CALL_UNKNOWN, message))
 

@@ -17,7 +17,7 @@ from engine.storage.state_machine import StateMachine
 from postingengine.v1.types_pb2 import Consistency, ReadPoint
 
 T = TypeVar("T")
-_DEADLINE_PASSED_MESSAGE: Final = "the deadline passed before this could be answered; retry with a longer one"
+_DEADLINE_PASSED_MESSAGE: Final = "the deadline passed before the read finished; retry with a longer deadline"
 
 
 class ConsistentReader:
@@ -98,7 +98,9 @@ class ConsistentReader:
             fault = unavailable(Reason.NOT_LEADER, str(error), leader=leader)
             raise CallFailed(overloaded(str(error)) if error.full else fault) from error
         if await barrier_future is None:
-            raise CallFailed(unavailable(Reason.NOT_LEADER, "this replica stopped leading; ask its group's leader"))
+            raise CallFailed(
+                unavailable(Reason.NOT_LEADER, "this replica stopped leading; retry on the group's new leader")
+            )
 
     async def run_after_expiry(self, job: Callable[[], T], *, is_short: bool = False) -> T:
         """Run a job on the apply thread after expiring every reservation that is already due, so that a read agrees

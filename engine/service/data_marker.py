@@ -53,10 +53,10 @@ def require_data_present(place: "ReplicaIdentity") -> None:
         or not (is_bootstrapped or _read_marker(folder) == identity)
     ):
         return
-    problem = f"the data of replica {identity.replica} of group {identity.group} is gone, which was in {folder}"
+    problem = f"the data of replica {identity.replica} of group {identity.group} is missing from {folder}"
     remedy = f"mount its disk again, or, if that is lost, {format_recovery_advice(place)}"
     if len(group.replicas) == 1:  # in a larger group, the peers would reject a replica that starts empty
-        override = "take `begun` out of cluster.yml" if is_bootstrapped else f"remove {marker_path(folder)}"
+        override = "remove the key `begun` from cluster.yml" if is_bootstrapped else f"remove {marker_path(folder)}"
         remedy += f"; to begin with no data, {override}"
     raise EngineStopped(ExitCode.DATA_MISSING, f"{problem}: {remedy}")
 

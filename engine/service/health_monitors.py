@@ -104,19 +104,21 @@ class ClockMonitor:
             return ""
         if problem is ClockProblem.CLOCK:
             return (
-                f"the clock of replica {self._replica} is {_format_offset(clock.clock_ahead_ns)} the "
-                f"others of group {group}: set it right; until then it stamps no records, and another "
-                "replica leads where one can"
+                f"the clock of replica {self._replica} is {_format_offset(clock.clock_ahead_ns)} the others of group "
+                f"{group}: correct the clock; until then it is not used for timestamps, and another replica leads if "
+                "possible"
             )
         ahead_ns, pace = (
             clock.time_ahead_ns,
             (SLOW_DOWN_RATE if clock.time_ahead_ns > 0 else CATCH_UP_RATE) / NORMAL_RATE,
         )
-        at_once = "" if ahead_ns > 0 else ", or at once if you stop all replicas of the group and start them again"
+        at_once = (
+            "" if ahead_ns > 0 else "; to close the gap at once, stop all replicas of the group and start them again"
+        )
         return (
-            f"the time of group {group}'s records is {_format_offset(ahead_ns)} its clocks: if these are "
-            "wrong, set them right; if not, they meet by themselves, since time and timeouts run at "
-            f"{pace:g} times their speed{at_once}"
+            f"the time of group {group}'s records is {_format_offset(ahead_ns)} its clocks: correct the clocks if "
+            "they are wrong; otherwise the gap closes automatically, because timestamps and timeouts advance at "
+            f"{pace:g} times their normal speed{at_once}"
         )
 
     def _transfer_leadership(self, now_s: float) -> None:
@@ -185,11 +187,14 @@ class QuorumMonitor:
         summary = f"group {self._group} has no leader: {count // 2 + 1} of its {count} replicas must be up"
         if not unresponsive:
             return (
-                f"{summary}, which they are; a leader will be elected shortly if enough of them have their "
-                "data: see `describe`"
+                f"{summary}, and enough are; a leader will be elected shortly if enough of them have their data: see "
+                "`describe`"
             )
         missing_peers = " and ".join(
             f"replica {peer} at {self._addresses.get(peer, 'an address that cluster.yml lacks')}"
             for peer in unresponsive
         )
-        return f"{summary}, and this one waits for {missing_peers}: start what is down there, or correct the address"
+        return (
+            f"{summary}, and this replica is waiting for {missing_peers}: start the replicas that are down, or "
+            "correct their addresses"
+        )

@@ -68,7 +68,7 @@ class Maintenance:
             await replica.barrier()
             settings = await replica.applier.run(lambda: replica.machine.book.settings)
         except CallFailed as error:
-            LOG.info("the group's settings wait: %s", error)
+            LOG.info("the check of the group's settings is postponed: %s", error)
             return
         if settings is None and replica.is_leader and not replica.is_stopping:
             replica.batcher.propose_without_rows(

@@ -37,8 +37,10 @@ from postingengine.v1.types_pb2 import Consistency, ReadPoint
 T = TypeVar("T")
 Steps = TypeVar("Steps", StepSubmission, RunSubmission)
 
-_DEADLINE_PASSED_MESSAGE: Final = "the deadline passed before this could be answered; retry with a longer one"
-_STEPS_EXPIRED: Final = outcome_unknown("no answer before the deadline; send the same steps again")
+_DEADLINE_PASSED_MESSAGE: Final = "the deadline passed before the request finished; retry with a longer deadline"
+_STEPS_EXPIRED: Final = outcome_unknown(
+    "the cross-group steps got no response before the deadline; send the same steps again"
+)
 _NO_SETTINGS_MESSAGE: Final = "this group has no settings yet; its first leader is about to log them"
 _COPYING_MESSAGE: Final = "this new group is still copying its accounts; send the request to the source group"
 _CATCHING_UP_MESSAGE: Final = "this replica has just become leader and is catching up; retry now"

@@ -132,7 +132,7 @@ def order_intact_first(
                     raise
             if folder_states and not furthest:
                 break
-        message = f"no replica of group {group} has a sound folder: `restore` the archive"
+        message = f"no replica of group {group} has an intact data folder: `restore` the archive"
         require(bool(folder_states), ExitCode.DATA_DAMAGED, message)
         best_replica = max(folder_states, key=lambda name: folder_states[name].head.log_index)
         ordered_layout[group], states_by_group[group] = (
@@ -215,7 +215,7 @@ def _format_omission(group: ArchivedGroup, until_ns: int, *, beyond: bool) -> st
     """
     if not beyond or until_ns >= group.last_ns:
         return ""
-    return f" until {format_timestamp(until_ns)}: what it logged later needs what another group has lost"
+    return f" until {format_timestamp(until_ns)}: its later records depend on records that another group has lost"
 
 
 def _read_blocks_after(

@@ -182,7 +182,8 @@ def _require_announced_index(info: SnapshotInfo, index: int, term: int) -> None:
     require(
         actual == (index, term),
         ExitCode.DATA_DAMAGED,
-        f"a snapshot announced at record {index} stands at {actual[0]}: replace this replica",
+        f"a snapshot does not match its announced log index {index} or term (its log index is {actual[0]}): replace "
+        "this replica",
     )
 
 

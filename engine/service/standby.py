@@ -33,12 +33,12 @@ NS_PER_S: Final = 10**9
 STANDBY_FAULT: Final = Fault(
     FAILED_PRECONDITION,
     Reason.STANDBY,
-    "this cluster follows the archive of another one: read from it with a stale consistency, or promote it",
+    "this cluster is a read-only standby: read from it with stale consistency, or promote it",
 )
 
 GROUP_ADDED_MESSAGE: Final = (
-    "group {group} was added to the cluster after this standby was made, which has all up to that moment: run "
-    "`posting-engine standby {archive} --to {folder}`, then `posting-engine up --reload --folder {folder}`"
+    "group {group} was added to the cluster after this standby was created, so the standby has stopped at that "
+    "point: run `posting-engine standby {archive} --to {folder}`, then `posting-engine up --reload --folder {folder}`"
 )
 
 
@@ -149,7 +149,7 @@ class ArchiveFollower:
                 manifest = await asyncio.to_thread(read_manifest, archive)
                 stall_reason = await self._follow(manifest, journal)
             except (EngineStopped, OSError) as error:  # the archive may return, or be copied here again
-                read_problem = f"{archive} cannot be read ({error}): bring it back"
+                read_problem = f"{archive} cannot be read ({error}): make the archive available again"
                 stall_reason = str(error) if isinstance(error, EngineStopped) else read_problem
                 journal = ArchivedJournalReader(archive, group, machine.applied_index)
             if stall_reason and stall_reason != self._log.stall_reason:

@@ -71,14 +71,16 @@ YEARS_AHEAD: Final = 30
 def parse_calendar(requested: BusinessCalendar, version: int) -> Calendar:
     """Validate a calendar message and convert it. Raises `CallFailed` if it is invalid."""
     if not 1 <= requested.ends <= MIDNIGHT_MINUTES:
-        message = f"a business day ends 1 to {MIDNIGHT_MINUTES} minutes after midnight, not {requested.ends}"
+        message = f"a business day must end 1 to {MIDNIGHT_MINUTES} minutes after midnight, not {requested.ends}"
         raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="ends"))
     weekend = tuple(sorted(set(requested.weekend)))
     if len(weekend) >= DAYS_OF_WEEK or not all(1 <= weekday <= DAYS_OF_WEEK for weekday in weekend):
         message = "weekend must list ISO weekdays, 1 to 7, and leave at least one business day"
         raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="weekend"))
     if len(requested.holidays) > HOLIDAYS_MAX:
-        message = f"a calendar has at most {HOLIDAYS_MAX} holidays, not {len(requested.holidays)}: leave out past ones"
+        message = (
+            f"a calendar can have at most {HOLIDAYS_MAX} holidays, not {len(requested.holidays)}: leave out past ones"
+        )
         raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="holidays"))
     _load_zone(requested.time_zone)
     holidays = tuple(sorted({parse_day(holiday, "holidays") for holiday in requested.holidays}))
@@ -312,7 +314,10 @@ class DayChanges(SettingsCoordinator):
             )
         if days.closed and day < days.closed[-1].day:
             raise CallFailed(
-                _day_not_next_fault(f"{text} ended before {format_day_ordinal(days.closed[-1].day)}, which is closed")
+                _day_not_next_fault(
+                    f"{text} cannot be closed, because it ended before {format_day_ordinal(days.closed[-1].day)}, "
+                    "which is closed"
+                )
             )
         if days.closed and (next_day := self._next_day_to_close(days).day) < day:
             raise CallFailed(

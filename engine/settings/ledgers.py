@@ -281,7 +281,7 @@ def _require_unused_code(code: str, ledgers: Sequence[Ledger]) -> None:
 def _require_valid(request: AddLedgerRequest) -> None:
     _require_code(request.code)
     if request.scale > SCALE_MAX:
-        message = f"a ledger has 0 to {SCALE_MAX} decimal places, not {request.scale}"
+        message = f"a ledger must have 0 to {SCALE_MAX} decimal places, not {request.scale}"
         raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="scale"))
 
 
@@ -326,8 +326,8 @@ def open_ledgers(settings: Settings) -> list[LedgerSetting]:
 def unopened_ledger_warnings(settings: Settings) -> list[str]:
     """Return a warning for each ledger whose addition has started but that is not yet open for use."""
     return [
-        f"ledger {ledger.ledger} ({ledger.code}) is not in use, as some group may not know it yet: "
-        f"if this lasts, repeat `posting-engine ledgers add {ledger.code}:{ledger.scale}`"
+        f"ledger {ledger.ledger} ({ledger.code}) is not in use, because some group may not know it yet: if this "
+        f"persists, repeat `posting-engine ledgers add {ledger.code}:{ledger.scale}`"
         for ledger in settings.ledgers
         if ledger.ledger in settings.announced
     ]

@@ -68,7 +68,12 @@ class RoleChanges(SettingsCoordinator):
             if msgspec.structs.replace(updated_roles, version=current_roles.version) == current_roles:
                 return await self._propagate(current_roles)
             if (problem := check_roles(updated_roles)) is not None:
-                raise CallFailed(refused(Reason.REQUEST_INVALID, f"{problem} then: nothing was changed"))
+                raise CallFailed(
+                    refused(
+                        Reason.REQUEST_INVALID,
+                        f"nothing was changed, because the resulting roles would be invalid: {problem}",
+                    )
+                )
             if await self._change_first_group(updated_roles) == updated_roles:
                 return await self._propagate(updated_roles)
         raise CallFailed(overloaded("other requests are changing roles right now; retry shortly"))
@@ -84,7 +89,7 @@ class RoleChanges(SettingsCoordinator):
         name, administrators = self._caller.name, before.administrators()
         if administrators and name not in administrators:
             problem = f"{name} is not an administrator, and only administrators can change roles"
-            message = f"{problem}: `posting-engine roles list` shows whom to ask"
+            message = f"{problem}: `posting-engine roles list` shows the administrators"
             raise CallFailed(Fault(PERMISSION_DENIED, Reason.ROLE_MISSING, message))
         if name not in after.administrators():
             message = f"first make yourself the administrator: `{GRANT_SELF_COMMAND}`"
@@ -126,10 +131,12 @@ class RoleChanges(SettingsCoordinator):
 def _parse_role(grant: RoleGrant) -> Role:
     """Validate a grant and return its role. Raises `CallFailed`."""
     if len(grant.name.encode()) > IDENTITY_BYTES_MAX:
-        message = f"a caller's name has at most {IDENTITY_BYTES_MAX} bytes of UTF-8; {grant.name[:40]}... has more"
+        message = (
+            f"a caller's name must have at most {IDENTITY_BYTES_MAX} bytes of UTF-8; {grant.name[:40]}... has more"
+        )
         raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="name"))
     if grant.role not in list(Role):
-        message = f"there is no role {grant.role[:40]!r}, only {', '.join(Role)}"
+        message = f"there is no role {grant.role[:40]!r}; the roles are {', '.join(Role)}"
         raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="role"))
     if grant.ledger != ALL_LEDGERS and grant.role not in PER_LEDGER_ROLES:
         message = f"the role {grant.role} is for the whole cluster: leave out the ledger"
@@ -139,6 +146,6 @@ def _parse_role(grant: RoleGrant) -> Role:
 
 def _parse_policy(text: str) -> Policy | None:
     if text and text not in list(Policy):
-        message = f"there is no policy {text[:40]!r}, only {', '.join(Policy)}"
+        message = f"there is no policy {text[:40]!r}; the policies are {', '.join(Policy)}"
         raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="policy"))
     return Policy(text) if text else None

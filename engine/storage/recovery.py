@@ -197,11 +197,13 @@ def _read_verified_head(store: Store) -> JournalHead:
     )
     if expected_head == head:
         return head
-    message = f"the journal ends at log index {expected_head.log_index}, the store says {head.log_index}"
+    message = f"the journal ends at log index {expected_head.log_index}, but the store's metadata says {head.log_index}"
     if expected_head.hash != head.hash and expected_head.log_index != head.log_index:
         raise build_damaged_error(message)
     store.journal.verify_blocks_at(np.array([expected_head.next_position], np.uint64))
-    LOG.warning("the head in %s is damaged, and is rebuilt from the journal's last block", store.folder)
+    LOG.warning(
+        "the pointer to the journal's end in %s is damaged, and is rebuilt from the journal's last block", store.folder
+    )
     with write_transaction(store.environment, store.folder) as transaction:
         write_head(transaction, store.state, expected_head)
     return expected_head
@@ -231,7 +233,7 @@ def roll_forward(book: LedgerState, journal: Journal, since: CheckpointManifest,
         block_count, journal_bytes = block_count + 1, journal_bytes + len(data)
     if (previous_hash, book.next_position) != (head.hash, head.next_position):
         raise build_damaged_error(
-            f"the journal ends at position {book.next_position}, the store says {head.next_position}"
+            f"the journal ends at position {book.next_position}, but the store's metadata says {head.next_position}"
         )
     return block_count, journal_bytes
 

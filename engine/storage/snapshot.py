@@ -49,7 +49,7 @@ _DIGEST_BYTES: Final = 32
 _READ_CHUNK_BYTES: Final = 1 << 20
 
 if TRAILER.size != TRAILER_BYTES:
-    raise AssertionError("a snapshot's trailer is 256 bytes")
+    raise AssertionError("a snapshot's trailer must be 256 bytes")
 
 
 class SnapshotInfo(NamedTuple):

@@ -148,7 +148,9 @@ class Store:
         cold_storage: ColdStorage | None = None,
     ) -> None:
         """Open or create the store in `folder`. Offline tools pass `readonly`. Raises `EngineStopped`."""
-        require(not readonly or folder.is_dir(), ExitCode.DATA_MISSING, f"there is no store {folder}: check the path")
+        require(
+            not readonly or folder.is_dir(), ExitCode.DATA_MISSING, f"there is no store at {folder}: check the path"
+        )
         self.folder, self.cold_storage = folder, cold_storage
         self.map_bytes_max = map_bytes_max
         self.environment = open_environment(folder, map_bytes_max=map_bytes_max, readonly=readonly, reads_ahead=False)

@@ -225,7 +225,7 @@ class CallGatherer:
         except CallFailed as error:
             fault = error.fault._replace(item=None)
         except Exception:
-            logger.exception("a batch of gathered calls failed")
+            logger.exception("a batch of merged requests failed with an unexpected error")
         finally:
             if self._latest_batches.get(key) is calls:
                 del self._latest_batches[key]

@@ -158,8 +158,8 @@ class GroupFanOut:
             is_out_of_time = fault.group == group and now_s() + ATTEMPT_S_MIN >= until_s
             if is_out_of_time and spent_s[slowest_group] > SLOW_GROUP_FACTOR * spent_s[group]:
                 message = (
-                    f"group {slowest_group} took nearly all of the time; allow a longer deadline, or retry after it "
-                    "has recovered"
+                    f"group {slowest_group} used up nearly all of the request's deadline; allow a longer deadline, or "
+                    "retry after it has recovered"
                 )
                 raise CallFailed(unreachable_fault(slowest_group, message)) from None
             raise CallFailed(await self._explain_failure(client, fault, caller, wait_policy, started_s)) from None
@@ -231,7 +231,7 @@ class GroupFanOut:
                 descriptions[address] = last_report.description
         if not includes_leader(client.group, descriptions):
             return diagnose_no_leader(client.group, descriptions)._replace(group=client.group)
-        message = f"group {client.group} has a leader, which did not answer in time: allow a longer deadline"
+        message = f"the leader of group {client.group} did not respond in time: allow a longer deadline"
         return unreachable_fault(client.group, message)
 
     async def _wait_while_led(

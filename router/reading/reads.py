@@ -482,5 +482,5 @@ def _check_item_count(ids: Sequence[bytes]) -> None:
     The router checks this itself, because the group would close a connection that other callers share.
     """
     if len(ids) > REQUEST_ITEMS_MAX:
-        message = f"{len(ids)} items in one call are more than {REQUEST_ITEMS_MAX}; send several calls"
+        message = f"a call can have at most {REQUEST_ITEMS_MAX} items; got {len(ids)}: send several calls"
         raise CallFailed(faults.invalid(Reason.BATCH_TOO_LARGE, message))

@@ -160,7 +160,7 @@ class BucketManager:
         try:
             entries = await self._list_buckets(DIRECTORY_GROUP, self.map.epoch + 1, deadline_s)
         except CallFailed as error:
-            logger.info("the directory of split accounts was not read: %s", error)
+            logger.info("the directory of split accounts could not be read: %s", error)
             return
         self._is_read = True
         if entries:
@@ -242,7 +242,9 @@ class BucketManager:
             raise CallFailed(stale_placement("a group was added while the account's buckets were being read; retry"))
         reports = {group: report for group, (report,) in responses.items() if report.presence is AccountPresence.BUCKET}
         if not reports:
-            raise CallFailed(unavailable(Reason.BUCKET_MISSING, "no group has a bucket of that account; try again"))
+            raise CallFailed(
+                unavailable(Reason.BUCKET_MISSING, "no group reported a bucket of the split account; retry")
+            )
         return reports
 
     async def _read_balances(self, account: bytes, deadline_s: float, waiter: bytes) -> list[BucketBalances]:

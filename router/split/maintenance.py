@@ -155,7 +155,7 @@ class SplitMaintenance:
         try:
             await self._splitting.split(bytes(candidate.account), deadline_s)
         except CallFailed as error:
-            logger.warning("account %s is hot and was not split: %s", candidate.account.hex(), error)
+            logger.warning("account %s is hot, but could not be split: %s", candidate.account.hex(), error)
         else:
             self.splits += 1
             logger.warning("account %s is split by policy: %s", candidate.account.hex(), candidate.reason)

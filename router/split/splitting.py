@@ -133,7 +133,9 @@ class AccountSplitter:
     async def _create_bucket(self, group: int, row: bytes, deadline_s: float, epoch: int | None = None) -> int:
         ((outcome, position),) = await self._buckets.send_rows(group, [row], deadline_s, epoch)
         if outcome is not Outcome.BUCKET_MADE:
-            other_refusal = faults.refused(Reason.BUCKETS_INVALID, f"group {group} refused the bucket: {outcome.name}")
+            other_refusal = faults.refused(
+                Reason.BUCKETS_INVALID, f"group {group} refused to create its bucket of the account: {outcome.name}"
+            )
             raise CallFailed(_SPLIT_REFUSALS.get(outcome, other_refusal))
         return position
 
@@ -256,5 +258,5 @@ def _needs_recall(update: AccountUpdate, report: BucketReport | None) -> bool:
 
 
 def _partial_update_fault(fault: Fault) -> Fault:
-    advice = "the account's home group has the update; retry with the same id until all of its buckets have it"
+    advice = "the update has not reached all buckets of the split account yet; retry with the same id until it succeeds"
     return outcome_unknown(f"{fault.message} ({advice})")

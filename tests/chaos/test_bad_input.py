@@ -40,7 +40,7 @@ async def test_what_does_not_belong_is_refused_and_the_group_goes_on(cluster: Cl
 
     for wrong in ({"cluster_id": "cd" * 16}, {"group": 1}):
         await asyncio.to_thread(start_stranger, cluster, wrong)
-        await until(lambda: "refused this one: it belongs to" in cluster.output("stranger"))
+        await until(lambda: "refused this replica's connection: the peer belongs to" in cluster.output("stranger"))
         cluster.kill("stranger")
         assert "correct the peer addresses" in cluster.output("stranger")
         (cluster.folder / "stranger.txt").unlink()

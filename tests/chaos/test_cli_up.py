@@ -114,4 +114,4 @@ def test_a_group_is_added_without_a_restart(up: Up) -> None:
 def test_nothing_is_reloaded_where_nothing_runs(tmp_path: Path) -> None:
     refused = run("up", "--reload", "--folder", str(tmp_path))
     assert refused.returncode == ExitCode.UNREACHABLE
-    assert "no `posting-engine up` runs the cluster" in refused.stderr
+    assert "`posting-engine up` is not running" in refused.stderr

@@ -31,7 +31,10 @@ def test_a_replica_without_room_is_not_made_to_lead_while_another_has_some(clust
     cluster.until_level()
     assert "the disk of" in cluster.described()["a"]["shortage"]
 
-    with Server(cluster.router, float(WAIT_S)) as router, pytest.raises(EngineStopped, match="is not made its leader"):
+    with (
+        Server(cluster.router, float(WAIT_S)) as router,
+        pytest.raises(EngineStopped, match="cannot become the leader"),
+    ):
         router.call(router.admin.TransferLeadership, TransferLeadershipRequest(replica="a"))
     posted = run("post", "name:a", "name:b", "1.00", *server)
     assert posted.returncode == 0, posted.stderr + cluster.outputs()

@@ -44,10 +44,10 @@ def test_a_standby_follows_and_takes_over(cluster: Cluster, tmp_path: Path) -> N
         for words in (("balance", "1"), ("post", "1", "2", "1.00")):
             refused = run(*words, "--server", standby.router, "--deadline", "5")
             assert refused.returncode == ExitCode.REFUSED, refused
-            assert "follows the archive of another one" in refused.stderr
+            assert "is a read-only standby" in refused.stderr
         described = run("describe", "--server", standby.router, "--deadline", "5")
         assert (described.returncode, described.stderr) == (0, ""), "it has no leader, and needs none"
-        assert "follows the archive of another one" in described.stdout
+        assert "is a read-only standby" in described.stdout
         assert "replica b of group 0 has all that was logged until 20" in described.stdout
         for words in (("lead", "a"), ("replicas", "a")):
             assert "promote it first" in run(*words, "--server", standby.router, "--deadline", "5").stderr
@@ -61,9 +61,9 @@ def test_a_standby_follows_and_takes_over(cluster: Cluster, tmp_path: Path) -> N
             assert (promoted.returncode, promoted.stderr.count("is promoted")) == (0, 2), promoted.stderr
             for path in absent_folders:
                 path.rename(path.with_name(absent_name))
-        assert "What was acknowledged later is missing" in promoted.stdout
+        assert "Later writes are missing" in promoted.stdout
         again = run("promote", "--folder", str(folder))
-        assert (again.returncode, "is not a standby's" in again.stderr) == (ExitCode.REFUSED, True)
+        assert (again.returncode, "does not configure a standby" in again.stderr) == (ExitCode.REFUSED, True)
 
         standby = Cluster.of(folder)
         standby.start(*standby.nodes, "router")

@@ -34,7 +34,7 @@ def test_a_group_without_its_data_does_not_begin_anew(tmp_path: Path, *, is_runn
         up.process.wait()
     again = run("up", "--folder", str(up.folder / "c"), timeout_s=WAIT_S_MAX)
     assert again.returncode == ExitCode.DATA_MISSING, again.stderr
-    assert "all data of group 0 is gone" in again.stderr
+    assert "all data of group 0 is missing" in again.stderr
     assert not data.exists()
 
 

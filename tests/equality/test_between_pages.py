@@ -628,7 +628,7 @@ def test_a_days_report_counts_no_move_between_buckets() -> None:
 
 def test_an_id_of_another_length_fails_the_call_and_no_other_account() -> None:
     request = GetAccountsRequest(ids=[id_of("b"), id_of("a"), b"short"])
-    with pytest.raises(grpc.aio.AioRpcError, match=r"ids\[2\] has 5 bytes"):
+    with pytest.raises(grpc.aio.AioRpcError, match=r"ids\[2\] must be 16 bytes; got 5"):
         lived(TWO, "", lambda caller: caller.ask(request, GetAccountsResponse))
 
 

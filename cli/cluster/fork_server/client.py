@@ -66,7 +66,11 @@ class ForkServer:
         If the fork server exits, the socket closes without these lines and the process receives SIGTERM.
         """
         message = msgspec.json.encode(request)
-        require(len(message) <= REQUEST_BYTES_MAX, ExitCode.USAGE, "the paths of a process are too long: shorten them")
+        require(
+            len(message) <= REQUEST_BYTES_MAX,
+            ExitCode.USAGE,
+            "the request to start a server process is too long: use shorter folder paths",
+        )
         local_end, remote_end = socket.socketpair()
         with remote_end:
             try:

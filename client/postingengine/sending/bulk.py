@@ -114,7 +114,10 @@ class BatchCall:
         try:
             results = await self._items.send(endpoint, pending, attempt, timeout_s)
             if len(results.packed) != len(pending) * RESULT_BYTES:
-                raise ValueError(f"{len(pending)} items were answered with {len(results.packed)} bytes of results")
+                raise ValueError(
+                    f"the server's response has the wrong size: {len(results.packed)} bytes of results for "
+                    f"{len(pending)} items"
+                )
             require_answers(results.packed, len(results.statuses))
         except (ValueError, DecodeError) as error:
             raise AttemptFailed(ErrorStatus(grpc.StatusCode.UNKNOWN, f"{type(error).__name__}: {error}")) from None

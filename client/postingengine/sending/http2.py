@@ -191,14 +191,14 @@ class StreamCall:
             high, low, kind, flags, stream = _FRAME_HEADER.unpack_from(frames, offset)
             size = high << 16 | low
             if size > _FRAME_BYTES_MAX:
-                raise CallEnded("what the server sent is not HTTP/2")
+                raise CallEnded("the server's response is not HTTP/2: check the address and port")
             end = offset + _FRAME_HEADER.size + size
             if len(frames) < end:
                 break
             try:
                 self._handle_frame(kind, flags, stream, bytes(frames[offset + _FRAME_HEADER.size : end]))
             except (struct.error, IndexError):
-                raise CallEnded("what the server sent is not HTTP/2") from None
+                raise CallEnded("the server's response is not HTTP/2: check the address and port") from None
             offset = end
         del frames[:offset]
         if self._replies:

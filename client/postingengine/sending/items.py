@@ -100,4 +100,4 @@ class AccountItems:
 def _require_count(items: int, noun: str) -> None:
     if not 1 <= items <= BATCH_TRANSFERS_MAX:
         reason = "BATCH_TOO_LARGE" if items else "BATCH_EMPTY"
-        raise invalid(f"a batch has 1 to {BATCH_TRANSFERS_MAX} {noun}, not {items}", reason=reason)
+        raise invalid(f"a batch must have 1 to {BATCH_TRANSFERS_MAX} {noun}, not {items}", reason=reason)

@@ -61,7 +61,7 @@ export function halvesOf(amount: bigint, field: string): Halves {
     throw new RangeError(`${field} is ${amount}, below zero${field === "amount" ? `: ${SWAP}` : ""}`);
   }
   if (amount > AMOUNT_MAX) {
-    throw new RangeError(`${field} is ${amount}; it may be 0 to 2^128-1`);
+    throw new RangeError(`${field} is ${amount}; it must be from 0 to 2^128-1`);
   }
   return { low: String(amount & MASK_64), high: String(amount >> 64n) };
 }

@@ -16,7 +16,7 @@ export function refuse(unknown: object, what: string): void {
 /** Returns `name` if it is one of `names`. Otherwise throws a TypeError that lists them. */
 export function oneOf<Name extends string>(names: readonly Name[], name: Name, field: string): Name {
   if (!names.includes(name)) {
-    throw new TypeError(`${field} has ${JSON.stringify(name)}; it may be ${names.join(", ")}`);
+    throw new TypeError(`${field} has ${JSON.stringify(name)}; it must be one of ${names.join(", ")}`);
   }
   return name;
 }

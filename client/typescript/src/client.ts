@@ -458,7 +458,7 @@ export class PostingClient {
 /** Returns the items, or throws the engine's BATCH_TOO_LARGE `Fault` before sending if there are too many. */
 function requireBatchSize<Item>(items: readonly Item[]): readonly Item[] {
   if (items.length > ITEMS_MAX) {
-    const message = `${items.length} items in one call are more than ${ITEMS_MAX}; send several calls`;
+    const message = `a call can have at most ${ITEMS_MAX} items; got ${items.length}: send several calls`;
     const failure = toldBy({ code: status.INVALID_ARGUMENT, message, details: [] });
     throw new Fault({ ...failure, reason: "BATCH_TOO_LARGE", mayBeLogged: false, isTransient: false }, false, []);
   }

@@ -59,7 +59,7 @@ class IpAwareCredentials extends ChannelCredentials {
 export function buildCredentials({ ca, cert, key, credentials: channelCredentials }: TlsOptions): ChannelCredentials {
   const isPem = ca !== undefined || cert !== undefined || key !== undefined;
   if (channelCredentials !== undefined && isPem) {
-    throw new TypeError("credentials and ca, cert and key exclude each other: give one or the other");
+    throw new TypeError("credentials cannot be combined with ca, cert or key: give one or the other");
   }
   if (channelCredentials !== undefined && !(channelCredentials instanceof ChannelCredentials)) {
     throw new TypeError("credentials come from another copy of @grpc/grpc-js, which this package cannot use: give ca, cert and key");
@@ -68,7 +68,7 @@ export function buildCredentials({ ca, cert, key, credentials: channelCredential
     return channelCredentials === undefined ? credentials.createInsecure() : new IpAwareCredentials(channelCredentials);
   }
   if ((cert === undefined) !== (key === undefined)) {
-    throw new TypeError("a certificate and its key belong together: give both, cert and key");
+    throw new TypeError("a certificate and its key must be used together: give both, cert and key");
   }
   return new IpAwareCredentials(credentials.createSsl(readPem(ca), readPem(key), readPem(cert)));
 }

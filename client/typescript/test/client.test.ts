@@ -69,7 +69,7 @@ test("an account may have the id of a name, which is the command line's", async 
 test("credentials of another copy of gRPC are refused in one sentence", () => {
   const foreign = { _isSecure: () => true } as unknown as ChannelCredentials;
   assert.throws(() => new PostingClient("127.0.0.1:1", { credentials: foreign }), /another copy .*: give ca, cert and key$/);
-  assert.throws(() => new PostingClient("127.0.0.1:1", { cert: "client.pem" }), /belong together/);
+  assert.throws(() => new PostingClient("127.0.0.1:1", { cert: "client.pem" }), /must be used together/);
 });
 
 test("where nobody listens nothing was sent, and it may be tried again", async () => {

@@ -210,7 +210,9 @@ def replay_steps(
     require(replayed_count == len(steps.steps), ExitCode.DATA_DAMAGED, _REPLAY_FAILED_MESSAGE.format(position))
 
 
-_REPLAY_FAILED_MESSAGE: Final = "the steps from journal row {0} on do not follow: restore or replace this replica"
+_REPLAY_FAILED_MESSAGE: Final = (
+    "the cross-group steps from journal row {0} on cannot be replayed: restore or replace this replica"
+)
 
 
 def _allocate_step_arrays(

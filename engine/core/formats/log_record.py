@@ -133,7 +133,7 @@ TENTATIVE: Final = 2
 NO_ORDERED_RANGES: Final[Words] = np.empty((0, 3), np.uint64)
 
 if HEADER.size != HEADER_BYTES:
-    raise AssertionError("the header is 64 bytes")
+    raise AssertionError("a log record's header must be 64 bytes")
 
 
 class RecordKind(IntEnum):
@@ -338,7 +338,9 @@ def decode_log_record(data: bytes | bytearray | memoryview) -> LogRecord:
     rows_offset = names_offset + names_bytes + padding
     extra_offset = rows_offset + row_count * RECORD_BYTES
     if extra_offset + extra_bytes != len(view):
-        raise LogRecordDamaged(f"a log record of {len(view)} bytes should have {extra_offset + extra_bytes}")
+        raise LogRecordDamaged(
+            f"a log record has {len(view)} bytes, but its header specifies {extra_offset + extra_bytes}"
+        )
     if xxhash.xxh3_64_intdigest(view[8:]) != checksum:
         raise LogRecordDamaged("a log record's checksum does not match its bytes")
     record_kind = _KINDS.get(kind)  # A dict lookup is faster than calling the enum.

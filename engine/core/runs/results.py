@@ -50,7 +50,7 @@ def decode_results(data: bytes, row_count: int) -> RunResults:
     if len(data) == _HEADER.size:
         return RunResults(*_HEADER.unpack(data))
     if len(data) < _HEADER.size or len(data) % 4:
-        raise ValueError(f"the results of runs cannot have {len(data)} bytes")
+        raise ValueError(f"the response to a cross-group batch has an invalid length of {len(data)} bytes")
     skipped = np.frombuffer(data, "<u4", offset=_HEADER.size).astype(np.int64)
     if skipped[-1] >= row_count or (np.diff(skipped) <= 0).any():
         raise ValueError(f"the skipped transfers are not ascending indexes below {row_count}")

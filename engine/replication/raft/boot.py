@@ -158,8 +158,8 @@ def require_log_covers_store(base_index: int, last_index: int, applied_index: in
     require(
         applied_index <= last_index,
         ExitCode.DATA_MISSING,
-        f"the store has applied record {applied_index}, but the log ends at {last_index}: its newest records, and with "
-        "them this replica's promises to its peers, are missing; restore the log's folder, or replace this replica",
+        f"the store has applied record {applied_index}, but the log ends at {last_index}: records that this replica "
+        "acknowledged are missing; restore the log's folder, or replace this replica",
     )
 
 
@@ -170,10 +170,10 @@ def _require_majority(voters: VoterSet | None, placement: ReplicaPlacement) -> N
     require(
         not voter_ids or 2 * len(configured_voters) > len(voter_ids),
         ExitCode.CONFIG_INVALID,
-        f"of the replicas {', '.join(voter_ids)}, which vote in group {placement.group}, cluster.yml names only "
-        f"{', '.join(configured_voters) or 'none'}: name the others again, and take their votes first, "
-        f"by `posting-engine replicas {' '.join(placement.members)} --group {placement.group}`; if that was done "
-        "while this replica was down, replace it",
+        f"cluster.yml must list a majority of the voters of group {placement.group} ({', '.join(voter_ids)}), but "
+        f"names only {', '.join(configured_voters) or 'none'}: put the others back, and remove their votes first with "
+        f"`posting-engine replicas {' '.join(placement.members)} --group {placement.group}`; if that was done while "
+        "this replica was down, replace it",
     )
 
 

@@ -53,7 +53,7 @@ release supports all features of earlier releases.
 """
 _FEATURE_SUFFIXES: Final = tuple(accumulate(FEATURE_TAGS, lambda end, word: word + end))
 CHECKSUM_BYTES: Final = 4
-_WRONG_ADDRESS_ADVICE: Final = "correct the peer addresses in the cluster.yml of one of them"
+_WRONG_ADDRESS_ADVICE: Final = "correct the peer addresses in the cluster.yml of the misconfigured replica"
 
 
 class KnownPeer(msgspec.Struct, array_like=True, frozen=True):
@@ -283,8 +283,8 @@ class Membership:
             self._stop(
                 EngineStopped(
                     ExitCode.DATA_MISSING,
-                    f"replica {peer} remembers another folder of {self._identity.replica}: bring that folder back, "
-                    f"or, if it is lost, run `posting-engine replace --group {self._identity.group} --replica "
+                    f"replica {peer} knows replica {self._identity.replica} by a different data folder: restore that "
+                    f"folder or, if it is lost, run `posting-engine replace --group {self._identity.group} --replica "
                     f"{self._identity.replica}` with its cluster.yml, and start it",
                 )
             )
@@ -307,14 +307,20 @@ class Membership:
     def _find_mismatch(self, hello: Hello) -> str | None:
         identity = self._identity
         if hello.protocol != PROTOCOL_VERSION:
-            return f"it speaks protocol {hello.protocol}, this replica {PROTOCOL_VERSION}: run the same release on both"
+            return (
+                f"the peer speaks protocol {hello.protocol}, but this replica speaks {PROTOCOL_VERSION}: run the same "
+                "release on both"
+            )
         if hello.cluster != identity.cluster:
             return (
-                f"it belongs to cluster {hello.cluster[:40]}, this replica to {identity.cluster}: "
+                f"the peer belongs to cluster {hello.cluster[:40]}, this replica to {identity.cluster}: "
                 f"{_WRONG_ADDRESS_ADVICE}"
             )
         if hello.group != identity.group:
-            return f"it belongs to group {hello.group}, this replica to group {identity.group}: {_WRONG_ADDRESS_ADVICE}"
+            return (
+                f"the peer belongs to group {hello.group}, this replica to group {identity.group}: "
+                f"{_WRONG_ADDRESS_ADVICE}"
+            )
         if hello.replica == identity.replica or hello.replica not in self._members:
             return (
                 f"{hello.replica[:80]!r} is not a peer of {identity.replica} in group {identity.group}: "
@@ -361,8 +367,8 @@ def _count_features(boot: bytes) -> int:
 
 def _format_wrong_folder_reason(hello: Hello) -> str:
     return (
-        f"{hello.replica} came with another data folder than the one known here; if it lost its disk, it is let in by "
-        f"`posting-engine replace --group {hello.group} --replica {hello.replica}`: by itself it may not vote"
+        f"replica {hello.replica} connected with a different data folder than before, so it may not vote; if it lost "
+        f"its disk, run `posting-engine replace --group {hello.group} --replica {hello.replica}`"
     )
 
 

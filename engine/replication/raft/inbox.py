@@ -275,7 +275,7 @@ class MessageDispatcher:
         if term == core.term and core.is_leader:
             raise EngineStopped(
                 ExitCode.DATA_DAMAGED,
-                f"{peer} leads in term {term}, and so does this replica: one of them forgot a vote; find out which "
-                "data folder was put back or wiped, and replace that replica",
+                f"both replica {peer} and this replica lead in term {term}, so a replica has lost its stored vote: "
+                "find out which data folder was rolled back or wiped, and replace that replica",
             )
         self._components.election.record_leader_message(term)

@@ -389,7 +389,7 @@ class LeadershipTransfer:
         if would_gain and not self.begin(*faster_peers):
             if not is_stuck:
                 self._stall_transfer_times_s.append(self._now())
-            log.warning("this leader's disk is behind its followers': handing over")
+            log.warning("this leader's disk is slower than its followers' disks: transferring leadership")
 
     def _check_inherited_backlog(self) -> None:
         """Transfer leadership if this replica was elected with many unapplied log records and a peer is far ahead."""
@@ -399,7 +399,7 @@ class LeadershipTransfer:
             faster_peers = [peer for peer in self._transport.peers() if self._backlog.is_far_behind(peer)]
             if faster_peers and not self.active and not self.begin(*faster_peers):
                 log.warning(
-                    "this leader has a backlog of records that %s already applied: handing over",
+                    "this leader has a backlog of records that %s already applied: transferring leadership",
                     " and ".join(faster_peers),
                 )
 
@@ -420,7 +420,8 @@ class LeadershipTransfer:
         if self._stuck_s >= APPLY_STALL_S_MAX * self._compute_backoff() and not self.begin(*peers_ahead):
             self._stall_transfer_times_s.append(self._now())
             log.warning(
-                "this leader is stalled on records that %s already applied: handing over", " and ".join(peers_ahead)
+                "this leader is stalled on records that %s already applied: transferring leadership",
+                " and ".join(peers_ahead),
             )
 
     def _check_disk_space(self) -> None:
@@ -429,4 +430,8 @@ class LeadershipTransfer:
             peers_with_space = [peer for peer in self._transport.peers() if not self._backlog.get_health(peer).is_full]
             if peers_with_space and not self.begin(*peers_with_space):
                 candidates = " or ".join(peers_with_space)
-                log.warning("replica %s has room, and is asked to lead: %s", candidates, self._backlog.health.message)
+                log.warning(
+                    "transferring leadership to replica %s, which has free disk space: %s",
+                    candidates,
+                    self._backlog.health.message,
+                )

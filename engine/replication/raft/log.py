@@ -89,10 +89,12 @@ class PendingProposals:
         """
         # `len(self)`, inlined for speed
         if len(self._waiting) + len(self._barriers) >= self._settings.proposals_max:
-            raise NotProposed(f"{len(self)} records are waiting for their commit, the most allowed", full=True)
+            raise NotProposed(
+                f"the log has reached its limit of {len(self)} uncommitted records; retry later", full=True
+            )
         if self._waiting and self._bytes + size > self._settings.proposal_bytes_max:
             raise NotProposed(
-                f"{self._bytes} bytes of records are waiting for their commit, the most allowed", full=True
+                f"the log has reached its limit with {self._bytes} bytes of uncommitted records; retry later", full=True
             )
 
     def add(self, log_index: int, term: int, size: int, *callbacks: ProposalCallback) -> None:
@@ -608,7 +610,7 @@ class RaftLog:
     def propose(self, record: bytes, callback: ProposalCallback, *, at_once: bool = False) -> tuple[int, int]:
         """Append a record on the leader, and return its log index and term. Raises `NotProposed`."""
         if not len(NO_OP) < len(record) <= LOG_RECORD_BYTES_MAX:
-            raise ValueError(f"a record has 2 to {LOG_RECORD_BYTES_MAX} bytes, not {len(record)}")
+            raise ValueError(f"a log record must have 2 to {LOG_RECORD_BYTES_MAX} bytes; got {len(record)}")
         self._require_leading()
         self._pending.require_capacity(len(record))
         log_index, term = self._wal.last_index + 1, self._core.term
@@ -853,7 +855,10 @@ class RaftLog:
         elif kind == "response_vote":
             self._transport.send(peer, Vote(message["term"]))
         else:
-            raise EngineStopped(ExitCode.FAILED, f"the Raft library wants to send {kind!r}: report this as a bug")
+            raise EngineStopped(
+                ExitCode.FAILED,
+                f"the Raft library tried to send the unsupported message {kind!r}: report this as a bug",
+            )
 
     def send_heartbeats(self) -> None:
         """Send every follower its next log records, or an empty append message as a heartbeat."""

@@ -60,8 +60,10 @@ class VoterChanger:
 
     def _require_possible(self, wanted: tuple[str, ...]) -> None:
         if wanted != self._wanted and self._now() < self._locked_until_s:
-            reason = f"somebody else is changing the replicas that vote to {', '.join(self._wanted)}"
-            raise MembershipChangeRefused(f"{reason}: wait until that has ended, then look at `describe`")
+            reason = f"another request is changing the group's voters to {', '.join(self._wanted)}"
+            raise MembershipChangeRefused(
+                f"{reason}: wait until that change has finished, then check `posting-engine describe`"
+            )
         if unknown_ids := [replica for replica in wanted if replica not in self._electorate.configured_replicas]:
             reason = (
                 f"the leader, {self._electorate.replica}, has no replica {', '.join(unknown_ids)} in its cluster.yml"
@@ -74,7 +76,7 @@ class VoterChanger:
             replica for replica in connected_peers if not self._membership.supports_voter_changes(replica)
         ):
             raise MembershipChangeRefused(
-                f"{', '.join(outdated_peers)} runs a version that cannot change who votes: upgrade it first"
+                f"{', '.join(outdated_peers)} runs a version that cannot change the group's voters: upgrade it first"
             )
         running_replicas = {self._electorate.replica, *connected_peers}
         if 2 * len(running_replicas.intersection(wanted)) <= len(wanted):
@@ -90,7 +92,8 @@ class VoterChanger:
         if self._quorum_needs_full_disk(wanted) and is_worse:
             full_replica = next(replica for replica in wanted if self._get_health(replica).is_full)
             raise MembershipChangeRefused(
-                f"each write would need replica {full_replica}, and {self._get_health(full_replica).message}"
+                f"with these voters, each write would need replica {full_replica}, but "
+                f"{self._get_health(full_replica).message}"
             )
 
     def _quorum_needs_full_disk(self, voters: tuple[str, ...]) -> bool:

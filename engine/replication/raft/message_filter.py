@@ -136,8 +136,9 @@ class MessageFilter:
         if previous < last_index and previous < log.commit_index:
             raise EngineStopped(
                 ExitCode.DATA_DAMAGED,
-                f"the leader wants to replace record {previous + 1}, but all up to {log.commit_index} are committed "
-                "here: two histories exist; stop the group and compare its replicas with `verify` and `audit`",
+                f"the leader tried to replace record {previous + 1}, but records up to {log.commit_index} are "
+                "committed here, so the logs have diverged: stop the group and compare its replicas with `verify` "
+                "and `audit`",
             )
         return FilteredAppend(_build_library_append(append, previous, previous_term, records), None)
 

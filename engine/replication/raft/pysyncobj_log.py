@@ -111,7 +111,8 @@ class PySyncObjLog(Journal):  # type: ignore[misc]
         """Append a record, whose index `idx` must directly follow the last one."""
         if idx != self._index.last_index + 1:
             raise EngineStopped(
-                ExitCode.FAILED, f"record {idx} was to follow {self._index.last_index}: report this as a bug"
+                ExitCode.FAILED,
+                f"cannot append record {idx}, because the log ends at {self._index.last_index}: report this as a bug",
             )
         self._log.append(term, command, checksum)
 
@@ -121,20 +122,24 @@ class PySyncObjLog(Journal):  # type: ignore[misc]
         if log_index <= self._commit_index():
             raise EngineStopped(
                 ExitCode.DATA_DAMAGED,
-                f"record {log_index} is committed and was to be dropped: two histories exist; stop the group and "
-                "compare its replicas with `verify` and `audit`",
+                f"refusing to drop the committed record {log_index}, because the replicas' logs have diverged: stop "
+                "the group and compare its replicas with `verify` and `audit`",
             )
         self._log.truncate_from(log_index)
 
     def deleteEntriesTo(self, entryTo: int) -> None:  # noqa: N802, N803
         """Raise `EngineStopped`, because only `discard_through` may trim the log."""
-        raise EngineStopped(ExitCode.FAILED, "the Raft library wants to trim the log: report this as a bug")
+        raise EngineStopped(
+            ExitCode.FAILED, "the Raft library unexpectedly tried to trim the log: report this as a bug"
+        )
 
     def clear(self) -> None:
         """Raise `EngineStopped`, because the log must never be cleared (PySyncObj flaw 9 in
         `engine.replication.raft`).
         """
-        raise EngineStopped(ExitCode.FAILED, "the Raft library wants to clear the log: report this as a bug")
+        raise EngineStopped(
+            ExitCode.FAILED, "the Raft library unexpectedly tried to clear the log: report this as a bug"
+        )
 
     def __getitem__(self, item: int | slice) -> JournalRow | list[JournalRow]:
         """Return PySyncObj's (command, log index, term) tuple for a list position, or a list of them for a slice.

@@ -258,7 +258,9 @@ class SnapshotSender:
             if error.code is not ExitCode.DISK_FULL:
                 return self._stop(error)
             followers = " and ".join(self._transfers)
-            log.warning("replica %s waits for a snapshot, for which this one has no room: %s", followers, error)
+            log.warning(
+                "replica %s needs a snapshot, but this replica has no disk space to create it: %s", followers, error
+            )
             self._next_attempt_s = self._now() + SNAPSHOT_RETRY_DELAY_S
             return self._transfers.clear()
         finally:
@@ -396,7 +398,7 @@ class SnapshotReceiver:
     def _is_out_of_space(self, size: int) -> bool:
         previous_reason, self._no_space_reason = self._no_space_reason, self._store.explain_missing_space(size)
         if self._no_space_reason and not previous_reason:
-            log.warning("this replica is far behind, and has no room for a snapshot: %s", self._no_space_reason)
+            log.warning("this replica is far behind, and has no disk space for a snapshot: %s", self._no_space_reason)
         return bool(self._no_space_reason)
 
     async def _finish(self, snapshot: IncomingSnapshot) -> None:

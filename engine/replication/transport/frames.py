@@ -102,11 +102,11 @@ def split_records(append: Append, payload: memoryview) -> list[ReceivedRecord]:
     Raises `FrameRefused` if a length or checksum does not match.
     """
     if not len(append.lengths) == len(append.terms) == len(append.checksums) <= APPEND_RECORDS_MAX:
-        raise FrameRefused("an append does not describe its records")
+        raise FrameRefused("a Raft append message has an invalid list of records")
     if len(append.lengths) == 1 and append.lengths[0] == len(payload) and append.checksums[0] == crc32c(payload):
         return [(payload, append.previous_index + 1, append.terms[0], append.checksums[0])]
     if sum(append.lengths) != len(payload):
-        raise FrameRefused("an append's records do not fill its payload")
+        raise FrameRefused("the records of a Raft append message do not match the length of its payload")
     records: list[ReceivedRecord] = []
     start, index = 0, append.previous_index
     for term, length, checksum in zip(append.terms, append.lengths, append.checksums, strict=True):

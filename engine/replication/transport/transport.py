@@ -211,7 +211,7 @@ class AsyncioTransport:
     def on_opened(self, connection: PeerConnection) -> None:
         """Start the handshake timeout for a new socket. The connecting side sends its `Hello` first."""
         if len(self._pending_handshakes) >= PENDING_HANDSHAKES_MAX:
-            return connection.refuse(f"too many connections have not introduced themselves; {UNKNOWN_PEER_ADVICE}")
+            return connection.refuse(f"too many connections have not completed the handshake; {UNKNOWN_PEER_ADVICE}")
         self._pending_handshakes.add(connection)
         sockets.configure_socket(connection.raw_socket(), pings=True)
         self._loop.call_later(HANDSHAKE_TIMEOUT_S, self._on_handshake_timeout, connection)
@@ -224,7 +224,7 @@ class AsyncioTransport:
         if isinstance(message, HelloRefusal) and connection.dialled is not None:
             return self._handle_refusal(connection, connection.dialled, message)
         if not isinstance(message, Hello):
-            return connection.refuse(f"its first message was not a hello; {UNKNOWN_PEER_ADVICE}")
+            return connection.refuse(f"the peer's first message was not a handshake; {UNKNOWN_PEER_ADVICE}")
         refusal = self._validate_hello(connection, message)
         if refusal is not None:
             connection.send_now(refusal)
@@ -269,7 +269,7 @@ class AsyncioTransport:
     # Private methods.
 
     def _handle_refusal(self, connection: PeerConnection, peer: str, refusal: HelloRefusal) -> None:
-        self._warn_once(peer, f"replica {peer} refused this one: {refusal.reason}")
+        self._warn_once(peer, f"replica {peer} refused this replica's connection: {refusal.reason}")
         self._handshake.refused(peer, refusal)
         connection.close()
 
@@ -281,7 +281,7 @@ class AsyncioTransport:
             return HelloRefusal(reason, hello.incarnation, False)
         if not self._is_authorised(connection, hello.replica):
             return HelloRefusal(
-                f"its certificate does not stand for replica {hello.replica}"[:200], hello.incarnation, False
+                f"the peer's certificate was not issued for replica {hello.replica}"[:200], hello.incarnation, False
             )
         return self._handshake.validate_hello(hello)
 
@@ -316,7 +316,7 @@ class AsyncioTransport:
 
     def _on_handshake_timeout(self, connection: PeerConnection) -> None:
         if connection in self._pending_handshakes:
-            connection.refuse(f"it did not introduce itself in time; {UNKNOWN_PEER_ADVICE}")
+            connection.refuse(f"the peer did not complete the handshake in time; {UNKNOWN_PEER_ADVICE}")
 
     def _dial_soon(self, peer: str, pause_s: float = 0.0) -> None:
         previous_task = self._dial_tasks.get(peer)

@@ -165,5 +165,5 @@ def _build_fatal_error(error: OSError, action: str) -> EngineStopped:
 def _build_sync_error(error: OSError) -> EngineStopped:
     return EngineStopped(
         ExitCode.SYNC_FAILED,
-        f"the disk did not store what was written ({error.strerror}); look at its health, then start again",
+        f"a write or sync of the log failed ({error.strerror}); check the disk's health, then start again",
     )

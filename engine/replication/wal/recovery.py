@@ -128,7 +128,7 @@ class EntryIndex:
         Raises IndexError if it is not retained.
         """
         if not self.base_index < index <= self.last_index:
-            raise IndexError(f"log index {index} is not held: the log has {self.first_index} to {self.last_index}")
+            raise IndexError(f"log index {index} is out of range: the log has {self.first_index} to {self.last_index}")
         chunk_index, slot = divmod(index - self._first_slot_index, self._chunk_entries)
         chunk = self._chunks[chunk_index]
         return chunk.positions[slot], chunk.lengths[slot]
@@ -471,7 +471,9 @@ class _LogReplayer:
 
     def _apply_entry(self, position: int, header: RecordHeader) -> None:
         if header.log_index != self.index.last_index + 1:
-            raise _build_damage_error(f"log record {header.log_index} follows {self.index.last_index}")
+            raise _build_damage_error(
+                f"log record {header.log_index} is out of sequence: the previous record is {self.index.last_index}"
+            )
         self.index.append(header.term, position, header.length)
 
     def _apply_start(self, header: RecordHeader, start: StartOfSegment) -> None:
@@ -494,6 +496,8 @@ class _LogReplayer:
     def _apply_base(self, index: int, term: int) -> None:
         self._base_index, self._base_term = index, term
         if index > self.index.last_index:
-            raise _build_damage_error(f"the log forgets up to record {index}, but ends at {self.index.last_index}")
+            raise _build_damage_error(
+                f"the log is marked as trimmed up to record {index}, but ends at {self.index.last_index}"
+            )
         if index > self.index.base_index:
             self.index.discard_through(index)

@@ -58,7 +58,7 @@ _U32: Final = (1 << 32) - 1
 _CRC: Final = struct.Struct("<I")
 
 if SEGMENT.size + 4 != SEGMENT_HEADER_BYTES or RECORD_LEAD.size + RECORD_BODY.size != RECORD_HEADER_BYTES:
-    raise AssertionError("headers have fixed sizes")
+    raise AssertionError("a log header has an unexpected size: report this as a bug")
 
 
 class RecordKind(IntEnum):
@@ -151,7 +151,10 @@ def encode_segment_header(header: SegmentHeader) -> bytes:
     replica = header.identity.replica.encode()
     cluster = bytes.fromhex(header.identity.cluster_id)
     if len(replica) > REPLICA_BYTES_MAX or len(cluster) != 16:
-        raise ValueError(f"a replica's name has at most {REPLICA_BYTES_MAX} bytes, a cluster id 32 hexadecimal digits")
+        raise ValueError(
+            f"a replica's name must have at most {REPLICA_BYTES_MAX} bytes, and a cluster id must have 32 hexadecimal "
+            "digits"
+        )
     body = SEGMENT.pack(
         SEGMENT_MAGIC,
         header.version,

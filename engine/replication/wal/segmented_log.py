@@ -429,7 +429,7 @@ class SegmentedLog:
         Raises ValueError if `index` precedes the oldest retained entry.
         """
         if index <= self.base_index:
-            raise ValueError(f"cannot truncate from {index}: records up to {self.base_index} are forgotten")
+            raise ValueError(f"cannot truncate from {index}: records up to {self.base_index} were already discarded")
         if index > self.last_index:
             return
         self._write(RecordKind.TRUNCATE, index, 0)
@@ -448,7 +448,7 @@ class SegmentedLog:
         if index <= self.base_index:
             return
         if index > self.last_index:
-            raise ValueError(f"cannot forget up to {index}: the log ends at {self.last_index}")
+            raise ValueError(f"cannot discard records up to {index}: the log ends at {self.last_index}")
         self._write(RecordKind.BASE, index, self.term_at(index))
         self.index.discard_through(index)
         self._cache.discard_through(index)

@@ -100,7 +100,9 @@ class CallLimiter:
         """Count a new call. Raises `CallFailed` (RESOURCE_EXHAUSTED) if the limit is reached."""
         if not self.try_enter():
             self.refused += 1
-            raise CallFailed(overloaded(f"{self.running} calls are being served, the most allowed; slow down"))
+            raise CallFailed(
+                overloaded(f"the server has reached its limit of {self.running} concurrent calls; slow down")
+            )
 
     def try_enter(self, count: int = 1) -> bool:
         """Count new calls if they fit under the limit, and return whether they did. No rejection is recorded."""

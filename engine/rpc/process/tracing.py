@@ -272,7 +272,8 @@ def set_up_tracing(instance: str) -> Tracing | None:
         from opentelemetry.sdk.trace.sampling import ALWAYS_ON  # noqa: PLC0415 - it was decided before
     except ImportError:
         install_hint = (
-            "`make tracing` installs what it needs in a checkout, `pip install 'posting-engine[tracing]'` elsewhere"
+            "install the tracing packages with `pip install 'posting-engine[tracing]'`, or with `make tracing` in a "
+            "checkout"
         )
         LOG.warning("%s is set, but nothing is traced: %s", endpoint_variable, install_hint)
         return None
@@ -354,6 +355,8 @@ def _read_sample_ratio(default: str = "0") -> float:
     except ValueError:
         share = -1.0
     if not 0 <= share <= 1:
-        LOG.warning("%s is %r, which is not a number from 0 to 1: a share of 0 is used instead", SAMPLER_ARG, setting)
+        LOG.warning(
+            "%s is %r, which is not a number from 0 to 1: a sampling ratio of 0 is used instead", SAMPLER_ARG, setting
+        )
         return 0.0
     return share

@@ -42,7 +42,7 @@ RETRY_DELAY_MS: Final = 500
 RETRY_DELAY_STEPS: Final = 6
 """Number of different retry delays for rejected reads, so that their callers do not retry together."""
 
-_LATE: Final = deadline_passed("the deadline passed before this could be answered; retry with a longer one")
+_LATE: Final = deadline_passed("the deadline passed before the read finished; retry with a longer deadline")
 _BUG: Final = unavailable(Reason.NOT_READY, "the server has a bug and could not serve this read; see its log")
 _INTERRUPTED: Final = unavailable(Reason.STOPPING, "the server stopped serving this read; retry it")
 _SERVER_REASONS: Final = frozenset({Reason.NOT_LEADER, Reason.STOPPING, Reason.STANDBY, Reason.DEADLINE_PASSED})
@@ -367,5 +367,7 @@ def _to_fault(error: BaseException) -> Fault:
     if isinstance(error, CallFailed):
         return error.fault
     if isinstance(error, Exception):
-        asyncio.get_running_loop().call_exception_handler({"message": "a read failed", "exception": error})
+        asyncio.get_running_loop().call_exception_handler(
+            {"message": "a read failed with an unexpected error", "exception": error}
+        )
     return _BUG

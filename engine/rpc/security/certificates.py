@@ -104,7 +104,9 @@ class Security:
         try:
             self._credentials = self._load_credentials()
         except ValueError as error:
-            raise EngineStopped(ExitCode.CONFIG_INVALID, f"{error}; `posting-engine certs` makes them") from error
+            raise EngineStopped(
+                ExitCode.CONFIG_INVALID, f"{error}; create the certificates with `posting-engine certs`"
+            ) from error
         self.server_context = _ReloadingSslContext(lambda: self._credentials.server_context)
         self.optional_cert_context = _ReloadingSslContext(lambda: self._credentials.optional_cert_context)
         self.takes_plain, self._speaks_plain = plain is not PlainTextMode.REFUSED, plain is PlainTextMode.PREFERRED
@@ -224,7 +226,10 @@ class Security:
         certificate_chain, private_key, authority = read_pem(cert), read_key(key), read_pem(ca)
         certificate = tried(ca, cert, key, serves=True)
         if self.name not in certificate_uris(certificate):
-            raise ValueError(f"{cert} names {', '.join(certificate_uris(certificate)) or 'no URI'}, not {self.name}")
+            raise ValueError(
+                f"{cert} is the wrong certificate for this process: it names "
+                f"{', '.join(certificate_uris(certificate)) or 'no URI'}, not {self.name}"
+            )
         revoked_serials = frozenset[int]()
         if self._is_crl_required or self._crl_path.exists():
             try:

@@ -162,7 +162,8 @@ class _ClientConnection(FrameProtocol):
         self._server.links.add(self)
         if len(self._server.links) > self._server.links_max:
             LOG.warning(
-                "a caller's link was refused because the limit of %s links is reached; the caller falls back to gRPC",
+                "a caller's binary transport connection was refused because the limit of %s is reached; the caller "
+                "falls back to gRPC",
                 self._server.links_max,
             )
             self.abort()
@@ -199,7 +200,7 @@ class _ClientConnection(FrameProtocol):
 
     def on_protocol_error(self, reason: str) -> None:
         """Log the protocol violation that closed the connection."""
-        LOG.warning("a caller's link was closed: %s", reason)
+        LOG.warning("a caller's binary transport connection was closed: %s", reason)
 
     def on_disconnect(self) -> None:
         """Unregister the connection and cancel its stream, as gRPC does for a cancelled call."""
@@ -212,9 +213,9 @@ class _ClientConnection(FrameProtocol):
         try:
             await self._handler(None, cast(Context, self._call))
         except CallFailed as error:
-            LOG.info("a caller's link was refused: %s", error)
+            LOG.info("a caller's binary transport connection was refused: %s", error)
         except Exception:
-            LOG.exception("a caller's link failed")
+            LOG.exception("a caller's binary transport connection failed")
         finally:
             self.close()
 

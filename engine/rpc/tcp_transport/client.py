@@ -192,7 +192,7 @@ class ReplicaConnectionPool:
         """Log why a replica cannot be reached, unless the same reason was logged last for that replica."""
         if self._warned.get(address) != reason:
             self._warned[address] = reason
-            LOG.warning("there is no link to the replica at %s: %s", address, reason)
+            LOG.warning("there is no binary transport connection to the replica at %s: %s", address, reason)
 
     async def _dial(self, key: ConnectionKey) -> None:
         """Connect with exponential backoff until the replica sends its greeting or its address is removed."""
@@ -304,7 +304,11 @@ class _ReplicaConnection(FrameProtocol):
 
     def on_protocol_error(self, reason: str) -> None:
         """Log that the peer is not the expected replica or violated the protocol."""
-        LOG.warning("the link to the replica at %s was closed after a protocol error: %s", self._key.address, reason)
+        LOG.warning(
+            "the binary transport connection to the replica at %s was closed after a protocol error: %s",
+            self._key.address,
+            reason,
+        )
 
     def on_disconnect(self) -> None:
         """Unregister the connection and fail its pending calls with an unknown outcome."""

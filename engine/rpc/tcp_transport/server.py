@@ -140,7 +140,10 @@ class _PeerConnection(FrameProtocol):
         self._greeting_timer = self._loop.call_later(GREETING_S_MAX, self.abort)
         self._server.links.add(self)
         if len(self._server.links) > PEER_CONNECTIONS_MAX:
-            LOG.warning("a link was refused: there are %s, the most allowed", PEER_CONNECTIONS_MAX)
+            LOG.warning(
+                "a binary transport connection was refused because the limit of %s connections is reached",
+                PEER_CONNECTIONS_MAX,
+            )
             self.abort()
         security = self._server.security
         self._certificate = transport.get_extra_info("peercert") or {}
@@ -151,7 +154,11 @@ class _PeerConnection(FrameProtocol):
             or security.is_cluster_member(peer_uris)
         )
         if not is_allowed:
-            LOG.warning("a link from %s was refused: %s is not a router or node of this cluster", self._peer, peer_uris)
+            LOG.warning(
+                "a binary transport connection from %s was refused: %s is not a router or node of this cluster",
+                self._peer,
+                peer_uris,
+            )
             self._is_refused = True
             self.abort()
 
@@ -164,7 +171,7 @@ class _PeerConnection(FrameProtocol):
 
     def on_protocol_error(self, reason: str) -> None:
         """Log the protocol violation that closed the connection."""
-        LOG.warning("a link from %s was closed: %s", self._peer, reason)
+        LOG.warning("a binary transport connection from %s was closed: %s", self._peer, reason)
 
     def on_disconnect(self) -> None:
         """Unregister the connection and cancel its running calls."""
@@ -215,7 +222,8 @@ class _PeerConnection(FrameProtocol):
             or request.call in self._short_calls
         ):
             raise TransportProtocolError(
-                f"call {request.call} is a duplicate or its method {request.method} is unknown: compare the releases"
+                f"call {request.call} is a duplicate or its method {request.method} is unknown: check that both sides "
+                "run the same release"
             )
         context = TransportCallContext(request, self._loop, self._peer, self)
         if not self._try_short_call(request, context):
@@ -268,7 +276,7 @@ class _PeerConnection(FrameProtocol):
         except CallFailed as error:
             data = fault_to_status(error.fault).SerializeToString()
         except Exception:
-            LOG.exception("a call by link failed")
+            LOG.exception("a call over the binary transport failed with an unexpected error")
             data = fault_to_status(
                 outcome_unknown("the replica has a bug; retry with the same ids")
             ).SerializeToString()

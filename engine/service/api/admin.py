@@ -437,7 +437,9 @@ def explain_leadership_refusal(status: LogStatus, target_name: str, group: int) 
     An unresponsive or lagging replica is not refused, because the transfer waits for it.
     """
     if target_name and status.voters and target_name not in status.voters:
-        remedy = f"it gets one by `posting-engine replicas {' '.join([*status.voters, target_name])} --group {group}`"
+        remedy = (
+            f"make it a voter with `posting-engine replicas {' '.join([*status.voters, target_name])} --group {group}`"
+        )
         return f"replica {target_name} of group {group} has no vote: {remedy}"
     responsive = {peer.replica: peer.trouble for peer in status.peers if peer.since_contact_s <= LAST_CONTACT_S_MAX}
     problems = {name: responsive[name] for name in status.voters if name in responsive}
@@ -445,7 +447,7 @@ def explain_leadership_refusal(status: LogStatus, target_name: str, group: int) 
     best_candidate = min(candidates, key=problems.__getitem__, default=None)
     if best_candidate is None or problems[best_candidate].severity <= min(problems.values()).severity:
         return ""
-    return f"replica {best_candidate} of group {group} is not made its leader: {problems[best_candidate].message}"
+    return f"replica {best_candidate} of group {group} cannot become the leader: {problems[best_candidate].message}"
 
 
 def _describe_standby(log: ArchiveLog) -> StandbyPlace:

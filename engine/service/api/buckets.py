@@ -62,7 +62,7 @@ _UNUSED_FIELDS: Final = ("amount_low", "amount_high", "effective_at", "timestamp
 _BUCKET_MISSING_FAULT: Final = Fault(
     FAILED_PRECONDITION,
     Reason.BUCKET_MISSING,
-    "this group has no bucket of a split account yet; make it, then send this again",
+    "this group has not created its bucket of the split account yet; create the bucket, then retry",
 )
 
 
@@ -162,7 +162,9 @@ async def read_buckets(
     Raises `CallFailed`.
     """
     if len(request.ids) % ID_BYTES:
-        raise CallFailed(invalid(Reason.ID_LENGTH_INVALID, "the ids are not n x 16 bytes", field="ids"))
+        raise CallFailed(
+            invalid(Reason.ID_LENGTH_INVALID, "the packed ids must be a multiple of 16 bytes", field="ids")
+        )
     if not request.ids:
         size = min(request.page_size or BUCKETS_PAGE_MAX, BUCKETS_PAGE_MAX)
         while not await replica.read(CURRENT_STATE, deadline_s, lambda: directory.scan_more(replica.machine.book)):
@@ -388,7 +390,7 @@ async def defer_cross_group_retries(
 
 def _parse_bucket_rows(packed: bytes) -> Words:
     if len(packed) % RECORD_BYTES or not 0 < len(packed) <= BATCH_TRANSFERS_MAX * RECORD_BYTES:
-        message = f"the buckets to make are 1 to {BATCH_TRANSFERS_MAX} records of {RECORD_BYTES} bytes"
+        message = f"a request to create buckets must have 1 to {BATCH_TRANSFERS_MAX} records of {RECORD_BYTES} bytes"
         raise CallFailed(invalid(Reason.BATCH_UNREADABLE, message, field="rows"))
     rows = np.frombuffer(packed, RECORD_DTYPE)
     is_valid = (rows["kind"] == RecordKind.BUCKET) & (rows["timeout_s"] > 0)

@@ -34,7 +34,9 @@ async def log_claims(replica: Replica, payload: bytes, identity: str, deadline_s
     settings = replica.settings()
     slots = compute_account_slots(decode_claims(payload), 0, settings.hash_seed, settings.placement_hash)
     if not replica.machine.book.tables.slot_is_ours[slots].all():
-        raise CallFailed(stale_placement("another group keeps the claims of these ids; refresh the placement"))
+        raise CallFailed(
+            stale_placement("another group checks the uniqueness of these ids; refresh the placement and retry")
+        )
     try:
         async with asyncio.timeout_at(deadline_s):
             if not settings.unique_ids:
@@ -42,7 +44,11 @@ async def log_claims(replica: Replica, payload: bytes, identity: str, deadline_s
                 await replica.batcher.log_change(encode_change(RequireUniqueIds()), identity)
             return await replica.batcher.log_claims(payload, Caller(identity, 1, epoch=settings.placement_epoch))
     except TimeoutError:
-        raise CallFailed(outcome_unknown("the ids were not claimed before the deadline; retry")) from None
+        raise CallFailed(
+            outcome_unknown(
+                "the uniqueness check of the ids did not finish before the deadline; retry with the same ids"
+            )
+        ) from None
 
 
 def starts_caller_transfers(rows: bytes | memoryview, payload: bytes) -> bool:

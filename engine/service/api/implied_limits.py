@@ -42,7 +42,7 @@ _DEBIT_LIMIT: Final = np.uint64(AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS) << F
 _CREDIT_LIMIT: Final = np.uint64(AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS) << FLAGS_SHIFT
 _LIMIT_NOT_NAMED: Final = refused(
     Reason.CALL_UNKNOWN,
-    "an overdraft limit does not imply the debit limit while the upgrade can be rolled back: add the flag "
+    "an overdraft limit needs an explicit balance limit while the upgrade can be rolled back: add the flag "
     "DEBITS_MUST_NOT_EXCEED_CREDITS to the account, or retry after `posting-engine upgrade --finalize`",
 )
 

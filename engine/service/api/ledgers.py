@@ -130,7 +130,10 @@ def find_inactive_ledger_faults(settings: Settings, accounts: Words) -> list[Fau
 
 
 def _inactive_ledger_fault(item: int, code: str) -> Fault:
-    message = f"ledger {code} is being added, and some group may not know it yet; if this lasts, add it again"
+    message = (
+        f"ledger {code} is being added, and some group may not know it yet; if this persists, repeat `posting-engine "
+        "ledgers add`"
+    )
     return unavailable(Reason.LEDGER_NOT_IN_USE, message)._replace(item=item, field="ledger")
 
 
@@ -140,10 +143,10 @@ def _parse_change(change: bytes) -> SettingsChange | None:
     except EngineStopped as error:
         raise CallFailed(invalid(Reason.REQUEST_INVALID, str(error), field="change")) from error
     if isinstance(decoded_change, LimitZone):
-        message = "only a group's leader adds time zones: name the zone in an account's limits_time_zone"
+        message = "a time zone cannot be added directly: name the zone in an account's limits_time_zone"
         raise CallFailed(invalid(Reason.REQUEST_INVALID, message, field="change"))
     if isinstance(decoded_change, BecomeCluster):
-        message = "a running cluster keeps its id: only what is restored gets another one"
+        message = "the id of a running cluster cannot be changed: only a restore or a promotion assigns a new id"
         raise CallFailed(invalid(Reason.REQUEST_INVALID, message, field="change"))
     return decoded_change
 

@@ -35,7 +35,9 @@ class ReadFrameHandler:
         try:
             method, first_number, timeouts_ms, requests = decode_requests(bytes(data))
         except ValueError as error:
-            raise CallFailed(invalid(Reason.REQUEST_INVALID, f"{error}: compare the releases")) from None
+            raise CallFailed(
+                invalid(Reason.REQUEST_INVALID, f"{error}: check that the router and this node run the same release")
+            ) from None
         replica, loop = self._replica, asyncio.get_running_loop()
         send_part = cast(TransportCallContext, context).send_part
         writer, report_wait = ResultWriter(send_part), partial(send_part, b"")

@@ -37,14 +37,18 @@ def _read_valid_request(rows: bytes | memoryview, payload: bytes, group: int) ->
     """Decode a request, and return it with the number of transfers that it settles. Raises `CallFailed`."""
     try:
         if len(rows) % RECORD_BYTES:
-            raise StepsDecodeError(f"{len(rows)} bytes are no whole number of rows of {RECORD_BYTES} bytes")
+            raise StepsDecodeError(
+                f"the rows of a cross-group batch must be a multiple of {RECORD_BYTES} bytes; got {len(rows)} bytes"
+            )
         words = as_words(rows)
         request = decode_runs(words if words.flags.aligned else words.copy(), payload)
         settled_count = require_valid_runs(request, group)
     except StepsDecodeError as error:
         raise CallFailed(invalid(Reason.STEPS_UNREADABLE, str(error), field="steps")) from error
     if not len(request.rows) and not settled_count:
-        raise CallFailed(invalid(Reason.BATCH_EMPTY, "the call has neither runs nor settlements"))
+        raise CallFailed(
+            invalid(Reason.BATCH_EMPTY, "the cross-group batch is empty: it has neither transfers nor settlements")
+        )
     if len(request.rows) > BATCH_TRANSFERS_MAX or request.encoded_bytes > REQUEST_BYTES_MAX:
         message = f"a call carries at most {BATCH_TRANSFERS_MAX} transfers and {REQUEST_BYTES_MAX} bytes; split it"
         raise CallFailed(invalid(Reason.BATCH_TOO_LARGE, message))

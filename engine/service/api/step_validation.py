@@ -27,7 +27,7 @@ STEPS_MAX: Final = BATCH_TRANSFERS_MAX
 """Maximum number of two-phase commit steps per call, or per part of a combined request."""
 
 _ERROR_TEXTS: Final[dict[StepError, tuple[str, str]]] = {
-    StepError.UNKNOWN_STEP: (Reason.STEPS_UNREADABLE, "is of no kind that this engine knows"),
+    StepError.UNKNOWN_STEP: (Reason.STEPS_UNREADABLE, "has a kind that this release does not know"),
     StepError.INVALID_GROUP: (Reason.PLAN_DIFFERS, "names an invalid group number"),
     StepError.WRONG_GROUP: (Reason.PLAN_DIFFERS, "has a plan that gives this group no part in it"),
     StepError.INVALID_LEG: (Reason.STEPS_UNREADABLE, "names a leg that its chain does not have"),
@@ -56,7 +56,7 @@ def read_valid_steps(rows: bytes, payload: bytes, group: int) -> StepRecord:
     except StepsDecodeError as error:
         raise CallFailed(invalid(Reason.STEPS_UNREADABLE, str(error), field="steps")) from error
     if not 1 <= len(record.steps) <= STEPS_MAX:
-        message = f"a call carries 1 to {STEPS_MAX} steps, not {len(record.steps)}; split it"
+        message = f"a call must carry 1 to {STEPS_MAX} steps, not {len(record.steps)}; split it"
         raise CallFailed(invalid(Reason.BATCH_TOO_LARGE if len(record.steps) else Reason.BATCH_EMPTY, message))
     return StepRecord(record.rows, record.steps, record.sides, record.amounts, validate_steps(record, group))
 
@@ -87,7 +87,8 @@ def require_supported_steps(replica: Replica, steps: StepRecord | SingleStep, fe
         replica.gate.require("ADJUST", LEVEL_7)
     if features & versions.MEASURED_STEP and (outdated_ids := outdated_replicas(replica)):
         message = (
-            f"replica {outdated_ids[0]} of group {replica.identity.group} would stop at these steps: finish the upgrade"
+            f"replica {outdated_ids[0]} of group {replica.identity.group} runs a release that cannot apply these "
+            "cross-group steps: finish the upgrade"
         )
         raise CallFailed(invalid(Reason.STEPS_UNREADABLE, message))
     if isinstance(steps, SingleStep) or caller.is_recovery_worker:

@@ -97,7 +97,7 @@ def require_ids(ids: Sequence[bytes]) -> None:
     require_count(len(ids), "ids")
     for item, identity in enumerate(ids):
         if len(identity) != ID_BYTES:
-            message = f"ids[{item}] has {len(identity)} bytes; an id has {ID_BYTES}"
+            message = f"ids[{item}] must be {ID_BYTES} bytes; got {len(identity)} bytes"
             raise CallFailed(invalid(Reason.ID_LENGTH_INVALID, message, field="ids", item=item))
 
 

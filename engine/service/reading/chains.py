@@ -30,7 +30,7 @@ def build_chain_handler(replica: Replica) -> BatchHandler:
         if responses := await _read_chains(replica, [request], deadline_s):
             return responses[0]
         raise CallFailed(
-            Fault(NOT_FOUND, Reason.TRANSFER_NOT_FOUND, "no transfer with that id is stored here", field="id")
+            Fault(NOT_FOUND, Reason.TRANSFER_NOT_FOUND, "no transfer with that id is stored in this group", field="id")
         )
 
     async def serve(reads: list[Read], requests: list[GetChainRequest]) -> None:

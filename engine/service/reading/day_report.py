@@ -157,8 +157,8 @@ async def report_day(
     known_at = require_closed_day(settings.days, request.known_at, "known_at") if request.known_at else day
     if known_at.day < day.day:
         message = (
-            f"{format_day_ordinal(day.day)} was not over on {format_day_ordinal(known_at.day)}: name a "
-            "later day, or none"
+            f"known_at {format_day_ordinal(known_at.day)} is before the report's date {format_day_ordinal(day.day)}: "
+            "choose a later day, or omit known_at"
         )
         raise CallFailed(refused(Reason.DAY_NOT_CLOSED, message)._replace(field="known_at"))
     earlier_days = [NO_CLOSED_DAY, *(closed_day for closed_day in settings.days.closed if closed_day.day < day.day)]

@@ -179,7 +179,7 @@ class EntrySums:
         )
         cells = (days - query.merged_days + 1) * dates
         if cells > CELLS_MAX:
-            message = "that is too many days in one answer: name a later apart_from, or an earlier date"
+            message = "the request covers too many days for one response: choose a later apart_from, or an earlier date"
             raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="apart_from"))
         async with self._lock_computation(deadline_s):
             _, sums = await self._sum_when_decided(query, weighting, cells, deadline_s)
@@ -285,15 +285,22 @@ def _parse_query(request: SumEntriesRequest, settings: Settings) -> _SumQuery:
     closed_days = [closed_entry for closed_entry in settings.days.closed if closed_entry.day <= day.day]
     first_day = parse_day(request.first_date, "first_date") if request.first_date else closed_days[0].day
     if first_day > day.day:
-        raise _out_of_range("first_date", f"{format_day_ordinal(first_day)} is after {format_day_ordinal(day.day)}")
+        raise _out_of_range(
+            "first_date",
+            f"first_date {format_day_ordinal(first_day)} is after date {format_day_ordinal(day.day)}: choose an "
+            "earlier first_date",
+        )
     dates = day.day - first_day + 1
     if request.weights and len(request.weights) != dates:
-        message = f"there are {len(request.weights)} weights for the {dates} dates from first_date until date"
+        message = (
+            f"weights must have one item for each of the {dates} dates from first_date to date; got "
+            f"{len(request.weights)}"
+        )
         raise _out_of_range("weights", message)
     if request.weights and max(request.weights) > WEIGHT_MAX:
-        raise _out_of_range("weights", f"a weight is at most {WEIGHT_MAX}")
+        raise _out_of_range("weights", f"a weight must be at most {WEIGHT_MAX}")
     if len(request.paid_by) not in (0, 16):
-        message = f"paid_by has {len(request.paid_by)} bytes; an id has 16"
+        message = f"paid_by must be an id of 16 bytes; got {len(request.paid_by)} bytes"
         raise CallFailed(invalid(Reason.ID_LENGTH_INVALID, message, field="paid_by"))
     return _SumQuery(
         request.ledger,
@@ -319,7 +326,8 @@ def _count_merged_days(request: SumEntriesRequest, settings: Settings, closed: l
     if last_merged_day.day >= closed[-1].day:
         raise _out_of_range(
             "apart_from",
-            f"{format_day_ordinal(last_merged_day.day)} is not before {format_day_ordinal(closed[-1].day)}",
+            f"apart_from {format_day_ordinal(last_merged_day.day)} is not before date "
+            f"{format_day_ordinal(closed[-1].day)}: choose an earlier apart_from",
         )
     return closed.index(last_merged_day) + 1
 

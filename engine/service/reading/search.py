@@ -179,7 +179,7 @@ def _find_request_fault(request: ListTransfersRequest) -> Fault | None:
     if not request.account and (request.side or request.open_holds):
         return invalid(Reason.REQUEST_INVALID, NO_ACCOUNT_MESSAGE, field="account")
     if request.side not in _SIDES:
-        return invalid(Reason.VALUE_OUT_OF_RANGE, f"side {request.side} is unknown", field="side")
+        return invalid(Reason.VALUE_OUT_OF_RANGE, f"side {request.side} is unknown: use debit or credit", field="side")
     if not TRANSFER_KINDS.issuperset(request.kinds):
         return invalid(Reason.VALUE_OUT_OF_RANGE, "kinds contains a value that is not a transfer kind", field="kinds")
     return (

@@ -521,7 +521,11 @@ def require_account_id(account: bytes) -> bytes:
 def parse_basis(basis: int) -> StatementBasis:
     """Return the basis that a request names, by default booking time. Raises `CallFailed`."""
     if basis not in (0, StatementBasis.BOOKED, StatementBasis.VALUE):
-        raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, f"basis {basis} is unknown", field="basis"))
+        raise CallFailed(
+            invalid(
+                Reason.VALUE_OUT_OF_RANGE, f"basis {basis} is unknown: use booking time or value date", field="basis"
+            )
+        )
     return StatementBasis(basis or StatementBasis.BOOKED)
 
 

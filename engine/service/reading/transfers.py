@@ -258,4 +258,6 @@ _DEPENDENT_BITS: Final = np.zeros(status.STATUS_WORDS, np.uint64)
 _DEPENDENT_BITS[[status.REVERSED, status.REVERSED + 1, status.COMMITTED, status.COMMITTED + 1]] = ALL_ONES
 _DEPENDENT_BITS[status.KNOWN] = status.KNOWS_GIVEN_BACK | status.KNOWS_ADJUSTMENT
 _NO_REFERENCES: Final[OpenReferences] = np.empty((0, REFERENCE_COLUMNS), np.int64)
-_NOT_FOUND: Final = Fault(NOT_FOUND, Reason.TRANSFER_NOT_FOUND, "no transfer with that id is stored here", field="ids")
+_NOT_FOUND: Final = Fault(
+    NOT_FOUND, Reason.TRANSFER_NOT_FOUND, "no transfer with that id is stored in this group", field="ids"
+)

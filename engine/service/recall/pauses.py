@@ -132,7 +132,7 @@ class Pauses:
             try:
                 await self._try_resuming(account)
             except CallFailed as error:
-                LOG.debug("the bucket of account %s stays paused: %s", account.hex(), error)
+                LOG.debug("could not resume this group's paused bucket of split account %s: %s", account.hex(), error)
             interval_s = min(2 * interval_s, POLL_S_MAX)
 
     async def _try_resuming(self, account: bytes) -> None:

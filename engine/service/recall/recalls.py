@@ -154,7 +154,7 @@ class Recalls:
             self._extensions.discard(task)
             self._extended_rows -= row_count
             if not task.cancelled() and (error := task.exception()) and not isinstance(error, CallFailed):
-                LOG.error("a recall failed", exc_info=error)
+                LOG.error("collecting funds from the buckets of a split account failed", exc_info=error)
 
         self._extended_rows += row_count
         self._extensions.add(task := asyncio.create_task(work))
@@ -171,7 +171,7 @@ class Recalls:
             return unavailable(Reason.GROUP_UNREACHABLE, message, logged=Logged.UNKNOWN)._replace(
                 group=silent_groups[0]
             )
-        message = "the buckets of a split account are still being recalled; retry with the same ids"
+        message = "funds are still being collected from the buckets of a split account; retry with the same ids"
         return unavailable(Reason.BUCKETS_CONTENDED, message, logged=Logged.UNKNOWN)
 
     # ---- Debts ----

@@ -117,9 +117,9 @@ class RoundQueue:
         try:
             await self._run_round(seats)
         except CallFailed as error:
-            LOG.debug("a recall failed and will be repeated: %s", error)
+            LOG.debug("collecting funds from the buckets of a split account failed and will be repeated: %s", error)
         except Exception:
-            LOG.exception("a recall failed and will be repeated")
+            LOG.exception("collecting funds from the buckets of a split account failed and will be repeated")
         finally:
             for seat in seats:
                 seat.has_turn = False

@@ -192,5 +192,5 @@ def _is_undecodable_error(response: object) -> bool:
 
 
 _OUTDATED_REPLICA_MESSAGE: Final = (
-    "the replica of group {} at {} is of an earlier release: upgrade all of them before a group is added"
+    "the replica of group {} at {} runs an earlier release: upgrade all replicas before a group is added"
 )

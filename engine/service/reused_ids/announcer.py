@@ -113,7 +113,9 @@ class IdAnnouncer:
             try:
                 pause_s = await self._run_round()
             except Exception:
-                LOG.exception("announcing ids failed; retrying in %d s", HEARTBEAT_INTERVAL_S)
+                LOG.exception(
+                    "sending ids to other groups for the reused-id check failed; retrying in %d s", HEARTBEAT_INTERVAL_S
+                )
                 await self._forget_checkers()
                 pause_s = HEARTBEAT_INTERVAL_S
             await asyncio.sleep(pause_s)
@@ -190,7 +192,7 @@ class IdAnnouncer:
         try:
             response = await self._transport.announce(checker, request)
         except CallFailed as error:  # The group is unavailable or runs an earlier release.
-            LOG.debug("could not announce ids to group %d: %s", checker, error)
+            LOG.debug("could not send ids to group %d for the reused-id check: %s", checker, error)
             self._statuses[checker] = _CheckerStatus()
             return False
         finally:

@@ -73,7 +73,7 @@ class IdChecker:
                 while self._should_copy() and await self._copy_next_part():
                     await asyncio.sleep(COPY_PAUSE_S)
             except CallFailed as error:  # There is no leader, or it runs an earlier release.
-                LOG.debug("could not copy the fingerprints of ids from the leader: %s", error)
+                LOG.debug("could not copy the data of the reused-id check from the leader: %s", error)
             await self._save()
 
     async def _copy_next_part(self) -> bool:
@@ -85,7 +85,7 @@ class IdChecker:
         try:
             await asyncio.get_running_loop().run_in_executor(self._thread, self._store.save)
         except (OSError, EngineStopped) as error:  # An older manifest only makes the groups repeat announcements.
-            LOG.warning("could not save the fingerprints of ids: %s", error)
+            LOG.warning("could not save the data of the reused-id check: %s", error)
 
     async def _use_store(self, job: Callable[[], T]) -> T:
         if self._is_stopped:
@@ -93,6 +93,6 @@ class IdChecker:
         try:
             return await asyncio.get_running_loop().run_in_executor(self._thread, job)
         except OSError as error:
-            message = f"could not access the fingerprints of ids ({error}); check the disk"
+            message = f"could not access the data of the reused-id check ({error}); check the disk"
             LOG.warning(message)
             raise CallFailed(unavailable(Reason.DISK_NEARLY_FULL, message)) from error

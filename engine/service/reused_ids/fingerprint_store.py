@@ -158,7 +158,9 @@ class FingerprintStore:
     def _start_generation(self) -> FingerprintFilter:
         """Fill the Bloom filter from the file, and continue the manifest with a new generation."""
         if (id_filter := self._load_filter()) is None:
-            LOG.warning("%s fails its checksum, so the groups will announce their ids again", self._path)
+            LOG.warning(
+                "%s fails its checksum, so the groups will resend their ids for the reused-id check", self._path
+            )
             self._manifest, id_filter = FingerprintManifest(), FingerprintFilter(self._path.parent)
         generation = FingerprintGeneration()
         if self._manifest.generations:

@@ -437,7 +437,7 @@ async def find_ids(replica: Replica, ids: bytes, deadline_s: float) -> npt.NDArr
     Raises `CallFailed` unless this replica is the confirmed leader.
     """
     if len(ids) % ID_BYTES or not 1 <= len(ids) // ID_BYTES <= LOOKUP_IDS_MAX:
-        message = f"{len(ids)} bytes are not 1 to {LOOKUP_IDS_MAX} ids of {ID_BYTES} bytes"
+        message = f"a lookup must have 1 to {LOOKUP_IDS_MAX} ids of {ID_BYTES} bytes each; got {len(ids)} bytes"
         raise CallFailed(invalid(Reason.ID_LENGTH_INVALID, message, field="ids"))
     id_words = np.frombuffer(ids, np.uint64).reshape(-1, 2).copy()
     matches = await replica.read(LINEARIZABLE, deadline_s, lambda: replica.machine.loader.ids.find_ids(id_words))

@@ -196,12 +196,15 @@ class SubscriptionCursors:
 
 
 def _too_many_subscriptions_fault() -> Fault:
-    return overloaded(f"{SUBSCRIPTIONS_MAX} subscriptions have places, the most allowed: end one by `events --forget`")
+    return overloaded(
+        f"the limit of {SUBSCRIPTIONS_MAX} named subscriptions is reached: delete one with `posting-engine events "
+        "--forget`"
+    )
 
 
 def _lease_taken_fault(name: str, remaining_s: float) -> Fault:
     message = (
-        f"another instance has the subscription {name}; it is free {remaining_s:.0f} s after that was last heard of"
+        f"another instance holds the subscription {name}; its lease expires in {remaining_s:.0f} s unless it is renewed"
     )
     return Fault(FAILED_PRECONDITION, Reason.SUBSCRIPTION_TAKEN, message, field="subscription")
 
@@ -209,12 +212,16 @@ def _lease_taken_fault(name: str, remaining_s: float) -> Fault:
 def _find_request_fault(request: KeepPlaceRequest, group: int) -> Fault | None:
     name = request.subscription
     if not 1 <= len(name) <= NAME_CHARACTERS_MAX or not name.isprintable() or name != name.strip():
-        message = f"{name[:40]!r} is no subscription's name: 1 to {NAME_CHARACTERS_MAX} printable characters"
+        message = f"a subscription's name must have 1 to {NAME_CHARACTERS_MAX} printable characters; got {name[:40]!r}"
         return invalid(Reason.VALUE_OUT_OF_RANGE, message, field="subscription")
     if request.action not in _ACTIONS:
-        return invalid(Reason.VALUE_OUT_OF_RANGE, f"action {request.action} is unknown", field="action")
+        return invalid(Reason.VALUE_OUT_OF_RANGE, f"subscription action {request.action} is unknown", field="action")
     if len(request.instance) != ID_BYTES:
-        return invalid(Reason.ID_LENGTH_INVALID, f"instance has {ID_BYTES} bytes of its own", field="instance")
+        return invalid(Reason.ID_LENGTH_INVALID, f"instance must be a unique id of {ID_BYTES} bytes", field="instance")
     if len(request.places) > 1 or any(cursor.group != group for cursor in request.places):
-        return invalid(Reason.GROUP_UNKNOWN, f"this node keeps places of group {group}; ask a router", field="places")
+        return invalid(
+            Reason.GROUP_UNKNOWN,
+            f"this node stores only the subscription cursor of group {group}; send the request to a router",
+            field="places",
+        )
     return None

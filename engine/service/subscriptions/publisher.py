@@ -244,7 +244,7 @@ class EventPublisher:
         """
         if subscription.start is None and subscription.from_ns is not None:
             if subscription.from_ns > self._replica.now_ns() + START_TIME_AHEAD_NS_MAX:
-                message = "begin is a time to come: events are told as they happen, so leave it out"
+                message = "the start time is in the future: omit it to receive new events as they happen"
                 raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="from_time"))
             self._require_fresh()
             if self._replica.machine.book.last_timestamp_ns < subscription.from_ns:
@@ -258,7 +258,7 @@ class EventPublisher:
             return await self._feed.cursor_at_position(end)
         if subscription.start.position > end:
             problem = f"position {subscription.start.position} is past the end of group {self._replica.identity.group}"
-            message = f"{problem}, which is at {end}; begin at most there"
+            message = f"{problem}, which is at {end}; start at or before that position"
             raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="begin"))
         return await self._verify_cursor(subscription.start)
 
@@ -293,9 +293,9 @@ class EventPublisher:
         cursor = await self._feed.cursor_at_position(requested.position)
         if requested.time and requested.time != cursor.before_ns:
             message = (
-                f"group {self._replica.identity.group} has another history before position "
-                f"{requested.position} than the cursor records: the group was restored from a backup, or the cursor "
-                "belongs to another cluster; start from a time instead"
+                f"the cursor does not match the history of group {self._replica.identity.group} before position "
+                f"{requested.position}: the group was restored from a backup, or the cursor belongs to another "
+                "cluster; start from a time instead"
             )
             raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="begin"))
         return cursor
@@ -396,7 +396,9 @@ def _find_request_fault(request: SubscribeRequest, group: int) -> Fault | None:
     starts = request.begin
     other_groups = sorted({*request.groups, *(start.group for start in starts)} - {group})
     if other_groups:
-        message = f"this node has no events of group {other_groups[0]}, only of group {group}; ask a router"
+        message = (
+            f"this node has no events of group {other_groups[0]}, only of group {group}; subscribe through a router"
+        )
         return invalid(Reason.GROUP_UNKNOWN, message, field="groups")
     if len(starts) > 1:
         return invalid(Reason.VALUE_OUT_OF_RANGE, f"begin names group {group} twice; name it once", field="begin")
@@ -409,12 +411,21 @@ def _find_request_fault(request: SubscribeRequest, group: int) -> Fault | None:
 def _find_filter_fault(request: SubscribeRequest) -> Fault | None:
     for name in ("ledgers", "accounts", "codes"):
         if len(getattr(request, name)) > FILTER_ITEMS_MAX:
-            message = f"{name} has more than {FILTER_ITEMS_MAX} items; ask for all events, and choose among them"
+            message = (
+                f"{name} has more than {FILTER_ITEMS_MAX} items; subscribe to all events, and filter them in your "
+                "application"
+            )
             return invalid(Reason.VALUE_OUT_OF_RANGE, message, field=name)
     if any(len(account) != ID_BYTES for account in request.accounts):
         return invalid(Reason.ID_LENGTH_INVALID, f"an account id must be {ID_BYTES} bytes", field="accounts")
     if any(int(kind) not in EVENT_KINDS for kind in request.kinds):
-        return invalid(Reason.VALUE_OUT_OF_RANGE, "a kind is unknown to this engine", field="kinds")
+        return invalid(
+            Reason.VALUE_OUT_OF_RANGE,
+            "the event filter has a kind that this release does not know: remove it, or upgrade the engine",
+            field="kinds",
+        )
     if any(code > CODE_MAX for code in request.codes):
-        return invalid(Reason.VALUE_OUT_OF_RANGE, f"a code may be 0 to {CODE_MAX}", field="codes")
+        return invalid(
+            Reason.VALUE_OUT_OF_RANGE, f"each code in the event filter must be from 0 to {CODE_MAX}", field="codes"
+        )
     return None

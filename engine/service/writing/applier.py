@@ -412,7 +412,9 @@ class Applier:
         """Convert an error to the `EngineStopped` that ends the process."""
         if isinstance(error, EngineStopped):
             return error
-        LOG.exception("apply or save failed", extra={"log_index": self._machine.applied_index}, exc_info=error)
+        LOG.exception(
+            "applying or saving log records failed", extra={"log_index": self._machine.applied_index}, exc_info=error
+        )
         return EngineStopped(ExitCode.APPLY_FAILED, _APPLY_FAILED_MESSAGE.format(self._machine.applied_index, error))
 
     def _apply(self, committed: CommittedRecord, awaited_results: list[RecordResults]) -> None:

@@ -385,7 +385,7 @@ class Batcher:
         try:
             self._proposals.propose(Proposal(record, _ignore_result, _ignore_result))
         except (NotProposed, CallFailed) as error:
-            LOG.info("an empty record was not proposed: %s", error)
+            LOG.info("could not append an empty record to the log: %s", error)
             return False
         return True
 
@@ -466,7 +466,7 @@ class Batcher:
 
     def _stop_on_error(self, error: Exception) -> None:
         """End the process after an internal error, so that another replica replaces this broken leader."""
-        LOG.exception("the batcher failed")
+        LOG.exception("batching writes into a log record failed with an unexpected error")
         self._on_fatal_error(
             EngineStopped(ExitCode.FAILED, f"the batcher failed, which is a bug: {error!r}; restart the node")
         )

@@ -111,9 +111,9 @@ class RequestQueue(ABC, Generic[Request, Part]):
         size_bytes, problem = request.queued_bytes, ""
         bytes_max = self._bytes_max if request.is_new_work else CONTINUATION_BYTES_FACTOR * self._bytes_max
         if self.waiting_bytes and self.waiting_bytes + size_bytes > bytes_max:
-            problem = f"{self.waiting_bytes} bytes of {self.contents} wait to be logged, the most allowed"
+            problem = f"the write queue is full: {self.waiting_bytes} bytes of {self.contents} are waiting to be logged"
         elif queue and request.is_new_work and (age_s := now_s - queue[0].arrived_s) > self._age_s_max:
-            problem = f"{self.contents} wait {int(age_s * 1000)} ms to be logged, longer than allowed"
+            problem = f"the write queue is too slow: {self.contents} have waited {int(age_s * 1000)} ms to be logged"
         if problem:
             self.refused_bytes += size_bytes
             raise CallFailed(overloaded(f"{problem}; slow down"))

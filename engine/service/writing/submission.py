@@ -402,7 +402,7 @@ def ends_in_open_chain(rows: Words) -> bool:
 
 
 if RESULT_DTYPE.fields is None or RESULT_DTYPE.fields["flags"][1] != RESULT_FLAGS_OFFSET:
-    raise AssertionError("a result's flags have moved")
+    raise AssertionError("the layout of a result's flags has changed: report this as a bug")
 
 
 def words_of_results(results: npt.NDArray[np.void]) -> Words:

@@ -65,7 +65,12 @@ class TextQueue:
         }
         size = sum(map(len, new_texts.values())) + _TEXT_HEADER_BYTES * len(new_texts)
         if self._waiting_bytes + size > WAITING_BYTES_MAX:
-            raise CallFailed(overloaded(f"{self._waiting_bytes} bytes of texts wait to be logged, the most allowed"))
+            raise CallFailed(
+                overloaded(
+                    f"the write queue is full: {self._waiting_bytes} bytes of descriptions and metadata are waiting "
+                    "to be logged; retry later"
+                )
+            )
         self._waiting |= new_texts
         self._waiting_bytes += size
 

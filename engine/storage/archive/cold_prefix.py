@@ -132,7 +132,7 @@ def fetch_cold_blocks(archive: Path, group: ArchivedGroup, after_log_index: int 
     if group.cold is None or group.cold.log_index <= after_log_index:
         return
     storage = ColdStorage(read_cold_location(archive))
-    advice = f"restore the object from a copy, or name the place of such copies in {archive / COLD_LOCATION_FILE}"
+    advice = f"restore the object from a copy, or name the location of the copy in {archive / COLD_LOCATION_FILE}"
     for name, size, end in map(msgspec.structs.astuple, read_prefix(archive, group).objects):
         if end.log_index <= after_log_index:
             continue

@@ -166,7 +166,9 @@ def read_manifest(folder: Path) -> ArchiveManifest:
         reason = "its digest does not match"
     except (msgspec.MsgspecError, UnicodeDecodeError, OSError) as error:
         reason = str(error)
-    raise EngineStopped(ExitCode.DATA_DAMAGED, f"{path} is damaged or of a later version ({reason}): use another copy")
+    raise EngineStopped(
+        ExitCode.DATA_DAMAGED, f"{path} is damaged or was written by a later version ({reason}): use another copy"
+    )
 
 
 def write_manifest(folder: Path, manifest: ArchiveManifest) -> None:

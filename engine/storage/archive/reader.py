@@ -54,7 +54,7 @@ def read_blocks(archive: Path, group: ArchivedGroup, until_ns: int | None = None
     require(
         previous_head.hash == _head_before_files(group).hash,
         ExitCode.DATA_DAMAGED,
-        f"the cold objects of group {group.group} hold another history than the archive: {_USE_ANOTHER_COPY}",
+        f"the cold objects of group {group.group} do not match the history in the archive: {_USE_ANOTHER_COPY}",
     )
     yield from read_held_blocks(archive, group, until_ns)
 
@@ -118,7 +118,7 @@ def verify_next_block(data: bytes | memoryview, previous_head: JournalHead, loca
     try:
         header = check_block(data, previous_head.hash)
         if header.first_position != previous_head.next_position or header.log_index <= previous_head.log_index:
-            raise BlockDamaged("its position or its log index does not follow the one before")
+            raise BlockDamaged("a block's position or log index does not follow the previous block")
     except BlockDamaged as error:
         raise _build_damaged_error(location, previous_head, str(error)) from error
     return header

@@ -114,7 +114,7 @@ def _read_tail_file(archive: Path, group: ArchivedGroup) -> tuple[TailRecord, ..
             raise ValueError("its digest does not match")
         tail = msgspec.msgpack.decode(data[_DIGEST_BYTES:], type=TailFile)
     except ValueError as error:
-        message = f"{path} is damaged ({error}): use another copy, or remove it to do without the newest records"
+        message = f"{path} is damaged ({error}): use another copy, or remove it to continue without the newest records"
         raise EngineStopped(ExitCode.DATA_DAMAGED, message) from error
     if tail.hash == group.hash:
         return tail.records

@@ -267,7 +267,7 @@ def _verify_received_block(data: memoryview, archived_group: ArchivedGroup) -> B
     except EngineStopped as error:
         if compute_block_hash(data) == peek_header(data).hash:
             raise build_diverged_error(
-                f"group {group} has logged something else after log index {log_index} than its archive holds"
+                f"the history of group {group} differs from its archive after log index {log_index}"
             ) from error
         message = (
             f"group {group} sent a damaged journal block after log index {log_index}: run `verify` on that replica's "
@@ -278,7 +278,7 @@ def _verify_received_block(data: memoryview, archived_group: ArchivedGroup) -> B
 
 def build_diverged_error(problem: str) -> EngineStopped:
     """Build the error for an archive that holds records that are no longer in the cluster's history."""
-    message = f"{problem}: the cluster was set back, begin a new archive in another folder"
+    message = f"{problem}: the cluster was reset to an earlier state, so begin a new archive in another folder"
     return EngineStopped(ExitCode.CLUSTER_MISMATCH, message)
 
 
@@ -445,7 +445,7 @@ def _load_or_create_manifest(folder: Path, cluster_id: str) -> ArchiveManifest:
             require(
                 is_complete,
                 ExitCode.DATA_DAMAGED,
-                f"{path} is missing or too short: bring it back, or begin a new archive in another folder",
+                f"{path} is missing or too short: restore the file, or begin a new archive in another folder",
             )
     return manifest
 
@@ -466,7 +466,7 @@ def _lock_archive(folder: Path) -> IO[bytes]:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError as error:
         lock.close()
-        message = f"another backup writes to {folder}: let it end, or name another folder"
+        message = f"another backup is writing to {folder}: wait for it to finish, or name another folder"
         raise EngineStopped(ExitCode.FOLDER_IN_USE, message) from error
     except OSError:  # Some file systems do not support locks.
         pass
@@ -484,5 +484,5 @@ def translate_archive_errors(folder: Path) -> Iterator[None]:
                 f"no space is left for {folder}: free some, then start again; earlier backups in the archive are intact"
             )
             raise EngineStopped(ExitCode.DISK_FULL, message) from error
-        message = f"{folder} cannot be written ({error.strerror or error}): bring it back, then start again"
+        message = f"{folder} cannot be written ({error.strerror or error}): make the folder writable, then start again"
         raise EngineStopped(ExitCode.FAILED, message) from error

@@ -169,7 +169,7 @@ class IdRunStore:
         cursor, next_key = transaction.cursor(db=self._database), KEY.pack(0, 0, 0)
         while cursor.set_range(next_key):
             if bytes(cursor.key()) < next_key:  # Without this check, a damaged key could make the loop endless.
-                raise DerivedDataDamaged(f"the id runs in {self._folder} are out of order")
+                raise DerivedDataDamaged(f"the segments of the id index in {self._folder} are out of order")
             family, number, part = KEY.unpack(cursor.key())
             if part in (parts := live_parts.get((family, number), range(0))):
                 next_key = KEY.pack(family, number, parts.stop)

@@ -62,7 +62,7 @@ more space than all other sections.
 _ALIGNMENT: Final = 8
 
 if HEADER.size != HEADER_BYTES:
-    raise AssertionError("a block's header is 128 bytes")
+    raise AssertionError("a journal block's header must be 128 bytes")
 
 
 class BlockHeader(NamedTuple):
@@ -332,7 +332,7 @@ def peek_length(data: bytes | memoryview) -> int:
     """
     length = peek_header(data).block_bytes
     if length > BLOCK_BYTES_MAX:
-        raise BlockDamaged(f"a journal block has at most {BLOCK_BYTES_MAX} bytes, not {length}")
+        raise BlockDamaged(f"a journal block must have at most {BLOCK_BYTES_MAX} bytes, not {length}")
     return length
 
 

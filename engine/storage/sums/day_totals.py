@@ -126,7 +126,9 @@ class MovementBatcher:
             self._first_position = position
         times, sides, offset = read_booking_times(block), read_block_sides(block), position - self._first_position
         self._count = collect_movements(rows, times, sides, offset, self._book, self._movements, self._count)
-        require(self._count >= 0, ExitCode.DATA_DAMAGED, f"the block at position {position} names unknown accounts")
+        require(
+            self._count >= 0, ExitCode.DATA_DAMAGED, f"the journal block at position {position} names unknown accounts"
+        )
 
     def finish(self) -> None:
         """Pass the posted transfers collected so far to the callback, and start a new batch."""

@@ -100,7 +100,7 @@ class IdIndexChecker:
             row_positions = np.arange(first_position, block.header.end_position, dtype=np.uint64)
             expect(
                 bool(catalog.may_have_checks(row_positions, compute_block_checks(block)).all()),
-                f"the id checks do not match the cold journal block at position {first_position}",
+                f"the stored id checks do not match the cold journal block at position {first_position}",
             )
         records, steps = as_records(block.rows), read_row_steps(block.rows)
         indexed_rows = np.flatnonzero(is_one_of(records["kind"], _KINDS_WITH_ID) & ~is_one_of(steps, _NON_FIRST_STEPS))
@@ -134,7 +134,8 @@ class IdIndexChecker:
         stored_count += sum(map(count_settled_rows, self._ids.stored_runs.read_saved_entries(EntryFamily.SETTLED)))
         expect(
             stored_count == self._expected_run_entries,
-            f"the id runs hold {stored_count} ids, the journal has {self._expected_run_entries} there",
+            f"the segments of the id index hold {stored_count} ids, but the journal has {self._expected_run_entries} "
+            "in that range",
         )
         for entries in self._ids.stored_runs.read_saved_entries(EntryFamily.FOLLOWED):
             expect(
@@ -221,26 +222,27 @@ def check_checkpoint(checkpoints: Checkpoints, group: int, book: LedgerState) ->
     saved_state, subject = checkpoints.load(group), f"the checkpoint at position {checkpoints.manifest.next_position}"
     expect(
         saved_state.scalars() == book.scalars(),
-        f"{subject} has {saved_state.scalars()}, the journal gives {book.scalars()}",
+        f"{subject} has {saved_state.scalars()}, but replaying the journal gives {book.scalars()}",
     )
-    expect(saved_state.settings == book.settings, f"{subject} has other settings than the journal")
-    expect(saved_state.cursors == book.cursors, f"{subject} has other subscription cursors than the journal")
+    expect(saved_state.settings == book.settings, f"{subject} differs from the journal in its settings")
+    expect(saved_state.cursors == book.cursors, f"{subject} differs from the journal in its subscription cursors")
     expect(
-        saved_state.pending_cutover == book.pending_cutover, f"{subject} has another pending cutover than the journal"
+        saved_state.pending_cutover == book.pending_cutover,
+        f"{subject} differs from the journal in its pending cutover",
     )
     differing_rows = np.flatnonzero((saved_state.account_rows() != book.account_rows()).any(axis=1))
     if len(differing_rows):
         account_id = book.account_rows()[differing_rows[0], ID : ID + 2].tobytes().hex()
         raise build_mismatch_error(
-            f"{subject} has another account {account_id} than the journal gives, and {len(differing_rows) - 1} others"
+            f"{subject} differs from the journal in account {account_id} and {len(differing_rows) - 1} other accounts"
         )
     same_days = (saved_state.day_ends, saved_state.zones) == (book.day_ends, book.zones)
     is_same = same_days and np.array_equal(saved_state.velocity_rows(), book.velocity_rows())
-    expect(is_same, f"{subject} has other velocity limits, or other usage of them, than the journal gives")
+    expect(is_same, f"{subject} differs from the journal in its velocity limits or their usage")
     is_same = np.array_equal(
         _sort_by_word(saved_state.open_reservations(), 12), _sort_by_word(book.open_reservations(), 12)
     )
-    expect(is_same, f"{subject} has other open reservations than the journal gives")
+    expect(is_same, f"{subject} differs from the journal in its open reservations")
     saved_transactions, replayed_transactions = (
         _sort_by_word(saved_state.open_transactions(), 6),
         _sort_by_word(book.open_transactions(), 6),
@@ -250,7 +252,7 @@ def check_checkpoint(checkpoints: Checkpoints, group: int, book: LedgerState) ->
         replayed_transactions[saved_transactions[:, FIELD_HASH] == 0, FIELD_HASH] = 0
     expect(
         np.array_equal(saved_transactions, replayed_transactions),
-        f"{subject} has other open cross-group transactions than the journal gives",
+        f"{subject} differs from the journal in its open cross-group transactions",
     )
 
 
@@ -269,14 +271,14 @@ def check_views(views: ViewStore, store: Store, book: LedgerState) -> int:
     expected_first, totals = 0, np.empty((0, 4), np.uint64)
     with views.open_reader() as reader:
         for run in RunList(manifest, lambda info: _read_checked_page(views, info), as_stored=True):
-            expect(run.first_position == expected_first, f"the views have a gap at position {expected_first}")
+            expect(run.first_position == expected_first, f"the read models have a gap at position {expected_first}")
             sections = _check_run(reader, run, store, book)
             expected_first = run.end_position
             if carried_position := reader.find_totals_around(run.first_position)[1]:
                 totals = add_run(totals, run, sections, store.journal)
                 expect(
                     carried_position > run.end_position or np.array_equal(totals, reader.read_totals(run.end_position)),
-                    f"the views carry other totals to position {carried_position} than the journal gives",
+                    f"the totals of the read models at position {carried_position} differ from the journal",
                 )
     return manifest.end_position
 
@@ -284,7 +286,7 @@ def check_views(views: ViewStore, store: Store, book: LedgerState) -> int:
 def _read_checked_page(views: ViewStore, info: RunPageInfo) -> RunPage:
     page = views.read_page(info)
     actual = describe_page(page)
-    expect(actual == info, f"a page of the views' run list is noted as {info}, its contents give {actual}")
+    expect(actual == info, f"an index page of the read models is recorded as {info}, but its contents give {actual}")
     return page
 
 
@@ -293,18 +295,19 @@ def _check_origin(manifest: ViewsManifest, journal: Journal) -> None:
         block = journal.block_for_log_index(manifest.log_index)
         is_same_journal = block is not None and block.header.hash == manifest.block_hash
         expect(
-            is_same_journal, "the views were built from another journal (delete them: they are rebuilt automatically)"
+            is_same_journal,
+            "the read models were built from another journal (delete the `views` folder: it is rebuilt automatically)",
         )
 
 
 def _check_run(reader: ViewRunReader, run: ViewRunInfo, store: Store, book: LedgerState) -> RunSections:
     """Compare a stored run with the journal, and return the arrays that the journal gives."""
-    subject = f"the views of positions {run.first_position} to {run.end_position - 1}"
+    subject = f"the read models of positions {run.first_position} to {run.end_position - 1}"
     info, sections = rebuild_run(run, store.journal, store.texts, book)
     if not has_search_index(run):
         info = structs.replace(info, mentions=run.mentions, first_mentioned_ns=run.first_mentioned_ns)
         sections[RunSection.MENTIONS] = sections[RunSection.MENTION_TIMES] = _EMPTY_SECTION
-    expect(info == run, f"{subject} are noted as {run}, the journal gives {info}")
+    expect(info == run, f"{subject} are recorded as {run}, but the journal gives {info}")
     stored_sections = reader.sections(run)
     if not book.is_own_row(run.first_position):  # Searches ignore which of the source group's transfers are marked.
         for marked_sections in (sections, stored_sections):

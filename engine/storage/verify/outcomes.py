@@ -110,7 +110,8 @@ class OutcomeChecker:
         header = block.header
         if model_result.timestamp_ns != header.timestamp_ns:
             raise build_mismatch_error(
-                f"the block at position {header.first_position} was applied at another time than its rows say"
+                f"the time of the journal block at position {header.first_position} does not match the timestamps of "
+                "its rows"
             )
         packed_rows = block.rows.tobytes()
         if b"".join(model_result.rows) != packed_rows:
@@ -118,11 +119,13 @@ class OutcomeChecker:
         requested_amounts = dict(zip(block.requested_index.tolist(), _read_requested_amounts(block), strict=True))
         expect(
             requested_amounts == model_result.requested_amounts,
-            f"the block at position {header.first_position} keeps other requested amounts",
+            f"the requested amounts in the journal block at position {header.first_position} differ from a replay of "
+            "the ledger rules",
         )
         expect(
             expected_payload == block.extra,
-            f"the block at position {header.first_position} keeps other steps than the rules",
+            f"the cross-group steps in the journal block at position {header.first_position} differ from a replay of "
+            "the ledger rules",
         )
 
     def compare_final_state(self, book: LedgerState) -> None:
@@ -132,7 +135,7 @@ class OutcomeChecker:
         model = self._model
         expect(
             len(model.accounts) == book.account_count,
-            "the ledger state has another number of accounts than the rules give",
+            "the number of accounts differs from a replay of the ledger rules",
         )
         rows = book.account_rows().reshape(-1).view(ACCOUNT_DTYPE)
         row_by_id = {stored_id: row_index for row_index, stored_id in enumerate(model.accounts)}
@@ -140,10 +143,10 @@ class OutcomeChecker:
             partner = row_by_id[account.partner] + 1 if account.partner else account.velocity_pair_number
             expect(
                 _account_fields(row) == _model_fields(stored_id, account, partner),
-                f"account {stored_id.hex()}, row {row_index}, differs",
+                f"account {stored_id.hex()}, row {row_index}, differs from a replay of the ledger rules",
             )
         is_same = book.velocity_rows().tolist() == model.velocity_rows()
-        expect(is_same, "the velocity limits, or their usage, differ from what the rules give")
+        expect(is_same, "the velocity limits, or their usage, differ from a replay of the ledger rules")
         expected_reservations = {
             stored_transfer.event.id: stored_transfer.remaining
             for stored_transfer in model.history.values()
@@ -151,7 +154,8 @@ class OutcomeChecker:
         }
         actual_reservations = {row[0:2].tobytes(): _words_to_amount(row[6], row[7]) for row in book.open_reservations()}
         expect(
-            expected_reservations == actual_reservations, "the open reservations differ from those that the rules give"
+            expected_reservations == actual_reservations,
+            "the open reservations differ from a replay of the ledger rules",
         )
         prepared_states = {
             stored_id: state for stored_id, state in model.states.items() if state.state is State.RESERVED
@@ -163,7 +167,7 @@ class OutcomeChecker:
             else state.transaction.digest
             for stored_id, state in prepared_states.items()
         }
-        expect(digests == actual_digests, "the open cross-group transactions differ from those that the rules give")
+        expect(digests == actual_digests, "the open cross-group transactions differ from a replay of the ledger rules")
 
     def _apply_to_model(self, block: Block) -> tuple[ModelBatchResult | ModelStepResult, bytes]:
         """Apply a journal block's requests to the reference model, and return the result and the block's expected
@@ -241,7 +245,7 @@ def _check_digests(block: Block, steps: StepRecord, model_result: ModelStepResul
         subject = f"the block at position {block.header.first_position}"
         expect(
             step["digest"].tobytes() == digest,
-            f"{subject} has another digest, or another history, for transaction {transaction_id}",
+            f"{subject} has the wrong digest or history for cross-group transaction {transaction_id}",
         )
 
 
@@ -351,11 +355,11 @@ def _raise_first_difference(block: Block, model_result: ModelBatchResult | Model
             ((row), (expected_event)) = (*unpack(stored_row), *unpack(expected_row))
             field = next(name for name in Event._fields if getattr(row, name) != getattr(expected_event, name))
             raise build_mismatch_error(
-                f"the journal row at position {position} has {field} {getattr(row, field)!r}, the rules give "
-                f"{getattr(expected_event, field)!r}"
+                f"the journal row at position {position} has {field} {getattr(row, field)!r}, but the ledger rules "
+                f"give {getattr(expected_event, field)!r}"
             )
     raise build_mismatch_error(
-        f"the block at position {block.header.first_position} has {len(stored_rows)} rows, the rules give "
+        f"the block at position {block.header.first_position} has {len(stored_rows)} rows, but the ledger rules give "
         f"{len(model_result.rows)}"
     )
 

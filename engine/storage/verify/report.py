@@ -54,7 +54,9 @@ class VerificationReport(NamedTuple):
 
 def build_mismatch_error(problem: str) -> EngineStopped:
     """Build the `CHECK_FAILED` error for data that is intact but contradicts the rules or the journal."""
-    return EngineStopped(ExitCode.CHECK_FAILED, f"{problem}: keep this folder for the inquiry and replace the replica")
+    return EngineStopped(
+        ExitCode.CHECK_FAILED, f"{problem}: keep this folder for investigation, and replace the replica"
+    )
 
 
 def expect(condition: bool, problem: str) -> None:

@@ -47,18 +47,18 @@ def read_verified_blocks(journal: Journal, head: JournalHead, audited_head: Audi
             has_seen_audited_head = True
             if header.hash != audited_head.hash:
                 raise build_damaged_error(
-                    f"the block of log index {audited_head.log_index} has hash {header.hash.hex()}, "
-                    f"and {audited_head.hash.hex()} was noted: the journal was rewritten"
+                    f"the block of log index {audited_head.log_index} has hash {header.hash.hex()}, but the expected "
+                    f"hash is {audited_head.hash.hex()}: the journal was rewritten"
                 )
         yield block
     if not has_seen_audited_head and audited_head is not None:
         raise build_damaged_error(
-            f"the journal has no block of log index {audited_head.log_index}, whose hash was noted"
+            f"the journal has no block of log index {audited_head.log_index}, so the expected hash cannot be checked"
         )
     if previous_head != head:
         raise build_damaged_error(
-            f"the journal ends at log index {previous_head.log_index}, position {previous_head.next_position}, "
-            f"the store's head says {head.log_index}, {head.next_position}"
+            f"the journal ends at log index {previous_head.log_index}, position {previous_head.next_position}, but "
+            f"the store's metadata says {head.log_index}, {head.next_position}"
         )
 
 
@@ -148,11 +148,13 @@ def _verify_store(
                 account_texts.update(compute_account_texts(block.rows, store.texts, lambda _: account_texts))
             expect(
                 store.texts.has_block_texts(block),
-                f"log record {block.header.log_index} brought other texts than the store has",
+                "the stored references, descriptions or metadata differ from those in log record "
+                f"{block.header.log_index}",
             )
             if block.header.log_index == checkpoint.log_index:
                 expect(
-                    block.header.hash == checkpoint.hash, "the checkpoint notes another hash than the journal has there"
+                    block.header.hash == checkpoint.hash,
+                    "the checkpoint's hash differs from the journal's hash at the same log index",
                 )
                 check_checkpoint(checkpoints, group, book)
         id_checker.finish()
@@ -160,14 +162,12 @@ def _verify_store(
         open_transactions = list_open_transactions(book, reader, -1, book.open_transaction_count)
     expect(
         checkpoint.log_index <= head.log_index,
-        f"the checkpoint stands at log index {checkpoint.log_index}, past the end",
+        f"the checkpoint is at log index {checkpoint.log_index}, past the end of the journal",
     )
-    expect(
-        store.account_metadata.matches_exactly(metadata), "the store has other names of accounts than the journal gives"
-    )
+    expect(store.account_metadata.matches_exactly(metadata), "the stored account names differ from the journal")
     expect(
         store.account_metadata.texts.matches_exactly(account_texts),
-        "the store has other descriptions or metadata of accounts than the journal gives",
+        "the stored descriptions or metadata of accounts differ from the journal",
     )
     if outcomes:
         outcome_checker.compare_final_state(book)
@@ -217,7 +217,7 @@ def _check_trial_balances(book: LedgerState, open_transactions: list[OpenTransac
         explained_amount = reservation_totals.get(balance.ledger, 0) + transaction_totals.get(balance.ledger, 0)
         expect(
             balance.matches_reserved_total(explained_amount),
-            f"{ledger} holds {balance.debits_reserved} as reserved, its open reservations and transactions explain "
+            f"{ledger} has {balance.debits_reserved} reserved, but its open reservations and transactions add up to "
             f"{explained_amount}",
         )
 

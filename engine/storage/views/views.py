@@ -181,7 +181,7 @@ RETRY_S_MAX: Final = 60.0
 """Upper bound on the delay before indexing for statements and searches is retried after a transient failure."""
 _TRANSIENT_FAILURE_MESSAGES: Final = {
     ExitCode.DISK_FULL: "no space is left for {folder}: free some",
-    ExitCode.SYNC_FAILED: "the disk refused to store {folder}: check it",
+    ExitCode.SYNC_FAILED: "a write to {folder} failed: check the disk",
     ExitCode.FAILED: "{failure}",
 }
 """Messages for the indexing failures that may clear without a restart, by exit code.
@@ -583,7 +583,11 @@ class Views:
         """Index new journal blocks for statements and searches until `stop` is called."""
         while not self._stopping:
             self._saved.clear()
-            require(not self._store.is_damaged, ExitCode.DATA_DAMAGED, "a query read a damaged page of the run list")
+            require(
+                not self._store.is_damaged,
+                ExitCode.DATA_DAMAGED,
+                "a query read a damaged index page of the read models",
+            )
             while (self._carry_totals() | self._index_next_blocks()) and not self._stopping:
                 pass
             if self._tail.first_position <= self._wanted_position < self._tail.end_position and self._make_run():
@@ -845,7 +849,7 @@ def rebuild_run(
     with contextlib.closing(journal.blocks_from(run.first_position)) as blocks:
         for block in takewhile(lambda block: block.header.first_position < run.end_position, blocks):
             if block.header.row_count:
-                message = f"the block at position {block.header.first_position} names an account that is not there"
+                message = f"the block at position {block.header.first_position} names an unknown account"
                 require(tail.append(describe_block(block, book), book), ExitCode.CHECK_FAILED, message)
                 last_ns = int(block.rows[-1, TIMESTAMP])
     info, sections = make_run(tail, last_ns)

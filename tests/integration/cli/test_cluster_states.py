@@ -49,7 +49,7 @@ STATES = (
 )
 REFUSED_AT_ONCE = {
     "b is full": dict.fromkeys(("lead b", "replicas b", "replicas a b"), "is nearly full"),
-    "b is away": {"lead b": "does not hear it"},
+    "b is away": {"lead b": "cannot reach it"},
     "b is new": {"lead b": "has no vote"},
     "no majority": dict.fromkeys(("lead a", "replicas a"), "start the replicas that are down"),
     "half added": {"lead a --group 1": "start the replicas that are down"},

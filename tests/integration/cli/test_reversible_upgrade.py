@@ -85,7 +85,7 @@ def test_an_upgrade_becomes_reversible_only_while_every_group_is_still_held_back
     assert choose_pin_level(serve(describe([NEW], [OLD], pinned=[0]))) == LEVEL_7
     with pytest.raises(EngineStopped, match="group 0 is already upgraded"):
         choose_pin_level(serve(describe([NEW], [OLD])))
-    with pytest.raises(EngineStopped, match="no earlier release"):
+    with pytest.raises(EngineStopped, match="cannot be reversible"):
         choose_pin_level(serve(describe([OLD]), has_level_7=False))
     with pytest.raises(EngineStopped, match="cannot describe every group"):
         choose_pin_level(serve(describe([OLD], [DOWN])))
@@ -94,7 +94,7 @@ def test_an_upgrade_becomes_reversible_only_while_every_group_is_still_held_back
 def test_a_group_that_missed_the_pin_stops_the_upgrade_and_is_reported():
     description = describe([OLD], [OLD], pinned=[0])
     assert "group 1 is not pinned" in describe_pin(description)
-    with pytest.raises(EngineStopped, match="group 1 has not logged the format pin"):
+    with pytest.raises(EngineStopped, match="group 1 has not confirmed that it will keep the old data formats"):
         pin_formats(serve(description), LEVEL_7)
 
 
@@ -106,7 +106,7 @@ def test_an_unfinished_upgrade_is_not_finalized(replica, problem):
 
 def test_a_later_release_is_rolled_back_only_if_it_is_pinned():
     later = {"version": "2", "format_level": FORMAT_LEVEL + 1}
-    assert "may not read what it wrote" in check_upgrade(describe([later]), "2").refused[0]
+    assert "may be unable to read that replica's data" in check_upgrade(describe([later]), "2").refused[0]
     assert not check_upgrade(describe([later], pinned=[0]), "1").refused
 
 

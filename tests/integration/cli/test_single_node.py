@@ -24,7 +24,7 @@ from tests.support.clusters.running_cluster import running, two_groups
 from tests.support.ports import free_address
 
 FEES = "--month 2026-01 --ledger EUR --code 7 --amount 1 --to 1"
-ASKS_A_ROUTER = "knows nothing of group 1"
+ASKS_A_ROUTER = "cannot read group 1"
 
 
 async def asked(address: str, *command: str) -> tuple[str, str, ExitCode]:
@@ -63,15 +63,15 @@ async def test_a_node_never_gives_its_part_for_the_whole(tmp_path: Path) -> None
             assert (await asked(router, *command.split()))[2] == ExitCode.OK, command
         for command in of_split:
             _, why, code = await asked(node, *command.split(), id_text(split))
-            assert (code, "is split, and this is one group's part" in why) == (ExitCode.INCOMPLETE, True), command
+            assert (code, "is split, and this is only one group's part" in why) == (ExitCode.INCOMPLETE, True), command
             assert (await asked(node, *command.split(), id_text(here)))[2] == ExitCode.OK, "it lives there as a whole"
             assert (await asked(router, *command.split(), id_text(split)))[2] == ExitCode.OK, command
         _, why, code = await asked(node, "transfer", id_text(b"\x09" * 16))
-        assert (code, "proves nothing" in why) == (ExitCode.INCOMPLETE, True)
+        assert (code, "but it may exist" in why) == (ExitCode.INCOMPLETE, True)
         match = f"match --account {id_text(here)}"
         for command in ("day report 2026-01-31", f"job run fees {FEES}", match):
             _, why, code = await asked(node, *command.split())
-            assert (code, f"{ASKS_A_ROUTER}: name a router" in why) == (ExitCode.REFUSED, True), command
+            assert (code, f"{ASKS_A_ROUTER}: pass a router's address" in why) == (ExitCode.REFUSED, True), command
 
 
 @contextmanager

@@ -84,7 +84,7 @@ def test_each_table_shows_them(engine: Engine, command: tuple[str, ...], words: 
 def test_blanks_around_a_reference_are_no_part_of_it_unless_they_are_said_to_be(engine: Engine) -> None:
     done = run(engine, "transfers", "--reference", f" {INVOICE} ")
     assert done.exit_code == ExitCode.USAGE
-    assert "has blanks around it" in done.output
+    assert "has leading or trailing spaces" in done.output
     assert told(engine, "transfers", "--reference", f"text: {INVOICE} ") == []
 
 

@@ -43,9 +43,9 @@ async def test_a_client_shows_its_certificate(config: ClusterConfig, given: str)
 @pytest.mark.parametrize("kind", [Client, AsyncClient])
 def test_half_of_what_is_needed_is_refused(config: ClusterConfig, kind: type[Client]) -> None:
     known = shop(config)
-    with pytest.raises(ValueError, match="a certificate and its key belong together"):
+    with pytest.raises(ValueError, match="a certificate and its key must be used together"):
         kind("127.0.0.1:1", ca=known.ca, cert=known.cert)
-    with pytest.raises(ValueError, match="exclude each other"):
+    with pytest.raises(ValueError, match="cannot be combined"):
         kind("127.0.0.1:1", ca=known.ca, credentials=known.credentials)
 
 
@@ -81,7 +81,7 @@ async def test_a_caller_whom_the_server_does_not_accept_is_told_what_it_wants(
         running(config, shop(config).credentials),
         AsyncClient(config.routers[0].grpc, credentials=shown, timeout_s=1) as client,
     ):
-        with pytest.raises(Fault, match="the server hung up before it answered: it wants a certificate"):
+        with pytest.raises(Fault, match="the server hung up before it answered: it may have rejected the client"):
             await client.ledgers()
 
 
@@ -95,7 +95,7 @@ async def test_a_caller_whose_certificate_expired_meanwhile_is_told_so(config: C
         running(config, shop(config).credentials),
         AsyncClient(config.routers[0].grpc, ca=ca, cert=cert, key=key, timeout_s=1) as client,
     ):
-        with pytest.raises(Fault, match="it wants a certificate that it knows"):
+        with pytest.raises(Fault, match="it may have rejected the client certificate"):
             await client.ledgers()
         issue_certificates(other, config.cluster_id, build_client_specs(["shop"]), 0, renew=True)
         with pytest.raises(Fault, match=f"hung up before it answered: the certificate {cert} has expired: renew it"):

@@ -126,17 +126,17 @@ async def test_what_happens_from_now_on_comes_by_itself(
 def test_a_cursor_or_filter_that_cannot_be_is_refused_with_a_sentence(client: Client) -> None:
     with pytest.raises(TypeError, match="events has no option 'kind'; the options are groups, "):
         next(client.events(0, kind=EventKind.POST))  # type: ignore[call-arg]
-    with pytest.raises(InvalidRequest, match="begin is a time to come"):
+    with pytest.raises(InvalidRequest, match="the start time is in the future"):
         next(client.events((time.time_ns() // 1000 + 60_000_000) * 1000))
     with pytest.raises(ValueError, match="'yesterday' is not a cursor: pass the cursor of an event, or a time"):
         next(client.events("yesterday"))
     with pytest.raises(InvalidRequest, match="position 99999999 is past the end of group 0"):
         next(client.events("0:99999999:1"))
-    with pytest.raises(InvalidRequest, match="group 0 has another history before position 1 than the cursor records"):
+    with pytest.raises(InvalidRequest, match="the cursor does not match the history of group 0 before position 1"):
         next(itertools.islice(client.event_batches("0:1:1"), 1, None))
     with pytest.raises(InvalidRequest, match="this cluster has no group 9"):
         next(client.events("9:1:1"))
-    with pytest.raises(ValueError, match="codes is -1; it may be 0 to 65535"):
+    with pytest.raises(ValueError, match="codes is -1; it must be from 0 to 65535"):
         next(client.events(codes=[-1]))
     with pytest.raises(TypeError, match=r"kinds is <Kind.POST: 1>; it must be a list"):
         next(client.events(kinds=Kind.POST))  # type: ignore[arg-type]

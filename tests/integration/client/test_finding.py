@@ -31,7 +31,7 @@ from postingengine import (
 )
 from postingengine.testing import Engine
 
-MORE_FOLLOW = "more follow: the list was cut off at --limit {}, and a higher one shows them\n"
+MORE_FOLLOW = "the list was cut off at --limit {}: raise --limit to see more\n"
 
 
 @pytest.fixture(scope="module")

@@ -57,7 +57,7 @@ def test_a_missing_key_of_a_replica_is_named_with_its_place() -> None:
 
 def test_security_that_no_port_would_give_is_refused_and_not_ignored() -> None:
     asked = "tls: {certificate: node.pem, key: node.key, authority: authority.pem}"
-    assert "there is no tls section: write `security: {}` instead" in refused(f"{TEXT}\n{asked}\n")
+    assert "`tls` is not a valid section: write `security: {}` instead" in refused(f"{TEXT}\n{asked}\n")
 
 
 def test_aliases_that_stand_for_ever_more_are_refused() -> None:
@@ -158,7 +158,7 @@ def test_a_ledger_that_only_the_log_or_only_the_file_has_is_told_with_what_to_do
         settings_differences(more, initial_settings(config)),
     )
     assert lacks.endswith('{ledger: 9, code: "GBP", scale: 2}')
-    assert unknown.endswith("the file adds none, use `posting-engine ledgers add GBP:2 --number 9`")
+    assert unknown.endswith("does not add a ledger, so run `posting-engine ledgers add GBP:2 --number 9`")
     turned = msgspec.structs.replace(config, ledgers=config.ledgers[::-1])
     assert settings_differences(turned, initial_settings(config)) == []
 
@@ -189,7 +189,7 @@ def test_a_file_that_lacks_a_group_with_accounts_is_reported(tmp_path: Path) -> 
     config = two_groups(tmp_path)
     cut = msgspec.structs.replace(initial_settings(config), cuts=(SlotCutover(0, 1, ((2048, 4095),)),))
     (told,) = settings_differences(msgspec.structs.replace(config, groups=config.groups[:1]), cut)
-    assert "lacks group 1, which has accounts" in told
+    assert "is missing group 1, which has accounts" in told
     assert settings_differences(config, cut) == []
 
 

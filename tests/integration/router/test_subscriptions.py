@@ -104,7 +104,8 @@ async def test_one_group_alone_can_be_followed(cluster: Running) -> None:
         ({"groups": [5]}, "this cluster has no group 5, only 0, 1"),
         (
             {"groups": [0], "begin": [GroupPosition(group=1)]},
-            "begin must list each group at most once, and only groups that the subscription includes",
+            "the start positions in `begin` must list each group at most once, and only groups that the "
+            "subscription includes",
         ),
         ({"begin": [GroupPosition(group=1, position=900)]}, "position 900 is past the end of group 1, which is at 1"),
     ],

@@ -139,7 +139,7 @@ def test_tokens_want_a_secure_cluster(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
     router = msgspec.structs.replace(config.routers[0], tokens=free_address())
     path = write_cluster(msgspec.structs.replace(config, routers=(router,)), tmp_path)
-    with pytest.raises(EngineStopped, match="tokens is for a secure cluster"):
+    with pytest.raises(EngineStopped, match="`tokens` requires a secure cluster"):
         parse_config(path.read_bytes(), folder=tmp_path)
 
 

@@ -210,7 +210,7 @@ async def test_what_was_reversed_is_not_told_as_nothing_while_the_group_that_kno
     assert told == {paid.id: None, near.id: 2}
     assert lived is not None and lived.transfer.reversed is None
     assert {one.transfer.id: one.reversed for one in listed} == told
-    assert "not known: group 1, which decides that, does not answer" in told_in_text.output
+    assert "not known: group 1, which coordinates the transfer, does not answer" in told_in_text.output
 
 
 @pytest.mark.long

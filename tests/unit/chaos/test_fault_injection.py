@@ -96,7 +96,7 @@ async def test_each_fault_is_noted_before_it_is_done_and_a_command_that_fails_af
     await breaker.run(note)
     assert told == [
         (command, command, False),
-        (f"{command}: it ended with 3", UNREPAIRED, True),
+        (f"{command}: the command exited with status 3", UNREPAIRED, True),
         (f"{command}: undone", REMARK, True),
         (f"{command}: recovered", REMARK, True),
     ]
@@ -105,7 +105,7 @@ async def test_each_fault_is_noted_before_it_is_done_and_a_command_that_fails_af
 async def test_a_command_that_never_ends_is_ended(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(acting, "COMMAND_S_MAX", 0.05)
     (fault,) = command_faults(["sleep 60"])
-    assert "it ran for more than 0.05 s, and was ended" in await fault.action(Patient())
+    assert "the command ran for more than 0.05 s, and was stopped" in await fault.action(Patient())
 
 
 @pytest.mark.long
@@ -119,7 +119,7 @@ async def test_a_command_that_runs_when_the_load_ends_is_ended_and_may_mend_what
     breaker.end()
     await asyncio.wait_for(breaking, 60)
     assert mended.exists()
-    assert "it still ran when the load ended" in told[1]
+    assert "the command was still running when the load ended" in told[1]
 
 
 class Scene:

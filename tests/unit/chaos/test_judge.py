@@ -195,7 +195,7 @@ def test_a_payment_that_nobody_sent_is_money_made_unless_the_history_lost_its_en
     calls = [refused, call(3, STATEMENT, lines, names=("a",)), call(4, STATEMENT, [], names=("b",))]
     found = judge(History("r", ACCOUNTS, calls, load_ended_ns=25, was_interrupted=is_cut))
     assert (Promise.MONEY in found.broken) is not is_cut
-    assert any("lacks 1 transfers" in one for one in found.unverified) is is_cut
+    assert any("is missing 1 transfers" in one for one in found.unverified) is is_cut
 
 
 def test_a_hold_that_was_denied_and_is_there_is_named() -> None:

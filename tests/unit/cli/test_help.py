@@ -139,8 +139,8 @@ def test_a_misspelt_command_is_told_the_right_one(typed: list[str], meant: str) 
     [
         (["--server", "tcp://127.0.0.1:7000"], "leave out the scheme"),
         (["--server", "127.0.0.1"], "is not host:port"),
-        (["--deadline", "nan"], "is not above 0"),
-        (["--deadline", "-1"], "is not above 0"),
+        (["--deadline", "nan"], "must be above 0"),
+        (["--deadline", "-1"], "must be above 0"),
     ],
 )
 def test_an_option_that_nobody_could_answer_is_refused_at_once(option: list[str], told: str) -> None:

@@ -108,7 +108,7 @@ def test_a_nodes_peers_are_shown_as_far_as_it_knows_them() -> None:
     assert code == ExitCode.OK
     assert ["0", "b", "h0:2"] in [line.split() for line in printed.splitlines()]
     assert not [line for line in printed.splitlines() if line.startswith("group 1: ")]
-    assert "knows nothing of group 1: ask a router" in printed
+    assert "cannot read group 1: connect to a router" in printed
 
 
 def test_a_node_alone_finds_no_fault_with_groups_that_it_does_not_know() -> None:

@@ -63,7 +63,7 @@ def test_a_negative_amount_is_told_as_it_was_given(amount: Decimal | int) -> Non
 
 @pytest.mark.parametrize("amount", [1.0, "1", True])
 def test_floats_texts_and_booleans_are_no_amounts(amount: object) -> None:
-    with pytest.raises(TypeError, match="an amount is"):
+    with pytest.raises(TypeError, match="an amount must be"):
         minor_units(amount, 2)  # type: ignore[arg-type]
 
 

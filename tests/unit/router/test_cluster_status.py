@@ -164,7 +164,7 @@ def test_a_change_is_left_to_a_slow_group_where_no_other_one_is_quicker() -> Non
 def test_a_leader_that_is_too_slow_is_told_of_before_the_caller_gives_up() -> None:
     answer, took_s = surveyed(audit(), Group(0), Group(1, "lff", answer_s=99.0))
     assert [one.group for one in answer.unreachable] == [1]
-    assert "has a leader, which did not answer in time" in answer.groups[1].fault.message
+    assert "did not respond in time: allow a longer deadline" in answer.groups[1].fault.message
     assert took_s < DEADLINE_S
 
 
@@ -240,7 +240,7 @@ def test_who_allows_more_than_the_usual_time_waits_for_a_restart(deadline_s: flo
 
 def test_a_minority_elects_nobody() -> None:
     answer, took_s = surveyed(audit(), Group(0, "-f-"))
-    assert "of its 3 replicas 1 can be reached, and 2 are needed" in answer.unreachable[0].fault.message
+    assert "only 1 of its 3 replicas can be reached, and 2 are needed" in answer.unreachable[0].fault.message
     assert took_s == pytest.approx(1.1)
 
 

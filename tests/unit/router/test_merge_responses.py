@@ -115,7 +115,7 @@ def test_a_group_lacks_a_ledger_only_once_it_has_some() -> None:
     assert not joined(ReplicaStatus(0, "z:1", whole), ReplicaStatus(1, "a:1", young)).differences, "it is only starting"
     young.ledgers.append(euro)
     (lacking,) = joined(ReplicaStatus(0, "z:1", whole), ReplicaStatus(1, "a:1", young)).differences
-    assert lacking.startswith("group 1 lacks ledger 2 (USD)")
+    assert lacking.startswith("group 1 is missing ledger 2 (USD)")
     young.groups[1].replicas[0].copying = "copies group 0"
     assert not joined(ReplicaStatus(0, "z:1", whole), ReplicaStatus(1, "a:1", young)).differences, (
         "it comes with the copy"
@@ -131,7 +131,7 @@ def test_a_group_that_was_never_heard_has_no_figures_not_zeros() -> None:
 @pytest.mark.parametrize(
     ("alive", "why"),
     [
-        (1, "of its 3 replicas 1 can be reached, and 2 are needed; start the replicas that are down at b:1, c:1"),
+        (1, "only 1 of its 3 replicas can be reached, and 2 are needed; start the replicas that are down at b:1, c:1"),
         (2, "no leader yet"),
     ],
 )

@@ -204,7 +204,7 @@ async def test_a_group_that_is_away_keeps_nobody_else_out_of_the_archive(
         del replicas["b:1"]
         replicas["a:1"] = Replica(machine_at(30), 30, leads=True)
         copied = await copier.copy(archive)
-    assert "no replica of group 1 sends its journal" in copied.without_leader[1]
+    assert "no replica of group 1 could send its journal" in copied.without_leader[1]
     assert [one.log_index for one in read_manifest(tmp_path / "archive").groups] == [30, 20]
     with open_archive(tmp_path / "other", CLUSTER) as archive, pytest.raises(EngineStopped, match="group 1"):
         await copier.copy(archive)  # which would hold no moment of the whole cluster
@@ -366,7 +366,7 @@ async def test_an_archive_that_follows_says_when_what_happened_and_ends_when_its
         await backup._copy_continuously(copier, writer, lambda: cluster, print_timestamped)
     assert stopped.value.code is ExitCode.DISK_FULL
     followed, failed, shut_out = capsys.readouterr().out.splitlines()
-    assert "the archive falls behind, as it speaks TLS" in shut_out
+    assert "the archive is falling behind, because it speaks TLS" in shut_out
     moment = r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z"
     assert re.fullmatch(rf"{moment} Following into .+", followed)
     assert re.fullmatch(rf"{moment} nobody answers; trying again", failed)

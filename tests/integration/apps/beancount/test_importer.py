@@ -153,7 +153,7 @@ async def test_books_of_others_on_equal_accounts_are_refused_until_they_get_a_na
     fee = BREAD.replace("7.80", "5.00")
     await importing(HOME + fee, file="a.beancount")
     theirs = HOME.replace("100.00", "200.00") + fee
-    with pytest.raises(EngineStopped, match=r"lacks 1 of the 2 transactions .* --book NAME") as refused:
+    with pytest.raises(EngineStopped, match=r"is missing 1 of the 2 transactions .* --book NAME") as refused:
         await importing(theirs, file="b.beancount")
     assert refused.value.code == ExitCode.USAGE
     await importing(theirs, "--book", "b", file="b.beancount")
@@ -282,7 +282,9 @@ async def test_dates_before_the_epoch_are_dates(importing: Importing) -> None:
 
 @pytest.mark.long
 async def test_a_line_that_the_cluster_cannot_hold_is_named(importing: Importing) -> None:
-    with pytest.raises(EngineStopped, match=r"line 5: 0\.5 XTS is finer than its ledger, which has 0 decimal"):
+    with pytest.raises(
+        EngineStopped, match=r"line 5: 0\.5 XTS has more precision than its ledger, which has 0 decimal"
+    ):
         await importing(HOME.replace("100.00 EUR", "0.5 XTS"))
 
 
@@ -318,7 +320,10 @@ async def test_an_import_adds_the_ledgers_that_it_needs_if_told_to(importing: Im
 
 def test_an_import_does_not_guess_what_was_reversed() -> None:
     posted = StoredTransfer(transfer=Transfer(id=b"i" * 16), outcome=Outcome.OUTCOME_POSTED, moved=Uint128(low=5))
-    with pytest.raises(EngineStopped, match="reversed is not known: group 0, which decides that, does not answer"):
+    with pytest.raises(
+        EngineStopped,
+        match=r"reversed amount of transfer .* is not known: group 0, which coordinates the transfer, does not answer",
+    ):
         to_imported_leg(posted)
     posted.reversed.CopyFrom(Uint128(low=2))
     assert to_imported_leg(posted).remaining == 3

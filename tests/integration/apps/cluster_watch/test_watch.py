@@ -120,7 +120,7 @@ async def test_what_is_added_to_the_file_is_looked_at(tmp_path: Path) -> None:
             after = await asyncio.to_thread(watch.poll)
     for seen in (before, torn):
         assert [bool(one.fault) for one in seen.groups] == [False, True]
-        assert "cluster.yml names no group 1" in str(seen.outage_messages)
+        assert "cluster.yml is missing group 1" in str(seen.outage_messages)
     assert (after.outage_messages, [one.leader for one in after.groups], len(after.routers)) == ([], ["a", "a"], 1)
 
 
@@ -130,7 +130,7 @@ def test_who_looks_on_in_plain_text_is_told_once_the_cluster_is_secure(tmp_path:
         watch.poll()
         secure_cluster(path)
         for _ in range(2):
-            with pytest.raises(EngineStopped, match="is secure by now: start this again"):
+            with pytest.raises(EngineStopped, match="now requires TLS: restart this command"):
                 watch.poll()
 
 

@@ -40,7 +40,7 @@ def test_what_only_a_newer_engine_knows_of_roles_allows_nothing() -> None:
 def test_nobody_is_told_to_lack_a_role_while_no_node_answers_that_knows() -> None:
     roles: list[Roles] = []
     visitor = Visitor("operator", AccessControl("c", lambda: roles[0] if roles else None))
-    with pytest.raises(EngineStopped, match="no node answers that knows what you may see") as told:
+    with pytest.raises(EngineStopped, match="your roles cannot be loaded") as told:
         visitor.require_any_role()
     assert told.value.code is ExitCode.UNREACHABLE
     roles.append(Roles(1, Policy.ENFORCED, ()))

@@ -215,7 +215,7 @@ def test_what_no_wait_can_mend_ends_it(posting_engine: Engine, database: Postgre
     asked = ["relay", "postgres", database.url, "--server", posting_engine.address, "--schema", "other"]
     done = CliRunner().invoke(posting_engine_command, asked)
     assert isinstance(done.exception, EngineStopped)
-    assert "another history" in str(done.exception)
+    assert "does not match the history" in str(done.exception)
     assert "to start again, use a new schema" in str(done.exception)
     no_url = CliRunner().invoke(posting_engine_command, ["relay", "postgres", "books", *asked[3:]])
     assert "write postgresql://" in str(no_url.exception)
@@ -225,7 +225,7 @@ def test_what_no_wait_can_mend_ends_it(posting_engine: Engine, database: Postgre
 def test_an_empty_schema_is_no_name(what: str) -> None:
     done = CliRunner().invoke(posting_engine_command, ["relay", what, "postgresql://127.0.0.1:1/books", "--schema", ""])
     assert done.exit_code == ExitCode.USAGE
-    assert "it is empty; give a name, such as posting_engine" in done.output
+    assert "the name is empty; give a name, such as posting_engine" in done.output
 
 
 def test_once_ends_where_it_cannot_begin(posting_engine: Engine, database: PostgresServer) -> None:
@@ -411,7 +411,7 @@ def test_the_copy_is_compared_with_the_engine_as_of_its_place(posting_engine: En
     assert (found["differences"], found["moving_accounts"], code) == ([], [], ExitCode.OK)
     nobody: Any = SimpleNamespace(address=free_address())
     said, code = compared(nobody, database.url, "twin", "0.5")
-    assert code == ExitCode.UNREACHABLE and said.startswith("not all was compared: ")
+    assert code == ExitCode.UNREACHABLE and said.startswith("the comparison is incomplete: ")
     ((cursor,),) = database.rows("SELECT cursor FROM twin.relay")
     with database.connect() as connection:
         connection.execute("UPDATE twin.relay SET cursor = '7:1:1'")
@@ -473,7 +473,7 @@ def test_what_accounts_have_for_ever_is_compared(posting_engine: Engine, databas
 
 def test_a_copy_of_another_history_is_not_compared(posting_engine: Engine, database: PostgresServer) -> None:
     relay_once(posting_engine, database.url, "--schema", "restored")
-    for cursor, words in (("0:1:12345", "another history"), ("0:999999999:12345", "restored from a backup")):
+    for cursor, words in (("0:1:12345", "does not match the history"), ("0:999999999:12345", "restored from a backup")):
         with database.connect() as connection:
             connection.execute("UPDATE restored.relay SET cursor = %s", [cursor])
         said, code = compared(posting_engine, database.url, "restored")

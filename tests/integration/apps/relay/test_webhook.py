@@ -344,7 +344,7 @@ def test_carrying_once_ends_where_another_relay_has_the_subscription(
     with closing(client.event_batches(subscription=name)) as batches:
         next(batches)
         with pytest.raises(
-            EngineStopped, match=f"not all events were relayed.*: another instance has the subscription {name}"
+            EngineStopped, match=f"not all events were relayed.*: another instance holds the subscription {name}"
         ):
             run(*hook.command, "--once", "--subscription", name, "--deadline", "2")
 

@@ -41,4 +41,4 @@ async def test_who_set_a_cluster_back_is_told_so(tmp_path: Path, later: str) -> 
             await node.admin.MarkTime(MarkTimeRequest(cluster_id=CLUSTER_ID, group=0), timeout=10)
         told = await back_up(node, archive)
     assert isinstance(told.exception, EngineStopped) and told.exception.code is ExitCode.CLUSTER_MISMATCH, told
-    assert "the cluster was set back, begin a new archive" in str(told.exception)
+    assert "the cluster was reset to an earlier state, so begin a new archive" in str(told.exception)

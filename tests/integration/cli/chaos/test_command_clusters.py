@@ -41,7 +41,7 @@ async def test_neither_a_part_of_a_cluster_nor_another_one_is_judged(
         node, router = config.groups[0].replicas[0].grpc, config.routers[0].grpc
         for arguments in (["--history", str(new)], ["settle", str(path)]):
             code, why = await ended(*arguments, "--server", node)
-            assert (code, "name a router" in why) == (ExitCode.REFUSED, True)
+            assert (code, "pass a router's address" in why) == (ExitCode.REFUSED, True)
         code, why = await ended("settle", str(path), "--server", router)
         assert (code, "another cluster" in why) == (ExitCode.USAGE, True)
         assert (asked, new.exists(), path.read_bytes()) == ([], False, before)

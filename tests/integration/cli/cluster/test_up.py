@@ -123,7 +123,8 @@ async def test_a_ready_file_that_cannot_be_written_ends_nothing(
     one.start_publishing(tell)
     assert "cluster_id" in await asyncio.wait_for(told, 20)
     assert said == [
-        "the ready file cannot be written (No space left on device): the cluster runs on, and this is tried again"
+        "the ready file cannot be written (No space left on device): the cluster keeps running, and the write will be "
+        "retried"
     ]
 
 
@@ -460,7 +461,7 @@ async def test_a_file_by_which_a_node_does_not_start_takes_no_majority_down(
     while not said:
         await asyncio.sleep(0.01)
     assert did == ["router-0", "node-0-a", "node-0-b"]
-    assert "node-0-b does not serve with" in said[0]
+    assert "node-0-b failed to start with" in said[0]
     assert "the remaining processes were not restarted" in said[0]
     assert len(one.nodes) == 6
 
@@ -563,7 +564,7 @@ async def test_a_reload_takes_no_majority_from_a_group_whose_replica_stays_down(
 ) -> None:
     did, said = await reloaded(tmp_path, monkeypatch, lost="c")
     assert did == ["router-0", "node-0-c"]
-    assert said.startswith("node-0-c does not serve with")
+    assert said.startswith("node-0-c failed to start with")
 
 
 @pytest.mark.parametrize(("folder", "started"), [("1b", 0), ("elsewhere", 7)])
@@ -599,7 +600,7 @@ async def test_a_reload_moves_no_replicas_that_would_not_find_each_other(
 ) -> None:
     did, said = await reloaded(tmp_path, monkeypatch, moved=moved)
     assert len(did) == started
-    assert ("change one replica's with each reload" in said) == (not started)
+    assert ("change one replica's addresses per reload" in said) == (not started)
     if not started:
         with pytest.raises(EngineStopped) as refused:
             wait_until_reloaded(tmp_path / "logs", os.getpid(), 0, 20)
@@ -724,7 +725,9 @@ async def test_a_file_without_a_group_that_has_accounts_is_not_gone_by(tmp_path:
     async with running(config) as started:
         await started.log_records()
         await asyncio.to_thread(_require_no_omitted_members, config, tmp_path)
-        with pytest.raises(EngineStopped, match="lacks group 1, which has accounts: put its section back") as refused:
+        with pytest.raises(
+            EngineStopped, match="is missing group 1, which has accounts: put its section back"
+        ) as refused:
             await asyncio.to_thread(_require_no_omitted_members, lacking, tmp_path)
     assert refused.value.code is ExitCode.REFUSED
 
@@ -751,7 +754,7 @@ async def test_a_bare_signal_drops_no_voter_though_no_router_is_up(
         monkeypatch.setattr(one, "_apply_config", go_by)
         one._reload_again = True
         await one._reload()
-    assert ("lacks c of group 0, who can still vote" if "c" in voters else "gone by") in said[0]
+    assert ("is missing replica c of group 0, which can still vote" if "c" in voters else "gone by") in said[0]
 
 
 def test_who_waits_for_a_reload_learns_that_the_cluster_has_stopped(tmp_path: Path) -> None:

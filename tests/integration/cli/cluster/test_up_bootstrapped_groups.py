@@ -31,7 +31,7 @@ def test_a_group_that_served_with_data_is_missed(tmp_path: Path, config: Cluster
         path.unlink()
     lost = detect_lost_data(logs, config)
     assert lost is not None and lost.code is ExitCode.DATA_MISSING
-    assert str(lost).startswith(f"all data of group 0 is gone, which was in {data[0].parent}: ")
+    assert str(lost).startswith(f"all data of group 0 is missing from {data[0].parent}: ")
     assert detect_lost_data(logs, config, 0) is not None
     assert detect_lost_data(logs, config, 1) is None, "it never served"
     record_bootstrapped_groups(logs, config, {0, 1})

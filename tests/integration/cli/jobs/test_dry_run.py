@@ -72,7 +72,7 @@ async def test_a_dry_run_does_not_fix_the_list_and_applies_the_checks_of_a_real_
         assert (await run_payroll(cluster, tmp_path, [(ANNA, 1)], "--dry-run")).exit_code == 0
         assert (await run_payroll(cluster, tmp_path, [(ANNA, 2)])).exit_code == 0
         changed = await run_payroll(cluster, tmp_path, [(ANNA, 3)], "--dry-run")
-        assert "it was started as" in str(changed.exception)
+        assert "the job was started as" in str(changed.exception)
         renamed = await run_payroll(cluster, tmp_path, [(ANNA, 2)], "--dry-run", "--name", "again")
         assert "has paid 1 of these 1 lines" in str(renamed.exception)
         corrected = await run_payroll(cluster, tmp_path, [(ANNA, 2), (BANK, 3)], "--dry-run", "--corrected")

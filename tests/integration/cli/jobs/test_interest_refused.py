@@ -37,10 +37,10 @@ async def test_what_a_limit_refused_is_booked_once_there_is_money(tmp_path: Path
 
         terms = ("--percent", "10", "--from", expense.hex(), "--to", accrued.hex(), "--since", str(first))
         interest = ("job", "run", "interest", "--day", str(later), *OF_ALL)
-        with pytest.raises(AssertionError, match="1 of 2 could not be served"):
+        with pytest.raises(AssertionError, match="1 of 2 payments could not be posted"):
             await cluster.command(*interest, *terms)
         assert await cluster.balance(accrued) == 2_00
-        with pytest.raises(AssertionError, match="is not in the books yet"):
+        with pytest.raises(AssertionError, match="has not been accrued yet"):
             await cluster.command("job", "run", "capitalise", "--day", str(later), *OF_ALL)
         await pay(bank, expense, 10_00)
         assert "10.00 EUR earned" in await cluster.command(*interest)
@@ -63,7 +63,7 @@ async def test_an_account_that_was_closed_with_interest_due_fails_one_run(tmp_pa
         await cluster.command("accounts", "update", earning.hex(), "--close")
         terms = ("--percent", "10", "--from", expense.hex(), "--to", accrued.hex(), "--since", str(days[0]))
         await cluster.command("job", "run", "interest", "--day", str(days[1]), *OF_ALL, *terms)
-        with pytest.raises(AssertionError, match="1 of 1 could not be served"):
+        with pytest.raises(AssertionError, match="1 of 1 payments could not be posted"):
             await cluster.command("job", "run", "capitalise", "--day", str(days[0]), *OF_ALL)
         for day in days:
             assert "ACCOUNT_CLOSED" in await cluster.command("job", "run", "capitalise", "--day", str(day), *OF_ALL)

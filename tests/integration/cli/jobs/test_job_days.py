@@ -37,8 +37,8 @@ async def test_a_payroll_begins_in_a_closed_day_only_where_that_is_meant(tmp_pat
             return await said(cluster, "payroll", file, "--from", payer, "--day", str(day), *more)
 
         before = today - timedelta(days=10)
-        assert "is past, and not closed: the payments will have that date" in await pay(before, to=expense)
-        assert "is past" not in await pay(before, to=expense), "it was begun"
+        assert "is in the past, but not closed: the payments will have that date" in await pay(before, to=expense)
+        assert "is in the past" not in await pay(before, to=expense), "it was begun"
         with pytest.raises(EngineStopped, match="is 40 days ago, and nothing was posted"):
             await pay(today - timedelta(days=40))
         assert "1 paid, 365.00 EUR credited" in await pay(today)
@@ -59,7 +59,7 @@ async def test_a_payroll_begins_in_a_closed_day_only_where_that_is_meant(tmp_pat
         for payer, why in (
             ("name:mistyped", "there is no account"),
             (id_text(accrued), "are the same account"),
-            (id_text(foreign), "--from is in USD, and interest in EUX"),
+            (id_text(foreign), "--from account is in USD, but the interest is in EUX"),
         ):
             with pytest.raises(EngineStopped, match=why):
                 await said(cluster, "interest", *of_all, *terms, "--from", payer)
@@ -149,7 +149,7 @@ async def test_a_payroll_that_was_stopped_is_not_begun_anew_under_any_day_or_nam
         if is_upgraded:
             earlier.setattr(payroll, "format_input_summary", lambda count, total, _: f"{count} payments of {total}")
             earlier.setattr(payroll, "mark_ended", lambda *_: asyncio.sleep(0))
-        with pytest.raises(EngineStopped, match="1 of 3 could not be served"):
+        with pytest.raises(EngineStopped, match="1 of 3 payments could not be posted"):
             await payer.pay("0:5 1:6 3:9", -20)
         await payer.pay(lines, -10)
         await payer.die(1, lines, 0, *name)
@@ -161,7 +161,7 @@ async def test_a_payroll_that_was_stopped_is_not_begun_anew_under_any_day_or_nam
         ("2:8 1:6 0:5", 4, ()),
         ("0:4 1:6 2:7", 4, ()),
     ):
-        with pytest.raises(EngineStopped, match=r"stopped when 1 were posted; .* with --day .* --name 'of May'"):
+        with pytest.raises(EngineStopped, match=r"stopped after 1 were posted; .* with --day .* --name 'of May'"):
             await payer.pay(told, days, *more)
     assert "3 paid" in await payer.pay("0:1 1:1 2:1", 0), "another list"
     assert "1 paid" in await payer.pay("0:5", 1, "--anyway")
@@ -180,19 +180,19 @@ async def test_a_payroll_that_was_stopped_is_not_begun_anew_under_any_day_or_nam
 @pytest.mark.long
 async def test_a_payroll_is_not_finished_before_it_said_so_nor_while_some_wait_for_its_money(payer: Payer) -> None:
     await payer.die(2, "0:5 1:6", 0)
-    with pytest.raises(EngineStopped, match="was stopped when 2 were posted"):
+    with pytest.raises(EngineStopped, match="was stopped after 2 were posted"):
         await payer.pay("0:5 1:6", 1)
     assert "0 paid, 2 paid before" in await payer.pay("0:5 1:6", 0)
-    with pytest.raises(EngineStopped, match="1 of 2 could not be served"):
+    with pytest.raises(EngineStopped, match="1 of 2 payments could not be posted"):
         await payer.pay("0:5 3:6", 1)
-    with pytest.raises(EngineStopped, match="could not serve 1 when 1 were posted"):
+    with pytest.raises(EngineStopped, match="had 1 payments refused after 1 were posted"):
         await payer.pay("0:5 1:6", 1, "--name", "mended")
     payer.people[2] = payer.other
     await payer.pay("2:5", 2)
     payer.account = payer.other
-    with pytest.raises(EngineStopped, match="1 of 2 could not be served"):
+    with pytest.raises(EngineStopped, match="1 of 2 payments could not be posted"):
         await payer.pay("0:5 1:6", 3)
-    with pytest.raises(EngineStopped, match="could not serve 1 when 1 were posted"):
+    with pytest.raises(EngineStopped, match="had 1 payments refused after 1 were posted"):
         await payer.pay("0:5 1:6", 30)
 
 
@@ -205,7 +205,7 @@ async def test_a_payroll_that_posted_nothing_waits_for_a_stopped_one_until_that_
         with pytest.raises(NameError):
             await payer.pay("0:5 1:6", 0)
     await payer.die(1, "0:5 1:6", 1)
-    with pytest.raises(EngineStopped, match="was stopped when 1 were posted"):
+    with pytest.raises(EngineStopped, match="was stopped after 1 were posted"):
         await payer.pay("0:5 1:6", 0)
     assert "2 paid" in await payer.pay("0:5 1:6", 2, "--anyway")
     assert "2 paid" in await payer.pay("0:5 1:6", 3)
@@ -216,13 +216,13 @@ async def test_a_corrected_list_pays_whom_the_stopped_one_has_not_paid(payer: Pa
     payer.people.pop()
     await payer.die(2, "0:100 1:6 0:1 2:7 0:2", 0)
     lines = "0:2 0:1 0:100 1:9 2:8"
-    with pytest.raises(EngineStopped, match="with --corrected only its unpaid lines"):
+    with pytest.raises(EngineStopped, match="--corrected posts only its unpaid lines"):
         await payer.pay(lines, 0)
-    for days, more, why in ((1, (), "was not begun,"), (0, ("--from", id_text(payer.other)), "correct --from")):
+    for days, more, why in ((1, (), "was never started,"), (0, ("--from", id_text(payer.other)), "correct --from")):
         with pytest.raises(EngineStopped, match=why):
             await payer.pay(lines, days, "--corrected", *more)
     for _ in range(2):
-        assert "was paid 6.00 EUR, which no line says now" in await payer.pay(lines, 0, "--corrected")
+        assert "was paid 6.00 EUR, which matches no line" in await payer.pay(lines, 0, "--corrected")
         assert await payer.held() == [103, 6, 8]
     assert "5 paid" in await payer.pay(lines, 1)
 
@@ -230,14 +230,14 @@ async def test_a_corrected_list_pays_whom_the_stopped_one_has_not_paid(payer: Pa
 @pytest.mark.long
 async def test_who_was_not_served_is_paid_once_whichever_ways_people_take(payer: Payer, tmp_path: Path) -> None:
     left = tmp_path / "left.csv"
-    with pytest.raises(EngineStopped, match="2 of 3 could not be served"):
+    with pytest.raises(EngineStopped, match="2 of 3 payments could not be posted"):
         await payer.pay("0:5 3:6 3:7", 0, "--unserved", str(left))
-    with pytest.raises(EngineStopped, match="has lines of this list, and could not serve 2"):
+    with pytest.raises(EngineStopped, match="shares lines with this list, and had 2 payments refused"):
         await payer.pay("3:6", 0, "--name", "rest")
-    with pytest.raises(EngineStopped, match="that of another payer"):
+    with pytest.raises(EngineStopped, match="belongs to another payer"):
         await payer.pay("1:1", 0, "--from", id_text(payer.other))
     assert "1 paid" in await payer.pay("1:6", 1, "--name", "rest")
-    with pytest.raises(EngineStopped, match="has paid 1 of the lines that this one has not"):
+    with pytest.raises(EngineStopped, match="has paid 1 of this payroll's unpaid lines"):
         await payer.pay("0:5 1:6 2:7", 0, "--corrected")
     assert "1 paid, 7.00 EUR credited" in await payer.pay("0:5 2:7", 0, "--corrected")
     with pytest.raises(EngineStopped, match="was replaced"):
@@ -262,7 +262,7 @@ async def test_who_was_not_served_is_paid_by_the_file_of_those_with_the_same_opt
         listed, left = tmp_path / "pay.csv", tmp_path / "left.csv"
         listed.write_text(f"account;amount\n{id_text(ann)};5,50\n{id_text(ben)};1.250,75\n")
         options = ("--from", id_text(employer), "--day", str(datetime.now(UTC).date()), "--decimal", ",")
-        with pytest.raises(EngineStopped, match="1 of 2 could not be served"):
+        with pytest.raises(EngineStopped, match="1 of 2 payments could not be posted"):
             await said(cluster, "payroll", str(listed), *options, "--unserved", str(left))
         with pytest.raises(SystemExit):
             await said(
@@ -277,7 +277,7 @@ async def test_who_was_not_served_is_paid_by_the_file_of_those_with_the_same_opt
         await cluster.node.make_accounts(ben)
         charge = cluster.pay(ben, cluster.accounts(0, 3)[2], 1)
         await cluster.post(charge)
-        for transfer, why in ((id_text(charge.id), "were to be debited"), ("1", "names none that was refused")):
+        for transfer, why in ((id_text(charge.id), "lists refused debits"), ("1", "names no refused transfer")):
             listed.write_text(f"account;amount;transfer\n{id_text(ben)};1;{transfer}\n")
             with pytest.raises(EngineStopped, match=why):
                 await said(cluster, "payroll", str(listed), *options, "--name", "other")

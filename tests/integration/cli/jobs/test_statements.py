@@ -198,7 +198,7 @@ def test_letters_that_no_font_has_are_named(
     with _open_writer("pdf", 1) as write:
         write(tmp_path / "a.pdf", filled("Café", 1, 1))
         write(tmp_path / "b.pdf", filled("rent 中", 1, 1))
-    assert re.match(r"1 statements, such as .*b\.pdf, show a mark .* \(中\): install", capsys.readouterr().err)
+    assert re.match(r"1 statements, such as .*b\.pdf, show a placeholder .* \(中\): install", capsys.readouterr().err)
 
 
 @pytest.mark.long

@@ -34,6 +34,6 @@ async def test_a_flipped_byte_is_told_while_the_replica_serves(
             while not (told := await damage_of(node)):
                 await asyncio.sleep(0.02)
         assert "is damaged at" in told
-        assert "replace this replica while the others are whole" in told
+        assert "replace this replica while the others are healthy" in told
         assert told in caplog.text
         assert len(await node.post(transfer(6, ALICE, BOB))) == 1

@@ -245,7 +245,7 @@ async def test_a_node_begins_no_ledger_anew_where_it_had_data(tmp_path: Path, *,
     shutil.rmtree(data)
     if is_mounted:
         (data / "lost+found").mkdir(parents=True)
-    with pytest.raises(EngineStopped, match="the data of replica a of group 0 is gone") as refused:
+    with pytest.raises(EngineStopped, match="the data of replica a of group 0 is missing") as refused:
         async with running_node(config):
             pass
     assert refused.value.code is ExitCode.DATA_MISSING

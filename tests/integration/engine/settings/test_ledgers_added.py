@@ -180,7 +180,7 @@ async def test_a_group_that_is_away_is_named_and_the_same_command_finishes_later
         assert told.exit_code == 1  # of click's own runner, which knows nothing of `EngineStopped`
         assert getattr(told.exception, "code", None) is ExitCode.INCOMPLETE
         assert "GBP is not in use yet: group 1 does not answer: its replica at" in str(told.exception)
-        assert str(told.exception).endswith("then repeat this command, which finishes the work")
+        assert str(told.exception).endswith("then repeat this command to finish the change")
         assert not (await in_group(cluster, 0)).announced
         async with running_node(config, group=1):
             assert "ledger 3 is GBP with 2 decimal places, in every group" in await told_by(cluster, "ledgers", "add")
@@ -273,12 +273,12 @@ async def test_a_group_put_back_from_before_the_ledger_is_named_and_gets_it_agai
     (tmp_path / "backup").rename(folder)
     async with running(config) as cluster:
         described = await cluster.node.admin.DescribeCluster(DescribeClusterRequest(), timeout=CALL_S)
-        assert any(one.startswith(f"group {group} lacks ledger 4 (GBP)") for one in described.differences)
+        assert any(one.startswith(f"group {group} is missing ledger 4 (GBP)") for one in described.differences)
         assert (await add(cluster)).ledger.ledger == 4, "the number that others know it by"
         assert (await add(cluster, "CHF")).ledger.ledger == 3
         assert await in_group(cluster, 0) == await in_group(cluster, 1)
         described = await cluster.node.admin.DescribeCluster(DescribeClusterRequest(), timeout=CALL_S)
-        assert not any("lacks" in one for one in described.differences)
+        assert not any("is missing ledger" in one for one in described.differences)
 
 
 async def test_without_a_router_the_nodes_are_asked(tmp_path: Path) -> None:
@@ -289,7 +289,7 @@ async def test_without_a_router_the_nodes_are_asked(tmp_path: Path) -> None:
             asked = [*words, "--folder", str(tmp_path)]
             done = await asyncio.to_thread(CliRunner().invoke, posting_engine, asked)
             assert done.exit_code == 0, done.output
-            assert "no router serves" in done.output
+            assert "no router is available" in done.output
         assert "GBP:2" in done.output
 
 
@@ -301,7 +301,7 @@ async def test_up_tells_how_the_file_differs_from_the_log(tmp_path: Path, capsys
     async with running(edited) as cluster:
         await asyncio.to_thread(up._print_setting_differences, cluster.node.address)
     told = capsys.readouterr().err
-    assert "note: ledgers in cluster.yml name CHF, which the cluster lacks" in told
+    assert "note: ledgers in cluster.yml name CHF, which the cluster does not have" in told
     write_cluster(edited, tmp_path)
     up._load_or_create_config(tmp_path, None, ClusterShape(2, 1), ("EUR:2", "GBP:2"))
     assert "`posting-engine ledgers add GBP:2`" in capsys.readouterr().err

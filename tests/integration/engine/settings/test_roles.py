@@ -79,10 +79,10 @@ async def test_administrators_are_real_and_the_last_one_stays(config: ClusterCon
 @pytest.mark.parametrize(
     ("change", "sentence"),
     [
-        ({"policy": "strict"}, "there is no policy 'strict', only off, trial, enforced"),
-        ({"grant": [RoleGrant(role="boss")]}, "there is no role 'boss', only read, post"),
+        ({"policy": "strict"}, "there is no policy 'strict'; the policies are off, trial, enforced"),
+        ({"grant": [RoleGrant(role="boss")]}, "there is no role 'boss'; the roles are read, post"),
         ({"grant": [RoleGrant(role="admin", ledger=1)]}, "the role admin is for the whole cluster"),
-        ({"grant": [RoleGrant(role="read", name="a" * 256)]}, "a caller's name has at most 255 bytes"),
+        ({"grant": [RoleGrant(role="read", name="a" * 256)]}, "a caller's name must have at most 255 bytes"),
     ],
 )
 async def test_what_is_no_role_is_refused(config: ClusterConfig, change: dict[str, Any], sentence: str) -> None:
@@ -129,11 +129,11 @@ async def test_what_is_asked_for_of_roles_is_what_happens_or_an_error(config: Cl
         await command("grant", "client/shop", "post", "--ledger", "EUR", "--ledger", "USD")
         told = json.loads((await command("list", "--json")).output)
         assert told["roles"]["client/shop"] == "post in ledger 1, post in ledger 2"
-        assert "nothing was taken" in (await command("revoke", "shop", "post")).output
+        assert "nothing was revoked" in (await command("revoke", "shop", "post")).output
         left = await command("revoke", "client/shop", "post")
         assert "still has the role post, granted in ledger 1" in str(left.exception)
         done = await command("revoke", "client/shop", "post", "--ledger", "EUR", "--ledger", "USD")
-        assert "nothing was taken" not in done.output
+        assert "nothing was revoked" not in done.output
         assert done.exit_code == ExitCode.OK
         assert "name a caller" in str((await command("grant", "", "post")).exception)
 

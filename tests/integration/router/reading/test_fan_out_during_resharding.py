@@ -182,12 +182,12 @@ async def test_a_router_whose_file_lacks_the_new_group_says_so(tmp_path: Path) -
             await asyncio.wait_for(follower.read(), WAIT_S_MAX)
             while not await has_joined(cluster):
                 pass
-            with pytest.raises(grpc.aio.AioRpcError, match="names no group 1"):
+            with pytest.raises(grpc.aio.AioRpcError, match="is missing group 1"):
                 async with asyncio.timeout(WAIT_S_MAX):
                     while True:
                         await follower.read()
             told = await other.node.admin.DescribeCluster(DescribeClusterRequest(), timeout=WAIT_S_MAX)
-            assert [(one.group, "names no group 1" in one.fault.message) for one in told.unreachable] == [(1, True)]
+            assert [(one.group, "is missing group 1" in one.fault.message) for one in told.unreachable] == [(1, True)]
             for listed in (accounts_listed, transfers_listed):
-                with pytest.raises(grpc.aio.AioRpcError, match="names no group 1"):
+                with pytest.raises(grpc.aio.AioRpcError, match="is missing group 1"):
                     await listed(other)

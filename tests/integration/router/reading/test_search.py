@@ -369,7 +369,7 @@ async def test_a_token_belongs_to_its_search(cluster: Running) -> None:
     request = ListTransfersRequest(account=alice, page_size=1)
     page = await cluster.node.posting.ListTransfers(request, timeout=WAIT_S)
     request.page_token, request.newest_first = page.next_page_token, True
-    with pytest.raises(grpc.aio.AioRpcError, match="other arguments"):
+    with pytest.raises(grpc.aio.AioRpcError, match="a different request"):
         await cluster.node.posting.ListTransfers(request, timeout=WAIT_S)
 
 

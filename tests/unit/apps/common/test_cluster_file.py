@@ -72,14 +72,16 @@ def test_a_port_that_somebody_listens_on_is_not_given_out(monkeypatch: pytest.Mo
         listener.listen()
         monkeypatch.setattr(cluster_file, "PORT_FIRST", port)
         monkeypatch.setattr(cluster_file, "PORT_LAST", port + 1)
-        with pytest.raises(EngineStopped, match=f"no 1 ports in a row from {port} to {port + 1} are free") as refused:
+        with pytest.raises(
+            EngineStopped, match=f"cannot find 1 consecutive free ports from {port} to {port + 1}"
+        ) as refused:
             find_free_ports(1)
         assert refused.value.code == ExitCode.ADDRESS_IN_USE
     assert find_free_ports(1) == [port]
 
 
 def test_more_ports_than_there_are_is_refused() -> None:
-    with pytest.raises(EngineStopped, match="no 10001 ports in a row"):
+    with pytest.raises(EngineStopped, match="cannot find 10001 consecutive free ports"):
         find_free_ports(PORT_LAST - PORT_FIRST + 1)
 
 

@@ -146,7 +146,7 @@ def test_what_no_transfer_can_move_is_no_interest() -> None:
         (("--percent", "1001"), "is not an interest rate"),
         (("--percent", "0.0000001"), "is not an interest rate"),
         (("--basis", "30/365"), "is not one of"),
-        (("--rate", "2.5"), "the interest rate is --percent"),
+        (("--rate", "2.5"), "not the interest rate: use --percent"),
         (("--since", "0206-12-17"), "is not between 1970 and 2262"),
     ],
 )
@@ -179,16 +179,16 @@ def test_the_rate_is_agreed_once_and_changes_only_where_that_is_said() -> None:
 @pytest.mark.parametrize(
     ("product", "asked", "day", "words"),
     [
-        (InterestProduct(1, 7), TermsRequest(Decimal(1)), DAY, "say --percent, --from and --to"),
+        (InterestProduct(1, 7), TermsRequest(Decimal(1)), DAY, "pass --percent, --from and --to"),
         (InterestProduct(1, 7), FIRST._replace(since=LATER), DAY, "is after --day"),
         (KNOWN, TermsRequest(Decimal(3)), LATER, "add --change"),
         (KNOWN, TermsRequest(basis="ACT/360"), LATER, "add --change"),
-        (KNOWN, TermsRequest(Decimal(3), allow_change=True), DAY, "in the books until 2026-12-17"),
+        (KNOWN, TermsRequest(Decimal(3), allow_change=True), DAY, "already accrued until 2026-12-17"),
         (
             CHANGED,
             TermsRequest(Decimal(1), allow_change=True),
             BETWEEN,
-            r"2\.5 % Actual/365 \(fixed\) was agreed from 2026-12-20 on",
+            r"2\.5 % Actual/365 \(fixed\) already applies from 2026-12-20 on",
         ),
         (KNOWN, TermsRequest(expense=identity(3)), LATER, "leave both out"),
         (KNOWN, TermsRequest(since=LATER), LATER, "leave --since out"),
@@ -234,7 +234,10 @@ def test_interest_on_its_way_between_groups_is_waited_for() -> None:
 
 @pytest.mark.parametrize(
     ("told", "words"),
-    [(ON_ITS_WAY, "is still on its way between groups"), (booking(**BOOKED), "group 1, which decides that, does not")],
+    [
+        (ON_ITS_WAY, "is still in flight between groups"),
+        (booking(**BOOKED), "group 1, which coordinates the transfer, does not"),
+    ],
 )
 def test_no_interest_is_booked_beside_what_may_be_in_the_books(told: StoredTransfer, words: str) -> None:
     with pytest.raises(EngineStopped, match=words):

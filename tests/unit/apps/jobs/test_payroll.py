@@ -66,14 +66,14 @@ def test_somebody_who_is_called_total_is_paid() -> None:
 @pytest.mark.parametrize(
     ("text", "why"),
     [
-        ("", "has the title 'account'"),
-        ("name:a,5\n", "has the title 'account'"),
-        ("account,amount\n", "no lines below its titles"),
+        ("", "no header with the column 'account'"),
+        ("name:a,5\n", "no header with the column 'account'"),
+        ("account,amount\n", "no lines below its header"),
         ("account,amount,amount\nname:a,1,2\n", "two columns 'amount'"),
         ("account,amount\nname:a,5\n,6\n", "line 3 has no account"),
         ("account,amount\nname:a,5\nname:b\n", "line 3 has no amount"),
         ("account,amount\nname:a,5\nTotal,5\nname:b,5\n", "line 3, account: 'Total' is not an id"),
-        ("account,amount\nname:a,5\nTotal,5.10\n", "line 3 has the total 5.10, and the lines above it add up to 5.00"),
+        ("account,amount\nname:a,5\nTotal,5.10\n", "line 3 has the total 5.10, but the lines above it add up to 5.00"),
         ("description,account,amount\nx,name:a,100\ny,name:b,50\nTotal,2,150\n", "line 4 may be the sum of others"),
         ("description,account,amount\nx,name:a,100\ny,name:b,50\nTotal,2,170\n", "line 4 may be the sum of others"),
         ("who,account,amount\nTotal pay,15,150\nx,7,100\ny,8,50\n", "line 2 may be the sum of others"),
@@ -84,17 +84,17 @@ def test_somebody_who_is_called_total_is_paid() -> None:
         ("account,amount,reference\nname:a,1.234,50\n", "line 2: 1.234,50 could be one amount"),
         ("account,amount,description\nname:a,1,500\nname:b,1,234.50\n", "line 3: 1,234.50 could be one amount"),
         ("account,amount,reference,x\nname:a,9.50,7,\nname:b,1,500,8,\n", "line 3: 1,500 could be one amount"),
-        ("account,Amount (USD)\nname:a,5\n", "its column 'Amount .USD.' is in USD, and the accounts in EUR"),
-        ("account,amount in £\nname:a,5\n", "is in £, and the accounts in EUR"),
-        ("account,amount (cents)\nname:a,5\n", "has the title 'amount'"),
+        ("account,Amount (USD)\nname:a,5\n", "the column 'Amount .USD.' is in USD, but the accounts are in EUR"),
+        ("account,amount in £\nname:a,5\n", "is in £, but the accounts are in EUR"),
+        ("account,amount (cents)\nname:a,5\n", "no header with the column 'amount'"),
         ("Konto;Betrag;Auszahlungsbetrag\nname:a;5;4\n", "two columns 'amount', Betrag and Auszahlungsbetrag"),
-        ("account,amount,Currency Code\nname:a,5,US Dollar\n", "line 2 is in US Dollar, and the accounts in EUR"),
-        ("account,amount,Měna\nname:a,5,EUR\nname:b,5,CZK\n", "line 3 is in CZK, and the accounts in EUR"),
+        ("account,amount,Currency Code\nname:a,5,US Dollar\n", "line 2 is in US Dollar, but the accounts are in EUR"),
+        ("account,amount,Měna\nname:a,5,EUR\nname:b,5,CZK\n", "line 3 is in CZK, but the accounts are in EUR"),
         pytest.param(f"account,amount\nname:a,1{' ' * 100_000}x\n", "is not an amount", id="blanks"),
-        ("Account,Amount,Net pay (EUR)\nname:a,30,21\n", "it has the columns Amount and Net pay"),
+        ("Account,Amount,Net pay (EUR)\nname:a,30,21\n", "the file has the columns Amount and Net pay"),
         ("account,amount,status\nname:a,5,ok\nname:b,6,On hold\n", "line 3 has 'On hold' under 'status'"),
         ("account,amount,S/H\nname:a,5,H\nname:b,6,S\n", "line 3 has 'S' under 's/h'"),
-        ("account,amount\nname:a,100.00\nname:b,23", "it ends within line 3"),
+        ("account,amount\nname:a,100.00\nname:b,23", "may be truncated in line 3"),
         ("account,amount\nname:a,5\nname:b,-5\n", "line 3: the amount -5 is not above zero"),
         ("account,amount\nname:a,5\nname:b,0.00\n", "line 3: the amount 0.00 is not above zero"),
         ("account,amount\nname:a,5\nname:b,5.0015\n", "line 3, amount: .*2 decimal places"),
@@ -102,16 +102,19 @@ def test_somebody_who_is_called_total_is_paid() -> None:
         ("account,amount\nname:a,5\nname:b,12.00-\n", "line 3: the amount 12.00- is not above zero"),
         ("account,amount\nname:a,5\nname:b,five\n", "line 3, amount: 'five' is not an amount"),
         ("account,amount\nname:a,1.234,50\n", "line 2 has more cells"),
-        ("account;amount\nname:a;1.50\nname:b;1,50\n", "cannot both be amounts of one file"),
+        ("account;amount\nname:a;1.50\nname:b;1,50\n", "use different number formats"),
         ("account;amount\nname:a;1.234\nname:b;2\n", "line 2: '1.234' could have .*--decimal"),
-        ("account;amount\nname:a;300,5\nname:b;1,250\n", "line 3: '1,250' could have decimals or thousands: write it"),
-        ("account,amount,currency\nname:a,5,EUR\nname:b,5,USD\n", "line 3 is in USD, and the accounts in EUR"),
-        ("Konto;x\naccount;amount;Währung\nname:a;5;usd\n", "line 3 is in usd, and the accounts in EUR"),
-        ("account,amount\nname:a,$5\n", "line 2, amount: '.5' is in ., and the account in EUR"),
-        ("account,amount\nname:a,5 USD\n", "line 2, amount: '5 USD' is in USD, and the account in EUR"),
-        ("account,amount,reference\nname:a,5,S\nname:b,5,S\nname:a,5.00,S\n", "line 4 as line 2; .* --repeated"),
-        ("account,amount,reference\nname:a,5,S 3\nname:a,5,s  3\n", "line 3 as line 2"),
-        ("Salaries in USD\naccount,amount\nname:a,5\n", "its heading says USD, and the accounts are in EUR"),
+        (
+            "account;amount\nname:a;300,5\nname:b;1,250\n",
+            "line 3: '1,250' could have decimals or thousands separators: write it",
+        ),
+        ("account,amount,currency\nname:a,5,EUR\nname:b,5,USD\n", "line 3 is in USD, but the accounts are in EUR"),
+        ("Konto;x\naccount;amount;Währung\nname:a;5;usd\n", "line 3 is in usd, but the accounts are in EUR"),
+        ("account,amount\nname:a,$5\n", "line 2, amount: '.5' is in ., but the account is in EUR"),
+        ("account,amount\nname:a,5 USD\n", "line 2, amount: '5 USD' is in USD, but the account is in EUR"),
+        ("account,amount,reference\nname:a,5,S\nname:b,5,S\nname:a,5.00,S\n", "line 4 repeats line 2; .* --repeated"),
+        ("account,amount,reference\nname:a,5,S 3\nname:a,5,s  3\n", "line 3 repeats line 2"),
+        ("Salaries in USD\naccount,amount\nname:a,5\n", "the file's heading says USD, but the accounts are in EUR"),
         ("account,amount,paid in\nname:a,5,usd\n", "line 2 is in usd"),
         ('account,amount\nname:a,5\n"name:b,6\n', "line 3: unexpected end of data"),
         (f"account,amount,reference\nname:a,5,{'x' * 65}\n", "line 2: reference has 65 bytes"),
@@ -134,7 +137,7 @@ def test_a_long_list_is_kept_in_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
     text = "account,amount\n" + "".join(f"name:{one},{one}\n" for one in range(1, 7))
     found = read(f"{text}Total,21\n")
     assert [found.describe_line(place)["account"] for place in (5, 0, 3, 1)] == ["name:6", "name:1", "name:4", "name:2"]
-    with pytest.raises(MatchingError, match="line 8 as line 3"):
+    with pytest.raises(MatchingError, match="line 8 repeats line 3"):
         read(f"{text}name:2,2\n")
 
 
@@ -181,7 +184,7 @@ def test_what_was_refused_is_named_by_its_transfer() -> None:
     assert rows[:, AMOUNT].tolist() == [500, 650]
     with pytest.raises(MatchingError, match="line 3 has no transfer"):
         read("account,amount,transfer\nname:a,5,77\nname:b,5,\n")
-    with pytest.raises(MatchingError, match="a transfer twice"):
+    with pytest.raises(MatchingError, match="the same refused transfer twice"):
         read("account,amount,transfer\nname:a,5,77\nname:b,5,77\n")
 
 

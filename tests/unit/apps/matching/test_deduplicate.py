@@ -123,9 +123,7 @@ def test_what_was_cut_off_is_finished_by_the_same_file(arrived: int) -> None:
 @pytest.mark.parametrize("opening", [1004, 900])
 def test_a_statement_is_refused_if_one_is_missing_before_it(opening: int) -> None:
     known = taken([], statement(1000, line(2, 1), line(3, 2)))
-    with pytest.raises(
-        MatchingError, match=r"the last one that was matched closed with 10\.03: a statement is missing"
-    ):
+    with pytest.raises(MatchingError, match=r"the last imported statement closed with 10\.03: a statement is missing"):
         taken(known, statement(opening, line(5, 7)))
 
 

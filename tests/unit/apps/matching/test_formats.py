@@ -40,9 +40,9 @@ def payroll_in(path: Path) -> Payroll:
 def test_match_and_payroll_name_the_format(tmp_path: Path, name: str, text: str, file_name: str, encoding: str) -> None:
     path = tmp_path / file_name
     path.write_text(text, encoding)
-    with pytest.raises(MatchingError, match=f"it is {re.escape(name)}, "):
+    with pytest.raises(MatchingError, match=f"the file is {re.escape(name)}, "):
         read_file(path, EUR, ReadOptions())
-    with pytest.raises(MatchingError, match=f"it is {re.escape(name)}, a format.*nothing was posted"):
+    with pytest.raises(MatchingError, match=f"the file is {re.escape(name)}, a format.*nothing was posted"):
         payroll_in(path)
 
 
@@ -57,7 +57,7 @@ def test_match_and_payroll_name_the_format(tmp_path: Path, name: str, text: str,
 def test_only_payroll_refuses_the_formats_of_statements(tmp_path: Path, name: str, text: str) -> None:
     path = tmp_path / "file"
     path.write_text(text)
-    with pytest.raises(MatchingError, match=f"it is {name}, a format"):
+    with pytest.raises(MatchingError, match=f"the file is {name}, a format"):
         payroll_in(path)
     with pytest.raises(MatchingError) as incomplete:
         read_file(path, EUR, ReadOptions())
@@ -73,5 +73,5 @@ def test_a_readable_file_that_resembles_another_format_is_read(tmp_path: Path) -
 @pytest.mark.parametrize("name", ["OFX", "NACHA", "QIF"])
 def test_the_beancount_import_names_the_format(tmp_path: Path, name: str) -> None:
     (tmp_path / "file").write_text(dict(UNSUPPORTED)[name])
-    with pytest.raises(EngineStopped, match=f"it is {name}, a format"):
+    with pytest.raises(EngineStopped, match=f"the file is {name}, a format"):
         read_source(tmp_path / "file")

@@ -48,7 +48,7 @@ def test_an_entry_without_a_booking_date_has_the_next_best_one(tmp_path: Path) -
 def test_a_file_may_name_another_encoding(tmp_path: Path) -> None:
     content = CAMT.replace("UTF-8", "GBK").replace("rent", "租金")
     assert read(tmp_path, content.encode("gbk"))[0].lines[0].text == "租金 for January"
-    with pytest.raises(MatchingError, match="not in the encoding that it names"):
+    with pytest.raises(MatchingError, match="not in its declared encoding"):
         read(tmp_path, CAMT.replace("UTF-8", "unheard-of"))
 
 
@@ -363,11 +363,11 @@ def test_a_bank_s_csv_says_in_several_ways_what_went_out(tmp_path: Path) -> None
         assert amounts('debit = "Out"\ncredit = "In"', f"Out;In|{out};|;7,00") == [-500, 700]
         assert amounts('net = "Sum"\nside = "S/H"', f"Sum;S/H|{out};S|7,00;H") == [-500, 700]
     assert amounts('gross = "Sum"\nfees = "Fee"', "Sum;Fee|-5,00;0,20") == [-500, -20]
-    with pytest.raises(MatchingError, match="the amounts are before their fees"):
+    with pytest.raises(MatchingError, match="its amounts are before fees"):
         amounts('net = "Sum"\nfees = "Fee"', "Sum;Fee;Balance|9,00;0;9,00|-5,00;0,20;3,80")
     assert amounts('net = "Sum"\nfees = "Fee"', "Sum;Fee;Balance|9,00;0;9,00|-5,00;0,20;4,00") == [900, -480, -20]
     for content, key in (("Sum;State|7,00;DONE|5,00;DECLINED", "skip"), ("Sum;Way|7,00;Credit|5,00;Debit", "side")):
-        with pytest.raises(MatchingError, match=f"line 3 has .* which is not read: .*{key}"):
+        with pytest.raises(MatchingError, match=f"line 3 has .* a column that the mapping ignores: .*{key}"):
             amounts('net = "Sum"', content)
     assert amounts('net = "Sum"', "Sum;Way;Note|7,00;Credit;-|-5,00;Debit;-") == [700, -500]
     assert amounts('net = "Sum"\n[skip]\nState = "Failed"', "Sum;State|7,00;Storno|5,00;FAILED") == [700]
@@ -379,7 +379,7 @@ def test_a_bank_s_csv_says_in_several_ways_what_went_out(tmp_path: Path) -> None
             amounts('net = "Sum"', content)
         assert amounts('net = "Sum"\ncurrency = "EUR"', content)[0] == 500
     mapping.write_text('[columns]\ndate = "Day"\nnet = "Sum"')
-    with pytest.raises(MatchingError, match="its heading says USD"):
+    with pytest.raises(MatchingError, match="the file's heading says USD"):
         read(tmp_path, "Währung: USD\nDay;Sum\n04.01.2027;5,00\n", told=ReadOptions(mapping=read_mapping(mapping)))
     assert amounts('net = "Sum"\ncurrency = "In"', "Sum;In|5,00;€") == [500]
     with pytest.raises(MatchingError, match="line 2, S/H: 'X' is not a side"):
@@ -397,7 +397,7 @@ def test_a_bank_s_csv_may_be_about_several_accounts(tmp_path: Path) -> None:
         assert number is None or (found.account_number, found.skipped_note) == (number, "the statements of DE01")
         return [one.amount for one in found.lines]
 
-    with pytest.raises(MatchingError, match="'DE01' and 'DE02' under 'konto', which is not read"):
+    with pytest.raises(MatchingError, match="'DE01' and 'DE02' under 'konto', a column that the mapping ignores"):
         amounts("")
     with pytest.raises(MatchingError, match="the accounts DE01, DE02: choose one with --number"):
         amounts('account = "Konto"')
@@ -416,7 +416,7 @@ def test_a_bank_s_csv_may_have_no_currency_and_a_file_several(tmp_path: Path) ->
     content = "Day,Amount (EUR),Ref\n2027-01-04,-5.00,R-1\n"
     assert [one.amount for one in read(tmp_path, content, told=told)[0].lines] == [-500]
     mapping.write_text(mapping.read_text().replace("EUR", "CHF"))
-    with pytest.raises(MatchingError, match="line 2 is in CHF, and the account in EUR"):
+    with pytest.raises(MatchingError, match="line 2 is in CHF, but the account is in EUR"):
         read(tmp_path, content.replace("EUR", "CHF"), told=ReadOptions(mapping=read_mapping(mapping)))
     dollars = '"01/14/2027","11:00","A","Payment","Completed","USD","7","0","7","T4","","Credit"\n'
     assert read(tmp_path, PAYPAL + dollars)[0].skipped_note.startswith("1 row in USD, 1 row held, pending or")
@@ -490,7 +490,7 @@ def test_a_file_of_all_accounts_is_read_for_the_one_in_our_currency(
     for number in (None, mine):
         (found,) = read(tmp_path, content, told=ReadOptions(account_number=number))
         assert (found.account_number, [one.amount for one in found.lines]) == (mine, [1250, -450])
-    with pytest.raises(MatchingError, match="is in USD, and the account in EUR"):
+    with pytest.raises(MatchingError, match="is in USD, but the account is in EUR"):
         read(tmp_path, content, told=ReadOptions(account_number=other))
 
 
@@ -507,7 +507,9 @@ def test_bai2_counts_the_minor_units_of_its_currency_and_not_of_our_ledger(
     assert [one.amount for one in found.lines] == amounts
     assert found.closing == (found.opening or 0) + sum(amounts)
     if currency == "EUR":
-        with pytest.raises(MatchingError, match=r"line 5: 12\.50 is not exact: its ledger has 0 decimal places"):
+        with pytest.raises(
+            MatchingError, match=r"line 5: 12\.50 has too many decimals: its ledger has 0 decimal places"
+        ):
             read_file(path, AccountCurrency(currency, 0), ReadOptions())
 
 
@@ -546,21 +548,21 @@ def test_bai2_is_read_as_banks_write_it(tmp_path: Path) -> None:
     for modifier in "13":
         interim = BAI2.replace("EUR,2/", f"EUR,{modifier}/")
         assert read(tmp_path, interim + BAI2) == [one._replace(name="the account at line 13") for one in [plain]]
-        with pytest.raises(MatchingError, match="line 2: it is an interim report"):
+        with pytest.raises(MatchingError, match="line 2: the file is an interim report"):
             read(tmp_path, interim)
     for told in ("270101,EUR,3/", "270101,,,EUR,1/", "270101,,EUR,03/"):
-        with pytest.raises(MatchingError, match="line 2: it is an interim report"):
+        with pytest.raises(MatchingError, match="line 2: the file is an interim report"):
             read(tmp_path, BAI2.replace("270101,,EUR,2/", told))
-    with pytest.raises(MatchingError, match="line 3 names no currency, so it is in USD, and the account in EUR"):
+    with pytest.raises(MatchingError, match="line 3 names no currency, so it is in USD, but the account is in EUR"):
         read(tmp_path, BAI2.replace("EUR", ""))
 
 
 def test_files_of_bai2_may_be_put_together(tmp_path: Path) -> None:
     later = BAI2.replace("010,+10000,,,015,10800", "010,+10800,,,015,11600").replace(",22500", ",24100")
     assert [one.closing for one in read(tmp_path, BAI2 + later)] == [10800, 11600]
-    with pytest.raises(MatchingError, match="line 10: the file before it has no trailer"):
+    with pytest.raises(MatchingError, match="line 10: a new BAI2 file starts before the previous"):
         read(tmp_path, BAI2.partition("99,")[0] + later)
-    with pytest.raises(MatchingError, match="it has no statement"):
+    with pytest.raises(MatchingError, match="the file has no statement"):
         read(tmp_path, "01,BANK,US,270102,0800,1,80,1,2/\n99,0,0,2/\n")
 
 
@@ -677,20 +679,20 @@ DTD = '<!DOCTYPE Document [<!ENTITY a "b">]>'
         ("a.xml", CAMT.replace("2027-01-02T", "2027-02-30T"), "is not a date"),
         ("a.xml", CAMT.replace('Ccy="EUR">4.5', 'Ccy="SEK">4.5'), "entry 2 of statement 1 is in SEK"),
         ("a.xml", TWO, "closes with 108.00, and statement . .* opens with 100.00: a statement is missing"),
-        ("a.xml", camt(entry("8"), head=DTD), "it has a DTD"),
+        ("a.xml", camt(entry("8"), head=DTD), "the file has a DTD"),
         ("a.xml", CAMT[:-200], "line [0-9]+: the XML is truncated or damaged"),
-        ("a.xml", CAMT.replace("camt.053", "camt.054"), "it is camt.054"),
-        ("a.xml", MT940, "its name says camt.053 and its content MT940"),
+        ("a.xml", CAMT.replace("camt.053", "camt.054"), "the file is camt.054"),
+        ("a.xml", MT940, "name implies camt.053, but its content is MT940"),
         ("a.sta", MT940.replace("D4,5", "D4;5"), "line 8: .* is not a booking"),
         ("a.sta", MT940.replace("D4,5", "D4.500"), "line 8: '4.500' is not an amount"),
-        ("a.xml", CAMT.replace("camt.053", "camt.052"), "it is camt.052, an interim report"),
-        ("a.xml", CAMT.replace("camt.053", "pain.001"), "it is pain.001, not camt.053"),
+        ("a.xml", CAMT.replace("camt.053", "camt.052"), "the file is camt.052, an interim report"),
+        ("a.xml", CAMT.replace("camt.053", "pain.001"), "the file is pain.001, not camt.053"),
         ("a.bai", BAI2.replace("16,698,450", "16,698," + "4" * 5000), "line 7: '4{491} ... 4+' is not an amount"),
         ("a.sta", MT940.replace("D4,5", "D4,555"), "line 8: 4.555 is not exact"),
         ("a.sta", MT940.replace(":61:261231", ":61:261331"), "line 5: 261331 is not a date"),
         ("a.sta", MT940.partition(":62F:")[0], "has no closing balance: the file is truncated"),
         ("a.bai", BAI2.replace("16,698,450", "16,698,460"), "line 8: the account adds up to 22510"),
-        ("a.bai", BAI2.partition("\n98,")[0], "its last record is not 99"),
+        ("a.bai", BAI2.partition("\n98,")[0], "the last record is not the BAI2 trailer"),
         (
             "a.bai",
             BAI2.replace("BANK,1,270101", "BANK,2,270101"),
@@ -702,8 +704,8 @@ DTD = '<!DOCTYPE Document [<!ENTITY a "b">]>'
         ("a.csv", ADYEN.replace("2027-01-04", "04/01/2027"), "could begin with the day or the month"),
         ("a.csv", ADYEN_TITLES + "\n1,2,,Settled,,EUR,,1.234,,,,,7,2027-01-04\n", "'1.234' could have decimals or th"),
         ("a.csv", ADYEN.replace("ideal", "café").encode("cp1252"), "line 4 is not UTF-8: name its code page"),
-        ("a.csv", b"PK\x03\x04rest", "it is an Excel workbook"),
-        ("a.csv", "a,b\n1,2\n", "its columns are not those of adyen, paypal, stripe"),
+        ("a.csv", b"PK\x03\x04rest", "the file is an Excel workbook"),
+        ("a.csv", "a,b\n1,2\n", "the file's columns do not match adyen, paypal, stripe"),
         (
             "a.csv",
             ADYEN.replace("Markup", "Mark"),
@@ -715,8 +717,8 @@ DTD = '<!DOCTYPE Document [<!ENTITY a "b">]>'
             "id,Type,Amount,Net,Currency\n1,charge,2,2,eur\n",
             "for stripe it is missing 'created': describe them with",
         ),
-        ("a.csv", STRIPE.replace(",20.00,", ",,"), "line 2 has an amount under net alone: a cell was lost"),
-        ("a.txt", " \n", "it is empty"),
+        ("a.csv", STRIPE.replace(",20.00,", ",,"), "line 2 has an amount only under net, but needs both"),
+        ("a.txt", " \n", "the file is empty"),
     ],
 )
 def test_what_does_not_add_up_or_can_mean_two_things_is_refused(
@@ -732,22 +734,27 @@ def test_what_is_longer_or_deeper_than_people_bring_is_refused_by_its_limit(
     monkeypatch.setattr("apps.matching.reader.require_short_lines", partial(require_short_lines, bytes_max=1 << 18))
     long = "x" * (1 << 18)
     for content, why in {
-        CAMT.replace('Ccy="EUR">4.5', f'Ccy="{long}">4.5'): "line 5: a text or attribute of more than 256 KiB",
-        MT940.replace("monthly fee", long): "line 9: a line of more than 256 KiB",
+        CAMT.replace(
+            'Ccy="EUR">4.5', f'Ccy="{long}">4.5'
+        ): "line 5: a text or attribute exceeds the size limit of 256 KiB",
+        MT940.replace("monthly fee", long): "line 9: a line exceeds the size limit of 256 KiB",
         ADYEN.replace("ideal", long[:200_000]): "line 4: a cell has more than 131072 characters",
         camt(entry("8.00", "<a>" * 30_000)): "nested more than 1000 deep",
     }.items():
         with pytest.raises(MatchingError, match=why):
             read(tmp_path, content)
     mapping = tmp_path / "deep.toml"
-    for content, why in {"a = " + "[\n" * 2000: "nested too deep", "a." * 2000: "line of more than 2 KiB"}.items():
+    for content, why in {
+        "a = " + "[\n" * 2000: "nested too deep",
+        "a." * 2000: "line exceeds the size limit of 2 KiB",
+    }.items():
         mapping.write_text(content)
         with pytest.raises(MatchingError, match=why):
             read_mapping(mapping)
     os.mkfifo(tmp_path / "pipe")
     with pytest.raises(InputFileError, match="a pipe that received no data"):
         read_input_file(tmp_path / "pipe", timeout_s=0.01)
-    with pytest.raises(InputFileError, match="more than 1 KiB"):
+    with pytest.raises(InputFileError, match="size limit of 1 KiB"):
         read_input_file(Path("/dev/zero"), 1 << 10)
 
 

@@ -43,7 +43,7 @@ def test_a_table_that_ends_within_a_row_is_waited_for(tmp_path: Path, capsys: py
     arrivals, file = FolderWatcher(tmp_path), tmp_path / "january.csv"
     file.write_text("Day,Sum\n2027-01-02,12")
     assert [arrivals.poll() for _ in range(3)] == [[], [], []]
-    assert capsys.readouterr().err.count("its last row has no line end") == 1
+    assert capsys.readouterr().err.count("its last row has no newline") == 1
     os.utime(file, ns=(5, 5))
     assert [arrivals.poll(), arrivals.poll()] == [[], [file]]
     file.write_text("Day,Sum\n2027-01-02,1250\n")
@@ -58,7 +58,7 @@ def test_a_folder_may_be_away_for_a_while(tmp_path: Path, capsys: pytest.Capture
     assert [arrivals.poll(), arrivals.poll()] == [[], [file]]
     folder.rename(tmp_path / "away")
     assert [arrivals.poll(), arrivals.poll()] == [[], []]
-    assert capsys.readouterr().err.count("share cannot be read, and is tried again: No such file") == 1
+    assert capsys.readouterr().err.count("share cannot be read, and will be retried: No such file") == 1
     (tmp_path / "away").rename(folder)
     assert [arrivals.poll(), arrivals.poll()] == [[], []], "its files were told before"
 

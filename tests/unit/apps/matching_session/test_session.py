@@ -229,7 +229,9 @@ def test_a_statement_is_known_again_in_another_format(session: MatchingSession, 
     assert session.import_files([saved(tmp_path, "a.xml", CAMT)]) == {}
     longer = MT940.replace(":62F:C270102EUR108,00", ":61:270103C1,NTRFF-9\n:62F:C270103EUR109,00")
     other = saved(tmp_path, "other.sta", longer.replace("INVOICE-17", "INVOICE-18"))
-    assert "other lines of 2027-01-02 were imported from that balance on" in str(session.import_files([other])[other])
+    assert "other lines of 2027-01-02 were already imported with that opening balance" in str(
+        session.import_files([other])[other]
+    )
     for content, new in ((MT940, []), (longer, [100]), (CAMT, [100]), (longer, [100])):
         assert session.import_files([saved(tmp_path, "b.txt", content)]) == {}
         assert [one.amount for one in session.statement_ledger.load_lines()] == [10000, 1250, -450, *new]
@@ -488,7 +490,7 @@ def test_who_has_checked_repairs_what_is_not_ruled_out_and_not_what_looks_booked
     session.import_files([saved(tmp_path, "a.xml", camt(entry("1000.01") + entry("10.09"), closing="1110.10"))])
     found = session.reconcile()
     unsure, likely = found.decision.linked_items
-    with pytest.raises(MatchingError, match=r"sums of open entries \(40\) and lines cannot be ruled out.*--checked"):
+    with pytest.raises(MatchingError, match=r"among open entries \(40\) and lines cannot be ruled out.*--checked"):
         session.repair(found, unsure, OTHER)
     with pytest.raises(MatchingError, match="match accept"):
         session.repair(found, likely, OTHER, checked=True)
@@ -819,7 +821,7 @@ def take_rows(session: MatchingSession, folder: Path, rows: str) -> str:
     [
         ("2027-01-02,1,250.00,,\n2027-01-02,20.00,7,b", "line 2: 1,250.00 could be one amount"),
         ("2027-01-02,1,250.00,x\n2027-01-02,20.00,,b", "line 2: 1,250.00 could be one amount"),
-        ('2027-01-02,10.00,,"screen\n2027-01-03,-3.50,,tv 27"', "line 3 ends a cell that has other rows in it"),
+        ('2027-01-02,10.00,,"screen\n2027-01-03,-3.50,,tv 27"', "line 3 ends a quoted cell that contains other rows"),
     ],
 )
 def test_rows_that_commas_or_quotes_have_changed_are_refused(
@@ -1003,7 +1005,7 @@ def test_a_statement_that_two_take_at_the_same_time_is_there_once(
 
 def test_a_file_is_not_taken_again_with_day_and_month_turned(session: MatchingSession, tmp_path: Path) -> None:
     assert not take_rows(session, tmp_path, "2027-02-10,5.00,,a\n2027-02-11,6.00,,b")
-    assert "the other way round" in take_rows(session, tmp_path, "2027-10-02,5.00,,a\n2027-11-02,6.00,,b")
+    assert "day and month swapped" in take_rows(session, tmp_path, "2027-10-02,5.00,,a\n2027-11-02,6.00,,b")
     assert not take_rows(session, tmp_path, "2027-10-02,5.00,,a\n2027-11-02,7.00,,b")
 
 
@@ -1102,7 +1104,7 @@ def test_balances_and_pending_rows_of_a_bank_s_csv_are_no_payments(
 def test_a_batch_that_the_numbers_skip_is_named(session: MatchingSession, tmp_path: Path) -> None:
     for number in (7, 9, 500):
         assert session.import_files([saved(tmp_path, "a.csv", ADYEN.replace(",7,2027", f",{number},2027"))]) == {}
-    assert describe_skipped_batches(session.lines) == "no file had the batch 8: import its report"
+    assert describe_skipped_batches(session.lines) == "no imported file contains the batch 8: import its report"
     ours = cast(ListedClient, session._client).post_transfer(Transfer(OURS, OTHER, 7, 1, effective_at=DAY + 2 * DAY_NS))
     found = session.reconcile()
     item = OpenItem(MatchState.MISSING_THERE, (), (found.entries.ids.index(ours.id),), -7)
@@ -1258,7 +1260,7 @@ def test_the_side_on_which_money_comes_in_is_changed_unless_less_matches_then(
     client.post_transfer(repair.reverse())
     session.read_lines()
     assert states(session) == states(anew()) == {MatchState.MATCHED: 1, MatchState.MISSING_HERE: 1}
-    with pytest.raises(MatchingError, match="1 of our entries match as it is, and 0 would then"):
+    with pytest.raises(MatchingError, match="1 entries match with the current setting, but only 0 would"):
         session.change_side(Side.DEBIT)
     assert session.money_in_side is anew().money_in_side is Side.CREDIT
     session.withdraw_files([tmp_path / "a.xml"])
@@ -1278,7 +1280,7 @@ def test_a_first_file_is_refused_where_all_is_the_other_way_round(
 ) -> None:
     pay(client, 100_00, "F-1")
     wrong = MatchingSession(session._server, cast(Client, client), MatchOptions(OURS, Side.CREDIT, 3))
-    assert "say --money-in debits" in str(wrong.import_files([one_line(tmp_path, 100, "F-1")]))
+    assert "pass --money-in debits" in str(wrong.import_files([one_line(tmp_path, 100, "F-1")]))
     assert again_of(session).import_files([one_line(tmp_path, 100, "F-1")]) == {}
 
 
@@ -1358,7 +1360,7 @@ def test_what_an_earlier_version_booked_in_another_order_is_taken_back(
         assert {len(told) for told in again_of(session).files.values()} == {4}
     later = saved(tmp_path, "b.xml", next_day("1.00", "F-9", "108.00", "109.00"))
     again.import_files([later])
-    with pytest.raises(MatchingError, match="lines of 2027-01-03 were imported after it"):
+    with pytest.raises(MatchingError, match="lines of 2027-01-03 were imported after this file"):
         again_of(session).withdraw_files([first])
     again_of(session).withdraw_files([first, later])
     assert session.statement_ledger.load_lines() == []
@@ -1384,11 +1386,11 @@ def test_later_files_are_forgotten_first(session: MatchingSession, tmp_path: Pat
     later = saved(tmp_path, "b.xml", next_day("1.00", "F-9", "108.00", "109.00"))
     session.import_files([first, later])
     with pytest.raises(
-        MatchingError, match=r"a\.xml: lines of 2027-01-03 were imported after it: forget the files that have"
+        MatchingError, match=r"a\.xml: lines of 2027-01-03 were imported after this file: --forget the later"
     ):
         session.withdraw_files([first])
     lines = entry("8.00", payment("F-8")) + entry("1.00", payment("F-7"))
-    with pytest.raises(MatchingError, match="not all of its lines were imported"):
+    with pytest.raises(MatchingError, match="not all lines of this file were imported"):
         session.withdraw_files([saved(tmp_path, "other.xml", camt(lines, opening="100.00", closing="109.00"))])
     session.withdraw_files([later])
     assert [one.amount for one in session.lines] == [10000, 800]
@@ -1427,7 +1429,7 @@ def test_an_equal_line_of_another_statement_is_not_taken_back(session: MatchingS
     for _ in range(2):
         for path in (morning, evening):
             assert session.import_files([path]) == {}
-        with pytest.raises(MatchingError, match=r"m\.sta: lines of 2027-01-04 were imported after it"):
+        with pytest.raises(MatchingError, match=r"m\.sta: lines of 2027-01-04 were imported after this file"):
             session.withdraw_files([morning])
         for _ in range(2):
             session.withdraw_files([evening])

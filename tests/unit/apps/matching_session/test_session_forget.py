@@ -70,7 +70,7 @@ def test_what_remains_is_as_if_only_that_had_been_taken(seed: int) -> None:
                 kept.take(files[place])
                 taken = max(taken, place + 1)
         elif place < taken - 1:
-            with pytest.raises(MatchingError, match="were imported after it"):
+            with pytest.raises(MatchingError, match="were imported after this file"):
                 kept.forget(files[place])
         elif place == taken - 1:
             if chance.random() < 0.5:
@@ -100,7 +100,7 @@ def test_each_files_lines_are_its_own_however_files_overlap(seed: int) -> None:
         if run in taken:
             left = told(taken - {run})
             if left and left != set(range(min(there), max(left) + 1)):
-                with pytest.raises(MatchingError, match="were imported after it"):
+                with pytest.raises(MatchingError, match="were imported after this file"):
                     plan_withdrawal(ACCOUNT, part, kept.lines, kept.gone, files)
                 continue
             own = plan_withdrawal(ACCOUNT, part, kept.lines, kept.gone, files)
@@ -123,5 +123,5 @@ def test_a_file_that_was_never_taken_is_not_forgotten() -> None:
     kept, chance = Kept(), random.Random(1)
     first, second, *_ = statements(chance)
     kept.take(first)
-    with pytest.raises(MatchingError, match="not all of its lines were imported"):
+    with pytest.raises(MatchingError, match="not all lines of this file were imported"):
         kept.forget(second._replace(lines=[ParsedLine(date(2027, 1, 2), -9, (), "card")]))

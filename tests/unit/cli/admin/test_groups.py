@@ -69,7 +69,7 @@ def test_a_group_is_added_where_the_key_of_the_authority_is_kept_elsewhere(
     (tmp_path / "certificates" / "ca.key").unlink()
     add_group(tmp_path / FILE_NAME, splits=0, replicas=1)
     certify_new_groups(config, tmp_path)
-    assert f"by `posting-engine certs --folder {tmp_path}`" in capsys.readouterr().out
+    assert f"with `posting-engine certs --folder {tmp_path}`" in capsys.readouterr().out
 
 
 def test_shares_of_a_third_and_a_half_make_three_equal_groups(tmp_path: Path) -> None:

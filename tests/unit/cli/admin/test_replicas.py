@@ -46,8 +46,8 @@ def test_a_change_says_once_what_it_waits_for() -> None:
     ("named", "grades", "why"),
     [
         ("b", {}, ""),
-        ("d", {}, "it gets one by `posting-engine replicas a b c d --group 0`"),
-        ("b", {"b": HealthSeverity.FULL}, "replica b of group 0 is not made its leader: FULL"),
+        ("d", {}, "make it a voter with `posting-engine replicas a b c d --group 0`"),
+        ("b", {"b": HealthSeverity.FULL}, "replica b of group 0 cannot become the leader: FULL"),
         ("b", {"b": HealthSeverity.CLOCK_WRONG, "a": HealthSeverity.FULL}, "CLOCK_WRONG"),
         ("b", {"b": HealthSeverity.CLOCK_WRONG, "a": HealthSeverity.FULL, "c": HealthSeverity.DAMAGED}, ""),
         ("b", dict.fromkeys("abc", HealthSeverity.FULL), ""),
@@ -55,7 +55,7 @@ def test_a_change_says_once_what_it_waits_for() -> None:
         (
             "",
             {"b": HealthSeverity.FULL, "c": HealthSeverity.DAMAGED},
-            "replica c of group 0 is not made its leader: DAMAGED",
+            "replica c of group 0 cannot become the leader: DAMAGED",
         ),
     ],
 )
@@ -78,7 +78,9 @@ def test_a_replica_without_a_vote_is_named() -> None:
     group.replicas.append(ReplicaDescription(replica="b", address="h:2", role=follower, version="1", voters=["a"]))
     told, _ = run("describe", {"DescribeCluster": described(group)})
     notes = [line for line in told.splitlines() if line.startswith("note: replica")]
-    assert notes == ["note: replica b of group 0 has no vote: it gets one by `posting-engine replicas a b --group 0`"]
+    assert notes == [
+        "note: replica b of group 0 has no vote: make it a voter with `posting-engine replicas a b --group 0`"
+    ]
 
 
 def test_one_command_gives_all_their_votes() -> None:

@@ -51,7 +51,7 @@ def test_no_successor_is_made_that_no_leader_could_fill(
             told.groups.add().replicas.add(replica=name, address=address, voters=voters, last_log_index=last)
             path.write_text(path.read_text().replace(replica_config(config, 0, name).grpc, address))
         asked = CliRunner().invoke(command, ["replace", "--config", str(path), "--replica", "a"])
-    assert ("no leader could fill a successor" in str(asked.exception)) == is_refused
+    assert ("no leader can be elected to copy the data" in str(asked.exception)) == is_refused
     assert Path(replica_config(config, 0, "a").folder).exists() != is_refused
 
 
@@ -62,7 +62,7 @@ def test_a_replica_that_runs_is_not_replaced(tmp_path: Path) -> None:
     with socket.create_server(split_address(replica.grpc)):
         asked = CliRunner().invoke(command, ["replace", "--config", str(cluster), "--replica", "c"])
     assert isinstance(asked.exception, EngineStopped) and asked.exception.code == ExitCode.REFUSED
-    assert "replica c of group 0 runs, at " in str(asked.exception)
+    assert "replica c of group 0 is running at " in str(asked.exception)
     assert not Path(replica.folder).exists()
 
 

@@ -240,12 +240,12 @@ def test_a_standby_that_cannot_be_promoted_is_not_stopped(
     assert "needs credentials" in refused(path.parent, ExitCode.CONFIG_INVALID)
     path.write_text(text)
     passing_over = asked("promote", "--folder", tmp_path / "standby", "--without-archive")
-    assert "leave --without-archive out" in str(passing_over.exception)
+    assert "omit --without-archive" in str(passing_over.exception)
     (tmp_path / "archive").rename(tmp_path / "lost")
     assert "add --without-archive" in refused(tmp_path / "standby", ExitCode.DATA_MISSING)
     write_group(tmp_path / "standby" / "cluster.yml", 1, 1)
     done = asked("promote", "--folder", tmp_path / "standby", "--without-archive")
-    assert "only the archive can bring several groups to one moment" in str(done.exception)
+    assert "a standby with several groups needs the archive" in str(done.exception)
 
 
 def test_a_standby_whose_archive_is_lost_too_is_promoted_by_its_furthest_replica(
@@ -313,8 +313,8 @@ def test_an_archive_that_was_set_back_is_refused(machine: StateMachine, tmp_path
         apply_all(older, RECORDS[: FIRST - 10])
         (tmp_path / "archive").rename(tmp_path / "newest")
         back_up(tmp_path / "archive", {0: older})
-    assert "bring its newest copy back" in refused(tmp_path / "standby", ExitCode.REFUSED)
-    (tmp_path / "archive").rename(tmp_path / "set back")
+    assert "restore the newest copy" in refused(tmp_path / "standby", ExitCode.REFUSED)
+    (tmp_path / "archive").rename(tmp_path / "reset to an earlier state")
     (tmp_path / "newest").rename(tmp_path / "archive")
     assert promoted(tmp_path / "standby") == FIRST
 
@@ -421,9 +421,9 @@ def test_what_is_made_of_a_secure_cluster_stays_closed_until_it_has_certificates
     assert done.exit_code == 0, done.output + str(done.exception)
     assert "nobody gets in before it has certificates of its own" in done.output
     config = load_config(folder / "cluster.yml")
-    with pytest.raises(EngineStopped, match="`posting-engine certs` makes it"):
+    with pytest.raises(EngineStopped, match="with `posting-engine certs`, or pass your own"):
         load_operator_credentials(config)  # without which `up` starts nothing
-    with pytest.raises(EngineStopped, match="`posting-engine certs` makes them"):
+    with pytest.raises(EngineStopped, match="create the certificates with `posting-engine certs`"):
         load_security(config, node_name(0, "a"))
     told = next(line for line in done.output.splitlines() if "posting-engine certs" in line)
     assert ("--renew" in told) == ("ca.key" in done.output) == (command == "promote")

@@ -132,7 +132,7 @@ def test_a_revoked_certificate_is_listed_and_can_be_made_anew(tmp_path: Path, co
     assert listed == {x509.load_pem_x509_certificate(one).serial_number for one in before.values()}
     assert "Made 2 files" in certs(tmp_path, "--client", "shop").output
     assert (folder / "client-shop.pem").read_bytes() != before["client-shop"]
-    with pytest.raises(EngineStopped, match="name one as the file is called, such as client/shop"):
+    with pytest.raises(EngineStopped, match="by its file name, such as client/shop"):
         CliRunner().invoke(
             posting_engine, ["certs", "--folder", str(tmp_path), "--revoke", "nobody"], catch_exceptions=False
         )
@@ -211,7 +211,7 @@ def test_the_key_of_an_authority_is_never_written_over(tmp_path: Path, config: C
     (place / "ca.pem").rename(tmp_path / "ca.pem")  # moved to another machine, not copied
     refused = certs(tmp_path, "--client", "shop").exception
     assert isinstance(refused, EngineStopped)
-    assert "bring that here" in str(refused)
+    assert "restore the certificate" in str(refused)
     assert (place / "ca.key").read_bytes() == key
 
 
@@ -222,7 +222,7 @@ def test_another_authority_signs_again_with_the_same_keys(tmp_path: Path, config
     refused = certs(tmp_path).exception
     assert isinstance(refused, EngineStopped)
     assert refused.code == ExitCode.CONFIG_INVALID
-    assert "wait for your own authority" in str(refused)
+    assert "requests for your own certificate authority" in str(refused)
     assert "Made" in certs(tmp_path, "--requests").output, "nothing was signed yet"
     assert (place / "node-0-a.key").read_bytes() == key
 

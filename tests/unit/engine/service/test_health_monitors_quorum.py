@@ -41,8 +41,8 @@ def test_a_replica_names_once_whom_it_waits_for_and_who_leads_at_last(caplog: py
     group.leader = "b"
     group.pass_(10)
     both, one, led = (record.getMessage() for record in caplog.records)
-    needs = "group 0 has no leader: 2 of its 3 replicas must be up, and this one waits for"
-    assert both.startswith(f"{needs} replica b at host-b:7101 and replica c at host-c:7101: start what is down")
+    needs = "group 0 has no leader: 2 of its 3 replicas must be up, and this replica is waiting for"
+    assert both.startswith(f"{needs} replica b at host-b:7101 and replica c at host-c:7101: start the replicas")
     assert one.startswith(f"{needs} replica c at host-c:7101: start")
     assert led == "group 0 is led by replica b"
 

@@ -192,7 +192,7 @@ async def test_whatever_falls_silent_no_group_closes_another_day_than_the_first(
     ("day", "words"),
     [
         ("2026-12-19", "2026-12-19 is not a business day: its bookings belong to 2026-12-21"),
-        ("2026-12-17", "2026-12-17 ended before 2026-12-18, which is closed"),
+        ("2026-12-17", "2026-12-17 cannot be closed, because it ended before 2026-12-18, which is closed"),
         ("2026-12-22", "first close 2026-12-21: days must be closed in order"),
         ("2026-12-21", "2026-12-21 is open until 2026-12-21T17:00:00Z: close it then"),
         ("2026-13-01", "'2026-13-01' is not a valid business date"),

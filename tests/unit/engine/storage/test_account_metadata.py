@@ -153,7 +153,7 @@ def test_a_name_that_was_altered_is_found_and_a_store_without_any_is_read(tmp_pa
         names_kept = environment.open_db(DATABASE)
         with environment.begin(write=True) as transaction:
             transaction.delete(b"i" + ALICE, db=names_kept)
-    with pytest.raises(EngineStopped, match="other names") as stopped:
+    with pytest.raises(EngineStopped, match="account names differ") as stopped:
         verify(tmp_path)
     assert stopped.value.code == ExitCode.CHECK_FAILED
     with (

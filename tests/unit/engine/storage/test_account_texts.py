@@ -122,7 +122,7 @@ def test_verify_finds_a_missing_entry(tmp_path: Path, prefix: bytes) -> None:
         with environment.begin(write=True) as transaction, transaction.cursor(database) as cursor:
             assert cursor.set_range(prefix)
             cursor.delete()
-    with pytest.raises(EngineStopped, match="other descriptions or metadata"):
+    with pytest.raises(EngineStopped, match="descriptions or metadata of accounts differ"):
         verify(tmp_path)
 
 

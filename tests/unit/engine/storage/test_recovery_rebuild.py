@@ -32,7 +32,7 @@ def test_a_damaged_head_skips_no_record(tmp_path: Path, caplog: pytest.LogCaptur
         cursor.put(b"head", bytes(data))
     with caplog.at_level(logging.WARNING), opened(tmp_path) as machine:
         assert machine.head == head
-        assert "the head in" in caplog.text
+        assert "the pointer to the journal's end in" in caplog.text
         apply_all(machine, records[-1:])
         assert machine.applied_index == len(records)
         machine.close()
@@ -46,7 +46,10 @@ def test_a_head_of_another_block_is_damage(tmp_path: Path) -> None:
     with database(tmp_path, b"journal") as cursor:
         cursor.last()
         cursor.delete()
-    with pytest.raises(EngineStopped, match="ends at log index 61, the store says 62") as stopped, opened(tmp_path):
+    with (
+        pytest.raises(EngineStopped, match="ends at log index 61, but the store's metadata says 62") as stopped,
+        opened(tmp_path),
+    ):
         pass
     assert stopped.value.code == ExitCode.DATA_DAMAGED
 

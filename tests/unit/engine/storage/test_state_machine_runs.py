@@ -161,7 +161,9 @@ def test_a_record_that_no_leader_would_log_stops_the_replica(payments: Payments,
     old_record = encode_log_record(
         RecordKind.STEPS, rows, timestamp_ns=1, callers=[], extra=payload, version=LIMIT_EXEMPT_RULES
     )
-    with pytest.raises(EngineStopped, match="cannot hold runs" if is_valid else "not plain posts"):
+    with pytest.raises(
+        EngineStopped, match="cannot hold batched cross-group transfers" if is_valid else "not plain posts"
+    ):
         payments.world.log(0, old_record if is_valid else encode_run_record(request, payments.tick()))
 
 

@@ -167,5 +167,5 @@ def test_a_checkpoint_has_allowances_with_their_chunk_and_for_nobody_else(tmp_pa
         rows = machine.book.velocity_rows()
         assert [decode_velocity_row(row).day.spent for row in rows.tolist()] == [7, 0, 0, 0]
         rows[0, 6] += np.uint64(1)
-        with pytest.raises(EngineStopped, match="other usage of them"):
+        with pytest.raises(EngineStopped, match="velocity limits or their usage"):
             check_checkpoint(machine._checkpoints, 0, machine.book)

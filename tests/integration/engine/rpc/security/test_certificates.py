@@ -102,8 +102,8 @@ async def test_the_peer_port_speaks_to_the_very_replica_that_its_certificate_nam
     try:
         for shown, answer in (
             (shown_by(config, "node/0/b"), b"a" * 16),
-            (shop(config), b"does not stand for"),
-            (of_another_cluster(config, tmp_path, CertificateSpec(node_name(0, "b"), ())), b"does not stand for"),
+            (shop(config), b"was not issued for"),
+            (of_another_cluster(config, tmp_path, CertificateSpec(node_name(0, "b"), ())), b"was not issued for"),
         ):
             said = await asyncio.to_thread(heard, f"{here.host}:{here.port}", encode_frame(hello("b")), shown.context)
             assert answer in said
@@ -204,7 +204,10 @@ async def test_both_sides_say_why_there_is_no_link(
     links = ReplicaConnectionPool(encode_greeting(config.cluster_id, 0), {"api": address}, here.client_context)
     try:
         assert links.get_ready_connection("api", STEP) is None
-        await until(lambda: "there is no link to the replica at api: its certificate is not" in caplog.text, "a reason")
+        await until(
+            lambda: "no binary transport connection to the replica at api: its certificate is not" in caplog.text,
+            "a reason",
+        )
         stranger = strangers(config, tmp_path)["expired"]
         async with running(config, shop(config).credentials):
             await asyncio.to_thread(heard, str(config.groups[0].replicas[0].link), b"", stranger.context)

@@ -379,7 +379,7 @@ async def test_read_models_move_after_a_read_back_and_are_rebuilt_after_damage(s
         await post_old_transfer(node)
         await site.until_dropped()
         await node.post(transfer(12, ALICE, BOB))
-        await until(lambda: "other bytes than were just written" in str(storage.problems), "the read back fails")
+        await until(lambda: "differs from the data just written" in str(storage.problems), "the read back fails")
         assert await read_amounts() == [70, 1, 1]
         site.objects.garbled_folder = None
         await site.until_runs_moved()

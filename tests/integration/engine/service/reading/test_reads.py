@@ -302,7 +302,7 @@ async def test_nothing_is_logged_of_names_and_limits_while_a_replica_would_stop_
         assert await name() == ""
         for change in ({"name": "other"}, {"debit_limits": {"day_max": {"low": 5}}}):
             update = AccountUpdate(id=identity(8), account=card, ledger=1, expected_version=1, **change)
-            with pytest.raises(grpc.aio.AioRpcError, match="replica c of group 0 is of a release without"):
+            with pytest.raises(grpc.aio.AioRpcError, match="replica c of group 0 runs a release that does not support"):
                 await node.posting.UpdateAccounts(posting.UpdateAccountsRequest(updates=[update]))
     await node.make_accounts(card, name="card")
     assert await name() == "card"

@@ -284,7 +284,7 @@ async def test_an_instance_learns_that_another_one_took_over(cluster: Running, m
 
             monkeypatch.setattr(cursors.SubscriptionCursors, "_update_lease", held)
             async with subscriptions.Subscription(endpoints, "books"):
-                with pytest.raises(Fault, match="another instance has the subscription books"):
+                with pytest.raises(Fault, match="another instance holds the subscription books"):
                     for _ in range(400):
                         first.require_held()
                         await asyncio.sleep(0.05)
@@ -478,7 +478,7 @@ async def test_names_without_end_are_refused_and_not_remembered(
         assert await ask(f"kept {number}", cursors.KEEP, GroupPosition()) == ""
     head = made[0]._replica.machine.head
     for action in (cursors.TAKE, cursors.KEEP):
-        assert "3 subscriptions have places, the most allowed" in await ask("one more", action, GroupPosition())
+        assert "the limit of 3 named subscriptions is reached" in await ask("one more", action, GroupPosition())
     assert made[0]._replica.machine.head == head, "what is refused is not logged"
     assert await ask("kept 1", cursors.KEEP, GroupPosition()) == ""
 

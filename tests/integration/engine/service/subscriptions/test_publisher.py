@@ -185,8 +185,8 @@ async def test_the_end_of_a_hold_by_itself_is_an_event(node: Node) -> None:
         ({"begin": [GroupPosition(group=0)] * 2}, "begin names group 0 twice"),
         ({"groups": [7]}, "no events of group 7"),
         ({"accounts": [b"short"]}, "an account id must be 16 bytes"),
-        ({"kinds": [77]}, "a kind is unknown"),
-        ({"codes": [1 << 16]}, "a code may be 0 to 65535"),
+        ({"kinds": [77]}, "a kind that this release does not know"),
+        ({"codes": [1 << 16]}, "each code in the event filter must be from 0 to 65535"),
         ({"ledgers": range(2000)}, "ledgers has more than 1024 items"),
     ],
 )

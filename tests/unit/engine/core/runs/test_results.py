@@ -22,7 +22,7 @@ def test_results_have_the_documented_bytes(skipped: list[int]) -> None:
 
 @pytest.mark.parametrize("length", [0, 12, 15, 17, 22])
 def test_a_response_of_an_impossible_length_is_rejected(length: int) -> None:
-    with pytest.raises(ValueError, match=f"cannot have {length} bytes"):
+    with pytest.raises(ValueError, match=f"invalid length of {length} bytes"):
         decode_results(bytes(length), 5)
 
 

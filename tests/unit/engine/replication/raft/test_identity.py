@@ -30,7 +30,7 @@ from tests.support.replication.raft_harness import CLUSTER, FOLDER, GROUP, NEW, 
         (hello("a"), "is not a peer", "check cluster.yml"),
         (hello("d" * 256), "is not a peer", "check cluster.yml"),
         (hello("b", protocol=2), "speaks protocol 2", "run the same release"),
-        (hello("b", incarnation=b"w" * 16), "another data folder", "replace --group 3 --replica b"),
+        (hello("b", incarnation=b"w" * 16), "a different data folder", "replace --group 3 --replica b"),
     ],
 )
 def test_a_stranger_is_refused_in_one_sentence_that_says_what_to_do(make_bench, greeting, reason, advice):
@@ -98,7 +98,7 @@ def test_a_successor_that_no_leader_has_met_does_not_shut_out_the_folder_before_
 def test_a_wiped_replica_stops_when_its_peers_know_another_folder(make_bench):
     bench = make_bench()
     own = bench.transport.handshake.hello().incarnation
-    bench.transport.handshake.refused("b", HelloRefusal("another data folder", own, True))
+    bench.transport.handshake.refused("b", HelloRefusal("a different data folder", own, True))
     assert bench.stopped[0].code is ExitCode.DATA_MISSING
     assert "replace" in str(bench.stopped[0])
 

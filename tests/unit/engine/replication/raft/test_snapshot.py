@@ -101,7 +101,7 @@ def test_a_leader_without_room_for_a_snapshot_leads_on_and_looks_again(
     go_on(leader)
     leader.run(SNAPSHOT_RETRY_DELAY_S / 2)
     assert len(tries) == 1
-    assert "replica c waits for a snapshot, for which this one has no room: free 7 MB" in caplog.text
+    assert "replica c needs a snapshot, but this replica has no disk space to create it: free 7 MB" in caplog.text
     assert (leader.stopped, leader.log.status().role) == ([], Role.LEADER)
     leader.run(SNAPSHOT_RETRY_DELAY_S)
     assert len(tries) == 2
@@ -138,7 +138,7 @@ def test_a_follower_without_room_for_a_snapshot_collects_nothing_until_it_has(
     for _ in range(2):
         bench.receive("b", piece, data)
         assert bench.list_sent(SnapshotAck)[-1].offset == 0
-    assert caplog.text.count("has no room for a snapshot: free 14 bytes") == 1
+    assert caplog.text.count("has no disk space for a snapshot: free 14 bytes") == 1
     bench.store.explain_missing_space = lambda _: ""
     bench.receive("b", piece, data)
     assert bench.list_sent(SnapshotAck)[-1].offset == len(data)

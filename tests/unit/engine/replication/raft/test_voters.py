@@ -97,7 +97,7 @@ def test_a_replica_gets_its_vote_once_a_majority_knows_who_votes_and_then_counts
 def test_voters_that_would_need_a_full_disk_are_refused_unless_nothing_gets_worse(leader):
     leader.receive("b", ReplicaProgress(1, HealthSeverity.FULL, "its disk is full"))
     for wanted in ("b", "ab"):
-        with pytest.raises(MembershipChangeRefused, match="each write would need replica b, and its disk is full"):
+        with pytest.raises(MembershipChangeRefused, match="each write would need replica b, but its disk is full"):
             leader.log.change_voters(wanted)
     leader.receive("c", ReplicaProgress(1, HealthSeverity.FULL, "its disk is full"))
     with pytest.raises(MembershipChangeRefused, match="each write would need replica b"):
@@ -155,14 +155,14 @@ def test_a_leader_knows_who_is_of_an_earlier_release(leader):
 def test_an_older_version_has_to_be_upgraded_first(leader):
     greet(leader, "b", boot=OLD)
     with pytest.raises(
-        MembershipChangeRefused, match="b runs a version that cannot change who votes: upgrade it first"
+        MembershipChangeRefused, match="b runs a version that cannot change the group's voters: upgrade it first"
     ):
         leader.log.change_voters(ALL)
 
 
 def test_of_two_operators_the_first_one_goes_on(leader):
     leader.log.change_voters(ALL)
-    with pytest.raises(MembershipChangeRefused, match="somebody else is changing the replicas that vote to a, b, c, d"):
+    with pytest.raises(MembershipChangeRefused, match="another request is changing the group's voters to a, b, c, d"):
         leader.log.change_voters(("a", "b"))
     leader.log.change_voters(ALL)
     leader.log._changer._now = lambda: leader.loop.time() + CHANGE_LOCK_S
@@ -249,7 +249,7 @@ def test_a_file_that_names_too_few_of_those_who_decide_is_refused(make_bench):
     bench = make_bench()
     bench.power_cut()
     bench.members = ("a", "d")
-    with pytest.raises(EngineStopped, match="names only a: name the others again") as refused:
+    with pytest.raises(EngineStopped, match="names only a: put the others back") as refused:
         bench.boot()
     assert refused.value.code is ExitCode.CONFIG_INVALID
 

@@ -86,7 +86,7 @@ async def attack(address: PeerAddress, data: bytes) -> bytes:
         (PREFIX.pack(FRAME_BYTES_MAX + 1, 0, 10), "over the limit"),
         (PREFIX.pack(100_000, 0, 10), "over the limit"),  # allowed for a peer, not before the greeting
         (PREFIX.pack(20, 12345, 20) + bytes(20), "checksum is wrong"),
-        (encode_frame(Ping()), "its first message was not a hello"),
+        (encode_frame(Ping()), "the peer's first message was not a handshake"),
         (PREFIX.pack(3, crc32c(b"abc", 3), 3) + b"abc", "not a message of this protocol"),
     ],
 )
@@ -191,7 +191,7 @@ async def test_a_certificate_of_another_replica_is_refused(tmp_path, caplog):
     both = list(made.values())
     one, other = Side("a"), Side("b")
     async with Pair(one, other, {"a": security(made["a"], both), "b": security(made["c"], both)}):
-        await until(lambda: "does not stand for replica b" in caplog.text)
+        await until(lambda: "was not issued for replica b" in caplog.text)
     assert one.peers == []
 
 

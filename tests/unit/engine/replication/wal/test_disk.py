@@ -69,7 +69,7 @@ def test_a_refused_sync_stops_the_process_by_name_and_is_not_tried_again(
         raise OSError(code, os.strerror(code))
 
     monkeypatch.setattr(os, "fdatasync", refuse)
-    with pytest.raises(EngineStopped, match="look at its health") as stopped:
+    with pytest.raises(EngineStopped, match="check the disk's health") as stopped:
         Disk().sync(file)
     assert stopped.value.code is ExitCode.SYNC_FAILED
     assert len(calls) == 1

@@ -124,7 +124,7 @@ def test_a_sound_record_in_the_place_of_another_is_damage() -> None:
     second, third = (content.index(record_of(number)) - RECORD_HEADER_BYTES for number in (2, 3))
     size = size_on_disk(len(record_of(2)))
     content[second : second + size] = content[third : third + size]
-    with pytest.raises(EngineStopped, match="log record 3 follows 1"):
+    with pytest.raises(EngineStopped, match="log record 3 is out of sequence: the previous record is 1"):
         open_log(MemoryDisk(Image({segment_path(1): bytes(content)})))
 
 

@@ -65,7 +65,7 @@ def test_an_index_that_is_not_held_is_an_index_error() -> None:
         with pytest.raises(IndexError):
             log.term_at(index)
     for index in (1, 4):
-        with pytest.raises(IndexError, match="not held"):
+        with pytest.raises(IndexError, match="out of range"):
             log.entry_at(index)
 
 
@@ -176,7 +176,7 @@ def test_what_is_forgotten_cannot_be_truncated() -> None:
     log = open_log(MemoryDisk())
     append_records(log, 3)
     log.discard_through(2)
-    with pytest.raises(ValueError, match="forgotten"):
+    with pytest.raises(ValueError, match="already discarded"):
         log.truncate_from(2)
 
 

@@ -30,7 +30,7 @@ def written(reason: str) -> bytes:
         ),
         ("PEER_DID_NOT_RETURN_A_CERTIFICATE: Invalid certificate verification context", "it presented no certificate"),
         ("HTTP_REQUEST: Invalid certificate verification context", "it does not use TLS"),
-        ("NO_SHARED_CIPHER: ", "the two sides do not agree on TLS (no shared cipher)"),
+        ("NO_SHARED_CIPHER: ", "the TLS handshake failed (no shared cipher)"),
     ],
 )
 def test_a_refused_handshake_is_told_in_a_sentence(

@@ -196,7 +196,7 @@ def test_the_policy_is_read_from_the_file_and_a_bare_off_means_off() -> None:
 @pytest.mark.parametrize(
     ("line", "told"),
     [
-        ("policy: on", "policy is off, advise or automatic"),
+        ("policy: on", "policy must be off, advise or automatic"),
         ("policy: always", "policy"),
         ("share_percent_min: 101", "share_percent_min must be at most 100"),
         ("accounts_max: 0", "accounts_max must be at least 1"),

@@ -263,7 +263,7 @@ async def test_an_old_queue_refuses_however_short_it_is() -> None:
     let_pass(0.6)
     fault = (await refused(bench.post(rows(1, first=50)))).fault
     assert fault.code == RESOURCE_EXHAUSTED
-    assert "ms to be logged, longer than allowed" in fault.message
+    assert "the write queue is too slow" in fault.message
 
 
 async def test_the_live_lane_goes_first_but_does_not_starve_bulk() -> None:

@@ -104,7 +104,7 @@ async def test_too_many_texts_are_refused_and_many_make_several_records(monkeypa
     bench.post(1, texts("a", "b", "c", "d", "e"))
     await bench.settle()
     assert [len(one) if isinstance(one, set) else one for one in bench.logged()] == [2, 2, 1, 1]
-    with pytest.raises(CallFailed, match="most allowed"):
+    with pytest.raises(CallFailed, match="queue is full"):
         bench.batcher._texts.put(texts(*map(str, range(9))))
 
 

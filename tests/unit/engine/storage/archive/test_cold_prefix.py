@@ -129,7 +129,7 @@ def test_objects_that_do_not_lead_to_the_held_blocks_are_refused(tmp_path: Path,
     shorter = cold_prefix.write_prefix(tmp_path / "hot", 0, msgspec.structs.replace(prefix, objects=prefix.objects[:2]))
     assert group.cold is not None
     cold = msgspec.structs.replace(group.cold, digest=shorter.digest)
-    with pytest.raises(EngineStopped, match="another history"):
+    with pytest.raises(EngineStopped, match="do not match the history"):
         list(read_blocks(tmp_path / "hot", msgspec.structs.replace(group, cold=cold)))
 
 

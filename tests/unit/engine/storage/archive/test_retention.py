@@ -59,6 +59,6 @@ def test_what_was_left_of_a_removal_goes_with_the_next(tmp_path: Path) -> None:
 
 def test_one_archive_is_no_folder_for_several(tmp_path: Path) -> None:
     write_manifest(tmp_path, ArchiveManifest("0" * 32))
-    with pytest.raises(EngineStopped, match="name another one") as refused:
+    with pytest.raises(EngineStopped, match="name another folder") as refused:
         choose_archive(tmp_path, KEEP_NS, FIRST_NS)
     assert refused.value.code is ExitCode.REFUSED

@@ -194,7 +194,7 @@ def test_a_folder_without_an_archive_or_with_an_unfinished_one_is_told_so(tmp_pa
     refused(restored(tmp_path / "none", tmp_path / "new"), ExitCode.DATA_MISSING)
     with open_archive(tmp_path / "begun", CLUSTER):
         pass
-    assert "did not end" in refused(restored(tmp_path / "begun", tmp_path / "new"), ExitCode.DATA_MISSING)
+    assert "did not finish" in refused(restored(tmp_path / "begun", tmp_path / "new"), ExitCode.DATA_MISSING)
 
 
 def test_an_archive_has_one_cluster_and_one_writer(archive: Path, tmp_path: Path) -> None:
@@ -216,7 +216,7 @@ def test_an_archive_has_one_cluster_and_one_writer(archive: Path, tmp_path: Path
 def test_a_journal_that_does_not_follow_is_refused(archive: Path, tmp_path: Path) -> None:
     with opened(tmp_path / "other", TINY) as other:
         apply_all(other, make_records(9, 2 * RECORDS))
-        with pytest.raises(EngineStopped, match="was set back") as told:
+        with pytest.raises(EngineStopped, match="was reset to an earlier state") as told:
             back_up(archive, {0: other})
     assert told.value.code == ExitCode.CLUSTER_MISMATCH
 

@@ -106,7 +106,7 @@ def test_a_text_that_was_altered_is_found(tmp_path: Path) -> None:
         texts = environment.open_db(DATABASE)
         with environment.begin(write=True) as transaction:
             transaction.put(RENT, encode_description(NO_ID, "rent for Nobody"), db=texts)
-    with pytest.raises(EngineStopped, match="other texts") as stopped:
+    with pytest.raises(EngineStopped, match="differ from those in log record") as stopped:
         verify(tmp_path)
     assert stopped.value.code == ExitCode.CHECK_FAILED
 

@@ -193,7 +193,7 @@ def test_a_journal_resealed_after_an_outcome_was_changed_is_found_by_the_rules(c
         data[first_row_with(data, 1, 1) + 124] = 70  # POSTED becomes INSUFFICIENT_FUNDS
 
     position = rewrite(copy, refuse_a_post, find_block_with(copy, 1, 1))
-    refused(copy, ExitCode.CHECK_FAILED, "the rules give")
+    refused(copy, ExitCode.CHECK_FAILED, "the ledger rules give")
     assert position > 0
 
 
@@ -206,7 +206,7 @@ def test_a_resealed_journal_is_found_by_a_noted_hash(copy: Path) -> None:
 
     rewrite(copy, other_reference, find_block_with(copy, 1, 1))
     verify(copy)
-    refused(copy, ExitCode.DATA_DAMAGED, "was noted", audited_head=AuditedHead(noted.log_index, noted.hash))
+    refused(copy, ExitCode.DATA_DAMAGED, "the expected hash is", audited_head=AuditedHead(noted.log_index, noted.hash))
 
 
 def test_a_head_that_the_journal_does_not_reach_is_damage(copy: Path) -> None:
@@ -241,7 +241,7 @@ def test_a_checkpoint_with_another_account_is_a_difference(copy: Path, word: int
         words[5 * 16 + word] ^= np.uint64(4)
 
     change_words(copy, b"checkpoint", b"a", change)
-    refused(copy, ExitCode.CHECK_FAILED, "checkpoint .* another account")
+    refused(copy, ExitCode.CHECK_FAILED, "checkpoint .* differs from the journal in account")
 
 
 def test_a_checkpoint_with_another_reservation_is_a_difference(copy: Path) -> None:
@@ -325,7 +325,7 @@ def test_views_that_say_something_else_are_a_difference(copy: Path, section: int
         data = bytearray(cursor.value())
         data[len(data) // 2] ^= 1
         cursor.put(cursor.key(), bytes(data))
-    refused(copy, ExitCode.CHECK_FAILED, "the views of positions")
+    refused(copy, ExitCode.CHECK_FAILED, "the read models of positions")
 
 
 def test_limits_make_the_sample_worth_verifying(whole: Path) -> None:

@@ -80,7 +80,7 @@ def test_open_chains_of_a_checkpoint_must_be_those_of_the_journal(copy: Path) ->
         rows = bytearray(cursor.value()[:-8])
         rows[16] ^= 1  # a digest
         cursor.put(cursor.key(), with_checksum(bytes(rows)))
-    refused(copy, ExitCode.CHECK_FAILED, "other open cross-group transactions")
+    refused(copy, ExitCode.CHECK_FAILED, "differs from the journal in its open cross-group transactions")
 
 
 def change_step(
@@ -118,7 +118,7 @@ def test_a_chain_with_another_digest_is_found(copy: Path, step: Step) -> None:
         data[at + 16] ^= 1
 
     change_step(copy, step, other_digest)
-    refused(copy, ExitCode.CHECK_FAILED, "another digest")
+    refused(copy, ExitCode.CHECK_FAILED, "wrong digest")
 
 
 @pytest.mark.parametrize("step", [Step.RESERVE, Step.DECIDE])
@@ -127,7 +127,7 @@ def test_a_batched_chain_with_another_digest_is_found(copy: Path, step: Step) ->
         data[at] ^= 1
 
     change_step(copy, step, other_digest, compact=True)
-    refused(copy, ExitCode.CHECK_FAILED, "another digest")
+    refused(copy, ExitCode.CHECK_FAILED, "wrong digest")
 
 
 @pytest.mark.parametrize("step", [Step.RESERVE, Step.DECIDE])

@@ -84,5 +84,5 @@ def test_verify_finds_wrong_totals(tmp_path: Path) -> None:
         with views_of(machine, tmp_path / "views", 600) as views:
             carry_past(covering(views, machine), end := machine.head.next_position - 1)
             views._store.write_totals(end + 1, np.ones((len(ACCOUNTS), 4), np.uint64), 0)
-    with pytest.raises(EngineStopped, match="carry other totals"):
+    with pytest.raises(EngineStopped, match="the totals of the read models"):
         verify(tmp_path, outcomes=False)

@@ -182,7 +182,7 @@ def test_verify_finds_wrong_bounds_of_a_page(machine: StateMachine, tmp_path: Pa
         assert check_views(store, machine.store, machine.book) == manifest.end_position
         page = replace(manifest.pages[0], bounds=replace(manifest.pages[0].bounds, last_value_ns=1))
         store.write_run(replace(manifest, pages=(page, *manifest.pages[1:])), {})
-        with pytest.raises(EngineStopped, match="run list is noted as"):
+        with pytest.raises(EngineStopped, match="index page of the read models is recorded as"):
             check_views(store, machine.store, machine.book)
 
 
