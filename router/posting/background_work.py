@@ -23,7 +23,7 @@ BACKGROUND_ROWS_MAX: Final = 1 << 16
 
 Above this limit, a batch waits for all of its transfers.
 """
-WHOLE_RESPONSE_WAIT_S: Final = 0.04
+WHOLE_RESPONSE_WAIT_S: Final = 0.05
 """How long the first outcomes of a shared batch wait for the others before a partial response is sent.
 
 Callers that are answered together return together, and their next transfers then share requests and log records.

@@ -5,6 +5,7 @@ Local transfers and cross-group transactions run concurrently. The package docst
 """
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from functools import partial
 from operator import attrgetter
@@ -16,6 +17,7 @@ from engine.core.batch_routing import locate_plain_posts, partition_unlinked
 from engine.core.cross_group.plan import (
     TransactionPlan,
     build_transaction,
+    chain_starts,
     unpack_sides,
 )
 from engine.core.cross_group.step_record import Sides
@@ -32,7 +34,7 @@ from router.posting.background_work import (
     start_parts,
 )
 from router.posting.batch_order import DeferredPoster, mask_cross_group_posts, plan_tentative_pass
-from router.posting.batch_results import BatchResults
+from router.posting.batch_results import BatchResults, mask_undecided
 from router.posting.claims import IdClaim, find_id_conflicts
 from router.posting.classify import (
     ClassifiedBatch,
@@ -44,6 +46,7 @@ from router.posting.classify import (
     find_balancing_rows,
     find_full_reversals,
     list_accounts,
+    split_by_group_pair,
 )
 from router.posting.local_driver import LocalDriver
 from router.posting.network import (
@@ -54,6 +57,7 @@ from router.posting.network import (
 )
 from router.posting.refusals import is_conflicting_chain, refuse_conflicting_chain
 from router.posting.state import PostingState
+from router.posting.stored_outcomes import ROWS_MIN, report_stored_outcomes
 from router.posting.transactions import TransactionPoster, split_by_groups
 
 FEW_ROWS_MAX: Final = 8
@@ -268,7 +272,8 @@ class BatchDispatcher:
         Those groups are queried first, and again for as long as a conflicting transfer is in progress.
         """
         loop, pause_s = asyncio.get_running_loop(), CONFLICT_POLL_S_MIN
-        while True:
+        contested_rows = await self._refuse_finished_ids(contested_rows, groups_to_check)
+        while len(contested_rows):
             transfers, sides = self._transfers[contested_rows], self.sides[contested_rows]
             claim, conflicts = self._state.claims.claim(transfers, sides)
             earlier_groups = self._recent.check_and_record(transfers, sides) if self._recent else {}
@@ -301,6 +306,18 @@ class BatchDispatcher:
                 return
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, CONFLICT_POLL_S_MAX)
+
+    async def _refuse_finished_ids(self, rows: RowIndexes, groups_to_check: GroupsToCheck) -> RowIndexes:
+        """Refuse, as arrays, the single transfers whose ids belong to finished transfers. Return the other rows."""
+        if len(rows) < ROWS_MIN:
+            return rows
+        starts, rows_by_groups = chain_starts(self._transfers), defaultdict[tuple[int, ...], list[int]](list)
+        single_rows = np.intersect1d(rows, starts[np.diff(starts, append=len(self._transfers)) == 1])
+        for row, sides in zip(single_rows.tolist(), self.sides[single_rows].tolist(), strict=True):
+            rows_by_groups[*sides, *groups_to_check[row]].append(row)
+        report = partial(report_stored_outcomes, self._context, self._results)
+        await asyncio.gather(*(report(np.array(share), groups[2:]) for groups, share in rows_by_groups.items()))
+        return rows[mask_undecided(self._results.results[rows])]
 
     def _rows_in_doubt(self, rows: RowIndexes | None = None) -> RowIndexes:
         """Return the transfers that have no outcome but may still be logged.
@@ -377,10 +394,17 @@ class BatchDispatcher:
         if len(self._variable_rows) and (single_rows := [legs.start for legs in chains if len(legs) == 1]):
             supported_rows = set((await self._exclude_unsupported(np.array(single_rows))).tolist())
             chains = [legs for legs in chains if len(legs) > 1 or legs.start in supported_rows]
+        if self._context.expects_replays:
+            chains = await self._exclude_finished(chains)
         await TransactionPoster(self._context, self._results, self._state).post(chains)
 
+    async def _exclude_finished(self, chains: Sequence[range]) -> list[range]:
+        rows = np.array([legs.start for legs in chains if len(legs) == 1], np.int64)
+        open_rows = set((await report_stored_outcomes(self._context, self._results, rows)).tolist())
+        return [legs for legs in chains if len(legs) > 1 or legs.start in open_rows]
+
     async def _redirect(self, chains: Sequence[range]) -> None:
-        if chains:
+        if chains := await self._exclude_finished(chains):
             await TransactionPoster(self._context, self._results, self._state, is_redirected=True).post(chains)
 
     async def _post_array(self, rows: RowIndexes) -> None:
@@ -396,13 +420,19 @@ class BatchDispatcher:
         local_indexes, cross_indexes, _ = partition_unlinked(self.sides[rows])
         for group, indexes in local_indexes.items():
             tasks.create_task(LocalDriver(context, results).post_alone(group, rows[indexes], self._redirect))
+        for indexes in split_by_group_pair(cross_indexes, self.sides[rows]):
+            tasks.create_task(self._post_skipped(rows[indexes], prepared_ns[indexes]))
+
+    async def _post_skipped(self, rows: RowIndexes, prepared_ns: Numbers) -> None:
+        """Continue the plain posts between two groups that a run has skipped."""
+        context, results, is_prepared = self._context, self._results, prepared_ns != 0
+        times_ns = dict(zip(rows[is_prepared].tolist(), prepared_ns[is_prepared].tolist(), strict=True))
+        open_rows = np.union1d(await report_stored_outcomes(context, results, rows[~is_prepared]), rows[is_prepared])
         if context.is_tentative:
-            results.defer(rows[cross_indexes])
-            results.newly_logged.update(rows[prepared_ns != 0].tolist())
-            return
-        times_ns = dict(zip(rows.tolist(), prepared_ns.tolist(), strict=True))
-        for chains in split_by_groups(_list_ranges(rows[cross_indexes]), self.sides).values():
-            tasks.create_task(TransactionPoster(context, results, self._state).post(chains, times_ns))
+            results.defer(open_rows)
+            results.newly_logged.update(times_ns)
+        else:
+            await TransactionPoster(context, results, self._state).post(_list_ranges(open_rows), times_ns)
 
     async def _exclude_unsupported(self, rows: RowIndexes, *, in_order: bool = False) -> RowIndexes:
         """Give a fault to the balancing transfers and full reversals that a group might validate by one bucket alone.

@@ -423,6 +423,14 @@ def _find_first_difference(row: bytes, other_row: bytes | None) -> Outcome:
     return Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN
 
 
+def find_first_differences(rows: npt.NDArray[np.uint8], other_rows: npt.NDArray[np.uint8]) -> npt.NDArray[np.uint16]:
+    """Return the conflict of each pair of unlinked transfers, or 0 if they are equal. Both have shape (n, 128)."""
+    outcomes, differs = np.zeros(len(rows), np.uint16), rows != other_rows
+    for outcome, start, end in reversed(_CONFLICT_RANGES):
+        outcomes[differs[:, start:end].any(axis=1)] = outcome
+    return outcomes
+
+
 def leg_ids(transaction: PlannedTransaction) -> tuple[bytes, ...]:
     """Return the 16-byte id of each leg."""
     return tuple(transaction.rows[offset : offset + 16] for offset in range(0, len(transaction.rows), RECORD_BYTES))

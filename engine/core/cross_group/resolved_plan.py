@@ -46,7 +46,6 @@ from engine.core.cross_group.plan import (
     TransactionPlan,
     build_transaction,
     check_plan,
-    original_ids,
 )
 from engine.core.cross_group.required_funds import find_usable_returns
 from engine.core.formats.record_objects import unpack
@@ -114,9 +113,3 @@ def relies_on_returned_amount(transaction: PlannedTransaction) -> bool:
         group != transaction.coordinator and not legs[leg][0].flags & Flag.KEEP_REST
         for leg, group in find_usable_returns(legs)
     )
-
-
-def list_locked_originals(transaction: PlannedTransaction, group: int) -> list[bytes]:
-    """Return the ids of the originals that a participant locks while it has prepared this transaction."""
-    id_by_leg = original_ids(transaction.rows)
-    return [id_by_leg[resolved.leg] for resolved in transaction.plan.resolved if resolved.coordinator == group]

@@ -154,7 +154,7 @@ class AwaitedItem(Item, Generic[Response]):
 
 
 class QueriesItem(AwaitedItem[StepResponses]):
-    """An array of ASK steps."""
+    """An array of steps that change nothing, such as ASK steps."""
 
     part_kind = peer.PART_KIND_STEPS
 
