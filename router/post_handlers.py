@@ -103,10 +103,12 @@ class PostHandlers:
         """The function that serves `with_balances`. The server sets it after it has created the read handlers."""
         self.directory, self._limits, self.buckets = directory, limits, buckets
         self._id_claimer = IdClaimer(directory)
-        unfinished = BackgroundWork(lambda group: directory.client(group).is_unresponsive)
-        self.state = PostingState(RecentIds(), unfinished=unfinished)
-        self.lanes = Lanes(directory.client, directory.config.cluster_id, FAILPOINTS)
-        self.background = self.lanes.background
+        self.lanes = lanes = Lanes(directory.client, directory.config.cluster_id, FAILPOINTS)
+        unfinished = BackgroundWork(
+            lambda group: group in lanes and directory.client(group).is_unresponsive,
+            lambda group: group in lanes and lanes[group].latency.is_distant,
+        )
+        self.state, self.background = PostingState(RecentIds(), unfinished=unfinished), lanes.background
         # A gathered batch must stay small enough to count as live traffic in its groups.
         self._gatherer = CallGatherer(
             self.post, limits.live_batch_transfers_max, lambda: directory.placement.single_group is not None

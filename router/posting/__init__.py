@@ -9,7 +9,7 @@ last credit account, or the original transfer's coordinator for a commit, releas
 *participants*. RESERVE, COMMIT and RELEASE name both protocol steps (`Step`) and kinds of transfer (`Kind`). Below,
 capitals mean the steps, and the kinds of transfer are called a reservation, a commit and a release.
 
-**The steps.** `engine.core.cross_group` holds the rules, and this package sends the messages.
+**The steps.** `engine.core.cross_group` holds the rules, and `engine.rpc.driver` sends the messages.
 
 1. The router sends RESERVE to each participant, which validates its side and reserves the amount, or refuses.
 2. If all participants have prepared, the router sends DECIDE to the coordinator, which posts its side or refuses. If a
@@ -55,25 +55,18 @@ abort deadline. It also ends the victim of a deadlock: it aborts a single transf
 moves her reserved 30 to group 0's transit account, which leaves a balance of 70. If the router crashes before COMMIT,
 group 0's recovery worker repeats DECIDE, learns that the transfer is posted, and commits.
 
-**The four posting paths.** `dispatch` finds the groups of each transfer, has `classify` sort the batch by path, and
-runs the paths concurrently:
+**The two posting paths.** `dispatch` finds the groups of each transfer, and runs both paths concurrently through the
+groups' lanes:
 
-- Local (`local_driver`): every side of a transfer or chain is in one group. That group posts the transfers in one log
-  record, without two-phase commit. An unlinked transfer with a split account usually runs here too. It can still span
-  groups, for example if the router does not know of the split yet, or if its original transfer spanned groups.
-- Single transfer (`single_transfer`): a small batch, or one that several callers share, has exactly one unlinked
-  transfer from a given debit group to a given credit group. This path avoids array overhead. After a refusal, a retry,
-  a changed amount or an error, it hands the transfer to the vectorized path.
-- Vectorized (`vectorized_driver`): all other unlinked transfers between two groups. The driver sends each group one
-  request per step and creates no Python object per transfer. A call is divided if one group would receive more than
-  5,000 of its transfers in a request. Under load, `merge_queue` merges the calls of one caller (`merged_batch`). Such
-  calls also share their requests for local transfers (`merged_posts`).
-- General (`general_driver`): a chain of several legs spans groups. This path also takes over a transfer for which a
-  group reports another plan, a reused id, or an original transfer that runs elsewhere.
+- Within a group (`local_driver`): the group posts the transfer or chain in one log record. An unlinked transfer with a
+  split account usually runs here too, unless the router does not know of the split or its original spanned groups.
+- Between groups (`transactions`): each transfer or chain gets a plan (`planning`) and a driver. `single_calls` starts
+  that driver without building a batch.
 
-The two fast paths use a table that is computed from the general path's driver, so all three send the same steps.
+Many plain posts travel on both paths as arrays (`array_posts`, `array_queue`), and `stored_outcomes` reports many
+replays or id conflicts as arrays. Both leave every unusual transfer to the modules above.
 
-**Other modules.** `step_sender` combines the steps of concurrent callers into requests. `claims` detects one id being
-used for different transfers in unrelated groups, if this router sends both. `background_work` keeps track of work that
-outlives its request. `batch_results` collects the outcomes, and `network` holds the context that the paths share.
+**Other modules.** `claims` detects one id being used for different transfers in unrelated groups, if this router sends
+both. `background_work` keeps track of work that outlives its request. `batch_results` collects the outcomes, and
+`network` holds the context that the paths share.
 """

@@ -23,10 +23,11 @@ BACKGROUND_ROWS_MAX: Final = 1 << 16
 
 Above this limit, a batch waits for all of its transfers.
 """
-WHOLE_RESPONSE_WAIT_S: Final = 0.05
-"""How long the first outcomes of a shared batch wait for the others before a partial response is sent.
+WHOLE_RESPONSE_FACTOR: Final = 6
+"""The first outcomes of a shared batch wait for the others this many times as long as they took themselves.
 
-Callers that are answered together return together, and their next transfers then share requests and log records.
+Callers that are answered together return together, and their next transfers then share requests and log records. The
+wait is between `SHARED_BATCH_GRACE_S` and `SHARED_BATCH_WAIT_S`. No outcome waits for a distant or unresponsive group.
 """
 FEW_TRANSFERS_MAX: Final = 4
 """A batch of this size gets its partial response at once, because so few callers gain nothing from staying together."""
@@ -82,9 +83,11 @@ class BackgroundWork:
     outcomes.
     """
 
-    def __init__(self, is_unresponsive: Callable[[int], bool]) -> None:
+    def __init__(
+        self, is_unresponsive: Callable[[int], bool], is_distant: Callable[[int], bool] = lambda _: False
+    ) -> None:
         """Create an empty tracker. `is_unresponsive` tells whether a group has failed to respond for some time."""
-        self._is_unresponsive = is_unresponsive
+        self._is_unresponsive, self._is_distant = is_unresponsive, is_distant
         self._rows_by_id: dict[bytes, BackgroundRow] = {}
         self._running_rows = 0
         """The number of transfers in running background tasks.
@@ -214,8 +217,11 @@ class BackgroundWork:
                 break
             if took_s >= SHARED_BATCH_WAIT_S and any(map(self._is_unresponsive, groups)):
                 return unfinished_tasks
-        awaited_tasks, wait_s = unfinished_tasks, WHOLE_RESPONSE_WAIT_S
-        if transfer_count <= FEW_TRANSFERS_MAX:  # Tasks with no more groups than the first end at about the same time.
+        slow_groups = {group for group in groups if self._is_unresponsive(group) or self._is_distant(group)}
+        awaited_tasks = {task for task in unfinished_tasks if slow_groups.isdisjoint(tasks[task])}
+        wait_s = min(max(SHARED_BATCH_GRACE_S, WHOLE_RESPONSE_FACTOR * took_s), SHARED_BATCH_WAIT_S)
+        if transfer_count <= FEW_TRANSFERS_MAX or not awaited_tasks:
+            # Tasks with no more groups than the first end at about the same time.
             group_count = max((len(tasks[task]) for task in finished_tasks), default=0)
             awaited_tasks, wait_s = {task for task in unfinished_tasks if len(tasks[task]) <= group_count}, took_s
         await _wait_for_tasks(awaited_tasks, loop.time() + wait_s)

@@ -10,7 +10,7 @@ from engine.core.batch_io import NO_POSITION
 from engine.core.cross_group.driver import leg_outcomes
 from engine.core.cross_group.move_legs import has_same_transfers, list_caller_legs
 from engine.core.cross_group.plan import PlannedTransaction
-from engine.core.cross_group.states import TransactionState
+from engine.core.cross_group.states import TransactionState, took_effect
 from engine.core.cross_group.step_replies import StepReply
 from engine.core.cross_group.step_responses import ON_RECORD, OTHER_TRANSACTION
 from engine.core.formats.records import RECORD_BYTES, Kind, Words
@@ -148,6 +148,12 @@ class BatchResults:
         """Store the outcome of each leg of the transaction `own`, given the decision that may be reported."""
         decided, results = logged.transaction, self.results
         coordinator = decided.plan.coordinator
+        if decided is own and took_effect(logged) and not (is_replay or own.plan.resolved):  # The usual case.
+            for leg, amount in enumerate(logged.amounts):
+                results[first_row + leg] = logged.position + leg, logged.timestamp_ns + leg, _POSTED, 0, coordinator
+                if own.rows[leg * RECORD_BYTES + _KIND_OFFSET] != _RELEASE:
+                    self.moved[first_row + leg] = amount
+            return
         if decided is not own and not has_same_transfers(decided, own):
             for row, outcome in enumerate(leg_outcomes(own, logged), first_row):
                 results[row] = NO_POSITION, 0, outcome, 0, coordinator
@@ -159,8 +165,6 @@ class BatchResults:
                 results[row] = NO_POSITION, 0, outcome, 0, coordinator
             else:
                 results[row] = logged.position + leg, logged.timestamp_ns + leg, outcome, flags, coordinator
-            if outcome == _POSTED and not flags and decided.rows[leg * RECORD_BYTES + _KIND_OFFSET] != _RELEASE:
-                self.moved[row] = logged.amounts[leg]
 
     def store_moved(self, rows: RowIndexes, moved: Words) -> None:
         """Store the amounts, shape (n, 2), that a group has reported for local transfers."""

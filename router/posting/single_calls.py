@@ -21,11 +21,11 @@ import numpy as np
 from engine import short_path
 from engine.core.batch_io import RESULT_DTYPE
 from engine.core.batch_routing import AccountPairLocator
-from engine.core.cross_group.driver import leg_outcomes
 from engine.core.cross_group.plan import LegGroups, TransactionPlan, build_transaction
+from engine.core.cross_group.states import REFUSED_STATES
 from engine.core.cross_group.step_record import Sides
 from engine.core.formats.records import RECORD_BYTES, Kind, as_words
-from engine.core.outcomes import ResultFlag, is_conflict
+from engine.core.outcomes import Outcome, ResultFlag, is_conflict
 from engine.core.validation import SingleTransferValidator
 from engine.failpoints import Failpoint, reach
 from engine.rpc.batch import SINGLE_RECORD_PREFIX
@@ -58,7 +58,7 @@ _FIRST_ATTEMPTS: Final = (b"\x18\x01", b"\x18\x01\x20\x01")
 _DEBIT, _CREDIT, _ACCOUNTS, _KIND_AND_FLAGS = slice(16, 32), slice(32, 48), slice(16, 48), slice(122, 124)
 _ACCEPTED_KINDS: Final = (bytes((Kind.POST, 0)), bytes((Kind.RESERVE, 0)))
 _RESULT: Final = struct.Struct("<QQHHI")
-_REPLAYED: Final = int(ResultFlag.REPLAYED)
+_POSTED, _REPLAYED = int(Outcome.POSTED), int(ResultFlag.REPLAYED)
 _BEFORE_REPLY, _AFTER_REPLY = Failpoint.ROUTER_BEFORE_REPLY, Failpoint.ROUTER_AFTER_REPLY
 _ONLY_ROW: Final = np.zeros(1, np.int64)
 _FAILURE_MESSAGE: Final = "a single cross-group post failed on the short path"
@@ -163,8 +163,8 @@ class SingleCall:
         sent_as = StepRequestOptions(caller_metadata(self._context), posting.directory.placement.epoch)
         origin = build_origin(sent_as, self._caller_deadline_s)
         self._driver = TransactionDriver(build_transaction(row, self._plan), posting.lanes, origin)
+        self._driver.is_alone = self._is_claim_postponed
         self._driver.start(self._on_end)
-        posting.lanes.resume(is_urgent=self._is_claim_postponed)
         return True
 
     def _is_allowed(self) -> bool:
@@ -178,8 +178,7 @@ class SingleCall:
         claims = self._posting.state.claims
         if self._is_claim_postponed:
             claims.postponed, self._is_claim_postponed = None, False
-        # The compiled loops accept only writable arrays.
-        self._claim, conflicts = claims.claim(self._transfers, self._sides.copy())
+        self._claim, conflicts = claims.claim(self._transfers, self._sides)
         return not conflicts
 
     def _release_id(self) -> None:
@@ -193,7 +192,10 @@ class SingleCall:
         if isinstance(ending, Exception) or ending.transaction is not driver.own or is_conflict(ending.reason):
             self.hand_over(ending)
             return
-        (outcome,), flags = leg_outcomes(driver.own, ending), _REPLAYED if driver.replayed else 0
+        outcome, flags = (
+            ending.reason if ending.state in REFUSED_STATES else _POSTED,
+            _REPLAYED if driver.replayed else 0,
+        )
         result = _RESULT.pack(ending.position, ending.timestamp_ns, outcome, flags, self._plan.coordinator)
         (low, high), log_indexes = driver.own.groups, driver.log_indexes
         response = serialize_single_result(result, low, log_indexes.get(low, 0))
@@ -259,5 +261,4 @@ class SingleCall:
 @lru_cache(1 << 12)
 def _plan_between(participant: int, coordinator: int) -> tuple[TransactionPlan, Sides]:
     sides = np.array([[participant, coordinator]], np.uint16)
-    sides.flags.writeable = False
     return TransactionPlan((LegGroups(participant, coordinator),), coordinator), sides

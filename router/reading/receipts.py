@@ -78,6 +78,8 @@ class ReceiptRouter:
         if forwarded and only_group is not None:
             self._batches.send("GetTransferBalances", only_group, forwarded, self._receive_forwarded)
         for group, requests in lookups.items():
+            if group in self._directory.clients:  # The second stage would wait for the transfers' final steps.
+                self._directory.client(group).reads.on_wait()
             self._batches.send("GetTransfers", group, requests, self._receive_transfers)
 
     def _receive_forwarded(self, read: Read, query: api.GetTransferBalancesRequest, result: ReadResult) -> None:

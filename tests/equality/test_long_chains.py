@@ -74,7 +74,8 @@ REQUESTS_ON_A_CHAIN = {
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", REQUESTS_ON_A_CHAIN)
-def test_a_request_for_every_leg_of_a_chain_takes_proportional_work(name):
+def test_a_request_for_every_leg_of_a_chain_takes_proportional_work(name, monkeypatch):
+    monkeypatch.setattr("router.posting.stored_outcomes.ROWS_MIN", 10)  # Both sizes must take the same path.
     original, request, separator, outcome = REQUESTS_ON_A_CHAIN[name]
 
     def measure(count):

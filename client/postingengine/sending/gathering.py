@@ -3,8 +3,8 @@
 A batch that crosses groups costs several log records whatever its size, so one large call is much cheaper than several
 small calls.
 
-1. While the latest call is in flight, new posts wait for it to end. They wait at most `CALL_WAIT_S_MAX`, so that an
-   unresponsive group cannot block the posts that do not need it.
+1. While the latest call is in flight, new posts wait for it to end. They wait only as long as the unfinished
+   transfers could need for processing, because any longer wait is for a network or for an unresponsive group.
 2. If posts are waiting when that call ends, they wait briefly for the callers that have just got their results.
    Otherwise the callers would stay divided into two sets that take turns.
 
@@ -22,7 +22,11 @@ from postingengine.sending.batch import Batch
 
 FEW_TRANSFERS_MAX: Final = 4
 """While at most this many transfers are unfinished, none waits for a call in flight."""
-CALL_WAIT_S_MAX: Final = 0.03
+CALL_WAIT_S_MIN: Final = 0.005
+CALL_WAIT_S_PER_TRANSFER: Final = 0.003
+CALL_WAIT_S_MAX: Final = 0.25
+SHORT_WAIT_S_MAX: Final = 0.03
+"""The longest wait in a cluster of one group, or after a partial response, which shows that a group is slow."""
 RETURN_WAIT_FRACTION: Final = 0.5
 """The longest wait for returning callers, as a fraction of the duration of the call that has ended."""
 RETURN_WAIT_S_MAX: Final = 0.01
@@ -44,6 +48,7 @@ class Gathering:
         """The batch that was sent last, until its call ends."""
         self._sent_s = self._until_s = 0.0
         self._expected_transfers, self._has_several_groups = 0, False
+        self._had_partial_response = False
         self._timer: asyncio.TimerHandle | None = None
 
     def delays(self, queued: Batch, unfinished_transfers: int) -> bool:
@@ -60,16 +65,19 @@ class Gathering:
             self._timer = self._loop.call_at(self._until_s, self._time_out)
         return True
 
-    def start_call(self, batch: Batch, *, has_several_groups: bool) -> None:
+    def start_call(self, batch: Batch, unfinished_transfers: int, *, has_several_groups: bool) -> None:
         """Record that a batch of new posts is being sent."""
         self._latest_call, self._sent_s = batch, self._loop.time()
         self._has_several_groups = has_several_groups
-        self._expect(
-            GATHERED_TRANSFERS_MAX if has_several_groups else ONE_GROUP_TRANSFERS_MAX, self._sent_s + CALL_WAIT_S_MAX
-        )
+        wait_s = min(CALL_WAIT_S_MIN + CALL_WAIT_S_PER_TRANSFER * unfinished_transfers, CALL_WAIT_S_MAX)
+        if self._had_partial_response or not has_several_groups:
+            wait_s = min(wait_s, SHORT_WAIT_S_MAX)
+        self._expect(GATHERED_TRANSFERS_MAX if has_several_groups else ONE_GROUP_TRANSFERS_MAX, self._sent_s + wait_s)
 
     def end_call(self, batch: Batch, queued: Batch) -> None:
         """Record that a call has ended. Call this before the batch's remaining futures are resolved."""
+        if len(batch) > FEW_TRANSFERS_MAX:
+            self._had_partial_response = any(waiter.done() for waiter in batch.waiters)
         if batch is not self._latest_call:
             return
         self._latest_call, now_s = None, self._loop.time()

@@ -75,21 +75,11 @@ deadlock: a chain is withdrawn and runs again (`withdrawal`), and a single trans
 If the router crashes after DECIDE, the recovery worker of group 0 sends DECIDE again. Group 1 logs nothing and responds
 POSTED, and the worker commits. If Bob's account is closed, group 1 refuses, and RELEASE frees Alice's 30.
 
-**The four posting paths.** The router (`router.posting`) takes the cheapest path that fits. The last three run the
-protocol above:
-
-- Local: every side is in one group. The group posts the transfers in one log record, without this protocol. An unlinked
-  transfer with a split account usually, but not always, runs here.
-- Single transfer: a batch has only a few cross-group transfers, and just one of them goes from a given debit group to a
-  given credit group. Any unusual response, such as a refusal, hands the transfer to the vectorized path.
-- Vectorized: all other unlinked cross-group transfers of a batch are driven together as arrays, with one request per
-  group and step. They are divided first if one group would receive more than 5,000 transfers in a request.
-  Plain posts travel in a cheaper form of the same steps (`engine.core.runs`).
-- General: a chain of several legs spans groups, or a faster path met another plan, a reused id or an underfunded bucket
-  of a split account.
+**Who sends the steps.** Routers and recovery workers share one driver (`engine.rpc.driver`). Arrays of plain posts
+travel in a cheaper form of the same steps (`engine.core.runs`).
 
 **Modules.** Read `plan` (which group runs what), `states` (what a group logs) and `driver` (which step comes next)
-first. `batched_transactions` and `digests` serve the two fast paths. `step_record`, `step_summary` and `step_responses`
+first. `batched_transactions` and `digests` hash arrays of transfers. `step_record`, `step_summary` and `step_responses`
 define the encodings. `required_funds` computes what a chain must reserve, and `resolve_outcome` tells readers how a
 transfer ended. docs/internals/cross-group.md gives the reasons for the design.
 """

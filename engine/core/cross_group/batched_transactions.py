@@ -1,33 +1,21 @@
-"""Lookup tables and hashes that drive thousands of unlinked cross-group transfers without a Python object for each.
-
-A *batched* transaction is one transfer between two groups. Its next two-phase commit step depends only on the two
-groups' states, so a table lookup can drive a whole array of them. The table is computed by calling `driver`, and the
-digests equal those of `plan`, so the fast paths cannot diverge from the general path. A transaction with more legs, or
-one that meets another plan or a reused id, uses `driver` directly.
-"""
+"""Computes the digests of unlinked transfers without a Python object for each. They equal the digests of `plan`."""
 
 import hashlib
 import struct
-from typing import Final, NamedTuple
+from typing import Final
 
 import numpy as np
 import numpy.typing as npt
 
 from engine.core.cross_group.digests import digest_all
-from engine.core.cross_group.driver import next_steps, reportable_decision
 from engine.core.cross_group.plan import (
     DIGEST_BYTES,
     DIGEST_PERSON,
     PLAN_VERSION,
-    LegGroups,
-    PlannedTransaction,
-    TransactionPlan,
-    build_transaction,
     rows_as_requested,
 )
-from engine.core.cross_group.states import ReservationState, State, Step, TransactionState
 from engine.core.cross_group.step_record import StepRecord
-from engine.core.formats.records import RECORD_BYTES, Kind, Words, as_words, extract_kinds
+from engine.core.formats.records import Words, as_words
 
 _COMPILED_HASH_ROWS_MIN: Final = 8
 """Below this number of transfers, hashing them one at a time is faster than the compiled loop."""
@@ -41,84 +29,6 @@ _HEAD: Final = struct.Struct("<HHH2xHH4x")
 
 They hold the version, the coordinator, the leg count and both groups.
 """
-_FAMILY_KINDS: Final = (Kind.POST, Kind.RESERVE, Kind.REVERSE, Kind.RELEASE)
-RETURNS_FUNDS_FAMILY: Final = 3
-"""The first index into the `BatchedTable` lookup tables, if the coordinator freed reserved money for a transfer.
-
-Only the coordinator's response reveals that money was freed (`TransactionState.given_back`). Until that response, a
-RELEASE uses the same index as a POST, and a COMMIT the same as a REVERSE. This is safe because all these transfers are
-sent the same two-phase commit steps.
-"""
-_KIND_OFFSET: Final = 122
-
-
-class BatchedTable(NamedTuple):
-    """Lookup tables that give the next two-phase commit step of one transfer between two groups, and when to respond.
-
-    The tables are indexed by [family, participant's state, coordinator's state]. A *family* is a set of transfer kinds
-    that behave alike (see `batched_families`). Both states must refer to this transfer, with the same assignment to
-    groups. Amounts and refusal reasons are passed from one group to the other unchanged.
-    """
-
-    step: npt.NDArray[np.uint8]
-    """The next two-phase commit `Step`, indexed by [class of transfer kind, participant's state, coordinator's state].
-
-    The shape is (4, 9, 9). DECIDE, ABORT and ASK go to the coordinator, and all others to the participant.
-    """
-    can_respond: npt.NDArray[np.bool_]
-    """Whether the coordinator's decision may be reported to the caller, indexed like `step`, shape (4, 9, 9)."""
-
-
-def build_batched_table() -> BatchedTable:
-    """Build the two-phase commit lookup tables by running the general driver's rules on every combination of states."""
-    step = np.zeros((len(_FAMILY_KINDS), len(State), len(State)), np.uint8)
-    can_respond = np.zeros(step.shape, np.bool_)
-    for family, kind in enumerate(_FAMILY_KINDS):
-        transaction = _sample_transaction(kind)
-        for participant_state in State:
-            for coordinator_state in State:
-                states = {
-                    group: _sample_state(transaction, state)
-                    for group, state in ((0, participant_state), (1, coordinator_state))
-                    if state
-                }
-                commands = next_steps(transaction, states)
-                step[family, participant_state, coordinator_state] = commands[0].step if commands else Step.NONE
-                can_respond[family, participant_state, coordinator_state] = (
-                    reportable_decision(transaction, states) is not None
-                )
-    return BatchedTable(step, can_respond)
-
-
-def batched_families(rows: Words) -> npt.NDArray[np.uint8]:
-    """Classify each transfer by kind into a *family*, which is its first index into the `BatchedTable` lookup tables.
-
-    `rows` has shape (n, 16), and the result has shape (n,). RESERVE is family 1. REVERSE, COMMIT and ADJUST are
-    family 2, because they deliver money or change a reservation at the participant.
-    All other kinds are family 0.
-    """
-    kinds = extract_kinds(rows[:, 15])
-    families: npt.NDArray[np.uint8] = np.zeros(len(rows), np.uint8)
-    families[kinds == np.uint64(Kind.RESERVE)] = 1
-    families[(kinds >= np.uint64(Kind.REVERSE)) | (kinds == np.uint64(Kind.COMMIT))] = 2
-    return families
-
-
-def _sample_transaction(kind: Kind) -> PlannedTransaction:
-    row = bytearray(RECORD_BYTES)
-    row[_KIND_OFFSET] = kind
-    return build_transaction(bytes(row), TransactionPlan((LegGroups(0, 1),), 1))
-
-
-def _sample_state(transaction: PlannedTransaction, state: State) -> TransactionState:
-    given_back = (1,) if transaction.rows[_KIND_OFFSET] == Kind.RELEASE else ()
-    return TransactionState(
-        transaction,
-        state,
-        (1,),
-        given_back,
-        reservations=tuple(ReservationState(State.HELD, 1) for _ in transaction.reservation_legs),
-    )
 
 
 def batched_digests(

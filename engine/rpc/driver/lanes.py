@@ -3,9 +3,9 @@
 **Batching.** The requests that several lanes send at the same time form a *round*. A lane sends again after its round
 has ended, because each response creates steps for the other groups. A busier cluster thus gets larger requests.
 
-**Pipelining.** A round is *overdue* after it has taken longer than its items could need for processing. The wait is
-then for a network or a disk, so the lane sends without waiting. A full request does not wait either. A lane whose
-requests are overdue joins no rounds, so a slow group delays the others at most once.
+**Pipelining.** A lane does not wait for a round that is *overdue* (`latency`), which happens soon if the wait is for a
+network or a disk. A full request does not wait either. A lane whose requests are overdue joins no rounds, so a slow
+group delays the others at most once.
 
 **Overload.** Open transactions go first. New work is limited in flight, and is rejected if it has used up much of its
 time in the queue, where it reserves no money. Bulk calls have their own requests and limits.
@@ -23,16 +23,14 @@ from typing import Final
 from engine.core.cross_group.rule_cache import RuleCache
 from engine.rpc.deadlines import DeadlineWatch
 from engine.rpc.driver.background import BackgroundCommits
-from engine.rpc.driver.items import STEP_LOAD, Item, StepItem
+from engine.rpc.driver.items import Item, StepItem
+from engine.rpc.driver.latency import PROCESSING_S_MAX, LatencyEstimate
 from engine.rpc.driver.sender import GroupSender, StepFailpoints, build_timeout_fault
 from engine.rpc.faults import CALLER_CANCELLED, Fault, Logged, Reason, after_unknown, outcome_unknown, overloaded
 from engine.rpc.group_client import GroupClient
 
 LOG: Final = logging.getLogger(__name__)
 
-OVERDUE_S_MIN: Final = 0.004
-OVERDUE_S_PER_LOAD: Final = 0.0001
-OVERDUE_S_MAX: Final = 0.04
 FULL_LOAD: Final = 4096
 """The load (`Item.load`) from which a request's fixed cost no longer matters."""
 REQUEST_LOAD_MAX: Final = 16_384
@@ -55,7 +53,8 @@ The tasks that one call or one response wakes reach the lanes in different turns
 @dataclass(slots=True)
 class _Round:
     pending_requests: int = 0
-    overdue_s: float = 0.0
+    overdue_s: float = math.inf
+    """The time at which the first of its lanes stops waiting."""
 
 
 class _Queue:
@@ -89,7 +88,9 @@ class Lane:
         self.sender = GroupSender(client, cluster_id, failpoints, self._end_items)
         self._live, self._bulk = self._queues = _Queue(), _Queue()
         self._deadlines = DeadlineWatch[Item](self._loop, self._expire)
-        self._round, self._is_slow = _Round(), False
+        self._overdue_s = 0.0
+        """The time at which this lane stops waiting for its latest round."""
+        self._round, self._is_slow, self.latency = _Round(), False, LatencyEstimate()
 
     @property
     def is_idle(self) -> bool:
@@ -117,12 +118,22 @@ class Lane:
         self._deadlines.add(item)
         self._lanes.flush_soon(self)
 
+    def put_now(self, item: StepItem) -> None:
+        """Do the work of `put` for a step without texts, but send it before returning if the lane is idle."""
+        live = self._live
+        if live.waiting_load or live.awaited_load:
+            self.put(item)
+        else:
+            self.sender.send_step(item, partial(self._end_request, live, None, item.load, 0, self._loop.time()))
+            item.is_sent, live.awaited_load = True, item.load
+            live.requests += 1
+
     def flush(self, now_s: float, shared_round: _Round) -> float | None:
         """Send the requests that may leave. Return the time at which to try again, or None if nothing waits."""
         live, bulk, due_s = self._live, self._bulk, math.inf
         while live.can_send:
-            if self._round.pending_requests and now_s < self._round.overdue_s and live.waiting_load < FULL_LOAD:
-                due_s = self._round.overdue_s
+            if self._round.pending_requests and now_s < self._overdue_s and live.waiting_load < FULL_LOAD:
+                due_s = self._overdue_s
                 break
             self._send(live, now_s, _Round() if self._is_slow or live.awaited_load else shared_round)
         while bulk.waiting_load and bulk.can_send:
@@ -149,10 +160,11 @@ class Lane:
         queue.awaited_load += awaited_load
         queue.new_load += new_load
         if next_round is not None and awaited_load:
-            processing_s = min(OVERDUE_S_MIN + OVERDUE_S_PER_LOAD * queue.awaited_load, OVERDUE_S_MAX)
-            self._round, next_round.overdue_s = next_round, max(next_round.overdue_s, now_s + processing_s)
+            self._overdue_s = now_s + self.latency.compute_overdue_s(queue.awaited_load)
+            self._round = next_round
+            next_round.overdue_s = min(next_round.overdue_s, self._overdue_s)
             next_round.pending_requests += 1
-        on_end = partial(self._end_request, queue, next_round, awaited_load, new_load)
+        on_end = partial(self._end_request, queue, next_round, awaited_load, new_load, now_s)
         try:
             self.sender.send(items, on_end, is_idle=is_idle)
         except Exception:  # The lane must keep serving other items.
@@ -166,22 +178,27 @@ class Lane:
         waited_s = now_s - item.queued_s
         if item.origin.is_cancelled:
             self._end(item, CALLER_CANCELLED)
-        elif waited_s > OVERDUE_S_MAX and waited_s > QUEUE_TIME_SHARE_MAX * (item.deadline_s - item.queued_s):
+        elif waited_s > PROCESSING_S_MAX and waited_s > QUEUE_TIME_SHARE_MAX * (item.deadline_s - item.queued_s):
             self._end(item, self._build_overload_fault())
         return not item.is_ended
 
-    def _end_request(self, queue: _Queue, ended_round: _Round | None, awaited_load: int, new_load: int) -> None:
+    def _end_request(
+        self, queue: _Queue, ended_round: _Round | None, awaited_load: int, new_load: int, sent_s: float
+    ) -> None:
         queue.requests -= 1
         queue.awaited_load -= awaited_load
         queue.new_load -= new_load
+        if awaited_load and queue is self._live:
+            self.latency.durations_s.append(self._loop.time() - sent_s)
         if ended_round is not None and awaited_load:
             ended_round.pending_requests -= 1
             self._is_slow = self._loop.time() > ended_round.overdue_s
-        self._lanes.resume(is_urgent=awaited_load <= STEP_LOAD + 1)
+        self._lanes.resume()
 
     def _end_items(self, items: Sequence[Item], responses: Sequence[object]) -> None:
         retried_items = []
-        for item, response in zip(items, responses, strict=True):
+        for index, item in enumerate(items):
+            response = responses[index]
             if type(response) is Fault and self._prepare_retry(item, response):
                 retried_items.append(item)
             else:
@@ -238,13 +255,11 @@ class Lanes(dict[int, Lane]):
         """Send a lane's items after the running callbacks and tasks have added theirs."""
         self._waiting_lanes[lane], self._quiet_turns = None, 0
         if not self._is_flush_due:
-            self.resume(is_urgent=False)
+            self.resume()
 
-    def resume(self, *, is_urgent: bool) -> None:
-        """Send the requests that may leave: at once if `is_urgent`, because only a single transfer is in progress."""
-        if is_urgent:
-            self._flush()
-        elif self._waiting_lanes and not self._is_flush_due:
+    def resume(self) -> None:
+        """Check soon whether waiting items may leave."""
+        if self._waiting_lanes and not self._is_flush_due:
             self._is_flush_due, self._quiet_turns = True, 0
             asyncio.get_running_loop().call_soon(self._flush_if_quiet, 1)
 

@@ -13,7 +13,7 @@ A group rejects a whole part if one item is invalid. The sender then halves the 
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Hashable, Mapping, Sequence
-from functools import partial
+from functools import lru_cache, partial
 from itertools import groupby
 from operator import attrgetter
 from typing import Any, Final, NamedTuple, TypeAlias
@@ -21,6 +21,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from google.rpc.status_pb2 import Status
 
 from engine.core.cross_group.states import Step
+from engine.core.cross_group.step_record import encode_commands
 from engine.core.formats.texts import encode_texts
 from engine.failpoints import Failpoint, is_armed, reach
 from engine.peer.v1.peer_service_pb2 import PartResponse, StepRequest, StepResponse
@@ -41,7 +42,7 @@ from engine.rpc.group_client import LINK_REQUEST_BYTES_MAX, RETRY_ELSEWHERE_REAS
 from engine.rpc.message_parts import JOINED_FIELD_BYTES_MAX, MessageParts, count_bytes, encode_field_header
 from engine.rpc.steps import ANY_PLACEMENT, means_runs_unsupported
 from engine.rpc.tcp_transport.client import StartedCall
-from engine.rpc.tcp_transport.frames import STEP, Metadata
+from engine.rpc.tcp_transport.frames import STEP
 from engine.rpc.texts import GroupTexts, Texts
 
 LOG: Final = logging.getLogger(__name__)
@@ -63,6 +64,7 @@ UPGRADE_CHECK_S: Final = 5.0
 ALL_STEPS_FORMAT_LEVEL: Final = 8
 """The format level from which a group accepts every kind of step and text."""
 _LEADER_CHANGE_REASONS: Final = RETRY_ELSEWHERE_REASONS | {Reason.FATE_UNKNOWN, Reason.DEADLINE_PASSED}
+_ROWS_FIELD: Final = StepRequest.ROWS_FIELD_NUMBER
 _get_identity, _get_row_count = attrgetter("origin.identity"), attrgetter("row_count")
 
 Part: TypeAlias = Sequence[Item]
@@ -78,20 +80,19 @@ class StepFailpoints(NamedTuple):
 
 
 class _Request:
-    """A request in flight. `on_end` is called after its response or fault has been handled."""
+    """A request in flight, which must end by `until_s`. `on_end` is called after its response has been handled."""
 
-    call: StartedCall | None = None
-    deadline_s = 0.0
+    __slots__ = ("call", "deadline_s", "items", "message", "metadata", "on_end", "parts", "until_s")
+    deadline_s: float
     """The time at which a task takes over the wait for `call`."""
-    message: MessageParts
-    metadata: Metadata = ()
 
-    def __init__(self, parts: list[Part], on_end: Callable[[], None], *, is_combined: bool) -> None:
-        self.parts, self.on_end, self.is_combined = parts, on_end, is_combined
-        self.items = items = parts[0] if len(parts) == 1 else [item for part in parts for item in part]
-        deadlines_s = [item.deadline_s for item in items if not item.final_rows] or [items[-1].deadline_s]
-        limits_s = [item.deadline_s + OVERRUN_S_MAX for item in items if item.placement_epoch]
-        self.until_s = min([max(deadlines_s) - DEADLINE_MARGIN_S, *limits_s])
+    def __init__(
+        self, items: Part, parts: list[Part] | None, message: MessageParts, until_s: float, on_end: Callable[[], None]
+    ) -> None:
+        """`parts` is None for a plain request."""
+        self.items, self.parts, self.message, self.until_s, self.on_end = items, parts, message, until_s, on_end
+        self.metadata = () if parts else items[0].origin.sent_as.caller
+        self.call: StartedCall | None = None
 
 
 class GroupSender:
@@ -136,18 +137,32 @@ class GroupSender:
 
     def send(self, items: Sequence[Item], on_end: Callable[[], None], *, is_idle: bool) -> None:
         """Send items, and call `on_end` after their shared request has ended, but never before returning."""
-        if is_idle and len(items) == 1 and type(items[0]) is StepItem and not items[0].texts:
-            self._start(_Request([items], on_end, is_combined=False))
+        if is_idle and len(items) == 1 and type(first := items[0]) is StepItem and not first.texts:
+            self.send_step(first, on_end)
             return
         combined_parts, separate_parts, accepts_combined = list[Part](), list[Part](), self.accepts_combined
         for part in _divide_into_parts(items):
             (combined_parts if accepts_combined and part[0].origin.can_combine else separate_parts).append(part)
         if combined_parts:
-            self._start(_Request(combined_parts, on_end, is_combined=True))
+            items, message = [item for part in combined_parts for item in part], self._encode_combined(combined_parts)
+            if count_bytes(message) <= LINK_REQUEST_BYTES_MAX:
+                self._start(_Request(items, combined_parts, message, _choose_deadline_s(items), on_end))
+            else:
+                combined_parts, separate_parts = [], combined_parts + separate_parts
         if separate_parts:
             task = self.spawn(self._send_separately(separate_parts))
             if not combined_parts:
                 task.add_done_callback(lambda _: None if task.cancelled() else on_end())
+
+    def send_step(self, item: StepItem, on_end: Callable[[], None]) -> None:
+        """Send one step without texts as a plain request, and then call `on_end` like `send`."""
+        rows, payload = encode_commands((item.command,), (item.time_ns,))
+        head, middle = _encode_envelope(
+            self._cluster_id, self._group, item.placement_epoch, item.attempt, len(rows), len(payload)
+        )
+        self._start(
+            _Request((item,), None, head + rows + middle + payload, item.deadline_s - DEADLINE_MARGIN_S, on_end)
+        )
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
         """Run a coroutine until it ends or the sender is closed."""
@@ -163,16 +178,6 @@ class GroupSender:
     # ---- One request ----
 
     def _start(self, request: _Request) -> None:
-        if request.is_combined:
-            request.message = self._encode_combined(request.parts)
-            if count_bytes(request.message) > LINK_REQUEST_BYTES_MAX:
-                self.spawn(self._send_separately(request.parts)).add_done_callback(lambda _: request.on_end())
-                return
-        else:
-            request.message, request.metadata = (
-                self._encode_plain(request.items),
-                request.items[0].origin.sent_as.caller,
-            )
         if is_armed():
             _reach_failpoints(self._failpoints.before, request.items)
         request.deadline_s = self._loop.time() + UNWATCHED_S_MAX
@@ -218,7 +223,7 @@ class GroupSender:
         try:
             if isinstance(response, bytes):
                 self._deliver(request, StepResponse.FromString(response))
-            elif not request.is_combined:
+            elif request.parts is None:
                 self._reject(request.items, response, is_combined=False)
             elif response.reason == Reason.STEPS_UNREADABLE:
                 self._no_combining_until_s, self.accepts_all_steps = self._loop.time() + UPGRADE_CHECK_S, False
@@ -235,7 +240,7 @@ class GroupSender:
     def _deliver(self, request: _Request, response: StepResponse) -> None:
         if is_armed():
             _reach_failpoints(self._failpoints.after, request.items)
-        if not request.is_combined:
+        if request.parts is None:
             self._deliver_part(request.items, response)
             return
         self.accepts_all_steps = response.format_level >= ALL_STEPS_FORMAT_LEVEL
@@ -287,7 +292,8 @@ class GroupSender:
         async with self._plain_requests:
             if not (part := [item for item in part if not item.is_ended]):
                 return
-            request = _Request([part], (ended := asyncio.Event()).set, is_combined=False)
+            ended = asyncio.Event()
+            request = _Request(part, None, self._encode_plain(part), _choose_deadline_s(part), ended.set)
             try:
                 if texts := self._texts.select_missing(self._group, _join_texts(part)):
                     frees = not any(Step.RESERVE in item.step_kinds for item in part)
@@ -303,14 +309,11 @@ class GroupSender:
     def _encode_plain(self, part: Part) -> MessageParts:
         first = part[0]
         rows, fields = first.encode(part)
-        message = StepRequest(
-            cluster_id=self._cluster_id,
-            group=self._group,
-            placement_epoch=first.placement_epoch,
-            steps=fields["payload"],
-            attempt=first.attempt,
+        size, payload = sum(map(len, rows)), fields["payload"]
+        head, middle = _encode_envelope(
+            self._cluster_id, self._group, first.placement_epoch, first.attempt, size, len(payload)
         )
-        return _prepend_rows(rows, message)
+        return _join_if_small((head, *rows, middle + payload), size)
 
     def _encode_combined(self, parts: Sequence[Part]) -> MessageParts:
         message, all_rows = StepRequest(cluster_id=self._cluster_id, group=self._group), Buffers()
@@ -332,7 +335,8 @@ class GroupSender:
                 ids_claimed=bool(first.origin.marks),
                 **fields,
             )
-        return _prepend_rows(all_rows, message)
+        size = sum(map(len, all_rows))
+        return _join_if_small((encode_field_header(_ROWS_FIELD, size), *all_rows, message.SerializeToString()), size)
 
 
 def build_timeout_fault(group: int, *, is_sent: bool) -> Fault:
@@ -378,10 +382,24 @@ def _divide_into_parts(items: Sequence[Item]) -> list[Part]:
     return parts
 
 
-def _prepend_rows(rows: Buffers, message: StepRequest) -> MessageParts:
-    size = sum(map(len, rows))
-    pieces = encode_field_header(StepRequest.ROWS_FIELD_NUMBER, size), *rows, message.SerializeToString()
-    return b"".join(pieces) if size <= JOINED_FIELD_BYTES_MAX else pieces
+def _choose_deadline_s(items: Part) -> float:
+    deadlines_s = [item.deadline_s for item in items if not item.final_rows] or [items[-1].deadline_s]
+    limits_s = [item.deadline_s + OVERRUN_S_MAX for item in items if item.placement_epoch]
+    return min([max(deadlines_s) - DEADLINE_MARGIN_S, *limits_s])
+
+
+@lru_cache(1024)
+def _encode_envelope(
+    cluster_id: str, group: int, epoch: int, attempt: int, row_bytes: int, payload_bytes: int
+) -> tuple[bytes, bytes]:
+    """Return the bytes of a plain request that precede its rows, and those between its rows and its payload."""
+    fields = StepRequest(cluster_id=cluster_id, group=group, placement_epoch=epoch, attempt=attempt)
+    steps_header = encode_field_header(StepRequest.STEPS_FIELD_NUMBER, payload_bytes)
+    return encode_field_header(_ROWS_FIELD, row_bytes), fields.SerializeToString() + steps_header
+
+
+def _join_if_small(pieces: tuple[bytes | memoryview, ...], row_bytes: int) -> MessageParts:
+    return b"".join(pieces) if row_bytes <= JOINED_FIELD_BYTES_MAX else pieces
 
 
 def _join_texts(part: Part) -> Texts:

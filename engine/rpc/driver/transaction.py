@@ -93,6 +93,8 @@ class TransactionDriver:
     """Whether the first group to report a state had logged the transaction before. None until a group reports one."""
     is_begun = False
     """Whether a group has logged the transaction although no state was reported to this driver."""
+    is_alone = False
+    """Whether no other transfer is in progress, so that steps need not wait for others to share their request."""
     doubts_route = False
     """Whether to stop with `RouteDoubted` once, instead of having the transfer refused for a missing original."""
     mismatched_leg: int | None = None
@@ -277,8 +279,11 @@ class TransactionDriver:
         for group in () if self.states or self.is_begun else self.own.groups:
             if (fault := lanes[group].overload_fault) is not None:
                 raise CallFailed(fault)
-        for lane, command in [(lanes[command.group], command) for command in commands]:
-            self._send(lane, command)
+        if len(commands) == 1:
+            self._send(lanes[commands[0].group], commands[0])
+        elif commands:
+            for lane, command in [(lanes[command.group], command) for command in commands]:
+                self._send(lane, command)
 
     def _send(self, lane: Lane, command: StepCommand) -> None:
         """Queue one step. It carries the placement epoch until a group has logged the transaction."""
@@ -291,6 +296,8 @@ class TransactionDriver:
             self._has_made_way = True
         if self._is_reported:
             self.lanes.background.schedule(command.group, item, item.row_count)
+        elif self.is_alone and not item.texts:
+            lane.put_now(item)
         else:
             lane.put(item)
 

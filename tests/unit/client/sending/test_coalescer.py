@@ -300,7 +300,7 @@ class TwoGroups(FakePosting):
 @pytest.fixture
 def endless_gathering(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make posts wait so long for each other that a test hangs if a post waits without need."""
-    for name in ("CALL_WAIT_S_MAX", "RETURN_WAIT_S_MAX"):
+    for name in ("CALL_WAIT_S_MIN", "CALL_WAIT_S_MAX", "SHORT_WAIT_S_MAX", "RETURN_WAIT_S_MAX"):
         monkeypatch.setattr(gathering, name, 100)
     monkeypatch.setattr(gathering, "RETURN_WAIT_FRACTION", 1e6)
 
@@ -367,7 +367,8 @@ async def test_a_single_caller_never_waits_for_other_posts() -> None:
 async def test_posts_overtake_a_stalled_call(
     monkeypatch: pytest.MonkeyPatch, stalled: int, later: int, timeout_s: float, wait_s: float
 ) -> None:
-    monkeypatch.setattr(gathering, "CALL_WAIT_S_MAX", wait_s)
+    for name in ("CALL_WAIT_S_MIN", "CALL_WAIT_S_MAX"):
+        monkeypatch.setattr(gathering, name, wait_s)
     fake = TwoGroups()
     async with serving(fake) as address, AsyncClient(address) as client, asyncio.timeout(30):
         await client.post(A, B, 5, ledger=1)

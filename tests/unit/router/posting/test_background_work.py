@@ -118,10 +118,11 @@ def test_what_is_done_with_is_told_before_what_takes_two_groups() -> None:
 
 
 @pytest.mark.parametrize(("delay_s", "partial_responses"), [(0.0, 0), (0.07, 1)])
-def test_many_callers_get_a_partial_response_only_if_a_round_is_slow(delay_s: float, partial_responses: int) -> None:
+def test_many_callers_get_a_partial_response_only_if_a_group_is_distant(delay_s: float, partial_responses: int) -> None:
     async def work() -> None:
         shared, responses = Shared(), []
         shared.network.delays_s = {0: delay_s, 1: delay_s}
+        shared.unfinished = BackgroundWork(lambda _: False, lambda _: delay_s > 0)
         local_rows = [row(f"local{number}", debit=A2, credit=A3) for number in range(5)]
         results = await shared.post(CROSSING, *local_rows, tell=lambda *response: responses.append(response))
         assert outcomes(results) == [Outcome.POSTED] * 6 and len(responses) == partial_responses

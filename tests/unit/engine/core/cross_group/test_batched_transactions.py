@@ -1,4 +1,4 @@
-"""Tests that batched cross-group transactions take the same steps as the driver takes for each one."""
+"""Tests the digests of unlinked transfers, and when their outcomes may be reported."""
 
 import numpy as np
 import pytest
@@ -6,14 +6,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from engine.core.cross_group.batched_transactions import (
-    RETURNS_FUNDS_FAMILY,
     batched_digests,
-    batched_families,
-    build_batched_table,
 )
-from engine.core.cross_group.driver import next_steps, reportable_decision
+from engine.core.cross_group.driver import reportable_decision
 from engine.core.cross_group.plan import LegGroups, PlannedTransaction, TransactionPlan, build_transaction
-from engine.core.cross_group.states import ReservationState, State, Step, TransactionState
+from engine.core.cross_group.states import ReservationState, State, TransactionState
 from engine.core.formats.records import CALLER_TRANSFER_KINDS, Kind, as_words
 from tests.support.core.protocol_rows import laid_out, row
 
@@ -27,39 +24,16 @@ def logged(state: State, chain: PlannedTransaction) -> TransactionState:
     )
 
 
-@pytest.mark.parametrize("kind", sorted(CHAINS), ids=lambda kind: kind.name)
-def test_the_table_of_batched_chains_is_the_driver(kind: Kind) -> None:
-    table, chain = build_batched_table(), CHAINS[kind]
-    (family,) = batched_families(as_words(chain.rows))
-    for other in State:
-        for decider in State:
-            states = {at: logged(state, chain) for at, state in ((A, other), (B, decider)) if state}
-            expected = [Step(table.step[family, other, decider])]
-            assert [order.step for order in next_steps(chain, states)] == (expected if expected != [Step.NONE] else [])
-            assert table.can_respond[family, other, decider] == (reportable_decision(chain, states) is not None)
-
-
-def test_a_batch_takes_its_steps_from_the_table() -> None:
-    table = build_batched_table()
-    other = np.array([State.NONE, State.RESERVED, State.REFUSED, State.RESERVED, State.COMMITTED], np.uint8)
-    decider = np.array([State.NONE, State.NONE, State.NONE, State.POSTED, State.POSTED], np.uint8)
-    expected = [Step.RESERVE, Step.DECIDE, Step.ABORT, Step.COMMIT, Step.NONE]
-    assert table.step[0, other, decider].tolist() == expected
-    assert table.can_respond[0, other, decider].tolist() == [False, False, False, True, True]
-
-
 @pytest.mark.parametrize("kind", [Kind.COMMIT, Kind.RELEASE])
 def test_who_ends_a_hold_says_so_only_once_every_group_has(kind: Kind) -> None:
     """What it frees, or brings, may be needed at once: by who pays the money back, for one."""
-    table, chain = build_batched_table(), CHAINS[kind]
-    (family,) = batched_families(as_words(chain.rows))
+    chain = CHAINS[kind]
     told = logged(State.POSTED, chain)
     for other in (State.RESERVED, State.COMMITTED):
         for given_back in (0, 1):
             states = {A: logged(other, chain), B: told._replace(given_back=(given_back,))}
             answered = other is State.COMMITTED or (kind is Kind.RELEASE and not given_back)
             assert (reportable_decision(chain, states) is not None) == answered
-            assert table.can_respond[RETURNS_FUNDS_FAMILY if given_back else family, other, State.POSTED] == answered
 
 
 @given(st.lists(st.tuples(st.integers(0, 1023), st.integers(0, 1023)), max_size=9), st.data())

@@ -11,7 +11,7 @@ from engine.core.cross_group.states import Step
 from engine.core.formats.records import Kind
 from engine.core.outcomes import Outcome
 from engine.peer.v1.peer_service_pb2 import PartResponse
-from engine.rpc.driver import background, lanes
+from engine.rpc.driver import background, lanes, latency
 from engine.rpc.faults import Logged, Reason, invalid, outcome_unknown, overloaded, stale_placement
 from engine.rpc.group_client import CALLER_KEY
 from engine.rpc.steps import StepRequestOptions
@@ -84,6 +84,16 @@ async def test_callers_do_not_wait_for_each_others_round_trips(cluster):
 
 
 @in_virtual_time
+async def test_a_group_with_uneven_response_times_gets_one_request_at_a_time(cluster):
+    cluster.network.weather, calls = Weather(late_s_max=0.04), []
+    for number in range(100):
+        await asyncio.sleep(0.01)
+        calls.append(post(cluster, transfer(f"t{number}", 0, 1)))
+    assert is_posted(*await asyncio.gather(*calls))
+    assert len(list_steps(cluster, 0)) < 50
+
+
+@in_virtual_time
 async def test_a_slow_group_delays_other_groups_only_once(cluster):
     cluster.network.delays_s, slow_calls, durations_s = {3: 5}, [], []
     for number in range(5):
@@ -91,7 +101,7 @@ async def test_a_slow_group_delays_other_groups_only_once(cluster):
         calls = [time_post(cluster, transfer(f"t{number}-{group}", group, 1 - group)) for group in (0, 1)]
         durations_s.append(max(await asyncio.gather(*calls)))
         await asyncio.sleep(0.1)
-    assert durations_s[0] <= lanes.OVERDUE_S_MAX and not any(durations_s[1:])
+    assert durations_s[0] <= latency.PROCESSING_S_MAX and not any(durations_s[1:])
     assert is_posted(*await asyncio.gather(*slow_calls))
 
 
