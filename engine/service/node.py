@@ -491,10 +491,11 @@ def _make_metrics(
 
 
 def _make_recovery_worker(replica: Replica, group_clients: PeerGroupClients) -> RecoveryWorker:
+    sender = replica.refusal_prover.sender = group_clients.create_step_sender()
     worker = RecoveryWorker(
         replica.identity.group,
         build_page_readers(replica),
-        group_clients.get_sender,
+        sender,
         is_leader=lambda: replica.is_leader,
         clock_ns=replica.now_ns,
         grace_ns=replica.identity.config.limits.courier_grace_ms * MILLISECOND_NS,
@@ -507,7 +508,6 @@ def _make_recovery_worker(replica: Replica, group_clients: PeerGroupClients) -> 
             worker.drive_now(map(RecoverableTransaction.from_stored, transactions))
 
     replica.transaction_waiter.drive = drive_on
-    replica.refusal_prover.get_sender = group_clients.get_sender
     replica.recalls.connect(Connections(group_clients.client, partial(read_for_recall, replica)))
     return worker
 

@@ -6,7 +6,7 @@ stays reserved until the participant learns the coordinator's decision. The reco
 1. The leader scans its own state for prepared transactions that are older than a grace period (`worker`).
 2. It runs the same driver as a router (`engine.core.cross_group.driver`): prepare the remaining participants, request
    the coordinator's decision, and then commit or release. After the transaction's deadline it may request an abort.
-3. Steps for the same group are batched, so that an unavailable group delays only its own transactions (`outbox`).
+3. Steps travel in one lane per group, so that an unavailable group delays only its own transactions (`step_sender`).
 4. Refusals that never reached their coordinator are delivered separately (`refusals`).
 5. Of transactions that wait for each other, one is ended (`deadlocks`, `refusal_proofs`).
 

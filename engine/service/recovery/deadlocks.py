@@ -30,6 +30,7 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from engine.core.cross_group.driver import AbortReason
+from engine.core.cross_group.step_replies import StepReply
 
 BLOCKER_REPORTS_MAX: Final = 4096
 """Maximum number of waiting transactions for which the deadlock detector remembers the blocking transaction."""
@@ -84,11 +85,10 @@ def write_blocker_report(response: np.void, report: BlockerReport) -> None:
         response["position"] = _REFUSAL_IS_PROVEN
 
 
-def read_blocker_report(response: np.void) -> BlockerReport | None:
-    """Return the report in an in-doubt `STEP_RESPONSE`, or None if the response has none."""
-    key, refusal = response["digest"].tobytes(), AbortReason(int(response["reason"]), int(response["leg"]))
-    is_proven = response["position"] == _REFUSAL_IS_PROVEN
-    return BlockerReport(key, int(response["timestamp"]), refusal if is_proven else None) if any(key) else None
+def read_blocker_report(reply: StepReply) -> BlockerReport | None:
+    """Return the report in an in-doubt response, or None if the response has none."""
+    refusal = AbortReason(reply.reason, reply.leg) if reply.position == _REFUSAL_IS_PROVEN else None
+    return BlockerReport(reply.digest, reply.timestamp_ns, refusal) if any(reply.digest) else None
 
 
 class _Wait(NamedTuple):

@@ -27,7 +27,6 @@ For a split account, step 1 uses the mark with which the step was logged, as the
 import asyncio
 import logging
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -38,7 +37,7 @@ from engine.core.cross_group.driver import AbortReason
 from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.cross_group.required_funds import RequiredAmount, find_required_amount
 from engine.core.cross_group.states import State, Step, StepCommand
-from engine.core.cross_group.step_record import StepRecord, build_steps
+from engine.core.cross_group.step_record import StepRecord
 from engine.core.cross_group.step_responses import IN_DOUBT, StepResponses
 from engine.core.formats.record_objects import unpack
 from engine.core.formats.records import AccountFlag
@@ -47,8 +46,7 @@ from engine.core.outcomes import Outcome
 from engine.core.split.buckets import AccountPresence, parse_bucket_report, read_states_at
 from engine.core.split.marks import decode_marks, resolve_mark
 from engine.core.split.pools import AccountSide, head_available, limited_side
-from engine.rpc.faults import CallFailed
-from engine.service.recovery.outbox import SendSteps
+from engine.service.recovery.step_sender import RecoveryStepSender
 from engine.service.writing.applier import Applier
 from engine.storage.state_machine import StateMachine
 
@@ -90,8 +88,8 @@ class RefusalProver:
         self._marks_by_digest = dict[bytes, bytes]()
         self._proven = dict[_Claim, None]()
         self._task: asyncio.Task[None] | None = None
-        self.get_sender: Callable[[int], SendSteps] | None = None
-        """Returns the function that sends steps to a group. Nothing is proven until the node has set it."""
+        self.sender: RecoveryStepSender | None = None
+        """Sends the status queries. Nothing is proven until the node has set it."""
 
     def keep_marks(self, record: StepRecord, responses: StepResponses, marks: bytes) -> None:
         """Remember the encoded marks with which steps were logged, for those steps that are in doubt."""
@@ -106,13 +104,13 @@ class RefusalProver:
         if claim in self._proven:
             return refusal
         is_new = claim not in self._waiting and len(self._waiting) < PROOFS_MAX
-        if is_new and refusal.reason in _SIDE_BY_REASON and self.get_sender is not None:
+        if is_new and refusal.reason in _SIDE_BY_REASON and self.sender is not None:
             events = list(unpack(record.rows[int(step["first_row"]) :][: refusal.leg + 1].tobytes()))
             required = find_required_amount(events, is_credit_side=refusal.reason == Outcome.CREDIT_LIMIT_EXCEEDED)
             if required is not None:
                 self._waiting[claim] = _Evidence(required, self._marks_by_digest.get(claim.digest, b""))
                 if self._task is None or self._task.done():
-                    self._task = asyncio.create_task(self._prove_waiting(self.get_sender), name="refusal proofs")
+                    self._task = asyncio.create_task(self._prove_waiting(self.sender), name="refusal proofs")
         return None
 
     def stop(self) -> None:
@@ -120,11 +118,11 @@ class RefusalProver:
         if self._task is not None:
             self._task.cancel()
 
-    async def _prove_waiting(self, get_sender: Callable[[int], SendSteps]) -> None:
+    async def _prove_waiting(self, sender: RecoveryStepSender) -> None:
         while claims := list(self._waiting.items())[:PROOFS_PER_JOB_MAX]:
             try:
                 blockers_by_claim = await self._applier.run(partial(self._find_underfunded, claims))
-                await asyncio.gather(*(self._confirm(*item, get_sender) for item in blockers_by_claim.items()))
+                await asyncio.gather(*(self._confirm(*item, sender) for item in blockers_by_claim.items()))
             except Exception:
                 LOG.exception("a proof for a waiting cross-group transaction failed and will be repeated")
             for claim, _ in claims:
@@ -148,16 +146,12 @@ class RefusalProver:
                 blockers_by_claim[claim] = [blocker.stored_state.transaction for blocker in blockers]
         return blockers_by_claim
 
-    async def _confirm(
-        self, claim: _Claim, blockers: Sequence[PlannedTransaction], get_sender: Callable[[int], SendSteps]
-    ) -> None:
+    async def _confirm(self, claim: _Claim, blockers: Sequence[PlannedTransaction], sender: RecoveryStepSender) -> None:
         """Record a claim as proven if no coordinator has decided its transaction among `blockers`."""
 
         async def is_undecided(blocker: PlannedTransaction) -> bool:
-            with suppress(CallFailed):
-                query = build_steps([StepCommand(Step.ASK, blocker.coordinator, blocker)])
-                return bool((await get_sender(blocker.coordinator)(query)).entries["state"][0] == State.NONE)
-            return False
+            reply = await sender.ask(StepCommand(Step.ASK, blocker.coordinator, blocker))
+            return reply is not None and (reply.logged is None or reply.logged.state is State.WITHDRAWN)
 
         if all(await asyncio.gather(*map(is_undecided, blockers))):
             self._proven[claim] = None

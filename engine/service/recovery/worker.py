@@ -10,6 +10,7 @@ import asyncio
 import logging
 from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Iterable, Sequence, Set
+from functools import partial
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -19,19 +20,16 @@ from engine.core.cross_group.driver import UNEXPLAINED_ABORT, DriverContext, nex
 from engine.core.cross_group.plan import contains_original
 from engine.core.cross_group.states import State, Step, StepCommand, TransactionState
 from engine.core.cross_group.step_record import step_time_ns
+from engine.core.cross_group.step_replies import StepReply
+from engine.core.cross_group.step_responses import IN_DOUBT, SHORT
 from engine.core.cross_group.withdrawal import omit_fences, record_response
 from engine.core.formats.records import Words
 from engine.core.kernel.arrays import TRANSACTION_HIGH_WATER
+from engine.core.outcomes import Outcome
 from engine.rpc.faults import MILLISECOND_NS
 from engine.service.cold.open_references import run_on_readable
-from engine.service.recovery.deadlocks import DeadlockDetector
-from engine.service.recovery.outbox import (
-    PROBE_COMMANDS_MAX,
-    Outbox,
-    PendingCommand,
-    RetryReason,
-    SendSteps,
-)
+from engine.service.recovery.deadlocks import DeadlockDetector, read_blocker_report
+from engine.service.recovery.step_sender import PROBE_COMMANDS_MAX, RecoveryStepSender
 from engine.service.replica import Replica
 from engine.storage.cross_group.open_transactions import (
     COORDINATOR_COLUMN,
@@ -169,7 +167,7 @@ class RecoveryWorker:
         self,
         group: int,
         pages: Sequence[ReadPage],
-        senders: Callable[[int], SendSteps],
+        sender: RecoveryStepSender,
         *,
         is_leader: Callable[[], bool],
         clock_ns: Callable[[], int],
@@ -179,16 +177,14 @@ class RecoveryWorker:
     ) -> None:
         """Set up the worker for `group`.
 
-        Each of `pages` reads one kind of open transaction. `senders` returns the send function for a group, including
-        this one. `is_missing_cutover` reports whether accounts have moved in a cutover that this group has not logged
-        yet.
+        Each of `pages` reads one kind of open transaction. `is_missing_cutover` reports whether accounts have moved in
+        a cutover that this group has not logged yet.
         """
         self._is_missing_cutover = is_missing_cutover
-        self._group, self._pages, self._senders = group, pages, senders
+        self._group, self._pages, self._sender = group, pages, sender
         self._is_leader, self._clock_ns, self._grace_ns = is_leader, clock_ns, grace_ns
         self._deadlocks = deadlocks or DeadlockDetector(clock_ns)
         self._deadlocks.blocking_groups = self.blocking_groups
-        self._outboxes: dict[int, Outbox] = {}
         self._contacted_groups, self._previously_contacted_groups = set[int](), set[int]()
         """The groups that were sent commands during the current scan and during the previous scan."""
         self._active: dict[bytes, _RecoveryAttempt] = {}
@@ -215,8 +211,7 @@ class RecoveryWorker:
         """Stop scanning and sending. The next leader finishes the transactions that remain open."""
         if self._scan_task is not None:
             self._scan_task.cancel()
-        for outbox in self._outboxes.values():
-            outbox.close()
+        self._sender.close()
 
     def blocking_groups(self, chain_id: bytes) -> frozenset[int]:
         """Return the groups that did not respond during the last attempt to finish a transaction."""
@@ -251,10 +246,7 @@ class RecoveryWorker:
 
         Older failures do not count, because a group that is skipped forever would never be seen to recover.
         """
-        recent_groups = self._contacted_groups | self._previously_contacted_groups
-        return {
-            group for group, outbox in self._outboxes.items() if not outbox.is_responsive and group in recent_groups
-        }
+        return self._sender.unresponsive_groups & (self._contacted_groups | self._previously_contacted_groups)
 
     def drive_now(self, transactions: Iterable[RecoverableTransaction]) -> None:
         """Start recovery of transactions that a request is waiting for, ignoring the grace period, as capacity
@@ -325,59 +317,49 @@ class RecoveryWorker:
         attempt = _RecoveryAttempt(transaction, context, self._group, now_ns)
         self._active[transaction.logged.transaction.transaction_id] = attempt
         queries = attempt.status_queries()
-        attempt.unheard = {query.group for query in queries if self._outbox(query.group).is_responsive}
+        attempt.unheard = {query.group for query in queries} - self._sender.unresponsive_groups
         self._advance(attempt, queries)
 
     def _advance(self, attempt: _RecoveryAttempt, queries: Sequence[StepCommand] = ()) -> None:
         commands = [*queries, *attempt.take_new_commands()]
         attempt.outstanding += len(commands)
         for command in commands:
-            self._outbox(command.group).put(
-                PendingCommand(
-                    command,
-                    attempt.command_timestamp(command),
-                    lambda pending_command, logged_state, blocker: self._on_response(
-                        attempt, pending_command, logged_state, blocker
-                    ),
-                    lambda pending_command: self._on_failure(attempt, pending_command),
-                )
-            )
+            self._contacted_groups.add(command.group)
+            self._sender.send(command, attempt.command_timestamp(command), partial(self._finish_command, attempt))
         self._end_if_idle(attempt)
 
-    def _on_response(
-        self,
-        attempt: _RecoveryAttempt,
-        pending: PendingCommand,
-        logged: TransactionState | None,
-        blocker: RetryReason | None,
-    ) -> None:
+    def _record_reply(self, attempt: _RecoveryAttempt, command: StepCommand, reply: StepReply) -> None:
+        logged, is_blocked = reply.logged, reply.flags & (SHORT | IN_DOUBT)
         # The group returned the original transfer's transaction, which has a different plan. It will never accept this
         # one.
-        has_plan_mismatch = logged is not None and contains_original(logged.transaction, pending.command.transaction)
-        may_stay_blocked = blocker is not None and (blocker.is_underfunded or self._is_missing_cutover())
-        must_abort = may_stay_blocked and self._record_shortfall(pending.command.transaction.transaction_id, attempt)
+        has_plan_mismatch = logged is not None and contains_original(logged.transaction, command.transaction)
+        may_stay_blocked = is_blocked and (reply.flags & SHORT or self._is_missing_cutover())
+        must_abort = may_stay_blocked and self._record_shortfall(command.transaction.transaction_id, attempt)
         if must_abort or (has_plan_mismatch and attempt.facts.is_overdue):
             attempt.facts = attempt.facts._replace(is_underfunded=True)
-        if blocker is not None and blocker.doubts_plan:
+        if reply.flags & IN_DOUBT and reply.reason == Outcome.CHAIN_ABORTED:  # Only a router can check the plan.
             attempt.facts = attempt.facts._replace(is_overdue=False, must_withdraw=True)
-        elif blocker is not None and blocker.blocker is not None:
-            transaction, latency_ns = pending.command.transaction, self._clock_ns() - attempt.begun_ns
+        elif is_blocked and (blocker := read_blocker_report(reply)) is not None:
+            transaction, latency_ns = command.transaction, self._clock_ns() - attempt.begun_ns
             self._deadlocks.record_blocker(
-                transaction.digest, blocker.blocker, is_chain=transaction.leg_count > 1, latency_ns=latency_ns
+                transaction.digest, blocker, is_chain=transaction.leg_count > 1, latency_ns=latency_ns
             )
-        attempt.waits_for.discard(pending.command.group)
+        attempt.waits_for.discard(command.group)
         if not has_plan_mismatch:
-            record_response(attempt.states, pending.command.group, logged)
+            record_response(attempt.states, command.group, logged)
         if self._group not in omit_fences(attempt.states):
             # The victim has made way, so it must not prepare again before the transactions that waited for it.
             attempt.facts = attempt.facts._replace(must_withdraw=True)
             self._deadlocks.forget(attempt.opened.logged.transaction.digest)
-        self._finish_command(attempt, pending)
 
-    def _finish_command(self, attempt: _RecoveryAttempt, pending: PendingCommand) -> None:
+    def _finish_command(self, attempt: _RecoveryAttempt, command: StepCommand, reply: StepReply | None) -> None:
+        if reply is None:
+            attempt.waits_for.add(command.group)
+        else:
+            self._record_reply(attempt, command, reply)
         attempt.outstanding -= 1
-        attempt.unheard.discard(pending.command.group)
-        if pending.command.step is Step.EXPIRE and attempt.outstanding:
+        attempt.unheard.discard(command.group)
+        if command.step is Step.EXPIRE and attempt.outstanding:
             return  # An expiry leads to no further command, and choosing commands examines every leg.
         try:
             self._advance(attempt)
@@ -397,10 +379,6 @@ class RecoveryWorker:
             self._shortfalls[chain_id] = _Shortfall(since_ns, now_ns)
         return now_ns >= max(since_ns + int(SHORTFALL_ABORT_AFTER_S * _NS_PER_S), attempt.opened.deadline_ns)
 
-    def _on_failure(self, attempt: _RecoveryAttempt, pending: PendingCommand) -> None:
-        attempt.waits_for.add(pending.command.group)
-        self._finish_command(attempt, pending)
-
     def _end_if_idle(self, attempt: _RecoveryAttempt) -> None:
         """End a recovery attempt that has no commands in flight.
 
@@ -415,12 +393,6 @@ class RecoveryWorker:
             self.waits_for[chain_id] = frozenset(attempt.waits_for)
         self.completed_attempts += not attempt.waits_for
         self._attempt_ended.set()
-
-    def _outbox(self, group: int) -> Outbox:
-        self._contacted_groups.add(group)
-        if group not in self._outboxes:
-            self._outboxes[group] = Outbox(group, self._senders(group))
-        return self._outboxes[group]
 
 
 # The grace period: how long the recovery worker leaves an open transaction to its router.

@@ -15,7 +15,6 @@ CLOCKED = (
     "router.posting.local_posts",
     "router.post_handlers",
     "engine.rpc.group_client",
-    "engine.service.recovery.group_clients",
     "engine.service.resharding.journal_copy",
     "engine.service.resharding.peer_clients",
     "engine.service.reading.open_list",

@@ -5,7 +5,8 @@ from collections.abc import Collection, Mapping
 import pytest
 
 from engine.core.cross_group.driver import AbortReason
-from engine.core.cross_group.step_responses import blank_step_responses
+from engine.core.cross_group.step_replies import read_replies
+from engine.core.cross_group.step_responses import blank_step_responses, encode_step_responses
 from engine.core.outcomes import Outcome
 from engine.service.recovery.deadlocks import (
     BLOCKER_REPORTS_MAX,
@@ -17,6 +18,7 @@ from engine.service.recovery.deadlocks import (
     read_blocker_report,
     write_blocker_report,
 )
+from tests.support.core.protocol_rows import laid_out, row
 
 X, Y, Z = (bytes([number]) * 16 for number in (0x11, 0x22, 0x33))
 REFUSAL = AbortReason(Outcome.INSUFFICIENT_FUNDS, 1)
@@ -118,8 +120,12 @@ def test_the_number_of_remembered_reports_is_bounded() -> None:
 @pytest.mark.parametrize("position", [0, 2**64 - 1])
 @pytest.mark.parametrize("refusal", [None, REFUSAL])
 def test_a_response_carries_a_refusal_only_if_it_is_proven(position: int, refusal: AbortReason | None) -> None:
-    entries = blank_step_responses(1).entries
+    def read_report() -> BlockerReport | None:
+        (reply,) = read_replies(encode_step_responses(responses), [laid_out(row(), sides=((0, 1),))], 0)
+        return read_blocker_report(reply)
+
+    entries = (responses := blank_step_responses(1)).entries
     entries["reason"], entries["leg"], entries["position"] = *REFUSAL, position
-    assert read_blocker_report(entries[0]) is None
+    assert read_report() is None
     write_blocker_report(entries[0], BlockerReport(X, 3, refusal))
-    assert read_blocker_report(entries[0]) == BlockerReport(X, 3, refusal)
+    assert read_report() == BlockerReport(X, 3, refusal)

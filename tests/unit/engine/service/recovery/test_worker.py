@@ -4,28 +4,35 @@ import asyncio
 import contextlib
 from collections.abc import Callable, Coroutine, Sequence, Set
 from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any
 
 import pytest
 
 from engine.core.cross_group.driver import next_steps
 from engine.core.cross_group.plan import LegGroups, PlannedTransaction, TransactionPlan
 from engine.core.cross_group.states import State, Step, StepCommand, TransactionState, is_open
-from engine.core.cross_group.step_record import StepRecord, build_steps
-from engine.core.cross_group.step_responses import SHORT, StepResponses, blank_step_responses, encode_step_responses
+from engine.core.cross_group.step_record import StepRecord, encode_steps
+from engine.core.cross_group.step_responses import (
+    SHORT,
+    StepResponses,
+    blank_step_responses,
+    decode_step_responses,
+    encode_step_responses,
+)
 from engine.core.formats.records import Kind
 from engine.core.outcomes import Outcome
 from engine.peer.v1.peer_service_pb2 import StepResponse
 from engine.rpc.faults import CallFailed, Fault, Reason, invalid, overloaded, stale_placement, unavailable
-from engine.rpc.steps import StepRequestOptions
-from engine.service.recovery import group_clients, worker
-from engine.service.recovery.outbox import Outbox, PendingCommand
+from engine.rpc.message_parts import join_parts
+from engine.service.recovery import worker
+from engine.service.recovery.step_sender import PROBE_COMMANDS_MAX, RecoveryStepSender
 from engine.service.recovery.worker import RecoverableTransaction, RecoveryWorker
 from tests.model.ledger import DEBITS_LIMITED, FROZEN, Account
 from tests.simulation.virtual_loop import virtually
 from tests.support.core.protocol_rows import laid_out, linked, row
 from tests.support.router.fake_groups import FakeGroups
 from tests.support.router.fake_network import FakeNetwork, Weather, names_in
+from tests.support.router.step_requests import list_records
 
 FUNDS = 1_000
 MS = 1_000_000
@@ -34,6 +41,21 @@ GROUPS = 3
 A, B, C = (names_in(at, GROUPS, 1, "account")[0] for at in range(GROUPS))
 SHUT = names_in(1, GROUPS, 1, "shut")[0]
 B2 = names_in(1, GROUPS, 1, "other")[0]
+
+
+def create_sender(get_handler: Callable[[int], Any], own_group: int = 0) -> RecoveryStepSender:
+    """Return a sender whose groups are coroutine functions from a `StepRecord` to `StepResponses`."""
+
+    def connect(group: int) -> Any:
+        async def request(_: str, message: Any, *__: object) -> tuple[bytes, bool]:
+            responses = await get_handler(group)(*list_records(join_parts(message)))
+            return StepResponse(answers=encode_step_responses(responses)).SerializeToString(), False
+
+        return SimpleNamespace(
+            group=group, request=request, start_request=lambda *_: None, expect_prompt_response=contextlib.nullcontext
+        )
+
+    return RecoveryStepSender(own_group, "", connect, lambda _: asyncio.sleep(0, {}))
 
 
 class Cluster:
@@ -64,13 +86,10 @@ class Cluster:
         def clock_ns() -> int:
             return int(asyncio.get_running_loop().time() * 1e9)
 
-        return RecoveryWorker(
-            at, [page], self._sender, is_leader=lambda: self.leads, clock_ns=clock_ns, grace_ns=GRACE_NS
-        )
+        sender = create_sender(self._sender, at)
+        return RecoveryWorker(at, [page], sender, is_leader=lambda: self.leads, clock_ns=clock_ns, grace_ns=GRACE_NS)
 
     def _sender(self, to: int) -> Callable[[StepRecord], Coroutine[Any, Any, StepResponses]]:
-        send = self.network._sender(to)
-
         async def deliver(record: StepRecord) -> StepResponses:
             self.sent.append((to, [Step(kind) for kind in record.steps["step"]]))
             if to in self.down:
@@ -80,9 +99,8 @@ class Cluster:
                 answers = blank_step_responses(len(record.steps))
                 answers.entries["flags"], answers.entries["reason"] = SHORT, Outcome.CREDIT_LIMIT_EXCEEDED
                 return answers
-            replies = await send(record, StepRequestOptions((), 0), asyncio.get_running_loop().time() + 5)
-            told: StepResponses = replies.answers
-            return told
+            await asyncio.sleep(0.001)
+            return decode_step_responses(self.network._stepped(to, record.rows.tobytes(), encode_steps(record)))
 
         return deliver
 
@@ -108,6 +126,7 @@ class Cluster:
         for at in workers or range(GROUPS):
             await self.workers[at].scan()
             await self.workers[at].wait_until_idle()
+        await asyncio.sleep(1e-6)  # The lanes' tasks end a few turns after their steps.
 
     def chain(self, *rows: bytes, sides: tuple[tuple[int, int], ...], decider: int) -> PlannedTransaction:
         return self.groups.chain(b"".join(rows), TransactionPlan(tuple(LegGroups(*side) for side in sides), decider))
@@ -277,17 +296,15 @@ def test_a_group_without_room_for_reservations_hears_what_frees_money_all_the_sa
                 raise CallFailed(overloaded("the disk is nearly full", reason=Reason.DISK_NEARLY_FULL))
             return blank_step_responses(len(record.steps))
 
-        outbox = Outbox(1, send)
+        sender = create_sender(lambda _: send)
         for at in range(60):
             order = StepCommand(
                 Step.COMMIT if at % 30 else Step.RESERVE, 1, laid_out(row(f"t{at}"), sides=((1, 0),)), (30,)
             )
-            outbox.put(
-                PendingCommand(order, 1, lambda *_, at=at: delivered.append(at), lambda _, at=at: refused.append(at))
-            )
+            sender.send(order, 1, lambda _, reply, at=at: (delivered if reply else refused).append(at))
         await asyncio.sleep(1)
-        assert (refused, len(delivered), requests) == ([0, 30], 58, [58, 2])
-        assert outbox.is_responsive, "it is not away"
+        assert (refused, len(delivered), sorted(requests)) == ([0, 30], 58, [2, 58])
+        assert not sender.unresponsive_groups, "it is not away"
 
     virtually(work())
 
@@ -356,7 +373,7 @@ def test_a_hold_is_told_from_when_its_timeout_counts() -> None:
             times.extend(int(step["time"]) for step in record.steps if step["step"] == Step.HOLD)
             return await send(record)
 
-        cluster.workers[0]._senders = lambda to: watched if to == 0 else cluster._sender(to)
+        cluster.workers[0]._sender = create_sender(lambda to: watched if to == 0 else cluster._sender(to))
         await cluster.scan(0)
         decided = cluster.logged(1, chain)
         assert decided is not None
@@ -374,7 +391,7 @@ def test_a_group_that_says_nonsense_ends_nothing() -> None:
             whole = await cluster._sender(1)(record)
             return whole._replace(entries=whole.entries[:0])
 
-        cluster.workers[0]._senders = lambda _: nonsense
+        cluster.workers[0]._sender = create_sender(lambda _: nonsense)
         await cluster.scan(0)
         assert len(list(cluster.groups.open_states())) == 1
         assert cluster.workers[0].waits_for == {b"t1".ljust(16, b"\0"): frozenset({1})}
@@ -427,26 +444,34 @@ def test_a_chain_that_a_bucket_stays_short_for_is_aborted_behind_its_deadline(de
     virtually(story())
 
 
-async def test_a_group_that_gives_no_answer_in_time_has_more_time_for_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_group_that_gives_no_answer_in_time_has_more_time_for_the_next() -> None:
     """Else one that takes longer for every answer would never be heard, and what it decided never be obeyed."""
-    takes_s, now_s, given = 9.0, [100.0], list[float]()
 
-    async def call(_: str, __: bytes, deadline_s: float, ___: object) -> bytes:
-        given.append(deadline_s - now_s[0])
-        now_s[0] += min(takes_s, given[-1])
-        if given[-1] < takes_s:
-            raise CallFailed(unavailable(Reason.GROUP_UNREACHABLE, "no answer"))
-        return StepResponse(answers=encode_step_responses(blank_step_responses(1))).SerializeToString()
+    async def story() -> None:
+        delays_s, now_s, results = iter([9] * 5 + [99]), asyncio.get_running_loop().time, []
+        sender = create_sender(lambda _: lambda _: asyncio.sleep(next(delays_s), blank_step_responses(1)))
+        for _ in range(6):
+            started_s = now_s()
+            reply = await sender.ask(StepCommand(Step.ASK, 1, laid_out(row(), sides=((0, 1),))))
+            results.append((round(now_s() - started_s), reply is not None))
+        sender.close()
+        await asyncio.sleep(1)
+        assert results == [(2, False), (4, False), (8, False), (9, True), (9, True), (18, False)]
 
-    monkeypatch.setattr(group_clients, "time", SimpleNamespace(monotonic=lambda: now_s[0]))
-    replica: Any = SimpleNamespace(identity=SimpleNamespace(group=0, config=SimpleNamespace(cluster_id="")))
-    others = group_clients.PeerGroupClients(replica)
-    others._clients[1] = cast(Any, SimpleNamespace(group=1, call=call))
-    send = others.get_sender(1)
-    for _ in range(6):
-        with contextlib.suppress(CallFailed):
-            await send(build_steps([StepCommand(Step.ASK, 1, laid_out(row(), sides=((0, 1),)))]))
-    assert given == [2, 4, 8, 16, 18, 18]
+    virtually(story())
+
+
+def test_unresponsive_group_gets_only_a_few_probes() -> None:
+    async def story() -> None:
+        cluster = Cluster()
+        cluster.down = {1}
+        for number in range(3 * PROBE_COMMANDS_MAX):
+            cluster.route(cluster.plain(f"t{number}", amount=1), Step.RESERVE)
+        await cluster.scan(0)
+        await cluster.scan(0)
+        assert [len(steps) for _, steps in cluster.sent] == [3 * PROBE_COMMANDS_MAX, PROBE_COMMANDS_MAX]
+
+    virtually(story())
 
 
 @pytest.mark.parametrize("is_silent", [False, True])
@@ -512,15 +537,11 @@ def test_a_slow_group_is_asked_to_reserve_though_there_is_always_more_to_commit(
             await asyncio.sleep(0.3)
             return blank_step_responses(len(record.steps))
 
-        outbox, chain = Outbox(1, send), laid_out(row(), sides=((1, 0),))
+        sender, chain = create_sender(lambda _: send), laid_out(row(), sides=((1, 0),))
         for step in (Step.COMMIT, Step.RESERVE, *[Step.COMMIT] * 20):
-            outbox.put(
-                PendingCommand(
-                    StepCommand(step, 1, chain, (30,)), 1, lambda one, *_: answered.append(one.command.step), print
-                )
-            )
+            sender.send(StepCommand(step, 1, chain, (30,)), 1, lambda command, _: answered.append(command.step))
             await asyncio.sleep(0.1)
-        outbox.close()
+        await asyncio.sleep(1)
         assert answered[:2] == [Step.COMMIT, Step.RESERVE]
 
     virtually(story())
@@ -538,13 +559,11 @@ def test_a_step_that_a_group_never_takes_fails_alone(fault: Fault) -> None:
                 raise CallFailed(fault)
             return blank_step_responses(len(record.steps))
 
-        outbox = Outbox(1, send)
+        sender = create_sender(lambda _: send)
         for at, order in enumerate(orders):
-            outbox.put(
-                PendingCommand(order, 1, lambda *_, at=at: delivered.append(at), lambda _, at=at: refused.append(at))
-            )
+            sender.send(order, 1, lambda _, reply, at=at: (delivered if reply else refused).append(at))
         await asyncio.sleep(1)
-        assert (refused, len(delivered), outbox.is_responsive) == ([5], 63, True)
+        assert (refused, len(delivered), sender.unresponsive_groups) == ([5], 63, set())
         assert len(requests) < 20
 
     virtually(work())

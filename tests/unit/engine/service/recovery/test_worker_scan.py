@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import numpy as np
 
 from engine.core.kernel.arrays import TRANSACTION_HIGH_WATER
-from engine.service.recovery.outbox import PROBE_COMMANDS_MAX
+from engine.service.recovery.step_sender import PROBE_COMMANDS_MAX
 from engine.service.recovery.worker import FIRST_PAGE_CURSOR, OpenTransactionPager
 from engine.storage.cross_group.open_transactions import (
     COORDINATOR_COLUMN,
