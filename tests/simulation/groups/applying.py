@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Any, TypeVar
 
+from engine.core.runs.request import NO_ROWS
 from engine.exit_codes import EngineStopped
 from engine.replication.interface import ReplicatedLog
 from engine.service.writing.applied_state import AppliedStateMachine, CommittedRecord
@@ -138,6 +139,7 @@ class SimulatedApplier:
             item = self._queue.popleft()
             if isinstance(item, CommittedRecord):
                 is_new = item.log_index > self._machine.applied_index
+                self._process.rows = NO_ROWS  # The observers are not called for a record that stores nothing.
                 results = self._machine.apply(*item)
                 if is_new:
                     self.watched(self._process, self._machine, item, results)
