@@ -34,6 +34,7 @@ from engine.core.formats.log_record import (
     read_record_kind,
     renumber_caller_rows,
 )
+from engine.core.formats.records import Words
 from engine.core.id_claims import ClaimResults, decode_claims
 from engine.core.outcomes import ResultFlag
 from engine.core.runs.apply import apply_run_record
@@ -175,18 +176,23 @@ class RecordApplier:
             log_index, term, record.preamble, result.extra, result, buffer, later_steps, lookup, was_preloaded
         )
         if responds and (not have_all_changed or _EXPIRE in kinds):
-            return self.complete_responses(block, result, steps, kinds)
+            return self.complete_responses(block, result, steps, record.rows, kinds)
         self.pending_block = block
         if not have_all_changed and len(positions := find_retried_positions(staged)):
             self._report_retries(positions, log_index)
         return result.responses
 
     def complete_responses(
-        self, block: PendingBlock, result: StepBatchResult, steps: npt.NDArray[np.void], kinds: frozenset[int]
+        self,
+        block: PendingBlock,
+        result: StepBatchResult,
+        steps: npt.NDArray[np.void],
+        rows: Words,
+        kinds: frozenset[int],
     ) -> StepResponses:
         """Append the block of applied steps, and then complete the responses that must be read from the journal."""
         self._writer.append(block)
-        responses = self.responder.complete_responses(steps, result.responses, result.changed, kinds)
+        responses = self.responder.complete_responses(steps, rows, result.responses, result.changed, kinds)
         self.report_retried_steps(steps, responses, block.log_index)
         return responses
 

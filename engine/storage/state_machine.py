@@ -232,7 +232,7 @@ class StateMachine:
         staged = single.batch.to_staged_steps(record.extra)
         result = build_step_result(self.book, staged, single.batch.stored_count, staged.steps.rows[:0])
         pending_block = PendingBlock(log_index, term, record.preamble, result.extra, result)
-        return self._records.complete_responses(pending_block, result, staged.steps.steps, FIRST_STEPS)
+        return self._records.complete_responses(pending_block, result, staged.steps.steps, record.rows, FIRST_STEPS)
 
     def _append_single_step(self, log_index: int, term: int, row: bytes) -> None:
         single = self._single_step

@@ -12,6 +12,7 @@ from engine.core.cross_group.states import State, Step
 from engine.core.cross_group.step_record import STEP
 from engine.core.cross_group.step_responses import OTHER_TRANSACTION, encode_step_responses
 from engine.core.formats.log_record import WITHDRAWAL_RULES
+from engine.core.runs.request import NO_ROWS
 from engine.storage.cross_group import short_transactions
 from tests.support.core.step_histories import run_step_history
 from tests.support.core.withdrawal_histories import WithdrawalHistory
@@ -20,9 +21,9 @@ from tests.support.storage.stored_twins import StoredTwins
 
 
 def compare_responses(machine, steps, positions):
-    responses = machine.responder.respond_by_position(steps, positions)
+    responses = machine.responder.respond_by_position(steps, NO_ROWS, positions)
     with mock.patch.object(short_transactions, "SHORT_CHAIN_LEGS_MAX", 0):
-        expected = machine.responder.respond_by_position(steps, positions)
+        expected = machine.responder.respond_by_position(steps, NO_ROWS, positions)
     assert responses.entries.tolist() == expected.entries.tolist()
     assert encode_step_responses(responses) == encode_step_responses(expected)
     return responses.entries

@@ -4,7 +4,7 @@ Responses for single transfers and short chains are built as arrays (`short_tran
 
 Three rules keep many steps that meet one long chain from each receiving a copy of it:
 
-1. A step that needs only one leg receives an excerpt (`engine.core.cross_group.excerpts`).
+1. A step that needs only some legs receives an excerpt (`engine.core.cross_group.excerpts`).
 2. An EXPIRE receives no state, and a reservation query only its own legs (`engine.core.cross_group.chain_expiries`).
 3. After `LONG_CHAIN_LEGS_PER_CALL_MAX`, a step that would receive more legs than it has is reported as in doubt.
 """
@@ -17,7 +17,7 @@ import numpy.typing as npt
 from engine.core.batch_io import NO_POSITION
 from engine.core.bounds import CHAIN_LEGS_MAX
 from engine.core.cross_group.chain_expiries import RESERVATION_QUERY_ATTEMPT
-from engine.core.cross_group.excerpts import PROBE_ATTEMPT, SHORT_CHAIN_LEGS_MAX, build_excerpt
+from engine.core.cross_group.excerpts import PROBE_ATTEMPT, SHORT_CHAIN_LEGS_MAX, build_excerpt, find_met_legs
 from engine.core.cross_group.states import State, Step
 from engine.core.cross_group.step_record import StepRecord
 from engine.core.cross_group.step_responses import (
@@ -30,6 +30,7 @@ from engine.core.cross_group.step_responses import (
     build_step_responses,
     merge_responses,
 )
+from engine.core.formats.records import Words
 from engine.core.outcomes import Outcome
 from engine.storage.cross_group.short_transactions import MatchedRows, ShortTransactionReader
 from engine.storage.cross_group.transaction_states import TransactionStateReader
@@ -64,8 +65,8 @@ class StoredStateResponder:
         steps, positions = record.steps, self._find_first_positions(record.steps)
         is_query = (steps["attempt"] == RESERVATION_QUERY_ATTEMPT) & (steps["step"] == _ASK)
         if not is_query.any():
-            return self.respond_by_position(steps, positions)
-        responses = self.respond_by_position(steps, np.where(is_query, _NO_POSITION, positions))
+            return self.respond_by_position(steps, record.rows, positions)
+        responses = self.respond_by_position(steps, record.rows, np.where(is_query, _NO_POSITION, positions))
         reservations = self._state_reader.read_reservation_states(record.rows[np.repeat(is_query, steps["rows"])])
         reports = blank_step_responses(int(is_query.sum()))._replace(reservations=reservations)
         reports.entries["state"], reports.entries["flags"] = State.HELD, ON_RECORD
@@ -80,6 +81,7 @@ class StoredStateResponder:
     def complete_responses(
         self,
         steps: npt.NDArray[np.void],
+        rows: Words,
         responses: StepResponses,
         has_changed: npt.NDArray[np.bool_],
         kinds: frozenset[int],
@@ -101,16 +103,18 @@ class StoredStateResponder:
         unlocated_indexes = np.flatnonzero((positions == _NO_POSITION) | has_changed[incomplete_indexes])
         if len(unlocated_indexes):
             positions[unlocated_indexes] = self._find_first_positions(steps[incomplete_indexes[unlocated_indexes]])
-        stored_responses = self.respond_by_position(steps[incomplete_indexes], positions)
+        stored_responses = self.respond_by_position(steps[incomplete_indexes], rows, positions)
         stored_responses.entries["flags"] &= ~np.where(
             has_changed[incomplete_indexes], np.uint8(ON_RECORD), np.uint8(0)
         )
         return merge_responses(responses, incomplete_indexes, stored_responses)
 
-    def respond_by_position(self, steps: npt.NDArray[np.void], positions: npt.NDArray[np.uint64]) -> StepResponses:
+    def respond_by_position(
+        self, steps: npt.NDArray[np.void], rows: Words, positions: npt.NDArray[np.uint64]
+    ) -> StepResponses:
         """Respond to each two-phase commit step with the state of the transaction stored at its journal position.
 
-        `steps` and `positions` have one element per step.
+        `steps` and `positions` have one element per step. `rows` holds the transfers that the steps point to.
         """
         blank_responses = blank_step_responses(len(steps))
         blank_responses.entries["flags"] = ON_RECORD
@@ -127,9 +131,11 @@ class StoredStateResponder:
         if np.count_nonzero(is_valid) == len(located_indexes):
             return responses
         others = np.delete(np.arange(len(located_indexes)), short_indexes[is_valid])
-        return merge_responses(responses, located_indexes[others], self._respond_to_others(matches.select(others)))
+        return merge_responses(
+            responses, located_indexes[others], self._respond_to_others(matches.select(others), rows)
+        )
 
-    def _respond_to_others(self, matches: MatchedRows) -> StepResponses:
+    def _respond_to_others(self, matches: MatchedRows, rows: Words) -> StepResponses:
         """Respond to steps that met a long chain, a withdrawn attempt, or a different chain with a resolved plan."""
         steps, positions, _, details, states = matches
         is_withdrawn = states == State.WITHDRAWN
@@ -141,11 +147,15 @@ class StoredStateResponder:
         indexes = np.flatnonzero(~is_withdrawn)
         ending_positions = self._state_reader.find_ending_positions(details, indexes)
         return merge_responses(
-            responses, indexes, self._respond_individually(steps[indexes], positions[indexes], ending_positions)
+            responses, indexes, self._respond_individually(steps[indexes], rows, positions[indexes], ending_positions)
         )
 
     def _respond_individually(
-        self, steps: npt.NDArray[np.void], positions: npt.NDArray[np.uint64], ending_positions: dict[int, int]
+        self,
+        steps: npt.NDArray[np.void],
+        rows: Words,
+        positions: npt.NDArray[np.uint64],
+        ending_positions: dict[int, int],
     ) -> StepResponses:
         """Respond to steps with the full state or an excerpt of the transaction at each one's journal position."""
         order, spare_legs = np.argsort(positions, kind="stable"), LONG_CHAIN_LEGS_PER_CALL_MAX
@@ -157,7 +167,10 @@ class StoredStateResponder:
             is_probe = step["step"] == _ASK and step["attempt"] == PROBE_ATTEMPT
             is_other_id = step["chain_id"].tobytes() != logged.transaction.transaction_id
             if step["legs"] == 1 < leg_count and leg in range(leg_count) and (is_probe or (is_long and is_other_id)):
-                states[index] = ReportedState(build_excerpt(logged, leg), ON_RECORD, step["digest"].tobytes())
+                states[index] = ReportedState(build_excerpt(logged, [leg]), ON_RECORD, step["digest"].tobytes())
+            elif is_long and is_other_id and step["rows"] == step["legs"] > 1:
+                legs = find_met_legs(logged.transaction, rows[step["first_row"] :][: step["rows"]].tobytes())
+                states[index] = ReportedState(build_excerpt(logged, legs), ON_RECORD, step["digest"].tobytes())
             elif (extra_legs := max(0, leg_count - int(step["legs"])) if is_long else 0) <= spare_legs:
                 spare_legs -= extra_legs
                 states[index] = ReportedState(
