@@ -6,12 +6,8 @@ retries until the deadline.
 
 from typing import Final, NamedTuple
 
-from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import StepRecord, encode_steps
 from engine.core.cross_group.step_responses import StepResponses, StepResponsesDecodeError, decode_step_responses
-from engine.core.formats.records import Words
-from engine.core.runs.request import RunRequest, encode_runs
-from engine.core.runs.results import RunResults, decode_results
 from engine.peer.v1.peer_service_pb2 import StepRequest, StepResponse
 from engine.rpc.faults import CallFailed, Fault, Reason, outcome_unknown
 from engine.rpc.group_client import GroupClient
@@ -53,24 +49,6 @@ class StepReplies(NamedTuple):
     """
 
 
-class RunReplies(NamedTuple):
-    """A group's response to runs and settlements."""
-
-    results: RunResults
-    log_index: int
-    """The log index at which the group applied the request."""
-
-
-def has_reserve_step(record: StepRecord | RunRequest) -> bool:
-    """Return whether a batch of two-phase commit steps contains a RESERVE (prepare) step.
-
-    A group whose disk is nearly full rejects such a batch.
-    """
-    if isinstance(record, RunRequest):
-        return Step.RESERVE in record.step_kinds
-    return bool((record.steps["step"] == Step.RESERVE).any())
-
-
 async def send_steps(
     client: GroupClient, cluster_id: str, record: StepRecord, options: StepRequestOptions, deadline_s: float
 ) -> StepReplies:
@@ -80,12 +58,16 @@ async def send_steps(
     transactions were planned with an outdated account placement), CLUSTER_DIFFERS, OVERLOADED and similar reasons,
     nothing was logged. If the outcome is unknown, send the same steps again.
     """
-    response = await _call(client, cluster_id, record.rows, encode_steps(record), options, deadline_s)
-    return decode_replies(response, client.group, len(record.steps))
-
-
-def decode_replies(response: StepResponse, group: int, step_count: int) -> StepReplies:
-    """Decode a group's response to `step_count` steps. Raises `CallFailed` if the response cannot be read."""
+    group, step_count = client.group, len(record.steps)
+    other_fields = StepRequest(
+        cluster_id=cluster_id,
+        group=group,
+        placement_epoch=options.placement_epoch,
+        steps=encode_steps(record),
+        attempt=options.attempt,
+    )
+    request = prepend_field(StepRequest.ROWS_FIELD_NUMBER, record.rows, other_fields.SerializeToString())
+    response = StepResponse.FromString(await client.call(STEP, request, deadline_s, options.caller))
     try:
         step_responses = decode_step_responses(response.answers)
     except StepResponsesDecodeError as error:
@@ -96,36 +78,6 @@ def decode_replies(response: StepResponse, group: int, step_count: int) -> StepR
     return StepReplies(step_responses, response.log_index)
 
 
-async def send_runs(
-    client: GroupClient, cluster_id: str, request: RunRequest, options: StepRequestOptions, deadline_s: float
-) -> RunReplies:
-    """Send runs and settlements to a group's leader, as `send_steps` sends ordinary steps.
-
-    Raises `CallFailed`. See `means_runs_unsupported` for a group that runs an earlier release.
-    """
-    payload = encode_runs(request.runs, len(request.rows), request.settlements)
-    response = await _call(client, cluster_id, request.rows, payload, options, deadline_s)
-    try:
-        return RunReplies(decode_results(response.answers, len(request.rows)), response.log_index)
-    except ValueError as error:
-        message = f"group {client.group} sent a response that cannot be read: {error}"
-        raise CallFailed(outcome_unknown(message)) from error
-
-
 def means_runs_unsupported(fault: Fault) -> bool:
     """Return whether a group rejected runs because its leader or another of its replicas runs an earlier release."""
     return fault.reason in (Reason.STEPS_UNREADABLE, Reason.CALL_UNKNOWN)
-
-
-async def _call(
-    client: GroupClient, cluster_id: str, rows: Words, payload: bytes, options: StepRequestOptions, deadline_s: float
-) -> StepResponse:
-    other_fields = StepRequest(
-        cluster_id=cluster_id,
-        group=client.group,
-        placement_epoch=options.placement_epoch,
-        steps=payload,
-        attempt=options.attempt,
-    )
-    request = prepend_field(StepRequest.ROWS_FIELD_NUMBER, rows, other_fields.SerializeToString())
-    return StepResponse.FromString(await client.call(STEP, request, deadline_s, options.caller))

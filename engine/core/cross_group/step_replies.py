@@ -16,7 +16,13 @@ from engine.core.cross_group.states import (
     initial_reservations,
 )
 from engine.core.cross_group.step_record import AMOUNT_LAYOUT, PAYLOAD_HEADER
-from engine.core.cross_group.step_responses import OTHER_TRANSACTION, STEP_RESPONSES_VERSION, StepResponsesDecodeError
+from engine.core.cross_group.step_responses import (
+    OTHER_TRANSACTION,
+    STEP_RESPONSES_VERSION,
+    StepResponses,
+    StepResponsesDecodeError,
+    encode_step_responses,
+)
 from engine.core.outcomes import Outcome
 
 _RESPONSE: Final = struct.Struct("<BBHHHQQ16sII")
@@ -47,6 +53,13 @@ def read_replies(data: bytes, transactions: Sequence[PlannedTransaction], group:
         return _read_sections(data, transactions, group, amount_count, reservation_count)
     except (struct.error, IndexError) as error:
         raise StepResponsesDecodeError(f"the responses to steps are damaged: {error}") from error
+
+
+def read_states(
+    responses: StepResponses, transactions: Sequence[PlannedTransaction], group: int
+) -> list[TransactionState | None]:
+    """Return the state that `group` reported for each of `transactions`, or None where the group has no state."""
+    return [reply.logged for reply in read_replies(encode_step_responses(responses), transactions, group)]
 
 
 def _read_sections(

@@ -23,20 +23,14 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.cross_group.plan import (
-    PlannedTransaction,
-    decode_transaction,
     encode_transaction,
     requested_leg_amount,
 )
 from engine.core.cross_group.states import (
-    REFUSED_STATES,
-    ReservationState,
     State,
     TransactionState,
-    initial_reservations,
 )
-from engine.core.cross_group.step_record import STEP_AMOUNT, dense_amounts, join_tables
-from engine.core.formats.records import Words
+from engine.core.cross_group.step_record import STEP_AMOUNT, join_tables
 from engine.core.outcomes import Outcome
 
 STEP_RESPONSES_VERSION: Final = 1
@@ -186,6 +180,7 @@ def split_step_responses(responses: StepResponses, counts: Sequence[int]) -> lis
         return [responses]
     edges = [0, *accumulate(counts)]
     sections: list[list[Any]] = [[responses.entries[start:end] for start, end in pairwise(edges)]]
+    section: Any
     for field, section in zip(_COUNT_FIELDS, responses[1:], strict=True):
         if len(section):
             ranges = pairwise(_section_offsets(responses, field)[edges].tolist())
@@ -247,18 +242,6 @@ def _section_offsets(responses: StepResponses, field: str) -> npt.NDArray[np.int
     so `s` responses give shape (s + 1,).
     """
     return np.concatenate(([0], np.cumsum(responses.entries[field].astype(np.int64))))
-
-
-def batched_amounts(responses: StepResponses, requested: Words) -> tuple[Words, Words]:
-    """Return the amounts moved and the amounts freed from reservations, from the responses for `s` one-leg
-    transactions.
-
-    Both results have shape (s, 2). `requested` has the same shape and holds the amounts that the callers requested.
-    """
-    response_indexes = np.repeat(np.arange(len(responses.entries)), responses.entries["amounts"])
-    by_row = responses.amounts.copy()
-    by_row["row"] = response_indexes
-    return dense_amounts(requested, by_row)
 
 
 class ReportedState(NamedTuple):
@@ -327,81 +310,3 @@ def doubts_plan(responses: npt.NDArray[np.void] | np.void) -> npt.NDArray[np.boo
         responses["reason"] == Outcome.CHAIN_ABORTED
     )
     return is_doubted
-
-
-def read_states(
-    responses: StepResponses, transactions: Sequence[PlannedTransaction], group: int
-) -> list[TransactionState | None]:
-    """Return the state that `group` reported for each of `transactions`, or None where the group has no state."""
-    ends = [_section_offsets(responses, field).tolist() for field in _COUNT_FIELDS]
-    return [
-        _decode_state(
-            responses, step_index, transaction, group, *(slice(end[step_index], end[step_index + 1]) for end in ends)
-        )
-        for step_index, transaction in enumerate(transactions)
-    ]
-
-
-def read_state(
-    responses: StepResponses, number: int, transaction: PlannedTransaction, group: int
-) -> TransactionState | None:
-    """Decode the transaction state in the response at index `number`. `read_states` is faster for many responses."""
-    if len(responses.entries) == 1:
-        return _decode_state(responses, number, transaction, group, slice(None), slice(None), slice(None))
-    ends = [_section_offsets(responses, field) for field in _COUNT_FIELDS]
-    return _decode_state(responses, number, transaction, group, *(slice(end[number], end[number + 1]) for end in ends))
-
-
-def _decode_state(
-    responses: StepResponses,
-    number: int,
-    requested: PlannedTransaction,
-    group: int,
-    amounts: slice,
-    reservations: slice,
-    chain_bytes: slice,
-) -> TransactionState | None:
-    state_number, flags, reason, leg, _, position, timestamp_ns, *_ = responses.entries.item(number)
-    state = State(state_number)
-    if state is State.NONE:
-        has_fence = reason == Outcome.WITHDRAWN
-        return TransactionState(requested, State.WITHDRAWN, timestamp_ns=timestamp_ns) if has_fence else None
-    transaction = decode_transaction(responses.transactions[chain_bytes]) if flags & OTHER_TRANSACTION else requested
-    moved_amounts, returned_amounts = (
-        _decode_amounts(transaction, responses.amounts[amounts]) if state not in REFUSED_STATES else ((), ())
-    )
-    logged_state = TransactionState(
-        transaction, state, moved_amounts, returned_amounts, reason, leg, position=position, timestamp_ns=timestamp_ns
-    )
-    return (
-        logged_state._replace(
-            reservations=_decode_reservations(logged_state, group, responses.reservations[reservations])
-        )
-        if state is State.HELD
-        else logged_state
-    )
-
-
-def _decode_amounts(
-    transaction: PlannedTransaction, entries: npt.NDArray[np.void]
-) -> tuple[tuple[int, ...], tuple[int, ...]]:
-    moved_amounts, returned_amounts = (
-        [requested_leg_amount(transaction, leg) for leg in range(transaction.leg_count)],
-        [0] * transaction.leg_count,
-    )
-    for leg, _, low, high, back_low, back_high in entries.tolist():
-        moved_amounts[leg], returned_amounts[leg] = low | high << 64, back_low | back_high << 64
-    return tuple(moved_amounts), tuple(returned_amounts) if any(returned_amounts) else ()
-
-
-def _decode_reservations(
-    logged: TransactionState, group: int, entries: npt.NDArray[np.void]
-) -> tuple[ReservationState, ...]:
-    if not len(entries):
-        return initial_reservations(
-            logged.transaction, logged.amounts, None if group == logged.transaction.coordinator else group
-        )
-    return tuple(
-        ReservationState(State(state), low | high << 64, expired_low | expired_high << 64)
-        for _, state, _, _, low, high, expired_low, expired_high in entries.tolist()
-    )

@@ -7,8 +7,7 @@ from typing import Final, TypeVar
 
 import numpy as np
 
-from engine.core.formats.records import Words
-from engine.core.kernel.accounts import FLAGS_WORD
+from engine.core.formats.records import FLAGS_WORD, Words
 from engine.rpc.batch import require_count
 from engine.rpc.faults import CallFailed, Reason, deadline_passed, invalid
 from engine.rpc.message_codec import ID_BYTES

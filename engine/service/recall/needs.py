@@ -15,8 +15,11 @@ from engine.core.formats.records import (
     AMOUNT,
     CREDIT,
     DEBIT,
+    FLAGS_WORD,
     LAST_WORD,
     LEDGER,
+    LEDGER_WORD,
+    OVERDRAFT,
     AccountFlag,
     Flag,
     Kind,
@@ -25,16 +28,7 @@ from engine.core.formats.records import (
     extract_kinds,
     find_adjustments,
 )
-from engine.core.kernel.accounts import (
-    BUCKET,
-    CREDIT_LIMITED,
-    DEBIT_LIMITED,
-    FLAGS_WORD,
-    FROZEN,
-    LEDGER_WORD,
-    OVERDRAFT,
-    PAUSED,
-)
+from engine.core.kernel.accounts import BUCKET, CREDIT_LIMITED, DEBIT_LIMITED, FROZEN, PAUSED
 from engine.core.ledger_state import LedgerState
 
 Mask = npt.NDArray[np.bool_]

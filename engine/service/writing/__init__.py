@@ -2,8 +2,8 @@
 
 Syncing and replicating each transfer separately would be too slow, so many callers share one log record:
 
-1. Transfers (`transfer_queue`) and cross-group steps (`step_queue`) enter bounded queues. A full queue refuses a
-   request before any of it is logged.
+1. Transfers (`transfer_queue`) and cross-group steps (`step_queue`) enter bounded queues (`request_queue`). A full
+   queue refuses a request before any of it is logged. Steps of open transactions go first.
 2. The leader's `batcher` packs queued rows into a record, timestamps it (`clock`) and proposes it to the log.
 3. After a majority has synced the record, every replica applies it in log order (`applier`).
 4. The leader returns the results. Each replica saves them to its store in the background.

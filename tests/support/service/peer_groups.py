@@ -13,13 +13,17 @@ from engine.config import ClusterConfig, GroupConfig, ReplicaConfig, initial_set
 from engine.core.cross_group.plan import LegGroups, PlannedTransaction, TransactionPlan, build_transaction
 from engine.core.cross_group.states import State, Step, StepCommand, TransactionState
 from engine.core.cross_group.step_record import build_steps
-from engine.core.cross_group.step_responses import read_states
+from engine.core.cross_group.step_replies import read_states
 from engine.core.formats.record_objects import NO_ID, RECORD_STRUCT
 from engine.core.formats.records import Kind
 from engine.core.placement import compute_account_slot
+from engine.core.runs.request import RunRequest, encode_runs
+from engine.core.runs.results import RunResults, decode_results
 from engine.core.settings import list_slot_owners
+from engine.peer.v1.peer_service_pb2 import StepRequest, StepResponse
 from engine.rpc.group_client import GroupClient
 from engine.rpc.steps import StepRequestOptions, send_steps
+from engine.rpc.tcp_transport.frames import STEP
 from postingengine.v1.admin_service_pb2 import AuditRequest, ListOpenRequest
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest
 from postingengine.v1.types_pb2 import Consistency
@@ -45,6 +49,16 @@ def accounts_of(config: ClusterConfig, group: int, count: int) -> list[bytes]:
     found = (identity(number) for number in range(1, 10_000))
     here = (one for one in found if owners[compute_account_slot(one, *hashed)] == group)
     return [next(here) for _ in range(count)]
+
+
+async def send_runs(client: GroupClient, cluster_id: str, runs: RunRequest, epoch: int) -> RunResults:
+    """Send runs and settlements in a plain Step request, as a router of the previous release does."""
+    payload = encode_runs(runs.runs, len(runs.rows), runs.settlements)
+    request = StepRequest(
+        cluster_id=cluster_id, group=client.group, placement_epoch=epoch, rows=runs.rows.tobytes(), steps=payload
+    )
+    response = await client.call(STEP, request.SerializeToString(), time.monotonic() + 30)
+    return decode_results(StepResponse.FromString(response).answers, len(runs.rows))
 
 
 class Groups:

@@ -10,13 +10,8 @@ import pytest
 from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.cross_group.states import State, Step, StepCommand
 from engine.core.cross_group.step_record import StepRecord, build_steps, encode_steps
-from engine.core.cross_group.step_responses import (
-    ON_RECORD,
-    ReportedState,
-    build_step_responses,
-    read_state,
-    read_states,
-)
+from engine.core.cross_group.step_replies import read_states
+from engine.core.cross_group.step_responses import ON_RECORD, ReportedState, build_step_responses
 from engine.core.formats.log_record import RecordKind, encode_log_record
 from engine.core.formats.records import Kind, as_records, as_words
 from engine.core.kernel.open_transactions import FIELD_HASH
@@ -58,7 +53,7 @@ def state_after(machine: StateMachine, order: StepCommand) -> State:
     """The group's state after a record with this one step."""
     record = build_steps([order])
     rows = np.ascontiguousarray(record.rows).tobytes()
-    logged = read_state(apply(machine, RecordKind.STEPS, rows, encode_steps(record)), 0, order.transaction, 0)
+    (logged,) = read_states(apply(machine, RecordKind.STEPS, rows, encode_steps(record)), [order.transaction], 0)
     return State.NONE if logged is None else logged.state
 
 

@@ -23,6 +23,7 @@ from engine.core.cross_group.step_record import (
     split_into_words,
     step_time_ns,
 )
+from engine.core.cross_group.step_replies import read_states
 from engine.core.cross_group.step_responses import (
     ON_RECORD,
     OTHER_TRANSACTION,
@@ -31,14 +32,11 @@ from engine.core.cross_group.step_responses import (
     ReportedState,
     StepResponses,
     StepResponsesDecodeError,
-    batched_amounts,
     blank_step_responses,
     build_step_responses,
     decode_step_responses,
     encode_step_responses,
     join_step_responses,
-    read_state,
-    read_states,
     split_step_responses,
 )
 from engine.core.formats.records import AMOUNT_ALL, Kind, as_words
@@ -264,7 +262,7 @@ def test_answers_come_back_as_words() -> None:
     answers = decode_step_responses(encode_step_responses(build_step_responses(WORDS)))
     found = read_states(answers, asked(), C)
     for number, (one, logged) in enumerate(zip(WORDS, found, strict=True)):
-        again = read_state(answers, number, asked()[number], C)
+        again = read_states(split_step_responses(answers, [1] * len(WORDS))[number], [asked()[number]], C)[0]
         if one.logged is None or logged is None or again is None:
             assert logged is again is one.logged
         else:
@@ -296,14 +294,7 @@ def test_answers_are_split_for_their_callers() -> None:
         == encode_step_responses(blank_step_responses(0))
         == encode_step_responses(join_step_responses([]))
     )
-    assert read_states(parts[3], asked()[3:], C)[0] == read_state(answers, 3, COMMIT, C)
-
-
-def test_amounts_of_batched_answers_are_arrays() -> None:
-    answers = build_step_responses([*WORDS[:2], WORDS[3]])
-    amounts, given_back = batched_amounts(answers, split_into_words([30, 30, AMOUNT_ALL]))
-    assert amounts.tolist() == [[20, 0], [30, 0], [6, 0]]
-    assert given_back.tolist() == [[0, 0], [0, 0], [3, 0]]
+    assert read_states(parts[3], asked()[3:], C)[0] == read_states(answers, asked(), C)[3]
 
 
 def test_damaged_answers_are_found() -> None:
@@ -331,6 +322,6 @@ def test_amounts_are_listed_only_where_they_differ() -> None:
 def test_a_chain_answered_in_place_of_another_bears_its_own_digest() -> None:
     other = build_transaction(PLAIN.rows, TransactionPlan((LegGroups(B, B),), B))
     answers = build_step_responses([ReportedState(TransactionState(other, State.POSTED, (30,)), digest=PLAIN.digest)])
-    logged = read_state(answers, 0, PLAIN, B)
+    (logged,) = read_states(answers, [PLAIN], B)
     assert logged is not None
     assert logged.transaction.digest == other.digest == bytes(answers.entries["digest"][0])

@@ -19,7 +19,7 @@ from engine.core.runs.request import SETTLED_ROWS_MAX, RunRequest
 from engine.core.runs.results import RunResults
 from engine.replication.interface import LEVEL_7, ReplicaStatus, Role
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, unavailable
-from engine.rpc.steps import ANY_PLACEMENT, StepRequestOptions, means_runs_unsupported, send_runs, send_steps
+from engine.rpc.steps import ANY_PLACEMENT, StepRequestOptions, means_runs_unsupported, send_steps
 from engine.service.api.runs import handle_runs
 from engine.service.replica import Replica
 from engine.service.upgrade_gate import UpgradeGate
@@ -29,7 +29,7 @@ from postingengine.v1.account_pb2 import AccountFlag
 from postingengine.v1.types_pb2 import Uint128
 from tests.support.core.protocol_rows import row
 from tests.support.core.run_requests import Run, Settlement, build_request, encode_payload
-from tests.support.service.peer_groups import EPOCH, NEVER_MS, Groups, accounts_of, running
+from tests.support.service.peer_groups import EPOCH, NEVER_MS, Groups, accounts_of, running, send_runs
 from tests.support.service.scripted_log import ScriptedLog
 
 RESERVE = Run(Step.RESERVE, 0, 1, [row("t1"), row("t2")])
@@ -142,7 +142,7 @@ class RunningGroups:
 
     async def send(self, group: int, request: RunRequest, epoch: int = ANY_PLACEMENT) -> RunResults:
         destination = self.groups.clients[group], self.groups.config.cluster_id
-        return (await send_runs(*destination, request, StepRequestOptions((), epoch), time.monotonic() + 30)).results
+        return await send_runs(*destination, request, epoch)
 
     async def reserve(self, transaction: PlannedTransaction) -> RunResults:
         return await self.send(0, build_request(Run(Step.RESERVE, 0, 1, [transaction.rows])), EPOCH)

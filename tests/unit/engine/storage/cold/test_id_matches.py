@@ -11,7 +11,7 @@ import pytest
 from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.cross_group.states import State, Step, StepCommand
 from engine.core.cross_group.step_record import build_steps, encode_steps
-from engine.core.cross_group.step_responses import read_state
+from engine.core.cross_group.step_replies import read_states
 from engine.core.formats.log_record import RecordKind, encode_log_record
 from engine.core.formats.records import Kind
 from engine.core.outcomes import Outcome, ResultFlag
@@ -53,7 +53,7 @@ class Follower:
     def step(self, step: Step, transaction: PlannedTransaction) -> State:
         record = build_steps([StepCommand(step, 0, transaction, (30, 30) if step is Step.COMMIT else ())])
         responses = self.apply(RecordKind.STEPS, np.ascontiguousarray(record.rows).tobytes(), encode_steps(record))
-        stored_state = read_state(responses, 0, transaction, 0)
+        (stored_state,) = read_states(responses, [transaction], 0)
         assert stored_state is not None
         return stored_state.state
 
