@@ -82,7 +82,6 @@ ZONE_BIT: Final = LIMIT_BITS - 1
 SPILL_BITS: Final = 11
 ZEROS_BITS: Final = 5
 NO_LIMIT_CODE: Final = 31
-_EXEMPT: Final = int(LIMIT_EXEMPT_BIT)
 
 
 class PeriodUsage(NamedTuple):
@@ -151,15 +150,6 @@ def find_exempt_rows(rows: Words) -> npt.NDArray[np.bool_]:
     """
     is_exempt: npt.NDArray[np.bool_] = (rows[:, LAST_WORD] & LIMIT_EXEMPT_BIT) != 0
     return is_exempt
-
-
-def has_exempt_row(rows: Words) -> bool:
-    """Return whether any transfer, shape (n, 16), is flagged as exempt from velocity limits.
-
-    This is fast enough for every batch.
-    """
-    last_words = rows.item(0, LAST_WORD) if len(rows) == 1 else int(np.bitwise_or.reduce(rows[:, LAST_WORD]))
-    return bool(last_words & _EXEMPT)
 
 
 def is_encodable_limit(amount: int) -> bool:

@@ -13,10 +13,9 @@ import numpy as np
 
 from engine import short_path
 from engine.core.batch_io import RESULT_DTYPE
+from engine.core.feature_scan import scan_transfers
 from engine.core.formats.records import RECORD_BYTES, Flag, Kind, as_words
 from engine.core.validation import SingleTransferValidator
-from engine.core.variable_legs import has_variable_leg
-from engine.core.velocity_limits import has_exempt_row
 from engine.rpc.batch import SINGLE_RECORD_PREFIX, Batch
 from engine.rpc.checks import find_item_faults
 from engine.rpc.faults import CALLER_CANCELLED, INTERNAL_ERROR, CallFailed, Fault
@@ -166,8 +165,7 @@ class SinglePost(SingleSubmission):
         if (
             len(rows) != 1
             or request.faults
-            or has_exempt_row(rows)
-            or has_variable_leg(rows)
+            or scan_transfers(rows)
             or find_item_faults(rows, [])
             or replica.batcher.may_need_thaw(rows.tobytes())
         ):

@@ -9,13 +9,17 @@ import pytest
 from click.testing import CliRunner
 
 from cli.main import posting_engine
+from engine.core.formats.records import Kind
 from engine.core.runs.request import NO_ROWS, NO_RUNS, RunRequest
+from engine.rpc.batch import SINGLE_RECORD_PREFIX
 from engine.rpc.faults import CallFailed
-from engine.rpc.group_client import GroupClient
-from engine.rpc.steps import ANY_PLACEMENT, StepRequestOptions, means_runs_unsupported, send_runs
+from engine.rpc.group_client import EPOCH_KEY, GroupClient, create_group_client
+from engine.rpc.steps import ANY_PLACEMENT, means_runs_unsupported
+from engine.rpc.tcp_transport.frames import POST_TRANSFERS
 from engine.service import upgrade_gate
 from postingengine.v1.admin_service_pb2 import NoteBackupRequest
 from tests.support.clusters.running_node import CLUSTER_ID, Node, cluster, running_node
+from tests.support.service.peer_groups import EPOCH, running, send_runs
 
 SETTLEMENT = RunRequest(NO_ROWS, NO_RUNS, np.array([[0, 1, 1, 1 | 1 << 32]], np.uint64))
 """A valid request to group 0 that settles nothing."""
@@ -24,7 +28,7 @@ SETTLEMENT = RunRequest(NO_ROWS, NO_RUNS, np.array([[0, 1, 1, 1 | 1 << 32]], np.
 async def accepts_runs(node: Node) -> bool:
     client = GroupClient(0, [node.address])
     try:
-        await send_runs(client, CLUSTER_ID, SETTLEMENT, StepRequestOptions((), ANY_PLACEMENT), time.monotonic() + 30)
+        await send_runs(client, CLUSTER_ID, SETTLEMENT, ANY_PLACEMENT)
     except CallFailed as error:
         if means_runs_unsupported(error.fault):
             return False
@@ -57,3 +61,17 @@ async def test_a_backup_of_this_release_does_not_delay_runs(tmp_path: Path) -> N
         result = await asyncio.to_thread(CliRunner().invoke, posting_engine, arguments)
         assert result.exit_code == 0, result.output
         assert await accepts_runs(node)
+
+
+async def test_adjustment_that_replaces_a_single_post_is_refused_while_an_outdated_backup_runs(tmp_path: Path) -> None:
+    async with running(tmp_path) as groups:
+        await groups.nodes[0].admin.NoteBackup(NoteBackupRequest(cluster_id=groups.config.cluster_id), timeout=30)
+        post = groups.chain(1).rows
+        adjustment = groups.chain(2, Kind.ADJUST, followed=post[:16]).rows
+        request = SINGLE_RECORD_PREFIX + post + SINGLE_RECORD_PREFIX + adjustment  # Protobuf keeps the last value.
+        client, metadata = create_group_client(groups.config, groups.config.groups[0]), ((EPOCH_KEY, str(EPOCH)),)
+        try:
+            for _ in range(3):  # Only calls on an established TCP connection take the short path.
+                assert b"ADJUST" in await client.call(POST_TRANSFERS, request, time.monotonic() + 30, metadata)
+        finally:
+            await client.close()
