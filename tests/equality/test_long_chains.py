@@ -61,6 +61,12 @@ REQUESTS_ON_A_CHAIN = {
     "renewals": (HOLDS, "release a b 0 id=r{0} of=t{0} + reserve a b 5 id=n{0}", CHAIN, "POSTED"),
     "single refunds": (f"{POSTS} + post a c 1 id=u{{0}}", "reverse a b 5 id=r{0} of=t{0}", BATCH, "POSTED"),
     "reused ids": (POSTS, "post a b 6 id=t{0}", BATCH, "ID_REUSED_WITH_DIFFERENT_AMOUNT"),
+    "chains with reused ids": (
+        f"post a b 1 id=v{{0}} + {POSTS} + post a b 5 id=u{{0}}",
+        "post a b 6 id=t{0} + post a b 6 id=u{0}",
+        BATCH,
+        "ID_REUSED_WITH_DIFFERENT_AMOUNT",
+    ),
     "repeated first id": (POSTS, "post a b 1{0} id=t0", BATCH, "ID_REUSED_WITH_DIFFERENT_AMOUNT"),
     "repeated first id within a group": (
         f"post a c 1 id=u{{0}} + {HOLDS}",
@@ -132,10 +138,11 @@ def test_steps_that_exceed_the_size_of_a_response_get_their_outcomes_from_retrie
     monkeypatch.setattr(stored_responses, "LONG_CHAIN_LEGS_PER_CALL_MAX", 20)
 
     async def scenario(cluster):
-        chains = repeat("post a b 6 id=t1{0} + post a b 1 id=new{0}", 10, BATCH)
+        chains = repeat("post a b 6 id=c{0}t0 + post a b 1 id=new{0}", 10, BATCH)
         return count_outcomes(await cluster.send(chains, OTHER_ROUTER))
 
-    outcomes = run_scenario(HOMES, f"{ACCOUNTS}\n{repeat(POSTS, 20)}", scenario)
+    long_chains = "\n".join(repeat(f"post a b 5 id=c{chain}t{{0}}", 20) for chain in range(10))
+    outcomes = run_scenario(HOMES, f"{ACCOUNTS}\n{long_chains}", scenario)
     assert outcomes == {"ID_REUSED_WITH_DIFFERENT_AMOUNT": 10, "CHAIN_FAILED": 10}
 
 
