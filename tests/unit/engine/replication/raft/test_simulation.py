@@ -30,8 +30,8 @@ FOCUS = {
     "wiped-may-vote": "wipe",
 }
 """What brings a fault to light soonest. Without it they are found, too, the rarest in a few hundred seeds."""
-FIRST_SEED = {"early-own-copy": 21, "no-flush": 7, "no-term-in-acks": 17, "unsettled-voters": 61}
-"""Where the search begins for the rare ones, shortly before a seed that finds them today."""
+FIRST_SEED = {"early-own-copy": 28, "no-flush": 8, "no-term-in-acks": 43, "no-vote-sync": 10, "unsettled-voters": 78}
+"""Where the search begins for the rare ones, at a seed that finds them today."""
 
 
 @pytest.fixture(autouse=True)
