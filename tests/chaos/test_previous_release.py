@@ -34,7 +34,7 @@ from tests.chaos.waits import at_rest, until_fallen
 from tests.support.ports import LOOPBACK, free_address
 from tests.support.processes.backed_up_cluster import back_up
 from tests.support.processes.caller import Caller
-from tests.support.processes.calls import HEAL_S_MAX, PATIENT_CALL_S, open_channel, until_answered
+from tests.support.processes.calls import CALL_S, HEAL_S_MAX, PATIENT_CALL_S, open_channel, until_answered
 from tests.support.processes.cluster import HASH_SEED, VERIFY_S_MAX, run
 from tests.support.processes.mixed_caller import Ask
 
@@ -51,10 +51,10 @@ EAGER_PADDING_COMMAND: Final = (
 """Runs the code under test so that it pads even a small store."""
 SHORT_LOG_LIMITS: Final = "limits: {segment_bytes: 1400000, log_retained_bytes_min: 1, log_retained_bytes_max: 1400000}"
 GROUPS: Final = 2
-STAGE_TRANSFERS: Final = 10 * BATCH_TRANSFERS
+STAGE_TRANSFERS: Final = 6 * BATCH_TRANSFERS
 """The number of transfers that are answered in each stage of an upgrade."""
-CALL_PAUSE_S: Final = 0.1
-"""The pause before each call, which leaves the CPUs to the processes that are starting."""
+CALL_PAUSE_S: Final = 0.6
+"""The pause before each call of the load. It keeps the history short, because every request is resent twice."""
 UNANSWERED_REQUESTS_MAX: Final = 4 * BATCH_TRANSFERS
 
 pytestmark = [pytest.mark.long, pytest.mark.skipif(not CHECKOUT, reason="PREVIOUS_RELEASE names no checkout")]
@@ -75,9 +75,10 @@ class RetryingCaller(BatchCaller):
             leg.flags.append(TRANSFER_FLAG_LINKED)
         return Ask(legs)
 
-    async def _post(self, *arguments, **options) -> bool:
-        await asyncio.sleep(CALL_PAUSE_S)
-        return await super()._post(*arguments, **options)
+    async def _post(self, stub, asks, call_s=CALL_S) -> bool:
+        if call_s == CALL_S:  # `settle` has a longer timeout, and needs no pause.
+            await asyncio.sleep(CALL_PAUSE_S)
+        return await super()._post(stub, asks, call_s)
 
 
 @pytest.fixture
@@ -262,9 +263,12 @@ async def test_an_upgrade_is_rolled_back_repeated_and_finalized_without_losing_a
     run_old("upgrade", "--check", "--folder", cluster.folder, "--deadline", HEAL_S_MAX)
     await switch_group_with_open_transactions(cluster, caller, is_old=True)
     async with load(cluster, caller, *cluster.routers):
+        await wait_for_transfers(caller)
         cluster.kill("1a")  # The old release must replay the new release's log.
-        await asyncio.to_thread(run_old, "verify", cluster.data_folder("1a"))
-        await restart(cluster, "1a", "router1", is_old=True)
+    run_old("verify", cluster.data_folder("1a"))
+    await restart(cluster, "1a", is_old=True)
+    async with load(cluster, caller, *cluster.routers):
+        await restart(cluster, "router1", is_old=True)
         await wait_for_transfers(caller)
     await check_books(cluster, caller, "router1")
     assert await caller.check_answers(caller.books.told) == []
@@ -277,6 +281,7 @@ async def test_an_upgrade_is_rolled_back_repeated_and_finalized_without_losing_a
     counts = count_run_transfers(cluster, tmp_path / "archive")
     assert min(counts["reserved"], counts["decided"], counts["skipped"], counts["settled"]) > 0
     run_old("verify", tmp_path / "archive")
+    assert run("verify", str(tmp_path / "archive"), timeout_s=VERIFY_S_MAX).returncode == 0
 
     async with load(cluster, caller, *cluster.routers):
         assert "The upgrade is final" in await run_new(cluster, "upgrade", "--finalize")
@@ -287,7 +292,9 @@ async def test_an_upgrade_is_rolled_back_repeated_and_finalized_without_losing_a
     await check_books(cluster, caller, "router1")
     assert long_chain.took_effect
     assert set(cluster.stop(*cluster.routers, *cluster.nodes)) == {0}, cluster.outputs()
-    assert cluster.verify(cluster.nodes) == []
+    for name in cluster.nodes:  # The archive's outcomes are verified above, and the model is slow on the long chain.
+        result = run("verify", "--no-outcomes", str(cluster.data_folder(name)), timeout_s=VERIFY_S_MAX)
+        assert result.returncode == 0, result.stderr
 
 
 async def read_fault(cluster: MixedCluster, chain: Ask) -> str:
