@@ -73,7 +73,7 @@ async def send_steps(
     except StepResponsesDecodeError as error:
         raise CallFailed(outcome_unknown(f"group {group} sent a response that cannot be read: {error}")) from error
     if len(step_responses.entries) != step_count:
-        message = f"group {group} gave {len(step_responses.entries)} answers to {step_count} steps"
+        message = f"group {group} returned {len(step_responses.entries)} responses for {step_count} cross-group steps"
         raise CallFailed(outcome_unknown(message))
     return StepReplies(step_responses, response.log_index)
 

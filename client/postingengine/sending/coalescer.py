@@ -51,10 +51,13 @@ SWEEP_INTERVAL_S: Final = 0.05
 
 _NO_RESPONSE: Final = ErrorStatus(grpc.StatusCode.DEADLINE_EXCEEDED, "no answer came within the deadline")
 _NOT_SENT: Final = ErrorStatus(
-    grpc.StatusCode.DEADLINE_EXCEEDED, "the deadline passed before it could be sent", logged="no"
+    grpc.StatusCode.DEADLINE_EXCEEDED, "the deadline passed before the request could be sent", logged="no"
 )
 _QUEUE_FULL: Final = ErrorStatus(
-    grpc.StatusCode.RESOURCE_EXHAUSTED, "the client's own queue stayed full until the deadline", "QUEUE_FULL", "no"
+    grpc.StatusCode.RESOURCE_EXHAUSTED,
+    "the client's send queue stayed full until the deadline: send fewer transfers at a time, or raise timeout_s",
+    "QUEUE_FULL",
+    "no",
 )
 CLOSED: Final = ErrorStatus(grpc.StatusCode.UNAVAILABLE, "the client is closed", "CLIENT_CLOSED", "no")
 
@@ -387,7 +390,9 @@ class Coalescer:
         results, ids, offset = response.packed_results, bytes(batch.packed), 0
         rows, packed_moved = len(batch.waiters), response.packed_moved
         if len(results) != rows * PACKED_RESULT.size:
-            raise ValueError(f"{rows} transfers were answered with {len(results)} bytes of results")
+            raise ValueError(
+                f"the server's response has the wrong size: {len(results)} bytes of results for {rows} transfers"
+            )
         for (position, timestamp, outcome, flags, group), waiter in zip(
             PACKED_RESULT.iter_unpack(results), batch.waiters, strict=True
         ):

@@ -346,7 +346,9 @@ def _encode_resolved_leg(resolved: ResolvedLeg) -> bytes:
 def decode_transaction(data: bytes) -> PlannedTransaction:
     """Decode the result of `encode_transaction`. Raises `TransactionDecodeError` if the bytes are invalid."""
     if len(data) < _HEADER.size:
-        raise TransactionDecodeError(f"a chain of {len(data)} bytes is shorter than its header of {_HEADER.size}")
+        raise TransactionDecodeError(
+            f"an encoded chain of {len(data)} bytes is shorter than its header of {_HEADER.size}"
+        )
     version, coordinator, legs, resolved_count = _HEADER.unpack_from(data)
     if version not in (PLAN_VERSION, RESOLVED_PLAN_VERSION):
         raise TransactionDecodeError(
@@ -355,7 +357,7 @@ def decode_transaction(data: bytes) -> PlannedTransaction:
     rows_offset = _HEADER.size + legs * 4 + (-legs * 4) % 8
     rows_end = rows_offset + legs * RECORD_BYTES
     if not 1 <= legs <= CHAIN_LEGS_MAX or len(data) != rows_end + resolved_count * _RESOLVED_LEG.size:
-        raise TransactionDecodeError(f"a chain of {legs} legs cannot have {len(data)} bytes")
+        raise TransactionDecodeError(f"an encoded chain has the wrong length: {len(data)} bytes for {legs} legs")
     resolved = tuple(
         ResolvedLeg(leg, group, int.from_bytes(amount, "little"), int.from_bytes(returned, "little"))
         for leg, group, amount, returned in _RESOLVED_LEG.iter_unpack(data[rows_end:])

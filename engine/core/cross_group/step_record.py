@@ -230,7 +230,8 @@ def decode_steps(rows: Words | bytes | memoryview, payload: bytes | memoryview) 
     amounts_offset = sides_offset + 4 * count + -4 * count % 8
     if count != len(row_array) or len(payload) != amounts_offset + amounts * STEP_AMOUNT.itemsize:
         raise StepsDecodeError(
-            f"{steps} steps of {count} rows cannot have {len(payload)} bytes and {len(row_array)} rows"
+            f"a cross-group record has the wrong size: its header announces {steps} steps and {count} rows; got "
+            f"{len(payload)} bytes and {len(row_array)} rows"
         )
     record = StepRecord(
         row_array,
@@ -255,7 +256,10 @@ def _decode_runs(rows: Words, payload: bytes | memoryview, runs: int, amounts: i
         or (amounts and not stores_digests)
         or len(payload) != amounts_offset + amounts * STEP_AMOUNT.itemsize
     ):
-        raise StepsDecodeError(f"{runs} runs of batched steps cannot have {len(payload)} bytes and {count} rows")
+        raise StepsDecodeError(
+            f"a cross-group record has the wrong size for its {runs} ranges of batched steps; got {len(payload)} "
+            f"bytes and {count} rows"
+        )
     steps, sides = np.empty((count, STEP.itemsize // 8), np.uint64), np.empty((count, 2), np.uint16)
     if not decode_step_runs(
         read_runs(payload, runs),
@@ -264,7 +268,7 @@ def _decode_runs(rows: Words, payload: bytes | memoryview, runs: int, amounts: i
         steps,
         sides,
     ):
-        raise StepsDecodeError(f"the runs of batched steps do not have one step for each of {count} rows")
+        raise StepsDecodeError(f"a record of batched steps does not have one step for each of {count} rows")
     amount_entries = np.frombuffer(payload, STEP_AMOUNT, amounts, amounts_offset)
     record = StepRecord(rows, np.frombuffer(steps, STEP), sides, amount_entries, True, stores_digests)
     _check_amounts(record)
@@ -288,7 +292,9 @@ def read_words(payload: bytes | memoryview, width: int, count: int, offset: int)
 
 def _require_complete_rows(rows: bytes | memoryview) -> bytes | memoryview:
     if len(rows) % RECORD_BYTES:
-        raise StepsDecodeError(f"{len(rows)} bytes are no whole number of rows of {RECORD_BYTES} bytes")
+        raise StepsDecodeError(
+            f"the rows of a cross-group record must be a multiple of {RECORD_BYTES} bytes; got {len(rows)} bytes"
+        )
     return rows
 
 
@@ -297,15 +303,15 @@ def _check_row_ranges(record: StepRecord) -> None:
         record.steps["first_row"], record.steps["rows"], len(record.rows)
     )
     if not are_contiguous:
-        raise StepsDecodeError("the rows of the steps do not follow one another")
+        raise StepsDecodeError("the steps of a cross-group record must cover consecutive rows")
     if has_empty_range:
-        raise StepsDecodeError("a step has no row")
+        raise StepsDecodeError("a step of a cross-group record has no row")
     _check_amounts(record)
 
 
 def _check_amounts(record: StepRecord) -> None:
     if len(record.amounts) and not are_ascending_rows(record.amounts["row"], len(record.rows)):
-        raise StepsDecodeError("an amount is for a row that is not there, or out of order")
+        raise StepsDecodeError("an amount in a cross-group record refers to a missing row, or is out of order")
 
 
 def build_batched_steps(

@@ -134,17 +134,21 @@ def decode_step_responses(data: bytes | memoryview) -> StepResponses:
     Raises `StepResponsesDecodeError` if the bytes are invalid.
     """
     if len(data) < _HEADER.size:
-        raise StepResponsesDecodeError(f"answers of {len(data)} bytes are shorter than their header of {_HEADER.size}")
+        raise StepResponsesDecodeError(
+            f"step responses of {len(data)} bytes are shorter than their header of {_HEADER.size}"
+        )
     version, _, count, amounts, reservations = _HEADER.unpack_from(data)
     if version != STEP_RESPONSES_VERSION:
         raise StepResponsesDecodeError(
-            f"answers of format {version} are unknown to this engine, which reads {STEP_RESPONSES_VERSION}"
+            f"step responses of format {version} are unknown to this engine, which reads {STEP_RESPONSES_VERSION}"
         )
     amounts_offset = _HEADER.size + count * STEP_RESPONSE.itemsize
     reservations_offset = amounts_offset + amounts * STEP_AMOUNT.itemsize
     transactions_offset = reservations_offset + reservations * STEP_RESERVATION.itemsize
     if transactions_offset > len(data):
-        raise StepResponsesDecodeError(f"{count} answers need {transactions_offset} bytes, and there are {len(data)}")
+        raise StepResponsesDecodeError(
+            f"the step responses are truncated: {count} responses need {transactions_offset} bytes; got {len(data)}"
+        )
     responses = StepResponses(
         np.frombuffer(data, STEP_RESPONSE, count, _HEADER.size),
         np.frombuffer(data, STEP_AMOUNT, amounts, amounts_offset),

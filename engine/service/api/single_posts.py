@@ -125,7 +125,7 @@ class SinglePost(SingleSubmission):
         except CallFailed as error:
             self.abort(error.fault)
         except Exception:
-            LOG.exception("a single post failed")
+            LOG.exception("posting a single transfer failed with an unexpected error")
             self.abort(INTERNAL_ERROR)
 
     def cancel(self) -> None:

@@ -235,7 +235,11 @@ class BucketPeers:
             while active_moves:
                 active_moves = await self._advance_moves(active_moves, abort_ns)
         except CallFailed as error:
-            LOG.info("moves between buckets are left to the recovery workers: %s", error)
+            LOG.info(
+                "transfers between the buckets of a split account did not finish, so the recovery workers will "
+                "finish them: %s",
+                error,
+            )
         finally:
             self._open_move_count -= len(moves)
             for move in moves:

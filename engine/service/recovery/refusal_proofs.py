@@ -124,7 +124,9 @@ class RefusalProver:
                 blockers_by_claim = await self._applier.run(partial(self._find_underfunded, claims))
                 await asyncio.gather(*(self._confirm(*item, sender) for item in blockers_by_claim.items()))
             except Exception:
-                LOG.exception("a proof for a waiting cross-group transaction failed and will be repeated")
+                LOG.exception(
+                    "the check whether a waiting cross-group transaction must be refused failed and will be repeated"
+                )
             for claim, _ in claims:
                 del self._waiting[claim]
 

@@ -140,7 +140,9 @@ class RefusalReporter:
                     [transaction for transaction in transactions if not await self._may_be_posted(transaction.logged)]
                 )
         except CallFailed as error:
-            LOG.debug("could not check which refusals group %d knows: %s", coordinator, error)
+            LOG.debug(
+                "could not check which refused cross-group transactions group %d has recorded: %s", coordinator, error
+            )
         return False  # the next check handles the remaining refusals
 
     def _load_refused(self, coordinator: int, indexes: RefusalSlots, entries: Words) -> list[RecoverableTransaction]:

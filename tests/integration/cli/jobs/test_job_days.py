@@ -170,7 +170,7 @@ async def test_a_payroll_that_was_stopped_is_not_begun_anew_under_any_day_or_nam
     assert "3 paid, 18.00 EUR credited" in await payer.pay(lines, 3), "one that ended may be paid every day"
     for told in (lines, "1:6", "2:7 0:5 1:9"):
         with pytest.raises(
-            EngineStopped, match=r"has paid \d of these \d lines, and nothing was posted: with no --name"
+            EngineStopped, match=r"has paid \d of these \d lines, and nothing was posted: run with no --name"
         ):
             await payer.pay(told, 3, "--name", "again")
     assert "3 paid" in await payer.pay("0:5 1:2 2:2", 3, "--name", "bonus")

@@ -214,10 +214,10 @@ def spoiled(field: str, value: int) -> StepRecord:
 @pytest.mark.parametrize(
     ("record", "why"),
     [
-        (spoiled("first_row", 1), "do not follow one another"),
-        (spoiled("rows", 1), "do not follow one another"),
-        (spoiled("rows", 0), "do not follow one another"),
-        (build_steps(ORDERS)._replace(amounts=np.array([(15, 0, 0, 0, 0, 0)], STEP_AMOUNT)), "not there"),
+        (spoiled("first_row", 1), "must cover consecutive rows"),
+        (spoiled("rows", 1), "must cover consecutive rows"),
+        (spoiled("rows", 0), "must cover consecutive rows"),
+        (build_steps(ORDERS)._replace(amounts=np.array([(15, 0, 0, 0, 0, 0)], STEP_AMOUNT)), "missing row"),
         (build_steps(ORDERS)._replace(amounts=np.array([(1, 0, 0, 0, 0, 0)] * 2, STEP_AMOUNT)), "out of order"),
     ],
 )
@@ -232,7 +232,7 @@ def test_damaged_payloads_are_found() -> None:
     for rows, data in ((record.rows, payload[:-1]), (record.rows[1:], payload), (record.rows, b"\x03" + payload[1:])):
         with pytest.raises(StepsDecodeError):
             decode_steps(rows, data)
-    with pytest.raises(StepsDecodeError, match="whole number"):
+    with pytest.raises(StepsDecodeError, match="must be a multiple"):
         decode_steps(record.rows.tobytes()[:-1], payload)
     with pytest.raises(StepsDecodeError, match="shorter than its header"):
         decode_steps(record.rows, b"")
@@ -245,12 +245,12 @@ def test_damaged_payloads_of_version_2_are_found() -> None:
     empty = payload[:16] + bytes(4) + payload[20:]
     shorter = payload[:16] + (1).to_bytes(4, "little") + payload[20:]
     for data in (payload[:-1], longer, empty, shorter):
-        with pytest.raises(StepsDecodeError, match="runs of batched steps"):
+        with pytest.raises(StepsDecodeError, match="of batched steps"):
             decode_steps(record.rows, data)
-    with pytest.raises(StepsDecodeError, match="runs of batched steps"):
+    with pytest.raises(StepsDecodeError, match="of batched steps"):
         decode_steps(record.rows[1:], payload)
     beyond = payload[:-40] + (5).to_bytes(4, "little") + payload[-36:]
-    with pytest.raises(StepsDecodeError, match="not there"):
+    with pytest.raises(StepsDecodeError, match="missing row"):
         decode_steps(record.rows, beyond)
 
 
