@@ -5,6 +5,8 @@ import re
 import subprocess
 from collections.abc import Iterator
 from functools import cache
+from graphlib import CycleError, TopologicalSorter
+from importlib.util import resolve_name
 from pathlib import Path
 from typing import Final
 
@@ -151,3 +153,37 @@ def test_no_file_names_a_host_or_a_place_on_a_machine() -> None:
 def test_no_test_utility_is_imported_from_a_test_file() -> None:
     importing = re.compile(r"^\s*from tests[\w.]*(\.test_\w+ import| import test_)", re.MULTILINE)
     assert not [name_of(path) for path in (ROOT / "tests").rglob("*.py") if importing.search(path.read_text())]
+
+
+def find_import_cycle(trees_by_path: dict[str, ast.Module]) -> list[str]:
+    """Return modules that import each other in a cycle, also inside functions or under TYPE_CHECKING, or []."""
+    paths = {path: path.removeprefix("client/").removesuffix(".py").replace("/", ".") for path in trees_by_path}
+    imports = {dotted_path.removesuffix(".__init__"): set[str]() for dotted_path in paths.values()}
+    for path, tree in trees_by_path.items():
+        imported = imports[paths[path].removesuffix(".__init__")]
+        for node in ast.walk(tree):
+            if isinstance(node, ast.Import):
+                imported.update(alias.name for alias in node.names)
+            elif isinstance(node, ast.ImportFrom):
+                parent = resolve_name("." * node.level + (node.module or ""), paths[path].rpartition(".")[0])
+                names = (f"{parent}.{alias.name}" for alias in node.names)
+                imported.update(name if name in imports else parent for name in names)
+    try:
+        TopologicalSorter(imports).prepare()
+    except CycleError as error:
+        return list(reversed(error.args[1]))
+    return []
+
+
+def test_no_modules_import_each_other_in_a_cycle() -> None:
+    cycle = find_import_cycle(trees())
+    assert not cycle, " imports ".join(cycle)
+
+
+@pytest.mark.parametrize(
+    "source", ["import app.a", "def f():\n from app import a", "if TYPE_CHECKING:\n from .a import A"]
+)
+def test_the_cycle_check_sees_every_form_of_import(source: str) -> None:
+    modules = {"app/a.py": ast.parse("from app.b import B"), "app/b.py": ast.parse(source)}
+    assert set(find_import_cycle(modules)) == {"app.a", "app.b"}
+    assert not find_import_cycle(modules | {"app/a.py": ast.parse("import os")})
