@@ -111,6 +111,7 @@ def test_a_group_is_added_without_a_restart(up: Up) -> None:
         assert before.items() <= {one["name"]: one["pid"] for one in up.state()[kind]}.items()
 
 
+@pytest.mark.long
 def test_nothing_is_reloaded_where_nothing_runs(tmp_path: Path) -> None:
     refused = run("up", "--reload", "--folder", str(tmp_path))
     assert refused.returncode == ExitCode.UNREACHABLE

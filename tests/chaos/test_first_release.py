@@ -87,6 +87,7 @@ def test_what_the_second_release_stored_is_all_there_and_its_archive_too(opened:
         assert second.read_all(client) == answers["accounts"]
 
 
+@pytest.mark.long
 def test_the_third_release_folder_holds_the_formats_of_that_release(tmp_path: Path) -> None:
     shutil.unpack_archive(STORED / "third.tar.xz", tmp_path)
     archive = tmp_path / "folder" / "archive"

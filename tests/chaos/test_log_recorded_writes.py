@@ -42,12 +42,14 @@ def test_every_answer_is_in_every_image_of_a_crash_after_it(tmp_path: Path) -> N
     check_images(recording, answers, tmp_path)
 
 
+@pytest.mark.long
 def test_answers_without_a_sync_are_found_missing(tmp_path: Path) -> None:
     recording, answers = recorded(tmp_path, NO_SYNC)
     with pytest.raises((AssertionError, EngineStopped)):
         check_images(recording, answers, tmp_path)
 
 
+@pytest.mark.long
 def test_an_image_with_nothing_lost_is_what_the_process_left(tmp_path: Path) -> None:
     recording, _ = recorded(tmp_path, killed=False)
     recording.rebuild_choosing(tmp_path / "image", recording.ended_ns + 1, lambda _: True)

@@ -48,6 +48,7 @@ def is_there(page: Path, heading: str) -> bool:
     return page.exists() and (not heading or heading in headings(page))
 
 
+@pytest.mark.long
 def test_no_file_cites_a_document_that_is_not_in_the_project() -> None:
     found = [f"{name}: {cited[0]}" for name, text in texts() for cited in ELSEWHERE.finditer(text)]
     assert not found, "\n".join(found)

@@ -29,6 +29,7 @@ post payer taker 40 id=t3 flags=BALANCING_DEBIT => POSTED
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("groups", [2, 3])
 def test_a_folder_with_a_refused_balancing_transfer_of_a_split_account_is_sound(groups: int) -> None:
     last = groups - 1
@@ -67,11 +68,13 @@ def after_debt(history: str, seed: int = 1) -> list[str]:
     return answers
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("payee", ["a", "d"])
 def test_a_router_that_has_not_heard_of_the_split_balances_the_account_and_not_its_home(payee: str) -> None:
     assert after_debt(f"post c {payee} 25 id=t flags=BALANCING_DEBIT\nread c") == ["POSTED", "posted 30/30"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("payees", ["ad", "bd"])
 def test_two_routers_that_balance_at_once_move_what_there_is_once(payees: str, seed: int) -> None:
@@ -113,6 +116,7 @@ def versions(one: Cluster, group: int) -> set[int]:
     return {read_format_version(block.preamble) for block in machine.store.journal.blocks_from(0)}
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("seed", range(2))
 @pytest.mark.parametrize("second", ["d c 7 id=t3", "a c 7 id=t3", "b c 9 id=t2"])
 def test_two_routers_that_pay_an_overdraft_back_at_once_pay_it_once(second: str, seed: int) -> None:
@@ -121,6 +125,7 @@ def test_two_routers_that_pay_an_overdraft_back_at_once_pay_it_once(second: str,
     assert [one.removesuffix(" replayed") for one in told[1:]] == ["POSTED", "POSTED", "posted 8/8, available 40"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(2))
 @pytest.mark.parametrize("first", [PAID_BACK, "post a c 9 id=t2 flags=BALANCING_CREDIT"])
 @pytest.mark.parametrize("second", ["d", "a"])
@@ -130,6 +135,7 @@ def test_nor_do_they_pay_what_another_bucket_holds_for_it(first: str, second: st
     assert told[2:] == ["POSTED", "POSTED", "posted 8/3, reserved 0/5, available 35"]
 
 
+@pytest.mark.long
 def test_an_overdraft_is_paid_back_in_the_payers_own_group() -> None:
     async def story(one: Cluster, player: Player) -> list[str]:
         told = await player.play_on(read_lines(f"{PAID_BACK}\nread c\n{PAID_BACK}\nread b"))
@@ -139,6 +145,7 @@ def test_an_overdraft_is_paid_back_in_the_payers_own_group() -> None:
     assert after_overdraft(story) == ["POSTED", "posted 8/8, available 40", "POSTED replayed", "posted 8/0"]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("payer", ["a", "b"])
 def test_nothing_is_marked_while_a_replica_would_stop_at_it_and_the_id_stays_free(payer: str, monkeypatch) -> None:
     monkeypatch.setattr(Recalls, "allows_marks", lambda _: False)
@@ -159,6 +166,7 @@ async def said(one: Cluster, text: str) -> list[str]:
     return [answer.removesuffix(LATE) for answer in await Player(one).play_on(read_lines(text))]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("limit", ["limit=debits", ""])
 def test_an_account_is_swept_while_money_keeps_coming(limit: str) -> None:
     async def live(one: Cluster) -> list[str]:
@@ -185,6 +193,7 @@ def test_an_account_is_swept_while_money_keeps_coming(limit: str) -> None:
     assert 1000 < int(balance.rpartition("/")[2]) < 1100
 
 
+@pytest.mark.long
 def test_a_sweep_that_is_placed_anew_is_not_overtaken_by_the_rest_of_its_batch() -> None:
     history = """
     account hot
@@ -199,6 +208,7 @@ def test_a_sweep_that_is_placed_anew_is_not_overtaken_by_the_rest_of_its_batch()
         assert one.loop.run_until_complete(Player(one).play(read_lines(history)))[-1] == "posted 10/510, available 500"
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("after_s", [0.0, 0.008])
 def test_nobody_is_refused_for_what_a_chain_holds_that_is_refused_itself(after_s: float) -> None:
     before = """
@@ -226,6 +236,7 @@ def test_nobody_is_refused_for_what_a_chain_holds_that_is_refused_itself(after_s
     assert "INSUFFICIENT_FUNDS" in chain
 
 
+@pytest.mark.long
 def test_what_balances_is_not_served_by_a_late_answer_from_before_it() -> None:
     async def live(one: Cluster) -> list[str]:
         accounts = "account a\naccount b\naccount c\naccount hot"
@@ -249,6 +260,7 @@ def test_what_balances_is_not_served_by_a_late_answer_from_before_it() -> None:
         assert one.loop.run_until_complete(live(one))[-1] == "POSTED, moved 0"
 
 
+@pytest.mark.long
 def test_a_sweep_takes_what_was_decided_before_it_and_is_still_on_its_way() -> None:
     async def live(one: Cluster) -> list[str]:
         accounts = "account a\naccount b\naccount c\naccount hot limit=debits"

@@ -188,6 +188,7 @@ def test_a_list_is_whole_though_its_account_is_split_while_it_is_asked_for() -> 
     assert lived(TWO, "", live) == ["in", "out"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("step", [1, -1], ids=["oldest first", "newest first"])
 def test_a_list_goes_on_behind_a_page_that_has_nothing_but_what_was_sent(step: int) -> None:
     request = ListTransfersRequest(account=id_of("a"), amount_min=uint128(5), newest_first=step < 0)
@@ -197,6 +198,7 @@ def test_a_list_goes_on_behind_a_page_that_has_nothing_but_what_was_sent(step: i
     assert not pages[-1].next_page_token
 
 
+@pytest.mark.long
 def test_a_split_account_is_found_by_its_name_once_though_a_group_was_added() -> None:
     async def live(caller: Caller) -> list[str]:
         await caller.play([])
@@ -210,6 +212,7 @@ def test_a_split_account_is_found_by_its_name_once_though_a_group_was_added() ->
         assert one.loop.run_until_complete(live(Caller(one))) == ["stays", "h"]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("closed", [False, True])
 def test_an_update_whose_group_is_away_fails_alone(closed: bool) -> None:
     told = lived(TWO, "away 1", lambda caller: caller.update("a", "b", closed=closed))
@@ -233,6 +236,7 @@ def test_a_freeze_holds_in_all_buckets_though_a_split_had_begun() -> None:
     assert lived(TWO, "", live)[-1] == "CREDIT_ACCOUNT_FROZEN"
 
 
+@pytest.mark.long
 def test_a_split_is_answered_though_a_group_uses_up_the_time() -> None:
     layout = Layout(3, (("h", 0), ("b", 1)))
     assert lived(layout, "slow 0 by=0.6\naway 2", lambda caller: caller.say("split b")) == [""]
@@ -287,6 +291,7 @@ def test_others_tell_each_transfer_once_in_place_of_a_group_that_goes_away_betwe
     assert all(page.missing == [1] for page in pages[1:])
 
 
+@pytest.mark.long
 def test_a_list_ends_though_more_were_booked_at_one_time_than_a_page_holds() -> None:
     async def live(caller: Caller) -> None:
         for node in caller.cluster.nodes[1:]:
@@ -314,6 +319,7 @@ def test_accounts_are_not_listed_without_those_of_a_new_group_that_the_routers_f
     lived(TWO, "", live)
 
 
+@pytest.mark.long
 def test_a_router_learns_of_a_new_group_without_waiting_for_one_that_is_down() -> None:
     async def live(caller: Caller) -> None:
         caller.cluster.nodes[1].crash()
@@ -370,6 +376,7 @@ def test_a_bucket_has_not_available_what_its_holds_gave_back_twice() -> None:
     assert lived(TWO, f"{beginning}\nrelease poor b id=back of=r", live) == [0, 1000]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("read", ["balance", "statement", "list"])
 def test_what_several_groups_tell_of_the_past_stays_so_though_a_clock_is_behind(read: str) -> None:
     async def live(caller: Caller) -> None:
@@ -493,6 +500,7 @@ def test_what_is_open_is_listed_in_a_group_that_only_the_router_of_an_earlier_pa
     assert lived(TWO, "grow 0\nreserve a h 5 id=t", live) == {"t"}
 
 
+@pytest.mark.long
 def test_a_hold_is_not_open_beside_its_commit_that_another_group_tells_later() -> None:
     async def live(caller: Caller) -> None:
         caller.overtake_at(0, "GetTransfers", "commit a b 5 id=paid of=t\nread a")
@@ -542,6 +550,7 @@ def test_an_account_is_not_closed_with_the_money_that_it_had_before() -> None:
     assert lived(TWO, "post b a 5 id=t", live) == ["posted 5/5, closed", "posted 5/0"]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(("payments", "told"), [(2, ["posted 2/0", "posted 0/2"]), (30, ["no answer: MOMENT_UNKNOWN"])])
 def test_accounts_are_of_one_moment_or_not_told_where_a_clock_is_far_behind(payments: int, told: list[str]) -> None:
     async def live(caller: Caller) -> list[str]:
@@ -552,6 +561,7 @@ def test_accounts_are_of_one_moment_or_not_told_where_a_clock_is_far_behind(paym
     assert lived(TWO, "", live)[-len(told) :] == told
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("skew_s", [-1.0, -30.0])
 def test_holds_that_come_and_go_do_not_pass_for_a_quiet_account(skew_s: float) -> None:
     async def live(caller: Caller) -> list[str]:
@@ -580,6 +590,7 @@ def test_holds_that_come_and_go_do_not_pass_for_a_quiet_account(skew_s: float) -
         assert told[:2] == ["posted 0/0, reserved 0/5", "posted 0/0, reserved 5/0"]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("skew_s", [0.0, -0.05])
 def test_a_hold_that_expires_is_on_both_accounts_or_on_none(skew_s: float) -> None:
     async def live(caller: Caller) -> list[int]:
@@ -593,6 +604,7 @@ def test_a_hold_that_expires_is_on_both_accounts_or_on_none(skew_s: float) -> No
     assert lived(TWO, "", live) == [0, 0]
 
 
+@pytest.mark.long
 def test_a_hold_is_not_listed_as_open_while_its_expiry_is_on_its_way() -> None:
     async def live(caller: Caller) -> list[bytes]:
         return [one.id for one in (await caller.ask(ListOpenRequest(groups=[0]), ListOpenResponse)).reservations]
@@ -621,6 +633,7 @@ def test_what_was_posted_is_not_told_as_a_conflict_because_its_group_is_slow(aga
     assert lived(Layout(2, (("b", 1), ("h", 1))), "post b h 5 id=t", live)[-1] == "POSTED, moved 5"
 
 
+@pytest.mark.long
 def test_a_days_report_counts_no_move_between_buckets() -> None:
     beginning = "account poor limit=debits\nsplit poor\npost a poor 9 id=in\npost poor b 9 id=out"
     assert lived(TWO, beginning, lambda caller: caller.say("close 1\nday 1"))[-1].endswith(", 2 took effect")
@@ -641,6 +654,7 @@ def test_a_long_history_has_its_first_events_whatever_they_followed(monkeypatch:
     assert [name_of(one.transfer_id) for one in told.events] == ["t", "k0", "v", "k1"]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("read", ["read h", "accounts 9"])
 def test_a_split_account_that_is_read_as_thawed_takes_payments(read: str) -> None:
     async def live(caller: Caller) -> list[str]:
@@ -654,6 +668,7 @@ def test_a_split_account_that_is_read_as_thawed_takes_payments(read: str) -> Non
     assert "frozen" not in told and paid == "POSTED"
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("split", ["", "split a"])
 def test_an_accounts_list_tells_no_reversal_that_it_lacks_by_the_word_of_another_group(split: str) -> None:
     async def live(caller: Caller) -> list[tuple[str, int]]:

@@ -45,6 +45,7 @@ def respond(lines: list[str], split: str = "split c", *, is_mirrored: bool = Fal
     return run_scenario(HOMES, mirror(history) if is_mirrored else history, scenario)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_mirrored", [False, pytest.param(True, marks=pytest.mark.long)])
 @pytest.mark.parametrize(
     "chain",
@@ -62,6 +63,7 @@ def test_a_chain_gets_the_responses_of_an_account_that_is_not_split(chain: str, 
     assert respond(lines, is_mirrored=is_mirrored) == respond(lines, "", is_mirrored=is_mirrored)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(("rival_amount", "outcome"), [(1, "POSTED"), (2, "INSUFFICIENT_FUNDS")])
 def test_a_payment_during_a_chain_refuses_it_only_if_too_little_is_left(rival_amount: int, outcome: str) -> None:
     async def scenario(cluster: SplitCluster) -> str:
@@ -74,6 +76,7 @@ def test_a_payment_during_a_chain_refuses_it_only_if_too_little_is_left(rival_am
     assert run_scenario(HOMES, HISTORY.format(split="split c"), scenario).endswith(outcome)
 
 
+@pytest.mark.long
 def test_a_chain_that_is_posted_in_only_some_buckets_does_not_hide_money_from_a_recall() -> None:
     async def scenario(cluster: SplitCluster) -> str:
         cluster.crash_router_before(lambda call: call.has_step(Step.COMMIT, "r1") or call.has_step(Step.HOLD, "r1"))
@@ -87,6 +90,7 @@ def test_a_chain_that_is_posted_in_only_some_buckets_does_not_hide_money_from_a_
     assert run_scenario(HOMES, history, scenario) == "posted 2/20, reserved 18/0, available 0"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_mirrored", [False, pytest.param(True, marks=pytest.mark.long)])
 @pytest.mark.parametrize(("creditor", "debt", "amount"), [("z", 10, 9), ("a", 5, 9), ("z", 5, 13), ("z", 5, 14)])
 def test_the_money_that_a_chain_frees_pays_a_debt_first(creditor, debt, amount, is_mirrored):
@@ -136,6 +140,7 @@ def test_a_prepared_chain_with_moves_does_not_wait_for_the_mark_of_an_overdrawn_
     assert respond(["post c z 7 id=forced flags=FORCE", "wait 2", chain])[-1] == "POSTED, POSTED, POSTED"
 
 
+@pytest.mark.long
 def test_a_chain_waits_for_an_unavailable_debtor_and_is_then_refused():
     chain = f"{RELEASES[0]} + {RELEASES[1]} + post c a 9 id=last"
 

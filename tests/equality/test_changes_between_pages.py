@@ -69,6 +69,7 @@ def run_with_customers(scenario: Callable[[Clerk], Awaitable[None]]) -> None:
         simulated.loop.run_until_complete(scenario(clerk))
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("reshards", [False, True])
 def test_a_search_by_name_neither_repeats_nor_skips_renamed_accounts(reshards: bool) -> None:
     async def scenario(clerk: Clerk) -> None:
@@ -125,6 +126,7 @@ async def release_while_paging(caller: Caller, request: Any, response_type: Any,
     raise AssertionError(f"the list did not end: {listed}")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("page_size", [1, 3])
 @pytest.mark.parametrize("newest_first", [False, True])
 def test_a_list_of_holds_continues_after_a_hold_that_was_released(page_size: int, newest_first: bool) -> None:
@@ -137,6 +139,7 @@ def test_a_list_of_holds_continues_after_a_hold_that_was_released(page_size: int
     assert sorted(listed) == HOLDS
 
 
+@pytest.mark.long
 def test_the_open_list_continues_after_a_hold_that_was_released() -> None:
     request = ListOpenRequest(groups=[0], page_size=2)
     listed = lived(

@@ -55,6 +55,7 @@ read r
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("text", "chains"), [(OF_TWO, 2), (OF_THREE, 3)])
 @pytest.mark.parametrize(
     "weather", ["", pytest.param("slow 1 by=2.5\n", marks=pytest.mark.long)], ids=["quick", "slow"]
@@ -91,6 +92,7 @@ def test_a_chain_makes_way_for_a_single_transfer_and_then_gets_its_real_refusal(
     assert responses == ["POSTED", "CREDIT_LIMIT_EXCEEDED, CHAIN_FAILED"]
 
 
+@pytest.mark.long
 def test_a_payment_and_a_reversal_that_each_hold_what_the_other_needs_end_with_one_aborted() -> None:
     """Single transfers are not withdrawn, so this difference from one group remains (docs/concepts/groups.md)."""
     history = """
@@ -136,6 +138,7 @@ def open_beside_an_absent_group(asked: str, monkeypatch: pytest.MonkeyPatch) -> 
         return [node.replica.machine.book.open_transaction_count for node in one.nodes[:2]]
 
 
+@pytest.mark.long
 def test_who_only_shares_an_account_with_what_it_waits_for_is_in_no_circle(monkeypatch):
     """The second chain waits for the first, and that for group 2 alone; both pay `x`. By these ids the second
     one would be the greatest of a circle."""
@@ -143,6 +146,7 @@ def test_who_only_shares_an_account_with_what_it_waits_for_is_in_no_circle(monke
     assert open_beside_an_absent_group(asked, monkeypatch) == [1, 2]
 
 
+@pytest.mark.long
 def test_a_circle_is_found_behind_many_that_wait_for_a_group(monkeypatch):
     monkeypatch.setattr(transaction_steps, "ACCOUNT_PAIRS_PER_JOB_MAX", 1)
     asked = """
@@ -152,6 +156,7 @@ def test_a_circle_is_found_behind_many_that_wait_for_a_group(monkeypatch):
     assert open_beside_an_absent_group(asked, monkeypatch) == [1, 1]
 
 
+@pytest.mark.long
 def test_there_is_no_circle_where_an_absent_group_may_free_enough() -> None:
     """The first chain needs what the second one brings; that needs what waits for group 2, and nothing of the first."""
     before = """

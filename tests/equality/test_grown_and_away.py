@@ -3,6 +3,7 @@
 import asyncio
 
 import numpy as np
+import pytest
 
 from tests.equality.acts import read_lines
 from tests.equality.cluster import Cluster, Layout, cluster
@@ -33,6 +34,7 @@ def has(one: Cluster, group: int, name: str) -> bool:
     return bool(replica.machine.book.locate_accounts(np.frombuffer(id_of(name), "<u8").reshape(1, 2))[0] >= 0)
 
 
+@pytest.mark.long
 def test_a_hold_on_a_bucket_is_paid_though_a_third_group_missed_the_split():
     """That one cannot tell by itself that the account is at its old group again."""
     with cluster(1, LAYOUT) as one:

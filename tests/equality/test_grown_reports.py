@@ -2,6 +2,8 @@
 
 from typing import TypeAlias
 
+import pytest
+
 from engine.core.business_days import NO_CLOSED_DAY, ClosedDay
 from engine.storage.sums.day_totals import ReportWindow, compute_day_totals, copy_account_totals
 from postingengine import wire
@@ -52,6 +54,7 @@ def test_what_came_again_before_a_cut_is_counted_by_one_group():
     assert sum(one or 0 for one in counted) == 1
 
 
+@pytest.mark.long
 def test_a_closed_day_has_the_same_lines_by_group_once_accounts_have_moved():
     async def lines(*groups: int) -> dict[int, list[DayLine]]:
         told = await one.call("ReportDay", ReportDayRequest(date=DATE, groups=groups), ReportDayResponse, CALL_S)

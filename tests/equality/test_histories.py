@@ -6,6 +6,7 @@ from tests.equality.comparing import first_difference
 from tests.support.seeds import seeds
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("seed", seeds(3, 20, first=1))
 def test_responses_do_not_depend_on_the_placement_of_accounts(seed):
     found = first_difference(seed)

@@ -107,6 +107,7 @@ def place(homes, grows=()):
     return Layout(max(homes) + 1, tuple(zip(ACCOUNTS, homes, strict=True)), grows)
 
 
+@pytest.mark.long
 def test_one_group_reports_the_adjusted_amounts():
     results = read_on_one_group()
     assert [results[2, "tip2"][field] for field in AMOUNT_FIELDS] == [95, 0, 110, 0, 110, 0]
@@ -115,6 +116,7 @@ def test_one_group_reports_the_adjusted_amounts():
     assert [results[name] for name in ("raise", "fill", "lower", "v2")] == [(110, 15), (7, 7), (30, -10), (26, None)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "layout",
     [

@@ -52,6 +52,7 @@ async def right(player: Player, text: str) -> None:
         assert line.right in (None, answer), f"{line}: {answer}"
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("layout", [TOGETHER, APART], ids=str)
 @pytest.mark.parametrize("side", ["DEBIT", "CREDIT"])
 def test_64_callers_spend_a_day_to_the_cent_and_nobody_is_refused_within_it(layout: Layout, side: str) -> None:
@@ -85,6 +86,7 @@ def test_64_callers_spend_a_day_to_the_cent_and_nobody_is_refused_within_it(layo
     assert set(told) == {"POSTED", f"{side}_DAY_MAX_EXCEEDED", f"{other}_ACCOUNT_FROZEN"}
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("layout", [TOGETHER, APART], ids=str)
 @pytest.mark.parametrize("is_calendar_first", [True, False])
 def test_a_new_day_by_the_calendar_frees_all_and_gets_nothing_back_from_the_last(
@@ -134,6 +136,7 @@ def test_a_new_day_by_the_calendar_frees_all_and_gets_nothing_back_from_the_last
     live(layout, story)
 
 
+@pytest.mark.long
 def test_accounts_take_what_they_spent_to_a_new_group() -> None:
     names = [f"card{number}" for number in range(6)]
 
@@ -236,6 +239,7 @@ def test_an_exempt_transfer_waits_for_its_coordinators_upgrade_and_is_then_poste
     live(APART, story)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("asked", [1000, 2**127, 2**128 - 1])
 def test_a_sweep_that_another_group_refused_is_verified_though_its_amount_is_in_no_journal(asked: int) -> None:
     """It finds 30; what it asks for may fail by an earlier rule, as an overflow."""

@@ -93,6 +93,7 @@ def test_a_request_for_every_leg_of_a_chain_takes_proportional_work(name, monkey
     assert_proportional(measure)
 
 
+@pytest.mark.long
 def test_the_expiry_of_a_chain_takes_proportional_work():
     async def scenario(cluster):
         await asyncio.sleep(3)
@@ -134,6 +135,7 @@ def test_each_reservation_of_a_long_chain_returns_its_own_remainder_at_its_own_t
     run_scenario(HOMES, f"{ACCOUNTS}\n{history}", scenario)
 
 
+@pytest.mark.long
 def test_steps_that_exceed_the_size_of_a_response_get_their_outcomes_from_retries(monkeypatch):
     monkeypatch.setattr(stored_responses, "LONG_CHAIN_LEGS_PER_CALL_MAX", 20)
 

@@ -43,6 +43,7 @@ def play_across_restore(archive: Path, backed_up: str, partly_lost: str, resent:
     ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "payment",
     ["post a b 30 id=t", "reserve a b 30 id=t", "post a c 30 id=t + post c b 30 id=u"],
@@ -58,6 +59,7 @@ def test_a_payment_whose_refusal_was_lost_gets_an_outcome(tmp_path: Path, paymen
     assert survivor == "POSTED replayed"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("overdraft", "earlier", "lost", "change"),
     [(0, "b a", "a b", "closed"), (100, "a b", "b a", "overdraft=0")],

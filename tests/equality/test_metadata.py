@@ -146,6 +146,7 @@ async def post_random_transfers(caller: Caller, rng: random.Random, prefix: str)
     return transfers
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("layout", "change", "run_rows"),
     [
@@ -198,6 +199,7 @@ def test_pairs_with_the_same_hash_are_told_apart(monkeypatch: pytest.MonkeyPatch
     lived(ONE, "", check)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("credit", ["stays", "b"], ids=["one group", "two groups"])
 def test_a_retry_must_repeat_the_metadata(credit: str) -> None:
     async def check(caller: Caller) -> None:
@@ -243,6 +245,7 @@ def test_the_credit_side_reports_a_transfer_while_its_coordinator_is_unavailable
     lived(THREE, "", check)
 
 
+@pytest.mark.long
 def test_an_account_update_replaces_only_the_texts_that_it_names() -> None:
     async def check(caller: Caller) -> None:
         account = Account(id=id_of("n"), ledger=1, reference_text="r", description="first", metadata={"x": "1"})
@@ -271,6 +274,7 @@ def test_an_account_update_replaces_only_the_texts_that_it_names() -> None:
     lived(THREE, "", check)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("layout", "change"), [(THREE, "split b"), (TWO, "grow 0")], ids=str)
 def test_accounts_are_found_by_their_current_pairs(
     monkeypatch: pytest.MonkeyPatch, layout: Layout, change: str
@@ -295,6 +299,7 @@ def test_accounts_are_found_by_their_current_pairs(
     lived(layout, "", check)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("outdated_group", [0, 1])
 def test_metadata_is_refused_until_every_replica_of_the_groups_is_upgraded(outdated_group: int) -> None:
     async def check(caller: Caller) -> None:

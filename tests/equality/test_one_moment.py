@@ -139,6 +139,7 @@ async def expected_snapshot(player: Player, name: str, moment_ns: int) -> list[i
     return sums
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("skew_s", [0.0, pytest.param(-0.04, marks=pytest.mark.long)])
 def test_a_busy_split_account_tells_a_balance_that_it_had(skew_s: float) -> None:
     async def read(player: Player) -> None:
@@ -154,6 +155,7 @@ def test_a_busy_split_account_tells_a_balance_that_it_had(skew_s: float) -> None
     while_busy(read, skew_s=skew_s)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("codes", [pytest.param([], marks=pytest.mark.long), [0, 1]], ids=["all", "none that is split"])
 def test_a_page_of_accounts_is_of_one_moment(codes: list[int]) -> None:
     async def read(player: Player) -> None:
@@ -225,6 +227,7 @@ def test_where_groups_are_too_old_to_know_of_moments_a_quiet_split_account_is_to
     assert told[-1] == "posted 0/7, reserved 1000/0"
 
 
+@pytest.mark.long
 def test_accounts_of_several_groups_are_of_one_moment() -> None:
     async def read(player: Player) -> None:
         for _ in range(3):
@@ -245,6 +248,7 @@ def test_accounts_of_one_group_are_of_one_moment_however_many(monkeypatch: pytes
     while_busy(read, "post a hot 1 id=t#")
 
 
+@pytest.mark.long
 def test_a_busy_split_account_tells_buckets_that_add_up() -> None:
     async def read(player: Player) -> None:
         for _ in range(2):
@@ -258,6 +262,7 @@ def test_a_busy_split_account_tells_buckets_that_add_up() -> None:
     while_busy(read, "post poor a 900 id=d#\npost b poor 900 id=back#", beginning=POOR)
 
 
+@pytest.mark.long
 def test_a_page_of_accounts_lacks_none_that_has_its_money() -> None:
     async def read(player: Player) -> None:
         for _ in range(2):
@@ -286,6 +291,7 @@ def test_what_counts_against_limits_over_time_is_of_the_moment_of_the_balances()
     while_busy(read, lines, beginning="account thrifty most=-/100000/-\n")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("found_by", ["reference", "account"])
 def test_nothing_has_followed_the_transfers_of_a_page_that_it_lacks(found_by: str) -> None:
     async def read(player: Player) -> None:

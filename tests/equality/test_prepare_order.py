@@ -21,6 +21,7 @@ post bank p 10 id=f1 ; post bank q 10 id=f2 ; post bank r 10 id=f3
 """
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("first", "second"),
     [

@@ -95,6 +95,7 @@ def bucket_balances(account: AccountAnswer) -> list[int]:
     return [signed(bucket.balances.balance) for bucket in account.buckets]
 
 
+@pytest.mark.long
 @slow_groups
 @bucket_options
 def test_a_quiet_account_takes_two_round_trips(slow_group: int, with_buckets: bool) -> None:
@@ -107,6 +108,7 @@ def test_a_quiet_account_takes_two_round_trips(slow_group: int, with_buckets: bo
     run(scenario)
 
 
+@pytest.mark.long
 @bucket_options
 def test_a_router_with_an_outdated_split_map_takes_three_round_trips(with_buckets: bool) -> None:
     async def scenario(cluster: SplitCluster) -> None:
@@ -118,6 +120,7 @@ def test_a_router_with_an_outdated_split_map_takes_three_round_trips(with_bucket
     run_scenario(HOMES, HISTORY, scenario)
 
 
+@pytest.mark.long
 def test_a_request_may_mix_accounts_that_are_in_the_split_map_with_one_that_is_not() -> None:
     async def scenario(cluster: SplitCluster) -> None:
         await cluster.send("split b")
@@ -130,6 +133,7 @@ def test_a_request_may_mix_accounts_that_are_in_the_split_map_with_one_that_is_n
     run(scenario)
 
 
+@pytest.mark.long
 @bucket_options
 def test_the_first_payment_after_an_idle_period_costs_one_more_round_trip(with_buckets: bool) -> None:
     """The groups' times are then too old for a snapshot, so the read must choose a later time."""
@@ -153,6 +157,7 @@ def test_the_first_payment_after_an_idle_period_costs_one_more_round_trip(with_b
     run(scenario)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("is_lost", [True, False], ids=["lost", "rejected"])
 def test_the_check_for_a_quiet_account_cannot_spoil_a_slow_snapshot(is_lost: bool) -> None:
     async def scenario(cluster: SplitCluster) -> None:
@@ -192,6 +197,7 @@ def test_the_buckets_of_a_quiet_account_do_not_wait_for_a_slow_clock() -> None:
     run(scenario)
 
 
+@pytest.mark.quick_cases(1)
 @slow_groups
 @pytest.mark.parametrize(
     ("line", "expected", "round_trips"),

@@ -30,6 +30,7 @@ reserve buyer far 11 id=h2
 CAPTURE = "commit buyer near all id=c1 of=h1 + commit buyer far 6 id=c2 of=h2"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("split", ["", "split buyer\nsplit far"])
 @pytest.mark.parametrize("step", [Step.RESERVE, Step.DECIDE, Step.COMMIT])
 def test_a_retry_through_another_router_finishes_the_chain_of_a_killed_router(step: Step, split: str) -> None:
@@ -44,6 +45,7 @@ def test_a_retry_through_another_router_finishes_the_chain_of_a_killed_router(st
     assert run_scenario(HOMES, HISTORY + split, scenario) == ["POSTED, POSTED", "posted 15/20, available 5"]
 
 
+@pytest.mark.long
 def test_a_release_waits_for_the_chain_that_has_locked_its_reservation() -> None:
     async def scenario(cluster: SplitCluster) -> list[str]:
         releases = []
@@ -58,6 +60,7 @@ def test_a_release_waits_for_the_chain_that_has_locked_its_reservation() -> None
     assert run_scenario(HOMES, HISTORY, scenario) == ["POSTED, POSTED", "RESERVATION_ALREADY_COMMITTED"]
 
 
+@pytest.mark.long
 def test_a_chain_of_one_reservation_is_planned_again_after_a_partial_commit() -> None:
     async def scenario(cluster: SplitCluster) -> list[str]:
         cluster.before(
@@ -70,6 +73,7 @@ def test_a_chain_of_one_reservation_is_planned_again_after_a_partial_commit() ->
     assert run_scenario(HOMES, HISTORY, scenario) == ["POSTED, POSTED", "posted 3/11, available 8"]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("step", [Step.RESERVE, Step.DECIDE])
 @pytest.mark.parametrize("second_leg", ["post far buyer 1 id=c2", "post buyer third 4 id=c2"], ids=["refund", "spend"])
 def test_a_partial_commit_does_not_abort_a_chain_that_ends_its_reservation(step: Step, second_leg: str) -> None:
@@ -101,6 +105,7 @@ def test_a_partial_commit_that_overtakes_a_chain_of_several_coordinators_makes_i
     assert responses == ["POSTED, POSTED", "posted 0/9, available 9"]
 
 
+@pytest.mark.long
 def test_the_coordinators_of_the_originals_need_not_own_any_account_of_the_chain() -> None:
     history = f"""{HISTORY}
     post bank near 4 id=fee1 + post bank far 1 id=pay1
@@ -122,6 +127,7 @@ def test_the_coordinators_of_the_originals_need_not_own_any_account_of_the_chain
     ]
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("old_group", [0, 1])
 @pytest.mark.parametrize(
     ("chain", "reason"),
@@ -163,6 +169,7 @@ def test_each_leg_is_published_once_in_the_journal_of_its_original() -> None:
     assert run_scenario(HOMES, HISTORY, scenario) == [list(map(id_of, names)) for names in names_by_group]
 
 
+@pytest.mark.long
 def test_a_deadlock_on_locks_is_broken_although_their_groups_own_none_of_the_accounts() -> None:
     history = f"""{HISTORY}
     post bank near 4 id=p1 + post bank far 1 id=x1
@@ -191,6 +198,7 @@ def test_a_deadlock_on_locks_is_broken_although_their_groups_own_none_of_the_acc
     assert virtual_duration_s < ABORT_DELAY_S_MIN
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("split", ["", "split buyer\nsplit far"])
 @pytest.mark.parametrize(
     "legs",

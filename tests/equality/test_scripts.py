@@ -13,6 +13,7 @@ SCRIPTS = [
 ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_every_answer_is_right_wherever_the_accounts_live(name):
     forgiven = "|".join(one.words for one in OPEN if one.words and one.script != name)

@@ -46,6 +46,7 @@ day 1 => 1/1 0 2 0 -2 0, 1/2 0 0 2 2 0, 3 took effect
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("layout", [Layout(1), APART], ids=["together", "apart"])
 def test_all_that_callers_see_is_right(layout):
     lines = read_lines(HISTORY)

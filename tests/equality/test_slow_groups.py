@@ -67,6 +67,7 @@ CASES = [
 ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("group", "by"), CASES)
 def test_all_succeeds_beside_a_slow_group(group: int, by: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(clusters, "GROWS_S_MAX", 10 + 10 * float(by))
@@ -79,6 +80,7 @@ def test_all_succeeds_beside_a_slow_group(group: int, by: str, monkeypatch: pyte
     assert not [(str(line), one) for line, one in zip(lines, answers, strict=True) if one != (line.right or "")]
 
 
+@pytest.mark.long
 def test_a_split_account_pays_from_the_others_where_a_group_falls_silent_once_it_is_counted() -> None:
     for silent in (1, 2):  # one of them is the fullest, whichever is taken for that
         with cluster(1, LAYOUT) as one:
@@ -258,6 +260,7 @@ def test_a_freeze_that_nobody_asks_for_again_reaches_the_group_that_was_away() -
     played(SPREAD, "wait 16\npost c hot 1 id=in => CREDIT_ACCOUNT_FROZEN", misses_it)
 
 
+@pytest.mark.long
 def test_a_split_account_is_closed_once_its_group_hears_that_the_last_hold_has_expired() -> None:
     def hears_late(one: Cluster) -> None:
         one.wire.cut.add((one.nodes[0].address, one.nodes[1].address))
@@ -280,6 +283,7 @@ def test_a_hold_with_a_description_expires_though_the_group_that_decides_it_is_n
     played("account a\naccount b", "wait 3\nread a => posted 0/0", holds_and_fills)
 
 
+@pytest.mark.long
 def test_a_group_that_is_slow_to_apply_ends_what_it_has_open() -> None:
     def is_slow(one: Cluster) -> None:
         one.nodes[1].crash()
@@ -310,6 +314,7 @@ def beside_a_doubt(call: str) -> list[str]:
     return re.findall("[A-Z_]+", answer)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("between", [0, 200])
 def test_a_batch_is_judged_in_order_though_a_row_is_in_doubt(between: int) -> None:
     """The cluster's records are full with 64 rows."""
@@ -321,6 +326,7 @@ def test_a_batch_is_judged_in_order_though_a_row_is_in_doubt(between: int) -> No
     assert beside_a_doubt(" ; ".join(rows)) == ["POSTED"] * len(rows)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("known", [{"is_older_release": True}, {"since_contact_s": NEVER_HEARD_S}])
 def test_no_record_is_logged_that_a_replica_may_not_read(
     known: dict[str, Any], monkeypatch: pytest.MonkeyPatch
@@ -335,6 +341,7 @@ def test_no_record_is_logged_that_a_replica_may_not_read(
     assert versions == {FORMAT_VERSION}
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(("line", "outcome", "records"), [("post b a 1 id=t", 0, 0), ("post a b 1 id=t", 1, 2)])
 def test_a_nearly_full_group_keeps_no_description_of_what_it_does_not_take(
     line: str, outcome: int, records: int
@@ -369,6 +376,7 @@ def test_a_batch_waits_behind_a_row_whose_bucket_its_group_lacks() -> None:
     )
 
 
+@pytest.mark.long
 def test_an_id_stays_taken_that_is_reserved_while_its_coordinator_is_away() -> None:
     async def live(one: Cluster) -> list[str]:
         player = Player(one)
@@ -422,6 +430,7 @@ def test_a_refused_closing_of_a_split_account_keeps_its_outcome_once_that_is_tha
     )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("before", "first", "then"),
     [

@@ -36,6 +36,7 @@ async def reserved_in_buckets(cluster: SplitCluster) -> int:
     return sum(reserved_in_bucket(report.bucket, side) for report in reports.values() for side in AccountSide)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("limit", "payments", "taker"),
     [
@@ -60,6 +61,7 @@ def test_an_account_stays_open_if_its_money_leaves_the_home_during_the_closing(
     run_scenario(HOMES, f"{ACCOUNTS}account shop {limit}\nsplit shop\n{payments}\n{FREEZE}", scenario)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("payment", ["reserve far shop 5 id=a", "post shop far 5 id=a flags=FORCE"])
 def test_a_reservation_or_debt_in_another_bucket_refuses_the_closing(payment: str) -> None:
     history = f"{ACCOUNTS}account shop limit=debits\nsplit shop\n{payment}\n{FREEZE}"
@@ -88,6 +90,7 @@ def test_a_router_that_crashes_during_a_closing_leaves_nothing_behind() -> None:
     run_scenario(HOMES, FUNDED, scenario)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("source", [0, 1])
 def test_a_group_can_be_added_during_a_closing(source: int) -> None:
     async def scenario(cluster: SplitCluster) -> None:
@@ -99,6 +102,7 @@ def test_a_group_can_be_added_during_a_closing(source: int) -> None:
     run_scenario(HOMES, FUNDED, scenario, grows=(source,))
 
 
+@pytest.mark.long
 def test_a_refused_closing_changes_neither_the_account_nor_later_reports() -> None:
     reads = ["read shop", "statement shop", "list shop refusals", "accounts 10"]
 
@@ -120,6 +124,7 @@ def test_a_refused_closing_changes_neither_the_account_nor_later_reports() -> No
     assert with_closing == run_scenario(HOMES, FUNDED, lambda cluster: scenario(cluster, closes=False))
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("overdraft", [100, 0])
 def test_an_empty_account_is_closed_although_its_overdraft_has_moved_to_another_bucket(overdraft: int) -> None:
     history = f"{ACCOUNTS}account shop limit=debits overdraft=100\nsplit shop\n{FREEZE} overdraft=100"
@@ -135,6 +140,7 @@ CLOSE_AT_ONCE = "update shop id=close version=1 closed"
 EMPTY = f"{ACCOUNTS}account shop limit=debits\nsplit shop\nwait 11"
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("update", "refusal"), [(CLOSE_AT_ONCE, "CREDIT_ACCOUNT_CLOSED"), (FREEZE, "CREDIT_ACCOUNT_FROZEN")]
 )
@@ -175,6 +181,7 @@ def test_paused_buckets_resume_after_the_home_has_lost_a_closing() -> None:
     assert run_scenario(HOMES, EMPTY, scenario) == "POSTED"
 
 
+@pytest.mark.long
 def test_a_freeze_stops_the_other_buckets_while_a_group_is_unavailable() -> None:
     async def scenario(cluster: SplitCluster) -> list[str]:
         cluster.simulated.be_late(2, math.inf)

@@ -15,6 +15,7 @@ def with_and_without(split: str) -> pytest.MarkDecorator:
     return pytest.mark.parametrize("split", ["", split], ids=["not split", "split"])
 
 
+@pytest.mark.long
 @with_and_without("split fees")
 def test_a_full_refund_is_posted_although_another_payment_spends_from_its_bucket(split: str) -> None:
     history = f"""
@@ -43,6 +44,7 @@ def test_a_full_refund_is_posted_although_another_payment_spends_from_its_bucket
     assert run_scenario(homes, history, scenario) == "POSTED"
 
 
+@pytest.mark.quick_cases(1)
 @with_and_without("split left\nsplit right")
 def test_one_of_two_chains_that_need_each_others_money_is_posted(split: str) -> None:
     history = f"""
@@ -69,6 +71,7 @@ def test_one_of_two_chains_that_need_each_others_money_is_posted(split: str) -> 
     assert not any(NO_ANSWER in response for response in responses)
 
 
+@pytest.mark.quick_cases(1)
 @with_and_without("split shop")
 def test_two_payments_to_one_account_cannot_share_an_id_with_unique_ids(split: str) -> None:
     async def scenario(cluster: SplitCluster) -> list[str]:
@@ -80,6 +83,7 @@ def test_two_payments_to_one_account_cannot_share_an_id_with_unique_ids(split: s
     assert responses == ["POSTED", "ID_REUSED_WITH_DIFFERENT_DEBIT_ACCOUNT", "posted 0/10"]
 
 
+@pytest.mark.quick_cases(1)
 @with_and_without("split pool")
 def test_a_batch_keeps_its_order_if_a_row_needs_money_from_another_bucket(split: str) -> None:
     history = f"""
@@ -96,6 +100,7 @@ def test_a_batch_keeps_its_order_if_a_row_needs_money_from_another_bucket(split:
     assert run_scenario(homes, history, lambda cluster: cluster.send_with_retries(batch)) == "POSTED, POSTED, POSTED"
 
 
+@pytest.mark.long
 @with_and_without("split pool by=other")
 def test_a_commit_that_is_read_as_refused_is_never_posted(split: str) -> None:
     commit = "commit pool user 10 id=c of=h"
@@ -136,6 +141,7 @@ def test_a_full_reversal_that_a_third_group_decides_names_the_limit_that_refused
     assert outcome == "CREDIT_LIMIT_EXCEEDED"
 
 
+@pytest.mark.long
 @with_and_without("split fees")
 @pytest.mark.parametrize(("funds", "outcome"), [(4, "POSTED"), (3, "INSUFFICIENT_FUNDS")])
 def test_a_full_refund_needs_only_the_amount_that_was_not_refunded_before(split: str, funds: int, outcome: str) -> None:

@@ -50,6 +50,7 @@ LAYOUTS = {
 }
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(("layout", "refill"), [("four groups", 25), ("four groups", 24), ("two groups", 500)])
 @pytest.mark.parametrize("name", REVERSALS)
 def test_a_full_reversal_uses_the_money_of_all_buckets(name: str, layout: str, refill: int) -> None:
@@ -90,6 +91,7 @@ def retry_after_crash(history: str, first: str, retry: str, refill: str = "") ->
     return run_scenario(HOMES, history, scenario)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("transfer", "refill", "outcome"),
     [
@@ -104,6 +106,7 @@ def test_a_retry_under_the_new_map_ends_the_attempt_that_is_on_record(transfer: 
     assert retry_after_crash(LOAN, transfer, transfer, refill) == outcome
 
 
+@pytest.mark.long
 def test_a_retried_reversal_under_the_new_map_ends_the_attempt_that_is_on_record() -> None:
     history = f"""
     {ACCOUNTS}account loan limit=debits
@@ -115,6 +118,7 @@ def test_a_retried_reversal_under_the_new_map_ends_the_attempt_that_is_on_record
     assert retry_after_crash(history, reversal, reversal) == "INSUFFICIENT_FUNDS"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("amount", [1, 60])
 def test_a_conflicting_chain_ends_the_underfunded_attempt_that_has_its_id(amount: int) -> None:
     chain = "post user loan {} id=t + post user loan 1 id=t2"

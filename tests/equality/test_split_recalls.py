@@ -25,6 +25,7 @@ def is_move_step(call: Call, step: Step) -> bool:
     return any(step in part.steps for part in list_parts(call.request))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("step", [Step.RESERVE, Step.COMMIT])
 def test_a_leader_that_crashes_during_a_move_loses_no_money(step: Step) -> None:
     async def scenario(cluster: SplitCluster) -> list[str]:
@@ -52,6 +53,7 @@ def test_a_leader_that_crashes_during_a_move_loses_no_money(step: Step) -> None:
     ]
 
 
+@pytest.mark.long
 def test_groups_that_compete_for_the_same_money_pay_exactly_as_much_as_there_is() -> None:
     async def scenario(cluster: SplitCluster) -> Counter[str]:
         payments = (
@@ -64,6 +66,7 @@ def test_groups_that_compete_for_the_same_money_pay_exactly_as_much_as_there_is(
     assert run_scenario(HOMES, FUNDED, scenario) == {"POSTED": 3, "INSUFFICIENT_FUNDS": 9}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("restarted_group", [None, 1, 2])
 def test_no_bucket_spends_money_that_a_forced_payment_has_taken(restarted_group: int | None) -> None:
     async def scenario(cluster: SplitCluster) -> list[str]:

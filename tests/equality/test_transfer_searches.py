@@ -43,6 +43,7 @@ def delay_steps(caller: Caller, group: int) -> None:
     caller.cluster.wire.call = call_late  # type: ignore[assignment]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("walked_rows_max", [0, 100], ids=["scan", "walk"])
 @pytest.mark.parametrize(
     "name", ["a-reference-finds-what-depends-on-it", "a-reference-is-inherited-after-accounts-move-or-split"]
@@ -56,6 +57,7 @@ def test_inherited_references_are_found_in_stored_runs_under_small_budgets(
     assert [str(wrong) for wrong in wrong_answers(script(name))] == []
 
 
+@pytest.mark.long
 def test_a_search_by_code_continues_after_pages_that_end_early(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(journal_scan, "SCANNED_ROWS_MAX", 1)
     assert [str(wrong) for wrong in wrong_answers(script("transfers-are-listed-by-code-and-time"))] == []
@@ -66,6 +68,7 @@ def test_a_search_by_code_continues_after_pages_that_end_early(monkeypatch: pyte
     assert not pages[0].transfers
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("run_rows", [5, 1000], ids=["runs", "tail"])
 def test_a_reference_with_many_transfers_finds_only_their_reversals(
     monkeypatch: pytest.MonkeyPatch, run_rows: int
@@ -78,6 +81,7 @@ def test_a_reference_with_many_transfers_finds_only_their_reversals(
     assert list_names(*pages) == [f"{kind}{number}" for kind in "pr" for number in range(0, 24, 2)]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("before", "legs"),
     [("post a b 5 id=p ref=r", "reverse a b 5 id=x of=p"), ("", "reserve a b 5 id=p ref=r + commit a b 5 id=x of=p")],
@@ -130,6 +134,7 @@ def test_a_text_reference_is_inherited_without_its_description_and_ignored_by_ma
     lived(TWO, "", post_and_read)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("is_overtaken", [False, True], ids=["idle", "concurrent refund"])
 def test_a_refunded_commit_is_found_after_its_payee_has_moved(is_overtaken: bool) -> None:
     async def search(caller: Caller) -> list[tuple[str, int]]:

@@ -61,6 +61,7 @@ async def send_briefly(
     return ", ".join(map(outcome_of, PostTransfersResponse.FromString(data).results))
 
 
+@pytest.mark.long
 def test_reused_ids_get_the_same_responses_as_on_one_group() -> None:
     batch = " ; ".join(f"post ann amy {number + 1} id=b{number}" for number in range(40))
     lines = [
@@ -79,6 +80,7 @@ def test_reused_ids_get_the_same_responses_as_on_one_group() -> None:
     assert responses == run_scenario(dict.fromkeys(HOMES, 0), ACCOUNTS, lambda cluster: send_in_turn(cluster, lines))
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("homes", [HOMES, dict.fromkeys(HOMES, 0)], ids=["three groups", "one group"])
 def test_ids_stay_taken_after_groups_are_added_and_restarted(homes: dict[str, int]) -> None:
     def batch(accounts: str, first_id: int) -> str:
@@ -100,6 +102,7 @@ def test_ids_stay_taken_after_groups_are_added_and_restarted(homes: dict[str, in
     run_scenario(homes, ACCOUNTS, scenario, grows=(0, 0), unique_ids=True)
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize(
     "first",
     ["post ann amy 1 id=t", "post ann cy 1 id=t", "post ann cy 1 id=t + post cy amy 1 id=u"],
@@ -114,6 +117,7 @@ def test_a_router_that_does_not_know_the_setting_learns_it_before_it_posts(first
     assert (set(posted.split(", ")), conflict) == ({"POSTED"}, OTHER_PAYER)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("batches", [["t", "v", "w"], ["tv", "w"]], ids=["alone", "in a batch"])
 def test_a_transfer_from_before_the_setting_keeps_its_outcome_if_another_claims_its_id(batches: list[str]) -> None:
     earlier = "post ann amy 1 id=t + post ann amy 1 id=u ; post ann cy 1 id=v ; post ann amy 1 id=w"
@@ -157,6 +161,7 @@ def test_a_transfer_waits_for_its_claim_group_and_holds_back_only_its_own_caller
     run_scenario(HOMES, ACCOUNTS, scenario, unique_ids=True)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("unique_ids", [False, True])
 def test_routers_advertise_direct_posts_only_without_the_setting(unique_ids: bool) -> None:
     async def scenario(cluster: SplitCluster) -> bool:

@@ -56,6 +56,7 @@ def draw_history(random: Random) -> tuple[str, Layout]:
     )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 10))])
 def test_payments_from_several_sources_are_the_same_on_one_group_and_on_three(seed: int) -> None:
     text, layout = draw_history(Random(seed))
@@ -65,6 +66,7 @@ def test_payments_from_several_sources_are_the_same_on_one_group_and_on_three(se
     assert any(answer.startswith("POSTED, POSTED") for answer in found)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("splits", ["", "split near\nsplit gift"])
 def test_concurrent_payments_are_refused_only_after_all_sources_are_empty(splits: str) -> None:
     async def scenario(cluster: SplitCluster) -> list[list[str]]:
@@ -79,6 +81,7 @@ def test_concurrent_payments_are_refused_only_after_all_sources_are_empty(splits
     assert balances == [f"posted {amount}/{amount}, available 0" for amount in (13, 21, 26)]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("retries", [True, False])
 @pytest.mark.parametrize("step", [Step.DECIDE, Step.COMMIT])
 def test_the_payment_of_a_killed_router_keeps_its_split(step: Step, retries: bool) -> None:
@@ -120,6 +123,7 @@ def test_a_chain_whose_amounts_cross_between_groups_twice_gets_a_fault_and_keeps
     assert (fault, response) == ("no answer: BALANCING_IN_CHAIN", "POSTED, POSTED")
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("line", [pay(SOURCES, "near", 30, "p"), "reserve promo far 30 id=p flags=BALANCING_DEBIT"])
 def test_no_group_prepares_a_variable_leg_until_all_groups_are_upgraded(
     line: str, monkeypatch: pytest.MonkeyPatch

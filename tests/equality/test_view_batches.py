@@ -83,6 +83,7 @@ def build_requests(entries):
         yield GetBalanceAtRequest(account=account, time=entry.timestamp, after_transfer=entry.transfer_id)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "layout", [Layout(1), pytest.param(TWO, marks=pytest.mark.long)], ids=["one group", "two groups"]
 )
@@ -149,6 +150,7 @@ def test_reads_after_a_payment_need_no_save():
     lived(TWO, "", scenario)
 
 
+@pytest.mark.long
 def test_a_read_that_waits_or_fails_does_not_affect_its_batch():
     async def scenario(caller):
         caller.cluster.nodes[1].crash()
@@ -169,6 +171,7 @@ def test_a_read_that_waits_or_fails_does_not_affect_its_batch():
     lived(TWO, "post a h 1 id=t", scenario)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("payee", ["h", "b"], ids=["in the replica", "in the router"])
 def test_a_page_hides_the_effects_of_transfers_that_it_does_not_list(payee, monkeypatch):
     async def scenario(caller):

@@ -107,6 +107,7 @@ class Watched:
             await asyncio.sleep(0.001)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(1, 12))
 @pytest.mark.parametrize("layout", LAYOUTS, ids=str)
 def test_nobody_sees_a_payment_half_done_nor_one_after_a_freeze(layout, seed):
@@ -153,6 +154,7 @@ async def _listed(one: Cluster) -> tuple[dict[bytes, int], dict[bytes, int], set
     return posted, listed, before
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("layout", LAYOUTS, ids=str)
 def test_a_list_lacks_nothing_that_was_booked_before_its_last_transfer(layout):
     with cluster(1, layout) as one:

@@ -57,18 +57,21 @@ def answers(before: str, prepare: Callable[[Cluster], Awaitable[None] | None], a
         return one.loop.run_until_complete(live())
 
 
+@pytest.mark.long
 def test_an_account_that_moves_away_is_not_split_where_it_was() -> None:
     after = "split h\npost b h 100 id=in\npost h c 60 id=out + post c b 1 id=on\nread h"
     told = answers("", lambda one: grows_before(one, "MakeBuckets", 0), after)
     assert told == ["", "POSTED", "POSTED, POSTED", "posted 60/100, available 40"]
 
 
+@pytest.mark.long
 def test_a_freeze_is_not_answered_before_the_new_group_has_it() -> None:
     after = "update hot id=u version=1 frozen\npost h hot 1 id=in"
     told = answers("split hot", lambda one: grows_before(one, "MakeBuckets", 0), after)
     assert told == ["ACCOUNT_UPDATED", "CREDIT_ACCOUNT_FROZEN"]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(("forgets", "outcome"), [(False, "POSTED"), (True, "ACCOUNT_IN_ANOTHER_GROUP")])
 def test_who_awaits_a_cut_reserves_nothing_that_the_source_would_refuse(forgets: bool, outcome: str) -> None:
     """A payment comes just before the cut, and its decision behind it. That its group forgets is a planted fault."""
@@ -142,12 +145,14 @@ def test_a_home_that_an_earlier_release_left_without_its_bucket_gets_it() -> Non
     assert told == ["POSTED, POSTED", "posted 60/100, available 40"]
 
 
+@pytest.mark.long
 def test_a_split_account_is_closed_though_a_group_comes_while_its_buckets_are_read() -> None:
     before = "split hot\nupdate hot id=u version=1 frozen"
     told = answers(before, lambda one: grows_before(one, "ReadBuckets", 2), "update hot id=v version=2 frozen closed")
     assert told == ["ACCOUNT_UPDATED"]
 
 
+@pytest.mark.long
 def test_a_group_that_hears_late_of_a_cut_ends_what_waits_for_it_to_have_heard() -> None:
     """It logs no cut while `first` is open, and decides nothing with the new group before: so not `second`, which has
     reserved the money that `first` needs."""
@@ -195,6 +200,7 @@ def before_cuts(one: Cluster, act: Callable[[str, MoveSlots], Awaitable[object]]
     one.wire.call = held_up
 
 
+@pytest.mark.long
 def test_an_id_is_not_posted_twice_while_its_first_transfer_waits_for_the_new_placement() -> None:
     async def live(one: Cluster) -> list[str]:
         await Player(one).play(read_lines("account h\naccount a\naccount b\naccount c\naccount d"))
@@ -218,6 +224,7 @@ def test_an_id_is_not_posted_twice_while_its_first_transfer_waits_for_the_new_pl
         assert one.loop.run_until_complete(live(one)) == ["posted 0/0", "posted 0/7"]
 
 
+@pytest.mark.long
 def test_a_new_leader_finds_out_how_long_a_slow_group_keeps_it_from_a_cut(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(clusters, "GROWS_S_MAX", 1000)
     monkeypatch.setattr(play, "CALL_S", 60.0)

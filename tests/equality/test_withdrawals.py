@@ -37,6 +37,7 @@ def list_groups_with_version_17(cluster: SplitCluster) -> list[int]:
     ]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("outdated_group", [0, 1], ids=["participant", "coordinator"])
 def test_a_group_logs_version_17_only_after_all_of_its_replicas_support_it(outdated_group: int) -> None:
     async def scenario(cluster: SplitCluster) -> None:
@@ -82,6 +83,7 @@ def test_a_retry_posts_a_chain_that_a_recovery_worker_has_withdrawn() -> None:
     assert run_scenario(HOMES, HISTORY, scenario) == ["POSTED, POSTED", "posted 20/0"]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("transfer", ["post far near 1", "post buyer near 1"], ids=["coordinated there", "local"])
 @pytest.mark.parametrize("leg_id", ["c1", "c2"])
 def test_no_other_transfer_takes_the_ids_of_a_withdrawn_prepare(transfer: str, leg_id: str) -> None:

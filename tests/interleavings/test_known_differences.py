@@ -26,6 +26,7 @@ def require_occurrence(known: KnownDifference) -> None:
     pytest.fail(f"{known.name} no longer occurs; delete its example and its entry in known_differences.py")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("path", sorted(REGRESSIONS.iterdir()), ids=lambda path: path.stem)
 def test_a_fixed_difference_does_not_return(path: Path) -> None:
     for verdict in sweep(parse_script(path.read_text()), seed=1, allowed=()):

@@ -12,6 +12,7 @@ from tests.interleavings.schedules import generate_scenario
 from tests.support.seeds import seeds
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(3, 27, first=1))
 def test_every_interleaving_responds_like_one_group(seed: int) -> None:
     assert main(["--seeds", "1", "--seed", str(seed), "--jobs", "1"]) == 0

@@ -38,6 +38,7 @@ def check(amount, order=("seller", "escrow"), limit="limit=debits", seller_home=
         assert verdict.violation is None, verdict.history.format()
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("amount", ["all", 80])
 @pytest.mark.parametrize("order", [("seller", "escrow"), ("escrow", "seller")], ids="-".join)
 @pytest.mark.parametrize(("limit", "seller_home"), [("limit=debits", 0), ("limit=debits", 2), ("", 1)])

@@ -22,6 +22,7 @@ def title_of(one: Scenario | Fault) -> str:
     return one.title
 
 
+@pytest.mark.quick_cases(27)
 @pytest.mark.parametrize(
     "scenario",
     [

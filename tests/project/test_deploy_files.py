@@ -40,6 +40,7 @@ def cluster() -> ClusterConfig:
     return parse_config(shared["data"]["cluster.yml"].encode(), folder=Path("/etc/posting-engine"))
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("path", MANIFESTS, ids=lambda path: path.name)
 def test_kubernetes_takes_the_files(path: Path) -> None:
     for one in yaml.safe_load_all(path.read_text()):
@@ -135,6 +136,7 @@ def test_processes_have_the_time_that_they_may_take_to_drain() -> None:
         assert int(re.findall(r"TimeoutStopSec=(\d+)", path.read_text())[0]) >= needed_s
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("path", UNITS, ids=lambda path: path.name)
 def test_systemd_takes_the_units_and_starts_nothing_again_that_needs_somebody(path: Path, tmp_path: Path) -> None:
     text = path.read_text()
@@ -177,6 +179,7 @@ def test_the_gateways_use_the_routers_service_and_accept_the_name_of_their_own()
     assert split_address(options["listen"])[1] == container["readinessProbe"]["httpGet"]["port"] == port
 
 
+@pytest.mark.long
 def test_a_lost_volume_is_replaced_where_its_replica_looks_for_it() -> None:
     (job,) = resources("Job")
     spec = job["spec"]["template"]["spec"]

@@ -60,6 +60,7 @@ def program(name: str) -> str:
     return found
 
 
+@pytest.mark.long
 def test_the_rules_fire_in_each_outage_and_not_in_a_rolling_restart() -> None:
     tried = subprocess.run(
         [program("promtool"), "test", "rules", "alerts_test.yml"],
@@ -81,6 +82,7 @@ def test_each_panel_has_a_place_of_its_own() -> None:
         taken |= cells
 
 
+@pytest.mark.long
 async def test_each_metric_that_a_rule_or_a_panel_names_is_told_by_a_live_cluster(tmp_path: Path) -> None:
     config = secured(two_groups(tmp_path), tmp_path)
     config = msgspec.structs.replace(config, cold_history=ColdHistoryConfig(str(tmp_path)))

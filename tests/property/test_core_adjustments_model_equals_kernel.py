@@ -52,6 +52,7 @@ def test_many_histories_with_adjustments_are_the_same_in_both() -> None:
     assert few_of(SITUATIONS, play(range(200), run_history))
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("seed", seeds(2, 20))
 def test_adjusted_reservations_survive_a_cutover(seed: int) -> None:
     run_cut_history(Random(seed), 20, Adjusting)

@@ -165,6 +165,7 @@ class ZonedLives(ZonedHistory, HistoryOfLives):
     """The same, with cross-group transactions that begin and end within one record."""
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("seed", seeds(4, 60))
 def test_random_histories_are_the_same_in_model_and_kernel(seed: int) -> None:
     random, twins = Random(seed), Twins()

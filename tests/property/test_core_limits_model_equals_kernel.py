@@ -151,6 +151,7 @@ def test_a_changed_calendar_neither_gives_a_day_or_month_twice_nor_takes_one(
             assert (twins.apply_unchecked([payment], ns(time)) == [Outcome.POSTED]) == (word == "yes"), time
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("seed", seeds(2, 30))
 def test_allowances_go_with_their_accounts_to_a_new_group(seed: int) -> None:
     run_cut_history(Random(seed), 10, Limited)

@@ -47,6 +47,7 @@ def told_by(machine: StateMachine, group: int, wanted: JournalEventFilter = EVER
     return list(zip(found.positions.tolist(), unpack(found.packed), strict=True))
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("seed", seeds(4, 40))
 def test_over_all_groups_each_transfer_is_told_once_and_they_add_up_to_the_balances(seed: int) -> None:
     with scratch_folder() as scratch, world(scratch, seed, RECORDS, splits=seed % 2 == 1) as lived:
@@ -81,6 +82,7 @@ def balances_of(lived: World) -> Counter[tuple[bytes, int]]:
     return +found
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("seed", seeds(3, 40))
 def test_a_transaction_refused_or_not_is_told_by_its_coordinator_alone(seed: int) -> None:
     with scratch_folder() as scratch, world(scratch, seed, 0) as lived:

@@ -178,6 +178,7 @@ def crash_again(source: random.Random, disk: MemoryDisk) -> None:
     again.check(cut, MemoryDisk(again.disk.trace.random_image(cut, source.getrandbits(32))))
 
 
+@pytest.mark.quick_cases(9)
 @pytest.mark.parametrize("seed", seeds(12, 400))
 def test_every_image_of_a_crash_recovers_to_a_state_with_all_that_was_confirmed(seed: int) -> None:
     crash_often(seed)
@@ -216,6 +217,7 @@ FAULTS: Final[dict[str, list[tuple[object, str, object]]]] = {
 }
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_planted_fault_is_found(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
     for owner, name, replacement in FAULTS[fault]:

@@ -117,6 +117,7 @@ def test_a_page_token_gives_its_state_to_the_same_arguments_only(state: list[obj
             read_token(token, (other,))
 
 
+@pytest.mark.long
 @given(st.text(max_size=80))
 def test_a_token_that_is_not_ours_is_refused(token: str) -> None:
     with pytest.raises(CallFailed):

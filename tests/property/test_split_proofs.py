@@ -193,6 +193,7 @@ def test_what_is_proven_to_be_too_little_was_too_little(seed: int, side: Drawn) 
     check_proofs(seed, side)
 
 
+@pytest.mark.long
 def test_proofs_are_often_exact() -> None:
     assert sum(check_proofs(seed, Drawn.DEBIT) for seed in range(SEEDS // 4)) > 0
 

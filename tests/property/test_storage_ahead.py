@@ -40,6 +40,7 @@ def apply_with_care(machine: StateMachine, records: list[bytes], rng: np.random.
     return results
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("seed", seeds(15, 200))
 def test_a_record_that_was_loaded_ahead_is_answered_and_stored_as_any(seed: int) -> None:
     records = make_records(seed, RECORDS)

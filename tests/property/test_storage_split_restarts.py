@@ -21,6 +21,7 @@ RECORDS = 30
 """Before the cut, and behind it."""
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(2, 12))
 def test_restarts_change_nothing_where_a_group_was_split(seed: int) -> None:
     """Each seed restarts four groups a dozen times, and verifies them: over a second."""

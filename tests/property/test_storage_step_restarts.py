@@ -15,6 +15,7 @@ from tests.support.storage.step_restarts import apply_again, compare
 RECORDS = 36
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("seed", seeds(4, 40))
 def test_restarts_change_no_hash_no_answer_and_nothing_that_is_known(seed: int) -> None:
     """Each seed restarts three groups a dozen times, and verifies them."""

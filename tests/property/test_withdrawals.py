@@ -88,6 +88,7 @@ def play_history(seed: int) -> Counter[str]:
     return twins.events
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "seeds", [range(92, 94), pytest.param(range(60, 85), marks=pytest.mark.long)], ids=["few", "many"]
 )

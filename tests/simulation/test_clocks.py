@@ -69,6 +69,7 @@ async def described(machine: Machine) -> ReplicaDescription:
     return next(one for one in answer.groups[0].replicas if one.replica == machine.name)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("jump_s", [72 * HOUR_S, -72 * HOUR_S])
 def test_a_leader_whose_clock_jumps_lets_another_lead_and_is_named(jump_s: float) -> None:
     async def story(world: World) -> None:
@@ -92,6 +93,7 @@ def test_a_leader_whose_clock_jumps_lets_another_lead_and_is_named(jump_s: float
         run(world, story(world))
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("members", [("a",), ("a", "b", "c")])
 @pytest.mark.parametrize(("jump_s", "paces"), [(5 * HOUR_S, (1.0, 1.1)), (-5 * HOUR_S, (0.5, 1.0))])
 def test_where_all_clocks_jump_time_follows_them_slowly(
@@ -111,6 +113,7 @@ def test_where_all_clocks_jump_time_follows_them_slowly(
         run(world, story(world))
 
 
+@pytest.mark.long
 def test_a_step_of_seconds_is_followed_at_once_and_moves_nobody() -> None:
     async def story(world: World) -> None:
         await world.begin()
@@ -126,6 +129,7 @@ def test_a_step_of_seconds_is_followed_at_once_and_moves_nobody() -> None:
         run(world, story(world))
 
 
+@pytest.mark.long
 def test_a_replica_that_comes_back_with_a_wrong_clock_takes_the_time_of_its_group() -> None:
     async def story(world: World) -> None:
         await world.begin()
@@ -155,6 +159,7 @@ def restart_all(world: World, wrong_s: dict[str, float], rest_s: float = 0.0) ->
     return restart()
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("wrong_s", [{}, {"a": 5 * HOUR_S}, {"b": -5 * HOUR_S}])
 @pytest.mark.parametrize("rest_s", [60.0, MONTH_S])
 def test_after_a_rest_of_all_replicas_time_is_right_at_once(wrong_s: dict[str, float], rest_s: float) -> None:
@@ -170,6 +175,7 @@ def test_after_a_rest_of_all_replicas_time_is_right_at_once(wrong_s: dict[str, f
         run(world, story(world))
 
 
+@pytest.mark.long
 def test_a_log_that_bears_a_time_ahead_of_all_clocks_comes_back() -> None:
     ahead_s = 60.0
 

@@ -38,17 +38,20 @@ def quiet():
     logging.disable(logging.NOTSET)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(2, 30, first=2))
 def test_no_invariant_is_broken_at_any_index(seed):
     story = run_seed(seed, 1.5)
     assert story.told and story.steps
 
 
+@pytest.mark.long
 def test_no_invariant_is_broken_where_the_groups_stand_on_real_replicated_logs():
     story = run_seed(1, 1.0, Shape(raft=True))
     assert story.told and story.steps and story.raft
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("seed", seeds(2, 5, first=2))
 def test_no_invariant_is_broken_while_groups_are_split_and_processes_fall(seed):
     story = run_seed(seed, 1.5, Shape(grows=1))
@@ -68,6 +71,7 @@ def test_runs_reserve_decide_skip_and_settle_transfers_without_breaking_an_invar
     assert [event for event in RUN_EVENTS if not story.run_counts[event]] == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(1, 10, first=2))
 def test_no_invariant_is_broken_while_one_group_does_not_accept_runs(seed):
     story = run_seed(seed, 1.0, Shape(focus="runs", is_upgrading=True))
@@ -92,11 +96,13 @@ def test_single_transfers_take_the_short_paths_and_are_handed_over(monkeypatch):
     pytest.fail(f"only {sorted(calls)} ran in {SEEDS_MAX} seeds")
 
 
+@pytest.mark.long
 def test_a_seed_tells_the_same_story_again():
     first, second = run_seed(5, 1.0), run_seed(5, 1.0)
     assert first == second
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("fault", sorted(GROUP_FAULTS))
 def test_the_planted_fault_is_found(fault):
     focus, first = FOCUS.get(fault), FIRST_SEED.get(fault, 1)

@@ -97,6 +97,7 @@ async def test_calls_that_were_due_while_the_server_stalled_count_from_then() ->
     assert late.get_value_at_percentile(100 * (1 - 40 / 300)) >= STALL_S / 2 * 1e6  # 50 were due in its first half
 
 
+@pytest.mark.long
 async def test_callers_that_go_as_fast_as_they_are_answered_see_a_stall_once() -> None:
     sent = await sent_at(Pace(60))
     assert sent.steps == (300,)

@@ -184,6 +184,7 @@ async def test_where_nobody_answers_a_command_waits_as_long_as_it_was_told_to(tm
         assert (found, code) == (None, ExitCode.UNREACHABLE), command
 
 
+@pytest.mark.long
 async def test_without_a_router_a_whole_cluster_answers_whole(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
     write_cluster(config, tmp_path)

@@ -63,6 +63,7 @@ def test_transfers_and_accounts_are_found_by_text(engine: Engine) -> None:
     assert (account["reference_text"], account["description"]) == ("customer 7", "Zoë's")
 
 
+@pytest.mark.quick_cases(6)
 @pytest.mark.parametrize(
     ("command", "words"),
     [
@@ -148,6 +149,7 @@ def test_accounts_are_shown_and_found_by_their_names(engine: Engine) -> None:
         assert str(run(engine, *words).exception).endswith(meant)
 
 
+@pytest.mark.long
 def test_what_commands_made_for_themselves_is_listed_if_asked_for(engine: Engine) -> None:
     with engine.client() as client:
         note = Account(new_id(), 1, name="seen", kept_by="match")

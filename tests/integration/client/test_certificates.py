@@ -32,6 +32,7 @@ def config(tmp_path: Path) -> ClusterConfig:
     return secured(two_groups(tmp_path), tmp_path)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("given", ["paths", "bytes"])
 async def test_a_client_shows_its_certificate(config: ClusterConfig, given: str) -> None:
     known = dict(zip(("ca", "cert", "key"), shop(config), strict=True))
@@ -49,6 +50,7 @@ def test_half_of_what_is_needed_is_refused(config: ClusterConfig, kind: type[Cli
         kind("127.0.0.1:1", ca=known.ca, credentials=known.credentials)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("server", "sentence"),
     [
@@ -72,6 +74,7 @@ async def test_a_caller_is_told_why_it_cannot_trust_a_server(
                 await client.ledgers()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("who", ["no certificate", "another authority's", "expired"])
 async def test_a_caller_whom_the_server_does_not_accept_is_told_what_it_wants(
     config: ClusterConfig, tmp_path: Path, who: str
@@ -85,6 +88,7 @@ async def test_a_caller_whom_the_server_does_not_accept_is_told_what_it_wants(
             await client.ledgers()
 
 
+@pytest.mark.long
 async def test_a_caller_whose_certificate_expired_meanwhile_is_told_so(config: ClusterConfig, tmp_path: Path) -> None:
     """The server knows its authority not at all, and hangs up without a word."""
     other, ca = tmp_path / "other", tmp_path / "both.pem"
@@ -125,6 +129,7 @@ async def serving(config: ClusterConfig, folder: Path, kind: str) -> AsyncIterat
         await server.stop(0)
 
 
+@pytest.mark.long
 async def test_a_lone_post_goes_by_its_own_threads_connection_by_tls_too(
     config: ClusterConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -141,6 +146,7 @@ async def test_a_lone_post_goes_by_its_own_threads_connection_by_tls_too(
         assert await cluster.balance(there) == 6
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", [Client, AsyncClient])
 async def test_a_client_takes_over_files_that_change(
     config: ClusterConfig, tmp_path: Path, kind: type[Client] | type[AsyncClient]
@@ -229,6 +235,7 @@ class Files:
         self.shown.ca.write_bytes(self._ca)
 
 
+@pytest.mark.long
 async def test_a_command_that_follows_takes_over_files_that_change(config: ClusterConfig, tmp_path: Path) -> None:
     files = Files(config, tmp_path)
     async with running(config, shop(config).credentials):
@@ -262,6 +269,7 @@ async def test_so_does_who_looks_at_a_cluster_again_and_again(config: ClusterCon
         await asyncio.to_thread(look_twice)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("shows", "said"), [(False, "requires TLS with a client certificate"), (True, "hung up")])
 async def test_who_asks_the_nodes_is_told_what_is_wrong_with_tls(
     config: ClusterConfig, tmp_path: Path, shows: bool, said: str
@@ -280,6 +288,7 @@ async def test_who_asks_the_nodes_is_told_what_is_wrong_with_tls(
         await asyncio.to_thread(look)
 
 
+@pytest.mark.long
 async def test_events_come_by_tls(config: ClusterConfig) -> None:
     known = shop(config)
     async with running(config, known.credentials) as cluster:
@@ -291,6 +300,7 @@ async def test_events_come_by_tls(config: ClusterConfig) -> None:
         assert "CREATE_ACCOUNT" in done.output, done.exception
 
 
+@pytest.mark.long
 async def test_a_connection_that_nobody_uses_does_not_go_on_with_old_certificates(
     config: ClusterConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -99,6 +99,7 @@ async def session(
         yield current
 
 
+@pytest.mark.quick_cases(1)
 @both_clients
 @pytest.mark.parametrize("is_secure", [False, True])
 async def test_a_card_payment_within_a_group_goes_directly_to_its_leader(
@@ -126,6 +127,7 @@ async def test_a_card_payment_within_a_group_goes_directly_to_its_leader(
             assert result.outcome is not Outcome.UNSPECIFIED and not is_direct
 
 
+@pytest.mark.long
 @both_clients
 async def test_a_client_that_reuses_an_id_in_another_group_gets_a_conflict(tmp_path: Path, client_type: Any) -> None:
     async with session(tmp_path, client_type) as current:
@@ -145,6 +147,7 @@ async def test_a_client_that_reuses_an_id_in_another_group_gets_a_conflict(tmp_p
             assert (await current.post(third, fourth, id=original.id))[0].conflict
 
 
+@pytest.mark.long
 @both_clients
 async def test_an_underfunded_bucket_is_funded_through_the_router(tmp_path: Path, client_type: Any) -> None:
     async with session(tmp_path, client_type) as current:
@@ -158,6 +161,7 @@ async def test_an_underfunded_bucket_is_funded_through_the_router(tmp_path: Path
         assert (await current.call("balance", fees)).posted == 30
 
 
+@pytest.mark.quick_cases(1)
 @both_clients
 async def test_a_post_under_an_outdated_placement_is_posted_once_through_the_router(
     tmp_path: Path, client_type: Any, monkeypatch: pytest.MonkeyPatch
@@ -175,6 +179,7 @@ async def test_a_post_under_an_outdated_placement_is_posted_once_through_the_rou
         await current.reach_leaders()
 
 
+@pytest.mark.long
 @both_clients
 async def test_a_client_that_does_not_spread_load_always_uses_the_router(tmp_path: Path, client_type: Any) -> None:
     async with session(tmp_path, client_type, spread_load=False) as current:

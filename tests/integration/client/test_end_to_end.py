@@ -274,6 +274,7 @@ def test_a_read_includes_one_s_own_writes_at_every_consistency_but_stale(client:
     assert stale.read_at.log_index > 0
 
 
+@pytest.mark.long
 async def test_an_asyncio_client_posts_thousands_at_a_time(posting_engine: Engine, client: Client) -> None:
     a, b = accounts(client, AccountFlag.NONE, AccountFlag.NONE)
     async with posting_engine.async_client() as one:
@@ -284,6 +285,7 @@ async def test_an_asyncio_client_posts_thousands_at_a_time(posting_engine: Engin
         assert len([entry async for entry in one.statement(b)]) == 5000
 
 
+@pytest.mark.long
 async def test_a_full_packed_batch_and_a_chain_as_long(posting_engine: Engine, client: Client) -> None:
     a, b = accounts(client, AccountFlag.NONE, AccountFlag.NONE)
     packed = b"".join(pack_transfer(Transfer(a, b, 1, 1), 1) for _ in range(8190))

@@ -76,6 +76,7 @@ def test_an_answer_that_was_cut_short_is_none() -> None:
             read_answer(data[:end])
 
 
+@pytest.mark.long
 def test_the_life_of_a_hold_is_told_with_all_that_is_known(client: Client, pair: tuple[uuid.UUID, uuid.UUID]) -> None:
     alice, shop = pair
     order = new_id()
@@ -96,6 +97,7 @@ def test_the_life_of_a_hold_is_told_with_all_that_is_known(client: Client, pair:
     assert (told[4].id, told[4].outcome, told[4].posted) == (refused.id, Outcome.INSUFFICIENT_FUNDS, False)
 
 
+@pytest.mark.long
 def test_who_goes_on_from_any_cursor_gets_the_rest(client: Client, pair: tuple[uuid.UUID, uuid.UUID]) -> None:
     sent = [client.post(pair[1], pair[0], number, ledger=1).id for number in range(1, 6)]
     wanted = EventKind.POST, EventKind.REVERSE
@@ -253,6 +255,7 @@ def test_who_is_stopped_while_nothing_happens_leaves_the_subscription_to_the_nex
         assert next(batches).places
 
 
+@pytest.mark.long
 def test_who_is_stopped_while_nothing_happens_says_nothing(
     posting_engine: Engine, caplog: pytest.LogCaptureFixture
 ) -> None:

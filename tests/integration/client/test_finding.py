@@ -140,6 +140,7 @@ def test_a_commit_or_release_of_all_that_was_refused_tells_no_amount(
         assert listed.stdout.splitlines()[1].split()[4] == "all"
 
 
+@pytest.mark.long
 def test_open_holds_and_accounts_are_found(client: Client, shop: uuid.UUID) -> None:
     assert [one.remaining for one in client.holds(shop)] == [30, 50]
     (account,) = client.find_accounts(reference=CUSTOMER)
@@ -232,6 +233,7 @@ def test_a_single_code_in_place_of_a_list_is_explained(client: Client) -> None:
             next(search(codes=210))  # type: ignore[arg-type]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "words",
     [

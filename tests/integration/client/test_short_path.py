@@ -45,6 +45,7 @@ def short_steps(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
     return counts
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("path", "is_secure"), [("short", False), ("short", True), ("general", False), ("mixed", False)]
 )
@@ -88,6 +89,7 @@ async def test_a_single_post_with_metadata_is_refused_while_a_replica_is_outdate
             assert not refused.value.outcome_unknown
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("payee_group", [0, 1], ids=["directly to the leader", "between groups"])
 async def test_roles_apply_on_the_short_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, payee_group: int) -> None:
     config = secured(two_groups(tmp_path), tmp_path)

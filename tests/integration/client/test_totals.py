@@ -63,6 +63,7 @@ async def books(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Books
         yield Books(cluster, client, [id for pair in pairs for id in pair])
 
 
+@pytest.mark.long
 async def test_names_match_exactly_and_debit_balances_are_not_netted(books: Books) -> None:
     ann, bob, bank = await books.create("Café:Ann", "Café:Bob", "Cafés")
     (kept,) = await books.create("Café:Rounding", kept_by="interest")
@@ -82,6 +83,7 @@ async def test_names_match_exactly_and_debit_balances_are_not_netted(books: Book
         await books.client.totals(name="*Ann")
 
 
+@pytest.mark.long
 async def test_a_period_includes_both_ends_by_booking_time_and_by_value_date(books: Books) -> None:
     bank, shop = await books.create("Period:Bank", "Period:Shop")
     await books.cluster.split(shop)
@@ -186,6 +188,7 @@ async def test_the_blocking_client_waits_for_all_requests(books: Books, monkeypa
     assert await asyncio.to_thread(read) == 1
 
 
+@pytest.mark.long
 async def test_an_unavailable_group_gives_no_total(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
     async with running_node(config, group=0), AsyncExitStack() as second_group:

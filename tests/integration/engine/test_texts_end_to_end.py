@@ -97,6 +97,7 @@ async def open_in(node: Node) -> dict[bytes, Said]:
             return found
 
 
+@pytest.mark.long
 async def test_what_was_sent_comes_back_everywhere_and_another_text_is_a_conflict(cluster: Running) -> None:
     accounts, draw = await opened(cluster), random.Random(SEED)
     sent = list[Transfer]()
@@ -151,6 +152,7 @@ async def test_what_was_sent_comes_back_everywhere_and_another_text_is_a_conflic
         assert all(map(is_conflict, await cluster.post(other))), (said(one), said(other))
 
 
+@pytest.mark.long
 async def test_accounts_have_texts_and_are_found_by_them(cluster: Running) -> None:
     here, there = cluster.accounts(0)[0], cluster.accounts(1)[0]
     made = [
@@ -188,6 +190,7 @@ async def test_packed_batches_say_once_what_many_records_refer_to(cluster: Runni
     assert [said(one.stored.transfer) for one in stored.transfers] == [payroll] * 3 + [Said(identity(2), "", "")]
 
 
+@pytest.mark.long
 async def test_a_group_that_no_router_reached_has_the_texts_of_what_it_decides(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -215,6 +218,7 @@ async def test_a_group_that_no_router_reached_has_the_texts_of_what_it_decides(
         assert said(found.stored.transfer) == expected(paid)
 
 
+@pytest.mark.long
 async def test_what_is_no_utf8_is_refused_with_a_sentence_and_not_logged(cluster: Running) -> None:
     here, also_here, _, _ = await opened(cluster)
     before = await cluster.log_records()
@@ -239,6 +243,7 @@ REFUSED: Final = [
 ]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(("wrong", "field", "words"), REFUSED)
 async def test_what_is_no_text_of_one_line_is_refused_at_once(
     cluster: Running, wrong: dict[str, Any], field: str, words: str

@@ -44,6 +44,7 @@ async def told(config: ClusterConfig) -> Figures:
     return await figures(router.metrics)
 
 
+@pytest.mark.long
 async def test_each_request_and_each_transfer_is_counted_once_by_what_became_of_it(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
     async with running(config) as here:
@@ -69,6 +70,7 @@ async def test_each_request_and_each_transfer_is_counted_once_by_what_became_of_
     assert found["posting_engine_router_transfers_unanswered_total", "id_length_invalid"] == 1
 
 
+@pytest.mark.long
 async def test_a_cluster_of_one_group_whose_answers_pass_unread_counts_the_same(tmp_path: Path) -> None:
     config = one_group(tmp_path)
     async with running_node(config), routing(config) as here:
@@ -86,6 +88,7 @@ async def test_a_cluster_of_one_group_whose_answers_pass_unread_counts_the_same(
     assert found["posting_engine_router_transfers_unanswered_total", "id_length_invalid"] == 1
 
 
+@pytest.mark.long
 async def test_what_a_silent_group_fails_is_counted_and_logged_with_the_callers_first_id(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -107,6 +110,7 @@ async def test_what_a_silent_group_fails_is_counted_and_logged_with_the_callers_
     assert silent.count("group 1 does not answer") == 1
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("parts", [1, 3, 4], ids=["batches", "single transfers", "with an empty batch"])
 def test_outcomes_and_duplicates_are_added_up(parts: int) -> None:
     posted, results = TransferCounters(), np.zeros(3, RESULT_DTYPE)

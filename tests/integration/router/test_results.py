@@ -108,6 +108,7 @@ async def reason_of(call: Any) -> str:
     return fault.reason
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("layout", LAYOUTS)
 async def test_every_kind_reports_its_amount_and_balances_and_a_late_retry_repeats_them(
     servers: Servers, layout: str
@@ -152,6 +153,7 @@ async def test_every_kind_reports_its_amount_and_balances_and_a_late_retry_repea
         assert [*map(decode, response.balances)] == [*balances]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("layout", ["node", "two groups"])
 async def test_releases_in_any_order_report_amounts_beyond_64_bits(servers: Servers, layout: str) -> None:
     server, bank, _, shop = await servers.accounts(layout)
@@ -162,6 +164,7 @@ async def test_releases_in_any_order_report_amounts_beyond_64_bits(servers: Serv
     assert await post_packed(server, *releases) == [3 << 64, 7, (1 << 64) - 1]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("layout", ["one group", "two groups", "split"])
 async def test_concurrent_payments_each_see_their_own_step_of_the_balance(servers: Servers, layout: str) -> None:
     server, bank, payer, shop = await servers.accounts(layout)
@@ -193,6 +196,7 @@ async def test_the_python_client_reports_amounts_and_balances_for_batches_and_co
         assert await client.transfer_balances(ids) == [(30, 20), None, None]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("layout", ["one group", "two groups"])
 @pytest.mark.parametrize("flags", [[], [transfers.TRANSFER_FLAG_BALANCING_DEBIT]], ids=["stated", "balancing"])
 async def test_gathered_calls_report_their_amounts(servers: Servers, layout: str, flags: list[int]) -> None:
@@ -204,6 +208,7 @@ async def test_gathered_calls_report_their_amounts(servers: Servers, layout: str
     assert all(result.HasField("moved") and not result.HasField("balances") for (result,) in results)
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("layout", ["node", "two groups"])
 @pytest.mark.parametrize("error", [CallFailed(unavailable(Reason.MOMENT_UNKNOWN, "test")), None], ids=["fault", "hang"])
 async def test_a_failed_read_never_hides_the_outcome(
@@ -261,6 +266,7 @@ async def test_invalid_requests_for_balances_post_nothing(servers: Servers, layo
         assert await reason_of(read(api.GetTransferBalancesRequest(ids=ids, groups=groups))) == reason
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("layout", ["node", "one group", "split"])
 async def test_totals_show_both_sides_for_a_period_and_reject_bad_requests(servers: Servers, layout: str) -> None:
     code = 100 + LAYOUTS.index(layout)

@@ -54,6 +54,7 @@ async def checkout(
         yield Checkout(client, [promo, cash], shop)
 
 
+@pytest.mark.quick_cases(1)
 async def test_concurrent_payments_use_all_the_money_and_their_retries_return_the_same_parts(
     checkout: Checkout,
 ) -> None:
@@ -70,6 +71,7 @@ async def test_concurrent_payments_use_all_the_money_and_their_retries_return_th
     assert await checkout.available() == [0, 0, 120]
 
 
+@pytest.mark.long
 async def test_a_hold_is_committed_in_the_order_of_its_sources_or_released(checkout: Checkout) -> None:
     client, sources, shop = checkout
     first, second, capture = (identity(next(NUMBERS)) for _ in range(3))
@@ -81,6 +83,7 @@ async def test_a_hold_is_committed_in_the_order_of_its_sources_or_released(check
     assert await checkout.available() == [0, 90, 30]
 
 
+@pytest.mark.long
 async def test_a_refused_commit_is_replayed_after_its_hold_has_changed(checkout: Checkout) -> None:
     client, sources, shop = checkout
     hold, refused, capture = (identity(next(NUMBERS)) for _ in range(3))
@@ -96,6 +99,7 @@ async def test_a_refused_commit_is_replayed_after_its_hold_has_changed(checkout:
     assert await checkout.available() == [5, 83, 32]
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("is_captured", [False, True])
 async def test_a_reversal_of_several_sources_must_name_its_source(checkout: Checkout, is_captured: bool) -> None:
     client, sources, shop = checkout
@@ -110,6 +114,7 @@ async def test_a_reversal_of_several_sources_must_name_its_source(checkout: Chec
     assert (await client.reverse(second.id)).moved == second.moved
 
 
+@pytest.mark.quick_cases(1)
 async def test_a_refused_payment_cannot_be_refunded(checkout: Checkout) -> None:
     client, sources, shop = checkout
     first, _ = await client.post_from(sources, shop, 121, ledger=1)
@@ -117,6 +122,7 @@ async def test_a_refused_payment_cannot_be_refunded(checkout: Checkout) -> None:
         refund_in_proportion(await client.chain(first.id), 1, id=identity(next(NUMBERS)))
 
 
+@pytest.mark.long
 async def test_a_refund_that_is_resent_with_other_amounts_is_a_conflict(checkout: Checkout) -> None:
     client, sources, shop = checkout
     payment, refund = (identity(next(NUMBERS)) for _ in range(2))

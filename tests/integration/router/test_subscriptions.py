@@ -60,6 +60,7 @@ class Follower:
         self.places |= {one.group: one.position for one in answer.next}
 
 
+@pytest.mark.long
 async def test_each_transfer_is_told_once_by_the_group_that_decides_it(cluster: Running) -> None:
     (here, other), (there, last) = cluster.accounts(0, 2), cluster.accounts(1, 2)
     await cluster.node.make_accounts(here, other, there, last)
@@ -84,6 +85,7 @@ async def test_each_transfer_is_told_once_by_the_group_that_decides_it(cluster: 
     assert sorted(event.id for _, event in chosen.events) == sorted(sent[at].id for at in (0, 2, 3))
 
 
+@pytest.mark.long
 async def test_a_cursor_of_one_group_goes_on_in_all_others_from_their_beginning(cluster: Running) -> None:
     async with AsyncClient(cluster.node.address) as client, asyncio.timeout(WAIT_S_MAX):
         async with aclosing(client.events(0, groups=[0])) as told:
@@ -93,11 +95,13 @@ async def test_a_cursor_of_one_group_goes_on_in_all_others_from_their_beginning(
     assert (event.group, event.kind) == (1, events.EventKind.SETTINGS)
 
 
+@pytest.mark.long
 async def test_one_group_alone_can_be_followed(cluster: Running) -> None:
     told = await Follower(cluster, groups=[1], from_time=0).until(1)
     assert [(group, event.kind) for group, event in told] == [(1, Kind.SETTINGS)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("asked", "said"),
     [
@@ -234,6 +238,7 @@ def test_a_new_group_waits_for_the_events_from_before_its_cutover(
     assert groups == expected_groups
 
 
+@pytest.mark.long
 async def test_who_does_not_wait_for_ever_is_told_that_nobody_answers(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
     async with AsyncClient(config.routers[0].grpc) as client:
@@ -275,6 +280,7 @@ async def test_a_group_that_is_away_keeps_nobody_from_following_the_others(
                 await told.aclose()
 
 
+@pytest.mark.long
 async def test_events_of_another_cluster_that_got_the_port_are_none_of_this_one(tmp_path: Path) -> None:
     own = one_group(tmp_path)
     async with running_node(msgspec.structs.replace(own, cluster_id="f" * 32)):

@@ -180,6 +180,7 @@ async def test_a_caller_with_a_token_is_served_at_its_own_port_and_nowhere_else(
                 await client.ledgers()
 
 
+@pytest.mark.long
 async def test_no_call_is_served_for_a_token_of_another_cluster(config: ClusterConfig) -> None:
     port = str(config.routers[0].tokens)
     async with running(config, shop(config).credentials) as cluster:
@@ -218,6 +219,7 @@ async def test_a_stream_ends_with_its_token_and_posts_go_on_by_the_next_one(
     assert set(ended) == {"the token has expired: call again with a new one"}
 
 
+@pytest.mark.long
 def test_a_key_that_names_no_algorithm_is_for_all_of_its_kind(tmp_path: Path) -> None:
     key = rsa.generate_private_key(65537, 2048)
     write_keys(tmp_path, json.loads(jwt.algorithms.RSAAlgorithm.to_jwk(key.public_key())) | {"kid": "azure"})

@@ -90,6 +90,7 @@ def test_an_empty_issuer_is_refused(tmp_path: Path) -> None:
         parse_config(path.read_bytes().replace(OUR_ISSUER.encode(), b'""'), folder=tmp_path)
 
 
+@pytest.mark.long
 async def test_a_router_enforces_the_issuer(tmp_path: Path) -> None:
     config = token_cluster(tmp_path, OUR_ISSUER)
     assert isinstance(config.security, SecurityConfig)
@@ -105,6 +106,7 @@ async def test_a_router_enforces_the_issuer(tmp_path: Path) -> None:
                 await client.ledgers()
 
 
+@pytest.mark.long
 async def test_describe_warns_if_no_issuer_is_set(tmp_path: Path) -> None:
     config = token_cluster(tmp_path, None)
     write_cluster(config, tmp_path)

@@ -157,6 +157,7 @@ async def test_calls_name_the_group_that_is_silent_and_tell_what_the_other_one_k
         assert [one.code for one in ledgers.ledgers] == ["EUR", "USD"]
 
 
+@pytest.mark.long
 async def test_a_transfer_of_the_living_group_is_told_though_the_other_one_is_silent(tmp_path: Path) -> None:
     async with without(two_groups(tmp_path), 1) as (cluster, here, _):
         shop = cluster.accounts(0, 2)[1]
@@ -174,6 +175,7 @@ async def test_a_transfer_of_the_living_group_is_told_though_the_other_one_is_si
         assert missing is not None and missing.reason == Reason.GROUP_UNREACHABLE, "it may be there"
 
 
+@pytest.mark.long
 async def test_what_a_silent_group_decided_is_found_by_its_reference_where_the_payer_lives(tmp_path: Path) -> None:
     async with without(two_groups(tmp_path), 1) as (cluster, _, there):
         request = ListTransfersRequest(reference=INVOICE, return_partial_success=True, page_size=1)
@@ -242,6 +244,7 @@ async def test_what_a_silent_group_may_have_told_otherwise_is_told_by_nobody_els
     assert "refused; the group that knows the reason did not respond" in told.output
 
 
+@pytest.mark.long
 async def test_each_group_tells_the_same_time_of_a_transfer_between_them(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster:
         (payer,), (payee,) = cluster.accounts(0), cluster.accounts(1)
@@ -277,6 +280,7 @@ async def test_a_days_report_names_the_silent_group(tmp_path: Path) -> None:
     assert "group 1 does not answer" in str(reported.exception)
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("patient_client")
 async def test_of_two_callers_of_one_client_only_the_one_who_needs_the_silent_group_waits(tmp_path: Path) -> None:
     async with without(two_groups(tmp_path), 1) as (cluster, here, there):

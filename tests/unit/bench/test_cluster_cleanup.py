@@ -24,6 +24,7 @@ run_benchmark(main)
 """
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("by", "of_ctrl_c"),
     [

@@ -160,6 +160,7 @@ async def drained_of(purse: Purse) -> tuple[int, int, int]:
     return seen.false_refusals, seen.overdrafts, seen.left
 
 
+@pytest.mark.long
 async def test_the_drain_tells_false_refusals_and_overdrafts_from_an_account_that_is_spent() -> None:
     assert await drained_of(Purse()) == (0, 0, 0)
     assert await drained_of(Purse(refuses_at=100)) == (1, 0, 0)

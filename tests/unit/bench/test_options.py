@@ -44,6 +44,7 @@ def test_what_makes_no_sense_is_refused_at_once(options: list[str], words: str, 
     assert words in refused.stderr
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("options", "words"),
     [

@@ -96,6 +96,7 @@ def test_every_feature_and_read_has_a_checker():
     assert set(OPERATIONS_BY_METHOD.values()) - {*get_args(operations.Write), operations.Consume} <= CHECKS.keys()
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("name", limits.FIELD_LIMITS)
 def test_fields_are_generated_at_and_just_beyond_their_limit(name):
     limit = limits.FIELD_LIMITS[name]

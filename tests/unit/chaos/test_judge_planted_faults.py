@@ -74,6 +74,7 @@ def judged(ledger: PlainLedger, path: Path, seed: int, seconds: float = SECONDS)
     return judge(read_history(path))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(1, 3, first=1))
 def test_an_honest_ledger_passes_though_it_loses_answers(tmp_path: Path, seed: int) -> None:
     found = judged(PlainLedger(seed=seed, lost_answers=0.1), tmp_path / "history", seed)
@@ -84,6 +85,7 @@ def test_an_honest_ledger_passes_though_it_loses_answers(tmp_path: Path, seed: i
     assert flags == {flag.name for flag in Flag} - {"LINKED"}
 
 
+@pytest.mark.long
 def test_a_run_that_repeats_the_choices_of_another_has_accounts_of_its_own(tmp_path: Path) -> None:
     ledger, paths = PlainLedger(), [tmp_path / "first", tmp_path / "second"]
 
@@ -98,6 +100,7 @@ def test_a_run_that_repeats_the_choices_of_another_has_accounts_of_its_own(tmp_p
         assert (found.verdict, found.samples, found.unverified) == (Verdict.PASSED, [], [])
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("lie", BROKEN, ids=lambda lie: lie.name)
 def test_a_planted_fault_is_found_and_the_promise_that_it_breaks_is_named(tmp_path: Path, lie: Lie) -> None:
     for seed, seconds in enumerate(LENGTHS_S, 1):
@@ -131,6 +134,7 @@ def test_what_is_never_answered_is_unknown_until_it_is_asked_for_again(tmp_path:
     assert (found.verdict, found.samples, found.unverified) == (Verdict.PASSED, [], [])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("part", ["whole calls", "questions", "answers"])
 def test_a_history_that_lacks_lines_accuses_no_honest_cluster(tmp_path: Path, part: str) -> None:
     path = tmp_path / "history"

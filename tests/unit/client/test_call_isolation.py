@@ -29,6 +29,7 @@ OPEN_CHAINS: dict[str, Any] = {
 }
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("call", OPEN_CHAINS)
 async def test_an_open_chain_is_refused_before_it_can_join_another_call(call: str) -> None:
     fake = FakePosting()
@@ -72,6 +73,7 @@ async def test_a_batch_that_is_rejected_as_a_whole_fails_only_the_invalid_call()
     assert set(fake.stored) == set(ids) - {fake.invalid_id}
 
 
+@pytest.mark.long
 async def test_a_call_that_times_out_is_not_given_the_fault_of_its_neighbor() -> None:
     fake = RejectingWholeBatches()
     fake.gate = asyncio.Event().wait
@@ -96,6 +98,7 @@ async def client_of_size_limited_server(fake: FakePosting) -> AsyncIterator[Asyn
         await server.stop(0)
 
 
+@pytest.mark.long
 async def test_a_chain_above_the_grpc_size_limit_fails_alone() -> None:
     fake = FakePosting()
     async with client_of_size_limited_server(fake) as client:
@@ -110,6 +113,7 @@ async def test_a_chain_above_the_grpc_size_limit_fails_alone() -> None:
     assert len(fake.stored) == 20
 
 
+@pytest.mark.long
 async def test_a_request_above_the_size_limit_of_either_side_is_not_retried() -> None:
     async with client_of_size_limited_server(FakePosting()) as client:
         with pytest.raises(InvalidRequest, match="too large for gRPC") as by_server:

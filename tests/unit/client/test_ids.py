@@ -30,6 +30,7 @@ def test_text_booleans_and_floats_are_no_ids(value: object, kind: str) -> None:
         as_id(value, "credit")  # type: ignore[arg-type]
 
 
+@pytest.mark.long
 def test_new_ids_ascend_bytewise_and_never_repeat() -> None:
     ids = [new_id().bytes for _ in range(20_000)]
     assert ids == sorted(set(ids))
@@ -59,6 +60,7 @@ def test_threads_never_get_the_same_id() -> None:
     assert all(ids == sorted(ids) for ids in made)
 
 
+@pytest.mark.long
 def test_a_forked_child_does_not_count_on_where_its_parent_does(monkeypatch: pytest.MonkeyPatch) -> None:
     now = time.time_ns()
     monkeypatch.setattr(time, "time_ns", lambda: now)

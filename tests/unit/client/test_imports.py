@@ -3,9 +3,12 @@
 import subprocess
 import sys
 
+import pytest
+
 HEAVY = ("numpy", "numba", "lmdb", "pysyncobj", "msgspec", "uvloop", "click", "engine", "router", "cli", "pytest")
 
 
+@pytest.mark.long
 def test_importing_the_client_pulls_in_nothing_heavy() -> None:
     script = f"import postingengine, postingengine.testing, sys; print([m for m in {HEAVY} if m in sys.modules])"
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True, timeout=60)

@@ -66,6 +66,7 @@ def test_a_leg_whose_share_is_zero_is_omitted() -> None:
     assert [leg.followed for leg in refund_in_proportion(ORDER, Decimal("0.01"), id=99, scale=2)] == [12, 11]
 
 
+@pytest.mark.long
 def test_partial_refunds_keep_escrow_at_zero_and_together_reverse_every_leg_exactly() -> None:
     rng = random.Random(5)
     for _ in range(200):

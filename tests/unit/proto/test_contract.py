@@ -55,10 +55,12 @@ def numbers(enum: EnumTypeWrapper, prefix: str) -> dict[str, int]:
     return {name.removeprefix(prefix): number for name, number in enum.items() if number}
 
 
+@pytest.mark.long
 def test_the_contract_is_in_order() -> None:
     contract.check()
 
 
+@pytest.mark.long
 def test_the_generated_go_code_is_current() -> None:
     if missing := contract.find_missing_go_plugins():
         pytest.skip(f"{missing[0]} is not installed")
@@ -123,23 +125,27 @@ def test_the_client_asks_for_the_versions_that_its_generated_code_insists_on() -
     assert any(one.startswith(f"protobuf>={'.'.join(checked.groups())},") for one in asked)
 
 
+@pytest.mark.long
 def test_code_that_is_not_current_is_found(copy: Path) -> None:
     spoil(copy, "types.proto", "string code = 2;", "string code = 2;\n  // Its name.\n  string name = 9;")
     assert contract.find_stale_files(copy, ROOT) == ["types_pb2.py", "types_pb2.pyi"]
 
 
+@pytest.mark.long
 def test_the_peers_code_that_is_not_current_is_found_too(copy: Path) -> None:
     path = copy / "engine" / "peer" / "v1" / "peer_service.proto"
     path.write_text(path.read_text().replace("uint64 log_index = 2;", "fixed64 log_index = 2;"))
     assert contract.find_stale_files(copy, ROOT) == ["peer_service_pb2.py"]
 
 
+@pytest.mark.long
 def test_a_field_without_a_comment_is_found(copy: Path) -> None:
     spoil(copy, "types.proto", "  // The ledger's number. Range 1 to 2^32 - 1.\n", "")
     with pytest.raises(contract.ContractError, match=r"types\.proto.*should have a non-empty comment"):
         contract.lint(copy)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("file", "old", "new", "told"),
     [
@@ -158,6 +164,7 @@ def test_a_breaking_change_is_found(copy: Path, file: str, old: str, new: str, t
         contract.check_compatibility(copy)
 
 
+@pytest.mark.long
 def test_an_added_field_breaks_nothing(copy: Path) -> None:
     spoil(copy, "types.proto", "string code = 2;", "string code = 2;\n  // Its name.\n  string name = 9;")
     contract.check_compatibility(copy)

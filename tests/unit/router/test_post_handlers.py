@@ -238,6 +238,7 @@ async def test_a_batch_of_a_stream_is_waited_for_as_long_as_its_caller_waits() -
     assert timed <= 0.7 < by_default <= 9
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("count", "margin_s"), [(SMALL_CALL_ROWS_MAX, 0.0), (SMALL_CALL_ROWS_MAX + 1, BULK_MARGIN_S_MAX)]
 )

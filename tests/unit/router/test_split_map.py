@@ -35,6 +35,7 @@ def routed(split: list[str], *rows: bytes) -> tuple[list[list[int]], list[bool]]
     return found.sides.tolist(), ([False] * len(words) if found.routed_by_map is None else found.routed_by_map.tolist())
 
 
+@pytest.mark.long
 @given(st.lists(st.sampled_from(NAMES), unique=True), st.lists(st.permutations(NAMES), min_size=1, max_size=20))
 def test_every_transfer_by_itself_runs_where_the_rule_says(split: list[str], pairs: list[list[str]]) -> None:
     sides, by_map = routed(split, *(row(debit=pair[0], credit=pair[1]) for pair in pairs))

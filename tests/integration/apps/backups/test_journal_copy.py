@@ -193,6 +193,7 @@ async def test_a_cluster_that_knows_no_groups_yet_is_not_taken_for_an_empty_one(
     assert stopped.value.code is ExitCode.UNREACHABLE
 
 
+@pytest.mark.long
 async def test_a_group_that_is_away_keeps_nobody_else_out_of_the_archive(
     replicas: dict[str, Replica], machine_at: Callable[[int], StateMachine], tmp_path: Path
 ) -> None:
@@ -210,6 +211,7 @@ async def test_a_group_that_is_away_keeps_nobody_else_out_of_the_archive(
         await copier.copy(archive)  # which would hold no moment of the whole cluster
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("is_told", [False, True])
 @pytest.mark.parametrize("is_new", [False, True])
 async def test_a_group_that_got_accounts_and_cannot_copy_them_is_archived_by_the_journal_that_it_begins_with(

@@ -104,6 +104,7 @@ async def test_an_edited_transaction_counts_once_however_often_it_is_edited(impo
     assert (await importing(HOME + BREAD))["reversed"] == 0
 
 
+@pytest.mark.long
 async def test_payee_and_narration_arrive_and_what_was_imported_without_them_stays(
     importing: Importing, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -123,6 +124,7 @@ async def test_a_purchase_entered_later_changes_the_old_sale(importing: Importin
     assert await importing.balance("Assets:Shares:STK") == 7
 
 
+@pytest.mark.long
 async def test_a_removed_transaction_is_reversed_even_if_nothing_else_has_its_accounts(importing: Importing) -> None:
     opens, sales = SHARES.split("2024-02-01", 1)
     await importing(opens + HOME + "2024-02-01" + sales)
@@ -177,6 +179,7 @@ async def test_files_of_which_each_has_a_part_add_up_and_take_nothing_from_each_
         await importing(HOME, file="2024.beancount")
 
 
+@pytest.mark.long
 async def test_a_balance_holds_for_the_part_that_its_file_has(importing: Importing) -> None:
     opens = "".join(line + "\n" for line in HOME.splitlines() if " open " in line)
     checked = "2024-02-03 balance Assets:Bank  100.00 EUR\n2024-03-01 balance Assets:Bank  100.00 EUR\n"
@@ -214,6 +217,7 @@ async def test_nothing_is_posted_in_the_place_of_what_could_not_be_reversed(impo
     assert await importing.balance("Assets:Bank:EUR") == Decimal("92.20")
 
 
+@pytest.mark.long
 async def test_a_refused_transaction_is_tried_anew(importing: Importing) -> None:
     await importing(HOME)
     await importing.run("accounts", "update", "name:Assets:Bank:EUR", "--freeze")

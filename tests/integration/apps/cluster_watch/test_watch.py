@@ -97,6 +97,7 @@ def _tell_metrics(server: socket.socket) -> None:
         connection.sendall(b"HTTP/1.0 200 OK\r\n\r\nposting_engine_is_leader 1\n")
 
 
+@pytest.mark.long
 async def test_where_nothing_answers_everything_is_named(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
     write_cluster(config, tmp_path)
@@ -124,6 +125,7 @@ async def test_what_is_added_to_the_file_is_looked_at(tmp_path: Path) -> None:
     assert (after.outage_messages, [one.leader for one in after.groups], len(after.routers)) == ([], ["a", "a"], 1)
 
 
+@pytest.mark.long
 def test_who_looks_on_in_plain_text_is_told_once_the_cluster_is_secure(tmp_path: Path) -> None:
     path = write_cluster(two_groups(tmp_path), tmp_path)
     with open_poller(target(tmp_path)) as watch:

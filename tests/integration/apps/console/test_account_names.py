@@ -3,6 +3,8 @@
 import re
 from pathlib import Path
 
+import pytest
+
 from apps.common.credentials import OPERATOR
 from apps.common.values import id_text
 from cli.security.certificates import build_client_specs, issue_certificates
@@ -40,6 +42,7 @@ async def test_every_page_that_mentions_an_account_shows_its_name(tmp_path: Path
         assert re.search("<title>[^<]*Corner shop", (await browser.get(f"/account/{id_text(PAYEE)}")).text)
 
 
+@pytest.mark.long
 async def test_an_auditor_without_the_read_role_sees_no_names(tmp_path: Path) -> None:
     config = secured(two_groups(tmp_path), tmp_path)
     write_cluster(config, tmp_path)

@@ -50,6 +50,7 @@ async def posted(cluster: Running) -> dict[str, str]:
     return {name: id_text(id) for name, id in named.items()}
 
 
+@pytest.mark.long
 async def test_each_page_shows_what_it_is_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     config = two_groups(tmp_path)
     write_cluster(config, tmp_path)
@@ -111,6 +112,7 @@ async def test_each_page_shows_what_it_is_for(tmp_path: Path, monkeypatch: pytes
         assert (lost.status, "There is no page /nothing." in lost.text, "<nav" in lost.text) == (404, True, True)
 
 
+@pytest.mark.long
 async def test_a_statement_that_nobody_tells_is_not_shown_as_empty(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -176,6 +178,7 @@ async def test_metadata_is_shown_as_text_and_is_searchable(tmp_path: Path, monke
         assert "More transfers or accounts may have" in (await browser.get("/find?q=order%3D17")).text
 
 
+@pytest.mark.long
 async def test_the_other_side_goes_by_its_description(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
     write_cluster(config, tmp_path)
@@ -189,6 +192,7 @@ async def test_the_other_side_goes_by_its_description(tmp_path: Path) -> None:
         assert ">Shop &amp; sons</a>" in (await browser.get(f"/account/{id_text(payer)}")).text
 
 
+@pytest.mark.long
 async def test_an_account_shows_what_its_limits_leave(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
     write_cluster(config, tmp_path)
@@ -237,6 +241,7 @@ async def test_with_a_group_away_every_page_names_it_and_shows_the_rest(tmp_path
             assert f'/account/{ids["here"]}"' in stuck, "its group answers, though money is on its way"
 
 
+@pytest.mark.long
 async def test_while_looking_fails_nothing_is_said_to_be_well(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     config = two_groups(tmp_path)
     write_cluster(config, tmp_path)

@@ -5,6 +5,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 from click.testing import CliRunner
 
 from apps.console.rendering import Renderer
@@ -15,6 +16,7 @@ from tests.support.clusters.running_cluster import running, two_groups
 from tests.support.clusters.running_node import write_cluster
 
 
+@pytest.mark.long
 async def test_only_reading_is_served_and_only_under_its_own_name(tmp_path: Path) -> None:
     write_cluster(two_groups(tmp_path), tmp_path)
     async with console(tmp_path) as browser:
@@ -38,6 +40,7 @@ async def test_no_page_takes_anything_from_elsewhere_or_can_be_framed(tmp_path: 
             assert headers["cache-control"] == ("no-cache" if path.startswith("/static") else "no-store")
 
 
+@pytest.mark.long
 async def test_for_health_alone_nothing_names_an_account_or_an_amount(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
     write_cluster(config, tmp_path)
@@ -61,6 +64,7 @@ async def test_for_health_alone_nothing_names_an_account_or_an_amount(tmp_path: 
         assert ("987.65" in shown, here.hex()[-8:] in shown) == (False, False)
 
 
+@pytest.mark.long
 def test_what_users_name_is_text_on_the_page() -> None:
     renderer = Renderer(only_health=False, pages=())
     name = "<img src=x onerror=alert(1)>\u202e\"'&"
@@ -79,6 +83,7 @@ def test_where_nobody_asks_who_reads_it_stays_on_the_loopback(tmp_path: Path) ->
     assert "loopback" in str(done.exception)
 
 
+@pytest.mark.long
 def test_it_does_without_the_compiled_kernels() -> None:
     """They would take more memory than all else in it."""
     look = "import sys, apps.console.server; sys.exit('numba' in sys.modules)"

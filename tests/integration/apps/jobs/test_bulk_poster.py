@@ -85,6 +85,7 @@ def test_ids_follow_from_job_day_and_account_and_from_how_often_that_came_before
     assert ids.isdisjoint(one.tobytes() for one in JOB._replace(name="bonus").derive_transfer_ids(accounts))
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("sends", [False, True])
 async def test_a_job_that_dies_at_any_step_pays_everybody_once_when_it_runs_again(
     client: AsyncClient, sends: bool
@@ -183,6 +184,7 @@ async def test_what_somebody_mended_is_not_paid_again_while_it_is_on_its_way(cli
     assert await held(client, [100, 101, 77]) == [AMOUNT, AMOUNT, 0]
 
 
+@pytest.mark.long
 async def test_the_next_id_follows_from_the_refused_one(client: AsyncClient) -> None:
     rows = rows_to([77])
     first = (await run(client, rows)).rows[0, ID : ID + 2].tobytes()

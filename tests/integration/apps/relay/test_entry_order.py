@@ -148,6 +148,7 @@ ALTERED = {
 """What somebody does, and what is found amiss, among others."""
 
 
+@pytest.mark.long
 def test_a_comparison_finds_each_row_that_somebody_altered(client: Client, database: PostgresServer) -> None:
     by_group = told(client)
     written(client, database, "sound", [batch for group in by_group for batch in group])

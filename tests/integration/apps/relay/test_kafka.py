@@ -110,6 +110,7 @@ def test_what_brokers_took_of_a_batch_that_failed_is_not_sent_again_and_gaps_are
     assert sorted(int(event["data"]["amount"]) for *_, event in found if event) == [*range(1, 25)]
 
 
+@pytest.mark.long
 def test_brokers_that_are_away_get_all_later(
     posting_engine: Engine, client: Client, brokers: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -252,6 +253,7 @@ def test_what_is_too_large_for_a_broker_is_said_and_comes_once_it_is_taken(
     assert found == [None, "5", "6"]
 
 
+@pytest.mark.long
 def test_a_topic_that_there_is_not_is_said(
     posting_engine: Engine, client: Client, brokers: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

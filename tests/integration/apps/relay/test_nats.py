@@ -43,6 +43,7 @@ def relay(engine: Engine, server: NatsServer, name: str, account: object, subscr
     return done
 
 
+@pytest.mark.long
 def test_events_are_there_once_and_in_order_however_often_they_are_sent(
     posting_engine: Engine, client: Client, server: NatsServer
 ) -> None:
@@ -75,6 +76,7 @@ def test_what_a_killed_relay_had_sent_is_not_sent_again_behind_the_duplicate_win
     assert [event["data"].get("amount") for _, event in server.told("late")] == [None, *"123456"]
 
 
+@pytest.mark.long
 def test_a_stream_of_two_subjects_gets_each_event_under_both(
     posting_engine: Engine, client: Client, server: NatsServer
 ) -> None:
@@ -127,6 +129,7 @@ def test_a_subject_under_which_nobody_would_find_events_is_refused(subject: str)
     assert stopped.value.code is ExitCode.USAGE
 
 
+@pytest.mark.long
 def test_that_no_stream_takes_events_is_said_before_the_first(
     posting_engine: Engine, client: Client, server: NatsServer
 ) -> None:

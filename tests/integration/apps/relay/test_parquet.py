@@ -57,6 +57,7 @@ def test_refusals_have_files_of_their_own_if_asked_for(posting_engine: Engine, c
     assert not (tmp_path / "without" / "refusals").exists()
 
 
+@pytest.mark.long
 def test_files_have_all_of_a_ledger_and_day_and_add_up_to_the_balances(
     posting_engine: Engine, client: Client, tmp_path: Path
 ) -> None:
@@ -102,6 +103,7 @@ def test_a_new_folder_has_ledgers_and_accounts_by_name_and_an_older_one_keeps_it
     assert not {"name", "scale", "credit_day_max"} & rows(tmp_path / "older", "accounts")[0].keys()
 
 
+@pytest.mark.long
 def test_a_new_folder_has_metadata_and_new_descriptions(posting_engine: Engine, client: Client, tmp_path: Path) -> None:
     alice, shop = new_id(), new_id()
     client.create_accounts([Account(alice, 1, metadata={"tier": "silver"}), Account(shop, 1)])
@@ -125,6 +127,7 @@ class Killed(BaseException):
     """Ends a relay at once."""
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("step", range(7))
 def test_a_relay_that_is_killed_at_any_step_leaves_each_event_in_one_file(
     step: int, posting_engine: Engine, client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -92,6 +92,7 @@ def test_balances_holds_and_statements_equal_the_engines(posting_engine: Engine,
     assert database.rows("SELECT ledger, code, scale FROM books.ledgers ORDER BY 1") == [(1, "EUR", 2), (2, "USD", 2)]
 
 
+@pytest.mark.long
 def test_refusals_are_kept_if_asked_for_and_change_nothing_else(
     posting_engine: Engine, database: PostgresServer
 ) -> None:
@@ -123,6 +124,7 @@ def test_refusals_are_kept_if_asked_for_and_change_nothing_else(
         assert (found["different"], found["different_rows"], code) == (0, 0, ExitCode.OK)
 
 
+@pytest.mark.long
 def test_a_hold_that_expires_by_itself_holds_nothing(posting_engine: Engine, database: PostgresServer) -> None:
     client = posting_engine.client()
     alice, shop = new_id(), new_id()
@@ -191,6 +193,7 @@ def test_what_is_wrong_is_one_sentence_and_then_it_goes_on(
         assert "from a newer posting-engine" in said_by(clean_posting_engine, database.url, "--schema", "altered")
 
 
+@pytest.mark.long
 def test_what_the_database_refuses_counts_once_it_is_taken(posting_engine: Engine, database: PostgresServer) -> None:
     relay_once(posting_engine, database.url, "--schema", "refusing")
     with database.connect() as connection, posting_engine.client() as client:
@@ -244,6 +247,7 @@ def test_once_ends_where_it_cannot_begin(posting_engine: Engine, database: Postg
         assert "another relay is writing to schema busy" in refusal(database.url)
 
 
+@pytest.mark.long
 def test_texts_have_columns_of_their_own(posting_engine: Engine, database: PostgresServer) -> None:
     client, alice, shop = posting_engine.client(), new_id(), new_id()
     client.create_accounts([Account(alice, 1, reference="customer 7", description="Zoë"), Account(shop, 1)])
@@ -257,6 +261,7 @@ def test_texts_have_columns_of_their_own(posting_engine: Engine, database: Postg
     assert found == [("customer 7", "Zoë", 4)]
 
 
+@pytest.mark.long
 def test_metadata_is_searchable_and_follows_account_updates(posting_engine: Engine, database: PostgresServer) -> None:
     client, alice, shop = posting_engine.client(), new_id(), new_id()
     pairs = {"order": str(alice), "note'); --": 'a "quote", a \\ and 💶'}
@@ -280,6 +285,7 @@ def test_metadata_is_searchable_and_follows_account_updates(posting_engine: Engi
     assert (found["different"], found["different_rows"]) == (2, 1)
 
 
+@pytest.mark.long
 def test_accounts_have_their_names(posting_engine: Engine, database: PostgresServer) -> None:
     client, (alice, shop) = posting_engine.client(), (new_id(), new_id())
     client.create_accounts([Account(alice, 1, name="alice"), Account(shop, 1)])
@@ -291,6 +297,7 @@ def test_accounts_have_their_names(posting_engine: Engine, database: PostgresSer
     assert database.rows(named) == [("",), ("Alice B.",)]
 
 
+@pytest.mark.long
 def test_accounts_have_their_limits_also_those_carried_before(posting_engine: Engine, database: PostgresServer) -> None:
     client, card = posting_engine.client(), new_id()
     client.create_account(Account(card, 1, debit_limits=Limits(1, 2, 10**30), credit_limits=Limits(day_max=0)))
@@ -307,6 +314,7 @@ def test_accounts_have_their_limits_also_those_carried_before(posting_engine: En
     assert database.rows(limits) == [(None, 7, 10**30, None, 0, None)]
 
 
+@pytest.mark.long
 def test_a_new_ledger_is_there_though_a_server_told_of_it_late(
     posting_engine: Engine, database: PostgresServer
 ) -> None:
@@ -358,6 +366,7 @@ def test_a_machine_that_is_gone_is_left_though_something_was_sent_to_it(database
         assert connection.execute("SHOW tcp_user_timeout").fetchone() == (str(TCP_USER_TIMEOUT_MS),)
 
 
+@pytest.mark.long
 def test_tables_of_the_first_version_keep_their_rows(posting_engine: Engine, database: PostgresServer) -> None:
     id = new_id()
     values = f"'{id}', 'POST', '{id}', '{id}', 1, 1, 1, 0, '{{}}', now(), now(), 0, '', 0, 7, 0"
@@ -481,6 +490,7 @@ def test_a_copy_of_another_history_is_not_compared(posting_engine: Engine, datab
         assert code == ExitCode.REFUSED
 
 
+@pytest.mark.long
 def test_what_a_release_gave_back_is_told_and_found_again_for_older_rows(
     posting_engine: Engine, database: PostgresServer
 ) -> None:
@@ -514,6 +524,7 @@ def test_tables_of_an_earlier_version_are_brought_to_this_one(
     assert database.rows("SELECT count(*) FROM earlier.transfers WHERE note IS NULL") == [(0,)]
 
 
+@pytest.mark.long
 def test_people_read_whole_units_signs_names_and_days(posting_engine: Engine, database: PostgresServer) -> None:
     client, (alice, shop) = posting_engine.client(), (new_id(), new_id())
     client.create_accounts([Account(alice, "EUR", description="Alice"), Account(shop, "EUR", description="Shop")])
@@ -531,6 +542,7 @@ def test_people_read_whole_units_signs_names_and_days(posting_engine: Engine, da
     assert database.rows(f"{balance} WHERE account = '{shop}'") == [("Shop", "12.50", "1.00", "EUR")]
 
 
+@pytest.mark.long
 def test_an_entry_has_the_business_day_of_its_booking_once_that_is_closed(
     posting_engine: Engine, database: PostgresServer
 ) -> None:

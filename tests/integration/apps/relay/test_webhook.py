@@ -82,6 +82,7 @@ def hook(posting_engine: Engine, client: Client, receiver: Receiver, tmp_path: P
     return Hook(posting_engine, client, receiver, tmp_path)
 
 
+@pytest.mark.long
 def test_events_arrive_once_in_order_with_all_that_the_api_says(hook: Hook, receiver: Receiver) -> None:
     hook.pay(1, 2, (1 << 70) + 1)
     assert "created a signing secret" in hook.once()
@@ -174,6 +175,7 @@ def test_what_is_put_aside_is_on_disk_before_the_place_behind_it_is_kept_elsewhe
     assert done[synced[0]].endswith("FULL")
 
 
+@pytest.mark.long
 def test_a_receiver_that_is_away_or_busy_misses_nothing(
     hook: Hook, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -195,6 +197,7 @@ def test_a_receiver_that_is_away_or_busy_misses_nothing(
     assert pauses[0] < pauses[-1] <= runner.BACKOFF_S_MAX
 
 
+@pytest.mark.long
 def test_a_receiver_that_is_busy_now_and_then_is_soon_asked_again(
     hook: Hook, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -261,6 +264,7 @@ def test_an_answer_without_end_is_left(monkeypatch: pytest.MonkeyPatch) -> None:
     assert len(written) < webhook.RESPONSE_BODY_BYTES_MAX
 
 
+@pytest.mark.long
 def test_carrying_once_ends_where_the_receiver_stays_away(
     hook: Hook, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -300,6 +304,7 @@ def test_a_relay_on_another_machine_goes_on_where_one_ended(hook: Hook, receiver
     assert amounts(receiver.taken) == [1, 2, 3]
 
 
+@pytest.mark.long
 def test_a_relay_that_is_given_a_subscription_later_misses_nothing(hook: Hook, receiver: Receiver) -> None:
     asked = [one for one in hook.command if one not in ("--from", "2020-01-01")]
     name = f"later {hook.account}"
@@ -336,6 +341,7 @@ def test_a_relay_of_one_ledger_waits_for_the_engine(
     assert capsys.readouterr().err == "posting-engine relay: nobody answers; retrying\n"
 
 
+@pytest.mark.long
 def test_carrying_once_ends_where_another_relay_has_the_subscription(
     hook: Hook, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -385,6 +391,7 @@ def test_what_is_no_address_is_refused_at_once(url: str, hook: Hook) -> None:
     assert "must start with https: or http:, name a host" in str(done.exception)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("status", [429, 500])
 def test_a_receiver_is_left_alone_for_as_long_as_it_asks_and_for_good_once_it_is_gone(
     hook: Hook, receiver: Receiver, monkeypatch: pytest.MonkeyPatch, status: int

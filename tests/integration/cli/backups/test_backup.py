@@ -20,6 +20,7 @@ async def back_up(node: Node, archive: Path) -> Result:
     return await asyncio.to_thread(CliRunner().invoke, posting_engine, arguments)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("later", ["fewer records", "more rows", "fewer rows"])
 async def test_who_set_a_cluster_back_is_told_so(tmp_path: Path, later: str) -> None:
     config, archive = cluster(tmp_path), tmp_path / "archive"

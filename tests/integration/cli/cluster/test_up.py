@@ -143,6 +143,7 @@ def two_groups_of_three(folder: Path) -> ClusterConfig:
     return msgspec.structs.replace(one, groups=groups, routers=(RouterConfig(grpc=free_address()),))
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize(
     ("silent", "is_ready"),
     [
@@ -567,6 +568,7 @@ async def test_a_reload_takes_no_majority_from_a_group_whose_replica_stays_down(
     assert said.startswith("node-0-c failed to start with")
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(("folder", "started"), [("1b", 0), ("elsewhere", 7)])
 async def test_a_reload_restarts_nothing_while_a_disk_is_full(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, folder: str, started: int
@@ -607,6 +609,7 @@ async def test_a_reload_moves_no_replicas_that_would_not_find_each_other(
         assert refused.value.code is ExitCode.REFUSED
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("before", "after", "lost", "why"),
     [
@@ -732,6 +735,7 @@ async def test_a_file_without_a_group_that_has_accounts_is_not_gone_by(tmp_path:
     assert refused.value.code is ExitCode.REFUSED
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize(("voters", "is_led"), [("abc", True), ("abc", False), ("ab", True)])
 async def test_a_bare_signal_drops_no_voter_though_no_router_is_up(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, voters: str, is_led: bool

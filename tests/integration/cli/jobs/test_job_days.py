@@ -24,6 +24,7 @@ from tests.support.service.business_days import close_now
 DAY, CODE = date(2026, 12, 17), 7
 
 
+@pytest.mark.long
 async def test_a_payroll_begins_in_a_closed_day_only_where_that_is_meant(tmp_path: Path) -> None:
     today = datetime.now(UTC).date()
     async with running(two_groups(tmp_path)) as cluster:

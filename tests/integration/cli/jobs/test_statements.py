@@ -111,6 +111,7 @@ async def test_statements_have_the_names_of_today_unless_they_are_left_out(clust
     assert re.findall(rb"<Nm>(.*)</Nm>", camt) == [b"Alice", b"=Bakery"]
 
 
+@pytest.mark.long
 async def test_chosen_accounts_have_a_statement_although_nothing_was_moved(cluster: Running, tmp_path: Path) -> None:
     idle, other = cluster.accounts(0, 2)
     await cluster.node.make_accounts(idle, other, code=7)
@@ -121,6 +122,7 @@ async def test_chosen_accounts_have_a_statement_although_nothing_was_moved(clust
     assert (read.opening, read.lines, read.closing) == (0, [], 0)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("form", ["camt.053", "csv"])
 async def test_what_match_keeps_has_statements_only_where_its_ledger_is_named(
     cluster: Running, tmp_path: Path, form: str
@@ -209,6 +211,7 @@ def test_fonts_with_fewer_letters_draw_the_same() -> None:
         assert pdf.render_pdf(filled(text, 1, 3), small) == pdf.render_pdf(filled(text, 1, 3))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("has_fonts", [True, False])
 def test_a_page_takes_any_text_and_any_amount(monkeypatch: pytest.MonkeyPatch, has_fonts: bool) -> None:
     if not has_fonts:
@@ -239,6 +242,7 @@ def test_a_text_that_looks_like_the_number_of_pages_stays_a_text(monkeypatch: py
     assert drawn.count(b"pay {nb} of") == drawn.count(b"{nb}") == 61
 
 
+@pytest.mark.long
 def test_pages_are_filled_whatever_the_height_of_their_lines(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pdf, "_find_dejavu_folder", lambda: None)
     (low,), (high,) = (filled(text, 1, 1).entries for text in ("rent", "rent " * 20))

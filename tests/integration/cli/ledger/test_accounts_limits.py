@@ -102,6 +102,7 @@ def test_the_client_sets_limits_and_reads_what_is_left(posting_engine: Engine) -
             client.update_account(AccountUpdate(card, "EUR", 2, debit_limits=Limits(1.5)))
 
 
+@pytest.mark.quick_cases(6)
 @pytest.mark.parametrize(
     ("limits", "limit", "left", "free"),
     [
@@ -138,6 +139,7 @@ def test_nobody_is_told_to_wait_for_a_payment_that_no_day_allows(posting_engine:
     assert f"at most 1.00 may leave {card} in a business day" in refusal(posting_engine, f"post {card} {shop} 2")
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("how", ["", "--follow --from 2020-01-01 --limit 2"])
 def test_events_call_a_card_by_its_name(posting_engine: Engine, how: str) -> None:
     card, shop = new_id(), new_id()

@@ -32,6 +32,7 @@ def names(posting_engine: Engine) -> tuple[str, str]:
     return str(alice), str(shop)
 
 
+@pytest.mark.long
 def test_what_happened_to_an_account_is_shown_and_then_it_ends(posting_engine: Engine, names: tuple[str, str]) -> None:
     shown = events(posting_engine, "--account", names[0])
     assert shown.exit_code == 0, shown.output

@@ -99,6 +99,7 @@ def test_where_nobody_answers_nothing_was_sent() -> None:
     assert str(stopped).startswith("nothing was sent: ")
 
 
+@pytest.mark.long
 async def test_force_passes_a_limit(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster:
         for name in ("name:a", "name:b"):
@@ -107,6 +108,7 @@ async def test_force_passes_a_limit(tmp_path: Path) -> None:
         assert "-12.50" in await cluster.command("balance", "name:a")
 
 
+@pytest.mark.long
 async def test_a_transfer_can_be_looked_up(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster:
         for name in ("a", "b"):

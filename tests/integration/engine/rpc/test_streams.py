@@ -207,6 +207,7 @@ async def test_no_more_is_read_than_may_wait_for_answers() -> None:
         assert sorted([(await answer_of(call)).batch_number for _ in range(2)]) == [2, 3]
 
 
+@pytest.mark.long
 async def test_answers_that_are_ready_at_once_are_written_one_at_a_time_and_each_arrives() -> None:
     async with serving(in_flight_max=8) as (served, opened):
         served.answer_bytes = 1_500_000  # more than is taken before somebody reads
@@ -326,6 +327,7 @@ async def test_at_a_node_a_batch_with_a_time_takes_the_lane_of_its_size(
     assert 20 < by_default <= 30 and 5 < by_time <= 9
 
 
+@pytest.mark.long
 async def test_a_router_posts_by_stream_within_each_batch_s_time_and_stops_beside_an_open_one(tmp_path: Path) -> None:
     config = two_groups(tmp_path, drain_ms_max=int(GRACE_S * 1000))
     async with asyncio.timeout(GRACE_S / 2), grpc.aio.insecure_channel(config.routers[0].grpc) as channel:

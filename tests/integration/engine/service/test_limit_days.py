@@ -27,6 +27,7 @@ async def cluster(tmp_path: Path) -> AsyncIterator[Running]:
         yield started
 
 
+@pytest.mark.long
 async def test_an_account_counts_days_in_its_zone_and_creating_it_again_needs_the_same_zone(cluster: Running) -> None:
     async with AsyncClient(cluster.node.address) as client:
         card = Account(1, 1, debit_limits=Limits(day_max=5), limits_time_zone="Asia/Kolkata")
@@ -43,6 +44,7 @@ async def test_an_account_counts_days_in_its_zone_and_creating_it_again_needs_th
         assert (next_day.time(), next_month.time(), next_month.day) == (time.min, time.min, 1)
 
 
+@pytest.mark.long
 async def test_the_default_zone_is_the_calendars_and_applies_only_to_first_limits(cluster: Running) -> None:
     async with AsyncClient(cluster.node.address) as client:
         existing, new, business = cluster.accounts(0, 3)
@@ -57,6 +59,7 @@ async def test_the_default_zone_is_the_calendars_and_applies_only_to_first_limit
         assert [state.limits_time_zone for state in states] == ["business", "Etc/UTC", "business"]
 
 
+@pytest.mark.long
 async def test_a_new_limit_says_from_when_it_counts(cluster: Running) -> None:
     async with AsyncClient(cluster.node.address) as client:
         card, shop = cluster.accounts(0, 2)
@@ -72,6 +75,7 @@ async def test_a_new_limit_says_from_when_it_counts(cluster: Running) -> None:
         assert (shown["limits_time_zone"], shown["debit_limits"]["counts_from"]) == ("Europe/Berlin", since)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("limits", "zone", "problem"),
     [(Limits(5), "Mars/Olympus", "is unknown"), (Limits(5), "../UTC", "is unknown"), (None, "UTC", "no limit")],
@@ -88,6 +92,7 @@ def test_the_client_notices_an_engine_that_ignored_the_zone() -> None:
     assert not ignored_limits(account_pb2.AccountUpdate(name="card"), result)
 
 
+@pytest.mark.long
 async def test_a_zone_that_the_host_has_lost_refuses_no_unrelated_change(
     cluster: Running, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -108,6 +113,7 @@ async def test_a_zone_that_the_host_has_lost_refuses_no_unrelated_change(
     assert "America/New_York" in await cluster.command("day", "calendar", "--zone", "America/New_York")
 
 
+@pytest.mark.long
 def test_zones_are_known_on_a_host_without_a_time_zone_database() -> None:
     runtime_requirements = ROOT / "requirements" / "runtime.txt"
     assert "\ntzdata==" in runtime_requirements.read_text()

@@ -102,6 +102,7 @@ async def test_sigterm_drains_and_exits_with_zero(tmp_path: Path) -> None:
         assert all(again[number - 1].replayed for number in acknowledged)
 
 
+@pytest.mark.long
 async def test_a_killed_node_keeps_what_it_acknowledged_and_replays_blind_retries(tmp_path: Path) -> None:
     config = cluster(tmp_path)
     path = write_cluster(config, tmp_path)
@@ -131,6 +132,7 @@ async def test_a_killed_node_keeps_what_it_acknowledged_and_replays_blind_retrie
             assert accounts.accounts[0].state.balances.credits_posted.low == 399
 
 
+@pytest.mark.long
 async def test_a_clock_that_jumped_back_does_not_take_time_with_it(tmp_path: Path) -> None:
     clock = [2_000_000_000_000_000_000]
     async with running_node(cluster(tmp_path), clock_ns=lambda: clock[0]) as node:
@@ -176,6 +178,7 @@ async def test_data_of_another_cluster_is_refused_and_left_alone(tmp_path: Path)
     assert (tmp_path / "data" / "identity").read_bytes() == identity_before
 
 
+@pytest.mark.long
 def test_a_process_whose_last_words_find_no_room_still_ends_with_its_code() -> None:
     script = """
 from engine.exit_codes import EngineStopped, ExitCode
@@ -189,6 +192,7 @@ run_process(fill())
     assert done.returncode == ExitCode.DISK_FULL
 
 
+@pytest.mark.long
 def test_a_missing_key_ends_the_node_with_one_sentence(tmp_path: Path) -> None:
     path = write_cluster(cluster(tmp_path), tmp_path)
     tree = msgspec.yaml.decode(path.read_bytes())
@@ -199,6 +203,7 @@ def test_a_missing_key_ends_the_node_with_one_sentence(tmp_path: Path) -> None:
     assert "`hash_seed`" in words
 
 
+@pytest.mark.long
 async def test_a_file_that_differs_from_the_log_is_reported_not_obeyed(tmp_path: Path) -> None:
     config = cluster(tmp_path)
     async with running_node(config):
@@ -211,6 +216,7 @@ async def test_a_file_that_differs_from_the_log_is_reported_not_obeyed(tmp_path:
         assert description.hash_seed == config.hash_seed
 
 
+@pytest.mark.long
 async def test_a_node_tells_the_version_that_runs_not_what_was_installed_since(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -234,6 +240,7 @@ async def test_a_damaged_store_ends_the_node_by_name(tmp_path: Path) -> None:
     assert words
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_mounted", [False, True])
 async def test_a_node_begins_no_ledger_anew_where_it_had_data(tmp_path: Path, *, is_mounted: bool) -> None:
     config, data = cluster(tmp_path), tmp_path / "data"
@@ -288,6 +295,7 @@ def test_a_file_system_that_fails_for_a_moment_has_not_lost_the_folder(
             is_same_file(path, held.fileno())
 
 
+@pytest.mark.long
 async def test_a_nearly_full_disk_refuses_writes_and_goes_on_reading(tmp_path: Path) -> None:
     config = cluster(tmp_path)
     async with running_node(config) as node:

@@ -37,6 +37,7 @@ async def test_a_warning_is_logged_once_when_a_file_passes_80_percent(
     assert "raise `store_map_bytes_max`" in caplog.text
 
 
+@pytest.mark.long
 async def test_by_default_the_limit_is_terabytes_and_costs_no_disk(tmp_path: Path) -> None:
     address, config = free_address(), cluster(tmp_path, store_map_bytes_max=LimitsConfig().store_map_bytes_max)
     async with running_node(with_metrics(config, address)) as node:

@@ -6,6 +6,8 @@ import time
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
+import pytest
+
 from apps.common.values import day_start_ns
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest, ChangeLedgersResponse
 from engine.settings.ledgers import CHANGE_LEDGERS
@@ -21,6 +23,7 @@ POSTED, CLOSED = Outcome.OUTCOME_POSTED, Outcome.OUTCOME_DAY_CLOSED
 CALLERS = 4
 
 
+@pytest.mark.long
 async def test_a_closed_day_takes_nothing_more_unless_it_is_late(tmp_path: Path) -> None:
     yesterday = datetime.now(UTC).date() - timedelta(days=1)
     dated = {"effective_at": day_start_ns(yesterday)}
@@ -66,6 +69,7 @@ async def test_a_group_tells_when_it_began_until_a_day_is_closed(tmp_path: Path)
         assert await begun_ns() == 0
 
 
+@pytest.mark.long
 async def test_under_load_a_transfer_between_groups_is_on_the_same_side_of_the_cut_in_both(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster:
         accounts = [*cluster.accounts(0, 2), *cluster.accounts(1, 2)]

@@ -72,6 +72,7 @@ async def history(cluster: Running) -> list[tuple[str, str, str]]:
     return [(one.name, one.before, one.after) for one in answer.history]
 
 
+@pytest.mark.long
 async def test_a_new_ledger_is_booked_in_and_between_all_groups_and_outlives_a_restart(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
     async with running(config) as cluster:
@@ -105,6 +106,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> ClusterConfig:
     return two_groups(tmp_path_factory.mktemp("cluster"))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("fields", "reason", "words"),
     [
@@ -132,6 +134,7 @@ async def test_what_no_ledger_can_be_is_refused_and_nothing_is_logged(
         assert {name for name, _, _ in await history(cluster) if name.startswith("ledger")} == {"ledger 1", "ledger 2"}
 
 
+@pytest.mark.long
 async def test_operators_at_once_end_with_one_result(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster:
         wanted = ["GBP", "CHF", "GBP", "SEK", "CHF", "GBP"]
@@ -147,6 +150,7 @@ async def test_operators_at_once_end_with_one_result(tmp_path: Path) -> None:
         assert await in_group(cluster, 0) == await in_group(cluster, 1)
 
 
+@pytest.mark.long
 async def test_no_account_is_made_before_every_group_knows_the_ledger(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster:
         await in_group(cluster, 0, AnnounceLedger(3, "GBP", 2))  # and then the operator's connection broke
@@ -170,6 +174,7 @@ async def half_a_cluster(config: ClusterConfig) -> AsyncIterator[Running]:
         yield cluster
 
 
+@pytest.mark.long
 async def test_a_group_that_is_away_is_named_and_the_same_command_finishes_later(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
     async with running(config):
@@ -196,6 +201,7 @@ async def told_by(cluster: Running, *command: str) -> str:
     raise AssertionError(done.output)
 
 
+@pytest.mark.long
 async def test_a_node_adds_a_ledger_to_all_groups_too(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
     async with running_node(config, group=0), running_node(config, group=1) as node:
@@ -204,6 +210,7 @@ async def test_a_node_adds_a_ledger_to_all_groups_too(tmp_path: Path) -> None:
         assert [one.code for one in answer.ledgers] == ["EUR", "USD", "GBP"]
 
 
+@pytest.mark.long
 async def test_commands_add_rename_list_and_tell_the_history(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster:
 
@@ -245,6 +252,7 @@ async def test_a_code_that_is_taken_is_given_to_no_other_ledger(tmp_path: Path) 
         assert await listed(cluster) == {1: ("EUR", 2), 2: ("USD", 2)}
 
 
+@pytest.mark.long
 async def test_a_client_learns_of_a_new_ledger_while_it_runs(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster, AsyncClient(cluster.node.address) as client:
         (debit,), (credit,) = cluster.accounts(0), cluster.accounts(1)
@@ -281,6 +289,7 @@ async def test_a_group_put_back_from_before_the_ledger_is_named_and_gets_it_agai
         assert not any("is missing ledger" in one for one in described.differences)
 
 
+@pytest.mark.long
 async def test_without_a_router_the_nodes_are_asked(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
     write_cluster(config, tmp_path)
@@ -293,6 +302,7 @@ async def test_without_a_router_the_nodes_are_asked(tmp_path: Path) -> None:
         assert "GBP:2" in done.output
 
 
+@pytest.mark.long
 async def test_up_tells_how_the_file_differs_from_the_log(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     config = two_groups(tmp_path)
     async with running(config):
@@ -307,6 +317,7 @@ async def test_up_tells_how_the_file_differs_from_the_log(tmp_path: Path, capsys
     assert "`posting-engine ledgers add GBP:2`" in capsys.readouterr().err
 
 
+@pytest.mark.long
 async def test_a_node_of_an_older_version_is_named_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr(PeerServicer, "ChangeLedgers")  # the older version had no such call
     async with running(two_groups(tmp_path)) as cluster:

@@ -62,6 +62,7 @@ def role(config: ClusterConfig, name: str, what: str) -> RoleGrant:
     return RoleGrant(name=name and spiffe_uri(config.cluster_id, client_name(name)), role=what)
 
 
+@pytest.mark.long
 async def test_administrators_are_real_and_the_last_one_stays(config: ClusterConfig) -> None:
     me, alice, bob = (role(config, name, "admin") for name in ("", "alice", "bob"))
     async with running(config, shown_by(config, client_name("alice")).credentials):
@@ -76,6 +77,7 @@ async def test_administrators_are_real_and_the_last_one_stays(config: ClusterCon
         assert await ask(config, "router/0", grant=[alice]) == "", "who has the machines can help"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("change", "sentence"),
     [
@@ -90,6 +92,7 @@ async def test_what_is_no_role_is_refused(config: ClusterConfig, change: dict[st
         assert sentence in await ask(config, "alice", **change)
 
 
+@pytest.mark.long
 async def test_a_change_reaches_every_group_and_its_history_says_who(config: ClusterConfig) -> None:
     folder = write_cluster(config, Path(config.groups[0].replicas[0].folder).parent).parent
 
@@ -153,6 +156,7 @@ async def test_roles_and_ledgers_are_changed_where_no_router_serves(config: Clus
         assert first == second != Roles()
 
 
+@pytest.mark.long
 async def test_a_group_that_a_change_did_not_reach_is_named_until_it_has_it(config: ClusterConfig) -> None:
     name = spiffe_uri(config.cluster_id, client_name("alice"))
     roles = Roles(1, Policy.OFF, (Grant(name, Role.ADMIN),))
@@ -175,6 +179,7 @@ async def roles_at(config: ClusterConfig, address: str) -> Roles:
         return decode_roles(DescribeClusterResponse.FromString(await describe(b"", timeout=WAIT_S)).roles)
 
 
+@pytest.mark.long
 async def test_a_plain_cluster_has_no_roles(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster:
         with pytest.raises(grpc.aio.AioRpcError, match="this port does not authenticate them: first secure"):

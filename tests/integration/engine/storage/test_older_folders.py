@@ -100,6 +100,7 @@ async def all_groups_answer(cluster: Running) -> None:
     raise AssertionError("a group stays unreachable")
 
 
+@pytest.mark.long
 async def test_a_cluster_of_the_first_hash_keeps_its_accounts_where_they_are(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -60,6 +60,7 @@ def outcomes(batch: BatchResults) -> list[Outcome]:
 BODIES = [row("t1", debit=one, credit=other) for one, other in ((A1, A2), (B1, B2), (C1, C2), (A1, B1))]
 
 
+@pytest.mark.quick_cases(3)
 @pytest.mark.parametrize("is_shared", [False, True])
 @pytest.mark.parametrize("bodies", [BODIES[:3], BODIES], ids=["apart", "mixed"])
 @pytest.mark.parametrize("seed", seeds(2, 20))
@@ -149,6 +150,7 @@ def test_chains_that_have_each_others_ids_do_not_wait_for_each_other() -> None:
     run(work())
 
 
+@pytest.mark.long
 def test_the_table_forgets_nothing_that_is_claimed_and_all_that_was_given_back() -> None:
     generator, ids = np.random.default_rng(7), ClaimedIds(5)
     held: list[tuple[np.ndarray, np.ndarray]] = []  # type: ignore[type-arg]
@@ -172,6 +174,7 @@ def test_the_table_forgets_nothing_that_is_claimed_and_all_that_was_given_back()
     assert not ids.claim_count and not ids.claim(words, np.full((3000, 2), 1, np.uint16))[1]
 
 
+@pytest.mark.long
 async def test_so_it_is_on_real_nodes_one_by_one_and_in_bulk(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster:
         pairs = [cluster.accounts(group, 2) for group in (0, 1)]

@@ -31,6 +31,7 @@ def patient_router(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gathered_calls, "GATHER_S_MAX", 1.0)
 
 
+@pytest.mark.long
 async def test_concurrent_calls_share_log_records_and_keep_their_callers_and_outcomes(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster:
         (payer, near, missing), (far,) = cluster.accounts(0, 3), cluster.accounts(1)

@@ -23,6 +23,7 @@ from tests.support.service.peer_groups import NEVER_MS
 PADDING_POSTED = [Outcome.POSTED] * FEW_ROWS_MAX
 
 
+@pytest.mark.quick_cases(1)
 async def test_a_payer_in_doubt_keeps_its_order_and_delays_no_other_call(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -92,6 +92,7 @@ async def caller(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
         assert not cluster.router._posting.state.handed_over
 
 
+@pytest.mark.long
 async def test_posts_and_reservations_finish_on_the_short_path(caller: ShortCaller) -> None:
     cluster, amounts = caller.cluster, count(1)
     transfers = [cluster.pay(caller.payer, caller.payee, next(amounts)) for _ in range(7)]
@@ -106,6 +107,7 @@ async def test_posts_and_reservations_finish_on_the_short_path(caller: ShortCall
         assert result.item() == (retry.position, retry.timestamp, retry.outcome, 0, retry.group)
 
 
+@pytest.mark.long
 async def test_the_id_of_a_post_in_progress_conflicts_with_a_later_claim_for_other_groups(caller: ShortCaller) -> None:
     claims, transfer = caller.cluster.router._posting.state.claims, caller.cluster.pay(caller.payer, caller.payee)
     _, response = await caller.start(transfer)
@@ -118,6 +120,7 @@ async def test_the_id_of_a_post_in_progress_conflicts_with_a_later_claim_for_oth
     assert not claims.open and not claims.ids.claim_count
 
 
+@pytest.mark.long
 async def test_an_id_that_recently_went_to_other_groups_takes_the_general_path(caller: ShortCaller) -> None:
     transfer, earlier_groups = caller.cluster.pay(caller.payer, caller.payee), np.array([[2, 3]], np.uint16)
     caller.cluster.router._posting.state.recent.check_and_record(
@@ -128,6 +131,7 @@ async def test_an_id_that_recently_went_to_other_groups_takes_the_general_path(c
     call.cancel()
 
 
+@pytest.mark.long
 async def test_a_post_without_an_outcome_is_handed_over_by_the_timer(
     caller: ShortCaller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -136,6 +140,7 @@ async def test_a_post_without_an_outcome_is_handed_over_by_the_timer(
     assert caller.stages["hand_over"] == 1
 
 
+@pytest.mark.long
 async def test_refusals_and_retries_are_reported_as_on_the_general_path(caller: ShortCaller) -> None:
     for debit, credit, outcome in (
         (caller.missing_payer, caller.payee, Outcome.DEBIT_ACCOUNT_UNKNOWN),
@@ -183,6 +188,7 @@ async def test_a_fault_says_that_a_step_which_the_general_path_did_not_use_may_b
     assert isinstance(fault, Fault) and fault.logged is Logged.UNKNOWN
 
 
+@pytest.mark.long
 async def test_an_armed_failpoint_is_reached_on_the_fast_paths(
     caller: ShortCaller, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -68,6 +68,7 @@ async def transfers_read(cluster: Running) -> int:
     return sum(one.HasField("stored") for one in answer.transfers)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("count", [accounts_audited, accounts_listed, transfers_listed, transfers_read])
 async def test_each_is_counted_once(tmp_path: Path, count: Callable[[Running], Awaitable[int]]) -> None:
     async with before_joining(tmp_path) as cluster, joining(cluster.config):
@@ -93,6 +94,7 @@ async def test_who_does_not_know_of_it_changes_no_settings(tmp_path: Path, monke
         assert (added.in_use, list(added.unreachable)) == (True, [])
 
 
+@pytest.mark.long
 async def test_lists_that_were_begun_before_go_on(tmp_path: Path) -> None:
     requests = [
         ("ListAccounts", ListAccountsRequest(page_size=PAGE)),
@@ -130,6 +132,7 @@ async def followed_from_now_on(node: Node) -> dict[int, int]:
     return {one.group: one.position for one in first.next}
 
 
+@pytest.mark.long
 async def test_who_follows_is_told_of_the_new_group_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """`relay --once` and `events` end where all groups are told up to this moment."""
     monkeypatch.setattr(directory, "PLACEMENT_REFRESH_S", 3600.0)

@@ -14,6 +14,7 @@ from tests.support.clusters.running_cluster import running, two_groups
 WAIT_S = 20.0
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("payer", [0, 1])
 async def test_who_was_told_that_it_has_expired_finds_nothing_held(tmp_path: Path, payer: int) -> None:
     async with running(two_groups(tmp_path)) as cluster:

@@ -62,6 +62,7 @@ async def find(cluster: Running, size: int = 0, **asked: Any) -> list[StoredTran
             return found
 
 
+@pytest.mark.long
 async def test_an_accounts_transfers_are_found_as_they_stand_whoever_decides_them(cluster: Running) -> None:
     alice, shop, bob = await accounts(cluster, 0, 0, 1)
     sent = [cluster.pay(*pair, 5) for pair in ((alice, shop), (alice, bob), (bob, alice), (shop, bob), (shop, alice))]
@@ -81,6 +82,7 @@ async def test_an_accounts_transfers_are_found_as_they_stand_whoever_decides_the
     assert [one.transfer.id for one in since] == ours[2:]
 
 
+@pytest.mark.long
 async def test_a_list_that_is_read_while_transfers_arrive_lacks_none_of_them(cluster: Running) -> None:
     alice, shop, bob, eve = await accounts(cluster, 0, 0, 1, 1)
     pairs = ((alice, shop), (alice, bob), (eve, alice), (shop, alice))
@@ -98,6 +100,7 @@ async def test_a_list_that_is_read_while_transfers_arrive_lacks_none_of_them(clu
         assert [found.transfer.id for found in one] == whole[: len(one)]
 
 
+@pytest.mark.long
 async def test_by_reference_all_groups_tell_each_transfer_once(cluster: Running) -> None:
     here, other = await accounts(cluster, 0, 0)
     there, last = await accounts(cluster, 1, 1, flags=[LIMITED])
@@ -119,6 +122,7 @@ async def test_by_reference_all_groups_tell_each_transfer_once(cluster: Running)
     assert [one.transfer.id for one in await find(cluster, reference=INVOICE, in_place_of=[0, 1])] == ids[:4]
 
 
+@pytest.mark.long
 async def test_a_text_is_found_in_whichever_unicode_form_it_was_sent(cluster: Running) -> None:
     here, there = await accounts(cluster, 0, 1)
     composed, decomposed = "Jos\N{LATIN SMALL LETTER E WITH ACUTE} 9", "Jose\N{COMBINING ACUTE ACCENT} 9"
@@ -150,6 +154,7 @@ async def test_open_holds_are_those_that_still_hold_something(cluster: Running) 
         assert [one.remaining.low for one in found] == [10] * len(expected)
 
 
+@pytest.mark.long
 async def test_a_release_is_found_by_what_it_gave_back_on_every_side(cluster: Running) -> None:
     alice, shop, bob = await accounts(cluster, 0, 0, 1)
     for payer, payee in ((alice, shop), (alice, bob), (bob, alice)):
@@ -229,6 +234,7 @@ async def pages(cluster: Running, meanwhile: Callable[[list[bytes]], Awaitable[N
         await meanwhile(found)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("newest_first", [False, True])
 async def test_a_list_of_several_groups_has_each_transfer_once_while_others_arrive(
     cluster: Running, newest_first: bool
@@ -269,6 +275,7 @@ async def test_a_list_goes_on_in_all_groups_where_its_account_is_split_meanwhile
     assert await pages(cluster, split, account=purse) == [*before, *later]
 
 
+@pytest.mark.long
 async def test_no_open_hold_of_a_split_account_is_left_out_where_others_end(cluster: Running) -> None:
     purse, here, there = await accounts(cluster, 0, 0, 1)
     await cluster.split(purse)
@@ -287,6 +294,7 @@ async def test_no_open_hold_of_a_split_account_is_left_out_where_others_end(clus
     assert await pages(cluster, release, account=purse, open_holds=True) == [one.id for one in holds]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("basis", [Basis.BASIS_BOOKED, Basis.BASIS_VALUE])
 async def test_all_pages_of_a_split_accounts_statement_are_of_one_moment(cluster: Running, basis: Basis) -> None:
     """Else their balances would be none that the account ever had."""
@@ -323,6 +331,7 @@ async def list_accounts(cluster: Running, size: int, **asked: Any) -> list[Any]:
             return found
 
 
+@pytest.mark.long
 async def test_accounts_are_found_by_ledger_code_and_reference(cluster: Running) -> None:
     euros = await accounts(cluster, 0, 1, 0, code=321)
     dollars = await accounts(cluster, 1, 0, code=321, ledger=2, reference=CUSTOMER)

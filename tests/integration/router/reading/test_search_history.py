@@ -119,6 +119,7 @@ def _event(client: Client, transfer: bytes) -> Event:
     return next(one for one in client.events(0) if one.id == transfer)
 
 
+@pytest.mark.long
 async def test_an_expiry_is_told_in_every_group(cluster: Running) -> None:
     (alice, _), (bob,) = cluster.accounts(0, 2), cluster.accounts(1, 1)
     hold = cluster.pay(alice, bob, 50, kind=RESERVE, timeout_s=1)
@@ -128,6 +129,7 @@ async def test_an_expiry_is_told_in_every_group(cluster: Running) -> None:
     assert [one.amount for one in told.events if one.kind == EventKind.EVENT_KIND_EXPIRE] == [Uint128(low=50)] * 2
 
 
+@pytest.mark.long
 async def test_retries_are_told_with_who_asked_again_and_when(cluster: Running) -> None:
     (alice, shop), (bob,) = cluster.accounts(0, 2), cluster.accounts(1, 1)
     for credit, moved in ((shop, 0), (bob, 1)):  # one within a group, and one between two
@@ -156,6 +158,7 @@ async def test_retries_are_told_with_who_asked_again_and_when(cluster: Running) 
         assert "REPEATED" not in [step for _, _, step in named(unasked)], "an older caller does not know it"
 
 
+@pytest.mark.long
 async def test_a_commit_of_a_leg_is_not_listed_as_a_retry_of_its_chain(cluster: Running) -> None:
     """The router first assumes that the leg is unlinked, and a group corrects it by returning the stored chain."""
     (alice, shop), (bob,) = cluster.accounts(0, 2), cluster.accounts(1, 1)
@@ -174,6 +177,7 @@ async def test_a_commit_of_a_leg_is_not_listed_as_a_retry_of_its_chain(cluster: 
         assert "REPEATED" not in [step for _, _, step in named(response)]
 
 
+@pytest.mark.long
 async def test_what_is_told_is_proven_by_the_journal_offline(tmp_path: Path) -> None:
     alice, bob = identity(1), identity(2)
     async with running_node(one_group(tmp_path)) as node:

@@ -143,6 +143,7 @@ async def test_a_closed_account_and_one_that_is_split_are_not_split_though_it_wa
         await refused(cluster.split(account), "split already", "a split is permanent")
 
 
+@pytest.mark.long
 async def test_an_account_is_closed_though_force_took_one_of_its_buckets_below_zero(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster:
         (account, bank), (customer,) = cluster.accounts(0, 2), cluster.accounts(1)
@@ -197,6 +198,7 @@ async def test_a_merge_waits_for_what_is_reserved_and_not_for_ever(tmp_path: Pat
         assert spendable_amount(away, AccountSide.DEBIT) == 0, "all of it came home"
 
 
+@pytest.mark.long
 async def test_a_bucket_cannot_be_named_by_callers(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster:
         (account,), (customer,) = cluster.accounts(0), cluster.accounts(1)

@@ -73,6 +73,7 @@ POSTS_A_ROUND = (60, 180)
 """The number of payments in each group per round."""
 
 
+@pytest.mark.long
 async def test_under_a_steady_load_one_move_funds_a_bucket_for_many_payments(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
     async with running(config) as cluster:
@@ -92,6 +93,7 @@ async def test_under_a_steady_load_one_move_funds_a_bucket_for_many_payments(tmp
 # ---- the policy ----
 
 
+@pytest.mark.long
 async def test_a_hot_account_is_split_by_itself_and_no_more_than_are_allowed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -116,6 +118,7 @@ async def test_a_hot_account_is_split_by_itself_and_no_more_than_are_allowed(
     assert hot.hex() in told and "split it: " in told and "% of this group's transfers" in told
 
 
+@pytest.mark.long
 async def test_a_split_account_is_left_and_what_its_buckets_take_crosses_no_groups(tmp_path: Path) -> None:
     policy = HotAccountsConfig(window_s=3600, transfers_per_s_min=0)
     async with running(msgspec.structs.replace(two_groups(tmp_path), hot_accounts=policy)) as cluster:
@@ -144,6 +147,7 @@ async def pay_fees(cluster: Running, counts: dict[bytes, int], customers: list[b
 # ---- moves on their way ----
 
 
+@pytest.mark.long
 async def test_moves_on_their_way_are_explained_at_every_step(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path, courier_grace_ms=NEVER_MS)) as cluster:
         account, _ = await funded(cluster)
@@ -170,6 +174,7 @@ async def test_moves_on_their_way_are_explained_at_every_step(tmp_path: Path) ->
         assert found == [(0, 0, 1, 1), (-500, 500, 0, 1), (0, 0, 0, 0)]
 
 
+@pytest.mark.long
 async def test_buckets_are_added_up_by_the_placement_of_now_alone(tmp_path: Path) -> None:
     """By an old one the bucket of a new group would be left out, and a payment that it has the money for refused."""
     async with running(two_groups(tmp_path)) as cluster:
@@ -187,6 +192,7 @@ async def test_buckets_are_added_up_by_the_placement_of_now_alone(tmp_path: Path
 # ---- splits that nobody finished ----
 
 
+@pytest.mark.long
 async def test_a_split_that_died_behind_its_home_is_finished_by_any_router(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster:
         account, customers = await funded(cluster, home=1)
@@ -204,6 +210,7 @@ async def test_a_split_that_died_behind_its_home_is_finished_by_any_router(tmp_p
         assert await cluster.log_records() - before <= 1, "nothing is left to do but to look"
 
 
+@pytest.mark.long
 async def test_a_group_that_was_away_during_a_split_gets_its_bucket_whoever_is_away_now(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -245,6 +252,7 @@ async def test_a_split_that_cannot_be_finished_keeps_no_other_from_it(
     assert caplog.text.count(f"split of account {accounts[0].hex()} could not be finished") == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("ahead", [0, 1])
 async def test_no_group_has_a_bucket_earlier_than_the_home_whatever_the_clocks_say(tmp_path: Path, ahead: int) -> None:
     """Or a backup could restore a moment at which money is in a bucket that nobody looks for."""
@@ -271,6 +279,7 @@ async def test_no_group_has_a_bucket_earlier_than_the_home_whatever_the_clocks_s
         assert made_at == sorted(made_at)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("limit", [LIMITED, AccountFlag.ACCOUNT_FLAG_CREDITS_MUST_NOT_EXCEED_DEBITS])
 async def test_a_balancing_transfer_empties_an_account_whose_split_is_unfinished(
     tmp_path: Path, limit: AccountFlag
@@ -295,6 +304,7 @@ async def test_a_balancing_transfer_empties_an_account_whose_split_is_unfinished
 # ---- the last stretch ----
 
 
+@pytest.mark.long
 async def test_a_batch_beyond_what_there_is_is_paid_to_the_last_cent_and_refused_together(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster:
         account, customers = await funded(cluster)
@@ -311,6 +321,7 @@ async def test_a_batch_beyond_what_there_is_is_paid_to_the_last_cent_and_refused
 # ---- what the journals say of it ----
 
 
+@pytest.mark.long
 async def test_metrics_tell_rows_of_one_group_from_rows_over_groups(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
     journals = JournalRowCounter([str(group.replicas[0].metrics) for group in config.groups])

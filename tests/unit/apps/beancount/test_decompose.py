@@ -4,6 +4,7 @@ from collections import defaultdict
 from datetime import date
 from decimal import Decimal
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -70,6 +71,7 @@ ACCOUNTS = st.sampled_from(["A", "B", "C", "D"])
 POSTINGS = st.lists(st.tuples(ACCOUNTS, st.integers(-99, 99).map(str), st.sampled_from(["USD", "GLD"])), max_size=12)
 
 
+@pytest.mark.long
 @given(POSTINGS)
 def test_movements_move_what_the_postings_say_and_nothing_to_itself(postings: list[tuple[str, str, str]]) -> None:
     wanted: dict[AccountKey, int] = defaultdict(int)

@@ -29,6 +29,7 @@ def write(folder: Path, name: str, text: str) -> Path:
     return path
 
 
+@pytest.mark.long
 def test_a_plug_in_on_the_python_path_runs_and_may_print(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     write(tmp_path, "my_doubling_plugin.py", PLUGIN)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
@@ -56,6 +57,7 @@ def test_a_place_in_the_file_itself_is_its_line(tmp_path: Path) -> None:
         read_source(write(tmp_path, "my.beancount", LEDGER.replace("  Assets:Bank", "  Assets:Nowhere")))
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 def test_a_byte_order_mark_is_named(tmp_path: Path, encoding: str) -> None:
     path = tmp_path / "my.beancount"

@@ -27,6 +27,7 @@ def stall_for_two_seconds(now_s: float) -> float:
     return 7 - now_s if 5 <= now_s < 7 else SERVICE_S
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("arrivals", ["even", "poisson"])
 def test_a_sustained_rate_is_reported_without_warnings(arrivals: str) -> None:
     summary = run(build_plan(rate=200.0, batch=2, arrivals=arrivals), SimulatedLedger(), processes=2)
@@ -37,6 +38,7 @@ def test_a_sustained_rate_is_reported_without_warnings(arrivals: str) -> None:
     assert (summary.warnings, summary.check.status, summary.find_problem()) == ([], "passed", None)
 
 
+@pytest.mark.long
 def test_a_stall_counts_for_every_call_that_was_due_during_it() -> None:
     summary = run(build_plan(concurrency=1), SimulatedLedger(stall_for_two_seconds))
     (stream,) = summary.streams
@@ -47,6 +49,7 @@ def test_a_stall_counts_for_every_call_that_was_due_during_it() -> None:
     assert "raise --concurrency" in warning
 
 
+@pytest.mark.long
 def test_a_slow_warm_up_is_left_out_of_the_latency() -> None:
     ledger = SimulatedLedger(lambda now_s: 0.5 if now_s < 0.995 else SERVICE_S)
     (phase,) = run(build_plan(concurrency=100), ledger).streams[0].phases
@@ -111,6 +114,7 @@ class FlakyLedger(SimulatedLedger):
         return BatchResults([b""] * len(results), without_first, {0: build_timeout(outcome_unknown=True)})
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize(
     ("failure", "failed", "booked"), [("rejected", 100, 1000), ("response lost", 100, 1100), ("item lost", 50, 1100)]
 )

@@ -9,6 +9,7 @@ import pytest
 from apps.bench.machine import CpuTicks, MachineConditions, fixed_loop_ms, read_cpu_ticks
 
 
+@pytest.mark.long
 def test_figures_name_the_interpreter_that_measured_them() -> None:
     assert MachineConditions().figures()["python"] == f"{platform.python_version()} of {sys.base_prefix}"
 

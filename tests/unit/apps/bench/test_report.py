@@ -43,6 +43,7 @@ def test_the_page_loads_nothing_and_shows_markup_from_a_result_file_as_text() ->
     assert f"Benchmark {MARKUP}: {MARKUP}" in page.text
 
 
+@pytest.mark.long
 def test_the_timeline_shows_a_stall_where_it_happened() -> None:
     plan, ledger = build_plan(concurrency=200), SimulatedLedger(lambda now_s: 6.5 - now_s if 5 <= now_s < 6 else 0.001)
     result = RunResult(plan, [simulate_generator(plan, ledger)])

@@ -17,6 +17,7 @@ def test_merged_histograms_equal_one_histogram_of_all_latencies() -> None:
     assert encode_histogram(merge_histograms(parts)) == encode_histogram(build_histogram(latencies_s))
 
 
+@pytest.mark.long
 def test_the_percentiles_of_two_generators_are_those_of_all_calls() -> None:
     plan, ledger = build_plan(generators=2, accounts=21), SimulatedLedger()
     fast = simulate_generator(plan, ledger, 1)
@@ -34,6 +35,7 @@ def test_one_generator_of_two_leaves_the_shared_accounts_unchecked() -> None:
     assert summary.streams[0].target_per_s == 50
 
 
+@pytest.mark.quick_cases(4)
 @pytest.mark.parametrize("amount", [1, -1])
 @pytest.mark.parametrize(
     ("account", "message"), [(FIRST_CUSTOMER, "1 of 20 customer"), (HOT, "The hot account"), (BANK, "The bank account")]

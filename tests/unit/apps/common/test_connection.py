@@ -32,6 +32,7 @@ class CountingServer(Server):
         return super()._call_once(method, request, timeout_s)
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize(
     ("request_bytes", "response_bytes", "may_have_taken_effect"),
     [

@@ -72,6 +72,7 @@ def earned_on(day: date, basis: str, *, arrives: bool) -> int:
     return 1
 
 
+@pytest.mark.long
 @given(
     st.lists(
         st.tuples(st.integers(0, 90), st.decimals(0, 20, places=3), st.sampled_from(sorted(CONVENTIONS))),
@@ -99,6 +100,7 @@ def test_a_weight_is_the_interest_of_one_unit_from_its_date_on(
         assert Fraction(weight, WEIGHTED_UNITS_PER_MINOR_UNIT) == earned
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("basis", CONVENTIONS)
 def test_money_that_came_and_went_earns_nothing_more(basis: str) -> None:
     first = date(2023, 1, 1)

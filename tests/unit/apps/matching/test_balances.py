@@ -109,6 +109,7 @@ def test_other_balances_miss_nothing(session: MatchingSession, tmp_path: Path, r
     assert take(session, tmp_path, table(*rows)) == []
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("seed", range(12))
 def test_nothing_is_missing_however_files_are_cut(session: MatchingSession, tmp_path: Path, seed: int) -> None:
     chance, rows, held = random.Random(seed), list[Rows](), 1000

@@ -320,6 +320,7 @@ def test_a_payout_that_is_booked_as_one_sum_without_a_reference_is_offered_the_b
     assert match_lines(bank, EntryTable([entry(6, 113105), *parts])).entries == [T, M, M, M], "its parts are booked"
 
 
+@pytest.mark.long
 def test_a_line_is_missing_only_if_nothing_explains_it() -> None:
     """Else a repair would book money that is there."""
     both = [(2, 3000, "INV-1006"), (2, 5000, "INV-1007")]
@@ -426,6 +427,7 @@ def booked(transfer: Transfer, day: int) -> Entry:
     return entry(day, amount, transfer.reference, id=bytes(transfer.id))  # type: ignore[arg-type]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("seed", seeds(5, 60))
 def test_after_all_repairs_both_sides_are_the_same(seed: int) -> None:
     chance = random.Random(seed)

@@ -313,6 +313,7 @@ def test_paypal_s_balance_says_where_rows_are_missing(tmp_path: Path) -> None:
         assert f"the balance of line {line}:" in found.gap_note if line else not found.gap_note, order
 
 
+@pytest.mark.long
 def test_a_long_file_is_kept_in_little_memory(tmp_path: Path) -> None:
     head, _, rest = MT940.partition(":61:")
     bookings = "".join(f":61:270102C1,NTRFINVOICE-{number}\n:86:rent of flat {number}\n" for number in range(4001))
@@ -338,6 +339,7 @@ def test_pieces_of_a_file_may_end_anywhere(
         assert read(tmp_path, data) == whole
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("content", [MT940, CAMT], ids=["MT940", "camt.053"])
 def test_a_file_is_never_in_memory_whole(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, content: str) -> None:
     monkeypatch.setattr("apps.matching.input_files.CHUNK_BYTES", 1 << 16)

@@ -1439,6 +1439,7 @@ def test_an_equal_line_of_another_statement_is_not_taken_back(session: MatchingS
         assert session.statement_ledger.load_lines() == []
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("again", [False, True], ids=["by one command", "by several"])
 def test_the_file_of_a_whole_day_takes_its_own_lines_with_it_alone(
     session: MatchingSession, tmp_path: Path, again: bool

@@ -83,6 +83,7 @@ def test_what_remains_is_as_if_only_that_had_been_taken(seed: int) -> None:
         assert kept.told() == only.told()
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("seed", seeds(20, 200))
 def test_each_files_lines_are_its_own_however_files_overlap(seed: int) -> None:
     chance = random.Random(seed)

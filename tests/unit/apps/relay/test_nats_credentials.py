@@ -22,6 +22,7 @@ def seed_block(seed: str) -> str:
 SEED = seed_block(base64.b32encode(USER_SEED_PREFIX + bytes(34)).decode().rstrip("="))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("newline", ["\n", "\r\n"])
 def test_a_relay_with_credentials_connects_and_can_sign_a_challenge(tmp_path: Path, newline: str) -> None:
     (tmp_path / "user.creds").write_text(JWT + SEED, newline=newline)

@@ -66,6 +66,7 @@ def test_a_replica_that_runs_is_not_replaced(tmp_path: Path) -> None:
     assert not Path(replica.folder).exists()
 
 
+@pytest.mark.quick_cases(3)
 @pytest.mark.parametrize(
     ("has_example", "runs", "options", "meant"),
     [

@@ -78,6 +78,7 @@ def go_on(machine: StateMachine, archive: Path, until: int) -> None:
     back_up(archive, {0: machine})
 
 
+@pytest.mark.long
 def test_a_standby_is_verified_without_a_log_and_a_cluster_with_one(machine: StateMachine, tmp_path: Path) -> None:
     for name in "ab":
         checked = asked("verify", tmp_path / "standby" / "group-0" / name)
@@ -88,6 +89,7 @@ def test_a_standby_is_verified_without_a_log_and_a_cluster_with_one(machine: Sta
         assert "the log is empty" in asked("verify", tmp_path / "standby" / "group-0" / name).output
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("ends_ago_s", [1, -60, 60])
 def test_a_cluster_that_lives_is_not_replaced_unasked(
     machine: StateMachine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ends_ago_s: int
@@ -118,6 +120,7 @@ def test_a_cluster_that_lives_is_not_replaced_unasked(
     assert ends_ago_s < 60 or not slept[0]
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize(
     ("is_followed", "is_led", "grows_at_s", "waits_s"),
     [(True, True, 20, None), (True, True, 99, 50), (True, False, 20, 0), (False, True, 20, 0)],
@@ -159,6 +162,7 @@ def test_a_damaged_archive_leaves_a_standby_that_another_copy_promotes(machine: 
     assert promoted(tmp_path / "standby") == SECOND
 
 
+@pytest.mark.long
 def test_a_promotion_that_was_given_up_does_not_settle_the_moment_of_a_later_one(
     machine: StateMachine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -191,6 +195,7 @@ def test_a_promotion_is_ended_by_no_second_one_and_once_interrupted_all_say_how_
     assert promoted(folder) == FIRST
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_lost", [False, True])
 def test_a_standby_that_lost_its_first_replica_is_promoted_by_another(
     machine: StateMachine, tmp_path: Path, is_lost: bool
@@ -202,6 +207,7 @@ def test_a_standby_that_lost_its_first_replica_is_promoted_by_another(
     assert promoted(tmp_path / "standby") == SECOND
 
 
+@pytest.mark.long
 def test_what_was_told_of_is_promoted_though_a_backup_goes_on_meanwhile(
     machine: StateMachine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -219,6 +225,7 @@ def test_what_was_told_of_is_promoted_though_a_backup_goes_on_meanwhile(
     assert promoted(tmp_path / "standby") == len(RECORDS)
 
 
+@pytest.mark.long
 def test_what_a_group_logged_without_a_majority_is_promoted(machine: StateMachine, tmp_path: Path) -> None:
     go_on(machine, tmp_path / "archive", SECOND)
     tail = [TailRecord(number, 1, record) for number, record in enumerate(RECORDS[SECOND:], SECOND + 1)]
@@ -248,6 +255,7 @@ def test_a_standby_that_cannot_be_promoted_is_not_stopped(
     assert "a standby with several groups needs the archive" in str(done.exception)
 
 
+@pytest.mark.long
 def test_a_standby_whose_archive_is_lost_too_is_promoted_by_its_furthest_replica(
     machine: StateMachine, tmp_path: Path
 ) -> None:
@@ -265,6 +273,7 @@ def test_a_standby_whose_archive_is_lost_too_is_promoted_by_its_furthest_replica
     assert [one.log_index for one in heads] == [SECOND + 1]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("loss", ["nothing", "archive", "majority"])
 def test_a_standby_that_has_dropped_cold_history_is_promoted(tmp_path: Path, loss: str) -> None:
     archive, folder, cold = tmp_path / "archive", tmp_path / "standby", tmp_path / "cold"
@@ -308,6 +317,7 @@ def further_blocks(machine: StateMachine, behind: StateMachine) -> list[bytes]:
         return [bytes(block) for block in page.blocks]
 
 
+@pytest.mark.long
 def test_an_archive_that_was_set_back_is_refused(machine: StateMachine, tmp_path: Path) -> None:
     with opened(tmp_path / "older", ROOMY) as older:
         apply_all(older, RECORDS[: FIRST - 10])
@@ -410,6 +420,7 @@ async def test_a_standby_goes_on_with_the_next_of_several_archives(
         assert follower.head == machine.head
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("command", ["restore", "standby", "promote"])
 def test_what_is_made_of_a_secure_cluster_stays_closed_until_it_has_certificates(
     machine: StateMachine, tmp_path: Path, command: str
@@ -432,6 +443,7 @@ def test_what_is_made_of_a_secure_cluster_stays_closed_until_it_has_certificates
     assert load_security(config, node_name(0, "a")) is not None
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("command", ["restore", "standby", "promote"])
 def test_whoever_wants_plain_text_is_told_what_that_means(machine: StateMachine, tmp_path: Path, command: str) -> None:
     archive, folder = tmp_path / "archive", tmp_path / ("standby" if command == "promote" else "made")
@@ -455,6 +467,7 @@ def test_who_follows_a_cluster_notes_that_it_got_certificates(tmp_path: Path, ha
     assert is_secure(tmp_path) == has_certificates
 
 
+@pytest.mark.long
 def test_certificates_of_the_cluster_that_a_standby_followed_are_made_anew(
     machine: StateMachine, tmp_path: Path
 ) -> None:

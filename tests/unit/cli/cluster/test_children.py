@@ -132,6 +132,7 @@ async def test_a_process_that_is_still_being_started_can_be_stopped(tmp_path: Pa
         assert await one.stop(WAITS_S_MAX)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("set_by_hand", "complaints"), [(None, 0), ("nonsense", 1)])
 async def test_grpc_knows_what_servers_ask_of_it_unless_somebody_asks_otherwise(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, set_by_hand: str | None, complaints: int

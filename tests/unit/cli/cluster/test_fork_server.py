@@ -34,6 +34,7 @@ async def ended(server: ForkServer, arguments: list[str], output: Path) -> int:
         return await (await fork(server, arguments, output)).wait()
 
 
+@pytest.mark.long
 async def test_a_fork_runs_the_command_adds_to_its_output_and_its_exit_status_is_told(
     server: ForkServer, tmp_path: Path
 ) -> None:
@@ -45,6 +46,7 @@ async def test_a_fork_runs_the_command_adds_to_its_output_and_its_exit_status_is
     assert (first, "version" in second, "nowhere.yml" in third) == ("before", True, True)
 
 
+@pytest.mark.long
 async def test_a_killed_fork_is_told_of_with_its_signal_and_others_go_on(
     server: ForkServer, serving: list[str], tmp_path: Path
 ) -> None:

@@ -25,6 +25,7 @@ def nothing_compiled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterato
     machine_code.find_cache_root.cache_clear()  # later tests start processes, and tell them the place
 
 
+@pytest.mark.long
 def test_it_says_why_and_how_far_it_is_and_does_it_once(nothing_compiled: Path) -> None:
     said: list[str] = []
     kernels.compile_once(said.append)
@@ -36,6 +37,7 @@ def test_it_says_why_and_how_far_it_is_and_does_it_once(nothing_compiled: Path) 
     assert not said
 
 
+@pytest.mark.long
 def test_the_progress_does_not_count_functions_that_an_earlier_version_compiled(nothing_compiled):
     nothing_compiled.mkdir()
     for name in ("apply", "replay"):

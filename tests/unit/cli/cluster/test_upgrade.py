@@ -82,6 +82,7 @@ def test_a_router_with_other_code_is_named(tmp_path: Path, runs: str, said: str)
             require_router_version(address, target, "1.3")
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("voters", "in_file", "advice"),
     [("abcde", "abc", "a b c"), ("abc", "cde", "c d"), ("abc", "abc", ""), ("abc", "abcde", ""), ("", "a", "")],

@@ -37,6 +37,7 @@ def test_a_group_whose_word_or_sums_differ_fails_the_check(group: GroupAudit) ->
     assert stopped.value.code == ExitCode.CHECK_FAILED
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("total", [(1 << 128) - 1, 1 << 128, 5 * (1 << 128) + 7, (1 << 191) + 1])
 def test_sums_are_shown_whole_at_any_size(total: int) -> None:
     """Four accounts of 2^126 each are enough to pass 128 bits."""

@@ -53,6 +53,7 @@ def test_the_page_for_the_night_renews_what_expires(tmp_path: Path, config: Clus
     assert "Nothing was made" in certs(tmp_path).output
 
 
+@pytest.mark.long
 def test_one_command_makes_all_and_keeps_what_is_there(tmp_path: Path, config: ClusterConfig) -> None:
     said = certs(tmp_path, "--client", "shop")
     assert f"Write `security: {{}}` into {tmp_path / FILE_NAME}" in said.output
@@ -172,6 +173,7 @@ def test_who_is_revoked_has_no_earlier_certificate_left(tmp_path: Path, config: 
     assert len(list(x509.load_pem_x509_crl((folder / "revoked.pem").read_bytes()))) == 4
 
 
+@pytest.mark.long
 def test_callers_that_were_made_earlier_are_renewed_when_they_must_be(tmp_path: Path, config: ClusterConfig) -> None:
     certs(tmp_path, "--client", "shop", "--days", "10")
     assert "Made" in certs(tmp_path).output, "they expire within 30 days"

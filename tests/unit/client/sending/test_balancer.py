@@ -72,6 +72,7 @@ async def test_concurrent_calls_reach_every_router_but_no_node_and_no_other_clus
     assert set(first_fake.attempts + last_fake.attempts) == {1}, "a call was sent to the address that is down"
 
 
+@pytest.mark.long
 async def test_without_spreading_only_the_first_router_is_used() -> None:
     async with (
         router(identity()) as (first, first_fake),

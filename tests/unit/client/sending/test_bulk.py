@@ -128,6 +128,7 @@ async def test_a_batch_of_a_wrong_size_is_refused_before_anything_is_sent(size: 
             await client.post_batch(bytes(size))
 
 
+@pytest.mark.long
 async def test_bulk_batches_run_beside_single_posts() -> None:
     fake = FakePosting()
     async with serving(fake) as address, AsyncClient(address, timeout_s=300) as client:

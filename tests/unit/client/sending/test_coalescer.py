@@ -92,6 +92,7 @@ async def test_posts_made_while_calls_are_in_flight_wait_and_go_together() -> No
     assert sizes(fake) == [1, 1, 18], "two calls in flight, no more"
 
 
+@pytest.mark.long
 async def test_a_flood_of_posts_is_cut_into_full_calls_one_at_a_time() -> None:
     fake = FakePosting()
     fake.gate = lambda: asyncio.sleep(0.01)
@@ -101,6 +102,7 @@ async def test_a_flood_of_posts_is_cut_into_full_calls_one_at_a_time() -> None:
     assert fake.calls_at_once == 1
 
 
+@pytest.mark.long
 async def test_a_call_never_carries_more_than_8190_and_a_chain_is_never_cut() -> None:
     fake = FakePosting()
     chain = [Transfer(A, B, 5, 1) for _ in range(3)]
@@ -119,6 +121,7 @@ async def test_the_legs_of_a_chain_are_linked_and_answered_in_order() -> None:
     assert [result.id for result in results] == [leg.id for leg in legs]
 
 
+@pytest.mark.long
 async def test_posts_beyond_the_queue_wait_and_none_is_lost() -> None:
     fake = FakePosting()
     async with serving(fake) as address, AsyncClient(address, queue_transfers_max=10) as client:
@@ -359,6 +362,7 @@ async def test_a_single_caller_never_waits_for_other_posts() -> None:
     assert sizes(fake) == [1, 9, 6, 1]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("stalled", "later", "timeout_s", "wait_s"),
     [(5, 2, 600, gathering.CALL_WAIT_S_MAX), (2, 2, 600, 100), (5, 256, 600, 100), (5, 2, 50, 100)],

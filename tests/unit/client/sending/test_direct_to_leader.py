@@ -183,6 +183,7 @@ async def test_an_event_loops_posts_go_to_who_leads_and_each_is_sent_once(there:
     until(lambda: not there.leader.links)
 
 
+@pytest.mark.long
 async def test_an_event_loop_goes_on_by_the_router_where_its_leader_leads_no_longer(there: There) -> None:
     async with AsyncClient(there.served.address) as client:
         await post_until_used(client, "leader")
@@ -241,6 +242,7 @@ def _varint(number: int) -> bytes:
     return bytes([number]) if number < 0x80 else bytes([number & 0x7F | 0x80]) + _varint(number >> 7)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("way", ["stream", "leader"])
 async def test_a_single_post_needs_no_task_and_concurrent_posts_still_share_a_batch(
     there: There, way: str, monkeypatch: pytest.MonkeyPatch

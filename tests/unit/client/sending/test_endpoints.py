@@ -26,6 +26,7 @@ async def stream_of(client: AsyncClient) -> None:
             await asyncio.sleep(0.002)
 
 
+@pytest.mark.long
 async def test_a_silent_connection_is_left_within_an_attempt_also_where_there_is_one_address(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -31,6 +31,7 @@ async def posts_of(how: str) -> tuple[Counter[str], FakePosting]:
     return Counter(said.decode().splitlines()), fake
 
 
+@pytest.mark.long
 async def test_a_client_lives_on_in_a_forked_child_and_in_its_parent_and_nothing_is_posted_twice() -> None:
     posts, fake = await posts_of("client")
     assert posts == {

@@ -95,6 +95,7 @@ def test_a_refusal_by_link_is_the_same_refusal() -> None:
         assert by_link(client)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("is_there", [True, False])
 def test_where_no_router_of_the_cluster_answers_posts_stay_on_the_stream(is_there: bool) -> None:
     with linked(OTHER_CLUSTER) as there, Client(there.served.address) as client:

@@ -62,6 +62,7 @@ def ids_of(fake: FakePosting) -> list[list[bytes]]:
     return [[record[:16] for record in records] for records in fake.batches]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("fault", [OVERLOADED, NO_LEADER, UNKNOWN_FATE, None], ids=["full", "no", "unknown", "lost"])
 async def test_a_failed_call_is_repeated_with_the_same_ids(fault: Fault | None) -> None:
     fake = FakePosting()
@@ -241,6 +242,7 @@ async def test_a_read_that_fails_leaves_no_outcome_unknown() -> None:
     assert not caught.value.outcome_unknown and "same id" not in str(caught.value)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("changes", [False, True])
 async def test_a_call_that_takes_longer_than_an_attempt_gets_longer_ones(
     monkeypatch: pytest.MonkeyPatch, changes: bool
@@ -356,6 +358,7 @@ async def test_the_second_address_takes_over_when_the_first_dies() -> None:
     assert (len(first.batches), len(second.batches)) == (1, 1)
 
 
+@pytest.mark.long
 async def test_a_server_that_comes_back_is_found_within_a_moment() -> None:
     fake = FakePosting()
     async with serving(fake) as address:

@@ -30,6 +30,7 @@ def cluster_settings(**fields: Any) -> Settings:
     return Settings(**{"cluster_id": "0a" * 16, "hash_seed": 1, "ledgers": (), "slots": SLOTS, **fields})
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("version", range(LEGACY_HASH_VERSION, NEWEST_HASH_VERSION + 1))
 def test_the_client_chooses_the_group_that_a_router_would_choose(version: int) -> None:
     rng = random.Random(version)

@@ -280,6 +280,7 @@ async def test_closing_ends_the_stream_at_the_server() -> None:
         await until(lambda: fake.streams_ended)
 
 
+@pytest.mark.long
 async def test_a_server_that_stops_costs_a_stream_s_callers_nothing_but_time() -> None:
     first, second = FakePosting(), FakePosting()
     async with (

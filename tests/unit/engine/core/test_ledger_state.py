@@ -77,6 +77,7 @@ def test_tables_grow_between_batches_and_every_account_is_found() -> None:
     assert set(group.book.locate_accounts(ids_of([name(number) for number in range(1, 9000)])).tolist()) >= {-2, 0, 1}
 
 
+@pytest.mark.long
 def test_thousands_of_reservations_come_and_go_and_the_open_ones_are_found() -> None:
     group, random = Group(), Random(7)
     alice, bob = group.accounts(6)[:2]
@@ -109,6 +110,7 @@ def test_reservations_expire_in_order_of_deadline_then_of_age() -> None:
     assert group.book.next_deadline_ns() is None
 
 
+@pytest.mark.long
 def test_stale_deadlines_are_swept_before_they_fill_the_heap() -> None:
     group = Group()
     alice, bob = group.accounts(6)[:2]

@@ -82,6 +82,7 @@ def count_repeats(numbers: np.ndarray) -> int:
     return int((np.diff(np.sort(numbers)) == 0).sum())
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("form", FORMS)
 def test_ids_of_any_form_are_spread_as_random_ones(form: str) -> None:
     words = np.frombuffer(b"".join(map(FORMS[form], range(COUNT))), "<u8").reshape(-1, 2).copy()

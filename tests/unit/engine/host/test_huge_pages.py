@@ -24,6 +24,7 @@ def test_only_ranges_that_are_mostly_in_use_are_moved():
         assert [address - base for address in find_dense_ranges() if base <= address < base + len(memory)] == [start]
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize(
     ("switch", "system_setting", "moves"),
     [
@@ -57,6 +58,7 @@ print(open("/proc/self/smaps").read())
 """
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("switch", ["", "off"])
 def test_later_buffers_lie_in_a_marked_range_whose_remainder_takes_no_memory(switch):
     if not huge_pages.SYSTEM_SETTING_FILE.exists() or "[never]" in huge_pages.SYSTEM_SETTING_FILE.read_text():

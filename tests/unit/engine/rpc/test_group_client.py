@@ -158,6 +158,7 @@ async def test_a_group_that_waits_for_another_is_not_silent() -> None:
     assert failed.value.fault.message == "group 7: group 3 has not decided"
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("second", "logged"),
     [
@@ -207,6 +208,7 @@ async def test_a_request_that_expired_before_it_was_sent_does_not_blame_the_grou
     assert not client.responsiveness.is_suspected
 
 
+@pytest.mark.long
 async def test_where_nobody_listens_nothing_was_sent() -> None:
     client = GroupClient(0, [free_address()])
     with pytest.raises(CallFailed) as failed:

@@ -94,6 +94,7 @@ def soon() -> float:
     return time.monotonic() + CALL_S
 
 
+@pytest.mark.long
 async def test_calls_that_wait_for_a_silent_leader_go_to_the_one_that_the_others_follow_now(
     members: dict[str, Member], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -112,6 +113,7 @@ async def test_calls_that_wait_for_a_silent_leader_go_to_the_one_that_the_others
         assert a.called == 3
 
 
+@pytest.mark.long
 async def test_a_leader_that_is_only_slow_is_waited_for(
     members: dict[str, Member], monkeypatch: pytest.MonkeyPatch
 ) -> None:

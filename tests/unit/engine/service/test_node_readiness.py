@@ -37,6 +37,7 @@ class Behind:
         return None if self.seconds == float("inf") else self.seconds
 
 
+@pytest.mark.long
 async def test_a_replica_is_ready_once_it_has_all_that_its_leader_has(monkeypatch: Any) -> None:
     monkeypatch.setattr(standing, "READINESS_POLL_INTERVAL_S", 0.01)
     monkeypatch.setattr(standing, "CAUGHT_UP_LAG_S_MAX", 0.15)

@@ -75,6 +75,7 @@ async def test_no_snapshot_is_made_or_collected_where_it_would_fill_the_disk(
         machine.close()
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("is_copied", [False, True])
 async def test_a_snapshot_that_nobody_waits_for_any_more_leaves_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_copied: bool

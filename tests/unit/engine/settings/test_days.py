@@ -180,6 +180,7 @@ async def test_a_deadline_that_passes_while_a_group_s_time_is_waited_for_says_so
     assert words in failed.value.fault.message
 
 
+@pytest.mark.long
 async def test_whatever_falls_silent_no_group_closes_another_day_than_the_first(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -88,6 +88,7 @@ async def live(seed: int) -> None:
     assert not any(one.announced for one in groups.settings)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("part", range(3))
 async def test_whatever_falls_silent_no_group_is_ahead_of_another(part: int) -> None:
     for seed in range(part * SEEDS, (part + 1) * SEEDS):

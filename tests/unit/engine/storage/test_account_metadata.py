@@ -86,6 +86,7 @@ def check_folder(folder: Path) -> None:
     verify(folder)
 
 
+@pytest.mark.long
 def test_the_newest_name_holds_wherever_the_journal_is(tmp_path: Path) -> None:
     with opened(tmp_path / "old", ROOMY) as machine:
         apply_all(machine, [settings_record(), beside_record(FIRST)])
@@ -106,6 +107,7 @@ def test_the_newest_name_holds_wherever_the_journal_is(tmp_path: Path) -> None:
     check_folder(tmp_path / "restored")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("keys_per_page", [3, 1 << 16])
 def test_skipping_names_finds_the_same_accounts_as_checking_every_name(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, keys_per_page: int
@@ -173,6 +175,7 @@ def test_what_stands_beside_accounts_looks_so_in_the_log_for_ever() -> None:
     assert msgspec.msgpack.decode(record) == {"type": "set beside accounts", "accounts": accounts}
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("keys_max", [1, 3, 1000])
 def test_a_search_sorts_by_the_names_as_of_any_log_index(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, keys_max: int

@@ -93,6 +93,7 @@ def check_folder(folder: Path) -> None:
     verify(folder)
 
 
+@pytest.mark.long
 def test_metadata_survives_a_kill_a_snapshot_a_restore_and_a_replay(tmp_path: Path) -> None:
     with opened(tmp_path / "killed", ROOMY) as machine:
         apply_history(machine)
@@ -112,6 +113,7 @@ def test_metadata_survives_a_kill_a_snapshot_a_restore_and_a_replay(tmp_path: Pa
         check_folder(tmp_path / name)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("prefix", [b"t", b"p"], ids=["texts", "index"])
 def test_verify_finds_a_missing_entry(tmp_path: Path, prefix: bytes) -> None:
     with opened(tmp_path, ROOMY) as machine:

@@ -58,6 +58,7 @@ def lives(machine: StateMachine, seed: int) -> list[list[tuple[int, ...]]]:
     return apply_all(machine, records)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("seed", range(6))
 def test_what_follows_open_holds_ends_as_by_the_journal(
     tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch

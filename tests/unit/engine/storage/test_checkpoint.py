@@ -36,6 +36,7 @@ class Checked:
         assert np.array_equal(joined(rows.reservations), book.open_reservations())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(4))
 def test_all_that_a_record_changes_is_marked(tmp_path: Path, seed: int) -> None:
     with opened(tmp_path, ROOMY) as machine:
@@ -45,6 +46,7 @@ def test_all_that_a_record_changes_is_marked(tmp_path: Path, seed: int) -> None:
             check()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(4))
 def test_all_that_steps_between_groups_change_is_marked(tmp_path: Path, seed: int) -> None:
     with world(tmp_path, seed, 0, splits=True) as made:
@@ -55,6 +57,7 @@ def test_all_that_steps_between_groups_change_is_marked(tmp_path: Path, seed: in
                 check()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("patience", [0, 8])
 def test_a_checkpoint_that_is_copied_between_records_is_true_at_one_of_them(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, patience: int

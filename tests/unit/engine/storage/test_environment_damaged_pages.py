@@ -32,6 +32,7 @@ def folder(tmp_path: Path) -> Path:
     return tmp_path
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("rows_max", [3, 3000])
 def test_no_row_is_read_of_a_block_that_the_disk_has_altered(tmp_path: Path, rows_max: int) -> None:
     """Neither by who looks up a few nor by who goes through all; a large block is not read whole each time."""

@@ -32,6 +32,7 @@ def test_too_many_pages_are_given_back_and_can_be_read_again(tmp_path: Path) -> 
         assert read_all(environment) == VALUES
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("bound", [1, 1 << 40])
 def test_a_replica_gives_back_what_it_read_when_it_saves(tmp_path: Path, bound: int) -> None:
     history = History(9)

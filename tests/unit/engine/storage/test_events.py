@@ -42,6 +42,7 @@ def lived(machine: StateMachine) -> dict[int, dict[bytes, set[str]]]:
     return asked
 
 
+@pytest.mark.long
 def test_a_name_is_told_only_where_it_is_certain(machine: StateMachine) -> None:
     asked, known, unknown = lived(machine), 0, 0
     for block in machine.store.journal.blocks_from(0):
@@ -58,6 +59,7 @@ def test_a_name_is_told_only_where_it_is_certain(machine: StateMachine) -> None:
     assert unknown < known / 4
 
 
+@pytest.mark.long
 def test_answers_that_are_cut_anywhere_join_to_the_same(machine: StateMachine, monkeypatch: pytest.MonkeyPatch) -> None:
     lived(machine)
     reader = EventReader(0, JournalEventFilter(with_refusals=True))
@@ -79,6 +81,7 @@ def test_answers_that_are_cut_anywhere_join_to_the_same(machine: StateMachine, m
         assert place == whole.cursor
 
 
+@pytest.mark.long
 def test_an_answer_comes_in_time_however_slowly_the_journal_is_read(
     machine: StateMachine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -95,6 +98,7 @@ def test_an_answer_comes_in_time_however_slowly_the_journal_is_read(
     assert answers > RECORDS / 3
 
 
+@pytest.mark.long
 def test_events_of_accounts_are_the_same_however_many_are_looked_at_together(
     machine: StateMachine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -118,6 +122,7 @@ def test_events_of_accounts_are_the_same_however_many_are_looked_at_together(
         ]
 
 
+@pytest.mark.long
 def test_events_of_ledgers_are_told_and_no_others(machine: StateMachine, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(events, "SCAN_TIME_S_MAX", 3600)
     lived(machine)
@@ -131,6 +136,7 @@ def test_events_of_ledgers_are_told_and_no_others(machine: StateMachine, monkeyp
         assert list(unpack(found.packed)) == [one for one in whole if one.ledger in ledgers]
 
 
+@pytest.mark.long
 def test_nothing_is_told_that_was_booked_before_the_time_asked_for(machine: StateMachine) -> None:
     lived(machine)
     whole = list(
@@ -170,6 +176,7 @@ def test_what_is_applied_is_told_before_it_is_saved_and_the_same_as_later(machin
     assert reader.read(journal, JournalEventCursor(0)).packed == told
 
 
+@pytest.mark.long
 def test_what_is_saved_and_leaves_memory_while_somebody_reads_is_told_too(tmp_path: Path) -> None:
     """Else they would be told that this was all."""
     with opened(tmp_path, TINY) as machine:
@@ -187,6 +194,7 @@ def test_what_is_saved_and_leaves_memory_while_somebody_reads_is_told_too(tmp_pa
         assert read == list(range(1, len(records) + 1))
 
 
+@pytest.mark.long
 def test_a_response_names_only_the_callers_of_its_own_events(machine, monkeypatch):
     lived(machine)
     monkeypatch.setattr(events, "EVENTS_MAX", 1)

@@ -56,6 +56,7 @@ def count_file_pages(store: Store) -> int:
     return store.environment.info()["last_pgno"] + 1
 
 
+@pytest.mark.long
 def test_gaps_stop_accumulating_and_their_padding_takes_no_new_space(store: Store) -> None:
     save_blocks(store, range(200), pads=False)
     unpadded_file_pages = count_file_pages(store)
@@ -90,6 +91,7 @@ def test_padding_is_a_small_share_of_the_file_while_a_reader_holds_the_free_page
     assert 0 < len(list_padding_keys(store)) <= count_file_pages(store) // 8
 
 
+@pytest.mark.long
 def test_saves_write_padding_and_a_drop_deletes_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(padding, "FREE_PAGES_MAX", 0)
     monkeypatch.setattr(padding, "GROWTH_PER_PADDED_PAGE", 1)

@@ -17,6 +17,7 @@ from tests.support.storage.id_index import Ids, entries_address, flip_bit, rows_
 from tests.support.storage.tampering import database
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("at", [0, 1, 8, 16, 30])
 def test_a_damaged_head_skips_no_record(tmp_path: Path, caplog: pytest.LogCaptureFixture, at: int) -> None:
     """Its fields are log index, term, position and hash: what the log delivers again begins behind the first."""
@@ -54,6 +55,7 @@ def test_a_head_of_another_block_is_damage(tmp_path: Path) -> None:
     assert stopped.value.code == ExitCode.DATA_DAMAGED
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("byte", [0, 8, 14])
 def test_an_id_that_the_disk_alters_while_it_is_asked_for_is_not_posted_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, byte: int

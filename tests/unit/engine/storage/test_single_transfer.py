@@ -58,6 +58,7 @@ def apply_as_a_node(machine: StateMachine, record: bytes, kinds: Counter[int]) -
     return results.tobytes()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(2, 30))
 @pytest.mark.parametrize("make_records", [make_single_records, make_retried_records])
 def test_both_paths_give_the_same_results_journal_and_reported_rows(tmp_path: Path, seed: int, make_records) -> None:
@@ -81,6 +82,7 @@ def test_both_paths_give_the_same_results_journal_and_reported_rows(tmp_path: Pa
     assert all(kinds[kind] for kind in (Kind.POST, Kind.RESERVE, Kind.COMMIT))
 
 
+@pytest.mark.long
 def test_a_preloaded_transfer_is_loaded_again_after_another_record_took_its_id(tmp_path: Path) -> None:
     records = make_single_records(1)
     with opened(tmp_path) as machine:
@@ -95,6 +97,7 @@ def test_a_preloaded_transfer_is_loaded_again_after_another_record_took_its_id(t
         assert machine.head.next_position == position
 
 
+@pytest.mark.long
 def test_a_damaged_record_of_one_transfer_stops_the_replica(tmp_path: Path) -> None:
     records = make_single_records(1)
     with opened(tmp_path) as machine:

@@ -30,6 +30,7 @@ def made(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder / "snapshot"
 
 
+@pytest.mark.long
 def test_a_snapshot_made_under_load_is_the_store_of_one_moment(tmp_path: Path) -> None:
     records = make_records(3, 150)
     heads = {}
@@ -77,6 +78,7 @@ def test_installing_replaces_what_was_there(tmp_path: Path, made: Path) -> None:
         machine.close()
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("at", [0, 5000, -TRAILER_BYTES - 1, -TRAILER_BYTES, -TRAILER_BYTES + 60, -1])
 def test_a_flipped_byte_is_found_and_the_old_store_stays(tmp_path: Path, made: Path, at: int) -> None:
     data = bytearray(made.read_bytes())
@@ -85,12 +87,14 @@ def test_a_flipped_byte_is_found_and_the_old_store_stays(tmp_path: Path, made: P
     refuse(tmp_path, ExitCode.DATA_DAMAGED)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("length", [0, 100, TRAILER_BYTES, 5000])
 def test_a_cut_snapshot_is_found_and_the_old_store_stays(tmp_path: Path, made: Path, length: int) -> None:
     (tmp_path / "snapshot").write_bytes(made.read_bytes()[:length])
     refuse(tmp_path, ExitCode.DATA_DAMAGED)
 
 
+@pytest.mark.long
 def test_a_snapshot_of_another_group_is_refused(tmp_path: Path) -> None:
     with opened(tmp_path / "other") as machine:
         apply_all(machine, make_records(5, 3))
@@ -119,6 +123,7 @@ def test_the_trailer_says_where_the_snapshot_stands(made: Path) -> None:
     assert (info.cluster_id, info.group, info.head.log_index) == ("0" * 32, 0, 42)
 
 
+@pytest.mark.long
 def test_trial_balances_are_even_and_reservations_explain_what_is_held(tmp_path: Path) -> None:
     with opened(tmp_path) as machine:
         for record in make_records(8, 60):

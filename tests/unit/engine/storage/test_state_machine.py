@@ -73,6 +73,7 @@ def test_the_running_hash_depends_on_every_record(tmp_path: Path) -> None:
     assert len(hashes) == 3
 
 
+@pytest.mark.long
 def test_a_clean_stop_leaves_nothing_to_roll_forward(tmp_path: Path) -> None:
     with opened(tmp_path) as machine:
         apply_all(machine, make_records(2, 10))
@@ -86,6 +87,7 @@ def test_a_clean_stop_leaves_nothing_to_roll_forward(tmp_path: Path) -> None:
         machine.close()
 
 
+@pytest.mark.long
 def test_a_checkpoint_is_spread_over_several_saves(tmp_path: Path) -> None:
     with opened(tmp_path, ROOMY) as machine:
         apply_all(machine, make_records(4, 0, accounts=30_000))
@@ -98,6 +100,7 @@ def test_a_checkpoint_is_spread_over_several_saves(tmp_path: Path) -> None:
         assert machine._checkpoints.manifest.log_index == 2
 
 
+@pytest.mark.long
 def test_checkpoints_begin_by_bytes_of_journal(tmp_path: Path) -> None:
     with opened(tmp_path) as machine:
         for record in make_records(4, 60):
@@ -140,6 +143,7 @@ def test_what_is_applied_while_another_thread_saves_is_saved_by_the_next_one(tmp
         assert not machine.begin_save(written.set)
 
 
+@pytest.mark.long
 def test_a_save_that_fails_in_another_thread_ends_the_process_and_nothing_is_saved_after(tmp_path: Path) -> None:
     history, written = History(9), threading.Event()
     with opened(tmp_path, ROOMY._replace(map_bytes_max=1 << 20)) as machine:
@@ -220,6 +224,7 @@ def test_a_damaged_record_ends_the_process_and_nothing_works_after(machine: Stat
         assert stopped.value.code == ExitCode.APPLY_FAILED
 
 
+@pytest.mark.long
 def test_a_full_map_ends_the_process_and_saves_nothing(tmp_path: Path) -> None:
     history = History(9)
     with opened(tmp_path, ROOMY._replace(map_bytes_max=1 << 20)) as machine:
@@ -249,6 +254,7 @@ def test_space_runs_short_before_the_map_or_the_disk_is_full(tmp_path: Path) -> 
         assert 0 < space.map_bytes_max - space.map_bytes_used < min(MAP_BYTES_SPARE, 64 << 20)
 
 
+@pytest.mark.long
 def test_a_nearly_full_map_is_kept_for_what_is_logged(tmp_path: Path) -> None:
     """Merges and checkpoints rest, a clean stop needs no room, and a larger map brings all back."""
     history = History(9)
@@ -291,6 +297,7 @@ def test_a_journal_cut_short_is_damage(tmp_path: Path) -> None:
     assert stopped.value.code == ExitCode.DATA_DAMAGED
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("offset", [40, 100, 200, -1])
 def test_a_block_altered_behind_the_checkpoint_is_damage(tmp_path: Path, offset: int) -> None:
     def flip(cursor: lmdb.Cursor) -> None:
@@ -369,6 +376,7 @@ def test_an_account_is_known_by_the_row_that_made_it(seven: StateMachine) -> Non
     assert known.rows[0, 0:2].tobytes() == account
 
 
+@pytest.mark.long
 def test_transfers_are_found_by_id_and_strangers_are_not(tmp_path: Path) -> None:
     with opened(tmp_path) as machine:
         for record in make_records(6, 60):
@@ -383,6 +391,7 @@ def test_transfers_are_found_by_id_and_strangers_are_not(tmp_path: Path) -> None
         assert set(machine.loader.find_positions(ids + np.uint64(1 << 50)).tolist()) == {-1}
 
 
+@pytest.mark.long
 def test_whoever_posts_never_waits_for_merged_ids(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     threads = set[str]()
 
@@ -401,6 +410,7 @@ def test_whoever_posts_never_waits_for_merged_ids(tmp_path: Path, monkeypatch: p
         assert threads == {"merge-ids"}
 
 
+@pytest.mark.long
 def test_a_start_reads_a_bounded_share_of_the_ids(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with opened(tmp_path) as machine:
         for record in make_records(4, 60):
@@ -414,6 +424,7 @@ def test_a_start_reads_a_bounded_share_of_the_ids(tmp_path: Path, monkeypatch: p
         assert len(read_parts) == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_freed_wrongly", [False, True])
 def test_ids_are_made_anew_unless_lmdb_would_free_the_pages_of_others(tmp_path: Path, is_freed_wrongly: bool) -> None:
     limits = ROOMY._replace(ids=IdIndexLimits(newest_entries=512, part_bytes=8 << 10, filter_keys=64))
@@ -458,6 +469,7 @@ def test_an_id_altered_before_the_checkpoint_is_damage(tmp_path: Path) -> None:
     assert stopped.value.code == ExitCode.DATA_DAMAGED
 
 
+@pytest.mark.long
 def test_an_id_that_the_disk_has_altered_is_not_posted_again(tmp_path: Path) -> None:
     records = make_records(4, 60)
     with opened(tmp_path) as machine:

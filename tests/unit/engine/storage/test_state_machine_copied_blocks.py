@@ -27,6 +27,7 @@ def take_new(journal: ArchivedJournalReader, archive: Path, source: StateMachine
     assert (target.book.account_rows() == source.book.account_rows()).all()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("limits", [TINY, ROOMY])
 def test_blocks_make_the_store_that_their_records_made(tmp_path: Path, limits: StoreLimits) -> None:
     records, archive = make_records(5, 60), tmp_path / "archive"
@@ -41,6 +42,7 @@ def test_blocks_make_the_store_that_their_records_made(tmp_path: Path, limits: S
     assert verify(tmp_path / "other").head.log_index == len(records)
 
 
+@pytest.mark.long
 def test_what_groups_did_together_is_taken_over_too(tmp_path: Path) -> None:
     with world(tmp_path, 3, 80) as made:
         for group, source in enumerate(made.machines):
@@ -64,6 +66,7 @@ def test_a_block_that_does_not_follow_is_refused(tmp_path: Path) -> None:
         assert stopped.value.code is ExitCode.DATA_DAMAGED
 
 
+@pytest.mark.long
 def test_what_came_before_a_block_that_does_not_follow_is_taken(tmp_path: Path) -> None:
     with opened(tmp_path / "one", TINY) as one, opened(tmp_path / "other", TINY) as other:
         apply_all(one, make_records(5, 30))
@@ -80,6 +83,7 @@ def test_what_came_before_a_block_that_does_not_follow_is_taken(tmp_path: Path) 
     assert verify(tmp_path / "other").head.log_index == len(blocks)
 
 
+@pytest.mark.long
 def test_a_journal_is_read_on_from_any_block_up_to_a_moment(tmp_path: Path) -> None:
     with opened(tmp_path / "one", ROOMY) as one:
         apply_all(one, make_records(5, 40))
@@ -90,6 +94,7 @@ def test_a_journal_is_read_on_from_any_block_up_to_a_moment(tmp_path: Path) -> N
     assert ArchivedJournalReader(tmp_path / "archive", 0, 0).next_blocks(group, group.last_ns - 1) == every[:-1]
 
 
+@pytest.mark.long
 def test_files_of_which_all_is_known_are_not_read_again(tmp_path: Path) -> None:
     with opened(tmp_path / "data", ROOMY) as machine:
         apply_all(machine, make_records(6, 60))

@@ -54,6 +54,7 @@ def _chain(world: SplitWorld, kind: Kind) -> PlannedTransaction:
     return build_transaction(paid.tobytes() + beside.tobytes(), TransactionPlan(sides, SOURCE))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", [Kind.POST, Kind.RESERVE])
 def test_what_a_dead_router_left_is_ended(lived: SplitWorld, kind: Kind) -> None:
     chain, (source, other) = _chain(lived, kind), lived.machines[:2]

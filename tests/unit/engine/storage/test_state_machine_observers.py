@@ -3,6 +3,7 @@
 from pathlib import Path
 
 import numpy as np
+import pytest
 
 from engine.core.formats.records import CALLER_TRANSFER_KINDS, LAST_WORD, Words, extract_kinds
 from engine.storage.folder import open_folder
@@ -22,6 +23,7 @@ class Watcher:
         return sum(map(len, self.rows))
 
 
+@pytest.mark.long
 def test_a_watcher_sees_every_journal_row_once_and_the_state_is_as_without_it(tmp_path: Path) -> None:
     records = make_records(3, 30)
     with opened(tmp_path / "watched") as machine, opened(tmp_path / "alone") as other:

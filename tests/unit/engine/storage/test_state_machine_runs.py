@@ -92,6 +92,7 @@ def payments(tmp_path: Path) -> Iterator[Payments]:
         yield Payments(tmp_path, stack)
 
 
+@pytest.mark.long
 def test_a_retry_is_skipped_by_runs_and_gets_the_stored_outcome_from_ordinary_steps(payments: Payments) -> None:
     payment = payments.payment(10)
     other = payments.payment(11, payment.transaction_id)
@@ -106,6 +107,7 @@ def test_a_retry_is_skipped_by_runs_and_gets_the_stored_outcome_from_ordinary_st
         payments.log_runs(0, settlement)
 
 
+@pytest.mark.long
 def test_transfers_that_are_indexed_by_range_pass_verify_and_stay_committed_after_a_restart(payments: Payments) -> None:
     transfers = [payments.payment(1) for _ in range(20)]
     payments.log_runs(0, payments.reserve_and_decide(*transfers)._replace(length=19))
@@ -154,6 +156,7 @@ def test_a_settlement_ignores_a_refused_row_that_has_the_id_of_an_open_transacti
         assert book.open_transaction_count == open_count
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("is_valid", [False, True], ids=["another group's run", "an earlier record version"])
 def test_a_record_that_no_leader_would_log_stops_the_replica(payments: Payments, is_valid: bool) -> None:
     request = build_request(Run(Step.RESERVE, 0 if is_valid else 2, 1, [payments.payment(1).rows]))
@@ -188,6 +191,7 @@ TAMPERINGS: Final = {
 """The group, the block counted from the end of its journal, and the change."""
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("group", "blocks_from_end", "change"), TAMPERINGS.values(), ids=TAMPERINGS)
 def test_verify_finds_a_changed_block_although_runs_store_no_digest(
     payments: Payments, group: int, blocks_from_end: int, change: Callable[[bytearray], None]
@@ -202,6 +206,7 @@ def test_verify_finds_a_changed_block_although_runs_store_no_digest(
     assert stopped.value.code in (ExitCode.CHECK_FAILED, ExitCode.DATA_DAMAGED)
 
 
+@pytest.mark.long
 def test_a_store_that_is_rebuilt_from_an_archive_can_settle_its_open_runs(payments: Payments, tmp_path: Path) -> None:
     payments.log_runs(0, payments.reserve_and_decide(*map(payments.payment, (1, 2, 3))))
     record = encode_run_record(build_request(payments.reserve_and_decide(payments.payment(5))), payments.tick())

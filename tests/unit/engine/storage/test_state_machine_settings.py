@@ -88,6 +88,7 @@ def apply_with_changes(machine: StateMachine) -> None:
         apply_all(machine, [change_record(change, history.time_ns)])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("checkpoint", [False, True], ids=["from the journal", "from a checkpoint"])
 def test_changes_survive_restarts_and_the_folder_is_verified(tmp_path: Path, checkpoint: bool) -> None:
     with opened(tmp_path / "data", TINY) as machine:

@@ -173,6 +173,7 @@ def test_open_chains_are_told_without_reading_their_block_for_each_or_again(
     assert len(machine._open_transactions._prepared_cache) == 5, "what has ended is forgotten"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("splits", [False, True])
 def test_states_told_together_are_those_told_one_by_one(tmp_path: Path, *, splits: bool) -> None:
     with world(tmp_path, 8, 700, splits=splits) as made:

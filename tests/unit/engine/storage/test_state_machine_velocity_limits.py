@@ -101,6 +101,7 @@ def test_a_weekend_at_the_end_of_a_month_belongs_to_the_next() -> None:
     assert find_period_ends(CalendarState(calendar), None, ns(5, 30)) == (ns(6, 2) - 1, ns(7, 1) - 1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(1, 8))
 def test_what_counts_is_the_same_after_kills_in_snapshots_and_restored(tmp_path: Path, seed: int) -> None:
     history = History(seed)
@@ -135,6 +136,7 @@ def test_what_counts_is_the_same_after_kills_in_snapshots_and_restored(tmp_path:
         verify(tmp_path / name)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(1, 8))
 def test_what_counts_between_groups_is_rolled_forward_and_verified(tmp_path: Path, seed: int) -> None:
     with ExitStack() as stack:

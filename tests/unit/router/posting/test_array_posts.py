@@ -278,6 +278,7 @@ def test_two_routers_that_post_the_same_ids_report_each_as_new_once() -> None:
     run(work())
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("seed", seeds(3, 60))
 def test_balances_match_the_outcomes_despite_skips_old_groups_and_recovery_workers(seed: int) -> None:
     async def work() -> None:

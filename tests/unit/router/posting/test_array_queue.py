@@ -214,6 +214,7 @@ def test_a_cancelled_call_sends_nothing_further_and_leaves_the_others_alone(is_s
     run(work())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("response_delay_s", "is_saturated"), [(0.03, True), (0.002, False)])
 def test_all_callers_share_one_request_only_on_a_saturated_cluster(
     response_delay_s: float, is_saturated: bool, monkeypatch: pytest.MonkeyPatch
@@ -253,6 +254,7 @@ def test_bulk_calls_share_requests_of_a_bounded_size_and_never_with_small_calls(
     run(work())
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("seed", seeds(3, 30, first=1))
 def test_every_call_hears_the_permanent_outcomes_despite_losses_and_cancellations(seed: int) -> None:
     async def work() -> None:

@@ -42,12 +42,14 @@ def retry_relay(posted_count, attempt):
     return run(work())
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("attempt", [1, 2])
 def test_decided_posts_are_replayed_together(attempt):
     # Each group gets at most the tentative pass, the lookup, and one request per phase.
     assert len(retry_relay(len(RELAY), attempt).requests) <= 2 * 4
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("posted_count", [0, 10, 22])
 def test_the_undecided_posts_of_a_retry_keep_their_order_and_use_runs(posted_count, monkeypatch):
     monkeypatch.setattr("router.posting.dispatch.RUN_ROWS_MIN", 2)

@@ -58,6 +58,7 @@ def test_a_caller_is_told_once_the_money_has_arrived_and_the_commit_follows() ->
     run(work())
 
 
+@pytest.mark.long
 def test_a_batch_costs_each_group_a_handful_of_requests() -> None:
     net = world()
     rows = [
@@ -279,12 +280,14 @@ def check_rest(net: FakeNetwork, groups: int) -> None:
             assert not ours.debits_reserved and not ours.credits_reserved
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("seed", seeds(5, 60, first=1))
 @pytest.mark.parametrize("groups", [2, 3])
 def test_whatever_the_network_does_every_id_has_one_outcome(groups: int, seed: int) -> None:
     run(history(groups, seed))
 
 
+@pytest.mark.long
 def test_balances_are_the_sums_of_what_was_told() -> None:
     async def work() -> None:
         net, chance = world(3, STORM, 5), random.Random(5)

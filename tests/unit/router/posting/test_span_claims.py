@@ -49,6 +49,7 @@ def run_history(seed):
     return conflicts, span_count
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("seed", range(10))
 async def test_spans_and_the_table_report_the_same_conflicts(monkeypatch, seed):
     expected_conflicts, span_count = run_history(seed)

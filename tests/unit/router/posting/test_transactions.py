@@ -128,6 +128,7 @@ def test_a_decision_carries_the_time_of_its_own_participant() -> None:
     run(work())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(4, 40, first=1))
 def test_balances_match_the_outcomes_on_an_unreliable_network(seed: int) -> None:
     async def work() -> None:

@@ -55,6 +55,7 @@ def test_only_a_group_more_is_taken_over_by_who_runs(tmp_path: Path) -> None:
     )
 
 
+@pytest.mark.long
 async def test_who_runs_gives_accounts_to_a_group_that_was_added_since(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

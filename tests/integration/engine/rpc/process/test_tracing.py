@@ -75,6 +75,7 @@ async def test_a_transfer_between_groups_is_one_trace_that_shows_the_slow_disk(
     assert by_id[slowest.parent].process == "node/1/a"
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("kind", ["asyncio", "blocking"])
 async def test_what_the_client_posts_belongs_to_the_trace_of_who_posts_it(
     kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -138,6 +139,7 @@ async def test_only_what_is_sampled_is_traced(tmp_path: Path, monkeypatch: pytes
     assert receiver.wait_for(TRACE, STREAM, POST, "log")
 
 
+@pytest.mark.long
 async def test_a_share_of_the_other_requests_is_traced_where_one_is_given(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -152,6 +154,7 @@ async def test_a_share_of_the_other_requests_is_traced_where_one_is_given(
     assert below
 
 
+@pytest.mark.long
 async def test_the_endpoint_for_traces_alone_turns_tracing_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("OTEL_TRACES_SAMPLER", "always_on")
     with receiving(monkeypatch) as receiver:
@@ -214,6 +217,7 @@ def test_the_standard_switches_turn_tracing_off(monkeypatch: pytest.MonkeyPatch,
         assert tracing.set_up_tracing("router/0") is None
 
 
+@pytest.mark.long
 async def test_histograms_name_a_trace_to_whoever_takes_them(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     config = two_groups(tmp_path)
     metrics = str(config.routers[0].metrics)

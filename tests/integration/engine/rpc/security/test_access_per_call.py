@@ -189,6 +189,7 @@ async def reason(config: ClusterConfig, address: str, who: str, call: str, reque
     return ""
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.asyncio(loop_scope="module")
 @pytest.mark.parametrize(
     ("at", "call"),
@@ -236,6 +237,7 @@ def test_a_stale_read_waits_for_no_majority_that_tells_the_ledger(kind: Any) -> 
     assert posting.GetAccountsRequest.FromString(asked) == posting.GetAccountsRequest(ids=[ALICE], consistency=stale)
 
 
+@pytest.mark.long
 @pytest.mark.asyncio(loop_scope="module")
 async def test_what_has_no_role_is_for_nodes_and_routers_alone(cluster: Running) -> None:
     """Whatever roles a caller has, and also where it says that it is a router."""

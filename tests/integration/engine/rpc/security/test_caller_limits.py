@@ -72,6 +72,7 @@ def test_callers_are_not_remembered_without_end(monkeypatch: pytest.MonkeyPatch)
     limits.leave("stays", 100)
 
 
+@pytest.mark.long
 async def test_a_cluster_refuses_the_caller_who_takes_more_and_serves_the_others(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

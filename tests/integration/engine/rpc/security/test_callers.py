@@ -56,6 +56,7 @@ def signed(config: ClusterConfig, name: x509.GeneralName) -> Shown:
     return files
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "known_as"),
     [

@@ -62,6 +62,7 @@ async def test_no_port_speaks_to_strangers_and_each_does_to_its_callers(config: 
         assert await cluster.journal_rows() == before
 
 
+@pytest.mark.long
 async def test_every_port_speaks_both_versions_of_tls(config: ClusterConfig) -> None:
     async with running(config, shop(config).credentials):
         for name, (address, says, caller) in ports_of(config).items():
@@ -83,6 +84,7 @@ def scraped(address: str, tls: ssl.SSLContext) -> bytes:
         return stream.read()
 
 
+@pytest.mark.long
 async def test_metrics_say_when_the_certificate_expires(config: ClusterConfig) -> None:
     async with running(config, shop(config).credentials):
         for one in (config.groups[0].replicas[0], config.routers[0]):
@@ -114,6 +116,7 @@ async def test_the_peer_port_speaks_to_the_very_replica_that_its_certificate_nam
         await end.stop()
 
 
+@pytest.mark.long
 async def test_what_a_caller_says_of_itself_counts_for_nothing(config: ClusterConfig) -> None:
     async with running(config, shop(config).credentials) as cluster:
         node = config.groups[0].replicas[0].grpc
@@ -126,6 +129,7 @@ async def test_what_a_caller_says_of_itself_counts_for_nothing(config: ClusterCo
         assert {one.changed_by for one in changes if one.changed_by} == {f"spiffe://{config.cluster_id}/client/shop"}
 
 
+@pytest.mark.long
 async def test_only_members_may_ask_what_is_for_members(config: ClusterConfig) -> None:
     asked = FindIdsRequest(cluster_id=config.cluster_id, group=0, ids=bytes(16)).SerializeToString()
     async with running(config, shop(config).credentials):
@@ -138,6 +142,7 @@ async def test_only_members_may_ask_what_is_for_members(config: ClusterConfig) -
             assert denied.value.code() is grpc.StatusCode.PERMISSION_DENIED
 
 
+@pytest.mark.long
 async def test_two_groups_post_across_each_other_by_links(config: ClusterConfig) -> None:
     async with running(config, shop(config).credentials) as cluster:
         (here,), (there,) = cluster.accounts(0), cluster.accounts(1)
@@ -147,6 +152,7 @@ async def test_two_groups_post_across_each_other_by_links(config: ClusterConfig)
         assert all(client._links._links for client in cluster.router._directory.clients.values())
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("who", "sentence"),
     [
@@ -182,6 +188,7 @@ def test_a_plain_cluster_says_so_where_other_machines_reach_it(tmp_path: Path, c
     assert said.startswith("anyone who can reach 192.0.2.1:7001 may post")
 
 
+@pytest.mark.long
 async def test_a_plain_cluster_says_so_at_its_start_and_in_describe(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -192,6 +199,7 @@ async def test_a_plain_cluster_says_so_at_its_start_and_in_describe(
         assert "anyone who can reach 192.0.2.1:7000 may post" in await cluster.command("describe")
 
 
+@pytest.mark.long
 async def test_both_sides_say_why_there_is_no_link(
     config: ClusterConfig, tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:

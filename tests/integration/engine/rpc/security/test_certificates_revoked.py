@@ -70,6 +70,7 @@ async def failure(channel: grpc.aio.Channel) -> str:
     return ""
 
 
+@pytest.mark.long
 async def test_a_revoked_caller_is_turned_away_at_every_port_and_from_what_it_had_open(config: ClusterConfig) -> None:
     stolen, other = copied(shop(config)), shown_by(config, client_name("other"))
     async with running(config, other.credentials) as cluster:
@@ -94,6 +95,7 @@ async def test_a_revoked_caller_is_turned_away_at_every_port_and_from_what_it_ha
                 assert await asyncio.to_thread(heard, address, says, other.context), name
 
 
+@pytest.mark.long
 async def test_a_running_client_goes_on_once_a_revoked_certificate_was_made_anew(config: ClusterConfig) -> None:
     ca, cert, key = shop(config)
     async with (
@@ -132,6 +134,7 @@ async def test_who_has_a_new_certificate_hears_nothing_of_the_end_of_the_old_one
         assert (await coming).id == second
 
 
+@pytest.mark.long
 async def test_a_certificate_that_expires_ends_what_it_had_open(
     config: ClusterConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -178,6 +181,7 @@ async def test_a_revoked_router_loses_its_links(config: ClusterConfig, caplog: p
                 await asyncio.sleep(0.02)
 
 
+@pytest.mark.long
 def test_a_list_of_the_authority_before_names_nobody_who_could_get_in(
     config: ClusterConfig, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -19,6 +19,7 @@ from tests.support.security.secure_cluster import secured, shop
 WAIT_S = 20.0
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("plain", [PlainTextMode.PREFERRED, PlainTextMode.ACCEPTED])
 async def test_both_kinds_of_callers_are_served_at_every_port(tmp_path: Path, plain: PlainTextMode) -> None:
     config = secured(two_groups(tmp_path), tmp_path)

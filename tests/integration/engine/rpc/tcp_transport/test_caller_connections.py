@@ -209,6 +209,7 @@ async def test_while_a_cluster_is_switched_over_to_tls_links_take_both_kinds_of_
                 await post_until_by_link(client, here, there)
 
 
+@pytest.mark.long
 async def test_a_caller_needs_its_role_by_link_too(tmp_path: Path) -> None:
     config = secured(two_groups(tmp_path), tmp_path)
     known, name = shop(config), f"spiffe://{config.cluster_id}/client/shop"

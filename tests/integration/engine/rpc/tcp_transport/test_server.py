@@ -81,6 +81,7 @@ def soon(seconds: float = 30.0) -> float:
     return time.monotonic() + seconds
 
 
+@pytest.mark.quick_cases(5)
 @pytest.mark.parametrize("size", [0, 1, 1000, 40_000, 100_000, FRAME_BYTES_MAX - 200])
 async def test_what_goes_by_link_comes_back_whole(size: int) -> None:
     async with serving() as address, linked(address) as client:
@@ -313,6 +314,7 @@ async def test_a_link_to_another_cluster_is_never_used() -> None:
         await links.close()
 
 
+@pytest.mark.long
 async def test_what_is_silent_is_closed() -> None:
     async with serving() as address:
         host, _, port = address.rpartition(":")
@@ -393,6 +395,7 @@ async def test_a_port_in_use_is_told_by_name(tmp_path: Path) -> None:
             await server.start()
 
 
+@pytest.mark.long
 async def test_without_a_link_grpc_serves(tmp_path: Path) -> None:
     config = cluster(tmp_path)
     async with running_node(config):

@@ -64,6 +64,7 @@ async def failed(calling: Any) -> Fault:
     return raised.value.fault
 
 
+@pytest.mark.long
 async def test_buckets_are_made_at_home_and_elsewhere_and_serve_transfers_there(tmp_path: Path) -> None:
     async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
         split, here = accounts_of(groups.config, HOME, 2)[1], groups.credit
@@ -115,6 +116,7 @@ async def test_the_directory_comes_in_pages_by_epoch(tmp_path: Path, monkeypatch
         assert [one["epoch"] for one in found] == sorted(one["epoch"] for one in found)
 
 
+@pytest.mark.long
 async def test_a_chain_of_which_one_leg_lacks_its_bucket_is_not_logged_at_all(tmp_path: Path) -> None:
     async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
         far, here = groups.debit, groups.credit
@@ -150,6 +152,7 @@ async def test_what_no_router_would_send_is_not_logged(tmp_path: Path) -> None:
         assert (await failed(read(groups, HOME, b"odd"))).reason == Reason.ID_LENGTH_INVALID
 
 
+@pytest.mark.long
 async def test_refusals_are_stored_nowhere(tmp_path: Path) -> None:
     async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
         nobody = accounts_of(groups.config, HOME, 2)[1]

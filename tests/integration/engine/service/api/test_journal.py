@@ -18,6 +18,7 @@ from tests.support.clusters.running_node import CLUSTER_ID, cluster, identity, r
 CALL_S = 30.0
 
 
+@pytest.mark.long
 async def test_a_journal_is_read_from_any_byte_on_up_to_a_mark(tmp_path: Path) -> None:
     async with running_node(cluster(tmp_path)) as node:
         await node.make_accounts(identity(1), identity(2))
@@ -38,6 +39,7 @@ async def test_a_journal_is_read_from_any_byte_on_up_to_a_mark(tmp_path: Path) -
         assert writer.cursor.skip_bytes == 0
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("wrong", [{"cluster_id": "1" * 32, "group": 0}, {"cluster_id": CLUSTER_ID, "group": 1}])
 async def test_who_means_another_group_gets_nothing(tmp_path: Path, wrong: dict[str, object]) -> None:
     async with running_node(cluster(tmp_path)) as node:

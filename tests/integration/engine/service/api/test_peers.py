@@ -32,6 +32,7 @@ async def failed(sending: Any) -> Fault:
     return raised.value.fault
 
 
+@pytest.mark.long
 async def test_steps_by_rpc_reserve_decide_and_commit(tmp_path: Path) -> None:
     async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
         chains = [groups.chain(number) for number in range(50)]
@@ -48,6 +49,7 @@ async def test_steps_by_rpc_reserve_decide_and_commit(tmp_path: Path) -> None:
         assert await groups.balance(0, groups.debit) == (-250, 0)
 
 
+@pytest.mark.long
 async def test_what_is_on_record_is_answered_without_logging_it_again(tmp_path: Path) -> None:
     async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
         known, new = groups.chain(1), groups.chain(2)
@@ -105,6 +107,7 @@ def newer_placement(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Replica, "settings", settings)
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("newer_placement")
 async def test_a_newer_placement_refuses_what_an_old_one_laid_out_but_not_what_is_on_record(tmp_path: Path) -> None:
     async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
@@ -118,6 +121,7 @@ async def test_a_newer_placement_refuses_what_an_old_one_laid_out_but_not_what_i
             assert logged.state is State.RESERVED
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("newer_placement")
 async def test_a_post_placed_by_an_old_map_is_refused_before_it_is_logged(tmp_path: Path) -> None:
     async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
@@ -132,6 +136,7 @@ async def test_a_post_placed_by_an_old_map_is_refused_before_it_is_logged(tmp_pa
         assert (answer.results[0].outcome, answer.results[0].replayed) == (1, False)
 
 
+@pytest.mark.long
 async def test_a_courier_ends_what_a_router_left_in_each_state(tmp_path: Path) -> None:
     async with running(tmp_path, courier_grace_ms=1) as groups:
         reserved, decided = groups.chain(1), groups.chain(2)
@@ -162,6 +167,7 @@ async def test_a_hold_over_groups_expires_in_both_without_any_traffic(tmp_path: 
         assert all(audit.balanced for audit in await groups.audits())
 
 
+@pytest.mark.long
 async def test_what_is_open_is_listed_with_who_is_waited_for_and_audited_as_pending(tmp_path: Path) -> None:
     async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
         chains = [groups.chain(number) for number in range(3)]
@@ -189,6 +195,7 @@ async def test_what_is_open_is_listed_with_who_is_waited_for_and_audited_as_pend
         assert await groups.transits() == [{(1, 1): (0, 15)}, {(0, 1): (0, 0)}]
 
 
+@pytest.mark.long
 async def test_batched_chains_are_audited_together_as_they_would_be_one_by_one(tmp_path: Path) -> None:
     async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
         kinds = [Kind.POST] * 5 + [Kind.RESERVE] * 3
@@ -210,6 +217,7 @@ async def test_batched_chains_are_audited_together_as_they_would_be_one_by_one(t
         assert audit.balanced
 
 
+@pytest.mark.long
 async def test_a_group_that_is_down_is_named_as_waited_for(tmp_path: Path) -> None:
     config = two_groups(tmp_path, courier_grace_ms=1)
     async with AsyncExitStack() as alive:

@@ -41,6 +41,7 @@ async def node(tmp_path: Path) -> AsyncIterator[Node]:
         yield running
 
 
+@pytest.mark.long
 async def test_typed_and_packed_batches_give_the_same_outcomes(node: Node) -> None:
     transfers = [transfer(1, ALICE, BOB, 5), transfer(2, ALICE, identity(404), 5), transfer(3, BOB, ALICE, 7)]
     typed = await node.post(*transfers)
@@ -89,6 +90,7 @@ FAULTS = [
 ]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(("wrong", "reason", "field"), FAULTS)
 async def test_a_bad_item_is_named_and_spares_its_neighbours(
     node: Node, wrong: dict[str, object], reason: str, field: str
@@ -105,6 +107,7 @@ async def test_a_bad_item_is_named_and_spares_its_neighbours(
     assert audit.groups[0].next_position == 1 + 2 + 1, "settings, two accounts, the good neighbour"
 
 
+@pytest.mark.long
 async def test_a_faulty_leg_takes_its_chain_and_nothing_else(node: Node) -> None:
     linked = {"flags": [TransferFlag.TRANSFER_FLAG_LINKED]}
     results = await node.post(
@@ -168,6 +171,7 @@ async def test_a_packed_record_with_unknown_flags_is_a_fault_of_its_own(node: No
     assert [fault.index for fault in response.faults] == [1]
 
 
+@pytest.mark.long
 async def test_a_stream_answers_each_batch_by_its_number(node: Node) -> None:
     stream = node.posting.StreamTransfers(timeout=10)
     for number in range(40):
@@ -181,6 +185,7 @@ async def test_a_stream_answers_each_batch_by_its_number(node: Node) -> None:
     assert fault_from_status(answers[40].fault).reason == "BATCH_LENGTH_ODD"  # type: ignore[union-attr]
 
 
+@pytest.mark.long
 async def test_batches_of_many_callers_share_log_records(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     durable, submit, all_came = Disk.sync, Replica.post, threading.Event()
     came = itertools.count(1)
@@ -208,6 +213,7 @@ async def test_batches_of_many_callers_share_log_records(node: Node, monkeypatch
     assert after.last_log_index - before.last_log_index < CALLERS / 10
 
 
+@pytest.mark.long
 async def test_a_chain_longer_than_a_log_record_is_all_or_nothing(node: Node) -> None:
     legs = [transfer(5000 + number, ALICE, BOB, 1, flags=[1]) for number in range(3000)]
     legs += [transfer(9000, ALICE, identity(404), 1)]

@@ -47,6 +47,7 @@ def is_at_leader(client: Client) -> bool:
     return bool(client._direct._leaders.links)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_secure", [False, True])
 async def test_lone_posts_reach_a_leader_that_has_all_accounts_and_count_as_a_routers(
     tmp_path: Path, is_secure: bool, monkeypatch: pytest.MonkeyPatch
@@ -81,6 +82,7 @@ async def test_lone_posts_reach_a_leader_that_has_all_accounts_and_count_as_a_ro
     await asyncio.to_thread(client.close)  # the node has stopped clean before, with the caller still there
 
 
+@pytest.mark.long
 async def test_a_leader_of_some_accounts_disconnects_a_client_without_its_group_and_placement(tmp_path: Path) -> None:
     config = with_port(two_groups(tmp_path))
     async with running(config), asyncio.timeout(WAIT_S_MAX):

@@ -41,6 +41,7 @@ async def until_frozen(groups: Groups) -> None:
             await asyncio.sleep(0.01)
 
 
+@pytest.mark.long
 async def test_a_freeze_holds_at_once_and_is_answered_when_what_was_under_way_is_booked(tmp_path: Path) -> None:
     async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
         before, later = groups.chain(1), groups.chain(2)
@@ -60,6 +61,7 @@ async def test_a_freeze_holds_at_once_and_is_answered_when_what_was_under_way_is
         assert (await freeze(groups)).timestamp == frozen.timestamp
 
 
+@pytest.mark.long
 async def test_a_freeze_names_the_group_that_keeps_a_payment_open_until_it_is_asked_again(tmp_path: Path) -> None:
     async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
         chain = groups.chain(1)

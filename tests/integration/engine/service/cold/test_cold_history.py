@@ -109,6 +109,7 @@ async def post_old_transfer(node: Node) -> None:
     await node.post(transfer(11, ALICE, BOB))
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("behavior", ["fails", "stalls", "lies", "forgets"])
 async def test_only_requests_for_cold_transfers_fail(site: ColdSite, tmp_path: Path, behavior: Behavior) -> None:
     async with site.node_with_old_transfer(tmp_path, behavior, read_timeout_ms=500) as node:
@@ -140,6 +141,7 @@ async def test_only_requests_for_cold_transfers_fail(site: ColdSite, tmp_path: P
             assert (await client.balance(BOB)).credits_posted == 72
 
 
+@pytest.mark.long
 async def test_a_replica_adds_the_id_checks_that_an_earlier_build_left_out(site: ColdSite, tmp_path: Path) -> None:
     async with site.node_with_old_transfer(tmp_path, "works"):
         machine = site.replicas[0].machine
@@ -153,6 +155,7 @@ async def test_a_replica_adds_the_id_checks_that_an_earlier_build_left_out(site:
         assert (await node.post(OLD))[0].replayed
 
 
+@pytest.mark.long
 async def test_payments_pass_a_retry_and_a_lookup_that_wait_for_cold_storage(site: ColdSite, tmp_path: Path) -> None:
     async with site.node_with_old_transfer(tmp_path, "stalls", read_timeout_ms=60_000) as node:
         reads = site.objects.reads
@@ -165,6 +168,7 @@ async def test_payments_pass_a_retry_and_a_lookup_that_wait_for_cold_storage(sit
         assert retry.replayed and lookup.transfers[0].stored.transfer.amount.low == 70
 
 
+@pytest.mark.long
 async def test_a_release_waits_for_a_request_that_was_checked_before_the_move(site: ColdSite, tmp_path: Path) -> None:
     site.objects.behavior = "stalls"
     async with running_node(with_cold(cluster(tmp_path))) as node:
@@ -182,6 +186,7 @@ async def test_a_release_waits_for_a_request_that_was_checked_before_the_move(si
         await site.until_dropped()
 
 
+@pytest.mark.long
 async def test_a_drop_whose_save_stalls_is_reported_and_completes_later(
     site: ColdSite, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -218,6 +223,7 @@ async def test_broken_storage_is_reported_before_any_history_is_due(site: ColdSi
         assert [Path(name).name for name in site.objects.objects] == ["probe-a.txt"]
 
 
+@pytest.mark.long
 async def test_nothing_moves_while_a_backup_of_an_earlier_release_runs(
     site: ColdSite, tmp_path: Path, monkeypatch
 ) -> None:
@@ -233,6 +239,7 @@ async def test_nothing_moves_while_a_backup_of_an_earlier_release_runs(
         await site.until_dropped()
 
 
+@pytest.mark.long
 async def test_nothing_moves_while_a_replica_runs_an_earlier_release(site: ColdSite, tmp_path: Path) -> None:
     async with running_node(with_cold(cluster(tmp_path))) as node:
         log, storage = site.replicas[0].log, site.replicas[0].machine.store.cold_storage
@@ -245,6 +252,7 @@ async def test_nothing_moves_while_a_replica_runs_an_earlier_release(site: ColdS
         await site.until_dropped()
 
 
+@pytest.mark.long
 async def test_nothing_moves_to_a_location_without_the_earlier_history(site: ColdSite, tmp_path: Path) -> None:
     async with running_node(with_cold(cluster(tmp_path))) as node:
         await post_old_transfer(node)
@@ -269,6 +277,7 @@ async def undropped_history(site, tmp_path, monkeypatch):
     site.objects.behavior = "forgets"
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.usefixtures("undropped_history")
 @pytest.mark.parametrize("has_section", [False, True])
 @pytest.mark.parametrize("compression_level", [chunks.COMPRESSION_LEVEL, -50])
@@ -292,6 +301,7 @@ async def test_a_leader_without_the_section_releases_thawed_chunks_at_their_limi
         assert (await client.post(ALICE, BOB, 70, ledger=1, id=OLD.id, timeout_s=WAIT_S_MAX)).replayed
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("undropped_history")
 async def test_a_leader_without_the_section_logs_no_request_whose_chunk_it_cannot_thaw(tmp_path, monkeypatch):
     monkeypatch.setattr(chunks, "COMPRESSION_LEVEL", -50)
@@ -304,6 +314,7 @@ async def test_a_leader_without_the_section_logs_no_request_whose_chunk_it_canno
         assert (await node.post(transfer(12, ALICE, BOB)))[0].outcome == Outcome.POSTED
 
 
+@pytest.mark.long
 async def test_young_history_moves_only_beyond_the_row_limit(site: ColdSite, tmp_path: Path) -> None:
     async with running_node(with_cold(cluster(tmp_path), hot_days=1, hot_rows_max=2)) as node:
         await post_old_transfer(node)
@@ -312,6 +323,7 @@ async def test_young_history_moves_only_beyond_the_row_limit(site: ColdSite, tmp
         assert catalog.state.end.position == 3
 
 
+@pytest.mark.long
 async def test_two_groups_respond_the_same_after_their_history_has_moved(site: ColdSite, tmp_path: Path) -> None:
     async def read_all(client: AsyncClient) -> list[Any]:
         return [
@@ -392,6 +404,7 @@ async def test_read_models_move_after_a_read_back_and_are_rebuilt_after_damage(s
         assert await read_amounts() == [70, 1, 1]
 
 
+@pytest.mark.long
 async def test_only_single_posts_with_new_ids_take_the_short_path(site: ColdSite, tmp_path: Path) -> None:
     def may_need_thaw(number: int, kind: Kind = Kind.POST) -> bool:
         row = np.zeros(1, RECORD_DTYPE)
@@ -463,6 +476,7 @@ async def test_an_unreadable_transfer_is_not_reported_as_unknown(site: ColdSite,
     assert isinstance(error, EngineStopped) and error.code is ExitCode.INCOMPLETE and "cold storage" in str(error)
 
 
+@pytest.mark.long
 async def test_balances_of_several_groups_need_no_cold_row(site: ColdSite, tmp_path: Path) -> None:
     config = with_cold(two_groups(tmp_path))
     async with running(config) as site_cluster:

@@ -44,6 +44,7 @@ async def post_some(node: Node) -> None:
     await node.post(transfer(50, ALICE, BOB))  # has nothing
 
 
+@pytest.mark.long
 async def test_what_was_posted_replayed_refused_and_contested_is_told(tmp_path: Path) -> None:
     address = free_address()
     async with running_node(with_metrics(cluster(tmp_path), address)) as node:
@@ -62,6 +63,7 @@ async def test_what_was_posted_replayed_refused_and_contested_is_told(tmp_path: 
     assert hot[BOB.hex()] == 1.0 and 0 < hot[ALICE.hex()] < 0.1
 
 
+@pytest.mark.long
 async def test_the_log_the_queues_and_the_process_are_told(tmp_path: Path) -> None:
     address = free_address()
     config = with_metrics(cluster(tmp_path), address)
@@ -98,6 +100,7 @@ async def test_how_far_a_subscription_is_behind_is_told(tmp_path: Path) -> None:
     assert (behind, later) == (1 + 3 + 31 - 5, behind + 1), "settings, accounts, and transfers"
 
 
+@pytest.mark.long
 async def test_the_age_of_the_oldest_open_reservation_is_told(tmp_path: Path) -> None:
     address = free_address()
     async with running_node(with_metrics(cluster(tmp_path), address)) as node:
@@ -116,6 +119,7 @@ async def test_the_age_of_the_oldest_open_reservation_is_told(tmp_path: Path) ->
     assert 0 < one[age] < both[age] + 60
 
 
+@pytest.mark.long
 async def test_reservations_older_than_a_week_are_counted_as_stale(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

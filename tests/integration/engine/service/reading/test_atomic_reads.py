@@ -41,6 +41,7 @@ async def balance_at(groups: Groups, group: int, account: bytes, moment: int, **
     return signed(answer.balance.balance)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("basis", [Basis.BASIS_BOOKED, Basis.BASIS_VALUE])
 async def test_what_was_answered_is_read_on_both_sides_though_nobody_has_told_the_payer(
     tmp_path: Path, basis: int
@@ -99,6 +100,7 @@ async def life(groups: Groups, number: int) -> TransferEvent:
     return event
 
 
+@pytest.mark.long
 async def test_a_transfers_life_tells_balances_with_what_was_decided_before_it(tmp_path: Path) -> None:
     async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
         neighbour = accounts_of(groups.config, 0, 2)[1]
@@ -111,6 +113,7 @@ async def test_a_transfers_life_tells_balances_with_what_was_decided_before_it(t
         assert (signed(told.debit_balance), signed(told.credit_balance)) == (-12, 7)
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("nobody_drives")
 async def test_a_transfers_life_leaves_out_balances_that_may_change(tmp_path: Path) -> None:
     async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
@@ -127,6 +130,7 @@ async def test_a_transfers_life_leaves_out_balances_that_may_change(tmp_path: Pa
         assert (await life(groups, 9)).HasField("debit_balance")
 
 
+@pytest.mark.long
 async def test_a_hold_is_shown_as_reserved_and_a_payment_that_is_under_way_beside_it_is_not(tmp_path: Path) -> None:
     held = (1 << 64) - 3
     async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
@@ -138,6 +142,7 @@ async def test_a_hold_is_shown_as_reserved_and_a_payment_that_is_under_way_besid
         assert await stale_balance(groups) == (0, held)
 
 
+@pytest.mark.long
 async def test_a_stale_read_tells_what_is_under_way_apart_and_counts_it_as_not_available(tmp_path: Path) -> None:
     async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
         neighbour = accounts_of(groups.config, 0, 2)[1]
@@ -163,6 +168,7 @@ async def stale_balance(groups: Groups) -> tuple[int, int]:
     return signed(balances.balance), signed(balances.debits_reserved)
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("nobody_drives")
 async def test_past_the_deadline_a_read_names_the_group_that_is_away_and_a_stale_one_answers(tmp_path: Path) -> None:
     async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
@@ -189,6 +195,7 @@ async def failure(call: Callable[[], Any]) -> str:
     return fault.message
 
 
+@pytest.mark.long
 async def test_a_group_that_is_asked_about_a_time_of_another_one_books_nothing_before_it(tmp_path: Path) -> None:
     async with AsyncExitStack() as stack:
         config = two_groups(tmp_path, courier_grace_ms=NEVER_MS)
@@ -210,6 +217,7 @@ async def test_a_group_that_is_asked_about_a_time_of_another_one_books_nothing_b
             await client.close()
 
 
+@pytest.mark.long
 async def test_a_read_of_a_moment_to_come_neither_ends_a_hold_nor_dates_a_payment_ahead(tmp_path: Path) -> None:
     async with running(tmp_path) as groups:
         mine, others = accounts_of(groups.config, 0, 3)[1:]
@@ -224,6 +232,7 @@ async def test_a_read_of_a_moment_to_come_neither_ends_a_hold_nor_dates_a_paymen
         assert await reading == -5, "and has all that came until then"
 
 
+@pytest.mark.long
 async def test_right_after_its_deadline_nobody_sees_a_hold(tmp_path: Path) -> None:
     async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
         hold = groups.chain(1, Kind.RESERVE, timeout_s=1)

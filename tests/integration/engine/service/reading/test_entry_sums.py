@@ -84,6 +84,7 @@ async def some_days(
     return [one for one in entries if one.account in accounts]
 
 
+@pytest.mark.long
 async def test_sums_are_those_of_the_entries_whatever_is_posted_later(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
     async with running(config) as cluster:
@@ -137,6 +138,7 @@ def begun(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return positions
 
 
+@pytest.mark.long
 async def test_later_questions_read_what_came_since(tmp_path: Path, begun: list[int]) -> None:
     """The sums by date are kept, those of accounts are added up anew: all dates together, both are the same."""
     config = two_groups(tmp_path)
@@ -168,6 +170,7 @@ async def test_later_questions_read_what_came_since(tmp_path: Path, begun: list[
         await some_days(cluster, accounts, others, compare)
 
 
+@pytest.mark.long
 async def test_what_accounts_earned_later_follows_from_what_is_kept_of_earlier_days(
     tmp_path: Path, begun: list[int]
 ) -> None:

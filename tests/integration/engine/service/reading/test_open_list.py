@@ -11,6 +11,7 @@ from tests.support.clusters.running_cluster import running, two_groups
 RESERVE = TransferKind.TRANSFER_KIND_RESERVE
 
 
+@pytest.mark.long
 async def test_reservations_are_listed_with_code_and_reference(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("engine.service.reading.open_list.IDS_PER_JOB_MAX", 2)
     async with running(two_groups(tmp_path)) as cluster:
@@ -29,6 +30,7 @@ async def test_reservations_are_listed_with_code_and_reference(tmp_path: Path, m
             assert found.items() <= wanted.items()
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("rows_per_job", [2, 1 << 17])
 async def test_pages_of_a_large_table_have_all_reservations_oldest_first(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rows_per_job: int

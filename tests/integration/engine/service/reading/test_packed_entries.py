@@ -60,6 +60,7 @@ async def test_rows_tell_what_entries_tell(node: Node) -> None:
     assert whole.keys == [b"invoice-00000042", "invoice 43", identity(5), b"", b"", "invoice 43"]
 
 
+@pytest.mark.long
 async def test_pages_that_an_older_router_lost_are_asked_for_again(node: Node) -> None:
     await node.post(transfer(1, ALICE, BOB, 5))
     (plain,) = await read_all(node, packed=False, size=100)

@@ -73,6 +73,7 @@ async def test_an_account_reads_back_whole_with_its_read_point(node: Node) -> No
     assert not alice.read_at.HasField("stale_ms")
 
 
+@pytest.mark.long
 async def test_a_stale_read_says_how_old_it_may_be(node: Node) -> None:
     request = posting.GetAccountsRequest(ids=[ALICE], consistency=STALE)
     (alice,) = (await node.posting.GetAccounts(request, timeout=WAIT_S_MAX)).accounts
@@ -81,6 +82,7 @@ async def test_a_stale_read_says_how_old_it_may_be(node: Node) -> None:
     assert alice.read_at.stale_ms < 5000
 
 
+@pytest.mark.long
 async def test_a_stale_list_says_since_when_it_may_lack_something(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     asked = posting.ListEntriesRequest(account=ALICE)
     assert not (await node.posting.ListEntries(asked, timeout=WAIT_S_MAX)).read_at.HasField("stale_ms")
@@ -110,6 +112,7 @@ async def test_updates_need_the_version_and_take_effect(node: Node) -> None:
     assert refused.outcome == Outcome.DEBIT_ACCOUNT_FROZEN
 
 
+@pytest.mark.long
 async def test_transfers_read_back_with_their_chain_and_their_reservation(node: Node) -> None:
     linked = [TransferFlag.TRANSFER_FLAG_LINKED]
     await node.post(
@@ -151,6 +154,7 @@ async def test_a_read_of_at_least_a_log_index_sees_that_write(node: Node) -> Non
     assert error.value.code() is grpc.StatusCode.DEADLINE_EXCEEDED
 
 
+@pytest.mark.long
 async def test_statements_page_with_running_balances(node: Node) -> None:
     for number in range(1, 8):
         await node.post(transfer(number, ALICE, BOB, number))
@@ -167,6 +171,7 @@ async def test_statements_page_with_running_balances(node: Node) -> None:
     assert balances == [-1, -3, -6, -10, -15, -21, -28]
 
 
+@pytest.mark.long
 async def test_a_page_token_is_bound_to_its_arguments(node: Node) -> None:
     await node.post(*[transfer(number, ALICE, BOB, 1) for number in range(1, 5)])
     page = await node.posting.ListEntries(posting.ListEntriesRequest(account=ALICE, page_size=2), timeout=10)
@@ -183,6 +188,7 @@ async def test_a_page_token_is_bound_to_its_arguments(node: Node) -> None:
         await node.posting.ListEntries(nobody, timeout=WAIT_S_MAX)
 
 
+@pytest.mark.long
 async def test_a_balance_of_the_past_goes_by_the_clock_asked_for(node: Node) -> None:
     day = 86_400_000_000_000
     (first,) = await node.post(transfer(1, ALICE, BOB, 5, effective_at=10 * day))

@@ -73,6 +73,7 @@ async def test_a_refusal_that_no_router_carried_gets_its_outcome(tmp_path: Path)
         assert found.transfers[0].stored.outcome == Outcome.INSUFFICIENT_FUNDS
 
 
+@pytest.mark.long
 async def test_a_coordinator_that_was_away_hears_of_it_though_all_replicas_began_anew(
     tmp_path: Path, asked: Counter[bytes]
 ) -> None:
@@ -94,6 +95,7 @@ async def test_a_coordinator_that_was_away_hears_of_it_though_all_replicas_began
             await client.close()
 
 
+@pytest.mark.long
 async def test_what_coordinators_know_is_asked_once_and_sent_to_nobody(tmp_path: Path, asked: Counter[bytes]) -> None:
     async with running(tmp_path, courier_grace_ms=1) as groups:
         await be_poor(groups)

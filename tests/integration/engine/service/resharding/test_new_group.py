@@ -52,6 +52,7 @@ def splitting(tmp_path: Path, splits: int | None) -> ClusterConfig:
     return msgspec.structs.replace(config, groups=(config.groups[0], new))
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("began_as_copy", [True, False])
 async def test_a_file_that_says_otherwise_how_the_data_began_is_refused(tmp_path: Path, began_as_copy: bool) -> None:
     config = splitting(tmp_path, None if began_as_copy else 0)
@@ -128,6 +129,7 @@ async def test_what_begins_while_accounts_move_waits_for_that(tmp_path: Path) ->
     assert not pause.is_active
 
 
+@pytest.mark.long
 def test_whoever_leads_next_finds_that_accounts_are_about_to_move(tmp_path: Path) -> None:
     folder, moment_ns = tmp_path / "data", GENESIS_NS + 60 * 10**9
     cut = MoveSlots(SlotCutover(0, 1, ((2048, 4095),)))
@@ -246,6 +248,7 @@ async def test_events_of_a_group_that_a_router_does_not_know_yet_are_asked_for_a
     assert refused.value.fault.retry_after_ms is not None
 
 
+@pytest.mark.long
 async def test_settings_do_not_wait_for_a_group_that_is_to_come(tmp_path: Path) -> None:
     config = splitting(tmp_path, 0)
     async with running_node(msgspec.structs.replace(config, groups=config.groups[:1])), routing(config) as cluster:
@@ -302,6 +305,7 @@ async def test_who_begins_to_follow_while_a_group_gets_its_accounts_hears_of_it_
     await asyncio.wait((telling,))
 
 
+@pytest.mark.long
 async def test_it_copies_and_says_so_until_the_other_groups_know_of_it(tmp_path: Path) -> None:
     config = splitting(tmp_path, 0)
     new, lifetime = config.groups[1].replicas[0], ProcessLifetime()

@@ -23,6 +23,7 @@ POSTED = 1
 REUSED = 77
 
 
+@pytest.mark.long
 async def test_an_id_from_before_a_restart_is_found_without_looking_up_other_ids(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -141,6 +141,7 @@ async def test_an_id_posted_in_two_groups_is_found_kept_and_named_until_one_of_t
         assert await reconciled(cluster) == ([], ExitCode.OK)
 
 
+@pytest.mark.long
 async def test_what_groups_post_together_is_no_reused_id(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """And is not asked for: the other group has it on record anyway."""
     config = two_groups(tmp_path)
@@ -310,6 +311,7 @@ async def test_the_next_leader_goes_on_where_the_last_one_told_it_to_be() -> Non
     assert numbers(restarted) == [1, 5]
 
 
+@pytest.mark.long
 async def test_so_many_are_listed_and_all_are_counted() -> None:
     both = [[stored(number, group) for number in range(1, LISTED_PAIRS_MAX + 4)] for group in range(2)]
     findings = ReusedIdFindings()

@@ -61,6 +61,7 @@ def test_a_subscription_moves_on_ends_and_finds_no_room_beyond_the_bound() -> No
     assert apply_cursor_change(full, SaveCursor(SubscriptionCursor("s001", 5, 5)))[1].position == 5
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("checkpoint", [False, True], ids=["from the journal", "from a checkpoint"])
 def test_places_survive_restarts_without_a_row_in_the_journal(tmp_path: Path, checkpoint: bool) -> None:
     history = History(3)
@@ -177,6 +178,7 @@ async def test_the_next_instance_goes_on_where_the_one_before_ended(cluster: Run
     assert sorted([*first[:3], *second]) == sorted(sent), "what was not worked on is told again, and nothing else"
 
 
+@pytest.mark.long
 async def test_a_subscription_of_which_one_group_has_not_heard_begins_there(cluster: Running) -> None:
     await paid(cluster, 6)
     for action in (cursors.KEEP, cursors.LEAVE):  # and then its first instance ended
@@ -191,6 +193,7 @@ async def test_a_subscription_of_which_one_group_has_not_heard_begins_there(clus
         await followed.aclose()
 
 
+@pytest.mark.long
 async def test_a_group_that_has_not_heard_of_a_subscription_tells_what_came_since_the_others_did(
     cluster: Running,
 ) -> None:
@@ -239,6 +242,7 @@ async def test_subscriptions_are_listed_with_how_far_they_are_and_forgotten(clus
     assert str(again.exception) == "the cluster has no subscription books; it has none"
 
 
+@pytest.mark.long
 async def test_one_instance_is_told_while_the_others_say_that_they_wait_until_it_is_silent(
     cluster: Running, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -290,6 +294,7 @@ async def test_an_instance_learns_that_another_one_took_over(cluster: Running, m
                         await asyncio.sleep(0.05)
 
 
+@pytest.mark.long
 async def test_who_lost_a_subscription_stands_by_and_goes_on_where_that_is_left(
     cluster: Running, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -325,6 +330,7 @@ async def followed(client: AsyncClient) -> None:
         pass
 
 
+@pytest.mark.long
 async def test_a_subscription_that_is_forgotten_while_it_is_followed_keeps_all_its_places(
     cluster: Running, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -366,6 +372,7 @@ async def test_a_subscription_that_was_forgotten_keeps_all_its_places_while_even
     assert [(one["group"], one["position"]) for one in listed] == [(0, 2), (1, 1)]
 
 
+@pytest.mark.long
 async def test_whoever_keeps_often_is_logged_now_and_then(cluster: Running, monkeypatch: pytest.MonkeyPatch) -> None:
     await paid(cluster, 2)
     logged = list[SubscriptionCursor]()
@@ -401,6 +408,7 @@ async def test_whoever_keeps_often_is_logged_now_and_then(cluster: Running, monk
     assert set(answers) == {came[-1]}
 
 
+@pytest.mark.long
 async def test_a_place_that_the_leader_has_yet_to_apply_is_waited_for(
     cluster: Running, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -421,6 +429,7 @@ async def test_a_place_that_the_leader_has_yet_to_apply_is_waited_for(
     assert not still_to_come
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("asked", "reason"),
     [
@@ -443,6 +452,7 @@ async def test_what_cannot_be_kept_is_said(cluster: Running, asked: dict[str, An
     assert fault.reason == reason
 
 
+@pytest.mark.long
 async def test_names_without_end_are_refused_and_not_remembered(
     cluster: Running, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -503,6 +513,7 @@ async def test_a_new_leader_forgets_what_it_has_yet_to_apply() -> None:
     assert logged == [encode_change(DeleteCursor("books"))]
 
 
+@pytest.mark.long
 async def test_a_blocking_client_leaves_the_subscription_to_the_next(cluster: Running) -> None:
     sent = await paid(cluster, 6)
 

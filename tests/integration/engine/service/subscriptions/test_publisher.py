@@ -61,6 +61,7 @@ async def node(tmp_path: Path) -> AsyncIterator[Node]:
         yield made
 
 
+@pytest.mark.long
 async def test_everything_is_told_from_the_first_and_again_the_same(node: Node) -> None:
     payment, hold = (
         transfer(11, ALICE, BOB, 5, code=3),
@@ -84,6 +85,7 @@ async def test_everything_is_told_from_the_first_and_again_the_same(node: Node) 
     assert (again.events, again.positions) == (told.events[4:], told.positions[4:])
 
 
+@pytest.mark.long
 async def test_who_asked_is_told(node: Node) -> None:
     told = await Told(node, from_time=0).until(4)
     names = [answer.callers for answer in told.answers if answer.packed]
@@ -91,6 +93,7 @@ async def test_who_asked_is_told(node: Node) -> None:
     assert told.answers[1].asked_by == bytes([0, 0, 1, 0, 1, 0, 1, 0]), "nobody asked for the first settings"
 
 
+@pytest.mark.long
 async def test_from_now_on_only_what_comes_and_with_a_mark_while_nothing_does(node: Node) -> None:
     told = Told(node)
     begun = await told.one()
@@ -101,6 +104,7 @@ async def test_from_now_on_only_what_comes_and_with_a_mark_while_nothing_does(no
     assert [one.id for one in (await told.until(1)).events] == [identity(21)]
 
 
+@pytest.mark.long
 async def test_what_comes_later_and_was_booked_before_the_time_asked_for_is_not_told(node: Node) -> None:
     ahead_ns = publisher.START_TIME_AHEAD_NS_MAX * 9 // 10
     early = [Told(node, from_time=time.time_ns() + ahead_ns)]
@@ -142,6 +146,7 @@ async def test_who_reads_the_past_hears_at_once_where_it_ends(node: Node, monkey
     assert (end.packed, end.next[0].position) == (b"", 4)
 
 
+@pytest.mark.long
 async def test_only_what_was_asked_for_is_told(node: Node) -> None:
     await node.post(transfer(31, ALICE, BOB, code=3), transfer(32, BOB, CARL, code=4))
     await node.post(transfer(34, ALICE, identity(99)))
@@ -161,6 +166,7 @@ async def test_only_what_was_asked_for_is_told(node: Node) -> None:
     assert 34 in await ids(with_refusals=True) and 34 not in await ids()
 
 
+@pytest.mark.long
 async def test_the_end_of_a_hold_by_itself_is_an_event(node: Node) -> None:
     hold = partial(transfer, kind=TransferKind.TRANSFER_KIND_RESERVE, timeout_s=1)
     told = Told(node, codes=[5])
@@ -177,6 +183,7 @@ async def test_the_end_of_a_hold_by_itself_is_an_event(node: Node) -> None:
     assert (await Told(node, from_time=0, codes=[6]).until(2)).events[1].id == identity(40)
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize(
     ("asked", "said"),
     [

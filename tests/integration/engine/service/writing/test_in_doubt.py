@@ -26,6 +26,7 @@ LONG_S = 3600
 SOON_S = 60
 
 
+@pytest.mark.long
 async def test_in_a_shared_batch_a_payer_in_doubt_keeps_nobody_waiting(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -49,6 +50,7 @@ async def test_in_a_shared_batch_a_payer_in_doubt_keeps_nobody_waiting(
             assert "group 1 has not decided yet" in fault.message
 
 
+@pytest.mark.long
 async def test_what_was_posted_stays_so_where_who_is_in_doubt_cannot_be_asked_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

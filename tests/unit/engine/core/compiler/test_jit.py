@@ -72,6 +72,7 @@ def test_everything_is_compiled_for_one_signature_when_the_kernel_is_imported() 
         assert not dispatcher._can_compile
 
 
+@pytest.mark.long
 def test_a_second_process_loads_the_kernel_from_the_cache() -> None:
     code = (
         "from engine.core.apply.batch import warm_up; warm_up();"

@@ -100,6 +100,7 @@ def test_a_bucket_still_prepares_and_refuses_steps_that_any_map_may_route_to_it(
     assert story.states(*steps) == [State.REFUSED, State.REFUSED]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("first_seed", [0, 20])
 def test_random_histories_are_the_same_in_model_and_kernel(first_seed: int) -> None:
     histories = [run_step_history(Random(seed), 16, rules=BUCKET_RULES) for seed in range(first_seed, first_seed + 20)]

@@ -137,6 +137,7 @@ def test_a_chain_that_is_short_leaves_no_trace() -> None:
     assert story.tell(story.event(Kind.COMMIT, BOB, CAROL, 4, followed=first.id)) == [Outcome.POSTED]
 
 
+@pytest.mark.long
 def test_a_reservation_has_one_deadline_however_many_chains_were_short_before_it() -> None:
     """They stood at its position, in its row: the heap has an entry of each, and would be full before it is made
     anew."""
@@ -356,6 +357,7 @@ def is_found() -> bool:
     return False
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", FAULTS)
 def test_histories_find_a_fault_in_what_a_bucket_may_spend(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     where, fault = FAULTS[name]

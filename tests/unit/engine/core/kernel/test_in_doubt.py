@@ -193,6 +193,7 @@ def random_call(story: Doubts, random: Random, accounts: list[bytes]) -> list[Ev
     return events
 
 
+@pytest.mark.quick_cases(15)
 @pytest.mark.parametrize("seed", range(40))
 def test_a_call_fares_as_if_all_of_it_had_waited(seed: int) -> None:
     def play(*, waits: bool) -> tuple[list[int], list[tuple[int, ...]]]:
@@ -224,6 +225,7 @@ def test_only_a_tentative_range_stores_no_refusal(rules: int, outcome: int) -> N
     assert [result.outcome for result in results] == [Outcome.INSUFFICIENT_FUNDS, outcome, Outcome.INSUFFICIENT_FUNDS]
 
 
+@pytest.mark.quick_cases(35)
 @pytest.mark.parametrize("seed", range(40))
 def test_a_tentative_call_and_its_resent_transfers_have_the_outcomes_of_one_call(seed: int) -> None:
     def play(*, is_tentative: bool) -> tuple[list[int], list[tuple[int, ...]]]:

@@ -145,6 +145,7 @@ def run_marked_history(random: Random) -> int:
     return len(marks)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seeds", [range(20), pytest.param(range(20, 200), marks=pytest.mark.long)])
 def test_random_histories_with_marks_are_the_same_in_model_and_kernel(seeds: range) -> None:
     assert sum(run_marked_history(Random(seed)) for seed in seeds)

@@ -80,6 +80,7 @@ def test_a_plan_with_outdated_amounts_is_not_prepared(requested: int, amount: in
         assert (response.logged.state, response.logged.reason) == (State.REFUSED, Outcome.CHAIN_ABORTED)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("first_seed", "rules"), [(0, RESOLVED_PLAN_RULES), (20, REPLANNING_RULES)])
 def test_random_histories_are_the_same_in_model_and_kernel(first_seed: int, rules: int) -> None:
     states = Counter[State]()

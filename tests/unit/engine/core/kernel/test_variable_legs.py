@@ -156,6 +156,7 @@ def count_cases(seeds: range) -> Counter[str]:
     return cases
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seeds", [range(20), pytest.param(range(20, 80), marks=pytest.mark.long)], ids=str)
 def test_random_histories_are_the_same_in_model_and_kernel(seeds: range) -> None:
     cases = count_cases(seeds)

@@ -94,6 +94,7 @@ def test_an_append_behind_another_term_is_refused(follower):
     assert follower.list_sent(Ack, "b")[-1].reset
 
 
+@pytest.mark.long
 def test_where_leaders_are_late_and_live_followers_wait_longer_and_no_longer_than_that_lasts(follower):
     longest_s = follower.settings.election_s_max
     for late_s in (0.12, *(0.2,) * 20):

@@ -166,6 +166,7 @@ def test_raft_row_07_a_flipped_byte_in_mid_log_is_damage_not_a_torn_tail(bench):
     assert stopped.value.code is ExitCode.DATA_DAMAGED
 
 
+@pytest.mark.quick_cases(7)
 @pytest.mark.parametrize("operations", range(12))  # the last ones after all is over
 def test_raft_row_08_trimming_drops_whole_segments_and_never_the_tail(make_bench, operations):
     bench = make_bench(settings=RaftSettings(retained_bytes_min=2000), segment_bytes=16 << 10)

@@ -41,16 +41,19 @@ def quiet():
     logging.disable(logging.NOTSET)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("seed", seeds(4, 100, first=1))
 def test_no_promise_is_broken_in_any_seed(seed):
     assert len(run_seed(seed).acknowledged) > 0
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("last", [4, pytest.param(50, marks=pytest.mark.long)])
 def test_no_promise_is_broken_while_who_votes_changes(last):
     assert sum(run_seed(seed, focus=VOTERS).changes for seed in range(1, last + 1)) > last
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(2, 50, first=1))
 def test_a_single_record_survives_a_blackout_at_its_acknowledgement(seed):
     assert sum("blackout" in event for event in run_seed(seed, focus=BLACKOUTS).events) > 0
@@ -62,12 +65,14 @@ def test_distant_replicas_with_priorities_keep_every_invariant(seed, monkeypatch
     assert len(run_seed(seed, focus=REGIONS).acknowledged) > 0
 
 
+@pytest.mark.long
 def test_a_seed_tells_the_same_story_again():
     first, second = run_seed(7), run_seed(7)
     assert first.events == second.events
     assert first.acknowledged == second.acknowledged
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("fault", sorted(FAULTS))
 def test_the_planted_fault_is_found(fault):
     with FAULTS[fault]():

@@ -108,6 +108,7 @@ def test_a_leader_without_room_for_a_snapshot_leads_on_and_looks_again(
     assert leader.list_sent(SnapshotPiece, "c")
 
 
+@pytest.mark.long
 def test_what_a_follower_does_not_take_is_dropped_and_made_anew_ever_more_seldom(leader: Bench) -> None:
     made, made_at_s = leader.store.make, []
 

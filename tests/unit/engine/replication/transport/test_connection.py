@@ -2,6 +2,8 @@
 
 from unittest.mock import Mock
 
+import pytest
+
 from engine.replication.transport.connection import PeerConnection
 from engine.replication.transport.frames import encode_frame
 from engine.replication.transport.messages import Ack, Append
@@ -29,6 +31,7 @@ def list_received(owner):
     return [(call.args[1], bytes(call.args[2])) for call in owner.received.call_args_list]
 
 
+@pytest.mark.quick_cases(1)
 async def test_messages_arrive_unchanged_wherever_the_reads_end():
     messages = [ACK, OTHER, ACK]
     data = b"".join(map(encode_frame, messages))

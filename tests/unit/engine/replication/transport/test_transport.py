@@ -186,6 +186,7 @@ async def test_replicas_speak_mutual_tls(tmp_path):
     assert one.messages[0][2] == record
 
 
+@pytest.mark.long
 async def test_a_certificate_of_another_replica_is_refused(tmp_path, caplog):
     made = {name: certificate(tmp_path, name) for name in ("a", "c")}
     both = list(made.values())

@@ -85,6 +85,7 @@ async def test_a_connection_that_is_replaced_is_not_dialled_again() -> None:
         assert other.came <= 3
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("moved", ["a", "b"])
 async def test_a_replica_that_was_moved_is_met_by_one_that_knows_its_old_address(moved: str) -> None:
     sides = {"a": CountingSide("a"), "b": CountingSide("b")}

@@ -86,6 +86,7 @@ def size_of(write: Write) -> int:
     return len(write.data)
 
 
+@pytest.mark.long
 def test_every_flipped_byte_of_a_closed_log_is_found() -> None:
     image = closed_log(45)
     numbers = [1, 2]
@@ -95,6 +96,7 @@ def test_every_flipped_byte_of_a_closed_log_is_found() -> None:
             assert code is ExitCode.DATA_DAMAGED, (number, offset)
 
 
+@pytest.mark.long
 def test_a_flipped_byte_that_no_record_needs_changes_nothing() -> None:
     image = closed_log(45)
     needed = {number: set(covered_bytes(image, number)) for number in (1, 2)}

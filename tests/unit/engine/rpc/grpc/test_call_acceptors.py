@@ -52,10 +52,12 @@ async def count_most_calls_in_one_pass():
     return max(calls_by_pass.values())
 
 
+@pytest.mark.long
 async def test_busy_server_accepts_several_posts_in_one_pass():
     assert await count_most_calls_in_one_pass() > 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("function", ["_handle_rpc", "_function_that_was_removed"])
 async def test_server_warns_and_still_serves_if_grpcio_has_changed(function, monkeypatch, caplog):
     monkeypatch.setitem(call_acceptors._EXPECTED_PARAMETERS, function, "other parameters")
@@ -74,6 +76,7 @@ async def test_each_call_keeps_its_metadata_deadline_and_status():
             assert (await call.code(), await call.details()) == (grpc.StatusCode.NOT_FOUND, f"{number} {number}")
 
 
+@pytest.mark.long
 async def test_stopping_server_finishes_accepted_calls_and_ends_its_acceptors():
     started, release = asyncio.Semaphore(0), asyncio.Event()
 

@@ -53,6 +53,7 @@ class Holding:
             self.left.set()
 
 
+@pytest.mark.long
 @EACH
 async def test_a_line_slower_than_the_pause_between_tries_connects_all_the_same(options: Options) -> None:
     async with (
@@ -64,6 +65,7 @@ async def test_a_line_slower_than_the_pause_between_tries_connects_all_the_same(
         assert await channel.stream_stream("/test.Service/Hold")(wait_for_ready=True).read() == b"here"
 
 
+@pytest.mark.quick_cases(1)
 @EACH
 async def test_a_caller_finds_out_that_its_server_is_silent(options: Options) -> None:
     async with (
@@ -78,6 +80,7 @@ async def test_a_caller_finds_out_that_its_server_is_silent(options: Options) ->
         assert await call.code() is grpc.StatusCode.UNAVAILABLE
 
 
+@pytest.mark.long
 async def test_a_server_finds_out_that_a_caller_is_silent() -> None:
     async with (
         asyncio.timeout(WAIT_S_MAX),

@@ -21,6 +21,7 @@ def collector(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture)
     caplog.handler.filters.clear()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("variable", [tracing.ENDPOINT, tracing.TRACES_ENDPOINT])
 def test_a_failed_http_export_does_not_log_the_secrets(
     variable: str, collector: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
@@ -37,6 +38,7 @@ def test_a_failed_http_export_does_not_log_the_secrets(
     assert "sesame" not in caplog.text
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize(
     ("password", "logged"),
     [("hunter2", "anna:hunter2@{}"), ("hunter2/x", "anna:hunter2"), ("hunter2 x", "anna:hunter2%20x@{}")],

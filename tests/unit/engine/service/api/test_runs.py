@@ -172,6 +172,7 @@ async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
         yield cluster
 
 
+@pytest.mark.long
 async def test_a_cutover_waits_for_open_runs_and_holds_back_new_ones(cluster: RunningGroups) -> None:
     pause, (open_post, new_post) = cluster.replica.cross_group_pause, map(cluster.groups.chain, (1, 2))
     pause.restart_overdue_timer(driver_timeout_s=100)
@@ -187,6 +188,7 @@ async def test_a_cutover_waits_for_open_runs_and_holds_back_new_ones(cluster: Ru
     assert await cluster.groups.balance(0, cluster.groups.debit) == (-15, 0)
 
 
+@pytest.mark.long
 async def test_a_run_under_an_outdated_placement_is_not_logged(
     cluster: RunningGroups, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -132,6 +132,7 @@ def reserve(number: int, amount: int = 30) -> StepCommand:
     return StepCommand(Step.RESERVE, 0, chain(number, amount))
 
 
+@pytest.mark.long
 async def test_a_first_try_is_logged_without_looking() -> None:
     record = Record(TransactionState(chain(1), State.RESERVED, (30,)))
     _, log_index = await record.send(reserve(1), reserve(2), looks_first=False)

@@ -145,6 +145,7 @@ def test_more_groups_than_a_chain_may_take_are_told() -> None:
     validate_steps(step(Step.ASK, 0, chain), 0)  # it may have come to take so many since it was posted
 
 
+@pytest.mark.long
 def test_a_chain_whose_later_steps_would_not_fit_into_a_record_is_refused_before_it_is_reserved() -> None:
     legs = [row(f"c{number}", amount=9) for number in range(CHAIN_LEGS_MAX + 1)]
     fits = laid_out(*legs[:-1], sides=((0, 1),) * CHAIN_LEGS_MAX)

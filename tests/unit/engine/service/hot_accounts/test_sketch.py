@@ -39,6 +39,7 @@ def noted(*batches: Words, counters_max: int = COUNTERS_MAX) -> HeavyHitterSketc
 pairs = st.lists(st.tuples(st.integers(1, 300), st.integers(1, 300)), max_size=ROWS_COUNTED_MAX)
 
 
+@pytest.mark.long
 @given(st.lists(pairs, max_size=20), st.integers(4, 64))
 def test_no_count_is_too_high_and_none_lacks_more_than_it_says(
     batches: list[list[tuple[int, int]]], counters_max: int
@@ -63,6 +64,7 @@ def test_memory_and_counters_stay_as_they_are_however_many_accounts_come() -> No
     assert len(sketch.top(1 << 20)) <= COUNTERS_MAX
 
 
+@pytest.mark.long
 def test_the_hot_accounts_of_long_records_are_found_with_their_sides_about_right() -> None:
     rng = np.random.default_rng(2)
     sketch = HeavyHitterSketch()

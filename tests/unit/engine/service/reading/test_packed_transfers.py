@@ -1,6 +1,7 @@
 """Tests that the compiled encoder of stored transfers agrees with protobuf in every field."""
 
 import numpy as np
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -113,6 +114,7 @@ def build_expected(event, records, index):
     )
 
 
+@pytest.mark.long
 @given(st.lists(EVENTS, min_size=1, max_size=8), st.integers(0, 1000))
 def test_each_message_equals_the_message_that_protobuf_builds(events, seed):
     records = build_records(as_words(bytearray(b"".join(map(pack, events)))), seed)

@@ -47,6 +47,7 @@ async def is_refusal_proven(cluster: SplitCluster, amount: int, marks: bytes = b
     return is_proven
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("request_line", "held_step", "amount", "expected"),
     [
@@ -71,6 +72,7 @@ def test_only_decided_transactions_count(request_line: str, held_step: Step, amo
     assert run_scenario(HOMES, HISTORY, scenario) == [expected]
 
 
+@pytest.mark.long
 def test_there_is_no_proof_while_a_coordinator_is_unavailable() -> None:
     async def scenario(cluster: SplitCluster) -> bool:
         coordinator = cluster.simulated.nodes[1]
@@ -84,6 +86,7 @@ def test_there_is_no_proof_while_a_coordinator_is_unavailable() -> None:
     assert not run_scenario(HOMES, HISTORY, scenario)
 
 
+@pytest.mark.long
 def test_there_is_no_proof_while_a_reservation_is_overdue() -> None:
     async def scenario(cluster: SplitCluster) -> bool:
         assert await cluster.send("reserve pool far 3 id=held timeout=1") == "POSTED"

@@ -245,6 +245,7 @@ def test_the_chain_of_what_is_followed_is_no_word_for_the_follower(caplog: pytes
     virtually(story())
 
 
+@pytest.mark.long
 def test_hundreds_of_chains_go_in_a_handful_of_requests() -> None:
     async def story() -> None:
         cluster = Cluster()

@@ -38,6 +38,7 @@ def run(
     virtually(main())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("groups", [2, 4, 8])
 def test_each_id_is_read_once_sent_once_and_looked_up_nowhere(tmp_path: Path, groups: int) -> None:
     async def story(cluster: AnnouncingCluster) -> None:
@@ -52,6 +53,7 @@ def test_each_id_is_read_once_sent_once_and_looked_up_nowhere(tmp_path: Path, gr
     run(story, tmp_path, groups)
 
 
+@pytest.mark.long
 def test_a_fast_growing_journal_is_announced_before_the_interval_has_passed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -66,6 +68,7 @@ def test_a_fast_growing_journal_is_announced_before_the_interval_has_passed(
     run(story, tmp_path)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("lag_rows_max", "catches_up"), [(2000, True), (500, False)])
 def test_only_a_large_backlog_is_throttled(tmp_path, monkeypatch, lag_rows_max, catches_up):
     monkeypatch.setattr(announcer, "UNTHROTTLED_LAG_ROWS_MAX", lag_rows_max)
@@ -88,6 +91,7 @@ def test_only_a_large_backlog_is_throttled(tmp_path, monkeypatch, lag_rows_max, 
     run(story, tmp_path)
 
 
+@pytest.mark.long
 def test_the_number_of_requests_does_not_depend_on_the_number_of_records(tmp_path: Path) -> None:
     async def story(cluster: AnnouncingCluster) -> None:
         await asyncio.sleep(60)
@@ -100,6 +104,7 @@ def test_the_number_of_requests_does_not_depend_on_the_number_of_records(tmp_pat
     run(story, tmp_path)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("checker", range(3))
 def test_only_the_reused_id_is_looked_up(tmp_path: Path, checker: int) -> None:
     async def story(cluster: AnnouncingCluster) -> None:
@@ -126,6 +131,7 @@ def test_a_reused_id_is_found_while_its_checking_group_is_down(tmp_path: Path) -
     run(story, tmp_path)
 
 
+@pytest.mark.long
 def test_ids_are_looked_up_directly_until_every_group_is_upgraded(tmp_path: Path) -> None:
     async def story(cluster: AnnouncingCluster) -> None:
         old_group, reused = cluster.groups[2], cluster.pick_id(0)
@@ -162,6 +168,7 @@ def test_a_new_leader_of_a_checking_group_needs_only_the_ids_that_it_did_not_cop
     run(story, tmp_path, has_fallback=False)
 
 
+@pytest.mark.long
 def test_a_suspect_that_a_crashed_leader_received_while_refilling_a_store_is_found_again(tmp_path: Path) -> None:
     async def story(cluster: AnnouncingCluster) -> None:
         first, second, checker = cluster.groups
@@ -184,6 +191,7 @@ def test_a_suspect_that_a_crashed_leader_received_while_refilling_a_store_is_fou
     run(story, tmp_path, has_fallback=False)
 
 
+@pytest.mark.long
 def test_an_added_group_receives_the_old_ids_of_its_slots(tmp_path: Path) -> None:
     async def story(cluster: AnnouncingCluster) -> None:
         cluster.groups[1].journal.post(range(1, 1000))
@@ -197,6 +205,7 @@ def test_an_added_group_receives_the_old_ids_of_its_slots(tmp_path: Path) -> Non
     run(story, tmp_path, has_fallback=False)
 
 
+@pytest.mark.long
 def test_more_suspects_than_the_list_holds_are_all_counted(tmp_path: Path) -> None:
     async def story(cluster: AnnouncingCluster) -> None:
         for group in cluster.groups:
@@ -208,6 +217,7 @@ def test_more_suspects_than_the_list_holds_are_all_counted(tmp_path: Path) -> No
     run(story, tmp_path, groups=2)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(2, 8))
 def test_every_reused_id_is_found_whatever_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     monkeypatch.setattr(findings, "SUSPECTED_IDS_MAX", 3)

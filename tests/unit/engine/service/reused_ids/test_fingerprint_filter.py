@@ -29,6 +29,7 @@ def draw_keys(count):
     return np.random.default_rng(5).integers(1, 1 << 64, count, dtype=np.uint64)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("shift", [0, 12], ids=["all partitions", "one partition"])
 def test_repeated_keys_are_reported_while_they_move_from_the_buffer_to_the_file(tmp_path, shift):
     keys = np.random.default_rng(6).choice(draw_keys(5000) >> np.uint64(shift), 12_000)
@@ -39,6 +40,7 @@ def test_repeated_keys_are_reported_while_they_move_from_the_buffer_to_the_file(
     assert reported[0].tolist() == repeated[repeated < 4000].tolist()
 
 
+@pytest.mark.long
 def test_new_keys_change_few_pages_of_a_file_at_a_time(tmp_path):
     fingerprints = FingerprintFilter(tmp_path, expected_keys=1 << 19, memory_keys_max=1 << 18)
     pages, changed_shares = fingerprints._segments[-1].reshape(-1, 512), []

@@ -205,6 +205,7 @@ async def test_a_long_chain_goes_behind_other_rows_only_where_the_log_has_room_f
     await answered(bench, *tasks)
 
 
+@pytest.mark.long
 async def test_callers_with_long_names_leave_less_room_for_rows() -> None:
     bench = Bench(log_record_bytes_target=1 << 20, queue_age_ms_max=60_000)
     caller = Caller("x" * IDENTITY_BYTES_MAX, 1, Priority.BULK)

@@ -68,6 +68,7 @@ def list_blocks(archive: Path, group: int = 0, until_ns: int | None = None) -> l
     return [data for _, data in read_blocks(archive, read_manifest(archive).groups[group], until_ns)]
 
 
+@pytest.mark.long
 def test_a_backup_reads_no_cold_object_and_restores_every_point_in_time(tmp_path: Path, machine: StateMachine) -> None:
     (tmp_path / "cold").rename(tmp_path / "moved")
     manifest = back_up_hot(tmp_path / "hot", {0: machine})
@@ -101,6 +102,7 @@ def test_a_standby_continues_from_any_block(
         assert received == [data for header, data in blocks if header.timestamp_ns <= until_ns]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("damage", ["flipped", "deleted", "list"])
 def test_damage_is_named(tmp_path: Path, machine: StateMachine, damage: str) -> None:
     back_up_hot(tmp_path / "hot", {0: machine})
@@ -114,6 +116,7 @@ def test_damage_is_named(tmp_path: Path, machine: StateMachine, damage: str) -> 
     assert failure.value.code is ExitCode.DATA_DAMAGED
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("text", ["", "location: [", "location: s3://bucket/without-an-endpoint"])
 def test_an_invalid_location_is_refused(tmp_path: Path, machine: StateMachine, text: str) -> None:
     back_up_hot(tmp_path / "hot", {0: machine})
@@ -123,6 +126,7 @@ def test_an_invalid_location_is_refused(tmp_path: Path, machine: StateMachine, t
     assert failure.value.code is ExitCode.CONFIG_INVALID
 
 
+@pytest.mark.long
 def test_objects_that_do_not_lead_to_the_held_blocks_are_refused(tmp_path: Path, machine: StateMachine) -> None:
     (group,) = back_up_hot(tmp_path / "hot", {0: machine}).groups
     prefix = cold_prefix.read_prefix(tmp_path / "hot", group)

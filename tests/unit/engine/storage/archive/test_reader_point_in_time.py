@@ -113,6 +113,7 @@ def moments(manifest: ArchiveManifest, seed: int) -> list[int]:
     return [int(one) for one in rng.integers(manifest.first_ns, manifest.last_ns, MOMENTS)]
 
 
+@pytest.mark.long
 def test_nothing_is_torn_at_any_moment_that_is_whole(archived: Archived) -> None:
     manifest, tears = archived.manifest, 0
     for time_ns in moments(manifest, 1):
@@ -127,6 +128,7 @@ def test_nothing_is_torn_at_any_moment_that_is_whole(archived: Archived) -> None
         assert manifest.last_consistent_time(manifest.last_ns) == manifest.last_ns, "clocks that agree lose no moment"
 
 
+@pytest.mark.long
 def test_what_is_open_at_a_moment_is_finished_on_all_sides_or_on_none(archived: Archived, tmp_path: Path) -> None:
     manifest = archived.manifest
     until_ns = [manifest.last_consistent_time(time_ns) for time_ns in moments(manifest, 2)[:3]]
@@ -158,6 +160,7 @@ def test_what_is_open_at_a_moment_is_finished_on_all_sides_or_on_none(archived: 
     assert opened, "some moment has something open"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("lost", range(GROUPS))
 def test_where_a_group_lost_its_end_the_others_keep_all_that_does_not_need_it(lost: int, tmp_path: Path) -> None:
     with ExitStack() as stack:

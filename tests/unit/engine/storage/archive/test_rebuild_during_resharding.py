@@ -24,6 +24,7 @@ CUT_NS = read_record_times(TailRecord(BEFORE, 1, RECORDS[BEFORE - 1]))[0] + 10**
 CUT = change_record(MoveSlots(SlotCutover(0, 1, ((2048, 4095),))), CUT_NS)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("is_kept", [False, True])
 def test_accounts_that_nobody_got_are_where_they_were(tmp_path: Path, is_kept: bool) -> None:
     archive, path = tmp_path / "archive", tmp_path / "new"

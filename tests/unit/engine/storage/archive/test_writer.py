@@ -67,6 +67,7 @@ def refused(done: Result, code: ExitCode) -> str:
     return str(done.exception)
 
 
+@pytest.mark.long
 def test_a_second_backup_copies_what_is_new_and_the_files_are_the_journal(tmp_path: Path) -> None:
     folder = tmp_path / "archive"
     records = make_records(4, RECORDS)
@@ -88,6 +89,7 @@ def test_a_second_backup_copies_what_is_new_and_the_files_are_the_journal(tmp_pa
     assert all(part.bytes >= PART_BYTES for part in after.parts[:-1])
 
 
+@pytest.mark.long
 def test_what_a_backup_wrote_that_ended_early_does_not_count(tmp_path: Path) -> None:
     folder, records = tmp_path / "archive", make_records(4, RECORDS)
     with opened(tmp_path / "data", TINY) as machine:
@@ -103,6 +105,7 @@ def test_what_a_backup_wrote_that_ended_early_does_not_count(tmp_path: Path) -> 
         assert len(list(read_blocks(folder, after.groups[0]))) == machine.head.log_index
 
 
+@pytest.mark.long
 def test_a_restored_cluster_is_sound_and_its_own(archive: Path, machine: StateMachine, tmp_path: Path) -> None:
     done = restored(archive, tmp_path / "new")
     assert done.exit_code == 0, done.output
@@ -119,6 +122,7 @@ def test_a_restored_cluster_is_sound_and_its_own(archive: Path, machine: StateMa
             made.close()
 
 
+@pytest.mark.long
 def test_a_moment_has_what_was_logged_by_then(archive: Path, tmp_path: Path) -> None:
     (group,) = read_manifest(archive).groups
     headers = [header for header, _ in read_blocks(archive, group)]
@@ -147,6 +151,7 @@ def test_damage_is_named_and_leaves_no_folder(archive: Path, tmp_path: Path) -> 
     assert restored(archive, tmp_path / "new").exit_code == 0
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("option", ["--outcomes", "--no-outcomes"])
 def test_an_archive_is_judged_offline(archive: Path, machine: StateMachine, option: str) -> None:
     told = CliRunner().invoke(posting_engine, ["verify", str(archive), option])
@@ -181,6 +186,7 @@ def test_a_restore_overwrites_nothing(archive: Path, tmp_path: Path) -> None:
     assert (tmp_path / "new" / "cluster.yml").read_text() == "mine"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("moment", ["2001-01-01", "2200-01-01"])
 def test_a_moment_that_is_not_archived_is_told_those_that_are(archive: Path, tmp_path: Path, moment: str) -> None:
     told = refused(restored(archive, tmp_path / "new", "--at", moment), ExitCode.REFUSED)
@@ -213,6 +219,7 @@ def test_an_archive_has_one_cluster_and_one_writer(archive: Path, tmp_path: Path
         open_archive(archive, CLUSTER)
 
 
+@pytest.mark.long
 def test_a_journal_that_does_not_follow_is_refused(archive: Path, tmp_path: Path) -> None:
     with opened(tmp_path / "other", TINY) as other:
         apply_all(other, make_records(9, 2 * RECORDS))
@@ -284,6 +291,7 @@ def test_roles_go_over_to_the_callers_of_the_new_cluster() -> None:
     assert (own.roles.version, own.roles.policy) == (3, Policy.ENFORCED)
 
 
+@pytest.mark.long
 def test_the_moment_that_a_message_names_can_be_restored_in_spite_of_the_damage(archive: Path, tmp_path: Path) -> None:
     (group,) = read_manifest(archive).groups
     path = archive / "group-0" / group.parts[-1].name
@@ -320,6 +328,7 @@ def test_a_backup_starts_on_a_new_disk(machine: StateMachine, tmp_path: Path) ->
     assert read_manifest(tmp_path / "disk").groups[0].log_index == machine.head.log_index
 
 
+@pytest.mark.long
 def test_restore_warns_about_later_writes_and_the_old_cluster(archive: Path, tmp_path: Path) -> None:
     output = restored(archive, tmp_path / "new").stdout
     assert "callers must resend them with the same ids" in output
@@ -338,6 +347,7 @@ def test_verify_confirms_a_recorded_state_hash_and_questions_a_wrong_one(archive
     assert "first check that --head has no typing error" in refused(mistyped, ExitCode.DATA_DAMAGED)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("command", ["restore", "standby"])
 def test_a_cluster_is_created_at_the_mount_point_of_a_new_disk(archive: Path, tmp_path: Path, command: str) -> None:
     disk = tmp_path / "disk"
@@ -377,6 +387,7 @@ def test_restore_and_verify_work_in_a_limited_address_space(archive: Path, tmp_p
     run_restricted(limited, "verify", tmp_path / "new" / "group-0" / "a")
 
 
+@pytest.mark.long
 def test_what_a_group_logged_without_a_majority_is_restored(tmp_path: Path) -> None:
     records = make_records(4, RECORDS)
     with opened(tmp_path / "data", ROOMY) as machine:
@@ -406,6 +417,7 @@ def test_what_a_group_logged_without_a_majority_is_restored(tmp_path: Path) -> N
         assert read_tail(folder, read_manifest(folder).groups[0]) is None, "the group was led again: the journal has it"
 
 
+@pytest.mark.long
 def test_what_one_replica_told_stays_once_that_is_lost_too(tmp_path: Path) -> None:
     records, folder = make_records(4, RECORDS), tmp_path / "archive"
     with opened(tmp_path / "data", ROOMY) as machine:

@@ -20,6 +20,7 @@ def path(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Mon
     return tmp_path / "file"
 
 
+@pytest.mark.long
 def test_it_has_what_was_written_after_each_flush_and_each_opening(path: Path) -> None:
     chosen, whole, file = random.Random(1), b"", DirectAppendFile(path, 0)
     for _ in range(20):

@@ -41,6 +41,7 @@ def objects(tmp_path: Path) -> MemoryObjects:
     return objects
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("behavior", PROBLEMS)
 def test_blocks_stay_until_the_leader_and_the_replica_have_read_them_back(tmp_path: Path, behavior: Behavior) -> None:
     objects = MemoryObjects()
@@ -66,6 +67,7 @@ def test_blocks_stay_until_the_leader_and_the_replica_have_read_them_back(tmp_pa
         assert next(journal.raw_blocks(lambda cursor: cursor.first()))[0] > state.end
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("behavior", PROBLEMS)
 def test_verify_names_the_object_that_it_cannot_read(
     tmp_path: Path, objects: MemoryObjects, behavior: Behavior
@@ -119,6 +121,7 @@ def test_shrink_frees_space_and_keeps_the_store_valid(tmp_path: Path, objects: M
     assert verify(tmp_path, cold_storage=objects.connect()).head == head
 
 
+@pytest.mark.long
 def test_the_cache_keeps_the_newest_chunks_within_its_bound(tmp_path: Path, objects: MemoryObjects) -> None:
     storage = objects.connect(cache_bytes_max=3000)
     with opened(tmp_path, TINY._replace(cold_storage=storage)) as machine:

@@ -155,6 +155,7 @@ def test_a_collision_needs_no_fetch_while_its_row_is_being_dropped(follower: Fol
     assert follower.post(follower.collide_with(OLD)) == (Outcome.POSTED, False)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("reuses", [1, 3])
 def test_further_entries_of_a_reused_id_need_no_fetch(
     follower: Follower, monkeypatch: pytest.MonkeyPatch, reuses: int

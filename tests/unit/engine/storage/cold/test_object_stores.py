@@ -123,6 +123,7 @@ def test_an_invalid_option_in_the_environment_is_reported(
         bucket.fill()
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("content", [None, b"", b"1234", b"123456", b"12345679"], ids=str)
 def test_a_lost_truncated_or_changed_object_is_damage(bucket: LockedBucket, content: bytes | None) -> None:
     storage = bucket.fill()

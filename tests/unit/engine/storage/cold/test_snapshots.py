@@ -53,6 +53,7 @@ def source(tmp_path: Path, objects: MemoryObjects) -> Iterator[StateMachine]:
         yield machine
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("source")
 def test_a_replica_gets_the_read_models_with_the_store(tmp_path: Path, objects: MemoryObjects) -> None:
     objects.behavior = "fails"

@@ -56,6 +56,7 @@ class _Journal:
         return allocate_stored_rows(len(positions))._replace(rows=self.rows[positions])
 
 
+@pytest.mark.long
 def test_what_is_open_on_accounts_is_found_however_many_come_and_go(monkeypatch: pytest.MonkeyPatch) -> None:
     rng, book, journal = np.random.default_rng(4), LedgerState(0), _Journal()
     chains, sides, elsewhere = book.tables.transactions, dict[int, set[int]](), 99

@@ -30,6 +30,7 @@ def ids(tmp_path: Path) -> Iterator[Ids]:
     sample.close()
 
 
+@pytest.mark.long
 def test_every_added_id_is_found_at_its_position_through_merges_and_restarts(ids: Ids) -> None:
     rng = np.random.default_rng(3)
     for step in range(120):
@@ -86,6 +87,7 @@ def test_accounts_expiries_and_settings_are_not_transfers(ids: Ids, kind: Kind) 
     assert not any(ids.positions(rows_of(np.arange(1, 9, dtype=np.uint64))[:, :2].copy()))
 
 
+@pytest.mark.long
 def test_what_became_of_followed_transfers_adds_up_over_all_tiers(ids: Ids) -> None:
     rng = np.random.default_rng(8)
     originals = np.arange(1, 40, dtype=np.uint64) * np.uint64(1000)
@@ -145,6 +147,7 @@ def test_the_last_follower_says_how_a_reservation_ended(ids: Ids) -> None:
     assert ids.known.read_dependent_totals(names).ended.tolist() == [*expected, ReservationEnd.OPEN]
 
 
+@pytest.mark.long
 def test_large_values_stay_where_they_are_while_others_come_and_go(tmp_path: Path) -> None:
     """Searches by address rely on this, even for the smallest part."""
     with open_environment(tmp_path, map_bytes_max=1 << 26) as environment:
@@ -224,6 +227,7 @@ def is_certainly_new(ids: Ids, row: np.ndarray) -> bool:
     return ids.known.is_certainly_new(row[None].copy(), np.zeros(1, np.uint64))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("shape", ["timestamps", "integers", "random"])
 def test_every_id_is_found_while_it_leaves_the_filter(ids: Ids, shape: str) -> None:
     rng, rows = np.random.default_rng(5), ordered_rows(1, 2500)
@@ -297,6 +301,7 @@ def test_new_ordered_ids_read_no_old_ids_although_random_ids_are_among_them(ids:
         ids.positions(rows[-1:, :2].copy())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("family", [EntryFamily.IDS, EntryFamily.RANGES])
 def test_damage_to_any_byte_of_a_bucket_or_entry_stops_the_lookup(ids: Ids, family: EntryFamily) -> None:
     rows = ordered_rows(1, 16, step_ms=20_000)

@@ -18,6 +18,7 @@ def search(entries: Words, keys: np.ndarray, capacity: int) -> tuple[int, np.nda
     return directory.find(keys, np.full(len(keys), RECENT, np.uint8), key_indexes, matches), key_indexes, matches
 
 
+@pytest.mark.quick_cases(9)
 @pytest.mark.parametrize("spread", [200, 1 << 20, 1 << 64])
 @pytest.mark.parametrize("size", [1, 2, 9, 300, 5000])
 def test_a_search_finds_every_key_and_no_neighbor(monkeypatch: pytest.MonkeyPatch, spread: int, size: int) -> None:

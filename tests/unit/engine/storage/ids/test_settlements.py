@@ -30,6 +30,7 @@ def find_positions(ids, origins):
     return {origin: sorted(found) for origin, found in positions.items()}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
 def test_each_commit_is_found_once_through_merges_and_restarts(tmp_path, seed):
     rng, expected, open_ranges = np.random.default_rng(seed), {}, []

@@ -33,6 +33,7 @@ def list_levels(ids):
     return sorted(run.level for run in ids.known.stored_runs.runs[EntryFamily.IDS])
 
 
+@pytest.mark.long
 def test_a_large_merge_waits_during_a_bulk_load_until_its_level_lags(ids):
     load_in_bulk(ids, MERGE_LAG_RUNS)
     assert list_levels(ids) == [1] * MERGE_LAG_RUNS
@@ -41,6 +42,7 @@ def test_a_large_merge_waits_during_a_bulk_load_until_its_level_lags(ids):
     assert ids.positions(ordered_rows(1, ids.end)[:, :2].copy()) == [{position} for position in range(ids.end)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("journal_bytes", "parts"), [(1000, 2 * PARTS_PER_SAVE), (0, PARTS_PER_SAVE_MAX)])
 def test_a_large_merge_continues_under_light_load_and_fastest_without_load(ids, journal_bytes, parts):
     load_in_bulk(ids, RUNS_PER_MERGE)  # The ids and their ranges now each have a full level.

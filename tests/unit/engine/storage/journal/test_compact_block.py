@@ -199,6 +199,7 @@ def read_by_position(journal: Journal, rows: Words, positions: Words) -> list[An
 HISTORIES = pytest.mark.parametrize(("seed", "rows_max"), [(1, 4), (2, 40), (3, 40), (4, 1500), (5, 1500)])
 
 
+@pytest.mark.long
 @HISTORIES
 def test_rows_and_their_details_equal_those_of_full_blocks(save: Save, seed: int, rows_max: int) -> None:
     history = build_random_history(seed, rows_max)
@@ -220,6 +221,7 @@ def test_rows_and_their_details_equal_those_of_full_blocks(save: Save, seed: int
         compact.journal.verify_blocks_at(positions)
 
 
+@pytest.mark.quick_cases(2)
 @HISTORIES
 def test_blocks_equal_those_that_were_appended(save: Save, seed: int, rows_max: int) -> None:
     history = build_random_history(seed, rows_max)
@@ -484,6 +486,7 @@ def test_a_missing_or_truncated_source_block_is_detected(save: Save, length: int
     assert_all_reads_fail(saved, history, 2003)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("stored_count", [0, 600])
 def test_a_flipped_bit_in_a_compact_value_is_detected_or_has_no_effect(save: Save, stored_count: int) -> None:
     history = History(16)

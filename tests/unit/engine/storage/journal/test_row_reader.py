@@ -110,6 +110,7 @@ def test_a_row_depends_only_on_the_few_pages_that_the_reader_reports(payload_ver
     assert is_reported.mean() < 0.1
 
 
+@pytest.mark.quick_cases(1)
 @PAYLOAD_VERSIONS
 def test_the_reader_never_uses_bytes_outside_a_damaged_block(payload_version):
     data, rng = build_block(payload_version), np.random.default_rng(1)

@@ -99,6 +99,7 @@ def test_whoever_restores_copies_or_takes_over_a_journal_has_its_texts(tmp_path:
     assert said_in(tmp_path / "restored") == SAID
 
 
+@pytest.mark.long
 def test_a_text_that_was_altered_is_found(tmp_path: Path) -> None:
     with_texts(tmp_path)
     verify(tmp_path)
@@ -165,6 +166,7 @@ def posts(machine: StateMachine, references: list[bytes]) -> None:
     apply_all(machine, [record_of(rows, GENESIS_NS + 10**12)])
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("run_rows", [8, 10_000])
 def test_transfers_are_found_by_the_reference_beside_their_description(tmp_path: Path, run_rows: int) -> None:
     with opened(tmp_path, ROOMY) as machine:

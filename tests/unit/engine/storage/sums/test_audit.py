@@ -45,6 +45,7 @@ def require_same(machine: StateMachine) -> None:
     assert reserved_totals(machine.book) == reserved_of(machine.book)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("splits", [False, True])
 def test_between_groups_with_holds_and_buckets(tmp_path: Path, *, splits: bool) -> None:
     with world(tmp_path, 3, 60, splits=splits) as made:

@@ -86,6 +86,7 @@ def test_a_whole_folder_is_verified_and_left_as_it_was(copy: Path) -> None:
     assert report.head.hash.hex() in report.format_summary()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("group", [0, 1])
 def test_reservations_of_accounts_that_a_cut_moved_are_held_as_the_rules_say(tmp_path: Path, group: int) -> None:
     """In the group that gave them away, and in the new one, which begins with its journal."""
@@ -114,6 +115,7 @@ def test_without_views_and_without_judging_it_is_verified_too(copy: Path) -> Non
     assert report.views_position is None
 
 
+@pytest.mark.long
 def test_a_head_noted_earlier_must_still_be_in_the_journal(copy: Path) -> None:
     with Store(copy / "store", readonly=True) as store:
         block = store.journal.block_for_log_index(10)
@@ -197,6 +199,7 @@ def test_a_journal_resealed_after_an_outcome_was_changed_is_found_by_the_rules(c
     assert position > 0
 
 
+@pytest.mark.long
 def test_a_resealed_journal_is_found_by_a_noted_hash(copy: Path) -> None:
     with Store(copy / "store", readonly=True) as store:
         noted = store.head()
@@ -235,6 +238,7 @@ def change_words(folder: Path, name: bytes, key: bytes, change: Callable[[np.nda
         cursor.put(cursor.key(), with_checksum(words.tobytes()))
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("word", [2, 12, 14, 15])
 def test_a_checkpoint_with_another_account_is_a_difference(copy: Path, word: int) -> None:
     def change(words: np.ndarray) -> None:
@@ -252,6 +256,7 @@ def test_a_checkpoint_with_another_reservation_is_a_difference(copy: Path) -> No
     refused(copy, ExitCode.CHECK_FAILED, "open reservations")
 
 
+@pytest.mark.quick_cases(3)
 @pytest.mark.parametrize(
     ("family", "word", "ended"),
     [
@@ -284,6 +289,7 @@ def test_an_id_run_that_says_something_else_is_a_difference(
     refused(copy, ExitCode.CHECK_FAILED, "does not lead to|do not match its dependent|have no dependent")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "key", "what"),
     [
@@ -317,6 +323,7 @@ def test_what_is_damaged_and_made_of_the_journal_is_told_and_made_anew_by_a_star
     verify(copy)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("section", [1, 2, 3, 6, 13, 16, 17, 31, 32])
 def test_views_that_say_something_else_are_a_difference(copy: Path, section: int) -> None:
     with database(copy, b"entries", "views") as cursor:

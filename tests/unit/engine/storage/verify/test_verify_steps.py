@@ -112,6 +112,7 @@ def change_step(
     rewrite(folder, changed, number)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("step", [Step.RESERVE, Step.DECIDE, Step.ABORT])
 def test_a_chain_with_another_digest_is_found(copy: Path, step: Step) -> None:
     def other_digest(data: bytearray, at: int, block: Block) -> None:
@@ -121,6 +122,7 @@ def test_a_chain_with_another_digest_is_found(copy: Path, step: Step) -> None:
     refused(copy, ExitCode.CHECK_FAILED, "wrong digest")
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("step", [Step.RESERVE, Step.DECIDE])
 def test_a_batched_chain_with_another_digest_is_found(copy: Path, step: Step) -> None:
     def other_digest(data: bytearray, at: int, block: Block) -> None:
@@ -130,6 +132,7 @@ def test_a_batched_chain_with_another_digest_is_found(copy: Path, step: Step) ->
     refused(copy, ExitCode.CHECK_FAILED, "wrong digest")
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("step", [Step.RESERVE, Step.DECIDE])
 def test_a_leg_that_is_said_to_run_elsewhere_is_found(copy: Path, step: Step) -> None:
     def other_side(data: bytearray, at: int, block: Block) -> None:
@@ -154,6 +157,7 @@ def test_a_commit_that_was_turned_into_a_release_is_found(copy: Path) -> None:
     refused(copy, ExitCode.CHECK_FAILED, "position")
 
 
+@pytest.mark.long
 def test_a_snapshot_has_everything_that_is_open(whole: Path, log: list[Logged], tmp_path: Path) -> None:
     with opened_group(whole, GROUP, TINY) as machine:
         write_snapshot(machine.store, identity_of(GROUP), tmp_path / "snapshot")

@@ -28,6 +28,7 @@ def machine(request, tmp_path_factory):
         yield machine
 
 
+@pytest.mark.quick_cases(3)
 @pytest.mark.parametrize("run_rows", [60, 10_000], ids=["runs", "tail"])
 def test_batches_equal_single_reads(machine, tmp_path, run_rows):
     with views_of(machine, tmp_path, run_rows) as views:

@@ -109,6 +109,7 @@ def test_only_the_busy_account_of_a_caller_has_a_stored_list(sample: Sample) -> 
         assert len(reader.sections(sample.without_ranges._runs[1])[RunSection.BOOKED_ACCOUNTS]) == 3
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("basis", StatementBasis)
 def test_past_balances_are_the_same(sample: Sample, basis: StatementBasis) -> None:
     for account in sample.accounts:
@@ -117,6 +118,7 @@ def test_past_balances_are_the_same(sample: Sample, basis: StatementBasis) -> No
             assert sample.with_ranges.balance_at(account, basis, time_ns) == expected
 
 
+@pytest.mark.quick_cases(3)
 @pytest.mark.parametrize("basis", StatementBasis)
 def test_statement_pages_are_the_same(sample: Sample, basis: StatementBasis) -> None:
     def read_statement(views: Views, account: bytes, from_ns: int, to_ns: int) -> list[tuple[int, list[int]]]:
@@ -171,6 +173,7 @@ def test_short_ranges_are_not_used() -> None:
     assert find_booking_ranges(offsets, booked_ns) is None
 
 
+@pytest.mark.long
 def test_batches_equal_single_reads_of_late_and_tied_entries(sample: Sample, tmp_path: Path) -> None:
     with views_of(sample.machine, tmp_path, 100_000) as only_tail:
         for views in (sample.with_ranges, sample.without_ranges, covering(only_tail, sample.machine)):

@@ -35,6 +35,7 @@ def post_history(machine: StateMachine) -> None:
         apply_all(machine, [record_of(rows, GENESIS_NS + 1000 * number)])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("cold_end", [1500, 3800])
 def test_balances_are_exact_and_hot_times_read_no_cold_row(tmp_path: Path, cold_end: int) -> None:
     objects = MemoryObjects()
@@ -58,6 +59,7 @@ def test_balances_are_exact_and_hot_times_read_no_cold_row(tmp_path: Path, cold_
     assert verify(tmp_path, outcomes=False, cold_storage=verify_storage).views_position
 
 
+@pytest.mark.long
 def test_balances_with_entries_that_other_groups_decided_stay_the_same(tmp_path: Path) -> None:
     with (
         world(tmp_path, 1, 150, sends_runs=True) as history,
@@ -78,6 +80,7 @@ def test_balances_with_entries_that_other_groups_decided_stay_the_same(tmp_path:
                     assert balance and expected and balance[0] == expected[0]
 
 
+@pytest.mark.quick_cases(1)
 def test_verify_finds_wrong_totals(tmp_path: Path) -> None:
     with opened(tmp_path, TINY._replace(cold_storage=MemoryObjects().connect())) as machine:
         post_history(machine)

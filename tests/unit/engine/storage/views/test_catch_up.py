@@ -76,6 +76,7 @@ def test_a_run_waits_for_the_save_while_queries_extend_the_tail(history, machine
     assert check_views(views._store, machine.store, machine.book) == machine.book.next_position
 
 
+@pytest.mark.long
 def test_queries_and_the_thread_index_each_block_once(history, machine, tmp_path):
     with views_of(machine, tmp_path / "views", run_rows=50) as views:
         for _ in range(40):

@@ -107,6 +107,7 @@ def test_only_queries_of_old_entries_need_the_objects(tmp_path: Path, objects: M
             read_account(views, ACCOUNTS[2], [0])
 
 
+@pytest.mark.quick_cases(1)
 def test_a_damaged_object_is_named_and_rebuilt_from_the_journal(tmp_path: Path, objects: MemoryObjects) -> None:
     with open_history(tmp_path, objects) as (machine, views):
         move_view_runs(machine, views)
@@ -120,6 +121,7 @@ def test_a_damaged_object_is_named_and_rebuilt_from_the_journal(tmp_path: Path, 
         verify(tmp_path, outcomes=False, cold_storage=objects.connect())
 
 
+@pytest.mark.long
 def test_verify_finds_an_object_with_the_entries_of_another_run(tmp_path: Path, objects: MemoryObjects) -> None:
     with open_history(tmp_path, objects) as (machine, views):
         move_view_runs(machine, views)
@@ -129,6 +131,7 @@ def test_verify_finds_an_object_with_the_entries_of_another_run(tmp_path: Path, 
         verify(tmp_path, outcomes=False, cold_storage=objects.connect())
 
 
+@pytest.mark.long
 def test_a_run_that_was_replaced_during_its_upload_is_kept(tmp_path: Path, objects: MemoryObjects) -> None:
     with open_history(tmp_path, objects) as (machine, views):
         packed = views.pack_droppable_run("views")

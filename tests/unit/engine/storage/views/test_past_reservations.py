@@ -23,6 +23,7 @@ def reserved(machine: StateMachine, account: bytes) -> tuple[int, int]:
     return words[0] | words[1] << 64, words[2] | words[3] << 64
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("run_rows", [200, 1 << 18])
 def test_at_every_moment_it_is_what_the_book_had_then(tmp_path: Path, run_rows: int) -> None:
     history, then = History(23, accounts=5), list[tuple[int, bytes, tuple[int, int]]]()
@@ -37,6 +38,7 @@ def test_at_every_moment_it_is_what_the_book_had_then(tmp_path: Path, run_rows: 
         assert len({amounts for *_, amounts in then}) > 20
 
 
+@pytest.mark.long
 def test_between_groups_each_tells_what_it_holds(tmp_path: Path) -> None:
     with ExitStack() as stack:
         machines = [stack.enter_context(opened_group(tmp_path / f"w{at}", at, ROOMY)) for at in range(GROUPS)]

@@ -108,6 +108,7 @@ def check_selection(runs: RunList, expected: list[ViewRunInfo], first: str, last
     assert list(runs.select_sorted(overlaps, attrgetter(first))) == sorted(wanted, key=attrgetter(first))
 
 
+@pytest.mark.long
 def test_the_manifest_and_the_cache_stay_small(tmp_path: Path) -> None:
     runs = generate_runs(20_000, random.Random(1))
     assert page_out(ViewsManifest(runs[:1024])) == (ViewsManifest(runs[:1024]), {})
@@ -129,6 +130,7 @@ def test_runs_of_old_releases_are_paged_unchanged_after_they_are_indexed(monkeyp
     assert first_times == [0, *(run.last_ns for run in runs[:-1])]
 
 
+@pytest.mark.long
 def test_routine_work_reads_no_page(
     machine: StateMachine, history: History, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -160,6 +162,7 @@ class EarlierManifest(msgspec.Struct):
     hash: bytes
 
 
+@pytest.mark.long
 def test_earlier_releases_see_the_manifest_of_another_journal(machine: StateMachine, tmp_path: Path) -> None:
     with database(tmp_path, b"state", "views") as cursor:
         assert cursor.set_key(MANIFEST_KEY)
@@ -168,6 +171,7 @@ def test_earlier_releases_see_the_manifest_of_another_journal(machine: StateMach
     assert manifest.runs and block is not None and block.header.hash != manifest.hash
 
 
+@pytest.mark.long
 def test_pages_with_an_outdated_search_index_are_dropped(
     machine: StateMachine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -176,6 +180,7 @@ def test_pages_with_an_outdated_search_index_are_dropped(
         assert store.load_manifest_for(machine.store.journal) == ViewsManifest()
 
 
+@pytest.mark.long
 def test_verify_finds_wrong_bounds_of_a_page(machine: StateMachine, tmp_path: Path) -> None:
     with closing(ViewStore(tmp_path / "views", map_bytes_max=1 << 26)) as store:
         manifest = store.read_manifest()

@@ -56,6 +56,7 @@ def test_joined_blocks_of_single_steps_are_indexed_like_separate_blocks(tmp_path
         machine.close()
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(("record_count", "rows_per_record", "should_pause"), [(200, 1, True), (1, 200, False)])
 def test_indexing_pauses_after_joined_blocks_but_not_after_a_batch(
     tmp_path, record_count, rows_per_record, should_pause

@@ -107,6 +107,7 @@ WANTED: list[tuple[str, dict[str, Any], Callable[[Event, bytes], bool]]] = [
 ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("newest_first", [False, True])
 @pytest.mark.parametrize(("asked", "passes"), [one[1:] for one in WANTED], ids=[one[0] for one in WANTED])
 def test_an_accounts_transfers_are_found_page_by_page(
@@ -122,6 +123,7 @@ def test_an_accounts_transfers_are_found_page_by_page(
     assert total > 10
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("newest_first", [False, True])
 def test_times_bound_what_is_found(sample: Sample, newest_first: bool) -> None:
     account = sample.accounts[1]
@@ -137,6 +139,7 @@ def test_times_bound_what_is_found(sample: Sample, newest_first: bool) -> None:
         )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("newest_first", [False, True])
 def test_what_has_a_reference_is_found_by_it(sample: Sample, newest_first: bool) -> None:
     for reference in REFERENCES:
@@ -151,6 +154,7 @@ def test_what_has_a_reference_is_found_by_it(sample: Sample, newest_first: bool)
     assert find_all(sample.views, TransferSearchQuery(reference=number_id(5))) == []
 
 
+@pytest.mark.long
 def test_pages_stay_as_they_are_while_transfers_arrive(tmp_path: Path) -> None:
     history = Referring(4, accounts=6)
     with opened(tmp_path, ROOMY) as machine, views_of(machine, tmp_path / "views") as views:
@@ -193,6 +197,7 @@ def record_bytes(rows: Any, history: History) -> bytes:
     return record_of(rows, history._tick())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("newest_first", [False, True])
 @pytest.mark.parametrize("looked", [1, 6, 40])
 def test_pages_that_end_early_join_without_gaps(
@@ -260,6 +265,7 @@ def test_a_transfer_without_reference_costs_the_index_nothing(tmp_path: Path) ->
             assert sum(len(reader.sections(run)[RunSection.MENTIONS]) for run in views._runs) == 0
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("first", [RunSection.MENTIONS, RunSection.BOOKED_ACCOUNTS], ids=lambda one: one.name)
 def test_folders_of_older_engines_are_indexed_while_they_serve(tmp_path: Path, first: RunSection) -> None:
     history = Referring(8, accounts=6)
@@ -321,6 +327,7 @@ class ReferringWorld(World):
         row["reference"] = REFERENCES[int(row["amount_low"]) % len(REFERENCES)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("splits", [False, True])
 def test_between_groups_each_transfer_is_found_once_on_both_sides_and_once_by_reference(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, splits: bool

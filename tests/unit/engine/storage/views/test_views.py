@@ -68,6 +68,7 @@ def test_the_sample_has_runs_a_tail_and_dates_that_run_back(sample: Sample) -> N
     assert [line.position for line in lines] != sorted(line.position for line in lines)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("basis", StatementBasis)
 def test_a_balance_at_any_time_is_the_sum_of_all_lines_up_to_it(sample: Sample, basis: StatementBasis) -> None:
     for account in sample.history.accounts:
@@ -79,6 +80,7 @@ def test_a_balance_at_any_time_is_the_sum_of_all_lines_up_to_it(sample: Sample, 
             assert answer[1].log_index == sample.machine.applied_index
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("basis", StatementBasis)
 @pytest.mark.parametrize("limit", [1, 7, 50, 8190])
 def test_pages_of_any_size_join_to_the_whole_statement_with_running_sums(
@@ -119,6 +121,7 @@ def lines_on(page: StatementPage, basis: StatementBasis) -> list[tuple[Line, Sid
     return lines
 
 
+@pytest.mark.long
 def test_many_lines_of_one_date_page_without_gaps(tmp_path: Path) -> None:
     history = History(2, accounts=6)
     with opened(tmp_path, ROOMY) as machine, views_of(machine, tmp_path / "views") as views:
@@ -138,6 +141,7 @@ def test_many_lines_of_one_date_page_without_gaps(tmp_path: Path) -> None:
             assert [line for line, _ in found] == lines
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("basis", StatementBasis)
 def test_what_is_booked_between_two_pages_changes_neither(tmp_path: Path, basis: StatementBasis) -> None:
     history = History(4, accounts=6)
@@ -177,6 +181,7 @@ def test_views_go_on_after_a_restart_and_can_be_deleted(sample: Sample, tmp_path
         assert read_all(views, account, StatementBasis.BOOKED, 0, TIME_MAX, 100) == expected
 
 
+@pytest.mark.quick_cases(1)
 def test_views_of_another_journal_are_dropped(sample: Sample, tmp_path: Path) -> None:
     history = History(99, accounts=6)
     with opened(tmp_path, ROOMY) as machine:
@@ -214,6 +219,7 @@ def test_a_reader_that_waits_is_told_when_the_views_have_caught_up(tmp_path: Pat
         assert told == [True]
 
 
+@pytest.mark.quick_cases(1)
 def test_a_reader_ends_the_rest_of_whoever_makes_a_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "PAUSE_S_MAX", 3600.0)
     monkeypatch.setattr(module, "PAUSE_FACTOR", 1e12)

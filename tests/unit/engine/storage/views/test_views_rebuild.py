@@ -72,6 +72,7 @@ def failure_of(views: Views) -> EngineStopped:
     return stopped.value
 
 
+@pytest.mark.long
 def test_once_the_disk_has_room_again(machine: StateMachine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("engine.storage.environment.disk_bytes_free", lambda folder: 0)
     folder = tmp_path / "views"
@@ -90,6 +91,7 @@ def test_once_the_disk_has_room_again(machine: StateMachine, tmp_path: Path, mon
         views.stop()
 
 
+@pytest.mark.quick_cases(1)
 def test_after_an_error_that_nobody_foresaw_and_not_while_somebody_reads(
     machine: StateMachine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -116,6 +118,7 @@ def test_after_an_error_that_nobody_foresaw_and_not_while_somebody_reads(
         views.stop()
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("what", ["file", "manifest"])
 def test_what_is_damaged_at_a_start_is_made_anew(what: str, machine: StateMachine, tmp_path: Path) -> None:
     folder = tmp_path / "views"
@@ -131,6 +134,7 @@ def test_what_is_damaged_at_a_start_is_made_anew(what: str, machine: StateMachin
         require_whole(views, machine)
 
 
+@pytest.mark.quick_cases(1)
 def test_what_a_write_finds_damaged_is_made_anew(
     machine: StateMachine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

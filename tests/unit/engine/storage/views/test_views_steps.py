@@ -40,6 +40,7 @@ def a_world(folder: Path, splits: bool) -> AbstractContextManager[World]:
     return world(folder, seed=9, records=230, splits=splits)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("group", range(GROUPS))
 def test_the_sum_of_an_accounts_entries_is_its_balance(lived: World, tmp_path: Path, group: int) -> None:
     machine = lived.machines[group]
@@ -84,6 +85,7 @@ def test_transit_accounts_are_no_customers(lived: World, group: int) -> None:
     assert own == len(transits) + len(lived.split), "and a share account for each bucket"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("splits", [False, True])
 def test_transit_accounts_of_two_groups_differ_by_what_is_decided_and_not_yet_obeyed(
     tmp_path: Path, splits: bool
@@ -124,6 +126,7 @@ def test_at_every_past_moment_the_accounts_of_all_groups_add_up_to_zero(tmp_path
                 assert sum(one[0].credits - one[0].debits for one in found if one is not None) == 0
 
 
+@pytest.mark.quick_cases(1)
 def test_what_was_answered_is_what_is_told_when_asked(lived: World) -> None:
     for group, machine in enumerate(lived.machines):
         ask_and_compare(lived, group, machine)
@@ -138,6 +141,7 @@ def ask_and_compare(lived: World, group: int, machine: StateMachine) -> None:
         assert told[chain.digest] == known or known in (State.RESERVED, State.HELD)
 
 
+@pytest.mark.long
 def test_a_split_account_is_what_its_buckets_post_for_callers_whatever_moved_between_them(
     tmp_path_factory: pytest.TempPathFactory,
 ) -> None:
@@ -157,6 +161,7 @@ def share_of(book: LedgerState, share: bytes) -> tuple[int, int]:
     return int(row["debits_posted_low"][0]), int(row["credits_posted_low"][0])
 
 
+@pytest.mark.quick_cases(1)
 def test_blocks_that_are_joined_count_each_towards_the_bound_of_a_step(
     lived: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
