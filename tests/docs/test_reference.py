@@ -11,7 +11,6 @@ from docs.generator.pages import FOLDER, GENERATORS, render_page
 from postingengine import id_of_name
 
 
-@pytest.mark.quick_cases(3)
 @pytest.mark.parametrize("name", GENERATORS)
 def test_a_generated_page_is_current(name):
     is_current = (FOLDER / name).read_text() == render_page(name)

@@ -58,12 +58,10 @@ def trees() -> dict[str, ast.Module]:
     return {name_of(path): ast.parse(path.read_text()) for path in sources()}
 
 
-@pytest.mark.long
 def test_a_module_says_what_it_is_for() -> None:
     assert not [name for name, tree in trees().items() if not ast.get_docstring(tree)]
 
 
-@pytest.mark.long
 def test_functions_are_short() -> None:
     long = [
         f"{name}: {function.name} has {count_statements(function)} statements"
@@ -74,7 +72,6 @@ def test_functions_are_short() -> None:
     assert not long, "\n".join(long)
 
 
-@pytest.mark.long
 def test_checks_survive_the_optimising_interpreter() -> None:
     # `assert` vanishes under `python -O`; `engine.exit_codes.require` does not.
     found = [place(name, node) for name, tree in trees().items() for node in ast.walk(tree) if type(node) is ast.Assert]
@@ -118,7 +115,6 @@ def takes_a_field_for_a_length(node: ast.AST) -> bool:
     return node.func.id in ("bytes", "bytearray") and one_item
 
 
-@pytest.mark.long
 def test_the_bytes_of_a_field_are_asked_of_the_field() -> None:
     found = [
         place(name, node)
@@ -144,7 +140,6 @@ def tracked_texts() -> list[Path]:
     return [path for path in paths if path.is_file() and path.suffix in TEXT_SUFFIXES and path.name != "LICENSE"]
 
 
-@pytest.mark.long
 def test_no_file_names_a_host_or_a_place_on_a_machine() -> None:
     found = [
         f"{name_of(path)}:{number}: {line.strip()[:100]}"
