@@ -16,6 +16,7 @@ from postingengine.v1.posting_service_pb2 import PostTransfersRequest
 from router.posting import batch_order
 from tests.equality.cluster import OTHER_ROUTER, ROUTER
 from tests.support.router.split_cluster import NO_ANSWER, Call, SplitCluster, run_scenario
+from tests.support.router.step_requests import list_records
 from tests.support.service.upgrade_gates import close_gates
 
 USERS = ("ann", "ben", "cat", "dan")
@@ -159,7 +160,7 @@ def test_well_funded_transfers_need_one_request_per_group_and_step() -> None:
 
     history = build_history(*(f"post bank {user} 1000 id=in-{user}" for user in USERS))
     calls = run_scenario(HOMES, history, scenario)
-    assert calls.pop("PostTransfers") == 1  # Only group 1 has local transfers.
+    assert "PostTransfers" not in calls  # Local transfers share the request of the first step.
     assert 6 <= calls.total() <= 9  # Each of three groups reserves and decides, and may have settled already.
 
 
@@ -225,7 +226,7 @@ def test_only_dependent_transfers_share_the_fault_of_a_supplier(padding: int) ->
         async def lose_steps(
             caller: str, address: str, method: str, request: bytes, timeout_s: float, metadata: Metadata
         ) -> bytes:
-            if Call(caller, address, method, request).is_method("Step"):
+            if Call(caller, address, method, request).is_method("Step") and list_records(request):
                 address = "nowhere"
             return await deliver(caller, address, method, request, timeout_s, metadata)
 
