@@ -38,3 +38,14 @@ def test_an_overdrawn_account_does_not_pay_next_to_a_funded_split_account(form):
         assert (await cluster.send_with_retries(PAYMENTS[form])).startswith("INSUFFICIENT_FUNDS")
 
     run_scenario(HOMES, OVERDRAWN_IN_GROUP_0, scenario)
+
+
+def test_an_account_that_is_overdrawn_again_at_once_does_not_pay():
+    async def scenario(cluster):
+        assert await cluster.send("post bank wallet 110 id=repayment") == "POSTED"
+        assert await cluster.send("post wallet shop 10 id=recalled") == "POSTED"
+        assert await cluster.send("post wallet bank 100 id=again flags=FORCE") == "POSTED"
+        batch = "post shop wallet 50 id=in ; post wallet shop 50 id=pay"
+        assert "INSUFFICIENT_FUNDS" in await cluster.send_with_retries(batch)
+
+    run_scenario(HOMES, OVERDRAWN_IN_GROUP_0, scenario)

@@ -178,6 +178,7 @@ async def read_buckets(
     require_count(len(ids), "ids")
 
     def job() -> ReadBucketsResponse:
+        replica.recalls.record_reading(_split_ids(request.ids))
         return _build_response(replica, BucketPage(read_bucket_states(replica.machine.book, ids), 0))
 
     if request.HasField("recall"):
@@ -220,6 +221,7 @@ async def read_for_recall(replica: Replica, request: ReadBucketsRequest, deadlin
         await replica.transaction_waiter.wait_until_finished(unsettled, asyncio.get_running_loop().time() + TURN_S_MAX)
 
     def read() -> ReadBucketsResponse:
+        replica.recalls.record_reading(accounts)
         response = _build_response(replica, BucketPage(read_bucket_states(replica.machine.book, ids), 0))
         response.supports_recall, response.is_busy = True, is_busy
         response.undecided = b"".join(

@@ -62,6 +62,8 @@ class Recalls:
         self._extensions, self._extended_rows = set[asyncio.Task[None]](), 0
         self._debt_check_s, self._checked_leadership = 0.0, -1
         self._takeover: asyncio.Task[None] | None = None
+        self._reported_solvent = frozenset[bytes]()
+        """The owing accounts that a reading has since shown without a debt. Only the apply thread assigns this."""
 
     def connect(self, connections: Connections) -> None:
         """Let this replica run recalls while it leads."""
@@ -182,10 +184,18 @@ class Recalls:
         The wait is bounded, because FORCE must work while other groups are unavailable.
         """
         accounts = use.list_accounts(use.is_forced)
-        if self.rounds is None or self.rounds.owing_accounts.issuperset(accounts):
+        if self.rounds is None or (self.rounds.owing_accounts - self._reported_solvent).issuperset(accounts):
             return
         if task := self.extend(self._pay_debts(self.rounds, accounts), 0):
             await asyncio.wait([task], timeout=max(0.0, (deadline_s - asyncio.get_running_loop().time()) / 2))
+
+    def record_reading(self, accounts: list[bytes]) -> None:
+        """Record which debts a reading makes another group forget, so that a new debt is announced again.
+
+        Runs on the apply thread (`test_an_account_that_is_overdrawn_again_at_once_does_not_pay`).
+        """
+        if self.rounds is not None and (owing_accounts := self.rounds.owing_accounts.intersection(accounts)):
+            self._reported_solvent |= owing_accounts - self._select_owing(list(owing_accounts))
 
     def check_debts(self) -> None:
         """Start paying the known debts of this group, if that is due. A new leader examines all of its buckets."""
@@ -214,7 +224,7 @@ class Recalls:
     async def _pay_debts(self, rounds: Rounds, accounts: list[bytes]) -> None:
         """Run a funding round for those of the accounts that owe money, and notify the other groups of the rest."""
         for _ in range(2):
-            owing_accounts = await self._replica.applier.run(lambda: self._select_owing(accounts))
+            owing_accounts = await self._replica.applier.run(lambda: self._start_announcement(accounts))
             paid_accounts = rounds.owing_accounts.intersection(accounts) - owing_accounts
             rounds.owing_accounts = rounds.owing_accounts - paid_accounts | owing_accounts
             needs = [{account: Need(needs_all_groups=True)} for account in sorted(owing_accounts | paid_accounts)]
@@ -224,6 +234,12 @@ class Recalls:
             for seat in seats:
                 seat.result.add_done_callback(lambda _, seat=seat: seat.release())  # type: ignore[misc]
             await asyncio.wait([seat.result for seat in seats])
+
+    def _start_announcement(self, accounts: list[bytes]) -> frozenset[bytes]:
+        """Return the accounts whose debts the next round announces. Runs on the apply thread."""
+        owing_accounts = self._select_owing(accounts)
+        self._reported_solvent -= owing_accounts
+        return owing_accounts
 
     def _select_owing(self, accounts: list[bytes]) -> frozenset[bytes]:
         """Return the accounts whose bucket in this group is negative on its limited side. Runs on the apply thread."""
