@@ -1,8 +1,11 @@
 """Checks that a named subscription keeps its cursors while the cluster changes, and receives each event once."""
 
+import asyncio
 from collections import Counter
 
 from chaos.generator.limits import SUBSCRIPTION_NAME_MAX
+from engine.rpc.faults import Reason
+from engine.service.subscriptions.cursors import LEASE_S
 from postingengine.events import EventBatch, EventKind
 from postingengine.v1 import event_pb2
 from tests.equality.lifecycle.calls import Rejected, call
@@ -21,7 +24,7 @@ class Consumer:
     async def consume(self, router: str) -> None:
         """Take the subscription, read all events after its cursors, and leave it with the new cursors."""
         try:
-            cursors = await self._send(router, event_pb2.SUBSCRIPTION_ACTION_TAKE)
+            cursors = await self._take(router)
         except Rejected:
             require_equal("acceptance of a subscription", False, len(self._name) <= SUBSCRIPTION_NAME_MAX)
             return
@@ -38,6 +41,15 @@ class Consumer:
         """Require that the subscription has received the same events as one uninterrupted stream."""
         if self._batches:
             require_equal("events of a subscription", _count_events(self._batches), _count_events(all_batches))
+
+    async def _take(self, router):
+        try:
+            return await self._send(router, event_pb2.SUBSCRIPTION_ACTION_TAKE)
+        except Rejected as rejection:
+            if rejection.fault.reason != Reason.SUBSCRIPTION_TAKEN:
+                raise
+        await asyncio.sleep(LEASE_S + 1)  # a new leader keeps the subscription for its previous instance
+        return await self._send(router, event_pb2.SUBSCRIPTION_ACTION_TAKE)
 
     async def _send(self, router, action, cursors=()):
         request = event_pb2.KeepPlaceRequest(subscription=self._name, action=action, instance=b"1" * 16, places=cursors)

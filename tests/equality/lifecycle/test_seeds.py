@@ -24,6 +24,7 @@ FINDING_SEEDS = {
     "promotion-ignores-cold-history": ("promote fails", (5,)),
     "restore-keeps-dependent-closing": ("ACCOUNT_NOT_EMPTY", (170,)),
     "released-plan-has-no-outcome": ("PostTransfers fails", (40,)),
+    "lookup-misses-foreign-adjustment": ("negative amount", (887,)),
 }
 """For each planted fault, a part of its report and the seeds that find it."""
 QUICK_SEEDS = (4, 18, 39)
