@@ -14,8 +14,9 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.batch_routing import partition_unlinked
+from engine.core.formats.records import RECORD_WORDS
 from engine.core.outcomes import Outcome
-from engine.core.row_copies import scatter_results
+from engine.core.row_copies import gather_transfers, scatter_results
 from engine.core.runs.results import RunResults
 from engine.core.runs.routing import Phase
 from engine.rpc.driver.items import AwaitedItem, RunsItem, TransferOptions, TransfersItem, TransfersReply
@@ -79,7 +80,7 @@ class ArrayPoster:
             ended = [self._pending.pop(future) for future in list(self._pending) if future.done()]
             slow_groups = {request.group for _, request in self._pending.values()}
             self._advance(np.concatenate([self._receive(*entry) for entry in ended]))
-            if slow_groups:
+            if slow_groups and not self._origin.is_bulk:  # Bulk rounds often end in parts, and a stall reports too.
                 self._report()
         self._report()
 
@@ -103,7 +104,9 @@ class ArrayPoster:
         uses_map = any(call.context.routed_by_map is not None for call in calls)
         is_bulk = self._origin.is_bulk or max(len(call.rows) for call in calls) > context.network.live_rows_max
         options = TransferOptions(context.network.splits.map.epoch * uses_map, context.is_tentative, is_bulk, False)
-        transfers = self._transfers if len(rows) == len(self._sides) else self._transfers.take(rows, axis=0)
+        transfers = self._transfers
+        if len(rows) < len(transfers):
+            gather_transfers(self._transfers, rows, transfers := np.empty((len(rows), RECORD_WORDS), np.uint64))
         self._put(TransfersItem(self._origin, transfers, options), PhaseRequest(Phase.ORDINARY, group, rows))
 
     def _advance(self, ready_rows: RowIndexes) -> None:
@@ -151,7 +154,8 @@ class ArrayPoster:
         self._is_unreported[rows] = True
         if isinstance(response, TransfersReply):
             scatter_results(response.results, rows, self._results)
-            self._may_be_logged[rows[response.is_in_doubt]] = True
+            if response.is_in_doubt.any():
+                self._may_be_logged[rows[response.is_in_doubt]] = True
         elif response is not None and not (is_worth_resending if phase is Phase.ORDINARY else may_be_item_specific)(
             response
         ):
