@@ -95,9 +95,14 @@ async def test_runs_and_settlements_survive_a_crash_at_each_step(cluster: Cluste
 async def test_a_decide_run_that_is_acknowledged_before_it_is_logged_is_found(cluster: MixedCluster) -> None:
     caller = await prepare_run_caller(cluster)
     point = "node-before-decide-logged"
-    cluster.plant("decide-run-logged-late", *armed_for(cluster, point, 0))
+
+    async def crash_repeatedly() -> None:
+        for _ in range(3):  # A restarted group may get only ordinary steps before it crashes, which hides the bug.
+            cluster.plant("decide-run-logged-late", *armed_for(cluster, point, 0))
+            await crash_at(cluster, caller, point, 0, BATCH_TRANSFERS)
+
     with pytest.raises(AssertionError, match=r"account \w+ has -?\d+, not"):
-        await crash_at(cluster, caller, point, 0, BATCH_TRANSFERS)
+        await crash_repeatedly()
 
 
 async def prepare_run_caller(cluster: Cluster) -> BatchCaller:
