@@ -75,6 +75,7 @@ def count_calls(cluster: SplitCluster) -> Counter[str]:
     return calls
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_split", [False, True])
 @pytest.mark.parametrize("name", BATCHES)
 def test_a_small_batch_has_the_outcomes_of_one_group(name: str, is_split: bool) -> None:
@@ -97,6 +98,7 @@ def draw_relay(random: Random, hops: int, *, is_plain: bool) -> str:
     return " ; ".join(rows)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_split", [False, True])
 @pytest.mark.parametrize("is_plain", [False, True])
 def test_money_passes_through_many_hops(is_plain: bool, is_split: bool) -> None:
@@ -104,6 +106,7 @@ def test_money_passes_through_many_hops(is_plain: bool, is_split: bool) -> None:
     assert set(outcomes.split(", ")) == {"POSTED"}
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("calls_before_crash", [1, 3, 8, 30])
 @pytest.mark.parametrize("is_plain", [False, True])
 def test_a_blind_retry_through_another_router_finishes_the_batch(is_plain: bool, calls_before_crash: int) -> None:
@@ -123,6 +126,7 @@ def test_a_blind_retry_through_another_router_finishes_the_batch(is_plain: bool,
     assert set(run_scenario(HOMES, build_history(), scenario).split(", ")) == {"POSTED"}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("calls_before_crash", range(1, 5))
 @pytest.mark.parametrize("padding", [0, 10])
 def test_a_batch_that_is_sent_again_as_a_new_call_keeps_its_meaning(padding: int, calls_before_crash: int) -> None:
@@ -141,6 +145,7 @@ def test_a_batch_that_is_sent_again_as_a_new_call_keeps_its_meaning(padding: int
     assert set(run_scenario(HOMES, build_history(), scenario).split(", ")) == {"POSTED"}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_split", [False, True])
 @pytest.mark.parametrize("name", ["local payment", "hops", "pool", "credit limit", "refund"])
 def test_a_larger_batch_posts_its_dependent_transfers(name: str, is_split: bool) -> None:
@@ -148,6 +153,7 @@ def test_a_larger_batch_posts_its_dependent_transfers(name: str, is_split: bool)
     assert set(post_batch(batch, HOMES, is_split=is_split).split(", ")) == {"POSTED"}
 
 
+@pytest.mark.long
 def test_well_funded_transfers_need_one_request_per_group_and_step() -> None:
     random = Random(3)
     batch = " ; ".join("post {} {} 1 id=t{}".format(*random.sample(USERS, 2), number) for number in range(200))
@@ -164,6 +170,7 @@ def test_well_funded_transfers_need_one_request_per_group_and_step() -> None:
     assert 6 <= calls.total() <= 9  # Each of three groups reserves and decides, and may have settled already.
 
 
+@pytest.mark.long
 def test_transfers_among_empty_accounts_are_refused_together() -> None:
     random = Random(4)
     batch = " ; ".join("post {} {} 1 id=t{}".format(*random.sample(USERS, 2), number) for number in range(200))
@@ -176,6 +183,7 @@ def test_transfers_among_empty_accounts_are_refused_together() -> None:
     assert run_scenario(HOMES, build_history(), scenario).total() < 40
 
 
+@pytest.mark.long
 def test_chains_do_not_wait_for_each_other_because_of_an_account_that_they_only_pass_through() -> None:
     batch = " ; ".join(f"post bank pool 5 id=a{n} + post pool shop 5 id=b{n}" for n in range(40))
 
@@ -187,6 +195,7 @@ def test_chains_do_not_wait_for_each_other_because_of_an_account_that_they_only_
     assert run_scenario(HOMES, build_history(), scenario).total() < 40
 
 
+@pytest.mark.long
 def test_a_group_with_an_earlier_release_logs_no_tentative_record(monkeypatch: pytest.MonkeyPatch) -> None:
     close_gates(monkeypatch)
     large_batch = " ; ".join([BATCHES["local payment"], *build_padding(10)])
@@ -214,6 +223,7 @@ def test_a_slow_supplier_causes_no_lookup_of_the_waiting_transfers(monkeypatch: 
     assert not lookups
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("padding", [0, 10])
 def test_only_dependent_transfers_share_the_fault_of_a_supplier(padding: int) -> None:
     rows = [TOP_UP, "post ann shop 100 id=b", "post ben fees 1 id=c"]
@@ -242,6 +252,7 @@ def test_only_dependent_transfers_share_the_fault_of_a_supplier(padding: int) ->
     assert retry_response.split(", ")[:3] == ["POSTED", "POSTED", "INSUFFICIENT_FUNDS"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("payer", ["mint", "ann"])
 def test_a_payment_to_an_unavailable_group_does_not_hold_up_the_payers_next_payment(payer: str) -> None:
     async def scenario(cluster: SplitCluster) -> list[str]:
@@ -253,6 +264,7 @@ def test_a_payment_to_an_unavailable_group_does_not_hold_up_the_payers_next_paym
     assert second == "POSTED"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("setup", "last_transfer"),
     [

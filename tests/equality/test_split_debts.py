@@ -28,6 +28,7 @@ PAYMENTS = {
 }
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("form", PAYMENTS)
 def test_an_overdrawn_account_does_not_pay_next_to_a_funded_split_account(form):
     async def scenario(cluster):

@@ -32,6 +32,7 @@ LONG_SEEDS = sorted({60, 385, 400}.union(*(seeds for _, seeds in FINDING_SEEDS.v
 """The seeds that found faults, and seeds with large batches."""
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     "seed",
     [*QUICK_SEEDS, *(pytest.param(seed, marks=[pytest.mark.long, pytest.mark.extra_seed]) for seed in LONG_SEEDS)],
@@ -89,6 +90,7 @@ def test_a_violation_is_minimized(tmp_path, capsys):
     assert capsys.readouterr().out.splitlines()[:-2] == [line for line in lines if "other" not in line]
 
 
+@pytest.mark.long
 def test_a_conflict_with_another_coordinator_has_no_event():
     script = """
         groups 3
