@@ -12,7 +12,6 @@ TEST: Final = re.compile(r"`(tests/[\w/]+\.py)::(\w+)`")
 ASKS: Final = re.compile(r"client(?:_of)?(?:\([^()]*\))?\.(?:call|request)\(")
 WHO_ASK: Final = {
     "router/administration.py": "has replicas change",
-    "router/posting/immediate_steps.py": "sends the steps of a single transfer",
     "router/reading/fan_out.py": "reads",
     "router/posting/id_claims.py": "claims ids",
     "router/posting/local_posts.py": "posts",
