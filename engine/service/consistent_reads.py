@@ -68,7 +68,7 @@ class ConsistentReader:
         return ReadPoint(
             group=self._group,
             log_index=self._machine.applied_index,
-            as_of=self._machine.book.last_timestamp_ns,
+            as_of=self._machine.ledger_state.last_timestamp_ns,
             stale_ms=None if self._read_since_s is None else ceil((time.monotonic() - self._read_since_s) * 1000),
         )
 
@@ -109,7 +109,7 @@ class ConsistentReader:
         read_time_ns = self._now_ns()
 
         def run() -> tuple[bool, T | None]:
-            due_ns = self._machine.book.next_deadline_ns()
+            due_ns = self._machine.ledger_state.next_deadline_ns()
             is_due = due_ns is not None and due_ns <= read_time_ns
             return is_due, None if is_due else self._with_age(None, job)
 

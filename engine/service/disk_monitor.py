@@ -60,8 +60,12 @@ class DataFolderMonitor:
 
         A standby or a new group that is still copying can rebuild its data.
         """
-        book = self._replica.machine.book
-        return self._replica.identity.config.standby is None and book.settings is not None and not book.is_source_copy
+        ledger_state = self._replica.machine.ledger_state
+        return (
+            self._replica.identity.config.standby is None
+            and ledger_state.settings is not None
+            and not ledger_state.is_source_copy
+        )
 
 
 def is_same_file(path: Path, descriptor: int) -> bool:
@@ -141,7 +145,7 @@ class DiskScrubber:
 
         Yields the bytes read.
         """
-        end = self._replica.machine.book.next_position
+        end = self._replica.machine.ledger_state.next_position
         begin = random.randrange(end) if end else 0
         for start_position, end_position in ((begin, end), (0, begin)):
             cursor = ScrubCursor(start_position)

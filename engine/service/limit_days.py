@@ -33,12 +33,12 @@ async def ensure_day_ends_logged(replica: Replica, identity: str, deadline_s: fl
     If this host does not know the business calendar's time zone, the logged times stay in force and only a warning is
     logged. An unknown zone must not fail an unrelated request, such as revoking a role.
     """
-    calendar, book = replica.settings().days.calendar, replica.machine.book
-    if calendar.zone == "UTC" and book.day_ends is None:
+    calendar, ledger_state = replica.settings().days.calendar, replica.machine.ledger_state
+    if calendar.zone == "UTC" and ledger_state.day_ends is None:
         return
     if not is_known_zone(calendar.zone):
         LOG.warning("this host does not know the time zone %s of the calendar: update tzdata", calendar.zone)
-    elif (ends := _compute_day_ends(replica, calendar)) != book.day_ends:
+    elif (ends := _compute_day_ends(replica, calendar)) != ledger_state.day_ends:
         await _log_change(replica, ends, identity, deadline_s)
 
 
@@ -74,7 +74,7 @@ async def _resolve_zone(replica: Replica, name: str, identity: str, deadline_s: 
         problem = f"the group has {ZONES_MAX} time zones, the most allowed: use one of them instead of {name!r}"
     else:
         problem = f"the time zone {name[:64]!r} is unknown: write a name such as Europe/Berlin, or {BUSINESS_DAYS!r}"
-    return zone_number(replica.machine.book.zones, name) or invalid(Reason.VALUE_OUT_OF_RANGE, problem)
+    return zone_number(replica.machine.ledger_state.zones, name) or invalid(Reason.VALUE_OUT_OF_RANGE, problem)
 
 
 async def _ensure_zone_logged(
@@ -82,7 +82,7 @@ async def _ensure_zone_logged(
 ) -> None:
     change, zones = (
         LimitZone(name, _compute_day_ends(replica, Calendar(zone=name)), is_default),
-        replica.machine.book.zones,
+        replica.machine.ledger_state.zones,
     )
     if with_zone(zones, change) != zones:
         await _log_change(replica, change, identity, deadline_s)

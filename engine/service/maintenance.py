@@ -54,7 +54,7 @@ class Maintenance:
         replica = self._replica
         if (
             replica.is_leader
-            and replica.machine.book.settings is None
+            and replica.machine.ledger_state.settings is None
             and (self._initial_settings_task is None or self._initial_settings_task.done())
         ):
             self._initial_settings_task = asyncio.create_task(self._propose_settings())
@@ -66,7 +66,7 @@ class Maintenance:
         replica = self._replica
         try:
             await replica.barrier()
-            settings = await replica.applier.run(lambda: replica.machine.book.settings)
+            settings = await replica.applier.run(lambda: replica.machine.ledger_state.settings)
         except CallFailed as error:
             LOG.info("the check of the group's settings is postponed: %s", error)
             return
@@ -121,7 +121,7 @@ class Maintenance:
         replica = self._replica
         if not replica.is_leader or replica.batcher.in_flight or replica.is_stopping:
             return
-        due_ns = replica.machine.book.next_deadline_ns()
+        due_ns = replica.machine.ledger_state.next_deadline_ns()
         if due_ns is not None and due_ns <= replica.clock.stamp_ns():
             replica.batcher.propose_without_rows(RecordKind.EVENTS)
 

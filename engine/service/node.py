@@ -124,11 +124,11 @@ class DirectPostListener:
         await self._connections.stop(grace_s)
 
     def _may_serve(self) -> bool:
-        return self._replica.is_leader and self._replica.machine.book.settings is not None
+        return self._replica.is_leader and self._replica.machine.ledger_state.settings is not None
 
     def _connection_terms(self) -> ConnectionTerms:
         """Bind a new connection to the current placement, unless this group owns every account."""
-        settings, group = self._replica.machine.book.settings, self._replica.identity.group
+        settings, group = self._replica.machine.ledger_state.settings, self._replica.identity.group
         if settings is None or owns_all_slots(settings, group):
             return ConnectionTerms(metadata=AT_LEADER)
         epoch = settings.placement_epoch
@@ -304,13 +304,13 @@ async def _recover(folder: DataFolder, replica_identity: ReplicaIdentity, map_by
         )
         alternative = (
             f", or empty {replica_identity.replica.folder}: it has no accounts yet"
-            if machine.book.is_source_copy
+            if machine.ledger_state.is_source_copy
             else ""
         )
         raise EngineStopped(ExitCode.CONFIG_INVALID, f"{problem}: restore the original setting{alternative}")
-    if machine.book.settings is not None:
+    if machine.ledger_state.settings is not None:
         _compare_settings(replica_identity, machine)
-    await wait_for_account_count(machine.book)
+    await wait_for_account_count(machine.ledger_state)
     return machine
 
 
@@ -319,7 +319,7 @@ def _compare_settings(replica_identity: ReplicaIdentity, machine: StateMachine) 
 
     Log a warning for each other difference from cluster.yml. The stored settings take precedence over that file.
     """
-    settings = machine.book.settings
+    settings = machine.ledger_state.settings
     if settings is None:
         return
     if settings.cluster_id != replica_identity.config.cluster_id:
@@ -467,7 +467,7 @@ def _make_clock(replica_identity: ReplicaIdentity, clock_ns: Callable[[], int] |
 
 def _applied_roles(replica: Replica) -> Roles:
     """Return the access roles in the replica's applied settings, or no roles before there are settings."""
-    settings = replica.machine.book.settings
+    settings = replica.machine.ledger_state.settings
     return Roles() if settings is None else settings.roles
 
 

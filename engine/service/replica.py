@@ -81,7 +81,10 @@ class Replica(ReplicaCore):
         self.batcher.needs_ordered_record = partial(self._in_doubt.needs_ordered_record, log.status)
         self.steps_in_doubt = InDoubtStepCache(machine, self.applier, self.now_ns)
         self.hot_accounts = HotAccountStatistics(
-            place.config.hot_accounts, lambda: machine.book, lambda: self.is_leader, groups=len(place.config.groups)
+            place.config.hot_accounts,
+            lambda: machine.ledger_state,
+            lambda: self.is_leader,
+            groups=len(place.config.groups),
         )
         machine.on_rows.append(self.hot_accounts.record_rows)
         self.repeats = RetryLog(machine.store.folder.parent)
@@ -183,8 +186,8 @@ class Replica(ReplicaCore):
         If its result has flags, the caller must continue with `resolve_flags`. A group with buckets always needs
         `post`, because a transfer may have to wait for a recall before it is logged.
         """
-        book = self.machine.book
-        is_ready = self._role is _LEADER and book.settings is not None and not book.is_source_copy
+        ledger_state = self.machine.ledger_state
+        is_ready = self._role is _LEADER and ledger_state.settings is not None and not ledger_state.is_source_copy
         return is_ready and not self.recalls.buckets.has_buckets
 
     async def resolve_flags(self, submission: Submission, rows: Words, deadline_s: float) -> None:
@@ -194,7 +197,7 @@ class Replica(ReplicaCore):
 
     def note_duplicates(self, count: int) -> None:
         """Count `count` duplicate transfers that got their stored outcome, for reporting in the next log record."""
-        self.batcher.duplicates.add(count, max(self.now_ns(), self.machine.book.last_timestamp_ns))
+        self.batcher.duplicates.add(count, max(self.now_ns(), self.machine.ledger_state.last_timestamp_ns))
 
     async def leader(self, within_s: float) -> str:
         """Return the name of the group's leader; empty if none is known in time."""
@@ -219,7 +222,7 @@ class Replica(ReplicaCore):
             self.role_since_s = asyncio.get_running_loop().time()
         self._role = role
         self._is_taking_over = self.is_leader and (
-            self._may_have_unapplied_change() or self.machine.book.has_expiry_backlog(self.now_ns())
+            self._may_have_unapplied_change() or self.machine.ledger_state.has_expiry_backlog(self.now_ns())
         )
         self.update_write_refusal()
         self.applier.set_leading(role is Role.LEADER)

@@ -68,12 +68,12 @@ class ReplicaCore:
             log,
             replica=place.replica.id,
             group=place.group,
-            last_record_ns=lambda: machine.book.last_timestamp_ns,
+            last_record_ns=lambda: machine.ledger_state.last_timestamp_ns,
             now=self._loop.time,
         )
         self.members = place.members or GroupAddresses(place.config, place.group, place.replica.id)
         self.started_s = self._loop.time()
-        self.gate = UpgradeGate(place.group, log, self._loop.time, lambda: machine.book.cursors)
+        self.gate = UpgradeGate(place.group, log, self._loop.time, lambda: machine.ledger_state.cursors)
         self.batcher, self.applier = self._build_write_path(failed)
         self.reader = ConsistentReader(place.group, self.members, machine, log, self.batcher, self.applier, self.now_ns)
         self.batcher.context.is_upgraded = lambda: self.gate.allows(LEVEL_7)
@@ -125,7 +125,7 @@ class ReplicaCore:
 
         False while a group added by resharding is still copying its source group's journal.
         """
-        return self._role is Role.LEADER and not self.machine.book.is_source_copy
+        return self._role is Role.LEADER and not self.machine.ledger_state.is_source_copy
 
     @property
     def leads_log(self) -> bool:
@@ -135,13 +135,13 @@ class ReplicaCore:
     @property
     def placement_epoch(self) -> int:
         """The version of the account-to-group placement in the applied settings, or 0 before there are any settings."""
-        settings = self.machine.book.settings
+        settings = self.machine.ledger_state.settings
         return 0 if settings is None else settings.placement_epoch
 
     def settings(self) -> Settings:
         """Return the replicated settings; raises `CallFailed` before the group's first record was applied."""
-        settings = self.machine.book.settings
-        if settings is None or self.machine.book.is_source_copy:
+        settings = self.machine.ledger_state.settings
+        if settings is None or self.machine.ledger_state.is_source_copy:
             raise CallFailed(self._not_ready())
         return settings
 
@@ -154,7 +154,7 @@ class ReplicaCore:
 
         Requests can arrive just before the group has replayed the cutover record.
         """
-        if self.machine.book.is_source_copy and self.leads_log:
+        if self.machine.ledger_state.is_source_copy and self.leads_log:
             await self.cross_group_pause.wait_for_accounts(deadline_s)
 
     async def read(
@@ -162,7 +162,7 @@ class ReplicaCore:
     ) -> T:
         """Run a read job (`Applier.run`) after the state meets the requested consistency. Raises `CallFailed`."""
         await self.wait_for_accounts(deadline_s)
-        if self.machine.book.is_source_copy:
+        if self.machine.ledger_state.is_source_copy:
             raise CallFailed(self._not_ready())
         return await self.reader.read(consistency, deadline_s, job, is_short=is_short)
 
@@ -233,7 +233,7 @@ class ReplicaCore:
         return unavailable(Reason.NOT_LEADER, "this replica does not lead its group", leader=leader)
 
     def _not_ready(self) -> Fault:
-        if self.machine.book.is_source_copy:
+        if self.machine.ledger_state.is_source_copy:
             leader = "" if self.leads_log else self.members.address_of(self.log.status().leader)
             return unavailable(Reason.NOT_READY, _COPYING_MESSAGE, leader=leader)
         return unavailable(Reason.NOT_READY, _NO_SETTINGS_MESSAGE) if self.is_leader else self.not_leader_fault()

@@ -70,32 +70,32 @@ class LedgerStateCopy:
     The ledger state may change only between calls.
     """
 
-    def __init__(self, book: LedgerState) -> None:
+    def __init__(self, ledger_state: LedgerState) -> None:
         """Start an empty copy, and mark all reservation chunks as needing to be copied."""
         self._accounts: dict[int, Words] = {}
         self._velocity_limits: dict[int, Words] = {}
         self._reservations: dict[int, Words] = {}
         self._open_counts: dict[int, int] = {}
         """The number of open reservations in each chunk of `_reservations`."""
-        book.tables.dirty_reservations[:] = 1
+        ledger_state.tables.dirty_reservations[:] = 1
         self._steps_left: int | None = None
         """Rounds of incremental copying left before all remaining table chunks are copied at once.
 
         It is None while some chunks have never been copied.
         """
 
-    def step(self, book: LedgerState, chunks: int | None = None) -> bool:
+    def step(self, ledger_state: LedgerState, chunks: int | None = None) -> bool:
         """Copy some changed chunks of the ledger's tables, and return whether the copy now equals the ledger state.
 
         One call copies up to `chunks` chunks for the first time, or recopies `RECOPIES_PER_FIRST_COPY` times as many.
         If `chunks` is None, it copies everything.
         """
-        accounts, reservations = book.dirty_account_chunks(), _dirty_reservation_chunks(book)
+        accounts, reservations = ledger_state.dirty_account_chunks(), _dirty_reservation_chunks(ledger_state)
         new_accounts = [chunk for chunk in accounts if chunk not in self._accounts]
         new_reservations = [chunk for chunk in reservations if chunk not in self._reservations]
         if chunks is not None and len(new_accounts) + len(new_reservations) > chunks:
             new_accounts = new_accounts[:chunks]
-            self._copy(book, new_accounts, new_reservations[: chunks - len(new_accounts)])
+            self._copy(ledger_state, new_accounts, new_reservations[: chunks - len(new_accounts)])
             return False
         dirty_count = len(accounts) + len(reservations)
         if (
@@ -104,17 +104,17 @@ class LedgerStateCopy:
             and self._spend_incremental_step(dirty_count, chunks)
         ):
             accounts = accounts[: chunks * RECOPIES_PER_FIRST_COPY]
-            self._copy(book, accounts, reservations[: chunks * RECOPIES_PER_FIRST_COPY - len(accounts)])
+            self._copy(ledger_state, accounts, reservations[: chunks * RECOPIES_PER_FIRST_COPY - len(accounts)])
             return False
-        self._copy(book, accounts, reservations)
+        self._copy(ledger_state, accounts, reservations)
         return True
 
-    def rows(self, book: LedgerState) -> CopiedRows:
+    def rows(self, ledger_state: LedgerState) -> CopiedRows:
         """Return the copied accounts, reservations and velocity limits.
 
         Call this after `step` returns True and before the ledger state changes.
         """
-        count, reservation_chunk_count = book.account_count, _count_reservation_chunks(book)
+        count, reservation_chunk_count = ledger_state.account_count, _count_reservation_chunks(ledger_state)
         accounts = {chunk: rows[: count - chunk * CHUNK_ROWS] for chunk, rows in sorted(self._accounts.items())}
         reservations = [
             self._reservations[chunk][: self._open_counts[chunk]]
@@ -132,12 +132,12 @@ class LedgerStateCopy:
         self._steps_left -= 1
         return self._steps_left >= 0
 
-    def _copy(self, book: LedgerState, accounts: list[int], reservations: list[int]) -> None:
-        tables = book.tables
+    def _copy(self, ledger_state: LedgerState, accounts: list[int], reservations: list[int]) -> None:
+        tables = ledger_state.tables
         for chunk in accounts:
-            rows = book.account_chunk(chunk)
+            rows = ledger_state.account_chunk(chunk)
             _ensure_chunk_buffer(self._accounts, chunk)[: len(rows)] = rows
-            if book.velocity_row_count:
+            if ledger_state.velocity_row_count:
                 self._velocity_limits[chunk] = tables.velocity_rows[find_velocity_rows(rows)]
             tables.dirty_accounts[chunk] = 0
         high_water_mark = int(tables.counters[RESERVATION_HIGH_WATER])
@@ -150,12 +150,12 @@ class LedgerStateCopy:
             tables.dirty_reservations[chunk] = 0
 
 
-def _count_reservation_chunks(book: LedgerState) -> int:
-    return -(-int(book.tables.counters[RESERVATION_HIGH_WATER]) // CHUNK_ROWS)
+def _count_reservation_chunks(ledger_state: LedgerState) -> int:
+    return -(-int(ledger_state.tables.counters[RESERVATION_HIGH_WATER]) // CHUNK_ROWS)
 
 
-def _dirty_reservation_chunks(book: LedgerState) -> list[int]:
-    marks: npt.NDArray[np.uint8] = book.tables.dirty_reservations[: _count_reservation_chunks(book)]
+def _dirty_reservation_chunks(ledger_state: LedgerState) -> list[int]:
+    marks: npt.NDArray[np.uint8] = ledger_state.tables.dirty_reservations[: _count_reservation_chunks(ledger_state)]
     return np.flatnonzero(marks).tolist()
 
 
@@ -301,24 +301,24 @@ class Checkpoints:
         """Count newly saved journal bytes toward the next checkpoint."""
         self._journal_bytes += journal_bytes
 
-    def is_due(self, book: LedgerState) -> bool:
+    def is_due(self, ledger_state: LedgerState) -> bool:
         """Return whether enough journal has been written to start a checkpoint."""
-        threshold_bytes = max(self._journal_bytes_max, 2 * book.account_count * RECORD_BYTES)
+        threshold_bytes = max(self._journal_bytes_max, 2 * ledger_state.account_count * RECORD_BYTES)
         return not self.in_progress and self._journal_bytes >= threshold_bytes
 
-    def begin(self, book: LedgerState) -> None:
+    def begin(self, ledger_state: LedgerState) -> None:
         """Start a checkpoint of the changes since the previous one."""
-        self._copy = LedgerStateCopy(book)
+        self._copy = LedgerStateCopy(ledger_state)
 
     def continue_copy(
-        self, book: LedgerState, head: JournalHead, chunks: int | None = CHUNKS_COPIED_PER_RECORD
+        self, ledger_state: LedgerState, head: JournalHead, chunks: int | None = CHUNKS_COPIED_PER_RECORD
     ) -> None:
         """Copy up to `chunks` more chunks of the ledger state, or all if None, if a checkpoint is in progress.
 
         The ledger state must reflect the journal exactly up to `head`.
         """
-        if self._copy is not None and self._copy.step(book, chunks):
-            self._copied, self._copy = self._finish_copy(self._copy, book, head), None
+        if self._copy is not None and self._copy.step(ledger_state, chunks):
+            self._copied, self._copy = self._finish_copy(self._copy, ledger_state, head), None
 
     def queue_for_writing(self) -> None:
         """Hand a completely copied checkpoint to `write`.
@@ -329,13 +329,13 @@ class Checkpoints:
             (self._next_manifest, self._unwritten_chunks), self._copied = self._copied, None
             self._journal_bytes = 0
 
-    def _finish_copy(self, copy: LedgerStateCopy, book: LedgerState, head: JournalHead) -> _CopiedCheckpoint:
-        rows, generation = copy.rows(book), self.manifest.generation + 1
+    def _finish_copy(self, copy: LedgerStateCopy, ledger_state: LedgerState, head: JournalHead) -> _CopiedCheckpoint:
+        rows, generation = copy.rows(ledger_state), self.manifest.generation + 1
         chunk_generations = list(self.manifest.account_chunks)
-        chunk_generations += [generation] * (-(-book.account_count // CHUNK_ROWS) - len(chunk_generations))
+        chunk_generations += [generation] * (-(-ledger_state.account_count // CHUNK_ROWS) - len(chunk_generations))
         for chunk in rows.accounts:
             chunk_generations[chunk] = generation
-        transaction_chunks = _split_into_chunks(book.open_transactions())
+        transaction_chunks = _split_into_chunks(ledger_state.open_transactions())
         chunks = [
             _Chunk(ACCOUNTS_SECTION, chunk_index, chunk_rows, rows.velocity_limits.get(chunk_index))
             for chunk_index, chunk_rows in rows.accounts.items()
@@ -353,17 +353,17 @@ class Checkpoints:
             head.log_index,
             head.hash,
             head.next_position,
-            book.last_timestamp_ns,
-            book.account_count,
+            ledger_state.last_timestamp_ns,
+            ledger_state.account_count,
             tuple(chunk_generations),
             len(rows.reservations),
-            book.settings,
+            ledger_state.settings,
             len(transaction_chunks),
-            book.cursors,
-            awaited=book.pending_cutover,
-            allowance_count=book.velocity_row_count,
-            day_ends=book.day_ends,
-            zones=book.zones,
+            ledger_state.cursors,
+            awaited=ledger_state.pending_cutover,
+            allowance_count=ledger_state.velocity_row_count,
+            day_ends=ledger_state.day_ends,
+            zones=ledger_state.zones,
         )
         return _CopiedCheckpoint(manifest, chunks)
 

@@ -146,9 +146,9 @@ def _recover(store: Store, group: int, limits: StoreLimits) -> tuple[StoredState
         store.delete_unlisted_runs()
         return IdempotencyIndex(store.runs, limits.ids, partial(_mask_stored_if_readable, store.journal))
 
-    checkpoints, book = _load_or_rebuild(store, load, lambda: delete_checkpoint(store))
+    checkpoints, ledger_state = _load_or_rebuild(store, load, lambda: delete_checkpoint(store))
     head, manifest = _read_verified_head(store), checkpoints.manifest
-    blocks, journal_bytes = roll_forward(book, store.journal, manifest, head)
+    blocks, journal_bytes = roll_forward(ledger_state, store.journal, manifest, head)
     checkpoints.count_journal_bytes(journal_bytes)
     ids = _load_or_rebuild(store, list_ids, store.runs.delete_all)
     ids.add_blocks(
@@ -156,12 +156,12 @@ def _recover(store: Store, group: int, limits: StoreLimits) -> tuple[StoredState
     )  # Verify the blocks, because a damaged id would let its transfer be posted twice.
     store.resident.release_pages()
     store.journal.recent = RecentBlocks(head.next_position, head.log_index, limits.recent_rows)
-    return StoredState(store, book, ids, checkpoints, head), RecoverySummary(
+    return StoredState(store, ledger_state, ids, checkpoints, head), RecoverySummary(
         log_index=head.log_index,
         position=head.next_position,
-        accounts=book.account_count,
-        reservations=book.open_reservation_count,
-        chains=book.open_transaction_count,
+        accounts=ledger_state.account_count,
+        reservations=ledger_state.open_reservation_count,
+        chains=ledger_state.open_transaction_count,
         checkpoint_position=manifest.next_position,
         blocks_replayed=blocks,
         rows_replayed=head.next_position - manifest.next_position,
@@ -220,7 +220,9 @@ def _load_or_rebuild(store: Store, read: Callable[[], T], delete: Callable[[], N
     return read()
 
 
-def roll_forward(book: LedgerState, journal: Journal, since: CheckpointManifest, head: JournalHead) -> tuple[int, int]:
+def roll_forward(
+    ledger_state: LedgerState, journal: Journal, since: CheckpointManifest, head: JournalHead
+) -> tuple[int, int]:
     """Replay the journal from the checkpoint `since` up to `head`, verifying the hash chain.
 
     Returns the number of blocks replayed and their size in bytes.
@@ -228,12 +230,13 @@ def roll_forward(book: LedgerState, journal: Journal, since: CheckpointManifest,
     block_count, journal_bytes, previous_hash = 0, 0, since.hash
     for _, data in journal.raw_blocks_after(since.next_position, since.log_index):
         block = _verify_and_decode(data, previous_hash, block_count)
-        replay_block(book, block)
+        replay_block(ledger_state, block)
         previous_hash = block.header.hash
         block_count, journal_bytes = block_count + 1, journal_bytes + len(data)
-    if (previous_hash, book.next_position) != (head.hash, head.next_position):
+    if (previous_hash, ledger_state.next_position) != (head.hash, head.next_position):
         raise build_damaged_error(
-            f"the journal ends at position {book.next_position}, but the store's metadata says {head.next_position}"
+            f"the journal ends at position {ledger_state.next_position}, "
+            f"but the store's metadata says {head.next_position}"
         )
     return block_count, journal_bytes
 

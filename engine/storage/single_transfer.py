@@ -28,10 +28,10 @@ _NO_STEP_DETAILS: Final = np.empty(0, STEP_AMOUNT), np.empty(0, STEP_RESERVATION
 class SingleTransferLoader:
     """Holds the single transfer that was loaded last. Use it on one thread at a time."""
 
-    def __init__(self, book: LedgerState, loader: BatchLoader) -> None:
+    def __init__(self, ledger_state: LedgerState, loader: BatchLoader) -> None:
         self._loader, self._ids = loader, loader.ids
-        self._independent = SingleTransferBatch(book, build_empty_preload(1))
-        self._dependent = SingleTransferBatch(book, build_reservation_preload())
+        self._independent = SingleTransferBatch(ledger_state, build_empty_preload(1))
+        self._dependent = SingleTransferBatch(ledger_state, build_reservation_preload())
         self.record: bytes | memoryview = b""
         """The log record that is loaded, or empty bytes if there is none."""
         self.batch = self._independent
@@ -71,9 +71,9 @@ class SingleStepLoader:
     allocation does not delay the response.
     """
 
-    def __init__(self, book: LedgerState, loader: BatchLoader) -> None:
+    def __init__(self, ledger_state: LedgerState, loader: BatchLoader) -> None:
         self._ids = loader.ids
-        self.batch = SingleStepBatch(book)
+        self.batch = SingleStepBatch(ledger_state)
         self.record: bytes | memoryview = b""
         """The log record that is loaded, or empty bytes if there is none."""
         self.keys = np.zeros(1, np.uint64)

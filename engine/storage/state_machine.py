@@ -41,16 +41,7 @@ from engine.exit_codes import EngineStopped, ExitCode
 from engine.short_path import SINGLE_REQUEST_BYTES_MAX
 from engine.storage.batch_loader import BatchLoader
 from engine.storage.block_replay import replay_block
-from engine.storage.cross_group.open_transactions import (
-    AccountTransactionFinder,
-    OpenReferences,
-    OpenTransaction,
-    OpenTransactionLister,
-    check_still_open,
-    describe_oldest_open,
-    find_overdue_on,
-    list_open_transaction_ages,
-)
+from engine.storage.cross_group.open_queries import OpenTransactionQueries
 from engine.storage.journal.block import (
     Block,
     BlockDamaged,
@@ -96,7 +87,7 @@ class StateMachine:
 
         References to this object and registered callbacks stay valid.
         """
-        self._store, self.book, self._ids, self._checkpoints, _ = state
+        self._store, self.ledger_state, self._ids, self._checkpoints, _ = state
         self._writer = JournalWriter(state, self._notify_rows)
         self._saver = Saver(state, self._writer)
         self._failed = False
@@ -104,17 +95,18 @@ class StateMachine:
 
         No new operation may start while it is set.
         """
-        self.loader = BatchLoader(self.book, self._ids, self._store.journal)
-        self._single = SingleTransferLoader(self.book, self.loader)
-        self._single_step = SingleStepLoader(self.book, self.loader)
+        self.loader = BatchLoader(self.ledger_state, self._ids, self._store.journal)
+        self._single = SingleTransferLoader(self.ledger_state, self.loader)
+        self._single_step = SingleStepLoader(self.ledger_state, self.loader)
         self._pending_step: tuple[int, int, bytes] | None = None
         """The log index, term and journal row of a single step that has no journal block yet."""
         self._single_head: JournalHead | None = None
         """The end of the journal when `prepare` loaded a single record, which is stale after the journal advances."""
         self._records = RecordApplier(state, self.loader, self._writer, self._report_retries)
         self.responder = self._records.responder
-        self._open_transactions = OpenTransactionLister(self.book, self.loader.transaction_states)
-        self._transactions_by_account = AccountTransactionFinder(self.book, self._store.journal)
+        self.open_queries = OpenTransactionQueries(
+            self.ledger_state, self.loader.transaction_states, self._store.journal
+        )
 
     @property
     def store(self) -> Store:
@@ -179,7 +171,7 @@ class StateMachine:
             return None
         self._failed, self._single_head = True, None
         if single.is_reservation:
-            self.book.ensure_capacity(0, 1)
+            self.ledger_state.ensure_capacity(0, 1)
         packed_result = single.batch.apply(single.timestamp_ns)
         self._failed = packed_result is not None
         return packed_result
@@ -227,10 +219,10 @@ class StateMachine:
         if (row := single.batch.finish(single.packed_response)) is not None:
             self._pending_step = log_index, term, row
             return single.responses
-        self._single_step = SingleStepLoader(self.book, self.loader)  # The results below keep the old arrays.
+        self._single_step = SingleStepLoader(self.ledger_state, self.loader)  # The results below keep the old arrays.
         record = decode_log_record(data)
         staged = single.batch.to_staged_steps(record.extra)
-        result = build_step_result(self.book, staged, single.batch.stored_count, staged.steps.rows[:0])
+        result = build_step_result(self.ledger_state, staged, single.batch.stored_count, staged.steps.rows[:0])
         pending_block = PendingBlock(log_index, term, record.preamble, result.extra, result)
         return self._records.complete_responses(pending_block, result, staged.steps.steps, record.rows, FIRST_STEPS)
 
@@ -254,7 +246,7 @@ class StateMachine:
         `lineage` lists those groups in order and ends with this group. See `StoreOrigin` for `is_live_copy`.
         """
         self._store.set_origin(StoreOrigin(lineage, is_live_copy=is_live_copy))
-        self.book.assume_group(lineage[0], lineage[1:])
+        self.ledger_state.assume_group(lineage[0], lineage[1:])
 
     def replay_blocks(self, blocks: Iterable[bytes], should_stop: Callable[[], bool] = lambda: False) -> None:
         """Append journal blocks that another replica produced, replaying their effects without validating them.
@@ -288,7 +280,7 @@ class StateMachine:
             self._store.account_metadata.add_change(decode_change(block.extra))
         elif read_record_kind(block.preamble) == RecordKind.COLD:
             self._store.cold.apply(header.log_index, block.extra)
-        replay_block(self.book, block)
+        replay_block(self.ledger_state, block)
         self._writer.append_replayed(block, data)
         self._failed = False
         return block
@@ -344,7 +336,7 @@ class StateMachine:
 
     def _continue_upkeep(self) -> None:
         """Copy more of any checkpoint in progress, and wait for a save if too much is unsaved."""
-        self._checkpoints.continue_copy(self.book, self._writer.head)
+        self._checkpoints.continue_copy(self.ledger_state, self._writer.head)
         if self._writer.unsaved_bytes > UNSAVED_BYTES_MAX:
             self.end_save(wait=True)
             if self._writer.unsaved_bytes > UNSAVED_BYTES_MAX:
@@ -355,58 +347,6 @@ class StateMachine:
         responses = self.responder.respond_by_id(steps)
         self._records.report_retried_steps(steps.steps, responses, 0)
         return responses
-
-    def list_open_transaction_ages(self) -> Words:
-        """Return the journal position and prepare time of each open cross-group transaction, shape (n, 2)."""
-        return list_open_transaction_ages(self.book)
-
-    def list_open_transactions(self, after_position: int, count: int) -> list[OpenTransaction]:
-        """Return up to `count` prepared transactions that await their coordinator's decision, in order of position.
-
-        The page starts after `after_position`. Pass -1 for the first page.
-        """
-        return self._open_transactions.list_prepared(after_position, count)
-
-    def find_transactions_on(self, accounts: npt.NDArray[np.int64]) -> OpenReferences:
-        """Return references to the open cross-group transactions on `accounts`, which are rows of the account table."""
-        return self._transactions_by_account.find(accounts)
-
-    def check_still_open(self, references: OpenReferences) -> npt.NDArray[np.bool_]:
-        """Return which of the referenced transactions and reservations are still open."""
-        return check_still_open(self.book, references)
-
-    def describe_oldest_open(self, references: OpenReferences, count: int) -> list[OpenTransaction]:
-        """Return the details of up to `count` referenced transactions that are still open, oldest first."""
-        return describe_oldest_open(self.book, self.loader.transaction_states, references, count)
-
-    def find_overdue_on(self, accounts: npt.NDArray[np.int64], now_ns: int) -> OpenReferences:
-        """Return references to the overdue reservations on `accounts` that other groups coordinate.
-
-        `accounts` are rows of the account table.
-        """
-        return find_overdue_on(self.book, accounts, now_ns)
-
-    def find_unresolved_on(self, accounts: npt.NDArray[np.int64], now_ns: int) -> OpenReferences:
-        """Return references to the open transactions and overdue reservations on `accounts` that other groups must
-        resolve.
-        """
-        return np.concatenate((self.find_transactions_on(accounts), self.find_overdue_on(accounts, now_ns)))
-
-    def find_waiting(self, moment_ns: int) -> OpenReferences:
-        """Return references to the transactions prepared at or before `moment_ns` that are still open, in order of
-        position.
-        """
-        return self._open_transactions.find_waiting(moment_ns)
-
-    def find_overdue(self, now_ns: int) -> OpenReferences:
-        """Return references to the reservations that are past their deadline but that another group must end, in order
-        of position.
-        """
-        return self._open_transactions.find_overdue(now_ns)
-
-    def describe_open(self, references: OpenReferences) -> list[OpenTransaction]:
-        """Return the details of the referenced transactions that are still open, in the order given."""
-        return self._open_transactions.describe(references)
 
     def save(self) -> None:
         """Make everything applied so far durable in one synced LMDB transaction.
@@ -449,8 +389,8 @@ class StateMachine:
         while self._checkpoints.in_progress or self._saver.has_unsaved_blocks:
             self.save()
         if self._checkpoints.manifest.log_index != self._writer.head.log_index and not self._store.is_map_nearly_full:
-            self._checkpoints.begin(self.book)
-            self._checkpoints.continue_copy(self.book, self._writer.head, None)
+            self._checkpoints.begin(self.ledger_state)
+            self._checkpoints.continue_copy(self.ledger_state, self._writer.head, None)
             while self._checkpoints.in_progress:
                 self.save()
 
@@ -463,7 +403,7 @@ class StateMachine:
         has_ids = self._ids.covered_position > position
         if not has_checkpoint and not self._checkpoints.in_progress:
             self.end_save(wait=True)
-            self._checkpoints.begin(self.book)
+            self._checkpoints.begin(self.ledger_state)
         if not has_ids and self._ids.stored_runs.is_idle:
             self._ids.flush()
         return has_checkpoint and has_ids

@@ -46,7 +46,7 @@ def read_stored_results(machine: StateMachine, transfers: Words) -> npt.NDArray[
         return None  # A cutover has turned one of them into a cross-group transfer.
     results["position"], results["timestamp"] = positions, stored.rows[:, TIMESTAMP]
     results["outcome"] = stored.rows[:, LAST_WORD] >> OUTCOME_SHIFT
-    results["flags"], results["group"] = ResultFlag.REPLAYED, machine.book.group
+    results["flags"], results["group"] = ResultFlag.REPLAYED, machine.ledger_state.group
     for callback in machine.on_retries:
         callback(positions, 0)
     return results

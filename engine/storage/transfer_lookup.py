@@ -115,13 +115,13 @@ def _read_outcomes(
     machine: StateMachine, ids: Words, positions: Positions, stored: RowBuffers | None
 ) -> tuple[TransferRecords, int]:
     """Return the records at `positions` with their outcomes, and the union of their further needs."""
-    book, items = machine.book, (positions != _NO_POSITION).nonzero()[0]
+    ledger_state, items = machine.ledger_state, (positions != _NO_POSITION).nonzero()[0]
     if len(items) < len(ids):
         ids, positions = ids.take(items, 0), positions[items]
     rows, requested, is_last_leg, details, _ = stored or machine.store.journal.read(positions, with_details=True)
     statuses = np.zeros((len(items), status.STATUS_WORDS), np.uint64)
-    origin_groups = _NO_GROUPS if book.reshard_view is None else book.reshard_view.groups_at(positions)
-    needs = status.start_statuses(ids, rows, requested, details, origin_groups, book.group, statuses)
+    origin_groups = _NO_GROUPS if ledger_state.reshard_view is None else ledger_state.reshard_view.groups_at(positions)
+    needs = status.start_statuses(ids, rows, requested, details, origin_groups, ledger_state.group, statuses)
     records = TransferRecords(items, positions, rows, requested, is_last_leg, details, statuses)
     if needs & status.NEEDS_ENDING:
         needs |= _add_endings(machine, records, records.select_needing(status.NEEDS_ENDING))
@@ -156,16 +156,16 @@ def _add_reversed_amounts(machine: StateMachine, records: TransferRecords, index
 
 
 def _add_reservation_totals(machine: StateMachine, records: TransferRecords, indexes: Indexes) -> None:
-    book, id_index, ids = machine.book, machine.loader.ids, records.rows[indexes, ID : ID + 2]
-    if book.reshard_view is not None:
+    ledger_state, id_index, ids = machine.ledger_state, machine.loader.ids, records.rows[indexes, ID : ID + 2]
+    if ledger_state.reshard_view is not None:
         sides = records.details[indexes, SIDES : SIDES + 2].astype(np.uint16)
-        sides = book.reshard_view.remap_sides(records.rows[indexes], records.positions[indexes], sides)
+        sides = ledger_state.reshard_view.remap_sides(records.rows[indexes], records.positions[indexes], sides)
         records.details[indexes, SIDES : SIDES + 2] = sides
-    table_rows, adjustments = book.find_reservations(ids), id_index.read_adjustments(ids)
+    table_rows, adjustments = ledger_state.find_reservations(ids), id_index.read_adjustments(ids)
     status.apply_reservation_totals(
-        *(records.rows, records.details, records.statuses, indexes, book.group),
+        *(records.rows, records.details, records.statuses, indexes, ledger_state.group),
         table_rows >= 0,
-        book.tables.reservations[table_rows, reservations.REMAINING : reservations.REMAINING + 2],
+        ledger_state.tables.reservations[table_rows, reservations.REMAINING : reservations.REMAINING + 2],
         id_index.read_dependent_totals(ids).ended,
         id_index.read_committed_amounts(ids),
         adjustments.is_adjusted,

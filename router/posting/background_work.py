@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 
 import numpy as np
 
-from engine.core.formats.records import Words
+from engine.core.formats.records import ID, Words
 from engine.core.outcomes import ResultFlag
 from engine.rpc.batch import SHARED_BATCH_GRACE_S, SHARED_BATCH_WAIT_S
 from engine.rpc.faults import Fault, outcome_unknown, stale_placement
@@ -172,7 +172,7 @@ class BackgroundWork:
         if not self._rows_by_id:
             return {}
         if attempt == 1:
-            ids = transfers[:, :2].tobytes()
+            ids = transfers[:, ID : ID + 2].tobytes()
             for transfer_id in {
                 ids[offset : offset + 16] for offset in range(0, len(ids), 16)
             } & self._rows_by_id.keys():
@@ -181,7 +181,7 @@ class BackgroundWork:
         tracked_rows = {
             row: background_row
             for row in range(len(transfers))
-            if (background_row := self._rows_by_id.get(transfers[row, :2].tobytes()))
+            if (background_row := self._rows_by_id.get(transfers[row, ID : ID + 2].tobytes()))
         }
         identical_rows = {
             row for row, background_row in tracked_rows.items() if background_row.record == transfers[row].tobytes()

@@ -13,7 +13,7 @@ from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.cross_group.states import TransactionState, took_effect
 from engine.core.cross_group.step_replies import StepReply
 from engine.core.cross_group.step_responses import ON_RECORD, OTHER_TRANSACTION
-from engine.core.formats.records import RECORD_BYTES, Kind, Words
+from engine.core.formats.records import KIND_BYTE, RECORD_BYTES, Kind, Words
 from engine.core.outcomes import FIRST_CONFLICT, LAST_CONFLICT, Outcome, ResultFlag
 from engine.core.row_copies import scatter_results
 from engine.rpc.faults import Fault, Logged, Reason, after_unknown, with_item_index
@@ -23,7 +23,6 @@ from router.posting.network import LocalPostResponse
 
 _UNDECIDED_FLAGS: Final = np.uint16(ResultFlag.DECIDED_ELSEWHERE | ResultFlag.SHORT | ResultFlag.IN_DOUBT)
 _POSTED, _REPLAYED, _RELEASE = int(Outcome.POSTED), int(ResultFlag.REPLAYED), int(Kind.RELEASE)
-_KIND_OFFSET: Final = 122
 
 
 class BatchResults:
@@ -151,7 +150,7 @@ class BatchResults:
         if decided is own and took_effect(logged) and not (is_replay or own.plan.resolved):  # The usual case.
             for leg, amount in enumerate(logged.amounts):
                 results[first_row + leg] = logged.position + leg, logged.timestamp_ns + leg, _POSTED, 0, coordinator
-                if own.rows[leg * RECORD_BYTES + _KIND_OFFSET] != _RELEASE:
+                if own.rows[leg * RECORD_BYTES + KIND_BYTE] != _RELEASE:
                     self.moved[first_row + leg] = amount
             return
         if decided is not own and not has_same_transfers(decided, own):

@@ -29,7 +29,7 @@ from engine.core.cross_group.states import REFUSED_STATES, State, Step, Transact
 from engine.core.cross_group.step_record import Sides, build_batched_steps
 from engine.core.cross_group.step_replies import read_replies
 from engine.core.cross_group.step_responses import OTHER_TRANSACTION, StepResponses, encode_step_responses
-from engine.core.formats.records import LINKED_BIT, RECORD_BYTES, Words
+from engine.core.formats.records import LAST_WORD, LINKED_BIT, RECORD_BYTES, Words
 from engine.core.id_span import IdSpan, find_id_span
 from engine.core.id_tables import CLAIM_REFUSED, ClaimedIds
 from engine.core.outcomes import is_conflict
@@ -304,7 +304,7 @@ async def find_logged_chains(transfers: Words, groups: Sequence[int], lanes: Lan
     starts, logged_rows = chain_starts(transfers).tolist(), list[int]()
     look_up = partial(_look_up_ids, transfers, lanes, origin)
     states_by_row = await look_up(dict.fromkeys(starts, groups))
-    linked_starts = [start for start in states_by_row if transfers[start, 15] & LINKED_BIT]
+    linked_starts = [start for start in states_by_row if transfers[start, LAST_WORD] & LINKED_BIT]
     for whole_states in await asyncio.gather(*(look_up({start: groups}, attempt=0) for start in linked_starts)):
         states_by_row.update(whole_states)
     for start, end in pairwise([*starts, len(transfers)]):
@@ -322,7 +322,7 @@ async def _request_states(
     attempt: int = PROBE_ATTEMPT,
 ) -> list[StepResponses]:
     """Query each lane's group for the state under each transfer's id. This clears the LINKED flags in `transfers`."""
-    transfers[:, 15] &= ~LINKED_BIT
+    transfers[:, LAST_WORD] &= ~LINKED_BIT
     record = build_batched_steps(transfers, sides, batched_digests(transfers, sides), Step.ASK)
     record.steps["attempt"] = attempt
     # Skip the epoch check, because stale rows are posted again without repeating this lookup.
@@ -372,7 +372,7 @@ async def _look_up_ids(
         (responses,) = await _request_states(probes, sides, [lanes[group]], origin, attempt)
         indexes = np.flatnonzero(responses.entries["state"]).tolist()
         is_other = responses.entries["flags"] & OTHER_TRANSACTION != 0
-        is_linked = transfers[rows, 15] & LINKED_BIT != 0
+        is_linked = transfers[rows, LAST_WORD] & LINKED_BIT != 0
         if not (is_decoded := is_other | is_linked)[indexes].any():
             return ((rows[index], None) for index in indexes)
         # Only a response that reports the probe itself needs the probe's transaction.

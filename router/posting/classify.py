@@ -105,7 +105,7 @@ def find_balancing_rows(transfers: Words) -> RowIndexes:
     """Return the indexes of the balancing transfers, whose amount depends on an account's balance."""
     if len(transfers) == 1 and not transfers.item(0, 15) & _BALANCING_BITS:
         return _NO_ROWS
-    return np.flatnonzero(transfers[:, 15] & np.uint64(_BALANCING_BITS))
+    return np.flatnonzero(transfers[:, LAST_WORD] & np.uint64(_BALANCING_BITS))
 
 
 def find_full_reversals(transfers: Words) -> RowIndexes:
@@ -136,7 +136,7 @@ def confine_internal_accounts(transfers: Words, sides: npt.NDArray[np.uint16]) -
     """
     if len(transfers) == 1 and _INTERNAL_ID not in (transfers.item(0, 2), transfers.item(0, 4)):
         return sides
-    is_internal = (transfers[:, 2] == _INTERNAL) | (transfers[:, 4] == _INTERNAL)
+    is_internal = (transfers[:, DEBIT] == _INTERNAL) | (transfers[:, CREDIT] == _INTERNAL)
     if not is_internal.any():
         return sides
     starts = chain_starts(transfers)

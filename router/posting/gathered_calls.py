@@ -34,7 +34,7 @@ import numpy as np
 from google.protobuf.message import DecodeError
 
 from engine.core.batch_io import RESULT_DTYPE
-from engine.core.formats.records import LINKED_BIT, RECORD_BYTES, RECORD_WORDS, Words
+from engine.core.formats.records import LAST_WORD, LINKED_BIT, RECORD_BYTES, RECORD_WORDS, Words
 from engine.core.outcomes import took_effect
 from engine.core.validation import faults_of
 from engine.rpc.batch import batch_from_request
@@ -73,7 +73,6 @@ TIME_LEFT_S_MIN: Final = 0.05
 REQUEST_BYTES_MAX: Final = 1024
 """A larger request cannot be a single transfer, so it is not parsed here."""
 _PEER_ADDRESS: Final = re.compile(r"(ipv[46]:\S{1,64}):[0-9]{1,5}")
-_KIND_WORD: Final = 15
 _RESULTS_TAG: Final = b"\x0a"
 _PACKED_RESULT_HEAD: Final = b"\x12" + encode_varint(RESULT_DTYPE.itemsize)
 
@@ -273,7 +272,7 @@ def _build_batch(calls: list[_Call]) -> tuple[list[_Call], Words, bytes]:
                 batch = batch_from_request(call.message)
                 rows[index] = batch.words[0]
                 texts |= batch.texts
-    rows[rows[:, _KIND_WORD] & LINKED_BIT != 0] = 0  # The flag would link the transfer to that of another call.
+    rows[rows[:, LAST_WORD] & LINKED_BIT != 0] = 0  # The flag would link the transfer to that of another call.
     refuse_commands(rows)
     is_valid = faults_of(rows) == 0
     rows = rows[is_valid]

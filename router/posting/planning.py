@@ -18,7 +18,7 @@ from engine.core.cross_group.plan import (
     build_transaction,
 )
 from engine.core.cross_group.states import TransactionState
-from engine.core.formats.records import AMOUNT_ALL, CREDIT, DEBIT, RECORD_BYTES, VARIABLE_FLAGS, Kind
+from engine.core.formats.records import AMOUNT_ALL, CREDIT, DEBIT, KIND_BYTE, RECORD_BYTES, VARIABLE_FLAGS, Kind
 from engine.core.id_tables import RecentIds
 from engine.rpc.driver.items import select_texts
 from engine.rpc.driver.transaction import OriginalElsewhere, PlanWithdrawn, TransactionDriver
@@ -42,7 +42,6 @@ Another attempt is needed if an original transfer ran elsewhere, or if a concurr
 ORIGINAL_CHANGING: Final = outcome_unknown(
     "the original transfer of this chain is being changed by another request; retry with the same ids"
 )
-_KIND_OFFSET: Final = 122
 _RESERVE, _REVERSE, _VARIABLE_FLAGS = int(Kind.RESERVE), int(Kind.REVERSE), int(VARIABLE_FLAGS)
 
 
@@ -55,7 +54,7 @@ def plan_from_rows(rows: bytes, sides: tuple[LegGroups, ...]) -> PlannedTransact
     if (
         2 * len(sides) > TRANSACTION_GROUPS_MAX
         or _has_variable_leg(rows)
-        or (is_chain and max(rows[_KIND_OFFSET::RECORD_BYTES]) > _RESERVE)
+        or (is_chain and max(rows[KIND_BYTE::RECORD_BYTES]) > _RESERVE)
     ):
         return None
     transaction = build_transaction(rows, TransactionPlan(sides, sides[-1].credit))
@@ -65,7 +64,7 @@ def plan_from_rows(rows: bytes, sides: tuple[LegGroups, ...]) -> PlannedTransact
 def build_driver(context: BatchContext, own: PlannedTransaction) -> TransactionDriver:
     """Return the driver of one of a batch's transactions."""
     driver = TransactionDriver(own, context.network.lanes, context.origin)
-    if own.rows[_KIND_OFFSET] == _REVERSE and own.requested_amounts == (AMOUNT_ALL,):
+    if own.rows[KIND_BYTE] == _REVERSE and own.requested_amounts == (AMOUNT_ALL,):
         driver.revise_decision = partial(check_credit_limit, context.network.splits)
     return driver
 
@@ -82,8 +81,8 @@ async def require_metadata_support(context: BatchContext, rows: bytes, groups: I
 
 def _has_variable_leg(rows: bytes) -> bool:
     """Return whether a transaction is a balancing reservation, or a chain with a variable leg."""
-    may_vary = len(rows) > RECORD_BYTES or rows[_KIND_OFFSET] == _RESERVE
-    return may_vary and any(flags & _VARIABLE_FLAGS for flags in rows[_KIND_OFFSET + 1 :: RECORD_BYTES])
+    may_vary = len(rows) > RECORD_BYTES or rows[KIND_BYTE] == _RESERVE
+    return may_vary and any(flags & _VARIABLE_FLAGS for flags in rows[KIND_BYTE + 1 :: RECORD_BYTES])
 
 
 class PlanningSession:

@@ -39,7 +39,7 @@ def decide_run_logged_late() -> AbstractContextManager[Any]:
         task = asyncio.create_task(submit_later(replica, submission))
         tasks.add(task)
         task.add_done_callback(tasks.discard)
-        submission.results = RunResults(replica.machine.book.next_position, replica.now_ns())
+        submission.results = RunResults(replica.machine.ledger_state.next_position, replica.now_ns())
         return submission
 
     return mock.patch.object(Replica, "submit_steps", submit)

@@ -141,8 +141,11 @@ class Cluster:
         await asyncio.sleep(until_s - self.loop.time())
 
     def _is_idle(self) -> bool:
-        books = [node.replica.machine.book for node in self.begun if node.replica]
-        return not any(len(book.open_transactions()) or book.next_deadline_ns() is not None for book in books)
+        books = [node.replica.machine.ledger_state for node in self.begun if node.replica]
+        return not any(
+            len(ledger_state.open_transactions()) or ledger_state.next_deadline_ns() is not None
+            for ledger_state in books
+        )
 
     def be_late(self, group: int, by_s: float) -> None:
         """Delay all of a group's responses by `by_s` seconds. An infinite delay makes the group unresponsive."""
@@ -159,7 +162,7 @@ class Cluster:
         """Start all nodes and routers, and wait until every initial group has a leader and its settings."""
         begun = self.begun
         await asyncio.gather(*(one.start() for one in (*self.nodes, *self.routers)))
-        while not all(node.replica and node.leads and node.replica.machine.book.settings for node in begun):
+        while not all(node.replica and node.leads and node.replica.machine.ledger_state.settings for node in begun):
             await asyncio.sleep(0.01)
         await asyncio.sleep(0.2)
 
@@ -179,7 +182,7 @@ class Cluster:
     @staticmethod
     def _knows(one: Node, group: int) -> bool:
         assert one.replica is not None
-        settings = one.replica.machine.book.settings
+        settings = one.replica.machine.ledger_state.settings
         return settings is not None and any(cut.group == group for cut in settings.cuts)
 
     async def call(self, rpc: str, request: Any, answer: Any, timeout_s: float, router: str = ROUTER) -> Any:
@@ -198,7 +201,7 @@ class Cluster:
             rules = OutcomeChecker(*machine.store.resolve_role(None, node.group))
             for block in machine.store.journal.blocks_from(0):
                 rules.check_block(block)
-            rules.compare_final_state(machine.book)
+            rules.compare_final_state(machine.ledger_state)
 
     def now_ns(self) -> int:
         """Return the time in nanoseconds that all clocks in the cluster show."""

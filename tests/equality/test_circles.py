@@ -135,7 +135,7 @@ def open_beside_an_absent_group(asked: str, monkeypatch: pytest.MonkeyPatch) -> 
         one.wire.late = {node.address: 0.03 for node in one.nodes[:2]}  # what is asked at once is reserved at once
         one.loop.run_until_complete(player.play_on(read_lines(f"post r far 10 id=stays\n{asked}")))
         one.loop.run_until_complete(asyncio.sleep(4))
-        return [node.replica.machine.book.open_transaction_count for node in one.nodes[:2]]
+        return [node.replica.machine.ledger_state.open_transaction_count for node in one.nodes[:2]]
 
 
 @pytest.mark.long

@@ -31,7 +31,7 @@ def has(one: Cluster, group: int, name: str) -> bool:
     """Whether a group has an account, or a bucket of it."""
     replica = one.nodes[group].replica
     assert replica is not None
-    return bool(replica.machine.book.locate_accounts(np.frombuffer(id_of(name), "<u8").reshape(1, 2))[0] >= 0)
+    return bool(replica.machine.ledger_state.locate_accounts(np.frombuffer(id_of(name), "<u8").reshape(1, 2))[0] >= 0)
 
 
 @pytest.mark.long

@@ -102,8 +102,8 @@ def test_no_group_logs_earlier_than_the_source_that_accounts_went_whatever_the_c
             assert node.replica is not None
             machine = node.replica.machine
             machine.save()
-            assert machine.book.settings is not None and machine.book.settings.cuts
-            block = machine.store.journal.block_at(machine.book.settings.changes[-1])
+            assert machine.ledger_state.settings is not None and machine.ledger_state.settings.cuts
+            block = machine.store.journal.block_at(machine.ledger_state.settings.changes[-1])
             assert block is not None
             logged_ns.append(block.header.timestamp_ns)
     assert logged_ns == sorted(logged_ns)
@@ -123,9 +123,9 @@ async def test_a_standby_stays_before_a_group_that_was_added_until_it_has_that_t
     place = config.groups[0].replicas[0]
     with open_folder(Path(place.folder), FolderIdentity(config.cluster_id, 0, "a")) as opened:
         machine, _ = open_state_machine(opened, 0)
-        assert machine.book.settings is not None and not machine.book.settings.cuts
-        assert machine.book.last_timestamp_ns < manifest.groups[1].own_ns
-        assert machine.book.find_accounts(np.frombuffer(b"d".ljust(16, b"\0"), np.uint64)[None])[0] >= 0
+        assert machine.ledger_state.settings is not None and not machine.ledger_state.settings.cuts
+        assert machine.ledger_state.last_timestamp_ns < manifest.groups[1].own_ns
+        assert machine.ledger_state.find_accounts(np.frombuffer(b"d".ljust(16, b"\0"), np.uint64)[None])[0] >= 0
         machine.close()
 
     added = await asyncio.to_thread(CliRunner().invoke, posting_engine, again)

@@ -46,10 +46,12 @@ def test_what_came_again_before_a_cut_is_counted_by_one_group():
             assert node.replica is not None
             machine = node.replica.machine
             machine.save()
-            journal, book = machine.store.journal, machine.book
-            window, first = ReportWindow(NO_CLOSED_DAY, day, day), book.first_own_position
+            journal, ledger_state = machine.store.journal, machine.ledger_state
+            window, first = ReportWindow(NO_CLOSED_DAY, day, day), ledger_state.first_own_position
             counted.append(
-                compute_day_totals(journal, book, copy_account_totals(book), window, [1], first).duplicates.transfers
+                compute_day_totals(
+                    journal, ledger_state, copy_account_totals(ledger_state), window, [1], first
+                ).duplicates.transfers
             )
     assert sum(one or 0 for one in counted) == 1
 

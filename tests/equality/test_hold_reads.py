@@ -68,7 +68,7 @@ def read_event_amounts(cluster):
     amounts = {}
     for node in cluster.begun:
         machine = node.replica.machine
-        cursor = JournalEventCursor(machine.book.first_own_position)
+        cursor = JournalEventCursor(machine.ledger_state.first_own_position)
         events = EventReader(node.group, JournalEventFilter()).read(machine.store.journal, cursor)
         if len(endings := find_ending_events(events)):
             reservations = read_ended_reservations(machine.loader, events, endings)

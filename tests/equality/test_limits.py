@@ -146,7 +146,7 @@ def test_accounts_take_what_they_spent_to_a_new_group() -> None:
             opened = f"account {name} most=-/100/-\npost {name} shop 60 id=t{name}\nreserve {name} shop 30 id=h{name}"
             await right(player, opened)
         await one.grow()
-        assert 0 < one.nodes[1].replica.machine.book.local_account_count - 1 < len(names)
+        assert 0 < one.nodes[1].replica.machine.ledger_state.local_account_count - 1 < len(names)
         for name in names:
             await right(
                 player,

@@ -97,17 +97,17 @@ def test_a_request_for_every_leg_of_a_chain_takes_proportional_work(name, monkey
 def test_the_expiry_of_a_chain_takes_proportional_work():
     async def scenario(cluster):
         await asyncio.sleep(3)
-        assert not any(node.replica.machine.book.open_reservation_count for node in cluster.simulated.nodes)
+        assert not any(node.replica.machine.ledger_state.open_reservation_count for node in cluster.simulated.nodes)
 
     assert_proportional(lambda count: measure_work(repeat(f"{HOLDS} timeout=1", count), scenario))
 
 
 def test_the_expiry_of_one_reservation_takes_the_same_work_in_a_longer_chain():
     async def scenario(cluster):
-        book = cluster.simulated.nodes[0].replica.machine.book
-        open_count = book.open_reservation_count
+        ledger_state = cluster.simulated.nodes[0].replica.machine.ledger_state
+        open_count = ledger_state.open_reservation_count
         await asyncio.sleep(3)
-        assert book.open_reservation_count == open_count - 3
+        assert ledger_state.open_reservation_count == open_count - 3
 
     def measure(count):
         chain = CHAIN.join(f"{HOLDS.format(leg)} timeout={leg + 1}" for leg in range(count))
@@ -130,7 +130,11 @@ def test_each_reservation_of_a_long_chain_returns_its_own_remainder_at_its_own_t
         await asyncio.sleep(3.01)
         assert "reserved 16/0" in await cluster.send("read a")
         await asyncio.sleep(1)
-        assert [node.replica.machine.book.open_reservation_count for node in cluster.simulated.nodes] == [2, 4, 2]
+        assert [node.replica.machine.ledger_state.open_reservation_count for node in cluster.simulated.nodes] == [
+            2,
+            4,
+            2,
+        ]
 
     run_scenario(HOMES, f"{ACCOUNTS}\n{history}", scenario)
 
@@ -158,7 +162,7 @@ def test_the_longest_chain_is_replayed_and_expires_after_a_new_group_takes_its_a
         await cluster.simulated.grow()
         assert (await cluster.send(chain)).count("POSTED replayed") == CHAIN_LEGS_MAX
         await asyncio.sleep(8)
-        assert not any(node.replica.machine.book.open_reservation_count for node in cluster.simulated.nodes)
+        assert not any(node.replica.machine.ledger_state.open_reservation_count for node in cluster.simulated.nodes)
 
     run_scenario(homes, "\n".join((ACCOUNTS, *(f"account {name}" for name in homes), chain)), scenario, grows=(0,))
 
@@ -168,7 +172,7 @@ def test_a_longer_chain_than_earlier_releases_accept_is_prepared_only_after_the_
     chain = repeat(POSTS, LEGACY_CHAIN_LEGS_MAX + 1)
 
     async def scenario(cluster):
-        log, participant = cluster.simulated.logs[1], cluster.simulated.nodes[0].replica.machine.book
+        log, participant = cluster.simulated.logs[1], cluster.simulated.nodes[0].replica.machine.ledger_state
         log.members, log.format_level = (*log.members, "old"), LEVEL_8 - 1
         response = await cluster.send(chain)
         assert NO_ANSWER in response and "CALL_UNKNOWN" in response
@@ -186,7 +190,7 @@ def test_a_batch_prepares_few_chains_for_an_unavailable_group_and_posts_the_othe
     async def scenario(cluster):
         cluster.simulated.be_late(1, math.inf)
         assert (await cluster.send(batch)).count("POSTED") == 12
-        assert cluster.simulated.nodes[0].replica.machine.book.open_transaction_count == 2
+        assert cluster.simulated.nodes[0].replica.machine.ledger_state.open_transaction_count == 2
         cluster.simulated.be_late(1, 0)
         assert count_outcomes(await cluster.send_with_retries(batch)) == {"POSTED": 24}
 

@@ -314,7 +314,7 @@ def test_metadata_is_refused_until_every_replica_of_the_groups_is_upgraded(outda
         ]
         assert all("is not known to support metadata" in refusal for refusal in refusals), refusals
         assert not any(
-            node.replica and node.replica.machine.book.open_transaction_count for node in caller.cluster.nodes
+            node.replica and node.replica.machine.ledger_state.open_transaction_count for node in caller.cluster.nodes
         )
         assert await post(caller, payment("s", "a", "b", description="text")) == ["POSTED"]
         log.format_level = LEVEL_7

@@ -84,7 +84,7 @@ def test_who_awaits_a_cut_reserves_nothing_that_the_source_would_refuse(forgets:
             change = method.endswith("ChangeLedgers") and ChangeLedgersRequest.FromString(request).change
             if change and isinstance(decode_change(change), MoveSlots) and not paying:
                 if forgets:
-                    payer.machine.book.pending_cutover = None
+                    payer.machine.ledger_state.pending_cutover = None
                     payer.cross_group_pause.resume()
                 paying.append(outside.run(asyncio.ensure_future, Player(one).play_on(read_lines("post b h 5 id=t"))))
                 await asyncio.sleep(0.05)
@@ -121,7 +121,7 @@ def test_payments_do_not_pause_for_long_because_a_group_was_away_before() -> Non
         growing = asyncio.ensure_future(one.grow())
         await asyncio.sleep(8)
         await one.nodes[1].start()
-        while not one.nodes[2].replica.machine.book.pending_cutover:
+        while not one.nodes[2].replica.machine.ledger_state.pending_cutover:
             await asyncio.sleep(0.001)
         one.nodes[3].crash()
         growing.cancel()
@@ -176,7 +176,7 @@ def test_a_group_that_hears_late_of_a_cut_ends_what_waits_for_it_to_have_heard()
         await Player(one).play_on(read_lines(first))
         one.wire.cut.remove((ROUTER, other))
         await Player(one).play_on(read_lines(second))
-        assert [node.replica.machine.book.open_transaction_count for node in one.nodes] == [0, 1, 1, 1]
+        assert [node.replica.machine.ledger_state.open_transaction_count for node in one.nodes] == [0, 1, 1, 1]
         one.wire.heal()
         goes_on.set()
 
@@ -280,7 +280,7 @@ def test_money_is_still_brought_for_a_chain_whose_end_the_new_group_waits_for(mo
         call, is_short, pause = one.wire.call, asyncio.Event(), one.nodes[2].replica.cross_group_pause
 
         async def once_paused(caller: str, address: str, method: str, *more: Any) -> bytes:
-            if method.endswith("/ReadBuckets") and one.nodes[2].replica.machine.book.open_transaction_count:
+            if method.endswith("/ReadBuckets") and one.nodes[2].replica.machine.ledger_state.open_transaction_count:
                 is_short.set()
                 while not pause.is_active:
                     await asyncio.sleep(0.01)

@@ -71,7 +71,7 @@ async def withdraw_and_crash(cluster: SplitCluster) -> None:
     await cluster.send(CAPTURE)
     await asyncio.sleep(5)
     assert not any(
-        node.replica and node.replica.machine.book.open_transaction_count for node in cluster.simulated.nodes
+        node.replica and node.replica.machine.ledger_state.open_transaction_count for node in cluster.simulated.nodes
     )
 
 

@@ -169,7 +169,7 @@ class ColdWorld(SplitWorld):
 
     def finish_transactions(self) -> None:
         for group, machine in enumerate(self.machines):
-            for transaction in machine.list_open_transactions(-1, 1000):
+            for transaction in machine.open_queries.list_open_transactions(-1, 1000):
                 self.recover(group, transaction.stored_state)
 
     def add_group(self) -> None:

@@ -30,7 +30,7 @@ def finish(lived: World) -> None:
         opened = [
             (group, one.stored_state)
             for group, machine in enumerate(lived.machines)
-            for one in machine.list_open_transactions(-1, machine.book.open_transaction_count)
+            for one in machine.open_queries.list_open_transactions(-1, machine.ledger_state.open_transaction_count)
         ]
         if not opened:
             return
@@ -74,7 +74,7 @@ def balances_of(lived: World) -> Counter[tuple[bytes, int]]:
     """What the books of all groups have: by account, and whether credited; without the engine's own accounts."""
     found = Counter[tuple[bytes, int]]()
     for machine in lived.machines:
-        for row in machine.book.account_rows():
+        for row in machine.ledger_state.account_rows():
             account = row[:2].tobytes()
             if not account.startswith(b"\xff" * 8):
                 for is_credit, word in enumerate((2, 4)):

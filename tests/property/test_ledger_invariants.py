@@ -142,7 +142,7 @@ def played(random: Random) -> tuple[Twins, Auditor, list[Event]]:
     twins, auditor, journal = Twins(), Auditor(), list[Event]()
     history = History(random, twins.model)
     twins.settings(group_settings(), history.next_time())
-    auditor.rows = twins.book.next_position
+    auditor.rows = twins.ledger_state.next_position
     for record in [history.opening(), *(None for _ in range(RECORDS))]:
         answer = twins.apply(history.batch() if record is None else record, history.next_time())
         rows = [next(unpack(row)) for row in answer.rows]
@@ -150,7 +150,7 @@ def played(random: Random) -> tuple[Twins, Auditor, list[Event]]:
         journal += [
             row._replace(amount=answer.requested_amounts.get(number, row.amount)) for number, row in enumerate(rows)
         ]
-        assert twins.book.next_position == auditor.rows  # I14: gapless, and never shorter
+        assert twins.ledger_state.next_position == auditor.rows  # I14: gapless, and never shorter
     return twins, auditor, journal
 
 
@@ -163,7 +163,7 @@ def test_books_balance_limits_hold_and_balances_are_sums_of_entries(seed: int) -
         assert (state.debits.posted, state.credits.posted) == (one.debits, one.credits)
         assert [state.debits.reserved, state.credits.reserved] == one.held
         assert sum(one.held) == held[account]
-    assert twins.book.account_rows().tobytes() == account_rows(twins.model)
+    assert twins.ledger_state.account_rows().tobytes() == account_rows(twins.model)
 
 
 def can_be_retried(row: Event) -> bool:
@@ -176,12 +176,12 @@ def can_be_retried(row: Event) -> bool:
 @pytest.mark.parametrize("seed", SEEDS)
 def test_every_retry_gets_the_stored_outcome_and_moves_nothing(seed: int) -> None:
     twins, auditor, journal = played(Random(seed))
-    position = twins.book.next_position
+    position = twins.ledger_state.next_position
     for row in [row for row in journal if can_be_retried(row)][:RETRIES]:
         again = row._replace(timestamp=0, outcome=0)
         (result,) = twins.apply([again], twins.model.last_timestamp).results
         assert (result.outcome, result.flags) == (row.outcome, ResultFlag.REPLAYED)
         (result,) = twins.apply([again._replace(code=row.code ^ 1)], twins.model.last_timestamp).results
         assert result.outcome == Outcome.ID_REUSED_WITH_DIFFERENT_CODE
-    stored_since = twins.book.next_position - position
-    assert stored_since == len(auditor.reservations) - len(twins.book.open_reservations())  # none but expiries
+    stored_since = twins.ledger_state.next_position - position
+    assert stored_since == len(auditor.reservations) - len(twins.ledger_state.open_reservations())  # none but expiries

@@ -47,8 +47,8 @@ def test_a_record_that_was_loaded_ahead_is_answered_and_stored_as_any(seed: int)
     with scratch_folder() as scratch, opened(scratch / "a", TINY) as plain, opened(scratch / "b", TINY) as careful:
         assert apply_with_care(careful, records, np.random.default_rng((seed, 1))) == apply_all(plain, records)
         assert careful.head == plain.head
-        assert np.array_equal(careful.book.account_rows(), plain.book.account_rows())
-        assert np.array_equal(careful.book.open_reservations(), plain.book.open_reservations())
+        assert np.array_equal(careful.ledger_state.account_rows(), plain.ledger_state.account_rows())
+        assert np.array_equal(careful.ledger_state.open_reservations(), plain.ledger_state.open_reservations())
 
 
 def test_loading_ahead_leaves_the_filter_of_ids_as_it_is_and_applying_brings_it_up() -> None:

@@ -49,7 +49,7 @@ def assert_even(lived: SplitWorld) -> None:
     found = {
         (group, one.other_group): one
         for group in range(NEW + 1)
-        for one in transit_balances(lived.machines[group].book)
+        for one in transit_balances(lived.machines[group].ledger_state)
     }
     assert any(NEW in pair for pair in found)
     for (group, other), one in found.items():

@@ -33,7 +33,19 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.bounds import CHAIN_LEGS_MAX, GROUPS_MAX, TRANSACTION_GROUPS_MAX
-from engine.core.formats.records import AMOUNT_ALL, RECORD_BYTES, RECORD_DTYPE, Flag, Kind, Words
+from engine.core.formats.records import (
+    AMOUNT_ALL,
+    FLAGS_SHIFT,
+    KIND_BYTE,
+    LAST_WORD,
+    RECORD_BYTES,
+    RECORD_DTYPE,
+    TIMESTAMP,
+    Flag,
+    Kind,
+    Words,
+)
+from engine.core.formats.words import LOW_32_MASK
 from engine.core.outcomes import Outcome
 from engine.core.placement import compute_account_slots
 from engine.core.settings import LEGACY_HASH_VERSION
@@ -62,7 +74,6 @@ _FLAGS_OFFSET: Final = 123
 _WITHOUT_LINK: Final = 0xFF ^ Flag.LINKED.value
 _AMOUNT_OFFSET: Final = 48
 _ORIGINAL_ID_OFFSET: Final = 64
-_KIND_OFFSET: Final = 122
 _AMOUNT_ALL_BYTES: Final = AMOUNT_ALL.to_bytes(16, "little")
 _DEPENDENT_KINDS: Final = frozenset({Kind.COMMIT, Kind.RELEASE, Kind.REVERSE, Kind.ADJUST})
 _CONFLICT_FIELDS: Final = (
@@ -83,9 +94,7 @@ _CONFLICT_RANGES: Final = tuple(
     (outcome, _FIELD_OFFSETS[names[0]], _FIELD_OFFSETS[names[-1]] + RECORD_DTYPE[names[-1]].itemsize)
     for outcome, names in _CONFLICT_FIELDS
 )
-_M32: Final = np.uint64(0xFFFF_FFFF)
 _LINKED: Final = np.uint64(Flag.LINKED)
-_FLAGS_SHIFT: Final = np.uint64(24)
 
 
 class PlanFault(StrEnum):
@@ -268,7 +277,7 @@ def check_plan(rows: bytes, plan: TransactionPlan) -> PlanFault | None:
 def takes_all_remaining(rows: bytes) -> bool:
     """Return whether any leg commits or reverses all that remains of its original transfer."""
     amount_offsets = range(_AMOUNT_OFFSET, len(rows), RECORD_BYTES)
-    kinds = zip(rows[_KIND_OFFSET::RECORD_BYTES], amount_offsets, strict=True)
+    kinds = zip(rows[KIND_BYTE::RECORD_BYTES], amount_offsets, strict=True)
     return any(
         kind in (Kind.COMMIT, Kind.REVERSE) and rows[offset : offset + 16] == _AMOUNT_ALL_BYTES
         for kind, offset in kinds
@@ -285,9 +294,7 @@ def build_transaction(rows: bytes, plan: TransactionPlan, first: int | None = No
     `first` is the group to prepare first. It is ignored unless it is a participant.
     """
     is_common = len(plan.sides) <= _CACHED_LEGS_MAX and not plan.resolved
-    head, tail, roles = (_lay_out_cached if is_common else _lay_out)(
-        plan, bytes(rows[_KIND_OFFSET::RECORD_BYTES]), first
-    )
+    head, tail, roles = (_lay_out_cached if is_common else _lay_out)(plan, bytes(rows[KIND_BYTE::RECORD_BYTES]), first)
     hasher = _EMPTY_HASH.copy()
     hasher.update(head + rows + tail)
     amounts = [low | high << 64 for low, high in _AMOUNT.iter_unpack(rows)]
@@ -445,7 +452,7 @@ def original_ids(rows: bytes) -> dict[int, bytes]:
     """
     return {
         leg: rows[leg * RECORD_BYTES + _ORIGINAL_ID_OFFSET : leg * RECORD_BYTES + _ORIGINAL_ID_OFFSET + 16]
-        for leg, kind in enumerate(rows[_KIND_OFFSET::RECORD_BYTES])
+        for leg, kind in enumerate(rows[KIND_BYTE::RECORD_BYTES])
         if kind in _DEPENDENT_KINDS
     }
 
@@ -480,7 +487,7 @@ def contains_original(other: PlannedTransaction, own: PlannedTransaction) -> boo
 
 def chain_starts(rows: Words) -> npt.NDArray[np.int64]:
     """Return the index of the first row of each chain in a batch. An unlinked transfer counts as a chain of one leg."""
-    link_flags = (rows[:, 15] >> _FLAGS_SHIFT) & _LINKED
+    link_flags = (rows[:, LAST_WORD] >> FLAGS_SHIFT) & _LINKED
     return np.flatnonzero(np.concatenate(([True], link_flags[:-1] == 0))) if len(rows) else np.empty(0, np.int64)
 
 
@@ -490,6 +497,6 @@ def rows_as_requested(stored: Words) -> bytes:
     `stored` has shape (n, 16), must hold the requested amounts, and is not modified.
     """
     rows = stored.copy()
-    rows[:, 13] = 0
-    rows[:, 15] &= _M32
+    rows[:, TIMESTAMP] = 0
+    rows[:, LAST_WORD] &= LOW_32_MASK
     return rows.tobytes()

@@ -51,6 +51,8 @@ from engine.core.cross_group.plan import ResolvedLeg, requested_leg_amount
 from engine.core.cross_group.states import STEPS_WITH_ALL_LEGS, Step, StepCommand, TransactionState
 from engine.core.cross_group.step_layout import are_ascending_rows, check_row_ranges
 from engine.core.formats.records import (
+    AMOUNT,
+    ID,
     LAST_WORD,
     RECORD_BYTES,
     RECORD_WORDS,
@@ -60,6 +62,7 @@ from engine.core.formats.records import (
     extract_flags,
     extract_outcomes,
 )
+from engine.core.formats.words import LOW_64_BITS
 from engine.core.kernel.step_payload import RUN_WORDS, TIME_INCREMENT_SHIFT, decode_step_runs, encode_step_runs
 from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX
 
@@ -134,7 +137,6 @@ _INCREMENT_SHIFT: Final = np.uint64(TIME_INCREMENT_SHIFT)
 _CLEAR_INCREMENT_MASK: Final = np.array([~0, (1 << TIME_INCREMENT_SHIFT) - 1, ~0], np.int64).view(np.uint64)
 _STEP_WORDS: Final = np.dtype((np.uint64, STEP.itemsize // 8))
 _LEG_OFFSET: Final = 126
-_LOW_64_BITS: Final = (1 << 64) - 1
 
 
 class StepsDecodeError(ValueError):
@@ -332,13 +334,13 @@ def build_batched_steps(
     and `given_back` have shape (n, 2) and hold the prepared or decided values. No Python object is created per row.
     """
     steps = np.zeros(len(rows), STEP)
-    steps["chain_id"] = np.ascontiguousarray(rows[:, :2]).view("V16").reshape(-1)
+    steps["chain_id"] = np.ascontiguousarray(rows[:, ID : ID + 2]).view("V16").reshape(-1)
     steps["digest"] = np.ascontiguousarray(digests).view("V16").reshape(-1)
     steps["time"], steps["reason"], steps["step"] = time_ns, reasons, step
     steps["first_row"] = np.arange(len(rows))
     steps["rows"], steps["legs"] = 1, 1
     steps["decider"] = sides[:, 1]
-    return StepRecord(rows, steps, sides, sparse_amounts(rows[:, 6:8], amounts, given_back))
+    return StepRecord(rows, steps, sides, sparse_amounts(rows[:, AMOUNT : AMOUNT + 2], amounts, given_back))
 
 
 def sparse_amounts(requested: Words, amounts: Words | None, given_back: Words | None = None) -> npt.NDArray[np.void]:
@@ -512,12 +514,12 @@ def _list_amount_entries(command: StepCommand, legs: Sequence[int], first_row: i
             amount = command.amounts[leg] if command.amounts else requested
             returned = command.given_back[leg] if command.given_back else 0
         if coordinator_field or returned or amount != requested:
-            yield row, coordinator_field, amount & _LOW_64_BITS, amount >> 64, returned & _LOW_64_BITS, returned >> 64
+            yield row, coordinator_field, amount & LOW_64_BITS, amount >> 64, returned & LOW_64_BITS, returned >> 64
 
 
 def split_into_words(numbers: Sequence[int]) -> Words:
     """Split 128-bit integers into their low and high 64-bit words, shape (n, 2)."""
-    return np.array([(number & _LOW_64_BITS, number >> 64) for number in numbers], np.uint64).reshape(-1, 2)
+    return np.array([(number & LOW_64_BITS, number >> 64) for number in numbers], np.uint64).reshape(-1, 2)
 
 
 def join_steps(records: Sequence[StepRecord]) -> StepRecord:

@@ -31,6 +31,7 @@ from engine.core.cross_group.states import (
     TransactionState,
 )
 from engine.core.cross_group.step_record import STEP_AMOUNT, join_tables
+from engine.core.formats.words import LOW_64_BITS
 from engine.core.outcomes import Outcome
 
 STEP_RESPONSES_VERSION: Final = 1
@@ -98,7 +99,6 @@ Nothing was logged and the state is NONE. The reason CHAIN_ABORTED means that th
 _HEADER: Final = struct.Struct("<HHIII")
 _COUNT_FIELDS: Final = ("amounts", "holds", "chain_bytes")
 """The fields in which a response counts its share of each later section."""
-_LOW_64_BITS: Final = (1 << 64) - 1
 
 
 class StepResponsesDecodeError(ValueError):
@@ -294,7 +294,7 @@ def _list_amount_entries(logged: TransactionState) -> list[tuple[int, ...]]:
         return []  # No money moved.
     returned_amounts = logged.given_back or (0,) * len(logged.amounts)
     return [
-        (leg, 0, amount & _LOW_64_BITS, amount >> 64, returned_amount & _LOW_64_BITS, returned_amount >> 64)
+        (leg, 0, amount & LOW_64_BITS, amount >> 64, returned_amount & LOW_64_BITS, returned_amount >> 64)
         for leg, (amount, returned_amount) in enumerate(zip(logged.amounts, returned_amounts, strict=True))
         if returned_amount or amount != requested_leg_amount(logged.transaction, leg)
     ]
@@ -303,7 +303,7 @@ def _list_amount_entries(logged: TransactionState) -> list[tuple[int, ...]]:
 def _list_reservation_entries(logged: TransactionState) -> list[tuple[int, ...]]:
     legs = logged.transaction.reservation_legs if logged.reservations else ()
     return [
-        (leg, state, 0, 0, remaining & _LOW_64_BITS, remaining >> 64, expired & _LOW_64_BITS, expired >> 64)
+        (leg, state, 0, 0, remaining & LOW_64_BITS, remaining >> 64, expired & LOW_64_BITS, expired >> 64)
         for leg, (state, remaining, expired) in zip(legs, logged.reservations, strict=True)
     ]
 

@@ -18,7 +18,8 @@ import numpy.typing as npt
 from google.protobuf.message import DecodeError, Message
 
 from engine.core.format_pin import is_pin
-from engine.core.formats.records import Flag, Words
+from engine.core.formats.records import LAST_WORD, LEDGER, Flag, Words
+from engine.core.formats.words import LOW_32_MASK
 from engine.core.roles import ALL_LEDGERS, Policy, Role, Roles
 from engine.rpc.faults import (
     PERMISSION_DENIED,
@@ -63,9 +64,6 @@ UNSPECIFIED_LEDGER: Final = -1
 
 A denial names only a ledger that the request names, because the caller may not learn the ledger of an id.
 """
-_LEDGER_WORD: Final = 14
-_META_WORD: Final = 15
-_LOW_HALF: Final = np.uint64(0xFFFFFFFF)
 _FORCE_FLAGS_MASK: Final = int(Flag.FORCE | Flag.LIMIT_EXEMPT) << 24
 """Mask of the transfer flags that bypass limits and therefore require the `force` role."""
 _NO_LEDGERS: Final[frozenset[int]] = frozenset()
@@ -175,9 +173,9 @@ class AccessControl:
         grants = self._get_grants(name)
         if len(transfers) <= SMALL_BATCH_TRANSFERS_MAX and _may_post(grants, transfers):
             return []
-        ledgers = transfers[:, _LEDGER_WORD] & _LOW_HALF
+        ledgers = transfers[:, LEDGER] & LOW_32_MASK
         denied_by_role = {Role.POST: _mask_denied_ledgers(grants, Role.POST, ledgers)}
-        is_forced = (transfers[:, _META_WORD] & np.uint64(_FORCE_FLAGS_MASK)) != 0
+        is_forced = (transfers[:, LAST_WORD] & np.uint64(_FORCE_FLAGS_MASK)) != 0
         if is_forced.any():
             denied_by_role[Role.FORCE] = is_forced & _mask_denied_ledgers(grants, Role.FORCE, ledgers)
         faults: dict[int, Fault] = {}
@@ -318,7 +316,7 @@ def _has_role_in_ledger(grants: Mapping[Role, frozenset[int]], role: Role, ledge
 def _may_post(grants: Mapping[Role, frozenset[int]], transfers: Words) -> bool:
     """Return whether a caller's role grants allow it to post every transfer of a small batch."""
     post_ledgers, force_ledgers = grants.get(Role.POST, _NO_LEDGERS), grants.get(Role.FORCE, _NO_LEDGERS)
-    for ledger_word, flags_word in transfers[:, _LEDGER_WORD:].tolist():
+    for ledger_word, flags_word in transfers[:, LEDGER:].tolist():
         ledger = ledger_word & 0xFFFFFFFF
         if ledger not in post_ledgers and ALL_LEDGERS not in post_ledgers:
             return False

@@ -186,8 +186,8 @@ class AdminServicer:
 
     async def DescribeCluster(self, _: DescribeClusterRequest, context: Context) -> DescribeClusterResponse:  # noqa: N802
         """Describe the cluster from this replica's local knowledge. This works even before the group has settings."""
-        await wait_for_account_count(self._replica.machine.book)
-        config, settings = self._replica.identity.config, self._replica.machine.book.settings
+        await wait_for_account_count(self._replica.machine.ledger_state)
+        config, settings = self._replica.identity.config, self._replica.machine.ledger_state.settings
         principal = get_caller_identity(context)
         cold_storage = self._replica.machine.store.cold_storage
         return DescribeClusterResponse(
@@ -357,7 +357,7 @@ class AdminServicer:
 
     def _describe_own_group(self, slots: list[SlotRange]) -> GroupDescription:
         replica = self._replica
-        book, status = replica.machine.book, replica.log.status()
+        ledger_state, status = replica.machine.ledger_state, replica.log.status()
         peers = {peer.replica: peer for peer in status.peers}
         return GroupDescription(
             group=replica.identity.group,
@@ -369,16 +369,16 @@ class AdminServicer:
                 else self._describe_peer(member, peers.get(member.id))
                 for member in replica.members.replicas
             ],
-            accounts=0 if book.is_source_copy else book.local_account_count,
-            open_reservations=0 if book.is_source_copy else book.open_reservation_count,
+            accounts=0 if ledger_state.is_source_copy else ledger_state.local_account_count,
+            open_reservations=0 if ledger_state.is_source_copy else ledger_state.open_reservation_count,
             subscriptions=[
                 SubscriptionPlace(
                     subscription=cursor.subscription,
                     position=cursor.position,
-                    behind=max(0, book.next_position - cursor.position),
+                    behind=max(0, ledger_state.next_position - cursor.position),
                     time=cursor.before_ns,
                 )
-                for cursor in book.cursors
+                for cursor in ledger_state.cursors
             ],
         )
 
@@ -399,7 +399,7 @@ class AdminServicer:
             applied_index=applied_index,
             lag_records=max(0, status.commit_index - applied_index),
             log_bytes=status.log_bytes,
-            next_position=machine.book.next_position,
+            next_position=machine.ledger_state.next_position,
             read_model_lag=self._statements.lag(),
             uptime_ms=replica.uptime_ms(),
             version=VERSION,

@@ -83,36 +83,36 @@ class BucketIndex:
     """
 
     def __init__(self) -> None:
-        self._book: LedgerState | None = None
+        self._ledger_state: LedgerState | None = None
         self._scanned_count = 0
         self._shares: npt.NDArray[np.int64] = np.empty(0, np.int64)
 
-    def scan_more(self, book: LedgerState) -> bool:
+    def scan_more(self, ledger_state: LedgerState) -> bool:
         """Scan the next chunk of the account table for buckets, and return whether the whole table is now indexed."""
-        if book is not self._book or book.account_count < self._scanned_count:
-            self._book, self._scanned_count, self._shares = book, 0, np.empty(0, np.int64)
-        end = min(self._scanned_count + ACCOUNTS_PER_SCAN, book.account_count)
-        share_flags = book.account_rows()[self._scanned_count : end, FLAGS_WORD] & _SHARE
+        if ledger_state is not self._ledger_state or ledger_state.account_count < self._scanned_count:
+            self._ledger_state, self._scanned_count, self._shares = ledger_state, 0, np.empty(0, np.int64)
+        end = min(self._scanned_count + ACCOUNTS_PER_SCAN, ledger_state.account_count)
+        share_flags = ledger_state.account_rows()[self._scanned_count : end, FLAGS_WORD] & _SHARE
         self._shares = np.concatenate((self._shares, np.flatnonzero(share_flags) + self._scanned_count))
         self._scanned_count = end
-        return end == book.account_count
+        return end == ledger_state.account_count
 
-    def shares(self, book: LedgerState) -> npt.NDArray[np.int64]:
+    def shares(self, ledger_state: LedgerState) -> npt.NDArray[np.int64]:
         """Return the account table indexes of all share accounts (one internal account per bucket), in order of
         creation.
         """
-        while not self.scan_more(book):
+        while not self.scan_more(ledger_state):
             pass
         return self._shares
 
-    def page(self, book: LedgerState, from_epoch: int, size: int) -> BucketPage:
+    def page(self, ledger_state: LedgerState, from_epoch: int, size: int) -> BucketPage:
         """Return up to `size` buckets of split accounts that were created at or after journal position `from_epoch`."""
-        rows, shares = book.account_rows(), self.shares(book)
+        rows, shares = ledger_state.account_rows(), self.shares(ledger_state)
         epochs = rows[shares, CREATION_POSITION]
         start_index = int(np.searchsorted(epochs, np.uint64(from_epoch)))
         heads = (rows[shares[start_index : start_index + size], FLAGS_WORD] >> _PARTNER_SHIFT).astype(np.int64) - 1
         end = start_index + size
-        return BucketPage(read_states_at(rows, book.group, heads), int(epochs[end]) if end < len(epochs) else 0)
+        return BucketPage(read_states_at(rows, ledger_state.group, heads), int(epochs[end]) if end < len(epochs) else 0)
 
 
 async def make_buckets(
@@ -139,7 +139,7 @@ async def make_buckets(
     if len(frozen_ids):
         machine = replica.machine
         open_transactions = await replica.applier.run(
-            lambda: machine.find_transactions_on(machine.book.find_accounts(frozen_ids))
+            lambda: machine.open_queries.find_transactions_on(machine.ledger_state.find_accounts(frozen_ids))
         )
         await replica.transaction_waiter.require_finished(open_transactions, deadline_s)
     return submission
@@ -167,19 +167,21 @@ async def read_buckets(
         )
     if not request.ids:
         size = min(request.page_size or BUCKETS_PAGE_MAX, BUCKETS_PAGE_MAX)
-        while not await replica.read(CURRENT_STATE, deadline_s, lambda: directory.scan_more(replica.machine.book)):
+        while not await replica.read(
+            CURRENT_STATE, deadline_s, lambda: directory.scan_more(replica.machine.ledger_state)
+        ):
             pass  # the first scan may cover millions of accounts, so records are applied in between
         return await replica.read(
             Consistency(),
             deadline_s,
-            lambda: _build_response(replica, directory.page(replica.machine.book, request.from_epoch, size)),
+            lambda: _build_response(replica, directory.page(replica.machine.ledger_state, request.from_epoch, size)),
         )
     ids: Words = np.frombuffer(request.ids, "<u8").reshape(-1, 2)
     require_count(len(ids), "ids")
 
     def job() -> ReadBucketsResponse:
         replica.recalls.record_reading(_split_ids(request.ids))
-        return _build_response(replica, BucketPage(read_bucket_states(replica.machine.book, ids), 0))
+        return _build_response(replica, BucketPage(read_bucket_states(replica.machine.ledger_state, ids), 0))
 
     if request.HasField("recall"):
         return await read_for_recall(replica, request, deadline_s)
@@ -222,11 +224,11 @@ async def read_for_recall(replica: Replica, request: ReadBucketsRequest, deadlin
 
     def read() -> ReadBucketsResponse:
         replica.recalls.record_reading(accounts)
-        response = _build_response(replica, BucketPage(read_bucket_states(replica.machine.book, ids), 0))
+        response = _build_response(replica, BucketPage(read_bucket_states(replica.machine.ledger_state, ids), 0))
         response.supports_recall, response.is_busy = True, is_busy
         response.undecided = b"".join(
             min(amount, UNDECIDED_UNKNOWN).to_bytes(ID_BYTES, "little")
-            for amount in _sum_undecided(replica, replica.machine.book.locate_accounts(ids))
+            for amount in _sum_undecided(replica, replica.machine.ledger_state.locate_accounts(ids))
         )
         return response
 
@@ -235,14 +237,22 @@ async def read_for_recall(replica: Replica, request: ReadBucketsRequest, deadlin
 
 def _sum_undecided(replica: Replica, account_rows: npt.NDArray[np.int64]) -> list[int]:
     """Return each account's prepared debits and credits, plus its overdue reservations that another group must end."""
-    book, local_rows, totals = replica.machine.book, np.unique(account_rows[account_rows >= 0]), Counter[int]()
-    overdue = replica.machine.find_overdue_on(local_rows, max(replica.now_ns(), book.last_timestamp_ns))
-    for low, high, rows in book.tables.reservations[-1 - overdue[:, 0]][:, [REMAINING, REMAINING + 1, ROWS]].tolist():
+    ledger_state, local_rows, totals = (
+        replica.machine.ledger_state,
+        np.unique(account_rows[account_rows >= 0]),
+        Counter[int](),
+    )
+    overdue = replica.machine.open_queries.find_overdue_on(
+        local_rows, max(replica.now_ns(), ledger_state.last_timestamp_ns)
+    )
+    for low, high, rows in ledger_state.tables.reservations[-1 - overdue[:, 0]][
+        :, [REMAINING, REMAINING + 1, ROWS]
+    ].tolist():
         for row in divmod(rows, 1 << 32):
             totals[row] += low | high << 64
     has_moves = len(_find_chains_with_moves(replica, local_rows)) > 0
     for row in local_rows.tolist():
-        totals[row] += sum(low | high << 64 for low, high in book.tables.in_doubt[row].reshape(2, 2).tolist())
+        totals[row] += sum(low | high << 64 for low, high in ledger_state.tables.in_doubt[row].reshape(2, 2).tolist())
         if has_moves and len(_find_chains_with_moves(replica, np.array([row]))):
             totals[row] = UNDECIDED_UNKNOWN
     return [totals[row] for row in account_rows.tolist()]
@@ -253,10 +263,10 @@ def _find_chains_with_moves(replica: Replica, account_rows: npt.NDArray[np.int64
 
     Such a chain may already have spent, in another group, money that it has yet to free here.
     """
-    tables = replica.machine.book.tables
+    tables = replica.machine.ledger_state.tables
     flags = tables.accounts[account_rows, FLAGS_WORD]
     share_rows = (flags[flags & BUCKET != 0] >> _PARTNER_SHIFT).astype(np.int64) - 1
-    transactions = replica.machine.find_transactions_on(share_rows)
+    transactions = replica.machine.open_queries.find_transactions_on(share_rows)
     chains: OpenReferences = transactions[tables.transactions[transactions[:, 0], PLAN] & LOW_16_MASK > 1]
     return chains
 
@@ -308,38 +318,41 @@ def _find_unsettled(
     already reserved money in this group would wait for itself. Chains with move legs count only with `waits_for_moves`,
     because such a chain may be waiting for the recall that is reading.
     """
-    book = replica.machine.book
-    account_indexes = book.locate_accounts(ids)
+    ledger_state = replica.machine.ledger_state
+    account_indexes = ledger_state.locate_accounts(ids)
     local_indexes = account_indexes[account_indexes >= 0]
-    transactions = replica.machine.find_transactions_on(local_indexes[book.tables.in_doubt[local_indexes].any(axis=1)])
+    transactions = replica.machine.open_queries.find_transactions_on(
+        local_indexes[ledger_state.tables.in_doubt[local_indexes].any(axis=1)]
+    )
     chains_with_moves = _find_chains_with_moves(replica, local_indexes)
     transactions = transactions[~np.isin(transactions[:, 0], chains_with_moves[:, 0])]
     if waits_for_moves:
         transactions = np.concatenate((transactions, chains_with_moves))
     is_other_transaction = [
-        book.tables.transactions[row, ID : ID + 2].tobytes() not in requester_ids for row in transactions[:, 0].tolist()
+        ledger_state.tables.transactions[row, ID : ID + 2].tobytes() not in requester_ids
+        for row in transactions[:, 0].tolist()
     ]
-    overdue = replica.machine.find_overdue_on(local_indexes, replica.now_ns())
+    overdue = replica.machine.open_queries.find_overdue_on(local_indexes, replica.now_ns())
     return np.concatenate((transactions[np.array(is_other_transaction, np.bool_)], overdue))
 
 
-def read_bucket_states(book: LedgerState, ids: Words) -> npt.NDArray[np.void]:
+def read_bucket_states(ledger_state: LedgerState, ids: Words) -> npt.NDArray[np.void]:
     """Return the balances and settings that this group holds for each account id, whether or not the account is split.
 
     `ids` has shape (n, 2). The result has shape (n,) and dtype `BUCKET_STATE`.
     """
-    account_indexes = book.locate_accounts(ids)
+    account_indexes = ledger_state.locate_accounts(ids)
     words = np.zeros((len(ids), _STATE_WORDS), np.uint64)
     words[:, 0:2] = ids
-    words[:, 5] = np.uint64(book.group) << _GROUP_SHIFT
+    words[:, 5] = np.uint64(ledger_state.group) << _GROUP_SHIFT
     words[ids[:, 0] == _ALL_64_BITS, 5] |= np.uint64(AccountPresence.INTERNAL) << _PARTNER_SHIFT
     local_items = np.flatnonzero(account_indexes >= 0)
-    local_states = read_states_at(book.account_rows(), book.group, account_indexes[local_items])
+    local_states = read_states_at(ledger_state.account_rows(), ledger_state.group, account_indexes[local_items])
     words[local_items] = local_states.view(np.uint64).reshape(-1, _STATE_WORDS)
     return words.view(BUCKET_STATE).reshape(-1)
 
 
-def missing_buckets(book: LedgerState, rows: Words, *, is_shared: bool) -> list[Fault]:
+def missing_buckets(ledger_state: LedgerState, rows: Words, *, is_shared: bool) -> list[Fault]:
     """Return a fault for each transfer that names another group's account of which this group has no bucket.
 
     `rows` holds the transfers, shape (n, 16). The fault extends to all transfers that are linked to the affected one.
@@ -348,7 +361,7 @@ def missing_buckets(book: LedgerState, rows: Words, *, is_shared: bool) -> list[
     """
     is_missing = np.zeros(len(rows), np.bool_)
     for account_column in (2, 4):
-        is_missing |= book.locate_accounts(rows[:, account_column : account_column + 2]) < -1
+        is_missing |= ledger_state.locate_accounts(rows[:, account_column : account_column + 2]) < -1
     if not is_shared and is_missing.any():
         is_missing |= np.maximum.accumulate(is_missing) & (faults_of(rows) == 0)
     return [

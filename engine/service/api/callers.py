@@ -116,7 +116,7 @@ def is_missing_claims(sender: RequestMetadata, replica: Replica) -> bool:
 
     A cluster's only group needs no claims, because it sees every id, and every later group copies its journal.
     """
-    settings = replica.machine.book.settings
+    settings = replica.machine.ledger_state.settings
     if sender.has_claimed_ids or settings is None or not (settings.unique_ids or replica.identity.config.unique_ids):
         return False
     return not owns_all_slots(settings, replica.identity.group)

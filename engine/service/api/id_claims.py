@@ -33,7 +33,7 @@ async def log_claims(replica: Replica, payload: bytes, identity: str, deadline_s
         raise CallFailed(replica.not_leader_fault())
     settings = replica.settings()
     slots = compute_account_slots(decode_claims(payload), 0, settings.hash_seed, settings.placement_hash)
-    if not replica.machine.book.tables.slot_is_ours[slots].all():
+    if not replica.machine.ledger_state.tables.slot_is_ours[slots].all():
         raise CallFailed(
             stale_placement("another group checks the uniqueness of these ids; refresh the placement and retry")
         )

@@ -24,8 +24,19 @@ from typing import Final
 
 import numpy as np
 
-from engine.core.formats.records import AMOUNT, DEBIT, FLAGS_SHIFT, LAST_WORD, AccountFlag, Kind, Words, extract_kinds
-from engine.core.kernel.accounts import CREDIT_LIMITED, DEBIT_LIMITED, FLAGS_WORD
+from engine.core.formats.records import (
+    AMOUNT,
+    DEBIT,
+    FLAGS_SHIFT,
+    FLAGS_WORD,
+    ID,
+    LAST_WORD,
+    AccountFlag,
+    Kind,
+    Words,
+    extract_kinds,
+)
+from engine.core.kernel.accounts import CREDIT_LIMITED, DEBIT_LIMITED
 from engine.core.outcomes import Outcome
 from engine.replication.interface import LEVEL_8
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, refused, with_item_index
@@ -57,8 +68,10 @@ async def post_with_implied_limits(
         & (rows[:, AMOUNT] | rows[:, AMOUNT + 1] != 0)
     )
     if implies_limit.any() and replica.gate.is_pinned_below(LEVEL_8):
-        ids = np.ascontiguousarray(rows[:, :2])
-        is_new = await replica.read(Consistency(), deadline_s, lambda: replica.machine.book.locate_accounts(ids) < 0)
+        ids = np.ascontiguousarray(rows[:, ID : ID + 2])
+        is_new = await replica.read(
+            Consistency(), deadline_s, lambda: replica.machine.ledger_state.locate_accounts(ids) < 0
+        )
         new_items = set(np.flatnonzero(implies_limit & is_new).tolist()) - set(map(fault_item_index, faults))
         faults = sorted(
             [*faults, *(with_item_index(_LIMIT_NOT_NAMED, item) for item in new_items)], key=fault_item_index
@@ -82,11 +95,14 @@ async def post_with_implied_limits(
 
 def _warn_of_unenforced_overdrafts(replica: Replica, updates: Words, caller: Caller) -> None:
     """Log one warning if any accepted update, shape (n, 16), has set an overdraft limit that limits nothing."""
-    ids, book = updates[updates[:, AMOUNT] | updates[:, AMOUNT + 1] != 0, DEBIT : DEBIT + 2], replica.machine.book
+    ids, ledger_state = (
+        updates[updates[:, AMOUNT] | updates[:, AMOUNT + 1] != 0, DEBIT : DEBIT + 2],
+        replica.machine.ledger_state,
+    )
     if not len(ids):
         return
-    account_rows = book.locate_accounts(ids)
-    is_unlimited = book.tables.accounts[account_rows, FLAGS_WORD] & (DEBIT_LIMITED | CREDIT_LIMITED) == 0
+    account_rows = ledger_state.locate_accounts(ids)
+    is_unlimited = ledger_state.tables.accounts[account_rows, FLAGS_WORD] & (DEBIT_LIMITED | CREDIT_LIMITED) == 0
     if len(unlimited_ids := ids[is_unlimited & (account_rows >= 0)]):
         LOG.warning(
             "an update by %r set an overdraft limit on account %s, which has no balance limit and can therefore spend "

@@ -74,7 +74,7 @@ class JournalServicer:
             return ReadJournalResponse(
                 records=[LoggedRecord(**entry._asdict()) for entry in entries]
             ).SerializeToString()
-        if self._replica.machine.book.is_source_copy:  # the journal still belongs to the source group
+        if self._replica.machine.ledger_state.is_source_copy:  # the journal still belongs to the source group
             self._replica.settings()  # raises
         store = self._replica.machine.store
         if request.list_cold and store.cold_storage is not None and store.cold.hot_start.position:
@@ -95,7 +95,7 @@ class JournalServicer:
             await self._feed.saved.wait_for_change(saves, min(SAVE_WAIT_S, deadline - loop.time()))
 
     def _journal_lineage(self) -> tuple[int, ...]:
-        settings, group = self._replica.machine.book.settings, self._replica.identity.group
+        settings, group = self._replica.machine.ledger_state.settings, self._replica.identity.group
         return (group,) if settings is None else list_group_lineage(settings.cuts, group)
 
     async def NoteBackup(self, request: NoteBackupRequest, _: Context) -> NoteBackupResponse:  # noqa: N802

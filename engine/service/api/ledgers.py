@@ -51,7 +51,7 @@ async def change_ledgers(
     if isinstance(change, MoveSlots):
         identity = _format_identity(request.changed_by, address)
         await log_cutover(replica, change, identity, request.not_before, request.attempt)
-        return ChangeLedgersResponse(as_of=replica.machine.book.last_timestamp_ns)
+        return ChangeLedgersResponse(as_of=replica.machine.ledger_state.last_timestamp_ns)
     settings = await replica.read(Consistency(), deadline_s, replica.settings)
     if change is not None and apply_settings_change(settings, change) is not None:
         await replica.cross_group_pause.require_no_recent_cutover(replica.now_ns())
@@ -61,7 +61,7 @@ async def change_ledgers(
         except TimeoutError:
             raise CallFailed(outcome_unknown("no response before the deadline; retry")) from None
         settings = await replica.read(Consistency(stale=Consistency.Stale()), deadline_s, replica.settings)
-    if has_limits := bool(replica.machine.book.velocity_row_count):
+    if has_limits := bool(replica.machine.ledger_state.velocity_row_count):
         await ensure_day_ends_logged(replica, _format_identity(request.changed_by, address), deadline_s)
     first_record_ns = (
         0

@@ -80,10 +80,10 @@ async def read_account_flags(replica: Replica, payload: bytes, caller: Caller, d
     ids = _parse_ids(payload)
 
     def read() -> bytes:
-        book = replica.machine.book
-        rows = book.locate_accounts(ids)
-        flags = book.tables.accounts[rows, FLAGS_WORD].astype("<u4") >> 16
-        flags[(rows < 0) | (book.tables.slot_is_ours[book.compute_slots(ids)] == 0)] = UNKNOWN_FLAGS
+        ledger_state = replica.machine.ledger_state
+        rows = ledger_state.locate_accounts(ids)
+        flags = ledger_state.tables.accounts[rows, FLAGS_WORD].astype("<u4") >> 16
+        flags[(rows < 0) | (ledger_state.tables.slot_is_ours[ledger_state.compute_slots(ids)] == 0)] = UNKNOWN_FLAGS
         return bytes(flags.data)
 
     return await run_lookup(replica, read, len(ids), caller, deadline_s, is_linearizable=True)

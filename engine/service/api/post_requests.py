@@ -65,8 +65,10 @@ def read_post_request(replica: Replica, data: bytes, context: Context, priority:
     batch = read_batch(data)
     refuse_commands(batch.words)
     faults = batch.faults
-    book = replica.machine.book
-    bucket_faults = missing_buckets(book, batch.words, is_shared=batch.is_shared) if sender.uses_directory else []
+    ledger_state = replica.machine.ledger_state
+    bucket_faults = (
+        missing_buckets(ledger_state, batch.words, is_shared=batch.is_shared) if sender.uses_directory else []
+    )
     if extra_faults := bucket_faults or denied_transfers(context, batch.words):
         faults = sorted(
             {**index_faults_by_item(extra_faults), **index_faults_by_item(faults)}.values(), key=fault_item_index

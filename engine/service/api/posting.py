@@ -131,7 +131,7 @@ class FreezeWaiter:
             return
         replica, machine, accounts = self._replica, self._replica.machine, words[items, 2:4]
         open_transactions = await replica.applier.run(
-            lambda: find_undecided(replica, machine.book.find_accounts(accounts))
+            lambda: find_undecided(replica, machine.ledger_state.find_accounts(accounts))
         )
         await replica.transaction_waiter.require_finished(open_transactions, deadline_s)
 
@@ -153,7 +153,7 @@ class FreezeWaiter:
         unfinished_transactions = await self._replica.transaction_waiter.wait_until_finished(
             np.concatenate(earlier_by_update), deadline_s
         )
-        now_ns = self._replica.machine.book.last_timestamp_ns
+        now_ns = self._replica.machine.ledger_state.last_timestamp_ns
         for item, earlier_transactions in zip(items.tolist(), earlier_by_update, strict=True):
             update_id, still_open = (
                 rows[item, ID : ID + 2].tobytes(),
@@ -187,7 +187,10 @@ class FreezeWaiter:
         machine = self._replica.machine
 
         def look() -> list[OpenReferences]:
-            return [machine.find_transactions_on(row) for row in machine.book.find_accounts(accounts).reshape(-1, 1)]
+            return [
+                machine.open_queries.find_transactions_on(row)
+                for row in machine.ledger_state.find_accounts(accounts).reshape(-1, 1)
+            ]
 
         per_account = await self._replica.applier.run(look)
         return [

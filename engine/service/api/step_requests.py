@@ -209,8 +209,8 @@ class StepRequestHandler:
         refuse_commands(transfers)
         if any(end and ends_in_open_chain(transfers[:end]) for end in accumulate(part.caller_rows[:-1])):
             raise _build_invalid_part_error("a caller's range of transfers must not end inside a chain")
-        book = replica.machine.book
-        faults = missing_buckets(book, transfers, is_shared=caller.is_shared) if sender.uses_directory else []
+        ledger_state = replica.machine.ledger_state
+        faults = missing_buckets(ledger_state, transfers, is_shared=caller.is_shared) if sender.uses_directory else []
         batch = Batch(transfers, True, caller.attempt, [], caller.is_shared, caller.texts)
         return await serve_post(replica, PostRequest(batch, faults, caller, sender), deadline_s, None)
 

@@ -302,8 +302,10 @@ async def _end_overdue(replica: Replica, accounts: Words) -> None:
     machine = replica.machine
 
     def overdue() -> list[OpenTransaction]:
-        rows = machine.book.find_accounts(accounts)
-        return machine.describe_oldest_open(machine.find_overdue_on(rows[rows >= 0], replica.now_ns()), BLOCKERS_MAX)
+        rows = machine.ledger_state.find_accounts(accounts)
+        return machine.open_queries.describe_oldest_open(
+            machine.open_queries.find_overdue_on(rows[rows >= 0], replica.now_ns()), BLOCKERS_MAX
+        )
 
     replica.transaction_waiter.drive(await replica.applier.run(overdue))
 
@@ -324,7 +326,7 @@ async def _find_greatest_blockers(replica: Replica, ids: Words) -> list[BlockerR
         return [
             _oldest_ids_by_digest(
                 machine,
-                machine.find_transactions_on(machine.book.find_accounts(leg[:4].reshape(2, 2))),
+                machine.open_queries.find_transactions_on(machine.ledger_state.find_accounts(leg[:4].reshape(2, 2))),
                 holders.get(leg[4:].tobytes()),
             )
             for leg in legs
@@ -353,7 +355,7 @@ def _oldest_ids_by_digest(
     oldest_indexes = open_transactions[
         np.argsort(open_transactions[:, RESERVED_NS_COLUMN], kind="stable")[:BLOCKERS_MAX], 0
     ]
-    transactions = machine.book.tables.transactions[
+    transactions = machine.ledger_state.tables.transactions[
         oldest_indexes if lock_holder is None else np.append(oldest_indexes, lock_holder)
     ]
     digests = transactions[:, DIGEST : DIGEST + 2]

@@ -181,7 +181,7 @@ class HotAccountStatistics:
     def __init__(
         self,
         policy: HotAccountsConfig,
-        book: Callable[[], LedgerState],
+        ledger_state: Callable[[], LedgerState],
         is_leader: Callable[[], bool],
         *,
         groups: int,
@@ -192,7 +192,7 @@ class HotAccountStatistics:
         Counting starts with the first record that is applied while `is_leader` returns true. `groups` is the number of
         groups in the cluster.
         """
-        self.policy, self._book, self._is_leader, self.groups = policy, book, is_leader, groups
+        self.policy, self._ledger_state, self._is_leader, self.groups = policy, ledger_state, is_leader, groups
         self._clock_ns = clock_ns
         self._sketch = HeavyHitterSketch()
         self._buffered: list[Words] = []
@@ -251,9 +251,11 @@ class HotAccountStatistics:
 
     def _flush_buffer(self) -> None:
         """Count the buffered journal rows in the heavy-hitters sketch, and empty the buffer."""
-        book = self._book()
+        ledger_state = self._ledger_state()
         for rows in self._buffered:
-            self._sketch.count_rows(rows, book.tables.slot_is_ours, book.hash_seed, book.placement_hash)
+            self._sketch.count_rows(
+                rows, ledger_state.tables.slot_is_ours, ledger_state.hash_seed, ledger_state.placement_hash
+            )
         self._buffered, self._buffered_rows = [], 0
 
     def _close_window(self, length_ns: int) -> None:
@@ -273,5 +275,7 @@ class HotAccountStatistics:
         return read_window(self._sketch, self._clock_ns() - start_ns)
 
     def _read_account_flags(self, window: ActivityWindow) -> dict[bytes, int]:
-        account_rows = ((activity.account, self._book().account(activity.account)) for activity in window.accounts)
+        account_rows = (
+            (activity.account, self._ledger_state().account(activity.account)) for activity in window.accounts
+        )
         return {account: int(row["flags"][0]) for account, row in account_rows if row is not None}

@@ -15,6 +15,7 @@ import numpy.typing as npt
 from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, Metric
 
 from engine.core.format_pin import is_pin
+from engine.core.formats.records import CREDITS_POSTED, DEBITS_POSTED
 from engine.core.kernel.arrays import RESERVATION_HIGH_WATER
 from engine.core.ledger_state import LedgerState
 from engine.replication.interface import Role
@@ -69,9 +70,9 @@ class ReservationAges:
         """The number of open reservations that the last complete scan found to be older than `STALE_RESERVATION_S`."""
         self._row, self._oldest_ns, self._stale = 0, _NEVER, 0
 
-    def scan_chunk(self, book: LedgerState, stale_ns: int) -> bool:
+    def scan_chunk(self, ledger_state: LedgerState, stale_ns: int) -> bool:
         """Scan the next chunk of reservations, and return whether the scan is complete."""
-        table = book.tables.reservations[: int(book.tables.counters[RESERVATION_HIGH_WATER])]
+        table = ledger_state.tables.reservations[: int(ledger_state.tables.counters[RESERVATION_HIGH_WATER])]
         chunk = table[self._row : self._row + ROWS_PER_SCAN]
         created_ns = chunk[chunk[:, _IS_OPEN_COLUMN] != 0, _RESERVED_AT_COLUMN]
         self._row += ROWS_PER_SCAN
@@ -88,15 +89,15 @@ class TransitAccountIndex:
     """An incremental index of the transit accounts in the ledger state, which examines each account only once."""
 
     def __init__(self) -> None:
-        self._book: LedgerState | None = None
+        self._ledger_state: LedgerState | None = None
         self._scanned_count = 0
         self._transit_rows: npt.NDArray[np.int64] = np.empty(0, np.int64)
 
-    def scan_chunk(self, book: LedgerState) -> bool:
+    def scan_chunk(self, ledger_state: LedgerState) -> bool:
         """Scan the next chunk of new accounts, and return whether the index is complete."""
-        rows = book.account_rows()
-        if book is not self._book or len(rows) < self._scanned_count:
-            self._book, self._scanned_count, self._transit_rows = book, 0, np.empty(0, np.int64)
+        rows = ledger_state.account_rows()
+        if ledger_state is not self._ledger_state or len(rows) < self._scanned_count:
+            self._ledger_state, self._scanned_count, self._transit_rows = ledger_state, 0, np.empty(0, np.int64)
         chunk = rows[self._scanned_count : self._scanned_count + ROWS_PER_SCAN]
         self._transit_rows = np.concatenate(
             (self._transit_rows, np.flatnonzero(are_transit(chunk)) + self._scanned_count)
@@ -104,13 +105,16 @@ class TransitAccountIndex:
         self._scanned_count += len(chunk)
         return self._scanned_count == len(rows)
 
-    def nonzero_balances(self, book: LedgerState) -> npt.NDArray[np.bool_]:
+    def nonzero_balances(self, ledger_state: LedgerState) -> npt.NDArray[np.bool_]:
         """Return, for each indexed transit account, whether its posted balance is nonzero."""
-        self.scan_chunk(book)
-        transit_accounts = book.account_rows()[self._transit_rows]
+        self.scan_chunk(ledger_state)
+        transit_accounts = ledger_state.account_rows()[self._transit_rows]
         # a transit account is removed again if the step that created it had no effect
         transit_accounts = transit_accounts[are_transit(transit_accounts)]
-        is_nonzero: npt.NDArray[np.bool_] = (transit_accounts[:, 2:4] != transit_accounts[:, 4:6]).any(axis=1)
+        is_nonzero: npt.NDArray[np.bool_] = (
+            transit_accounts[:, DEBITS_POSTED : DEBITS_POSTED + 2]
+            != transit_accounts[:, CREDITS_POSTED : CREDITS_POSTED + 2]
+        ).any(axis=1)
         return is_nonzero
 
 
@@ -172,12 +176,12 @@ class NodeMetrics:
         applied_index = self._replica.machine.applied_index
         try:
             async with asyncio.timeout(LEDGER_READ_TIMEOUT_S):
-                await wait_for_account_count(self._replica.machine.book)
-                await self._run_scan(lambda: self._transit.scan_chunk(self._replica.machine.book))
+                await wait_for_account_count(self._replica.machine.ledger_state)
+                await self._run_scan(lambda: self._transit.scan_chunk(self._replica.machine.ledger_state))
                 stale_ns = time.time_ns() - STALE_RESERVATION_S * NS_PER_S
-                await self._run_scan(lambda: self._ages.scan_chunk(self._replica.machine.book, stale_ns))
-                book = await self._replica.applier.run(self._read_ledger_values)
-            ledger_metrics = [*self._ledger_metrics(book), *_hot_account_metrics(book.window)]
+                await self._run_scan(lambda: self._ages.scan_chunk(self._replica.machine.ledger_state, stale_ns))
+                ledger_values = await self._replica.applier.run(self._read_ledger_values)
+            ledger_metrics = [*self._ledger_metrics(ledger_values), *_hot_account_metrics(ledger_values.window)]
         except TimeoutError:
             if self._replica.machine.applied_index == applied_index:
                 raise
@@ -203,15 +207,18 @@ class NodeMetrics:
     def _read_ledger_values(self) -> LedgerMetricValues:
         """Read the ledger state's metric values. Runs on the apply thread."""
         machine, tally, hot_accounts = self._replica.machine, self._tally, self._replica.hot_accounts
-        chains_ns, transit = machine.list_open_transaction_ages()[:, 1], self._transit.nonzero_balances(machine.book)
+        chains_ns, transit = (
+            machine.open_queries.list_open_transaction_ages()[:, 1],
+            self._transit.nonzero_balances(machine.ledger_state),
+        )
         return LedgerMetricValues(
             rows=tally.row_counts(),
             replays=tally.replays,
             conflicts=tally.conflicts,
-            next_position=machine.book.next_position,
-            accounts=machine.book.local_account_count,
-            reservations=machine.book.open_reservation_count,
-            open_transactions=machine.book.open_transaction_count,
+            next_position=machine.ledger_state.next_position,
+            accounts=machine.ledger_state.local_account_count,
+            reservations=machine.ledger_state.open_reservation_count,
+            open_transactions=machine.ledger_state.open_transaction_count,
             oldest_transaction_ns=int(chains_ns.min()) if len(chains_ns) else 0,
             oldest_reservation_ns=self._ages.oldest_ns,
             stale_reservations=self._ages.stale_count,
@@ -330,41 +337,45 @@ class NodeMetrics:
             refuses_writes,
         )
 
-    def _ledger_metrics(self, book: LedgerMetricValues) -> Iterator[Metric]:
+    def _ledger_metrics(self, ledger_values: LedgerMetricValues) -> Iterator[Metric]:
         rows = CounterMetricFamily(
             PREFIX + "journal_rows",
             "Journal rows by kind, cross-group step and outcome.",
             labels=JournalRowLabels._fields,
         )
-        for labels, count in book.rows.items():
+        for labels, count in ledger_values.rows.items():
             rows.add_metric(labels, count)
         yield rows
-        yield counter("replays", "Retried items and steps that got their stored outcome.", book.replays)
-        yield counter("conflicts", "Items whose id was already used with different fields.", book.conflicts)
-        yield gauge("accounts", "Accounts in this group, including system accounts.", book.accounts)
-        yield gauge("open_reservations", "Open reservations made by callers.", book.reservations)
-        age_s = _age_s(book.oldest_reservation_ns)
+        yield counter("replays", "Retried items and steps that got their stored outcome.", ledger_values.replays)
+        yield counter("conflicts", "Items whose id was already used with different fields.", ledger_values.conflicts)
+        yield gauge("accounts", "Accounts in this group, including system accounts.", ledger_values.accounts)
+        yield gauge("open_reservations", "Open reservations made by callers.", ledger_values.reservations)
+        age_s = _age_s(ledger_values.oldest_reservation_ns)
         yield gauge("oldest_open_reservation_seconds", "Age of the oldest open reservation; 0 if there is none.", age_s)
         help_text = "Open reservations older than a week."
-        yield gauge("stale_reservations", help_text, book.stale_reservations)
+        yield gauge("stale_reservations", help_text, ledger_values.stale_reservations)
         yield gauge(
-            "open_chains", "Cross-group transactions awaiting their coordinator's decision.", book.open_transactions
+            "open_chains",
+            "Cross-group transactions awaiting their coordinator's decision.",
+            ledger_values.open_transactions,
         )
-        age_s = _age_s(book.oldest_transaction_ns)
+        age_s = _age_s(ledger_values.oldest_transaction_ns)
         yield gauge(
             "oldest_open_chain_seconds", "Age of the oldest open cross-group transaction; 0 if there is none.", age_s
         )
-        yield gauge("transit_accounts", "Transit accounts: one for each other group and ledger.", book.transit)
-        yield gauge("transit_accounts_not_zero", "Transit accounts with a nonzero balance.", book.transit_not_zero)
+        yield gauge("transit_accounts", "Transit accounts: one for each other group and ledger.", ledger_values.transit)
+        yield gauge(
+            "transit_accounts_not_zero", "Transit accounts with a nonzero balance.", ledger_values.transit_not_zero
+        )
         yield gauge("read_models_lag_rows", "Journal rows not yet included in the read models.", self._statements.lag())
-        yield from self._reused_id_metrics(book.next_position)
+        yield from self._reused_id_metrics(ledger_values.next_position)
         subscription_lag = GaugeMetricFamily(
             PREFIX + "subscription_lag_rows",
             "Journal rows that a named subscription has not processed yet.",
             labels=("subscription",),
         )
-        for cursor in filterfalse(is_pin, self._replica.machine.book.cursors):
-            subscription_lag.add_metric((cursor.subscription,), max(0, book.next_position - cursor.position))
+        for cursor in filterfalse(is_pin, self._replica.machine.ledger_state.cursors):
+            subscription_lag.add_metric((cursor.subscription,), max(0, ledger_values.next_position - cursor.position))
         yield subscription_lag
 
     def _reused_id_metrics(self, next_position: int) -> Iterator[Metric]:

@@ -228,10 +228,10 @@ def _find_accounts(
     else:
         # Read the journal's end before the scan, so that accounts created from now on lie after it.
         end = replica.machine.store.journal.recent.end
-        matches = _scan_account_table(replica.machine.book, request, after, request.page_size, end)
+        matches = _scan_account_table(replica.machine.ledger_state, request, after, request.page_size, end)
     rows = replica.machine.store.rows_at(matches.positions)
     rows = np.ascontiguousarray(rows[_match_creation_rows(rows, request, forms)][:, ID : ID + 2])
-    packed_ids = rows[_are_at_home(replica.machine.book, rows)].tobytes()
+    packed_ids = rows[_are_at_home(replica.machine.ledger_state, rows)].tobytes()
     ids = [packed_ids[offset : offset + ID_BYTES] for offset in range(0, len(packed_ids), ID_BYTES)]
     return _filter_by_metadata(replica, ids, request), matches.resume_after
 
@@ -265,11 +265,11 @@ def _find_in_index(
     A search by name returns an account if its name matched when the search began and still matches now. Runs on a
     reader thread.
     """
-    book, metadata_store = replica.machine.book, replica.machine.store.account_metadata
+    ledger_state, metadata_store = replica.machine.ledger_state, replica.machine.store.account_metadata
     limit, visible_ledgers = request.page_size, frozenset(request.visible_ledgers)
 
     def is_visible(account: bytes) -> bool:
-        if not visible_ledgers or is_in_ledgers(book, account, visible_ledgers):
+        if not visible_ledgers or is_in_ledgers(ledger_state, account, visible_ledgers):
             return True
         if time.monotonic() >= until_s:  # Only the deadline limits the number of skipped accounts.
             raise CallFailed(_SEARCH_LATE)
@@ -285,22 +285,26 @@ def _find_in_index(
         pairs = parse_metadata_filter(request.metadata)
         ids, next_key = metadata_store.texts.find(pairs, cursor=cursor.key, count=limit, is_visible=is_visible)
     id_words = ids_to_words(ids)
-    row_indexes = book.locate_accounts(id_words)
-    is_match = (row_indexes >= 0) & _are_at_home(book, id_words)  # This also drops accounts whose creation was refused.
-    is_match &= _match_table_rows(book.account_rows()[row_indexes], request)
+    row_indexes = ledger_state.locate_accounts(id_words)
+    is_match = (row_indexes >= 0) & _are_at_home(
+        ledger_state, id_words
+    )  # This also drops accounts whose creation was refused.
+    is_match &= _match_table_rows(ledger_state.account_rows()[row_indexes], request)
     matches = [ids[match_index] for match_index in np.flatnonzero(is_match).tolist()]
     next_cursor = _NameCursor(next_key, log_index) if next_key else None
     return _filter_by_metadata(replica, matches, request), next_cursor
 
 
-def _are_at_home(book: LedgerState, ids: Words) -> npt.NDArray[np.bool_]:
+def _are_at_home(ledger_state: LedgerState, ids: Words) -> npt.NDArray[np.bool_]:
     """Return a mask of the account ids that hash to this group, which makes it their home group.
 
     After resharding, the journal also holds the creation of accounts that another group owns. This group may still have
     buckets of those accounts.
     """
     return (
-        np.ones(len(ids), np.bool_) if book.reshard_view is None else book.tables.slot_is_ours[book.compute_slots(ids)]
+        np.ones(len(ids), np.bool_)
+        if ledger_state.reshard_view is None
+        else ledger_state.tables.slot_is_ours[ledger_state.compute_slots(ids)]
     )
 
 
@@ -331,7 +335,7 @@ def _name_cursor(state: list[object]) -> _NameCursor:
 
 
 def _scan_account_table(
-    book: LedgerState, request: ListAccountsRequest, after: int, limit: int, end_position: int
+    ledger_state: LedgerState, request: ListAccountsRequest, after: int, limit: int, end_position: int
 ) -> _AccountMatches:
     """Scan the account table from the row that follows `after`. This is safe off the apply thread, because a row's
     ledger and code never change.
@@ -340,7 +344,7 @@ def _scan_account_table(
     journal yet.
     """
     # Read the count first. The table may grow concurrently, and the later table contains at least that many rows.
-    count, tables = book.account_count, book.tables
+    count, tables = ledger_state.account_count, ledger_state.tables
     matches, end = np.empty(0, np.int64), min(count, after + 1 + SCAN_ROWS_MAX)
     for start in range(after + 1, end, SCAN_CHUNK_ROWS):
         rows = tables.accounts[start : min(start + SCAN_CHUNK_ROWS, end)]

@@ -108,13 +108,13 @@ def subtract_change(snapshot: AccountSnapshot, row_index: int, delta: AccountCou
         snapshot.rows[name + "_high"][row_index], snapshot.rows[name + "_low"][row_index] = high, low
 
 
-def copy_without_prepared_funds(book: LedgerState, accounts: npt.NDArray[np.int64]) -> Words:
+def copy_without_prepared_funds(ledger_state: LedgerState, accounts: npt.NDArray[np.int64]) -> Words:
     """Return a copy of the given account rows whose reserved amounts exclude the funds prepared by undecided
     transactions.
 
     Runs on the apply thread.
     """
-    rows, prepared_funds = book.account_rows()[accounts], book.tables.in_doubt[accounts]
+    rows, prepared_funds = ledger_state.account_rows()[accounts], ledger_state.tables.in_doubt[accounts]
     if prepared_funds.any():
         for low in (0, 2):
             column = DEBITS_RESERVED + low
@@ -130,10 +130,10 @@ def locate_accounts(replica: Replica, ids: Sequence[bytes], bucket_items: Sequen
     Share accounts, the internal accounts paired with the buckets of split accounts, are visible only at the indexes
     `bucket_items`, whose requests have set `with_buckets`.
     """
-    book, words = replica.machine.book, ids_to_words(ids)
-    row_indexes = book.locate_accounts(words)
+    ledger_state, words = replica.machine.ledger_state, ids_to_words(ids)
+    row_indexes = ledger_state.locate_accounts(words)
     if shares := [item for item in bucket_items if is_share_id(ids[item])]:
-        row_indexes[shares] = book.find_accounts(words[shares])
+        row_indexes[shares] = ledger_state.find_accounts(words[shares])
     return row_indexes
 
 
@@ -141,14 +141,14 @@ def copy_accounts(replica: Replica, row_indexes: npt.NDArray[np.int64], *, is_st
     """Copy located accounts with their velocity limits, and overwrite `row_indexes`. Runs on the apply thread."""
     machine = replica.machine
     local_items = (row_indexes >= 0).nonzero()[0]
-    rows = copy_without_prepared_funds(machine.book, row_indexes[local_items]).reshape(-1).view(ACCOUNT_DTYPE)
-    prepared_funds = machine.book.tables.in_doubt[row_indexes[local_items]] if is_stale else None
+    rows = copy_without_prepared_funds(machine.ledger_state, row_indexes[local_items]).reshape(-1).view(ACCOUNT_DTYPE)
+    prepared_funds = machine.ledger_state.tables.in_doubt[row_indexes[local_items]] if is_stale else None
     row_indexes[local_items] = np.arange(len(local_items))
-    book, limits_by_row, periods = machine.book, {}, {}
-    if book.velocity_row_count and len(
+    ledger_state, limits_by_row, periods = machine.ledger_state, {}, {}
+    if ledger_state.velocity_row_count and len(
         limited_rows := np.flatnonzero(rows["flags"] & sum(velocity_limits.VELOCITY_FLAGS))
     ):
-        limit_rows = book.tables.velocity_rows[find_velocity_rows(rows.view(np.uint64).reshape(len(rows), -1))]
+        limit_rows = ledger_state.tables.velocity_rows[find_velocity_rows(rows.view(np.uint64).reshape(len(rows), -1))]
         for row_index, sides in zip(
             limited_rows.tolist(), limit_rows.reshape(len(limited_rows), 2, -1).tolist(), strict=True
         ):
@@ -156,10 +156,12 @@ def copy_accounts(replica: Replica, row_indexes: npt.NDArray[np.int64], *, is_st
                 limit if is_stale else _without_undecided(limit)
                 for limit in map(velocity_limits.decode_velocity_row, sides)
             ]
-        now_ns = max(replica.now_ns(), book.last_timestamp_ns)
+        now_ns = max(replica.now_ns(), ledger_state.last_timestamp_ns)
         zones = (rows["flags"][limited_rows] >> velocity_limits.ZONE_SHIFT).tolist()
-        names = [BUSINESS_DAYS, *(zone.name for zone in book.zones)]
-        by_zone = {zone: LimitPeriods(names[zone], now_ns, *book.find_period_ends(now_ns, zone)) for zone in set(zones)}
+        names = [BUSINESS_DAYS, *(zone.name for zone in ledger_state.zones)]
+        by_zone = {
+            zone: LimitPeriods(names[zone], now_ns, *ledger_state.find_period_ends(now_ns, zone)) for zone in set(zones)
+        }
         periods = {row: by_zone[zone] for row, zone in zip(limited_rows.tolist(), zones, strict=True)}
     texts = _load_texts(machine, rows, np.arange(min(len(rows), IDS_PER_JOB_MAX)))
     return AccountSnapshot(row_indexes, rows, prepared_funds, texts, replica.read_point(), limits_by_row, periods)
@@ -223,7 +225,7 @@ def _read_amount(row: npt.NDArray[np.void], name: str) -> int:
 # loop.
 
 
-async def wait_for_account_count(book: LedgerState) -> None:
+async def wait_for_account_count(ledger_state: LedgerState) -> None:
     """Wait until the number of accounts that this group owns has been computed and cached."""
-    if not book.is_local_count_cached:
-        await asyncio.to_thread(getattr, book, "local_account_count")
+    if not ledger_state.is_local_count_cached:
+        await asyncio.to_thread(getattr, ledger_state, "local_account_count")

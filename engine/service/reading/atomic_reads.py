@@ -90,8 +90,8 @@ def find_undecided(replica: Replica, accounts: npt.NDArray[np.int64]) -> OpenRef
     Runs on the apply thread.
     """
     # Another group may have moved the log's time ahead of this replica's clock.
-    now_ns = max(replica.now_ns(), replica.machine.book.last_timestamp_ns)
-    return replica.machine.find_unresolved_on(accounts[accounts >= 0], now_ns)
+    now_ns = max(replica.now_ns(), replica.machine.ledger_state.last_timestamp_ns)
+    return replica.machine.open_queries.find_unresolved_on(accounts[accounts >= 0], now_ns)
 
 
 def find_undecided_by_read(

@@ -98,16 +98,16 @@ def sum_open_transactions(machine: StateMachine) -> OpenTransactionTotals:
 
     Single-transfer transactions are summed as arrays, because there may be many. Runs on the apply thread.
     """
-    rows = machine.book.open_transactions()
+    rows = machine.ledger_state.open_transactions()
     rows = rows[np.argsort(rows[:, _POSITION])]
     is_batched = rows[:, PLAN] & LOW_16_MASK == 1
     current_legs = merge_batched_legs(
-        machine.book, rows[is_batched], machine.loader.stored_rows_at(rows[is_batched, _POSITION]).rows
+        machine.ledger_state, rows[is_batched], machine.loader.stored_rows_at(rows[is_batched, _POSITION]).rows
     )
     legacy_legs = list[list[GroupLeg]]()
     for position, rules in rows[~is_batched][:, [_POSITION, _RULES]].tolist():
         state = machine.loader.transaction_states.state_at(position)
-        legs = legs_in_group(state.transaction, state.amounts, machine.book.group, state.given_back)
+        legs = legs_in_group(state.transaction, state.amounts, machine.ledger_state.group, state.given_back)
         (current_legs if rules >= PEAK_NEED_RULES else legacy_legs).append(list(legs))
     return sum_legs(len(rows), current_legs, legacy_legs)
 
@@ -136,7 +136,7 @@ def sum_legs(
     )
 
 
-def merge_batched_legs(book: LedgerState, transactions: Words, first_rows: Words) -> list[list[GroupLeg]]:
+def merge_batched_legs(ledger_state: LedgerState, transactions: Words, first_rows: Words) -> list[list[GroupLeg]]:
     """Merge open single-transfer transactions into one summed transfer per combination of kind, ledger, direction and
     peer group.
 
@@ -147,7 +147,8 @@ def merge_batched_legs(book: LedgerState, transactions: Words, first_rows: Words
         return []
     account_rows = transactions[:, _ACCOUNT_ROWS]
     debit, credit = (
-        book.tables.accounts[side.astype(np.int64)] for side in (account_rows & LOW_32_MASK, account_rows >> SHIFT_32)
+        ledger_state.tables.accounts[side.astype(np.int64)]
+        for side in (account_rows & LOW_32_MASK, account_rows >> SHIFT_32)
     )
     # Share accounts are system accounts too, but they do not stand for another group.
     is_incoming, is_outgoing = are_transit(debit), are_transit(credit)
@@ -195,7 +196,7 @@ def transit_balances(machine: StateMachine, pending: dict[TransitKey, int]) -> l
 
     Runs on the apply thread.
     """
-    rows = machine.book.account_rows()
+    rows = machine.ledger_state.account_rows()
     transit_rows = rows[are_transit(rows)]
     balances = {(int(row[1]) >> 16 & 0xFFFF, int(row[1]) >> 32): _transit_balance(row) for row in transit_rows}
     balances.update({pair: 0 for pair in pending if pair not in balances})
@@ -250,15 +251,15 @@ async def audit(replica: Replica, request: AuditRequest, deadline_s: float) -> A
 def _compute_audit(replica: Replica) -> GroupAudit:
     """Compute the group's audit. It runs as one job on the apply thread, so all totals refer to the same log index."""
     machine = replica.machine
-    open_totals, reserved_by_ledger = sum_open_transactions(machine), reserved_totals(machine.book)
+    open_totals, reserved_by_ledger = sum_open_transactions(machine), reserved_totals(machine.ledger_state)
     balances = {
         trial_balance: reserved_by_ledger.get(trial_balance.ledger, 0)
         + open_totals.prepared.get(trial_balance.ledger, 0)
-        for trial_balance in trial_balances(machine.book)
+        for trial_balance in trial_balances(machine.ledger_state)
     }
     group_audit = GroupAudit(
         read_at=replica.read_point(),
-        next_position=machine.book.next_position,
+        next_position=machine.ledger_state.next_position,
         trial_balances=[
             trial_balance_message(trial_balance, expected_reserved)
             for trial_balance, expected_reserved in balances.items()
@@ -274,7 +275,7 @@ def _compute_audit(replica: Replica) -> GroupAudit:
         reused_ids=replica.reused_ids.report.reused_ids,
         lists_buckets=True,
     )
-    unenforced, buckets = _find_unenforced_overdrafts(machine.book), _list_buckets(machine.book)
+    unenforced, buckets = _find_unenforced_overdrafts(machine.ledger_state), _list_buckets(machine.ledger_state)
     for message in group_audit.trial_balances:
         message.buckets.extend(buckets[message.ledger])
         ids = unenforced["id"][unenforced["ledger"] == message.ledger]
@@ -283,11 +284,13 @@ def _compute_audit(replica: Replica) -> GroupAudit:
     return group_audit
 
 
-def _list_buckets(book: LedgerState) -> defaultdict[int, list[AuditedBucket]]:
+def _list_buckets(ledger_state: LedgerState) -> defaultdict[int, list[AuditedBucket]]:
     """Return, by ledger, this group's buckets that are closed or not empty."""
-    rows, buckets = book.account_rows(), defaultdict[int, list[AuditedBucket]](list)
+    rows, buckets = ledger_state.account_rows(), defaultdict[int, list[AuditedBucket]](list)
     indexes = np.flatnonzero(rows.reshape(-1).view(ACCOUNT_DTYPE)["flags"] & int(AccountFlag.BUCKET))
-    for state in read_states_at(rows, book.group, indexes[book.locate_accounts(rows[indexes, ID : ID + 2]) == indexes]):
+    for state in read_states_at(
+        rows, ledger_state.group, indexes[ledger_state.locate_accounts(rows[indexes, ID : ID + 2]) == indexes]
+    ):
         report = parse_bucket_report(state)
         head = report.bucket.head
         bucket = AuditedBucket(
@@ -301,15 +304,15 @@ def _list_buckets(book: LedgerState) -> defaultdict[int, list[AuditedBucket]]:
     return buckets
 
 
-def _find_unenforced_overdrafts(book: LedgerState) -> npt.NDArray[np.void]:
+def _find_unenforced_overdrafts(ledger_state: LedgerState) -> npt.NDArray[np.void]:
     """Return this group's open accounts that have an overdraft limit but no balance limit, as `ACCOUNT_DTYPE`."""
-    rows = book.account_rows()
+    rows = ledger_state.account_rows()
     accounts = rows.reshape(-1).view(ACCOUNT_DTYPE)
     limits = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS | AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS
     indexes = np.flatnonzero(accounts["overdraft_low"] | accounts["overdraft_high"])
     # A share account keeps another total in the place of the overdraft limit.
     indexes = indexes[accounts["flags"][indexes] & int(limits | AccountFlag.CLOSED | AccountFlag.SHARE) == 0]
-    unenforced: npt.NDArray[np.void] = accounts[indexes[book.locate_accounts(rows[indexes, ID : ID + 2]) >= 0]]
+    unenforced: npt.NDArray[np.void] = accounts[indexes[ledger_state.locate_accounts(rows[indexes, ID : ID + 2]) >= 0]]
     return unenforced
 
 

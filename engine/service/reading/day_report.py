@@ -101,7 +101,7 @@ async def reservation_ages(
             )
     positions = np.concatenate(position_chunks)
     counts = await _read_journal(
-        statements, lambda journal: count_reservations_by_age(journal, machine.book, positions, cut_ns)
+        statements, lambda journal: count_reservations_by_age(journal, machine.ledger_state, positions, cut_ns)
     )
     return list(zip(AGE_RANGE_DAYS, counts, strict=True))
 
@@ -141,7 +141,7 @@ async def wait_until_decided(replica: Replica, until_ns: int, deadline_s: float)
     On a timeout, raises `CallFailed` with the group that it was waiting for.
     """
     open_transactions = await replica.read(
-        CURRENT_STATE, deadline_s, lambda: find_prepared_until(replica.machine.book, until_ns)
+        CURRENT_STATE, deadline_s, lambda: find_prepared_until(replica.machine.ledger_state, until_ns)
     )
     await replica.transaction_waiter.require_finished(open_transactions, deadline_s)
 
@@ -186,12 +186,15 @@ async def _copy_accounts_and_reservations(
     position_chunks, account_chunks, is_last = list[npt.NDArray[np.uint64]](), list[AccountTotalsCopy](), False
     while not is_last:
         find_open = partial(
-            scan_open_reservations, replica.machine.book, day.cut_ns, len(position_chunks) * RESERVATIONS_PER_SCAN
+            scan_open_reservations,
+            replica.machine.ledger_state,
+            day.cut_ns,
+            len(position_chunks) * RESERVATIONS_PER_SCAN,
         )
         positions, is_last = await replica.read(CURRENT_STATE, deadline_s, find_open)
         position_chunks.append(positions)
     while not account_chunks or len(account_chunks[-1].posted) == ACCOUNTS_PER_COPY:
-        copy = partial(copy_account_totals, replica.machine.book, len(account_chunks) * ACCOUNTS_PER_COPY)
+        copy = partial(copy_account_totals, replica.machine.ledger_state, len(account_chunks) * ACCOUNTS_PER_COPY)
         account_chunks.append(await replica.read(CURRENT_STATE, deadline_s, copy))
     return concatenate_account_totals(account_chunks), np.concatenate(position_chunks)
 
@@ -204,11 +207,13 @@ def _build_group_report(
     Runs on a reader thread, while the store cannot be replaced.
     """
     journal = replica.machine.store.journal
-    day, book = window.day, replica.machine.book
+    day, ledger_state = window.day, replica.machine.ledger_state
     closing_block, ledgers = _find_closing_block(journal, settings, window)
     ledger_numbers = [ledger.ledger for ledger in ledgers]
-    totals = compute_day_totals(journal, book, accounts, window, ledger_numbers, book.first_own_position)
-    is_own = book.is_own_row(closing_block.header.first_position)
+    totals = compute_day_totals(
+        journal, ledger_state, accounts, window, ledger_numbers, ledger_state.first_own_position
+    )
+    is_own = ledger_state.is_own_row(closing_block.header.first_position)
     late_transfers, late_count = _list_late_transfers(journal, totals.late)
     later_transfers, later_count = _list_late_transfers(journal, totals.later)
     return GroupDay(

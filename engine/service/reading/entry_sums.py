@@ -214,7 +214,7 @@ class EntrySums:
         """
         replica = self._replica
         has_payer = bool(query.paid_by.any())
-        now_ns = await replica.read(CURRENT_STATE, deadline_s, lambda: replica.machine.book.last_timestamp_ns)
+        now_ns = await replica.read(CURRENT_STATE, deadline_s, lambda: replica.machine.ledger_state.last_timestamp_ns)
         cut_ns = int(query.calendar.cutoffs_ns[-1])
         await wait_until_decided(replica, now_ns if has_payer else cut_ns, deadline_s)
         extent = await replica.read(CURRENT_STATE, deadline_s, self._read_extent)
@@ -243,8 +243,8 @@ class EntrySums:
             self._computation_lock.release()
 
     def _read_extent(self) -> _LedgerExtent:
-        book = self._replica.machine.book
-        return _LedgerExtent(book.account_count, book.next_position)
+        ledger_state = self._replica.machine.ledger_state
+        return _LedgerExtent(ledger_state.account_count, ledger_state.next_position)
 
     def _compute_sums(
         self, _: Views, _until_ns: int, query: _SumQuery, extent: _LedgerExtent, weighing: EntryWeighting, cells: int
@@ -254,24 +254,26 @@ class EntrySums:
         Returns the accounts' ids, shape (n, 2), and the sums.
         """
         machine = self._replica.machine
-        rows = find_accounts_with_code(machine.book, extent.accounts, query.ledger, query.code)
+        rows = find_accounts_with_code(machine.ledger_state, extent.accounts, query.ledger, query.code)
         cell_by_account = np.full(extent.accounts, -1, np.int64)
         cell_by_account[rows] = 0 if cells else np.arange(len(rows))
         weighing = weighing._replace(account_cells=cell_by_account)
-        journal, book = machine.store.journal, machine.book
-        ids, label = book.tables.accounts[rows, ID : ID + 2], query.ledger << 16 | query.code
+        journal, ledger_state = machine.store.journal, machine.ledger_state
+        ids, label = ledger_state.tables.accounts[rows, ID : ID + 2], query.ledger << 16 | query.code
         if not cells:
             account_query = AccountSumQuery(label, ids, query.calendar, weighing)
-            return ids, self._account_sum_cache.compute_sums(journal, book, extent.position, account_query)
+            return ids, self._account_sum_cache.compute_sums(journal, ledger_state, extent.position, account_query)
         cached_sums, start_position = self._date_sum_cache.compute_sums(
-            journal, book, extent.accounts, extent.position, query.closed
+            journal, ledger_state, extent.accounts, extent.position, query.closed
         )
-        sums = sum_entries(journal, book, (start_position, extent.position), cells, query.calendar, weighing)
+        sums = sum_entries(journal, ledger_state, (start_position, extent.position), cells, query.calendar, weighing)
         add_cached_sums(cached_sums, label, query.calendar, weighing, sums.weighed)
         # Without gaps in the calendar, every date is a business day and needs no correction.
         if query.paid_by.any() and (np.diff(query.calendar.dates) > 1).any():
             payment_cache = DateSumCache(self._folder, query.paid_by)
-            paid_sums = payment_cache.compute_sums(journal, book, extent.accounts, start_position, query.closed)[0]
+            paid_sums = payment_cache.compute_sums(
+                journal, ledger_state, extent.accounts, start_position, query.closed
+            )[0]
             add_cached_sums(
                 {key: -sum_ for key, sum_ in paid_sums.items()}, label, query.calendar, weighing, sums.weighed
             )

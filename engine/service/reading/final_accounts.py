@@ -91,30 +91,30 @@ async def read_final_accounts(
         if len(await replica.transaction_waiter.wait_until_finished(accounts.undecided, wait_until_s)):
             break
         # All the awaited transactions were decided by this time. Later ones are ignored, or the wait might never end.
-        consistency, limits_ns = CURRENT_STATE, np.minimum(limits_ns, replica.machine.book.last_timestamp_ns)
+        consistency, limits_ns = CURRENT_STATE, np.minimum(limits_ns, replica.machine.ledger_state.last_timestamp_ns)
     if near_ns:  # Another group's clock may have reached these times.
         accounts.is_final[(accounts.times_ns < until_ns) & (until_ns <= near_ns)] = False
     return accounts
 
 
-def read_account_labels(book: LedgerState, account: bytes) -> tuple[int, bool]:
+def read_account_labels(ledger_state: LedgerState, account: bytes) -> tuple[int, bool]:
     """Return the ledger of an account that this group stores, and whether the account is split."""
-    (row,) = book.find_accounts(ids_to_words([account]))
-    words = book.tables.accounts[row]
+    (row,) = ledger_state.find_accounts(ids_to_words([account]))
+    words = ledger_state.tables.accounts[row]
     return int(words[LEDGER_WORD] & LOW_32_MASK), bool(words[FLAGS_WORD] & BUCKET_BIT)
 
 
 def _copy_accounts(machine: StateMachine, ids: Words, until_ns: U64Array) -> FinalAccounts:
     """Copy the accounts, and find their open transactions. Runs on the apply thread."""
-    book = machine.book
-    rows, times_ns = book.locate_accounts(ids), np.minimum(until_ns, book.last_timestamp_ns)
-    table, undecided, is_final = book.tables.accounts.take(rows, 0), _NO_REFERENCES, np.ones(len(ids), np.bool_)
-    if book.open_transaction_count and len(undecided := machine.find_transactions_on(rows)):
+    ledger_state = machine.ledger_state
+    rows, times_ns = ledger_state.locate_accounts(ids), np.minimum(until_ns, ledger_state.last_timestamp_ns)
+    table, undecided, is_final = ledger_state.tables.accounts.take(rows, 0), _NO_REFERENCES, np.ones(len(ids), np.bool_)
+    if ledger_state.open_transaction_count and len(undecided := machine.open_queries.find_transactions_on(rows)):
         is_final, undecided = _match_transactions(machine, rows, times_ns.astype(np.int64), undecided)
-    known = KnownTotals(rows, table[:, DEBITS_POSTED:DEBITS_RESERVED], book.next_position)
+    known = KnownTotals(rows, table[:, DEBITS_POSTED:DEBITS_RESERVED], ledger_state.next_position)
     is_bucket = (rows >= 0) & (table[:, FLAGS_WORD] & BUCKET_BIT != 0)
     columns = table[:, LEDGER_WORD] & LOW_32_MASK, is_bucket, times_ns, is_final
-    return FinalAccounts(ids, known, *columns, machine.applied_index, book.last_timestamp_ns, undecided)
+    return FinalAccounts(ids, known, *columns, machine.applied_index, ledger_state.last_timestamp_ns, undecided)
 
 
 def _match_transactions(
@@ -135,7 +135,7 @@ def _match_transactions(
 
 def _list_leg_accounts(machine: StateMachine, transactions: OpenReferences) -> tuple[I64Array, I64Array]:
     """Return the index of the transaction and the account table row for each side of each leg."""
-    table, table_rows = machine.book.tables.transactions, transactions[:, 0]
+    table, table_rows = machine.ledger_state.tables.transactions, transactions[:, 0]
     leg_counts = (table[table_rows, PLAN] & LOW_16_MASK).astype(np.int64)
     singles, chains = np.flatnonzero(leg_counts == 1), np.flatnonzero(leg_counts != 1)
     sides = table[table_rows[singles], ACCOUNTS]
@@ -144,5 +144,5 @@ def _list_leg_accounts(machine: StateMachine, transactions: OpenReferences) -> t
         starts = transactions[chains, POSITION_COLUMN]
         legs = machine.store.journal.rows_at(concatenate_ranges(starts, starts + leg_counts[chains]).astype(np.uint64))
         owners.append(chains.repeat(2 * leg_counts[chains]))
-        rows.append(machine.book.find_accounts(legs[:, DEBIT:AMOUNT].reshape(-1, 2)))
+        rows.append(machine.ledger_state.find_accounts(legs[:, DEBIT:AMOUNT].reshape(-1, 2)))
     return np.concatenate(owners), np.concatenate(rows)

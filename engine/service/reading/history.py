@@ -128,7 +128,7 @@ async def get_history(
     until_s = min(deadline_s, asyncio.get_running_loop().time() + wait_s)
     still_open = await replica.transaction_waiter.wait_until_finished(step_positions.undecided, until_s)
     final_ns = int(still_open[:, RESERVED_NS_COLUMN].min()) if len(still_open) else TIME_MAX
-    steps = [step for step in step_positions.steps if replica.machine.book.is_own_row(step[1])]
+    steps = [step for step in step_positions.steps if replica.machine.ledger_state.is_own_row(step[1])]
     events: list[TransferEvent] = await read_views(
         partial(_read_events, replica=replica, steps=steps, final_ns=final_ns)
     )
@@ -184,10 +184,12 @@ def _locate_steps(machine: StateMachine, family: _TransferFamily, as_of_ns: int)
     step_rows = loader.transaction_states.read_step_details(rows, positions)
     outcomes = extract_outcomes(rows[:, LAST_WORD])
     prepared_indexes = np.flatnonzero((step_rows.step == Step.RESERVE) & (outcomes == Outcome.SECURED))
-    open_transactions = machine.find_transactions_on(
-        machine.book.find_accounts(np.ascontiguousarray(rows[:, DEBIT : CREDIT + 2]).reshape(-1, 2))
+    open_transactions = machine.open_queries.find_transactions_on(
+        machine.ledger_state.find_accounts(np.ascontiguousarray(rows[:, DEBIT : CREDIT + 2]).reshape(-1, 2))
     )
-    last_ns = machine.book.last_timestamp_ns if len(prepared_indexes) else int(rows[:, TIMESTAMP].max(initial=0))
+    last_ns = (
+        machine.ledger_state.last_timestamp_ns if len(prepared_indexes) else int(rows[:, TIMESTAMP].max(initial=0))
+    )
     is_own = np.isin(open_transactions[:, 1], positions.astype(np.int64))
     open_transactions = open_transactions[~is_own & (open_transactions[:, RESERVED_NS_COLUMN] < last_ns)]
     if not len(prepared_indexes):

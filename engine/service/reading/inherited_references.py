@@ -82,8 +82,8 @@ def find_chains_with_own_originals(machine: StateMachine, until_ns: int) -> Open
     A search by reference must wait for them, because it cannot reach such a leg while the original is only prepared and
     is therefore missing from the search index. Runs on the apply thread.
     """
-    waiting = machine.find_waiting(until_ns)
-    leg_counts = (machine.book.tables.transactions[waiting[:, 0], PLAN] & LOW_16_MASK).astype(np.int64)
+    waiting = machine.open_queries.find_waiting(until_ns)
+    leg_counts = (machine.ledger_state.tables.transactions[waiting[:, 0], PLAN] & LOW_16_MASK).astype(np.int64)
     chains: OpenReferences = waiting[leg_counts > 1]
     leg_counts = leg_counts[leg_counts > 1]
     if not len(chains):

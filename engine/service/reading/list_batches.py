@@ -156,7 +156,9 @@ class ListBatchReader(ViewBatchReader[ListTransfersRequest, _ListQuery]):
             bounds += start[0], max(0, start[1]), end[0], max(0, end[1])
         if kind.criteria.only_open_reservations:
             source = RowSource.OPEN_RESERVATIONS
-            is_long = self._replica.machine.book.tables.counters[RESERVATION_HIGH_WATER] > INLINE_RESERVATIONS_MAX
+            is_long = (
+                self._replica.machine.ledger_state.tables.counters[RESERVATION_HIGH_WATER] > INLINE_RESERVATIONS_MAX
+            )
         ranges = AccountRanges(accounts.ids, accounts.known.rows, np.array(bounds, np.uint64).reshape(-1, 4))
         job = partial(
             Views.read_account_rows, ranges=ranges, depth=depth, source=source, newest_first=kind.newest_first

@@ -107,8 +107,8 @@ def _find_just_expired(replica: Replica) -> OpenReferences:
     help.
     """
     machine, now_ns = replica.machine, replica.now_ns()
-    return machine.find_overdue(
-        0 if machine.book.has_overdue_remote_reservation(now_ns - EXPIRY_DELAY_NS_MAX) else now_ns
+    return machine.open_queries.find_overdue(
+        0 if machine.ledger_state.has_overdue_remote_reservation(now_ns - EXPIRY_DELAY_NS_MAX) else now_ns
     )
 
 
@@ -119,16 +119,18 @@ def _copy_page(replica: Replica, list_kind: int, after: int, size: int) -> _Open
     """
     transactions: list[OpenTransaction] = []
     if list_kind == TRANSACTIONS:
-        transactions = _limit_by_legs(replica.machine.list_open_transactions(after, size + 1), size)
-        if transactions and replica.machine.list_open_transactions(transactions[-1].stored_state.position, 1):
+        transactions = _limit_by_legs(replica.machine.open_queries.list_open_transactions(after, size + 1), size)
+        if transactions and replica.machine.open_queries.list_open_transactions(
+            transactions[-1].stored_state.position, 1
+        ):
             return _OpenItemsPage(
                 transactions, _NO_ROWS, (TRANSACTIONS, transactions[-1].stored_state.position), replica.read_point()
             )
         after = -1
     room = size - len(transactions)
-    if int(replica.machine.book.tables.counters[RESERVATION_HIGH_WATER]) > ROWS_PER_JOB_MAX:
+    if int(replica.machine.ledger_state.tables.counters[RESERVATION_HIGH_WATER]) > ROWS_PER_JOB_MAX:
         return _OpenItemsPage(transactions, _NO_ROWS, None, replica.read_point(), (after, room))
-    rows = list_reservations_after(replica.machine.book, after, room + 1)
+    rows = list_reservations_after(replica.machine.ledger_state, after, room + 1)
     page_rows = rows[:room]
     next_cursor = (RESERVATIONS, int(page_rows[-1, POSITION]) if room else -1) if len(rows) > room else None
     return _OpenItemsPage(transactions, page_rows, next_cursor, replica.read_point())
@@ -143,7 +145,7 @@ async def _list_visible_transactions(
     """
     transactions = list[OpenTransaction]()
     while list_kind == TRANSACTIONS and len(transactions) <= size:
-        job = partial(replica.machine.list_open_transactions, after, IDS_PER_JOB_MAX)
+        job = partial(_list_next_transactions, replica, after)
         candidates = await replica.read(CURRENT_STATE, deadline_s, job)
         for candidate in candidates:
             after = candidate.stored_state.position
@@ -167,7 +169,7 @@ async def _with_reservations(
     """
     oldest_reservations, start_row = np.empty((2, 0), np.int64), 0
     while True:
-        job = partial(_scan_oldest_reservations, replica.machine.book, start_row, after, count + 1, ledgers)
+        job = partial(_scan_oldest_reservations, replica.machine.ledger_state, start_row, after, count + 1, ledgers)
         chunk_oldest, is_last = await replica.read(CURRENT_STATE, deadline_s, job)
         oldest_reservations = np.concatenate((oldest_reservations, chunk_oldest), axis=1)
         oldest_reservations = oldest_reservations[:, np.argsort(oldest_reservations[0], kind="stable")[: count + 1]]
@@ -175,7 +177,9 @@ async def _with_reservations(
         if is_last:
             break
     page_candidates = oldest_reservations[:, :count]
-    rows = await replica.read(CURRENT_STATE, deadline_s, partial(_copy_if_open, replica.machine.book, page_candidates))
+    rows = await replica.read(
+        CURRENT_STATE, deadline_s, partial(_copy_if_open, replica.machine.ledger_state, page_candidates)
+    )
     next_cursor = (
         (RESERVATIONS, int(page_candidates[0, -1]) if count else -1) if oldest_reservations.shape[1] > count else None
     )
@@ -183,15 +187,15 @@ async def _with_reservations(
 
 
 def _scan_oldest_reservations(
-    book: LedgerState, first: int, after: int, count: int, ledgers: Sequence[int]
+    ledger_state: LedgerState, first: int, after: int, count: int, ledgers: Sequence[int]
 ) -> tuple[npt.NDArray[np.int64], bool]:
     """Scan one chunk of the reservation table for the `count` oldest reservations after a journal position.
 
     Returns their positions and row indexes, shape (2, n), and whether this chunk was the last. Runs on the apply
     thread.
     """
-    high = int(book.tables.counters[RESERVATION_HIGH_WATER])
-    table = book.tables.reservations[first : min(first + ROWS_PER_JOB_MAX, high)]
+    high = int(ledger_state.tables.counters[RESERVATION_HIGH_WATER])
+    table = ledger_state.tables.reservations[first : min(first + ROWS_PER_JOB_MAX, high)]
     matches = np.flatnonzero((table[:, POSITION] >= np.uint64(after + 1)) & (table[:, OPEN] != 0))
     if ledgers:
         matches = matches[np.isin(table[matches, _RESERVATION_LEDGER] & LOW_32_MASK, ledgers)]
@@ -200,12 +204,12 @@ def _scan_oldest_reservations(
     return np.stack((positions[oldest_indexes], matches[oldest_indexes] + first)), first + ROWS_PER_JOB_MAX >= high
 
 
-def _copy_if_open(book: LedgerState, candidates: npt.NDArray[np.int64]) -> Words:
+def _copy_if_open(ledger_state: LedgerState, candidates: npt.NDArray[np.int64]) -> Words:
     """Copy the rows of the reservations in `candidates` that are still open.
 
     `candidates` holds their journal positions and their indexes in the reservation table. Runs on the apply thread.
     """
-    rows: Words = book.tables.reservations[candidates[1] % len(book.tables.reservations)]
+    rows: Words = ledger_state.tables.reservations[candidates[1] % len(ledger_state.tables.reservations)]
     open_rows: Words = rows[(rows[:, POSITION].astype(np.int64) == candidates[0]) & (rows[:, OPEN] != 0)]
     return open_rows
 
@@ -300,3 +304,7 @@ def _parse_cursor(state: list[object]) -> tuple[int, int]:
         if isinstance(list_kind, int) and isinstance(position, int):
             return list_kind, position
     raise invalid_token_error()
+
+
+def _list_next_transactions(replica: Replica, after_position: int) -> list[OpenTransaction]:
+    return replica.machine.open_queries.list_open_transactions(after_position, IDS_PER_JOB_MAX)

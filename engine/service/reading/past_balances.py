@@ -66,7 +66,7 @@ async def read_past_balances(
         for time_ns in np.unique(points.times_ns[points.times_ns > replica.now_ns()])[::-1].tolist():
             await advance_log_time(replica, time_ns, deadline_s)
     # A final balance never changes, so any replica whose log has passed its time may report it.
-    has_passed = int(points.times_ns.max()) <= replica.machine.book.last_timestamp_ns
+    has_passed = int(points.times_ns.max()) <= replica.machine.ledger_state.last_timestamp_ns
     read_accounts = partial(read_final_accounts, replica, points.accounts)
     consistency = CURRENT_STATE if has_passed else Consistency()
     accounts = await read_accounts(points.times_ns, consistency, deadline_s, 0.0)
@@ -90,8 +90,8 @@ async def read_past_balances(
     states = np.where(is_found, PointState.FOUND, PointState.DEFERRED).astype(np.uint8)
     states[rows < 0] = PointState.NO_ACCOUNT
     states[rows < -1] = PointState.ELSEWHERE
-    if replica.machine.book.reshard_view is not None:  # A cutover during the read may have hidden entries.
-        states[replica.machine.book.locate_accounts(points.accounts) < -1] = PointState.ELSEWHERE
+    if replica.machine.ledger_state.reshard_view is not None:  # A cutover during the read may have hidden entries.
+        states[replica.machine.ledger_state.locate_accounts(points.accounts) < -1] = PointState.ELSEWHERE
     return PastBalances(states, result.totals, result.has_entry, accounts.is_bucket)
 
 

@@ -36,7 +36,6 @@ from engine.service.reading.listed_transfers import select_listed_messages
 from engine.service.reading.statements import StatementReader
 from engine.service.reading.transfers import encode_transfers_at
 from engine.service.replica import Replica
-from engine.storage.state_machine import StateMachine
 from engine.storage.views.query_types import TIME_MAX
 from engine.storage.views.transfer_search import (
     AMOUNT_MAX,
@@ -95,7 +94,7 @@ async def list_transfers(
             CURRENT_STATE,
             deadline_s,
             find_page,
-            find_awaited=StateMachine.find_waiting,
+            find_awaited=lambda machine, time_ns: machine.open_queries.find_waiting(time_ns),
             needs_save=False,
         )
     point = statements.build_read_point(matches.covered, request.consistency)
@@ -104,7 +103,7 @@ async def list_transfers(
     response = ListTransfersResponse(
         next_page_token="" if matches.next_cursor is None else make_token(arguments, matches.next_cursor),
         read_at=[point],
-        is_split=None if account is None else read_account_labels(replica.machine.book, account)[1],
+        is_split=None if account is None else read_account_labels(replica.machine.ledger_state, account)[1],
     )
     await _add_transfers(replica, response, matches, criteria, until_ns if is_now else TIME_MAX, deadline_s)
     return response
@@ -194,10 +193,10 @@ def to_monotonic(deadline_s: float) -> float:
     return time.monotonic() + deadline_s - asyncio.get_running_loop().time()
 
 
-def is_in_ledgers(book: LedgerState, account: bytes, ledgers: Collection[int]) -> bool:
+def is_in_ledgers(ledger_state: LedgerState, account: bytes, ledgers: Collection[int]) -> bool:
     """Return whether this group has the account, and the account is in one of `ledgers`."""
-    row_index = book.locate_accounts(ids_to_words([account]))[0]
-    return bool(row_index >= 0) and int(book.tables.accounts[row_index, LEDGER_WORD] & LOW_32_MASK) in ledgers
+    row_index = ledger_state.locate_accounts(ids_to_words([account]))[0]
+    return bool(row_index >= 0) and int(ledger_state.tables.accounts[row_index, LEDGER_WORD] & LOW_32_MASK) in ledgers
 
 
 def _find_transfer_page(
@@ -214,11 +213,11 @@ def _find_transfer_page(
     unknown or not visible. `until_s` is the deadline on the monotonic clock.
     """
     account, ledgers = None if criteria.is_by_reference else criteria.account, criteria.visible_ledgers
-    book = replica.machine.book
-    if ledgers and account and not is_in_ledgers(book, account, ledgers):
-        if book.tables.slot_is_ours[book.compute_slots(ids_to_words([account]))[0]]:
+    ledger_state = replica.machine.ledger_state
+    if ledgers and account and not is_in_ledgers(ledger_state, account, ledgers):
+        if ledger_state.tables.slot_is_ours[ledger_state.compute_slots(ids_to_words([account]))[0]]:
             return None
-        raise CallFailed(placed_elsewhere_fault(book.group, "account"))  # As if this group had no bucket of it.
+        raise CallFailed(placed_elsewhere_fault(ledger_state.group, "account"))  # As if this group had no bucket of it.
     find_page = partial(views.find_transfers, criteria._replace(to_ns=min(criteria.to_ns, final_ns + 1)))
     try:
         if ledgers and (criteria.is_by_reference or criteria.metadata):

@@ -33,7 +33,7 @@ async def read_settings(replica: Replica, deadline_s: float) -> ReadSettingsResp
     """Return the settings and their history; raises `CallFailed`."""
 
     def begin() -> tuple[ReadSettingsResponse, Iterator[SettingChange]]:
-        settings, cursors, group = replica.settings(), replica.machine.book.cursors, replica.identity.group
+        settings, cursors, group = replica.settings(), replica.machine.ledger_state.cursors, replica.identity.group
         cursor_settings = {
             f"subscription {cursor.subscription}": f"at position {cursor.position} of group {group}"
             for cursor in cursors

@@ -91,7 +91,7 @@ async def advance_log_time(replica: Replica, to_ns: int, deadline_s: float) -> b
     has_advanced = False
 
     def is_behind() -> bool:
-        return replica.machine.book.last_timestamp_ns < to_ns <= replica.clock.stamp_ns(to_ns)
+        return replica.machine.ledger_state.last_timestamp_ns < to_ns <= replica.clock.stamp_ns(to_ns)
 
     if not replica.is_leader or not is_behind():  # This is the common case.
         return False
@@ -115,9 +115,9 @@ async def accounts_at(
 
     Raises `CallFailed`, with MOMENT_UNKNOWN if their state at that time cannot be reconstructed.
     """
-    book, group = replica.machine.book, replica.identity.group
+    ledger_state, group = replica.machine.ledger_state, replica.identity.group
     await advance_log_time(replica, moment_ns, deadline_s)
-    if book.last_timestamp_ns >= moment_ns and (book.next_deadline_ns() or 1 << 64) > moment_ns:
+    if ledger_state.last_timestamp_ns >= moment_ns and (ledger_state.next_deadline_ns() or 1 << 64) > moment_ns:
         # A read barrier is unnecessary, because it could only add records after the snapshot time.
         request.consistency.CopyFrom(CURRENT_STATE)
     snapshot = await read_accounts(replica, request, deadline_s)
@@ -222,7 +222,7 @@ async def find_changes_after(
     `limited_accounts` lists the accounts that have velocity limits. Raises `CallFailed`.
     """
     changes_by_account, account_ids = defaultdict[bytes, list[AccountChange]](list), frozenset(accounts)
-    end, count = replica.machine.book.next_position, FIRST_JOB_ROWS
+    end, count = replica.machine.ledger_state.next_position, FIRST_JOB_ROWS
     while end:
         job = partial(
             _scan_changes, replica.machine, account_ids, limited_accounts, moment_ns, max(0, end - count), end
@@ -282,7 +282,7 @@ def _scan_changes(
                         ),
                     )
                     for side, (account, group, delta) in enumerate(effects)
-                    if group == machine.book.group and account in accounts
+                    if group == machine.ledger_state.group and account in accounts
                 ]
     return changes, first if is_later[0] else 0
 

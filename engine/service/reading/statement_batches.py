@@ -191,7 +191,7 @@ class StatementBatchReader(ViewBatchReader[ListEntriesRequest, _StatementQuery])
         for item, (page, _) in pages.items():
             fill_running_totals(openings[item], lines.rows[page], is_debit[page], posted[page])
         all_lines = StatementPage(lines.rows, lines.positions, is_debit, posted, None, lines.covered)
-        encoded = encode_entries(all_lines, self._replica.machine.book.group_at)
+        encoded = encode_entries(all_lines, self._replica.machine.ledger_state.group_at)
         await self._statements.fill_in_references(encoded, all_lines, deadline_s)
         read_at, responses = self._statements.build_read_point(lines.covered, consistency), {}
         for item, (page, has_more) in pages.items():
@@ -212,5 +212,5 @@ class StatementBatchReader(ViewBatchReader[ListEntriesRequest, _StatementQuery])
             response = await list_packed(self._replica, self._statements, request, deadline_s)
         else:
             response = await self._statements.list_entries(request, deadline_s)
-        _, response.is_split = read_account_labels(self._replica.machine.book, request.account)
+        _, response.is_split = read_account_labels(self._replica.machine.ledger_state, request.account)
         return response

@@ -154,7 +154,7 @@ class StatementReader:
     def resume(self) -> None:
         """Open the read models on the current store. Safe to call from any thread."""
         machine = self._replica.machine
-        views = Views(self._folder, machine.store, machine.book, map_bytes_max=machine.store.map_bytes_max)
+        views = Views(self._folder, machine.store, machine.ledger_state, map_bytes_max=machine.store.map_bytes_max)
         views.start()
         self._views = views
         self._access.open()
@@ -186,7 +186,7 @@ class StatementReader:
 
         While the read models are closed, this is the length of the journal.
         """
-        views, end = self._views, self._replica.machine.book.next_position
+        views, end = self._views, self._replica.machine.ledger_state.next_position
         return end if views is None else max(0, end - views.covered.position)
 
     def store_views_past(self, position: int) -> bool:
@@ -229,7 +229,7 @@ class StatementReader:
 
         def read(views: Views, final_ns: int) -> tuple[StatementPage, ListEntriesResponse] | None:
             page = views.list_entries(account, basis, request.from_time, final_ns + 1, size, resume)
-            return None if page is None else (page, encode_entries(page, self._replica.machine.book.group_at))
+            return None if page is None else (page, encode_entries(page, self._replica.machine.ledger_state.group_at))
 
         page, response = await self._read_when_final(scope, request.consistency, deadline_s, read)
         response.read_at.CopyFrom(self.build_read_point(page.covered, request.consistency))
@@ -261,14 +261,14 @@ class StatementReader:
 
         scope = _ReadScope(account, basis, min(request.time, TIME_MAX - 1))
         await advance_log_time(self._replica, known_ns, deadline_s)
-        is_known = 0 < known_ns <= self._replica.machine.book.last_timestamp_ns
+        is_known = 0 < known_ns <= self._replica.machine.ledger_state.last_timestamp_ns
         response = await self._read_when_final(scope, request.consistency, deadline_s, read)
         if basis is StatementBasis.VALUE and is_known:
             later_changes = await find_changes_after(self._replica, [account], known_ns, deadline_s)
             subtract_later_changes(later_changes[account], scope.until_ns, response.balance, response.read_at)
             response.read_at.as_of = known_ns
         self.set_staleness(response.read_at, request.consistency)
-        response.ledger, response.is_split = read_account_labels(self._replica.machine.book, account)
+        response.ledger, response.is_split = read_account_labels(self._replica.machine.ledger_state, account)
         return response
 
     async def read_views(
@@ -414,7 +414,9 @@ class StatementReader:
 
         Check this after reading, because a cutover during the read may have left the result incomplete.
         """
-        return account is not None and bool(self._replica.machine.book.locate_accounts(ids_to_words([account])) < -1)
+        return account is not None and bool(
+            self._replica.machine.ledger_state.locate_accounts(ids_to_words([account])) < -1
+        )
 
     async def _wait_until_final(
         self, scope: "_ReadScope", consistency: Consistency, deadline_s: float
@@ -437,7 +439,7 @@ class StatementReader:
                 scope = scope._replace(reserved_ns=check.reserved_ns)
             elif scope.until_ns > check.final.time_ns:
                 # All the awaited transactions were decided by this time.
-                decided_ns = replica.machine.book.last_timestamp_ns
+                decided_ns = replica.machine.ledger_state.last_timestamp_ns
                 scope = scope._replace(until_ns=min(scope.until_ns, decided_ns))
 
     def _check_finality(self, scope: "_ReadScope") -> "_FinalityCheck":
@@ -447,13 +449,13 @@ class StatementReader:
         Runs on the apply thread.
         """
         machine = self._replica.machine
-        now_ns = machine.book.last_timestamp_ns
+        now_ns = machine.ledger_state.last_timestamp_ns
         final_ns, reserved_ns = scope.until_ns, min(scope.reserved_ns, now_ns)
         if scope.basis is StatementBasis.BOOKED:
             final_ns = reserved_ns = min(scope.until_ns, now_ns)
         accounts = [] if scope.account is None else [scope.account]
         open_transactions = (
-            machine.find_transactions_on(machine.book.find_accounts(ids_to_words(accounts)))
+            machine.open_queries.find_transactions_on(machine.ledger_state.find_accounts(ids_to_words(accounts)))
             if scope.find_awaited is None
             else scope.find_awaited(machine, reserved_ns)
         )
@@ -487,7 +489,7 @@ class StatementReader:
         """Return the fault for an account that was not found: either it does not exist, or another group owns it."""
         replica, ids = self._replica, ids_to_words([account])
         stale = Consistency(stale=Consistency.Stale())
-        row_indexes = await replica.read(stale, deadline_s, lambda: replica.machine.book.locate_accounts(ids))
+        row_indexes = await replica.read(stale, deadline_s, lambda: replica.machine.ledger_state.locate_accounts(ids))
         if row_indexes[0] < -1:
             return placed_elsewhere_fault(replica.identity.group, "account")
         return Fault(NOT_FOUND, Reason.ACCOUNT_NOT_FOUND, f"there is no account {UUID(bytes=account)}", field="account")

@@ -131,11 +131,11 @@ def _mask_remote_reservations(records: TransferRecords, group: int) -> npt.NDArr
 
 def _find_overdue(replica: Replica, records: TransferRecords) -> OpenReferences:
     machine, has_reservations = replica.machine, len(records.select_needing(status.NEEDS_RESERVATION)) > 0
-    if not has_reservations or not machine.book.has_overdue_remote_reservation(now_ns := replica.now_ns()):
+    if not has_reservations or not machine.ledger_state.has_overdue_remote_reservation(now_ns := replica.now_ns()):
         return _NO_REFERENCES
     rows = records.rows[_mask_remote_reservations(records, replica.identity.group)]
-    accounts = machine.book.find_accounts(rows[:, DEBIT : CREDIT + 2].copy().reshape(-1, 2))
-    return machine.find_overdue_on(accounts[accounts >= 0], now_ns)
+    accounts = machine.ledger_state.find_accounts(rows[:, DEBIT : CREDIT + 2].copy().reshape(-1, 2))
+    return machine.open_queries.find_overdue_on(accounts[accounts >= 0], now_ns)
 
 
 def encode_results(messages: Iterable[bytes], first_item: int = 0) -> bytes:

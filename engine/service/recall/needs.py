@@ -28,6 +28,7 @@ from engine.core.formats.records import (
     extract_kinds,
     find_adjustments,
 )
+from engine.core.formats.words import SHIFT_32
 from engine.core.kernel.accounts import BUCKET, CREDIT_LIMITED, DEBIT_LIMITED, FROZEN, PAUSED
 from engine.core.ledger_state import LedgerState
 
@@ -37,7 +38,6 @@ _BALANCING_FLAGS: Final = np.array([Flag.BALANCING_DEBIT, Flag.BALANCING_CREDIT]
 _REMAINDER_FLAG: Final = np.uint64(128)
 _LIMIT_FLAGS: Final = np.array([DEBIT_LIMITED, CREDIT_LIMITED], np.uint64)
 _ALL_64_BITS: Final = np.uint64((1 << 64) - 1)
-_SHIFT_32: Final = np.uint64(32)
 _NO_AMOUNTS: Final = np.empty(0, np.float64)
 
 
@@ -104,14 +104,14 @@ class BucketUse:
     Each mask has shape (n, 2), with one column for each row's debit field and one for its credit field.
     """
 
-    def __init__(self, book: LedgerState, rows: Words, is_local: Mask | None = None) -> None:
+    def __init__(self, ledger_state: LedgerState, rows: Words, is_local: Mask | None = None) -> None:
         """Classify `rows`, shape (n, 16). `is_local` selects the sides that run in this group, which default to all.
 
         Any thread may do this, because the limit flags never change, and the kernel validates the others again.
         """
         self._rows, self._ids = rows, rows[:, DEBIT : CREDIT + 2].reshape(-1, 2, 2)
-        account_rows = book.locate_accounts(self._ids.reshape(-1, 2)).reshape(-1, 2)
-        accounts = book.tables.accounts
+        account_rows = ledger_state.locate_accounts(self._ids.reshape(-1, 2)).reshape(-1, 2)
+        accounts = ledger_state.tables.accounts
         account_flags = np.where(account_rows >= 0, accounts[account_rows, FLAGS_WORD], np.uint64(0))
         kinds, flags = extract_kinds(rows[:, LAST_WORD])[:, None], extract_flags(rows[:, LAST_WORD])[:, None]
         is_bucket = account_flags & BUCKET != 0
@@ -133,8 +133,8 @@ class BucketUse:
         overdrafts = accounts[account_rows[:, 0], OVERDRAFT : OVERDRAFT + 2]
         self._changes_overdraft = is_update & (overdrafts != rows[:, AMOUNT : AMOUNT + 2]).any(axis=1, keepdims=True)
         self._closes = is_update & (flags & np.uint64(AccountFlag.CLOSED) != 0)
-        self._expected_versions = rows[:, LEDGER] >> _SHIFT_32
-        is_current = (self._expected_versions >= accounts[account_rows[:, 0], LEDGER_WORD] >> _SHIFT_32)[:, None]
+        self._expected_versions = rows[:, LEDGER] >> SHIFT_32
+        is_current = (self._expected_versions >= accounts[account_rows[:, 0], LEDGER_WORD] >> SHIFT_32)[:, None]
         is_toggled = (flags & np.uint64(AccountFlag.FROZEN) != 0) != (account_flags & FROZEN != 0)
         self.toggles_freeze: Mask = is_update & is_current & is_toggled & ~self._closes
         """The updates that freeze or unfreeze a split account without closing it."""

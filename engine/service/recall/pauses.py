@@ -157,7 +157,7 @@ class Pauses:
 
 def read_local_buckets(replica: ReplicaCore, accounts: Sequence[bytes]) -> dict[bytes, BucketReport]:
     """Return this replica's rows of those of the accounts that it has. Only the apply thread sees exact balances."""
-    book = replica.machine.book
-    head_rows = book.locate_accounts(np.frombuffer(b"".join(accounts), np.uint64).reshape(-1, 2))
-    states = read_states_at(book.account_rows(), book.group, head_rows[head_rows >= 0])
+    ledger_state = replica.machine.ledger_state
+    head_rows = ledger_state.locate_accounts(np.frombuffer(b"".join(accounts), np.uint64).reshape(-1, 2))
+    states = read_states_at(ledger_state.account_rows(), ledger_state.group, head_rows[head_rows >= 0])
     return {state["id"].tobytes(): parse_bucket_report(state) for state in states}

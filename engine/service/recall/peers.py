@@ -179,7 +179,9 @@ class BucketPeers:
 
     def find_home(self, account: bytes) -> int:
         """Return the home group of an account."""
-        (slot,) = self._replica.machine.book.compute_slots(np.frombuffer(account, np.uint64).reshape(1, 2).copy())
+        (slot,) = self._replica.machine.ledger_state.compute_slots(
+            np.frombuffer(account, np.uint64).reshape(1, 2).copy()
+        )
         return next(owned.group for owned in self._replica.settings().slots if owned.first <= slot <= owned.last)
 
     def read_group(self, group: int, request: ReadBucketsRequest) -> Coroutine[Any, Any, ReadBucketsResponse]:
@@ -307,7 +309,7 @@ async def advance_past(replica: ReplicaCore, remote_ns: int) -> bool:
     A restore keeps each group's records up to one time, so a record must not be earlier than the records that justify
     it. Returns False if the other group's clock is too far ahead.
     """
-    if max(replica.now_ns(), replica.machine.book.last_timestamp_ns) >= remote_ns:
+    if max(replica.now_ns(), replica.machine.ledger_state.last_timestamp_ns) >= remote_ns:
         return True
     if replica.clock.stamp_ns(remote_ns) < remote_ns:
         return False

@@ -122,7 +122,7 @@ class Recalls:
 
     def classify(self, rows: Words, is_local: Mask | None = None) -> BucketUse:
         """Return how rows, shape (n, 16), use this group's buckets."""
-        return BucketUse(self._replica.machine.book, rows, is_local)
+        return BucketUse(self._replica.machine.ledger_state, rows, is_local)
 
     def find_indebted_sides(self, use: BucketUse, marks: bytes = b"") -> Mask:
         """Return the sides that must not be logged with only these encoded `marks`.

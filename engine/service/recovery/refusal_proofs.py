@@ -135,16 +135,20 @@ class RefusalProver:
 
         Runs on the apply thread. An overdue reservation prevents a proof, because its expiry frees money.
         """
-        machine, book = self._machine, self._machine.book
-        now_ns, deadline_ns = max(self._now_ns(), book.last_timestamp_ns), book.next_deadline_ns()
+        machine, ledger_state = self._machine, self._machine.ledger_state
+        now_ns, deadline_ns = max(self._now_ns(), ledger_state.last_timestamp_ns), ledger_state.next_deadline_ns()
         blockers_by_claim = {}
         for claim, (required, marks) in claims if deadline_ns is None or deadline_ns > now_ns else ():
-            rows = book.locate_accounts(np.frombuffer(required.account, np.uint64).reshape(1, 2))
-            available = _read_decided_available(book, rows, claim.refusal.reason, marks)
-            if available is None or available >= required.amount or len(machine.find_overdue_on(rows, now_ns)):
+            rows = ledger_state.locate_accounts(np.frombuffer(required.account, np.uint64).reshape(1, 2))
+            available = _read_decided_available(ledger_state, rows, claim.refusal.reason, marks)
+            if (
+                available is None
+                or available >= required.amount
+                or len(machine.open_queries.find_overdue_on(rows, now_ns))
+            ):
                 continue
-            if len(references := machine.find_transactions_on(rows)) <= OPEN_TRANSACTIONS_MAX:
-                blockers = machine.describe_oldest_open(references, OPEN_TRANSACTIONS_MAX)
+            if len(references := machine.open_queries.find_transactions_on(rows)) <= OPEN_TRANSACTIONS_MAX:
+                blockers = machine.open_queries.describe_oldest_open(references, OPEN_TRANSACTIONS_MAX)
                 blockers_by_claim[claim] = [blocker.stored_state.transaction for blocker in blockers]
         return blockers_by_claim
 
@@ -165,7 +169,9 @@ def _forget_oldest(entries: dict[Any, Any]) -> None:
         del entries[next(iter(entries))]
 
 
-def _read_decided_available(book: LedgerState, rows: npt.NDArray[np.int64], reason: int, marks: bytes) -> int | None:
+def _read_decided_available(
+    ledger_state: LedgerState, rows: npt.NDArray[np.int64], reason: int, marks: bytes
+) -> int | None:
     """Return how much an account's limit would allow if this group released its open transactions, in minor units.
 
     `rows` holds the account's table index, and `reason` selects the side. The result is None if the account has moved,
@@ -173,12 +179,12 @@ def _read_decided_available(book: LedgerState, rows: npt.NDArray[np.int64], reas
     """
     if rows[0] < 0:
         return None
-    (state,) = read_states_at(book.account_rows(), book.group, rows)
+    (state,) = read_states_at(ledger_state.account_rows(), ledger_state.group, rows)
     report, side = parse_bucket_report(state), _SIDE_BY_REASON[reason]
     side_index = int(side is AccountSide.CREDIT)
     if limited_side(report.bucket.flags) is not side or report.bucket.flags & AccountFlag.SHARE:
         return None
-    low, high = book.tables.in_doubt[rows[0]].reshape(2, 2)[side_index].tolist()
+    low, high = ledger_state.tables.in_doubt[rows[0]].reshape(2, 2)[side_index].tolist()
     available = head_available(report.bucket, side) + int(low | high << 64)
     if report.presence is AccountPresence.ACCOUNT:
         return available

@@ -65,7 +65,9 @@ class RefusalReporter:
         self._grace_ns = replica.identity.config.limits.courier_grace_ms * MILLISECOND_NS
         self._refused, machine = UnreportedRefusals(), replica.machine
         self._refused.scan_journal_end(machine.store.journal, machine.head.next_position)
-        machine.on_rows.append(lambda rows: self._refused.record_rows(rows, machine.book.next_position - len(rows)))
+        machine.on_rows.append(
+            lambda rows: self._refused.record_rows(rows, machine.ledger_state.next_position - len(rows))
+        )
         self._task: asyncio.Task[None] | None = None
         self._turns = PerGroupTasks()
 
@@ -109,11 +111,13 @@ class RefusalReporter:
         entries and coordinator groups. Until a coordinator has been read from the journal, it is assumed to be the
         group that the transaction's last credit account hashes to.
         """
-        book = self._replica.machine.book
-        indexes, entries = self._refused.list_refusals(book.first_own_position, self._replica.now_ns() - self._grace_ns)
+        ledger_state = self._replica.machine.ledger_state
+        indexes, entries = self._refused.list_refusals(
+            ledger_state.first_own_position, self._replica.now_ns() - self._grace_ns
+        )
         coordinators = entries[:, COORDINATOR_WORD].astype(np.int64) - 1
-        if (coordinators < 0).any() and book.settings is not None:
-            home_groups = np.array(list_slot_owners(book.settings))[book.compute_slots(entries[:, 2:4])]
+        if (coordinators < 0).any() and ledger_state.settings is not None:
+            home_groups = np.array(list_slot_owners(ledger_state.settings))[ledger_state.compute_slots(entries[:, 2:4])]
             coordinators = np.where(coordinators < 0, home_groups, coordinators)
         return indexes, entries, coordinators
 

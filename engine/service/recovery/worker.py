@@ -38,6 +38,7 @@ from engine.storage.cross_group.open_transactions import (
     OpenTransaction,
 )
 from engine.storage.cross_group.open_transactions import POSITION_COLUMN as OPEN_POSITION
+from engine.storage.state_machine import StateMachine
 
 LOG: Final = logging.getLogger(__name__)
 
@@ -534,7 +535,7 @@ class OpenTransactionPager:
         `after`.
         """
         if after == FIRST_PAGE_CURSOR:
-            self._waiting, ledger_state = _NO_TRANSACTIONS, self._replica.machine.book
+            self._waiting, ledger_state = _NO_TRANSACTIONS, self._replica.machine.ledger_state
             if ledger_state.open_transaction_count and self._replica.now_ns() >= self._next_transaction_scan_ns:
                 is_short = int(ledger_state.tables.counters[TRANSACTION_HIGH_WATER]) <= INLINE_SCAN_ROWS_MAX
                 waiting = await self._replica.applier.run(self._list_past_grace, is_short=is_short)
@@ -549,10 +550,10 @@ class OpenTransactionPager:
         """
         if after == FIRST_PAGE_CURSOR:
             now_ns, machine, self._overdue = self._replica.now_ns(), self._replica.machine, _NO_TRANSACTIONS
-            if now_ns >= self._next_reservation_scan_ns and machine.book.open_reservation_count:
+            if now_ns >= self._next_reservation_scan_ns and machine.ledger_state.open_reservation_count:
                 self._next_reservation_scan_ns = now_ns + int(RESERVATION_SCAN_INTERVAL_S * 1000) * MILLISECOND_NS
                 self._overdue = _limit_to_probes(
-                    await self._replica.applier.run(lambda: machine.find_overdue(now_ns)), unresponsive
+                    await self._replica.applier.run(lambda: machine.open_queries.find_overdue(now_ns)), unresponsive
                 )
         return await self._load_page(self._overdue, after, count, unresponsive)
 
@@ -562,14 +563,14 @@ class OpenTransactionPager:
         While routers are healthy, nearly all are younger.
         """
         machine, now_ns = self._replica.machine, self._replica.now_ns()
-        ages = machine.list_open_transaction_ages()
+        ages = machine.open_queries.list_open_transaction_ages()
         self._grace.update(ages, now_ns)
         until_ns = now_ns - self._grace.grace_ns
         if not len(ages):
             return _NO_TRANSACTIONS
         oldest_ns = int(ages[:, TIMESTAMP_COLUMN].min())
         self._next_transaction_scan_ns = oldest_ns + self._grace.grace_ns // UNSCANNED_GRACE_DIVISOR
-        return machine.find_waiting(until_ns) if oldest_ns <= until_ns else _NO_TRANSACTIONS
+        return machine.open_queries.find_waiting(until_ns) if oldest_ns <= until_ns else _NO_TRANSACTIONS
 
     async def _load_page(
         self, open_references: OpenReferences, after: int, count: int, unresponsive: Set[int]
@@ -587,7 +588,9 @@ class OpenTransactionPager:
                 remaining_references, [min(TRANSACTIONS_PER_JOB_MAX, count - len(transactions))]
             )
             machine = self._replica.machine
-            for stored in await run_on_readable(self._replica.applier, machine, machine.describe_open, chunk):
+            for stored in await run_on_readable(
+                self._replica.applier, machine, partial(_describe_open, machine), chunk
+            ):
                 transaction = RecoverableTransaction.from_stored(stored)
                 if stored.overdue_legs and transactions and transactions[-1].logged is transaction.logged:
                     legs = transactions.pop().overdue_legs + transaction.overdue_legs  # The chain spans two jobs.
@@ -619,3 +622,7 @@ def build_page_readers(replica: Replica) -> tuple[ReadPage, ReadPage]:
     """Return a replica's page readers for open transactions and for overdue reservations."""
     pages = OpenTransactionPager(replica)
     return pages.read_transactions, pages.read_overdue_reservations
+
+
+def _describe_open(machine: StateMachine, references: OpenReferences) -> list[OpenTransaction]:
+    return machine.open_queries.describe_open(references)

@@ -114,7 +114,7 @@ class CutoverDriver:
 
     async def _attempt_cutover(self) -> bool:
         """Make one cutover attempt. Return whether the source group confirmed that it logged the cutover."""
-        settings = self._replica.machine.book.settings
+        settings = self._replica.machine.ledger_state.settings
         cutover = None if settings is None else await self._replica.applier.run(self._plan_cutover)
         if settings is None or cutover is None:
             return False
@@ -179,15 +179,15 @@ class CutoverDriver:
         The configured share of the source group's slots moves, from the highest down. A slot stays if it holds a bucket
         of a split account. Runs on the apply thread.
         """
-        book = self._replica.machine.book
-        settings, rows = book.settings, book.account_rows()
-        if settings is None or not book.is_source_copy:
+        ledger_state = self._replica.machine.ledger_state
+        settings, rows = ledger_state.settings, ledger_state.account_rows()
+        if settings is None or not ledger_state.is_source_copy:
             return None
         source_slots = np.array(list_slot_owners(settings)) == self._source
         bucket_ids = rows[rows[:, FLAGS_WORD] & np.uint64(AccountFlag.BUCKET << 16) != 0, ID : ID + 2]
         identity = self._replica.identity
         moving_slots = select_share(source_slots, parse_share(group_config(identity.config, identity.group).share))
-        moving_slots[book.compute_slots(bucket_ids)] = False
+        moving_slots[ledger_state.compute_slots(bucket_ids)] = False
         cutover = SlotCutover(self._source, self._replica.identity.group, _mask_to_ranges(moving_slots))
         return cutover if cutover.slots and build_moved_slot_mask(cutover).any() else None
 
@@ -196,7 +196,7 @@ class CutoverDriver:
 
         Returns True if all groups have confirmed or there is no cutover to report. A follower returns False.
         """
-        settings = self._replica.machine.book.settings
+        settings = self._replica.machine.ledger_state.settings
         cutover = None if settings is None else find_own_cutover(settings, self._replica.identity.group)
         if settings is None or cutover is None:
             return True

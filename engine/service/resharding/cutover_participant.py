@@ -39,7 +39,7 @@ async def log_cutover_announcement(
         if not is_source:
             await pause.pause_and_drain(new_group)
         await replica.batcher.log_change(encode_change(AwaitCutover(new_group, source=source)), identity)
-        pending_cutover = replica.machine.book.pending_cutover
+        pending_cutover = replica.machine.ledger_state.pending_cutover
         if not is_source:
             await pause.pause_and_drain(new_group)  # a transaction whose caller has given up may have been logged first
     if pending_cutover is None or pending_cutover.group != new_group:
@@ -57,7 +57,7 @@ async def log_attempt_abandoned(replica: Replica, awaited: PendingCutover, ident
     Raises `CallFailed`.
     """
     async with replica.cross_group_pause.log_lock:
-        if replica.machine.book.pending_cutover == awaited:
+        if replica.machine.ledger_state.pending_cutover == awaited:
             change = encode_change(AwaitCutover(awaited.group, is_over=True, source=awaited.source))
             await replica.batcher.log_change(change, identity, frees=True)
     replica.cross_group_pause.end(awaited.group)
@@ -71,10 +71,10 @@ async def end_attempt(replica: Replica, new_group: int, identity: str) -> None:
     """
     if replica.cross_group_pause.is_logging_cutover:
         raise CallFailed(overloaded("accounts are moving to a new group; retry shortly"))
-    pending_cutover = replica.machine.book.pending_cutover
+    pending_cutover = replica.machine.ledger_state.pending_cutover
     if pending_cutover is not None and pending_cutover.group == new_group:
         await log_attempt_abandoned(replica, pending_cutover, identity)
-    if replica.machine.book.group_has_slots(new_group):
+    if replica.machine.ledger_state.group_has_slots(new_group):
         raise CallFailed(overloaded("accounts have moved: refresh the placement"))
 
 
@@ -153,7 +153,7 @@ async def _drain_and_log_cutover(
 
 def _require_attempt(replica: Replica, new_group: int, attempt_ns: int) -> None:
     """Raise `CallFailed` unless the source group is still waiting for this cutover attempt."""
-    pending_cutover = replica.machine.book.pending_cutover
+    pending_cutover = replica.machine.ledger_state.pending_cutover
     if pending_cutover is None or pending_cutover.group != new_group or attempt_ns not in (0, pending_cutover.since_ns):
         raise CallFailed(overloaded("this cutover attempt has ended; announce a new attempt to all groups"))
 
@@ -191,7 +191,7 @@ class StalledCutoverMonitor:
     async def _run(self) -> None:
         pause = self._replica.cross_group_pause
         while True:
-            is_announced = self._replica.machine.book.pending_cutover is not None
+            is_announced = self._replica.machine.ledger_state.pending_cutover is not None
             await asyncio.sleep(POLL_INTERVAL_S if is_announced else IDLE_POLL_INTERVAL_S)
             if self._replica.is_leader and (overdue_attempt := pause.overdue_attempt()) is not None:
                 await self.resolve_attempt(overdue_attempt)

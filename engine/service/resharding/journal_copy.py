@@ -111,7 +111,7 @@ class JournalCopier:
     @property
     def is_done(self) -> bool:
         """Whether the cutover record has been applied, so that the new group owns its accounts."""
-        return not self._replica.machine.book.is_source_copy
+        return not self._replica.machine.ledger_state.is_source_copy
 
     def start(self) -> None:
         """Resume the copy in the background, or release the group's own log if the copy is already complete."""

@@ -58,7 +58,7 @@ def build_resharding_tasks(
     """
     send_change = _build_change_sender(replica, group_clients)
     monitor = StalledCutoverMonitor(replica, lambda group, change: send_change(group, change, BACKGROUND_TIMEOUT_S))
-    identity, settings, log = replica.identity, replica.machine.book.settings, replica.log
+    identity, settings, log = replica.identity, replica.machine.ledger_state.settings, replica.log
     source = group_config(identity.config, identity.group).splits
     if source is None or not isinstance(log, NewGroupLog):
         # After a restore, the other groups may not have logged this group's cutover yet.
@@ -141,7 +141,7 @@ def _build_change_sender(replica: Replica, group_clients: PeerGroupClients) -> S
             group=group,
             change=encode_change(change),
             changed_by=f"group {identity.group}, which is new",
-            not_before=max(cutover_ns, replica.machine.book.last_timestamp_ns) if is_cutover else 0,
+            not_before=max(cutover_ns, replica.machine.ledger_state.last_timestamp_ns) if is_cutover else 0,
             attempt=attempts.get(group, 0) if is_cutover else 0,
             patience_ms=int(1000 * timeout_s),
         ).SerializeToString()

@@ -357,22 +357,24 @@ class RpcGroupLookup:
 
     async def read_fingerprints(self, starts: Collection[ComparisonCursor]) -> dict[ComparisonCursor, FingerprintBatch]:
         """Read one batch of fingerprints after each cursor in a worker thread."""
-        book = self._replica.machine.book
-        if book.settings is None:
+        ledger_state = self._replica.machine.ledger_state
+        if ledger_state.settings is None:
             return {}
-        reader = partial(read_fingerprints, settings=book.settings, starts=starts, since=book.first_own_position)
+        reader = partial(
+            read_fingerprints, settings=ledger_state.settings, starts=starts, since=ledger_state.first_own_position
+        )
         return await asyncio.to_thread(self._statements.read_store, reader) or {}
 
     def list_checkers(self) -> list[int]:
         """Return the groups that own slots, or no groups if this cluster has a single group."""
-        settings = self._replica.machine.book.settings
+        settings = self._replica.machine.ledger_state.settings
         if settings is None or not self._replica.identity.other_groups:
             return []
         return sorted({slot_range.group for slot_range in settings.slots if slot_range.first <= slot_range.last})
 
     def get_next_position(self) -> int:
         """Return the position of the journal's next row."""
-        return self._replica.machine.book.next_position
+        return self._replica.machine.ledger_state.next_position
 
     async def announce(self, checker: int, request: AnnounceIdsRequest) -> AnnounceIdsResponse:
         """Send fingerprints to the leader of the group `checker`, or add them locally for this group."""
@@ -392,9 +394,9 @@ class RpcGroupLookup:
         Rows copied during resharding are skipped, because the source group compares them and both journals contain them
         legitimately.
         """
-        book = self._replica.machine.book
-        cuts = () if book.settings is None else book.settings.cuts
-        return max(book.first_own_position, find_shared_journal_end(cuts, self._group, other))
+        ledger_state = self._replica.machine.ledger_state
+        cuts = () if ledger_state.settings is None else ledger_state.settings.cuts
+        return max(ledger_state.first_own_position, find_shared_journal_end(cuts, self._group, other))
 
     async def find_ids(self, other: int, ids: Words) -> Sequence[int]:
         """Return the indexes of the ids that the leader of the group `other` may have."""

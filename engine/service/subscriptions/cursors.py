@@ -188,10 +188,10 @@ class SubscriptionCursors:
         await self._replica.batcher.log_change(encode_change(change), identity)
 
     def _stored_names(self) -> set[str]:
-        return {cursor.subscription for cursor in self._replica.machine.book.cursors}
+        return {cursor.subscription for cursor in self._replica.machine.ledger_state.cursors}
 
     def _stored_cursor(self, name: str) -> SubscriptionCursor | None:
-        cursors = self._replica.machine.book.cursors
+        cursors = self._replica.machine.ledger_state.cursors
         return next((cursor for cursor in cursors if cursor.subscription == name), None)
 
 

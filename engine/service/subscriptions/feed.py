@@ -169,8 +169,8 @@ class JournalFeed:
 
     def _add_details(self, events: JournalEvents, journal: Journal) -> JournalEvents:
         machine = self._replica.machine
-        events = describe_limit_updates(attach_texts(events, machine.store.texts), machine.book.settings)
-        return self._settings.add_descriptions(events, journal, machine.book.settings)
+        events = describe_limit_updates(attach_texts(events, machine.store.texts), machine.ledger_state.settings)
+        return self._settings.add_descriptions(events, journal, machine.ledger_state.settings)
 
     def _run_on_journal(self, job: Callable[[Journal], T]) -> T:
         with self._open_journal() as journal:

@@ -189,13 +189,13 @@ class EventPublisher:
     def __init__(self, replica: Replica, feed: JournalFeed) -> None:
         """Publish the events that `feed` reads."""
         self._replica, self._feed = replica, feed
-        self._throttle = CpuThrottle(lambda: replica.machine.book.next_position)
+        self._throttle = CpuThrottle(lambda: replica.machine.ledger_state.next_position)
         replica.applier.on_apply.append(self._throttle.on_record_applied)
 
     async def publish(self, request: SubscribeRequest, context: Context) -> None:
         """Serve one subscription until it is cancelled. Raises `CallFailed`."""
         subscription = _parse_request(request, self._replica.identity.group)
-        if self._replica.machine.book.is_source_copy:  # the journal still holds only the source group's events
+        if self._replica.machine.ledger_state.is_source_copy:  # the journal still holds only the source group's events
             self._replica.settings()  # raises
         with self._feed.track_subscriber():
             cursor = await self._skip_copied_events(await self._find_start(subscription))
@@ -204,7 +204,7 @@ class EventPublisher:
             first_response = SubscribeResponse(
                 group=self._replica.identity.group, next=[self._to_group_position(cursor)]
             )
-            if (reshard_view := self._replica.machine.book.reshard_view) is not None:
+            if (reshard_view := self._replica.machine.ledger_state.reshard_view) is not None:
                 first_response.cutovers.extend(
                     GroupPosition(group=era.group, position=era.end) for era in reshard_view.eras[:-1]
                 )
@@ -247,7 +247,7 @@ class EventPublisher:
                 message = "the start time is in the future: omit it to receive new events as they happen"
                 raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="from_time"))
             self._require_fresh()
-            if self._replica.machine.book.last_timestamp_ns < subscription.from_ns:
+            if self._replica.machine.ledger_state.last_timestamp_ns < subscription.from_ns:
                 await self._catch_up()
             return await self._feed.cursor_at_time(subscription.from_ns)
         if subscription.start is not None and await self._wait_for_position(subscription.start.position):
@@ -279,7 +279,7 @@ class EventPublisher:
 
     async def _skip_copied_events(self, cursor: JournalEventCursor) -> JournalEventCursor:
         """Move a cursor forward to this group's first own event, past any journal that it copied during resharding."""
-        first_own_position = self._replica.machine.book.first_own_position
+        first_own_position = self._replica.machine.ledger_state.first_own_position
         return (
             cursor if cursor.position >= first_own_position else await self._feed.cursor_at_position(first_own_position)
         )

@@ -19,7 +19,7 @@ class BucketScanner:
     def __init__(self, machine: StateMachine) -> None:
         """Scan the accounts that exist so far. Create this object before the apply thread starts."""
         self._machine = machine
-        self._book: LedgerState | None = None
+        self._ledger_state: LedgerState | None = None
         self._scanned_count = 0
         self.has_buckets = False
         self._scan_new_accounts()
@@ -27,16 +27,18 @@ class BucketScanner:
 
     def _scan_new_accounts(self) -> None:
         """Look for a bucket among the accounts that were created since the last scan."""
-        book = self._machine.book
-        if book is not self._book:
-            self._book, self._scanned_count = book, 0
-        while not self.has_buckets and self._scanned_count < book.account_count:
-            flags = book.account_rows()[self._scanned_count : self._scanned_count + ACCOUNTS_PER_SCAN, FLAGS_WORD]
+        ledger_state = self._machine.ledger_state
+        if ledger_state is not self._ledger_state:
+            self._ledger_state, self._scanned_count = ledger_state, 0
+        while not self.has_buckets and self._scanned_count < ledger_state.account_count:
+            flags = ledger_state.account_rows()[
+                self._scanned_count : self._scanned_count + ACCOUNTS_PER_SCAN, FLAGS_WORD
+            ]
             self.has_buckets = bool(np.bitwise_or.reduce(flags) & SHARE)
             self._scanned_count += len(flags)
 
     def list_split_accounts(self) -> list[bytes]:
         """Return the ids of the accounts of which this group has a bucket. Runs on the apply thread."""
-        accounts = self._machine.book.account_rows()
+        accounts = self._machine.ledger_state.account_rows()
         chunks = (accounts[start : start + ACCOUNTS_PER_SCAN] for start in range(0, len(accounts), ACCOUNTS_PER_SCAN))
         return [head[:2].tobytes() for chunk in chunks for head in chunk[chunk[:, FLAGS_WORD] & BUCKET != 0]]

@@ -15,6 +15,7 @@ import numpy as np
 from engine.config import ClusterConfig
 from engine.core.cross_group.step_record import StepRecord
 from engine.core.formats.log_record import RecordKind, read_record_kind
+from engine.core.formats.records import CREDIT, DEBIT
 from engine.core.runs.request import RunRequest
 from engine.core.settings import Settings
 from engine.core.settings_change import MoveSlots, PendingCutover, decode_change
@@ -107,7 +108,7 @@ class CrossGroupPause:
 
     def _has_cutover_since(self, since_ns: int) -> bool:
         """Return whether any leader logged a cutover after `since_ns`. Runs on the apply thread."""
-        settings, journal = self._machine.book.settings, self._machine.store.journal
+        settings, journal = self._machine.ledger_state.settings, self._machine.store.journal
         for position in reversed(() if settings is None else settings.changes):
             block = journal.block_at(position)
             if block is None or block.header.timestamp_ns <= since_ns:
@@ -121,7 +122,7 @@ class CrossGroupPause:
     @property
     def is_active(self) -> bool:
         """Whether some or all new cross-group transactions are currently held back."""
-        return self._paused_until_s > 0 or self._machine.book.pending_cutover is not None
+        return self._paused_until_s > 0 or self._machine.ledger_state.pending_cutover is not None
 
     def count_in_flight(self, *, begins: bool) -> list[int]:
         """Count an admitted request as in flight if it starts a cross-group transaction, and return the counter.
@@ -157,11 +158,15 @@ class CrossGroupPause:
         Only transactions that involve the source group of an announced resharding cutover count. That group is giving
         up accounts, and would reject such a transaction permanently.
         """
-        book = self._machine.book
-        if book.pending_cutover is None or book.settings is None or epoch > book.settings.placement_epoch:
+        ledger_state = self._machine.ledger_state
+        if (
+            ledger_state.pending_cutover is None
+            or ledger_state.settings is None
+            or epoch > ledger_state.settings.placement_epoch
+        ):
             return False
-        source = book.pending_cutover.source
-        return source != book.group and bool((submission.record.sides == source).any())
+        source = ledger_state.pending_cutover.source
+        return source != ledger_state.group and bool((submission.record.sides == source).any())
 
     def find_source_group(self, new_group: int) -> int | None:
         """Return the source group of a new group, or None if cluster.yml does not name one."""
@@ -185,11 +190,11 @@ class CrossGroupPause:
         Otherwise return None.
         """
         is_due = asyncio.get_running_loop().time() >= self._overdue_at_s and not self.is_logging_cutover
-        return self._machine.book.pending_cutover if is_due else None
+        return self._machine.ledger_state.pending_cutover if is_due else None
 
     def mark_overdue(self, new_group: int) -> None:
         """Mark this new group's announced cutover as overdue, because the attempt has probably ended."""
-        pending_cutover = self._machine.book.pending_cutover
+        pending_cutover = self._machine.ledger_state.pending_cutover
         if pending_cutover is not None and pending_cutover.group == new_group:
             self._overdue_at_s = 0.0
 
@@ -207,7 +212,7 @@ class CrossGroupPause:
         if self._groups_without_slots and np.isin(submission.record.sides, tuple(self._groups_without_slots)).any():
             raise MustWait if submission.caller.never_waits else CallFailed(_NEW_GROUP_UNKNOWN_FAULT)
         # Check for resharding first, because `record` decodes a single step into arrays.
-        is_resharded = self._machine.book.reshard_view is not None
+        is_resharded = self._machine.ledger_state.reshard_view is not None
         if is_resharded and submission.starts_transaction and self._uses_old_placement(submission.record):
             raise CallFailed(stale_placement(_MOVED_MESSAGE))
 
@@ -217,13 +222,13 @@ class CrossGroupPause:
 
         A split account does not count, because it may still have a bucket in that group.
         """
-        book = self._machine.book
-        if (reshard_view := book.reshard_view) is None:
+        ledger_state = self._machine.ledger_state
+        if (reshard_view := ledger_state.reshard_view) is None:
             return False
         sides = record.sides
         is_remapped = reshard_view.remap_unlogged_sides(record.rows, sides) != sides
-        accounts = record.rows[:, 2:6].reshape(-1, 2)[is_remapped.reshape(-1)]
-        return len(accounts) > 0 and bool((book.locate_accounts(accounts) < -1).any())
+        accounts = record.rows[:, DEBIT : CREDIT + 2].reshape(-1, 2)[is_remapped.reshape(-1)]
+        return len(accounts) > 0 and bool((ledger_state.locate_accounts(accounts) < -1).any())
 
     async def wait_for_accounts(self, deadline_s: float) -> None:
         """Wait until this new group owns its accounts, for at most `ACCOUNTS_WAIT_S_MAX` and no later than the
@@ -244,7 +249,7 @@ class CrossGroupPause:
 
     def is_missing_cutover(self) -> bool:
         """Return whether another group has completed a cutover that this group has not logged yet."""
-        settings = self._machine.book.settings
+        settings = self._machine.ledger_state.settings
         return (
             self.reported_new_group is not None
             and settings is not None
@@ -257,7 +262,7 @@ class CrossGroupPause:
         Resharding must add one group at a time, because two groups added together would not learn of each other.
         """
         pending_cutover, is_paused = (
-            self._machine.book.pending_cutover,
+            self._machine.ledger_state.pending_cutover,
             asyncio.get_running_loop().time() < self._paused_until_s,
         )
         other_new_groups = {
@@ -296,7 +301,8 @@ class CrossGroupPause:
         If the same transaction still blocks, a group is unavailable rather than slow, and a longer pause would not
         help.
         """
-        ages = await self._applier.run(self._machine.list_open_transaction_ages)
+        # The job looks the queries up itself, because installing a snapshot replaces them.
+        ages = await self._applier.run(lambda: self._machine.open_queries.list_open_transaction_ages())  # noqa: PLW0108
         previous_oldest, self._oldest_open_position = (
             self._oldest_open_position,
             int(ages[:, 0].min()) if len(ages) else None,
@@ -305,7 +311,7 @@ class CrossGroupPause:
             self._timeout_multiplier = min(2 * self._timeout_multiplier, TIMEOUT_MULTIPLIER_MAX)
 
     async def _count_open_transactions(self) -> int:
-        return await self._applier.run(lambda: self._machine.book.open_transaction_count)
+        return await self._applier.run(lambda: self._machine.ledger_state.open_transaction_count)
 
     def _pause(self, group: int) -> None:
         self._paused_for_group, now_s = group, asyncio.get_running_loop().time()

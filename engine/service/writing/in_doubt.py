@@ -26,7 +26,7 @@ from engine.core.code_sets import is_one_of
 from engine.core.cross_group.plan import chain_starts
 from engine.core.cross_group.step_record import StepRecord
 from engine.core.cross_group.step_responses import IN_DOUBT, StepResponses, blank_step_responses, doubts_plan
-from engine.core.formats.records import Kind, Words, extract_kinds
+from engine.core.formats.records import CREDIT, DEBIT, LAST_WORD, Kind, Words, extract_kinds
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.replication.interface import NEVER_HEARD_S, LogStatus
 from engine.rpc.batch import SHARED_BATCH_GRACE_S, SHARED_BATCH_WAIT_S
@@ -104,19 +104,21 @@ class InDoubtResolver:
         support ordered records. `steps_in_flight` means that some two-phase commit steps are proposed but not yet
         applied.
         """
-        book = self._machine.book
-        if book.settings is None or all(slot_range.group == book.group for slot_range in book.settings.slots):
+        ledger_state = self._machine.ledger_state
+        if ledger_state.settings is None or all(
+            slot_range.group == ledger_state.group for slot_range in ledger_state.settings.slots
+        ):
             return False
         log = status()
         if any(peer.is_older_release or peer.since_contact_s >= NEVER_HEARD_S for peer in log.peers):
             return False
         is_behind = self._machine.head.term != log.term  # an earlier leader's steps may be unapplied
-        soon_ns = max(self._now_ns(), book.last_timestamp_ns) + DUE_SOON_NS
+        soon_ns = max(self._now_ns(), ledger_state.last_timestamp_ns) + DUE_SOON_NS
         return (
             steps_in_flight
             or is_behind
-            or book.open_transaction_count > 0
-            or book.has_overdue_remote_reservation(soon_ns)
+            or ledger_state.open_transaction_count > 0
+            or ledger_state.has_overdue_remote_reservation(soon_ns)
         )
 
     async def post_on_buckets(self, rows: Words, caller: Caller, deadline_s: float, texts: Texts) -> Submission:
@@ -276,8 +278,8 @@ class InDoubtResolver:
 
     def _find_blockers(self, accounts: Words) -> OpenReferences:
         """Return the undecided transactions and overdue reservations on the accounts with these ids, shape (n, 2)."""
-        rows = self._machine.book.find_accounts(accounts)
-        return self._machine.find_unresolved_on(rows[rows >= 0], self._now_ns())
+        rows = self._machine.ledger_state.find_accounts(accounts)
+        return self._machine.open_queries.find_unresolved_on(rows[rows >= 0], self._now_ns())
 
 
 def _find_blocked_rows(submission: Submission, *, has_recalls: bool = True) -> npt.NDArray[np.int64]:
@@ -322,11 +324,13 @@ def _limited_account_per_leg(legs: Words, reasons: npt.NDArray[np.uint64]) -> Wo
 
     `legs` holds the transfer rows, shape (n, 16). The result has shape (n, 2).
     """
-    is_reversal = extract_kinds(legs[:, 15]) == np.uint64(Kind.REVERSE)
+    is_reversal = extract_kinds(legs[:, LAST_WORD]) == np.uint64(Kind.REVERSE)
     concerns_credit_account = is_one_of(reasons, _CREDIT_SIDE_OUTCOMES) ^ (
         is_reversal & is_one_of(reasons, _BALANCE_LIMIT_OUTCOMES)
     )
-    account_ids: Words = np.where(concerns_credit_account[:, None], legs[:, 4:6], legs[:, 2:4])
+    account_ids: Words = np.where(
+        concerns_credit_account[:, None], legs[:, CREDIT : CREDIT + 2], legs[:, DEBIT : DEBIT + 2]
+    )
     return account_ids
 
 
@@ -388,7 +392,7 @@ class InDoubtStepCache:
         return np.array(still_in_doubt, np.bool_), responses
 
     def _still_open(self, doubt: _StepBlockers) -> bool:
-        return bool(self._machine.check_still_open(doubt.opened).all())
+        return bool(self._machine.open_queries.check_still_open(doubt.opened).all())
 
     async def remember(self, record: StepRecord, answers: npt.NDArray[np.void]) -> None:
         """Cache the responses to two-phase commit steps that undecided transactions block, together with those
@@ -400,8 +404,8 @@ class InDoubtStepCache:
         accounts: Words = np.unique(accounts_in_doubt(record, answers, in_doubt_indexes).reshape(-1, 2), axis=0)
 
         def under_way() -> OpenReferences:
-            rows = self._machine.book.find_accounts(accounts)
-            return self._machine.find_unresolved_on(rows[rows >= 0], self._now_ns())
+            rows = self._machine.ledger_state.find_accounts(accounts)
+            return self._machine.open_queries.find_unresolved_on(rows[rows >= 0], self._now_ns())
 
         open_transactions = await self._applier.run(under_way)
         if len(self._entries) + len(in_doubt_indexes) > CACHED_STEPS_MAX:
@@ -430,7 +434,7 @@ def accounts_in_doubt(record: StepRecord, answers: npt.NDArray[np.void], doubts:
     legs, reasons = record.rows[record.steps["first_row"][doubts] + answers["leg"][doubts]], answers["reason"][doubts]
     concerns_reservation = reasons == Outcome.AMOUNT_EXCEEDS_RESERVATION
     account_ids: Words = np.where(
-        concerns_reservation[:, None], legs[:, 2:6], np.tile(_limited_account_per_leg(legs, reasons), 2)
+        concerns_reservation[:, None], legs[:, DEBIT : CREDIT + 2], np.tile(_limited_account_per_leg(legs, reasons), 2)
     )
     return account_ids
 

@@ -21,7 +21,7 @@ from engine.core.cross_group.step_record import StepRecord
 from engine.core.cross_group.step_responses import ON_RECORD, OTHER_TRANSACTION, StepResponses
 from engine.core.formats.log_record import DUPLICATES, NO_DUPLICATES
 from engine.core.formats.log_record import Caller as RecordCaller
-from engine.core.formats.records import LINKED_BIT, RECORD_BYTES, Kind, Words, extract_kinds
+from engine.core.formats.records import LAST_WORD, LINKED_BIT, RECORD_BYTES, Kind, Words, extract_kinds
 from engine.core.id_claims import ClaimResults
 from engine.core.outcomes import ResultFlag
 from engine.core.runs.results import RunResults
@@ -257,7 +257,7 @@ class Submission(QueuedRequest):
         """
         if self.count == 1 or self.caller.is_shared:
             return False
-        return int(self._rows[0, 15] & _KIND_MASK) >> 16 not in (Kind.CREATE_ACCOUNT, Kind.BUCKET)
+        return int(self._rows[0, LAST_WORD] & _KIND_MASK) >> 16 not in (Kind.CREATE_ACCOUNT, Kind.BUCKET)
 
     def take(self, rows_max: int) -> tuple[int, int]:
         """Dequeue up to `rows_max` of this call's transfers for a log record, without splitting a chain of linked
@@ -337,7 +337,7 @@ class Submission(QueuedRequest):
         Computed lazily, because most calls fit in one record.
         """
         if self._split_points is None:
-            meta, self._split_points = self._rows[:, 15], np.arange(1, self.count + 1)
+            meta, self._split_points = self._rows[:, LAST_WORD], np.arange(1, self.count + 1)
             if np.bitwise_or.reduce(meta) & LINKED_BIT:
                 # In an account command, the same bit is a balance limit flag.
                 linked_bits = (meta & LINKED_BIT) * (meta & _KIND_MASK < _ACCOUNT_KINDS)
@@ -588,7 +588,7 @@ class DuplicateTally:
 def count_duplicate_transfers(rows: Words, results: npt.NDArray[np.void]) -> int:
     """Count the transfers in a batch, shape (n, 16), whose results are replays of stored outcomes."""
     is_replayed = results["flags"] & ResultFlag.REPLAYED != 0
-    return int(np.count_nonzero(is_replayed & (extract_kinds(rows[:, 15]) < Kind.CREATE_ACCOUNT)))
+    return int(np.count_nonzero(is_replayed & (extract_kinds(rows[:, LAST_WORD]) < Kind.CREATE_ACCOUNT)))
 
 
 def count_duplicate_prepares(record: StepRecord, answers: npt.NDArray[np.void], group: int) -> int:

@@ -1,7 +1,7 @@
 """Lets reads and transfers wait until the cross-group transactions that they depend on have finished in this group.
 
 A waiter names only the transactions that were open on its accounts when it arrived
-(`StateMachine.find_transactions_on`), so later transactions cannot delay it. One apply-thread job per poll serves all
+(`open_queries.find_transactions_on`), so later transactions cannot delay it. One apply-thread job per poll serves all
 waiters.
 """
 
@@ -115,7 +115,7 @@ class TransactionWaiter:
         """Wait until the given transactions have finished or `deadline_s` (event loop time) passes. Return those still
         open.
 
-        `chains` has shape (n, 4), as returned by `StateMachine.find_transactions_on` and `find_overdue_on`.
+        `chains` has shape (n, 4), as returned by `open_queries.find_transactions_on` and `find_overdue_on`.
         """
         if not len(chains):
             return chains
@@ -187,7 +187,7 @@ class TransactionWaiter:
 
         Runs on the apply thread.
         """
-        return self._machine.check_still_open(chains), self._machine.describe_oldest_open(
+        return self._machine.open_queries.check_still_open(chains), self._machine.open_queries.describe_oldest_open(
             due_references, RECOVERIES_PER_CHECK_MAX
         ) if len(due_references) else []
 

@@ -67,7 +67,7 @@ def rebuild_store(
         machine = _open_machine(folder, group, limits)
         machine.close()
     machine = _open_machine(folder, group, limits)
-    settings = machine.book.settings
+    settings = machine.ledger_state.settings
     machine.close()
     return _require_settings(settings, group)
 
@@ -107,7 +107,7 @@ def read_store_progress(folder: DataFolder, group: int, limits: StoreLimits = DE
     Raises `EngineStopped`.
     """
     machine = _open_machine(folder, group, limits)
-    head, last_header, settings = machine.head, machine.store.journal.last_header(), machine.book.settings
+    head, last_header, settings = machine.head, machine.store.journal.last_header(), machine.ledger_state.settings
     machine.close()
     return StoreProgress(
         head, 0 if last_header is None else last_header.timestamp_ns, _require_settings(settings, group)
@@ -136,7 +136,7 @@ def apply_tail(
     except ColdStorageFailed as error:
         machine.abandon()
         raise EngineStopped(ExitCode.UNREACHABLE, f"a log record needs cold history, but {error}") from error
-    settings = machine.book.settings
+    settings = machine.ledger_state.settings
     machine.close()
     return _require_settings(settings, archived_group.group)
 
@@ -158,7 +158,7 @@ def append_settings_changes(
             RecordKind.CHANGE, b"", timestamp_ns=caller.first_seen_ns, callers=[caller], extra=encode_change(change)
         )
         machine.apply(machine.applied_index + 1, machine.head.term, record)
-    head, settings = machine.head, machine.book.settings
+    head, settings = machine.head, machine.ledger_state.settings
     machine.close()
     return head, _require_settings(settings, group)
 

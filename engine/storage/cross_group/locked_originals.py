@@ -4,40 +4,35 @@ The locks are derived from the table of open transactions and from the plans in 
 list of them.
 """
 
-from typing import Final
-
 import numpy as np
 
 from engine.core.cross_group.step_record import has_resolved_legs
 from engine.core.formats.log_record import RESOLVED_PLAN_RULES
-from engine.core.formats.records import FOLLOWED
+from engine.core.formats.records import FOLLOWED, OPEN
+from engine.core.formats.words import LOW_16_MASK
 from engine.core.kernel.arrays import TRANSACTION_HIGH_WATER
-from engine.core.kernel.open_transactions import POSITION
+from engine.core.kernel.open_transactions import PLAN, POSITION
 from engine.core.ledger_state import LedgerState
 from engine.storage.cross_group.transaction_states import TransactionStateReader
-
-_PLAN_WORD: Final = 7
-_VERSION_WORD: Final = 15
-_LEG_COUNT_MASK: Final = np.uint64(0xFFFF)
 
 
 class LockedOriginals:
     """Lists this group's locked original transfers. Use it only on the apply thread."""
 
-    def __init__(self, book: LedgerState, state_reader: TransactionStateReader) -> None:
+    def __init__(self, ledger_state: LedgerState, state_reader: TransactionStateReader) -> None:
         """Keep references to the ledger state and the transaction state reader, which change only between calls."""
-        self._book, self._state_reader = book, state_reader
+        self._ledger_state, self._state_reader = ledger_state, state_reader
         self._ids_by_position: dict[int, list[bytes]] = {}
         """The originals that each open transaction locks, by the transaction's journal position."""
 
     def find_holders(self) -> dict[bytes, int]:
         """Map the id of each locked original to the row of its transaction in the table of open transactions."""
-        if not self._book.open_transaction_count:
+        if not self._ledger_state.open_transaction_count:
             return {}
-        tables = self._book.tables
+        tables = self._ledger_state.tables
         transactions = tables.transactions[: int(tables.counters[TRANSACTION_HIGH_WATER])]
-        rows = np.flatnonzero(transactions[:, _VERSION_WORD] >= RESOLVED_PLAN_RULES)
-        rows = rows[transactions[rows, _PLAN_WORD] & _LEG_COUNT_MASK > 1]
+        rows = np.flatnonzero(transactions[:, OPEN] >= RESOLVED_PLAN_RULES)
+        rows = rows[transactions[rows, PLAN] & LOW_16_MASK > 1]
         positions = transactions[rows, POSITION].tolist()
         known_ids, block_end = self._ids_by_position, 0
         for position in sorted(set(positions).difference(known_ids)):
@@ -56,7 +51,7 @@ class LockedOriginals:
         block, record, _ = self._state_reader.locate_row(position)
         ids_by_position, end = dict[int, list[bytes]](), block.header.end_position
         if record is not None and has_resolved_legs(record.amounts):
-            rows = record.amounts["row"][record.amounts["original_coordinator"] == self._book.group + 1]
+            rows = record.amounts["row"][record.amounts["original_coordinator"] == self._ledger_state.group + 1]
             first_rows = record.steps["first_row"].repeat(record.steps["rows"])[rows].tolist()
             for first_row, original_id in zip(first_rows, record.rows[rows, FOLLOWED : FOLLOWED + 2], strict=True):
                 ids_by_position.setdefault(end - len(record.rows) + first_row, []).append(original_id.tobytes())

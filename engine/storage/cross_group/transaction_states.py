@@ -134,26 +134,26 @@ class TransactionStateReader:
     Use it only on the apply thread.
     """
 
-    def __init__(self, book: LedgerState, ids: IdempotencyIndex, journal: Journal) -> None:
+    def __init__(self, ledger_state: LedgerState, ids: IdempotencyIndex, journal: Journal) -> None:
         """Keep references to the ledger state, the id index and the journal, which change only between calls."""
-        self._book, self._ids, self._journal = book, ids, journal
+        self._ledger_state, self._ids, self._journal = ledger_state, ids, journal
         self._cached_blocks: list[tuple[Block, StepRecord | None]] = []
         """The most recently read journal blocks, newest first.
 
         A cross-group transaction is spread over two or three blocks, which also hold the transactions logged around it.
         """
-        self._held_chains, self._held_chains_view = HeldChainCache(), book.reshard_view
+        self._held_chains, self._held_chains_view = HeldChainCache(), ledger_state.reshard_view
 
     @property
     def group(self) -> int:
         """The number of this group."""
         # Not cached, because a cutover turns a copy of the source group's state into the new group's.
-        return self._book.group
+        return self._ledger_state.group
 
     @property
     def is_resharded(self) -> bool:
         """Whether resharding has moved accounts, so that the groups recorded in old transactions must be updated."""
-        return self._book.reshard_view is not None
+        return self._ledger_state.reshard_view is not None
 
     # Vectorized reads of many transactions.
 
@@ -162,14 +162,14 @@ class TransactionStateReader:
 
         `rows` has shape (m, 16), and `positions` holds their journal positions.
         """
-        steps, history = self._journal.read_steps(positions, self.group), self._book.reshard_view
+        steps, history = self._journal.read_steps(positions, self.group), self._ledger_state.reshard_view
         return steps if history is None else self._apply_reshard_history(history, rows, positions, steps)
 
     def describe_rows(
         self, stored: RowBuffers, positions: npt.NDArray[np.uint64], needs_digest: Mask = ALL_ROWS
     ) -> StepRows:
         """Do the work of `read_step_details` for rows that have been read with their details. See `describe_steps`."""
-        steps, history = describe_steps(stored, positions, self.group, needs_digest), self._book.reshard_view
+        steps, history = describe_steps(stored, positions, self.group, needs_digest), self._ledger_state.reshard_view
         return steps if history is None else self._apply_reshard_history(history, stored.rows, positions, steps)
 
     def match_first_rows(
@@ -210,8 +210,8 @@ class TransactionStateReader:
         """
         states = np.zeros(len(rows), np.uint8) if end_states is None else end_states.copy()
         ids, first_positions, unknown = steps.transaction_id, steps.first_position, np.empty(len(rows), np.int64)
-        tables = self._book.tables
-        open_table = tables.transaction_slots, tables.transactions, self._book.hash_seed
+        tables = self._ledger_state.tables
+        open_table = tables.transaction_slots, tables.transactions, self._ledger_state.hash_seed
         if count := derive_states(
             rows, ids, first_positions, steps.has_reservation, is_wanted, *open_table, states, unknown
         ):
@@ -220,7 +220,11 @@ class TransactionStateReader:
             if (missing := found_states.tobytes().find(0)) >= 0:
                 message = _MISSING_OUTCOME_MESSAGE.format(first_positions[unknown[missing]])
                 raise EngineStopped(ExitCode.APPLY_FAILED, message)
-        return states if self._book.reshard_view is None else self._adjust_states_for_resharding(rows, steps, states)
+        return (
+            states
+            if self._ledger_state.reshard_view is None
+            else self._adjust_states_for_resharding(rows, steps, states)
+        )
 
     def _adjust_states_for_resharding(
         self, rows: Words, steps: StepRows, states: npt.NDArray[np.uint8]
@@ -241,8 +245,8 @@ class TransactionStateReader:
 
     def _mask_ended(self, transaction_ids: Words, first_positions: npt.NDArray[np.int64]) -> npt.NDArray[np.bool_]:
         """Return which of the prepares at `first_positions` are no longer open. A later attempt may be open."""
-        table_rows = self._book.find_transactions(transaction_ids)
-        open_positions = self._book.tables.transactions[table_rows, POSITION].astype(np.int64)
+        table_rows = self._ledger_state.find_transactions(transaction_ids)
+        open_positions = self._ledger_state.tables.transactions[table_rows, POSITION].astype(np.int64)
         is_ended: npt.NDArray[np.bool_] = (table_rows < 0) | (open_positions > first_positions)
         return is_ended
 
@@ -395,8 +399,8 @@ class TransactionStateReader:
         return self._find_held_chain(position) or self._held_chains.add(self._decode_span(position, ending_positions))
 
     def _find_held_chain(self, position: int) -> StateSpan | None:
-        if self._held_chains_view is not self._book.reshard_view:
-            self._held_chains, self._held_chains_view = HeldChainCache(), self._book.reshard_view
+        if self._held_chains_view is not self._ledger_state.reshard_view:
+            self._held_chains, self._held_chains_view = HeldChainCache(), self._ledger_state.reshard_view
         return self._held_chains.find(position)
 
     def _decode_span(self, position: int, ending_positions: Mapping[int, int] | None) -> StateSpan:
@@ -459,9 +463,9 @@ class TransactionStateReader:
             ExitCode.DATA_DAMAGED,
             _DIGEST_MISMATCH_MESSAGE.format(step.first_position),
         )
-        if self._book.reshard_view is not None:
+        if self._ledger_state.reshard_view is not None:
             transaction = self._replan_after_resharding(
-                self._book.reshard_view, step.rows, step.first_position, transaction
+                self._ledger_state.reshard_view, step.rows, step.first_position, transaction
             )
         position, timestamp_ns = step.first_position, int(step.rows[0, TIMESTAMP])
         later_step = None
@@ -522,8 +526,8 @@ class TransactionStateReader:
             np.array([(extract_kinds(step.rows[:, LAST_WORD]) == Kind.RESERVE).any()]),
             step.released_amount[:1],
         )
-        if self._book.reshard_view is not None:
-            details = self._apply_reshard_history(self._book.reshard_view, first_row, positions, details)
+        if self._ledger_state.reshard_view is not None:
+            details = self._apply_reshard_history(self._ledger_state.reshard_view, first_row, positions, details)
         return int(self.read_states(first_row, details)[0])
 
     def _find_ending_step(self, step: _StoredStep) -> _StoredStep | None:
@@ -542,7 +546,7 @@ class TransactionStateReader:
     def _read_transaction_reservations(self, transaction: PlannedTransaction) -> tuple[ReservationState, ...]:
         ids = np.frombuffer(transaction.rows, np.uint64).reshape(-1, 16)[list(transaction.reservation_legs), 0:2]
         table_rows, totals = (
-            self._book.find_reservations(ids),
+            self._ledger_state.find_reservations(ids),
             self._ids.read_dependent_totals(np.ascontiguousarray(ids)),
         )
         is_coordinator, reservations = transaction.coordinator == self.group, []
@@ -552,7 +556,7 @@ class TransactionStateReader:
                 continue
             end_state, remaining_amount = int(totals.ended[index]), 0
             if table_rows[index] >= 0:
-                row = self._book.tables.reservations[table_rows[index]]
+                row = self._ledger_state.tables.reservations[table_rows[index]]
                 end_state, remaining_amount = int(row[15]) - 1, _words_to_amount(row[6:8])
             expired_amount = _words_to_amount(totals.expired[index]) if end_state == ReservationEnd.EXPIRED else 0
             reservations.append(ReservationState(_ENDED_STATES[end_state], remaining_amount, expired_amount))
@@ -564,10 +568,10 @@ class TransactionStateReader:
         `rows` has shape (n, 16). This group must coordinate each reservation, or own one of its accounts.
         """
         ids = np.ascontiguousarray(rows[:, ID : ID + 2])
-        table_rows, totals = self._book.find_reservations(ids), self._ids.read_dependent_totals(ids)
+        table_rows, totals = self._ledger_state.find_reservations(ids), self._ids.read_dependent_totals(ids)
         reservations, end_states = np.zeros(len(rows), STEP_RESERVATION), totals.ended.copy()
         is_open = table_rows >= 0
-        open_rows = self._book.tables.reservations[table_rows[is_open]]
+        open_rows = self._ledger_state.tables.reservations[table_rows[is_open]]
         end_states[is_open] = open_rows[:, OPEN] - np.uint64(1)
         reservations["rest_low"][is_open], reservations["rest_high"][is_open] = (
             open_rows[:, REMAINING],
@@ -585,13 +589,13 @@ class TransactionStateReader:
         position = block.header.first_position + first_row
         # These are the new legs of a chain that reused a stored id. Its other legs were not stored.
         is_partial_chain = bool(rows[-1, LAST_WORD] & LINKED_BIT)
-        group = self.group if is_partial_chain else self._book.group_at(position)
+        group = self.group if is_partial_chain else self._ledger_state.group_at(position)
         transaction = build_transaction(
             _encode_transfer_fields(rows, requested_amounts),
             TransactionPlan((LegGroups(group, group),) * len(rows), group),
         )
-        if self._book.reshard_view is not None and not is_partial_chain:
-            transaction = self._replan_after_resharding(self._book.reshard_view, rows, position, transaction)
+        if self._ledger_state.reshard_view is not None and not is_partial_chain:
+            transaction = self._replan_after_resharding(self._ledger_state.reshard_view, rows, position, transaction)
         stored_state = TransactionState(
             transaction, State.REFUSED, position=position, timestamp_ns=int(rows[0, TIMESTAMP])
         )

@@ -97,7 +97,7 @@ class AccountSumCache:
         """Keep the cache files in `folder`, the replica's data folder."""
         self._folder, self._lock = folder, threading.Lock()
 
-    def compute_sums(self, journal: Journal, book: LedgerState, end: int, query: AccountSumQuery) -> EntrySums:
+    def compute_sums(self, journal: Journal, ledger_state: LedgerState, end: int, query: AccountSumQuery) -> EntrySums:
         """Return each account's interest sums over all its entries before journal position `end`, and update the cache.
 
         Raises `SumsTooLarge`.
@@ -106,7 +106,7 @@ class AccountSumCache:
         with self._lock:
             cache_file = read_cache_file(path, _AccountSumFile, journal)
             cached_state = None if cache_file is None else _load_state(cache_file, query)
-            state = _advance_state(cached_state or _empty_state(query), journal, book, end, query)
+            state = _advance_state(cached_state or _empty_state(query), journal, ledger_state, end, query)
             is_newer = cache_file is None or len(cache_file.weights) <= query.weighing.weights.nbytes
             if (
                 is_newer
@@ -116,7 +116,7 @@ class AccountSumCache:
                 write_cache_file(path, _encode_state(state, query))
         sums = state.sums._replace(held=allocate_sums(0).held)
         add_entries(*_unpack_entries(state.deferred), query.calendar, query.weighing, sums)
-        add_position_range(journal, book, (state.end, end), query.calendar, query.weighing, sums)
+        add_position_range(journal, ledger_state, (state.end, end), query.calendar, query.weighing, sums)
         return sums
 
 
@@ -156,19 +156,19 @@ def _load_state(stored: _AccountSumFile, query: AccountSumQuery) -> _AccountSumS
 
 
 def _advance_state(
-    state: _AccountSumState, journal: Journal, book: LedgerState, end: int, query: AccountSumQuery
+    state: _AccountSumState, journal: Journal, ledger_state: LedgerState, end: int, query: AccountSumQuery
 ) -> _AccountSumState:
     """Bring cached interest sums up to date for the query's last closed day.
 
     This adds the future-dated entries that now count, and the journal blocks that lie entirely within closed days.
     """
-    extractor, last_ns = MovementExtractor(book), int(query.calendar.cutoffs_ns[-1])
+    extractor, last_ns = MovementExtractor(ledger_state), int(query.calendar.cutoffs_ns[-1])
     end_position, hash_ = state.end, state.hash
 
     def batches() -> Iterator[tuple[Words, Movements]]:
         nonlocal end_position, hash_
         yield _unpack_entries(state.deferred)
-        for block in read_own_blocks(journal, book, state.end, end):
+        for block in read_own_blocks(journal, ledger_state, state.end, end):
             if not len(block.rows):
                 continue
             if int(block.rows[-1, TIMESTAMP]) > last_ns:

@@ -128,7 +128,7 @@ class DateSumCache:
         self._path, self._paid_by, self._lock = folder / name, paid_by, threading.Lock()
 
     def compute_sums(
-        self, journal: Journal, book: LedgerState, account_count: int, end: int, calendar: ClosedDayArrays
+        self, journal: Journal, ledger_state: LedgerState, account_count: int, end: int, calendar: ClosedDayArrays
     ) -> tuple[dict[DateSumKey, int], int]:
         """Return the net totals by account code and date for all closed days, and the first journal position not
         summed.
@@ -138,8 +138,8 @@ class DateSumCache:
         """
         with self._lock:
             cache_file = self._load(journal)
-            accumulator = _DateSumAccumulator(book, account_count, calendar, cache_file, self._paid_by)
-            if accumulator.add_blocks(journal, max(cache_file.end, book.first_own_position), end):
+            accumulator = _DateSumAccumulator(ledger_state, account_count, calendar, cache_file, self._paid_by)
+            if accumulator.add_blocks(journal, max(cache_file.end, ledger_state.first_own_position), end):
                 write_cache_file(self._path, accumulator.to_cache_file())
             return accumulator.sums, accumulator.end
 
@@ -155,13 +155,13 @@ class _DateSumAccumulator:
 
     def __init__(
         self,
-        book: LedgerState,
+        ledger_state: LedgerState,
         account_count: int,
         calendar: ClosedDayArrays,
         stored: _DateSumFile,
         paid_by: U64s | None,
     ) -> None:
-        self._book, self._calendar, self._paid_by = book, calendar, paid_by
+        self._ledger_state, self._calendar, self._paid_by = ledger_state, calendar, paid_by
         self.end, self._hash = stored.end, stored.hash
         keys = np.frombuffer(stored.keys, np.uint64).reshape(-1, len(DateSumKey._fields)).tolist()
         packed_sums = (stored.sums[offset : offset + _SUM_BYTES] for offset in range(0, len(stored.sums), _SUM_BYTES))
@@ -169,7 +169,7 @@ class _DateSumAccumulator:
             DateSumKey(*key): int.from_bytes(piece, "little", signed=True)
             for key, piece in zip(keys, packed_sums, strict=True)
         }
-        rows = book.tables.accounts[:account_count]
+        rows = ledger_state.tables.accounts[:account_count]
         labels = (rows[:, LEDGER_WORD] & LOW_32_MASK) << SHIFT_16 | rows[:, FLAGS_WORD] & LOW_16_MASK
         # System-owned accounts have no customer entries. No ledger is 0, so label 0 is free.
         labels[rows[:, FLAGS_WORD] & _SYSTEM_ACCOUNT_BITS != 0] = 0
@@ -182,8 +182,8 @@ class _DateSumAccumulator:
         Return whether there were any.
         """
         batcher, extractor, previous_end = (
-            MovementBatcher(self._book, self._add_movements),
-            MovementExtractor(self._book),
+            MovementBatcher(self._ledger_state, self._add_movements),
+            MovementExtractor(self._ledger_state),
             self.end,
         )
         last_ns = int(self._calendar.cutoffs_ns[-1])

@@ -58,14 +58,16 @@ class SettledReservations(NamedTuple):
     """The Raft log index of the last journal block that the scan for ended reservations read."""
 
 
-def scan_open_reservations(book: LedgerState, until_ns: int, first: int = 0) -> tuple[npt.NDArray[np.uint64], bool]:
+def scan_open_reservations(
+    ledger_state: LedgerState, until_ns: int, first: int = 0
+) -> tuple[npt.NDArray[np.uint64], bool]:
     """Return the positions of open reservations made at or before `until_ns`, and whether the scan is finished.
 
     One call scans `RESERVATIONS_PER_SCAN` table rows from row `first` on. Call it on the apply thread.
     """
-    row_count = int(book.tables.counters[RESERVATION_HIGH_WATER])
+    row_count = int(ledger_state.tables.counters[RESERVATION_HIGH_WATER])
     # A view, because the table may have millions of rows.
-    rows = book.tables.reservations[first : min(first + RESERVATIONS_PER_SCAN, row_count)]
+    rows = ledger_state.tables.reservations[first : min(first + RESERVATIONS_PER_SCAN, row_count)]
     positions = rows[(rows[:, RESERVED_AT] <= np.uint64(until_ns)) & (rows[:, OPEN] != 0), POSITION]
     return positions, first + RESERVATIONS_PER_SCAN >= row_count
 
@@ -104,12 +106,12 @@ def scan_settled_reservations(
 
 
 def count_reservations_by_age(
-    journal: Journal, book: LedgerState, positions: npt.NDArray[np.uint64], cutoff_ns: int
+    journal: Journal, ledger_state: LedgerState, positions: npt.NDArray[np.uint64], cutoff_ns: int
 ) -> list[int]:
     """Count the reservations at `positions` that this group coordinated, by their age range at the day's cutoff."""
     positions = np.unique(positions)
     rows = journal.rows_at(positions)
-    is_own = np.fromiter(map(book.is_own_row, positions.tolist()), np.bool_, len(positions))
+    is_own = np.fromiter(map(ledger_state.is_own_row, positions.tolist()), np.bool_, len(positions))
     reserved_ns = rows[
         is_own & np.isin(read_row_steps(rows), DECIDED_STEPS) & (extract_kinds(rows[:, LAST_WORD]) == Kind.RESERVE),
         TIMESTAMP,

@@ -106,13 +106,13 @@ class MovementBatcher:
     Call `add` for each block in order, and then `finish`.
     """
 
-    def __init__(self, book: LedgerState, on_batch: Callable[[Movements, int], None]) -> None:
+    def __init__(self, ledger_state: LedgerState, on_batch: Callable[[Movements, int], None]) -> None:
         """Create a batcher that passes each batch of posted transfers to `on_batch`, with its first journal position.
 
         The batch's offsets count from that position, and its arrays are valid only during the callback. The ledger
         state is used only to look up account rows, so any thread may use this class.
         """
-        self._book, self._on_batch = book, on_batch
+        self._ledger_state, self._on_batch = ledger_state, on_batch
         self._movements, self._count, self._first_position = allocate_movements(2 * MOVEMENTS_PER_BATCH), 0, 0
 
     def add(self, block: Block) -> None:
@@ -125,7 +125,7 @@ class MovementBatcher:
         if not self._count:
             self._first_position = position
         times, sides, offset = read_booking_times(block), read_block_sides(block), position - self._first_position
-        self._count = collect_movements(rows, times, sides, offset, self._book, self._movements, self._count)
+        self._count = collect_movements(rows, times, sides, offset, self._ledger_state, self._movements, self._count)
         require(
             self._count >= 0, ExitCode.DATA_DAMAGED, f"the journal block at position {position} names unknown accounts"
         )
@@ -232,16 +232,16 @@ class GroupDayTotals(NamedTuple):
     duplicates: DuplicateCount
 
 
-def copy_account_totals(book: LedgerState, first: int = 0) -> AccountTotalsCopy:
+def copy_account_totals(ledger_state: LedgerState, first: int = 0) -> AccountTotalsCopy:
     """Copy the posted totals, ledger, code and flags of up to `ACCOUNTS_PER_COPY` accounts from index `first` on.
 
     Call it on the apply thread, where it delays payments.
     """
-    rows = book.account_rows()[first : first + ACCOUNTS_PER_COPY]
+    rows = ledger_state.account_rows()[first : first + ACCOUNTS_PER_COPY]
     return AccountTotalsCopy(
         rows[:, DEBITS_POSTED : CREDITS_POSTED + 2].copy(),
         rows[:, LEDGER_WORD : FLAGS_WORD + 1].copy(),
-        np.array([book.next_position], np.uint64),
+        np.array([ledger_state.next_position], np.uint64),
     )
 
 
@@ -252,7 +252,7 @@ def concatenate_account_totals(parts: Sequence[AccountTotalsCopy]) -> AccountTot
 
 def compute_day_totals(
     journal: Journal,
-    book: LedgerState,
+    ledger_state: LedgerState,
     accounts: AccountTotalsCopy,
     window: ReportWindow,
     ledgers: Sequence[int],
@@ -267,7 +267,7 @@ def compute_day_totals(
     is the first position of the group's own rows. The source group reports the rows before it
     (`engine.core.reshard_history`).
     """
-    accumulator = _DayAccumulator(accounts, window, ledgers, book)
+    accumulator = _DayAccumulator(accounts, window, ledgers, ledger_state)
     start_position = journal.position_after_time(window.previous_day.cut_ns) if window.previous_day.cut_ns else 0
     # Start one row earlier, because blocks without rows sort after the last row.
     start_position = max(own_from, start_position, 1) - 1
@@ -281,9 +281,9 @@ class _DayAccumulator:
     """Accumulates one business day's totals from journal blocks."""
 
     def __init__(
-        self, accounts: AccountTotalsCopy, window: ReportWindow, ledgers: Sequence[int], book: LedgerState
+        self, accounts: AccountTotalsCopy, window: ReportWindow, ledgers: Sequence[int], ledger_state: LedgerState
     ) -> None:
-        self._window, self._group, self._copied_at = window, book.group, accounts.positions
+        self._window, self._group, self._copied_at = window, ledger_state.group, accounts.positions
         self._ledgers = np.array(ledgers, np.uint64)
         flags = accounts.labels[:, 1] >> _FLAGS_SHIFT & LOW_16_MASK
         code = np.where(flags & _TRANSIT_FLAG != 0, _IN_TRANSIT_CODE, accounts.labels[:, 1] & LOW_16_MASK)
@@ -301,7 +301,7 @@ class _DayAccumulator:
         self._net_after_day, self._net_within_day, self._net_backdated, self._debits, self._credits = (
             0 * self._balances for _ in range(5)
         )
-        self._batcher = MovementBatcher(book, self._add_batch)
+        self._batcher = MovementBatcher(ledger_state, self._add_batch)
         self._untallied_keys: list[npt.NDArray[np.uint64]] = []
         self._counts = Counter[tuple[int, int, int]]()
         self._late_positions: list[npt.NDArray[np.uint64]] = []

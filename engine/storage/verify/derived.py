@@ -217,35 +217,37 @@ def _is_sum_of_latest(indexed_total: int, amounts: list[int]) -> bool:
     return indexed_total in (sum(amounts[start_index:]) for start_index in range(len(amounts) + 1))
 
 
-def check_checkpoint(checkpoints: Checkpoints, group: int, book: LedgerState) -> None:
+def check_checkpoint(checkpoints: Checkpoints, group: int, ledger_state: LedgerState) -> None:
     """Compare the saved checkpoint with a ledger state that was replayed to the checkpoint's position."""
     saved_state, subject = checkpoints.load(group), f"the checkpoint at position {checkpoints.manifest.next_position}"
     expect(
-        saved_state.scalars() == book.scalars(),
-        f"{subject} has {saved_state.scalars()}, but replaying the journal gives {book.scalars()}",
+        saved_state.scalars() == ledger_state.scalars(),
+        f"{subject} has {saved_state.scalars()}, but replaying the journal gives {ledger_state.scalars()}",
     )
-    expect(saved_state.settings == book.settings, f"{subject} differs from the journal in its settings")
-    expect(saved_state.cursors == book.cursors, f"{subject} differs from the journal in its subscription cursors")
+    expect(saved_state.settings == ledger_state.settings, f"{subject} differs from the journal in its settings")
     expect(
-        saved_state.pending_cutover == book.pending_cutover,
+        saved_state.cursors == ledger_state.cursors, f"{subject} differs from the journal in its subscription cursors"
+    )
+    expect(
+        saved_state.pending_cutover == ledger_state.pending_cutover,
         f"{subject} differs from the journal in its pending cutover",
     )
-    differing_rows = np.flatnonzero((saved_state.account_rows() != book.account_rows()).any(axis=1))
+    differing_rows = np.flatnonzero((saved_state.account_rows() != ledger_state.account_rows()).any(axis=1))
     if len(differing_rows):
-        account_id = book.account_rows()[differing_rows[0], ID : ID + 2].tobytes().hex()
+        account_id = ledger_state.account_rows()[differing_rows[0], ID : ID + 2].tobytes().hex()
         raise build_mismatch_error(
             f"{subject} differs from the journal in account {account_id} and {len(differing_rows) - 1} other accounts"
         )
-    same_days = (saved_state.day_ends, saved_state.zones) == (book.day_ends, book.zones)
-    is_same = same_days and np.array_equal(saved_state.velocity_rows(), book.velocity_rows())
+    same_days = (saved_state.day_ends, saved_state.zones) == (ledger_state.day_ends, ledger_state.zones)
+    is_same = same_days and np.array_equal(saved_state.velocity_rows(), ledger_state.velocity_rows())
     expect(is_same, f"{subject} differs from the journal in its velocity limits or their usage")
     is_same = np.array_equal(
-        _sort_by_word(saved_state.open_reservations(), 12), _sort_by_word(book.open_reservations(), 12)
+        _sort_by_word(saved_state.open_reservations(), 12), _sort_by_word(ledger_state.open_reservations(), 12)
     )
     expect(is_same, f"{subject} differs from the journal in its open reservations")
     saved_transactions, replayed_transactions = (
         _sort_by_word(saved_state.open_transactions(), 6),
-        _sort_by_word(book.open_transactions(), 6),
+        _sort_by_word(ledger_state.open_transactions(), 6),
     )
     # Earlier releases saved open transactions without their transfer fields, which is also valid.
     if len(saved_transactions) == len(replayed_transactions):
@@ -261,7 +263,7 @@ def _sort_by_word(rows: Words, position_word: int) -> Words:
     return sorted_rows
 
 
-def check_views(views: ViewStore, store: Store, book: LedgerState) -> int:
+def check_views(views: ViewStore, store: Store, ledger_state: LedgerState) -> int:
     """Rebuild the stored statement and search indexes from the journal, and check that the results are identical.
 
     Return the journal position that the stored indexes cover.
@@ -272,7 +274,7 @@ def check_views(views: ViewStore, store: Store, book: LedgerState) -> int:
     with views.open_reader() as reader:
         for run in RunList(manifest, lambda info: _read_checked_page(views, info), as_stored=True):
             expect(run.first_position == expected_first, f"the read models have a gap at position {expected_first}")
-            sections = _check_run(reader, run, store, book)
+            sections = _check_run(reader, run, store, ledger_state)
             expected_first = run.end_position
             if carried_position := reader.find_totals_around(run.first_position)[1]:
                 totals = add_run(totals, run, sections, store.journal)
@@ -300,16 +302,18 @@ def _check_origin(manifest: ViewsManifest, journal: Journal) -> None:
         )
 
 
-def _check_run(reader: ViewRunReader, run: ViewRunInfo, store: Store, book: LedgerState) -> RunSections:
+def _check_run(reader: ViewRunReader, run: ViewRunInfo, store: Store, ledger_state: LedgerState) -> RunSections:
     """Compare a stored run with the journal, and return the arrays that the journal gives."""
     subject = f"the read models of positions {run.first_position} to {run.end_position - 1}"
-    info, sections = rebuild_run(run, store.journal, store.texts, book)
+    info, sections = rebuild_run(run, store.journal, store.texts, ledger_state)
     if not has_search_index(run):
         info = structs.replace(info, mentions=run.mentions, first_mentioned_ns=run.first_mentioned_ns)
         sections[RunSection.MENTIONS] = sections[RunSection.MENTION_TIMES] = _EMPTY_SECTION
     expect(info == run, f"{subject} are recorded as {run}, but the journal gives {info}")
     stored_sections = reader.sections(run)
-    if not book.is_own_row(run.first_position):  # Searches ignore which of the source group's transfers are marked.
+    if not ledger_state.is_own_row(
+        run.first_position
+    ):  # Searches ignore which of the source group's transfers are marked.
         for marked_sections in (sections, stored_sections):
             marked_sections[RunSection.MENTIONS] = marked_sections[RunSection.MENTIONS] | np.uint64(1)
     for section in LOCAL_SECTIONS if reader.is_cold(run) else RunSection:

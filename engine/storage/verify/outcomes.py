@@ -128,16 +128,16 @@ class OutcomeChecker:
             "the ledger rules",
         )
 
-    def compare_final_state(self, book: LedgerState) -> None:
+    def compare_final_state(self, ledger_state: LedgerState) -> None:
         """Compare the model's accounts, velocity limits, open reservations and open transactions with the
         ledger state.
         """
         model = self._model
         expect(
-            len(model.accounts) == book.account_count,
+            len(model.accounts) == ledger_state.account_count,
             "the number of accounts differs from a replay of the ledger rules",
         )
-        rows = book.account_rows().reshape(-1).view(ACCOUNT_DTYPE)
+        rows = ledger_state.account_rows().reshape(-1).view(ACCOUNT_DTYPE)
         row_by_id = {stored_id: row_index for row_index, stored_id in enumerate(model.accounts)}
         for row_index, (row, (stored_id, account)) in enumerate(zip(rows, model.accounts.items(), strict=True)):
             partner = row_by_id[account.partner] + 1 if account.partner else account.velocity_pair_number
@@ -145,14 +145,16 @@ class OutcomeChecker:
                 _account_fields(row) == _model_fields(stored_id, account, partner),
                 f"account {stored_id.hex()}, row {row_index}, differs from a replay of the ledger rules",
             )
-        is_same = book.velocity_rows().tolist() == model.velocity_rows()
+        is_same = ledger_state.velocity_rows().tolist() == model.velocity_rows()
         expect(is_same, "the velocity limits, or their usage, differ from a replay of the ledger rules")
         expected_reservations = {
             stored_transfer.event.id: stored_transfer.remaining
             for stored_transfer in model.history.values()
             if stored_transfer.is_open
         }
-        actual_reservations = {row[0:2].tobytes(): _words_to_amount(row[6], row[7]) for row in book.open_reservations()}
+        actual_reservations = {
+            row[0:2].tobytes(): _words_to_amount(row[6], row[7]) for row in ledger_state.open_reservations()
+        }
         expect(
             expected_reservations == actual_reservations,
             "the open reservations differ from a replay of the ledger rules",
@@ -160,7 +162,7 @@ class OutcomeChecker:
         prepared_states = {
             stored_id: state for stored_id, state in model.states.items() if state.state is State.RESERVED
         }
-        actual_digests = {row[0:2].tobytes(): row[2:4].tobytes() for row in book.open_transactions()}
+        actual_digests = {row[0:2].tobytes(): row[2:4].tobytes() for row in ledger_state.open_transactions()}
         digests = {  # A transaction that a run prepared has no digest in the ledger state.
             stored_id: bytes(DIGEST_BYTES)
             if model.prepare_versions[stored_id] == RUN_RULES

@@ -131,7 +131,7 @@ def _verify_store(
 ) -> VerificationReport:
     group = folder.identity.group if folder.identity else 0
     role, head, origin = store.resolve_role(None, group), store.head(), store.read_origin()
-    book, outcome_checker = LedgerState(role.group, future_groups=role.becomes), OutcomeChecker(*role)
+    ledger_state, outcome_checker = LedgerState(role.group, future_groups=role.becomes), OutcomeChecker(*role)
     checkpoints = Checkpoints(store)
     checkpoint, block_count, metadata = checkpoints.manifest, 0, MetadataByAccount()
     account_texts = dict[bytes, AccountTexts]()
@@ -141,7 +141,7 @@ def _verify_store(
             block_count += 1
             if outcomes:
                 outcome_checker.check_block(block)
-            replay_block(book, block)
+            replay_block(ledger_state, block)
             id_checker.check(block)
             apply_metadata_change(metadata, block)
             if store.texts.has_any:
@@ -156,10 +156,10 @@ def _verify_store(
                     block.header.hash == checkpoint.hash,
                     "the checkpoint's hash differs from the journal's hash at the same log index",
                 )
-                check_checkpoint(checkpoints, group, book)
+                check_checkpoint(checkpoints, group, ledger_state)
         id_checker.finish()
-        reader = TransactionStateReader(book, ids, store.journal)
-        open_transactions = list_open_transactions(book, reader, -1, book.open_transaction_count)
+        reader = TransactionStateReader(ledger_state, ids, store.journal)
+        open_transactions = list_open_transactions(ledger_state, reader, -1, ledger_state.open_transaction_count)
     expect(
         checkpoint.log_index <= head.log_index,
         f"the checkpoint is at log index {checkpoint.log_index}, past the end of the journal",
@@ -170,20 +170,20 @@ def _verify_store(
         "the stored descriptions or metadata of accounts differ from the journal",
     )
     if outcomes:
-        outcome_checker.compare_final_state(book)
-    _check_trial_balances(book, open_transactions)
+        outcome_checker.compare_final_state(ledger_state)
+    _check_trial_balances(ledger_state, open_transactions)
     return VerificationReport(
         head=head,
         blocks=block_count,
-        accounts=book.local_account_count,
-        open_reservations=book.open_reservation_count,
+        accounts=ledger_state.local_account_count,
+        open_reservations=ledger_state.open_reservation_count,
         open_chains=len(open_transactions),
-        transits=tuple(transit_balances(book)),
-        ledgers=tuple(trial_balances(book)),
+        transits=tuple(transit_balances(ledger_state)),
+        ledgers=tuple(trial_balances(ledger_state)),
         outcomes_judged=outcomes,
         checkpoint_position=checkpoint.next_position,
         id_runs_position=id_checker.covered_position,
-        views_position=_check_views(folder, store, book),
+        views_position=_check_views(folder, store, ledger_state),
         own_log_index=to_own_log_index(head.log_index, group, copies=origin is not None and origin.is_live_copy),
         elapsed_s=0,
     )
@@ -199,7 +199,7 @@ def _open_id_index(store: Store) -> Iterator[IdempotencyIndex]:
         ids.close()
 
 
-def _check_trial_balances(book: LedgerState, open_transactions: list[OpenTransaction]) -> None:
+def _check_trial_balances(ledger_state: LedgerState, open_transactions: list[OpenTransaction]) -> None:
     """Check that every ledger balances (I1), and that open reservations and transactions explain its reserved total
     (I7).
     """
@@ -208,10 +208,10 @@ def _check_trial_balances(book: LedgerState, open_transactions: list[OpenTransac
         for uses_peak in (True, False)
     )
     reservation_totals, transaction_totals = (
-        reserved_totals(book),
-        prepared_totals(book.group, current_rule_states, older_rule_states),
+        reserved_totals(ledger_state),
+        prepared_totals(ledger_state.group, current_rule_states, older_rule_states),
     )
-    for balance in trial_balances(book):
+    for balance in trial_balances(ledger_state):
         ledger = f"ledger {balance.ledger}"
         expect(balance.is_even, f"{ledger} does not balance: {balance}")
         explained_amount = reservation_totals.get(balance.ledger, 0) + transaction_totals.get(balance.ledger, 0)
@@ -222,12 +222,12 @@ def _check_trial_balances(book: LedgerState, open_transactions: list[OpenTransac
         )
 
 
-def _check_views(folder: DataFolder, store: Store, book: LedgerState) -> int | None:
+def _check_views(folder: DataFolder, store: Store, ledger_state: LedgerState) -> int | None:
     if not (folder.views / DATA_FILE).exists():
         return None
     check_pages(folder.views)
     views = ViewStore(folder.views, map_bytes_max=_map_bytes(folder.views), readonly=True)
     try:
-        return check_views(views, store, book)
+        return check_views(views, store, ledger_state)
     finally:
         views.close()

@@ -129,10 +129,10 @@ class AccountRows(NamedTuple):
         return pages, self if kept_count == len(is_kept) else self.select(is_kept)
 
 
-def have_plain_history(book: LedgerState, ids: Words) -> Mask:
+def have_plain_history(ledger_state: LedgerState, ids: Words) -> Mask:
     """Return which accounts belong to callers, and have no entries that resharding has left to another group."""
     is_plain: Mask = ids[:, 0] != ALL_ONES
-    if (reshard_history := book.reshard_view) is not None:
+    if (reshard_history := ledger_state.reshard_view) is not None:
         is_plain &= reshard_history.first_reported_positions(ids) == 0
     return is_plain
 
@@ -140,14 +140,19 @@ def have_plain_history(book: LedgerState, ids: Words) -> Mask:
 class AccountPageReader:
     """Reads the first rows of many accounts' ranges from one snapshot of the views, on any thread."""
 
-    def __init__(self, snapshot: ViewsSnapshot, reader: ViewRunReader, journal: Journal, book: LedgerState) -> None:
+    def __init__(
+        self, snapshot: ViewsSnapshot, reader: ViewRunReader, journal: Journal, ledger_state: LedgerState
+    ) -> None:
         """Read from `snapshot`. The LMDB read transaction of `reader` must stay open."""
-        self._snapshot, self._reader, self._journal, self._book = snapshot, reader, journal, book
+        self._snapshot, self._reader, self._journal, self._ledger_state = snapshot, reader, journal, ledger_state
 
     def read(self, ranges: AccountRanges, depth: int, source: RowSource, *, newest_first: bool) -> AccountRows:
         """Return at least the first `depth` rows of each range that has so many, unless its query is abandoned."""
         queries, flip = np.empty((len(ranges.rows), QUERY_WORDS), np.uint64), ALL_ONES if newest_first else ZERO
-        is_served, seed = have_plain_history(self._book, ranges.ids), np.uint64(self._book.hash_seed ^ ACCOUNT_SALT)
+        is_served, seed = (
+            have_plain_history(self._ledger_state, ranges.ids),
+            np.uint64(self._ledger_state.hash_seed ^ ACCOUNT_SALT),
+        )
         if self._snapshot.runs.unindexed:
             is_served[:] = False
         first_ns, last_ns = fill_queries(*ranges, is_served, seed, queries)
@@ -167,7 +172,7 @@ class AccountPageReader:
 
     def _collect_reservations(self, queries: Words, flip: np.uint64) -> Words:
         """Do the work of `_collect` for all open reservations of the accounts."""
-        tables = self._book.tables  # The apply thread replaces this object when a table grows.
+        tables = self._ledger_state.tables  # The apply thread replaces this object when a table grows.
         table, accounts = tables.reservations[: int(tables.counters[RESERVATION_HIGH_WATER])], queries[:, MOVEMENTS]
         is_wanted = np.zeros(int(accounts.max()) + 2, np.bool_)
         is_wanted[accounts] = True

@@ -94,9 +94,11 @@ NO_DEPENDENTS: Final = Dependents(_NO_ROWS)
 class DependentFinder:
     """Finds dependent transfers in one snapshot of the search index. Create one per request, on any thread."""
 
-    def __init__(self, snapshot: ViewsSnapshot, reader: ViewRunReader, journal: Journal, book: LedgerState) -> None:
+    def __init__(
+        self, snapshot: ViewsSnapshot, reader: ViewRunReader, journal: Journal, ledger_state: LedgerState
+    ) -> None:
         """Search in `snapshot`. The LMDB read transaction of `reader` must stay open."""
-        self._snapshot, self._reader, self._journal, self._book = snapshot, reader, journal, book
+        self._snapshot, self._reader, self._journal, self._ledger_state = snapshot, reader, journal, ledger_state
 
     def walk(self, reference_hashes: Collection[np.uint64]) -> Dependents:
         """Return the dependent transfers of the transfers that are indexed under these hashed references."""
@@ -109,7 +111,7 @@ class DependentFinder:
         for _ in range(2):
             if not len(original_rows):
                 break
-            id_hashes = hash_ids(copy_word_pairs(original_rows, ID), self._book.hash_seed ^ ORIGINAL_SALT)
+            id_hashes = hash_ids(copy_word_pairs(original_rows, ID), self._ledger_state.hash_seed ^ ORIGINAL_SALT)
             dependents = self._look_up(np.unique(id_hashes & HASH_MASK), int(original_positions.min()))
             if dependents is None:
                 return over_budget
@@ -156,10 +158,10 @@ class DependentFinder:
 
     def _is_credited_in(self, rows: Words, positions: U64Array, other_groups: Collection[int]) -> Mask:
         """Return which rows come from this group's own log, and ran their credit side here or in `other_groups`."""
-        book = self._book
-        steps = self._journal.read_steps(positions, book.group)
-        is_own = (positions >= np.uint64(book.first_own_position)) & (not book.future_groups)
-        is_credited: Mask = is_own & np.isin(steps.sides[:, 1], [book.group, *other_groups])
+        ledger_state = self._ledger_state
+        steps = self._journal.read_steps(positions, ledger_state.group)
+        is_own = (positions >= np.uint64(ledger_state.first_own_position)) & (not ledger_state.future_groups)
+        is_credited: Mask = is_own & np.isin(steps.sides[:, 1], [ledger_state.group, *other_groups])
         return is_credited
 
     def _look_up(self, term_hashes: U64Array, first_position: int) -> IndexedRows | None:

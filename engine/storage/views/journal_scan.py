@@ -40,13 +40,13 @@ CHUNK_ROWS_MAX: Final = 4096
 def scan_journal(
     journal: Journal,
     texts: StoredTexts,
-    book: LedgerState,
+    ledger_state: LedgerState,
     covered: ViewsProgress,
     query: TransferSearchQuery,
     page_request: SearchPageRequest,
 ) -> TransferSearchPage:
     """Return one page of the transfers that this group decided and that match `query`. Any thread may call this."""
-    start, end = _find_range(journal, book, covered, query, page_request)
+    start, end = _find_range(journal, ledger_state, covered, query, page_request)
     limit, step = page_request.limit, -1 if page_request.newest_first else 1
     remaining_positions = range(start, end)[::step]
     stored, positions = allocate_stored_rows(0), np.empty(0, np.uint64)
@@ -57,7 +57,7 @@ def scan_journal(
         chunk_positions = np.arange(chunk_range.start, chunk_range.stop, step).astype(np.uint64)
         chunk = journal.stored_rows_at(chunk_positions)
         indexes = np.flatnonzero(match_rows(chunk.rows, query))
-        indexes = indexes[_is_decided_here(journal, book.group, chunk.rows[indexes], chunk_positions[indexes])]
+        indexes = indexes[_is_decided_here(journal, ledger_state.group, chunk.rows[indexes], chunk_positions[indexes])]
         stored, positions = (
             stored.concatenate(chunk.select(indexes)),
             np.concatenate((positions, chunk_positions[indexes])),
@@ -75,7 +75,7 @@ def scan_journal(
 
 def _find_range(
     journal: Journal,
-    book: LedgerState,
+    ledger_state: LedgerState,
     covered: ViewsProgress,
     query: TransferSearchQuery,
     page_request: SearchPageRequest,
@@ -90,9 +90,9 @@ def _find_range(
             return covered.position
         return journal.applied_position_after_time(time_ns - 1) if time_ns else 0
 
-    if book.future_groups:
+    if ledger_state.future_groups:
         return 0, 0
-    start, end = max(position_at(query.from_ns), book.first_own_position), position_at(query.to_ns)
+    start, end = max(position_at(query.from_ns), ledger_state.first_own_position), position_at(query.to_ns)
     if page_request.cursor is None:
         return start, end
     position = page_request.cursor[1]

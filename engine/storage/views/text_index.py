@@ -42,17 +42,19 @@ class TextIndexTail(SearchIndexTail):
         super().__init__()
         self._texts = texts
 
-    def append(self, block: BlockRows, offset: int, book: LedgerState) -> None:
+    def append(self, block: BlockRows, offset: int, ledger_state: LedgerState) -> None:
         """Append the entries of a journal block, whose rows must be as the journal stores them."""
         values = self._texts.read_row_values(block.rows)
         restored_block = block._replace(rows=restore_references(block.rows, values)) if values else block
-        super().append(restored_block, offset, book)
+        super().append(restored_block, offset, ledger_state)
         pairs = {row: extract_encoded_pairs(value) for row, value in values.items() if value[0] == FIRST_METADATA_KIND}
         if pairs:
             # As stored, each of these rows has a reference: the key of its text.
             stored_entries = SearchIndexTail()
-            stored_entries.append(block, offset, book)
-            self._extend(_build_pair_entries(stored_entries.snapshot(), block.rows, offset, pairs, book.hash_seed))
+            stored_entries.append(block, offset, ledger_state)
+            self._extend(
+                _build_pair_entries(stored_entries.snapshot(), block.rows, offset, pairs, ledger_state.hash_seed)
+            )
 
     def _extend(self, entries: SearchEntries) -> None:
         self._ensure_capacity(len(entries.words))

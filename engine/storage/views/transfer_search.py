@@ -225,16 +225,21 @@ class TransferSearcher:
     """Searches transfers in one snapshot of the statement and search indexes. Create one per request, on any thread."""
 
     def __init__(
-        self, snapshot: ViewsSnapshot, reader: ViewRunReader, journal: Journal, book: LedgerState, texts: StoredTexts
+        self,
+        snapshot: ViewsSnapshot,
+        reader: ViewRunReader,
+        journal: Journal,
+        ledger_state: LedgerState,
+        texts: StoredTexts,
     ) -> None:
         """Search in a snapshot of the statement and search indexes.
 
         The LMDB read transaction of `reader` must stay open. Only the account and reservation tables of the ledger
         state are read.
         """
-        self._snapshot, self._reader, self._journal, self._book = snapshot, reader, journal, book
+        self._snapshot, self._reader, self._journal, self._ledger_state = snapshot, reader, journal, ledger_state
         self._texts = texts
-        self._dependent_finder = DependentFinder(snapshot, reader, journal, book)
+        self._dependent_finder = DependentFinder(snapshot, reader, journal, ledger_state)
         self._position_cache: dict[int, int] = {}
 
     def search_page(
@@ -246,15 +251,17 @@ class TransferSearcher:
         """
         start_key, end = page_request.clip(query.from_ns, query.to_ns)
         terms, salt = (query.references, REFERENCE_SALT) if query.is_by_reference else ((query.account,), ACCOUNT_SALT)
-        term_hashes = dict.fromkeys(hash_search_term(term or NO_ID, salt, self._book.hash_seed) for term in terms)
-        pair_hashes = hash_pairs(sorted(query.metadata), self._book.hash_seed) if query.metadata else _NO_HASHES
+        term_hashes = dict.fromkeys(
+            hash_search_term(term or NO_ID, salt, self._ledger_state.hash_seed) for term in terms
+        )
+        pair_hashes = hash_pairs(sorted(query.metadata), self._ledger_state.hash_seed) if query.metadata else _NO_HASHES
         if query.account is None and not query.is_by_reference:
             term_hashes, pair_hashes = {pair_hashes[0]: None}, pair_hashes[1:]
         page = _PageCollector(
             self._journal, self._texts, query, page_request, end if page_request.newest_first else start_key
         )
         if query.only_open_reservations:
-            reservations = list_open_reservations(self._book, account_row, self._snapshot.covered.position)
+            reservations = list_open_reservations(self._ledger_state, account_row, self._snapshot.covered.position)
             page.scan(self._clip(reservations, start_key, end), page_request.limit + 1)
             return page.build_page(self._snapshot.covered)
         dependents = self._walk_to_dependents(query, term_hashes)
@@ -320,7 +327,8 @@ class TransferSearcher:
         Returns the journal positions of their CREATE_ACCOUNT rows, and the cursor for the next page.
         """
         term_hashes = dict.fromkeys(
-            hash_search_term(reference, ACCOUNT_REFERENCE_SALT, self._book.hash_seed) for reference in references
+            hash_search_term(reference, ACCOUNT_REFERENCE_SALT, self._ledger_state.hash_seed)
+            for reference in references
         )
         positions = self._find_first_positions(term_hashes, after_position, limit + 1)
         return positions[:limit], int(positions[limit - 1]) if len(positions) > limit else None
@@ -330,7 +338,7 @@ class TransferSearcher:
 
         The rows have shape (n, 16), and the positions are ascending.
         """
-        term_hash = hash_search_term(transfer_id, ORIGINAL_SALT, self._book.hash_seed)
+        term_hash = hash_search_term(transfer_id, ORIGINAL_SALT, self._ledger_state.hash_seed)
         positions = self._find_first_positions([term_hash], -1, limit)
         rows = self._journal.rows_at(positions)
         is_expiry = extract_kinds(rows[:, LAST_WORD]) == Kind.EXPIRE
@@ -347,7 +355,7 @@ class TransferSearcher:
         """
         if not terms:
             return np.empty((0, RECORD_WORDS), np.uint64)
-        hashes = hash_ids(np.frombuffer(b"".join(terms), np.uint64).reshape(-1, 2), self._book.hash_seed ^ salt)
+        hashes = hash_ids(np.frombuffer(b"".join(terms), np.uint64).reshape(-1, 2), self._ledger_state.hash_seed ^ salt)
         hashes, position_arrays, count = np.unique(hashes & HASH_MASK), list[U64Array](), 0
         for segment in iterate_segments(self._snapshot, 0, to_ns - 1, newest_first=False):
             if segment.run is None:
@@ -428,7 +436,7 @@ class TransferSearcher:
         positions = ((words & LOW_32_MASK) >> ONE) + np.uint64(first_position)
         if only_reported_here:
             # Runs from the source group's snapshot mark the transfers that the source group reports.
-            is_reported = (words & ONE != 0) & (positions >= np.uint64(self._book.first_own_position))
+            is_reported = (words & ONE != 0) & (positions >= np.uint64(self._ledger_state.first_own_position))
             positions, times = positions[is_reported], times[is_reported]
         return _CandidateList(positions, times)
 
@@ -573,12 +581,14 @@ class _PageCollector:
         return key >= scan_limit if self._newest_first else key <= scan_limit
 
 
-def list_open_reservations(book: LedgerState, account_row: int, end_position: int) -> _CandidateList:
+def list_open_reservations(ledger_state: LedgerState, account_row: int, end_position: int) -> _CandidateList:
     """Return an account's open reservations that were made before `end_position`.
 
     Any thread may call this. Reservations that open or end during the call may or may not be included.
     """
-    tables = book.tables  # Read this once, because the apply thread replaces the whole object when a table grows.
+    tables = (
+        ledger_state.tables
+    )  # Read this once, because the apply thread replaces the whole object when a table grows.
     rows = tables.reservations[: int(tables.counters[RESERVATION_HIGH_WATER])]
     accounts = rows[:, ROWS]
     is_on_account = (accounts & LOW_32_MASK == account_row) | (accounts >> SHIFT_32 == account_row)

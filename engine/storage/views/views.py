@@ -200,7 +200,7 @@ class Views:
         self,
         folder: Path,
         store: Store,
-        book: LedgerState,
+        ledger_state: LedgerState,
         *,
         map_bytes_max: int = MAP_BYTES_MAX,
         run_rows: int = RUN_ROWS,
@@ -211,7 +211,7 @@ class Views:
         """
         self._journal, self._texts = store.journal, store.texts
         self._folder, self._map_bytes_max = folder, map_bytes_max
-        self._book, self._run_rows = book, run_rows
+        self._ledger_state, self._run_rows = ledger_state, run_rows
         self._store, manifest = open_views(folder, store.journal, map_bytes_max)
         self._changed = threading.Condition()
         self._tail_lock = threading.Lock()
@@ -304,7 +304,7 @@ class Views:
                 len(blocks) > BLOCKS_PER_STEP or sum(len(block.data) for block in blocks) > SHORT_CATCH_UP_BYTES
             ):
                 return False
-            for count, block in enumerate(join_small_blocks(blocks, COMBINED_BLOCK_ROWS_MAX, self._book)):
+            for count, block in enumerate(join_small_blocks(blocks, COMBINED_BLOCK_ROWS_MAX, self._ledger_state)):
                 if is_short and (self._tail_lock.locked() or count == SHORT_CATCH_UP_BLOCKS):
                     return False
                 with self._tail_lock:
@@ -356,7 +356,7 @@ class Views:
 
     def compute_past_totals(self, points: BalancePoints, known: KnownTotals, *, is_short: bool = False) -> PastTotals:
         """Return the posted totals at points in booking order. With `is_short`, expensive points are not computed."""
-        plain = known._replace(rows=np.where(have_plain_history(self._book, points.accounts), known.rows, -1))
+        plain = known._replace(rows=np.where(have_plain_history(self._ledger_state, points.accounts), known.rows, -1))
         self._raise_if_failed()
         steps_max = UNDONE_ENTRIES_MAX if is_short else TAIL_ROWS_MAX
         result = compute_fresh_totals(self._snapshot, self._journal, points, plain, steps_max)
@@ -374,7 +374,7 @@ class Views:
     ) -> None:
         """Add to the result of a short `compute_past_totals`. See `fill_from_later_rows`."""
         with self._open_snapshot() as (snapshot, reader):
-            pages = AccountPageReader(snapshot, reader, self._journal, self._book)
+            pages = AccountPageReader(snapshot, reader, self._journal, self._ledger_state)
             fill_from_later_rows(pages, depth, points, known, items, result)
 
     def read_account_rows(
@@ -382,7 +382,7 @@ class Views:
     ) -> AccountRows:
         """Return the first rows of many accounts' ranges. See `AccountPageReader.read`."""
         with self._open_snapshot() as (snapshot, reader):
-            pages = AccountPageReader(snapshot, reader, self._journal, self._book)
+            pages = AccountPageReader(snapshot, reader, self._journal, self._ledger_state)
             return pages.read(ranges, depth, source, newest_first=newest_first)
 
     def reserved_at(self, account_id: bytes, time_ns: int) -> SideTotals | None:
@@ -391,7 +391,7 @@ class Views:
         Returns None if resharding moved the account, if it has too many reservations, or if the search index is being
         rebuilt.
         """
-        reshard_history = self._book.reshard_view
+        reshard_history = self._ledger_state.reshard_view
         if reshard_history is not None and reshard_history.first_reported_position(account_id_to_words(account_id)):
             return None  # Another group has the earlier reservations.
         try:
@@ -429,7 +429,7 @@ class Views:
         """
         if query.account is None and query.reference is None and not query.metadata:
             self._raise_if_failed()
-            return scan_journal(self._journal, self._texts, self._book, self._covered, query, page_request)
+            return scan_journal(self._journal, self._texts, self._ledger_state, self._covered, query, page_request)
         account = self._find_account_row(query.account) if query.account and not query.is_by_reference else 0
         if account is None:
             return None
@@ -441,7 +441,7 @@ class Views:
     ) -> tuple[TermMatches | None, ViewsProgress]:
         """Return the result of `TermSearcher.find`, or None while the index is being built, and the views' progress."""
         with self._open_snapshot() as (snapshot, reader):
-            searcher = TermSearcher(snapshot, reader, self._journal, self._book, self._texts)
+            searcher = TermSearcher(snapshot, reader, self._journal, self._ledger_state, self._texts)
             return None if snapshot.runs.unindexed else searcher.find(searches, criteria), snapshot.covered
 
     def find_accounts(
@@ -496,7 +496,7 @@ class Views:
             run = RunList(self._manifest, store.read_page, as_stored=True).find(chunk.start.position)
             if run is None or not reader.is_cold(run) or chunk not in reader.read_cold_run(run).chunks:
                 return None
-        _, sections = rebuild_run(run, self._journal, self._texts, self._book)
+        _, sections = rebuild_run(run, self._journal, self._texts, self._ledger_state)
         return PackedRun(store, run, *pack_run(sections, run.first_position, run.end_position, folder))
 
     def drop_run(self, packed: "PackedRun") -> None:
@@ -519,7 +519,7 @@ class Views:
             # `unindexed` also counts runs that the snapshot omits, which are the oldest and are indexed last.
             if runs.unindexed and (indexed_runs := sum(map(has_search_index, runs))) < len(runs):
                 raise SearchIndexNotReady(indexed_runs, len(runs))
-            yield TransferSearcher(snapshot, reader, self._journal, self._book, self._texts)
+            yield TransferSearcher(snapshot, reader, self._journal, self._ledger_state, self._texts)
 
     @contextlib.contextmanager
     def _open_statement_reader(
@@ -537,7 +537,7 @@ class Views:
             snapshot = self._snapshot
             self._readers += 1
         try:
-            reshard_history = self._book.reshard_view
+            reshard_history = self._ledger_state.reshard_view
             if account_id and reshard_history is not None:
                 first_position = reshard_history.first_reported_position(account_id_to_words(account_id))
                 snapshot = snapshot.from_position(first_position) if first_position <= row_position else snapshot
@@ -551,9 +551,9 @@ class Views:
 
     def _find_account_row(self, account_id: bytes) -> int | None:
         # Read this once, because the apply thread replaces the whole object when a table grows.
-        tables = self._book.tables
+        tables = self._ledger_state.tables
         ids, rows = account_id_to_words(account_id), np.empty(1, np.int64)
-        find_rows(tables.account_slots, tables.accounts, ids, np.uint64(self._book.hash_seed), rows)
+        find_rows(tables.account_slots, tables.accounts, ids, np.uint64(self._ledger_state.hash_seed), rows)
         return None if rows[0] < 0 else int(rows[0])
 
     def _raise_if_failed(self) -> None:
@@ -660,14 +660,14 @@ class Views:
 
     def _starts_new_run(self, block: BlockRows) -> bool:
         """Return whether a cutover separates a block from the tail. See `ViewsSnapshot.from_position`."""
-        history = self._book.reshard_view
+        history = self._ledger_state.reshard_view
         return history is not None and history.has_cutover_between(
             self._tail.first_position, block.header.first_position
         )
 
     def _append(self, block: BlockRows) -> bool:
         """Add the next block to the tail, or return False if an account is not visible yet. Hold `_tail_lock`."""
-        if not self._tail.append(block, self._book):
+        if not self._tail.append(block, self._ledger_state):
             return False
         last_ns = block.last_ns or self._covered.timestamp_ns
         self._last_hash = block.header.hash
@@ -679,11 +679,13 @@ class Views:
         self._journal.recent.note_progress("read models", progress.log_index)
         cached_blocks = self._journal.recent.saved_blocks_after(progress.log_index)
         if cached_blocks is not None:
-            yield from self._pace_blocks(join_small_blocks(cached_blocks[:BLOCKS_PER_STEP], rows_max, self._book))
+            yield from self._pace_blocks(
+                join_small_blocks(cached_blocks[:BLOCKS_PER_STEP], rows_max, self._ledger_state)
+            )
             return
         with contextlib.closing(self._journal.blocks_after(progress.position, progress.log_index)) as blocks:
             combined_blocks = combine_small_blocks(islice(blocks, BLOCKS_PER_STEP), rows_max)
-            yield from self._pace_blocks(describe_block(block, self._book) for block in combined_blocks)
+            yield from self._pace_blocks(describe_block(block, self._ledger_state) for block in combined_blocks)
 
     def _tail_has_rows(self, rows: int) -> bool:
         """Return whether the in-memory part of the statement index covers at least `rows` journal rows."""
@@ -702,7 +704,7 @@ class Views:
         for block in blocks:
             yield block
             record_count, log_index = block.header.log_index - log_index, block.header.log_index
-            is_caught_up = self._book.next_position - self._covered.position <= PAUSING_LAG_ROWS_MAX
+            is_caught_up = self._ledger_state.next_position - self._covered.position <= PAUSING_LAG_ROWS_MAX
             if (
                 block.header.row_count < SMALL_BLOCK_ROWS * record_count
                 and is_caught_up
@@ -765,7 +767,7 @@ class Views:
 
         There is no pause if a query is waiting or indexing lags.
         """
-        if self._book.next_position - self._covered.position <= PAUSING_LAG_ROWS_MAX:
+        if self._ledger_state.next_position - self._covered.position <= PAUSING_LAG_ROWS_MAX:
             self._pause(min(PAUSE_S_MAX, PAUSE_FACTOR * (time.monotonic() - self._worked_since_s)))
         self._worked_since_s = time.monotonic()
 
@@ -789,7 +791,7 @@ class Views:
                 if block.header.first_position >= run.end_position:
                     break
                 offset = block.header.first_position - run.first_position
-                tail.append(describe_block(block, self._book), offset, self._book)
+                tail.append(describe_block(block, self._ledger_state), offset, self._ledger_state)
         runs = [*self._manifest.runs]
         runs[unindexed_runs[-1]], sections = add_search_index(run, tail.snapshot())
         manifest = msgspec.structs.replace(self._manifest, runs=tuple(runs))
@@ -842,7 +844,7 @@ def make_run(
 
 
 def rebuild_run(
-    run: ViewRunInfo, journal: Journal, texts: StoredTexts, book: LedgerState
+    run: ViewRunInfo, journal: Journal, texts: StoredTexts, ledger_state: LedgerState
 ) -> tuple[ViewRunInfo, RunSections]:
     """Build a stored run again from the journal. Raises `EngineStopped(CHECK_FAILED)` if an account is unknown."""
     tail, last_ns = ViewsTailWithTexts(run.first_position, texts), 0
@@ -850,7 +852,7 @@ def rebuild_run(
         for block in takewhile(lambda block: block.header.first_position < run.end_position, blocks):
             if block.header.row_count:
                 message = f"the block at position {block.header.first_position} names an unknown account"
-                require(tail.append(describe_block(block, book), book), ExitCode.CHECK_FAILED, message)
+                require(tail.append(describe_block(block, ledger_state), ledger_state), ExitCode.CHECK_FAILED, message)
                 last_ns = int(block.rows[-1, TIMESTAMP])
     info, sections = make_run(tail, last_ns)
     if run.first_booked_ns == NOT_RECORDED:

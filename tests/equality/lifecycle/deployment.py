@@ -141,7 +141,7 @@ class Deployment(Cluster):
     async def start(self) -> None:
         """Start the routers and the groups that own accounts."""
         await asyncio.gather(*(server.start() for server in (*self.begun, *self.routers)))
-        await self._wait_for(lambda: all(node.replica.machine.book.settings for node in self.begun), "settings")
+        await self._wait_for(lambda: all(node.replica.machine.ledger_state.settings for node in self.begun), "settings")
         for router in self.routers:
             _start_background_work(router)
         await asyncio.sleep(0.5)

@@ -81,10 +81,10 @@ def plan_not_checked() -> Iterator[None]:
             return found
         opened = {
             one.stored_state.transaction.transaction_id: one.stored_state
-            for one in machines[0].list_open_transactions(-1, 1 << 16)
+            for one in machines[0].open_queries.list_open_transactions(-1, 1 << 16)
         }
         parts = [slice_steps(found, at, at + 1) for at in range(len(found.steps))]
-        return join_steps([of_open_plan(part, opened, machines[0].book.group) for part in parts])
+        return join_steps([of_open_plan(part, opened, machines[0].ledger_state.group) for part in parts])
 
     def steps(
         own: PlannedTransaction, states: Mapping[int, TransactionState], facts: DriverContext = ROUTER_CONTEXT
@@ -134,7 +134,7 @@ def accounts_move_at_once() -> Iterator[None]:
 
     with (
         mock.patch.object(CrossGroupPause, "pause_and_drain", begin),
-        mock.patch("engine.core.apply.batch.can_apply_cutover", lambda book, cut: True),
+        mock.patch("engine.core.apply.batch.can_apply_cutover", lambda ledger_state, cut: True),
     ):
         yield
 
@@ -151,7 +151,7 @@ def decide_run_not_logged() -> AbstractContextManager[Any]:
     async def submit(self: Replica, submission: Any) -> Any:
         if not isinstance(submission, RunSubmission) or submission.step_kinds != {Step.DECIDE}:
             return await submit_steps(self, submission)
-        submission.results = RunResults(self.machine.book.next_position, self.now_ns())
+        submission.results = RunResults(self.machine.ledger_state.next_position, self.now_ns())
         return submission
 
     return mock.patch.object(Replica, "submit_steps", submit)

@@ -165,10 +165,10 @@ class Node:
         if not replicas:
             return None
         machine = replicas[place.log_index % len(replicas)].machine
-        if machine.book.is_source_copy:
+        if machine.ledger_state.is_source_copy:
             return None
         machine.save()  # A real replica saves within milliseconds while its journal is being copied.
-        settings = machine.book.settings
+        settings = machine.ledger_state.settings
         path = () if place.log_index or settings is None else list_group_lineage(settings.cuts, self.journals[0].group)
         with open_page(machine.store.journal, place, 1 << 20) as page:
             return SourceJournalPage(b"".join(page.blocks), page.saved_log_index, path, page.saved_position)

@@ -87,7 +87,7 @@ class Peace:
         require(audit.balanced and not audit.open_chains, f"I9: the audit of group {group} at rest: {audit}")
         for node in world.replicas(group):
             assert node.replica is not None
-            reserved = node.replica.machine.book.account_rows()[:, 6:10]
+            reserved = node.replica.machine.ledger_state.account_rows()[:, 6:10]
             require(not reserved.any(), f"I7: {node.address} has something reserved at rest")
 
     async def _audited(self, group: int) -> bytes:
@@ -114,8 +114,10 @@ class Peace:
         return len({None if one is None else one.slots for one in found}) == 1
 
     def _nothing_held(self) -> bool:
-        books = [node.replica.machine.book for node in self.world.nodes if node.replica is not None]
-        return not any(book.open_reservation_count or book.open_transaction_count for book in books)
+        books = [node.replica.machine.ledger_state for node in self.world.nodes if node.replica is not None]
+        return not any(
+            ledger_state.open_reservation_count or ledger_state.open_transaction_count for ledger_state in books
+        )
 
     def _agreed(self) -> bool:
         return all(

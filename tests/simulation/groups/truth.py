@@ -131,7 +131,7 @@ class Truth:
             return
         self.last_index[group] = log_index
         self.indexes += 1
-        self._follow(group, rows, machine.book.next_position - len(rows), decode_log_record(record), gave)
+        self._follow(group, rows, machine.ledger_state.next_position - len(rows), decode_log_record(record), gave)
         self._check_book(group, machine)
 
     def _follow(self, group: int, rows: Words, first_position: int, record: LogRecord, gave: Any) -> None:
@@ -331,10 +331,12 @@ class Truth:
             self.balances.setdefault((group, account), [0, 0])[place] += row.amount
 
     def _check_book(self, group: int, machine: StateMachine) -> None:
-        book = machine.book
-        require(book.next_position >= self.positions[group], f"I14: the journal of group {group} became shorter")
-        self.positions[group] = book.next_position
-        rows = book.account_rows()
+        ledger_state = machine.ledger_state
+        require(
+            ledger_state.next_position >= self.positions[group], f"I14: the journal of group {group} became shorter"
+        )
+        self.positions[group] = ledger_state.next_position
+        rows = ledger_state.account_rows()
         sums = rows[:, 2:10:2].astype(np.int64).sum(axis=0).tolist()
         where = f"of group {group} at log index {self.last_index[group]}"
         require(not rows[:, 3:10:2].any(), f"I5: a balance {where} is beyond all that there is")

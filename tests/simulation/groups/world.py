@@ -153,7 +153,7 @@ class World:
             f"{node.address}: {names_of(one.stored_state.transaction.rows)}"
             for node in self.nodes
             if node.leads and node.replica is not None
-            for one in node.replica.machine.list_open_transactions(-1, 10)
+            for one in node.replica.machine.open_queries.list_open_transactions(-1, 10)
         ]
 
     def replicas(self, group: int) -> list[Node]:
@@ -164,7 +164,9 @@ class World:
 
     def book_settings(self, group: int) -> Settings | None:
         leader = self.leader(group)
-        return leader.replica.machine.book.settings if leader is not None and leader.replica is not None else None
+        return (
+            leader.replica.machine.ledger_state.settings if leader is not None and leader.replica is not None else None
+        )
 
 
 def name_of(place: Node | RouterNode) -> str:

@@ -72,11 +72,11 @@ class CutTwins(Twins):
             self.copied = pickle.loads(pickle.dumps(self.model))
             self.copied.future_groups = (NEW, NEWER)
         position, before = self.model.next_position, {name: one.counters for name, one in self.model.accounts.items()}
-        for model, book in ((self.model, self.book), (self.copied, self.replayed)):
+        for model, ledger_state in ((self.model, self.ledger_state), (self.copied, self.replayed)):
             answer = model.apply_change(MoveSlots(cut), time_ns)
-            applied = apply_change(book, MoveSlots(cut), time_ns)
+            applied = apply_change(ledger_state, MoveSlots(cut), time_ns)
             assert applied.rows.tobytes() == b"".join(answer.rows)
-            self.compare(model, book)
+            self.compare(model, ledger_state)
         is_made = self.model.next_position > position
         if is_made and cut.source == OURS and self.copied.group == cut.group:
             check_shared(before, self.model, self.copied)
@@ -85,20 +85,25 @@ class CutTwins(Twins):
     def pass_time(self, time_ns: int) -> None:
         """Advance time so that reservations past their deadline expire."""
         assert self.copied is not None
-        for model, book in ((self.model, self.book), (self.copied, self.replayed)):
+        for model, ledger_state in ((self.model, self.ledger_state), (self.copied, self.replayed)):
             answer = model.apply(b"", time_ns)
-            applied = apply_events(book, np.empty((0, 16), np.uint64), build_empty_preload(0), time_ns)
+            applied = apply_events(ledger_state, np.empty((0, 16), np.uint64), build_empty_preload(0), time_ns)
             assert applied.rows.tobytes() == b"".join(answer.rows)
-            self.compare(model, book)
+            self.compare(model, ledger_state)
 
-    def compare(self, model: CutoverModel, book: LedgerState) -> None:
+    def compare(self, model: CutoverModel, ledger_state: LedgerState) -> None:
         """Compare the model with the kernel's state, both as it is and after a save and restore."""
         check_balanced(model)
-        scalars, chunks = book.scalars(), [book.account_rows().copy()]
+        scalars, chunks = ledger_state.scalars(), [ledger_state.account_rows().copy()]
         restored = LedgerState.restore(
-            model.group, book.settings, scalars, chunks, book.open_reservations(), velocity_rows=book.velocity_rows()
+            model.group,
+            ledger_state.settings,
+            scalars,
+            chunks,
+            ledger_state.open_reservations(),
+            velocity_rows=ledger_state.velocity_rows(),
         )
-        for one in (book, restored):
+        for one in (ledger_state, restored):
             assert one.account_rows().tobytes() == account_rows(model)
             assert one.velocity_rows().tolist() == model.velocity_rows()
             assert holds(one.open_reservations()) == holds(reservation_rows(model))
@@ -148,7 +153,7 @@ def run_cut_history(random: Random, records: int, drawn: type[StepHistory] = Ste
         else:
             twins.apply_steps(history.steps(), history.next_time())
     _hold(twins, history)
-    made, held = 0, twins.book.open_reservation_count
+    made, held = 0, twins.ledger_state.open_reservation_count
     for source, group in ((random.choice((OURS, OURS, FAR)), NEW), (random.choice((OURS, FAR, NEW)), NEWER)):
         _end_chains(twins, history)
         made += twins.cut(SlotCutover(source, group, _slots(random, twins.model, source)), history.next_time())

@@ -55,7 +55,7 @@ class Twins:
 
     def __init__(self, *, expiries_per_record_max: int = 1 << 16) -> None:
         self.model = RunModel(0, expiries_per_record_max=expiries_per_record_max)
-        self.book = LedgerState(
+        self.ledger_state = LedgerState(
             0, accounts=1, reservations=1, transactions=1, expiries_per_record_max=expiries_per_record_max
         )
         self.replayed = LedgerState(0, accounts=1, reservations=1, transactions=1)
@@ -71,13 +71,13 @@ class Twins:
 
     def settings(self, changed: Settings, timestamp_ns: int) -> None:
         answer = self.model.apply_settings(changed, timestamp_ns)
-        applied = apply_settings(self.book, changed, timestamp_ns)
+        applied = apply_settings(self.ledger_state, changed, timestamp_ns)
         apply_settings(self.replayed, changed, applied.timestamp_ns)
         self._compare(answer, applied)
 
     def change(self, change: SettingsChange, timestamp_ns: int) -> None:
         answer = self.model.apply_change(change, timestamp_ns)
-        applied = apply_change(self.book, change, timestamp_ns)
+        applied = apply_change(self.ledger_state, change, timestamp_ns)
         apply_change(self.replayed, change, applied.timestamp_ns)
         self._compare(answer, applied)
 
@@ -110,8 +110,8 @@ class Twins:
             [(run.start, len(run), IN_ORDER | TENTATIVE * (run in tentative)) for run in runs], np.uint64
         ).reshape(-1, 3)
         applied = apply_staged_batch(
-            self.book,
-            attach_marks(self.book, stage_batch(batch, self.known.known(batch), in_order), marks),
+            self.ledger_state,
+            attach_marks(self.ledger_state, stage_batch(batch, self.known.known(batch), in_order), marks),
             timestamp_ns,
             self.rules,
         )
@@ -138,7 +138,10 @@ class Twins:
         # Covers both paths: with an outline, as on a replica, and without.
         outline = summarize_steps(mine, encode_steps(mine)) if record.compact else None
         applied = apply_staged_steps(
-            self.book, attach_marks(self.book, stage_steps(mine, known, outline), marks), timestamp_ns, rules
+            self.ledger_state,
+            attach_marks(self.ledger_state, stage_steps(mine, known, outline), marks),
+            timestamp_ns,
+            rules,
         )
         if len(applied.rows):
             replay_steps(self.replayed, applied.rows, applied.extra, applied.timestamp_ns, rules, applied.origins)
@@ -159,7 +162,7 @@ class Twins:
             for position in list_positions(request)
         ]
         batch = np.vstack([request.rows, *named_rows])
-        applied = apply_run_record(self.book, request, batch, self.known.known(batch), timestamp_ns)
+        applied = apply_run_record(self.ledger_state, request, batch, self.known.known(batch), timestamp_ns)
         if len(applied.batch.rows):
             replay_steps(self.replayed, applied.batch.rows, applied.extra, applied.batch.timestamp_ns, RUN_RULES)
         else:
@@ -180,19 +183,23 @@ class Twins:
 
     def restore(self) -> None:
         """Save the kernel's ledger state and restore it, as a restart would."""
-        chunks = [self.book.account_chunk(0)[:3].copy(), self.book.account_chunk(0)[3:].copy()]
-        bound = self.book.expiries_per_record_max
+        chunks = [self.ledger_state.account_chunk(0)[:3].copy(), self.ledger_state.account_chunk(0)[3:].copy()]
+        bound = self.ledger_state.expiries_per_record_max
         scalars, reservations, open_chains = (
-            self.book.scalars(),
-            self.book.open_reservations(),
-            self.book.open_transactions(),
+            self.ledger_state.scalars(),
+            self.ledger_state.open_reservations(),
+            self.ledger_state.open_transactions(),
         )
-        allowances, day_ends = self.book.velocity_rows(), self.book.day_ends
-        zones = self.book.zones
-        self.book = LedgerState.restore(
-            0, self.book.settings, scalars, chunks, reservations, open_chains, velocity_rows=allowances
+        allowances, day_ends = self.ledger_state.velocity_rows(), self.ledger_state.day_ends
+        zones = self.ledger_state.zones
+        self.ledger_state = LedgerState.restore(
+            0, self.ledger_state.settings, scalars, chunks, reservations, open_chains, velocity_rows=allowances
         )
-        self.book.expiries_per_record_max, self.book.day_ends, self.book.zones = bound, day_ends, zones
+        self.ledger_state.expiries_per_record_max, self.ledger_state.day_ends, self.ledger_state.zones = (
+            bound,
+            day_ends,
+            zones,
+        )
 
     def _compare(self, answer: ModelBatchResult, applied: BatchResult) -> None:
         self.known.add(applied)
@@ -208,12 +215,15 @@ class Twins:
         assert dict(zip(applied.requested_index.tolist(), amounts, strict=True)) == answer.requested_amounts
         accounts, chains = account_rows(self.model), sorted(chain_rows(self.model))
         reservations = by_position(reservation_rows(self.model))
-        for book in (self.book, self.replayed):
-            assert book.account_rows().tobytes() == accounts
-            assert book.velocity_rows().tolist() == self.model.velocity_rows()
-            assert by_position(book.open_reservations()) == reservations
-            assert sorted(book.open_transactions().tolist()) == chains
-            assert (book.last_timestamp_ns, book.next_position) == (self.model.last_timestamp, self.model.next_position)
+        for ledger_state in (self.ledger_state, self.replayed):
+            assert ledger_state.account_rows().tobytes() == accounts
+            assert ledger_state.velocity_rows().tolist() == self.model.velocity_rows()
+            assert by_position(ledger_state.open_reservations()) == reservations
+            assert sorted(ledger_state.open_transactions().tolist()) == chains
+            assert (ledger_state.last_timestamp_ns, ledger_state.next_position) == (
+                self.model.last_timestamp,
+                self.model.next_position,
+            )
 
 
 def compare_answers(record: StepRecord, answer: ModelStepResult, applied: StepBatchResult) -> None:
@@ -394,9 +404,9 @@ def by_position(rows: Words) -> list[list[int]]:
 def check_books(model: Model) -> None:
     """Check that each ledger's posted and reserved amounts sum to zero (I1), modulo 2^128 as transit accounts wrap."""
     for ledger in model.ledgers:
-        book = [account for account in model.accounts.values() if account.ledger == ledger]
-        assert sum(a.debits.posted - a.credits.posted for a in book) % (1 << 128) == 0
-        assert sum(a.debits.reserved - a.credits.reserved for a in book) % (1 << 128) == 0
+        ledger_state = [account for account in model.accounts.values() if account.ledger == ledger]
+        assert sum(a.debits.posted - a.credits.posted for a in ledger_state) % (1 << 128) == 0
+        assert sum(a.debits.reserved - a.credits.reserved for a in ledger_state) % (1 << 128) == 0
 
 
 def check_invariants(model: Model) -> None:

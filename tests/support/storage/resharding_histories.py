@@ -87,5 +87,5 @@ class SplitWorld(World):
         for group in range(len(self.machines)):
             self.log(group, record_of(np.zeros(0, RECORD_DTYPE), self._tick()))
         for group, machine in enumerate(self.machines):
-            for one in machine.describe_open(machine.find_overdue(self.time_ns)):
+            for one in machine.open_queries.describe_open(machine.open_queries.find_overdue(self.time_ns)):
                 self.recover(group, one.stored_state)

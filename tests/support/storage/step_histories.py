@@ -162,7 +162,7 @@ class World:
         self.split = accounts
         for account in accounts:
             (state,) = read_bucket_states(
-                self.machines[self.group_of(account)].book, np.frombuffer(account, "<u8").reshape(1, 2)
+                self.machines[self.group_of(account)].ledger_state, np.frombuffer(account, "<u8").reshape(1, 2)
             )
             row = build_bucket_row(account, ledger=1, code=7, flags=int(state["flags"]), version=int(state["version"]))
             home = self.group_of(account)
@@ -172,7 +172,7 @@ class World:
 
     def _look_up_shares(self) -> None:
         ids = np.frombuffer(b"".join(self.split), "<u8").reshape(-1, 2)
-        found = [read_bucket_states(machine.book, ids)["share_id"] for machine in self.machines]
+        found = [read_bucket_states(machine.ledger_state, ids)["share_id"] for machine in self.machines]
         self.shares = [[by_group[number].tobytes() for by_group in found] for number in range(len(self.split))]
 
     def _move(self) -> PlannedTransaction:

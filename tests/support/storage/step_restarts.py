@@ -55,11 +55,11 @@ def compare(lived: World, machine: StateMachine, group: int) -> None:
 def opened(machine: StateMachine) -> list[Any]:
     """Return the open and overdue transactions, reading the open ones in pages of two."""
     found, after = list[Any](), -1
-    while page := machine.list_open_transactions(after, 2):
+    while page := machine.open_queries.list_open_transactions(after, 2):
         found += page
         after = page[-1].position
-    assert len(found) == machine.book.open_transaction_count
-    found += machine.describe_open(machine.find_overdue(1 << 62))
+    assert len(found) == machine.ledger_state.open_transaction_count
+    found += machine.open_queries.describe_open(machine.open_queries.find_overdue(1 << 62))
     return [(one.stored_state.transaction.digest, one.stored_state[1:], one.deadline_ns, one.position) for one in found]
 
 

@@ -16,7 +16,7 @@ RUN_ROWS = 40
 def following(machine: StateMachine, folder: Path) -> Iterator[Views]:
     """Run read models that have caught up with every applied record."""
     machine.save()
-    views = Views(folder, machine.store, machine.book, map_bytes_max=1 << 26, run_rows=RUN_ROWS)
+    views = Views(folder, machine.store, machine.ledger_state, map_bytes_max=1 << 26, run_rows=RUN_ROWS)
     views.start()
     try:
         assert views.wait(machine.synced_log_index, time.monotonic() + 20)
@@ -29,12 +29,15 @@ def finish(lived: World) -> None:
     """Run recovery on the transactions that the groups list as open, until none is left."""
     for _ in range(60):
         for group, machine in enumerate(lived.machines):
-            for one in machine.list_open_transactions(-1, 1000):
+            for one in machine.open_queries.list_open_transactions(-1, 1000):
                 lived.recover(group, one.stored_state)
-        if not any(machine.book.open_transaction_count for machine in lived.machines):
+        if not any(machine.ledger_state.open_transaction_count for machine in lived.machines):
             return
     waiting = [
-        [one.stored_state.transaction.transaction_id.hex() for one in machine.list_open_transactions(-1, 9)]
+        [
+            one.stored_state.transaction.transaction_id.hex()
+            for one in machine.open_queries.list_open_transactions(-1, 9)
+        ]
         for machine in lived.machines
     ]
     raise AssertionError(f"chains stay open: {waiting}")

@@ -110,7 +110,7 @@ class StoredTwins(Twins):
             self.covered.add("many settlements")
 
     def _store(self, record: bytes) -> Any:
-        machine, first_position = self.machine, self.machine.book.next_position
+        machine, first_position = self.machine, self.machine.ledger_state.next_position
         if self._random.random() < 0.5:
             machine.prepare(record)
         results = machine.apply(len(self._log) + 1, 1, record)
@@ -139,7 +139,7 @@ class StoredTwins(Twins):
     # ---- comparisons ----
 
     def _compare_ledger_state(self) -> None:
-        stored, expected = self.machine.book, self.book
+        stored, expected = self.machine.ledger_state, self.ledger_state
         assert stored.next_position == expected.next_position
         assert stored.account_rows().tobytes() == expected.account_rows().tobytes()
         assert stored.velocity_rows().tolist() == expected.velocity_rows().tolist()

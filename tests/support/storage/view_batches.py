@@ -11,7 +11,7 @@ from engine.storage.views.transfer_search import SearchPageRequest, TransferSear
 
 
 def list_caller_accounts(machine):
-    ids = machine.book.account_rows()[:, :2]
+    ids = machine.ledger_state.account_rows()[:, :2]
     return ids[ids[:, 0] != 2**64 - 1]
 
 
@@ -27,7 +27,7 @@ def check_account_rows(views, machine, random):
             for start, end in product((first, low), (high, last)):
                 cases.append((account, (*start, *end), [key for key in keys if start <= key < end]))
     ids, bounds = (np.array([case[column] for case in cases], np.uint64) for column in range(2))
-    ranges = AccountRanges(ids, machine.book.find_accounts(ids), bounds)
+    ranges = AccountRanges(ids, machine.ledger_state.find_accounts(ids), bounds)
     for limit, newest_first in product((1, 7, 200), (False, True)):
         found = views.read_account_rows(ranges, limit + 1, newest_first=newest_first).filter(query, ids)
         found_keys = list(zip(found.rows[:, 13].tolist(), found.positions.tolist(), strict=True))
@@ -54,8 +54,8 @@ def check_past_totals(views, machine, *, is_short=False, stride=1):
     ids, times, transfer_ids, totals, has_entry = (
         np.array(column, np.uint64) for column in zip(*cases[::-stride], strict=True)
     )
-    rows = machine.book.find_accounts(ids)
-    known = KnownTotals(rows, machine.book.account_rows()[rows, 2:6], machine.book.next_position)
+    rows = machine.ledger_state.find_accounts(ids)
+    known = KnownTotals(rows, machine.ledger_state.account_rows()[rows, 2:6], machine.ledger_state.next_position)
     points, older = BalancePoints(ids, times, transfer_ids), PastTotals.allocate(len(ids))
     result = views.compute_past_totals(points, known, is_short=is_short)
     views.fill_older_totals(30, points, known, list(range(len(ids)))[:300], older)

@@ -36,7 +36,7 @@ def use_tiny_pages(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @contextmanager
 def views_of(machine: StateMachine, folder: Path, run_rows: int = RUN_ROWS) -> Iterator[Views]:
-    views = Views(folder, machine.store, machine.book, map_bytes_max=1 << 26, run_rows=run_rows)
+    views = Views(folder, machine.store, machine.ledger_state, map_bytes_max=1 << 26, run_rows=run_rows)
     views.start()
     try:
         yield views

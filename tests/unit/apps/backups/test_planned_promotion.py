@@ -124,7 +124,7 @@ def test_groups_on_separate_machines_get_each_others_newest_settings(tmp_path):
         machines = dict(enumerate(groups.machines))
         back_up(tmp_path / "archive", machines)
         spread_standby(tmp_path, first=["group-0/a"], second=[f"group-{group}/a" for group in range(1, GROUPS)])
-        groups.log(1, change_record(AnnounceLedger(77, "GBP", 2), machines[1].book.last_timestamp_ns + 1))
+        groups.log(1, change_record(AnnounceLedger(77, "GBP", 2), machines[1].ledger_state.last_timestamp_ns + 1))
         groups.run(30)
         back_up(tmp_path / "archive", machines)
     assert "the plan still needs group 1" in str(promote(tmp_path / "first", "--new-plan"))

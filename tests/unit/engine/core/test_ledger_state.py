@@ -26,13 +26,13 @@ class Group:
     """A book with its store's stand-in."""
 
     def __init__(self) -> None:
-        self.book = LedgerState(0, accounts=1, reservations=1)
+        self.ledger_state = LedgerState(0, accounts=1, reservations=1)
         self.known = KnownIds()
-        self.known.add(apply_settings(self.book, SETTINGS, SECOND))
+        self.known.add(apply_settings(self.ledger_state, SETTINGS, SECOND))
 
     def apply(self, events: list[Event], timestamp_ns: int = SECOND) -> BatchResult:
         batch = as_words(b"".join(map(pack, events))).copy()
-        applied = apply_events(self.book, batch, self.known.known(batch), timestamp_ns)
+        applied = apply_events(self.ledger_state, batch, self.known.known(batch), timestamp_ns)
         self.known.add(applied)
         return applied
 
@@ -42,7 +42,7 @@ class Group:
         for first in range(0, count, 8000):
             part = names[first : first + 8000]
             self.apply([Event(id=account, kind=Kind.CREATE_ACCOUNT, ledger=1) for account in part])
-        found = self.book.find_accounts(ids_of(names))
+        found = self.ledger_state.find_accounts(ids_of(names))
         return [account for account, row in zip(names, found, strict=True) if row >= 0]
 
 
@@ -60,21 +60,27 @@ def release(number: int, original: Event) -> Event:
     )
 
 
-def restored(book: LedgerState) -> LedgerState:
-    chunks = [book.account_chunk(chunk).copy() for chunk in range(-(-book.account_count // CHUNK_ROWS))]
-    return LedgerState.restore(book.group, book.settings, book.scalars(), chunks, book.open_reservations())
+def restored(ledger_state: LedgerState) -> LedgerState:
+    chunks = [ledger_state.account_chunk(chunk).copy() for chunk in range(-(-ledger_state.account_count // CHUNK_ROWS))]
+    return LedgerState.restore(
+        ledger_state.group, ledger_state.settings, ledger_state.scalars(), chunks, ledger_state.open_reservations()
+    )
 
 
 def test_tables_grow_between_batches_and_every_account_is_found() -> None:
     group = Group()
     names = group.accounts(20_000)
     assert len(names) > 19_000
-    rows = group.book.find_accounts(ids_of(names))
+    rows = group.ledger_state.find_accounts(ids_of(names))
     assert sorted(rows.tolist()) == list(range(len(names)))
-    assert sum(len(part) for part in iterate_accounts(group.book)) == len(names)
-    assert group.book.account(names[-1]) is not None
-    assert group.book.account(name(10**6)) is None
-    assert set(group.book.locate_accounts(ids_of([name(number) for number in range(1, 9000)])).tolist()) >= {-2, 0, 1}
+    assert sum(len(part) for part in iterate_accounts(group.ledger_state)) == len(names)
+    assert group.ledger_state.account(names[-1]) is not None
+    assert group.ledger_state.account(name(10**6)) is None
+    assert set(group.ledger_state.locate_accounts(ids_of([name(number) for number in range(1, 9000)])).tolist()) >= {
+        -2,
+        0,
+        1,
+    }
 
 
 @pytest.mark.long
@@ -89,13 +95,13 @@ def test_thousands_of_reservations_come_and_go_and_the_open_ones_are_found() -> 
         ending = random.sample(sorted(opened), len(opened) * 2 // 3)
         answers = group.apply([release(number, opened.pop(number)) for number in ending]).results
         assert set(answers["outcome"].tolist()) == {Outcome.POSTED}
-        found = group.book.find_reservations(ids_of([event.id for event in opened.values()]))
-        assert len(set(found.tolist())) == len(opened) == group.book.open_reservation_count
+        found = group.ledger_state.find_reservations(ids_of([event.id for event in opened.values()]))
+        assert len(set(found.tolist())) == len(opened) == group.ledger_state.open_reservation_count
         assert found.min() >= 0
-    debit = group.book.account(alice)
+    debit = group.ledger_state.account(alice)
     assert debit is not None
     assert debit["debits_reserved_low"] == 7 * len(opened)
-    assert group.book.find_reservations(ids_of([hold(0, alice, bob).id])) == (0 if 0 in opened else -1)
+    assert group.ledger_state.find_reservations(ids_of([hold(0, alice, bob).id])) == (0 if 0 in opened else -1)
 
 
 def test_reservations_expire_in_order_of_deadline_then_of_age() -> None:
@@ -106,8 +112,8 @@ def test_reservations_expire_in_order_of_deadline_then_of_age() -> None:
     rows = group.apply([], 100 * SECOND).rows
     order = sorted((timeout, number) for number, timeout in enumerate(timeouts) if timeout)
     assert [row.tobytes()[:16] for row in rows] == [hold(number, alice, bob).id for _, number in order]
-    assert group.book.open_reservation_count == 1
-    assert group.book.next_deadline_ns() is None
+    assert group.ledger_state.open_reservation_count == 1
+    assert group.ledger_state.next_deadline_ns() is None
 
 
 @pytest.mark.long
@@ -118,7 +124,7 @@ def test_stale_deadlines_are_swept_before_they_fill_the_heap() -> None:
         events = [hold(turn * 4000 + number, alice, bob, 1000 + number) for number in range(4000)]
         group.apply(events)
         group.apply([release(turn * 4000 + number, event) for number, event in enumerate(events[1:], 1)])
-    assert len(group.book.tables.deadlines) < 20_000
+    assert len(group.ledger_state.tables.deadlines) < 20_000
     due = group.apply([], 10_000 * SECOND).rows
     assert len(due) == 12
 
@@ -129,15 +135,15 @@ def test_a_book_is_built_anew_from_what_was_saved() -> None:
     holds = [hold(number, names[number], names[number + 1], number % 3) for number in range(100)]
     group.apply(holds)
     group.apply([release(number, holds[number]) for number in range(0, 100, 7)])
-    book = restored(group.book)
-    assert book.scalars() == group.book.scalars()
-    assert book.account_rows().tobytes() == group.book.account_rows().tobytes()
-    assert by_position(book.open_reservations()) == by_position(group.book.open_reservations())
-    assert book.next_deadline_ns() == group.book.next_deadline_ns()
-    assert book.dirty_account_chunks() == []
-    before, group.book = group.book, book
+    ledger_state = restored(group.ledger_state)
+    assert ledger_state.scalars() == group.ledger_state.scalars()
+    assert ledger_state.account_rows().tobytes() == group.ledger_state.account_rows().tobytes()
+    assert by_position(ledger_state.open_reservations()) == by_position(group.ledger_state.open_reservations())
+    assert ledger_state.next_deadline_ns() == group.ledger_state.next_deadline_ns()
+    assert ledger_state.dirty_account_chunks() == []
+    before, group.ledger_state = group.ledger_state, ledger_state
     after = group.apply([], 4 * SECOND)
-    assert group.book.open_reservation_count < before.open_reservation_count
+    assert group.ledger_state.open_reservation_count < before.open_reservation_count
     assert len(after.rows) > 0
 
 
@@ -145,23 +151,25 @@ def test_accounts_that_lack_or_exceed_the_saved_count_stop_the_engine() -> None:
     group = Group()
     group.accounts(10)
     for wrong in (-1, 1):
-        scalars = group.book.scalars()
+        scalars = group.ledger_state.scalars()
         scalars = scalars._replace(account_count=scalars.account_count + wrong)
         with pytest.raises(EngineStopped) as stopped:
-            LedgerState.restore(0, SETTINGS, scalars, [group.book.account_rows()], group.book.open_reservations())
+            LedgerState.restore(
+                0, SETTINGS, scalars, [group.ledger_state.account_rows()], group.ledger_state.open_reservations()
+            )
         assert stopped.value.code == ExitCode.DATA_DAMAGED
 
 
 def test_only_chunks_of_touched_accounts_are_dirty() -> None:
     group = Group()
     names = group.accounts(10_000)
-    assert group.book.dirty_account_chunks() == [0, 1, 2]
-    group.book.clear_dirty()
+    assert group.ledger_state.dirty_account_chunks() == [0, 1, 2]
+    group.ledger_state.clear_dirty()
     event = Event(name(5), Kind.POST, names[0], names[1], 1, ledger=1)
     group.apply([event])
-    assert group.book.dirty_account_chunks() == [0]
+    assert group.ledger_state.dirty_account_chunks() == [0]
     group.apply([event._replace(id=name(6), credit=names[9_000])])
-    assert group.book.dirty_account_chunks() == [0, 2]
+    assert group.ledger_state.dirty_account_chunks() == [0, 2]
 
 
 def test_rows_out_of_order_or_of_nothing_known_stop_the_engine() -> None:
@@ -170,9 +178,9 @@ def test_rows_out_of_order_or_of_nothing_known_stop_the_engine() -> None:
     rows = group.apply([Event(name(5), Kind.POST, names[0], names[1], 1, ledger=1)]).rows
     fresh = LedgerState(0)
     apply_settings(fresh, SETTINGS, SECOND)
-    for book, damaged in ((group.book, rows), (fresh, rows)):
+    for ledger_state, damaged in ((group.ledger_state, rows), (fresh, rows)):
         with pytest.raises(EngineStopped) as stopped:
-            replay_rows(book, damaged, int(damaged[0, 13]))
+            replay_rows(ledger_state, damaged, int(damaged[0, 13]))
         assert stopped.value.code == ExitCode.DATA_DAMAGED
 
 
@@ -184,7 +192,7 @@ def test_followers_of_nothing_open_stop_a_replay() -> None:
     rows = group.apply([release(1, original)]).rows.copy()
     rows[:, 13] += np.uint64(10**9)
     with pytest.raises(EngineStopped) as stopped:
-        replay_rows(group.book, rows, int(rows[0, 13]))
+        replay_rows(group.ledger_state, rows, int(rows[0, 13]))
     assert stopped.value.code == ExitCode.DATA_DAMAGED
 
 
@@ -192,12 +200,12 @@ def test_followers_of_nothing_open_stop_a_replay() -> None:
 def test_a_record_of_unknown_kinds_stops_the_engine_before_anything_changes(kind: int) -> None:
     group = Group()
     names = group.accounts(5)
-    before = group.book.account_rows().tobytes(), group.book.scalars()
+    before = group.ledger_state.account_rows().tobytes(), group.ledger_state.scalars()
     good = Event(name(5), Kind.POST, names[0], names[1], 1, ledger=1)
     with pytest.raises(EngineStopped) as stopped:
         group.apply([good, good._replace(kind=kind)])
     assert stopped.value.code == ExitCode.APPLY_FAILED
-    assert (group.book.account_rows().tobytes(), group.book.scalars()) == before
+    assert (group.ledger_state.account_rows().tobytes(), group.ledger_state.scalars()) == before
 
 
 @pytest.mark.parametrize("kind", sorted({*DEPENDENT_KINDS, Kind.CREATE_ACCOUNT} - {Kind.REVERSE, Kind.ADJUST}))
@@ -211,7 +219,7 @@ def test_a_store_that_lacks_what_the_book_refers_to_stops_the_engine(kind: Kind)
         event = release(1, original)._replace(kind=kind, amount=0 if kind == Kind.RELEASE else 7)
     batch = as_words(pack(event)).copy()
     with pytest.raises(EngineStopped) as stopped:
-        apply_events(group.book, batch, build_empty_preload(1), SECOND)
+        apply_events(group.ledger_state, batch, build_empty_preload(1), SECOND)
     assert stopped.value.code == ExitCode.APPLY_FAILED
 
 
@@ -230,7 +238,7 @@ def test_read_only_knowledge_is_copied_not_refused() -> None:
     known = group.known.known(batch)
     for array in (known.id_row, known.original_row, known.rows, known.positions, known.requested, known.is_last_leg):
         array.flags.writeable = False
-    assert apply_events(group.book, batch, known, SECOND).results["flags"].tolist() == [1]
+    assert apply_events(group.ledger_state, batch, known, SECOND).results["flags"].tolist() == [1]
 
 
 WRONG_SETTINGS = {
@@ -253,7 +261,7 @@ def test_settings_that_cannot_follow_are_found_before_they_are_logged_and_stop_t
     assert check_change(SETTINGS, after) is not None
     group = Group()
     with pytest.raises(EngineStopped) as stopped:
-        apply_settings(group.book, after, SECOND)
+        apply_settings(group.ledger_state, after, SECOND)
     assert stopped.value.code == ExitCode.APPLY_FAILED
 
 

@@ -35,5 +35,5 @@ def test_a_ledgers_sums_may_pass_any_bound() -> None:
     story.create(*accounts)
     for debit, credit in zip(accounts[::2], accounts[1::2], strict=True):
         story.post(debit, credit, most)
-    (balance,) = trial_balances(story.twins.book)
+    (balance,) = trial_balances(story.twins.ledger_state)
     assert (balance.debits_posted, balance.credits_posted, balance.is_even) == (5 * most, 5 * most, True)

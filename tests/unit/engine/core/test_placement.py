@@ -105,13 +105,13 @@ def test_router_group_and_rules_place_accounts_alike(version: int) -> None:
     settings = msgspec.structs.replace(TWO_GROUPS, placement_hash=version)
     ids = [FORMS["branch, account"](number) for number in range(300)]
     words = np.frombuffer(b"".join(ids), "<u8").reshape(-1, 2).copy()
-    placement, book, rules = Placement(settings), LedgerState(1), LedgerRules(1)
+    placement, ledger_state, rules = Placement(settings), LedgerState(1), LedgerRules(1)
     groups = placement.groups_of_ids(ids)
     assert groups.tolist() == [int(slot > 1000) for slot in compute_account_slots(words, 0, 7, version)]
-    book.adopt_settings(settings)
+    ledger_state.adopt_settings(settings)
     rules.settings, rules.slot_owners = settings, placement.group_of_slot.tolist()
     assert (
-        (book.locate_accounts(words) == -2).tolist()
+        (ledger_state.locate_accounts(words) == -2).tolist()
         == [rules.has_remote_home(one) for one in ids]
         == (groups == 0).tolist()
     )

@@ -53,13 +53,13 @@ def test_a_new_groups_own_log_begins_behind_what_it_copied() -> None:
 def test_old_rows_are_the_other_groups_also_while_a_cut_is_made() -> None:
     """A thread that lists them for statements would leave out what they moved between groups."""
     before = Settings(cluster_id="", hash_seed=0, ledgers=(), slots=(SlotRange(0, 0, SLOTS - 1),))
-    book = LedgerState(1)
-    book.assume_group(0, (1,))
-    book.adopt_settings(before)
-    assert book.group_at(50) == 0
-    book.assume_group(1, ())
-    assert book.group_at(50) == 0
-    assert book.is_source_copy, "whoever asks for this group's events would get the other one's"
-    book.adopt_settings(msgspec.structs.replace(before, slots=reassign_slots(before, FIRST), cuts=(FIRST,)))
-    assert [book.group_at(at) for at in (50, 150)] == [0, 1]
-    assert (book.is_source_copy, book.first_own_position) == (False, FIRST.position + 1)
+    ledger_state = LedgerState(1)
+    ledger_state.assume_group(0, (1,))
+    ledger_state.adopt_settings(before)
+    assert ledger_state.group_at(50) == 0
+    ledger_state.assume_group(1, ())
+    assert ledger_state.group_at(50) == 0
+    assert ledger_state.is_source_copy, "whoever asks for this group's events would get the other one's"
+    ledger_state.adopt_settings(msgspec.structs.replace(before, slots=reassign_slots(before, FIRST), cuts=(FIRST,)))
+    assert [ledger_state.group_at(at) for at in (50, 150)] == [0, 1]
+    assert (ledger_state.is_source_copy, ledger_state.first_own_position) == (False, FIRST.position + 1)

@@ -35,7 +35,9 @@ class Site:
         self.faults: dict[int, str] = {}
         """What happens to the piece with each number."""
         self._piece_count, self._folder = 0, folder
-        source: Any = SimpleNamespace(machine=machine, settings=lambda: machine.book.settings, identity=IDENTITY)
+        source: Any = SimpleNamespace(
+            machine=machine, settings=lambda: machine.ledger_state.settings, identity=IDENTITY
+        )
         self.exporter = SnapshotExporter(source, store_snapshots)
         replica: Any = SimpleNamespace(
             identity=SimpleNamespace(config=two_groups(folder), group=1),

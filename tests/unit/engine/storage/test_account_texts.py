@@ -82,7 +82,7 @@ def check_folder(folder: Path) -> None:
         assert store.read([A, B, C]) == EXPECTED
         assert store.find([b"tier=gold"], cursor=b"", count=9) == ([A, B], b"")
         assert store.find([b"region=eu"], cursor=b"", count=9) == ([B], b"")
-        views = Views(folder / "views", machine.store, machine.book, map_bytes_max=1 << 26, run_rows=4)
+        views = Views(folder / "views", machine.store, machine.ledger_state, map_bytes_max=1 << 26, run_rows=4)
         views.start()
         assert views.wait(machine.applied_index, time.monotonic() + 30)
         page = views.find_transfers(TransferSearchQuery(metadata=frozenset([b"n=1"])), SearchPageRequest(False, 9))

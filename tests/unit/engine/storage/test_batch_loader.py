@@ -85,7 +85,7 @@ def test_the_journal_is_not_asked_for_open_holds(tmp_path: Path, monkeypatch: py
         monkeypatch.setattr(machine.store.journal, "read", None)
         (results,) = apply_all(machine, [record_of(rows, GENESIS_NS + S + 1)])
         assert {result[2] for result in results} == {Outcome.POSTED}
-        assert machine.book.open_reservation_count == 0
+        assert machine.ledger_state.open_reservation_count == 0
 
 
 def test_what_ended_in_the_last_moment_of_a_day_was_not_open_at_its_end(tmp_path: Path) -> None:

@@ -24,23 +24,23 @@ def joined(parts: list[Words]) -> Words:
 class Checked:
     """A copy that is brought up to date after each record, by the marks of what has changed alone."""
 
-    def __init__(self, book: Callable[[], LedgerState]) -> None:
-        self._book, self._copy = book, LedgerStateCopy(book())
-        book().tables.dirty_accounts[:] = 1
+    def __init__(self, ledger_state: Callable[[], LedgerState]) -> None:
+        self._ledger_state, self._copy = ledger_state, LedgerStateCopy(ledger_state())
+        ledger_state().tables.dirty_accounts[:] = 1
 
     def __call__(self, _: object = None) -> None:
-        book = self._book()
-        assert self._copy.step(book)
-        rows = self._copy.rows(book)
-        assert np.array_equal(joined(list(rows.accounts.values())), book.account_rows())
-        assert np.array_equal(joined(rows.reservations), book.open_reservations())
+        ledger_state = self._ledger_state()
+        assert self._copy.step(ledger_state)
+        rows = self._copy.rows(ledger_state)
+        assert np.array_equal(joined(list(rows.accounts.values())), ledger_state.account_rows())
+        assert np.array_equal(joined(rows.reservations), ledger_state.open_reservations())
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(4))
 def test_all_that_a_record_changes_is_marked(tmp_path: Path, seed: int) -> None:
     with opened(tmp_path, ROOMY) as machine:
-        check = Checked(lambda: machine.book)
+        check = Checked(lambda: machine.ledger_state)
         for record in make_records(seed, 200, rows_max=3):
             apply_all(machine, [record])
             check()
@@ -50,7 +50,7 @@ def test_all_that_a_record_changes_is_marked(tmp_path: Path, seed: int) -> None:
 @pytest.mark.parametrize("seed", range(4))
 def test_all_that_steps_between_groups_change_is_marked(tmp_path: Path, seed: int) -> None:
     with world(tmp_path, seed, 0, splits=True) as made:
-        checks = [Checked(lambda machine=machine: machine.book) for machine in made.machines]  # type: ignore[misc]
+        checks = [Checked(lambda machine=machine: machine.ledger_state) for machine in made.machines]  # type: ignore[misc]
         for _ in range(100):
             made.run(1)
             for check in checks:
@@ -69,7 +69,7 @@ def test_a_checkpoint_that_is_copied_between_records_is_true_at_one_of_them(
     copied = []
     with opened(tmp_path, ROOMY) as machine:
         apply_all(machine, records[:2])
-        machine._checkpoints.begin(machine.book)
+        machine._checkpoints.begin(machine.ledger_state)
         for number, record in enumerate(records[2:]):
             copied.append(machine._checkpoints._copy is None)
             apply_all(machine, [record])
@@ -78,23 +78,23 @@ def test_a_checkpoint_that_is_copied_between_records_is_true_at_one_of_them(
         assert 1 < copied.index(True) < len(copied) - 1
         while machine._checkpoints.in_progress:
             machine.save()
-        head, accounts = machine.head, machine.book.account_rows().copy()
+        head, accounts = machine.head, machine.ledger_state.account_rows().copy()
         assert 2 < machine._checkpoints.manifest.log_index < head.log_index
     with opened(tmp_path, ROOMY) as machine:
         assert machine.head == head
-        assert np.array_equal(machine.book.account_rows(), accounts)
+        assert np.array_equal(machine.ledger_state.account_rows(), accounts)
         machine.close()
     verify(tmp_path, outcomes=False)
 
 
 def test_where_all_changes_all_the_time_the_rest_is_copied_at_once() -> None:
-    book = LedgerState(0, accounts=ACCOUNTS)
-    book.tables.counters[0] = ACCOUNTS
-    copy, steps = LedgerStateCopy(book), 0
-    book.tables.dirty_accounts[:] = 1
-    while not copy.step(book, 1):
-        book.tables.dirty_accounts[:] = 1
-        book.tables.accounts[:ACCOUNTS, 2] += np.uint64(1)
+    ledger_state = LedgerState(0, accounts=ACCOUNTS)
+    ledger_state.tables.counters[0] = ACCOUNTS
+    copy, steps = LedgerStateCopy(ledger_state), 0
+    ledger_state.tables.dirty_accounts[:] = 1
+    while not copy.step(ledger_state, 1):
+        ledger_state.tables.dirty_accounts[:] = 1
+        ledger_state.tables.accounts[:ACCOUNTS, 2] += np.uint64(1)
         steps += 1
     assert 0 < steps < 100
-    assert np.array_equal(joined(list(copy.rows(book).accounts.values())), book.account_rows())
+    assert np.array_equal(joined(list(copy.rows(ledger_state).accounts.values())), ledger_state.account_rows())

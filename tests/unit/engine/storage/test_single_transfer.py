@@ -76,7 +76,7 @@ def test_both_paths_give_the_same_results_journal_and_reported_rows(tmp_path: Pa
                 short.save()
         short.report_rows()
         assert np.array_equal(np.concatenate(short_rows), np.concatenate(general_rows))
-        assert np.array_equal(short.book.account_rows(), general.book.account_rows())
+        assert np.array_equal(short.ledger_state.account_rows(), general.ledger_state.account_rows())
         short.close()
     verify(tmp_path / "short")
     assert all(kinds[kind] for kind in (Kind.POST, Kind.RESERVE, Kind.COMMIT))

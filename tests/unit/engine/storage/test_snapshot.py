@@ -128,11 +128,11 @@ def test_trial_balances_are_even_and_reservations_explain_what_is_held(tmp_path:
     with opened(tmp_path) as machine:
         for record in make_records(8, 60):
             apply_all(machine, [record])
-            held = reserved_totals(machine.book)
-            for balance in trial_balances(machine.book):
+            held = reserved_totals(machine.ledger_state)
+            for balance in trial_balances(machine.ledger_state):
                 assert balance.is_even
                 assert balance.debits_reserved == held.get(balance.ledger, 0)
-        assert sum(balance.accounts for balance in trial_balances(machine.book)) == 12
-        assert sum(balance.debits_posted for balance in trial_balances(machine.book)) > 1 << 70
-        machine.book.tables.accounts[0, 2] += 1
-        assert not all(balance.is_even for balance in trial_balances(machine.book))
+        assert sum(balance.accounts for balance in trial_balances(machine.ledger_state)) == 12
+        assert sum(balance.debits_posted for balance in trial_balances(machine.ledger_state)) > 1 << 70
+        machine.ledger_state.tables.accounts[0, 2] += 1
+        assert not all(balance.is_even for balance in trial_balances(machine.ledger_state))

@@ -91,7 +91,7 @@ def test_a_clean_stop_leaves_nothing_to_roll_forward(tmp_path: Path) -> None:
 def test_a_checkpoint_is_spread_over_several_saves(tmp_path: Path) -> None:
     with opened(tmp_path, ROOMY) as machine:
         apply_all(machine, make_records(4, 0, accounts=30_000))
-        machine._checkpoints.begin(machine.book)
+        machine._checkpoints.begin(machine.ledger_state)
         machine.save()
         assert machine._checkpoints.in_progress
         assert machine._checkpoints.manifest.log_index == 0
@@ -117,11 +117,11 @@ def test_a_checkpoint_has_the_accounts_that_there_are_when_a_cut_has_changed_all
         machine.checkpoint()
         cut = MoveSlots(SlotCutover(source=0, group=1, slots=((2048, 4095),)))
         apply_all(machine, [change_record(cut)])
-        accounts = machine.book.account_rows().copy()
+        accounts = machine.ledger_state.account_rows().copy()
         machine.close()
     with opened(tmp_path, ROOMY) as machine:
         assert machine._checkpoints.manifest.log_index == machine.applied_index == 3
-        assert np.array_equal(machine.book.account_rows(), accounts)
+        assert np.array_equal(machine.ledger_state.account_rows(), accounts)
 
 
 def nobody() -> None:

@@ -19,12 +19,12 @@ LATER = 1 << 63
 
 def take_new(journal: ArchivedJournalReader, archive: Path, source: StateMachine, target: StateMachine) -> None:
     """Archive what is new of one machine, and have the other one take it."""
-    (group,) = back_up(archive, {source.book.group: source}).groups
+    (group,) = back_up(archive, {source.ledger_state.group: source}).groups
     while blocks := journal.next_blocks(group, LATER):
         target.replay_blocks(blocks)
         target.save()
     assert target.head == source.head
-    assert (target.book.account_rows() == source.book.account_rows()).all()
+    assert (target.ledger_state.account_rows() == source.ledger_state.account_rows()).all()
 
 
 @pytest.mark.long

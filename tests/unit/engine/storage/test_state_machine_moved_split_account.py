@@ -60,12 +60,12 @@ def test_what_a_dead_router_left_is_ended(lived: SplitWorld, kind: Kind) -> None
     chain, (source, other) = _chain(lived, kind), lived.machines[:2]
     (reserved,) = lived._send(OTHER, [StepCommand(Step.RESERVE, OTHER, chain)])
     assert reserved is not None and reserved.state is State.RESERVED
-    (left,) = other.list_open_transactions(-1, 10)
+    (left,) = other.open_queries.list_open_transactions(-1, 10)
     lived.recover(OTHER, left.stored_state)
-    assert not other.book.open_transaction_count
-    assert source.book.find_reservations(np.frombuffer(HELD, "<u8").reshape(1, 2))[0] < 0, "it was paid"
+    assert not other.ledger_state.open_transaction_count
+    assert source.ledger_state.find_reservations(np.frombuffer(HELD, "<u8").reshape(1, 2))[0] < 0, "it was paid"
     lived.let_expire()
-    assert not other.book.open_reservation_count
+    assert not other.ledger_state.open_reservation_count
 
 
 def test_a_start_reads_it_as_it_was_laid_out(lived: SplitWorld) -> None:
@@ -73,6 +73,8 @@ def test_a_start_reads_it_as_it_was_laid_out(lived: SplitWorld) -> None:
     lived._send(OTHER, [StepCommand(Step.RESERVE, OTHER, chain)])
     lived.log(OTHER, change_record(AnnounceLedger(3, "GBP", 2), lived._tick()))
     other.checkpoint()
-    book = Checkpoints(other.store).load(OTHER)
-    (left,) = list_open_transactions(book, TransactionStateReader(book, other.loader.ids, other.store.journal), -1, 10)
+    ledger_state = Checkpoints(other.store).load(OTHER)
+    (left,) = list_open_transactions(
+        ledger_state, TransactionStateReader(ledger_state, other.loader.ids, other.store.journal), -1, 10
+    )
     assert left.stored_state.transaction.plan == chain.plan

@@ -31,7 +31,7 @@ def test_a_watcher_sees_every_journal_row_once_and_the_state_is_as_without_it(tm
         apply_all(machine, records)
         apply_all(other, records)
         assert machine.state_hash == other.state_hash
-        assert watcher.positions() == machine.book.next_position
+        assert watcher.positions() == machine.ledger_state.next_position
 
 
 def test_a_watcher_goes_on_watching_what_a_snapshot_put_in_the_place_of_the_state(tmp_path: Path) -> None:
@@ -45,17 +45,17 @@ def test_a_watcher_goes_on_watching_what_a_snapshot_put_in_the_place_of_the_stat
         state, _ = open_state(folder, IDENTITY.group, TINY)
         machine.switch_to_state(state)
         assert machine.applied_index == 15
-        before = machine.book.next_position
+        before = machine.ledger_state.next_position
         for index, record in enumerate(records[15:], machine.applied_index + 1):
             machine.apply(index, 1, record)
-        assert watcher.positions() == machine.book.next_position - before > 0
+        assert watcher.positions() == machine.ledger_state.next_position - before > 0
 
 
 def test_observers_receive_transfers_together_and_other_rows_at_once(tmp_path: Path) -> None:
     with opened(tmp_path) as machine:
         watcher, journal, delayed_count = Watcher(machine), machine.store.journal, 0
         lags = []
-        machine.on_rows.append(lambda _: lags.append(machine.book.next_position - watcher.positions()))
+        machine.on_rows.append(lambda _: lags.append(machine.ledger_state.next_position - watcher.positions()))
         for log_index, record in enumerate(make_records(3, 60), 1):
             machine.apply_without_responses(log_index, 1, record)
             delayed_rows = journal.rows_at(np.arange(watcher.positions(), machine.head.next_position))

@@ -44,7 +44,7 @@ class Payments:
             stack.enter_context(opened_group(folder / str(group), group, ROOMY)) for group in range(GROUPS)
         ]
         self.world = World(self.machines, seed=0)
-        self.time_ns = max(machine.book.last_timestamp_ns for machine in self.machines)
+        self.time_ns = max(machine.ledger_state.last_timestamp_ns for machine in self.machines)
         first = self.payment(1)
         self.log_step(StepCommand(Step.RESERVE, 0, first))
         self.log_step(StepCommand(Step.DECIDE, 1, first, (1,)))
@@ -99,11 +99,11 @@ def test_a_retry_is_skipped_by_runs_and_gets_the_stored_outcome_from_ordinary_st
     settlement = payments.reserve_and_decide(payment)
     for participant_state in (State.RESERVED, State.COMMITTED):
         for group, step, state in ((0, Step.RESERVE, participant_state), (1, Step.DECIDE, State.POSTED)):
-            end = payments.machines[group].book.next_position
+            end = payments.machines[group].ledger_state.next_position
             assert payments.log_runs(group, Run(step, 0, 1, [payment.rows])).skipped.tolist() == [0]
             assert payments.log_step(StepCommand(step, group, payment, (10,) * group)) == (state, ON_RECORD)
             assert payments.log_step(StepCommand(step, group, other, (11,) * group))[1] & OTHER_TRANSACTION
-            assert payments.machines[group].book.next_position == end
+            assert payments.machines[group].ledger_state.next_position == end
         payments.log_runs(0, settlement)
 
 
@@ -135,25 +135,25 @@ def test_conflicting_transfers_share_the_search_for_the_commits_of_the_stored_on
 
 def test_a_settlement_and_a_recovery_worker_commit_each_transfer_once(payments: Payments) -> None:
     first, second, third = map(payments.payment, (5, 6, 7))
-    settlement, book = payments.reserve_and_decide(first, second, third), payments.machines[0].book
-    listed = payments.machines[0].list_open_transactions(-1, 10)
+    settlement, ledger_state = payments.reserve_and_decide(first, second, third), payments.machines[0].ledger_state
+    listed = payments.machines[0].open_queries.list_open_transactions(-1, 10)
     assert [entry.stored_state.transaction.digest for entry in listed] == [first.digest, second.digest, third.digest]
-    end = book.next_position
+    end = ledger_state.next_position
     assert payments.log_step(StepCommand(Step.COMMIT, 0, second, (6,))) == (State.COMMITTED, 0)
     payments.log_runs(0, settlement, settlement)
     assert payments.log_step(StepCommand(Step.COMMIT, 0, third, (7,))) == (State.COMMITTED, ON_RECORD)
     payments.log_runs(0, settlement)
-    assert (book.next_position - end, book.open_transaction_count) == (3, 0)
+    assert (ledger_state.next_position - end, ledger_state.open_transaction_count) == (3, 0)
 
 
 def test_a_settlement_ignores_a_refused_row_that_has_the_id_of_an_open_transaction(payments: Payments) -> None:
-    payment, book = payments.payment(5), payments.machines[0].book
+    payment, ledger_state = payments.payment(5), payments.machines[0].ledger_state
     settlement = payments.reserve_and_decide(payment)
     chain = laid_out(payments.payment(1).rows, payment.rows, sides=((0, 1), (0, 1)))
     assert payments.log_step(StepCommand(Step.RESERVE, 0, chain)) == (State.REFUSED, 0)
-    for position, open_count in ((book.next_position - 1, 1), (settlement.position, 0)):
+    for position, open_count in ((ledger_state.next_position - 1, 1), (settlement.position, 0)):
         payments.log_runs(0, settlement._replace(position=position))
-        assert book.open_transaction_count == open_count
+        assert ledger_state.open_transaction_count == open_count
 
 
 @pytest.mark.quick_cases(1)
@@ -215,10 +215,12 @@ def test_a_store_that_is_rebuilt_from_an_archive_can_settle_its_open_runs(paymen
         rebuild_store(folder, 0, read_blocks(tmp_path / "archive", manifest.groups[0]), ROOMY)
     payments.world.log(0, record)
     with opened_group(tmp_path / "rebuilt", 0, ROOMY) as rebuilt:
-        assert rebuilt.book.open_transaction_count == 1
+        assert rebuilt.ledger_state.open_transaction_count == 1
         rebuilt.apply(rebuilt.applied_index + 1, 1, record)
-        assert rebuilt.book.account_rows().tobytes() == payments.machines[0].book.account_rows().tobytes()
-        assert rebuilt.book.open_transaction_count == 0
+        assert (
+            rebuilt.ledger_state.account_rows().tobytes() == payments.machines[0].ledger_state.account_rows().tobytes()
+        )
+        assert rebuilt.ledger_state.open_transaction_count == 0
 
 
 @pytest.mark.parametrize(

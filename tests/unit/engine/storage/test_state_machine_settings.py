@@ -94,14 +94,14 @@ def test_changes_survive_restarts_and_the_folder_is_verified(tmp_path: Path, che
     with opened(tmp_path / "data", TINY) as machine:
         apply_with_changes(machine)
         machine.save()
-        settings, head = machine.book.settings, machine.head
+        settings, head = machine.ledger_state.settings, machine.head
         if checkpoint:
             machine.checkpoint()
     assert settings is not None
     assert settings.ledgers[-1] == Ledger(3, "STG", 2)
     assert len(settings.changes) == 3, "what came twice is noted once"
     with opened(tmp_path / "data", TINY) as machine:
-        assert (machine.book.settings, machine.head) == (settings, head)
+        assert (machine.ledger_state.settings, machine.head) == (settings, head)
         told = [machine.store.journal.block_at(position) for position in settings.changes]
         changes = [decode_change(block.extra) for block in told if block is not None]
         assert changes == [POUNDS, OpenLedger(3), RenameLedger(3, "STG")]
@@ -113,12 +113,12 @@ def test_a_replaced_replica_gets_the_settings_and_their_history(tmp_path: Path) 
     with opened(tmp_path / "data", TINY) as machine:
         apply_with_changes(machine)
         machine.save()
-        settings = machine.book.settings
+        settings = machine.ledger_state.settings
         write_snapshot(machine.store, IDENTITY, tmp_path / "snapshot")
     with open_folder(tmp_path / "other", IDENTITY) as folder:
         install_snapshot(tmp_path / "snapshot", folder, IDENTITY)
     with opened(tmp_path / "other", TINY) as machine:
-        assert machine.book.settings == settings
+        assert machine.ledger_state.settings == settings
         assert settings is not None
         assert machine.store.journal.block_at(settings.changes[0]) is not None
 

@@ -63,7 +63,7 @@ def test_a_secured_chain_hears_its_end_in_a_later_record(machine: StateMachine, 
     assert state_after(machine, StepCommand(Step.RESERVE, 0, chain)) is State.RESERVED
     step = Step.COMMIT if last is State.COMMITTED else Step.RELEASE
     assert state_after(machine, StepCommand(step, 0, chain, (30,) if step is Step.COMMIT else ())) is last
-    assert not machine.list_open_transactions(-1, 1)
+    assert not machine.open_queries.list_open_transactions(-1, 1)
 
 
 PAID = laid_out(row("t1", debit=HERE, credit=THERE), sides=((0, 1),))
@@ -122,7 +122,7 @@ def test_a_reversal_sees_how_its_original_ended_in_the_very_same_record(
 
 def test_a_chain_that_was_saved_without_its_body_is_looked_up(machine: StateMachine) -> None:
     state_after(machine, RESERVE)
-    machine.book.tables.transactions[:, FIELD_HASH] = 0
+    machine.ledger_state.tables.transactions[:, FIELD_HASH] = 0
     assert state_after(machine, COMMIT) is State.COMMITTED
 
 
@@ -159,8 +159,8 @@ def test_open_chains_are_told_without_reading_their_block_for_each_or_again(
         return decode(data)
 
     def told() -> list[bytes]:
-        opened = machine.list_open_transactions(-1, 20)
-        opened += machine.list_open_transactions(opened[-1].position, 20)
+        opened = machine.open_queries.list_open_transactions(-1, 20)
+        opened += machine.open_queries.list_open_transactions(opened[-1].position, 20)
         assert {one.stored_state.state for one in opened} <= {State.RESERVED}
         return [one.stored_state.transaction.digest for one in opened]
 
@@ -170,7 +170,7 @@ def test_open_chains_are_told_without_reading_their_block_for_each_or_again(
     ended = [StepCommand(Step.COMMIT, 0, chain, (30,)) for chain in chains[5:]]
     states_after(machine, build_steps(ended), chains[5:])
     assert told() == [chain.digest for chain in chains[:5]]
-    assert len(machine._open_transactions._prepared_cache) == 5, "what has ended is forgotten"
+    assert len(machine.open_queries._lister._prepared_cache) == 5, "what has ended is forgotten"
 
 
 @pytest.mark.long
@@ -205,9 +205,9 @@ def test_overdue_holds_are_told_page_by_page_and_as_they_are(machine: StateMachi
         states_after(machine, build_steps([StepCommand(step, 0, chain, amounts) for chain in chains]), chains)
 
     def told() -> list[bytes]:
-        found, opened = list[bytes](), machine.find_overdue(1 << 62)
+        found, opened = list[bytes](), machine.open_queries.find_overdue(1 << 62)
         for first in range(0, len(opened), 50):
-            page = machine.describe_open(opened[first : first + 50])
+            page = machine.open_queries.describe_open(opened[first : first + 50])
             assert {hold.state for one in page for hold in one.stored_state.reservations} == {State.HELD}
             found += [one.stored_state.transaction.digest for one in page]
         return found

@@ -55,7 +55,12 @@ def record(events: Iterable[Event], time_ns: int = GENESIS_NS) -> bytes:
 
 
 def counted(machine: StateMachine) -> object:
-    return machine.book.velocity_rows().tolist(), machine.book.day_ends, machine.book.zones, machine.state_hash
+    return (
+        machine.ledger_state.velocity_rows().tolist(),
+        machine.ledger_state.day_ends,
+        machine.ledger_state.zones,
+        machine.state_hash,
+    )
 
 
 def test_limits_look_so_in_a_row_for_ever_and_are_no_account_or_date_to_others() -> None:
@@ -159,15 +164,15 @@ def test_a_checkpoint_has_allowances_with_their_chunk_and_for_nobody_else(tmp_pa
     names = [number_id(1 + number) for number in range(CHUNK_ROWS + 2)]
     with opened(tmp_path, ROOMY) as machine:
         apply_all(machine, [settings_record(), record(Event(one, Kind.CREATE_ACCOUNT, ledger=1) for one in names)])
-        assert not machine.book.tables.velocity_rows.size
+        assert not machine.ledger_state.tables.velocity_rows.size
         apply_all(machine, [record(map(limiting, (names[-1], names[0])))])
         machine.checkpoint()
         apply_all(machine, [record([Event(b"p" * 16, Kind.POST, names[-1], names[-2], 7, ledger=1)])])
-        assert machine.book.dirty_account_chunks() == [1]
+        assert machine.ledger_state.dirty_account_chunks() == [1]
         machine.close()
     with opened(tmp_path, ROOMY) as machine:
-        rows = machine.book.velocity_rows()
+        rows = machine.ledger_state.velocity_rows()
         assert [decode_velocity_row(row).day.spent for row in rows.tolist()] == [7, 0, 0, 0]
         rows[0, 6] += np.uint64(1)
         with pytest.raises(EngineStopped, match="velocity limits or their usage"):
-            check_checkpoint(machine._checkpoints, 0, machine.book)
+            check_checkpoint(machine._checkpoints, 0, machine.ledger_state)

@@ -100,7 +100,7 @@ def newer_placement(monkeypatch: pytest.MonkeyPatch) -> None:
     """As if every group had logged placement epoch 7."""
 
     def settings(self: Replica) -> Settings:
-        held = self.machine.book.settings
+        held = self.machine.ledger_state.settings
         assert held is not None
         return msgspec.structs.replace(held, placement_epoch=7)
 

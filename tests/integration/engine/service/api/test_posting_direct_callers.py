@@ -99,7 +99,7 @@ class ScriptedReplica:
     def __init__(self, config: ClusterConfig) -> None:
         self.identity = SimpleNamespace(config=config, group=0, replica=config.groups[0].replicas[0], security=None)
         slots = [SimpleNamespace(group=0)]
-        self.machine = SimpleNamespace(book=SimpleNamespace(settings=SimpleNamespace(slots=slots)))
+        self.machine = SimpleNamespace(ledger_state=SimpleNamespace(settings=SimpleNamespace(slots=slots)))
         self.log, self.is_leader = self, True
 
     def on_role_change(self, changed: Any) -> None:

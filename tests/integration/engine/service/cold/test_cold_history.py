@@ -68,7 +68,7 @@ class ColdSite:
         machines = [replica.machine for replica in self.replicas]
         await until(
             lambda: all(
-                machine.store.cold.hot_start.position + 1 == machine.book.next_position for machine in machines
+                machine.store.cold.hot_start.position + 1 == machine.ledger_state.next_position for machine in machines
             ),
             "the history is dropped",
         )
@@ -432,7 +432,7 @@ async def test_a_cold_overdue_reservation_does_not_delay_a_hot_one(site: ColdSit
     config, reserve, offset_ns = two_groups(tmp_path), TransferKind.TRANSFER_KIND_RESERVE, [0]
 
     def count_open() -> int:
-        return sum(replica.machine.book.open_reservation_count for replica in site.replicas)
+        return sum(replica.machine.ledger_state.open_reservation_count for replica in site.replicas)
 
     def clock_ns() -> int:
         return time.time_ns() + offset_ns[0]

@@ -139,8 +139,8 @@ async def test_large_tables_are_looked_through_part_by_part(tmp_path: Path, monk
     monkeypatch.setattr(many_rows, "ROWS_PER_SCAN", 2)
     parts, look = list[bool](), many_rows.ReservationAges.scan_chunk
 
-    def noted(ages: many_rows.ReservationAges, book: LedgerState, stale_ns: int) -> bool:
-        parts.append(look(ages, book, stale_ns))
+    def noted(ages: many_rows.ReservationAges, ledger_state: LedgerState, stale_ns: int) -> bool:
+        parts.append(look(ages, ledger_state, stale_ns))
         return parts[-1]
 
     monkeypatch.setattr(many_rows.ReservationAges, "scan_chunk", noted)

@@ -95,7 +95,7 @@ async def test_a_copy_survives_what_is_no_block_and_is_not_near_while_nobody_ans
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(journal_copy, "READ_RETRY_DELAY_S", 0)
-    book, failed, seen = SimpleNamespace(is_source_copy=True), list[Exception](), list[tuple[bool, int]]()
+    ledger_state, failed, seen = SimpleNamespace(is_source_copy=True), list[Exception](), list[tuple[bool, int]]()
     answers = iter(
         (
             SourceJournalPage(b"", 5),
@@ -108,12 +108,12 @@ async def test_a_copy_survives_what_is_no_block_and_is_not_near_while_nobody_ans
 
     async def read(place: JournalCopyCursor) -> SourceJournalPage | None:
         seen.append((copy.is_caught_up, place.skip_bytes))
-        book.is_source_copy = len(seen) < 5
+        ledger_state.is_source_copy = len(seen) < 5
         return next(answers)
 
     replica: Any = SimpleNamespace(
         identity=SimpleNamespace(config=splitting(tmp_path), group=1),
-        machine=SimpleNamespace(book=book, head=SimpleNamespace(log_index=5, next_position=50)),
+        machine=SimpleNamespace(ledger_state=ledger_state, head=SimpleNamespace(log_index=5, next_position=50)),
         applier=SimpleNamespace(skip_to=lambda _: None),
         start_serving_accounts=lambda: None,
         fail=failed.append,
@@ -129,7 +129,7 @@ async def test_the_estimate_leaves_out_how_long_nobody_answered(tmp_path: Path) 
         return SourceJournalPage(b"", 1005)
 
     head = SimpleNamespace(log_index=5, next_position=50)
-    machine = SimpleNamespace(book=SimpleNamespace(is_source_copy=True), head=head)
+    machine = SimpleNamespace(ledger_state=SimpleNamespace(is_source_copy=True), head=head)
     replica: Any = SimpleNamespace(identity=SimpleNamespace(config=splitting(tmp_path), group=1), machine=machine)
     log: Any = SimpleNamespace()
     copy = JournalCopier(replica, log, read)
@@ -176,7 +176,7 @@ async def test_single_posts_hurry_no_copy_of_bulk(
         return told.SerializeToString()
 
     monkeypatch.setattr(journal_copy, "UNTHROTTLED_PAGE_BYTES_MAX", -1)
-    machine = SimpleNamespace(book=SimpleNamespace(is_source_copy=True), head=head)
+    machine = SimpleNamespace(ledger_state=SimpleNamespace(is_source_copy=True), head=head)
     replica: Any = SimpleNamespace(identity=SimpleNamespace(config=splitting(tmp_path), group=1), machine=machine)
     others: Any = SimpleNamespace(client=lambda _: SimpleNamespace(call_replica=call_replica))
     copy = JournalCopier(replica, others, _build_journal_reader(replica, others, 0))

@@ -97,7 +97,7 @@ class Idle:
         self.pending_cutover = update_pending_cutover(self.pending_cutover, change, self.logged)
 
     @property
-    def book(self) -> "Idle":
+    def ledger_state(self) -> "Idle":
         return self
 
     async def run(self, job: Callable[[], T]) -> T:
@@ -135,7 +135,7 @@ def test_whoever_leads_next_finds_that_accounts_are_about_to_move(tmp_path: Path
     cut = MoveSlots(SlotCutover(0, 1, ((2048, 4095),)))
     with opened(folder) as machine:
         apply_all(machine, [settings_record(), change_record(AwaitCutover(1, source=0), moment_ns)])
-        awaited = machine.book.pending_cutover
+        awaited = machine.ledger_state.pending_cutover
         assert awaited == PendingCutover(1, 0, moment_ns)
         machine.close()
     for change, left in (
@@ -150,10 +150,10 @@ def test_whoever_leads_next_finds_that_accounts_are_about_to_move(tmp_path: Path
         moment_ns += 1
         with opened(folder) as machine:
             apply_all(machine, [change_record(change, moment_ns)])
-            assert machine.book.pending_cutover == left
+            assert machine.ledger_state.pending_cutover == left
             machine.close()
         with opened(folder) as machine:
-            assert machine.book.pending_cutover == left
+            assert machine.ledger_state.pending_cutover == left
 
 
 def splitting_both(tmp_path: Path) -> ClusterConfig:

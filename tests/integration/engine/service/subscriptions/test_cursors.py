@@ -87,7 +87,7 @@ def test_places_survive_restarts_without_a_row_in_the_journal(tmp_path: Path, ch
     for folder_path in (tmp_path / "data", tmp_path / "other"):
         with opened(folder_path, TINY) as machine:
             assert machine.head == head
-            assert machine.book.cursors == (SubscriptionCursor("books", 8, 80),)
+            assert machine.ledger_state.cursors == (SubscriptionCursor("books", 8, 80),)
             machine.close()
         verify(folder_path)
 
@@ -498,13 +498,13 @@ async def test_a_new_leader_forgets_what_it_has_yet_to_apply() -> None:
     logged: list[bytes] = []
 
     async def read(*_: object) -> None:
-        book.cursors = (BOOKS,)
+        ledger_state.cursors = (BOOKS,)
 
     async def change(data: bytes, _: str) -> None:
         logged.append(data)
 
-    book, place = SimpleNamespace(cursors=()), SimpleNamespace(group=0)
-    machine, batcher = SimpleNamespace(book=book), SimpleNamespace(log_change=change)
+    ledger_state, place = SimpleNamespace(cursors=()), SimpleNamespace(group=0)
+    machine, batcher = SimpleNamespace(ledger_state=ledger_state), SimpleNamespace(log_change=change)
     leader: Any = SimpleNamespace(machine=machine, batcher=batcher, identity=place, is_leader=True, read=read)
     request = KeepPlaceRequest(subscription="books", instance=identity(1), action=cursors.FORGET)
     await cursors.SubscriptionCursors(leader).handle_request(

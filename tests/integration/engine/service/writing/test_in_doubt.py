@@ -92,7 +92,7 @@ def test_calls_are_kept_in_order_only_while_something_may_be_in_doubt(reason: st
     if reason == "hold":
         story.run(StepCommand(Step.HOLD, OURS, hold, (1,)), time_ns=story.now)
         story.wait(0.5)
-    machine: Any = SimpleNamespace(book=story.twins.book, head=SimpleNamespace(term=1))
+    machine: Any = SimpleNamespace(ledger_state=story.twins.ledger_state, head=SimpleNamespace(term=1))
     status: Any = SimpleNamespace(term=1 + (reason == "term"), peers=())
     in_doubt = InDoubtResolver(machine, machine, machine, machine, lambda: story.now, machine)
     assert in_doubt.needs_ordered_record(lambda: status, reason == "steps") == (reason != "none")

@@ -76,7 +76,7 @@ def test_rows_of_open_chains_are_taken_anew_once_none_is_open() -> None:
     story = FarStory()
     chains = [story.out(1) for _ in range(5)]
     story.run(*(StepCommand(Step.RESERVE, OURS, chain) for chain in chains))
-    counters = story.twins.book.tables.counters
+    counters = story.twins.ledger_state.tables.counters
     assert counters[TRANSACTION_HIGH_WATER] == len(chains)
     story.run(*(StepCommand(Step.RELEASE, OURS, chain) for chain in chains))
     more = [story.out(1) for _ in range(2)]
@@ -195,12 +195,12 @@ def test_callers_never_reach_the_engine_s_own_accounts() -> None:
 
 
 def applied_alone() -> tuple[LedgerState, StepBatchResult]:
-    book = LedgerState(OURS)
-    apply_settings(book, settings(), SECOND)
+    ledger_state = LedgerState(OURS)
+    apply_settings(ledger_state, settings(), SECOND)
     story = FarStory()
     steps = build_steps([StepCommand(Step.RESERVE, OURS, story.out(7))])
-    applied = apply_steps(book, steps._replace(rows=steps.rows.copy()), build_empty_preload(1), BEGIN)
-    return book, applied
+    applied = apply_steps(ledger_state, steps._replace(rows=steps.rows.copy()), build_empty_preload(1), BEGIN)
+    return ledger_state, applied
 
 
 def test_a_damaged_block_is_not_replayed() -> None:

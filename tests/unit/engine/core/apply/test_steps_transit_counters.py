@@ -40,14 +40,14 @@ class Full(FarStory):
 
     def check(self, *secured: TransactionState) -> int:
         """Audit the book; return the transit balance."""
-        book = self.twins.book
-        (balance,), (transit,) = trial_balances(book), transit_balances(book)
+        ledger_state = self.twins.ledger_state
+        (balance,), (transit,) = trial_balances(ledger_state), transit_balances(ledger_state)
         assert balance.is_even
         assert balance.matches_reserved_total(
-            reserved_totals(book).get(1, 0) + prepared_totals(OURS, secured).get(1, 0)
+            reserved_totals(ledger_state).get(1, 0) + prepared_totals(OURS, secured).get(1, 0)
         )
         assert not balance.matches_reserved_total(
-            reserved_totals(book).get(1, 0) + prepared_totals(OURS, secured).get(1, 0) + 1
+            reserved_totals(ledger_state).get(1, 0) + prepared_totals(OURS, secured).get(1, 0) + 1
         )
         exact = self.model.accounts[build_transit_id(FAR, 1)]
         assert transit.balance == to_signed(exact.credits.posted - exact.debits.posted)
@@ -130,4 +130,4 @@ def test_a_bucket_is_filled_and_drained_for_ever() -> None:
     assert story.post(account, BOB, 12) == Outcome.POSTED
     share = story.share(account)
     assert share.credits.posted - share.debits.posted == 12
-    assert trial_balances(story.twins.book)[0].is_even
+    assert trial_balances(story.twins.ledger_state)[0].is_even

@@ -149,10 +149,13 @@ def test_a_reservation_has_one_deadline_however_many_chains_were_short_before_it
             reserve = story.event(Kind.RESERVE, BOB, CAROL, 1, **hold)
             events += linked(reserve, story.event(Kind.POST, SHOP, BOB, 5))
         story.tell(*events, story.event(Kind.RESERVE, BOB, CAROL, 1, **hold))
-    book = story.twins.book
-    assert (book.open_reservation_count, int(book.tables.counters[DEADLINE_COUNT])) == (times, times * (many + 1))
-    book.ensure_capacity(0, many)
-    assert int(book.tables.counters[DEADLINE_COUNT]) == times
+    ledger_state = story.twins.ledger_state
+    assert (ledger_state.open_reservation_count, int(ledger_state.tables.counters[DEADLINE_COUNT])) == (
+        times,
+        times * (many + 1),
+    )
+    ledger_state.ensure_capacity(0, many)
+    assert int(ledger_state.tables.counters[DEADLINE_COUNT]) == times
 
 
 def test_ids_of_a_unit_that_is_short_are_free_within_its_record() -> None:

@@ -127,7 +127,9 @@ def test_records_of_the_first_format_are_refused_as_they_were() -> None:
     late = story.event(Kind.POST, ALICE, BOB, 10)
     story.model.rules = 1
     told = story.model.apply(pack(late), BEGIN + 1)
-    applied = apply_events(story.twins.book, as_words(pack(late)).copy(), build_empty_preload(1), BEGIN + 1, rules=1)
+    applied = apply_events(
+        story.twins.ledger_state, as_words(pack(late)).copy(), build_empty_preload(1), BEGIN + 1, rules=1
+    )
     assert told.results[0].outcome == applied.results["outcome"][0] == Outcome.INSUFFICIENT_FUNDS
 
 
@@ -137,9 +139,9 @@ def test_a_restored_book_knows_what_is_under_way() -> None:
     story.reserve(payment)
     assert story.tell(story.event(Kind.RESERVE, ALICE, BOB, 3)) == [Outcome.POSTED]
     story.twins.restore()
-    book: LedgerState = story.twins.book
-    row = int(book.find_accounts(as_words(ALICE.ljust(128, b"\0"))[:, :2])[0])
-    assert book.tables.in_doubt[row].tolist() == [6, 0, 0, 0]
+    ledger_state: LedgerState = story.twins.ledger_state
+    row = int(ledger_state.find_accounts(as_words(ALICE.ljust(128, b"\0"))[:, :2])[0])
+    assert ledger_state.tables.in_doubt[row].tolist() == [6, 0, 0, 0]
     assert story.in_doubt(story.event(Kind.POST, ALICE, BOB, 7))[1] == Outcome.INSUFFICIENT_FUNDS
     assert story.post_of(8) == Outcome.INSUFFICIENT_FUNDS
 

@@ -212,4 +212,6 @@ async def test_deadlock_detection_names_a_runs_transfer_by_its_real_digest(clust
     (response,) = replies.answers.entries
     assert response["flags"] & IN_DOUBT
     assert response["digest"].tobytes()[1:] == max(blocker.digest[1:] for blocker in blockers)
-    assert not cluster.replica.machine.book.open_transactions()[:, 2:4].any(), "the lookup must not change the table"
+    assert not cluster.replica.machine.ledger_state.open_transactions()[:, 2:4].any(), (
+        "the lookup must not change the table"
+    )

@@ -89,11 +89,15 @@ class Doubtful(Record):
 
     def __init__(self) -> None:
         super().__init__()
-        self.book = self.transaction_waiter = self
+        self.ledger_state = self.transaction_waiter = self
         self.is_open = True
 
     def find_accounts(self, accounts: Any) -> Any:
         return np.arange(len(accounts))
+
+    @property
+    def open_queries(self):
+        return self
 
     def find_unresolved_on(self, *_: Any) -> Any:
         return np.full((int(self.is_open), 4), 7)

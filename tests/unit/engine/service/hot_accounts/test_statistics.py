@@ -125,10 +125,12 @@ class Leader:
     """A book of one group, whose replica may lead or not."""
 
     def __init__(self, policy: HotAccountsConfig) -> None:
-        book = LedgerState(0)
-        book.tables.slot_is_ours[:] = np.ones(SLOTS, np.bool_)
+        ledger_state = LedgerState(0)
+        ledger_state.tables.slot_is_ours[:] = np.ones(SLOTS, np.bool_)
         self.leads, self.clock = True, Clock()
-        self.heat = HotAccountStatistics(policy, lambda: book, lambda: self.leads, groups=2, clock_ns=self.clock)
+        self.heat = HotAccountStatistics(
+            policy, lambda: ledger_state, lambda: self.leads, groups=2, clock_ns=self.clock
+        )
 
     def apply(self, *pairs: tuple[int, int]) -> None:
         rows: Words = np.zeros((len(pairs), 16), np.uint64)

@@ -41,6 +41,8 @@ def test_a_table_that_grows_while_it_is_listed_has_an_end(tmp_path: Path) -> Non
 
     with opened(tmp_path / "data") as machine:
         apply_all(machine, [*History(1, ACCOUNTS).first_records()])
-        book: Any = Growing(machine.book.account_rows())
-        found = account_search._scan_account_table(book, ListAccountsRequest(), -1, 100, machine.book.next_position)
+        ledger_state: Any = Growing(machine.ledger_state.account_rows())
+        found = account_search._scan_account_table(
+            ledger_state, ListAccountsRequest(), -1, 100, machine.ledger_state.next_position
+        )
     assert (len(found.positions), found.resume_after) == (ACCOUNTS, None)

@@ -30,8 +30,12 @@ class Machine:
             (numbers, numbers * 10, np.where(numbers % 2, AWAY, WELL), numbers), axis=1
         )
         tables = SimpleNamespace(counters={TRANSACTION_HIGH_WATER: count})
-        self.book = SimpleNamespace(tables=tables, open_transaction_count=count, open_reservation_count=count)
+        self.ledger_state = SimpleNamespace(tables=tables, open_transaction_count=count, open_reservation_count=count)
         self.looks = self.read = 0
+
+    @property
+    def open_queries(self):
+        return self
 
     def list_open_transaction_ages(self) -> Any:
         return self.opened[:, [POSITION_COLUMN, RESERVED_NS_COLUMN]].astype(np.uint64)
@@ -87,7 +91,7 @@ async def test_of_what_a_silent_group_decides_a_few_are_tried_and_the_rest_is_no
 
 async def test_young_transactions_are_not_scanned_again_but_are_recovered_after_the_grace_period() -> None:
     machine, now_ns = Machine(1), 0  # The transaction was prepared at time 0, and the grace period is 1 ms.
-    machine.list_open_transaction_ages = scan = Mock(wraps=machine.list_open_transaction_ages)
+    machine.open_queries.list_open_transaction_ages = scan = Mock(wraps=machine.open_queries.list_open_transaction_ages)
     pager = pages(machine, lambda: now_ns)
     for time_ns, scan_count, page_size in ((10, 1, 0), (249_999, 1, 0), (250_000, 2, 0), (1_000_000, 3, 1)):
         now_ns = time_ns

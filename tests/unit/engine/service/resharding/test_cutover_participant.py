@@ -30,7 +30,7 @@ class Leader:
         self.now, self.asked, self.takes = BEFORE, 0, asyncio.Event()
         self.batcher = self
         self.log = SimpleNamespace(barrier=lambda _: None)
-        self.book = SimpleNamespace(
+        self.ledger_state = SimpleNamespace(
             group=0, settings=None, open_transaction_count=0, pending_cutover=PendingCutover(CUT.group, 0, 7)
         )
         self.applier = self.machine = self
@@ -79,7 +79,7 @@ async def test_nothing_moves_once_the_other_groups_wait_for_it_no_more() -> None
     leader: Any = Leader()
     leader.takes.set()
     for awaited, attempt_ns in ((None, 0), (PendingCutover(2, 0, 7), 7), (PendingCutover(CUT.group, 0, 8), 7)):
-        leader.book.pending_cutover = awaited
+        leader.ledger_state.pending_cutover = awaited
         with pytest.raises(CallFailed, match="announce a new attempt"):
             await log_cutover(leader, MoveSlots(CUT), "", attempt_ns=attempt_ns)
     assert not leader.asked
@@ -114,7 +114,7 @@ async def test_who_asked_for_a_cut_without_an_answer_does_not_tell_others_that_n
     async def run(_: object) -> SlotCutover:
         return CUT
 
-    machine = SimpleNamespace(book=SimpleNamespace(settings=settings), applied_index=0)
+    machine = SimpleNamespace(ledger_state=SimpleNamespace(settings=settings), applied_index=0)
     replica: Any = SimpleNamespace(machine=machine, applier=SimpleNamespace(run=run))
     assert not await CutoverDriver(replica, 0, None, tell)._attempt_cutover()
     assert told_over == ([0, 2] if is_sure else [0])

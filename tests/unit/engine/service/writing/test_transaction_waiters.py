@@ -35,60 +35,66 @@ class _Here:
     """A book whose jobs run at once, and that ends a chain after so many looks."""
 
     def __init__(self, looks: int) -> None:
-        self.book, self.looks = _book(), looks
+        self.ledger_state, self.looks = _ledger_state(), looks
         self.driven: list[int] = []
 
     async def run(self, job: Callable[[], T]) -> T:
         return job()
 
+    @property
+    def open_queries(self):
+        return self
+
     def check_still_open(self, references: OpenReferences) -> "np.ndarray[tuple[int], np.dtype[np.bool_]]":
         self.looks -= 1
         if self.looks == 0:
-            self.book.tables.transactions[0, 15] = 0
-        return check_still_open(self.book, references)
+            self.ledger_state.tables.transactions[0, 15] = 0
+        return check_still_open(self.ledger_state, references)
 
     def describe_oldest_open(self, references: OpenReferences, count: int) -> list[OpenTransaction]:
-        opened = references[check_still_open(self.book, references)]
+        opened = references[check_still_open(self.ledger_state, references)]
         self.driven += opened[:count, 1].tolist()
         return []
 
 
 class _Journal:
-    """Legs by position: the chain of three legs that `_book` has at 40 has sides in accounts 7 and 8."""
+    """Legs by position: the chain of three legs that `_ledger_state` has at 40 has sides in accounts 7 and 8."""
 
-    def __init__(self, book: LedgerState) -> None:
-        self._book, self.read = book, 0
+    def __init__(self, ledger_state: LedgerState) -> None:
+        self._ledger_state, self.read = ledger_state, 0
 
     def stored_rows_at(self, positions: "np.ndarray[tuple[int], np.dtype[np.uint64]]") -> object:
         self.read += len(positions)
         stored = allocate_stored_rows(len(positions))
         assert positions.tolist() == [40, 41, 42]
         stored.rows[:] = 99
-        stored.rows[1, 2:4] = self._book.tables.accounts[7, :2]
-        stored.rows[2, 4:6] = self._book.tables.accounts[8, :2]
+        stored.rows[1, 2:4] = self._ledger_state.tables.accounts[7, :2]
+        stored.rows[2, 4:6] = self._ledger_state.tables.accounts[8, :2]
         return stored
 
 
-def _book() -> LedgerState:
+def _ledger_state() -> LedgerState:
     """Ten accounts; a chain of one leg from 1 to 2, decided by group 3; one that has ended; one of three legs."""
-    book = LedgerState(0)
+    ledger_state = LedgerState(0)
     for row in range(10):
-        book.tables.accounts[row, :2] = 1000 + row
+        ledger_state.tables.accounts[row, :2] = 1000 + row
     for row, (position, legs, sides, is_open) in enumerate(
         ((20, 1 | 3 << 16, 1 | 2 << 32, 1), (30, 1, 1 | 3 << 32, 0), (40, 3 | 5 << 16, 0, 1))
     ):
-        chain = book.tables.transactions[row]
+        chain = ledger_state.tables.transactions[row]
         chain[6], chain[7], chain[9], chain[10], chain[15] = position, legs, position + 1, sides, is_open
-    book.tables.counters[TRANSACTION_HIGH_WATER], book.tables.counters[TRANSACTION_COUNT] = 3, 2
-    return book
+    ledger_state.tables.counters[TRANSACTION_HIGH_WATER], ledger_state.tables.counters[TRANSACTION_COUNT] = 3, 2
+    return ledger_state
 
 
 def test_what_is_open_on_an_account_is_found_by_its_row(monkeypatch: pytest.MonkeyPatch) -> None:
-    book = _book()
-    ids = {book.tables.accounts[row, :2].tobytes(): row for row in range(10)}
-    monkeypatch.setattr(book, "find_accounts", lambda sides: np.array([ids.get(one.tobytes(), -1) for one in sides]))
-    journal = _Journal(book)
-    chains = AccountTransactionFinder(book, journal)  # type: ignore[arg-type]
+    ledger_state = _ledger_state()
+    ids = {ledger_state.tables.accounts[row, :2].tobytes(): row for row in range(10)}
+    monkeypatch.setattr(
+        ledger_state, "find_accounts", lambda sides: np.array([ids.get(one.tobytes(), -1) for one in sides])
+    )
+    journal = _Journal(ledger_state)
+    chains = AccountTransactionFinder(ledger_state, journal)  # type: ignore[arg-type]
     on = {row: chains.find(np.array([row])).tolist() for row in range(10)}
     one, three = [0, 20, 3, 21], [2, 40, 5, 41]
     assert on == {0: [], 1: [one], 2: [one], 3: [], 4: [], 5: [], 6: [], 7: [three], 8: [three], 9: []}
@@ -150,21 +156,23 @@ async def test_in_vain_the_group_that_is_waited_for_is_named_before_the_deadline
 
 
 def test_holds_of_other_groups_on_an_account_are_found_past_their_deadline() -> None:
-    book = LedgerState(0)
-    book.tables.counters[ACCOUNT_COUNT] = 10
-    book.tables.accounts[:10, 6] = 1
+    ledger_state = LedgerState(0)
+    ledger_state.tables.counters[ACCOUNT_COUNT] = 10
+    ledger_state.tables.accounts[:10, 6] = 1
     holds = ((50, 3, 1, 1), (50, 1, 1, 1), (50, 3, 4, 1), (0, 3, 1, 1), (70, 3, 1, 1), (50, 3, 1, 0), (50, 0, 1, 1))
     for row, (deadline, decider, account, is_open) in enumerate(holds):
-        hold = book.tables.reservations[row]
+        hold = ledger_state.tables.reservations[row]
         hold[10], hold[11], hold[12], hold[13] = deadline, 5, 100 + row, account | 2 << 32
         hold[14], hold[15] = 1 | decider << 32, is_open
-    book.tables.counters[RESERVATION_HIGH_WATER] = book.tables.counters[RESERVATION_COUNT] = len(holds)
-    rebuild_deadline_heaps(book.tables, len(holds))
-    assert find_overdue_on(book, np.array([1]), 60).tolist() == [[-1, 100, 2, 5]]
-    assert find_overdue_on(book, np.array([2]), 60).tolist() == [[-1, 100, 2, 5], [-3, 102, 2, 5]]
-    assert not len(find_overdue_on(book, np.array([1]), 49))
-    found = find_overdue_on(book, np.array([2]), 60)
-    assert check_still_open(book, found).tolist() == [True, True]
-    book.tables.reservations[0, 15] = 0
-    assert check_still_open(book, found).tolist() == [False, True]
-    assert find_overdue_on(book, np.array([2]), 60).tolist() == [[-3, 102, 2, 5]], "its deadline is still listed"
+    ledger_state.tables.counters[RESERVATION_HIGH_WATER] = ledger_state.tables.counters[RESERVATION_COUNT] = len(holds)
+    rebuild_deadline_heaps(ledger_state.tables, len(holds))
+    assert find_overdue_on(ledger_state, np.array([1]), 60).tolist() == [[-1, 100, 2, 5]]
+    assert find_overdue_on(ledger_state, np.array([2]), 60).tolist() == [[-1, 100, 2, 5], [-3, 102, 2, 5]]
+    assert not len(find_overdue_on(ledger_state, np.array([1]), 49))
+    found = find_overdue_on(ledger_state, np.array([2]), 60)
+    assert check_still_open(ledger_state, found).tolist() == [True, True]
+    ledger_state.tables.reservations[0, 15] = 0
+    assert check_still_open(ledger_state, found).tolist() == [False, True]
+    assert find_overdue_on(ledger_state, np.array([2]), 60).tolist() == [[-3, 102, 2, 5]], (
+        "its deadline is still listed"
+    )

@@ -50,7 +50,7 @@ def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[StateMa
 def back_up_hot(folder: Path, machines: Mapping[int, StateMachine]) -> ArchiveManifest:
     with open_archive(folder, CLUSTER, PART_BYTES) as archive:
         for group, machine in machines.items():
-            store, settings, objects = machine.store, machine.book.settings, list[ColdObject]()
+            store, settings, objects = machine.store, machine.ledger_state.settings, list[ColdObject]()
             assert settings is not None and store.cold_storage is not None
             while True:
                 after = objects[-1].end if objects else Boundary()
@@ -160,10 +160,10 @@ def test_a_group_that_was_added_after_the_prefix_shares_it(tmp_path: Path, machi
 
 def test_a_cold_cutover_makes_its_group_a_required_part_of_the_archive(tmp_path: Path, machine: StateMachine) -> None:
     apply_all(machine, [CUTOVER])
-    cutover_ns = machine.book.last_timestamp_ns
+    cutover_ns = machine.ledger_state.last_timestamp_ns
     apply_all(machine, RECORDS[42:])
     move_history(machine)
-    store, settings = machine.store, machine.book.settings
+    store, settings = machine.store, machine.ledger_state.settings
     assert settings is not None and store.cold_storage is not None
     first_page = list_cold_objects(store.journal, Boundary(), settings, store.cold_storage.config)
     page = list_cold_objects(store.journal, first_page.objects[-1].end, settings, store.cold_storage.config)

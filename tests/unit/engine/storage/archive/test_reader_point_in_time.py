@@ -145,18 +145,18 @@ def test_what_is_open_at_a_moment_is_finished_on_all_sides_or_on_none(archived: 
             restored = copy.copy(archived.world)
             restored.machines, restored.states, restored.logs = machines, {}, [[] for _ in machines]
             for group_number, machine in enumerate(machines):
-                for one in machine.list_open_transactions(-1, 1000):
+                for one in machine.open_queries.list_open_transactions(-1, 1000):
                     opened += 1
                     restored.recover(group_number, one.stored_state)
-            assert [machine.book.open_transaction_count for machine in machines] == [0] * GROUPS
+            assert [machine.ledger_state.open_transaction_count for machine in machines] == [0] * GROUPS
             balances = {
                 (own, one.other_group, one.ledger): one.balance
                 for own, machine in enumerate(machines)
-                for one in transit_balances(machine.book)
+                for one in transit_balances(machine.ledger_state)
             }
             for (own, other, ledger), balance in balances.items():
                 assert balance == -balances.get((other, own, ledger), 0), "money left one group and reached no other"
-            assert all(one.is_even for machine in machines for one in trial_balances(machine.book))
+            assert all(one.is_even for machine in machines for one in trial_balances(machine.ledger_state))
     assert opened, "some moment has something open"
 
 

@@ -42,8 +42,8 @@ def test_accounts_that_nobody_got_are_where_they_were(tmp_path: Path, is_kept: b
         identity = FolderIdentity(load_config(path / "cluster.yml").cluster_id, 0, "a")
         with open_folder(path / "group-0" / "a", identity) as folder:
             made, _ = open_state_machine(folder, 0, ROOMY)
-            assert (made.book.account_rows()[:, :11] == machine.book.account_rows()[:, :11]).all()
-            assert made.book.settings is not None and not made.book.settings.cuts
+            assert (made.ledger_state.account_rows()[:, :11] == machine.ledger_state.account_rows()[:, :11]).all()
+            assert made.ledger_state.settings is not None and not made.ledger_state.settings.cuts
             made.close()
 
 

@@ -116,9 +116,9 @@ def test_a_restored_cluster_is_sound_and_its_own(archive: Path, machine: StateMa
         assert verify(Path(replica.folder)).head.log_index == machine.head.log_index + 1
         with open_folder(Path(replica.folder), FolderIdentity(config.cluster_id, 0, replica.id)) as folder:
             made, _ = open_state_machine(folder, 0, ROOMY)
-            assert (made.book.account_rows() == machine.book.account_rows()).all()
-            assert made.book.settings is not None
-            assert made.book.settings.cluster_id == config.cluster_id
+            assert (made.ledger_state.account_rows() == machine.ledger_state.account_rows()).all()
+            assert made.ledger_state.settings is not None
+            assert made.ledger_state.settings.cluster_id == config.cluster_id
             made.close()
 
 
@@ -411,7 +411,7 @@ def test_what_a_group_logged_without_a_majority_is_restored(tmp_path: Path) -> N
         identity = FolderIdentity(load_config(tmp_path / "all" / "cluster.yml").cluster_id, 0, "a")
         with open_folder(tmp_path / "all" / "group-0" / "a", identity) as restored_folder:
             made, _ = open_state_machine(restored_folder, 0, ROOMY)
-            assert (made.book.account_rows() == machine.book.account_rows()).all()
+            assert (made.ledger_state.account_rows() == machine.ledger_state.account_rows()).all()
             made.close()
         back_up(folder, {0: machine})
         assert read_tail(folder, read_manifest(folder).groups[0]) is None, "the group was led again: the journal has it"

@@ -89,7 +89,7 @@ def test_a_store_with_dropped_history_is_refused_without_cold_storage(tmp_path: 
 def test_the_id_index_and_the_checkpoint_are_rebuilt_from_cold_history(tmp_path: Path, objects: MemoryObjects) -> None:
     limits = TINY._replace(cold_storage=objects.connect())
     with opened(tmp_path, limits) as machine:
-        accounts = machine.book.account_rows().tolist()
+        accounts = machine.ledger_state.account_rows().tolist()
         machine.store.runs.delete_all()
         delete_checkpoint(machine.store)
     objects.behavior = "fails"
@@ -97,7 +97,7 @@ def test_the_id_index_and_the_checkpoint_are_rebuilt_from_cold_history(tmp_path:
         pass
     objects.repair()
     with opened(tmp_path, limits) as machine:
-        assert machine.book.account_rows().tolist() == accounts
+        assert machine.ledger_state.account_rows().tolist() == accounts
         machine.close()
     assert verify(tmp_path, cold_storage=limits.cold_storage).head == machine.head
 

@@ -77,7 +77,7 @@ def test_a_new_group_starts_from_its_source_without_thawed_chunks(tmp_path: Path
         assert failure.value.code is ExitCode.CLUSTER_MISMATCH
         info = install_snapshot(tmp_path / "snapshot", folder, NEW_GROUP, (0, 1))
         machine, _ = open_state_machine(folder, 1, TINY._replace(cold_storage=objects.connect()), source=0)
-        assert (machine.head, machine.book.group, machine.book.future_groups) == (info.head, 0, (1,))
+        assert (machine.head, machine.ledger_state.group, machine.ledger_state.future_groups) == (info.head, 0, (1,))
         assert machine.store.read_origin() == StoreOrigin((0, 1), is_live_copy=True)
         assert machine.store.cold.read_thawed(machine.store.cold.find_chunk(0)) is None
         machine.close()

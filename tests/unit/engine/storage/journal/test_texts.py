@@ -173,7 +173,7 @@ def test_transfers_are_found_by_the_reference_beside_their_description(tmp_path:
         apply_all(machine, [*make_records(5, 0), texts_record(TEXTS)])
         posts(machine, [BOTH, KEY, RENT, NAMED, WITH_KEY, NO_ID])
         machine.save()
-        views = Views(tmp_path / "views", machine.store, machine.book, map_bytes_max=1 << 26, run_rows=run_rows)
+        views = Views(tmp_path / "views", machine.store, machine.ledger_state, map_bytes_max=1 << 26, run_rows=run_rows)
         views.start()
         assert views.wait(machine.applied_index, time.monotonic() + 30)
         found = {

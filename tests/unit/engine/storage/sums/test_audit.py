@@ -19,9 +19,9 @@ LEDGER_MASK = (1 << 32) - 1
 NO_ACCOUNTS = (1 << 64) - 1
 
 
-def balances_of(book: LedgerState) -> list[TrialBalance]:
+def balances_of(ledger_state: LedgerState) -> list[TrialBalance]:
     sums, counts = defaultdict[int, list[int]](lambda: [0] * 4), defaultdict[int, int](int)
-    for row in book.account_rows()[book.local_account_rows()].tolist():
+    for row in ledger_state.account_rows()[ledger_state.local_account_rows()].tolist():
         ledger = row[13] & LEDGER_MASK
         counts[ledger] += row[0] != int(INTERNAL_ID_PREFIX)
         for number in range(4):
@@ -32,17 +32,17 @@ def balances_of(book: LedgerState) -> list[TrialBalance]:
     ]
 
 
-def reserved_of(book: LedgerState) -> dict[int, int]:
+def reserved_of(ledger_state: LedgerState) -> dict[int, int]:
     sums = defaultdict[int, int](int)
-    for row in book.open_reservations().tolist():
+    for row in ledger_state.open_reservations().tolist():
         if row[13] != NO_ACCOUNTS:  # of those this group decides, and runs no side
             sums[row[14] & LEDGER_MASK] += row[6] | row[7] << 64
     return dict(sums)
 
 
 def require_same(machine: StateMachine) -> None:
-    assert trial_balances(machine.book) == balances_of(machine.book)
-    assert reserved_totals(machine.book) == reserved_of(machine.book)
+    assert trial_balances(machine.ledger_state) == balances_of(machine.ledger_state)
+    assert reserved_totals(machine.ledger_state) == reserved_of(machine.ledger_state)
 
 
 @pytest.mark.long
@@ -51,39 +51,43 @@ def test_between_groups_with_holds_and_buckets(tmp_path: Path, *, splits: bool) 
     with world(tmp_path, 3, 60, splits=splits) as made:
         for machine in made.machines:
             require_same(machine)
-        assert any(reserved_totals(one.book) for one in made.machines)
+        assert any(reserved_totals(one.ledger_state) for one in made.machines)
 
 
 def test_once_accounts_have_gone_to_another_group(tmp_path: Path) -> None:
     with opened(tmp_path / "data") as machine:
         apply_all(machine, make_records(5, 40, accounts=60))
-        before = trial_balances(machine.book)
+        before = trial_balances(machine.ledger_state)
         require_same(machine)
         cut = MoveSlots(SlotCutover(0, 1, ((2048, 4095),)))
-        apply_all(machine, [change_record(cut, machine.book.last_timestamp_ns + 1)])
+        apply_all(machine, [change_record(cut, machine.ledger_state.last_timestamp_ns + 1)])
         require_same(machine)
-        after = trial_balances(machine.book)
+        after = trial_balances(machine.ledger_state)
         assert 0 < sum(one.accounts for one in after) < sum(one.accounts for one in before)
 
 
 def test_accounts_are_counted_again_only_once_some_have_moved(tmp_path: Path) -> None:
     """There may be millions, and whoever describes a cluster asks how many."""
     with opened(tmp_path / "data") as machine:
-        book = machine.book
+        ledger_state = machine.ledger_state
         apply_all(machine, make_records(5, 40, accounts=60))
-        assert book.is_local_count_cached
+        assert ledger_state.is_local_count_cached
         cut = MoveSlots(SlotCutover(0, 1, ((2048, 4095),)))
-        apply_all(machine, [change_record(cut, book.last_timestamp_ns + 1)])
-        assert not book.is_local_count_cached
-        assert 0 < book.local_account_count == len(book.local_account_rows()) < book.account_count
-        apply_all(machine, [change_record(RenameLedger(1, "EURO"), book.last_timestamp_ns + 1)])
-        assert book.is_local_count_cached
-        assert book.local_account_count == len(book.local_account_rows())
+        apply_all(machine, [change_record(cut, ledger_state.last_timestamp_ns + 1)])
+        assert not ledger_state.is_local_count_cached
+        assert (
+            0 < ledger_state.local_account_count == len(ledger_state.local_account_rows()) < ledger_state.account_count
+        )
+        apply_all(machine, [change_record(RenameLedger(1, "EURO"), ledger_state.last_timestamp_ns + 1)])
+        assert ledger_state.is_local_count_cached
+        assert ledger_state.local_account_count == len(ledger_state.local_account_rows())
 
 
 def test_a_ledger_that_the_settings_lack_is_summed_too(tmp_path: Path) -> None:
     with opened(tmp_path / "data") as machine:
         apply_all(machine, make_records(5, 40))
-        machine.book.tables = machine.book.tables._replace(ledgers=machine.book.tables.ledgers[:1].copy())
-        assert len(trial_balances(machine.book)) == 2
+        machine.ledger_state.tables = machine.ledger_state.tables._replace(
+            ledgers=machine.ledger_state.tables.ledgers[:1].copy()
+        )
+        assert len(trial_balances(machine.ledger_state)) == 2
         require_same(machine)

@@ -47,7 +47,7 @@ def whole(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A data folder with runs, merges, a checkpoint behind the end, and views."""
     folder, history = tmp_path_factory.mktemp("whole") / "data", History(21, accounts=6)
     with opened(folder) as machine:
-        views = Views(folder / "views", machine.store, machine.book, map_bytes_max=1 << 26, run_rows=150)
+        views = Views(folder / "views", machine.store, machine.ledger_state, map_bytes_max=1 << 26, run_rows=150)
         views.start()
         for record in [*history.first_records(), *(history.record() for _ in range(RECORDS))]:
             apply_all(machine, [record])
@@ -103,7 +103,7 @@ def test_reservations_of_accounts_that_a_cut_moved_are_held_as_the_rules_say(tmp
         for number, row in enumerate(large):
             row["id"], (row["debit"], row["credit"]) = number_id(900_000 + number), history.rng.permutation(own)[:2]
         apply_all(machine, [*records[:80], record_of(large, GENESIS_NS), change_record(cut), *records[80:]])
-        assert machine.book.open_reservation_count > len(large)
+        assert machine.ledger_state.open_reservation_count > len(large)
         machine.close()
     assert verify(tmp_path).outcomes_judged
 

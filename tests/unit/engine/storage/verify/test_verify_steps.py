@@ -41,14 +41,14 @@ def whole(log: list[Logged], tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A folder with runs, a checkpoint at its end, and views."""
     folder = tmp_path_factory.mktemp("whole") / "data"
     with opened_group(folder, GROUP, TINY) as machine:
-        views = Views(folder / "views", machine.store, machine.book, map_bytes_max=1 << 26, run_rows=20)
+        views = Views(folder / "views", machine.store, machine.ledger_state, map_bytes_max=1 << 26, run_rows=20)
         views.start()
         for index, logged in enumerate(log, 1):
             machine.apply(index, 1, logged.record)
             machine.save()
         assert views.wait(len(log), time.monotonic() + 20)
         views.stop()
-        assert machine.book.open_transaction_count > 0
+        assert machine.ledger_state.open_transaction_count > 0
         machine.close()
     return folder
 
@@ -161,12 +161,12 @@ def test_a_commit_that_was_turned_into_a_release_is_found(copy: Path) -> None:
 def test_a_snapshot_has_everything_that_is_open(whole: Path, log: list[Logged], tmp_path: Path) -> None:
     with opened_group(whole, GROUP, TINY) as machine:
         write_snapshot(machine.store, identity_of(GROUP), tmp_path / "snapshot")
-        told = machine.list_open_transactions(-1, 1000)
+        told = machine.open_queries.list_open_transactions(-1, 1000)
     with open_folder(tmp_path / "other", identity_of(GROUP)) as folder:
         install_snapshot(tmp_path / "snapshot", folder, identity_of(GROUP))
         other, _ = open_state_machine(folder, GROUP, TINY)
         assert other.state_hash == log[-1].state_hash
-        found = other.list_open_transactions(-1, 1000)
+        found = other.open_queries.list_open_transactions(-1, 1000)
         other.close()
     assert [(one.stored_state.transaction.digest, one.stored_state[1:]) for one in found] == [
         (one.stored_state.transaction.digest, one.stored_state[1:]) for one in told

@@ -49,7 +49,7 @@ def test_an_expensive_query_gets_no_page(machine, tmp_path, monkeypatch, limit, 
     ids = list_caller_accounts(machine)
     bounds = np.array([(0, 0, TIME_MAX, 0)] * len(ids), np.uint64)
     with views_of(machine, tmp_path, run_rows) as views:
-        ranges = AccountRanges(ids, machine.book.find_accounts(ids), bounds)
+        ranges = AccountRanges(ids, machine.ledger_state.find_accounts(ids), bounds)
         found = covering(views, machine).read_account_rows(ranges, 200)
     assert len(found.cut_pages([199] * len(ids))[0]) < len(ids)
     assert found.is_complete[found.items].all()

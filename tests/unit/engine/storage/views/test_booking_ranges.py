@@ -82,7 +82,7 @@ def sample(tmp_path_factory: pytest.TempPathFactory, paging: None) -> Iterator[S
         twins.settings(settings(), history.next_time())
         twins.apply(history.opening(), history.next_time())
         twins.apply_steps(history.opening_steps(), history.next_time())
-        transit_account = next(row[:2].tobytes() for row in machine.book.account_rows() if row[0] == 2**64 - 1)
+        transit_account = next(row[:2].tobytes() for row in machine.ledger_state.account_rows() if row[0] == 2**64 - 1)
         post_between_groups(machine, random, twins.model.last_timestamp)
         with_ranges = covering(stack.enter_context(views_of(machine, folder / "ranges", RUN_ROWS)), machine)
         patch.setattr(run, "find_booking_ranges", lambda *_: None)
@@ -141,14 +141,14 @@ def test_statements_name_the_right_rows_after_blocks_that_only_reserve(sample: S
         assert page is not None
         assert set(read_row_steps(page.rows).tolist()) >= {Step.DECIDE, Step.COMMIT}
         assert Step.RESERVE not in read_row_steps(page.rows)
-        posted = sample.machine.book.account(account)
+        posted = sample.machine.ledger_state.account(account)
         assert page.posted[-1, ::2].tolist() == [posted["debits_posted_low"][0], posted["credits_posted_low"][0]]
 
 
 def test_verification_rebuilds_the_same_runs(sample: Sample, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(run, "find_booking_ranges", find_booking_ranges)
     views, machine = sample.with_ranges, sample.machine
-    assert check_views(views._store, machine.store, machine.book) >= 3 * RUN_ROWS
+    assert check_views(views._store, machine.store, machine.ledger_state) >= 3 * RUN_ROWS
 
 
 def test_searches_by_account_are_the_same(sample: Sample) -> None:

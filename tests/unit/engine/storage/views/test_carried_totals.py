@@ -66,7 +66,7 @@ def test_balances_with_entries_that_other_groups_decided_stay_the_same(tmp_path:
         opened_group(tmp_path / "cold", 0, TINY._replace(cold_storage=MemoryObjects().connect())) as machine,
         views_of(history.machines[0], tmp_path / "hot-views", 40) as hot_views,
     ):
-        for transaction in history.machines[0].list_open_transactions(-1, 1000):
+        for transaction in history.machines[0].open_queries.list_open_transactions(-1, 1000):
             history.recover(0, transaction.stored_state)
         apply_all(machine, [logged.record for logged in history.logs[0]])
         times = machine.store.journal.rows_with_booking_times(np.arange(machine.head.next_position, dtype=np.uint64))

@@ -32,7 +32,7 @@ def machine(history, tmp_path):
 @pytest.fixture
 def views(machine, tmp_path):
     """Views whose thread does not run."""
-    views = Views(tmp_path / "views", machine.store, machine.book, map_bytes_max=1 << 26, run_rows=16)
+    views = Views(tmp_path / "views", machine.store, machine.ledger_state, map_bytes_max=1 << 26, run_rows=16)
     with closing(views._store):
         yield views
 
@@ -61,7 +61,7 @@ def test_unsaved_blocks_appear_in_statements_and_time_ranges(history, machine, v
 
 def test_a_run_waits_for_the_save_while_queries_extend_the_tail(history, machine, views):
     post_and_catch_up(history, machine, views)
-    run_end = machine.book.next_position
+    run_end = machine.ledger_state.next_position
     assert not views._make_run()
     assert not views._store.read_manifest().runs
     machine.save()
@@ -73,7 +73,7 @@ def test_a_run_waits_for_the_save_while_queries_extend_the_tail(history, machine
     check_past_totals(views, machine)
     machine.save()
     assert views._make_run()
-    assert check_views(views._store, machine.store, machine.book) == machine.book.next_position
+    assert check_views(views._store, machine.store, machine.ledger_state) == machine.ledger_state.next_position
 
 
 @pytest.mark.long
@@ -96,10 +96,10 @@ def test_a_short_catch_up_declines_a_backlog(history, machine, views, monkeypatc
 
 def test_entries_after_the_known_totals_are_not_subtracted(history, machine, views):
     post_and_catch_up(history, machine, views)
-    book, ids = machine.book, list_caller_accounts(machine)
-    rows = book.find_accounts(ids)
-    known = KnownTotals(rows, book.account_rows()[rows, 2:6], book.next_position)
-    points = BalancePoints(ids, np.full(len(ids), book.last_timestamp_ns, np.uint64), np.zeros_like(ids))
+    ledger_state, ids = machine.ledger_state, list_caller_accounts(machine)
+    rows = ledger_state.find_accounts(ids)
+    known = KnownTotals(rows, ledger_state.account_rows()[rows, 2:6], ledger_state.next_position)
+    points = BalancePoints(ids, np.full(len(ids), ledger_state.last_timestamp_ns, np.uint64), np.zeros_like(ids))
     post_and_catch_up(history, machine, views)
     result = views.compute_past_totals(points, known, is_short=True)
-    assert result.totals.tolist() == known.totals.tolist() != book.account_rows()[rows, 2:6].tolist()
+    assert result.totals.tolist() == known.totals.tolist() != ledger_state.account_rows()[rows, 2:6].tolist()

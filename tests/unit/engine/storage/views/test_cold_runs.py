@@ -152,7 +152,7 @@ def test_entries_that_other_groups_decided_stay_the_same(
         world(tmp_path, 1, 150, sends_runs=sends_runs) as history,
         opened_group(tmp_path / "cold", 0, TINY._replace(cold_storage=objects.connect())) as machine,
     ):
-        for transaction in history.machines[0].list_open_transactions(-1, 1000):
+        for transaction in history.machines[0].open_queries.list_open_transactions(-1, 1000):
             history.recover(0, transaction.stored_state)
         apply_all(machine, [logged.record for logged in history.logs[0]])
         rows = machine.store.journal.rows_with_booking_times(np.arange(machine.head.next_position, dtype=np.uint64))

@@ -19,7 +19,9 @@ pytestmark = pytest.mark.usefixtures("paging")
 
 def reserved(machine: StateMachine, account: bytes) -> tuple[int, int]:
     """What is reserved now of its debits and credits."""
-    words = machine.book.tables.accounts[machine.book.find_accounts(account_id_to_words(account))[0], 6:10].tolist()
+    words = machine.ledger_state.tables.accounts[
+        machine.ledger_state.find_accounts(account_id_to_words(account))[0], 6:10
+    ].tolist()
     return words[0] | words[1] << 64, words[2] | words[3] << 64
 
 
@@ -31,7 +33,7 @@ def test_at_every_moment_it_is_what_the_book_had_then(tmp_path: Path, run_rows: 
         apply_all(machine, history.first_records())
         for _ in range(60):
             apply_all(machine, [history.record()])
-            now_ns = machine.book.last_timestamp_ns
+            now_ns = machine.ledger_state.last_timestamp_ns
             then += [(now_ns, account, reserved(machine, account)) for account in history.accounts]
         covering(views, machine)
         assert [(at, one, views.reserved_at(one, at)) for at, one, _ in then] == then
@@ -50,7 +52,7 @@ def test_between_groups_each_tells_what_it_holds(tmp_path: Path) -> None:
         for account in (account for accounts in lived.accounts.values() for account in accounts):
             group = group_of(account)
             found.append(reserved(machines[group], account))
-            assert views[group].reserved_at(account, machines[group].book.last_timestamp_ns) == found[-1]
+            assert views[group].reserved_at(account, machines[group].ledger_state.last_timestamp_ns) == found[-1]
         assert np.count_nonzero(found) > 5
 
 
@@ -60,4 +62,4 @@ def test_what_takes_too_long_to_say_is_left_out(tmp_path: Path, monkeypatch: pyt
         apply_all(machine, [*history.first_records(), *(history.record() for _ in range(20))])
         covering(views, machine)
         monkeypatch.setattr(held, "RESERVED_SEARCH_ROWS_MAX", 3)
-        assert views.reserved_at(history.accounts[0], machine.book.last_timestamp_ns) is None
+        assert views.reserved_at(history.accounts[0], machine.ledger_state.last_timestamp_ns) is None

@@ -53,7 +53,7 @@ def generate_runs(count: int, rng: random.Random) -> tuple[ViewRunInfo, ...]:
 
 
 def open_unstarted(machine: StateMachine, folder: Path) -> Views:
-    return Views(folder / "views", machine.store, machine.book, map_bytes_max=1 << 26, run_rows=10)
+    return Views(folder / "views", machine.store, machine.ledger_state, map_bytes_max=1 << 26, run_rows=10)
 
 
 def index_journal(views: Views) -> None:
@@ -184,11 +184,11 @@ def test_pages_with_an_outdated_search_index_are_dropped(
 def test_verify_finds_wrong_bounds_of_a_page(machine: StateMachine, tmp_path: Path) -> None:
     with closing(ViewStore(tmp_path / "views", map_bytes_max=1 << 26)) as store:
         manifest = store.read_manifest()
-        assert check_views(store, machine.store, machine.book) == manifest.end_position
+        assert check_views(store, machine.store, machine.ledger_state) == manifest.end_position
         page = replace(manifest.pages[0], bounds=replace(manifest.pages[0].bounds, last_value_ns=1))
         store.write_run(replace(manifest, pages=(page, *manifest.pages[1:])), {})
         with pytest.raises(EngineStopped, match="index page of the read models is recorded as"):
-            check_views(store, machine.store, machine.book)
+            check_views(store, machine.store, machine.ledger_state)
 
 
 def test_a_damaged_page_fails_the_query_and_rebuilds_the_views(

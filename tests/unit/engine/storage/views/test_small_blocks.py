@@ -32,11 +32,11 @@ class PastDecisionHistory(SingleStepHistory):
         return record
 
 
-def index(blocks: Iterable[BlockRows], book: LedgerState) -> list[bytes]:
+def index(blocks: Iterable[BlockRows], ledger_state: LedgerState) -> list[bytes]:
     tail = ViewsTail(0, 1 << 12)
     for block in blocks:
         assert block.header.first_position == tail.end_position
-        assert tail.append(block, book)
+        assert tail.append(block, ledger_state)
     return [column.tobytes() for column in (*tail.snapshot_movements(), *tail.snapshot_search_entries())]
 
 
@@ -48,11 +48,11 @@ def test_joined_blocks_of_single_steps_are_indexed_like_separate_blocks(tmp_path
         for log_index, (record, _, _) in enumerate(log, 1):
             machine.apply(log_index, 1, record)
         blocks: list[PackedBlock] = machine.store.journal.recent.unsaved_blocks()
-        joined = list(join_small_blocks(blocks, 8, machine.book))
-        separate = [describe_block(decode_block(block.data), machine.book) for block in blocks]
+        joined = list(join_small_blocks(blocks, 8, machine.ledger_state))
+        separate = [describe_block(decode_block(block.data), machine.ledger_state) for block in blocks]
         assert len(joined) < len(separate)
         assert any(Step.COMMIT in read_row_steps(block.rows) for block in joined)
-        assert index(joined, machine.book) == index(separate, machine.book)
+        assert index(joined, machine.ledger_state) == index(separate, machine.ledger_state)
         machine.close()
 
 
@@ -68,7 +68,7 @@ def test_indexing_pauses_after_joined_blocks_but_not_after_a_batch(
         views.stop()
         for _ in range(record_count):
             machine.apply(machine.applied_index + 1, 1, history.record(rows_per_record))
-        (block,) = join_small_blocks(machine.store.journal.recent.unsaved_blocks(), 1000, machine.book)
+        (block,) = join_small_blocks(machine.store.journal.recent.unsaved_blocks(), 1000, machine.ledger_state)
         assert block.header.row_count >= SMALL_BLOCK_ROWS
         with patch.object(TimeSlicer, "pause_if_due") as pause, patch.object(views, "_stopping", False):
             list(views._pace_blocks([block]))

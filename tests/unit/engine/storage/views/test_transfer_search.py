@@ -281,7 +281,7 @@ def test_folders_of_older_engines_are_indexed_while_they_serve(tmp_path: Path, f
         machine.close()
     assert (verify(tmp_path).views_position or 0) > 0
     with opened(tmp_path, ROOMY) as machine:
-        unstarted = Views(tmp_path / "views", machine.store, machine.book, map_bytes_max=1 << 26, run_rows=100)
+        unstarted = Views(tmp_path / "views", machine.store, machine.ledger_state, map_bytes_max=1 << 26, run_rows=100)
         with pytest.raises(SearchIndexNotReady, match="0 % done"):
             unstarted.find_transfers(TransferSearchQuery(history.accounts[1]), SearchPageRequest(True, 5))
         unstarted._store.close()

@@ -263,7 +263,9 @@ def test_a_run_that_is_half_written_counts_for_nothing(tmp_path: Path, monkeypat
 
 
 def test_views_that_fail_say_so_and_let_nobody_wait(sample: Sample, tmp_path: Path) -> None:
-    views = Views(tmp_path / "views", sample.machine.store, sample.machine.book, map_bytes_max=1 << 16, run_rows=10)
+    views = Views(
+        tmp_path / "views", sample.machine.store, sample.machine.ledger_state, map_bytes_max=1 << 16, run_rows=10
+    )
     views.start()
     try:
         with pytest.raises(EngineStopped) as stopped:

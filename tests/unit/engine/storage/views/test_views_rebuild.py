@@ -47,7 +47,7 @@ def require_whole(views: Views, machine: StateMachine) -> None:
         except EngineStopped:
             assert time.monotonic() < until_s
             time.sleep(0.001)
-    for row in machine.book.account_rows():
+    for row in machine.ledger_state.account_rows():
         account = row[:2].tobytes()
         answer = views.balance_at(account, StatementBasis.BOOKED, TIME_MAX - 1)
         assert answer is not None
@@ -76,7 +76,7 @@ def failure_of(views: Views) -> EngineStopped:
 def test_once_the_disk_has_room_again(machine: StateMachine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("engine.storage.environment.disk_bytes_free", lambda folder: 0)
     folder = tmp_path / "views"
-    views = Views(folder, machine.store, machine.book, map_bytes_max=1 << 26, run_rows=RUN_ROWS)
+    views = Views(folder, machine.store, machine.ledger_state, map_bytes_max=1 << 26, run_rows=RUN_ROWS)
     try:
         with no_file_grows_beyond((folder / DATA_FILE).stat().st_size):
             views.start()
@@ -96,7 +96,7 @@ def test_after_an_error_that_nobody_foresaw_and_not_while_somebody_reads(
     machine: StateMachine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     close, reading, add = ViewStore.close, list[int](), ViewStore.write_run
-    views = Views(tmp_path / "views", machine.store, machine.book, map_bytes_max=1 << 26, run_rows=RUN_ROWS)
+    views = Views(tmp_path / "views", machine.store, machine.ledger_state, map_bytes_max=1 << 26, run_rows=RUN_ROWS)
 
     def fail_once(*_: object, **__: object) -> None:
         monkeypatch.setattr(ViewStore, "write_run", add)

@@ -44,12 +44,12 @@ def a_world(folder: Path, splits: bool) -> AbstractContextManager[World]:
 @pytest.mark.parametrize("group", range(GROUPS))
 def test_the_sum_of_an_accounts_entries_is_its_balance(lived: World, tmp_path: Path, group: int) -> None:
     machine = lived.machines[group]
-    views = Views(tmp_path, machine.store, machine.book, map_bytes_max=1 << 26, run_rows=RUN_ROWS)
+    views = Views(tmp_path, machine.store, machine.ledger_state, map_bytes_max=1 << 26, run_rows=RUN_ROWS)
     views.start()
     try:
         assert views.wait(machine.synced_log_index, time.monotonic() + 20)
         assert len(views._runs) > 0
-        for row in machine.book.account_rows():
+        for row in machine.ledger_state.account_rows():
             posted = [int(row[word]) | int(row[word + 1]) << 64 for word in (2, 4)]
             for basis in StatementBasis:
                 found = views.balance_at(row[0:2].tobytes(), basis, TIME_MAX - 1)
@@ -65,23 +65,26 @@ def test_the_sum_of_an_accounts_entries_is_its_balance(lived: World, tmp_path: P
 @pytest.mark.parametrize("group", range(GROUPS))
 def test_reservations_and_open_chains_explain_what_is_held(lived: World, group: int) -> None:
     machine = lived.machines[group]
-    words = [one.stored_state for one in machine.list_open_transactions(-1, machine.book.open_transaction_count)]
-    held, secured = reserved_totals(machine.book), prepared_totals(group, words)
+    words = [
+        one.stored_state
+        for one in machine.open_queries.list_open_transactions(-1, machine.ledger_state.open_transaction_count)
+    ]
+    held, secured = reserved_totals(machine.ledger_state), prepared_totals(group, words)
     assert sum(secured.values()) > 0
-    for balance in trial_balances(machine.book):
+    for balance in trial_balances(machine.ledger_state):
         assert balance.is_even
         assert balance.debits_reserved == held.get(balance.ledger, 0) + secured.get(balance.ledger, 0)
 
 
 @pytest.mark.parametrize("group", range(GROUPS))
 def test_transit_accounts_are_no_customers(lived: World, group: int) -> None:
-    book = lived.machines[group].book
-    transits = transit_balances(book)
-    flags = (book.account_rows()[:, 14] >> np.uint64(16)) & np.uint64(AccountFlag.TRANSIT)
+    ledger_state = lived.machines[group].ledger_state
+    transits = transit_balances(ledger_state)
+    flags = (ledger_state.account_rows()[:, 14] >> np.uint64(16)) & np.uint64(AccountFlag.TRANSIT)
     assert len(transits) == int((flags != 0).sum()) > 0
     assert {one.other_group for one in transits} <= set(range(GROUPS)) - {group}
-    own = int((book.account_rows()[:, 0] == FULL).sum())
-    assert sum(one.accounts for one in trial_balances(book)) == book.account_count - own
+    own = int((ledger_state.account_rows()[:, 0] == FULL).sum())
+    assert sum(one.accounts for one in trial_balances(ledger_state)) == ledger_state.account_count - own
     assert own == len(transits) + len(lived.split), "and a share account for each bucket"
 
 
@@ -93,9 +96,9 @@ def test_transit_accounts_of_two_groups_differ_by_what_is_decided_and_not_yet_ob
     with a_world(tmp_path, splits) as lived:
         finish(lived)
         for group, machine in enumerate(lived.machines):
-            assert machine.book.open_transaction_count == 0
-            for one in transit_balances(machine.book):
-                others = transit_balances(lived.machines[one.other_group].book)
+            assert machine.ledger_state.open_transaction_count == 0
+            for one in transit_balances(machine.ledger_state):
+                others = transit_balances(lived.machines[one.other_group].ledger_state)
                 (other,) = (two for two in others if (two.other_group, two.ledger) == (group, one.ledger))
                 assert (one.debits_posted, one.credits_posted) == (other.credits_posted, other.debits_posted)
             ask_and_compare(lived, group, machine)
@@ -110,7 +113,7 @@ def test_at_every_past_moment_the_accounts_of_all_groups_add_up_to_zero(tmp_path
         moments = set[int]()
         for group, machine in enumerate(lived.machines):
             views = stack.enter_context(following(machine, tmp_path / f"views{group}"))
-            for row in machine.book.account_rows():
+            for row in machine.ledger_state.account_rows():
                 if not int(row[14]) >> 16 & AccountFlag.TRANSIT:
                     accounts.append((views, row[0:2].tobytes()))
         for views, account in accounts:
@@ -148,15 +151,15 @@ def test_a_split_account_is_what_its_buckets_post_for_callers_whatever_moved_bet
     with world(tmp_path_factory.mktemp("split"), seed=7, records=150, splits=True) as lived:
         finish(lived)
         for account, shares in zip(lived.split, lived.shares, strict=True):
-            books = [machine.book for machine in lived.machines]
-            moved = [share_of(book, share) for book, share in zip(books, shares, strict=True)]
+            books = [machine.ledger_state for machine in lived.machines]
+            moved = [share_of(ledger_state, share) for ledger_state, share in zip(books, shares, strict=True)]
             assert any(debits or credits for debits, credits in moved), "something moved"
             assert sum(debits for debits, _ in moved) == sum(credits for _, credits in moved)
-            assert sum(int(book.account(account)["credits_posted_low"][0]) for book in books) > 0
+            assert sum(int(ledger_state.account(account)["credits_posted_low"][0]) for ledger_state in books) > 0
 
 
-def share_of(book: LedgerState, share: bytes) -> tuple[int, int]:
-    row = book.account(share)
+def share_of(ledger_state: LedgerState, share: bytes) -> tuple[int, int]:
+    row = ledger_state.account(share)
     assert row is not None
     return int(row["debits_posted_low"][0]), int(row["credits_posted_low"][0])
 
@@ -167,7 +170,7 @@ def test_blocks_that_are_joined_count_each_towards_the_bound_of_a_step(
 ) -> None:
     monkeypatch.setattr("engine.storage.views.views.BLOCKS_PER_STEP", 1)
     machine = lived.machines[0]
-    views = Views(tmp_path, machine.store, machine.book, map_bytes_max=1 << 26)
+    views = Views(tmp_path, machine.store, machine.ledger_state, map_bytes_max=1 << 26)
     try:
         covered = [views.covered.log_index for _ in iter(views._index_next_blocks, False)]
     finally:

@@ -1,0 +1,83 @@
+"""Answers queries about the open cross-group transactions and the overdue reservations of one group."""
+
+import numpy as np
+import numpy.typing as npt
+
+from engine.core.formats.records import Words
+from engine.core.ledger_state import LedgerState
+from engine.storage.cross_group.open_transactions import (
+    AccountTransactionFinder,
+    OpenReferences,
+    OpenTransaction,
+    OpenTransactionLister,
+    check_still_open,
+    describe_oldest_open,
+    find_overdue_on,
+    list_open_transaction_ages,
+)
+from engine.storage.cross_group.transaction_states import TransactionStateReader
+from engine.storage.journal.journal import Journal
+
+
+class OpenTransactionQueries:
+    """The queries of `StateMachine.open_queries`.
+
+    Look this object up within each job on the apply thread, because installing a snapshot replaces it.
+    """
+
+    def __init__(self, ledger_state: LedgerState, state_reader: TransactionStateReader, journal: Journal) -> None:
+        self._ledger_state, self._state_reader = ledger_state, state_reader
+        self._lister = OpenTransactionLister(ledger_state, state_reader)
+        self._transactions_by_account = AccountTransactionFinder(ledger_state, journal)
+
+    def list_open_transaction_ages(self) -> Words:
+        """Return the journal position and prepare time of each open cross-group transaction, shape (n, 2)."""
+        return list_open_transaction_ages(self._ledger_state)
+
+    def list_open_transactions(self, after_position: int, count: int) -> list[OpenTransaction]:
+        """Return up to `count` prepared transactions that await their coordinator's decision, in order of position.
+
+        The page starts after `after_position`. Pass -1 for the first page.
+        """
+        return self._lister.list_prepared(after_position, count)
+
+    def find_transactions_on(self, accounts: npt.NDArray[np.int64]) -> OpenReferences:
+        """Return references to the open cross-group transactions on `accounts`, which are rows of the account table."""
+        return self._transactions_by_account.find(accounts)
+
+    def check_still_open(self, references: OpenReferences) -> npt.NDArray[np.bool_]:
+        """Return which of the referenced transactions and reservations are still open."""
+        return check_still_open(self._ledger_state, references)
+
+    def describe_oldest_open(self, references: OpenReferences, count: int) -> list[OpenTransaction]:
+        """Return the details of up to `count` referenced transactions that are still open, oldest first."""
+        return describe_oldest_open(self._ledger_state, self._state_reader, references, count)
+
+    def find_overdue_on(self, accounts: npt.NDArray[np.int64], now_ns: int) -> OpenReferences:
+        """Return references to the overdue reservations on `accounts` that other groups coordinate.
+
+        `accounts` are rows of the account table.
+        """
+        return find_overdue_on(self._ledger_state, accounts, now_ns)
+
+    def find_unresolved_on(self, accounts: npt.NDArray[np.int64], now_ns: int) -> OpenReferences:
+        """Return references to the open transactions and overdue reservations on `accounts` that other groups must
+        resolve.
+        """
+        return np.concatenate((self.find_transactions_on(accounts), self.find_overdue_on(accounts, now_ns)))
+
+    def find_waiting(self, moment_ns: int) -> OpenReferences:
+        """Return references to the transactions prepared at or before `moment_ns` that are still open, in order of
+        position.
+        """
+        return self._lister.find_waiting(moment_ns)
+
+    def find_overdue(self, now_ns: int) -> OpenReferences:
+        """Return references to the reservations that are past their deadline but that another group must end, in order
+        of position.
+        """
+        return self._lister.find_overdue(now_ns)
+
+    def describe_open(self, references: OpenReferences) -> list[OpenTransaction]:
+        """Return the details of the referenced transactions that are still open, in the order given."""
+        return self._lister.describe(references)
