@@ -90,7 +90,6 @@ def test_each_group_of_an_archive_is_rebuilt_as_it_was(tmp_path: Path) -> None:
         verify(Path(group.replicas[0].folder))
 
 
-@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("behind", [0, 1])
 def test_no_group_logs_earlier_than_the_source_that_accounts_went_whatever_the_clocks_say(behind: int) -> None:
     """Or a backup could restore a moment at which they are in a group that is not there yet."""

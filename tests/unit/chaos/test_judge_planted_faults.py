@@ -62,6 +62,7 @@ BROKEN = {
     Lie.FREEZE_IGNORED: Promise.LIMIT,
     Lie.STAYS_FROZEN: Promise.REFUSAL,
 }
+QUICK_LIES = (Lie.OLDER_READ, Lie.NEW_PLACE, Lie.REMAINDER_IGNORED)
 
 
 def judged(ledger: PlainLedger, path: Path, seed: int, seconds: float = SECONDS) -> CheckResult:
@@ -100,8 +101,11 @@ def test_a_run_that_repeats_the_choices_of_another_has_accounts_of_its_own(tmp_p
         assert (found.verdict, found.samples, found.unverified) == (Verdict.PASSED, [], [])
 
 
-@pytest.mark.quick_cases(2)
-@pytest.mark.parametrize("lie", BROKEN, ids=lambda lie: lie.name)
+@pytest.mark.parametrize(
+    "lie",
+    [lie if lie in QUICK_LIES else pytest.param(lie, marks=pytest.mark.long) for lie in BROKEN],
+    ids=lambda lie: lie.name,
+)
 def test_a_planted_fault_is_found_and_the_promise_that_it_breaks_is_named(tmp_path: Path, lie: Lie) -> None:
     for seed, seconds in enumerate(LENGTHS_S, 1):
         ledger = PlainLedger(lie)
