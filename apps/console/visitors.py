@@ -50,7 +50,7 @@ class Visitor(NamedTuple):
             raise EngineStopped(
                 ExitCode.REFUSED,
                 f"{self.name} has no role in this cluster: an administrator can grant one with `posting-engine "
-                "roles grant`",
+                "roles grant NAME read`",
             )
 
     def ledgers(self, *roles: Role) -> Collection[int] | None:

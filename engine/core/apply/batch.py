@@ -309,11 +309,12 @@ def allocate_work_arrays(
 ) -> WorkArrays:
     """Allocate the kernel's work arrays for a batch. Call `start_batch` before passing them to the kernel.
 
-    Pass `sides` if the batch holds two-phase commit steps. The arrays of `preloaded_rows` must be C-contiguous, because
-    the kernel is called without type checks.
+    Pass `sides` if the batch holds two-phase commit steps.
     """
     record_count = len(batch)
     origins = np.zeros(len(preloaded_rows.rows) + record_count, np.uint64)
+    if len(preloaded_rows.rows):
+        preloaded_rows = _as_kernel_arrays(preloaded_rows)
     if preloaded_rows.reserved_ns is not None:
         origins[: len(preloaded_rows.rows)] = preloaded_rows.reserved_ns
     debit_rows, credit_rows = np.empty(record_count, np.int64), np.zeros(record_count, np.int64)
@@ -368,6 +369,22 @@ def start_batch(ledger_state: LedgerState, work: WorkArrays, time_ns: int, expir
     counts[FIRST_TIMESTAMP] = time_ns + expired_count
     counts[RULES_VERSION] = rules
     ledger_state.set_time(time_ns)
+
+
+def _as_kernel_arrays(preloaded_rows: PreloadedRows) -> PreloadedRows:
+    """Give preloaded rows the kernel's types and memory layout, because the kernel is called without type checks."""
+    return preloaded_rows._replace(
+        id_row=as_kernel_array(preloaded_rows.id_row, np.int64),
+        original_row=as_kernel_array(preloaded_rows.original_row, np.int64),
+        rows=as_kernel_array(preloaded_rows.rows, np.uint64),
+        positions=as_kernel_array(preloaded_rows.positions, np.uint64),
+        requested=as_kernel_array(preloaded_rows.requested, np.uint64),
+        is_last_leg=as_kernel_array(preloaded_rows.is_last_leg, np.bool_),
+        digest=as_kernel_array(preloaded_rows.digest, np.uint64),
+        sides=as_kernel_array(preloaded_rows.sides, np.uint16),
+        coordinator=as_kernel_array(preloaded_rows.coordinator, np.uint16),
+        expected_return=as_kernel_array(preloaded_rows.expected_return, np.uint64),
+    )
 
 
 def as_kernel_array(array: npt.NDArray[Scalar], dtype: type[Scalar]) -> npt.NDArray[Scalar]:

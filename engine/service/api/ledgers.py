@@ -132,7 +132,7 @@ def find_inactive_ledger_faults(settings: Settings, accounts: Words) -> list[Fau
 def _inactive_ledger_fault(item: int, code: str) -> Fault:
     message = (
         f"ledger {code} is being added, and some group may not know it yet; if this persists, repeat `posting-engine "
-        "ledgers add`"
+        "ledgers add CODE:SCALE`"
     )
     return unavailable(Reason.LEDGER_NOT_IN_USE, message)._replace(item=item, field="ledger")
 

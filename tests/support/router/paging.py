@@ -78,10 +78,10 @@ class Caller(Player):
         """Run operations just before the next call of a function inside a node."""
         function, outside = getattr(owner, name), copy_context()
 
-        async def interrupted(*asked: Any) -> Any:
+        async def interrupted(*arguments: Any, **options: Any) -> Any:
             patches.undo()
             await outside.run(asyncio.ensure_future, self.say(lines))
-            return await function(*asked)
+            return await function(*arguments, **options)
 
         patches.setattr(owner, name, interrupted)
 
