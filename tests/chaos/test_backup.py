@@ -30,7 +30,7 @@ MICROSECOND_NS = 1000
 CLUSTER = {"groups": 2, "replicas": 2}
 
 
-def test_a_cluster_is_backed_up_under_load_and_restored_as_it_was(cluster: Cluster, tmp_path: Path) -> None:
+def test_backup_taken_under_load_restores_the_exact_earlier_state(cluster: Cluster, tmp_path: Path) -> None:
     archive = tmp_path / "archive"
     with Client(cluster.router) as client:
         client.create_accounts([Account(account, ledger=1) for account in ACCOUNTS]).results()
@@ -67,7 +67,7 @@ def test_a_cluster_is_backed_up_under_load_and_restored_as_it_was(cluster: Clust
             assert new.verify(new.nodes) == []
 
 
-def test_a_group_that_lost_its_majority_goes_on_in_a_new_cluster(cluster: Cluster, tmp_path: Path) -> None:
+def test_group_that_lost_its_majority_is_restored_into_a_new_cluster(cluster: Cluster, tmp_path: Path) -> None:
     archive, paid = tmp_path / "archive", 40
     with Client(cluster.router) as client:
         client.create_accounts([Account(account, ledger=1) for account in ACCOUNTS]).results()
@@ -85,7 +85,7 @@ def test_a_group_that_lost_its_majority_goes_on_in_a_new_cluster(cluster: Cluste
         assert [client.balance(account).posted for account in ACCOUNTS] == was
 
 
-def test_nothing_acknowledged_is_lost_with_the_majority(cluster: Cluster, tmp_path: Path) -> None:
+def test_restore_after_majority_loss_keeps_every_acknowledged_payment(cluster: Cluster, tmp_path: Path) -> None:
     groups: Any = cluster.describe()["groups"]
     leaders = [f"{one['group'] or ''}{one['leader']}" for one in groups]
     with Client(cluster.router, timeout_s=3) as client:
@@ -101,7 +101,7 @@ def test_nothing_acknowledged_is_lost_with_the_majority(cluster: Cluster, tmp_pa
         assert all(one.posted and one.replayed for one in again)
 
 
-def test_an_archive_that_follows_goes_on_once_a_group_has_its_majority_again(cluster: Cluster, tmp_path: Path) -> None:
+def test_continuous_backup_resumes_after_a_group_regains_its_majority(cluster: Cluster, tmp_path: Path) -> None:
     archive = tmp_path / "archive"
     follow = ["backup", str(archive), "--follow", "--server", cluster.router, "--deadline", "2"]
     cluster.running["backup"] = cluster.start_process("backup", follow, {})

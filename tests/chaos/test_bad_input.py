@@ -25,7 +25,7 @@ ATTACKS = (
 )
 
 
-async def test_what_does_not_belong_is_refused_and_the_group_goes_on(cluster: Cluster) -> None:
+async def test_group_rejects_invalid_input_and_keeps_serving(cluster: Cluster) -> None:
     caller = Caller(cluster.router, seed=1)
     await caller.create_accounts()
     await asyncio.to_thread(cluster.leader)

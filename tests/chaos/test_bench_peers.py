@@ -52,7 +52,7 @@ def money(servers: PostgresServers) -> list[int]:
     return found
 
 
-def test_postgres_commits_on_a_standby_too(servers: PostgresServers) -> None:
+def test_postgres_baseline_uses_synchronous_quorum_replication(servers: PostgresServers) -> None:
     with psycopg.connect(servers.peer.conninfo) as connection:
         assert connection.execute("SHOW synchronous_standby_names").fetchone() == ("ANY 1 (one, two)",)
         states = connection.execute("SELECT sync_state FROM pg_stat_replication").fetchall()
@@ -61,9 +61,7 @@ def test_postgres_commits_on_a_standby_too(servers: PostgresServers) -> None:
 
 
 @pytest.mark.parametrize("rows", [1, 50])
-def test_in_postgres_a_retry_moves_nothing_and_another_transfer_under_its_id_is_refused(
-    servers: PostgresServers, rows: int
-) -> None:
+def test_postgres_baseline_deduplicates_retries_and_refuses_id_conflicts(servers: PostgresServers, rows: int) -> None:
     words = batch(rows, 1000 * rows)
     post(servers.peer, words)
     moved = money(servers)
@@ -76,7 +74,7 @@ def test_in_postgres_a_retry_moves_nothing_and_another_transfer_under_its_id_is_
 
 
 @pytest.mark.parametrize("rows", [1, 50])
-def test_in_postgres_a_transfer_with_a_stranger_is_refused_and_stays_so(servers: PostgresServers, rows: int) -> None:
+def test_postgres_baseline_refuses_an_unknown_account_also_on_retry(servers: PostgresServers, rows: int) -> None:
     words, before = batch(rows, 2000 * rows), money(servers)
     words[:, 4:6] = STRANGER
     for _ in range(2):
@@ -85,7 +83,7 @@ def test_in_postgres_a_transfer_with_a_stranger_is_refused_and_stays_so(servers:
     assert money(servers) == before
 
 
-def test_in_postgres_money_of_a_hold_moves_once_with_its_commit(servers: PostgresServers) -> None:
+def test_postgres_baseline_moves_reserved_money_exactly_once_on_commit(servers: PostgresServers) -> None:
     words, before = batch(50, 9000), money(servers)
     post(servers.peer, build_reserves(words))
     assert money(servers) == before
@@ -99,7 +97,7 @@ def test_in_postgres_money_of_a_hold_moves_once_with_its_commit(servers: Postgre
     assert money(servers) == moved
 
 
-def test_a_short_run_measures_both_systems_and_finds_every_cent(tmp_path: Path) -> None:
+def test_short_benchmark_measures_both_systems_and_verifies_all_balances(tmp_path: Path) -> None:
     short = ["--mixes", "small", "--rounds", "1", "--seconds", "0.3", "--rung-s", "0", "--accounts", "30"]
     command = [sys.executable, "-m", "bench.peers", *short, "--report", str(tmp_path)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)

@@ -19,7 +19,7 @@ SETTLE_S = 300
 RUN_S_MAX = LOAD_S + 2 * SETTLE_S
 
 
-def test_what_is_broken_in_every_way_keeps_its_promises(tmp_path: Path) -> None:
+def test_cluster_passes_validation_after_chaos_injects_every_failure_type(tmp_path: Path) -> None:
     folder, history = tmp_path / "cluster", tmp_path / "history.jsonl"
     words = {"--start": folder, "--history": history, "--for": LOAD_S, "--settle": SETTLE_S, "--seed": SEED}
     done = run(

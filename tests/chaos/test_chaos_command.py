@@ -15,7 +15,7 @@ POSTS = 50
 CLUSTER = {"routers": 2}
 
 
-def test_a_run_in_which_the_leader_dies_is_judged_and_passes(cluster: Cluster, tmp_path: Path) -> None:
+def test_chaos_run_passes_validation_when_the_leader_is_killed(cluster: Cluster, tmp_path: Path) -> None:
     leader, history = cluster.leader(), tmp_path / "history.jsonl"
     routers = [one["grpc"] for one in cluster.config["routers"]]
     command = ["chaos", "--server", routers[0], "--also", routers[1], "--history", str(history), "--rate", "100"]

@@ -11,7 +11,7 @@ pytestmark = pytest.mark.long
 DEMO_S_MAX = 400
 
 
-def test_the_demonstration_holds_on_three_replicas_whose_hashes_are_equal() -> None:
+def test_demo_command_succeeds_with_failover_and_no_differences() -> None:
     done = run("demo", timeout_s=DEMO_S_MAX)
     assert done.returncode == 0, f"{done.stdout}\n{done.stderr}"
     last = done.stdout.splitlines()[-1]

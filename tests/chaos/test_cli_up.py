@@ -37,7 +37,7 @@ def is_alive(pid: int) -> bool:
 
 
 @pytest.mark.long
-def test_a_killed_node_serves_again_with_all_it_had_and_the_end_is_clean(up: Up) -> None:
+def test_up_restarts_a_killed_node_with_its_data_and_shuts_down_cleanly(up: Up) -> None:
     state = up.state()
     server = ["--server", state["router"], "--deadline", "60"]
     assert run("accounts", "create", "name:a", "--ledger", "EUR", *server).returncode == 0
@@ -74,7 +74,7 @@ def test_killing_the_supervisor_ends_its_processes(up: Up) -> None:
 
 
 @pytest.mark.long
-def test_replicas_that_cluster_yml_names_anew_are_started_while_the_cluster_serves(up: Up) -> None:
+def test_running_up_starts_replicas_added_to_cluster_yml(up: Up) -> None:
     state, path = up.state(), up.folder / "c" / "cluster.yml"
     server = ["--server", state["router"], "--deadline", "60"]
     config = msgspec.yaml.decode(path.read_bytes())
@@ -112,7 +112,7 @@ def test_a_group_is_added_without_a_restart(up: Up) -> None:
 
 
 @pytest.mark.long
-def test_nothing_is_reloaded_where_nothing_runs(tmp_path: Path) -> None:
+def test_up_reload_fails_if_the_supervisor_is_not_running(tmp_path: Path) -> None:
     refused = run("up", "--reload", "--folder", str(tmp_path))
     assert refused.returncode == ExitCode.UNREACHABLE
     assert "`posting-engine up` is not running" in refused.stderr

@@ -32,7 +32,7 @@ async def post_all(client: AsyncClient, engine: Engine, debit: bytes, credit: by
     return results
 
 
-async def test_every_post_gets_its_one_outcome_though_the_node_is_killed() -> None:
+async def test_every_transfer_posts_exactly_once_when_the_node_is_killed() -> None:
     debit, credit = new_id().bytes, new_id().bytes
     with Engine() as engine:
         async with engine.async_client(timeout_s=TIMEOUT_S) as client:

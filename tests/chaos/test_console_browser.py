@@ -185,7 +185,7 @@ def test_all_windows_of_a_browser_share_one_stream(chromium: Any, address: str) 
             window.until("plots[0]?.plot.data[0].length > 1 && heard > performance.timeOrigin + 3000", page)
 
 
-def test_a_page_whose_first_question_failed_asks_again(chromium: Any, address: str) -> None:
+def test_console_page_retries_after_its_first_request_fails(chromium: Any, address: str) -> None:
     with Window(chromium, address) as window:
         asked = list[str]()
 
@@ -247,7 +247,9 @@ def frozen(cluster: Cluster, names: list[str]) -> Iterator[None]:
             cluster.running[name].send_signal(signal.SIGCONT)
 
 
-def test_what_is_silent_is_named_and_leaves_a_gap(chromium: Any, cluster: Cluster, address: str) -> None:
+def test_console_names_an_unresponsive_group_and_shows_a_gap_in_the_chart(
+    chromium: Any, cluster: Cluster, address: str
+) -> None:
     with Window(chromium, address, viewport={"width": 1180, "height": 760}) as window, paying(cluster):
         page, strip = window.page, window.page.locator("#strip")
         page.goto("/")
@@ -268,7 +270,7 @@ def test_what_is_silent_is_named_and_leaves_a_gap(chromium: Any, cluster: Cluste
         strip.get_by_text("Group 1").wait_for(state="detached")
 
 
-def test_it_is_light_for_the_browser_and_for_the_machine(chromium: Any, cluster: Cluster, address: str) -> None:
+def test_console_stays_within_its_asset_size_and_memory_budgets(chromium: Any, cluster: Cluster, address: str) -> None:
     with Window(chromium, address) as window:
         files = list[Any]()
         window.page.on("requestfinished", lambda asked: files.append(asked) if "/static/" in asked.url else None)

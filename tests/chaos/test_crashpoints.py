@@ -64,7 +64,7 @@ def chosen() -> tuple[str, ...]:
     return ALL if asked == "all" else tuple(asked.split(",")) if asked else FEW
 
 
-async def test_every_chain_ends_whole_whatever_dies_where(cluster: Cluster) -> None:
+async def test_cross_group_transactions_stay_atomic_after_a_crash_at_each_failpoint(cluster: Cluster) -> None:
     caller = MixedCaller([cluster.address_of(name) for name in cluster.routers], seed=SEED)
     await caller.open_accounts()
     for number, point in enumerate(chosen()):

@@ -23,7 +23,7 @@ async def told_by(client: AsyncClient, end: int, told: list[Event]) -> list[Even
     raise AssertionError("the events end")
 
 
-async def test_a_subscriber_misses_nothing_while_those_who_tell_are_killed(cluster: Cluster) -> None:
+async def test_subscriber_misses_no_event_when_publishers_are_killed(cluster: Cluster) -> None:
     told: list[Event] = []
     async with asyncio.timeout(3 * WAIT_S_MAX), AsyncClient(cluster.router, timeout_s=WAIT_S_MAX) as client:
         load = Load(client)

@@ -63,7 +63,7 @@ def require_sound(cluster: Cluster) -> None:
     assert cluster.verify(cluster.nodes) == []
 
 
-def test_what_the_first_release_stored_is_all_there(opened: Opened) -> None:
+def test_data_from_the_first_release_opens_with_outcomes_and_accounts_intact(opened: Opened) -> None:
     cluster, answers = opened("folder.tar.xz"), json.loads((STORED / "answers.json").read_text())
     with Client(cluster.router) as client:
         told = dict(requests.ask_again(client))
@@ -75,7 +75,7 @@ def test_what_the_first_release_stored_is_all_there(opened: Opened) -> None:
 
 
 @pytest.mark.long
-def test_what_the_second_release_stored_is_all_there_and_its_archive_too(opened: Opened, tmp_path: Path) -> None:
+def test_data_and_archive_from_the_second_release_open_intact(opened: Opened, tmp_path: Path) -> None:
     cluster, answers = opened("second.tar.xz"), json.loads((STORED / "second.json").read_text())
     with Client(cluster.router) as client:
         told = {**dict(second.ask_again(client)), **dict(second.ask_after_the_split(client))}

@@ -68,7 +68,7 @@ class BulkLoad:
 
 
 @pytest.mark.skipif("AT_LENGTH" not in os.environ, reason="takes one to two minutes: `make chaos` runs it")
-async def test_a_follower_far_behind_catches_up_by_a_snapshot_while_load_goes_on(cluster: Cluster) -> None:
+async def test_lagging_follower_catches_up_from_a_snapshot_under_load(cluster: Cluster) -> None:
     async with AsyncClient(cluster.router) as client:
         load = BulkLoad(client)
         await load.begin()
@@ -101,7 +101,7 @@ async def test_a_follower_far_behind_catches_up_by_a_snapshot_while_load_goes_on
     assert len(cluster.heads(outcomes=False)) == 1
 
 
-async def test_a_snapshot_that_has_arrived_is_dropped_by_its_leader(cluster: Cluster) -> None:
+async def test_leader_deletes_a_snapshot_after_the_follower_receives_it(cluster: Cluster) -> None:
     async with AsyncClient(cluster.router) as client:
         load = BulkLoad(client)
         await load.begin()

@@ -19,7 +19,7 @@ KILLED_AT = (1, 150, 300)
 """How many were paid at least when a run was killed."""
 
 
-async def test_everybody_is_paid_once(cluster: Cluster, tmp_path: Path) -> None:
+async def test_payroll_job_pays_each_employee_once_despite_repeated_kills(cluster: Cluster, tmp_path: Path) -> None:
     people, employer = [id_of_name(f"employee {number}") for number in range(PEOPLE)], id_of_name("employer")
     lines = [f"name:employee {number},{number + 1}.00\n" for number in range(PEOPLE)]
     (tmp_path / "pay.csv").write_text("account,amount\n" + "".join(lines))

@@ -17,7 +17,7 @@ pytestmark = pytest.mark.long
 WAIT_S = "60"
 
 
-def test_a_replica_without_room_is_not_made_to_lead_while_another_has_some(cluster: Cluster) -> None:
+def test_replica_with_a_full_disk_does_not_lead_if_another_has_space(cluster: Cluster) -> None:
     server = ("--server", cluster.router, "--deadline", WAIT_S)
     for name in ("name:a", "name:b"):
         assert run("accounts", "create", name, "--ledger", "EUR", *server).returncode == 0
@@ -42,7 +42,7 @@ def test_a_replica_without_room_is_not_made_to_lead_while_another_has_some(clust
     assert "the disk of" in run("describe", *server).stdout
 
 
-def test_a_replica_that_is_down_does_not_lead(cluster: Cluster) -> None:
+def test_leadership_transfer_to_a_down_replica_is_refused(cluster: Cluster) -> None:
     leader = cluster.leader()
     down = next(name for name in cluster.replicas if name != leader)
     cluster.kill(down)

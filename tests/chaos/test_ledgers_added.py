@@ -26,7 +26,7 @@ def pay_round(cluster: Cluster) -> None:
         told(cluster, "post", f"name:{number}", f"name:{(number + 1) % ACCOUNTS}", "1.00")
 
 
-def test_a_ledger_added_while_a_replica_is_dead_is_known_to_all_after_every_kill(cluster: Cluster) -> None:
+def test_ledger_added_while_a_replica_is_down_reaches_every_replica(cluster: Cluster) -> None:
     cluster.kill("1b")
     (added,) = told(cluster, "ledgers", "add", "GBP:2")
     assert (added["ledger"], added["in_use"]) == (3, True)

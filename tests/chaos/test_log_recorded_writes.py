@@ -37,20 +37,20 @@ def check_images(recording: Recording, answers: list[Answer], folder: Path) -> N
         check(image, [answer for answer in answers if answer.told_ns <= cut])
 
 
-def test_every_answer_is_in_every_image_of_a_crash_after_it(tmp_path: Path) -> None:
+def test_acknowledged_writes_survive_in_every_later_crash_image(tmp_path: Path) -> None:
     recording, answers = recorded(tmp_path)
     check_images(recording, answers, tmp_path)
 
 
 @pytest.mark.long
-def test_answers_without_a_sync_are_found_missing(tmp_path: Path) -> None:
+def test_crash_image_check_detects_writes_acknowledged_without_fsync(tmp_path: Path) -> None:
     recording, answers = recorded(tmp_path, NO_SYNC)
     with pytest.raises((AssertionError, EngineStopped)):
         check_images(recording, answers, tmp_path)
 
 
 @pytest.mark.long
-def test_an_image_with_nothing_lost_is_what_the_process_left(tmp_path: Path) -> None:
+def test_crash_image_with_no_lost_writes_equals_the_real_data_folder(tmp_path: Path) -> None:
     recording, _ = recorded(tmp_path, killed=False)
     recording.rebuild_choosing(tmp_path / "image", recording.ended_ns + 1, lambda _: True)
     left = {path.relative_to(tmp_path / "data"): path for path in (tmp_path / "data").rglob("*") if path.is_file()}

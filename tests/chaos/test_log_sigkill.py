@@ -10,7 +10,7 @@ from tests.support.processes.log_children import LogProcess
 KILLS = 6
 
 
-def test_what_was_told_before_a_kill_is_there_after_it(tmp_path: Path) -> None:
+def test_acknowledged_log_records_survive_sigkill(tmp_path: Path) -> None:
     source, folder, told = random.Random(2), tmp_path / "data", []
     folder.mkdir()
     for round_number in range(KILLS):

@@ -54,7 +54,7 @@ def until_it_says_for_whom_it_waits(cluster: Cluster, left: str) -> None:
         time.sleep(0.1)
 
 
-def test_one_two_and_all_replicas_away(cluster: Cluster, tmp_path: Path) -> None:
+def test_cluster_recovers_from_outages_of_one_two_and_all_replicas(cluster: Cluster, tmp_path: Path) -> None:
     for name in ACCOUNTS:
         assert ask(cluster, "accounts", "create", name, "--ledger", "EUR").returncode == 0
     assert post(cluster, 1).returncode == 0
@@ -88,7 +88,7 @@ def test_one_two_and_all_replicas_away(cluster: Cluster, tmp_path: Path) -> None
     assert len(cluster.heads()) == 1
 
 
-def test_a_backup_of_all_three_is_put_back(cluster: Cluster, tmp_path: Path) -> None:
+def test_cluster_serves_after_all_three_data_folders_are_restored_from_copies(cluster: Cluster, tmp_path: Path) -> None:
     for name in ACCOUNTS:
         assert ask(cluster, "accounts", "create", name, "--ledger", "EUR").returncode == 0
     assert post(cluster, 1).returncode == 0

@@ -64,7 +64,7 @@ def cluster(tmp_path: Path) -> Iterator[MixedCluster]:
 
 
 @pytest.mark.parametrize("is_single", [False, True], ids=["batches", "single-posts"])
-async def test_every_image_of_a_power_cut_holds_what_was_acknowledged_before_it(
+async def test_acknowledged_transfers_survive_every_simulated_power_failure(
     cluster: Cluster, tmp_path: Path, is_single: bool
 ) -> None:
     await check_power_cuts(cluster, tmp_path, is_single=is_single)

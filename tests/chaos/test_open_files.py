@@ -15,7 +15,7 @@ OPEN_FILES = 300
 LIMITED = ("sh", "-c", f'ulimit -n {OPEN_FILES}; exec "$@"', "sh")
 
 
-def test_callers_beyond_the_limit_of_open_files_leave_enough_to_each_process(tmp_path: Path) -> None:
+def test_excess_connections_do_not_exhaust_file_descriptors(tmp_path: Path) -> None:
     up = Up(tmp_path, *LIMITED)
     try:
         state = up.state()

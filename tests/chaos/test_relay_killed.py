@@ -130,7 +130,7 @@ def leaders(engine: Engine) -> list[int]:
     return found
 
 
-def test_each_transfer_is_there_once_whatever_is_killed(
+def test_relay_stores_each_transfer_exactly_once_despite_process_kills(
     database: PostgresServer, broker: NatsServer, tmp_path: Path
 ) -> None:
     def count() -> int:

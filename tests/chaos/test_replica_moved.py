@@ -44,7 +44,7 @@ async def lead(cluster: Cluster, replica: str) -> None:
             await asyncio.sleep(0.1)
 
 
-async def test_replicas_that_come_back_elsewhere_are_found_under_load(cluster: Cluster) -> None:
+async def test_replicas_restarted_at_new_addresses_rejoin_under_load(cluster: Cluster) -> None:
     async with AsyncClient(cluster.router) as client:
         load = Load(client)
         await load.begin()

@@ -27,7 +27,7 @@ def choose(cluster: Cluster, *replicas: str) -> None:
     assert chosen.stdout.splitlines()[-1] == f"group 0 is decided by {', '.join(replicas)}"
 
 
-async def test_one_replica_becomes_three_and_one_is_exchanged_under_load(cluster: Cluster) -> None:
+async def test_group_grows_to_three_replicas_and_replaces_one_under_load(cluster: Cluster) -> None:
     async with AsyncClient([cluster.address_of(one) for one in cluster.routers]) as client:
         load = Load(client)
         await load.begin()

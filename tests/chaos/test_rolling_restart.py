@@ -70,7 +70,7 @@ async def test_routers_are_restarted_one_by_one_and_no_call_fails(tmp_path: Path
         cluster.close()
 
 
-async def test_the_only_router_is_followed_by_another_one_and_its_port_is_never_closed(tmp_path: Path) -> None:
+async def test_only_router_is_replaced_without_closing_its_port(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path / "cluster", replicas=1)
     try:
         cluster.start("a", "router")

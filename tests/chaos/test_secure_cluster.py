@@ -30,7 +30,7 @@ def engine() -> Iterator[Engine]:
         yield running
 
 
-def test_payments_go_on_whichever_process_dies(engine: Engine) -> None:
+def test_tls_cluster_keeps_posting_after_any_process_is_killed(engine: Engine) -> None:
     client, ledger = engine.client(timeout_s=60), engine.ledger("EUR")
     accounts = [new_id() for _ in range(ACCOUNTS)]
     for account in accounts:
@@ -48,7 +48,7 @@ def test_payments_go_on_whichever_process_dies(engine: Engine) -> None:
     assert {account: client.balance(account).posted for account in accounts} == expected
 
 
-def test_the_log_says_once_why_callers_are_refused(engine: Engine, tmp_path: Path) -> None:
+def test_expired_client_certificate_is_logged_only_once(engine: Engine, tmp_path: Path) -> None:
     made = engine.certificates["ca"].parent
     for name in (AUTHORITY_FILE, AUTHORITY_KEY):
         (tmp_path / name).write_bytes((made / name).read_bytes())
@@ -62,7 +62,7 @@ def test_the_log_says_once_why_callers_are_refused(engine: Engine, tmp_path: Pat
     assert "Handshake failed" not in logged
 
 
-def test_a_command_says_in_one_line_why_it_trusts_no_server(engine: Engine, tmp_path: Path) -> None:
+def test_cli_reports_an_untrusted_server_certificate_in_one_line(engine: Engine, tmp_path: Path) -> None:
     issue_certificates(tmp_path, "a" * 32, build_client_specs(["shop"]), 1)
     shown = zip(
         ("--ca", "--cert", "--key"),
@@ -75,6 +75,6 @@ def test_a_command_says_in_one_line_why_it_trusts_no_server(engine: Engine, tmp_
     assert line.endswith("cannot be trusted: its certificate is not signed by a trusted CA")
 
 
-def test_a_plain_client_gets_no_answer(engine: Engine) -> None:
+def test_plaintext_client_cannot_call_a_tls_cluster(engine: Engine) -> None:
     with Client(engine.address, timeout_s=1) as plain, pytest.raises(Fault):
         plain.ledgers()

@@ -29,7 +29,7 @@ def test_sixteen_buckets_are_spent_to_exactly_zero_by_64_callers(tmp_path: Path)
     on_stage(tmp_path, act, groups=16)
 
 
-def test_a_leader_that_is_killed_meanwhile_changes_nothing(tmp_path: Path) -> None:
+def test_split_account_drains_to_exactly_zero_when_a_leader_is_killed(tmp_path: Path) -> None:
     async def act(stage: Stage) -> None:
         leader = await stage.leader(0)
 
@@ -44,7 +44,7 @@ def test_a_leader_that_is_killed_meanwhile_changes_nothing(tmp_path: Path) -> No
     on_stage(tmp_path, act, groups=2, replicas=3)
 
 
-def test_a_split_account_is_read_as_one_merged_frozen_and_closed(tmp_path: Path) -> None:
+def test_split_account_can_be_read_merged_frozen_and_closed(tmp_path: Path) -> None:
     async def act(stage: Stage) -> None:
         shops = [next(n for n in stage.cast.ordinary if stage.cast.groups[n] == group) for group in range(2)]
         assert [await stage.pay(shop, DRAINED_ACCOUNT, 50 + shop % 7) for shop in shops * 3] == [Outcome.POSTED] * 6
@@ -85,7 +85,7 @@ async def statement_is_whole(stage: Stage) -> None:
 
 
 @pytest.mark.parametrize("groups", [2])
-def test_what_cannot_be_split_is_refused_by_name(tmp_path: Path, groups: int) -> None:
+def test_invalid_split_and_merge_requests_are_rejected_with_the_reason(tmp_path: Path, groups: int) -> None:
     async def act(stage: Stage) -> None:
         other = stage.cast.ids[BANK].tobytes()
         share = b"\xff" * 8 + b"\x02\x00" + bytes(6)

@@ -22,7 +22,7 @@ def paid(cluster: Cluster, *options: str) -> int:
     return sum(int(one["credits_posted"]) for one in json.loads(done.stdout))
 
 
-def test_a_standby_follows_and_takes_over(cluster: Cluster, tmp_path: Path) -> None:
+def test_standby_follows_the_archive_and_takes_over_from_the_primary(cluster: Cluster, tmp_path: Path) -> None:
     archive, folder = tmp_path / "archive", tmp_path / "standby"
     with Client(cluster.router) as client:
         client.create_accounts([Account(account, ledger=1) for account in ACCOUNTS]).results()

@@ -38,7 +38,7 @@ def log(tmp_path_factory: pytest.TempPathFactory) -> list[Logged]:
 
 
 @pytest.mark.long
-def test_every_image_of_a_power_cut_goes_on_to_the_same_state(log: list[Logged], tmp_path: Path) -> None:
+def test_store_recovers_to_the_same_state_after_each_simulated_power_failure(log: list[Logged], tmp_path: Path) -> None:
     recording, saved = recorded(log, tmp_path)
     rng = random.Random(7)
     for number in range(IMAGES):

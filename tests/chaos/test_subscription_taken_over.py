@@ -43,7 +43,7 @@ class Follower:
         self.process.wait(WAIT_S_MAX)
 
 
-async def test_the_next_instance_misses_nothing(cluster: Cluster, tmp_path: Path) -> None:
+async def test_replacement_subscriber_resumes_without_missing_events(cluster: Cluster, tmp_path: Path) -> None:
     with ExitStack() as ended:
         async with asyncio.timeout(3 * WAIT_S_MAX), AsyncClient(cluster.router, timeout_s=WAIT_S_MAX) as client:
             load = Load(client)

@@ -25,7 +25,7 @@ async def restarted(cluster: Cluster, load: Load) -> None:
         await load.go_on()
 
 
-async def test_a_loaded_cluster_is_switched_over_and_no_call_fails(cluster: Cluster) -> None:
+async def test_no_call_fails_while_a_cluster_under_load_switches_to_tls(cluster: Cluster) -> None:
     addresses, plain_file = [cluster.address_of(name) for name in cluster.routers], cluster.path.read_text()
     assert run("certs", "--folder", str(cluster.folder), "--client", "shop").returncode == 0
     folder = cluster.folder / "certificates"

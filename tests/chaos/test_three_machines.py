@@ -111,7 +111,7 @@ def until_out_of_reach(cluster: GroupOnMachines, leader: str) -> None:
         assert time.monotonic() < deadline, f"the leader {leader} was still there: {described}\n{cluster.outputs()}"
 
 
-def test_a_leader_whose_cable_is_cut_is_followed_by_another_and_nothing_is_lost(
+def test_partitioned_leader_fails_over_without_data_loss(
     machines: VirtualNetwork, cluster: GroupOnMachines, caller: RemoteCaller
 ) -> None:
     cluster.start(*cluster.replicas, "router")

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.long
 
 
 @pytest.mark.parametrize("is_running", [False, True])
-def test_a_group_without_its_data_does_not_begin_anew(tmp_path: Path, *, is_running: bool) -> None:
+def test_up_refuses_to_bootstrap_a_group_that_lost_all_its_data(tmp_path: Path, *, is_running: bool) -> None:
     up = Up(tmp_path)
     data = up.folder / "c" / "group-0"
     try:
@@ -38,7 +38,7 @@ def test_a_group_without_its_data_does_not_begin_anew(tmp_path: Path, *, is_runn
     assert not data.exists()
 
 
-def test_the_other_groups_serve_on_where_one_has_lost_its_data(tmp_path: Path) -> None:
+def test_other_groups_keep_serving_when_one_group_loses_its_data(tmp_path: Path) -> None:
     up = Up(tmp_path, groups=2)
     try:
         state = up.state()

@@ -17,7 +17,7 @@ SEED = int(os.environ.get("SEED", "1"))
 
 
 @pytest.mark.skipif("AT_LENGTH" not in os.environ, reason="takes half a minute a round: `make chaos` runs it")
-def test_a_cluster_keeps_its_promises_in_years_and_each_restored_book_is_that_of_its_moment(tmp_path: Path) -> None:
+def test_guarantees_and_point_in_time_restores_hold_over_simulated_years(tmp_path: Path) -> None:
     years = Years(tmp_path, SEED)
     try:
         years.run(ROUNDS)

@@ -57,6 +57,6 @@ def test_links_lead_to_existing_files() -> None:
             assert (page.parent / target).exists(), f"{page.name}: {target}"
 
 
-def test_routers_read_from_groups_in_one_way() -> None:
+def test_only_allowlisted_router_modules_call_groups_directly() -> None:
     found = {str(one.relative_to(ROOT)) for one in (ROOT / "router").rglob("*.py") if ASKS.search(one.read_text())}
     assert found == WHO_ASK.keys(), "whoever reads asks by `router/reading/fan_out.py`"

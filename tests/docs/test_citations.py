@@ -54,7 +54,7 @@ def test_no_file_cites_a_document_that_is_not_in_the_project() -> None:
     assert not found, "\n".join(found)
 
 
-def test_cited_pages_and_headings_are_there() -> None:
+def test_pages_and_headings_cited_in_source_files_exist() -> None:
     found = [
         f"{name}: {cited[0]}"
         for name, text in texts()
@@ -74,7 +74,7 @@ def test_links_between_pages_lead_to_a_heading() -> None:
     assert not found, "\n".join(found)
 
 
-def test_numbered_flaws_are_in_the_list_of_the_package() -> None:
+def test_cited_flaw_numbers_are_listed_in_the_raft_package() -> None:
     known = set(FLAW_ROW.findall((ROOT / "engine/replication/raft/__init__.py").read_text()))
     cited = {
         (name, number)

@@ -10,7 +10,7 @@ from tests.support.paths import ROOT
 DOCS: Final = ROOT / "docs"
 
 
-def test_the_file_for_three_machines_is_valid() -> None:
+def test_documented_three_machine_config_is_valid() -> None:
     (text,) = re.findall(r"```yaml\n(.+?)```", (DOCS / "operating" / "deploy.md").read_text(), re.DOTALL)
     config = parse_config(text.encode(), folder=Path("/base"))
     assert [replica.id for replica in config.groups[0].replicas] == ["a", "b", "c"]

@@ -22,11 +22,11 @@ def rows() -> list[Row]:
     return [Row(int(found[1]), *found.groups()[1:]) for found in ROW.finditer(PAGE.read_text())]
 
 
-def test_every_code_has_its_row_and_no_other_has_one() -> None:
+def test_documented_exit_codes_match_the_exit_code_enum() -> None:
     assert [(row.number, row.name) for row in rows()] == [(int(code), code.name) for code in ExitCode]
 
 
-def test_the_page_says_which_processes_stay_down() -> None:
+def test_runbook_lists_exactly_the_fatal_exit_codes() -> None:
     found = DOWN.search(PAGE.read_text())
     assert found
     assert set(map(int, re.findall(r"\d+", found[1]))) == set(map(int, FATAL_EXIT_CODES))

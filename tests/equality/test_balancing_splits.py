@@ -31,7 +31,7 @@ post payer taker 40 id=t3 flags=BALANCING_DEBIT => POSTED
 
 @pytest.mark.long
 @pytest.mark.parametrize("groups", [2, 3])
-def test_a_folder_with_a_refused_balancing_transfer_of_a_split_account_is_sound(groups: int) -> None:
+def test_verify_passes_after_a_refused_balancing_transfer_on_a_split_account(groups: int) -> None:
     last = groups - 1
     homes = (("a", last), ("full", 1), ("poor", 0), ("payer", 0), ("taker", 1))
     with cluster(1, Layout(groups, homes)) as one:
@@ -70,20 +70,20 @@ def after_debt(history: str, seed: int = 1) -> list[str]:
 
 @pytest.mark.long
 @pytest.mark.parametrize("payee", ["a", "d"])
-def test_a_router_that_has_not_heard_of_the_split_balances_the_account_and_not_its_home(payee: str) -> None:
+def test_balancing_transfer_uses_all_buckets_if_the_router_missed_the_split(payee: str) -> None:
     assert after_debt(f"post c {payee} 25 id=t flags=BALANCING_DEBIT\nread c") == ["POSTED", "posted 30/30"]
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("payees", ["ad", "bd"])
-def test_two_routers_that_balance_at_once_move_what_there_is_once(payees: str, seed: int) -> None:
+def test_concurrent_balancing_debits_move_the_available_funds_only_once(payees: str, seed: int) -> None:
     both = "\n& ".join(f"post c {payee} 10 id=t{at} flags=BALANCING_DEBIT" for at, payee in enumerate(payees))
     told = after_debt(f"split c by=other\nwait 11\n{both}\nread c", seed)
     assert [one.removesuffix(LATE) for one in told[2:]] == ["POSTED", "POSTED", "posted 30/30"]
 
 
-def test_nothing_is_balanced_while_a_group_is_away_that_may_owe_but_what_was_is_told() -> None:
+def test_bucket_outage_blocks_new_balancing_transfers_but_not_replays() -> None:
     first, second = (f"post c a 4 id={name} flags=BALANCING_DEBIT" for name in ("t1", "t2"))
     told = after_debt(f"{first}\naway 2\n{first}\n{second} ; post a c 1 id=t3\npost a c 1 id=t4")
     assert told[2:] == ["POSTED replayed", f"no answer: {SILENT}", "POSTED"]
@@ -119,7 +119,7 @@ def versions(one: Cluster, group: int) -> set[int]:
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("seed", range(2))
 @pytest.mark.parametrize("second", ["d c 7 id=t3", "a c 7 id=t3", "b c 9 id=t2"])
-def test_two_routers_that_pay_an_overdraft_back_at_once_pay_it_once(second: str, seed: int) -> None:
+def test_concurrent_balancing_credits_repay_an_overdraft_only_once(second: str, seed: int) -> None:
     history = f"split c by=other\n{PAID_BACK}\n& post {second} flags=BALANCING_CREDIT\nread c"
     told = after_overdraft(lambda _, player: player.play_on(read_lines(history)), seed)
     assert [one.removesuffix(" replayed") for one in told[1:]] == ["POSTED", "POSTED", "posted 8/8, available 40"]
@@ -129,7 +129,9 @@ def test_two_routers_that_pay_an_overdraft_back_at_once_pay_it_once(second: str,
 @pytest.mark.parametrize("seed", range(2))
 @pytest.mark.parametrize("first", [PAID_BACK, "post a c 9 id=t2 flags=BALANCING_CREDIT"])
 @pytest.mark.parametrize("second", ["d", "a"])
-def test_nor_do_they_pay_what_another_bucket_holds_for_it(first: str, second: str, seed: int) -> None:
+def test_concurrent_balancing_credits_count_credits_reserved_in_another_bucket(
+    first: str, second: str, seed: int
+) -> None:
     history = f"split c by=other\nreserve b c 5 id=h\n{first}\n& post {second} c 7 id=t3 flags=BALANCING_CREDIT\nread c"
     told = after_overdraft(lambda _, player: player.play_on(read_lines(history)), seed)
     assert told[2:] == ["POSTED", "POSTED", "posted 8/3, reserved 0/5, available 35"]
@@ -168,7 +170,7 @@ async def said(one: Cluster, text: str) -> list[str]:
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("limit", ["limit=debits", ""])
-def test_an_account_is_swept_while_money_keeps_coming(limit: str) -> None:
+def test_sweep_of_a_split_account_completes_during_continuous_credits(limit: str) -> None:
     async def live(one: Cluster) -> list[str]:
         before = (
             f"account a\naccount b\naccount c\naccount hot {limit}\nsplit hot\npost b hot 500 id=x\npost c hot 500 id=y"
@@ -194,7 +196,7 @@ def test_an_account_is_swept_while_money_keeps_coming(limit: str) -> None:
 
 
 @pytest.mark.long
-def test_a_sweep_that_is_placed_anew_is_not_overtaken_by_the_rest_of_its_batch() -> None:
+def test_rerouted_sweep_runs_before_later_transfers_in_its_batch() -> None:
     history = """
     account hot
     account p limit=debits
@@ -210,7 +212,7 @@ def test_a_sweep_that_is_placed_anew_is_not_overtaken_by_the_rest_of_its_batch()
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("after_s", [0.0, 0.008])
-def test_nobody_is_refused_for_what_a_chain_holds_that_is_refused_itself(after_s: float) -> None:
+def test_funds_reserved_by_a_failing_chain_do_not_cause_a_false_refusal(after_s: float) -> None:
     before = """
     account a
     account b
@@ -237,7 +239,7 @@ def test_nobody_is_refused_for_what_a_chain_holds_that_is_refused_itself(after_s
 
 
 @pytest.mark.long
-def test_what_balances_is_not_served_by_a_late_answer_from_before_it() -> None:
+def test_balancing_transfer_does_not_reuse_an_earlier_delayed_balance_read() -> None:
     async def live(one: Cluster) -> list[str]:
         accounts = "account a\naccount b\naccount c\naccount hot"
         await Player(one).play(read_lines(f"{accounts}\nsplit hot\npost b hot 100 id=in"))
@@ -261,7 +263,7 @@ def test_what_balances_is_not_served_by_a_late_answer_from_before_it() -> None:
 
 
 @pytest.mark.long
-def test_a_sweep_takes_what_was_decided_before_it_and_is_still_on_its_way() -> None:
+def test_sweep_includes_a_decided_credit_that_is_still_in_transit() -> None:
     async def live(one: Cluster) -> list[str]:
         accounts = "account a\naccount b\naccount c\naccount hot limit=debits"
         await Player(one).play(read_lines(f"{accounts}\nsplit hot\npost b hot 50 id=x\nwait 6"))

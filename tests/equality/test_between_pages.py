@@ -75,13 +75,13 @@ def test_a_router_learns_of_a_new_group_though_all_groups_are_slow() -> None:
     assert lived(TWO, beginning, lambda caller: caller.say("read h")) == ["posted 0/5"]
 
 
-def test_who_used_up_the_time_is_named() -> None:
+def test_read_timeout_fault_names_the_unavailable_group_not_the_slow_one() -> None:
     request = GetAccountsRequest(ids=[id_of("h"), id_of("b")])
     told = lived(TWO, "split h\nslow 0 by=0.3\naway 1", lambda caller: caller.ask(request, GetAccountsResponse))
     assert [getattr(fault_from_status(one.fault), "group", None) for one in told.accounts] == [1, 1]
 
 
-def test_who_takes_a_part_of_the_accounts_does_not_wait_for_a_bucket_that_is_away() -> None:
+def test_partial_account_list_does_not_wait_for_an_unavailable_bucket() -> None:
     async def live(caller: Caller) -> None:
         began_s = caller.cluster.loop.time()
         page = await caller.ask(ListAccountsRequest(return_partial_success=True), ListAccountsResponse)
@@ -91,14 +91,14 @@ def test_who_takes_a_part_of_the_accounts_does_not_wait_for_a_bucket_that_is_awa
     lived(TWO, "split h\naway 1", live)
 
 
-def test_a_statement_has_what_was_paid_in_a_group_that_the_router_has_not_heard_of() -> None:
+def test_statement_includes_entries_from_a_group_unknown_to_the_router() -> None:
     request = ListEntriesRequest(account=id_of("stays"))
     beginning = "grow 0\nsplit stays\npost h stays 5 id=t"
     told = lived(ALONE, beginning, lambda caller: caller.ask(request, ListEntriesResponse))
     assert [name_of(one.transfer_id) for one in told.entries] == ["t"]
 
 
-def test_a_statement_is_whole_though_its_account_is_split_while_it_is_asked_for() -> None:
+def test_statement_is_complete_if_the_account_is_split_during_the_read() -> None:
     async def live(caller: Caller) -> list[int]:
         caller.overtake("ListEntries", "split h\npost b h 100 id=in\npost h a 100 id=out")
         told = await caller.ask(ListEntriesRequest(account=id_of("h")), ListEntriesResponse)
@@ -107,7 +107,7 @@ def test_a_statement_is_whole_though_its_account_is_split_while_it_is_asked_for(
     assert lived(TWO, "", live) == [100, 0]
 
 
-def test_what_is_open_is_listed_in_a_group_that_the_router_has_not_heard_of() -> None:
+def test_list_open_includes_reservations_in_a_group_unknown_to_the_router() -> None:
     async def live(caller: Caller) -> set[str]:
         page = await caller.ask(ListOpenRequest(), ListOpenResponse)
         assert page.next_page_token
@@ -117,7 +117,7 @@ def test_what_is_open_is_listed_in_a_group_that_the_router_has_not_heard_of() ->
     assert lived(ALONE, "grow 0\nreserve a h 5 id=t", live) == {"t"}
 
 
-def test_a_page_token_is_good_at_a_router_that_has_not_heard_of_its_group() -> None:
+def test_page_token_works_on_a_router_that_does_not_know_its_group_yet() -> None:
     async def live(caller: Caller) -> set[str]:
         page = await caller.ask(ListOpenRequest(), ListOpenResponse, ROUTER)
         page = await caller.ask(ListOpenRequest(page_token=page.next_page_token), ListOpenResponse)
@@ -126,7 +126,7 @@ def test_a_page_token_is_good_at_a_router_that_has_not_heard_of_its_group() -> N
     assert lived(ALONE, "grow 0\nreserve a h 5 id=t", live) == {"t"}
 
 
-def test_a_list_does_not_begin_anew_where_the_rest_of_it_has_ended() -> None:
+def test_open_reservation_list_does_not_restart_after_a_release_and_a_split() -> None:
     request = ListTransfersRequest(account=id_of("h"), open_holds=True)
     then = "release h a id=r of=t2\nsplit h\nreserve h b 1 id=t3\nreserve h b 1 id=t4"
     beginning = "reserve h a 1 id=t1\nreserve h a 1 id=t2"
@@ -134,7 +134,7 @@ def test_a_list_does_not_begin_anew_where_the_rest_of_it_has_ended() -> None:
     assert [name_of(one.transfer.id) for page in pages for one in page.transfers] == ["t1", "t3", "t4"]
 
 
-def test_a_statement_by_value_date_tells_no_line_twice_though_a_clock_is_behind() -> None:
+def test_value_date_statement_has_no_duplicate_entries_under_clock_skew() -> None:
     async def live(caller: Caller) -> list[str]:
         caller.cluster.nodes[1].skew_s = -2.0
         await caller.say("post a h 1 id=t1 day=-2\npost b h 2 id=t2 day=-1\npost b h 4 id=t3 day=-1")
@@ -148,7 +148,7 @@ def test_a_statement_by_value_date_tells_no_line_twice_though_a_clock_is_behind(
     assert lived(TWO, "split h", live) == ["t1", "t2", "t3"]
 
 
-def test_a_list_does_not_call_a_hold_open_by_the_word_of_a_replica_that_is_behind() -> None:
+def test_transfer_list_shows_a_reservation_as_released_despite_a_lagging_replica() -> None:
     async def live(caller: Caller) -> list[int]:
         call, coordinator = caller.cluster.wire.call, caller.cluster.nodes[1].address
         request = GetTransfersRequest(ids=[id_of("t")]).SerializeToString()
@@ -171,7 +171,7 @@ def test_a_list_does_not_call_a_hold_open_by_the_word_of_a_replica_that_is_behin
 
 @pytest.mark.long
 @pytest.mark.parametrize("basis", [Basis.BASIS_BOOKED, Basis.BASIS_VALUE])
-def test_a_split_accounts_statement_has_no_balance_of_what_came_with_a_new_group(basis: Any) -> None:
+def test_running_balance_ignores_backdated_entry_in_a_group_added_between_pages(basis: Any) -> None:
     request = ListEntriesRequest(account=id_of("stays"), basis=basis, from_time=day_ns(-1))
     beginning = "split stays\npost a stays 1 id=t1\npost b stays 2 id=t2\npost a stays 4 id=t3"
     then = "grow 0\npost h stays 100 id=late day=-2"
@@ -179,7 +179,7 @@ def test_a_split_accounts_statement_has_no_balance_of_what_came_with_a_new_group
     assert [signed(one.running_balance) for page in pages for one in page.entries] == [1, 3, 7]
 
 
-def test_a_list_is_whole_though_its_account_is_split_while_it_is_asked_for() -> None:
+def test_transfer_list_is_complete_if_the_account_is_split_during_the_read() -> None:
     async def live(caller: Caller) -> list[str]:
         caller.overtake("ListTransfers", "split h\npost b h 100 id=in\npost h a 100 id=out")
         told = await caller.ask(ListTransfersRequest(account=id_of("h")), ListTransfersResponse)
@@ -190,7 +190,7 @@ def test_a_list_is_whole_though_its_account_is_split_while_it_is_asked_for() -> 
 
 @pytest.mark.long
 @pytest.mark.parametrize("step", [1, -1], ids=["oldest first", "newest first"])
-def test_a_list_goes_on_behind_a_page_that_has_nothing_but_what_was_sent(step: int) -> None:
+def test_amount_filtered_pagination_returns_every_match_in_both_orders(step: int) -> None:
     request = ListTransfersRequest(account=id_of("a"), amount_min=uint128(5), newest_first=step < 0)
     beginning = "reserve a b 1 id=hold\npost a b 5 id=t1\nrelease a b id=small of=hold\npost a b 6 id=t2"
     pages = lived(TWO, beginning, lambda caller: caller.pages(request, ListTransfersResponse, ""))
@@ -199,7 +199,7 @@ def test_a_list_goes_on_behind_a_page_that_has_nothing_but_what_was_sent(step: i
 
 
 @pytest.mark.long
-def test_a_split_account_is_found_by_its_name_once_though_a_group_was_added() -> None:
+def test_name_search_returns_a_split_account_once_after_a_group_is_added() -> None:
     async def live(caller: Caller) -> list[str]:
         await caller.play([])
         accounts = [Account(id=id_of(name), ledger=1, name=f"of {name}") for name in ("h", "stays")]
@@ -214,12 +214,12 @@ def test_a_split_account_is_found_by_its_name_once_though_a_group_was_added() ->
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("closed", [False, True])
-def test_an_update_whose_group_is_away_fails_alone(closed: bool) -> None:
+def test_unavailable_group_fails_only_its_own_account_updates_in_a_batch(closed: bool) -> None:
     told = lived(TWO, "away 1", lambda caller: caller.update("a", "b", closed=closed))
     assert told[0] == "ACCOUNT_UPDATED" and told[1].startswith("no answer")
 
 
-def test_an_account_is_not_closed_with_money_that_came_behind_a_split() -> None:
+def test_close_is_refused_if_the_account_is_concurrently_split_and_credited() -> None:
     async def live(caller: Caller) -> list[str]:
         caller.overtake("UpdateAccounts", "split h\npost b h 100 id=in")
         return await caller.update("h", closed=True) + await caller.say("read h")
@@ -227,7 +227,7 @@ def test_an_account_is_not_closed_with_money_that_came_behind_a_split() -> None:
     assert lived(TWO, "", live) == ["ACCOUNT_NOT_EMPTY", "posted 0/100"]
 
 
-def test_a_freeze_holds_in_all_buckets_though_a_split_had_begun() -> None:
+def test_freeze_during_a_split_applies_to_all_buckets() -> None:
     async def live(caller: Caller) -> list[str]:
         caller.overtake("MakeBuckets", "update h id=u version=1 frozen")
         await caller.say("split h by=other")
@@ -237,19 +237,19 @@ def test_a_freeze_holds_in_all_buckets_though_a_split_had_begun() -> None:
 
 
 @pytest.mark.long
-def test_a_split_is_answered_though_a_group_uses_up_the_time() -> None:
+def test_split_succeeds_despite_a_slow_group_and_an_unavailable_group() -> None:
     layout = Layout(3, (("h", 0), ("b", 1)))
     assert lived(layout, "slow 0 by=0.6\naway 2", lambda caller: caller.say("split b")) == [""]
 
 
-def test_an_account_has_as_much_available_once_it_is_split() -> None:
+def test_split_preserves_the_available_amount_of_an_account_with_overdraft() -> None:
     request = GetAccountsRequest(ids=[id_of("h")])
     beginning = "update h id=u version=1 overdraft=5\nsplit h"
     told = lived(TWO, beginning, lambda caller: caller.ask(request, GetAccountsResponse))
     assert signed(told.accounts[0].state.balances.available) == 5
 
 
-def test_what_is_open_is_not_called_posted_because_another_transfer_has_its_id() -> None:
+def test_list_open_shows_a_transaction_with_a_conflicting_id_as_refused() -> None:
     async def live(caller: Caller) -> list[int]:
         coordinator = caller.cluster.nodes[1].address
         caller.cluster.wire.cut |= {(OTHER_ROUTER, coordinator), (caller.cluster.nodes[2].process.name, coordinator)}
@@ -261,7 +261,7 @@ def test_what_is_open_is_not_called_posted_because_another_transfer_has_its_id()
     assert lived(layout, "post a b 5 id=t", live) == [CHAIN_STATE_REFUSED]
 
 
-def test_a_new_group_tells_its_bucket() -> None:
+def test_split_account_read_includes_the_bucket_of_a_newly_added_group() -> None:
     request = GetAccountsRequest(ids=[id_of("stays")], with_buckets=True)
     told = lived(
         TWO, "split stays\npost b stays 5 id=t\ngrow 0", lambda caller: caller.ask(request, GetAccountsResponse)
@@ -273,7 +273,9 @@ def names_in(*pages: ListTransfersResponse) -> list[str]:
     return [name_of(one.transfer.id) for page in pages for one in page.transfers]
 
 
-def test_a_list_is_not_empty_because_its_account_moves_while_it_is_read(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_transfer_list_is_complete_if_the_account_changes_group_during_the_read(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     async def live(caller: Caller) -> list[str]:
         caller.interrupt(monkeypatch, StatementReader, "catch_up", "grow 0")
         return names_in(await caller.ask(ListTransfersRequest(account=id_of("h")), ListTransfersResponse))
@@ -282,7 +284,7 @@ def test_a_list_is_not_empty_because_its_account_moves_while_it_is_read(monkeypa
 
 
 @pytest.mark.parametrize("step", [1, pytest.param(-1, marks=pytest.mark.long)], ids=["oldest first", "newest first"])
-def test_others_tell_each_transfer_once_in_place_of_a_group_that_goes_away_between_pages(step: int) -> None:
+def test_partial_list_returns_each_transfer_once_if_a_group_fails_between_pages(step: int) -> None:
     request = ListTransfersRequest(reference=id_of("r"), return_partial_success=True, newest_first=step < 0)
     request.page_size, payees = 2, "bbhbb"
     beginning = "\n".join(f"post a {payee} 1 id=t{at} ref=r" for at, payee in enumerate(payees))
@@ -292,7 +294,7 @@ def test_others_tell_each_transfer_once_in_place_of_a_group_that_goes_away_betwe
 
 
 @pytest.mark.long
-def test_a_list_ends_though_more_were_booked_at_one_time_than_a_page_holds() -> None:
+def test_pagination_completes_if_more_than_a_page_of_transfers_share_a_timestamp() -> None:
     async def live(caller: Caller) -> None:
         for node in caller.cluster.nodes[1:]:
             node.skew_s = -0.05
@@ -307,7 +309,7 @@ def test_a_list_ends_though_more_were_booked_at_one_time_than_a_page_holds() -> 
     lived(Layout(4, (("a", 0), ("b", 1), ("h", 2), ("c", 3))), "account c", live)
 
 
-def test_accounts_are_not_listed_without_those_of_a_new_group_that_the_routers_file_lacks() -> None:
+def test_account_list_fails_if_a_new_group_is_missing_from_the_router_config() -> None:
     async def live(caller: Caller) -> None:
         directory = caller.cluster.routers[0].posting.directory
         directory.config = msgspec.structs.replace(directory.config, groups=directory.config.groups[:2])
@@ -331,7 +333,7 @@ def test_a_router_learns_of_a_new_group_without_waiting_for_one_that_is_down() -
     lived(TWO, "post a stays 1 id=t\ngrow 0", live)
 
 
-def test_settings_and_the_cluster_are_told_though_all_groups_are_slow() -> None:
+def test_settings_and_cluster_status_reads_succeed_when_all_groups_are_slow() -> None:
     async def live(caller: Caller) -> None:
         assert (await caller.ask(ReadSettingsRequest(), ReadSettingsResponse)).settings
         assert len((await caller.ask(DescribeClusterRequest(), DescribeClusterResponse)).groups) == 2
@@ -339,7 +341,7 @@ def test_settings_and_the_cluster_are_told_though_all_groups_are_slow() -> None:
     lived(Layout(2), "slow 0 by=1.4\nslow 1 by=1.4", live)
 
 
-def test_a_stale_list_does_not_wait_for_a_coordinator_that_is_away() -> None:
+def test_stale_transfer_list_does_not_wait_for_an_unavailable_coordinator() -> None:
     async def live(caller: Caller) -> None:
         request = ListTransfersRequest(account=id_of("a"), consistency=Consistency(stale=Consistency.Stale()))
         began_s = caller.cluster.loop.time()
@@ -349,7 +351,7 @@ def test_a_stale_list_does_not_wait_for_a_coordinator_that_is_away() -> None:
     lived(TWO, "post a b 5 id=t\nlist a\naway 1", live)
 
 
-def test_balances_that_are_not_of_one_moment_do_not_pass_for_that() -> None:
+def test_account_read_omits_a_slow_groups_balance_that_misses_the_snapshot() -> None:
     async def live(caller: Caller) -> list[bool]:
         caller.cluster.be_late(1, CALL_S * 0.6)
         told = await caller.ask(GetAccountsRequest(ids=[id_of("a"), id_of("b")]), GetAccountsResponse)
@@ -358,7 +360,7 @@ def test_balances_that_are_not_of_one_moment_do_not_pass_for_that() -> None:
     assert lived(TWO, "", live) == [True, False]
 
 
-def test_a_bucket_has_not_available_what_its_holds_gave_back_twice() -> None:
+def test_bucket_available_amount_counts_a_released_reservation_only_once() -> None:
     async def live(caller: Caller) -> list[int]:
         call, moving = caller.cluster.wire.call, list[asyncio.Task[list[str]]]()
 
@@ -378,7 +380,7 @@ def test_a_bucket_has_not_available_what_its_holds_gave_back_twice() -> None:
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("read", ["balance", "statement", "list"])
-def test_what_several_groups_tell_of_the_past_stays_so_though_a_clock_is_behind(read: str) -> None:
+def test_cross_group_historical_reads_are_repeatable_under_clock_skew(read: str) -> None:
     async def live(caller: Caller) -> None:
         async def told() -> object:
             if read == "balance":
@@ -401,7 +403,7 @@ def test_what_several_groups_tell_of_the_past_stays_so_though_a_clock_is_behind(
 
 
 @pytest.mark.long
-def test_a_statement_that_waited_has_nothing_behind_the_time_that_was_asked_for() -> None:
+def test_delayed_statement_excludes_entries_after_the_requested_end_time() -> None:
     async def live(caller: Caller) -> None:
         one = caller.cluster
         one.nodes[1].crash()
@@ -418,7 +420,7 @@ def test_a_statement_that_waited_has_nothing_behind_the_time_that_was_asked_for(
     lived(TWO, "", live)
 
 
-def test_a_history_has_no_event_that_its_transfer_knows_nothing_of(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_transfer_history_and_state_agree_during_a_concurrent_commit(monkeypatch: pytest.MonkeyPatch) -> None:
     async def live(caller: Caller) -> list[str]:
         caller.interrupt(monkeypatch, StatementReader, "read_views", "commit a h 5 id=paid of=t")
         return await caller.say("history t")
@@ -426,7 +428,7 @@ def test_a_history_has_no_event_that_its_transfer_knows_nothing_of(monkeypatch: 
     assert lived(TWO, "reserve a h 5 id=t", live) == ["POSTED, moved 5, open; t 5"]
 
 
-def test_a_history_does_not_call_expired_what_a_silent_group_may_still_hold() -> None:
+def test_history_shows_a_timed_out_reservation_as_open_while_its_group_is_down() -> None:
     async def live(caller: Caller) -> str:
         caller.cluster.nodes[0].crash()
         await asyncio.sleep(1.5)
@@ -436,7 +438,7 @@ def test_a_history_does_not_call_expired_what_a_silent_group_may_still_hold() ->
     assert lived(TWO, "reserve a b 5 id=t timeout=1", live) == "POSTED, moved 5, open"
 
 
-def test_one_groups_day_is_the_same_at_a_router_that_has_not_heard_of_the_group_that_came_out_of_it() -> None:
+def test_group_day_report_is_unchanged_on_a_router_that_missed_a_cutover() -> None:
     async def live(caller: Caller) -> None:
         request = ReportDayRequest(date=DATE, groups=[0])
         (before,) = (await caller.ask(request, ReportDayResponse)).groups
@@ -447,7 +449,7 @@ def test_one_groups_day_is_the_same_at_a_router_that_has_not_heard_of_the_group_
     lived(ALONE, "post stays h 5 id=t\nclose 1", live)
 
 
-def test_sums_that_are_begun_anew_have_what_was_paid_since_others_were() -> None:
+def test_new_sum_entries_scan_includes_payments_made_since_an_earlier_scan() -> None:
     request = SumEntriesRequest(date=DATE, first_date="2023-11-13", ledger=1, code=code_of("h"), page_size=1)
     request.weights[:], request.paid_by = (1, 1), id_of("stays")
 
@@ -459,7 +461,7 @@ def test_sums_that_are_begun_anew_have_what_was_paid_since_others_were() -> None
     assert lived(Layout(1), "post a h 5 id=t\npost a b 6 id=u\nclose 1", live) == 3
 
 
-def test_a_list_is_of_one_moment_behind_the_page_before_a_split() -> None:
+def test_transfer_list_stays_consistent_if_the_account_is_split_between_pages() -> None:
     async def live(caller: Caller) -> list[str]:
         request = ListTransfersRequest(account=id_of("h"), page_size=1)
         first = await caller.ask(request, ListTransfersResponse, ROUTER)
@@ -471,7 +473,7 @@ def test_a_list_is_of_one_moment_behind_the_page_before_a_split() -> None:
     assert lived(TWO, "post a h 1 id=t1\npost a h 1 id=t2", live) == ["t1", "t2"]
 
 
-def test_open_holds_are_found_by_the_time_that_they_bear() -> None:
+def test_open_reservations_are_filtered_by_their_reported_timestamp() -> None:
     async def live(caller: Caller) -> list[list[str]]:
         async def holds(**span: Any) -> Any:
             return await caller.ask(ListTransfersRequest(account=id_of("a"), open_holds=True, **span), kind)
@@ -487,7 +489,7 @@ def test_open_holds_are_found_by_the_time_that_they_bear() -> None:
     assert lived(TWO, beginning, live) == [["own", "other"], [], ["own"], []]
 
 
-def test_what_is_open_is_listed_in_a_group_that_only_the_router_of_an_earlier_page_has_heard_of() -> None:
+def test_list_open_covers_a_new_group_known_only_to_the_previous_pages_router() -> None:
     async def live(caller: Caller) -> set[str]:
         caller.cluster.nodes[1].crash()
         request = ListOpenRequest(return_partial_success=True)
@@ -501,7 +503,7 @@ def test_what_is_open_is_listed_in_a_group_that_only_the_router_of_an_earlier_pa
 
 
 @pytest.mark.long
-def test_a_hold_is_not_open_beside_its_commit_that_another_group_tells_later() -> None:
+def test_cross_group_lookup_never_shows_a_commit_with_its_reservation_open() -> None:
     async def live(caller: Caller) -> None:
         caller.overtake_at(0, "GetTransfers", "commit a b 5 id=paid of=t\nread a")
         told = await caller.ask(GetTransfersRequest(ids=[id_of("t"), id_of("paid")]), GetTransfersResponse)
@@ -514,7 +516,7 @@ def test_a_hold_is_not_open_beside_its_commit_that_another_group_tells_later() -
     lived(TWO, "reserve a b 5 id=t\nreserve a b 5 id=t2", live)
 
 
-def test_transfers_of_one_group_are_of_one_moment_however_many(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_chunked_transfer_lookup_in_one_group_is_a_consistent_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
     async def live(caller: Caller) -> list[str]:
         caller.interrupt(monkeypatch, transfers, "_read_chunk", "commit a h 5 id=paid of=t\nreverse a h 1 id=v of=p")
         chunk_readers = iter((read_chunk, transfers._read_chunk))  # Only the second chunk is interrupted.
@@ -533,7 +535,7 @@ def accounts_in(caller: Caller, told: GetAccountsResponse) -> list[str]:
     return [caller._fault(one) or account_answer(one) for one in told.accounts]
 
 
-def test_an_account_is_not_missing_beside_what_it_has_paid() -> None:
+def test_account_read_includes_a_new_payer_if_its_payment_is_visible() -> None:
     async def live(caller: Caller) -> list[str]:
         caller.overtake_at(1, "GetAccounts", "account new\npost new b 5 id=t")
         return accounts_in(caller, await caller.ask(GetAccountsRequest(ids=map(id_of, ("new", "b"))), kind))
@@ -542,7 +544,7 @@ def test_an_account_is_not_missing_beside_what_it_has_paid() -> None:
     assert lived(TWO, "", live) == ["posted 5/0", "posted 0/5"]
 
 
-def test_an_account_is_not_closed_with_the_money_that_it_had_before() -> None:
+def test_concurrently_closed_account_is_read_with_its_final_balance() -> None:
     async def live(caller: Caller) -> list[str]:
         caller.overtake_at(0, "GetAccounts", "", "post a stays 5 id=out\nupdate a id=u version=1 closed")
         return accounts_in(caller, await caller.ask(GetAccountsRequest(ids=map(id_of, "ab")), GetAccountsResponse))
@@ -552,7 +554,7 @@ def test_an_account_is_not_closed_with_the_money_that_it_had_before() -> None:
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(("payments", "told"), [(2, ["posted 2/0", "posted 0/2"]), (30, ["no answer: MOMENT_UNKNOWN"])])
-def test_accounts_are_of_one_moment_or_not_told_where_a_clock_is_far_behind(payments: int, told: list[str]) -> None:
+def test_account_read_is_consistent_or_fails_under_large_clock_skew(payments: int, told: list[str]) -> None:
     async def live(caller: Caller) -> list[str]:
         caller.cluster.nodes[0].skew_s = 20.0
         caller.overtake_at(1, "GetAccounts", *(f"post a b 1 id=t{at}" for at in range(payments)))
@@ -563,7 +565,7 @@ def test_accounts_are_of_one_moment_or_not_told_where_a_clock_is_far_behind(paym
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("skew_s", [-1.0, -30.0])
-def test_holds_that_come_and_go_do_not_pass_for_a_quiet_account(skew_s: float) -> None:
+def test_snapshot_read_does_not_mistake_reservation_churn_for_an_idle_account(skew_s: float) -> None:
     async def live(caller: Caller) -> list[str]:
         call, holds, (_, late, behind) = caller.cluster.wire.call, count(), caller.cluster.nodes
 
@@ -592,7 +594,7 @@ def test_holds_that_come_and_go_do_not_pass_for_a_quiet_account(skew_s: float) -
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("skew_s", [0.0, -0.05])
-def test_a_hold_that_expires_is_on_both_accounts_or_on_none(skew_s: float) -> None:
+def test_reservation_expiring_during_a_read_is_released_on_both_accounts(skew_s: float) -> None:
     async def live(caller: Caller) -> list[int]:
         caller.cluster.nodes[0].skew_s = skew_s
         await caller.say("wait 1\nreserve a b 7 id=t timeout=1\nwait 0.9")
@@ -605,14 +607,14 @@ def test_a_hold_that_expires_is_on_both_accounts_or_on_none(skew_s: float) -> No
 
 
 @pytest.mark.long
-def test_a_hold_is_not_listed_as_open_while_its_expiry_is_on_its_way() -> None:
+def test_list_open_omits_a_reservation_whose_expiry_is_still_propagating() -> None:
     async def live(caller: Caller) -> list[bytes]:
         return [one.id for one in (await caller.ask(ListOpenRequest(groups=[0]), ListOpenResponse)).reservations]
 
     assert lived(TWO, "reserve a b 7 id=t timeout=1\nslow 1 by=0.3\nwait 1.05", live) == []
 
 
-def test_a_partial_list_does_not_lack_what_a_group_has_that_was_silent_at_first() -> None:
+def test_partial_list_includes_a_group_that_was_unresponsive_only_at_first() -> None:
     async def live(caller: Caller) -> list[str]:
         caller.cluster.be_late(1, math.inf)
         caller.cluster.loop.call_later(0.9, caller.cluster.be_late, 1, 0)
@@ -624,7 +626,7 @@ def test_a_partial_list_does_not_lack_what_a_group_has_that_was_silent_at_first(
 
 
 @pytest.mark.parametrize("again", ["post b a 1 id=t", "post b h 1 id=n + post stays a 5 id=t"])
-def test_what_was_posted_is_not_told_as_a_conflict_because_its_group_is_slow(again: str) -> None:
+def test_lookup_returns_the_posted_transfer_not_a_conflict_if_its_group_is_slow(again: str) -> None:
     async def live(caller: Caller) -> list[str]:
         rows = [row for chain in read_lines(again)[0].act.chains for row in transfers_of(chain)]
         await caller.ask(PostTransfersRequest(transfers=rows), PostTransfersResponse)
@@ -639,13 +641,13 @@ def test_a_days_report_counts_no_move_between_buckets() -> None:
     assert lived(TWO, beginning, lambda caller: caller.say("close 1\nday 1"))[-1].endswith(", 2 took effect")
 
 
-def test_an_id_of_another_length_fails_the_call_and_no_other_account() -> None:
+def test_account_id_of_wrong_length_fails_the_read_and_names_its_index() -> None:
     request = GetAccountsRequest(ids=[id_of("b"), id_of("a"), b"short"])
     with pytest.raises(grpc.aio.AioRpcError, match=r"ids\[2\] must be 16 bytes; got 5"):
         lived(TWO, "", lambda caller: caller.ask(request, GetAccountsResponse))
 
 
-def test_a_long_history_has_its_first_events_whatever_they_followed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_truncated_transfer_history_keeps_the_earliest_events_in_order(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(history, "EVENTS_MAX", 4)
     first, *commits = (f"commit a b 1 id=k{at} of=t flags=KEEP_REST" for at in range(4))
     beginning = "\n".join(("reserve a b 9 id=t", first, "reverse a b 1 id=v of=k0", *commits))
@@ -656,7 +658,7 @@ def test_a_long_history_has_its_first_events_whatever_they_followed(monkeypatch:
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("read", ["read h", "accounts 9"])
-def test_a_split_account_that_is_read_as_thawed_takes_payments(read: str) -> None:
+def test_split_account_accepts_payments_once_a_read_shows_it_unfrozen(read: str) -> None:
     async def live(caller: Caller) -> list[str]:
         thaw = AccountUpdate(id=id_of("thaw"), account=id_of("h"), ledger=1, expected_version=2)
         request, home = UpdateAccountsRequest(updates=[thaw]).SerializeToString(), caller.cluster.nodes[0].address
@@ -670,7 +672,7 @@ def test_a_split_account_that_is_read_as_thawed_takes_payments(read: str) -> Non
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("split", ["", "split a"])
-def test_an_accounts_list_tells_no_reversal_that_it_lacks_by_the_word_of_another_group(split: str) -> None:
+def test_transfer_list_reversed_amount_excludes_a_reversal_made_during_the_read(split: str) -> None:
     async def live(caller: Caller) -> list[tuple[str, int]]:
         caller.overtake_at(1, "GetTransfers", *[""] * bool(split), "reverse a b 2 id=late of=t")
         page = await caller.ask(ListTransfersRequest(account=id_of("a")), ListTransfersResponse)
@@ -679,7 +681,7 @@ def test_an_accounts_list_tells_no_reversal_that_it_lacks_by_the_word_of_another
     assert lived(TWO, f"post a b 9 id=t\nreverse a b 1 id=v of=t\n{split}\nwait 2", live) == [("t", 1), ("v", 0)]
 
 
-def test_an_accounts_list_tells_none_of_more_than_a_page_of_later_reversals() -> None:
+def test_transfer_list_reversed_amount_excludes_over_a_page_of_later_reversals() -> None:
     async def live(caller: Caller) -> list[int]:
         caller.overtake_at(1, "GetTransfers", " ; ".join(f"reverse a b 1 id=late{at} of=t" for at in range(1001)))
         page = await caller.ask(ListTransfersRequest(account=id_of("a")), ListTransfersResponse)

@@ -60,7 +60,7 @@ read r
 @pytest.mark.parametrize(
     "weather", ["", pytest.param("slow 1 by=2.5\n", marks=pytest.mark.long)], ids=["quick", "slow"]
 )
-def test_of_chains_that_wait_for_each_others_money_one_ends(text, chains, weather, monkeypatch):
+def test_deadlock_between_chains_is_resolved_by_ending_one_chain(text, chains, weather, monkeypatch):
     if weather:
         monkeypatch.setattr("tests.equality.play.CALL_S", 60.0)
     text = text.replace("post p x", f"{weather}post p x")
@@ -139,7 +139,7 @@ def open_beside_an_absent_group(asked: str, monkeypatch: pytest.MonkeyPatch) -> 
 
 
 @pytest.mark.long
-def test_who_only_shares_an_account_with_what_it_waits_for_is_in_no_circle(monkeypatch):
+def test_waiting_chain_that_only_shares_a_payee_is_not_treated_as_deadlocked(monkeypatch):
     """The second chain waits for the first, and that for group 2 alone; both pay `x`. By these ids the second
     one would be the greatest of a circle."""
     asked = "post p x 10 id=a1 + post r x 10 id=a2\npost q x 1 id=e1 + post p y 10 id=e2"
@@ -147,7 +147,7 @@ def test_who_only_shares_an_account_with_what_it_waits_for_is_in_no_circle(monke
 
 
 @pytest.mark.long
-def test_a_circle_is_found_behind_many_that_wait_for_a_group(monkeypatch):
+def test_deadlock_is_detected_among_chains_waiting_for_an_unavailable_group(monkeypatch):
     monkeypatch.setattr(transaction_steps, "ACCOUNT_PAIRS_PER_JOB_MAX", 1)
     asked = """
     post bank x 1 id=w1 + post r x 1 id=w2 ; post p x 10 id=a1 + post q x 10 id=a2
@@ -157,7 +157,7 @@ def test_a_circle_is_found_behind_many_that_wait_for_a_group(monkeypatch):
 
 
 @pytest.mark.long
-def test_there_is_no_circle_where_an_absent_group_may_free_enough() -> None:
+def test_no_deadlock_is_declared_if_an_unavailable_group_may_free_enough_funds() -> None:
     """The first chain needs what the second one brings; that needs what waits for group 2, and nothing of the first."""
     before = """
     account bank

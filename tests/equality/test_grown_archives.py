@@ -58,7 +58,7 @@ def quiet() -> Iterator[None]:
 
 
 @pytest.mark.long
-def test_each_group_of_an_archive_is_rebuilt_as_it_was(tmp_path: Path) -> None:
+def test_archive_restores_every_group_after_a_group_was_added(tmp_path: Path) -> None:
     archive = tmp_path / "archive"
     with cluster(1, Layout(1, grows=(0,))) as one:
         answers = one.loop.run_until_complete(Player(one).play(read_lines(HISTORY)))
@@ -91,7 +91,7 @@ def test_each_group_of_an_archive_is_rebuilt_as_it_was(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("behind", [0, 1])
-def test_no_group_logs_earlier_than_the_source_that_accounts_went_whatever_the_clocks_say(behind: int) -> None:
+def test_source_group_logs_the_earliest_cutover_timestamp_despite_clock_skew(behind: int) -> None:
     """Or a backup could restore a moment at which they are in a group that is not there yet."""
     with cluster(1, Layout(2, grows=(0,))) as one:
         one.nodes[behind].skew_s = -5.0
@@ -108,7 +108,7 @@ def test_no_group_logs_earlier_than_the_source_that_accounts_went_whatever_the_c
     assert logged_ns == sorted(logged_ns)
 
 
-async def test_a_standby_stays_before_a_group_that_was_added_until_it_has_that_too(tmp_path: Path) -> None:
+async def test_standby_does_not_pass_a_cutover_until_it_has_the_new_group(tmp_path: Path) -> None:
     archive, folder = tmp_path / "archive", tmp_path / "standby"
     await asyncio.to_thread(_archive_and_follow, archive, folder)
     manifest, config = read_manifest(archive), load_config(folder / "cluster.yml")

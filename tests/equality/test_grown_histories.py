@@ -9,7 +9,7 @@ from tests.equality.play import play
 
 
 @pytest.mark.long
-def test_the_past_of_split_accounts_is_told_once():
+def test_adding_a_group_does_not_change_the_history_of_split_accounts():
     names = "bcdefghi"
 
     def pay(time: int) -> list[Act]:

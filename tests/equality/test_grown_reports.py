@@ -28,7 +28,7 @@ post a b 10 id=t1
 """
 
 
-def test_routers_that_have_not_heard_of_a_new_group_tell_the_same_of_its_accounts():
+def test_routers_that_missed_a_cutover_return_unchanged_account_statements():
     """Every line keeps the name of its event, too."""
     with cluster(1, Layout(1, grows=(0,))) as one:
         before, behind = one.loop.run_until_complete(_before_and_behind(one))
@@ -37,7 +37,7 @@ def test_routers_that_have_not_heard_of_a_new_group_tell_the_same_of_its_account
     assert {group for lines, _ in before for group, _ in lines} == {0}
 
 
-def test_what_came_again_before_a_cut_is_counted_by_one_group():
+def test_duplicate_transfer_before_a_cutover_is_counted_by_only_one_group():
     with cluster(1, Layout(1, grows=(0,))) as one:
         one.loop.run_until_complete(Player(one).play(read_lines(f"{HISTORY}grow 0")))
         day = ClosedDay(1, one.now_ns())
@@ -57,7 +57,7 @@ def test_what_came_again_before_a_cut_is_counted_by_one_group():
 
 
 @pytest.mark.long
-def test_a_closed_day_has_the_same_lines_by_group_once_accounts_have_moved():
+def test_closed_day_report_per_group_is_unchanged_after_resharding():
     async def lines(*groups: int) -> dict[int, list[DayLine]]:
         told = await one.call("ReportDay", ReportDayRequest(date=DATE, groups=groups), ReportDayResponse, CALL_S)
         return {day.group: list(day.lines) for day in told.groups if day.lines}

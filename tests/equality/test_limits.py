@@ -55,7 +55,7 @@ async def right(player: Player, text: str) -> None:
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("layout", [TOGETHER, APART], ids=str)
 @pytest.mark.parametrize("side", ["DEBIT", "CREDIT"])
-def test_64_callers_spend_a_day_to_the_cent_and_nobody_is_refused_within_it(layout: Layout, side: str) -> None:
+def test_concurrent_callers_use_the_exact_daily_limit_without_false_refusals(layout: Layout, side: str) -> None:
     """A third of them pay with an account that refuses: what these secure meanwhile must cost nobody anything."""
     random, spent, refused, told = Random(5), list[int](), list[int](), Counter[str]()
 
@@ -89,7 +89,7 @@ def test_64_callers_spend_a_day_to_the_cent_and_nobody_is_refused_within_it(layo
 @pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("layout", [TOGETHER, APART], ids=str)
 @pytest.mark.parametrize("is_calendar_first", [True, False])
-def test_a_new_day_by_the_calendar_frees_all_and_gets_nothing_back_from_the_last(
+def test_daily_limit_resets_at_cutoff_and_ignores_refunds_of_the_previous_day(
     layout: Layout, is_calendar_first: bool
 ) -> None:
     async def story(one: Cluster, player: Player) -> None:
@@ -137,7 +137,7 @@ def test_a_new_day_by_the_calendar_frees_all_and_gets_nothing_back_from_the_last
 
 
 @pytest.mark.long
-def test_accounts_take_what_they_spent_to_a_new_group() -> None:
+def test_velocity_limit_usage_moves_with_accounts_to_a_new_group() -> None:
     names = [f"card{number}" for number in range(6)]
 
     async def story(one: Cluster, player: Player) -> None:
@@ -160,7 +160,7 @@ def test_accounts_take_what_they_spent_to_a_new_group() -> None:
     live(Layout(1, grows=(0,)), story)
 
 
-def test_an_account_is_split_or_has_limits() -> None:
+def test_splitting_and_velocity_limits_are_mutually_exclusive() -> None:
     async def story(_: Cluster, player: Player) -> None:
         await right(
             player,
@@ -178,7 +178,7 @@ def test_an_account_is_split_or_has_limits() -> None:
     live(APART, story)
 
 
-def test_only_what_names_limits_is_logged_so_that_earlier_engines_stop() -> None:
+def test_only_journal_blocks_with_velocity_limits_use_the_newer_format() -> None:
     async def story(one: Cluster, player: Player) -> None:
         await right(player, "account shop\naccount card most=5/-/-\npost card shop 1 id=t")
         machine = one.nodes[0].replica.machine
@@ -241,7 +241,7 @@ def test_an_exempt_transfer_waits_for_its_coordinators_upgrade_and_is_then_poste
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("asked", [1000, 2**127, 2**128 - 1])
-def test_a_sweep_that_another_group_refused_is_verified_though_its_amount_is_in_no_journal(asked: int) -> None:
+def test_sweep_refused_by_another_group_verifies_without_a_journaled_amount(asked: int) -> None:
     """It finds 30; what it asks for may fail by an earlier rule, as an overflow."""
 
     async def story(_: Cluster, player: Player) -> None:

@@ -141,7 +141,7 @@ async def expected_snapshot(player: Player, name: str, moment_ns: int) -> list[i
 
 @pytest.mark.long
 @pytest.mark.parametrize("skew_s", [0.0, pytest.param(-0.04, marks=pytest.mark.long)])
-def test_a_busy_split_account_tells_a_balance_that_it_had(skew_s: float) -> None:
+def test_busy_split_account_returns_a_point_in_time_balance(skew_s: float) -> None:
     async def read(player: Player) -> None:
         for _ in range(3):
             before = await had(player, "hot", 1 << 62)
@@ -157,7 +157,7 @@ def test_a_busy_split_account_tells_a_balance_that_it_had(skew_s: float) -> None
 
 @pytest.mark.long
 @pytest.mark.parametrize("codes", [pytest.param([], marks=pytest.mark.long), [0, 1]], ids=["all", "none that is split"])
-def test_a_page_of_accounts_is_of_one_moment(codes: list[int]) -> None:
+def test_page_of_accounts_is_a_consistent_snapshot(codes: list[int]) -> None:
     async def read(player: Player) -> None:
         for _ in range(3):
             page = await ask(player, "ListAccounts", ListAccountsRequest(codes=codes), ListAccountsResponse)
@@ -171,7 +171,7 @@ def test_a_page_of_accounts_is_of_one_moment(codes: list[int]) -> None:
 
 
 @pytest.mark.long
-def test_by_value_date_a_busy_split_account_tells_a_balance_that_it_had() -> None:
+def test_busy_split_account_returns_a_consistent_value_date_balance() -> None:
     async def read(player: Player) -> None:
         for _ in range(2):
             request = GetBalanceAtRequest(account=id_of("hot"), basis=Basis.BASIS_VALUE, time=day_ns(-1))
@@ -186,7 +186,7 @@ def test_by_value_date_a_busy_split_account_tells_a_balance_that_it_had() -> Non
 
 
 @pytest.mark.long
-def test_any_moment_of_the_past_is_told_as_the_read_models_have_it() -> None:
+def test_snapshot_at_any_past_time_matches_the_read_models() -> None:
     async def live(player: Player) -> None:
         nodes, call, moments = player.cluster.nodes, player.cluster.wire.call, list[int]()
         limited = BEGINNING.replace("account hot", "account hot limit=debits overdraft=1100")
@@ -211,14 +211,14 @@ def test_any_moment_of_the_past_is_told_as_the_read_models_have_it() -> None:
         one.loop.run_until_complete(live(Player(one)))
 
 
-def test_a_quiet_split_account_waits_for_no_clock() -> None:
+def test_idle_split_account_read_does_not_wait_for_a_lagging_clock() -> None:
     with cluster(1, LAYOUT) as one:
         one.nodes[2].skew_s = -5.0
         told = one.loop.run_until_complete(Player(one).play(read_lines(f"{BEGINNING}post b hot 7 id=t\nread hot")))
     assert told[-1] == "posted 0/7, reserved 1000/0"
 
 
-def test_where_groups_are_too_old_to_know_of_moments_a_quiet_split_account_is_told(
+def test_idle_split_account_is_readable_from_groups_without_snapshot_support(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(callers, "SNAPSHOT_TIME_KEY", "unknown")
@@ -228,7 +228,7 @@ def test_where_groups_are_too_old_to_know_of_moments_a_quiet_split_account_is_to
 
 
 @pytest.mark.long
-def test_accounts_of_several_groups_are_of_one_moment() -> None:
+def test_account_read_across_groups_is_a_consistent_snapshot() -> None:
     async def read(player: Player) -> None:
         for _ in range(3):
             told = await ask(player, "GetAccounts", GetAccountsRequest(ids=map(id_of, "abc")), GetAccountsResponse)
@@ -237,7 +237,7 @@ def test_accounts_of_several_groups_are_of_one_moment() -> None:
     while_busy(read, "post a b 1 id=t#\npost b c 2 id=u#")
 
 
-def test_accounts_of_one_group_are_of_one_moment_however_many(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_chunked_account_read_in_one_group_is_a_consistent_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
     async def read(player: Player) -> None:
         request, node = GetAccountsRequest(ids=[id_of("a")] * 40), player.cluster.nodes[0].address
         said = "/postingengine.v1.PostingService/GetAccounts", request.SerializeToString(), CALL_S, ()
@@ -249,7 +249,7 @@ def test_accounts_of_one_group_are_of_one_moment_however_many(monkeypatch: pytes
 
 
 @pytest.mark.long
-def test_a_busy_split_account_tells_buckets_that_add_up() -> None:
+def test_buckets_of_a_busy_split_account_add_up_to_its_total() -> None:
     async def read(player: Player) -> None:
         for _ in range(2):
             request = GetAccountsRequest(ids=[id_of("poor")], with_buckets=True)
@@ -263,7 +263,7 @@ def test_a_busy_split_account_tells_buckets_that_add_up() -> None:
 
 
 @pytest.mark.long
-def test_a_page_of_accounts_lacks_none_that_has_its_money() -> None:
+def test_listed_balances_sum_to_zero_while_new_accounts_are_being_funded() -> None:
     async def read(player: Player) -> None:
         for _ in range(2):
             page = await ask(player, "ListAccounts", ListAccountsRequest(), ListAccountsResponse)
@@ -272,7 +272,7 @@ def test_a_page_of_accounts_lacks_none_that_has_its_money() -> None:
     while_busy(read, "account new#\npost c new# 7 id=t#")
 
 
-def test_what_counts_against_limits_over_time_is_of_the_moment_of_the_balances() -> None:
+def test_velocity_limit_usage_and_balances_come_from_the_same_snapshot() -> None:
     async def read(player: Player) -> None:
         for _ in range(4):
             request = GetAccountsRequest(ids=map(id_of, ("thrifty", "b")))
@@ -293,7 +293,7 @@ def test_what_counts_against_limits_over_time_is_of_the_moment_of_the_balances()
 
 @pytest.mark.long
 @pytest.mark.parametrize("found_by", ["reference", "account"])
-def test_nothing_has_followed_the_transfers_of_a_page_that_it_lacks(found_by: str) -> None:
+def test_listed_transfer_states_reflect_only_dependent_transfers_in_the_page(found_by: str) -> None:
     async def read(player: Player) -> None:
         request = ListTransfersRequest(**{found_by: id_of("r" if found_by == "reference" else "a")})
         for _ in range(3):

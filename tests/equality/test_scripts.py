@@ -15,18 +15,18 @@ SCRIPTS = [
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", SCRIPTS)
-def test_every_answer_is_right_wherever_the_accounts_live(name):
+def test_scripts_get_the_expected_responses_under_every_account_placement(name):
     forgiven = "|".join(one.words for one in OPEN if one.words and one.script != name)
     wrong = list(wrong_answers(script(name), forgiven))
     assert not wrong, "\n".join(map(str, wrong))
 
 
-def test_an_answer_that_is_wrong_is_found():
+def test_script_checker_detects_an_unexpected_response():
     lines = read_lines("account a\naccount b\npost a b 5 id=t1 => INSUFFICIENT_FUNDS")
     assert next(one.answer for one in wrong_answers(lines)) == "POSTED"
 
 
-def test_every_line_reads_back_as_it_was_written():
+def test_script_lines_round_trip_through_format_and_parse():
     for path in FOLDER.glob("*.txt"):
         lines = read_lines(path.read_text())
         assert read_lines("\n".join(map(str, lines))) == lines

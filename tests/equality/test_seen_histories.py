@@ -48,7 +48,7 @@ day 1 => 1/1 0 2 0 -2 0, 1/2 0 0 2 2 0, 3 took effect
 
 @pytest.mark.long
 @pytest.mark.parametrize("layout", [Layout(1), APART], ids=["together", "apart"])
-def test_all_that_callers_see_is_right(layout):
+def test_scripted_reads_return_the_expected_results_in_each_layout(layout):
     lines = read_lines(HISTORY)
     answers = play(lines, layout)
     wrong = [
@@ -57,13 +57,13 @@ def test_all_that_callers_see_is_right(layout):
     assert not wrong
 
 
-def test_whoever_waits_long_enough_is_answered_however_late_a_group_is():
+def test_calls_to_a_slow_group_succeed_with_a_long_enough_timeout():
     lines = read_lines(LATE)
     answers = play(lines, Layout(2, (("a", 0), ("b", 1))))
     assert [line.right for line in lines if line.right] == [answers[at] for at, line in enumerate(lines) if line.right]
 
 
-def test_who_is_silent_is_named():
+def test_read_reports_an_unresponsive_group_and_succeeds_after_it_returns():
     lines = read_lines("account a\naccount b\npost a b 1 id=t1\naway 1\nread a\nread b\nback 1\nread b")
     answers = play(lines, Layout(2, (("a", 0), ("b", 1))))
     assert answers[4:6] == ["posted 1/0", f"no answer: {SILENT}"] and answers[-1] == "posted 0/1"

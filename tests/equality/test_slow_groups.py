@@ -69,7 +69,7 @@ CASES = [
 
 @pytest.mark.long
 @pytest.mark.parametrize(("group", "by"), CASES)
-def test_all_succeeds_beside_a_slow_group(group: int, by: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_all_writes_succeed_while_one_group_is_slow(group: int, by: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(clusters, "GROWS_S_MAX", 10 + 10 * float(by))
     lines = read_lines(CHANGES)
     with cluster(1, LAYOUT) as one:
@@ -81,7 +81,7 @@ def test_all_succeeds_beside_a_slow_group(group: int, by: str, monkeypatch: pyte
 
 
 @pytest.mark.long
-def test_a_split_account_pays_from_the_others_where_a_group_falls_silent_once_it_is_counted() -> None:
+def test_split_account_pays_from_other_buckets_if_a_group_hangs_before_funding() -> None:
     for silent in (1, 2):  # one of them is the fullest, whichever is taken for that
         with cluster(1, LAYOUT) as one:
             player = Player(one)
@@ -124,7 +124,7 @@ def before_moves(one: Cluster, act: Callable[[], Awaitable[object]]) -> None:
 
 
 @pytest.mark.long
-def test_two_slow_groups_need_not_answer_at_the_same_moment(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_insufficient_funds_is_decided_with_two_groups_of_different_latency(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(play, "CALL_S", 0.5)  # callers wait so long, and three times as long as the slower one takes
     played(f"{SPREAD}slow 1 by=1.4\nslow 2 by=2.3", "post hot a 2000 id=out => INSUFFICIENT_FUNDS")
 
@@ -146,7 +146,7 @@ def test_a_payment_does_not_wait_behind_the_recall_of_another_account(monkeypatc
 
 
 @pytest.mark.long
-def test_what_went_to_a_group_that_fell_silent_keeps_nobody_from_the_rest() -> None:
+def test_funds_moved_to_an_unresponsive_group_do_not_block_other_payments() -> None:
     async def falls_silent(one: Cluster) -> None:
         one.be_late(0, math.inf)
 
@@ -155,7 +155,7 @@ def test_what_went_to_a_group_that_fell_silent_keeps_nobody_from_the_rest() -> N
 
 
 @pytest.mark.long
-def test_what_takes_all_waits_for_money_on_its_way_between_buckets() -> None:
+def test_sweep_waits_for_funds_in_transit_between_buckets() -> None:
     def moves_are_late(one: Cluster) -> None:
         call = one.wire.call
 
@@ -171,7 +171,7 @@ def test_what_takes_all_waits_for_money_on_its_way_between_buckets() -> None:
 
 
 @pytest.mark.long
-def test_a_group_that_fails_at_once_is_not_asked_without_a_pause() -> None:
+def test_bucket_funding_backs_off_when_a_group_fails_immediately() -> None:
     rounds = list[Rounds]()
 
     def fails(one: Cluster) -> None:
@@ -193,13 +193,13 @@ def runs_maintenance(one: Cluster) -> None:
 
 
 @pytest.mark.long
-def test_the_debt_of_a_bucket_in_a_slow_group_is_paid() -> None:
+def test_overdrawn_bucket_in_a_slow_group_counts_against_available_funds() -> None:
     before = f"{SPREAD}post hot a 1000 id=forced flags=FORCE\nslow 0 by=0.8"
     played(before, "post hot b 400 id=out => INSUFFICIENT_FUNDS")
 
 
 @pytest.mark.long
-def test_who_asks_again_has_more_time_than_the_first_attempt_had(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_retry_gets_the_outcome_from_a_group_too_slow_for_the_first_attempt(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(play, "CALL_S", 8.0)
     after = "post a h 1 id=t => no answer: FATE_UNKNOWN\npost a h 1 id=t => POSTED replayed"
     played("account a\naccount h", after, lambda one: one.be_late(0, 5.5))
@@ -216,7 +216,7 @@ away 1
 
 
 @pytest.mark.long
-def test_what_is_in_doubt_is_paid_from_money_that_comes_meanwhile() -> None:
+def test_in_doubt_payment_posts_when_new_funds_arrive() -> None:
     def pays_in(one: Cluster) -> None:
         one.loop.call_later(12, lambda: asyncio.ensure_future(Player(one).play_on(read_lines("post a hot 10 id=more"))))
 
@@ -228,7 +228,7 @@ def test_what_is_in_doubt_is_paid_from_money_that_comes_meanwhile() -> None:
     [("", ""), (" ; post a h 1 id=beside", ", POSTED replayed"), (" ; post a hot 1 id=behind", ", POSTED")],
 )
 @pytest.mark.long
-def test_what_is_in_doubt_waits_as_long_as_its_caller(beside: str, its: str) -> None:
+def test_in_doubt_payment_waits_for_its_outcome_within_the_callers_deadline(beside: str, its: str) -> None:
     """What has nothing to do with it is posted at once, and so told again; what it could spend waits behind it."""
     after = f"post hot b 10 id=open\npost hot a 10 id=out{beside} => INSUFFICIENT_FUNDS{its}"
 
@@ -241,7 +241,7 @@ def test_what_is_in_doubt_waits_as_long_as_its_caller(beside: str, its: str) -> 
 
 
 @pytest.mark.long
-def test_slow_groups_are_waited_for_where_the_quick_one_has_no_bucket_yet() -> None:
+def test_funds_check_waits_for_slow_groups_if_the_fast_group_has_no_bucket_yet() -> None:
     def lacks_it(one: Cluster) -> None:
         one.nodes[2].crash()
         one.loop.run_until_complete(Player(one).play_on(read_lines("split hot\nslow 0 by=0.8\nslow 1 by=0.8")))
@@ -250,7 +250,7 @@ def test_slow_groups_are_waited_for_where_the_quick_one_has_no_bucket_yet() -> N
     played("account hot limit=debits\naccount a", "post hot a 1 id=out => INSUFFICIENT_FUNDS", lacks_it)
 
 
-def test_a_freeze_that_nobody_asks_for_again_reaches_the_group_that_was_away() -> None:
+def test_freeze_reaches_a_recovered_group_without_a_client_retry() -> None:
     def misses_it(one: Cluster) -> None:
         one.nodes[2].crash()
         one.loop.run_until_complete(Player(one).play_on(read_lines("update hot id=u version=1 frozen")))
@@ -261,7 +261,7 @@ def test_a_freeze_that_nobody_asks_for_again_reaches_the_group_that_was_away() -
 
 
 @pytest.mark.long
-def test_a_split_account_is_closed_once_its_group_hears_that_the_last_hold_has_expired() -> None:
+def test_closing_a_split_account_waits_for_a_delayed_reservation_expiry() -> None:
     def hears_late(one: Cluster) -> None:
         one.wire.cut.add((one.nodes[0].address, one.nodes[1].address))
         one.loop.call_later(3, one.wire.heal)
@@ -270,7 +270,7 @@ def test_a_split_account_is_closed_once_its_group_hears_that_the_last_hold_has_e
     played(before, "wait 2\nupdate a id=v version=2 frozen closed => ACCOUNT_UPDATED", hears_late)
 
 
-def test_a_hold_with_a_description_expires_though_the_group_that_decides_it_is_nearly_full() -> None:
+def test_reservation_with_description_expires_on_a_nearly_full_coordinator() -> None:
     def holds_and_fills(one: Cluster) -> None:
         (hold,) = transfers_of(read_lines("reserve a b 5 id=hold timeout=1")[0].act.chains[0])
         hold.description = "hotel"
@@ -284,7 +284,7 @@ def test_a_hold_with_a_description_expires_though_the_group_that_decides_it_is_n
 
 
 @pytest.mark.long
-def test_a_group_that_is_slow_to_apply_ends_what_it_has_open() -> None:
+def test_group_with_a_slow_applier_still_finishes_its_open_transactions() -> None:
     def is_slow(one: Cluster) -> None:
         one.nodes[1].crash()
         one.loop.run_until_complete(Player(one).play_on(read_lines("post a b 1 id=t")))
@@ -316,7 +316,7 @@ def beside_a_doubt(call: str) -> list[str]:
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("between", [0, 200])
-def test_a_batch_is_judged_in_order_though_a_row_is_in_doubt(between: int) -> None:
+def test_batch_order_is_preserved_when_one_transfer_is_in_doubt(between: int) -> None:
     """The cluster's records are full with 64 rows."""
     rows = [
         "post hot h 10 id=first",
@@ -328,7 +328,7 @@ def test_a_batch_is_judged_in_order_though_a_row_is_in_doubt(between: int) -> No
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("known", [{"is_older_release": True}, {"since_contact_s": NEVER_HEARD_S}])
-def test_no_record_is_logged_that_a_replica_may_not_read(
+def test_leader_logs_only_record_formats_that_every_replica_can_read(
     known: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     status, versions = ReplicaLog.status, set[int]()
@@ -343,7 +343,7 @@ def test_no_record_is_logged_that_a_replica_may_not_read(
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(("line", "outcome", "records"), [("post b a 1 id=t", 0, 0), ("post a b 1 id=t", 1, 2)])
-def test_a_nearly_full_group_keeps_no_description_of_what_it_does_not_take(
+def test_nearly_full_group_does_not_log_descriptions_of_rejected_transfers(
     line: str, outcome: int, records: int
 ) -> None:
     async def pays(one: Cluster) -> None:
@@ -368,7 +368,7 @@ def misses_the_split(one: Cluster) -> None:
     one.loop.run_until_complete(asyncio.sleep(0.5))
 
 
-def test_a_batch_waits_behind_a_row_whose_bucket_its_group_lacks() -> None:
+def test_batch_order_is_preserved_when_a_transfer_waits_for_a_missing_bucket() -> None:
     played(
         "account hot\naccount c limit=debits\naccount d",
         "post hot c 10 id=salary ; post c d 10 id=rent => POSTED, POSTED",
@@ -377,7 +377,7 @@ def test_a_batch_waits_behind_a_row_whose_bucket_its_group_lacks() -> None:
 
 
 @pytest.mark.long
-def test_an_id_stays_taken_that_is_reserved_while_its_coordinator_is_away() -> None:
+def test_id_of_a_prepared_transfer_is_not_reusable_while_its_coordinator_is_down() -> None:
     async def live(one: Cluster) -> list[str]:
         player = Player(one)
         await player.play(read_lines("account a\naccount b\naccount c\naccount d"))
@@ -396,7 +396,7 @@ def test_an_id_stays_taken_that_is_reserved_while_its_coordinator_is_away() -> N
         assert one.loop.run_until_complete(live(one))[1:] == ["posted 0/5", "posted 0/0"]
 
 
-def test_a_split_that_is_half_done_does_not_say_that_nothing_was_logged() -> None:
+def test_partly_completed_split_fails_with_logged_status_unknown() -> None:
     with cluster(1, LAYOUT) as one:
         one.loop.run_until_complete(Player(one).play(read_lines("account b")))
         made = AccountSplitter._create_bucket
@@ -422,7 +422,7 @@ def test_closing_a_split_account_that_force_overdrew_is_refused_like_an_unsplit_
     )
 
 
-def test_a_refused_closing_of_a_split_account_keeps_its_outcome_once_that_is_thawed() -> None:
+def test_refused_close_of_a_split_account_replays_its_outcome_after_unfreeze() -> None:
     closing = "update hot version=2 id=v frozen closed => ACCOUNT_NOT_EMPTY"
     played(
         "account b\naccount hot\nsplit hot\npost b hot 5 id=f\nupdate hot version=1 id=u frozen",
@@ -438,9 +438,7 @@ def test_a_refused_closing_of_a_split_account_keeps_its_outcome_once_that_is_tha
         ("reserve hot b 10 id=hold", "release hot b id=freed of=hold", "post hot c 10 id=spent"),
     ],
 )
-def test_a_retry_behind_a_split_is_not_answered_before_both_groups_have_obeyed(
-    before: str, first: str, then: str
-) -> None:
+def test_retry_after_a_split_waits_until_both_groups_apply_the_decision(before: str, first: str, then: str) -> None:
     async def live(one: Cluster) -> list[str]:
         accounts = "account hot limit=debits\naccount a\naccount b\naccount c\npost a hot 10 id=in"
         await Player(one).play(read_lines(f"{accounts}\n{before}"))
@@ -465,7 +463,7 @@ def test_a_retry_behind_a_split_is_not_answered_before_both_groups_have_obeyed(
         assert one.loop.run_until_complete(live(one)) == ["POSTED replayed", "POSTED"]
 
 
-def test_a_missing_bucket_is_made_without_the_homes_of_other_split_accounts() -> None:
+def test_missing_bucket_is_created_while_another_accounts_home_group_is_down() -> None:
     played(
         "account hot\naccount b\naccount c\nsplit b",
         "away 1\npost c hot 5 id=x ; post c b 5 id=y => POSTED, POSTED\nback 1",

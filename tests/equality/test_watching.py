@@ -110,7 +110,7 @@ class Watched:
 @pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(1, 12))
 @pytest.mark.parametrize("layout", LAYOUTS, ids=str)
-def test_nobody_sees_a_payment_half_done_nor_one_after_a_freeze(layout, seed):
+def test_readers_never_see_a_partial_payment_or_a_payment_after_a_freeze(layout, seed):
     with cluster(seed, layout) as one:
         one.loop.run_until_complete(Watched(one).run())
 
@@ -156,7 +156,7 @@ async def _listed(one: Cluster) -> tuple[dict[bytes, int], dict[bytes, int], set
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("layout", LAYOUTS, ids=str)
-def test_a_list_lacks_nothing_that_was_booked_before_its_last_transfer(layout):
+def test_transfer_list_has_no_gaps_up_to_its_last_booking_time(layout):
     with cluster(1, layout) as one:
         posted, listed, before = one.loop.run_until_complete(_listed(one))
     assert before <= listed.keys()

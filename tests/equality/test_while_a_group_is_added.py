@@ -58,14 +58,14 @@ def answers(before: str, prepare: Callable[[Cluster], Awaitable[None] | None], a
 
 
 @pytest.mark.long
-def test_an_account_that_moves_away_is_not_split_where_it_was() -> None:
+def test_split_uses_the_new_home_group_if_the_account_moves_concurrently() -> None:
     after = "split h\npost b h 100 id=in\npost h c 60 id=out + post c b 1 id=on\nread h"
     told = answers("", lambda one: grows_before(one, "MakeBuckets", 0), after)
     assert told == ["", "POSTED", "POSTED, POSTED", "posted 60/100, available 40"]
 
 
 @pytest.mark.long
-def test_a_freeze_is_not_answered_before_the_new_group_has_it() -> None:
+def test_freeze_is_acknowledged_only_after_a_newly_added_group_applies_it() -> None:
     after = "update hot id=u version=1 frozen\npost h hot 1 id=in"
     told = answers("split hot", lambda one: grows_before(one, "MakeBuckets", 0), after)
     assert told == ["ACCOUNT_UPDATED", "CREDIT_ACCOUNT_FROZEN"]
@@ -73,7 +73,7 @@ def test_a_freeze_is_not_answered_before_the_new_group_has_it() -> None:
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(("forgets", "outcome"), [(False, "POSTED"), (True, "ACCOUNT_IN_ANOTHER_GROUP")])
-def test_who_awaits_a_cut_reserves_nothing_that_the_source_would_refuse(forgets: bool, outcome: str) -> None:
+def test_group_awaiting_a_cutover_prepares_nothing_the_source_would_refuse(forgets: bool, outcome: str) -> None:
     """A payment comes just before the cut, and its decision behind it. That its group forgets is a planted fault."""
     paying = list[asyncio.Future[list[str]]]()
 
@@ -104,7 +104,7 @@ def test_who_awaits_a_cut_reserves_nothing_that_the_source_would_refuse(forgets:
 
 
 @pytest.mark.long
-def test_what_is_posted_by_the_new_placement_has_no_fault_of_the_old_one() -> None:
+def test_transfer_rerouted_after_a_cutover_posts_without_the_earlier_fault() -> None:
     async def lacks_a_bucket(one: Cluster) -> None:
         one.nodes[2].crash()
         await Player(one).play_on(read_lines("split hot"))
@@ -115,7 +115,7 @@ def test_what_is_posted_by_the_new_placement_has_no_fault_of_the_old_one() -> No
 
 
 @pytest.mark.long
-def test_payments_do_not_pause_for_long_because_a_group_was_away_before() -> None:
+def test_earlier_group_outage_does_not_lengthen_the_cutover_pause() -> None:
     async def comes_and_dies(one: Cluster) -> None:
         one.nodes[1].crash()
         growing = asyncio.ensure_future(one.grow())
@@ -130,7 +130,7 @@ def test_payments_do_not_pause_for_long_because_a_group_was_away_before() -> Non
 
 
 @pytest.mark.long
-def test_a_home_that_an_earlier_release_left_without_its_bucket_gets_it() -> None:
+def test_home_bucket_left_missing_by_an_earlier_release_is_created() -> None:
     async def is_split_in_vain(one: Cluster) -> None:
         router = one.routers[0]
         directory, buckets = router.posting.directory, router.posting.buckets
@@ -146,14 +146,14 @@ def test_a_home_that_an_earlier_release_left_without_its_bucket_gets_it() -> Non
 
 
 @pytest.mark.long
-def test_a_split_account_is_closed_though_a_group_comes_while_its_buckets_are_read() -> None:
+def test_split_account_closes_if_a_group_is_added_while_its_buckets_are_read() -> None:
     before = "split hot\nupdate hot id=u version=1 frozen"
     told = answers(before, lambda one: grows_before(one, "ReadBuckets", 2), "update hot id=v version=2 frozen closed")
     assert told == ["ACCOUNT_UPDATED"]
 
 
 @pytest.mark.long
-def test_a_group_that_hears_late_of_a_cut_ends_what_waits_for_it_to_have_heard() -> None:
+def test_group_that_learns_late_of_a_cutover_aborts_the_chain_blocking_it() -> None:
     """It logs no cut while `first` is open, and decides nothing with the new group before: so not `second`, which has
     reserved the money that `first` needs."""
 
@@ -201,7 +201,7 @@ def before_cuts(one: Cluster, act: Callable[[str, MoveSlots], Awaitable[object]]
 
 
 @pytest.mark.long
-def test_an_id_is_not_posted_twice_while_its_first_transfer_waits_for_the_new_placement() -> None:
+def test_id_is_not_posted_twice_while_its_first_transfer_is_being_rerouted() -> None:
     async def live(one: Cluster) -> list[str]:
         await Player(one).play(read_lines("account h\naccount a\naccount b\naccount c\naccount d"))
         is_near = asyncio.Event()
@@ -225,7 +225,7 @@ def test_an_id_is_not_posted_twice_while_its_first_transfer_waits_for_the_new_pl
 
 
 @pytest.mark.long
-def test_a_new_leader_finds_out_how_long_a_slow_group_keeps_it_from_a_cut(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_new_leader_adapts_the_cutover_drain_timeout_to_a_slow_group(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(clusters, "GROWS_S_MAX", 1000)
     monkeypatch.setattr(play, "CALL_S", 60.0)
 
@@ -260,7 +260,7 @@ def test_a_new_leader_finds_out_how_long_a_slow_group_keeps_it_from_a_cut(monkey
         assert one.loop.run_until_complete(live(one))[0].startswith("POSTED")
 
 
-def test_who_asks_for_another_cut_than_was_made_does_not_hear_that_it_was() -> None:
+def test_cutover_retry_with_different_slots_is_rejected() -> None:
     with cluster(1, LAYOUT) as one:
         one.loop.run_until_complete(Player(one).play(read_lines("account h\ngrow 0")))
         source = one.nodes[0].replica
@@ -271,7 +271,7 @@ def test_who_asks_for_another_cut_than_was_made_does_not_hear_that_it_was() -> N
             one.loop.run_until_complete(log_cutover(source, other, "an earlier leader"))
 
 
-def test_money_is_still_brought_for_a_chain_whose_end_the_new_group_waits_for(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bucket_funding_continues_for_a_chain_that_a_cutover_waits_for(monkeypatch: pytest.MonkeyPatch) -> None:
     in_vain = AsyncMock()
     monkeypatch.setattr(CrossGroupPause, "_adapt_drain_timeout", in_vain)
 

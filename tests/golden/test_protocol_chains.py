@@ -10,7 +10,7 @@ SCRIPTS = sorted((Path(__file__).parent / "chains").glob("*.txt"))
 
 
 @pytest.mark.parametrize("path", SCRIPTS, ids=lambda path: path.stem)
-def test_a_chain_lives_as_its_script_says(path: Path) -> None:
+def test_cross_group_transaction_lifecycle_matches_its_golden_script(path: Path) -> None:
     Script(path).play()
 
 
@@ -23,7 +23,7 @@ def test_a_chain_lives_as_its_script_says(path: Path) -> None:
         ("reserve t1 A ignored", "it was logged"),
     ],
 )
-def test_a_script_that_is_wrong_fails(tmp_path: Path, line: str, why: str) -> None:
+def test_incorrect_golden_script_fails_with_the_line_number(tmp_path: Path, line: str, why: str) -> None:
     path = tmp_path / "wrong.txt"
     path.write_text(f"account alice A 100 limited\naccount bob B\nchain t1: alice -> bob 30\n{line}\n")
     with pytest.raises(ScriptError, match=f"line 4.*{why}"):

@@ -36,7 +36,7 @@ def names_asked_for(told: str) -> set[str]:
     return names
 
 
-def test_a_wheel_of_the_server_is_all_it_takes(server_wheel: str, tmp_path: Path) -> None:
+def test_server_wheel_alone_is_enough_to_run_the_engine_and_pytest_fixture(server_wheel: str, tmp_path: Path) -> None:
     copies = [name for name in ZipFile(server_wheel).namelist() if name.endswith("postingengine/aio.py")]
     assert len(copies) == 1
     environment, service = Environment(tmp_path / "environment"), service_in(tmp_path / "service")
@@ -52,7 +52,7 @@ def test_a_wheel_of_the_server_is_all_it_takes(server_wheel: str, tmp_path: Path
     assert "1 passed" in environment.run("python", "-m", "pytest", "-q", cwd=service)
 
 
-def test_a_git_url_of_the_server_is_all_it_takes_and_what_is_not_compiled_is_compiled_in_sight(tmp_path: Path) -> None:
+def test_server_installs_from_a_git_url_and_announces_kernel_compilation_once(tmp_path: Path) -> None:
     url = repository_in(tmp_path / "repository")
     environment, service = Environment(tmp_path / "environment"), service_in(tmp_path / "service")
     told = environment.install(url, environment={"POSTING_ENGINE_NOT_COMPILED": "1"})
@@ -64,7 +64,7 @@ def test_a_git_url_of_the_server_is_all_it_takes_and_what_is_not_compiled_is_com
         assert environment.run("python", "pay.py", address, cwd=service) == PAID
 
 
-def test_the_client_alone_brings_its_readme_and_licence_and_nothing_of_the_server(tmp_path: Path) -> None:
+def test_client_package_includes_readme_and_license_but_no_server_code(tmp_path: Path) -> None:
     url = repository_in(tmp_path / "repository")
     looks = (
         "from importlib.metadata import files, metadata; from importlib.util import find_spec; import postingengine;"
@@ -78,7 +78,7 @@ def test_the_client_alone_brings_its_readme_and_licence_and_nothing_of_the_serve
         assert environment.run("python", "-c", looks, cwd=tmp_path / "wheels") == "True True []\n"
 
 
-def test_the_lowest_versions_that_are_allowed_do(tmp_path: Path) -> None:
+def test_lowest_allowed_dependency_versions_work(tmp_path: Path) -> None:
     """What else a service has may bind it to old ones."""
     environment, service = Environment(tmp_path / "environment"), service_in(tmp_path / "service")
     lowest = [str(Path(sys.executable).with_name("uv")), "pip", "install", "--resolution", "lowest-direct"]

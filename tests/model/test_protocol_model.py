@@ -35,7 +35,7 @@ def title_of(one: Scenario | Fault) -> str:
     ],
     ids=title_of,
 )
-def test_the_protocol_holds(scenario: Scenario) -> None:
+def test_cross_group_protocol_invariants_hold_in_every_reachable_state(scenario: Scenario) -> None:
     found = explore(scenario)
     assert not found.violation, "\n".join((found.violation, *found.trace))
     # Guard against a vacuous pass: every request gets a response in some state, and some request is posted.
@@ -54,16 +54,16 @@ def test_a_planted_fault_is_found(fault: Fault) -> None:
     assert found.trace
 
 
-def test_every_rule_has_a_planted_fault() -> None:
+def test_every_protocol_rule_has_an_injected_bug() -> None:
     assert {fault.rule for fault in planted()} - {""} == set(Rules._fields)
 
 
-def test_a_search_finds_the_same_trace_again() -> None:
+def test_model_checker_is_deterministic() -> None:
     fault = planted()[0]
     assert explore(fault.scenario) == explore(fault.scenario)
 
 
-def test_a_cross_group_transfer_costs_two_records_where_it_is_debited_and_one_where_it_is_credited() -> None:
+def test_cross_group_transfer_logs_two_debit_side_records_and_one_credit_side() -> None:
     assert {cost.title: cost.records for cost in costs()} == {
         "plain transfer, posted": (2, 1),
         "plain transfer, refused by its debtor": (1, 1),
@@ -75,7 +75,7 @@ def test_a_cross_group_transfer_costs_two_records_where_it_is_debited_and_one_wh
     }
 
 
-def test_nothing_is_begun_by_a_placement_that_holds_no_more_and_each_rule_is_needed_for_that() -> None:
+def test_cutover_rules_prevent_stale_placement_use_and_each_rule_is_necessary() -> None:
     found = explore_cuts(CutRules())
     assert not found.trace and found.cuts
     for rule in CutRules._fields:
@@ -83,12 +83,12 @@ def test_nothing_is_begun_by_a_placement_that_holds_no_more_and_each_rule_is_nee
 
 
 @pytest.mark.parametrize("reading", READINGS)
-def test_two_collections_of_a_split_account_tell_the_truth(reading: Callable[[Sum], str]) -> None:
+def test_reading_all_buckets_twice_yields_a_correct_split_account_balance(reading: Callable[[Sum], str]) -> None:
     assert not explore_sum(reading).violation
 
 
 @pytest.mark.parametrize("reading", FAULTY_READINGS)
-def test_other_ways_to_sum_a_split_account_do_not(reading: Callable[[Sum], str]) -> None:
+def test_model_checker_finds_violations_in_weaker_ways_to_sum_buckets(reading: Callable[[Sum], str]) -> None:
     found = explore_sum(reading)
     assert found.violation
     assert found.trace

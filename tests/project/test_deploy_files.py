@@ -42,12 +42,12 @@ def cluster() -> ClusterConfig:
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("path", MANIFESTS, ids=lambda path: path.name)
-def test_kubernetes_takes_the_files(path: Path) -> None:
+def test_kubernetes_manifests_pass_strict_schema_validation(path: Path) -> None:
     for one in yaml.safe_load_all(path.read_text()):
         kubernetes_validate.validate(one, KUBERNETES, strict=True)
 
 
-def test_the_folder_is_applied_in_one_go() -> None:
+def test_namespace_manifest_sorts_first_and_all_resources_use_it() -> None:
     """Files are taken in the order of their names, and nothing can be made in a namespace that is not there yet."""
     files = sorted((DEPLOY / "kubernetes").glob("*.yaml"))
     first, *others = (one for path in files for one in yaml.safe_load_all(path.read_text()))
@@ -55,7 +55,7 @@ def test_the_folder_is_applied_in_one_go() -> None:
     assert {one["metadata"]["namespace"] for one in others} == {first["metadata"]["name"]}
 
 
-def test_each_replica_is_called_as_its_pod() -> None:
+def test_replica_ids_and_addresses_match_their_statefulset_pods() -> None:
     config, (service,) = cluster(), (one for one in resources("Service") if one["spec"].get("clusterIP") == "None")
     sets = list(resources("StatefulSet"))
     for one in sets:
@@ -72,7 +72,7 @@ def test_each_replica_is_called_as_its_pod() -> None:
     assert len(sets) == len(config.groups)
 
 
-def test_no_more_than_one_replica_of_a_group_goes_at_a_time_and_each_zone_has_one() -> None:
+def test_each_group_has_a_disruption_budget_of_one_and_is_spread_across_zones() -> None:
     budgets = {one["metadata"]["name"]: one["spec"] for one in resources("PodDisruptionBudget")}
     for one in resources("StatefulSet"):
         budget, spec = budgets[one["metadata"]["name"]], one["spec"]["template"]["spec"]
@@ -128,7 +128,7 @@ def test_the_image_installs_every_extra_except_beancount() -> None:
     assert set(installed.split(",")) == set(extras) - {"beancount"}
 
 
-def test_processes_have_the_time_that_they_may_take_to_drain() -> None:
+def test_termination_grace_periods_exceed_the_drain_timeout() -> None:
     needed_s = cluster().limits.drain_ms_max / 1000 + 10
     for one in (*resources("StatefulSet"), *resources("Deployment")):
         assert one["spec"]["template"]["spec"]["terminationGracePeriodSeconds"] >= needed_s
@@ -138,7 +138,7 @@ def test_processes_have_the_time_that_they_may_take_to_drain() -> None:
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("path", UNITS, ids=lambda path: path.name)
-def test_systemd_takes_the_units_and_starts_nothing_again_that_needs_somebody(path: Path, tmp_path: Path) -> None:
+def test_systemd_units_are_valid_and_do_not_restart_on_fatal_exit_codes(path: Path, tmp_path: Path) -> None:
     text = path.read_text()
     (codes,) = re.findall(r"^RestartPreventExitStatus=(.+)$", text, re.MULTILINE)
     goes_on = ARCHIVE_GOES_ON if "--follow" in text else frozenset()
@@ -151,7 +151,7 @@ def test_systemd_takes_the_units_and_starts_nothing_again_that_needs_somebody(pa
     assert (told.returncode, told.stderr) == (0, "")
 
 
-def test_an_archive_follows_as_a_service_on_machines_and_in_kubernetes() -> None:
+def test_systemd_and_kubernetes_both_define_a_continuous_backup_service() -> None:
     (unit,) = (text for path in UNITS if " --follow" in (text := path.read_text()))
     (started,) = re.findall(rf"^ExecStart={PROGRAM} (.+)$", unit, re.MULTILINE)
     containers = (one["spec"]["template"]["spec"]["containers"][0] for one in resources("Deployment"))
@@ -180,7 +180,7 @@ def test_the_gateways_use_the_routers_service_and_accept_the_name_of_their_own()
 
 
 @pytest.mark.long
-def test_a_lost_volume_is_replaced_where_its_replica_looks_for_it() -> None:
+def test_replace_job_mounts_the_same_volume_as_its_replica() -> None:
     (job,) = resources("Job")
     spec = job["spec"]["template"]["spec"]
     name, *arguments = spec["containers"][0]["args"]

@@ -61,7 +61,7 @@ def program(name: str) -> str:
 
 
 @pytest.mark.long
-def test_the_rules_fire_in_each_outage_and_not_in_a_rolling_restart() -> None:
+def test_alert_rules_fire_in_each_outage_but_not_in_a_rolling_restart() -> None:
     tried = subprocess.run(
         [program("promtool"), "test", "rules", "alerts_test.yml"],
         cwd=MONITORING,
@@ -73,7 +73,7 @@ def test_the_rules_fire_in_each_outage_and_not_in_a_rolling_restart() -> None:
     assert tried.returncode == 0, tried.stdout + tried.stderr
 
 
-def test_each_panel_has_a_place_of_its_own() -> None:
+def test_dashboard_panels_do_not_overlap() -> None:
     taken = set[tuple[int, int]]()
     for panel in json.loads((MONITORING / "dashboard.json").read_bytes())["panels"]:
         at = panel["gridPos"]
@@ -83,7 +83,7 @@ def test_each_panel_has_a_place_of_its_own() -> None:
 
 
 @pytest.mark.long
-async def test_each_metric_that_a_rule_or_a_panel_names_is_told_by_a_live_cluster(tmp_path: Path) -> None:
+async def test_live_cluster_exports_every_metric_used_by_alerts_and_panels(tmp_path: Path) -> None:
     config = secured(two_groups(tmp_path), tmp_path)
     config = msgspec.structs.replace(config, cold_history=ColdHistoryConfig(str(tmp_path)))
 
@@ -185,7 +185,7 @@ async def use(cluster: Running) -> None:
 
 
 @pytest.mark.long
-async def test_a_real_prometheus_finds_figures_for_each_panel_and_no_false_alarm(tmp_path: Path) -> None:
+async def test_real_prometheus_has_data_for_each_panel_and_fires_no_false_alert(tmp_path: Path) -> None:
     config = secured(two_groups(tmp_path), tmp_path)
     program("prometheus")
 
@@ -222,7 +222,7 @@ def targets(config: ClusterConfig, folder: Path) -> Any:
     return json.loads(done.output)
 
 
-def test_targets_name_who_it_is_and_an_address_that_can_be_reached(tmp_path: Path) -> None:
+def test_scrape_targets_have_identity_labels_and_reachable_addresses(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
     (router,) = config.routers
     everywhere = msgspec.structs.replace(router, grpc="192.0.2.7:7000", metrics="0.0.0.0:9100")
@@ -243,7 +243,7 @@ def test_an_unusable_gateway_address_is_rejected(url: str) -> None:
     assert result.exit_code == ExitCode.USAGE and "--gateway" in result.output
 
 
-def test_targets_of_a_standby_say_so(tmp_path: Path) -> None:
+def test_scrape_targets_of_a_standby_have_the_standby_label(tmp_path: Path) -> None:
     """It has the cluster's id, and nobody leads it."""
     config = two_groups(tmp_path)
     assert not any("standby" in one["labels"] for one in targets(config, tmp_path))
@@ -251,7 +251,7 @@ def test_targets_of_a_standby_say_so(tmp_path: Path) -> None:
     assert {one["labels"]["standby"] for one in following} == {"yes"}
 
 
-def test_a_cluster_without_metrics_has_no_targets(tmp_path: Path) -> None:
+def test_listing_scrape_targets_fails_without_metrics_addresses(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
     groups = tuple(
         msgspec.structs.replace(one, replicas=(msgspec.structs.replace(one.replicas[0], metrics=None),))

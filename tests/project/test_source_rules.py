@@ -58,7 +58,7 @@ def trees() -> dict[str, ast.Module]:
     return {name_of(path): ast.parse(path.read_text()) for path in sources()}
 
 
-def test_a_module_says_what_it_is_for() -> None:
+def test_every_module_has_a_docstring() -> None:
     assert not [name for name, tree in trees().items() if not ast.get_docstring(tree)]
 
 
@@ -72,7 +72,7 @@ def test_functions_are_short() -> None:
     assert not long, "\n".join(long)
 
 
-def test_checks_survive_the_optimising_interpreter() -> None:
+def test_production_code_has_no_assert_statements() -> None:
     # `assert` vanishes under `python -O`; `engine.exit_codes.require` does not.
     found = [place(name, node) for name, tree in trees().items() for node in ast.walk(tree) if type(node) is ast.Assert]
     assert not found, "\n".join(found)
@@ -115,7 +115,7 @@ def takes_a_field_for_a_length(node: ast.AST) -> bool:
     return node.func.id in ("bytes", "bytearray") and one_item
 
 
-def test_the_bytes_of_a_field_are_asked_of_the_field() -> None:
+def test_source_never_calls_bytes_on_an_indexed_field() -> None:
     found = [
         place(name, node)
         for name, tree in trees().items()
@@ -125,7 +125,7 @@ def test_the_bytes_of_a_field_are_asked_of_the_field() -> None:
     assert not found, f"say `.tobytes()`, of a number `bytes()` makes that many zeros: {found}"
 
 
-def test_the_rule_sees_one_item_and_lets_slices_and_lengths_pass() -> None:
+def test_bytes_lint_rule_flags_indexed_items_but_allows_slices_and_lengths() -> None:
     for wrong in ("bytes(row['amount_low'])", "bytes(one[field])", "bytearray(rows[0])"):
         assert takes_a_field_for_a_length(ast.parse(wrong, mode="eval").body), wrong
     for right in ("bytes(view[:16])", "bytes(16)", "bytes([rows[0]])", "bytes(updates[item].account)"):
@@ -140,7 +140,7 @@ def tracked_texts() -> list[Path]:
     return [path for path in paths if path.is_file() and path.suffix in TEXT_SUFFIXES and path.name != "LICENSE"]
 
 
-def test_no_file_names_a_host_or_a_place_on_a_machine() -> None:
+def test_no_file_contains_a_host_name_or_machine_specific_path() -> None:
     found = [
         f"{name_of(path)}:{number}: {line.strip()[:100]}"
         for path in tracked_texts()

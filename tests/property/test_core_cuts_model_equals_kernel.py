@@ -21,19 +21,19 @@ FAULTS: Final[dict[str, Callable[..., Any]]] = {
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("seed", seeds(20, 400))
-def test_accounts_and_holds_are_the_same_in_both_and_no_money_goes(seed: int) -> None:
+def test_kernel_matches_the_model_and_conserves_money_across_cutovers(seed: int) -> None:
     run_cut_history(Random(seed), RECORDS)
 
 
 @pytest.mark.long
-def test_histories_cut_groups_and_move_holds() -> None:
+def test_generated_histories_include_cutovers_that_move_reservations() -> None:
     cuts, holds = zip(*(run_cut_history(Random(seed), RECORDS) for seed in range(4)), strict=True)
     assert min(sum(cuts), sum(holds)) > len(cuts)
 
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("part", FAULTS)
-def test_a_part_that_is_left_out_is_missed(part: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_model_comparison_detects_an_omitted_cutover_step(part: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(apply_cutover, part, FAULTS[part])
     with pytest.raises(AssertionError):
         for seed in range(HISTORIES_MAX):

@@ -96,12 +96,12 @@ def history(random: Random) -> set[str]:
     return {*twins.events, *(Outcome(one).name for one in twins.outcomes), *late, *situations}
 
 
-def test_every_refusal_is_reached_and_the_same_in_both() -> None:
+def test_kernel_matches_the_model_on_every_velocity_limit_refusal() -> None:
     require_all(EVERYTHING, play(SEEDS, history))
 
 
 @pytest.mark.long
-def test_many_histories_are_the_same_in_both() -> None:
+def test_kernel_matches_the_model_on_many_velocity_limit_histories() -> None:
     play(range(100), history)
 
 
@@ -120,7 +120,7 @@ def test_many_histories_are_the_same_in_both() -> None:
         pytest.param((None, 10, None), "05-05T09 at18; 05-05T19 close; 05-05T20 yes; 05-05T21 at24; 05-06T10 no"),
     ],
 )
-def test_a_changed_calendar_neither_gives_a_day_or_month_twice_nor_takes_one(
+def test_calendar_change_neither_repeats_nor_skips_a_velocity_limit_period(
     limits: tuple[int | None, ...], story: str
 ) -> None:
     """story: when the calendar changes, and whether all that is allowed can be paid."""
@@ -153,5 +153,5 @@ def test_a_changed_calendar_neither_gives_a_day_or_month_twice_nor_takes_one(
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("seed", seeds(2, 30))
-def test_allowances_go_with_their_accounts_to_a_new_group(seed: int) -> None:
+def test_velocity_limits_move_with_their_accounts_to_a_new_group(seed: int) -> None:
     run_cut_history(Random(seed), 10, Limited)

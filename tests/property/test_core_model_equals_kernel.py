@@ -51,12 +51,12 @@ def history(random: Random) -> list[str]:
     return [*outcomes, *(f"fault {Fault(one).name}" for one in twins.faults), *twins.events]
 
 
-def test_every_outcome_fault_and_event_is_reached_and_the_same_in_both() -> None:
+def test_kernel_matches_the_model_on_every_outcome_fault_and_event() -> None:
     require_all(EVERYTHING, play(SEEDS, history))
 
 
 @pytest.mark.long
-def test_many_histories_are_the_same_in_both() -> None:
+def test_kernel_matches_the_model_on_many_random_histories() -> None:
     at_length(EVERYTHING, history, SEEDS)
 
 
@@ -68,5 +68,5 @@ def test_model_and_kernel_agree_on_extra_seeds(seeds: range) -> None:
 # What a unit that was short had held is forgotten; another hold takes its position, and the same deadline.
 @example(22650, 4)
 @given(st.integers(0, (1 << 32) - 1), st.integers(1, 6))
-def test_short_histories_are_the_same_in_both(seed: int, records: int) -> None:
+def test_kernel_matches_the_model_on_short_random_histories(seed: int, records: int) -> None:
     run_history(Random(seed), records)

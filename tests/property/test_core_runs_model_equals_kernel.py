@@ -71,7 +71,7 @@ def test_a_store_that_restarts_has_the_models_rows_balances_responses_and_caller
 
 
 @pytest.mark.long
-def test_many_histories_are_the_same_in_both() -> None:
+def test_kernel_matches_the_model_on_many_histories_with_runs_and_settlements() -> None:
     at_length(SITUATIONS, play_in_memory, SEEDS)
 
 

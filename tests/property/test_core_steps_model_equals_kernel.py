@@ -67,16 +67,16 @@ def lives(random: Random) -> Counter[str]:
     return run_step_history(random, RECORDS_OF_LIVES, HistoryOfLives).events
 
 
-def test_every_word_and_refusal_is_reached_and_the_same_in_both() -> None:
+def test_kernel_matches_the_model_on_every_step_status_and_refusal() -> None:
     require_all(HAPPENINGS, play(SEEDS, history))
 
 
-def test_chains_that_live_within_one_record_are_the_same_in_both() -> None:
+def test_kernel_matches_the_model_on_transactions_within_one_log_record() -> None:
     require_all(WORDS_OF_LIVES, play(SEEDS_OF_LIVES, lives))
 
 
 @pytest.mark.long
-def test_many_histories_are_the_same_in_both() -> None:
+def test_kernel_matches_the_model_on_many_cross_group_step_histories() -> None:
     at_length(HAPPENINGS, history, SEEDS)
     at_length(WORDS_OF_LIVES, lives, SEEDS_OF_LIVES)
 
@@ -90,5 +90,5 @@ def test_model_and_kernel_agree_on_extra_seeds(seeds: range) -> None:
 # A chain that no router lays out: a leg moves between share accounts, the next one spends from the head.
 @example(115612154, 9)
 @given(st.integers(0, (1 << 32) - 1), st.integers(1, 9))
-def test_short_histories_are_the_same_in_both(seed: int, records: int) -> None:
+def test_kernel_matches_the_model_on_short_cross_group_step_histories(seed: int, records: int) -> None:
     run_step_history(Random(seed), records)

@@ -49,7 +49,7 @@ def told_by(machine: StateMachine, group: int, wanted: JournalEventFilter = EVER
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("seed", seeds(4, 40))
-def test_over_all_groups_each_transfer_is_told_once_and_they_add_up_to_the_balances(seed: int) -> None:
+def test_each_transfer_is_published_once_and_events_sum_to_the_balances(seed: int) -> None:
     with scratch_folder() as scratch, world(scratch, seed, RECORDS, splits=seed % 2 == 1) as lived:
         finish(lived)
         told = [told_by(machine, group) for group, machine in enumerate(lived.machines)]
@@ -84,7 +84,7 @@ def balances_of(lived: World) -> Counter[tuple[bytes, int]]:
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("seed", seeds(3, 40))
-def test_a_transaction_refused_or_not_is_told_by_its_coordinator_alone(seed: int) -> None:
+def test_only_the_coordinator_publishes_a_posted_or_refused_transaction(seed: int) -> None:
     with scratch_folder() as scratch, world(scratch, seed, 0) as lived:
         for _ in range(RECORDS):
             lived._drive()

@@ -180,7 +180,7 @@ def crash_again(source: random.Random, disk: MemoryDisk) -> None:
 
 @pytest.mark.quick_cases(9)
 @pytest.mark.parametrize("seed", seeds(12, 400))
-def test_every_image_of_a_crash_recovers_to_a_state_with_all_that_was_confirmed(seed: int) -> None:
+def test_log_recovers_every_confirmed_record_from_every_crash_image(seed: int) -> None:
     crash_often(seed)
 
 
@@ -219,7 +219,7 @@ FAULTS: Final[dict[str, list[tuple[object, str, object]]]] = {
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("fault", FAULTS)
-def test_a_planted_fault_is_found(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_crash_image_check_detects_each_injected_log_bug(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
     for owner, name, replacement in FAULTS[fault]:
         monkeypatch.setattr(owner, name, replacement)
     with pytest.raises((AssertionError, EngineStopped, IndexError)):

@@ -47,7 +47,7 @@ def by_hand(data: bytes) -> object:
 
 
 @given(REQUESTS)
-def test_a_batch_reads_the_same_by_hand_and_by_the_generated_class(request: PostTransfersRequest) -> None:
+def test_hand_written_batch_parser_agrees_with_generated_protobuf(request: PostTransfersRequest) -> None:
     data = request.SerializeToString()
     assert by_hand(data) == by_the_generated_class(data)
 
@@ -59,20 +59,20 @@ def test_a_batch_reads_the_same_by_hand_and_by_the_generated_class(request: Post
         )
     )
 )
-def test_messages_pieced_together_read_the_same_or_fail_in_both(pieces: list[bytes]) -> None:
+def test_batch_parser_agrees_with_protobuf_on_concatenated_fragments(pieces: list[bytes]) -> None:
     data = b"".join(pieces)
     assert by_hand(data) == by_the_generated_class(data)
 
 
 @given(st.binary(max_size=300))
-def test_garbage_is_refused_never_a_crash(data: bytes) -> None:
+def test_random_bytes_never_crash_the_batch_parser(data: bytes) -> None:
     assert by_hand(data) == by_the_generated_class(data)
     with contextlib.suppress(CallFailed):
         read_numbered_batch(data)
 
 
 @given(st.integers(0, (1 << 64) - 1), REQUESTS, st.integers(0, (1 << 32) - 1))
-def test_a_message_of_a_stream_keeps_its_number_its_batch_and_its_time(
+def test_stream_message_parsing_preserves_number_batch_and_timeout(
     number: int, request: PostTransfersRequest, timeout_ms: int
 ) -> None:
     message = StreamTransfersRequest(batch_number=number, batch=request, timeout_ms=timeout_ms)
@@ -82,7 +82,7 @@ def test_a_message_of_a_stream_keeps_its_number_its_batch_and_its_time(
 
 
 @given(st.integers(1, 20), st.sets(st.integers(0, 19)), st.integers(0, 1 << 40), st.integers(0, 1023))
-def test_a_packed_answer_reads_back_as_it_was_given(items: int, faulty: set[int], index: int, group: int) -> None:
+def test_packed_response_round_trips(items: int, faulty: set[int], index: int, group: int) -> None:
     results = np.zeros(items, RESULT_DTYPE)
     results["position"] = np.arange(items)
     results["group"] = group
@@ -94,7 +94,7 @@ def test_a_packed_answer_reads_back_as_it_was_given(items: int, faulty: set[int]
     assert [(at.group, at.log_index) for at in response.log_indexes] == ([(group, index)] if index else [])
 
 
-def test_a_typed_answer_leaves_out_the_position_of_what_was_not_stored() -> None:
+def test_typed_response_omits_the_position_of_an_unstored_result() -> None:
     results = np.zeros(2, RESULT_DTYPE)
     results["outcome"] = [1, 14]
     results["position"] = [0, NO_POSITION]
@@ -108,7 +108,7 @@ STATES = st.lists(st.one_of(st.integers(0, 1 << 40), st.binary(max_size=60)), mi
 
 
 @given(STATES, st.integers(), st.integers())
-def test_a_page_token_gives_its_state_to_the_same_arguments_only(state: list[object], one: int, other: int) -> None:
+def test_page_token_is_valid_only_with_the_same_request_arguments(state: list[object], one: int, other: int) -> None:
     one, other = one % (1 << 32), other % (1 << 32)
     token = make_token((one,), tuple(state))
     assert read_token(token, (one,)) == state
@@ -119,19 +119,19 @@ def test_a_page_token_gives_its_state_to_the_same_arguments_only(state: list[obj
 
 @pytest.mark.long
 @given(st.text(max_size=80))
-def test_a_token_that_is_not_ours_is_refused(token: str) -> None:
+def test_malformed_page_token_is_rejected(token: str) -> None:
     with pytest.raises(CallFailed):
         read_token(token, ())
 
 
-def test_records_are_copied_so_that_they_are_aligned_and_writable() -> None:
+def test_parsed_batch_rows_are_aligned_and_writable() -> None:
     words = read_batch(PostTransfersRequest(packed=bytes(256)).SerializeToString()).words
     assert words.flags.aligned
     assert words.flags.writeable
     assert words.shape == (2, 16)
 
 
-def test_an_attempt_is_at_least_one_and_fits_its_field() -> None:
+def test_attempt_number_is_clamped_between_one_and_the_maximum() -> None:
     words = bytes(128)
     for given_attempt, kept in ((0, 1), (7, 7), (1 << 31, ATTEMPT_MAX)):
         data = PostTransfersRequest(packed=words, attempt=given_attempt).SerializeToString()

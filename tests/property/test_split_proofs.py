@@ -189,16 +189,16 @@ def check_proofs(seed: int, side: Drawn) -> int:
 
 
 @given(st.integers(0, 1 << 32), st.sampled_from(Drawn))
-def test_what_is_proven_to_be_too_little_was_too_little(seed: int, side: Drawn) -> None:
+def test_insufficient_funds_proof_is_sound(seed: int, side: Drawn) -> None:
     check_proofs(seed, side)
 
 
 @pytest.mark.long
-def test_proofs_are_often_exact() -> None:
+def test_some_funds_proofs_give_the_exact_available_amount() -> None:
     assert sum(check_proofs(seed, Drawn.DEBIT) for seed in range(SEEDS // 4)) > 0
 
 
-def test_proofs_that_forget_what_is_given_back_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_soundness_check_detects_proofs_that_ignore_returned_amounts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(LedgerRules, "add_returned_amount", lambda *_: None)
     with pytest.raises(AssertionError, match="was proven to be at most"):
         for seed in range(SEEDS):

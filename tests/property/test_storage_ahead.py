@@ -42,7 +42,7 @@ def apply_with_care(machine: StateMachine, records: list[bytes], rng: np.random.
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("seed", seeds(15, 200))
-def test_a_record_that_was_loaded_ahead_is_answered_and_stored_as_any(seed: int) -> None:
+def test_preloading_records_changes_no_response_or_stored_state(seed: int) -> None:
     records = make_records(seed, RECORDS)
     with scratch_folder() as scratch, opened(scratch / "a", TINY) as plain, opened(scratch / "b", TINY) as careful:
         assert apply_with_care(careful, records, np.random.default_rng((seed, 1))) == apply_all(plain, records)
@@ -51,7 +51,7 @@ def test_a_record_that_was_loaded_ahead_is_answered_and_stored_as_any(seed: int)
         assert np.array_equal(careful.ledger_state.open_reservations(), plain.ledger_state.open_reservations())
 
 
-def test_loading_ahead_leaves_the_filter_of_ids_as_it_is_and_applying_brings_it_up() -> None:
+def test_id_filter_is_updated_by_apply_but_not_by_preload() -> None:
     records = make_records(7, 20)
     with scratch_folder() as scratch, opened(scratch / "a", ROOMY) as machine:
         segment = machine._ids._filter._current
@@ -64,7 +64,7 @@ def test_loading_ahead_leaves_the_filter_of_ids_as_it_is_and_applying_brings_it_
             assert machine._ids._filter.probe(machine._ids._fingerprint_ids(np.array(ids))).all() or log_index < 3
 
 
-def test_what_was_loaded_ahead_is_used_for_the_very_next_record_alone() -> None:
+def test_preloaded_data_is_valid_only_for_the_next_log_record() -> None:
     records = make_records(7, 2)
     with scratch_folder() as scratch, opened(scratch / "a", TINY) as machine:
         apply_all(machine, records[:-2])

@@ -23,7 +23,7 @@ RECORDS = 30
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(2, 12))
-def test_restarts_change_nothing_where_a_group_was_split(seed: int) -> None:
+def test_restarts_do_not_change_the_state_of_resharded_groups(seed: int) -> None:
     """Each seed restarts four groups a dozen times, and verifies them: over a second."""
     with scratch_folder() as scratch, ExitStack() as stack:
         machines = [stack.enter_context(opened_group(scratch / f"w{at}", at, ROOMY)) for at in range(GROUPS)]

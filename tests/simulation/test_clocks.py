@@ -71,7 +71,7 @@ async def described(machine: Machine) -> ReplicaDescription:
 
 @pytest.mark.long
 @pytest.mark.parametrize("jump_s", [72 * HOUR_S, -72 * HOUR_S])
-def test_a_leader_whose_clock_jumps_lets_another_lead_and_is_named(jump_s: float) -> None:
+def test_leader_whose_clock_jumps_steps_down_and_reports_a_clock_warning(jump_s: float) -> None:
     async def story(world: World) -> None:
         await world.begin()
         hold, wrong = await held(world), leading(world)
@@ -96,7 +96,7 @@ def test_a_leader_whose_clock_jumps_lets_another_lead_and_is_named(jump_s: float
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("members", [("a",), ("a", "b", "c")])
 @pytest.mark.parametrize(("jump_s", "paces"), [(5 * HOUR_S, (1.0, 1.1)), (-5 * HOUR_S, (0.5, 1.0))])
-def test_where_all_clocks_jump_time_follows_them_slowly(
+def test_group_time_adjusts_gradually_if_all_clocks_jump(
     members: tuple[str, ...], jump_s: float, paces: tuple[float, float]
 ) -> None:
     async def story(world: World) -> None:
@@ -114,7 +114,7 @@ def test_where_all_clocks_jump_time_follows_them_slowly(
 
 
 @pytest.mark.long
-def test_a_step_of_seconds_is_followed_at_once_and_moves_nobody() -> None:
+def test_small_clock_step_is_adopted_immediately_without_a_leader_change() -> None:
     async def story(world: World) -> None:
         await world.begin()
         leader = leading(world)
@@ -130,7 +130,7 @@ def test_a_step_of_seconds_is_followed_at_once_and_moves_nobody() -> None:
 
 
 @pytest.mark.long
-def test_a_replica_that_comes_back_with_a_wrong_clock_takes_the_time_of_its_group() -> None:
+def test_replica_restarted_with_a_wrong_clock_adopts_the_group_time() -> None:
     async def story(world: World) -> None:
         await world.begin()
         hold, back = await held(world), leading(world)
@@ -162,7 +162,7 @@ def restart_all(world: World, wrong_s: dict[str, float], rest_s: float = 0.0) ->
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("wrong_s", [{}, {"a": 5 * HOUR_S}, {"b": -5 * HOUR_S}])
 @pytest.mark.parametrize("rest_s", [60.0, MONTH_S])
-def test_after_a_rest_of_all_replicas_time_is_right_at_once(wrong_s: dict[str, float], rest_s: float) -> None:
+def test_group_time_is_correct_right_after_downtime_of_all_replicas(wrong_s: dict[str, float], rest_s: float) -> None:
     async def story(world: World) -> None:
         await world.begin()
         await held(world, timeout_s=86_400 * 60)
@@ -176,7 +176,7 @@ def test_after_a_rest_of_all_replicas_time_is_right_at_once(wrong_s: dict[str, f
 
 
 @pytest.mark.long
-def test_a_log_that_bears_a_time_ahead_of_all_clocks_comes_back() -> None:
+def test_group_time_recovers_from_future_timestamps_in_the_log() -> None:
     ahead_s = 60.0
 
     async def story(world: World) -> None:
@@ -200,13 +200,13 @@ def test_a_log_that_bears_a_time_ahead_of_all_clocks_comes_back() -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(1, 12, first=2))
-def test_no_reservation_ends_too_early_or_too_late_in_any_seed(seed: int) -> None:
+def test_clock_jumps_never_expire_a_reservation_too_early_or_too_late(seed: int) -> None:
     world = run_seed(seed)
     assert len(world.ended_s) > 20
 
 
 @pytest.mark.long
-def test_a_leader_that_follows_its_own_clock_alone_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_simulation_detects_a_leader_that_trusts_only_its_own_clock(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(GroupClock, "stamp_ns", lambda clock, brought_ns=0, /: clock._wall_ns())
     for seed in range(1, SEEDS_MAX + 1):
         try:

@@ -40,27 +40,27 @@ def quiet():
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(2, 30, first=2))
-def test_no_invariant_is_broken_at_any_index(seed):
+def test_multi_group_invariants_hold_at_every_log_index(seed):
     story = run_seed(seed, 1.5)
     assert story.told and story.steps
 
 
 @pytest.mark.long
-def test_no_invariant_is_broken_where_the_groups_stand_on_real_replicated_logs():
+def test_multi_group_invariants_hold_with_real_raft_logs():
     story = run_seed(1, 1.0, Shape(raft=True))
     assert story.told and story.steps and story.raft
 
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("seed", seeds(2, 5, first=2))
-def test_no_invariant_is_broken_while_groups_are_split_and_processes_fall(seed):
+def test_invariants_hold_during_resharding_with_process_crashes(seed):
     story = run_seed(seed, 1.5, Shape(grows=1))
     assert story.told and story.steps
 
 
 @pytest.mark.long
 @pytest.mark.parametrize(("seed", "grows"), SEEDS_OF_FAULTS)
-def test_no_fault_of_growing_groups_is_back(seed, grows):
+def test_resharding_regression_seeds_pass(seed, grows):
     story = run_seed(seed, 1.5, Shape(grows=grows))
     assert story.told and story.steps
 
@@ -97,14 +97,14 @@ def test_single_transfers_take_the_short_paths_and_are_handed_over(monkeypatch):
 
 
 @pytest.mark.long
-def test_a_seed_tells_the_same_story_again():
+def test_simulation_is_deterministic_for_a_seed():
     first, second = run_seed(5, 1.0), run_seed(5, 1.0)
     assert first == second
 
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("fault", sorted(GROUP_FAULTS))
-def test_the_planted_fault_is_found(fault):
+def test_simulation_detects_each_injected_bug(fault):
     focus, first = FOCUS.get(fault), FIRST_SEED.get(fault, 1)
     with GROUP_FAULTS[fault]():
         for seed in range(first, first + SEEDS_MAX):

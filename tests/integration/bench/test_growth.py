@@ -12,7 +12,7 @@ from bench import growth
 from postingengine.testing import Engine
 
 
-async def test_a_ledger_grows_on_and_a_cent_lost_between_two_runs_is_seen(
+async def test_growth_benchmark_resumes_and_detects_a_cent_lost_between_runs(
     posting_engine: Engine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Other tests share the engine, and list what is in it.

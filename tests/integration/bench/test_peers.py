@@ -39,14 +39,14 @@ def transfers(mix: PeerWorkload, steps: int = 4) -> Words:
 
 
 @pytest.mark.parametrize("name", MIXES)
-def test_a_mix_is_valid_and_has_no_id_twice(name: str) -> None:
+def test_each_workload_generates_valid_transfers_with_unique_ids(name: str) -> None:
     mix = MIXES[name]._replace(rows=20)
     sent = np.concatenate([batch for step in mix.steps(transfers(mix)) for batch in step])
     assert not faults_of(sent).any()
     assert len(np.unique(sent[:, 0:2], axis=0)) == len(sent) == 4 * mix.rows_per_step
 
 
-def test_everybody_pays_the_hot_account_and_it_pays_nobody() -> None:
+def test_hot_workload_always_credits_and_never_debits_the_hot_account() -> None:
     words = transfers(MIXES["hot"])
     assert (words[:, 4:6] == ACCOUNTS[HOT_ACCOUNT]).all()
     assert not (words[:, 2:4] == ACCOUNTS[HOT_ACCOUNT]).all(axis=1).any()
@@ -60,7 +60,7 @@ def test_a_mix_can_stay_within_or_cross_between_alternating_groups(parity: int) 
     assert all(distance and distance % 2 == parity for distance in distances)
 
 
-def test_a_step_of_holds_reserves_in_one_call_and_commits_the_same_in_the_next() -> None:
+def test_reservation_workload_commits_the_reservations_of_the_previous_call() -> None:
     mix = MIXES["holds"]._replace(rows=20)
     for reserves, commits in mix.steps(transfers(mix)):
         assert (as_records(reserves)["kind"] == Kind.RESERVE).all()
@@ -92,20 +92,20 @@ async def sent_at(pace: Pace) -> LoadResult:
     return await run_async_callers(StallingPeer(), mix, transfers(mix, 300), pace)  # type: ignore[arg-type]
 
 
-async def test_calls_that_were_due_while_the_server_stalled_count_from_then() -> None:
+async def test_paced_latency_is_measured_from_the_scheduled_send_time() -> None:
     late = (await sent_at(Pace(60, steps_per_s=1000))).latencies
     assert late.get_value_at_percentile(100 * (1 - 40 / 300)) >= STALL_S / 2 * 1e6  # 50 were due in its first half
 
 
 @pytest.mark.long
-async def test_callers_that_go_as_fast_as_they_are_answered_see_a_stall_once() -> None:
+async def test_closed_loop_load_records_one_latency_per_call_despite_a_stall() -> None:
     sent = await sent_at(Pace(60))
     assert sent.steps == (300,)
     assert sent.latencies.get_max_value() >= STALL_S * 1e6 * 0.99
     assert sum(one.count_at_value_iterated_to for one in sent.latencies.get_recorded_iterator()) == 300
 
 
-def test_nothing_is_sent_whose_moment_comes_behind_the_end() -> None:
+def test_pacer_schedules_no_call_after_the_end_of_the_run() -> None:
     # Two callers of five steps a second each: the second one sends every other of ten.
     began_s = 1e9
     timely = list(Pace(1.0, steps_per_s=10).schedule(began_s, range(100), first=1, every=2))
@@ -130,7 +130,7 @@ def run(per_s: float, kept: Sequence[bool] = (), differences: int = 0) -> Measur
     )
 
 
-def test_figures_are_medians_with_ratios_and_the_last_rate_that_was_kept() -> None:
+def test_metrics_report_medians_ratios_and_the_last_sustained_rate() -> None:
     runs = {
         "alone": {
             "posting-engine": [run(10), run(30), run(20, [True, True, False])],
@@ -153,7 +153,7 @@ def test_figures_are_medians_with_ratios_and_the_last_rate_that_was_kept() -> No
 
 
 @pytest.mark.long
-def test_the_same_mixes_go_to_a_cluster_that_runs_already_again_and_again(
+def test_benchmark_runs_repeated_rounds_against_an_existing_cluster(
     posting_engine: Engine, tmp_path: Path, bench_run: RunBenchmark
 ) -> None:
     ramp = ["--rung-s", "0.1", "--rates", "50,40"]
@@ -174,7 +174,7 @@ def test_the_same_mixes_go_to_a_cluster_that_runs_already_again_and_again(
     assert "<td class='number'>?</td>" in (tmp_path / "peers.html").read_text()
 
 
-def test_options_that_leave_nothing_to_measure_are_told(bench_run: RunBenchmark) -> None:
+def test_benchmark_fails_if_its_options_select_nothing_to_measure(bench_run: RunBenchmark) -> None:
     done = bench_run("bench.peers", "--systems", "standard-grpc", "--mixes", "bulk")
     assert (done.returncode, done.stdout) == (1, "")
     assert "nothing was measured" in done.stderr
@@ -184,7 +184,7 @@ def test_options_that_leave_nothing_to_measure_are_told(bench_run: RunBenchmark)
 
 
 @pytest.mark.parametrize("kind", ["plain", "reserve", "commit"])
-def test_packed_transfers_are_what_tigerbeetles_client_would_make_of_objects(kind: str) -> None:
+def test_packed_transfers_match_the_tigerbeetle_clients_encoding(kind: str) -> None:
     mix = MIXES["holds" if kind != "plain" else "bulk"]._replace(rows=3)
     step = next(mix.steps(transfers(mix)))
     words = step[-1] if kind == "commit" else step[0]
@@ -208,7 +208,7 @@ def test_packed_transfers_are_what_tigerbeetles_client_would_make_of_objects(kin
     )
 
 
-def test_a_batch_of_results_is_read_as_it_lies_and_every_refusal_is_seen() -> None:
+def test_raw_tigerbeetle_results_are_checked_for_refusals() -> None:
     results = np.zeros(3, RESULT)
     results["status"] = tb.CreateTransferStatus.CREATED
     made = raw_bytes_type(results.nbytes).from_buffer_copy(results.tobytes())
@@ -219,7 +219,7 @@ def test_a_batch_of_results_is_read_as_it_lies_and_every_refusal_is_seen() -> No
         require_created(results.tobytes())
 
 
-async def test_a_packed_batch_passes_tigerbeetles_client_to_where_a_server_is_missing() -> None:
+async def test_tigerbeetle_client_accepts_a_packed_batch_without_a_server() -> None:
     peer, mix = TigerBeetlePeer(free_address()), MIXES["small"]
     call = peer.prepare_call(transfers(mix, 1))
     async with peer.callers(1) as posters:

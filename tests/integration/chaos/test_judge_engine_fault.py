@@ -22,7 +22,7 @@ SEEDS = range(1, 4)
 
 
 @pytest.mark.long
-async def test_reads_that_do_not_wait_for_what_another_group_decided_are_found(
+async def test_validator_detects_a_planted_stale_cross_group_read(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     send = BackgroundCommits.schedule

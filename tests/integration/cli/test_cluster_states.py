@@ -208,7 +208,7 @@ def offered(words: str, folder: Path, deadline_s: float = 1) -> Result:
 
 
 @pytest.mark.parametrize("state", STATES)
-async def test_a_command_works_or_refuses_and_says_why(tmp_path: Path, state: str) -> None:
+async def test_each_command_succeeds_or_explains_its_refusal_in_every_cluster_state(tmp_path: Path, state: str) -> None:
     async with in_state(state, tmp_path) as config:
         if config is not None:
             write_cluster(config, tmp_path)
@@ -230,7 +230,7 @@ async def test_a_command_works_or_refuses_and_says_why(tmp_path: Path, state: st
             assert "which bypasses roles" in enforced.output
 
 
-async def test_a_backup_of_a_cluster_that_still_prefers_plain_text_is_restored_closed(tmp_path: Path) -> None:
+async def test_restore_of_a_cluster_midway_to_tls_warns_that_access_is_closed(tmp_path: Path) -> None:
     config = msgspec.structs.replace(two_groups(tmp_path), security=SecurityConfig(plain=PlainTextMode.PREFERRED))
     async with running(secure_cluster(write_cluster(config, tmp_path)), None):
         assert (await asyncio.to_thread(offered, "backup FOLDER/archive", tmp_path, CALL_S)).exception is None
@@ -238,7 +238,7 @@ async def test_a_backup_of_a_cluster_that_still_prefers_plain_text_is_restored_c
     assert "nobody gets in" in restored.output
 
 
-async def test_a_leader_that_cannot_serve_gives_way_and_its_callers_are_answered(tmp_path: Path) -> None:
+async def test_stalled_or_full_leader_steps_down_and_its_callers_get_responses(tmp_path: Path) -> None:
     async with three(tmp_path) as group:
         with group.not_applying("a"):
             batch = transfer(99, ALICE, BOB)
@@ -253,7 +253,9 @@ async def test_a_leader_that_cannot_serve_gives_way_and_its_callers_are_answered
         await group.pay()
 
 
-async def test_the_page_for_the_night_heals_disks_and_replicas(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_runbook_steps_repair_a_full_disk_and_a_damaged_replica(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(disk_monitor, "SCRUB_PASS_INTERVAL_S", 0.05)
     async with three(tmp_path) as group:
         group.leave_room("c", 1 << 60)

@@ -47,7 +47,7 @@ MISSING: dict[str, Callable[[Any], list[int]]] = {
 
 @pytest.mark.long
 @pytest.mark.parametrize("with_router", [True, False])
-async def test_a_group_that_is_down_silences_no_command(tmp_path: Path, *, with_router: bool) -> None:
+async def test_commands_return_partial_results_while_a_group_is_down(tmp_path: Path, *, with_router: bool) -> None:
     config = two_groups(tmp_path)
     write_cluster(config, tmp_path)
     async with running(config) as cluster:
@@ -70,7 +70,7 @@ async def test_a_group_that_is_down_silences_no_command(tmp_path: Path, *, with_
 
 
 @pytest.mark.long
-async def test_what_living_groups_know_is_shown_and_the_one_that_is_away_named(
+async def test_commands_show_data_from_live_groups_and_name_the_unavailable_group(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     config = two_groups(tmp_path)
@@ -105,7 +105,7 @@ async def test_what_living_groups_know_is_shown_and_the_one_that_is_away_named(
 
 
 @pytest.mark.long
-async def test_the_page_for_the_night_leads_to_the_group_that_is_down_and_shows_it_healed(tmp_path: Path) -> None:
+async def test_runbook_commands_identify_a_down_group_and_confirm_its_recovery(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
     who, what = " ".join(advised("GroupDown", "TransfersUnanswered")), " ".join(advised("TransferStuck"))
     async with running(config) as cluster:
@@ -125,7 +125,7 @@ async def test_the_page_for_the_night_leads_to_the_group_that_is_down_and_shows_
 
 
 @pytest.mark.long
-async def test_a_payment_to_a_group_that_is_away_keeps_no_command_from_its_payer(tmp_path: Path) -> None:
+async def test_payer_stays_readable_while_its_payment_to_a_down_group_is_pending(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
     async with running(config) as cluster:
         (payer, shop), (there,) = cluster.accounts(0, 2), cluster.accounts(1)
@@ -177,7 +177,7 @@ async def test_a_payment_to_a_group_that_is_away_keeps_no_command_from_its_payer
             assert (await client.balance_at(payer, before, consistency=Consistency.STALE)).posted == -5
 
 
-async def test_where_nobody_answers_a_command_waits_as_long_as_it_was_told_to(tmp_path: Path) -> None:
+async def test_commands_exit_as_unreachable_at_the_deadline_if_the_cluster_is_down(tmp_path: Path) -> None:
     write_cluster(two_groups(tmp_path), tmp_path)
     for command in COMMANDS:
         found, code = await asked(command, "--folder", str(tmp_path), "--deadline", "0.3")
@@ -185,7 +185,7 @@ async def test_where_nobody_answers_a_command_waits_as_long_as_it_was_told_to(tm
 
 
 @pytest.mark.long
-async def test_without_a_router_a_whole_cluster_answers_whole(tmp_path: Path) -> None:
+async def test_commands_succeed_without_a_router_if_all_groups_are_up(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
     write_cluster(config, tmp_path)
     async with running_node(config), running_node(config, group=1):

@@ -38,7 +38,7 @@ async def asked(address: str, *command: str) -> tuple[str, str, ExitCode]:
 
 
 @pytest.mark.long
-async def test_a_node_never_gives_its_part_for_the_whole(tmp_path: Path) -> None:
+async def test_node_never_presents_its_groups_data_as_a_cluster_wide_result(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
     node, router = config.groups[0].replicas[0].grpc, config.routers[0].grpc
     async with running(config) as cluster:
@@ -95,7 +95,7 @@ def following(leads: str) -> Iterator[str]:
         server.stop(0).wait()
 
 
-def test_the_leader_that_a_follower_names_is_asked() -> None:
+def test_cli_follows_a_followers_redirect_to_the_leader() -> None:
     with (
         serving({"DescribeCluster": described(leader(0))}) as leads,
         following(leads) as address,
@@ -105,7 +105,7 @@ def test_the_leader_that_a_follower_names_is_asked() -> None:
             assert server.call(server.admin.DescribeCluster, DescribeClusterRequest()).cluster_id == "c"
 
 
-def test_who_still_asks_the_leader_before_is_not_cut_off() -> None:
+def test_switching_leader_keeps_the_previous_leaders_connection_usable() -> None:
     with (
         serving({"DescribeCluster": described(leader(0))}) as leads,
         following(leads) as address,
@@ -117,7 +117,7 @@ def test_who_still_asks_the_leader_before_is_not_cut_off() -> None:
         assert asked_before(DescribeClusterRequest(), timeout=60.0).cluster_id == "c"
 
 
-def test_a_leader_that_is_gone_keeps_nobody_from_asking_the_follower_again() -> None:
+def test_cli_retries_the_follower_if_the_redirected_leader_is_unreachable() -> None:
     with following(free_address()) as address, Server(address, 0.5) as server:
         with pytest.raises(EngineStopped, match="does not lead its group") as stopped:
             server.call(server.admin.DescribeCluster, DescribeClusterRequest())

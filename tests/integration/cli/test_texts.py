@@ -46,7 +46,7 @@ def engine(posting_engine: Engine) -> Iterator[Engine]:
     yield posting_engine
 
 
-def test_transfers_and_accounts_are_found_by_text(engine: Engine) -> None:
+def test_transfers_and_accounts_are_found_by_text_reference(engine: Engine) -> None:
     for reference, amount, description in (
         (INVOICE, 100, "rent for March"),
         ("text:2024", 200, "deposit"),
@@ -76,27 +76,29 @@ def test_transfers_and_accounts_are_found_by_text(engine: Engine) -> None:
         (("events", "--account", ALICE), [INVOICE, "rent for March", "deposit", "customer 7"]),
     ],
 )
-def test_each_table_shows_them(engine: Engine, command: tuple[str, ...], words: list[str]) -> None:
+def test_cli_tables_show_descriptions_and_references(
+    engine: Engine, command: tuple[str, ...], words: list[str]
+) -> None:
     done = run(engine, *command)
     assert done.exit_code == 0, done.output
     assert all(word in done.output for word in words), done.output
 
 
-def test_blanks_around_a_reference_are_no_part_of_it_unless_they_are_said_to_be(engine: Engine) -> None:
+def test_reference_with_surrounding_spaces_requires_the_text_prefix(engine: Engine) -> None:
     done = run(engine, "transfers", "--reference", f" {INVOICE} ")
     assert done.exit_code == ExitCode.USAGE
     assert "has leading or trailing spaces" in done.output
     assert told(engine, "transfers", "--reference", f"text: {INVOICE} ") == []
 
 
-def test_another_description_is_named_where_an_id_is_used_again(engine: Engine) -> None:
+def test_id_reuse_with_a_different_description_reports_the_mismatch(engine: Engine) -> None:
     id = str(new_id())
     for description in ("first", "second"):
         done = run(engine, "post", ALICE, SHOP, "1.00", "--id", id, "--description", description)
     assert "already used for a request with a different reference or description" in str(done.exception)
 
 
-def test_a_name_that_was_typed_comes_back_in_messages(engine: Engine) -> None:
+def test_error_messages_echo_the_name_that_the_user_typed(engine: Engine) -> None:
     for command, what in (("balance", "account"), ("transfer", "transfer")):
         said = str(run(engine, command, "name:nobody").exception)
         assert said.startswith(f"{what} name:nobody ({id_text(id_of_name('nobody'))}): ")
@@ -105,7 +107,7 @@ def test_a_name_that_was_typed_comes_back_in_messages(engine: Engine) -> None:
 
 
 @pytest.mark.parametrize("command", [("transfers", "--account", ALICE), ("statement", ALICE)])
-def test_a_range_that_nothing_can_be_in_is_named(engine: Engine, command: tuple[str, ...]) -> None:
+def test_inverted_date_or_amount_range_prints_a_warning(engine: Engine, command: tuple[str, ...]) -> None:
     days = ("--from", "2025-02-01", "--to", "2025-01-01")
     assert "nothing can be found: --from is not before --to" in run(engine, *command, *days).stderr
     assert not run(engine, *command, "--from", "2025-01-01", "--to", "2025-02-01").stderr
@@ -114,7 +116,7 @@ def test_a_range_that_nothing_can_be_in_is_named(engine: Engine, command: tuple[
         assert not run(engine, *command, "--min", "1", "--max", "1").stderr
 
 
-def test_a_transfers_life_has_them(engine: Engine) -> None:
+def test_transfer_history_shows_the_reference_and_description(engine: Engine) -> None:
     (one,) = told(engine, "transfers", "--reference", INVOICE)
     done = run(engine, "transfer", one["id"])
     assert INVOICE in done.output
@@ -123,7 +125,7 @@ def test_a_transfers_life_has_them(engine: Engine) -> None:
     assert [step["description"] for step in life["history"]] == ["rent for March"]
 
 
-def test_what_is_no_text_of_one_line_is_refused_with_a_sentence(engine: Engine) -> None:
+def test_description_with_a_newline_is_rejected_with_a_clear_error(engine: Engine) -> None:
     done = run(engine, "post", ALICE, SHOP, "1.00", "--description", "one\ntwo")
     assert done.exit_code != 0
     assert "the description has the control character" in str(done.output) + str(done.exception)
@@ -150,7 +152,7 @@ def test_accounts_are_shown_and_found_by_their_names(engine: Engine) -> None:
 
 
 @pytest.mark.long
-def test_what_commands_made_for_themselves_is_listed_if_asked_for(engine: Engine) -> None:
+def test_system_owned_accounts_are_listed_only_on_request(engine: Engine) -> None:
     with engine.client() as client:
         note = Account(new_id(), 1, name="seen", kept_by="match")
         client.create_account(note)

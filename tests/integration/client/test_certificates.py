@@ -34,7 +34,9 @@ def config(tmp_path: Path) -> ClusterConfig:
 
 @pytest.mark.long
 @pytest.mark.parametrize("given", ["paths", "bytes"])
-async def test_a_client_shows_its_certificate(config: ClusterConfig, given: str) -> None:
+async def test_client_authenticates_with_a_certificate_given_as_paths_or_bytes(
+    config: ClusterConfig, given: str
+) -> None:
     known = dict(zip(("ca", "cert", "key"), shop(config), strict=True))
     shown = {name: path.read_bytes() if given == "bytes" else path for name, path in known.items() if path is not None}
     async with running(config, shop(config).credentials), AsyncClient(config.routers[0].grpc, **shown) as client:
@@ -42,7 +44,7 @@ async def test_a_client_shows_its_certificate(config: ClusterConfig, given: str)
 
 
 @pytest.mark.parametrize("kind", [Client, AsyncClient])
-def test_half_of_what_is_needed_is_refused(config: ClusterConfig, kind: type[Client]) -> None:
+def test_incomplete_or_conflicting_tls_options_are_rejected(config: ClusterConfig, kind: type[Client]) -> None:
     known = shop(config)
     with pytest.raises(ValueError, match="a certificate and its key must be used together"):
         kind("127.0.0.1:1", ca=known.ca, cert=known.cert)
@@ -60,7 +62,7 @@ def test_half_of_what_is_needed_is_refused(config: ClusterConfig, kind: type[Cli
         ("plain", "it does not use TLS"),
     ],
 )
-async def test_a_caller_is_told_why_it_cannot_trust_a_server(
+async def test_untrusted_server_error_states_the_reason(
     config: ClusterConfig, tmp_path: Path, server: str, sentence: str
 ) -> None:
     known = shop(config)
@@ -76,7 +78,7 @@ async def test_a_caller_is_told_why_it_cannot_trust_a_server(
 
 @pytest.mark.long
 @pytest.mark.parametrize("who", ["no certificate", "another authority's", "expired"])
-async def test_a_caller_whom_the_server_does_not_accept_is_told_what_it_wants(
+async def test_rejected_client_certificate_error_explains_the_disconnect(
     config: ClusterConfig, tmp_path: Path, who: str
 ) -> None:
     shown = strangers(config, tmp_path)[who].credentials
@@ -89,7 +91,9 @@ async def test_a_caller_whom_the_server_does_not_accept_is_told_what_it_wants(
 
 
 @pytest.mark.long
-async def test_a_caller_whose_certificate_expired_meanwhile_is_told_so(config: ClusterConfig, tmp_path: Path) -> None:
+async def test_error_names_a_client_certificate_that_expired_after_startup(
+    config: ClusterConfig, tmp_path: Path
+) -> None:
     """The server knows its authority not at all, and hangs up without a word."""
     other, ca = tmp_path / "other", tmp_path / "both.pem"
     issue_certificates(other, config.cluster_id, build_client_specs(["shop"]), 1)
@@ -130,7 +134,7 @@ async def serving(config: ClusterConfig, folder: Path, kind: str) -> AsyncIterat
 
 
 @pytest.mark.long
-async def test_a_lone_post_goes_by_its_own_threads_connection_by_tls_too(
+async def test_single_post_uses_the_direct_connection_over_tls(
     config: ClusterConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("postingengine.sending.direct.HEADERS_WAIT_S_MAX", 30.0)
@@ -148,7 +152,7 @@ async def test_a_lone_post_goes_by_its_own_threads_connection_by_tls_too(
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", [Client, AsyncClient])
-async def test_a_client_takes_over_files_that_change(
+async def test_client_reloads_changed_certificate_files(
     config: ClusterConfig, tmp_path: Path, kind: type[Client] | type[AsyncClient]
 ) -> None:
     """First it shows what only another authority signed."""
@@ -180,9 +184,7 @@ async def test_a_client_takes_over_files_that_change(
         await (asyncio.to_thread(client.close) if isinstance(client, Client) else client.close())
 
 
-def test_a_key_of_roots_may_be_read_by_the_group_that_it_was_given_to(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_group_readable_key_is_accepted_only_if_root_owns_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """As Kubernetes mounts secrets, whose mode no process can change."""
     key, own = tmp_path / "tls.key", os.getuid()
     key.write_bytes(b"secret")
@@ -198,7 +200,7 @@ def test_a_key_of_roots_may_be_read_by_the_group_that_it_was_given_to(
             read_key(key)
 
 
-def test_a_key_from_a_secret_of_kubernetes_may_have_its_default_mode(tmp_path: Path) -> None:
+def test_key_in_a_kubernetes_secret_is_accepted_with_mode_644(tmp_path: Path) -> None:
     (tmp_path / "..2026_12_22").mkdir()
     (tmp_path / "..2026_12_22" / "tls.key").write_bytes(b"secret")
     (tmp_path / "..2026_12_22" / "tls.key").chmod(0o644)
@@ -207,7 +209,7 @@ def test_a_key_from_a_secret_of_kubernetes_may_have_its_default_mode(tmp_path: P
     assert read_key(tmp_path / "tls.key") == b"secret"
 
 
-def test_files_that_change_count_also_where_the_system_says_whom_to_trust(config: ClusterConfig) -> None:
+def test_renewed_certificate_is_reloaded_when_using_the_system_trust_store(config: ClusterConfig) -> None:
     _, cert, key = shop(config)
     shown = chosen(None, None, cert, key)
     assert shown is not None
@@ -236,7 +238,7 @@ class Files:
 
 
 @pytest.mark.long
-async def test_a_command_that_follows_takes_over_files_that_change(config: ClusterConfig, tmp_path: Path) -> None:
+async def test_cli_event_client_reloads_changed_certificate_files(config: ClusterConfig, tmp_path: Path) -> None:
     files = Files(config, tmp_path)
     async with running(config, shop(config).credentials):
         target = ClusterTarget(config.routers[0].grpc, tmp_path, 20.0, *files.shown, token=None)
@@ -248,7 +250,7 @@ async def test_a_command_that_follows_takes_over_files_that_change(config: Clust
 
 
 @pytest.mark.long
-async def test_so_does_who_looks_at_a_cluster_again_and_again(config: ClusterConfig, tmp_path: Path) -> None:
+async def test_cli_status_clients_reload_changed_certificate_files(config: ClusterConfig, tmp_path: Path) -> None:
     files, request = Files(config, tmp_path), DescribeClusterRequest()
     shown = ClusterTarget(None, tmp_path, 1.0, *files.shown, token=None).load_identity()
 
@@ -271,7 +273,7 @@ async def test_so_does_who_looks_at_a_cluster_again_and_again(config: ClusterCon
 
 @pytest.mark.long
 @pytest.mark.parametrize(("shows", "said"), [(False, "requires TLS with a client certificate"), (True, "hung up")])
-async def test_who_asks_the_nodes_is_told_what_is_wrong_with_tls(
+async def test_direct_node_client_explains_tls_failures(
     config: ClusterConfig, tmp_path: Path, shows: bool, said: str
 ) -> None:
     shown = (
@@ -289,7 +291,7 @@ async def test_who_asks_the_nodes_is_told_what_is_wrong_with_tls(
 
 
 @pytest.mark.long
-async def test_events_come_by_tls(config: ClusterConfig) -> None:
+async def test_events_command_works_over_tls(config: ClusterConfig) -> None:
     known = shop(config)
     async with running(config, known.credentials) as cluster:
         (here,) = cluster.accounts(0)
@@ -301,7 +303,7 @@ async def test_events_come_by_tls(config: ClusterConfig) -> None:
 
 
 @pytest.mark.long
-async def test_a_connection_that_nobody_uses_does_not_go_on_with_old_certificates(
+async def test_idle_connection_is_replaced_after_certificate_renewal(
     config: ClusterConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("postingengine.sending.endpoints.CERTIFICATE_POLL_INTERVAL_S", 0.01)

@@ -49,17 +49,17 @@ def accounts(client: Client, *flags: AccountFlag, ledger: int = 1) -> list[uuid.
     return ids
 
 
-def test_three_lines_give_an_engine_with_its_ledgers(posting_engine: Engine, client: Client) -> None:
+def test_engine_fixture_starts_with_eur_and_usd_ledgers(posting_engine: Engine, client: Client) -> None:
     assert {one.code: one.scale for one in client.ledgers().values()} == {"EUR": 2, "USD": 2}
     assert client.ledgers()[posting_engine.ledger("USD")].code == "USD"
 
 
-def test_ids_of_accounts_that_live_together_are_made(client: Client) -> None:
+def test_ids_near_returns_distinct_new_account_ids(client: Client) -> None:
     (alice,) = accounts(client, AccountFlag.NONE)
     assert len({alice.bytes, *client.ids_near(alice, 3)}) == 4
 
 
-def test_money_moves_once_however_often_it_is_asked(client: Client) -> None:
+def test_retried_post_is_replayed_and_moves_money_once(client: Client) -> None:
     alice, shop = accounts(client, AccountFlag.NONE, AccountFlag.NONE)
     id = new_id()
     first, again = (client.post(alice, shop, Decimal("12.50"), ledger=1, id=id) for _ in range(2))
@@ -69,7 +69,7 @@ def test_money_moves_once_however_often_it_is_asked(client: Client) -> None:
     assert (balance.posted, balance.whole(balance.available)) == (1250, Decimal("12.50"))
 
 
-def test_refusals_and_conflicts_are_values(client: Client) -> None:
+def test_refusals_and_id_conflicts_are_returned_not_raised(client: Client) -> None:
     poor, shop = accounts(client, LIMITED, AccountFlag.NONE)
     refused = client.post(poor, shop, 1, ledger=1)
     assert (refused.refused, refused.outcome) == (True, Outcome.INSUFFICIENT_FUNDS)
@@ -79,7 +79,7 @@ def test_refusals_and_conflicts_are_values(client: Client) -> None:
     assert client.post(poor, new_id(), 2, ledger=1).outcome is Outcome.CREDIT_ACCOUNT_UNKNOWN
 
 
-def test_two_step_money_is_reserved_committed_in_parts_released_and_reversed(client: Client) -> None:
+def test_reservation_can_be_partly_committed_released_and_reversed(client: Client) -> None:
     payer, payee = accounts(client, AccountFlag.NONE, AccountFlag.NONE)
     hold = Transfer(payer, payee, 100, 1, Kind.RESERVE, expires_after_s=3600)
     assert client.post_transfer(hold).posted
@@ -100,7 +100,7 @@ def test_two_step_money_is_reserved_committed_in_parts_released_and_reversed(cli
     assert (stored[1].moved, stored[1].reversed, stored[1].transfer.followed) == (30, 10, hold.id)
 
 
-def test_the_whole_of_a_transfer_is_reversed_without_its_accounts_and_once(client: Client) -> None:
+def test_full_reversal_needs_only_the_transfer_id_and_is_idempotent(client: Client) -> None:
     payer, payee = accounts(client, AccountFlag.NONE, AccountFlag.NONE)
     payment, id = client.post(payer, payee, 100, ledger=1), new_id()
     assert client.reverse(payment.id, id=id).posted
@@ -115,7 +115,7 @@ def test_the_whole_of_a_transfer_is_reversed_without_its_accounts_and_once(clien
         client.reverse(new_id())
 
 
-def test_what_a_balancing_transfer_moved_is_reversed(client: Client) -> None:
+def test_reversing_a_balancing_transfer_returns_the_amount_actually_moved(client: Client) -> None:
     payer, saver, payee = accounts(client, AccountFlag.NONE, LIMITED, AccountFlag.NONE)
     client.post(payer, saver, 30, ledger=1)
     sweep = Transfer(saver, payee, 100, 1, flags=Flag.BALANCING_DEBIT)
@@ -134,7 +134,7 @@ def test_a_chain_takes_effect_as_a_whole_or_not_at_all(client: Client) -> None:
     assert client.balance(b).posted == 2
 
 
-def test_an_invalid_item_raises_with_its_field_and_burns_no_id(client: Client) -> None:
+def test_invalid_transfer_raises_with_its_field_and_leaves_the_id_usable(client: Client) -> None:
     a, b = accounts(client, AccountFlag.NONE, AccountFlag.NONE)
     id = new_id()
     with pytest.raises(InvalidItem) as caught:
@@ -186,7 +186,7 @@ def test_typed_and_packed_batches_give_the_same_outcomes(posting_engine: Engine,
     assert reasons == [told_by(one.fault).reason for one in answers if one.WhichOneof("answer") == "fault"]
 
 
-def test_accounts_are_made_once_changed_by_version_and_closed_for_ever(client: Client) -> None:
+def test_account_creation_is_idempotent_updates_versioned_and_closing_permanent(client: Client) -> None:
     id, other = new_id(), new_id()
     account = Account(id, 1, 7, LIMITED, Decimal("1.00"), new_id())
     assert client.create_account(account).outcome is Outcome.ACCOUNT_CREATED
@@ -208,7 +208,7 @@ def test_accounts_are_made_once_changed_by_version_and_closed_for_ever(client: C
     assert client.post(other, id, 1, ledger=1).outcome is Outcome.CREDIT_ACCOUNT_CLOSED
 
 
-def test_an_account_that_is_not_there_is_none_among_many_and_raises_alone(client: Client) -> None:
+def test_missing_account_is_none_in_batch_reads_and_raises_in_single_reads(client: Client) -> None:
     (there,) = accounts(client, AccountFlag.NONE)
     missing = new_id()
     found = client.balances([missing, there])
@@ -222,7 +222,7 @@ def test_an_account_that_is_not_there_is_none_among_many_and_raises_alone(client
         client.balance_at(missing, 1)
 
 
-def test_a_statement_runs_on_both_clocks_page_by_page(client: Client) -> None:
+def test_statement_paginates_by_booking_time_and_by_value_date(client: Client) -> None:
     a, b = accounts(client, AccountFlag.NONE, AccountFlag.NONE)
     days = [datetime(2024, 1, day, tzinfo=UTC) for day in (3, 1, 2)]
     posted = [
@@ -244,7 +244,7 @@ def test_a_statement_runs_on_both_clocks_page_by_page(client: Client) -> None:
     assert [one.running_balance for one in client.statement(a)] == [-1, -11, -111]
 
 
-def test_balances_of_the_past_on_both_clocks(client: Client) -> None:
+def test_balance_at_returns_past_balances_by_booking_time_and_value_date(client: Client) -> None:
     a, b = accounts(client, AccountFlag.NONE, AccountFlag.NONE)
     first = client.post(a, b, 5, ledger=1, effective_at=10 * DAY)
     second = client.post(a, b, 7, ledger=1, effective_at=5 * DAY)
@@ -259,12 +259,14 @@ def test_balances_of_the_past_on_both_clocks(client: Client) -> None:
 
 
 @pytest.mark.long
-def test_a_test_may_have_an_empty_book(posting_engine: Engine, client: Client, clean_posting_engine: Engine) -> None:
+def test_clean_engine_fixture_has_no_accounts_from_the_shared_engine(
+    posting_engine: Engine, client: Client, clean_posting_engine: Engine
+) -> None:
     client.create_account(Account(42, 1))
     assert clean_posting_engine.client().accounts([42]) == [None]
 
 
-def test_a_read_includes_one_s_own_writes_at_every_consistency_but_stale(client: Client) -> None:
+def test_non_stale_reads_include_the_clients_own_writes(client: Client) -> None:
     a, b = accounts(client, AccountFlag.NONE, AccountFlag.NONE)
     for number in range(1, 20):
         client.post(a, b, 1, ledger=1)
@@ -286,7 +288,7 @@ async def test_an_asyncio_client_posts_thousands_at_a_time(posting_engine: Engin
 
 
 @pytest.mark.long
-async def test_a_full_packed_batch_and_a_chain_as_long(posting_engine: Engine, client: Client) -> None:
+async def test_maximum_size_packed_batch_and_chain_are_posted(posting_engine: Engine, client: Client) -> None:
     a, b = accounts(client, AccountFlag.NONE, AccountFlag.NONE)
     packed = b"".join(pack_transfer(Transfer(a, b, 1, 1), 1) for _ in range(8190))
     chain = chain_records([Transfer(a, b, 1, 1) for _ in range(8190)], [1] * 8190)
@@ -297,7 +299,7 @@ async def test_a_full_packed_batch_and_a_chain_as_long(posting_engine: Engine, c
         assert (await one.balance(b)).posted == 2 * 8190
 
 
-def test_a_caller_may_wait_for_ever(posting_engine: Engine) -> None:
+def test_client_accepts_an_infinite_timeout(posting_engine: Engine) -> None:
     alice, shop = new_id(), new_id()
     with Client(posting_engine.address, timeout_s=float("inf")) as client:
         client.create_accounts([Account(alice, 1), Account(shop, 1)])

@@ -56,7 +56,7 @@ def pair(client: Client) -> tuple[uuid.UUID, uuid.UUID]:
 
 
 @pytest.mark.parametrize("records", [0, 1, 200, 8190])
-def test_records_are_read_wherever_a_server_puts_them(records: int) -> None:
+def test_packed_events_are_decoded_in_any_protobuf_field_order(records: int) -> None:
     packed, rest = bytes(range(128)) * records, SubscribeResponse(group=3, as_of=7, callers=["alice"])
     whole = SubscribeResponse(packed=packed)
     whole.MergeFrom(rest)
@@ -69,7 +69,7 @@ def test_records_are_read_wherever_a_server_puts_them(records: int) -> None:
         assert (answer, found) == (rest, packed)
 
 
-def test_an_answer_that_was_cut_short_is_none() -> None:
+def test_truncated_subscribe_response_raises_a_decode_error() -> None:
     data = SubscribeResponse(packed=bytes(256)).SerializeToString()
     for end in range(1, len(data)):
         with pytest.raises(DecodeError):
@@ -77,7 +77,7 @@ def test_an_answer_that_was_cut_short_is_none() -> None:
 
 
 @pytest.mark.long
-def test_the_life_of_a_hold_is_told_with_all_that_is_known(client: Client, pair: tuple[uuid.UUID, uuid.UUID]) -> None:
+def test_reservation_lifecycle_events_carry_all_their_fields(client: Client, pair: tuple[uuid.UUID, uuid.UUID]) -> None:
     alice, shop = pair
     order = new_id()
     client.post(shop, alice, 500, ledger=1)
@@ -98,7 +98,9 @@ def test_the_life_of_a_hold_is_told_with_all_that_is_known(client: Client, pair:
 
 
 @pytest.mark.long
-def test_who_goes_on_from_any_cursor_gets_the_rest(client: Client, pair: tuple[uuid.UUID, uuid.UUID]) -> None:
+def test_resuming_from_any_cursor_returns_the_remaining_events(
+    client: Client, pair: tuple[uuid.UUID, uuid.UUID]
+) -> None:
     sent = [client.post(pair[1], pair[0], number, ledger=1).id for number in range(1, 6)]
     wanted = EventKind.POST, EventKind.REVERSE
     told = list(itertools.islice(client.events(0, accounts=[pair[0]], kinds=wanted), 5))
@@ -109,7 +111,7 @@ def test_who_goes_on_from_any_cursor_gets_the_rest(client: Client, pair: tuple[u
     assert list(itertools.islice(client.events(told[2].timestamp, accounts=[pair[0]]), 3)) == told[2:]
 
 
-async def test_what_happens_from_now_on_comes_by_itself(
+async def test_subscription_without_a_cursor_delivers_only_new_events(
     posting_engine: Engine, client: Client, pair: tuple[uuid.UUID, uuid.UUID]
 ) -> None:
     async with asyncio.timeout(WAIT_S_MAX), posting_engine.async_client() as follower:
@@ -125,7 +127,7 @@ async def test_what_happens_from_now_on_comes_by_itself(
         await batches.aclose()
 
 
-def test_a_cursor_or_filter_that_cannot_be_is_refused_with_a_sentence(client: Client) -> None:
+def test_invalid_cursor_or_filter_is_rejected_with_a_clear_error(client: Client) -> None:
     with pytest.raises(TypeError, match="events has no option 'kind'; the options are groups, "):
         next(client.events(0, kind=EventKind.POST))  # type: ignore[call-arg]
     with pytest.raises(InvalidRequest, match="the start time is in the future"):
@@ -146,7 +148,7 @@ def test_a_cursor_or_filter_that_cannot_be_is_refused_with_a_sentence(client: Cl
         next(client.events(accounts=bytes(16)))
 
 
-def test_who_follows_with_a_client_that_is_closed_is_told(posting_engine: Engine) -> None:
+def test_event_iterator_raises_after_its_client_is_closed(posting_engine: Engine) -> None:
     with posting_engine.client() as one:
         batches = one.event_batches(0)
         next(batches)
@@ -154,7 +156,7 @@ def test_who_follows_with_a_client_that_is_closed_is_told(posting_engine: Engine
         next(batches)
 
 
-async def test_servers_that_say_where_they_begin_and_then_fail_are_asked_ever_later(
+async def test_backoff_grows_when_streams_fail_right_after_their_first_response(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     failures = list[int]()
@@ -177,7 +179,7 @@ async def test_servers_that_say_where_they_begin_and_then_fail_are_asked_ever_la
     assert failures == [1, 2, 3]
 
 
-async def test_who_is_told_nothing_for_long_says_so_once_and_when_that_is_over(
+async def test_stalled_event_stream_is_logged_once_and_again_when_it_resumes(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     counts = iter((1, 0, 0, 1, 2))
@@ -199,7 +201,7 @@ async def test_who_is_told_nothing_for_long_says_so_once_and_when_that_is_over(
     assert said == ["no events are arriving, still retrying: it wants a certificate", "the event stream has resumed"]
 
 
-def test_a_group_that_tells_nothing_behind_a_living_router_is_named_once(
+def test_unresponsive_group_in_a_live_event_stream_is_logged_once(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def answers(*_: object) -> AsyncIterator[tuple[SubscribeResponse, bytes]]:
@@ -239,7 +241,7 @@ def stopped_while_it_waits(engine: Engine, **wanted: Any) -> None:
         signal.signal(signal.SIGALRM, before)
 
 
-def test_who_is_stopped_while_nothing_happens_leaves_the_subscription_to_the_next(
+def test_interrupted_idle_subscriber_releases_its_subscription(
     posting_engine: Engine, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ask, name = subscriptions.Subscription._call_keep_place, str(new_id())
@@ -256,16 +258,14 @@ def test_who_is_stopped_while_nothing_happens_leaves_the_subscription_to_the_nex
 
 
 @pytest.mark.long
-def test_who_is_stopped_while_nothing_happens_says_nothing(
-    posting_engine: Engine, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_interrupted_idle_subscriber_logs_nothing(posting_engine: Engine, caplog: pytest.LogCaptureFixture) -> None:
     for _ in range(5):
         stopped_while_it_waits(posting_engine)
     gc.collect()
     assert not caplog.text
 
 
-def test_events_have_what_both_accounts_held_after_each_if_asked(
+def test_events_include_both_running_balances_only_on_request(
     client: Client, pair: tuple[uuid.UUID, uuid.UUID], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     alice, shop = pair
@@ -281,7 +281,9 @@ def test_events_have_what_both_accounts_held_after_each_if_asked(
     assert (unasked.debit_balance, unasked.credit_balance) == (None, None)
 
 
-def test_a_batch_in_parts_is_the_same_events_and_places(client: Client, pair: tuple[uuid.UUID, uuid.UUID]) -> None:
+def test_splitting_an_event_batch_preserves_events_and_cursors(
+    client: Client, pair: tuple[uuid.UUID, uuid.UUID]
+) -> None:
     alice, shop = pair
     for number in range(9):
         client.post(shop, alice, 5, ledger=1, description=f"number {number}", reference=f"R{number}")
@@ -295,7 +297,7 @@ def test_a_batch_in_parts_is_the_same_events_and_places(client: Client, pair: tu
         assert next(iter(next(batch for batch in behind if batch))) == next(iter(parts[1]))
 
 
-async def test_who_does_not_wait_for_ever_is_told_that_a_group_says_no_balances(
+async def test_events_with_a_wait_limit_raise_if_balances_are_unavailable(
     posting_engine: Engine, pair: tuple[uuid.UUID, uuid.UUID], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def away(*_: object) -> int:

@@ -82,7 +82,7 @@ def test_transfers_are_found_by_account_and_reference(client: Client, shop: uuid
     assert [one.moved for one in client.find_transfers(reference=INVOICE, to_time=since)] == [1, 2, 3]
 
 
-def test_each_page_says_how_far_it_was(client: Client, shop: uuid.UUID) -> None:
+def test_each_search_page_reports_its_read_point(client: Client, shop: uuid.UUID) -> None:
     before = client.balance(shop).read_at.log_index
     pages = list(client.transfer_pages(account=shop, page_transfers=4))
     assert [len(page) for page in pages] == [4, 4, 2]
@@ -113,7 +113,9 @@ def test_another_client_resumes_after_any_page(posting_engine: Engine, client: C
                 next(search(other, "not a cursor"))
 
 
-def test_every_answer_tells_what_a_release_gave_back(posting_engine: Engine, client: Client, shop: uuid.UUID) -> None:
+def test_search_lookup_history_and_cli_all_show_the_released_amount(
+    posting_engine: Engine, client: Client, shop: uuid.UUID
+) -> None:
     (found,) = client.find_transfers(account=shop, kinds=[Kind.RELEASE], amount_min=40, amount_max=40)
     (read,) = client.transfers([found.transfer.id])
     assert read is not None
@@ -126,7 +128,7 @@ def test_every_answer_tells_what_a_release_gave_back(posting_engine: Engine, cli
     assert "0.40 EUR" in told and "0.00" not in told
 
 
-def test_a_commit_or_release_of_all_that_was_refused_tells_no_amount(
+def test_refused_full_commit_or_release_shows_all_instead_of_an_amount(
     posting_engine: Engine, client: Client, shop: uuid.UUID
 ) -> None:
     (released,) = client.find_transfers(account=shop, kinds=[Kind.RELEASE])
@@ -141,7 +143,7 @@ def test_a_commit_or_release_of_all_that_was_refused_tells_no_amount(
 
 
 @pytest.mark.long
-def test_open_holds_and_accounts_are_found(client: Client, shop: uuid.UUID) -> None:
+def test_client_lists_open_reservations_and_finds_accounts_by_filter(client: Client, shop: uuid.UUID) -> None:
     assert [one.remaining for one in client.holds(shop)] == [30, 50]
     (account,) = client.find_accounts(reference=CUSTOMER)
     assert (account.id, account.balance.posted, account.code) == (shop, 21, 77)
@@ -149,7 +151,7 @@ def test_open_holds_and_accounts_are_found(client: Client, shop: uuid.UUID) -> N
     assert not list(client.find_accounts(ledger=2, codes=[77]))
 
 
-def test_the_life_of_a_reversed_payment_is_told(client: Client) -> None:
+def test_history_of_a_reversed_payment_lists_both_events_with_balances(client: Client) -> None:
     payer, payee = new_id(), new_id()
     client.create_accounts([Account(payer, 1), Account(payee, 1)])
     payment = client.post(payer, payee, 12, ledger=1)
@@ -165,7 +167,9 @@ def test_the_life_of_a_reversed_payment_is_told(client: Client) -> None:
         client.history(new_id())
 
 
-def test_the_asyncio_client_finds_the_same(posting_engine: Engine, client: Client, shop: uuid.UUID) -> None:
+def test_async_client_finds_transfers_reservations_and_accounts(
+    posting_engine: Engine, client: Client, shop: uuid.UUID
+) -> None:
     async def find() -> tuple[list[int], list[int], list[bytes]]:
         async with posting_engine.async_client() as own:
             posts = [one.moved async for one in own.find_transfers(reference=INVOICE, consistency=Consistency.STALE)]
@@ -175,7 +179,7 @@ def test_the_asyncio_client_finds_the_same(posting_engine: Engine, client: Clien
     assert asyncio.run(find()) == ([1, 2, 3, 4, 5, 6], [30, 50], [shop])
 
 
-async def test_an_older_server_is_named_as_that() -> None:
+async def test_search_on_an_older_server_fails_with_an_upgrade_hint() -> None:
     server = grpc.aio.server()
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()
@@ -185,7 +189,7 @@ async def test_an_older_server_is_named_as_that() -> None:
     await server.stop(None)
 
 
-def test_what_cannot_be_searched_is_named(client: Client) -> None:
+def test_invalid_search_filters_are_rejected_with_the_reason(client: Client) -> None:
     with pytest.raises(InvalidRequest, match="name an account or a reference") as refused:
         list(client.find_transfers())
     assert refused.value.__context__ is None, "a traceback shows nothing of the client's own"
@@ -199,7 +203,9 @@ def run(engine: Engine, *words: str) -> Result:
     return CliRunner().invoke(command, [*words, "--server", engine.address])
 
 
-def test_the_command_line_shows_what_is_found(posting_engine: Engine, client: Client, shop: uuid.UUID) -> None:
+def test_cli_prints_transfer_and_account_search_results(
+    posting_engine: Engine, client: Client, shop: uuid.UUID
+) -> None:
     shown = run(posting_engine, "transfers", "--account", str(shop), "--newest", "--limit", "3", "--kind", "post")
     assert [line.split()[4] for line in shown.stdout.splitlines()] == ["amount", "0.06", "0.05", "0.04"]
     told = run(posting_engine, "transfers", "--reference", str(INVOICE), "--ledger", "EUR", "--max", "0.02", "--json")
@@ -216,11 +222,11 @@ def test_the_command_line_shows_what_is_found(posting_engine: Engine, client: Cl
 
 
 @pytest.mark.parametrize("words", [[], ["--reference", "1", "--side", "debit"], ["--reference", "1", "--min", "5"]])
-def test_a_search_that_lacks_a_name_is_a_mistake(posting_engine: Engine, words: list[str]) -> None:
+def test_transfer_search_without_a_required_filter_is_a_usage_error(posting_engine: Engine, words: list[str]) -> None:
     assert run(posting_engine, "transfers", *words).exit_code == 2
 
 
-def test_a_filter_that_there_is_not_is_no_filter_in_silence(client: Client, shop: uuid.UUID) -> None:
+def test_unknown_search_filter_raises_a_type_error(client: Client, shop: uuid.UUID) -> None:
     with pytest.raises(TypeError, match="a search for transfers has no option 'code'; the options are account, "):
         next(client.find_transfers(account=shop, code=7))  # type: ignore[call-arg]
     with pytest.raises(TypeError, match="a search for accounts has no option 'code'; the options are ledger, codes, "):
@@ -246,7 +252,9 @@ def test_a_single_code_in_place_of_a_list_is_explained(client: Client) -> None:
         ["events", "--account", "SHOP"],
     ],
 )
-def test_a_list_that_goes_on_says_so(posting_engine: Engine, shop: uuid.UUID, words: list[str]) -> None:
+def test_truncated_cli_list_indicates_that_more_results_follow(
+    posting_engine: Engine, shop: uuid.UUID, words: list[str]
+) -> None:
     """To people on standard error, to programs in the last entry; a list that ends says nothing of it."""
     arguments = [str(shop) if word == "SHOP" else word for word in words] + ["--server", posting_engine.address]
 

@@ -58,7 +58,7 @@ PICKLED = (
 
 
 @each_release
-def test_programs_find_each_name_of_the_client_and_call_it_as_before(seen_then: Any) -> None:
+def test_client_api_stays_compatible_with_the_first_release(seen_then: Any) -> None:
     today = seen_of_client(postingengine, testing)
     assert [name for name, seen in seen_then["client"].items() if not serves(seen, today.get(name), name)] == []
 
@@ -88,7 +88,7 @@ def name_of(parameter: str) -> str:
 
 
 @each_release
-def test_scripts_find_each_command_and_option_with_its_default(seen_then: Any) -> None:
+def test_cli_commands_options_and_defaults_stay_backward_compatible(seen_then: Any) -> None:
     today = seen_of_commands(command)
     for name, seen in seen_then["commands"].items():
         for written, (default, *choices) in seen.items():
@@ -106,7 +106,7 @@ def test_http_callers_find_each_route_and_parameter() -> None:
         assert set(parameters) <= set(routes[route]), route
 
 
-def test_a_stored_transfer_is_the_tuple_that_it_was() -> None:
+def test_stored_transfer_still_unpacks_as_a_ten_field_tuple() -> None:
     stored = StoredTransfer(*OF_OLD, remaining=1000, committed=250, coordinator=2, given_back=3)
     transfer, moved, *_, state, reversed_ = stored
     assert (transfer, moved, state, reversed_) == (HOLD, 1250, ReservationState.OPEN, 0)
@@ -117,7 +117,7 @@ def test_a_stored_transfer_is_the_tuple_that_it_was() -> None:
             assert outcome is Outcome.POSTED
 
 
-def test_what_a_stored_transfer_has_beside_the_tuple_survives_copies() -> None:
+def test_extra_stored_transfer_attributes_survive_copy_and_pickle() -> None:
     other = StoredTransfer(*OF_OLD)
     stored = StoredTransfer(*OF_OLD, 1000, 250, 2, (other,), 3)
     for one in (copy.copy(stored), copy.deepcopy(stored), pickle.loads(pickle.dumps(stored)), stored._replace(leg=1)):
@@ -135,7 +135,7 @@ def test_what_a_stored_transfer_has_beside_the_tuple_survives_copies() -> None:
     assert str(balance._replace(posted=5).whole(5)) == "0.05"
 
 
-def test_what_a_queue_of_the_first_release_holds_can_still_be_posted() -> None:
+def test_requests_pickled_by_the_first_release_still_load() -> None:
     transfer, account, update = pickle.loads(base64.b85decode(PICKLED))
     assert transfer == Transfer(b"\1" * 16, b"\2" * 16, 1250, 1, id=b"\3" * 16, code=7)
     assert pack_transfer(transfer, 1250) == pack_transfer(dataclasses.replace(transfer), 1250)
@@ -143,19 +143,19 @@ def test_what_a_queue_of_the_first_release_holds_can_still_be_posted() -> None:
     assert update == AccountUpdate(b"\1" * 16, 1, 3, id=b"\4" * 16)
 
 
-def test_a_payment_with_a_date_in_seconds_can_be_asked_for_again() -> None:
+def test_value_date_in_seconds_warns_but_is_packed_unchanged() -> None:
     now = int(time.time())
     with pytest.warns(RuntimeWarning, match="effective_at looks like seconds but is read as nanoseconds"):
         packed = pack_transfer(dataclasses.replace(HOLD, effective_at=now), 5)
     assert now.to_bytes(8, "little") in packed
 
 
-def test_a_time_may_be_a_whole_number_of_numpy() -> None:
+def test_timestamp_accepts_a_numpy_integer() -> None:
     now = 1_700_000_000_000_000_000
     assert time_ns(np.int64(now), "from_time") == now  # type: ignore[arg-type]
 
 
-def test_a_fault_comes_back_from_a_process_of_a_pool() -> None:
+def test_fault_round_trips_through_pickle() -> None:
     told = Told(grpc.StatusCode.UNAVAILABLE, "the connection was lost")
     fault = pickle.loads(pickle.dumps(Unavailable(told, outcome_unknown=True, attempts=3, ids=[b"\3" * 16])))
     assert isinstance(fault, Unavailable)
@@ -173,7 +173,7 @@ def test_a_fault_comes_back_from_a_process_of_a_pool() -> None:
     ],
     ids=lambda value: type(value).__name__,
 )
-def test_what_newer_programs_and_engines_send_can_be_copied_and_pickled(value: Any) -> None:
+def test_values_from_newer_releases_survive_copy_and_pickle(value: Any) -> None:
     for one in (copy.deepcopy(value), pickle.loads(pickle.dumps(value))):
         assert one == value
         assert getattr(one, "__dict__", None) == getattr(value, "__dict__", None)

@@ -40,20 +40,20 @@ def wait_for(starting: Starting, monkeypatch: pytest.MonkeyPatch) -> None:
     engine._wait_until_ready(starting.ready, starting.log)
 
 
-def test_an_engine_that_compiles_has_no_deadline_and_is_heard(
+def test_startup_does_not_time_out_while_the_engine_prints_compile_progress(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     wait_for(Starting(tmp_path, talks=True), monkeypatch)
     assert capsys.readouterr().err.startswith("1 functions compiled\n2 functions compiled\n")
 
 
-def test_an_engine_that_says_nothing_is_given_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_startup_times_out_if_the_engine_prints_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(EngineNotStarted, match="it printed nothing for 120 s"):
         wait_for(Starting(tmp_path, talks=False), monkeypatch)
 
 
 @pytest.mark.long
-def test_an_engine_has_a_folder_once_it_is_started() -> None:
+def test_engine_folder_is_available_only_after_start() -> None:
     with pytest.raises(EngineNotStarted, match="use it as a context manager"):
         _ = Engine().folder
     with Engine() as engine:

@@ -36,7 +36,9 @@ def accounts(client: Client) -> tuple[uuid.UUID, uuid.UUID]:
     return alice, shop
 
 
-def test_texts_come_back_as_they_were_given(client: Client, accounts: tuple[uuid.UUID, uuid.UUID]) -> None:
+def test_descriptions_and_references_are_returned_unchanged(
+    client: Client, accounts: tuple[uuid.UUID, uuid.UUID]
+) -> None:
     alice, shop = accounts
     invoice, key = f"invoice {alice}", new_id()
     began = client.post(alice, shop, 1, ledger=1, reference=invoice, description="rent for March 💶")
@@ -73,7 +75,7 @@ def test_accounts_are_found_by_the_text_of_their_reference(
     assert not client.account(accounts[1]).description
 
 
-def test_a_reference_is_found_however_its_accents_are_typed(
+def test_reference_search_ignores_the_unicode_normalization_form(
     client: Client, accounts: tuple[uuid.UUID, uuid.UUID]
 ) -> None:
     sent, typed = (normalize(form, f"José {accounts[0]}") for form in FORMS)
@@ -82,7 +84,7 @@ def test_a_reference_is_found_however_its_accents_are_typed(
     assert (found.transfer.id, found.transfer.reference.text) == (paid.id, sent)  # type: ignore[union-attr]
 
 
-def test_batches_and_posts_of_many_threads_take_their_texts_along(
+def test_descriptions_are_preserved_in_batches_and_multithreaded_posts(
     client: Client, accounts: tuple[uuid.UUID, uuid.UUID]
 ) -> None:
     alice, shop = accounts
@@ -100,7 +102,7 @@ def test_batches_and_posts_of_many_threads_take_their_texts_along(
     assert told == ids | {leg.id: "both" for leg in legs}
 
 
-async def test_chains_too_large_for_one_message_take_theirs(
+async def test_descriptions_are_preserved_in_chains_larger_than_one_message(
     posting_engine: Engine, client: Client, accounts: tuple[uuid.UUID, uuid.UUID]
 ) -> None:
     legs = [Transfer(*accounts, 1, 1, Kind.POST, description=f"{number} {LONG}"[:120]) for number in range(60)]
@@ -120,12 +122,12 @@ async def test_chains_too_large_for_one_message_take_theirs(
         ({"description": "one\ntwo"}, r"control character '\\n' at index 3"),
     ],
 )
-def test_what_is_no_text_of_one_line_is_refused_before_it_is_sent(texts: dict[str, str], words: str) -> None:
+def test_invalid_description_or_reference_is_rejected_before_sending(texts: dict[str, str], words: str) -> None:
     with pytest.raises(ValueError, match=words):
         pack_transfer(Transfer(1, 2, 1, 1, **texts), 1)  # type: ignore[arg-type]
 
 
-def test_the_bytes_that_stand_for_a_text_are_for_ever() -> None:
+def test_hashes_of_references_and_descriptions_are_stable() -> None:
     assert reference_of("invoice 17").hex() == "9a35b5ec407689ea97650c79cfa6e404"
     assert described(bytes(16), "rent").hex() == "e2d7e9d2844781ea9f7b07d8662f8e7b"
 

@@ -36,41 +36,41 @@ def refused(text: str) -> str:
     return str(stopped.value)
 
 
-def test_the_sample_file_is_valid() -> None:
+def test_sample_cluster_config_is_valid() -> None:
     config = load_config(SAMPLE)
     assert config.groups[0].replicas[0].folder == str(SAMPLE.parent / "data/group-0/a")
     assert set(list_slot_owners(initial_settings(config))) == {0, 1}
 
 
 @pytest.mark.parametrize("key", ["cluster_id", "hash_seed", "ledgers", "groups"])
-def test_a_missing_key_is_named(key: str) -> None:
+def test_config_error_names_a_missing_key(key: str) -> None:
     tree = msgspec.yaml.decode(TEXT)
     del tree[key]
     assert f"missing required field `{key}`" in refused(msgspec.yaml.encode(tree).decode())
 
 
-def test_a_missing_key_of_a_replica_is_named_with_its_place() -> None:
+def test_config_error_names_a_missing_replica_key_and_its_path() -> None:
     message = refused(TEXT.replace(', grpc: "127.0.0.1:7201"', ""))
     assert "`grpc`" in message
     assert "groups" in message
 
 
-def test_security_that_no_port_would_give_is_refused_and_not_ignored() -> None:
+def test_unsupported_tls_section_is_rejected_not_ignored() -> None:
     asked = "tls: {certificate: node.pem, key: node.key, authority: authority.pem}"
     assert "`tls` is not a valid section: write `security: {}` instead" in refused(f"{TEXT}\n{asked}\n")
 
 
-def test_aliases_that_stand_for_ever_more_are_refused() -> None:
+def test_exponentially_expanding_yaml_aliases_are_rejected() -> None:
     merged = (f"a{n}: &a{n} {{<<: [*a{n - 1}, *a{n - 1}]}}" for n in range(1, 20))
     assert "YAML aliases expand to more than" in refused("\n".join(["a0: &a0 {x: 1}", *merged]))
 
 
 @pytest.mark.parametrize("deep", ["a: " + "[" * 100_000, "- " * 100_000 + "a", "{a: " * 100_000])
-def test_what_is_nested_too_deep_is_refused_and_ends_no_process(deep: str) -> None:
+def test_deeply_nested_yaml_is_rejected_without_crashing(deep: str) -> None:
     assert "line 1: its lists and sections are nested more than 32 deep" in refused(deep)
 
 
-def test_an_unknown_key_is_named() -> None:
+def test_config_error_names_an_unknown_key() -> None:
     assert "`segment_byte`" in refused(TEXT.replace("segment_bytes", "segment_byte"))
 
 
@@ -117,31 +117,31 @@ def test_an_unknown_key_is_named() -> None:
         ('"127.0.0.1:7000"', '"::1:7400"', "put an IPv6 host in brackets"),
     ],
 )
-def test_a_wrong_value_is_named(old: str, new: str, told: str) -> None:
+def test_config_error_identifies_an_invalid_value(old: str, new: str, told: str) -> None:
     assert old in TEXT
     message = refused(TEXT.replace(old, new))
     assert told in message or old == "ledgers:"
 
 
-def test_a_folder_may_be_named_as_a_shell_would_write_another_one() -> None:
+def test_folder_path_may_contain_a_literal_tilde_or_dollar_after_dot_slash() -> None:
     config = parse(TEXT.replace("data/group-0/a", "./~/a").replace("data/group-0/b", '"x/./$b"'))
     assert [one.folder for one in config.groups[0].replicas[:2]] == ["/base/~/a", "/base/x/$b"]
 
 
-def test_a_missing_file_is_one_sentence(tmp_path: Path) -> None:
+def test_missing_config_file_fails_with_a_clear_error(tmp_path: Path) -> None:
     with pytest.raises(EngineStopped, match="cannot be read") as stopped:
         load_config(tmp_path / "none.yml")
     assert stopped.value.code is ExitCode.CONFIG_INVALID
 
 
-def test_groups_without_slots_share_them_equally() -> None:
+def test_slots_are_divided_equally_among_groups_by_default() -> None:
     replicas = "replicas: [{id: b, peer: 'h:1', grpc: 'h:2', folder: x}]"
     config = parse(TEXT.replace("\n# Routers", f"\n  - {{group: 2, {replicas}}}\n# Routers"))
     shares = [(part.group, part.first, part.last) for part in slot_ranges(config.groups)]
     assert shares == [(0, 0, 1364), (1, 1365, 2729), (2, 2730, 4095)]
 
 
-def test_a_file_that_differs_from_the_log_is_reported_by_key() -> None:
+def test_config_differences_from_logged_settings_are_reported_by_key() -> None:
     config = parse(TEXT)
     logged = initial_settings(config)
     assert settings_differences(config, logged) == []
@@ -150,7 +150,7 @@ def test_a_file_that_differs_from_the_log_is_reported_by_key() -> None:
     assert logged.ledgers[0] == Ledger(1, "EUR", 2)
 
 
-def test_a_ledger_that_only_the_log_or_only_the_file_has_is_told_with_what_to_do() -> None:
+def test_ledger_missing_from_config_or_log_is_reported_with_the_fix() -> None:
     config = parse(TEXT)
     more = msgspec.structs.replace(config, ledgers=(*config.ledgers, Ledger(9, "GBP", 2)))
     (lacks,), (unknown,) = (
@@ -163,7 +163,7 @@ def test_a_ledger_that_only_the_log_or_only_the_file_has_is_told_with_what_to_do
     assert settings_differences(turned, initial_settings(config)) == []
 
 
-def test_roles_that_nobody_can_be_asked_for_are_told() -> None:
+def test_enforced_roles_without_tls_are_reported_as_not_enforced() -> None:
     config = parse(TEXT)
     enforced = msgspec.structs.replace(initial_settings(config), roles=Roles(1, Policy.ENFORCED))
     (told,) = settings_differences(config, enforced)
@@ -171,7 +171,7 @@ def test_roles_that_nobody_can_be_asked_for_are_told() -> None:
     assert settings_differences(msgspec.structs.replace(config, security=SecurityConfig()), enforced) == []
 
 
-def test_an_unknown_replica_is_told_with_the_known_ones() -> None:
+def test_unknown_replica_or_group_error_lists_the_known_ones() -> None:
     with pytest.raises(EngineStopped, match="its replicas are a"):
         replica_config(parse(TEXT), 0, "z")
     with pytest.raises(EngineStopped, match="its groups are 0"):
@@ -185,7 +185,7 @@ def test_addresses_split_into_host_and_port() -> None:
             split_address(wrong)
 
 
-def test_a_file_that_lacks_a_group_with_accounts_is_reported(tmp_path: Path) -> None:
+def test_config_missing_a_group_that_has_accounts_is_reported(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
     cut = msgspec.structs.replace(initial_settings(config), cuts=(SlotCutover(0, 1, ((2048, 4095),)),))
     (told,) = settings_differences(msgspec.structs.replace(config, groups=config.groups[:1]), cut)
@@ -194,7 +194,7 @@ def test_a_file_that_lacks_a_group_with_accounts_is_reported(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize(("real", "relative_to"), [("..2026_12_25", ""), ("elsewhere", "elsewhere")])
-def test_folders_are_beside_the_file_and_beside_the_link_that_kubernetes_makes(
+def test_relative_folders_resolve_from_the_real_file_or_its_kubernetes_symlink(
     tmp_path: Path, real: str, relative_to: str
 ) -> None:
     (tmp_path / real).mkdir()

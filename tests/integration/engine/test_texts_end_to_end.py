@@ -98,7 +98,7 @@ async def open_in(node: Node) -> dict[bytes, Said]:
 
 
 @pytest.mark.long
-async def test_what_was_sent_comes_back_everywhere_and_another_text_is_a_conflict(cluster: Running) -> None:
+async def test_texts_round_trip_in_all_reads_and_a_retry_with_other_text_conflicts(cluster: Running) -> None:
     accounts, draw = await opened(cluster), random.Random(SEED)
     sent = list[Transfer]()
     for _ in range(TRANSFERS):
@@ -153,7 +153,7 @@ async def test_what_was_sent_comes_back_everywhere_and_another_text_is_a_conflic
 
 
 @pytest.mark.long
-async def test_accounts_have_texts_and_are_found_by_them(cluster: Running) -> None:
+async def test_accounts_store_descriptions_and_are_found_by_reference_text(cluster: Running) -> None:
     here, there = cluster.accounts(0)[0], cluster.accounts(1)[0]
     made = [
         Account(id=here, ledger=1, reference_text="customer 4711", description="Zoë's savings"),
@@ -172,7 +172,7 @@ async def test_accounts_have_texts_and_are_found_by_them(cluster: Running) -> No
     assert is_conflict(other.outcome)
 
 
-async def test_packed_batches_say_once_what_many_records_refer_to(cluster: Running) -> None:
+async def test_records_in_a_packed_batch_can_share_one_reference_and_description(cluster: Running) -> None:
     here, also_here, there, _ = await opened(cluster)
     rows = np.zeros(4, RECORD_DTYPE)
     for number, row in enumerate(rows):
@@ -191,7 +191,7 @@ async def test_packed_batches_say_once_what_many_records_refer_to(cluster: Runni
 
 
 @pytest.mark.long
-async def test_a_group_that_no_router_reached_has_the_texts_of_what_it_decides(
+async def test_recovered_transfer_keeps_its_texts_if_no_router_reached_the_coordinator(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with running(two_groups(tmp_path, courier_grace_ms=100)) as cluster:
@@ -219,7 +219,7 @@ async def test_a_group_that_no_router_reached_has_the_texts_of_what_it_decides(
 
 
 @pytest.mark.long
-async def test_what_is_no_utf8_is_refused_with_a_sentence_and_not_logged(cluster: Running) -> None:
+async def test_invalid_utf8_description_is_rejected_without_being_logged(cluster: Running) -> None:
     here, also_here, _, _ = await opened(cluster)
     before = await cluster.log_records()
     request = PostTransfersRequest(transfers=[cluster.pay(here, also_here, description="rent for March")])
@@ -245,7 +245,7 @@ REFUSED: Final = [
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(("wrong", "field", "words"), REFUSED)
-async def test_what_is_no_text_of_one_line_is_refused_at_once(
+async def test_invalid_text_field_gets_a_fault_and_is_not_logged(
     cluster: Running, wrong: dict[str, Any], field: str, words: str
 ) -> None:
     here, also_here, _, _ = await opened(cluster)

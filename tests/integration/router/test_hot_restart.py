@@ -36,7 +36,7 @@ def sleeping(*words: str) -> "Iterator[subprocess.Popen[bytes]]":
             process.kill()
 
 
-async def test_a_port_is_shared_once_others_are_let_in() -> None:
+async def test_successor_can_bind_a_port_only_after_sharing_is_enabled() -> None:
     address = split_address(free_address())
     (own,) = await bind_sockets(*address)
     with own:
@@ -61,7 +61,7 @@ def takers(address: tuple[str, int], *listeners: socket.socket) -> set[socket.so
     return found
 
 
-async def test_no_connection_comes_to_a_socket_that_is_about_to_close(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_new_connections_go_only_to_the_successor_after_takeover(monkeypatch: pytest.MonkeyPatch) -> None:
     """It would be reset."""
     monkeypatch.setattr(hot_restart, "ACCEPT_GRACE_S", 0)
     monkeypatch.setattr(Predecessor, "_send_signal", lambda *_: None)
@@ -84,20 +84,20 @@ async def test_no_connection_comes_to_a_socket_that_is_about_to_close(monkeypatc
     before.close()
 
 
-async def test_a_port_at_which_nobody_is_let_in_is_not_open() -> None:
+async def test_port_is_not_shareable_before_its_owner_enables_sharing() -> None:
     address = free_address()
     (own,) = await bind_sockets(*split_address(address))
     with own:
         assert not await hot_restart._can_share_port(address)
 
 
-async def test_a_router_that_knows_of_no_successors_is_ended_first() -> None:
+async def test_predecessor_without_hot_restart_support_is_terminated_first() -> None:
     with sleeping("router") as before:
         assert not await Predecessor(before.pid).request_port_sharing(RouterConfig(grpc=free_address()), END_S_MAX)
         assert before.wait(END_S_MAX) == -signal.SIGTERM
 
 
-async def test_a_successor_without_its_certificate_ends_nobody(tmp_path: Path) -> None:
+async def test_successor_with_a_missing_certificate_leaves_the_old_router_running(tmp_path: Path) -> None:
     config = msgspec.structs.replace(two_groups(tmp_path), security=SecurityConfig(folder=str(tmp_path)))
     with sleeping("router") as before:
         with pytest.raises(EngineStopped, match="cannot be read"):
@@ -105,7 +105,7 @@ async def test_a_successor_without_its_certificate_ends_nobody(tmp_path: Path) -
         assert before.poll() is None
 
 
-async def test_one_that_has_ended_needs_nothing() -> None:
+async def test_takeover_succeeds_if_the_predecessor_has_already_exited() -> None:
     with sleeping("router") as before:
         before.kill()
         before.wait()
@@ -114,7 +114,7 @@ async def test_one_that_has_ended_needs_nothing() -> None:
         await predecessor.take_over([])
 
 
-def test_a_process_that_is_no_router_is_left_alone() -> None:
+def test_takeover_refuses_a_pid_that_is_not_a_router() -> None:
     with sleeping() as other:
         with pytest.raises(EngineStopped, match="is not a router") as refused:
             Predecessor(other.pid)

@@ -45,7 +45,7 @@ async def told(config: ClusterConfig) -> Figures:
 
 
 @pytest.mark.long
-async def test_each_request_and_each_transfer_is_counted_once_by_what_became_of_it(tmp_path: Path) -> None:
+async def test_each_request_and_transfer_is_counted_once_by_result(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
     async with running(config) as here:
         (bank,), (shop,) = here.accounts(0), here.accounts(1)
@@ -71,7 +71,7 @@ async def test_each_request_and_each_transfer_is_counted_once_by_what_became_of_
 
 
 @pytest.mark.long
-async def test_a_cluster_of_one_group_whose_answers_pass_unread_counts_the_same(tmp_path: Path) -> None:
+async def test_single_group_pass_through_responses_are_counted_by_outcome(tmp_path: Path) -> None:
     config = one_group(tmp_path)
     async with running_node(config), routing(config) as here:
         await here.node.make_accounts(BANK, SHOP)
@@ -89,7 +89,7 @@ async def test_a_cluster_of_one_group_whose_answers_pass_unread_counts_the_same(
 
 
 @pytest.mark.long
-async def test_what_a_silent_group_fails_is_counted_and_logged_with_the_callers_first_id(
+async def test_unresponsive_group_failure_is_counted_and_logged_with_the_first_id(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     config = two_groups(tmp_path)
@@ -124,7 +124,7 @@ def test_outcomes_and_duplicates_are_added_up(parts: int) -> None:
     assert samples["posting_engine_router_duplicates_total",] == 512
 
 
-def test_lines_are_rationed_and_the_next_one_says_how_many_were_not_written(caplog: pytest.LogCaptureFixture) -> None:
+def test_failure_log_is_rate_limited_and_reports_the_suppressed_count(caplog: pytest.LogCaptureFixture) -> None:
     ration = LogRateLimiter(lines_max=2, window_s=10.0)
     assert [ration.allows(now_s) for now_s in (0.0, 1.0, 2.0, 9.9, 10.0, 10.5, 11.0)] == [1, 1, 0, 0, 1, 0, 1]
     assert (ration.take_withheld(), ration.take_withheld()) == (3, 0)
@@ -135,7 +135,7 @@ def test_lines_are_rationed_and_the_next_one_says_how_many_were_not_written(capl
     assert vars(caplog.records[-1])["withheld"] == 7
 
 
-def test_what_is_wrong_with_a_request_itself_is_not_logged(caplog: pytest.LogCaptureFixture) -> None:
+def test_invalid_request_errors_are_left_out_of_the_failure_log(caplog: pytest.LogCaptureFixture) -> None:
     failures, words = FailureLog(), np.zeros((2, 16), np.uint64)
     wrong = invalid(Reason.REQUEST_INVALID, "no")
     failures.log_request("GetAccounts", wrong, b"", CALLER)
@@ -150,7 +150,7 @@ def test_what_is_wrong_with_a_request_itself_is_not_logged(caplog: pytest.LogCap
     assert "1 of 2 transfers" in caplog.records[0].getMessage() and len(caplog.records) == 2
 
 
-def test_the_first_id_of_any_request_is_found_and_a_broken_one_has_none() -> None:
+def test_first_id_is_extracted_from_requests_and_empty_for_malformed_ones() -> None:
     packed = PostTransfersRequest(transfers=[transfer(9, BANK, SHOP)]).SerializeToString()
     assert first_id("StreamTransfers", packed) == identity(9)
     assert first_id("GetAccounts", GetAccountsRequest(ids=[SHOP, BANK]).SerializeToString()) == SHOP
@@ -158,7 +158,7 @@ def test_the_first_id_of_any_request_is_found_and_a_broken_one_has_none() -> Non
     assert first_id("GetAccounts", b"\xff") == first_id("ListLedgers", b"") == first_id("PostTransfers", b"") == b""
 
 
-def test_a_silent_group_is_told_once_when_it_begins_and_once_when_it_ends(
+def test_group_outage_is_logged_once_at_its_start_and_once_at_recovery(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     now_s = 100.0

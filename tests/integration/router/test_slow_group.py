@@ -163,7 +163,9 @@ async def questions(cluster: Running) -> dict[str, Ask]:
 
 
 @pytest.mark.long
-async def test_whoever_waits_three_times_as_long_is_answered(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_requests_succeed_with_a_timeout_of_three_times_the_group_delay(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with one_late(tmp_path, monkeypatch) as (cluster, proxy):
         asked = await questions(cluster)
         right = {name: await ask(60.0) for name, ask in asked.items()}

@@ -61,7 +61,7 @@ class Follower:
 
 
 @pytest.mark.long
-async def test_each_transfer_is_told_once_by_the_group_that_decides_it(cluster: Running) -> None:
+async def test_each_transfer_is_published_once_by_its_coordinator(cluster: Running) -> None:
     (here, other), (there, last) = cluster.accounts(0, 2), cluster.accounts(1, 2)
     await cluster.node.make_accounts(here, other, there, last)
     followed = Follower(cluster)
@@ -86,7 +86,7 @@ async def test_each_transfer_is_told_once_by_the_group_that_decides_it(cluster: 
 
 
 @pytest.mark.long
-async def test_a_cursor_of_one_group_goes_on_in_all_others_from_their_beginning(cluster: Running) -> None:
+async def test_single_group_cursor_starts_the_other_groups_from_their_beginning(cluster: Running) -> None:
     async with AsyncClient(cluster.node.address) as client, asyncio.timeout(WAIT_S_MAX):
         async with aclosing(client.events(0, groups=[0])) as told:
             cursor = (await anext(told)).cursor
@@ -96,7 +96,7 @@ async def test_a_cursor_of_one_group_goes_on_in_all_others_from_their_beginning(
 
 
 @pytest.mark.long
-async def test_one_group_alone_can_be_followed(cluster: Running) -> None:
+async def test_subscription_can_be_limited_to_one_group(cluster: Running) -> None:
     told = await Follower(cluster, groups=[1], from_time=0).until(1)
     assert [(group, event.kind) for group, event in told] == [(1, Kind.SETTINGS)]
 
@@ -114,7 +114,9 @@ async def test_one_group_alone_can_be_followed(cluster: Running) -> None:
         ({"begin": [GroupPosition(group=1, position=900)]}, "position 900 is past the end of group 1, which is at 1"),
     ],
 )
-async def test_what_cannot_be_followed_is_refused_with_a_sentence(cluster: Running, asked: Any, said: str) -> None:
+async def test_invalid_subscribe_request_is_rejected_with_a_clear_error(
+    cluster: Running, asked: Any, said: str
+) -> None:
     with pytest.raises(grpc.aio.AioRpcError) as refused:
         await Follower(cluster, **asked).until(1)
     assert refused.value.code() is grpc.StatusCode.INVALID_ARGUMENT
@@ -122,7 +124,7 @@ async def test_what_cannot_be_followed_is_refused_with_a_sentence(cluster: Runni
 
 
 @pytest.mark.parametrize("late_s", [1.4, 5.5])
-def test_a_slow_group_is_followed_by_whoever_waits(late_s: float) -> None:
+def test_subscription_waits_for_a_slow_groups_start_position(late_s: float) -> None:
     place = GroupPosition(position=7)
 
     async def describe(_: str, timeout_s: float) -> None:
@@ -147,7 +149,7 @@ def test_a_slow_group_is_followed_by_whoever_waits(late_s: float) -> None:
     assert first.value.args == (place,)
 
 
-def test_events_that_take_long_come_though_a_replica_says_at_once_where_they_begin() -> None:
+def test_slow_events_are_delivered_after_a_fast_initial_position_response() -> None:
     def stream(*_: object) -> SimpleNamespace:
         told = (SubscribeResponse(next=[GroupPosition(position=7)], packed=b"e" * bool(at)) for at in range(99))
 
@@ -166,7 +168,7 @@ def test_events_that_take_long_come_though_a_replica_says_at_once_where_they_beg
     assert virtually(follow()) == [b"", b"", b"e", b"e", b"e"]
 
 
-def test_a_kept_place_is_looked_up_where_it_is_known_not_at_a_replica_that_catches_up() -> None:
+def test_stored_cursor_is_resolved_from_an_up_to_date_replica() -> None:
     kept, asked = SubscriptionPlace(subscription="books", position=7, time=9), list[GroupPosition]()
 
     async def describe(address: str, _: float) -> DescribeClusterResponse:
@@ -239,7 +241,7 @@ def test_a_new_group_waits_for_the_events_from_before_its_cutover(
 
 
 @pytest.mark.long
-async def test_who_does_not_wait_for_ever_is_told_that_nobody_answers(tmp_path: Path) -> None:
+async def test_subscriber_with_a_wait_limit_gets_unavailable_after_the_cluster_stops(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
     async with AsyncClient(config.routers[0].grpc) as client:
         batches = client.event_batches(wait_s=0.1)
@@ -252,7 +254,7 @@ async def test_who_does_not_wait_for_ever_is_told_that_nobody_answers(tmp_path: 
 
 
 @pytest.mark.long
-async def test_a_group_that_is_away_keeps_nobody_from_following_the_others(
+async def test_unavailable_group_does_not_block_events_from_other_groups(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     config = two_groups(tmp_path)
@@ -281,7 +283,7 @@ async def test_a_group_that_is_away_keeps_nobody_from_following_the_others(
 
 
 @pytest.mark.long
-async def test_events_of_another_cluster_that_got_the_port_are_none_of_this_one(tmp_path: Path) -> None:
+async def test_event_stream_ignores_a_different_cluster_at_the_same_address(tmp_path: Path) -> None:
     own = one_group(tmp_path)
     async with running_node(msgspec.structs.replace(own, cluster_id="f" * 32)):
         client = create_group_client(own, own.groups[0])

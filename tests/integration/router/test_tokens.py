@@ -65,14 +65,16 @@ def tokens(tmp_path: Path) -> TokenVerifier:
     ],
     ids=lambda value: value if len(value) < 60 else "",
 )
-def test_a_token_that_proves_nothing_is_refused_in_one_sentence(tokens: TokenVerifier, shown: str, why: str) -> None:
+def test_invalid_token_is_rejected_as_unauthenticated_with_the_reason(
+    tokens: TokenVerifier, shown: str, why: str
+) -> None:
     with pytest.raises(CallFailed) as refused:
         tokens.verify(shown)
     assert why in refused.value.fault.message
     assert refused.value.fault.code == grpc.StatusCode.UNAUTHENTICATED.value[0]
 
 
-def test_a_valid_token_is_checked_once_and_again_once_it_has_expired(
+def test_token_verification_is_cached_until_the_token_expires(
     tokens: TokenVerifier, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("router.tokens.CACHED_TOKENS_MAX", 3)
@@ -107,7 +109,7 @@ class Shown:
         return self._metadata
 
 
-def test_no_token_makes_a_router(config: ClusterConfig, tokens: TokenVerifier) -> None:
+def test_token_never_grants_cluster_member_privileges(config: ClusterConfig, tokens: TokenVerifier) -> None:
     router = f"spiffe://{CLUSTER_ID}/router/0"
     security = load_security(config, "router/0")
     assert security is not None and security.is_cluster_member([router])
@@ -117,7 +119,7 @@ def test_no_token_makes_a_router(config: ClusterConfig, tokens: TokenVerifier) -
         CallerAuthenticator(security).authenticate(cast(Any, Shown(f"Bearer {token()}")))
 
 
-def test_keys_are_exchanged_and_those_that_are_none_refused(tokens: TokenVerifier, tmp_path: Path) -> None:
+def test_signing_keys_can_be_rotated_and_invalid_key_files_are_rejected(tokens: TokenVerifier, tmp_path: Path) -> None:
     theirs = json.loads(jwt.algorithms.ECAlgorithm.to_jwk(THEIRS.public_key())) | {"kid": "two"}
     before = f"Bearer {token()}"
     tokens.verify(before)
@@ -135,7 +137,7 @@ def test_keys_are_exchanged_and_those_that_are_none_refused(tokens: TokenVerifie
         TokenVerifier(CLUSTER_ID, tmp_path)
 
 
-def test_tokens_want_a_secure_cluster(tmp_path: Path) -> None:
+def test_token_port_requires_a_tls_cluster(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
     router = msgspec.structs.replace(config.routers[0], tokens=free_address())
     path = write_cluster(msgspec.structs.replace(config, routers=(router,)), tmp_path)
@@ -153,9 +155,7 @@ def config(tmp_path: Path) -> ClusterConfig:
     return found
 
 
-async def test_a_caller_with_a_token_is_served_at_its_own_port_and_nowhere_else(
-    config: ClusterConfig, tmp_path: Path
-) -> None:
+async def test_token_is_accepted_only_on_the_token_port(config: ClusterConfig, tmp_path: Path) -> None:
     shown, file = shop(config), tmp_path / "token"
     file.write_text(token(sub=f"spiffe://{CLUSTER_ID}/router/0"))
     port = str(config.routers[0].tokens)
@@ -198,7 +198,7 @@ async def test_no_call_is_served_for_a_token_of_another_cluster(config: ClusterC
         assert await cluster.journal_rows() == before
 
 
-async def test_a_stream_ends_with_its_token_and_posts_go_on_by_the_next_one(
+async def test_stream_ends_when_its_token_expires_and_posting_resumes_with_a_new_one(
     config: ClusterConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clock = ExpiryClock(monkeypatch)
@@ -220,7 +220,7 @@ async def test_a_stream_ends_with_its_token_and_posts_go_on_by_the_next_one(
 
 
 @pytest.mark.long
-def test_a_key_that_names_no_algorithm_is_for_all_of_its_kind(tmp_path: Path) -> None:
+def test_rsa_key_without_an_algorithm_verifies_both_rs_and_ps_tokens(tmp_path: Path) -> None:
     key = rsa.generate_private_key(65537, 2048)
     write_keys(tmp_path, json.loads(jwt.algorithms.RSAAlgorithm.to_jwk(key.public_key())) | {"kid": "azure"})
     known = TokenVerifier(CLUSTER_ID, tmp_path)

@@ -67,7 +67,7 @@ class OneGroup:
 
 
 @pytest.mark.parametrize(("follows_lost", "logged"), [(True, Logged.UNKNOWN), (False, Logged.NO)])
-async def test_an_account_is_not_denied_that_an_attempt_without_an_answer_may_have_made(
+async def test_account_creation_fault_has_an_unknown_outcome_after_a_lost_response(
     follows_lost: bool, logged: Logged
 ) -> None:
     late = AccountResult(fault=fault_to_status(deadline_passed("nobody logged it")))
@@ -97,7 +97,7 @@ class Moved:
         raise CallFailed(stale_placement("accounts have moved"))
 
 
-async def test_an_account_that_was_made_is_told_though_another_one_has_moved() -> None:
+async def test_created_account_is_reported_although_another_has_a_stale_placement() -> None:
     """Asked for again as a whole, the first group might be busy, and deny it."""
     made = messages.CreateAccountsResponse(results=[AccountResult(outcome=OUTCOME_ACCOUNT_CREATED)])
     directory = cast(Any, HalfMoved(LeaderResponse(made.SerializeToString(), follows_lost_attempt=False)))
@@ -118,9 +118,7 @@ async def fault_in(answering: Any) -> Fault:
 
 @pytest.mark.long
 @pytest.mark.parametrize("group", [0, 1])
-async def test_calls_name_the_group_that_is_silent_and_tell_what_the_other_one_knows(
-    tmp_path: Path, group: int
-) -> None:
+async def test_calls_name_the_unresponsive_group_and_return_the_other_groups_data(tmp_path: Path, group: int) -> None:
     async with without(two_groups(tmp_path), group) as (cluster, here, there):
         near = cluster.accounts(1 - group, 2)[1]
         await cluster.node.make_accounts(near)
@@ -158,7 +156,7 @@ async def test_calls_name_the_group_that_is_silent_and_tell_what_the_other_one_k
 
 
 @pytest.mark.long
-async def test_a_transfer_of_the_living_group_is_told_though_the_other_one_is_silent(tmp_path: Path) -> None:
+async def test_transfer_in_a_live_group_is_found_while_another_group_is_unresponsive(tmp_path: Path) -> None:
     async with without(two_groups(tmp_path), 1) as (cluster, here, _):
         shop = cluster.accounts(0, 2)[1]
         await cluster.node.make_accounts(shop)
@@ -176,7 +174,7 @@ async def test_a_transfer_of_the_living_group_is_told_though_the_other_one_is_si
 
 
 @pytest.mark.long
-async def test_what_a_silent_group_decided_is_found_by_its_reference_where_the_payer_lives(tmp_path: Path) -> None:
+async def test_reference_search_uses_the_payers_group_if_the_coordinator_is_down(tmp_path: Path) -> None:
     async with without(two_groups(tmp_path), 1) as (cluster, _, there):
         request = ListTransfersRequest(reference=INVOICE, return_partial_success=True, page_size=1)
         found = list[bytes]()
@@ -191,7 +189,7 @@ async def test_what_a_silent_group_decided_is_found_by_its_reference_where_the_p
 
 
 @pytest.mark.long
-async def test_what_was_reversed_is_not_told_as_nothing_while_the_group_that_knows_is_away(tmp_path: Path) -> None:
+async def test_reversed_amount_is_unknown_not_zero_while_the_coordinator_is_down(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster:
         (payer, shop), (payee,) = cluster.accounts(0, 2), cluster.accounts(1)
         await cluster.node.make_accounts(payer, shop, payee)
@@ -216,7 +214,7 @@ async def test_what_was_reversed_is_not_told_as_nothing_while_the_group_that_kno
 
 
 @pytest.mark.long
-async def test_what_a_silent_group_may_have_told_otherwise_is_told_by_nobody_else_but_in_a_stale_read(
+async def test_only_stale_reads_return_state_that_a_down_coordinator_may_contradict(
     tmp_path: Path,
 ) -> None:
     """A hold has ended there first, and a refusal has a reason."""
@@ -245,7 +243,7 @@ async def test_what_a_silent_group_may_have_told_otherwise_is_told_by_nobody_els
 
 
 @pytest.mark.long
-async def test_each_group_tells_the_same_time_of_a_transfer_between_them(tmp_path: Path) -> None:
+async def test_both_groups_report_the_same_timestamp_for_a_cross_group_transfer(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster:
         (payer,), (payee,) = cluster.accounts(0), cluster.accounts(1)
         await cluster.node.make_accounts(payer, payee)
@@ -266,7 +264,7 @@ async def test_each_group_tells_the_same_time_of_a_transfer_between_them(tmp_pat
 
 
 @pytest.mark.long
-async def test_a_days_report_names_the_silent_group(tmp_path: Path) -> None:
+async def test_day_report_error_names_the_unresponsive_group(tmp_path: Path) -> None:
     async with without(two_groups(tmp_path), 1) as (cluster, *_):
         cut_ns = time.time_ns()
         while await closed_at(cluster, 0, cut_ns) != cut_ns:
@@ -282,7 +280,7 @@ async def test_a_days_report_names_the_silent_group(tmp_path: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.usefixtures("patient_client")
-async def test_of_two_callers_of_one_client_only_the_one_who_needs_the_silent_group_waits(tmp_path: Path) -> None:
+async def test_post_to_an_unresponsive_group_does_not_block_the_clients_other_posts(tmp_path: Path) -> None:
     async with without(two_groups(tmp_path), 1) as (cluster, here, there):
         shop = cluster.accounts(0, 2)[1]
         await cluster.node.make_accounts(shop)
@@ -298,7 +296,7 @@ async def test_of_two_callers_of_one_client_only_the_one_who_needs_the_silent_gr
                 pays_there.cancel()
 
 
-async def test_answers_are_due_before_the_caller_stops_waiting() -> None:
+async def test_server_deadline_is_earlier_than_the_callers_deadline() -> None:
     before, caller = time.monotonic(), cast(Any, Waiting(1.0))
     for until_s in (request_deadline_s(caller, 60_000), deadline_s(caller, 60)):
         assert before < until_s <= time.monotonic() + 0.9

@@ -55,7 +55,7 @@ def crossing_share(people: WorkloadAccounts, batches: list[Words]) -> float:
 
 
 @pytest.mark.parametrize("name", MIXES)
-def test_a_mix_is_valid_has_no_id_twice_and_is_the_same_for_the_same_seed(name: str) -> None:
+def test_workload_is_valid_has_unique_ids_and_is_deterministic_for_a_seed(name: str) -> None:
     first, second, other = mix(), mix(), mix(seed=2)
     batches = [first.batch(name, 500) for _ in range(3)]
     assert all((one == second.batch(name, 500)).all() for one in batches)
@@ -67,21 +67,19 @@ def test_a_mix_is_valid_has_no_id_twice_and_is_the_same_for_the_same_seed(name: 
 
 @pytest.mark.parametrize(("share", "groups", "expected"), [(0, 2, 0), (0.25, 2, 0.25), (1, 2, 1), (1, 1, 0)])
 @pytest.mark.parametrize("name", ["uniform", "zipf"])
-def test_the_share_that_crosses_groups_is_as_asked_for(name: str, share: float, groups: int, expected: float) -> None:
+def test_workload_has_the_requested_cross_group_share(name: str, share: float, groups: int, expected: float) -> None:
     made = mix(SHARES._replace(crossing=share), groups)
     assert crossing_share(cast(groups), [made.batch(name, 4000)]) == pytest.approx(expected, abs=0.03)
 
 
 @pytest.mark.parametrize(("share", "expected"), [(-1, 0.5), (0.1, 0.1)])
-def test_a_hot_account_meets_accounts_of_other_groups_as_they_lie_or_as_asked_for(
-    share: float, expected: float
-) -> None:
+def test_hot_account_workload_has_the_natural_or_requested_cross_group_share(share: float, expected: float) -> None:
     made = mix(SHARES._replace(hot_crossing=share))
     for name in ("hot-credit", "hot-debit-limited"):
         assert crossing_share(cast(), [made.batch(name, 4000)]) == pytest.approx(expected, abs=0.08)
 
 
-def test_accounts_that_are_too_few_for_the_shares_are_told_and_not_searched_for_ever() -> None:
+def test_too_few_accounts_for_the_requested_shares_raises_an_error() -> None:
     everybody = cast()
     lonely = everybody._replace(groups=np.arange(len(everybody.groups)).astype(np.uint16))
     made = MixGenerator(lonely, SHARES._replace(crossing=0, hot_crossing=0), np.random.default_rng(1))
@@ -90,20 +88,20 @@ def test_accounts_that_are_too_few_for_the_shares_are_told_and_not_searched_for_
             made.batch(name, 10)
 
 
-def test_the_hot_account_is_in_every_transfer_on_its_side() -> None:
+def test_hot_account_workloads_use_the_hot_account_in_every_transfer() -> None:
     ids = cast().ids
     assert (mix().batch("hot-credit", 100)[:, 4:6] == ids[FEES]).all()
     assert (mix().batch("hot-debit-limited", 100)[:, 2:4] == ids[PAYER]).all()
 
 
-def test_in_the_zipf_mix_few_accounts_pay_much() -> None:
+def test_zipf_workload_concentrates_debits_on_a_few_accounts() -> None:
     debits = mix().batch("zipf", 8000)[:, 2]
     counts = np.sort(np.unique(debits, return_counts=True)[1])[::-1]
     assert counts[:4].sum() > 0.25 * 8000
     assert len(counts) > PEOPLE / 2
 
 
-def test_a_hold_is_a_reservation_and_its_commit_as_neighbours_within_the_size_of_a_batch() -> None:
+def test_workload_puts_each_commit_right_after_its_reservation_in_the_batch() -> None:
     words = mix(SHARES._replace(holds=0.5, crossing=0)).batch("uniform", 900)
     rows = as_records(words)
     reserves = np.flatnonzero(rows["kind"] == Kind.RESERVE)
@@ -114,7 +112,7 @@ def test_a_hold_is_a_reservation_and_its_commit_as_neighbours_within_the_size_of
     assert not faults_of(words).any()
 
 
-def test_only_what_was_answered_as_posted_moves_money_and_reservations_move_none() -> None:
+def test_expected_balances_ignore_refused_transfers_and_reservations() -> None:
     made, people = mix(SHARES._replace(holds=1, crossing=0)), cast()
     hold = made.batch("uniform", 2)
     plain = made.build_posts(np.array([[BANK, FEES], [BANK, FEES]]), np.array([7, 9]))
@@ -161,7 +159,7 @@ async def drained_of(purse: Purse) -> tuple[int, int, int]:
 
 
 @pytest.mark.long
-async def test_the_drain_tells_false_refusals_and_overdrafts_from_an_account_that_is_spent() -> None:
+async def test_drain_workload_detects_false_refusals_and_overdrafts() -> None:
     assert await drained_of(Purse()) == (0, 0, 0)
     assert await drained_of(Purse(refuses_at=100)) == (1, 0, 0)
     assert await drained_of(Purse(gives_more=3)) == (0, 3, 0)
@@ -177,7 +175,7 @@ RATIOS = MixRates(
 )
 
 
-def test_ratios_are_medians_of_the_same_rounds_and_what_had_no_buckets_is_named_so() -> None:
+def test_ratios_are_per_round_medians_and_runs_without_buckets_are_labeled() -> None:
     figures = ratio_metrics(RATIOS)
     assert figures["hot_credit_vs_uniform_without_buckets"] == 0.8
     assert figures["hot_credit_vs_uniform_range_without_buckets"] == [0.5, 0.9]
@@ -188,7 +186,7 @@ def test_ratios_are_medians_of_the_same_rounds_and_what_had_no_buckets_is_named_
     assert not {"hot_credit_vs_uniform", "hot_debit_limited_vs_uniform", "hot_credit_cross_share"} & set(figures)
 
 
-def test_the_price_of_a_payroll_is_the_quotient_of_the_p99s() -> None:
+def test_payroll_impact_is_p99_during_divided_by_p99_before() -> None:
     p99s_ms = {"before": 10.0, "during": 30.0, "after": 20.0}
     stream = SimpleNamespace(
         phases=[PhaseSummary(name, 50.0, 100, {"p50": 1.0, "p99": ms}) for name, ms in p99s_ms.items()]
@@ -213,7 +211,7 @@ def test_a_plot_is_well_formed_and_draws_every_line_within_its_frame() -> None:
 
 
 @pytest.mark.parametrize("differences", [0, 4])
-def test_the_page_loads_nothing_and_says_whether_its_figures_count(differences: int) -> None:
+def test_report_page_is_self_contained_and_flags_invalid_results(differences: int) -> None:
     figures = {"a_figure": 12.5, "differences": differences, "books_balanced": True}
     text = render_page(figures, {"seed": 1}, RATIOS)
     assert text.count("<svg") == 2
@@ -240,7 +238,7 @@ posting_engine_journal_rows_total{{kind="post",outcome="posted",step="commit"}} 
 """
 
 
-def test_what_crossed_groups_is_what_deciders_journals_say_and_leaders_alone_are_asked() -> None:
+def test_cross_group_share_uses_journal_metrics_from_leaders_only() -> None:
     assert parse_journal_rows(METRICS.format(leads=1.0)) == JournalRows(local=95, crossing=5)
     assert parse_journal_rows(METRICS.format(leads=1.0)).crossing_share == 0.05
     assert parse_journal_rows(METRICS.format(leads=0.0)) == JournalRows() and JournalRows().crossing_share == 0

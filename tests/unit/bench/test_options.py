@@ -38,7 +38,9 @@ def test_help_names_the_command_and_every_default(bench_run: RunBenchmark) -> No
         (["bench.smoke", "--replicas", "none"], "none is not a whole number"),
     ],
 )
-def test_what_makes_no_sense_is_refused_at_once(options: list[str], words: str, bench_run: RunBenchmark) -> None:
+def test_invalid_benchmark_options_exit_with_a_usage_error(
+    options: list[str], words: str, bench_run: RunBenchmark
+) -> None:
     refused = bench_run(*options)
     assert refused.returncode == 2
     assert words in refused.stderr
@@ -53,7 +55,7 @@ def test_what_makes_no_sense_is_refused_at_once(options: list[str], words: str, 
         (["--report", "/proc/report"], "/proc/report"),
     ],
 )
-def test_what_cannot_be_measured_or_kept_is_told_in_one_sentence_before_anything_starts(
+def test_unusable_benchmark_setup_fails_early_with_a_one_line_error(
     options: list[str], words: str, bench_run: RunBenchmark
 ) -> None:
     refused = bench_run("bench.peers", "--systems", "posting-engine", *options)

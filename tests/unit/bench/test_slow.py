@@ -5,7 +5,7 @@ import numpy as np
 from bench.slow import CAUSE_CPU_CONTENTION, CAUSE_DISK, count_slow_causes
 
 
-def test_each_slow_post_has_the_cause_that_explains_it() -> None:
+def test_each_slow_post_is_attributed_to_its_cause() -> None:
     took_ms, ran_ms, waited_ms = np.ones(20), np.tile([0.6, 0.0], (20, 1)), np.zeros((20, 2))
     took_ms[:5] = 4, 4, 4, 4, 1.9
     ran_ms[0, 1] = ran_ms[4, 1] = 2.5

@@ -60,13 +60,13 @@ def named(faults: Iterator[InjectableFault]) -> dict[str, InjectableFault]:
     return {str(fault): fault for fault in faults}
 
 
-async def test_a_kill_ends_the_process_of_that_name(process: "subprocess.Popen[bytes]") -> None:
+async def test_kill_fault_sends_sigkill_to_the_named_process(process: "subprocess.Popen[bytes]") -> None:
     faults = named(process_faults(lambda: {"node 0/a": process.pid}))
     assert await faults["kill node 0/a"].action(Hasty()) == ""
     assert process.wait(60) == -signal.SIGKILL
 
 
-async def test_a_frozen_process_goes_on_even_if_the_run_ends(process: "subprocess.Popen[bytes]") -> None:
+async def test_frozen_process_is_resumed_when_the_fault_is_cancelled(process: "subprocess.Popen[bytes]") -> None:
     faults = named(process_faults(lambda: {"node 0/a": process.pid}))
     freezing = asyncio.ensure_future(faults["freeze node 0/a"].action(Patient()))
     while state_of(process) != "T":
@@ -77,13 +77,13 @@ async def test_a_frozen_process_goes_on_even_if_the_run_ends(process: "subproces
         await asyncio.sleep(0.001)
 
 
-async def test_what_does_not_run_is_said() -> None:
+async def test_kill_fault_reports_a_process_that_is_not_running() -> None:
     names = iter([{"node 0/a": 1}, {}])
     faults = named(process_faults(lambda: next(names)))
     assert await faults["kill node 0/a"].action(Hasty()) == NOT_RUNNING_MESSAGE
 
 
-async def test_each_fault_is_noted_before_it_is_done_and_a_command_that_fails_after(tmp_path: Path) -> None:
+async def test_fault_is_logged_before_injection_and_its_command_failure_after(tmp_path: Path) -> None:
     told, done = [], tmp_path / "done"
     command = f"touch {done}; exit 3"
     breaker = FaultInjector(list(command_faults([command])), 0.01, random.Random(1))
@@ -102,14 +102,14 @@ async def test_each_fault_is_noted_before_it_is_done_and_a_command_that_fails_af
     ]
 
 
-async def test_a_command_that_never_ends_is_ended(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_fault_command_is_stopped_after_its_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(acting, "COMMAND_S_MAX", 0.05)
     (fault,) = command_faults(["sleep 60"])
     assert "the command ran for more than 0.05 s, and was stopped" in await fault.action(Patient())
 
 
 @pytest.mark.long
-async def test_a_command_that_runs_when_the_load_ends_is_ended_and_may_mend_what_it_broke(tmp_path: Path) -> None:
+async def test_fault_command_is_terminated_gracefully_when_the_load_ends(tmp_path: Path) -> None:
     broken, mended, told = tmp_path / "broken", tmp_path / "mended", list[str]()
     command = f"trap 'touch {mended}; exit' TERM; touch {broken}; sleep 100 & wait"
     breaker = FaultInjector(list(command_faults([command])), 0.01, random.Random(1))
@@ -141,7 +141,7 @@ class Scene:
         return do
 
 
-def test_one_replica_of_a_group_is_broken_at_a_time_and_other_groups_meanwhile() -> None:
+def test_faults_overlap_across_groups_but_never_within_a_group() -> None:
     scene = Scene("group 0", "group 0", "group 1", "routers", CLUSTER_SCOPE)
 
     async def play() -> None:
@@ -157,7 +157,7 @@ def test_one_replica_of_a_group_is_broken_at_a_time_and_other_groups_meanwhile()
     assert scene.at_work == []
 
 
-def test_a_place_is_broken_again_only_once_it_is_whole_and_what_it_lacks_too_long_is_said() -> None:
+def test_unrecovered_group_is_reported_and_gets_no_new_fault() -> None:
     scene, told, asked = Scene("group 0"), [], []
 
     async def lacks(place: str) -> str:
@@ -199,7 +199,7 @@ def test_the_graceful_restart_comes_after_the_other_kinds_and_faults_get_the_cho
     assert injected[:2] == [("kill", 7.0), (GRACEFUL_RESTART, 7.0)]
 
 
-def test_one_bit_changes_where_something_is_written(tmp_path: Path) -> None:
+def test_flip_bit_changes_one_bit_in_the_written_part_of_a_file(tmp_path: Path) -> None:
     folder = tmp_path / "group-0" / "a"
     folder.mkdir(parents=True)
     before = bytes(50_000) + b"written" + bytes(50_000)
@@ -212,7 +212,9 @@ def test_one_bit_changes_where_something_is_written(tmp_path: Path) -> None:
     assert where == f"group-0/a/log, byte {at}"
 
 
-async def test_a_lost_folder_is_replaced(tmp_path: Path, process: "subprocess.Popen[bytes]") -> None:
+async def test_folder_loss_fault_kills_the_node_deletes_its_data_and_replaces_it(
+    tmp_path: Path, process: "subprocess.Popen[bytes]"
+) -> None:
     folder, replaced = tmp_path / "a", []
     folder.mkdir()
 
@@ -243,7 +245,7 @@ for _ in sys.stdin:
 """
 
 
-def test_a_bad_machine_has_the_troubles_that_it_is_told(tmp_path: Path) -> None:
+def test_faulty_machine_applies_and_clears_the_configured_faults(tmp_path: Path) -> None:
     try:
         library = compile_fault_library(tmp_path)
     except RuntimeError as error:

@@ -35,7 +35,7 @@ def begun(path: Path) -> HistoryWriter:
     return writer
 
 
-def test_what_is_written_is_read(path: Path) -> None:
+def test_history_file_round_trips_requests_responses_and_failures(path: Path) -> None:
     with begun(path) as writer:
         post = writer.write_request(10, POST, "holds", 1, legs=[LEG])
         read = writer.write_request(11, BALANCES, "reads", names=["b"])
@@ -54,14 +54,14 @@ def test_what_is_written_is_read(path: Path) -> None:
     assert (second.names, second.result, second.fault, second.unknown) == (("b",), None, "no answer", False)
 
 
-def test_a_call_is_in_the_file_before_its_answer_and_stays_unknown_without_one(path: Path) -> None:
+def test_call_without_a_response_is_recorded_with_an_unknown_outcome(path: Path) -> None:
     with begun(path) as writer:
         writer.write_request(10, POST, "payments", legs=[LEG])
         (call,) = read_history(path).calls
         assert (call.responded_ns, call.result, call.unknown) == (None, None, True)
 
 
-def test_a_last_line_that_was_cut_off_is_left_out(path: Path) -> None:
+def test_truncated_last_history_line_is_ignored(path: Path) -> None:
     with begun(path) as writer:
         number = writer.write_request(10, BALANCES, "reads", names=["b"])
         writer.write_response(number, 20, [ObservedBalance(1, 2, 0, 0, 1)])
@@ -70,7 +70,7 @@ def test_a_last_line_that_was_cut_off_is_left_out(path: Path) -> None:
     assert call.result is None
 
 
-def test_a_note_that_somebody_else_adds_counts_from_the_line_before(path: Path) -> None:
+def test_externally_added_note_takes_the_time_of_the_previous_line(path: Path) -> None:
     with begun(path) as writer:
         writer.write_request(10, POST, "payments", legs=[LEG])
         with path.open("a") as file:
@@ -81,14 +81,14 @@ def test_a_note_that_somebody_else_adds_counts_from_the_line_before(path: Path) 
     assert len(history.calls) == 2
 
 
-def test_an_older_history_is_never_written_over(path: Path) -> None:
+def test_existing_history_file_is_never_overwritten(path: Path) -> None:
     path.write_text("what was there")
     with pytest.raises(FileExistsError):
         HistoryWriter(path)
     assert path.read_text() == "what was there"
 
 
-def test_nobody_goes_on_with_a_history_whose_run_still_writes(path: Path) -> None:
+def test_history_cannot_be_reopened_while_it_is_being_written(path: Path) -> None:
     with begun(path) as writer:
         writer.write_request(10, POST, "payments", legs=[LEG])
         with pytest.raises(InvalidHistory, match="still being written"):
@@ -99,7 +99,7 @@ def test_nobody_goes_on_with_a_history_whose_run_still_writes(path: Path) -> Non
 
 
 @pytest.mark.parametrize("text", ["", "[]\n", "{}\n", '{"chaos":1}\n', "no JSON\n", '{"chaos":2}\n'])
-def test_another_file_is_told_to_be_none(path: Path, text: str) -> None:
+def test_file_that_is_not_a_history_is_rejected(path: Path, text: str) -> None:
     path.write_text(text)
     with pytest.raises(InvalidHistory, match=r"history\.jsonl"):
         read_history(path)
@@ -109,7 +109,7 @@ def test_another_file_is_told_to_be_none(path: Path, text: str) -> None:
     "line",
     ["killed a", "", "7", '"killed a"', '{"do":', '{"nota": "killed a"}', '{"note": "x", "at": "noon"}', "\udcff"],
 )
-def test_what_a_tester_mistyped_is_skipped_and_named(path: Path, line: str) -> None:
+def test_malformed_tester_note_is_skipped_and_reported(path: Path, line: str) -> None:
     with begun(path) as writer:
         writer.write_request(10, POST, "payments", legs=[LEG])
         with path.open("ab") as file:
@@ -121,7 +121,7 @@ def test_what_a_tester_mistyped_is_skipped_and_named(path: Path, line: str) -> N
 
 
 @pytest.mark.parametrize("damaged", ['killed a{"n":2,"at":15,"do":"post"}', '{"n":2,"at":1,"do":"post"}'])
-def test_a_damaged_line_is_one_that_the_history_lacks(path: Path, damaged: str) -> None:
+def test_corrupt_line_marks_the_history_as_incomplete(path: Path, damaged: str) -> None:
     with begun(path) as writer:
         writer.write_request(10, POST, "payments", legs=[LEG])
         with path.open("a") as file:
@@ -135,7 +135,7 @@ def test_a_damaged_line_is_one_that_the_history_lacks(path: Path, damaged: str) 
     assert read_history(path).missing_calls == [range(2, 3)]
 
 
-def test_a_statement_that_lacks_a_page_counts_as_not_answered(path: Path) -> None:
+def test_statement_with_a_missing_page_has_no_result(path: Path) -> None:
     with begun(path) as writer:
         number = writer.write_request(10, STATEMENT, "last look", names=["a"])
         writer.write_page(number, [RecordedStatementLine(LEG.id, "DEBIT", 5, -5, 17, 0, 4)])

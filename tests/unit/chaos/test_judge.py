@@ -24,7 +24,7 @@ from tests.support.chaos.histories import ACCOUNTS, PAYMENT, call, judged
 
 
 @pytest.mark.parametrize("outcome", ["DEBIT_ACCOUNT_FROZEN", "CREDIT_ACCOUNT_CLOSED", "DEBIT_DAY_MAX_EXCEEDED"])
-def test_an_account_that_somebody_froze_or_closed_breaks_no_promise_and_is_named(outcome: str) -> None:
+def test_externally_frozen_or_closed_account_is_unverified_not_a_violation(outcome: str) -> None:
     found = judged(call(1, POST, [LegResult(outcome, 17, 0, 1, False)], legs=(PAYMENT,)))
     assert not found.broken
     account = "b" if outcome.startswith("DEBIT") else "a"
@@ -40,7 +40,7 @@ def test_an_account_that_somebody_froze_or_closed_breaks_no_promise_and_is_named
         (200, "DEBIT_DAY_MAX_EXCEEDED", [Promise.REFUSAL]),
     ],
 )
-def test_a_days_limit_is_held_to_the_cent(day_max: int, second: str, broken: list[Promise]) -> None:
+def test_validator_checks_the_daily_velocity_limit_exactly(day_max: int, second: str, broken: list[Promise]) -> None:
     calls = [
         call(1, POST, [LegResult("POSTED", 17, 0, 1, False)], legs=(PAYMENT,)),
         call(2, POST, [LegResult(second, 18, 0, 2, False)], legs=(PAYMENT._replace(id="02" * 16),)),
@@ -50,12 +50,12 @@ def test_a_days_limit_is_held_to_the_cent(day_max: int, second: str, broken: lis
     assert not any("changed outside the run" in one for one in found.unverified)
 
 
-def test_a_refusal_that_nobody_can_have_brought_about_is_broken() -> None:
+def test_impossible_refusal_is_a_violation() -> None:
     found = judged(call(1, POST, [LegResult("DAY_CLOSED", 17, 0, 1, False)], legs=(PAYMENT,)))
     assert Promise.REFUSAL in found.broken
 
 
-def test_an_overdraft_that_somebody_gave_is_no_false_balance() -> None:
+def test_externally_granted_overdraft_is_unverified_not_a_violation() -> None:
     spent = PAYMENT._replace(debit="a", credit="b")
     lines = [RecordedStatementLine(spent.id, "DEBIT", 100, -100, 17, 0, 1)]
     found = judged(
@@ -67,13 +67,13 @@ def test_an_overdraft_that_somebody_gave_is_no_false_balance() -> None:
     assert any("a may go below zero" in one for one in found.unverified), "an engine that lets it do so tells the same"
 
 
-def test_available_of_a_split_account_is_not_reckoned_by_its_sums() -> None:
+def test_available_amount_of_a_split_account_is_not_checked_against_its_sums() -> None:
     assert not judged(call(1, BALANCES, [ObservedBalance(0, 0, 0, 0, 7, None)], names=("b",))).broken
     assert Promise.SUMS in judged(call(1, BALANCES, [ObservedBalance(0, 0, 0, 0, 7, 0)], names=("b",))).broken
 
 
 @pytest.mark.parametrize(("rest", "is_broken"), [(100, False), (70, False), (69, True), (101, True)])
-def test_an_open_hold_has_between_all_and_what_its_commits_may_have_left(rest: int, is_broken: bool) -> None:
+def test_remaining_reservation_amount_must_fit_its_possible_commits(rest: int, is_broken: bool) -> None:
     hold = RecordedLeg("02" * 16, "RESERVE", "b", "a", 100)
     part = RecordedLeg("03" * 16, "COMMIT", "b", "a", 30, hold.id, keep_rest=True)
     committing = call(2, POST, [], legs=(part,))
@@ -111,7 +111,7 @@ POSTED, LATE, LOST = "POSTED", "RESERVATION_EXPIRED", None
         ([(PART, POSTED), (FULL, LOST), (RELEASE, LOST)], {"COMMITTED", "RELEASED", "EXPIRED"}),
     ],
 )
-def test_a_hold_is_told_to_have_ended_as_it_did(
+def test_reported_reservation_end_state_must_match_its_history(
     followers: list[tuple[tuple[str, int, bool], str | None]], right: set[str]
 ) -> None:
     hold = RecordedLeg("02" * 16, "RESERVE", "b", "a", 100, expires_s=9)
@@ -142,7 +142,7 @@ def test_a_hold_is_told_to_have_ended_as_it_did(
     ],
 )
 @pytest.mark.parametrize("expires_s", [0, 9])
-def test_an_open_hold_lacks_what_was_answered_before_the_read_was_sent(
+def test_reservation_read_must_reflect_previously_acknowledged_transfers(
     followers: list[tuple[tuple[str, int, bool], str | None]], most: int, expires_s: int
 ) -> None:
     hold = RecordedLeg("02" * 16, "RESERVE", "b", "a", 100, expires_s=expires_s)
@@ -165,7 +165,7 @@ def test_an_open_hold_lacks_what_was_answered_before_the_read_was_sent(
     )
 
 
-def test_a_hold_past_its_time_may_be_open_where_a_part_was_not_heard_of() -> None:
+def test_overdue_reservation_read_may_omit_a_partial_commit() -> None:
     hold = RecordedLeg("02" * 16, "RESERVE", "b", "a", 100, expires_s=9)
     part = RecordedLeg("03" * 16, "COMMIT", "b", "a", 30, hold.id, keep_rest=True)
     look = call(3, HOLDS, [ObservedReservation("OPEN", 100)], names=(hold.id,))
@@ -177,7 +177,7 @@ def test_a_hold_past_its_time_may_be_open_where_a_part_was_not_heard_of() -> Non
     assert not judged(*posts, look).broken
 
 
-def test_what_was_lost_is_told_before_what_is_only_odd() -> None:
+def test_lost_transfer_violation_is_listed_before_a_timestamp_violation() -> None:
     told = [LegResult("POSTED", 17, 0, 1, False)]
     found = judged(
         call(1, POST, told, legs=(PAYMENT,)),
@@ -189,7 +189,7 @@ def test_what_was_lost_is_told_before_what_is_only_odd() -> None:
 
 
 @pytest.mark.parametrize("is_cut", [True, False])
-def test_a_payment_that_nobody_sent_is_money_made_unless_the_history_lost_its_end(is_cut: bool) -> None:
+def test_unsent_payment_is_a_violation_unless_the_history_was_interrupted(is_cut: bool) -> None:
     lines = [RecordedStatementLine("07" * 16, "CREDIT", 100, 100, 17, 0, 1)]
     refused = call(2, POST, [LegResult("INSUFFICIENT_FUNDS", 18, 0, 2, False)], legs=(PAYMENT._replace(debit="a"),))
     calls = [refused, call(3, STATEMENT, lines, names=("a",)), call(4, STATEMENT, [], names=("b",))]
@@ -198,7 +198,7 @@ def test_a_payment_that_nobody_sent_is_money_made_unless_the_history_lost_its_en
     assert any("is missing 1 transfers" in one for one in found.unverified) is is_cut
 
 
-def test_a_hold_that_was_denied_and_is_there_is_named() -> None:
+def test_open_reservation_reported_as_not_logged_is_a_violation() -> None:
     hold = RecordedLeg("02" * 16, "RESERVE", "b", "a", 100)
     denied = call(1, POST, [], legs=(hold,))
     denied.result, denied.unknown = None, False
@@ -209,7 +209,7 @@ def test_a_hold_that_was_denied_and_is_there_is_named() -> None:
 
 
 @pytest.mark.parametrize(("after_s", "is_broken"), [(59, False), (61, True)])
-def test_a_hold_that_stays_open_long_after_its_time_is_broken(after_s: int, is_broken: bool) -> None:
+def test_reservation_open_long_after_its_expiry_is_a_violation(after_s: int, is_broken: bool) -> None:
     hold = RecordedLeg("02" * 16, "RESERVE", "b", "a", 100, expires_s=4)
     look = call(3, HOLDS, [ObservedReservation("OPEN", 100)], names=(hold.id,))
     look.sent_ns = look.responded_ns = (2 * hold.expires_s + after_s) * 10**9 + 100
@@ -218,7 +218,7 @@ def test_a_hold_that_stays_open_long_after_its_time_is_broken(after_s: int, is_b
     assert any("still open" in one for one in found.unverified) is not is_broken
 
 
-def test_holds_that_may_yet_end_are_told_together() -> None:
+def test_reservations_still_open_at_the_end_are_reported_in_one_note() -> None:
     holds = [RecordedLeg(f"0{number}" * 16, "RESERVE", "b", "a", 100, expires_s=9) for number in (2, 3)]
     posts = [
         call(number, POST, [LegResult("POSTED", 17, 0, number, False)], legs=(hold,))
@@ -232,7 +232,7 @@ def test_holds_that_may_yet_end_are_told_together() -> None:
     ]
 
 
-def test_a_line_of_an_account_that_the_payment_does_not_name_is_money_made() -> None:
+def test_entry_on_an_account_outside_the_payment_is_a_violation() -> None:
     third = {**ACCOUNTS, "c": RunAccount("0c" * 16)}
     credit = [RecordedStatementLine(PAYMENT.id, "CREDIT", 100, 100, 17, 0, 1)]
     debit = [RecordedStatementLine(PAYMENT.id, "DEBIT", 100, -100, 17, 0, 1)]
@@ -247,7 +247,7 @@ def test_a_line_of_an_account_that_the_payment_does_not_name_is_money_made() -> 
         assert (Promise.MONEY in judge(History("r", third, calls)).broken) is is_broken
 
 
-def test_what_was_answered_after_the_last_look_at_the_books_has_not_passed() -> None:
+def test_transfer_acknowledged_after_the_final_statements_is_unverified() -> None:
     found = judged(
         call(1, STATEMENT, [], names=("a",)),
         call(2, STATEMENT, [], names=("b",)),
@@ -257,7 +257,7 @@ def test_what_was_answered_after_the_last_look_at_the_books_has_not_passed() -> 
     assert any("1 transfers were answered after the statements had been read" in one for one in found.unverified)
 
 
-def test_a_hold_that_nobody_looked_at_again_has_not_passed() -> None:
+def test_reservation_that_was_never_read_back_is_unverified() -> None:
     hold = RecordedLeg("02" * 16, "RESERVE", "b", "a", 100, expires_s=9)
     made = call(1, POST, [LegResult("POSTED", 17, 0, 1, False)], legs=(hold,))
     assert any("1 holds were never read" in one for one in judged(made).unverified)
@@ -266,7 +266,7 @@ def test_a_hold_that_nobody_looked_at_again_has_not_passed() -> None:
 
 
 @pytest.mark.parametrize(("kind", "is_broken"), [("POST", False), ("COMMIT", True)])
-def test_what_is_held_is_there_to_be_committed(kind: str, is_broken: bool) -> None:
+def test_commit_refused_for_insufficient_funds_is_a_violation(kind: str, is_broken: bool) -> None:
     hold = RecordedLeg("02" * 16, "RESERVE", "a", "b", 100)
     leg = RecordedLeg("03" * 16, kind, "a", "b", 100, hold.id if kind == "COMMIT" else "")
     found = judged(
@@ -277,7 +277,7 @@ def test_what_is_held_is_there_to_be_committed(kind: str, is_broken: bool) -> No
 
 
 @pytest.mark.parametrize(("time_ns", "is_broken"), [(18, False), (16, True)])
-def test_a_journal_is_in_the_order_of_its_times(time_ns: int, is_broken: bool) -> None:
+def test_journal_timestamps_out_of_position_order_are_a_violation(time_ns: int, is_broken: bool) -> None:
     later = PAYMENT._replace(id="02" * 16)
     found = judged(
         call(1, POST, [LegResult("POSTED", 17, 0, 1, False)], legs=(PAYMENT,)),
@@ -289,7 +289,7 @@ def test_a_journal_is_in_the_order_of_its_times(time_ns: int, is_broken: bool) -
 @pytest.mark.parametrize(
     ("asked_ns", "is_known", "is_broken"), [(14, False, False), (16, False, True), (16, True, False)]
 )
-def test_only_what_was_asked_for_once_it_was_told_as_new_must_be_marked(
+def test_replayed_flag_is_required_only_on_retries_after_the_first_response(
     asked_ns: int, is_known: bool, is_broken: bool
 ) -> None:
     again = call(2, POST, [LegResult("POSTED", 17, 0, 1, False)], legs=(PAYMENT,))
@@ -299,7 +299,7 @@ def test_only_what_was_asked_for_once_it_was_told_as_new_must_be_marked(
 
 
 @pytest.mark.parametrize(("group", "is_broken"), [(0, True), (1, False)])
-def test_another_group_may_have_an_outcome_elsewhere(group: int, is_broken: bool) -> None:
+def test_replay_may_report_a_different_position_only_in_another_group(group: int, is_broken: bool) -> None:
     found = judged(
         call(1, POST, [LegResult("POSTED", 17, 0, 1, False)], legs=(PAYMENT,)),
         call(2, POST, [LegResult("POSTED", 17, group, 2, True)], legs=(PAYMENT,)),
@@ -326,14 +326,14 @@ def event(position: int, id: str = PAYMENT.id, outcome: str = "POSTED", amount: 
         ([event(1, outcome="INSUFFICIENT_FUNDS")], {Promise.PLACE}),
     ],
 )
-def test_who_follows_is_told_what_was_answered(events: list[RecordedEvent], broken: set[Promise]) -> None:
+def test_subscriber_events_must_match_acknowledged_outcomes(events: list[RecordedEvent], broken: set[Promise]) -> None:
     following = call(2, EVENTS, events)
     following.pages = events
     found = judged(call(1, POST, [LegResult("POSTED", 17, 0, 1, False)], legs=(PAYMENT,)), following)
     assert set(found.broken) == broken
 
 
-def test_who_follows_and_is_told_no_end_accuses_nobody_unless_refused() -> None:
+def test_unfinished_subscription_is_a_violation_only_if_it_was_rejected() -> None:
     following = call(2, EVENTS, [])
     following.result = None
     posted = call(1, POST, [LegResult("POSTED", 17, 0, 1, False)], legs=(PAYMENT,))
@@ -345,7 +345,7 @@ def test_who_follows_and_is_told_no_end_accuses_nobody_unless_refused() -> None:
 
 
 @pytest.mark.parametrize(("do", "through", "is_broken"), [(OWN, 0, True), (OWN, 1, False), (STALE, 0, True)])
-def test_a_read_has_what_its_caller_was_answered_or_what_was_there_when_it_says(
+def test_read_must_include_own_writes_and_respect_its_reported_staleness(
     do: str, through: int, is_broken: bool
 ) -> None:
     look = call(2, do, [ObservedBalance(0, 0, 0, 0, 0, 0, 0)], names=("a",))

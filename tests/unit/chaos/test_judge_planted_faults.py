@@ -77,7 +77,7 @@ def judged(ledger: PlainLedger, path: Path, seed: int, seconds: float = SECONDS)
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(1, 3, first=1))
-def test_an_honest_ledger_passes_though_it_loses_answers(tmp_path: Path, seed: int) -> None:
+def test_correct_ledger_passes_despite_lost_responses(tmp_path: Path, seed: int) -> None:
     found = judged(PlainLedger(seed=seed, lost_answers=0.1), tmp_path / "history", seed)
     assert (found.verdict, found.samples, found.unverified) == (Verdict.PASSED, [], [])
     legs = [leg for payment in found.facts.payments if payment.took_effect for leg in payment.legs]
@@ -87,7 +87,7 @@ def test_an_honest_ledger_passes_though_it_loses_answers(tmp_path: Path, seed: i
 
 
 @pytest.mark.long
-def test_a_run_that_repeats_the_choices_of_another_has_accounts_of_its_own(tmp_path: Path) -> None:
+def test_two_runs_with_the_same_seed_use_separate_accounts(tmp_path: Path) -> None:
     ledger, paths = PlainLedger(), [tmp_path / "first", tmp_path / "second"]
 
     async def play() -> None:
@@ -106,7 +106,7 @@ def test_a_run_that_repeats_the_choices_of_another_has_accounts_of_its_own(tmp_p
     [lie if lie in QUICK_LIES else pytest.param(lie, marks=pytest.mark.long) for lie in BROKEN],
     ids=lambda lie: lie.name,
 )
-def test_a_planted_fault_is_found_and_the_promise_that_it_breaks_is_named(tmp_path: Path, lie: Lie) -> None:
+def test_validator_detects_each_injected_bug_and_names_the_violated_guarantee(tmp_path: Path, lie: Lie) -> None:
     for seed, seconds in enumerate(LENGTHS_S, 1):
         ledger = PlainLedger(lie)
         found = judged(ledger, tmp_path / f"history-{seed}", seed, seconds)
@@ -117,7 +117,7 @@ def test_a_planted_fault_is_found_and_the_promise_that_it_breaks_is_named(tmp_pa
     assert BROKEN[lie] in found.broken
 
 
-def test_what_is_never_answered_is_unknown_until_it_is_asked_for_again(tmp_path: Path) -> None:
+def test_call_without_a_response_stays_unknown_until_it_is_retried(tmp_path: Path) -> None:
     ledger, path = PlainLedger(), tmp_path / "history"
 
     async def play() -> CheckResult:
@@ -140,7 +140,7 @@ def test_what_is_never_answered_is_unknown_until_it_is_asked_for_again(tmp_path:
 
 @pytest.mark.long
 @pytest.mark.parametrize("part", ["whole calls", "questions", "answers"])
-def test_a_history_that_lacks_lines_accuses_no_honest_cluster(tmp_path: Path, part: str) -> None:
+def test_history_with_missing_lines_yields_no_false_violation(tmp_path: Path, part: str) -> None:
     path = tmp_path / "history"
     plan = RunPlan(ledger=1, rate=40.0, seconds=4.0, settle_s=120.0, seed=1)
 
@@ -164,7 +164,7 @@ def test_a_history_that_lacks_lines_accuses_no_honest_cluster(tmp_path: Path, pa
             assert f"the history lacks call {lost}" in found.unverified
 
 
-def test_a_silent_cluster_holds_up_the_end_no_longer_than_was_allowed(tmp_path: Path) -> None:
+def test_run_ends_within_the_settle_timeout_if_the_cluster_is_unresponsive(tmp_path: Path) -> None:
     ledger, path, settle_s = PlainLedger(lost_answers=0), tmp_path / "history", 5.0
 
     async def play() -> float:

@@ -21,7 +21,7 @@ NOT_LOGGED = fault_of(Told(grpc.StatusCode.UNAVAILABLE, "nobody leads", logged="
 @pytest.mark.parametrize(
     ("faults", "asked_again"), [([NOT_LOGGED], 0), ([LOST], 1), ([LOST, NOT_LOGGED], 2), ([LOST, NOT_LOGGED, LOST], 3)]
 )
-def test_what_was_once_unknown_is_asked_for_until_it_is_answered(
+def test_call_with_an_unknown_outcome_is_retried_until_it_is_definite(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, faults: list[Exception], asked_again: int
 ) -> None:
     ledger, accounts, path = PlainLedger(lost_answers=0), build_run_accounts("r"), tmp_path / "history"

@@ -33,7 +33,7 @@ def groups_that_served(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("make", [a_statement, a_certificate, a_cluster, groups_that_served])
-def test_every_file_is_synced_as_it_is(
+def test_every_written_file_is_fsynced_at_its_final_size(
     make: Callable[[Path], None], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     synced, fsync = dict[int, int](), os.fsync

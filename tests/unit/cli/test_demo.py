@@ -14,7 +14,7 @@ from cli.demo import LeaderKiller
 PID = 7
 
 
-async def test_the_import_waits_for_the_leaders_and_the_first_is_killed_when_they_are_known(
+async def test_demo_import_waits_for_leader_discovery_then_kills_a_leader(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     killed, found, tally = list[tuple[int, int]](), threading.Event(), PostingTally()

@@ -72,13 +72,13 @@ def test_an_alias_is_the_same_command_and_is_listed_with_it(alias: str, name: st
     assert f"  {name}, {alias}  " in help_at_80_columns()
 
 
-def test_each_state_of_a_match_is_explained() -> None:
+def test_match_help_explains_every_match_state() -> None:
     shown = CliRunner().invoke(posting_engine, ["match", "files", "--help"]).output.splitlines()
     for state in MatchState:
         assert [line for line in shown if line.startswith(f"    {state.value}  ")], state
 
 
-def test_the_commands_of_the_contract_are_there() -> None:
+def test_all_required_commands_are_registered() -> None:
     wanted = "up node router init accounts post balance statement describe audit verify ledgers open import demo errors"
     assert set(wanted.split()) <= set(COMMANDS)
 
@@ -111,12 +111,12 @@ READING = (
 
 
 @pytest.mark.parametrize("name", READING)
-def test_a_command_that_reads_speaks_json(name: str) -> None:
+def test_read_commands_have_a_json_option(name: str) -> None:
     (command,) = (command for path, command in ALL if " ".join(path) == name)
     assert "--json" in {text for parameter in command.params for text in parameter.opts}
 
 
-def test_every_outcome_fault_and_exit_code_has_a_sentence() -> None:
+def test_errors_command_describes_every_outcome_fault_and_exit_code() -> None:
     shown = CliRunner().invoke(posting_engine, ["errors", "--json"])
     tables = json.loads(shown.output)
     assert set(tables) == {"outcomes", "faults", "exit-codes"}
@@ -127,7 +127,7 @@ def test_every_outcome_fault_and_exit_code_has_a_sentence() -> None:
 
 
 @pytest.mark.parametrize(("typed", "meant"), [(["blance"], "balance"), (["accounts", "creat"], "create")])
-def test_a_misspelt_command_is_told_the_right_one(typed: list[str], meant: str) -> None:
+def test_misspelled_command_gets_a_did_you_mean_suggestion(typed: list[str], meant: str) -> None:
     told = CliRunner().invoke(posting_engine, typed)
     assert told.exit_code == ExitCode.USAGE
     assert "Did you mean" in told.output
@@ -143,7 +143,7 @@ def test_a_misspelt_command_is_told_the_right_one(typed: list[str], meant: str) 
         (["--deadline", "-1"], "must be above 0"),
     ],
 )
-def test_an_option_that_nobody_could_answer_is_refused_at_once(option: list[str], told: str) -> None:
+def test_invalid_option_value_is_a_usage_error(option: list[str], told: str) -> None:
     done = CliRunner().invoke(posting_engine, ["balance", "name:a", *option])
     assert done.exit_code == ExitCode.USAGE
     assert told in done.output

@@ -29,7 +29,7 @@ main.main()
 """
 
 
-def test_a_library_that_is_being_loaded_does_not_take_it_for_a_failure(tmp_path: Path) -> None:
+def test_ctrl_c_during_a_library_import_prints_only_stopped(tmp_path: Path) -> None:
     (tmp_path / "library.py").write_text(LIBRARY)
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join([str(tmp_path), os.environ.get("PYTHONPATH", "")])}
     done = subprocess.run(
@@ -39,7 +39,7 @@ def test_a_library_that_is_being_loaded_does_not_take_it_for_a_failure(tmp_path:
 
 
 @pytest.mark.parametrize(("number", "ends_by"), [(signal.SIGTERM, SystemExit), (signal.SIGINT, KeyboardInterrupt)])
-def test_a_signal_that_comes_twice_does_not_cut_off_the_end_of_a_relay(
+def test_repeated_signal_does_not_interrupt_relay_shutdown(
     number: signal.Signals, ends_by: type[BaseException], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(runner, "SIGNAL_DEBOUNCE_S", math.inf)

@@ -34,7 +34,7 @@ def serving(ask: Any) -> Server:
     return cast(Server, SimpleNamespace(address="here", ledgers=ledgers, call=ask, **stubs))
 
 
-def test_a_days_report_goes_without_what_may_not_be_read(capsys: pytest.CaptureFixture[str]) -> None:
+def test_day_report_omits_unmatched_items_without_the_read_role(capsys: pytest.CaptureFixture[str]) -> None:
     server = serving(raising(AssertionError()))
     for fault, kind in ((DENIED, NotAllowed), (AWAY, Unavailable)):
         error = kind(told_by(fault_to_status(fault)), outcome_unknown=False)
@@ -47,7 +47,7 @@ def test_a_days_report_goes_without_what_may_not_be_read(capsys: pytest.CaptureF
                 find_unmatched_at_cutoff(server, client, OF_BANKS, SOME_DAY, 5)
 
 
-def test_ledgers_have_the_codes_of_then_for_whoever_may_know_them(capsys: pytest.CaptureFixture[str]) -> None:
+def test_historical_ledger_codes_are_used_if_the_caller_has_the_audit_role(capsys: pytest.CaptureFixture[str]) -> None:
     changes = [
         SettingChange(timestamp=3, name="ledger 1", before="", after="EUR:2"),
         SettingChange(timestamp=5, name="ledger 1", before="EUR:2", after="EUX:2"),

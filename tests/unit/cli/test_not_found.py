@@ -14,7 +14,9 @@ FAULT = Status(code=NOT_FOUND, message="no transfer of that id is stored here")
 
 
 @pytest.mark.parametrize(("away", "code"), [((), ExitCode.REFUSED), ((MISSING,), ExitCode.INCOMPLETE)])
-def test_not_found_proves_nothing_while_a_group_is_away(away: tuple[UnreachableGroup, ...], code: ExitCode) -> None:
+def test_not_found_is_reported_as_incomplete_while_a_group_is_unavailable(
+    away: tuple[UnreachableGroup, ...], code: ExitCode
+) -> None:
     with ReadOnlyServer("127.0.0.1:1", 1.0, None, without_group=ExitCode.INCOMPLETE) as server:
         server._missing = away
         for stopped in (server.build_item_error("transfer 1", FAULT), server._build_call_error(FAULT)):
@@ -22,12 +24,12 @@ def test_not_found_proves_nothing_while_a_group_is_away(away: tuple[UnreachableG
             assert ("group 0 has no leader" in str(stopped)) == bool(away)
 
 
-def test_a_server_that_waits_for_all_groups_refuses_what_is_not_there() -> None:
+def test_not_found_is_a_refusal_if_the_command_requires_all_groups() -> None:
     with Server("127.0.0.1:1", 1.0) as server:
         assert server.build_item_error("transfer 1", FAULT).code is ExitCode.REFUSED
 
 
-def test_a_merge_that_reservations_hold_up_was_answered() -> None:
+def test_merge_blocked_by_open_reservations_exits_as_refused() -> None:
     with Server("127.0.0.1:1", 1.0) as server:
         stopped = server._build_call_error(
             fault_to_status(unavailable(Reason.MERGE_UNFINISHED, "reservations are open"))

@@ -21,7 +21,7 @@ CONFLICT_WARNING = (
 )
 
 
-def test_a_refusal_says_why_and_that_its_id_is_spent() -> None:
+def test_refusal_message_gives_the_reason_and_advises_a_new_id() -> None:
     told = build_transfer_refusal(ID, Outcome.INSUFFICIENT_FUNDS)
     assert told.code == ExitCode.REFUSED
     assert str(told) == (
@@ -50,11 +50,11 @@ def test_jobs_and_imports_warn_about_a_conflict_behind_another_refusal(reason: s
 
 
 @pytest.mark.parametrize("outcome", [one for one in Outcome if one >= 10])
-def test_every_refusal_has_a_meaning(outcome: Outcome) -> None:
+def test_every_account_refusal_has_its_own_explanation(outcome: Outcome) -> None:
     assert "posting-engine errors" not in str(build_account_refusal(ID, outcome))
 
 
-def test_a_negative_amount_is_told_how_to_move_money_back() -> None:
+def test_negative_amount_error_explains_how_to_move_money_back() -> None:
     told = CliRunner().invoke(posting_engine, ["post", "name:a", "name:b", "-3.50"])
     assert told.exit_code == ExitCode.USAGE
     assert "-3.50 is negative: to move money back" in told.output

@@ -49,7 +49,7 @@ NAMED = named()
 
 
 @pytest.mark.parametrize("words", sorted(NAMED))
-def test_a_command_that_is_named_can_be_given(words: str) -> None:
+def test_every_command_suggested_in_a_message_parses(words: str) -> None:
     command, context, left = (
         posting_engine,
         click.Context(posting_engine, **posting_engine.context_settings),
@@ -79,7 +79,7 @@ OF_OPERATORS = ("cli.admin.", "cli.cluster.", "cli.backups.", "cli.security.", "
 ASK_NO_CLUSTER = {"init", "node", "router", "warm-up", "errors", "shrink", "repair-cold"}
 
 
-def test_each_command_of_operators_is_offered_in_each_state_in_words_that_it_takes(tmp_path: Path) -> None:
+def test_operator_test_scenarios_cover_every_command_with_valid_arguments(tmp_path: Path) -> None:
     """A mistake in them would pass there for a refusal that says why."""
     for name in ("none", "nowhere"):
         (tmp_path / name).mkdir()
@@ -96,11 +96,11 @@ def test_each_command_of_operators_is_offered_in_each_state_in_words_that_it_tak
         assert {*getattr(command, "commands", {name: command}).values()} <= reached, name
 
 
-def test_each_row_of_the_page_for_the_night_is_played_by_a_test() -> None:
+def test_every_runbook_entry_is_exercised_by_a_test() -> None:
     calls = (re.findall(r"advised\(([^)]*)\)", one.read_text()) for one in (ROOT / "tests").rglob("test_*.py"))
     assert set(alarms_told()) == {name for found in calls for name in re.findall(r'"(\w+)"', " ".join(found))}
 
 
-def test_the_page_for_the_night_has_what_to_do_about_each_alarm() -> None:
+def test_runbook_has_an_entry_for_every_alert() -> None:
     rules = (ROOT / "monitoring/alerts.yml").read_text()
     assert set(alarms_told()) == set(re.findall(r"alert: PostingEngine(\w+)", rules))

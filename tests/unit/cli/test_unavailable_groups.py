@@ -43,7 +43,7 @@ def answers(missing: messages.UnreachableGroup) -> dict[str, Message]:
 
 
 @pytest.mark.parametrize("command", ["describe", "open", "hot", "audit", "reconcile"])
-def test_each_command_names_who_is_missing_and_ends_with_a_code_of_its_own(command: str) -> None:
+def test_commands_name_the_unavailable_group_and_exit_incomplete(command: str) -> None:
     for missing, last in (
         (HEARD, " (last response 12 s ago: log index 15, accounts 3, open reservations 2)"),
         (NEVER_HEARD, ""),
@@ -55,7 +55,7 @@ def test_each_command_names_who_is_missing_and_ends_with_a_code_of_its_own(comma
 
 
 @pytest.mark.parametrize("command", ["describe", "open", "hot", "audit", "reconcile"])
-def test_programs_are_told_the_same(command: str) -> None:
+def test_json_output_names_the_unavailable_group_and_its_last_status(command: str) -> None:
     printed, code = run(command, answers(HEARD), "--json")
     found = json.loads(printed)
     if command in ("describe", "reconcile"):
@@ -69,7 +69,7 @@ def test_programs_are_told_the_same(command: str) -> None:
     assert told["last"] == {"heard_ms_ago": 12_345, "accounts": 3, "open_reservations": 2, "applied_index": 15}
 
 
-def test_what_a_silent_replica_does_is_not_known() -> None:
+def test_describe_shows_no_metrics_for_an_unreachable_replica() -> None:
     printed, _ = run("describe", answers(HEARD))
     (row,) = (line.split() for line in printed.splitlines() if line.startswith("1 "))
     assert row == ["1", "a", "h1:1", "unreachable"]
@@ -78,7 +78,7 @@ def test_what_a_silent_replica_does_is_not_known() -> None:
     assert (group["accounts"], replica["lag_records"], replica["term"]) == (None, None, None)
 
 
-def test_a_replica_that_is_starting_is_no_follower() -> None:
+def test_describe_does_not_show_a_starting_replica_as_a_follower() -> None:
     starting = messages.ReplicaDescription(replica="a", address="h1:1", version="1", applied_index=15)
     group = messages.GroupDescription(group=1, replicas=[starting], accounts=3)
     printed, _ = run("describe", {"DescribeCluster": described(leader(0), group, missing=(HEARD,))})
@@ -88,7 +88,7 @@ def test_a_replica_that_is_starting_is_no_follower() -> None:
     assert "include the engine's own, which `audit` omits" in printed, "or the two counts seem to differ"
 
 
-def test_without_a_leader_nobody_knows_how_far_a_follower_is_behind() -> None:
+def test_describe_omits_follower_lag_if_the_group_has_no_leader() -> None:
     follower = messages.ReplicaDescription(
         replica="b", address="h1:1", version="1", role=messages.REPLICA_ROLE_FOLLOWER, term=3, commit_index=7
     )
@@ -99,7 +99,7 @@ def test_without_a_leader_nobody_knows_how_far_a_follower_is_behind() -> None:
     assert count[0] == count[1] + 1
 
 
-def test_a_nodes_peers_are_shown_as_far_as_it_knows_them() -> None:
+def test_describe_on_a_node_shows_its_peers_but_not_other_groups() -> None:
     """A node knows of other groups by their slots, of its peers by its log."""
     peer = messages.ReplicaDescription(replica="b", address="h0:2", role=messages.REPLICA_ROLE_FOLLOWER)
     own = leader(0, accounts=5)
@@ -111,7 +111,7 @@ def test_a_nodes_peers_are_shown_as_far_as_it_knows_them() -> None:
     assert "cannot read group 1: connect to a router" in printed
 
 
-def test_a_node_alone_finds_no_fault_with_groups_that_it_does_not_know() -> None:
+def test_reconcile_on_a_node_reports_other_groups_as_not_compared() -> None:
     asked = {"DescribeCluster": described(leader(0), messages.GroupDescription(group=1))}
     asked |= {"Audit": messages.AuditResponse(groups=[AUDIT]), "ListOpen": messages.ListOpenResponse()}
     printed, code = run("reconcile", asked)
@@ -134,7 +134,7 @@ def reservation(group: int, remaining: int) -> messages.OpenReservation:
     )
 
 
-def test_a_hold_of_two_groups_is_listed_once_with_what_is_left_and_what_was_committed() -> None:
+def test_cross_group_reservation_is_listed_once_with_remaining_and_committed() -> None:
     """Group 1 ends it, and has committed a part that group 0 has yet to hear of."""
     page = messages.ListOpenResponse(reservations=[reservation(0, 3000), reservation(1, 1800)])
     asked = {"DescribeCluster": described(leader(0)), "ListOpen": page}

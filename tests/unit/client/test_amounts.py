@@ -30,7 +30,7 @@ MOST = (1 << 128) - 1
         ("12345678901234567890123456789012345.67", 2, 1234567890123456789012345678901234567),
     ],
 )
-def test_a_decimal_is_shifted_by_the_scale(amount: str, scale: int, minor: int) -> None:
+def test_decimal_is_converted_to_minor_units_by_the_ledger_scale(amount: str, scale: int, minor: int) -> None:
     assert minor_units(Decimal(amount), scale) == minor
 
 
@@ -44,7 +44,7 @@ def test_an_inexact_decimal_is_refused(amount: str, scale: int) -> None:
 
 
 @pytest.mark.parametrize("amount", ["NaN", "sNaN", "Infinity", "-Infinity"])
-def test_what_is_not_a_number_is_refused(amount: str) -> None:
+def test_non_finite_decimal_is_rejected(amount: str) -> None:
     with pytest.raises(ValueError, match="not a number"):
         minor_units(Decimal(amount), 2)
 
@@ -56,22 +56,22 @@ def test_an_amount_out_of_range_is_refused(amount: Decimal | int) -> None:
 
 
 @pytest.mark.parametrize("amount", [Decimal("-0.01"), -1])
-def test_a_negative_amount_is_told_as_it_was_given(amount: Decimal | int) -> None:
+def test_negative_amount_error_shows_the_original_value(amount: Decimal | int) -> None:
     with pytest.raises(ValueError, match=f"^{amount} is out of range, below zero"):
         minor_units(amount, 2)
 
 
 @pytest.mark.parametrize("amount", [1.0, "1", True])
-def test_floats_texts_and_booleans_are_no_amounts(amount: object) -> None:
+def test_float_string_and_boolean_amounts_raise_type_error(amount: object) -> None:
     with pytest.raises(TypeError, match="an amount must be"):
         minor_units(amount, 2)  # type: ignore[arg-type]
 
 
 @given(st.integers(0, MOST), st.integers(0, 38))
-def test_whole_units_go_back_to_the_same_minor_units(minor: int, scale: int) -> None:
+def test_minor_units_round_trip_through_major_units(minor: int, scale: int) -> None:
     assert minor_units(whole_units(minor, scale), scale) == minor
 
 
-def test_whole_units_keep_the_sign_and_the_places() -> None:
+def test_conversion_to_major_units_keeps_the_sign_and_decimal_places() -> None:
     assert str(whole_units(-1250, 2)) == "-12.50"
     assert str(whole_units(5, 2)) == "0.05"

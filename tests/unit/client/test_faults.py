@@ -33,7 +33,7 @@ def served() -> Any:
 
 
 @pytest.mark.parametrize(("arguments", "ledger", "reason", "field"), NEVER.values(), ids=NEVER)
-def test_what_can_never_be_posted_is_an_invalid_item_and_a_value_error(
+def test_invalid_transfer_raises_invalid_item_which_is_a_value_error(
     served: Served, arguments: Any, ledger: Any, reason: str, field: str
 ) -> None:
     with Client(served.address, timeout_s=30) as client:
@@ -51,7 +51,7 @@ def test_what_can_never_be_posted_is_an_invalid_item_and_a_value_error(
     assert served.fake.stored == {}
 
 
-async def test_the_item_at_fault_is_named() -> None:
+async def test_validation_error_names_the_index_of_the_invalid_item() -> None:
     async with ServingStreams(FakePosting()) as server, AsyncClient(server.address, timeout_s=30) as client:
         good, bad = Transfer(1, 2, 1, "EUR"), Transfer(1, 2, Decimal("0.001"), "EUR")
         for wrong in (client.post_chain([good, bad]), client.post_batch([good, bad])):
@@ -64,7 +64,7 @@ async def test_the_item_at_fault_is_named() -> None:
             await client.update_accounts([AccountUpdate(1, "EUR", 1.5)])  # type: ignore[arg-type]
 
 
-async def test_where_nobody_listens_nothing_was_sent_and_it_may_be_tried_again() -> None:
+async def test_connection_refused_is_retryable_and_not_an_unknown_outcome() -> None:
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))  # nobody else gets this port, and nobody listens there
         address = f"127.0.0.1:{closed.getsockname()[1]}"
@@ -75,7 +75,7 @@ async def test_where_nobody_listens_nothing_was_sent_and_it_may_be_tried_again()
                 assert (told.value.outcome_unknown, told.value.retryable) == (False, True)
 
 
-def test_a_reservation_is_told_from_a_payment(served: Served) -> None:
+def test_result_distinguishes_a_reservation_from_a_payment(served: Served) -> None:
     with Client(served.address, timeout_s=30) as client:
         held, paid = client.reserve(1, 2, 5, ledger=1), client.post(1, 2, 5, ledger="EUR")
     assert (held.posted, held.reserved, paid.posted, paid.reserved) == (True, True, True, False)

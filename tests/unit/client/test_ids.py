@@ -19,13 +19,13 @@ def test_bytes_uuids_and_ints_name_the_same_id() -> None:
 
 
 @pytest.mark.parametrize("value", [b"", bytes(15), bytes(17), -1, 1 << 128])
-def test_an_id_of_another_size_is_refused_by_name(value: bytes | int) -> None:
+def test_id_of_the_wrong_size_is_rejected_with_the_field_name(value: bytes | int) -> None:
     with pytest.raises(ValueError, match="debit"):
         as_id(value, "debit")
 
 
 @pytest.mark.parametrize(("value", "kind"), [("0" * 16, "str"), (True, "bool"), (1.0, "float"), (None, "NoneType")])
-def test_text_booleans_and_floats_are_no_ids(value: object, kind: str) -> None:
+def test_string_boolean_and_float_ids_raise_type_error(value: object, kind: str) -> None:
     with pytest.raises(TypeError, match=f"credit is a {kind}"):
         as_id(value, "credit")  # type: ignore[arg-type]
 
@@ -61,7 +61,7 @@ def test_threads_never_get_the_same_id() -> None:
 
 
 @pytest.mark.long
-def test_a_forked_child_does_not_count_on_where_its_parent_does(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_forked_child_does_not_continue_the_parent_id_sequence(monkeypatch: pytest.MonkeyPatch) -> None:
     now = time.time_ns()
     monkeypatch.setattr(time, "time_ns", lambda: now)
     new_id()
@@ -77,19 +77,19 @@ def test_a_forked_child_does_not_count_on_where_its_parent_does(monkeypatch: pyt
     assert abs(of_child.int - of_parent.int) > 1 << 20
 
 
-def test_a_name_has_the_id_that_the_command_line_gives_it() -> None:
+def test_client_and_cli_derive_the_same_id_from_a_name() -> None:
     assert id_of_name("alice").bytes == parse_id("name:alice")
     assert str(id_of_name("Trading:USD")) == "d8ff8031-175a-8cc5-86a9-2b51269ac6c4"
 
 
-def test_names_that_look_the_same_are_one_or_refused() -> None:
+def test_names_are_unicode_normalized_and_padded_or_prefixed_ones_rejected() -> None:
     assert id_of_name("Caf\N{LATIN SMALL LETTER E WITH ACUTE}") == id_of_name("Cafe\N{COMBINING ACUTE ACCENT}")
     for name in ("alice ", "\talice", "name:alice"):
         with pytest.raises(ValueError, match="write 'alice'"):
             id_of_name(name)
 
 
-def test_an_id_that_comes_back_equals_the_uuid_it_was_and_prints_as_one() -> None:
+def test_returned_id_compares_and_prints_as_a_uuid() -> None:
     made = new_id()
     back = IdBytes(made.bytes)
     assert back == made and made == back and back.uuid == made
@@ -98,14 +98,14 @@ def test_an_id_that_comes_back_equals_the_uuid_it_was_and_prints_as_one() -> Non
     assert f"{back} {back!r}" == f"{made} IdBytes('{made}')"
 
 
-def test_an_id_that_comes_back_finds_what_is_kept_under_any_sort_of_id() -> None:
+def test_returned_id_can_look_up_dicts_keyed_by_bytes_or_uuid() -> None:
     number, made = 7, new_id()
     for one in (made, made.bytes, number):
         back = IdBytes(as_id(one))
         assert {as_id(one): "order"}[back] == "order" and {uuid.UUID(bytes=as_id(one)): "order"}[back.uuid] == "order"
 
 
-def test_an_id_that_comes_back_is_still_the_bytes_it_always_was() -> None:
+def test_returned_id_behaves_as_bytes() -> None:
     made = new_id()
     back = IdBytes(made.bytes)
     assert back == made.bytes and made.bytes == back and back != bytes(16)

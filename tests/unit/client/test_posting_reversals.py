@@ -29,7 +29,7 @@ class UsedTwice(FakePosting):
         return messages.GetTransfersResponse(transfers=[answer])
 
 
-async def test_of_two_payments_under_one_id_none_is_reversed_by_chance() -> None:
+async def test_reversal_of_an_id_shared_by_two_transfers_requires_an_account() -> None:
     fake = UsedTwice()
     async with serving(fake) as address, AsyncClient(address) as client:
         with pytest.raises(Fault, match=f"from {A} to {B} and from {C} to {D}") as caught:

@@ -70,7 +70,7 @@ def background() -> Iterator[Background]:
         yield running
 
 
-def test_a_post_waits_for_its_outcome(background: Background) -> None:
+def test_sync_post_blocks_and_returns_the_outcome(background: Background) -> None:
     with Client(background.address) as client:
         result = client.post(A, B, Decimal("1.25"), ledger=1)
     assert result.posted
@@ -91,7 +91,7 @@ def rows_of(client: Client) -> int:
 
 
 @pytest.mark.usefixtures("patient_client")
-def test_posts_of_concurrent_threads_go_together(background: Background) -> None:
+def test_posts_from_concurrent_threads_are_batched(background: Background) -> None:
     background.shut()
     with Client(background.address, calls_in_flight_max=1) as client, ThreadPoolExecutor(32) as threads:
         posts = [threads.submit(client.post, A, B, 5, ledger=1)]
@@ -103,7 +103,7 @@ def test_posts_of_concurrent_threads_go_together(background: Background) -> None
     assert [len(records) for records in background.fake.batches] == [1, 31]
 
 
-def test_a_chain_and_its_followers(background: Background) -> None:
+def test_sync_client_sends_chain_reserve_commit_release_and_reverse(background: Background) -> None:
     hold = new_id()
     with Client(background.address) as client:
         results = client.post_chain([Transfer(A, B, 5, 1), Transfer(B, A, 5, 1)])
@@ -118,13 +118,13 @@ def test_a_chain_and_its_followers(background: Background) -> None:
     assert records[1][123] == 16
 
 
-def test_a_batch_and_the_ledgers(background: Background) -> None:
+def test_sync_client_posts_a_batch_and_lists_ledgers(background: Background) -> None:
     with Client(background.address) as client:
         assert len(client.post_batch([Transfer(A, B, 5, 1) for _ in range(10)]).results()) == 10
         assert {one.code: one.scale for one in client.ledgers().values()} == {"EUR": 2, "JPY": 0, "WEI": 18}
 
 
-def test_a_fault_is_raised_in_the_thread_that_asked(background: Background) -> None:
+def test_fault_is_raised_in_the_calling_thread(background: Background) -> None:
     bad = new_id().bytes
     background.fake.item_faults = {bad: deque([INVALID])}
     with Client(background.address) as client:
@@ -134,14 +134,14 @@ def test_a_fault_is_raised_in_the_thread_that_asked(background: Background) -> N
             client.post(A, B, Decimal(1), ledger=77)
 
 
-def test_a_deadline_passes_while_nobody_answers(background: Background) -> None:
+def test_slow_server_raises_deadline_exceeded_with_an_unknown_outcome(background: Background) -> None:
     background.fake.gate = lambda: asyncio.sleep(1)
     with Client(background.address) as client, pytest.raises(DeadlineExceeded) as caught:
         client.post(A, B, 5, ledger=1, timeout_s=0.1)
     assert caught.value.outcome_unknown
 
 
-def test_closing_leaves_no_call_under_way_for_which_nobody_waits(background: Background) -> None:
+def test_close_leaves_no_background_task_for_a_cancelled_post(background: Background) -> None:
     async def tasks_left() -> set[asyncio.Task[object]]:
         async with AsyncClient(background.address) as client:
             posting = asyncio.create_task(client.post(A, B, 5, ledger=1))
@@ -155,7 +155,7 @@ def test_closing_leaves_no_call_under_way_for_which_nobody_waits(background: Bac
     background.open()
 
 
-def test_a_thread_waits_for_room_in_the_queue_and_no_longer_than_its_deadline(background: Background) -> None:
+def test_thread_waits_for_queue_space_until_its_deadline(background: Background) -> None:
     background.shut()
     with Client(background.address, queue_transfers_max=1) as client, ThreadPoolExecutor(4) as threads:
         posts = [threads.submit(client.post, A, B, 5, ledger=1) for _ in range(3)]
@@ -178,7 +178,7 @@ def test_closing_ends_the_thread_and_later_posts_are_refused(background: Backgro
         client.post(A, B, 5, ledger=1)
 
 
-def test_closing_lets_no_thread_wait_for_what_it_cut_off() -> None:
+def test_close_fails_a_pending_read_instead_of_blocking_its_thread() -> None:
     asked, never = threading.Event(), asyncio.Event()
 
     class Silent(FakePosting):
@@ -195,7 +195,7 @@ def test_closing_lets_no_thread_wait_for_what_it_cut_off() -> None:
             reading.result(WAIT_S_MAX)
 
 
-def test_a_thread_that_posts_as_the_client_closes_is_told(background: Background) -> None:
+def test_post_racing_with_close_raises_unavailable(background: Background) -> None:
     client = Client(background.address, timeout_s=600)
     client.ledgers()  # starts the loop
     client.close()
@@ -204,7 +204,7 @@ def test_a_thread_that_posts_as_the_client_closes_is_told(background: Background
         threads.submit(client.post, A, B, 5, ledger=1).result(WAIT_S_MAX)
 
 
-def test_a_signal_may_close_the_client_in_the_midst_of_a_post(
+def test_close_from_a_signal_handler_during_a_post_does_not_deadlock(
     background: Background, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sync, "STOP_S_MAX", 600.0)

@@ -25,7 +25,7 @@ def transfer(**changes: object) -> Transfer:
     return Transfer(**{"debit": A, "credit": B, "amount": 5, "ledger": 1} | changes)  # type: ignore[arg-type]
 
 
-def test_every_field_lies_where_the_engine_reads_it() -> None:
+def test_packed_transfer_matches_the_engine_record_layout() -> None:
     one = Transfer(A, B, (7 << 64) + 9, 11, ClientKind.RESERVE, R, ClientFlag.FORCE, A, B, 13, 17, 19)
     record = np.frombuffer(pack_transfer(one, (7 << 64) + 9), RECORD_DTYPE)[0]
     assert {name: record[name].tobytes() for name in ("id", "debit", "credit", "followed", "reference")} == {
@@ -51,7 +51,7 @@ def test_every_field_lies_where_the_engine_reads_it() -> None:
     }
 
 
-def test_numbers_of_kinds_flags_and_results_are_the_engine_s() -> None:
+def test_client_kinds_flags_and_result_layout_match_the_engine() -> None:
     assert {kind.name: kind.value for kind in ClientKind} == {kind.name: kind.value for kind in CALLER_TRANSFER_KINDS}
     assert {flag.name: flag.value for flag in ClientFlag} == {flag.name: flag.value for flag in Flag}
     assert {flag.name: flag.value for flag in ClientAccountFlag} == {flag.name: flag.value for flag in AccountFlag}
@@ -76,13 +76,13 @@ def test_numbers_of_kinds_flags_and_results_are_the_engine_s() -> None:
         ("reference", bytes(17)),
     ],
 )
-def test_a_value_that_does_not_fit_is_refused_by_name(field: str, value: object) -> None:
+def test_out_of_range_transfer_field_is_rejected_with_its_name(field: str, value: object) -> None:
     with pytest.raises(ValueError, match=field):
         one = transfer(**{field: value})
         pack_transfer(one, one.amount)  # type: ignore[arg-type]
 
 
-def test_a_result_reads_as_people_would_say_it() -> None:
+def test_result_repr_shows_outcome_id_group_and_position() -> None:
     posted = Result(bytes(15) + b"\7", Outcome.POSTED, 5, 1, 14, 1)
     conflict = Result(bytes(15) + b"\7", Outcome.ID_REUSED_WITH_DIFFERENT_AMOUNT, 0, 1, (1 << 64) - 1, 0)
     name = "00000000-0000-0000-0000-000000000007"
@@ -91,7 +91,7 @@ def test_a_result_reads_as_people_would_say_it() -> None:
 
 
 @pytest.mark.parametrize(("field", "value"), [("ledger", "EUR"), ("ledger", True), ("code", 1.0), ("code", 65536)])
-def test_a_field_of_an_account_that_does_not_fit_is_refused_by_name(field: str, value: object) -> None:
+def test_invalid_account_field_is_rejected_with_its_name(field: str, value: object) -> None:
     with pytest.raises((TypeError, ValueError), match=f"^{field} is "):
         account_message(Account(1, **{"ledger": 1, field: value}), 0)  # type: ignore[arg-type]
 
@@ -106,7 +106,7 @@ def test_a_business_date_without_a_time_zone_is_refused() -> None:
         pack_transfer(transfer(effective_at=datetime(2024, 2, 29)), 5)
 
 
-def test_followers_repeat_accounts_and_ledger_and_name_what_they_follow() -> None:
+def test_dependent_transfers_copy_accounts_and_ledger_and_refer_to_the_original() -> None:
     hold = transfer(kind=ClientKind.RESERVE)
     for one in (hold.commit(3), hold.release(), hold.reverse(2)):
         assert (one.debit, one.credit, one.ledger, one.followed) == (hold.debit, hold.credit, hold.ledger, hold.id)
@@ -134,13 +134,13 @@ def test_an_empty_chain_is_refused() -> None:
 
 
 @pytest.mark.parametrize(("unit", "unit_ns"), [("seconds", 1_000_000_000), ("milliseconds", 1_000_000)])
-def test_a_time_in_another_unit_than_nanoseconds_is_refused_by_name(unit: str, unit_ns: int) -> None:
+def test_timestamp_not_in_nanoseconds_is_rejected_with_the_likely_unit(unit: str, unit_ns: int) -> None:
     now = time.time_ns() // unit_ns
     with pytest.raises(ValueError, match=f"from_time is {now}, which looks like {unit}: give nanoseconds"):
         time_ns(now, "from_time")
 
 
-def test_a_time_as_a_float_is_refused_and_one_of_1970_may_be_a_datetime() -> None:
+def test_float_timestamp_is_rejected_and_a_1970_datetime_is_accepted() -> None:
     with pytest.raises(TypeError, match="effective_at is a float"):
         pack_transfer(Transfer(1, 2, 5, 1, effective_at=time.time()), 5)  # type: ignore[arg-type]
     early = datetime(1970, 1, 1, 0, 0, 2, tzinfo=UTC)

@@ -25,7 +25,7 @@ def response_with(seen: list[tuple[int, int]], *, results: int = 1, group: int =
 
 @pytest.mark.parametrize("number", [1, 127, 128, 300_000, LARGE])
 @pytest.mark.parametrize(("group", "log_index"), [(0, 1), (127, 127), (5, 128), (3, LARGE)])
-def test_the_answer_to_a_lone_post_reads_the_same_by_hand(number: int, group: int, log_index: int) -> None:
+def test_single_result_decoder_agrees_with_generated_protobuf(number: int, group: int, log_index: int) -> None:
     message = answer(number, response_with([(group, log_index)], group=group))
     read = StreamTransfersResponse.FromString(message)
     (seen,) = read.results.log_indexes
@@ -49,7 +49,7 @@ def test_the_answer_to_a_lone_post_reads_the_same_by_hand(number: int, group: in
     ],
     ids=["two", "no index", "three indexes", "group 128", "group 2048", "no outcome", "fault", "cut short", "empty"],
 )
-def test_any_other_answer_is_left_to_the_generated_classes(response: bytes) -> None:
+def test_single_result_decoder_returns_none_for_other_response_shapes(response: bytes) -> None:
     assert decode_single_result(answer(9, response), 9) is None
 
 
@@ -59,7 +59,7 @@ def test_the_response_to_a_cross_group_post_is_decoded_with_both_log_indexes() -
     assert decode_single_result(message, 9) == ((LARGE, LARGE - 1, 1, 3, 10), log_indexes)
 
 
-def test_the_answer_to_another_batch_is_no_answer() -> None:
+def test_single_result_decoder_ignores_a_response_to_another_batch() -> None:
     assert decode_single_result(answer(9, response_with([(0, 7)])), 9) is not None
     assert decode_single_result(answer(9, response_with([(0, 7)])), 8) is None
     assert decode_single_result(b"", 9) is None

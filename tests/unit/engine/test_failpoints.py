@@ -27,23 +27,23 @@ def run(failpoint: str | None) -> "subprocess.CompletedProcess[str]":
     )
 
 
-def test_a_process_dies_by_sigkill_when_it_comes_there() -> None:
+def test_armed_failpoint_kills_the_process_with_sigkill() -> None:
     done = run("node-after-decide-logged")
     assert (done.returncode, done.stdout.split()) == (-signal.SIGKILL, ["0"])
 
 
-def test_a_count_lets_it_pass_until_then() -> None:
+def test_failpoint_with_a_count_triggers_on_the_nth_hit() -> None:
     done = run("router-before-reply:3")
     assert (done.returncode, done.stdout.split()) == (-signal.SIGKILL, ["0", "1", "2"])
 
 
-def test_without_one_nothing_happens() -> None:
+def test_process_runs_normally_without_an_armed_failpoint() -> None:
     done = run(None)
     assert (done.returncode, done.stdout.split()[-1]) == (0, "None")
 
 
 @pytest.mark.parametrize("asked", ["nowhere", "router-before-reply:0", "router-before-reply:x", ":1"])
-def test_another_name_or_count_ends_the_process_with_the_names_there_are(asked: str) -> None:
+def test_invalid_failpoint_is_a_config_error_that_lists_the_valid_names(asked: str) -> None:
     with pytest.raises(EngineStopped) as stopped:
         arm({FAILPOINT_VARIABLE: asked})
     assert stopped.value.code == ExitCode.CONFIG_INVALID

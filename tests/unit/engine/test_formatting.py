@@ -16,7 +16,7 @@ TURNS = "\u202eexe.knab\x9b2J\x7f\U000e0001 Käse 🧀"
 """Turns the direction, clears a terminal, and has what nobody sees; the rest is plain."""
 
 
-def test_json_means_the_same_and_commands_no_terminal(capsys: pytest.CaptureFixture[str]) -> None:
+def test_json_output_escapes_terminal_control_characters_losslessly(capsys: pytest.CaptureFixture[str]) -> None:
     print_json({"description": TURNS})
     printed = capsys.readouterr().out
     assert json.loads(printed) == {"description": TURNS}
@@ -25,7 +25,7 @@ def test_json_means_the_same_and_commands_no_terminal(capsys: pytest.CaptureFixt
     assert escape_json_for_terminal('{"a": "b"}') == '{"a": "b"}'
 
 
-def test_a_log_line_is_one_line_that_turns_nothing() -> None:
+def test_log_line_escapes_newlines_and_bidi_control_characters() -> None:
     record = logging.LogRecord("n", logging.WARNING, "", 0, "%s\nno", (TURNS,), None)
     record.caller = TURNS
     line = JsonFormatter({}).format(record)
@@ -34,7 +34,7 @@ def test_a_log_line_is_one_line_that_turns_nothing() -> None:
 
 
 @pytest.mark.parametrize("text", ["=1+2", "+1", "-1", "@SUM(A1)", "＝1"])
-def test_a_spreadsheet_calculates_nothing_that_users_wrote(text: str) -> None:
+def test_spreadsheet_formulas_in_user_text_are_escaped(text: str) -> None:
     assert escape_cell(text) == f"'{text}"
 
 
@@ -42,7 +42,7 @@ def test_a_formula_after_a_space_is_escaped_whether_the_space_is_trimmed_or_spli
     assert escape_cell(" =1") == "' '=1"
 
 
-def test_a_statement_as_csv_has_units_and_keeps_a_line_a_line() -> None:
+def test_csv_statement_uses_major_units_and_one_escaped_line_per_entry() -> None:
     entry = Entry(
         transfer_id=b"t" * 16,
         counter_account=b"c" * 16,
@@ -61,5 +61,5 @@ def test_a_statement_as_csv_has_units_and_keeps_a_line_a_line() -> None:
 
 
 @pytest.mark.parametrize("name", ["山田\u3000花子", "علی\u200cرضا", "ශ්\u200dරී", "Jean\xa0Luc"])
-def test_a_name_keeps_its_spelling(name: str) -> None:
+def test_cell_escaping_leaves_ordinary_names_unchanged(name: str) -> None:
     assert escape_cell(name) == name

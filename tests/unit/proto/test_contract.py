@@ -56,7 +56,7 @@ def numbers(enum: EnumTypeWrapper, prefix: str) -> dict[str, int]:
 
 
 @pytest.mark.long
-def test_the_contract_is_in_order() -> None:
+def test_protobuf_api_passes_all_contract_checks() -> None:
     contract.check()
 
 
@@ -70,34 +70,34 @@ def test_the_generated_go_code_is_current() -> None:
     assert not stale, "run 'make proto'"
 
 
-def test_outcomes_are_the_engine_s_number_for_number() -> None:
+def test_protobuf_outcome_numbers_match_the_engine() -> None:
     assert numbers(outcome_pb2.Outcome, "OUTCOME_") == {
         member.name: member.value for member in PUBLIC_OUTCOMES if member
     }
 
 
-def test_the_client_s_outcomes_are_the_engine_s_number_for_number() -> None:
+def test_client_outcome_numbers_match_the_engine() -> None:
     assert {member.name: member.value for member in ClientOutcome} == {
         member.name: member.value for member in PUBLIC_OUTCOMES
     }
 
 
-def test_an_outcome_of_a_newer_engine_is_a_member_by_its_number() -> None:
+def test_unknown_outcome_number_becomes_a_placeholder_enum_member() -> None:
     assert ClientOutcome(9999).name == "OUTCOME_9999"
     assert ClientOutcome(9999) is ClientOutcome(9999)
 
 
-def test_kinds_are_the_record_s_number_for_number() -> None:
+def test_protobuf_transfer_kinds_match_the_engine() -> None:
     assert numbers(transfer_pb2.TransferKind, "TRANSFER_KIND_") == {
         kind.name: kind.value for kind in CALLER_TRANSFER_KINDS
     }
 
 
-def test_transfer_flags_are_the_record_s_bits() -> None:
+def test_protobuf_transfer_flags_match_the_engine() -> None:
     assert numbers(transfer_pb2.TransferFlag, "TRANSFER_FLAG_") == {flag.name: flag.value for flag in Flag}
 
 
-def test_account_flags_are_the_row_s_bits() -> None:
+def test_protobuf_account_flags_match_the_engine() -> None:
     assert numbers(account_pb2.AccountFlag, "ACCOUNT_FLAG_") == {flag.name: flag.value for flag in AccountFlag}
 
 
@@ -112,7 +112,7 @@ def test_times_are_fixed64_nanoseconds_everywhere() -> None:
     assert {found[name] for name in times & found.keys()} == {6}, "6 is fixed64"
 
 
-def test_the_client_asks_for_the_versions_that_its_generated_code_insists_on() -> None:
+def test_client_dependency_versions_match_its_generated_code() -> None:
     generated = ROOT / "client" / "postingengine" / "v1"
     grpc_version = re.search(
         r"GRPC_GENERATED_VERSION = '(.+)'", (generated / "posting_service_pb2_grpc.py").read_text()
@@ -126,20 +126,20 @@ def test_the_client_asks_for_the_versions_that_its_generated_code_insists_on() -
 
 
 @pytest.mark.long
-def test_code_that_is_not_current_is_found(copy: Path) -> None:
+def test_stale_generated_client_code_is_detected(copy: Path) -> None:
     spoil(copy, "types.proto", "string code = 2;", "string code = 2;\n  // Its name.\n  string name = 9;")
     assert contract.find_stale_files(copy, ROOT) == ["types_pb2.py", "types_pb2.pyi"]
 
 
 @pytest.mark.long
-def test_the_peers_code_that_is_not_current_is_found_too(copy: Path) -> None:
+def test_stale_generated_peer_code_is_detected(copy: Path) -> None:
     path = copy / "engine" / "peer" / "v1" / "peer_service.proto"
     path.write_text(path.read_text().replace("uint64 log_index = 2;", "fixed64 log_index = 2;"))
     assert contract.find_stale_files(copy, ROOT) == ["peer_service_pb2.py"]
 
 
 @pytest.mark.long
-def test_a_field_without_a_comment_is_found(copy: Path) -> None:
+def test_lint_rejects_a_protobuf_field_without_a_comment(copy: Path) -> None:
     spoil(copy, "types.proto", "  // The ledger's number. Range 1 to 2^32 - 1.\n", "")
     with pytest.raises(contract.ContractError, match=r"types\.proto.*should have a non-empty comment"):
         contract.lint(copy)
@@ -158,19 +158,19 @@ def test_a_field_without_a_comment_is_found(copy: Path) -> None:
         ("peer_service.proto", "rpc Step(StepRequest)", "rpc Stepping(StepRequest)", "was deleted"),
     ],
 )
-def test_a_breaking_change_is_found(copy: Path, file: str, old: str, new: str, told: str) -> None:
+def test_compatibility_check_rejects_a_breaking_change(copy: Path, file: str, old: str, new: str, told: str) -> None:
     spoil(copy, file, old, new)
     with pytest.raises(contract.ContractError, match=told):
         contract.check_compatibility(copy)
 
 
 @pytest.mark.long
-def test_an_added_field_breaks_nothing(copy: Path) -> None:
+def test_compatibility_check_accepts_an_added_field(copy: Path) -> None:
     spoil(copy, "types.proto", "string code = 2;", "string code = 2;\n  // Its name.\n  string name = 9;")
     contract.check_compatibility(copy)
 
 
-def test_the_exported_contract_is_whole(copy: Path, tmp_path: Path) -> None:
+def test_exported_protos_compile_standalone_and_omit_internal_files(copy: Path, tmp_path: Path) -> None:
     whole, compiled = tmp_path / "whole", tmp_path / "compiled"
     contract.export(copy, whole)
     files = sorted(str(path) for path in whole.rglob("*.proto"))

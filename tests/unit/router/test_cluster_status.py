@@ -110,7 +110,7 @@ def audit(
     return lambda survey, caller: survey.audit(messages.AuditRequest(return_partial_success=partial), caller)
 
 
-def test_the_living_are_told_of_within_a_second_or_so_and_the_dead_named() -> None:
+def test_partial_audit_returns_live_groups_promptly_and_names_unreachable_ones() -> None:
     answer, took_s = surveyed(audit(), Group(0), Group(1, "-"), Group(2, "---"))
     assert [one.balanced for one in answer.groups] == [True, False, False]
     assert [one.group for one in answer.unreachable] == [1, 2]
@@ -118,12 +118,12 @@ def test_the_living_are_told_of_within_a_second_or_so_and_the_dead_named() -> No
     assert took_s == pytest.approx(1.1)
 
 
-def test_who_does_not_ask_for_a_partial_answer_waits_for_a_whole_one() -> None:
+def test_audit_without_partial_success_waits_until_the_deadline() -> None:
     answer, took_s = surveyed(audit(partial=False), Group(0), Group(1, "-"))
     assert (took_s, answer.groups[1].HasField("fault")) == (DEADLINE_S, True)
 
 
-def test_a_group_that_is_led_may_take_its_time() -> None:
+def test_audit_waits_for_a_slow_group_that_has_a_leader() -> None:
     answer, _ = surveyed(audit(), Group(0, "fl-", answer_s=9.0))
     assert [one.balanced for one in answer.groups] == [True]
     assert not answer.unreachable
@@ -140,17 +140,17 @@ class SlowLeader(Group):
         return await super().describe(address, timeout_s)
 
 
-def test_a_busy_leader_that_was_heard_meanwhile_is_not_called_silent() -> None:
+def test_busy_leader_timeout_advises_a_longer_deadline() -> None:
     with pytest.raises(CallFailed, match="allow a longer deadline"):
         surveyed(lambda survey, caller: survey.report_day(ReportDayRequest(), caller), SlowLeader(0, "l", 60.0))
 
 
-def test_a_slow_leader_is_not_taken_for_none_because_its_followers_are_quick() -> None:
+def test_slow_leader_with_fast_followers_is_not_treated_as_missing() -> None:
     told, _ = surveyed(lambda survey, caller: survey.report_day(ReportDayRequest(), caller), SlowLeader(0, "lff", 6.0))
     assert len(told.groups) == 1
 
 
-def test_a_change_is_left_to_a_slow_group_where_no_other_one_is_quicker() -> None:
+def test_settings_change_waits_for_a_slow_group_if_none_is_faster() -> None:
     async def ask(survey: ClusterStatusReader, caller: CallerContext) -> messages.CloseDayResponse:
         config: Any = SimpleNamespace(groups=())
         settings = ClusterSettingsHandlers(survey, config, lambda: PlacementSummary(1, frozenset({0})))
@@ -161,14 +161,14 @@ def test_a_change_is_left_to_a_slow_group_where_no_other_one_is_quicker() -> Non
     assert surveyed(ask, SlowLeader(0, "l", 1.4))[0] == messages.CloseDayResponse()
 
 
-def test_a_leader_that_is_too_slow_is_told_of_before_the_caller_gives_up() -> None:
+def test_too_slow_leader_is_reported_before_the_caller_deadline() -> None:
     answer, took_s = surveyed(audit(), Group(0), Group(1, "lff", answer_s=99.0))
     assert [one.group for one in answer.unreachable] == [1]
     assert "did not respond in time: allow a longer deadline" in answer.groups[1].fault.message
     assert took_s < DEADLINE_S
 
 
-def test_a_day_is_missing_for_the_silent_group_not_for_the_one_that_waits_for_it() -> None:
+def test_day_report_error_names_the_unresponsive_group_not_the_waiting_one() -> None:
     class Waits(Group):
         async def call(self, method: str, request: bytes, deadline_s: float, metadata: object) -> bytes:
             raise CallFailed(faults.deadline_passed("group 2 has not said how it ended")._replace(group=2))
@@ -182,7 +182,7 @@ def test_a_day_is_missing_for_the_silent_group_not_for_the_one_that_waits_for_it
     assert surveyed(ask, Waits(0), Group(1))[0] == "group 2 has not said how it ended"
 
 
-def test_without_a_router_too_a_day_has_its_lines_where_they_were_before_a_group_came(
+def test_day_report_without_a_router_merges_new_group_lines_into_the_source(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     class WithLine(Group):
@@ -199,7 +199,7 @@ def test_without_a_router_too_a_day_has_its_lines_where_they_were_before_a_group
     assert [[line.debits.low for line in day.lines] for day in told.groups] == [[10], []]
 
 
-def test_a_silent_group_is_not_said_to_have_a_leader_however_short_the_time() -> None:
+def test_unresponsive_group_is_diagnosed_even_with_a_very_short_deadline() -> None:
     async def ask(survey: ClusterStatusReader, _: CallerContext) -> messages.AuditResponse:
         return await survey.audit(messages.AuditRequest(return_partial_success=True), CallerContext(0.05))
 
@@ -207,7 +207,7 @@ def test_a_silent_group_is_not_said_to_have_a_leader_however_short_the_time() ->
     assert "does not answer" in missing.fault.message
 
 
-def test_a_group_has_the_time_of_an_election() -> None:
+def test_audit_waits_for_a_leader_election() -> None:
     async def ask(survey: ClusterStatusReader, caller: CallerContext) -> messages.AuditResponse:
         asyncio.get_running_loop().call_later(2.0, setattr, group, "roles", "-lf")
         return await survey.audit(messages.AuditRequest(return_partial_success=True), caller)
@@ -224,7 +224,7 @@ def test_a_group_has_the_time_of_an_election() -> None:
 
 
 @pytest.mark.parametrize(("deadline_s", "is_told"), [(DEADLINE_S, False), (60.0, True)])
-def test_who_allows_more_than_the_usual_time_waits_for_a_restart(deadline_s: float, is_told: bool) -> None:
+def test_long_deadline_waits_for_a_restarting_group(deadline_s: float, is_told: bool) -> None:
     class Restarts(Group):
         async def describe(self, address: str, timeout_s: float) -> messages.DescribeClusterResponse:
             if now_s() < 10:
@@ -238,13 +238,13 @@ def test_who_allows_more_than_the_usual_time_waits_for_a_restart(deadline_s: flo
         surveyed(ask, Restarts(0, answer_s=11.0))
 
 
-def test_a_minority_elects_nobody() -> None:
+def test_group_without_a_quorum_is_reported_without_waiting_for_an_election() -> None:
     answer, took_s = surveyed(audit(), Group(0, "-f-"))
     assert "only 1 of its 3 replicas can be reached, and 2 are needed" in answer.unreachable[0].fault.message
     assert took_s == pytest.approx(1.1)
 
 
-def test_what_one_question_found_silent_the_next_need_not_wait_for() -> None:
+def test_next_request_does_not_wait_again_for_a_known_unresponsive_group() -> None:
     async def ask(survey: ClusterStatusReader, caller: CallerContext) -> list[int]:
         described = await survey.describe(messages.DescribeClusterRequest(), caller)
         listed = await survey.list_open(messages.ListOpenRequest(groups=[1], return_partial_success=True), caller)
@@ -255,7 +255,7 @@ def test_what_one_question_found_silent_the_next_need_not_wait_for() -> None:
     assert took_s == pytest.approx(1.1)
 
 
-def test_a_list_goes_on_behind_a_dead_group_only_if_a_part_will_do() -> None:
+def test_listing_skips_an_unreachable_group_only_with_partial_success() -> None:
     async def pages(survey: ClusterStatusReader, caller: CallerContext) -> list[tuple[int, int]]:
         found, token = [], ""
         while True:
@@ -277,7 +277,7 @@ def test_a_list_goes_on_behind_a_dead_group_only_if_a_part_will_do() -> None:
     assert surveyed(whole, Group(0, "-"), living)[0] == Reason.GROUP_UNREACHABLE
 
 
-def test_a_cross_group_transfer_is_listed_with_what_its_decider_says() -> None:
+def test_open_transaction_is_listed_with_its_coordinator_decision() -> None:
     here, decider, dead = Group(0), Group(1), Group(2, "-")
     here.chains = [chain(one, 1) for one in (b"p", b"r", b"s", b"n")]
     here.chains.append(chain(b"d", 2))
@@ -298,7 +298,7 @@ def test_a_cross_group_transfer_is_listed_with_what_its_decider_says() -> None:
     ]
 
 
-def test_how_much_a_commit_of_all_moved_its_decider_says() -> None:
+def test_listed_commit_all_shows_the_amount_decided_by_the_coordinator() -> None:
     here, decider = Group(0), Group(1)
     everything = Uint128(low=(1 << 64) - 1, high=(1 << 64) - 1)
 
@@ -319,7 +319,7 @@ def test_how_much_a_commit_of_all_moved_its_decider_says() -> None:
     assert surveyed(ask, here, decider)[0] == [Uint128(low=5), Uint128(low=18), everything]
 
 
-def test_a_cluster_of_which_nobody_was_ever_heard_is_not_described() -> None:
+def test_describe_fails_if_no_replica_has_ever_responded() -> None:
     async def ask(survey: ClusterStatusReader, caller: CallerContext) -> messages.DescribeClusterResponse:
         return await survey.describe(messages.DescribeClusterRequest(return_partial_success=True), caller)
 
@@ -371,12 +371,12 @@ def summed(is_late: bool) -> tuple[str, str]:
     return virtually(work())
 
 
-def test_sums_have_the_accounts_of_a_group_that_comes_meanwhile_and_have_them_once() -> None:
+def test_entry_sums_include_a_group_added_mid_request_exactly_once() -> None:
     assert summed(is_late=False) == ("2:1/", "")
     assert summed(is_late=True) == ("2:1/", "")
 
 
-def test_a_page_from_before_accounts_moved_is_refused_for_good() -> None:
+def test_page_token_from_before_resharding_is_rejected_as_invalid() -> None:
     """Else callers would ask for it again and again."""
     with pytest.raises(CallFailed, match="begin again") as refused:
         surveyed(lambda survey, caller: survey.sum_entries(SumEntriesRequest(page_token="7:0/"), caller), Group(0))

@@ -78,7 +78,7 @@ def both(a: tuple[float, int | None], b: tuple[float, int | None], c: tuple[floa
     return {f"{name}{group}": one for group in range(2) for name, one in zip("abc", (a, b, c), strict=True)}
 
 
-def test_replicas_that_are_gone_keep_nobody_waiting(
+def test_placement_refresh_does_not_wait_for_unreachable_replicas(
     in_virtual_time: Callable[..., tuple[ClusterDirectory, float]],
 ) -> None:
     directory, took_s = in_virtual_time(both(GONE, GONE, (0.01, 3)))
@@ -86,14 +86,14 @@ def test_replicas_that_are_gone_keep_nobody_waiting(
     assert directory.loaded.is_set()
 
 
-def test_the_newest_placement_counts_not_the_first_answer(
+def test_placement_refresh_uses_the_newest_epoch_not_the_first_response(
     in_virtual_time: Callable[..., tuple[ClusterDirectory, float]],
 ) -> None:
     directory, took_s = in_virtual_time(both((0, 3), (0, 3), (0, 3)), both((0.01, 3), (0.02, 2), (0.03, 4)))
     assert (directory.placement.epoch, round(took_s, 3)) == (4, 0.03)
 
 
-def test_who_has_no_settings_yet_has_nothing_to_say(
+def test_placement_refresh_ignores_replicas_without_settings(
     in_virtual_time: Callable[..., tuple[ClusterDirectory, float]],
 ) -> None:
     directory, _ = in_virtual_time(both((0.01, None), (0.02, 5), (0.01, None)))
@@ -102,12 +102,12 @@ def test_who_has_no_settings_yet_has_nothing_to_say(
     assert not directory.loaded.is_set()
 
 
-def test_old_news_change_nothing(in_virtual_time: Callable[..., tuple[ClusterDirectory, float]]) -> None:
+def test_older_placement_epoch_is_ignored(in_virtual_time: Callable[..., tuple[ClusterDirectory, float]]) -> None:
     directory, _ = in_virtual_time(both((0, 7), (0, 7), (0, 7)), both((0, 6), (0, 5), (0, 7)))
     assert directory.placement.epoch == 7
 
 
-def test_one_group_with_a_newer_placement_is_enough(
+def test_newer_placement_from_one_group_is_adopted_immediately(
     in_virtual_time: Callable[..., tuple[ClusterDirectory, float]],
 ) -> None:
     away = {"a0": (0.01, 4), "b0": GONE, "c0": GONE, "a1": (0.9, 3), "b1": GONE, "c1": GONE}
@@ -115,7 +115,7 @@ def test_one_group_with_a_newer_placement_is_enough(
     assert (directory.placement.epoch, round(took_s, 3)) == (4, 0.01)
 
 
-def test_roles_of_a_later_release_keep_no_router_from_the_placement() -> None:
+def test_unknown_roles_from_a_newer_release_do_not_block_placement_loading() -> None:
     later = msgspec.msgpack.encode({"version": 7, "grants": [{"name": "client/shop", "role": "dream"}]})
     with pytest.raises(msgspec.ValidationError):
         decode_roles(later)
@@ -134,7 +134,7 @@ def test_roles_of_a_later_release_keep_no_router_from_the_placement() -> None:
     assert merge_descriptions([ReplicaStatus(0, "a0:1", said)]).cluster_id == "0" * 32
 
 
-def test_a_router_asks_on_whatever_a_node_says(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_periodic_placement_refresh_continues_after_errors(monkeypatch: pytest.MonkeyPatch) -> None:
     async def work() -> int:
         directory, asked = ClusterDirectory(CONFIG, client_to=lambda *_: None), list[int]()  # type: ignore[arg-type, return-value]
 

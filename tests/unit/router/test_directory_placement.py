@@ -22,16 +22,16 @@ def test_accounts_go_to_the_group_that_owns_their_slot() -> None:
     assert (two.epoch, two.groups, two.single_group) == (3, [0, 1], None)
 
 
-def test_an_id_of_another_length_goes_to_the_first_group_which_refuses_it() -> None:
+def test_id_of_the_wrong_length_is_routed_to_the_first_group() -> None:
     two = placement(SlotRange(4, 0, 1023), SlotRange(5, 1024, 4095))
     assert two.groups_of_ids([b"short"]).tolist() == [4]
 
 
-def test_no_ids_have_no_groups() -> None:
+def test_empty_id_list_maps_to_no_groups() -> None:
     assert placement(SlotRange(0, 0, 4095)).groups_of_ids([]).tolist() == []
 
 
-def test_one_group_needs_no_placing() -> None:
+def test_placement_with_one_group_reports_it_as_the_single_group() -> None:
     assert placement(SlotRange(2, 0, 4095)).single_group == 2
 
 

@@ -44,7 +44,7 @@ def joined(*answers: ReplicaStatus, at_s: float = 0.0) -> DescribeClusterRespons
     return virtually(join())
 
 
-def test_a_replica_that_does_not_answer_is_named_by_its_peers() -> None:
+def test_unresponsive_replica_is_identified_from_its_peer_reports() -> None:
     other = said(0, replica("z", role=LEADER))
     peers = said(1, replica("a", term=3, role=LEADER), replica("b", term=3))
     described = joined(ReplicaStatus(0, "z:1", other), ReplicaStatus(1, "a:1", peers), ReplicaStatus(1, "b:1", None))
@@ -55,14 +55,14 @@ def test_a_replica_that_does_not_answer_is_named_by_its_peers() -> None:
     assert not described.unreachable, "a leader answers for either group"
 
 
-def test_a_replica_that_is_cut_off_from_its_peers_lags_by_what_its_leader_has_committed() -> None:
+def test_partitioned_replica_lag_is_measured_from_the_leader_commit_index() -> None:
     leader = said(0, replica("a", role=LEADER, version="1", commit_index=90, applied_index=90))
     cut_off = said(0, replica("b", role=FOLLOWER, version="1", commit_index=30, applied_index=30))
     described = joined(ReplicaStatus(0, "a:1", leader), ReplicaStatus(0, "b:1", cut_off))
     assert [one.lag_records for one in described.groups[0].replicas] == [0, 60]
 
 
-def test_a_silent_replica_that_only_its_own_file_names_is_none_of_the_group() -> None:
+def test_unresponsive_replica_unknown_to_its_peers_is_not_named_as_a_member() -> None:
     own = ReplicaReport(0.0, said(0, replica("a"), replica("d")))
     described = joined(ReplicaStatus(0, "a:1", said(0, replica("a", role=LEADER))), ReplicaStatus(0, "d:1", None, own))
     assert [one.replica for one in described.groups[0].replicas] == ["a", ""]
@@ -94,7 +94,7 @@ def test_only_voters_with_their_data_count_for_an_election(voters: str, records:
     assert why in joined(*answers).unreachable[0].fault.message
 
 
-def test_a_silent_group_is_named_with_its_last_figures_and_their_age() -> None:
+def test_unresponsive_group_is_reported_with_its_last_metrics_and_their_age() -> None:
     other = said(0, replica("z", role=LEADER), accounts=5)
     before = said(1, replica("a", role=LEADER, applied_index=15), accounts=3, open_reservations=2)
     heard = ReplicaReport(2.0, before)
@@ -108,7 +108,7 @@ def test_a_silent_group_is_named_with_its_last_figures_and_their_age() -> None:
     assert (silent.last.role, silent.last.applied_index, silent.last_heard_ms) == (LEADER, 15, 12_000)
 
 
-def test_a_group_lacks_a_ledger_only_once_it_has_some() -> None:
+def test_missing_ledger_is_not_reported_for_a_new_or_copying_group() -> None:
     euro, dollar = Ledger(ledger=1, code="EUR", scale=2), Ledger(ledger=2, code="USD", scale=2)
     whole, young = said(0, replica("z", role=LEADER)), said(1, replica("a", role=LEADER))
     whole.ledgers.extend((euro, dollar))
@@ -122,7 +122,7 @@ def test_a_group_lacks_a_ledger_only_once_it_has_some() -> None:
     )
 
 
-def test_a_group_that_was_never_heard_has_no_figures_not_zeros() -> None:
+def test_group_that_never_responded_has_no_last_response_time() -> None:
     described = joined(ReplicaStatus(0, "z:1", said(0, replica("z", role=LEADER))), ReplicaStatus(1, "a:1", None))
     (missing,) = described.unreachable
     assert not missing.HasField("last_heard_ms")
@@ -135,7 +135,7 @@ def test_a_group_that_was_never_heard_has_no_figures_not_zeros() -> None:
         (2, "no leader yet"),
     ],
 )
-def test_a_group_without_a_leader_has_the_figures_of_who_has_applied_most(alive: int, why: str) -> None:
+def test_leaderless_group_reports_metrics_from_its_most_advanced_replica(alive: int, why: str) -> None:
     def own(name: str, applied: int) -> ReplicaStatus:
         words = said(0, replica(name, role=FOLLOWER, applied_index=applied), accounts=applied)
         return ReplicaStatus(0, f"{name}:1", words, ReplicaReport(0.0, words))
@@ -147,7 +147,7 @@ def test_a_group_without_a_leader_has_the_figures_of_who_has_applied_most(alive:
     assert described.groups[0].accounts == (7, 9)[alive - 1]
 
 
-async def test_a_group_that_the_cluster_has_not_is_the_callers_mistake() -> None:
+async def test_request_for_an_unknown_group_is_an_invalid_argument() -> None:
     placement = SimpleNamespace(groups=[0, 1])
     directory = SimpleNamespace(
         clients={0: None, 1: None}, placement=placement, replicas=ReplicaStatusCache(), source_group=None, config=None

@@ -137,7 +137,7 @@ def groups_of(answer: PostTransfersResponse) -> list[int]:
     return np.frombuffer(answer.packed_results, RESULT_DTYPE)["group"].tolist()  # type: ignore[no-any-return]
 
 
-async def test_answers_come_in_the_order_of_the_batch_whatever_group_gave_them() -> None:
+async def test_results_from_several_groups_keep_the_batch_order() -> None:
     directory = Directory(placement(1), placement(1))
     rows = [row("t1", debit=B1, credit=B2), row("t2", debit=A1, credit=A2), row("t3", debit=B2, credit=B1)]
     answer = await post(directory, *rows)
@@ -145,7 +145,7 @@ async def test_answers_come_in_the_order_of_the_batch_whatever_group_gave_them()
     assert [(one.group, one.log_index) for one in answer.log_indexes] == [(0, 5), (1, 5)]
 
 
-async def test_a_faulty_item_is_told_at_its_place_and_the_others_are_posted() -> None:
+async def test_invalid_item_is_reported_at_its_index_and_the_others_are_posted() -> None:
     directory = Directory(placement(1), placement(1))
     rows = [row("t1", debit=A1, credit=A2), row("t2", debit=A1, credit=A1), row("t3", debit=B1, credit=B2)]
     answer = await post(directory, *rows)
@@ -155,7 +155,7 @@ async def test_a_faulty_item_is_told_at_its_place_and_the_others_are_posted() ->
     assert fault.index == 1 and found is not None and found.item == 1
 
 
-async def test_who_shares_a_batch_does_not_wait_for_accounts_of_others_that_move() -> None:
+async def test_shared_batch_does_not_wait_for_accounts_being_resharded() -> None:
     directory = Directory(placement(1), placement(1))
     directory.moving = {1}
     rows = row("t1", debit=A1, credit=A2), row("t2", debit=B1, credit=B2)
@@ -175,7 +175,7 @@ async def test_a_group_that_is_down_fails_its_own_items_only() -> None:
     assert (failed.value.fault.reason, failed.value.fault.item) == (Reason.GROUP_UNREACHABLE, None)
 
 
-async def test_what_holds_up_others_is_asked_for_again_at_once_and_is_no_failure() -> None:
+async def test_deferred_item_of_a_shared_batch_is_retried_and_not_counted_as_failed() -> None:
     directory, told = Directory(placement(1), placement(1)), list[object]()
     buckets = NoSplits(directory)  # type: ignore[arg-type]
     failures = SimpleNamespace(transfers=lambda *failed: told.append(failed))
@@ -205,7 +205,7 @@ async def test_a_router_with_an_old_placement_refreshes_it_and_posts_again() -> 
     assert directory.clients[0].sent == [] and sum(directory.clients[1].sent) == 2
 
 
-async def test_a_placement_that_nobody_can_tell_ends_in_time() -> None:
+async def test_unrefreshable_stale_placement_fails_at_the_deadline() -> None:
     directory = Directory(placement(1), placement(2))
     directory.refresh_shared = _nothing  # type: ignore[method-assign]
     with pytest.raises(CallFailed) as failed:
@@ -228,7 +228,7 @@ class OneByOne:
             await post(NumberedBatch(1, self.request, timeout_ms))
 
 
-async def test_a_batch_of_a_stream_is_waited_for_as_long_as_its_caller_waits() -> None:
+async def test_streamed_batch_uses_the_caller_timeout_or_the_default_deadline() -> None:
     directory = Directory(placement(1), placement(1))
     buckets = NoSplits(directory)  # type: ignore[arg-type]
     posting = PostHandlers(directory, LimitsConfig(post_deadline_ms_default=9000), buckets)  # type: ignore[arg-type]

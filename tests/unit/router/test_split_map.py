@@ -37,7 +37,7 @@ def routed(split: list[str], *rows: bytes) -> tuple[list[list[int]], list[bool]]
 
 @pytest.mark.long
 @given(st.lists(st.sampled_from(NAMES), unique=True), st.lists(st.permutations(NAMES), min_size=1, max_size=20))
-def test_every_transfer_by_itself_runs_where_the_rule_says(split: list[str], pairs: list[list[str]]) -> None:
+def test_batch_routing_of_unlinked_transfers_matches_route_transfer(split: list[str], pairs: list[list[str]]) -> None:
     sides, by_map = routed(split, *(row(debit=pair[0], credit=pair[1]) for pair in pairs))
     splits = SplitMap(SplitEntry(id_of(name), 100 + number) for number, name in enumerate(split))
     for side, placed, pair in zip(sides, by_map, pairs, strict=True):
@@ -46,20 +46,20 @@ def test_every_transfer_by_itself_runs_where_the_rule_says(split: list[str], pai
         assert placed == any(name in split for name in pair[:2])
 
 
-def test_chains_of_several_legs_run_at_the_homes_of_their_accounts() -> None:
+def test_multi_leg_chain_is_routed_to_the_home_groups_of_its_accounts() -> None:
     a, b = NAMES[0], NAMES[3]
     chain = linked(row("c1", debit=a, credit=b), row("c2", debit=b, credit=a))
     assert routed([a], chain, row("t", debit=a, credit=b)) == ([[0, 1], [1, 0], [1, 1]], [False, False, True])
 
 
-def test_a_map_without_splits_looks_at_nothing() -> None:
+def test_empty_split_map_returns_the_home_groups_unchanged() -> None:
     homes = np.zeros((1, 2), np.uint16)
     found = SplitMap().route_batch(np.zeros((1, 16), np.uint64), homes)
     assert found.sides is homes and found.routed_by_map is None
 
 
 @pytest.mark.parametrize("form", ["same first half", "same second half", "two numbers"])
-def test_ids_of_any_form_are_told_apart(form: str) -> None:
+def test_split_map_distinguishes_ids_with_similar_bit_patterns(form: str) -> None:
     rng = random.Random(1)
     ids = [rng.randbytes(8) for _ in range(300)]
     accounts = [bytes(8) + one if form == "same first half" else one + bytes(8) for one in ids]
@@ -71,7 +71,7 @@ def test_ids_of_any_form_are_told_apart(form: str) -> None:
     assert found.routed_by_map is not None and found.routed_by_map.tolist() == [True] * 200 + [False] * 100
 
 
-def test_a_row_that_names_an_account_of_the_engine_lies_on_one_group_with_its_chain() -> None:
+def test_chain_that_uses_a_system_account_is_confined_to_one_group() -> None:
     a, b = NAMES[0], NAMES[3]
     share = b"\xff" * 8 + b"\x02\x00" + bytes(6)
     hostile = row("c2", debit=b, credit=a)
@@ -81,7 +81,7 @@ def test_a_row_that_names_an_account_of_the_engine_lies_on_one_group_with_its_ch
     assert sides.tolist() == [[2, 2], [2, 2], [0, 1]]
 
 
-async def test_a_router_that_ends_reads_the_directory_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_cancelling_the_periodic_refresh_cancels_its_pending_read(monkeypatch: pytest.MonkeyPatch) -> None:
     """It would find its channels closed, and nobody would hear of that."""
     directory, asked = SimpleNamespace(placement=SimpleNamespace(single_group=None)), asyncio.Future[None]()
     buckets, is_asked = BucketManager(cast(Any, directory)), asyncio.Event()

@@ -120,7 +120,7 @@ def machine_at(tmp_path: Path) -> Iterator[Callable[[int], StateMachine]]:
         yield make
 
 
-async def test_where_nobody_leads_the_journal_of_each_replica_is_copied(
+async def test_backup_of_a_leaderless_group_copies_the_most_advanced_replica(
     replicas: dict[str, Replica], machine_at: Callable[[int], StateMachine], tmp_path: Path
 ) -> None:
     replicas |= {"behind:1": Replica(machine_at(10), 12), "ahead:1": Replica(machine_at(30), len(RECORDS))}
@@ -146,7 +146,7 @@ class Damaged(Replica):
         return answer
 
 
-async def test_a_block_that_is_damaged_at_one_replica_comes_from_another(
+async def test_damaged_journal_block_is_copied_from_another_replica(
     replicas: dict[str, Replica], machine_at: Callable[[int], StateMachine], tmp_path: Path
 ) -> None:
     machine, cluster = machine_at(30), described("damaged:1", "sound:1")
@@ -160,7 +160,7 @@ async def test_a_block_that_is_damaged_at_one_replica_comes_from_another(
     assert "group 0 sent a damaged journal block" in str(stopped.value)
 
 
-async def test_replicas_are_found_again_once_all_were_replaced(
+async def test_backup_finds_new_addresses_after_all_replicas_are_replaced(
     replicas: dict[str, Replica], machine_at: Callable[[int], StateMachine], tmp_path: Path
 ) -> None:
     replicas |= {"new:1": Replica(machine_at(20), 20, leads=True)}
@@ -173,7 +173,7 @@ async def test_replicas_are_found_again_once_all_were_replaced(
         assert (await copier.copy(archive)).manifest.groups[0].log_index == 20
 
 
-async def test_who_looks_again_shows_the_certificate_that_its_files_have_by_now(
+async def test_address_refresh_uses_the_renewed_client_certificate(
     replicas: dict[str, Replica], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     made, shown = backing_up.GroupClient, list[str]()
@@ -186,7 +186,7 @@ async def test_who_looks_again_shows_the_certificate_that_its_files_have_by_now(
     assert shown == ["before", "renewed"]
 
 
-async def test_a_cluster_that_knows_no_groups_yet_is_not_taken_for_an_empty_one() -> None:
+async def test_bootstrapping_cluster_is_reported_as_unreachable_not_empty() -> None:
     begins = DescribeClusterResponse(cluster_id=CLUSTER, groups=[GroupDescription(group=0)])
     with pytest.raises(EngineStopped) as stopped:
         JournalCopier(begins, lambda: begins, 1.0)
@@ -194,7 +194,7 @@ async def test_a_cluster_that_knows_no_groups_yet_is_not_taken_for_an_empty_one(
 
 
 @pytest.mark.long
-async def test_a_group_that_is_away_keeps_nobody_else_out_of_the_archive(
+async def test_unavailable_group_does_not_block_incremental_backup_of_other_groups(
     replicas: dict[str, Replica], machine_at: Callable[[int], StateMachine], tmp_path: Path
 ) -> None:
     replicas |= {"a:1": Replica(machine_at(10), 10, leads=True), "b:1": Replica(machine_at(20), 20, leads=True)}
@@ -214,7 +214,7 @@ async def test_a_group_that_is_away_keeps_nobody_else_out_of_the_archive(
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("is_told", [False, True])
 @pytest.mark.parametrize("is_new", [False, True])
-async def test_a_group_that_got_accounts_and_cannot_copy_them_is_archived_by_the_journal_that_it_begins_with(
+async def test_new_group_that_cannot_copy_its_accounts_is_archived_from_the_source(
     replicas: dict[str, Replica], tmp_path: Path, is_told: bool, is_new: bool
 ) -> None:
     archive, path = tmp_path / "archive", tmp_path / "new"
@@ -255,7 +255,7 @@ async def test_a_group_that_got_accounts_and_cannot_copy_them_is_archived_by_the
             verify_archive(archive)
 
 
-def test_where_another_archive_cannot_be_begun_the_one_before_goes_on(
+def test_backup_continues_the_previous_archive_if_a_new_one_cannot_be_started(
     replicas: dict[str, Replica],
     machine_at: Callable[[int], StateMachine],
     tmp_path: Path,
@@ -278,7 +278,7 @@ def test_where_another_archive_cannot_be_begun_the_one_before_goes_on(
     assert [one.log_index for one in read_manifest(first).groups] == [30, 20]
 
 
-async def test_a_group_that_cannot_get_the_accounts_that_a_lost_majority_gave_it_keeps_nobody_out_of_the_archive(
+async def test_cutover_stalled_by_majority_loss_does_not_block_backup_of_other_groups(
     replicas: dict[str, Replica], machine_at: Callable[[int], StateMachine], tmp_path: Path
 ) -> None:
     """Group 0 gave them away, as group 1 has heard; but the replica that is left had not applied that yet."""
@@ -300,7 +300,7 @@ async def test_a_group_that_cannot_get_the_accounts_that_a_lost_majority_gave_it
         assert [(one.group, one.log_index) for one in copied.manifest.groups] == [(0, 10), (1, other.applied_index)]
 
 
-def test_a_backup_that_starts_with_its_cluster_waits_until_that_knows_its_groups(
+def test_backup_waits_for_the_cluster_to_finish_bootstrapping(
     replicas: dict[str, Replica],
     machine_at: Callable[[int], StateMachine],
     tmp_path: Path,
@@ -319,7 +319,7 @@ def test_a_backup_that_starts_with_its_cluster_waits_until_that_knows_its_groups
     assert [one.log_index for one in read_manifest(tmp_path / "archive").groups] == [10]
 
 
-def test_a_backup_begun_in_plain_text_shows_a_certificate_once_its_cluster_wants_one(
+def test_plaintext_backup_switches_to_tls_when_the_cluster_requires_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path, shown = write_cluster(two_groups(tmp_path), tmp_path), list[bool]()
@@ -337,7 +337,7 @@ def test_a_backup_begun_in_plain_text_shows_a_certificate_once_its_cluster_wants
     assert shown == [False, True]
 
 
-async def test_an_archive_that_follows_says_when_what_happened_and_ends_when_its_disk_is_full(
+async def test_continuous_backup_logs_with_timestamps_and_exits_on_a_full_disk(
     replicas: dict[str, Replica],
     machine_at: Callable[[int], StateMachine],
     tmp_path: Path,
@@ -374,7 +374,7 @@ async def test_an_archive_that_follows_says_when_what_happened_and_ends_when_its
     assert re.fullmatch(rf"{moment} nobody answers; trying again", failed)
 
 
-def test_a_second_backup_is_refused_before_it_waits_for_anything(
+def test_second_backup_into_an_archive_in_use_is_refused_immediately(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(backup_source, "cluster_reader", None)

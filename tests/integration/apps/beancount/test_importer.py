@@ -105,7 +105,7 @@ async def test_an_edited_transaction_counts_once_however_often_it_is_edited(impo
 
 
 @pytest.mark.long
-async def test_payee_and_narration_arrive_and_what_was_imported_without_them_stays(
+async def test_import_stores_payee_and_narration_without_reposting_older_imports(
     importing: Importing, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with monkeypatch.context() as earlier:
@@ -117,7 +117,7 @@ async def test_payee_and_narration_arrive_and_what_was_imported_without_them_sta
     assert [line["description"] for line in lines] == ["", "Backery | Rye bread"]
 
 
-async def test_a_purchase_entered_later_changes_the_old_sale(importing: Importing) -> None:
+async def test_reimport_with_a_backdated_purchase_corrects_the_share_balance(importing: Importing) -> None:
     await importing(SHARES)
     assert await importing.balance("Assets:Shares:STK") == 4
     await importing(SHARES + BOUGHT_BEFORE, file="renamed.beancount")
@@ -133,7 +133,7 @@ async def test_a_removed_transaction_is_reversed_even_if_nothing_else_has_its_ac
 
 
 @pytest.mark.long
-async def test_other_books_at_the_same_path_are_reversed_only_if_that_is_asked_for(importing: Importing) -> None:
+async def test_different_ledger_at_the_same_path_is_reversed_only_with_gone_reverse(importing: Importing) -> None:
     await importing(SHARES)
     await importing(HOME)
     assert (await importing(SHARES))["reversed"] == 0
@@ -143,7 +143,7 @@ async def test_other_books_at_the_same_path_are_reversed_only_if_that_is_asked_f
 
 
 @pytest.mark.long
-async def test_a_reversal_has_the_business_date_of_what_it_reverses(importing: Importing) -> None:
+async def test_reversal_has_the_value_date_of_the_original_transaction(importing: Importing) -> None:
     checked = "2024-02-04 balance Assets:Bank  95.00 EUR\n"
     await importing(HOME + BREAD)
     report = await importing(HOME + BREAD.replace("7.80", "5.00") + checked)
@@ -151,7 +151,7 @@ async def test_a_reversal_has_the_business_date_of_what_it_reverses(importing: I
 
 
 @pytest.mark.long
-async def test_books_of_others_on_equal_accounts_are_refused_until_they_get_a_name(importing: Importing) -> None:
+async def test_unrelated_file_with_the_same_accounts_requires_a_book_name(importing: Importing) -> None:
     fee = BREAD.replace("7.80", "5.00")
     await importing(HOME + fee, file="a.beancount")
     theirs = HOME.replace("100.00", "200.00") + fee
@@ -164,13 +164,13 @@ async def test_books_of_others_on_equal_accounts_are_refused_until_they_get_a_na
 
 
 @pytest.mark.long
-async def test_the_same_file_may_change_from_its_first_line(importing: Importing) -> None:
+async def test_reimport_accepts_an_edit_to_the_first_transaction(importing: Importing) -> None:
     await importing(HOME)
     await importing(HOME.replace("100.00", "250.00"))
     assert await importing.balance("Assets:Bank:EUR") == Decimal("250.00")
 
 
-async def test_files_of_which_each_has_a_part_add_up_and_take_nothing_from_each_other(importing: Importing) -> None:
+async def test_partial_files_imported_with_gone_keep_add_up_without_reversals(importing: Importing) -> None:
     opens = "".join(line + "\n" for line in HOME.splitlines() if " open " in line)
     await importing(HOME, file="2024.beancount")
     await importing(opens + BREAD, "--gone", "keep", file="2025.beancount")
@@ -180,7 +180,7 @@ async def test_files_of_which_each_has_a_part_add_up_and_take_nothing_from_each_
 
 
 @pytest.mark.long
-async def test_a_balance_holds_for_the_part_that_its_file_has(importing: Importing) -> None:
+async def test_balance_assertion_excludes_transactions_imported_from_other_files(importing: Importing) -> None:
     opens = "".join(line + "\n" for line in HOME.splitlines() if " open " in line)
     checked = "2024-02-03 balance Assets:Bank  100.00 EUR\n2024-03-01 balance Assets:Bank  100.00 EUR\n"
     await importing(HOME + checked, file="first.beancount")
@@ -195,14 +195,14 @@ async def test_a_balance_holds_for_the_part_that_its_file_has(importing: Importi
 
 
 @pytest.mark.long
-async def test_ledgers_that_share_no_account_need_no_name(importing: Importing) -> None:
+async def test_files_with_disjoint_accounts_need_no_book_name(importing: Importing) -> None:
     await importing(SHARES, file="broker.beancount")
     await importing(SHARES.replace(":", ":Old-"), file="old-broker.beancount")
     assert await importing.balance("Assets:Shares:STK") == await importing.balance("Assets:Old-Shares:STK") == 4
 
 
 @pytest.mark.long
-async def test_nothing_is_posted_in_the_place_of_what_could_not_be_reversed(importing: Importing) -> None:
+async def test_edited_transaction_is_not_reposted_until_its_reversal_succeeds(importing: Importing) -> None:
     drinks = "2024-01-01 open Expenses:Drinks\n"
     await importing(HOME + drinks + BREAD)
     await importing.run("accounts", "update", "name:Expenses:Food:EUR", "--freeze")
@@ -218,7 +218,7 @@ async def test_nothing_is_posted_in_the_place_of_what_could_not_be_reversed(impo
 
 
 @pytest.mark.long
-async def test_a_refused_transaction_is_tried_anew(importing: Importing) -> None:
+async def test_refused_transaction_is_retried_by_the_next_import(importing: Importing) -> None:
     await importing(HOME)
     await importing.run("accounts", "update", "name:Assets:Bank:EUR", "--freeze")
     with pytest.raises(EngineStopped, match="CREDIT_ACCOUNT_FROZEN"):
@@ -229,7 +229,7 @@ async def test_a_refused_transaction_is_tried_anew(importing: Importing) -> None
 
 
 @pytest.mark.long
-async def test_what_is_of_a_closed_day_is_imported_if_that_is_asked_for(importing: Importing) -> None:
+async def test_import_into_a_closed_day_requires_the_late_flag(importing: Importing) -> None:
     await importing(HOME + BREAD)
     await close_now(importing.cluster, time.time_ns())
     edited = HOME + BREAD.replace("7.80", "5.00")
@@ -254,7 +254,7 @@ async def test_a_dry_run_says_what_it_would_reverse_and_posts_nothing(importing:
 
 
 @pytest.mark.long
-async def test_a_balance_that_is_not_beancounts_is_named(importing: Importing) -> None:
+async def test_import_reports_a_balance_that_differs_from_beancount(importing: Importing) -> None:
     await importing(HOME)
     await importing.run("post", "name:Assets:Bank:EUR", "name:Equity:Opening:EUR", "1.00")
     with pytest.raises(EngineStopped, match=r"Assets:Bank EUR: the engine has 101\.00, Beancount 100\.00") as failed:
@@ -263,7 +263,7 @@ async def test_a_balance_that_is_not_beancounts_is_named(importing: Importing) -
 
 
 @pytest.mark.long
-async def test_dates_before_the_epoch_are_dates(importing: Importing) -> None:
+async def test_import_accepts_dates_before_1970(importing: Importing) -> None:
     old = """
 1950-01-01 open Assets:Chest
 1950-01-01 open Equity:Heirloom
@@ -285,7 +285,7 @@ async def test_dates_before_the_epoch_are_dates(importing: Importing) -> None:
 
 
 @pytest.mark.long
-async def test_a_line_that_the_cluster_cannot_hold_is_named(importing: Importing) -> None:
+async def test_amount_with_excess_precision_is_rejected_with_its_line_number(importing: Importing) -> None:
     with pytest.raises(
         EngineStopped, match=r"line 5: 0\.5 XTS has more precision than its ledger, which has 0 decimal"
     ):
@@ -293,7 +293,7 @@ async def test_a_line_that_the_cluster_cannot_hold_is_named(importing: Importing
 
 
 @pytest.mark.long
-async def test_a_commodity_without_a_ledger_is_named_with_the_command_that_adds_it(importing: Importing) -> None:
+async def test_missing_ledger_error_names_the_commodity_and_the_command_to_add_it(importing: Importing) -> None:
     exchanged = """
 2024-06-03 * "Holiday" "Cash changed"
   Assets:Bank  50 CHF @@ 52 EUR
@@ -315,14 +315,14 @@ async def test_a_commodity_without_a_ledger_is_named_with_the_command_that_adds_
     assert await importing.balance("Assets:Bank:EUR") == 48
 
 
-async def test_an_import_adds_the_ledgers_that_it_needs_if_told_to(importing: Importing) -> None:
+async def test_add_ledgers_flag_creates_missing_ledgers(importing: Importing) -> None:
     await importing(HOME.replace("100.00 EUR", "1.500 KWD") + BREAD, "--add-ledgers")
     assert await importing.balance("Assets:Bank:KWD") == Decimal("1.5")
     ledgers = json.loads((await importing.run("ledgers", "--json")).stdout)
     assert ledgers[-1] == {"ledger": 5, "code": "KWD", "scale": 3}
 
 
-def test_an_import_does_not_guess_what_was_reversed() -> None:
+def test_import_fails_if_a_transfers_reversed_amount_is_unknown() -> None:
     posted = StoredTransfer(transfer=Transfer(id=b"i" * 16), outcome=Outcome.OUTCOME_POSTED, moved=Uint128(low=5))
     with pytest.raises(
         EngineStopped,

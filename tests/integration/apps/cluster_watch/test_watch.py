@@ -37,7 +37,7 @@ def target(folder: Path, server: str | None = None) -> ClusterTarget:
 
 
 @pytest.mark.usefixtures("patience")
-async def test_a_group_that_goes_away_keeps_its_last_figures_and_the_other_is_seen(tmp_path: Path) -> None:
+async def test_poll_keeps_the_last_metrics_of_a_down_group_and_still_reads_the_other(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
     write_cluster(config, tmp_path)
     with open_poller(target(tmp_path)) as watch:
@@ -73,7 +73,7 @@ async def test_a_group_that_goes_away_keeps_its_last_figures_and_the_other_is_se
     assert late.groups[1].replicas[0].said is not None
 
 
-def test_a_name_that_is_looked_up_for_long_keeps_nobody_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_dns_lookup_does_not_delay_scraping_other_hosts(monkeypatch: pytest.MonkeyPatch) -> None:
     goes_on, waited, look = threading.Event(), list[bool](), socket.getaddrinfo
 
     def look_up(host: str, *asked: Any, **more: Any) -> Any:
@@ -98,7 +98,7 @@ def _tell_metrics(server: socket.socket) -> None:
 
 
 @pytest.mark.long
-async def test_where_nothing_answers_everything_is_named(tmp_path: Path) -> None:
+async def test_poll_of_a_stopped_cluster_reports_a_fault_for_every_process(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
     write_cluster(config, tmp_path)
     with open_poller(target(tmp_path)) as watch:
@@ -109,7 +109,7 @@ async def test_where_nothing_answers_everything_is_named(tmp_path: Path) -> None
 
 
 @pytest.mark.usefixtures("patience")
-async def test_what_is_added_to_the_file_is_looked_at(tmp_path: Path) -> None:
+async def test_poll_picks_up_groups_and_routers_added_to_cluster_yml(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
     write_cluster(msgspec.structs.replace(config, groups=config.groups[:1], routers=()), tmp_path)
     async with running(config):
@@ -126,7 +126,7 @@ async def test_what_is_added_to_the_file_is_looked_at(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_who_looks_on_in_plain_text_is_told_once_the_cluster_is_secure(tmp_path: Path) -> None:
+def test_plaintext_poller_requests_a_restart_after_the_cluster_switches_to_tls(tmp_path: Path) -> None:
     path = write_cluster(two_groups(tmp_path), tmp_path)
     with open_poller(target(tmp_path)) as watch:
         watch.poll()
@@ -137,7 +137,7 @@ def test_who_looks_on_in_plain_text_is_told_once_the_cluster_is_secure(tmp_path:
 
 
 @pytest.mark.usefixtures("patience")
-async def test_a_server_that_is_named_knows_the_others(tmp_path: Path) -> None:
+async def test_poller_discovers_all_groups_from_one_server_address(tmp_path: Path) -> None:
     config: ClusterConfig = two_groups(tmp_path)
     async with running(config) as cluster:
         with open_poller(target(tmp_path, cluster.node.address)) as watch:

@@ -51,7 +51,7 @@ async def posted(cluster: Running) -> dict[str, str]:
 
 
 @pytest.mark.long
-async def test_each_page_shows_what_it_is_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_each_console_page_shows_its_expected_content(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     config = two_groups(tmp_path)
     write_cluster(config, tmp_path)
     async with running(config) as cluster, console(tmp_path) as browser:
@@ -113,9 +113,7 @@ async def test_each_page_shows_what_it_is_for(tmp_path: Path, monkeypatch: pytes
 
 
 @pytest.mark.long
-async def test_a_statement_that_nobody_tells_is_not_shown_as_empty(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_unavailable_statement_is_not_shown_as_empty(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     config = two_groups(tmp_path)
     write_cluster(config, tmp_path)
     async with running(config) as cluster, console(tmp_path) as browser:
@@ -128,7 +126,7 @@ async def test_a_statement_that_nobody_tells_is_not_shown_as_empty(
         assert (await browser.get(f"/account/{ids['here']}/statement.csv")).status == 200
 
 
-async def test_one_box_finds_an_id_a_reference_and_an_account(tmp_path: Path) -> None:
+async def test_search_box_finds_transfer_ids_references_and_accounts(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
     write_cluster(config, tmp_path)
     async with running(config) as cluster, console(tmp_path) as browser:
@@ -179,7 +177,7 @@ async def test_metadata_is_shown_as_text_and_is_searchable(tmp_path: Path, monke
 
 
 @pytest.mark.long
-async def test_the_other_side_goes_by_its_description(tmp_path: Path) -> None:
+async def test_counterparty_is_labeled_with_its_account_description(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
     write_cluster(config, tmp_path)
     async with running(config) as cluster, console(tmp_path) as browser:
@@ -193,7 +191,7 @@ async def test_the_other_side_goes_by_its_description(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-async def test_an_account_shows_what_its_limits_leave(tmp_path: Path) -> None:
+async def test_account_page_shows_the_remaining_velocity_limits(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
     write_cluster(config, tmp_path)
     async with running(config) as cluster, console(tmp_path) as browser:
@@ -208,7 +206,7 @@ async def test_an_account_shows_what_its_limits_leave(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-async def test_with_a_group_away_every_page_names_it_and_shows_the_rest(tmp_path: Path) -> None:
+async def test_pages_name_an_unavailable_group_and_show_the_remaining_data(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
     write_cluster(config, tmp_path)
     async with AsyncExitStack() as other:
@@ -242,7 +240,9 @@ async def test_with_a_group_away_every_page_names_it_and_shows_the_rest(tmp_path
 
 
 @pytest.mark.long
-async def test_while_looking_fails_nothing_is_said_to_be_well(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_console_does_not_report_healthy_while_polling_fails(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     config = two_groups(tmp_path)
     write_cluster(config, tmp_path)
     async with running(config), console(tmp_path) as browser:
@@ -252,7 +252,7 @@ async def test_while_looking_fails_nothing_is_said_to_be_well(tmp_path: Path, mo
         assert "processes answer" not in (await browser.get("/")).text
 
 
-async def test_while_looking_hangs_pages_get_no_news(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_live_updates_pause_while_polling_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
     """They say so themselves."""
     monkeypatch.setattr(live, "POLL_INTERVAL_S", 0.01)
     monkeypatch.setattr(live, "POLL_TIMEOUT_S", 0.01)
@@ -278,7 +278,7 @@ async def test_while_looking_hangs_pages_get_no_news(monkeypatch: pytest.MonkeyP
     await moments.aclose()
 
 
-async def test_where_nothing_answers_there_is_a_page_that_says_so(tmp_path: Path) -> None:
+async def test_health_page_loads_and_reports_an_unreachable_cluster(tmp_path: Path) -> None:
     write_cluster(two_groups(tmp_path), tmp_path)
     async with console(tmp_path) as browser:
         health = await browser.get("/")
@@ -287,7 +287,7 @@ async def test_where_nothing_answers_there_is_a_page_that_says_so(tmp_path: Path
         assert (await browser.get("/account/1")).status == 503
 
 
-def test_links_lead_on_from_the_page_wherever_a_proxy_has_it() -> None:
+def test_links_are_made_relative_to_work_behind_a_proxy() -> None:
     markup = '<a href="/"><script src="/static/console.js"></script><form action="/find">'
     assert (
         make_links_relative("/books", markup)

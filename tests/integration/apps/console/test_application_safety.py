@@ -17,7 +17,7 @@ from tests.support.clusters.running_node import write_cluster
 
 
 @pytest.mark.long
-async def test_only_reading_is_served_and_only_under_its_own_name(tmp_path: Path) -> None:
+async def test_console_rejects_write_methods_and_foreign_host_headers(tmp_path: Path) -> None:
     write_cluster(two_groups(tmp_path), tmp_path)
     async with console(tmp_path) as browser:
         for method in ("POST", "PUT", "DELETE", "PATCH", "OPTIONS", "TRACE"):
@@ -29,7 +29,7 @@ async def test_only_reading_is_served_and_only_under_its_own_name(tmp_path: Path
         assert (await browser.get("/", Host="LOCALHOST:1")).status == 200
 
 
-async def test_no_page_takes_anything_from_elsewhere_or_can_be_framed(tmp_path: Path) -> None:
+async def test_security_headers_forbid_external_resources_and_framing(tmp_path: Path) -> None:
     write_cluster(two_groups(tmp_path), tmp_path)
     async with console(tmp_path) as browser:
         for path in ("/", "/now", "/static/console.js", "/nothing"):
@@ -41,7 +41,7 @@ async def test_no_page_takes_anything_from_elsewhere_or_can_be_framed(tmp_path: 
 
 
 @pytest.mark.long
-async def test_for_health_alone_nothing_names_an_account_or_an_amount(tmp_path: Path) -> None:
+async def test_health_only_mode_exposes_no_accounts_or_amounts(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
     write_cluster(config, tmp_path)
     async with running(config) as cluster, console(tmp_path, only_health=True) as browser:
@@ -65,7 +65,7 @@ async def test_for_health_alone_nothing_names_an_account_or_an_amount(tmp_path: 
 
 
 @pytest.mark.long
-def test_what_users_name_is_text_on_the_page() -> None:
+def test_user_supplied_names_are_html_escaped() -> None:
     renderer = Renderer(only_health=False, pages=())
     name = "<img src=x onerror=alert(1)>\u202e\"'&"
     shown = renderer.render("live/subscriptions", subscriptions=[(name, [None])], seen=type("Seen", (), {"groups": []}))
@@ -74,7 +74,7 @@ def test_what_users_name_is_text_on_the_page() -> None:
     assert "&lt;img src=x onerror=alert(1)&gt;\\u202e&#34;&#39;&amp;" in shown
 
 
-def test_where_nobody_asks_who_reads_it_stays_on_the_loopback(tmp_path: Path) -> None:
+def test_unauthenticated_console_refuses_a_non_loopback_address(tmp_path: Path) -> None:
     write_cluster(two_groups(tmp_path), tmp_path)
     asked = ["console", "--folder", str(tmp_path), "--listen", "0.0.0.0:7080"]
     done = CliRunner().invoke(posting_engine, asked, standalone_mode=False)
@@ -84,7 +84,7 @@ def test_where_nobody_asks_who_reads_it_stays_on_the_loopback(tmp_path: Path) ->
 
 
 @pytest.mark.long
-def test_it_does_without_the_compiled_kernels() -> None:
+def test_console_does_not_import_numba() -> None:
     """They would take more memory than all else in it."""
     look = "import sys, apps.console.server; sys.exit('numba' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", look], check=False).returncode == 0

@@ -25,19 +25,19 @@ from tests.support.security.secure_cluster import DAYS, Shown, secured, shown_by
 from tests.support.security.tokens import token, write_keys
 
 
-def test_roles_are_read_as_the_settings_tell_them() -> None:
+def test_roles_round_trip_through_the_settings_description() -> None:
     grants = (Grant("a, b", Role.READ, 1), Grant("a, b", Role.READ, 2), Grant("spiffe://c/client/x", Role.ADMIN))
     roles = Roles(1, Policy.ENFORCED, tuple(sorted(grants)))
     assert parse_roles(describe_roles(roles)) == roles
     assert parse_roles({"cluster_id": "1"}) == Roles()
 
 
-def test_what_only_a_newer_engine_knows_of_roles_allows_nothing() -> None:
+def test_unknown_roles_from_a_newer_engine_grant_nothing() -> None:
     told = {"roles": "stricter", "roles of a": "dance, read in ledger 2, dance in ledger 1"}
     assert parse_roles(told) == Roles(1, Policy.ENFORCED, (Grant("a", Role.READ, 2),))
 
 
-def test_nobody_is_told_to_lack_a_role_while_no_node_answers_that_knows() -> None:
+def test_unloadable_roles_are_reported_as_unreachable_not_as_a_missing_role() -> None:
     roles: list[Roles] = []
     visitor = Visitor("operator", AccessControl("c", lambda: roles[0] if roles else None))
     with pytest.raises(EngineStopped, match="your roles cannot be loaded") as told:

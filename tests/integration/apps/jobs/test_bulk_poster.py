@@ -74,7 +74,7 @@ class Dying:
         raise fault_of(Told(grpc.StatusCode.DEADLINE_EXCEEDED, "gone"), outcome_unknown=True)
 
 
-def test_ids_follow_from_job_day_and_account_and_from_how_often_that_came_before() -> None:
+def test_transfer_ids_derive_from_job_day_account_and_occurrence() -> None:
     accounts = as_ids(map(identity, [7, 8, 7, 7]))
     ids = {one.tobytes() for one in JOB.derive_transfer_ids(accounts)}
     assert len(ids) == 4
@@ -87,9 +87,7 @@ def test_ids_follow_from_job_day_and_account_and_from_how_often_that_came_before
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("sends", [False, True])
-async def test_a_job_that_dies_at_any_step_pays_everybody_once_when_it_runs_again(
-    client: AsyncClient, sends: bool
-) -> None:
+async def test_job_rerun_after_a_crash_at_any_step_pays_each_account_once(client: AsyncClient, sends: bool) -> None:
     steps = PEOPLE // SMALL.batch_transfers
     for step in range(steps):
         rows = rows_to(people(), JOB._replace(name=f"dies at {step}"))
@@ -102,7 +100,7 @@ async def test_a_job_that_dies_at_any_step_pays_everybody_once_when_it_runs_agai
 
 
 @pytest.mark.long
-async def test_of_runs_at_once_each_tells_what_it_paid_itself(tmp_path: Path) -> None:
+async def test_concurrent_job_runs_never_both_report_the_same_payment_as_new(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster, AsyncClient(cluster.node.address) as client:
         await make(client, [1, *people()])
         for number in range(5):
@@ -114,7 +112,7 @@ async def test_of_runs_at_once_each_tells_what_it_paid_itself(tmp_path: Path) ->
             assert {one.count(PaymentState.PAID) + one.count(PaymentState.PAID_BEFORE) for one in runs} == {PEOPLE}
 
 
-async def test_only_a_first_start_that_nobody_ran_beside_knows_all_that_is_on_record_for_its_own(
+async def test_is_only_run_is_false_after_a_second_start_or_a_replaced_list(
     client: AsyncClient,
 ) -> None:
     rows, more = rows_to(people()), JOB._replace(name="bonus")
@@ -131,7 +129,7 @@ async def test_only_a_first_start_that_nobody_ran_beside_knows_all_that_is_on_re
     assert not await is_only_run(client, [JOB])
 
 
-async def test_who_could_not_be_served_is_told_and_paid_once_after_that_is_mended(client: AsyncClient) -> None:
+async def test_refused_payees_are_reported_and_paid_once_after_the_cause_is_fixed(client: AsyncClient) -> None:
     await make(client, [50], AccountFlag.FROZEN)
     rows = rows_to([100, 50, 51, 1])
     for _ in range(3):
@@ -148,7 +146,7 @@ async def test_who_could_not_be_served_is_told_and_paid_once_after_that_is_mende
     assert await held(client, [100, 50, 51]) == [AMOUNT] * 3
 
 
-async def test_what_was_refused_is_paid_once_although_somebody_mended_the_line_itself(client: AsyncClient) -> None:
+async def test_refused_payment_corrected_to_another_payee_is_paid_only_once(client: AsyncClient) -> None:
     original = rows_to([100, 77])
     refused = await run(client, original)
     mended = refused.rows[1:].copy()
@@ -173,7 +171,7 @@ class Undecided:
         return [one and one._replace(outcome=0, chain_state=ChainState.OPEN) for one in found]
 
 
-async def test_what_somebody_mended_is_not_paid_again_while_it_is_on_its_way(client: AsyncClient) -> None:
+async def test_original_payment_is_not_retried_while_its_correction_is_in_flight(client: AsyncClient) -> None:
     original = rows_to([100, 77])
     mended = (await run(client, original)).rows[1:].copy()
     mended[:, CREDIT : CREDIT + 2] = as_ids([identity(101)])
@@ -185,14 +183,14 @@ async def test_what_somebody_mended_is_not_paid_again_while_it_is_on_its_way(cli
 
 
 @pytest.mark.long
-async def test_the_next_id_follows_from_the_refused_one(client: AsyncClient) -> None:
+async def test_retry_id_is_derived_from_the_refused_transfer_id(client: AsyncClient) -> None:
     rows = rows_to([77])
     first = (await run(client, rows)).rows[0, ID : ID + 2].tobytes()
     assert first == rows[0, ID : ID + 2].tobytes()
     assert (await run(client, rows)).rows[0, ID : ID + 2].tobytes() == derive_retry_id(first)
 
 
-async def test_a_list_is_fixed_at_the_first_start(client: AsyncClient) -> None:
+async def test_job_rejects_a_different_payment_list_after_its_first_start(client: AsyncClient) -> None:
     rows, others = rows_to([100, 101]), rows_to([100, 102])
     digest, other = compute_fingerprint([rows.tobytes()]), compute_fingerprint([others.tobytes()])
     assert await record_input(client, JOB, "2 payments", digest)
@@ -202,7 +200,7 @@ async def test_a_list_is_fixed_at_the_first_start(client: AsyncClient) -> None:
     assert await record_input(client, JOB._replace(name="bonus"), "2 payments", other)
 
 
-async def test_texts_go_with_the_transfers_that_have_them(client: AsyncClient) -> None:
+async def test_reference_and_description_are_attached_only_to_their_own_transfers(client: AsyncClient) -> None:
     name, text = with_texts("R1", "Salary")
     rows = rows_to([100, 101])
     rows[:, REFERENCE : REFERENCE + 2] = as_ids([name, bytes(16)])
@@ -212,7 +210,7 @@ async def test_texts_go_with_the_transfers_that_have_them(client: AsyncClient) -
     assert {datetime.fromtimestamp(one.effective_at / 1e9, UTC).date() for one in entries} == {JOB.day}
 
 
-def test_a_rate_is_kept_by_all_batches_together_and_a_delay_is_not_made_up_for() -> None:
+def test_rate_limiter_spaces_batches_and_does_not_burst_after_a_delay() -> None:
     turns = RateLimiter(40)
     assert [turns.reserve_start_s(4, 10) for _ in range(3)] == pytest.approx([10, 10.1, 10.2])
     assert [turns.reserve_start_s(4, 20) for _ in range(2)] == pytest.approx([20, 20.1])

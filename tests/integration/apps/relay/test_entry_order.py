@@ -92,7 +92,7 @@ def stated(client: Client, accounts: Iterator[IdBytes]) -> dict[IdBytes, list[An
 
 @pytest.mark.long
 @pytest.mark.parametrize("is_dear", [False, True], ids=["at once", "now and then"])
-def test_copies_are_equal_and_as_statements_whatever_group_is_told_first(
+def test_copied_entries_match_statements_whichever_group_publishes_first(
     client: Client, database: PostgresServer, monkeypatch: pytest.MonkeyPatch, *, is_dear: bool
 ) -> None:
     if is_dear:  # so that nothing is put in order before the end
@@ -110,7 +110,7 @@ def test_copies_are_equal_and_as_statements_whatever_group_is_told_first(
     assert len(copies[0]) == CUSTOMERS + 1
 
 
-def test_what_is_held_back_while_many_come_is_told_again_after_a_failure(
+def test_buffered_event_batches_are_redelivered_after_a_write_failure(
     client: Client, database: PostgresServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(merging, "FULL_BATCH_EVENTS", 1)
@@ -149,7 +149,7 @@ ALTERED = {
 
 
 @pytest.mark.long
-def test_a_comparison_finds_each_row_that_somebody_altered(client: Client, database: PostgresServer) -> None:
+def test_comparison_detects_each_altered_database_row(client: Client, database: PostgresServer) -> None:
     by_group = told(client)
     written(client, database, "sound", [batch for group in by_group for batch in group])
     until = {group: place for one in by_group for group, place in one[-1].places.items()}
@@ -176,9 +176,7 @@ def event(group: int, position: int, kind: EventKind, id: int, accounts: tuple[i
     return EventBatch(SubscribeResponse(group=group, positions=positions, next=[place]), packed, {})
 
 
-def test_payments_of_two_groups_that_were_given_one_id_are_both_carried(
-    client: Client, database: PostgresServer
-) -> None:
+def test_transfers_with_the_same_id_in_two_groups_are_both_copied(client: Client, database: PostgresServer) -> None:
     same, here, there = 7, (101, 102), (201, 202)
     history = [
         event(0, 0, EventKind.RESERVE, same, here, amount=50),
@@ -209,7 +207,7 @@ def test_payments_of_two_groups_that_were_given_one_id_are_both_carried(
         assert compare_rows(cast(Any, Telling()), connection, until)[:2] == (7, 0)
 
 
-def test_only_what_was_booked_since_a_time_is_compared(client: Client, database: PostgresServer) -> None:
+def test_comparison_with_a_start_time_skips_earlier_transfers(client: Client, database: PostgresServer) -> None:
     by_group = told(client)
     written(client, database, "recent", [batch for group in by_group for batch in group])
     until = {group: place for one in by_group for group, place in one[-1].places.items()}
@@ -224,7 +222,7 @@ def test_only_what_was_booked_since_a_time_is_compared(client: Client, database:
         assert compare_rows(client, connection, until, since_ns).mismatch_count == later
 
 
-def test_entries_that_an_earlier_version_numbered_as_they_came_are_put_in_order(
+def test_migration_reorders_entries_that_were_numbered_by_arrival(
     client: Client, database: PostgresServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     by_group = told(client)

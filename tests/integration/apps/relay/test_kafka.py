@@ -83,7 +83,7 @@ def test_events_of_one_key_stay_in_order_and_come_once(posting_engine: Engine, c
     assert {key for _, key, _ in told(brokers, "invoices", 20)} == {str(invoice).encode()}
 
 
-def test_what_brokers_took_of_a_batch_that_failed_is_not_sent_again_and_gaps_are_filled(
+def test_partly_delivered_batch_resends_only_the_missing_events(
     posting_engine: Engine, client: Client, brokers: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     payers, shop = [new_id() for _ in range(4)], new_id()
@@ -111,7 +111,7 @@ def test_what_brokers_took_of_a_batch_that_failed_is_not_sent_again_and_gaps_are
 
 
 @pytest.mark.long
-def test_brokers_that_are_away_get_all_later(
+def test_all_events_are_delivered_after_a_broker_outage(
     posting_engine: Engine, client: Client, brokers: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     alice, shop = new_id(), new_id()
@@ -133,7 +133,7 @@ def test_brokers_that_are_away_get_all_later(
     assert [event["data"].get("amount") for *_, event in told(brokers, "late", 2)] == [None, "5"]
 
 
-def test_a_relay_stops_soon_though_no_broker_answers(
+def test_relay_stops_promptly_when_no_broker_responds(
     posting_engine: Engine, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each call of the library is short: it lets no signal through."""
@@ -201,7 +201,7 @@ class Slow:
         self._waiting.clear()
 
 
-def test_slow_brokers_take_all_in_order_and_those_that_fall_silent_get_it_again(
+def test_slow_broker_receives_events_in_order_and_a_stalled_batch_is_resent(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     payer, shop = new_id(), new_id()
@@ -229,7 +229,7 @@ def test_slow_brokers_take_all_in_order_and_those_that_fall_silent_get_it_again(
     assert amounts == [[1, 2, 3, 4, 5], [1, 2, 3, 4, 5, 6, 7]]
 
 
-def test_what_is_too_large_for_a_broker_is_said_and_comes_once_it_is_taken(
+def test_oversized_message_is_reported_and_retried_until_accepted(
     posting_engine: Engine, client: Client, brokers: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     alice, shop = new_id(), new_id()
@@ -254,7 +254,7 @@ def test_what_is_too_large_for_a_broker_is_said_and_comes_once_it_is_taken(
 
 
 @pytest.mark.long
-def test_a_topic_that_there_is_not_is_said(
+def test_unknown_topic_is_named_in_the_error(
     posting_engine: Engine, client: Client, brokers: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     account, properties = new_id(), tmp_path / "kafka.properties"
@@ -266,7 +266,7 @@ def test_a_topic_that_there_is_not_is_said(
     assert "topic nowhere: Broker: Unknown topic or partition" in str(done.exception), done.output
 
 
-def test_settings_that_the_library_refuses_are_one_sentence(posting_engine: Engine, tmp_path: Path) -> None:
+def test_invalid_kafka_properties_fail_with_a_clear_error(posting_engine: Engine, tmp_path: Path) -> None:
     properties = tmp_path / "kafka.properties"
     for written, said in (("no.such=1", 'No such configuration property: "no.such"'), ("word", "is not NAME=VALUE")):
         properties.write_text(f"# of a test\n\n{written}\n")

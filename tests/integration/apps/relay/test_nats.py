@@ -44,9 +44,7 @@ def relay(engine: Engine, server: NatsServer, name: str, account: object, subscr
 
 
 @pytest.mark.long
-def test_events_are_there_once_and_in_order_however_often_they_are_sent(
-    posting_engine: Engine, client: Client, server: NatsServer
-) -> None:
+def test_resent_events_are_stored_once_and_in_order(posting_engine: Engine, client: Client, server: NatsServer) -> None:
     alice, shop = new_id(), new_id()
     client.create_accounts([Account(alice, 1), Account(shop, 1)])
     server.add("bank")
@@ -59,7 +57,7 @@ def test_events_are_there_once_and_in_order_however_often_they_are_sent(
     assert [event["data"].get("amount") for _, event in told] == [None, "1", "2", "3"]
 
 
-def test_what_a_killed_relay_had_sent_is_not_sent_again_behind_the_duplicate_window(
+def test_restarted_relay_sends_no_duplicates_after_the_dedup_window_expires(
     posting_engine: Engine, client: Client, server: NatsServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     alice, shop = new_id(), new_id()
@@ -88,7 +86,7 @@ def test_a_stream_of_two_subjects_gets_each_event_under_both(
     assert [subject for subject, _ in server.told("both")] == ["fraud.1.create_account", "support.1.create_account"]
 
 
-def test_a_server_that_is_away_or_full_or_takes_no_such_size_gets_all_later(
+def test_all_events_are_delivered_after_outage_full_stream_and_size_errors(
     posting_engine: Engine, client: Client, server: NatsServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     alice, shop = new_id(), new_id()
@@ -123,14 +121,14 @@ def test_a_server_that_is_away_or_full_or_takes_no_such_size_gets_all_later(
 
 
 @pytest.mark.parametrize("subject", ["bank.>", "*", "bank.*.post", "a b", "bank ", "bank\n", "bank..all", ".bank", ""])
-def test_a_subject_under_which_nobody_would_find_events_is_refused(subject: str) -> None:
+def test_invalid_subject_is_a_usage_error(subject: str) -> None:
     with pytest.raises(EngineStopped, match="use names separated by dots") as stopped:
         NatsSink("nats://127.0.0.1:1", subject, None)
     assert stopped.value.code is ExitCode.USAGE
 
 
 @pytest.mark.long
-def test_that_no_stream_takes_events_is_said_before_the_first(
+def test_missing_stream_is_reported_before_the_first_event(
     posting_engine: Engine, client: Client, server: NatsServer
 ) -> None:
     alice = new_id()

@@ -41,7 +41,9 @@ def rows(folder: Path, table: str) -> list[dict[str, Any]]:
     return found
 
 
-def test_refusals_have_files_of_their_own_if_asked_for(posting_engine: Engine, client: Client, tmp_path: Path) -> None:
+def test_refusals_are_written_to_separate_files_only_when_enabled(
+    posting_engine: Engine, client: Client, tmp_path: Path
+) -> None:
     alice, shop = new_id(), new_id()
     client.create_accounts([Account(alice, 2, flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS), Account(shop, 2)])
     client.post(shop, alice, 1, ledger=2)
@@ -58,7 +60,7 @@ def test_refusals_have_files_of_their_own_if_asked_for(posting_engine: Engine, c
 
 
 @pytest.mark.long
-def test_files_have_all_of_a_ledger_and_day_and_add_up_to_the_balances(
+def test_files_per_ledger_and_day_are_complete_and_sum_to_the_balances(
     posting_engine: Engine, client: Client, tmp_path: Path
 ) -> None:
     alice, shop = new_id(), new_id()
@@ -81,7 +83,7 @@ def test_files_have_all_of_a_ledger_and_day_and_add_up_to_the_balances(
     assert abs(datetime.now(UTC) - created["timestamp"]).days <= 1
 
 
-def test_a_new_folder_has_ledgers_and_accounts_by_name_and_an_older_one_keeps_its_columns(
+def test_new_folder_gets_name_and_limit_columns_and_an_old_one_keeps_its_schema(
     posting_engine: Engine, client: Client, tmp_path: Path
 ) -> None:
     alice, shop = new_id(), new_id()
@@ -159,7 +161,7 @@ def test_a_relay_that_is_killed_at_any_step_leaves_each_event_in_one_file(
     assert set(Counter((one["group"], one["position"]) for one in told).values()) == {1}
 
 
-def test_names_of_files_are_on_disk_before_what_relies_on_them(
+def test_directory_entries_are_synced_before_state_that_depends_on_them(
     posting_engine: Engine, client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     alice, shop = new_id(), new_id()
@@ -187,7 +189,7 @@ def test_names_of_files_are_on_disk_before_what_relies_on_them(
 
 
 @pytest.mark.long
-def test_events_that_come_one_by_one_take_no_more_memory_than_in_bulk(client: Client, tmp_path: Path) -> None:
+def test_buffering_single_event_batches_uses_little_memory_per_event(client: Client, tmp_path: Path) -> None:
     """An hour of them waits for its files."""
     alice, shop = new_id(), new_id()
     client.create_accounts([Account(alice, 1), Account(shop, 1)])
@@ -206,7 +208,7 @@ def test_events_that_come_one_by_one_take_no_more_memory_than_in_bulk(client: Cl
     assert len(rows(tmp_path, "transfers")) == count
 
 
-def test_groups_are_called_as_in_postgresql_too_where_all_files_of_a_folder_can(client: Client, tmp_path: Path) -> None:
+def test_group_number_column_is_added_only_in_new_folders(client: Client, tmp_path: Path) -> None:
     alice, shop = new_id(), new_id()
     client.create_accounts([Account(alice, 1), Account(shop, 1)])
     with closing(client.event_batches(0, accounts=[alice])) as batches:
@@ -228,7 +230,7 @@ def test_groups_are_called_as_in_postgresql_too_where_all_files_of_a_folder_can(
     assert all("group" in names and "group_number" not in names for names in written(tmp_path / "old"))
 
 
-def test_what_was_carried_and_is_not_there_any_more_is_no_success(posting_engine: Engine, tmp_path: Path) -> None:
+def test_relay_fails_if_the_cluster_no_longer_has_events_it_exported(posting_engine: Engine, tmp_path: Path) -> None:
     relay_once(posting_engine, tmp_path)
     path = tmp_path / parquet.STATE_FILE_NAME
     kept = json.loads(path.read_text())
@@ -241,7 +243,7 @@ def test_what_was_carried_and_is_not_there_any_more_is_no_success(posting_engine
     assert "restored from a backup; to start again, use a new schema" in str(done.exception)
 
 
-def test_a_folder_that_cannot_be_used_is_one_sentence(tmp_path: Path) -> None:
+def test_corrupt_state_file_or_unwritable_folder_fails_with_a_clear_error(tmp_path: Path) -> None:
     (tmp_path / parquet.STATE_FILE_NAME).write_text("{")
     with (
         closing(parquet.ParquetSink(tmp_path, 1)) as sink,
@@ -253,7 +255,7 @@ def test_a_folder_that_cannot_be_used_is_one_sentence(tmp_path: Path) -> None:
         parquet.ParquetSink(tmp_path / "file" / "below", 1).open()
 
 
-def test_files_that_were_copied_without_their_place_get_no_event_twice(posting_engine: Engine, tmp_path: Path) -> None:
+def test_folder_with_data_files_but_no_state_file_is_refused(posting_engine: Engine, tmp_path: Path) -> None:
     """As by `cp FOLDER/* ELSEWHERE`."""
     relay_once(posting_engine, tmp_path)
     (tmp_path / parquet.STATE_FILE_NAME).unlink()
@@ -264,7 +266,7 @@ def test_files_that_were_copied_without_their_place_get_no_event_twice(posting_e
         sink.open()
 
 
-def test_an_amount_of_39_digits_is_carried_as_text_and_ids_are_for_spark_if_asked_for(
+def test_amounts_of_39_digits_are_stored_as_text_and_ids_optionally_too(
     posting_engine: Engine, client: Client, tmp_path: Path
 ) -> None:
     alice, shop = new_id(), new_id()

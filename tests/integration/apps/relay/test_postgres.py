@@ -58,7 +58,9 @@ def balances(client: Client, database: PostgresServer, schema: str) -> int:
 
 
 @pytest.mark.long
-def test_balances_holds_and_statements_equal_the_engines(posting_engine: Engine, database: PostgresServer) -> None:
+def test_copied_balances_reservations_and_statements_match_the_engine(
+    posting_engine: Engine, database: PostgresServer
+) -> None:
     client = posting_engine.client()
     alice, shop, large = new_id(), new_id(), new_id()
     invoice = new_id()
@@ -93,7 +95,7 @@ def test_balances_holds_and_statements_equal_the_engines(posting_engine: Engine,
 
 
 @pytest.mark.long
-def test_refusals_are_kept_if_asked_for_and_change_nothing_else(
+def test_refusals_are_copied_only_when_enabled_and_do_not_affect_balances(
     posting_engine: Engine, database: PostgresServer
 ) -> None:
     client, (alice, shop) = posting_engine.client(), (new_id(), new_id())
@@ -125,7 +127,9 @@ def test_refusals_are_kept_if_asked_for_and_change_nothing_else(
 
 
 @pytest.mark.long
-def test_a_hold_that_expires_by_itself_holds_nothing(posting_engine: Engine, database: PostgresServer) -> None:
+def test_expired_reservation_is_copied_with_zero_remaining_and_its_expiry_time(
+    posting_engine: Engine, database: PostgresServer
+) -> None:
     client = posting_engine.client()
     alice, shop = new_id(), new_id()
     client.create_accounts([Account(alice, 1), Account(shop, 1)])
@@ -139,7 +143,7 @@ def test_a_hold_that_expires_by_itself_holds_nothing(posting_engine: Engine, dat
     assert database.rows(rows) == [(lasting.id, 5, None), (held.id, 0, expired.booked_at)]
 
 
-def test_a_library_that_is_missing_is_named_with_its_extra(
+def test_missing_library_error_shows_the_install_command_for_its_extra(
     posting_engine: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for sink, library, extra in (("postgres", "psycopg", "relay"), ("kafka", "confluent_kafka", "kafka")):
@@ -162,7 +166,7 @@ def said_by(engine: Engine, url: str, *options: str) -> str:
 
 
 @pytest.mark.long
-def test_what_is_wrong_is_one_sentence_and_then_it_goes_on(
+def test_connection_and_schema_errors_are_reported_briefly_and_retried(
     clean_posting_engine: Engine, database: PostgresServer
 ) -> None:
     wrong = database.url.replace("books:", "books:not")
@@ -194,7 +198,9 @@ def test_what_is_wrong_is_one_sentence_and_then_it_goes_on(
 
 
 @pytest.mark.long
-def test_what_the_database_refuses_counts_once_it_is_taken(posting_engine: Engine, database: PostgresServer) -> None:
+def test_write_rejected_by_the_database_is_retried_and_counted_once(
+    posting_engine: Engine, database: PostgresServer
+) -> None:
     relay_once(posting_engine, database.url, "--schema", "refusing")
     with database.connect() as connection, posting_engine.client() as client:
         alice, shop = new_id(), new_id()
@@ -211,7 +217,7 @@ def test_what_the_database_refuses_counts_once_it_is_taken(posting_engine: Engin
         assert database.rows(running) == [(76,), (153,), (231,)]
 
 
-def test_what_no_wait_can_mend_ends_it(posting_engine: Engine, database: PostgresServer) -> None:
+def test_relay_exits_on_a_mismatched_cursor_or_an_invalid_url(posting_engine: Engine, database: PostgresServer) -> None:
     relay_once(posting_engine, database.url, "--schema", "other")
     with database.connect() as connection:
         connection.execute("UPDATE other.relay SET cursor = '0:1:12345'")
@@ -225,13 +231,15 @@ def test_what_no_wait_can_mend_ends_it(posting_engine: Engine, database: Postgre
 
 
 @pytest.mark.parametrize("what", ["postgres", "compare"])
-def test_an_empty_schema_is_no_name(what: str) -> None:
+def test_empty_schema_name_is_a_usage_error(what: str) -> None:
     done = CliRunner().invoke(posting_engine_command, ["relay", what, "postgresql://127.0.0.1:1/books", "--schema", ""])
     assert done.exit_code == ExitCode.USAGE
     assert "the name is empty; give a name, such as posting_engine" in done.output
 
 
-def test_once_ends_where_it_cannot_begin(posting_engine: Engine, database: PostgresServer) -> None:
+def test_relay_once_exits_with_an_error_if_it_cannot_start_by_the_deadline(
+    posting_engine: Engine, database: PostgresServer
+) -> None:
     def refusal(url: str) -> str:
         asked = ["relay", "postgres", url, "--once", "--deadline", "0.5", "--schema", "busy"]
         done = CliRunner().invoke(posting_engine_command, [*asked, "--server", posting_engine.address])
@@ -248,7 +256,9 @@ def test_once_ends_where_it_cannot_begin(posting_engine: Engine, database: Postg
 
 
 @pytest.mark.long
-def test_texts_have_columns_of_their_own(posting_engine: Engine, database: PostgresServer) -> None:
+def test_reference_text_and_description_are_copied_to_their_own_columns(
+    posting_engine: Engine, database: PostgresServer
+) -> None:
     client, alice, shop = posting_engine.client(), new_id(), new_id()
     client.create_accounts([Account(alice, 1, reference="customer 7", description="Zoë"), Account(shop, 1)])
     ids = [client.post(alice, shop, 1, ledger=1, description=text).id.uuid for text in ("rent 💶", "")]
@@ -286,7 +296,7 @@ def test_metadata_is_searchable_and_follows_account_updates(posting_engine: Engi
 
 
 @pytest.mark.long
-def test_accounts_have_their_names(posting_engine: Engine, database: PostgresServer) -> None:
+def test_account_names_and_renames_are_copied(posting_engine: Engine, database: PostgresServer) -> None:
     client, (alice, shop) = posting_engine.client(), (new_id(), new_id())
     client.create_accounts([Account(alice, 1, name="alice"), Account(shop, 1)])
     relay_once(posting_engine, database.url, "--schema", "named")
@@ -298,7 +308,9 @@ def test_accounts_have_their_names(posting_engine: Engine, database: PostgresSer
 
 
 @pytest.mark.long
-def test_accounts_have_their_limits_also_those_carried_before(posting_engine: Engine, database: PostgresServer) -> None:
+def test_velocity_limits_are_copied_and_backfilled_for_existing_accounts(
+    posting_engine: Engine, database: PostgresServer
+) -> None:
     client, card = posting_engine.client(), new_id()
     client.create_account(Account(card, 1, debit_limits=Limits(1, 2, 10**30), credit_limits=Limits(day_max=0)))
     columns = [f"{side}_{span}" for side in ("debit", "credit") for span in Limits._fields]
@@ -315,7 +327,7 @@ def test_accounts_have_their_limits_also_those_carried_before(posting_engine: En
 
 
 @pytest.mark.long
-def test_a_new_ledger_is_there_though_a_server_told_of_it_late(
+def test_ledger_missing_from_a_stale_response_is_copied_on_the_next_write(
     posting_engine: Engine, database: PostgresServer
 ) -> None:
     with posting_engine.client() as client, closing(client.event_batches()) as batches:
@@ -338,7 +350,7 @@ def database_in(database: PostgresServer, encoding: str) -> str:
     return f"{database.url.rpartition('/')[0]}/in_{encoding.lower()}"
 
 
-def test_a_database_of_any_encoding_will_do_where_it_has_the_letters(
+def test_sql_ascii_database_works_and_latin1_reports_unencodable_text(
     posting_engine: Engine, database: PostgresServer
 ) -> None:
     """Debian makes SQL_ASCII ones on machines without a locale."""
@@ -358,7 +370,7 @@ def test_a_database_of_any_encoding_will_do_where_it_has_the_letters(
     assert "WITH ENCODING 'UTF8'" in said
 
 
-def test_a_machine_that_is_gone_is_left_though_something_was_sent_to_it(database: PostgresServer) -> None:
+def test_database_connection_sets_tcp_user_timeout_on_both_ends(database: PostgresServer) -> None:
     with closing(connect(parse_connection_url(database.url))) as connection:
         connection.execute(SESSION_KEEPALIVE_SQL)
         with socket.socket(fileno=os.dup(connection.fileno())) as one:
@@ -367,7 +379,9 @@ def test_a_machine_that_is_gone_is_left_though_something_was_sent_to_it(database
 
 
 @pytest.mark.long
-def test_tables_of_the_first_version_keep_their_rows(posting_engine: Engine, database: PostgresServer) -> None:
+def test_migration_from_the_first_schema_version_preserves_rows(
+    posting_engine: Engine, database: PostgresServer
+) -> None:
     id = new_id()
     values = f"'{id}', 'POST', '{id}', '{id}', 1, 1, 1, 0, '{{}}', now(), now(), 0, '', 0, 7, 0"
     columns = "id, kind, debit_account, credit_account, amount, requested, ledger, code, flags"
@@ -406,7 +420,9 @@ def compared(engine: Engine, url: str, schema: str, deadline_s: str = "20") -> t
     return json.loads(done.stdout) if done.stdout else str(done.exception), getattr(done.exception, "code", ExitCode.OK)
 
 
-def test_the_copy_is_compared_with_the_engine_as_of_its_place(posting_engine: Engine, database: PostgresServer) -> None:
+def test_copy_is_compared_with_the_engine_as_of_the_relay_cursor(
+    posting_engine: Engine, database: PostgresServer
+) -> None:
     client, (alice, shop, late) = posting_engine.client(), (new_id(), new_id(), new_id())
     said, code = compared(posting_engine, database.url, "twin")
     assert code == ExitCode.REFUSED and "does not have the tables" in said
@@ -467,7 +483,9 @@ def test_names_and_limits_of_the_copy_are_compared(posting_engine: Engine, datab
     }
 
 
-def test_what_accounts_have_for_ever_is_compared(posting_engine: Engine, database: PostgresServer) -> None:
+def test_comparison_detects_changes_to_immutable_account_fields(
+    posting_engine: Engine, database: PostgresServer
+) -> None:
     client, account = posting_engine.client(), new_id()
     client.create_account(Account(account, 1, reference="K-1", description="Zoe's"))
     relay_once(posting_engine, database.url, "--schema", "made")
@@ -480,7 +498,7 @@ def test_what_accounts_have_for_ever_is_compared(posting_engine: Engine, databas
     assert [(one["copy"], one["engine"]) for one in found["differences"]] == [("FROZEN", "none"), ("x", "Zoe's")]
 
 
-def test_a_copy_of_another_history_is_not_compared(posting_engine: Engine, database: PostgresServer) -> None:
+def test_comparison_refuses_a_cursor_from_a_different_history(posting_engine: Engine, database: PostgresServer) -> None:
     relay_once(posting_engine, database.url, "--schema", "restored")
     for cursor, words in (("0:1:12345", "does not match the history"), ("0:999999999:12345", "restored from a backup")):
         with database.connect() as connection:
@@ -491,7 +509,7 @@ def test_a_copy_of_another_history_is_not_compared(posting_engine: Engine, datab
 
 
 @pytest.mark.long
-def test_what_a_release_gave_back_is_told_and_found_again_for_older_rows(
+def test_released_amount_is_copied_and_backfilled_for_older_rows(
     posting_engine: Engine, database: PostgresServer
 ) -> None:
     client, (alice, shop) = posting_engine.client(), (new_id(), new_id())
@@ -512,7 +530,7 @@ def test_what_a_release_gave_back_is_told_and_found_again_for_older_rows(
 
 
 @pytest.mark.long
-def test_tables_of_an_earlier_version_are_brought_to_this_one(
+def test_older_schema_is_migrated_to_the_current_version(
     clean_posting_engine: Engine, database: PostgresServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     relay_once(clean_posting_engine, database.url, "--schema", "earlier")
@@ -525,7 +543,9 @@ def test_tables_of_an_earlier_version_are_brought_to_this_one(
 
 
 @pytest.mark.long
-def test_people_read_whole_units_signs_names_and_days(posting_engine: Engine, database: PostgresServer) -> None:
+def test_readable_views_show_signed_major_units_names_and_dates(
+    posting_engine: Engine, database: PostgresServer
+) -> None:
     client, (alice, shop) = posting_engine.client(), (new_id(), new_id())
     client.create_accounts([Account(alice, "EUR", description="Alice"), Account(shop, "EUR", description="Shop")])
     day = datetime(2026, 12, 22, tzinfo=UTC)
@@ -543,9 +563,7 @@ def test_people_read_whole_units_signs_names_and_days(posting_engine: Engine, da
 
 
 @pytest.mark.long
-def test_an_entry_has_the_business_day_of_its_booking_once_that_is_closed(
-    posting_engine: Engine, database: PostgresServer
-) -> None:
+def test_entry_gets_its_business_day_after_that_day_closes(posting_engine: Engine, database: PostgresServer) -> None:
     with posting_engine.client() as client:
         alice, shop = new_id(), new_id()
         client.create_accounts([Account(alice, 1), Account(shop, 1)])
@@ -564,7 +582,7 @@ def test_an_entry_has_the_business_day_of_its_booking_once_that_is_closed(
 
 @pytest.mark.long
 @pytest.mark.parametrize("mode", ["transaction", pytest.param("session", marks=pytest.mark.long)])
-def test_behind_a_pool_one_relay_writes_and_leaves_the_connections_clean(
+def test_connection_pooler_allows_one_writer_and_is_left_without_session_state(
     clean_posting_engine: Engine, database: PostgresServer, mode: str
 ) -> None:
     with pooled(database, mode) as url, clean_posting_engine.client() as client:

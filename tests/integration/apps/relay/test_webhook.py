@@ -83,7 +83,7 @@ def hook(posting_engine: Engine, client: Client, receiver: Receiver, tmp_path: P
 
 
 @pytest.mark.long
-def test_events_arrive_once_in_order_with_all_that_the_api_says(hook: Hook, receiver: Receiver) -> None:
+def test_webhook_events_arrive_once_in_order_with_all_api_fields(hook: Hook, receiver: Receiver) -> None:
     hook.pay(1, 2, (1 << 70) + 1)
     assert "created a signing secret" in hook.once()
     assert receiver.secret.stat().st_mode & 0o077 == 0, "nobody else reads the secret"
@@ -101,13 +101,15 @@ def test_events_arrive_once_in_order_with_all_that_the_api_says(hook: Hook, rece
     assert of_cluster
 
 
-def test_a_relay_whose_state_is_lost_says_that_it_begins_now(hook: Hook, receiver: Receiver, tmp_path: Path) -> None:
+def test_relay_without_a_stored_cursor_warns_that_it_starts_with_new_events(
+    hook: Hook, receiver: Receiver, tmp_path: Path
+) -> None:
     asked = [*hook.command[:5], "--secret", str(receiver.secret), "--state", str(tmp_path / "new"), "--once"]
     said = ["no cursor is stored yet: starting with new events" in run(*asked).output for _ in range(2)]
     assert (said, receiver.taken) == ([True, False], [])
 
 
-def test_what_is_refused_is_put_aside_and_sent_again_when_asked(hook: Hook, receiver: Receiver) -> None:
+def test_rejected_event_is_dead_lettered_and_resent_by_relay_retry(hook: Hook, receiver: Receiver) -> None:
     asked = list[int]()
 
     def refuse_two(event: dict[str, Any]) -> int:
@@ -132,7 +134,7 @@ def test_what_is_refused_is_put_aside_and_sent_again_when_asked(hook: Hook, rece
     assert "Nothing was refused" in run("relay", "dead", *hook.files[:2]).output
 
 
-def test_what_is_refused_of_two_groups_in_turns_is_put_aside(tmp_path: Path) -> None:
+def test_rejected_events_from_two_groups_are_both_dead_lettered(tmp_path: Path) -> None:
     class Refuses:
         def send(self, id: str, body: bytes) -> None:
             raise EventRejected("no")
@@ -160,7 +162,7 @@ def test_what_is_refused_of_two_groups_in_turns_is_put_aside(tmp_path: Path) -> 
         assert [one.id.split("-")[1] for one in read_dead_letters(database)] == ["0", "1"]
 
 
-def test_what_is_put_aside_is_on_disk_before_the_place_behind_it_is_kept_elsewhere(tmp_path: Path) -> None:
+def test_dead_letters_are_committed_with_full_sync_but_cursors_are_not(tmp_path: Path) -> None:
     state, done = RelayStateFile(tmp_path / "state"), list[str]()
     state.open()
     assert state._database is not None
@@ -176,7 +178,7 @@ def test_what_is_put_aside_is_on_disk_before_the_place_behind_it_is_kept_elsewhe
 
 
 @pytest.mark.long
-def test_a_receiver_that_is_away_or_busy_misses_nothing(
+def test_relay_backs_off_and_delivers_all_events_to_a_down_or_busy_receiver(
     hook: Hook, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pauses = list[float]()
@@ -198,7 +200,7 @@ def test_a_receiver_that_is_away_or_busy_misses_nothing(
 
 
 @pytest.mark.long
-def test_a_receiver_that_is_busy_now_and_then_is_soon_asked_again(
+def test_backoff_resets_after_each_successful_delivery(
     hook: Hook, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pauses, asked = list[float](), list[str]()
@@ -215,7 +217,7 @@ def test_a_receiver_that_is_busy_now_and_then_is_soon_asked_again(
     assert len(pauses) == 9 and max(pauses[1:]) == runner.BACKOFF_S_MIN
 
 
-def test_an_answer_that_is_cut_short_behind_its_status_counts() -> None:
+def test_http_200_with_a_truncated_body_counts_as_delivered() -> None:
     """Else the event came again for ever."""
 
     class Cut(BaseHTTPRequestHandler):
@@ -237,7 +239,7 @@ def test_an_answer_that_is_cut_short_behind_its_status_counts() -> None:
         thread.join()
 
 
-def test_an_answer_without_end_is_left(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_endless_response_body_is_abandoned_after_the_drain_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     """As of a receiver that streams: each event would take as long."""
     monkeypatch.setattr(webhook, "BODY_DRAIN_TIMEOUT_S", 0.1)
     written = list[int]()
@@ -265,7 +267,7 @@ def test_an_answer_without_end_is_left(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.long
-def test_carrying_once_ends_where_the_receiver_stays_away(
+def test_relay_once_fails_at_the_deadline_if_the_receiver_stays_down(
     hook: Hook, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pauses = list[float]()
@@ -286,14 +288,16 @@ def test_carrying_once_ends_where_the_receiver_stays_away(
     assert amounts(receiver.taken) == [1]
 
 
-def test_all_that_is_left_is_asked_for_without_a_number(hook: Hook, receiver: Receiver) -> None:
+def test_full_reversal_event_has_no_requested_amount(hook: Hook, receiver: Receiver) -> None:
     hook.pay(7)
     hook.client.reverse(hook.paid[0])
     hook.once()
     assert [one["data"].get("requested") for one in receiver.taken[-2:]] == ["7", None]
 
 
-def test_a_relay_on_another_machine_goes_on_where_one_ended(hook: Hook, receiver: Receiver, tmp_path: Path) -> None:
+def test_relay_with_a_new_state_file_resumes_from_its_subscription(
+    hook: Hook, receiver: Receiver, tmp_path: Path
+) -> None:
     name, said = f"hook of {hook.account}", list[bool]()
     for amount in range(1, 4):
         hook.pay(amount)
@@ -305,7 +309,7 @@ def test_a_relay_on_another_machine_goes_on_where_one_ended(hook: Hook, receiver
 
 
 @pytest.mark.long
-def test_a_relay_that_is_given_a_subscription_later_misses_nothing(hook: Hook, receiver: Receiver) -> None:
+def test_adding_a_subscription_to_an_existing_relay_loses_no_events(hook: Hook, receiver: Receiver) -> None:
     asked = [one for one in hook.command if one not in ("--from", "2020-01-01")]
     name = f"later {hook.account}"
     assert "starting with new events" in run(*asked, "--once").output
@@ -319,7 +323,7 @@ def test_a_relay_that_is_given_a_subscription_later_misses_nothing(hook: Hook, r
     )
 
 
-def test_a_relay_of_one_ledger_waits_for_the_engine(
+def test_relay_with_a_ledger_filter_retries_until_the_engine_is_reachable(
     hook: Hook, receiver: Receiver, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """As one of all ledgers does, where a machine starts everything at once."""
@@ -342,7 +346,7 @@ def test_a_relay_of_one_ledger_waits_for_the_engine(
 
 
 @pytest.mark.long
-def test_carrying_once_ends_where_another_relay_has_the_subscription(
+def test_relay_once_fails_if_another_instance_holds_the_subscription(
     hook: Hook, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(runner, "SUBSCRIPTION_RELEASE_S", 0.0)
@@ -356,7 +360,7 @@ def test_carrying_once_ends_where_another_relay_has_the_subscription(
 
 
 @pytest.mark.long
-def test_a_relay_that_is_killed_goes_on_where_it_was(hook: Hook, receiver: Receiver) -> None:
+def test_killed_relay_resumes_in_order_without_losing_events(hook: Hook, receiver: Receiver) -> None:
     hook.pay(*range(1, 40))
     for enough in (10, 20, 40):
         with subprocess.Popen([executable(), *hook.command]) as process:
@@ -370,7 +374,7 @@ def test_a_relay_that_is_killed_goes_on_where_it_was(hook: Hook, receiver: Recei
     assert len(told) <= 40 + 2
 
 
-def test_relays_that_are_started_at_once_sign_by_one_secret(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_concurrently_started_relays_share_one_signing_secret(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path, other = tmp_path / "secret", "whsec_b3RoZXI="
 
     def random(size: int) -> bytes:
@@ -384,7 +388,7 @@ def test_relays_that_are_started_at_once_sign_by_one_secret(tmp_path: Path, monk
 
 
 @pytest.mark.parametrize("url", ["ftp://127.0.0.1/x", "127.0.0.1:80/x", "HTTPS:" + "//me:word@127.0.0.1/x"])
-def test_what_is_no_address_is_refused_at_once(url: str, hook: Hook) -> None:
+def test_invalid_webhook_url_is_rejected_immediately(url: str, hook: Hook) -> None:
     asked = [url if one.startswith("http:") else one for one in hook.command]
     done = CliRunner().invoke(command, asked)
     assert isinstance(done.exception, EngineStopped)
@@ -393,7 +397,7 @@ def test_what_is_no_address_is_refused_at_once(url: str, hook: Hook) -> None:
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("status", [429, 500])
-def test_a_receiver_is_left_alone_for_as_long_as_it_asks_and_for_good_once_it_is_gone(
+def test_relay_honors_retry_after_and_stops_on_http_410(
     hook: Hook, receiver: Receiver, monkeypatch: pytest.MonkeyPatch, status: int
 ) -> None:
     pauses = list[float]()
@@ -411,16 +415,14 @@ def test_a_receiver_is_left_alone_for_as_long_as_it_asks_and_for_good_once_it_is
     assert amounts(receiver.taken) == [1, 2]
 
 
-def test_how_long_to_leave_it_alone_may_be_a_date() -> None:
+def test_retry_after_header_is_parsed_as_seconds_or_an_http_date() -> None:
     now = datetime(2026, 12, 22, 16, tzinfo=UTC)
     said = {"120": 120, "Tue, 22 Dec 2026 16:00:30 GMT": 30, "Tue, 22 Dec 2020 16:00:30 GMT": 0, "soon": 0, "": 0}
     assert {one: webhook.parse_retry_after(one, now) for one in said} == said
     assert webhook.parse_retry_after("9" * 30, now) == webhook.RETRY_AFTER_S_MAX
 
 
-def test_a_receiver_that_takes_no_event_of_a_size_is_said_to_need_a_higher_limit(
-    receiver: Receiver, tmp_path: Path
-) -> None:
+def test_http_413_error_advises_raising_the_receivers_size_limit(receiver: Receiver, tmp_path: Path) -> None:
     receiver.answer = lambda event: 413
     sender = webhook.WebhookEndpoint(receiver.url, webhook.load_or_create_secret(receiver.secret)[0])
     with closing(sender), pytest.raises(EventRejected, match=r"413 \(raise its limit, or its proxy's, above 12 bytes"):

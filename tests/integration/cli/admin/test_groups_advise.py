@@ -9,21 +9,21 @@ from tests.support.clusters.running_cluster import running, two_groups
 SHOP, FEES, OTHER = b"shop", b"fees", b"other"
 
 
-def test_each_transfer_counts_for_the_account_that_has_most_of_them() -> None:
+def test_cross_group_transfer_is_attributed_to_its_busier_account() -> None:
     pairs = [(SHOP, FEES)] * 3 + [(SHOP, OTHER)] * 2 + [(OTHER, FEES)]
     counted = count_crossings(pairs, {SHOP: 0, FEES: 1, OTHER: 1}.__getitem__, 10)
     assert (counted.transfers, counted.crossing) == (6, 5)
     assert counted.accounts == [AccountCrossingStats(SHOP, 5, 5, 2)]
 
 
-def test_an_account_that_pays_many_is_better_split() -> None:
+def test_split_is_recommended_for_an_account_with_many_counterparties() -> None:
     pairs = [(FEES, bytes([number])) for number in range(PARTNERS_MAX + 1)]
     (found,) = count_crossings(pairs, lambda account: int(account == FEES), 1).accounts
     assert found.is_split_better
     assert not count_crossings(pairs[1:], lambda account: int(account == FEES), 1).accounts[0].is_split_better
 
 
-async def test_a_cluster_is_advised_of_accounts_that_are_not_split(tmp_path: Path) -> None:
+async def test_groups_advise_reports_only_accounts_that_are_not_split(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster:
         (shop, fees), (customer, buyer) = cluster.accounts(0, 2), cluster.accounts(1, 2)
         await cluster.node.make_accounts(shop, fees, customer, buyer)

@@ -71,7 +71,7 @@ def shows_group_0(printed: str) -> bool:
 
 
 @pytest.mark.long
-async def test_rates_latencies_groups_and_holds_are_told_at_a_glance(tmp_path: Path) -> None:
+async def test_top_shows_rates_latencies_groups_and_reservations(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster:
         (here, near), (there,) = cluster.accounts(0, 2), cluster.accounts(1)
         await cluster.node.make_accounts(here, near, there)
@@ -92,7 +92,7 @@ async def test_rates_latencies_groups_and_holds_are_told_at_a_glance(tmp_path: P
 
 
 @pytest.mark.long
-async def test_a_silent_group_is_named_and_never_shown_as_zero(tmp_path: Path) -> None:
+async def test_top_marks_an_unresponsive_group_instead_of_showing_zeros(tmp_path: Path) -> None:
     async with without(two_groups(tmp_path), 1) as (cluster, _, __):
         near = cluster.accounts(0, 2)[1]
         await cluster.node.make_accounts(near)
@@ -107,7 +107,7 @@ async def test_a_silent_group_is_named_and_never_shown_as_zero(tmp_path: Path) -
     assert found["not_told"] == ["what group 1 alone has open"]
 
 
-def test_a_screen_shows_few_of_many_and_text_stays_text() -> None:
+def test_top_truncates_long_lists_and_escapes_markup_and_control_codes() -> None:
     way = [TransactionOverview(str(number), [0], [1], number) for number in range(ROWS_MAX + 7)]
     held = [ReservationOverview("[bold]1", "a", "b", "EUR", "1.00", 5)]
     silent = ["\x1b[2Jgroup 1 is away"]
@@ -121,5 +121,5 @@ def test_a_screen_shows_few_of_many_and_text_stays_text() -> None:
 
 
 @pytest.mark.parametrize("option", [["--every", "0"], ["--every", "x"]])
-def test_an_interval_that_is_none_is_refused(option: list[str]) -> None:
+def test_invalid_refresh_interval_is_a_usage_error(option: list[str]) -> None:
     assert CliRunner().invoke(posting_engine, ["top", *option]).exit_code == ExitCode.USAGE

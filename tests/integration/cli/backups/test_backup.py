@@ -22,7 +22,7 @@ async def back_up(node: Node, archive: Path) -> Result:
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("later", ["fewer records", "more rows", "fewer rows"])
-async def test_who_set_a_cluster_back_is_told_so(tmp_path: Path, later: str) -> None:
+async def test_backup_fails_if_the_cluster_was_reset_to_an_earlier_state(tmp_path: Path, later: str) -> None:
     config, archive = cluster(tmp_path), tmp_path / "archive"
     data, copy = Path(config.groups[0].replicas[0].folder), tmp_path / "copy"
     async with running_node(config) as node:

@@ -51,7 +51,7 @@ async def copy(tmp_path: Path) -> AsyncIterator[Path]:
             one.chmod(0o755)
 
 
-def test_a_read_only_copy_is_verified_and_stays_as_it_is(copy: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_verify_checks_a_read_only_copy_without_modifying_it(copy: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     before = {one: one.stat().st_mtime_ns for one in copy.rglob("*")}
     CliRunner().invoke(posting_engine, ["verify", str(copy.parent / "none")])  # loads what only root may read here
     monkeypatch.setattr(
@@ -64,7 +64,7 @@ def test_a_read_only_copy_is_verified_and_stays_as_it_is(copy: Path, monkeypatch
     assert {one: one.stat().st_mtime_ns for one in copy.rglob("*")} == before
 
 
-def test_what_is_wrong_with_a_copy_is_told_by_its_own_name(copy: Path) -> None:
+def test_error_names_the_copys_real_path_not_the_temporary_view(copy: Path) -> None:
     with (
         no_rights(),
         pytest.raises(EngineStopped, match=f"^{copy}/store is damaged$"),
@@ -73,7 +73,7 @@ def test_what_is_wrong_with_a_copy_is_told_by_its_own_name(copy: Path) -> None:
         raise EngineStopped(ExitCode.DATA_DAMAGED, f"{links}/store is damaged")
 
 
-def test_a_folder_that_somebody_has_open_is_left_alone(copy: Path) -> None:
+def test_read_only_copy_that_is_in_use_is_refused(copy: Path) -> None:
     with no_rights(), open_lockable_view(copy), pytest.raises(EngineStopped) as refused, open_lockable_view(copy):
         pass
     assert refused.value.code == ExitCode.FOLDER_IN_USE

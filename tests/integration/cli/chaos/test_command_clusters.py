@@ -26,9 +26,7 @@ async def ended(*arguments: str) -> tuple[ExitCode, str]:
 
 
 @pytest.mark.long
-async def test_neither_a_part_of_a_cluster_nor_another_one_is_judged(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_chaos_refuses_a_partial_or_different_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     config, path, new = two_groups(tmp_path / "data"), tmp_path / "run.jsonl", tmp_path / "new.jsonl"
     with HistoryWriter(path) as writer:
         writer.write_header("r", ACCOUNTS, began_at="", ledger=1)

@@ -44,7 +44,7 @@ from tests.support.clusters.running_node import cluster, write_cluster
 from tests.support.ports import free_address
 
 
-def test_a_second_up_says_that_the_cluster_runs_before_it_starts_anything(tmp_path: Path) -> None:
+def test_second_up_fails_as_already_running_before_starting_any_process(tmp_path: Path) -> None:
     write_cluster(cluster(tmp_path), tmp_path)
     with hold_supervisor_lock(tmp_path / "logs", "127.0.0.1:7000"):
         done = CliRunner().invoke(posting_engine, ["up", "--folder", str(tmp_path)], standalone_mode=False)
@@ -54,7 +54,7 @@ def test_a_second_up_says_that_the_cluster_runs_before_it_starts_anything(tmp_pa
     assert [one.name for one in (tmp_path / "logs").iterdir()] == ["up.lock"]
 
 
-def test_an_address_at_which_something_else_serves_is_refused_before_anything_starts(
+def test_up_refuses_an_address_in_use_before_starting_any_process(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sole, "PORT_FREE_TIMEOUT_S", 0.0)
@@ -74,7 +74,7 @@ def test_an_address_at_which_something_else_serves_is_refused_before_anything_st
 
 
 @pytest.mark.long
-def test_a_reload_that_comes_while_up_compiles_is_done_once_it_serves(
+def test_reload_requested_during_compilation_runs_after_startup(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     done = list[str]()
@@ -93,20 +93,20 @@ def test_a_reload_that_comes_while_up_compiles_is_done_once_it_serves(
     assert (done, "Stopped clean." in said.output) == (["reloaded"], True)
 
 
-def test_a_folder_whose_supervisor_has_ended_is_free(tmp_path: Path) -> None:
+def test_supervisor_lock_can_be_reacquired_after_release(tmp_path: Path) -> None:
     for _ in range(2):
         with hold_supervisor_lock(tmp_path / "logs", "127.0.0.1:7000"):
             pass
 
 
-def test_who_runs_the_cluster_of_a_folder_is_known(tmp_path: Path) -> None:
+def test_supervisor_pid_is_found_only_while_the_lock_is_held(tmp_path: Path) -> None:
     assert find_supervisor_pid(tmp_path / "logs") is None
     with hold_supervisor_lock(tmp_path / "logs", "127.0.0.1:7000"):
         assert find_supervisor_pid(tmp_path / "logs") == os.getpid()
     assert find_supervisor_pid(tmp_path / "logs") is None
 
 
-async def test_a_ready_file_that_cannot_be_written_ends_nothing(
+async def test_failed_ready_file_write_is_retried_without_stopping_the_cluster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(supervising, "PUBLISH_RETRY_S", 0.01)
@@ -152,7 +152,7 @@ def two_groups_of_three(folder: Path) -> ClusterConfig:
         ({"router-0"}, False),
     ],
 )
-async def test_a_cluster_that_takes_long_to_start_goes_on_with_its_majorities(
+async def test_startup_proceeds_after_its_timeout_only_if_groups_have_majorities(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, silent: set[str], is_ready: bool
 ) -> None:
     async def settled(child: SupervisedProcess, _: object) -> bool:
@@ -171,7 +171,9 @@ async def test_a_cluster_that_takes_long_to_start_goes_on_with_its_majorities(
     assert stopped.value.code is ExitCode.UNREACHABLE
 
 
-async def test_a_large_store_may_take_longer_to_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_startup_timeout_is_extended_while_a_node_loads_its_store(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     said, has_loaded = list[str](), asyncio.Event()
 
     async def settled(*_: object) -> bool:
@@ -197,7 +199,7 @@ async def test_a_large_store_may_take_longer_to_start(tmp_path: Path, monkeypatc
     assert one.nodes[0] in one._serving, "as after a reload"
 
 
-async def test_a_node_that_listens_and_does_not_serve_loads_no_store(
+async def test_startup_times_out_if_a_node_listens_but_never_serves(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(supervising, "READY_S_MAX", 0.01)
@@ -212,7 +214,7 @@ async def test_a_node_that_listens_and_does_not_serve_loads_no_store(
     assert stopped.value.code is ExitCode.UNREACHABLE
 
 
-async def test_a_router_or_a_new_group_that_stays_down_ends_no_cluster_that_serves(tmp_path: Path) -> None:
+async def test_failed_router_or_new_group_does_not_stop_a_serving_cluster(tmp_path: Path) -> None:
     said: list[str] = []
     one = Supervisor(two_groups_of_three(tmp_path), tmp_path / "cluster.yml", tmp_path / "logs", said.append)
     (router,) = one.routers
@@ -232,7 +234,7 @@ async def test_a_router_or_a_new_group_that_stays_down_ends_no_cluster_that_serv
         assert one._stop_requested.is_set() == (node is one.nodes[2])
 
 
-async def test_a_disk_that_is_full_for_all_replicas_of_a_group_ends_no_cluster(tmp_path: Path) -> None:
+async def test_full_disks_in_a_group_stop_the_cluster_only_during_startup(tmp_path: Path) -> None:
     """They are started again once there is room."""
     one = Supervisor(two_groups_of_three(tmp_path), tmp_path / "cluster.yml", tmp_path / "logs", lambda _: None)
     for has_served in (True, False):
@@ -247,7 +249,9 @@ async def test_a_disk_that_is_full_for_all_replicas_of_a_group_ends_no_cluster(t
         assert one._stop_requested.is_set() is not has_served
 
 
-async def test_what_was_mended_is_seen(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_supervisor_detects_that_a_failed_replica_was_repaired(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(mending, "REPAIR_POLL_INTERVAL_S", 0.01)
     config = two_groups_of_three(tmp_path)
     place = mending.ReplicaLocator(write_cluster(config, tmp_path), 0, "b")
@@ -265,7 +269,7 @@ async def test_what_was_mended_is_seen(tmp_path: Path, monkeypatch: pytest.Monke
     assert await mending.wait_until_repaired(place, ExitCode.APPLY_FAILED) is None
 
 
-async def test_a_disk_that_was_full_for_a_moment_only_keeps_no_replica_down(
+async def test_briefly_full_disk_counts_as_repaired_once_space_is_free(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(mending, "REPAIR_POLL_INTERVAL_S", 0.01)
@@ -275,7 +279,7 @@ async def test_a_disk_that_was_full_for_a_moment_only_keeps_no_replica_down(
     assert await asyncio.wait_for(mended, 20) == "there is room again"
 
 
-async def test_a_reload_asked_for_during_another_is_done_after_it(
+async def test_reload_requested_during_another_reload_runs_afterwards(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path, logs = write_cluster(two_groups_of_three(tmp_path), tmp_path), tmp_path / "logs"
@@ -302,7 +306,7 @@ async def test_a_reload_asked_for_during_another_is_done_after_it(
     assert seen == [2, 1]
 
 
-async def test_a_reload_asks_processes_as_the_file_has_it_by_now(
+async def test_reload_health_checks_use_the_current_tls_configuration(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Else one that takes plain text no longer would seem not to serve."""
@@ -345,7 +349,7 @@ async def test_a_reload_starts_new_nodes_once_the_router_serves_again(
     assert [child.name for child in one.nodes] == [f"node-{group}-{name}" for group in range(2) for name in "abc"]
 
 
-async def test_a_router_that_runs_is_ended_by_its_successor_and_a_node_before_it(
+async def test_reload_overlaps_old_and_new_routers_but_stops_nodes_before_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     config, did = two_groups_of_three(tmp_path), list[str]()
@@ -375,7 +379,9 @@ async def test_a_router_that_runs_is_ended_by_its_successor_and_a_node_before_it
     assert did[3:5] == ["stop node-0-a", "node-0-a after None"]
 
 
-async def test_a_router_whose_successor_falls_serves_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_old_router_keeps_serving_if_its_replacement_crashes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     config = msgspec.structs.replace(cluster(tmp_path), routers=(RouterConfig(grpc=free_address()),))
 
     class Runs:
@@ -412,7 +418,7 @@ async def test_a_router_whose_successor_falls_serves_on(tmp_path: Path, monkeypa
     assert await before.stop(20)
 
 
-async def test_a_reload_restarts_who_is_behind_first_and_who_leads_a_group_last(
+async def test_reload_restarts_lagging_replicas_first_and_leaders_last(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     config, did = two_groups_of_three(tmp_path), list[str]()
@@ -438,7 +444,7 @@ async def test_a_reload_restarts_who_is_behind_first_and_who_leads_a_group_last(
     assert did[1:] == ["node-0-c", "node-0-b", "node-1-a", "node-1-c", "node-0-a", "node-1-b"]
 
 
-async def test_a_file_by_which_a_node_does_not_start_takes_no_majority_down(
+async def test_reload_stops_at_the_first_node_that_fails_with_the_new_config(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     config, did = two_groups_of_three(tmp_path), list[str]()
@@ -508,7 +514,7 @@ async def reloaded(
 
 
 @pytest.mark.long
-async def test_a_reload_restarts_a_frozen_replica_before_those_that_its_group_needs(
+async def test_reload_restarts_a_frozen_replica_before_the_healthy_ones(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     did, said = await reloaded(tmp_path, monkeypatch, frozen="c")
@@ -516,7 +522,7 @@ async def test_a_reload_restarts_a_frozen_replica_before_those_that_its_group_ne
     assert said.startswith("all processes use")
 
 
-async def test_a_reload_restarts_nobody_whom_a_leader_needs_though_all_answer(
+async def test_reload_does_not_restart_a_replica_that_the_leader_needs_for_quorum(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def holds(_: str, __: object, what: str) -> bool:
@@ -542,7 +548,7 @@ async def test_a_reload_that_is_interrupted_restarts_no_further_process(
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_ctrl_c_halts_a_reload_and_waits_for_how_that_ends(
+def test_ctrl_c_halts_a_reload_and_waits_for_its_result(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int
 ) -> None:
     def wait(logs: Path, *_: object) -> None:
@@ -560,7 +566,7 @@ def test_ctrl_c_halts_a_reload_and_waits_for_how_that_ends(
     assert str(done.exception) == "halted"
 
 
-async def test_a_reload_takes_no_majority_from_a_group_whose_replica_stays_down(
+async def test_reload_leaves_healthy_replicas_running_if_a_down_replica_cannot_start(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     did, said = await reloaded(tmp_path, monkeypatch, lost="c")
@@ -580,7 +586,7 @@ async def test_a_reload_restarts_nothing_while_a_disk_is_full(
     assert ("cluster is unchanged: replica b of group 1 has 3 MiB left" in said) == (not started)
 
 
-async def test_a_frozen_process_is_neither_asked_nor_waited_for(tmp_path: Path) -> None:
+async def test_frozen_process_fails_health_checks_immediately_and_can_be_stopped(tmp_path: Path) -> None:
     one = Supervisor(cluster(tmp_path), tmp_path / "cluster.yml", tmp_path / "logs", print)
     child = SupervisedProcess("frozen", ["sleep", "600"], group=0, address=free_address(), log=tmp_path / "log")
     child.start(print)
@@ -597,7 +603,7 @@ async def test_a_frozen_process_is_neither_asked_nor_waited_for(tmp_path: Path) 
 
 
 @pytest.mark.parametrize(("moved", "started"), [("b", 7), ("ab", 0), ("abc", 0)])
-async def test_a_reload_moves_no_replicas_that_would_not_find_each_other(
+async def test_reload_refuses_address_changes_that_would_disconnect_replicas(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, moved: str, started: int
 ) -> None:
     did, said = await reloaded(tmp_path, monkeypatch, moved=moved)
@@ -622,7 +628,7 @@ async def test_a_reload_moves_no_replicas_that_would_not_find_each_other(
         ("{}", "", "", "first reload with `security: {plain: accepted}`"),
     ],
 )
-async def test_a_reload_goes_to_tls_step_by_step_and_with_all_certificates(
+async def test_reload_to_tls_requires_each_step_in_order_and_all_certificates(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, before: str, after: str, lost: str, why: str
 ) -> None:
     path, said, gone_by = write_cluster(two_groups_of_three(tmp_path), tmp_path), list[str](), list[ClusterConfig]()
@@ -646,7 +652,7 @@ async def test_a_reload_goes_to_tls_step_by_step_and_with_all_certificates(
     assert (bool(gone_by), why in said[0]) == (not why, True)
 
 
-async def test_a_reload_stops_nobody_for_an_empty_folder_or_an_address_that_is_taken(
+async def test_reload_is_refused_for_an_empty_data_folder_or_an_address_in_use(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     config = two_groups_of_three(tmp_path)
@@ -673,7 +679,7 @@ async def test_a_reload_stops_nobody_for_an_empty_folder_or_an_address_that_is_t
 
 
 @pytest.mark.parametrize("why", ["stays down", "is frozen", "is halted"])
-async def test_a_reload_does_not_wait_in_vain_for_a_replica_to_catch_up(
+async def test_reload_stops_waiting_for_a_replica_that_cannot_catch_up(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, why: str
 ) -> None:
     async def leads(*_: object) -> bool:
@@ -690,7 +696,9 @@ async def test_a_reload_does_not_wait_in_vain_for_a_replica_to_catch_up(
     await asyncio.wait_for(one._wait_until_caught_up(one.nodes[1]), 20)
 
 
-def test_a_reload_does_not_make_a_plain_cluster_secure_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reload_refuses_to_switch_from_plaintext_to_tls_in_one_step(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     path = write_cluster(cluster(tmp_path), tmp_path)
     plain = path.read_text()
     monkeypatch.setattr(os, "kill", None)
@@ -699,7 +707,7 @@ def test_a_reload_does_not_make_a_plain_cluster_secure_at_once(tmp_path: Path, m
     assert path.read_text() == plain
 
 
-def test_a_replica_without_its_certificate_is_started_once_that_is_there(tmp_path: Path) -> None:
+def test_repair_probe_detects_a_restored_replica_certificate(tmp_path: Path) -> None:
     path = write_cluster(two_groups(tmp_path), tmp_path)
     config = secure_cluster(path)
     (tmp_path / "certificates" / "node-0-a.pem").unlink()
@@ -712,7 +720,7 @@ def test_a_replica_without_its_certificate_is_started_once_that_is_there(tmp_pat
     ) not in (None, before)
 
 
-def test_an_up_that_starts_processes_with_its_own_code_is_known(tmp_path: Path) -> None:
+def test_reload_state_shows_whether_the_supervisor_can_load_upgraded_code(tmp_path: Path) -> None:
     assert not sole.loads_anew(tmp_path, os.getpid())
     (tmp_path / sole.RELOADED_FILE).write_text(json.dumps({"process": os.getpid(), "begun_ns": 0, "fault": ""}))
     assert not sole.loads_anew(tmp_path, os.getpid())
@@ -721,7 +729,7 @@ def test_an_up_that_starts_processes_with_its_own_code_is_known(tmp_path: Path) 
 
 
 @pytest.mark.long
-async def test_a_file_without_a_group_that_has_accounts_is_not_gone_by(tmp_path: Path) -> None:
+async def test_reload_refuses_a_config_that_omits_a_group_with_accounts(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
     lacking = msgspec.structs.replace(config, groups=config.groups[:1])
     (tmp_path / PROCESSES_FILE).write_text(json.dumps({"router": config.routers[0].grpc}))
@@ -737,7 +745,7 @@ async def test_a_file_without_a_group_that_has_accounts_is_not_gone_by(tmp_path:
 
 @pytest.mark.quick_cases(2)
 @pytest.mark.parametrize(("voters", "is_led"), [("abc", True), ("abc", False), ("ab", True)])
-async def test_a_bare_signal_drops_no_voter_though_no_router_is_up(
+async def test_reload_by_signal_refuses_to_drop_a_voter_even_without_a_router(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, voters: str, is_led: bool
 ) -> None:
     config, told, said = two_groups_of_three(tmp_path), DescribeClusterResponse(), list[str]()
@@ -761,7 +769,7 @@ async def test_a_bare_signal_drops_no_voter_though_no_router_is_up(
     assert ("is missing replica c of group 0, which can still vote" if "c" in voters else "gone by") in said[0]
 
 
-def test_who_waits_for_a_reload_learns_that_the_cluster_has_stopped(tmp_path: Path) -> None:
+def test_waiting_for_a_reload_fails_if_the_cluster_has_stopped(tmp_path: Path) -> None:
     write_reload_state(tmp_path, ReloadState(os.getpid(), begun_ns=0))
     with pytest.raises(EngineStopped) as stopped:
         wait_until_reloaded(tmp_path, os.getpid(), 1, 20)

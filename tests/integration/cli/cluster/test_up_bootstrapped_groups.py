@@ -23,7 +23,7 @@ def fill(config: ClusterConfig, group: int, name: str = "identity") -> Path:
     return path
 
 
-def test_a_group_that_served_with_data_is_missed(tmp_path: Path, config: ClusterConfig) -> None:
+def test_data_loss_is_detected_for_a_previously_bootstrapped_group(tmp_path: Path, config: ClusterConfig) -> None:
     logs, data = tmp_path / "logs", [fill(config, group) for group in range(2)]
     assert detect_lost_data(logs, config) is None
     record_bootstrapped_groups(logs, config, {0})
@@ -41,7 +41,7 @@ def test_a_group_that_served_with_data_is_missed(tmp_path: Path, config: Cluster
     assert detect_lost_data(logs, config) is None
 
 
-def test_another_cluster_and_a_standby_may_begin_in_the_folder(tmp_path: Path, config: ClusterConfig) -> None:
+def test_data_loss_check_ignores_a_different_cluster_id_and_a_standby(tmp_path: Path, config: ClusterConfig) -> None:
     logs, data = tmp_path / "logs", fill(config, 0)
     record_bootstrapped_groups(logs, config, {0})
     data.unlink()
@@ -50,7 +50,7 @@ def test_another_cluster_and_a_standby_may_begin_in_the_folder(tmp_path: Path, c
     assert detect_lost_data(logs, msgspec.structs.replace(config, standby=str(tmp_path))) is None
 
 
-def test_what_cannot_be_written_or_read_refuses_nothing(tmp_path: Path, config: ClusterConfig) -> None:
+def test_unwritable_or_corrupt_bootstrap_record_does_not_block_startup(tmp_path: Path, config: ClusterConfig) -> None:
     data = fill(config, 0)
     record_bootstrapped_groups(tmp_path / "nowhere" / "logs", config, {0})
     (tmp_path / BOOTSTRAPPED_GROUPS_FILE).write_text("{")

@@ -17,7 +17,7 @@ from tests.support.service.day_reports import NEXT_DAY, reports
 
 @pytest.mark.long
 @pytest.mark.parametrize("side", ["debits", "credits"])
-async def test_what_was_open_when_the_day_ended_is_told_for_ever(tmp_path: Path, side: str) -> None:
+async def test_day_report_permanently_lists_items_unmatched_at_the_cutoff(tmp_path: Path, side: str) -> None:
     first, second = tmp_path / "first.xml", tmp_path / "second.xml"
     first.write_text(CAMT)
     second.write_text(camt(entry("5.00", payment("F-2")), opening="108.00", closing="113.00"))
@@ -53,5 +53,5 @@ async def test_what_was_open_when_the_day_ended_is_told_for_ever(tmp_path: Path,
     ("days", "column"),
     [(-3, "0-1"), (1, "0-1"), (2, "2-7"), (7, "2-7"), (8, "8-30"), (30, "8-30"), (31, "31 or more")],
 )
-def test_items_are_counted_by_their_age(days: int, column: str) -> None:
+def test_unmatched_items_are_assigned_to_age_columns(days: int, column: str) -> None:
     assert get_age_column(days) == column

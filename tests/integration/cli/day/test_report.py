@@ -33,7 +33,7 @@ LATE = {"flags": [TransferFlag.TRANSFER_FLAG_LATE], "effective_at": 5}
 
 
 @pytest.mark.long
-async def test_a_report_adds_up_and_never_changes(tmp_path: Path) -> None:
+async def test_closed_day_report_balances_and_never_changes(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
     async with running(config) as cluster:
         alice, bob, carol, dave = (*cluster.accounts(0, 2), *cluster.accounts(1, 2))
@@ -84,7 +84,7 @@ async def test_a_report_adds_up_and_never_changes(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-async def test_reservations_are_told_that_were_open_when_the_day_ended(tmp_path: Path) -> None:
+async def test_day_report_lists_reservations_that_were_open_at_the_cutoff(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster:
         alice, bob, carol = (*cluster.accounts(0, 2), *cluster.accounts(1, 1))
         await cluster.node.make_accounts(alice, bob, carol)
@@ -113,7 +113,7 @@ async def test_reservations_are_told_that_were_open_when_the_day_ended(tmp_path:
 
 
 @pytest.mark.long
-async def test_what_is_posted_while_accounts_are_copied_changes_no_report(
+async def test_day_report_is_unaffected_by_transfers_posted_while_it_is_computed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with running(two_groups(tmp_path)) as cluster:
@@ -154,14 +154,14 @@ async def test_what_is_posted_while_accounts_are_copied_changes_no_report(
         assert len(parts) > 2 * len(FORMS)
 
 
-def test_ages_are_told_by_whole_days() -> None:
+def test_reservation_ages_are_counted_in_whole_days() -> None:
     cut_ns, days = 100 * DAY_NS, [0, 1, 2, 7, 8, 30, 31, 99]
     made = np.array([cut_ns - day * DAY_NS for day in days], np.uint64)
     assert count_by_age(made, cut_ns) == [2, 2, 2, 2]
     assert count_by_age(made[2:3] + np.uint64(1), cut_ns) == [1, 0, 0, 0]
 
 
-def test_what_groups_gave_each_other_later_is_no_line_of_the_day() -> None:
+def test_day_report_omits_lines_that_cancel_out_between_groups() -> None:
     def part(closing: int) -> GroupDay:
         line = DayLine(ledger=1, code=200, closing=int128(closing))
         return GroupDay(state_hash=b"1", lines=[line, DayLine(ledger=1, code=100, debits=Uint128(low=5))])
@@ -173,7 +173,7 @@ def test_what_groups_gave_each_other_later_is_no_line_of_the_day() -> None:
 LEDGERS = {1: Ledger(ledger=1, code="EUR", scale=2), 2: Ledger(ledger=2, code="EUR-STATEMENTS", scale=2)}
 
 
-def test_a_late_reversal_is_told_in_the_direction_in_which_it_moved() -> None:
+def test_late_reversal_is_reported_with_debit_and_credit_swapped() -> None:
     bank, customer = identity(1), identity(2)
     sides = {"debit_account": bank, "credit_account": customer, "ledger": 1, "amount": Uint128(low=5)}
     kinds = (TransferKind.TRANSFER_KIND_POST, TransferKind.TRANSFER_KIND_REVERSE)
@@ -186,7 +186,7 @@ def test_a_late_reversal_is_told_in_the_direction_in_which_it_moved() -> None:
         assert [(one["debit"], one["credit"]) for one in listed["transfers"]] == both
 
 
-def test_lines_of_banks_statements_are_no_transfers_of_the_day() -> None:
+def test_day_report_excludes_bank_statement_lines_from_its_transfers() -> None:
     def count(outcome: Outcome, by_ledger: dict[int, int], unknown: int = 0) -> DayCount:
         ledgers = [LedgerCount(ledger=ledger, count=count) for ledger, count in by_ledger.items()]
         total = sum(by_ledger.values()) + unknown
@@ -202,7 +202,7 @@ def test_lines_of_banks_statements_are_no_transfers_of_the_day() -> None:
     assert not build_report("2026-01-01", "2026-01-01", [odd], LEDGERS).is_balanced
 
 
-def test_a_spreadsheet_that_adds_the_duplicates_up_has_those_of_the_day() -> None:
+def test_csv_duplicates_column_sums_to_the_days_duplicate_count() -> None:
     lines = [DayLine(ledger=1, code=code, debits=Uint128(low=5)) for code in (7, 8, 9)]
     report = build_report("2026-01-01", "2026-01-01", [GroupDay(lines=lines, duplicates=4)], LEDGERS)
     rows = list(csv.DictReader(io.StringIO(format_report_csv(report))))

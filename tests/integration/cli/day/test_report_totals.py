@@ -120,7 +120,7 @@ def dated(items: dict[str, tuple[int, int]]) -> dict[str, tuple[int, date]]:
 
 
 @pytest.mark.long
-async def test_another_program_counts_the_same(tmp_path: Path) -> None:
+async def test_day_report_totals_match_an_independent_calculation(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster:
         accounts = [*cluster.accounts(0, 3), *cluster.accounts(1, 3)]
         nostro, payer = cluster.accounts(0, 5)[3:]

@@ -21,7 +21,7 @@ LIMITED = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
 
 
 @pytest.mark.long
-async def test_each_account_of_the_month_pays_once_as_soon_as_it_can(tmp_path: Path) -> None:
+async def test_monthly_fee_is_charged_once_per_account_when_funds_allow(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster, AsyncClient(cluster.node.address) as client:
         rich, poor, fees, bank, other = (*cluster.accounts(0, 3), *cluster.accounts(1, 2))
         made = [Account(one, 1, 7, LIMITED) for one in (rich, poor)] + [Account(one, 1) for one in (fees, bank, other)]
@@ -55,7 +55,7 @@ async def test_each_account_of_the_month_pays_once_as_soon_as_it_can(tmp_path: P
 
 
 @pytest.mark.long
-async def test_who_is_charged_interest_made_no_payment(tmp_path: Path) -> None:
+async def test_interest_charge_does_not_count_as_a_payment_for_fees(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster, AsyncClient(cluster.node.address) as client:
         owing, shop, fees, income, accrued = (*cluster.accounts(0, 3), *cluster.accounts(1, 2))
         made = [Account(owing, 1, 7), *(Account(one, 1) for one in (shop, fees, income, accrued))]
@@ -113,7 +113,7 @@ async def test_a_payment_before_the_first_close_is_charged_with_its_own_month(
         Calendar(1, "UTC", weekend=(6, 7), holidays=(date(2026, 12, 25).toordinal(), date(2027, 1, 1).toordinal())),
     ],
 )
-def test_earlier_days_end_by_the_calendar_of_the_first_close(calendar: Calendar) -> None:
+def test_first_calendar_is_the_one_in_effect_at_the_first_day_close(calendar: Calendar) -> None:
     days = CalendarState(calendar, (ClosedDay(date(2026, 12, 17).toordinal(), 1),))
     later = Calendar(2, "Asia/Tokyo", 60)
     changes = [*describe_days(days).items(), *describe_days(CalendarState(later)).items()]

@@ -126,7 +126,7 @@ class Bank:
 
 
 @pytest.mark.long
-async def test_whatever_is_killed_all_interest_is_credited_to_the_cent(tmp_path: Path) -> None:
+async def test_interest_is_exact_to_the_cent_despite_killed_jobs(tmp_path: Path) -> None:
     with dying_jobs() as jobs:
         async with running(two_groups(tmp_path)) as cluster, AsyncClient(cluster.node.address) as client:
             bank = Bank(cluster, client, jobs)

@@ -31,7 +31,7 @@ async def paid_at_8(cluster: Running, amounts: dict[date, int]) -> tuple[bytes, 
 
 
 @pytest.mark.long
-async def test_days_that_nobody_closed_earn_interest(tmp_path: Path) -> None:
+async def test_days_before_the_first_close_earn_interest(tmp_path: Path) -> None:
     last = datetime.now(UTC).date()
     since = last - 5 * DAY
     async with running(two_groups(tmp_path)) as cluster:
@@ -51,7 +51,7 @@ async def test_days_that_nobody_closed_earn_interest(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-async def test_what_an_older_version_left_out_is_booked_with_the_next_day(
+async def test_interest_missed_by_an_older_version_is_booked_with_the_next_day(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     last = datetime.now(UTC).date()
@@ -74,7 +74,7 @@ async def test_what_an_older_version_left_out_is_booked_with_the_next_day(
 
 
 @pytest.mark.long
-async def test_they_are_business_days_by_the_calendar_of_the_first_close(tmp_path: Path) -> None:
+async def test_days_before_the_first_close_use_the_calendar_of_that_close(tmp_path: Path) -> None:
     last = datetime.now(UTC).date()
     free, holiday, open_ = last - 2 * DAY, last - 3 * DAY, last - 4 * DAY
     config = two_groups(tmp_path)

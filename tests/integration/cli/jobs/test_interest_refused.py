@@ -17,7 +17,7 @@ OF_ALL = ("--ledger", "EUR", "--code", str(CODE))
 
 
 @pytest.mark.long
-async def test_what_a_limit_refused_is_booked_once_there_is_money(tmp_path: Path) -> None:
+async def test_interest_refused_for_insufficient_funds_is_booked_after_funding(tmp_path: Path) -> None:
     first = datetime.now(UTC).date()
     later = first + timedelta(days=1)
     async with running(two_groups(tmp_path)) as cluster:
@@ -51,7 +51,7 @@ async def test_what_a_limit_refused_is_booked_once_there_is_money(tmp_path: Path
 
 
 @pytest.mark.long
-async def test_an_account_that_was_closed_with_interest_due_fails_one_run(tmp_path: Path) -> None:
+async def test_closed_account_with_interest_due_fails_only_the_first_capitalise_run(tmp_path: Path) -> None:
     days = [datetime.now(UTC).date() + timedelta(days=one) for one in range(2)]
     async with running(two_groups(tmp_path)) as cluster:
         (bank, expense), (earning, accrued) = cluster.accounts(0, 2), cluster.accounts(1, 2)

@@ -25,7 +25,7 @@ DAY, CODE = date(2026, 12, 17), 7
 
 
 @pytest.mark.long
-async def test_a_payroll_begins_in_a_closed_day_only_where_that_is_meant(tmp_path: Path) -> None:
+async def test_starting_a_payroll_in_a_closed_day_requires_the_late_flag(tmp_path: Path) -> None:
     today = datetime.now(UTC).date()
     async with running(two_groups(tmp_path)) as cluster:
         (employer, expense), (person, accrued) = cluster.accounts(0, 2), cluster.accounts(1, 2)
@@ -72,7 +72,7 @@ async def test_a_payroll_begins_in_a_closed_day_only_where_that_is_meant(tmp_pat
         assert "1 paid, 365.00 EUX credited" in await pay(today - timedelta(days=365), "--late")
 
 
-async def test_a_run_knows_for_its_own_what_it_paid_although_the_answer_was_lost(
+async def test_payroll_counts_payments_as_new_even_if_their_response_was_lost(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     post_batch = AsyncClient.post_batch
@@ -142,7 +142,7 @@ async def payer(tmp_path: Path) -> AsyncIterator[Payer]:
 
 @pytest.mark.long
 @pytest.mark.parametrize("is_upgraded", [False, pytest.param(True, marks=pytest.mark.long)])
-async def test_a_payroll_that_was_stopped_is_not_begun_anew_under_any_day_or_name(
+async def test_interrupted_payroll_cannot_be_restarted_under_another_day_or_name(
     payer: Payer, monkeypatch: pytest.MonkeyPatch, is_upgraded: bool
 ) -> None:
     lines, name = "0:5 1:6 2:7", ("--name", "of May")
@@ -179,7 +179,7 @@ async def test_a_payroll_that_was_stopped_is_not_begun_anew_under_any_day_or_nam
 
 
 @pytest.mark.long
-async def test_a_payroll_is_not_finished_before_it_said_so_nor_while_some_wait_for_its_money(payer: Payer) -> None:
+async def test_payroll_stays_unfinished_after_a_crash_or_refused_payments(payer: Payer) -> None:
     await payer.die(2, "0:5 1:6", 0)
     with pytest.raises(EngineStopped, match="was stopped after 2 were posted"):
         await payer.pay("0:5 1:6", 1)
@@ -198,7 +198,7 @@ async def test_a_payroll_is_not_finished_before_it_said_so_nor_while_some_wait_f
 
 
 @pytest.mark.long
-async def test_a_payroll_that_posted_nothing_waits_for_a_stopped_one_until_that_is_given_up(
+async def test_interrupted_payroll_blocks_an_unposted_one_until_overridden(
     payer: Payer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with monkeypatch.context() as dying:
@@ -213,7 +213,7 @@ async def test_a_payroll_that_posted_nothing_waits_for_a_stopped_one_until_that_
 
 
 @pytest.mark.long
-async def test_a_corrected_list_pays_whom_the_stopped_one_has_not_paid(payer: Payer) -> None:
+async def test_corrected_payroll_pays_only_lines_the_interrupted_run_left_unpaid(payer: Payer) -> None:
     payer.people.pop()
     await payer.die(2, "0:100 1:6 0:1 2:7 0:2", 0)
     lines = "0:2 0:1 0:100 1:9 2:8"
@@ -229,7 +229,7 @@ async def test_a_corrected_list_pays_whom_the_stopped_one_has_not_paid(payer: Pa
 
 
 @pytest.mark.long
-async def test_who_was_not_served_is_paid_once_whichever_ways_people_take(payer: Payer, tmp_path: Path) -> None:
+async def test_refused_payee_is_paid_once_across_unserved_and_corrected_reruns(payer: Payer, tmp_path: Path) -> None:
     left = tmp_path / "left.csv"
     with pytest.raises(EngineStopped, match="2 of 3 payments could not be posted"):
         await payer.pay("0:5 3:6 3:7", 0, "--unserved", str(left))
@@ -256,7 +256,7 @@ async def test_who_was_not_served_is_paid_once_whichever_ways_people_take(payer:
         assert await payer.held() == [4, 6, 7]
 
 
-async def test_who_was_not_served_is_paid_by_the_file_of_those_with_the_same_options(tmp_path: Path) -> None:
+async def test_unserved_file_can_be_rerun_with_the_original_payroll_options(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster:
         (employer, ann), (ben,) = cluster.accounts(0, 2), cluster.accounts(1, 1)
         await cluster.node.make_accounts(employer, ann)
@@ -306,6 +306,6 @@ async def said(cluster: Running, *job: str) -> str:
         (date.min, DAY + timedelta(days=DATE_DISTANCE_DAYS_MAX + 1), "32 days ago"),
     ],
 )
-def test_a_day_is_as_good_as_any_unless_it_is_closed_or_far_away(closed: date, today: date, words: str) -> None:
+def test_job_day_is_flagged_only_if_closed_or_far_from_today(closed: date, today: date, words: str) -> None:
     found = explain_unusual_day(DAY, closed, today)
     assert (words in found, bool(found)) == (True, bool(words))

@@ -61,7 +61,7 @@ async def statements(cluster: Running, folder: Path, form: str, *more: str) -> d
 
 
 @pytest.mark.long
-async def test_statements_add_up_and_are_the_same_bytes_whatever_happens_later(
+async def test_statements_balance_and_stay_byte_identical_after_later_activity(
     cluster: Running, tmp_path: Path
 ) -> None:
     alice, bob, idle, carol = (*cluster.accounts(0, 3), *cluster.accounts(1, 1))
@@ -97,7 +97,9 @@ async def test_statements_add_up_and_are_the_same_bytes_whatever_happens_later(
     assert {row["value date"] for row in rows[1:-1]} == {str(LAST)}, "from when on it earns interest"
 
 
-async def test_statements_have_the_names_of_today_unless_they_are_left_out(cluster: Running, tmp_path: Path) -> None:
+async def test_statements_show_current_account_names_unless_names_are_disabled(
+    cluster: Running, tmp_path: Path
+) -> None:
     (alice,), (shop,) = cluster.accounts(0, 1), cluster.accounts(1, 1)
     async with AsyncClient(cluster.node.address) as client:
         (await client.create_accounts([Account(alice, 1, name="Alice"), Account(shop, 1, name="shop")])).results()
@@ -112,7 +114,7 @@ async def test_statements_have_the_names_of_today_unless_they_are_left_out(clust
 
 
 @pytest.mark.long
-async def test_chosen_accounts_have_a_statement_although_nothing_was_moved(cluster: Running, tmp_path: Path) -> None:
+async def test_explicitly_selected_account_gets_a_statement_without_activity(cluster: Running, tmp_path: Path) -> None:
     idle, other = cluster.accounts(0, 2)
     await cluster.node.make_accounts(idle, other, code=7)
     await close_now(cluster, time.time_ns(), LAST)
@@ -124,7 +126,7 @@ async def test_chosen_accounts_have_a_statement_although_nothing_was_moved(clust
 
 @pytest.mark.long
 @pytest.mark.parametrize("form", ["camt.053", "csv"])
-async def test_what_match_keeps_has_statements_only_where_its_ledger_is_named(
+async def test_matching_accounts_get_statements_only_if_their_ledger_is_selected(
     cluster: Running, tmp_path: Path, form: str
 ) -> None:
     nostro, payer = cluster.accounts(0, 2)
@@ -158,7 +160,7 @@ def filled(text: str, amount: int, lines: int, reference: str = "") -> MonthlySt
     return MonthlyStatement(account, Ledger(1, "EUR", 2), period, 0, [entry] * lines, lines * amount)
 
 
-async def test_what_commits_a_reservation_shows_the_texts_of_that() -> None:
+async def test_commit_entry_inherits_the_reservations_description_and_reference() -> None:
     (entry,) = filled("", 1, 1).entries
     shop = Transfer(1, 2, 1, 1, id=b"1" * 16, reference=reference_told(b"s" * 16, "CARD-1"), description="Shop")
     holds = {b"1" * 16: shop}
@@ -181,7 +183,9 @@ async def test_what_commits_a_reservation_shows_the_texts_of_that() -> None:
     ]
 
 
-def test_a_file_that_is_there_is_known_by_what_it_is_made_of(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_existing_pdf_is_recognized_by_the_fingerprint_of_its_inputs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(pdf, "_find_dejavu_folder", lambda: None)
     statement, fonts, path = filled("rent", 1, 3), pdf.find_font_files(), tmp_path / "a.pdf"
     drawn = pdf.render_pdf(statement)
@@ -192,7 +196,7 @@ def test_a_file_that_is_there_is_known_by_what_it_is_made_of(tmp_path: Path, mon
         assert not pdf.is_rendered(path, pdf.compute_fingerprint(filled("rent", 2, 3), fonts))
 
 
-def test_letters_that_no_font_has_are_named(
+def test_characters_missing_from_all_fonts_are_listed_in_a_warning(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(pdf, "_find_dejavu_folder", lambda: None)
@@ -204,7 +208,7 @@ def test_letters_that_no_font_has_are_named(
 
 
 @pytest.mark.long
-def test_fonts_with_fewer_letters_draw_the_same() -> None:
+def test_subset_fonts_render_an_identical_pdf() -> None:
     for text in ("rent – Żółć Привет", "مرحبا 中文", "\U0010fffd"):
         small = pdf.Fonts()
         small.shrink()
@@ -213,7 +217,9 @@ def test_fonts_with_fewer_letters_draw_the_same() -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("has_fonts", [True, False])
-def test_a_page_takes_any_text_and_any_amount(monkeypatch: pytest.MonkeyPatch, has_fonts: bool) -> None:
+def test_pdf_renders_long_unicode_text_and_huge_amounts_deterministically(
+    monkeypatch: pytest.MonkeyPatch, has_fonts: bool
+) -> None:
     if not has_fonts:
         monkeypatch.setattr(pdf, "_find_dejavu_folder", lambda: None)
     text = "שלום мир 中文 😀 \ufffe" + "x" * 200
@@ -228,7 +234,7 @@ def pages_of(statement: MonthlyStatement) -> list[bytes]:
     return [*map(zlib.decompress, re.findall(rb"stream\n(.*?)\nendstream", pdf.render_pdf(statement), re.DOTALL))]
 
 
-def test_a_page_has_the_names_of_both_accounts(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pdf_shows_the_names_of_the_account_and_the_counterparty(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pdf, "_find_dejavu_folder", lambda: None)
     bare = filled("", 1, 2)
     named = bare._replace(names={bytes(16): "Alice"})
@@ -236,14 +242,14 @@ def test_a_page_has_the_names_of_both_accounts(monkeypatch: pytest.MonkeyPatch) 
     assert pdf.compute_fingerprint(named, []) != pdf.compute_fingerprint(bare, [])
 
 
-def test_a_text_that_looks_like_the_number_of_pages_stays_a_text(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_page_count_placeholder_in_a_description_is_printed_literally(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pdf, "_find_dejavu_folder", lambda: None)
     drawn = b"".join(pages_of(filled("pay {nb} of", 1, 60)))
     assert drawn.count(b"pay {nb} of") == drawn.count(b"{nb}") == 61
 
 
 @pytest.mark.long
-def test_pages_are_filled_whatever_the_height_of_their_lines(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pdf_pages_are_filled_when_row_heights_vary(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pdf, "_find_dejavu_folder", lambda: None)
     (low,), (high,) = (filled(text, 1, 1).entries for text in ("rent", "rent " * 20))
     for count in range(1, 25):
@@ -252,7 +258,7 @@ def test_pages_are_filled_whatever_the_height_of_their_lines(monkeypatch: pytest
         assert min(rules[:-1]) > 20, rules
 
 
-def test_letters_are_joined_also_where_a_page_begins(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_arabic_text_shaping_stays_enabled_across_page_breaks(monkeypatch: pytest.MonkeyPatch) -> None:
     if pdf._find_dejavu_folder() is None:
         pytest.skip("DejaVu is not installed")
     joined, write = set[bool](), pdf._StatementPdf.cell
@@ -281,7 +287,7 @@ def test_letters_are_joined_also_where_a_page_begins(monkeypatch: pytest.MonkeyP
         ("2026-01-30T12:00:00", "2026-01-05", "2026-01-05"),
     ],
 )
-def test_the_value_date_is_the_business_day_from_which_on_it_earns(booked: str, given: str, value: str) -> None:
+def test_value_date_is_the_first_business_day_that_earns_interest(booked: str, given: str, value: str) -> None:
     berlin = BusinessCalendar(time_zone="Europe/Berlin", ends=1080, weekend=[6, 7])
     ends = {day: parse_time(f"{day}T17:00:00") - 1 for day in ("2026-01-28", "2026-01-29", "2026-01-30", "2026-02-02")}
     *closed, upcoming = (BusinessDay(date=day, cut=cut_ns) for day, cut_ns in ends.items())
@@ -303,7 +309,7 @@ def days(closed: list[str], upcoming: str) -> BusinessDays:
     return BusinessDays(closed=found, next=BusinessDay(date=upcoming))
 
 
-def test_a_month_has_the_business_days_that_were_closed_in_it() -> None:
+def test_statement_period_covers_the_closed_business_days_of_the_month() -> None:
     found = build_closed_period(date(2026, 1, 1), days(["2025-12-31", "2026-01-02", "2026-01-30"], "2026-02-02"))
     assert (found.after_ns, found.until_ns, found.last) == (100, 300, LAST)
     assert [found.find_business_day(one).day for one in (101, 200, 201, 300)] == [2, 2, 30, 30]
@@ -323,7 +329,7 @@ def test_a_month_that_is_not_closed_has_no_statements(closed: list[str], upcomin
 
 
 @pytest.mark.long
-def test_letters_that_no_font_has_need_no_larger_one() -> None:
+def test_unsupported_character_does_not_reload_the_full_fonts() -> None:
     fonts = pdf.Fonts()
     fonts.shrink()
     small = [font.ttfont for font in fonts._list_dejavu_fonts()]

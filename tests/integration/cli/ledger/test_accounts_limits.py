@@ -49,7 +49,7 @@ def refusal(engine: Engine, line: str) -> str:
     return f"{done.output}{done.exception}"
 
 
-def test_a_card_is_limited_refused_with_what_is_left_and_freed(posting_engine: Engine) -> None:
+def test_cli_sets_and_lifts_velocity_limits_and_refusals_show_the_remainder(posting_engine: Engine) -> None:
     engine, card, shop = posting_engine, new_id(), new_id()
     create = f"accounts create {card} --ledger EUR --payment-max 500 --day-max 600 --month-max 10000"
     run(engine, create)
@@ -87,7 +87,7 @@ def test_a_card_is_limited_refused_with_what_is_left_and_freed(posting_engine: E
     }
 
 
-def test_the_client_sets_limits_and_reads_what_is_left(posting_engine: Engine) -> None:
+def test_client_sets_velocity_limits_and_reads_the_remaining_amounts(posting_engine: Engine) -> None:
     card, shop = new_id(), new_id()
     with Client(posting_engine.address) as client:
         client.create_accounts([Account(card, "EUR", debit_limits=Limits(day_max=Decimal(20))), Account(shop, "EUR")])
@@ -114,7 +114,7 @@ def test_the_client_sets_limits_and_reads_what_is_left(posting_engine: Engine) -
     ],
 )
 @pytest.mark.parametrize("side", ["debit", "credit"])
-def test_the_client_tells_what_a_refusal_leaves(
+def test_client_reports_the_remaining_limit_after_a_refusal(
     posting_engine: Engine, side: str, limits: Limits, limit: str, left: int, free: str | None
 ) -> None:
     card, other = new_id(), new_id()
@@ -132,7 +132,7 @@ def test_the_client_tells_what_a_refusal_leaves(
         assert client.what_is_left(refused, *way) is None
 
 
-def test_nobody_is_told_to_wait_for_a_payment_that_no_day_allows(posting_engine: Engine) -> None:
+def test_payment_above_the_entire_daily_limit_is_refused_with_the_maximum(posting_engine: Engine) -> None:
     card, shop = new_id(), new_id()
     with Client(posting_engine.address) as client:
         client.create_accounts([Account(card, 1, debit_limits=Limits(None, 100, 100)), Account(shop, 1)])
@@ -141,7 +141,7 @@ def test_nobody_is_told_to_wait_for_a_payment_that_no_day_allows(posting_engine:
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("how", ["", "--follow --from 2020-01-01 --limit 2"])
-def test_events_call_a_card_by_its_name(posting_engine: Engine, how: str) -> None:
+def test_events_output_shows_account_names(posting_engine: Engine, how: str) -> None:
     card, shop = new_id(), new_id()
     with Client(posting_engine.address) as client:
         client.create_accounts([Account(card, 1, name="Zoe"), Account(shop, 1)])
@@ -150,7 +150,7 @@ def test_events_call_a_card_by_its_name(posting_engine: Engine, how: str) -> Non
     assert ("(Zoe)" in said, f"(Zoe -> {shop})" in said) == (True, True)
 
 
-def test_a_change_of_limits_need_not_thaw_a_card(posting_engine: Engine) -> None:
+def test_changing_velocity_limits_preserves_the_frozen_flag_and_overdraft(posting_engine: Engine) -> None:
     card, flags = new_id(), AccountFlag.FROZEN | AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
     with Client(posting_engine.address) as client:
         client.create_account(Account(card, 1, flags=flags, overdraft_limit=9))
@@ -189,7 +189,7 @@ def older(posting_engine: Engine) -> Iterator[SimpleNamespace]:
         server.stop(None).wait()
 
 
-def test_an_engine_that_passes_over_limits_is_noticed(older: Any) -> None:
+def test_client_detects_an_older_engine_that_ignores_velocity_limits(older: Any) -> None:
     card, plain = new_id(), new_id()
     with Client(older.address) as client:
         ignored, made = client.create_accounts([Account(card, 1, debit_limits=Limits(0)), Account(plain, 1)])
@@ -205,7 +205,7 @@ def test_an_engine_that_passes_over_limits_is_noticed(older: Any) -> None:
     assert "applied this request without them" in refusal(older, f"accounts create {new_id()} --ledger EUR --day-max 5")
 
 
-def test_an_update_that_is_sent_again_is_replayed_and_another_name_is_told(posting_engine: Engine) -> None:
+def test_retried_account_update_is_replayed_and_a_name_mismatch_is_reported(posting_engine: Engine) -> None:
     card, update = new_id(), new_id()
     run(posting_engine, f"accounts create {card} --ledger EUR --name Ana")
     assert "Ana" not in run(posting_engine, f"accounts create {card} --ledger EUR --name Ana")
@@ -218,7 +218,7 @@ def test_an_update_that_is_sent_again_is_replayed_and_another_name_is_told(posti
     assert "day-max 20.00" in run(posting_engine, f"balance {card}")
 
 
-def test_an_account_that_is_made_or_read_twice_in_a_call_has_its_first_name(posting_engine: Engine) -> None:
+def test_account_created_twice_in_one_batch_keeps_its_first_name(posting_engine: Engine) -> None:
     card = new_id()
     with Client(posting_engine.address) as client:
         client.create_accounts([Account(card, 1, name="Zoe"), Account(card, 1, name="Bo")])
@@ -226,7 +226,7 @@ def test_an_account_that_is_made_or_read_twice_in_a_call_has_its_first_name(post
 
 
 @pytest.mark.parametrize(("month", "until"), [(1, "next_month_at"), (2, "next_day_at")])
-def test_a_balance_says_until_when_nothing_is_left(posting_engine: Engine, month: int, until: str) -> None:
+def test_balance_command_shows_when_an_exhausted_limit_resets(posting_engine: Engine, month: int, until: str) -> None:
     card, shop = new_id(), new_id()
     run(posting_engine, f"accounts create {card} --ledger EUR --day-max 1 --month-max {month}")
     run(posting_engine, f"accounts create {shop} --ledger EUR")
@@ -236,7 +236,7 @@ def test_a_balance_says_until_when_nothing_is_left(posting_engine: Engine, month
     assert f"may leave {card} until {told['debit_limits'][until]}." in run(posting_engine, f"balance {card}")
 
 
-def test_of_renamings_in_one_call_the_last_holds_and_not_its_repeat(posting_engine: Engine) -> None:
+def test_last_rename_in_a_batch_wins_and_a_duplicate_id_is_ignored(posting_engine: Engine) -> None:
     card = new_id()
     first, second = (AccountUpdate(card, 1, version, name=name) for version, name in ((1, "Ana"), (2, "Bo")))
     with Client(posting_engine.address) as client:

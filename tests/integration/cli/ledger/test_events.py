@@ -33,7 +33,7 @@ def names(posting_engine: Engine) -> tuple[str, str]:
 
 
 @pytest.mark.long
-def test_what_happened_to_an_account_is_shown_and_then_it_ends(posting_engine: Engine, names: tuple[str, str]) -> None:
+def test_events_command_prints_an_accounts_history_and_exits(posting_engine: Engine, names: tuple[str, str]) -> None:
     shown = events(posting_engine, "--account", names[0])
     assert shown.exit_code == 0, shown.output
     created, posted, updated = shown.output.splitlines()
@@ -44,7 +44,7 @@ def test_what_happened_to_an_account_is_shown_and_then_it_ends(posting_engine: E
     assert refused[1].endswith("DEBIT_ACCOUNT_FROZEN")
 
 
-def test_a_refused_commit_of_all_that_was_left_shows_no_number(posting_engine: Engine) -> None:
+def test_refused_full_commit_shows_all_instead_of_an_amount(posting_engine: Engine) -> None:
     alice, shop = new_id(), new_id()
     with posting_engine.client() as client:
         client.create_accounts([Account(alice, 1), Account(shop, 1)])
@@ -55,7 +55,9 @@ def test_a_refused_commit_of_all_that_was_left_shows_no_number(posting_engine: E
     assert " COMMIT all EUR " in shown
 
 
-def test_json_has_a_line_for_each_event_and_a_cursor_to_go_on(posting_engine: Engine, names: tuple[str, str]) -> None:
+def test_json_output_has_one_line_per_event_with_a_resumable_cursor(
+    posting_engine: Engine, names: tuple[str, str]
+) -> None:
     lines = events(posting_engine, "--account", names[1], "--json").output.splitlines()
     created, posted = map(json.loads, lines)
     assert (created["kind"], posted["kind"], posted["amount"], posted["code"]) == ("CREATE_ACCOUNT", "POST", 1250, 9)
@@ -65,7 +67,7 @@ def test_json_has_a_line_for_each_event_and_a_cursor_to_go_on(posting_engine: En
     assert json.loads(followed.output)["position"] > created["position"]
 
 
-def test_json_has_an_amount_that_readers_would_round_as_text_too_and_a_hold_is_reserved(posting_engine: Engine) -> None:
+def test_json_adds_large_amounts_as_strings_and_reservations_list_as_reserved(posting_engine: Engine) -> None:
     alice, shop = new_id(), new_id()
     with posting_engine.client() as client:
         client.create_accounts([Account(alice, 1), Account(shop, 1)])
@@ -88,21 +90,21 @@ def test_a_ledger_that_was_renamed_or_added_while_somebody_follows_has_its_unit(
         assert f"POST 12.50 USD {alice}" in _format_event(server, told)
 
 
-def test_what_was_shown_under_a_name_is_not_shown_again(posting_engine: Engine, names: tuple[str, str]) -> None:
+def test_named_subscription_does_not_repeat_events_across_runs(posting_engine: Engine, names: tuple[str, str]) -> None:
     asked = ["--account", names[0], "--from", "2020-01-01", "--follow", "--limit", "1", "--json"]
     shown = [events(posting_engine, *asked, "--subscription", names[0]).output for _ in range(3)]
     assert [json.loads(one)["kind"] for one in shown] == ["CREATE_ACCOUNT", "POST", "UPDATE_ACCOUNT"]
 
 
 @pytest.mark.parametrize("how", [[], ["--follow", "--limit", "1"]])
-def test_an_account_that_there_is_not_is_said(posting_engine: Engine, how: list[str]) -> None:
+def test_unknown_account_is_named_in_the_error(posting_engine: Engine, how: list[str]) -> None:
     typo = events(posting_engine, "--account", "name:typo", *how)
     assert isinstance(typo.exception, EngineStopped), typo.output
     assert str(typo.exception).startswith("account name:typo (")
     assert "there is no account with that id" in str(typo.exception)
 
 
-def test_a_bad_beginning_is_one_sentence(posting_engine: Engine) -> None:
+def test_invalid_from_option_fails_with_a_clear_error(posting_engine: Engine) -> None:
     assert "'soon' is not a time" in events(posting_engine, "--from", "soon").output
     past = events(posting_engine, "--from", "0:123456789:1")
     assert isinstance(past.exception, EngineStopped)

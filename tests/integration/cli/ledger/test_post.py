@@ -79,13 +79,15 @@ def post(address: str, *options: str) -> EngineStopped:
 
 
 @pytest.mark.parametrize("fault", [faults.outcome_unknown("the leader changed"), None])
-def test_without_an_outcome_the_money_may_have_moved_and_the_id_is_told(server: Any, fault: Fault | None) -> None:
+def test_unknown_outcome_warns_that_money_may_have_moved_and_shows_the_retry_id(
+    server: Any, fault: Fault | None
+) -> None:
     stopped = post(server(fault), "--id", PAYMENT)
     assert stopped.code == ExitCode.UNREACHABLE
     assert "the money may have moved: post it again with --id " + id_text(id_of_name("payment")) in str(stopped)
 
 
-def test_what_was_never_logged_moved_nothing(server: Any) -> None:
+def test_unlogged_fault_reports_that_nothing_was_posted(server: Any) -> None:
     stopped = post(server(faults.unavailable(Reason.GROUP_UNREACHABLE, "group 1 does not answer")))
     assert stopped.code == ExitCode.UNREACHABLE, "asking again can help"
     assert str(stopped) == "nothing was posted: group 1 does not answer (UNAVAILABLE)"
@@ -93,14 +95,14 @@ def test_what_was_never_logged_moved_nothing(server: Any) -> None:
     assert (stopped.code, str(stopped)) == (ExitCode.REFUSED, "nothing was posted: no such kind (INVALID_ARGUMENT)")
 
 
-def test_where_nobody_answers_nothing_was_sent() -> None:
+def test_unreachable_server_reports_that_nothing_was_sent() -> None:
     stopped = post(free_address())
     assert stopped.code == ExitCode.UNREACHABLE
     assert str(stopped).startswith("nothing was sent: ")
 
 
 @pytest.mark.long
-async def test_force_passes_a_limit(tmp_path: Path) -> None:
+async def test_force_flag_overrides_the_balance_limit(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster:
         for name in ("name:a", "name:b"):
             await cluster.command("accounts", "create", name, "--ledger", "EUR", "--limit", "debits")

@@ -18,7 +18,7 @@ MARKET = uuid.UUID(int=0x7A2B4C6D8E0F4A1B8C3D5E7F90A1B2C3, version=4).bytes
 
 
 @pytest.mark.parametrize("placed_by", [LEGACY_HASH_VERSION, NEWEST_HASH_VERSION])
-def test_ids_share_the_slot_of_the_one_that_is_named_and_differ(placed_by: int) -> None:
+def test_generated_ids_are_unique_and_share_the_given_accounts_slot(placed_by: int) -> None:
     settings = Settings("", 77, (Ledger(1, "EUR", 2),), (), placement_hash=placed_by)
     made = make_ids(settings, MakeIdsRequest(near=MARKET, count=20)).ids
     assert {compute_account_slot(one, 77, placed_by) for one in made} == {compute_account_slot(MARKET, 77, placed_by)}
@@ -34,13 +34,13 @@ def test_ids_share_the_slot_of_the_one_that_is_named_and_differ(placed_by: int) 
         (MARKET, 1001, Reason.VALUE_OUT_OF_RANGE),
     ],
 )
-def test_what_cannot_be_made_is_refused(near: bytes, count: int, reason: Reason) -> None:
+def test_invalid_make_ids_request_is_rejected(near: bytes, count: int, reason: Reason) -> None:
     with pytest.raises(CallFailed) as refused:
         make_ids(Settings("", 77, (), ()), MakeIdsRequest(near=near, count=count))
     assert refused.value.fault.reason == reason
 
 
-async def test_clients_ask_a_router_and_a_node_alike(tmp_path: Path) -> None:
+async def test_ids_near_works_through_both_routers_and_nodes(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
     settings = initial_settings(config)
     async with running(config):

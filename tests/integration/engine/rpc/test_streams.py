@@ -127,12 +127,12 @@ async def until(met: Callable[[], object]) -> None:
             await asyncio.sleep(0.002)
 
 
-async def test_a_stream_says_at_once_that_it_takes_times() -> None:
+async def test_stream_advertises_batch_timeout_support_in_initial_metadata() -> None:
     async with serving() as (_, opened):
         assert STREAM_FEATURES[0] in tuple(await opened().initial_metadata())
 
 
-async def test_some_results_come_before_the_others_to_who_takes_them_so() -> None:
+async def test_partial_results_are_streamed_early_if_the_caller_opts_in() -> None:
     async with serving(in_flight_max=1) as (served, opened):
         call, served.gates = opened(), {5: asyncio.Event()}
         await call.write(batch(5, in_parts=True))
@@ -146,7 +146,7 @@ async def test_some_results_come_before_the_others_to_who_takes_them_so() -> Non
         assert [(one.batch_number, one.rest_follows) for one in (last, other)] == [(5, False), (6, False)]
 
 
-async def test_a_batch_s_time_number_and_bytes_reach_who_posts_it() -> None:
+async def test_batch_number_timeout_and_payload_reach_the_handler() -> None:
     async with serving() as (served, opened):
         call = opened()
         await call.write(batch(3, timeout_ms=700))
@@ -157,7 +157,7 @@ async def test_a_batch_s_time_number_and_bytes_reach_who_posts_it() -> None:
         assert PostTransfersRequest.FromString(seen.batch).packed == b"x"
 
 
-async def test_a_batch_that_fails_is_answered_so_and_the_stream_goes_on() -> None:
+async def test_failed_batch_returns_a_fault_and_the_stream_stays_open() -> None:
     async with serving() as (_, opened):
         call = opened()
         await call.write(batch(1, attempt=9))
@@ -184,7 +184,7 @@ async def test_batches_count_as_calls_and_idle_streams_do_not() -> None:
         assert served.calls.running == 0
 
 
-async def test_a_batch_that_nobody_ends_is_given_up_behind_its_time() -> None:
+async def test_stuck_batch_fails_with_deadline_passed_after_its_timeout() -> None:
     async with serving() as (served, opened):
         served.gates[1] = asyncio.Event()
         call = opened()
@@ -194,7 +194,7 @@ async def test_a_batch_that_nobody_ends_is_given_up_behind_its_time() -> None:
         assert served.calls.running == 0
 
 
-async def test_no_more_is_read_than_may_wait_for_answers() -> None:
+async def test_stream_stops_reading_at_the_in_flight_batch_limit() -> None:
     async with serving(in_flight_max=2) as (served, opened):
         served.gates = {number: asyncio.Event() for number in (1, 2)}
         call = opened()
@@ -208,7 +208,7 @@ async def test_no_more_is_read_than_may_wait_for_answers() -> None:
 
 
 @pytest.mark.long
-async def test_answers_that_are_ready_at_once_are_written_one_at_a_time_and_each_arrives() -> None:
+async def test_concurrent_responses_are_written_serially_and_all_arrive() -> None:
     async with serving(in_flight_max=8) as (served, opened):
         served.answer_bytes = 1_500_000  # more than is taken before somebody reads
         gate = asyncio.Event()
@@ -228,7 +228,7 @@ async def test_answers_that_are_ready_at_once_are_written_one_at_a_time_and_each
         assert served.writes.most_under_way == 1
 
 
-async def test_the_last_answers_come_after_the_caller_has_sent_its_last_batch() -> None:
+async def test_pending_responses_are_delivered_after_the_caller_half_closes() -> None:
     async with serving() as (served, opened):
         served.gates[1] = asyncio.Event()
         call = opened()
@@ -241,7 +241,7 @@ async def test_the_last_answers_come_after_the_caller_has_sent_its_last_batch() 
         assert await call.code() is grpc.StatusCode.OK
 
 
-async def test_a_message_that_cannot_be_read_ends_the_stream_behind_the_answers_before_it() -> None:
+async def test_malformed_message_ends_the_stream_after_earlier_responses_are_sent() -> None:
     async with serving() as (served, opened):
         served.gates[1] = asyncio.Event()
         call = opened()
@@ -256,7 +256,7 @@ async def test_a_message_that_cannot_be_read_ends_the_stream_behind_the_answers_
         assert fault is not None and fault.reason == Reason.BATCH_UNREADABLE
 
 
-async def test_a_caller_that_goes_takes_its_batches_along() -> None:
+async def test_cancelling_a_stream_cancels_its_in_flight_batches() -> None:
     async with serving() as (served, opened):
         served.gates[1] = asyncio.Event()
         call = opened()
@@ -275,7 +275,7 @@ async def test_a_server_that_stops_ends_idle_streams_at_once() -> None:
         assert await call.code() is grpc.StatusCode.OK
 
 
-async def test_a_server_that_stops_answers_what_it_has_read_and_takes_nothing_new() -> None:
+async def test_stopping_server_finishes_in_flight_batches_and_accepts_no_new_ones() -> None:
     async with serving() as (served, opened):
         served.gates[1] = asyncio.Event()
         call = opened()
@@ -293,7 +293,7 @@ async def test_a_server_that_stops_answers_what_it_has_read_and_takes_nothing_ne
         assert len(served.posted) == 1
 
 
-async def test_more_streams_than_may_are_told_so(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stream_beyond_the_limit_gets_resource_exhausted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("engine.rpc.streams.STREAMS_MAX", 1)
     async with serving() as (_, opened):
         first = opened()
@@ -303,7 +303,7 @@ async def test_more_streams_than_may_are_told_so(monkeypatch: pytest.MonkeyPatch
         assert (await answer_of(first)).batch_number == 1
 
 
-async def test_at_a_node_a_batch_with_a_time_takes_the_lane_of_its_size(
+async def test_streamed_batch_defaults_to_bulk_priority_unless_it_has_a_timeout(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     seen: list[tuple[Priority | None, float]] = []
@@ -328,7 +328,7 @@ async def test_at_a_node_a_batch_with_a_time_takes_the_lane_of_its_size(
 
 
 @pytest.mark.long
-async def test_a_router_posts_by_stream_within_each_batch_s_time_and_stops_beside_an_open_one(tmp_path: Path) -> None:
+async def test_router_posts_streamed_batches_with_timeouts_and_stops_with_a_stream_open(tmp_path: Path) -> None:
     config = two_groups(tmp_path, drain_ms_max=int(GRACE_S * 1000))
     async with asyncio.timeout(GRACE_S / 2), grpc.aio.insecure_channel(config.routers[0].grpc) as channel:
         async with running(config) as served:

@@ -18,7 +18,7 @@ async def damage_of(node: Node) -> str:
     return str(answer.groups[0].replicas[0].damage)
 
 
-async def test_a_flipped_byte_is_told_while_the_replica_serves(
+async def test_scrubber_reports_a_flipped_byte_while_the_replica_keeps_serving(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(rereading, "SCRUB_PASS_INTERVAL_S", 0.01)

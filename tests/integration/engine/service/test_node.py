@@ -133,7 +133,7 @@ async def test_a_killed_node_keeps_what_it_acknowledged_and_replays_blind_retrie
 
 
 @pytest.mark.long
-async def test_a_clock_that_jumped_back_does_not_take_time_with_it(tmp_path: Path) -> None:
+async def test_timestamps_keep_increasing_after_the_clock_jumps_back(tmp_path: Path) -> None:
     clock = [2_000_000_000_000_000_000]
     async with running_node(cluster(tmp_path), clock_ns=lambda: clock[0]) as node:
         await node.make_accounts(ALICE, BOB)
@@ -145,7 +145,7 @@ async def test_a_clock_that_jumped_back_does_not_take_time_with_it(tmp_path: Pat
 
 
 @pytest.mark.long
-async def test_a_port_in_use_ends_the_node_before_it_writes(tmp_path: Path) -> None:
+async def test_node_exits_if_its_port_is_in_use(tmp_path: Path) -> None:
     config = cluster(tmp_path)
     async with running_node(config):
         other = config.groups[0].replicas[0]
@@ -158,7 +158,7 @@ async def test_a_port_in_use_ends_the_node_before_it_writes(tmp_path: Path) -> N
 
 
 @pytest.mark.long
-async def test_a_folder_in_use_ends_the_node(tmp_path: Path) -> None:
+async def test_node_exits_if_its_data_folder_is_in_use(tmp_path: Path) -> None:
     config = cluster(tmp_path)
     async with running_node(config):
         code, _ = await asyncio.to_thread(ended, write_cluster(config, tmp_path))
@@ -179,7 +179,7 @@ async def test_data_of_another_cluster_is_refused_and_left_alone(tmp_path: Path)
 
 
 @pytest.mark.long
-def test_a_process_whose_last_words_find_no_room_still_ends_with_its_code() -> None:
+def test_exit_code_is_preserved_if_the_final_message_cannot_be_written() -> None:
     script = """
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.process.process import run_process
@@ -193,7 +193,7 @@ run_process(fill())
 
 
 @pytest.mark.long
-def test_a_missing_key_ends_the_node_with_one_sentence(tmp_path: Path) -> None:
+def test_node_exits_and_names_a_missing_config_key(tmp_path: Path) -> None:
     path = write_cluster(cluster(tmp_path), tmp_path)
     tree = msgspec.yaml.decode(path.read_bytes())
     del tree["hash_seed"]
@@ -204,7 +204,7 @@ def test_a_missing_key_ends_the_node_with_one_sentence(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-async def test_a_file_that_differs_from_the_log_is_reported_not_obeyed(tmp_path: Path) -> None:
+async def test_config_that_differs_from_logged_settings_is_reported_but_not_applied(tmp_path: Path) -> None:
     config = cluster(tmp_path)
     async with running_node(config):
         pass
@@ -217,7 +217,7 @@ async def test_a_file_that_differs_from_the_log_is_reported_not_obeyed(tmp_path:
 
 
 @pytest.mark.long
-async def test_a_node_tells_the_version_that_runs_not_what_was_installed_since(
+async def test_node_reports_its_running_version_not_a_newly_installed_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     runs = installed_version()
@@ -229,7 +229,7 @@ async def test_a_node_tells_the_version_that_runs_not_what_was_installed_since(
 
 
 @pytest.mark.long
-async def test_a_damaged_store_ends_the_node_by_name(tmp_path: Path) -> None:
+async def test_node_exits_with_data_missing_if_its_log_folder_was_deleted(tmp_path: Path) -> None:
     config = cluster(tmp_path)
     async with running_node(config) as node:
         await node.make_accounts(ALICE, BOB)
@@ -242,7 +242,7 @@ async def test_a_damaged_store_ends_the_node_by_name(tmp_path: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("is_mounted", [False, True])
-async def test_a_node_begins_no_ledger_anew_where_it_had_data(tmp_path: Path, *, is_mounted: bool) -> None:
+async def test_node_refuses_to_bootstrap_again_after_losing_its_data(tmp_path: Path, *, is_mounted: bool) -> None:
     config, data = cluster(tmp_path), tmp_path / "data"
     async with running_node(config) as node:
         await node.make_accounts(ALICE, BOB)
@@ -262,7 +262,7 @@ async def test_a_node_begins_no_ledger_anew_where_it_had_data(tmp_path: Path, *,
 
 @pytest.mark.long
 @pytest.mark.parametrize("is_exchanged", [False, True])
-async def test_a_node_whose_folder_was_taken_away_ends(tmp_path: Path, *, is_exchanged: bool) -> None:
+async def test_node_exits_if_its_data_folder_is_removed_while_running(tmp_path: Path, *, is_exchanged: bool) -> None:
     config, data = cluster(tmp_path), tmp_path / "data"
     with process(write_cluster(config, tmp_path)) as running:
         async with channel_to(config) as channel:
@@ -277,7 +277,7 @@ async def test_a_node_whose_folder_was_taken_away_ends(tmp_path: Path, *, is_exc
 
 
 @pytest.mark.parametrize("number", [errno.EIO, errno.EACCES])
-def test_a_file_system_that_fails_for_a_moment_has_not_lost_the_folder(
+def test_transient_file_system_error_is_not_treated_as_a_removed_folder(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int
 ) -> None:
     path = tmp_path / "identity"
@@ -296,7 +296,7 @@ def test_a_file_system_that_fails_for_a_moment_has_not_lost_the_folder(
 
 
 @pytest.mark.long
-async def test_a_nearly_full_disk_refuses_writes_and_goes_on_reading(tmp_path: Path) -> None:
+async def test_nearly_full_disk_refuses_writes_but_serves_reads(tmp_path: Path) -> None:
     config = cluster(tmp_path)
     async with running_node(config) as node:
         await node.make_accounts(ALICE, BOB)

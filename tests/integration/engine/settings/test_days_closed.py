@@ -24,7 +24,7 @@ CALLERS = 4
 
 
 @pytest.mark.long
-async def test_a_closed_day_takes_nothing_more_unless_it_is_late(tmp_path: Path) -> None:
+async def test_closed_day_refuses_transfers_unless_they_are_flagged_late(tmp_path: Path) -> None:
     yesterday = datetime.now(UTC).date() - timedelta(days=1)
     dated = {"effective_at": day_start_ns(yesterday)}
     config = two_groups(tmp_path)
@@ -53,7 +53,7 @@ async def test_a_closed_day_takes_nothing_more_unless_it_is_late(tmp_path: Path)
         verify(Path(group.replicas[0].folder))  # the plain rules refuse the same
 
 
-async def test_a_group_tells_when_it_began_until_a_day_is_closed(tmp_path: Path) -> None:
+async def test_group_reports_its_bootstrap_time_only_until_the_first_day_close(tmp_path: Path) -> None:
     before_ns = time.time_ns()
     async with running(two_groups(tmp_path)) as cluster:
         request = ChangeLedgersRequest(cluster_id=cluster.config.cluster_id, group=0)
@@ -70,7 +70,7 @@ async def test_a_group_tells_when_it_began_until_a_day_is_closed(tmp_path: Path)
 
 
 @pytest.mark.long
-async def test_under_load_a_transfer_between_groups_is_on_the_same_side_of_the_cut_in_both(tmp_path: Path) -> None:
+async def test_cross_group_transfer_is_on_the_same_side_of_the_cutoff_in_both_groups(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster:
         accounts = [*cluster.accounts(0, 2), *cluster.accounts(1, 2)]
         await cluster.node.make_accounts(*accounts)

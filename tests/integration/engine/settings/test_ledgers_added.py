@@ -73,7 +73,7 @@ async def history(cluster: Running) -> list[tuple[str, str, str]]:
 
 
 @pytest.mark.long
-async def test_a_new_ledger_is_booked_in_and_between_all_groups_and_outlives_a_restart(tmp_path: Path) -> None:
+async def test_new_ledger_works_within_and_across_groups_and_survives_a_restart(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
     async with running(config) as cluster:
         answer = await cluster.node.admin.AddLedger(POUNDS, timeout=CALL_S)
@@ -124,7 +124,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> ClusterConfig:
     ],
     ids=lambda value: str(value)[:20],
 )
-async def test_what_no_ledger_can_be_is_refused_and_nothing_is_logged(
+async def test_invalid_ledger_definition_is_rejected_without_being_logged(
     shared: ClusterConfig, fields: dict[str, Any], reason: str, words: str
 ) -> None:
     async with running(shared) as cluster:
@@ -135,7 +135,7 @@ async def test_what_no_ledger_can_be_is_refused_and_nothing_is_logged(
 
 
 @pytest.mark.long
-async def test_operators_at_once_end_with_one_result(tmp_path: Path) -> None:
+async def test_concurrent_add_ledger_calls_converge_on_one_definition(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster:
         wanted = ["GBP", "CHF", "GBP", "SEK", "CHF", "GBP"]
         added = await asyncio.gather(*(add(cluster, code) for code in wanted))
@@ -175,7 +175,7 @@ async def half_a_cluster(config: ClusterConfig) -> AsyncIterator[Running]:
 
 
 @pytest.mark.long
-async def test_a_group_that_is_away_is_named_and_the_same_command_finishes_later(tmp_path: Path) -> None:
+async def test_ledgers_add_names_an_unavailable_group_and_completes_on_rerun(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
     async with running(config):
         pass
@@ -202,7 +202,7 @@ async def told_by(cluster: Running, *command: str) -> str:
 
 
 @pytest.mark.long
-async def test_a_node_adds_a_ledger_to_all_groups_too(tmp_path: Path) -> None:
+async def test_add_ledger_sent_to_a_node_reaches_all_groups(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
     async with running_node(config, group=0), running_node(config, group=1) as node:
         assert (await node.admin.AddLedger(POUNDS, timeout=CALL_S)).in_use
@@ -211,7 +211,7 @@ async def test_a_node_adds_a_ledger_to_all_groups_too(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-async def test_commands_add_rename_list_and_tell_the_history(tmp_path: Path) -> None:
+async def test_cli_adds_renames_and_lists_ledgers_and_shows_their_history(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster:
 
         async def command(*words: str) -> Any:
@@ -243,7 +243,7 @@ async def test_commands_add_rename_list_and_tell_the_history(tmp_path: Path) -> 
             assert "group 1: ledger 3: GPB:2 -> GBP:2" in told_of
 
 
-async def test_a_code_that_is_taken_is_given_to_no_other_ledger(tmp_path: Path) -> None:
+async def test_ledger_rename_rejects_a_code_in_use_or_an_unknown_ledger(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster:
         for words in (["EUR", "USD"], ["XAU", "GBP"]):
             asked = ["ledgers", "rename", *words, "--server", cluster.node.address]
@@ -268,7 +268,7 @@ async def test_a_client_learns_of_a_new_ledger_while_it_runs(tmp_path: Path) -> 
 
 @pytest.mark.long
 @pytest.mark.parametrize("group", [0, 1])
-async def test_a_group_put_back_from_before_the_ledger_is_named_and_gets_it_again(tmp_path: Path, group: int) -> None:
+async def test_restored_group_missing_a_ledger_is_reported_and_can_be_repaired(tmp_path: Path, group: int) -> None:
     config = two_groups(tmp_path)
     folder = Path(config.groups[group].replicas[0].folder)
     async with running(config):
@@ -290,7 +290,7 @@ async def test_a_group_put_back_from_before_the_ledger_is_named_and_gets_it_agai
 
 
 @pytest.mark.long
-async def test_without_a_router_the_nodes_are_asked(tmp_path: Path) -> None:
+async def test_ledger_and_settings_commands_fall_back_to_nodes_without_a_router(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
     write_cluster(config, tmp_path)
     async with running_node(config, group=0), running_node(config, group=1):
@@ -303,7 +303,9 @@ async def test_without_a_router_the_nodes_are_asked(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-async def test_up_tells_how_the_file_differs_from_the_log(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_up_reports_ledger_differences_between_config_and_logged_settings(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     config = two_groups(tmp_path)
     async with running(config):
         pass
@@ -318,7 +320,9 @@ async def test_up_tells_how_the_file_differs_from_the_log(tmp_path: Path, capsys
 
 
 @pytest.mark.long
-async def test_a_node_of_an_older_version_is_named_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_add_ledger_reports_groups_that_run_an_older_version(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.delattr(PeerServicer, "ChangeLedgers")  # the older version had no such call
     async with running(two_groups(tmp_path)) as cluster:
         answer = await add(cluster)

@@ -63,7 +63,7 @@ def role(config: ClusterConfig, name: str, what: str) -> RoleGrant:
 
 
 @pytest.mark.long
-async def test_administrators_are_real_and_the_last_one_stays(config: ClusterConfig) -> None:
+async def test_enforcing_roles_requires_an_admin_and_the_last_admin_cannot_be_removed(config: ClusterConfig) -> None:
     me, alice, bob = (role(config, name, "admin") for name in ("", "alice", "bob"))
     async with running(config, shown_by(config, client_name("alice")).credentials):
         assert "first make yourself the administrator" in await ask(config, "alice", policy="enforced")
@@ -87,13 +87,15 @@ async def test_administrators_are_real_and_the_last_one_stays(config: ClusterCon
         ({"grant": [RoleGrant(role="read", name="a" * 256)]}, "a caller's name must have at most 255 bytes"),
     ],
 )
-async def test_what_is_no_role_is_refused(config: ClusterConfig, change: dict[str, Any], sentence: str) -> None:
+async def test_invalid_role_change_is_rejected_with_the_reason(
+    config: ClusterConfig, change: dict[str, Any], sentence: str
+) -> None:
     async with running(config, shown_by(config, client_name("alice")).credentials):
         assert sentence in await ask(config, "alice", **change)
 
 
 @pytest.mark.long
-async def test_a_change_reaches_every_group_and_its_history_says_who(config: ClusterConfig) -> None:
+async def test_role_change_reaches_every_group_and_records_its_author(config: ClusterConfig) -> None:
     folder = write_cluster(config, Path(config.groups[0].replicas[0].folder).parent).parent
 
     async def command(*words: str) -> str:
@@ -121,7 +123,7 @@ async def test_a_change_reaches_every_group_and_its_history_says_who(config: Clu
 
 
 @pytest.mark.long
-async def test_what_is_asked_for_of_roles_is_what_happens_or_an_error(config: ClusterConfig) -> None:
+async def test_roles_commands_apply_exactly_the_requested_change_or_fail(config: ClusterConfig) -> None:
     folder = write_cluster(config, Path(config.groups[0].replicas[0].folder).parent).parent
 
     async def command(*words: str) -> Result:
@@ -141,7 +143,7 @@ async def test_what_is_asked_for_of_roles_is_what_happens_or_an_error(config: Cl
         assert "name a caller" in str((await command("grant", "", "post")).exception)
 
 
-async def test_roles_and_ledgers_are_changed_where_no_router_serves(config: ClusterConfig) -> None:
+async def test_roles_and_ledgers_can_be_changed_without_a_router(config: ClusterConfig) -> None:
     """The commands ask a node then: only nodes and routers change another group's log."""
     folder = write_cluster(config, Path(config.groups[0].replicas[0].folder).parent).parent
     credentials = shown_by(config, client_name("operator")).credentials
@@ -157,7 +159,7 @@ async def test_roles_and_ledgers_are_changed_where_no_router_serves(config: Clus
 
 
 @pytest.mark.long
-async def test_a_group_that_a_change_did_not_reach_is_named_until_it_has_it(config: ClusterConfig) -> None:
+async def test_describe_reports_a_group_that_missed_a_role_change_until_it_is_fixed(config: ClusterConfig) -> None:
     name = spiffe_uri(config.cluster_id, client_name("alice"))
     roles = Roles(1, Policy.OFF, (Grant(name, Role.ADMIN),))
     request = ChangeLedgersRequest(cluster_id=config.cluster_id, group=0, change=encode_change(SetRoles(roles)))
@@ -180,7 +182,7 @@ async def roles_at(config: ClusterConfig, address: str) -> Roles:
 
 
 @pytest.mark.long
-async def test_a_plain_cluster_has_no_roles(tmp_path: Path) -> None:
+async def test_plaintext_cluster_rejects_role_changes(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster:
         with pytest.raises(grpc.aio.AioRpcError, match="this port does not authenticate them: first secure"):
             await cluster.node.admin.ChangeRoles(ChangeRolesRequest(policy="enforced"), timeout=WAIT_S)

@@ -101,7 +101,7 @@ async def all_groups_answer(cluster: Running) -> None:
 
 
 @pytest.mark.long
-async def test_a_cluster_of_the_first_hash_keeps_its_accounts_where_they_are(
+async def test_cluster_with_the_legacy_placement_hash_keeps_its_account_placement(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     config = two_groups(tmp_path)
@@ -126,7 +126,7 @@ async def test_a_cluster_of_the_first_hash_keeps_its_accounts_where_they_are(
         await cluster.command("reconcile")
 
 
-async def test_a_router_places_no_account_before_a_node_told_it_how(
+async def test_router_waits_for_a_nodes_placement_before_routing_accounts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("router.directory.create_group_client", lambda *_: None)

@@ -64,7 +64,7 @@ BODIES = [row("t1", debit=one, credit=other) for one, other in ((A1, A2), (B1, B
 @pytest.mark.parametrize("is_shared", [False, True])
 @pytest.mark.parametrize("bodies", [BODIES[:3], BODIES], ids=["apart", "mixed"])
 @pytest.mark.parametrize("seed", seeds(2, 20))
-def test_of_several_payments_under_one_id_at_the_same_time_one_posts(
+def test_only_one_of_several_concurrent_transfers_with_the_same_id_posts(
     is_shared: bool, bodies: list[bytes], seed: int
 ) -> None:
     async def work() -> None:
@@ -80,7 +80,7 @@ def test_of_several_payments_under_one_id_at_the_same_time_one_posts(
     run(work())
 
 
-def test_so_it_is_within_one_batch_however_many_ids_the_router_has_seen_since() -> None:
+def test_id_conflict_within_a_batch_is_detected_without_the_recent_id_cache() -> None:
     async def work() -> None:
         router = Router(world(3))
         router.recent.check_and_record = lambda *_: {}  # type: ignore[method-assign]
@@ -90,7 +90,7 @@ def test_so_it_is_within_one_batch_however_many_ids_the_router_has_seen_since() 
     run(work())
 
 
-def test_what_comes_second_is_posted_if_nothing_became_of_the_first() -> None:
+def test_second_transfer_with_the_same_id_posts_if_the_first_was_never_logged() -> None:
     async def work() -> None:
         net = world(3)
         router = Router(net)
@@ -107,7 +107,7 @@ def test_what_comes_second_is_posted_if_nothing_became_of_the_first() -> None:
     run(work())
 
 
-def test_nobody_waits_beyond_the_deadline_and_nothing_was_posted_then() -> None:
+def test_wait_for_a_claimed_id_ends_at_the_deadline_with_nothing_posted() -> None:
     async def work() -> None:
         net, loop = world(3), asyncio.get_running_loop()
         router, begun_s = Router(net), loop.time()
@@ -121,7 +121,7 @@ def test_nobody_waits_beyond_the_deadline_and_nothing_was_posted_then() -> None:
     run(work())
 
 
-def test_an_id_of_unknown_fate_stays_claimed_until_nothing_of_it_can_arrive() -> None:
+def test_id_with_an_unknown_outcome_stays_claimed_until_the_in_doubt_timeout() -> None:
     async def work() -> None:
         net = world(3, Weather(answer_lost=1.0))
         router = Router(net)
@@ -135,7 +135,7 @@ def test_an_id_of_unknown_fate_stays_claimed_until_nothing_of_it_can_arrive() ->
     run(work())
 
 
-def test_chains_that_have_each_others_ids_do_not_wait_for_each_other() -> None:
+def test_chains_that_claim_the_same_ids_in_opposite_order_do_not_deadlock() -> None:
     async def work() -> None:
         router, loop = Router(world(3)), asyncio.get_running_loop()
         begun_s = loop.time()
@@ -151,7 +151,7 @@ def test_chains_that_have_each_others_ids_do_not_wait_for_each_other() -> None:
 
 
 @pytest.mark.long
-def test_the_table_forgets_nothing_that_is_claimed_and_all_that_was_given_back() -> None:
+def test_claim_table_keeps_claimed_ids_and_drops_released_ids() -> None:
     generator, ids = np.random.default_rng(7), ClaimedIds(5)
     held: list[tuple[np.ndarray, np.ndarray]] = []  # type: ignore[type-arg]
     for turn in range(400):
@@ -175,7 +175,7 @@ def test_the_table_forgets_nothing_that_is_claimed_and_all_that_was_given_back()
 
 
 @pytest.mark.long
-async def test_so_it_is_on_real_nodes_one_by_one_and_in_bulk(tmp_path: Path) -> None:
+async def test_conflicting_ids_post_once_on_real_nodes_singly_and_in_bulk(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster:
         pairs = [cluster.accounts(group, 2) for group in (0, 1)]
         await cluster.node.make_accounts(*pairs[0], *pairs[1])
@@ -192,7 +192,7 @@ async def test_so_it_is_on_real_nodes_one_by_one_and_in_bulk(tmp_path: Path) -> 
         assert {pair.count(Outcome.POSTED) for pair in told} == {1}
 
 
-def test_what_is_cleared_away_behind_the_event_loop_gives_its_ids_back() -> None:
+def test_claim_released_without_a_running_event_loop_frees_its_ids() -> None:
     claims = IdClaimRegistry()
     claim, _ = claims.claim(as_words(bytearray(BODIES[0])), np.zeros((1, 2), np.uint16))
     claim.release(None, np.array([0]))

@@ -70,7 +70,9 @@ async def transfers_read(cluster: Running) -> int:
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("count", [accounts_audited, accounts_listed, transfers_listed, transfers_read])
-async def test_each_is_counted_once(tmp_path: Path, count: Callable[[Running], Awaitable[int]]) -> None:
+async def test_cluster_wide_reads_count_each_item_once_during_resharding(
+    tmp_path: Path, count: Callable[[Running], Awaitable[int]]
+) -> None:
     async with before_joining(tmp_path) as cluster, joining(cluster.config):
         left = ROUNDS_AFTER
         while left:
@@ -78,7 +80,9 @@ async def test_each_is_counted_once(tmp_path: Path, count: Callable[[Running], A
             assert await asyncio.gather(*(count(cluster) for _ in range(4))) == [ACCOUNTS] * 4
 
 
-async def test_who_does_not_know_of_it_changes_no_settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_settings_change_is_refused_if_its_sender_missed_the_new_group(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The new group would lack a ledger that all others use."""
     monkeypatch.setattr(cross_group_pause, "SETTINGS_FREEZE_S", 0.0)
     request = AddLedgerRequest(code="GBP", scale=2)
@@ -95,7 +99,7 @@ async def test_who_does_not_know_of_it_changes_no_settings(tmp_path: Path, monke
 
 
 @pytest.mark.long
-async def test_lists_that_were_begun_before_go_on(tmp_path: Path) -> None:
+async def test_pagination_continues_across_a_cutover_without_gaps_or_duplicates(tmp_path: Path) -> None:
     requests = [
         ("ListAccounts", ListAccountsRequest(page_size=PAGE)),
         ("ListTransfers", ListTransfersRequest(page_size=PAGE, reference=REFERENCE)),
@@ -133,7 +137,9 @@ async def followed_from_now_on(node: Node) -> dict[int, int]:
 
 
 @pytest.mark.long
-async def test_who_follows_is_told_of_the_new_group_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_new_subscription_includes_a_group_the_router_had_not_yet_discovered(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """`relay --once` and `events` end where all groups are told up to this moment."""
     monkeypatch.setattr(directory, "PLACEMENT_REFRESH_S", 3600.0)
     async with before_joining(tmp_path) as cluster, joining(cluster.config):
@@ -143,7 +149,7 @@ async def test_who_follows_is_told_of_the_new_group_at_once(tmp_path: Path, monk
         assert (await followed_from_now_on(cluster.node)).keys() == {0, 1}
 
 
-async def test_a_router_that_has_just_started_tells_nothing_of_the_past_to_who_follows_from_now_on(
+async def test_subscription_from_now_on_a_just_started_router_skips_past_events(
     tmp_path: Path,
 ) -> None:
     async with before_joining(tmp_path) as cluster, joining(cluster.config):
@@ -174,7 +180,7 @@ async def test_a_router_that_has_just_started_tells_nothing_of_the_past_to_who_f
 
 
 @pytest.mark.long
-async def test_a_router_whose_file_lacks_the_new_group_says_so(tmp_path: Path) -> None:
+async def test_router_reports_an_error_if_its_config_is_missing_the_new_group(tmp_path: Path) -> None:
     """Half of a list would look whole, and so would events."""
     async with before_joining(tmp_path) as cluster, joining(cluster.config):
         old = msgspec.structs.replace(

@@ -16,7 +16,7 @@ WAIT_S = 20.0
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("payer", [0, 1])
-async def test_who_was_told_that_it_has_expired_finds_nothing_held(tmp_path: Path, payer: int) -> None:
+async def test_no_read_shows_reserved_funds_after_a_read_reported_the_expiry(tmp_path: Path, payer: int) -> None:
     async with running(two_groups(tmp_path)) as cluster:
         (debit,), (credit,) = cluster.accounts(payer), cluster.accounts(1 - payer)
         await cluster.node.make_accounts(debit, credit)

@@ -63,7 +63,7 @@ async def find(cluster: Running, size: int = 0, **asked: Any) -> list[StoredTran
 
 
 @pytest.mark.long
-async def test_an_accounts_transfers_are_found_as_they_stand_whoever_decides_them(cluster: Running) -> None:
+async def test_account_search_finds_local_and_cross_group_transfers(cluster: Running) -> None:
     alice, shop, bob = await accounts(cluster, 0, 0, 1)
     sent = [cluster.pay(*pair, 5) for pair in ((alice, shop), (alice, bob), (bob, alice), (shop, bob), (shop, alice))]
     for one in sent:
@@ -83,7 +83,7 @@ async def test_an_accounts_transfers_are_found_as_they_stand_whoever_decides_the
 
 
 @pytest.mark.long
-async def test_a_list_that_is_read_while_transfers_arrive_lacks_none_of_them(cluster: Running) -> None:
+async def test_search_during_concurrent_posts_returns_a_prefix_without_gaps(cluster: Running) -> None:
     alice, shop, bob, eve = await accounts(cluster, 0, 0, 1, 1)
     pairs = ((alice, shop), (alice, bob), (eve, alice), (shop, alice))
 
@@ -101,7 +101,7 @@ async def test_a_list_that_is_read_while_transfers_arrive_lacks_none_of_them(clu
 
 
 @pytest.mark.long
-async def test_by_reference_all_groups_tell_each_transfer_once(cluster: Running) -> None:
+async def test_reference_search_returns_each_transfer_once_across_groups(cluster: Running) -> None:
     here, other = await accounts(cluster, 0, 0)
     there, last = await accounts(cluster, 1, 1, flags=[LIMITED])
     pairs = ((here, other), (here, there), (there, here), (there, last), (last, here))
@@ -123,7 +123,7 @@ async def test_by_reference_all_groups_tell_each_transfer_once(cluster: Running)
 
 
 @pytest.mark.long
-async def test_a_text_is_found_in_whichever_unicode_form_it_was_sent(cluster: Running) -> None:
+async def test_reference_search_matches_composed_and_decomposed_unicode(cluster: Running) -> None:
     here, there = await accounts(cluster, 0, 1)
     composed, decomposed = "Jos\N{LATIN SMALL LETTER E WITH ACUTE} 9", "Jose\N{COMBINING ACUTE ACCENT} 9"
     for amount, text in enumerate((composed, decomposed, "Jose 9"), 1):
@@ -139,7 +139,7 @@ async def test_a_text_is_found_in_whichever_unicode_form_it_was_sent(cluster: Ru
         assert [one.state.account.id for one in found_accounts] == list(made.values())
 
 
-async def test_open_holds_are_those_that_still_hold_something(cluster: Running) -> None:
+async def test_open_reservation_filter_excludes_released_reservations(cluster: Running) -> None:
     alice, shop, bob = await accounts(cluster, 0, 0, 1)
     holds = [cluster.pay(alice, payee, 10, kind=RESERVE) for payee in (shop, bob, shop, bob)]
     for one in holds:
@@ -155,7 +155,7 @@ async def test_open_holds_are_those_that_still_hold_something(cluster: Running) 
 
 
 @pytest.mark.long
-async def test_a_release_is_found_by_what_it_gave_back_on_every_side(cluster: Running) -> None:
+async def test_amount_filter_matches_a_release_by_its_released_amount_on_both_sides(cluster: Running) -> None:
     alice, shop, bob = await accounts(cluster, 0, 0, 1)
     for payer, payee in ((alice, shop), (alice, bob), (bob, alice)):
         hold = cluster.pay(payer, payee, 10, kind=RESERVE)
@@ -170,7 +170,7 @@ async def test_a_release_is_found_by_what_it_gave_back_on_every_side(cluster: Ru
             assert not await find(cluster, **asked, amount_min=Uint128(low=8))
 
 
-async def test_whoever_is_asked_later_can_say_why_a_payment_was_refused(cluster: Running) -> None:
+async def test_refused_transfer_lookup_shows_the_payers_balance_at_that_time(cluster: Running) -> None:
     bank, shop, bob = await accounts(cluster, 0, 0, 1)
     (alice,) = await accounts(cluster, 0, flags=[LIMITED])
     hold = cluster.pay(alice, shop, 40_000, kind=RESERVE)
@@ -191,7 +191,7 @@ async def test_whoever_is_asked_later_can_say_why_a_payment_was_refused(cluster:
         assert (then["balance"], then["debits_reserved"], then["credits_reserved"]) == (46_100, 40_000, 0)
 
 
-async def test_whoever_goes_on_from_the_last_refusal_of_a_list_misses_none(cluster: Running) -> None:
+async def test_resuming_a_search_from_a_refusals_timestamp_misses_no_refusal(cluster: Running) -> None:
     """The groups of a refused payment note it at times of their own."""
     (rich,) = await accounts(cluster, 1)
     poor, payee = [(await accounts(cluster, group, flags=[LIMITED]))[0] for group in (0, 1)]
@@ -236,7 +236,7 @@ async def pages(cluster: Running, meanwhile: Callable[[list[bytes]], Awaitable[N
 
 @pytest.mark.long
 @pytest.mark.parametrize("newest_first", [False, True])
-async def test_a_list_of_several_groups_has_each_transfer_once_while_others_arrive(
+async def test_cross_group_pagination_returns_each_transfer_once_during_new_posts(
     cluster: Running, newest_first: bool
 ) -> None:
     (here, other), (there, last) = await accounts(cluster, 0, 0), await accounts(cluster, 1, 1)
@@ -257,7 +257,7 @@ async def test_a_list_of_several_groups_has_each_transfer_once_while_others_arri
     assert found == (before[::-1] if newest_first else [*before, *later])
 
 
-async def test_a_list_goes_on_in_all_groups_where_its_account_is_split_meanwhile(cluster: Running) -> None:
+async def test_pagination_extends_to_all_groups_if_the_account_is_split_between_pages(cluster: Running) -> None:
     purse, here, there = await accounts(cluster, 0, 0, 1)
 
     async def pay(*payers: bytes) -> list[bytes]:
@@ -276,7 +276,7 @@ async def test_a_list_goes_on_in_all_groups_where_its_account_is_split_meanwhile
 
 
 @pytest.mark.long
-async def test_no_open_hold_of_a_split_account_is_left_out_where_others_end(cluster: Running) -> None:
+async def test_split_account_pagination_skips_no_reservation_when_others_are_released(cluster: Running) -> None:
     purse, here, there = await accounts(cluster, 0, 0, 1)
     await cluster.split(purse)
     holds = [cluster.pay(purse, (here, there)[at % 2], 5, kind=RESERVE) for at in range(14)]
@@ -296,7 +296,7 @@ async def test_no_open_hold_of_a_split_account_is_left_out_where_others_end(clus
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("basis", [Basis.BASIS_BOOKED, Basis.BASIS_VALUE])
-async def test_all_pages_of_a_split_accounts_statement_are_of_one_moment(cluster: Running, basis: Basis) -> None:
+async def test_all_statement_pages_of_a_split_account_come_from_one_snapshot(cluster: Running, basis: Basis) -> None:
     """Else their balances would be none that the account ever had."""
     days, (purse, here, there) = itertools.cycle((3, 1, 4, 2, 5)), await accounts(cluster, 0, 0, 1)
     await cluster.split(purse)
@@ -362,7 +362,9 @@ async def test_accounts_are_found_by_ledger_code_and_reference(cluster: Running)
         ({"reference": INVOICE, "page_token": "AAAA"}, "PAGE_TOKEN_INVALID"),
     ],
 )
-async def test_what_cannot_be_found_by_is_said(cluster: Running, asked: dict[str, Any], reason: str) -> None:
+async def test_invalid_search_request_is_rejected_with_its_reason(
+    cluster: Running, asked: dict[str, Any], reason: str
+) -> None:
     for node in (cluster.node,):
         with pytest.raises(grpc.aio.AioRpcError) as error:
             await node.posting.ListTransfers(ListTransfersRequest(**asked), timeout=WAIT_S)
@@ -371,7 +373,7 @@ async def test_what_cannot_be_found_by_is_said(cluster: Running, asked: dict[str
         assert fault.reason == reason
 
 
-async def test_a_token_belongs_to_its_search(cluster: Running) -> None:
+async def test_page_token_is_rejected_for_a_different_search(cluster: Running) -> None:
     alice, shop = await accounts(cluster, 0, 0)
     for _ in range(3):
         await cluster.post(cluster.pay(alice, shop))
@@ -382,6 +384,6 @@ async def test_a_token_belongs_to_its_search(cluster: Running) -> None:
         await cluster.node.posting.ListTransfers(request, timeout=WAIT_S)
 
 
-async def test_a_stale_search_answers_at_once(cluster: Running) -> None:
+async def test_stale_search_of_an_unused_account_returns_an_empty_list(cluster: Running) -> None:
     alice, _ = await accounts(cluster, 0, 1)
     assert await find(cluster, account=alice, consistency=Consistency(stale=Consistency.Stale())) == []

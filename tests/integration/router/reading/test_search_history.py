@@ -56,7 +56,7 @@ def held(value: Any) -> int:
     return int(value.low) - (int(value.high) >> 63 << 64)
 
 
-async def test_a_payment_within_a_group_is_one_event_with_who_asked_and_both_balances(cluster: Running) -> None:
+async def test_single_group_payment_history_is_one_event_with_caller_and_balances(cluster: Running) -> None:
     alice, shop = cluster.accounts(0, 2)
     payment = cluster.pay(alice, shop, 7)
     await cluster.node.posting.PostTransfers(PostTransfersRequest(transfers=[payment], attempt=3), timeout=WAIT_S)
@@ -74,7 +74,7 @@ async def test_a_payment_within_a_group_is_one_event_with_who_asked_and_both_bal
     assert event.log_index > 0
 
 
-async def test_a_hold_between_groups_is_told_from_its_reservation_to_the_reversal_of_its_commit(
+async def test_cross_group_reservation_history_covers_reserve_commit_and_reversal(
     cluster: Running,
 ) -> None:
     (*_, alice, shop), (*_, bob) = cluster.accounts(0, 12), cluster.accounts(1, 11)  # no other test has these
@@ -99,7 +99,7 @@ async def test_a_hold_between_groups_is_told_from_its_reservation_to_the_reversa
     assert {one.transfer_id for one in whole.events} == {commit.id, reversal.id}
 
 
-async def test_a_release_is_told_with_what_was_left_of_its_hold(cluster: Running) -> None:
+async def test_release_event_shows_the_remaining_amount_of_its_reservation(cluster: Running) -> None:
     (alice, shop), (bob,) = cluster.accounts(0, 2), cluster.accounts(1, 1)
     for credit, steps in ((shop, 1), (bob, 3)):
         hold = cluster.pay(alice, credit, 50, kind=RESERVE)
@@ -120,7 +120,7 @@ def _event(client: Client, transfer: bytes) -> Event:
 
 
 @pytest.mark.long
-async def test_an_expiry_is_told_in_every_group(cluster: Running) -> None:
+async def test_history_shows_a_reservations_expiry_in_both_groups(cluster: Running) -> None:
     (alice, _), (bob,) = cluster.accounts(0, 2), cluster.accounts(1, 1)
     hold = cluster.pay(alice, bob, 50, kind=RESERVE, timeout_s=1)
     assert await cluster.post(hold) == [1]
@@ -130,7 +130,7 @@ async def test_an_expiry_is_told_in_every_group(cluster: Running) -> None:
 
 
 @pytest.mark.long
-async def test_retries_are_told_with_who_asked_again_and_when(cluster: Running) -> None:
+async def test_history_lists_retries_with_caller_and_time(cluster: Running) -> None:
     (alice, shop), (bob,) = cluster.accounts(0, 2), cluster.accounts(1, 1)
     for credit, moved in ((shop, 0), (bob, 1)):  # one within a group, and one between two
         payment = cluster.pay(alice, credit, 3)
@@ -178,7 +178,7 @@ async def test_a_commit_of_a_leg_is_not_listed_as_a_retry_of_its_chain(cluster: 
 
 
 @pytest.mark.long
-async def test_what_is_told_is_proven_by_the_journal_offline(tmp_path: Path) -> None:
+async def test_history_block_hash_can_be_verified_offline_against_the_journal(tmp_path: Path) -> None:
     alice, bob = identity(1), identity(2)
     async with running_node(one_group(tmp_path)) as node:
         await node.make_accounts(alice, bob)
@@ -192,7 +192,7 @@ async def test_what_is_told_is_proven_by_the_journal_offline(tmp_path: Path) -> 
         verify(tmp_path / "data", audited_head=AuditedHead(event.log_index, bytes(32)))
 
 
-async def test_a_transfer_that_never_came_has_no_history(cluster: Running) -> None:
+async def test_history_request_fails_for_an_unknown_or_malformed_id(cluster: Running) -> None:
     for unknown, reason in ((identity(987654321), "TRANSFER_NOT_FOUND"), (b"short", "ID_LENGTH_INVALID")):
         with pytest.raises(grpc.aio.AioRpcError) as error:
             await cluster.node.posting.GetTransferHistory(GetTransferHistoryRequest(id=unknown), timeout=WAIT_S)

@@ -80,7 +80,7 @@ class Tries:
 
 @pytest.mark.long
 @pytest.mark.parametrize("homes", [(0, 1), pytest.param((1, 0), marks=pytest.mark.long)])
-async def test_a_retry_meets_its_first_try_whatever_was_split_or_merged_between(
+async def test_retry_is_deduplicated_across_any_sequence_of_splits_and_merges(
     tmp_path: Path, homes: tuple[int, int]
 ) -> None:
     config = two_groups(tmp_path)
@@ -129,7 +129,7 @@ async def refused(call: object, *words: str) -> None:
     assert all(word in (raised.value.details() or "") for word in words), raised.value.details()
 
 
-async def test_a_closed_account_and_one_that_is_split_are_not_split_though_it_was_merged(tmp_path: Path) -> None:
+async def test_split_is_refused_for_closed_already_split_and_merged_accounts(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster:
         account, closed = cluster.accounts(1, 2)
         await cluster.node.make_accounts(account, closed)
@@ -144,7 +144,7 @@ async def test_a_closed_account_and_one_that_is_split_are_not_split_though_it_wa
 
 
 @pytest.mark.long
-async def test_an_account_is_closed_though_force_took_one_of_its_buckets_below_zero(tmp_path: Path) -> None:
+async def test_split_account_can_be_closed_after_a_forced_transfer_overdrew_a_bucket(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster:
         (account, bank), (customer,) = cluster.accounts(0, 2), cluster.accounts(1)
         await cluster.node.make_accounts(bank, customer)
@@ -178,7 +178,7 @@ async def told_in_time(call: Callable[[float], Awaitable[object]], words: str) -
     return raised.value.details() or ""
 
 
-async def test_a_merge_waits_for_what_is_reserved_and_not_for_ever(tmp_path: Path) -> None:
+async def test_merge_waits_for_open_reservations_up_to_its_deadline(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster:
         (account,), (customer,) = cluster.accounts(0), cluster.accounts(1)
         await cluster.node.make_accounts(customer)
@@ -199,7 +199,7 @@ async def test_a_merge_waits_for_what_is_reserved_and_not_for_ever(tmp_path: Pat
 
 
 @pytest.mark.long
-async def test_a_bucket_cannot_be_named_by_callers(tmp_path: Path) -> None:
+async def test_transfer_to_an_internal_bucket_id_is_refused(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster:
         (account,), (customer,) = cluster.accounts(0), cluster.accounts(1)
         await cluster.node.make_accounts(account, customer)

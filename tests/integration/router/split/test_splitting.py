@@ -53,7 +53,7 @@ async def funded(cluster: Running, home: int = 0) -> tuple[bytes, list[bytes]]:
     return account, customers
 
 
-async def test_what_reservations_gave_back_is_available_in_buckets_once(tmp_path: Path) -> None:
+async def test_released_funds_are_counted_once_in_the_buckets_available_amounts(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster:
         account, customers = await funded(cluster)
         await cluster.split(account)
@@ -94,7 +94,7 @@ async def test_under_a_steady_load_one_move_funds_a_bucket_for_many_payments(tmp
 
 
 @pytest.mark.long
-async def test_a_hot_account_is_split_by_itself_and_no_more_than_are_allowed(
+async def test_hot_accounts_are_split_automatically_up_to_the_configured_maximum(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(maintenance, "ROUND_INTERVAL_S", 0.2)
@@ -119,7 +119,7 @@ async def test_a_hot_account_is_split_by_itself_and_no_more_than_are_allowed(
 
 
 @pytest.mark.long
-async def test_a_split_account_is_left_and_what_its_buckets_take_crosses_no_groups(tmp_path: Path) -> None:
+async def test_split_account_gets_no_split_advice_and_adds_no_cross_group_traffic(tmp_path: Path) -> None:
     policy = HotAccountsConfig(window_s=3600, transfers_per_s_min=0)
     async with running(msgspec.structs.replace(two_groups(tmp_path), hot_accounts=policy)) as cluster:
         account, customers = await funded(cluster)
@@ -148,7 +148,7 @@ async def pay_fees(cluster: Running, counts: dict[bytes, int], customers: list[b
 
 
 @pytest.mark.long
-async def test_moves_on_their_way_are_explained_at_every_step(tmp_path: Path) -> None:
+async def test_reconcile_explains_an_in_flight_bucket_move_at_every_step(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path, courier_grace_ms=NEVER_MS)) as cluster:
         account, _ = await funded(cluster)
         await cluster.split(account)
@@ -175,7 +175,7 @@ async def test_moves_on_their_way_are_explained_at_every_step(tmp_path: Path) ->
 
 
 @pytest.mark.long
-async def test_buckets_are_added_up_by_the_placement_of_now_alone(tmp_path: Path) -> None:
+async def test_reading_all_buckets_with_a_stale_placement_is_rejected(tmp_path: Path) -> None:
     """By an old one the bucket of a new group would be left out, and a payment that it has the money for refused."""
     async with running(two_groups(tmp_path)) as cluster:
         account, _ = await funded(cluster)
@@ -193,7 +193,7 @@ async def test_buckets_are_added_up_by_the_placement_of_now_alone(tmp_path: Path
 
 
 @pytest.mark.long
-async def test_a_split_that_died_behind_its_home_is_finished_by_any_router(tmp_path: Path) -> None:
+async def test_router_finishes_a_split_interrupted_after_the_home_bucket(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster:
         account, customers = await funded(cluster, home=1)
         deadline_s = time.monotonic() + CALL_S
@@ -211,7 +211,7 @@ async def test_a_split_that_died_behind_its_home_is_finished_by_any_router(tmp_p
 
 
 @pytest.mark.long
-async def test_a_group_that_was_away_during_a_split_gets_its_bucket_whoever_is_away_now(
+async def test_missing_bucket_is_created_even_while_another_group_is_unavailable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with running(two_groups(tmp_path)) as cluster:
@@ -227,7 +227,7 @@ async def test_a_group_that_was_away_during_a_split_gets_its_bucket_whoever_is_a
         assert found.presence is AccountPresence.BUCKET
 
 
-async def test_a_split_that_cannot_be_finished_keeps_no_other_from_it(
+async def test_unfinishable_split_does_not_block_other_splits(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with running(two_groups(tmp_path)) as cluster:
@@ -254,7 +254,7 @@ async def test_a_split_that_cannot_be_finished_keeps_no_other_from_it(
 
 @pytest.mark.long
 @pytest.mark.parametrize("ahead", [0, 1])
-async def test_no_group_has_a_bucket_earlier_than_the_home_whatever_the_clocks_say(tmp_path: Path, ahead: int) -> None:
+async def test_home_bucket_has_the_earliest_creation_time_despite_clock_skew(tmp_path: Path, ahead: int) -> None:
     """Or a backup could restore a moment at which money is in a bucket that nobody looks for."""
     config = two_groups(tmp_path)
     clocks = {ahead: lambda: time.time_ns() + 5 * 10**9, 1 - ahead: time.time_ns}
@@ -305,7 +305,7 @@ async def test_a_balancing_transfer_empties_an_account_whose_split_is_unfinished
 
 
 @pytest.mark.long
-async def test_a_batch_beyond_what_there_is_is_paid_to_the_last_cent_and_refused_together(tmp_path: Path) -> None:
+async def test_batch_exceeding_a_split_balance_posts_what_fits_and_refuses_the_rest(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster:
         account, customers = await funded(cluster)
         await cluster.split(account)
@@ -322,7 +322,7 @@ async def test_a_batch_beyond_what_there_is_is_paid_to_the_last_cent_and_refused
 
 
 @pytest.mark.long
-async def test_metrics_tell_rows_of_one_group_from_rows_over_groups(tmp_path: Path) -> None:
+async def test_metrics_distinguish_local_from_cross_group_journal_rows(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
     journals = JournalRowCounter([str(group.replicas[0].metrics) for group in config.groups])
     async with running(config) as cluster:

@@ -51,7 +51,7 @@ def test_an_exchange_passes_through_the_trading_accounts() -> None:
     ]
 
 
-def test_a_tolerated_difference_in_one_commodity_is_rounding() -> None:
+def test_small_imbalance_in_one_commodity_goes_to_the_rounding_account() -> None:
     done = decompose(transaction(("Cash", "-10.00", "USD"), ("Food", "9.99", "USD")), SCALES)
     assert moves(done) == [("Food:USD", "Cash:USD", 999), ("Rounding:USD", "Cash:USD", 1)]
 
@@ -73,7 +73,7 @@ POSTINGS = st.lists(st.tuples(ACCOUNTS, st.integers(-99, 99).map(str), st.sample
 
 @pytest.mark.long
 @given(POSTINGS)
-def test_movements_move_what_the_postings_say_and_nothing_to_itself(postings: list[tuple[str, str, str]]) -> None:
+def test_transfers_net_to_the_postings_and_include_no_self_transfer(postings: list[tuple[str, str, str]]) -> None:
     wanted: dict[AccountKey, int] = defaultdict(int)
     for account, number, commodity in postings:
         wanted[AccountKey(account, commodity)] += int(number) * 10 ** SCALES[commodity]

@@ -26,14 +26,14 @@ class Busy:
         return ListOpenResponse(chains=[OpenChain(position=self.left.pop(0) if self.left[1:] else self.left[0])])
 
 
-async def test_what_others_post_meanwhile_is_not_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_import_does_not_wait_for_later_transfers_of_other_callers(monkeypatch: pytest.MonkeyPatch) -> None:
     busy = Busy(98, 99, 100)
     monkeypatch.setattr(settling, "AdminServiceStub", lambda _: busy)
     await settling.wait_until_settled(SimpleNamespace())  # type: ignore[arg-type]
     assert busy.left == [100]
 
 
-async def test_what_stays_on_its_way_is_said(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_import_reports_transfers_still_in_flight_after_the_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(settling, "AdminServiceStub", lambda _: Busy(99))
     monkeypatch.setattr(settling, "SETTLE_TIMEOUT_S", 0.0)
     with pytest.raises(EngineStopped, match="transfers are still in progress in groups 1: `posting-engine open`"):

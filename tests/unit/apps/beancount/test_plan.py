@@ -25,7 +25,7 @@ def ids(*transactions: Transaction) -> list[bytes]:
     return [leg.id for chain in plan(*transactions).chains for leg in chain]
 
 
-def test_ids_do_not_depend_on_the_place_in_the_file() -> None:
+def test_ids_do_not_depend_on_the_position_in_the_file() -> None:
     assert ids(coffee(line=7), coffee(day=2)) == ids(coffee(), coffee(day=2, line=99))
     assert set(ids(coffee(day=2), coffee())) == set(ids(coffee(), coffee(day=2)))
 
@@ -34,18 +34,18 @@ def test_ids_do_not_depend_on_how_a_number_is_written() -> None:
     assert ids(coffee(number="3.5")) == ids(coffee(number="3.50"))
 
 
-def test_equal_transactions_are_told_apart_by_their_count() -> None:
+def test_identical_transactions_get_distinct_ids_by_occurrence() -> None:
     first, second = ids(coffee(), coffee())
     assert first != second
     assert ids(coffee()) == [first]
 
 
 @pytest.mark.parametrize("other", [coffee(day=2), coffee(number="3.51"), coffee(narration="Tea")])
-def test_another_content_is_another_id(other: Transaction) -> None:
+def test_transactions_with_different_content_get_different_ids(other: Transaction) -> None:
     assert ids(other) != ids(coffee())
 
 
-def test_the_id_of_a_transaction_is_for_ever() -> None:
+def test_derived_transaction_id_matches_its_pinned_value() -> None:
     # Pinned: a second import years later must find the first one.
     assert ids(coffee())[0].hex() == "17ad8edd1f09f3bce154ac109e241104"
 
@@ -70,37 +70,37 @@ def test_dates_before_the_epoch_keep_their_order() -> None:
     assert [parse_time(str(day)) for day in days] == found
 
 
-def test_a_date_that_cannot_be_recorded_is_refused_with_its_line() -> None:
+def test_out_of_range_date_is_rejected_with_its_line_number() -> None:
     with pytest.raises(EngineStopped, match="line 12: the date 2263-01-01") as refused:
         plan(msgspec.structs.replace(coffee(line=12), date=date(2263, 1, 1)))
     assert refused.value.code == ExitCode.USAGE
 
 
-def test_a_number_with_too_many_places_is_refused_with_its_line() -> None:
+def test_amount_with_too_many_decimals_is_rejected_with_its_line_number() -> None:
     with pytest.raises(EngineStopped, match=r"line 5: 3\.505 has more than the 2 decimal places"):
         plan(coffee(line=5, number="3.505"))
 
 
-def test_scales_hold_every_number_of_their_commodity() -> None:
+def test_required_scale_covers_the_most_precise_amount_of_a_commodity() -> None:
     assert compute_required_scales(
         BeancountFile((coffee(number="1.5"), coffee(number="2.125"), coffee(number="3.00")), (), ())
     ) == {"USD": 3}
 
 
 @pytest.mark.parametrize(("code", "scale"), [("EUR", 2), ("JPY", 0), ("BHD", 3), ("SHARE", 0)])
-def test_a_currency_gets_its_decimal_places_before_the_file_has_any(code: str, scale: int) -> None:
+def test_currency_gets_its_default_scale_if_the_file_has_only_integers(code: str, scale: int) -> None:
     legs = (Posting("A", Decimal(5), code), Posting("B", Decimal(-5), code))
     source = BeancountFile((Transaction(date=date(2020, 1, 1), payee="", narration="", postings=legs),))
     assert compute_required_scales(source) == {code: scale}
 
 
-def test_ids_of_a_named_book_are_its_own() -> None:
+def test_different_book_names_yield_different_account_and_transfer_ids() -> None:
     ours, theirs = (make_plan(BeancountFile((coffee(),)), {"USD": 2}, book) for book in ("", "theirs"))
     assert ours.chains[0][0].id != theirs.chains[0][0].id
     assert {one.id for one in ours.accounts}.isdisjoint(one.id for one in theirs.accounts)
 
 
-def test_a_spent_transaction_goes_on_as_the_next_equal_one() -> None:
+def test_transaction_with_a_used_up_id_takes_the_id_of_the_next_occurrence() -> None:
     (first,), (second,) = plan(coffee(), coffee()).chains
     (again,) = make_plan(BeancountFile((coffee(),)), {"USD": 2}, spent={first.reference}).chains[0]
     assert again == second

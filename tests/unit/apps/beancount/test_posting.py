@@ -70,13 +70,13 @@ def numbers(tally: PostingTally) -> tuple[int, int, int, int]:
     return tally.posted, tally.replayed, tally.refused, tally.unknown
 
 
-def test_batches_never_cut_a_chain() -> None:
+def test_batching_never_splits_a_chain() -> None:
     chains = [chain(1, 3), chain(2, 3), chain(3, 9), chain(4)]
     assert [[len(one) for one in batch] for batch in split_into_batches(chains, 5)] == [[3], [3], [9], [1]]
     assert [[len(one) for one in batch] for batch in split_into_batches(chains, 6)] == [[3, 3], [9], [1]]
 
 
-async def test_an_outcome_lost_on_the_way_is_asked_again_and_counted_as_unknown() -> None:
+async def test_lost_response_is_retried_and_counted_as_unknown() -> None:
     engine = FakeEngine(grpc.StatusCode.UNAVAILABLE)
     async with served(engine, in_flight_batches=1) as poster:
         tally = await poster.post([chain(1, 2), chain(2)])
@@ -84,7 +84,7 @@ async def test_an_outcome_lost_on_the_way_is_asked_again_and_counted_as_unknown(
     assert engine.attempts == [1, 2]
 
 
-async def test_a_fault_that_logged_nothing_is_asked_again_and_is_not_unknown() -> None:
+async def test_unlogged_fault_is_retried_and_not_counted_as_unknown() -> None:
     detail = AnyMessage()
     detail.Pack(ErrorInfo(reason="OVERLOADED", domain="postingengine", metadata={"logged": "no"}))
     engine = FakeEngine(Status(code=UNAVAILABLE, message="not now", details=[detail]))
@@ -108,14 +108,14 @@ async def test_a_refusal_is_counted_with_its_outcome() -> None:
     assert [outcome for _, outcome in tally.refusals] == ["DEBIT_ACCOUNT_FROZEN"]
 
 
-async def test_a_fault_that_can_never_heal_ends_the_import() -> None:
+async def test_non_retryable_fault_stops_the_import() -> None:
     async with served(FakeEngine(Status(code=INVALID_ARGUMENT, message="the amount is zero"))) as poster:
         with pytest.raises(EngineStopped, match="the amount is zero") as stopped:
             await poster.post([chain(1)])
     assert stopped.value.code == ExitCode.REFUSED
 
 
-async def test_without_an_answer_for_too_long_the_import_stops_and_says_that_it_resumes() -> None:
+async def test_import_stops_after_the_retry_timeout_and_says_it_is_resumable() -> None:
     engine = FakeEngine(*[grpc.StatusCode.UNAVAILABLE] * 50)
     async with served(engine, retry_timeout_s=0.0) as poster:
         with pytest.raises(EngineStopped, match="it resumes") as stopped:
@@ -123,7 +123,7 @@ async def test_without_an_answer_for_too_long_the_import_stops_and_says_that_it_
     assert stopped.value.code == ExitCode.UNREACHABLE
 
 
-async def test_what_progress_returns_is_waited_for_before_more_is_asked() -> None:
+async def test_progress_callback_is_awaited_before_the_next_batch() -> None:
     engine, asked = FakeEngine(), list[int]()
 
     async def look() -> None:

@@ -38,7 +38,7 @@ def test_a_plug_in_on_the_python_path_runs_and_may_print(tmp_path: Path, monkeyp
     assert source.balances[("Assets:Bank", "EUR")] == 20
 
 
-def test_names_survive_a_locale_without_their_letters(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_non_ascii_payee_and_narration_survive_the_c_locale(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}.items():
         monkeypatch.setenv(name, value)
     (transaction,) = read_source(write(tmp_path, "my.beancount", LEDGER)).transactions
@@ -52,14 +52,14 @@ def test_an_error_in_an_included_file_names_that_file(tmp_path: Path) -> None:
     assert refused.value.code == ExitCode.CHECK_FAILED
 
 
-def test_a_place_in_the_file_itself_is_its_line(tmp_path: Path) -> None:
+def test_error_in_the_main_file_gives_only_the_line_number(tmp_path: Path) -> None:
     with pytest.raises(EngineStopped, match="correct them first: line 4: "):
         read_source(write(tmp_path, "my.beancount", LEDGER.replace("  Assets:Bank", "  Assets:Nowhere")))
 
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_a_byte_order_mark_is_named(tmp_path: Path, encoding: str) -> None:
+def test_file_with_a_byte_order_mark_is_rejected_with_advice(tmp_path: Path, encoding: str) -> None:
     path = tmp_path / "my.beancount"
     path.write_text(LEDGER.lstrip(), encoding=encoding)
     with pytest.raises(EngineStopped, match=r"begins with a byte-order mark, .* save it as UTF-8 without one"):

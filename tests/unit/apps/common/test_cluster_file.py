@@ -24,7 +24,7 @@ from engine.exit_codes import EngineStopped, ExitCode
 from tests.support.ports import LOOPBACK, free_port
 
 
-def test_what_is_written_is_what_a_node_reads(tmp_path: Path) -> None:
+def test_generated_cluster_file_loads_back_unchanged(tmp_path: Path) -> None:
     written = write_new_cluster(
         tmp_path / "new", (Ledger(1, 'A"\\é', 7),), ClusterShape(groups=2, replicas=3, routers=2)
     )
@@ -35,7 +35,7 @@ def test_what_is_written_is_what_a_node_reads(tmp_path: Path) -> None:
     assert written.ledgers[0].code == 'A"\\é'
 
 
-def test_two_clusters_have_ids_of_their_own(tmp_path: Path) -> None:
+def test_each_new_cluster_gets_a_distinct_id_and_hash_seed(tmp_path: Path) -> None:
     one, two = (write_new_cluster(tmp_path / name, DEFAULT_LEDGERS, ClusterShape(1, 1)) for name in "xy")
     assert one.cluster_id != two.cluster_id
     assert one.hash_seed != two.hash_seed
@@ -49,13 +49,13 @@ def test_an_existing_file_is_used_and_never_overwritten(tmp_path: Path) -> None:
     assert refused.value.code == ExitCode.CONFIG_INVALID
 
 
-def test_the_first_router_has_the_port_that_is_wanted_and_nobody_else_does(tmp_path: Path) -> None:
+def test_only_the_first_router_gets_the_requested_port(tmp_path: Path) -> None:
     written = write_new_cluster(tmp_path, DEFAULT_LEDGERS, ClusterShape(1, 3, routers=2, port=7000))
     assert written.routers[0].grpc == "127.0.0.1:7000"
     assert (tmp_path / "cluster.yml").read_text().count(":7000") == 1
 
 
-def test_ports_are_a_row_in_the_range_without_the_one_that_is_taken(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_free_ports_are_consecutive_in_range_and_skip_a_taken_port(monkeypatch: pytest.MonkeyPatch) -> None:
     ports = find_free_ports(50)
     assert ports == list(range(ports[0], ports[0] + 50))
     assert ports[0] >= PORT_FIRST and ports[-1] < PORT_LAST
@@ -65,7 +65,7 @@ def test_ports_are_a_row_in_the_range_without_the_one_that_is_taken(monkeypatch:
     assert {tuple(find_free_ports(2)) for _ in range(50)} == {(PORT_FIRST + at, PORT_FIRST + at + 1) for at in (0, 1)}
 
 
-def test_a_port_that_somebody_listens_on_is_not_given_out(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_port_in_use_is_not_allocated(monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.socket() as listener:
         port = free_port()
         listener.bind((LOOPBACK, port))
@@ -80,7 +80,7 @@ def test_a_port_that_somebody_listens_on_is_not_given_out(monkeypatch: pytest.Mo
     assert find_free_ports(1) == [port]
 
 
-def test_more_ports_than_there_are_is_refused() -> None:
+def test_requesting_more_ports_than_the_range_holds_fails() -> None:
     with pytest.raises(EngineStopped, match="cannot find 10001 consecutive free ports"):
         find_free_ports(PORT_LAST - PORT_FIRST + 1)
 
@@ -90,12 +90,12 @@ def test_ledgers_are_numbered_from_one() -> None:
 
 
 @pytest.mark.parametrize("text", ["EUR", "EUR:", ":2", "EUR:x", "EUR:2:2", "E" * 33 + ":2"])
-def test_what_is_not_a_ledger_is_refused(text: str) -> None:
+def test_malformed_ledger_argument_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="CODE:SCALE"):
         parse_ledgers([text])
 
 
-def test_all_ports_stand_behind_the_one_that_was_asked_for(tmp_path: Path) -> None:
+def test_ports_are_allocated_upward_from_the_requested_port(tmp_path: Path) -> None:
     (first, *_) = find_free_ports(30)
     written = write_new_cluster(tmp_path, DEFAULT_LEDGERS, ClusterShape(1, 1, port=first))
     ports = {int(port) for port in re.findall(r"127\.0\.0\.1:(\d+)", (tmp_path / FILE_NAME).read_text())}

@@ -35,21 +35,21 @@ def reader(on_the_way: dict[int, list[int]] | None = None) -> ClusterReader:
     return ClusterReader(ask, 1.0)
 
 
-def test_the_oldest_of_all_groups_come_first_each_with_all_of_its_parts() -> None:
+def test_open_reservations_are_listed_oldest_first_with_every_group_part() -> None:
     for limit, shown in ((1, [(1, 0)]), (3, [(1, 0), (2, 1), (3, 0), (3, 1)])):
         found = reader().list_open(limit, [0, 1])
         assert ([(one.id[0], one.group) for one in found.reservations], found.more_follow) == (shown, True)
     assert not reader().list_open(6, [0, 1]).more_follow
 
 
-def test_what_is_on_its_way_comes_before_what_is_held_and_leaves_it_the_rest() -> None:
+def test_in_flight_transfers_fill_the_list_limit_before_reservations() -> None:
     found = reader({0: [9], 1: [8, 9]}).list_open(3, [0, 1])
     assert [(one.id[0], one.group) for one in found.chains] == [(8, 1), (9, 0), (9, 1)]
     assert ([one.id[0] for one in found.reservations], found.more_follow) == ([1], True)
     assert reader({0: [9], 1: [8, 9]}).list_open(1, [0, 1]).reservations == []
 
 
-def test_who_wants_what_is_on_its_way_has_no_list_of_holds_read() -> None:
+def test_listing_only_in_flight_transfers_stops_paging_at_reservations() -> None:
     cluster, pages = reader({0: [7, 8, 9]}), list[str]()
     ask = cluster._call_admin
 
@@ -64,7 +64,7 @@ def test_who_wants_what_is_on_its_way_has_no_list_of_holds_read() -> None:
     assert cluster.list_open(2, [0], with_reservations=False).more_follow
 
 
-def test_what_moves_to_a_new_group_while_it_is_listed_is_listed_once() -> None:
+def test_reservation_resharded_during_the_listing_appears_once() -> None:
     held, epochs = {0: [1, 2], 1: [3]}, {0: 1, 1: 1}
 
     def ask(rpc: str, request: Any) -> Any:

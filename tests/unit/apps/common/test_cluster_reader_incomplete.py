@@ -21,11 +21,13 @@ REST = "the rest of the output is correct"
         ([1, 2, 3], [OLD], f"the data of groups 2, 3 is missing from this output; {LACKS}; {REST}"),
     ],
 )
-def test_nothing_old_is_said_to_be_right(missing: list[int], read_at: list[ReadPoint], said: str) -> None:
+def test_incomplete_response_error_does_not_call_stale_data_correct(
+    missing: list[int], read_at: list[ReadPoint], said: str
+) -> None:
     with pytest.raises(EngineStopped) as stopped:
         require_complete([UnreachableGroup(group=group) for group in missing], read_at)
     assert str(stopped.value) == said
 
 
-def test_a_whole_answer_needs_no_word() -> None:
+def test_complete_response_is_accepted_even_if_one_group_is_stale() -> None:
     require_complete([], [FRESH, OLD])

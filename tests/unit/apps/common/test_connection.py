@@ -12,7 +12,7 @@ from postingengine.v1.admin_service_pb2 import AuditRequest, ListOpenRequest, Li
 from tests.support.cli.scripted_admin import serving
 
 
-def test_a_server_of_an_earlier_version_is_to_be_upgraded() -> None:
+def test_unimplemented_rpc_error_suggests_upgrading_the_server() -> None:
     with serving({}) as address, Server(address, 10.0) as server, pytest.raises(EngineStopped) as stopped:
         server.call(server.admin.Audit, AuditRequest())
     assert stopped.value.code is ExitCode.REFUSED

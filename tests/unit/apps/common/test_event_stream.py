@@ -59,7 +59,7 @@ def told(booked: list[list[Booked]], begin: dict[int, Place], rng: random.Random
 
 
 @pytest.mark.parametrize("seed", seeds(10, 100))
-def test_events_come_by_time_and_go_on_behind_any_of_them(seed: int) -> None:
+def test_merged_events_are_time_ordered_and_resume_from_any_cursor(seed: int) -> None:
     rng = random.Random(seed)
     booked = journals(rng)
     end = {group: max(0, len(events) - rng.randrange(3)) for group, events in enumerate(booked)}
@@ -72,7 +72,7 @@ def test_events_come_by_time_and_go_on_behind_any_of_them(seed: int) -> None:
         assert [(one.timestamp, one.group, one.position) for one in rest] == wanted[number + 1 :]
 
 
-def test_a_group_that_falls_silent_before_all_is_told_ends_it() -> None:
+def test_event_stream_fails_if_a_group_stops_sending_before_the_end() -> None:
     events = [[Booked(10 * at, group, at) for at in range(1, 9)] for group in range(2)]
     places = {0: Place(0, 0), 1: Place(0, 0)}
     batches = [batch_of(places, [], None, 0)]

@@ -13,7 +13,9 @@ EXTRAS = sorted(tomllib.loads((CHECKOUT / "pyproject.toml").read_text())["projec
 
 
 @pytest.mark.parametrize("extra", EXTRAS)
-def test_in_a_checkout_make_installs_each_extra(extra: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_install_hint_in_a_checkout_is_a_make_command_for_the_extra(
+    extra: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Its environment has no pip."""
     monkeypatch.setattr(sys, "prefix", str(CHECKOUT / ".venv"))
     command, place = install_command(extra).strip("`").split("` in ")
@@ -28,6 +30,6 @@ def test_in_a_checkout_make_installs_each_extra(extra: str, monkeypatch: pytest.
     assert {one.split(">=")[0].split("[")[0] for one in wanted} <= names
 
 
-def test_elsewhere_pip_does(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_install_hint_outside_a_checkout_uses_pip(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(sys, "prefix", str(tmp_path))
     assert install_command("console") == "`pip install 'posting-engine[console]'`"

@@ -15,13 +15,15 @@ SHOWN = ("[red]EUR[/red]", "[/]", "\\x1b[31mEUR", "a\\rb", "a\\nb", "Ünïcode �
 
 
 @pytest.mark.parametrize(("name", "shown"), list(zip(NAMES, SHOWN, strict=True)))
-def test_a_name_is_printed_as_it_is_written(name: str, shown: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_names_are_printed_without_being_interpreted_as_markup(
+    name: str, shown: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     print_table(["ledger"], [[name]])
     print_line(name)
     assert [line.rstrip() for line in capsys.readouterr().out.splitlines()] == ["ledger", shown, shown]
 
 
-def test_a_long_row_stays_in_one_line(capsys: pytest.CaptureFixture[str]) -> None:
+def test_long_table_row_is_not_wrapped(capsys: pytest.CaptureFixture[str]) -> None:
     print_table(["amount", "account"], [["9" * 400, "a" * 36]])
     assert capsys.readouterr().out.splitlines()[1].split() == ["9" * 400, "a" * 36]
 
@@ -34,7 +36,7 @@ class Terminal(io.StringIO):
 
 
 @pytest.mark.parametrize("cells", [1, 3])
-def test_an_id_stays_whole_on_a_narrow_terminal(cells: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_id_is_not_wrapped_or_truncated_on_a_narrow_terminal(cells: int, monkeypatch: pytest.MonkeyPatch) -> None:
     ids = [str(uuid.uuid4()) for _ in range(cells)]
     shown = Terminal()
     for name, value in {"COLUMNS": "80", "TERM": "dumb"}.items():
@@ -48,7 +50,7 @@ def test_an_id_stays_whole_on_a_narrow_terminal(cells: int, monkeypatch: pytest.
     assert "a note" in lines[-1]
 
 
-def test_numbers_that_some_readers_would_change_stand_as_text_beside(capsys: pytest.CaptureFixture[str]) -> None:
+def test_json_adds_a_text_field_for_integers_beyond_53_bits(capsys: pytest.CaptureFixture[str]) -> None:
     print_json({"accounts": [{"balance": -(2**53), "scale": 2, "name": "Zoë"}], "position": 2**53 - 1})
     told = json.loads(capsys.readouterr().out)
     large = {"balance": -(2**53), "balance_text": "-9007199254740992", "scale": 2, "name": "Zoë"}
@@ -56,9 +58,7 @@ def test_numbers_that_some_readers_would_change_stand_as_text_beside(capsys: pyt
 
 
 @pytest.mark.parametrize("limit", [1, 2, 3])
-def test_a_list_that_is_printed_while_it_is_read_is_the_same_document(
-    limit: int, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_streamed_json_list_equals_the_buffered_output(limit: int, capsys: pytest.CaptureFixture[str]) -> None:
     entries = [{"name": "a\nb\x9bc", "balance": 2**60 + number, "at": {"x": [1], "y": []}} for number in range(3)]
     print_json(mark_last_entry(entries[:limit], more_follow=limit < 3))
     print_json([])
@@ -68,7 +68,7 @@ def test_a_list_that_is_printed_while_it_is_read_is_the_same_document(
     assert capsys.readouterr().out == whole
 
 
-def test_a_long_list_is_held_in_parts_and_names_its_columns_once(capsys: pytest.CaptureFixture[str]) -> None:
+def test_long_list_is_printed_in_chunks_with_one_header(capsys: pytest.CaptureFixture[str]) -> None:
     read: list[int] = []
 
     def rows() -> Iterator[str]:

@@ -15,7 +15,7 @@ from tests.support.cli.scripted_admin import described, leader, run, serving
 MENDED = "hash_seed in cluster.yml differs from the cluster's logged setting, which holds"
 
 
-def test_ledgers_that_were_added_are_no_news_in_each_description() -> None:
+def test_added_ledgers_note_is_printed_by_settings_but_not_by_describe() -> None:
     cluster = described(leader(0))
     cluster.differences.extend([f"{LEDGERS_ADDED_PREFIX}: {{ledger: 3}}", MENDED])
     answers = {"DescribeCluster": cluster, "ReadSettings": messages.ReadSettingsResponse()}
@@ -24,7 +24,7 @@ def test_ledgers_that_were_added_are_no_news_in_each_description() -> None:
     assert f"note: {LEDGERS_ADDED_PREFIX}: {{ledger: 3}}" in run("settings", answers)[0].splitlines()
 
 
-def test_a_replica_that_answers_and_hears_no_leader_is_named() -> None:
+def test_describe_warns_about_a_lagging_replica_and_mixed_versions() -> None:
     cluster = described(leader(0))
     for name, stale_ms in (("b", 200), ("c", 180_000)):
         cluster.groups[0].replicas.add(replica=name, version="0.0", role="REPLICA_ROLE_FOLLOWER", stale_ms=stale_ms)
@@ -43,7 +43,7 @@ def test_a_replica_that_lags_because_of_its_disk_does_not_blame_the_network() ->
     assert "network" not in output
 
 
-def test_a_standby_refuses_a_ledger_in_one_sentence_that_promises_nothing() -> None:
+def test_adding_a_ledger_on_a_standby_prints_only_the_standby_error() -> None:
     refusals = [messages.UnreachableGroup(group=group, fault=fault_to_status(STANDBY_FAULT)) for group in range(4)]
     answers = {
         "DescribeCluster": described(leader(0)),
@@ -55,7 +55,7 @@ def test_a_standby_refuses_a_ledger_in_one_sentence_that_promises_nothing() -> N
     assert (stopped.code, str(stopped)) == (ExitCode.REFUSED, STANDBY_FAULT.message)
 
 
-def test_split_counts_no_group_that_is_still_being_added(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_split_bucket_count_excludes_a_group_still_being_added(monkeypatch: pytest.MonkeyPatch) -> None:
     asked, request = list[int](), messages.SplitAccountRequest
     monkeypatch.setattr(hot, "SplitAccountRequest", lambda **fields: asked.append(fields["buckets"]) or request())
     some = [messages.SlotRange(last=1)]

@@ -8,7 +8,7 @@ from apps.common import output as progress
 @pytest.mark.parametrize(
     ("total", "told"), [(5, "payroll: 2 of 5 transfers\npayroll: 5 of 5 transfers\n"), (None, None)]
 )
-def test_a_log_has_a_line_now_and_then(
+def test_progress_is_logged_periodically_without_a_terminal(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], total: int | None, told: str | None
 ) -> None:
     monkeypatch.setattr(progress, "PROGRESS_LINE_INTERVAL_S", 0.0 if told else 1e9)

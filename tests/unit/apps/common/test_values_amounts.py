@@ -12,12 +12,12 @@ SCALES = st.integers(0, 38)
 
 
 @given(st.integers(-AMOUNT_MAX, AMOUNT_MAX), SCALES)
-def test_what_is_written_reads_back_exactly(units: int, scale: int) -> None:
+def test_formatted_amount_parses_back_exactly(units: int, scale: int) -> None:
     assert minor_units(Decimal(format_amount(units, scale)), scale) == units
 
 
 @given(st.decimals(allow_nan=False, allow_infinity=False, min_value=-(10**12), max_value=10**12, places=9))
-def test_the_places_that_a_number_needs_hold_it_and_one_less_does_not(number: Decimal) -> None:
+def test_decimal_places_returns_the_smallest_exact_scale(number: Decimal) -> None:
     places = decimal_places(number)
     assert Decimal(format_amount(minor_units(number, places), places)) == number
     if places:
@@ -26,7 +26,7 @@ def test_the_places_that_a_number_needs_hold_it_and_one_less_does_not(number: De
 
 
 @pytest.mark.parametrize("text", ["0", "-1", "1.005", "x", "1e40", "NaN", "Infinity", ""])
-def test_an_amount_to_post_is_positive_and_fits_its_ledger(text: str) -> None:
+def test_parse_amount_rejects_non_positive_oversized_or_overprecise_input(text: str) -> None:
     with pytest.raises(ValueError, match=r"amount|decimal places|account can hold|number"):
         parse_amount(text, 2)
 
@@ -34,16 +34,16 @@ def test_an_amount_to_post_is_positive_and_fits_its_ledger(text: str) -> None:
 @pytest.mark.parametrize(
     "text", ["1e10000000", "1e-10000000", "1e999999999999999999", "9" * 10_000, "0." + "1" * 10_000]
 )
-def test_an_amount_that_no_account_can_hold_is_refused_without_computing_it(text: str) -> None:
+def test_extreme_amount_is_rejected_with_a_short_error(text: str) -> None:
     with pytest.raises(ValueError, match=r"can hold$|decimal places of its ledger$") as refused:
         parse_amount(text, 2)
     assert len(str(refused.value)) < 120
 
 
-def test_zeros_change_no_amount() -> None:
+def test_leading_and_trailing_zeros_do_not_change_an_amount() -> None:
     assert parse_amount("0" * 5000 + "1." + "0" * 5000, 2) == 100
     assert minor_units(Decimal("0e10000000"), 2) == 0
 
 
-def test_an_amount_keeps_its_places() -> None:
+def test_amount_is_formatted_with_all_decimals_of_its_scale() -> None:
     assert (format_amount(-5, 2), format_amount(1234, 0), format_amount(100, 2)) == ("-0.05", "1234", "1.00")

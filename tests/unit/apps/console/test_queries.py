@@ -47,7 +47,7 @@ class Statement:
 
 @pytest.mark.parametrize("apart_ns", [0, 1000, NS_PER_S // 100, HOUR_NS])
 @pytest.mark.parametrize("ago_ns", [1, 40 * 24 * HOUR_NS])
-def test_the_newest_line_is_the_last_whatever_the_pace(apart_ns: int, ago_ns: int) -> None:
+def test_latest_entries_end_with_the_newest_at_any_posting_rate(apart_ns: int, ago_ns: int) -> None:
     count = 2001
     times = [NOW_NS - ago_ns - number * apart_ns for number in reversed(range(count))]
     lines, is_whole = read_latest_entries(Statement(times), b"a", NOW_NS, None)
@@ -58,7 +58,7 @@ def test_the_newest_line_is_the_last_whatever_the_pace(apart_ns: int, ago_ns: in
     assert len(found) <= STATEMENT_PAGE_SIZE or count * apart_ns < NS_PER_S
 
 
-def test_few_lines_are_all() -> None:
+def test_short_statement_is_returned_in_full_and_marked_complete() -> None:
     assert read_latest_entries(Statement([5, NOW_NS - 1]), b"a", NOW_NS, None) == (
         [Entry(timestamp=5), Entry(timestamp=NOW_NS - 1)],
         True,
@@ -66,12 +66,12 @@ def test_few_lines_are_all() -> None:
 
 
 @pytest.mark.parametrize("answers", range(3))
-def test_lines_of_which_the_newest_are_not_known_are_not_shown(answers: int) -> None:
+def test_no_entries_are_returned_if_the_newest_cannot_be_determined(answers: int) -> None:
     crowded = Statement([NOW_NS - 1] * 3000, answers)
     assert read_latest_entries(crowded, b"a", NOW_NS, None) == ([], False)
 
 
-def test_a_group_that_knows_no_names_lists_no_strangers_in_a_search_by_name() -> None:
+def test_name_search_drops_non_matching_accounts_from_an_older_group() -> None:
     def ask(rpc: str, request: Any) -> Any:
         if rpc != "ListAccounts" or not request.name:
             return SimpleNamespace(accounts=[], transfers=[])

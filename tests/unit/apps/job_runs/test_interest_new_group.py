@@ -55,15 +55,15 @@ def asked(monkeypatch: pytest.MonkeyPatch, cluster: Adding) -> bytes:
     return b"".join(one.accounts for one in interest._sum_all_groups(cluster, SumEntriesRequest()))  # type: ignore[arg-type]
 
 
-def test_a_group_that_is_added_meanwhile_is_asked_and_no_entry_counts_twice(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_group_added_during_the_run_is_read_without_double_counting(monkeypatch: pytest.MonkeyPatch) -> None:
     assert asked(monkeypatch, Adding()) == b"0next 0 1next 1 "
 
 
-def test_pages_that_no_longer_fit_are_asked_for_anew(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_page_token_restarts_the_read(monkeypatch: pytest.MonkeyPatch) -> None:
     stale = CallFailed(invalid(Reason.PAGE_TOKEN_INVALID, "accounts have moved"))
     assert asked(monkeypatch, Adding(stale)) == b"0next 0 1next 1 "
 
 
-def test_what_another_try_does_not_mend_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_non_retryable_read_error_stops_the_interest_job(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(EngineStopped, match="too large"):
         asked(monkeypatch, Adding(CallFailed(refused(Reason.SUMS_TOO_LARGE, "a sum is too large"))))

@@ -44,7 +44,9 @@ DAYS = [
 
 
 @pytest.mark.parametrize(("start", "end", "actual", "european", "american"), DAYS)
-def test_days_are_counted_as_conventions_say(start: str, end: str, actual: int, european: int, american: int) -> None:
+def test_day_counts_follow_each_day_count_convention(
+    start: str, end: str, actual: int, european: int, american: int
+) -> None:
     found = {
         name: basis.count_days(date.fromisoformat(start), date.fromisoformat(end))
         for name, basis in CONVENTIONS.items()
@@ -52,7 +54,7 @@ def test_days_are_counted_as_conventions_say(start: str, end: str, actual: int, 
     assert found == {"ACT/365": actual, "ACT/360": actual, "30E/360": european, "30/360": american}
 
 
-def test_a_month_of_30_days_earns_a_twelfth_of_a_year_whatever_its_length() -> None:
+def test_every_month_earns_a_twelfth_of_annual_interest_under_30_360() -> None:
     for name in ("30E/360", "30/360"):
         for first in (date(2024, month, 1) for month in range(1, 12)):
             last = first.replace(month=first.month + 1) - timedelta(days=1)
@@ -82,7 +84,7 @@ def earned_on(day: date, basis: str, *, arrives: bool) -> int:
     ),
     st.integers(0, 120),
 )
-def test_a_weight_is_the_interest_of_one_unit_from_its_date_on(
+def test_date_weight_equals_the_interest_on_one_unit_since_that_date(
     changes: list[tuple[int, Decimal, str]], length: int
 ) -> None:
     first = date(2023, 12, 20)
@@ -102,7 +104,7 @@ def test_a_weight_is_the_interest_of_one_unit_from_its_date_on(
 
 @pytest.mark.long
 @pytest.mark.parametrize("basis", CONVENTIONS)
-def test_money_that_came_and_went_earns_nothing_more(basis: str) -> None:
+def test_withdrawn_money_earns_no_further_interest(basis: str) -> None:
     first = date(2023, 1, 1)
     terms, earned = [InterestTerms(first, Decimal(3), basis)], set()
     for last in (date(2024, 1, 31) + timedelta(days=more) for more in range(400)):
@@ -116,7 +118,7 @@ SUM = st.integers(-(1 << 150), 1 << 150)
 
 
 @given(st.lists(st.tuples(st.integers(1, 5), SUM, st.integers(-(1 << 100), 1 << 100)), max_size=20))
-def test_due_is_whole_cents_rounded_down_less_what_was_paid(rows: list[tuple[int, int, int]]) -> None:
+def test_interest_due_is_earned_cents_rounded_down_minus_interest_paid(rows: list[tuple[int, int, int]]) -> None:
     sums = defaultdict[bytes, list[int]](lambda: [0, 0])
     for account, earned, paid in rows:
         sums[identity(account)][0] += earned
@@ -135,7 +137,7 @@ def test_due_is_whole_cents_rounded_down_less_what_was_paid(rows: list[tuple[int
         assert 0 <= Fraction(earned, WEIGHTED_UNITS_PER_MINOR_UNIT) - paid - told.get(account, 0) < 1
 
 
-def test_what_no_transfer_can_move_is_no_interest() -> None:
+def test_interest_above_the_maximum_transfer_amount_raises_overflow() -> None:
     row = identity(1) + ((1 << 127) * WEIGHTED_UNITS_PER_MINOR_UNIT).to_bytes(24, "little") + bytes(24)
     with pytest.raises(OverflowError):
         compute_due(row)
@@ -152,7 +154,7 @@ def test_what_no_transfer_can_move_is_no_interest() -> None:
         (("--since", "0206-12-17"), "is not between 1970 and 2262"),
     ],
 )
-def test_a_mistaken_option_ends_in_a_sentence_before_anybody_is_asked(options: tuple[str, ...], words: str) -> None:
+def test_invalid_option_is_a_usage_error_before_any_server_call(options: tuple[str, ...], words: str) -> None:
     asked = ["job", "run", "interest", "--day", "2026-12-17", "--ledger", "EUR", "--code", "7", *options]
     ended = CliRunner().invoke(posting_engine, [*asked, "--server", free_address()])
     assert ended.exit_code == ExitCode.USAGE
@@ -170,7 +172,7 @@ CHANGED = InterestProduct(
 """Accounts that earned nothing yet: no interest in the books says which days were run."""
 
 
-def test_the_rate_is_agreed_once_and_changes_only_where_that_is_said() -> None:
+def test_interest_terms_change_only_if_the_change_is_explicitly_allowed() -> None:
     assert resolve_new_terms(InterestProduct(1, 7), FIRST, DAY, None) == AGREED
     for asked in (TermsRequest(), FIRST, TermsRequest(Decimal("2.50"), "ACT/365", allow_change=True)):
         assert resolve_new_terms(KNOWN, asked, LATER, DAY) is None
@@ -197,7 +199,7 @@ def test_the_rate_is_agreed_once_and_changes_only_where_that_is_said() -> None:
         (KNOWN, TermsRequest(), DAY - timedelta(days=1), "not yet on 2026-12-16"),
     ],
 )
-def test_what_was_agreed_otherwise_is_refused(
+def test_invalid_or_conflicting_interest_terms_are_rejected(
     product: InterestProduct, asked: TermsRequest, day: date, words: str
 ) -> None:
     with pytest.raises(MatchingError, match=words):
@@ -229,7 +231,7 @@ ON_ITS_WAY = booking(chain_state=ChainState.CHAIN_STATE_OPEN)
 BOOKED: dict[str, Any] = {"outcome": Outcome.OUTCOME_POSTED, "moved": {"low": 25}}
 
 
-def test_interest_on_its_way_between_groups_is_waited_for() -> None:
+def test_loading_accruals_waits_for_an_in_flight_cross_group_transfer() -> None:
     server = Telling(ON_ITS_WAY, booking(**BOOKED, reversed={}))
     assert load_accruals(cast(Server, server), KNOWN, [DAY]).amounts == {DAY: 25}
 
@@ -241,6 +243,6 @@ def test_interest_on_its_way_between_groups_is_waited_for() -> None:
         (booking(**BOOKED), "group 1, which coordinates the transfer, does not"),
     ],
 )
-def test_no_interest_is_booked_beside_what_may_be_in_the_books(told: StoredTransfer, words: str) -> None:
+def test_interest_job_stops_if_an_earlier_accrual_cannot_be_verified(told: StoredTransfer, words: str) -> None:
     with pytest.raises(EngineStopped, match=words):
         load_accruals(cast(Server, Telling(told)), KNOWN, [DAY])

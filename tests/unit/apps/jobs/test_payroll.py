@@ -59,7 +59,7 @@ def test_amounts_are_read_as_spreadsheets_save_them(text: str, amounts: list[int
     assert [one.tobytes() for one in found.accounts] == [named("a").bytes, named("b").bytes]
 
 
-def test_somebody_who_is_called_total_is_paid() -> None:
+def test_payee_named_total_is_not_mistaken_for_a_total_row() -> None:
     assert read("who,account,amount\nShell,7,5\nEsso,8,6\nTotal,9,7\n").amounts == [500, 600, 700]
 
 
@@ -121,18 +121,18 @@ def test_somebody_who_is_called_total_is_paid() -> None:
         ("account,amount,reference\nname:a,5,8.81566E+15\n", "line 2: .* shortened the reference to 8.81566E.15"),
     ],
 )
-def test_what_cannot_be_read_refuses_the_whole_file(text: str, why: str) -> None:
+def test_unparsable_content_rejects_the_entire_payroll_file(text: str, why: str) -> None:
     with pytest.raises(MatchingError, match=why):
         read(text)
 
 
-def test_a_line_may_stand_twice_if_somebody_says_so() -> None:
+def test_duplicate_lines_are_accepted_with_the_repeated_option() -> None:
     text = "account,amount,reference\nname:a,5,S\nname:a,5,S\n"
     assert read_payroll(text, EURO, parse_id, repeated=True).amounts == [500, 500]
     assert read("account,amount,reference\nname:a,5,S\nname:a,5,T\nname:a,6,S\n").amounts == [500, 500, 600]
 
 
-def test_a_long_list_is_kept_in_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_line_lookup_and_duplicate_detection_work_across_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("apps.matching.lines.LINES_PER_CHUNK", 2)
     text = "account,amount\n" + "".join(f"name:{one},{one}\n" for one in range(1, 7))
     found = read(f"{text}Total,21\n")
@@ -141,27 +141,27 @@ def test_a_long_list_is_kept_in_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
         read(f"{text}name:2,2\n")
 
 
-def test_a_heading_is_skipped_and_columns_that_are_not_read_are_named() -> None:
+def test_title_line_is_skipped_and_ignored_columns_are_reported() -> None:
     found = read("Salaries of December\n\nAccount,Amount,Currency,Dept\nname:a,5 EUR,EUR,Sales\n")
     assert (found.amounts, found.lines[0].number, found.ignored_titles) == ([500], 4, ["dept"])
 
 
-def test_texts_are_read_by_other_titles_only_where_account_and_amount_are() -> None:
+def test_german_description_header_requires_german_account_and_amount_headers() -> None:
     assert read("Konto;Betrag;Verwendungszweck\nname:a;5;Lohn\n").describe_line(0)["description"] == "Lohn"
     assert read("account;amount;Verwendungszweck\nname:a;5;Lohn\n").ignored_titles == ["verwendungszweck"]
 
 
-def test_who_runs_it_can_say_what_a_file_leaves_open() -> None:
+def test_decimal_separator_option_resolves_an_ambiguous_amount() -> None:
     assert read("account;amount\nname:a;1.234\n", decimal=",").amounts == [123400]
 
 
 @pytest.mark.parametrize("amount", ["0,123", ",500", "1234,567"])
-def test_no_decimals_are_taken_for_thousands_whatever_is_said(amount: str) -> None:
+def test_decimal_comma_is_not_misread_as_a_thousands_separator(amount: str) -> None:
     with pytest.raises(MatchingError, match="is not an amount with the decimal separator"):
         read(f"account;amount\nname:a;{amount}\n", decimal=".")
 
 
-def test_texts_are_kept_and_a_line_without_one_has_that_of_all() -> None:
+def test_line_keeps_its_texts_and_falls_back_to_the_default_description() -> None:
     found = read("account,amount,reference,description\nname:a,5,R1,\nname:b,5,,Bonus\n", told="December")
     assert [one.tobytes() for one in found.references] == [
         with_texts("R1", "December")[0],
@@ -171,12 +171,12 @@ def test_texts_are_kept_and_a_line_without_one_has_that_of_all() -> None:
 
 
 @pytest.mark.parametrize("text", ["=1+1", "-5 % for Ann", "@home", "'s-Hertogenbosch", "  plain"])
-def test_a_text_that_we_wrote_for_spreadsheets_is_read_as_it_was(text: str) -> None:
+def test_spreadsheet_escaped_description_is_unescaped_on_read(text: str) -> None:
     found = read(f"account,amount,description\nname:a,5,{escape_cell(text)}\n")
     assert found.describe_line(0)["description"] == text.strip()
 
 
-def test_what_was_refused_is_named_by_its_transfer() -> None:
+def test_resubmitted_line_is_identified_by_its_refused_transfer_id() -> None:
     job, payer = Job("payroll", date(2026, 12, 25), 1), id_of_name("employer")
     found = read("account,amount,transfer\nname:a,5,77\nname:b,6.5,78\n")
     rows = found.build_rows(job, payer, 0)
@@ -190,7 +190,7 @@ def test_what_was_refused_is_named_by_its_transfer() -> None:
 
 @pytest.mark.parametrize("scale", [0, 2, 3, 8])
 @pytest.mark.parametrize("decimal", [".", ",", None])
-def test_amounts_of_those_who_were_not_served_are_read_with_the_same_options(scale: int, decimal: str | None) -> None:
+def test_exported_unpaid_amounts_parse_back_with_the_same_options(scale: int, decimal: str | None) -> None:
     units = [250 * 10**scale, 7 * 10**scale + (scale > 0)]
     sign = decimal or "."
     told = "account;amount\n" + "".join(f"name:a;{format_amount(one, scale).replace('.', sign)}\n" for one in units)
@@ -201,14 +201,14 @@ def test_amounts_of_those_who_were_not_served_are_read_with_the_same_options(sca
         assert read_payroll(again, AccountCurrency("EUR", scale), parse_id, decimal).amounts == [one]
 
 
-def test_a_file_that_is_too_long_is_refused_before_all_of_it_is_read(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_payroll_file_over_the_line_limit_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("apps.jobs.payroll.LINES_MAX", 3)
     with pytest.raises(MatchingError, match="more than 3 lines"):
         read("account,amount\n" + "name:a,5\n" * 3)
 
 
 @pytest.mark.parametrize("day", ["1969-12-31", "2262-06-01", "25.12.2026"])
-def test_a_day_that_no_transfer_can_have_is_refused_at_once(day: str, tmp_path: Path) -> None:
+def test_out_of_range_payroll_day_is_a_usage_error(day: str, tmp_path: Path) -> None:
     (tmp_path / "pay.csv").write_text("account,amount\nname:a,5\n")
     asked = ["job", "run", "payroll", str(tmp_path / "pay.csv"), "--from", "name:employer", "--day", day]
     done = CliRunner().invoke(posting_engine, asked)

@@ -56,7 +56,9 @@ def take(session: MatchingSession, folder: Path, text: str, *, forget: bool = Fa
 
 
 @pytest.mark.parametrize("written", [paypal, table, bai2])
-def test_lines_between_two_files_are_missing_until_they_come(session: MatchingSession, tmp_path: Path, written) -> None:
+def test_balance_gap_between_files_is_reported_until_its_lines_are_imported(
+    session: MatchingSession, tmp_path: Path, written
+) -> None:
     assert take(session, tmp_path, written((2, 97, 1097))) == []
     for _ in range(2):
         assert take(session, tmp_path, written((20, 10, 1607))) == [(2, 20, 500)]
@@ -68,28 +70,30 @@ def test_lines_between_two_files_are_missing_until_they_come(session: MatchingSe
 
 
 @pytest.mark.parametrize("written", [paypal, table, bai2])
-def test_lines_within_a_file_are_missing(session: MatchingSession, tmp_path: Path, written) -> None:
+def test_balance_gap_within_a_file_is_reported(session: MatchingSession, tmp_path: Path, written) -> None:
     assert take(session, tmp_path, written((14, 100, 100), (16, 10, 610))) == [(14, 16, 500)]
 
 
-def test_lines_within_a_day_are_missing(session: MatchingSession, tmp_path: Path) -> None:
+def test_balance_gap_within_a_day_is_reported(session: MatchingSession, tmp_path: Path) -> None:
     assert take(session, tmp_path, paypal((2, 1, 1), (2, 2, 3))) == []
     assert take(session, tmp_path, paypal((2, 8, 15))) == [(2, 2, 4)]
     assert take(session, tmp_path, paypal((2, 4, 7))) == []
 
 
 @pytest.mark.parametrize("written", [table, bai2])
-def test_a_balance_is_held_against_that_of_a_whole_statement(session: MatchingSession, tmp_path: Path, written) -> None:
+def test_running_balance_is_checked_against_a_statement_closing_balance(
+    session: MatchingSession, tmp_path: Path, written
+) -> None:
     assert take(session, tmp_path, statement(1, 2, 100, 5)) == []
     assert take(session, tmp_path, written((9, 10, 122))) == [(2, 9, 7)]
 
 
-def test_a_provider_s_balance_is_not_the_bank_s(session: MatchingSession, tmp_path: Path) -> None:
+def test_provider_and_bank_balances_are_checked_separately(session: MatchingSession, tmp_path: Path) -> None:
     for told in (bai2((2, 5, 105)), paypal((3, 7, 7)), bai2((4, 6, 111)), paypal((5, 1, 8))):
         assert take(session, tmp_path, told) == []
 
 
-def test_what_is_held_is_not_missing(session: MatchingSession, tmp_path: Path) -> None:
+def test_paypal_payment_hold_is_not_reported_as_a_balance_gap(session: MatchingSession, tmp_path: Path) -> None:
     hold = paypal((3, -50, 47), kind="Payment Hold").partition("\n")[2]
     assert take(session, tmp_path, paypal((2, 97, 97)) + hold) == []
     assert take(session, tmp_path, paypal((4, 10, 57))) == []
@@ -105,13 +109,17 @@ def test_what_is_held_is_not_missing(session: MatchingSession, tmp_path: Path) -
         [(2, 5, 70), (3, 1, 20), (4, 2, 90), (5, 3, 10)],  # of something else
     ],
 )
-def test_other_balances_miss_nothing(session: MatchingSession, tmp_path: Path, rows: list[Rows]) -> None:
+def test_other_kinds_of_balance_column_report_no_gap(
+    session: MatchingSession, tmp_path: Path, rows: list[Rows]
+) -> None:
     assert take(session, tmp_path, table(*rows)) == []
 
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("seed", range(12))
-def test_nothing_is_missing_however_files_are_cut(session: MatchingSession, tmp_path: Path, seed: int) -> None:
+def test_overlapping_files_imported_in_any_order_leave_no_balance_gap(
+    session: MatchingSession, tmp_path: Path, seed: int
+) -> None:
     chance, rows, held = random.Random(seed), list[Rows](), 1000
     for day in sorted(chance.choices(range(2, 6), k=12)):
         held += (net := chance.randint(-400, 900) or 1)
@@ -141,7 +149,7 @@ def run(session: MatchingSession, client: ListedClient, monkeypatch: pytest.Monk
     return ran
 
 
-def test_what_is_missing_is_said_by_each_command(
+def test_each_matching_command_reports_balance_gaps(
     session: MatchingSession, tmp_path: Path, run, capsys: pytest.CaptureFixture[str]
 ) -> None:
     take(session, tmp_path, bai2((2, 97, 97), (20, 10, 607)))
@@ -159,7 +167,7 @@ def test_what_is_missing_is_said_by_each_command(
     assert words in capsys.readouterr().out
 
 
-def test_the_printed_repair_has_the_days_of_grace(
+def test_suggested_repair_command_includes_the_grace_days_option(
     session: MatchingSession, client: ListedClient, tmp_path: Path, run
 ) -> None:
     entry = pay(client, 7_00, "INVOICE-17")

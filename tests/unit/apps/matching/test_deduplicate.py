@@ -39,14 +39,14 @@ def amounts(lines: Sequence[StoredLine]) -> list[int]:
     return [one.amount for one in lines]
 
 
-def test_the_first_statement_brings_its_opening_balance() -> None:
+def test_first_statement_imports_its_opening_balance_as_a_line() -> None:
     first = taken([], statement(1000, line(2, 5), line(2, 5), line(2, 5)))
     assert amounts(first) == [1000, 5, 5, 5]
     assert len({one.id for one in first}) == 4
     assert taken(first, statement(1000, line(2, 5), line(2, 5), line(2, 5))) == []
 
 
-def test_overlapping_files_bring_what_is_new() -> None:
+def test_overlapping_files_import_only_new_lines() -> None:
     known = taken([], statement(0, line(2, 5), line(3, 7)))
     assert amounts(taken(known, statement(5, line(3, 7), line(3, 7), line(4, 5)))) == [7, 5]
     assert amounts(taken(known, statement(5, line(3, 7), line(4, 5)))) == [5]
@@ -72,7 +72,7 @@ def test_a_second_statement_of_the_same_day_may_repeat_a_line() -> None:
     ],
     ids=["the same again", "files that overlap", "cut off where balances fit"],
 )
-def test_equal_lines_of_statements_that_the_bank_counts_are_all_taken(
+def test_identical_lines_in_differently_numbered_statements_are_all_imported(
     first: list[ParsedStatement], second: list[ParsedStatement], new: list[int], arrived: int
 ) -> None:
     known = taken([], *first)
@@ -89,7 +89,7 @@ def test_equal_lines_of_statements_that_the_bank_counts_are_all_taken(
 
 @pytest.mark.parametrize("arrived", range(4))
 @pytest.mark.parametrize("opening", [1000, -30, 0])
-def test_lines_that_come_again_the_same_day_and_add_up_to_nothing_are_taken(opening: int, arrived: int) -> None:
+def test_repeated_same_day_lines_that_net_to_zero_are_imported(opening: int, arrived: int) -> None:
     known = taken([], statement(opening, line(2, -5), line(2, 5), line(2, 30)))
     again = statement(opening + 30, line(2, -5), line(2, 5), line(2, 0), line(2, -5), line(2, 5))
     found = taken(known, again)
@@ -99,21 +99,21 @@ def test_lines_that_come_again_the_same_day_and_add_up_to_nothing_are_taken(open
     assert taken([*known, *found], statement(opening, line(2, -5), line(2, 5), line(2, 30))) == []
 
 
-def test_a_known_statement_stays_known_behind_one_with_earlier_days() -> None:
+def test_statement_is_still_deduplicated_after_one_with_backdated_lines() -> None:
     first = statement(0, line(5, 7), line(5, -2))
     known = taken([], first)
     known += taken(known, statement(5, line(5, 1), line(3, 1), line(5, -7)))
     assert taken(known, first) == []
 
 
-def test_statements_of_one_file_are_different_ones() -> None:
+def test_identical_lines_in_two_statements_of_one_file_are_both_imported() -> None:
     found = taken([], statement(1000, line(2, 1)), statement(1001, line(2, 1)))
     assert amounts(found) == [1000, 1, 1]
     assert len({one.id for one in found}) == 3
 
 
 @pytest.mark.parametrize("arrived", range(1, 6))
-def test_what_was_cut_off_is_finished_by_the_same_file(arrived: int) -> None:
+def test_reimporting_a_file_completes_an_interrupted_import(arrived: int) -> None:
     known = taken([], statement(1000, line(2, 1), line(2, 2)))
     next_one = statement(1003, line(2, 1), line(2, 1), line(2, 3), line(3, 1), line(3, 1))
     whole = taken(known, next_one)
@@ -127,7 +127,7 @@ def test_a_statement_is_refused_if_one_is_missing_before_it(opening: int) -> Non
         taken(known, statement(opening, line(5, 7)))
 
 
-def test_a_statement_that_adds_up_to_nothing_may_come_after_the_next_one() -> None:
+def test_statement_that_nets_to_zero_can_be_imported_out_of_order() -> None:
     known = taken([], statement(1000, line(2, 5)))
     known += taken(known, statement(1005, line(6, 7)))
     late = statement(1005, line(4, 50), line(4, 0), line(5, -50))
@@ -141,7 +141,7 @@ def test_a_statement_that_adds_up_to_nothing_may_come_after_the_next_one() -> No
             taken(known, wrong)
 
 
-def test_a_batch_that_a_spreadsheet_changed_is_not_taken_again() -> None:
+def test_settlement_batch_altered_by_a_spreadsheet_is_not_imported_twice() -> None:
     def batch(*references: str, number: str = "7", paid: int = -10) -> ParsedStatement:
         lines = [line(2, 5, reference)._replace(kind=LineKind.PAYMENT, batch=number) for reference in references]
         payout = line(3, paid, "TX7")._replace(kind=LineKind.PAYOUT, batch=number)
@@ -159,7 +159,7 @@ def test_a_batch_that_a_spreadsheet_changed_is_not_taken_again() -> None:
         assert len(taken(known, other)) == len(other.lines)
 
 
-def test_files_without_balances_are_taken_by_their_lines_alone() -> None:
+def test_files_without_balances_are_deduplicated_by_line_content() -> None:
     settled = ParsedStatement("batch", "", None, None, [line(2, 5, "A"), line(2, 5, "B"), line(2, 5, "B")])
     known = taken([], settled)
     assert amounts(known) == [5, 5, 5]

@@ -33,7 +33,7 @@ def states(bank: list[StoredLine], *ours: Entry) -> tuple[list[MatchState], list
     return found.lines, found.entries
 
 
-def test_a_reference_matches_and_equal_amounts_are_told_apart_by_it() -> None:
+def test_lines_with_equal_amounts_are_matched_by_reference() -> None:
     bank = lines((2, 100, "A"), (2, 100, "B"), (2, 100, "C"))
     assert states(bank, entry(2, 100, "C"), entry(2, 100, "A")) == ([M, HERE, M], [M, M])
 
@@ -51,51 +51,51 @@ def test_a_reference_matches_and_equal_amounts_are_told_apart_by_it() -> None:
         ("20270001", (20270001).to_bytes(16, "big")),
     ],
 )
-def test_a_reference_within_the_banks_text_counts(told: str, ours: str | bytes) -> None:
+def test_reference_embedded_in_the_bank_text_matches(told: str, ours: str | bytes) -> None:
     assert states(lines((2, 100, ""), text=told), entry(2, 100, ours)) == ([M], [M])
     assert states(lines((2, 100, told)), entry(2, 100, ours)) == ([M], [M])
 
 
-def test_what_stands_in_brackets_in_a_banks_text_is_no_batch() -> None:
+def test_bracketed_bank_text_is_not_parsed_as_a_batch_number() -> None:
     bank = lines((2, 100, ""), text="[INV-2027-17] thanks")
     assert (bank[0].batch, bank[0].text) == ("", "[INV-2027-17] thanks")
     assert states(bank, entry(2, 100, "INV-2027-17")) == ([M], [M])
 
 
-def test_any_code_ends_a_short_reference() -> None:
+def test_short_reference_followed_by_any_slash_code_matches() -> None:
     assert states(lines((2, 100, "A-7/XYZ/more")), entry(2, 100, "A-7")) == ([M], [M])
 
 
-def test_the_id_of_a_transfer_counts_as_its_reference() -> None:
+def test_statement_reference_can_match_a_transfer_id() -> None:
     named = id_of_name("payroll 7").bytes
     assert states(lines((2, 100, "payroll 7")), entry(2, 100, id=named)) == ([M], [M])
 
 
-def test_an_amount_alone_only_suggests() -> None:
+def test_equal_amount_without_a_matching_reference_is_only_a_suggestion() -> None:
     bank = lines((2, 100, "A"), (2, 70, "B"))
     found = match_lines(bank, EntryTable([entry(3, 100, "X"), entry(3, -70, "Y")]))
     assert (found.lines, found.entries) == ([MAYBE, HERE], [MAYBE, T])
     assert [one.suggested for one in found.items() if one.state is MAYBE] == [(0,), (0,)]
 
 
-def test_what_somebody_accepted_counts_as_a_reference() -> None:
+def test_manually_accepted_pairs_match_without_a_shared_reference() -> None:
     bank, ours = lines((2, 100, "A")), EntryTable([entry(3, 60, "X"), entry(3, 40, "Y")])
     found = match_lines(bank, ours, accepted=[(bank[0].id, ours.id(0)), (bank[0].id, ours.id(1))])
     assert (found.lines, found.entries) == ([G], [G, G])
 
 
-def test_several_on_one_side_may_make_up_one_on_the_other() -> None:
+def test_shared_reference_matches_one_to_many_and_many_to_one() -> None:
     assert states(lines((2, 100, "A")), entry(2, 60, "A"), entry(2, 40, "A")) == ([G], [G, G])
     assert states(lines((2, 60, "A"), (2, 40, "A")), entry(2, 100, "A")) == ([G, G], [G])
 
 
-def test_what_differs_is_told_with_the_difference() -> None:
+def test_amount_mismatch_is_reported_with_the_difference() -> None:
     found = match_lines(lines((2, 100, "A")), EntryTable([entry(2, 97, "A")]))
     assert (found.lines, found.entries) == ([DIFFERS], [DIFFERS])
     assert [one.difference for one in found.items()] == [3]
 
 
-def test_the_same_once_more_is_a_duplicate_and_next_months_rent_is_not() -> None:
+def test_repeat_within_days_is_a_duplicate_but_a_monthly_payment_is_not() -> None:
     assert states(lines((2, 100, "A"), (3, 100, "A")), entry(2, 100, "A")) == ([M, D], [M])
     assert states(lines((2, 100, "A"), (9, 1, "")), entry(2, 100, "A"), entry(2, 100, "A")) == ([M, HERE], [M, D])
     bank = lines((2, 100, "rent"), (28, 100, "rent"))
@@ -103,51 +103,51 @@ def test_the_same_once_more_is_a_duplicate_and_next_months_rent_is_not() -> None
     assert states(bank, entry(28, 100, "rent")) == ([HERE, M], [M])
 
 
-def test_what_the_bank_told_twice_and_took_back_is_settled() -> None:
+def test_duplicate_bank_line_and_its_reversal_cancel_out() -> None:
     assert states(lines((2, 100, "A"), (2, 100, "A"), (3, -100, "A")), entry(2, 100, "A")) == ([M, G, G], [M])
     assert states(lines((2, 100, "A"), (3, -100, "A")), entry(2, 100, "A")) == ([M, HERE], [M])
 
 
-def test_what_came_back_and_is_sent_again_is_no_duplicate() -> None:
+def test_payment_resent_after_a_return_is_not_a_duplicate() -> None:
     bank, ours = lines((2, -100, "A"), (3, 100, "A")), [entry(2, -100, "A"), entry(3, 100, "A")]
     assert states(bank, *ours, entry(4, -100, "A")) == ([M, M], [M, M, T])
 
 
 @pytest.mark.parametrize(("text", "amount"), [("", -20), ("DEP 20270401 3", 800)])
-def test_a_linked_line_is_offered_nothing_by_its_own_number_nor_what_it_is_further_from(text: str, amount: int) -> None:
+def test_mismatched_line_gets_no_suggestion_by_own_reference_or_worse_amount(text: str, amount: int) -> None:
     ours = EntryTable([entry(2, 300, "INV-20270401"), entry(2, amount, "DEP-20270401-3")])
     (item,) = match_lines(lines((2, 285, "INV-20270401"), text=text), ours).linked_items
     assert (item.state, item.combination) == (DIFFERS, ())
 
 
 @pytest.mark.parametrize(("later", "difference"), [(5000, -15), (-1000, -15), (-10, -5)])
-def test_a_later_entry_of_the_same_reference_makes_no_difference_greater(later: int, difference: int) -> None:
+def test_later_entry_with_the_same_reference_never_increases_the_difference(later: int, difference: int) -> None:
     (item,) = match_lines(
         lines((2, 985, "KD-1")), EntryTable([entry(2, 1000, "KD-1"), entry(9, later, "KD-1")])
     ).items()
     assert item.difference == difference
 
 
-def test_under_a_reference_that_recurs_next_week_s_entry_is_not_this_line() -> None:
+def test_recurring_reference_does_not_match_an_entry_of_a_later_period() -> None:
     bank = lines((1, -99, "C"), (8, -110, "C"))
     assert states(bank, entry(1, -99, "C"), entry(15, -120, "C")) == ([M, HERE], [M, T])
     assert states(bank[:1], entry(30, -120, "C")) == ([HERE], [T]), "next month's, where none matched yet"
     assert states(bank, entry(1, -99, "C"), entry(9, -120, "C")) == ([M, DIFFERS], [M, DIFFERS])
 
 
-def test_the_opening_balance_may_be_posted_without_a_date() -> None:
+def test_opening_balance_can_match_a_funding_entry_booked_later() -> None:
     told = ParsedStatement("S", "", 500, 497, [ParsedLine(date(2027, 1, 30), -3, (), "fee")], FIRST)
     bank = find_new_lines(BANK, [told], [], EURO)
     assert states(bank, entry(5, 500, "funding"))[1] == [MatchState.EARLIER]
     assert states(bank, entry(5, 500, "INV-1"))[1] == states(bank, entry(5, 501))[1] == [THERE]
 
 
-def test_entries_wait_for_the_bank_for_some_days() -> None:
+def test_unmatched_entry_is_in_transit_during_the_grace_days() -> None:
     bank = lines((5, 1, "A"), (20, 1, "B"))
     assert states(bank, entry(18, 5), entry(17, 6), entry(4, 7)) == ([HERE, HERE], [T, THERE, MatchState.EARLIER])
 
 
-def test_a_bank_that_tells_of_no_line_tells_of_no_entry_either() -> None:
+def test_statement_period_without_lines_counts_toward_the_grace_days() -> None:
     bank, ours = lines((5, 1, "A")), EntryTable([entry(17, 5), entry(18, 6)])
     assert match_lines(bank, ours).entries == [T, T]
     assert match_lines(bank, ours, covered_until=date(2027, 1, 20)).entries == [THERE, T]
@@ -155,7 +155,7 @@ def test_a_bank_that_tells_of_no_line_tells_of_no_entry_either() -> None:
     assert match_lines([], ours, covered_until=date(2027, 1, 20)).entries == [T, T], "no balance was told yet"
 
 
-def test_what_a_provider_tells_says_nothing_of_what_the_bank_should_have_told(
+def test_provider_report_does_not_extend_the_bank_statement_period(
     tmp_path_factory: pytest.TempPathFactory,
 ) -> None:
     payments = settlement(tmp_path_factory)  # of the 4th and 5th
@@ -167,7 +167,7 @@ def test_what_a_provider_tells_says_nothing_of_what_the_bank_should_have_told(
     assert match_lines(payments, ours, grace_days=0).entries == [THERE, MatchState.EARLIER], "there is no bank"
 
 
-def test_a_reversal_takes_its_transfer_off_the_list() -> None:
+def test_unmatched_transfer_and_its_reversal_cancel_out() -> None:
     bank, original = lines((1, 1, "A"), (20, 1, "B")), b"x" * 16
     found = states(bank, entry(2, 100, id=original), entry(3, -100, followed=original), entry(4, 9))
     assert found == ([HERE, HERE], [G, G, THERE])
@@ -198,14 +198,14 @@ def test_a_payout_is_matched_with_the_payments_that_it_sums(tmp_path_factory: py
     assert by_kind(bank, found) == {"BANK": {G}, "PAYMENT": {M}, "REFUND": {M}, "FEE": {HERE}, "PAYOUT": {G}}
 
 
-def test_a_payout_that_is_booked_as_one_sum_closes_its_whole_batch(tmp_path_factory: pytest.TempPathFactory) -> None:
+def test_payout_booked_as_one_sum_matches_its_entire_batch(tmp_path_factory: pytest.TempPathFactory) -> None:
     bank = [*lines((6, 113105, "TX77001XT BATCH 7 SHOP")), *settlement(tmp_path_factory)]
     found = match_lines(bank, EntryTable([entry(6, 113105, "TX77001XT")]))
     assert found.entries == [M]
     assert Counter(found.lines) == {M: 1, G: len(bank) - 1}
 
 
-def test_a_batch_of_which_nothing_is_booked_is_missing_though_it_adds_up_to_nothing(
+def test_unbooked_batch_is_reported_missing_although_it_nets_to_zero(
     tmp_path_factory: pytest.TempPathFactory,
 ) -> None:
     bank = settlement(tmp_path_factory)
@@ -229,7 +229,7 @@ def test_a_batch_of_which_nothing_is_booked_is_missing_though_it_adds_up_to_noth
     }
 
 
-def test_payments_that_are_booked_less_their_fees_add_up_before_their_payout_is(
+def test_payments_booked_net_of_fees_leave_only_the_payout_unmatched(
     tmp_path_factory: pytest.TempPathFactory,
 ) -> None:
     bank = settlement(tmp_path_factory)
@@ -238,14 +238,16 @@ def test_payments_that_are_booked_less_their_fees_add_up_before_their_payout_is(
     assert [(one.state, one.difference) for one in found.items()] == [(HERE, -113105)]
 
 
-def test_a_payout_that_the_bank_tells_too_is_missing_by_what_it_sums(tmp_path_factory: pytest.TempPathFactory) -> None:
+def test_unbooked_payout_confirmed_by_the_bank_reports_its_parts_as_missing(
+    tmp_path_factory: pytest.TempPathFactory,
+) -> None:
     bank = [*lines((6, 113105, "TX77001XT BATCH 7 SHOP")), *settlement(tmp_path_factory)]
     found = match_lines(bank, EntryTable([]))
     assert by_kind(bank, found) == {"BANK": {G}, "PAYMENT": {HERE}, "REFUND": {HERE}, "FEE": {HERE}, "PAYOUT": {G}}
     assert sum(one.difference for one in found.items()) == 113105
 
 
-def test_lines_of_a_reference_that_cancel_each_other_are_missing_where_no_entry_is_theirs() -> None:
+def test_offsetting_lines_without_ledger_entries_are_reported_missing() -> None:
     assert states(lines((2, 100, "A"), (3, 50, "A"), (4, -50, "A")), entry(2, 100, "A")) == ([M, HERE, HERE], [M])
 
 
@@ -255,7 +257,7 @@ def suggested(found: MatchResult) -> dict[tuple[MatchState, str], tuple[int, ...
     return {name: one.suggested for name, one in named.items()}
 
 
-def test_each_of_several_equal_lines_is_offered_another_entry() -> None:
+def test_identical_lines_each_get_a_different_first_suggestion() -> None:
     bank = lines(*[(2, 3333, "")] * 5)
     found = match_lines(bank, EntryTable([entry(2, 3333) for _ in bank]))
     firsts = {name: one[0] for name, one in suggested(found).items()}
@@ -264,7 +266,7 @@ def test_each_of_several_equal_lines_is_offered_another_entry() -> None:
     assert all(len(set(one)) == len(one) == 3 for one in suggested(found).values())
 
 
-def test_an_entry_of_the_same_day_is_offered_first_and_a_scarce_one_to_all() -> None:
+def test_suggestions_prefer_the_nearest_date_and_share_a_sole_candidate() -> None:
     found = suggested(match_lines(lines((2, 70, ""), (9, 70, "")), EntryTable([entry(9, 70), entry(1, 70)])))
     assert (found[MAYBE, "L0"][0], found[MAYBE, "L1"][0]) == (1, 0)
     assert suggested(match_lines(lines((2, 70, ""), (2, 70, "")), EntryTable([entry(2, 70)]))) == {
@@ -274,7 +276,7 @@ def test_an_entry_of_the_same_day_is_offered_first_and_a_scarce_one_to_all() -> 
     }
 
 
-def test_a_line_that_lost_its_entry_to_another_one_is_offered_what_is_free() -> None:
+def test_line_whose_accepted_entry_is_taken_is_offered_an_unmatched_entry() -> None:
     bank, ours = lines((2, 3333, ""), (2, 3333, "")), EntryTable([entry(2, 3333), entry(2, 3333)])
     both = [(bank[1].id, ours.id(0)), (bank[0].id, ours.id(0))]
     found = match_lines(bank, ours, accepted=both)
@@ -283,32 +285,32 @@ def test_a_line_that_lost_its_entry_to_another_one_is_offered_what_is_free() -> 
     assert match_lines(bank, ours, accepted=[both[0], (bank[0].id, ours.id(1))]).lines == [M, M]
 
 
-def test_what_somebody_accepted_goes_before_the_order_of_days() -> None:
+def test_manual_match_takes_precedence_over_date_order() -> None:
     bank, ours = lines((2, 100, "A"), (3, 100, "A")), EntryTable([entry(2, 100, "A"), entry(3, 100)])
     found = match_lines(bank, ours, accepted=[(bank[0].id, ours.id(1))])
     assert (found.lines, found.settled_lines_by_entry) == ([M, M], {0: (1,), 1: (0,)})
 
 
-def test_an_entry_that_is_said_to_be_a_line_that_was_repaired_is_there_twice_however_late_the_repair() -> None:
+def test_entry_manually_matched_to_a_repaired_line_is_a_duplicate() -> None:
     bank = lines((2, 3333, ""), (2, 1, "A"))
     ours = EntryTable([entry(2, 3333), entry(28, 3333, bank[0].id)])
     found = match_lines(bank, ours, accepted=[(bank[0].id, ours.id(0))])
     assert (found.lines[0], found.entries) == (M, [D, M])
 
 
-def test_an_entry_that_is_there_twice_may_be_a_line_without_a_reference() -> None:
+def test_duplicate_entry_is_suggested_for_a_line_without_a_reference() -> None:
     found = match_lines(lines((2, 100, "A"), (2, 100, "")), EntryTable([entry(2, 100, "A"), entry(2, 100, "A")]))
     assert suggested(found) == {(D, "E1"): (1,), (MAYBE, "L1"): (1,)}
 
 
-def test_what_makes_a_group_add_up_is_offered_to_it() -> None:
+def test_entry_that_closes_an_amount_difference_is_suggested() -> None:
     bank, ours = lines((2, 100, "A")), EntryTable([entry(2, 60, "A"), entry(3, 40), entry(3, 100)])
     found = match_lines(bank, ours)
     assert suggested(found) == {(DIFFERS, "L0"): (1,), (MAYBE, "E1"): (0,)}
     assert match_lines(bank, ours, accepted=[(bank[0].id, ours.id(1))]).lines == [G]
 
 
-def test_a_payout_that_is_booked_as_one_sum_without_a_reference_is_offered_the_banks_line(
+def test_lump_sum_payout_entry_without_a_reference_is_offered_the_bank_line(
     tmp_path_factory: pytest.TempPathFactory,
 ) -> None:
     bank = [*lines((6, 113105, "TX77001XT BATCH 7 SHOP")), *settlement(tmp_path_factory)]
@@ -321,7 +323,7 @@ def test_a_payout_that_is_booked_as_one_sum_without_a_reference_is_offered_the_b
 
 
 @pytest.mark.long
-def test_a_line_is_missing_only_if_nothing_explains_it() -> None:
+def test_line_is_not_reported_missing_if_open_entries_could_explain_it() -> None:
     """Else a repair would book money that is there."""
     both = [(2, 3000, "INV-1006"), (2, 5000, "INV-1007")]
     many = [(1 + one % 8, 100000 + 14 * one**3, "") for one in range(40)]
@@ -378,11 +380,11 @@ def test_a_line_is_missing_only_if_nothing_explains_it() -> None:
             assert after.lines[line.lines[0]] in (M, G, DIFFERS), name
 
 
-def test_lines_that_cancel_each_other_are_no_part_of_an_entry_that_another_line_is() -> None:
+def test_offsetting_lines_are_not_suggested_as_parts_of_an_explained_entry() -> None:
     assert states(lines((2, -97, ""), (2, 700, ""), (2, -700, "")), entry(2, -97))[0] == [MAYBE, HERE, HERE]
 
 
-def test_lines_are_no_parts_of_an_entry_by_chance_nor_of_one_that_another_line_sums_up() -> None:
+def test_coincidental_sums_of_lines_are_not_suggested_for_an_entry() -> None:
     batch = [entry(2, -50_00), entry(2, -71_00)]
     found = match_lines(lines((2, -20_00, ""), (2, -30_00, ""), (2, -121_00, "")), EntryTable(batch))
     assert [(one.state, one.combination) for one in found.linked_items] == [(MAYBE, ()), (MAYBE, ()), (MAYBE, (1, 0))]
@@ -391,13 +393,13 @@ def test_lines_are_no_parts_of_an_entry_by_chance_nor_of_one_that_another_line_s
     assert [(one.state, one.combination) for one in found.linked_items[:3]] == [(MAYBE, ())] * 3
 
 
-def test_what_the_opening_balance_has_is_no_line() -> None:
+def test_entry_covered_by_the_opening_balance_is_not_suggested_for_a_line() -> None:
     told = ParsedStatement("S", "", -450, -900, [ParsedLine(date(2027, 1, 30), -450, (), "fee")], date(2027, 1, 28))
     assert states(find_new_lines(BANK, [told], [], EURO), entry(1, -450))[0] == [MatchState.EARLIER, HERE]
 
 
 @pytest.mark.parametrize("seed", seeds(3, 40))
-def test_no_sum_of_open_entries_is_missing_however_many_there_are(seed: int) -> None:
+def test_line_equal_to_a_sum_of_open_entries_is_never_reported_missing(seed: int) -> None:
     chance = random.Random(seed)
     signs = chance.choice([(1,), (1, 1, -1)])
     told = [(chance.randint(1, 31), chance.choice(signs) * chance.randint(1, 10**9), "") for _ in range(20 + seed % 40)]
@@ -413,7 +415,7 @@ def _of_parts(told: list[tuple[int, int, str]], chance: random.Random) -> list[M
     return [found[place] for place in chosen]
 
 
-def test_among_many_a_line_is_missing_by_proof_and_a_sum_by_chance_is_not_offered() -> None:
+def test_line_among_many_entries_is_missing_only_if_no_sum_can_equal_it() -> None:
     chance = random.Random(1)
     ours = EntryTable(entry(2, 5 * chance.randint(2000, 100_000)) for _ in range(60))
     for amount, among in ((-450, 0), (995, 0), (900_001, 0), (10**9, 0), (900_000, 60)):
@@ -429,7 +431,7 @@ def booked(transfer: Transfer, day: int) -> Entry:
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("seed", seeds(5, 60))
-def test_after_all_repairs_both_sides_are_the_same(seed: int) -> None:
+def test_ledger_and_bank_totals_agree_after_all_repairs(seed: int) -> None:
     chance = random.Random(seed)
     refs = [f"R-{number:04}" for number in range(12)]
 

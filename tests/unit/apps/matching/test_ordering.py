@@ -18,7 +18,7 @@ def statement(
 
 
 @pytest.mark.parametrize("seed", seeds(10, 100))
-def test_each_opens_with_what_the_one_before_it_closed_with(seed: int) -> None:
+def test_files_are_sorted_so_each_opens_with_the_previous_closing_balance(seed: int) -> None:
     chance = random.Random(seed)
     held = [chance.randrange(5) for _ in range(chance.randrange(2, 12))]  # often the same again
     files = [statement(*pair) for pair in pairwise(held)]
@@ -28,11 +28,11 @@ def test_each_opens_with_what_the_one_before_it_closed_with(seed: int) -> None:
     assert all(before.closing == after.opening for before, after in pairwise(found))
 
 
-def test_numbers_decide_where_balances_do_not() -> None:
+def test_statement_numbers_order_files_if_balances_are_ambiguous() -> None:
     files = [statement(9, 10, 8), statement(10, 9, 7), statement(10, 9, 9), statement(9, 10, 10)]
     assert sort_files(files) == [1, 0, 2, 3]
     assert sort_files([statement(5, 6, 12), statement(1, 2, 11)]) == [1, 0]
 
 
-def test_days_come_before_balances() -> None:
+def test_files_are_sorted_by_day_before_balance_continuity() -> None:
     assert sort_files([statement(10, 20, day=5), statement(20, 10, day=4), statement(None, None, day=4)]) == [2, 1, 0]

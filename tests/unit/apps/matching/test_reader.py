@@ -18,7 +18,7 @@ from tests.support.apps.statement_files import ADYEN, ADYEN_TITLES, BAI2, CAMT, 
 
 
 @pytest.mark.parametrize(("content", "day"), [(CAMT, 2), (MT940, 2), (BAI2, 1)], ids=["camt.053", "MT940", "BAI2"])
-def test_the_same_day_reads_the_same_in_each_format(tmp_path: Path, content: str, day: int) -> None:
+def test_statement_parses_identically_in_each_bank_format(tmp_path: Path, content: str, day: int) -> None:
     (found,) = read(tmp_path, content)
     assert (found.opening, found.closing) == (10000, 10800)
     assert [one.amount for one in found.lines] == [1250, -450]
@@ -28,12 +28,12 @@ def test_the_same_day_reads_the_same_in_each_format(tmp_path: Path, content: str
 
 
 @pytest.mark.parametrize("version", ["02", "04"])
-def test_older_versions_of_camt_have_the_status_elsewhere(tmp_path: Path, version: str) -> None:
+def test_pending_entries_are_skipped_in_older_camt_versions(tmp_path: Path, version: str) -> None:
     content = camt(entry("8", status="BOOK") + entry("99", status="PDNG"), version=version)
     assert [one.amount for one in read(tmp_path, content)[0].lines] == [800]  # what is pending is not booked
 
 
-def test_an_entry_without_a_booking_date_has_the_next_best_one(tmp_path: Path) -> None:
+def test_booking_date_falls_back_to_value_settlement_then_statement_date(tmp_path: Path) -> None:
     booked = "<BookgDt><DtTm>2027-01-02T13:15:00+01:00</DtTm></BookgDt>"
     settled = "<TxDtls><RltdDts><IntrBkSttlmDt>2026-12-31</IntrBkSttlmDt></RltdDts></TxDtls>"
     for told, details, day in (
@@ -45,14 +45,14 @@ def test_an_entry_without_a_booking_date_has_the_next_best_one(tmp_path: Path) -
         assert found.lines[0].day == day
 
 
-def test_a_file_may_name_another_encoding(tmp_path: Path) -> None:
+def test_xml_is_decoded_with_its_declared_encoding(tmp_path: Path) -> None:
     content = CAMT.replace("UTF-8", "GBK").replace("rent", "租金")
     assert read(tmp_path, content.encode("gbk"))[0].lines[0].text == "租金 for January"
     with pytest.raises(MatchingError, match="not in its declared encoding"):
         read(tmp_path, CAMT.replace("UTF-8", "unheard-of"))
 
 
-def test_xml_may_have_been_saved_again_in_another_encoding_than_it_names(tmp_path: Path) -> None:
+def test_xml_saved_in_an_encoding_other_than_the_declared_one_can_be_read(tmp_path: Path) -> None:
     told = CAMT.replace("rent", "Café")
     (plain,) = read(tmp_path, told)
     for saved in (told.encode("utf-16"), told.replace("UTF-8", "utf-16").encode()):
@@ -64,7 +64,7 @@ def test_xml_may_have_been_saved_again_in_another_encoding_than_it_names(tmp_pat
 
 
 @pytest.mark.parametrize("content", [CAMT, MT940, BAI2, ADYEN], ids=["camt.053", "MT940", "BAI2", "CSV"])
-def test_old_programs_write_an_end_behind_the_last_line(tmp_path: Path, content: str) -> None:
+def test_trailing_dos_end_of_file_marker_is_ignored(tmp_path: Path, content: str) -> None:
     assert read(tmp_path, f"{content}\x1a") == read(tmp_path, f"{content}\x1a\0\0") == read(tmp_path, content)
 
 
@@ -110,13 +110,13 @@ TOLD: dict[str, tuple[str, tuple[str, ...], str]] = {
 }
 
 
-def test_what_a_bank_tells_is_read_by_its_parts() -> None:
+def test_remittance_information_is_split_into_references_and_text() -> None:
     for name, (told, references, text) in TOLD.items():
         found = read_remittance(told, detect_wrap_width([told]))
         assert (tuple(filter(None, found.references)), found.text) == (references, text), name
 
 
-def test_a_batch_whose_payments_tell_their_amounts_is_taken_apart(tmp_path: Path) -> None:
+def test_camt_batch_entry_is_split_only_if_its_payments_have_amounts(tmp_path: Path) -> None:
     told = entry("8.00", payment("A", "5.00") + payment("B", "3.00"))
     assert [(one.amount, one.references) for one in read(tmp_path, camt(told))[0].lines] == [
         (500, ("A",)),
@@ -126,7 +126,7 @@ def test_a_batch_whose_payments_tell_their_amounts_is_taken_apart(tmp_path: Path
     assert [(one.amount, one.references) for one in read(tmp_path, camt(untold))[0].lines] == [(800, ("A", "B"))]
 
 
-def test_the_balances_say_on_which_side_a_reversal_is(tmp_path: Path) -> None:
+def test_camt_reversal_direction_is_inferred_from_the_balances(tmp_path: Path) -> None:
     def told(*reversals: str, closing: str = "107.00") -> str:
         first, second = (entry(one).replace("<Sts>", "<RvslInd>true</RvslInd><Sts>") for one in reversals)
         return camt(entry("-5.00") + first + entry("8.00") + second, closing=closing)
@@ -148,7 +148,7 @@ def test_a_payout_adds_up_from_payments_refunds_and_fees(tmp_path: Path) -> None
     assert sum(sums.values()) == 0
 
 
-def test_a_batch_may_have_fees_alone(tmp_path: Path) -> None:
+def test_settlement_batch_with_only_fees_is_parsed(tmp_path: Path) -> None:
     refused = ",,visa,Refused,,EUR,0.12,,0.12,,,,8,2027-01-04 23:50:00\n"
     paid = ',,,MerchantPayout,"batch 8",EUR,,0.12,,,,,8,2027-01-05 01:00:00\n'
     told = read(tmp_path, f"{ADYEN_TITLES}\n{refused}{paid}")
@@ -168,7 +168,7 @@ def as_spreadsheet(text: str) -> bytes:
     return ("Settlement\n\n" + "\n".join(rows).replace("2027-01-04", "04.01.2027") + "\n").encode("utf-16")
 
 
-def test_a_spreadsheet_may_have_saved_it_again(tmp_path: Path) -> None:
+def test_adyen_report_resaved_by_a_spreadsheet_parses_identically(tmp_path: Path) -> None:
     (plain,), (saved,) = read(tmp_path, ADYEN), read(tmp_path, as_spreadsheet(ADYEN))
     dashes = ADYEN.replace(",,", ", - ,")  # zeros of who keeps accounts
     assert [one.amount for one in read(tmp_path, dashes)[0].lines] == [one.amount for one in plain.lines]
@@ -177,7 +177,7 @@ def test_a_spreadsheet_may_have_saved_it_again(tmp_path: Path) -> None:
     ]
 
 
-def test_a_batch_whose_number_a_spreadsheet_shortened_is_refused(tmp_path: Path) -> None:
+def test_batch_number_in_scientific_notation_is_rejected(tmp_path: Path) -> None:
     """Several could look the same, and be taken again from the file as it came."""
     with pytest.raises(MatchingError, match="shortened a batch"):
         read(tmp_path, ADYEN.replace(",7,2027", ",2.02701E+11,2027"))
@@ -198,7 +198,7 @@ PAYPAL = """\
 TWO = CAMT.replace("</Stmt>", "</Stmt><Stmt>" + CAMT.partition("<Stmt>")[2].partition("</Stmt>")[0] + "</Stmt>", 1)
 
 
-def test_providers_without_a_row_for_the_payout_get_a_line_for_it(tmp_path: Path) -> None:
+def test_payout_line_is_synthesized_if_the_provider_report_has_none(tmp_path: Path) -> None:
     (found,) = read(tmp_path, STRIPE)
     assert [(one.kind, one.amount) for one in found.lines] == [
         (LineKind.PAYMENT, 2000),
@@ -210,7 +210,7 @@ def test_providers_without_a_row_for_the_payout_get_a_line_for_it(tmp_path: Path
     assert found.lines[-1].day == date(2027, 1, 6)
 
 
-def test_providers_without_batches_have_each_fee_beside_its_payment(tmp_path: Path) -> None:
+def test_paypal_fee_becomes_a_separate_line_after_its_payment(tmp_path: Path) -> None:
     dollars = '"01/14/2027","11:00","A","Payment","Completed","USD","7","0","7","T4","","Credit"\n'
     (found,) = read(tmp_path, PAYPAL + dollars)
     assert [(one.day.day, one.amount, one.references[0]) for one in found.lines] == [
@@ -245,7 +245,7 @@ LANGUAGES = {
 }
 
 
-def test_paypal_is_read_in_each_language_and_what_is_held_is_given_back(tmp_path: Path) -> None:
+def test_paypal_report_with_holds_is_parsed_in_each_language(tmp_path: Path) -> None:
     """Its columns are known by what stands in them, and what moved by the balance."""
     for language, words in LANGUAGES.items():
         whole = REPORT.format(*words.split())
@@ -285,7 +285,7 @@ MOVES: dict[str, tuple[str, list[int]]] = {
 }
 
 
-def test_paypal_s_balance_says_what_moved(tmp_path: Path) -> None:
+def test_paypal_balance_column_determines_which_rows_moved_money(tmp_path: Path) -> None:
     known = "Datum,Uhrzeit,Zeitzone,Name,Typ,Status,Währung,Brutto,Gebühr,Netto,Transaktionscode"
     known += ",Zugehöriger Transaktionscode,Rechnungsnummer,Guthaben"
     for name, (told, moved) in MOVES.items():
@@ -299,13 +299,13 @@ def test_paypal_s_balance_says_what_moved(tmp_path: Path) -> None:
     assert read(tmp_path, PAYPAL.replace('l","Completed', 'l","Pending')) == read(tmp_path, PAYPAL), "without balances"
 
 
-def test_a_purchase_by_agreement_that_is_refunded_is_no_hold(tmp_path: Path) -> None:
+def test_refunded_paypal_billing_agreement_payment_is_not_treated_as_a_hold(tmp_path: Path) -> None:
     told = "Date,Type,Status,Currency,Gross,Net,Transaction ID,Reference Txn ID,Balance\n"
     told += "2027-01-02,Payment,Refunded,EUR,-5,-5,T1,B-1,4\n2027-01-03,Payment Refund,Completed,EUR,5,5,T2,T1,9\n"
     assert [one.amount for one in read(tmp_path, told)[0].lines] == [-500, 500]
 
 
-def test_paypal_s_balance_says_where_rows_are_missing(tmp_path: Path) -> None:
+def test_paypal_balance_column_reveals_missing_rows(tmp_path: Path) -> None:
     head = "Date,Type,Status,Currency,Gross,Net,Transaction ID,Balance\n"
     rows = [f"2027-01-02,Payment,Completed,EUR,{net},{net},T{net},{net * (net + 1) // 2}\n" for net in range(1, 6)]
     for order, line in (("01234", 0), ("43210", 0), ("02134", 0), ("234", 0), ("0134", 4), ("4310", 3)):
@@ -314,7 +314,7 @@ def test_paypal_s_balance_says_where_rows_are_missing(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_a_long_file_is_kept_in_little_memory(tmp_path: Path) -> None:
+def test_parsed_lines_of_a_long_file_are_stored_compactly(tmp_path: Path) -> None:
     head, _, rest = MT940.partition(":61:")
     bookings = "".join(f":61:270102C1,NTRFINVOICE-{number}\n:86:rent of flat {number}\n" for number in range(4001))
     (found,) = read(tmp_path, f"{head}{bookings}:61:{rest.replace('108,00', '4109,00')}")
@@ -325,7 +325,7 @@ def test_a_long_file_is_kept_in_little_memory(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 @pytest.mark.parametrize("content", [MT940, BAI2, CAMT, ADYEN], ids=["MT940", "BAI2", "camt.053", "CSV"])
-def test_pieces_of_a_file_may_end_anywhere(
+def test_parsing_does_not_depend_on_chunk_boundaries(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, content: str, encoding: str
 ) -> None:
     data = (
@@ -341,7 +341,9 @@ def test_pieces_of_a_file_may_end_anywhere(
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("content", [MT940, CAMT], ids=["MT940", "camt.053"])
-def test_a_file_is_never_in_memory_whole(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, content: str) -> None:
+def test_parser_never_loads_the_entire_file_into_memory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, content: str
+) -> None:
     monkeypatch.setattr("apps.matching.input_files.CHUNK_BYTES", 1 << 16)
     path = tmp_path / "file.txt"
     path.write_text(content + ("-" if content == MT940 else "<!---->").ljust(999).join("\n" * 4000))
@@ -353,7 +355,7 @@ def test_a_file_is_never_in_memory_whole(tmp_path: Path, monkeypatch: pytest.Mon
         tracemalloc.stop()
 
 
-def test_a_bank_s_csv_says_in_several_ways_what_went_out(tmp_path: Path) -> None:
+def test_bank_csv_supports_several_debit_notations(tmp_path: Path) -> None:
     mapping = tmp_path / "own.toml"
 
     def amounts(columns: str, content: str) -> list[int]:
@@ -390,7 +392,7 @@ def test_a_bank_s_csv_says_in_several_ways_what_went_out(tmp_path: Path) -> None
         amounts('net = "Sum USD"', "Sum USD|5,00")
 
 
-def test_a_bank_s_csv_may_be_about_several_accounts(tmp_path: Path) -> None:
+def test_bank_csv_with_several_accounts_is_filtered_by_account_number(tmp_path: Path) -> None:
     mapping, content = tmp_path / "own.toml", "Konto;Day;Sum\nDE01;2027-01-04;-7,00\nDE02;2027-01-04;20,00"
 
     def amounts(said: str, number: str | None = None, content: str = content) -> list[int]:
@@ -411,7 +413,7 @@ def test_a_bank_s_csv_may_be_about_several_accounts(tmp_path: Path) -> None:
         assert amounts("", content=content.replace("DE02", other)) == [-700, 2000]
 
 
-def test_a_bank_s_csv_may_have_no_currency_and_a_file_several(tmp_path: Path) -> None:
+def test_csv_currency_is_optional_and_other_currencies_are_skipped(tmp_path: Path) -> None:
     mapping = tmp_path / "own.toml"
     mapping.write_text('[columns]\ndate = "Day"\nnet = "Amount (EUR)"\nreferences = "Ref"\n')
     told = ReadOptions(mapping=read_mapping(mapping))
@@ -425,7 +427,7 @@ def test_a_bank_s_csv_may_have_no_currency_and_a_file_several(tmp_path: Path) ->
     assert read(tmp_path, in_dollars(MT940) + MT940)[0].skipped_note == "the statements of NL00BANK0987654321"
 
 
-def test_a_column_is_found_by_each_title_that_it_may_have(tmp_path: Path) -> None:
+def test_column_is_recognized_by_any_of_its_alternative_headers(tmp_path: Path) -> None:
     (booked,), (created,) = read(tmp_path, ADYEN), read(tmp_path, ADYEN.replace("Booking Date", "Creation Date"))
     assert created.lines == booked.lines
     assert read(tmp_path, STRIPE.replace("created", "created_utc").replace("_at", "_at_utc")) == read(tmp_path, STRIPE)
@@ -433,7 +435,7 @@ def test_a_column_is_found_by_each_title_that_it_may_have(tmp_path: Path) -> Non
     assert read(tmp_path, both)[0].lines == booked.lines
 
 
-def test_a_file_of_any_other_provider_is_read_by_a_mapping(tmp_path: Path) -> None:
+def test_unknown_provider_csv_is_parsed_with_a_custom_column_mapping(tmp_path: Path) -> None:
     mapping = tmp_path / "own.toml"
     mapping.write_text('[columns]\ndate = "Day"\ncurrency = "Cur"\nnet = "Sum"\nreferences = ["Ref"]\n')
     content = "Day|Cur|Sum|Ref\n3/4/2027|EUR|(1 234,50)|1.82910E+15\n"
@@ -486,7 +488,7 @@ BAI2_TWO = f"{BAI2_HEAD}{in_dollars(BAI2_ACCOUNT)}{BAI2_ACCOUNT}98,45000,2,14/\n
     ],
     ids=["camt.053", "MT940", "put together", "BAI2"],
 )
-def test_a_file_of_all_accounts_is_read_for_the_one_in_our_currency(
+def test_multi_account_file_selects_the_account_in_the_ledger_currency(
     tmp_path: Path, content: str, mine: str, other: str
 ) -> None:
     for number in (None, mine):
@@ -500,7 +502,7 @@ def test_a_file_of_all_accounts_is_read_for_the_one_in_our_currency(
     ("scale", "currency", "amounts"),
     [(2, "EUR", [1250, -450]), (4, "EUR", [125000, -45000]), (0, "JPY", [1250, -450]), (2, "JPY", [125000, -45000])],
 )
-def test_bai2_counts_the_minor_units_of_its_currency_and_not_of_our_ledger(
+def test_bai2_amounts_use_the_currency_scale_not_the_ledger_scale(
     tmp_path: Path, scale: int, currency: str, amounts: list[int]
 ) -> None:
     path = tmp_path / "file.bai"
@@ -515,7 +517,7 @@ def test_bai2_counts_the_minor_units_of_its_currency_and_not_of_our_ledger(
             read_file(path, AccountCurrency(currency, 0), ReadOptions())
 
 
-def test_bai2_may_have_a_banks_own_types_and_lines_that_move_nothing(tmp_path: Path) -> None:
+def test_bai2_accepts_custom_type_codes_and_non_monetary_lines(tmp_path: Path) -> None:
     told = BAI2.replace("16,195,", "16,921,").replace("16,698,", "16,961,")
     told = (
         told.replace("49,22500,6", "16,890,,,,,A NOTE/\n49,22500,7")
@@ -528,7 +530,7 @@ def test_bai2_may_have_a_banks_own_types_and_lines_that_move_nothing(tmp_path: P
         read(tmp_path, BAI2.replace("16,698,", "16,730,"))
 
 
-def test_bai2_is_read_as_banks_write_it(tmp_path: Path) -> None:
+def test_bai2_parser_tolerates_bank_specific_deviations(tmp_path: Path) -> None:
     (plain,) = read(tmp_path, BAI2)
     for name, content in {
         "commas too many": BAI2.replace("10800,/", "10800,,,,/").replace(",6/", ",6,,/"),
@@ -559,7 +561,7 @@ def test_bai2_is_read_as_banks_write_it(tmp_path: Path) -> None:
         read(tmp_path, BAI2.replace("EUR", ""))
 
 
-def test_files_of_bai2_may_be_put_together(tmp_path: Path) -> None:
+def test_concatenated_bai2_files_are_parsed(tmp_path: Path) -> None:
     later = BAI2.replace("010,+10000,,,015,10800", "010,+10800,,,015,11600").replace(",22500", ",24100")
     assert [one.closing for one in read(tmp_path, BAI2 + later)] == [10800, 11600]
     with pytest.raises(MatchingError, match="line 10: a new BAI2 file starts before the previous"):
@@ -568,14 +570,14 @@ def test_files_of_bai2_may_be_put_together(tmp_path: Path) -> None:
         read(tmp_path, "01,BANK,US,270102,0800,1,80,1,2/\n99,0,0,2/\n")
 
 
-def test_mt940_may_come_with_the_envelope_of_swift(tmp_path: Path) -> None:
+def test_mt940_inside_a_swift_envelope_is_parsed(tmp_path: Path) -> None:
     envelope = "{1:F01BANKNL2AXXXX0000000000}{2:O9400000000000}{4:\n%s-}{5:{MAC:00000000}{CHK:000000000000}}"
     assert read(tmp_path, envelope % MT940) == [
         one._replace(name="the statement at line 2") for one in read(tmp_path, MT940)
     ]
 
 
-def test_mt940_is_read_as_banks_write_it(tmp_path: Path) -> None:
+def test_mt940_parser_tolerates_bank_specific_deviations(tmp_path: Path) -> None:
     plain = read(tmp_path, MT940)
     below = MT940.replace("56789\n", "56789\nBANKNL2A\n").replace("12/1\n", "12/1\n:NS:22HOLDER\n") + "-XXX\n"
     assert read(tmp_path, below) == [one._replace(name="the statement at line 1") for one in plain]
@@ -583,7 +585,7 @@ def test_mt940_is_read_as_banks_write_it(tmp_path: Path) -> None:
     assert (line, fee.day, fee.amount, fee.references) == (plain[0].lines[0], date(2027, 1, 2), -450, ("X",))
 
 
-def test_mt940_that_can_mean_nothing_else_is_read_the_same(tmp_path: Path) -> None:
+def test_unambiguous_mt940_formatting_variants_parse_identically(tmp_path: Path) -> None:
     (plain,) = read(tmp_path, MT940)
     for name, content in {
         "points": MT940.replace(",", "."),
@@ -617,7 +619,7 @@ def test_mt940_that_can_mean_nothing_else_is_read_the_same(tmp_path: Path) -> No
         assert read(tmp_path, MT940.replace("monthly fee", told))[0].lines[1].text == text
 
 
-def test_camt_may_have_any_namespace_and_name_invoices_apart(tmp_path: Path) -> None:
+def test_camt_accepts_any_namespace_and_structured_invoice_numbers(tmp_path: Path) -> None:
     standard, plain = "urn:iso:std:iso:20022:tech:xsd:camt.053.001.08", read(tmp_path, CAMT)
     enveloped = CAMT.replace("<Document", "<Envelope><Document") + "</Envelope>"
     for content in (CAMT.replace(standard, "ISO:camt.053.001.02:APC:003"), CAMT.replace(standard, ""), enveloped):
@@ -631,7 +633,7 @@ def test_camt_may_have_any_namespace_and_name_invoices_apart(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize(("told", "day"), [("270230", 28), ("270229", 28), ("280230", 29), ("280229", 29)])
-def test_february_has_thirty_days_for_interest(tmp_path: Path, told: str, day: int) -> None:
+def test_mt940_value_date_of_february_30_is_clamped_to_the_month_end(tmp_path: Path, told: str, day: int) -> None:
     content = MT940.replace("2612310102", told)
     assert {one.day for one in read(tmp_path, content)[0].lines} == {date(2000 + int(told[:2]), 2, day)}
     booked = MT940.replace("2612310102", f"{told}0301").replace("C270102", f"C{told[:2]}0301")
@@ -650,7 +652,7 @@ def test_february_has_thirty_days_for_interest(tmp_path: Path, told: str, day: i
         ("2402290229", "230101", "250101", date(2024, 2, 29)),
     ],
 )
-def test_a_booking_date_without_a_year_is_about_the_time_of_its_statement(
+def test_mt940_booking_year_is_inferred_from_the_statement_dates(
     tmp_path: Path, told: str, opens: str, closes: str, day: date
 ) -> None:
     content = MT940.replace("2612310102", told).replace("C261230", f"C{opens}").replace("C270102", f"C{closes}")
@@ -658,7 +660,7 @@ def test_a_booking_date_without_a_year_is_about_the_time_of_its_statement(
 
 
 @pytest.mark.parametrize("later_day", ["2027-01-02", "2027-01-03"])
-def test_a_file_may_have_its_newest_statement_first(tmp_path: Path, later_day: str) -> None:
+def test_statements_listed_newest_first_are_put_in_order(tmp_path: Path, later_day: str) -> None:
     told = [("100.00", "108.00", "8"), ("108.00", "107.00", "-1"), ("107.00", "110.00", "3")]
     first, second, third = (camt(entry(amount), opening=opens, closing=closes) for opens, closes, amount in told)
     third = third.replace("2027-01-02", later_day)
@@ -723,16 +725,14 @@ DTD = '<!DOCTYPE Document [<!ENTITY a "b">]>'
         ("a.txt", " \n", "the file is empty"),
     ],
 )
-def test_what_does_not_add_up_or_can_mean_two_things_is_refused(
+def test_inconsistent_or_ambiguous_file_is_rejected_with_a_reason(
     tmp_path: Path, name: str, content: str | bytes, why: str
 ) -> None:
     with pytest.raises(MatchingError, match=f"^{tmp_path / name}: .*{why}"):
         read(tmp_path, content, name)
 
 
-def test_what_is_longer_or_deeper_than_people_bring_is_refused_by_its_limit(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_input_over_a_size_or_nesting_limit_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("apps.matching.reader.require_short_lines", partial(require_short_lines, bytes_max=1 << 18))
     long = "x" * (1 << 18)
     for content, why in {
@@ -760,7 +760,7 @@ def test_what_is_longer_or_deeper_than_people_bring_is_refused_by_its_limit(
         read_input_file(Path("/dev/zero"), 1 << 10)
 
 
-def test_a_mapping_may_name_one_title_where_several_are_possible(tmp_path: Path) -> None:
+def test_column_mapping_accepts_a_string_in_place_of_a_list(tmp_path: Path) -> None:
     mapping = tmp_path / "own.toml"
     columns = (
         '[columns]\ndate = "Day"\ncurrency = "Cur"\nnet = "Sum"\ntype = "What"\nfees = "Fee"\nreferences = "Ref"\n'
@@ -775,7 +775,7 @@ def test_a_mapping_may_name_one_title_where_several_are_possible(tmp_path: Path)
             read(tmp_path, content.replace(title, "Another", 1), told=told)
 
 
-def test_who_knows_better_says_so(tmp_path: Path) -> None:
+def test_read_options_override_the_encoding_and_date_order(tmp_path: Path) -> None:
     old = ADYEN.replace("ideal", "café").replace("2027-01-04", "04/01/2027").encode("cp1252")
     (found,) = read(tmp_path, old, told=ReadOptions("cp1252", FormatHints(day_order="dmy")))
     assert "café" in found.lines[2].text

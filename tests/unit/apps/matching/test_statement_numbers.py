@@ -28,17 +28,17 @@ def counted(*numbers: int, first: date = FRIDAY, days: int = 1) -> list[Statemen
         ([1004, 2377, 9120], []),  # whatever that is, it does not count one by one
     ],
 )
-def test_a_gap_is_told_where_the_bank_counts_one_by_one(numbers: list[int], missing: list[tuple[int, int]]) -> None:
+def test_gap_in_sequential_statement_numbers_is_reported(numbers: list[int], missing: list[tuple[int, int]]) -> None:
     found = find_statement_gaps(counted(*numbers, days=2))
     assert [(one.before.number + 1, one.after.number - 1) for one in found] == missing
 
 
-def test_a_weekend_is_no_gap_where_statements_have_the_number_of_the_day() -> None:
+def test_day_of_year_statement_numbers_have_no_weekend_gap() -> None:
     days = [FRIDAY + timedelta(at) for at in (-2, -1, 0, 3, 4)]
     assert find_statement_gaps([StatementNumber(day, day.timetuple().tm_yday) for day in days]) == []
 
 
-def test_numbers_of_a_day_with_a_place_behind_have_no_gap() -> None:
+def test_day_of_year_numbers_with_a_sequence_suffix_have_no_gap() -> None:
     told = [(date(2026, 12, 16), 35001), (date(2026, 12, 16), 35002), (date(2026, 12, 17), 35101), (FRIDAY, 801)]
     assert (
         find_statement_gaps([StatementNumber(*one) for one in told])
@@ -52,19 +52,19 @@ def test_numbers_of_a_day_with_a_place_behind_have_no_gap() -> None:
 
 
 @pytest.mark.parametrize("year", [0, 27, 2027])
-def test_a_weekend_is_no_gap_where_numbers_have_the_year_and_the_day(year: int) -> None:
+def test_year_and_day_statement_numbers_have_no_weekend_gap(year: int) -> None:
     told = [StatementNumber(day, year * 1000 + day.day) for day in (date(2027, 1, 7), FRIDAY, date(2027, 1, 11))]
     assert [(one.before.day, one.after.day) for one in find_statement_gaps(told)] == (
         [] if year else [(FRIDAY, told[-1].day)]
     )
 
 
-def test_a_gap_is_said_in_a_sentence() -> None:
+def test_gap_message_names_the_missing_statement_and_its_neighbors() -> None:
     told = "the bank's statement 42 is missing, between 41 of 2027-01-08 and 43 of 2027-01-09: import the file"
     assert str(find_statement_gaps(counted(41, 43))[0]).startswith(told)
 
 
-def test_numbers_are_read(tmp_path: Path) -> None:
+def test_statement_numbers_are_parsed_from_camt_and_mt940(tmp_path: Path) -> None:
     told = CAMT.replace("<Id>S1</Id>", "<Id>S1</Id><ElctrncSeqNb>12</ElctrncSeqNb><LglSeqNb>7</LglSeqNb>")
     assert (
         collect_statement_numbers(read(tmp_path, told))
@@ -75,7 +75,7 @@ def test_numbers_are_read(tmp_path: Path) -> None:
     assert collect_statement_numbers(read(tmp_path, CAMT)) == set()
 
 
-def test_far_more_numbers_than_days_are_of_another_series() -> None:
+def test_number_jump_far_above_the_elapsed_days_is_a_new_series_not_a_gap() -> None:
     assert find_statement_gaps(counted(1, 2, 12, 13)) == []
     assert (
         len(find_statement_gaps(counted(1, 2, 12, 13, days=10)))

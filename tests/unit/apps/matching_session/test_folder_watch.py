@@ -25,7 +25,7 @@ from tests.support.apps.statement_files import EURO
 from tests.support.ports import free_address
 
 
-def test_a_file_is_told_once_it_has_stopped_growing(tmp_path: Path) -> None:
+def test_watcher_reports_a_file_after_it_stops_growing(tmp_path: Path) -> None:
     arrivals, file = FolderWatcher(tmp_path), tmp_path / "january.xml"
     file.write_text("<a")
     assert arrivals.poll() == []
@@ -39,7 +39,9 @@ def test_a_file_is_told_once_it_has_stopped_growing(tmp_path: Path) -> None:
     assert [arrivals.poll(), arrivals.poll()] == [[], []]
 
 
-def test_a_table_that_ends_within_a_row_is_waited_for(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_watcher_waits_for_a_csv_with_an_incomplete_last_row(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     arrivals, file = FolderWatcher(tmp_path), tmp_path / "january.csv"
     file.write_text("Day,Sum\n2027-01-02,12")
     assert [arrivals.poll() for _ in range(3)] == [[], [], []]
@@ -50,7 +52,7 @@ def test_a_table_that_ends_within_a_row_is_waited_for(tmp_path: Path, capsys: py
     assert [arrivals.poll(), arrivals.poll()] == [[], [file]]
 
 
-def test_a_folder_may_be_away_for_a_while(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_watcher_tolerates_a_temporarily_unavailable_folder(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     folder = tmp_path / "share"
     folder.mkdir()
     arrivals, file = FolderWatcher(folder), folder / "january.xml"
@@ -69,7 +71,7 @@ def metrics(address: str) -> list[str]:
         return asked.getresponse().read().decode().splitlines()
 
 
-def test_what_is_open_is_served_by_age() -> None:
+def test_metrics_endpoint_reports_open_items_by_age() -> None:
     today = datetime.now(UTC).date()
     told = [ParsedLine(today - timedelta(days=days), 250, (), "") for days in (0, 5, 5, 9, 99)]
     bank = find_new_lines(bytes(16), [ParsedStatement("S", "", None, None, told)], [], EURO)
@@ -88,7 +90,7 @@ def test_what_is_open_is_served_by_age() -> None:
         metrics(address)
 
 
-def test_an_item_is_told_when_it_opens_ages_and_settles(capsys: pytest.CaptureFixture[str]) -> None:
+def test_item_is_reported_once_when_opened_and_once_when_settled(capsys: pytest.CaptureFixture[str]) -> None:
     bank, reporter = lines((2, 100, "A"), (3, 70, "B")), ChangeReporter(0, as_json=False)
 
     def told(*ours: Entry) -> list[str]:
@@ -102,7 +104,7 @@ def test_an_item_is_told_when_it_opens_ages_and_settles(capsys: pytest.CaptureFi
     assert told(entry(2, 100, "A"), entry(3, 70, "B")) == ["settled"]
 
 
-def test_an_item_is_told_again_when_what_it_may_be_is_taken(capsys: pytest.CaptureFixture[str]) -> None:
+def test_item_is_reported_again_after_its_suggested_entry_is_taken(capsys: pytest.CaptureFixture[str]) -> None:
     bank, reporter = lines((2, 100, ""), (2, 100, "")), ChangeReporter(10_000, as_json=True)
     ours = EntryTable([entry(2, 100), entry(2, 100)])
     names = [id_text(ours.id(place)) for place in range(2)]

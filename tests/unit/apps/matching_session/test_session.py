@@ -53,9 +53,7 @@ def states(session: MatchingSession) -> dict[MatchState, int]:
     return {state: found.count(state) for state in MatchState if state in found and state is not MatchState.EARLIER}
 
 
-def test_files_are_taken_in_the_order_of_their_days(
-    session: MatchingSession, client: ListedClient, tmp_path: Path
-) -> None:
+def test_files_are_imported_in_date_order(session: MatchingSession, client: ListedClient, tmp_path: Path) -> None:
     later = saved(tmp_path, "a.xml", next_day("1.00", "F-9", "108.00", "109.00"))
     first, torn = saved(tmp_path, "b.xml", CAMT), saved(tmp_path, "c.xml", CAMT[:-50])
     assert list(session.import_files([later, torn, first])) == [torn]
@@ -66,7 +64,7 @@ def test_files_are_taken_in_the_order_of_their_days(
     assert [one.amount for one in session.statement_ledger.load_lines()] == [10000, 1250, -450, 100]
 
 
-def test_a_statement_that_adds_up_to_nothing_is_missed_by_its_number(
+def test_missing_net_zero_statement_is_detected_by_its_number(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     def told(number: int) -> str:
@@ -87,7 +85,9 @@ def test_a_statement_that_adds_up_to_nothing_is_missed_by_its_number(
     assert {one.number for one in session.statement_ledger.load_statement_numbers()} == {11, 12, 13}
 
 
-def test_a_balance_that_comes_back_hides_no_statement_of_the_day(session: MatchingSession, tmp_path: Path) -> None:
+def test_same_day_statements_with_a_recurring_balance_are_all_imported(
+    session: MatchingSession, tmp_path: Path
+) -> None:
     def told(number: int, lines: str, *, opening: str, closing: str) -> Path:
         numbered = f"<Id>S1</Id><LglSeqNb>{number}</LglSeqNb>"
         text = camt(lines, opening=opening, closing=closing).replace("<Id>S1</Id>", numbered)
@@ -105,7 +105,7 @@ def test_a_balance_that_comes_back_hides_no_statement_of_the_day(session: Matchi
         assert [one.amount for one in session.lines] == [10000, -500, 500, -500, 500, 100]
 
 
-def test_of_two_statements_that_say_the_same_one_is_forgotten(session: MatchingSession, tmp_path: Path) -> None:
+def test_withdrawing_one_of_two_identical_statements_keeps_the_other(session: MatchingSession, tmp_path: Path) -> None:
     def told(number: int) -> Path:
         text = camt(entry("-5.00") + entry("5.00"), closing="100.00")
         return saved(
@@ -122,7 +122,7 @@ def test_of_two_statements_that_say_the_same_one_is_forgotten(session: MatchingS
     assert session.statement_ledger.load_lines() == []
 
 
-def test_statements_without_a_number_that_say_the_same_are_taken_from_one_file(
+def test_identical_unnumbered_statements_both_import_only_from_one_file(
     session: MatchingSession, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     told = camt(entry("-5.00") + entry("5.00"), closing="100.00")
@@ -138,7 +138,7 @@ def test_statements_without_a_number_that_say_the_same_are_taken_from_one_file(
         assert [line.amount for line in session.lines] == [10000, -500, 500, -500, 500]
 
 
-def test_what_the_bank_lacks_is_open_though_it_tells_of_nothing_else(
+def test_empty_later_statement_marks_an_entry_as_missing_at_the_bank(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     pay(client, 500, "F-5")
@@ -154,7 +154,7 @@ def test_what_the_bank_lacks_is_open_though_it_tells_of_nothing_else(
 
 
 @pytest.mark.parametrize("is_upgraded", [False, True])
-def test_what_was_booked_until_the_opening_balance_is_in_it(
+def test_entries_up_to_the_opening_date_are_covered_by_the_opening_balance(
     session: MatchingSession, client: ListedClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_upgraded: bool
 ) -> None:
     pay(client, 500, "F-5")
@@ -191,7 +191,7 @@ IDS_BEFORE = [
 ]
 
 
-def test_lines_that_an_earlier_version_read_otherwise_are_known_again(
+def test_lines_parsed_differently_by_an_earlier_version_are_deduplicated(
     session: MatchingSession, client: ListedClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It made these ids of what it read."""
@@ -225,7 +225,7 @@ def as_read_before(_account: bytes, statements: list[ParsedStatement], *_: objec
     return [one._replace(lines=list(map(before, one.lines))) for one in statements]
 
 
-def test_a_statement_is_known_again_in_another_format(session: MatchingSession, tmp_path: Path) -> None:
+def test_statement_reimported_in_another_format_is_deduplicated(session: MatchingSession, tmp_path: Path) -> None:
     assert session.import_files([saved(tmp_path, "a.xml", CAMT)]) == {}
     longer = MT940.replace(":62F:C270102EUR108,00", ":61:270103C1,NTRFF-9\n:62F:C270103EUR109,00")
     other = saved(tmp_path, "other.sta", longer.replace("INVOICE-17", "INVOICE-18"))
@@ -237,16 +237,14 @@ def test_a_statement_is_known_again_in_another_format(session: MatchingSession, 
         assert [one.amount for one in session.statement_ledger.load_lines()] == [10000, 1250, -450, *new]
 
 
-def test_the_same_amounts_behind_a_missing_statement_are_not_taken_for_known(
+def test_same_amounts_after_a_statement_gap_are_rejected_not_deduplicated(
     session: MatchingSession, tmp_path: Path
 ) -> None:
     assert session.import_files([saved(tmp_path, "a.sta", MT940)]) == {}
     assert session.import_files([saved(tmp_path, "b.sta", MT940.replace("12/1", "14/1").replace("fee", "charge"))])
 
 
-def test_a_statement_that_adds_up_to_nothing_is_known_again_by_its_number(
-    session: MatchingSession, tmp_path: Path
-) -> None:
+def test_net_zero_statement_is_deduplicated_by_its_number(session: MatchingSession, tmp_path: Path) -> None:
     swept = MT940.replace("D4,5", "D12,5").replace("108,00", "100,00")
     for content, count in ((swept, 3), (swept.replace("monthly fee", "swept"), 3), (swept.replace("-17", "-18"), 5)):
         assert session.import_files([saved(tmp_path, "a.sta", content)]) == {}
@@ -254,7 +252,7 @@ def test_a_statement_that_adds_up_to_nothing_is_known_again_by_its_number(
 
 
 @pytest.mark.parametrize(("number", "words"), [(13, "monthly fee"), (345, "monthly fee"), (345, "swept"), (3, "swept")])
-def test_a_statement_that_adds_up_to_nothing_is_known_under_another_number(
+def test_renumbered_net_zero_statement_is_deduplicated_with_a_warning(
     session: MatchingSession, tmp_path: Path, capsys: pytest.CaptureFixture[str], number: int, words: str
 ) -> None:
     swept = MT940.replace("D4,5", "D12,5").replace("108,00", "100,00")
@@ -267,9 +265,7 @@ def test_a_statement_that_adds_up_to_nothing_is_known_under_another_number(
     assert len(session.lines) == 5
 
 
-def test_a_provider_s_row_is_known_again_in_any_language_and_time_zone(
-    session: MatchingSession, tmp_path: Path
-) -> None:
+def test_provider_row_is_deduplicated_across_languages_and_time_zones(session: MatchingSession, tmp_path: Path) -> None:
     english = "Date,Type,Status,Currency,Gross,Fee,Net,Transaction ID,Invoice Number\n"
     english += "2027-01-02,General Withdrawal,Completed,EUR,-9.00,-1.00,-10.00,1AB23C,INV-1\n"
     french = "Date,Type,Devise,Brut,Frais,Net,Numéro de transaction\n2027-01-01,Retrait,EUR,-9.00,-1.00,-10.00,1AB23C\n"
@@ -279,7 +275,7 @@ def test_a_provider_s_row_is_known_again_in_any_language_and_time_zone(
 
 
 @pytest.mark.parametrize(("first", "second"), [("a.xml", "b.csv"), ("b.csv", "a.xml"), ("b.csv", "c.csv")])
-def test_a_bank_s_csv_is_refused_where_another_file_told_its_days(
+def test_bank_csv_is_rejected_if_another_file_has_the_same_day_and_amounts(
     session: MatchingSession, tmp_path: Path, first: str, second: str
 ) -> None:
     mapping = saved(tmp_path, "own.toml", '[columns]\ndate = "Day"\nnet = "Sum"\ntext = "Text"\n')
@@ -296,7 +292,7 @@ def test_a_bank_s_csv_is_refused_where_another_file_told_its_days(
     ("amount", "reference", "is_it"),
     [(1250, "", True), (1300, "invoice-17", True), (1300, "", False), (1260, "", True)],
 )
-def test_a_line_is_not_repaired_while_it_is_reserved(
+def test_repair_is_refused_if_an_open_reservation_may_explain_the_line(
     session: MatchingSession, client: ListedClient, tmp_path: Path, amount: int, reference: str, *, is_it: bool
 ) -> None:
     assert session.import_files([saved(tmp_path, "a.xml", CAMT)]) == {}
@@ -315,7 +311,9 @@ def test_a_line_is_not_repaired_while_it_is_reserved(
     assert session.repair(found, item, OTHER, anyway=is_it, checked=True).amount == 1250
 
 
-def test_a_repair_is_posted_once(session: MatchingSession, client: ListedClient, tmp_path: Path) -> None:
+def test_repeating_a_repair_posts_only_one_transfer(
+    session: MatchingSession, client: ListedClient, tmp_path: Path
+) -> None:
     pay(client, 1250, "INVOICE-17")
     session.import_files([saved(tmp_path, "a.xml", CAMT)])
     found = session.reconcile()
@@ -340,7 +338,7 @@ def test_differences_are_booked_up_to_the_tolerance(
 
 
 @pytest.mark.parametrize("is_turned", [True, False])
-def test_no_tolerance_books_what_went_the_other_way_or_was_reversed(
+def test_tolerance_booking_skips_opposite_signs_and_reversed_repairs(
     session: MatchingSession, client: ListedClient, tmp_path: Path, *, is_turned: bool
 ) -> None:
     pay(client, 798, "F-2")
@@ -354,7 +352,7 @@ def test_no_tolerance_books_what_went_the_other_way_or_was_reversed(
     assert states(session) == {MatchState.AMOUNT_DIFFERS: 1}
 
 
-def test_charges_on_a_line_with_the_entry_s_own_reference_need_no_flag(
+def test_bank_charge_on_a_line_matched_by_reference_is_repaired_without_override(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     pay(client, 33856, "INV-303")
@@ -364,7 +362,7 @@ def test_charges_on_a_line_with_the_entry_s_own_reference_need_no_flag(
     assert session.repair(found, *found.decision.linked_items, OTHER).amount == 1500
 
 
-def test_a_batch_has_paid_only_what_its_provider_calls_so(session: MatchingSession, tmp_path: Path) -> None:
+def test_payout_summary_does_not_count_balance_transfers_as_payments(session: MatchingSession, tmp_path: Path) -> None:
     path = saved(tmp_path, "a.csv", ADYEN.replace("ideal,Settled", "ideal,Balancetransfer"))
     for _ in range(2):
         assert session.import_files([path]) == {}
@@ -372,7 +370,7 @@ def test_a_batch_has_paid_only_what_its_provider_calls_so(session: MatchingSessi
         assert (parts["payment"], parts["other"], parts["rest"]) == (4000, 110000, 0)
 
 
-def test_a_repair_stays_while_no_file_tells_of_the_day_of_its_line(
+def test_undoing_a_withdrawn_line_repair_needs_a_file_covering_its_day(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     told = saved(tmp_path, "own.toml", '[columns]\ndate = "Day"\nnet = "Sum"\ntext = "Text"\naccount = "Konto"')
@@ -399,7 +397,7 @@ def test_a_repair_stays_while_no_file_tells_of_the_day_of_its_line(
     assert session.repair(found, item, OTHER, checked=True).amount == 70000
 
 
-def test_what_somebody_accepted_is_kept(session: MatchingSession, client: ListedClient, tmp_path: Path) -> None:
+def test_manual_match_is_stored_idempotently(session: MatchingSession, client: ListedClient, tmp_path: Path) -> None:
     ours = pay(client, 800, "without a number")
     session.import_files([saved(tmp_path, "a.xml", camt(entry("8.00", payment("F-1"))))])
     assert states(session) == {MatchState.AMBIGUOUS: 1}
@@ -417,7 +415,7 @@ def twice(session: MatchingSession, client: ListedClient, folder: Path) -> tuple
     return [one.id for one in session.lines[1:]], ours
 
 
-def test_an_entry_that_another_line_has_is_refused(
+def test_accept_rejects_an_entry_already_matched_to_another_line(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     (first, second), (one, other) = twice(session, client, tmp_path)
@@ -436,7 +434,7 @@ def test_an_entry_that_another_line_has_is_refused(
         session.accept(session.reconcile(), second, [one])
 
 
-def test_an_entry_is_free_again_once_its_line_is_said_to_be_another(
+def test_rematching_a_line_frees_its_previous_entry(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     (first, second), (one, other) = twice(session, client, tmp_path)
@@ -450,7 +448,7 @@ def test_an_entry_is_free_again_once_its_line_is_said_to_be_another(
     assert list(session.reconcile().decision.items()) == []
 
 
-def test_a_line_is_not_repaired_while_an_equal_entry_is_free(
+def test_repair_is_refused_while_an_unmatched_entry_has_the_same_amount(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     (first, second), (one, other) = twice(session, client, tmp_path)
@@ -471,7 +469,7 @@ def test_a_line_is_not_repaired_while_an_equal_entry_is_free(
     assert len(client.posted) == posted + 2, "one says so, and one takes back what was said before"
 
 
-def test_what_is_told_to_go_on_is_repaired_though_an_entry_is_free(
+def test_anyway_flag_repairs_a_line_despite_an_equal_unmatched_entry(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     (first, _), _ = twice(session, client, tmp_path)
@@ -482,7 +480,7 @@ def test_what_is_told_to_go_on_is_repaired_though_an_entry_is_free(
     assert states(session) == {MatchState.MATCHED: 1, MatchState.AMBIGUOUS: 1}
 
 
-def test_who_has_checked_repairs_what_is_not_ruled_out_and_not_what_looks_booked(
+def test_checked_flag_overrides_a_possible_match_but_not_a_likely_one(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     for number in range(40):
@@ -497,7 +495,7 @@ def test_who_has_checked_repairs_what_is_not_ruled_out_and_not_what_looks_booked
     assert session.repair(found, unsure, OTHER, checked=True).amount == 100001
 
 
-def test_a_difference_is_not_booked_while_an_entry_makes_it_up(
+def test_difference_is_not_booked_if_an_unmatched_entry_explains_it(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     first, rest = pay(client, 798, "F-2"), pay(client, 2, "rounding")
@@ -512,7 +510,7 @@ def test_a_difference_is_not_booked_while_an_entry_makes_it_up(
     assert states(session) == {MatchState.GROUPED: 1}
 
 
-def test_what_several_entries_make_up_is_not_repaired_nor_by_the_other_side(
+def test_line_equal_to_a_sum_of_entries_is_not_repaired_from_either_side(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     first, rest = pay(client, 300, "cash"), pay(client, 500, "card")
@@ -531,7 +529,7 @@ def test_what_several_entries_make_up_is_not_repaired_nor_by_the_other_side(
     assert list(after.reconcile().decision.items()) == []
 
 
-def test_parts_of_a_payout_are_not_repaired_while_its_sum_is_free(
+def test_payout_parts_are_not_repaired_while_a_lump_sum_entry_is_unmatched(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     ours = pay(client, 113105, "all of it")
@@ -548,7 +546,7 @@ def test_parts_of_a_payout_are_not_repaired_while_its_sum_is_free(
     assert list(session.reconcile().decision.items()) == []
 
 
-def test_several_lines_may_share_an_entry_until_they_make_it_up(
+def test_several_lines_can_be_matched_to_one_entry_up_to_its_amount(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     ours = pay(client, 1000, "both")
@@ -567,7 +565,7 @@ def test_several_lines_may_share_an_entry_until_they_make_it_up(
             session.accept(session.reconcile(), *unknown)
 
 
-def test_who_accepts_again_replaces_what_was_accepted(
+def test_new_manual_match_replaces_the_previous_one(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     first, second = pay(client, 800, "one"), pay(client, 800, "other")
@@ -582,7 +580,7 @@ def test_who_accepts_again_replaces_what_was_accepted(
     assert session.statement_ledger.load_accepted_pairs() == [(line, second)]
 
 
-def test_a_reversed_repair_is_made_again_with_any_account(
+def test_reversed_repair_can_be_posted_again_to_any_account(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     pay(client, 1250, "INVOICE-17")
@@ -596,7 +594,7 @@ def test_a_reversed_repair_is_made_again_with_any_account(
         assert states(session) == {MatchState.MATCHED: 1, MatchState.MISSING_HERE: 1}
 
 
-def test_a_repair_from_before_its_file_was_taken_again_opens_the_line_when_it_is_reversed(
+def test_reversing_a_repair_reopens_its_line_after_the_file_is_reimported(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     path = saved(tmp_path, "a.xml", camt(entry("8.00", payment("F-1"))))
@@ -611,7 +609,7 @@ def test_a_repair_from_before_its_file_was_taken_again_opens_the_line_when_it_is
     assert states(session) == {MatchState.MISSING_HERE: 1}
 
 
-def test_a_reversed_repair_of_an_entry_leaves_that_open(
+def test_reversing_the_repair_of_an_entry_reopens_the_entry(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     ours = pay(client, 1250, "our own")
@@ -628,7 +626,7 @@ def test_a_reversed_repair_of_an_entry_leaves_that_open(
         client.post_transfer(repair.reverse())
 
 
-def test_a_repair_to_another_account_at_the_same_time_is_refused(
+def test_concurrent_repair_to_a_different_account_is_refused(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     pay(client, 1250, "INVOICE-17")
@@ -641,7 +639,7 @@ def test_a_repair_to_another_account_at_the_same_time_is_refused(
         session.repair(found, item, id_of_name("a third").bytes)
 
 
-def test_a_wrong_file_is_taken_back_by_reversing_its_lines(
+def test_reversing_imported_lines_undoes_a_wrong_import(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     session.import_files([saved(tmp_path, "0.xml", camt("", opening="100.00", closing="100.00"))])
@@ -665,7 +663,7 @@ def test_a_wrong_file_is_taken_back_by_reversing_its_lines(
 
 
 @pytest.mark.parametrize("content", [CAMT, ADYEN])
-def test_what_was_taken_back_whole_is_taken_again(
+def test_withdrawn_file_can_be_imported_again(
     session: MatchingSession, client: ListedClient, tmp_path: Path, content: str
 ) -> None:
     path = saved(tmp_path, "a.txt", content)
@@ -678,7 +676,7 @@ def test_what_was_taken_back_whole_is_taken_again(
         assert [one.amount for one in session.statement_ledger.load_lines()] == [one.amount for one in first]
 
 
-def test_what_was_decided_about_a_line_holds_after_its_file_was_taken_back(
+def test_line_decisions_survive_withdrawing_and_reimporting_the_file(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     ours, others = pay(client, 700, "F-1"), pay(client, 300, "another name")
@@ -738,7 +736,7 @@ def later(client: ListedClient, monkeypatch: pytest.MonkeyPatch) -> None:
         ("F-1", "F-2", [(MatchState.MISSING_HERE, 11000), (MatchState.MISSING_THERE, -10000)]),
     ],
 )
-def test_the_repair_of_a_line_counts_for_the_line_that_corrects_it(
+def test_repair_carries_over_to_the_corrected_statement_line(
     session: MatchingSession, tmp_path: Path, before: str, after: str, repairs: list[tuple[MatchState, int]]
 ) -> None:
     wrong, right = one_line(tmp_path, 100, before), one_line(tmp_path, 110, after)
@@ -755,7 +753,7 @@ def test_the_repair_of_a_line_counts_for_the_line_that_corrects_it(
 
 
 @pytest.mark.usefixtures("later")
-def test_what_is_posted_after_its_line_was_repaired_is_there_twice(
+def test_payment_posted_after_its_line_was_repaired_is_a_duplicate(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     session.import_files([one_line(tmp_path, 100, "F-1")])
@@ -765,7 +763,7 @@ def test_what_is_posted_after_its_line_was_repaired_is_there_twice(
 
 
 @pytest.mark.usefixtures("later")
-def test_next_month_s_payment_is_not_taken_out_for_the_repair_of_its_day(
+def test_later_payment_is_not_backed_out_as_a_duplicate_of_a_repair(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     session.import_files([one_line(tmp_path, 100, "F-1")])
@@ -776,7 +774,7 @@ def test_next_month_s_payment_is_not_taken_out_for_the_repair_of_its_day(
 
 
 @pytest.mark.usefixtures("later")
-def test_a_repair_is_open_once_the_bank_tells_what_it_took_back(
+def test_repair_becomes_an_open_item_if_the_bank_later_reports_the_payment(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     pay(client, 500, "F-5")
@@ -790,7 +788,7 @@ def test_a_repair_is_open_once_the_bank_tells_what_it_took_back(
 
 
 @pytest.mark.parametrize(("line", "closing"), [("", "0,00"), (":61:270115C7,00NTRFF-7\n", "7,00")])
-def test_a_first_statement_that_opens_with_nothing_tells_of_all_its_days(
+def test_first_statement_with_a_zero_opening_balance_covers_its_full_period(
     session: MatchingSession, client: ListedClient, tmp_path: Path, line: str, closing: str
 ) -> None:
     pay(client, 500, "F-5")
@@ -824,13 +822,13 @@ def take_rows(session: MatchingSession, folder: Path, rows: str) -> str:
         ('2027-01-02,10.00,,"screen\n2027-01-03,-3.50,,tv 27"', "line 3 ends a quoted cell that contains other rows"),
     ],
 )
-def test_rows_that_commas_or_quotes_have_changed_are_refused(
+def test_csv_rows_corrupted_by_stray_commas_or_quotes_are_rejected(
     session: MatchingSession, tmp_path: Path, rows: str, why: str
 ) -> None:
     assert why in take_rows(session, tmp_path, rows)
 
 
-def test_a_row_without_an_amount_is_named(
+def test_row_without_an_amount_is_skipped_and_reported(
     session: MatchingSession, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert not take_rows(session, tmp_path, '2027-01-02,,,20.00\n2027-01-02,10,4711,"rent\nof 2027-01-02, a, b, c"')
@@ -838,7 +836,7 @@ def test_a_row_without_an_amount_is_named(
 
 
 @pytest.mark.parametrize("row", ["2027-01-04,-30.50,TX-1,Shop", "2027-01-03,-33.50,TX-1,Shop"])
-def test_a_row_that_a_later_export_corrects_is_not_taken_twice(
+def test_row_corrected_by_a_later_export_is_not_imported_twice(
     session: MatchingSession, tmp_path: Path, row: str
 ) -> None:
     first, old = "2027-01-02,10.00,,a", "2027-01-03,-30.50,TX-1,Shop"
@@ -857,7 +855,7 @@ def swept_on(number: int, *days: int, amount: int = 50, word: str = "in") -> str
 
 
 @pytest.mark.parametrize(("number", "first", "word"), [(1, 1, "in"), (4, 2, "in"), (12, 3, "in"), (12, 1, "paid")])
-def test_an_export_of_several_days_of_a_swept_account_brings_the_new_ones(
+def test_multi_day_export_of_a_swept_account_imports_only_new_days(
     session: MatchingSession, tmp_path: Path, number: int, first: int, word: str
 ) -> None:
     days = [saved(tmp_path, f"{day}.sta", swept_on(day, day)) for day in (1, 2, 3)]
@@ -869,9 +867,7 @@ def test_an_export_of_several_days_of_a_swept_account_brings_the_new_ones(
     assert len(session.lines) == 6
 
 
-def test_a_statement_of_a_swept_account_is_not_taken_twice_nor_beside_its_correction(
-    session: MatchingSession, tmp_path: Path
-) -> None:
+def test_duplicate_or_corrected_swept_account_statement_is_rejected(session: MatchingSession, tmp_path: Path) -> None:
     (why,) = session.import_files([saved(tmp_path, "a.sta", 2 * swept_on(7, 2))]).values()
     assert "statement 7 of 2027-01-02 appears twice" in str(why)
     assert session.import_files([saved(tmp_path, "a.sta", swept_on(7, 2))]) == {}
@@ -891,7 +887,7 @@ def test_a_statement_of_a_swept_account_is_not_taken_twice_nor_beside_its_correc
         ("po_1:1", "po_1:1 po_2:2", ""),
     ],
 )
-def test_a_row_of_stripe_s_counts_once(
+def test_stripe_row_is_not_imported_twice(
     session: MatchingSession, tmp_path: Path, before: str, rows: str, why: str
 ) -> None:
     def take(told: str) -> str:
@@ -907,7 +903,7 @@ def test_a_row_of_stripe_s_counts_once(
     assert bool(why) == bool(refused)
 
 
-def test_a_day_of_paypal_s_may_have_holds_alone(session: MatchingSession, tmp_path: Path) -> None:
+def test_paypal_file_with_only_holds_adds_no_line_and_no_balance_gap(session: MatchingSession, tmp_path: Path) -> None:
     head = "Date,Type,Status,Currency,Gross,Net,Transaction ID,Balance\n"
     rows = (
         "2,Payment,Completed,EUR,9,9,T1,9",
@@ -933,7 +929,7 @@ OF_STRIPE = {
 
 @pytest.mark.parametrize("name", OF_STRIPE)
 @pytest.mark.parametrize("is_first", [False, True])
-def test_each_export_of_stripe_s_tells_the_same_lines(
+def test_all_stripe_export_formats_yield_the_same_lines(
     session: MatchingSession, client: ListedClient, tmp_path: Path, name: str, is_first: bool
 ) -> None:
     pay(client, 2000, "ORDER-17")
@@ -943,7 +939,7 @@ def test_each_export_of_stripe_s_tells_the_same_lines(
     assert session.reconcile().decision.lines[0] is not MatchState.MISSING_HERE
 
 
-def test_a_payout_tells_nothing_of_payments_that_are_younger_than_its_own(
+def test_payout_report_covers_only_dates_up_to_its_last_payment(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     ours = pay(client, 5000_00, "ORDER-18")
@@ -958,14 +954,14 @@ def test_a_payout_tells_nothing_of_payments_that_are_younger_than_its_own(
         session.repair(found, item, OTHER)
 
 
-def test_a_payout_of_stripe_s_counts_once(session: MatchingSession, tmp_path: Path) -> None:
+def test_stripe_payout_already_imported_from_another_file_is_rejected(session: MatchingSession, tmp_path: Path) -> None:
     rows = "automatic_payout_id,balance_transaction_id,created,currency,gross,net,reporting_category\n"
     assert session.import_files([saved(tmp_path, "a.csv", f"{rows}{PAYOUT},txn_1,2027-01-02,eur,9,8,charge\n")]) == {}
     rows = OF_STRIPE["balance"].partition("txn_1")[0] + f"txn_3,payout,{PAYOUT},-8,0,-8,eur,2027-01-05,\n"
     assert f"{PAYOUT} was imported from another file" in str(session.import_files([saved(tmp_path, "b.csv", rows)]))
 
 
-def test_a_repair_that_was_refused_is_tried_again(session: MatchingSession, tmp_path: Path) -> None:
+def test_refused_repair_can_be_retried(session: MatchingSession, tmp_path: Path) -> None:
     session.import_files([one_line(tmp_path, 100, "F-1")])
     found = session.reconcile()
     (item,) = found.decision.items()
@@ -976,7 +972,7 @@ def test_a_repair_that_was_refused_is_tried_again(session: MatchingSession, tmp_
     assert session.reconcile().entries.amounts == [10000]
 
 
-def test_a_line_is_not_repaired_that_is_there_twice_or_posted_and_reserved(
+def test_repair_is_refused_for_a_duplicate_or_partly_reserved_line(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     pay(client, 800, "F-1")
@@ -993,7 +989,7 @@ def test_a_line_is_not_repaired_that_is_there_twice_or_posted_and_reserved(
 
 
 @pytest.mark.parametrize("content", [MT940, CAMT])
-def test_a_statement_that_two_take_at_the_same_time_is_there_once(
+def test_statement_imported_by_two_sessions_concurrently_is_stored_once(
     session: MatchingSession, tmp_path: Path, content: str
 ) -> None:
     other, path = again_of(session), saved(tmp_path, "b.txt", content)
@@ -1003,13 +999,13 @@ def test_a_statement_that_two_take_at_the_same_time_is_there_once(
     assert [one.amount for one in session.statement_ledger.load_lines()] == [10000, 1250, -450]
 
 
-def test_a_file_is_not_taken_again_with_day_and_month_turned(session: MatchingSession, tmp_path: Path) -> None:
+def test_reimport_with_day_and_month_swapped_is_rejected(session: MatchingSession, tmp_path: Path) -> None:
     assert not take_rows(session, tmp_path, "2027-02-10,5.00,,a\n2027-02-11,6.00,,b")
     assert "day and month swapped" in take_rows(session, tmp_path, "2027-10-02,5.00,,a\n2027-11-02,6.00,,b")
     assert not take_rows(session, tmp_path, "2027-10-02,5.00,,a\n2027-11-02,7.00,,b")
 
 
-def test_an_opening_balance_that_is_not_ours_is_told(
+def test_opening_balance_that_differs_from_the_ledger_is_reported(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     session.import_files([saved(tmp_path, "1.sta", of_a_day(1, 10000, day=9))])
@@ -1035,7 +1031,7 @@ def refusals(session: MatchingSession, **flags: bool) -> list[str]:
     return told
 
 
-def test_a_csv_adds_nothing_to_days_that_statements_have_told(session: MatchingSession, tmp_path: Path) -> None:
+def test_csv_rows_for_days_covered_by_statements_are_rejected(session: MatchingSession, tmp_path: Path) -> None:
     assert (
         session.import_files([saved(tmp_path, "1.sta", statement(1, 2, 0, 60, 40) + statement(2, 4, 100, -25))]) == {}
     )
@@ -1047,7 +1043,9 @@ def test_a_csv_adds_nothing_to_days_that_statements_have_told(session: MatchingS
     assert ("may report this payment twice" in twice, new) == (True, "")
 
 
-def test_a_statement_is_not_repaired_where_a_csv_of_its_day_was(session: MatchingSession, tmp_path: Path) -> None:
+def test_repair_is_refused_if_a_csv_and_a_statement_may_report_it_twice(
+    session: MatchingSession, tmp_path: Path
+) -> None:
     assert not take_rows(session, tmp_path, "2027-01-02,100.00,,both\n2027-01-02,3.00,,open")
     found = session.reconcile()
     session.repair(found, found.decision.linked_items[0], OTHER)
@@ -1056,7 +1054,7 @@ def test_a_statement_is_not_repaired_where_a_csv_of_its_day_was(session: Matchin
 
 
 @pytest.mark.parametrize(("amount", "text"), [(600, ""), (617, "Teilzahlung"), (617, ""), (50, "")])
-def test_what_the_bank_tells_in_parts_is_not_repaired(
+def test_line_that_may_be_part_of_an_open_entry_is_not_repaired(
     session: MatchingSession, client: ListedClient, tmp_path: Path, amount: int, text: str
 ) -> None:
     pay(client, 1000_00, "INV-70001")
@@ -1075,7 +1073,7 @@ def test_what_the_bank_tells_in_parts_is_not_repaired(
         (463, "ACME INC", "with charges"),
     ],
 )
-def test_a_line_is_not_repaired_beside_an_open_entry_that_it_looks_like(
+def test_line_that_resembles_an_open_entry_is_not_repaired(
     session: MatchingSession, client: ListedClient, tmp_path: Path, amount: int, text: str, why: str
 ) -> None:
     pay(client, 500_00, "10115")
@@ -1084,7 +1082,9 @@ def test_a_line_is_not_repaired_beside_an_open_entry_that_it_looks_like(
     assert why in refusals(session)[0]
 
 
-def test_a_month_s_statement_misses_none_of_its_days(session: MatchingSession, tmp_path: Path) -> None:
+def test_monthly_statement_after_daily_ones_causes_no_gap_or_duplicate(
+    session: MatchingSession, tmp_path: Path
+) -> None:
     days = statement(1, 1, 0, 5) + statement(2, 2, 5, 6)
     month = statement(12, 9, 0, 5, 6, 7).replace("270109C5", "270101C5").replace("270109C6", "270102C6")
     for told in (days, month.replace("C270109EUR0", "C270101EUR0")):
@@ -1092,7 +1092,7 @@ def test_a_month_s_statement_misses_none_of_its_days(session: MatchingSession, t
     assert (len(session.lines), session.find_missing_statements()) == (3, [])
 
 
-def test_balances_and_pending_rows_of_a_bank_s_csv_are_no_payments(
+def test_balance_and_pending_rows_in_a_bank_csv_are_skipped(
     session: MatchingSession, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     rows = ["2027-01-02,1.00,,a", "2027-01-03,2.00,,Umsatz vorgemerkt", "2027-01-02,3.00,,closing balance"]
@@ -1101,7 +1101,7 @@ def test_balances_and_pending_rows_of_a_bank_s_csv_are_no_payments(
     assert "left out: 1 row marked 'umsatz vorgemerkt', 1 row marked 'anfangssaldo'" in capsys.readouterr().err
 
 
-def test_a_batch_that_the_numbers_skip_is_named(session: MatchingSession, tmp_path: Path) -> None:
+def test_gap_in_settlement_batch_numbers_is_reported(session: MatchingSession, tmp_path: Path) -> None:
     for number in (7, 9, 500):
         assert session.import_files([saved(tmp_path, "a.csv", ADYEN.replace(",7,2027", f",{number},2027"))]) == {}
     assert describe_skipped_batches(session.lines) == "no imported file contains the batch 8: import its report"
@@ -1111,7 +1111,7 @@ def test_a_batch_that_the_numbers_skip_is_named(session: MatchingSession, tmp_pa
     assert any("are missing, and may include it" in one.message for one in session._collect_objections(found, item, ()))
 
 
-def test_most_of_a_batch_with_a_charge_is_not_repaired_and_a_fee_beside_it_is(
+def test_repair_refuses_a_partial_batch_net_of_charges_but_allows_a_fee(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     for amount in (1000_00, 2100_00, 3300_00, 4700_00, 5900_00):
@@ -1122,7 +1122,7 @@ def test_most_of_a_batch_with_a_charge_is_not_repaired_and_a_fee_beside_it_is(
 
 
 @pytest.mark.parametrize("seed", seeds(6, 200))
-def test_right_books_stay_right_however_the_bank_cuts_and_joins_their_entries(
+def test_repair_is_refused_however_the_bank_splits_or_merges_booked_entries(
     session: MatchingSession, client: ListedClient, tmp_path: Path, seed: int
 ) -> None:
     """Only some of the parts are told so far, less what banks kept."""
@@ -1136,13 +1136,15 @@ def test_right_books_stay_right_however_the_bank_cuts_and_joins_their_entries(
     assert all(refusals(session))
 
 
-def test_many_small_lines_may_be_one_entry(session: MatchingSession, client: ListedClient, tmp_path: Path) -> None:
+def test_small_lines_that_may_be_parts_of_one_entry_are_not_repaired(
+    session: MatchingSession, client: ListedClient, tmp_path: Path
+) -> None:
     pay(client, 5000_01, "sales of the day")
     session.import_files([saved(tmp_path, "1.sta", statement(1, 2, 0, *range(20, 30)))])
     assert all(refusals(session))
 
 
-def test_an_entry_is_not_taken_out_that_an_open_line_may_have(
+def test_entry_that_may_be_part_of_an_open_line_is_not_repaired(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     ours = pay(client, 300_00, "sale")
@@ -1155,7 +1157,7 @@ def test_an_entry_is_not_taken_out_that_an_open_line_may_have(
 
 
 @pytest.mark.parametrize("days", [0, 1])
-def test_what_is_posted_again_is_not_taken_out_while_the_bank_may_tell_it(
+def test_repeated_payment_is_not_repaired_if_a_later_statement_may_list_it(
     session: MatchingSession, client: ListedClient, tmp_path: Path, days: int
 ) -> None:
     pay(client, 100_00, "F-1")
@@ -1169,7 +1171,7 @@ def test_what_is_posted_again_is_not_taken_out_while_the_bank_may_tell_it(
     ("number", "day", "why"),
     [(3, 20, "lines from 2027-01-01 to 2027-01-20 are missing"), (2, 5, "a later one may include it"), (2, 6, "")],
 )
-def test_an_entry_is_not_taken_out_that_a_missing_statement_or_one_after_the_weekend_may_have(
+def test_entry_is_not_repaired_if_a_statement_gap_or_weekend_may_explain_it(
     session: MatchingSession, client: ListedClient, tmp_path: Path, number: int, day: int, why: str
 ) -> None:
     pay(client, 49_00, "F-1")  # on a Saturday
@@ -1179,7 +1181,7 @@ def test_an_entry_is_not_taken_out_that_a_missing_statement_or_one_after_the_wee
 
 
 @pytest.mark.parametrize(("amount", "is_part"), [(61, True), (91, False)])
-def test_the_rest_of_a_named_first_part_is_waited_for(
+def test_repair_waits_for_the_remainder_of_a_referenced_partial_payment(
     session: MatchingSession, client: ListedClient, tmp_path: Path, amount: int, is_part: bool
 ) -> None:
     pay(client, 100_00, "F-1")
@@ -1187,7 +1189,7 @@ def test_the_rest_of_a_named_first_part_is_waited_for(
     assert ("a later one may include it" in refusals(session)[0]) == is_part
 
 
-def test_a_line_may_be_of_what_was_under_way_at_the_opening(
+def test_line_is_not_repaired_if_an_entry_before_the_opening_may_explain_it(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     pay(client, 1000_00, "sale")
@@ -1208,7 +1210,7 @@ def test_a_line_may_be_of_what_was_under_way_at_the_opening(
         (-90, "with charges", False),
     ],
 )
-def test_a_bank_s_own_line_is_repaired_while_payments_are_under_way(
+def test_bank_originated_line_can_be_repaired_while_payments_are_in_transit(
     session: MatchingSession, client: ListedClient, tmp_path: Path, amount: int, text: str, is_posted: bool
 ) -> None:
     pay(client, 310_07, "sale")
@@ -1227,7 +1229,7 @@ def test_a_bank_s_own_line_is_repaired_while_payments_are_under_way(
     ],
     ids=["MT940", "camt.053", "BAI2"],
 )
-def test_a_bank_s_code_says_what_is_its_fee_and_earlier_versions_lines_are_known_without(
+def test_bank_code_marks_fees_and_legacy_lines_without_it_are_deduplicated(
     session: MatchingSession, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, content: str
 ) -> None:
     path = saved(tmp_path, "a.txt", content)
@@ -1243,7 +1245,7 @@ def test_a_bank_s_code_says_what_is_its_fee_and_earlier_versions_lines_are_known
     assert other.lines == []
 
 
-def test_the_side_on_which_money_comes_in_is_changed_unless_less_matches_then(
+def test_money_in_side_can_change_unless_fewer_lines_would_match(
     session: MatchingSession, client: ListedClient, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def anew() -> MatchingSession:
@@ -1269,13 +1271,15 @@ def test_the_side_on_which_money_comes_in_is_changed_unless_less_matches_then(
         assert anew().money_in_side is side
 
 
-def test_another_invoice_is_no_part(session: MatchingSession, client: ListedClient, tmp_path: Path) -> None:
+def test_line_with_another_invoice_number_is_not_treated_as_a_partial_payment(
+    session: MatchingSession, client: ListedClient, tmp_path: Path
+) -> None:
     pay(client, 100_00, "INV-70001")
     session.import_files([one_line(tmp_path, 50, "INV-70002")])
     assert refusals(session) == [""]
 
 
-def test_a_first_file_is_refused_where_all_is_the_other_way_round(
+def test_first_import_is_rejected_if_the_money_in_side_looks_inverted(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     pay(client, 100_00, "F-1")
@@ -1285,7 +1289,7 @@ def test_a_first_file_is_refused_where_all_is_the_other_way_round(
 
 
 @pytest.mark.parametrize("reference", ["F-1", ""])
-def test_what_is_the_other_way_round_is_not_repaired_while_nothing_matches(
+def test_line_with_an_opposite_sign_is_not_repaired_until_some_line_matches(
     session: MatchingSession, client: ListedClient, tmp_path: Path, reference: str
 ) -> None:
     pay(client, 70_00, "F-1")
@@ -1296,7 +1300,7 @@ def test_what_is_the_other_way_round_is_not_repaired_while_nothing_matches(
     assert refusals(session) == [""]
 
 
-def test_the_accept_that_is_printed_adds_up_or_says_what_is_left(
+def test_suggested_accept_command_balances_or_states_the_difference(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     ours = [pay(client, amount, "sale") for amount in (30_00, 50_00)]
@@ -1312,7 +1316,7 @@ def test_the_accept_that_is_printed_adds_up_or_says_what_is_left(
     assert "says so, which leaves a difference of -1.00" in refusals(session)[0]
 
 
-def test_a_repair_may_have_the_date_of_its_line(session: MatchingSession, tmp_path: Path) -> None:
+def test_dated_repair_is_backdated_to_its_statement_line(session: MatchingSession, tmp_path: Path) -> None:
     session.import_files([one_line(tmp_path, 100, "F-1")])
     found = session.reconcile()
     repair = session.repair(found, found.decision.linked_items[0], OTHER, dated=True)
@@ -1340,7 +1344,7 @@ def test_lines_are_booked_in_the_order_of_their_file(
 
 
 @pytest.mark.parametrize("is_taken_again", [False, True])
-def test_what_an_earlier_version_booked_in_another_order_is_taken_back(
+def test_file_booked_in_another_order_by_an_earlier_version_can_be_withdrawn(
     session: MatchingSession,
     client: ListedClient,
     tmp_path: Path,
@@ -1367,7 +1371,7 @@ def test_what_an_earlier_version_booked_in_another_order_is_taken_back(
     assert session.statement_ledger.load_files() == {}
 
 
-def test_what_an_earlier_version_took_back_in_part_goes_with_the_rest(
+def test_partial_withdrawal_by_an_earlier_version_can_be_completed(
     session: MatchingSession, client: ListedClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = saved(tmp_path, "a.xml", MIXED)
@@ -1381,7 +1385,7 @@ def test_what_an_earlier_version_took_back_in_part_goes_with_the_rest(
     assert session.statement_ledger.load_lines() == []
 
 
-def test_later_files_are_forgotten_first(session: MatchingSession, tmp_path: Path) -> None:
+def test_later_files_must_be_withdrawn_before_earlier_ones(session: MatchingSession, tmp_path: Path) -> None:
     first = saved(tmp_path, "a.xml", camt(entry("8.00", payment("F-8")), opening="100.00", closing="108.00"))
     later = saved(tmp_path, "b.xml", next_day("1.00", "F-9", "108.00", "109.00"))
     session.import_files([first, later])
@@ -1399,7 +1403,7 @@ def test_later_files_are_forgotten_first(session: MatchingSession, tmp_path: Pat
     assert session.lines == []
 
 
-def test_what_is_posted_by_hand_on_the_accounts_of_statements_is_no_line(
+def test_manual_transfers_on_statement_accounts_are_not_loaded_as_lines(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     session.import_files([saved(tmp_path, "a.xml", camt(entry("8.00", payment("F-1"))))])
@@ -1423,7 +1427,7 @@ def of_a_day(number: int, opening: int, *amounts: int, day: int = 4) -> str:
     return f":20:S\n:25:NL1\n:28C:{number}/1\n:60F:{balance(opening)}\n{fee}{told}:62F:{closing}\n-\n"
 
 
-def test_an_equal_line_of_another_statement_is_not_taken_back(session: MatchingSession, tmp_path: Path) -> None:
+def test_withdrawal_keeps_an_identical_line_of_another_statement(session: MatchingSession, tmp_path: Path) -> None:
     morning = saved(tmp_path, "m.sta", of_a_day(1, 10000, 500))
     evening = saved(tmp_path, "e.sta", of_a_day(2, 9490, 700))
     for _ in range(2):
@@ -1441,7 +1445,7 @@ def test_an_equal_line_of_another_statement_is_not_taken_back(session: MatchingS
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("again", [False, True], ids=["by one command", "by several"])
-def test_the_file_of_a_whole_day_takes_its_own_lines_with_it_alone(
+def test_withdrawing_a_full_day_file_keeps_lines_of_an_overlapping_file(
     session: MatchingSession, tmp_path: Path, again: bool
 ) -> None:
     def now() -> MatchingSession:
@@ -1464,7 +1468,7 @@ def test_the_file_of_a_whole_day_takes_its_own_lines_with_it_alone(
 
 
 @pytest.mark.parametrize("names", ["abc", "bca", "cab", "cba"])
-def test_balances_say_which_statement_of_a_day_comes_first(
+def test_same_day_statements_are_ordered_by_their_balances(
     session: MatchingSession, tmp_path: Path, names: str
 ) -> None:
     told = of_a_day(1, 10000, 500), of_a_day(2, 9490, 700), of_a_day(3, 8780, 600)
@@ -1479,7 +1483,7 @@ class Ended(Exception):
     """Instead of a signal."""
 
 
-def test_what_others_take_meanwhile_is_known_to_who_follows(
+def test_folder_watcher_sees_imports_and_withdrawals_by_other_sessions(
     session: MatchingSession, client: ListedClient, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     elsewhere, folder = tmp_path / "elsewhere", tmp_path / "folder"
@@ -1513,7 +1517,7 @@ def test_what_others_take_meanwhile_is_known_to_who_follows(
     assert session.files == again_of(session).files
 
 
-def test_who_follows_reads_all_again_once_the_cluster_was_away(
+def test_folder_watcher_rereads_all_entries_after_a_cluster_outage(
     session: MatchingSession,
     client: ListedClient,
     tmp_path: Path,
@@ -1548,7 +1552,7 @@ def test_who_follows_reads_all_again_once_the_cluster_was_away(
     assert f"settled: {id_text(session.lines[-1].id)}" in capsys.readouterr().out
 
 
-def test_an_entry_that_a_group_heard_of_late_is_found(
+def test_reconcile_finds_an_entry_that_reached_its_group_late(
     session: MatchingSession, client: ListedClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(match_session, "REREAD_WINDOW_NS", 0)
@@ -1563,7 +1567,7 @@ def test_an_entry_that_a_group_heard_of_late_is_found(
     assert client.asked[read:] == [client.asked[-1]], "all of it is read again only if something lacks"
 
 
-def test_a_folder_is_followed(
+def test_folder_watcher_imports_arriving_files_and_reports_rejected_ones(
     session: MatchingSession, client: ListedClient, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     steps: list[Callable[[], Any]] = [

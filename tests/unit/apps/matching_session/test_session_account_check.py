@@ -26,7 +26,7 @@ OURS = "NL00BANK0123456789"
         "00123456789",
     ],
 )
-def test_banks_spell_a_number_in_many_ways(other: str) -> None:
+def test_different_spellings_of_an_account_number_are_equal(other: str) -> None:
     assert is_same_account(OURS, other)
     assert is_same_account(other, OURS)
 
@@ -44,7 +44,7 @@ GERMAN = "DE89370400440532013000"
         f"{GERMAN} COBADEFFXXX",
     ],
 )
-def test_who_changes_from_mt940_to_camt_goes_on(other: str) -> None:
+def test_mt940_and_camt_forms_of_a_german_account_number_are_equal(other: str) -> None:
     assert is_same_account(GERMAN, other)
     assert is_same_account(other, GERMAN)
     assert not is_same_account(GERMAN, other.replace("532013000", "532013001"))
@@ -52,7 +52,7 @@ def test_who_changes_from_mt940_to_camt_goes_on(other: str) -> None:
 
 
 @pytest.mark.parametrize("other", ["NL00BANK0123456780", "4711", "BANK/987654321", "NL01 BANK 0123 4567 89"])
-def test_another_number_is_another_account(other: str) -> None:
+def test_different_account_numbers_are_not_equal(other: str) -> None:
     assert not is_same_account(OURS, other)
     assert not is_same_account(other, OURS)
 
@@ -76,7 +76,9 @@ def test_a_statement_of_another_account_is_refused_although_its_balance_fits(
     assert session.import_files([other]) == {}
 
 
-def test_an_account_may_get_another_number(session: MatchingSession, tmp_path: Path) -> None:
+def test_account_number_option_registers_an_additional_bank_account_number(
+    session: MatchingSession, tmp_path: Path
+) -> None:
     assert session.import_files([saved(tmp_path, "1.xml", CAMT)]) == {}
     moved = next_day("1.00", "F-9", "108.00", "109.00").replace(OURS, "NL77BANK0000000077")
     session._read_options = ReadOptions(account_number="NL77BANK0000000077")

@@ -17,7 +17,7 @@ from engine.exit_codes import EngineStopped, ExitCode
 from engine.service.resharding.cutover_driver import select_share
 
 
-def test_a_group_is_added_and_all_else_stays(tmp_path: Path) -> None:
+def test_adding_a_group_preserves_the_rest_of_the_cluster_file(tmp_path: Path) -> None:
     before = write_new_cluster(tmp_path, DEFAULT_LEDGERS, ClusterShape(2, 3))
     path = tmp_path / FILE_NAME
     text = path.read_text()
@@ -31,7 +31,7 @@ def test_a_group_is_added_and_all_else_stays(tmp_path: Path) -> None:
     assert add_group(path, splits=0, replicas=1) == 3
 
 
-def test_new_groups_stay_in_the_range_that_the_first_port_begins(tmp_path: Path) -> None:
+def test_new_groups_get_unique_ports_in_the_cluster_port_range(tmp_path: Path) -> None:
     (first, *_) = cluster_file.find_free_ports(200)
     write_new_cluster(tmp_path, DEFAULT_LEDGERS, ClusterShape(4, 7, routers=2, port=first))
     for _ in range(2):
@@ -40,7 +40,7 @@ def test_new_groups_stay_in_the_range_that_the_first_port_begins(tmp_path: Path)
     assert len(set(ports)) == len(ports) and set(ports) < set(range(first, first + 200))
 
 
-def test_a_new_group_gets_no_port_of_a_process_that_is_down(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_new_group_does_not_reuse_ports_of_a_stopped_process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     write_new_cluster(tmp_path, DEFAULT_LEDGERS, ClusterShape(1, 1))
     path = tmp_path / FILE_NAME
     ports = sorted({int(one) for one in re.findall(r"127\.0\.0\.1:(\d+)", path.read_text())})
@@ -50,7 +50,7 @@ def test_a_new_group_gets_no_port_of_a_process_that_is_down(tmp_path: Path, monk
         assert add_group(path, splits=0, replicas=1) == group
 
 
-def test_a_file_of_another_style_is_left_alone_and_the_section_told(tmp_path: Path) -> None:
+def test_unrecognized_yaml_style_is_not_edited_and_the_error_shows_the_section(tmp_path: Path) -> None:
     write_new_cluster(tmp_path, DEFAULT_LEDGERS, ClusterShape(1, 1))
     path = tmp_path / FILE_NAME
     text = path.read_text().replace("\ngroups:", '\n"groups":')
@@ -61,7 +61,7 @@ def test_a_file_of_another_style_is_left_alone_and_the_section_told(tmp_path: Pa
     assert path.read_text() == text
 
 
-def test_a_group_is_added_where_the_key_of_the_authority_is_kept_elsewhere(
+def test_adding_a_group_without_the_ca_key_prints_the_certs_command(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     write_new_cluster(tmp_path, DEFAULT_LEDGERS, ClusterShape(1, 1))

@@ -14,7 +14,7 @@ DEADLINE = ("--deadline", "0.5")
 LED = {"DescribeCluster": described(leader(0))}
 
 
-def test_a_change_ends_once_nothing_is_left_to_do() -> None:
+def test_completed_voter_change_prints_the_voters_and_succeeds() -> None:
     done = ChangeReplicasResponse(replicas=["a", "b", "c"])
     assert run("replicas", {**LED, "ChangeReplicas": done}, "a", "b", "c") == (
         "group 0 is decided by a, b, c\n",
@@ -22,7 +22,7 @@ def test_a_change_ends_once_nothing_is_left_to_do() -> None:
     )
 
 
-def test_a_change_that_does_not_go_on_ends_and_can_be_repeated() -> None:
+def test_stalled_voter_change_prints_the_current_voters_and_fails() -> None:
     stuck = ChangeReplicasResponse(replicas=["a"], waits_for="b to catch up: it has record 3 of 9")
     assert run("replicas", {**LED, "ChangeReplicas": stuck}, "a", "b", *DEADLINE) == (
         "group 0 is decided by a\n",
@@ -30,12 +30,12 @@ def test_a_change_that_does_not_go_on_ends_and_can_be_repeated() -> None:
     )
 
 
-def test_a_change_is_not_said_to_be_made_while_it_waits() -> None:
+def test_unacknowledged_voter_change_is_not_reported_as_complete() -> None:
     stuck = ChangeReplicasResponse(replicas=["a", "b"], waits_for="a majority to acknowledge the set of voters")
     assert run("replicas", {**LED, "ChangeReplicas": stuck}, "b", "a", *DEADLINE) == ("", ExitCode.REFUSED)
 
 
-def test_a_change_says_once_what_it_waits_for() -> None:
+def test_voter_change_prints_its_wait_reason_once() -> None:
     stuck = ChangeReplicasResponse(replicas=["a"], waits_for="b to be started")
     with serving({**LED, "ChangeReplicas": stuck}) as address:
         done = CliRunner().invoke(posting_engine, ["replicas", "a", "b", "--server", address, *DEADLINE])
@@ -59,7 +59,9 @@ def test_a_change_says_once_what_it_waits_for() -> None:
         ),
     ],
 )
-def test_a_leader_refuses_a_worse_one_whoever_asks(named: str, grades: dict[str, HealthSeverity], why: str) -> None:
+def test_leadership_transfer_to_a_less_healthy_replica_is_refused(
+    named: str, grades: dict[str, HealthSeverity], why: str
+) -> None:
     troubles = {name: ReplicaHealth(grade, grade.name) for name, grade in grades.items()}
     peers = tuple(
         ReplicaStatus(one, Role.FOLLOWER, 9, 0.0, trouble=troubles.get(one, ReplicaHealth())) for one in "abcd"
@@ -71,7 +73,7 @@ def test_a_leader_refuses_a_worse_one_whoever_asks(named: str, grades: dict[str,
     assert bool(said) == bool(why)
 
 
-def test_a_replica_without_a_vote_is_named() -> None:
+def test_describe_warns_about_a_non_voting_replica() -> None:
     group = leader(0)
     group.replicas[0].voters.append("a")
     follower = ReplicaRole.REPLICA_ROLE_FOLLOWER
@@ -83,7 +85,7 @@ def test_a_replica_without_a_vote_is_named() -> None:
     ]
 
 
-def test_one_command_gives_all_their_votes() -> None:
+def test_describe_suggests_one_command_to_promote_all_non_voters() -> None:
     group = leader(0)
     group.replicas[0].voters.append("a")
     group.replicas.extend(ReplicaDescription(replica=name, address=f"h{name}:2") for name in ("b", "c", ""))
@@ -92,7 +94,7 @@ def test_one_command_gives_all_their_votes() -> None:
     assert [one.split("`")[1] for one in notes] == ["posting-engine replicas a b c --group 0"] * 2
 
 
-def test_a_vote_of_a_replica_that_the_file_lacks_is_named() -> None:
+def test_describe_warns_about_a_voter_missing_from_the_cluster_file() -> None:
     group = leader(0)
     group.replicas[0].voters.extend(["a", "b"])
     group.replicas.append(ReplicaDescription(address="h:2"))  # where a router still looks for it

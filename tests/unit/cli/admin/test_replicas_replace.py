@@ -16,9 +16,7 @@ from tests.support.cli.scripted_admin import serving
 from tests.support.manual.runbook import advised
 
 
-def test_of_two_operators_who_replace_a_replica_at_once_one_is_refused(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_second_concurrent_replacement_of_a_replica_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = tmp_path / "cluster.yml"
     made = CliRunner().invoke(command, ["init", "--folder", str(tmp_path), "--replicas", "3"])
     assert made.exit_code == 0, made.output
@@ -38,7 +36,7 @@ def test_of_two_operators_who_replace_a_replica_at_once_one_is_refused(
     ("voters", "records", "is_refused"),
     [("ab", (9, 9), True), ("abc", (9, 0), True), ("abc", (9, 9), False), ("bc", (9, 9), False), ("abc", (9,), False)],
 )
-def test_no_successor_is_made_that_no_leader_could_fill(
+def test_replacement_is_refused_if_no_leader_can_be_elected(
     tmp_path: Path, *, voters: str, records: tuple[int, ...], is_refused: bool
 ) -> None:
     path = tmp_path / "cluster.yml"
@@ -55,7 +53,7 @@ def test_no_successor_is_made_that_no_leader_could_fill(
     assert Path(replica_config(config, 0, "a").folder).exists() != is_refused
 
 
-def test_a_replica_that_runs_is_not_replaced(tmp_path: Path) -> None:
+def test_replacing_a_running_replica_is_refused(tmp_path: Path) -> None:
     cluster = tmp_path / "cluster.yml"
     assert CliRunner().invoke(command, ["init", "--folder", str(tmp_path), "--replicas", "3"]).exit_code == 0
     replica = replica_config(load_config(cluster), 0, "c")
@@ -77,7 +75,7 @@ def test_a_replica_that_runs_is_not_replaced(tmp_path: Path) -> None:
         (True, True, ("--config", "cluster.yml"), "."),
     ],
 )
-def test_the_cluster_is_found_as_by_other_commands(
+def test_replace_locates_the_cluster_folder_like_other_commands(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, has_example: bool, runs: bool, options: tuple[str], meant: str
 ) -> None:
     monkeypatch.chdir(tmp_path)

@@ -79,7 +79,9 @@ def go_on(machine: StateMachine, archive: Path, until: int) -> None:
 
 
 @pytest.mark.long
-def test_a_standby_is_verified_without_a_log_and_a_cluster_with_one(machine: StateMachine, tmp_path: Path) -> None:
+def test_verify_expects_no_log_on_a_standby_and_an_empty_log_after_promotion(
+    machine: StateMachine, tmp_path: Path
+) -> None:
     for name in "ab":
         checked = asked("verify", tmp_path / "standby" / "group-0" / name)
         assert checked.exit_code == 0, str(checked.exception)
@@ -91,7 +93,7 @@ def test_a_standby_is_verified_without_a_log_and_a_cluster_with_one(machine: Sta
 
 @pytest.mark.long
 @pytest.mark.parametrize("ends_ago_s", [1, -60, 60])
-def test_a_cluster_that_lives_is_not_replaced_unasked(
+def test_promote_is_refused_while_the_archive_is_still_growing(
     machine: StateMachine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ends_ago_s: int
 ) -> None:
     """An archive that stands still is no hindrance, however young; an old one, as a copy is, is not waited for."""
@@ -125,7 +127,7 @@ def test_a_cluster_that_lives_is_not_replaced_unasked(
     ("is_followed", "is_led", "grows_at_s", "waits_s"),
     [(True, True, 20, None), (True, True, 99, 50), (True, False, 20, 0), (False, True, 20, 0)],
 )
-def test_a_backup_that_waits_for_a_silent_group_is_not_taken_for_the_end_of_all(
+def test_backup_stalled_on_one_group_is_not_mistaken_for_a_lost_primary(
     machine: StateMachine,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
@@ -152,7 +154,9 @@ def test_a_backup_that_waits_for_a_silent_group_is_not_taken_for_the_end_of_all(
     assert waits_s is None or slept[0] == pytest.approx(waits_s, abs=1)
 
 
-def test_a_damaged_archive_leaves_a_standby_that_another_copy_promotes(machine: StateMachine, tmp_path: Path) -> None:
+def test_promote_fails_on_a_corrupt_archive_and_succeeds_with_a_good_copy(
+    machine: StateMachine, tmp_path: Path
+) -> None:
     go_on(machine, tmp_path / "archive", SECOND)
     path = tmp_path / "archive" / "group-0" / read_manifest(tmp_path / "archive").groups[0].parts[-1].name
     whole = path.read_bytes()
@@ -163,7 +167,7 @@ def test_a_damaged_archive_leaves_a_standby_that_another_copy_promotes(machine: 
 
 
 @pytest.mark.long
-def test_a_promotion_that_was_given_up_does_not_settle_the_moment_of_a_later_one(
+def test_promotion_after_an_interrupted_one_includes_newer_records(
     machine: StateMachine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     go_on(machine, tmp_path / "archive", SECOND)
@@ -175,7 +179,7 @@ def test_a_promotion_that_was_given_up_does_not_settle_the_moment_of_a_later_one
     assert promoted(tmp_path / "standby") == len(RECORDS)
 
 
-def test_a_promotion_is_ended_by_no_second_one_and_once_interrupted_all_say_how_to_go_on(
+def test_concurrent_promote_is_refused_and_an_interrupted_one_can_resume(
     machine: StateMachine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     folder, said = tmp_path / "standby", list[str]()
@@ -197,7 +201,7 @@ def test_a_promotion_is_ended_by_no_second_one_and_once_interrupted_all_say_how_
 
 @pytest.mark.long
 @pytest.mark.parametrize("is_lost", [False, True])
-def test_a_standby_that_lost_its_first_replica_is_promoted_by_another(
+def test_standby_without_its_first_replica_is_promoted_from_another(
     machine: StateMachine, tmp_path: Path, is_lost: bool
 ) -> None:
     go_on(machine, tmp_path / "archive", SECOND)
@@ -208,7 +212,7 @@ def test_a_standby_that_lost_its_first_replica_is_promoted_by_another(
 
 
 @pytest.mark.long
-def test_what_was_told_of_is_promoted_though_a_backup_goes_on_meanwhile(
+def test_promotion_keeps_tail_records_despite_a_concurrent_backup(
     machine: StateMachine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The group is led again: its journal has now what the archive had beside it."""
@@ -226,7 +230,7 @@ def test_what_was_told_of_is_promoted_though_a_backup_goes_on_meanwhile(
 
 
 @pytest.mark.long
-def test_what_a_group_logged_without_a_majority_is_promoted(machine: StateMachine, tmp_path: Path) -> None:
+def test_promotion_includes_records_logged_without_a_majority(machine: StateMachine, tmp_path: Path) -> None:
     go_on(machine, tmp_path / "archive", SECOND)
     tail = [TailRecord(number, 1, record) for number, record in enumerate(RECORDS[SECOND:], SECOND + 1)]
     with open_archive(tmp_path / "archive", CLUSTER, PART_BYTES) as writer:
@@ -234,7 +238,7 @@ def test_what_a_group_logged_without_a_majority_is_promoted(machine: StateMachin
     assert promoted(tmp_path / "standby") == len(RECORDS)
 
 
-def test_a_standby_that_cannot_be_promoted_is_not_stopped(
+def test_failed_promotion_precheck_leaves_the_standby_running(
     machine: StateMachine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("cli.backups.standby._stop_standby", lambda *_: pytest.fail("it answers no reads any more"))
@@ -256,9 +260,7 @@ def test_a_standby_that_cannot_be_promoted_is_not_stopped(
 
 
 @pytest.mark.long
-def test_a_standby_whose_archive_is_lost_too_is_promoted_by_its_furthest_replica(
-    machine: StateMachine, tmp_path: Path
-) -> None:
+def test_promote_without_archive_uses_the_most_advanced_replica(machine: StateMachine, tmp_path: Path) -> None:
     (tmp_path / "archive").rename(tmp_path / "lost")
     assert "add --without-archive" in refused(tmp_path / "standby", ExitCode.DATA_MISSING)
     apply_all(machine, RECORDS[FIRST:SECOND])
@@ -318,7 +320,7 @@ def further_blocks(machine: StateMachine, behind: StateMachine) -> list[bytes]:
 
 
 @pytest.mark.long
-def test_an_archive_that_was_set_back_is_refused(machine: StateMachine, tmp_path: Path) -> None:
+def test_promote_refuses_an_archive_older_than_the_standby(machine: StateMachine, tmp_path: Path) -> None:
     with opened(tmp_path / "older", ROOMY) as older:
         apply_all(older, RECORDS[: FIRST - 10])
         (tmp_path / "archive").rename(tmp_path / "newest")
@@ -345,7 +347,7 @@ def replica_of(machine: StateMachine) -> Any:
     )
 
 
-async def test_a_standby_waits_for_an_archive_that_is_damaged_or_away(
+async def test_standby_waits_for_a_corrupt_or_unavailable_archive_to_recover(
     machine: StateMachine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its replica would end by a block that does not follow, which the archive's next copy may mend."""
@@ -380,7 +382,7 @@ async def test_a_standby_waits_for_an_archive_that_is_damaged_or_away(
         await following.stop()
 
 
-async def test_a_standby_whose_disk_is_nearly_full_stays_where_it_is(
+async def test_standby_pauses_replay_while_its_disk_is_nearly_full(
     machine: StateMachine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(standby, "ARCHIVE_POLL_INTERVAL_S", 0.01)
@@ -399,7 +401,7 @@ async def test_a_standby_whose_disk_is_nearly_full_stays_where_it_is(
         await following.stop()
 
 
-async def test_a_standby_goes_on_with_the_next_of_several_archives(
+async def test_standby_continues_with_the_next_archive_after_rotation(
     machine: StateMachine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(standby, "ARCHIVE_POLL_INTERVAL_S", 0.01)
@@ -422,7 +424,7 @@ async def test_a_standby_goes_on_with_the_next_of_several_archives(
 
 @pytest.mark.long
 @pytest.mark.parametrize("command", ["restore", "standby", "promote"])
-def test_what_is_made_of_a_secure_cluster_stays_closed_until_it_has_certificates(
+def test_cluster_built_from_a_tls_cluster_archive_requires_certificates(
     machine: StateMachine, tmp_path: Path, command: str
 ) -> None:
     archive, folder = tmp_path / "archive", tmp_path / ("standby" if command == "promote" else "made")
@@ -445,7 +447,7 @@ def test_what_is_made_of_a_secure_cluster_stays_closed_until_it_has_certificates
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("command", ["restore", "standby", "promote"])
-def test_whoever_wants_plain_text_is_told_what_that_means(machine: StateMachine, tmp_path: Path, command: str) -> None:
+def test_opting_out_of_tls_prints_an_open_access_warning(machine: StateMachine, tmp_path: Path, command: str) -> None:
     archive, folder = tmp_path / "archive", tmp_path / ("standby" if command == "promote" else "made")
     open_archive(archive, CLUSTER, secure=True).__exit__(None, None, None)
     words = [command, "--folder", folder] if command == "promote" else [command, archive, "--to", folder]
@@ -454,7 +456,7 @@ def test_whoever_wants_plain_text_is_told_what_that_means(machine: StateMachine,
     assert load_operator_credentials(load_config(folder / "cluster.yml")) is None
 
 
-def test_a_standby_that_is_half_switched_is_not_called_closed(machine: StateMachine, tmp_path: Path) -> None:
+def test_promote_warns_of_open_access_if_plaintext_is_still_accepted(machine: StateMachine, tmp_path: Path) -> None:
     path = tmp_path / "standby/cluster.yml"
     path.write_text(f"{path.read_text()}\nsecurity: {{plain: accepted}}\n")
     said = asked("promote", "--folder", path.parent).output
@@ -462,15 +464,13 @@ def test_a_standby_that_is_half_switched_is_not_called_closed(machine: StateMach
 
 
 @pytest.mark.parametrize("has_certificates", [False, True])
-def test_who_follows_a_cluster_notes_that_it_got_certificates(tmp_path: Path, has_certificates: bool) -> None:
+def test_archive_is_marked_secure_if_its_cluster_has_certificates(tmp_path: Path, has_certificates: bool) -> None:
     mark_secure_if_tls(tmp_path, lambda: DescribeClusterResponse(has_certificates=has_certificates))
     assert is_secure(tmp_path) == has_certificates
 
 
 @pytest.mark.long
-def test_certificates_of_the_cluster_that_a_standby_followed_are_made_anew(
-    machine: StateMachine, tmp_path: Path
-) -> None:
+def test_certificates_are_reissued_after_a_standby_is_promoted(machine: StateMachine, tmp_path: Path) -> None:
     open_archive(tmp_path / "archive", CLUSTER, secure=True).__exit__(None, None, None)
     folder = tmp_path / "another"
     assert asked("standby", tmp_path / "archive", "--to", folder).exit_code == 0

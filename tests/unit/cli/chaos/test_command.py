@@ -45,13 +45,13 @@ def judged(path: Path, *options: str) -> Result:
     return CliRunner().invoke(posting_engine, ["chaos", "judge", str(path), *options])
 
 
-def test_a_run_that_kept_its_promises_has_passed(tmp_path: Path) -> None:
+def test_history_without_violations_prints_passed_and_exits_zero(tmp_path: Path) -> None:
     done = judged(history(tmp_path / "run.jsonl"))
     assert done.exit_code == 0, done.output
     assert done.output.splitlines()[-1] == "PASSED"
 
 
-def test_money_that_was_made_breaks_a_promise(tmp_path: Path) -> None:
+def test_created_money_prints_broken_and_exits_check_failed(tmp_path: Path) -> None:
     done = judged(history(tmp_path / "run.jsonl", amount=6))
     assert isinstance(done.exception, EngineStopped)
     assert done.exception.code is ExitCode.CHECK_FAILED
@@ -59,14 +59,14 @@ def test_money_that_was_made_breaks_a_promise(tmp_path: Path) -> None:
     assert done.output.splitlines()[-1] == "BROKEN"
 
 
-def test_what_was_never_answered_is_neither(tmp_path: Path) -> None:
+def test_call_without_a_response_prints_unknown_and_exits_incomplete(tmp_path: Path) -> None:
     done = judged(history(tmp_path / "run.jsonl", is_answered=False))
     assert isinstance(done.exception, EngineStopped)
     assert done.exception.code is ExitCode.INCOMPLETE
     assert done.output.splitlines()[-1] == "UNKNOWN"
 
 
-def test_the_report_lies_beside_the_history_and_notes_stay_text(tmp_path: Path) -> None:
+def test_reports_are_written_next_to_the_history_with_notes_html_escaped(tmp_path: Path) -> None:
     done = judged(history(tmp_path / "run.jsonl"), "--json")
     told = json.loads((tmp_path / "run.json").read_text())
     assert told == json.loads(done.output)
@@ -76,7 +76,7 @@ def test_the_report_lies_beside_the_history_and_notes_stay_text(tmp_path: Path) 
     assert "<b>killed" not in page
 
 
-def test_faults_are_counted_by_kind_and_what_was_not_mended_is_told(tmp_path: Path) -> None:
+def test_report_counts_faults_by_kind_and_lists_unrepaired_ones(tmp_path: Path) -> None:
     path = history(tmp_path / "run.jsonl")
     with HistoryWriter.reopen(path)[0] as writer:
         for at_ns, text, kind in (
@@ -94,7 +94,7 @@ def test_faults_are_counted_by_kind_and_what_was_not_mended_is_told(tmp_path: Pa
     assert "+5 s" not in told.output
 
 
-def test_the_report_never_takes_the_place_of_the_history(tmp_path: Path) -> None:
+def test_report_never_overwrites_the_history_file(tmp_path: Path) -> None:
     path = history(tmp_path / "run.json")
     before = path.read_bytes()
     assert judged(path).exit_code == 0
@@ -102,7 +102,7 @@ def test_the_report_never_takes_the_place_of_the_history(tmp_path: Path) -> None
     assert judged(path).exit_code == 0
 
 
-def test_a_file_that_is_no_history_is_refused(tmp_path: Path) -> None:
+def test_invalid_history_file_is_a_usage_error(tmp_path: Path) -> None:
     path = tmp_path / "other"
     path.write_text("hello\n")
     done = judged(path)
@@ -110,7 +110,7 @@ def test_a_file_that_is_no_history_is_refused(tmp_path: Path) -> None:
     assert done.exception.code is ExitCode.USAGE
 
 
-def test_a_folder_with_anything_in_it_is_not_broken(tmp_path: Path) -> None:
+def test_chaos_start_refuses_a_non_empty_folder(tmp_path: Path) -> None:
     (tmp_path / "ledger").mkdir()
     (tmp_path / "ledger" / "cluster.yml").write_text("somebody's\n")
     options = ["--start", str(tmp_path / "ledger"), "--history", str(tmp_path / "run.jsonl")]
@@ -120,13 +120,13 @@ def test_a_folder_with_anything_in_it_is_not_broken(tmp_path: Path) -> None:
     assert [one.name for one in (tmp_path / "ledger").iterdir()] == ["cluster.yml"]
 
 
-def test_a_history_without_a_folder_is_refused_before_anything_is_asked(tmp_path: Path) -> None:
+def test_history_path_in_a_missing_folder_is_a_usage_error(tmp_path: Path) -> None:
     done = CliRunner().invoke(posting_engine, ["chaos", "--history", str(tmp_path / "none" / "run.jsonl")])
     assert isinstance(done.exception, EngineStopped)
     assert done.exception.code is ExitCode.USAGE
 
 
-def test_waits_are_told_from_the_first_call_on_and_a_fault_noted_by_hand_hits_what_comes_next(tmp_path: Path) -> None:
+def test_waits_count_from_the_first_attempt_and_are_attributed_to_manual_faults(tmp_path: Path) -> None:
     path, second_ns = tmp_path / "run.jsonl", 10**9
     with HistoryWriter(path) as writer:
         writer.write_header("r", {name: RunAccount(name * 32) for name in "ab"}, began_at="", ledger=7)
@@ -148,13 +148,13 @@ def test_waits_are_told_from_the_first_call_on_and_a_fault_noted_by_hand_hits_wh
     assert (told["faults"][0]["under_way"], told["faults"][0]["longest_wait_s"]) == (1, 10.0)
 
 
-def test_only_a_cluster_that_runs_here_can_be_killed(tmp_path: Path) -> None:
+def test_break_option_requires_a_locally_running_cluster(tmp_path: Path) -> None:
     done = CliRunner().invoke(posting_engine, ["chaos", "--break", "--folder", str(tmp_path)])
     assert isinstance(done.exception, EngineStopped)
     assert done.exception.code is ExitCode.USAGE
 
 
-def test_what_was_never_answered_is_told_in_words(tmp_path: Path) -> None:
+def test_call_without_a_response_is_not_printed_as_infinite_latency(tmp_path: Path) -> None:
     path = history(tmp_path / "run.jsonl")
     with HistoryWriter.reopen(path)[0] as writer:
         writer.write_request(50, POST, "payments", legs=[LEG._replace(id="02" * 16)])
@@ -164,7 +164,7 @@ def test_what_was_never_answered_is_told_in_words(tmp_path: Path) -> None:
     assert "inf" not in told
 
 
-def test_a_mistyped_note_is_named_and_costs_no_verdict(tmp_path: Path) -> None:
+def test_malformed_note_is_reported_without_failing_the_check(tmp_path: Path) -> None:
     path = history(tmp_path / "run.jsonl")
     with path.open("a") as file:
         file.write("killed a\n")
@@ -173,7 +173,9 @@ def test_a_mistyped_note_is_named_and_costs_no_verdict(tmp_path: Path) -> None:
     assert "skipped line 11, 'killed a'" in done.output
 
 
-def test_ctrl_c_before_the_load_is_no_bug(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ctrl_c_before_the_load_exits_incomplete_with_a_short_message(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def stopped(*_: object) -> None:
         raise KeyboardInterrupt
 

@@ -34,7 +34,7 @@ async def until_up(one: SupervisedProcess, starts: int) -> None:
             await asyncio.sleep(0.01)
 
 
-async def test_a_killed_process_is_started_again_and_stops_clean(tmp_path: Path) -> None:
+async def test_killed_process_is_restarted_and_then_stops_cleanly(tmp_path: Path) -> None:
     statuses: list[int] = []
     one = child(WAITS, tmp_path)
     one.start(lambda _, status: statuses.append(status))
@@ -48,7 +48,7 @@ async def test_a_killed_process_is_started_again_and_stops_clean(tmp_path: Path)
     assert one.pid is None
 
 
-async def test_a_process_whose_data_is_damaged_stays_down(tmp_path: Path) -> None:
+async def test_process_that_exits_with_damaged_data_is_not_restarted(tmp_path: Path) -> None:
     fell = asyncio.Event()
     one = child(f"print('the log is damaged'); raise SystemExit({ExitCode.DATA_DAMAGED:d})", tmp_path)
     one.start(lambda *_: fell.set())
@@ -58,7 +58,7 @@ async def test_a_process_whose_data_is_damaged_stays_down(tmp_path: Path) -> Non
     assert await one.stop(WAITS_S_MAX), "it did not run any more"
 
 
-async def test_a_cluster_does_not_wait_for_a_process_that_stays_down(tmp_path: Path) -> None:
+async def test_startup_does_not_wait_for_a_permanently_failed_process(tmp_path: Path) -> None:
     script = f"raise SystemExit({ExitCode.DATA_MISSING:d})"
     one = SupervisedProcess(
         "node", [sys.executable, "-c", script], group=0, address="127.0.0.1:1", log=tmp_path / "node.log"
@@ -68,7 +68,7 @@ async def test_a_cluster_does_not_wait_for_a_process_that_stays_down(tmp_path: P
     assert one.gave_up == ExitCode.DATA_MISSING
 
 
-async def test_a_process_whose_output_cannot_be_written_is_tried_again(tmp_path: Path) -> None:
+async def test_start_is_retried_if_the_log_file_cannot_be_opened(tmp_path: Path) -> None:
     statuses: list[int] = []
     one = child(WAITS, tmp_path / "away")
     one.start(lambda _, status: statuses.append(status))
@@ -134,7 +134,7 @@ async def test_a_process_that_is_still_being_started_can_be_stopped(tmp_path: Pa
 
 @pytest.mark.long
 @pytest.mark.parametrize(("set_by_hand", "complaints"), [(None, 0), ("nonsense", 1)])
-async def test_grpc_knows_what_servers_ask_of_it_unless_somebody_asks_otherwise(
+async def test_default_grpc_experiments_are_valid_and_can_be_overridden(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, set_by_hand: str | None, complaints: int
 ) -> None:
     monkeypatch.delenv("GRPC_EXPERIMENTS", raising=False)

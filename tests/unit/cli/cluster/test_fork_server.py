@@ -35,7 +35,7 @@ async def ended(server: ForkServer, arguments: list[str], output: Path) -> int:
 
 
 @pytest.mark.long
-async def test_a_fork_runs_the_command_adds_to_its_output_and_its_exit_status_is_told(
+async def test_forked_child_runs_its_command_appends_output_and_reports_its_status(
     server: ForkServer, tmp_path: Path
 ) -> None:
     output = tmp_path / "output.log"
@@ -47,7 +47,7 @@ async def test_a_fork_runs_the_command_adds_to_its_output_and_its_exit_status_is
 
 
 @pytest.mark.long
-async def test_a_killed_fork_is_told_of_with_its_signal_and_others_go_on(
+async def test_killed_child_reports_its_signal_and_siblings_keep_running(
     server: ForkServer, serving: list[str], tmp_path: Path
 ) -> None:
     async with asyncio.timeout(WAITS_S_MAX):
@@ -66,7 +66,7 @@ async def test_a_killed_fork_is_told_of_with_its_signal_and_others_go_on(
 
 
 @pytest.mark.long
-async def test_forks_end_with_the_fork_server_and_another_one_makes_them_anew(
+async def test_children_exit_with_the_fork_server_and_restart_under_a_new_one(
     server: ForkServer, serving: list[str], tmp_path: Path
 ) -> None:
     statuses: list[int] = []
@@ -99,7 +99,7 @@ os.fork = failing
 
 
 @pytest.mark.long
-async def test_a_process_that_cannot_be_started_ends_no_other_one(serving: list[str], tmp_path: Path) -> None:
+async def test_failed_fork_does_not_affect_running_children(serving: list[str], tmp_path: Path) -> None:
     (tmp_path / "sitecustomize.py").write_text(NO_MEMORY_ONCE)
     server = ForkServer(tmp_path / "fork-server.log", environment={"PYTHONPATH": str(tmp_path)})
     async with asyncio.timeout(WAITS_S_MAX):
@@ -123,9 +123,7 @@ if "cli.cluster.fork_server" in sys.orig_argv:
 
 
 @pytest.mark.long
-async def test_a_process_that_starts_after_an_upgrade_goes_by_the_code_that_was_loaded(
-    serving: list[str], tmp_path: Path
-) -> None:
+async def test_child_forked_after_an_upgrade_runs_the_preloaded_code(serving: list[str], tmp_path: Path) -> None:
     (tmp_path / "sitecustomize.py").write_text(UPGRADED)
     server = ForkServer(tmp_path / "fork-server.log", environment={"PYTHONPATH": str(tmp_path)})
     output, unknown = tmp_path / "node.log", ["node", *serving[1:], "--replica", "nobody"]
@@ -134,7 +132,7 @@ async def test_a_process_that_starts_after_an_upgrade_goes_by_the_code_that_was_
     assert ("nobody" in output.read_text(), "compiled anew" in output.read_text()) == (True, False)
 
 
-async def test_a_fork_server_that_cannot_start_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_fork_server_startup_failure_points_to_its_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYTHONHOME", str(tmp_path))
     broken = ForkServer(tmp_path / "fork-server.log")
     with pytest.raises(ConnectionError, match="see fork-server"):
@@ -143,7 +141,7 @@ async def test_a_fork_server_that_cannot_start_is_named(tmp_path: Path, monkeypa
     broken.close()
 
 
-async def test_a_fork_server_that_ends_before_it_is_asked_is_named(
+async def test_fork_server_exit_before_a_request_points_to_its_log(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     broken = ForkServer(tmp_path / "fork-server.log")
@@ -156,7 +154,7 @@ async def test_a_fork_server_that_ends_before_it_is_asked_is_named(
         await fork(broken, VERSION, tmp_path / "output.log")
 
 
-def test_a_request_over_the_limit_is_refused(server: ForkServer) -> None:
+def test_oversized_fork_request_is_rejected(server: ForkServer) -> None:
     with pytest.raises(EngineStopped, match="too long"):
         asyncio.run(fork(server, ["x" * 70_000], Path("output.log")))
 

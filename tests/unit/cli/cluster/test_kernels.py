@@ -26,7 +26,7 @@ def nothing_compiled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterato
 
 
 @pytest.mark.long
-def test_it_says_why_and_how_far_it_is_and_does_it_once(nothing_compiled: Path) -> None:
+def test_kernel_compilation_reports_progress_and_runs_only_once(nothing_compiled: Path) -> None:
     said: list[str] = []
     kernels.compile_once(said.append)
     assert said[0].startswith("Compiling the engine's kernels, once for this installation: no machine code for this")
@@ -52,13 +52,13 @@ def test_the_progress_does_not_count_functions_that_an_earlier_version_compiled(
     assert messages[-2].startswith("1 of ")
 
 
-def test_a_folder_that_cannot_be_written_is_named_before_any_work(nothing_compiled: Path) -> None:
+def test_unwritable_cache_folder_is_reported_before_compiling(nothing_compiled: Path) -> None:
     nothing_compiled.touch()
     with pytest.raises(EngineStopped, match=r"cannot be written: name another one with NUMBA_CACHE_DIR"):
         kernels.compile_once(lambda _: None)
 
 
-def test_who_compiles_can_be_stopped_and_leaves_no_process(tmp_path: Path) -> None:
+def test_interrupting_compilation_leaves_no_worker_process(tmp_path: Path) -> None:
     (tmp_path / "blocks.py").write_text("import os, time\nprint('pid', os.getpid(), flush=True)\ntime.sleep(3600)\n")
     script = "\n".join(
         (
@@ -77,13 +77,13 @@ def test_who_compiles_can_be_stopped_and_leaves_no_process(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize(("told", "share"), [("150000 100000", 1), ("50000 100000", 1), ("max 100000", None)])
-def test_a_containers_share_of_processors_bounds_the_work(tmp_path: Path, told: str, share: int | None) -> None:
+def test_usable_cpu_count_respects_the_container_quota(tmp_path: Path, told: str, share: int | None) -> None:
     (tmp_path / "cpu.max").write_text(f"{told}\n")
     assert kernels.count_usable_cpus(tmp_path / "cpu.max") == (share or len(os.sched_getaffinity(0)))
 
 
 @pytest.mark.long
-def test_all_machine_code_is_copied_for_a_wheel(tmp_path: Path) -> None:
+def test_kernel_cache_copied_for_a_wheel_has_no_misses(tmp_path: Path) -> None:
     kernels.copy_into(tmp_path, lambda _: None)
     script = "\n".join(
         (

@@ -49,11 +49,11 @@ def started() -> Iterator[Started]:
         yield Started(above.pid, json.loads(above.stdout.readline()))
 
 
-def test_those_below_one_process_are_found(started: Started) -> None:
+def test_server_processes_under_a_supervisor_are_found_by_name(started: Started) -> None:
     assert find_server_processes(started.above) == {
         name: pid for name, pid in started.pids.items() if "not" not in name
     }
 
 
-def test_those_of_another_cluster_are_not(started: Started) -> None:
+def test_server_processes_of_another_supervisor_are_not_returned(started: Started) -> None:
     assert find_server_processes(started.pids["router 0"]) == {}

@@ -66,7 +66,9 @@ SILENT: dict[str, Any] = {"version": ""}
         (group({}, {"version": "1.10"}, {}), "runs version 1.10, but the installed version 1.3"),
     ],
 )
-def test_what_would_be_refused_is_said_with_its_reason(described: DescribeClusterResponse, sentence: str) -> None:
+def test_upgrade_precheck_reports_each_obstacle_with_its_reason(
+    described: DescribeClusterResponse, sentence: str
+) -> None:
     refused, notes = check_upgrade(described, "1.3")
     assert len(refused) == bool(sentence), refused
     assert sentence in "".join(refused)
@@ -74,7 +76,7 @@ def test_what_would_be_refused_is_said_with_its_reason(described: DescribeCluste
 
 
 @pytest.mark.parametrize(("runs", "said"), [("1.2", "runs version 1.2, but this"), ("", "runs an older version")])
-def test_a_router_with_other_code_is_named(tmp_path: Path, runs: str, said: str) -> None:
+def test_router_running_the_wrong_version_is_reported(tmp_path: Path, runs: str, said: str) -> None:
     target = ClusterTarget(None, tmp_path, 0.3, None, None, None, None)
     with serving({"DescribeCluster": DescribeClusterResponse(router_version=runs)}) as address:
         require_router_version(address, target._replace(deadline=60), runs)
@@ -87,7 +89,7 @@ def test_a_router_with_other_code_is_named(tmp_path: Path, runs: str, said: str)
     ("voters", "in_file", "advice"),
     [("abcde", "abc", "a b c"), ("abc", "cde", "c d"), ("abc", "abc", ""), ("abc", "abcde", ""), ("", "a", "")],
 )
-def test_a_file_that_lacks_a_voter_is_not_gone_by(tmp_path: Path, voters: str, in_file: str, advice: str) -> None:
+def test_cluster_file_that_omits_a_voter_is_rejected(tmp_path: Path, voters: str, in_file: str, advice: str) -> None:
     replicas = tuple(
         ReplicaConfig(id=one, peer=free_address(), grpc=free_address(), folder=str(tmp_path / one)) for one in in_file
     )
@@ -109,7 +111,7 @@ def test_a_file_that_lacks_a_voter_is_not_gone_by(tmp_path: Path, voters: str, i
             _require_no_omitted_members(config, tmp_path / "logs")
 
 
-def test_an_upgrade_says_what_it_waits_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_upgrade_prints_which_replica_it_is_waiting_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     said = queue.Queue[str]()
 
     def never_restarted(*_: object) -> None:
@@ -123,7 +125,7 @@ def test_an_upgrade_says_what_it_waits_for(tmp_path: Path, monkeypatch: pytest.M
         upgrade._restart_all(cast(Any, None), target, cluster(tmp_path), ["true"], "1.3")
 
 
-def test_an_upgrade_restarts_nobody_whom_the_leader_needs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_upgrade_does_not_restart_a_replica_needed_for_quorum(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def holds(*_: object) -> bool:
         return True
 
@@ -141,17 +143,17 @@ def test_an_upgrade_restarts_nobody_whom_the_leader_needs(tmp_path: Path, monkey
         upgrade._restart_all(cast(Any, None), target, cluster(tmp_path), ["false"], "1.3")
 
 
-def test_an_upgrade_asks_for_no_leader_that_would_be_refused() -> None:
+def test_upgrade_never_picks_an_ineligible_replica_as_the_next_leader() -> None:
     (told,) = group({"voters": "abc"}, {}, {"clock_warning": "set it"}, {}).groups
     assert (choose_next_leader(told, ["b", "c", "d"]), choose_next_leader(told, ["c", "d"])) == ("b", "")
 
 
-def test_who_runs_for_longer_than_the_upgrade_took_was_not_restarted() -> None:
+def test_replica_with_uptime_longer_than_the_upgrade_counts_as_not_restarted() -> None:
     described = group({"uptime_ms": 4_000}, {"uptime_ms": 6_000}, SILENT)
     assert find_unrestarted_replicas(described, 5.0) == ["replica b of group 0"]
 
 
-def test_who_was_restarted_with_other_code_of_the_same_number_is_named(
+def test_replica_with_the_same_version_number_but_different_code_is_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(process, "__file__", str(tmp_path / "engine/rpc/process/process.py"))

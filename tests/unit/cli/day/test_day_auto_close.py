@@ -39,7 +39,7 @@ def closing(fault: Fault, closed: BusinessDay = BEFORE) -> tuple[ClusterReader, 
 
 
 @pytest.mark.parametrize("fault", [EARLY, overloaded("others are closing days"), outcome_unknown("the leader changed")])
-def test_what_passes_by_itself_is_tried_again(
+def test_auto_close_retries_transient_errors(
     fault: Fault, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(day, "RETRY_PAUSE_S", 0.0)
@@ -55,14 +55,14 @@ def test_what_passes_by_itself_is_tried_again(
     ("fault", "closed"),
     [(Fault(PERMISSION_DENIED, Reason.ROLE_MISSING, "you lack a role"), BEFORE), (EARLY, BusinessDay(cut=9))],
 )
-def test_what_needs_an_operator_ends_it(fault: Fault, closed: BusinessDay) -> None:
+def test_auto_close_exits_on_errors_that_need_an_operator(fault: Fault, closed: BusinessDay) -> None:
     cluster, _ = closing(fault, closed)
     with pytest.raises(EngineStopped, match=fault.message):
         day.close_next_day(cluster, "me", as_json=False)
 
 
 @pytest.mark.parametrize(("options", "changes"), [([], False), (["--zone", "UTC"], True), (["--weekend", ""], True)])
-def test_a_calendar_that_some_groups_have_already_is_sent_again_to_all(
+def test_calendar_change_is_resent_even_if_some_groups_already_have_it(
     options: list[str], changes: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     days, asked = BusinessDays(calendar=BusinessCalendar(time_zone="UTC", ends=1440), next=OVER), list[str]()

@@ -56,7 +56,9 @@ def told(since_ns: int, count: int) -> bytes:
         ([block(2600, told(2001, 4)), block(1700, told(1600, 1), rows=0)], DuplicateCount(1, False)),
     ],
 )
-def test_a_day_has_what_was_answered_in_it(blocks: list[Block], found: DuplicateCount) -> None:
+def test_duplicate_count_includes_only_responses_within_the_business_day(
+    blocks: list[Block], found: DuplicateCount
+) -> None:
     day = DayDuplicateCounter(BEGIN, CUT)
     for one in blocks:
         day.add(one)
@@ -75,5 +77,5 @@ def test_a_day_has_what_was_answered_in_it(blocks: list[Block], found: Duplicate
         ([GroupDay(), GroupDay()], "duplicates: not counted, as an older version ran"),
     ],
 )
-def test_a_report_says_what_is_not_known(groups: list[GroupDay], words: str) -> None:
+def test_day_report_states_when_the_duplicate_count_is_unknown(groups: list[GroupDay], words: str) -> None:
     assert words in "\n".join(format_summary_lines(build_report("2026-01-01", "2026-01-01", groups, {})))

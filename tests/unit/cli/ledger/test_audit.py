@@ -19,7 +19,7 @@ def sums(debits: int, credits: int) -> LedgerTrialBalance:
     return LedgerTrialBalance(ledger=1, debits_posted=Uint128(low=debits), credits_posted=Uint128(low=credits))
 
 
-def test_a_group_without_accounts_balances() -> None:
+def test_audit_passes_for_a_group_without_accounts() -> None:
     require_balanced([GroupAudit(balanced=True), GroupAudit(balanced=True, trial_balances=[sums(5, 5)])])
 
 
@@ -31,7 +31,7 @@ def test_a_group_without_accounts_balances() -> None:
         GroupAudit(balanced=True, trial_balances=[sums(5, 5), sums(5, 6)]),
     ],
 )
-def test_a_group_whose_word_or_sums_differ_fails_the_check(group: GroupAudit) -> None:
+def test_audit_fails_if_a_group_reports_imbalance_or_its_sums_differ(group: GroupAudit) -> None:
     with pytest.raises(EngineStopped, match="is not balanced") as stopped:
         require_balanced([group])
     assert stopped.value.code == ExitCode.CHECK_FAILED
@@ -39,7 +39,7 @@ def test_a_group_whose_word_or_sums_differ_fails_the_check(group: GroupAudit) ->
 
 @pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("total", [(1 << 128) - 1, 1 << 128, 5 * (1 << 128) + 7, (1 << 191) + 1])
-def test_sums_are_shown_whole_at_any_size(total: int) -> None:
+def test_audit_prints_sums_beyond_128_bits_exactly(total: int) -> None:
     """Four accounts of 2^126 each are enough to pass 128 bits."""
     balance = TrialBalance(1, 4, total, total, total - 1, total - 1)
     group = GroupAudit(balanced=True, trial_balances=[trial_balance_message(balance, total - 1)])
@@ -51,13 +51,13 @@ def test_sums_are_shown_whole_at_any_size(total: int) -> None:
     assert (ledger["debits_posted"], ledger["credits_reserved"]) == (total, total - 1)
 
 
-def test_sums_that_differ_above_their_128_bits_do_differ() -> None:
+def test_audit_detects_sums_that_differ_only_above_128_bits() -> None:
     uneven = trial_balance_message(TrialBalance(1, 4, 1 << 128, 0, 0, 0), 0)
     with pytest.raises(EngineStopped, match="is not balanced"):
         require_balanced([GroupAudit(balanced=True, trial_balances=[uneven])])
 
 
-def test_old_programs_see_equal_sums_where_they_are_equal() -> None:
+def test_equal_wide_sums_stay_equal_for_clients_that_read_only_128_bits() -> None:
     """They read the lower 128 bits alone."""
     sums = trial_balance_message(TrialBalance(1, 4, 5 << 128, 5 << 128, 0, 0), 0)
     assert sums.debits_posted == sums.credits_posted == Uint128()

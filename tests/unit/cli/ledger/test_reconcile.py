@@ -63,37 +63,37 @@ def unexplained(audits: list[GroupAudit], *chains: OpenChain, missing: tuple[int
     return [state.unexplained for state in reconcile_pairs(audits, chains, missing)]
 
 
-def test_at_rest_the_two_balances_of_a_pair_add_up_to_zero() -> None:
+def test_transit_balances_of_two_idle_groups_sum_to_zero() -> None:
     (state,) = reconcile_pairs([audit(0, g1=30), audit(1, g0=-30)], [])
     assert state == GroupPairBalance((0, 1), 1, 30, -30, 0, 0)
     assert (state.difference, state.unexplained) == (0, 0)
 
 
-def test_what_the_decider_posted_and_the_other_group_has_open_explains_the_difference() -> None:
+def test_transfer_posted_only_by_the_coordinator_explains_a_transit_difference() -> None:
     audits = [audit(0, g1=0), audit(1, g0=-30)]
     assert unexplained(audits, opened(0, (0, 1, 30))) == [0]
     assert unexplained(audits) == [-30]
     assert unexplained(audits, opened(0, (0, 1, 29))) == [-1]
 
 
-def test_what_is_not_decided_yet_moves_nothing() -> None:
+def test_undecided_transaction_does_not_affect_transit_balances() -> None:
     (state,) = reconcile_pairs([audit(0, g1=0), audit(1, g0=0)], [opened(0, (0, 1, 30), state=OPEN)])
     assert (state.unexplained, state.undecided) == (0, 1)
 
 
-def test_a_chain_of_three_groups_is_explained_pair_by_pair() -> None:
+def test_three_group_chain_is_reconciled_per_pair_of_groups() -> None:
     """Group 2 decided; group 0 has committed, group 1 has not."""
     legs = ((0, 1, 50), (1, 2, 40))
     audits = [audit(0, g1=50), audit(1, g0=0, g2=0), audit(2, g1=-40)]
     assert unexplained(audits, opened(1, *legs)) == [0, 0]
 
 
-def test_a_reversal_runs_the_other_way_and_a_hold_moves_nothing() -> None:
+def test_in_flight_reversal_counts_negatively_and_a_reservation_as_zero() -> None:
     assert unexplained([audit(0, g1=0), audit(1, g0=30)], opened(0, (0, 1, 30), kind=REVERSE)) == [0]
     assert unexplained([audit(0, g1=0), audit(1, g0=0)], opened(0, (0, 1, 30), kind=RESERVE)) == [0]
 
 
-def test_a_pair_of_which_one_did_not_answer_is_not_compared() -> None:
+def test_pair_with_an_unavailable_group_is_not_compared() -> None:
     (state,) = reconcile_pairs([audit(0, g1=30)], [opened(0, (0, 1, 5), state=OPEN)], missing=[1])
     assert (state.lower, state.higher, state.difference, state.unexplained) == (30, None, None, None)
     assert (state.on_its_way, state.undecided, state.moves) == (None, None, None), "it may have more open"
@@ -101,7 +101,7 @@ def test_a_pair_of_which_one_did_not_answer_is_not_compared() -> None:
     assert unexplained(audits, missing=(2,)) == [-1, None], "the others are"
 
 
-def test_a_chain_of_which_nobody_knows_the_decision_leaves_a_difference_open_but_hides_no_agreement() -> None:
+def test_unknown_decision_makes_only_nonzero_differences_indeterminate() -> None:
     chain = opened(1, (0, 1, 30), (1, 2, 5), state=NOT_KNOWN)
     assert unexplained([audit(0, g1=30), audit(1, g0=0)], chain, missing=(2,)) == [None, None]
     assert unexplained([audit(0, g1=0), audit(1, g0=0)], chain, missing=(2,)) == [0, None]
@@ -109,20 +109,20 @@ def test_a_chain_of_which_nobody_knows_the_decision_leaves_a_difference_open_but
     assert (state.on_its_way, state.undecided, state.unknown) == (None, None, 1), "it is one of the two"
 
 
-def test_balances_that_have_turned_over_are_compared_all_the_same() -> None:
+def test_transit_balances_are_compared_correctly_after_wraparound() -> None:
     most = (1 << 127) - 1
     audits = [audit(0, g1=-most - 1), audit(1, g0=most)]
     assert unexplained(audits) == [-1]
     assert unexplained(audits, opened(0, (0, 1, 1))) == [0]
 
 
-def test_moves_between_buckets_are_told_from_what_callers_asked_for() -> None:
+def test_bucket_moves_are_distinguished_from_client_transfers() -> None:
     share = share_id(1, 7)
     legs = [OpenLeg(debit_account=share, credit_account=other) for other in (share, b"b" * 16, b"\xff" * 16)]
     assert [is_bucket_move(OpenChain(legs=[leg])) for leg in legs] == [True, False, False]
 
 
-def test_an_id_that_two_groups_posted_is_named_once_with_both_transfers() -> None:
+def test_id_posted_in_two_groups_is_reported_with_both_transfers() -> None:
     def stored(group: int, amount: int) -> StoredTransfer:
         accounts = {"debit_account": bytes([group + 1]) * 16, "credit_account": bytes([group + 5]) * 16}
         asked = Transfer(id=b"i" * 16, kind=POST, ledger=1, **accounts)
@@ -146,7 +146,7 @@ def test_an_id_that_two_groups_posted_is_named_once_with_both_transfers() -> Non
     assert code == ExitCode.CHECK_FAILED
 
 
-def test_the_groups_of_a_difference_are_named_beside_what_each_says() -> None:
+def test_reconcile_prints_each_group_next_to_its_transit_balance() -> None:
     answers = {
         "DescribeCluster": described(leader(0), leader(1)),
         "Audit": AuditResponse(groups=[audit(0, g1=-500), audit(1, g0=500)]),
@@ -159,7 +159,7 @@ def test_the_groups_of_a_difference_are_named_beside_what_each_says() -> None:
     assert line.split()[:5] == ["EUR", "0", "-5.00", "1", "5.00"]
 
 
-def test_what_nobody_can_tell_is_a_question_mark_and_null_and_no_zero() -> None:
+def test_unknown_values_print_as_a_question_mark_or_null_instead_of_zero() -> None:
     gone = UnreachableGroup(group=1, fault=Status(code=UNAVAILABLE, message="group 1 does not answer"))
     own = audit(0, g1=500)
     own.balanced = True

@@ -10,7 +10,7 @@ from postingengine.v1.transfer_pb2 import ReservationState, StoredTransfer, Tran
 HOUR_S = 3600
 
 
-def test_a_hold_whose_time_is_up_waits_for_no_commit() -> None:
+def test_expired_reservation_is_shown_as_waiting_for_its_coordinator() -> None:
     def waits(age_s: int, timeout_s: int) -> str:
         held = StoredTransfer(
             transfer=Transfer(timeout_s=timeout_s),
@@ -25,7 +25,7 @@ def test_a_hold_whose_time_is_up_waits_for_no_commit() -> None:
     assert waits(2 * HOUR_S, HOUR_S) == "group 1 to say how it ended: its time was up at then"
 
 
-def test_of_two_payments_with_one_id_each_has_its_own_caller() -> None:
+def test_two_transfers_with_the_same_id_each_show_their_own_caller() -> None:
     id = bytes([7] * 16)
     asked = [
         TransferEvent(transfer_id=id, group=group, asked_by=f"caller {group}", asked_at=9 - group) for group in (0, 1)

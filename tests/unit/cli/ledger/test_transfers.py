@@ -30,12 +30,12 @@ def payment(kind: TransferKind = TransferKind.TRANSFER_KIND_POST, **fields: Any)
     return ListOpenResponse(chains=[OpenChain(id=leg.id, legs=[leg], timestamp=7, waits_for=[1], **fields)])
 
 
-def test_where_nobody_can_tell_what_is_on_its_way_that_is_said() -> None:
+def test_search_reports_an_error_if_in_flight_transfers_cannot_be_read() -> None:
     told = search_transfers(server(ListOpenResponse(unreachable=[SILENT])), ListTransfersRequest(consistency=STALE), 5)
     assert (told.transfers, told.in_transit_error) == ([], "group 0 has no leader")
 
 
-def test_what_is_decided_by_now_has_its_outcome_and_waits_for_nobody() -> None:
+def test_search_shows_the_outcome_of_a_decided_in_flight_transfer() -> None:
     asked = ListTransfersRequest(account=PAYER, consistency=STALE)
     for state, outcomes, missing in (
         (ChainState.CHAIN_STATE_UNSPECIFIED, [0], [1]),
@@ -47,7 +47,7 @@ def test_what_is_decided_by_now_has_its_outcome_and_waits_for_nobody() -> None:
         assert ([one.outcome for one in told.transfers], told.missing) == (outcomes, missing), state
 
 
-def test_filters_hold_for_what_is_on_its_way() -> None:
+def test_search_filters_apply_to_in_flight_transfers() -> None:
     debit, credit = EntrySide.ENTRY_SIDE_DEBIT, EntrySide.ENTRY_SIDE_CREDIT
 
     def count(kind: TransferKind = TransferKind.TRANSFER_KIND_POST, **asked: Any) -> int:

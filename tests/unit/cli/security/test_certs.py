@@ -45,7 +45,7 @@ def stems(folder: Path, suffix: str) -> set[str]:
     return {path.stem for path in (folder / "certificates").glob(f"*{suffix}")}
 
 
-def test_the_page_for_the_night_renews_what_expires(tmp_path: Path, config: ClusterConfig) -> None:
+def test_runbook_command_renews_expiring_certificates(tmp_path: Path, config: ClusterConfig) -> None:
     certs(tmp_path, "--client", "shop", "--days", "1")
     assert (
         CliRunner().invoke(posting_engine, [*advised("CertificateExpires"), "--folder", str(tmp_path)]).exit_code == 0
@@ -54,7 +54,7 @@ def test_the_page_for_the_night_renews_what_expires(tmp_path: Path, config: Clus
 
 
 @pytest.mark.long
-def test_one_command_makes_all_and_keeps_what_is_there(tmp_path: Path, config: ClusterConfig) -> None:
+def test_certs_creates_all_certificates_and_keeps_existing_ones(tmp_path: Path, config: ClusterConfig) -> None:
     said = certs(tmp_path, "--client", "shop")
     assert f"Write `security: {{}}` into {tmp_path / FILE_NAME}" in said.output
     assert stems(tmp_path, ".pem") == {*NAMES, "client-shop", "ca"}
@@ -70,7 +70,7 @@ def test_one_command_makes_all_and_keeps_what_is_there(tmp_path: Path, config: C
         assert load_security(secure, name) is not None
 
 
-def test_another_authority_signs_requests(tmp_path: Path, config: ClusterConfig) -> None:
+def test_certificates_signed_by_an_external_ca_are_accepted(tmp_path: Path, config: ClusterConfig) -> None:
     company = tmp_path / "company"
     write_new_cluster(company, DEFAULT_LEDGERS, ClusterShape(1, 1))
     certs(company)
@@ -107,7 +107,7 @@ def test_another_authority_signs_requests(tmp_path: Path, config: ClusterConfig)
         ),
     ],
 )
-def test_a_node_names_what_is_wrong_with_its_certificate(tmp_path: Path, config: ClusterConfig, broken, sentence):
+def test_invalid_node_certificate_fails_with_a_specific_reason(tmp_path: Path, config: ClusterConfig, broken, sentence):
     secure = secure_cluster(tmp_path / FILE_NAME)
     broken(tmp_path / "certificates")
     with pytest.raises(EngineStopped, match=sentence) as stopped:
@@ -115,14 +115,14 @@ def test_a_node_names_what_is_wrong_with_its_certificate(tmp_path: Path, config:
     assert stopped.value.code is ExitCode.CONFIG_INVALID
 
 
-def test_an_empty_section_is_refused_instead_of_read_as_none(tmp_path: Path, config: ClusterConfig) -> None:
+def test_empty_security_section_is_rejected(tmp_path: Path, config: ClusterConfig) -> None:
     with (tmp_path / FILE_NAME).open("a") as file:
         file.write("\nsecurity:\n")
     with pytest.raises(EngineStopped, match="security"):
         secure_cluster(tmp_path / FILE_NAME)
 
 
-def test_a_revoked_certificate_is_listed_and_can_be_made_anew(tmp_path: Path, config: ClusterConfig) -> None:
+def test_revoked_certificate_is_added_to_the_crl_and_can_be_reissued(tmp_path: Path, config: ClusterConfig) -> None:
     certs(tmp_path, "--client", "shop")
     folder = tmp_path / "certificates"
     before = {name: (folder / f"{name}.pem").read_bytes() for name in ("client-shop", "node-0-a")}
@@ -139,7 +139,7 @@ def test_a_revoked_certificate_is_listed_and_can_be_made_anew(tmp_path: Path, co
         )
 
 
-def test_of_revocations_at_once_none_is_lost_and_each_can_be_repeated(
+def test_concurrent_revocations_are_not_lost_and_can_be_repeated(
     tmp_path: Path, config: ClusterConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     certs(tmp_path, "--client", "shop")
@@ -159,7 +159,7 @@ def test_of_revocations_at_once_none_is_lost_and_each_can_be_repeated(
     assert len(x509.load_pem_x509_crl((folder / "revoked.pem").read_bytes())) == 1
 
 
-def test_who_is_revoked_has_no_earlier_certificate_left(tmp_path: Path, config: ClusterConfig) -> None:
+def test_revocation_covers_all_earlier_certificates_of_the_client(tmp_path: Path, config: ClusterConfig) -> None:
     """A thief has the one that was there before it was renewed, and that has not expired."""
     folder, serials = tmp_path / "certificates", set[int]()
     for _ in range(3):
@@ -174,7 +174,7 @@ def test_who_is_revoked_has_no_earlier_certificate_left(tmp_path: Path, config: 
 
 
 @pytest.mark.long
-def test_callers_that_were_made_earlier_are_renewed_when_they_must_be(tmp_path: Path, config: ClusterConfig) -> None:
+def test_existing_client_certificates_are_renewed_when_needed(tmp_path: Path, config: ClusterConfig) -> None:
     certs(tmp_path, "--client", "shop", "--days", "10")
     assert "Made" in certs(tmp_path).output, "they expire within 30 days"
     assert "Nothing was made" in certs(tmp_path).output
@@ -185,7 +185,7 @@ def test_callers_that_were_made_earlier_are_renewed_when_they_must_be(tmp_path: 
         assert f"Made {len(NAMES) + 1} files" in certs(tmp_path, "--renew").output, why
 
 
-def test_what_was_made_half_way_is_made_anew(tmp_path: Path, config: ClusterConfig) -> None:
+def test_certificate_with_a_mismatched_key_is_reissued(tmp_path: Path, config: ClusterConfig) -> None:
     certs(tmp_path)
     place = tmp_path / "certificates"
     (place / "node-0-a.key").write_bytes((place / "node-0-b.key").read_bytes())  # and then the disk was full
@@ -193,9 +193,7 @@ def test_what_was_made_half_way_is_made_anew(tmp_path: Path, config: ClusterConf
     assert load_security(secure_cluster(tmp_path / FILE_NAME), node_name(0, "a")) is not None
 
 
-def test_a_process_that_moves_gets_a_certificate_with_its_new_host_beside_all_that_it_had(
-    tmp_path: Path, config: ClusterConfig
-) -> None:
+def test_address_change_reissues_the_certificate_with_old_and_new_hosts(tmp_path: Path, config: ClusterConfig) -> None:
     certs(tmp_path, "--host", "balancer.example")
     path = tmp_path / FILE_NAME
     path.write_text(path.read_text().replace(config.routers[0].grpc, "ledger.example:7000"))
@@ -206,7 +204,7 @@ def test_a_process_that_moves_gets_a_certificate_with_its_new_host_beside_all_th
     assert "Nothing was made" in certs(tmp_path).output
 
 
-def test_the_key_of_an_authority_is_never_written_over(tmp_path: Path, config: ClusterConfig) -> None:
+def test_ca_key_is_never_overwritten(tmp_path: Path, config: ClusterConfig) -> None:
     certs(tmp_path)
     place = tmp_path / "certificates"
     key = (place / "ca.key").read_bytes()
@@ -217,7 +215,7 @@ def test_the_key_of_an_authority_is_never_written_over(tmp_path: Path, config: C
     assert (place / "ca.key").read_bytes() == key
 
 
-def test_another_authority_signs_again_with_the_same_keys(tmp_path: Path, config: ClusterConfig) -> None:
+def test_regenerating_signing_requests_keeps_the_private_keys(tmp_path: Path, config: ClusterConfig) -> None:
     certs(tmp_path, "--requests")
     place = tmp_path / "certificates"
     key = (place / "node-0-a.key").read_bytes()
@@ -229,7 +227,7 @@ def test_another_authority_signs_again_with_the_same_keys(tmp_path: Path, config
     assert (place / "node-0-a.key").read_bytes() == key
 
 
-def test_who_names_a_certificate_trusts_the_authority_of_the_cluster_that_is_asked(
+def test_explicit_client_certificate_uses_the_cluster_ca_only_for_its_servers(
     tmp_path: Path, config: ClusterConfig
 ) -> None:
     secure = secure_cluster(tmp_path / FILE_NAME)
@@ -240,7 +238,7 @@ def test_who_names_a_certificate_trusts_the_authority_of_the_cluster_that_is_ask
         assert (shown.tls is not None) == is_known, "else gRPC asks the system's authorities"
 
 
-def test_a_host_may_have_letters_beyond_ascii(tmp_path: Path, config: ClusterConfig) -> None:
+def test_non_ascii_host_is_punycode_encoded_in_the_certificate(tmp_path: Path, config: ClusterConfig) -> None:
     certs(tmp_path, "--host", "bücher.example")
     cert = x509.load_pem_x509_certificate((tmp_path / "certificates" / f"{CONSOLE}.pem").read_bytes())
     names = cert.extensions.get_extension_for_class(x509.SubjectAlternativeName).value

@@ -36,7 +36,7 @@ async def test_a_list_and_its_packed_bytes_are_the_same_batch() -> None:
     assert [one.replayed for one in again.results()] == [True] * 5
 
 
-async def test_results_are_in_the_order_of_the_batch_with_refusals_as_values() -> None:
+async def test_batch_results_keep_request_order_and_return_refusals_as_values() -> None:
     fake, batch = FakePosting(), transfers(4)
     fake.refuse = {id_of(batch[2]): Outcome.DEBIT_ACCOUNT_FROZEN}
     async with serving(fake) as address, AsyncClient(address) as client:
@@ -52,7 +52,7 @@ async def test_results_are_in_the_order_of_the_batch_with_refusals_as_values() -
     assert answers[-1] == answers[3]
 
 
-async def test_a_faulty_item_holds_its_fault_and_its_neighbours_their_outcomes() -> None:
+async def test_item_fault_does_not_affect_other_outcomes_in_the_batch() -> None:
     fake, batch = FakePosting(), transfers(3)
     fake.item_faults = {id_of(batch[1]): deque([INVALID])}
     async with serving(fake) as address, AsyncClient(address) as client:
@@ -66,7 +66,7 @@ async def test_a_faulty_item_holds_its_fault_and_its_neighbours_their_outcomes()
         answers.results()
 
 
-async def test_no_fault_hides_that_other_outcomes_are_unknown() -> None:
+async def test_results_raises_unknown_outcomes_in_preference_to_other_faults() -> None:
     fake, batch = FakePosting(), transfers(4)
     lost = faults.outcome_unknown("group 1 does not answer")._replace(retry_after_ms=60_000)
     fake.item_faults = {id_of(batch[0]): deque([INVALID])} | {id_of(one): deque([lost]) for one in batch[2:]}
@@ -78,7 +78,7 @@ async def test_no_fault_hides_that_other_outcomes_are_unknown() -> None:
     assert answers.faults[2].ids == (id_of(batch[2]),)
 
 
-async def test_only_items_with_transient_faults_are_repeated() -> None:
+async def test_only_items_with_transient_faults_are_retried() -> None:
     fake, batch = FakePosting(), transfers(6)
     fake.item_faults = {
         id_of(batch[1]): deque([NO_LEADER]),
@@ -103,7 +103,7 @@ async def test_an_item_still_failing_at_the_deadline_holds_its_last_fault() -> N
     assert isinstance(answers[1], Result)
 
 
-async def test_a_chain_in_a_batch_is_repeated_whole() -> None:
+async def test_transient_fault_on_one_leg_retries_the_entire_chain() -> None:
     fake, batch = FakePosting(), transfers(5)
     batch[1], batch[2] = batch[1].linked(), batch[2].linked()
     fake.item_faults = {id_of(batch[2]): deque([NO_LEADER])}
@@ -112,7 +112,7 @@ async def test_a_chain_in_a_batch_is_repeated_whole() -> None:
     assert [[record[:16] for record in records] for records in fake.batches[1:]] == [[id_of(one) for one in batch[1:4]]]
 
 
-async def test_a_batch_that_was_never_answered_raises() -> None:
+async def test_batch_raises_unavailable_if_every_attempt_fails() -> None:
     fake = FakePosting()
     fake.call_faults = deque([NO_LEADER, NO_LEADER._replace(retry_after_ms=60_000)])
     async with serving(fake) as address, AsyncClient(address, timeout_s=4) as client:
@@ -129,7 +129,7 @@ async def test_a_batch_of_a_wrong_size_is_refused_before_anything_is_sent(size: 
 
 
 @pytest.mark.long
-async def test_bulk_batches_run_beside_single_posts() -> None:
+async def test_bulk_batch_runs_concurrently_with_a_single_post() -> None:
     fake = FakePosting()
     async with serving(fake) as address, AsyncClient(address, timeout_s=300) as client:
         bulk, single = await asyncio.gather(client.post_batch(transfers(8190)), client.post(A, B, 5, ledger=1))

@@ -27,7 +27,7 @@ def sizes(fake: FakePosting) -> list[int]:
     return [len(records) for records in fake.batches]
 
 
-async def test_posts_of_one_turn_of_the_loop_travel_in_one_call() -> None:
+async def test_posts_from_one_event_loop_iteration_are_sent_in_one_call() -> None:
     fake = FakePosting()
     async with serving(fake) as address, AsyncClient(address) as client:
         results = await asyncio.gather(*(client.post(A, B, 5, ledger=1) for _ in range(100)))
@@ -35,7 +35,7 @@ async def test_posts_of_one_turn_of_the_loop_travel_in_one_call() -> None:
     assert [result.position for result in results] == list(range(100))
 
 
-async def test_a_batch_says_that_it_is_of_several_callers() -> None:
+async def test_batch_is_flagged_as_shared_only_if_it_combines_several_callers() -> None:
     fake = FakePosting()
     async with serving(fake) as address, AsyncClient(address) as client:
         await client.post(A, B, 5, ledger=1)
@@ -44,7 +44,7 @@ async def test_a_batch_says_that_it_is_of_several_callers() -> None:
     assert fake.shared == [False, True, False], "nobody else waits for the first, and the last is one caller's own"
 
 
-async def test_what_is_asked_again_and_again_leaves_room_for_other_posts() -> None:
+async def test_retries_do_not_starve_new_posts() -> None:
     fake, answers = FakePosting(), asyncio.Event()
 
     async def hold_up_retries() -> None:
@@ -65,7 +65,7 @@ async def test_what_is_asked_again_and_again_leaves_room_for_other_posts() -> No
         assert all(one.posted for one in await asyncio.gather(*failing))
 
 
-async def test_each_post_gets_the_answer_of_its_own_id() -> None:
+async def test_each_coalesced_post_gets_its_own_result() -> None:
     fake, ids = FakePosting(), [new_id().bytes for _ in range(50)]
     fake.refuse = {ids[7]: Outcome.INSUFFICIENT_FUNDS}
     async with serving(fake) as address, AsyncClient(address) as client:
@@ -77,7 +77,7 @@ async def test_each_post_gets_the_answer_of_its_own_id() -> None:
     assert {result.timestamp for result in results} == {TIMESTAMP}
 
 
-async def test_posts_made_while_calls_are_in_flight_wait_and_go_together() -> None:
+async def test_posts_queued_at_the_in_flight_limit_are_sent_as_one_batch() -> None:
     fake, gate = FakePosting(), asyncio.Event()
     fake.gate = gate.wait
     async with serving(fake) as address, AsyncClient(address, calls_in_flight_max=2) as client:
@@ -93,7 +93,7 @@ async def test_posts_made_while_calls_are_in_flight_wait_and_go_together() -> No
 
 
 @pytest.mark.long
-async def test_a_flood_of_posts_is_cut_into_full_calls_one_at_a_time() -> None:
+async def test_burst_of_posts_is_split_into_full_sequential_batches() -> None:
     fake = FakePosting()
     fake.gate = lambda: asyncio.sleep(0.01)
     async with serving(fake) as address, AsyncClient(address, timeout_s=300, calls_in_flight_max=1) as client:
@@ -103,7 +103,7 @@ async def test_a_flood_of_posts_is_cut_into_full_calls_one_at_a_time() -> None:
 
 
 @pytest.mark.long
-async def test_a_call_never_carries_more_than_8190_and_a_chain_is_never_cut() -> None:
+async def test_batch_respects_the_size_limit_without_splitting_a_chain() -> None:
     fake = FakePosting()
     chain = [Transfer(A, B, 5, 1) for _ in range(3)]
     async with serving(fake) as address, AsyncClient(address, timeout_s=300) as client:
@@ -112,7 +112,7 @@ async def test_a_call_never_carries_more_than_8190_and_a_chain_is_never_cut() ->
     assert sorted(sizes(fake)) == [3, 8189]
 
 
-async def test_the_legs_of_a_chain_are_linked_and_answered_in_order() -> None:
+async def test_chain_legs_are_linked_and_results_keep_their_order() -> None:
     fake = FakePosting()
     legs = [Transfer(A, B, amount, 1) for amount in (1, 2, 3)]
     async with serving(fake) as address, AsyncClient(address) as client:
@@ -122,7 +122,7 @@ async def test_the_legs_of_a_chain_are_linked_and_answered_in_order() -> None:
 
 
 @pytest.mark.long
-async def test_posts_beyond_the_queue_wait_and_none_is_lost() -> None:
+async def test_posts_wait_if_the_queue_is_full_and_none_is_lost() -> None:
     fake = FakePosting()
     async with serving(fake) as address, AsyncClient(address, queue_transfers_max=10) as client:
         results = await asyncio.gather(*(client.post(A, B, 5, ledger=1) for _ in range(500)))
@@ -130,7 +130,7 @@ async def test_posts_beyond_the_queue_wait_and_none_is_lost() -> None:
     assert max(sizes(fake)) <= 10
 
 
-async def test_a_post_that_finds_no_room_until_its_deadline_was_not_sent() -> None:
+async def test_post_that_times_out_on_a_full_queue_is_never_sent() -> None:
     fake, gate = FakePosting(), asyncio.Event()
     fake.gate = gate.wait
     async with serving(fake) as address, AsyncClient(address, queue_transfers_max=1) as client:
@@ -144,7 +144,7 @@ async def test_a_post_that_finds_no_room_until_its_deadline_was_not_sent() -> No
     assert sizes(fake) == [1]
 
 
-async def test_room_that_comes_as_who_waits_for_it_leaves_goes_to_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_queue_slot_of_a_cancelled_waiter_passes_to_the_next_waiter(monkeypatch: pytest.MonkeyPatch) -> None:
     leave = Coalescer._release_rows
     async with serving(FakePosting()) as address, AsyncClient(address, queue_transfers_max=1, timeout_s=60) as client:
         first, second, third = (asyncio.create_task(client.post(A, B, 5, ledger=1)) for _ in range(3))
@@ -154,7 +154,7 @@ async def test_room_that_comes_as_who_waits_for_it_leaves_goes_to_the_next(monke
     assert second.cancelled()
 
 
-async def test_a_cancelled_post_spoils_nobody_else_s() -> None:
+async def test_cancelling_one_post_does_not_affect_others_in_its_batch() -> None:
     fake, gate = FakePosting(), asyncio.Event()
     fake.gate = gate.wait
     async with serving(fake) as address, AsyncClient(address) as client:
@@ -167,7 +167,7 @@ async def test_a_cancelled_post_spoils_nobody_else_s() -> None:
     assert [one.posted for one in results if not isinstance(one, BaseException)] == [True, True]
 
 
-async def test_closing_waits_for_what_was_submitted_and_refuses_what_comes_later() -> None:
+async def test_close_waits_for_submitted_posts_and_rejects_new_ones() -> None:
     fake = FakePosting()
     async with serving(fake) as address:
         client = AsyncClient(address)
@@ -179,7 +179,7 @@ async def test_closing_waits_for_what_was_submitted_and_refuses_what_comes_later
             await client.post(A, B, 5, ledger=1)
 
 
-async def test_closing_tells_those_who_wait_for_room() -> None:
+async def test_close_fails_posts_that_are_waiting_for_queue_space() -> None:
     fake, gate = FakePosting(), asyncio.Event()
     fake.gate = gate.wait
     async with serving(fake) as address:
@@ -195,7 +195,7 @@ async def test_closing_tells_those_who_wait_for_room() -> None:
     assert [str(one) for one in told] == ["the client is closed"] * 3
 
 
-async def test_closing_waits_for_a_batch_too() -> None:
+async def test_close_waits_for_an_in_flight_batch() -> None:
     fake, gate = FakePosting(), asyncio.Event()
     fake.gate = gate.wait
     async with serving(fake) as address:
@@ -221,7 +221,7 @@ class Forgetful(FakePosting):
         return answer
 
 
-async def test_what_a_server_left_out_of_its_answer_is_asked_for_again() -> None:
+async def test_results_missing_from_a_response_are_retried() -> None:
     for is_batch in (False, True):
         async with serving(Forgetful()) as address, AsyncClient(address, timeout_s=600) as client, asyncio.timeout(30):
             if is_batch:
@@ -231,7 +231,7 @@ async def test_what_a_server_left_out_of_its_answer_is_asked_for_again() -> None
         assert [(one.posted, one.replayed) for one in answers][-1] == (True, True)
 
 
-async def test_a_decimal_uses_the_ledger_s_scale_which_is_asked_for_once() -> None:
+async def test_decimal_amounts_use_the_ledger_scale_fetched_once() -> None:
     fake = FakePosting()
     async with serving(fake) as address, AsyncClient(address) as client:
         for ledger, amount in ((1, "12.50"), (2, "12"), (3, "1"), (1, "0.01")):
@@ -253,7 +253,7 @@ async def test_an_inexact_decimal_is_refused_before_anything_is_sent() -> None:
     assert not fake.batches
 
 
-async def test_the_highest_log_index_seen_is_kept_for_reading_one_s_own_writes() -> None:
+async def test_client_tracks_the_highest_log_index_for_read_your_writes() -> None:
     fake = FakePosting()
     async with serving(fake) as address, AsyncClient(address) as client:
         for _ in range(3):
@@ -261,7 +261,7 @@ async def test_the_highest_log_index_seen_is_kept_for_reading_one_s_own_writes()
         assert client.seen_log_indexes == {0: 3}
 
 
-def test_what_is_asked_again_takes_along_only_what_its_own_rows_need() -> None:
+def test_retry_batch_carries_only_the_texts_and_spans_of_its_own_rows() -> None:
     """Else the requests of a client would grow for as long as a group is away."""
     spans = [SpanContext(1, number, is_remote=False) for number in range(1, 11)]
     records = [pack(Kind.POST, new_id(), A, B, 5, 1, description=f"payment {number}") for number in range(20)]

@@ -41,7 +41,7 @@ def has_loop(client: Client) -> bool:
     return client._running_loop is not None
 
 
-def test_lone_posts_need_no_thread_and_one_connection(served: Served) -> None:
+def test_single_posts_use_one_connection_and_no_background_thread(served: Served) -> None:
     with Client(served.address) as client:
         ids = [new_id() for _ in range(20)]
         results = [client.post(A, B, 5, ledger=1, id=id) for id in ids]
@@ -53,9 +53,7 @@ def test_lone_posts_need_no_thread_and_one_connection(served: Served) -> None:
 
 
 @pytest.mark.parametrize(("failure", "is_lost"), [(None, True), (BUSY, False)])
-def test_what_fails_is_asked_again_with_the_same_id(
-    served: Served, failure: faults.Fault | None, is_lost: bool
-) -> None:
+def test_failed_post_is_retried_with_the_same_id(served: Served, failure: faults.Fault | None, is_lost: bool) -> None:
     with Client(served.address) as client:
         served.fake.call_faults.append(failure)
         result = client.post(A, B, 5, ledger=1, timeout_s=WAIT_S_MAX)
@@ -64,7 +62,7 @@ def test_what_fails_is_asked_again_with_the_same_id(
     assert served.fake.attempts == [1, 2]
 
 
-def test_an_answer_without_a_result_is_asked_for_again(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_response_without_a_result_is_retried(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     def answer_nothing(_: object) -> PostTransfersResponse:
         monkeypatch.undo()
         return PostTransfersResponse()
@@ -75,7 +73,7 @@ def test_an_answer_without_a_result_is_asked_for_again(served: Served, monkeypat
     assert served.fake.attempts == [1, 2]
 
 
-def test_faults_tell_what_the_engine_told(served: Served) -> None:
+def test_raised_faults_carry_the_server_reason_and_message(served: Served) -> None:
     bad = new_id()
     with Client(served.address) as client:
         served.fake.item_faults = {bad.bytes: deque([INVALID])}
@@ -89,7 +87,7 @@ def test_faults_tell_what_the_engine_told(served: Served) -> None:
         assert client.post(A, B, 5, ledger=1, id=bad).posted
 
 
-def test_a_deadline_names_the_id_and_a_late_answer_is_nobody_elses(
+def test_timeout_error_names_the_id_and_the_late_response_is_discarded(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(direct, "UNRESPONSIVE_S_MAX", WAIT_S_MAX)
@@ -107,7 +105,9 @@ def test_a_deadline_names_the_id_and_a_late_answer_is_nobody_elses(
     assert served.proxy.connections == 1
 
 
-def test_a_silent_connection_is_left_within_an_attempt(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unresponsive_connection_is_replaced_within_one_attempt(
+    served: Served, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(direct, "ATTEMPT_S_MAX", 0.5)
     monkeypatch.setattr(direct, "UNRESPONSIVE_S_MAX", 0.3)
     with Client(served.address) as client:
@@ -118,7 +118,7 @@ def test_a_silent_connection_is_left_within_an_attempt(served: Served, monkeypat
     assert len(served.fake.stored) == 2
 
 
-def test_after_a_pause_in_which_the_server_ended_the_call_nothing_is_sent_twice(served: Served) -> None:
+def test_stream_closed_by_the_server_while_idle_causes_no_duplicate_send(served: Served) -> None:
     with Client(served.address) as client:
         client.post(A, B, 5, ledger=1)
         served.call(served.server.streams.end)
@@ -130,7 +130,7 @@ def test_after_a_pause_in_which_the_server_ended_the_call_nothing_is_sent_twice(
     assert served.fake.attempts == [1, 1]
 
 
-def test_a_long_pause_is_followed_by_a_new_connection(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_client_reconnects_after_the_idle_timeout(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     with Client(served.address) as client:
         client.post(A, B, 5, ledger=1)
         monkeypatch.setattr(direct, "IDLE_S_MAX", 0.0)
@@ -159,7 +159,7 @@ def test_posts_do_not_wait_for_stream_headers_that_a_proxy_holds(
         until(lambda: client.post(A, B, 5, ledger=1).posted and client._direct._call is not None)
 
 
-def test_the_next_server_is_asked_where_one_is_gone(served: Served) -> None:
+def test_post_fails_over_to_the_next_server_if_the_first_is_down(served: Served) -> None:
     with Client([free_address(), served.address]) as client:
         first = client.post(A, B, 5, ledger=1, timeout_s=WAIT_S_MAX)
         assert first.posted and not first.replayed
@@ -170,7 +170,7 @@ def test_the_next_server_is_asked_where_one_is_gone(served: Served) -> None:
         assert served.proxy.connections == 2
 
 
-def test_a_read_of_ones_own_writes_includes_lone_posts(served: Served) -> None:
+def test_read_your_writes_index_includes_direct_posts(served: Served) -> None:
     with Client(served.address) as client:
         for _ in range(3):
             client.post(A, B, 5, ledger=1)
@@ -178,7 +178,7 @@ def test_a_read_of_ones_own_writes_includes_lone_posts(served: Served) -> None:
         assert client._client.seen_log_indexes == {0: 3}
 
 
-def test_posts_of_many_threads_all_have_their_own_outcome(served: Served) -> None:
+def test_posts_from_many_threads_each_get_their_own_result(served: Served) -> None:
     ids = [new_id() for _ in range(200)]
     with Client(served.address) as client, ThreadPoolExecutor(8) as threads:
         results = list(threads.map(lambda id: client.post(A, B, 5, ledger=1, id=id, timeout_s=WAIT_S_MAX), ids))
@@ -186,7 +186,7 @@ def test_posts_of_many_threads_all_have_their_own_outcome(served: Served) -> Non
     assert set(served.fake.stored) == {id.bytes for id in ids}
 
 
-def test_who_posts_while_others_do_goes_with_them(served: Served) -> None:
+def test_post_uses_the_batching_path_while_other_posts_are_in_flight(served: Served) -> None:
     opened = asyncio.Event()
     with Client(served.address) as client, ThreadPoolExecutor(3) as threads:
         served.fake.gate = opened.wait
@@ -204,7 +204,9 @@ def test_who_posts_while_others_do_goes_with_them(served: Served) -> None:
         assert all(post.result(WAIT_S_MAX).posted for post in posts)
 
 
-def test_what_only_grpc_can_reach_is_left_to_it(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_grpc_only_addresses_and_proxies_disable_the_direct_path(
+    served: Served, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with Client(f"ipv4:{served.address}") as client:
         assert client.post(A, B, 5, ledger=1).posted and has_loop(client)
     assert not direct.parse_direct_targets(["127.0.0.1:1", "dns:books:2"])
@@ -213,12 +215,12 @@ def test_what_only_grpc_can_reach_is_left_to_it(served: Served, monkeypatch: pyt
     assert not direct.parse_direct_targets(["127.0.0.1:1"])
 
 
-def test_with_credentials_posts_go_by_grpc() -> None:
+def test_grpc_credentials_disable_the_direct_path() -> None:
     with Client("127.0.0.1:1", credentials=grpc.ssl_channel_credentials()) as client:
         assert not client._direct.try_acquire()
 
 
-def test_who_closes_waits_for_a_post_that_is_under_way(served: Served) -> None:
+def test_close_waits_for_an_in_flight_post(served: Served) -> None:
     opened = asyncio.Event()
     client = Client(served.address)
     client.post(A, B, 5, ledger=1)

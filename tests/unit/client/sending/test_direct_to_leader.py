@@ -79,7 +79,7 @@ def post_until(client: Client, way: str) -> None:
 
 
 @pytest.mark.parametrize("spread_load", [True, False])
-def test_lone_posts_go_to_who_leads_and_each_is_sent_once(there: There, spread_load: bool) -> None:
+def test_single_posts_go_directly_to_the_leader_and_are_sent_once(there: There, spread_load: bool) -> None:
     with Client(there.served.address, spread_load=spread_load) as client:
         post_until(client, "leader")
         client._direct._disconnect_router()
@@ -92,9 +92,7 @@ def test_lone_posts_go_to_who_leads_and_each_is_sent_once(there: There, spread_l
     until(lambda: not there.leader.links)
 
 
-def test_while_nobody_leads_posts_go_by_the_routers_link_and_later_to_the_new_leader(
-    there: There, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_posts_use_the_router_until_a_new_leader_is_found(there: There, monkeypatch: pytest.MonkeyPatch) -> None:
     there.leads = False
     monkeypatch.setattr("postingengine.sending.leader_links.LEADERS_PAUSE_FIRST_S", 10 * WAIT_S_MAX)
     with Client(there.served.address) as client:
@@ -110,7 +108,7 @@ def test_while_nobody_leads_posts_go_by_the_routers_link_and_later_to_the_new_le
         assert set(there.fake.attempts) == {1}
 
 
-def test_who_leads_no_longer_lets_its_callers_go_and_no_post_is_sent_twice(there: There) -> None:
+def test_leader_step_down_moves_posts_to_the_router_without_resending(there: There) -> None:
     with Client(there.served.address) as client:
         post_until(client, "leader")
         there.step_down()
@@ -121,7 +119,9 @@ def test_who_leads_no_longer_lets_its_callers_go_and_no_post_is_sent_twice(there
         assert set(there.fake.attempts) == {1}
 
 
-def test_a_leader_that_falls_silent_is_not_waited_for(there: There, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_post_falls_back_to_the_router_if_the_leader_is_unresponsive(
+    there: There, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(direct, "ATTEMPT_S_MAX", WAIT_S_MAX)
     with Client(there.served.address) as client:
         post_until(client, "leader")
@@ -140,7 +140,7 @@ def test_a_leader_that_falls_silent_is_not_waited_for(there: There, monkeypatch:
         post_until(client, "router")  # the leader is left alone for a while
 
 
-def test_a_leader_that_says_to_go_elsewhere_is_left(there: There) -> None:
+def test_not_leader_fault_closes_the_leader_connection(there: There) -> None:
     with Client(there.served.address) as client:
         post_until(client, "leader")
         there.fake.call_faults.append(faults.unavailable(Reason.NOT_LEADER, "this replica does not lead"))
@@ -171,7 +171,7 @@ async def post_until_used(client: AsyncClient, way: str) -> None:
             await post_at_once(client, 1)
 
 
-async def test_an_event_loops_posts_go_to_who_leads_and_each_is_sent_once(there: There) -> None:
+async def test_async_posts_go_directly_to_the_leader_and_are_sent_once(there: There) -> None:
     async with AsyncClient(there.served.address) as client:
         await post_until_used(client, "leader")
         leader_stream = client._loop_state.endpoints.current.stream.leaders.links[ONLY_GROUP]
@@ -184,7 +184,7 @@ async def test_an_event_loops_posts_go_to_who_leads_and_each_is_sent_once(there:
 
 
 @pytest.mark.long
-async def test_an_event_loop_goes_on_by_the_router_where_its_leader_leads_no_longer(there: There) -> None:
+async def test_async_client_falls_back_to_the_router_after_the_leader_steps_down(there: There) -> None:
     async with AsyncClient(there.served.address) as client:
         await post_until_used(client, "leader")
         await asyncio.to_thread(there.step_down)
@@ -195,9 +195,7 @@ async def test_an_event_loop_goes_on_by_the_router_where_its_leader_leads_no_lon
         await post_until_used(client, "leader")
 
 
-async def test_an_event_loop_waits_for_no_leader_that_falls_silent(
-    there: There, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_async_client_abandons_an_unresponsive_leader(there: There, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("postingengine.sending.coalescer.ATTEMPT_S_MAX", WAIT_S_MAX)
     async with AsyncClient(there.served.address) as client:
         await post_until_used(client, "leader")
@@ -213,7 +211,7 @@ async def test_an_event_loop_waits_for_no_leader_that_falls_silent(
         assert used_by(client) != "leader"
 
 
-def test_who_finds_no_steady_leader_looks_more_and_more_seldom() -> None:
+def test_leader_discovery_backs_off_exponentially_until_a_leader_is_stable() -> None:
     pause, now_s, waited_s = LeaderBackoff(), 1000.0, []
     for lasted_s in (0.0, 1.0, 1.0, LEADERS_STEADY_S, 1.0):
         pause.record_success(now_s)
@@ -227,7 +225,7 @@ def test_who_finds_no_steady_leader_looks_more_and_more_seldom() -> None:
 
 
 @pytest.mark.parametrize("count", [1, 3, 9])
-def test_leaders_are_read_however_many_there_are(count: int) -> None:
+def test_routes_header_is_parsed_for_any_number_of_leaders(count: int) -> None:
     leaders = tuple(f"group-0-{number}.nodes.example:7301" for number in range(count))
     (_, told), (key, named) = build_transport_metadata("127.0.0.1:7001", CLUSTER, leaders)
     length = bytes([len(named)]) if len(named) < 127 else b"\x7f" + _varint(len(named) - 127)

@@ -27,7 +27,7 @@ async def stream_of(client: AsyncClient) -> None:
 
 
 @pytest.mark.long
-async def test_a_silent_connection_is_left_within_an_attempt_also_where_there_is_one_address(
+async def test_unresponsive_connection_is_replaced_even_with_a_single_address(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     for module in ("sending.coalescer", "sending.retry"):
@@ -47,7 +47,7 @@ async def test_a_silent_connection_is_left_within_an_attempt_also_where_there_is
     assert proxy.connections >= 3 and len(fake.stored) == 2
 
 
-async def test_an_idle_connection_that_went_silent_is_found_out_by_pings(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_keepalive_pings_detect_a_dead_idle_connection(monkeypatch: pytest.MonkeyPatch) -> None:
     quick = tuple((name, QUICK_MS.get(name, value)) for name, value in endpoints.OPTIONS)
     monkeypatch.setattr(endpoints, "OPTIONS", quick)
     async with (
@@ -62,7 +62,7 @@ async def test_an_idle_connection_that_went_silent_is_found_out_by_pings(monkeyp
                 await asyncio.sleep(0.01)
 
 
-async def test_a_proxy_for_the_web_is_not_asked_for_the_way(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_http_proxy_environment_variables_are_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("http_proxy", "https_proxy", "HTTP_PROXY", "HTTPS_PROXY"):
         monkeypatch.setenv(name, urlunsplit(("http", free_address(), "", "", "")))
     for name in ("no_proxy", "no_grpc_proxy", "grpc_proxy"):
@@ -71,7 +71,7 @@ async def test_a_proxy_for_the_web_is_not_asked_for_the_way(monkeypatch: pytest.
         assert (await client.post(A, B, 5, ledger=1, timeout_s=WAIT_S_MAX)).posted
 
 
-async def test_a_server_that_stands_still_is_left_for_the_next_and_a_busy_one_is_waited_for(
+async def test_client_fails_over_from_a_frozen_server_but_waits_for_a_busy_one(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Within an attempt, which would take longer than the test waits."""

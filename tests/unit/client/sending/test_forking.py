@@ -32,7 +32,7 @@ async def posts_of(how: str) -> tuple[Counter[str], FakePosting]:
 
 
 @pytest.mark.long
-async def test_a_client_lives_on_in_a_forked_child_and_in_its_parent_and_nothing_is_posted_twice() -> None:
+async def test_client_works_in_parent_and_child_after_fork_without_double_posting() -> None:
     posts, fake = await posts_of("client")
     assert posts == {
         "parent POSTED": 2,
@@ -43,7 +43,7 @@ async def test_a_client_lives_on_in_a_forked_child_and_in_its_parent_and_nothing
     assert len(fake.stored) == posts.total()
 
 
-async def test_a_child_reads_what_its_parent_has_written() -> None:
+async def test_read_your_writes_index_survives_a_fork() -> None:
     async with ServingStreams(FakePosting()) as server:
         client = Client(server.address)
         await asyncio.to_thread(client.post, DEBIT, CREDIT, 1, ledger=1, timeout_s=WAIT_S_MAX)
@@ -53,13 +53,13 @@ async def test_a_child_reads_what_its_parent_has_written() -> None:
         await asyncio.to_thread(client.close)
 
 
-async def test_beside_an_open_async_client_the_child_is_told_at_once_that_grpc_is_gone() -> None:
+async def test_child_fails_fast_if_forked_while_an_async_client_is_open() -> None:
     posts, fake = await posts_of("async-client")
     assert posts == {"before FORKED": 1, "new FORKED": 1}
     assert len(fake.stored) == 2
 
 
-def test_an_async_client_says_that_it_belongs_to_another_event_loop() -> None:
+def test_async_client_rejects_use_from_a_second_event_loop() -> None:
     client = AsyncClient("127.0.0.1:1", timeout_s=0.01)
 
     async def use() -> None:

@@ -53,7 +53,7 @@ if child:
         pytest.param("eventlet", "before", marks=pytest.mark.long),
     ],
 )
-async def test_reads_and_posts_of_greenlets_are_answered_also_behind_a_fork(library: str, when: str) -> None:
+async def test_reads_and_posts_work_under_greenlets_even_after_a_fork(library: str, when: str) -> None:
     if find_spec(library) is None:  # to import it would patch this process
         pytest.skip(f"{library} is not installed: `make setup` does it")
     patched = PROGRAM.format_map({"before": "", "behind": "", when: f"import {library}; {PATCHES[library]}"})

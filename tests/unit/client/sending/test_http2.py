@@ -79,7 +79,7 @@ def test_a_call_begins_with_settings_and_plain_headers(ends: tuple[StreamCall, S
     assert headers[3].startswith(b"\x83\x86\x00\x05:path\x11/a.Service/Method\x00\x0a:authority\x0abooks:7000")
 
 
-def test_a_long_name_has_a_length_of_several_bytes() -> None:
+def test_long_header_value_uses_a_multi_byte_length() -> None:
     here, there = socket.socketpair()
     call, server = StreamCall(here, "h" * 300, "/"), Server(there)
     assert b":authority\x7f\xad\x01" + b"h" * 300 + b"\x00" in server.begin()[1][3]
@@ -87,7 +87,7 @@ def test_a_long_name_has_a_length_of_several_bytes() -> None:
     server.close()
 
 
-def test_messages_are_put_together_whatever_frames_they_come_in(ends: tuple[StreamCall, Server]) -> None:
+def test_messages_are_reassembled_across_frame_boundaries(ends: tuple[StreamCall, Server]) -> None:
     call, server = ends
     sent = message(b"first") + message(b"") + message(b"third")
     server.say((HEADERS, 0, 1, b"name"), (CONTINUATION, END_HEADERS, 1, b": value"))
@@ -101,7 +101,7 @@ def test_messages_are_put_together_whatever_frames_they_come_in(ends: tuple[Stre
     assert call.receive(soon()) == b"fourth"
 
 
-def test_settings_and_pings_are_answered_while_the_call_waits_or_is_looked_at(ends: tuple[StreamCall, Server]) -> None:
+def test_settings_and_pings_are_acknowledged_during_receive_and_poll(ends: tuple[StreamCall, Server]) -> None:
     call, server = ends
     server.begin()
     server.say((SETTINGS, 0, 0, b""), (PING, 0, 0, b"12345678"), (PING, ACK, 0, b"notasked"))
@@ -112,7 +112,7 @@ def test_settings_and_pings_are_answered_while_the_call_waits_or_is_looked_at(en
     assert server.frame() == (PING, ACK, 0, b"87654321")
 
 
-def test_no_more_is_sent_than_the_server_allows(ends: tuple[StreamCall, Server]) -> None:
+def test_send_respects_the_server_flow_control_window(ends: tuple[StreamCall, Server]) -> None:
     call, server = ends
     server.begin()
     server.say((SETTINGS, 0, 0, struct.pack(">HI", 4, 15)))
@@ -160,7 +160,7 @@ def test_a_timeout_within_a_message_ends_the_call(ends: tuple[StreamCall, Server
         call.send(b"x" * 10, time.monotonic() + 0.5)
 
 
-def test_the_server_is_allowed_more_before_it_has_to_wait(ends: tuple[StreamCall, Server]) -> None:
+def test_window_update_is_sent_before_the_receive_window_is_exhausted(ends: tuple[StreamCall, Server]) -> None:
     call, server = ends
     server.begin()
     for _ in range(4):
@@ -176,7 +176,7 @@ def test_the_server_is_allowed_more_before_it_has_to_wait(ends: tuple[StreamCall
     [(HEADERS, END_HEADERS | END_STREAM, 1, b""), (RST_STREAM, 0, 1, number(8)), (GOAWAY, 0, 0, number(0) * 2)],
     ids=["trailers", "reset", "goaway"],
 )
-def test_what_was_answered_before_the_end_counts(
+def test_message_received_before_the_stream_ends_is_delivered(
     ends: tuple[StreamCall, Server], end: tuple[int, int, int, bytes]
 ) -> None:
     call, server = ends
@@ -186,7 +186,7 @@ def test_what_was_answered_before_the_end_counts(
         call.receive(soon())
 
 
-def test_a_server_that_leaves_still_answers(ends: tuple[StreamCall, Server]) -> None:
+def test_response_is_still_received_after_goaway(ends: tuple[StreamCall, Server]) -> None:
     call, server = ends
     server.say((GOAWAY, 0, 0, number((1 << 31) - 1) + number(0)), (DATA, 0, 1, message(b"answer")))
     assert call.receive(soon()) == b"answer"
@@ -198,7 +198,7 @@ def test_a_server_that_leaves_still_answers(ends: tuple[StreamCall, Server]) -> 
     [b"HTTP/1.1 400 Bad Request\r\n\r\n", b"\0\0\x05\0\0\0\0\0\x01\x01\0\0\0\x01", b"\0\0\0\x07\0\0\0\0\0"],
     ids=["http1", "compressed", "cut short"],
 )
-def test_what_makes_no_sense_ends_the_call(ends: tuple[StreamCall, Server], nonsense: bytes) -> None:
+def test_malformed_frames_end_the_call(ends: tuple[StreamCall, Server], nonsense: bytes) -> None:
     call, server = ends
     server._socket.sendall(nonsense)
     with pytest.raises(CallEnded):

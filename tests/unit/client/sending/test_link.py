@@ -70,7 +70,7 @@ def post_until_by_link(client: Client) -> None:
         post(client)
 
 
-def test_who_posts_much_goes_by_link_and_each_post_is_sent_once() -> None:
+def test_busy_client_upgrades_to_the_binary_transport_without_resending() -> None:
     with linked() as there, Client(there.served.address) as client:
         for _ in range(link.POSTS_BEFORE_UPGRADE - 1):
             post(client)
@@ -85,7 +85,7 @@ def test_who_posts_much_goes_by_link_and_each_post_is_sent_once() -> None:
     until(lambda: not there.links.links)
 
 
-def test_a_refusal_by_link_is_the_same_refusal() -> None:
+def test_invalid_request_over_the_binary_transport_raises_the_usual_fault() -> None:
     with linked() as there, Client(there.served.address) as client:
         post_until_by_link(client)
         there.fake.call_faults.append(faults.invalid("AMOUNT_ZERO", "amount is 0", field="amount"))
@@ -97,7 +97,7 @@ def test_a_refusal_by_link_is_the_same_refusal() -> None:
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("is_there", [True, False])
-def test_where_no_router_of_the_cluster_answers_posts_stay_on_the_stream(is_there: bool) -> None:
+def test_posts_stay_on_the_grpc_stream_if_the_binary_handshake_fails(is_there: bool) -> None:
     with linked(OTHER_CLUSTER) as there, Client(there.served.address) as client:
         if not is_there:
             there.served.run(there.links.stop(0))
@@ -113,7 +113,7 @@ def test_where_no_router_of_the_cluster_answers_posts_stay_on_the_stream(is_ther
         assert (set(there.fake.attempts), there.fake.streams_opened) == ({1}, 1)
 
 
-def test_what_a_lost_link_leaves_open_is_asked_again_by_stream() -> None:
+def test_post_on_a_lost_binary_connection_is_retried_over_the_grpc_stream() -> None:
     with linked() as there, Client(there.served.address) as client:
         post_until_by_link(client)
         posted = len(there.fake.stored)
@@ -134,7 +134,7 @@ def test_what_a_lost_link_leaves_open_is_asked_again_by_stream() -> None:
         assert not by_link(client) and not there.links.links
 
 
-def test_a_router_that_stops_lets_its_links_go_and_no_post_is_sent_twice() -> None:
+def test_router_shutdown_closes_binary_connections_without_resending() -> None:
     with linked() as there, Client(there.served.address) as client:
         post_until_by_link(client)
         there.served.call(there.served.server.streams.end)
@@ -166,7 +166,7 @@ async def post_until_linked(client: AsyncClient) -> stream.PostingStream:
     return found
 
 
-async def test_an_event_loops_posts_go_by_link_too_and_each_is_sent_once() -> None:
+async def test_async_client_upgrades_to_the_binary_transport_without_resending() -> None:
     with linked() as there:
         async with AsyncClient(there.served.address) as client:
             found = await post_until_linked(client)
@@ -178,7 +178,7 @@ async def test_an_event_loops_posts_go_by_link_too_and_each_is_sent_once() -> No
         until(lambda: there.fake.streams_ended == 2)  # in order, not by a lost connection
 
 
-async def test_batches_that_an_event_loop_posts_at_once_leave_together(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_concurrent_async_batches_are_flushed_in_one_write(monkeypatch: pytest.MonkeyPatch) -> None:
     sent: list[int] = []
     send = AsyncBinaryConnection._flush
 
@@ -196,7 +196,7 @@ async def test_batches_that_an_event_loop_posts_at_once_leave_together(monkeypat
             assert sent == [6]
 
 
-async def test_a_lost_link_leaves_an_event_loop_its_stream() -> None:
+async def test_async_client_falls_back_to_grpc_after_losing_the_binary_connection() -> None:
     with linked() as there:
         async with AsyncClient(there.served.address) as client:
             await post_until_linked(client)
@@ -207,7 +207,7 @@ async def test_a_lost_link_leaves_an_event_loop_its_stream() -> None:
             assert link_of(client) is None and not there.links.links
 
 
-async def test_a_link_that_nobody_used_for_long_is_made_anew(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_idle_binary_connection_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
     with linked() as there:
         async with AsyncClient(there.served.address) as client:
             old = await post_until_linked(client)
@@ -218,7 +218,7 @@ async def test_a_link_that_nobody_used_for_long_is_made_anew(monkeypatch: pytest
             assert set(there.fake.attempts) == {1}
 
 
-async def test_where_no_router_answers_an_event_loop_stays_on_the_stream() -> None:
+async def test_async_client_stays_on_grpc_if_the_binary_handshake_fails() -> None:
     with linked(OTHER_CLUSTER) as there:
         async with AsyncClient(there.served.address) as client:
             for _ in range(4 * link.POSTS_BEFORE_UPGRADE):
@@ -232,7 +232,7 @@ async def test_where_no_router_answers_an_event_loop_stays_on_the_stream() -> No
             ).initial_metadata()
 
 
-async def test_a_link_that_is_given_up_while_it_comes_stays_open_nowhere() -> None:
+async def test_binary_connection_cancelled_while_connecting_raises_connection_error() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listening:  # whose greeting never comes
         port = listening.getsockname()[1]
         coming = AsyncBinaryConnection(
@@ -254,6 +254,6 @@ async def test_a_link_that_is_given_up_while_it_comes_stays_open_nowhere() -> No
         (b"postingengine-link", None),
     ],
 )
-def test_only_a_plain_port_is_an_offer(headers: bytes, port: int | None) -> None:
+def test_binary_transport_offer_is_accepted_only_with_a_valid_port(headers: bytes, port: int | None) -> None:
     offer = parse_offer_headers(headers)
     assert (None if offer is None else offer.port) == port

@@ -64,7 +64,7 @@ def ids_of(fake: FakePosting) -> list[list[bytes]]:
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("fault", [OVERLOADED, NO_LEADER, UNKNOWN_FATE, None], ids=["full", "no", "unknown", "lost"])
-async def test_a_failed_call_is_repeated_with_the_same_ids(fault: Fault | None) -> None:
+async def test_failed_call_is_retried_with_the_same_ids(fault: Fault | None) -> None:
     fake = FakePosting()
     fake.call_faults = deque([fault, fault])
     async with serving(fake) as address, AsyncClient(address) as client:
@@ -74,7 +74,7 @@ async def test_a_failed_call_is_repeated_with_the_same_ids(fault: Fault | None) 
     assert fake.attempts == [1, 2, 3]
 
 
-async def test_what_was_posted_but_not_answered_comes_back_replayed() -> None:
+async def test_retry_after_a_lost_response_returns_a_replayed_result() -> None:
     fake = FakePosting()
     fake.call_faults = deque([None])
     async with serving(fake) as address, AsyncClient(address) as client:
@@ -83,7 +83,7 @@ async def test_what_was_posted_but_not_answered_comes_back_replayed() -> None:
     assert len(fake.stored) == 1
 
 
-async def test_the_engine_s_pushback_is_honoured() -> None:
+async def test_retry_waits_for_the_server_retry_after_delay() -> None:
     fake = FakePosting()
     fake.call_faults = deque([OVERLOADED._replace(retry_after_ms=200)])
     async with serving(fake) as address, AsyncClient(address) as client:
@@ -93,7 +93,7 @@ async def test_the_engine_s_pushback_is_honoured() -> None:
     assert len(fake.batches) == 2
 
 
-async def test_a_transient_fault_of_an_item_repeats_that_item_alone() -> None:
+async def test_transient_item_fault_retries_only_that_item() -> None:
     fake, ids = FakePosting(), [new_id().bytes for _ in range(5)]
     fake.item_faults = {ids[1]: deque([NO_LEADER, NO_LEADER]), ids[3]: deque([UNKNOWN_FATE])}
     async with serving(fake) as address, AsyncClient(address) as client:
@@ -115,7 +115,7 @@ async def test_an_invalid_item_raises_for_its_own_caller_only() -> None:
     assert len(fake.batches) == 1
 
 
-async def test_an_invalid_leg_is_named_by_its_place_in_the_chain() -> None:
+async def test_invalid_leg_is_reported_by_its_index_in_the_chain() -> None:
     fake, legs = FakePosting(), [Transfer(A, B, 5, 1) for _ in range(3)]
     follows = INVALID._replace(field="", reason="CHAIN_INVALID")
     fake.item_faults = {legs[row].id: deque([fault]) for row, fault in enumerate((follows, INVALID, follows))}  # type: ignore[misc]
@@ -128,7 +128,7 @@ async def test_an_invalid_leg_is_named_by_its_place_in_the_chain() -> None:
     assert str(caught.value) == f"item 1, amount: {INVALID.message}"
 
 
-async def test_a_chain_is_repeated_whole() -> None:
+async def test_transient_fault_on_one_leg_retries_the_entire_chain() -> None:
     fake, legs = FakePosting(), [Transfer(A, B, 5, 1) for _ in range(3)]
     fake.item_faults = {legs[1].id: deque([NO_LEADER])}  # type: ignore[dict-item]
     async with serving(fake) as address, AsyncClient(address) as client:
@@ -137,7 +137,7 @@ async def test_a_chain_is_repeated_whole() -> None:
     assert ids_of(fake)[1] == [leg.id for leg in legs]
 
 
-async def test_what_was_never_admitted_is_known_not_to_be_logged() -> None:
+async def test_outcome_is_not_unknown_if_no_attempt_was_admitted() -> None:
     fake = FakePosting()
     fake.call_faults = deque([OVERLOADED, OVERLOADED, TOO_LATE])
     async with serving(fake) as address, AsyncClient(address, timeout_s=4) as client:
@@ -156,7 +156,7 @@ async def test_one_attempt_that_may_be_logged_makes_the_outcome_unknown() -> Non
     assert caught.value.outcome_unknown
 
 
-async def test_what_is_invalid_was_so_at_the_attempt_before() -> None:
+async def test_invalid_item_fault_on_retry_clears_an_earlier_unknown_outcome() -> None:
     fake, id = FakePosting(), new_id().bytes
     fake.call_faults.append(UNKNOWN_FATE)
     fake.item_faults[id] = deque([INVALID])
@@ -166,7 +166,7 @@ async def test_what_is_invalid_was_so_at_the_attempt_before() -> None:
         assert (caught.value.attempts, caught.value.outcome_unknown) == (2, False)
 
 
-async def test_an_answer_that_never_comes_leaves_the_outcome_unknown_at_the_deadline() -> None:
+async def test_deadline_without_a_response_leaves_the_outcome_unknown() -> None:
     fake = FakePosting()
     fake.gate = asyncio.Event().wait
     async with serving(fake) as address, AsyncClient(address) as client:
@@ -175,7 +175,7 @@ async def test_an_answer_that_never_comes_leaves_the_outcome_unknown_at_the_dead
     assert caught.value.outcome_unknown
 
 
-async def test_a_deadline_that_cuts_an_attempt_off_tells_what_the_engine_said_before() -> None:
+async def test_timeout_message_includes_the_previous_server_error() -> None:
     cut_off = ErrorStatus(grpc.StatusCode.DEADLINE_EXCEEDED, "Stream removed")
     before = ErrorStatus(grpc.StatusCode.RESOURCE_EXHAUSTED, "the disk is nearly full", "DISK_FULL", "no")
     told = describe_timeout(cut_off, before)
@@ -205,14 +205,14 @@ def one_attempt(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("one_attempt")
-async def test_nobody_there_is_unavailable_at_the_deadline() -> None:
+async def test_unreachable_server_raises_unavailable_at_the_deadline() -> None:
     async with AsyncClient("127.0.0.1:1") as client:
         with pytest.raises(Unavailable, match=r"^127\.0\.0\.1:1 cannot be reached: Connection refused$"):
             await client.post(A, B, 5, ledger=1)
         let_pass(3600)  # a client that is closed waits until then
 
 
-async def test_the_deadline_of_a_post_holds_also_where_its_ledger_is_to_be_looked_up_first() -> None:
+async def test_post_deadline_also_covers_the_ledger_lookup() -> None:
     amount, address = Decimal("1.00"), free_address()
     async with asyncio.timeout(40), AsyncClient(address, timeout_s=60) as client:
         for asked in (
@@ -235,7 +235,7 @@ async def test_the_deadline_of_a_post_holds_also_where_its_ledger_is_to_be_looke
 
 
 @pytest.mark.usefixtures("one_attempt")
-async def test_a_read_that_fails_leaves_no_outcome_unknown() -> None:
+async def test_failed_read_does_not_report_an_unknown_outcome() -> None:
     async with AsyncClient("127.0.0.1:1") as client:
         with pytest.raises(Unavailable) as caught:
             await client.balance(A)
@@ -244,7 +244,7 @@ async def test_a_read_that_fails_leaves_no_outcome_unknown() -> None:
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("changes", [False, True])
-async def test_a_call_that_takes_longer_than_an_attempt_gets_longer_ones(
+async def test_attempt_timeout_doubles_after_each_timed_out_attempt(
     monkeypatch: pytest.MonkeyPatch, changes: bool
 ) -> None:
     monkeypatch.setattr("postingengine.sending.retry.ATTEMPT_S_MAX", 0.01)
@@ -321,17 +321,17 @@ async def test_a_timed_out_retry_of_a_batch_keeps_the_item_error_and_reports_an_
 
 
 @pytest.mark.parametrize("address", ["localhost", "tcp://localhost:7000", "localhost:port", "a b:1", "[::1]"])
-def test_what_is_no_address_is_refused_at_once(address: str) -> None:
+def test_malformed_address_is_rejected_by_the_constructor(address: str) -> None:
     with pytest.raises(ValueError, match="write host:port"):
         AsyncClient(address)
 
 
 @pytest.mark.parametrize("address", ["router-0.example:7000", "127.0.0.1:1, 127.0.0.1:2", "[::1]:7000", "unix:/tmp/s"])
-def test_addresses_have_a_port_or_a_scheme_of_grpc(address: str) -> None:
+def test_address_with_a_port_or_a_grpc_scheme_is_accepted(address: str) -> None:
     AsyncClient(address)
 
 
-async def test_a_caller_without_the_role_is_told_at_once() -> None:
+async def test_missing_role_fails_without_a_retry() -> None:
     fake = FakePosting()
     fake.call_faults = deque([FORBIDDEN])
     async with serving(fake) as address, AsyncClient(address) as client:
@@ -359,7 +359,7 @@ async def test_the_second_address_takes_over_when_the_first_dies() -> None:
 
 
 @pytest.mark.long
-async def test_a_server_that_comes_back_is_found_within_a_moment() -> None:
+async def test_pending_post_succeeds_after_the_server_restarts() -> None:
     fake = FakePosting()
     async with serving(fake) as address:
         client = AsyncClient(address)
@@ -371,7 +371,7 @@ async def test_a_server_that_comes_back_is_found_within_a_moment() -> None:
         await client.close()
 
 
-async def test_a_fault_names_the_ids_to_ask_again_with_also_those_that_the_client_made() -> None:
+async def test_unknown_outcome_fault_lists_the_ids_to_retry_including_generated_ones() -> None:
     fake, own = FakePosting(), new_id()
     fake.call_faults = deque([UNKNOWN_FATE._replace(retry_after_ms=60_000)] * 3)
     legs = [Transfer(A, B, 5, 1, id=own), *(Transfer(A, B, 5, 1) for _ in range(4))]
@@ -395,7 +395,7 @@ async def test_a_fault_names_the_ids_to_ask_again_with_also_those_that_the_clien
     assert told[2].ids[0] == own
 
 
-async def test_a_fault_that_logged_nothing_names_no_id_to_ask_again_with() -> None:
+async def test_not_admitted_fault_lists_no_ids_to_retry() -> None:
     fake = FakePosting()
     fake.call_faults = deque([TOO_LATE])
     async with serving(fake) as address, AsyncClient(address, timeout_s=4) as client:
@@ -404,7 +404,7 @@ async def test_a_fault_that_logged_nothing_names_no_id_to_ask_again_with() -> No
     assert (caught.value.ids, caught.value.outcome_unknown) == ((), False)
 
 
-async def test_reads_wait_in_the_client_where_posts_pass_them_and_who_gets_no_turn_hears_why(
+async def test_reads_over_the_concurrency_limit_queue_without_blocking_posts(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(reading, "CONCURRENT_READS_MAX", 1)
@@ -438,7 +438,7 @@ class BehindAProxy(FakePosting):
         return await super().PostTransfers(request, context)
 
 
-async def test_posts_that_are_too_many_for_a_proxy_go_in_smaller_calls_and_chains_whole() -> None:
+async def test_coalesced_batch_too_large_for_a_proxy_is_split_between_chains() -> None:
     fake, legs = BehindAProxy(), [Transfer(A, B, 5, ledger=1, id=new_id().bytes) for _ in range(7)]
     async with serving(fake) as address, AsyncClient(address, timeout_s=2) as client:
         await asyncio.gather(client.post_chain(legs[:3]), *map(client.post_transfer, legs[3:]))
@@ -447,7 +447,7 @@ async def test_posts_that_are_too_many_for_a_proxy_go_in_smaller_calls_and_chain
 
 
 @pytest.mark.parametrize("method", ["post_batch", "post_chain"])
-async def test_what_a_caller_made_too_large_for_a_proxy_is_sent_once_and_told_so(method: str) -> None:
+async def test_caller_batch_too_large_for_a_proxy_fails_without_a_retry(method: str) -> None:
     fake = BehindAProxy()
     async with serving(fake) as address, AsyncClient(address, timeout_s=2) as client:
         with pytest.raises(ClientFault, match="send smaller batches, or raise its limit; the outcome is unknown"):
@@ -456,7 +456,7 @@ async def test_what_a_caller_made_too_large_for_a_proxy_is_sent_once_and_told_so
 
 
 @pytest.mark.parametrize("timeout_s", [float("nan"), "5"])
-async def test_a_time_that_is_no_number_is_refused_before_anything_is_sent(timeout_s: Any) -> None:
+async def test_non_numeric_timeout_is_rejected_before_sending(timeout_s: Any) -> None:
     fake = FakePosting()
     async with serving(fake) as address, AsyncClient(address) as client:
         with Client(address) as blocking:

@@ -46,7 +46,7 @@ async def open_stream(client: AsyncClient) -> None:
     await until(lambda: endpoint_of(client).stream)
 
 
-async def test_the_first_post_is_a_call_and_opens_the_stream_that_later_ones_take() -> None:
+async def test_first_post_is_unary_and_opens_the_stream_for_later_posts() -> None:
     fake = FakePosting()
     async with ServingStreams(fake) as server, AsyncClient(server.address) as client:
         await open_stream(client)
@@ -57,7 +57,7 @@ async def test_the_first_post_is_a_call_and_opens_the_stream_that_later_ones_tak
         assert client.seen_log_indexes == {0: 21}
 
 
-async def test_a_batch_brings_its_caller_s_time_and_no_more_than_an_attempt_s(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_batch_timeout_is_the_caller_timeout_capped_at_the_attempt_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("postingengine.sending.coalescer.ATTEMPT_S_MAX", 3.0)
     fake = FakePosting()
     async with ServingStreams(fake) as server, AsyncClient(server.address) as client:
@@ -84,7 +84,7 @@ async def test_batches_in_flight_on_a_stream_are_answered_in_any_order() -> None
         assert (await slow).posted
 
 
-async def test_who_has_a_result_does_not_wait_for_the_others_of_its_batch() -> None:
+async def test_partial_response_completes_a_post_before_the_rest_of_its_batch() -> None:
     fake, gate, ids = FakePosting(), asyncio.Event(), [new_id().bytes for _ in range(3)]
     async with ServingStreams(fake) as server, AsyncClient(server.address) as client:
         await open_stream(client)
@@ -100,7 +100,7 @@ async def test_who_has_a_result_does_not_wait_for_the_others_of_its_batch() -> N
     assert [result.replayed for result in results] == [False] * 3
 
 
-async def test_a_late_answer_is_nobody_s_and_the_stream_stays(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_late_response_is_discarded_and_the_stream_stays_open(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("engine.rpc.streams.TIMEOUT_GRACE_S", 3600.0)  # here, the server gives up no batch
     fake, gate = FakePosting(), asyncio.Event()
     async with ServingStreams(fake) as server, AsyncClient(server.address) as client:
@@ -117,7 +117,7 @@ async def test_a_late_answer_is_nobody_s_and_the_stream_stays(monkeypatch: pytes
         assert (len(fake.timeouts_ms), fake.streams_opened) == (2, 1)
 
 
-async def test_each_batch_of_a_stream_is_given_up_at_its_own_time() -> None:
+async def test_each_batch_on_a_stream_times_out_independently() -> None:
     fake, gate = FakePosting(), asyncio.Event()
     async with ServingStreams(fake) as server, AsyncClient(server.address) as client:
         await open_stream(client)
@@ -135,7 +135,7 @@ async def test_each_batch_of_a_stream_is_given_up_at_its_own_time() -> None:
         gate.set()
 
 
-async def test_a_stream_that_is_silent_through_an_attempt_is_left_for_calls(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unresponsive_stream_falls_back_to_unary_calls(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("postingengine.sending.stream.UNRESPONSIVE_S_MAX", ATTEMPT_S_MAX / 2)
     fake, gates = FakePosting(), deque([asyncio.Event()])
     async with ServingStreams(fake) as server, AsyncClient(server.address) as client:
@@ -150,7 +150,7 @@ async def test_a_stream_that_is_silent_through_an_attempt_is_left_for_calls(monk
         assert fake.attempts == [1, 1, 2] and len(fake.timeouts_ms) == 1
 
 
-async def test_a_stream_broken_midway_leaves_one_outcome() -> None:
+async def test_batch_on_a_broken_stream_is_retried_and_posted_once() -> None:
     fake, gate = FakePosting(), asyncio.Event()
     async with ServingStreams(fake) as server, AsyncClient(server.address) as client:
         await open_stream(client)
@@ -182,7 +182,7 @@ async def test_a_stream_that_ended_is_opened_again_after_a_while() -> None:
         assert fake.streams_opened == 2
 
 
-async def test_without_streams_at_the_server_posts_are_calls() -> None:
+async def test_posts_use_unary_calls_if_the_server_has_no_streaming() -> None:
     fake = FakePosting()
     async with serving(fake) as address, AsyncClient(address) as client:
         for _ in range(20):
@@ -192,7 +192,7 @@ async def test_without_streams_at_the_server_posts_are_calls() -> None:
     assert fake.attempts == [1] * 20, "none was asked again"
 
 
-async def test_a_server_that_does_not_take_times_gets_calls() -> None:
+async def test_posts_use_unary_calls_if_the_server_has_no_stream_timeouts() -> None:
     """An older one: it has streams, and says nothing of timeout_ms."""
     fake, opened = FakePosting(), asyncio.Event()
 
@@ -222,7 +222,7 @@ FAULTS = [
 
 
 @pytest.mark.parametrize("fault", FAULTS, ids=[fault.reason for fault in FAULTS])
-async def test_a_fault_of_a_batch_is_the_same_by_stream_and_by_call(fault: Fault) -> None:
+async def test_batch_fault_is_identical_over_stream_and_unary_call(fault: Fault) -> None:
     told = []
     fake = FakePosting()
     async with ServingStreams(fake) as server:
@@ -239,7 +239,7 @@ async def test_a_fault_of_a_batch_is_the_same_by_stream_and_by_call(fault: Fault
     assert len(fake.timeouts_ms) == 1
 
 
-async def test_what_failed_by_stream_is_asked_again_with_the_same_ids() -> None:
+async def test_failed_stream_batch_is_retried_with_the_same_ids() -> None:
     fake, id = FakePosting(), new_id().bytes
     async with ServingStreams(fake) as server, AsyncClient(server.address) as client:
         await open_stream(client)
@@ -249,7 +249,7 @@ async def test_what_failed_by_stream_is_asked_again_with_the_same_ids() -> None:
     assert fake.attempts == [1, 1, 2, 3] and len(fake.timeouts_ms) == 3
 
 
-async def test_a_large_batch_goes_by_a_call_of_its_own() -> None:
+async def test_large_coalesced_batch_uses_a_unary_call() -> None:
     fake = FakePosting()
     async with ServingStreams(fake) as server, AsyncClient(server.address, timeout_s=300) as client:
         await open_stream(client)
@@ -259,7 +259,7 @@ async def test_a_large_batch_goes_by_a_call_of_its_own() -> None:
         assert len(fake.timeouts_ms) == 1
 
 
-async def test_a_callers_own_small_batch_goes_by_the_stream_and_a_large_one_opens_none() -> None:
+async def test_post_batch_uses_the_stream_only_for_small_batches() -> None:
     fake = FakePosting()
     async with ServingStreams(fake) as server, AsyncClient(server.address, timeout_s=300) as client:
         assert len((await client.post_batch(transfers(2000))).results()) == 2000
@@ -281,7 +281,7 @@ async def test_closing_ends_the_stream_at_the_server() -> None:
 
 
 @pytest.mark.long
-async def test_a_server_that_stops_costs_a_stream_s_callers_nothing_but_time() -> None:
+async def test_streamed_posts_fail_over_without_errors_when_a_server_stops() -> None:
     first, second = FakePosting(), FakePosting()
     async with (
         ServingStreams(second) as other,
@@ -303,7 +303,7 @@ async def _post_some(client: AsyncClient, count: int) -> None:
         assert (await client.post(A, B, 5, ledger=1)).posted
 
 
-def test_a_request_written_by_hand_is_the_contract_s() -> None:
+def test_hand_encoded_stream_request_parses_with_generated_protobuf() -> None:
     data = numbered_request(300, packed_request(b"x" * 128, 7), 70_000)
     read = posting_service_pb2.StreamTransfersRequest.FromString(data)
     assert (read.batch_number, read.timeout_ms, read.batch.attempt) == (300, 70_000, 7)
@@ -335,7 +335,7 @@ class SlowToWrite:
 
 
 @pytest.mark.parametrize("late_s", [100, ATTEMPT_S_MAX + 100])
-async def test_a_batch_that_is_late_before_it_has_left_ends_only_a_silent_stream(late_s: float) -> None:
+async def test_timeout_of_an_unsent_batch_closes_only_an_unresponsive_stream(late_s: float) -> None:
     call: Any = SlowToWrite()
     stream, request = PostingStream(call), packed_request(bytes(128), 1)
     leaving, behind, patient = (asyncio.create_task(stream.post(request, one)) for one in (late_s, late_s, 3600))

@@ -84,7 +84,7 @@ def test_tables_grow_between_batches_and_every_account_is_found() -> None:
 
 
 @pytest.mark.long
-def test_thousands_of_reservations_come_and_go_and_the_open_ones_are_found() -> None:
+def test_open_reservations_are_found_after_many_reserves_and_releases() -> None:
     group, random = Group(), Random(7)
     alice, bob = group.accounts(6)[:2]
     opened: dict[int, Event] = {}
@@ -129,7 +129,7 @@ def test_stale_deadlines_are_swept_before_they_fill_the_heap() -> None:
     assert len(due) == 12
 
 
-def test_a_book_is_built_anew_from_what_was_saved() -> None:
+def test_ledger_state_is_restored_from_its_saved_tables() -> None:
     group = Group()
     names = group.accounts(5000)
     holds = [hold(number, names[number], names[number + 1], number % 3) for number in range(100)]
@@ -147,7 +147,7 @@ def test_a_book_is_built_anew_from_what_was_saved() -> None:
     assert len(after.rows) > 0
 
 
-def test_accounts_that_lack_or_exceed_the_saved_count_stop_the_engine() -> None:
+def test_account_count_mismatch_on_restore_stops_the_engine() -> None:
     group = Group()
     group.accounts(10)
     for wrong in (-1, 1):
@@ -172,7 +172,7 @@ def test_only_chunks_of_touched_accounts_are_dirty() -> None:
     assert group.ledger_state.dirty_account_chunks() == [0, 2]
 
 
-def test_rows_out_of_order_or_of_nothing_known_stop_the_engine() -> None:
+def test_replaying_out_of_order_rows_or_unknown_accounts_stops_the_engine() -> None:
     group = Group()
     names = group.accounts(5)
     rows = group.apply([Event(name(5), Kind.POST, names[0], names[1], 1, ledger=1)]).rows
@@ -184,7 +184,7 @@ def test_rows_out_of_order_or_of_nothing_known_stop_the_engine() -> None:
         assert stopped.value.code == ExitCode.DATA_DAMAGED
 
 
-def test_followers_of_nothing_open_stop_a_replay() -> None:
+def test_replaying_a_release_of_a_closed_reservation_stops_the_engine() -> None:
     group = Group()
     alice, bob = group.accounts(6)[:2]
     original = hold(1, alice, bob)
@@ -209,7 +209,7 @@ def test_a_record_of_unknown_kinds_stops_the_engine_before_anything_changes(kind
 
 
 @pytest.mark.parametrize("kind", sorted({*DEPENDENT_KINDS, Kind.CREATE_ACCOUNT} - {Kind.REVERSE, Kind.ADJUST}))
-def test_a_store_that_lacks_what_the_book_refers_to_stops_the_engine(kind: Kind) -> None:
+def test_missing_stored_row_referenced_by_the_ledger_state_stops_the_engine(kind: Kind) -> None:
     group = Group()
     alice, bob = group.accounts(6)[:2]
     original = hold(1, alice, bob)
@@ -223,13 +223,13 @@ def test_a_store_that_lacks_what_the_book_refers_to_stops_the_engine(kind: Kind)
     assert stopped.value.code == ExitCode.APPLY_FAILED
 
 
-def test_a_clock_beyond_all_reason_stops_the_engine() -> None:
+def test_out_of_range_timestamp_stops_the_engine() -> None:
     with pytest.raises(EngineStopped) as stopped:
         Group().apply([], 1 << 63)
     assert stopped.value.code == ExitCode.APPLY_FAILED
 
 
-def test_read_only_knowledge_is_copied_not_refused() -> None:
+def test_apply_accepts_read_only_preload_arrays() -> None:
     group = Group()
     names = group.accounts(6)
     event = Event(name(5), Kind.POST, names[0], names[1], 1, ledger=1)
@@ -254,7 +254,7 @@ WRONG_SETTINGS = {
 
 
 @pytest.mark.parametrize("change", WRONG_SETTINGS.values(), ids=WRONG_SETTINGS)
-def test_settings_that_cannot_follow_are_found_before_they_are_logged_and_stop_the_engine_after(
+def test_invalid_settings_change_fails_validation_and_stops_the_engine_on_apply(
     change: dict[str, Any],
 ) -> None:
     after = structs.replace(SETTINGS, **change)
@@ -265,6 +265,6 @@ def test_settings_that_cannot_follow_are_found_before_they_are_logged_and_stop_t
     assert stopped.value.code == ExitCode.APPLY_FAILED
 
 
-def test_more_ledgers_and_other_slots_may_follow() -> None:
+def test_settings_change_may_add_ledgers_and_reassign_slots() -> None:
     assert check_change(None, SETTINGS) is None
     assert check_change(SETTINGS, settings(3, slots_of_group_1=700)) is None

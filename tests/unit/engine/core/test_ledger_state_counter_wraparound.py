@@ -11,12 +11,14 @@ AMOUNTS = st.integers(0, 8 * COUNTER_MODULUS)
 
 
 @given(AMOUNTS, st.integers(-(1 << 127), (1 << 127) - 1))
-def test_a_difference_survives_any_number_of_turns(credits: int, difference: int) -> None:
+def test_counter_difference_is_correct_after_any_number_of_wraparounds(credits: int, difference: int) -> None:
     assert to_signed((credits + difference) % COUNTER_MODULUS - credits % COUNTER_MODULUS) == difference
 
 
 @given(AMOUNTS, st.integers(0, 7), st.integers(0, 7))
-def test_sums_that_are_equal_but_for_turns_are_told_as_equal(total: int, debits_lack: int, credits_lack: int) -> None:
+def test_totals_that_differ_only_by_wraparounds_unwrap_to_equal_values(
+    total: int, debits_lack: int, credits_lack: int
+) -> None:
     debits, credits = unwrap_totals(
         total + (7 - debits_lack) * COUNTER_MODULUS, total + (7 - credits_lack) * COUNTER_MODULUS
     )
@@ -24,12 +26,12 @@ def test_sums_that_are_equal_but_for_turns_are_told_as_equal(total: int, debits_
 
 
 @given(AMOUNTS, st.integers(-(1 << 126), 1 << 126))
-def test_sums_that_differ_stay_as_they_are(debits: int, difference: int) -> None:
+def test_unwrap_leaves_really_different_totals_unchanged(debits: int, difference: int) -> None:
     credits = max(0, debits + difference)
     assert unwrap_totals(debits, credits) == (debits, credits)
 
 
-def test_a_ledgers_sums_may_pass_any_bound() -> None:
+def test_trial_balance_totals_can_exceed_128_bits() -> None:
     story, most = Story(), (1 << 127) - 1
     accounts = [story.new_account() for _ in range(10)]
     story.create(*accounts)

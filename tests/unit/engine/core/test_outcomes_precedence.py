@@ -139,11 +139,11 @@ class Scene:
 
 
 @pytest.mark.parametrize("case", cases(), ids=lambda case: f"{case.kind.name}-{case.outcome.name}-{case.followed}")
-def test_the_reason_told_is_the_one_the_golden_table_pins(case: Case) -> None:
+def test_refusal_reason_matches_the_golden_table(case: Case) -> None:
     assert Scene(case).answer() == case.outcome
 
 
-def test_each_kind_is_told_reasons_in_the_order_of_the_precedence() -> None:
+def test_golden_cases_for_each_transfer_kind_follow_the_refusal_precedence() -> None:
     told: dict[Kind, list[int]] = {}
     for case in cases():
         if case.outcome in PRECEDENCE:
@@ -193,7 +193,7 @@ def test_the_golden_table_pins_the_order_of_conflicts() -> None:
     assert [outcome.name for _, outcome in CONFLICT_FIELDS] == golden
 
 
-def test_every_conflict_tells_the_first_field_that_differs() -> None:
+def test_id_conflict_reports_the_first_field_that_differs() -> None:
     for field, outcome in CONFLICT_FIELDS:
         story = Story()
         debit, credit = story.new_account(), story.new_account()

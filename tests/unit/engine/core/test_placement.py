@@ -55,20 +55,20 @@ def folded(one: int, other: int) -> int:
 
 
 @given(U64, U64, U64)
-def test_the_hash_is_what_a_page_of_arithmetic_says(low: int, high: int, seed: int) -> None:
+def test_placement_hash_matches_its_reference_formula(low: int, high: int, seed: int) -> None:
     expected = folded(folded(low ^ seed ^ ODD[2], high ^ seed * ODD[0] & MASK ^ ODD[3]) ^ seed, ODD[1])
     assert int(hash_id(np.uint64(low), np.uint64(high), np.uint64(seed))) == expected
 
 
 @given(U64, U64, U64)
-def test_the_first_hash_stays_as_the_first_engines_had_it(low: int, high: int, seed: int) -> None:
+def test_legacy_placement_hash_matches_its_original_formula(low: int, high: int, seed: int) -> None:
     x = (low ^ seed ^ (high ^ seed >> 32) * ODD[1] & MASK) * ODD[0] & MASK
     x = (x ^ x >> 32) * ODD[1] & MASK
     x = (x ^ x >> 29) * ODD[0] & MASK
     assert int(legacy_hash(np.uint64(low), np.uint64(high), np.uint64(seed))) == x ^ x >> 32
 
 
-def test_slots_are_pinned() -> None:
+def test_account_slots_match_pinned_values_for_each_hash_version() -> None:
     account = b"an account's id."
     assert [
         compute_account_slot(account, 7),
@@ -84,7 +84,7 @@ def count_repeats(numbers: np.ndarray) -> int:
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("form", FORMS)
-def test_ids_of_any_form_are_spread_as_random_ones(form: str) -> None:
+def test_patterned_ids_are_distributed_uniformly_across_slots(form: str) -> None:
     words = np.frombuffer(b"".join(map(FORMS[form], range(COUNT))), "<u8").reshape(-1, 2).copy()
     hashes = np.empty(COUNT, np.uint64)
     for seed in SEEDS:
@@ -101,7 +101,7 @@ def test_ids_of_any_form_are_spread_as_random_ones(form: str) -> None:
 
 
 @pytest.mark.parametrize("version", [LEGACY_HASH_VERSION, NEWEST_HASH_VERSION])
-def test_router_group_and_rules_place_accounts_alike(version: int) -> None:
+def test_router_kernel_and_model_agree_on_account_placement(version: int) -> None:
     settings = msgspec.structs.replace(TWO_GROUPS, placement_hash=version)
     ids = [FORMS["branch, account"](number) for number in range(300)]
     words = np.frombuffer(b"".join(ids), "<u8").reshape(-1, 2).copy()
@@ -120,14 +120,14 @@ def test_router_group_and_rules_place_accounts_alike(version: int) -> None:
     assert (locate_accounts(rows, placement.group_of_slot, 7, version)[:, 0] == groups).all()
 
 
-def test_a_cluster_keeps_the_hash_that_it_was_made_with() -> None:
+def test_placement_hash_version_cannot_be_changed() -> None:
     newer = msgspec.structs.replace(TWO_GROUPS, placement_hash=NEWEST_HASH_VERSION)
     assert check_change(TWO_GROUPS, TWO_GROUPS) is None
     for before, after in ((TWO_GROUPS, newer), (newer, TWO_GROUPS)):
         assert check_change(before, after) == "the hash that places accounts cannot be changed"
 
 
-def test_settings_of_the_first_hash_are_logged_as_the_first_engines_logged_them() -> None:
+def test_encoded_settings_omit_the_legacy_hash_version_for_compatibility() -> None:
     newer = msgspec.structs.replace(TWO_GROUPS, placement_hash=NEWEST_HASH_VERSION)
     assert b"placement_hash" not in encode_settings(TWO_GROUPS)
     assert [decode_settings(encode_settings(one)) for one in (TWO_GROUPS, newer)] == [TWO_GROUPS, newer]

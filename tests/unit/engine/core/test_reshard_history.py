@@ -20,7 +20,7 @@ FIRST = SlotCutover(0, 1, ((2048, 4095),), position=100)
 SECOND = SlotCutover(1, 2, ((3072, 4095),), position=250)
 
 
-def test_a_journal_begins_with_those_of_the_groups_that_were_split() -> None:
+def test_new_group_journal_starts_with_the_journals_of_its_ancestors() -> None:
     assert list_journal_eras([FIRST, SECOND], 0) == [JournalEra(POSITION_INFINITY, 0)]
     assert list_journal_eras([FIRST, SECOND], 1) == [JournalEra(100, 0), JournalEra(POSITION_INFINITY, 1)]
     assert list_journal_eras([FIRST, SECOND], 2) == [
@@ -30,7 +30,7 @@ def test_a_journal_begins_with_those_of_the_groups_that_were_split() -> None:
     ]
 
 
-def test_groups_share_a_journal_up_to_where_they_parted() -> None:
+def test_two_groups_share_journal_history_up_to_their_cutover() -> None:
     third = SlotCutover(0, 3, ((1024, 2047),), position=180)
     cuts = [FIRST, third, SECOND]
     ends = {(0, 1): 100, (0, 2): 100, (1, 2): 250, (0, 3): 180, (1, 3): 100, (2, 3): 100, (0, 4): 0}
@@ -38,19 +38,19 @@ def test_groups_share_a_journal_up_to_where_they_parted() -> None:
     assert {pair: find_shared_journal_end(cuts, *reversed(pair)) for pair in ends} == ends
 
 
-def test_a_cut_moves_its_slots_and_no_others() -> None:
+def test_cutover_reassigns_only_its_own_slots() -> None:
     settings = Settings(cluster_id="", hash_seed=0, ledgers=(), slots=(SlotRange(0, 0, SLOTS - 1),))
     assert reassign_slots(settings, FIRST) == (SlotRange(0, 0, 2047), SlotRange(1, 2048, 4095))
     assert np.flatnonzero(build_moved_slot_mask(SECOND)).tolist() == list(range(3072, 4096))
 
 
-def test_a_new_groups_own_log_begins_behind_what_it_copied() -> None:
+def test_new_group_log_index_excludes_copied_records() -> None:
     assert to_own_log_index(616, 0, copies=False) == 616
     assert to_own_log_index(616, 1, copies=True) == 0
     assert to_own_log_index((1 << 40) + 7, 1, copies=True) == 7
 
 
-def test_old_rows_are_the_other_groups_also_while_a_cut_is_made() -> None:
+def test_inherited_rows_belong_to_the_source_group_during_a_cutover() -> None:
     """A thread that lists them for statements would leave out what they moved between groups."""
     before = Settings(cluster_id="", hash_seed=0, ledgers=(), slots=(SlotRange(0, 0, SLOTS - 1),))
     ledger_state = LedgerState(1)

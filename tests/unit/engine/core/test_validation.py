@@ -89,16 +89,16 @@ def linked(number: int, **fields: Any) -> Event:
 
 
 @pytest.mark.parametrize("event", VALID)
-def test_a_sensible_request_has_no_fault(event: Event) -> None:
+def test_valid_request_has_no_fault(event: Event) -> None:
     assert told(event) == [Fault.NONE]
 
 
 @pytest.mark.parametrize(("fault", "event"), INVALID, ids=lambda part: part.name if isinstance(part, Fault) else "")
-def test_an_invalid_item_has_its_own_fault_and_spares_its_neighbours(fault: Fault, event: Event) -> None:
+def test_invalid_item_does_not_affect_other_items_in_the_batch(fault: Fault, event: Event) -> None:
     assert told(POST, event, POST) == [Fault.NONE, fault, Fault.NONE]
 
 
-def test_every_fault_of_an_item_is_among_the_examples_and_has_a_field_and_a_sentence() -> None:
+def test_every_item_fault_has_a_test_case_a_field_and_a_message() -> None:
     of_chains = {Fault.CHAIN_OPEN, Fault.ID_TWICE_IN_CHAIN, Fault.ADJUST_IN_CHAIN, Fault.CHAIN_INVALID}
     retired = {Fault.BALANCING_BOTH, Fault.BALANCING_IN_CHAIN}
     assert {fault for fault, _ in INVALID} == set(Fault) - of_chains - retired - {Fault.NONE}
@@ -109,7 +109,7 @@ def test_every_fault_of_an_item_is_among_the_examples_and_has_a_field_and_a_sent
         assert text.field or fault == Fault.CHAIN_INVALID
 
 
-def test_a_faulty_leg_spoils_its_whole_chain_and_nothing_else() -> None:
+def test_invalid_leg_invalidates_only_its_own_chain() -> None:
     chain = (linked(1), linked(2, amount=0), linked(3, flags=0))
     assert told(POST, *chain, POST) == [
         Fault.NONE,
@@ -125,7 +125,7 @@ def test_a_chain_left_open_at_the_end_of_the_batch_is_invalid() -> None:
     assert told(linked(1)) == [Fault.CHAIN_OPEN]
 
 
-def test_an_account_command_ends_a_chain_before_it_and_is_no_part_of_it() -> None:
+def test_account_command_after_a_linked_leg_leaves_the_chain_open_and_invalid() -> None:
     command = CREATE._replace(flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS)
     assert told(linked(1), linked(2), command, POST) == [
         Fault.CHAIN_INVALID,
@@ -149,11 +149,11 @@ def test_a_leg_of_a_chain_can_be_balancing() -> None:
     assert told(linked(1), balancing, linked(3, flags=0)) == [Fault.NONE] * 3
 
 
-def test_a_read_only_and_an_empty_batch_are_fine() -> None:
+def test_validation_accepts_read_only_and_empty_batches() -> None:
     assert told() == []
     assert told(*[POST] * 3) == [Fault.NONE] * 3
 
 
-def test_the_numbers_of_faults_are_for_ever() -> None:
+def test_fault_numbers_are_pinned() -> None:
     assert [fault.value for fault in Fault] == list(range(37))
     assert (Fault.KIND_UNKNOWN, Fault.AMOUNT_ZERO, Fault.CHAIN_INVALID, Fault.LEDGER_ZERO) == (1, 12, 33, 34)

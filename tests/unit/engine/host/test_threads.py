@@ -9,7 +9,7 @@ from engine.host.threads import create_thread_pool, deprioritize_process, restor
 
 
 @pytest.mark.skipif(not hasattr(os, "SCHED_BATCH"), reason="only Linux has it")
-def test_all_threads_step_aside_and_back() -> None:
+def test_priority_of_all_threads_is_lowered_and_restored() -> None:
     ends = threading.Event()
     thread = threading.Thread(target=ends.wait)
     thread.start()
@@ -22,7 +22,7 @@ def test_all_threads_step_aside_and_back() -> None:
         thread.join()
 
 
-def test_what_nobody_waits_for_gives_way_also_once_its_process_has_stepped_back() -> None:
+def test_background_pool_stays_low_priority_after_process_priority_is_restored() -> None:
     with create_thread_pool("save", gives_way=True) as saving:
         assert saving.submit(os.sched_getscheduler, 0).result() == os.SCHED_BATCH
         restore_process_priority()

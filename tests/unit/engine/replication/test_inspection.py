@@ -33,13 +33,13 @@ def segments(folder: Path) -> list[Path]:
     return sorted(folder.rglob("segment-*"))
 
 
-def test_a_sound_log_is_told_and_left_as_it_is(log: Path) -> None:
+def test_intact_log_is_summarized_without_modification(log: Path) -> None:
     before = everything(log)
     assert inspect_log(log, RECORDS - 3)[:4] == (1, RECORDS, 2, 0)
     assert everything(log) == before
 
 
-def test_a_record_that_is_damaged_is_named_by_its_segment_and_nothing_is_changed(log: Path) -> None:
+def test_corrupt_record_is_reported_by_segment_without_modifying_the_log(log: Path) -> None:
     first = segments(log)[0]
     data = bytearray(first.read_bytes())
     data[len(data) // 2] ^= 1
@@ -58,7 +58,7 @@ def test_a_log_that_ends_before_its_store_is_missing_records(log: Path, applied_
     assert stopped.value.code == ExitCode.DATA_MISSING
 
 
-def test_a_log_that_is_gone_is_missing_unless_nothing_was_ever_applied(tmp_path: Path) -> None:
+def test_absent_log_is_an_error_unless_no_record_was_ever_applied(tmp_path: Path) -> None:
     assert inspect_log(tmp_path, 0).last_index == 0
     with pytest.raises(EngineStopped, match="holds no segment") as stopped:
         inspect_log(tmp_path, 1)

@@ -25,7 +25,7 @@ class Log:
         self.is_paused = False
 
 
-async def test_what_comes_while_a_replica_copies_waits_in_the_log_once_it_is_much(monkeypatch: Any) -> None:
+async def test_record_delivery_pauses_at_the_buffer_limit_during_the_journal_copy(monkeypatch: Any) -> None:
     monkeypatch.setattr(new_group_log, "BUFFERED_BYTES_MAX", 250)
     inner: Any = Log()
     log, applied = NewGroupLog(inner, 3), list[tuple[int, int, bytes]]()

@@ -96,19 +96,19 @@ async def restarted(old: Replica, folder: Path, applied_index: int) -> Replica:
     return await Replica(folder).start(applied_index)
 
 
-async def test_it_is_a_replicated_log(replica: Replica) -> None:
+async def test_single_replica_log_implements_replicated_log_as_the_leader(replica: Replica) -> None:
     log: ReplicatedLog = replica.log
     assert log.status().role is Role.LEADER
 
 
-async def test_a_record_is_applied_and_then_told(replica: Replica) -> None:
+async def test_record_is_applied_before_its_proposal_completes(replica: Replica) -> None:
     assert await soon(replica.propose(b"one")) == 1
     assert await soon(replica.propose(b"two")) == 2
     assert [(index, record) for index, _, record in replica.applied] == [(1, b"one"), (2, b"two")]
     assert replica.events == ["apply 1", "proposed 1", "apply 2", "proposed 2"]
 
 
-async def test_who_has_not_applied_all_yet_finds_the_rest_in_the_log(replica: Replica, tmp_path: Path) -> None:
+async def test_records_after_the_applied_index_are_readable_after_a_restart(replica: Replica, tmp_path: Path) -> None:
     """A start hands all over before it leads, and the store may still be behind then."""
     for record in (b"one", b"two", b"three"):
         await soon(replica.propose(record))
@@ -118,7 +118,7 @@ async def test_who_has_not_applied_all_yet_finds_the_rest_in_the_log(replica: Re
     await again.log.stop()
 
 
-async def test_a_disk_that_fails_while_records_are_handed_over_ends_the_start(tmp_path: Path) -> None:
+async def test_disk_failure_during_replay_aborts_startup(tmp_path: Path) -> None:
     replica = Replica(tmp_path / "log")
 
     async def replay(log: SegmentedLog, _: int) -> None:
@@ -152,7 +152,7 @@ async def test_nothing_is_applied_before_it_is_on_the_disk(replica: Replica) -> 
     await soon(answer)
 
 
-async def test_a_record_of_the_next_group_is_neither_applied_nor_passed_by_a_barrier_with_this_one(
+async def test_record_in_the_next_group_commit_and_its_barrier_wait_for_their_sync(
     tmp_path: Path,
 ) -> None:
     disk = GatedDisk()
@@ -174,7 +174,7 @@ async def test_a_record_of_the_next_group_is_neither_applied_nor_passed_by_a_bar
     await replica.log.stop()
 
 
-async def test_records_of_one_turn_are_applied_in_the_order_of_proposal(replica: Replica) -> None:
+async def test_records_proposed_together_are_applied_in_proposal_order(replica: Replica) -> None:
     answers = [replica.propose(bytes([number, 0])) for number in range(8)]
     assert await asyncio.gather(*answers) == list(range(1, 9))
     assert [record[0] for _, _, record in replica.applied] == list(range(8))
@@ -198,7 +198,7 @@ async def test_more_bytes_than_the_bound_are_refused_as_full(replica: Replica) -
     assert await soon(replica.propose(bytes(9000))) == 3  # alone, one record may exceed it
 
 
-async def test_a_record_that_fits_nowhere_is_a_value_error(replica: Replica) -> None:
+async def test_oversized_record_raises_value_error(replica: Replica) -> None:
     with pytest.raises(ValueError, match="does not fit"):
         replica.propose(bytes(1 << 16))
     assert await soon(replica.propose(b"next")) == 1
@@ -213,7 +213,7 @@ async def test_a_barrier_waits_for_what_was_proposed_before_it(replica: Replica)
     assert replica.events.index("apply 1") < replica.events.index(f"barrier {index}")
 
 
-async def test_a_barrier_on_an_idle_log_is_told_at_once_but_not_from_inside(replica: Replica) -> None:
+async def test_barrier_on_an_idle_log_completes_promptly_but_asynchronously(replica: Replica) -> None:
     await soon(replica.propose(b"one"))
     barrier = replica.barrier()
     assert not barrier.done()
@@ -229,7 +229,7 @@ async def test_more_barriers_than_the_bound_are_refused_as_full(replica: Replica
     await asyncio.gather(*barriers)
 
 
-async def test_after_a_restart_everything_above_the_applied_index_comes_again(replica: Replica, tmp_path: Path) -> None:
+async def test_restart_replays_all_records_above_the_applied_index(replica: Replica, tmp_path: Path) -> None:
     for number in range(5):
         await soon(replica.propose(bytes([number, 1])))
     again = await restarted(replica, tmp_path / "log", applied_index=3)
@@ -238,7 +238,7 @@ async def test_after_a_restart_everything_above_the_applied_index_comes_again(re
     await again.log.stop()
 
 
-async def test_every_start_has_a_term_of_its_own(replica: Replica, tmp_path: Path) -> None:
+async def test_every_start_increments_the_term(replica: Replica, tmp_path: Path) -> None:
     await soon(replica.propose(b"one"))
     again = await restarted(replica, tmp_path / "log", applied_index=0)
     await soon(again.propose(b"two"))
@@ -247,7 +247,7 @@ async def test_every_start_has_a_term_of_its_own(replica: Replica, tmp_path: Pat
     await again.log.stop()
 
 
-async def test_whole_segments_are_forgotten_below_what_the_store_has(replica: Replica, tmp_path: Path) -> None:
+async def test_log_is_truncated_only_if_that_frees_a_complete_segment(replica: Replica, tmp_path: Path) -> None:
     for _ in range(60):
         await soon(replica.propose(bytes(4000)))
     replica.log.truncate_below(3)
@@ -261,7 +261,7 @@ async def test_whole_segments_are_forgotten_below_what_the_store_has(replica: Re
     assert "segment-0000000001" not in names
 
 
-async def test_what_is_not_committed_is_not_forgotten(replica: Replica) -> None:
+async def test_truncation_is_capped_at_the_commit_index(replica: Replica) -> None:
     for _ in range(60):
         await soon(replica.propose(bytes(4000)))
     replica.log.truncate_below(10_000)
@@ -269,7 +269,7 @@ async def test_what_is_not_committed_is_not_forgotten(replica: Replica) -> None:
     await soon(replica.propose(b"next"))
 
 
-async def test_a_log_that_begins_above_the_store_is_refused(replica: Replica, tmp_path: Path) -> None:
+async def test_gap_between_the_applied_index_and_the_log_start_fails_startup(replica: Replica, tmp_path: Path) -> None:
     for _ in range(60):
         await soon(replica.propose(bytes(4000)))
     replica.log.truncate_below(40)
@@ -281,14 +281,14 @@ async def test_a_log_that_begins_above_the_store_is_refused(replica: Replica, tm
     await again.log.stop()
 
 
-async def test_an_empty_log_beside_a_store_that_is_not_is_refused(tmp_path: Path) -> None:
+async def test_empty_log_with_a_non_empty_store_fails_startup(tmp_path: Path) -> None:
     for _ in range(2):  # the refused start leaves nothing that a second one would take for a log
         with pytest.raises(EngineStopped, match="the store has applied record 5") as stopped:
             await Replica(tmp_path / "log").start(applied_index=5)
         assert stopped.value.code is ExitCode.DATA_MISSING
 
 
-async def test_a_failed_sync_ends_the_process_and_leaves_the_fate_unknown(tmp_path: Path) -> None:
+async def test_failed_sync_stops_the_process_and_leaves_the_outcome_unknown(tmp_path: Path) -> None:
     disk = FailingDisk()
     replica = await Replica(tmp_path / "log", disk).start()
     await soon(replica.propose(b"one"))
@@ -343,7 +343,7 @@ async def test_a_full_disk_refuses_before_anything_is_logged(tmp_path: Path) -> 
     await replica.log.stop()
 
 
-async def test_stopping_waits_for_what_is_in_flight(tmp_path: Path) -> None:
+async def test_stop_waits_for_in_flight_proposals(tmp_path: Path) -> None:
     replica = await Replica(tmp_path / "log").start()
     answers = [replica.propose(b"rec") for _ in range(8)]
     await asyncio.gather(replica.log.stop(), replica.log.stop())
@@ -352,7 +352,7 @@ async def test_stopping_waits_for_what_is_in_flight(tmp_path: Path) -> None:
         replica.propose(b"late")
 
 
-async def test_it_is_not_proposed_before_the_start(tmp_path: Path) -> None:
+async def test_proposals_and_barriers_are_rejected_before_start(tmp_path: Path) -> None:
     replica = Replica(tmp_path / "log")
     calls: list[Callable[[], object]] = [lambda: replica.propose(b"early"), replica.barrier]
     for call in calls:
@@ -363,7 +363,7 @@ async def test_it_is_not_proposed_before_the_start(tmp_path: Path) -> None:
     await replica.log.stop()
 
 
-async def test_roles_are_told(tmp_path: Path) -> None:
+async def test_role_change_callback_fires_on_start_and_stop(tmp_path: Path) -> None:
     replica = Replica(tmp_path / "log")
     roles: list[tuple[Role, int]] = []
     replica.log.on_role_change(lambda role, term: roles.append((role, term)))
@@ -373,7 +373,7 @@ async def test_roles_are_told(tmp_path: Path) -> None:
     assert roles == [(Role.LEADER, 1), (Role.FOLLOWER, 1)]
 
 
-async def test_a_log_at_rest_is_marked_so_that_damage_to_its_end_is_found(
+async def test_idle_log_writes_a_marker_so_tail_corruption_is_detected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("engine.replication.single_replica_log.MAINTENANCE_INTERVAL_S", 0.01)

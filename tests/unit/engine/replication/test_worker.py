@@ -38,7 +38,7 @@ class Steps:
             self.all_over.set()
 
 
-async def test_jobs_run_in_order_off_the_loop_and_end_on_it() -> None:
+async def test_jobs_run_in_order_on_the_worker_thread_and_complete_on_the_loop() -> None:
     worker, steps, own = ThreadWorker(asyncio.get_running_loop()), Steps(), threading.get_ident()
     steps.submit_to(worker, 5)
     assert steps.over == []
@@ -49,7 +49,7 @@ async def test_jobs_run_in_order_off_the_loop_and_end_on_it() -> None:
     assert all(thread == own for _, thread in steps.over)
 
 
-async def test_waiting_blocks_until_all_is_over_and_tells_each_end_once() -> None:
+async def test_wait_blocks_until_all_jobs_finish_and_runs_each_callback_once() -> None:
     worker, steps = ThreadWorker(asyncio.get_running_loop()), Steps()
     steps.submit_to(worker, 3)
     worker.wait()
@@ -59,7 +59,7 @@ async def test_waiting_blocks_until_all_is_over_and_tells_each_end_once() -> Non
     worker.stop()
 
 
-async def test_a_failure_goes_to_the_end_of_its_job_and_the_thread_goes_on() -> None:
+async def test_job_failure_is_passed_to_its_callback_and_the_worker_continues() -> None:
     worker = ThreadWorker(asyncio.get_running_loop())
     failures: list[EngineStopped | None] = []
 
@@ -76,7 +76,7 @@ async def test_a_failure_goes_to_the_end_of_its_job_and_the_thread_goes_on() -> 
     assert [failure and failure.code for failure in failures] == [ExitCode.DISK_FULL, ExitCode.FAILED, None]
 
 
-async def test_a_disk_that_does_not_answer_counts_as_failed(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_hung_disk_job_times_out_as_a_sync_failure(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(worker_module, "WAIT_S_MAX", 0.05)
     worker, release = ThreadWorker(asyncio.get_running_loop()), threading.Event()
 
@@ -91,7 +91,7 @@ async def test_a_disk_that_does_not_answer_counts_as_failed(monkeypatch: pytest.
     worker.stop()
 
 
-async def test_stopping_finishes_what_was_submitted() -> None:
+async def test_stop_finishes_submitted_jobs() -> None:
     worker, ran = ThreadWorker(asyncio.get_running_loop()), list[int]()
     worker.submit(lambda: ran.append(1), lambda _: None)
     worker.stop()
@@ -130,7 +130,7 @@ def trusted(clock: Clock) -> DiskSpeedTracker:
     return made
 
 
-def test_the_loop_waits_for_a_disk_that_is_quick_and_at_rest(pace: Clock) -> None:
+def test_job_can_run_inline_if_the_disk_is_fast_and_idle(pace: Clock) -> None:
     made = trusted(pace)
     assert made.can_run_inline()
     made.run(pace.job)
@@ -144,9 +144,7 @@ def test_the_loop_waits_for_a_disk_that_is_quick_and_at_rest(pace: Clock) -> Non
     [(0.05, FAST_JOBS_AFTER_SLOW_JOB), (0.003, FAST_JOBS_AFTER_MEDIUM_JOB)],
     ids=["slow", "not brief"],
 )
-def test_one_job_that_was_not_brief_sends_the_next_ones_to_the_thread(
-    pace: Clock, job_s: float, brief_jobs: int
-) -> None:
+def test_slow_job_disables_inline_execution_for_the_next_jobs(pace: Clock, job_s: float, brief_jobs: int) -> None:
     made = trusted(pace)
     pace.job_s = job_s
     made.run(pace.job)
@@ -183,7 +181,7 @@ async def test_short_path_survives_occasional_medium_jobs_but_not_a_slow_disk(pa
     assert worker.is_ready_for_inline_job() == is_ready
 
 
-async def test_a_brief_job_runs_at_once_only_while_nothing_else_is_under_way(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_brief_job_runs_inline_only_if_no_other_job_is_pending(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(DiskSpeedTracker, "can_run_inline", lambda self: True)
     worker, own, threads = ThreadWorker(asyncio.get_running_loop()), threading.get_ident(), list[int]()
     over = list[EngineStopped | None]()
@@ -200,13 +198,13 @@ async def test_a_brief_job_runs_at_once_only_while_nothing_else_is_under_way(mon
     assert own not in threads[1:]
 
 
-def test_without_a_loop_a_job_is_over_before_submit_returns() -> None:
+def test_immediate_worker_finishes_a_job_before_submit_returns() -> None:
     worker, over = ImmediateWorker(), list[EngineStopped | None]()
     worker.submit(lambda: None, over.append)
     assert over == [None]
 
 
-def test_without_a_loop_callbacks_wait_until_they_are_asked_for() -> None:
+def test_immediate_worker_defers_callbacks_until_run_soon() -> None:
     worker, called = ImmediateWorker(), list[int]()
     worker.call_soon(lambda: called.append(1))
     assert called == []

@@ -86,7 +86,7 @@ async def missing(survey: ClusterStatusReader, within_s: float = 45.0) -> list[i
 
 
 @LATE
-def test_a_late_group_is_left_out_once_and_then_waited_for(late_s: float) -> None:
+def test_slow_group_times_out_once_and_then_gets_a_longer_timeout(late_s: float) -> None:
     async def work() -> None:
         survey = survey_of(Group(0, 0.001), Group(1, late_s, late_s, late_s))
         assert await missing(survey) == [1]
@@ -98,7 +98,7 @@ def test_a_late_group_is_left_out_once_and_then_waited_for(late_s: float) -> Non
     play(work)
 
 
-def test_a_group_that_was_late_and_hangs_holds_up_one_question() -> None:
+def test_extended_timeout_resets_after_a_slow_group_hangs() -> None:
     async def work() -> None:
         survey = survey_of(Group(0, 0.001), late := Group(1, LATEST_S))
         await late.describe(late.leads, 60)
@@ -110,7 +110,7 @@ def test_a_group_that_was_late_and_hangs_holds_up_one_question() -> None:
 
 
 @LATE
-def test_a_command_with_a_long_deadline_hears_a_late_group_the_first_time(late_s: float) -> None:
+def test_long_deadline_waits_for_a_slow_group_on_the_first_request(late_s: float) -> None:
     asked = list[Any]()
     ClusterReader(lambda _, request: asked.append(request), 15.0).wait_for_slow_groups()
     assert not asked
@@ -126,7 +126,7 @@ def test_a_command_with_a_long_deadline_hears_a_late_group_the_first_time(late_s
 
 
 @pytest.mark.parametrize(("others_s", "within_s"), [((LATEST_S, LATEST_S), 25.0), ((0.001, LATEST_S), 1.0)])
-def test_a_silent_leader_is_left_as_soon_as_any_other_replica_can_tell(
+def test_call_leaves_a_hung_leader_once_another_replica_names_a_new_one(
     others_s: tuple[float, float], within_s: float
 ) -> None:
     async def work() -> None:
@@ -140,7 +140,7 @@ def test_a_silent_leader_is_left_as_soon_as_any_other_replica_can_tell(
 
 
 @pytest.mark.parametrize(("rpc", "reason"), [("Audit", Reason.PLACEMENT_STALE), ("Step", Reason.FATE_UNKNOWN)])
-def test_who_lost_an_attempt_does_not_ask_on_by_an_old_placement(rpc: str, reason: Reason) -> None:
+def test_stale_placement_after_a_lost_attempt_fails_without_more_retries(rpc: str, reason: Reason) -> None:
     with pytest.raises(CallFailed) as old:
         require_epoch(1, mock.Mock(settings=lambda: SimpleNamespace(placement_epoch=2)))
     stale = faults.fault_to_status(old.value.fault).SerializeToString()
@@ -161,7 +161,7 @@ def test_who_lost_an_attempt_does_not_ask_on_by_an_old_placement(rpc: str, reaso
 
 
 @LATE
-def test_a_subscription_to_a_late_group_begins_if_it_is_asked_for_again(late_s: float) -> None:
+def test_subscription_to_a_slow_group_succeeds_on_retry(late_s: float) -> None:
     async def write(_: bytes) -> None:
         raise EOFError
 
@@ -178,7 +178,7 @@ def test_a_subscription_to_a_late_group_begins_if_it_is_asked_for_again(late_s: 
     play(work)
 
 
-def test_a_client_gives_a_router_more_time_that_has_only_a_late_group_to_tell_of() -> None:
+def test_event_stream_client_extends_its_timeout_for_a_slow_group() -> None:
     told = SubscribeResponse(next=[GroupPosition(position=7, time=7)]).SerializeToString()
 
     async def subscribe(_: bytes) -> Any:
@@ -196,7 +196,7 @@ def test_a_client_gives_a_router_more_time_that_has_only_a_late_group_to_tell_of
     play(work)
 
 
-def test_a_named_subscription_is_taken_where_the_first_group_is_late(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_named_subscription_is_acquired_even_if_the_first_group_is_slow(monkeypatch: pytest.MonkeyPatch) -> None:
     def attempts(_: object, until_s: float, **__: object) -> Any:
         async def call(*_: object) -> bytes:
             """The first attempt is in vain, and the second one has the rest."""
@@ -216,7 +216,7 @@ def test_a_named_subscription_is_taken_where_the_first_group_is_late(monkeypatch
     play(work)
 
 
-def test_no_connection_is_given_up_for_being_late() -> None:
+def test_connection_timeouts_exceed_three_worst_case_round_trips() -> None:
     """Connecting takes three round trips: TCP, TLS, HTTP/2."""
     bounds = [value for name, value in (*sockets.CHANNEL_OPTIONS, *server.OPTIONS) if name.endswith("timeout_ms")]
     bounds += [dict(sockets.CHANNEL_OPTIONS)["grpc.min_reconnect_backoff_ms"], 1000 * sockets.HANDSHAKE_S_MAX]
@@ -227,7 +227,7 @@ def test_no_connection_is_given_up_for_being_late() -> None:
 @pytest.mark.parametrize(
     ("was_there", "took_s", "is_first"), [(False, LATEST_S, True), (True, LATEST_S, False), (False, 0.01, False)]
 )
-def test_a_job_takes_its_own_repeat_for_no_earlier_start(was_there: bool, took_s: float, is_first: bool) -> None:
+def test_job_does_not_mistake_its_own_retry_for_an_earlier_run(was_there: bool, took_s: float, is_first: bool) -> None:
     replayed = SimpleNamespace(posted=True, replayed=True, conflict=False)
     client: Any = SimpleNamespace(accounts=lambda _: asyncio.sleep(0, [replayed if was_there else None]))
     client.create_account = lambda _: asyncio.sleep(took_s, replayed)

@@ -33,7 +33,7 @@ def soon(seconds: float = 30.0) -> float:
     return time.monotonic() + seconds
 
 
-async def test_a_follower_that_names_the_leader_is_believed_at_once() -> None:
+async def test_client_follows_the_leader_hint_from_a_follower() -> None:
     async def lead(request: bytes, _: object) -> bytes:
         return b"led " + request
 
@@ -49,7 +49,7 @@ async def test_a_follower_that_names_the_leader_is_believed_at_once() -> None:
             await client.close()
 
 
-async def test_a_dead_replica_is_passed_over() -> None:
+async def test_unreachable_replica_is_skipped() -> None:
     async def lead(request: bytes, _: object) -> bytes:
         return request
 
@@ -59,7 +59,7 @@ async def test_a_dead_replica_is_passed_over() -> None:
         await client.close()
 
 
-async def test_a_final_fault_is_not_tried_again() -> None:
+async def test_non_retryable_fault_is_not_retried() -> None:
     calls = 0
 
     async def refuse(_: bytes, context: "grpc.aio.ServicerContext[bytes, bytes]") -> bytes:
@@ -77,7 +77,7 @@ async def test_a_final_fault_is_not_tried_again() -> None:
     assert calls == 1
 
 
-async def test_a_deadline_that_passed_in_a_group_is_told_with_its_name() -> None:
+async def test_deadline_error_names_the_group() -> None:
     async def late(_: bytes, context: "grpc.aio.ServicerContext[bytes, bytes]") -> bytes:
         await faults.abort(context, faults.deadline_passed("too late"))
         return b""
@@ -90,7 +90,7 @@ async def test_a_deadline_that_passed_in_a_group_is_told_with_its_name() -> None
     assert failed.value.fault.message == "group 7: too late"
 
 
-async def test_who_allows_more_time_than_an_attempt_has_gets_it(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_attempt_timeout_is_retried_until_the_caller_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(group_client, "ATTEMPT_S_MAX", 0.2)
     calls = 0
 
@@ -109,7 +109,7 @@ async def test_who_allows_more_time_than_an_attempt_has_gets_it(monkeypatch: pyt
     assert calls > 1
 
 
-async def test_what_only_reads_is_not_made_to_begin_anew(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_read_only_call_is_not_limited_by_the_attempt_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     left_s = list[float | None]()
 
     async def answer(request: bytes, context: "grpc.aio.ServicerContext[bytes, bytes]") -> bytes:
@@ -125,7 +125,7 @@ async def test_what_only_reads_is_not_made_to_begin_anew(monkeypatch: pytest.Mon
     assert [one is not None and one > 2 * group_client.ATTEMPT_S_MAX for one in left_s] == [False, True]
 
 
-async def test_what_outlasts_a_connection_is_asked_again_by_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_call_interrupted_by_a_reconnect_is_retried_on_the_new_channel(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(group_client, "CHANNEL_DRAIN_S_MAX", 0.0)
     asked = asyncio.Event()
 
@@ -144,7 +144,7 @@ async def test_what_outlasts_a_connection_is_asked_again_by_the_next(monkeypatch
         await client.close()
 
 
-async def test_a_group_that_waits_for_another_is_not_silent() -> None:
+async def test_group_blocked_by_another_group_is_not_suspected_as_unresponsive() -> None:
     async def waits(_: bytes, context: "grpc.aio.ServicerContext[bytes, bytes]") -> bytes:
         await faults.abort(context, faults.deadline_passed("group 3 has not decided")._replace(group=3))
         return b""
@@ -168,7 +168,7 @@ async def test_a_group_that_waits_for_another_is_not_silent() -> None:
         (faults.invalid(Reason.BATCH_EMPTY, "no transfers"), Logged.NO),
     ],
 )
-async def test_no_later_attempt_denies_what_an_earlier_one_may_have_logged(second: Fault, logged: Logged) -> None:
+async def test_later_fault_does_not_hide_that_an_earlier_attempt_may_be_logged(second: Fault, logged: Logged) -> None:
     told = [faults.outcome_unknown("it is on its way"), second]
 
     async def tell(_: bytes, context: "grpc.aio.ServicerContext[bytes, bytes]") -> bytes:
@@ -184,7 +184,7 @@ async def test_no_later_attempt_denies_what_an_earlier_one_may_have_logged(secon
     assert failed.value.fault.reason != Reason.PLACEMENT_STALE  # or it would be sent elsewhere as if it were new
 
 
-async def test_an_answer_that_does_not_come_leaves_the_fate_unknown() -> None:
+async def test_missing_response_leaves_the_outcome_unknown() -> None:
     async def hang(_: bytes, __: object) -> bytes:
         await asyncio.sleep(60)
         return b""
@@ -209,7 +209,7 @@ async def test_a_request_that_expired_before_it_was_sent_does_not_blame_the_grou
 
 
 @pytest.mark.long
-async def test_where_nobody_listens_nothing_was_sent() -> None:
+async def test_connection_refused_is_reported_as_unreachable_and_not_logged() -> None:
     client = GroupClient(0, [free_address()])
     with pytest.raises(CallFailed) as failed:
         await client.call(METHOD, b"", soon(1.0))
@@ -217,7 +217,7 @@ async def test_where_nobody_listens_nothing_was_sent() -> None:
     assert (failed.value.fault.reason, failed.value.fault.logged) == (Reason.GROUP_UNREACHABLE, "no")
 
 
-async def test_a_group_is_silent_that_leaves_unanswered_what_it_answers_soon(
+async def test_group_is_unresponsive_only_if_a_normally_prompt_call_is_overdue(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(group_client, "GROUP_UNRESPONSIVE_S", 0.0)

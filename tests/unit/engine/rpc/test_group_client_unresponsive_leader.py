@@ -95,7 +95,7 @@ def soon() -> float:
 
 
 @pytest.mark.long
-async def test_calls_that_wait_for_a_silent_leader_go_to_the_one_that_the_others_follow_now(
+async def test_pending_calls_fail_over_from_an_unresponsive_leader_to_the_new_one(
     members: dict[str, Member], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     a, b, c = members.values()
@@ -114,7 +114,7 @@ async def test_calls_that_wait_for_a_silent_leader_go_to_the_one_that_the_others
 
 
 @pytest.mark.long
-async def test_a_leader_that_is_only_slow_is_waited_for(
+async def test_slow_but_current_leader_causes_no_failover(
     members: dict[str, Member], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     a, b, c = members.values()
@@ -148,7 +148,7 @@ class Watched:
         return await self.watch.wait_for_response(address, later())
 
 
-def test_a_replica_is_silent_once_it_has_answered_nobody_for_long_enough() -> None:
+def test_peers_are_polled_after_the_leader_unresponsiveness_threshold() -> None:
     async def work() -> None:
         watched = Watched({"c": LeaderClaim(2, "c")})
         with pytest.raises(TimeoutError):
@@ -160,7 +160,7 @@ def test_a_replica_is_silent_once_it_has_answered_nobody_for_long_enough() -> No
     virtually(work())
 
 
-def test_nobody_is_asked_while_the_leader_answers_others() -> None:
+def test_peers_are_not_polled_while_the_leader_responds_to_other_calls() -> None:
     async def work() -> None:
         watched = Watched({"c": LeaderClaim(2, "c")})
         slow = asyncio.create_task(watched.answer("a", 5))
@@ -172,7 +172,7 @@ def test_nobody_is_asked_while_the_leader_answers_others() -> None:
     virtually(work())
 
 
-def test_a_silent_replica_is_asked_after_again_and_again_until_another_one_leads() -> None:
+def test_peers_are_polled_repeatedly_until_a_new_leader_is_reported() -> None:
     async def work() -> None:
         watched = Watched({"b": LeaderClaim(1, "a"), "c": LeaderClaim(1, "")})
         call = asyncio.create_task(watched.answer("a", 60))
@@ -186,7 +186,7 @@ def test_a_silent_replica_is_asked_after_again_and_again_until_another_one_leads
     virtually(work())
 
 
-def test_a_leader_that_is_not_among_the_replicas_is_nobody_to_go_to() -> None:
+def test_leader_claim_for_an_unknown_replica_is_ignored() -> None:
     async def work() -> None:
         watched = Watched({"c": LeaderClaim(2, "z")})
         assert await watched.answer("a", 1) == b"x"
@@ -195,7 +195,7 @@ def test_a_leader_that_is_not_among_the_replicas_is_nobody_to_go_to() -> None:
     virtually(work())
 
 
-def test_who_waits_for_another_replica_than_the_silent_one_waits_on() -> None:
+def test_failover_does_not_interrupt_calls_to_other_replicas() -> None:
     async def work() -> None:
         watched = Watched({"c": LeaderClaim(2, "c")})
         calls = [asyncio.create_task(watched.answer(one, after_s)) for one, after_s in (("a", 60), ("c", 0.31))]
@@ -204,7 +204,7 @@ def test_who_waits_for_another_replica_than_the_silent_one_waits_on() -> None:
     virtually(work())
 
 
-async def test_a_caller_that_gives_up_is_cancelled_and_no_longer_waits(
+async def test_cancelled_call_is_removed_from_the_leader_watch(
     members: dict[str, Member], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     a = members["a"]
@@ -219,7 +219,7 @@ async def test_a_caller_that_gives_up_is_cancelled_and_no_longer_waits(
         await until(lambda: client._watch._check_timer is None)
 
 
-def test_a_claim_is_of_the_group_and_the_replica_that_makes_it() -> None:
+def test_leader_claim_is_extracted_for_the_requested_group_and_replica() -> None:
     member = Member()
     member.address, member.term, member.leader = "x:2", 7, "a"
     member.addresses = {"a": "x:1", "b": "x:2"}

@@ -6,7 +6,7 @@ import gc
 from engine.service.background_tasks import start_shared_task
 
 
-async def test_what_nobody_waits_for_any_more_is_no_error_in_the_log() -> None:
+async def test_shared_task_failure_is_not_logged_after_its_waiters_cancel() -> None:
     told, failing = list[object](), asyncio.Event()
     asyncio.get_running_loop().set_exception_handler(lambda _, said: told.append(said))
 

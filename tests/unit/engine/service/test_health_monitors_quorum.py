@@ -32,7 +32,7 @@ class Group:
             self.watch.check()
 
 
-def test_a_replica_names_once_whom_it_waits_for_and_who_leads_at_last(caplog: pytest.LogCaptureFixture) -> None:
+def test_leaderless_replica_logs_missing_peers_once_and_then_the_new_leader(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     group = Group()
     group.pass_(10)
@@ -47,7 +47,7 @@ def test_a_replica_names_once_whom_it_waits_for_and_who_leads_at_last(caplog: py
     assert led == "group 0 is led by replica b"
 
 
-def test_an_election_is_not_worth_a_word(caplog: pytest.LogCaptureFixture) -> None:
+def test_brief_election_is_not_logged(caplog: pytest.LogCaptureFixture) -> None:
     group = Group()
     group.pass_(1)
     group.leader = "a"

@@ -38,7 +38,7 @@ class Behind:
 
 
 @pytest.mark.long
-async def test_a_replica_is_ready_once_it_has_all_that_its_leader_has(monkeypatch: Any) -> None:
+async def test_replica_reports_ready_after_catching_up_with_its_leader(monkeypatch: Any) -> None:
     monkeypatch.setattr(standing, "READINESS_POLL_INTERVAL_S", 0.01)
     monkeypatch.setattr(standing, "CAUGHT_UP_LAG_S_MAX", 0.15)
     replica: Any = Behind()
@@ -87,7 +87,7 @@ async def test_a_replica_is_ready_once_it_has_all_that_its_leader_has(monkeypatc
         ("ab", "", "", ""),
     ],
 )
-def test_a_leader_says_whom_its_group_cannot_do_without(voters: str, unheard: str, behind: str, needed: str) -> None:
+def test_leader_identifies_the_voters_needed_for_quorum(voters: str, unheard: str, behind: str, needed: str) -> None:
     peers = [ReplicaStatus(one, Role.FOLLOWER, 3 if one in behind else 9, 2.0 * (one in unheard)) for one in "abcde"]
     status: Any = SimpleNamespace(role=Role.LEADER, voters=tuple(voters), peers=peers)
     assert standing.find_indispensable_voters(status, 8) == set(needed)
@@ -95,7 +95,7 @@ def test_a_leader_says_whom_its_group_cannot_do_without(voters: str, unheard: st
     assert not standing.find_indispensable_voters(status, 8)
 
 
-async def test_a_leader_waits_for_nobody_where_all_stop(monkeypatch: Any) -> None:
+async def test_leadership_transfer_gives_up_early_if_no_peer_is_up(monkeypatch: Any) -> None:
     monkeypatch.setattr(replica_module, "NO_PEER_TIMEOUT_S", 0.02)
     one: Any = SimpleNamespace(
         _loop=asyncio.get_running_loop(),

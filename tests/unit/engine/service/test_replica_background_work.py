@@ -21,7 +21,7 @@ from tests.support.storage.histories import IDENTITY, ROOMY, apply_all, make_rec
 SPARE = 1 << 20
 
 
-def test_a_store_that_another_one_replaces_has_the_room_that_it_had(tmp_path: Path) -> None:
+def test_store_being_replaced_still_reports_its_last_space_usage(tmp_path: Path) -> None:
     with opened(tmp_path, ROOMY) as machine:
         apply_all(machine, make_records(5, 3))
         machine.save()
@@ -30,7 +30,7 @@ def test_a_store_that_another_one_replaces_has_the_room_that_it_had(tmp_path: Pa
         assert machine.space(0).map_bytes_used == before.map_bytes_used > 0
 
 
-async def test_a_replica_ends_whose_upkeep_fails() -> None:
+async def test_maintenance_failure_stops_the_replica() -> None:
     stopped: list[EngineStopped] = []
 
     replica = mock.MagicMock(fail=stopped.append)
@@ -44,7 +44,7 @@ async def test_a_replica_ends_whose_upkeep_fails() -> None:
     assert "what nobody thought of" in str(stopped[0])
 
 
-async def test_no_snapshot_is_made_or_collected_where_it_would_fill_the_disk(
+async def test_snapshot_is_not_created_or_received_if_it_would_fill_the_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     free = [snapshots.START_HEADROOM_MULTIPLIER * SPARE]
@@ -77,7 +77,7 @@ async def test_no_snapshot_is_made_or_collected_where_it_would_fill_the_disk(
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("is_copied", [False, True])
-async def test_a_snapshot_that_nobody_waits_for_any_more_leaves_nothing(
+async def test_cancelled_snapshot_leaves_no_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_copied: bool
 ) -> None:
     """Its leader steps down before it is copied, or while it is synced, which takes long on a busy disk."""
@@ -103,7 +103,7 @@ async def test_a_snapshot_that_nobody_waits_for_any_more_leaves_nothing(
         machine.close()
 
 
-async def test_what_fails_beside_a_replica_is_told_and_keeps_it_from_no_clean_end(
+async def test_background_task_failure_is_logged_and_does_not_block_shutdown(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async def fail() -> None:

@@ -38,7 +38,7 @@ def config() -> ClusterConfig:
     return ClusterConfig(cluster_id="e" * 32, hash_seed=1, ledgers=(Ledger(1, "EUR", 2),), groups=(group,))
 
 
-def test_a_replica_that_has_moved_is_known_by_its_new_addresses() -> None:
+def test_announced_replica_addresses_override_the_configured_ones() -> None:
     members = GroupAddresses(config(), 0, "a")
     assert members.address_of("b") == "192.0.2.2:7201"
     assert not members.has_announced("b")
@@ -63,14 +63,14 @@ def test_a_replica_that_has_moved_is_known_by_its_new_addresses() -> None:
         [],
     ],
 )
-def test_an_address_that_leads_nowhere_from_here_is_not_taken_over(said: list[str]) -> None:
+def test_unusable_or_unknown_address_announcements_are_ignored(said: list[str]) -> None:
     members = GroupAddresses(config(), 0, "a")
     members.record_peer_addresses("b", said)
     members.record_peer_addresses("z", MOVED)
     assert [one.grpc for one in members.replicas] == [f"192.0.2.{number}:7201" for number in (1, 2, 3)]
 
 
-def test_replicas_tell_each_other_when_they_connect_unless_one_is_older(make_bench: Any) -> None:
+def test_addresses_are_announced_on_connect_except_to_older_releases(make_bench: Any) -> None:
     members = GroupAddresses(config(), 0, "a")
     bench = make_bench(addresses=members)
     assert bench.list_sent(AddressAnnouncement, "b") == [AddressAnnouncement(list(members.own))]
@@ -98,7 +98,7 @@ class Described(GroupClient):
         return self.said.SerializeToString()
 
 
-async def test_callers_of_a_group_go_where_its_replicas_say() -> None:
+async def test_group_client_adopts_the_addresses_reported_by_replicas() -> None:
     known = config()
     client = create_group_client(known, known.groups[0], factory=Described)
     assert isinstance(client, Described)

@@ -8,7 +8,7 @@ from engine.service.store_access import StoreAccess
 ENDS_S = 20.0
 
 
-def test_it_is_closed_at_first_and_after_each_close() -> None:
+def test_store_access_is_closed_initially_and_after_each_close() -> None:
     access = StoreAccess()
     for _ in range(2):
         with access.reading() as is_open:
@@ -21,7 +21,7 @@ def test_it_is_closed_at_first_and_after_each_close() -> None:
         assert not is_open
 
 
-def test_who_closes_waits_for_those_who_read_and_lets_nobody_else_in() -> None:
+def test_close_waits_for_current_readers_and_blocks_new_ones() -> None:
     access, closed = StoreAccess(), threading.Event()
     access.open()
 
@@ -41,7 +41,7 @@ def test_who_closes_waits_for_those_who_read_and_lets_nobody_else_in() -> None:
         closing.result(ENDS_S)
 
 
-def test_a_reader_may_wait_until_it_is_open() -> None:
+def test_reader_can_wait_for_the_store_to_open() -> None:
     access = StoreAccess()
 
     def read() -> bool:

@@ -48,7 +48,7 @@ CHRISTMAS: Final = Calendar(1, "Europe/Berlin", 1080, (6, 7), HOLIDAYS)
         ("Pacific/Pago_Pago", 1440, "2026-12-17", "2026-12-18T11:00:00"),
     ],
 )
-def test_a_day_ends_by_the_clocks_of_its_zone(zone: str, ends: int, day: str, until: str) -> None:
+def test_business_day_cutoff_uses_the_calendar_time_zone(zone: str, ends: int, day: str, until: str) -> None:
     calendar = Calendar(zone=zone, ends=ends)
     ended = compute_cutoff(calendar, date.fromisoformat(day).toordinal())
     assert ended.cut_ns + 1 == parse_time(until)
@@ -56,7 +56,7 @@ def test_a_day_ends_by_the_clocks_of_its_zone(zone: str, ends: int, day: str, un
     assert format_day_ordinal(business_day_at(calendar, ended.cut_ns + 1)) > day
 
 
-def test_a_calendar_or_a_close_is_stored_only_where_there_is_one() -> None:
+def test_encoded_settings_include_the_calendar_only_if_it_is_set() -> None:
     assert b"days" not in encode_settings(FIRST)
     assert encode_days(FIRST.days) == b""
     later = msgspec.structs.replace(FIRST, days=CalendarState(CHRISTMAS, (ClosedDay(740_000, NOON),)))
@@ -71,7 +71,7 @@ def test_a_calendar_or_a_close_is_stored_only_where_there_is_one() -> None:
     "zone", ["Pacific/Pago_Pago", "America/New_York", "UTC", "Europe/Berlin", "Pacific/Kiritimati"]
 )
 @pytest.mark.parametrize("ends", [30, 1080, 1440])
-def test_a_date_means_the_business_day_of_that_name_in_any_zone(zone: str, ends: int) -> None:
+def test_plain_value_date_maps_to_the_same_business_day_in_any_time_zone(zone: str, ends: int) -> None:
     day = date(2026, 12, 17)
     closed = compute_cutoff(Calendar(zone=zone, ends=ends), day.toordinal())
     assert closed.covers(parse_time("2026-12-17"))
@@ -79,7 +79,7 @@ def test_a_date_means_the_business_day_of_that_name_in_any_zone(zone: str, ends:
     assert (closed.covers(closed.cut_ns), closed.covers(closed.cut_ns + 2)) == (True, False)
 
 
-def test_what_is_dated_in_a_closed_day_is_refused_unless_it_is_late() -> None:
+def test_value_date_in_a_closed_day_is_refused_without_the_late_flag() -> None:
     story = Story()
     alice, bob = story.new_account(), story.new_account()
     story.create(alice, bob)
@@ -164,7 +164,7 @@ async def live(seed: int) -> None:
 
 
 @pytest.mark.parametrize(("answering_s", "words"), [(3600, "the clock of group 0 is behind"), (-1, AWAY.message)])
-async def test_a_deadline_that_passes_while_a_group_s_time_is_waited_for_says_so(
+async def test_day_close_timeout_explains_that_it_waited_for_a_group_clock(
     monkeypatch: pytest.MonkeyPatch, answering_s: float, words: str
 ) -> None:
     monkeypatch.setattr("engine.settings.days.CLOCK_POLL_INTERVAL_S", 0.0)
@@ -181,7 +181,7 @@ async def test_a_deadline_that_passes_while_a_group_s_time_is_waited_for_says_so
 
 
 @pytest.mark.long
-async def test_whatever_falls_silent_no_group_closes_another_day_than_the_first(
+async def test_all_groups_close_the_same_days_despite_unresponsive_groups(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("engine.settings.days.CLOCK_POLL_INTERVAL_S", 0.0)
@@ -199,7 +199,7 @@ async def test_whatever_falls_silent_no_group_closes_another_day_than_the_first(
         ("2026-13-01", "'2026-13-01' is not a valid business date"),
     ],
 )
-async def test_a_day_that_is_not_the_next_or_not_over_is_refused(day: str, words: str) -> None:
+async def test_closing_a_day_out_of_order_or_before_its_cutoff_is_refused(day: str, words: str) -> None:
     closed = compute_cutoff(CHRISTMAS, date(2026, 12, 18).toordinal())
     groups = Groups(Random(1), days=CalendarState(CHRISTMAS, (closed,)))
     with pytest.raises(CallFailed) as refused:
@@ -223,7 +223,7 @@ async def test_a_day_that_is_not_the_next_or_not_over_is_refused(day: str, words
     ],
     ids=lambda value: str(value)[:20],
 )
-async def test_a_calendar_that_cannot_be_is_refused_and_nothing_changes(fields: dict[str, Any], words: str) -> None:
+async def test_invalid_calendar_is_rejected_without_changing_settings(fields: dict[str, Any], words: str) -> None:
     groups = Groups(Random(1))
     calendar = BusinessCalendar(**{"time_zone": "UTC", "ends": 1440, **fields})
     with pytest.raises(CallFailed) as refused:
@@ -232,7 +232,7 @@ async def test_a_calendar_that_cannot_be_is_refused_and_nothing_changes(fields: 
     assert groups.settings == [FIRST] * GROUPS
 
 
-async def test_a_calendar_by_which_the_next_day_could_not_be_closed_is_refused() -> None:
+async def test_calendar_that_ends_the_next_day_before_the_last_cutoff_is_rejected() -> None:
     groups = Groups(Random(1))
     groups.now_ns = NOON + DAY_NS
     await groups.close("2026-12-21")
@@ -255,7 +255,7 @@ async def test_a_calendar_by_which_the_next_day_could_not_be_closed_is_refused()
         ({"holidays": ["2026-12-21"]}, {}, None),
     ],
 )
-async def test_no_calendar_frees_limits_over_time_twice(before, after, refused_as, with_limits) -> None:
+async def test_calendar_change_cannot_reset_velocity_limits_twice(before, after, refused_as, with_limits) -> None:
     groups = Groups(Random(1))
     first, second = (
         ChangeCalendarRequest(calendar=BusinessCalendar(**{"time_zone": "UTC", "ends": 1440, **one}))
@@ -271,7 +271,7 @@ async def test_no_calendar_frees_limits_over_time_twice(before, after, refused_a
         assert (await groups.changes().change_calendar(second)).calendar == second.calendar
 
 
-async def test_the_first_day_of_a_cluster_is_the_first_to_close_also_once_it_is_over() -> None:
+async def test_first_day_of_a_cluster_stays_next_to_close_until_it_is_closed() -> None:
     groups = Groups(Random(1), days=CalendarState(CHRISTMAS))
     groups.begun_ns = NOON
     for days in range(3):
@@ -280,7 +280,7 @@ async def test_the_first_day_of_a_cluster_is_the_first_to_close_also_once_it_is_
     assert [(await groups.close(f"2026-12-{day}")).next.date for day in (21, 22)] == ["2026-12-22", "2026-12-23"]
 
 
-async def test_days_without_business_belong_to_the_next_business_day() -> None:
+async def test_weekends_and_holidays_belong_to_the_next_business_day() -> None:
     groups = Groups(Random(1))
     groups.now_ns = int(datetime(2026, 12, 30, tzinfo=UTC).timestamp()) * SECOND
     asked = ChangeCalendarRequest(calendar=calendar_message(CHRISTMAS))

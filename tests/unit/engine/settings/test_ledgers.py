@@ -90,6 +90,6 @@ async def live(seed: int) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("part", range(3))
-async def test_whatever_falls_silent_no_group_is_ahead_of_another(part: int) -> None:
+async def test_ledger_changes_stay_consistent_despite_unresponsive_groups(part: int) -> None:
     for seed in range(part * SEEDS, (part + 1) * SEEDS):
         await live(seed)

@@ -87,7 +87,7 @@ def check_folder(folder: Path) -> None:
 
 
 @pytest.mark.long
-def test_the_newest_name_holds_wherever_the_journal_is(tmp_path: Path) -> None:
+def test_newest_account_name_survives_save_snapshot_and_restore(tmp_path: Path) -> None:
     with opened(tmp_path / "old", ROOMY) as machine:
         apply_all(machine, [settings_record(), beside_record(FIRST)])
         machine.save()
@@ -147,7 +147,7 @@ def test_a_search_by_prefix_does_not_read_the_other_names(tmp_path: Path, monkey
         assert page == ([number_id(2999)], b"")
 
 
-def test_a_name_that_was_altered_is_found_and_a_store_without_any_is_read(tmp_path: Path) -> None:
+def test_altered_name_is_detected_and_a_store_without_names_is_readable(tmp_path: Path) -> None:
     with opened(tmp_path, ROOMY) as machine:
         apply_all(machine, [*make_records(5, 20), beside_record(FIRST)])
         machine.close()
@@ -167,7 +167,7 @@ def test_a_name_that_was_altered_is_found_and_a_store_without_any_is_read(tmp_pa
         assert (store.account_metadata.read(HELD), names(store.account_metadata, "", begins=True)) == ({}, [])
 
 
-def test_what_stands_beside_accounts_looks_so_in_the_log_for_ever() -> None:
+def test_log_encoding_of_account_metadata_is_pinned() -> None:
     record = encode_change(
         SetAccountMetadata(((ALICE, AccountMetadata(1, "alice")), (NOTE, AccountMetadata(2, "", "match"))))
     )

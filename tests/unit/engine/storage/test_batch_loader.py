@@ -60,7 +60,7 @@ def lives(machine: StateMachine, seed: int) -> list[list[tuple[int, ...]]]:
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("seed", range(6))
-def test_what_follows_open_holds_ends_as_by_the_journal(
+def test_open_reservation_fast_path_matches_the_journal_lookup_results(
     tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with opened(tmp_path / "book", ROOMY) as machine:
@@ -73,7 +73,7 @@ def test_what_follows_open_holds_ends_as_by_the_journal(
     assert len(outcomes) > 5, outcomes
 
 
-def test_the_journal_is_not_asked_for_open_holds(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ending_an_open_reservation_needs_no_journal_lookup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with opened(tmp_path, ROOMY) as machine:
         history, rng = History(1), np.random.default_rng(1)
         apply_all(machine, history.first_records())
@@ -88,7 +88,7 @@ def test_the_journal_is_not_asked_for_open_holds(tmp_path: Path, monkeypatch: py
         assert machine.ledger_state.open_reservation_count == 0
 
 
-def test_what_ended_in_the_last_moment_of_a_day_was_not_open_at_its_end(tmp_path: Path) -> None:
+def test_reservation_released_just_before_the_cutoff_is_not_open_at_day_end(tmp_path: Path) -> None:
     """Though the day ends between two rows of one log record."""
     with opened(tmp_path, ROOMY) as machine:
         history = History(1)

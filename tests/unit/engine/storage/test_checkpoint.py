@@ -38,7 +38,7 @@ class Checked:
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(4))
-def test_all_that_a_record_changes_is_marked(tmp_path: Path, seed: int) -> None:
+def test_every_change_by_a_record_is_marked_dirty(tmp_path: Path, seed: int) -> None:
     with opened(tmp_path, ROOMY) as machine:
         check = Checked(lambda: machine.ledger_state)
         for record in make_records(seed, 200, rows_max=3):
@@ -48,7 +48,7 @@ def test_all_that_a_record_changes_is_marked(tmp_path: Path, seed: int) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(4))
-def test_all_that_steps_between_groups_change_is_marked(tmp_path: Path, seed: int) -> None:
+def test_every_change_by_a_cross_group_step_is_marked_dirty(tmp_path: Path, seed: int) -> None:
     with world(tmp_path, seed, 0, splits=True) as made:
         checks = [Checked(lambda machine=machine: machine.ledger_state) for machine in made.machines]  # type: ignore[misc]
         for _ in range(100):
@@ -59,7 +59,7 @@ def test_all_that_steps_between_groups_change_is_marked(tmp_path: Path, seed: in
 
 @pytest.mark.long
 @pytest.mark.parametrize("patience", [0, 8])
-def test_a_checkpoint_that_is_copied_between_records_is_true_at_one_of_them(
+def test_incrementally_copied_checkpoint_is_consistent_at_one_log_index(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, patience: int
 ) -> None:
     monkeypatch.setattr(copied_book, "RECOPIES_PER_FIRST_COPY", 1)
@@ -87,7 +87,7 @@ def test_a_checkpoint_that_is_copied_between_records_is_true_at_one_of_them(
     verify(tmp_path, outcomes=False)
 
 
-def test_where_all_changes_all_the_time_the_rest_is_copied_at_once() -> None:
+def test_checkpoint_copy_finishes_even_if_every_chunk_keeps_changing() -> None:
     ledger_state = LedgerState(0, accounts=ACCOUNTS)
     ledger_state.tables.counters[0] = ACCOUNTS
     copy, steps = LedgerStateCopy(ledger_state), 0

@@ -34,7 +34,7 @@ def folder(tmp_path: Path) -> Path:
 
 @pytest.mark.long
 @pytest.mark.parametrize("rows_max", [3, 3000])
-def test_no_row_is_read_of_a_block_that_the_disk_has_altered(tmp_path: Path, rows_max: int) -> None:
+def test_every_read_path_rejects_a_corrupt_journal_block(tmp_path: Path, rows_max: int) -> None:
     """Neither by who looks up a few nor by who goes through all; a large block is not read whole each time."""
     with opened(tmp_path, ROOMY) as machine:
         apply_all(machine, make_records(5, 9, rows_max))
@@ -80,7 +80,7 @@ def damage(folder: Path, flags: int) -> list[bytes]:
     return found
 
 
-def test_a_page_of_the_wrong_type_is_damage_to_whoever_starts(folder: Path) -> None:
+def test_lmdb_page_of_the_wrong_type_fails_startup_as_data_damaged(folder: Path) -> None:
     codes = set()
     for data in damage(folder, 0x10):
         (folder / "store" / "data.mdb").write_bytes(data)
@@ -92,7 +92,7 @@ def test_a_page_of_the_wrong_type_is_damage_to_whoever_starts(folder: Path) -> N
     assert codes == {ExitCode.DATA_DAMAGED}
 
 
-def test_a_process_that_fell_over_a_page_has_the_next_one_check_the_store(folder: Path) -> None:
+def test_segfault_makes_the_next_start_check_the_store(folder: Path) -> None:
     fell = subprocess.run([sys.executable, "-c", FALLS, str(folder)], check=False, timeout=60)
     assert fell.returncode < 0
     assert "Segmentation fault" in (folder / FATAL_ERROR_FILE).read_text()

@@ -14,7 +14,7 @@ VALUE_BYTES = 1 << 18
 BOUND = 8 << 20
 
 
-def test_too_many_pages_are_given_back_and_can_be_read_again(tmp_path: Path) -> None:
+def test_resident_pages_over_the_limit_are_released_and_stay_readable(tmp_path: Path) -> None:
     with open_environment(tmp_path, map_bytes_max=1 << 26) as environment:
         pages = ResidentMemoryLimiter(tmp_path, BOUND)
         pages.release_pages()
@@ -34,7 +34,7 @@ def test_too_many_pages_are_given_back_and_can_be_read_again(tmp_path: Path) -> 
 
 @pytest.mark.long
 @pytest.mark.parametrize("bound", [1, 1 << 40])
-def test_a_replica_gives_back_what_it_read_when_it_saves(tmp_path: Path, bound: int) -> None:
+def test_save_releases_resident_pages_over_the_limit(tmp_path: Path, bound: int) -> None:
     history = History(9)
     with opened(tmp_path, ROOMY._replace(resident_bytes_max=bound)) as machine:
         apply_all(machine, history.first_records())

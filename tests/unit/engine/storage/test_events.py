@@ -43,7 +43,7 @@ def lived(machine: StateMachine) -> dict[int, dict[bytes, set[str]]]:
 
 
 @pytest.mark.long
-def test_a_name_is_told_only_where_it_is_certain(machine: StateMachine) -> None:
+def test_caller_name_is_reported_only_if_it_is_unambiguous(machine: StateMachine) -> None:
     asked, known, unknown = lived(machine), 0, 0
     for block in machine.store.journal.blocks_from(0):
         names, by = read_row_callers(block)
@@ -60,7 +60,9 @@ def test_a_name_is_told_only_where_it_is_certain(machine: StateMachine) -> None:
 
 
 @pytest.mark.long
-def test_answers_that_are_cut_anywhere_join_to_the_same(machine: StateMachine, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_event_pages_of_any_size_concatenate_to_the_same_stream(
+    machine: StateMachine, monkeypatch: pytest.MonkeyPatch
+) -> None:
     lived(machine)
     reader = EventReader(0, JournalEventFilter(with_refusals=True))
     whole = reader.read(machine.store.journal, JournalEventCursor(0))
@@ -82,7 +84,7 @@ def test_answers_that_are_cut_anywhere_join_to_the_same(machine: StateMachine, m
 
 
 @pytest.mark.long
-def test_an_answer_comes_in_time_however_slowly_the_journal_is_read(
+def test_slow_journal_scan_returns_partial_pages_at_the_time_limit(
     machine: StateMachine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lived(machine)
@@ -99,7 +101,7 @@ def test_an_answer_comes_in_time_however_slowly_the_journal_is_read(
 
 
 @pytest.mark.long
-def test_events_of_accounts_are_the_same_however_many_are_looked_at_together(
+def test_account_filter_returns_the_right_events_for_any_number_of_accounts(
     machine: StateMachine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lived(machine)
@@ -123,7 +125,9 @@ def test_events_of_accounts_are_the_same_however_many_are_looked_at_together(
 
 
 @pytest.mark.long
-def test_events_of_ledgers_are_told_and_no_others(machine: StateMachine, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ledger_filter_returns_only_events_of_those_ledgers(
+    machine: StateMachine, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(events, "SCAN_TIME_S_MAX", 3600)
     lived(machine)
     whole = list(unpack(EventReader(0, JournalEventFilter()).read(machine.store.journal, JournalEventCursor(0)).packed))
@@ -137,7 +141,7 @@ def test_events_of_ledgers_are_told_and_no_others(machine: StateMachine, monkeyp
 
 
 @pytest.mark.long
-def test_nothing_is_told_that_was_booked_before_the_time_asked_for(machine: StateMachine) -> None:
+def test_time_filter_excludes_events_booked_earlier(machine: StateMachine) -> None:
     lived(machine)
     whole = list(
         unpack(
@@ -154,7 +158,7 @@ def test_nothing_is_told_that_was_booked_before_the_time_asked_for(machine: Stat
         assert found.positions[0] == at
 
 
-def test_what_is_applied_is_told_before_it_is_saved_and_the_same_as_later(machine: StateMachine) -> None:
+def test_unsaved_events_are_readable_and_identical_after_the_save(machine: StateMachine) -> None:
     history, reader = History(5), EventReader(0, JournalEventFilter(with_refusals=True))
     records = [*history.first_records(), *(history.record() for _ in range(20))]
     place, told, journal = JournalEventCursor(0), b"", machine.store.journal
@@ -177,7 +181,7 @@ def test_what_is_applied_is_told_before_it_is_saved_and_the_same_as_later(machin
 
 
 @pytest.mark.long
-def test_what_is_saved_and_leaves_memory_while_somebody_reads_is_told_too(tmp_path: Path) -> None:
+def test_blocks_evicted_from_memory_during_a_read_are_still_returned(tmp_path: Path) -> None:
     """Else they would be told that this was all."""
     with opened(tmp_path, TINY) as machine:
         records = make_records(5, 60)

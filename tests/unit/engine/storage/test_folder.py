@@ -37,20 +37,20 @@ def test_a_folder_of_another_cluster_group_or_replica_is_refused_and_left_alone(
 
 
 @pytest.mark.parametrize("name", ["file", "file/data"])
-def test_a_folder_that_cannot_be_made_is_the_files_fault(tmp_path: Path, name: str) -> None:
+def test_uncreatable_data_folder_is_a_config_error(tmp_path: Path, name: str) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(EngineStopped, match=r"cannot be created .*correct `folder` in cluster\.yml") as stopped:
         open_folder(tmp_path / name, OURS)
     assert stopped.value.code == ExitCode.CONFIG_INVALID
 
 
-def test_a_folder_opens_once_at_a_time(tmp_path: Path) -> None:
+def test_second_open_of_a_data_folder_fails_as_in_use(tmp_path: Path) -> None:
     with open_folder(tmp_path, OURS), pytest.raises(EngineStopped) as stopped:
         open_existing(tmp_path)
     assert stopped.value.code == ExitCode.FOLDER_IN_USE
 
 
-def test_the_lock_of_a_killed_process_is_gone(tmp_path: Path) -> None:
+def test_folder_lock_is_released_when_its_process_is_killed(tmp_path: Path) -> None:
     script = (
         "import os, sys, pathlib; from engine.storage.folder import *\n"
         "folder = open_folder(pathlib.Path(sys.argv[1]), Identity('0' * 32, 0, 'g0r0')); os.kill(os.getpid(), 9)"
@@ -73,13 +73,13 @@ def test_a_store_without_an_identity_is_refused(tmp_path: Path) -> None:
     assert stopped.value.code == ExitCode.DATA_DAMAGED
 
 
-def test_a_missing_folder_is_named(tmp_path: Path) -> None:
+def test_missing_folder_raises_data_missing_with_its_path(tmp_path: Path) -> None:
     with pytest.raises(EngineStopped, match="nowhere") as stopped:
         open_existing(tmp_path / "nowhere")
     assert stopped.value.code == ExitCode.DATA_MISSING
 
 
-def test_a_full_map_is_named_and_nothing_of_the_transaction_stays(tmp_path: Path) -> None:
+def test_full_lmdb_map_raises_map_full_and_rolls_back_the_transaction(tmp_path: Path) -> None:
     with open_environment(tmp_path, map_bytes_max=1 << 20) as environment:
         with pytest.raises(EngineStopped) as stopped, write_transaction(environment, tmp_path) as transaction:
             transaction.put(b"first", b"small")
@@ -89,7 +89,7 @@ def test_a_full_map_is_named_and_nothing_of_the_transaction_stays(tmp_path: Path
             assert transaction.get(b"first") is None
 
 
-def test_a_write_cut_short_by_a_full_disk_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_short_write_on_a_full_disk_raises_disk_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     resource = pytest.importorskip("resource")
     signal = pytest.importorskip("signal")
     monkeypatch.setattr("engine.storage.environment.disk_bytes_free", lambda folder: 0)

@@ -14,7 +14,7 @@ from engine.storage.read_ahead import ValuePrefetcher
 SIZES = (100, 3000, 5000, 70_000, 300_000)
 
 
-def test_the_system_is_told_where_each_large_value_lies(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_read_ahead_advises_the_os_of_each_large_value_range(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     told: list[tuple[int, int]] = []
     monkeypatch.setattr(read_ahead, "advise", lambda first, size, _: told.append((first, first + size)))
     environment = open_environment(tmp_path, map_bytes_max=1 << 24)
@@ -38,7 +38,7 @@ def test_the_system_is_told_where_each_large_value_lies(tmp_path: Path, monkeypa
     environment.close()
 
 
-def test_a_large_value_is_had_without_asking_for_all_of_it(tmp_path: Path) -> None:
+def test_lazy_value_returns_a_large_value_without_a_full_lmdb_read(tmp_path: Path) -> None:
     environment = open_environment(tmp_path, map_bytes_max=1 << 24)
     database = environment.open_db(b"values")
     with write_transaction(environment, tmp_path) as transaction:

@@ -19,7 +19,9 @@ from tests.support.storage.tampering import database
 
 @pytest.mark.long
 @pytest.mark.parametrize("at", [0, 1, 8, 16, 30])
-def test_a_damaged_head_skips_no_record(tmp_path: Path, caplog: pytest.LogCaptureFixture, at: int) -> None:
+def test_corrupt_journal_head_pointer_is_rebuilt_without_skipping_records(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, at: int
+) -> None:
     """Its fields are log index, term, position and hash: what the log delivers again begins behind the first."""
     records = make_records(4, 60)
     with opened(tmp_path) as machine:
@@ -40,7 +42,7 @@ def test_a_damaged_head_skips_no_record(tmp_path: Path, caplog: pytest.LogCaptur
     verify(tmp_path)
 
 
-def test_a_head_of_another_block_is_damage(tmp_path: Path) -> None:
+def test_head_pointer_past_the_last_block_raises_data_damaged(tmp_path: Path) -> None:
     with opened(tmp_path) as machine:
         apply_all(machine, make_records(4, 60))
         machine.close()
@@ -57,7 +59,7 @@ def test_a_head_of_another_block_is_damage(tmp_path: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("byte", [0, 8, 14])
-def test_an_id_that_the_disk_alters_while_it_is_asked_for_is_not_posted_again(
+def test_id_index_corruption_at_runtime_does_not_cause_a_double_post(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, byte: int
 ) -> None:
     """The bytes are of its fingerprint, its position, and a position behind the end."""
@@ -87,7 +89,7 @@ def test_an_id_that_the_disk_alters_while_it_is_asked_for_is_not_posted_again(
         machine.store.runs.require_no_reported_damage()
 
 
-def test_what_was_reversed_is_not_forgotten_as_the_disk_alters_it(tmp_path: Path) -> None:
+def test_corrupt_reversed_total_in_the_index_stops_the_replica(tmp_path: Path) -> None:
     ids = Ids(tmp_path, IdIndexLimits(newest_entries=8192, part_bytes=1 << 18))
     for first in (1, 8001):
         names = np.arange(first, first + 8000, dtype=np.uint64)

@@ -15,7 +15,7 @@ def noted(folder: Path, position: int) -> list[int]:
     return found
 
 
-def test_notes_are_found_by_position_and_a_record_applied_again_counts_once(tmp_path: Path) -> None:
+def test_retries_are_found_by_position_and_a_reapplied_record_counts_once(tmp_path: Path) -> None:
     assert noted(tmp_path, 7) == []
     for log_index, positions in ((3, [7, 8]), (4, [7]), (4, [7]), (0, [7]), (0, [7])):
         RetryLog(tmp_path).append(np.array(positions, np.uint64), log_index)
@@ -23,7 +23,7 @@ def test_notes_are_found_by_position_and_a_record_applied_again_counts_once(tmp_
     assert noted(tmp_path, 8) == [3]
 
 
-def test_old_notes_make_room_and_what_was_cut_off_spoils_no_later_one(
+def test_retry_log_drops_old_entries_and_tolerates_a_torn_entry(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(retry_log, "RETRY_LOG_BYTES_MAX", 2 * RETRY_ENTRY.itemsize)
@@ -36,9 +36,7 @@ def test_old_notes_make_room_and_what_was_cut_off_spoils_no_later_one(
     assert noted(tmp_path, 7) == [5, 6], "and those before went when the file was full again"
 
 
-def test_nobody_is_kept_from_posting_by_a_file_that_cannot_be_written(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_unwritable_retry_log_warns_once_and_does_not_raise(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     (tmp_path / retry_log.RETRY_LOG_FILE).mkdir()
     notes = RetryLog(tmp_path)
     for _ in range(2):

@@ -31,7 +31,7 @@ def made(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.long
-def test_a_snapshot_made_under_load_is_the_store_of_one_moment(tmp_path: Path) -> None:
+def test_snapshot_taken_under_load_is_a_consistent_point_in_time(tmp_path: Path) -> None:
     records = make_records(3, 150)
     heads = {}
     with opened(tmp_path / "one") as machine:
@@ -65,7 +65,7 @@ def test_a_snapshot_made_under_load_is_the_store_of_one_moment(tmp_path: Path) -
             machine.close()
 
 
-def test_installing_replaces_what_was_there(tmp_path: Path, made: Path) -> None:
+def test_installing_a_snapshot_replaces_the_existing_store(tmp_path: Path, made: Path) -> None:
     path = tmp_path / "snapshot"
     path.write_bytes(made.read_bytes())
     with opened(tmp_path / "data") as machine:
@@ -80,7 +80,7 @@ def test_installing_replaces_what_was_there(tmp_path: Path, made: Path) -> None:
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("at", [0, 5000, -TRAILER_BYTES - 1, -TRAILER_BYTES, -TRAILER_BYTES + 60, -1])
-def test_a_flipped_byte_is_found_and_the_old_store_stays(tmp_path: Path, made: Path, at: int) -> None:
+def test_corrupt_snapshot_is_rejected_and_the_old_store_is_kept(tmp_path: Path, made: Path, at: int) -> None:
     data = bytearray(made.read_bytes())
     data[at] ^= 1
     (tmp_path / "snapshot").write_bytes(data)
@@ -89,7 +89,7 @@ def test_a_flipped_byte_is_found_and_the_old_store_stays(tmp_path: Path, made: P
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("length", [0, 100, TRAILER_BYTES, 5000])
-def test_a_cut_snapshot_is_found_and_the_old_store_stays(tmp_path: Path, made: Path, length: int) -> None:
+def test_truncated_snapshot_is_rejected_and_the_old_store_is_kept(tmp_path: Path, made: Path, length: int) -> None:
     (tmp_path / "snapshot").write_bytes(made.read_bytes()[:length])
     refuse(tmp_path, ExitCode.DATA_DAMAGED)
 
@@ -117,14 +117,14 @@ def refuse(tmp_path: Path, code: ExitCode) -> None:
         machine.close()
 
 
-def test_the_trailer_says_where_the_snapshot_stands(made: Path) -> None:
+def test_snapshot_trailer_has_the_cluster_group_and_log_index(made: Path) -> None:
     info = read_snapshot(made)
     assert info == check_snapshot(made)._replace(file_digest=b"")
     assert (info.cluster_id, info.group, info.head.log_index) == ("0" * 32, 0, 42)
 
 
 @pytest.mark.long
-def test_trial_balances_are_even_and_reservations_explain_what_is_held(tmp_path: Path) -> None:
+def test_trial_balances_balance_and_reserved_totals_match_open_reservations(tmp_path: Path) -> None:
     with opened(tmp_path) as machine:
         for record in make_records(8, 60):
             apply_all(machine, [record])

@@ -55,7 +55,7 @@ def test_a_record_delivered_again_changes_nothing(machine: StateMachine) -> None
     assert machine.head == before
 
 
-def test_nothing_is_durable_before_save_and_all_of_it_is_after(machine: StateMachine) -> None:
+def test_applied_records_become_durable_only_on_save(machine: StateMachine) -> None:
     apply_all(machine, make_records(1, 5))
     assert (machine.applied_index, machine.synced_log_index) == (7, 0)
     assert machine._store.head().log_index == 0
@@ -74,7 +74,7 @@ def test_the_running_hash_depends_on_every_record(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_a_clean_stop_leaves_nothing_to_roll_forward(tmp_path: Path) -> None:
+def test_restart_after_a_clean_stop_replays_no_blocks(tmp_path: Path) -> None:
     with opened(tmp_path) as machine:
         apply_all(machine, make_records(2, 10))
         head = machine.head
@@ -101,7 +101,7 @@ def test_a_checkpoint_is_spread_over_several_saves(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_checkpoints_begin_by_bytes_of_journal(tmp_path: Path) -> None:
+def test_checkpoints_are_triggered_by_journal_growth(tmp_path: Path) -> None:
     with opened(tmp_path) as machine:
         for record in make_records(4, 60):
             apply_all(machine, [record])
@@ -109,7 +109,7 @@ def test_checkpoints_begin_by_bytes_of_journal(tmp_path: Path) -> None:
         assert machine._checkpoints.manifest.generation > 5
 
 
-def test_a_checkpoint_has_the_accounts_that_there_are_when_a_cut_has_changed_all(tmp_path: Path) -> None:
+def test_checkpoint_after_a_cutover_stores_exactly_the_existing_accounts(tmp_path: Path) -> None:
     """Tables have room for more: that of 9,000 accounts for a chunk that has none. Every replica of a cluster would end
     at the first checkpoint after a group was added, and again after each start."""
     with opened(tmp_path, ROOMY) as machine:
@@ -128,7 +128,7 @@ def nobody() -> None:
     """Nobody waits for a save."""
 
 
-def test_what_is_applied_while_another_thread_saves_is_saved_by_the_next_one(tmp_path: Path) -> None:
+def test_records_applied_during_a_background_save_go_into_the_next_save(tmp_path: Path) -> None:
     written = threading.Event()
     with opened(tmp_path, ROOMY) as machine:
         apply_all(machine, make_records(1, 5))
@@ -144,7 +144,7 @@ def test_what_is_applied_while_another_thread_saves_is_saved_by_the_next_one(tmp
 
 
 @pytest.mark.long
-def test_a_save_that_fails_in_another_thread_ends_the_process_and_nothing_is_saved_after(tmp_path: Path) -> None:
+def test_background_save_failure_stops_the_engine_and_blocks_later_saves(tmp_path: Path) -> None:
     history, written = History(9), threading.Event()
     with opened(tmp_path, ROOMY._replace(map_bytes_max=1 << 20)) as machine:
         apply_all(machine, history.first_records())
@@ -160,13 +160,15 @@ def test_a_save_that_fails_in_another_thread_ends_the_process_and_nothing_is_sav
         assert (stopped.value.code, machine.synced_log_index) == (ExitCode.APPLY_FAILED, 0)
 
 
-def test_applying_much_without_a_save_saves_by_itself(machine: StateMachine, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_exceeding_the_unsaved_bytes_limit_triggers_a_save(
+    machine: StateMachine, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("engine.storage.state_machine.UNSAVED_BYTES_MAX", 10_000)
     apply_all(machine, make_records(2, 30))
     assert machine.synced_log_index > 0
 
 
-def test_rows_that_are_not_saved_are_known_however_many(tmp_path: Path) -> None:
+def test_unsaved_rows_stay_readable_beyond_the_cache_size(tmp_path: Path) -> None:
     with opened(tmp_path, ROOMY._replace(recent_rows=8)) as machine:
         apply_all(machine, make_records(2, 30, rows_max=60))
         rows = np.arange(machine.head.next_position, dtype=np.uint64)
@@ -177,7 +179,7 @@ def test_rows_that_are_not_saved_are_known_however_many(tmp_path: Path) -> None:
         assert machine.store.journal.recent.start > 0
 
 
-def test_between_the_halves_of_applying_a_record_nothing_else_may_be_done(tmp_path: Path) -> None:
+def test_other_operations_fail_between_begin_apply_and_finish_apply(tmp_path: Path) -> None:
     records = make_records(1, 3)
     steps: list[Callable[[StateMachine], object]] = [
         StateMachine.save,
@@ -198,7 +200,7 @@ def test_between_the_halves_of_applying_a_record_nothing_else_may_be_done(tmp_pa
             step(machine)
 
 
-def test_what_was_judged_and_not_packed_is_not_saved_when_the_process_ends(tmp_path: Path) -> None:
+def test_half_applied_record_is_not_saved_on_close(tmp_path: Path) -> None:
     records = make_records(1, 3)
     with opened(tmp_path) as machine:
         apply_all(machine, records[:-1])
@@ -210,7 +212,7 @@ def test_what_was_judged_and_not_packed_is_not_saved_when_the_process_ends(tmp_p
         apply_all(machine, records[-1:])
 
 
-def test_a_damaged_record_ends_the_process_and_nothing_works_after(machine: StateMachine) -> None:
+def test_corrupt_log_record_stops_the_engine_and_fails_later_operations(machine: StateMachine) -> None:
     records = make_records(1, 3)
     apply_all(machine, records[:-1])
     record = bytearray(records[-1])
@@ -225,7 +227,7 @@ def test_a_damaged_record_ends_the_process_and_nothing_works_after(machine: Stat
 
 
 @pytest.mark.long
-def test_a_full_map_ends_the_process_and_saves_nothing(tmp_path: Path) -> None:
+def test_full_lmdb_map_stops_the_engine_and_keeps_the_last_saved_state(tmp_path: Path) -> None:
     history = History(9)
     with opened(tmp_path, ROOMY._replace(map_bytes_max=1 << 20)) as machine:
         apply_all(machine, history.first_records())
@@ -240,7 +242,7 @@ def test_a_full_map_ends_the_process_and_saves_nothing(tmp_path: Path) -> None:
         assert machine.applied_index == saved
 
 
-def test_space_runs_short_before_the_map_or_the_disk_is_full(tmp_path: Path) -> None:
+def test_nearly_full_warning_precedes_a_full_lmdb_map_or_disk(tmp_path: Path) -> None:
     with Store(tmp_path, map_bytes_max=64 << 20) as store:
         assert store.space(0).nearly_full is None
         assert "disk" in str(store.space(1 << 62).nearly_full)
@@ -255,7 +257,7 @@ def test_space_runs_short_before_the_map_or_the_disk_is_full(tmp_path: Path) -> 
 
 
 @pytest.mark.long
-def test_a_nearly_full_map_is_kept_for_what_is_logged(tmp_path: Path) -> None:
+def test_nearly_full_lmdb_map_pauses_merges_and_checkpoints(tmp_path: Path) -> None:
     """Merges and checkpoints rest, a clean stop needs no room, and a larger map brings all back."""
     history = History(9)
     with opened(tmp_path, TINY._replace(map_bytes_max=2 << 20)) as machine:
@@ -290,7 +292,7 @@ def change_last_blocks(path: Path, change: Callable[[lmdb.Cursor], object]) -> N
         change(cursor)
 
 
-def test_a_journal_cut_short_is_damage(tmp_path: Path) -> None:
+def test_truncated_journal_fails_startup_as_data_damaged(tmp_path: Path) -> None:
     change_last_blocks(tmp_path, lambda cursor: bool(cursor.delete()))
     with pytest.raises(EngineStopped, match="journal ends") as stopped, opened(tmp_path):
         pass
@@ -299,7 +301,7 @@ def test_a_journal_cut_short_is_damage(tmp_path: Path) -> None:
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("offset", [40, 100, 200, -1])
-def test_a_block_altered_behind_the_checkpoint_is_damage(tmp_path: Path, offset: int) -> None:
+def test_corrupt_block_after_the_checkpoint_fails_startup(tmp_path: Path, offset: int) -> None:
     def flip(cursor: lmdb.Cursor) -> None:
         cursor.prev()
         data = bytearray(cursor.value())
@@ -312,7 +314,7 @@ def test_a_block_altered_behind_the_checkpoint_is_damage(tmp_path: Path, offset:
     assert stopped.value.code == ExitCode.DATA_DAMAGED
 
 
-def test_a_block_that_does_not_follow_the_checkpoint_is_damage(tmp_path: Path) -> None:
+def test_broken_hash_chain_after_the_checkpoint_fails_startup(tmp_path: Path) -> None:
     with opened(tmp_path / "one") as machine:
         apply_all(machine, make_records(1, 5))
         machine.checkpoint()
@@ -353,14 +355,14 @@ def seven(machine: StateMachine) -> StateMachine:
     return machine
 
 
-def test_rows_applied_and_not_yet_saved_are_known(seven: StateMachine) -> None:
+def test_loader_finds_applied_but_unsaved_rows(seven: StateMachine) -> None:
     known = load(seven, {"id": number_id(8), "kind": Kind.COMMIT, "followed": number_id(7)})
     assert (known.id_row.tolist(), known.original_row.tolist()) == ([-1], [0])
     assert known.positions.tolist() == [seven.head.next_position - 1]
     assert known.ended.tolist() == [0]
 
 
-def test_a_row_named_by_several_records_is_loaded_once(seven: StateMachine) -> None:
+def test_row_referenced_by_several_transfers_is_loaded_once(seven: StateMachine) -> None:
     follow = {"kind": Kind.REVERSE, "followed": number_id(7)}
     known = load(seven, *({"id": number_id(number), **follow} for number in (7, 8, 9)))
     assert known.id_row.tolist() == [0, -1, -1]
@@ -368,7 +370,7 @@ def test_a_row_named_by_several_records_is_loaded_once(seven: StateMachine) -> N
     assert len(known.rows) == 1
 
 
-def test_an_account_is_known_by_the_row_that_made_it(seven: StateMachine) -> None:
+def test_loader_finds_an_account_by_its_creation_row(seven: StateMachine) -> None:
     account = History(1).accounts[3]
     known = load(seven, {"id": account, "kind": Kind.CREATE_ACCOUNT})
     assert known.id_row.tolist() == [0]
@@ -377,7 +379,7 @@ def test_an_account_is_known_by_the_row_that_made_it(seven: StateMachine) -> Non
 
 
 @pytest.mark.long
-def test_transfers_are_found_by_id_and_strangers_are_not(tmp_path: Path) -> None:
+def test_stored_transfer_ids_are_found_and_unknown_ids_are_not(tmp_path: Path) -> None:
     with opened(tmp_path) as machine:
         for record in make_records(6, 60):
             apply_all(machine, [record])
@@ -392,7 +394,7 @@ def test_transfers_are_found_by_id_and_strangers_are_not(tmp_path: Path) -> None
 
 
 @pytest.mark.long
-def test_whoever_posts_never_waits_for_merged_ids(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_id_index_merges_run_only_on_the_merge_thread(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     threads = set[str]()
 
     def read_and_note_thread(*arguments: object) -> object:
@@ -426,7 +428,9 @@ def test_a_start_reads_a_bounded_share_of_the_ids(tmp_path: Path, monkeypatch: p
 
 @pytest.mark.long
 @pytest.mark.parametrize("is_freed_wrongly", [False, True])
-def test_ids_are_made_anew_unless_lmdb_would_free_the_pages_of_others(tmp_path: Path, is_freed_wrongly: bool) -> None:
+def test_corrupt_id_index_is_rebuilt_unless_lmdb_would_free_unrelated_pages(
+    tmp_path: Path, is_freed_wrongly: bool
+) -> None:
     limits = ROOMY._replace(ids=IdIndexLimits(newest_entries=512, part_bytes=8 << 10, filter_keys=64))
     with opened(tmp_path, limits) as machine:
         for record in make_records(4, 120):
@@ -453,7 +457,7 @@ def test_ids_are_made_anew_unless_lmdb_would_free_the_pages_of_others(tmp_path: 
             assert machine.head == head
 
 
-def test_an_id_altered_before_the_checkpoint_is_damage(tmp_path: Path) -> None:
+def test_corrupt_transfer_id_before_the_checkpoint_fails_startup(tmp_path: Path) -> None:
     """The index of the newest ids is made of the journal at a start: the id would be posted again."""
     with opened(tmp_path, ROOMY) as machine:
         apply_all(machine, make_records(1, 5))
@@ -470,7 +474,7 @@ def test_an_id_altered_before_the_checkpoint_is_damage(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_an_id_that_the_disk_has_altered_is_not_posted_again(tmp_path: Path) -> None:
+def test_retry_of_a_corrupted_id_stops_the_engine_instead_of_posting_twice(tmp_path: Path) -> None:
     records = make_records(4, 60)
     with opened(tmp_path) as machine:
         for record in records:

@@ -29,7 +29,7 @@ def take_new(journal: ArchivedJournalReader, archive: Path, source: StateMachine
 
 @pytest.mark.long
 @pytest.mark.parametrize("limits", [TINY, ROOMY])
-def test_blocks_make_the_store_that_their_records_made(tmp_path: Path, limits: StoreLimits) -> None:
+def test_store_built_from_copied_blocks_equals_the_original(tmp_path: Path, limits: StoreLimits) -> None:
     records, archive = make_records(5, 60), tmp_path / "archive"
     with opened(tmp_path / "one", limits) as one, opened(tmp_path / "other", limits) as other:
         journal = ArchivedJournalReader(archive, 0, 0)
@@ -43,7 +43,7 @@ def test_blocks_make_the_store_that_their_records_made(tmp_path: Path, limits: S
 
 
 @pytest.mark.long
-def test_what_groups_did_together_is_taken_over_too(tmp_path: Path) -> None:
+def test_copied_blocks_preserve_cross_group_transaction_state(tmp_path: Path) -> None:
     with world(tmp_path, 3, 80) as made:
         for group, source in enumerate(made.machines):
             with opened_group(tmp_path / f"other{group}", group, ROOMY) as other:
@@ -56,7 +56,7 @@ def test_what_groups_did_together_is_taken_over_too(tmp_path: Path) -> None:
                     assert (plain_answer(answer), other.state_hash) == (logged.answer, logged.state_hash)
 
 
-def test_a_block_that_does_not_follow_is_refused(tmp_path: Path) -> None:
+def test_out_of_sequence_block_is_rejected(tmp_path: Path) -> None:
     with opened(tmp_path / "one", ROOMY) as one, opened(tmp_path / "other", ROOMY) as other:
         apply_all(one, make_records(5, 10))
         (group,) = back_up(tmp_path / "archive", {0: one}).groups
@@ -67,7 +67,7 @@ def test_a_block_that_does_not_follow_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_what_came_before_a_block_that_does_not_follow_is_taken(tmp_path: Path) -> None:
+def test_blocks_before_an_out_of_sequence_block_are_applied(tmp_path: Path) -> None:
     with opened(tmp_path / "one", TINY) as one, opened(tmp_path / "other", TINY) as other:
         apply_all(one, make_records(5, 30))
         (group,) = back_up(tmp_path / "archive", {0: one}).groups
@@ -84,7 +84,7 @@ def test_what_came_before_a_block_that_does_not_follow_is_taken(tmp_path: Path) 
 
 
 @pytest.mark.long
-def test_a_journal_is_read_on_from_any_block_up_to_a_moment(tmp_path: Path) -> None:
+def test_archived_journal_is_read_from_any_block_up_to_a_given_time(tmp_path: Path) -> None:
     with opened(tmp_path / "one", ROOMY) as one:
         apply_all(one, make_records(5, 40))
         back_up(tmp_path / "archive", {0: one})
@@ -95,7 +95,7 @@ def test_a_journal_is_read_on_from_any_block_up_to_a_moment(tmp_path: Path) -> N
 
 
 @pytest.mark.long
-def test_files_of_which_all_is_known_are_not_read_again(tmp_path: Path) -> None:
+def test_archive_reader_skips_fully_applied_files(tmp_path: Path) -> None:
     with opened(tmp_path / "data", ROOMY) as machine:
         apply_all(machine, make_records(6, 60))
         (group,) = back_up(tmp_path / "archive", {0: machine}).groups

@@ -56,7 +56,7 @@ def _chain(world: SplitWorld, kind: Kind) -> PlannedTransaction:
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", [Kind.POST, Kind.RESERVE])
-def test_what_a_dead_router_left_is_ended(lived: SplitWorld, kind: Kind) -> None:
+def test_abandoned_transaction_on_a_moved_and_split_account_is_recovered(lived: SplitWorld, kind: Kind) -> None:
     chain, (source, other) = _chain(lived, kind), lived.machines[:2]
     (reserved,) = lived._send(OTHER, [StepCommand(Step.RESERVE, OTHER, chain)])
     assert reserved is not None and reserved.state is State.RESERVED
@@ -68,7 +68,7 @@ def test_what_a_dead_router_left_is_ended(lived: SplitWorld, kind: Kind) -> None
     assert not other.ledger_state.open_reservation_count
 
 
-def test_a_start_reads_it_as_it_was_laid_out(lived: SplitWorld) -> None:
+def test_open_transaction_keeps_its_plan_when_loaded_from_a_checkpoint(lived: SplitWorld) -> None:
     chain, other = _chain(lived, Kind.POST), lived.machines[OTHER]
     lived._send(OTHER, [StepCommand(Step.RESERVE, OTHER, chain)])
     lived.log(OTHER, change_record(AnnounceLedger(3, "GBP", 2), lived._tick()))

@@ -24,7 +24,7 @@ class Watcher:
 
 
 @pytest.mark.long
-def test_a_watcher_sees_every_journal_row_once_and_the_state_is_as_without_it(tmp_path: Path) -> None:
+def test_observer_sees_every_row_once_and_does_not_change_the_state(tmp_path: Path) -> None:
     records = make_records(3, 30)
     with opened(tmp_path / "watched") as machine, opened(tmp_path / "alone") as other:
         watcher = Watcher(machine)
@@ -34,7 +34,7 @@ def test_a_watcher_sees_every_journal_row_once_and_the_state_is_as_without_it(tm
         assert watcher.positions() == machine.ledger_state.next_position
 
 
-def test_a_watcher_goes_on_watching_what_a_snapshot_put_in_the_place_of_the_state(tmp_path: Path) -> None:
+def test_observer_keeps_receiving_rows_after_a_snapshot_install(tmp_path: Path) -> None:
     records = make_records(4, 20)
     with opened(tmp_path / "ahead") as other:
         apply_all(other, records[:15])

@@ -40,7 +40,7 @@ def behind(*changes: SettingsChange, settings: Settings = SETTINGS) -> Settings:
     return settings
 
 
-def test_a_ledger_is_known_before_accounts_are_made_in_it() -> None:
+def test_new_ledger_is_announced_before_it_is_opened() -> None:
     announced, opened_ = behind(POUNDS), behind(*BOTH)
     assert announced.ledgers == opened_.ledgers == (*SETTINGS.ledgers, Ledger(3, "GBP", 2))
     assert (announced.announced, opened_.announced) == ((3,), ())
@@ -63,16 +63,16 @@ def test_a_ledger_is_known_before_accounts_are_made_in_it() -> None:
     ],
     ids=str,
 )
-def test_what_is_so_already_or_cannot_be_changes_nothing(change: SettingsChange) -> None:
+def test_redundant_or_invalid_settings_change_is_a_no_op(change: SettingsChange) -> None:
     assert apply_settings_change(behind(*BOTH), change) is None
 
 
-def test_a_code_is_corrected_and_nothing_else_of_the_ledger() -> None:
+def test_renaming_a_ledger_changes_only_its_code() -> None:
     corrected = behind(AnnounceLedger(3, "GPB", 2), RenameLedger(3, "GBP"))
     assert corrected == behind(POUNDS)
 
 
-def test_each_setting_is_told_by_its_name() -> None:
+def test_describe_settings_lists_each_setting_by_name() -> None:
     before, after = describe_settings(SETTINGS), describe_settings(behind(POUNDS))
     assert after.items() - before.items() == {("ledger 3", "GBP:2, not in use yet")}
     assert describe_settings(behind(*BOTH))["ledger 3"] == "GBP:2"
@@ -123,7 +123,7 @@ def test_a_replaced_replica_gets_the_settings_and_their_history(tmp_path: Path) 
         assert machine.store.journal.block_at(settings.changes[0]) is not None
 
 
-def test_settings_without_changes_are_stored_as_older_engines_read_them() -> None:
+def test_unchanged_settings_encode_only_fields_known_to_older_engines() -> None:
     assert set(decoded_fields(encode_settings(SETTINGS))) <= {
         "cluster_id",
         "hash_seed",
@@ -140,7 +140,7 @@ def decoded_fields(data: bytes) -> dict[str, object]:
     return found
 
 
-def test_a_change_that_only_a_later_engine_knows_is_named() -> None:
+def test_unknown_settings_change_stops_the_engine_with_upgrade_advice() -> None:
     later = msgspec.msgpack.encode({"type": "close ledger", "ledger": 3})
     with pytest.raises(EngineStopped, match=r"does not know .*close ledger.*: upgrade it") as stopped:
         decode_change(later)
@@ -167,7 +167,7 @@ def test_an_engine_stops_at_a_kind_of_record_that_it_does_not_know(
     assert stopped.value.code is ExitCode.DATA_DAMAGED
 
 
-def test_a_stored_block_of_later_rules_is_not_replayed_by_these() -> None:
+def test_record_with_a_newer_rules_version_is_rejected() -> None:
     record = encode_log_record(RecordKind.EVENTS, b"", timestamp_ns=1, callers=[], version=READABLE_VERSIONS[-1] + 1)
     with pytest.raises(LogRecordDamaged, match="is unknown to this engine"):
         read_record_kind(record)

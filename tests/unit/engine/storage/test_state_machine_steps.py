@@ -58,7 +58,7 @@ def state_after(machine: StateMachine, order: StepCommand) -> State:
 
 
 @pytest.mark.parametrize("last", [State.COMMITTED, State.RELEASED])
-def test_a_secured_chain_hears_its_end_in_a_later_record(machine: StateMachine, last: State) -> None:
+def test_prepared_transaction_is_committed_or_released_by_a_later_record(machine: StateMachine, last: State) -> None:
     chain = laid_out(row("t1", debit=HERE, credit=THERE), sides=((0, 1),))
     assert state_after(machine, StepCommand(Step.RESERVE, 0, chain)) is State.RESERVED
     step = Step.COMMIT if last is State.COMMITTED else Step.RELEASE
@@ -83,7 +83,7 @@ def states_after(
 @pytest.mark.parametrize(
     "field", ["debit", "credit", "amount_low", "reference", "effective_at", "ledger", "code", "leg"]
 )
-def test_a_commit_with_another_body_than_the_one_on_record_changes_nothing(machine: StateMachine, field: str) -> None:
+def test_commit_step_with_different_transfer_fields_is_ignored(machine: StateMachine, field: str) -> None:
     state_after(machine, RESERVE)
     record = build_steps([COMMIT])
     as_records(record.rows)[field] = as_records(as_words(row("t2", code=7, ledger=2, effective_at=3, amount=29)))[field]
@@ -94,14 +94,14 @@ def test_a_commit_with_another_body_than_the_one_on_record_changes_nothing(machi
     assert states_after(machine, record, [PAID]) == [(State.RESERVED, False)]
 
 
-def test_a_commit_between_other_groups_than_those_on_record_changes_nothing(machine: StateMachine) -> None:
+def test_commit_step_with_different_groups_is_ignored(machine: StateMachine) -> None:
     state_after(machine, RESERVE)
     record = build_steps([COMMIT])
     record.sides[:] = ((0, 2),)
     assert states_after(machine, record, [PAID]) == [(State.RESERVED, False)]
 
 
-def test_a_commit_that_comes_twice_in_one_record_is_told_from_the_first(machine: StateMachine) -> None:
+def test_duplicate_commit_step_in_one_record_is_applied_once(machine: StateMachine) -> None:
     state_after(machine, RESERVE)
     found = states_after(machine, build_steps([COMMIT, COMMIT]), [PAID, PAID])
     assert found == [(State.COMMITTED, True), (State.COMMITTED, False)]
@@ -120,13 +120,13 @@ def test_a_reversal_sees_how_its_original_ended_in_the_very_same_record(
     assert found[1] == (reversal, True)
 
 
-def test_a_chain_that_was_saved_without_its_body_is_looked_up(machine: StateMachine) -> None:
+def test_open_transaction_saved_without_a_field_hash_can_still_commit(machine: StateMachine) -> None:
     state_after(machine, RESERVE)
     machine.ledger_state.tables.transactions[:, FIELD_HASH] = 0
     assert state_after(machine, COMMIT) is State.COMMITTED
 
 
-def test_an_id_given_to_a_leg_of_each_transaction_is_looked_up_as_quickly_as_ever(
+def test_leg_id_reused_in_many_refused_chains_does_not_bloat_the_id_index(
     machine: StateMachine, tmp_path: Path
 ) -> None:
     """All legs are stored with each refusal: by a caller's mistake one id may be there a million times."""
@@ -146,7 +146,7 @@ def test_an_id_given_to_a_leg_of_each_transaction_is_looked_up_as_quickly_as_eve
     verify(shutil.copytree(tmp_path / "data", tmp_path / "copy"))
 
 
-def test_open_chains_are_told_without_reading_their_block_for_each_or_again(
+def test_listing_open_transactions_caches_journal_block_reads(
     machine: StateMachine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """While a group is down, tens of thousands wait for it, of blocks of thousands, and workers ask all the time."""
@@ -175,7 +175,7 @@ def test_open_chains_are_told_without_reading_their_block_for_each_or_again(
 
 @pytest.mark.long
 @pytest.mark.parametrize("splits", [False, True])
-def test_states_told_together_are_those_told_one_by_one(tmp_path: Path, *, splits: bool) -> None:
+def test_batched_state_lookup_matches_individual_lookups(tmp_path: Path, *, splits: bool) -> None:
     with world(tmp_path, 8, 700, splits=splits) as made:
         told = set[int]()
         for group, machine in enumerate(made.machines):
@@ -197,7 +197,7 @@ def test_states_told_together_are_those_told_one_by_one(tmp_path: Path, *, split
         assert told >= {State.HELD, State.EXPIRED}
 
 
-def test_overdue_holds_are_told_page_by_page_and_as_they_are(machine: StateMachine) -> None:
+def test_overdue_reservations_are_paged_and_exclude_expired_ones(machine: StateMachine) -> None:
     names = [f"t{number}" for number in range(70)]
     rows = [row(name, debit=HERE, credit=THERE, kind=Kind.RESERVE, timeout_s=1) for name in names]
     chains = [laid_out(one, sides=((0, 1),)) for one in rows]

@@ -63,7 +63,7 @@ def counted(machine: StateMachine) -> object:
     )
 
 
-def test_limits_look_so_in_a_row_for_ever_and_are_no_account_or_date_to_others() -> None:
+def test_velocity_limit_row_encoding_is_pinned_and_can_be_stripped() -> None:
     limits = [500, 0, NO_LIMIT, None, 17 * 10**37, 99_999_999_999_999]
     plain = Event(number_id(1), Kind.CREATE_ACCOUNT, ledger=1)
     words = as_words(pack(command := with_limits(plain, limits)))
@@ -83,7 +83,7 @@ def test_limits_look_so_in_a_row_for_ever_and_are_no_account_or_date_to_others()
 
 
 @pytest.mark.parametrize("zone", ["UTC", "Europe/Berlin", "America/Santiago", "Pacific/Kiritimati"])
-def test_days_end_for_limits_when_they_do_for_closing_though_apply_knows_no_zone(zone: str) -> None:
+def test_velocity_limit_days_end_at_the_business_day_cutoff_in_any_zone(zone: str) -> None:
     random, calendar = Random(zone), Calendar(1, zone, 150, (6, 7))
     ends = None if zone == "UTC" else day_ends(calendar, 2024)
     for time_ns in (GENESIS_NS + random.randrange(9000 * DAY_NS) for _ in range(100)):
@@ -97,7 +97,7 @@ def test_days_end_for_limits_when_they_do_for_closing_though_apply_knows_no_zone
         ]
 
 
-def test_a_weekend_at_the_end_of_a_month_belongs_to_the_next() -> None:
+def test_month_end_weekend_counts_toward_the_next_month_limit() -> None:
     def ns(month: int, day: int) -> int:
         return int(datetime(2026, month, day, tzinfo=UTC).timestamp()) * 10**9
 
@@ -108,7 +108,7 @@ def test_a_weekend_at_the_end_of_a_month_belongs_to_the_next() -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(1, 8))
-def test_what_counts_is_the_same_after_kills_in_snapshots_and_restored(tmp_path: Path, seed: int) -> None:
+def test_velocity_usage_survives_crashes_snapshots_and_restores(tmp_path: Path, seed: int) -> None:
     history = History(seed)
     records = [*history.first_records(), change_record(DayEnds(((0, 3600),)))]
     records.append(record(limiting(one, history.ledger_of[one]) for one in history.accounts[1::2]))
@@ -143,7 +143,7 @@ def test_what_counts_is_the_same_after_kills_in_snapshots_and_restored(tmp_path:
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(1, 8))
-def test_what_counts_between_groups_is_rolled_forward_and_verified(tmp_path: Path, seed: int) -> None:
+def test_cross_group_velocity_usage_is_recovered_on_restart_and_verified(tmp_path: Path, seed: int) -> None:
     with ExitStack() as stack:
         machines = [stack.enter_context(opened_group(tmp_path / str(group), group, ROOMY)) for group in range(GROUPS)]
         world = World(machines, seed)
@@ -160,7 +160,7 @@ def test_what_counts_between_groups_is_rolled_forward_and_verified(tmp_path: Pat
         verify(tmp_path / str(group))
 
 
-def test_a_checkpoint_has_allowances_with_their_chunk_and_for_nobody_else(tmp_path: Path) -> None:
+def test_checkpoint_stores_velocity_limits_only_for_accounts_that_have_them(tmp_path: Path) -> None:
     names = [number_id(1 + number) for number in range(CHUNK_ROWS + 2)]
     with opened(tmp_path, ROOMY) as machine:
         apply_all(machine, [settings_record(), record(Event(one, Kind.CREATE_ACCOUNT, ledger=1) for one in names)])

@@ -80,7 +80,7 @@ def run(work: Coroutine[Any, Any, None]) -> None:
     virtually(work, to_the_end=True)
 
 
-def test_what_stays_in_a_living_group_is_answered_while_another_is_away() -> None:
+def test_local_transfer_in_a_shared_batch_is_not_delayed_by_a_down_group() -> None:
     async def work() -> None:
         shared = Shared()
         shared.network.down.add(1)
@@ -95,7 +95,7 @@ def test_what_stays_in_a_living_group_is_answered_while_another_is_away() -> Non
     run(work())
 
 
-def test_what_is_done_with_is_told_before_what_takes_two_groups() -> None:
+def test_single_group_results_are_returned_before_cross_group_results() -> None:
     async def work() -> None:
         shared, told = Shared(), []
         shared.network.delays_s = {0: 0.02, 1: 0.02}
@@ -141,7 +141,7 @@ def test_a_failing_step_delays_no_other_transfer_between_the_same_groups() -> No
     run(work())
 
 
-def test_a_batch_in_which_nothing_ends_is_answered_soon_too() -> None:
+def test_shared_batch_blocked_entirely_by_a_down_group_returns_promptly() -> None:
     async def work() -> None:
         shared = Shared()
         shared.network.down.add(1)
@@ -152,7 +152,7 @@ def test_a_batch_in_which_nothing_ends_is_answered_soon_too() -> None:
     run(work())
 
 
-def test_what_a_busy_group_takes_long_for_is_waited_for() -> None:
+def test_shared_batch_waits_for_a_slow_but_responsive_group() -> None:
     async def work() -> None:
         shared = Shared()
         shared.network.down.add(1)
@@ -166,7 +166,7 @@ def test_what_a_busy_group_takes_long_for_is_waited_for() -> None:
     run(work())
 
 
-def test_who_asks_again_is_told_as_if_the_first_answer_had_been_waited_for() -> None:
+def test_first_result_of_a_background_transfer_is_not_marked_as_replayed() -> None:
     async def work() -> None:
         shared = Shared()
         shared.network.down.add(1)
@@ -183,7 +183,7 @@ def test_who_asks_again_is_told_as_if_the_first_answer_had_been_waited_for() -> 
 
 
 @pytest.mark.parametrize("attempt", [1, 2])
-def test_what_some_call_was_told_is_a_replay_for_all_others(attempt: int) -> None:
+def test_result_already_returned_to_one_call_is_a_replay_for_later_calls(attempt: int) -> None:
     """Also where the router remembers how the first one ended, and whether or not other callers share a batch."""
 
     async def work() -> None:
@@ -205,7 +205,7 @@ def test_what_some_call_was_told_is_a_replay_for_all_others(attempt: int) -> Non
     run(work())
 
 
-def test_another_body_under_an_id_that_is_under_way_is_a_conflict() -> None:
+def test_reusing_an_in_flight_id_with_different_fields_is_a_conflict() -> None:
     async def work() -> None:
         shared = Shared()
         shared.network.down.add(1)
@@ -217,7 +217,7 @@ def test_another_body_under_an_id_that_is_under_way_is_a_conflict() -> None:
     run(work())
 
 
-def test_what_nobody_asks_for_is_forgotten() -> None:
+def test_unclaimed_background_results_expire() -> None:
     async def work() -> None:
         shared = Shared()
         shared.network.down.add(1)
@@ -228,7 +228,7 @@ def test_what_nobody_asks_for_is_forgotten() -> None:
     run(work())
 
 
-def test_beyond_the_bound_a_batch_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_batch_blocks_if_the_background_row_limit_is_reached(monkeypatch: pytest.MonkeyPatch) -> None:
     async def work() -> None:
         shared = Shared()
         shared.network.down.add(1)
@@ -244,7 +244,7 @@ def test_beyond_the_bound_a_batch_is_waited_for(monkeypatch: pytest.MonkeyPatch)
     run(work())
 
 
-def test_an_id_that_another_group_may_have_holds_up_nobody_else() -> None:
+def test_id_reuse_check_on_a_down_group_does_not_delay_other_transfers() -> None:
     async def work() -> None:
         shared = Shared()
         recent = RecentIds()
@@ -258,7 +258,7 @@ def test_an_id_that_another_group_may_have_holds_up_nobody_else() -> None:
     run(work())
 
 
-def test_what_was_denied_when_it_ended_is_in_doubt_for_who_asks_later() -> None:
+def test_not_logged_background_fault_becomes_unknown_for_a_later_retry() -> None:
     """It may have been posted since, through another router."""
 
     async def work() -> None:

@@ -53,17 +53,17 @@ def test_a_chain_whose_legs_lie_in_one_group_is_local() -> None:
 
 
 @pytest.mark.parametrize("legs", [((0, 0), (1, 1)), ((0, 1), (0, 1)), ((0, 0), (0, 1))])
-def test_a_chain_that_reaches_another_group_is_driven_by_itself(legs: tuple[tuple[int, int], ...]) -> None:
+def test_cross_group_chain_is_classified_as_individually_driven(legs: tuple[tuple[int, int], ...]) -> None:
     found = classify_batch(batch(False, True, False, False), sides((0, 0), *legs, (1, 1)))
     assert rows_of(found) == {"local": {0: [0], 1: [3]}, "batched": [], "individual": [[1, 2]]}
 
 
-def test_no_rows_are_no_chains() -> None:
+def test_empty_batch_has_an_empty_classification() -> None:
     assert rows_of(classify_batch(batch(), sides())) == {"local": {}, "batched": [], "individual": []}
 
 
 @pytest.mark.parametrize(("follows_lost", "logged"), [(True, Logged.UNKNOWN), (False, Logged.NO)])
-def test_a_row_that_was_short_is_not_denied_while_an_attempt_is_lost(follows_lost: bool, logged: Logged) -> None:
+def test_underfunded_row_is_not_reported_as_unlogged_after_a_lost_attempt(follows_lost: bool, logged: Logged) -> None:
     answers, rows, short = BatchResults(1), np.arange(1), empty_results(1)
     short["flags"] = ResultFlag.SHORT
     answers.store_local(0, rows, LocalPostResponse(short, [], 0, follows_lost))

@@ -45,7 +45,7 @@ def test_a_transfer_between_two_groups_is_reserved_posted_and_committed() -> Non
     assert not net.groups.open_states() and not net.groups.unbalanced()
 
 
-def test_a_caller_is_told_once_the_money_has_arrived_and_the_commit_follows() -> None:
+def test_response_is_sent_after_the_credit_and_before_the_debit_commit() -> None:
     async def work() -> None:
         net = world()
         router = net.router()
@@ -59,7 +59,7 @@ def test_a_caller_is_told_once_the_money_has_arrived_and_the_commit_follows() ->
 
 
 @pytest.mark.long
-def test_a_batch_costs_each_group_a_handful_of_requests() -> None:
+def test_large_cross_group_batch_needs_only_a_few_requests() -> None:
     net = world()
     rows = [
         row(f"t{number}", debit=debit, credit=credit, amount=1)
@@ -78,7 +78,7 @@ def test_a_posted_batch_is_freed_without_the_garbage_collector() -> None:
     assert garbage_types.isdisjoint({"BatchDispatcher", "BatchResults", "VectorizedDriver"})
 
 
-def test_a_refusal_is_told_by_the_decider_and_the_money_is_given_back() -> None:
+def test_underfunded_cross_group_transfer_is_refused_and_reserves_nothing() -> None:
     net = world()
     router = net.router()
     poor = row("t1", debit=A1, credit=B1, amount=FUNDS + 1)
@@ -87,7 +87,7 @@ def test_a_refusal_is_told_by_the_decider_and_the_money_is_given_back() -> None:
     assert net.groups.account(0, A1) == Account(0, FUNDS, flags=DEBITS_LIMITED)
 
 
-def test_a_retry_is_replayed_and_another_body_is_a_conflict() -> None:
+def test_retry_is_replayed_and_different_fields_are_an_id_conflict() -> None:
     async def work() -> None:
         net = world()
         first = await post(net.router(), row("t1", debit=A1, credit=B1))
@@ -112,7 +112,7 @@ def test_a_chain_over_two_groups_is_all_or_nothing() -> None:
     assert not net.groups.open_states() and not net.groups.unbalanced()
 
 
-def test_a_hold_over_groups_is_committed_in_parts_and_released() -> None:
+def test_cross_group_reservation_is_committed_in_parts_until_exhausted() -> None:
     net = world()
     hold = row("r1", debit=A1, credit=B1, amount=100, kind=Kind.RESERVE)
     part = row("r2", debit=A1, credit=B1, amount=40, followed="r1", kind=Kind.COMMIT, flags=Flag.KEEP_REST)
@@ -124,7 +124,7 @@ def test_a_hold_over_groups_is_committed_in_parts_and_released() -> None:
     assert not net.groups.open_states() and not net.groups.unbalanced()
 
 
-def test_a_reversal_is_told_once_the_money_is_back() -> None:
+def test_reversal_responds_only_after_the_money_is_returned() -> None:
     async def work() -> None:
         net = world()
         await post_and_settle(net, net.router(), row("t1", debit=A1, credit=B1))
@@ -135,7 +135,7 @@ def test_a_reversal_is_told_once_the_money_is_back() -> None:
     run(work())
 
 
-def test_a_follower_is_laid_out_as_its_original_was() -> None:
+def test_dependent_transfer_uses_the_plan_of_its_original() -> None:
     """The hold's chain was decided by the other group; by today's map its COMMIT would be a local one."""
     net = world()
     chain = linked(row("c1", debit=A1, credit=A2, kind=Kind.RESERVE), row("c2", debit=A3, credit=B1))
@@ -152,7 +152,7 @@ def test_a_follower_is_laid_out_as_its_original_was() -> None:
     assert not net.groups.open_states() and not net.groups.unbalanced()
 
 
-def test_following_what_nobody_knows_is_refused_by_name() -> None:
+def test_commit_of_an_unknown_reservation_is_refused_as_original_missing() -> None:
     net = world()
     alone = row("f1", debit=A1, credit=B1, followed="x", kind=Kind.COMMIT)
     pair = linked(row("f2", debit=A1, credit=A2, followed="x", kind=Kind.COMMIT), row("f3", debit=B3, credit=A3))
@@ -184,7 +184,7 @@ def test_a_chain_whose_amounts_two_groups_need_is_a_fault_of_the_whole_chain() -
     run(work())
 
 
-def test_a_group_that_is_down_fails_only_what_touches_it_and_in_time() -> None:
+def test_down_group_fails_only_its_own_transfers_within_the_deadline() -> None:
     async def work() -> None:
         net = world(3)
         (a, *_), (b, *_), (c, *_) = NAMES[3]
@@ -283,12 +283,12 @@ def check_rest(net: FakeNetwork, groups: int) -> None:
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("seed", seeds(5, 60, first=1))
 @pytest.mark.parametrize("groups", [2, 3])
-def test_whatever_the_network_does_every_id_has_one_outcome(groups: int, seed: int) -> None:
+def test_every_id_has_one_outcome_under_network_faults(groups: int, seed: int) -> None:
     run(history(groups, seed))
 
 
 @pytest.mark.long
-def test_balances_are_the_sums_of_what_was_told() -> None:
+def test_balances_match_the_reported_outcomes_under_network_faults() -> None:
     async def work() -> None:
         net, chance = world(3, STORM, 5), random.Random(5)
         names = [name for group in NAMES[3] for name in group]
@@ -320,7 +320,7 @@ def test_balances_are_the_sums_of_what_was_told() -> None:
     run(work())
 
 
-def test_a_conflict_names_the_field_in_which_the_first_body_differs_not_a_later_refused_one() -> None:
+def test_id_conflict_is_compared_with_the_first_transfer_not_a_refused_one() -> None:
     async def work() -> None:
         net = world()
         bodies = [(A1, A2), (B1, A2), (A1, B1), (B1, A2), (A1, B1)]
@@ -334,7 +334,7 @@ def test_a_conflict_names_the_field_in_which_the_first_body_differs_not_a_later_
     run(work())
 
 
-def test_who_leaves_no_time_hears_which_group_it_waits_for() -> None:
+def test_very_short_deadline_still_names_the_unresponsive_group() -> None:
     async def work() -> None:
         net = world()
         net.down.add(1)

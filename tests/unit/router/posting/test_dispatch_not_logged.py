@@ -86,7 +86,7 @@ def run(work: Coroutine[Any, Any, None]) -> None:
 
 
 @pytest.mark.parametrize("rows", [SINGLE, CHAIN])
-def test_what_was_in_doubt_is_placed_anew_where_accounts_have_moved_since(rows: bytes) -> None:
+def test_in_doubt_transfer_is_rerouted_after_its_accounts_move(rows: bytes) -> None:
     """By any placement it would be refused for ever, as its accounts live elsewhere."""
 
     async def work() -> None:
@@ -101,7 +101,7 @@ def test_what_was_in_doubt_is_placed_anew_where_accounts_have_moved_since(rows: 
 
 
 @pytest.mark.parametrize("rows", [SINGLE, CHAIN])
-def test_what_is_reserved_is_not_denied_where_the_next_bucket_cannot_be_filled(rows: bytes) -> None:
+def test_bucket_funding_failure_after_a_prepare_reports_an_unknown_outcome(rows: bytes) -> None:
     """The recovery workers go on with it, and may find the money."""
 
     async def work() -> None:
@@ -114,7 +114,7 @@ def test_what_is_reserved_is_not_denied_where_the_next_bucket_cannot_be_filled(r
     run(work())
 
 
-def test_what_a_group_may_have_reserved_is_not_denied_where_anothers_bucket_cannot_be_filled() -> None:
+def test_bucket_funding_failure_after_a_lost_prepare_reports_an_unknown_outcome() -> None:
     async def work() -> None:
         cluster = Cluster(3)
         first, second, last = (names_in(at, 3, 1, "account")[0] for at in range(3))
@@ -126,7 +126,7 @@ def test_what_a_group_may_have_reserved_is_not_denied_where_anothers_bucket_cann
     run(work())
 
 
-def test_what_nobody_has_on_record_is_denied_where_its_first_bucket_cannot_be_filled() -> None:
+def test_bucket_funding_failure_before_any_prepare_reports_not_logged() -> None:
     async def work() -> None:
         cluster = Cluster()
         cluster.ways[0].says = lambda *_: unsettled(SHORT)
@@ -136,7 +136,7 @@ def test_what_nobody_has_on_record_is_denied_where_its_first_bucket_cannot_be_fi
     run(work())
 
 
-def test_what_an_earlier_attempt_reserved_is_not_denied_by_a_busy_group() -> None:
+def test_overload_after_an_earlier_prepare_reports_an_unknown_outcome() -> None:
     async def work() -> None:
         cluster = Cluster()
         mine, other = cluster.ways
@@ -150,7 +150,7 @@ def test_what_an_earlier_attempt_reserved_is_not_denied_by_a_busy_group() -> Non
     run(work())
 
 
-def test_what_is_on_record_is_denied_by_no_later_placement() -> None:
+def test_recorded_transfer_is_never_reported_as_not_logged_after_rerouting() -> None:
     rows, again = np.array([1, 2]), BatchResults(2)
     answers = BatchResults(3)
     answers.recorded.add(2)
@@ -162,7 +162,7 @@ def test_what_is_on_record_is_denied_by_no_later_placement() -> None:
     assert [_told(answers.faults[row]) for row in (1, 2)] == [(1, Logged.NO), (2, Logged.UNKNOWN)]
 
 
-def test_what_is_to_be_placed_anew_has_not_the_outcome_of_another_transfer_with_its_id() -> None:
+def test_rerouted_transfer_does_not_take_the_outcome_of_another_with_its_id() -> None:
     async def work() -> None:
         cluster = Cluster()
         for rows in (row("t1", debit=B2, credit=B1), SINGLE):

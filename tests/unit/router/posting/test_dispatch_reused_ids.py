@@ -34,7 +34,7 @@ def outcomes(batch: BatchResults) -> list[Outcome]:
     return [Outcome(outcome) for outcome in batch.results["outcome"].tolist()]
 
 
-def test_a_second_payment_under_an_id_is_refused_where_the_first_has_no_group_in_common() -> None:
+def test_id_reused_in_disjoint_groups_is_refused() -> None:
     async def work() -> None:
         net, recent = world(), RecentIds()
         router = net.router()
@@ -49,7 +49,7 @@ def test_a_second_payment_under_an_id_is_refused_where_the_first_has_no_group_in
 
 
 @pytest.mark.parametrize("is_shared", [False, True])
-def test_so_it_is_within_one_batch(is_shared: bool) -> None:
+def test_id_reused_in_disjoint_groups_within_one_batch_is_refused(is_shared: bool) -> None:
     async def work() -> None:
         net = world()
         words = as_words(bytearray(b"".join(row("t1", debit=one, credit=other) for one, other in ((A1, A2), (B1, B2)))))
@@ -61,7 +61,7 @@ def test_so_it_is_within_one_batch(is_shared: bool) -> None:
     run(work())
 
 
-def test_the_other_legs_of_such_a_chain_are_burned() -> None:
+def test_chain_with_a_reused_id_records_its_other_legs_as_refused() -> None:
     async def work() -> None:
         net, recent = world(), RecentIds()
         router = net.router()
@@ -76,7 +76,7 @@ def test_the_other_legs_of_such_a_chain_are_burned() -> None:
     run(work())
 
 
-def test_what_a_group_has_on_record_itself_stays_so_whatever_another_one_has() -> None:
+def test_stored_outcome_is_replayed_even_if_another_group_has_the_same_id() -> None:
     async def work() -> None:
         net = world()
         one, other = RecentIds(), RecentIds()  # of two routers
@@ -90,7 +90,7 @@ def test_what_a_group_has_on_record_itself_stays_so_whatever_another_one_has() -
     run(work())
 
 
-def test_who_has_an_id_is_found_by_an_old_placement_too() -> None:
+def test_id_reuse_is_detected_despite_a_stale_placement() -> None:
     async def work() -> None:
         net, recent = world(), RecentIds()
         router = net.router()
@@ -103,7 +103,7 @@ def test_who_has_an_id_is_found_by_an_old_placement_too() -> None:
     run(work())
 
 
-def test_the_first_group_of_an_id_is_remembered() -> None:
+def test_recent_ids_cache_remembers_the_groups_that_first_used_an_id() -> None:
     recent, words = RecentIds(), as_words(bytearray(row("t1") + row("t2")))
     assert recent.check_and_record(words, np.array([[0, 1], [2, 2]], np.uint16)) == {}
     assert recent.check_and_record(words, np.array([[1, 3], [2, 2]], np.uint16)) == {}

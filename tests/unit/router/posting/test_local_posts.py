@@ -103,27 +103,27 @@ OPEN = outcome_unknown("it is on its way")
 NOT_LED = unavailable(Reason.NOT_LEADER, "ask the leader")
 
 
-async def test_items_that_may_be_logged_or_are_stay_so_whatever_a_later_answer_says() -> None:
+async def test_possibly_logged_items_stay_unknown_after_a_later_not_logged_fault() -> None:
     late = deadline_passed("nobody logged it")
     found = await closed_after([told((0, OPEN), (2, NOT_LED)), told((0, late), (1, late), (2, late))])
     assert found == {0: Logged.UNKNOWN, 1: Logged.UNKNOWN, 2: Logged.NO}
 
 
-async def test_an_answer_denies_nothing_that_an_attempt_without_one_may_have_logged() -> None:
+async def test_not_logged_item_fault_does_not_override_an_earlier_lost_attempt() -> None:
     late = deadline_passed("nobody logged it")
     assert await closed_after([OPEN, told((0, late))]) == {0: Logged.UNKNOWN}
     assert await closed_after([NOT_LED, told((0, late))]) == {0: Logged.NO}
     assert await closed_after([OPEN, told((0, NOT_LED)), told((0, late))]) == {0: Logged.UNKNOWN}
 
 
-async def test_what_was_denied_may_be_logged_by_a_later_attempt_that_nobody_answers() -> None:
+async def test_not_logged_item_becomes_unknown_if_a_retry_gets_no_response() -> None:
     assert await closed_after([told((0, NOT_LED), (1, OPEN)), None], within_s=1.0) == {
         0: Logged.UNKNOWN,
         1: Logged.UNKNOWN,
     }
 
 
-async def test_a_call_that_fails_later_takes_back_nothing_that_was_answered() -> None:
+async def test_failed_retry_keeps_the_item_results_of_the_earlier_response() -> None:
     assert await closed_after([told((1, OPEN), (2, NOT_LED)), overloaded("too much waits")]) == {
         1: Logged.UNKNOWN,
         2: Logged.NO,

@@ -59,7 +59,7 @@ def placed(*slots: SlotRange) -> Placement:
     return Placement(Settings(cluster_id="0" * 32, hash_seed=1, ledgers=(), slots=slots, placement_epoch=len(slots)))
 
 
-async def test_a_group_that_joins_while_the_others_look_for_a_transfer_spoils_no_answer() -> None:
+async def test_transfer_lookup_tolerates_a_group_added_during_the_read() -> None:
     directory = SimpleNamespace(
         placement=placed(SlotRange(0, 0, 2047), SlotRange(1, 2048, 4095)), client=None, replicas=None
     )
@@ -93,7 +93,7 @@ async def test_a_large_lookup_lets_other_work_run_while_it_merges_the_records(mo
     assert max(counts) == MESSAGES_PER_YIELD
 
 
-async def test_a_split_account_whose_home_moves_while_it_is_read_is_asked_for_again() -> None:
+async def test_split_account_read_fails_as_stale_if_its_home_group_changes() -> None:
     async def ask(*_: object) -> GetAccountsResponse:
         return GetAccountsResponse(accounts=[AccountAnswer()])
 
@@ -125,28 +125,28 @@ class Paying:
         return GetBalanceAtResponse(balance=balance, read_at=ReadPoint(as_of=2000 + self.asked))
 
 
-async def test_a_split_accounts_balance_is_of_one_moment_though_more_is_yet_to_come() -> None:
+async def test_future_balance_of_a_split_account_uses_one_time_for_all_groups() -> None:
     groups, home = Paying(), cast(Any, SimpleNamespace(home_group=lambda _: 0))
     asked = GetBalanceAtRequest(account=bytes([1] * 16), time=1 << 62)
     await SplitAccountReader(home, lambda: [0, 1]).balance_at(asked, groups.ask)
     assert groups.times == {1001}, "each group's own now would be another one"
 
 
-async def test_a_split_accounts_balance_by_value_date_is_one_that_it_had() -> None:
+async def test_split_account_value_date_balance_is_consistent_across_buckets() -> None:
     groups, home = Paying(), cast(Any, SimpleNamespace(home_group=lambda _: 0))
     asked = GetBalanceAtRequest(account=bytes([1] * 16), basis=Basis.BASIS_VALUE, time=1 << 62)
     found = await SplitAccountReader(home, lambda: [0, 1]).balance_at(asked, groups.ask)
     assert (found.balance.balance, groups.asked) == (Int128(), 8)
 
 
-async def test_a_split_accounts_statement_begins_with_a_balance_that_it_had() -> None:
+async def test_split_account_statement_opens_with_a_consistent_balance() -> None:
     groups, home = Paying(), cast(Any, SimpleNamespace(home_group=lambda _: 0))
     asked = ListEntriesRequest(account=bytes([1] * 16), basis=Basis.BASIS_VALUE, from_time=800)
     (line,) = (await SplitAccountReader(home, lambda: [0, 1]).list_entries(asked, groups.ask)).entries
     assert (line.running_balance, groups.times) == (Int128(low=5), {799})
 
 
-async def test_a_split_accounts_balance_now_is_one_that_it_had() -> None:
+async def test_split_account_current_balance_is_consistent_across_buckets() -> None:
     groups, home = Paying(), cast(Any, SimpleNamespace(home_group=lambda _: 0))
 
     async def ask(_: str, group: int, *rest: object) -> GetAccountsResponse:
@@ -163,7 +163,7 @@ async def test_a_split_accounts_balance_now_is_one_that_it_had() -> None:
     assert (found.state.balances.balance, groups.asked) == (Int128(), 8)
 
 
-async def test_a_statement_that_was_begun_before_its_account_was_split_has_to_begin_again() -> None:
+async def test_statement_page_token_from_before_an_account_split_is_rejected() -> None:
     account = bytes([1] * 16)
     request = ListEntriesRequest(account=account, page_token=make_token((account, 0, 0, 0), (b"a place at home",)))
     with pytest.raises(CallFailed) as failed:
@@ -171,7 +171,7 @@ async def test_a_statement_that_was_begun_before_its_account_was_split_has_to_be
     assert failed.value.fault.reason == Reason.PAGE_TOKEN_INVALID
 
 
-async def test_more_transfers_than_a_group_takes_are_asked_of_none() -> None:
+async def test_oversized_transfer_lookup_is_rejected_before_any_group_is_called() -> None:
     directory = SimpleNamespace(placement=placed(SlotRange(0, 0, 4095)), client=None, replicas=None)
     reading = ReadHandlers(cast(Any, directory), LimitsConfig(), cast(Any, None))
     reading.bind_caller = Mock()  # type: ignore[method-assign]

@@ -29,7 +29,7 @@ async def ask(rpc: str, _group: int, request: Any, _answer: type[Any], _snapshot
 
 
 @pytest.mark.parametrize("leads", [True, False])
-async def test_a_group_that_nobody_leads_is_named_and_what_is_known_of_it_is_told(leads: bool) -> None:
+async def test_leaderless_group_returns_its_data_and_is_marked_as_missing(leads: bool) -> None:
     async def is_led(_group: int) -> bool:
         return leads
 
@@ -42,7 +42,7 @@ async def test_a_group_that_nobody_leads_is_named_and_what_is_known_of_it_is_tol
 
 
 @pytest.mark.parametrize("silent", ["", "b:1"])
-def test_a_group_between_two_leaders_names_the_replica_that_does_not_answer(silent: str) -> None:
+def test_no_leader_error_names_the_unresponsive_replica(silent: str) -> None:
     fault = diagnose_no_leader(
         0, {one: None if one == silent else DescribeClusterResponse() for one in ("a:1", "b:1", "c:1")}
     )

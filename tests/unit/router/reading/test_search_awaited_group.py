@@ -17,14 +17,14 @@ def told(group: int, *steps: tuple[bytes, TransferStep.ValueType]) -> GetTransfe
 
 
 @pytest.mark.parametrize("step", [TransferStep.TRANSFER_STEP_DECIDED, TransferStep.TRANSFER_STEP_REFUSAL_NOTED])
-def test_nothing_waits_for_what_is_decided_though_it_is_not_booked_everywhere(step: TransferStep.ValueType) -> None:
+def test_coordinator_is_not_awaited_after_it_has_decided(step: TransferStep.ValueType) -> None:
     payer = told(0, (HOLD, RESERVED))
     assert awaited_coordinators([payer]) == [1]
     assert awaited_coordinators([payer, told(1, (HOLD, step))]) == []
     assert awaited_coordinators([payer, told(2, (HOLD, step))]) == [1], "another group's word is not the one waited for"
 
 
-def test_a_commit_waits_though_its_hold_is_decided() -> None:
+def test_pending_commit_awaits_the_coordinator_of_a_decided_reservation() -> None:
     decided = told(1, (HOLD, TransferStep.TRANSFER_STEP_DECIDED))
     payer = told(0, (HOLD, RESERVED), (HOLD, HELD), (COMMIT, RESERVED))
     assert awaited_coordinators([payer, decided]) == [1]

@@ -59,7 +59,7 @@ async def settled(net: FakeNetwork, *routers: GroupNetwork) -> None:
 
 
 @pytest.mark.parametrize(("order", "old", "new"), MAPS)
-def test_a_retry_is_a_replay_under_any_pair_of_maps(order: list[str], old: int, new: int) -> None:
+def test_retry_is_replayed_even_if_the_routers_have_different_split_maps(order: list[str], old: int, new: int) -> None:
     async def work() -> None:
         net = world()
         net.split = order[: max(old, new)]
@@ -78,7 +78,7 @@ def test_a_retry_is_a_replay_under_any_pair_of_maps(order: list[str], old: int, 
 
 
 @pytest.mark.parametrize(("order", "old", "new"), MAPS)
-def test_two_routers_with_any_maps_post_one_id_at_the_same_time_once(order: list[str], old: int, new: int) -> None:
+def test_concurrent_posts_of_one_id_with_different_split_maps_post_once(order: list[str], old: int, new: int) -> None:
     async def work(seed: int) -> None:
         net = world(STORM, seed)
         net.split = order[: max(old, new)]
@@ -94,9 +94,7 @@ def test_two_routers_with_any_maps_post_one_id_at_the_same_time_once(order: list
 
 
 @pytest.mark.parametrize(("order", "old", "new"), MAPS)
-def test_a_hold_is_committed_where_it_was_reserved_whatever_was_split_since(
-    order: list[str], old: int, new: int
-) -> None:
+def test_reservation_commits_in_its_original_groups_after_a_split(order: list[str], old: int, new: int) -> None:
     async def work() -> None:
         net = world()
         net.split = order[: max(old, new)]
@@ -117,7 +115,7 @@ def test_a_hold_is_committed_where_it_was_reserved_whatever_was_split_since(
     run(work())
 
 
-def test_a_commit_is_not_refused_while_nobody_says_whether_its_account_was_split() -> None:
+def test_commit_is_unknown_not_refused_while_the_split_map_is_unavailable() -> None:
     """By the old map another group than the one that has the hold is asked first."""
 
     async def away(*_: object) -> Any:
@@ -137,7 +135,7 @@ def test_a_commit_is_not_refused_while_nobody_says_whether_its_account_was_split
 
 
 @pytest.mark.parametrize(("order", "old", "new"), MAPS)
-def test_a_transfer_is_reversed_where_it_was_posted(order: list[str], old: int, new: int) -> None:
+def test_reversal_runs_in_the_original_groups_after_a_split(order: list[str], old: int, new: int) -> None:
     async def work() -> None:
         net = world()
         net.split = order[: max(old, new)]
@@ -154,7 +152,7 @@ def test_a_transfer_is_reversed_where_it_was_posted(order: list[str], old: int, 
 
 
 @pytest.mark.parametrize(("order", "old", "new"), MAPS)
-def test_a_chain_of_several_legs_runs_at_the_homes_and_meets_itself(order: list[str], old: int, new: int) -> None:
+def test_multi_leg_chain_retried_with_another_split_map_posts_once(order: list[str], old: int, new: int) -> None:
     async def work() -> None:
         net = world()
         net.split = order[: max(old, new)]

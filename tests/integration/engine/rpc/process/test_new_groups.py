@@ -29,7 +29,7 @@ def with_one_more(tmp_path: Path) -> tuple[ClusterConfig, ClusterConfig]:
     return replace(config, groups=(first,)), replace(config, groups=(first, replace(second, splits=0)))
 
 
-def test_only_a_group_more_is_taken_over_by_who_runs(tmp_path: Path) -> None:
+def test_live_config_reload_accepts_only_added_groups(tmp_path: Path) -> None:
     one, two = with_one_more(tmp_path)
     assert only_adds_groups(one, two)
     assert only_adds_groups(one, replace(two, begun=True))
@@ -56,7 +56,7 @@ def test_only_a_group_more_is_taken_over_by_who_runs(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-async def test_who_runs_gives_accounts_to_a_group_that_was_added_since(
+async def test_running_node_moves_accounts_to_a_group_added_after_its_start(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO)

@@ -77,7 +77,7 @@ async def test_a_transfer_between_groups_is_one_trace_that_shows_the_slow_disk(
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("kind", ["asyncio", "blocking"])
-async def test_what_the_client_posts_belongs_to_the_trace_of_who_posts_it(
+async def test_client_spans_join_the_calling_applications_trace(
     kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     made = InMemorySpanExporter()
@@ -120,7 +120,7 @@ async def test_what_the_client_posts_belongs_to_the_trace_of_who_posts_it(
     assert {one.trace for one in receiver.spans} == {f"{order.context.trace_id:032x}"}
 
 
-async def test_only_what_is_sampled_is_traced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_only_sampled_requests_are_traced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with receiving(monkeypatch) as receiver:
         async with running(two_groups(tmp_path)) as cluster:
             (here, near) = cluster.accounts(0, 2)
@@ -140,7 +140,7 @@ async def test_only_what_is_sampled_is_traced(tmp_path: Path, monkeypatch: pytes
 
 
 @pytest.mark.long
-async def test_a_share_of_the_other_requests_is_traced_where_one_is_given(
+async def test_sampler_ratio_starts_traces_for_requests_without_trace_context(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("OTEL_TRACES_SAMPLER_ARG", "1.0")
@@ -218,7 +218,9 @@ def test_the_standard_switches_turn_tracing_off(monkeypatch: pytest.MonkeyPatch,
 
 
 @pytest.mark.long
-async def test_histograms_name_a_trace_to_whoever_takes_them(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_histogram_exemplars_carry_trace_ids_only_in_openmetrics_format(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     config = two_groups(tmp_path)
     metrics = str(config.routers[0].metrics)
     with receiving(monkeypatch):
@@ -238,7 +240,7 @@ async def test_histograms_name_a_trace_to_whoever_takes_them(tmp_path: Path, mon
     assert told == {TRACE} and TRACE not in plain
 
 
-def test_off_nothing_is_made_and_without_the_library_it_is_said(
+def test_tracing_is_off_without_an_endpoint_and_warns_if_the_sdk_is_missing(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.delenv("OTEL_EXPORTER_OTLP_ENDPOINT", raising=False)
@@ -250,7 +252,7 @@ def test_off_nothing_is_made_and_without_the_library_it_is_said(
 
 
 @pytest.mark.parametrize("said", ["half", "2", "-1"])
-def test_a_share_that_is_none_is_refused(
+def test_invalid_sample_ratio_is_logged_and_treated_as_zero(
     said: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setenv("OTEL_TRACES_SAMPLER_ARG", said)
@@ -258,7 +260,7 @@ def test_a_share_that_is_none_is_refused(
     assert "from 0 to 1" in caplog.text
 
 
-def test_a_collector_that_takes_nothing_does_not_keep_a_process_from_ending(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stuck_trace_collector_does_not_block_shutdown(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tracing, "FLUSH_MS_MAX", 1)
     given_up, seen = threading.Event(), list[bool]()
 
@@ -279,7 +281,7 @@ def test_a_collector_that_takes_nothing_does_not_keep_a_process_from_ending(monk
     assert seen == [True]
 
 
-def test_what_is_sent_is_of_the_protocol_that_is_asked_for(
+def test_trace_exporter_uses_the_configured_otlp_protocol(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     asked = list[str]()

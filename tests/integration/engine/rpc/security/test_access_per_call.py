@@ -134,7 +134,7 @@ def rpcs() -> set[str]:
     }
 
 
-def test_every_call_of_the_contract_has_a_role_and_those_between_nodes_have_none() -> None:
+def test_every_public_rpc_has_a_role_requirement_and_peer_rpcs_have_none() -> None:
     assert rpcs() == set(CALLS)
     assert {f"/postingengine.v1.{name}" for name in rpcs()} == set(ROLE_REQUIREMENTS)
     peers = peer_service_pb2.DESCRIPTOR.services_by_name["PeerService"]
@@ -196,9 +196,7 @@ async def reason(config: ClusterConfig, address: str, who: str, call: str, reque
     [("router", call) for call in sorted(set(CALLS) - NODES_ONLY)]
     + [("node", call) for call in sorted(set(CALLS) - ROUTERS_ONLY)],
 )
-async def test_a_call_is_served_to_those_who_have_its_role_in_its_ledger_and_to_nobody_else(
-    cluster: Running, at: str, call: str
-) -> None:
+async def test_each_rpc_requires_its_role_in_the_affected_ledger(cluster: Running, at: str, call: str) -> None:
     config = cluster.config
     address = config.routers[0].grpc if at == "router" else config.groups[0].replicas[0].grpc
     request, allowed = CALLS[call]
@@ -218,7 +216,7 @@ async def test_a_call_is_served_to_those_who_have_its_role_in_its_ledger_and_to_
 
 
 @pytest.mark.asyncio(loop_scope="module")
-async def test_who_reads_one_ledger_ends_nobodys_subscription(cluster: Running) -> None:
+async def test_single_ledger_reader_cannot_delete_a_subscription(cluster: Running) -> None:
     address, forget = cluster.config.routers[0].grpc, event_pb2.SubscriptionAction.SUBSCRIPTION_ACTION_FORGET
     request = event_pb2.KeepPlaceRequest(subscription="relay", instance=NEW, action=forget, ledgers=[HERE])
     told = [
@@ -229,7 +227,7 @@ async def test_who_reads_one_ledger_ends_nobodys_subscription(cluster: Running) 
 
 
 @pytest.mark.parametrize("kind", [posting.ListEntriesRequest, posting.GetBalanceAtRequest])
-def test_a_stale_read_waits_for_no_majority_that_tells_the_ledger(kind: Any) -> None:
+def test_authorization_lookup_for_a_stale_read_is_also_stale(kind: Any) -> None:
     stale = Consistency(stale=Consistency.Stale())
     need = ROLE_REQUIREMENTS[f"/postingengine.v1.PostingService/{kind.__name__.removesuffix('Request')}"]
     assert need.build_account_lookup is not None
@@ -239,7 +237,7 @@ def test_a_stale_read_waits_for_no_majority_that_tells_the_ledger(kind: Any) -> 
 
 @pytest.mark.long
 @pytest.mark.asyncio(loop_scope="module")
-async def test_what_has_no_role_is_for_nodes_and_routers_alone(cluster: Running) -> None:
+async def test_peer_rpcs_are_denied_to_clients_with_any_role(cluster: Running) -> None:
     """Whatever roles a caller has, and also where it says that it is a router."""
     before, refused = await cluster.journal_rows(), set()
     for address in (cluster.config.routers[0].grpc, cluster.config.groups[0].replicas[0].grpc):
@@ -256,7 +254,7 @@ async def test_what_has_no_role_is_for_nodes_and_routers_alone(cluster: Running)
 
 
 @pytest.mark.asyncio(loop_scope="module")
-async def test_an_auditor_of_one_ledger_is_told_of_no_other(cluster: Running) -> None:
+async def test_single_ledger_auditor_sees_no_data_from_other_ledgers(cluster: Running) -> None:
     hold = transfer(98, ALICE, BOB, kind=TransferKind.TRANSFER_KIND_RESERVE, timeout_s=3600)
     grants = [RoleGrant(role="post"), RoleGrant(role="accounts")]
     await cluster.node.admin.ChangeRoles(ChangeRolesRequest(grant=grants), timeout=WAIT_S)
@@ -275,7 +273,7 @@ async def test_an_auditor_of_one_ledger_is_told_of_no_other(cluster: Running) ->
 
 
 @pytest.mark.asyncio(loop_scope="module")
-async def test_only_who_may_force_skips_limits(cluster: Running) -> None:
+async def test_forced_transfer_requires_the_force_role(cluster: Running) -> None:
     for address in (cluster.config.routers[0].grpc, cluster.config.groups[0].replicas[0].grpc):
         told = [
             await reason(cluster.config, address, who, "PostingService/PostTransfers", FORCED)
@@ -320,7 +318,7 @@ async def asked(config: ClusterConfig, who: str, *words: str) -> Any:
 
 
 @pytest.mark.asyncio(loop_scope="module")
-async def test_commands_need_no_more_than_what_they_do_and_name_the_narrowest_grant(cluster: Running) -> None:
+async def test_commands_need_minimal_roles_and_denials_suggest_the_narrowest_grant(cluster: Running) -> None:
     config, reads, posts = cluster.config, here(Role.READ), here(Role.POST)
     names = [str(UUID(bytes=one)) for one in (ALICE, BOB)]
     told = await asked(config, reads, "events", "--ledger", "EUR", "--json")

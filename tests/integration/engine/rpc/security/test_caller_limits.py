@@ -35,7 +35,7 @@ def refusal(limits: CallerLimits, name: str, size: int = 100) -> Fault:
     return failed.value.fault
 
 
-def test_a_caller_takes_its_share_of_calls_and_of_the_queue_and_no_more() -> None:
+def test_concurrent_calls_and_queued_bytes_are_limited_per_caller() -> None:
     limits = CallerLimits(LimitsConfig(caller_calls_max=4, caller_queue_bytes_max=5000))
     limits.enter("storm", 4000)
     assert "has reached its limit: retry in 100 ms" in refusal(limits, "storm", 2000).message
@@ -48,7 +48,7 @@ def test_a_caller_takes_its_share_of_calls_and_of_the_queue_and_no_more() -> Non
     assert limits.refused == 2
 
 
-def test_a_caller_posts_as_fast_as_it_may_and_is_told_when_to_come_again() -> None:
+def test_rate_limited_caller_gets_a_retry_after_delay() -> None:
     clock = Clock()
     limits = CallerLimits(LimitsConfig(caller_transfers_per_s_max=1000), clock)
     for _ in range(2):
@@ -61,7 +61,7 @@ def test_a_caller_posts_as_fast_as_it_may_and_is_told_when_to_come_again() -> No
     limits.enter("other", 100)
 
 
-def test_callers_are_not_remembered_without_end(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_number_of_tracked_callers_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(caller_limits, "TRACKED_CALLERS_MAX", 10)
     limits = CallerLimits(LimitsConfig())
     limits.enter("stays", 100)
@@ -73,7 +73,7 @@ def test_callers_are_not_remembered_without_end(monkeypatch: pytest.MonkeyPatch)
 
 
 @pytest.mark.long
-async def test_a_cluster_refuses_the_caller_who_takes_more_and_serves_the_others(
+async def test_cluster_throttles_a_caller_over_its_limit_and_serves_the_others(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # The router's clock stands still, so the caller earns no new allowance however long its calls take.

@@ -65,7 +65,7 @@ def signed(config: ClusterConfig, name: x509.GeneralName) -> Shown:
     ],
     ids=["a DNS name", "a service mesh's"],
 )
-async def test_roles_belong_to_the_name_that_a_company_gives(
+async def test_roles_can_be_granted_to_company_issued_certificate_names(
     config: ClusterConfig, name: x509.GeneralName, known_as: str
 ) -> None:
     async with running(config, shop(config).credentials) as cluster:
@@ -82,7 +82,7 @@ async def test_roles_belong_to_the_name_that_a_company_gives(
         assert known_as in {one.changed_by for one in history if one.name == "ledger 3"}
 
 
-async def test_a_router_of_another_cluster_is_a_mere_caller(
+async def test_router_certificate_of_another_cluster_has_no_member_privileges(
     config: ClusterConfig, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     stranger = of_another_cluster(config, tmp_path, CertificateSpec(router_name(0), ()))

@@ -50,7 +50,9 @@ def config(tmp_path: Path) -> ClusterConfig:
 
 
 @pytest.mark.long
-async def test_no_port_speaks_to_strangers_and_each_does_to_its_callers(config: ClusterConfig, tmp_path: Path) -> None:
+async def test_every_port_rejects_untrusted_callers_and_accepts_trusted_ones(
+    config: ClusterConfig, tmp_path: Path
+) -> None:
     async with running(config, shop(config).credentials) as cluster:
         before = await cluster.journal_rows()
         for name, (address, says, caller) in ports_of(config).items():
@@ -63,7 +65,7 @@ async def test_no_port_speaks_to_strangers_and_each_does_to_its_callers(config: 
 
 
 @pytest.mark.long
-async def test_every_port_speaks_both_versions_of_tls(config: ClusterConfig) -> None:
+async def test_every_port_supports_tls_1_2_and_1_3(config: ClusterConfig) -> None:
     async with running(config, shop(config).credentials):
         for name, (address, says, caller) in ports_of(config).items():
             for version in (ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3):
@@ -94,7 +96,7 @@ async def test_metrics_say_when_the_certificate_expires(config: ClusterConfig) -
             assert 0.9 * DAYS < float(told[1]) / 86_400 < DAYS
 
 
-async def test_the_peer_port_speaks_to_the_very_replica_that_its_certificate_names(
+async def test_peer_port_requires_the_certificate_to_match_the_claimed_replica(
     config: ClusterConfig, tmp_path: Path
 ) -> None:
     place = ReplicaIdentity(config, 0, config.groups[0].replicas[0], load_security(config, node_name(0, "a")))
@@ -117,7 +119,7 @@ async def test_the_peer_port_speaks_to_the_very_replica_that_its_certificate_nam
 
 
 @pytest.mark.long
-async def test_what_a_caller_says_of_itself_counts_for_nothing(config: ClusterConfig) -> None:
+async def test_forged_caller_metadata_is_ignored_in_favor_of_the_certificate(config: ClusterConfig) -> None:
     async with running(config, shop(config).credentials) as cluster:
         node = config.groups[0].replicas[0].grpc
         for number, address in enumerate((node, config.routers[0].grpc), 10):
@@ -130,7 +132,7 @@ async def test_what_a_caller_says_of_itself_counts_for_nothing(config: ClusterCo
 
 
 @pytest.mark.long
-async def test_only_members_may_ask_what_is_for_members(config: ClusterConfig) -> None:
+async def test_peer_rpcs_require_a_node_or_router_certificate(config: ClusterConfig) -> None:
     asked = FindIdsRequest(cluster_id=config.cluster_id, group=0, ids=bytes(16)).SerializeToString()
     async with running(config, shop(config).credentials):
         address = config.groups[0].replicas[0].grpc
@@ -143,7 +145,7 @@ async def test_only_members_may_ask_what_is_for_members(config: ClusterConfig) -
 
 
 @pytest.mark.long
-async def test_two_groups_post_across_each_other_by_links(config: ClusterConfig) -> None:
+async def test_cross_group_transfer_posts_over_binary_transport_with_tls(config: ClusterConfig) -> None:
     async with running(config, shop(config).credentials) as cluster:
         (here,), (there,) = cluster.accounts(0), cluster.accounts(1)
         await cluster.node.make_accounts(here, there)
@@ -161,7 +163,9 @@ async def test_two_groups_post_across_each_other_by_links(config: ClusterConfig)
         ("expired", "has expired: renew it"),
     ],
 )
-def test_a_client_is_told_before_it_connects(config: ClusterConfig, tmp_path: Path, who: str, sentence: str) -> None:
+def test_unusable_client_certificate_is_rejected_before_connecting(
+    config: ClusterConfig, tmp_path: Path, who: str, sentence: str
+) -> None:
     stranger: Shown = strangers(config, tmp_path)[who]
     with pytest.raises(ValueError, match=sentence):
         credentials_of(*stranger)
@@ -176,7 +180,7 @@ def test_a_key_that_others_may_read_is_refused(config: ClusterConfig) -> None:
         credentials_of(*known)
 
 
-def test_a_plain_cluster_says_so_where_other_machines_reach_it(tmp_path: Path, config: ClusterConfig) -> None:
+def test_plaintext_port_on_a_non_loopback_address_produces_a_warning(tmp_path: Path, config: ClusterConfig) -> None:
     plain = two_groups(tmp_path)
     assert unprotected_port_warnings(plain) == []
     reached = msgspec.structs.replace(plain, routers=(RouterConfig(grpc="192.0.2.1:7000"),))
@@ -189,7 +193,7 @@ def test_a_plain_cluster_says_so_where_other_machines_reach_it(tmp_path: Path, c
 
 
 @pytest.mark.long
-async def test_a_plain_cluster_says_so_at_its_start_and_in_describe(
+async def test_plaintext_warning_appears_in_the_startup_log_and_in_describe(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     plain = two_groups(tmp_path)
@@ -200,7 +204,7 @@ async def test_a_plain_cluster_says_so_at_its_start_and_in_describe(
 
 
 @pytest.mark.long
-async def test_both_sides_say_why_there_is_no_link(
+async def test_both_ends_log_why_a_binary_transport_tls_handshake_failed(
     config: ClusterConfig, tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("engine.rpc.security.certificates.REFUSED_CONNECTIONS", RefusedConnectionLog())
@@ -227,7 +231,9 @@ async def test_both_sides_say_why_there_is_no_link(
 
 
 @pytest.mark.long
-async def test_who_never_agrees_on_tls_is_left(config: ClusterConfig, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_connection_is_closed_after_the_tls_handshake_timeout(
+    config: ClusterConfig, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for module in ("engine.rpc.sockets", "engine.rpc.grpc.server"):
         monkeypatch.setattr(f"{module}.HANDSHAKE_S_MAX", 1.0)  # long enough for those that do
     async with running(config, shop(config).credentials):
@@ -241,7 +247,7 @@ def resident_bytes() -> int:
 
 
 @pytest.mark.long
-async def test_a_thousand_who_never_agree_on_tls_cost_little_and_callers_are_served(config: ClusterConfig) -> None:
+async def test_thousand_stalled_handshakes_use_little_memory_and_block_no_caller(config: ClusterConfig) -> None:
     open_files.raise_open_files_limit()
     async with running(config, shop(config).credentials) as cluster:
         for name, (address, says, caller) in ports_of(config).items():
@@ -270,5 +276,5 @@ async def test_a_thousand_who_never_agree_on_tls_cost_little_and_callers_are_ser
         ({}, "a certificate without a name"),
     ],
 )
-def test_a_name_is_the_certificates_and_looks_like_no_other(shown: dict[str, list[bytes]], name: str) -> None:
+def test_caller_name_is_derived_unambiguously_from_the_certificate(shown: dict[str, list[bytes]], name: str) -> None:
     assert get_certificate_name(shown) == name

@@ -55,7 +55,7 @@ class Load:
 
 
 @pytest.mark.long
-async def test_an_authority_is_exchanged_under_a_running_cluster(
+async def test_certificate_authority_is_rotated_while_the_cluster_serves(
     config: ClusterConfig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("engine.rpc.security.certificates.RELOAD_INTERVAL_S", 0.05)
@@ -94,9 +94,7 @@ async def test_an_authority_is_exchanged_under_a_running_cluster(
             assert await asyncio.to_thread(heard, address, says, old.context) == b"", name
 
 
-def test_a_changed_certificate_that_would_not_do_is_not_used(
-    config: ClusterConfig, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_invalid_replacement_certificate_is_not_loaded(config: ClusterConfig, caplog: pytest.LogCaptureFixture) -> None:
     security = load_security(config, node_name(0, "a"))
     assert security is not None
     expires_s = security.expires_s
@@ -110,7 +108,9 @@ def test_a_changed_certificate_that_would_not_do_is_not_used(
     assert security.expires_s > expires_s
 
 
-def test_grpc_is_given_a_certificate_once(config: ClusterConfig, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_renewed_certificate_is_handed_to_grpc_only_once(
+    config: ClusterConfig, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Given the same again at each handshake, it frees what others still use, and many at a time end the process."""
     asked: list[Any] = []
     monkeypatch.setattr(grpc, "dynamic_ssl_server_credentials", lambda _, newest, __: asked.append(newest))

@@ -71,7 +71,7 @@ async def failure(channel: grpc.aio.Channel) -> str:
 
 
 @pytest.mark.long
-async def test_a_revoked_caller_is_turned_away_at_every_port_and_from_what_it_had_open(config: ClusterConfig) -> None:
+async def test_revoked_certificate_is_rejected_on_new_and_existing_connections(config: ClusterConfig) -> None:
     stolen, other = copied(shop(config)), shown_by(config, client_name("other"))
     async with running(config, other.credentials) as cluster:
         async with channel_to(cluster.node.address, stolen.credentials) as channel:
@@ -96,7 +96,7 @@ async def test_a_revoked_caller_is_turned_away_at_every_port_and_from_what_it_ha
 
 
 @pytest.mark.long
-async def test_a_running_client_goes_on_once_a_revoked_certificate_was_made_anew(config: ClusterConfig) -> None:
+async def test_running_client_recovers_after_its_revoked_certificate_is_reissued(config: ClusterConfig) -> None:
     ca, cert, key = shop(config)
     async with (
         running(config, shown_by(config, client_name("other")).credentials),
@@ -112,7 +112,7 @@ async def test_a_running_client_goes_on_once_a_revoked_certificate_was_made_anew
             assert all(await asyncio.gather(*(client.ledgers() for _ in range(5))))
 
 
-async def test_who_has_a_new_certificate_hears_nothing_of_the_end_of_the_old_one(config: ClusterConfig) -> None:
+async def test_event_stream_survives_revocation_if_the_client_has_a_new_certificate(config: ClusterConfig) -> None:
     ca, cert, key = shop(config)
     assert cert is not None
     async with (
@@ -135,7 +135,7 @@ async def test_who_has_a_new_certificate_hears_nothing_of_the_end_of_the_old_one
 
 
 @pytest.mark.long
-async def test_a_certificate_that_expires_ends_what_it_had_open(
+async def test_certificate_expiry_ends_open_streams_and_rejects_further_calls(
     config: ClusterConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clock = ExpiryClock(monkeypatch)
@@ -157,7 +157,9 @@ async def test_a_certificate_that_expires_ends_what_it_had_open(
         assert await failure(channel) == Reason.CERTIFICATE_EXPIRED
 
 
-async def test_a_revoked_router_loses_its_links(config: ClusterConfig, caplog: pytest.LogCaptureFixture) -> None:
+async def test_revoked_router_loses_its_binary_transport_connections(
+    config: ClusterConfig, caplog: pytest.LogCaptureFixture
+) -> None:
     async with running(config, shown_by(config, client_name("other")).credentials) as cluster:
         here, there = cluster.accounts(0, 2)
         await cluster.node.make_accounts(here, there)
@@ -182,7 +184,7 @@ async def test_a_revoked_router_loses_its_links(config: ClusterConfig, caplog: p
 
 
 @pytest.mark.long
-def test_a_list_of_the_authority_before_names_nobody_who_could_get_in(
+def test_revocation_list_of_the_previous_ca_is_ignored_with_a_warning(
     config: ClusterConfig, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """So no process stays down after an exchange of authorities."""
@@ -198,7 +200,7 @@ def test_a_list_of_the_authority_before_names_nobody_who_could_get_in(
     assert "remove it" in caplog.text
 
 
-def test_a_list_of_another_authority_is_refused(config: ClusterConfig, tmp_path: Path) -> None:
+def test_revocation_list_from_a_foreign_ca_is_rejected(config: ClusterConfig, tmp_path: Path) -> None:
     other = secured(two_groups(tmp_path / "other"), tmp_path / "other")
     listed = revoke(folder_of(other), other.cluster_id, [client_name("shop")])
     (folder_of(config) / REVOKED_FILE).write_bytes(listed.read_bytes())
@@ -211,7 +213,7 @@ def test_a_list_of_another_authority_is_refused(config: ClusterConfig, tmp_path:
         Security(config.cluster_id, folder_of(config), node_name(0, "a"), tmp_path / "nowhere.pem")
 
 
-def test_what_was_revoked_does_not_count_again_when_its_authority_is_taken_out(
+def test_revoked_certificates_stay_revoked_after_their_ca_is_removed(
     config: ClusterConfig, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     revoke(folder_of(config), config.cluster_id, [client_name("shop")])

@@ -21,7 +21,9 @@ WAIT_S = 20.0
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("plain", [PlainTextMode.PREFERRED, PlainTextMode.ACCEPTED])
-async def test_both_kinds_of_callers_are_served_at_every_port(tmp_path: Path, plain: PlainTextMode) -> None:
+async def test_every_port_serves_tls_and_plaintext_during_the_switch_to_tls(
+    tmp_path: Path, plain: PlainTextMode
+) -> None:
     config = secured(two_groups(tmp_path), tmp_path)
     assert isinstance(config.security, SecurityConfig)
     config = msgspec.structs.replace(config, security=msgspec.structs.replace(config.security, plain=plain))
@@ -42,7 +44,7 @@ async def test_both_kinds_of_callers_are_served_at_every_port(tmp_path: Path, pl
             await cluster.node.admin.ChangeRoles(change, timeout=WAIT_S)
 
 
-def test_it_is_said_that_plain_text_is_still_taken(tmp_path: Path) -> None:
+def test_warning_is_shown_while_a_tls_cluster_still_accepts_plaintext(tmp_path: Path) -> None:
     reached = msgspec.structs.replace(two_groups(tmp_path), routers=(RouterConfig(grpc="192.0.2.1:7000"),))
     for plain, said in ((PlainTextMode.ACCEPTED, ["remove `plain` from `security`"]), (PlainTextMode.REFUSED, [])):
         config = msgspec.structs.replace(reached, security=SecurityConfig(plain=plain))

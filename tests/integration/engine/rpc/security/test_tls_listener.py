@@ -53,7 +53,7 @@ def plainly(address: str, says: bytes) -> bytes:
 
 
 @pytest.mark.parametrize("says", [b"", b"\x16\x03\x01\x02\x00"], ids=["silent", "half a hello"])
-async def test_the_oldest_who_have_not_agreed_leave_and_callers_are_served(
+async def test_oldest_pending_handshakes_are_dropped_so_new_callers_are_served(
     config: ClusterConfig, monkeypatch: pytest.MonkeyPatch, says: bytes
 ) -> None:
     monkeypatch.setattr(tls_listener, "PENDING_HANDSHAKES_MAX", 4)
@@ -78,7 +78,7 @@ async def test_the_oldest_who_have_not_agreed_leave_and_callers_are_served(
     assert not door._pending_handshakes
 
 
-async def test_a_port_takes_plain_text_only_while_a_cluster_is_switched_over(config: ClusterConfig) -> None:
+async def test_tls_listener_accepts_plaintext_only_in_mixed_mode(config: ClusterConfig) -> None:
     security = load_security(config, node_name(0, "a"))
     assert security is not None
     for takes_plain, answer in ((False, b""), (True, b"welcome")):

@@ -105,7 +105,7 @@ def batch(number: int, size: int = 0) -> bytes:
     return StreamTransfersRequest(batch_number=number, batch={"packed": bytes(size)}).SerializeToString()
 
 
-async def test_a_caller_that_reads_nothing_has_no_more_batches_served_than_its_share(served: Served) -> None:
+async def test_caller_that_reads_no_responses_is_throttled_without_blocking_others(served: Served) -> None:
     count = 2000
     async with calling(served) as caller:
         caller.send(*(batch(number, 8 << 10) for number in range(1, count + 1)))
@@ -134,7 +134,7 @@ async def test_a_caller_that_reads_nothing_has_no_more_batches_served_than_its_s
         encode_greeting(CLUSTER, CLIENT_GREETING_GROUP) + struct.pack("<I", 1) + b"\xff",  # no message of the stream
     ],
 )
-async def test_who_breaks_the_rules_is_left_and_disturbs_nobody(served: Served, says: bytes) -> None:
+async def test_protocol_violation_closes_only_the_offending_connection(served: Served, says: bytes) -> None:
     async with calling(served) as good, calling(served, says) as bad:
         assert await bad.ended()
         good.send(batch(1))
@@ -143,20 +143,22 @@ async def test_who_breaks_the_rules_is_left_and_disturbs_nobody(served: Served, 
 
 
 @pytest.mark.parametrize("size", [0, RECEIVE_BYTES // 2, RECEIVE_BYTES, 2 * RECEIVE_BYTES, MESSAGE_BYTES_MAX - 100])
-async def test_a_message_of_any_size_that_a_stream_takes_arrives_whole(served: Served, size: int) -> None:
+async def test_messages_up_to_the_stream_size_limit_are_accepted(served: Served, size: int) -> None:
     async with calling(served) as caller:
         for number in (1, 2):
             caller.send(batch(number, size))
             assert ANSWER in await caller.receive()
 
 
-async def test_who_does_not_greet_is_left(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_connection_without_a_greeting_is_closed_after_a_timeout(
+    served: Served, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(client_links, "GREETING_S_MAX", 0.05)
     async with calling(served, b"") as silent:
         assert await silent.ended()
 
 
-async def test_there_are_no_more_links_than_allowed(served: Served) -> None:
+async def test_connections_beyond_the_limit_are_closed(served: Served) -> None:
     served.links.links_max = 1
     async with calling(served) as first:
         first.send(batch(1))
@@ -169,7 +171,7 @@ async def test_there_are_no_more_links_than_allowed(served: Served) -> None:
         assert ANSWER in await first.receive()
 
 
-async def test_a_router_that_stops_answers_by_link_what_it_has(served: Served) -> None:
+async def test_stopping_router_finishes_in_flight_batches_before_closing_connections(served: Served) -> None:
     going_on, gate = asyncio.Event(), asyncio.Event()
 
     async def post(_: NumberedBatch) -> bytes:
@@ -196,7 +198,7 @@ async def post_until_by_link(client: Client, debit: bytes, credit: bytes) -> Non
             await asyncio.to_thread(client.post, debit, credit, 1, ledger=1)
 
 
-async def test_while_a_cluster_is_switched_over_to_tls_links_take_both_kinds_of_callers(tmp_path: Path) -> None:
+async def test_binary_transport_accepts_tls_and_plaintext_during_the_switch_to_tls(tmp_path: Path) -> None:
     config = secured(two_groups(tmp_path), tmp_path)
     assert isinstance(config.security, SecurityConfig)
     both = msgspec.structs.replace(config.security, plain=PlainTextMode.ACCEPTED)
@@ -210,7 +212,7 @@ async def test_while_a_cluster_is_switched_over_to_tls_links_take_both_kinds_of_
 
 
 @pytest.mark.long
-async def test_a_caller_needs_its_role_by_link_too(tmp_path: Path) -> None:
+async def test_binary_transport_enforces_roles(tmp_path: Path) -> None:
     config = secured(two_groups(tmp_path), tmp_path)
     known, name = shop(config), f"spiffe://{config.cluster_id}/client/shop"
     async with running(config, known.credentials) as cluster:

@@ -83,7 +83,7 @@ def soon(seconds: float = 30.0) -> float:
 
 @pytest.mark.quick_cases(5)
 @pytest.mark.parametrize("size", [0, 1, 1000, 40_000, 100_000, FRAME_BYTES_MAX - 200])
-async def test_what_goes_by_link_comes_back_whole(size: int) -> None:
+async def test_payloads_round_trip_intact_over_binary_transport(size: int) -> None:
     async with serving() as address, linked(address) as client:
         asked = [bytes([number]) + bytes(size) for number in range(3)]
         assert await asyncio.gather(*(client.call(POST_TRANSFERS, one, soon()) for one in asked)) == asked
@@ -116,7 +116,7 @@ class Writes(asyncio.Transport):
         self.write(b"closed")
 
 
-async def test_frames_go_together_while_each_pass_of_the_loop_brings_more_and_a_lone_small_one_at_once() -> None:
+async def test_frames_are_coalesced_but_a_single_small_frame_is_sent_immediately() -> None:
     protocol, transport = FrameProtocol(HELLO), Writes()
     protocol.connection_made(transport)
     protocol.write(b"a", b"lone")
@@ -139,7 +139,7 @@ async def test_frames_go_together_while_each_pass_of_the_loop_brings_more_and_a_
     assert transport.seen[4:] == [b"f6", b"closed"]
 
 
-async def test_frames_wait_for_no_more_than_so_many_others() -> None:
+async def test_frame_coalescing_is_limited_to_a_maximum_of_event_loop_passes() -> None:
     protocol, transport = FrameProtocol(HELLO), Writes()
     protocol.connection_made(transport)
 
@@ -154,7 +154,7 @@ async def test_frames_wait_for_no_more_than_so_many_others() -> None:
     assert list(map(len, transport.seen[1:])) == [COALESCE_PASSES_MAX + 2, 3]
 
 
-async def test_the_records_of_a_large_batch_arrive_where_they_need_not_be_copied() -> None:
+async def test_large_batch_is_parsed_without_copying_its_records() -> None:
     packed = np.arange(8000 * 16, dtype=np.uint64).tobytes()
     request = PostTransfersRequest(packed=packed).SerializeToString()
     shared: list[bool] = []
@@ -171,7 +171,7 @@ async def test_the_records_of_a_large_batch_arrive_where_they_need_not_be_copied
     assert shared == [True] * 3
 
 
-async def test_a_call_by_link_says_for_whom_it_is_and_until_when(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_binary_transport_passes_caller_metadata_and_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(group_client, "ATTEMPT_S_MAX", 1000.0)
     seen: list[tuple[float, str]] = []
 
@@ -187,7 +187,7 @@ async def test_a_call_by_link_says_for_whom_it_is_and_until_when(monkeypatch: py
     assert peer.startswith("ipv4:127.0.0.1:")
 
 
-async def test_a_fault_by_link_is_the_same_fault() -> None:
+async def test_fault_is_unchanged_by_binary_transport() -> None:
     async def refuse(_: bytes, __: Any) -> bytes:
         raise CallFailed(faults.invalid(Reason.BATCH_EMPTY, "no transfers", field="packed", item=3))
 
@@ -197,7 +197,7 @@ async def test_a_fault_by_link_is_the_same_fault() -> None:
     assert failed.value.fault == faults.invalid(Reason.BATCH_EMPTY, "no transfers", field="packed", item=3)
 
 
-async def test_a_follower_that_names_the_leader_by_link_is_believed() -> None:
+async def test_client_follows_a_not_leader_redirect_over_binary_transport() -> None:
     async def follow(_: bytes, __: Any) -> bytes:
         raise CallFailed(faults.unavailable(Reason.NOT_LEADER, "ask the leader", leader="127.0.0.1:2"))
 
@@ -205,7 +205,7 @@ async def test_a_follower_that_names_the_leader_by_link_is_believed() -> None:
         assert await client.call(POST_TRANSFERS, b"x", soon()) == b"x"
 
 
-async def test_a_replica_that_dies_with_a_call_leaves_its_fate_unknown_and_another_is_asked() -> None:
+async def test_call_is_retried_on_another_replica_after_its_connection_drops() -> None:
     asked = asyncio.Event()
 
     async def hang(_: bytes, __: Any) -> bytes:
@@ -221,7 +221,7 @@ async def test_a_replica_that_dies_with_a_call_leaves_its_fate_unknown_and_anoth
         assert await calling == b"x"
 
 
-async def test_a_call_that_is_given_up_is_given_up_at_the_replica() -> None:
+async def test_timed_out_call_is_cancelled_on_the_replica() -> None:
     given_up = asyncio.Event()
 
     async def hang(_: bytes, __: Any) -> bytes:
@@ -240,7 +240,7 @@ async def test_a_call_that_is_given_up_is_given_up_at_the_replica() -> None:
             await given_up.wait()
 
 
-async def test_a_call_that_is_given_up_before_it_began_is_forgotten() -> None:
+async def test_call_cancelled_before_it_starts_frees_its_concurrency_slot() -> None:
     server = ReplicaTransportServer(None, HELLO, dict.fromkeys(METHODS, echo), CallLimiter(1))
     link, transport = link_server._PeerConnection(server), Writes()
     link.connection_made(transport)
@@ -255,7 +255,7 @@ async def test_a_call_that_is_given_up_before_it_began_is_forgotten() -> None:
     link.connection_lost(None)
 
 
-async def test_calls_by_link_count_against_the_bound_of_calls() -> None:
+async def test_binary_transport_calls_count_against_the_concurrency_limit() -> None:
     over = asyncio.Event()
 
     async def wait(_: bytes, __: Any) -> bytes:
@@ -272,7 +272,7 @@ async def test_calls_by_link_count_against_the_bound_of_calls() -> None:
     assert (failed.value.fault.reason, failed.value.fault.logged) == (Reason.OVERLOADED, "no")
 
 
-async def test_a_bug_behind_a_link_leaves_the_fate_unknown() -> None:
+async def test_handler_exception_is_reported_as_an_unknown_outcome() -> None:
     async def break_down(_: bytes, __: Any) -> bytes:
         raise ZeroDivisionError
 
@@ -294,7 +294,7 @@ async def test_a_bug_behind_a_link_leaves_the_fate_unknown() -> None:
         HELLO + (13).to_bytes(4, "little") + b"\0\0\0\0\0\2\0\0\0\0\0\xc1\xc1",
     ],
 )
-async def test_whoever_is_no_link_of_this_group_is_closed_and_disturbs_nobody(said: bytes) -> None:
+async def test_invalid_or_foreign_connection_is_closed_without_affecting_others(said: bytes) -> None:
     async with serving() as address, linked(address) as client:
         host, _, port = address.rpartition(":")
         reader, writer = await asyncio.open_connection(host, int(port))
@@ -305,7 +305,7 @@ async def test_whoever_is_no_link_of_this_group_is_closed_and_disturbs_nobody(sa
         assert await client.call(POST_TRANSFERS, b"x", soon()) == b"x"
 
 
-async def test_a_link_to_another_cluster_is_never_used() -> None:
+async def test_connection_to_a_different_cluster_is_never_used() -> None:
     async with serving() as address:
         links = ReplicaConnectionPool(encode_greeting("e" * 32, 0), {API: address})
         for _ in range(20):
@@ -315,7 +315,7 @@ async def test_a_link_to_another_cluster_is_never_used() -> None:
 
 
 @pytest.mark.long
-async def test_what_is_silent_is_closed() -> None:
+async def test_server_closes_a_connection_that_sends_no_greeting() -> None:
     async with serving() as address:
         host, _, port = address.rpartition(":")
         reader, writer = await asyncio.open_connection(host, int(port))
@@ -324,7 +324,7 @@ async def test_what_is_silent_is_closed() -> None:
         writer.close()
 
 
-async def test_reads_have_a_link_of_their_own_to_replicas_that_take_them() -> None:
+async def test_reads_use_a_separate_connection_from_writes() -> None:
     async with serving() as address, linked(address) as client:
         links = client._links
         assert links is not None
@@ -339,7 +339,7 @@ async def test_reads_have_a_link_of_their_own_to_replicas_that_take_them() -> No
         assert (await client.request(READ_METHODS[0], b"x", soon())).data == b"x"
 
 
-async def test_a_replica_of_an_earlier_release_is_not_asked_for_reads_by_link(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_reads_do_not_use_binary_transport_to_an_older_replica(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(link_server._PeerConnection, "on_greeting", lambda link: link._greeting_timer.cancel())
     async with serving() as address, linked(address) as client:
         links = client._links
@@ -352,7 +352,7 @@ async def test_a_replica_of_an_earlier_release_is_not_asked_for_reads_by_link(mo
         assert links.get_ready_connection(API, READ_METHODS[0]) is None
 
 
-async def test_an_answer_that_is_too_long_says_so_and_ends_no_other_call() -> None:
+async def test_oversized_response_fails_only_its_own_call() -> None:
     async def answer(data: bytes, _: Any) -> bytes:
         return bytes(int(bytes(data)))
 
@@ -363,14 +363,14 @@ async def test_an_answer_that_is_too_long_says_so_and_ends_no_other_call() -> No
         assert len(await client.call(POST_TRANSFERS, b"4000000", soon())) == 4_000_000
 
 
-async def test_only_the_hot_paths_go_by_link() -> None:
+async def test_binary_transport_is_not_used_for_admin_rpcs_or_unknown_addresses() -> None:
     links = ReplicaConnectionPool(HELLO, {API: "127.0.0.1:2"})
     assert links.get_ready_connection(API, "/postingengine.v1.AdminService/DescribeCluster") is None
     assert links.get_ready_connection("127.0.0.1:9", POST_TRANSFERS) is None
     await links.close()
 
 
-async def test_a_node_answers_by_link_what_it_answers_by_grpc(tmp_path: Path) -> None:
+async def test_node_returns_the_same_response_over_binary_transport_and_grpc(tmp_path: Path) -> None:
     config = cluster(tmp_path)
     section = config.groups[0]
     async with running_node(config):
@@ -388,7 +388,7 @@ async def test_a_node_answers_by_link_what_it_answers_by_grpc(tmp_path: Path) ->
     assert PostTransfersResponse.FromString(by_link).faults
 
 
-async def test_a_port_in_use_is_told_by_name(tmp_path: Path) -> None:
+async def test_port_in_use_error_names_the_address(tmp_path: Path) -> None:
     async with serving() as address:
         server = ReplicaTransportServer(address, HELLO, dict.fromkeys(METHODS, echo), CallLimiter(1))
         with pytest.raises(Exception, match=f"{address} is in use"):
@@ -396,7 +396,7 @@ async def test_a_port_in_use_is_told_by_name(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-async def test_without_a_link_grpc_serves(tmp_path: Path) -> None:
+async def test_client_uses_grpc_until_binary_transport_is_connected(tmp_path: Path) -> None:
     config = cluster(tmp_path)
     async with running_node(config):
         client = create_group_client(config, config.groups[0])  # its link is only being dialled
@@ -406,7 +406,7 @@ async def test_without_a_link_grpc_serves(tmp_path: Path) -> None:
     assert isinstance(client._channels[config.groups[0].replicas[0].grpc], grpc.aio.Channel)
 
 
-async def test_nothing_is_posted_in_another_cluster_that_got_the_port(tmp_path: Path) -> None:
+async def test_nothing_is_posted_to_a_different_cluster_at_the_same_address(tmp_path: Path) -> None:
     own = cluster(tmp_path)
     other = msgspec.structs.replace(own, cluster_id="f" * 32)
     async with running_node(other) as node:

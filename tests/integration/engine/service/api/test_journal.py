@@ -19,7 +19,7 @@ CALL_S = 30.0
 
 
 @pytest.mark.long
-async def test_a_journal_is_read_from_any_byte_on_up_to_a_mark(tmp_path: Path) -> None:
+async def test_journal_is_readable_from_any_byte_offset_up_to_a_marked_time(tmp_path: Path) -> None:
     async with running_node(cluster(tmp_path)) as node:
         await node.make_accounts(identity(1), identity(2))
         for number in range(10, 30):
@@ -41,7 +41,7 @@ async def test_a_journal_is_read_from_any_byte_on_up_to_a_mark(tmp_path: Path) -
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("wrong", [{"cluster_id": "1" * 32, "group": 0}, {"cluster_id": CLUSTER_ID, "group": 1}])
-async def test_who_means_another_group_gets_nothing(tmp_path: Path, wrong: dict[str, object]) -> None:
+async def test_journal_rpcs_reject_a_wrong_cluster_or_group(tmp_path: Path, wrong: dict[str, object]) -> None:
     async with running_node(cluster(tmp_path)) as node:
         for call, request in (("MarkTime", MarkTimeRequest(**wrong)), ("ReadJournal", ReadJournalRequest(**wrong))):
             with pytest.raises(grpc.aio.AioRpcError) as failed:
@@ -51,7 +51,7 @@ async def test_who_means_another_group_gets_nothing(tmp_path: Path, wrong: dict[
             assert fault.reason == Reason.CLUSTER_DIFFERS
 
 
-async def test_no_call_gives_a_running_cluster_another_id(tmp_path: Path) -> None:
+async def test_rpc_cannot_change_the_id_of_a_running_cluster(tmp_path: Path) -> None:
     async with running_node(cluster(tmp_path)) as node:
         change = encode_change(BecomeCluster("1" * 32))
         request = ChangeLedgersRequest(cluster_id=CLUSTER_ID, group=0, change=change).SerializeToString()

@@ -33,7 +33,7 @@ async def failed(sending: Any) -> Fault:
 
 
 @pytest.mark.long
-async def test_steps_by_rpc_reserve_decide_and_commit(tmp_path: Path) -> None:
+async def test_reserve_decide_and_commit_rpcs_complete_cross_group_transfers(tmp_path: Path) -> None:
     async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
         chains = [groups.chain(number) for number in range(50)]
         states = await groups.send(0, *(StepCommand(Step.RESERVE, 0, chain) for chain in chains))
@@ -50,7 +50,7 @@ async def test_steps_by_rpc_reserve_decide_and_commit(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-async def test_what_is_on_record_is_answered_without_logging_it_again(tmp_path: Path) -> None:
+async def test_repeated_step_returns_its_stored_state_without_a_new_log_record(tmp_path: Path) -> None:
     async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
         known, new = groups.chain(1), groups.chain(2)
         await groups.reserve(known)
@@ -73,7 +73,7 @@ async def test_what_is_on_record_is_answered_without_logging_it_again(tmp_path: 
         assert await groups.states(new) == [State.RESERVED, State.NONE]
 
 
-async def test_what_is_not_meant_for_a_group_is_told_so_and_not_logged(tmp_path: Path) -> None:
+async def test_step_for_a_wrong_cluster_or_plan_is_rejected_without_being_logged(tmp_path: Path) -> None:
     async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
         chain = groups.chain(1)
         order = StepCommand(Step.RESERVE, 0, chain)
@@ -109,7 +109,7 @@ def newer_placement(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.long
 @pytest.mark.usefixtures("newer_placement")
-async def test_a_newer_placement_refuses_what_an_old_one_laid_out_but_not_what_is_on_record(tmp_path: Path) -> None:
+async def test_step_with_a_stale_epoch_is_rejected_but_current_or_any_is_accepted(tmp_path: Path) -> None:
     async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
         chain = groups.chain(1)
         fault = await failed(groups.send(0, StepCommand(Step.RESERVE, 0, chain), epoch=6))
@@ -123,7 +123,7 @@ async def test_a_newer_placement_refuses_what_an_old_one_laid_out_but_not_what_i
 
 @pytest.mark.long
 @pytest.mark.usefixtures("newer_placement")
-async def test_a_post_placed_by_an_old_map_is_refused_before_it_is_logged(tmp_path: Path) -> None:
+async def test_post_with_a_stale_placement_epoch_is_rejected_before_logging(tmp_path: Path) -> None:
     async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
         other = accounts_of(groups.config, 0, 2)[1]
         await groups.nodes[0].make_accounts(other)
@@ -137,7 +137,7 @@ async def test_a_post_placed_by_an_old_map_is_refused_before_it_is_logged(tmp_pa
 
 
 @pytest.mark.long
-async def test_a_courier_ends_what_a_router_left_in_each_state(tmp_path: Path) -> None:
+async def test_recovery_worker_finishes_abandoned_transactions_in_each_state(tmp_path: Path) -> None:
     async with running(tmp_path, courier_grace_ms=1) as groups:
         reserved, decided = groups.chain(1), groups.chain(2)
         poor = groups.chain(3, credit=accounts_of(groups.config, 1, 2)[1])
@@ -152,7 +152,7 @@ async def test_a_courier_ends_what_a_router_left_in_each_state(tmp_path: Path) -
         assert await groups.transits() == [{(1, 1): (10, 0)}, {(0, 1): (-10, 0)}]
 
 
-async def test_a_hold_over_groups_expires_in_both_without_any_traffic(tmp_path: Path) -> None:
+async def test_cross_group_reservation_expires_in_both_groups_without_traffic(tmp_path: Path) -> None:
     later_ns = [0]
     async with running(tmp_path, lambda: time.time_ns() + later_ns[0], courier_grace_ms=1) as groups:
         hold = groups.chain(1, kind=Kind.RESERVE, timeout_s=1000)
@@ -168,7 +168,7 @@ async def test_a_hold_over_groups_expires_in_both_without_any_traffic(tmp_path: 
 
 
 @pytest.mark.long
-async def test_what_is_open_is_listed_with_who_is_waited_for_and_audited_as_pending(tmp_path: Path) -> None:
+async def test_open_transactions_list_the_awaited_group_and_audit_as_pending(tmp_path: Path) -> None:
     async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
         chains = [groups.chain(number) for number in range(3)]
         for chain in chains:
@@ -196,7 +196,7 @@ async def test_what_is_open_is_listed_with_who_is_waited_for_and_audited_as_pend
 
 
 @pytest.mark.long
-async def test_batched_chains_are_audited_together_as_they_would_be_one_by_one(tmp_path: Path) -> None:
+async def test_batched_audit_of_open_transactions_matches_the_one_by_one_result(tmp_path: Path) -> None:
     async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
         kinds = [Kind.POST] * 5 + [Kind.RESERVE] * 3
         chains = [groups.chain(number, kind=kind) for number, kind in enumerate(kinds)]
@@ -218,7 +218,7 @@ async def test_batched_chains_are_audited_together_as_they_would_be_one_by_one(t
 
 
 @pytest.mark.long
-async def test_a_group_that_is_down_is_named_as_waited_for(tmp_path: Path) -> None:
+async def test_open_transaction_names_the_down_group_that_it_waits_for(tmp_path: Path) -> None:
     config = two_groups(tmp_path, courier_grace_ms=1)
     async with AsyncExitStack() as alive:
         nodes = [await alive.enter_async_context(running_node(config))]

@@ -62,7 +62,7 @@ async def test_typed_and_packed_batches_give_the_same_outcomes(node: Node) -> No
     assert response.log_indexes[0].log_index > 0
 
 
-async def test_a_blind_retry_gets_the_stored_answer(node: Node) -> None:
+async def test_retry_replays_the_stored_outcome_and_a_changed_amount_conflicts(node: Node) -> None:
     (first,) = await node.post(transfer(1, ALICE, BOB, 5))
     (again,) = await node.post(transfer(1, ALICE, BOB, 5))
     (other,) = await node.post(transfer(1, ALICE, BOB, 6))
@@ -92,7 +92,7 @@ FAULTS = [
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(("wrong", "reason", "field"), FAULTS)
-async def test_a_bad_item_is_named_and_spares_its_neighbours(
+async def test_invalid_transfer_gets_a_fault_and_the_rest_of_the_batch_posts(
     node: Node, wrong: dict[str, object], reason: str, field: str
 ) -> None:
     bad = transfer(2, ALICE, BOB, 5, **{key: value for key, value in wrong.items() if value is not None})
@@ -108,7 +108,7 @@ async def test_a_bad_item_is_named_and_spares_its_neighbours(
 
 
 @pytest.mark.long
-async def test_a_faulty_leg_takes_its_chain_and_nothing_else(node: Node) -> None:
+async def test_invalid_leg_fails_only_its_own_chain(node: Node) -> None:
     linked = {"flags": [TransferFlag.TRANSFER_FLAG_LINKED]}
     results = await node.post(
         transfer(1, ALICE, BOB, 1),
@@ -119,7 +119,7 @@ async def test_a_faulty_leg_takes_its_chain_and_nothing_else(node: Node) -> None
     assert [one.WhichOneof("answer") for one in results] == ["outcome", "fault", "fault", "outcome"]
 
 
-async def test_what_depends_on_state_is_a_refusal_that_burns_the_id(node: Node) -> None:
+async def test_state_dependent_refusals_are_stored_and_replayed(node: Node) -> None:
     results = await node.post(
         transfer(1, ALICE, BOB, 1, ledger=9),
         transfer(2, ALICE, BOB, 1, ledger=2),
@@ -162,7 +162,7 @@ async def test_a_batch_that_cannot_be_read_fails_as_a_call_and_logs_nothing(node
     assert failed.value.code() is grpc.StatusCode.INVALID_ARGUMENT
 
 
-async def test_a_packed_record_with_unknown_flags_is_a_fault_of_its_own(node: Node) -> None:
+async def test_packed_record_with_unknown_flags_fails_without_affecting_the_batch(node: Node) -> None:
     words, _ = transfers_to_rows([transfer(1, ALICE, BOB, 1), transfer(2, ALICE, BOB, 1)], {})
     words[1, 15] |= np.uint64(0x80 << 24)
     words[0, 15] &= ~np.uint64(Flag.LINKED << 24)
@@ -172,7 +172,7 @@ async def test_a_packed_record_with_unknown_flags_is_a_fault_of_its_own(node: No
 
 
 @pytest.mark.long
-async def test_a_stream_answers_each_batch_by_its_number(node: Node) -> None:
+async def test_stream_responses_carry_their_batch_numbers(node: Node) -> None:
     stream = node.posting.StreamTransfers(timeout=10)
     for number in range(40):
         batch = PostTransfersRequest(transfers=[transfer(100 + number, ALICE, BOB, 1)])
@@ -236,7 +236,7 @@ async def test_due_reservations_expire_without_traffic(tmp_path: Path) -> None:
                 await asyncio.sleep(0.05)
 
 
-async def test_after_an_outage_what_is_due_has_ended_before_anything_is_posted(
+async def test_overdue_reservations_expire_before_the_first_post_after_an_outage(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Though it is more than one log record ends: else what has money would be refused for want of it."""

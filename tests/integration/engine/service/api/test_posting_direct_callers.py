@@ -49,7 +49,7 @@ def is_at_leader(client: Client) -> bool:
 
 @pytest.mark.long
 @pytest.mark.parametrize("is_secure", [False, True])
-async def test_lone_posts_reach_a_leader_that_has_all_accounts_and_count_as_a_routers(
+async def test_single_posts_go_directly_to_the_leader_of_a_one_group_cluster(
     tmp_path: Path, is_secure: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     router = RouterConfig(grpc=free_address(), link=free_address())
@@ -106,7 +106,7 @@ class ScriptedReplica:
         self.changed = changed
 
 
-async def test_who_leads_no_longer_ends_its_links_and_takes_none(tmp_path: Path) -> None:
+async def test_former_leader_closes_direct_connections_and_refuses_new_ones(tmp_path: Path) -> None:
     config = with_port(cluster(tmp_path))
     replica, greets = ScriptedReplica(config), encode_greeting(config.cluster_id, CLIENT_GREETING_GROUP)
 

@@ -42,7 +42,7 @@ async def until_frozen(groups: Groups) -> None:
 
 
 @pytest.mark.long
-async def test_a_freeze_holds_at_once_and_is_answered_when_what_was_under_way_is_booked(tmp_path: Path) -> None:
+async def test_freeze_applies_at_once_but_responds_after_in_flight_transfers_finish(tmp_path: Path) -> None:
     async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
         before, later = groups.chain(1), groups.chain(2)
         await groups.reserve(before)
@@ -62,7 +62,7 @@ async def test_a_freeze_holds_at_once_and_is_answered_when_what_was_under_way_is
 
 
 @pytest.mark.long
-async def test_a_freeze_names_the_group_that_keeps_a_payment_open_until_it_is_asked_again(tmp_path: Path) -> None:
+async def test_timed_out_freeze_names_the_blocking_group_and_succeeds_on_retry(tmp_path: Path) -> None:
     async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
         chain = groups.chain(1)
         await groups.reserve(chain)
@@ -78,7 +78,7 @@ async def test_a_freeze_names_the_group_that_keeps_a_payment_open_until_it_is_as
         assert frozen.timestamp >= decided
 
 
-async def test_a_freeze_waits_for_no_hold(tmp_path: Path) -> None:
+async def test_freeze_does_not_wait_for_open_reservations(tmp_path: Path) -> None:
     async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
         hold = groups.chain(1, Kind.RESERVE)
         await groups.reserve(hold)

@@ -23,7 +23,7 @@ async def post_some(node: Node) -> None:
     await node.post(transfer(1, BANK, BOB))  # again: known, so nothing is stored
 
 
-async def test_the_accounts_of_what_was_applied_are_told_hottest_first(tmp_path: Path) -> None:
+async def test_hot_accounts_are_reported_busiest_first(tmp_path: Path) -> None:
     async with running_node(cluster(tmp_path)) as node:
         await post_some(node)
         (heat,) = (await node.admin.ReportHeat(ReportHeatRequest(), timeout=WAIT_S_MAX)).groups
@@ -38,7 +38,7 @@ async def test_the_accounts_of_what_was_applied_are_told_hottest_first(tmp_path:
     assert all(one.reason.startswith("leave it: ") and not one.split_advised for one in heat.accounts)
 
 
-async def test_where_the_policy_is_off_the_answer_says_so(tmp_path: Path) -> None:
+async def test_hot_account_report_returns_a_fault_if_measurement_is_disabled(tmp_path: Path) -> None:
     off = HotAccountsConfig(policy=HotAccountsPolicy.OFF)
     config = msgspec.structs.replace(cluster(tmp_path), hot_accounts=off)
     async with running_node(config) as node:
@@ -50,7 +50,7 @@ async def test_where_the_policy_is_off_the_answer_says_so(tmp_path: Path) -> Non
     assert not heat.accounts
 
 
-async def test_the_command_lists_them_as_a_table_and_as_json(tmp_path: Path) -> None:
+async def test_cli_lists_hot_accounts_as_a_table_and_as_json(tmp_path: Path) -> None:
     async with running_node(cluster(tmp_path)) as node:
         await post_some(node)
         table = await asyncio.to_thread(run_hot, node)

@@ -45,7 +45,7 @@ async def post_some(node: Node) -> None:
 
 
 @pytest.mark.long
-async def test_what_was_posted_replayed_refused_and_contested_is_told(tmp_path: Path) -> None:
+async def test_metrics_count_posted_replayed_refused_and_conflicting_transfers(tmp_path: Path) -> None:
     address = free_address()
     async with running_node(with_metrics(cluster(tmp_path), address)) as node:
         await post_some(node)
@@ -64,7 +64,7 @@ async def test_what_was_posted_replayed_refused_and_contested_is_told(tmp_path: 
 
 
 @pytest.mark.long
-async def test_the_log_the_queues_and_the_process_are_told(tmp_path: Path) -> None:
+async def test_metrics_cover_the_log_the_queues_and_the_process(tmp_path: Path) -> None:
     address = free_address()
     config = with_metrics(cluster(tmp_path), address)
     async with running_node(config) as node:
@@ -83,7 +83,7 @@ async def test_the_log_the_queues_and_the_process_are_told(tmp_path: Path) -> No
     assert told["posting_engine_replica", config.cluster_id, "0", "a", *_version(told)] == 1
 
 
-async def test_how_far_a_subscription_is_behind_is_told(tmp_path: Path) -> None:
+async def test_metrics_report_subscription_lag(tmp_path: Path) -> None:
     address = free_address()
     async with running_node(with_metrics(cluster(tmp_path), address)) as node:
         await post_some(node)
@@ -101,7 +101,7 @@ async def test_how_far_a_subscription_is_behind_is_told(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-async def test_the_age_of_the_oldest_open_reservation_is_told(tmp_path: Path) -> None:
+async def test_metrics_report_the_age_of_the_oldest_open_reservation(tmp_path: Path) -> None:
     address = free_address()
     async with running_node(with_metrics(cluster(tmp_path), address)) as node:
         await node.make_accounts(BOB, BANK)
@@ -135,7 +135,7 @@ async def test_reservations_older_than_a_week_are_counted_as_stale(
     assert (fresh[name], stale[name]) == (0, 1)
 
 
-async def test_large_tables_are_looked_through_part_by_part(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_reservation_metrics_scan_large_tables_in_chunks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(many_rows, "ROWS_PER_SCAN", 2)
     parts, look = list[bool](), many_rows.ReservationAges.scan_chunk
 
@@ -160,7 +160,7 @@ async def test_large_tables_are_looked_through_part_by_part(tmp_path: Path, monk
     assert first[age] > 0 and second[age] > 0
 
 
-async def test_how_old_the_last_backup_is_is_told_and_without_any_how_long_there_was_none(tmp_path: Path) -> None:
+async def test_backup_age_metric_tracks_the_newest_backup_or_the_time_without_one(tmp_path: Path) -> None:
     address, config = free_address(), cluster(tmp_path)
     async with running_node(with_metrics(config, address)) as node:
         before = await figures(address)
@@ -181,7 +181,7 @@ async def test_how_old_the_last_backup_is_is_told_and_without_any_how_long_there
     assert after["posting_engine_disk_free_bytes",] > 1 << 20
 
 
-async def test_a_node_tells_where_its_metrics_and_its_peers_are(tmp_path: Path) -> None:
+async def test_cluster_description_includes_the_nodes_metrics_address(tmp_path: Path) -> None:
     address = free_address()
     async with running_node(with_metrics(cluster(tmp_path), address)) as node:
         description = await node.admin.DescribeCluster(DescribeClusterRequest(), timeout=WAIT_S_MAX)
@@ -192,13 +192,13 @@ def _version(told: Figures) -> tuple[str, ...]:
     return next(name[4:] for name in told if name[0] == "posting_engine_replica")
 
 
-async def test_without_an_address_nothing_listens_and_nothing_is_counted(tmp_path: Path) -> None:
+async def test_metrics_are_disabled_without_a_configured_address(tmp_path: Path) -> None:
     async with running_node(cluster(tmp_path)) as node:
         await post_some(node)
     assert metrics_address(cluster(tmp_path).groups[0].replicas[0]) is None
 
 
-async def test_a_bare_port_is_one_of_the_loopback_and_a_wrong_address_is_refused(tmp_path: Path) -> None:
+async def test_bare_metrics_port_means_loopback_and_invalid_addresses_are_rejected(tmp_path: Path) -> None:
     config = with_metrics(cluster(tmp_path), 9123)
     assert metrics_address(config.groups[0].replicas[0]) == "127.0.0.1:9123"
     read = parse_config(write_cluster(config, tmp_path).read_bytes(), folder=tmp_path)
@@ -212,7 +212,7 @@ async def test_a_bare_port_is_one_of_the_loopback_and_a_wrong_address_is_refused
         parse_config(shared, folder=tmp_path)
 
 
-async def test_whatever_is_not_that_one_request_is_refused() -> None:
+async def test_metrics_server_rejects_requests_other_than_get_metrics() -> None:
     async def nothing() -> list[object]:
         return []
 
@@ -236,7 +236,7 @@ async def test_whatever_is_not_that_one_request_is_refused() -> None:
         await server.stop()
 
 
-def test_a_histogram_counts_each_duration_once_in_the_bucket_that_it_is_within() -> None:
+def test_histogram_counts_each_duration_in_the_correct_bucket() -> None:
     histogram = Histogram()
     for seconds in (0.00005, 0.0001, 0.003, 7.0):
         histogram.observe(seconds)

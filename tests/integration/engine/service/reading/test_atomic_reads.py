@@ -43,9 +43,7 @@ async def balance_at(groups: Groups, group: int, account: bytes, moment: int, **
 
 @pytest.mark.long
 @pytest.mark.parametrize("basis", [Basis.BASIS_BOOKED, Basis.BASIS_VALUE])
-async def test_what_was_answered_is_read_on_both_sides_though_nobody_has_told_the_payer(
-    tmp_path: Path, basis: int
-) -> None:
+async def test_decided_transfer_is_visible_on_both_sides_before_the_commit_is_sent(tmp_path: Path, basis: int) -> None:
     async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
         for number in range(3):
             chain = groups.chain(number)
@@ -71,7 +69,7 @@ def nobody_drives(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("nobody_drives")
-async def test_what_is_under_way_is_waited_for_and_what_begins_later_is_neither_waited_for_nor_seen(
+async def test_read_waits_for_in_flight_transfers_but_ignores_later_ones(
     tmp_path: Path,
 ) -> None:
     async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
@@ -101,7 +99,7 @@ async def life(groups: Groups, number: int) -> TransferEvent:
 
 
 @pytest.mark.long
-async def test_a_transfers_life_tells_balances_with_what_was_decided_before_it(tmp_path: Path) -> None:
+async def test_history_balances_include_earlier_decided_cross_group_transfers(tmp_path: Path) -> None:
     async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
         neighbour = accounts_of(groups.config, 0, 2)[1]
         await groups.nodes[0].make_accounts(neighbour)
@@ -115,7 +113,7 @@ async def test_a_transfers_life_tells_balances_with_what_was_decided_before_it(t
 
 @pytest.mark.long
 @pytest.mark.usefixtures("nobody_drives")
-async def test_a_transfers_life_leaves_out_balances_that_may_change(tmp_path: Path) -> None:
+async def test_history_omits_balances_that_depend_on_an_undecided_transfer(tmp_path: Path) -> None:
     async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
         neighbour = accounts_of(groups.config, 0, 2)[1]
         await groups.nodes[0].make_accounts(neighbour)
@@ -131,7 +129,7 @@ async def test_a_transfers_life_leaves_out_balances_that_may_change(tmp_path: Pa
 
 
 @pytest.mark.long
-async def test_a_hold_is_shown_as_reserved_and_a_payment_that_is_under_way_beside_it_is_not(tmp_path: Path) -> None:
+async def test_reserved_balance_includes_reservations_but_not_in_flight_payments(tmp_path: Path) -> None:
     held = (1 << 64) - 3
     async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
         neighbour = accounts_of(groups.config, 0, 2)[1]
@@ -143,7 +141,7 @@ async def test_a_hold_is_shown_as_reserved_and_a_payment_that_is_under_way_besid
 
 
 @pytest.mark.long
-async def test_a_stale_read_tells_what_is_under_way_apart_and_counts_it_as_not_available(tmp_path: Path) -> None:
+async def test_stale_read_lists_in_flight_debits_separately_and_as_unavailable(tmp_path: Path) -> None:
     async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
         neighbour = accounts_of(groups.config, 0, 2)[1]
         await groups.nodes[0].make_accounts(neighbour)
@@ -170,7 +168,7 @@ async def stale_balance(groups: Groups) -> tuple[int, int]:
 
 @pytest.mark.long
 @pytest.mark.usefixtures("nobody_drives")
-async def test_past_the_deadline_a_read_names_the_group_that_is_away_and_a_stale_one_answers(tmp_path: Path) -> None:
+async def test_blocked_read_times_out_naming_the_group_while_stale_reads_succeed(tmp_path: Path) -> None:
     async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
         await groups.nodes[0].post(transfer(9, groups.debit, accounts_of(groups.config, 0, 2)[1], 0))
         before = time.time_ns()
@@ -196,7 +194,7 @@ async def failure(call: Callable[[], Any]) -> str:
 
 
 @pytest.mark.long
-async def test_a_group_that_is_asked_about_a_time_of_another_one_books_nothing_before_it(tmp_path: Path) -> None:
+async def test_group_books_nothing_before_a_time_it_has_served_a_read_for(tmp_path: Path) -> None:
     async with AsyncExitStack() as stack:
         config = two_groups(tmp_path, courier_grace_ms=NEVER_MS)
         ahead = running_node(config, group=1, clock_ns=lambda: time.time_ns() + 3 * S)
@@ -218,7 +216,7 @@ async def test_a_group_that_is_asked_about_a_time_of_another_one_books_nothing_b
 
 
 @pytest.mark.long
-async def test_a_read_of_a_moment_to_come_neither_ends_a_hold_nor_dates_a_payment_ahead(tmp_path: Path) -> None:
+async def test_read_at_a_future_time_does_not_advance_expiries_or_booking_times(tmp_path: Path) -> None:
     async with running(tmp_path) as groups:
         mine, others = accounts_of(groups.config, 0, 3)[1:]
         await groups.nodes[0].make_accounts(mine, others)
@@ -233,7 +231,7 @@ async def test_a_read_of_a_moment_to_come_neither_ends_a_hold_nor_dates_a_paymen
 
 
 @pytest.mark.long
-async def test_right_after_its_deadline_nobody_sees_a_hold(tmp_path: Path) -> None:
+async def test_cross_group_reservation_is_gone_from_both_balances_at_its_deadline(tmp_path: Path) -> None:
     async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
         hold = groups.chain(1, Kind.RESERVE, timeout_s=1)
         await groups.reserve(hold)

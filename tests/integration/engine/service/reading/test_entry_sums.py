@@ -85,7 +85,7 @@ async def some_days(
 
 
 @pytest.mark.long
-async def test_sums_are_those_of_the_entries_whatever_is_posted_later(tmp_path: Path) -> None:
+async def test_sums_match_the_entries_and_are_unchanged_by_later_transfers(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
     async with running(config) as cluster:
         accounts, others = [*cluster.accounts(0, 4)[:3], *cluster.accounts(1, 3)], [cluster.accounts(0, 4)[3]]
@@ -139,7 +139,9 @@ def begun(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 
 
 @pytest.mark.long
-async def test_later_questions_read_what_came_since(tmp_path: Path, begun: list[int]) -> None:
+async def test_cached_daily_sums_update_incrementally_and_are_rebuilt_if_corrupt(
+    tmp_path: Path, begun: list[int]
+) -> None:
     """The sums by date are kept, those of accounts are added up anew: all dates together, both are the same."""
     config = two_groups(tmp_path)
     files = [Path(group.replicas[0].folder) / CACHE_FILE for group in config.groups]
@@ -171,9 +173,7 @@ async def test_later_questions_read_what_came_since(tmp_path: Path, begun: list[
 
 
 @pytest.mark.long
-async def test_what_accounts_earned_later_follows_from_what_is_kept_of_earlier_days(
-    tmp_path: Path, begun: list[int]
-) -> None:
+async def test_interest_sums_for_later_days_build_on_cached_earlier_days(tmp_path: Path, begun: list[int]) -> None:
     config = two_groups(tmp_path)
     folders = [Path(group.replicas[0].folder) for group in config.groups]
     terms = [InterestTerms(FIRST, Decimal("2.5"), "ACT/365"), InterestTerms(DAYS[2], Decimal(3), "30E/360")]
@@ -213,7 +213,7 @@ async def test_what_accounts_earned_later_follows_from_what_is_kept_of_earlier_d
         await some_days(cluster, accounts[1:], others, compare)
 
 
-async def test_a_date_without_business_means_the_next_business_day_unless_interest_is_paid(tmp_path: Path) -> None:
+async def test_non_business_value_date_rolls_forward_except_for_interest_payments(tmp_path: Path) -> None:
     friday, sunday, monday, tuesday = (date(2024, 3, day) for day in (1, 3, 4, 5))
     async with running(two_groups(tmp_path)) as cluster:
         accounts, accrued = [*cluster.accounts(0, 1), *cluster.accounts(1, 1)], cluster.accounts(0, 2)[1]
@@ -252,7 +252,7 @@ REFUSED = [
 ]
 
 
-async def test_what_cannot_be_summed_is_refused_with_its_reason(tmp_path: Path) -> None:
+async def test_invalid_sum_entries_request_is_rejected_with_its_reason(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster:
         await close_now(cluster, time.time_ns(), FIRST)
         assert not (await ask(cluster, date=str(FIRST))).dated

@@ -38,7 +38,7 @@ def answering(pages: list[ListEntriesResponse]) -> Callable[[ListEntriesRequest]
     return lambda _: next(answers)
 
 
-async def test_rows_tell_what_entries_tell(node: Node) -> None:
+async def test_packed_statement_equals_the_unpacked_statement(node: Node) -> None:
     await node.post(
         transfer(1, ALICE, BOB, (1 << 100) + 5, reference=b"invoice-00000042"),
         transfer(2, BOB, ALICE, 7, reference_text="invoice 43", effective_at=10 * DAY_NS),
@@ -61,7 +61,7 @@ async def test_rows_tell_what_entries_tell(node: Node) -> None:
 
 
 @pytest.mark.long
-async def test_pages_that_an_older_router_lost_are_asked_for_again(node: Node) -> None:
+async def test_statement_is_requested_unpacked_if_an_older_router_drops_packed_rows(node: Node) -> None:
     await node.post(transfer(1, ALICE, BOB, 5))
     (plain,) = await read_all(node, packed=False, size=100)
     asked = list[bool]()
@@ -74,7 +74,7 @@ async def test_pages_that_an_older_router_lost_are_asked_for_again(node: Node) -
     assert asked == [True, False]
 
 
-async def test_the_rows_of_nobody_are_refused(node: Node) -> None:
+async def test_packed_statement_rejects_an_invalid_or_unknown_account(node: Node) -> None:
     for account, reason in ((b"x", "ID_LENGTH_INVALID"), (b"", "ID_LENGTH_INVALID"), (BOB[::-1], "ACCOUNT_NOT_FOUND")):
         with pytest.raises(grpc.aio.AioRpcError) as error:
             await node.posting.ListEntries(ListEntriesRequest(account=account, packed=True), timeout=WAIT_S_MAX)
@@ -83,13 +83,13 @@ async def test_the_rows_of_nobody_are_refused(node: Node) -> None:
         assert fault.reason == reason
 
 
-def test_entries_that_came_twice_are_kept_once() -> None:
+def test_entry_page_drops_duplicate_and_already_known_entries() -> None:
     twice = EntryPage([b"a", b"b", b"a"], [1, 2, 1], [0, 0, 0], [0, 0, 0], ["x", "y", "x"], {1: "told"}, {1: b"z"}, 5)
     assert twice.drop_known({b"a"}) == EntryPage([b"b"], [2], [0], [0], ["y"], {0: "told"}, {0: b"z"}, 5)
     assert twice.drop_known(()).ids == [b"a", b"b"]
 
 
-async def test_split_accounts_tell_their_entries_one_by_one(tmp_path: Path) -> None:
+async def test_split_account_statement_is_returned_unpacked(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster:
         (split, here), (there,) = cluster.accounts(0, 2), cluster.accounts(1)
         await cluster.node.make_accounts(split, here, there)

@@ -54,7 +54,7 @@ async def failed(call: Any) -> tuple[grpc.StatusCode, str]:
     return error.value.code(), fault.reason
 
 
-async def test_an_account_reads_back_whole_with_its_read_point(node: Node) -> None:
+async def test_get_accounts_returns_the_full_state_and_read_point(node: Node) -> None:
     await node.post(
         transfer(1, ALICE, BOB, 30),
         transfer(2, BOB, ALICE, 10, kind=TransferKind.TRANSFER_KIND_RESERVE),
@@ -74,7 +74,7 @@ async def test_an_account_reads_back_whole_with_its_read_point(node: Node) -> No
 
 
 @pytest.mark.long
-async def test_a_stale_read_says_how_old_it_may_be(node: Node) -> None:
+async def test_stale_account_read_reports_its_staleness(node: Node) -> None:
     request = posting.GetAccountsRequest(ids=[ALICE], consistency=STALE)
     (alice,) = (await node.posting.GetAccounts(request, timeout=WAIT_S_MAX)).accounts
     assert alice.read_at.HasField("stale_ms")
@@ -83,7 +83,7 @@ async def test_a_stale_read_says_how_old_it_may_be(node: Node) -> None:
 
 
 @pytest.mark.long
-async def test_a_stale_list_says_since_when_it_may_lack_something(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stale_list_reports_the_lag_of_the_read_models(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     asked = posting.ListEntriesRequest(account=ALICE)
     assert not (await node.posting.ListEntries(asked, timeout=WAIT_S_MAX)).read_at.HasField("stale_ms")
     monkeypatch.setattr(Views, "_index_next_blocks", lambda _: False)  # the read models stay behind
@@ -102,7 +102,7 @@ async def test_a_stale_list_says_since_when_it_may_lack_something(node: Node, mo
     assert min(one.stale_ms for one in (entries.read_at, balance.read_at, *transfers.read_at)) >= 200
 
 
-async def test_updates_need_the_version_and_take_effect(node: Node) -> None:
+async def test_versioned_account_update_takes_effect_and_is_replayed_on_retry(node: Node) -> None:
     update = AccountUpdate(id=identity(50), account=ALICE, ledger=1, expected_version=1, frozen=True)
     request = posting.UpdateAccountsRequest(updates=[update])
     (first,) = (await node.posting.UpdateAccounts(request, timeout=WAIT_S_MAX)).results
@@ -113,7 +113,7 @@ async def test_updates_need_the_version_and_take_effect(node: Node) -> None:
 
 
 @pytest.mark.long
-async def test_transfers_read_back_with_their_chain_and_their_reservation(node: Node) -> None:
+async def test_get_transfers_returns_chain_and_reservation_details(node: Node) -> None:
     linked = [TransferFlag.TRANSFER_FLAG_LINKED]
     await node.post(
         transfer(1, ALICE, BOB, 30, flags=linked),
@@ -137,7 +137,7 @@ async def test_transfers_read_back_with_their_chain_and_their_reservation(node: 
     assert fault_from_status(missing.fault).reason == "TRANSFER_NOT_FOUND"  # type: ignore[union-attr]
 
 
-async def test_a_read_of_at_least_a_log_index_sees_that_write(node: Node) -> None:
+async def test_read_with_a_minimum_log_index_sees_that_write(node: Node) -> None:
     response = await node.posting.PostTransfers(
         posting.PostTransfersRequest(transfers=[transfer(1, ALICE, BOB, 3)]), timeout=WAIT_S_MAX
     )
@@ -189,7 +189,7 @@ async def test_a_page_token_is_bound_to_its_arguments(node: Node) -> None:
 
 
 @pytest.mark.long
-async def test_a_balance_of_the_past_goes_by_the_clock_asked_for(node: Node) -> None:
+async def test_past_balance_uses_booking_time_or_value_date_as_requested(node: Node) -> None:
     day = 86_400_000_000_000
     (first,) = await node.post(transfer(1, ALICE, BOB, 5, effective_at=10 * day))
     await node.post(transfer(2, ALICE, BOB, 7, effective_at=5 * day))
@@ -229,7 +229,7 @@ async def test_the_audit_balances_and_names_its_log_index(node: Node) -> None:
     assert len(group.state_hash) == 32
 
 
-async def test_the_description_names_the_leader_and_every_index(node: Node) -> None:
+async def test_cluster_description_reports_the_leader_and_log_indexes(node: Node) -> None:
     await node.post(transfer(1, ALICE, BOB, 1))
     description = await node.admin.DescribeCluster(admin.DescribeClusterRequest(), timeout=WAIT_S_MAX)
     (group,) = description.groups
@@ -250,7 +250,7 @@ async def test_an_id_of_the_wrong_length_fails_the_read(node: Node) -> None:
     assert await failed(node.posting.ListEntries(posting.ListEntriesRequest(account=b"x"), timeout=WAIT_S_MAX)) == wrong
 
 
-async def test_right_after_its_deadline_no_read_shows_a_hold_though_nothing_else_is_logged(tmp_path: Path) -> None:
+async def test_reads_show_a_reservation_as_expired_at_its_deadline_without_traffic(tmp_path: Path) -> None:
     ahead_ns = [0]
     config = cluster(tmp_path, tick_ms=60_000)
     async with running_node(config, clock_ns=lambda: time.time_ns() + ahead_ns[0]) as node:
@@ -283,7 +283,7 @@ async def test_the_available_amount_is_capped_instead_of_wrapping(node: Node) ->
     assert signed(read.accounts[0].state.balances.available) == 2**127 - 1
 
 
-async def test_overdraft_and_closing_go_through_updates(node: Node) -> None:
+async def test_account_update_sets_an_enforced_overdraft_limit(node: Node) -> None:
     update = AccountUpdate(id=identity(50), account=BOB, ledger=1, expected_version=1, overdraft_limit=Uint128(low=100))
     await node.posting.UpdateAccounts(posting.UpdateAccountsRequest(updates=[update]), timeout=WAIT_S_MAX)
     (posted, refused) = await node.post(transfer(1, BOB, ALICE, 100), transfer(2, BOB, ALICE, 1))
@@ -293,7 +293,7 @@ async def test_overdraft_and_closing_go_through_updates(node: Node) -> None:
     assert read.accounts[0].state.version == 2
 
 
-async def test_nothing_is_logged_of_names_and_limits_while_a_replica_would_stop_at_them(
+async def test_names_and_limits_are_not_logged_while_a_replica_runs_an_older_release(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     card, status = identity(7), SingleReplicaLog.status
@@ -314,7 +314,7 @@ async def test_nothing_is_logged_of_names_and_limits_while_a_replica_would_stop_
     assert await name() == "card"
 
 
-async def test_accounts_have_names_by_which_they_are_found_and_what_commands_keep_is_not_listed(node: Node) -> None:
+async def test_accounts_are_found_by_name_and_system_owned_accounts_are_hidden(node: Node) -> None:
     cash, note = identity(0xCA54), identity(0x407E)
     await node.make_accounts(cash, name="Assets:Cash")
     await node.make_accounts(note, name="seen", kept_by="match")

@@ -59,7 +59,7 @@ async def refuse(groups: Groups, *chains: PlannedTransaction) -> list[Transactio
     return states
 
 
-async def test_a_refusal_that_no_router_carried_gets_its_outcome(tmp_path: Path) -> None:
+async def test_participant_refusal_reaches_the_coordinator_without_a_router(tmp_path: Path) -> None:
     async with running(tmp_path, courier_grace_ms=1) as groups:
         await be_poor(groups)
         alone, legs = groups.chain(1), linked(*(groups.chain(number).rows for number in (2, 3)))
@@ -74,7 +74,7 @@ async def test_a_refusal_that_no_router_carried_gets_its_outcome(tmp_path: Path)
 
 
 @pytest.mark.long
-async def test_a_coordinator_that_was_away_hears_of_it_though_all_replicas_began_anew(
+async def test_refusal_reaches_a_recovered_coordinator_after_all_replicas_restart(
     tmp_path: Path, asked: Counter[bytes]
 ) -> None:
     config = two_groups(tmp_path, courier_grace_ms=1)
@@ -96,7 +96,9 @@ async def test_a_coordinator_that_was_away_hears_of_it_though_all_replicas_began
 
 
 @pytest.mark.long
-async def test_what_coordinators_know_is_asked_once_and_sent_to_nobody(tmp_path: Path, asked: Counter[bytes]) -> None:
+async def test_refusal_known_to_the_coordinator_is_checked_once_and_not_resent(
+    tmp_path: Path, asked: Counter[bytes]
+) -> None:
     async with running(tmp_path, courier_grace_ms=1) as groups:
         await be_poor(groups)
         known, unknown = [groups.chain(number) for number in range(100)], groups.chain(100)
@@ -109,7 +111,7 @@ async def test_what_coordinators_know_is_asked_once_and_sent_to_nobody(tmp_path:
         assert {asked[one.transaction_id] for one in known} == {1}
 
 
-async def test_what_follows_a_transfer_that_its_coordinator_alone_has_is_left_to_its_caller(tmp_path: Path) -> None:
+async def test_refusal_is_not_forwarded_if_only_the_coordinator_has_the_original(tmp_path: Path) -> None:
     async with running(tmp_path, courier_grace_ms=1) as groups:
         await be_poor(groups)
         payer, payee = accounts_of(groups.config, 1, 2)
@@ -124,7 +126,7 @@ async def test_what_follows_a_transfer_that_its_coordinator_alone_has_is_left_to
         assert await groups.are(follower, State.REFUSED, State.NONE)
 
 
-def test_of_too_many_refusals_the_newest_are_kept_and_one_that_took_a_place_is_not_forgotten_for_it() -> None:
+def test_full_refusal_buffer_keeps_the_newest_and_ignores_stale_removals() -> None:
     kept, rows = unreported_refusals.UnreportedRefusals(), np.zeros((unreported_refusals.REFUSALS_MAX, 16), np.uint64)
     rows[:, TIMESTAMP], rows[:, LAST_WORD] = 1, Step.RESERVE << 61 | Outcome.INSUFFICIENT_FUNDS << 32
     kept.record_rows(rows, 0)
@@ -136,7 +138,7 @@ def test_of_too_many_refusals_the_newest_are_kept_and_one_that_took_a_place_is_n
     )
 
 
-def test_a_coordinator_that_is_silent_keeps_no_other_one_from_being_asked_again() -> None:
+def test_unresponsive_coordinator_does_not_block_retries_to_other_coordinators() -> None:
     async def story() -> None:
         replica, groups, asked = MagicMock(), MagicMock(), list[int]()
         replica.machine.head.next_position = replica.machine.store.journal.hot_start.position = 0

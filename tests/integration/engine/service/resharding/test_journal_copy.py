@@ -34,7 +34,7 @@ def splitting(tmp_path: Path) -> ClusterConfig:
     return msgspec.structs.replace(config, groups=groups)
 
 
-async def test_who_asks_for_the_same_again_gets_it_from_another_replica(tmp_path: Path) -> None:
+async def test_repeated_read_of_a_journal_cursor_switches_to_another_replica(tmp_path: Path) -> None:
     asked = list[str]()
 
     async def call_replica(address: str, *_: object) -> bytes:
@@ -56,7 +56,7 @@ async def test_who_asks_for_the_same_again_gets_it_from_another_replica(tmp_path
     assert "".join(asked) == "bbaaab"
 
 
-async def test_who_has_nothing_new_is_not_asked_for_ever(tmp_path: Path) -> None:
+async def test_journal_reader_switches_away_from_a_replica_with_no_new_blocks(tmp_path: Path) -> None:
     asked = list[str]()
 
     async def call_replica(address: str, *_: object) -> bytes:
@@ -71,7 +71,7 @@ async def test_who_has_nothing_new_is_not_asked_for_ever(tmp_path: Path) -> None
     assert "".join(asked) == "baa"
 
 
-async def test_accounts_stay_while_the_replica_that_is_copied_is_far_behind_its_leader() -> None:
+async def test_cutover_waits_while_the_copied_replica_lags_far_behind_its_leader() -> None:
     async def newest() -> int:
         if isinstance(answer := next(answers), CallFailed):
             raise answer
@@ -91,7 +91,7 @@ async def test_accounts_stay_while_the_replica_that_is_copied_is_far_behind_its_
     assert await waiting
 
 
-async def test_a_copy_survives_what_is_no_block_and_is_not_near_while_nobody_answers(
+async def test_copier_survives_invalid_data_and_is_not_caught_up_while_reads_fail(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(journal_copy, "READ_RETRY_DELAY_S", 0)
@@ -124,7 +124,7 @@ async def test_a_copy_survives_what_is_no_block_and_is_not_near_while_nobody_ans
     assert (failed, seen) == ([], [(False, 0), (True, 0), (False, 0), (False, 0), (False, 0)])
 
 
-async def test_the_estimate_leaves_out_how_long_nobody_answered(tmp_path: Path) -> None:
+async def test_copy_time_estimate_excludes_time_when_the_source_was_unavailable(tmp_path: Path) -> None:
     async def read(_: JournalCopyCursor) -> SourceJournalPage:
         return SourceJournalPage(b"", 1005)
 
@@ -140,7 +140,7 @@ async def test_the_estimate_leaves_out_how_long_nobody_answered(tmp_path: Path) 
     assert int(log.copy_progress.split()[-2]) < 3600
 
 
-def test_what_is_sound_before_a_damaged_block_is_taken() -> None:
+def test_copier_keeps_valid_blocks_that_precede_a_damaged_block() -> None:
     replica: Any = None
     copy = JournalCopier(replica, replica, replica)
     sound = HEADER.pack(MAGIC, 1, 0, 0, 5, 1, 1, 50, 0, 0, 0, 0, GENESIS_HASH, GENESIS_HASH)
@@ -150,7 +150,7 @@ def test_what_is_sound_before_a_damaged_block_is_taken() -> None:
 
 
 @pytest.mark.parametrize(("arriving", "share"), [(0, 0.1), (40, 0.1), (120, 0.4), (800, 1.0)])
-def test_a_copy_takes_as_much_of_the_time_as_it_needs_to_arrive(arriving: int, share: float) -> None:
+def test_copier_raises_its_duty_cycle_enough_to_catch_up(arriving: int, share: float) -> None:
     """It copies 1,000 records a second, and so many come."""
     replica: Any = None
     copy, copied, saved, taken = JournalCopier(replica, replica, replica), 0, 20_000, 0.0
@@ -162,7 +162,7 @@ def test_a_copy_takes_as_much_of_the_time_as_it_needs_to_arrive(arriving: int, s
 
 
 @pytest.mark.parametrize(("rows", "share"), [(1, 0.1), (8000, 1.0)])
-async def test_single_posts_hurry_no_copy_of_bulk(
+async def test_small_incoming_records_do_not_raise_the_duty_cycle_of_a_bulk_copy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rows: int, share: float
 ) -> None:
     """While three records of 8,000 rows are copied, twenty of so many come."""
@@ -185,7 +185,7 @@ async def test_single_posts_hurry_no_copy_of_bulk(
     assert copy._duty_cycle == share
 
 
-def test_a_copy_that_rests_saves_little_at_a_time() -> None:
+def test_throttled_copy_saves_blocks_in_small_chunks() -> None:
     small, large = [b"s"] * 150, [b"l" * (100 << 10)] * 5
     assert [len(part) for part in JournalCopier._split_into_chunks(small, is_throttled=True)] == [64, 64, 22]
     assert [len(part) for part in JournalCopier._split_into_chunks(large, is_throttled=True)] == [2, 2, 1]

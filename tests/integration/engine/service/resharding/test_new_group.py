@@ -54,7 +54,7 @@ def splitting(tmp_path: Path, splits: int | None) -> ClusterConfig:
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("began_as_copy", [True, False])
-async def test_a_file_that_says_otherwise_how_the_data_began_is_refused(tmp_path: Path, began_as_copy: bool) -> None:
+async def test_node_refuses_a_splits_setting_that_contradicts_its_data(tmp_path: Path, began_as_copy: bool) -> None:
     config = splitting(tmp_path, None if began_as_copy else 0)
     place = ReplicaIdentity(config, 1, config.groups[1].replicas[0])
     with open_folder(Path(place.replica.folder), FolderIdentity(config.cluster_id, 1, "a")) as folder:
@@ -66,7 +66,7 @@ async def test_a_file_that_says_otherwise_how_the_data_began_is_refused(tmp_path
     assert refused.value.code == ExitCode.CONFIG_INVALID
 
 
-async def test_settings_wait_until_everybody_knows_of_a_new_group(tmp_path: Path) -> None:
+async def test_settings_changes_are_rejected_for_ten_seconds_after_a_cutover(tmp_path: Path) -> None:
     with opened(tmp_path / "data") as machine:
         made_ns = GENESIS_NS + 60 * 10**9
         apply_all(machine, [settings_record(), change_record(MoveSlots(SlotCutover(0, 1, ((2048, 4095),))), made_ns)])
@@ -104,7 +104,7 @@ class Idle:
         return job()
 
 
-async def test_what_begins_while_accounts_move_waits_for_that(tmp_path: Path) -> None:
+async def test_new_cross_group_transfers_wait_until_the_cutover_pause_ends(tmp_path: Path) -> None:
     idle = cast(Any, Idle())
     pause = CrossGroupPause(idle, idle, two_groups(tmp_path))
     loop = asyncio.get_running_loop()
@@ -130,7 +130,7 @@ async def test_what_begins_while_accounts_move_waits_for_that(tmp_path: Path) ->
 
 
 @pytest.mark.long
-def test_whoever_leads_next_finds_that_accounts_are_about_to_move(tmp_path: Path) -> None:
+def test_pending_cutover_state_survives_a_restart(tmp_path: Path) -> None:
     folder, moment_ns = tmp_path / "data", GENESIS_NS + 60 * 10**9
     cut = MoveSlots(SlotCutover(0, 1, ((2048, 4095),)))
     with opened(folder) as machine:
@@ -163,7 +163,7 @@ def splitting_both(tmp_path: Path) -> ClusterConfig:
     return msgspec.structs.replace(config, groups=(*config.groups, *new))
 
 
-async def test_what_goes_to_a_group_that_may_have_given_accounts_away_waits_until_it_says_that_it_did_not(
+async def test_transfers_to_a_cutover_source_wait_until_the_attempt_is_resolved(
     tmp_path: Path,
 ) -> None:
     idle: Any = Idle()
@@ -214,7 +214,7 @@ async def test_what_goes_to_a_group_that_may_have_given_accounts_away_waits_unti
     assert pause.overdue_attempt() == PendingCutover(2, 0, 6)
 
 
-async def test_new_groups_get_their_accounts_one_after_another(tmp_path: Path) -> None:
+async def test_only_one_cutover_can_be_pending_at_a_time(tmp_path: Path) -> None:
     idle: Any = Idle()
     config = splitting_both(tmp_path)
     pause, place = CrossGroupPause(idle, idle, config), SimpleNamespace(config=config, group=0)
@@ -238,7 +238,7 @@ async def test_new_groups_get_their_accounts_one_after_another(tmp_path: Path) -
     assert await told(AwaitCutover(3), 2) == 3
 
 
-async def test_events_of_a_group_that_a_router_does_not_know_yet_are_asked_for_again(tmp_path: Path) -> None:
+async def test_subscribing_to_a_group_unknown_to_the_router_is_a_retryable_error(tmp_path: Path) -> None:
     config = splitting(tmp_path, 0)
     directory = cast(Any, SimpleNamespace(groups=[0], added_groups={1}, ensure_current=AsyncMock()))
     context = cast(Any, SimpleNamespace(time_remaining=lambda: None))
@@ -249,7 +249,7 @@ async def test_events_of_a_group_that_a_router_does_not_know_yet_are_asked_for_a
 
 
 @pytest.mark.long
-async def test_settings_do_not_wait_for_a_group_that_is_to_come(tmp_path: Path) -> None:
+async def test_settings_calls_do_not_wait_for_a_group_that_has_no_accounts_yet(tmp_path: Path) -> None:
     config = splitting(tmp_path, 0)
     async with running_node(msgspec.structs.replace(config, groups=config.groups[:1])), routing(config) as cluster:
         added = await cluster.node.admin.AddLedger(AddLedgerRequest(code="GBP", scale=2), timeout=60)
@@ -289,7 +289,7 @@ class Told:
         return SubscribeResponse(group=self.group, next=[GroupPosition(group=self.group)]).SerializeToString()
 
 
-async def test_who_begins_to_follow_while_a_group_gets_its_accounts_hears_of_it_too(tmp_path: Path) -> None:
+async def test_subscription_started_during_a_cutover_includes_the_new_group(tmp_path: Path) -> None:
     directory = cast(Any, SimpleNamespace(groups=[0], added_groups={1}, ensure_current=AsyncMock()))
     told = asyncio.Event()
     clients = [Told(0, lambda: directory.groups.append(1)), Told(1, told.set)]
@@ -306,7 +306,7 @@ async def test_who_begins_to_follow_while_a_group_gets_its_accounts_hears_of_it_
 
 
 @pytest.mark.long
-async def test_it_copies_and_says_so_until_the_other_groups_know_of_it(tmp_path: Path) -> None:
+async def test_new_group_reports_copying_and_owns_no_slots_before_the_cutover(tmp_path: Path) -> None:
     config = splitting(tmp_path, 0)
     new, lifetime = config.groups[1].replicas[0], ProcessLifetime()
     async with running_node(msgspec.structs.replace(config, groups=config.groups[:1])) as old:

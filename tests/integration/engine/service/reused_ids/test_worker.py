@@ -107,7 +107,7 @@ def amounts_in_python(address: str) -> list[int]:
 
 
 @pytest.mark.long
-async def test_an_id_posted_in_two_groups_is_found_kept_and_named_until_one_of_the_two_is_reversed(
+async def test_id_posted_in_two_groups_is_reported_until_one_transfer_is_reversed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(worker, "REFRESH_INTERVAL_S", 0.1)
@@ -142,7 +142,9 @@ async def test_an_id_posted_in_two_groups_is_found_kept_and_named_until_one_of_t
 
 
 @pytest.mark.long
-async def test_what_groups_post_together_is_no_reused_id(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_cross_group_transfer_is_not_reported_as_a_reused_id(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """And is not asked for: the other group has it on record anyway."""
     config = two_groups(tmp_path)
     async with running(config) as cluster:
@@ -261,7 +263,7 @@ def numbers(findings: ReusedIdFindings) -> list[int]:
     return [int.from_bytes(one.own.transfer.id, "big") for one in findings.report.reused_ids]
 
 
-async def test_only_what_both_groups_decided_and_posted_and_nobody_undid_is_a_reused_id() -> None:
+async def test_id_counts_as_reused_only_if_both_transfers_posted_and_still_stand() -> None:
     released = {"reservation_state": ReservationState.RESERVATION_STATE_RELEASED}
     others = [
         stored(1, 1),
@@ -276,7 +278,7 @@ async def test_only_what_both_groups_decided_and_posted_and_nobody_undid_is_a_re
     assert numbers(findings) == [1, 6]
 
 
-async def test_a_group_that_is_away_is_asked_later_from_where_it_was_and_holds_up_nobody() -> None:
+async def test_scan_skips_an_unavailable_group_and_later_resumes_from_its_cursor() -> None:
     told, findings = Told([stored(number, 0) for number in range(5)], [], [stored(4, 2)]), ReusedIdFindings()
     told.silent = {1}
     await compare_all(working(told, findings))
@@ -292,7 +294,7 @@ async def test_a_group_that_is_away_is_asked_later_from_where_it_was_and_holds_u
     assert [ids for group, ids in told.asked if group == 2] == []
 
 
-async def test_the_next_leader_goes_on_where_the_last_one_told_it_to_be() -> None:
+async def test_new_leader_resumes_the_scan_from_the_previous_leaders_cursor() -> None:
     told, led = Told([stored(number, 0) for number in range(4)], [stored(1, 1), stored(5, 1)]), ReusedIdFindings()
     await compare_all(working(told, led))
     told.leader, follows = led.report, ReusedIdFindings()
@@ -312,14 +314,14 @@ async def test_the_next_leader_goes_on_where_the_last_one_told_it_to_be() -> Non
 
 
 @pytest.mark.long
-async def test_so_many_are_listed_and_all_are_counted() -> None:
+async def test_reused_id_list_is_capped_but_the_count_is_complete() -> None:
     both = [[stored(number, group) for number in range(1, LISTED_PAIRS_MAX + 4)] for group in range(2)]
     findings = ReusedIdFindings()
     await compare_all(working(Told(*both), findings))
     assert (len(findings.report.reused_ids), findings.report.found) == (LISTED_PAIRS_MAX, LISTED_PAIRS_MAX + 3)
 
 
-async def test_a_full_disk_ends_neither_the_search_nor_the_process(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_reused_id_scan_continues_when_the_disk_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
     told, findings = Told([stored(1, 0)], [stored(1, 1)]), ReusedIdFindings()
     monkeypatch.setattr(told, "save", AsyncMock(side_effect=OSError("no space left")))
     one = working(told, findings)
@@ -331,7 +333,7 @@ async def test_a_full_disk_ends_neither_the_search_nor_the_process(monkeypatch: 
     assert numbers(findings) == [1]
 
 
-def test_a_group_that_takes_a_minute_to_fail_keeps_no_other_pair_from_being_found() -> None:
+def test_hanging_group_does_not_delay_the_scan_of_other_groups() -> None:
     async def story() -> None:
         told, findings = Told([stored(number, 0) for number in range(9)], [], [stored(8, 2)]), ReusedIdFindings()
         find_ids, tries = told.find_ids, list[int]()

@@ -49,7 +49,7 @@ BOOKS, MAIL = SubscriptionCursor("books", 7, 70), SubscriptionCursor("mail", 9, 
 WAIT_S = 20.0
 
 
-def test_a_subscription_moves_on_ends_and_finds_no_room_beyond_the_bound() -> None:
+def test_cursors_can_be_advanced_and_deleted_and_their_number_is_capped() -> None:
     both = apply_cursor_change(apply_cursor_change((), SaveCursor(MAIL)), SaveCursor(BOOKS))
     assert both == (BOOKS, MAIL)
     later = SubscriptionCursor("books", 8, 80)
@@ -63,7 +63,7 @@ def test_a_subscription_moves_on_ends_and_finds_no_room_beyond_the_bound() -> No
 
 @pytest.mark.long
 @pytest.mark.parametrize("checkpoint", [False, True], ids=["from the journal", "from a checkpoint"])
-def test_places_survive_restarts_without_a_row_in_the_journal(tmp_path: Path, checkpoint: bool) -> None:
+def test_cursors_survive_restarts_without_adding_journal_rows(tmp_path: Path, checkpoint: bool) -> None:
     history = History(3)
     with opened(tmp_path / "data", TINY) as machine:
         apply_all(machine, history.first_records())
@@ -105,7 +105,7 @@ class OneAway:
         return ask
 
 
-def test_a_subscription_begins_while_a_group_is_away_and_goes_on_there_once_it_is_back() -> None:
+def test_subscription_starts_during_a_group_outage_and_resumes_there_later() -> None:
     directory: Any = SimpleNamespace(groups=[0, 1, 2])
 
     async def take() -> tuple[Any, float]:
@@ -121,7 +121,7 @@ def test_a_subscription_begins_while_a_group_is_away_and_goes_on_there_once_it_i
     assert resolve_placeholder(there[0], said) == there[0]
 
 
-def test_the_first_group_is_the_last_to_forget() -> None:
+def test_subscription_is_deleted_from_the_first_group_last() -> None:
     """Whoever follows learns it there, and then keeps all places anew: none of these may be forgotten after that."""
     asked = list[int]()
 
@@ -166,7 +166,7 @@ async def told(client: AsyncClient, count: int, begin: Any = 0) -> list[bytes]:
     return found
 
 
-async def test_the_next_instance_goes_on_where_the_one_before_ended(cluster: Running) -> None:
+async def test_next_subscriber_resumes_at_the_previous_subscribers_cursor(cluster: Running) -> None:
     sent = await paid(cluster, 10)
     async with AsyncClient(cluster.node.address) as client:
         first = await told(client, 4)
@@ -179,7 +179,7 @@ async def test_the_next_instance_goes_on_where_the_one_before_ended(cluster: Run
 
 
 @pytest.mark.long
-async def test_a_subscription_of_which_one_group_has_not_heard_begins_there(cluster: Running) -> None:
+async def test_subscription_also_starts_in_a_group_that_has_no_cursor_for_it(cluster: Running) -> None:
     await paid(cluster, 6)
     for action in (cursors.KEEP, cursors.LEAVE):  # and then its first instance ended
         begin = KeepPlaceRequest(subscription="books", instance=identity(1), action=action, places=[GroupPosition()])
@@ -194,7 +194,7 @@ async def test_a_subscription_of_which_one_group_has_not_heard_begins_there(clus
 
 
 @pytest.mark.long
-async def test_a_group_that_has_not_heard_of_a_subscription_tells_what_came_since_the_others_did(
+async def test_group_without_a_cursor_delivers_events_since_the_subscription_began(
     cluster: Running,
 ) -> None:
     await paid(cluster, 2)
@@ -222,7 +222,7 @@ async def at_rest(cluster: Running) -> list[int]:
     return await cluster.journal_rows()
 
 
-async def test_subscriptions_are_listed_with_how_far_they_are_and_forgotten(cluster: Running) -> None:
+async def test_cli_lists_subscriptions_with_their_lag_and_deletes_them(cluster: Running) -> None:
     assert "There is no named subscription" in await cluster.command("subscriptions", "list")
     await paid(cluster, 10)
     async with AsyncClient(cluster.node.address) as client:
@@ -243,7 +243,7 @@ async def test_subscriptions_are_listed_with_how_far_they_are_and_forgotten(clus
 
 
 @pytest.mark.long
-async def test_one_instance_is_told_while_the_others_say_that_they_wait_until_it_is_silent(
+async def test_second_subscriber_waits_until_the_first_subscribers_lease_expires(
     cluster: Running, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     hold = cursors.SubscriptionCursors._update_lease
@@ -273,7 +273,9 @@ async def test_one_instance_is_told_while_the_others_say_that_they_wait_until_it
         await events.aclose()
 
 
-async def test_an_instance_learns_that_another_one_took_over(cluster: Running, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_subscriber_gets_a_fault_after_another_instance_takes_its_lease(
+    cluster: Running, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(cursors, "LEASE_S", 0.0)
     monkeypatch.setattr(subscriptions, "RENEW_INTERVAL_S", 0.05)
     hold = cursors.SubscriptionCursors._update_lease
@@ -295,7 +297,7 @@ async def test_an_instance_learns_that_another_one_took_over(cluster: Running, m
 
 
 @pytest.mark.long
-async def test_who_lost_a_subscription_stands_by_and_goes_on_where_that_is_left(
+async def test_subscriber_that_lost_its_lease_waits_and_then_resumes(
     cluster: Running, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As after a machine stood still, while another instance took over."""
@@ -331,7 +333,7 @@ async def followed(client: AsyncClient) -> None:
 
 
 @pytest.mark.long
-async def test_a_subscription_that_is_forgotten_while_it_is_followed_keeps_all_its_places(
+async def test_idle_subscriber_restores_all_cursors_after_its_subscription_is_deleted(
     cluster: Running, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Else the next instance would miss what comes in a group at rest until it begins."""
@@ -354,7 +356,7 @@ async def test_a_subscription_that_is_forgotten_while_it_is_followed_keeps_all_i
         await asyncio.wait((told,))
 
 
-async def test_a_subscription_that_was_forgotten_keeps_all_its_places_while_events_come(
+async def test_busy_subscriber_restores_all_cursors_after_its_subscription_is_deleted(
     cluster: Running, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """They come in the first group alone, whose place was there again each time it was asked."""
@@ -373,7 +375,9 @@ async def test_a_subscription_that_was_forgotten_keeps_all_its_places_while_even
 
 
 @pytest.mark.long
-async def test_whoever_keeps_often_is_logged_now_and_then(cluster: Running, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_frequent_cursor_saves_are_coalesced_into_few_log_records(
+    cluster: Running, monkeypatch: pytest.MonkeyPatch
+) -> None:
     await paid(cluster, 2)
     logged = list[SubscriptionCursor]()
 
@@ -409,7 +413,7 @@ async def test_whoever_keeps_often_is_logged_now_and_then(cluster: Running, monk
 
 
 @pytest.mark.long
-async def test_a_place_that_the_leader_has_yet_to_apply_is_waited_for(
+async def test_cursor_save_waits_until_the_leader_has_applied_that_position(
     cluster: Running, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await paid(cluster, 2)
@@ -442,7 +446,9 @@ async def test_a_place_that_the_leader_has_yet_to_apply_is_waited_for(
         ({"instance": identity(2)}, "SUBSCRIPTION_TAKEN"),
     ],
 )
-async def test_what_cannot_be_kept_is_said(cluster: Running, asked: dict[str, Any], reason: str) -> None:
+async def test_invalid_cursor_request_is_rejected_with_its_reason(
+    cluster: Running, asked: dict[str, Any], reason: str
+) -> None:
     good = {"subscription": "books", "instance": identity(1), "action": 2}
     await cluster.node.posting.KeepPlace(KeepPlaceRequest(**good), timeout=WAIT_S)  # type: ignore[arg-type]
     with pytest.raises(grpc.aio.AioRpcError) as error:
@@ -453,7 +459,7 @@ async def test_what_cannot_be_kept_is_said(cluster: Running, asked: dict[str, An
 
 
 @pytest.mark.long
-async def test_names_without_end_are_refused_and_not_remembered(
+async def test_subscriptions_beyond_the_limit_are_refused_and_leave_no_state(
     cluster: Running, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(cursors, "SUBSCRIPTIONS_MAX", 3)
@@ -493,7 +499,7 @@ async def test_names_without_end_are_refused_and_not_remembered(
     assert await ask("kept 1", cursors.KEEP, GroupPosition()) == ""
 
 
-async def test_a_new_leader_forgets_what_it_has_yet_to_apply() -> None:
+async def test_new_leader_catches_up_before_deleting_a_subscription() -> None:
     """Before it has, it knows of no such subscription, and would say that there is nothing to forget."""
     logged: list[bytes] = []
 
@@ -514,7 +520,7 @@ async def test_a_new_leader_forgets_what_it_has_yet_to_apply() -> None:
 
 
 @pytest.mark.long
-async def test_a_blocking_client_leaves_the_subscription_to_the_next(cluster: Running) -> None:
+async def test_sync_client_releases_its_subscription_on_close(cluster: Running) -> None:
     sent = await paid(cluster, 6)
 
     def follow(count: int) -> list[bytes]:
@@ -575,7 +581,7 @@ class Outages:
         ("taken closed", False, {}, "the client is closed"),
     ],
 )
-def test_whoever_was_answered_once_waits_for_a_server_that_is_away_at_each_step_of_a_subscription(
+def test_subscriber_retries_outages_at_every_step_after_its_first_response(
     script: str, is_new: bool, wanted: Any, ends: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(subscriptions, "RENEW_INTERVAL_S", 3600.0)

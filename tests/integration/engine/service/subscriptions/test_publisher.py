@@ -62,7 +62,7 @@ async def node(tmp_path: Path) -> AsyncIterator[Node]:
 
 
 @pytest.mark.long
-async def test_everything_is_told_from_the_first_and_again_the_same(node: Node) -> None:
+async def test_subscribe_delivers_all_events_and_replays_them_identically(node: Node) -> None:
     payment, hold = (
         transfer(11, ALICE, BOB, 5, code=3),
         transfer(12, BOB, CARL, 9, kind=TransferKind.TRANSFER_KIND_RESERVE),
@@ -86,7 +86,7 @@ async def test_everything_is_told_from_the_first_and_again_the_same(node: Node) 
 
 
 @pytest.mark.long
-async def test_who_asked_is_told(node: Node) -> None:
+async def test_events_include_the_identity_of_the_caller(node: Node) -> None:
     told = await Told(node, from_time=0).until(4)
     names = [answer.callers for answer in told.answers if answer.packed]
     assert all(len(one) == 1 and one[0].startswith("ipv") for one in names)
@@ -94,7 +94,7 @@ async def test_who_asked_is_told(node: Node) -> None:
 
 
 @pytest.mark.long
-async def test_from_now_on_only_what_comes_and_with_a_mark_while_nothing_does(node: Node) -> None:
+async def test_default_subscription_gets_only_new_events_and_idle_progress_marks(node: Node) -> None:
     told = Told(node)
     begun = await told.one()
     assert (begun.packed, begun.next[0].position) == (b"", 4)
@@ -105,7 +105,7 @@ async def test_from_now_on_only_what_comes_and_with_a_mark_while_nothing_does(no
 
 
 @pytest.mark.long
-async def test_what_comes_later_and_was_booked_before_the_time_asked_for_is_not_told(node: Node) -> None:
+async def test_events_booked_before_a_future_start_time_are_skipped(node: Node) -> None:
     ahead_ns = publisher.START_TIME_AHEAD_NS_MAX * 9 // 10
     early = [Told(node, from_time=time.time_ns() + ahead_ns)]
     early.append(Told(node, begin=[GroupPosition(group=0, time=time.time_ns() + ahead_ns)]))
@@ -118,7 +118,7 @@ async def test_what_comes_later_and_was_booked_before_the_time_asked_for_is_not_
         assert not told.events
 
 
-async def test_a_replica_finds_a_recent_time_once_it_has_heard_what_is_committed(
+async def test_replica_catches_up_before_resolving_a_recent_start_time(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ages_s = [1.0] * 5
@@ -128,7 +128,7 @@ async def test_a_replica_finds_a_recent_time_once_it_has_heard_what_is_committed
     assert not ages_s
 
 
-async def test_a_replica_that_may_know_nothing_new_does_not_begin_to_tell(
+async def test_replica_without_leader_contact_refuses_new_subscriptions(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(SingleReplicaLog, "staleness_s", lambda _: publisher.STALE_S_MAX + 1)
@@ -138,7 +138,9 @@ async def test_a_replica_that_may_know_nothing_new_does_not_begin_to_tell(
     assert not told.answers, "who was told something would come back at once, again and again"
 
 
-async def test_who_reads_the_past_hears_at_once_where_it_ends(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_progress_mark_is_sent_immediately_at_the_end_of_history(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(publisher, "PROGRESS_MARK_INTERVAL_S", 3600.0)
     told = Told(node, from_time=0, codes=[9])
     assert (await told.one()).next[0].position == 0
@@ -147,7 +149,7 @@ async def test_who_reads_the_past_hears_at_once_where_it_ends(node: Node, monkey
 
 
 @pytest.mark.long
-async def test_only_what_was_asked_for_is_told(node: Node) -> None:
+async def test_subscribe_delivers_only_events_that_match_its_filters(node: Node) -> None:
     await node.post(transfer(31, ALICE, BOB, code=3), transfer(32, BOB, CARL, code=4))
     await node.post(transfer(34, ALICE, identity(99)))
     last = transfer(35, CARL, ALICE, code=4)
@@ -167,7 +169,7 @@ async def test_only_what_was_asked_for_is_told(node: Node) -> None:
 
 
 @pytest.mark.long
-async def test_the_end_of_a_hold_by_itself_is_an_event(node: Node) -> None:
+async def test_reservation_expiry_is_published_as_an_event(node: Node) -> None:
     hold = partial(transfer, kind=TransferKind.TRANSFER_KIND_RESERVE, timeout_s=1)
     told = Told(node, codes=[5])
     await told.one()
@@ -197,7 +199,7 @@ async def test_the_end_of_a_hold_by_itself_is_an_event(node: Node) -> None:
         ({"ledgers": range(2000)}, "ledgers has more than 1024 items"),
     ],
 )
-async def test_what_cannot_be_followed_is_refused_with_a_sentence(node: Node, asked: Any, said: str) -> None:
+async def test_invalid_subscribe_request_is_rejected_with_a_clear_error(node: Node, asked: Any, said: str) -> None:
     with pytest.raises(grpc.aio.AioRpcError) as refused:
         await Told(node, **asked).until(1)
     assert refused.value.code() is grpc.StatusCode.INVALID_ARGUMENT

@@ -41,14 +41,14 @@ class Clocks:
         )
 
 
-def test_a_time_that_steps_bring_is_followed_up_to_its_bound() -> None:
+def test_clock_adopts_a_remote_timestamp_only_within_the_skew_bound() -> None:
     clock = Clocks(replicas=1).clock
     assert clock.stamp_ns() == clock.stamp_ns(NOW - 1) == NOW
     assert clock.stamp_ns(NOW + REMOTE_TIME_AHEAD_NS_MAX) == NOW + REMOTE_TIME_AHEAD_NS_MAX
     assert clock.stamp_ns(NOW + REMOTE_TIME_AHEAD_NS_MAX + 1) == NOW
 
 
-def test_a_jump_between_two_comparisons_reaches_no_record() -> None:
+def test_wall_clock_jump_between_synchronizations_does_not_affect_timestamps() -> None:
     clocks = Clocks(replicas=1)
     clocks.clock.start_leading(NOW)
     clocks.wall += DAY
@@ -56,7 +56,7 @@ def test_a_jump_between_two_comparisons_reaches_no_record() -> None:
     assert clocks.clock.stamp_ns() == NOW + S
 
 
-def test_without_a_steady_clock_beside_it_a_clock_is_followed() -> None:
+def test_wall_clock_jump_is_followed_if_there_is_no_monotonic_clock() -> None:
     wall = [NOW]
     clock = GroupClock(lambda: wall[0])
     clock.start_leading(NOW)
@@ -65,7 +65,7 @@ def test_without_a_steady_clock_beside_it_a_clock_is_followed() -> None:
     assert clock.stamp_ns() == NOW + DAY
 
 
-def test_a_new_leader_that_was_started_anew_goes_on_from_what_its_peers_know() -> None:
+def test_restarted_leader_continues_from_the_group_time_of_its_peers() -> None:
     clocks = Clocks(wall=NOW + DAY)
     clocks.hear("b", NOW + DAY, NOW)  # all clocks jumped, and time went on
     clocks.clock.start_leading(NOW - S)
@@ -74,7 +74,7 @@ def test_a_new_leader_that_was_started_anew_goes_on_from_what_its_peers_know() -
 
 
 @pytest.mark.parametrize(("other", "last_record"), [(NOW + DAY, NOW - S), (NOW - DAY, NOW - S), (0, NOW - 30 * DAY)])
-def test_of_two_clocks_the_earliest_that_is_not_behind_the_log_is_believed(other: int, last_record: int) -> None:
+def test_leader_trusts_the_earlier_of_two_clocks_unless_it_is_behind_the_log(other: int, last_record: int) -> None:
     clocks = Clocks()
     clocks.hear("b", other)
     clocks.clock.start_leading(last_record)
@@ -85,7 +85,7 @@ def test_of_two_clocks_the_earliest_that_is_not_behind_the_log_is_believed(other
     assert clocks.clock.reading().group_ns == NOW
 
 
-def test_an_answer_that_took_long_or_is_old_says_nothing() -> None:
+def test_slow_or_outdated_peer_clock_readings_are_ignored() -> None:
     clocks = Clocks()
     clocks.hear("b", NOW + DAY, took=2 * S)
     assert not clocks.clock.peers_in_sync()
@@ -97,7 +97,7 @@ def test_an_answer_that_took_long_or_is_old_says_nothing() -> None:
     assert not clocks.clock.peers_in_sync()
 
 
-def test_a_follower_takes_the_time_of_its_leader_and_keeps_it_when_it_leads() -> None:
+def test_follower_adopts_the_leaders_time_and_keeps_it_after_election() -> None:
     clocks = Clocks()
     clocks.hear("b", NOW, NOW + 60 * S, leads=True)
     clocks.hear("c", NOW, NOW + 59 * S)
@@ -106,7 +106,7 @@ def test_a_follower_takes_the_time_of_its_leader_and_keeps_it_when_it_leads() ->
     assert clocks.clock.stamp_ns() == NOW + 90 * S
 
 
-def test_where_no_peer_can_be_compared_time_goes_on() -> None:
+def test_group_time_keeps_advancing_without_peer_clock_readings() -> None:
     clocks = Clocks()
     clocks.clock.start_leading(NOW)
     clocks.wall += DAY
@@ -131,7 +131,7 @@ class LogWithPeers:
         return ""
 
 
-def test_a_leader_whose_clock_stays_wrong_asks_the_best_follower_with_a_right_one_ever_more_seldom() -> None:
+def test_leader_with_a_wrong_clock_retries_leadership_transfer_with_backoff() -> None:
     clocks, log = Clocks(replicas=5, wall=NOW + DAY), LogWithPeers()
     watch = ClockMonitor(
         clocks.clock,
@@ -157,13 +157,13 @@ def test_a_leader_whose_clock_stays_wrong_asks_the_best_follower_with_a_right_on
     assert watch.warning.startswith("the clock of replica a is 1 day, 0:00:00 ahead of the others of group 0: ")
 
 
-def test_this_machines_steady_clock_is_steady() -> None:
+def test_since_boot_clock_is_monotonic() -> None:
     before = since_boot_ns()
     assert 0 <= before <= since_boot_ns()
 
 
 @pytest.mark.long
-async def test_a_log_that_is_ahead_of_its_clock_is_told_by_describe_and_metrics(tmp_path: Path) -> None:
+async def test_describe_and_metrics_report_log_time_ahead_of_the_wall_clock(tmp_path: Path) -> None:
     address = free_address()
     config = with_metrics(cluster(tmp_path), address)
     one, other = identity(1), identity(2)

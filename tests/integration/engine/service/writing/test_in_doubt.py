@@ -27,7 +27,7 @@ SOON_S = 60
 
 
 @pytest.mark.long
-async def test_in_a_shared_batch_a_payer_in_doubt_keeps_nobody_waiting(
+async def test_in_doubt_transfer_does_not_delay_others_in_a_shared_batch(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(RecoveryWorker, "drive_now", lambda *_: None)
@@ -51,7 +51,7 @@ async def test_in_a_shared_batch_a_payer_in_doubt_keeps_nobody_waiting(
 
 
 @pytest.mark.long
-async def test_what_was_posted_stays_so_where_who_is_in_doubt_cannot_be_asked_again(
+async def test_failed_retry_of_an_in_doubt_transfer_preserves_other_batch_outcomes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(RecoveryWorker, "drive_now", lambda *_: None)
@@ -85,7 +85,7 @@ async def test_what_was_posted_stays_so_where_who_is_in_doubt_cannot_be_asked_ag
 
 
 @pytest.mark.parametrize("reason", ["none", "steps", "term", "chain", "hold"])
-def test_calls_are_kept_in_order_only_while_something_may_be_in_doubt(reason: str) -> None:
+def test_ordered_records_are_required_only_while_funds_may_be_in_doubt(reason: str) -> None:
     story = Doubts()
     if reason in ("chain", "hold"):
         story.reserve(hold := story.out(1, Kind.RESERVE, timeout_or_version=1))

@@ -51,7 +51,7 @@ def test_the_same_request_again_is_replayed_and_moves_nothing() -> None:
     assert story.balances(alice) == (30, 0, 0, 0)
 
 
-def test_a_refusal_burns_its_id_for_ever() -> None:
+def test_refused_id_stays_refused_after_the_account_is_funded() -> None:
     story = Story()
     alice, bob = two_accounts(story, flags=LIMITED)
     event = story.event(Kind.POST, alice, bob, 30)
@@ -61,7 +61,7 @@ def test_a_refusal_burns_its_id_for_ever() -> None:
     assert story.post(alice, bob, 30) == POSTED
 
 
-def test_an_overdraft_limit_is_spent_to_the_last_unit_and_no_further() -> None:
+def test_overdraft_limit_is_enforced_exactly() -> None:
     story = Story()
     alice, bob = two_accounts(story, flags=LIMITED, amount=20)
     assert story.post(alice, bob, 21) == Outcome.INSUFFICIENT_FUNDS
@@ -69,7 +69,7 @@ def test_an_overdraft_limit_is_spent_to_the_last_unit_and_no_further() -> None:
     assert story.post(alice, bob, 1) == Outcome.INSUFFICIENT_FUNDS
 
 
-def test_a_capped_account_mirrors_the_limit() -> None:
+def test_credit_limit_is_enforced_exactly() -> None:
     story = Story()
     alice, bob = two_accounts(story, flags=CAPPED, amount=5)
     assert story.post(alice, bob, 6) == Outcome.CREDIT_LIMIT_EXCEEDED
@@ -87,7 +87,7 @@ def test_reservations_count_against_the_limit_until_they_are_released() -> None:
     assert story.post(alice, bob, 50) == POSTED
 
 
-def test_a_commit_in_part_releases_the_rest() -> None:
+def test_partial_commit_releases_the_remaining_amount() -> None:
     story = Story()
     hold, alice, bob = reserved(story, 40)
     assert story.tell(follow(story, Kind.COMMIT, hold, 25)) == [POSTED]
@@ -108,7 +108,7 @@ def test_keep_rest_allows_commits_until_nothing_is_left() -> None:
     assert story.balances(alice) == (40, 0, 0, 0)
 
 
-def test_a_commit_of_all_takes_what_is_left_and_replays_by_what_was_asked() -> None:
+def test_commit_all_posts_the_remainder_and_replays_by_the_requested_amount() -> None:
     story = Story()
     hold, alice, _ = reserved(story, 40)
     story.tell(follow(story, Kind.COMMIT, hold, 15, Flag.KEEP_REST))
@@ -122,7 +122,7 @@ def test_a_commit_of_all_takes_what_is_left_and_replays_by_what_was_asked() -> N
     ]
 
 
-def test_release_passes_a_frozen_account_and_commit_does_not() -> None:
+def test_frozen_account_allows_release_but_refuses_commit() -> None:
     story = Story()
     hold, alice, _ = reserved(story, 40)
     story.update(alice, flags=AccountFlag.FROZEN)
@@ -130,7 +130,7 @@ def test_release_passes_a_frozen_account_and_commit_does_not() -> None:
     assert story.tell(follow(story, Kind.RELEASE, hold)) == [POSTED]
 
 
-def test_a_reservation_is_expired_at_its_deadline_and_before_the_records_own_transfers() -> None:
+def test_reservation_expires_at_its_deadline_before_transfers_of_that_record() -> None:
     story = Story()
     hold, alice, _ = reserved(story, 40, timeout_or_version=2)
     deadline = story.model.history[hold.id].timestamp + 2 * SECOND
@@ -144,7 +144,7 @@ def test_a_reservation_is_expired_at_its_deadline_and_before_the_records_own_tra
     assert story.balances(alice)[2] == 0
 
 
-def test_what_is_due_beyond_the_bound_of_one_record_cannot_be_committed_and_goes_with_the_next() -> None:
+def test_expiries_over_the_per_record_limit_are_deferred_but_block_commits() -> None:
     story = Story(expiries_per_record_max=1)
     alice, bob = two_accounts(story)
     holds = [story.event(Kind.RESERVE, alice, bob, 5, timeout_or_version=1) for _ in range(3)]
@@ -157,7 +157,7 @@ def test_what_is_due_beyond_the_bound_of_one_record_cannot_be_committed_and_goes
     assert story.balances(alice)[2] == 0
 
 
-def test_of_equal_deadlines_the_older_reservation_expires_first() -> None:
+def test_reservations_with_equal_deadlines_expire_oldest_first() -> None:
     story = Story()
     alice, bob = two_accounts(story)
     story.wait(10)
@@ -171,7 +171,7 @@ def test_of_equal_deadlines_the_older_reservation_expires_first() -> None:
     assert [row[:16] for row in rows] == [hold.id for hold in holds]
 
 
-def test_timeout_zero_never_expires() -> None:
+def test_reservation_with_a_zero_timeout_never_expires() -> None:
     story = Story()
     _, alice, _ = reserved(story, 40)
     story.wait(1e9)
@@ -179,7 +179,7 @@ def test_timeout_zero_never_expires() -> None:
     assert story.balances(alice)[2] == 40
 
 
-def test_a_clock_that_jumps_back_is_clamped_after_the_last_row() -> None:
+def test_timestamps_keep_increasing_if_the_clock_jumps_back() -> None:
     story = Story()
     alice, bob = two_accounts(story)
     story.wait(10)
@@ -190,7 +190,7 @@ def test_a_clock_that_jumps_back_is_clamped_after_the_last_row() -> None:
     assert answer.results[0].timestamp == late + 1
 
 
-def test_no_record_is_before_an_empty_one() -> None:
+def test_empty_log_record_advances_the_minimum_timestamp() -> None:
     story = Story()
     alice, bob = two_accounts(story)
     story.wait(100)
@@ -201,7 +201,7 @@ def test_no_record_is_before_an_empty_one() -> None:
     assert answer.results[0].timestamp == story.now + 60_000_000_000 + 1
 
 
-def test_reversals_add_up_to_the_original_and_no_further() -> None:
+def test_total_reversals_cannot_exceed_the_original_amount() -> None:
     story = Story()
     alice, bob = two_accounts(story)
     original = story.event(Kind.POST, alice, bob, 30)
@@ -241,7 +241,7 @@ def test_a_reversal_obeys_the_limit_of_the_account_that_it_debits_unless_forced(
     ) == [Outcome.INSUFFICIENT_FUNDS, POSTED]
 
 
-def test_force_skips_limits_and_nothing_else() -> None:
+def test_force_flag_bypasses_balance_limits_but_not_a_freeze() -> None:
     story = Story()
     alice, bob = two_accounts(story, flags=LIMITED)
     assert story.post(alice, bob, 30, flags=Flag.FORCE) == POSTED
@@ -249,7 +249,7 @@ def test_force_skips_limits_and_nothing_else() -> None:
     assert story.post(alice, bob, 30, flags=Flag.FORCE) == Outcome.DEBIT_ACCOUNT_FROZEN
 
 
-def test_balancing_moves_what_is_available_overdraft_included_and_posts_zero_if_there_is_nothing() -> None:
+def test_balancing_debit_moves_the_available_amount_with_overdraft_or_zero() -> None:
     story = Story()
     alice, bob = two_accounts(story, flags=LIMITED, amount=5)
     story.give(alice, 10)
@@ -261,7 +261,7 @@ def test_balancing_moves_what_is_available_overdraft_included_and_posts_zero_if_
     assert story.tell(sweeps[0], sweeps[0]._replace(amount=15)) == [POSTED, Outcome.ID_REUSED_WITH_DIFFERENT_AMOUNT]
 
 
-def test_balancing_credit_fills_a_capped_account() -> None:
+def test_balancing_credit_moves_only_up_to_the_credit_limit() -> None:
     story = Story()
     alice, bob = two_accounts(story, flags=CAPPED)
     story.take(bob, 12)
@@ -269,7 +269,7 @@ def test_balancing_credit_fills_a_capped_account() -> None:
     assert story.balances(bob) == (12, 12, 0, 0)
 
 
-def test_a_side_stays_below_2_to_the_127() -> None:
+def test_transfer_that_overflows_127_bit_account_totals_is_refused() -> None:
     story = Story()
     alice, bob = two_accounts(story)
     assert story.post(alice, bob, (1 << 127) - 1) == POSTED
@@ -280,7 +280,7 @@ def test_a_side_stays_below_2_to_the_127() -> None:
     assert story.post(carol, bob, 1) == Outcome.CREDIT_ACCOUNT_OVERFLOW
 
 
-def test_a_failed_chain_changes_nothing_and_burns_every_id() -> None:
+def test_failed_chain_moves_no_money_and_records_every_id_as_refused() -> None:
     story = Story()
     alice, bob = two_accounts(story, flags=LIMITED)
     story.give(alice, 50)
@@ -326,7 +326,7 @@ def test_a_leg_tried_again_alone_or_in_another_chain_is_a_conflict() -> None:
     assert story.tell(third) == [different]
 
 
-def test_a_known_id_in_a_new_chain_burns_the_new_ids_and_every_retry_gives_the_same() -> None:
+def test_chain_with_a_reused_id_refuses_its_new_ids_and_replays_identically() -> None:
     story = Story()
     alice, bob = two_accounts(story)
     known, second, third = (story.event(Kind.POST, alice, bob, 1) for _ in range(3))
@@ -340,7 +340,7 @@ def test_a_known_id_in_a_new_chain_burns_the_new_ids_and_every_retry_gives_the_s
     assert story.tell(third) == [Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN]
 
 
-def test_a_chain_on_record_beside_an_older_transfer_is_another_chain() -> None:
+def test_stored_chain_retried_with_an_extra_older_leg_is_a_conflict() -> None:
     story = Story()
     alice, bob = two_accounts(story)
     older, first, second = (story.event(Kind.POST, alice, bob, 1) for _ in range(3))
@@ -350,7 +350,7 @@ def test_a_chain_on_record_beside_an_older_transfer_is_another_chain() -> None:
     assert story.tell(*chain(older, first, second)) == [different, different, different]
 
 
-def test_following_a_refused_transfer_is_missing() -> None:
+def test_commit_of_a_refused_reservation_reports_the_original_as_missing() -> None:
     story = Story()
     alice, bob = two_accounts(story, flags=LIMITED)
     hold = story.event(Kind.RESERVE, alice, bob, 10)
@@ -371,14 +371,14 @@ def test_creating_an_account_again_is_replayed_even_after_an_update() -> None:
     assert story.create(alice, amount=9, flags=LIMITED, reference=alice) == [Outcome.ID_REUSED_WITH_DIFFERENT_REFERENCE]
 
 
-def test_a_refused_creation_may_be_tried_again() -> None:
+def test_refused_account_creation_can_be_retried_with_the_same_id() -> None:
     story = Story()
     alice = story.new_account()
     assert story.create(alice, ledger=9) == [Outcome.LEDGER_UNKNOWN]
     assert story.create(alice, ledger=1) == [Outcome.ACCOUNT_CREATED]
 
 
-def test_an_update_of_another_version_is_refused_and_an_accepted_one_raises_the_version() -> None:
+def test_account_update_checks_and_increments_the_version() -> None:
     story = Story()
     alice, _ = two_accounts(story)
     assert story.update(alice, timeout_or_version=2) == Outcome.ACCOUNT_VERSION_DIFFERS
@@ -401,7 +401,7 @@ def test_an_account_closes_only_at_zero_and_stays_closed() -> None:
     assert story.post(bob, alice, 1) == Outcome.CREDIT_ACCOUNT_CLOSED
 
 
-def test_a_limit_cannot_go_below_what_is_used_but_an_overdrawn_account_can_be_frozen() -> None:
+def test_overdraft_limit_cannot_drop_below_usage_but_freezing_still_works() -> None:
     story = Story()
     alice, bob = two_accounts(story, flags=LIMITED, amount=20)
     story.post(alice, bob, 15)
@@ -412,7 +412,7 @@ def test_a_limit_cannot_go_below_what_is_used_but_an_overdrawn_account_can_be_fr
     assert story.update(alice, amount=14) == Outcome.LIMIT_BELOW_USE
 
 
-def test_accounts_and_transfers_of_one_record_may_be_mixed() -> None:
+def test_one_log_record_can_mix_account_creations_and_transfers() -> None:
     story = Story()
     alice, bob = story.new_account(), story.new_account()
     answers = story.tell(
@@ -426,7 +426,7 @@ def test_accounts_and_transfers_of_one_record_may_be_mixed() -> None:
     assert answers == [created, Outcome.CREDIT_ACCOUNT_UNKNOWN, created, created, POSTED]
 
 
-def test_an_account_of_a_slot_that_moved_away_is_in_another_group_even_if_it_is_still_here() -> None:
+def test_post_to_an_account_in_a_moved_slot_is_refused_as_in_another_group() -> None:
     story = Story()
     alice, bob = two_accounts(story)
     story.twins.settings(settings(slots_of_group_1=4096 - 1), story.now)

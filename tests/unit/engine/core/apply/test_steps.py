@@ -20,7 +20,7 @@ from tests.support.core.scenario import ALICE, BEGIN, BOB
 from tests.support.core.steps import FAR, OURS, STRANGER, FarStory
 
 
-def test_money_leaves_by_reserve_and_commit_over_the_transit_account() -> None:
+def test_outgoing_transfer_reserves_then_commits_through_the_transit_account() -> None:
     story = FarStory()
     chain = story.out(7)
     assert story.states(StepCommand(Step.RESERVE, OURS, chain)) == [State.RESERVED]
@@ -31,7 +31,7 @@ def test_money_leaves_by_reserve_and_commit_over_the_transit_account() -> None:
     assert story.transit() == (0, 7, 0, 0)
 
 
-def test_money_arrives_by_one_decision() -> None:
+def test_incoming_transfer_posts_with_a_single_decide_step() -> None:
     story = FarStory()
     chain = story.incoming(7)
     assert story.states(StepCommand(Step.DECIDE, OURS, chain, (7,))) == [State.POSTED]
@@ -39,7 +39,7 @@ def test_money_arrives_by_one_decision() -> None:
     assert story.transit() == (7, 0, 0, 0)
 
 
-def test_what_is_not_secured_is_refused_and_cannot_be_committed() -> None:
+def test_underfunded_prepare_is_refused_and_cannot_be_committed() -> None:
     story = FarStory()
     chain = story.out(11)
     (answer,) = story.run(StepCommand(Step.RESERVE, OURS, chain)).responses
@@ -49,7 +49,7 @@ def test_what_is_not_secured_is_refused_and_cannot_be_committed() -> None:
     assert story.balances(ALICE) == (0, 10, 0, 0)
 
 
-def test_a_tombstone_stops_the_decision_that_comes_late() -> None:
+def test_tombstone_blocks_a_late_decide_step() -> None:
     story = FarStory()
     chain = story.incoming(7)
     abort = StepCommand(Step.ABORT, OURS, chain, reason=Outcome.CHAIN_ABORTED)
@@ -71,7 +71,7 @@ def test_repeated_and_late_steps_change_nothing() -> None:
     assert story.balances(ALICE) == (7, 10, 0, 0)
 
 
-def test_rows_of_open_chains_are_taken_anew_once_none_is_open() -> None:
+def test_open_transaction_rows_are_reused_after_all_transactions_finish() -> None:
     """Whoever looks for what is open goes through all rows that were in use: after an outage these may be millions."""
     story = FarStory()
     chains = [story.out(1) for _ in range(5)]
@@ -85,7 +85,7 @@ def test_rows_of_open_chains_are_taken_anew_once_none_is_open() -> None:
     assert story.states(*(StepCommand(Step.COMMIT, OURS, chain, (1,)) for chain in more)) == [State.COMMITTED] * 2
 
 
-def test_legs_that_are_secured_and_released_in_one_record_leave_nothing_reserved() -> None:
+def test_prepare_and_release_in_one_record_leave_nothing_reserved() -> None:
     story = FarStory()
     legs = [story.event(Kind.POST, ALICE, STRANGER, 7), story.event(Kind.POST, ALICE, STRANGER, 2)]
     chain = story.chain(*legs, sides=((OURS, FAR), (OURS, FAR)), decider=2)
@@ -95,7 +95,7 @@ def test_legs_that_are_secured_and_released_in_one_record_leave_nothing_reserved
     assert story.transit() == (0, 0, 0, 0)
 
 
-def test_a_word_under_another_plan_is_not_obeyed() -> None:
+def test_step_with_a_different_plan_is_ignored() -> None:
     story = FarStory()
     chain = story.out(7)
     other = build_transaction(chain.rows, TransactionPlan(chain.plan.sides, 3))
@@ -106,7 +106,7 @@ def test_a_word_under_another_plan_is_not_obeyed() -> None:
     assert story.balances(ALICE) == (0, 10, 0, 0)
 
 
-def test_an_unknown_chain_is_answered_with_nothing() -> None:
+def test_release_or_query_of_an_unknown_transaction_stores_nothing() -> None:
     story = FarStory()
     chain = story.out(7)
     answered = story.run(StepCommand(Step.RELEASE, OURS, chain), StepCommand(Step.ASK, OURS, chain))
@@ -114,7 +114,7 @@ def test_an_unknown_chain_is_answered_with_nothing() -> None:
     assert answered.rows == []
 
 
-def test_a_hold_elsewhere_keeps_what_an_earlier_commit_will_take() -> None:
+def test_reservation_expiry_keeps_the_amount_of_a_pending_partial_commit() -> None:
     story = FarStory()
     hold = story.out(8, Kind.RESERVE, timeout_or_version=9)
     story.run(StepCommand(Step.RESERVE, OURS, hold), StepCommand(Step.HOLD, OURS, hold, (8,)), time_ns=BEGIN)
@@ -130,7 +130,7 @@ def test_a_hold_elsewhere_keeps_what_an_earlier_commit_will_take() -> None:
     assert story.balances(ALICE) == (3, 10, 0, 0)
 
 
-def test_only_its_decider_lets_a_hold_expire() -> None:
+def test_only_the_coordinator_expires_a_cross_group_reservation() -> None:
     story = FarStory()
     elsewhere = story.out(8, Kind.RESERVE, timeout_or_version=1)
     here = story.incoming(5, Kind.RESERVE, timeout_or_version=1)
@@ -143,7 +143,7 @@ def test_only_its_decider_lets_a_hold_expire() -> None:
     assert story.balances(ALICE) == (0, 10, 8, 0)
 
 
-def test_a_follower_under_another_plan_is_told_the_original() -> None:
+def test_dependent_transfer_with_the_wrong_plan_returns_the_original_position() -> None:
     story = FarStory()
     hold = story.out(8, Kind.RESERVE)
     story.run(StepCommand(Step.RESERVE, OURS, hold), StepCommand(Step.HOLD, OURS, hold, (8,)))
@@ -154,7 +154,7 @@ def test_a_follower_under_another_plan_is_told_the_original() -> None:
     assert answered.positions == [story.model.history[hold.transaction_id].position]
 
 
-def test_an_ordinary_record_that_meets_a_chain_is_sent_to_its_decider() -> None:
+def test_local_request_on_a_cross_group_id_is_redirected_to_the_coordinator() -> None:
     story = FarStory()
     hold = story.out(8, Kind.RESERVE)
     story.run(StepCommand(Step.RESERVE, OURS, hold), StepCommand(Step.HOLD, OURS, hold, (8,)))
@@ -166,7 +166,7 @@ def test_an_ordinary_record_that_meets_a_chain_is_sent_to_its_decider() -> None:
     assert follower.id not in story.model.history
 
 
-def test_what_this_group_decided_is_replayed_to_an_ordinary_record() -> None:
+def test_coordinator_replays_its_decision_for_a_single_group_retry() -> None:
     story = FarStory()
     chain = story.incoming(7)
     story.run(StepCommand(Step.DECIDE, OURS, chain, (7,)))
@@ -175,7 +175,7 @@ def test_what_this_group_decided_is_replayed_to_an_ordinary_record() -> None:
     assert (result.outcome, result.flags) == (Outcome.POSTED, ResultFlag.REPLAYED)
 
 
-def test_legs_spend_what_earlier_legs_bring() -> None:
+def test_later_legs_can_spend_money_credited_by_earlier_legs() -> None:
     story = FarStory()
     legs = (story.event(Kind.POST, STRANGER, BOB, 5), story.event(Kind.POST, BOB, STRANGER, 5))
     chain = story.chain(*legs, sides=((FAR, OURS), (OURS, 2)))
@@ -185,7 +185,7 @@ def test_legs_spend_what_earlier_legs_bring() -> None:
     assert story.balances(BOB) == (5, 5, 0, 0)
 
 
-def test_callers_never_reach_the_engine_s_own_accounts() -> None:
+def test_client_transfer_to_a_transit_account_is_refused() -> None:
     story = FarStory()
     story.run(StepCommand(Step.RESERVE, OURS, story.out(7)))
     assert story.post(ALICE, build_transit_id(FAR, 1), 1) in (
@@ -203,7 +203,7 @@ def applied_alone() -> tuple[LedgerState, StepBatchResult]:
     return ledger_state, applied
 
 
-def test_a_damaged_block_is_not_replayed() -> None:
+def test_replay_of_a_corrupt_step_block_stops_the_engine() -> None:
     _, applied = applied_alone()
     fresh = LedgerState(OURS)
     apply_settings(fresh, settings(), SECOND)
@@ -214,6 +214,6 @@ def test_a_damaged_block_is_not_replayed() -> None:
             replay_steps(fresh, rows, extra, BEGIN)
 
 
-def test_rows_say_which_step_stored_them() -> None:
+def test_journal_rows_record_the_step_that_stored_them() -> None:
     _, applied = applied_alone()
     assert (as_words(applied.rows.tobytes())[:, 15] >> np.uint64(61)).tolist() == [Step.RESERVE]

@@ -103,20 +103,20 @@ def test_a_balancing_transfer_moves_the_smaller_amount(
         (50, 40, Flag.BALANCING_DEBIT, Outcome.CREDIT_LIMIT_EXCEEDED),
     ],
 )
-def test_what_the_other_side_does_not_allow_is_refused(
+def test_balancing_transfer_is_refused_by_the_limit_of_the_other_account(
     place: type[Within | Between], payer: int, card: int, flags: int, reason: Outcome
 ) -> None:
     assert place(payer, card).moved(100, flags) == (reason, 0)
 
 
-def test_an_account_below_zero_balances_to_nothing() -> None:
+def test_balancing_transfer_from_an_overdrawn_account_moves_zero() -> None:
     story = Within(0, 0)
     story.take(ALICE, 5)
     assert story.moved(100, Flag.BALANCING_DEBIT) == (POSTED, 5)
     assert story.moved(100, Flag.BALANCING_CREDIT) == (POSTED, 5)
 
 
-def test_many_can_settle_all_at_once_from_an_account_without_a_limit() -> None:
+def test_prepared_balancing_transfers_do_not_exhaust_an_unlimited_account() -> None:
     """What is secured for a card's group to measure leaves room for others."""
     story = Story()
     story.create(ALICE)
@@ -127,7 +127,7 @@ def test_many_can_settle_all_at_once_from_an_account_without_a_limit() -> None:
     assert hear(story, StepCommand(Step.RESERVE, OURS, plain(ordinary, OURS, FAR))).state is State.RESERVED
 
 
-def test_a_reversal_of_all_gives_back_what_is_left() -> None:
+def test_reverse_all_returns_the_unreversed_remainder() -> None:
     story = Story()
     story.create(ALICE, BOB)
     original = story.event(Kind.POST, ALICE, BOB, 10)
@@ -138,7 +138,7 @@ def test_a_reversal_of_all_gives_back_what_is_left() -> None:
     assert story.tell(parts[1]) == [POSTED], "and a retry is not another one"
 
 
-def test_a_reversal_of_all_between_groups_gives_back_what_its_coordinator_has_left() -> None:
+def test_cross_group_reverse_all_uses_the_remainder_known_to_the_coordinator() -> None:
     payers, shops = Story(), Story()
     payers.create(ALICE)
     shops.create(BOB)
@@ -157,7 +157,7 @@ def test_a_reversal_of_all_between_groups_gives_back_what_its_coordinator_has_le
     assert (payers.balances(ALICE), shops.balances(BOB)) == ((10, 10, 0, 0), (10, 10, 0, 0))
 
 
-def test_a_follower_with_swapped_accounts_is_told_that_they_differ() -> None:
+def test_dependent_transfer_with_swapped_accounts_is_refused_as_a_mismatch() -> None:
     story = Story()
     story.create(ALICE)
     hold = story.event(Kind.RESERVE, ALICE, STRANGER, 10)

@@ -54,7 +54,7 @@ class Full(FarStory):
         return transit.balance
 
 
-def test_money_goes_to_and_fro_between_groups_for_ever() -> None:
+def test_transit_counters_wrap_around_under_two_way_traffic() -> None:
     story = Full()
     for amount in (MOST, MOST, 5, MOST, 7):
         story.send(amount)
@@ -65,7 +65,7 @@ def test_money_goes_to_and_fro_between_groups_for_ever() -> None:
     assert story.check() == 5
 
 
-def test_a_transit_account_has_no_bound_in_one_direction_either() -> None:
+def test_transit_counters_wrap_around_under_one_way_traffic() -> None:
     story = Full()
     for _ in range(5):
         story.send(MOST)
@@ -75,7 +75,7 @@ def test_a_transit_account_has_no_bound_in_one_direction_either() -> None:
     assert story.check() == to_signed(5 * MOST - 3)
 
 
-def test_the_accounts_of_callers_keep_their_bound() -> None:
+def test_client_accounts_are_still_refused_on_overflow() -> None:
     story = Full()
     payer = story.fresh()
     paid = story.chain(story.event(Kind.POST, payer, STRANGER, MOST), sides=((OURS, FAR),))
@@ -90,7 +90,7 @@ def test_the_accounts_of_callers_keep_their_bound() -> None:
 
 
 @pytest.mark.parametrize("amounts", [(MOST,), (MOST, MOST), (1 << 126,) * 3, (1 << 126,) * 4, (MOST,) * 5])
-def test_what_open_chains_secure_is_explained_at_any_size(amounts: tuple[int, ...]) -> None:
+def test_prepared_amounts_of_any_size_reconcile_with_the_transit_account(amounts: tuple[int, ...]) -> None:
     story = Full()
     chains = [story.leaving(*amounts), story.leaving(*amounts[::-1]), story.leaving(9)]
     words = []
@@ -105,7 +105,7 @@ def test_what_open_chains_secure_is_explained_at_any_size(amounts: tuple[int, ..
     assert story.check(words[2]) == to_signed(sum(amounts))
 
 
-def test_records_of_the_first_engines_are_judged_as_they_judged_them() -> None:
+def test_rules_version_1_still_refuses_transit_account_overflow() -> None:
     story = Full()
     story.send(MOST)
     chain = story.leaving(1)
@@ -116,7 +116,7 @@ def test_records_of_the_first_engines_are_judged_as_they_judged_them() -> None:
     assert (answer.logged.state, answer.logged.reason) == (State.REFUSED, Outcome.CREDIT_ACCOUNT_OVERFLOW)
 
 
-def test_a_bucket_is_filled_and_drained_for_ever() -> None:
+def test_bucket_can_be_funded_and_drained_repeatedly_without_overflow() -> None:
     story = Buckets(0)
     account = story.new_account()
     story.create(account)

@@ -54,7 +54,7 @@ def add_twice(pair: Any) -> Any:
         pair.rows[-1, 1] += pair.sums[at]
 
 
-def test_helpers_see_and_change_the_arrays_of_each_call_by_their_address(tmp_path: Path) -> None:
+def test_compiled_helpers_mutate_arrays_passed_by_address(tmp_path: Path) -> None:
     compiled = make_entry_decorator(tmp_path)((TupleByAddress([U64_TYPE, WORDS_TYPE], Pair),))(add_twice)
     for rows, last in ((1, 3), (4, 5)):
         pair = Pair(np.ones(2, np.uint64), np.full((rows, 2), last, np.uint64))
@@ -142,7 +142,7 @@ def test_compiled_code_cannot_call_an_entry_point(tmp_path):
         compile_entry(lambda numbers, other: callee(numbers, other + 1))
 
 
-def test_what_can_be_kept_nowhere_is_compiled_all_the_same(tmp_path: Path) -> None:
+def test_kernel_compiles_without_a_writable_cache_folder(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     compiled: Any = make_entry_decorator(tmp_path / "file")((U64_TYPE, I64_NUMBER))(add)
     assert compiled.signatures

@@ -35,7 +35,7 @@ def forget() -> None:
     compute_marker_name.cache_clear()
 
 
-def test_every_source_of_machine_code_is_in_its_mark() -> None:
+def test_cache_key_covers_every_jit_source_file() -> None:
     sources = [path for path in ENGINE_FOLDER.rglob("*.py") if "jit import " in path.read_text()]
     assert sources
     assert not [
@@ -49,19 +49,19 @@ def blocked(folder: Path) -> None:
     folder.touch()
 
 
-def test_it_is_kept_beside_the_package_if_that_can_be_written(tmp_path: Path) -> None:
+def test_cache_defaults_to_the_package_pycache_if_writable(tmp_path: Path) -> None:
     assert find_cache_root() == tmp_path / "engine" / "__pycache__"
     assert not is_cache_complete()
 
 
-def test_what_a_wheel_brought_comes_first(tmp_path: Path) -> None:
+def test_precompiled_code_from_a_wheel_takes_precedence(tmp_path: Path) -> None:
     (tmp_path / "engine" / "machine_code").mkdir(parents=True)
     (tmp_path / "engine" / "machine_code" / compute_marker_name()).touch()
     assert find_cache_root() == tmp_path / "engine" / "machine_code"
     assert is_cache_complete()
 
 
-def test_what_a_wheel_brought_for_other_sources_is_left_alone(tmp_path: Path) -> None:
+def test_precompiled_wheel_code_is_ignored_after_the_sources_change(tmp_path: Path) -> None:
     (tmp_path / "engine" / "machine_code").mkdir(parents=True)
     (tmp_path / "engine" / "machine_code" / compute_marker_name()).touch()
     (tmp_path / "engine" / "core").mkdir()
@@ -70,12 +70,12 @@ def test_what_a_wheel_brought_for_other_sources_is_left_alone(tmp_path: Path) ->
     assert find_cache_root() == tmp_path / "engine" / "__pycache__"
 
 
-def test_a_read_only_installation_keeps_it_in_the_users_cache(tmp_path: Path) -> None:
+def test_read_only_installation_uses_the_user_cache_folder(tmp_path: Path) -> None:
     blocked(tmp_path / "engine" / "__pycache__")
     assert find_cache_root() == tmp_path / "home" / ".cache" / "posting-engine"
 
 
-def test_without_a_home_it_is_kept_among_temporary_files_for_this_user_alone(tmp_path: Path) -> None:
+def test_cache_falls_back_to_a_private_temp_folder_without_a_home(tmp_path: Path) -> None:
     blocked(tmp_path / "engine" / "__pycache__")
     blocked(tmp_path / "home")
     assert find_cache_root() == tmp_path / f"posting-engine-{os.getuid()}"
@@ -92,12 +92,12 @@ def test_a_temporary_folder_that_others_can_write_to_is_not_trusted(tmp_path: Pa
     assert find_cache_root().stat().st_mode & 0o777 == 0o700
 
 
-def test_a_folder_that_is_told_wins(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_numba_cache_dir_overrides_the_cache_location(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("NUMBA_CACHE_DIR", str(tmp_path / "told"))
     assert find_cache_root() == tmp_path / "told"
 
 
-def test_a_home_that_cannot_be_looked_into_has_none(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_inaccessible_user_cache_folder_is_skipped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """As another user's; not even the superuser can look into a folder whose name is too long."""
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / ("x" * 300)))
     assert find_cache_root() == tmp_path / "engine" / "__pycache__"

@@ -25,7 +25,7 @@ def logged(state: State, chain: PlannedTransaction) -> TransactionState:
 
 
 @pytest.mark.parametrize("kind", [Kind.COMMIT, Kind.RELEASE])
-def test_who_ends_a_hold_says_so_only_once_every_group_has(kind: Kind) -> None:
+def test_reservation_end_is_reported_only_after_every_group_frees_the_money(kind: Kind) -> None:
     """What it frees, or brings, may be needed at once: by who pays the money back, for one."""
     chain = CHAINS[kind]
     told = logged(State.POSTED, chain)
@@ -37,7 +37,7 @@ def test_who_ends_a_hold_says_so_only_once_every_group_has(kind: Kind) -> None:
 
 
 @given(st.lists(st.tuples(st.integers(0, 1023), st.integers(0, 1023)), max_size=9), st.data())
-def test_digests_of_a_batch_are_those_of_its_chains(pairs: list[tuple[int, int]], data: st.DataObject) -> None:
+def test_batched_digests_equal_per_transaction_digests(pairs: list[tuple[int, int]], data: st.DataObject) -> None:
     packed = data.draw(st.binary(min_size=128 * len(pairs), max_size=128 * len(pairs)))
     sides = np.array(pairs, np.uint16).reshape(-1, 2)
     chains = [

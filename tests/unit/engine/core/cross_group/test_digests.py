@@ -9,7 +9,7 @@ from engine.core.cross_group.plan import DIGEST_BYTES, DIGEST_PERSON, LegGroups,
 
 
 @pytest.mark.parametrize("count", [0, 1, 2, LANES - 1, LANES, LANES + 1, 5 * LANES + 7])
-def test_digests_in_lanes_are_those_of_the_library(count: int) -> None:
+def test_vectorized_digests_match_hashlib_blake2b(count: int) -> None:
     messages = np.random.default_rng(count).integers(0, 1 << 64, (count, HEAD_WORDS + ROW_WORDS), np.uint64)
     digests = np.zeros((count, 2), np.uint64)
     heads, rows = messages[:, :HEAD_WORDS].copy(), messages[:, HEAD_WORDS:].copy()
@@ -22,7 +22,7 @@ def test_digests_in_lanes_are_those_of_the_library(count: int) -> None:
 
 
 @pytest.mark.parametrize("count", [1, 7, 8, 100])
-def test_a_few_chains_and_many_have_the_digests_of_their_plans(count: int) -> None:
+def test_batched_digests_match_plan_digests_for_any_batch_size(count: int) -> None:
     source = np.random.default_rng(count)
     words = source.integers(0, 1 << 64, (count, 16), np.uint64)
     words[:, 15] &= np.uint64(0xFFFF_FFFF_00FF_FFFF)  # no flags: a chain of one leg each

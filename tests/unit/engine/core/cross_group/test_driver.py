@@ -52,46 +52,46 @@ def test_a_chain_in_one_group_is_decided_at_once() -> None:
     assert next_steps(LOCAL, {}) == (StepCommand(Step.DECIDE, B, LOCAL),)
 
 
-def test_a_group_that_answered_is_not_asked_again() -> None:
+def test_prepare_is_not_resent_to_a_group_that_responded() -> None:
     assert steps(WIDE, {A: logged(State.RESERVED, WIDE)}) == [(Step.RESERVE, C)]
 
 
-def test_the_secured_amounts_are_decided_each_leg_by_the_least() -> None:
+def test_decision_uses_the_smallest_prepared_amount_for_each_leg() -> None:
     states = {A: TransactionState(WIDE, State.RESERVED, (20, 30)), C: TransactionState(WIDE, State.RESERVED, (30, 10))}
     assert next_steps(WIDE, states) == (StepCommand(Step.DECIDE, B, WIDE, (20, 10)),)
 
 
-def test_a_refusal_is_carried_to_the_decider() -> None:
+def test_participant_refusal_sends_an_abort_to_the_coordinator() -> None:
     states = {A: refused(WIDE, leg=1), C: logged(State.RESERVED, WIDE)}
     assert next_steps(WIDE, states) == (StepCommand(Step.ABORT, B, WIDE, reason=Outcome.INSUFFICIENT_FUNDS, leg=1),)
 
 
-def test_what_was_decided_is_committed_where_it_is_reserved() -> None:
+def test_decided_amount_is_committed_in_the_prepared_group() -> None:
     states = {A: logged(State.RESERVED), B: TransactionState(PLAIN, State.POSTED, (20,))}
     assert next_steps(PLAIN, states) == (StepCommand(Step.COMMIT, A, PLAIN, (20,)),)
 
 
-def test_a_decided_hold_is_marked() -> None:
+def test_decided_reservation_sends_a_hold_step_to_the_participant() -> None:
     assert steps(HOLD, {A: logged(State.RESERVED, HOLD), B: logged(State.HELD, HOLD)}) == [(Step.HOLD, A)]
 
 
-def test_a_tombstone_releases() -> None:
+def test_coordinator_tombstone_releases_prepared_participants() -> None:
     states = {A: logged(State.RESERVED, WIDE), B: refused(WIDE, State.TOMBSTONE), C: logged(State.COMMITTED, WIDE)}
     assert steps(WIDE, states) == [(Step.RELEASE, A)]
 
 
-def test_nothing_is_sent_when_all_is_done() -> None:
+def test_finished_transaction_needs_no_further_steps() -> None:
     assert steps(PLAIN, {A: logged(State.COMMITTED), B: logged(State.POSTED)}) == []
     assert steps(HOLD, {A: logged(State.HELD, HOLD), B: logged(State.HELD, HOLD)}) == []
 
 
-def test_an_expired_hold_tells_the_others_what_it_gave_back() -> None:
+def test_expiry_sends_the_released_amount_to_the_participants() -> None:
     expired = TransactionState(HOLD, State.HELD, (30,), reservations=(ReservationState(State.EXPIRED, 0, 25),))
     states = {A: logged(State.HELD, HOLD), B: expired}
     assert next_steps(HOLD, states) == (StepCommand(Step.EXPIRE, A, HOLD, given_back=(25,)),)
 
 
-def test_a_router_that_finds_a_chain_ended_asks_the_decider_how() -> None:
+def test_router_queries_the_coordinator_if_a_participant_already_committed() -> None:
     assert steps(PLAIN, {A: logged(State.COMMITTED)}) == [(Step.ASK, B)]
 
 
@@ -105,7 +105,7 @@ def test_an_abandoned_plan_is_aborted_in_case_the_coordinator_has_lost_its_refus
 # ---- deadlines ----
 
 
-def test_only_the_courier_of_a_reservation_aborts_by_deadline() -> None:
+def test_only_a_prepared_group_recovery_worker_aborts_an_overdue_chain() -> None:
     states = {A: logged(State.RESERVED, WIDE)}
     assert steps(WIDE, states, DriverContext(A, is_overdue=True)) == [(Step.ABORT, B)]
     assert steps(WIDE, states, DriverContext(A)) == [(Step.RESERVE, C)]
@@ -120,16 +120,16 @@ def test_a_recovery_worker_aborts_with_the_refusal_that_a_group_has_proven() -> 
     assert (command.step, command.reason, command.leg) == (Step.ABORT, Outcome.CREDIT_LIMIT_EXCEEDED, 1)
 
 
-def test_two_groups_always_end_forward() -> None:
+def test_overdue_two_group_transaction_is_decided_not_aborted() -> None:
     assert steps(PLAIN, {A: logged(State.RESERVED)}, DriverContext(A, is_overdue=True)) == [(Step.DECIDE, B)]
 
 
-def test_what_is_reserved_everywhere_is_decided_however_late() -> None:
+def test_fully_prepared_chain_is_decided_even_if_overdue() -> None:
     states = {A: logged(State.RESERVED, WIDE), C: logged(State.RESERVED, WIDE)}
     assert steps(WIDE, states, DriverContext(A, is_overdue=True)) == [(Step.DECIDE, B)]
 
 
-def test_a_courier_asks_for_a_hold_only_when_it_is_due() -> None:
+def test_recovery_worker_queries_a_reservation_only_after_its_deadline() -> None:
     states = {A: logged(State.HELD, HOLD)}
     assert steps(HOLD, states, DriverContext(A)) == []
     assert steps(HOLD, states, DriverContext(A, is_overdue=True)) == [(Step.ASK, B)]
@@ -141,25 +141,25 @@ OTHER_PLAN = laid_out(row(), sides=((C, B),))
 OTHER_BODY = laid_out(row(amount=31), sides=((A, B),))
 
 
-def test_a_plan_on_record_is_driven_and_the_own_one_is_not() -> None:
+def test_driver_follows_the_logged_plan_instead_of_its_own() -> None:
     orders = next_steps(OTHER_PLAN, {B: logged(State.POSTED)})
     assert [(order.step, order.group, order.transaction) for order in orders] == [(Step.COMMIT, A, PLAIN)]
 
 
-def test_a_reservation_of_a_plan_that_the_decider_does_not_name_is_released() -> None:
+def test_prepare_under_a_plan_the_coordinator_did_not_log_is_released() -> None:
     states = {B: logged(State.POSTED), C: logged(State.RESERVED, OTHER_PLAN), A: logged(State.COMMITTED)}
     orders = next_steps(OTHER_PLAN, states)
     assert [(order.step, order.group, order.transaction) for order in orders] == [(Step.RELEASE, C, OTHER_PLAN)]
 
 
-def test_another_body_on_record_is_a_refusal_to_carry() -> None:
+def test_id_conflict_in_a_participant_sends_an_abort_to_the_coordinator() -> None:
     elsewhere = laid_out(row(amount=31, credit="carol"), sides=((A, C),))
     orders = next_steps(elsewhere, {A: logged(State.COMMITTED)})
     abort = StepCommand(Step.ABORT, C, elsewhere, reason=Outcome.ID_REUSED_WITH_DIFFERENT_CREDIT_ACCOUNT)
     assert abort in orders
 
 
-def test_of_two_bodies_under_one_id_the_one_on_record_is_decided_before_the_other_is_refused() -> None:
+def test_logged_transfer_is_decided_before_a_conflicting_one_is_refused() -> None:
     late = laid_out(row(amount=31), sides=((A, B),))
     on_record = {A: logged(State.RESERVED)}
     assert [(order.step, order.transaction) for order in next_steps(late, on_record)] == [(Step.DECIDE, PLAIN)]
@@ -168,7 +168,7 @@ def test_of_two_bodies_under_one_id_the_one_on_record_is_decided_before_the_othe
     assert [(order.step, order.transaction) for order in next_steps(late, turned_down)] == [(Step.ABORT, PLAIN)]
 
 
-def test_two_bodies_that_each_have_a_group_of_the_other_are_refused() -> None:
+def test_deadlocked_conflicting_transfers_are_both_aborted() -> None:
     one, other = (laid_out(row(amount=amount), row("t2"), sides=((A, C), (B, C))) for amount in (30, 31))
     states = {A: logged(State.RESERVED, one), B: logged(State.RESERVED, other)}
     assert [(order.step, order.transaction) for order in next_steps(one, states)] == [
@@ -177,7 +177,7 @@ def test_two_bodies_that_each_have_a_group_of_the_other_are_refused() -> None:
     ]
 
 
-def test_a_chain_that_has_the_id_as_a_leg_is_left_to_its_own_drivers() -> None:
+def test_driver_aborts_only_its_own_transfer_if_another_chain_uses_the_id() -> None:
     whole = laid_out(row("first"), row("t1"), sides=((A, B), (A, B)))
     orders = next_steps(PLAIN, {A: logged(State.RESERVED, whole)})
     assert [(order.step, order.group, order.transaction) for order in orders] == [(Step.ABORT, B, PLAIN)]
@@ -186,46 +186,46 @@ def test_a_chain_that_has_the_id_as_a_leg_is_left_to_its_own_drivers() -> None:
 # ---- what callers are told ----
 
 
-def test_a_groups_own_refusal_is_not_told() -> None:
+def test_participant_refusal_is_reported_only_after_the_coordinator_aborts() -> None:
     assert reportable_decision(PLAIN, {A: refused(PLAIN)}) is None
     told = reportable_decision(PLAIN, {A: refused(PLAIN), B: refused(PLAIN, State.TOMBSTONE)})
     assert told is not None
     assert leg_outcomes(PLAIN, told) == (Outcome.INSUFFICIENT_FUNDS,)
 
 
-def test_a_posted_transfer_is_told_before_its_debit_is_committed() -> None:
+def test_posted_transfer_is_reported_before_its_debit_is_committed() -> None:
     posted = logged(State.POSTED)
     assert reportable_decision(PLAIN, {A: logged(State.RESERVED), B: posted}) == posted
     assert reportable_decision(PLAIN, {A: logged(State.COMMITTED), B: posted}) == posted
 
 
-def test_a_chain_is_told_once_every_credit_is_posted() -> None:
+def test_chain_is_reported_only_after_every_credit_is_posted() -> None:
     both = laid_out(row("t"), row("t.1"), sides=((A, C), (A, B)))
     decided = {A: logged(State.RESERVED, both), B: logged(State.POSTED, both)}
     assert reportable_decision(both, decided | {C: logged(State.RESERVED, both)}) is None
     assert reportable_decision(both, decided | {C: logged(State.COMMITTED, both)}) is not None
 
 
-def test_a_hold_is_told_once_it_is_marked_everywhere() -> None:
+def test_reservation_is_reported_only_after_every_group_holds_it() -> None:
     held = logged(State.HELD, HOLD)
     assert reportable_decision(HOLD, {A: logged(State.RESERVED, HOLD), B: held}) is None
     assert reportable_decision(HOLD, {A: held, B: held}) == held
 
 
-def test_another_plan_of_the_body_answers_for_it() -> None:
+def test_outcome_of_the_same_transfer_under_another_plan_is_reported() -> None:
     told = reportable_decision(OTHER_PLAN, {A: logged(State.COMMITTED), B: logged(State.POSTED)})
     assert told is not None
     assert leg_outcomes(OTHER_PLAN, told) == (Outcome.POSTED,)
 
 
-def test_another_body_is_told_as_a_conflict_from_the_decider_alone() -> None:
+def test_id_conflict_is_reported_only_from_the_coordinator_record() -> None:
     assert reportable_decision(OTHER_BODY, {A: logged(State.RESERVED)}) is None
     told = reportable_decision(OTHER_BODY, {B: logged(State.POSTED)})
     assert told is not None
     assert leg_outcomes(OTHER_BODY, told) == (Outcome.ID_REUSED_WITH_DIFFERENT_AMOUNT,)
 
 
-def test_what_another_body_was_refused_for_hears_the_reason_that_a_group_had_for_it() -> None:
+def test_own_logged_refusal_is_reported_if_the_conflicting_chain_lost_the_id() -> None:
     single = laid_out(row("t.1", kind=Kind.RELEASE, followed="t"), sides=((A, B),))
     chain = laid_out(row("t"), row("t.1", kind=Kind.RELEASE, followed="t"), sides=((A, B), (A, B)))
     conflict = refused(chain, State.TOMBSTONE, Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN, leg=1)
@@ -235,7 +235,7 @@ def test_what_another_body_was_refused_for_hears_the_reason_that_a_group_had_for
     assert reportable_decision(single, {A: own, B: conflict._replace(reason=Outcome.INSUFFICIENT_FUNDS)}) != own
 
 
-def test_the_failed_leg_says_why_and_the_others_that_the_chain_failed() -> None:
+def test_failing_leg_gets_the_reason_and_other_legs_get_chain_failed() -> None:
     told = reportable_decision(
         WIDE, {A: logged(State.RELEASED, WIDE), B: refused(WIDE, leg=1), C: refused(WIDE, State.TOMBSTONE)}
     )
@@ -243,7 +243,7 @@ def test_the_failed_leg_says_why_and_the_others_that_the_chain_failed() -> None:
     assert leg_outcomes(WIDE, told) == (Outcome.CHAIN_FAILED, Outcome.INSUFFICIENT_FUNDS)
 
 
-def test_a_refused_chain_burns_its_ids_in_every_group_before_its_caller_is_told() -> None:
+def test_chain_refusal_is_recorded_in_every_group_before_it_is_reported() -> None:
     known = {A: refused(WIDE, leg=0), B: refused(WIDE, State.TOMBSTONE)}
     assert next_steps(WIDE, known) == (StepCommand(Step.ABORT, C, WIDE, reason=Outcome.INSUFFICIENT_FUNDS),)
     assert reportable_decision(WIDE, known) is None
@@ -252,7 +252,7 @@ def test_a_refused_chain_burns_its_ids_in_every_group_before_its_caller_is_told(
     assert leg_outcomes(WIDE, told) == (Outcome.INSUFFICIENT_FUNDS, Outcome.CHAIN_FAILED)
 
 
-def test_of_two_groups_that_refuse_the_first_leg_is_told() -> None:
+def test_earliest_failing_leg_gives_the_reason_if_two_groups_refuse() -> None:
     states = {A: refused(WIDE, leg=1), C: refused(WIDE, leg=0, reason=Outcome.DEBIT_ACCOUNT_FROZEN)}
     assert next_steps(WIDE, states) == (StepCommand(Step.ABORT, B, WIDE, reason=Outcome.DEBIT_ACCOUNT_FROZEN),)
 
@@ -261,7 +261,7 @@ TURNED = laid_out(row(), sides=((A, B),), decider=A)
 """The body of `PLAIN`, which A decides."""
 
 
-def test_plans_of_one_body_that_wait_for_each_others_deciders_are_refused_for_the_reason_on_record() -> None:
+def test_deadlocked_plans_of_one_transfer_report_the_logged_refusal() -> None:
     states = {A: logged(State.RELEASED), B: refused(TURNED, reason=Outcome.FOLLOWED_MISSING)}
     for own in (PLAIN, TURNED):
         told = reportable_decision(own, states)
@@ -270,12 +270,12 @@ def test_plans_of_one_body_that_wait_for_each_others_deciders_are_refused_for_th
         assert steps(own, states) == []
 
 
-def test_of_several_reasons_on_record_that_of_the_lowest_group_is_told() -> None:
+def test_lowest_group_refusal_is_reported_if_several_are_logged() -> None:
     states = {A: refused(PLAIN, reason=Outcome.FOLLOWED_MISSING), B: refused(TURNED)}
     assert [reportable_decision(own, states) for own in (PLAIN, TURNED)] == [states[A]] * 2
 
 
-def test_plans_that_wait_for_each_other_and_were_only_given_back_were_aborted() -> None:
+def test_deadlocked_plans_without_a_refusal_are_released_and_aborted() -> None:
     states = {A: logged(State.RESERVED), B: logged(State.RESERVED, TURNED)}
     assert steps(PLAIN, states) == [(Step.RELEASE, A), (Step.RELEASE, B)]
     for own in (PLAIN, TURNED):
@@ -284,18 +284,18 @@ def test_plans_that_wait_for_each_other_and_were_only_given_back_were_aborted() 
         assert leg_outcomes(own, told) == (Outcome.CHAIN_ABORTED,)
 
 
-def test_a_plan_that_took_effect_is_told_though_another_coordinator_missed_what_it_follows() -> None:
+def test_posted_plan_wins_over_an_original_missing_refusal_of_another_plan() -> None:
     missed = refused(TURNED, State.TOMBSTONE, Outcome.FOLLOWED_MISSING)
     states = {A: missed, B: logged(State.POSTED, LOCAL)}
     assert [reportable_decision(own, states) for own in (TURNED, LOCAL)] == [states[B]] * 2
 
 
-def test_nothing_is_told_while_one_decider_may_still_decide() -> None:
+def test_no_outcome_is_reported_while_a_coordinator_can_still_decide() -> None:
     assert reportable_decision(PLAIN, {B: refused(TURNED)}) is None
     assert reportable_decision(TURNED, {B: refused(TURNED)}) is None
 
 
-def test_a_plan_that_waits_for_a_group_that_has_refused_another_one_is_refused_for_the_same_reason() -> None:
+def test_plan_blocked_by_a_refused_plan_is_refused_for_the_same_reason() -> None:
     """What it follows was found late, and names a third group as its coordinator."""
     own = laid_out(row(), sides=((A, B),), decider=C)
     states = {A: refused(PLAIN, reason=Outcome.FOLLOWED_MISSING), B: logged(State.RESERVED, own)}
@@ -310,7 +310,7 @@ MOVED = 3
 """A group that has taken over accounts."""
 
 
-def test_what_was_decided_is_committed_though_its_decider_looks_for_accounts_in_a_new_group() -> None:
+def test_decided_chain_is_committed_after_resharding_changes_its_plan() -> None:
     """The third group has not heard of that: what it reserved was counted, and must not be given back."""
     reread = laid_out(row("t"), row("t.1"), sides=((MOVED, B), (C, B)))
     states = {
@@ -324,7 +324,7 @@ def test_what_was_decided_is_committed_though_its_decider_looks_for_accounts_in_
     assert next_steps(WIDE, states) == (StepCommand(Step.RELEASE, C, WIDE),)
 
 
-def test_what_one_group_reads_anew_before_its_decider_does_is_not_told_as_aborted() -> None:
+def test_plan_remapped_by_only_one_group_is_not_reported_as_aborted() -> None:
     own, reread = (laid_out(row("t"), row("t.1"), sides=((B, home), (A, B))) for home in (A, MOVED))
     assert reportable_decision(own, {A: logged(State.COMMITTED, reread), B: logged(State.POSTED, own)}) is None
     both = dict.fromkeys((A, MOVED), logged(State.COMMITTED, reread)) | {B: logged(State.POSTED, reread)}

@@ -39,30 +39,30 @@ def chain(found: PlannedTransaction | PlanFault) -> PlannedTransaction:
     return found
 
 
-def test_the_last_credit_account_decides() -> None:
+def test_group_of_the_last_credit_account_is_the_coordinator() -> None:
     one = chain(plan_transaction(linked(row("t"), row("t.1")), [LegGroups(A, B), LegGroups(B, C)]))
     assert (one.coordinator, one.groups, one.participants) == (C, (A, B, C), (A, B))
 
 
-def test_the_decider_takes_part_where_no_leg_runs() -> None:
+def test_coordinator_is_included_even_if_it_runs_no_leg() -> None:
     original = {0: OriginalPlacement(LegGroups(A, C), B)}
     one = chain(plan_transaction(row(kind=Kind.REVERSE, followed="x"), [LegGroups(A, C)], original))
     assert (one.coordinator, one.groups) == (B, (A, B, C))
 
 
-def test_a_chain_in_one_group_crosses_nothing() -> None:
+def test_single_group_chain_is_not_cross_group_and_has_no_participants() -> None:
     one = chain(plan_transaction(row(), [LegGroups(B, B)]))
     assert not one.is_cross_group
     assert (one.groups, one.participants) == ((B,), ())
 
 
-def test_a_follower_takes_its_originals_sides_and_decider_whatever_the_map_says() -> None:
+def test_dependent_transfer_inherits_the_groups_and_coordinator_of_the_original() -> None:
     original = {0: OriginalPlacement(LegGroups(A, B), C)}
     one = chain(plan_transaction(row(kind=Kind.COMMIT, followed="h"), [LegGroups(B, A)], original))
     assert one.plan == TransactionPlan((LegGroups(A, B),), C)
 
 
-def test_a_follower_is_reserved_first_where_it_would_be_refused_as_missing() -> None:
+def test_dependent_transfer_prepares_first_in_the_group_that_could_refuse_it() -> None:
     follower = row(kind=Kind.COMMIT, followed="h")
     one = chain(plan_transaction(follower, [LegGroups(A, C)], {0: OriginalPlacement(LegGroups(A, C), B)}))
     alone = chain(plan_in_one_group(follower, [LegGroups(A, C)]))
@@ -70,19 +70,19 @@ def test_a_follower_is_reserved_first_where_it_would_be_refused_as_missing() -> 
     assert alone.groups == (C,)
 
 
-def test_a_chain_without_followers_is_reserved_everywhere_at_once() -> None:
+def test_chain_without_dependent_transfers_prepares_all_groups_in_parallel() -> None:
     one = chain(plan_transaction(linked(row("t"), row("t.1")), [LegGroups(A, B), LegGroups(B, C)]))
     assert one.first_participants == one.participants
 
 
-def test_money_arrives_where_a_transfer_credits_or_a_reversal_gives_back() -> None:
+def test_credited_groups_cover_post_credit_sides_and_reversal_debit_sides() -> None:
     legs = (row("a"), row("b", kind=Kind.RESERVE), row("c", kind=Kind.REVERSE, followed="x"))
     one = laid_out(*legs, sides=((A, B), (A, C), (3, 4)), decider=5)
     assert one.credited_groups == {B, 3}
     assert one.reservation_legs == (1,)
 
 
-def test_two_deciders_of_originals_are_a_fault() -> None:
+def test_chain_whose_originals_have_different_coordinators_is_a_fault() -> None:
     rows = linked(row("a", kind=Kind.COMMIT, followed="h"), row("b", kind=Kind.COMMIT, followed="i"))
     originals = {0: OriginalPlacement(LegGroups(A, B), B), 1: OriginalPlacement(LegGroups(A, C), C)}
     assert plan_transaction(rows, [LegGroups(A, B), LegGroups(A, C)], originals) is PlanFault.CHAIN_OF_SEVERAL_DECIDERS
@@ -94,7 +94,7 @@ def test_too_many_legs_are_a_fault() -> None:
     assert plan_transaction(rows, sides) is PlanFault.CHAIN_TOO_LONG
 
 
-def test_the_bound_of_groups_counts_the_decider() -> None:
+def test_group_limit_per_transaction_includes_the_coordinator() -> None:
     def over(groups: int) -> PlannedTransaction | PlanFault:
         sides = [LegGroups(group, group) for group in range(groups)]
         return plan_transaction(linked(*[row(f"t{group}") for group in range(groups)]), sides)
@@ -103,7 +103,7 @@ def test_the_bound_of_groups_counts_the_decider() -> None:
     assert over(TRANSACTION_GROUPS_MAX + 1) is PlanFault.CHAIN_OVER_TOO_MANY_GROUPS
 
 
-def test_an_account_of_no_group_is_a_fault() -> None:
+def test_account_in_an_unknown_group_is_a_fault() -> None:
     assert plan_transaction(row(), [LegGroups(A, GROUPS_MAX)]) is PlanFault.GROUP_UNKNOWN
 
 
@@ -114,7 +114,7 @@ def test_an_ordinary_chain_across_groups_cannot_take_all_that_is_left() -> None:
     assert isinstance(plan_transaction(leg, [LegGroups(A, B)]), PlannedTransaction)
 
 
-def test_the_digest_names_bodies_and_plan_and_nothing_else() -> None:
+def test_digest_depends_only_on_the_transfer_fields_and_the_plan() -> None:
     one = build_transaction(row(), TransactionPlan((LegGroups(A, B),), B))
     assert build_transaction(row(), TransactionPlan((LegGroups(A, B),), B), first=A).digest == one.digest
     others = [
@@ -132,7 +132,9 @@ def test_the_digest_names_bodies_and_plan_and_nothing_else() -> None:
     st.integers(0, GROUPS_MAX - 1),
     st.data(),
 )
-def test_a_chain_is_the_same_after_its_bytes(sides: list[tuple[int, int]], decider: int, data: st.DataObject) -> None:
+def test_transaction_round_trips_through_its_encoding(
+    sides: list[tuple[int, int]], decider: int, data: st.DataObject
+) -> None:
     rows = data.draw(st.binary(min_size=128 * len(sides), max_size=128 * len(sides)))
     one = build_transaction(rows, TransactionPlan(tuple(LegGroups(*side) for side in sides), decider))
     other = decode_transaction(encode_transaction(one))
@@ -140,7 +142,7 @@ def test_a_chain_is_the_same_after_its_bytes(sides: list[tuple[int, int]], decid
     assert (len(encode_transaction(one)) - len(rows)) % 8 == 0
 
 
-def test_damaged_bytes_are_not_a_chain() -> None:
+def test_decoding_a_corrupt_transaction_raises() -> None:
     good = encode_transaction(laid_out(row("a"), row("b"), sides=((A, B), (B, C))))
     header = (good[:4] + b"\0\0" + good[6:], "0 legs")
     group = (good[:8] + b"\xff\xff" + good[10:], "group 65535")
@@ -156,7 +158,7 @@ def test_damaged_bytes_are_not_a_chain() -> None:
             decode_transaction(data)
 
 
-def test_sides_follow_the_map() -> None:
+def test_accounts_are_located_by_the_slot_map() -> None:
     seed, group_of_slot = 7, np.zeros(SLOTS, np.uint16)
     group_of_slot[compute_account_slot(b"bob".ljust(16, b"\0"), seed)] = 5
     packed = row() + row(debit="bob", credit="alice")
@@ -164,13 +166,13 @@ def test_sides_follow_the_map() -> None:
     assert locate_accounts(as_words(bytearray(packed)), group_of_slot, seed).tolist() == [[0, 5], [5, 0]]
 
 
-def test_chains_of_a_batch_begin_where_nothing_links() -> None:
+def test_chain_starts_are_found_from_the_linked_flags() -> None:
     packed = row("a") + linked(row("b"), row("b.1"), row("b.2")) + row("c")
     assert chain_starts(as_words(packed)).tolist() == [0, 1, 4]
     assert chain_starts(np.empty((0, 16), np.uint64)).tolist() == []
 
 
-def test_bodies_are_what_the_caller_sent() -> None:
+def test_stored_rows_convert_back_to_the_requested_rows() -> None:
     asked = linked(row("a", code=3, timeout_s=9, kind=Kind.RESERVE), row("b", effective_at=5))
     stored = as_words(asked).copy()
     stored[:, 13] = 1_700_000_000_000_000_000
@@ -194,12 +196,12 @@ OTHER_FIELDS = {
 
 
 @pytest.mark.parametrize("outcome", OTHER_FIELDS, ids=lambda outcome: outcome.name)
-def test_a_conflict_names_the_field(outcome: Outcome) -> None:
+def test_id_conflict_outcome_names_the_differing_field(outcome: Outcome) -> None:
     own, other = laid_out(row(), sides=((A, B),)), laid_out(OTHER_FIELDS[outcome], sides=((A, B),))
     assert conflict_outcomes(own, other) == (outcome,)
 
 
-def test_numbers_of_any_size_are_compared_as_numbers() -> None:
+def test_id_conflict_check_compares_very_large_values_exactly() -> None:
     top = {"amount": (1 << 127) - 1, "effective_at": (1 << 64) - 2}
     own = laid_out(row(**top), sides=((A, B),))
     for changed, outcome in (
@@ -210,26 +212,26 @@ def test_numbers_of_any_size_are_compared_as_numbers() -> None:
         assert conflict_outcomes(own, laid_out(row(**top | changed), sides=((A, B),))) == (outcome,)
 
 
-def test_conflicts_come_in_the_order_of_the_single_group() -> None:
+def test_cross_group_conflict_precedence_matches_the_single_group_order() -> None:
     golden = (TESTS / "golden" / "core_conflicts.txt").read_text().split()
     across = [*(outcome.name for outcome in OTHER_FIELDS), "ID_REUSED_WITH_DIFFERENT_CHAIN"]
     assert across == [name for name in golden if name != "ID_REUSED_WITH_DIFFERENT_EXPECTED_VERSION"]
 
 
-def test_the_first_field_that_differs_is_named() -> None:
+def test_id_conflict_names_the_first_of_several_differing_fields() -> None:
     own = laid_out(row(), sides=((A, B),))
     other = laid_out(row(amount=1, code=4, credit="carol"), sides=((A, B),))
     assert conflict_outcomes(own, other) == (Outcome.ID_REUSED_WITH_DIFFERENT_CREDIT_ACCOUNT,)
 
 
-def test_a_leg_in_another_chain_conflicts_by_its_chain_alone() -> None:
+def test_identical_leg_in_another_chain_is_a_different_chain_conflict() -> None:
     whole = laid_out(row("a"), row("b"), sides=((A, B), (A, B)))
     alone = laid_out(row("a"), sides=((A, B),))
     assert conflict_outcomes(alone, whole) == (Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN,)
     assert conflict_outcomes(whole, alone) == (Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN, Outcome.CHAIN_FAILED)
 
 
-def test_a_chain_that_is_merely_followed_is_told_from_one_that_has_taken_an_id() -> None:
+def test_chain_with_the_original_is_distinguished_from_one_that_reuses_an_id() -> None:
     original = laid_out(row("r1", kind=Kind.RESERVE), row("r2"), sides=((0, 1), (0, 1)))
     follower = laid_out(row("f1"), row("f2", followed="r1", kind=Kind.COMMIT), sides=((0, 0), (0, 0)))
     taken = laid_out(row("f2"), row("r1"), sides=((0, 1), (0, 1)))

@@ -75,7 +75,9 @@ def silent_in(**said: str) -> set[int]:
 
 
 @pytest.mark.parametrize(("decider", "other", "ending", "by", "waits"), rows(TABLE))
-def test_what_two_groups_say_is_told_as_one_answer(decider: str, other: str, ending: str, by: str, waits: str) -> None:
+def test_records_of_two_groups_resolve_to_one_outcome(
+    decider: str, other: str, ending: str, by: str, waits: str
+) -> None:
     said = {DECIDER: decider, OTHER: other}
     words = [GroupRecord(group, DECIDER, WORDS[one]) for group, one in said.items() if one in WORDS]
     found = resolve_outcome(words, silent_in(decider=decider, other=other))
@@ -87,7 +89,9 @@ def test_what_two_groups_say_is_told_as_one_answer(decider: str, other: str, end
 
 
 @pytest.mark.parametrize(("decider", "other", "state", "held_by", "waits"), rows(HOLDS))
-def test_a_reservation_is_told_as_it_stands(decider: str, other: str, state: str, held_by: str, waits: str) -> None:
+def test_reservation_state_is_resolved_from_the_records_of_both_groups(
+    decider: str, other: str, state: str, held_by: str, waits: str
+) -> None:
     groups = {"decider": DECIDER, "other": OTHER}
     said = {DECIDER: decider, OTHER: other}
     words = [
@@ -103,7 +107,7 @@ def test_a_reservation_is_told_as_it_stands(decider: str, other: str, state: str
     assert found.waits_for == groups.get(waits)
 
 
-def test_what_else_took_effect_under_the_same_id_is_named() -> None:
+def test_second_posted_transfer_with_the_same_id_is_reported() -> None:
     """Two bodies of one id that share no group can both post: whoever asks sees both."""
     two = [
         GroupRecord(0, 0, Outcome.POSTED, transfer_fields=b"5"),
@@ -113,18 +117,18 @@ def test_what_else_took_effect_under_the_same_id_is_named() -> None:
     assert not resolve_outcome([two[0], GroupRecord(1, 0, Outcome.POSTED, transfer_fields=b"5")]).other_posted
 
 
-def test_a_copy_of_the_past_holds_nothing() -> None:
+def test_inherited_journal_record_does_not_count_as_still_reserved() -> None:
     """A group took it over with a journal, and has none of the accounts."""
     expired = GroupRecord(1, 1, Outcome.POSTED, State.EXPIRED, homes=(0, 1))
     assert resolve_outcome([expired, GroupRecord(2, 1, Outcome.POSTED, State.HELD)]).still_reserved_index is None
 
 
-def test_groups_of_earlier_engines_decide_what_they_have_not_only_secured() -> None:
+def test_legacy_record_without_a_coordinator_is_final_unless_only_prepared() -> None:
     assert resolve_outcome([GroupRecord(0, None, Outcome.SECURED), GroupRecord(1, None, Outcome.POSTED)]).best == 1
     assert resolve_outcome([GroupRecord(0, None, Outcome.SECURED)]).certainty is OutcomeCertainty.OPEN
 
 
-def test_whoever_was_answered_is_told_the_same_later() -> None:
+def test_lookup_outcome_always_matches_the_outcome_the_driver_reported() -> None:
     """By all that two groups may have on record of one chain."""
     chain, compared = laid_out(row(), row("t.1"), sides=((OTHER, DECIDER),) * 2), 0
     stored = {State.RESERVED: Outcome.SECURED, State.RELEASED: Outcome.UNSPECIFIED}

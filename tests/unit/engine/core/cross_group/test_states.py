@@ -40,18 +40,18 @@ def logged(state: State, chain: PlannedTransaction = POST) -> TransactionState |
 
 
 @pytest.mark.parametrize(("state", "step"), list(product(State, Step)), ids=lambda each: each.name)
-def test_a_step_that_the_table_does_not_have_is_ignored(state: State, step: Step) -> None:
+def test_step_outside_the_transition_table_is_ignored(state: State, step: Step) -> None:
     order = StepCommand(step, A, HOLD, (30,), (0,))
     assert is_accepted(logged(state, HOLD), order) == ((state, step) in NEXT_STATE)
 
 
-def test_the_table_for_the_kernel_is_the_same() -> None:
+def test_kernel_transition_table_matches_the_python_table() -> None:
     table = build_transition_table()
     found = {(State(state), Step(step)): State(table[state, step]) for state, step in np.argwhere(table)}
     assert found == dict(NEXT_STATE)
 
 
-def test_final_states_hear_nothing() -> None:
+def test_final_states_have_no_outgoing_transitions() -> None:
     going_on = {state for state, _ in NEXT_STATE}
     assert set(State) - going_on == {
         State.POSTED,
@@ -64,7 +64,7 @@ def test_final_states_hear_nothing() -> None:
     }
 
 
-def test_every_end_of_a_hold_has_its_refusal() -> None:
+def test_every_reservation_end_state_has_a_refusal_outcome() -> None:
     assert set(NEXT_RESERVATION_STATE.values()) == set(ENDED_RESERVATION_OUTCOMES)
 
 
@@ -74,7 +74,7 @@ def test_a_step_of_another_plan_is_ignored(step: Step) -> None:
     assert not is_accepted(logged(State.RESERVED, HOLD), StepCommand(step, A, other, (30,)))
 
 
-def test_a_reservation_becomes_what_was_decided() -> None:
+def test_commit_replaces_the_prepared_amount_with_the_decided_amount() -> None:
     reserved = next_state(None, StepCommand(Step.RESERVE, A, POST), LegValidation(amounts=(30,)))
     assert (reserved.state, reserved.amounts) == (State.RESERVED, (30,))
     committed = next_state(reserved, StepCommand(Step.COMMIT, A, POST, (20,)), LegValidation())
@@ -82,12 +82,12 @@ def test_a_reservation_becomes_what_was_decided() -> None:
 
 
 @pytest.mark.parametrize("step", [Step.RESERVE, Step.DECIDE])
-def test_a_refusal_names_its_leg(step: Step) -> None:
+def test_refused_state_records_the_reason_and_the_failing_leg(step: Step) -> None:
     refused = next_state(None, StepCommand(step, B, MIXED), LegValidation(Outcome.INSUFFICIENT_FUNDS, 2))
     assert (refused.state, refused.reason, refused.leg) == (State.REFUSED, Outcome.INSUFFICIENT_FUNDS, 2)
 
 
-def test_a_tombstone_keeps_the_reason_that_was_carried() -> None:
+def test_tombstone_records_the_reason_and_leg_of_the_abort() -> None:
     order = StepCommand(Step.ABORT, B, MIXED, reason=Outcome.CHAIN_ABORTED, leg=1)
     tombstone = next_state(None, order, LegValidation())
     assert (tombstone.state, tombstone.reason, tombstone.leg) == (State.TOMBSTONE, Outcome.CHAIN_ABORTED, 1)
@@ -100,7 +100,7 @@ def test_a_decided_chain_with_reservations_is_held() -> None:
     assert took_effect(decided)
 
 
-def test_a_group_keeps_the_holds_of_its_own_legs() -> None:
+def test_group_tracks_reservations_only_for_its_own_legs() -> None:
     reserved = TransactionState(MIXED, State.RESERVED, (1, 2, 3))
     held = next_state(reserved, StepCommand(Step.HOLD, A, MIXED, (1, 2, 3)), LegValidation())
     assert held.reservations == (ReservationState(State.HELD, 2), ReservationState(State.NONE, 0))
@@ -108,7 +108,7 @@ def test_a_group_keeps_the_holds_of_its_own_legs() -> None:
     assert get_reservation(held, 1) == ReservationState(State.HELD, 2)
 
 
-def test_a_hold_expires_once() -> None:
+def test_second_expire_step_is_ignored() -> None:
     held = TransactionState(HOLD, State.HELD, (30,), reservations=(ReservationState(State.HELD, 30),))
     order = StepCommand(Step.EXPIRE, B, HOLD, given_back=(30,))
     expired = next_state(held, order, LegValidation())
@@ -116,7 +116,7 @@ def test_a_hold_expires_once() -> None:
     assert not is_accepted(expired, order)
 
 
-def test_a_hold_that_keeps_its_rest_goes_on_until_nothing_is_left() -> None:
+def test_keep_rest_reservation_stays_open_until_fully_committed() -> None:
     held = TransactionState(HOLD, State.HELD, (30,), reservations=(ReservationState(State.HELD, 30),))
     part = reduce_reservation(held, 0, Step.COMMIT, moved=10, keeps_rest=True)
     assert part.reservations == (ReservationState(State.HELD, 20),)
@@ -125,7 +125,7 @@ def test_a_hold_that_keeps_its_rest_goes_on_until_nothing_is_left() -> None:
     )
 
 
-def test_ends_of_a_hold_may_arrive_in_any_order() -> None:
+def test_release_can_arrive_before_an_earlier_partial_commit() -> None:
     held = TransactionState(HOLD, State.HELD, (30,), reservations=(ReservationState(State.HELD, 30),))
     last = reduce_reservation(held, 0, Step.RELEASE, given_back=20)
     assert last.reservations == (ReservationState(State.RELEASED, 10),)

@@ -89,7 +89,7 @@ def same(one: StepRecord | StepResponses, other: StepRecord | StepResponses) -> 
     return parts[: len(one)] == parts[len(one) :]
 
 
-def test_each_step_carries_the_time_that_its_group_must_know() -> None:
+def test_step_timestamp_is_derived_from_the_logged_group_states() -> None:
     words = {
         A: TransactionState(HOLDS, State.RESERVED, timestamp_ns=40),
         B: TransactionState(HOLDS, State.RESERVED, timestamp_ns=50),
@@ -108,7 +108,7 @@ def test_each_step_carries_the_time_that_its_group_must_know() -> None:
     assert step_time_ns(StepCommand(Step.HOLD, B, HOLDS), {}, 77) == 0
 
 
-def test_the_sizes_of_the_formats_are_for_ever() -> None:
+def test_step_format_sizes_are_pinned() -> None:
     assert [dtype.itemsize for dtype in (STEP, STEP_AMOUNT, STEP_RESPONSE, STEP_RESERVATION)] == [64, 40, 48, 40]
 
 
@@ -138,14 +138,14 @@ def test_the_bytes_of_version_3_are_pinned() -> None:
     assert same(decode_steps(record.rows, payload), record)
 
 
-def test_what_version_2_says_of_times_apart_is_not_read() -> None:
+def test_version_2_payload_ignores_the_timestamp_increment() -> None:
     record = decided_one_after_another()
     payload = bytearray(encode_steps(record))
     payload[0] = 2
     assert decode_steps(record.rows, bytes(payload)).steps["time"].tolist() == [50, 50, 50, 50, 60, 70, 70, 0]
 
 
-def test_batched_steps_are_read_alike_from_either_version() -> None:
+def test_batched_steps_decode_identically_from_compact_and_plain_payloads() -> None:
     record = runs_of_batched_steps()
     payload = encode_steps(record)
     assert same(decode_steps(record.rows.tobytes(), payload), record)
@@ -164,7 +164,7 @@ def test_steps_that_are_not_all_batched_stay_in_version_1() -> None:
     assert encode_steps(renamed) == encode_steps(renamed._replace(compact=False))
 
 
-def test_steps_come_back_as_they_were() -> None:
+def test_steps_round_trip_through_their_encoding() -> None:
     record = build_steps(ORDERS, TIMES)
     assert same(decode_steps(record.rows.tobytes(), encode_steps(record)), record)
     assert same(decode_steps(record.rows, encode_steps(record)), record)
@@ -181,7 +181,7 @@ def test_steps_carry_the_rows_and_amounts_that_their_group_needs() -> None:
     assert record.amounts.tolist() == [(2, 0, 20, 0, 0, 0), (5, 0, 6, 0, 3, 0), (9, 0, 30, 0, 0, 1 << 6)]
 
 
-def test_batched_steps_are_those_of_single_orders() -> None:
+def test_batch_built_steps_equal_steps_built_from_single_commands() -> None:
     chains = [laid_out(row(f"t{number}", amount=number + 1), sides=((A, B),)) for number in range(4)]
     rows, sides = as_words(b"".join(chain.rows for chain in chains)), np.array([(A, B)] * 4, np.uint16)
     orders = [StepCommand(Step.COMMIT, A, chain, (2,), (number,)) for number, chain in enumerate(chains)]
@@ -196,7 +196,7 @@ def test_batched_steps_are_those_of_single_orders() -> None:
     assert same(made, build_steps(orders))
 
 
-def test_steps_of_many_callers_are_joined_and_taken_apart() -> None:
+def test_step_records_can_be_joined_and_filtered() -> None:
     parts = [build_steps([order], [time_ns]) for order, time_ns in zip(ORDERS, TIMES, strict=True)]
     assert same(join_steps(parts), build_steps(ORDERS, TIMES))
     wanted = np.array([number % 2 == 0 for number in range(len(ORDERS))])
@@ -221,12 +221,12 @@ def spoiled(field: str, value: int) -> StepRecord:
         (build_steps(ORDERS)._replace(amounts=np.array([(1, 0, 0, 0, 0, 0)] * 2, STEP_AMOUNT)), "out of order"),
     ],
 )
-def test_steps_that_do_not_fit_their_rows_are_found(record: StepRecord, why: str) -> None:
+def test_decoding_rejects_steps_inconsistent_with_their_rows(record: StepRecord, why: str) -> None:
     with pytest.raises(StepsDecodeError, match=why):
         decode_steps(record.rows, encode_steps(record))
 
 
-def test_damaged_payloads_are_found() -> None:
+def test_decoding_rejects_corrupt_step_payloads() -> None:
     record = build_steps(ORDERS)
     payload = encode_steps(record)
     for rows, data in ((record.rows, payload[:-1]), (record.rows[1:], payload), (record.rows, b"\x03" + payload[1:])):
@@ -238,7 +238,7 @@ def test_damaged_payloads_are_found() -> None:
         decode_steps(record.rows, b"")
 
 
-def test_damaged_payloads_of_version_2_are_found() -> None:
+def test_decoding_rejects_corrupt_version_2_payloads() -> None:
     record = runs_of_batched_steps()
     payload = encode_steps(record)
     longer = payload[:16] + (5).to_bytes(4, "little") + payload[20:]
@@ -258,7 +258,7 @@ def asked() -> list[PlannedTransaction]:
     return [PLAIN, PLAIN, HOLDS, COMMIT, PLAIN]
 
 
-def test_answers_come_back_as_words() -> None:
+def test_step_responses_round_trip_to_transaction_states() -> None:
     answers = decode_step_responses(encode_step_responses(build_step_responses(WORDS)))
     found = read_states(answers, asked(), C)
     for number, (one, logged) in enumerate(zip(WORDS, found, strict=True)):
@@ -275,7 +275,7 @@ def test_answers_come_back_as_words() -> None:
     assert answers.entries["flags"].tolist() == [0, ON_RECORD, ON_RECORD, 0, ON_RECORD | OTHER_TRANSACTION]
 
 
-def test_holds_that_nothing_happened_to_need_no_entry() -> None:
+def test_unchanged_reservations_are_inferred_without_a_response_entry() -> None:
     for group, far in ((A, ReservationState(State.NONE, 0)), (C, ReservationState(State.HELD, 30))):
         (logged,) = read_states(
             build_step_responses([ReportedState(TransactionState(HOLDS, State.HELD, (9, 4, 30)))]), [HOLDS], group
@@ -284,7 +284,7 @@ def test_holds_that_nothing_happened_to_need_no_entry() -> None:
         assert logged.reservations == (ReservationState(State.HELD, 9), far)
 
 
-def test_answers_are_split_for_their_callers() -> None:
+def test_step_responses_can_be_split_per_caller_and_rejoined() -> None:
     answers = build_step_responses(WORDS)
     parts = split_step_responses(answers, [2, 0, 1, 2])
     assert [len(part.entries) for part in parts] == [2, 0, 1, 2]
@@ -297,7 +297,7 @@ def test_answers_are_split_for_their_callers() -> None:
     assert read_states(parts[3], asked()[3:], C)[0] == read_states(answers, asked(), C)[3]
 
 
-def test_damaged_answers_are_found() -> None:
+def test_decoding_rejects_corrupt_step_responses() -> None:
     data = encode_step_responses(build_step_responses(WORDS))
     for damaged in (
         data[:-1],
@@ -311,7 +311,7 @@ def test_damaged_answers_are_found() -> None:
             decode_step_responses(damaged)
 
 
-def test_amounts_are_listed_only_where_they_differ() -> None:
+def test_sparse_amounts_list_only_rows_that_differ_from_the_request() -> None:
     asked_for = split_into_words([1, 2, 3])
     assert sparse_amounts(asked_for, asked_for)["row"].tolist() == []
     assert sparse_amounts(asked_for, split_into_words([1, 2 << 64, 3]), split_into_words([0, 0, 5]))[
@@ -319,7 +319,7 @@ def test_amounts_are_listed_only_where_they_differ() -> None:
     ].tolist() == [1, 2]
 
 
-def test_a_chain_answered_in_place_of_another_bears_its_own_digest() -> None:
+def test_response_about_a_different_transaction_carries_that_digest() -> None:
     other = build_transaction(PLAIN.rows, TransactionPlan((LegGroups(B, B),), B))
     answers = build_step_responses([ReportedState(TransactionState(other, State.POSTED, (30,)), digest=PLAIN.digest)])
     (logged,) = read_states(answers, [PLAIN], B)

@@ -43,7 +43,7 @@ CAPPED = AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS
 HUGE = 1 << 126
 
 
-def test_ids_of_the_engines_own_accounts_say_what_they_are() -> None:
+def test_internal_account_ids_encode_their_type_and_group() -> None:
     assert share_id(3, 70_000) == b"\xff" * 8 + bytes.fromhex("0200 0300 70110100")
     assert is_share_id(share_id(3, 70_000))
     assert group_of_share(share_id(1023, 1)) == 1023
@@ -52,7 +52,7 @@ def test_ids_of_the_engines_own_accounts_say_what_they_are() -> None:
     assert not is_internal_id(SHOP)
 
 
-def test_a_bucket_record_carries_the_flags_that_matter_and_an_id_of_its_version() -> None:
+def test_bucket_record_has_the_account_flags_and_a_version_specific_id() -> None:
     (event,) = unpack(
         build_bucket_row(SHOP, ledger=4, code=5, flags=LIMITED | AccountFlag.BUCKET | AccountFlag.FROZEN, version=6)
     )
@@ -61,7 +61,7 @@ def test_a_bucket_record_carries_the_flags_that_matter_and_an_id_of_its_version(
     assert event.id == bucket_request_id(SHOP, 6) != bucket_request_id(SHOP, 7)
 
 
-def test_a_bucket_is_a_head_and_a_share_account_that_name_each_other() -> None:
+def test_bucket_head_and_share_accounts_reference_each_other() -> None:
     story = Buckets()
     for account in (ALICE, SHOP):
         head, share = story.model.accounts[account], story.share(account)
@@ -71,7 +71,7 @@ def test_a_bucket_is_a_head_and_a_share_account_that_name_each_other() -> None:
         assert head.partner == share_id(OURS, list(story.model.accounts).index(head.partner))
 
 
-def test_a_bucket_made_again_is_a_replay_and_a_newer_version_brings_its_flags() -> None:
+def test_recreating_a_bucket_replays_unless_a_newer_version_updates_its_flags() -> None:
     story = Buckets()
     assert story.split(SHOP, LIMITED) == (Outcome.BUCKET_MADE, ResultFlag.REPLAYED)
     assert story.split(SHOP, LIMITED | AccountFlag.FROZEN, 3) == (Outcome.BUCKET_MADE, ResultFlag.NONE)
@@ -81,14 +81,14 @@ def test_a_bucket_made_again_is_a_replay_and_a_newer_version_brings_its_flags() 
     assert not story.model.accounts[ALICE].flags & AccountFlag.FROZEN, "at home it is UPDATE_ACCOUNT that says so"
 
 
-def test_no_caller_can_burn_the_id_of_a_bucket_record() -> None:
+def test_client_transfer_cannot_use_up_the_id_of_a_bucket_record() -> None:
     story = Buckets()
     taken = story.event(Kind.POST, BOB, CAROL, 1, id=bucket_request_id(ELSEWHERE[1], 1))
     assert story.tell(taken) == [Outcome.POSTED]
     assert story.split(ELSEWHERE[1]) == (Outcome.BUCKET_MADE, ResultFlag.NONE)
 
 
-def test_transfers_run_on_a_bucket_of_an_account_that_lives_elsewhere() -> None:
+def test_transfers_post_to_a_bucket_outside_the_home_group() -> None:
     story = Buckets()
     assert story.post(BOB, ELSEWHERE[1], 5) == Outcome.ACCOUNT_IN_ANOTHER_GROUP
     assert story.post(BOB, SHOP, 5) == Outcome.POSTED
@@ -96,14 +96,14 @@ def test_transfers_run_on_a_bucket_of_an_account_that_lives_elsewhere() -> None:
     assert story.balances(SHOP) == (3, 5, 0, 0)
 
 
-def test_commands_about_a_split_account_go_to_its_home() -> None:
+def test_split_account_is_created_and_updated_only_in_its_home_group() -> None:
     story = Buckets()
     assert story.update(SHOP) == Outcome.ACCOUNT_IN_ANOTHER_GROUP
     assert story.create(SHOP) == [Outcome.ACCOUNT_IN_ANOTHER_GROUP]
     assert story.update(ALICE, flags=AccountFlag.FROZEN) == Outcome.ACCOUNT_UPDATED
 
 
-def test_a_bucket_made_in_a_record_serves_the_transfers_behind_it() -> None:
+def test_new_bucket_is_usable_by_later_transfers_in_the_same_record() -> None:
     story = Buckets()
     (event,) = unpack(build_bucket_row(ELSEWHERE[1], ledger=1, code=0, flags=0, version=1))
     post = story.event(Kind.POST, BOB, ELSEWHERE[1], 1)
@@ -113,7 +113,7 @@ def test_a_bucket_made_in_a_record_serves_the_transfers_behind_it() -> None:
 @pytest.mark.parametrize(
     ("flags", "reason"), [(LIMITED, Outcome.INSUFFICIENT_FUNDS), (CAPPED, Outcome.CREDIT_LIMIT_EXCEEDED)]
 )
-def test_a_bucket_that_does_not_suffice_is_short_and_stores_nothing(flags: int, reason: Outcome) -> None:
+def test_transfer_on_an_underfunded_bucket_stores_nothing_and_can_be_retried(flags: int, reason: Outcome) -> None:
     story = Buckets(flags)
     sides = (SHOP, BOB) if flags == LIMITED else (BOB, SHOP)
     event, before = story.event(Kind.POST, *sides, 5), story.model.next_position
@@ -123,7 +123,7 @@ def test_a_bucket_that_does_not_suffice_is_short_and_stores_nothing(flags: int, 
     assert story.tell(event) == [Outcome.POSTED], "its id was free"
 
 
-def test_a_chain_that_is_short_leaves_no_trace() -> None:
+def test_chain_on_an_underfunded_bucket_is_fully_rolled_back() -> None:
     story = Buckets()
     story.give(BOB, 9)
     first = story.event(Kind.RESERVE, BOB, CAROL, 4, timeout_or_version=1)
@@ -138,7 +138,7 @@ def test_a_chain_that_is_short_leaves_no_trace() -> None:
 
 
 @pytest.mark.long
-def test_a_reservation_has_one_deadline_however_many_chains_were_short_before_it() -> None:
+def test_deadline_heap_rebuild_drops_entries_left_by_underfunded_chains() -> None:
     """They stood at its position, in its row: the heap has an entry of each, and would be full before it is made
     anew."""
     story, times, many = Buckets(), 4, 2_000
@@ -158,7 +158,7 @@ def test_a_reservation_has_one_deadline_however_many_chains_were_short_before_it
     assert int(ledger_state.tables.counters[DEADLINE_COUNT]) == times
 
 
-def test_ids_of_a_unit_that_is_short_are_free_within_its_record() -> None:
+def test_id_of_an_underfunded_transfer_is_reusable_in_the_same_record() -> None:
     story = Buckets()
     event, other = story.event(Kind.POST, SHOP, BOB, 5), story.event(Kind.POST, BOB, SHOP, 5)
     results = story.twins.apply([event, event, other, event], story.now).results
@@ -166,7 +166,7 @@ def test_ids_of_a_unit_that_is_short_are_free_within_its_record() -> None:
     assert [result.outcome for result in results] == [0, 0, Outcome.POSTED, Outcome.POSTED]
 
 
-def test_a_refusal_that_no_money_would_mend_is_told_as_ever() -> None:
+def test_refusal_unrelated_to_funds_is_final_despite_an_underfunded_bucket() -> None:
     story = Buckets()
     assert story.tell(*linked(story.event(Kind.POST, BOB, ELSEWHERE[1], 1), story.event(Kind.POST, SHOP, BOB, 5))) == [
         Outcome.ACCOUNT_IN_ANOTHER_GROUP,
@@ -175,7 +175,7 @@ def test_a_refusal_that_no_money_would_mend_is_told_as_ever() -> None:
     assert story.post(SHOP, BOB, 5, flags=Flag.FORCE) == Outcome.POSTED
 
 
-def test_the_overdraft_limit_is_spent_at_home() -> None:
+def test_home_bucket_can_spend_the_overdraft_limit() -> None:
     story = Buckets()
     assert story.update(ALICE, amount=10) == Outcome.ACCOUNT_UPDATED
     assert story.post(ALICE, BOB, 10) == Outcome.POSTED
@@ -185,7 +185,7 @@ def test_the_overdraft_limit_is_spent_at_home() -> None:
     assert story.update(ALICE, amount=9) == Outcome.ACCOUNT_UPDATED
 
 
-def test_a_balancing_transfer_moves_what_it_asks_for_or_is_short() -> None:
+def test_balancing_transfer_on_a_bucket_moves_in_full_or_reports_underfunded() -> None:
     story = Buckets()
     story.give(SHOP, 7)
     assert story.post(SHOP, BOB, 6, flags=Flag.BALANCING_DEBIT) == Outcome.POSTED
@@ -198,7 +198,7 @@ def test_a_balancing_transfer_moves_what_it_asks_for_or_is_short() -> None:
     assert story.balances(SHOP) == (7, 7, 0, 0)
 
 
-def test_head_and_share_account_are_one_pool() -> None:
+def test_bucket_head_and_share_accounts_spend_from_the_same_funds() -> None:
     story = Buckets()
     story.bring(SHOP, 10)
     assert story.post(SHOP, BOB, 8) == Outcome.POSTED
@@ -209,7 +209,7 @@ def test_head_and_share_account_are_one_pool() -> None:
     assert story.balances(SHOP) == (8, 0, 0, 0)
 
 
-def test_a_pool_counts_differences_however_much_moved_to_and_fro() -> None:
+def test_bucket_funds_stay_exact_after_huge_two_way_turnover() -> None:
     story = Buckets()
     story.bring(SHOP, HUGE)
     assert story.post(SHOP, BOB, HUGE) == Outcome.POSTED
@@ -219,7 +219,7 @@ def test_a_pool_counts_differences_however_much_moved_to_and_fro() -> None:
     assert story.short(story.event(Kind.POST, SHOP, BOB, 1)) == (0, Outcome.INSUFFICIENT_FUNDS)
 
 
-def test_only_a_share_account_moves_money_to_a_share_account_each_in_its_own_group() -> None:
+def test_share_accounts_accept_only_moves_between_buckets() -> None:
     story = Buckets()
     story.bring(SHOP, 10)
     own = story.model.accounts[SHOP].partner
@@ -239,7 +239,7 @@ def test_only_a_share_account_moves_money_to_a_share_account_each_in_its_own_gro
         assert answered.logged.reason == Outcome.ACCOUNT_ID_RESERVED
 
 
-def test_a_step_that_is_short_stores_nothing_and_says_for_which_leg() -> None:
+def test_underfunded_prepare_stores_nothing_and_reports_the_leg() -> None:
     story = Buckets()
     out = story.chain(story.event(Kind.POST, SHOP, b"somebody far off", 5), sides=((OURS, FAR),))
     accounts = list(story.model.accounts)
@@ -255,7 +255,7 @@ def test_a_step_that_is_short_stores_nothing_and_says_for_which_leg() -> None:
     assert story.states(StepCommand(Step.RESERVE, OURS, out)) == [State.RESERVED]
 
 
-def test_what_reservations_give_back_is_counted_and_what_they_post_is_not() -> None:
+def test_returned_total_counts_released_but_not_committed_amounts() -> None:
     story = Buckets()
     story.give(SHOP, 100)
 
@@ -285,7 +285,7 @@ def test_what_reservations_give_back_is_counted_and_what_they_post_is_not() -> N
     assert story.share(SHOP).returned_total == 17, "a chain that failed gave nothing back"
 
 
-def test_what_a_chain_had_secured_and_did_not_come_to_is_counted() -> None:
+def test_returned_total_counts_prepared_amounts_that_were_not_posted() -> None:
     story = Buckets()
     story.give(ALICE, 100)
 
@@ -302,7 +302,7 @@ def test_what_a_chain_had_secured_and_did_not_come_to_is_counted() -> None:
     assert story.share(ALICE).returned_total == 16
 
 
-def test_a_split_account_is_closed_once_its_pool_is_empty() -> None:
+def test_split_account_can_be_closed_only_after_its_bucket_is_empty() -> None:
     story = Buckets()
     story.bring(ALICE, 5)
     assert story.update(ALICE, flags=AccountFlag.CLOSED) == Outcome.ACCOUNT_NOT_EMPTY
@@ -362,16 +362,14 @@ def is_found() -> bool:
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", FAULTS)
-def test_histories_find_a_fault_in_what_a_bucket_may_spend(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_random_histories_detect_injected_bugs_in_bucket_funds(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     where, fault = FAULTS[name]
     monkeypatch.setattr(where, name, fault)
     assert is_found()
 
 
 @pytest.mark.parametrize("name", ["add_returned_amount", "_refund_unused_amounts"])
-def test_what_a_proof_rests_on_would_shrink_if_nothing_counted_what_was_given_back(
-    name: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_monotonicity_check_detects_uncounted_returned_amounts(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Twins, "_compare_rows", lambda *_: None)  # or the kernel would tell first
     given_back_twice()
     monkeypatch.setattr(*FAULTS[name][:1], name, FAULTS[name][1])
@@ -393,7 +391,7 @@ def given_back_twice() -> None:
     given.check(story.model)
 
 
-def test_formats_of_buckets_are_for_ever() -> None:
+def test_bucket_record_and_state_formats_are_pinned() -> None:
     """A BUCKET record and what ReadBuckets tells of a bucket, as their first version had them."""
     record, state = (GOLDEN / "bucket_1.hex").read_text().split()
     account, flags = bytes(range(16)), LIMITED | AccountFlag.CLOSED
@@ -410,7 +408,7 @@ def test_formats_of_buckets_are_for_ever() -> None:
 @pytest.mark.parametrize(
     ("rules", "keeps", "flags"), [(MEASURED_STEP_RULES, 6, 0), (MEASURED_STEP_RULES, 7, SHORT), (FORMAT_VERSION, 7, 0)]
 )
-def test_a_bucket_keeps_what_a_measured_step_says_that_others_owe(
+def test_balancing_step_leaves_funds_to_cover_the_debts_of_other_buckets(
     step: Step, rules: int, keeps: int, flags: int
 ) -> None:
     story = Buckets()

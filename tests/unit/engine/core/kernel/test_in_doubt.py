@@ -18,7 +18,7 @@ from tests.support.core.scenario import chain as linked
 from tests.support.core.steps import FAR, OURS, STRANGER
 
 
-def test_money_that_may_come_back_is_neither_there_nor_lacking() -> None:
+def test_transfer_needing_prepared_funds_is_in_doubt_and_posts_after_release() -> None:
     story = Doubts()
     payment = story.out(10)
     story.reserve(payment)
@@ -29,7 +29,7 @@ def test_money_that_may_come_back_is_neither_there_nor_lacking() -> None:
     assert story.tell(late) == [Outcome.POSTED]
 
 
-def test_money_that_went_is_lacking_for_good() -> None:
+def test_in_doubt_transfer_is_refused_after_the_pending_debit_commits() -> None:
     story = Doubts()
     payment = story.out(10)
     story.reserve(payment)
@@ -39,13 +39,13 @@ def test_money_that_went_is_lacking_for_good() -> None:
     assert story.tell(late) == [Outcome.INSUFFICIENT_FUNDS]
 
 
-def test_what_somebody_holds_is_not_in_doubt() -> None:
+def test_funds_under_a_local_reservation_cause_a_definite_refusal() -> None:
     story = Doubts()
     assert story.tell(story.event(Kind.RESERVE, ALICE, BOB, 10)) == [Outcome.POSTED]
     assert story.post_of(1) == Outcome.INSUFFICIENT_FUNDS
 
 
-def test_a_step_in_doubt_leaves_no_trace_and_is_heard_later() -> None:
+def test_in_doubt_prepare_stores_nothing_and_succeeds_on_retry() -> None:
     story = Doubts()
     first, second = story.out(10), story.out(4)
     story.reserve(first)
@@ -57,7 +57,7 @@ def test_a_step_in_doubt_leaves_no_trace_and_is_heard_later() -> None:
     ]
 
 
-def test_an_account_that_pays_its_last_money_is_not_told_to_be_full() -> None:
+def test_account_closure_is_in_doubt_while_its_last_debit_is_pending() -> None:
     story = Doubts()
     payment = story.out(10)
     story.reserve(payment)
@@ -71,7 +71,7 @@ def test_an_account_that_pays_its_last_money_is_not_told_to_be_full() -> None:
     assert story.tell(closing) == [Outcome.ACCOUNT_UPDATED]
 
 
-def test_a_credit_line_in_use_by_a_payment_under_way_may_still_be_lowered() -> None:
+def test_lowering_an_overdraft_used_by_a_pending_payment_is_in_doubt() -> None:
     story = Doubts()
     story.create(CAROL, flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS, amount=50)
     payment = story.chain(story.event(Kind.POST, CAROL, STRANGER, 50), sides=((OURS, FAR),))
@@ -82,7 +82,7 @@ def test_a_credit_line_in_use_by_a_payment_under_way_may_still_be_lowered() -> N
     assert story.tell(lowered) == [Outcome.ACCOUNT_UPDATED]
 
 
-def test_room_for_credits_that_a_debit_under_way_may_make_is_in_doubt() -> None:
+def test_credit_limit_check_that_depends_on_a_pending_debit_is_in_doubt() -> None:
     """A card may be credited only up to what it was debited, and its only debit is on its way to another group."""
     story = Doubts()
     story.create(CAROL, flags=AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS)
@@ -92,7 +92,7 @@ def test_room_for_credits_that_a_debit_under_way_may_make_is_in_doubt() -> None:
     assert story.in_doubt(story.event(Kind.POST, BOB, CAROL, 5)) == (0, Outcome.CREDIT_LIMIT_EXCEEDED, 0)
 
 
-def test_a_reservation_past_its_deadline_that_another_group_ends_is_in_doubt() -> None:
+def test_funds_of_an_overdue_cross_group_reservation_are_in_doubt() -> None:
     story = Doubts()
     held = story.out(10, Kind.RESERVE, timeout_or_version=5)
     story.reserve(held)
@@ -108,7 +108,7 @@ def test_a_reservation_past_its_deadline_that_another_group_ends_is_in_doubt() -
     assert story.tell(late) == [Outcome.POSTED]
 
 
-def test_a_chain_in_doubt_burns_none_of_its_ids() -> None:
+def test_in_doubt_chain_can_be_retried_with_the_same_ids() -> None:
     story = Doubts()
     payment = story.out(10)
     story.reserve(payment)
@@ -120,7 +120,7 @@ def test_a_chain_in_doubt_burns_none_of_its_ids() -> None:
     assert story.tell(*legs) == [Outcome.POSTED, Outcome.POSTED]
 
 
-def test_records_of_the_first_format_are_refused_as_they_were() -> None:
+def test_rules_version_1_refuses_instead_of_reporting_in_doubt() -> None:
     """What an older engine logged and answered has the same outcome on this one."""
     story = Doubts()
     story.reserve(story.out(10))
@@ -133,7 +133,7 @@ def test_records_of_the_first_format_are_refused_as_they_were() -> None:
     assert told.results[0].outcome == applied.results["outcome"][0] == Outcome.INSUFFICIENT_FUNDS
 
 
-def test_a_restored_book_knows_what_is_under_way() -> None:
+def test_restored_ledger_state_keeps_pending_cross_group_amounts() -> None:
     story = Doubts()
     payment = story.out(6)
     story.reserve(payment)
@@ -152,7 +152,7 @@ def in_line(story: Doubts, *events: Event, runs: tuple[range, ...] = ()) -> list
     return [result.flags == ResultFlag.IN_DOUBT for result in answer.results]
 
 
-def test_what_depends_on_a_doubt_before_it_in_its_call_waits_and_nothing_else() -> None:
+def test_only_transfers_that_depend_on_an_in_doubt_transfer_are_deferred() -> None:
     story = Doubts()
     story.create(CAROL, DAVE)
     story.reserve(story.out(10))
@@ -171,7 +171,7 @@ def test_what_depends_on_a_doubt_before_it_in_its_call_waits_and_nothing_else() 
     assert in_line(story, *(event for event, _ in told)) == [waits for _, waits in told]
 
 
-def test_only_its_own_call_waits_for_a_doubt_and_only_if_that_is_kept_in_order() -> None:
+def test_in_doubt_transfer_defers_others_only_within_its_own_ordered_batch() -> None:
     story = Doubts()
     story.reserve(story.out(10))
     events = [story.event(Kind.POST, *pair, 1) for _ in range(3) for pair in ((ALICE, BOB), (BOB, ALICE))]
@@ -197,7 +197,7 @@ def random_call(story: Doubts, random: Random, accounts: list[bytes]) -> list[Ev
 
 @pytest.mark.quick_cases(15)
 @pytest.mark.parametrize("seed", range(40))
-def test_a_call_fares_as_if_all_of_it_had_waited(seed: int) -> None:
+def test_partly_deferred_batch_has_the_same_outcomes_as_a_fully_deferred_one(seed: int) -> None:
     def play(*, waits: bool) -> tuple[list[int], list[tuple[int, ...]]]:
         story, random = Doubts(), Random(seed)
         free, limited = ([story.new_account() for _ in range(2)] for _ in range(2))
@@ -250,7 +250,7 @@ def test_a_tentative_call_and_its_resent_transfers_have_the_outcomes_of_one_call
     assert play(is_tentative=True) == play(is_tentative=False)
 
 
-def test_an_update_waits_for_an_earlier_one_of_its_account_that_is_in_doubt() -> None:
+def test_account_update_waits_for_an_earlier_in_doubt_update() -> None:
     story = Doubts()
     story.reserve(story.out(10))
     updates = [(ALICE, 1, AccountFlag.CLOSED), (BOB, 1, AccountFlag.FROZEN), (ALICE, 2, AccountFlag.FROZEN)]

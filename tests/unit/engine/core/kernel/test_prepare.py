@@ -37,7 +37,7 @@ def there_and_back(story: FarStory) -> PlannedTransaction:
     return story.chain(*(story.event(Kind.POST, *leg) for leg in legs), sides=THERE_AND_BACK, decider=FAR)
 
 
-def test_nothing_comes_between_legs_that_take_money_and_bring_it_back() -> None:
+def test_prepare_reserves_the_peak_amount_of_a_chain_that_returns_money() -> None:
     story = FarStory()
     chain = there_and_back(story)
     assert story.states(StepCommand(Step.RESERVE, OURS, chain)) == [State.RESERVED]
@@ -49,7 +49,7 @@ def test_nothing_comes_between_legs_that_take_money_and_bring_it_back() -> None:
     assert story.post(ALICE, BOB, 6) == Outcome.POSTED
 
 
-def test_what_an_older_record_secured_is_freed_as_it_was() -> None:
+def test_amount_prepared_under_older_rules_is_freed_exactly() -> None:
     story = FarStory()
     for step, left in ((Step.RELEASE, (0, 10, 0, 0)), (Step.COMMIT, (14, 20, 0, 0))):
         chain = there_and_back(story)
@@ -73,7 +73,7 @@ def test_money_that_a_chain_frees_and_spends_is_reserved_once() -> None:
         assert story.balances(ALICE) == (10, 10, 0, 0)
 
 
-def test_a_chain_that_is_refused_leaves_the_hold_as_it_was() -> None:
+def test_aborted_chain_leaves_the_reservation_unchanged() -> None:
     story = HoldStory()
     chain = story.freeing(Kind.RELEASE, 0, 6)
     story.run(StepCommand(Step.RESERVE, OURS, chain))
@@ -82,7 +82,7 @@ def test_a_chain_that_is_refused_leaves_the_hold_as_it_was() -> None:
     assert story.balances(ALICE) == (0, 10, 10, 0)
 
 
-def test_a_hold_that_expires_meanwhile_is_freed_once() -> None:
+def test_reservation_that_expires_during_a_prepared_release_is_freed_once() -> None:
     story = HoldStory()
     chain = story.freeing(Kind.RELEASE, 0, 6)
     story.run(StepCommand(Step.RESERVE, OURS, chain))
@@ -91,7 +91,7 @@ def test_a_hold_that_expires_meanwhile_is_freed_once() -> None:
     assert story.balances(ALICE) == (0, 10, 0, 0)
 
 
-def test_a_chain_waits_until_it_is_known_what_it_frees() -> None:
+def test_chain_releasing_a_reservation_waits_for_a_pending_partial_commit() -> None:
     story = HoldStory()
     part, chain = story.part(3), story.freeing(Kind.RELEASE, 0, 7)
     story.run(StepCommand(Step.RESERVE, OURS, part))
@@ -100,7 +100,7 @@ def test_a_chain_waits_until_it_is_known_what_it_frees() -> None:
     assert story.states(StepCommand(Step.RESERVE, OURS, chain)) == [State.RESERVED]
 
 
-def test_the_coordinator_refuses_a_chain_that_counts_on_more_than_it_can_free() -> None:
+def test_coordinator_refuses_a_chain_that_expects_to_release_too_much() -> None:
     story = FarStory()
     hold = story.incoming(10, Kind.RESERVE)
     part = story.incoming(3, Kind.COMMIT, followed=hold.transaction_id, flags=Flag.KEEP_REST)
@@ -116,7 +116,7 @@ def test_the_coordinator_refuses_a_chain_that_counts_on_more_than_it_can_free() 
 
 @pytest.mark.parametrize(("rules", "secured"), [(FORMAT_VERSION, 7), (MEASURED_STEP_RULES, 3)])
 @pytest.mark.parametrize("flag", [Flag.BALANCING_DEBIT, Flag.BALANCING_CREDIT])
-def test_a_measured_transfer_secures_no_more_from_version_5_on(flag: Flag, rules: int, secured: int) -> None:
+def test_balancing_prepare_is_capped_at_the_measured_amount_from_rules_5(flag: Flag, rules: int, secured: int) -> None:
     story = FarStory()
     if flag is Flag.BALANCING_DEBIT:
         event, side = story.event(Kind.POST, ALICE, STRANGER, 7, flags=flag), (OURS, FAR)

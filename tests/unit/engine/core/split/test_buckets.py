@@ -8,21 +8,21 @@ from engine.core.split.buckets import AccountPlacement, route_transfer
 A, B = 0, 1
 
 
-def test_without_splits_each_side_runs_at_its_home() -> None:
+def test_unsplit_accounts_are_routed_to_their_home_groups() -> None:
     assert route_transfer(AccountPlacement(A), AccountPlacement(B)) == LegGroups(A, B)
 
 
-def test_a_split_account_comes_to_the_home_of_the_other() -> None:
+def test_transfer_with_one_split_account_runs_in_the_other_account_home_group() -> None:
     assert route_transfer(AccountPlacement(A, 1), AccountPlacement(B)) == LegGroups(B, B)
     assert route_transfer(AccountPlacement(A), AccountPlacement(B, 1)) == LegGroups(A, A)
 
 
-def test_of_two_split_accounts_the_home_of_the_later_one_runs_it() -> None:
+def test_transfer_between_split_accounts_runs_at_the_home_of_the_later_split() -> None:
     assert route_transfer(AccountPlacement(A, 1), AccountPlacement(B, 2)) == LegGroups(B, B)
     assert route_transfer(AccountPlacement(A, 2), AccountPlacement(B, 1)) == LegGroups(A, A)
 
 
-def test_after_the_first_split_a_route_never_changes_and_meets_the_first_one() -> None:
+def test_route_is_stable_after_the_first_split_and_overlaps_the_original_route() -> None:
     for order in permutations((A, B)):
         epochs = {home: epoch for epoch, home in enumerate(order, 1)}
         routes = [

@@ -45,7 +45,7 @@ class DyingDisk(Disk):
 
 
 @pytest.mark.parametrize("deaths", [(), (0,), (1,), (2,), (1, 0, 1, 0)])
-async def test_all_records_are_there_and_it_decides_alone(tmp_path: Path, deaths: tuple[int, ...]) -> None:
+async def test_converted_log_keeps_all_records_and_has_a_single_voter(tmp_path: Path, deaths: tuple[int, ...]) -> None:
     folder = tmp_path / "log"
     log = SegmentedLog.open(folder, OWNER, segment_bytes=SEGMENT_BYTES)
     log.save_vote(4, "a")
@@ -70,7 +70,7 @@ async def test_all_records_are_there_and_it_decides_alone(tmp_path: Path, deaths
         booted.wal.close()
 
 
-def test_a_log_that_is_not_open_yet_knows_nothing_and_says_so(tmp_path: Path) -> None:
+def test_unopened_log_reports_no_state_and_rejects_barriers(tmp_path: Path) -> None:
     """A node listens before its log is open, which may take long."""
     nobody: Any = None
     log = RaftLog(PLACEMENT, tmp_path, nobody, nobody, stop_process=print)
@@ -79,7 +79,7 @@ def test_a_log_that_is_not_open_yet_knows_nothing_and_says_so(tmp_path: Path) ->
         log.barrier(print)
 
 
-def test_a_new_folder_is_left_to_its_group(tmp_path: Path) -> None:
+def test_conversion_does_nothing_on_a_new_folder(tmp_path: Path) -> None:
     convert_to_raft_log(PLACEMENT, tmp_path / "log", Disk())
     assert not (tmp_path / "log" / LOG_FOLDER).exists()
     assert not has_peers(tmp_path / "log")

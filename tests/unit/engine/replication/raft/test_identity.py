@@ -33,14 +33,14 @@ from tests.support.replication.raft_harness import CLUSTER, FOLDER, GROUP, NEW, 
         (hello("b", incarnation=b"w" * 16), "a different data folder", "replace --group 3 --replica b"),
     ],
 )
-def test_a_stranger_is_refused_in_one_sentence_that_says_what_to_do(make_bench, greeting, reason, advice):
+def test_handshake_from_a_foreign_peer_is_refused_with_a_reason_and_advice(make_bench, greeting, reason, advice):
     bench = make_bench()
     refusal = bench.transport.handshake.validate_hello(greeting)
     assert reason in refusal.reason
     assert advice in refusal.reason
 
 
-def test_a_peers_folder_is_remembered_over_a_restart(make_bench):
+def test_peer_data_folder_identity_is_remembered_across_a_restart(make_bench):
     bench = make_bench()
     bench.power_cut()
     bench.boot()
@@ -76,7 +76,7 @@ def test_an_operators_replacement_is_accepted_and_the_old_folder_refused(make_be
     assert judge(hello("b", incarnation=b"o" * 16, replaces=True, made_at_ns=1)).wiped
 
 
-def test_a_successor_that_no_leader_has_met_does_not_shut_out_the_folder_before_it(make_bench):
+def test_old_folder_is_accepted_until_a_leader_has_seen_its_replacement(make_bench):
     """That may be the only way back to a majority."""
     bench = make_bench()
     judge = bench.transport.handshake.validate_hello
@@ -103,7 +103,7 @@ def test_a_wiped_replica_stops_when_its_peers_know_another_folder(make_bench):
     assert "replace" in str(bench.stopped[0])
 
 
-def test_a_new_folder_in_a_living_group_neither_votes_nor_campaigns(make_bench):
+def test_blank_replica_in_a_running_group_neither_votes_nor_campaigns(make_bench):
     bench = make_bench(voter=False)
     for peer in ("b", "c"):
         bench.transport.handshake.validate_hello(hello(peer, blank=False))
@@ -116,7 +116,7 @@ def test_a_new_folder_in_a_living_group_neither_votes_nor_campaigns(make_bench):
     assert all(ack.learner for ack in bench.list_sent(Ack))
 
 
-def test_a_learner_votes_once_its_leader_promotes_it_and_not_before_it_holds_enough(make_bench):
+def test_learner_accepts_promotion_only_after_it_has_the_required_records(make_bench):
     bench = make_bench(voter=False)
     bench.append(5, (0, 0), [(5, b"one"), (5, b"two")], commit=0)
     bench.run()
@@ -129,7 +129,7 @@ def test_a_learner_votes_once_its_leader_promotes_it_and_not_before_it_holds_eno
     assert bench.log._inbox._components.membership.voter
 
 
-def test_a_learners_acks_count_towards_no_quorum_and_it_is_promoted_once_it_has_all(make_bench):
+def test_learner_is_excluded_from_the_quorum_and_promoted_after_catching_up(make_bench):
     bench = make_bench()
     term = bench.elect()
     bench.run()
@@ -144,7 +144,7 @@ def test_a_learners_acks_count_towards_no_quorum_and_it_is_promoted_once_it_has_
     assert bench.list_sent(Promote, "b") == [Promote(term, 1)]
 
 
-def test_what_a_peer_held_is_forgotten_with_its_connection(make_bench):
+def test_peer_match_index_resets_on_disconnect(make_bench):
     bench = make_bench()
     bench.elect()
     bench.run()
@@ -212,7 +212,7 @@ def earlier(bench) -> list[str]:
 
 
 @pytest.mark.parametrize("boots", [(NEW, OLD), (OLD, NEW)])
-def test_who_is_away_after_a_restart_is_of_the_release_that_it_greeted_as_last(make_bench, boots):
+def test_disconnected_peer_release_is_remembered_across_a_restart(make_bench, boots):
     bench = make_bench()
     for boot in boots:
         bench.transport.handshake.validate_hello(hello("b", boot=boot))
@@ -240,7 +240,7 @@ def test_a_peers_format_level_is_unknown_until_reported_and_survives_a_restart(m
     assert levels() == {"b": 0, "c": 0}
 
 
-def test_earlier_releases_read_what_is_remembered_of_a_peer_and_theirs_tells_of_no_upgrade(make_bench):
+def test_stored_peer_identities_are_compatible_with_earlier_releases(make_bench):
     class TheirPeer(msgspec.Struct, array_like=True):
         incarnation: bytes
         made_at_ns: int

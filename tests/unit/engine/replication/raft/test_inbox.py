@@ -22,7 +22,7 @@ def follower(make_bench):
     return bench
 
 
-def test_what_continues_the_log_is_acknowledged_once_it_is_durable(follower):
+def test_in_order_append_is_acknowledged_after_it_is_durable(follower):
     follower.append(1, (1, 1), [(1, RECORD), (1, RECORD)])
     follower.run()
     assert follower.log.status().durable_index == 3
@@ -56,21 +56,21 @@ def test_an_election_timeout_is_not_rounded_up_to_a_tick(follower, timeout_s):
     assert follower.list_sent(PreVoteRequest)
 
 
-def test_nothing_is_committed_here_that_is_not_here(follower):
+def test_follower_commit_index_never_exceeds_its_last_record(follower):
     follower.append(1, (1, 1), [(1, RECORD)], commit=9)
     follower.run()
     assert follower.log.status().commit_index == 2
     assert [log_index for log_index, _, _ in follower.applied] == [1, 2]
 
 
-def test_who_hears_its_leader_does_not_ask_for_votes(follower):
+def test_follower_receiving_appends_does_not_start_an_election(follower):
     for log_index in range(1, 41):
         follower.run(0.05)
         follower.append(1, (log_index, 1), [(1, RECORD)])
     assert not follower.list_sent(PreVoteRequest)
 
 
-def test_a_leader_that_fell_silent_is_named_no_longer_though_nobody_else_can_be_elected(follower):
+def test_follower_stops_reporting_an_unresponsive_leader(follower):
     """What waits for whom is told only while nobody leads (`engine.service.health_monitors`)."""
     assert follower.log.status().leader == "b"
     follower.run(1.0)
@@ -79,7 +79,7 @@ def test_a_leader_that_fell_silent_is_named_no_longer_though_nobody_else_can_be_
     assert follower.log.status().leader == "b"
 
 
-def test_who_was_asked_to_take_over_does_so_whatever_the_old_leader_still_says(follower):
+def test_timeout_now_starts_an_election_despite_a_later_append(follower):
     said = Append(1, 1, 1, 1, [1], [len(RECORD)], [crc32c(RECORD)])
     for message, payload in ((TimeoutNow(1), b""), (said, RECORD)):  # both before it has a turn
         follower.log._transport_listener.received("b", message, memoryview(payload))
@@ -87,7 +87,7 @@ def test_who_was_asked_to_take_over_does_so_whatever_the_old_leader_still_says(f
     assert [one.term for one in follower.list_sent(VoteRequest)][:1] == [2]
 
 
-def test_an_append_behind_another_term_is_refused(follower):
+def test_append_with_a_mismatched_previous_term_is_rejected(follower):
     follower.append(1, (1, 9), [(1, RECORD)])
     follower.run()
     assert follower.log.status().last_index == 1
@@ -95,7 +95,7 @@ def test_an_append_behind_another_term_is_refused(follower):
 
 
 @pytest.mark.long
-def test_where_leaders_are_late_and_live_followers_wait_longer_and_no_longer_than_that_lasts(follower):
+def test_election_timeout_grows_with_late_heartbeats_and_shrinks_again(follower):
     longest_s = follower.settings.election_s_max
     for late_s in (0.12, *(0.2,) * 20):
         follower.run(late_s)
@@ -121,7 +121,7 @@ def far_behind(follower):
     return follower
 
 
-def test_who_is_far_behind_in_applying_lets_others_lead_until_it_is_not(far_behind):
+def test_replica_with_an_apply_backlog_delays_campaigning_until_caught_up(far_behind):
     far_behind.run(2 * far_behind.settings.election_s_max)
     assert not far_behind.list_sent(PreVoteRequest)
     far_behind.log.note_state_hash(2, b"hash")
@@ -129,19 +129,19 @@ def test_who_is_far_behind_in_applying_lets_others_lead_until_it_is_not(far_behi
     assert far_behind.list_sent(PreVoteRequest)
 
 
-def test_where_nobody_else_leads_who_is_far_behind_does(far_behind):
+def test_replica_with_an_apply_backlog_campaigns_if_no_leader_emerges(far_behind):
     far_behind.run(2 * BACKLOG_CAMPAIGN_DELAY_S_MAX)
     assert far_behind.list_sent(PreVoteRequest)
 
 
-def test_nobody_waits_for_the_leader_that_fell_silent_though_it_has_applied_more(far_behind):
+def test_lagging_replica_does_not_defer_its_campaign_to_an_unresponsive_leader(far_behind):
     far_behind.receive("b", ReplicaProgress(SIGNIFICANT_LEAD_RECORDS + 1))
     far_behind.receive("c", ReplicaProgress(1))
     far_behind.run(far_behind.settings.election_s_max)
     assert far_behind.list_sent(PreVoteRequest)
 
 
-def test_much_that_is_committed_at_once_is_handed_over_in_parts(follower, monkeypatch):
+def test_large_commit_backlog_is_delivered_in_bounded_chunks(follower, monkeypatch):
     """A replica that catches up answers its leader meanwhile."""
     monkeypatch.setattr(applying, "DELIVERED_PER_TURN_MAX", 3)
     handed, advance = [], applying.RecordDelivery.advance

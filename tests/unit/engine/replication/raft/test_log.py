@@ -57,7 +57,7 @@ def leader(make_bench):
 # Proposals and barriers.
 
 
-def test_an_ack_that_changes_nothing_costs_no_turn_and_one_that_commits_is_told_at_once(leader, monkeypatch):
+def test_committing_ack_completes_immediately_and_a_redundant_ack_does_no_work(leader, monkeypatch):
     answers, turns = [], []
     leader.log.propose(b"record", answers.append)
     leader.run(0.001)
@@ -92,7 +92,7 @@ def rested(make_bench):
     return bench
 
 
-def test_a_lone_record_goes_to_the_quicker_follower_and_commits_without_the_other_which_has_it_with_a_heartbeat(rested):
+def test_small_record_commits_via_the_faster_follower_and_the_other_is_deferred(rested):
     answers = []
     rested.log.propose(b"record", answers.append)
     rested.run(0.001)
@@ -109,7 +109,7 @@ def test_a_lone_record_goes_to_the_quicker_follower_and_commits_without_the_othe
     assert appended(rested, "c") == [1, 2, 3]
 
 
-def test_where_the_quicker_follower_does_not_answer_the_other_is_told_in_time_and_is_the_quicker_one_from_then_on(
+def test_slower_follower_becomes_preferred_if_the_faster_one_does_not_ack(
     rested,
 ):
     answers = []
@@ -126,7 +126,7 @@ def test_where_the_quicker_follower_does_not_answer_the_other_is_told_in_time_an
 
 
 @pytest.mark.parametrize(("usual_s", "asks_other"), [(0.0005, True), (0.006, False)])
-def test_the_other_is_told_sooner_where_the_quicker_one_takes_much_longer_than_it_used_to(rested, usual_s, asks_other):
+def test_deferred_append_is_sent_early_if_the_faster_follower_is_unusually_slow(rested, usual_s, asks_other):
     def post() -> None:
         rested.log.propose(b"record", lambda _: None)
         rested.run(usual_s)
@@ -142,7 +142,7 @@ def test_the_other_is_told_sooner_where_the_quicker_one_takes_much_longer_than_i
     assert (rested.log.status().last_index in appended(rested, "c")) is asks_other
 
 
-def test_a_record_leaves_no_timer_behind_that_would_wake_the_leader_for_one_committed_long_ago(rested):
+def test_deferral_timers_of_earlier_committed_records_are_cancelled(rested):
     looks = []
     for _ in range(3):
         log_index, _ = rested.log.propose(b"lone", lambda _: None)
@@ -192,19 +192,19 @@ def test_the_records_of_one_append_share_a_write_a_sync_and_an_acknowledgement(m
     assert disk_calls() == (1, 1)
 
 
-def test_a_large_record_goes_to_all_at_once(rested):
+def test_large_record_is_sent_to_all_followers_immediately(rested):
     rested.log.propose(bytes(SMALL_RECORD_BYTES_MAX + 1), lambda _: None)
     rested.run(0.001)
     assert appended(rested, "b") == appended(rested, "c") == [1, 2]
 
 
-def test_a_record_of_many_small_batches_is_lone_too(rested):
+def test_record_at_the_small_size_limit_goes_to_the_faster_follower_first(rested):
     rested.log.propose(bytes(SMALL_RECORD_BYTES_MAX), lambda _: None)
     rested.run(0.001)
     assert (appended(rested, "b"), appended(rested, "c")) == ([1, 2], [1])
 
 
-def test_whoever_waits_for_many_lone_records_gets_them_before_the_next_heartbeat(rested):
+def test_deferred_records_are_sent_after_they_exceed_the_byte_limit(rested):
     records = DEFERRED_BYTES_MAX // SMALL_RECORD_BYTES_MAX
     for number in range(records + 1):
         assert appended(rested, "c") == [1], f"after {number} records"
@@ -215,7 +215,7 @@ def test_whoever_waits_for_many_lone_records_gets_them_before_the_next_heartbeat
     assert appended(rested, "c") == list(range(1, records + 3))
 
 
-def test_followers_hear_at_once_that_a_large_record_is_committed_and_of_a_small_one_with_the_next_heartbeat(rested):
+def test_commit_is_announced_immediately_only_for_large_records(rested):
     def committed(record: bytes) -> list[int]:
         """Let it be committed; return up to where each follower was told that soon."""
         rested.log.propose(record, lambda _: None)
@@ -228,14 +228,14 @@ def test_followers_hear_at_once_that_a_large_record_is_committed_and_of_a_small_
     assert committed(b"small") == [2, 2]
 
 
-def test_no_follower_goes_first_that_is_behind_or_may_not_vote(rested):
+def test_learner_is_never_the_preferred_follower(rested):
     rested.acknowledge("b", 1, learner=True)
     rested.log.propose(b"record", lambda _: None)
     rested.run(0.001)
     assert appended(rested, "b") == appended(rested, "c") == [1, 2]
 
 
-def test_an_ack_that_frees_the_window_is_followed_by_what_waited(make_bench):
+def test_ack_that_frees_the_send_window_triggers_the_pending_append(make_bench):
     bench = make_bench(settings=RaftSettings(window_bytes_max=100))
     bench.elect()
     bench.run()
@@ -285,7 +285,7 @@ def test_a_deposed_leader_answers_every_proposal_and_barrier_with_unknown(leader
     assert leader.log.status().role is Role.FOLLOWER
 
 
-def test_a_leader_without_a_quorum_steps_down_and_answers_unknown(leader):
+def test_leader_without_a_quorum_steps_down_and_reports_proposals_as_unknown(leader):
     answers = []
     leader.log.propose(b"one", answers.append)
     leader.run(1.0)
@@ -293,7 +293,7 @@ def test_a_leader_without_a_quorum_steps_down_and_answers_unknown(leader):
     assert leader.log.status().role is not Role.LEADER
 
 
-def test_barriers_that_wait_together_share_one_record(leader):
+def test_concurrent_barriers_share_one_log_record(leader):
     leader.log._sender.connection_changed("b")  # ReadIndex now has no voter to query.
     answers = []
     for _ in range(5):
@@ -307,7 +307,7 @@ def test_barriers_that_wait_together_share_one_record(leader):
     assert leader.log.status().delivered_index == leader.log.status().commit_index == 2
 
 
-def test_a_barrier_rides_on_a_record_proposed_after_it_and_never_on_one_before(leader):
+def test_barrier_reuses_a_later_proposal_but_never_an_earlier_one(leader):
     leader.log._sender.connection_changed("b")  # ReadIndex now has no voter to query.
     answers = []
     leader.log.propose(b"before", lambda _: None)
@@ -357,7 +357,7 @@ def test_applying_can_be_paused_and_goes_on_where_it_stopped(leader):
 # Elections.
 
 
-def test_a_replica_that_is_cut_off_does_not_raise_its_term(make_bench):
+def test_partitioned_replica_does_not_increase_its_term(make_bench):
     bench = make_bench()
     bench.append(3, (0, 0), [(3, b"one")], commit=1)
     bench.run(5.0)
@@ -365,7 +365,7 @@ def test_a_replica_that_is_cut_off_does_not_raise_its_term(make_bench):
     assert len(bench.list_sent(PreVoteRequest)) > 10
 
 
-def test_who_hears_a_leader_grants_no_pre_vote(make_bench):
+def test_follower_with_a_live_leader_denies_pre_votes(make_bench):
     bench = make_bench()
     bench.append(3, (0, 0), [(3, b"one")], commit=1)
     bench.run(0.05)
@@ -411,7 +411,7 @@ def test_a_duplicate_vote_counts_once(make_bench):
     assert bench.log.status().role is Role.LEADER
 
 
-def test_a_leader_of_a_former_term_is_told_and_steps_down(make_bench, leader):
+def test_stale_leader_is_notified_of_the_newer_term_and_steps_down(make_bench, leader):
     bench = make_bench()
     bench.append(5, (0, 0), [], commit=0)
     bench.append(4, (0, 0), [], commit=0, peer="c")
@@ -422,7 +422,7 @@ def test_a_leader_of_a_former_term_is_told_and_steps_down(make_bench, leader):
 
 
 @pytest.mark.parametrize(("still_s", "is_heard", "role"), [(1, True, Role.LEADER), (1, False, Role.FOLLOWER)])
-def test_a_leader_that_stood_still_asks_its_followers_before_it_steps_down(leader, still_s, is_heard, role):
+def test_briefly_paused_leader_checks_its_quorum_before_stepping_down(leader, still_s, is_heard, role):
     leader.loop.virtual_s += still_s
     leader.run(0.1)
     assert leader.log.status().role is Role.LEADER
@@ -432,13 +432,13 @@ def test_a_leader_that_stood_still_asks_its_followers_before_it_steps_down(leade
     assert leader.log.status().role is role
 
 
-def test_a_leader_that_stood_still_for_long_steps_down_at_once(leader):
+def test_leader_steps_down_immediately_after_a_long_pause(leader):
     leader.loop.virtual_s += 3.1
     leader.run(0.05)
     assert leader.log.status().role is Role.FOLLOWER
 
 
-def test_a_follower_whose_leader_hangs_up_asks_at_once(make_bench):
+def test_follower_starts_a_pre_vote_promptly_if_its_leader_disconnects(make_bench):
     bench = make_bench()
     bench.append(3, (0, 0), [(3, b"one")], commit=1)
     bench.run(0.01)
@@ -448,7 +448,7 @@ def test_a_follower_whose_leader_hangs_up_asks_at_once(make_bench):
     assert len(bench.list_sent(PreVoteRequest)) >= 1
 
 
-def test_leadership_is_handed_to_a_follower_that_has_everything(leader):
+def test_leadership_transfers_only_to_a_caught_up_follower(leader):
     leader.log.propose(b"one", lambda _: None)
     leader.log.transfer_leadership()
     with pytest.raises(NotProposed):
@@ -462,7 +462,7 @@ def test_leadership_is_handed_to_a_follower_that_has_everything(leader):
     assert len(leader.list_sent(Vote, "c")) == 1
 
 
-def test_leadership_goes_to_the_follower_that_is_named_even_if_another_is_further(leader):
+def test_leadership_transfers_to_the_named_follower_even_if_another_is_ahead(leader):
     leader.log.propose(b"one", lambda _: None)
     leader.run()
     leader.log.transfer_leadership("b")
@@ -477,7 +477,7 @@ def test_leadership_goes_to_the_follower_that_is_named_even_if_another_is_furthe
     )
 
 
-def test_posts_do_not_wait_for_a_replica_that_cannot_take_over(leader):
+def test_leadership_transfer_to_an_ineligible_replica_does_not_block_proposals(leader):
     leader.log.transfer_leadership("nobody")
     leader.log.propose(b"one", lambda _: None)
     leader.transport.drop("c")
@@ -503,7 +503,7 @@ def log_and_apply(bench, count):
     bench.log.note_state_hash(bench.log.status().last_index, b"hash")
 
 
-def test_a_leader_leads_on_until_a_follower_can_serve_and_says_what_it_waits_for(leader):
+def test_leadership_transfer_waits_for_a_follower_to_apply_its_backlog(leader):
     for peer in ("b", "c"):
         leader.receive(peer, ReplicaProgress(1))
     log_and_apply(leader, 1)
@@ -526,7 +526,7 @@ def test_a_leader_leads_on_until_a_follower_can_serve_and_says_what_it_waits_for
 
 
 @pytest.mark.parametrize("is_outrun", [True, False])
-def test_a_new_leader_with_much_to_apply_lets_one_lead_that_has_less(make_bench, is_outrun):
+def test_new_leader_with_an_apply_backlog_hands_over_to_a_follower_far_ahead(make_bench, is_outrun):
     bench = make_bench()
     bench.append(1, (0, 0), [(1, b"one")] * SIGNIFICANT_LEAD_RECORDS, commit=SIGNIFICANT_LEAD_RECORDS)
     bench.run()
@@ -550,7 +550,7 @@ def go_on(bench, seconds: float, **said: ReplicaProgress) -> list[str]:
     return [peer for peer, message, _ in bench.transport.sent if type(message) is TimeoutNow]
 
 
-def test_a_leader_that_applies_nothing_gives_way_to_who_does_and_with_more_patience_each_time(leader):
+def test_leader_with_stalled_apply_hands_over_with_an_increasing_timeout(leader):
     log_index, _ = leader.log.propose(b"one", lambda _: None)
     assert go_on(leader, 5.0, b=ReplicaProgress(1), c=ReplicaProgress(1)) == [], "all are busy with it"
     assert go_on(leader, APPLY_STALL_S_MAX / 2, c=ReplicaProgress(log_index)) == []
@@ -561,7 +561,7 @@ def test_a_leader_that_applies_nothing_gives_way_to_who_does_and_with_more_patie
     assert go_on(leader, APPLY_STALL_S_MAX, c=ReplicaProgress(log_index)) == ["c"]
 
 
-def test_a_leader_that_gets_on_leads_on_though_its_followers_are_quicker(leader):
+def test_leader_making_apply_progress_stays_despite_faster_followers(leader):
     logged = [leader.log.propose(b"one", lambda _: None)[0] for _ in range(20)]
     for log_index in logged:
         assert (
@@ -576,14 +576,14 @@ FULL = ReplicaProgress(1, HealthSeverity.FULL, "its disk is full")
 
 @pytest.mark.parametrize("grade", [HealthSeverity.CLOCK_WRONG, HealthSeverity.DAMAGED, HealthSeverity.FULL])
 @pytest.mark.parametrize(("troubled", "sound"), ["bc", "cb"])
-def test_leadership_goes_to_the_soundest(leader, grade, troubled, sound):
+def test_leadership_transfers_to_the_healthiest_follower(leader, grade, troubled, sound):
     go_on(leader, 0.1, **{troubled: ReplicaProgress(1, grade, "see to it")})
     assert {one.replica: one.trouble.severity for one in leader.log.status().peers}[troubled] == grade
     assert not leader.log.transfer_leadership()
     assert go_on(leader, 0.1) == [sound]
 
 
-def test_a_leader_without_room_gives_way_to_who_has_some_and_never_the_other_way(leader):
+def test_leadership_moves_away_from_a_full_disk_and_never_to_one(leader):
     go_on(leader, 0.1, b=FULL, c=FULL)
     assert leader.log.transfer_leadership("b") == "replica b to have room"
     leader.log.report_health(ReplicaHealth(HealthSeverity.FULL, "its disk is full"))
@@ -591,7 +591,7 @@ def test_a_leader_without_room_gives_way_to_who_has_some_and_never_the_other_way
     assert go_on(leader, 0.1, c=ReplicaProgress(1)) == ["c"]
 
 
-def test_a_transfer_that_nobody_takes_ends_and_the_leader_goes_on(make_bench):
+def test_leader_accepts_proposals_again_after_a_leadership_transfer_times_out(make_bench):
     bench = make_bench(settings=RaftSettings(transfer_s_max=0.2, leader_fallback_s=5.0))
     bench.elect()
     bench.log.transfer_leadership()
@@ -625,7 +625,7 @@ def test_a_leader_whose_own_disk_is_slow_hands_over_though_it_catches_up(leader,
     assert len(leader.list_sent(TimeoutNow)) == 1
 
 
-def test_who_is_told_to_campaign_needs_no_pre_vote(make_bench):
+def test_timeout_now_from_the_leader_skips_the_pre_vote(make_bench):
     bench = make_bench()
     bench.append(3, (0, 0), [(3, b"one")], commit=1)
     bench.run(0.01)
@@ -689,7 +689,7 @@ def test_a_follower_behind_the_log_gets_a_snapshot_in_pieces_and_then_records(ma
     assert last.previous_index == 31
 
 
-def test_the_log_keeps_what_will_follow_a_snapshot_that_is_being_made_whatever_load_goes_on(make_bench):
+def test_log_retains_records_after_a_snapshot_that_is_still_being_built(make_bench):
     bench = make_bench(settings=RaftSettings(retained_bytes_min=0, retained_bytes_max=0, leader_fallback_s=60.0))
     bench.elect()
     asked, made = asyncio.Event(), bench.store.make
@@ -723,7 +723,7 @@ def test_the_log_keeps_what_will_follow_a_snapshot_that_is_being_made_whatever_l
     assert {piece.index for piece in bench.list_sent(SnapshotPiece, "c")} == {11}
 
 
-def test_pieces_out_of_order_or_damaged_do_not_become_a_snapshot(make_bench):
+def test_out_of_order_or_corrupt_snapshot_chunks_are_rejected(make_bench):
     bench = make_bench()
     pieces = [b"first piece", b"second one!"]
     digest = blake3(b"".join(pieces)).digest()
@@ -738,7 +738,7 @@ def test_pieces_out_of_order_or_damaged_do_not_become_a_snapshot(make_bench):
     assert bench.list_sent(SnapshotAck)[-1].offset == 11
 
 
-def test_a_crash_within_an_installation_is_finished_at_the_next_start(make_bench):
+def test_snapshot_install_interrupted_by_a_crash_finishes_on_restart(make_bench):
     bench = make_bench()
     bench.append(1, (0, 0), [(1, b"one"), (1, b"two")], commit=1)
     bench.run()
@@ -764,7 +764,7 @@ def test_a_crash_before_the_store_was_replaced_leaves_the_log_as_it_was(make_ben
 # State hashes.
 
 
-def test_a_follower_that_differs_from_its_leader_stops(make_bench):
+def test_follower_stops_if_its_state_hash_differs_from_the_leader(make_bench):
     for leader_first in (True, False):
         bench = make_bench()
         bench.append(1, (0, 0), [(1, b"one")], commit=1)
@@ -777,7 +777,7 @@ def test_a_follower_that_differs_from_its_leader_stops(make_bench):
         assert bench.stopped[0].code is ExitCode.HASH_DIVERGED
 
 
-def test_equal_hashes_and_unknown_indexes_are_no_difference(make_bench):
+def test_matching_or_not_yet_computed_state_hash_does_not_stop_the_follower(make_bench):
     bench = make_bench()
     bench.append(1, (0, 0), [(1, b"one")], commit=1)
     bench.log.note_state_hash(1, b"h" * 16)
@@ -786,7 +786,7 @@ def test_equal_hashes_and_unknown_indexes_are_no_difference(make_bench):
     assert bench.stopped == []
 
 
-def test_a_leader_tells_its_newest_hash_with_its_heartbeats(leader):
+def test_heartbeats_carry_the_latest_state_hash(leader):
     leader.log.note_state_hash(1, b"h" * 16)
     leader.transport.sent.clear()
     leader.run(0.1)
@@ -794,7 +794,7 @@ def test_a_leader_tells_its_newest_hash_with_its_heartbeats(leader):
     assert (told[-1].hashed_index, told[-1].state_hash) == (1, b"h" * 16)
 
 
-def test_a_follower_knows_how_old_its_state_is_at_most(make_bench):
+def test_follower_staleness_is_the_time_since_the_last_append(make_bench):
     bench = make_bench()
     assert bench.log.staleness_s() is None
     bench.append(1, (0, 0), [(1, b"one")], commit=1)
@@ -804,7 +804,7 @@ def test_a_follower_knows_how_old_its_state_is_at_most(make_bench):
     assert bench.log.staleness_s() == pytest.approx(0.51, abs=0.02)
 
 
-def test_a_leader_that_nobody_answers_does_not_know_how_old_its_state_is(leader):
+def test_leader_staleness_grows_without_follower_acks(leader):
     leader.log.propose(b"one", lambda _: None)
     leader.acknowledge("b", 2)
     leader.run(0.02)
@@ -817,7 +817,7 @@ def test_a_leader_that_nobody_answers_does_not_know_how_old_its_state_is(leader)
     assert leader.log.staleness_s() == pytest.approx(5.21, abs=0.03)
 
 
-def test_a_leader_goes_on_whose_log_has_dropped_all_that_is_committed(make_bench):
+def test_leader_works_with_a_fully_truncated_log(make_bench):
     bench = make_bench()
     bench.log._wal.restart_at(7, 1)
     bench.log._core.restart_at(7)

@@ -56,7 +56,7 @@ def greet(bench: Bench, peer: str, boot: bytes) -> None:
     bench.log._transport_listener.connected(peer)
 
 
-def test_a_peer_of_an_earlier_release_is_never_asked(bench):
+def test_clock_requests_are_never_sent_to_an_older_release(bench):
     for peer in "bc":
         greet(bench, peer, OLD)
     bench.transport.sent.clear()
@@ -70,7 +70,7 @@ def test_a_peer_of_an_earlier_release_is_never_asked(bench):
     assert not bench.list_sent(ClockRequest)
 
 
-def test_peers_are_asked_once_a_second_and_told_apart_by_who_leads(bench, clock):
+def test_peer_clocks_are_polled_every_second_and_the_leader_reading_is_marked(bench, clock):
     for peer in "bc":
         greet(bench, peer, bytes(12) + CLOCKS_FEATURE_TAG)
     bench.transport.sent.clear()
@@ -82,12 +82,12 @@ def test_peers_are_asked_once_a_second_and_told_apart_by_who_leads(bench, clock)
     assert clock.heard_of == [("b", ClockReading(5, 6), 77, True), ("c", ClockReading(7, 0), 78, False)]
 
 
-def test_who_asks_gets_its_own_time_back(bench):
+def test_clock_response_echoes_the_request_timestamp(bench):
     bench.receive("c", ClockRequest(123))
     assert bench.list_sent(ClockResponse, "c") == [ClockResponse(123, 1000, 2000)]
 
 
-def test_a_hello_says_that_this_release_compares_clocks(bench):
+def test_handshake_advertises_clock_comparison_support(bench):
     assert bench.transport.handshake.hello().boot.endswith(CLOCKS_FEATURE_TAG)
 
 
@@ -138,7 +138,7 @@ def leading(bench: Bench) -> float | None:
     return bench.log.staleness_s()
 
 
-def test_what_a_follower_reads_after_a_freeze_does_not_make_it_younger(dated):
+def test_appends_buffered_during_a_freeze_do_not_reset_follower_staleness(dated):
     bench = dated()
     assert following(bench) < 2 * LEADER_CLOCK_POLL_INTERVAL_S
     freeze(bench)
@@ -152,7 +152,7 @@ def test_what_a_follower_reads_after_a_freeze_does_not_make_it_younger(dated):
     assert bench.log.staleness_s() < 2 * LEADER_CLOCK_POLL_INTERVAL_S
 
 
-def test_a_leader_that_has_committed_nothing_in_its_term_makes_nobody_younger(dated):
+def test_leader_without_a_commit_in_its_term_does_not_reset_follower_staleness(dated):
     """The one before may have acknowledged more than this one knows to be committed."""
     bench = dated()
     following(bench)
@@ -160,7 +160,7 @@ def test_a_leader_that_has_committed_nothing_in_its_term_makes_nobody_younger(da
     assert following(bench, term=2) > FROZEN_S
 
 
-def test_acks_that_a_leader_reads_after_a_freeze_do_not_make_it_younger(dated):
+def test_acks_buffered_during_a_freeze_do_not_reset_leader_staleness(dated):
     bench = dated()
     assert leading(bench) < 2 * LEADER_CLOCK_POLL_INTERVAL_S
     freeze(bench)
@@ -170,7 +170,7 @@ def test_acks_that_a_leader_reads_after_a_freeze_do_not_make_it_younger(dated):
     assert bench.log.staleness_s() > FROZEN_S
 
 
-def test_two_of_five_that_hear_only_each_other_do_not_make_each_other_younger(dated):
+def test_minority_partition_does_not_reset_staleness(dated):
     leader = dated(members=tuple("abcde"))
     while not leader.list_sent(PreVoteRequest):
         leader.run(0.05)

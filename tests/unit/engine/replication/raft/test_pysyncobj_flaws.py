@@ -39,7 +39,7 @@ def fill(bench: Bench, count: int, term: int = 1) -> None:
     bench.run()
 
 
-def test_raft_row_01_a_late_append_does_not_truncate_what_matches(bench):
+def test_raft_row_01_late_append_does_not_truncate_matching_records(bench):
     fill(bench, 5)
     bench.append(1, (1, 1), [(1, RECORD + bytes([1]))], commit=2)
     bench.run()
@@ -49,7 +49,7 @@ def test_raft_row_01_a_late_append_does_not_truncate_what_matches(bench):
     assert bench.list_sent(Ack)[-1].next_index == 6
 
 
-def test_raft_row_01_nor_does_it_where_nothing_is_committed_yet(bench):
+def test_raft_row_01_late_append_does_not_truncate_uncommitted_records(bench):
     bench.append(1, (0, 0), [(1, RECORD + bytes([number])) for number in range(5)], commit=0)
     bench.append(1, (1, 1), [(1, RECORD + bytes([1]))], commit=0)
     bench.run()
@@ -75,7 +75,7 @@ def test_raft_row_02_pipelined_appends_past_the_end_are_rejected_once_with_a_hin
     assert all(not ack.success for ack in bench.list_sent(Ack))
 
 
-def test_raft_row_03_what_verifies_nothing_does_not_move_the_commit_index(bench):
+def test_raft_row_03_unverified_messages_do_not_advance_the_commit_index(bench):
     bench.append(1, (0, 0), [(1, b"one"), (1, b"two")], commit=0)
     bench.run()
     bench.append(2, (9, 2), [(2, b"x")], commit=9)
@@ -86,7 +86,7 @@ def test_raft_row_03_what_verifies_nothing_does_not_move_the_commit_index(bench)
     assert bench.applied == []
 
 
-def test_raft_row_04_an_ack_of_a_former_term_counts_for_nothing(bench):
+def test_raft_row_04_ack_from_an_earlier_term_is_ignored(bench):
     term = bench.elect()
     bench.run()
     follower = bench.log._sender.followers["b"]
@@ -101,7 +101,7 @@ def test_raft_row_04_an_ack_of_a_former_term_counts_for_nothing(bench):
     assert bench.log._sender.followers["c"].match_index == 1
 
 
-def test_raft_row_05_an_ack_leaves_only_once_the_record_is_on_the_disk(bench):
+def test_raft_row_05_ack_is_sent_only_after_the_record_is_durable(bench):
     bench.worker.delay_s = 0.2
     bench.append(1, (0, 0), [(1, b"one")], commit=0)
     bench.run(0.001)
@@ -113,7 +113,7 @@ def test_raft_row_05_an_ack_leaves_only_once_the_record_is_on_the_disk(bench):
     assert bench.log.status().last_index == 1
 
 
-def test_raft_row_05_nothing_is_acknowledged_before_its_sync_but_heartbeats_are(bench):
+def test_raft_row_05_heartbeats_are_acked_while_records_wait_for_fsync(bench):
     bench.append(1, (0, 0), [(1, b"one")], commit=0)
     bench.run(0.5)
     bench.worker.delay_s = 1e3
@@ -126,7 +126,7 @@ def test_raft_row_05_nothing_is_acknowledged_before_its_sync_but_heartbeats_are(
     assert [ack.next_index for ack in bench.list_sent(Ack)] == [2]
 
 
-def test_raft_row_05_a_vote_is_on_the_disk_before_it_leaves(bench):
+def test_raft_row_05_vote_is_durable_before_it_is_sent(bench):
     bench.worker.delay_s = 1e3  # whatever is not waited for does not happen
     bench.receive("b", VoteRequest(4, 0, 0))
     assert bench.list_sent(Vote, "b")[0].term == 4
@@ -185,7 +185,7 @@ def test_raft_row_08_trimming_drops_whole_segments_and_never_the_tail(make_bench
     assert bench.log._wal.entry_at(100).record == bytes(500)
 
 
-def test_raft_row_09_a_log_that_does_not_fit_its_store_is_refused_and_left_as_it_is(make_bench):
+def test_raft_row_09_log_inconsistent_with_its_store_is_rejected_unmodified(make_bench):
     bench = make_bench(settings=RaftSettings(retained_bytes_min=0), segment_bytes=16 << 10)
     fill(bench, 50)
     bench.log.truncate_below(40)
@@ -259,7 +259,7 @@ def test_raft_row_12_a_record_that_cannot_be_applied_ends_the_process_at_once(be
     assert bench.log._core.applied_index == 0
 
 
-def test_raft_row_13_what_is_on_its_way_to_a_follower_is_bounded(make_bench):
+def test_raft_row_13_in_flight_bytes_per_follower_are_bounded(make_bench):
     settings = RaftSettings(window_bytes_max=4000)
     bench = make_bench(settings=settings)
     bench.elect()
@@ -274,7 +274,7 @@ def test_raft_row_13_what_is_on_its_way_to_a_follower_is_bounded(make_bench):
     assert sent < more <= sent + 3000
 
 
-def test_raft_row_14_the_largest_record_travels_whole(make_bench):
+def test_raft_row_14_maximum_size_record_is_sent_in_one_append(make_bench):
     bench = make_bench(segment_bytes=3 << 20)
     bench.elect()
     largest = random.Random(1).randbytes(LOG_RECORD_BYTES_MAX)
@@ -313,7 +313,7 @@ async def transports(*names: str) -> dict[str, AsyncioTransport]:
     return {name: AsyncioTransport(name, addresses) for name in names}
 
 
-async def test_raft_row_17_a_pickle_on_the_peer_port_is_refused_in_one_sentence(caplog):
+async def test_raft_row_17_pickle_on_the_peer_port_is_rejected_with_one_log_line(caplog):
     made = await transports("a", "b")
     nobody = Side("a")
     await made["a"].start(nobody, nobody)
@@ -366,11 +366,11 @@ def test_raft_row_19_records_leave_memory_and_the_log_is_trimmed_by_bytes(make_b
     assert bench.log.status().log_bytes == settings.retained_bytes_min
 
 
-def test_raft_rows_are_tested_on_the_library_version_whose_flaws_they_are():
+def test_pysyncobj_version_matches_the_one_the_workarounds_target():
     assert VERSION == "0.3.17"
 
 
-def test_the_bench_is_the_real_thing(bench):
+def test_raft_test_harness_uses_the_real_log_implementation(bench):
     bench.elect()
     assert bench.log.status().role is Role.LEADER
     assert isinstance(bench.log._wal._log, SegmentedLog)

@@ -36,7 +36,7 @@ def ask(bench) -> list[int | None]:
     return answers
 
 
-def test_a_read_is_confirmed_by_one_follower_of_two_without_a_record(leader):
+def test_read_index_is_confirmed_by_a_majority_without_a_log_record(leader):
     answers = ask(leader)
     assert answers == []
     (number,) = questions(leader, "b")
@@ -46,7 +46,7 @@ def test_a_read_is_confirmed_by_one_follower_of_two_without_a_record(leader):
     assert leader.log.status().last_index == 1
 
 
-def test_an_answer_to_an_earlier_question_confirms_nothing(leader):
+def test_response_to_an_earlier_round_does_not_confirm_a_read(leader):
     first = ask(leader)
     (number,) = questions(leader, "b")
     answer(leader, "b", number)
@@ -58,7 +58,7 @@ def test_an_answer_to_an_earlier_question_confirms_nothing(leader):
     assert second == [1]
 
 
-def test_who_comes_while_others_wait_is_confirmed_by_a_question_of_its_own(leader):
+def test_read_arriving_mid_round_waits_for_the_next_confirmation_round(leader):
     first, second = ask(leader), ask(leader)
     assert len(questions(leader, "b")) == 1
     answer(leader, "b", questions(leader, "b")[0])
@@ -68,14 +68,14 @@ def test_who_comes_while_others_wait_is_confirmed_by_a_question_of_its_own(leade
     assert second == [1]
 
 
-def test_where_the_quicker_follower_is_silent_all_are_asked_at_the_next_tick(leader):
+def test_read_index_queries_all_followers_if_the_fastest_is_unresponsive(leader):
     answers = ask(leader)
     leader.run(2 * TICK_S)
     answer(leader, "c", questions(leader, "c")[-1])
     assert answers == [1]
 
 
-def test_a_read_is_not_answered_before_all_that_was_committed_is_handed_over(leader):
+def test_read_waits_until_all_committed_records_are_delivered(leader):
     leader.log.pause_applying()
     leader.log.propose(b"one", lambda _: None)
     leader.run()
@@ -91,13 +91,13 @@ def test_a_read_is_not_answered_before_all_that_was_committed_is_handed_over(lea
     assert answers == [2]
 
 
-def test_a_voter_that_knows_a_later_term_ends_the_read(leader):
+def test_read_fails_if_a_voter_reports_a_later_term(leader):
     answers = ask(leader)
     leader.receive("b", PreVote(leader.log.status().term + 1, questions(leader, "b")[0], False))
     assert answers == [None]
 
 
-def test_a_replica_that_lost_its_memory_confirms_nothing(leader):
+def test_wiped_replica_cannot_confirm_a_read(leader):
     """It may have voted for another leader, and not know."""
     for peer in "bc":
         leader.log._transport_listener.disconnected(peer)

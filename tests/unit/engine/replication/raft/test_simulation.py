@@ -43,13 +43,13 @@ def quiet():
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("seed", seeds(4, 100, first=1))
-def test_no_promise_is_broken_in_any_seed(seed):
+def test_raft_invariants_hold_for_every_seed(seed):
     assert len(run_seed(seed).acknowledged) > 0
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("last", [4, pytest.param(50, marks=pytest.mark.long)])
-def test_no_promise_is_broken_while_who_votes_changes(last):
+def test_raft_invariants_hold_during_membership_changes(last):
     assert sum(run_seed(seed, focus=VOTERS).changes for seed in range(1, last + 1)) > last
 
 
@@ -66,7 +66,7 @@ def test_distant_replicas_with_priorities_keep_every_invariant(seed, monkeypatch
 
 
 @pytest.mark.long
-def test_a_seed_tells_the_same_story_again():
+def test_raft_simulation_is_deterministic_for_a_seed():
     first, second = run_seed(7), run_seed(7)
     assert first.events == second.events
     assert first.acknowledged == second.acknowledged
@@ -74,7 +74,7 @@ def test_a_seed_tells_the_same_story_again():
 
 @pytest.mark.long
 @pytest.mark.parametrize("fault", sorted(FAULTS))
-def test_the_planted_fault_is_found(fault):
+def test_raft_simulation_detects_each_injected_bug(fault):
     with FAULTS[fault]():
         first = FIRST_SEED.get(fault, 1)
         for seed in range(first, first + SEEDS_MAX):

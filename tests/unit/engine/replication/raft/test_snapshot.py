@@ -45,7 +45,7 @@ def go_on(bench: Bench) -> None:
     bench.run()
 
 
-def test_who_has_all_of_a_snapshot_is_asked_until_it_says_what_became_of_it(leader: Bench) -> None:
+def test_leader_polls_the_follower_until_it_confirms_the_snapshot_install(leader: Bench) -> None:
     """Until then the leader keeps the file, and the log behind it."""
     go_on(leader)
     leader.receive("c", Ack(leader.log.status().term, 1, True, False, False))
@@ -64,9 +64,7 @@ def test_who_has_all_of_a_snapshot_is_asked_until_it_says_what_became_of_it(lead
 
 
 @pytest.mark.parametrize("is_slow", [False, True])
-def test_the_log_keeps_what_followed_a_snapshot_until_that_has_brought_its_follower_up(
-    leader: Bench, is_slow: bool
-) -> None:
+def test_log_after_a_snapshot_is_retained_while_the_follower_catches_up(leader: Bench, is_slow: bool) -> None:
     """Else it would be behind the log again, as long as the load goes on; but the log does not grow without end."""
     go_on(leader)
     leader.receive("c", Ack(leader.log.status().term, 1, True, False, False))
@@ -86,7 +84,7 @@ def test_the_log_keeps_what_followed_a_snapshot_until_that_has_brought_its_follo
     assert leader.log.status().first_index == leader.log.status().last_index + 1
 
 
-def test_a_leader_without_room_for_a_snapshot_leads_on_and_looks_again(
+def test_leader_without_disk_space_for_a_snapshot_keeps_leading_and_retries(
     leader: Bench, caplog: pytest.LogCaptureFixture
 ) -> None:
     made, tries = leader.store.make, []
@@ -109,7 +107,7 @@ def test_a_leader_without_room_for_a_snapshot_leads_on_and_looks_again(
 
 
 @pytest.mark.long
-def test_what_a_follower_does_not_take_is_dropped_and_made_anew_ever_more_seldom(leader: Bench) -> None:
+def test_unaccepted_snapshot_is_dropped_and_rebuilt_with_backoff(leader: Bench) -> None:
     made, made_at_s = leader.store.make, []
 
     async def make():
@@ -130,9 +128,7 @@ def test_what_a_follower_does_not_take_is_dropped_and_made_anew_ever_more_seldom
     assert leader.log.status().first_index == leader.log.status().last_index + 1
 
 
-def test_a_follower_without_room_for_a_snapshot_collects_nothing_until_it_has(
-    make_bench, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_follower_rejects_snapshot_chunks_until_it_has_disk_space(make_bench, caplog: pytest.LogCaptureFixture) -> None:
     bench, data = make_bench(), b"a store"
     piece = SnapshotPiece(2, 9, 1, 2 * len(data), bytes(32), 0, crc32c(data))
     bench.store.explain_missing_space = lambda size: f"free {size} bytes"
@@ -179,7 +175,7 @@ def test_a_snapshot_that_took_long_to_make_is_sent(leader: Bench) -> None:
     assert len(tries) == 1
 
 
-def test_a_follower_that_lost_what_it_had_gets_the_same_snapshot_again(small_pieces: Bench) -> None:
+def test_follower_that_lost_a_partial_snapshot_receives_it_from_the_start(small_pieces: Bench) -> None:
     """It was started again, for example, long after the first piece was sent."""
     leader = small_pieces
     index = leader.log._snapshots_out.pinned_index()
@@ -193,7 +189,7 @@ def test_a_follower_that_lost_what_it_had_gets_the_same_snapshot_again(small_pie
     assert {(one.index, one.offset) for one in leader.list_sent(SnapshotPiece, "c")} == {(index, 0), (index, 16)}
 
 
-def test_a_broken_connection_costs_what_was_on_its_way(small_pieces: Bench) -> None:
+def test_snapshot_transfer_resumes_at_the_acked_offset_after_a_reconnect(small_pieces: Bench) -> None:
     leader = small_pieces
     leader.transport.drop("c")
     leader.log._transport_listener.disconnected("c")
@@ -205,7 +201,7 @@ def test_a_broken_connection_costs_what_was_on_its_way(small_pieces: Bench) -> N
     assert min(one.offset for one in leader.list_sent(SnapshotPiece, "c")) == 32
 
 
-def test_nothing_is_kept_for_a_follower_that_stays_away(small_pieces: Bench) -> None:
+def test_snapshot_for_a_long_disconnected_follower_is_deleted(small_pieces: Bench) -> None:
     small_pieces.transport.drop("c")
     small_pieces.log._transport_listener.disconnected("c")
     small_pieces.run(FOLLOWER_SILENCE_S_MAX + 1.0)
@@ -213,7 +209,7 @@ def test_nothing_is_kept_for_a_follower_that_stays_away(small_pieces: Bench) -> 
     assert not small_pieces.disk.list_names(SNAPSHOT_FOLDER)
 
 
-def test_a_snapshot_gives_way_to_what_is_posted(small_pieces: Bench) -> None:
+def test_outgoing_snapshot_is_deleted_on_low_disk_space_and_retried_later(small_pieces: Bench) -> None:
     small_pieces.store.explain_required_cleanup = lambda: "free 1 MB"
     small_pieces.run(DISK_CHECK_INTERVAL_S + 0.1)
     assert small_pieces.log._snapshots_out.pinned_index() is None
@@ -227,7 +223,7 @@ def test_a_snapshot_gives_way_to_what_is_posted(small_pieces: Bench) -> None:
 
 
 @pytest.mark.parametrize("gives_way", [False, True])
-def test_a_part_of_a_snapshot_does_not_stay_for_ever(make_bench, gives_way: bool) -> None:
+def test_abandoned_partial_snapshot_is_deleted(make_bench, gives_way: bool) -> None:
     bench, data = make_bench(), b"a store"
     pieces = [
         SnapshotPiece(2, 9, 1, 3 * len(data), bytes(32), offset, crc32c(data)) for offset in range(0, 14, len(data))

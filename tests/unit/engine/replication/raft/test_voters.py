@@ -63,7 +63,7 @@ def leader(make_bench):
     return bench
 
 
-def test_a_replica_that_is_new_in_the_file_follows_and_counts_nowhere(leader):
+def test_newly_configured_replica_does_not_count_toward_the_quorum(leader):
     assert leader.log.status().voters == ("a", "b", "c")
     answers = []
     leader.log.propose(b"record", answers.append)
@@ -76,7 +76,7 @@ def test_a_replica_that_is_new_in_the_file_follows_and_counts_nowhere(leader):
     assert answers == [2]
 
 
-def test_a_replica_gets_its_vote_once_a_majority_knows_who_votes_and_then_counts(leader):
+def test_new_voter_counts_after_a_majority_acknowledges_the_voter_set(leader):
     assert leader.log.change_voters(ALL).waits_for == "a majority to acknowledge the set of voters"
     agree(leader, "b")
     assert leader.log.change_voters(ALL).voters == ALL
@@ -94,7 +94,7 @@ def test_a_replica_gets_its_vote_once_a_majority_knows_who_votes_and_then_counts
     assert answers == [2]
 
 
-def test_voters_that_would_need_a_full_disk_are_refused_unless_nothing_gets_worse(leader):
+def test_voter_change_is_refused_if_it_makes_the_quorum_depend_on_a_full_disk(leader):
     leader.receive("b", ReplicaProgress(1, HealthSeverity.FULL, "its disk is full"))
     for wanted in ("b", "ab"):
         with pytest.raises(MembershipChangeRefused, match="each write would need replica b, but its disk is full"):
@@ -108,7 +108,7 @@ def test_voters_that_would_need_a_full_disk_are_refused_unless_nothing_gets_wors
     assert leader.log.change_voters("ab").waits_for
 
 
-def test_who_votes_outlives_a_power_cut(leader):
+def test_voter_set_survives_a_power_failure(leader):
     leader.log.change_voters(ALL)
     agree(leader, "b", "c")
     leader.log.change_voters(ALL)
@@ -117,7 +117,7 @@ def test_who_votes_outlives_a_power_cut(leader):
     assert leader.log.status().voters == ALL
 
 
-def test_a_replica_that_lacks_much_gets_no_vote_yet(leader):
+def test_lagging_replica_is_not_made_a_voter_until_it_catches_up(leader):
     leader.log.change_voters(ALL)
     agree(leader, "b", "c")
     leader.log._sender.followers["d"].learner = True
@@ -138,21 +138,21 @@ def test_a_replica_that_lacks_much_gets_no_vote_yet(leader):
         ((), "no majority of no replica"),
     ],
 )
-def test_a_change_by_which_the_group_would_stop_is_refused(leader, wanted, sentence):
+def test_voter_change_that_would_make_the_group_unavailable_is_refused(leader, wanted, sentence):
     leader.transport.connected.remove("c")
     leader.transport.connected.remove("d")
     with pytest.raises(MembershipChangeRefused, match=sentence):
         leader.log.change_voters(wanted)
 
 
-def test_a_leader_knows_who_is_of_an_earlier_release(leader):
+def test_leader_status_marks_peers_on_an_older_release(leader):
     greet(leader, "b", boot=bytes(4) + NEW[4:])
     assert [one.replica for one in leader.log.status().peers if one.is_older_release] == ["b"]
     greet(leader, "b")
     assert not any(one.is_older_release for one in leader.log.status().peers)
 
 
-def test_an_older_version_has_to_be_upgraded_first(leader):
+def test_voter_change_is_refused_while_a_peer_runs_an_older_version(leader):
     greet(leader, "b", boot=OLD)
     with pytest.raises(
         MembershipChangeRefused, match="b runs a version that cannot change the group's voters: upgrade it first"
@@ -160,7 +160,7 @@ def test_an_older_version_has_to_be_upgraded_first(leader):
         leader.log.change_voters(ALL)
 
 
-def test_of_two_operators_the_first_one_goes_on(leader):
+def test_conflicting_voter_change_is_refused_until_the_first_lock_expires(leader):
     leader.log.change_voters(ALL)
     with pytest.raises(MembershipChangeRefused, match="another request is changing the group's voters to a, b, c, d"):
         leader.log.change_voters(("a", "b"))
@@ -169,12 +169,12 @@ def test_of_two_operators_the_first_one_goes_on(leader):
     leader.log.change_voters(("a", "b"))
 
 
-def test_a_follower_changes_nothing(make_bench):
+def test_follower_rejects_a_voter_change(make_bench):
     with pytest.raises(NotProposed):
         make_bench().log.change_voters(("a",))
 
 
-def test_a_candidate_that_missed_a_change_is_told_of_it_and_gets_no_vote(make_bench):
+def test_candidate_with_a_stale_voter_set_gets_the_new_set_and_no_vote(make_bench):
     bench = make_bench()
     greet(bench, "b", "c")
     tell(bench, "b", 3, 3, 1, ("a", "b"))
@@ -188,14 +188,14 @@ def test_a_candidate_that_missed_a_change_is_told_of_it_and_gets_no_vote(make_be
     assert bench.list_sent(Vote, "c") == [Vote(4)]
 
 
-def test_a_new_folder_is_told_who_votes_by_those_who_were_there_at_the_birth(make_bench):
+def test_founding_replica_announces_the_voter_set_to_a_connecting_peer(make_bench):
     bench = make_bench()
     greet(bench, "b")
     bench.log._transport_listener.connected("b")
     assert bench.list_sent(VoterAnnouncement, "b")[-1].members == ["a", "b", "c"]
 
 
-def test_a_new_folder_votes_only_once_it_knows_for_whom(make_bench):
+def test_blank_replica_is_promoted_only_after_it_learns_the_voter_set(make_bench):
     bench = make_bench(voter=False)
     greet(bench, "b")
     bench.append(5, (0, 0), [(5, b"one")], commit=0)
@@ -217,7 +217,7 @@ def test_a_replica_without_a_vote_does_not_campaign(make_bench):
 
 
 @pytest.mark.parametrize("voter", [True, False])
-def test_nobody_campaigns_unasked_because_time_passed_within_a_look_at_the_clock(make_bench, monkeypatch, voter):
+def test_delay_between_clock_reads_does_not_bypass_the_pre_vote(make_bench, monkeypatch, voter):
     """As where other threads had the processor: a new replica would end its group's birth with that, for ever."""
     bench = make_bench(voter=voter)
     read = library.monotonicTime
@@ -228,7 +228,7 @@ def test_nobody_campaigns_unasked_because_time_passed_within_a_look_at_the_clock
     assert bench.log.status().term == 0
 
 
-def test_replicas_of_an_older_version_lead_while_one_is_up(make_bench):
+def test_upgraded_replica_delays_campaigning_while_an_older_peer_is_up(make_bench):
     bench = make_bench()
     greet(bench, "b", boot=OLD)
     bench.run(0.9 * OLDER_RELEASE_PRIORITY_S)
@@ -238,14 +238,14 @@ def test_replicas_of_an_older_version_lead_while_one_is_up(make_bench):
     assert bench.list_sent(PreVoteRequest)
 
 
-def test_where_no_older_version_takes_the_lead_the_new_one_does(make_bench):
+def test_upgraded_replica_campaigns_if_no_older_peer_becomes_leader(make_bench):
     bench = make_bench()
     greet(bench, "b", boot=OLD)
     bench.run(2 * OLDER_RELEASE_PRIORITY_S)
     assert bench.list_sent(PreVoteRequest)
 
 
-def test_a_file_that_names_too_few_of_those_who_decide_is_refused(make_bench):
+def test_config_that_lists_too_few_current_voters_is_rejected(make_bench):
     bench = make_bench()
     bench.power_cut()
     bench.members = ("a", "d")
@@ -254,7 +254,7 @@ def test_a_file_that_names_too_few_of_those_who_decide_is_refused(make_bench):
     assert refused.value.code is ExitCode.CONFIG_INVALID
 
 
-def test_votes_of_a_replica_that_has_none_any_more_elect_nobody(make_bench):
+def test_vote_from_a_removed_voter_does_not_count(make_bench):
     """With f and b alone it would be elected, and c, d and e could elect another one in the same term."""
     bench = make_bench(members=("a", "b", "c", "d", "e", "f"))
     greet(bench, "b", "c", "d", "e", "f")
@@ -274,7 +274,7 @@ def test_votes_of_a_replica_that_has_none_any_more_elect_nobody(make_bench):
 """"""
 
 
-def test_a_leader_decides_nothing_with_voters_that_a_later_one_made(leader):
+def test_leader_steps_down_on_a_voter_set_from_a_later_term(leader):
     """With d alone it would answer reads, though the others have moved on without it."""
     answers, term = [], leader.log.status().term
     leader.log.barrier(answers.append)

@@ -27,7 +27,7 @@ def append_of(records: list[bytes]) -> Append:
 
 
 @pytest.mark.parametrize("size", [1, 100, 40_000, 600_000])
-async def test_records_arrive_as_they_left_whatever_their_size(size):
+async def test_records_of_any_size_are_delivered_intact(size):
     records = [bytes([number]) * size for number in range(3)]
     one, other = Side("a"), Side("b")
     async with Pair(one, other) as pair:
@@ -40,7 +40,7 @@ async def test_records_arrive_as_they_left_whatever_their_size(size):
     assert one.messages[1][1] == Ack(3, 9, False, True, False)
 
 
-async def test_the_kernel_ends_no_connection_whose_window_a_slow_line_keeps_closed():
+async def test_peer_sockets_have_no_tcp_user_timeout():
     """A record that takes longer than its patience would never arrive. Pings tell who is gone."""
     async with Pair(Side("a"), Side("b")) as pair:
         await pair.met()
@@ -48,7 +48,7 @@ async def test_the_kernel_ends_no_connection_whose_window_a_slow_line_keeps_clos
         assert [one.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) for one in raws] == [0, 0]
 
 
-async def test_a_refused_peer_learns_why_and_both_log_one_sentence(caplog):
+async def test_handshake_refusal_reaches_the_peer_and_is_logged_once_on_each_side(caplog):
     one, other = Side("a", "it belongs to another cluster"), Side("b")
     async with Pair(one, other):
         await until(lambda: bool(other.refusals))
@@ -58,7 +58,7 @@ async def test_a_refused_peer_learns_why_and_both_log_one_sentence(caplog):
     assert len([record for record in caplog.records if "it belongs to another cluster" in record.message]) == 2
 
 
-async def test_a_peer_that_dials_nobody_learns_that_it_is_refused():
+async def test_handshake_refusal_also_reaches_the_listening_peer():
     one, other = Side("a"), Side("b", "it came with another data folder")
     async with Pair(one, other):
         await until(lambda: bool(one.refusals))
@@ -90,7 +90,7 @@ async def attack(address: PeerAddress, data: bytes) -> bytes:
         (PREFIX.pack(3, crc32c(b"abc", 3), 3) + b"abc", "not a message of this protocol"),
     ],
 )
-async def test_what_is_no_greeting_is_refused_in_one_sentence(caplog, data, sentence):
+async def test_invalid_handshake_is_rejected_with_one_log_line(caplog, data, sentence):
     one = Side("a")
     end = AsyncioTransport("a", {"a": free_peer(), "b": free_peer()})
     await end.start(one, one)
@@ -102,7 +102,7 @@ async def test_what_is_no_greeting_is_refused_in_one_sentence(caplog, data, sent
     assert "restrict the peer port to this group's replicas" in told
 
 
-async def test_a_silent_connection_is_closed(monkeypatch):
+async def test_connection_without_a_handshake_is_closed_after_the_timeout(monkeypatch):
     monkeypatch.setattr("engine.replication.transport.transport.HANDSHAKE_TIMEOUT_S", 0.05)
     one = Side("a")
     end = AsyncioTransport("a", {"a": free_peer(), "b": free_peer()})
@@ -111,7 +111,7 @@ async def test_a_silent_connection_is_closed(monkeypatch):
     await end.stop()
 
 
-async def test_a_damaged_record_ends_the_connection_and_reaches_nobody(caplog):
+async def test_corrupt_record_closes_the_connection_and_is_not_delivered(caplog):
     one, other = Side("a"), Side("b")
     async with Pair(one, other) as pair:
         await pair.met()
@@ -122,7 +122,7 @@ async def test_a_damaged_record_ends_the_connection_and_reaches_nobody(caplog):
         await pair.met()  # and they meet again
 
 
-async def test_a_peer_that_is_restarted_is_met_again():
+async def test_restarted_peer_reconnects():
     one, other = Side("a"), Side("b")
     async with Pair(one, other) as pair:
         await pair.met()
@@ -134,7 +134,7 @@ async def test_a_peer_that_is_restarted_is_met_again():
         await until(lambda: one.peers == ["b"])
 
 
-async def test_a_port_in_use_is_named():
+async def test_binding_a_used_port_fails_with_address_in_use():
     one = Side("a")
     end = AsyncioTransport("a", {"a": free_peer()})
     await end.start(one, one)
@@ -145,7 +145,7 @@ async def test_a_port_in_use_is_named():
 
 
 @pytest.mark.parametrize("position", range(0, 60, 3))
-def test_a_frame_with_any_byte_flipped_is_refused_or_its_record_is(position):
+def test_any_flipped_byte_in_a_frame_is_detected(position):
     message = append_of([b"some record"])
     frame = bytearray(encode_frame(message, [b"some record"]) + b"some record")
     frame[position % len(frame)] ^= 0x10

@@ -42,7 +42,7 @@ def slow_first_dial(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(PeerConnection, "connection_made", slow)
 
 
-async def test_a_dial_that_was_given_up_after_its_socket_opened_leaves_one_steady_connection(
+async def test_dial_abandoned_after_connecting_leaves_one_stable_connection(
     slow_first_dial: None,
 ) -> None:
     one, other = CountingSide("a"), CountingSide("b")
@@ -87,7 +87,7 @@ async def test_a_connection_that_is_replaced_is_not_dialled_again() -> None:
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("moved", ["a", "b"])
-async def test_a_replica_that_was_moved_is_met_by_one_that_knows_its_old_address(moved: str) -> None:
+async def test_replica_with_a_new_address_reconnects_to_a_peer_with_the_old_config(moved: str) -> None:
     sides = {"a": CountingSide("a"), "b": CountingSide("b")}
     async with Pair(sides["a"], sides["b"]) as pair:
         await pair.met()

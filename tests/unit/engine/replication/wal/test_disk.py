@@ -27,13 +27,13 @@ def file(tmp_path: Path) -> int:
     return Disk().open(tmp_path / "file", create=True)
 
 
-def test_buffers_are_written_one_after_another(file: int) -> None:
+def test_pwrite_writes_buffers_contiguously(file: int) -> None:
     Disk().pwrite(file, [b"ab", bytearray(b"cd"), memoryview(b"ef")], 3)
     assert Disk().pread(file, 100, 0) == b"\0\0\0abcdef"
     assert Disk().size(file) == 9
 
 
-def test_more_buffers_than_one_call_takes_are_written(file: int) -> None:
+def test_pwrite_handles_more_buffers_than_one_system_call_allows(file: int) -> None:
     buffers = [number.to_bytes(2, "little") for number in range(3 * BUFFERS_PER_WRITE_MAX + 5)]
     Disk().pwrite(file, buffers, 0)
     assert Disk().pread(file, 1 << 20, 0) == b"".join(buffers)
@@ -45,7 +45,7 @@ def test_a_short_write_is_finished(file: int, monkeypatch: pytest.MonkeyPatch) -
     assert Disk().pread(file, 100, 2) == b"abcdefghi"
 
 
-def test_a_short_read_goes_on_to_the_end(file: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_short_read_continues_until_the_length_or_end_of_file(file: int, monkeypatch: pytest.MonkeyPatch) -> None:
     Disk().pwrite(file, [b"abcdefghi"], 0)
     whole = os.pread
     monkeypatch.setattr(os, "pread", lambda fd, length, offset: whole(fd, min(length, 4), offset))
@@ -59,7 +59,7 @@ def test_allocated_bytes_are_zero(file: int) -> None:
 
 
 @pytest.mark.parametrize("code", [errno.EIO, errno.ENOSPC])
-def test_a_refused_sync_stops_the_process_by_name_and_is_not_tried_again(
+def test_failed_fdatasync_raises_sync_failed_without_a_retry(
     file: int, monkeypatch: pytest.MonkeyPatch, code: int
 ) -> None:
     calls: list[int] = []
@@ -75,7 +75,7 @@ def test_a_refused_sync_stops_the_process_by_name_and_is_not_tried_again(
     assert len(calls) == 1
 
 
-def test_a_refused_sync_of_a_folder_stops_the_process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_directory_sync_raises_sync_failed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "fsync", failing(errno.EIO))
     with pytest.raises(EngineStopped) as stopped:
         Disk().sync_folder(tmp_path)
@@ -84,7 +84,9 @@ def test_a_refused_sync_of_a_folder_stops_the_process(tmp_path: Path, monkeypatc
 
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EDQUOT])
 @pytest.mark.parametrize("buffers", [[b"a"], [b"a", b"b"]])
-def test_no_space_is_a_full_disk(buffers: list[bytes], file: int, monkeypatch: pytest.MonkeyPatch, code: int) -> None:
+def test_out_of_space_errors_raise_disk_full(
+    buffers: list[bytes], file: int, monkeypatch: pytest.MonkeyPatch, code: int
+) -> None:
     monkeypatch.setattr(os, "posix_fallocate", failing(code))
     monkeypatch.setattr(os, "pwrite", failing(code))
     monkeypatch.setattr(os, "pwritev", failing(code))
@@ -99,9 +101,7 @@ def test_no_space_is_a_full_disk(buffers: list[bytes], file: int, monkeypatch: p
 
 
 @pytest.mark.parametrize("buffers", [[b"a"], [b"a", b"b"]])
-def test_a_write_error_of_the_device_is_a_failed_sync(
-    buffers: list[bytes], file: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_write_io_error_raises_sync_failed(buffers: list[bytes], file: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "pwrite", failing(errno.EIO))
     monkeypatch.setattr(os, "pwritev", failing(errno.EIO))
     with pytest.raises(EngineStopped) as stopped:
@@ -109,19 +109,19 @@ def test_a_write_error_of_the_device_is_a_failed_sync(
     assert stopped.value.code is ExitCode.SYNC_FAILED
 
 
-def test_a_read_error_of_the_device_is_damage(file: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_read_io_error_raises_data_damaged(file: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "pread", failing(errno.EIO))
     with pytest.raises(EngineStopped) as stopped:
         Disk().pread(file, 1, 0)
     assert stopped.value.code is ExitCode.DATA_DAMAGED
 
 
-def test_a_file_that_cannot_be_opened_says_which(tmp_path: Path) -> None:
+def test_open_error_names_the_file(tmp_path: Path) -> None:
     with pytest.raises(EngineStopped, match="missing"):
         Disk().open(tmp_path / "missing")
 
 
-def test_a_file_takes_the_place_of_another_and_goes(tmp_path: Path) -> None:
+def test_rename_replaces_the_target_and_remove_deletes_it(tmp_path: Path) -> None:
     disk = Disk()
     disk.close(disk.open(tmp_path / "a", create=True))
     disk.close(disk.open(tmp_path / "b", create=True))
@@ -131,7 +131,7 @@ def test_a_file_takes_the_place_of_another_and_goes(tmp_path: Path) -> None:
     assert disk.list_names(tmp_path) == []
 
 
-def test_a_folder_is_made_with_those_above_it(tmp_path: Path) -> None:
+def test_make_folder_creates_parents_and_is_idempotent(tmp_path: Path) -> None:
     Disk().make_folder(tmp_path / "a" / "b")
     Disk().make_folder(tmp_path / "a" / "b")
     assert (tmp_path / "a" / "b").is_dir()
@@ -147,7 +147,7 @@ def test_a_locked_folder_is_refused_until_it_is_released(tmp_path: Path) -> None
     disk.close(disk.lock(tmp_path / "lock"))
 
 
-def test_a_log_on_the_real_disk_comes_back(tmp_path: Path) -> None:
+def test_log_on_a_real_disk_keeps_its_records_after_reopening(tmp_path: Path) -> None:
     log = SegmentedLog.open(tmp_path / "log", OWNER, segment_bytes=1 << 16)
     records = [bytes([number]) * 5000 for number in range(60)]
     for record in records:
@@ -158,7 +158,7 @@ def test_a_log_on_the_real_disk_comes_back(tmp_path: Path) -> None:
     log.close()
 
 
-def test_salts_differ(tmp_path: Path) -> None:
+def test_random_salts_are_not_constant(tmp_path: Path) -> None:
     assert len({Disk().random_u32() for _ in range(8)}) > 1
 
 

@@ -97,7 +97,7 @@ def test_every_flipped_byte_of_a_closed_log_is_found() -> None:
 
 
 @pytest.mark.long
-def test_a_flipped_byte_that_no_record_needs_changes_nothing() -> None:
+def test_flipped_byte_in_unused_segment_space_is_harmless() -> None:
     image = closed_log(45)
     needed = {number: set(covered_bytes(image, number)) for number in (1, 2)}
     for number, covered in needed.items():
@@ -107,20 +107,20 @@ def test_a_flipped_byte_that_no_record_needs_changes_nothing() -> None:
                 assert (log.last_index, log.term, log.voted_for) == (45, 1, "node-a")
 
 
-def test_damage_says_where_and_what_to_do() -> None:
+def test_corruption_error_gives_the_segment_offset_and_remedy() -> None:
     image = closed_log(5)
     with pytest.raises(EngineStopped, match=r"segment-0000000001 is damaged at byte \d+; nothing was changed: replace"):
         open_log(MemoryDisk(flipped(image, segment_path(1), 400)))
 
 
-def test_a_lost_block_in_mid_log_is_damage() -> None:
+def test_zeroed_block_in_mid_log_is_reported_as_corruption() -> None:
     image = closed_log(45)
     content = bytearray(image.files[segment_path(1)])
     content[1024:1536] = bytes(512)
     assert code_of_opening(Image({**image.files, segment_path(1): bytes(content)})) is ExitCode.DATA_DAMAGED
 
 
-def test_a_sound_record_in_the_place_of_another_is_damage() -> None:
+def test_valid_record_out_of_sequence_is_reported_as_corruption() -> None:
     image = closed_log(5)
     content = bytearray(image.files[segment_path(1)])
     second, third = (content.index(record_of(number)) - RECORD_HEADER_BYTES for number in (2, 3))
@@ -130,21 +130,21 @@ def test_a_sound_record_in_the_place_of_another_is_damage() -> None:
         open_log(MemoryDisk(Image({segment_path(1): bytes(content)})))
 
 
-def test_a_lost_tail_behind_which_the_log_went_on_is_damage() -> None:
+def test_lost_tail_of_an_earlier_segment_is_reported_as_corruption() -> None:
     image = closed_log(45)
     content = image.files[segment_path(1)][:2048].ljust(SEGMENT_BYTES, b"\0")
     assert code_of_opening(Image({**image.files, segment_path(1): content})) is ExitCode.DATA_DAMAGED
 
 
 @pytest.mark.parametrize("keep", [0.0, 0.3, 0.9])
-def test_sound_records_of_the_last_group_behind_a_torn_one_are_no_proof_of_damage(keep: float) -> None:
+def test_torn_write_in_the_last_group_commit_is_truncated_not_fatal(keep: float) -> None:
     disk, _ = last_group_torn(keep)
     log = open_log(disk)
     assert 3 <= log.last_index < 23
     assert records_of(log) == [record_of(number) for number in range(1, log.last_index + 1)]
 
 
-def test_what_was_dropped_is_told() -> None:
+def test_recovery_reports_the_dropped_records_and_bytes() -> None:
     disk, hole = last_group_torn(0.3)
     sound = [
         header
@@ -155,7 +155,7 @@ def test_what_was_dropped_is_told() -> None:
     assert log.recovered.dropped.bytes >= sum(size_on_disk(header.length) for header in sound)
 
 
-def test_dropped_records_do_not_come_back_when_the_log_goes_on() -> None:
+def test_dropped_records_do_not_reappear_after_new_appends() -> None:
     disk, _ = last_group_torn(0.3)
     log = open_log(disk)
     kept = log.last_index
@@ -168,7 +168,7 @@ def test_dropped_records_do_not_come_back_when_the_log_goes_on() -> None:
     assert max(segment_numbers(disk)) > 1
 
 
-def test_a_clean_end_goes_on_in_place() -> None:
+def test_cleanly_closed_log_resumes_in_the_same_segment() -> None:
     disk = MemoryDisk(closed_log(5))
     log = open_log(disk)
     append_records(log, 1)
@@ -196,14 +196,14 @@ def test_bytes_of_a_recycled_segment_are_never_taken_for_records() -> None:
 @pytest.mark.parametrize(
     "other", [OWNER._replace(cluster_id="cd" * 16), OWNER._replace(group=4), OWNER._replace(replica="node-b")]
 )
-def test_the_log_of_another_is_refused(other: LogOwner) -> None:
+def test_log_of_another_owner_is_rejected_as_a_cluster_mismatch(other: LogOwner) -> None:
     image = closed_log(5)
     with pytest.raises(EngineStopped, match="belongs to replica node-a of group 3") as stopped:
         SegmentedLog.open(FOLDER, other, disk=MemoryDisk(image), segment_bytes=SEGMENT_BYTES)
     assert stopped.value.code is ExitCode.CLUSTER_MISMATCH
 
 
-def test_a_missing_oldest_segment_is_told() -> None:
+def test_missing_oldest_segment_raises_data_missing() -> None:
     image = closed_log(45)
     files = {path: content for path, content in image.files.items() if path != segment_path(1)}
     with pytest.raises(EngineStopped, match=r"log records 1 to \d+ are missing") as stopped:
@@ -211,19 +211,19 @@ def test_a_missing_oldest_segment_is_told() -> None:
     assert stopped.value.code is ExitCode.DATA_MISSING
 
 
-def test_a_missing_middle_segment_is_told() -> None:
+def test_missing_middle_segment_raises_data_missing() -> None:
     image = closed_log(100)
     files = {path: content for path, content in image.files.items() if path != segment_path(2)}
     assert code_of_opening(Image(files)) is ExitCode.DATA_MISSING
 
 
-def test_a_segment_that_was_cut_short_is_damage() -> None:
+def test_truncated_segment_file_is_reported_as_corruption() -> None:
     image = closed_log(45)
     cut = image.files[segment_path(2)][:-1]
     assert code_of_opening(Image({**image.files, segment_path(2): cut})) is ExitCode.DATA_DAMAGED
 
 
-def test_a_format_of_the_future_is_not_touched() -> None:
+def test_newer_segment_format_is_rejected() -> None:
     image = closed_log(5)
     content = bytearray(image.files[segment_path(1)])
     content[8] = 2
@@ -236,13 +236,13 @@ def crc32c_of(data: bytearray) -> bytes:
     return crc32c(data).to_bytes(4, "little")
 
 
-def test_segments_of_two_logs_are_not_mixed() -> None:
+def test_segment_from_another_log_is_reported_as_corruption() -> None:
     image = closed_log(45)
     mixed = Image({**image.files, segment_path(1): closed_log(45, salt=99).files[segment_path(1)]})
     assert code_of_opening(mixed) is ExitCode.DATA_DAMAGED
 
 
-def test_a_segment_in_the_making_is_left_behind_by_nobody() -> None:
+def test_partially_created_segment_file_is_cleaned_up() -> None:
     disk = MemoryDisk(Image({FOLDER / "new": bytes(100)}))
     log = open_log(disk)
     append_records(log, 1)
@@ -250,7 +250,7 @@ def test_a_segment_in_the_making_is_left_behind_by_nobody() -> None:
     assert "new" not in disk.list_names(FOLDER)
 
 
-def test_a_scrap_of_another_size_is_not_used() -> None:
+def test_recycled_file_of_the_wrong_size_is_not_reused() -> None:
     disk = MemoryDisk(Image({FOLDER / "scrap-0000000009": bytes(100)}))
     log = open_log(disk)
     append_records(log, 50)
@@ -258,7 +258,7 @@ def test_a_scrap_of_another_size_is_not_used() -> None:
     assert {len(disk.content(segment_path(number))) for number in segment_numbers(disk)} == {SEGMENT_BYTES}
 
 
-def test_recovery_writes_the_last_group_again_before_it_counts_as_durable() -> None:
+def test_recovery_rewrites_the_last_group_commit_to_make_it_durable() -> None:
     disk, worker = MemoryDisk(salt=SALT), StepWorker()
     log = open_log(disk, worker)
     append_records(log, 3)

@@ -27,7 +27,7 @@ def log(tmp_path: Path) -> Iterator[SegmentedLog]:
     made.close()
 
 
-def test_what_the_log_has_left_is_read_and_no_more(log: SegmentedLog, tmp_path: Path) -> None:
+def test_scrub_reads_only_finished_segments(log: SegmentedLog, tmp_path: Path) -> None:
     left = sum(scrub_segments(tmp_path))
     assert 2 * (SEGMENT_BYTES - SEGMENT_HEADER_BYTES - 2 * RECORD_BYTES) < left <= 3 * SEGMENT_BYTES
     newest = max(tmp_path.glob("segment-*"))
@@ -36,7 +36,7 @@ def test_what_the_log_has_left_is_read_and_no_more(log: SegmentedLog, tmp_path: 
 
 
 @pytest.mark.parametrize("offset", [SEGMENT_HEADER_BYTES, 1000, 2500])
-def test_a_byte_that_changed_is_named(log: SegmentedLog, tmp_path: Path, offset: int) -> None:
+def test_scrub_reports_the_segment_with_a_flipped_byte(log: SegmentedLog, tmp_path: Path, offset: int) -> None:
     path = sorted(tmp_path.glob("segment-*"))[1]
     data = bytearray(path.read_bytes())
     data[offset] ^= 1
@@ -47,7 +47,7 @@ def test_a_byte_that_changed_is_named(log: SegmentedLog, tmp_path: Path, offset:
     assert str(path) in str(stopped.value)
 
 
-def test_what_the_disk_cannot_read_is_damage(
+def test_scrub_reports_a_read_error_as_corruption(
     log: SegmentedLog, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     read = os.pread
@@ -64,7 +64,7 @@ def test_what_the_disk_cannot_read_is_damage(
     assert stopped.value.code is ExitCode.DATA_DAMAGED
 
 
-def test_a_segment_that_is_forgotten_meanwhile_is_no_damage(log: SegmentedLog, tmp_path: Path) -> None:
+def test_segment_discarded_during_a_scrub_is_not_an_error(log: SegmentedLog, tmp_path: Path) -> None:
     first = min(tmp_path.glob("segment-*"))
     reading = scrub_segments(tmp_path)
     first.unlink()

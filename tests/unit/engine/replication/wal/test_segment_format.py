@@ -97,12 +97,12 @@ def test_checksums_are_crc32c_and_a_record_header_starts_from_its_seed() -> None
     assert header.payload_crc == crc32c_by_the_book(data[176 : 176 + header.length])
 
 
-def test_every_kind_stands_in_the_golden_file() -> None:
+def test_golden_file_contains_every_record_kind() -> None:
     kinds = {header.kind for _, header in scan_record_headers(golden_bytes(), 0, SALT + 1)}
     assert kinds == set(RecordKind)
 
 
-def test_kinds_are_never_renumbered() -> None:
+def test_record_kind_numbers_are_pinned() -> None:
     assert [(kind.name, kind.value) for kind in RecordKind] == [
         ("ENTRY", 1),
         ("META", 2),
@@ -114,7 +114,7 @@ def test_kinds_are_never_renumbered() -> None:
     ]
 
 
-def test_a_segment_header_comes_back() -> None:
+def test_segment_header_round_trips() -> None:
     header = SegmentHeader(1, OWNER, 12, SALT, 64 << 20)
     encoded = encode_segment_header(header)
     assert len(encoded) == SEGMENT_HEADER_BYTES
@@ -129,12 +129,12 @@ def test_any_flipped_byte_of_a_segment_header_is_seen() -> None:
 
 
 @pytest.mark.parametrize("replica, cluster", [("r" * 65, "ab" * 16), ("r", "ab" * 15)])
-def test_an_identity_that_does_not_fit_is_refused(replica: str, cluster: str) -> None:
+def test_invalid_owner_identity_is_rejected_by_the_header_encoder(replica: str, cluster: str) -> None:
     with pytest.raises(ValueError, match="64 bytes"):
         encode_segment_header(SegmentHeader(1, LogOwner(cluster, 0, replica), 1, 0, 4096))
 
 
-def test_a_record_header_comes_back_only_under_its_own_seed() -> None:
+def test_record_header_decodes_only_with_its_own_crc_seed() -> None:
     encoded = encode_record_header(compute_crc_seed(SALT, 1), HEADER)
     assert len(encoded) == RECORD_HEADER_BYTES
     assert decode_record_header(encoded, 0, compute_crc_seed(SALT, 1)) == HEADER
@@ -148,24 +148,24 @@ def test_any_flipped_byte_of_a_record_is_seen() -> None:
         assert decode_record(record[:at] + bytes([record[at] ^ 0x40]) + record[at + 1 :], 0, 9) is None
 
 
-def test_a_record_that_is_cut_short_is_not_sound() -> None:
+def test_truncated_record_fails_to_decode() -> None:
     record = encode_record_header(9, HEADER._replace(payload_crc=crc32c_by_the_book(b"ab"))) + b"ab"
     assert all(decode_record(record[:size], 0, 9) is None for size in range(len(record)))
 
 
-def test_headers_are_found_on_multiples_of_eight_whatever_stands_between() -> None:
+def test_scan_finds_only_8_byte_aligned_headers_among_garbage() -> None:
     header = encode_record_header(9, HEADER)
     data = b"\xf1REC" + bytes(4) + header + b"\xf1RE" + bytes(5) + header + bytes(1) + header
     assert [offset for offset, _ in scan_record_headers(data, 0, 9)] == [8, 64]
 
 
-def test_a_start_record_tells_where_the_log_came_from() -> None:
+def test_segment_start_record_round_trips() -> None:
     start = StartOfSegment(pack_position(4, 4096), 17, 5, None)
     assert decode_start(encode_start(start)) == start
     assert decode_start(encode_start(start._replace(voted_for="b"))).voted_for == "b"
 
 
-def test_positions_grow_with_the_log() -> None:
+def test_packed_positions_round_trip_and_sort_in_log_order() -> None:
     assert unpack_position(pack_position(3, 4096)) == (3, 4096)
     assert pack_position(3, (1 << 32) - 1) < pack_position(4, 0)
 

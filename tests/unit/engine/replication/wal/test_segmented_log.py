@@ -46,7 +46,7 @@ def test_a_new_log_is_empty() -> None:
     assert not log.recovered.has_segments
 
 
-def test_records_come_back_by_index_with_their_term() -> None:
+def test_records_and_terms_are_readable_by_index_after_reopening() -> None:
     disk = MemoryDisk()
     log = open_log(disk)
     append_records(log, 3, term=1)
@@ -57,7 +57,7 @@ def test_records_come_back_by_index_with_their_term() -> None:
     assert (log.last_term, log.payload_bytes, log.recovered.has_segments) == (4, 480, True)
 
 
-def test_an_index_that_is_not_held_is_an_index_error() -> None:
+def test_out_of_range_log_index_raises_index_error() -> None:
     log = open_log(MemoryDisk())
     append_records(log, 3)
     log.discard_through(1)
@@ -69,7 +69,7 @@ def test_an_index_that_is_not_held_is_an_index_error() -> None:
             log.entry_at(index)
 
 
-def test_nothing_is_durable_before_the_group_is_over() -> None:
+def test_durable_index_advances_only_after_the_sync_completes() -> None:
     worker = StepWorker()
     log = open_log(MemoryDisk(), worker)
     append_records(log, 2)
@@ -80,7 +80,7 @@ def test_nothing_is_durable_before_the_group_is_over() -> None:
     assert log.durable_index == 2
 
 
-def test_what_is_appended_meanwhile_goes_with_the_next_group_by_itself() -> None:
+def test_records_appended_during_a_sync_join_the_next_group_commit() -> None:
     disk, worker = MemoryDisk(), StepWorker()
     log = open_log(disk, worker)
     told: list[int] = []
@@ -96,7 +96,7 @@ def test_what_is_appended_meanwhile_goes_with_the_next_group_by_itself() -> None
     assert len(syncs) == 4  # the header, the first record, two groups
 
 
-def test_nothing_is_owed_by_a_log_that_was_just_opened() -> None:
+def test_freshly_opened_log_has_no_unsynced_writes() -> None:
     disk = MemoryDisk()
     log = open_log(disk)
     assert log.appended_serial == log.durable_serial
@@ -104,7 +104,7 @@ def test_nothing_is_owed_by_a_log_that_was_just_opened() -> None:
     assert log.appended_serial == log.durable_serial
 
 
-def test_serials_tell_when_the_last_append_is_durable() -> None:
+def test_durable_serial_reaches_the_appended_serial_after_the_sync() -> None:
     worker = StepWorker()
     log = open_log(MemoryDisk(), worker)
     append_records(log, 1)
@@ -119,7 +119,7 @@ def test_serials_tell_when_the_last_append_is_durable() -> None:
     assert log.durable_serial == second == log.appended_serial
 
 
-def test_a_vote_is_durable_when_it_is_saved_and_so_is_all_before_it() -> None:
+def test_save_vote_syncs_the_vote_and_all_earlier_records() -> None:
     disk, worker = MemoryDisk(), StepWorker()
     log = open_log(disk, worker)
     append_records(log, 2)
@@ -132,7 +132,7 @@ def test_a_vote_is_durable_when_it_is_saved_and_so_is_all_before_it() -> None:
     assert (log.term, log.voted_for, log.last_index) == (7, "node-b", 3)
 
 
-def test_saving_a_vote_does_not_call_back_from_inside() -> None:
+def test_save_vote_does_not_invoke_on_durable_reentrantly() -> None:
     worker = StepWorker()
     log = open_log(MemoryDisk(), worker)
     told: list[int] = []
@@ -144,7 +144,7 @@ def test_saving_a_vote_does_not_call_back_from_inside() -> None:
     assert told == [1]
 
 
-def test_a_vote_for_nobody_comes_back_as_none() -> None:
+def test_empty_vote_is_restored_as_none() -> None:
     disk = MemoryDisk()
     log = open_log(disk)
     log.save_vote(2, "node-a")
@@ -165,14 +165,14 @@ def test_truncated_records_are_gone_and_their_indexes_are_used_again() -> None:
     assert log.term_at(3) == 2
 
 
-def test_truncating_behind_the_end_changes_nothing() -> None:
+def test_truncating_past_the_end_is_a_no_op() -> None:
     log = open_log(MemoryDisk())
     append_records(log, 2)
     log.truncate_from(3)
     assert log.last_index == 2
 
 
-def test_what_is_forgotten_cannot_be_truncated() -> None:
+def test_truncating_discarded_records_raises() -> None:
     log = open_log(MemoryDisk())
     append_records(log, 3)
     log.discard_through(2)
@@ -193,7 +193,7 @@ def test_a_truncated_record_in_flight_does_not_count_as_durable() -> None:
     assert log.durable_index == 6
 
 
-def test_truncating_lowers_what_is_durable() -> None:
+def test_truncation_lowers_the_durable_index() -> None:
     log = open_log(MemoryDisk())
     append_records(log, 5)
     log.start_sync()
@@ -201,7 +201,7 @@ def test_truncating_lowers_what_is_durable() -> None:
     assert log.durable_index == 3
 
 
-def test_forgetting_sets_the_base_and_keeps_its_term() -> None:
+def test_discard_sets_the_base_index_and_keeps_its_term() -> None:
     disk = MemoryDisk()
     log = open_log(disk)
     append_records(log, 2, term=1)
@@ -212,7 +212,7 @@ def test_forgetting_sets_the_base_and_keeps_its_term() -> None:
     assert records_of(log) == [record_of(4)]
 
 
-def test_all_may_be_forgotten_and_the_log_goes_on() -> None:
+def test_log_accepts_appends_after_all_records_are_discarded() -> None:
     disk = MemoryDisk()
     log = open_log(disk)
     append_records(log, 3)
@@ -223,7 +223,7 @@ def test_all_may_be_forgotten_and_the_log_goes_on() -> None:
     assert records_of(log) == [record_of(4)]
 
 
-def test_forgetting_stays_within_the_log() -> None:
+def test_discard_ignores_older_indexes_and_rejects_indexes_past_the_end() -> None:
     log = open_log(MemoryDisk())
     append_records(log, 3)
     log.discard_through(2)
@@ -233,7 +233,7 @@ def test_forgetting_stays_within_the_log() -> None:
         log.discard_through(4)
 
 
-def test_a_full_segment_is_followed_by_the_next() -> None:
+def test_log_rolls_over_to_a_new_segment_when_one_is_full() -> None:
     disk = MemoryDisk()
     log = open_log(disk)
     append_records(log, 100)
@@ -242,7 +242,7 @@ def test_a_full_segment_is_followed_by_the_next() -> None:
     assert records_of(reopened(disk, log)) == [record_of(number) for number in range(1, 101)]
 
 
-def test_the_next_segment_is_there_before_it_is_needed() -> None:
+def test_next_segment_is_preallocated() -> None:
     disk, worker = MemoryDisk(), StepWorker()
     log = open_log(disk, worker)
     log.save_vote(1, None)
@@ -250,7 +250,7 @@ def test_the_next_segment_is_there_before_it_is_needed() -> None:
     assert segment_numbers(disk) == [1, 2]
 
 
-def test_forgotten_segments_are_recycled_and_the_folder_stays_small() -> None:
+def test_discarded_segments_are_recycled_and_the_file_count_stays_bounded() -> None:
     disk = MemoryDisk()
     log = open_log(disk)
     for _ in range(50):
@@ -275,7 +275,7 @@ def test_a_segment_number_can_be_recycled_twice() -> None:
     assert sorted(disk.list_names(FOLDER)) == [segment_path(3).name, segment_path(4).name]
 
 
-def test_no_segment_goes_before_the_record_that_allows_it_is_durable() -> None:
+def test_segment_is_removed_only_after_the_discard_record_is_durable() -> None:
     disk, worker = MemoryDisk(), StepWorker()
     log = open_log(disk, worker)
     append_records(log, 60)
@@ -287,7 +287,7 @@ def test_no_segment_goes_before_the_record_that_allows_it_is_durable() -> None:
     assert 1 not in segment_numbers(disk)
 
 
-def test_a_log_tells_whether_forgetting_would_free_anything() -> None:
+def test_frees_segments_predicts_whether_a_discard_removes_a_segment() -> None:
     log = open_log(MemoryDisk())
     append_records(log, 60)
     log.start_sync()
@@ -298,7 +298,7 @@ def test_a_log_tells_whether_forgetting_would_free_anything() -> None:
     assert not log.frees_segments(61)
 
 
-def test_a_reset_log_holds_nothing_and_goes_on_behind_the_snapshot() -> None:
+def test_reset_empties_the_log_and_continues_after_the_snapshot_index() -> None:
     disk = MemoryDisk()
     log = open_log(disk)
     append_records(log, 60)
@@ -310,7 +310,7 @@ def test_a_reset_log_holds_nothing_and_goes_on_behind_the_snapshot() -> None:
     assert 1 not in segment_numbers(disk)
 
 
-def test_durable_records_beyond_the_bound_leave_memory_and_are_read_back() -> None:
+def test_durable_records_are_evicted_from_the_cache_and_reread_from_disk() -> None:
     disk, worker = MemoryDisk(), StepWorker()
     log = open_log(disk, worker)
     append_records(log, 100)
@@ -321,7 +321,7 @@ def test_durable_records_beyond_the_bound_leave_memory_and_are_read_back() -> No
     assert records_of(log) == [record_of(number) for number in range(1, 101)]
 
 
-def test_a_record_read_back_is_checked() -> None:
+def test_record_read_from_disk_is_verified_against_its_checksum() -> None:
     disk = MemoryDisk()
     log = open_log(disk)
     append_records(log, 30)
@@ -334,7 +334,7 @@ def test_a_record_read_back_is_checked() -> None:
     assert stopped.value.code is ExitCode.DATA_DAMAGED
 
 
-def test_a_record_read_back_from_the_place_of_another_is_damage() -> None:
+def test_misplaced_record_read_from_disk_is_reported_as_corruption() -> None:
     disk = MemoryDisk()
     log = open_log(disk)
     append_records(log, 30)
@@ -347,7 +347,7 @@ def test_a_record_read_back_from_the_place_of_another_is_damage() -> None:
     assert stopped.value.code is ExitCode.DATA_DAMAGED
 
 
-def test_a_checksum_that_the_caller_knows_is_the_one_that_is_written() -> None:
+def test_caller_supplied_checksum_is_written_unchanged() -> None:
     disk = MemoryDisk()
     log = open_log(disk)
     log.append(1, b"record", crc=0xBAD)
@@ -382,7 +382,7 @@ def fits(log: SegmentedLog, size: int) -> bool:
     return True
 
 
-def test_a_resting_log_is_marked_once() -> None:
+def test_idle_log_writes_its_durability_marker_once() -> None:
     disk = MemoryDisk()
     log = open_log(disk)
     append_records(log, 1)
@@ -394,7 +394,7 @@ def test_a_resting_log_is_marked_once() -> None:
     assert before < marked == len(disk.trace.events)
 
 
-def test_a_busy_log_is_not_marked() -> None:
+def test_busy_log_writes_no_durability_marker() -> None:
     worker = StepWorker()
     log = open_log(MemoryDisk(), worker)
     append_records(log, 1)
@@ -402,7 +402,7 @@ def test_a_busy_log_is_not_marked() -> None:
     assert not worker.jobs
 
 
-def test_a_full_disk_is_told_before_it_hurts_and_stops_the_log_when_it_does() -> None:
+def test_full_disk_is_flagged_early_and_stops_the_log_at_segment_rollover() -> None:
     disk, worker = MemoryDisk(), StepWorker()
     log = open_log(disk, worker)
     disk.capacity_bytes = SEGMENT_BYTES
@@ -420,7 +420,7 @@ def test_a_full_disk_is_told_before_it_hurts_and_stops_the_log_when_it_does() ->
     assert log.durable_index == 1
 
 
-def test_space_that_came_back_is_found() -> None:
+def test_disk_full_flag_clears_after_space_is_freed() -> None:
     disk, worker = MemoryDisk(), StepWorker()
     log = open_log(disk, worker)
     disk.capacity_bytes = SEGMENT_BYTES
@@ -469,7 +469,7 @@ def test_a_vote_that_cannot_be_synced_raises() -> None:
     assert stopped.value.code is ExitCode.SYNC_FAILED
 
 
-def test_a_folder_is_one_process_at_a_time() -> None:
+def test_log_folder_cannot_be_opened_twice() -> None:
     disk = MemoryDisk()
     log = open_log(disk)
     with pytest.raises(EngineStopped) as stopped:
@@ -480,7 +480,7 @@ def test_a_folder_is_one_process_at_a_time() -> None:
     open_log(disk).close()
 
 
-def test_another_segment_size_is_taken_up_with_the_next_segment() -> None:
+def test_changed_segment_size_applies_to_new_segments() -> None:
     disk = MemoryDisk()
     log = open_log(disk)
     append_records(log, 10)

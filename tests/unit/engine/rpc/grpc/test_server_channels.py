@@ -55,7 +55,7 @@ class Holding:
 
 @pytest.mark.long
 @EACH
-async def test_a_line_slower_than_the_pause_between_tries_connects_all_the_same(options: Options) -> None:
+async def test_channel_connects_even_if_latency_exceeds_the_reconnect_backoff(options: Options) -> None:
     async with (
         asyncio.timeout(WAIT_S_MAX),
         Holding() as holding,
@@ -67,7 +67,7 @@ async def test_a_line_slower_than_the_pause_between_tries_connects_all_the_same(
 
 @pytest.mark.quick_cases(1)
 @EACH
-async def test_a_caller_finds_out_that_its_server_is_silent(options: Options) -> None:
+async def test_client_keepalive_detects_an_unresponsive_server(options: Options) -> None:
     async with (
         asyncio.timeout(WAIT_S_MAX),
         Holding() as holding,
@@ -81,7 +81,7 @@ async def test_a_caller_finds_out_that_its_server_is_silent(options: Options) ->
 
 
 @pytest.mark.long
-async def test_a_server_finds_out_that_a_caller_is_silent() -> None:
+async def test_server_keepalive_detects_an_unresponsive_client() -> None:
     async with (
         asyncio.timeout(WAIT_S_MAX),
         Holding(quick(server.OPTIONS)) as holding,
@@ -101,7 +101,7 @@ def test_servers_allow_pings_as_often_as_callers_send_them(options: Options) -> 
     assert dict(options)["grpc.keepalive_time_ms"] > allowed["grpc.http2.min_ping_interval_without_data_ms"]
 
 
-async def test_one_server_and_one_factory_of_channels_speak_tls_given_credentials(tmp_path: Path) -> None:
+async def test_server_and_channel_use_tls_if_given_credentials(tmp_path: Path) -> None:
     cert, key = (Path(path).read_bytes() for path in certificate(tmp_path, "node"))
 
     async def echo(request: bytes, _: server.Context) -> bytes:
@@ -128,7 +128,7 @@ async def test_one_server_and_one_factory_of_channels_speak_tls_given_credential
         await serving.stop(0)
 
 
-async def test_health_checks_send_calls_to_a_server_from_ready_to_leave() -> None:
+async def test_health_check_reports_serving_only_between_ready_and_shutdown() -> None:
     serving = server.Server(address := free_address(), {})
     said: list[Any] = []
     await serving.start()

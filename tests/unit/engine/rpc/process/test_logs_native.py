@@ -33,7 +33,7 @@ def written(reason: str) -> bytes:
         ("NO_SHARED_CIPHER: ", "the TLS handshake failed (no shared cipher)"),
     ],
 )
-def test_a_refused_handshake_is_told_in_a_sentence(
+def test_native_handshake_refusal_is_logged_as_a_readable_message(
     reason: str, sentence: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("engine.rpc.process.logs.REFUSED_CONNECTIONS", RefusedConnectionLog())
@@ -42,7 +42,7 @@ def test_a_refused_handshake_is_told_in_a_sentence(
     assert filter_native_line(b"anything else\n") == b"anything else\n"
 
 
-def test_the_same_reason_is_told_now_and_then_with_how_often(
+def test_repeated_refusal_logs_are_rate_limited_with_a_count(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     told = RefusedConnectionLog()
@@ -57,7 +57,7 @@ def test_the_same_reason_is_told_now_and_then_with_how_often(
     assert caplog.messages[-1] == "a connection was refused: it speaks no TLS (499 more since this was last logged)"
 
 
-def test_a_process_that_dies_leaves_what_its_libraries_said_last() -> None:
+def test_last_native_library_output_is_preserved_when_the_process_dies() -> None:
     script = f"""
 import logging, os, resource, signal
 from engine.rpc.process.logs import set_up_logs

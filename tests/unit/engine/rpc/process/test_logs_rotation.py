@@ -42,7 +42,7 @@ def files(path: Path) -> list[Path]:
     return [*sorted(path.parent.glob("node.log.*"), reverse=True), path]
 
 
-def test_a_full_log_is_renamed_and_no_line_lost_until_there_are_too_many(path: Path, kept: tuple[LogFile, int]) -> None:
+def test_rotation_loses_no_lines_until_the_file_limit_is_reached(path: Path, kept: tuple[LogFile, int]) -> None:
     lines = [b"%059d\n" % number for number in range(100)]
     for line in lines[:55]:
         write(kept, line)
@@ -53,7 +53,7 @@ def test_a_full_log_is_renamed_and_no_line_lost_until_there_are_too_many(path: P
     assert b"".join(one.read_bytes() for one in files(path)) == b"".join(lines[40:])
 
 
-def test_two_processes_of_one_log_go_on_in_the_same_file(path: Path, kept: tuple[LogFile, int]) -> None:
+def test_two_writers_share_the_new_file_after_rotation(path: Path, kept: tuple[LogFile, int]) -> None:
     other = LogFile(), open_log(path)
     other[0].enable_rotation(path)
     for number in range(12):
@@ -62,7 +62,7 @@ def test_two_processes_of_one_log_go_on_in_the_same_file(path: Path, kept: tuple
     os.close(other[1])
 
 
-def test_a_log_that_an_operator_renamed_or_removed_is_begun_anew(path: Path, kept: tuple[LogFile, int]) -> None:
+def test_externally_renamed_or_deleted_log_file_is_recreated(path: Path, kept: tuple[LogFile, int]) -> None:
     write(kept, LINE)
     path.rename(path.with_name("kept.by.hand"))
     write(kept, LINE)
@@ -71,7 +71,7 @@ def test_a_log_that_an_operator_renamed_or_removed_is_begun_anew(path: Path, kep
     assert path.read_bytes() == LINE
 
 
-def test_a_log_that_cannot_be_renamed_goes_on(path: Path, kept: tuple[LogFile, int]) -> None:
+def test_logging_continues_if_rotation_fails(path: Path, kept: tuple[LogFile, int]) -> None:
     path.with_name("node.log.4").touch()
     path.with_name("node.log.5").mkdir()
     for _ in range(12):
@@ -79,7 +79,7 @@ def test_a_log_that_cannot_be_renamed_goes_on(path: Path, kept: tuple[LogFile, i
     assert path.read_bytes() == LINE * 12
 
 
-def test_python_logs_to_the_new_file(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_python_log_handler_writes_to_the_new_file_after_rotation(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_file, "PROCESS_LOG_FILE", LogFile())
     log_file.PROCESS_LOG_FILE.enable_rotation(path)
     with os.fdopen(open_log(path), "w") as stream:
@@ -90,7 +90,7 @@ def test_python_logs_to_the_new_file(path: Path, monkeypatch: pytest.MonkeyPatch
 
 
 @pytest.mark.long
-async def test_a_process_that_starts_begins_a_new_file_where_the_old_one_is_full(tmp_path: Path) -> None:
+async def test_full_log_file_is_rotated_at_process_start(tmp_path: Path) -> None:
     server, output = ForkServer(tmp_path / "fork-server.log"), tmp_path / "node.log"
     with output.open("wb") as full:
         full.truncate(log_file.LOG_FILE_BYTES_MAX)

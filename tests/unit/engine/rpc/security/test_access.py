@@ -38,7 +38,7 @@ def transfers(*items: tuple[int, int]) -> Words:
     return rows.view(np.uint64).reshape(-1, 16)
 
 
-def test_a_group_takes_over_newer_roles_only() -> None:
+def test_group_adopts_only_a_newer_roles_version() -> None:
     first, second = with_roles(1), with_roles(2, Grant("bob", Role.READ, 1))
     newest = behind(behind(SETTINGS, second), first)
     assert newest.roles == second
@@ -54,12 +54,12 @@ def test_a_group_takes_over_newer_roles_only() -> None:
     ],
     ids=["no administrator", "an administrator of one ledger", "too many"],
 )
-def test_no_group_takes_over_what_no_cluster_can_have(roles: Roles, problem: str) -> None:
+def test_invalid_roles_are_never_adopted(roles: Roles, problem: str) -> None:
     assert problem in str(check_roles(roles))
     assert behind(SETTINGS, roles) == SETTINGS
 
 
-def test_settings_without_roles_are_stored_as_before_there_were_any() -> None:
+def test_encoded_settings_omit_empty_roles_for_compatibility() -> None:
     assert b"roles" not in encode_settings(SETTINGS)
     assert b"roles" not in msgspec.msgpack.encode(SETTINGS)
     assert not any("roles" in name for name in describe_settings(SETTINGS))
@@ -74,7 +74,7 @@ def lacking(grants: tuple[Grant, ...], words: Words) -> list[int]:
     return [one.item for one in faults if one.item is not None]
 
 
-def test_each_transfer_needs_its_ledger_and_to_force_one_more_role() -> None:
+def test_transfer_needs_the_post_role_for_its_ledger_and_force_needs_its_own() -> None:
     posts, forces = Grant("bob", Role.POST, 1), Grant("bob", Role.FORCE, 1)
     batch = transfers((1, 0), (2, 0), (1, Flag.FORCE), (1, Flag.LINKED), (2, 0), (1, 0))
     assert lacking((posts,), batch) == [1, 2, 3, 4], "with a leg its chain is denied"
@@ -99,7 +99,7 @@ def test_exempting_a_transfer_from_limits_needs_the_role_force(count: int) -> No
     assert lacking((posts, forces), batch) == []
 
 
-def test_a_policy_that_is_tried_denies_nothing_and_says_what_it_would(
+def test_trial_policy_allows_calls_and_logs_would_be_denials(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(access, "WARNING_ENTRIES_MAX", 2)
@@ -118,7 +118,7 @@ def test_a_policy_that_is_tried_denies_nothing_and_says_what_it_would(
     assert len(tried._warned_at_s) <= 2, "callers are not remembered without end"
 
 
-def test_roles_count_from_the_moment_that_they_changed() -> None:
+def test_role_changes_take_effect_immediately() -> None:
     holds = [with_roles(1)]
     checked = AccessControl(CLUSTER, lambda: holds[-1])
     name = f"spiffe://{CLUSTER}/client/shop"
@@ -130,7 +130,7 @@ def test_roles_count_from_the_moment_that_they_changed() -> None:
         checked.require(name, (Role.READ,), [0])
 
 
-def test_metrics_count_who_was_turned_away_by_role_and_policy() -> None:
+def test_metrics_count_denials_by_role_and_policy() -> None:
     rules = CallerRules(
         AccessControl(CLUSTER, lambda: with_roles(1, policy=Policy.TRIAL)), CallerLimits(LimitsConfig())
     )

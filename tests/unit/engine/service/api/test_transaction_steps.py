@@ -137,13 +137,13 @@ def reserve(number: int, amount: int = 30) -> StepCommand:
 
 
 @pytest.mark.long
-async def test_a_first_try_is_logged_without_looking() -> None:
+async def test_first_attempt_is_logged_without_a_lookup() -> None:
     record = Record(TransactionState(chain(1), State.RESERVED, (30,)))
     _, log_index = await record.send(reserve(1), reserve(2), looks_first=False)
     assert (names(record.logged), record.looked, log_index) == (["t1", "t2"], [], 9)
 
 
-async def test_what_is_on_record_is_not_logged_again_and_all_answers_come_in_order() -> None:
+async def test_recorded_steps_are_not_logged_again_and_responses_keep_their_order() -> None:
     record = Record(*(TransactionState(chain(number), State.RELEASED, (30,)) for number in (2, 3, 5)))
     states, log_index = await record.send(*(reserve(number) for number in range(1, 7)), looks_first=True)
     assert names(record.logged) == ["t1", "t4", "t6"]
@@ -161,7 +161,7 @@ async def test_what_is_on_record_is_not_logged_again_and_all_answers_come_in_ord
     assert log_index == 9
 
 
-async def test_linked_transfers_are_looked_up_some_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_multi_leg_lookups_are_split_into_bounded_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each is read by itself: a full batch of them, sent again, would keep everybody else waiting for a second."""
     pairs = [laid_out(row(f"t{number}"), row(f"u{number}"), sides=((0, 1), (0, 1))) for number in range(150)]
     orders = [
@@ -182,7 +182,7 @@ async def test_linked_transfers_are_looked_up_some_at_a_time(monkeypatch: pytest
     assert sum(jobs) == len(pairs) and max(jobs) <= MULTI_LEG_PER_JOB_MAX
 
 
-async def test_nothing_is_logged_where_everything_is_on_record() -> None:
+async def test_batch_of_already_recorded_steps_writes_no_log_record() -> None:
     record = Record(TransactionState(chain(1), State.COMMITTED, (30,)))
     states, log_index = await record.send(reserve(1), StepCommand(Step.COMMIT, 0, chain(1), (30,)), looks_first=True)
     assert [logged.state for logged in states if logged] == [State.COMMITTED] * 2
@@ -202,7 +202,7 @@ async def test_nothing_is_logged_where_everything_is_on_record() -> None:
         (State.REFUSED, Step.RELEASE, False),
     ],
 )
-async def test_a_step_is_logged_unless_the_word_on_record_ignores_it(state: State, kind: Step, is_logged: bool) -> None:
+async def test_step_is_logged_only_if_the_recorded_state_accepts_it(state: State, kind: Step, is_logged: bool) -> None:
     holds = (ReservationState(State.HELD, 30),) if state is State.HELD else ()
     amounts = () if state is State.REFUSED else (30,)
     own = laid_out(row("t1", kind=Kind.RESERVE), sides=((0, 1),)) if holds else chain(1)
@@ -212,7 +212,7 @@ async def test_a_step_is_logged_unless_the_word_on_record_ignores_it(state: Stat
     assert bool(record.logged) == is_logged
 
 
-async def test_another_chain_on_record_is_the_answer_whatever_the_step() -> None:
+async def test_conflicting_recorded_transaction_is_returned_without_logging() -> None:
     record = Record(TransactionState(chain(1), State.RESERVED, (30,)))
     states, _ = await record.send(StepCommand(Step.COMMIT, 0, chain(1, amount=31), (31,)), looks_first=True)
     assert record.logged == []
@@ -220,7 +220,7 @@ async def test_another_chain_on_record_is_the_answer_whatever_the_step() -> None
     assert states[0].transaction.digest == chain(1).digest
 
 
-async def test_to_ask_never_logs() -> None:
+async def test_query_step_is_never_logged() -> None:
     record = Record(TransactionState(chain(2), State.RESERVED, (30,)))
     asks = [StepCommand(Step.ASK, 0, chain(number)) for number in (1, 2)]
     states, log_index = await record.send(*asks, looks_first=False)
@@ -231,20 +231,20 @@ async def test_to_ask_never_logs() -> None:
     assert (names(record.logged), names(record.looked)) == (["t3"], ["t1", "t2", "t1", "t2"])
 
 
-async def test_who_asks_a_new_leader_hears_of_what_it_has_not_applied_yet() -> None:
+async def test_query_to_a_new_leader_includes_records_not_yet_applied() -> None:
     record = Record()
     record.unapplied = [TransactionState(chain(1), State.RESERVED, (30,))]
     states, _ = await record.send(StepCommand(Step.ASK, 0, chain(1)), looks_first=False)
     assert [logged and logged.state for logged in states] == [State.RESERVED]
 
 
-async def test_a_follower_answers_nothing() -> None:
+async def test_follower_rejects_steps_with_not_leader() -> None:
     with pytest.raises(CallFailed) as failed:
         await Record(leads=False).send(StepCommand(Step.ASK, 0, chain(1)), looks_first=True)
     assert failed.value.fault.reason == Reason.NOT_LEADER
 
 
-def test_what_cannot_be_judged_is_logged_again_once_that_may_help() -> None:
+def test_in_doubt_step_is_logged_again_only_if_a_retry_may_succeed() -> None:
     async def work() -> None:
         record = Doubtful()
 

@@ -54,11 +54,11 @@ GOOD = [
 
 
 @pytest.mark.parametrize(("kind", "group", "chain"), GOOD)
-def test_what_drivers_send_is_sound(kind: Step, group: int, chain: PlannedTransaction) -> None:
+def test_steps_built_by_the_driver_pass_validation(kind: Step, group: int, chain: PlannedTransaction) -> None:
     validate_steps(step(kind, group, chain), group)
 
 
-def test_steps_of_many_chains_are_sound_together() -> None:
+def test_joined_steps_of_several_transactions_pass_validation() -> None:
     validate_steps(join_steps([step(Step.RESERVE, 0), step(Step.RESERVE, 0, LONG), step(Step.COMMIT, 0)]), 0)
 
 
@@ -74,12 +74,12 @@ def test_steps_of_many_chains_are_sound_together() -> None:
         (Step.ASK, 0, 2),
     ],
 )
-def test_a_step_for_another_group_is_told_so(kind: Step, meant_for: int, sent_to: int) -> None:
+def test_step_sent_to_the_wrong_group_is_rejected(kind: Step, meant_for: int, sent_to: int) -> None:
     assert fault(step(kind, meant_for), sent_to).reason == "PLAN_DIFFERS"
 
 
 @pytest.mark.parametrize("chain", [PLAIN, LONG])
-def test_another_digest_than_that_of_bodies_and_plan_is_told_with_its_step(chain: PlannedTransaction) -> None:
+def test_wrong_digest_is_rejected_with_the_step_index(chain: PlannedTransaction) -> None:
     record = join_steps([step(Step.RESERVE, 0), step(Step.RESERVE, 0, chain)])
     steps = record.steps.copy()
     steps["digest"][1] = np.void(bytes(16))
@@ -87,14 +87,14 @@ def test_another_digest_than_that_of_bodies_and_plan_is_told_with_its_step(chain
     assert (found.reason, found.item) == ("PLAN_DIFFERS", 1)
 
 
-def test_another_body_under_the_digest_is_told() -> None:
+def test_transfer_fields_that_do_not_match_the_digest_are_rejected() -> None:
     record = step(Step.DECIDE, 1)
     rows = record.rows.copy()
     rows[0, 6] += 1
     assert fault(record._replace(rows=rows), 1).reason == "PLAN_DIFFERS"
 
 
-def test_a_body_that_could_never_be_valid_is_told_by_its_own_reason() -> None:
+def test_invalid_transfer_in_a_step_is_rejected_with_its_own_reason() -> None:
     chain = laid_out(row("t1", amount=0), sides=((0, 1),))
     found = fault(join_steps([step(Step.RESERVE, 0), step(Step.RESERVE, 0, chain)]), 0)
     assert (found.reason, found.item) == ("AMOUNT_ZERO", 1)
@@ -120,25 +120,25 @@ def changed(field: str, value: int) -> Callable[[StepRecord], StepRecord]:
         (Step.RESERVE, 0, changed("legs", 2)),
     ],
 )
-def test_a_step_that_no_driver_sends_is_unreadable(
+def test_malformed_step_is_rejected_as_unreadable(
     kind: Step, group: int, change: Callable[[StepRecord], StepRecord]
 ) -> None:
     assert fault(change(step(kind, group)), group).reason == "STEPS_UNREADABLE"
 
 
-def test_a_chain_that_is_cut_off_is_unreadable() -> None:
+def test_truncated_chain_is_rejected_as_unreadable() -> None:
     record = step(Step.RESERVE, 0, LONG)
     steps = record.steps.copy()
     steps["rows"], steps["legs"] = 2, 2
     assert fault(StepRecord(record.rows[:2], steps, record.sides[:2], record.amounts), 0).reason == "STEPS_UNREADABLE"
 
 
-def test_a_group_that_cannot_be_numbered_is_told() -> None:
+def test_out_of_range_group_number_is_rejected() -> None:
     chain = laid_out(row("t1", kind=Kind.POST), sides=((0, 60_000),))
     assert fault(step(Step.RESERVE, 0, chain), 0).reason == "PLAN_DIFFERS"
 
 
-def test_more_groups_than_a_chain_may_take_are_told() -> None:
+def test_prepare_over_too_many_groups_is_rejected_but_a_query_is_allowed() -> None:
     legs = [row(f"c{number}", debit=f"a{number}", credit=f"a{number + 1}") for number in range(20)]
     chain = laid_out(*legs, sides=tuple((number, number + 1) for number in range(20)))
     assert fault(step(Step.RESERVE, 0, chain), 0).reason == "PLAN_DIFFERS"
@@ -146,7 +146,7 @@ def test_more_groups_than_a_chain_may_take_are_told() -> None:
 
 
 @pytest.mark.long
-def test_a_chain_whose_later_steps_would_not_fit_into_a_record_is_refused_before_it_is_reserved() -> None:
+def test_chain_too_long_for_its_commit_record_is_rejected_at_prepare() -> None:
     legs = [row(f"c{number}", amount=9) for number in range(CHAIN_LEGS_MAX + 1)]
     fits = laid_out(*legs[:-1], sides=((0, 1),) * CHAIN_LEGS_MAX)
     validate_steps(step(Step.RESERVE, 0, fits), 0)
@@ -161,7 +161,7 @@ def test_a_chain_whose_later_steps_would_not_fit_into_a_record_is_refused_before
     assert fault(step(Step.RESERVE, 0, long), 0).reason == "CHAIN_TOO_LONG"
 
 
-def test_a_leg_that_runs_elsewhere_than_the_one_that_it_follows_is_told() -> None:
+def test_dependent_leg_in_other_groups_than_its_original_is_rejected() -> None:
     hold = row("t", kind=Kind.RESERVE)
     legs = (hold, row("t.1", kind=Kind.COMMIT, followed="t"))
     fitting, other = laid_out(*legs, sides=((0, 1), (0, 1))), laid_out(*legs, sides=((0, 1), (1, 1)))

@@ -41,7 +41,7 @@ pairs = st.lists(st.tuples(st.integers(1, 300), st.integers(1, 300)), max_size=R
 
 @pytest.mark.long
 @given(st.lists(pairs, max_size=20), st.integers(4, 64))
-def test_no_count_is_too_high_and_none_lacks_more_than_it_says(
+def test_sketch_never_overcounts_and_undercounts_within_its_error_bound(
     batches: list[list[tuple[int, int]]], counters_max: int
 ) -> None:
     sketch = noted(*map(rows_of, batches), counters_max=counters_max)
@@ -54,7 +54,7 @@ def test_no_count_is_too_high_and_none_lacks_more_than_it_says(
     assert sketch.transfers == entries // 2
 
 
-def test_memory_and_counters_stay_as_they_are_however_many_accounts_come() -> None:
+def test_sketch_memory_is_constant_for_any_number_of_accounts() -> None:
     rng = np.random.default_rng(1)
     sketch = HeavyHitterSketch()
     before = sketch.nbytes
@@ -65,7 +65,7 @@ def test_memory_and_counters_stay_as_they_are_however_many_accounts_come() -> No
 
 
 @pytest.mark.long
-def test_the_hot_accounts_of_long_records_are_found_with_their_sides_about_right() -> None:
+def test_sketch_estimates_hot_account_debits_and_credits_in_large_records() -> None:
     rng = np.random.default_rng(2)
     sketch = HeavyHitterSketch()
     for _ in range(100):
@@ -81,13 +81,13 @@ def test_the_hot_accounts_of_long_records_are_found_with_their_sides_about_right
     assert first.debits == second.credits == 0
 
 
-def test_equal_rows_give_equal_sketches() -> None:
+def test_sketch_is_deterministic() -> None:
     rng = np.random.default_rng(3)
     batches = [rows_of(list(map(tuple, rng.zipf(1.3, (1000, 2)).clip(1, 1 << 40).tolist()))) for _ in range(20)]
     assert noted(*batches).top(50) == noted(*batches).top(50)
 
 
-def test_only_accounts_of_this_group_are_counted_and_what_crosses_is_told() -> None:
+def test_sketch_counts_only_local_accounts_and_tracks_cross_group_transfers() -> None:
     ours = ALL_OURS.copy()
     ours[compute_account_slot(account(2), SEED)] = False
     sketch = HeavyHitterSketch()
@@ -104,16 +104,16 @@ def test_only_accounts_of_this_group_are_counted_and_what_crosses_is_told() -> N
     ("step", "counted"),
     [(Step.NONE, 1), (Step.RESERVE, 1), (Step.DECIDE, 1), (Step.COMMIT, 0), (Step.HOLD, 0), (Step.RELEASE, 0)],
 )
-def test_a_transfer_over_groups_is_counted_with_the_step_that_stores_it_first(step: Step, counted: int) -> None:
+def test_cross_group_transfer_is_counted_only_at_its_first_stored_step(step: Step, counted: int) -> None:
     assert noted(rows_of([(1, 2)], step=step)).transfers == counted
 
 
 @pytest.mark.parametrize("kind", [Kind.CREATE_ACCOUNT, Kind.UPDATE_ACCOUNT, Kind.EXPIRE, Kind.SETTINGS])
-def test_what_is_no_transfer_is_not_counted(kind: Kind) -> None:
+def test_non_transfer_rows_are_not_counted(kind: Kind) -> None:
     assert noted(rows_of([(1, 2)], kind)).transfers == 0
 
 
-def test_a_cleared_sketch_knows_nothing() -> None:
+def test_clear_resets_all_sketch_counts() -> None:
     sketch = noted(rows_of([(1, 2)]))
     sketch.clear()
     assert (sketch.top(5), sketch.transfers) == ((), 0)

@@ -44,7 +44,7 @@ def said(seen: ActivityWindow, windows: int = 2, *, groups: int = 2, flags: int 
     return list(advise(seen, hot, flagged, groups, POLICY))
 
 
-def test_an_account_with_the_share_and_the_rate_for_long_enough_is_to_be_split_and_told_why() -> None:
+def test_persistently_hot_account_gets_split_advice_with_a_reason() -> None:
     (advice,) = said(window(counted(1, 500, 3500, 2000)))
     assert advice.split
     assert advice.reason == (
@@ -53,7 +53,7 @@ def test_an_account_with_the_share_and_the_rate_for_long_enough_is_to_be_split_a
     )
 
 
-def test_a_limited_account_is_told_what_its_split_costs() -> None:
+def test_split_advice_for_a_limited_account_warns_about_bucket_funding() -> None:
     (advice,) = said(window(counted(1, 4000)), flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS)
     assert advice.reason.endswith(
         "each bucket will hold a part of its money, and an underfunded bucket draws on the others"
@@ -84,13 +84,13 @@ def test_a_limited_account_is_told_what_its_split_costs() -> None:
         (window(counted(1, 4000)), 9, 1, "the cluster has one group, in which a hot account costs nothing extra"),
     ],
 )
-def test_every_account_that_is_left_is_told_why(seen: ActivityWindow, windows: int, groups: int, reason: str) -> None:
+def test_advice_not_to_split_includes_the_reason(seen: ActivityWindow, windows: int, groups: int, reason: str) -> None:
     (advice,) = said(seen, windows, groups=groups)
     assert not advice.split
     assert advice.reason == f"leave it: {reason}"
 
 
-def test_what_is_split_already_or_internal_is_left() -> None:
+def test_already_split_and_system_accounts_are_not_advised_to_split() -> None:
     (advice,) = said(window(counted(1, 4000)), flags=AccountFlag.BUCKET)
     assert (advice.split, advice.reason) == (False, "leave it: it is split already")
     share = AccountActivity(share_id(0, 7), 4000, 0, 4000, 0)
@@ -99,7 +99,7 @@ def test_what_is_split_already_or_internal_is_left() -> None:
     assert advice.reason.startswith("leave it: it is a system account")
 
 
-def test_no_more_accounts_are_to_be_split_than_the_policy_allows_the_hottest_first() -> None:
+def test_split_advice_is_limited_to_the_hottest_accounts_max_accounts() -> None:
     found = said(window(counted(1, 4000), counted(2, 3000), counted(3, 2000)))
     assert [one.split for one in found] == [True, True, False]
     assert found[2].reason == "leave it: 2 hotter accounts of this group already reach the limit of accounts_max 2"
@@ -145,7 +145,7 @@ class Leader:
         return [one.debits for one in self.heat.report(10).window.accounts if one.debits]
 
 
-def test_a_report_is_of_the_last_full_window_and_before_there_is_one_of_what_was_counted() -> None:
+def test_report_uses_the_last_full_window_or_the_partial_first_one() -> None:
     leader = Leader(HotAccountsConfig(window_s=10))
     leader.apply((1, 2))
     leader.later(5)
@@ -158,7 +158,7 @@ def test_a_report_is_of_the_last_full_window_and_before_there_is_one_of_what_was
     assert (leader.debits(), leader.heat.report(10).window.length_ns) == ([1], 20 * NS_PER_S)
 
 
-def test_an_account_is_to_be_split_once_it_was_hot_for_so_many_windows_on_end() -> None:
+def test_split_is_advised_after_enough_consecutive_hot_windows() -> None:
     leader = Leader(HotAccountsConfig(window_s=1, windows_min=2, transfers_per_s_min=1))
     splits = []
     for pairs in ([(1, 2)], [(1, 3)], [(4, 5)], [(1, 3)], [(1, 3)], [(1, 3)]):
@@ -168,7 +168,7 @@ def test_an_account_is_to_be_split_once_it_was_hot_for_so_many_windows_on_end() 
     assert splits == [False, True, False, False, True, True]
 
 
-def test_a_replica_that_stops_leading_forgets_what_it_counted() -> None:
+def test_hot_account_counts_reset_on_loss_of_leadership() -> None:
     leader = Leader(HotAccountsConfig(window_s=10))
     leader.apply((1, 2))
     leader.leads = False
@@ -189,7 +189,7 @@ def policy_of(line: str) -> HotAccountsConfig:
     return parse_config(text.encode(), folder=Path("/base")).hot_accounts
 
 
-def test_the_policy_is_read_from_the_file_and_a_bare_off_means_off() -> None:
+def test_hot_accounts_policy_parses_quoted_and_unquoted_off() -> None:
     assert policy_of("policy: advise") == HotAccountsConfig()
     assert policy_of("policy: off").policy is HotAccountsPolicy.OFF
     assert policy_of('policy: "off"').policy is HotAccountsPolicy.OFF
@@ -205,7 +205,7 @@ def test_the_policy_is_read_from_the_file_and_a_bare_off_means_off() -> None:
         ("window_s: 100000", "window_s must be at most 3600"),
     ],
 )
-def test_a_policy_that_cannot_be_is_refused_by_one_sentence(line: str, told: str) -> None:
+def test_invalid_hot_accounts_config_fails_with_one_line_naming_the_key(line: str, told: str) -> None:
     key = line.partition(":")[0]
     tree = msgspec.yaml.decode(TEXT)
     tree["hot_accounts"] = msgspec.yaml.decode(line)

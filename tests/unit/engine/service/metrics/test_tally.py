@@ -8,7 +8,7 @@ from engine.core.outcomes import Outcome, ResultFlag
 from engine.service.metrics.tally import ApplyCounters, JournalRowLabels
 
 
-def test_rows_results_and_replays_are_counted_however_many_sorts_there_are() -> None:
+def test_tally_counts_rows_by_kind_and_outcome_plus_conflicts_and_replays() -> None:
     rng = np.random.default_rng(3)
     kinds = rng.choice([Kind.POST, Kind.RESERVE, Kind.COMMIT, Kind.RELEASE], 5000)
     outcomes = rng.choice([Outcome.POSTED, Outcome.INSUFFICIENT_FUNDS, Outcome.DEBIT_ACCOUNT_FROZEN], 5000)

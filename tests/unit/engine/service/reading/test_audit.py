@@ -52,7 +52,7 @@ def random_chain(groups: FakeGroups, source: random.Random, number: int) -> Plan
 
 
 @pytest.mark.parametrize("seed", seeds(5, 60))
-def test_what_open_chains_secure_is_what_is_reserved_for_them(seed: int) -> None:
+def test_audited_prepared_amounts_equal_the_reserved_balances(seed: int) -> None:
     groups, source = world(), random.Random(seed)
     for number in range(12):
         chain = random_chain(groups, source, number)
@@ -64,7 +64,7 @@ def test_what_open_chains_secure_is_what_is_reserved_for_them(seed: int) -> None
 
 
 @pytest.mark.parametrize("seed", seeds(5, 60))
-def test_what_is_pending_is_what_the_transit_balances_move_by(seed: int) -> None:
+def test_audited_pending_amounts_equal_the_later_transit_balance_changes(seed: int) -> None:
     groups, source = world(), random.Random(seed)
     chains = [random_chain(groups, source, number) for number in range(12)]
     for chain in chains:
@@ -82,5 +82,5 @@ def test_what_is_pending_is_what_the_transit_balances_move_by(seed: int) -> None
         assert transit(groups, at, peer) - balance == found[at].pending.get((peer, 1), 0)
 
 
-def test_at_rest_nothing_is_on_its_way() -> None:
+def test_audit_of_an_idle_group_has_no_in_flight_amounts() -> None:
     assert audited(world(), 0) == (0, {}, {})

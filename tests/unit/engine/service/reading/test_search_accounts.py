@@ -12,7 +12,7 @@ from tests.support.storage.histories import History, apply_all, opened
 ACCOUNTS = 12
 
 
-def test_an_account_that_the_journal_is_yet_to_get_is_listed_the_next_time(tmp_path: Path) -> None:
+def test_account_is_listed_only_after_it_is_in_the_journal(tmp_path: Path) -> None:
     settings, creation = History(1, ACCOUNTS).first_records()
     none: Any = None
     with opened(tmp_path / "data") as machine:
@@ -29,7 +29,7 @@ def test_an_account_that_the_journal_is_yet_to_get_is_listed_the_next_time(tmp_p
         assert found() == (ACCOUNTS, None)
 
 
-def test_a_table_that_grows_while_it_is_listed_has_an_end(tmp_path: Path) -> None:
+def test_account_scan_terminates_if_the_table_grows_concurrently(tmp_path: Path) -> None:
     class Growing:
         def __init__(self, rows: Words) -> None:
             self.rows, self.tables = rows, SimpleNamespace(accounts=rows[: ACCOUNTS // 2])

@@ -135,7 +135,7 @@ class Cluster:
         return self.chain(row(name, debit=A, credit=B, **fields), sides=((0, 1),), decider=1)
 
 
-def test_what_a_router_left_reserved_is_decided_and_committed() -> None:
+def test_recovery_decides_and_commits_an_abandoned_prepared_transaction() -> None:
     async def story() -> None:
         cluster = Cluster()
         chain = cluster.plain("t1")
@@ -147,7 +147,7 @@ def test_what_a_router_left_reserved_is_decided_and_committed() -> None:
     virtually(story())
 
 
-def test_what_a_router_left_decided_is_committed() -> None:
+def test_recovery_commits_an_abandoned_decided_transaction() -> None:
     async def story() -> None:
         cluster = Cluster()
         chain = cluster.plain("t1")
@@ -158,7 +158,7 @@ def test_what_a_router_left_decided_is_committed() -> None:
     virtually(story())
 
 
-def test_a_refusal_by_the_decider_gives_back_what_is_secured() -> None:
+def test_recovery_releases_prepared_funds_if_the_coordinator_refuses() -> None:
     async def story() -> None:
         cluster = Cluster()
         chain = cluster.chain(row("t1", debit=A, credit=SHUT), sides=((0, 1),), decider=1)
@@ -170,7 +170,7 @@ def test_a_refusal_by_the_decider_gives_back_what_is_secured() -> None:
     virtually(story())
 
 
-def test_a_chain_is_left_alone_for_the_grace() -> None:
+def test_recovery_waits_for_the_grace_period() -> None:
     async def story() -> None:
         cluster = Cluster()
         cluster.route(cluster.plain("t1"), Step.RESERVE)
@@ -182,7 +182,7 @@ def test_a_chain_is_left_alone_for_the_grace() -> None:
     virtually(story())
 
 
-def test_a_follower_drives_nothing() -> None:
+def test_follower_does_not_run_recovery() -> None:
     async def story() -> None:
         cluster = Cluster()
         cluster.leads = False
@@ -199,7 +199,7 @@ def three(cluster: Cluster) -> PlannedTransaction:
     return cluster.chain(rows, sides=((0, 1), (1, 2)), decider=2)
 
 
-def test_three_groups_end_forward_before_the_deadline() -> None:
+def test_partly_prepared_three_group_chain_is_completed_before_its_deadline() -> None:
     async def story() -> None:
         cluster = Cluster()
         chain = three(cluster)
@@ -210,7 +210,7 @@ def test_three_groups_end_forward_before_the_deadline() -> None:
     virtually(story())
 
 
-def test_past_the_deadline_the_holder_of_one_reservation_has_it_aborted() -> None:
+def test_partly_prepared_chain_is_aborted_after_its_deadline() -> None:
     async def story() -> None:
         cluster = Cluster()
         chain = three(cluster)
@@ -226,7 +226,9 @@ def test_past_the_deadline_the_holder_of_one_reservation_has_it_aborted() -> Non
     virtually(story())
 
 
-def test_the_chain_of_what_is_followed_is_no_word_for_the_follower(caplog: pytest.LogCaptureFixture) -> None:
+def test_recovery_does_not_mistake_the_original_record_for_the_dependent_chain(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     async def story() -> None:
         cluster = Cluster()
         original = cluster.groups.local(row("o1", debit=B, credit=B2), 1)
@@ -246,7 +248,7 @@ def test_the_chain_of_what_is_followed_is_no_word_for_the_follower(caplog: pytes
 
 
 @pytest.mark.long
-def test_hundreds_of_chains_go_in_a_handful_of_requests() -> None:
+def test_recovery_batches_hundreds_of_transactions_into_few_requests() -> None:
     async def story() -> None:
         cluster = Cluster()
         for number in range(300):
@@ -259,7 +261,7 @@ def test_hundreds_of_chains_go_in_a_handful_of_requests() -> None:
     virtually(story())
 
 
-def test_a_group_that_is_down_keeps_only_its_own_chains_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unavailable_group_blocks_recovery_of_only_its_own_transactions(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(worker, "PAGE_TRANSACTIONS_MAX", 8)
     monkeypatch.setattr(worker, "ACTIVE_TRANSACTIONS_MAX", 16)
 
@@ -287,7 +289,7 @@ def test_a_group_that_is_down_keeps_only_its_own_chains_waiting(monkeypatch: pyt
     virtually(story())
 
 
-def test_a_group_without_room_for_reservations_hears_what_frees_money_all_the_same() -> None:
+def test_group_that_rejects_prepares_still_receives_steps_that_free_money() -> None:
     async def work() -> None:
         delivered, refused, requests = list[int](), list[int](), list[int]()
 
@@ -310,7 +312,7 @@ def test_a_group_without_room_for_reservations_hears_what_frees_money_all_the_sa
     virtually(work())
 
 
-def test_a_group_is_tried_again_though_the_oldest_that_wait_for_it_wait_for_another_one_first() -> None:
+def test_group_is_retried_even_if_its_oldest_chains_are_blocked_on_another() -> None:
     """Of what silent groups decide, a scan may come to a few only."""
 
     async def story() -> None:
@@ -342,7 +344,7 @@ def test_a_group_is_tried_again_though_the_oldest_that_wait_for_it_wait_for_anot
     virtually(story())
 
 
-def test_a_hold_past_its_deadline_ends_once_its_decider_says_so() -> None:
+def test_overdue_reservation_ends_only_after_its_coordinator_expires_it() -> None:
     async def story() -> None:
         cluster = Cluster()
         hold = cluster.plain("h1", kind=Kind.RESERVE, timeout_s=5)
@@ -362,7 +364,7 @@ def test_a_hold_past_its_deadline_ends_once_its_decider_says_so() -> None:
     virtually(story())
 
 
-def test_a_hold_is_told_from_when_its_timeout_counts() -> None:
+def test_hold_step_carries_the_coordinator_decision_timestamp() -> None:
     async def story() -> None:
         cluster = Cluster()
         times: list[int] = []
@@ -383,7 +385,7 @@ def test_a_hold_is_told_from_when_its_timeout_counts() -> None:
     virtually(story())
 
 
-def test_a_group_that_says_nonsense_ends_nothing() -> None:
+def test_malformed_step_response_leaves_the_transaction_open() -> None:
     async def story() -> None:
         cluster = Cluster()
         cluster.route(cluster.plain("t1"), Step.RESERVE)
@@ -400,7 +402,7 @@ def test_a_group_that_says_nonsense_ends_nothing() -> None:
     virtually(story())
 
 
-def test_a_chain_that_a_bucket_is_short_for_waits_for_money_and_is_not_asked_about_at_every_scan() -> None:
+def test_chain_on_an_underfunded_bucket_is_retried_with_a_delay() -> None:
     async def story() -> None:
         cluster = Cluster()
         chain = cluster.plain("t1")
@@ -420,7 +422,7 @@ def test_a_chain_that_a_bucket_is_short_for_waits_for_money_and_is_not_asked_abo
 
 
 @pytest.mark.parametrize("deadline_s", [0, 40])
-def test_a_chain_that_a_bucket_stays_short_for_is_aborted_behind_its_deadline(deadline_s: int) -> None:
+def test_chain_on_a_bucket_that_stays_underfunded_is_aborted_after_its_deadline(deadline_s: int) -> None:
     async def story() -> None:
         cluster = Cluster()
         cluster.deadline_ns = deadline_s * 10**9
@@ -445,7 +447,7 @@ def test_a_chain_that_a_bucket_stays_short_for_is_aborted_behind_its_deadline(de
     virtually(story())
 
 
-def test_a_group_that_gives_no_answer_in_time_has_more_time_for_the_next() -> None:
+def test_step_timeout_doubles_after_each_timeout() -> None:
     """Else one that takes longer for every answer would never be heard, and what it decided never be obeyed."""
 
     async def story() -> None:
@@ -476,7 +478,7 @@ def test_unresponsive_group_gets_only_a_few_probes() -> None:
 
 
 @pytest.mark.parametrize("is_silent", [False, True])
-def test_what_all_have_reserved_waits_for_its_coordinator_however_long(is_silent: bool) -> None:
+def test_fully_prepared_chain_waits_for_its_coordinator_past_the_deadline(is_silent: bool) -> None:
     """is_silent: another group, which cannot say that it has reserved."""
 
     async def story() -> None:
@@ -495,7 +497,7 @@ def test_what_all_have_reserved_waits_for_its_coordinator_however_long(is_silent
     virtually(story())
 
 
-def test_what_was_short_before_its_coordinator_went_away_is_tried_again() -> None:
+def test_underfunded_chain_is_retried_not_aborted_after_a_coordinator_outage() -> None:
     async def story() -> None:
         cluster = Cluster()
         chain = cluster.plain("t1")
@@ -511,7 +513,7 @@ def test_what_was_short_before_its_coordinator_went_away_is_tried_again() -> Non
     virtually(story())
 
 
-def test_what_its_coordinator_can_never_decide_ends_by_its_deadline() -> None:
+def test_chain_its_coordinator_cannot_decide_is_aborted_at_the_deadline() -> None:
     """What a leg follows has come since, and another group has decided that."""
 
     async def story() -> None:
@@ -530,7 +532,7 @@ def test_what_its_coordinator_can_never_decide_ends_by_its_deadline() -> None:
     virtually(story())
 
 
-def test_a_slow_group_is_asked_to_reserve_though_there_is_always_more_to_commit() -> None:
+def test_commits_to_a_slow_group_do_not_starve_prepares() -> None:
     async def story() -> None:
         answered = list[Step]()
 
@@ -549,7 +551,7 @@ def test_a_slow_group_is_asked_to_reserve_though_there_is_always_more_to_commit(
 
 
 @pytest.mark.parametrize("fault", [stale_placement("moved"), invalid(Reason.STEPS_UNREADABLE, "too new")])
-def test_a_step_that_a_group_never_takes_fails_alone(fault: Fault) -> None:
+def test_permanently_rejected_step_does_not_fail_the_rest_of_its_batch(fault: Fault) -> None:
     async def work() -> None:
         delivered, refused, requests = list[int](), list[int](), list[int]()
         orders = [StepCommand(Step.RESERVE, 1, laid_out(row(f"t{at}"), sides=((1, 0),))) for at in range(64)]

@@ -31,24 +31,24 @@ def look(grace: GracePeriod, at_s: float, *reserved_s: float) -> float:
     return grace.grace_ns / SECOND
 
 
-def test_at_rest_a_chain_has_its_grace_and_no_more() -> None:
+def test_grace_period_stays_at_its_base_value_when_idle() -> None:
     grace = GracePeriod(GRACE)
     assert [look(grace, at, 0.0) for at in (0.1, 1.0, 3.0)] == [2.0, 2.0, 2.0]
 
 
-def test_where_chains_take_long_all_of_them_may_take_twice_as_long() -> None:
+def test_grace_period_grows_to_twice_the_slowest_transaction_duration() -> None:
     grace = GracePeriod(GRACE)
     look(grace, 1.4, 0.0, 0.5)
     assert look(grace, 1.5, 0.5) == 3.0
 
 
-def test_a_chain_that_the_courier_drives_itself_says_nothing_of_routers() -> None:
+def test_recovered_transaction_does_not_extend_the_grace_period() -> None:
     grace = GracePeriod(GRACE)
     look(grace, 2.5, 0.0)
     assert look(grace, 2.6) == 2.0
 
 
-def test_patience_is_bounded() -> None:
+def test_grace_period_is_capped() -> None:
     grace = GracePeriod(GRACE)
     reserved = [one / 4 for one in range(40)]
     ended = [one + (1.8 if one < 3 else 3.4) for one in reserved]
@@ -59,7 +59,7 @@ def test_patience_is_bounded() -> None:
     assert max(found) == GRACE_MULTIPLIER_MAX * 2.0
 
 
-def test_one_slow_chain_is_forgotten() -> None:
+def test_extended_grace_period_resets_after_the_slow_sample_expires() -> None:
     grace = GracePeriod(GRACE)
     look(grace, 1.9, 0.0)
     assert look(grace, 2.0) == 4.0
@@ -74,7 +74,7 @@ def looks(grace: GracePeriod, first_s: float, last_s: float, *reserved_s: float)
     ]
 
 
-def test_where_nothing_ends_any_more_chains_have_their_least_grace() -> None:
+def test_grace_period_drops_to_its_base_if_no_transaction_finishes() -> None:
     grace = GracePeriod(GRACE)
     look(grace, 1.9, 0.0)
     assert look(grace, 2.0, 1.9) == 4.0
@@ -83,7 +83,7 @@ def test_where_nothing_ends_any_more_chains_have_their_least_grace() -> None:
     assert waited_s[0] <= 1.9 + 2.0 + STALL_NS / SECOND + 0.11
 
 
-def test_a_dead_router_among_living_ones_is_no_reason_to_wait_longer_than_the_bound() -> None:
+def test_crashed_router_transaction_is_recovered_within_the_maximum_grace() -> None:
     grace = GracePeriod(GRACE)
     left_open, ended = 0.5, []
     for tenth in range(5, 60):
@@ -95,11 +95,11 @@ def test_a_dead_router_among_living_ones_is_no_reason_to_wait_longer_than_the_bo
     assert ended[0] - left_open <= GRACE_MULTIPLIER_MAX * 2.0
 
 
-def test_the_bound_leaves_time_to_end_within_five_seconds() -> None:
+def test_maximum_grace_period_allows_recovery_within_five_seconds() -> None:
     assert GRACE_MULTIPLIER_MAX * LimitsConfig().courier_grace_ms / 1000 + 0.5 < 5.0
 
 
-def test_time_in_which_nobody_looked_does_not_count() -> None:
+def test_gap_between_scans_does_not_extend_the_grace_period() -> None:
     grace = GracePeriod(GRACE)
     look(grace, 1.0, 0.9)  # ended a moment later, and nothing was open for a minute; or another replica led
     assert look(grace, 60.0, 59.9) == 2.0

@@ -76,13 +76,13 @@ async def scanned(machine: Machine, silent: set[int]) -> list[list[int]]:
     return found
 
 
-async def test_a_scan_looks_once_and_comes_to_each_chain_once() -> None:
+async def test_scan_lists_open_transactions_once_and_reads_each_once() -> None:
     machine = Machine(1000)
     assert await scanned(machine, set()) == 2 * machine.opened[:, [COORDINATOR_COLUMN, POSITION_COLUMN]].tolist()
     assert (machine.looks, machine.read) == (2, 2000)
 
 
-async def test_of_what_a_silent_group_decides_a_few_are_tried_and_the_rest_is_not_read() -> None:
+async def test_scan_reads_only_a_few_transactions_of_an_unresponsive_coordinator() -> None:
     machine = Machine(1000)
     deciders = [decider for decider, _ in await scanned(machine, {AWAY})]
     assert (deciders.count(WELL), deciders.count(AWAY)) == (1000, 2 * PROBE_COMMANDS_MAX)

@@ -53,7 +53,7 @@ class Leader:
         self.now = msgspec.structs.replace(BEFORE, slots=reassign_slots(BEFORE, CUT), cuts=(CUT,), placement_epoch=2)
 
 
-async def test_who_asks_again_waits_for_the_cut_that_is_under_way() -> None:
+async def test_retried_cutover_request_joins_the_cutover_in_progress() -> None:
     leader: Any = Leader()
     for _ in range(2):
         with pytest.raises(TimeoutError):
@@ -64,7 +64,7 @@ async def test_who_asks_again_waits_for_the_cut_that_is_under_way() -> None:
     assert leader.now.cuts == (CUT,)
 
 
-async def test_a_cut_is_not_known_before_the_one_that_it_follows() -> None:
+async def test_cutover_is_rejected_until_the_preceding_cutover_is_logged() -> None:
     leader: Any = Leader()
     leader.takes.set()
     following = MoveSlots(SlotCutover(1, 2, ((3072, 4095),), position=250))
@@ -75,7 +75,7 @@ async def test_a_cut_is_not_known_before_the_one_that_it_follows() -> None:
     assert leader.asked == 1
 
 
-async def test_nothing_moves_once_the_other_groups_wait_for_it_no_more() -> None:
+async def test_cutover_is_rejected_unless_it_matches_the_announced_attempt() -> None:
     leader: Any = Leader()
     leader.takes.set()
     for awaited, attempt_ns in ((None, 0), (PendingCutover(2, 0, 7), 7), (PendingCutover(CUT.group, 0, 8), 7)):
@@ -87,7 +87,7 @@ async def test_nothing_moves_once_the_other_groups_wait_for_it_no_more() -> None
     assert leader.asked
 
 
-async def test_another_cut_is_not_taken_for_the_one_that_is_under_way() -> None:
+async def test_different_cutover_is_rejected_while_one_is_in_progress() -> None:
     leader: Any = Leader()
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(log_cutover(leader, MoveSlots(CUT), ""), 0.01)
@@ -98,7 +98,7 @@ async def test_another_cut_is_not_taken_for_the_one_that_is_under_way() -> None:
 
 
 @pytest.mark.parametrize("is_sure", [True, False])
-async def test_who_asked_for_a_cut_without_an_answer_does_not_tell_others_that_nothing_moves(is_sure: bool) -> None:
+async def test_cutover_with_an_unknown_outcome_is_not_announced_as_cancelled(is_sure: bool) -> None:
     settings = msgspec.structs.replace(BEFORE, slots=(SlotRange(0, 0, 4000), SlotRange(2, 4001, SLOTS - 1)))
     asked, told_over = list[int](), list[int]()
 

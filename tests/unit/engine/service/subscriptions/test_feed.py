@@ -17,7 +17,7 @@ from tests.support.storage.histories import IDENTITY, ROOMY, History
 pytestmark = pytest.mark.usefixtures("stopped_scan_clock")
 
 
-async def test_nobody_reads_while_a_snapshot_takes_the_place_of_the_store(tmp_path: Path) -> None:
+async def test_event_feed_pauses_while_a_snapshot_replaces_the_store(tmp_path: Path) -> None:
     with open_folder(tmp_path, IDENTITY) as folder:
         machine, _ = open_state_machine(folder, 0, ROOMY)
         for index, record in enumerate(History(1).first_records(), 1):

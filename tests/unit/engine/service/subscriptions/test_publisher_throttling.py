@@ -8,7 +8,7 @@ from engine.service.subscriptions import publisher as processors
 from engine.service.subscriptions.publisher import THROTTLED_BYTES_PER_S, CpuThrottle
 
 
-def test_who_tells_events_pauses_only_while_somebody_posts_and_no_processor_is_idle(
+def test_publisher_throttles_only_while_posts_arrive_and_no_cpu_is_idle(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     told, stat = CpuThrottle(), tmp_path / "stat"
@@ -50,7 +50,7 @@ def test_who_tells_events_pauses_only_while_somebody_posts_and_no_processor_is_i
     assert told.pause_s(0) == 0
 
 
-def test_who_posts_less_than_of_late_leaves_room_whatever_takes_the_processors(
+def test_publisher_does_not_throttle_if_posting_is_well_below_its_recent_peak(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Nobody who follows waits because ids are merged."""

@@ -48,11 +48,11 @@ def applier(machine: Machine) -> Applier:
     return Applier(machine, ScriptedLog(), loop, answered=list, failed=print, group_records_max=1)  # type: ignore[arg-type]
 
 
-async def test_no_ops_that_the_log_kept_to_itself_are_no_lag():
+async def test_undelivered_raft_no_ops_do_not_count_as_apply_lag():
     assert applier(Machine()).applied_through(HANDED) == HANDED
 
 
-async def test_a_record_that_waits_is_lag():
+async def test_queued_record_counts_as_apply_lag():
     machine = Machine()
     waiting = applier(machine)
     waiting.put(4, 1, SMALL)
@@ -61,7 +61,7 @@ async def test_a_record_that_waits_is_lag():
     assert waiting.applied_through(HANDED) == HANDED
 
 
-async def test_a_record_that_waits_takes_nothing_back_that_was_told():
+async def test_reported_applied_index_never_decreases_when_a_record_is_queued():
     """Behind the last record there were no-ops: whoever heard of these must not hear of that record's index again."""
     machine = Machine()
     waiting = applier(machine)
@@ -74,7 +74,7 @@ async def test_a_record_that_waits_takes_nothing_back_that_was_told():
     assert waiting.applied_through(84) == 83
 
 
-async def test_what_a_snapshot_brought_is_told_before_the_log_counts_it():
+async def test_reported_applied_index_includes_a_just_installed_snapshot():
     machine = Machine()
     installed = applier(machine)
     installed.skip_to(9)
@@ -218,7 +218,7 @@ async def running(*, leads: bool = True, group_records_max: int = 100) -> AsyncI
     await bench.applier.stop()
 
 
-async def test_a_leader_applies_a_small_record_at_once_and_tells_it_later():
+async def test_leader_applies_a_small_record_inline_and_responds_asynchronously():
     async with running() as bench:
         bench.put(SMALL)
         assert bench.here == [True]
@@ -226,7 +226,7 @@ async def test_a_leader_applies_a_small_record_at_once_and_tells_it_later():
         await bench.told_all(1)
 
 
-async def test_an_answer_found_here_is_told_before_the_record_is_packed():
+async def test_inline_result_is_delivered_before_the_record_is_packed():
     async with running() as bench:
         bench.put(SMALL)
         await bench.told_all(1)
@@ -234,7 +234,7 @@ async def test_an_answer_found_here_is_told_before_the_record_is_packed():
         assert await bench.applier.run(lambda: bench.machine.applied_index) == 1
 
 
-async def test_what_was_judged_here_is_packed_before_the_next_record_is():
+async def test_inline_record_is_packed_before_the_next_record_is_applied():
     async with running() as bench:
         bench.put(SMALL, SMALL)
         assert bench.machine.applied_index == 1
@@ -244,7 +244,7 @@ async def test_what_was_judged_here_is_packed_before_the_next_record_is():
         assert bench.here[:3] == [True, True, False]
 
 
-async def test_what_was_answered_is_packed_while_the_log_has_the_next_record(monkeypatch: pytest.MonkeyPatch):
+async def test_preloading_the_next_record_packs_the_previous_one(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(inline_applier, "PACK_DELAY_S_MAX", 3600.0)
     async with running() as bench:
         bench.put(SMALL)
@@ -254,7 +254,7 @@ async def test_what_was_answered_is_packed_while_the_log_has_the_next_record(mon
         assert bench.machine.applied_index == 1
 
 
-async def test_what_was_answered_is_packed_soon_though_no_next_record_comes():
+async def test_inline_record_is_packed_even_if_no_further_record_arrives():
     async with running() as bench:
         bench.put(SMALL)
         await bench.told_all(1)
@@ -263,7 +263,7 @@ async def test_what_was_answered_is_packed_soon_though_no_next_record_comes():
                 await asyncio.sleep(0)
 
 
-async def test_whoever_wants_the_machine_waits_until_it_is_packed():
+async def test_state_machine_read_waits_until_the_last_record_is_packed():
     async with running() as bench:
         for log_index in range(1, 100):
             bench.put(SMALL)
@@ -273,7 +273,7 @@ async def test_whoever_wants_the_machine_waits_until_it_is_packed():
             )
 
 
-async def test_a_record_that_cannot_be_packed_was_answered_and_ends_the_process():
+async def test_packing_failure_after_the_response_stops_the_process():
     async with running() as bench:
         bench.put(b"cannot be packed")
         await bench.told_all(1)
@@ -284,7 +284,7 @@ async def test_a_record_that_cannot_be_packed_was_answered_and_ends_the_process(
         bench.machine.judged = None
 
 
-async def test_a_small_record_is_prepared_while_nothing_else_is_done():
+async def test_only_small_records_are_preloaded_and_only_while_the_applier_is_idle():
     async with running() as bench:
         bench.applier.prepare(SMALL)
         bench.applier.prepare(LARGE)
@@ -299,7 +299,7 @@ async def test_a_small_record_is_prepared_while_nothing_else_is_done():
         assert bench.machine.prepared == [SMALL]
 
 
-async def test_what_follows_a_large_record_waits_for_it():
+async def test_small_records_after_a_large_one_queue_on_the_apply_thread():
     bench = Bench(100)
     bench.applier.set_leading(True)
     bench.put(LARGE, SMALL, SMALL)  # before the thread can have done with the first
@@ -323,7 +323,7 @@ async def test_a_leader_reports_progress_between_slow_records(monkeypatch, recor
     assert sizes == delivery_sizes
 
 
-async def test_small_and_large_ones_in_turn_are_told_in_order():
+async def test_results_of_mixed_small_and_large_records_are_delivered_in_order():
     async with running(group_records_max=3) as bench:
         for _ in range(200):
             bench.put(SMALL, LARGE, SMALL)
@@ -331,7 +331,7 @@ async def test_small_and_large_ones_in_turn_are_told_in_order():
         await bench.told_all(600)
 
 
-async def test_an_answer_waits_for_no_read_that_came_after_the_record():
+async def test_result_delivery_is_not_delayed_by_a_later_read():
     """Reads that wait for what the answer brings about would ask again and again, and hold it back for ever."""
     bench = Bench(group_records_max=100)
     bench.applier.set_leading(True)
@@ -345,7 +345,7 @@ async def test_an_answer_waits_for_no_read_that_came_after_the_record():
     await bench.applier.stop()
 
 
-async def test_after_a_record_that_waited_for_the_disk_the_next_ones_go_to_the_thread(
+async def test_slow_disk_read_moves_the_next_records_to_the_apply_thread(
     monkeypatch: pytest.MonkeyPatch,
 ):
     monkeypatch.setattr(inline_applier, "INLINE_DURATION_S_MAX", SLOW_S / 2)
@@ -365,7 +365,7 @@ async def test_after_a_record_that_waited_for_the_disk_the_next_ones_go_to_the_t
         await bench.told_all(inline_applier.INLINE_BACKOFF_RECORDS + 2)
 
 
-async def test_a_record_that_waited_for_the_processor_alone_sends_none_to_the_thread(monkeypatch: pytest.MonkeyPatch):
+async def test_slow_record_without_disk_reads_keeps_inline_apply_enabled(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(inline_applier, "INLINE_DURATION_S_MAX", SLOW_S / 2)
     monkeypatch.setattr(inline_applier, "disk_reads", lambda: 0)
     async with running() as bench:
@@ -374,7 +374,7 @@ async def test_a_record_that_waited_for_the_processor_alone_sends_none_to_the_th
         assert bench.here == [True] * 3
 
 
-async def test_what_is_applied_here_is_saved_by_the_thread_once_there_is_enough():
+async def test_inline_records_are_saved_after_the_record_threshold():
     async with running(group_records_max=4) as bench:
         bench.put(*[SMALL] * 4)
         async with asyncio.timeout(WAIT_S_MAX):
@@ -382,7 +382,7 @@ async def test_what_is_applied_here_is_saved_by_the_thread_once_there_is_enough(
                 await asyncio.sleep(0.001)
 
 
-async def test_records_are_applied_and_answered_while_others_are_saved(monkeypatch: pytest.MonkeyPatch):
+async def test_applying_and_responding_continue_during_a_slow_save(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(applier_module, "SAVE_DELAY_S_MAX", 0.0)
     async with running() as bench:
         bench.machine.saves_slowly = True
@@ -403,7 +403,7 @@ async def test_records_are_applied_and_answered_while_others_are_saved(monkeypat
                 await asyncio.sleep(0.001)
 
 
-async def test_a_record_that_cannot_be_applied_here_ends_the_process():
+async def test_inline_apply_failure_stops_the_process():
     async with running() as bench:
         bench.put(b"bad")
         async with asyncio.timeout(WAIT_S_MAX):
@@ -412,14 +412,14 @@ async def test_a_record_that_cannot_be_applied_here_ends_the_process():
         assert bench.told == []
 
 
-async def test_a_short_read_runs_here_behind_what_was_applied():
+async def test_short_read_runs_inline_and_sees_applied_records():
     async with running() as bench:
         bench.put(SMALL)
         assert await bench.applier.run(lambda: (bench.machine.applied_index, _is_here()), is_short=True) == (1, True)
         assert not await bench.applier.run(_is_here)
 
 
-async def test_a_short_read_waits_for_what_the_thread_has_to_do():
+async def test_short_read_queues_after_pending_apply_thread_work():
     bench = Bench(group_records_max=100)
     bench.applier.set_leading(True)
     bench.put(LARGE)
@@ -431,7 +431,7 @@ async def test_a_short_read_waits_for_what_the_thread_has_to_do():
     await bench.applier.stop()
 
 
-async def test_short_reads_one_after_the_other_leave_time_for_others():
+async def test_consecutive_short_reads_yield_to_other_tasks():
     async with running() as bench:
         turns = list[int]()
 
@@ -455,7 +455,7 @@ async def test_a_short_read_that_finds_damage_ends_the_process():
         assert await bench.applier.run(lambda: bench.machine.applied_index, is_short=True) == 0
 
 
-async def test_a_follower_lets_small_records_wait_for_each_other():
+async def test_follower_batches_small_records_before_applying_them():
     async with running(leads=False) as bench:
         bench.put(SMALL, SMALL)
         assert bench.here == []
@@ -463,7 +463,7 @@ async def test_a_follower_lets_small_records_wait_for_each_other():
         assert (bench.here, bench.told) == ([True, True], [])
 
 
-async def test_a_follower_applies_at_once_what_a_read_or_leadership_waits_for_and_what_is_much():
+async def test_follower_applies_its_backlog_on_a_read_promotion_or_the_size_limit():
     async with running(leads=False) as bench:
         bench.put(SMALL)
         assert await bench.applier.run(lambda: bench.machine.applied_index) == 1
@@ -478,7 +478,7 @@ async def test_a_follower_applies_at_once_what_a_read_or_leadership_waits_for_an
         assert (bench.told, bench.applier._queued_bytes) == ([], 0)
 
 
-async def test_a_follower_lets_its_leader_apply_bulk_first(monkeypatch: pytest.MonkeyPatch):
+async def test_follower_briefly_delays_bulk_records_then_applies_them_on_the_thread(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(follower_backlog, "DELAY_S_MAX", 3600.0)
     async with running(leads=False) as bench:
         bench.put(SMALL)
@@ -489,14 +489,14 @@ async def test_a_follower_lets_its_leader_apply_bulk_first(monkeypatch: pytest.M
 
 
 @pytest.mark.parametrize("leads", [True, False])
-async def test_only_a_leaders_apply_thread_interrupts_others(leads: bool):
+async def test_apply_thread_has_normal_priority_only_on_the_leader(leads: bool):
     async with running(leads=leads) as bench:
         policy = await bench.applier.run(lambda: os.sched_getscheduler(0))
     assert policy == (os.SCHED_OTHER if leads else os.SCHED_BATCH)
 
 
 @pytest.mark.parametrize(("piece_s", "rests"), [(0.0, 2), (3600.0, 0)])
-def test_a_rest_comes_once_a_piece_is_done(monkeypatch: pytest.MonkeyPatch, piece_s: float, rests: int):
+def test_time_slicer_pauses_only_after_a_full_time_slice(monkeypatch: pytest.MonkeyPatch, piece_s: float, rests: int):
     slept, pieces = list[float](), threads.TimeSlicer()
     monkeypatch.setattr(threads, "TIME_SLICE_S", piece_s)
     monkeypatch.setattr(threads, "time", SimpleNamespace(perf_counter=time.perf_counter, sleep=slept.append))
@@ -505,7 +505,7 @@ def test_a_rest_comes_once_a_piece_is_done(monkeypatch: pytest.MonkeyPatch, piec
     assert slept == [threads.PAUSE_S] * rests
 
 
-async def test_a_follower_applies_by_itself_soon_what_somebody_follows(monkeypatch: pytest.MonkeyPatch):
+async def test_follower_with_subscribers_applies_records_promptly(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(follower_backlog, "DELAY_S_MAX", 3600.0)
     async with running(leads=False) as bench:
         bench.applier.has_subscribers = True
@@ -515,7 +515,7 @@ async def test_a_follower_applies_by_itself_soon_what_somebody_follows(monkeypat
                 await asyncio.sleep(0.001)
 
 
-async def test_a_follower_saves_soon_what_somebody_waits_for(monkeypatch: pytest.MonkeyPatch):
+async def test_follower_saves_promptly_after_save_soon_is_requested(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(follower_backlog, "DELAY_S_MAX", 3600.0)
     monkeypatch.setattr(applier_module, "SAVE_DELAY_S_MAX", 3600.0)
     async with running(leads=False) as bench:

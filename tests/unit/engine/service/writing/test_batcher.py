@@ -69,7 +69,7 @@ async def refused(post: "asyncio.Task[Submission]") -> CallFailed:
     return failed.value
 
 
-async def test_at_rest_a_record_goes_at_once() -> None:
+async def test_idle_batcher_proposes_a_record_immediately() -> None:
     bench = Bench()
     bench.post(rows(1))
     await bench.settle()
@@ -84,7 +84,7 @@ async def test_an_answered_submission_is_freed_without_the_garbage_collector() -
     assert "Submission" not in garbage_types
 
 
-async def test_callers_of_one_turn_share_a_record_and_get_their_own_answers() -> None:
+async def test_concurrent_callers_share_a_record_and_get_their_own_results() -> None:
     bench = Bench()
     first, second = bench.post(rows(2, first=10)), bench.post(rows(1, first=20))
     await bench.settle()
@@ -107,7 +107,7 @@ async def test_an_open_chain_is_refused_and_not_linked_to_the_next_caller() -> N
     await answered(bench, neighbor)
 
 
-async def test_while_a_record_is_in_flight_small_ones_gather() -> None:
+async def test_small_posts_are_batched_while_a_record_is_in_flight() -> None:
     bench = Bench()
     tasks = [bench.post(rows(1))]
     await bench.settle()
@@ -139,7 +139,7 @@ async def test_a_full_batch_becomes_two_records() -> None:
     await answered(bench, task)
 
 
-async def test_a_backlog_of_bulk_makes_records_four_times_as_full_unless_live_traffic_waits() -> None:
+async def test_bulk_backlog_quadruples_the_record_size_unless_live_posts_are_waiting() -> None:
     bench = Bench(log_record_bytes_target=10 * 128, log_records_in_flight_max=1, live_batch_transfers_max=4)
     tasks = [bench.post(rows(120))]
     await bench.settle()
@@ -169,7 +169,7 @@ async def test_merged_bulk_calls_share_one_record_unless_live_traffic_waits(live
     await answered(bench, *tasks)
 
 
-async def test_fuller_records_put_no_more_rows_before_a_live_post_than_records_of_the_target_size_would() -> None:
+async def test_larger_bulk_records_do_not_increase_the_rows_ahead_of_a_live_post() -> None:
     bench = Bench(log_record_bytes_target=10 * 128, log_records_in_flight_max=6, live_batch_transfers_max=4)
     tasks = [bench.post(rows(200))]
     await bench.settle()
@@ -184,7 +184,7 @@ async def test_fuller_records_put_no_more_rows_before_a_live_post_than_records_o
 
 
 @pytest.mark.parametrize("target", [128, LOG_RECORD_BYTES_TARGET, 1 << 20])
-async def test_a_record_of_a_backlog_fits_into_the_log(target: int) -> None:
+async def test_backlog_record_stays_within_the_log_record_size_limit(target: int) -> None:
     bench = Bench(log_record_bytes_target=target, log_records_in_flight_max=1)
     tasks = [bench.post(rows(8190, first=1 + number * 8190)) for number in range(12)]
     await bench.settle()
@@ -197,7 +197,7 @@ async def test_a_record_of_a_backlog_fits_into_the_log(target: int) -> None:
 
 
 @pytest.mark.parametrize("before", [2045, 2046, 2049, 2050])
-async def test_a_long_chain_goes_behind_other_rows_only_where_the_log_has_room_for_both(before: int) -> None:
+async def test_long_chain_shares_a_record_only_if_the_combined_size_fits(before: int) -> None:
     bench = Bench()
     tasks = [bench.post(rows(before)), bench.post(rows(8190, first=10_000, linked=8189))]
     await bench.settle()
@@ -206,7 +206,7 @@ async def test_a_long_chain_goes_behind_other_rows_only_where_the_log_has_room_f
 
 
 @pytest.mark.long
-async def test_callers_with_long_names_leave_less_room_for_rows() -> None:
+async def test_long_caller_identities_count_toward_the_record_size_limit() -> None:
     bench = Bench(log_record_bytes_target=1 << 20, queue_age_ms_max=60_000)
     caller = Caller("x" * IDENTITY_BYTES_MAX, 1, Priority.BULK)
     tasks = [bench.post(rows(2, first=1 + 2 * number), caller) for number in range(4096)]
@@ -215,7 +215,7 @@ async def test_callers_with_long_names_leave_less_room_for_rows() -> None:
     await answered(bench, *tasks)
 
 
-async def test_a_chain_is_never_cut() -> None:
+async def test_chain_is_never_split_across_records() -> None:
     bench = Bench(log_record_bytes_target=10 * 128)
     words = rows(40)
     words[5:24, 15] = LINKED  # one chain: rows 5 to 24
@@ -226,7 +226,7 @@ async def test_a_chain_is_never_cut() -> None:
     await answered(bench, task)
 
 
-async def test_limited_accounts_are_no_chain_though_their_flag_looks_like_one() -> None:
+async def test_account_limit_flag_is_not_mistaken_for_the_linked_flag() -> None:
     bench = Bench(log_record_bytes_target=4 * 128)
     accounts = rows(10, linked=10)
     accounts[:, 15] |= np.uint64(Kind.CREATE_ACCOUNT << 16)
@@ -257,7 +257,7 @@ async def test_a_full_queue_refuses_before_anything_is_logged() -> None:
     assert len(bench.log.proposed) == 1
 
 
-async def test_an_old_queue_refuses_however_short_it_is() -> None:
+async def test_queue_over_the_age_limit_rejects_new_posts() -> None:
     bench = Bench(log_record_bytes_target=128, log_records_in_flight_max=1, queue_age_ms_max=500)
     bench.post(rows(2))
     await bench.settle()
@@ -267,7 +267,7 @@ async def test_an_old_queue_refuses_however_short_it_is() -> None:
     assert "the write queue is too slow" in fault.message
 
 
-async def test_the_live_lane_goes_first_but_does_not_starve_bulk() -> None:
+async def test_live_posts_have_priority_but_do_not_starve_bulk() -> None:
     bench = Bench(log_record_bytes_target=4 * 128, log_records_in_flight_max=1, live_batch_transfers_max=4)
     tasks = [bench.post(rows(100, first=1000))]
     await bench.settle()
@@ -283,7 +283,7 @@ async def test_the_live_lane_goes_first_but_does_not_starve_bulk() -> None:
     await answered(bench, *tasks)
 
 
-async def test_a_stream_keeps_its_lane_whatever_the_size_of_its_batches() -> None:
+async def test_bulk_stream_keeps_its_order_regardless_of_batch_size() -> None:
     bench = Bench(log_record_bytes_target=4 * 128, log_records_in_flight_max=1, live_batch_transfers_max=4)
     stream = Caller("stream", 1, Priority.BULK)
     tasks = [bench.post(rows(20, first=1000), stream)]
@@ -313,7 +313,7 @@ async def test_expired_work_is_dropped_before_it_is_logged() -> None:
     await running
 
 
-async def test_a_submission_of_which_nothing_is_logged_at_its_deadline_is_told_so_then_and_never_logged() -> None:
+async def test_queued_submission_fails_at_its_deadline_and_is_never_logged() -> None:
     bench = Bench(log_record_bytes_target=128, log_records_in_flight_max=1)
     running = bench.post(rows(1))
     await bench.settle()
@@ -327,7 +327,7 @@ async def test_a_submission_of_which_nothing_is_logged_at_its_deadline_is_told_s
     await running
 
 
-async def test_what_a_timer_ended_before_the_clock_has_its_deadline_is_not_taken_again() -> None:
+async def test_submission_expired_by_an_early_timer_is_not_dequeued() -> None:
     bench = Bench()
     queue, deadline_s = TransferQueue(bench.batcher.context, lambda: False), bench.loop.time() + 60
     early = Submission(rows(2), ME, bench.loop.create_future(), first_seen_ns=0, arrived_s=0, deadline_s=deadline_s)
@@ -339,7 +339,7 @@ async def test_what_a_timer_ended_before_the_clock_has_its_deadline_is_not_taken
     assert early.done.done()
 
 
-async def test_at_its_deadline_nobody_knows_what_becomes_of_a_submission_that_is_partly_logged() -> None:
+async def test_partly_logged_submission_has_an_unknown_outcome_at_its_deadline() -> None:
     bench = Bench(log_record_bytes_target=128, log_records_in_flight_max=1)
     late = bench.post(rows(3))
     await bench.settle()
@@ -354,7 +354,7 @@ async def test_at_its_deadline_nobody_knows_what_becomes_of_a_submission_that_is
     assert bench.batcher.waiting_rows == 0
 
 
-async def test_what_expired_behind_a_record_without_a_fate_holds_up_nobody() -> None:
+async def test_submission_expired_after_a_stuck_record_does_not_block_new_posts() -> None:
     bench = Bench(log_records_in_flight_max=1)
     first = bench.post(rows(1))
     await bench.settle()
@@ -370,7 +370,7 @@ async def test_what_expired_behind_a_record_without_a_fate_holds_up_nobody() -> 
     assert [one.fault.logged for one in (await behind).missing] == ["no"]
 
 
-async def test_what_a_caller_gave_up_is_not_logged() -> None:
+async def test_cancelled_submission_is_not_logged() -> None:
     bench = Bench(log_record_bytes_target=128, log_records_in_flight_max=1)
     running = bench.post(rows(1))
     await bench.settle()
@@ -385,7 +385,7 @@ async def test_what_a_caller_gave_up_is_not_logged() -> None:
     await running
 
 
-async def test_an_answer_counts_by_log_index_and_term_whether_or_not_the_log_has_told_of_the_commit() -> None:
+async def test_results_are_matched_by_index_and_term_even_before_the_commit_callback() -> None:
     bench = Bench()
     task = bench.post(rows(1))
     await bench.settle()
@@ -400,7 +400,7 @@ async def test_an_answer_counts_by_log_index_and_term_whether_or_not_the_log_has
     assert bench.batcher.in_flight == 0
 
 
-async def test_an_unknown_fate_is_told_for_its_rows_only() -> None:
+async def test_lost_record_makes_only_its_own_rows_unknown() -> None:
     bench = Bench(log_record_bytes_target=2 * 128)
     task = bench.post(rows(4))
     await bench.settle()
@@ -412,7 +412,7 @@ async def test_an_unknown_fate_is_told_for_its_rows_only() -> None:
     assert submission.results["position"].tolist() == [0, 0, 3, 4]
 
 
-async def test_nothing_follows_a_new_placement_by_the_old_one_however_long_that_takes_to_be_applied() -> None:
+async def test_posts_are_rejected_until_a_placement_change_is_applied() -> None:
     bench = Bench()
     replacing = bench.loop.create_task(bench.batcher.replace_placement(b"", "me"))
     for _ in range(2):
@@ -430,7 +430,7 @@ async def test_nothing_follows_a_new_placement_by_the_old_one_however_long_that_
     assert not submission.missing
 
 
-async def test_who_ceases_to_lead_while_the_placement_changes_waits_for_it_no_more() -> None:
+async def test_placement_change_fails_if_leadership_is_lost() -> None:
     bench = Bench()
     replacing = bench.loop.create_task(bench.batcher.replace_placement(b"", "me"))
     await bench.settle()
@@ -440,7 +440,7 @@ async def test_who_ceases_to_lead_while_the_placement_changes_waits_for_it_no_mo
         await replacing
 
 
-async def test_a_replica_that_does_not_lead_names_who_does() -> None:
+async def test_not_leader_fault_includes_the_leader_address() -> None:
     bench = Bench()
     bench.log.refuse = NotProposed("not the leader", leader="b")
     submission = await bench.post(rows(2))
@@ -449,7 +449,7 @@ async def test_a_replica_that_does_not_lead_names_who_does() -> None:
     assert (missing.fault.leader, missing.fault.logged) == ("b:1", "no")
 
 
-async def test_a_full_log_is_asked_again_when_something_comes_back() -> None:
+async def test_proposal_rejected_by_a_full_log_is_retried_after_a_record_completes() -> None:
     bench = Bench(log_record_bytes_target=128)
     first = bench.post(rows(1))
     await bench.settle()
@@ -463,7 +463,7 @@ async def test_a_full_log_is_asked_again_when_something_comes_back() -> None:
     await answered(bench, first, second)
 
 
-async def test_a_stop_ends_what_waits_and_lets_what_is_logged_end() -> None:
+async def test_stop_fails_queued_posts_and_lets_logged_ones_finish() -> None:
     bench = Bench(log_record_bytes_target=128, log_records_in_flight_max=1)
     logged, waiting = bench.post(rows(1)), bench.post(rows(1, first=50))
     await bench.settle()
@@ -474,7 +474,7 @@ async def test_a_stop_ends_what_waits_and_lets_what_is_logged_end() -> None:
     assert not (await logged).missing
 
 
-async def test_a_batcher_that_breaks_ends_the_process_instead_of_leading_in_silence(
+async def test_unexpected_batcher_error_stops_the_process(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     bench = Bench()
@@ -484,7 +484,7 @@ async def test_a_batcher_that_breaks_ends_the_process_instead_of_leading_in_sile
     assert [stopped.code for stopped in expected_failures()] == [ExitCode.FAILED]
 
 
-async def test_an_answer_that_cannot_be_told_ends_the_process(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_result_delivery_error_stops_the_process(monkeypatch: pytest.MonkeyPatch) -> None:
     bench = Bench()
     monkeypatch.setattr(ProposalTracker, "deliver_results", lambda *_: 1 // 0)
     bench.batcher.deliver_results([])
@@ -502,7 +502,7 @@ async def test_only_a_tentative_call_is_marked_as_tentative_in_its_record() -> N
         task.cancel()
 
 
-async def test_a_call_that_is_kept_in_order_goes_whole_and_in_no_record_of_others() -> None:
+async def test_ordered_batch_gets_one_unsplit_record_of_its_own() -> None:
     bench = Bench()
     bench.batcher.needs_ordered_record = lambda _: True
     calls = (rows(1), ME), (rows(2, first=2), Caller("many", 1, is_shared=True)), (rows(8190, first=4), ME)

@@ -67,7 +67,7 @@ async def used_to_callers_who_return() -> Bench:
     return bench
 
 
-async def test_what_waits_goes_with_what_those_bring_who_usually_come_back_at_once() -> None:
+async def test_batcher_waits_for_callers_that_usually_post_again_immediately() -> None:
     bench = await used_to_callers_who_return()
     assert bench.on_their_way() == [2]
     assert await bench.answer() == 2
@@ -77,7 +77,7 @@ async def test_what_waits_goes_with_what_those_bring_who_usually_come_back_at_on
     assert bench.on_their_way() == [2]
 
 
-async def test_nobody_waits_longer_than_half_as_long_as_the_record_before_took() -> None:
+async def test_batching_delay_is_at_most_half_the_previous_record_latency() -> None:
     bench = await used_to_callers_who_return()
     await bench.answer()
     await bench.post()
@@ -89,7 +89,7 @@ async def test_nobody_waits_longer_than_half_as_long_as_the_record_before_took()
     assert bench.on_their_way() == [1]
 
 
-async def test_nobody_waits_for_callers_who_take_their_time() -> None:
+async def test_batcher_does_not_wait_for_slow_callers() -> None:
     bench = Bench()
     await bench.post()
     for _ in range(ROUNDS):

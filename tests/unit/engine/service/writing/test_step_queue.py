@@ -92,7 +92,7 @@ async def refused(task: "asyncio.Task[StepSubmission]") -> Fault:
     return failed.value.fault
 
 
-async def test_steps_of_callers_of_one_turn_share_a_record_and_each_gets_its_own_answers() -> None:
+async def test_concurrent_step_callers_share_a_record_and_get_their_own_responses() -> None:
     bench = Bench()
     first, second = bench.step(steps(Step.RESERVE, 1, 2)), bench.step(steps(Step.COMMIT, 3, amounts=(4,)))
     await bench.settle()
@@ -106,7 +106,7 @@ async def test_steps_of_callers_of_one_turn_share_a_record_and_each_gets_its_own
     assert (await second).log_index == 1
 
 
-async def test_a_large_batch_becomes_a_handful_of_records_and_one_answer() -> None:
+async def test_large_step_batch_is_split_into_records_with_one_combined_response() -> None:
     bench = Bench(log_record_bytes_target=60 * RECORD_BYTES)
     task = bench.step(steps(Step.RESERVE, *range(1, 751)))
     await bench.settle()
@@ -130,7 +130,7 @@ def batched(count: int, first: int = 1) -> StepRecord:
     )
 
 
-async def test_batched_steps_of_large_batches_share_a_record_of_twice_as_many() -> None:
+async def test_compact_step_batches_share_a_record_of_twice_the_usual_rows() -> None:
     bench = Bench(log_record_bytes_target=60 * RECORD_BYTES)
     bench.step(batched(290))
     bench.step(batched(290, 291))
@@ -139,7 +139,7 @@ async def test_batched_steps_of_large_batches_share_a_record_of_twice_as_many() 
     assert [len(record.rows) for record in bench.log.records()] == [580]
 
 
-async def test_other_steps_do_not_join_more_batched_ones_than_fit_beside_them() -> None:
+async def test_record_mixing_compact_and_plain_steps_keeps_the_normal_size_limit() -> None:
     bench = Bench(log_record_bytes_target=60 * RECORD_BYTES)
     bench.step(batched(100))
     bench.step(steps(Step.RESERVE, *range(201, 451)))
@@ -148,7 +148,7 @@ async def test_other_steps_do_not_join_more_batched_ones_than_fit_beside_them() 
     assert 290 < len(mixed.rows) < 300
 
 
-async def test_no_record_is_longer_than_the_log_takes() -> None:
+async def test_step_records_never_exceed_the_log_record_size_limit() -> None:
     bench = Bench()
     for first in range(1, 5 * 2100, 2100):
         record = batched(2100, first)
@@ -158,7 +158,7 @@ async def test_no_record_is_longer_than_the_log_takes() -> None:
     assert 8000 * (RECORD_BYTES + 16) < max(lengths) <= SHARED_RECORD_BYTES_MAX
 
 
-async def test_steps_go_before_transfers_that_waited_longer() -> None:
+async def test_steps_have_priority_over_older_queued_transfers() -> None:
     bench = Bench(log_records_in_flight_max=1, log_record_bytes_target=4 * 128)
     posts = [bench.post(4), bench.post(4), bench.post(4)]
     await bench.settle()
@@ -183,7 +183,7 @@ async def test_steps_do_not_wait_for_transfers_in_flight() -> None:
     assert bench.kinds() == [RecordKind.EVENTS, RecordKind.STEPS]
 
 
-async def test_while_a_record_of_steps_is_in_flight_small_ones_gather() -> None:
+async def test_small_steps_are_batched_while_a_step_record_is_in_flight() -> None:
     bench = Bench()
     for number in range(1, 5):
         bench.step(steps(Step.RESERVE, number))
@@ -229,7 +229,7 @@ async def test_steps_past_their_deadline_are_not_logged() -> None:
     assert bench.logged() == []
 
 
-async def test_a_lost_record_leaves_the_fate_of_the_whole_call_unknown() -> None:
+async def test_lost_record_makes_the_outcome_of_the_entire_step_call_unknown() -> None:
     bench = Bench(log_record_bytes_target=RECORD_BYTES)
     task = bench.step(steps(Step.RESERVE, 1, 2, 4, 5, 6, 7))
     await bench.settle()
@@ -241,7 +241,7 @@ async def test_a_lost_record_leaves_the_fate_of_the_whole_call_unknown() -> None
     assert bench.logged() == [[3]]
 
 
-async def test_what_waits_when_leadership_ends_is_told_that_nothing_was_logged() -> None:
+async def test_queued_steps_fail_as_not_logged_when_leadership_is_lost() -> None:
     bench = Bench(log_records_in_flight_max=1)
     bench.step(steps(Step.RESERVE, 1))
     await bench.settle()
@@ -254,7 +254,7 @@ async def test_what_waits_when_leadership_ends_is_told_that_nothing_was_logged()
     assert bench.batcher.in_flight == 0
 
 
-async def test_a_full_disk_refuses_what_reserves_and_lets_through_what_frees() -> None:
+async def test_nearly_full_disk_rejects_prepares_but_accepts_commits() -> None:
     bench = Bench()
     bench.batcher.refusal = overloaded("full", reason=Reason.DISK_NEARLY_FULL)
     assert (await refused(bench.step(steps(Step.RESERVE, 1)))).reason == Reason.DISK_NEARLY_FULL

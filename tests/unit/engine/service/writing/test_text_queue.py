@@ -50,7 +50,7 @@ class Bench(BatcherBench):
         ]
 
 
-async def test_texts_of_many_callers_go_together_ahead_of_their_rows() -> None:
+async def test_texts_of_concurrent_callers_share_one_record_before_their_rows() -> None:
     bench = Bench()
     bench.post(1, texts("a", "b"))
     bench.post(2, texts("b", "c"))
@@ -58,7 +58,7 @@ async def test_texts_of_many_callers_go_together_ahead_of_their_rows() -> None:
     assert bench.logged() == [{"a", "b", "c"}, 1]
 
 
-async def test_what_was_logged_is_not_logged_again_unless_it_may_be_lost() -> None:
+async def test_logged_text_is_not_logged_again_unless_it_may_have_been_lost() -> None:
     bench = Bench()
     bench.post(1, texts("a"))
     await bench.settle()
@@ -69,7 +69,7 @@ async def test_what_was_logged_is_not_logged_again_unless_it_may_be_lost() -> No
     assert bench.batcher._texts.has_pending
 
 
-async def test_rows_whose_texts_the_log_does_not_take_are_not_logged() -> None:
+async def test_rows_are_not_logged_if_their_texts_are_rejected() -> None:
     bench = Bench()
     bench.log.refuse = NotProposed("it leads no more")
     bench.post(1, texts("a"))
@@ -81,7 +81,7 @@ async def test_rows_whose_texts_the_log_does_not_take_are_not_logged() -> None:
     assert [one.fault.message for one in (await bench.tasks[0]).missing] == ["it leads no more"]
 
 
-async def test_a_log_that_is_full_for_a_moment_gets_all_in_order() -> None:
+async def test_texts_still_precede_their_rows_after_the_log_was_briefly_full() -> None:
     bench = Bench()
     bench.post(1, {})
     await bench.settle()
@@ -97,7 +97,7 @@ async def test_a_log_that_is_full_for_a_moment_gets_all_in_order() -> None:
     assert bench.logged() == [{"a"}, 2]
 
 
-async def test_too_many_texts_are_refused_and_many_make_several_records(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_texts_are_split_into_records_and_rejected_if_the_queue_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
     bench = Bench()
     monkeypatch.setattr(text_queue, "RECORD_BYTES_TARGET", 40)
     monkeypatch.setattr(text_queue, "WAITING_BYTES_MAX", 100)
@@ -108,7 +108,7 @@ async def test_too_many_texts_are_refused_and_many_make_several_records(monkeypa
         bench.batcher._texts.put(texts(*map(str, range(9))))
 
 
-async def test_texts_of_rows_that_nobody_waits_for_any_more_leave_room_for_others(
+async def test_texts_of_cancelled_posts_do_not_keep_the_queue_full(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     bench = Bench(log_records_in_flight_max=1)
@@ -128,7 +128,7 @@ async def test_texts_of_rows_that_nobody_waits_for_any_more_leave_room_for_other
     assert not bench.tasks[2].done()
 
 
-async def test_where_the_fate_of_texts_is_unknown_that_of_their_rows_is_not() -> None:
+async def test_unknown_outcome_of_a_text_write_reports_the_transfers_as_not_logged() -> None:
     silent = Mock(call=AsyncMock(side_effect=CallFailed(outcome_unknown("no answer"))))
     with pytest.raises(CallFailed) as failed:
         await GroupTexts("cluster", lambda _: silent).store(1, texts("a"), 0.0)

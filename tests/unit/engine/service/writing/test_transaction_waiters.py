@@ -87,7 +87,7 @@ def _ledger_state() -> LedgerState:
     return ledger_state
 
 
-def test_what_is_open_on_an_account_is_found_by_its_row(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_open_transactions_are_found_by_account_row(monkeypatch: pytest.MonkeyPatch) -> None:
     ledger_state = _ledger_state()
     ids = {ledger_state.tables.accounts[row, :2].tobytes(): row for row in range(10)}
     monkeypatch.setattr(
@@ -102,7 +102,7 @@ def test_what_is_open_on_an_account_is_found_by_its_row(monkeypatch: pytest.Monk
     assert journal.read == 3, "the legs of a chain are read once"
 
 
-async def test_who_waits_is_told_once_the_chains_have_ended() -> None:
+async def test_waiter_returns_after_its_transactions_finish() -> None:
     here = _Here(looks=3)
     ended = TransactionWaiter(here, here, time.time_ns)
     deadline_s = asyncio.get_running_loop().time() + 30
@@ -112,7 +112,7 @@ async def test_who_waits_is_told_once_the_chains_have_ended() -> None:
     assert here.driven[:1] == [20], "what is open is driven on"
 
 
-def test_what_takes_long_is_driven_ever_more_rarely() -> None:
+def test_recovery_of_a_long_open_transaction_backs_off() -> None:
     patience, chain, hold = RecoveryBackoff(), [0, 20, 3, 0], [-1, 20, 3, 0]
     together = np.array([chain, chain, hold])
     driven = {ms: patience.select_due(together, ms * 1_000_000).tolist() for ms in range(0, 1000, 50)}
@@ -124,7 +124,7 @@ def test_what_takes_long_is_driven_ever_more_rarely() -> None:
     )
 
 
-async def test_at_the_deadline_what_is_open_still_is_named() -> None:
+async def test_waiter_returns_the_still_open_transactions_at_its_deadline() -> None:
     here = _Here(looks=-1)
     ended = TransactionWaiter(here, here, time.time_ns)
     loop = asyncio.get_running_loop()
@@ -146,7 +146,7 @@ class _Noting(TransactionWaiter):
         return await super().wait_until_finished(chains, deadline_s)
 
 
-async def test_in_vain_the_group_that_is_waited_for_is_named_before_the_deadline() -> None:
+async def test_wait_fails_before_the_deadline_and_names_the_blocking_groups() -> None:
     here = _Here(looks=-1)
     ended, deadline_s = _Noting(here, here, time.time_ns), asyncio.get_running_loop().time() + 0.2
     with pytest.raises(CallFailed) as raised:
@@ -155,7 +155,7 @@ async def test_in_vain_the_group_that_is_waited_for_is_named_before_the_deadline
     assert "groups 3, 5 have not reported its outcome" in raised.value.fault.message
 
 
-def test_holds_of_other_groups_on_an_account_are_found_past_their_deadline() -> None:
+def test_overdue_cross_group_reservations_are_found_by_account() -> None:
     ledger_state = LedgerState(0)
     ledger_state.tables.counters[ACCOUNT_COUNT] = 10
     ledger_state.tables.accounts[:10, 6] = 1

@@ -114,7 +114,7 @@ def moments(manifest: ArchiveManifest, seed: int) -> list[int]:
 
 
 @pytest.mark.long
-def test_nothing_is_torn_at_any_moment_that_is_whole(archived: Archived) -> None:
+def test_consistent_point_in_time_has_no_torn_cross_group_transaction(archived: Archived) -> None:
     manifest, tears = archived.manifest, 0
     for time_ns in moments(manifest, 1):
         whole_ns = manifest.last_consistent_time(time_ns)
@@ -129,7 +129,7 @@ def test_nothing_is_torn_at_any_moment_that_is_whole(archived: Archived) -> None
 
 
 @pytest.mark.long
-def test_what_is_open_at_a_moment_is_finished_on_all_sides_or_on_none(archived: Archived, tmp_path: Path) -> None:
+def test_transactions_open_at_the_restore_point_finish_atomically(archived: Archived, tmp_path: Path) -> None:
     manifest = archived.manifest
     until_ns = [manifest.last_consistent_time(time_ns) for time_ns in moments(manifest, 2)[:3]]
     opened = 0
@@ -162,7 +162,7 @@ def test_what_is_open_at_a_moment_is_finished_on_all_sides_or_on_none(archived: 
 
 @pytest.mark.long
 @pytest.mark.parametrize("lost", range(GROUPS))
-def test_where_a_group_lost_its_end_the_others_keep_all_that_does_not_need_it(lost: int, tmp_path: Path) -> None:
+def test_restore_drops_only_records_that_depend_on_a_lost_journal_tail(lost: int, tmp_path: Path) -> None:
     with ExitStack() as stack:
         machines = [stack.enter_context(opened_group(tmp_path / f"w{group}", group, ROOMY)) for group in range(GROUPS)]
         world = World(machines, seed=lost)
@@ -193,12 +193,12 @@ GROUPS_APART = (ArchivedGroup(0, ahead=((10, 20), (30, 35))), ArchivedGroup(1, a
 
 
 @pytest.mark.parametrize(("asked", "whole"), [(5, 5), (10, 9), (19, 9), (20, 20), (31, 29), (39, 29), (50, 50)])
-def test_a_moment_within_a_span_is_moved_before_it(asked: int, whole: int) -> None:
+def test_time_inside_a_clock_skew_interval_moves_back_to_before_it(asked: int, whole: int) -> None:
     assert ArchiveManifest(CLUSTER, GROUPS_APART).last_consistent_time(asked) == whole
 
 
 @pytest.mark.parametrize(("last_ns", "reaches"), [(45, True), (39, False)])
-def test_a_backup_says_so_if_clocks_keep_its_last_moment_from_being_whole(last_ns: int, reaches: bool) -> None:
+def test_backup_warns_if_clock_skew_makes_its_latest_time_inconsistent(last_ns: int, reaches: bool) -> None:
     groups = tuple(msgspec.structs.replace(one, last_ns=last_ns) for one in GROUPS_APART)
     told = explain_shortfall(BackupResult(ArchiveManifest(CLUSTER, groups), {}))
     assert ("clocks" in told) != reaches

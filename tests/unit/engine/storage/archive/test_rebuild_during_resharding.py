@@ -26,7 +26,7 @@ CUT = change_record(MoveSlots(SlotCutover(0, 1, ((2048, 4095),))), CUT_NS)
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("is_kept", [False, True])
-def test_accounts_that_nobody_got_are_where_they_were(tmp_path: Path, is_kept: bool) -> None:
+def test_restore_keeps_accounts_in_the_source_group_if_the_new_group_is_missing(tmp_path: Path, is_kept: bool) -> None:
     archive, path = tmp_path / "archive", tmp_path / "new"
     with opened(tmp_path / "data", ROOMY) as machine:
         apply_all(machine, RECORDS[:BEFORE])
@@ -47,7 +47,7 @@ def test_accounts_that_nobody_got_are_where_they_were(tmp_path: Path, is_kept: b
             made.close()
 
 
-def test_accounts_stay_that_went_to_a_new_group_behind_the_moment_that_all_groups_have(tmp_path: Path) -> None:
+def test_restore_excludes_a_cutover_after_the_common_point_in_time(tmp_path: Path) -> None:
     with opened(tmp_path / "data", ROOMY) as machine:
         apply_all(machine, [*RECORDS[:BEFORE], CUT, *RECORDS[BEFORE:]])
         (group,) = back_up(tmp_path / "archive", {0: machine}).groups

@@ -22,7 +22,7 @@ def back_up(folder: Path, now_ns: int, *, ends: bool = True) -> Path:
     return archive
 
 
-def test_every_thirty_days_another_archive_begins_and_goes_as_long_after_its_last_backup(tmp_path: Path) -> None:
+def test_archives_rotate_every_30_days_and_expire_30_days_after_the_last_backup(tmp_path: Path) -> None:
     made: dict[Path, int] = {}
     for day in range(100):
         made.setdefault(back_up(tmp_path, FIRST_NS + day * DAY_NS), day)
@@ -32,7 +32,7 @@ def test_every_thirty_days_another_archive_begins_and_goes_as_long_after_its_las
     assert newest_archive(tmp_path) == max(made)
 
 
-def test_the_newest_whole_archive_stays_however_old_it_is(tmp_path: Path) -> None:
+def test_newest_complete_archive_never_expires(tmp_path: Path) -> None:
     whole = back_up(tmp_path, FIRST_NS)
     later_ns = FIRST_NS + 10 * KEEP_NS
     assert back_up(tmp_path, later_ns, ends=False) != whole
@@ -40,7 +40,7 @@ def test_the_newest_whole_archive_stays_however_old_it_is(tmp_path: Path) -> Non
     assert newest_archive(tmp_path) == whole
 
 
-def test_other_files_and_damaged_archives_stay(tmp_path: Path) -> None:
+def test_retention_keeps_unrelated_files_and_damaged_archives(tmp_path: Path) -> None:
     damaged = back_up(tmp_path, FIRST_NS)
     (damaged / "archive.json").write_bytes(b"{}")
     (tmp_path / "notes").mkdir()
@@ -49,7 +49,7 @@ def test_other_files_and_damaged_archives_stay(tmp_path: Path) -> None:
     assert (tmp_path / "notes").is_dir()
 
 
-def test_what_was_left_of_a_removal_goes_with_the_next(tmp_path: Path) -> None:
+def test_interrupted_archive_removal_is_finished_by_the_next_run(tmp_path: Path) -> None:
     back_up(tmp_path, FIRST_NS)
     left = tmp_path / "2020-01-01T000000Z.leaving"
     (left / "group-0").mkdir(parents=True)
@@ -57,7 +57,7 @@ def test_what_was_left_of_a_removal_goes_with_the_next(tmp_path: Path) -> None:
     assert not left.exists()
 
 
-def test_one_archive_is_no_folder_for_several(tmp_path: Path) -> None:
+def test_retention_rejects_a_folder_that_is_itself_an_archive(tmp_path: Path) -> None:
     write_manifest(tmp_path, ArchiveManifest("0" * 32))
     with pytest.raises(EngineStopped, match="name another folder") as refused:
         choose_archive(tmp_path, KEEP_NS, FIRST_NS)

@@ -68,7 +68,7 @@ def refused(done: Result, code: ExitCode) -> str:
 
 
 @pytest.mark.long
-def test_a_second_backup_copies_what_is_new_and_the_files_are_the_journal(tmp_path: Path) -> None:
+def test_incremental_backup_appends_new_blocks_and_matches_the_journal(tmp_path: Path) -> None:
     folder = tmp_path / "archive"
     records = make_records(4, RECORDS)
     with opened(tmp_path / "data", TINY) as machine:
@@ -90,7 +90,7 @@ def test_a_second_backup_copies_what_is_new_and_the_files_are_the_journal(tmp_pa
 
 
 @pytest.mark.long
-def test_what_a_backup_wrote_that_ended_early_does_not_count(tmp_path: Path) -> None:
+def test_uncommitted_blocks_of_an_interrupted_backup_are_ignored(tmp_path: Path) -> None:
     folder, records = tmp_path / "archive", make_records(4, RECORDS)
     with opened(tmp_path / "data", TINY) as machine:
         apply_all(machine, records[:20])
@@ -106,7 +106,9 @@ def test_what_a_backup_wrote_that_ended_early_does_not_count(tmp_path: Path) -> 
 
 
 @pytest.mark.long
-def test_a_restored_cluster_is_sound_and_its_own(archive: Path, machine: StateMachine, tmp_path: Path) -> None:
+def test_restored_cluster_has_the_same_accounts_and_a_new_cluster_id(
+    archive: Path, machine: StateMachine, tmp_path: Path
+) -> None:
     done = restored(archive, tmp_path / "new")
     assert done.exit_code == 0, done.output
     config = load_config(tmp_path / "new" / "cluster.yml")
@@ -123,7 +125,7 @@ def test_a_restored_cluster_is_sound_and_its_own(archive: Path, machine: StateMa
 
 
 @pytest.mark.long
-def test_a_moment_has_what_was_logged_by_then(archive: Path, tmp_path: Path) -> None:
+def test_point_in_time_restore_includes_records_logged_up_to_that_time(archive: Path, tmp_path: Path) -> None:
     (group,) = read_manifest(archive).groups
     headers = [header for header, _ in read_blocks(archive, group)]
     for header, following in list(pairwise(headers))[10::17]:
@@ -134,7 +136,7 @@ def test_a_moment_has_what_was_logged_by_then(archive: Path, tmp_path: Path) -> 
         assert verify(folder / "group-0" / "b", outcomes=False).head.log_index == header.log_index + 1
 
 
-def test_damage_is_named_and_leaves_no_folder(archive: Path, tmp_path: Path) -> None:
+def test_restore_from_a_corrupt_archive_fails_and_leaves_no_folder(archive: Path, tmp_path: Path) -> None:
     parts = sorted((archive / "group-0").iterdir())
     for path in parts:
         whole, at = path.read_bytes(), path.stat().st_size // 2
@@ -153,7 +155,7 @@ def test_damage_is_named_and_leaves_no_folder(archive: Path, tmp_path: Path) -> 
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("option", ["--outcomes", "--no-outcomes"])
-def test_an_archive_is_judged_offline(archive: Path, machine: StateMachine, option: str) -> None:
+def test_verify_checks_an_archive_offline(archive: Path, machine: StateMachine, option: str) -> None:
     told = CliRunner().invoke(posting_engine, ["verify", str(archive), option])
     assert told.exit_code == 0, told.output
     assert f"up to log index {machine.head.log_index}" in told.output
@@ -163,7 +165,7 @@ def test_an_archive_is_judged_offline(archive: Path, machine: StateMachine, opti
     refused(CliRunner().invoke(posting_engine, ["verify", str(archive), option]), ExitCode.DATA_DAMAGED)
 
 
-def test_the_first_version_of_the_manifest_is_read_for_ever(tmp_path: Path) -> None:
+def test_version_1_manifest_stays_readable(tmp_path: Path) -> None:
     group = b'{"group":7,"parts":[{"name":"blocks-000001","bytes":640}],"log_index":3,"term":2,"position":4,"hash":"ab"'
     times = b',"first_ns":5,"last_ns":9,"ahead":[[6,8]]}'
     archive = b'{"cluster_id":"c","groups":[' + group + times + b'],"version":1}'
@@ -179,7 +181,7 @@ def test_a_manifest_that_was_changed_is_refused(archive: Path, tmp_path: Path) -
     assert "digest" in refused(restored(archive, tmp_path / "new"), ExitCode.DATA_DAMAGED)
 
 
-def test_a_restore_overwrites_nothing(archive: Path, tmp_path: Path) -> None:
+def test_restore_refuses_a_non_empty_target_folder(archive: Path, tmp_path: Path) -> None:
     (tmp_path / "new").mkdir()
     (tmp_path / "new" / "cluster.yml").write_text("mine")
     assert "not empty" in refused(restored(archive, tmp_path / "new"), ExitCode.REFUSED)
@@ -188,7 +190,9 @@ def test_a_restore_overwrites_nothing(archive: Path, tmp_path: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("moment", ["2001-01-01", "2200-01-01"])
-def test_a_moment_that_is_not_archived_is_told_those_that_are(archive: Path, tmp_path: Path, moment: str) -> None:
+def test_restore_time_outside_the_archive_reports_the_available_range(
+    archive: Path, tmp_path: Path, moment: str
+) -> None:
     told = refused(restored(archive, tmp_path / "new", "--at", moment), ExitCode.REFUSED)
     rejected, first, last = re.findall(r"\d{4}-\d\d-\d\d(?:T[\d:.]+Z)?", told.removeprefix(str(archive)))
     assert rejected == moment
@@ -196,14 +200,14 @@ def test_a_moment_that_is_not_archived_is_told_those_that_are(archive: Path, tmp
         assert restored(archive, tmp_path / str(number), "--at", one).exit_code == 0
 
 
-def test_a_folder_without_an_archive_or_with_an_unfinished_one_is_told_so(tmp_path: Path) -> None:
+def test_restore_from_a_missing_or_unfinished_archive_fails_as_data_missing(tmp_path: Path) -> None:
     refused(restored(tmp_path / "none", tmp_path / "new"), ExitCode.DATA_MISSING)
     with open_archive(tmp_path / "begun", CLUSTER):
         pass
     assert "did not finish" in refused(restored(tmp_path / "begun", tmp_path / "new"), ExitCode.DATA_MISSING)
 
 
-def test_an_archive_has_one_cluster_and_one_writer(archive: Path, tmp_path: Path) -> None:
+def test_archive_rejects_another_cluster_and_a_second_writer(archive: Path, tmp_path: Path) -> None:
     with pytest.raises(EngineStopped, match="is the archive of cluster") as other:
         open_archive(archive, "1" * 32)
     assert other.value.code == ExitCode.CLUSTER_MISMATCH
@@ -220,7 +224,7 @@ def test_an_archive_has_one_cluster_and_one_writer(archive: Path, tmp_path: Path
 
 
 @pytest.mark.long
-def test_a_journal_that_does_not_follow_is_refused(archive: Path, tmp_path: Path) -> None:
+def test_backup_of_a_journal_that_diverges_from_the_archive_is_refused(archive: Path, tmp_path: Path) -> None:
     with opened(tmp_path / "other", TINY) as other:
         apply_all(other, make_records(9, 2 * RECORDS))
         with pytest.raises(EngineStopped, match="was reset to an earlier state") as told:
@@ -228,7 +232,9 @@ def test_a_journal_that_does_not_follow_is_refused(archive: Path, tmp_path: Path
     assert told.value.code == ExitCode.CLUSTER_MISMATCH
 
 
-def test_a_full_disk_and_one_that_vanishes_leave_what_counted(machine: StateMachine, tmp_path: Path) -> None:
+def test_full_or_missing_disk_fails_a_backup_without_losing_committed_blocks(
+    machine: StateMachine, tmp_path: Path
+) -> None:
     folder = tmp_path / "archive"
     soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
     with open_archive(folder, CLUSTER) as writer:
@@ -249,7 +255,7 @@ def test_a_full_disk_and_one_that_vanishes_leave_what_counted(machine: StateMach
             add_all(writer, {0: machine})
 
 
-def test_a_disk_that_refuses_a_restore_half_way_keeps_nothing_of_it(archive: Path, tmp_path: Path) -> None:
+def test_disk_failure_during_a_restore_leaves_no_partial_folder(archive: Path, tmp_path: Path) -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
     for bytes_max in (PAGE_BYTES, 5 * PART_BYTES):
         resource.setrlimit(resource.RLIMIT_FSIZE, (bytes_max, hard))
@@ -262,7 +268,7 @@ def test_a_disk_that_refuses_a_restore_half_way_keeps_nothing_of_it(archive: Pat
         assert [one.name for one in tmp_path.iterdir()] == ["archive"]
 
 
-def test_groups_that_a_moment_caught_within_a_change_agree_again() -> None:
+def test_restore_completes_a_ledger_change_that_only_some_groups_had() -> None:
     first, added = SETTINGS, AnnounceLedger(3, "GBP", 2)
     second = apply_settings_change(apply_settings_change(SETTINGS, added) or SETTINGS, OpenLedger(3)) or SETTINGS
     for own in (first, second):
@@ -272,7 +278,7 @@ def test_groups_that_a_moment_caught_within_a_change_agree_again() -> None:
     assert plan_settings_changes("1" * 32, second, [first, second]) == [BecomeCluster("1" * 32)]
 
 
-def test_groups_that_a_moment_caught_while_a_day_was_closed_have_closed_the_same_days() -> None:
+def test_restore_completes_a_day_close_that_only_some_groups_had() -> None:
     days = CalendarState(Calendar(1, "Europe/Berlin"), (ClosedDay(1, 10), ClosedDay(2, 20)))
     ahead = msgspec.structs.replace(SETTINGS, days=days)
     behind = msgspec.structs.replace(SETTINGS, days=CalendarState(closed=days.closed[:1]))
@@ -282,7 +288,7 @@ def test_groups_that_a_moment_caught_while_a_day_was_closed_have_closed_the_same
         assert own.days == days
 
 
-def test_roles_go_over_to_the_callers_of_the_new_cluster() -> None:
+def test_restore_rewrites_role_grants_to_the_new_cluster_id() -> None:
     alice, gateway = "spiffe://{}/client/alice", "pay.example"
     roles = Roles(3, Policy.ENFORCED, (Grant(gateway, Role.POST), Grant(alice.format(CLUSTER), Role.ADMIN)))
     own = apply_settings_change(msgspec.structs.replace(SETTINGS, roles=roles), BecomeCluster("1" * 32))
@@ -292,7 +298,7 @@ def test_roles_go_over_to_the_callers_of_the_new_cluster() -> None:
 
 
 @pytest.mark.long
-def test_the_moment_that_a_message_names_can_be_restored_in_spite_of_the_damage(archive: Path, tmp_path: Path) -> None:
+def test_restore_time_suggested_by_a_corruption_error_succeeds(archive: Path, tmp_path: Path) -> None:
     (group,) = read_manifest(archive).groups
     path = archive / "group-0" / group.parts[-1].name
     whole = path.read_bytes()
@@ -305,7 +311,7 @@ def test_the_moment_that_a_message_names_can_be_restored_in_spite_of_the_damage(
     assert last == group.log_index - 1, "all but the damaged block, the one before it, and one that makes it its own"
 
 
-def test_old_files_are_read_again(archive: Path) -> None:
+def test_archive_scrub_detects_corruption_in_old_files(archive: Path) -> None:
     manifest = read_manifest(archive)
     assert sum(scrub_archive(archive, manifest)) == sum(part.bytes for part in manifest.groups[0].parts)
     path = archive / "group-0" / "blocks-000001"
@@ -316,7 +322,7 @@ def test_old_files_are_read_again(archive: Path) -> None:
 
 
 @pytest.mark.parametrize("place", ["new", "group-0/new", "."])
-def test_a_restore_leaves_the_archive_alone(archive: Path, place: str) -> None:
+def test_restore_into_the_archive_folder_is_refused(archive: Path, place: str) -> None:
     before = sorted(archive.rglob("*"))
     assert "is within the archive" in refused(restored(archive, archive / place), ExitCode.REFUSED)
     assert sorted(archive.rglob("*")) == before
@@ -388,7 +394,7 @@ def test_restore_and_verify_work_in_a_limited_address_space(archive: Path, tmp_p
 
 
 @pytest.mark.long
-def test_what_a_group_logged_without_a_majority_is_restored(tmp_path: Path) -> None:
+def test_restore_includes_records_logged_without_a_majority(tmp_path: Path) -> None:
     records = make_records(4, RECORDS)
     with opened(tmp_path / "data", ROOMY) as machine:
         apply_all(machine, records[:40])
@@ -418,7 +424,7 @@ def test_what_a_group_logged_without_a_majority_is_restored(tmp_path: Path) -> N
 
 
 @pytest.mark.long
-def test_what_one_replica_told_stays_once_that_is_lost_too(tmp_path: Path) -> None:
+def test_archived_log_tail_is_kept_after_its_source_replica_is_lost(tmp_path: Path) -> None:
     records, folder = make_records(4, RECORDS), tmp_path / "archive"
     with opened(tmp_path / "data", ROOMY) as machine:
         apply_all(machine, records[:40])
@@ -447,7 +453,7 @@ def test_a_damaged_tail_is_found_offline_and_replaced_by_the_next_backup(archive
     assert read_tail(archive, read_manifest(archive).groups[0]) == ()
 
 
-def test_an_archive_whose_first_backup_did_not_end_is_not_passed(tmp_path: Path) -> None:
+def test_verify_fails_if_the_first_backup_never_finished(tmp_path: Path) -> None:
     with open_archive(tmp_path / "archive", CLUSTER):
         pass
     refused(CliRunner().invoke(posting_engine, ["verify", str(tmp_path / "archive")]), ExitCode.DATA_MISSING)

@@ -21,7 +21,7 @@ def path(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Mon
 
 
 @pytest.mark.long
-def test_it_has_what_was_written_after_each_flush_and_each_opening(path: Path) -> None:
+def test_append_file_holds_exactly_the_flushed_bytes_across_reopens(path: Path) -> None:
     chosen, whole, file = random.Random(1), b"", DirectAppendFile(path, 0)
     for _ in range(20):
         for _ in range(chosen.randrange(3)):
@@ -38,7 +38,7 @@ def test_it_has_what_was_written_after_each_flush_and_each_opening(path: Path) -
     file.close()
 
 
-def test_a_disk_that_takes_no_more_is_told_as_what_it_is(path: Path) -> None:
+def test_write_past_the_file_size_limit_raises_efbig(path: Path) -> None:
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
     file = DirectAppendFile(path, 0)
     resource.setrlimit(resource.RLIMIT_FSIZE, (BUFFER_BYTES + 100, limits[1]))

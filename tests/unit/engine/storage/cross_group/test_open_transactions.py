@@ -15,7 +15,7 @@ from engine.storage.cross_group.open_transactions import (
 from engine.storage.journal.rows import StoredRows, allocate_stored_rows
 
 
-def test_the_ages_are_those_of_the_chains_that_are_open() -> None:
+def test_transaction_ages_cover_only_open_transactions() -> None:
     ledger_state, high = LedgerState(0), 1000
     rows = np.random.default_rng(1).integers(1, 1 << 60, (high, 16), dtype=np.uint64)
     rows[:, 15] = np.arange(high) % 3 == 0
@@ -32,7 +32,7 @@ def test_the_ages_are_those_of_the_chains_that_are_open() -> None:
     assert check_still_open(ledger_state, waiting).all()
 
 
-def test_pages_of_open_holds_join_in_the_order_of_the_journal() -> None:
+def test_open_reservations_are_paged_in_journal_order() -> None:
     ledger_state, high = LedgerState(0), 1000
     rows = np.random.default_rng(2).integers(0, 1 << 60, (high, 16), dtype=np.uint64)
     rows[:, 12], rows[:, 15] = np.random.default_rng(3).permutation(high), np.arange(high) % 3 != 0
@@ -57,7 +57,7 @@ class _Journal:
 
 
 @pytest.mark.long
-def test_what_is_open_on_accounts_is_found_however_many_come_and_go(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_per_account_lookup_stays_correct_as_transactions_open_and_close(monkeypatch: pytest.MonkeyPatch) -> None:
     rng, ledger_state, journal = np.random.default_rng(4), LedgerState(0), _Journal()
     chains, sides, elsewhere = ledger_state.tables.transactions, dict[int, set[int]](), 99
     monkeypatch.setattr(

@@ -47,7 +47,7 @@ def test_every_added_id_is_found_at_its_position_through_merges_and_restarts(ids
     assert ids.known.covered_position > ids.end - 2 * TINY.newest_entries
 
 
-def test_a_damaged_byte_is_not_merged(tmp_path: Path) -> None:
+def test_merge_of_a_corrupt_index_run_stops_with_index_damaged(tmp_path: Path) -> None:
     ids = Ids(tmp_path, TINY._replace(newest_entries=8192, part_bytes=1 << 18))
     for run in range(9):
         names = np.arange(run * 8192 + 1, (run + 1) * 8192, dtype=np.uint64)
@@ -67,7 +67,7 @@ def test_ids_never_added_are_not_found(ids: Ids) -> None:
     assert not any(ids.positions(rows_of(np.arange(5000, 9000, dtype=np.uint64))[:, :2].copy()))
 
 
-def test_runs_that_were_written_but_never_counted_are_swept(ids: Ids) -> None:
+def test_written_but_unregistered_index_runs_are_deleted(ids: Ids) -> None:
     ids.add(rows_of(np.arange(1, 200, dtype=np.uint64)))
     ids.add(rows_of(np.arange(200, 300, dtype=np.uint64)))
     ids.save()
@@ -82,13 +82,13 @@ def test_runs_that_were_written_but_never_counted_are_swept(ids: Ids) -> None:
 
 
 @pytest.mark.parametrize("kind", [Kind.CREATE_ACCOUNT, Kind.EXPIRE, Kind.SETTINGS])
-def test_accounts_expiries_and_settings_are_not_transfers(ids: Ids, kind: Kind) -> None:
+def test_account_expiry_and_settings_rows_are_not_indexed_as_transfers(ids: Ids, kind: Kind) -> None:
     ids.add(rows_of(np.arange(1, 9, dtype=np.uint64), kind))
     assert not any(ids.positions(rows_of(np.arange(1, 9, dtype=np.uint64))[:, :2].copy()))
 
 
 @pytest.mark.long
-def test_what_became_of_followed_transfers_adds_up_over_all_tiers(ids: Ids) -> None:
+def test_reversed_totals_are_summed_across_all_index_levels(ids: Ids) -> None:
     rng = np.random.default_rng(8)
     originals = np.arange(1, 40, dtype=np.uint64) * np.uint64(1000)
     sums = dict.fromkeys(originals.tolist(), 0)
@@ -122,7 +122,7 @@ def test_sums_of_reversals_carry_into_the_high_word(ids: Ids) -> None:
     assert int(total[0]) + (int(total[1]) << 64) == 3 * ((1 << 64) - 1)
 
 
-def test_the_last_follower_says_how_a_reservation_ended(ids: Ids) -> None:
+def test_last_dependent_transfer_determines_the_reservation_end_state(ids: Ids) -> None:
     one = np.array([5], np.uint64)
     expected = []
     for original, kinds in enumerate(
@@ -148,7 +148,7 @@ def test_the_last_follower_says_how_a_reservation_ended(ids: Ids) -> None:
 
 
 @pytest.mark.long
-def test_large_values_stay_where_they_are_while_others_come_and_go(tmp_path: Path) -> None:
+def test_lmdb_large_value_address_is_stable_across_other_writes(tmp_path: Path) -> None:
     """Searches by address rely on this, even for the smallest part."""
     with open_environment(tmp_path, map_bytes_max=1 << 26) as environment:
         value = encode_part(np.empty((0, 2), np.uint64), salt=1, parts=1, buckets=1)
@@ -176,7 +176,7 @@ def test_the_filter_keeps_the_keys_of_two_segments_and_has_few_false_positives()
 
 
 @pytest.mark.parametrize("first_kind", [Kind.POST, Kind.EXPIRE])
-def test_ids_met_are_found_at_the_rows_that_they_became(ids: Ids, first_kind: Kind) -> None:
+def test_ids_registered_at_lookup_are_indexed_at_their_stored_positions(ids: Ids, first_kind: Kind) -> None:
     batch = rows_of(np.arange(1, 9, dtype=np.uint64))
     met = ids.known.find_and_register(batch)
     assert not len(met.own_matches.key_indexes)
@@ -191,7 +191,7 @@ def test_ids_met_are_found_at_the_rows_that_they_became(ids: Ids, first_kind: Ki
     assert found.entries[:, 1].tolist() == list(range(shift, 8))
 
 
-def test_steps_met_are_found_at_both_their_rows_though_the_later_ones_were_spared(ids: Ids) -> None:
+def test_step_id_is_indexed_at_both_rows_even_if_its_second_lookup_is_skipped(ids: Ids) -> None:
     names = np.arange(1, 9, dtype=np.uint64)
     ids.known.add(rows_of(names), 0, lookup=ids.known.find_and_register(rows_of(names)))
     met = ids.known.find_and_register(rows_of(names), np.ones(8, np.bool_))
@@ -200,11 +200,11 @@ def test_steps_met_are_found_at_both_their_rows_though_the_later_ones_were_spare
     assert ids.positions(np.ascontiguousarray(rows_of(names)[:, :2])) == [{at, at + 8} for at in range(8)]
 
 
-def test_the_key_of_kinds_without_ids_is_never_in_the_filter() -> None:
+def test_zero_key_never_matches_the_recent_id_filter() -> None:
     assert not RecentIdFilter(64).probe(np.zeros(5, np.uint64), should_insert=True).any()
 
 
-def test_a_block_larger_than_the_table_makes_it_grow_and_the_next_run_shrinks_it() -> None:
+def test_memtable_grows_for_an_oversized_block_and_is_reusable_after_a_drain() -> None:
     newest = Memtable(EntryFamily.IDS, 64)
     entries = np.random.default_rng(2).integers(1, 1 << 64, (5000, ENTRY_WORDS[EntryFamily.IDS]), dtype=np.uint64)
     newest.insert(entries, len(entries))
@@ -213,7 +213,7 @@ def test_a_block_larger_than_the_table_makes_it_grow_and_the_next_run_shrinks_it
     assert newest.drain().tolist() == sorted(entries[:3].tolist())
 
 
-def test_the_filters_next_segment_is_in_memory_before_it_is_needed() -> None:
+def test_next_filter_segment_is_prefaulted_before_rotation() -> None:
     room = 1 << 16
     recent_ids, keys = RecentIdFilter(room), np.random.default_rng(1).integers(1, 1 << 63, 512, np.uint64)
     recent_ids.insert(keys)

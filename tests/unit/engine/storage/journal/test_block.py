@@ -52,7 +52,7 @@ def encoded(rows: int = 3, requested: int = 1, extra: bytes = b"") -> tuple[byte
 
 @pytest.mark.parametrize("rows", [0, 1, 3])
 @pytest.mark.parametrize("extra", [b"", b"settings"])
-def test_a_block_comes_back_as_it_was_written(rows: int, extra: bytes) -> None:
+def test_journal_block_round_trips(rows: int, extra: bytes) -> None:
     data, digest = encoded(rows, min(rows, 1), extra)
     block = decode_block(data)
     assert block.header.hash == digest
@@ -64,7 +64,7 @@ def test_a_block_comes_back_as_it_was_written(rows: int, extra: bytes) -> None:
     assert np.array_equal(block.rows, applied(rows, 0).rows)
 
 
-def test_the_requested_amount_overlays_the_moved_one() -> None:
+def test_requested_amounts_default_to_the_moved_amounts_unless_stored() -> None:
     block = decode_block(encoded()[0])
     assert block.requested_amounts().tolist() == [[7, 7], [22, 23], [38, 39]]
 
@@ -87,7 +87,7 @@ def test_any_flipped_byte_is_found() -> None:
 
 @pytest.mark.parametrize("extra", [b"", b"steps of it", b"more than there is room for"])
 @pytest.mark.parametrize("stored", [16, 15, 3])
-def test_a_block_of_rows_in_their_place_is_the_one_that_is_joined(stored: int, extra: bytes) -> None:
+def test_block_encoded_in_place_equals_the_copied_encoding(stored: int, extra: bytes) -> None:
     room = allocate_block_buffer(len(PREAMBLE), 16, 11)
     room.rows[:] = applied(16).rows
     blocks = [
@@ -108,7 +108,7 @@ def test_a_block_of_rows_in_their_place_is_the_one_that_is_joined(stored: int, e
     assert isinstance(blocks[1][0], memoryview) == (stored > 3 and fits)  # or it would keep a room for a few rows
 
 
-def test_rows_that_are_not_the_first_of_their_room_are_joined() -> None:
+def test_rows_not_at_the_buffer_start_fall_back_to_a_copied_encoding() -> None:
     room = allocate_block_buffer(len(PREAMBLE), 16)
     room.rows[:] = applied(16).rows
     made = applied(16, 0)._replace(rows=room.rows[1:])
@@ -130,12 +130,12 @@ def test_rows_that_are_not_the_first_of_their_room_are_joined() -> None:
 
 
 @pytest.mark.parametrize("length", [0, HEADER_BYTES - 1, HEADER_BYTES, -1])
-def test_a_cut_block_is_found(length: int) -> None:
+def test_truncated_block_is_detected(length: int) -> None:
     with pytest.raises(BlockDamaged):
         check_block(encoded()[0][:length], GENESIS_HASH)
 
 
-def test_a_block_behind_another_than_it_names_is_found() -> None:
+def test_block_with_the_wrong_previous_hash_is_detected() -> None:
     with pytest.raises(BlockDamaged, match="does not follow"):
         check_block(encoded()[0], bytes([1]) * 32)
 
@@ -184,7 +184,7 @@ def golden_blocks() -> list[bytes]:
     return blocks
 
 
-def test_the_journal_of_two_records_is_as_it_was_when_the_format_was_made(tmp_path: Path) -> None:
+def test_written_journal_blocks_match_the_golden_bytes(tmp_path: Path) -> None:
     with opened(tmp_path) as machine:
         for log_index, record in enumerate(golden_records(), start=3):
             machine.apply(log_index, 2, record)
@@ -193,7 +193,7 @@ def test_the_journal_of_two_records_is_as_it_was_when_the_format_was_made(tmp_pa
     assert [data.hex() for data in written] == [data.hex() for data in golden_blocks()]
 
 
-def test_the_golden_blocks_are_read_and_follow_each_other() -> None:
+def test_golden_blocks_decode_and_form_a_hash_chain() -> None:
     previous = GENESIS_HASH
     for data in golden_blocks():
         previous = check_block(data, previous).hash
@@ -205,7 +205,7 @@ def test_the_golden_blocks_are_read_and_follow_each_other() -> None:
     assert b"payroll" in block.preamble
 
 
-def test_the_hash_is_what_the_format_says() -> None:
+def test_block_hash_is_blake3_of_all_bytes_except_the_hash_field() -> None:
     """By the words of the documentation: everything but the 32 bytes of the hash itself."""
     data = golden_blocks()[1]
     assert data[96:128] == blake3(data[:96] + data[128:]).digest()

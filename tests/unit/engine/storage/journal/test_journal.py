@@ -88,13 +88,13 @@ def positions_of(count: int, below: int, seed: int) -> list[int]:
     return [int(one) for one in np.random.default_rng(seed).integers(0, below, count)]
 
 
-def test_rows_come_back_in_the_order_asked_with_amounts_and_chain_ends(sample: Sample) -> None:
+def test_rows_are_returned_in_request_order_with_amounts_and_chain_ends(sample: Sample) -> None:
     for seed in range(20):
         positions = positions_of(30, len(sample.expected), seed)
         sample.check(positions, sample.journal.stored_rows_at(np.array(positions, np.uint64)))
 
 
-def test_a_few_rows_of_large_blocks_are_the_same_as_many(sample: Sample) -> None:
+def test_sparse_row_lookups_in_large_blocks_return_the_right_rows(sample: Sample) -> None:
     rng = np.random.default_rng(6)
     for log_index in (16, 17):
         sample.append(applied(len(sample.expected), 1000, rng), log_index)
@@ -108,7 +108,7 @@ def test_no_positions_give_no_rows(sample: Sample) -> None:
     assert sample.journal.rows_at(np.empty(0, np.uint64)).shape == (0, 16)
 
 
-def test_a_position_without_a_block_is_damage(sample: Sample) -> None:
+def test_position_past_the_journal_end_raises_data_damaged(sample: Sample) -> None:
     with pytest.raises(EngineStopped, match="position 51") as stopped:
         sample.journal.rows_at(np.array([3, len(sample.expected)], np.uint64))
     assert stopped.value.code == ExitCode.DATA_DAMAGED
@@ -122,7 +122,7 @@ def test_rows_are_the_same_from_memory_and_from_the_journal(tmp_path: Path, rows
         sample.check(positions, sample.journal.stored_rows_at(np.array(positions, np.uint64)))
 
 
-def test_memory_keeps_the_newest_blocks_and_no_more_than_its_capacity_needs(tmp_path: Path) -> None:
+def test_block_cache_keeps_only_the_newest_blocks_within_its_capacity(tmp_path: Path) -> None:
     with open_environment(tmp_path, map_bytes_max=1 << 24) as environment:
         sample = Sample(environment, tmp_path, 3 * BLOCK_OVERHEAD_ROWS + 2)
         kept = sample.journal.recent.cached
@@ -130,7 +130,7 @@ def test_memory_keeps_the_newest_blocks_and_no_more_than_its_capacity_needs(tmp_
         assert (kept.start, kept.preceding_log_index) == (49, 10)
 
 
-def test_what_is_not_saved_is_kept_whatever_its_size_and_not_told_as_saved(tmp_path: Path) -> None:
+def test_unsaved_blocks_are_never_evicted_or_reported_as_saved(tmp_path: Path) -> None:
     with open_environment(tmp_path, map_bytes_max=1 << 24) as environment:
         whole = Sample(environment, tmp_path, 1000).journal.recent.cached.blocks
         recent = RecentBlocks(0, 0, 1)
@@ -147,7 +147,7 @@ def test_what_is_not_saved_is_kept_whatever_its_size_and_not_told_as_saved(tmp_p
 
 
 @pytest.mark.parametrize("rows", [8, 200])
-def test_blocks_behind_a_point_are_the_same_from_memory(tmp_path: Path, rows: int) -> None:
+def test_blocks_after_returns_the_same_blocks_for_any_cache_size(tmp_path: Path, rows: int) -> None:
     with open_environment(tmp_path, map_bytes_max=1 << 24) as environment:
         sample = Sample(environment, tmp_path, rows)
         position = 0
@@ -157,13 +157,13 @@ def test_blocks_behind_a_point_are_the_same_from_memory(tmp_path: Path, rows: in
             assert found == list(LOG_INDICES[number + 1 :])
 
 
-def test_every_log_index_leads_to_its_block_and_no_other_does(sample: Sample) -> None:
+def test_lookup_by_log_index_returns_the_block_or_none(sample: Sample) -> None:
     for log_index in range(17):
         block = sample.journal.block_for_log_index(log_index)
         assert (block.header.log_index if block else None) == (log_index if log_index in LOG_INDICES else None)
 
 
-def test_every_position_leads_to_its_block(sample: Sample) -> None:
+def test_lookup_by_position_returns_the_containing_block(sample: Sample) -> None:
     for position in range(len(sample.expected)):
         block = sample.journal.block_at(position)
         assert block is not None
@@ -171,7 +171,7 @@ def test_every_position_leads_to_its_block(sample: Sample) -> None:
     assert sample.journal.block_at(len(sample.expected)) is None
 
 
-def test_blocks_after_a_point_are_those_behind_it_with_the_empty_ones(sample: Sample) -> None:
+def test_blocks_after_returns_all_later_blocks_including_empty_ones(sample: Sample) -> None:
     position = 0
     for number, (log_index, rows) in enumerate(zip(LOG_INDICES, BLOCK_ROWS, strict=True)):
         position += rows
@@ -186,7 +186,7 @@ def test_blocks_from_a_position_begin_with_the_block_that_holds_it(sample: Sampl
         assert headers[-1].log_index == LOG_INDICES[-1]
 
 
-def test_an_empty_journal_has_nothing(tmp_path: Path) -> None:
+def test_lookups_in_an_empty_journal_return_nothing(tmp_path: Path) -> None:
     with open_environment(tmp_path, map_bytes_max=1 << 20) as environment:
         journal = Journal(environment, tmp_path)
         assert journal.last_header() is None

@@ -75,7 +75,7 @@ def said_in(folder: Path) -> dict[bytes, ResolvedReference]:
         return machine.store.texts.read_texts(SAID)
 
 
-def test_texts_are_known_once_applied_and_once_saved_and_after_a_kill(tmp_path: Path) -> None:
+def test_texts_are_readable_after_apply_save_and_a_crash(tmp_path: Path) -> None:
     with opened(tmp_path, ROOMY) as machine:
         apply_all(machine, [settings_record(), texts_record(TEXTS)])
         assert machine.store.texts.read_texts([*SAID, KEY, number_id(1)]) == SAID
@@ -84,7 +84,7 @@ def test_texts_are_known_once_applied_and_once_saved_and_after_a_kill(tmp_path: 
     assert said_in(tmp_path) == SAID
 
 
-def test_whoever_restores_copies_or_takes_over_a_journal_has_its_texts(tmp_path: Path) -> None:
+def test_texts_survive_restore_snapshot_and_journal_copy(tmp_path: Path) -> None:
     with opened(tmp_path / "old", ROOMY) as machine:
         apply_all(machine, [*make_records(5, 20), texts_record(TEXTS)])
         machine.save()
@@ -100,7 +100,7 @@ def test_whoever_restores_copies_or_takes_over_a_journal_has_its_texts(tmp_path:
 
 
 @pytest.mark.long
-def test_a_text_that_was_altered_is_found(tmp_path: Path) -> None:
+def test_verify_detects_an_altered_text(tmp_path: Path) -> None:
     with_texts(tmp_path)
     verify(tmp_path)
     with lmdb.open(str(tmp_path / "store"), max_dbs=DATABASES_MAX) as environment:
@@ -112,7 +112,7 @@ def test_a_text_that_was_altered_is_found(tmp_path: Path) -> None:
     assert stopped.value.code == ExitCode.CHECK_FAILED
 
 
-def test_a_store_from_before_texts_is_read_as_it_is(tmp_path: Path) -> None:
+def test_older_store_without_a_texts_database_is_readable(tmp_path: Path) -> None:
     with_texts(tmp_path)
     with lmdb.open(str(tmp_path / "store"), max_dbs=DATABASES_MAX) as environment:
         texts = environment.open_db(DATABASE)
@@ -122,7 +122,7 @@ def test_a_store_from_before_texts_is_read_as_it_is(tmp_path: Path) -> None:
         assert store.texts.read_texts(SAID) == {}
 
 
-def test_what_a_later_engine_would_keep_stops_this_one(tmp_path: Path) -> None:
+def test_unknown_text_type_stops_the_engine_with_upgrade_advice(tmp_path: Path) -> None:
     with opened(tmp_path, ROOMY) as machine:
         apply_all(machine, [settings_record()])
         with pytest.raises(EngineStopped, match="upgrade it") as stopped:
@@ -130,7 +130,7 @@ def test_what_a_later_engine_would_keep_stops_this_one(tmp_path: Path) -> None:
     assert stopped.value.code == ExitCode.DATA_DAMAGED
 
 
-def test_texts_in_the_log_look_so_for_ever() -> None:
+def test_log_encoding_of_texts_is_pinned() -> None:
     key = bytes(range(16))
     texts = [
         (described(NO_ID, "rent"), encode_description(NO_ID, "rent")),
@@ -146,13 +146,13 @@ def test_texts_in_the_log_look_so_for_ever() -> None:
 
 
 @pytest.mark.parametrize("cut", [1, 17, 19, 30])
-def test_texts_that_were_cut_are_no_texts(cut: int) -> None:
+def test_truncated_texts_payload_is_rejected(cut: int) -> None:
     payload = texts_record(TEXTS[1:2])[64:]
     with pytest.raises(ValueError, match="texts of a log record"):
         decode_texts(payload[:cut])
 
 
-def test_only_references_that_may_stand_for_texts_are_looked_up() -> None:
+def test_may_have_text_is_true_only_for_text_derived_references() -> None:
     assert all(may_have_text(name) for name in SAID)
     assert not any(may_have_text(name) for name in (NO_ID, KEY, b"ORDER-0000012345", bytes([255] * 16)))
 
@@ -168,7 +168,7 @@ def posts(machine: StateMachine, references: list[bytes]) -> None:
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("run_rows", [8, 10_000])
-def test_transfers_are_found_by_the_reference_beside_their_description(tmp_path: Path, run_rows: int) -> None:
+def test_transfers_with_a_description_are_still_found_by_their_reference(tmp_path: Path, run_rows: int) -> None:
     with opened(tmp_path, ROOMY) as machine:
         apply_all(machine, [*make_records(5, 0), texts_record(TEXTS)])
         posts(machine, [BOTH, KEY, RENT, NAMED, WITH_KEY, NO_ID])

@@ -47,14 +47,14 @@ def require_same(machine: StateMachine) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("splits", [False, True])
-def test_between_groups_with_holds_and_buckets(tmp_path: Path, *, splits: bool) -> None:
+def test_audit_totals_match_row_sums_with_cross_group_reservations_and_buckets(tmp_path: Path, *, splits: bool) -> None:
     with world(tmp_path, 3, 60, splits=splits) as made:
         for machine in made.machines:
             require_same(machine)
         assert any(reserved_totals(one.ledger_state) for one in made.machines)
 
 
-def test_once_accounts_have_gone_to_another_group(tmp_path: Path) -> None:
+def test_audit_totals_match_row_sums_after_resharding(tmp_path: Path) -> None:
     with opened(tmp_path / "data") as machine:
         apply_all(machine, make_records(5, 40, accounts=60))
         before = trial_balances(machine.ledger_state)
@@ -66,7 +66,7 @@ def test_once_accounts_have_gone_to_another_group(tmp_path: Path) -> None:
         assert 0 < sum(one.accounts for one in after) < sum(one.accounts for one in before)
 
 
-def test_accounts_are_counted_again_only_once_some_have_moved(tmp_path: Path) -> None:
+def test_local_account_count_is_cached_until_accounts_move(tmp_path: Path) -> None:
     """There may be millions, and whoever describes a cluster asks how many."""
     with opened(tmp_path / "data") as machine:
         ledger_state = machine.ledger_state
@@ -83,7 +83,7 @@ def test_accounts_are_counted_again_only_once_some_have_moved(tmp_path: Path) ->
         assert ledger_state.local_account_count == len(ledger_state.local_account_rows())
 
 
-def test_a_ledger_that_the_settings_lack_is_summed_too(tmp_path: Path) -> None:
+def test_audit_includes_a_ledger_missing_from_the_settings(tmp_path: Path) -> None:
     with opened(tmp_path / "data") as machine:
         apply_all(machine, make_records(5, 40))
         machine.ledger_state.tables = machine.ledger_state.tables._replace(

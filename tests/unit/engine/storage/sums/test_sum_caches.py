@@ -16,7 +16,9 @@ class Sums(SumCacheFile, frozen=True):
     sums: bytes
 
 
-def test_where_the_disk_is_full_nothing_is_left_of_it(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_cache_write_on_a_full_disk_keeps_the_old_file_and_leaves_no_temp_file(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     write_cache_file(tmp_path / "sums", Sums(1, b"", b"few"))
     before = (tmp_path / "sums").read_bytes()
     soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
@@ -32,7 +34,7 @@ def test_where_the_disk_is_full_nothing_is_left_of_it(tmp_path: Path, caplog: py
     assert "sums cannot be written" in caplog.text
 
 
-def test_a_disk_that_refuses_to_sync_keeps_nobody_from_an_answer(
+def test_cache_file_sync_failure_is_logged_not_raised(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def refuse(_: int) -> None:

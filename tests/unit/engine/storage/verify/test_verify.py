@@ -71,7 +71,7 @@ def refused(folder: Path, code: ExitCode, words: str, **arguments: object) -> No
     assert "\n" not in str(stopped.value)
 
 
-def test_a_whole_folder_is_verified_and_left_as_it_was(copy: Path) -> None:
+def test_verify_passes_an_intact_folder_without_modifying_it(copy: Path) -> None:
     before = (copy / "store" / "data.mdb").read_bytes()
     report = verify(copy)
     assert (copy / "store" / "data.mdb").read_bytes() == before
@@ -88,7 +88,7 @@ def test_a_whole_folder_is_verified_and_left_as_it_was(copy: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("group", [0, 1])
-def test_reservations_of_accounts_that_a_cut_moved_are_held_as_the_rules_say(tmp_path: Path, group: int) -> None:
+def test_verify_passes_with_reservations_on_resharded_accounts(tmp_path: Path, group: int) -> None:
     """In the group that gave them away, and in the new one, which begins with its journal."""
     own = [number_id(1_000_000 + number) for number in (1, 2, 3, 5, 6, 7, 9, 10, 11)]  # accounts of ledger 1
     identity, cut = (
@@ -108,7 +108,7 @@ def test_reservations_of_accounts_that_a_cut_moved_are_held_as_the_rules_say(tmp
     assert verify(tmp_path).outcomes_judged
 
 
-def test_without_views_and_without_judging_it_is_verified_too(copy: Path) -> None:
+def test_verify_works_without_read_models_or_outcome_checks(copy: Path) -> None:
     shutil.rmtree(copy / "views")
     report = verify(copy, outcomes=False)
     assert not report.outcomes_judged
@@ -116,7 +116,7 @@ def test_without_views_and_without_judging_it_is_verified_too(copy: Path) -> Non
 
 
 @pytest.mark.long
-def test_a_head_noted_earlier_must_still_be_in_the_journal(copy: Path) -> None:
+def test_verify_requires_the_audited_hash_to_be_in_the_journal(copy: Path) -> None:
     with Store(copy / "store", readonly=True) as store:
         block = store.journal.block_for_log_index(10)
     assert block is not None
@@ -134,7 +134,7 @@ def test_a_folder_in_use_or_without_a_store_is_refused(copy: Path, tmp_path: Pat
 
 
 @pytest.mark.long
-def test_any_byte_flipped_in_the_file_is_found_or_does_not_matter(whole: Path, copy: Path) -> None:
+def test_flipped_store_byte_is_either_detected_or_harmless(whole: Path, copy: Path) -> None:
     """Bytes that no page refers to any more may change; nothing that verify reads may."""
     path = copy / "store" / "data.mdb"
     data = path.read_bytes()
@@ -156,7 +156,7 @@ def test_any_byte_flipped_in_the_file_is_found_or_does_not_matter(whole: Path, c
 
 
 @pytest.mark.parametrize("at", [8, 20, 30, 40, 60, 70, 100, HEADER_BYTES + 3, -20])
-def test_a_block_altered_is_named_by_its_position(copy: Path, at: int) -> None:
+def test_verify_reports_the_position_of_an_altered_block(copy: Path, at: int) -> None:
     with database(copy, b"journal") as cursor:
         cursor.last()
         for _ in range(5):
@@ -190,7 +190,7 @@ def find_block_with(folder: Path, kind: int, outcome: int) -> int:
     raise LookupError
 
 
-def test_a_journal_resealed_after_an_outcome_was_changed_is_found_by_the_rules(copy: Path) -> None:
+def test_verify_detects_a_changed_outcome_in_a_rehashed_journal(copy: Path) -> None:
     def refuse_a_post(data: bytearray) -> None:
         data[first_row_with(data, 1, 1) + 124] = 70  # POSTED becomes INSUFFICIENT_FUNDS
 
@@ -200,7 +200,7 @@ def test_a_journal_resealed_after_an_outcome_was_changed_is_found_by_the_rules(c
 
 
 @pytest.mark.long
-def test_a_resealed_journal_is_found_by_a_noted_hash(copy: Path) -> None:
+def test_audited_hash_detects_a_tampered_and_rehashed_journal(copy: Path) -> None:
     with Store(copy / "store", readonly=True) as store:
         noted = store.head()
 
@@ -212,14 +212,14 @@ def test_a_resealed_journal_is_found_by_a_noted_hash(copy: Path) -> None:
     refused(copy, ExitCode.DATA_DAMAGED, "the expected hash is", audited_head=AuditedHead(noted.log_index, noted.hash))
 
 
-def test_a_head_that_the_journal_does_not_reach_is_damage(copy: Path) -> None:
+def test_verify_detects_a_head_pointer_past_the_journal_end(copy: Path) -> None:
     with Store(copy / "store", map_bytes_max=1 << 30) as store, store.environment.begin(write=True) as transaction:
         head = read_head(transaction, store.state)
         write_head(transaction, store.state, JournalHead(head.log_index + 1, head.term, head.next_position, head.hash))
     refused(copy, ExitCode.DATA_DAMAGED, "the journal ends")
 
 
-def test_a_missing_block_is_damage(copy: Path) -> None:
+def test_verify_detects_a_missing_journal_block(copy: Path) -> None:
     with database(copy, b"journal") as cursor:
         cursor.last()
         for _ in range(8):
@@ -240,7 +240,7 @@ def change_words(folder: Path, name: bytes, key: bytes, change: Callable[[np.nda
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("word", [2, 12, 14, 15])
-def test_a_checkpoint_with_another_account_is_a_difference(copy: Path, word: int) -> None:
+def test_verify_detects_an_altered_account_in_the_checkpoint(copy: Path, word: int) -> None:
     def change(words: np.ndarray) -> None:
         words[5 * 16 + word] ^= np.uint64(4)
 
@@ -248,7 +248,7 @@ def test_a_checkpoint_with_another_account_is_a_difference(copy: Path, word: int
     refused(copy, ExitCode.CHECK_FAILED, "checkpoint .* differs from the journal in account")
 
 
-def test_a_checkpoint_with_another_reservation_is_a_difference(copy: Path) -> None:
+def test_verify_detects_an_altered_reservation_in_the_checkpoint(copy: Path) -> None:
     def change(words: np.ndarray) -> None:
         words[6] += np.uint64(1)
 
@@ -268,7 +268,7 @@ def test_a_checkpoint_with_another_reservation_is_a_difference(copy: Path) -> No
         (2, 3, ReservationEnd.OPEN),
     ],
 )
-def test_an_id_run_that_says_something_else_is_a_difference(
+def test_verify_detects_an_id_index_that_differs_from_the_journal(
     copy: Path, family: int, word: int, ended: int | None
 ) -> None:
     def change(words: np.ndarray) -> None:
@@ -302,7 +302,7 @@ def test_an_id_run_that_says_something_else_is_a_difference(
         (b"state", b"checkpoint", "manifest"),
     ],
 )
-def test_what_is_damaged_and_made_of_the_journal_is_told_and_made_anew_by_a_start(
+def test_corrupt_derived_data_fails_verify_and_is_rebuilt_at_startup(
     copy: Path, tmp_path: Path, name: bytes, key: bytes, what: str
 ) -> None:
     sent_again = make_records(21, RECORDS, accounts=6)[2:]
@@ -325,7 +325,7 @@ def test_what_is_damaged_and_made_of_the_journal_is_told_and_made_anew_by_a_star
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("section", [1, 2, 3, 6, 13, 16, 17, 31, 32])
-def test_views_that_say_something_else_are_a_difference(copy: Path, section: int) -> None:
+def test_verify_detects_read_models_that_differ_from_the_journal(copy: Path, section: int) -> None:
     with database(copy, b"entries", "views") as cursor:
         found = next(key for key, value in cursor if key[8] == section and value)
         cursor.set_key(found)
@@ -335,7 +335,7 @@ def test_views_that_say_something_else_are_a_difference(copy: Path, section: int
     refused(copy, ExitCode.CHECK_FAILED, "the read models of positions")
 
 
-def test_limits_make_the_sample_worth_verifying(whole: Path) -> None:
+def test_fixture_store_has_several_id_index_levels(whole: Path) -> None:
     with Store(whole / "store", readonly=True) as store:
         levels = {(entry.family, entry.level) for entry in store.runs.read_manifest().runs}
     assert {(1, 0), (1, 1)} <= levels

@@ -65,7 +65,7 @@ def refused(folder: Path, code: ExitCode, words: str) -> None:
     assert "\n" not in str(stopped.value)
 
 
-def test_a_group_with_open_chains_is_verified(copy: Path, log: list[Logged]) -> None:
+def test_verify_passes_and_counts_open_cross_group_transactions(copy: Path, log: list[Logged]) -> None:
     report = verify(copy)
     assert report.head.hash == log[-1].state_hash
     assert report.open_chains > 0
@@ -74,7 +74,7 @@ def test_a_group_with_open_chains_is_verified(copy: Path, log: list[Logged]) -> 
     assert f"{report.open_chains} open cross-group transactions" in report.format_summary()
 
 
-def test_open_chains_of_a_checkpoint_must_be_those_of_the_journal(copy: Path) -> None:
+def test_verify_detects_an_altered_open_transaction_in_the_checkpoint(copy: Path) -> None:
     with database(copy, b"checkpoint") as cursor:
         assert cursor.set_range(b"c")
         rows = bytearray(cursor.value()[:-8])
@@ -114,7 +114,7 @@ def change_step(
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("step", [Step.RESERVE, Step.DECIDE, Step.ABORT])
-def test_a_chain_with_another_digest_is_found(copy: Path, step: Step) -> None:
+def test_verify_detects_a_wrong_transaction_digest(copy: Path, step: Step) -> None:
     def other_digest(data: bytearray, at: int, block: Block) -> None:
         data[at + 16] ^= 1
 
@@ -124,7 +124,7 @@ def test_a_chain_with_another_digest_is_found(copy: Path, step: Step) -> None:
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("step", [Step.RESERVE, Step.DECIDE])
-def test_a_batched_chain_with_another_digest_is_found(copy: Path, step: Step) -> None:
+def test_verify_detects_a_wrong_digest_in_batched_steps(copy: Path, step: Step) -> None:
     def other_digest(data: bytearray, at: int, block: Block) -> None:
         data[at] ^= 1
 
@@ -134,7 +134,7 @@ def test_a_batched_chain_with_another_digest_is_found(copy: Path, step: Step) ->
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("step", [Step.RESERVE, Step.DECIDE])
-def test_a_leg_that_is_said_to_run_elsewhere_is_found(copy: Path, step: Step) -> None:
+def test_verify_detects_a_leg_with_an_altered_group(copy: Path, step: Step) -> None:
     def other_side(data: bytearray, at: int, block: Block) -> None:
         first_row = struct.unpack_from("<I", data, at + 40)[0]
         steps = struct.unpack_from("<I", data, block.header.extra_offset + 4)[0]
@@ -146,7 +146,7 @@ def test_a_leg_that_is_said_to_run_elsewhere_is_found(copy: Path, step: Step) ->
     assert stopped.value.code in (ExitCode.CHECK_FAILED, ExitCode.DATA_DAMAGED)
 
 
-def test_a_commit_that_was_turned_into_a_release_is_found(copy: Path) -> None:
+def test_verify_detects_a_commit_changed_into_a_release(copy: Path) -> None:
     def release(data: bytearray, at: int, block: Block) -> None:
         run = block.header.extra_offset + _STEPS_AT
         while data[run + 4] != Step.COMMIT:
@@ -158,7 +158,7 @@ def test_a_commit_that_was_turned_into_a_release_is_found(copy: Path) -> None:
 
 
 @pytest.mark.long
-def test_a_snapshot_has_everything_that_is_open(whole: Path, log: list[Logged], tmp_path: Path) -> None:
+def test_snapshot_includes_all_open_cross_group_transactions(whole: Path, log: list[Logged], tmp_path: Path) -> None:
     with opened_group(whole, GROUP, TINY) as machine:
         write_snapshot(machine.store, identity_of(GROUP), tmp_path / "snapshot")
         told = machine.open_queries.list_open_transactions(-1, 1000)

@@ -27,7 +27,7 @@ def reserved(machine: StateMachine, account: bytes) -> tuple[int, int]:
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("run_rows", [200, 1 << 18])
-def test_at_every_moment_it_is_what_the_book_had_then(tmp_path: Path, run_rows: int) -> None:
+def test_historical_reserved_amounts_match_the_ledger_state_at_that_time(tmp_path: Path, run_rows: int) -> None:
     history, then = History(23, accounts=5), list[tuple[int, bytes, tuple[int, int]]]()
     with opened(tmp_path, ROOMY) as machine, views_of(machine, tmp_path / "views", run_rows=run_rows) as views:
         apply_all(machine, history.first_records())
@@ -41,7 +41,7 @@ def test_at_every_moment_it_is_what_the_book_had_then(tmp_path: Path, run_rows: 
 
 
 @pytest.mark.long
-def test_between_groups_each_tells_what_it_holds(tmp_path: Path) -> None:
+def test_reserved_at_matches_each_group_with_cross_group_reservations(tmp_path: Path) -> None:
     with ExitStack() as stack:
         machines = [stack.enter_context(opened_group(tmp_path / f"w{at}", at, ROOMY)) for at in range(GROUPS)]
         lived = World(machines, 9, splits=False)
@@ -56,7 +56,7 @@ def test_between_groups_each_tells_what_it_holds(tmp_path: Path) -> None:
         assert np.count_nonzero(found) > 5
 
 
-def test_what_takes_too_long_to_say_is_left_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reserved_at_returns_none_above_the_search_row_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     history = History(23, accounts=5)
     with opened(tmp_path, ROOMY) as machine, views_of(machine, tmp_path / "views") as views:
         apply_all(machine, [*history.first_records(), *(history.record() for _ in range(20))])

@@ -125,7 +125,7 @@ def test_an_accounts_transfers_are_found_page_by_page(
 
 @pytest.mark.long
 @pytest.mark.parametrize("newest_first", [False, True])
-def test_times_bound_what_is_found(sample: Sample, newest_first: bool) -> None:
+def test_search_respects_the_time_range(sample: Sample, newest_first: bool) -> None:
     account = sample.accounts[1]
     named = [
         row for row in sample.rows if row.kind in TRANSFERS and row.outcome == 1 and account in (row.debit, row.credit)
@@ -141,7 +141,7 @@ def test_times_bound_what_is_found(sample: Sample, newest_first: bool) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("newest_first", [False, True])
-def test_what_has_a_reference_is_found_by_it(sample: Sample, newest_first: bool) -> None:
+def test_search_by_reference_returns_all_matching_transfers(sample: Sample, newest_first: bool) -> None:
     for reference in REFERENCES:
         named = [row for row in sample.rows if row.kind in TRANSFERS and row.reference == reference]
         wanted = TransferSearchQuery(reference=reference, with_refusals=True)
@@ -155,7 +155,7 @@ def test_what_has_a_reference_is_found_by_it(sample: Sample, newest_first: bool)
 
 
 @pytest.mark.long
-def test_pages_stay_as_they_are_while_transfers_arrive(tmp_path: Path) -> None:
+def test_pagination_is_stable_while_new_transfers_arrive(tmp_path: Path) -> None:
     history = Referring(4, accounts=6)
     with opened(tmp_path, ROOMY) as machine, views_of(machine, tmp_path / "views") as views:
         apply_all(machine, [*history.first_records(), *(history.record() for _ in range(40))])
@@ -173,7 +173,7 @@ def test_pages_stay_as_they_are_while_transfers_arrive(tmp_path: Path) -> None:
         assert found == before
 
 
-def test_a_search_that_finds_little_ends_a_page_early_and_goes_on(tmp_path: Path) -> None:
+def test_sparse_search_returns_a_short_page_with_a_cursor(tmp_path: Path) -> None:
     history = History(3, accounts=6)
     with opened(tmp_path, ROOMY) as machine, views_of(machine, tmp_path / "views", run_rows=1 << 14) as views:
         apply_all(machine, history.first_records())
@@ -200,7 +200,7 @@ def record_bytes(rows: Any, history: History) -> bytes:
 @pytest.mark.long
 @pytest.mark.parametrize("newest_first", [False, True])
 @pytest.mark.parametrize("looked", [1, 6, 40])
-def test_pages_that_end_early_join_without_gaps(
+def test_short_pages_concatenate_without_gaps(
     sample: Sample, monkeypatch: pytest.MonkeyPatch, newest_first: bool, looked: int
 ) -> None:
     wanted = [TransferSearchQuery(account, codes=frozenset({2}), with_refusals=True) for account in sample.accounts[:4]]
@@ -233,7 +233,7 @@ def test_accounts_are_found_by_reference(tmp_path: Path) -> None:
         assert find_all(views, TransferSearchQuery(reference=REFERENCES[0])) == []
 
 
-def test_the_first_that_followed_a_transfer_are_found(tmp_path: Path) -> None:
+def test_dependent_transfers_are_listed_oldest_first_up_to_the_limit(tmp_path: Path) -> None:
     """A payment may be reversed in any number of parts."""
     history = History(6, accounts=6)
     with opened(tmp_path, ROOMY) as machine, views_of(machine, tmp_path / "views", run_rows=7) as views:
@@ -251,7 +251,7 @@ def test_the_first_that_followed_a_transfer_are_found(tmp_path: Path) -> None:
             assert positions.tolist() == sorted(positions.tolist())
 
 
-def test_a_transfer_without_reference_costs_the_index_nothing(tmp_path: Path) -> None:
+def test_transfer_without_a_reference_adds_no_index_entry(tmp_path: Path) -> None:
     history = History(6, accounts=6)
     with opened(tmp_path, ROOMY) as machine, views_of(machine, tmp_path / "views", run_rows=400) as views:
         rows = np.zeros(500, RECORD_DTYPE)
@@ -267,7 +267,7 @@ def test_a_transfer_without_reference_costs_the_index_nothing(tmp_path: Path) ->
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("first", [RunSection.MENTIONS, RunSection.BOOKED_ACCOUNTS], ids=lambda one: one.name)
-def test_folders_of_older_engines_are_indexed_while_they_serve(tmp_path: Path, first: RunSection) -> None:
+def test_older_data_folder_is_reindexed_while_serving_reads(tmp_path: Path, first: RunSection) -> None:
     history = Referring(8, accounts=6)
     with opened(tmp_path, ROOMY) as machine:
         apply_all(machine, [*history.first_records(), *(history.record() for _ in range(60))])
@@ -329,7 +329,7 @@ class ReferringWorld(World):
 
 @pytest.mark.long
 @pytest.mark.parametrize("splits", [False, True])
-def test_between_groups_each_transfer_is_found_once_on_both_sides_and_once_by_reference(
+def test_cross_group_transfer_is_found_once_per_account_and_once_by_reference(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, splits: bool
 ) -> None:
     with ExitStack() as stack:
@@ -388,7 +388,7 @@ def told_by(group: int, machine: StateMachine) -> list[Event]:
 
 @pytest.mark.parametrize("same", [0.0, 0.4, 1.0])
 @pytest.mark.parametrize("count", [0, 1, 510, 511, 5000])
-def test_a_name_is_found_among_mentions_however_they_are_spread(count: int, same: float) -> None:
+def test_index_term_is_found_for_any_hash_distribution(count: int, same: float) -> None:
     rng = np.random.default_rng(count)
     hashes = rng.integers(0, 1 << 32, count, np.uint64)
     hashes[rng.random(count) < same] = rng.integers(0, 1 << 32, 1, np.uint64)

@@ -61,7 +61,7 @@ def times_to_ask(lines: list[Line]) -> list[int]:
     return [0, 1, *chosen, *(time_ns + 1 for time_ns in chosen), *(time_ns - 1 for time_ns in chosen), TIME_MAX - 1]
 
 
-def test_the_sample_has_runs_a_tail_and_dates_that_run_back(sample: Sample) -> None:
+def test_fixture_has_stored_runs_a_tail_and_backdated_entries(sample: Sample) -> None:
     assert len(sample.views._runs) >= 5
     assert len(sample.views._tail.snapshot_movements().offsets) > 0
     lines = lines_of(sample.machine, sample.history.accounts[1], StatementBasis.VALUE)
@@ -143,7 +143,7 @@ def test_many_lines_of_one_date_page_without_gaps(tmp_path: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("basis", StatementBasis)
-def test_what_is_booked_between_two_pages_changes_neither(tmp_path: Path, basis: StatementBasis) -> None:
+def test_postings_between_page_requests_do_not_change_statement_pages(tmp_path: Path, basis: StatementBasis) -> None:
     history = History(4, accounts=6)
     with opened(tmp_path, ROOMY) as machine, views_of(machine, tmp_path / "views") as views:
         apply_all(machine, [*history.first_records(), *(history.record() for _ in range(30))])
@@ -168,7 +168,7 @@ def test_what_is_booked_between_two_pages_changes_neither(tmp_path: Path, basis:
             assert len(read) == len(before)
 
 
-def test_views_go_on_after_a_restart_and_can_be_deleted(sample: Sample, tmp_path: Path) -> None:
+def test_read_models_survive_a_restart_and_are_rebuilt_after_deletion(sample: Sample, tmp_path: Path) -> None:
     account = sample.history.accounts[2]
     expected = read_all(sample.views, account, StatementBasis.BOOKED, 0, TIME_MAX, 100)
     for _ in range(2):
@@ -182,7 +182,7 @@ def test_views_go_on_after_a_restart_and_can_be_deleted(sample: Sample, tmp_path
 
 
 @pytest.mark.quick_cases(1)
-def test_views_of_another_journal_are_dropped(sample: Sample, tmp_path: Path) -> None:
+def test_read_models_of_another_journal_are_discarded(sample: Sample, tmp_path: Path) -> None:
     history = History(99, accounts=6)
     with opened(tmp_path, ROOMY) as machine:
         apply_all(machine, [*history.first_records(), *(history.record() for _ in range(RECORDS))])
@@ -202,11 +202,11 @@ def test_an_unknown_account_has_no_statement(sample: Sample) -> None:
     assert sample.views.list_entries(bytes(15) + b"?", StatementBasis.BOOKED, 0, 1, 1) is None
 
 
-def test_waiting_for_what_never_comes_ends_at_the_deadline(sample: Sample) -> None:
+def test_wait_for_an_unreached_log_index_times_out(sample: Sample) -> None:
     assert not sample.views.wait(1 << 40, time.monotonic() + 0.05)
 
 
-def test_a_reader_that_waits_is_told_when_the_views_have_caught_up(tmp_path: Path) -> None:
+def test_waiting_reader_wakes_after_the_read_models_catch_up(tmp_path: Path) -> None:
     history = History(4, accounts=6)
     with opened(tmp_path, ROOMY) as machine, views_of(machine, tmp_path / "views") as views:
         told: list[bool] = []
@@ -220,7 +220,9 @@ def test_a_reader_that_waits_is_told_when_the_views_have_caught_up(tmp_path: Pat
 
 
 @pytest.mark.quick_cases(1)
-def test_a_reader_ends_the_rest_of_whoever_makes_a_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_waiting_reader_interrupts_the_indexer_throttling_pause(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(module, "PAUSE_S_MAX", 3600.0)
     monkeypatch.setattr(module, "PAUSE_FACTOR", 1e12)
     history, rests, pause = History(4, accounts=6), threading.Event(), Views._pause
@@ -240,7 +242,7 @@ def test_a_reader_ends_the_rest_of_whoever_makes_a_run(tmp_path: Path, monkeypat
         assert views._runs
 
 
-def test_a_run_that_is_half_written_counts_for_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_partially_written_index_run_is_ignored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(run_store, "OWN_TRANSACTION_BYTES_MIN", 0)
     info = ViewRunInfo(0, 10, 1, 2, 3)
     before = {RunSection.ENTRIES: np.arange(5, dtype=np.uint32), RunSection.SUMS: np.arange(8, dtype=np.uint64)}
@@ -262,7 +264,7 @@ def test_a_run_that_is_half_written_counts_for_nothing(tmp_path: Path, monkeypat
     store.close()
 
 
-def test_views_that_fail_say_so_and_let_nobody_wait(sample: Sample, tmp_path: Path) -> None:
+def test_read_model_failure_is_raised_to_waiters_and_readers(sample: Sample, tmp_path: Path) -> None:
     views = Views(
         tmp_path / "views", sample.machine.store, sample.machine.ledger_state, map_bytes_max=1 << 16, run_rows=10
     )
@@ -278,13 +280,13 @@ def test_views_that_fail_say_so_and_let_nobody_wait(sample: Sample, tmp_path: Pa
 
 
 @pytest.mark.parametrize("data", [b"", b"short", bytes(200)])
-def test_a_place_to_resume_at_of_another_length_is_refused(data: bytes) -> None:
+def test_statement_cursor_of_the_wrong_length_is_rejected(data: bytes) -> None:
     with pytest.raises(ValueError, match="bytes"):
         StatementCursor.unpack(data)
 
 
 @pytest.mark.parametrize("accounts", [1, 2000, 5_000_000])
-def test_entries_of_a_run_lie_by_account_in_the_order_of_the_journal_with_their_sums(accounts: int) -> None:
+def test_run_entries_are_sorted_by_account_then_position_with_running_sums(accounts: int) -> None:
     rng = np.random.default_rng(accounts)
     debited, credited = rng.integers(0, accounts, (2, 3000)).astype(np.uint32)
     amounts = rng.integers(0, 1 << 63, (3000, 2), dtype=np.uint64)
@@ -312,7 +314,7 @@ def test_entries_of_a_run_lie_by_account_in_the_order_of_the_journal_with_their_
 
 
 @pytest.mark.parametrize("late_by", [3, 10_000], ids=["a few places", "anywhere"])
-def test_entries_are_in_time_within_their_account(late_by: int) -> None:
+def test_entries_are_sorted_by_time_within_each_account(late_by: int) -> None:
     rng = np.random.default_rng(1)
     keys = np.sort(rng.integers(0, 5, 2000)).astype(np.uint64) << np.uint64(32) | np.arange(2000, dtype=np.uint64)
     times = (np.arange(2000) // 2 + 20_000 - rng.integers(0, late_by, 2000)).astype(np.uint64)
@@ -322,7 +324,7 @@ def test_entries_are_in_time_within_their_account(late_by: int) -> None:
 
 
 @pytest.mark.parametrize("late_by", [1, 40], ids=["in time", "late"])
-def test_mentions_lie_by_name_then_by_time(late_by: int) -> None:
+def test_index_entries_are_sorted_by_term_then_time(late_by: int) -> None:
     rng = np.random.default_rng(late_by)
     rows = np.sort(rng.integers(0, 700, 2000)).astype(np.uint64)  # some mention nothing, some several names
     booked = np.arange(700, dtype=np.uint64) * np.uint64(3) + rng.integers(0, late_by, 700).astype(
@@ -335,7 +337,7 @@ def test_mentions_lie_by_name_then_by_time(late_by: int) -> None:
     assert [(word >> 32, time_ns, (word & 0xFFFFFFFF) >> 1) for word, time_ns in told] == expected
 
 
-def test_small_blocks_are_joined_up_to_a_bound_and_never_over_others() -> None:
+def test_only_adjacent_small_blocks_are_combined_up_to_a_row_limit() -> None:
     blocks, position = list[Block](), 7
     for index, (count, extra) in enumerate([(1, b""), (0, b""), (2, b""), (1, b""), (1, b"x"), (1, b""), (64, b"")]):
         rows = np.arange(position, position + count, dtype=np.uint64).repeat(16).reshape(-1, 16)

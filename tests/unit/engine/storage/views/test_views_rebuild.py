@@ -73,7 +73,9 @@ def failure_of(views: Views) -> EngineStopped:
 
 
 @pytest.mark.long
-def test_once_the_disk_has_room_again(machine: StateMachine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_read_models_recover_after_disk_space_is_freed(
+    machine: StateMachine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("engine.storage.environment.disk_bytes_free", lambda folder: 0)
     folder = tmp_path / "views"
     views = Views(folder, machine.store, machine.ledger_state, map_bytes_max=1 << 26, run_rows=RUN_ROWS)
@@ -92,7 +94,7 @@ def test_once_the_disk_has_room_again(machine: StateMachine, tmp_path: Path, mon
 
 
 @pytest.mark.quick_cases(1)
-def test_after_an_error_that_nobody_foresaw_and_not_while_somebody_reads(
+def test_read_models_reopen_after_an_unexpected_error_once_readers_finish(
     machine: StateMachine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     close, reading, add = ViewStore.close, list[int](), ViewStore.write_run
@@ -120,7 +122,7 @@ def test_after_an_error_that_nobody_foresaw_and_not_while_somebody_reads(
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("what", ["file", "manifest"])
-def test_what_is_damaged_at_a_start_is_made_anew(what: str, machine: StateMachine, tmp_path: Path) -> None:
+def test_read_models_found_corrupt_at_startup_are_rebuilt(what: str, machine: StateMachine, tmp_path: Path) -> None:
     folder = tmp_path / "views"
     with views_of(machine, folder) as views:
         require_whole(views, machine)
@@ -135,7 +137,7 @@ def test_what_is_damaged_at_a_start_is_made_anew(what: str, machine: StateMachin
 
 
 @pytest.mark.quick_cases(1)
-def test_what_a_write_finds_damaged_is_made_anew(
+def test_read_models_found_corrupt_during_a_write_are_rebuilt(
     machine: StateMachine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     put, discarded = ViewStore._put, list[Path]()

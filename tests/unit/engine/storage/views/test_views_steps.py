@@ -63,7 +63,7 @@ def test_the_sum_of_an_accounts_entries_is_its_balance(lived: World, tmp_path: P
 
 
 @pytest.mark.parametrize("group", range(GROUPS))
-def test_reservations_and_open_chains_explain_what_is_held(lived: World, group: int) -> None:
+def test_reserved_total_equals_open_reservations_plus_prepared_amounts(lived: World, group: int) -> None:
     machine = lived.machines[group]
     words = [
         one.stored_state
@@ -77,7 +77,7 @@ def test_reservations_and_open_chains_explain_what_is_held(lived: World, group: 
 
 
 @pytest.mark.parametrize("group", range(GROUPS))
-def test_transit_accounts_are_no_customers(lived: World, group: int) -> None:
+def test_trial_balance_account_count_excludes_transit_and_share_accounts(lived: World, group: int) -> None:
     ledger_state = lived.machines[group].ledger_state
     transits = transit_balances(ledger_state)
     flags = (ledger_state.account_rows()[:, 14] >> np.uint64(16)) & np.uint64(AccountFlag.TRANSIT)
@@ -90,9 +90,7 @@ def test_transit_accounts_are_no_customers(lived: World, group: int) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("splits", [False, True])
-def test_transit_accounts_of_two_groups_differ_by_what_is_decided_and_not_yet_obeyed(
-    tmp_path: Path, splits: bool
-) -> None:
+def test_transit_accounts_of_two_groups_mirror_each_other_after_settlement(tmp_path: Path, splits: bool) -> None:
     with a_world(tmp_path, splits) as lived:
         finish(lived)
         for group, machine in enumerate(lived.machines):
@@ -130,7 +128,7 @@ def test_at_every_past_moment_the_accounts_of_all_groups_add_up_to_zero(tmp_path
 
 
 @pytest.mark.quick_cases(1)
-def test_what_was_answered_is_what_is_told_when_asked(lived: World) -> None:
+def test_queried_transaction_states_match_the_earlier_step_responses(lived: World) -> None:
     for group, machine in enumerate(lived.machines):
         ask_and_compare(lived, group, machine)
 
@@ -145,7 +143,7 @@ def ask_and_compare(lived: World, group: int, machine: StateMachine) -> None:
 
 
 @pytest.mark.long
-def test_a_split_account_is_what_its_buckets_post_for_callers_whatever_moved_between_them(
+def test_moves_between_buckets_net_to_zero_for_a_split_account(
     tmp_path_factory: pytest.TempPathFactory,
 ) -> None:
     with world(tmp_path_factory.mktemp("split"), seed=7, records=150, splits=True) as lived:
@@ -165,7 +163,7 @@ def share_of(ledger_state: LedgerState, share: bytes) -> tuple[int, int]:
 
 
 @pytest.mark.quick_cases(1)
-def test_blocks_that_are_joined_count_each_towards_the_bound_of_a_step(
+def test_combined_blocks_each_count_toward_the_indexing_step_limit(
     lived: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("engine.storage.views.views.BLOCKS_PER_STEP", 1)
