@@ -19,6 +19,13 @@ POSTS = 300
 """The number of posts to answer before each fault, and after the last one."""
 
 
+def restart_routers_with(cluster: MixedCluster, patch: str) -> None:
+    cluster.kill(*cluster.routers)
+    cluster.plant(patch, *cluster.routers)
+    cluster.start(*cluster.routers)
+    cluster.describe()
+
+
 def run_chaos(cluster: MixedCluster, history: Path, *victims: str) -> int:
     """Run `chaos` while the named processes are killed and restarted in turn, and return its exit code."""
     servers = ["--server", cluster.router, "--also", cluster.address_of("router1")]
@@ -38,6 +45,7 @@ def run_chaos(cluster: MixedCluster, history: Path, *victims: str) -> int:
 
 
 def test_chaos_passes_while_runs_are_interrupted(cluster: MixedCluster, tmp_path: Path) -> None:
+    restart_routers_with(cluster, "small-runs")
     assert run_chaos(cluster, tmp_path / "history.jsonl", "router", "1a") == ExitCode.OK, cluster.outputs()
     counts = count_run_transfers(cluster, tmp_path / "archive")
     print(f"transfers in runs: {dict(counts)}")
@@ -46,10 +54,7 @@ def test_chaos_passes_while_runs_are_interrupted(cluster: MixedCluster, tmp_path
 
 def test_chaos_finds_a_credit_whose_debit_was_skipped(cluster: MixedCluster, tmp_path: Path) -> None:
     history = tmp_path / "history.jsonl"
-    cluster.kill(*cluster.routers)
-    cluster.plant("skipped-transfer-decided", *cluster.routers)
-    cluster.start(*cluster.routers)
-    cluster.describe()
+    restart_routers_with(cluster, "skipped-transfer-decided")
     assert run_chaos(cluster, history) == ExitCode.CHECK_FAILED, cluster.outputs()
     report = json.loads(run("chaos", "judge", str(history), "--json").stdout)
     assert "WHOLE" in report["broken"], report
