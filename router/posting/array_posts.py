@@ -62,6 +62,8 @@ class ArrayPoster:
         self._posts = PlainPosts(self._transfers, self._sides, self._origin.abort_ns)
         self._results, self._log_indexes = empty_results(len(self._sides)), dict[int, int]()
         self._may_be_logged, self._is_unreported = np.zeros((2, len(self._sides)), np.bool_)
+        self._was_tried = np.zeros(len(self._sides), np.bool_)
+        """A mask of the local transfers that were sent tentatively."""
         self._fault_numbers, self._faults = np.zeros(len(self._sides), np.int32), list[Fault]()
         """For each transfer, 0 or one more than the index of its fault."""
         self._pending: dict[asyncio.Future[Any], tuple[AwaitedItem[Any], PhaseRequest]] = {}
@@ -98,9 +100,11 @@ class ArrayPoster:
 
     def _send_local(self, group: int, rows: RowIndexes) -> None:
         context, calls = self._context, self._calls
-        if group not in self._lanes:
+        if group not in self._lanes or not (self._lanes[group].sender.accepts_combined and self._origin.can_combine):
             self._is_unreported[rows] = True
+            self._report()  # These transfers must leave with the first round too.
             return
+        self._was_tried[rows] = context.is_tentative
         uses_map = any(call.context.routed_by_map is not None for call in calls)
         is_bulk = self._origin.is_bulk or max(len(call.rows) for call in calls) > context.network.live_rows_max
         options = TransferOptions(context.network.splits.map.epoch * uses_map, context.is_tentative, is_bulk, False)
@@ -188,12 +192,14 @@ class ArrayPoster:
     def _hand_back(self, call: ArrayCall, indexes: RowIndexes, offset: int) -> None:
         for share in split_by_key(indexes, self._fault_numbers[indexes]):
             rows, prepared_ns = call.rows[share - offset], self._posts.prepared_ns[share]
+            is_deferred = self._was_tried[share] & (self._fault_numbers[share] == 0)
+            call.results.defer_local(rows[is_deferred])
             call.results.store_outcomes(rows, empty_results(len(rows)))
             call.results.recorded.update(rows[self._may_be_logged[share] | (prepared_ns != 0)].tolist())
             if fault_number := self._fault_numbers[share[0]]:
                 call.results.fail(rows, self._faults[fault_number - 1])
-            else:
-                call.hand_back(rows, prepared_ns)
+            elif not is_deferred.all():
+                call.hand_back(rows[~is_deferred], prepared_ns[~is_deferred])
 
 
 def _join_rows(calls: Sequence[ArrayCall], field: str) -> npt.NDArray[Any]:

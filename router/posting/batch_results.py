@@ -93,6 +93,15 @@ class BatchResults:
         for row in rows.tolist() if self.faults else ():
             self.faults.pop(row, None)
 
+    def defer_local(self, rows: RowIndexes) -> None:
+        """Defer tentative local transfers that their lane left undecided, and note those that were redirected.
+
+        A second tentative attempt would arrive after the batch's cross-group credits, and could take the money that
+        earlier transfers are waiting for.
+        """
+        self.redirected += rows[(self.results["flags"][rows] & ResultFlag.DECIDED_ELSEWHERE) != 0].tolist()
+        self.defer(rows)
+
     def merge_retry(self, rows: RowIndexes, retry: "BatchResults") -> None:
         """Merge the results of transfers that were posted again under a newer placement, and reset the `stale` list."""
         self.stale = []

@@ -63,6 +63,10 @@ class LocalDriver:
             has_company = len(rows) < len(context.transfers) or not lane.is_idle
             if has_company and lane.sender.accepts_combined and context.origin.can_combine:
                 rows = await self._post_in_lane(group, rows)
+                if self.is_tentative:
+                    self.results.defer_local(rows)
+                    return
+                self.results.store_outcomes(rows, empty_results(len(rows)))
         except CallFailed as error:
             self.results.fail(rows, error.fault)
         else:
@@ -87,7 +91,6 @@ class LocalDriver:
         if reply.moved is not None:
             results.store_moved(rows[~is_undecided], reply.moved[~is_undecided])
         if len(open_rows := rows[is_undecided]):
-            results.store_outcomes(open_rows, empty_results(len(open_rows)))
             results.recorded.update(rows[reply.is_in_doubt].tolist())
             context.network.lanes.background.hurry()
         return open_rows
