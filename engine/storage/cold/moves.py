@@ -20,7 +20,8 @@ def find_movable_end(machine: StateMachine) -> int:
 
     Applying reads the rows of prepared transactions without a request naming them, and a start reads the last row.
     """
-    return int(machine.list_open_transaction_ages()[:, 0].min(initial=max(0, machine.head.next_position - 1)))
+    positions = machine.open_queries.list_open_transaction_ages()[:, 0]
+    return int(positions.min(initial=max(0, machine.head.next_position - 1)))
 
 
 def pack_next_object(
