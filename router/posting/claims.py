@@ -24,7 +24,7 @@ import numpy.typing as npt
 from engine.core.cross_group.batched_transactions import batched_digests
 from engine.core.cross_group.excerpts import PROBE_ATTEMPT, join_excerpts
 from engine.core.cross_group.move_legs import read_caller_rows
-from engine.core.cross_group.plan import LegGroups, TransactionPlan, build_transaction, chain_starts
+from engine.core.cross_group.plan import LegGroups, TransactionPlan, build_transaction, chain_starts, conflict_outcomes
 from engine.core.cross_group.states import REFUSED_STATES, State, Step, TransactionState
 from engine.core.cross_group.step_record import Sides, build_batched_steps
 from engine.core.cross_group.step_replies import read_replies
@@ -32,7 +32,7 @@ from engine.core.cross_group.step_responses import OTHER_TRANSACTION, StepRespon
 from engine.core.formats.records import LAST_WORD, LINKED_BIT, RECORD_BYTES, Words
 from engine.core.id_span import IdSpan, find_id_span
 from engine.core.id_tables import CLAIM_REFUSED, ClaimedIds
-from engine.core.outcomes import is_conflict
+from engine.core.outcomes import Outcome, is_conflict
 from engine.rpc.driver.items import QueriesItem
 from engine.rpc.driver.lanes import Lane, Lanes
 from engine.rpc.driver.origin import Origin
@@ -296,22 +296,35 @@ async def find_decided_rows(context: BatchContext, rows: RowIndexes) -> RowIndex
     return np.concatenate(decided_rows)
 
 
-async def find_logged_chains(transfers: Words, groups: Sequence[int], lanes: Lanes, origin: Origin) -> list[int]:
-    """Return the indexes of the transfers, shape (n, 16), whose whole chain one of `groups` has logged.
+async def review_lost_claims(
+    transfers: Words, lost_rows: Sequence[int], groups: Sequence[int], lanes: Lanes, origin: Origin
+) -> tuple[list[int], dict[int, Outcome]]:
+    """Compare chains, shape (n, 16), whose `lost_rows` have lost their claims, with the transfers that `groups` store.
 
-    Raises `CallFailed`.
+    Returns the indexes of the transfers whose whole chain is logged, and the conflict of each other lost row whose id
+    belongs to a logged transfer. Raises `CallFailed`.
     """
     starts, logged_rows = chain_starts(transfers).tolist(), list[int]()
     look_up = partial(_look_up_ids, transfers, lanes, origin)
-    states_by_row = await look_up(dict.fromkeys(starts, groups))
-    linked_starts = [start for start in states_by_row if transfers[start, LAST_WORD] & LINKED_BIT]
+    states_by_row = await look_up(dict.fromkeys((*starts, *lost_rows), groups))
+    linked_starts = [start for start in starts if start in states_by_row and transfers[start, 15] & LINKED_BIT]
     for whole_states in await asyncio.gather(*(look_up({start: groups}, attempt=0) for start in linked_starts)):
         states_by_row.update(whole_states)
     for start, end in pairwise([*starts, len(transfers)]):
         chain = transfers[start:end].tobytes()
         if any(state is None or read_caller_rows(state.transaction) == chain for state in states_by_row.get(start, ())):
             logged_rows += range(start, end)
-    return logged_rows
+    conflicting_rows = (states_by_row.keys() & lost_rows).difference(logged_rows)
+    return logged_rows, {row: _name_conflict(transfers[row].tobytes(), states_by_row[row]) for row in conflicting_rows}
+
+
+def _name_conflict(transfer: bytes, states: Sequence[TransactionState | None]) -> Outcome:
+    """Return the first field in which a transfer differs from the owner of its id. See `_look_up_ids` for `states`."""
+    if None in states:
+        return Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN
+    owner = _choose_id_owner([state for state in states if state])
+    own = build_transaction(transfer, TransactionPlan((LegGroups(0, 0),), 0))  # The plan is not compared.
+    return conflict_outcomes(own, owner.transaction)[0]
 
 
 async def _request_states(
@@ -342,10 +355,16 @@ def _build_query_origin(context: BatchContext) -> Origin:
 def _choose_id_owner(logged: Sequence[TransactionState]) -> TransactionState:
     """Return the state of the transfer that owns an id, given the states that several groups have logged under that id.
 
-    If all states are refusals for a conflict, the first is returned, because it also proves that the id is taken.
+    A reuse of the id can leave a prepare or a refusal behind. Such a state is returned only if there is no other,
+    because it also proves that the id is taken.
     """
-    return next(
-        (state for state in logged if not (state.state in REFUSED_STATES and is_conflict(state.reason))), logged[0]
+    return min(
+        logged,
+        key=lambda state: (
+            state.state in REFUSED_STATES and is_conflict(state.reason),
+            state.state in (State.RESERVED, State.RELEASED),
+            state.state in REFUSED_STATES,
+        ),
     )
 
 

@@ -21,7 +21,7 @@ from engine.rpc.tcp_transport.frames import CLAIM_IDS, Metadata
 from router.directory import ClusterDirectory
 from router.posting.background_work import UNRESPONSIVE_RETRY_MS
 from router.posting.batch_results import BatchResults
-from router.posting.claims import find_logged_chains
+from router.posting.claims import review_lost_claims
 from router.posting.classify import RowIndexes, expand_to_chains, split_by_key
 from router.posting.refusals import record_unused_ids
 
@@ -146,10 +146,14 @@ class IdClaimer:
         """Store the outcomes of the chains that lost a claim, and return their indexes. Raises `CallFailed`.
 
         A chain that a group has logged is left out. It was posted before claims were needed, so it is a retry and must
-        get its stored outcome, although another transfer has claimed its id since.
+        get its stored outcome, although another transfer has claimed its id since. For the same reason, a conflict is
+        named after the logged transfer instead of the claim.
         """
         rows = expand_to_chains(transfers, np.flatnonzero(conflicts))
-        logged_rows = await find_logged_chains(transfers[rows], self._directory.groups, lanes, origin)
+        logged_rows, logged_conflicts = await review_lost_claims(
+            transfers[rows], np.flatnonzero(conflicts[rows]).tolist(), self._directory.groups, lanes, origin
+        )
+        conflicts[rows[list(logged_conflicts)]] = list(logged_conflicts.values())
         rows = np.delete(rows, logged_rows)
         outcomes = np.where(conflicts[rows], conflicts[rows], Outcome.CHAIN_FAILED)
         unused_rows = rows[conflicts[rows] == 0]

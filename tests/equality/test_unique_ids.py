@@ -132,6 +132,16 @@ def test_a_transfer_from_before_the_setting_keeps_its_outcome_if_another_claims_
     assert run_scenario(HOMES, f"{ACCOUNTS}\n{earlier}", scenario).split(", ") == ["POSTED replayed"] * 4
 
 
+def test_conflicts_with_a_transfer_from_before_the_setting_name_the_fields_of_that_transfer() -> None:
+    async def scenario(cluster: SplitCluster) -> list[str]:
+        turn_on_setting(cluster)
+        reuses = ["post ann cy 1 id=t", "post ann bob 1 id=t", "post ann amy 1 id=u + post cy shop 2 id=t"]
+        return await send_in_turn(cluster, reuses)
+
+    responses = run_scenario(HOMES, f"{ACCOUNTS}\npost cy shop 1 id=t", scenario)
+    assert responses == [OTHER_PAYER, OTHER_PAYER, "CHAIN_FAILED, ID_REUSED_WITH_DIFFERENT_AMOUNT"]
+
+
 def test_groups_reject_transfers_whose_ids_were_not_claimed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(PostHandlers, "needs_claims", False)  # The routers behave like those of an earlier release.
     runs = " ; ".join(f"post ann bob 1 id=r{number}" for number in range(20))
