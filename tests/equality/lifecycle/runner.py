@@ -10,6 +10,7 @@ import grpc
 
 from chaos.generator import operations
 from chaos.generator.operations import Act, Reading, Write
+from engine.core.outcomes import Outcome
 from engine.exit_codes import EngineStopped
 from postingengine.events import EventKind
 from postingengine.v1 import admin_service_pb2 as admin
@@ -165,8 +166,11 @@ class _Run:
         await replace(cluster, operation.lost)
         if operation.lost >= 0:
             await cluster.wait_until(cluster.loop.time() + RECOVERY_S)
-            events = [event for batch in await read_events(cluster) for event in batch if event.posted]
-            surviving = {name_of(event.id): event.timestamp for event in events if event.kind is not EventKind.EXPIRE}
-            for write in self._writes.rewind(self._backup_ns, surviving):
+            events = [event for batch in await read_events(cluster) for event in batch]
+            surviving, refused = dict[str, int](), dict[str, int]()
+            for event in events:
+                if event.kind is not EventKind.EXPIRE and event.outcome != Outcome.CHAIN_ABORTED:
+                    (surviving if event.posted else refused)[name_of(event.id)] = event.timestamp
+            for write in self._writes.rewind(self._backup_ns, surviving, refused):
                 await self._writes.check(write, self._choose_router(), is_retry=True)
         self._backup_ns = 0

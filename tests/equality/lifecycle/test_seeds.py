@@ -101,3 +101,20 @@ def test_a_conflict_with_another_coordinator_has_no_event():
         post a c 1 id=t
     """
     assert find_violation(parse_history(script), seed=1) is None
+
+
+@pytest.mark.long
+def test_recovery_may_refuse_a_surviving_prepare_whose_reservations_were_lost():
+    script = """
+        groups 3
+        account a home=0
+        account b home=1
+        account c home=2
+        account fund home=2
+        backup
+        reserve fund a 13 id=h1
+        reserve fund c 4 id=h2
+        commit fund a all id=t1 of=h1 + commit fund c 2 id=t2 of=h2 + post fund b 4 id=t3
+        promote 2
+    """
+    assert find_violation(parse_history(script), seed=1) is None

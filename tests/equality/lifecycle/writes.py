@@ -97,11 +97,13 @@ class WriteChecker:
         self.model.close_day()
         self.acknowledged[Close()] = Acknowledgement(Result("closed"), (), self.model.time_ns)
 
-    def rewind(self, backup_ns: int, surviving: Mapping[str, int]) -> list[Write]:
+    def rewind(self, backup_ns: int, surviving: Mapping[str, int], refused: Mapping[str, int]) -> list[Write]:
         """Rebuild the model after a restore, and return the writes that callers must resend.
 
         `surviving` has the booking time of each id that has taken effect in the restored cluster. All writes before
         `backup_ns` must survive. A later write may survive only if its result is still right without the lost writes.
+        `refused` has the times of the refusals other than aborts. Recovery decides a surviving prepare before anything
+        is resent, so it may refuse a posted item, but only if the model refuses that item without the lost writes too.
         """
         kept, completed = {}, {}
         for item, first in self.acknowledged.items():
@@ -110,6 +112,8 @@ class WriteChecker:
                 kept[item] = first
             elif all(times) and all(first.booked_ns):
                 completed[item] = times  # The item was prepared in a surviving group, and recovery has finished it.
+            elif first.result.took_effect and all(refused.get(name, 0) > first.received_ns for name in _list_ids(item)):
+                completed[item] = tuple(refused[name] for name in _list_ids(item))
             else:
                 self._lost[item] = first
         self.model, self.acknowledged = LedgerModel(), kept
