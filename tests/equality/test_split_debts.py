@@ -1,13 +1,17 @@
 """Tests that an overdrawn split account pays nothing, whichever requests share its recall."""
 
+import asyncio
 import math
 
 import pytest
 
+from engine.peer.v1.peer_service_pb2 import ReadBucketsRequest
+from engine.service.api.transaction_steps import SingleStep, handle_steps
+from tests.equality.cluster import OTHER_ROUTER
 from tests.support.router.split_cluster import NO_ANSWER, run_scenario
 
 HOMES = {"bank": 0, "wallet": 1, "other": 1, "shop": 1, "kiosk": 1, "far": 2}
-OVERDRAWN_IN_GROUP_0 = """
+SPLIT_ACCOUNTS = """
 account bank
 account shop
 account kiosk
@@ -17,6 +21,8 @@ account other limit=debits
 split wallet
 split other
 wait 11
+"""
+OVERDRAWN_IN_GROUP_0 = f"""{SPLIT_ACCOUNTS}
 post shop other 10 id=funds
 post wallet bank 100 id=forced flags=FORCE
 wait 3
@@ -50,3 +56,46 @@ def test_an_account_that_is_overdrawn_again_at_once_does_not_pay():
         assert "INSUFFICIENT_FUNDS" in await cluster.send_with_retries(batch)
 
     run_scenario(HOMES, OVERDRAWN_IN_GROUP_0, scenario)
+
+
+@pytest.mark.quick_cases(1)
+@pytest.mark.parametrize(
+    ("forced", "customer"),
+    [
+        ("post wallet bank 100 id=forced flags=FORCE", "shop"),
+        ("post wallet bank 100 id=forced flags=FORCE ; post kiosk shop 1 id=fee", "shop"),
+        ("post wallet shop 100 id=forced flags=FORCE + post shop far 1 id=fee", "bank"),
+    ],
+    ids=["local", "combined request", "cross-group"],
+)
+def test_the_retry_of_a_forced_transfer_waits_until_the_debt_is_announced(forced, customer, monkeypatch):
+    def handle_as_resent(replica, steps, *arguments, **_):
+        record = steps.record() if isinstance(steps, SingleStep) else steps
+        return handle_steps(replica, record, *arguments, check_stored_first=True)
+
+    async def scenario(cluster):
+        is_announcing, address = asyncio.Event(), cluster.simulated.nodes[HOMES[customer]].address
+
+        async def delay_announcement():
+            is_announcing.set()
+            await asyncio.sleep(0.5)
+
+        cluster.before(
+            lambda call: (
+                call.address == address
+                and call.is_method("ReadBuckets")
+                and bool(ReadBucketsRequest.FromString(call.request).recall.owing_ids)
+            ),
+            delay_announcement,
+        )
+        first_attempt = asyncio.create_task(cluster.send(forced))
+        await asyncio.wait_for(is_announcing.wait(), 5)
+        # The leader answers the retry from storage if it can, instead of guessing whether a lookup is worthwhile.
+        monkeypatch.setattr("engine.service.api.post_requests.is_probably_stored", lambda *_: True)
+        monkeypatch.setattr("engine.service.api.step_requests.handle_steps", handle_as_resent)
+        assert (await cluster.send(forced, OTHER_ROUTER)).startswith("POSTED")
+        payment = f"post wallet {customer} 50 id=pay"
+        assert await cluster.send_with_retries(payment, OTHER_ROUTER) == "INSUFFICIENT_FUNDS"
+        assert (await first_attempt).startswith("POSTED")
+
+    run_scenario(HOMES, f"{SPLIT_ACCOUNTS}post {customer} wallet 50 id=in", scenario)

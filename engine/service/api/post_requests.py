@@ -172,7 +172,7 @@ async def post(
         )
     if all_faults:
         return await _post_valid(replica, rows, all_faults, caller, deadline_s, texts)
-    if caller.never_waits and is_probably_stored(replica, rows[-1:]):
+    if caller.never_waits and is_probably_stored(replica, rows[-1:]) and not replica.recalls.may_create_debts(rows):
         read = partial(read_stored_results, replica.machine, rows)
         results = await run_lookup(replica, read, len(rows), caller, deadline_s, is_linearizable=False)
         if results is not None:

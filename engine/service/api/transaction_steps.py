@@ -46,6 +46,7 @@ from engine.service.api.step_validation import require_supported_steps
 from engine.service.api.underfunded_steps import (
     StepBatchResult,
     build_provisional_responses,
+    classify_steps,
     recall_steps,
     screen_steps,
 )
@@ -105,6 +106,11 @@ async def handle_steps(
     if len(indexes := needs_lookup.nonzero()[0]):
         queried_steps = select_steps(record, needs_lookup)
         stored = await _read_stored_states(replica, queried_steps, caller, deadline_s, may_be_final=is_probable_retry)
+        if replica.recalls.may_create_debts(queried_steps.rows):
+            use = classify_steps(replica, queried_steps)
+            if caller.never_waits and use.is_forced.any():
+                raise MustWait
+            await replica.recalls.pay_forced_debts(use, deadline_s)
         replica.note_duplicates(count_duplicate_prepares(queried_steps, stored.entries, replica.identity.group))
         responses, is_new[indexes] = merge_responses(responses, indexes, stored), _accepts(stored, queried_steps)
     outcomes = StepBatchResult(responses, replica.machine.applied_index)

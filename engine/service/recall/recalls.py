@@ -45,6 +45,7 @@ UPGRADE_FAULT: Final = unavailable(
 )
 
 _UNUSUAL_BITS: Final = int(Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT | Flag.FORCE) << int(FLAGS_SHIFT)
+_FORCE_BIT: Final = int(Flag.FORCE) << int(FLAGS_SHIFT)
 _KIND_BITS: Final = 0xFF << 16
 _UPDATE_BITS: Final = Kind.UPDATE_ACCOUNT << 16
 
@@ -64,6 +65,8 @@ class Recalls:
         self._takeover: asyncio.Task[None] | None = None
         self._reported_solvent = frozenset[bytes]()
         """The owing accounts that a reading has since shown without a debt. Only the apply thread assigns this."""
+        self._unannounced = set[bytes]()
+        """The owing accounts whose first round has not ended, so that other groups may not know of their debts."""
 
     def connect(self, connections: Connections) -> None:
         """Let this replica run recalls while it leads."""
@@ -89,6 +92,10 @@ class Recalls:
         first_word = rows.item(0, LAST_WORD)
         all_bits = first_word if len(rows) == 1 else int(np.bitwise_or.reduce(rows[:, LAST_WORD]))
         return bool(all_bits & _UNUSUAL_BITS) or first_word & _KIND_BITS == _UPDATE_BITS
+
+    def may_create_debts(self, rows: Words) -> bool:
+        """Return whether rows, shape (n, 16), may need `pay_forced_debts`, even if they are retries. This is cheap."""
+        return self.buckets.has_buckets and bool(int(np.bitwise_or.reduce(rows[:, LAST_WORD])) & _FORCE_BIT)
 
     @property
     def is_taking_over(self) -> bool:
@@ -181,10 +188,11 @@ class Recalls:
     async def pay_forced_debts(self, use: BucketUse, deadline_s: float) -> None:
         """After FORCE transfers were applied, keep the other buckets from spending the money that they took.
 
+        A retry must call this too, because its first attempt may still be waiting here, or its leader may have crashed.
         The wait is bounded, because FORCE must work while other groups are unavailable.
         """
         accounts = use.list_accounts(use.is_forced)
-        if self.rounds is None or (self.rounds.owing_accounts - self._reported_solvent).issuperset(accounts):
+        if self.rounds is None or self._select_announced(self.rounds).issuperset(accounts):
             return
         if task := self.extend(self._pay_debts(self.rounds, accounts), 0):
             await asyncio.wait([task], timeout=max(0.0, (deadline_s - asyncio.get_running_loop().time()) / 2))
@@ -224,7 +232,7 @@ class Recalls:
     async def _pay_debts(self, rounds: Rounds, accounts: list[bytes]) -> None:
         """Run a funding round for those of the accounts that owe money, and notify the other groups of the rest."""
         for _ in range(2):
-            owing_accounts = await self._replica.applier.run(lambda: self._start_announcement(accounts))
+            owing_accounts = await self._replica.applier.run(lambda: self._start_announcement(rounds, accounts))
             paid_accounts = rounds.owing_accounts.intersection(accounts) - owing_accounts
             rounds.owing_accounts = rounds.owing_accounts - paid_accounts | owing_accounts
             needs = [{account: Need(needs_all_groups=True)} for account in sorted(owing_accounts | paid_accounts)]
@@ -234,10 +242,16 @@ class Recalls:
             for seat in seats:
                 seat.result.add_done_callback(lambda _, seat=seat: seat.release())  # type: ignore[misc]
             await asyncio.wait([seat.result for seat in seats])
+            self._unannounced.difference_update(owing_accounts | paid_accounts)
 
-    def _start_announcement(self, accounts: list[bytes]) -> frozenset[bytes]:
+    def _select_announced(self, rounds: Rounds) -> frozenset[bytes]:
+        """Return the owing accounts whose debts the other groups have been sent."""
+        return rounds.owing_accounts - self._reported_solvent - self._unannounced
+
+    def _start_announcement(self, rounds: Rounds, accounts: list[bytes]) -> frozenset[bytes]:
         """Return the accounts whose debts the next round announces. Runs on the apply thread."""
         owing_accounts = self._select_owing(accounts)
+        self._unannounced.update(owing_accounts - self._select_announced(rounds))
         self._reported_solvent -= owing_accounts
         return owing_accounts
 

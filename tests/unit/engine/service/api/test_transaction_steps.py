@@ -40,7 +40,7 @@ class Record:
         self.machine = self
         self.identity = SimpleNamespace(group=0)
         self.deadlock_detector = SimpleNamespace(awaiting_proof={})
-        self.recalls = SimpleNamespace(buckets=SimpleNamespace(has_buckets=False))
+        self.recalls = SimpleNamespace(buckets=SimpleNamespace(has_buckets=False), may_create_debts=lambda _: False)
         self.duplicates, self.applied_index = 0, 7
         self.unapplied: list[TransactionState] = []
         """Committed by an earlier leader."""
