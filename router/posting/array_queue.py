@@ -26,7 +26,7 @@ BULK_ARRAYS: Final = 3
 SATURATED_DURATION_S_MIN: Final = 0.008
 """Small calls divide among two arrays, unless arrays take this long. A second one would then only compete for CPU."""
 TIME_LEFT_S_MIN: Final = 1.0
-DEADLINE_SPREAD_SHARE: Final = 0.1
+LOST_SHARE_MAX: Final = 0.1
 """An array ends by its earliest deadline, which costs no call more than this share of its time."""
 RECENT_ARRAYS: Final = 4
 IDLE_S: Final = 1.0
@@ -75,7 +75,7 @@ class _CallStream:
     def add(self, call: ArrayCall, size: int, left_s: float) -> None:
         if self._forming:
             spread_s = abs(call.context.deadline_s - self._forming[0].context.deadline_s)
-            if self._size + size > self._size_max or 2 * spread_s > DEADLINE_SPREAD_SHARE * left_s:
+            if self._size + size > self._size_max or 2 * spread_s > LOST_SHARE_MAX * left_s:
                 self._start()
         self._forming.append(call)
         self._size += size

@@ -123,6 +123,7 @@ def test_each_reservation_of_a_long_chain_returns_its_own_remainder_at_its_own_t
 ):
     if reports_whole_chain:
         monkeypatch.setattr(stored_responses, "RESERVATION_QUERY_ATTEMPT", 99)
+        monkeypatch.setattr(stored_responses, "SHORT_CHAIN_LEGS_MAX", CHAIN_LEGS_MAX)  # It sends no excerpts either.
     holds = [f"reserve {'ac'[leg % 2]} b {leg + 1} id=t{leg} timeout={3 if leg < 6 else 60}" for leg in range(10)]
     history = f"post a b 1 id=first + {CHAIN.join(holds)}\ncommit a b 2 id=part of=t4 flags=KEEP_REST"
 

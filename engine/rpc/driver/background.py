@@ -6,12 +6,12 @@ together after `DELAY_S`, or as soon as a read or another transfer waits for the
 because its payer is likely to try another payment.
 """
 
-from engine.core.cross_group.states import Step
 import asyncio
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 
+from engine.core.cross_group.states import Step
 from engine.rpc.driver.items import Item, StepItem
 
 ROWS_MAX: Final = 1 << 19

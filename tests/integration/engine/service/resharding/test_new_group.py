@@ -110,7 +110,7 @@ async def test_new_cross_group_transfers_wait_until_the_cutover_pause_ends(tmp_p
     loop = asyncio.get_running_loop()
 
     def submission(**kind: bool) -> Any:
-        return SimpleNamespace(caller=SimpleNamespace(epoch=1), deadline_s=loop.time() + 60, **kind)
+        return SimpleNamespace(caller=SimpleNamespace(epoch=1, never_waits=False), deadline_s=loop.time() + 60, **kind)
 
     await pause.pause_and_drain(1)
     await pause.wait_until_allowed(
