@@ -128,7 +128,7 @@ def id_of_name(name: str) -> uuid.UUID:
     surrounding whitespace or starts with "name:".
     """
     if not name.strip():
-        raise ValueError("the name must not be empty: pass a name such as alice")
+        raise ValueError("an id cannot be made from an empty name: pass a name such as alice")
     if name != name.strip():
         raise ValueError(f"the name {name!r} begins or ends with whitespace: write {name.strip()!r}")
     if name.startswith(NAME_PREFIX):

@@ -140,7 +140,8 @@ class BatchLoader:
         loaded.original_row[dependents] = len(from_journal.rows) + index
         if not len(from_journal.rows):
             return loaded
-        fields: list[Any] = [np.concatenate(pair) for pair in zip(from_journal[2:-1], loaded[2:-1], strict=True)]
+        pairs: list[Any] = [*zip(from_journal[2:-1], loaded[2:-1], strict=True)]
+        fields: list[Any] = [np.concatenate(pair) for pair in pairs]
         if from_journal.reserved_ns is not None:
             fields.append(np.pad(from_journal.reserved_ns, (0, len(positions))))
         return PreloadedRows(loaded.id_row, loaded.original_row, *fields)

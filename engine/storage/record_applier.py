@@ -100,7 +100,7 @@ class RecordApplier:
     def apply(self, log_index: int, term: int, data: bytes | memoryview, responds: bool) -> Results:
         """Apply a committed record. Responses that need stored state are completed only if `responds` is true."""
         if self.preloaded is not None and self.preloaded.is_valid_for(data, self._writer.head):
-            self.preloaded, loaded = None, self.preloaded.loaded
+            loaded, self.preloaded = self.preloaded.loaded, None
             if isinstance(loaded, LoadedSteps):
                 return self._apply_steps(log_index, term, loaded, responds, was_preloaded=True)
             return self._apply_events(log_index, term, loaded, was_preloaded=True)

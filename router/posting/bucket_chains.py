@@ -184,4 +184,4 @@ async def _find_spread_accounts(
     if not accounts or chain.leg_count == 1:
         return {}
     split_map = await splits.fetch_map(accounts, deadline_s)
-    return {account: side for account in accounts if (side := split_map.limited_side(account))}
+    return {account: limited for account in accounts if (limited := split_map.limited_side(account))}

@@ -4,7 +4,7 @@ This module is the counterpart of `engine.core.apply.batch`. A committed step is
 not fit its transaction's state is ignored.
 """
 
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -69,7 +69,7 @@ from engine.exit_codes import ExitCode, require
 _NO_RESOLVED_LEGS: Final = np.empty(0, np.uint64)
 _NOTHING_SPENT_LATER: Final = np.empty(0, np.uint8)
 _RESPONSE_WORDS: Final = STEP_RESPONSE.itemsize // 8
-_AMOUNT_WORDS: Final = np.dtype((np.uint64, AMOUNT_ENTRY_WORDS))
+_AMOUNT_WORDS: Final[np.dtype[Any]] = np.dtype((np.uint64, AMOUNT_ENTRY_WORDS))
 _NO_AMOUNTS: Final = np.empty(0, STEP_AMOUNT)
 _NO_AMOUNT_WORDS: Final[Words] = np.frombuffer(b"", _AMOUNT_WORDS)
 _NO_RESERVATIONS: Final = np.empty(0, STEP_RESERVATION)

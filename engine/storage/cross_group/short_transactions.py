@@ -220,4 +220,4 @@ def _encode_other_transactions(
     is_other = (entries["digest"] != matches.steps["digest"])[may_differ]
     entries["flags"][may_differ] = ON_RECORD | OTHER_TRANSACTION * is_other
     entries["chain_bytes"][may_differ] = sizes * encodings.itemsize * is_other
-    return encodings[is_other.repeat(sizes)].tobytes()
+    return encodings.compress(is_other.repeat(sizes), axis=0).tobytes()

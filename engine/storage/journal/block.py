@@ -245,7 +245,7 @@ def encode_block(
         and _fills_buffer(buffer, rows)
     ):
         return _finish_in_place(buffer.data[:end].data, header_prefix, preamble, extra)
-    pieces = (
+    pieces: tuple[bytes | memoryview, ...] = (
         preamble,
         _as_bytes(rows) if len(rows) else b"",
         requested_indexes,

@@ -14,7 +14,7 @@ from apps.relay.postgres import PostgresSink, connect, parse_connection_url
 from apps.relay.postgres_check import compare_rows
 from apps.relay.postgres_tables import MIGRATIONS
 from apps.relay.runner import Relay
-from postingengine import Account, AccountFlag, Client, EventBatch, EventKind, Flag, IdBytes, new_id
+from postingengine import Account, AccountFlag, Client, EventBatch, EventKind, Flag, IdBytes, id_of_name
 from postingengine.events import Place, cursor_of
 from postingengine.testing import Engine
 from postingengine.transfers import EVENT_RECORD
@@ -35,10 +35,10 @@ def database() -> Iterator[PostgresServer]:
 def client() -> Iterator[Client]:
     """Two groups, between whose accounts money went to and fro."""
     with Engine(groups=GROUPS) as engine, engine.client() as client:
-        bank, limited = new_id(), AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
+        bank, limited = id_of_name("bank"), AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
         client.create_account(Account(bank, 1))
-        for _ in range(CUSTOMERS):
-            customer = new_id()
+        for number in range(CUSTOMERS):
+            customer = id_of_name(f"customer {number}")  # Random ids could all be in the bank's group.
             client.create_account(Account(customer, 1, flags=limited))
             for _ in range(3):
                 client.post(bank, customer, 100, ledger=1)
