@@ -16,6 +16,8 @@ DISTANCE_S_MIN: Final = 0.01
 """A group is distant if the lower quartile of its response times exceeds the processing time by this much."""
 QUARTILE_RATIO_MAX: Final = 1.25
 """A distant group's upper quartile is at most this multiple of its lower quartile."""
+UNEVEN_DISTANCE_S_MIN: Final = 0.06
+"""From this lower quartile on, a lightly loaded group stays distant even if overlapping requests make it uneven."""
 STALL_FACTOR: Final = 3
 STALL_S_MAX: Final = 0.25
 """A near group has stalled after `STALL_FACTOR` times its upper quartile, or after this time."""
@@ -34,5 +36,7 @@ class LatencyEstimate:
         processing_s = min(PROCESSING_S_MIN + PROCESSING_S_PER_LOAD * load, PROCESSING_S_MAX)
         durations_s = sorted(self.durations_s) or [0.0]
         low_s, high_s = durations_s[len(durations_s) // 4], durations_s[-1 - len(durations_s) // 4]
-        self.is_distant = low_s >= processing_s + DISTANCE_S_MIN and high_s <= QUARTILE_RATIO_MAX * low_s
+        is_even = high_s <= QUARTILE_RATIO_MAX * low_s
+        may_be_uneven = self.is_distant and low_s >= UNEVEN_DISTANCE_S_MIN and processing_s < PROCESSING_S_MAX
+        self.is_distant = low_s >= processing_s + DISTANCE_S_MIN and (is_even or may_be_uneven)
         return processing_s if self.is_distant else min(max(processing_s, STALL_FACTOR * high_s), STALL_S_MAX)
