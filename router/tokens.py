@@ -92,7 +92,7 @@ class TokenVerifier:
             raise ValueError(f"{self._path} is not a valid JWKS ({error})") from error
         keys = [candidate for candidate in parsed_keys if candidate.algorithms[0] in ALGORITHMS]
         if not keys:
-            raise ValueError(f"{self._path} has no public key: tokens are signed by {', '.join(sorted(ALGORITHMS))}")
+            raise ValueError(f"{self._path} has no public key: add a key for one of {', '.join(sorted(ALGORITHMS))}")
         self._keys, self._file_contents = keys, data
         self._cache.clear()
 

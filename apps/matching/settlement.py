@@ -177,7 +177,7 @@ def read_mapping(path: Path) -> ColumnMapping:
     kinds = _get_table(document, "kinds", path)
     if not set(kinds) <= set(KINDS):
         raise MatchingError(
-            f"the mapping {path} has the kind {min(set(kinds) - set(KINDS))!r}: it may be {', '.join(KINDS)}"
+            f"the mapping {path} has the kind {min(set(kinds) - set(KINDS))!r}: use one of {', '.join(KINDS)}"
         )
     single_fields = {name: _to_strings(title) for name, title in columns.items() if name in SINGLE_COLUMN_FIELDS}
     if not all(single_fields.values()):

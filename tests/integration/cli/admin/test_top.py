@@ -116,7 +116,7 @@ def test_top_truncates_long_lists_and_escapes_markup_and_control_codes() -> None
     console.print(render_overview(glance))
     text = console.file.getvalue()  # type: ignore[attr-defined]
     assert "(7 more)" in text and "[bold]1" in text and "1.00 EUR" in text and "- transfers/s" in text
-    assert "outcomes: unknown" in text and "none yet" not in text
+    assert "outcomes: metrics are unavailable" in text and "none yet" not in text
     assert "\x1b" not in text
 
 
