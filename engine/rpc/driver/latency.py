@@ -17,7 +17,7 @@ DISTANCE_S_MIN: Final = 0.01
 QUARTILE_RATIO_MAX: Final = 1.25
 """A distant group's upper quartile is at most this multiple of its lower quartile."""
 UNEVEN_DISTANCE_S_MIN: Final = 0.06
-"""From this lower quartile on, a lightly loaded group stays distant even if overlapping requests make it uneven."""
+"""From this lower quartile on, a lightly loaded group is distant even if its response times are uneven."""
 STALL_FACTOR: Final = 3
 STALL_S_MAX: Final = 0.25
 """A near group has stalled after `STALL_FACTOR` times its upper quartile, or after this time."""
@@ -37,6 +37,6 @@ class LatencyEstimate:
         durations_s = sorted(self.durations_s) or [0.0]
         low_s, high_s = durations_s[len(durations_s) // 4], durations_s[-1 - len(durations_s) // 4]
         is_even = high_s <= QUARTILE_RATIO_MAX * low_s
-        may_be_uneven = self.is_distant and low_s >= UNEVEN_DISTANCE_S_MIN and processing_s < PROCESSING_S_MAX
+        may_be_uneven = low_s >= UNEVEN_DISTANCE_S_MIN and processing_s < PROCESSING_S_MAX
         self.is_distant = low_s >= processing_s + DISTANCE_S_MIN and (is_even or may_be_uneven)
         return processing_s if self.is_distant else min(max(processing_s, STALL_FACTOR * high_s), STALL_S_MAX)
