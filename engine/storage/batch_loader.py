@@ -339,7 +339,7 @@ class BatchLoader:
         steps.digest[reservation_rows] = np.frombuffer(digests, np.uint64).reshape(-1, 2)
 
     def stored_rows_at(self, positions: npt.NDArray[np.uint64]) -> StoredRows:
-        """Return the journal rows at the ascending `positions`, shape (m,), whether saved or not."""
+        """Return the journal rows at `positions`, shape (m,), whether saved or not."""
         return self._journal.stored_rows_at(positions)
 
     def versions_at(self, positions: npt.NDArray[np.uint64]) -> npt.NDArray[np.int64]:

@@ -280,6 +280,9 @@ class PostingStream:
 
     def _handle_response(self, response: StreamTransfersResponse) -> None:
         """Deliver a response to the batch's caller, or drop it if the batch has timed out."""
+        is_leader_fault = self._stall_timeout_s is not None and response.HasField("fault")
+        if is_leader_fault and decode_status(response.fault).reason in ("PLACEMENT_STALE", "NOT_LEADER"):
+            self.is_ready = False  # The retry must go through a router.
         if self._single is not None and self._single[0] == response.batch_number:
             self._end_single(response.results if response.HasField("results") else decode_status(response.fault))
             return

@@ -83,8 +83,8 @@ class ClientTransportServer:
     ) -> None:
         """Create the server, which does not listen until `start`.
 
-        `handler` is the stream's gRPC handler. `is_open` returns whether to accept new connections, and `terms` is
-        called once for each of them. `read_handler` serves the clients whose greeting starts with `READS_MAGIC`.
+        `handler` is the stream's gRPC handler. `is_open` returns whether to accept new connections, and `terms`
+        returns their current terms. `read_handler` serves the clients whose greeting starts with `READS_MAGIC`.
         """
         self._address, self._security, self.is_open, self.terms = address, security, is_open, terms
         self.cluster_id = cluster_id
@@ -140,7 +140,7 @@ class _ClientConnection(FrameProtocol):
     write_buffer_bytes = WRITE_BUFFER_BYTES
 
     def __init__(self, server: ClientTransportServer) -> None:
-        greeting_number, self._metadata = server.terms()
+        greeting_number, self._metadata = self._terms = server.terms()
         super().__init__(encode_greeting(server.cluster_id, greeting_number))
         self._server, self._handler = server, server.serve
         self.carries_reads = False
@@ -190,8 +190,13 @@ class _ClientConnection(FrameProtocol):
             self._call.enqueue(b"")
 
     def on_frame(self, frame: memoryview) -> None:
-        """Pass a received message to the stream handler."""
+        """Pass a received message to the stream handler, and end the stream if its terms are outdated.
+
+        After accounts have moved, a client that kept the connection would get the same fault for every retry.
+        """
         self._call.receive(frame[_LENGTH.size :].tobytes())
+        if self._server.terms() != self._terms:
+            self.drain()
 
     def resume_writing(self) -> None:
         """Wake the stream handler, because the write buffer has drained."""

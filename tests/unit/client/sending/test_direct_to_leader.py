@@ -11,7 +11,12 @@ import pytest
 from engine.rpc import faults
 from engine.rpc.faults import Reason
 from engine.rpc.grpc.server import wrap_stream_handler
-from engine.rpc.tcp_transport.caller_connections import LEADERS_KEY, ClientTransportServer, build_transport_metadata
+from engine.rpc.tcp_transport.caller_connections import (
+    LEADERS_KEY,
+    ClientTransportServer,
+    ConnectionTerms,
+    build_transport_metadata,
+)
 from postingengine import AsyncClient, Client, Fault, Transfer, new_id
 from postingengine.sending import direct, link
 from postingengine.sending.blocking_leaders import parse_routes_headers
@@ -269,3 +274,20 @@ async def test_a_single_post_on_the_short_path_ends_at_its_deadline(there: There
         assert raised.value.outcome_unknown and list(raised.value.ids) == [payment]
         there.fake.gate = None
         await post_at_once(client, 1)
+
+
+async def test_async_client_leaves_a_leader_that_no_longer_has_all_accounts(there):
+    async with AsyncClient(there.served.address) as client:
+        await post_until_used(client, "leader")
+        there.fake.call_faults.append(faults.stale_placement("this group has only some of the accounts"))
+        await post_at_once(client, 3)
+        assert used_by(client) != "leader"
+
+
+def test_leader_ends_a_direct_connection_after_accounts_have_moved(there):
+    with Client(there.served.address) as client:
+        post_until(client, "leader")
+        there.leader.terms = lambda: ConnectionTerms(greeting_number=1)
+        post(client)
+        until(lambda: not there.leader.links)
+        assert set(there.fake.attempts) == {1}
