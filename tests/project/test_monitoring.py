@@ -198,7 +198,10 @@ async def test_real_prometheus_has_data_for_each_panel_and_fires_no_false_alert(
                     server.wait_for(asked)  # A scrape that times out hides its series until the next scrape.
             # Of a minute nobody can tell how fast a disk fills, nor whether it is slow or others use it just now: these
             # rules wait for an hour, and for ten minutes.
-            fired = {name for name, expression in alerts().items() if server.ask(expression)}
+            fired, until_s = set(), time.monotonic() + WAIT_S_MAX
+            while "PostingEngineCertificateExpires" not in fired or "PostingEngineProcessDown" in fired:
+                assert time.monotonic() < until_s, fired  # A scrape has timed out, so wait for the next one.
+                fired = {name for name, expression in alerts().items() if server.ask(expression)}
             fired -= {"PostingEngineDiskFilling", "PostingEngineSlowDisk"}
             assert fired == {"PostingEngineCertificateExpires"}, "those of tests are made for two days"
             server.wait_for('count(up{job="posting-engine", group!="", replica="a"} == 1) == 2')
