@@ -156,10 +156,10 @@ test-unit: setup ## run only the quick unit tests
 test-failed: ## rerun the failed tests of the last run, one at a time
 	$(BIN)/pytest -q --timeout=900 --last-failed --last-failed-no-failures=none
 
-# If TEST_DEADLINE is a Unix time, a test that has not started by then fails the run.
+# If TEST_DEADLINE is a Unix time, a test that has not started by then fails the run. TEST_PATHS narrows the selection.
 test-long: setup debian s3-server ## run the long tests, and the random tests with more examples
 	HYPOTHESIS_PROFILE=ci $(PYTEST_ALL) --timeout=900 $(TEST_DEADLINE:%=--deadline=%) \
-		-m "(long or hypothesis) and not extra_seed"
+		-m "(long or hypothesis) and not extra_seed" $(TEST_PATHS)
 
 test-search: setup ## try extra seeds of the random tests: SEARCH_SECONDS=number SEARCH_ORDER=any text
 	$(PYTEST) --maxschedchunk=1 --timeout=300 -m extra_seed --search=$(SEARCH_SECONDS) --search-order="$(SEARCH_ORDER)"

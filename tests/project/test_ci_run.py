@@ -27,7 +27,7 @@ FIRST = "tests/test_a.py::test_first"
 SECOND = "tests/test_b.py::test_second[a - b]"
 TWO_FAILURES = f"FAILED {FIRST} - assert [1] == [2]\nERROR {SECOND} - OSError\n1 failed, 90 passed, 1 error in 3.21s"
 LONG_TESTS_PASS = ("10 passed, 1 skipped, 4 deselected in 65.00s (0:01:05)", 0)
-LONG_CALLS = ["test-long", "test-search"]
+LONG_CALLS = ["test-long", "test-long", "test-search"]
 
 
 class Report(NamedTuple):
@@ -42,7 +42,7 @@ def run_ci(folder: Path, *responses: tuple[str, int], extra_seeds: tuple[str, in
     for name, script in (("make", FAKE_MAKE), ("git", FAKE_GIT)):
         (folder / name).write_text(script)
         (folder / name).chmod(0o755)
-    for number, (output, status) in enumerate([("", 0), *responses, extra_seeds], start=1):
+    for number, (output, status) in enumerate([("", 0), *responses, ("", 0), extra_seeds, ("", 0)], start=1):
         (folder / f"output-{number}").write_text(output + "\n")
         (folder / f"status-{number}").write_text(str(status))
     environment = os.environ | {"PATH": f"{folder}{os.pathsep}{os.environ['PATH']}", "PREVIOUS_RELEASE": ""}
@@ -109,6 +109,11 @@ def test_unreached_tests_fail_the_run_even_if_the_retry_passes(tmp_path: Path) -
     assert report[:2] == (1, "95 passed, 1 flaky, 7 unreached, 1 error")
 
 
+def test_ci_reports_unreached_tests_of_the_slowest_folders_without_failing(tmp_path: Path) -> None:
+    report = run_ci(tmp_path, ("90 passed in 3.21s", 0), LONG_TESTS_PASS, ("5 passed, 7 unreached in 9.00s", 2))
+    assert report[:2] == (0, "105 passed, 7 unreached, 1 skipped")
+
+
 def test_seeds_that_the_search_did_not_try_are_not_counted(tmp_path: Path) -> None:
     seeds = ("5 passed, 7 unsampled in 9.00s", 0)
     report = run_ci(tmp_path, ("90 passed in 3.21s", 0), LONG_TESTS_PASS, extra_seeds=seeds)
@@ -118,7 +123,7 @@ def test_seeds_that_the_search_did_not_try_are_not_counted(tmp_path: Path) -> No
 def test_the_search_is_skipped_shortly_before_the_deadline(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DEADLINE_SECONDS", "500")
     report = run_ci(tmp_path, ("90 passed in 3.21s", 0), LONG_TESTS_PASS)
-    assert report == (0, "100 passed, 1 skipped", [], ["test", "test-long"])
+    assert report == (0, "100 passed, 1 skipped", [], ["test", "test-long", "test-long"])
 
 
 def test_extra_seeds_that_hang_fail_the_run(tmp_path: Path) -> None:
