@@ -114,7 +114,7 @@ def test_short_benchmark_measures_both_systems_and_verifies_all_balances(tmp_pat
     assert "Every balance matches the posted transfers." in (tmp_path / "peers.html").read_text()
 
 
-def test_the_comparison_of_single_posts_measures_every_row_with_tls(tmp_path: Path) -> None:
+def test_single_post_benchmark_measures_every_baseline_comparison_with_tls(tmp_path: Path) -> None:
     short = ["--single-posts=tls", "--rounds", "1", "--seconds", "0.3", "--accounts", "30"]
     command = [sys.executable, "-m", "bench.peers", *short, "--report", str(tmp_path)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
@@ -126,7 +126,7 @@ def test_the_comparison_of_single_posts_measures_every_row_with_tls(tmp_path: Pa
     assert all(row["ratio"] > 0 for row in rows)
 
 
-def test_the_flows_are_compared_through_every_client(tmp_path: Path) -> None:
+def test_payment_flow_benchmark_compares_with_postgres_through_every_client(tmp_path: Path) -> None:
     short = "--flows all --groups 1 --rounds 1 --seconds 0.4 --accounts 30 --history 100 --processes 1 --callers 8"
     command = [sys.executable, "-m", "bench.peers", *short.split(), "--clients", "asyncio,blocking,http"]
     done = subprocess.run([*command, "--report", tmp_path], capture_output=True, text=True, timeout=300, check=False)

@@ -94,7 +94,7 @@ def test_running_up_starts_replicas_added_to_cluster_yml(up: Up) -> None:
 
 
 @pytest.mark.long
-def test_a_group_is_added_without_a_restart(up: Up) -> None:
+def test_group_is_added_without_restarting_running_processes(up: Up) -> None:
     state, folder = up.state(), str(up.folder / "c")
     server = ["--server", state["router"], "--deadline", "60"]
     for arguments in (["groups", "add"], ["up", "--reload"]):

@@ -67,7 +67,7 @@ async def require_complete(cluster: Cluster, caller: Caller) -> None:
     assert cluster.verify(cluster.nodes, CREDENTIALS) == []
 
 
-async def test_a_kill_after_each_step_of_a_move_loses_nothing(tmp_path: Path) -> None:
+async def test_sigkill_at_each_step_of_moving_history_to_cold_storage_loses_no_data(tmp_path: Path) -> None:
     with closing(Cluster(tmp_path, replicas=1)) as cluster:
         cluster.start("a", "router")
         caller = Caller(cluster.router, seed=1)
@@ -82,7 +82,7 @@ async def test_a_kill_after_each_step_of_a_move_loses_nothing(tmp_path: Path) ->
         await require_complete(cluster, caller)
 
 
-async def test_a_group_outlives_its_leader_a_replica_and_a_stalled_s3_server(tmp_path: Path) -> None:
+async def test_cold_storage_loses_no_history_after_replica_failures_and_an_s3_stall(tmp_path: Path) -> None:
     limits = dict.fromkeys(("segment_bytes", "log_retained_bytes_min", "log_retained_bytes_max"), 1_400_000)
     with closing(Cluster(tmp_path / "cluster", limits=limits | {"log_retained_bytes_min": 1})) as cluster:
         address = free_address()
@@ -107,7 +107,7 @@ async def test_a_group_outlives_its_leader_a_replica_and_a_stalled_s3_server(tmp
             await require_complete(cluster, caller)
 
 
-async def test_a_new_group_and_a_backup_have_the_cold_history_without_reading_it(tmp_path: Path) -> None:
+async def test_new_group_and_backup_inherit_cold_storage_history_without_reading_it(tmp_path: Path) -> None:
     with closing(Cluster(tmp_path / "cluster", replicas=1)) as cluster:
         enable_cold_history(cluster, move_rows_min=100)
         cluster.start("a", "router")

@@ -134,7 +134,9 @@ def test_a_payment_is_found_by_keyboard_alone(chromium: Any, address: str, payme
         assert page.evaluate("document.activeElement.textContent") == "Skip to the page"
 
 
-def test_a_pair_of_metadata_leads_to_its_transfers(chromium: Any, address: str, payments: list[str]) -> None:
+def test_console_metadata_link_lists_the_transfers_with_that_key_and_value(
+    chromium: Any, address: str, payments: list[str]
+) -> None:
     with Window(chromium, address) as window:
         page = window.page
         page.goto(f"/transfer/{payments[-1]}")
@@ -144,7 +146,7 @@ def test_a_pair_of_metadata_leads_to_its_transfers(chromium: Any, address: str, 
         assert page.locator("tbody th a.id").all_inner_texts() == payments[-1:]
 
 
-def test_an_accountant_goes_from_the_trial_balance_to_an_account(chromium: Any, cluster: Cluster, address: str) -> None:
+def test_console_links_from_the_trial_balance_to_an_account_page(chromium: Any, cluster: Cluster, address: str) -> None:
     cash, ann, bob = (id_of_name(name) for name in ("Assets:Bank:Main", "Sellers:EU:Ann", "Sellers:US:Bob"))
     with Client(cluster.router, timeout_s=60) as client:
         client.create_accounts([Account(cash, 1, code=100), Account(ann, 1, code=210), Account(bob, 1, code=210)])

@@ -75,7 +75,9 @@ async def test_cross_group_transactions_stay_atomic_after_a_crash_at_each_failpo
     assert cluster.verify(cluster.nodes) == []
 
 
-async def test_runs_and_settlements_survive_a_crash_at_each_step(cluster: Cluster, tmp_path: Path) -> None:
+async def test_cross_group_batches_stay_consistent_after_a_crash_at_each_failpoint(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     points = [point for point in chosen() if point in RUN_POINTS]
     if not points:
         pytest.skip("runs pass none of the failpoints in CRASHPOINTS")
@@ -92,7 +94,7 @@ async def test_runs_and_settlements_survive_a_crash_at_each_step(cluster: Cluste
     assert cluster.verify(cluster.nodes) == []
 
 
-async def test_a_decide_run_that_is_acknowledged_before_it_is_logged_is_found(cluster: MixedCluster) -> None:
+async def test_crash_test_detects_a_commit_decision_acknowledged_before_it_is_logged(cluster: MixedCluster) -> None:
     caller = await prepare_run_caller(cluster)
     point = "node-before-decide-logged"
 

@@ -39,7 +39,9 @@ def reached_groups(client: Client | AsyncClient) -> set[int]:
     return set() if stream is None or stream.leaders is None else set(stream.leaders.links)
 
 
-async def test_direct_posts_survive_a_killed_leader_and_a_new_group(up: Up, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_posts_that_bypass_the_router_apply_once_despite_leader_kill_and_resharding(
+    up: Up, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(leader_links, "LEADERS_PAUSE_S_MAX", 1.0)
     state, rng, posted = await asyncio.to_thread(up.state), random.Random(1), list[Transfer]()
     blocking, client = Client(state["router"], timeout_s=WAIT_S_MAX), AsyncClient(state["router"], timeout_s=WAIT_S_MAX)

@@ -63,7 +63,7 @@ async def test_single_posts_survive_the_death_of_leaders(cluster: Cluster) -> No
 
 
 @pytest.mark.long
-async def test_a_single_post_that_is_acknowledged_before_it_is_logged_is_found(cluster: MixedCluster) -> None:
+async def test_crash_test_detects_a_transfer_acknowledged_before_it_is_logged(cluster: MixedCluster) -> None:
     cluster.kill(*cluster.replicas)
     cluster.plant("single-post-logged-late", *cluster.replicas)
     cluster.start(*cluster.replicas, environment={SHORT_PATH_VARIABLE: ""})

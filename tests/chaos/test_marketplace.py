@@ -137,7 +137,7 @@ def run_marketplace(groups: int, orders: Sequence[Order]) -> tuple[list[Any], li
 
 
 @pytest.mark.long
-def test_the_recipe_gives_identical_results_on_one_group_and_on_three_although_a_leader_is_killed() -> None:
+def test_marketplace_example_gives_same_results_on_one_and_three_groups_despite_leader_kill() -> None:
     orders = [plan_order(number) for number in range(BUYERS)]
     results, payouts, balances = run_marketplace(1, orders)
     assert run_marketplace(3, orders) == (results, payouts, balances)

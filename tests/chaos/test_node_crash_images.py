@@ -70,14 +70,16 @@ async def test_acknowledged_transfers_survive_every_simulated_power_failure(
     await check_power_cuts(cluster, tmp_path, is_single=is_single)
 
 
-async def test_a_power_cut_while_history_moves_loses_nothing(cluster: Cluster, tmp_path: Path) -> None:
+async def test_power_failure_while_moving_history_to_cold_storage_loses_no_data(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     cluster.read()
     enable_cold_history(cluster, location=str(cluster.folder / "cold"))
     await check_power_cuts(cluster, tmp_path, is_single=True, images=3 * IMAGES)
 
 
 @pytest.mark.parametrize("point", [point for point in Failpoint if point.startswith("cold")])
-async def test_a_power_cut_after_each_step_of_a_move_loses_nothing(
+async def test_power_failure_at_each_step_of_moving_history_to_cold_storage_loses_no_data(
     cluster: Cluster, tmp_path: Path, point: str
 ) -> None:
     """Cold storage is a folder on the disk that fails, so an object that was not synced is lost too."""
@@ -102,7 +104,9 @@ async def test_a_power_cut_after_each_step_of_a_move_loses_nothing(
         shutil.rmtree(image)
 
 
-async def test_a_short_write_without_a_sync_is_found(cluster: MixedCluster, tmp_path: Path) -> None:
+async def test_power_failure_test_detects_a_small_log_write_that_skips_fsync(
+    cluster: MixedCluster, tmp_path: Path
+) -> None:
     cluster.plant("short-write-unsynced", *cluster.replicas)
     with pytest.raises((AssertionError, EngineStopped), match=r"acknowledged transfers are lost|is damaged at byte"):
         await check_power_cuts(cluster, tmp_path, is_single=True, images=60)

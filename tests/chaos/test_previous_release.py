@@ -315,7 +315,7 @@ async def list_open_transactions(cluster: MixedCluster, group: int) -> list[Open
         return list((await until_answered(lambda: admin.ListOpen(request, timeout=PATIENT_CALL_S))).chains)
 
 
-async def test_the_old_release_installs_and_reopens_a_padded_store(
+async def test_previous_release_installs_and_reopens_a_database_that_contains_filler_pages(
     open_old_cluster: OpenCluster, tmp_path: Path
 ) -> None:
     folder = init_old(tmp_path / "cluster", replicas=3, routers=1, groups=1)

@@ -236,7 +236,7 @@ async def test_no_process_outlives_a_supervisor_that_is_stopped_or_killed(cluste
         await load.advance()
 
 
-def test_an_unrelated_router_is_refused_and_a_worker_cannot_be_taken_over(cluster: Cluster) -> None:
+def test_second_router_on_the_same_port_and_takeover_of_a_worker_process_are_refused(cluster: Cluster) -> None:
     command = ("router", "--config", str(cluster.path))
     for processes in ("1", "2"):
         assert run(*command, "--processes", processes).returncode == ExitCode.ADDRESS_IN_USE

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.long
 KILL_AFTER_S = 0.7
 
 
-def test_sixteen_buckets_are_spent_to_exactly_zero_by_64_callers(tmp_path: Path) -> None:
+def test_account_split_over_16_groups_is_spent_to_exactly_zero_by_64_concurrent_callers(tmp_path: Path) -> None:
     async def act(stage: Stage) -> None:
         drained = await stage.drained(300)
         assert (drained.posted, drained.false_refusals, drained.overdrafts, drained.left) == (300, 0, 0, 0)

@@ -41,7 +41,7 @@ def run_own_tests(package: Path, environment: dict[str, str]) -> None:
     run(package, "node", "--test", *map(str, package.glob("dist/test/*.test.js")), environment=environment)
 
 
-def test_the_clients_own_tests_pass(package: Path, posting_engine: Engine) -> None:
+def test_typescript_client_test_suite_passes_against_a_live_cluster(package: Path, posting_engine: Engine) -> None:
     run_own_tests(package, {"POSTING_ENGINE": posting_engine.address})
 
 
@@ -69,7 +69,7 @@ def test_the_client_loads_with_require_and_import(consumer: Path, posting_engine
 @pytest.mark.parametrize(
     ("name", "options"), [("bundle.cjs", ["--minify"]), ("bundle.mjs", ["--format=esm", REQUIRE_BANNER])]
 )
-def test_a_bundle_runs_without_any_other_file(
+def test_bundled_typescript_client_runs_without_any_other_file(
     consumer: Path, posting_engine: Engine, tmp_path: Path, name: str, options: list[str]
 ) -> None:
     esbuild = str(consumer / "node_modules/.bin/esbuild")

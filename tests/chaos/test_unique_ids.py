@@ -36,7 +36,9 @@ def payments(pair: Sequence[bytes]) -> list[Transfer]:
     return [Transfer(id=payment, debit=pair[0], credit=pair[1], amount=1, ledger=1) for payment in IDS]
 
 
-def test_an_id_stays_taken_in_every_group(cluster: Cluster, tmp_path: Path) -> None:
+def test_used_transfer_id_is_refused_on_every_group_after_a_crash_and_a_restore(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     with Client(cluster.router, timeout_s=START_S_MAX) as client:
         owner, *others = pairs = [list(client.ids_near(number, 2)) for number in range(1, 7)]
         created = client.create_accounts([Account(account, ledger=1) for pair in pairs for account in pair]).results()

@@ -170,7 +170,7 @@ def test_a_chain_posts_all_of_its_legs_or_none(driver: Driver, accounts: Account
     ],
     ids=["commit-all", "commit-part", "release"],
 )
-def test_a_reservation_ends_once_and_shows_how(
+def test_reservation_ends_only_once_and_lookup_shows_its_final_state(
     driver: Driver, accounts: Accounts, op: str, fields: Json, state: str, committed: str, left: str
 ) -> None:
     post(driver, accounts.bank, accounts.alice, "100.00")
@@ -300,7 +300,7 @@ def test_a_search_finds_transfers_by_code_and_time(driver: Driver, accounts: Acc
     check(driver.call("search", code=code, since="2200-01-01T00:00:00Z"), {"transfers": []})
 
 
-def test_any_leg_leads_to_its_chain(driver: Driver, accounts: Accounts) -> None:
+def test_lookup_by_the_id_of_any_leg_returns_the_whole_linked_chain(driver: Driver, accounts: Accounts) -> None:
     legs = [transfer(accounts.bank, accounts.alice, "2.00"), transfer(accounts.alice, accounts.shop, "1.50")]
     check(driver.call("chain", transfers=legs), {"results": [result(leg) for leg in legs]})
     expected = [{"id": leg["id"], "moved": leg["amount"], "outcome": "POSTED"} for leg in legs]
@@ -484,7 +484,7 @@ def test_a_payment_from_several_sources_takes_them_in_order(
     ],
     ids=["commit-all", "commit-part", "commit-first-source", "release"],
 )
-def test_a_hold_from_several_sources_ends_in_one_step(
+def test_hold_on_several_funding_accounts_is_captured_or_released_in_one_call(
     driver: Driver,
     accounts: Accounts,
     sources: list[str],
@@ -532,7 +532,7 @@ def reserve_in_python(observer: Client, sources: list[str], shop: str) -> list[T
     ],
     ids=["empty-source-ended", "first-released", "first-committed", "first-partly-committed", "first-lowered"],
 )
-def test_a_hold_ends_after_one_of_its_sources_has_changed(
+def test_multi_account_hold_can_be_ended_after_one_of_its_reservations_changed(
     driver: Driver,
     accounts: Accounts,
     sources: list[str],
@@ -588,14 +588,16 @@ def test_a_capture_that_is_retried_with_another_amount_conflicts_on_the_amount(
     check_balance(driver, accounts.shop, first.get("amount", "8.00"))
 
 
-def test_a_chain_of_unrelated_reservations_is_not_a_hold(driver: Driver, accounts: Accounts, observer: Client) -> None:
+def test_multi_account_capture_and_release_reject_a_chain_of_unrelated_reservations(
+    driver: Driver, accounts: Accounts, observer: Client
+) -> None:
     bank, shop = uuid.UUID(accounts.bank), uuid.UUID(accounts.shop)
     first, _ = observer.post_chain([Transfer(bank, shop, amount, "EUR", Kind.RESERVE) for amount in (100, 200)])
     for op in ("commit_from", "release_from"):
         check(driver.call(op, id=str(new_id()), hold=str(first.id)), {"error": "invalid"})
 
 
-def test_a_capture_is_refunded_once_per_id_although_it_has_a_release(
+def test_refund_of_a_partial_multi_account_capture_is_idempotent(
     driver: Driver, accounts: Accounts, sources: list[str], observer: Client
 ) -> None:
     first, *_ = reserve_in_python(observer, sources, accounts.shop)
@@ -617,7 +619,7 @@ def test_a_capture_is_refunded_once_per_id_although_it_has_a_release(
     ],
     ids=["commit-all", "commit-part", "release"],
 )
-def test_the_end_of_a_hold_carries_metadata_and_returns_balances(
+def test_capture_or_release_of_a_hold_stores_metadata_and_returns_balances(
     driver: Driver,
     accounts: Accounts,
     sources: list[str],
@@ -678,7 +680,7 @@ def test_the_rest_of_an_order_is_refunded_after_one_sale_was_reversed(
     assert [balance.posted for balance in observer.balances(ids)] == [0, 0, -40, 40]
 
 
-def test_a_reversal_by_id_does_not_mistake_a_payment_for_its_first_leg(
+def test_reversal_by_an_id_shared_by_a_payment_and_its_first_leg_must_be_unambiguous(
     driver: Driver, accounts: Accounts, observer: Client, request: pytest.FixtureRequest
 ) -> None:
     bank, alice, shop = map(uuid.UUID, accounts)

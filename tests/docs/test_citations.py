@@ -74,7 +74,7 @@ def test_links_between_pages_lead_to_a_heading() -> None:
     assert not found, "\n".join(found)
 
 
-def test_cited_flaw_numbers_are_listed_in_the_raft_package() -> None:
+def test_raft_design_flaw_numbers_cited_in_source_are_listed_in_the_raft_package() -> None:
     known = set(FLAW_ROW.findall((ROOT / "engine/replication/raft/__init__.py").read_text()))
     cited = {
         (name, number)

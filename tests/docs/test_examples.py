@@ -68,7 +68,7 @@ def salted_id(salt: int, name: str) -> UUID:
 
 @pytest.mark.long
 @pytest.mark.parametrize("page", OTHER_PAGES, ids=page_name)
-def test_page_prints_what_it_shows(page: Path, cluster: ExampleCluster) -> None:
+def test_documentation_examples_print_the_documented_output(page: Path, cluster: ExampleCluster) -> None:
     examples = [example for example in read_examples(page) if example.language != "ts"]
     assert any(example.output for example in examples)
     if any(PRINTED_HTTP_ADDRESS in example.code for example in examples):
@@ -82,7 +82,9 @@ def test_page_prints_what_it_shows(page: Path, cluster: ExampleCluster) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("page", RECIPES, ids=page_name)
-def test_recipe_prints_what_it_shows_and_a_second_run_moves_no_money(page: Path, cluster: ExampleCluster) -> None:
+def test_cookbook_example_prints_the_documented_output_and_a_rerun_moves_no_money(
+    page: Path, cluster: ExampleCluster
+) -> None:
     examples = read_examples(page)
     assert any(example.output for example in examples)
     if examples[0].language != "clock":
@@ -102,7 +104,7 @@ def test_recipe_prints_what_it_shows_and_a_second_run_moves_no_money(page: Path,
 
 
 @pytest.mark.long
-def test_python_recipes_print_the_same_wherever_their_accounts_live(
+def test_python_cookbook_examples_print_the_same_output_for_any_group_placement(
     cluster: ExampleCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     recipes = [read_examples(page) for page in RECIPES]
@@ -141,7 +143,7 @@ def test_make_targets_in_the_readme_exist() -> None:
     assert named <= targets
 
 
-def test_examples_are_read_with_their_output(tmp_path: Path) -> None:
+def test_docs_parser_extracts_code_examples_with_their_expected_output(tmp_path: Path) -> None:
     page = tmp_path / "page.md"
     page.write_text(
         "```sh\nskipped\n```\n\n<!-- clock: 2026-11-30T09:00Z -->\n```console\n$ a \\\n  b\nout\n$ c\n```\n\n"
@@ -168,5 +170,7 @@ def test_examples_are_read_with_their_output(tmp_path: Path) -> None:
         ("...\nend\n", "a\nb\nend\n", True),
     ],
 )
-def test_output_must_match_except_for_blanks_and_ellipses(expected: str, actual: str, matches: bool) -> None:
+def test_docs_example_output_comparison_ignores_whitespace_and_allows_ellipses(
+    expected: str, actual: str, matches: bool
+) -> None:
     assert output_matches(expected, actual) is matches

@@ -28,7 +28,7 @@ def test_every_code_that_the_gateway_reports_is_documented() -> None:
         assert name in REFERENCE
 
 
-def test_the_stated_times_are_those_of_the_code() -> None:
+def test_documented_gateway_timeouts_match_the_constants_in_the_code() -> None:
     text = " ".join(PAGE.split())
     assert f"(`--deadline`) | {DEADLINE_S_DEFAULT:g} s |" in text
     assert f"accepts a token for {CLOCK_SKEW_S:g} s after" in text

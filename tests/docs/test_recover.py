@@ -78,7 +78,7 @@ def wait_for_standby(site: Site, payments: int) -> None:
     site.wait_until(has_all_payments)
 
 
-def test_every_command_block_is_a_recipe_that_a_test_follows() -> None:
+def test_every_command_block_in_the_recovery_runbook_is_run_by_a_test() -> None:
     assert PAGE.read_text().count("```sh") == len(recipes())
     assert set(re.findall(r'\.follow\("([\w-]+)"\)', Path(__file__).read_text())) == set(recipes())
 

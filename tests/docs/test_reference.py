@@ -18,7 +18,7 @@ def test_a_generated_page_is_current(name):
 
 
 @pytest.mark.parametrize("name", ["configuration.md", "python.md"])
-def test_every_key_field_and_member_is_explained(name):
+def test_reference_docs_describe_every_config_key_field_and_member(name):
     rows = [line for line in (FOLDER / name).read_text().splitlines() if line.startswith("| `")]
     assert len(rows) > 50
     assert not [row for row in rows if row.endswith("|  |")]

@@ -138,7 +138,7 @@ def test_concurrent_balancing_credits_count_credits_reserved_in_another_bucket(
 
 
 @pytest.mark.long
-def test_an_overdraft_is_paid_back_in_the_payers_own_group() -> None:
+def test_balancing_credit_repays_a_split_account_overdraft_on_the_payers_group() -> None:
     async def story(one: Cluster, player: Player) -> list[str]:
         told = await player.play_on(read_lines(f"{PAID_BACK}\nread c\n{PAID_BACK}\nread b"))
         assert (versions(one, 0), versions(one, 1)) == ({3}, {3, MARK_RULES})
@@ -149,7 +149,9 @@ def test_an_overdraft_is_paid_back_in_the_payers_own_group() -> None:
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("payer", ["a", "b"])
-def test_nothing_is_marked_while_a_replica_would_stop_at_it_and_the_id_stays_free(payer: str, monkeypatch) -> None:
+def test_split_account_repayment_fails_retryably_until_all_replicas_support_its_log_format(
+    payer: str, monkeypatch
+) -> None:
     monkeypatch.setattr(Recalls, "allows_marks", lambda _: False)
 
     async def story(one: Cluster, player: Player) -> list[str]:

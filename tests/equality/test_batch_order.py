@@ -78,7 +78,7 @@ def count_calls(cluster: SplitCluster) -> Counter[str]:
 @pytest.mark.long
 @pytest.mark.parametrize("is_split", [False, True])
 @pytest.mark.parametrize("name", BATCHES)
-def test_a_small_batch_has_the_outcomes_of_one_group(name: str, is_split: bool) -> None:
+def test_small_cross_group_batch_has_the_same_outcomes_as_on_a_single_group(name: str, is_split: bool) -> None:
     expected = post_batch(BATCHES[name], dict.fromkeys(HOMES, 0))
     assert post_batch(BATCHES[name], HOMES, is_split=is_split) == expected
     assert NO_ANSWER not in expected
@@ -101,7 +101,7 @@ def draw_relay(random: Random, hops: int, *, is_plain: bool) -> str:
 @pytest.mark.long
 @pytest.mark.parametrize("is_split", [False, True])
 @pytest.mark.parametrize("is_plain", [False, True])
-def test_money_passes_through_many_hops(is_plain: bool, is_split: bool) -> None:
+def test_cross_group_batch_posts_40_transfers_that_each_fund_the_next(is_plain: bool, is_split: bool) -> None:
     outcomes = post_batch(draw_relay(Random(1), 40, is_plain=is_plain), HOMES, is_split=is_split)
     assert set(outcomes.split(", ")) == {"POSTED"}
 
@@ -129,7 +129,9 @@ def test_a_blind_retry_through_another_router_finishes_the_batch(is_plain: bool,
 @pytest.mark.long
 @pytest.mark.parametrize("calls_before_crash", range(1, 5))
 @pytest.mark.parametrize("padding", [0, 10])
-def test_a_batch_that_is_sent_again_as_a_new_call_keeps_its_meaning(padding: int, calls_before_crash: int) -> None:
+def test_interrupted_batch_of_dependent_transfers_posts_fully_when_resent(
+    padding: int, calls_before_crash: int
+) -> None:
     batch, calls = " ; ".join([BATCHES["chains"], *build_padding(padding)]), list[Call]()
 
     def is_last_call(call: Call) -> bool:
@@ -196,7 +198,9 @@ def test_chains_do_not_wait_for_each_other_because_of_an_account_that_they_only_
 
 
 @pytest.mark.long
-def test_a_group_with_an_earlier_release_logs_no_tentative_record(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_batch_ordering_avoids_new_log_formats_on_a_group_running_an_older_release(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     close_gates(monkeypatch)
     large_batch = " ; ".join([BATCHES["local payment"], *build_padding(10)])
     assert post_batch(large_batch, HOMES).startswith("POSTED, INSUFFICIENT_FUNDS")
@@ -204,7 +208,9 @@ def test_a_group_with_an_earlier_release_logs_no_tentative_record(monkeypatch: p
     assert post_batch(BATCHES["cross-group payment"], HOMES) == "POSTED, POSTED"
 
 
-def test_a_slow_supplier_causes_no_lookup_of_the_waiting_transfers(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_funding_transfer_triggers_no_lookup_of_the_transfers_that_depend_on_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     lookups, find_known_rows = [], batch_order.find_known_rows
     monkeypatch.setattr(batch_order, "find_known_rows", lambda *args: lookups.append(args) or find_known_rows(*args))
 
@@ -225,7 +231,7 @@ def test_a_slow_supplier_causes_no_lookup_of_the_waiting_transfers(monkeypatch: 
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("padding", [0, 10])
-def test_only_dependent_transfers_share_the_fault_of_a_supplier(padding: int) -> None:
+def test_error_on_a_funding_transfer_affects_only_its_dependents_in_the_batch(padding: int) -> None:
     rows = [TOP_UP, "post ann shop 100 id=b", "post ben fees 1 id=c"]
     batch = " ; ".join(rows + build_padding(padding))
 

@@ -81,7 +81,7 @@ def test_read_timeout_fault_names_the_unavailable_group_not_the_slow_one() -> No
     assert [getattr(fault_from_status(one.fault), "group", None) for one in told.accounts] == [1, 1]
 
 
-def test_partial_account_list_does_not_wait_for_an_unavailable_bucket() -> None:
+def test_partial_account_list_does_not_wait_for_an_unavailable_group_of_a_split_account() -> None:
     async def live(caller: Caller) -> None:
         began_s = caller.cluster.loop.time()
         page = await caller.ask(ListAccountsRequest(return_partial_success=True), ListAccountsResponse)
@@ -360,7 +360,7 @@ def test_account_read_omits_a_slow_groups_balance_that_misses_the_snapshot() -> 
     assert lived(TWO, "", live) == [True, False]
 
 
-def test_bucket_available_amount_counts_a_released_reservation_only_once() -> None:
+def test_per_group_available_balance_counts_a_released_reservation_only_once() -> None:
     async def live(caller: Caller) -> list[int]:
         call, moving = caller.cluster.wire.call, list[asyncio.Task[list[str]]]()
 
@@ -636,7 +636,7 @@ def test_lookup_returns_the_posted_transfer_not_a_conflict_if_its_group_is_slow(
 
 
 @pytest.mark.long
-def test_a_days_report_counts_no_move_between_buckets() -> None:
+def test_daily_report_excludes_internal_rebalancing_between_groups_of_a_split_account() -> None:
     beginning = "account poor limit=debits\nsplit poor\npost a poor 9 id=in\npost poor b 9 id=out"
     assert lived(TWO, beginning, lambda caller: caller.say("close 1\nday 1"))[-1].endswith(", 2 took effect")
 

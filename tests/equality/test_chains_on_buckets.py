@@ -56,7 +56,7 @@ def respond(lines: list[str], split: str = "split c", *, is_mirrored: bool = Fal
         f"{RELEASES[0]} + post c z 15 id=t2 flags=FORCE + {RELEASES[1]} + post c a 6 id=last",
     ],
 )
-def test_a_chain_gets_the_responses_of_an_account_that_is_not_split(chain: str, is_mirrored: bool) -> None:
+def test_linked_transfers_get_the_same_responses_on_split_and_unsplit_accounts(chain: str, is_mirrored: bool) -> None:
     reads = ["read c", "statement c", "chain last", "open 10"]
     reads += ["close 1", "sums c", "day 1"] if is_mirrored and "reserve" in chain else []
     lines = [chain, chain, chain.replace("id=last", "id=other"), *reads]
@@ -65,7 +65,9 @@ def test_a_chain_gets_the_responses_of_an_account_that_is_not_split(chain: str, 
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(("rival_amount", "outcome"), [(1, "POSTED"), (2, "INSUFFICIENT_FUNDS")])
-def test_a_payment_during_a_chain_refuses_it_only_if_too_little_is_left(rival_amount: int, outcome: str) -> None:
+def test_concurrent_payment_makes_linked_transfers_fail_only_if_funds_become_insufficient(
+    rival_amount: int, outcome: str
+) -> None:
     async def scenario(cluster: SplitCluster) -> str:
         async def pay() -> None:
             assert await cluster.send(f"post c z {rival_amount} id=rival", OTHER_ROUTER) == "POSTED"
@@ -77,7 +79,7 @@ def test_a_payment_during_a_chain_refuses_it_only_if_too_little_is_left(rival_am
 
 
 @pytest.mark.long
-def test_a_chain_that_is_posted_in_only_some_buckets_does_not_hide_money_from_a_recall() -> None:
+def test_split_account_can_spend_funds_of_a_chain_committed_on_only_some_groups() -> None:
     async def scenario(cluster: SplitCluster) -> str:
         cluster.crash_router_before(lambda call: call.has_step(Step.COMMIT, "r1") or call.has_step(Step.HOLD, "r1"))
         chain = asyncio.create_task(cluster.send(f"{RELEASES[0]} + {RELEASES[1]} + reserve c a 18 id=last"))
@@ -93,7 +95,7 @@ def test_a_chain_that_is_posted_in_only_some_buckets_does_not_hide_money_from_a_
 @pytest.mark.long
 @pytest.mark.parametrize("is_mirrored", [False, pytest.param(True, marks=pytest.mark.long)])
 @pytest.mark.parametrize(("creditor", "debt", "amount"), [("z", 10, 9), ("a", 5, 9), ("z", 5, 13), ("z", 5, 14)])
-def test_the_money_that_a_chain_frees_pays_a_debt_first(creditor, debt, amount, is_mirrored):
+def test_funds_released_within_a_chain_cover_an_overdraft_before_they_can_be_spent(creditor, debt, amount, is_mirrored):
     chain = f"{RELEASES[0]} + {RELEASES[1]} + post c z {amount} id=last"
     lines = [f"post c {creditor} {debt + 2} id=forced flags=FORCE", chain, chain, "read c"]
     assert respond(lines, is_mirrored=is_mirrored) == respond(lines, "", is_mirrored=is_mirrored)
@@ -109,14 +111,14 @@ def build_refunds(last_amount):
 
 
 @pytest.mark.parametrize(("last_amount", "outcome"), [(3, "POSTED"), (4, "INSUFFICIENT_FUNDS")])
-def test_a_chain_that_spends_in_two_negative_buckets_must_cover_both_debts(last_amount, outcome):
+def test_chain_debiting_two_overdrawn_groups_of_an_account_must_cover_both_overdrafts(last_amount, outcome):
     lines = [*SPENT_DEPOSITS, *DEBTS, build_refunds(last_amount), "read c"]
     responses = respond(lines)
     assert responses[-2].endswith(outcome)
     assert responses == respond(lines, "")
 
 
-def test_a_chain_is_planned_again_if_a_bucket_becomes_negative_after_its_plan():
+def test_chain_is_replanned_if_an_account_group_is_overdrawn_after_planning():
     async def scenario(cluster):
         async def overdraw():
             for line in DEBTS:
@@ -135,13 +137,13 @@ def test_the_legs_of_a_refused_chain_are_listed_in_their_order():
         assert re.findall(r"\b(?:r1|r2|back|last)\b", listing) == ["r1", "r2", "back", "last"][::order]
 
 
-def test_a_prepared_chain_with_moves_does_not_wait_for_the_mark_of_an_overdrawn_account():
+def test_prepared_chain_that_rebalances_an_overdrawn_split_account_is_not_blocked():
     chain = f"{RELEASES[1]} + {RELEASES[0]} + post c z 13 id=last"
     assert respond(["post c z 7 id=forced flags=FORCE", "wait 2", chain])[-1] == "POSTED, POSTED, POSTED"
 
 
 @pytest.mark.long
-def test_a_chain_waits_for_an_unavailable_debtor_and_is_then_refused():
+def test_chain_waits_for_an_unavailable_overdrawn_group_then_gets_insufficient_funds():
     chain = f"{RELEASES[0]} + {RELEASES[1]} + post c a 9 id=last"
 
     async def scenario(cluster):
@@ -153,7 +155,7 @@ def test_a_chain_waits_for_an_unavailable_debtor_and_is_then_refused():
     run_scenario(HOMES, HISTORY.format(split="split c") + "post c z 12 id=forced flags=FORCE", scenario)
 
 
-def test_a_chain_without_room_for_moves_gets_a_fault_only_if_it_depends_on_them(monkeypatch):
+def test_chain_at_the_leg_limit_fails_as_too_long_only_if_it_needs_rebalancing_legs(monkeypatch):
     for module in (plan, bucket_chains):
         monkeypatch.setattr(module, "CHAIN_LEGS_MAX", 3)
     chain = f"{RELEASES[0]} + {RELEASES[1]} + post c z 20 id=last"
@@ -164,7 +166,7 @@ def test_a_chain_without_room_for_moves_gets_a_fault_only_if_it_depends_on_them(
     assert funded.count("POSTED") == retry.count("POSTED replayed") == 3
 
 
-def test_only_one_bucket_needs_money_and_exactly_as_much_as_the_whole_account() -> None:
+def test_chain_rebalancing_plan_needs_funds_on_one_group_and_no_more_than_if_unsplit() -> None:
     rng = random.Random(1)
     for _ in range(2000):
         amounts = [rng.choice((-1, 1)) * rng.randint(1, 9) for _ in range(rng.randint(2, 6))]

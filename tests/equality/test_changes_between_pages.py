@@ -140,7 +140,7 @@ def test_a_list_of_holds_continues_after_a_hold_that_was_released(page_size: int
 
 
 @pytest.mark.long
-def test_the_open_list_continues_after_a_hold_that_was_released() -> None:
+def test_open_reservation_pagination_continues_after_a_listed_reservation_is_released() -> None:
     request = ListOpenRequest(groups=[0], page_size=2)
     listed = lived(
         FOUR_GROUPS, "account c", lambda caller: release_while_paging(caller, request, ListOpenResponse, "reservations")

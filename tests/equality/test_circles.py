@@ -73,7 +73,7 @@ def test_deadlock_between_chains_is_resolved_by_ending_one_chain(text, chains, w
     assert not any("reserved" in balance or "no answer" in balance for balance in answers[-chains:])
 
 
-def test_a_chain_makes_way_for_a_single_transfer_and_then_gets_its_real_refusal() -> None:
+def test_deadlocked_chain_yields_to_a_single_transfer_and_is_then_refused_not_aborted() -> None:
     history = """
     account pool limit=credits
     account ann

@@ -74,7 +74,7 @@ def forge_tokens(token):
 
 
 @pytest.mark.parametrize("token", ["kZGR" * 14_000, page_tokens.make_token((), (NESTED,))], ids=["random", "forged"])
-def test_a_deeply_nested_token_is_invalid(token):
+def test_deeply_nested_page_token_is_rejected_as_invalid(token):
     with pytest.raises(CallFailed, match="page_token is invalid"):
         page_tokens.read_token(token, ())
 

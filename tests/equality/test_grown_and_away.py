@@ -35,7 +35,7 @@ def has(one: Cluster, group: int, name: str) -> bool:
 
 
 @pytest.mark.long
-def test_reservation_on_a_bucket_commits_although_a_third_group_missed_the_split():
+def test_reservation_on_a_split_account_commits_although_a_third_group_missed_the_split():
     """That one cannot tell by itself that the account is at its old group again."""
     with cluster(1, LAYOUT) as one:
         player = Player(one)
@@ -53,7 +53,7 @@ def test_reservation_on_a_bucket_commits_although_a_third_group_missed_the_split
     assert answers == [line.right for line in read_lines(AFTER)]
 
 
-def test_expired_bucket_reservation_is_readable_while_the_home_group_is_down():
+def test_expired_reservation_of_a_split_account_is_readable_while_its_home_group_is_down():
     """But not one from before the split, of which the home may still hold the money."""
     lines = read_lines("""
     account shop

@@ -74,7 +74,7 @@ def test_closed_day_report_per_group_is_unchanged_after_resharding():
         one.loop.run_until_complete(live())
 
 
-def test_a_closed_day_has_the_same_lines_by_group_after_a_grown_cluster_is_restored():
+def test_closed_day_report_per_group_is_unchanged_after_resharding_and_restore():
     async def read_lines_by_group():
         report = await deployment.call("ReportDay", ReportDayRequest(date=DATE, groups=[0]), ReportDayResponse, CALL_S)
         return {day.group: list(day.lines) for day in report.groups if day.lines}

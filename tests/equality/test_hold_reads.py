@@ -108,7 +108,7 @@ def place(homes, grows=()):
 
 
 @pytest.mark.long
-def test_one_group_reports_the_adjusted_amounts():
+def test_single_group_reads_report_the_new_amounts_of_adjusted_reservations():
     results = read_on_one_group()
     assert [results[2, "tip2"][field] for field in AMOUNT_FIELDS] == [95, 0, 110, 0, 110, 0]
     assert [results[2, "void2"][field] for field in AMOUNT_FIELDS] == [40, 0, 4, 26, 30, 0]
@@ -129,11 +129,11 @@ def test_one_group_reports_the_adjusted_amounts():
     ],
     ids=str,
 )
-def test_lookups_lists_and_events_equal_those_of_one_group(layout):
+def test_reservation_lookups_lists_and_events_are_the_same_on_one_group_and_on_several(layout):
     assert lived(layout, FUNDING, read_after_each_stage) == read_on_one_group()
 
 
-def test_a_variable_leg_is_never_reported_with_its_requested_amount_while_groups_are_unavailable():
+def test_balancing_leg_lookup_never_reports_the_requested_amount_as_moved_during_an_outage():
     async def read_without_groups(caller):
         request = GetTransfersRequest(ids=[id_of("p2")])
         await caller.say("wait 1\naway 2")
@@ -156,7 +156,7 @@ def test_a_list_hides_an_adjustment_that_is_later_than_its_snapshot():
     assert (unsigned(hold.remaining), hold.HasField("adjusted_amount"), hold.adjusted_deadline) == (20, False, 0)
 
 
-def test_a_batch_reads_every_kind_of_transfer_in_one_job(monkeypatch):
+def test_batched_lookups_of_every_transfer_kind_equal_individual_lookups(monkeypatch):
     async def read_together_and_alone(caller):
         replica, responses = caller.cluster.nodes[0].replica, {}
         requests = [GetTransfersRequest(ids=[id_of(name), id_of("unknown")]) for name in NAMES]

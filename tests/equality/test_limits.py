@@ -210,7 +210,7 @@ def logged_versions(running: Cluster, group: int) -> set[int]:
 
 
 @pytest.mark.parametrize("layout", [TOGETHER, APART], ids=str)
-def test_an_exempt_transfer_is_logged_with_version_7_in_each_of_its_groups(layout: Layout) -> None:
+def test_velocity_limit_exempt_transfer_uses_log_format_7_on_each_of_its_groups(layout: Layout) -> None:
     async def story(running: Cluster, player: Player) -> None:
         await right(player, "account shop\naccount card most=5/5/-\npost card shop 1 id=t => POSTED")
         groups = {0} if layout is TOGETHER else {0, 1}
@@ -222,7 +222,7 @@ def test_an_exempt_transfer_is_logged_with_version_7_in_each_of_its_groups(layou
     live(layout, story)
 
 
-def test_an_exempt_transfer_waits_for_its_coordinators_upgrade_and_is_then_posted_once(
+def test_velocity_limit_exempt_transfer_waits_for_coordinator_upgrade_then_posts_once(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     close_gates(monkeypatch, 1)
@@ -241,7 +241,7 @@ def test_an_exempt_transfer_waits_for_its_coordinators_upgrade_and_is_then_poste
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("asked", [1000, 2**127, 2**128 - 1])
-def test_sweep_refused_by_another_group_verifies_without_a_journaled_amount(asked: int) -> None:
+def test_journal_verifies_after_another_group_refuses_a_balancing_transfer(asked: int) -> None:
     """It finds 30; what it asks for may fail by an earlier rule, as an overflow."""
 
     async def story(_: Cluster, player: Player) -> None:

@@ -80,7 +80,7 @@ REQUESTS_ON_A_CHAIN = {
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", REQUESTS_ON_A_CHAIN)
-def test_a_request_for_every_leg_of_a_chain_takes_proportional_work(name, monkeypatch):
+def test_work_for_a_request_on_every_leg_of_a_chain_grows_linearly_with_chain_length(name, monkeypatch):
     monkeypatch.setattr("router.posting.stored_outcomes.ROWS_MIN", 10)  # Both sizes must take the same path.
     original, request, separator, outcome = REQUESTS_ON_A_CHAIN[name]
 
@@ -94,7 +94,7 @@ def test_a_request_for_every_leg_of_a_chain_takes_proportional_work(name, monkey
 
 
 @pytest.mark.long
-def test_the_expiry_of_a_chain_takes_proportional_work():
+def test_work_to_expire_linked_reservations_grows_linearly_with_chain_length():
     async def scenario(cluster):
         await asyncio.sleep(3)
         assert not any(node.replica.machine.ledger_state.open_reservation_count for node in cluster.simulated.nodes)
@@ -141,7 +141,7 @@ def test_each_reservation_of_a_long_chain_returns_its_own_remainder_at_its_own_t
 
 
 @pytest.mark.long
-def test_steps_that_exceed_the_size_of_a_response_get_their_outcomes_from_retries(monkeypatch):
+def test_cross_group_outcomes_that_overflow_one_response_are_fetched_by_retries(monkeypatch):
     monkeypatch.setattr(stored_responses, "LONG_CHAIN_LEGS_PER_CALL_MAX", 20)
 
     async def scenario(cluster):

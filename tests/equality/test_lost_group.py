@@ -49,7 +49,7 @@ def play_across_restore(archive: Path, backed_up: str, partly_lost: str, resent:
     ["post a b 30 id=t", "reserve a b 30 id=t", "post a c 30 id=t + post c b 30 id=u"],
     ids=["post", "reservation", "chain"],
 )
-def test_a_payment_whose_refusal_was_lost_gets_an_outcome(tmp_path: Path, payment: str) -> None:
+def test_payment_whose_refusal_was_lost_in_a_restore_is_aborted_on_every_retry(tmp_path: Path, payment: str) -> None:
     accounts = "account a\naccount b frozen\naccount c\naccount d"
     later = "post a d 1 id=later"
     first, retry, survivor = play_across_restore(
@@ -65,7 +65,7 @@ def test_a_payment_whose_refusal_was_lost_gets_an_outcome(tmp_path: Path, paymen
     [(0, "b a", "a b", "closed"), (100, "a b", "b a", "overdraft=0")],
     ids=["closing", "lower overdraft"],
 )
-def test_an_update_of_a_split_account_is_dropped_with_the_payment_that_allowed_it(
+def test_restore_drops_a_split_account_update_that_depended_on_a_lost_payment(
     tmp_path: Path, overdraft: int, earlier: str, lost: str, change: str
 ) -> None:
     backed_up = f"account a limit=debits overdraft={overdraft}\naccount b\nsplit a\npost {earlier} 100 id=t1"
@@ -74,7 +74,9 @@ def test_an_update_of_a_split_account_is_dropped_with_the_payment_that_allowed_i
     assert play_across_restore(tmp_path, backed_up, requests, resent) == ["POSTED", "ACCOUNT_UPDATED"]
 
 
-def test_the_audit_finds_the_money_that_a_wrong_restore_locks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_audit_detects_funds_locked_in_a_closed_account_by_a_faulty_restore(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("engine.storage.archive.reader.read_encoded_marks", lambda _: b"")
     backed_up = "account a limit=debits\naccount b\nsplit a\npost b a 100 id=t1"
     partly_lost = "post a b 100 id=t2\nupdate a version=1 id=u closed"
@@ -82,7 +84,7 @@ def test_the_audit_finds_the_money_that_a_wrong_restore_locks(tmp_path: Path, mo
 
 
 @pytest.mark.parametrize("skew_s", [3, -3, 25])
-def test_no_restored_time_has_a_closing_without_the_last_payment(tmp_path, skew_s):
+def test_no_restore_point_contains_an_account_closure_without_its_last_payment(tmp_path, skew_s):
     async def scenario(running):
         nodes = running.simulated.nodes
         nodes[1].skew_s = skew_s

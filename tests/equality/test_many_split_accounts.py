@@ -18,7 +18,7 @@ PAID_IN_GROUP_1 = "\n".join(
 
 @pytest.mark.long
 @pytest.mark.parametrize("payee", ["bank", "far"])
-def test_a_chain_is_funded_refused_and_balanced_on_every_split_account(payee):
+def test_chain_debiting_many_split_accounts_is_posted_refused_or_swept_correctly(payee):
     async def scenario(cluster):
         async def collect(name, amounts, options=""):
             pairs = zip(SHOPS, amounts, strict=True)

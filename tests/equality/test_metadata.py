@@ -156,7 +156,7 @@ async def post_random_transfers(caller: Caller, rng: random.Random, prefix: str)
     ],
     ids=str,
 )
-def test_transfers_are_found_by_their_pairs(
+def test_transfer_search_by_metadata_returns_exactly_the_matching_transfers(
     monkeypatch: pytest.MonkeyPatch, layout: Layout, change: str, run_rows: int
 ) -> None:
     monkeypatch.setitem(Views.__init__.__kwdefaults__, "run_rows", run_rows)
@@ -183,7 +183,7 @@ def test_transfers_are_found_by_their_pairs(
     lived(layout, "", check)
 
 
-def test_pairs_with_the_same_hash_are_told_apart(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_metadata_search_distinguishes_key_value_pairs_whose_hashes_collide(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(text_index.xxhash, "xxh3_128_digest", lambda _: bytes(16))  # type: ignore[attr-defined]
 
     async def check(caller: Caller) -> None:
@@ -246,7 +246,7 @@ def test_the_credit_side_reports_a_transfer_while_its_coordinator_is_unavailable
 
 
 @pytest.mark.long
-def test_an_account_update_replaces_only_the_texts_that_it_names() -> None:
+def test_account_update_replaces_only_the_text_fields_that_it_sets() -> None:
     async def check(caller: Caller) -> None:
         account = Account(id=id_of("n"), ledger=1, reference_text="r", description="first", metadata={"x": "1"})
         assert await create(caller, account) == ["ACCOUNT_CREATED"]
@@ -276,7 +276,7 @@ def test_an_account_update_replaces_only_the_texts_that_it_names() -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize(("layout", "change"), [(THREE, "split b"), (TWO, "grow 0")], ids=str)
-def test_accounts_are_found_by_their_current_pairs(
+def test_account_search_by_metadata_matches_only_current_values(
     monkeypatch: pytest.MonkeyPatch, layout: Layout, change: str
 ) -> None:
     monkeypatch.setattr(account_texts, "INDEX_SEEKS_PER_PAGE_MAX", 4)

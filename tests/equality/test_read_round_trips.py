@@ -98,7 +98,7 @@ def bucket_balances(account: AccountAnswer) -> list[int]:
 @pytest.mark.long
 @slow_groups
 @bucket_options
-def test_a_quiet_account_takes_two_round_trips(slow_group: int, with_buckets: bool) -> None:
+def test_reading_an_idle_split_account_takes_two_round_trips(slow_group: int, with_buckets: bool) -> None:
     async def scenario(cluster: SplitCluster) -> None:
         reader = SlowGroupReader(cluster, slow_group)
         pool, payer = await reader.read("pool", "b", with_buckets=with_buckets)
@@ -110,7 +110,7 @@ def test_a_quiet_account_takes_two_round_trips(slow_group: int, with_buckets: bo
 
 @pytest.mark.long
 @bucket_options
-def test_a_router_with_an_outdated_split_map_takes_three_round_trips(with_buckets: bool) -> None:
+def test_split_account_read_takes_three_round_trips_if_the_router_missed_the_split(with_buckets: bool) -> None:
     async def scenario(cluster: SplitCluster) -> None:
         assert id_of("pool") not in cluster.buckets().map
         reader = SlowGroupReader(cluster, HOME)
@@ -121,7 +121,7 @@ def test_a_router_with_an_outdated_split_map_takes_three_round_trips(with_bucket
 
 
 @pytest.mark.long
-def test_a_request_may_mix_accounts_that_are_in_the_split_map_with_one_that_is_not() -> None:
+def test_one_read_returns_correct_balances_of_split_accounts_known_and_unknown_to_the_router() -> None:
     async def scenario(cluster: SplitCluster) -> None:
         await cluster.send("split b")
         assert await cluster.send("post c b 7 id=t") == "POSTED"
@@ -135,7 +135,7 @@ def test_a_request_may_mix_accounts_that_are_in_the_split_map_with_one_that_is_n
 
 @pytest.mark.long
 @bucket_options
-def test_the_first_payment_after_an_idle_period_costs_one_more_round_trip(with_buckets: bool) -> None:
+def test_split_account_read_takes_an_extra_round_trip_if_a_payment_ends_an_idle_period(with_buckets: bool) -> None:
     """The groups' times are then too old for a snapshot, so the read must choose a later time."""
 
     async def scenario(cluster: SplitCluster) -> None:
@@ -159,7 +159,7 @@ def test_the_first_payment_after_an_idle_period_costs_one_more_round_trip(with_b
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("is_lost", [True, False], ids=["lost", "rejected"])
-def test_the_check_for_a_quiet_account_cannot_spoil_a_slow_snapshot(is_lost: bool) -> None:
+def test_failed_idle_account_check_does_not_disturb_a_slow_snapshot_read(is_lost: bool) -> None:
     async def scenario(cluster: SplitCluster) -> None:
         reader, wire = SlowGroupReader(cluster, OTHER_GROUP), cluster.simulated.wire
         deliver, has_snapshot_started, spoiled_calls = wire.call, False, 0
@@ -184,7 +184,7 @@ def test_the_check_for_a_quiet_account_cannot_spoil_a_slow_snapshot(is_lost: boo
     run(scenario)
 
 
-def test_the_buckets_of_a_quiet_account_do_not_wait_for_a_slow_clock() -> None:
+def test_per_group_balance_read_of_an_idle_account_does_not_wait_for_a_lagging_clock() -> None:
     async def scenario(cluster: SplitCluster) -> None:
         simulated = cluster.simulated
         simulated.nodes[2].skew_s = -9.0
@@ -210,7 +210,9 @@ def test_the_buckets_of_a_quiet_account_do_not_wait_for_a_slow_clock() -> None:
         ("accounts 100", "pool posted 0/300, available 300", 3),
     ],
 )
-def test_round_trips_of_other_reads(slow_group: int, line: str, expected: str, round_trips: int) -> None:
+def test_each_read_type_takes_its_expected_round_trips_with_one_slow_group(
+    slow_group: int, line: str, expected: str, round_trips: int
+) -> None:
     async def scenario(cluster: SplitCluster) -> None:
         reader = SlowGroupReader(cluster, slow_group)
         assert (await cluster.send(line, OTHER_ROUTER)).endswith(expected)
@@ -221,7 +223,7 @@ def test_round_trips_of_other_reads(slow_group: int, line: str, expected: str, r
 
 @pytest.mark.long
 @slow_groups
-def test_money_that_moves_between_buckets_is_counted_once(slow_group: int) -> None:
+def test_balance_read_counts_funds_moving_between_groups_of_an_account_once(slow_group: int) -> None:
     async def scenario(cluster: SplitCluster) -> None:
         reader, loop, acknowledged_credits = SlowGroupReader(cluster, slow_group), cluster.simulated.loop, 300
 

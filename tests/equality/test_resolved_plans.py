@@ -61,7 +61,7 @@ def test_a_release_waits_for_the_chain_that_has_locked_its_reservation() -> None
 
 
 @pytest.mark.long
-def test_a_chain_of_one_reservation_is_planned_again_after_a_partial_commit() -> None:
+def test_linked_capture_is_replanned_after_a_concurrent_partial_capture_of_its_reservation() -> None:
     async def scenario(cluster: SplitCluster) -> list[str]:
         cluster.before(
             lambda call: call.has_step(Step.RESERVE, "c1"),
@@ -93,7 +93,7 @@ def test_a_partial_commit_does_not_abort_a_chain_that_ends_its_reservation(step:
     assert (response, rival_response) == ("POSTED, POSTED", "RESERVATION_ALREADY_COMMITTED" if has_locked else "POSTED")
 
 
-def test_a_partial_commit_that_overtakes_a_chain_of_several_coordinators_makes_it_plan_again() -> None:
+def test_chain_with_several_coordinators_is_replanned_after_a_concurrent_partial_capture() -> None:
     async def scenario(cluster: SplitCluster) -> list[str]:
         cluster.before(
             lambda call: call.has_step(Step.RESERVE, "c1"),
@@ -106,7 +106,7 @@ def test_a_partial_commit_that_overtakes_a_chain_of_several_coordinators_makes_i
 
 
 @pytest.mark.long
-def test_the_coordinators_of_the_originals_need_not_own_any_account_of_the_chain() -> None:
+def test_chain_can_capture_and_reverse_transfers_coordinated_by_otherwise_uninvolved_groups() -> None:
     history = f"""{HISTORY}
     post bank near 4 id=fee1 + post bank far 1 id=pay1
     reserve bank near 3 id=fee2 + post bank far 1 id=pay2
@@ -136,7 +136,7 @@ def test_the_coordinators_of_the_originals_need_not_own_any_account_of_the_chain
         ("commit buyer far all id=c1 of=h2 + post far near 3 id=c2", "BALANCING_IN_CHAIN"),
     ],
 )
-def test_nothing_is_logged_until_every_group_is_upgraded(
+def test_cross_group_chain_needing_precomputed_amounts_is_rejected_until_all_groups_upgrade(
     chain: str, reason: str, old_group: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario(cluster: SplitCluster) -> list[str]:
@@ -150,7 +150,7 @@ def test_nothing_is_logged_until_every_group_is_upgraded(
     assert afterwards == "POSTED, POSTED"
 
 
-def test_each_leg_is_published_once_in_the_journal_of_its_original() -> None:
+def test_linked_capture_or_release_is_published_once_by_the_group_of_its_reservation() -> None:
     chain = "release buyer near 0 id=c1 of=h1 + commit buyer far 6 id=c2 of=h2 + post buyer third 1 id=c3"
 
     async def scenario(cluster: SplitCluster) -> list[list[bytes]]:
@@ -170,7 +170,7 @@ def test_each_leg_is_published_once_in_the_journal_of_its_original() -> None:
 
 
 @pytest.mark.long
-def test_a_deadlock_on_locks_is_broken_although_their_groups_own_none_of_the_accounts() -> None:
+def test_deadlock_on_transfer_locks_is_resolved_on_groups_that_own_none_of_the_accounts() -> None:
     history = f"""{HISTORY}
     post bank near 4 id=p1 + post bank far 1 id=x1
     post bank near 4 id=p2 + post bank third 1 id=x2
@@ -209,7 +209,7 @@ def test_a_deadlock_on_locks_is_broken_although_their_groups_own_none_of_the_acc
     ],
     ids=["missing-leg-takes-all", "earlier-leg-takes-all", "several-coordinators"],
 )
-def test_a_missing_original_is_reported_on_its_own_leg(legs: str, split: str) -> None:
+def test_chain_reports_a_missing_referenced_transfer_on_the_leg_that_refers_to_it(legs: str, split: str) -> None:
     chain = f"{legs} + post bank third 1 id=c4"
 
     async def scenario(cluster: SplitCluster) -> list[str]:
@@ -222,7 +222,7 @@ def test_a_missing_original_is_reported_on_its_own_leg(legs: str, split: str) ->
 
 
 @pytest.mark.parametrize("retries_first", [False, True])
-def test_a_chain_has_one_outcome_if_its_original_arrives_just_before_the_refusal(retries_first: bool) -> None:
+def test_chain_has_one_outcome_if_its_missing_reservation_arrives_just_before_the_refusal(retries_first: bool) -> None:
     chain = "release buyer near 0 id=c1 of=h1 + commit bank far all id=c2 of=late"
 
     async def scenario(cluster: SplitCluster) -> list[str]:

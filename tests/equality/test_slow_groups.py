@@ -129,7 +129,7 @@ def test_insufficient_funds_is_decided_with_two_groups_of_different_latency(monk
     played(f"{SPREAD}slow 1 by=1.4\nslow 2 by=2.3", "post hot a 2000 id=out => INSUFFICIENT_FUNDS")
 
 
-def test_a_payment_does_not_wait_behind_the_recall_of_another_account(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_payment_does_not_wait_for_cross_group_rebalancing_of_another_account(monkeypatch: pytest.MonkeyPatch) -> None:
     """The refusal takes two round trips to the slow group, and the payment three. The caller waits for four."""
     monkeypatch.setattr(play, "CALL_S", 4 * 1.4)
 
@@ -155,7 +155,7 @@ def test_funds_moved_to_an_unresponsive_group_do_not_block_other_payments() -> N
 
 
 @pytest.mark.long
-def test_sweep_waits_for_funds_in_transit_between_buckets() -> None:
+def test_sweep_waits_for_funds_in_transit_between_groups_of_an_account() -> None:
     def moves_are_late(one: Cluster) -> None:
         call = one.wire.call
 
@@ -171,7 +171,7 @@ def test_sweep_waits_for_funds_in_transit_between_buckets() -> None:
 
 
 @pytest.mark.long
-def test_bucket_funding_backs_off_when_a_group_fails_immediately() -> None:
+def test_account_rebalancing_backs_off_when_calls_to_a_group_fail_immediately() -> None:
     rounds = list[Rounds]()
 
     def fails(one: Cluster) -> None:
@@ -193,7 +193,7 @@ def runs_maintenance(one: Cluster) -> None:
 
 
 @pytest.mark.long
-def test_overdrawn_bucket_in_a_slow_group_counts_against_available_funds() -> None:
+def test_overdraft_on_a_slow_group_counts_against_a_split_accounts_available_funds() -> None:
     before = f"{SPREAD}post hot a 1000 id=forced flags=FORCE\nslow 0 by=0.8"
     played(before, "post hot b 400 id=out => INSUFFICIENT_FUNDS")
 
@@ -241,7 +241,7 @@ def test_in_doubt_payment_waits_for_its_outcome_within_the_callers_deadline(besi
 
 
 @pytest.mark.long
-def test_funds_check_waits_for_slow_groups_if_the_fast_group_has_no_bucket_yet() -> None:
+def test_funds_check_waits_for_slow_groups_if_the_fast_group_missed_the_account_split() -> None:
     def lacks_it(one: Cluster) -> None:
         one.nodes[2].crash()
         one.loop.run_until_complete(Player(one).play_on(read_lines("split hot\nslow 0 by=0.8\nslow 1 by=0.8")))
@@ -368,7 +368,7 @@ def misses_the_split(one: Cluster) -> None:
     one.loop.run_until_complete(asyncio.sleep(0.5))
 
 
-def test_batch_order_is_preserved_when_a_transfer_waits_for_a_missing_bucket() -> None:
+def test_batch_order_is_preserved_when_a_transfer_waits_for_a_group_that_missed_a_split() -> None:
     played(
         "account hot\naccount c limit=debits\naccount d",
         "post hot c 10 id=salary ; post c d 10 id=rent => POSTED, POSTED",
@@ -396,7 +396,7 @@ def test_id_of_a_prepared_transfer_is_not_reusable_while_its_coordinator_is_down
         assert one.loop.run_until_complete(live(one))[1:] == ["posted 0/5", "posted 0/0"]
 
 
-def test_partly_completed_split_fails_with_logged_status_unknown() -> None:
+def test_partly_completed_account_split_reports_an_unknown_outcome() -> None:
     with cluster(1, LAYOUT) as one:
         one.loop.run_until_complete(Player(one).play(read_lines("account b")))
         made = AccountSplitter._create_bucket
@@ -463,7 +463,7 @@ def test_retry_after_a_split_waits_until_both_groups_apply_the_decision(before: 
         assert one.loop.run_until_complete(live(one)) == ["POSTED replayed", "POSTED"]
 
 
-def test_missing_bucket_is_created_while_another_accounts_home_group_is_down() -> None:
+def test_group_catches_up_on_an_account_split_while_another_accounts_home_group_is_down() -> None:
     played(
         "account hot\naccount b\naccount c\nsplit b",
         "away 1\npost c hot 5 id=x ; post c b 5 id=y => POSTED, POSTED\nback 1",

@@ -53,7 +53,7 @@ def test_a_batch_that_empties_a_split_account_keeps_its_order(seed: int) -> None
     assert "INSUFFICIENT_FUNDS" in outcomes
 
 
-def test_the_payments_of_a_payroll_share_their_rounds_of_funding() -> None:
+def test_payroll_batch_from_a_split_account_needs_at_most_four_rebalancing_rounds() -> None:
     batch = " ; ".join(f"post pool {USERS[number % len(USERS)]} 10 id=t{number}" for number in range(200))
     outcomes, rounds = post_batch(batch, 1000, is_split=True)
     assert outcomes.split(", ") == ["POSTED"] * 100 + ["INSUFFICIENT_FUNDS"] * 100

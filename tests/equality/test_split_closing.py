@@ -48,7 +48,7 @@ async def reserved_in_buckets(cluster: SplitCluster) -> int:
         ("", "post shop bank 70 id=a", 0),
     ],
 )
-def test_an_account_stays_open_if_its_money_leaves_the_home_during_the_closing(
+def test_split_account_stays_open_if_its_funds_move_between_groups_during_the_close(
     limit: str, payments: str, taker: int
 ) -> None:
     async def scenario(cluster: SplitCluster) -> None:
@@ -63,7 +63,7 @@ def test_an_account_stays_open_if_its_money_leaves_the_home_during_the_closing(
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("payment", ["reserve far shop 5 id=a", "post shop far 5 id=a flags=FORCE"])
-def test_a_reservation_or_debt_in_another_bucket_refuses_the_closing(payment: str) -> None:
+def test_account_close_is_refused_if_another_group_holds_a_reservation_or_overdraft(payment: str) -> None:
     history = f"{ACCOUNTS}account shop limit=debits\nsplit shop\n{payment}\n{FREEZE}"
     assert run_scenario(HOMES, history, lambda cluster: cluster.send(CLOSE)) == "ACCOUNT_NOT_EMPTY"
 
@@ -80,7 +80,7 @@ def test_a_refused_closing_keeps_its_outcome_and_the_emptied_account_can_be_clos
     run_scenario(HOMES, FUNDED, scenario)
 
 
-def test_a_router_that_crashes_during_a_closing_leaves_nothing_behind() -> None:
+def test_router_crash_while_closing_a_split_account_leaves_no_funds_reserved() -> None:
     async def scenario(cluster: SplitCluster) -> None:
         cluster.crash_router_before(is_update)
         assert NO_ANSWER in await cluster.send(CLOSE)
@@ -92,7 +92,7 @@ def test_a_router_that_crashes_during_a_closing_leaves_nothing_behind() -> None:
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("source", [0, 1])
-def test_a_group_can_be_added_during_a_closing(source: int) -> None:
+def test_adding_a_group_during_an_account_close_preserves_the_balance(source: int) -> None:
     async def scenario(cluster: SplitCluster) -> None:
         cluster.before(is_update, cluster.simulated.grow)
         assert await cluster.send_with_retries(CLOSE) == "ACCOUNT_NOT_EMPTY"
@@ -126,7 +126,7 @@ def test_a_refused_closing_changes_neither_the_account_nor_later_reports() -> No
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("overdraft", [100, 0])
-def test_an_empty_account_is_closed_although_its_overdraft_has_moved_to_another_bucket(overdraft: int) -> None:
+def test_empty_account_closes_although_its_overdraft_allowance_moved_to_another_group(overdraft: int) -> None:
     history = f"{ACCOUNTS}account shop limit=debits overdraft=100\nsplit shop\n{FREEZE} overdraft=100"
 
     async def scenario(cluster: SplitCluster) -> str:
@@ -145,7 +145,7 @@ EMPTY = f"{ACCOUNTS}account shop limit=debits\nsplit shop\nwait 11"
     ("update", "refusal"), [(CLOSE_AT_ONCE, "CREDIT_ACCOUNT_CLOSED"), (FREEZE, "CREDIT_ACCOUNT_FROZEN")]
 )
 @pytest.mark.parametrize("restarts", [False, True])
-def test_no_bucket_is_paid_after_the_home_has_an_update_that_its_router_did_not_copy(
+def test_account_update_blocks_credits_on_other_groups_if_router_crashes_before_copying_it(
     update: str, refusal: str, restarts: bool
 ) -> None:
     async def scenario(cluster: SplitCluster) -> str:
@@ -163,7 +163,7 @@ def test_no_bucket_is_paid_after_the_home_has_an_update_that_its_router_did_not_
     assert run_scenario(HOMES, EMPTY, scenario) == refusal
 
 
-def test_paused_buckets_resume_after_the_home_has_lost_a_closing() -> None:
+def test_split_account_accepts_payments_again_after_its_close_request_is_lost() -> None:
     async def scenario(cluster: SplitCluster) -> str:
         cluster.crash_router_before(lambda call: call.is_method("UpdateAccounts") and has_crashed.is_set())
         has_crashed, home = asyncio.Event(), cluster.simulated.nodes[HOMES["shop"]]
@@ -182,7 +182,7 @@ def test_paused_buckets_resume_after_the_home_has_lost_a_closing() -> None:
 
 
 @pytest.mark.long
-def test_a_freeze_stops_the_other_buckets_while_a_group_is_unavailable() -> None:
+def test_account_freeze_applies_on_reachable_groups_while_one_group_is_unavailable() -> None:
     async def scenario(cluster: SplitCluster) -> list[str]:
         cluster.simulated.be_late(2, math.inf)
         assert NO_ANSWER in await cluster.send(FREEZE)

@@ -36,7 +36,7 @@ PAYMENTS = {
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("form", PAYMENTS)
-def test_an_overdrawn_account_does_not_pay_next_to_a_funded_split_account(form):
+def test_overdrawn_split_account_cannot_pay_in_a_request_with_a_funded_split_account(form):
     async def scenario(cluster):
         cluster.simulated.be_late(0, math.inf)
         assert await cluster.send("post shop wallet 50 id=in") == "POSTED"
@@ -47,7 +47,7 @@ def test_an_overdrawn_account_does_not_pay_next_to_a_funded_split_account(form):
     run_scenario(HOMES, OVERDRAWN_IN_GROUP_0, scenario)
 
 
-def test_an_account_that_is_overdrawn_again_at_once_does_not_pay():
+def test_split_account_overdrawn_again_right_after_repayment_refuses_payments():
     async def scenario(cluster):
         assert await cluster.send("post bank wallet 110 id=repayment") == "POSTED"
         assert await cluster.send("post wallet shop 10 id=recalled") == "POSTED"
@@ -68,7 +68,7 @@ def test_an_account_that_is_overdrawn_again_at_once_does_not_pay():
     ],
     ids=["local", "combined request", "cross-group"],
 )
-def test_the_retry_of_a_forced_transfer_waits_until_the_debt_is_announced(forced, customer, monkeypatch):
+def test_forced_overdraft_retry_waits_until_other_groups_know_of_the_overdraft(forced, customer, monkeypatch):
     def handle_as_resent(replica, steps, *arguments, **_):
         record = steps.record() if isinstance(steps, SingleStep) else steps
         return handle_steps(replica, record, *arguments, check_stored_first=True)

@@ -17,7 +17,7 @@ def with_and_without(split: str) -> pytest.MarkDecorator:
 
 @pytest.mark.long
 @with_and_without("split fees")
-def test_a_full_refund_is_posted_although_another_payment_spends_from_its_bucket(split: str) -> None:
+def test_full_refund_from_a_split_account_posts_despite_a_concurrent_debit_on_its_group(split: str) -> None:
     history = f"""
     account user
     account shop
@@ -85,7 +85,7 @@ def test_two_payments_to_one_account_cannot_share_an_id_with_unique_ids(split: s
 
 @pytest.mark.quick_cases(1)
 @with_and_without("split pool")
-def test_a_batch_keeps_its_order_if_a_row_needs_money_from_another_bucket(split: str) -> None:
+def test_batch_keeps_its_order_if_a_transfer_needs_funds_from_another_group_of_the_account(split: str) -> None:
     history = f"""
     account bank
     account shop

@@ -53,7 +53,9 @@ LAYOUTS = {
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(("layout", "refill"), [("four groups", 25), ("four groups", 24), ("two groups", 500)])
 @pytest.mark.parametrize("name", REVERSALS)
-def test_a_full_reversal_uses_the_money_of_all_buckets(name: str, layout: str, refill: int) -> None:
+def test_full_reversal_via_a_stale_router_uses_funds_from_all_groups_of_the_account(
+    name: str, layout: str, refill: int
+) -> None:
     limit, original, payment, reversal = REVERSALS[name]
 
     async def scenario(cluster: SplitCluster) -> str:
@@ -102,12 +104,14 @@ def retry_after_crash(history: str, first: str, retry: str, refill: str = "") ->
         ("post user shop 1 id=t + post user loan 50 id=t2", "", "CHAIN_FAILED, CREDIT_LIMIT_EXCEEDED"),
     ],
 )
-def test_a_retry_under_the_new_map_ends_the_attempt_that_is_on_record(transfer: str, refill: str, outcome: str) -> None:
+def test_retry_after_an_account_split_finishes_the_transfer_left_by_a_crashed_router(
+    transfer: str, refill: str, outcome: str
+) -> None:
     assert retry_after_crash(LOAN, transfer, transfer, refill) == outcome
 
 
 @pytest.mark.long
-def test_a_retried_reversal_under_the_new_map_ends_the_attempt_that_is_on_record() -> None:
+def test_retry_after_an_account_split_finishes_the_reversal_left_by_a_crashed_router() -> None:
     history = f"""
     {ACCOUNTS}account loan limit=debits
     post user loan 30 id=in
@@ -120,7 +124,7 @@ def test_a_retried_reversal_under_the_new_map_ends_the_attempt_that_is_on_record
 
 @pytest.mark.long
 @pytest.mark.parametrize("amount", [1, 60])
-def test_a_conflicting_chain_ends_the_underfunded_attempt_that_has_its_id(amount: int) -> None:
+def test_chain_reusing_the_id_of_an_interrupted_underfunded_chain_gets_an_id_conflict(amount: int) -> None:
     chain = "post user loan {} id=t + post user loan 1 id=t2"
     response = retry_after_crash(LOAN, chain.format(50), chain.format(amount))
     assert response.startswith("ID_REUSED_WITH_DIFFERENT_AMOUNT")

@@ -27,7 +27,7 @@ def is_move_step(call: Call, step: Step) -> bool:
 
 @pytest.mark.long
 @pytest.mark.parametrize("step", [Step.RESERVE, Step.COMMIT])
-def test_a_leader_that_crashes_during_a_move_loses_no_money(step: Step) -> None:
+def test_leader_crash_while_rebalancing_a_split_account_loses_no_money(step: Step) -> None:
     async def scenario(cluster: SplitCluster) -> list[str]:
         node = cluster.simulated.nodes[1]
 
@@ -68,7 +68,7 @@ def test_groups_that_compete_for_the_same_money_pay_exactly_as_much_as_there_is(
 
 @pytest.mark.long
 @pytest.mark.parametrize("restarted_group", [None, 1, 2])
-def test_no_bucket_spends_money_that_a_forced_payment_has_taken(restarted_group: int | None) -> None:
+def test_no_group_of_an_account_spends_funds_consumed_by_a_forced_overdraft(restarted_group: int | None) -> None:
     async def scenario(cluster: SplitCluster) -> list[str]:
         assert await cluster.send("post pool b 130 id=forced flags=FORCE") == "POSTED"
         if restarted_group is not None:
@@ -87,7 +87,7 @@ def test_no_bucket_spends_money_that_a_forced_payment_has_taken(restarted_group:
 
 
 @pytest.mark.parametrize("stopped_group", [1, 2], ids=["the debtor is down", "the payer has a new leader"])
-def test_a_debt_is_not_forgotten_if_a_leader_is_lost(stopped_group: int) -> None:
+def test_overdrawn_split_account_still_refuses_payments_after_a_leader_failure(stopped_group: int) -> None:
     async def scenario(cluster: SplitCluster) -> list[str]:
         assert await cluster.send("post pool b 130 id=forced flags=FORCE") == "POSTED"
         node, batch = cluster.simulated.nodes[stopped_group], "post c pool 40 id=in ; post pool c 11 id=more"
@@ -102,7 +102,9 @@ def test_a_debt_is_not_forgotten_if_a_leader_is_lost(stopped_group: int) -> None
     assert run_scenario(HOMES, FUNDED, scenario) == ["POSTED", "INSUFFICIENT_FUNDS"]
 
 
-def test_during_an_upgrade_buckets_are_funded_and_nothing_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_split_account_rebalances_but_defers_insufficient_funds_during_an_upgrade(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     async def scenario(cluster: SplitCluster) -> None:
         with monkeypatch.context() as patch:
             patch.setattr(Recalls, "allows_marks", lambda _: False)
@@ -120,7 +122,7 @@ def test_during_an_upgrade_buckets_are_funded_and_nothing_is_refused(monkeypatch
 @pytest.mark.parametrize(
     ("rival_ticket", "has_marks", "is_busy"), [((1, 1), False, False), ((3, 1), False, True), ((1, 1), True, True)]
 )
-def test_of_two_judging_rounds_at_most_one_stays_exclusive(
+def test_only_one_of_two_concurrent_cross_group_funds_checks_keeps_exclusive_access(
     rival_ticket: tuple[int, int], has_marks: bool, is_busy: bool
 ) -> None:
     async def check() -> None:

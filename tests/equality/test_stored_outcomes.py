@@ -32,7 +32,9 @@ def repeat(transfer):
         ("post a2 b 5", {"post a2 b 5": "INSUFFICIENT_FUNDS replayed"}, True),
     ],
 )
-def test_only_ids_without_an_applied_transfer_need_drivers(first, outcomes, needs_drivers, monkeypatch):
+def test_router_starts_a_cross_group_transaction_only_for_ids_not_yet_applied(
+    first, outcomes, needs_drivers, monkeypatch
+):
     drivers, start = [], TransactionDriver.start
     for module in ("stored_outcomes", "dispatch"):
         monkeypatch.setattr(f"router.posting.{module}.ROWS_MIN", COUNT)

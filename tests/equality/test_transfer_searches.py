@@ -48,7 +48,7 @@ def delay_steps(caller: Caller, group: int) -> None:
 @pytest.mark.parametrize(
     "name", ["a-reference-finds-what-depends-on-it", "a-reference-is-inherited-after-accounts-move-or-split"]
 )
-def test_inherited_references_are_found_in_stored_runs_under_small_budgets(
+def test_search_finds_inherited_references_in_the_on_disk_index_under_small_scan_limits(
     monkeypatch: pytest.MonkeyPatch, name: str, walked_rows_max: int
 ) -> None:
     monkeypatch.setitem(Views.__init__.__kwdefaults__, "run_rows", 3)
@@ -70,7 +70,7 @@ def test_a_search_by_code_continues_after_pages_that_end_early(monkeypatch: pyte
 
 @pytest.mark.long
 @pytest.mark.parametrize("run_rows", [5, 1000], ids=["runs", "tail"])
-def test_a_reference_with_many_transfers_finds_only_their_reversals(
+def test_search_by_a_widely_shared_reference_returns_only_its_transfers_and_their_reversals(
     monkeypatch: pytest.MonkeyPatch, run_rows: int
 ) -> None:
     monkeypatch.setitem(Views.__init__.__kwdefaults__, "run_rows", run_rows)
@@ -103,14 +103,14 @@ def test_a_search_waits_for_a_leg_whose_decision_is_still_on_its_way(before: str
     assert lived(THREE, before, search_while_posting) - {(), ("p",)} == {("p", "x", "last")}
 
 
-def test_the_debit_side_reports_a_commit_while_the_credit_side_is_unavailable() -> None:
+def test_search_finds_a_capture_on_the_debit_group_while_the_credit_group_is_down() -> None:
     request = ListTransfersRequest(reference=id_of("r"), return_partial_success=True)
     history = "reserve a b 5 id=p ref=r\ncommit a b 5 id=x of=p\nwait 1\naway 1"
     page = lived(TWO, history, lambda caller: caller.ask(request, ListTransfersResponse))
     assert (list_names(page), page.missing) == (["p", "x"], [1])
 
 
-def test_a_text_reference_is_inherited_without_its_description_and_ignored_by_matching() -> None:
+def test_text_reference_is_inherited_without_the_description_and_ignored_by_reconciliation() -> None:
     fields = {"debit_account": id_of("a"), "credit_account": id_of("b"), "amount": uint128(5), "ledger": 1}
     transfers = [
         Transfer(id=id_of("p"), kind="TRANSFER_KIND_RESERVE", reference_text="März", description="Order", **fields),
@@ -136,7 +136,7 @@ def test_a_text_reference_is_inherited_without_its_description_and_ignored_by_ma
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("is_overtaken", [False, True], ids=["idle", "concurrent refund"])
-def test_a_refunded_commit_is_found_after_its_payee_has_moved(is_overtaken: bool) -> None:
+def test_search_finds_a_refunded_capture_after_its_payee_moves_to_a_new_group(is_overtaken: bool) -> None:
     async def search(caller: Caller) -> list[tuple[str, int]]:
         request = ListTransfersRequest(reference=id_of("r"))
         await caller.ask(ListTransfersRequest(account=id_of("h")), ListTransfersResponse)

@@ -108,7 +108,7 @@ def test_ids_stay_taken_after_groups_are_added_and_restarted(homes: dict[str, in
     ["post ann amy 1 id=t", "post ann cy 1 id=t", "post ann cy 1 id=t + post cy amy 1 id=u"],
     ids=["local", "cross-group", "chain"],
 )
-def test_a_router_that_does_not_know_the_setting_learns_it_before_it_posts(first: str) -> None:
+def test_stale_router_learns_that_global_id_uniqueness_is_enabled_before_it_posts(first: str) -> None:
     async def scenario(cluster: SplitCluster) -> list[str]:
         turn_on_setting(cluster)
         return await send_in_turn(cluster, [first, "post bob ben 1 id=t"])
@@ -119,7 +119,7 @@ def test_a_router_that_does_not_know_the_setting_learns_it_before_it_posts(first
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("batches", [["t", "v", "w"], ["tv", "w"]], ids=["alone", "in a batch"])
-def test_a_transfer_from_before_the_setting_keeps_its_outcome_if_another_claims_its_id(batches: list[str]) -> None:
+def test_transfer_predating_global_id_uniqueness_still_replays_after_its_id_is_reused(batches: list[str]) -> None:
     earlier = "post ann amy 1 id=t + post ann amy 1 id=u ; post ann cy 1 id=v ; post ann amy 1 id=w"
 
     async def scenario(cluster: SplitCluster) -> str:
@@ -132,7 +132,7 @@ def test_a_transfer_from_before_the_setting_keeps_its_outcome_if_another_claims_
     assert run_scenario(HOMES, f"{ACCOUNTS}\n{earlier}", scenario).split(", ") == ["POSTED replayed"] * 4
 
 
-def test_conflicts_with_a_transfer_from_before_the_setting_name_the_fields_of_that_transfer() -> None:
+def test_id_conflict_with_a_transfer_predating_global_uniqueness_names_the_differing_field() -> None:
     async def scenario(cluster: SplitCluster) -> list[str]:
         turn_on_setting(cluster)
         reuses = ["post ann cy 1 id=t", "post ann bob 1 id=t", "post ann amy 1 id=u + post cy shop 2 id=t"]
@@ -142,7 +142,7 @@ def test_conflicts_with_a_transfer_from_before_the_setting_name_the_fields_of_th
     assert responses == [OTHER_PAYER, OTHER_PAYER, "CHAIN_FAILED, ID_REUSED_WITH_DIFFERENT_AMOUNT"]
 
 
-def test_groups_reject_transfers_whose_ids_were_not_claimed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_groups_reject_transfers_that_skipped_the_global_id_uniqueness_check(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(PostHandlers, "needs_claims", False)  # The routers behave like those of an earlier release.
     runs = " ; ".join(f"post ann bob 1 id=r{number}" for number in range(20))
 
@@ -157,7 +157,7 @@ def test_groups_reject_transfers_whose_ids_were_not_claimed(monkeypatch: pytest.
 
 
 @pytest.mark.parametrize("is_shared", [False, True], ids=["one caller", "shared"])
-def test_a_transfer_waits_for_its_claim_group_and_holds_back_only_its_own_caller(is_shared: bool) -> None:
+def test_outage_of_the_group_checking_id_uniqueness_blocks_only_the_affected_caller(is_shared: bool) -> None:
     async def scenario(cluster: SplitCluster) -> None:
         ids = [find_id(cluster, group.__eq__) for group in (0, 2, 1)]
         line = " ; ".join(f"post ann amy 1 id={name}" for name in ids)
@@ -173,7 +173,7 @@ def test_a_transfer_waits_for_its_claim_group_and_holds_back_only_its_own_caller
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("unique_ids", [False, True])
-def test_routers_advertise_direct_posts_only_without_the_setting(unique_ids: bool) -> None:
+def test_routers_offer_direct_to_leader_posts_only_if_global_id_uniqueness_is_off(unique_ids: bool) -> None:
     async def scenario(cluster: SplitCluster) -> bool:
         directory = cluster.buckets()._directory
         directory.client(0).set_replica_addresses("a", ServedAt(api=cluster.simulated.nodes[0].address, callers="c:1"))

@@ -84,7 +84,7 @@ def test_concurrent_payments_are_refused_only_after_all_sources_are_empty(splits
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("retries", [True, False])
 @pytest.mark.parametrize("step", [Step.DECIDE, Step.COMMIT])
-def test_the_payment_of_a_killed_router_keeps_its_split(step: Step, retries: bool) -> None:
+def test_multi_source_payment_keeps_its_amount_per_source_after_a_router_crash(step: Step, retries: bool) -> None:
     payment = pay(("gift", "promo", "cash"), "near", 30, "p")
 
     async def scenario(cluster: SplitCluster) -> list[str]:
@@ -101,7 +101,7 @@ def test_the_payment_of_a_killed_router_keeps_its_split(step: Step, retries: boo
     assert run_scenario(HOMES, HISTORY, scenario) == ["POSTED, POSTED, POSTED", *balances]
 
 
-def test_the_unused_ids_of_a_payment_that_reuses_an_id_are_refused() -> None:
+def test_id_conflict_on_one_leg_also_consumes_the_ids_of_the_payments_other_legs() -> None:
     async def scenario(cluster: SplitCluster) -> list[str]:
         await cluster.send("post promo far 1 id=p0")
         return [await cluster.send(pay(SOURCES, "far", 30, "p")), await cluster.send("post cash far 1 id=p2")]
@@ -113,7 +113,7 @@ def test_the_unused_ids_of_a_payment_that_reuses_an_id_are_refused() -> None:
     ]
 
 
-def test_a_chain_whose_amounts_cross_between_groups_twice_gets_a_fault_and_keeps_its_ids() -> None:
+def test_chain_of_circular_cross_group_sweeps_is_rejected_and_leaves_its_ids_unused() -> None:
     sweeps = "post promo gift all id=a flags=BALANCING_DEBIT + post gift promo all id=b flags=BALANCING_DEBIT"
 
     async def scenario(cluster: SplitCluster) -> list[str]:
@@ -125,7 +125,7 @@ def test_a_chain_whose_amounts_cross_between_groups_twice_gets_a_fault_and_keeps
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("line", [pay(SOURCES, "near", 30, "p"), "reserve promo far 30 id=p flags=BALANCING_DEBIT"])
-def test_no_group_prepares_a_variable_leg_until_all_groups_are_upgraded(
+def test_no_group_prepares_a_variable_amount_transfer_until_all_groups_are_upgraded(
     line: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario(cluster: SplitCluster) -> list[str]:

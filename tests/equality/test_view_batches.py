@@ -134,7 +134,7 @@ def test_chains_that_are_read_together_keep_their_own_legs():
     lived(TWO, "post a h 1 id=v + post a b 1 id=w\npost a b 1 id=x + post a h 1 id=y + post a h 1 id=z", scenario)
 
 
-def test_reads_after_a_payment_need_no_save():
+def test_reads_see_a_new_payment_without_forcing_a_checkpoint():
     async def scenario(caller):
         await caller.say("post a b 5 id=t ref=r")
         with mock.patch.object(StateMachine, "save", side_effect=AssertionError):

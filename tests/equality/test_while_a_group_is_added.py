@@ -73,7 +73,9 @@ def test_freeze_is_acknowledged_only_after_a_newly_added_group_applies_it() -> N
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(("forgets", "outcome"), [(False, "POSTED"), (True, "ACCOUNT_IN_ANOTHER_GROUP")])
-def test_group_awaiting_a_cutover_prepares_nothing_the_source_would_refuse(forgets: bool, outcome: str) -> None:
+def test_new_group_prepares_no_transfer_during_resharding_that_the_old_owner_would_refuse(
+    forgets: bool, outcome: str
+) -> None:
     """A payment comes just before the cut, and its decision behind it. That its group forgets is a planted fault."""
     paying = list[asyncio.Future[list[str]]]()
 
@@ -130,7 +132,7 @@ def test_earlier_group_outage_does_not_lengthen_the_cutover_pause() -> None:
 
 
 @pytest.mark.long
-def test_home_bucket_left_missing_by_an_earlier_release_is_created() -> None:
+def test_account_split_left_incomplete_by_an_earlier_release_is_repaired_on_its_home_group() -> None:
     async def is_split_in_vain(one: Cluster) -> None:
         router = one.routers[0]
         directory, buckets = router.posting.directory, router.posting.buckets
@@ -271,7 +273,9 @@ def test_cutover_retry_with_different_slots_is_rejected() -> None:
             one.loop.run_until_complete(log_cutover(source, other, "an earlier leader"))
 
 
-def test_bucket_funding_continues_for_a_chain_that_a_cutover_waits_for(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_account_rebalancing_continues_for_a_chain_that_resharding_is_waiting_to_drain(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     in_vain = AsyncMock()
     monkeypatch.setattr(CrossGroupPause, "_adapt_drain_timeout", in_vain)
 

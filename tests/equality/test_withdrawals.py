@@ -39,7 +39,7 @@ def list_groups_with_version_17(cluster: SplitCluster) -> list[int]:
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("outdated_group", [0, 1], ids=["participant", "coordinator"])
-def test_a_group_logs_version_17_only_after_all_of_its_replicas_support_it(outdated_group: int) -> None:
+def test_group_writes_log_format_17_only_after_all_its_replicas_support_it(outdated_group: int) -> None:
     async def scenario(cluster: SplitCluster) -> None:
         log = cluster.simulated.logs[outdated_group]
         log.members, log.format_level = (*log.members, "old"), 0
@@ -53,7 +53,7 @@ def test_a_group_logs_version_17_only_after_all_of_its_replicas_support_it(outda
     run_scenario(HOMES, HISTORY, scenario)
 
 
-def test_a_group_does_not_log_version_17_while_a_backup_of_an_earlier_release_runs() -> None:
+def test_group_does_not_write_log_format_17_while_an_older_backup_tool_is_reading() -> None:
     async def scenario(cluster: SplitCluster) -> list[int]:
         replica = cluster.simulated.nodes[0].replica
         assert replica is not None
@@ -75,7 +75,7 @@ async def withdraw_and_crash(cluster: SplitCluster) -> None:
     )
 
 
-def test_a_retry_posts_a_chain_that_a_recovery_worker_has_withdrawn() -> None:
+def test_retry_posts_linked_transfers_whose_prepare_was_rolled_back_by_recovery() -> None:
     async def scenario(cluster: SplitCluster) -> list[str]:
         await withdraw_and_crash(cluster)
         return [await cluster.send(line, OTHER_ROUTER) for line in (CAPTURE, "read buyer")]
@@ -86,7 +86,7 @@ def test_a_retry_posts_a_chain_that_a_recovery_worker_has_withdrawn() -> None:
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("transfer", ["post far near 1", "post buyer near 1"], ids=["coordinated there", "local"])
 @pytest.mark.parametrize("leg_id", ["c1", "c2"])
-def test_no_other_transfer_takes_the_ids_of_a_withdrawn_prepare(transfer: str, leg_id: str) -> None:
+def test_transfer_ids_of_a_rolled_back_prepare_cannot_be_reused_by_another_transfer(transfer: str, leg_id: str) -> None:
     async def scenario(cluster: SplitCluster) -> list[str]:
         await withdraw_and_crash(cluster)
         response = await cluster.send(f"{transfer} id={leg_id}", OTHER_ROUTER)

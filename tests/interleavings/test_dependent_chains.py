@@ -52,7 +52,9 @@ SCRIPTS = {
 @pytest.mark.parametrize("split", ["", "split ann\nsplit bob"], ids=["plain", "split"])
 @pytest.mark.parametrize("action", ["stop", "kill", "restart"])
 @pytest.mark.parametrize("name", SCRIPTS)
-def test_every_response_matches_one_group(name: str, action: str, split: str) -> None:
+def test_interrupted_cross_group_chains_of_dependent_transfers_respond_like_a_single_group(
+    name: str, action: str, split: str
+) -> None:
     script = f"{ACCOUNTS}{split}{SCRIPTS[name].format(action=action)}read ann\nread bob"
     for verdict in sweep(parse_script(script), seed=1, allowed=()):
         assert verdict.violation is None, verdict.history.format()

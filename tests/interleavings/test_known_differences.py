@@ -12,7 +12,7 @@ EXAMPLES = Path(__file__).parent / "examples"
 REGRESSIONS = Path(__file__).parent / "regressions"
 
 
-def test_every_known_difference_still_occurs_in_its_example() -> None:
+def test_each_documented_deviation_from_single_group_behavior_is_still_reproducible() -> None:
     assert {path.stem for path in EXAMPLES.glob("*.txt")} == {known.name for known in KNOWN_DIFFERENCES}
     for known in KNOWN_DIFFERENCES:
         require_occurrence(known)
@@ -28,6 +28,6 @@ def require_occurrence(known: KnownDifference) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("path", sorted(REGRESSIONS.iterdir()), ids=lambda path: path.stem)
-def test_a_fixed_difference_does_not_return(path: Path) -> None:
+def test_fixed_deviations_from_single_group_behavior_do_not_regress(path: Path) -> None:
     for verdict in sweep(parse_script(path.read_text()), seed=1, allowed=()):
         assert verdict.violation is None, f"{verdict.violation}\n{verdict.history.format()}"

@@ -28,18 +28,18 @@ def history_of(*observations: Observation) -> History:
     return history
 
 
-def test_concurrent_requests_may_take_effect_in_either_order() -> None:
+def test_linearizability_checker_accepts_either_order_of_concurrent_requests() -> None:
     for response in ("POSTED", "INSUFFICIENT_FUNDS"):
         assert explain(history_of(DEPOSIT, ("post pool ann 5 id=out", 2, 4, response)), ()) == set()
 
 
-def test_a_request_must_see_the_requests_that_ended_before_it() -> None:
+def test_linearizability_checker_rejects_a_request_that_misses_an_earlier_completed_write() -> None:
     mismatch = explain(history_of(DEPOSIT, ("post pool ann 5 id=out", 4, 5, "INSUFFICIENT_FUNDS")), ())
     assert isinstance(mismatch, Mismatch)
     assert (str(mismatch.step), mismatch.expected) == ("post pool ann 5 id=out", "POSTED")
 
 
-def test_two_reads_during_one_write_cannot_go_back_in_time() -> None:
+def test_linearizability_checker_rejects_an_old_value_read_after_a_new_one() -> None:
     old, new = "posted 0/0, available 0", "posted 0/5, available 5"
     assert explain(history_of(DEPOSIT, ("read pool", 1, 1.5, old), ("read pool", 2, 2.5, new)), ()) == set()
     backwards = history_of(DEPOSIT, ("read pool", 1, 1.5, new), ("read pool", 2, 2.5, old))
@@ -58,7 +58,7 @@ def test_independent_transfers_of_a_batch_may_become_visible_in_any_order() -> N
     assert explain(history_of(deposits, ("read pool", 2, 3, "posted 0/4, available 4")), ()) == set()
 
 
-def test_a_known_difference_does_not_hide_a_later_fault() -> None:
+def test_linearizability_checker_still_reports_lost_money_after_a_tolerated_anomaly() -> None:
     refused: Observation = ("post pool ann 5 id=out", 4, 5, "INSUFFICIENT_FUNDS")
     allowed = (FALSE_REFUSAL,)
     assert explain(history_of(DEPOSIT, refused, ("read pool", 6, 7, "posted 0/5, available 5")), allowed) == {

@@ -14,11 +14,11 @@ from tests.support.seeds import seeds
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(3, 27, first=1))
-def test_every_interleaving_responds_like_one_group(seed: int) -> None:
+def test_every_interleaving_of_cross_group_requests_responds_like_a_single_group(seed: int) -> None:
     assert main(["--seeds", "1", "--seed", str(seed), "--jobs", "1"]) == 0
 
 
-def test_the_printed_history_of_a_run_reproduces_that_run() -> None:
+def test_history_printed_by_the_interleaving_checker_reproduces_the_same_execution() -> None:
     history = check(generate_scenario(1).at_call(2), 1).history
     assert any(request.interrupted_call for request in history.requests)
     assert parse_script(history.format()) == history.scenario
@@ -29,7 +29,7 @@ def test_the_printed_history_of_a_run_reproduces_that_run() -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", PLANTED_FAULTS)
-def test_a_past_fault_is_found_only_if_its_fix_is_reverted(name: str) -> None:
+def test_interleaving_checker_detects_a_past_bug_only_if_its_fix_is_reverted(name: str) -> None:
     scenario = parse_script((Path(__file__).parent / "planted" / f"{name}.txt").read_text())
     with plant(name):
         failure = next((verdict for verdict in sweep(scenario, 1) if verdict.violation), None)
@@ -40,7 +40,9 @@ def test_a_past_fault_is_found_only_if_its_fix_is_reverted(name: str) -> None:
 
 
 @pytest.mark.long
-def test_a_planted_fault_is_reported_with_a_minimal_history(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+def test_interleaving_checker_reports_an_injected_bug_with_a_minimal_history(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
     script = tmp_path / "closing.txt"
     script.write_text("""
         account pool home=0 limit=debits

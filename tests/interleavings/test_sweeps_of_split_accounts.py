@@ -42,12 +42,12 @@ def check(amount, order=("seller", "escrow"), limit="limit=debits", seller_home=
 @pytest.mark.parametrize("amount", ["all", 80])
 @pytest.mark.parametrize("order", [("seller", "escrow"), ("escrow", "seller")], ids="-".join)
 @pytest.mark.parametrize(("limit", "seller_home"), [("limit=debits", 0), ("limit=debits", 2), ("", 1)])
-def test_a_sweep_posts_whichever_account_was_split_first(amount, order, limit, seller_home):
+def test_linked_capture_and_sweep_post_regardless_of_which_account_was_split_first(amount, order, limit, seller_home):
     check(amount, order, limit, seller_home)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("amount", ["all", 80])
 @pytest.mark.parametrize("action", ["stop", "kill"])
-def test_an_interrupted_sweep_matches_one_group(amount, action):
+def test_interrupted_sweep_of_a_split_account_matches_the_single_group_model(amount, action):
     check(amount, interruption=f"! {action}\n& post escrow buyer 6 id=conflicting @other")

@@ -30,6 +30,6 @@ def test_only_one_transfer_posts_under_an_id(name: str, action: str) -> None:
         assert verdict.violation is None, verdict.history.format()
 
 
-def test_the_checker_finds_both_transfers_posted_without_the_setting() -> None:
+def test_checker_detects_a_double_posted_id_if_global_id_uniqueness_is_off() -> None:
     script = ACCOUNTS + SCRIPTS["local"].format(action="kill")
     assert any(verdict.violation for verdict in sweep(parse_script(script), seed=1, allowed=()))

@@ -54,7 +54,7 @@ def test_a_planted_fault_is_found(fault: Fault) -> None:
     assert found.trace
 
 
-def test_every_protocol_rule_has_an_injected_bug() -> None:
+def test_model_checker_has_an_injected_bug_for_every_cross_group_protocol_rule() -> None:
     assert {fault.rule for fault in planted()} - {""} == set(Rules._fields)
 
 
@@ -83,12 +83,12 @@ def test_cutover_rules_prevent_stale_placement_use_and_each_rule_is_necessary() 
 
 
 @pytest.mark.parametrize("reading", READINGS)
-def test_reading_all_buckets_twice_yields_a_correct_split_account_balance(reading: Callable[[Sum], str]) -> None:
+def test_reading_every_group_twice_yields_a_correct_split_account_balance(reading: Callable[[Sum], str]) -> None:
     assert not explore_sum(reading).violation
 
 
 @pytest.mark.parametrize("reading", FAULTY_READINGS)
-def test_model_checker_finds_violations_in_weaker_ways_to_sum_buckets(reading: Callable[[Sum], str]) -> None:
+def test_model_checker_finds_violations_in_weaker_ways_to_sum_a_split_balance(reading: Callable[[Sum], str]) -> None:
     found = explore_sum(reading)
     assert found.violation
     assert found.trace

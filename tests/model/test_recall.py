@@ -6,7 +6,7 @@ from tests.model.recall import RecallRules, explore_recall
 
 
 @pytest.mark.long
-def test_a_recall_refuses_only_if_the_whole_account_had_too_little() -> None:
+def test_rebalancing_protocol_refuses_a_payment_only_if_the_total_balance_is_insufficient() -> None:
     exploration = explore_recall(RecallRules())
     assert exploration.false_refusal is None
     assert exploration.refusals
@@ -14,5 +14,5 @@ def test_a_recall_refuses_only_if_the_whole_account_had_too_little() -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("rule", RecallRules._fields)
-def test_a_recall_without_one_of_its_rules_refuses_falsely(rule: str) -> None:
+def test_removing_any_rebalancing_protocol_rule_causes_a_false_insufficient_funds_refusal(rule: str) -> None:
     assert explore_recall(RecallRules()._replace(**{rule: False})).false_refusal is not None

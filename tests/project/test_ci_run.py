@@ -55,7 +55,7 @@ def run_ci(folder: Path, *responses: tuple[str, int], extra_seeds: tuple[str, in
     return Report(process.returncode, summary[1], flaky, (folder / "calls").read_text().splitlines()[1:])
 
 
-def test_a_clean_run_adds_up_both_targets_and_retries_nothing(tmp_path: Path) -> None:
+def test_ci_sums_quick_and_long_test_results_and_retries_nothing_if_all_pass(tmp_path: Path) -> None:
     report = run_ci(tmp_path, ("90 passed, 2 xfailed, 3 warnings in 3.21s", 0), LONG_TESTS_PASS)
     assert report == (0, "100 passed, 1 skipped, 2 xfailed", [], ["test", *LONG_CALLS])
 
@@ -72,19 +72,19 @@ def test_a_test_that_fails_twice_fails_the_run_and_is_not_flaky(tmp_path: Path) 
     assert report[:3] == (1, "1 failed, 100 passed, 1 flaky, 1 skipped", [FIRST])
 
 
-def test_a_later_successful_retry_does_not_clear_an_earlier_failure(tmp_path: Path) -> None:
+def test_ci_still_fails_if_only_a_later_suites_retry_succeeds(tmp_path: Path) -> None:
     quick = (f"FAILED {FIRST}\n1 failed, 90 passed in 3.21s", 2)
     long = (f"FAILED {SECOND}\n1 failed, 10 passed in 3.21s", 2)
     report = run_ci(tmp_path, quick, (f"FAILED {FIRST}\n1 failed in 0.50s", 2), long, ("2 passed in 0.50s", 0))
     assert report[:3] == (1, "1 failed, 100 passed, 1 flaky", [SECOND])
 
 
-def test_a_check_that_fails_twice_fails_the_run(tmp_path: Path) -> None:
+def test_ci_fails_if_a_static_check_fails_twice(tmp_path: Path) -> None:
     report = run_ci(tmp_path, ("Found 1 error.\n90 passed in 3.21s", 2), ("Found 1 error.", 2), LONG_TESTS_PASS)
     assert report == (1, "100 passed, 1 skipped, 1 error", [], ["test", "--keep-going check", *LONG_CALLS])
 
 
-def test_failures_stay_failures_if_the_retry_does_not_finish(tmp_path: Path) -> None:
+def test_ci_keeps_test_failures_if_their_retry_times_out(tmp_path: Path) -> None:
     report = run_ci(tmp_path, (TWO_FAILURES, 2), (".", 124), LONG_TESTS_PASS)
     assert report[:3] == (1, "1 failed, 100 passed, 1 skipped, 1 error", [])
 
@@ -98,12 +98,12 @@ def test_failures_stay_failures_if_the_retry_does_not_finish(tmp_path: Path) -> 
     ],
     ids=["setup failed", "timed out", "interrupted"],
 )
-def test_a_session_that_did_not_run_all_tests_fails_without_a_retry(tmp_path: Path, response: tuple[str, int]) -> None:
+def test_ci_fails_without_a_retry_if_pytest_did_not_run_all_tests(tmp_path: Path, response: tuple[str, int]) -> None:
     report = run_ci(tmp_path, response, LONG_TESTS_PASS)
     assert report == (1, "10 passed, 1 skipped, 1 error", [], ["test", *LONG_CALLS])
 
 
-def test_unreached_tests_fail_the_run_even_if_the_retry_passes(tmp_path: Path) -> None:
+def test_ci_fails_if_tests_were_never_started_even_if_the_retry_passes(tmp_path: Path) -> None:
     long = (f"FAILED {FIRST}\n1 failed, 5 passed, 7 unreached in 9.00s", 2)
     report = run_ci(tmp_path, ("90 passed in 3.21s", 0), long, ("1 passed in 0.50s", 0))
     assert report[:2] == (1, "95 passed, 1 flaky, 7 unreached, 1 error")
@@ -114,19 +114,21 @@ def test_ci_reports_unreached_tests_of_the_slowest_folders_without_failing(tmp_p
     assert report[:2] == (0, "105 passed, 7 unreached, 1 skipped")
 
 
-def test_seeds_that_the_search_did_not_try_are_not_counted(tmp_path: Path) -> None:
+def test_ci_summary_omits_random_seeds_that_were_not_tried(tmp_path: Path) -> None:
     seeds = ("5 passed, 7 unsampled in 9.00s", 0)
     report = run_ci(tmp_path, ("90 passed in 3.21s", 0), LONG_TESTS_PASS, extra_seeds=seeds)
     assert report[:2] == (0, "105 passed, 1 skipped")
 
 
-def test_the_search_is_skipped_shortly_before_the_deadline(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ci_skips_extra_random_seeds_shortly_before_its_deadline(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("DEADLINE_SECONDS", "500")
     report = run_ci(tmp_path, ("90 passed in 3.21s", 0), LONG_TESTS_PASS)
     assert report == (0, "100 passed, 1 skipped", [], ["test", "test-long", "test-long"])
 
 
-def test_extra_seeds_that_hang_fail_the_run(tmp_path: Path) -> None:
+def test_ci_fails_if_the_extra_random_seed_tests_hang(tmp_path: Path) -> None:
     report = run_ci(tmp_path, ("90 passed in 3.21s", 0), LONG_TESTS_PASS, extra_seeds=("...", 124))
     assert report[:2] == (1, "100 passed, 1 skipped, 1 error")
 
@@ -141,7 +143,7 @@ def test_extra_seeds_that_hang_fail_the_run(tmp_path: Path) -> None:
     ],
     ids=["compiled", "broken", "late", "shallow clone"],
 )
-def test_the_long_tests_get_the_previous_release_or_the_reason_is_printed(
+def test_ci_builds_the_previous_release_for_upgrade_tests_or_prints_why_not(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, launcher: str | None, deadline_s: int, exit_code: int, message: str
 ) -> None:
     monkeypatch.setenv("DEADLINE_SECONDS", str(deadline_s))

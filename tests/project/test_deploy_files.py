@@ -83,7 +83,7 @@ def test_each_group_has_a_disruption_budget_of_one_and_is_spread_across_zones() 
         assert spread["labelSelector"] == one["spec"]["selector"]
 
 
-def test_only_evictions_restart_replicas() -> None:
+def test_kubernetes_statefulsets_use_on_delete_instead_of_rolling_updates() -> None:
     """A rolling update of parallel pods deletes a healthy pod even while another one is down."""
     for statefulset in resources("StatefulSet"):
         assert statefulset["spec"]["updateStrategy"] == {"type": "OnDelete"}
@@ -105,7 +105,7 @@ def secure_variant(name: str) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("name", ["group-0.yaml", "routers.yaml", "gateways.yaml"])
-def test_the_secure_variant_has_no_probe_that_needs_plain_text(name: str) -> None:
+def test_kubernetes_tls_manifests_have_no_plaintext_grpc_probe(name: str) -> None:
     workload = secure_variant(name)
     kubernetes_validate.validate(workload, KUBERNETES, strict=True)
     (container,) = workload["spec"]["template"]["spec"]["containers"]
@@ -113,7 +113,7 @@ def test_the_secure_variant_has_no_probe_that_needs_plain_text(name: str) -> Non
     assert probes and not any("grpc" in probe for probe in probes)
 
 
-def test_the_secure_variant_still_waits_until_a_replica_has_caught_up() -> None:
+def test_kubernetes_tls_readiness_probe_waits_until_the_replica_has_caught_up() -> None:
     (container,) = secure_variant("group-0.yaml")["spec"]["template"]["spec"]["containers"]
     _, _, name, *arguments = shlex.split(container["readinessProbe"]["exec"]["command"][-1])
     command = posting_engine.get_command(click.Context(posting_engine, **posting_engine.context_settings), name)
@@ -164,7 +164,7 @@ def test_systemd_and_kubernetes_both_define_a_continuous_backup_service() -> Non
     assert "RestartSec=60" in unit, "it must leave time to make room"
 
 
-def test_the_gateways_use_the_routers_service_and_accept_the_name_of_their_own() -> None:
+def test_kubernetes_gateway_targets_the_router_service_and_accepts_its_own_service_host_name() -> None:
     (container,) = next(item for item in resources("Deployment") if item["metadata"]["name"] == "gateways")["spec"][
         "template"
     ]["spec"]["containers"]

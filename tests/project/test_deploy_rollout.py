@@ -28,11 +28,11 @@ def roll_out(folder: Path, pods: list[str], *options: str, timeout_s: int = 60) 
     return result.returncode, json.loads(state_path.read_text())["evicted"]
 
 
-def test_only_outdated_replicas_are_restarted(tmp_path: Path) -> None:
+def test_kubernetes_rollout_restarts_only_outdated_replicas(tmp_path: Path) -> None:
     assert roll_out(tmp_path, ["old ready", "new ready", "old ready"]) == (0, [0, 2])
 
 
-def test_every_replica_is_restarted_on_request(tmp_path: Path) -> None:
+def test_kubernetes_rollout_with_the_all_flag_restarts_every_replica(tmp_path: Path) -> None:
     assert roll_out(tmp_path, ["new ready"] * 3, "--all") == (0, [0, 1, 2])
 
 
@@ -44,13 +44,13 @@ def test_no_healthy_replica_is_restarted_while_another_stays_down(tmp_path: Path
     assert roll_out(tmp_path, ["new down", "old ready", "old ready"], timeout_s=0) == (1, [])
 
 
-def test_a_reversible_rollout_pins_the_formats_before_the_first_restart(tmp_path: Path) -> None:
+def test_reversible_rollout_locks_the_old_data_formats_before_the_first_restart(tmp_path: Path) -> None:
     assert roll_out(tmp_path, ["old ready"] * 3, "--reversible") == (0, ["--reversible --no-restart", 0, 1, 2])
 
 
-def test_a_reversible_rollout_restarts_nothing_if_the_pin_fails(tmp_path: Path) -> None:
+def test_reversible_rollout_restarts_nothing_if_locking_the_old_data_formats_fails(tmp_path: Path) -> None:
     assert roll_out(tmp_path, ["old ready", "old down"], "--reversible") == (1, [])
 
 
-def test_finalizing_restarts_nothing(tmp_path: Path) -> None:
+def test_finalizing_a_kubernetes_rollout_restarts_no_replica(tmp_path: Path) -> None:
     assert roll_out(tmp_path, ["old ready"] * 3, "--finalize") == (0, ["--finalize"])

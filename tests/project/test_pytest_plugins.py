@@ -38,7 +38,7 @@ def run_pytest(tmp_path):
     return run
 
 
-def test_cases_beyond_the_quick_cases_are_long(run_pytest):
+def test_pytest_plugin_marks_parametrized_cases_beyond_the_quick_quota_as_long(run_pytest):
     run_pytest("-m", "long", summary="7 passed, 2 deselected")
 
 
@@ -47,12 +47,12 @@ def test_a_test_that_misses_the_deadline_fails_the_run(run_pytest):
     assert "UNREACHED tests in test_sample.py" in output
 
 
-def test_a_future_deadline_leaves_no_test_unreached(run_pytest):
+def test_pytest_plugin_runs_every_test_if_the_deadline_is_far_away(run_pytest):
     assert "UNREACHED" not in run_pytest(f"--deadline={2**40}", summary="9 passed")
 
 
 @pytest.mark.long
-def test_a_search_prints_its_seeds_in_a_repeatable_order(run_pytest):
+def test_pytest_random_seed_search_prints_its_seeds_in_a_reproducible_order(run_pytest):
     outputs = (run_pytest("--search=600", f"--search-order={order}", summary="9 passed") for order in "aab")
     first, repeated, other = (re.search(r"SEARCHED \S+::test_random (.*)", output)[1].split() for output in outputs)
     assert first == repeated != other
@@ -60,12 +60,12 @@ def test_a_search_prints_its_seeds_in_a_repeatable_order(run_pytest):
 
 
 @pytest.mark.long
-def test_a_search_that_runs_out_of_time_passes(run_pytest):
+def test_pytest_random_seed_search_passes_if_its_time_budget_runs_out(run_pytest):
     assert "SEARCHED" not in run_pytest("-n1", "--search=0", summary="9 unsampled")
 
 
 @pytest.mark.long
-def test_all_durations_are_recorded_and_only_quick_tests_are_called_expensive(run_pytest, tmp_path):
+def test_pytest_plugin_records_all_durations_and_flags_slow_tests_only_in_the_quick_suite(run_pytest, tmp_path):
     (tmp_path / "conftest.py").write_text("from tests.support import durations\ndurations.QUICK_TEST_CPU_S_MAX = -1")
     output = run_pytest("-n1", f"--record-durations={tmp_path / 'durations.tsv'}", summary="9 passed")
     _, *rows = (line.split("\t") for line in (tmp_path / "durations.tsv").read_text().splitlines())

@@ -62,7 +62,7 @@ def test_every_module_has_a_docstring() -> None:
     assert not [name for name, tree in trees().items() if not ast.get_docstring(tree)]
 
 
-def test_functions_are_short() -> None:
+def test_no_source_function_exceeds_the_statement_limit() -> None:
     long = [
         f"{name}: {function.name} has {count_statements(function)} statements"
         for name, tree in trees().items()

@@ -132,7 +132,7 @@ async def open_sender(stack: AsyncExitStack, bank: Bank, *, is_blocking: bool) -
 
 
 @pytest.mark.parametrize("seed", range(4))
-async def test_concurrent_calls_end_as_each_would_alone(bank: Bank, seed: int) -> None:
+async def test_coalesced_concurrent_calls_get_the_same_results_as_when_sent_alone(bank: Bank, seed: int) -> None:
     rng = random.Random(seed)
     calls = [random_call(rng, bank) for _ in range(CALLS)]
     async with AsyncExitStack() as stack:

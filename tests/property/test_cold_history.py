@@ -184,7 +184,7 @@ SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 4)
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", SEEDS)
-def test_local_transfers_need_only_the_chunks_that_the_leader_thawed(seed: int) -> None:
+def test_replica_applies_single_group_transfers_without_reading_cold_storage(seed: int) -> None:
     with scratch_folder() as folder, ExitStack() as stack:
         pair = ReplicaPair(stack, folder, 0, seed)
         for record in make_records(seed, 80, rows_max=6):
@@ -195,7 +195,9 @@ def test_local_transfers_need_only_the_chunks_that_the_leader_thawed(seed: int) 
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", [1, 2])
-def test_steps_and_runs_need_only_the_chunks_that_the_leader_thawed(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_replica_applies_cross_group_transfers_without_reading_cold_storage(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(compact_block, "SAVED_BYTES_MIN", 0)
     with scratch_folder() as folder, ExitStack() as stack:
         pairs = [ReplicaPair(stack, folder / str(group), group, seed) for group in range(GROUPS + 1)]
@@ -215,7 +217,7 @@ def test_steps_and_runs_need_only_the_chunks_that_the_leader_thawed(seed: int, m
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(4))
-def test_withdrawals_need_only_the_chunks_that_the_leader_thawed(seed: int) -> None:
+def test_replica_applies_prepare_rollbacks_without_reading_cold_storage(seed: int) -> None:
     with scratch_folder() as folder, ExitStack() as stack:
         twins = StoredTwins(folder / "source", ROOMY, Random(seed))
         stack.callback(twins.release)

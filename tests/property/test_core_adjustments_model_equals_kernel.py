@@ -43,12 +43,12 @@ def run_history(random: Random) -> Iterator[str]:
                 yield f"{role} moved the deadline"
 
 
-def test_every_effect_and_refusal_of_an_adjustment_is_the_same_in_both() -> None:
+def test_kernel_matches_the_reference_model_on_every_reservation_adjustment_outcome() -> None:
     require_all(SITUATIONS, play(SEEDS, run_history))
 
 
 @pytest.mark.long
-def test_many_histories_with_adjustments_are_the_same_in_both() -> None:
+def test_kernel_matches_the_reference_model_on_many_reservation_adjustment_histories() -> None:
     assert few_of(SITUATIONS, play(range(200), run_history))
 
 

@@ -67,7 +67,7 @@ class Bank:
         assert self.twins.apply_unchecked([command], time_ns(time)) == [Outcome.ACCOUNT_UPDATED]
 
 
-def test_an_exempt_transfer_skips_limits_is_not_counted_and_needs_the_balance() -> None:
+def test_velocity_exempt_transfer_bypasses_limits_is_not_counted_but_still_needs_funds() -> None:
     bank = Bank((10, 10, 10))
     assert bank.post("01-05T10", 50, flags=Flag.LIMIT_EXEMPT) == Outcome.POSTED
     assert bank.paid("01-05T11", "01-05T12") == [True, False]
@@ -75,7 +75,7 @@ def test_an_exempt_transfer_skips_limits_is_not_counted_and_needs_the_balance() 
     assert bank.post("01-05T14", 40, flags=Flag.LIMIT_EXEMPT) == Outcome.POSTED
 
 
-def test_reversing_an_exempt_transfer_frees_no_allowance() -> None:
+def test_reversing_a_velocity_exempt_transfer_does_not_restore_the_daily_limit() -> None:
     bank = Bank(DAY_LIMIT)
     assert bank.paid("01-05T10") == [True]
     assert bank.post("01-05T11", 5, flags=Flag.LIMIT_EXEMPT) == Outcome.POSTED
@@ -87,7 +87,7 @@ def test_reversing_an_exempt_transfer_frees_no_allowance() -> None:
     ("zone_number", "has_default", "counts_calendar_days"),
     [(BERLIN, False, True), (0, True, True), (0, False, False), (SELECT_BUSINESS_DAYS, True, False)],
 )
-def test_weekends_and_month_ends_follow_the_accounts_zone(
+def test_velocity_limit_periods_follow_the_accounts_time_zone_on_weekends_and_month_ends(
     zone_number: int, has_default: bool, counts_calendar_days: bool
 ) -> None:
     saturday, sunday = "01-23T10", "01-24T19"
@@ -106,34 +106,34 @@ def test_weekends_and_month_ends_follow_the_accounts_zone(
     ],
     ids=["day of 23 hours", "day of 25 hours", "February"],
 )
-def test_a_period_ends_at_local_midnight(
+def test_velocity_limit_period_resets_at_local_midnight(
     limits: tuple[int | None, ...], zone_number: int, times: tuple[str, ...]
 ) -> None:
     assert Bank(limits, zone_number).paid(*times) == [True, False, True]
 
 
-def test_an_existing_limit_keeps_business_days_when_a_default_zone_is_set_and_its_amount_changes() -> None:
+def test_existing_velocity_limit_keeps_business_days_after_a_default_time_zone_is_set() -> None:
     bank = Bank((None, 20, None))
     bank.twins.change(zone("Europe/Berlin", is_default=True), time_ns("01-02"))
     bank.update("01-03", DAY_LIMIT)
     assert bank.paid("01-23T10", "01-24T19") == [True, False]
 
 
-def test_a_change_of_zone_keeps_the_sum_and_moves_the_end_of_the_day() -> None:
+def test_changing_the_velocity_limit_time_zone_keeps_the_usage_and_moves_the_daily_reset() -> None:
     bank = Bank(DAY_LIMIT)
     assert bank.paid("01-23T10") == [True]
     bank.update("01-23T11", zone_number=BERLIN)
     assert bank.paid("01-23T22:59", "01-23T23:00") == [False, True]
 
 
-def test_a_new_business_calendar_does_not_move_calendar_days() -> None:
+def test_business_calendar_change_does_not_affect_calendar_day_velocity_limits() -> None:
     bank = Bank(DAY_LIMIT, NEW_YORK)
     assert bank.paid("01-05T10") == [True]
     bank.twins.change(DayEnds(((0, 12 * 3600),)), time_ns("01-05T11"))
     assert bank.paid("01-05T13", "01-06T05") == [False, True]
 
 
-def test_zone_numbers_are_stable_and_bounded() -> None:
+def test_time_zone_table_keeps_its_indexes_stable_and_its_size_bounded() -> None:
     zones: LimitZones = ()
     for number in range(1, ZONES_MAX + 2):
         zones = with_zone(zones, LimitZone(str(number), DayEnds(()), is_default=number in (2, 5)))
@@ -142,7 +142,7 @@ def test_zone_numbers_are_stable_and_bounded() -> None:
     assert (default_zone(zones), zones[4].midnights) == (5, DayEnds(((0, 1),)))
 
 
-def test_a_command_holds_any_zone_number_with_the_largest_limits() -> None:
+def test_account_command_round_trips_any_time_zone_index_with_the_largest_velocity_limits() -> None:
     limits = [10**14 - 1, NO_LIMIT, None, 0, 17 * 10**37, 10**14 - 1]
     for number in range(SELECT_BUSINESS_DAYS + 1):
         command = with_limits(Event(CARD, Kind.CREATE_ACCOUNT), limits, number)
@@ -167,7 +167,7 @@ class ZonedLives(ZonedHistory, HistoryOfLives):
 
 @pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("seed", seeds(4, 60))
-def test_random_histories_are_the_same_in_model_and_kernel(seed: int) -> None:
+def test_kernel_matches_the_model_on_histories_with_limit_time_zones_and_exemptions(seed: int) -> None:
     random, twins = Random(seed), Twins()
     history = random.choice((ZonedHistory, ZonedLives))(random, twins.model)
 

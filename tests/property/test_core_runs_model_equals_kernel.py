@@ -62,16 +62,16 @@ def play_in_storage(random: Random) -> set[str]:
     return twins.covered
 
 
-def test_every_reason_to_accept_or_skip_is_reached_and_the_same_in_both() -> None:
+def test_kernel_matches_the_model_on_every_accept_or_skip_reason_in_cross_group_batches() -> None:
     require_all(SITUATIONS, play(SEEDS, play_in_memory))
 
 
-def test_a_store_that_restarts_has_the_models_rows_balances_responses_and_callers() -> None:
+def test_restarted_store_matches_the_reference_model_on_cross_group_batch_histories() -> None:
     require_all(STORAGE_SITUATIONS, play(STORAGE_SEEDS, play_in_storage))
 
 
 @pytest.mark.long
-def test_kernel_matches_the_model_on_many_histories_with_runs_and_settlements() -> None:
+def test_kernel_matches_the_model_on_many_histories_of_batched_cross_group_transfers() -> None:
     at_length(SITUATIONS, play_in_memory, SEEDS)
 
 
@@ -81,5 +81,5 @@ def test_model_and_kernel_agree_on_extra_seeds(seeds: range) -> None:
 
 
 @pytest.mark.long
-def test_many_histories_are_the_same_in_a_store() -> None:
+def test_on_disk_store_matches_the_model_on_many_cross_group_batch_histories() -> None:
     require_all(STORAGE_SITUATIONS, play(range(100), play_in_storage))

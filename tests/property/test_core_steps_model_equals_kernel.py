@@ -67,7 +67,7 @@ def lives(random: Random) -> Counter[str]:
     return run_step_history(random, RECORDS_OF_LIVES, HistoryOfLives).events
 
 
-def test_kernel_matches_the_model_on_every_step_status_and_refusal() -> None:
+def test_kernel_matches_the_model_on_every_two_phase_commit_status_and_refusal() -> None:
     require_all(HAPPENINGS, play(SEEDS, history))
 
 

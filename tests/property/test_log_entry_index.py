@@ -36,7 +36,7 @@ class PlainLog:
 
 
 @given(STEPS)
-def test_index_and_cache_agree_with_a_plain_list(steps: list[tuple[str, int, int]]) -> None:
+def test_log_entry_index_and_record_cache_behave_like_a_plain_list(steps: list[tuple[str, int, int]]) -> None:
     plain, index, cache = PlainLog(), EntryIndex(5, 1, chunk_entries=3), RecordCache(bytes_max=60)
     evicted_to = 0
     for step, number, length in steps:

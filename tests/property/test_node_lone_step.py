@@ -28,7 +28,7 @@ NO_CHANGE = (0, 0)
     time_ns=st.integers(0, (1 << 64) - 1),
     altered=st.lists(st.tuples(st.integers(0, 128 + 88 - 1), st.integers(1, 255)), max_size=1),
 )
-def test_single_step_fast_path_logs_the_same_record_as_the_batch_path(
+def test_fast_path_for_one_cross_group_transfer_logs_the_same_record_as_the_batch_path(
     step: Step, sides: tuple[int, int], amount: int, flags: Flag, time_ns: int, altered: list[tuple[int, int]]
 ) -> None:
     words, groups = as_words(row(amount=amount, flags=flags)), np.array([sides], np.uint16)
@@ -55,7 +55,7 @@ def test_single_step_fast_path_logs_the_same_record_as_the_batch_path(
     assert [field.tobytes() for field in again[:4]] == [field.tobytes() for field in found[:4]] and again.compact
 
 
-def test_single_step_parser_declines_a_record_with_several_transfers() -> None:
+def test_cross_group_fast_path_parser_declines_a_request_with_several_transfers() -> None:
     words, sides = as_words(row() + row("t2", kind=Kind.RESERVE)), np.array([[0, 1], [0, 1]], np.uint16)
     record = build_batched_steps(words, sides, batched_digests(words, sides), Step.DECIDE)
     assert parse_single_step(words.tobytes(), encode_steps(record), GROUP, SingleTransferValidator()) is None

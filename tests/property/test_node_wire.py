@@ -94,7 +94,7 @@ def test_packed_response_round_trips(items: int, faulty: set[int], index: int, g
     assert [(at.group, at.log_index) for at in response.log_indexes] == ([(group, index)] if index else [])
 
 
-def test_typed_response_omits_the_position_of_an_unstored_result() -> None:
+def test_protobuf_response_omits_the_journal_position_of_a_result_that_was_not_stored() -> None:
     results = np.zeros(2, RESULT_DTYPE)
     results["outcome"] = [1, 14]
     results["position"] = [0, NO_POSITION]

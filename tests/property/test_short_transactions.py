@@ -30,7 +30,7 @@ def compare_responses(machine, steps, positions):
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_every_stored_leg_gets_the_same_response_from_both_readers(tmp_path, seed):
+def test_vectorized_and_one_by_one_reads_of_stored_transaction_states_agree(tmp_path, seed):
     random = Random(seed)
     twins = StoredTwins(tmp_path / "data", ROOMY, copy(random))
     try:

@@ -194,11 +194,13 @@ def test_insufficient_funds_proof_is_sound(seed: int, side: Drawn) -> None:
 
 
 @pytest.mark.long
-def test_some_funds_proofs_give_the_exact_available_amount() -> None:
+def test_split_account_funds_check_sometimes_proves_the_exact_available_amount() -> None:
     assert sum(check_proofs(seed, Drawn.DEBIT) for seed in range(SEEDS // 4)) > 0
 
 
-def test_soundness_check_detects_proofs_that_ignore_returned_amounts(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_soundness_check_detects_insufficient_funds_proofs_that_ignore_released_amounts(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(LedgerRules, "add_returned_amount", lambda *_: None)
     with pytest.raises(AssertionError, match="was proven to be at most"):
         for seed in range(SEEDS):

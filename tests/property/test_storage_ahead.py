@@ -51,7 +51,7 @@ def test_preloading_records_changes_no_response_or_stored_state(seed: int) -> No
         assert np.array_equal(careful.ledger_state.open_reservations(), plain.ledger_state.open_reservations())
 
 
-def test_id_filter_is_updated_by_apply_but_not_by_preload() -> None:
+def test_transfer_id_filter_is_updated_when_a_log_record_is_applied_not_when_prefetched() -> None:
     records = make_records(7, 20)
     with scratch_folder() as scratch, opened(scratch / "a", ROOMY) as machine:
         segment = machine._ids._filter._current

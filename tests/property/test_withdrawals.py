@@ -92,6 +92,6 @@ def play_history(seed: int) -> Counter[str]:
 @pytest.mark.parametrize(
     "seeds", [range(92, 94), pytest.param(range(60, 85), marks=pytest.mark.long)], ids=["few", "many"]
 )
-def test_random_histories_with_withdrawals_are_the_same_everywhere(seeds: range) -> None:
+def test_model_kernel_and_store_agree_on_random_histories_with_rolled_back_prepares(seeds: range) -> None:
     events = sum(map(play_history, seeds), Counter[str]())
     assert [situation for situation in SITUATIONS if not events[situation]] == []

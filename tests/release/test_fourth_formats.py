@@ -29,7 +29,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return target / "folder"
 
 
-def test_the_archive_holds_the_new_records_steps_and_texts(folder: Path) -> None:
+def test_fourth_release_backup_fixture_contains_the_record_formats_added_in_that_release(folder: Path) -> None:
     archive = folder / "archive"
     manifest = read_manifest(archive)
     assert manifest.refers_to_cold_storage
@@ -43,7 +43,7 @@ def test_the_archive_holds_the_new_records_steps_and_texts(folder: Path) -> None
     assert {text[0] for payload in payloads for _, text in decode_texts(payload)} >= {4, 5, 6, 7}
 
 
-def test_the_stores_have_dropped_history_and_a_compact_block(folder: Path) -> None:
+def test_fourth_release_fixture_contains_cold_storage_history_and_a_compact_journal_block(folder: Path) -> None:
     compact_count = 0
     for path in folder.glob("group-*/a/store"):
         with Store(path) as store, store.environment.begin(db=store.environment.open_db(DATABASE)) as transaction:
@@ -53,7 +53,9 @@ def test_the_stores_have_dropped_history_and_a_compact_block(folder: Path) -> No
 
 
 @pytest.mark.parametrize("group", [0, 1])
-def test_the_log_replays_to_the_state_hash_of_that_release(folder: Path, tmp_path: Path, group: int) -> None:
+def test_fourth_release_log_replays_to_the_state_hash_that_release_stored(
+    folder: Path, tmp_path: Path, group: int
+) -> None:
     replica = folder / f"group-{group}" / "a"
     with (
         open_folder(tmp_path, FolderIdentity("0" * 32, group, "a")) as new_folder,

@@ -66,20 +66,20 @@ def test_resharding_regression_seeds_pass(seed, grows):
 
 
 @pytest.mark.long
-def test_runs_reserve_decide_skip_and_settle_transfers_without_breaking_an_invariant():
+def test_simulation_covers_every_phase_of_batched_cross_group_transfers_and_invariants_hold():
     story = run_seed(RUNS_SEED, 1.0, Shape(focus="runs"))
     assert [event for event in RUN_EVENTS if not story.run_counts[event]] == []
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(1, 10, first=2))
-def test_no_invariant_is_broken_while_one_group_does_not_accept_runs(seed):
+def test_invariants_hold_while_one_group_does_not_yet_support_batched_cross_group_records(seed):
     story = run_seed(seed, 1.0, Shape(focus="runs", is_upgrading=True))
     assert story.told and story.run_counts["records of runs"]
 
 
 @pytest.mark.long
-def test_single_transfers_take_the_short_paths_and_are_handed_over(monkeypatch):
+def test_simulation_exercises_the_single_transfer_fast_paths_and_their_fallback(monkeypatch):
     calls = Counter()
 
     def count(owner, name):

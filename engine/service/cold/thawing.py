@@ -131,7 +131,7 @@ class ThawingBatcher(Batcher):
         """Let the replicas drop all cold blocks and thawed chunks, after the requests that may rely on them.
 
         Without the wait, a retry could find its row hot, stay in the queue, and be applied after the row was dropped
-        (`test_a_release_waits_for_a_request_that_was_checked_before_the_move`). Raises `CallFailed`.
+        (`test_local_copy_of_archived_history_is_kept_until_an_in_flight_retry_is_logged`). Raises `CallFailed`.
         """
         state, term = self._machine.store.cold.state, self._replicated_log.status().term
         self._releasing_through, earlier_requests = state.last_thaw_index, set(self._requests)

@@ -200,7 +200,7 @@ class Recalls:
     def record_reading(self, accounts: list[bytes]) -> None:
         """Record which debts a reading makes another group forget, so that a new debt is announced again.
 
-        Runs on the apply thread (`test_an_account_that_is_overdrawn_again_at_once_does_not_pay`).
+        Runs on the apply thread (`test_split_account_overdrawn_again_right_after_repayment_refuses_payments`).
         """
         if self.rounds is not None and (owing_accounts := self.rounds.owing_accounts.intersection(accounts)):
             self._reported_solvent |= owing_accounts - self._select_owing(list(owing_accounts))

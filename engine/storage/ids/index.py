@@ -295,7 +295,7 @@ class IdempotencyIndex:
         self.stored_runs.mark_old_before(self._first_segment_generation)
         self._ranges.forget_ceilings()
         # The generation that starts now does not count, because its first batch was registered before this rotation.
-        # See `test_every_id_is_found_while_it_leaves_the_filter`.
+        # See `test_idempotency_index_finds_every_id_while_ids_age_out_of_the_bloom_filter`.
         self._segment_keys, self._first_segment_generation = 0, self.stored_runs.generation + 1
 
     def _add_block_claims(self, block: Block) -> None:

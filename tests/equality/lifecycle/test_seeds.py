@@ -43,7 +43,7 @@ def test_every_response_and_event_matches_the_model(seed):
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", PLANTED_FAULTS)
-def test_a_seed_finds_the_planted_fault(name):
+def test_randomized_model_checker_detects_each_injected_bug_with_known_seeds(name):
     report, seeds = FINDING_SEEDS[name]
     with plant(name):
         # A fault that needs a certain timing gets further runs of the same histories, with other message delays.
@@ -53,7 +53,7 @@ def test_a_seed_finds_the_planted_fault(name):
 
 
 @pytest.mark.long
-def test_generated_batches_are_settled_and_skipped_in_runs(monkeypatch):
+def test_model_checker_seeds_cover_settled_and_skipped_transfers_of_cross_group_batches(monkeypatch):
     counts = Counter()
 
     def count_runs(_cluster, _process, _machine, committed, results):
@@ -69,13 +69,13 @@ def test_generated_batches_are_settled_and_skipped_in_runs(monkeypatch):
     pytest.fail(f"the seeds do not exercise runs: {counts}")
 
 
-def test_a_printed_history_can_be_parsed():
+def test_model_checker_history_round_trips_through_its_text_format():
     for history in map(generate_history, range(1, 6)):
         assert parse_history(str(history)) == history
 
 
 @pytest.mark.long
-def test_a_violation_is_minimized(tmp_path, capsys):
+def test_model_checker_shrinks_a_failing_history_to_the_relevant_operations(tmp_path, capsys):
     script = tmp_path / "script.txt"
     lines = [
         "groups 1",
@@ -91,7 +91,7 @@ def test_a_violation_is_minimized(tmp_path, capsys):
 
 
 @pytest.mark.long
-def test_a_conflict_with_another_coordinator_has_no_event():
+def test_transfer_id_conflict_between_two_coordinator_groups_emits_no_event():
     script = """
         groups 3
         account a home=0

@@ -10,7 +10,7 @@ from tests.support.paths import ROOT
 
 
 @pytest.mark.long
-def test_a_short_run_reports_throughput_and_added_latency() -> None:
+def test_gateway_benchmark_reports_throughput_and_added_latency() -> None:
     command = [sys.executable, "-m", "bench.gateway", "--replicas", "1", "--seconds", "0.3", "--posts", "20"]
     result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=600, check=False)
     assert result.returncode == 0, result.stderr

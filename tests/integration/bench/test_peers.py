@@ -53,7 +53,7 @@ def test_hot_workload_always_credits_and_never_debits_the_hot_account() -> None:
 
 
 @pytest.mark.parametrize("parity", [0, 1])
-def test_a_mix_can_stay_within_or_cross_between_alternating_groups(parity: int) -> None:
+def test_benchmark_workload_can_generate_only_same_group_or_only_cross_group_transfers(parity: int) -> None:
     words = transfers(MIXES["alone"]._replace(index_parity=parity), 500)
     index_of = {account.tobytes(): index for index, account in enumerate(ACCOUNTS)}
     distances = [index_of[row[2:4].tobytes()] - index_of[row[4:6].tobytes()] for row in words]

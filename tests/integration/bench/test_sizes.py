@@ -7,7 +7,7 @@ from postingengine import Client
 
 
 @pytest.mark.long
-def test_every_kind_of_request_gets_its_expected_response(posting_engine):
+def test_size_benchmark_gets_the_expected_response_for_every_request_type(posting_engine):
     with Client(posting_engine.address, timeout_s=60) as client:
         fixture = Fixture(client, 11, 60, split=lambda _: None)
         for kind in KINDS.values():

@@ -24,7 +24,7 @@ OLD, NEW, DOWN = {"version": "1"}, {"version": "2", "format_level": FORMAT_LEVEL
 
 
 @pytest.mark.long
-async def test_the_pin_survives_a_restart_and_refuses_new_behavior_until_it_is_finalized(tmp_path, monkeypatch):
+async def test_reversible_upgrade_blocks_new_features_across_restarts_until_finalized(tmp_path, monkeypatch):
     async def read_pins():
         return [
             group["pinned_format_level"] for group in json.loads(await cluster.command("describe", "--json"))["groups"]
@@ -80,7 +80,7 @@ def serve(description, *, has_level_7=True):
     )
 
 
-def test_an_upgrade_becomes_reversible_only_while_every_group_is_still_held_back():
+def test_upgrade_can_be_made_reversible_only_while_every_group_still_writes_old_formats():
     assert choose_pin_level(serve(describe([NEW, OLD], [OLD]))) == LEVEL_7
     assert choose_pin_level(serve(describe([NEW], [OLD], pinned=[0]))) == LEVEL_7
     with pytest.raises(EngineStopped, match="group 0 is already upgraded"):
@@ -91,7 +91,7 @@ def test_an_upgrade_becomes_reversible_only_while_every_group_is_still_held_back
         choose_pin_level(serve(describe([OLD], [DOWN])))
 
 
-def test_a_group_that_missed_the_pin_stops_the_upgrade_and_is_reported():
+def test_reversible_upgrade_stops_if_a_group_does_not_confirm_keeping_the_old_formats():
     description = describe([OLD], [OLD], pinned=[0])
     assert "group 1 is not pinned" in describe_pin(description)
     with pytest.raises(EngineStopped, match="group 1 has not confirmed that it will keep the old data formats"):
@@ -104,13 +104,13 @@ def test_an_unfinished_upgrade_is_not_finalized(replica, problem):
         list_finalizable_pins(serve(describe([NEW, NEW, replica], pinned=[0])), "2")
 
 
-def test_a_later_release_is_rolled_back_only_if_it_is_pinned():
+def test_rollback_is_allowed_only_if_the_newer_release_kept_the_old_data_formats():
     later = {"version": "2", "format_level": FORMAT_LEVEL + 1}
     assert "may be unable to read that replica's data" in check_upgrade(describe([later]), "2").refused[0]
     assert not check_upgrade(describe([later], pinned=[0]), "1").refused
 
 
 @pytest.mark.parametrize(("name", "role"), [("relay", Role.READ), (f"{PIN_PREFIX}7", Role.OPERATE)])
-def test_only_operators_may_change_a_pin(name, role):
+def test_only_operators_may_change_the_pinned_data_format_version(name, role):
     requirement = ROLE_REQUIREMENTS["/postingengine.v1.PostingService/KeepPlace"]
     assert requirement.for_request(KeepPlaceRequest(subscription=name).SerializeToString()).accepted_roles == (role,)

@@ -149,7 +149,9 @@ async def test_a_client_that_reuses_an_id_in_another_group_gets_a_conflict(tmp_p
 
 @pytest.mark.long
 @both_clients
-async def test_an_underfunded_bucket_is_funded_through_the_router(tmp_path: Path, client_type: Any) -> None:
+async def test_direct_post_falls_back_to_the_router_if_the_account_needs_funds_from_other_groups(
+    tmp_path: Path, client_type: Any
+) -> None:
     async with session(tmp_path, client_type) as current:
         (bank, _, fees), (abroad, _, _) = current.accounts
         await current.cluster.split(fees)

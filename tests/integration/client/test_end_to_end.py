@@ -54,7 +54,7 @@ def test_engine_fixture_starts_with_eur_and_usd_ledgers(posting_engine: Engine, 
     assert client.ledgers()[posting_engine.ledger("USD")].code == "USD"
 
 
-def test_ids_near_returns_distinct_new_account_ids(client: Client) -> None:
+def test_generating_ids_colocated_with_an_account_returns_distinct_new_ids(client: Client) -> None:
     (alice,) = accounts(client, AccountFlag.NONE)
     assert len({alice.bytes, *client.ids_near(alice, 3)}) == 4
 

@@ -15,7 +15,7 @@ def create_account_in(client: Client, group: int, flags: AccountFlag) -> UUID:
 
 
 @pytest.mark.long
-def test_the_event_of_a_locking_leg_matches_its_result_and_its_cursor_resumes() -> None:
+def test_event_published_by_another_group_matches_its_transfer_result_and_its_cursor_resumes() -> None:
     with Engine(groups=3) as engine, engine.client() as client:
         buyer = create_account_in(client, 0, AccountFlag.NONE)
         escrow, seller = (

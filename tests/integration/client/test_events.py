@@ -312,7 +312,9 @@ async def test_events_with_a_wait_limit_raise_if_balances_are_unavailable(
         await events.aclose()
 
 
-def test_an_adjustment_reports_the_new_total_and_the_change(client: Client, pair: tuple[uuid.UUID, uuid.UUID]) -> None:
+def test_reservation_adjustment_event_reports_the_new_total_and_the_delta(
+    client: Client, pair: tuple[uuid.UUID, uuid.UUID]
+) -> None:
     wallet, bank = pair
     since_ns = client.post(bank, wallet, 100, ledger=1).timestamp
     reservation = client.reserve(wallet, bank, 30, ledger=1)

@@ -82,7 +82,7 @@ def test_transfers_are_found_by_account_and_reference(client: Client, shop: uuid
     assert [one.moved for one in client.find_transfers(reference=INVOICE, to_time=since)] == [1, 2, 3]
 
 
-def test_each_search_page_reports_its_read_point(client: Client, shop: uuid.UUID) -> None:
+def test_each_search_page_reports_the_log_index_it_was_read_at(client: Client, shop: uuid.UUID) -> None:
     before = client.balance(shop).read_at.log_index
     pages = list(client.transfer_pages(account=shop, page_transfers=4))
     assert [len(page) for page in pages] == [4, 4, 2]
@@ -91,7 +91,9 @@ def test_each_search_page_reports_its_read_point(client: Client, shop: uuid.UUID
     assert told == pages[0][:1] and read.stale_ms is not None
 
 
-def test_another_client_resumes_after_any_page(posting_engine: Engine, client: Client, shop: uuid.UUID) -> None:
+def test_search_cursor_of_any_page_can_be_resumed_by_another_client(
+    posting_engine: Engine, client: Client, shop: uuid.UUID
+) -> None:
     ids = [new_id() for _ in range(5)]
     client.create_accounts([Account(id, 1, reference=ids[0]) for id in ids]).results()
     searches: list[Callable[[Client, str], Iterator[Page[Any]]]] = [
@@ -233,7 +235,7 @@ def test_unknown_search_filter_raises_a_type_error(client: Client, shop: uuid.UU
         next(client.find_accounts(code=7))  # type: ignore[call-arg]
 
 
-def test_a_single_code_in_place_of_a_list_is_explained(client: Client) -> None:
+def test_search_rejects_a_scalar_codes_filter_with_a_hint_to_use_a_list(client: Client) -> None:
     for search in (client.find_transfers, client.find_accounts):
         with pytest.raises(ValueError, match=r"codes must be a list, such as \[7\]; got 210"):
             next(search(codes=210))  # type: ignore[arg-type]

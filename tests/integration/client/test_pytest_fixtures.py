@@ -33,11 +33,11 @@ def run_pytest(folder: Path, setting: str, *options: str) -> str:
 
 
 @pytest.mark.long
-def test_the_setting_chooses_the_groups_unless_a_test_has_its_own_number(tmp_path: Path) -> None:
+def test_pytest_fixture_takes_its_group_count_from_config_unless_the_test_overrides_it(tmp_path: Path) -> None:
     assert "2 passed" in run_pytest(tmp_path, "2")
 
 
 @pytest.mark.long
-def test_the_option_overrides_the_setting_and_an_invalid_number_is_explained(tmp_path: Path) -> None:
+def test_pytest_group_count_flag_overrides_config_and_rejects_an_invalid_number(tmp_path: Path) -> None:
     output = run_pytest(tmp_path, "2", "--posting-engine-groups", "0", "-k", "configured")
     assert "number of groups must be a whole number from 1; got '0'" in output

@@ -100,7 +100,7 @@ def test_cli_commands_options_and_defaults_stay_backward_compatible(seen_then: A
         ]
 
 
-def test_http_callers_find_each_route_and_parameter() -> None:
+def test_http_api_keeps_every_previously_released_route_and_parameter() -> None:
     routes = describe_http_routes(build_document(OPERATIONS, needs_tokens=False))
     for route, parameters in RELEASES["fourth"]["http"].items():
         assert set(parameters) <= set(routes[route]), route

@@ -49,7 +49,7 @@ def short_steps(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
 @pytest.mark.parametrize(
     ("path", "is_secure"), [("short", False), ("short", True), ("general", False), ("mixed", False)]
 )
-async def test_card_payments_get_the_same_results_on_every_path(
+async def test_card_payments_get_the_same_results_with_and_without_the_single_transfer_fast_path(
     tmp_path: Path, short_steps: Counter[str], path: str, is_secure: bool
 ) -> None:
     switch = {"short": short_path.ALWAYS, "general": short_path.NEVER, "mixed": short_path.RandomSwitch(1)}[path]
@@ -91,7 +91,9 @@ async def test_a_single_post_with_metadata_is_refused_while_a_replica_is_outdate
 
 @pytest.mark.long
 @pytest.mark.parametrize("payee_group", [0, 1], ids=["directly to the leader", "between groups"])
-async def test_roles_apply_on_the_short_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, payee_group: int) -> None:
+async def test_single_transfer_fast_path_enforces_role_permissions(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, payee_group: int
+) -> None:
     config = secured(two_groups(tmp_path), tmp_path)
     replicas = [replace(group.replicas[0], callers=free_address()) for group in config.groups]
     config = replace(config, groups=tuple(replace(group, replicas=(replicas[group.group],)) for group in config.groups))

@@ -64,7 +64,7 @@ async def books(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Books
 
 
 @pytest.mark.long
-async def test_names_match_exactly_and_debit_balances_are_not_netted(books: Books) -> None:
+async def test_account_totals_match_names_exactly_and_do_not_net_debit_against_credit_balances(books: Books) -> None:
     ann, bob, bank = await books.create("Café:Ann", "Café:Bob", "Cafés")
     (kept,) = await books.create("Café:Rounding", kept_by="interest")
     for look_alike in await books.create("café:Ann", "Cafe:Ann", "Old Café:Ann", "Café"):
@@ -84,7 +84,7 @@ async def test_names_match_exactly_and_debit_balances_are_not_netted(books: Book
 
 
 @pytest.mark.long
-async def test_a_period_includes_both_ends_by_booking_time_and_by_value_date(books: Books) -> None:
+async def test_account_totals_period_includes_both_endpoints_by_booking_time_and_value_date(books: Books) -> None:
     bank, shop = await books.create("Period:Bank", "Period:Shop")
     await books.cluster.split(shop)
     first_ns = await books.pay(bank, shop, 100, effective_at=MARCH)
@@ -166,7 +166,7 @@ async def test_backdated_transfers_between_two_reads_never_unbalance_a_total(
         assert [account.balance for account in (await reading).accounts] == [-12, 12]
 
 
-async def test_too_many_accounts_or_one_groups_node_give_no_total(books: Books) -> None:
+async def test_account_totals_request_fails_for_too_many_accounts_or_without_a_router(books: Books) -> None:
     await books.create("Many:1", "Many:2", "Many:3")
     assert len((await books.client.totals(name="Many:*", accounts_max=3)).accounts) == 3
     with pytest.raises(InvalidRequest, match="more than 2 accounts") as error:
@@ -177,7 +177,9 @@ async def test_too_many_accounts_or_one_groups_node_give_no_total(books: Books) 
             await node_client.totals()
 
 
-async def test_the_blocking_client_waits_for_all_requests(books: Books, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_sync_client_totals_call_is_not_cut_off_by_the_single_request_timeout(
+    books: Books, monkeypatch: pytest.MonkeyPatch
+) -> None:
     await books.create("Blocking")
 
     def read() -> int:
@@ -189,7 +191,7 @@ async def test_the_blocking_client_waits_for_all_requests(books: Books, monkeypa
 
 
 @pytest.mark.long
-async def test_an_unavailable_group_gives_no_total(tmp_path: Path) -> None:
+async def test_account_totals_request_fails_retryably_while_a_group_is_unavailable(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
     async with running_node(config, group=0), AsyncExitStack() as second_group:
         await second_group.enter_async_context(running_node(config, group=1))
@@ -202,7 +204,7 @@ async def test_an_unavailable_group_gives_no_total(tmp_path: Path) -> None:
             assert error.value.retryable
 
 
-async def test_the_time_of_a_total_gives_the_same_total_as_a_datetime(books: Books) -> None:
+async def test_account_totals_are_reproducible_from_their_timestamp_converted_to_a_datetime(books: Books) -> None:
     bank, shop = await books.create("Repeat:Bank", "Repeat:Shop")
     await books.pay(bank, shop, 5)
     totals = await books.client.totals(name="Repeat:*")
@@ -214,7 +216,7 @@ CASH_CODE, SELLER_CODE = 7100, 7210
 CODES: Final = ("--code", str(CASH_CODE), "--code", str(SELLER_CODE))
 
 
-async def test_the_command_prints_a_table_json_and_csv(books: Books, tmp_path: Path) -> None:
+async def test_totals_command_prints_table_json_and_csv_output(books: Books, tmp_path: Path) -> None:
     (cash,), (seller,) = await books.create("Till", code=CASH_CODE), await books.create("=1+1", code=SELLER_CODE)
     await books.pay(cash, seller, 1250)
     (tmp_path / "chart.toml").write_text(f'{CASH_CODE} = {{ name = "Cash", normal = "debit" }}')

@@ -15,7 +15,9 @@ TRANSFERS = FRAME_BYTES_MAX // METADATA_BYTES + 1
 
 
 @pytest.mark.long
-async def test_a_batch_and_a_page_may_exceed_a_frame(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_batches_and_result_pages_larger_than_one_transport_frame_arrive_intact(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     config = two_groups(tmp_path)
     async with running(config) as cluster, AsyncClient(config.routers[0].grpc, timeout_s=WAIT_S_MAX) as client:
         payer, shop = cluster.accounts(0, 2)

@@ -112,7 +112,7 @@ async def test_unresponsive_group_failure_is_counted_and_logged_with_the_first_i
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("parts", [1, 3, 4], ids=["batches", "single transfers", "with an empty batch"])
-def test_outcomes_and_duplicates_are_added_up(parts: int) -> None:
+def test_router_metrics_count_transfers_per_outcome_and_count_duplicates(parts: int) -> None:
     posted, results = TransferCounters(), np.zeros(3, RESULT_DTYPE)
     results["outcome"] = [Outcome.POSTED, Outcome.POSTED, Outcome.DEBIT_ACCOUNT_FROZEN]
     results["flags"] = [0, ResultFlag.REPLAYED, 0]
@@ -150,7 +150,7 @@ def test_invalid_request_errors_are_left_out_of_the_failure_log(caplog: pytest.L
     assert "1 of 2 transfers" in caplog.records[0].getMessage() and len(caplog.records) == 2
 
 
-def test_first_id_is_extracted_from_requests_and_empty_for_malformed_ones() -> None:
+def test_failure_log_extracts_the_first_id_of_a_request_and_none_from_a_malformed_one() -> None:
     packed = PostTransfersRequest(transfers=[transfer(9, BANK, SHOP)]).SerializeToString()
     assert first_id("StreamTransfers", packed) == identity(9)
     assert first_id("GetAccounts", GetAccountsRequest(ids=[SHOP, BANK]).SerializeToString()) == SHOP

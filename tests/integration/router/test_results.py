@@ -110,7 +110,7 @@ async def reason_of(call: Any) -> str:
 
 @pytest.mark.long
 @pytest.mark.parametrize("layout", LAYOUTS)
-async def test_every_kind_reports_its_amount_and_balances_and_a_late_retry_repeats_them(
+async def test_every_transfer_kind_returns_its_amount_and_balances_and_a_late_retry_repeats_them(
     servers: Servers, layout: str
 ) -> None:
     server, bank, payer, shop = await servers.accounts(layout)
@@ -166,7 +166,9 @@ async def test_releases_in_any_order_report_amounts_beyond_64_bits(servers: Serv
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("layout", ["one group", "two groups", "split"])
-async def test_concurrent_payments_each_see_their_own_step_of_the_balance(servers: Servers, layout: str) -> None:
+async def test_concurrent_payments_each_return_the_balance_right_after_their_own_posting(
+    servers: Servers, layout: str
+) -> None:
     server, bank, payer, shop = await servers.accounts(layout)
     await post(server, pay(bank, payer, 100))
     payments = [pay((bank, payer)[index % 2], shop, 1) for index in range(24)]
@@ -199,7 +201,9 @@ async def test_the_python_client_reports_amounts_and_balances_for_batches_and_co
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("layout", ["one group", "two groups"])
 @pytest.mark.parametrize("flags", [[], [transfers.TRANSFER_FLAG_BALANCING_DEBIT]], ids=["stated", "balancing"])
-async def test_gathered_calls_report_their_amounts(servers: Servers, layout: str, flags: list[int]) -> None:
+async def test_calls_coalesced_by_the_router_each_return_their_own_moved_amount(
+    servers: Servers, layout: str, flags: list[int]
+) -> None:
     server, bank, payer, shop = await servers.accounts(layout)
     await post(server, pay(bank, payer, 50))
     results = await asyncio.gather(*(server.post(pay(payer, shop, 7, flags=flags)) for _ in range(16)))
@@ -211,7 +215,7 @@ async def test_gathered_calls_report_their_amounts(servers: Servers, layout: str
 @pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("layout", ["node", "two groups"])
 @pytest.mark.parametrize("error", [CallFailed(unavailable(Reason.MOMENT_UNKNOWN, "test")), None], ids=["fault", "hang"])
-async def test_a_failed_read_never_hides_the_outcome(
+async def test_post_still_returns_its_outcome_if_reading_the_resulting_balances_fails(
     servers: Servers, layout: str, error: CallFailed | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     server, bank, _, shop = await servers.accounts(layout)
@@ -236,7 +240,9 @@ async def test_a_failed_read_never_hides_the_outcome(
     assert [*map(summarize, await post(server, *batch))] == [(5, (-5, 5)), (9, (-5, 5))]
 
 
-async def test_a_node_of_several_groups_posts_but_refers_to_a_router_for_balances_and_totals(servers: Servers) -> None:
+async def test_node_in_a_sharded_cluster_accepts_posts_but_requires_a_router_for_balances_and_totals(
+    servers: Servers,
+) -> None:
     router, bank, _, shop = await servers.accounts("split")
     address = servers.two.config.groups[1].replicas[0].grpc
     async with channel_to(address) as channel:
@@ -293,7 +299,7 @@ async def test_totals_show_both_sides_for_a_period_and_reject_bad_requests(serve
     assert await reason_of(read(basis=7)) == Reason.VALUE_OUT_OF_RANGE
 
 
-async def test_concurrent_receipts_of_one_group_are_read_in_their_batch(servers, monkeypatch):
+async def test_concurrent_post_transfer_balance_lookups_on_one_group_are_served_in_a_batch(servers, monkeypatch):
     server, bank, _, shop = await servers.accounts("node")
     batch = [pay(bank, shop, 5), pay(bank, shop, 9, kind=transfers.TRANSFER_KIND_RESERVE), pay(shop, bank, 2)]
     await server.post(*batch)

@@ -55,7 +55,7 @@ async def checkout(
 
 
 @pytest.mark.quick_cases(1)
-async def test_concurrent_payments_use_all_the_money_and_their_retries_return_the_same_parts(
+async def test_concurrent_multi_source_payments_use_all_funds_and_retries_return_the_same_amounts(
     checkout: Checkout,
 ) -> None:
     client, sources, shop = checkout
@@ -72,7 +72,7 @@ async def test_concurrent_payments_use_all_the_money_and_their_retries_return_th
 
 
 @pytest.mark.long
-async def test_a_hold_is_committed_in_the_order_of_its_sources_or_released(checkout: Checkout) -> None:
+async def test_multi_account_hold_is_captured_in_funding_account_order_or_released(checkout: Checkout) -> None:
     client, sources, shop = checkout
     first, second, capture = (identity(next(NUMBERS)) for _ in range(3))
     assert [leg.moved for leg in await client.reserve_from(sources, shop, 40, ledger=1, id=first)] == [25, 15]
@@ -101,7 +101,9 @@ async def test_a_refused_commit_is_replayed_after_its_hold_has_changed(checkout:
 
 @pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("is_captured", [False, True])
-async def test_a_reversal_of_several_sources_must_name_its_source(checkout: Checkout, is_captured: bool) -> None:
+async def test_reversal_of_a_multi_source_payment_must_name_the_funding_account(
+    checkout: Checkout, is_captured: bool
+) -> None:
     client, sources, shop = checkout
     if is_captured:
         hold = await client.reserve_from(sources, shop, 50, ledger=1)

@@ -205,7 +205,7 @@ def test_stored_cursor_is_resolved_from_an_up_to_date_replica() -> None:
     ],
     ids=["before the cutover", "after the cutover", "unknown position", "unknown position after own events"],
 )
-def test_a_new_group_waits_for_the_events_from_before_its_cutover(
+def test_subscription_delivers_pre_resharding_events_before_those_of_the_new_group(
     source_cursor: dict[str, int], own_position: int, expected_groups: list[int]
 ) -> None:
     cursors, groups = [GroupPosition(**source_cursor), GroupPosition(group=1, position=own_position)], list[int]()

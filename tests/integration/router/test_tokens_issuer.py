@@ -57,7 +57,7 @@ def test_only_the_exact_configured_issuer_is_accepted(tmp_path: Path, issuer: ob
         tokens.verify(f"Bearer {signed_token(issuer)}")
 
 
-def test_without_the_setting_the_issuer_named_by_the_signing_key_applies(tmp_path: Path) -> None:
+def test_token_issuer_defaults_to_the_one_named_by_the_signing_key(tmp_path: Path) -> None:
     write_key_set(tmp_path, issuer=OUR_ISSUER)
     tokens = TokenVerifier(CLUSTER_ID, tmp_path)
     assert tokens.verify(f"Bearer {signed_token(OUR_ISSUER)}").name == "shop"
@@ -67,7 +67,7 @@ def test_without_the_setting_the_issuer_named_by_the_signing_key_applies(tmp_pat
 
 
 @pytest.mark.parametrize("members", [{}, {"issuer": "https://idp.example/{tenantid}/v2.0"}])
-def test_a_configuration_without_an_issuer_keeps_working_and_logs_a_warning(
+def test_config_without_a_token_issuer_accepts_tokens_and_logs_a_warning(
     tmp_path: Path, members: dict[str, str], caplog: pytest.LogCaptureFixture
 ) -> None:
     write_key_set(tmp_path, **members)
@@ -84,14 +84,14 @@ def test_no_warning_is_reported_if_the_issuer_is_set_or_no_router_accepts_tokens
     assert settings_differences(without_tokens, initial_settings(config)) == []
 
 
-def test_an_empty_issuer_is_refused(tmp_path: Path) -> None:
+def test_config_with_an_empty_token_issuer_is_rejected(tmp_path: Path) -> None:
     path = write_cluster(token_cluster(tmp_path, OUR_ISSUER), tmp_path)
     with pytest.raises(EngineStopped, match="token_issuer must not be empty"):
         parse_config(path.read_bytes().replace(OUR_ISSUER.encode(), b'""'), folder=tmp_path)
 
 
 @pytest.mark.long
-async def test_a_router_enforces_the_issuer(tmp_path: Path) -> None:
+async def test_router_rejects_a_token_from_the_wrong_issuer(tmp_path: Path) -> None:
     config = token_cluster(tmp_path, OUR_ISSUER)
     assert isinstance(config.security, SecurityConfig)
     address, authority = str(config.routers[0].tokens), Path(config.security.folder) / "ca.pem"
@@ -107,7 +107,7 @@ async def test_a_router_enforces_the_issuer(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-async def test_describe_warns_if_no_issuer_is_set(tmp_path: Path) -> None:
+async def test_describe_command_warns_if_no_token_issuer_is_configured(tmp_path: Path) -> None:
     config = token_cluster(tmp_path, None)
     write_cluster(config, tmp_path)
     caller = shop(config)

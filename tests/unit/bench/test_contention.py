@@ -175,7 +175,7 @@ RATIOS = MixRates(
 )
 
 
-def test_ratios_are_per_round_medians_and_runs_without_buckets_are_labeled() -> None:
+def test_contention_benchmark_reports_median_ratios_and_labels_unsplit_account_results() -> None:
     figures = ratio_metrics(RATIOS)
     assert figures["hot_credit_vs_uniform_without_buckets"] == 0.8
     assert figures["hot_credit_vs_uniform_range_without_buckets"] == [0.5, 0.9]
@@ -219,7 +219,7 @@ def test_report_page_is_self_contained_and_flags_invalid_results(differences: in
     assert ("are invalid" in text) == bool(differences)
 
 
-def test_an_unknown_workload_is_refused() -> None:
+def test_contention_benchmark_rejects_an_unknown_workload_name() -> None:
     assert _workloads("uniform,drain") == ("uniform", "drain")
     with pytest.raises(argparse.ArgumentTypeError, match="no workload unifrom"):
         _workloads("unifrom")
@@ -238,7 +238,7 @@ posting_engine_journal_rows_total{{kind="post",outcome="posted",step="commit"}} 
 """
 
 
-def test_cross_group_share_uses_journal_metrics_from_leaders_only() -> None:
+def test_benchmark_computes_the_cross_group_fraction_from_leader_metrics_only() -> None:
     assert parse_journal_rows(METRICS.format(leads=1.0)) == JournalRows(local=95, crossing=5)
     assert parse_journal_rows(METRICS.format(leads=1.0)).crossing_share == 0.05
     assert parse_journal_rows(METRICS.format(leads=0.0)) == JournalRows() and JournalRows().crossing_share == 0

@@ -9,13 +9,13 @@ def build_rounds(*values):
     return [Measurement("app", None, 1, FlowMetrics(1, value, {"p99": value}), {}, {}, 1, 1) for value in values]
 
 
-def test_a_ratio_compares_rates_of_the_same_round():
+def test_benchmark_ratio_to_postgres_compares_throughput_within_the_same_round():
     rows = summarize_rounds({("http", "app"): {POSTGRESQL: build_rounds(1, 2, 8), "1 group": build_rounds(4, 1, 24)}})
     assert (rows[1]["per_s"], rows[1]["ratio"]) == (4, 3)
     assert "0.50 to 4.00" in format_flow_tables(rows)
 
 
-def test_a_single_payer_is_compared_with_itself_without_other_load():
+def test_benchmark_compares_a_single_payer_under_load_with_its_unloaded_baseline():
     alone = {POSTGRESQL: build_rounds(1), "1 group": build_rounds(4)}
     loaded = {POSTGRESQL: build_rounds(2), "1 group": build_rounds(6)}
     rows = summarize_rounds({(PAYER, NO_OTHER_LOAD): alone, (PAYER, "recent@50"): loaded})

@@ -27,12 +27,12 @@ def test_only_measurable_superlinear_growth_is_reported(measure, ratios, is_supe
     assert ((growth.cpu_ratio, growth.memory_ratio), growth.is_superlinear) == (ratios, is_superlinear)
 
 
-def test_one_slow_request_does_not_make_a_kind_superlinear():
+def test_size_benchmark_does_not_report_superlinear_cost_because_of_one_outlier():
     pauses_ms = iter([5000])
     assert measure_growth(lambda size: Cost(size + next(pauses_ms, 0), 0), 1000, runs=1).cpu_ratio == 10
 
 
-def test_a_rejected_size_is_lowered_until_it_is_accepted():
+def test_size_benchmark_shrinks_a_rejected_request_until_the_server_accepts_it():
     def measure(size):
         if size > 850:
             status = ErrorStatus(grpc.StatusCode.INVALID_ARGUMENT, "too long", "CHAIN_TOO_LONG")
@@ -42,7 +42,7 @@ def test_a_rejected_size_is_lowered_until_it_is_accepted():
     assert measure_growth(measure, 1000, runs=1) == (810, (81, 81), (810, 810))
 
 
-def test_the_meter_sees_memory_that_a_request_has_already_freed(monkeypatch):
+def test_benchmark_measures_peak_memory_even_if_the_request_has_already_freed_it(monkeypatch):
     monkeypatch.setattr(meter.Meter, "_sample_cpu_share", lambda *_: 0.0)
     flags = mmap.MAP_PRIVATE | mmap.MAP_POPULATE
     assert meter.Meter([os.getpid()]).measure(lambda: mmap.mmap(-1, 64 << 20, flags).close()).memory_mb > 32

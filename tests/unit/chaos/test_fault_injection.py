@@ -179,7 +179,7 @@ def test_unrecovered_group_is_reported_and_gets_no_new_fault() -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_the_graceful_restart_comes_after_the_other_kinds_and_faults_get_the_chosen_duration(seed):
+def test_fault_injector_runs_graceful_restart_last_and_uses_the_configured_duration(seed):
     injected = []
 
     def build_fault(kind):

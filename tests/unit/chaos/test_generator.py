@@ -71,7 +71,7 @@ def select(kind):
     return [operation for operation in generate_operations() if isinstance(operation, kind)]
 
 
-def test_every_transfer_kind_flag_and_field_is_generated():
+def test_history_generator_covers_every_transfer_kind_flag_and_field():
     transfers = [row for batch in select(operations.Batch) for chain in batch.chains for row in transfers_of(chain)]
     assert {transfer.kind for transfer in transfers} == set(transfer_pb2.TransferKind.values()) - {0}
     assert {flag for transfer in transfers for flag in transfer.flags} == set(transfer_pb2.TransferFlag.values()) - {0}
@@ -79,19 +79,19 @@ def test_every_transfer_kind_flag_and_field_is_generated():
     assert fields == set(transfer_pb2.Transfer.DESCRIPTOR.fields_by_name)
 
 
-def test_every_account_flag_that_a_caller_can_set_is_generated():
+def test_history_generator_covers_every_account_flag_that_a_caller_can_set():
     flags = {flag for opening in select(operations.Opening) for flag in build_account(opening).flags}
     flags |= {account_pb2.ACCOUNT_FLAG_CLOSED for update in select(operations.Update) if build_update(update).closed}
     assert flags == set(account_pb2.AccountFlag.values()) - {0} - ENGINE_ACCOUNT_FLAGS
 
 
-def test_every_method_and_cluster_change_is_generated():
+def test_history_generator_covers_every_rpc_and_cluster_change():
     methods = posting_service_pb2.DESCRIPTOR.services_by_name["PostingService"].methods_by_name
     assert set(methods) == OPERATIONS_BY_METHOD.keys() | METHODS_WITHOUT_OPERATION
     assert set(map(type, generate_operations())) == set(get_args(operations.Act)) - {operations.Mark}
 
 
-def test_every_feature_and_read_has_a_checker():
+def test_every_generated_feature_and_read_operation_is_covered_by_a_model_checker():
     assert set(Feature) == lifecycle_histories.FEATURES | placement_histories.FEATURES
     assert set(OPERATIONS_BY_METHOD.values()) - {*get_args(operations.Write), operations.Consume} <= CHECKS.keys()
 

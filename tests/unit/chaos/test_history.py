@@ -70,7 +70,7 @@ def test_truncated_last_history_line_is_ignored(path: Path) -> None:
     assert call.result is None
 
 
-def test_externally_added_note_takes_the_time_of_the_previous_line(path: Path) -> None:
+def test_note_appended_to_a_chaos_history_takes_the_timestamp_of_the_previous_line(path: Path) -> None:
     with begun(path) as writer:
         writer.write_request(10, POST, "payments", legs=[LEG])
         with path.open("a") as file:
@@ -135,7 +135,7 @@ def test_corrupt_line_marks_the_history_as_incomplete(path: Path, damaged: str) 
     assert read_history(path).missing_calls == [range(2, 3)]
 
 
-def test_statement_with_a_missing_page_has_no_result(path: Path) -> None:
+def test_chaos_history_treats_a_statement_with_a_missing_page_as_unanswered(path: Path) -> None:
     with begun(path) as writer:
         number = writer.write_request(10, STATEMENT, "last look", names=["a"])
         writer.write_page(number, [RecordedStatementLine(LEG.id, "DEBIT", 5, -5, 17, 0, 4)])

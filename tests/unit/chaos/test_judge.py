@@ -50,7 +50,7 @@ def test_validator_checks_the_daily_velocity_limit_exactly(day_max: int, second:
     assert not any("changed outside the run" in one for one in found.unverified)
 
 
-def test_impossible_refusal_is_a_violation() -> None:
+def test_history_checker_flags_a_refusal_that_the_workload_could_not_have_caused() -> None:
     found = judged(call(1, POST, [LegResult("DAY_CLOSED", 17, 0, 1, False)], legs=(PAYMENT,)))
     assert Promise.REFUSAL in found.broken
 
@@ -67,7 +67,7 @@ def test_externally_granted_overdraft_is_unverified_not_a_violation() -> None:
     assert any("a may go below zero" in one for one in found.unverified), "an engine that lets it do so tells the same"
 
 
-def test_available_amount_of_a_split_account_is_not_checked_against_its_sums() -> None:
+def test_history_checker_skips_the_available_balance_check_for_a_split_account() -> None:
     assert not judged(call(1, BALANCES, [ObservedBalance(0, 0, 0, 0, 7, None)], names=("b",))).broken
     assert Promise.SUMS in judged(call(1, BALANCES, [ObservedBalance(0, 0, 0, 0, 7, 0)], names=("b",))).broken
 
@@ -189,7 +189,7 @@ def test_lost_transfer_violation_is_listed_before_a_timestamp_violation() -> Non
 
 
 @pytest.mark.parametrize("is_cut", [True, False])
-def test_unsent_payment_is_a_violation_unless_the_history_was_interrupted(is_cut: bool) -> None:
+def test_history_checker_flags_a_booked_payment_nobody_sent_unless_the_history_is_truncated(is_cut: bool) -> None:
     lines = [RecordedStatementLine("07" * 16, "CREDIT", 100, 100, 17, 0, 1)]
     refused = call(2, POST, [LegResult("INSUFFICIENT_FUNDS", 18, 0, 2, False)], legs=(PAYMENT._replace(debit="a"),))
     calls = [refused, call(3, STATEMENT, lines, names=("a",)), call(4, STATEMENT, [], names=("b",))]
@@ -198,7 +198,7 @@ def test_unsent_payment_is_a_violation_unless_the_history_was_interrupted(is_cut
     assert any("is missing 1 transfers" in one for one in found.unverified) is is_cut
 
 
-def test_open_reservation_reported_as_not_logged_is_a_violation() -> None:
+def test_history_checker_flags_a_reservation_that_exists_despite_a_definite_failure_response() -> None:
     hold = RecordedLeg("02" * 16, "RESERVE", "b", "a", 100)
     denied = call(1, POST, [], legs=(hold,))
     denied.result, denied.unknown = None, False
@@ -299,7 +299,9 @@ def test_replayed_flag_is_required_only_on_retries_after_the_first_response(
 
 
 @pytest.mark.parametrize(("group", "is_broken"), [(0, True), (1, False)])
-def test_replay_may_report_a_different_position_only_in_another_group(group: int, is_broken: bool) -> None:
+def test_history_checker_lets_a_retry_report_another_journal_position_only_on_another_group(
+    group: int, is_broken: bool
+) -> None:
     found = judged(
         call(1, POST, [LegResult("POSTED", 17, 0, 1, False)], legs=(PAYMENT,)),
         call(2, POST, [LegResult("POSTED", 17, group, 2, True)], legs=(PAYMENT,)),
@@ -365,7 +367,7 @@ def test_a_missing_reservation_is_lost_only_if_the_read_followed_its_acknowledge
 
 
 @pytest.mark.parametrize("is_unsupported", [True, False])
-def test_the_rejection_of_an_unsupported_chain_settles_its_earlier_timeout(is_unsupported):
+def test_history_checker_resolves_a_timed_out_chain_if_its_retry_is_rejected_as_unsupported(is_unsupported):
     timeout, rejection = (call(number, POST, [], legs=(PAYMENT,)) for number in (1, 2))
     timeout.result, timeout.unknown = None, True
     rejection.result, rejection.unknown, rejection.unsupported = None, False, is_unsupported
@@ -373,7 +375,9 @@ def test_the_rejection_of_an_unsupported_chain_settles_its_earlier_timeout(is_un
 
 
 @pytest.mark.parametrize(("group", "is_broken"), [(0, True), (1, False)])
-def test_a_chain_is_checked_for_early_expiry_only_by_the_clock_of_the_reservation(group: int, is_broken: bool) -> None:
+def test_history_checker_judges_early_expiry_in_a_chain_only_by_the_reservations_group_clock(
+    group: int, is_broken: bool
+) -> None:
     reservation = RecordedLeg("02" * 16, "RESERVE", "b", "a", 100, expires_s=4)
     chain = (RecordedLeg("03" * 16, "COMMIT", "b", "a", 100, reservation.id), PAYMENT)
     refusal = [LegResult(LATE, 18, group, 2, False), LegResult("CHAIN_FAILED", 19, group, 3, False)]
@@ -384,7 +388,7 @@ def test_a_chain_is_checked_for_early_expiry_only_by_the_clock_of_the_reservatio
 
 
 @pytest.mark.parametrize("is_concurrent", [True, False])
-def test_one_failure_may_cause_all_concurrent_first_attempts_to_be_replayed(is_concurrent: bool) -> None:
+def test_history_checker_allows_replayed_flags_on_many_first_attempts_only_if_concurrent(is_concurrent: bool) -> None:
     posts = [
         call(number, POST, [LegResult(POSTED, number, 0, number, True)], legs=(PAYMENT._replace(id=f"{number:032}"),))
         for number in range(1, 17)

@@ -87,7 +87,7 @@ def test_correct_ledger_passes_despite_lost_responses(tmp_path: Path, seed: int)
 
 
 @pytest.mark.long
-def test_two_runs_with_the_same_seed_use_separate_accounts(tmp_path: Path) -> None:
+def test_two_chaos_runs_with_the_same_seed_use_separate_accounts(tmp_path: Path) -> None:
     ledger, paths = PlainLedger(), [tmp_path / "first", tmp_path / "second"]
 
     async def play() -> None:

@@ -15,7 +15,7 @@ from cli.chaos.cluster import SupervisedCluster
 from postingengine import Outcome
 
 
-def test_every_built_in_fault_is_explained(tmp_path: Path) -> None:
+def test_chaos_report_has_an_explanation_for_every_built_in_fault_type(tmp_path: Path) -> None:
     node, rng = "node 0/a", random.Random(1)
     faults = [
         *process_faults(Mock(return_value=[node])),
@@ -27,11 +27,11 @@ def test_every_built_in_fault_is_explained(tmp_path: Path) -> None:
     assert {fault.kind for fault in faults} == FAULT_EXPLANATIONS.keys() == FAULT_KINDS.keys()
 
 
-def test_the_explained_refusals_exist_and_cover_those_of_reservations() -> None:
+def test_chaos_report_explains_only_real_refusal_codes_including_all_reservation_refusals() -> None:
     assert ORIGINAL_REFUSAL_CHECKS.keys() <= REFUSAL_EXPLANATIONS.keys() <= Outcome.__members__.keys()
 
 
-def test_other_refusals_are_explained_by_their_class() -> None:
+def test_chaos_report_explains_unlisted_refusal_codes_by_their_category() -> None:
     assert "reuses ids" in explain_refusal("ID_REUSED_WITH_DIFFERENT_AMOUNT")
     assert "outside the run" in explain_refusal("DEBIT_ACCOUNT_CLOSED")
     assert "posting-engine errors" in explain_refusal("DAY_CLOSED")

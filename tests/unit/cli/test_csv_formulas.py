@@ -39,12 +39,12 @@ def test_no_export_has_a_formula_under_any_separator(text: str, tmp_path: Path) 
 
 
 @pytest.mark.parametrize("text", ["Rent - March", "tel:+49 30 1234", "a = b", "anna@bank.example", "a; b, c"])
-def test_ordinary_text_is_unchanged(text: str) -> None:
+def test_csv_formula_escaping_leaves_ordinary_text_unchanged(text: str) -> None:
     assert escape_cell(text) == text
 
 
 @pytest.mark.parametrize("text", ["a;=1", "a;'=1", "=a, -5", " =1"])
-def test_a_payroll_of_unserved_payments_has_the_original_texts(text: str, tmp_path: Path) -> None:
+def test_exported_unpaid_payroll_lines_parse_back_with_their_original_texts(text: str, tmp_path: Path) -> None:
     payroll = read_payroll(unserved_file(tmp_path, text), AccountCurrency("EUR", 2), parse_id)
     assert payroll.describe_line(0) == {"account": "7", "reference": text, "description": text}
 
@@ -54,7 +54,7 @@ def test_apostrophes_in_a_users_own_payroll_are_kept() -> None:
     assert payroll.describe_line(0)["description"] == "size|'-5'"
 
 
-def test_escaping_can_be_undone() -> None:
+def test_csv_formula_escaping_round_trips() -> None:
     generator = random.Random(1)
     for _ in range(5000):
         text = generator.choice("a=; ") + "".join(generator.choices("a;,| :'\"=-(", k=8))
@@ -62,5 +62,5 @@ def test_escaping_can_be_undone() -> None:
 
 
 @pytest.mark.parametrize("text", [" =1", "  +1", " -1", " @a", "\N{NO-BREAK SPACE}=1"])
-def test_a_sign_after_leading_spaces_stays_text_if_the_spaces_are_trimmed(text: str) -> None:
+def test_csv_escaping_neutralizes_a_formula_character_after_leading_spaces(text: str) -> None:
     assert escape_cell(text).strip()[0] not in "=+-@"

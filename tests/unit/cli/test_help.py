@@ -45,7 +45,9 @@ def test_a_command_and_each_of_its_options_has_help(path: tuple[str, ...], comma
 
 
 @pytest.mark.parametrize(("path", "command"), ALL[1:], ids=[" ".join(path) for path, _ in ALL[1:]])
-def test_a_summary_is_listed_in_full_on_one_line_of_80_columns(path: tuple[str, ...], command: click.Command) -> None:
+def test_each_command_summary_fits_untruncated_on_one_80_column_help_line(
+    path: tuple[str, ...], command: click.Command
+) -> None:
     summary = command.get_short_help_str(limit=sys.maxsize)
     assert len(summary) <= 55, summary
     lines = help_at_80_columns(*path[:-1]).splitlines()
@@ -149,6 +151,6 @@ def test_invalid_option_value_is_a_usage_error(option: list[str], told: str) -> 
     assert told in done.output
 
 
-def test_errors_lists_each_fault_once():
+def test_errors_command_lists_each_error_reason_once():
     faults = json.loads(CliRunner().invoke(posting_engine, ["errors", "faults", "--json"]).output)["faults"]
     assert len(faults) == len({fault["reason"] for fault in faults})

@@ -48,7 +48,7 @@ def test_the_kernel_keeps_autotuning_socket_buffers() -> None:
             assert tuned.getsockopt(socket.SOL_SOCKET, option) == untouched.getsockopt(socket.SOL_SOCKET, option)
 
 
-def test_a_map_that_does_not_fit_is_a_configuration_error(tmp_path: Path) -> None:
+def test_lmdb_map_size_beyond_the_address_space_is_a_configuration_error(tmp_path: Path) -> None:
     with pytest.raises(EngineStopped, match="lower `store_map_bytes_max`") as stopped:
         open_environment(tmp_path, map_bytes_max=1 << 60)
     assert stopped.value.code is ExitCode.CONFIG_INVALID
@@ -75,7 +75,7 @@ def test_a_replica_with_limited_address_space_suggests_a_setting_that_works(tmp_
             node.kill()
 
 
-def test_without_a_configured_limit_the_maps_take_what_the_address_space_allows() -> None:
+def test_default_lmdb_map_size_shrinks_to_fit_a_limited_address_space() -> None:
     script = (
         "from engine.config import LimitsConfig; from engine.service.store_size import choose_map_bytes; "
         "from pathlib import Path; print(choose_map_bytes(LimitsConfig().store_map_bytes_max, Path()))"

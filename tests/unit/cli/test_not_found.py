@@ -24,7 +24,7 @@ def test_not_found_is_reported_as_incomplete_while_a_group_is_unavailable(
             assert ("group 0 has no leader" in str(stopped)) == bool(away)
 
 
-def test_not_found_is_a_refusal_if_the_command_requires_all_groups() -> None:
+def test_not_found_error_exits_as_refused_for_commands_that_allow_no_partial_results() -> None:
     with Server("127.0.0.1:1", 1.0) as server:
         assert server.build_item_error("transfer 1", FAULT).code is ExitCode.REFUSED
 

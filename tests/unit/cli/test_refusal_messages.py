@@ -38,7 +38,9 @@ def test_a_conflict_warns_that_money_may_have_moved_and_suggests_no_new_id(outco
 
 
 @pytest.mark.parametrize(("reason", "warns"), [("ID_REUSED_WITH_DIFFERENT_AMOUNT", True), ("DAY_CLOSED", False)])
-def test_jobs_and_imports_warn_about_a_conflict_behind_another_refusal(reason: str, warns: bool) -> None:
+def test_jobs_and_imports_warn_about_an_id_conflict_even_if_it_is_not_the_first_refusal(
+    reason: str, warns: bool
+) -> None:
     refusals = [("another id", "INSUFFICIENT_FUNDS"), (ID_TEXT, reason)]
     unserved = [{"transfer": transfer, "reason": name} for transfer, name in refusals]
     assert (CONFLICT_WARNING in str(build_unserved_error("payroll", unserved, 5))) == warns

@@ -31,7 +31,7 @@ OPEN_CHAINS: dict[str, Any] = {
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("call", OPEN_CHAINS)
-async def test_an_open_chain_is_refused_before_it_can_join_another_call(call: str) -> None:
+async def test_client_rejects_an_unterminated_chain_before_batching_it_with_another_call(call: str) -> None:
     fake = FakePosting()
     async with serving(fake) as address, AsyncClient(address) as client:
         answers: Any = await asyncio.gather(
@@ -45,7 +45,7 @@ async def test_an_open_chain_is_refused_before_it_can_join_another_call(call: st
     assert list(fake.stored) == [neighbor.id]
 
 
-def test_the_blocking_client_sends_no_open_chain() -> None:
+def test_sync_client_rejects_a_linked_flag_on_the_last_transfer_without_sending() -> None:
     with Served() as served, Client(served.address) as client:
         for call in OPEN_CHAINS.values():
             with pytest.raises(InvalidItem, match="LINKED on the last transfer"):
@@ -74,7 +74,7 @@ async def test_a_batch_that_is_rejected_as_a_whole_fails_only_the_invalid_call()
 
 
 @pytest.mark.long
-async def test_a_call_that_times_out_is_not_given_the_fault_of_its_neighbor() -> None:
+async def test_timed_out_call_does_not_inherit_the_error_of_another_call_in_its_batch() -> None:
     fake = RejectingWholeBatches()
     fake.gate = asyncio.Event().wait
     async with serving(fake) as address, AsyncClient(address, timeout_s=1) as client:
@@ -132,7 +132,9 @@ async def test_a_request_above_the_size_limit_of_either_side_is_not_retried() ->
         ("Concurrent RPC limit exceeded!", True),
     ],
 )
-def test_the_outcome_stays_unknown_unless_the_request_itself_was_too_large(details: str, is_transient: bool) -> None:
+def test_resource_exhausted_means_an_unknown_outcome_unless_the_request_was_too_large(
+    details: str, is_transient: bool
+) -> None:
     metadata = grpc.aio.Metadata()
     told = told_by_error(grpc.aio.AioRpcError(grpc.StatusCode.RESOURCE_EXHAUSTED, metadata, metadata, details))
     assert (told.may_be_logged, told.is_transient) == (True, is_transient)

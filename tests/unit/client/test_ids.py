@@ -114,7 +114,7 @@ def test_returned_id_behaves_as_bytes() -> None:
     assert as_id(back) == made.bytes
 
 
-def test_lookups_that_existing_programs_use_keep_working() -> None:
+def test_returned_ids_stay_compatible_with_set_lookups_by_bytes_or_uuid() -> None:
     sent = new_id()
     stored_as_text, stored_as_bytes = uuid.UUID(str(sent)), bytes.fromhex(sent.hex)
     returned = IdBytes(stored_as_bytes)

@@ -34,7 +34,7 @@ def cluster(monkeypatch):
     return cluster
 
 
-async def test_concurrent_calls_share_one_read_of_expired_codes(cluster):
+async def test_concurrent_calls_share_one_refresh_of_the_expired_currency_code_cache(cluster):
     client = AsyncClient("127.0.0.1:1")
     assert await client.minor(Decimal(1), "USD") == 100
     cluster.number, cluster.scale = 2, 4
@@ -45,7 +45,7 @@ async def test_concurrent_calls_share_one_read_of_expired_codes(cluster):
     await client.close()
 
 
-def test_the_blocking_client_reads_expired_codes_and_keeps_them_during_an_outage(cluster):
+def test_sync_client_refreshes_its_currency_code_cache_and_keeps_it_during_an_outage(cluster):
     with Client("127.0.0.1:1") as client:
         assert client.minor(Decimal(1), "USD") == 100
         cluster.number, cluster.scale = 2, 4

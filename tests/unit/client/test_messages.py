@@ -17,7 +17,7 @@ FULL = Transfer(A, B, 7 << 64, 2, Kind.COMMIT, C, Flag.LINKED | Flag.LATE, D, E,
 
 
 @pytest.mark.parametrize("transfer", [BARE, FULL])
-def test_a_decoded_transfer_is_an_ordinary_frozen_transfer(transfer):
+def test_transfer_decoded_from_protobuf_is_immutable_and_equals_a_constructed_one(transfer):
     decoded = transfer_of(transfer_message(transfer))
     assert (type(decoded), type(decoded.kind), type(decoded.flags)) == (Transfer, Kind, Flag)
     assert (decoded, hash(decoded)) == (transfer, hash(transfer))
@@ -48,6 +48,6 @@ def test_a_decoded_stored_transfer_has_the_attributes_of_a_constructed_one(field
     assert (decoded, vars(decoded)) == (expected, vars(expected))
 
 
-def test_a_search_has_the_encoding_that_the_cursors_of_earlier_clients_are_bound_to():
+def test_search_request_encoding_stays_compatible_with_cursors_of_older_clients():
     earlier = finding_pb2.ListTransfersRequest(account=A, amount_min={}, page_size=1000)
     assert transfers_request({"account": A}, 0).SerializeToString() == earlier.SerializeToString()

@@ -65,7 +65,7 @@ def test_invalid_metadata_is_refused_before_it_is_sent(metadata: Any, message: s
         update_message(AccountUpdate(A, 1, 1, metadata=metadata), 0)
 
 
-def test_the_record_depends_on_the_pairs_but_not_on_their_order() -> None:
+def test_packed_transfer_depends_on_its_metadata_but_not_on_the_key_order() -> None:
     assert pack(metadata={"a": "1", "b": "2"}) == pack(metadata={"b": "2", "a": "1"})
     assert pack(metadata={}) == pack()
     variants: list[dict[str, Any]] = [
@@ -79,7 +79,7 @@ def test_the_record_depends_on_the_pairs_but_not_on_their_order() -> None:
     assert len({pack(**fields) for fields in variants}) == len(variants)
 
 
-def test_an_engine_without_metadata_cannot_drop_it_unnoticed() -> None:
+def test_older_server_without_metadata_support_cannot_silently_drop_metadata() -> None:
     record = pack(metadata={"order": "17"})
     assert isinstance(record, Record)
     (text,) = PostTransfersRequest.FromString(record.texts).texts

@@ -22,6 +22,6 @@ from postingengine.following import Wanted
         )
     ],
 )
-def test_help_names_every_filter(method: Callable[..., Any], filters: Any) -> None:
+def test_client_method_docstrings_list_every_filter_argument(method: Callable[..., Any], filters: Any) -> None:
     unnamed = [name for name in filters.__annotations__ if f"`{name}`" not in (method.__doc__ or "")]
     assert unnamed == []

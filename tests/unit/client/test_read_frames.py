@@ -9,7 +9,7 @@ from postingengine import read_frames as frames
 FRAME = frames.encode_requests(2, 7, [1.5, -1, float("inf")], [b"ab", b"", b"c"])
 
 
-def test_requests_and_results_keep_their_wire_format():
+def test_batched_read_request_and_result_frames_keep_their_wire_format():
     assert frames.encode_requests(1, 2, [0.003], [b"a"]).hex() == "01020000000000000001000000030000000100000061"
     assert frames.encode_results([2], [b"a"]).hex() == "0100000002000000000000000100000061"
     assert frames.decode_requests(FRAME) == (2, 7, (1500, 0, frames.TIMEOUT_MS_MAX), [b"ab", b"", b"c"])
@@ -28,7 +28,7 @@ def test_malformed_and_oversized_frames_are_rejected():
             frames.decode_requests(frame)
 
 
-def test_a_full_frame_fits_on_the_binary_transport():
+def test_largest_batched_read_frame_fits_the_binary_transport_message_limit():
     requests = [bytes(frames.REQUEST_BYTES_MAX)] * frames.FRAME_READS_MAX
     assert len(frames.encode_requests(0, 0, [1] * len(requests), requests)) < MESSAGE_BYTES_MAX
 

@@ -18,7 +18,7 @@ ORDER = [
 ]
 
 
-def test_every_leg_is_reversed_in_proportion_and_in_reverse_order() -> None:
+def test_partial_refund_reverses_every_leg_proportionally_and_in_reverse_order() -> None:
     reversals = refund_in_proportion(ORDER, 50, id=99)
     assert [(leg.followed, leg.amount) for leg in reversals] == [(14, 3), (13, 20), (12, 30), (11, 50)]
     assert {leg.kind for leg in reversals} == {Kind.REVERSE}
@@ -33,7 +33,7 @@ def test_the_order_of_the_legs_does_not_change_the_refund() -> None:
         assert followed.index(14) < followed.index(12) < followed.index(11) > followed.index(13)
 
 
-def test_money_that_flows_in_a_cycle_enters_at_the_earliest_leg() -> None:
+def test_proportional_refund_of_circular_transfers_treats_the_earliest_leg_as_the_payment() -> None:
     change = [ORDER[0], Transfer(ESCROW, ANN, 90, 1, id=12), Transfer(ESCROW, BUYER, 10, 1, id=13)]
     reversals = refund_in_proportion(change, 50, id=99)
     assert [(leg.followed, leg.amount) for leg in reversals] == [(13, 5), (12, 45), (11, 50)]
@@ -50,19 +50,19 @@ def test_a_retry_repeats_the_ids_and_another_refund_has_new_ids() -> None:
     assert len({leg.id for leg in first + other}) == 8
 
 
-def test_refunds_under_one_id_share_that_id_even_if_they_reverse_different_legs() -> None:
+def test_refunds_with_one_idempotency_id_collide_even_if_they_reverse_different_legs() -> None:
     thirds = [Transfer(BUYER, seller, 100, 1) for seller in (ANN, BEN, FEES)]
     refunds = [refund_in_proportion(thirds, 1, id=99, refunded_before=before) for before in range(3)]
     assert len({reversal.followed for (reversal,) in refunds}) == 3
     assert {reversal.id for (reversal,) in refunds} == {99}
 
 
-def test_releases_are_skipped() -> None:
+def test_proportional_refund_ignores_legs_that_release_a_reservation() -> None:
     release = Transfer(BEN, ESCROW, 5, 1, Kind.RESERVE).release()
     assert refund_in_proportion([release, *ORDER], 50, id=99) == refund_in_proportion(ORDER, 50, id=99)
 
 
-def test_a_leg_whose_share_is_zero_is_omitted() -> None:
+def test_proportional_refund_omits_a_leg_whose_share_rounds_to_zero() -> None:
     assert [leg.followed for leg in refund_in_proportion(ORDER, Decimal("0.01"), id=99, scale=2)] == [12, 11]
 
 

@@ -46,7 +46,7 @@ def sweep() -> Transfer:
     return Transfer(A, B, 100, 1, flags=Flag.BALANCING_DEBIT)
 
 
-async def test_an_older_server_gives_outcomes_and_the_amounts_that_requests_determine() -> None:
+async def test_client_infers_moved_amounts_from_its_requests_if_an_older_server_omits_them() -> None:
     fake, refused = OlderServer(), Transfer(A, B, 5, 1)
     fake.refuse[as_id(refused.id)] = Outcome.INSUFFICIENT_FUNDS
     transfers = [Transfer(A, B, 1 << 70, 1), refused, sweep()]
@@ -63,7 +63,7 @@ async def test_an_older_server_gives_outcomes_and_the_amounts_that_requests_dete
             assert ["older version" in str(result.balances_fault) for result in results] == [True, False, True]
 
 
-async def test_an_unreported_amount_is_fetched_by_a_retry_that_keeps_the_first_result() -> None:
+async def test_client_retries_to_fetch_a_missing_moved_amount_without_marking_the_result_replayed() -> None:
     async with serving(ScriptedServer([[AMOUNT_ALL], [7]])) as address, AsyncClient(address) as client:
         result = await client.post_transfer(sweep())
     assert (result.moved, result.replayed) == (7, False)
@@ -77,7 +77,7 @@ async def test_a_batch_keeps_each_amount_with_its_item_across_attempts() -> None
         assert [result.moved for result in (await client.post_batch(transfers)).results()] == [3, 9, 4]
 
 
-async def test_transient_faults_of_balances_are_retried_and_a_denial_concerns_only_its_leg() -> None:
+async def test_result_balance_reads_retry_transient_errors_and_a_denial_affects_only_its_leg() -> None:
     busy, denied = (TransferBalances(fault=faults.fault_to_status(fault)) for fault in (BUSY, DENIED))
     known = TransferBalances(debit_balance=int128(-5), credit_balance=int128(0))
     fake = ScriptedServer([[]], [[busy, denied], [known, denied]])

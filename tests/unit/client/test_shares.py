@@ -11,18 +11,18 @@ import pytest
 from postingengine import InvalidItem, id_of_name, leg_id, split_by_percentages, split_by_shares
 
 
-def test_remaining_minor_units_go_to_the_largest_losses_and_then_to_the_earlier_key() -> None:
+def test_amount_split_uses_largest_remainder_rounding_with_ties_to_the_earlier_payee() -> None:
     assert split_by_shares(100, {"a": 1, "b": 1, "c": 1}) == {"a": 34, "b": 33, "c": 33}
     assert split_by_shares(5, {"a": 3, "b": 7}) == {"a": 2, "b": 3}
     assert split_by_shares(10, {"a": 1, "b": 2}) == {"a": 3, "b": 7}
 
 
-def test_parts_of_zero_are_omitted() -> None:
+def test_amount_split_omits_payees_whose_part_is_zero() -> None:
     assert split_by_shares(1, {"a": 0, "b": 1, "c": 1}) == {"b": 1}
     assert split_by_shares(0, {"a": 1}) == {}
 
 
-def test_parts_add_up_and_each_is_within_one_minor_unit_of_its_share() -> None:
+def test_amount_split_sums_exactly_and_each_part_is_within_one_minor_unit_of_its_share() -> None:
     rng = random.Random(3)
     for _ in range(300):
         amount = rng.randrange(1 << rng.choice((4, 20, 128)))
@@ -32,7 +32,7 @@ def test_parts_add_up_and_each_is_within_one_minor_unit_of_its_share() -> None:
         assert all(abs(parts.get(key, 0) - amount * share / sum(shares.values())) < 1 for key, share in shares.items())
 
 
-def test_percentages_leave_the_remainder_to_the_named_key() -> None:
+def test_percentage_split_gives_the_remainder_to_the_designated_payee() -> None:
     parts = split_by_percentages(Decimal("64.95"), {"fee": Decimal("2.9")}, remainder_to="seller", scale=2)
     assert parts == {"fee": 188, "seller": 6307}
     assert split_by_percentages(200, {"a": 25, "b": 75}) == {"a": 50, "b": 150}
@@ -45,18 +45,18 @@ def test_percentages_that_do_not_add_up_are_rejected(percentages: dict[str, int]
 
 
 @pytest.mark.parametrize("share", [0, -1, 0.5, True, "1", Decimal("NaN"), Decimal("1e999999999")])
-def test_an_unusable_share_is_rejected(share: int) -> None:
+def test_amount_split_rejects_an_invalid_share_weight(share: int) -> None:
     with pytest.raises(InvalidItem) as error:
         split_by_shares(100, {"a": share})
     assert error.value.field == "shares"
 
 
-def test_a_decimal_amount_needs_a_scale() -> None:
+def test_splitting_a_decimal_amount_requires_the_currency_scale() -> None:
     with pytest.raises(InvalidItem, match="scale=2"):
         split_by_shares(Decimal(100), {"a": 1})
 
 
-def test_a_leg_id_is_the_id_of_the_order_and_label_as_a_name() -> None:
+def test_leg_id_is_derived_deterministically_from_the_order_id_and_a_label() -> None:
     expected = id_of_name("00000000-0000-0000-0000-000000000011/fee")
     assert leg_id(17, "fee") == leg_id(uuid.UUID(int=17), "fee") == expected
     assert len({expected, leg_id(17, "sale"), leg_id(18, "fee")}) == 3
@@ -65,6 +65,6 @@ def test_a_leg_id_is_the_id_of_the_order_and_label_as_a_name() -> None:
 
 
 @pytest.mark.parametrize("split", [split_by_shares, split_by_percentages])
-def test_a_list_of_shares_is_rejected_with_an_example(split: Any) -> None:
+def test_amount_split_rejects_shares_given_as_a_list_instead_of_a_mapping(split: Any) -> None:
     with pytest.raises(InvalidItem, match="must be a mapping, such as"):
         split(5, [40, 60])

@@ -29,7 +29,7 @@ HOLD = [stored(0, 30), stored(1, 0), stored(2, 70)]
 ENDED_HOLD = [stored(0, 30, COMMITTED, 30), stored(1, 0, EXPIRED), stored(2, 70, COMMITTED, 70)]
 
 
-def test_every_source_but_the_last_is_balancing_and_every_one_but_the_first_pays_the_remainder() -> None:
+def test_multi_source_payment_drains_each_account_in_turn_and_the_last_pays_the_remainder() -> None:
     assert [(leg.debit, leg.id, leg.flags ^ Flag.LATE) for leg in LEGS] == [
         (PROMO, ORDER, Flag.BALANCING_DEBIT),
         (GIFT, leg_id(ORDER, "source:1"), Flag.BALANCING_DEBIT | Flag.REMAINDER),
@@ -40,7 +40,7 @@ def test_every_source_but_the_last_is_balancing_and_every_one_but_the_first_pays
 
 
 @pytest.mark.parametrize("sources", [[], [PROMO, CASH, PROMO], PROMO, "promo"])
-def test_sources_must_be_a_list_of_distinct_accounts(sources: Any) -> None:
+def test_multi_source_payment_requires_a_list_of_distinct_funding_accounts(sources: Any) -> None:
     with pytest.raises(InvalidItem, match="sources"):
         legs_from_sources(sources, PAYMENT)
 
@@ -49,14 +49,16 @@ def test_sources_must_be_a_list_of_distinct_accounts(sources: Any) -> None:
     ("amount", "parts"),
     [(AMOUNT_ALL, [AMOUNT_ALL, 0, AMOUNT_ALL]), (20, [20, 0, 0]), (45, [30, 0, 15]), (101, [30, 0, 71])],
 )
-def test_a_commit_takes_from_the_sources_in_order_and_releases_the_others(amount: int, parts: list[int]) -> None:
+def test_multi_account_capture_draws_on_accounts_in_order_and_releases_unused_reservations(
+    amount: int, parts: list[int]
+) -> None:
     legs = commit_legs(HOLD, amount, id=CAPTURE)
     assert [(leg.kind, leg.amount) for leg in legs] == [(Kind.COMMIT if part else Kind.RELEASE, part) for part in parts]
     assert [leg.followed for leg in legs] == [leg.id for leg in LEGS]
     assert [leg.id for leg in legs] == [leg.id for leg in release_legs(HOLD, id=CAPTURE)]
 
 
-def test_a_commit_counts_what_an_adjustment_has_added() -> None:
+def test_multi_account_capture_includes_an_amount_added_by_a_reservation_adjustment() -> None:
     raised_hold = [HOLD[0], stored(1, 0, total=5), HOLD[2]]
     assert [leg.amount for leg in commit_legs(raised_hold, 45)] == [30, 5, 10]
 
@@ -79,20 +81,22 @@ def test_a_commit_counts_what_an_adjustment_has_added() -> None:
         (ENDED_HOLD, 0, {CASH: 0}),
     ],
 )
-def test_an_ended_source_gets_a_leg_only_if_it_must_pay(hold: list[Any], amount: int, parts: dict[Any, int]) -> None:
+def test_ending_a_multi_account_hold_skips_an_ended_reservation_unless_its_funds_are_needed(
+    hold: list[Any], amount: int, parts: dict[Any, int]
+) -> None:
     legs = commit_legs(hold, amount, id=CAPTURE) if amount else release_legs(hold, id=CAPTURE)
     assert {leg.debit: leg.amount for leg in legs} == parts
     assert legs[0].id == CAPTURE
     assert has_hold_changed(hold)
 
 
-def test_a_commit_of_everything_releases_no_source_of_an_undecided_hold() -> None:
+def test_full_capture_of_a_still_undecided_multi_account_hold_releases_no_reservation() -> None:
     hold = [stored(index, 0, ReservationState.NONE) for index in range(3)]
     assert {leg.kind for leg in commit_legs(hold)} == {Kind.COMMIT}
 
 
 @pytest.mark.parametrize("amount", [AMOUNT_ALL, 20, 45, 101])
-def test_only_the_same_request_repeats_the_legs_of_an_earlier_attempt(amount: int) -> None:
+def test_multi_account_capture_reuses_an_earlier_attempts_legs_only_for_an_identical_retry(amount: int) -> None:
     first = commit_legs(HOLD, amount, id=CAPTURE)
     assert not has_hold_changed(HOLD)
     for hold in (ENDED_HOLD, [stored(0, 30, total=10), *HOLD[1:]]):
@@ -101,7 +105,7 @@ def test_only_the_same_request_repeats_the_legs_of_an_earlier_attempt(amount: in
         assert release_legs(hold, id=CAPTURE, earlier_attempt=as_attempt(first)) != first
 
 
-def test_a_retry_with_another_amount_repeats_one_commit_only_if_that_commit_was_posted() -> None:
+def test_capture_retried_with_another_amount_reuses_an_earlier_leg_only_if_it_was_posted() -> None:
     first = commit_legs(HOLD, 45, id=CAPTURE)
     after_posting = commit_legs(ENDED_HOLD, 44, id=CAPTURE, earlier_attempt=as_attempt(first))
     assert after_posting == [LEGS[0].commit(44, id=CAPTURE)]
@@ -109,18 +113,18 @@ def test_a_retry_with_another_amount_repeats_one_commit_only_if_that_commit_was_
     assert after_refusal == commit_legs(HOLD, 44, id=CAPTURE)
 
 
-def test_a_commit_of_one_source_is_not_an_earlier_attempt_to_commit_the_hold() -> None:
+def test_capture_of_one_reservation_is_not_mistaken_for_a_capture_of_its_multi_account_hold() -> None:
     hold, single = [ENDED_HOLD[0], *HOLD[1:]], as_attempt([LEGS[0].commit(id=CAPTURE)])
     assert [leg.debit for leg in commit_legs(hold, id=CAPTURE, earlier_attempt=single)] == [GIFT, CASH]
 
 
 @pytest.mark.parametrize(("hold", "amount"), [(HOLD, 0), ([], 1)])
-def test_a_commit_needs_a_hold_and_an_amount(hold: list[Any], amount: int) -> None:
+def test_multi_account_capture_rejects_an_invalid_hold_or_amount(hold: list[Any], amount: int) -> None:
     with pytest.raises(InvalidItem):
         commit_legs(hold, amount)
 
 
-def test_a_chain_of_unrelated_reservations_is_not_a_hold() -> None:
+def test_releasing_a_multi_account_hold_rejects_a_chain_of_unrelated_reservations() -> None:
     unrelated = Transfer(CASH, SHOP, 5, 1, Kind.RESERVE)
     with pytest.raises(InvalidItem, match="unrelated"):
         release_legs([HOLD[0], SimpleNamespace(transfer=unrelated)])  # type: ignore[list-item]

@@ -117,7 +117,7 @@ def test_dependent_transfers_copy_accounts_and_ledger_and_refer_to_the_original(
     assert hold.reverse().amount == hold.amount
 
 
-def test_a_chain_is_found_from_any_of_its_legs() -> None:
+def test_bounds_of_a_linked_chain_in_a_packed_batch_are_found_from_any_of_its_legs() -> None:
     packed = b"".join(
         [
             *chain_records([transfer()], [5]),

@@ -14,17 +14,17 @@ def choices(setting: str) -> list[bool]:
         return [short_path.is_taken() for _ in range(500)]
 
 
-def test_the_short_path_is_on_unless_it_is_turned_off() -> None:
+def test_single_transfer_fast_path_is_enabled_by_default_and_can_be_turned_off() -> None:
     assert all(choices(""))
     assert not any(choices("off"))
 
 
-def test_a_random_switch_takes_both_paths_and_repeats_with_its_seed() -> None:
+def test_random_fast_path_setting_picks_both_paths_and_is_deterministic_for_a_seed() -> None:
     assert set(choices("random:1")) == {False, True}
     assert choices("random:1") == choices("random:1") != choices("random:2")
 
 
 @pytest.mark.parametrize("setting", ["no", "random", "random:x"])
-def test_a_malformed_setting_stops_the_process(setting: str) -> None:
+def test_malformed_fast_path_setting_stops_the_process(setting: str) -> None:
     with pytest.raises(EngineStopped, match="must be off or random:SEED"):
         choices(setting)

@@ -182,7 +182,7 @@ def test_day_report_error_names_the_unresponsive_group_not_the_waiting_one() -> 
     assert surveyed(ask, Waits(0), Group(1))[0] == "group 2 has not said how it ended"
 
 
-def test_day_report_without_a_router_merges_new_group_lines_into_the_source(
+def test_day_report_without_a_router_merges_a_new_groups_totals_into_its_source_group(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     class WithLine(Group):
@@ -298,7 +298,7 @@ def test_open_transaction_is_listed_with_its_coordinator_decision() -> None:
     ]
 
 
-def test_listed_commit_all_shows_the_amount_decided_by_the_coordinator() -> None:
+def test_in_flight_full_capture_is_listed_with_the_amount_that_the_coordinator_decided() -> None:
     here, decider = Group(0), Group(1)
     everything = Uint128(low=(1 << 64) - 1, high=(1 << 64) - 1)
 
@@ -383,7 +383,7 @@ def test_page_token_from_before_resharding_is_rejected_as_invalid() -> None:
     assert refused.value.fault.reason == Reason.PAGE_TOKEN_INVALID
 
 
-def test_a_group_that_is_named_twice_is_listed_once() -> None:
+def test_open_transaction_listing_ignores_a_duplicate_group_in_the_request() -> None:
     request = messages.ListOpenRequest(groups=[0, 0])
     answer, _ = surveyed(lambda survey, caller: survey.list_open(request, caller), Group(0))
     assert not answer.next_page_token

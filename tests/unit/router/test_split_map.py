@@ -37,7 +37,9 @@ def routed(split: list[str], *rows: bytes) -> tuple[list[list[int]], list[bool]]
 
 @pytest.mark.long
 @given(st.lists(st.sampled_from(NAMES), unique=True), st.lists(st.permutations(NAMES), min_size=1, max_size=20))
-def test_batch_routing_of_unlinked_transfers_matches_route_transfer(split: list[str], pairs: list[list[str]]) -> None:
+def test_vectorized_group_routing_of_a_batch_matches_routing_each_transfer_individually(
+    split: list[str], pairs: list[list[str]]
+) -> None:
     sides, by_map = routed(split, *(row(debit=pair[0], credit=pair[1]) for pair in pairs))
     splits = SplitMap(SplitEntry(id_of(name), 100 + number) for number, name in enumerate(split))
     for side, placed, pair in zip(sides, by_map, pairs, strict=True):
@@ -52,14 +54,14 @@ def test_multi_leg_chain_is_routed_to_the_home_groups_of_its_accounts() -> None:
     assert routed([a], chain, row("t", debit=a, credit=b)) == ([[0, 1], [1, 0], [1, 1]], [False, False, True])
 
 
-def test_empty_split_map_returns_the_home_groups_unchanged() -> None:
+def test_transfers_are_routed_to_their_home_groups_if_no_account_is_split() -> None:
     homes = np.zeros((1, 2), np.uint16)
     found = SplitMap().route_batch(np.zeros((1, 16), np.uint64), homes)
     assert found.sides is homes and found.routed_by_map is None
 
 
 @pytest.mark.parametrize("form", ["same first half", "same second half", "two numbers"])
-def test_split_map_distinguishes_ids_with_similar_bit_patterns(form: str) -> None:
+def test_split_account_lookup_distinguishes_ids_with_similar_bit_patterns(form: str) -> None:
     rng = random.Random(1)
     ids = [rng.randbytes(8) for _ in range(300)]
     accounts = [bytes(8) + one if form == "same first half" else one + bytes(8) for one in ids]
@@ -93,7 +95,9 @@ async def test_cancelling_the_periodic_refresh_cancels_its_pending_read(monkeypa
     assert asked.cancelled()
 
 
-async def test_fetch_map_returns_a_map_with_the_split_account_or_fails(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_refreshing_the_split_account_list_fails_unless_it_includes_the_required_account(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """With a map that is missing the account, a COMMIT would not find its reservation and be refused permanently."""
     placement = SimpleNamespace(single_group=None, groups_of_ids=lambda ids: np.ones(len(ids), np.int64))
     account, directory = id_of("account"), SimpleNamespace(placement=placement)

@@ -93,7 +93,7 @@ async def importing(tmp_path: Path) -> AsyncIterator[Importing]:
 
 
 @pytest.mark.long
-async def test_an_edited_transaction_counts_once_however_often_it_is_edited(importing: Importing) -> None:
+async def test_beancount_reimport_counts_a_repeatedly_edited_transaction_once(importing: Importing) -> None:
     for text in (BREAD, BREAD.replace("Backery", "Bakery"), BREAD, BREAD.replace("Backery", "Bakery"), BREAD):
         report = await importing(HOME + text)
         assert (await importing.balance("Expenses:Food:EUR"), await importing.balance("Assets:Bank:EUR")) == (
@@ -125,7 +125,9 @@ async def test_reimport_with_a_backdated_purchase_corrects_the_share_balance(imp
 
 
 @pytest.mark.long
-async def test_a_removed_transaction_is_reversed_even_if_nothing_else_has_its_accounts(importing: Importing) -> None:
+async def test_beancount_reimport_reverses_a_removed_transaction_on_otherwise_unused_accounts(
+    importing: Importing,
+) -> None:
     opens, sales = SHARES.split("2024-02-01", 1)
     await importing(opens + HOME + "2024-02-01" + sales)
     await importing(opens + HOME)
@@ -133,7 +135,7 @@ async def test_a_removed_transaction_is_reversed_even_if_nothing_else_has_its_ac
 
 
 @pytest.mark.long
-async def test_different_ledger_at_the_same_path_is_reversed_only_with_gone_reverse(importing: Importing) -> None:
+async def test_importing_another_beancount_file_at_the_same_path_reverses_only_on_request(importing: Importing) -> None:
     await importing(SHARES)
     await importing(HOME)
     assert (await importing(SHARES))["reversed"] == 0
@@ -151,7 +153,9 @@ async def test_reversal_has_the_value_date_of_the_original_transaction(importing
 
 
 @pytest.mark.long
-async def test_unrelated_file_with_the_same_accounts_requires_a_book_name(importing: Importing) -> None:
+async def test_importing_an_unrelated_beancount_file_with_the_same_accounts_needs_a_namespace(
+    importing: Importing,
+) -> None:
     fee = BREAD.replace("7.80", "5.00")
     await importing(HOME + fee, file="a.beancount")
     theirs = HOME.replace("100.00", "200.00") + fee
@@ -170,7 +174,7 @@ async def test_reimport_accepts_an_edit_to_the_first_transaction(importing: Impo
     assert await importing.balance("Assets:Bank:EUR") == Decimal("250.00")
 
 
-async def test_partial_files_imported_with_gone_keep_add_up_without_reversals(importing: Importing) -> None:
+async def test_partial_beancount_files_add_up_if_the_import_keeps_absent_transactions(importing: Importing) -> None:
     opens = "".join(line + "\n" for line in HOME.splitlines() if " open " in line)
     await importing(HOME, file="2024.beancount")
     await importing(opens + BREAD, "--gone", "keep", file="2025.beancount")
@@ -195,7 +199,7 @@ async def test_balance_assertion_excludes_transactions_imported_from_other_files
 
 
 @pytest.mark.long
-async def test_files_with_disjoint_accounts_need_no_book_name(importing: Importing) -> None:
+async def test_beancount_files_with_disjoint_accounts_import_without_a_namespace(importing: Importing) -> None:
     await importing(SHARES, file="broker.beancount")
     await importing(SHARES.replace(":", ":Old-"), file="old-broker.beancount")
     assert await importing.balance("Assets:Shares:STK") == await importing.balance("Assets:Old-Shares:STK") == 4

@@ -33,7 +33,7 @@ def read_rows(page: str) -> list[str]:
     return [" ".join(re.sub("<[^>]*>", " ", row).split()) for row in re.findall("<tr>.*?</tr>", page, re.DOTALL)]
 
 
-async def test_reports_follow_the_chart_and_explain_their_errors(
+async def test_console_reports_use_the_chart_of_accounts_and_explain_their_errors(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     config = two_groups(tmp_path)

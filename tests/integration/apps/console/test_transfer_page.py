@@ -35,7 +35,9 @@ def list_rows(page: str) -> list[str]:
 
 
 @pytest.mark.long
-async def test_any_leg_shows_its_chain_up_to_a_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_console_transfer_page_lists_linked_transfers_up_to_a_display_limit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     config = two_groups(tmp_path)
     write_cluster(config, tmp_path)
     async with running(config) as cluster, console(tmp_path) as browser:
@@ -54,7 +56,7 @@ async def test_any_leg_shows_its_chain_up_to_a_limit(tmp_path: Path, monkeypatch
         assert "2 legs, of which the first 1 are shown" in page
 
 
-async def test_a_reversal_points_back_and_a_refusal_is_marked(tmp_path: Path) -> None:
+async def test_console_shows_a_reversal_in_the_opposite_direction_and_labels_refused_transfers(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
     write_cluster(config, tmp_path)
     async with running(config) as cluster, console(tmp_path) as browser:
@@ -79,7 +81,7 @@ async def test_a_reversal_points_back_and_a_refusal_is_marked(tmp_path: Path) ->
 
 
 @pytest.mark.long
-async def test_a_visitor_sees_no_leg_in_a_forbidden_ledger(tmp_path: Path) -> None:
+async def test_console_hides_linked_transfers_in_ledgers_the_user_may_not_read(tmp_path: Path) -> None:
     config = secured(two_groups(tmp_path), tmp_path)
     write_cluster(config, tmp_path)
     assert isinstance(config.security, SecurityConfig)

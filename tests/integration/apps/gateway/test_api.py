@@ -141,7 +141,7 @@ def test_a_conflict_names_the_field_that_differs(books: Books) -> None:
         assert books.post("/v1/accounts", account | {field: value}, 409)["field"] == field
 
 
-def test_a_changed_chain_names_the_leg_that_differs(books: Books) -> None:
+def test_http_retry_of_a_modified_chain_returns_409_naming_the_leg_that_differs(books: Books) -> None:
     # With several payees, some chains stay within one group and others cross groups.
     for payee in map(books.id, "abcdef"):
         books.post("/v1/accounts", {"id": payee, "ledger": "EUR"})
@@ -291,7 +291,7 @@ def test_a_chain_posts_all_or_nothing_and_a_batch_posts_each_transfer_alone(book
     assert books.balances() == ("90.00", "90.00")
 
 
-def test_a_changed_split_or_refund_conflicts_and_errors_name_the_field(books: Books) -> None:
+def test_http_retry_of_a_modified_split_payment_or_refund_conflicts_and_names_the_field(books: Books) -> None:
     parts = [{"credit": books.id("shop"), "share": "9"}, {"credit": books.id("bank"), "share": "1"}]
     split = {"id": books.id("order"), "debit": books.id("customer"), "amount": "10", "ledger": "EUR", "parts": parts}
     mistakes: dict[str, dict[str, object]] = {
@@ -335,7 +335,7 @@ def test_a_refund_of_several_chains_takes_each_leg_once_and_in_booking_order(boo
     assert books.get(f"/v1/transfers/{books.id('dispute')}")["reference"] == "dispute 3"
 
 
-def test_a_hold_from_several_sources_is_not_mistaken_for_its_first_source(books: Books) -> None:
+def test_http_api_distinguishes_a_multi_account_hold_from_its_first_reservation(books: Books) -> None:
     sources, hold = [books.id("customer"), books.id("bank")], books.id("hold")
     payment = {"id": hold, "kind": "reserve", "sources": sources, "credit": books.id("shop"), "ledger": "EUR"}
     _, last = books.post("/v1/payments", payment | {"amount": "130"})["transfers"]
@@ -405,7 +405,7 @@ def test_statements_and_searches_page_with_cursors(books: Books) -> None:
     books.get(f"/v1/accounts/{books.id('nobody')}/statement", 404)
 
 
-def test_an_account_is_limited_frozen_and_found_by_any_name(books: Books) -> None:
+def test_http_account_with_special_characters_in_its_name_can_be_read_limited_and_frozen(books: Books) -> None:
     name = books.id("a/b?é %2F")
     path = f"/v1/accounts/{quote(name, safe='')}"
     books.post("/v1/accounts", {"id": name, "ledger": "JPY", "debit_limits": {"day_max": "500", "payment_max": "9"}})
@@ -472,14 +472,14 @@ def test_events_resume_after_the_last_event_id(books: Books) -> None:
     assert books.http.get("/v1/events", params={"duration_s": 0}).text.startswith("id: 0:")
 
 
-def test_an_event_source_without_a_start_gets_its_first_cursor_in_a_message_with_data(books: Books) -> None:
+def test_sse_stream_without_a_start_position_sends_its_first_cursor_in_a_data_message(books: Books) -> None:
     path, headers = "/v1/events?duration_s=0", {"Accept": "text/event-stream"}
     kind, data, id, *_ = books.http.get(path, headers=headers).text.splitlines()
     assert (kind, data) == ("event: cursor", "data")
     assert books.http.get(path, headers=headers | {"Last-Event-ID": id.removeprefix("id: ")}).text.startswith("id: ")
 
 
-def test_account_events_show_the_settings_in_ascii(books: Books) -> None:
+def test_http_account_events_include_the_account_settings_and_are_ascii_encoded(books: Books) -> None:
     card = {"id": books.id("card"), "ledger": "EUR", "overdraft_limit": "5", "description": "Caf\u00e9"}
     created = books.post("/v1/accounts", card | {"debit_limits": {"day_max": "9", "month_max": "90"}})
     update = {"id": books.id("freeze"), "expected_version": 1, "frozen": True, "overdraft_limit": "7"}
@@ -506,7 +506,7 @@ def test_an_idempotency_key_gives_an_account_its_name(books: Books) -> None:
     assert books.get(f"/v1/accounts/{receipt['account']}")["name"] == "Sellers:by-key"
 
 
-def test_a_capture_before_its_hold_is_final_only_if_it_names_the_accounts(books: Books) -> None:
+def test_capture_sent_before_its_hold_is_permanently_refused_only_if_it_names_the_accounts(books: Books) -> None:
     hold, capture = books.id("hold"), books.payment("capture", "40")
     for path in ("holds/{}/commit", "payments/{}/commit", "transfers/{}/reversals", "transfers/{}/refunds"):
         problem = books.post(f"/v1/{path.format(hold)}", {"id": capture["id"], "amount": "40"}, 404)
@@ -516,7 +516,7 @@ def test_a_capture_before_its_hold_is_final_only_if_it_names_the_accounts(books:
     assert books.post(f"/v1/holds/{hold}/commit", capture, 422)["replayed"]
 
 
-def test_an_account_selects_the_first_part_of_a_split_for_a_reversal(books: Books) -> None:
+def test_reversing_the_first_leg_of_a_split_payment_requires_naming_an_account(books: Books) -> None:
     parts = [{"credit": books.id(name), "share": "1"} for name in ("shop", "bank")]
     split = {"id": books.id("order"), "debit": books.id("customer"), "amount": "10", "ledger": "EUR", "parts": parts}
     books.post("/v1/splits", split)
@@ -526,7 +526,7 @@ def test_an_account_selects_the_first_part_of_a_split_for_a_reversal(books: Book
         books.post(path, reversal | {side: books.id(account)})
 
 
-def test_the_document_offers_exactly_the_flags_that_each_request_accepts(books: Books) -> None:
+def test_openapi_schema_lists_exactly_the_flags_that_each_request_accepts(books: Books) -> None:
     schemas, hold, paid = books.get("/openapi.json")["components"]["schemas"], books.id("hold"), books.id("top-up")
     payment, one = books.payment("hold", "1"), {"amount": "1"}
     books.post("/v1/holds", payment)
@@ -551,7 +551,7 @@ def test_the_document_offers_exactly_the_flags_that_each_request_accepts(books: 
             assert response.status_code in ((201, 422) if is_offered else (400,)), (name, flag)
 
 
-def test_health_and_metrics(books: Books) -> None:
+def test_gateway_serves_a_readiness_probe_and_request_metrics(books: Books) -> None:
     assert books.get("/readyz") == {"status": "ready"}
     metrics = books.http.get("/metrics").text
     assert 'posting_engine_gateway_request_seconds_count{operation="create_transfer",status="201"}' in metrics

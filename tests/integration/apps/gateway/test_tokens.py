@@ -89,7 +89,7 @@ def test_a_request_without_a_valid_token_is_rejected_on_every_path(callers: Call
     assert callers.get("till", "/metrics").status_code == 200
 
 
-def test_roles_and_their_ledgers_apply(callers: Callers) -> None:
+def test_gateway_returns_403_if_the_caller_lacks_the_role_for_the_operation_or_ledger(callers: Callers) -> None:
     dollars = {"debit": "name:dollars", "credit": "name:more-dollars", "amount": "1", "ledger": "USD"}
     denied = (
         callers.post("till", "/v1/accounts", id="name:new", ledger="EUR"),
@@ -114,7 +114,7 @@ def test_a_caller_without_any_role_is_told_the_role_that_its_request_needs(calle
         assert (response.status_code, f"needs the role {role}:" in response.json()["detail"]) == (403, True)
 
 
-def test_a_denial_says_how_to_do_without_the_role(callers: Callers) -> None:
+def test_permission_denied_error_suggests_a_workaround_or_the_grant_command(callers: Callers) -> None:
     callers.post("till", "/v1/transfers", id="name:sale", **PAYMENT).raise_for_status()
     reversal = callers.post("till", "/v1/transfers/name:sale/reversals", id="name:refund")
     assert "`debit`, `credit` and `ledger`" in reversal.json()["detail"]
@@ -137,7 +137,7 @@ def test_a_missing_role_fails_only_its_row_of_a_batch(callers: Callers) -> None:
     assert "in ledger USD:" in denied["problem"]["detail"]
 
 
-def test_a_conflict_that_the_caller_may_not_look_up_names_the_id(callers: Callers) -> None:
+def test_id_conflict_hides_the_differing_field_from_a_caller_without_read_permission(callers: Callers) -> None:
     callers.post("till", "/v1/transfers", id="name:described", **PAYMENT).raise_for_status()
     conflict = callers.post("till", "/v1/transfers", id="name:described", description="New", **PAYMENT)
     assert (conflict.status_code, conflict.json()["field"]) == (409, "id")

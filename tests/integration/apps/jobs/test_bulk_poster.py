@@ -112,7 +112,7 @@ async def test_concurrent_job_runs_never_both_report_the_same_payment_as_new(tmp
             assert {one.count(PaymentState.PAID) + one.count(PaymentState.PAID_BEFORE) for one in runs} == {PEOPLE}
 
 
-async def test_is_only_run_is_false_after_a_second_start_or_a_replaced_list(
+async def test_bulk_job_detects_that_it_was_started_twice_or_its_payment_list_was_replaced(
     client: AsyncClient,
 ) -> None:
     rows, more = rows_to(people()), JOB._replace(name="bonus")
@@ -217,7 +217,7 @@ def test_rate_limiter_spaces_batches_and_does_not_burst_after_a_delay() -> None:
     assert {RateLimiter(0).reserve_start_s(4, 10) for _ in range(3)} == {10}
 
 
-def test_at_a_low_rate_batches_are_small() -> None:
+def test_bulk_job_shrinks_its_batch_size_at_a_low_rate_limit() -> None:
     assert [JobPace(transfers_per_s=rate).batch_size for rate in (0, 1, 40, 1e9)] == [
         JobPace().batch_transfers,
         1,

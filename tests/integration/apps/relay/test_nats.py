@@ -75,7 +75,7 @@ def test_restarted_relay_sends_no_duplicates_after_the_dedup_window_expires(
 
 
 @pytest.mark.long
-def test_a_stream_of_two_subjects_gets_each_event_under_both(
+def test_nats_stream_receives_each_event_once_per_relayed_subject(
     posting_engine: Engine, client: Client, server: NatsServer
 ) -> None:
     alice = new_id()

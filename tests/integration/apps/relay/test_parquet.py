@@ -83,7 +83,7 @@ def test_files_per_ledger_and_day_are_complete_and_sum_to_the_balances(
     assert abs(datetime.now(UTC) - created["timestamp"]).days <= 1
 
 
-def test_new_folder_gets_name_and_limit_columns_and_an_old_one_keeps_its_schema(
+def test_new_parquet_export_has_name_and_limit_columns_and_an_existing_one_keeps_its_schema(
     posting_engine: Engine, client: Client, tmp_path: Path
 ) -> None:
     alice, shop = new_id(), new_id()
@@ -106,7 +106,9 @@ def test_new_folder_gets_name_and_limit_columns_and_an_old_one_keeps_its_schema(
 
 
 @pytest.mark.long
-def test_a_new_folder_has_metadata_and_new_descriptions(posting_engine: Engine, client: Client, tmp_path: Path) -> None:
+def test_only_new_parquet_exports_have_metadata_and_updated_description_columns(
+    posting_engine: Engine, client: Client, tmp_path: Path
+) -> None:
     alice, shop = new_id(), new_id()
     client.create_accounts([Account(alice, 1, metadata={"tier": "silver"}), Account(shop, 1)])
     for metadata in ({"order": "17", "shop": "Zoë"}, {}):
@@ -208,7 +210,7 @@ def test_buffering_single_event_batches_uses_little_memory_per_event(client: Cli
     assert len(rows(tmp_path, "transfers")) == count
 
 
-def test_group_number_column_is_added_only_in_new_folders(client: Client, tmp_path: Path) -> None:
+def test_only_new_parquet_exports_have_the_group_number_column(client: Client, tmp_path: Path) -> None:
     alice, shop = new_id(), new_id()
     client.create_accounts([Account(alice, 1), Account(shop, 1)])
     with closing(client.event_batches(0, accounts=[alice])) as batches:

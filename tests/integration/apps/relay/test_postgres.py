@@ -420,7 +420,7 @@ def compared(engine: Engine, url: str, schema: str, deadline_s: str = "20") -> t
     return json.loads(done.stdout) if done.stdout else str(done.exception), getattr(done.exception, "code", ExitCode.OK)
 
 
-def test_copy_is_compared_with_the_engine_as_of_the_relay_cursor(
+def test_postgres_copy_is_compared_with_the_engine_as_of_the_last_relayed_event(
     posting_engine: Engine, database: PostgresServer
 ) -> None:
     client, (alice, shop, late) = posting_engine.client(), (new_id(), new_id(), new_id())
@@ -464,7 +464,9 @@ def test_copy_is_compared_with_the_engine_as_of_the_relay_cursor(
     }
 
 
-def test_names_and_limits_of_the_copy_are_compared(posting_engine: Engine, database: PostgresServer) -> None:
+def test_postgres_copy_comparison_detects_altered_account_names_and_limits(
+    posting_engine: Engine, database: PostgresServer
+) -> None:
     client, (renamed, limited, changed) = posting_engine.client(), (new_id(), new_id(), new_id())
     client.create_accounts(
         [Account(one, 1, name="Zoe", debit_limits=Limits(50)) for one in (renamed, limited, changed)]
@@ -498,7 +500,9 @@ def test_comparison_detects_changes_to_immutable_account_fields(
     assert [(one["copy"], one["engine"]) for one in found["differences"]] == [("FROZEN", "none"), ("x", "Zoe's")]
 
 
-def test_comparison_refuses_a_cursor_from_a_different_history(posting_engine: Engine, database: PostgresServer) -> None:
+def test_postgres_copy_comparison_rejects_a_cursor_that_does_not_match_the_journal(
+    posting_engine: Engine, database: PostgresServer
+) -> None:
     relay_once(posting_engine, database.url, "--schema", "restored")
     for cursor, words in (("0:1:12345", "does not match the history"), ("0:999999999:12345", "restored from a backup")):
         with database.connect() as connection:

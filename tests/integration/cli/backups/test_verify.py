@@ -64,7 +64,7 @@ def test_verify_checks_a_read_only_copy_without_modifying_it(copy: Path, monkeyp
     assert {one: one.stat().st_mtime_ns for one in copy.rglob("*")} == before
 
 
-def test_error_names_the_copys_real_path_not_the_temporary_view(copy: Path) -> None:
+def test_verify_error_names_the_real_data_folder_instead_of_its_temporary_link(copy: Path) -> None:
     with (
         no_rights(),
         pytest.raises(EngineStopped, match=f"^{copy}/store is damaged$"),
@@ -73,7 +73,7 @@ def test_error_names_the_copys_real_path_not_the_temporary_view(copy: Path) -> N
         raise EngineStopped(ExitCode.DATA_DAMAGED, f"{links}/store is damaged")
 
 
-def test_read_only_copy_that_is_in_use_is_refused(copy: Path) -> None:
+def test_verify_refuses_a_read_only_data_folder_that_is_already_in_use(copy: Path) -> None:
     with no_rights(), open_lockable_view(copy), pytest.raises(EngineStopped) as refused, open_lockable_view(copy):
         pass
     assert refused.value.code == ExitCode.FOLDER_IN_USE

@@ -82,7 +82,7 @@ def connect(engine: Engine) -> list[str]:
     return ["--server", engine.address, *(f"--{name}={path}" for name, path in engine.certificates.items())]
 
 
-def test_nothing_is_created_in_a_running_cluster_without_confirmation(engine: Engine) -> None:
+def test_benchmark_creates_nothing_in_an_existing_cluster_without_confirmation(engine: Engine) -> None:
     client, arguments = engine.client(), (*connect(engine), *SHORT, "--ledger", "ASKED", "--run", "asked")
 
     def type_answer(answer: bytes) -> subprocess.CompletedProcess[str]:
@@ -141,7 +141,7 @@ def test_a_transfer_that_the_benchmark_did_not_make_fails_the_check(engine: Engi
     assert "The bank account changed by" in output
 
 
-def test_a_load_at_full_speed_posts_whole_batches(engine: Engine) -> None:
+def test_unthrottled_benchmark_posts_a_full_batch_in_every_call(engine: Engine) -> None:
     load = ("--batch", 500, "--concurrency", 2, "--duration", 1, "--warm-up", 0, "--accounts", 50, "--cross-share", 0)
     done = run_bench("--folder", engine.folder, "--yes", *load, "--json")
     assert done.returncode == 0, done.stderr
@@ -150,7 +150,7 @@ def test_a_load_at_full_speed_posts_whole_batches(engine: Engine) -> None:
     assert (stream["target_per_s"], stream["cross_share"]) == (None, 0)
 
 
-def test_a_payroll_runs_on_a_temporary_cluster_that_is_removed(tmp_path: Path) -> None:
+def test_payroll_benchmark_runs_on_a_temporary_cluster_and_removes_it_afterwards(tmp_path: Path) -> None:
     wages = ("--payroll-rate", 300, "--payroll-batch", 20, "--replicas", 1, "--secure")
     done = run_bench("payroll", *SHORT, *wages, *temporary_cluster(tmp_path), "--json", "--report", tmp_path / "a.html")
     assert done.returncode == 0, done.stderr
@@ -183,7 +183,7 @@ def test_an_interrupted_benchmark_leaves_no_process_and_no_folder(
     assert not list(tmp_path.iterdir())
 
 
-def test_scale_out_measures_every_role_and_projects_from_one_group(tmp_path: Path) -> None:
+def test_scale_out_benchmark_measures_cpu_per_process_type_and_projects_the_speedup(tmp_path: Path) -> None:
     load = ("--batch", 100, "--rate", 5000, "--duration", 1, "--warm-up", 0, "--accounts", 100, "--cross-share", 1)
     done = run_bench("scale-out", "--shapes", "2x2", *load, *temporary_cluster(tmp_path), "--json")
     assert done.returncode == 0, done.stderr
@@ -194,7 +194,7 @@ def test_scale_out_measures_every_role_and_projects_from_one_group(tmp_path: Pat
     assert two_groups["projected_scale_out"] == round(2 * one_group["total_us"] / two_groups["total_us"], 2)
 
 
-def test_flows_need_confirmation_and_then_report_each_flow_and_the_payer(engine: Engine) -> None:
+def test_payment_flow_benchmark_requires_confirmation_then_reports_results_per_flow(engine: Engine) -> None:
     short = "--mix all --payer --concurrency 8 --duration 0.5 --warm-up 0 --customers 20 --history 50 --json"
     arguments = ("flows", *connect(engine), "--ledger", "WALLET", "--run", "wallet", *short.split())
     unconfirmed = run_bench(*arguments)

@@ -44,7 +44,7 @@ from tests.support.clusters.running_node import cluster, write_cluster
 from tests.support.ports import free_address
 
 
-def test_second_up_fails_as_already_running_before_starting_any_process(tmp_path: Path) -> None:
+def test_starting_an_already_running_cluster_fails_before_launching_any_process(tmp_path: Path) -> None:
     write_cluster(cluster(tmp_path), tmp_path)
     with hold_supervisor_lock(tmp_path / "logs", "127.0.0.1:7000"):
         done = CliRunner().invoke(posting_engine, ["up", "--folder", str(tmp_path)], standalone_mode=False)
@@ -54,7 +54,7 @@ def test_second_up_fails_as_already_running_before_starting_any_process(tmp_path
     assert [one.name for one in (tmp_path / "logs").iterdir()] == ["up.lock"]
 
 
-def test_up_refuses_an_address_in_use_before_starting_any_process(
+def test_cluster_startup_refuses_an_address_in_use_before_launching_any_process(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sole, "PORT_FREE_TIMEOUT_S", 0.0)

@@ -53,5 +53,5 @@ async def test_day_report_permanently_lists_items_unmatched_at_the_cutoff(tmp_pa
     ("days", "column"),
     [(-3, "0-1"), (1, "0-1"), (2, "2-7"), (7, "2-7"), (8, "8-30"), (30, "8-30"), (31, "31 or more")],
 )
-def test_unmatched_items_are_assigned_to_age_columns(days: int, column: str) -> None:
+def test_unmatched_bank_statement_items_are_assigned_to_the_correct_aging_bucket(days: int, column: str) -> None:
     assert get_age_column(days) == column

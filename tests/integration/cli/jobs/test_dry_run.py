@@ -66,7 +66,7 @@ async def test_a_dry_run_reports_what_the_real_run_then_does(tmp_path: Path) -> 
 
 
 @pytest.mark.long
-async def test_a_dry_run_does_not_fix_the_list_and_applies_the_checks_of_a_real_run(tmp_path: Path) -> None:
+async def test_payroll_dry_run_validates_like_a_real_run_without_locking_in_the_payment_list(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster, AsyncClient(cluster.node.address) as client:
         await create_accounts(client)
         assert (await run_payroll(cluster, tmp_path, [(ANNA, 1)], "--dry-run")).exit_code == 0

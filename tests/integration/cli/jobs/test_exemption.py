@@ -74,7 +74,7 @@ def older_replica() -> Iterator[None]:
 
 
 @pytest.mark.long
-async def test_fees_and_interest_are_neither_refused_nor_counted(bank: Bank) -> None:
+async def test_fee_and_interest_postings_bypass_velocity_limits_and_do_not_count_toward_them(bank: Bank) -> None:
     assert await bank.charge_fees() == (2, 0, 0, 0)
     terms = ("--percent", "10", "--from", id_text(bank.income), "--to", id_text(bank.accrued))
     for job, options in (("interest", terms), ("capitalise", ())):
@@ -84,7 +84,7 @@ async def test_fees_and_interest_are_neither_refused_nor_counted(bank: Bank) -> 
 
 
 @pytest.mark.long
-async def test_an_exempt_transfer_needs_the_balance_and_its_reversal_frees_nothing(bank: Bank) -> None:
+async def test_velocity_exempt_transfer_still_needs_funds_and_its_reversal_restores_no_limit(bank: Bank) -> None:
     for customer in bank.customers:
         assert (await bank.client.post_transfer(Transfer(customer, bank.income, DAY_MAX, 1))).posted
         too_much = Transfer(customer, bank.income, BALANCE, 1, flags=Flag.LIMIT_EXEMPT)
@@ -97,7 +97,9 @@ async def test_an_exempt_transfer_needs_the_balance_and_its_reversal_frees_nothi
 
 @pytest.mark.long
 @pytest.mark.parametrize("posted_first", [0, 1])
-async def test_a_job_begun_without_the_flag_is_resumed_without_conflicts(bank: Bank, posted_first: int) -> None:
+async def test_fee_job_started_without_velocity_exemption_resumes_without_id_conflicts(
+    bank: Bank, posted_first: int
+) -> None:
     state = await bank.client.account(bank.customers[posted_first])
     assert (await bank.client.update_account(state.changed(debit_limits=Limits(FEE, FEE, FEE)))).posted
     with older_replica():
@@ -110,7 +112,7 @@ async def test_a_job_begun_without_the_flag_is_resumed_without_conflicts(bank: B
 
 
 @pytest.mark.long
-async def test_the_flag_and_zones_are_refused_while_a_replica_is_older(bank: Bank) -> None:
+async def test_velocity_exemption_and_limit_time_zones_are_refused_until_all_replicas_upgrade(bank: Bank) -> None:
     with older_replica():
         for customer in bank.customers:
             with pytest.raises(Fault, match="not known to support LIMIT_EXEMPT"):
@@ -122,7 +124,7 @@ async def test_the_flag_and_zones_are_refused_while_a_replica_is_older(bank: Ban
 
 
 @pytest.mark.long
-async def test_a_job_without_the_role_force_warns_and_posts_ordinary_transfers(
+async def test_fee_job_without_the_force_role_warns_and_posts_without_velocity_exemption(
     bank: Bank, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     roles = Roles(1, Policy.ENFORCED, (Grant("clerk", Role.POST),))

@@ -76,7 +76,7 @@ async def test_interest_charge_does_not_count_as_a_payment_for_fees(tmp_path: Pa
 
 
 @pytest.mark.long
-async def test_a_payment_before_the_first_close_is_charged_with_its_own_month(
+async def test_fee_for_a_payment_before_the_first_day_close_is_charged_in_the_payments_month(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with running(two_groups(tmp_path)) as cluster, AsyncClient(cluster.node.address) as client:
@@ -113,7 +113,7 @@ async def test_a_payment_before_the_first_close_is_charged_with_its_own_month(
         Calendar(1, "UTC", weekend=(6, 7), holidays=(date(2026, 12, 25).toordinal(), date(2027, 1, 1).toordinal())),
     ],
 )
-def test_first_calendar_is_the_one_in_effect_at_the_first_day_close(calendar: Calendar) -> None:
+def test_initial_business_calendar_is_the_one_in_effect_at_the_first_day_close(calendar: Calendar) -> None:
     days = CalendarState(calendar, (ClosedDay(date(2026, 12, 17).toordinal(), 1),))
     later = Calendar(2, "Asia/Tokyo", 60)
     changes = [*describe_days(days).items(), *describe_days(CalendarState(later)).items()]

@@ -74,7 +74,7 @@ async def test_interest_missed_by_an_older_version_is_booked_with_the_next_day(
 
 
 @pytest.mark.long
-async def test_days_before_the_first_close_use_the_calendar_of_that_close(tmp_path: Path) -> None:
+async def test_interest_before_the_first_day_close_uses_the_calendar_in_effect_at_that_close(tmp_path: Path) -> None:
     last = datetime.now(UTC).date()
     free, holiday, open_ = last - 2 * DAY, last - 3 * DAY, last - 4 * DAY
     config = two_groups(tmp_path)

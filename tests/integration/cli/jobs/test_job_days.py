@@ -229,7 +229,9 @@ async def test_corrected_payroll_pays_only_lines_the_interrupted_run_left_unpaid
 
 
 @pytest.mark.long
-async def test_refused_payee_is_paid_once_across_unserved_and_corrected_reruns(payer: Payer, tmp_path: Path) -> None:
+async def test_refused_payroll_payee_is_paid_once_across_reruns_of_unpaid_and_corrected_files(
+    payer: Payer, tmp_path: Path
+) -> None:
     left = tmp_path / "left.csv"
     with pytest.raises(EngineStopped, match="2 of 3 payments could not be posted"):
         await payer.pay("0:5 3:6 3:7", 0, "--unserved", str(left))
@@ -256,7 +258,7 @@ async def test_refused_payee_is_paid_once_across_unserved_and_corrected_reruns(p
         assert await payer.held() == [4, 6, 7]
 
 
-async def test_unserved_file_can_be_rerun_with_the_original_payroll_options(tmp_path: Path) -> None:
+async def test_file_of_unpaid_payroll_lines_can_be_rerun_with_the_original_options(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster:
         (employer, ann), (ben,) = cluster.accounts(0, 2), cluster.accounts(1, 1)
         await cluster.node.make_accounts(employer, ann)

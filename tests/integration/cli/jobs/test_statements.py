@@ -126,7 +126,7 @@ async def test_explicitly_selected_account_gets_a_statement_without_activity(clu
 
 @pytest.mark.long
 @pytest.mark.parametrize("form", ["camt.053", "csv"])
-async def test_matching_accounts_get_statements_only_if_their_ledger_is_selected(
+async def test_reconciliation_accounts_get_statements_only_if_their_ledger_is_selected(
     cluster: Running, tmp_path: Path, form: str
 ) -> None:
     nostro, payer = cluster.accounts(0, 2)

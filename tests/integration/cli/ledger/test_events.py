@@ -78,7 +78,7 @@ def test_json_adds_large_amounts_as_strings_and_reservations_list_as_reserved(po
     assert " RESERVED " in listed.output
 
 
-def test_a_ledger_that_was_renamed_or_added_while_somebody_follows_has_its_unit(posting_engine: Engine) -> None:
+def test_event_stream_shows_the_currency_of_a_ledger_added_or_renamed_while_streaming(posting_engine: Engine) -> None:
     with posting_engine.client() as client, Server(posting_engine.address, WAIT_S_MAX) as server:
         server.ledgers[2] = server.ledgers[2]._replace(code="FORMER")
         alice, shop = new_id(), new_id()

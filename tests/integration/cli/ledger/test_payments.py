@@ -65,7 +65,7 @@ def test_post_shows_the_amount_and_the_same_balances_on_a_retry(shell: Shell) ->
     assert (reversal.stdout, reversal.stderr) == (f"{shell.id('back')}: POSTED\n", "moved 10.00 EUR\n")
 
 
-def test_a_payment_passes_from_sources_to_shares_and_is_refunded_in_proportion(shell: Shell) -> None:
+def test_cli_pays_from_several_accounts_to_several_payees_and_refunds_proportionally(shell: Shell) -> None:
     payment = "pay 40 --from @promo --from @cash --via @escrow --to @fees=2.5% --to @ben=0% --to @ann --id @order"
     assert shell.moved(payment) == [1000, 3000, 100, 3900]
     assert shell.moved("refund 10 @order --id @first") == [975, 25, 750, 250]
@@ -88,7 +88,7 @@ def test_a_hold_from_several_sources_is_committed_in_part_or_released(shell: She
     assert shell.balances() == {"promo": 700, "cash": 5000, "ann": 300}
 
 
-def test_the_rest_of_a_hold_ends_after_one_source_has_ended_and_a_retry_replays(shell: Shell) -> None:
+def test_multi_account_hold_ends_idempotently_after_one_of_its_reservations_has_ended(shell: Shell) -> None:
     for name, ending, parts in (("first", "release @first", [1500]), ("second", "commit @second 7", [700])):
         shell.json(f"pay 25 --from @promo --from @cash --to @ann --reserve --id @{name}")
         shell.json(f"post @promo @ann all --commit @{name}")
@@ -99,7 +99,7 @@ def test_the_rest_of_a_hold_ends_after_one_source_has_ended_and_a_retry_replays(
     assert shell.balances() == {"promo": 1000, "cash": 4300, "ann": 700}
 
 
-def test_a_commit_takes_all_sources_of_a_hold_whose_chain_has_other_legs(shell: Shell) -> None:
+def test_cli_captures_every_reservation_of_a_multi_account_hold_linked_to_other_transfers(shell: Shell) -> None:
     payment = Transfer(shell.id("promo"), shell.id("ann"), 2500, 1, Kind.RESERVE, shell.id("hold"))
     fee = Transfer(shell.id("cash"), shell.id("fees"), 100, 1)
     shell.client.post_chain([*legs_from_sources([shell.id("promo"), shell.id("cash")], payment), fee])
@@ -179,7 +179,7 @@ def test_metadata_is_stored_shown_found_and_replaced(shell: Shell) -> None:
     assert shell.json(f"accounts list {order}") == []
 
 
-def test_the_rest_of_a_split_is_refunded_once_after_one_part_was_reversed(shell: Shell) -> None:
+def test_remainder_of_a_split_payment_is_refunded_once_after_one_leg_was_reversed(shell: Shell) -> None:
     assert shell.moved("pay 10 --from @cash --to @ann=1 --to @ben=1 --id @order") == [500, 500]
     assert shell.run("post @cash @ann all --reverse @order").exit_code == ExitCode.OK
     for _ in range(2):

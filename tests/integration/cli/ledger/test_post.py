@@ -87,7 +87,7 @@ def test_unknown_outcome_warns_that_money_may_have_moved_and_shows_the_retry_id(
     assert "the money may have moved: post it again with --id " + id_text(id_of_name("payment")) in str(stopped)
 
 
-def test_unlogged_fault_reports_that_nothing_was_posted(server: Any) -> None:
+def test_cli_reports_nothing_was_posted_if_the_request_failed_before_reaching_the_log(server: Any) -> None:
     stopped = post(server(faults.unavailable(Reason.GROUP_UNREACHABLE, "group 1 does not answer")))
     assert stopped.code == ExitCode.UNREACHABLE, "asking again can help"
     assert str(stopped) == "nothing was posted: group 1 does not answer (UNAVAILABLE)"

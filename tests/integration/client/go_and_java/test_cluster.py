@@ -39,7 +39,9 @@ async def test_the_checkout_example_charges_once_however_often_it_runs(language:
         assert (balance.posted, balance.available) == (7510, 7510)
 
 
-async def test_texts_names_and_filters_reach_the_engine_and_come_back(driver: Driver, tmp_path: Path) -> None:
+async def test_go_and_java_clients_round_trip_descriptions_account_names_and_search_filters(
+    driver: Driver, tmp_path: Path
+) -> None:
     config, names = two_groups(tmp_path), ["Sellers:Ann", "Sellers:Zo\u00eb"]
     debit, credit = (id_of_name(name) for name in names)
     async with running(config), AsyncClient(config.routers[0].grpc, timeout_s=CALL_TIMEOUT_MS / 1000) as client:

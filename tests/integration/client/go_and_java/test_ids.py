@@ -13,7 +13,7 @@ from tests.conformance.driver import Driver
 pytestmark = pytest.mark.long
 
 
-def test_names_of_every_length_have_the_python_client_s_id(driver: Driver) -> None:
+def test_go_and_java_clients_derive_the_same_ids_as_python_for_names_of_every_length(driver: Driver) -> None:
     generator = random.Random(1)
     alphabet = "aZ9:/ \u00e9e\u0301\u0323\u212b\u1100\u1161\u11a8\u034f\ufb01注🧾"
     names = ["x" * length for length in range(1, 390)]  # These lengths cross three block boundaries of the hash.
@@ -23,7 +23,7 @@ def test_names_of_every_length_have_the_python_client_s_id(driver: Driver) -> No
     ]
 
 
-def test_a_name_is_invalid_if_the_python_client_rejects_it(driver: Driver) -> None:
+def test_go_and_java_clients_reject_the_same_id_names_as_the_python_client(driver: Driver) -> None:
     spaces = [character for character in map(chr, range(sys.maxunicode + 1)) if character.isspace()]
     for name in ["", "name:alice", *(f"{space}a" for space in spaces), *(f"a{space}" for space in spaces)]:
         assert driver.call("parse_id", text=f"name:{name}").get("error") == "invalid", repr(name)
@@ -31,7 +31,7 @@ def test_a_name_is_invalid_if_the_python_client_rejects_it(driver: Driver) -> No
         assert driver.call("parse_id", text=f"name:{name}") == {"id": str(id_of_name(name))}
 
 
-def test_a_name_with_very_many_combining_marks_never_gets_a_different_id(driver: Driver) -> None:
+def test_id_derived_from_a_name_with_many_combining_marks_matches_python_or_is_rejected(driver: Driver) -> None:
     name = "a" + "\u0301" * 40
     response = driver.call("parse_id", text=f"name:{name}")
     assert response.get("error") == "invalid" or response["id"] == str(id_of_name(name))

@@ -98,7 +98,9 @@ def router(driver: Driver) -> Iterator[ScriptedRouter]:
     router.server.stop(None).wait()
 
 
-def test_every_attempt_repeats_the_same_transfer_with_the_next_number(driver: Driver, router: ScriptedRouter) -> None:
+def test_client_retries_resend_the_same_transfer_with_an_incremented_attempt_number(
+    driver: Driver, router: ScriptedRouter
+) -> None:
     malformed_responses = [[], [TransferResult()]]
     router.steps = [fault(StatusCode.UNAVAILABLE), fault(StatusCode.ABORTED, "no"), *malformed_responses, [POSTED]]
     assert driver.call("post", transfer=transfer(description="rent"))["class"] == "success"
@@ -129,7 +131,7 @@ def test_every_attempt_repeats_the_same_transfer_with_the_next_number(driver: Dr
         *("denied-after-a-lost-response", "rejected-after-an-unknown-item", "denied-after-overload", "invalid"),
     ],
 )
-def test_the_error_accounts_for_all_attempts(
+def test_client_error_class_reflects_every_retry_attempt_not_only_the_last(
     driver: Driver, router: ScriptedRouter, steps: list[Step], expected: str
 ) -> None:
     router.steps, payment = steps, transfer()
@@ -214,7 +216,9 @@ def test_an_extreme_amount_of_a_commit_is_rejected(driver: Driver, router: Scrip
     assert (response["class"], response["field"], router.posts) == ("invalid_request", "amount", [])
 
 
-def test_a_post_that_reached_no_router_has_no_unknown_outcome(driver: Driver, router: ScriptedRouter) -> None:
+def test_post_that_reached_no_router_fails_as_unavailable_instead_of_outcome_unknown(
+    driver: Driver, router: ScriptedRouter
+) -> None:
     router.steps = [[POSTED]]
     driver.connect(router.address, timeout_ms=SHORT_TIMEOUT_MS)
     payment = transfer()
@@ -292,7 +296,9 @@ def test_an_event_stream_ends_at_a_permanent_error(driver: Driver, router: Scrip
     assert driver.call("events", account=str(new_id()), count=1)["class"] == "not_allowed"
 
 
-def test_a_running_client_notices_that_a_code_names_another_ledger(driver: Driver, router: ScriptedRouter) -> None:
+def test_running_client_notices_that_a_currency_code_now_maps_to_another_ledger(
+    driver: Driver, router: ScriptedRouter
+) -> None:
     def post_in_euros() -> int:
         assert driver.call("post", transfer=transfer())["class"] == "success"
         return router.posts[-1].transfers[0].ledger

@@ -40,7 +40,7 @@ def test_invalid_make_ids_request_is_rejected(near: bytes, count: int, reason: R
     assert refused.value.fault.reason == reason
 
 
-async def test_ids_near_works_through_both_routers_and_nodes(tmp_path: Path) -> None:
+async def test_routers_and_nodes_both_generate_ids_colocated_with_a_given_account(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
     settings = initial_settings(config)
     async with running(config):

@@ -168,7 +168,7 @@ async def test_failed_batch_returns_a_fault_and_the_stream_stays_open() -> None:
         assert (await answer_of(call)).results.packed_results == b"\x03"
 
 
-async def test_batches_count_as_calls_and_idle_streams_do_not() -> None:
+async def test_streamed_batches_count_toward_the_concurrency_limit_but_idle_streams_do_not() -> None:
     async with serving(calls_max=1) as (served, opened):
         idle, call = opened(), opened()
         await idle.initial_metadata()

@@ -28,7 +28,9 @@ async def cluster(tmp_path: Path) -> AsyncIterator[Running]:
 
 
 @pytest.mark.long
-async def test_an_account_counts_days_in_its_zone_and_creating_it_again_needs_the_same_zone(cluster: Running) -> None:
+async def test_velocity_limits_reset_in_the_accounts_time_zone_and_a_create_retry_must_match_it(
+    cluster: Running,
+) -> None:
     async with AsyncClient(cluster.node.address) as client:
         card = Account(1, 1, debit_limits=Limits(day_max=5), limits_time_zone="Asia/Kolkata")
         assert [(await client.create_account(card)).replayed for _ in range(2)] == [False, True]
@@ -45,7 +47,9 @@ async def test_an_account_counts_days_in_its_zone_and_creating_it_again_needs_th
 
 
 @pytest.mark.long
-async def test_the_default_zone_is_the_calendars_and_applies_only_to_first_limits(cluster: Running) -> None:
+async def test_velocity_limit_time_zone_defaults_to_the_calendars_only_when_limits_are_first_set(
+    cluster: Running,
+) -> None:
     async with AsyncClient(cluster.node.address) as client:
         existing, new, business = cluster.accounts(0, 3)
         limits = Limits(day_max=5)
@@ -60,7 +64,7 @@ async def test_the_default_zone_is_the_calendars_and_applies_only_to_first_limit
 
 
 @pytest.mark.long
-async def test_a_new_limit_says_from_when_it_counts(cluster: Running) -> None:
+async def test_new_velocity_limit_reports_the_time_from_which_it_counts_spending(cluster: Running) -> None:
     async with AsyncClient(cluster.node.address) as client:
         card, shop = cluster.accounts(0, 2)
         (await client.create_accounts([Account(card, 1), Account(shop, 1)])).results()
@@ -80,20 +84,22 @@ async def test_a_new_limit_says_from_when_it_counts(cluster: Running) -> None:
     ("limits", "zone", "problem"),
     [(Limits(5), "Mars/Olympus", "is unknown"), (Limits(5), "../UTC", "is unknown"), (None, "UTC", "no limit")],
 )
-async def test_an_unusable_zone_is_refused(cluster: Running, limits: Limits | None, zone: str, problem: str) -> None:
+async def test_account_creation_rejects_an_unusable_velocity_limit_time_zone(
+    cluster: Running, limits: Limits | None, zone: str, problem: str
+) -> None:
     async with AsyncClient(cluster.node.address) as client:
         with pytest.raises(InvalidRequest, match=problem):
             await client.create_account(Account(1, 1, debit_limits=limits, limits_time_zone=zone))
 
 
-def test_the_client_notices_an_engine_that_ignored_the_zone() -> None:
+def test_client_detects_an_older_server_that_ignored_the_velocity_limit_time_zone() -> None:
     result = account_pb2.AccountResult(outcome="OUTCOME_ACCOUNT_UPDATED", knows_limits=True)
     assert ignored_limits(account_pb2.AccountUpdate(limits_time_zone="UTC"), result)
     assert not ignored_limits(account_pb2.AccountUpdate(name="card"), result)
 
 
 @pytest.mark.long
-async def test_a_zone_that_the_host_has_lost_refuses_no_unrelated_change(
+async def test_time_zone_missing_from_the_host_does_not_block_unrelated_account_or_calendar_changes(
     cluster: Running, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await cluster.command("day", "calendar", "--zone", "US/Eastern")

@@ -24,7 +24,7 @@ BATCH_ROWS = 1000
 
 
 @pytest.mark.parametrize("environment", ["store", "views"])
-async def test_a_warning_is_logged_once_when_a_file_passes_80_percent(
+async def test_warning_is_logged_once_when_a_database_file_exceeds_80_percent_of_its_size_limit(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, environment: str
 ) -> None:
     (tmp_path / environment).mkdir()
@@ -38,7 +38,7 @@ async def test_a_warning_is_logged_once_when_a_file_passes_80_percent(
 
 
 @pytest.mark.long
-async def test_by_default_the_limit_is_terabytes_and_costs_no_disk(tmp_path: Path) -> None:
+async def test_default_database_size_limit_is_at_least_a_terabyte_and_is_not_preallocated(tmp_path: Path) -> None:
     address, config = free_address(), cluster(tmp_path, store_map_bytes_max=LimitsConfig().store_map_bytes_max)
     async with running_node(with_metrics(config, address)) as node:
         await node.make_accounts(ALICE, BOB)

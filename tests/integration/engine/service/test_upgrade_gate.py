@@ -42,7 +42,7 @@ async def report_as_earlier_release(node: Node) -> None:
     await node.admin.NoteBackup(NoteBackupRequest(cluster_id=CLUSTER_ID), timeout=30)
 
 
-async def test_runs_wait_until_an_outdated_backup_has_stopped_reporting(
+async def test_batched_cross_group_log_format_is_disabled_until_an_older_backup_tool_stops(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with running_node(cluster(tmp_path)) as node:
@@ -55,7 +55,9 @@ async def test_runs_wait_until_an_outdated_backup_has_stopped_reporting(
     assert caplog.messages.count(upgrade_gate.OUTDATED_BACKUP_MESSAGE) == 1
 
 
-async def test_a_backup_of_this_release_does_not_delay_runs(tmp_path: Path) -> None:
+async def test_backup_by_the_current_release_does_not_disable_the_batched_cross_group_log_format(
+    tmp_path: Path,
+) -> None:
     async with running_node(cluster(tmp_path)) as node:
         arguments = ["backup", str(tmp_path / "archive"), "--server", node.address]
         result = await asyncio.to_thread(CliRunner().invoke, posting_engine, arguments)
@@ -63,7 +65,7 @@ async def test_a_backup_of_this_release_does_not_delay_runs(tmp_path: Path) -> N
         assert await accepts_runs(node)
 
 
-async def test_adjustment_that_replaces_a_single_post_is_refused_while_an_outdated_backup_runs(tmp_path: Path) -> None:
+async def test_fast_path_refuses_a_reservation_adjustment_while_an_older_backup_tool_runs(tmp_path: Path) -> None:
     async with running(tmp_path) as groups:
         await groups.nodes[0].admin.NoteBackup(NoteBackupRequest(cluster_id=groups.config.cluster_id), timeout=30)
         post = groups.chain(1).rows

@@ -38,7 +38,9 @@ def run_numbers(folder: Path) -> set[int]:
 
 @pytest.mark.long
 @pytest.mark.parametrize(("former_key", "has_stale_manifest"), [(b"id runs", False), (b"runs of ids", True)])
-def test_id_runs_of_an_earlier_format_are_rebuilt(tmp_path: Path, former_key: bytes, has_stale_manifest: bool) -> None:
+def test_transfer_id_index_files_in_an_older_format_are_rebuilt(
+    tmp_path: Path, former_key: bytes, has_stale_manifest: bool
+) -> None:
     """An earlier release that installs a snapshot from this release leaves this release's manifest in the store."""
     folder, history = tmp_path / "data", History(5)
     records = [*history.first_records(), *(history.record() for _ in range(400))]

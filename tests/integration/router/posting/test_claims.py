@@ -107,7 +107,7 @@ def test_second_transfer_with_the_same_id_posts_if_the_first_was_never_logged() 
     run(work())
 
 
-def test_wait_for_a_claimed_id_ends_at_the_deadline_with_nothing_posted() -> None:
+def test_wait_for_an_in_flight_transfer_with_the_same_id_times_out_with_nothing_posted() -> None:
     async def work() -> None:
         net, loop = world(3), asyncio.get_running_loop()
         router, begun_s = Router(net), loop.time()
@@ -151,7 +151,7 @@ def test_chains_that_claim_the_same_ids_in_opposite_order_do_not_deadlock() -> N
 
 
 @pytest.mark.long
-def test_claim_table_keeps_claimed_ids_and_drops_released_ids() -> None:
+def test_router_in_flight_id_table_keeps_locked_ids_and_drops_released_ones() -> None:
     generator, ids = np.random.default_rng(7), ClaimedIds(5)
     held: list[tuple[np.ndarray, np.ndarray]] = []  # type: ignore[type-arg]
     for turn in range(400):
@@ -192,7 +192,7 @@ async def test_conflicting_ids_post_once_on_real_nodes_singly_and_in_bulk(tmp_pa
         assert {pair.count(Outcome.POSTED) for pair in told} == {1}
 
 
-def test_claim_released_without_a_running_event_loop_frees_its_ids() -> None:
+def test_releasing_a_transfer_id_lock_works_without_a_running_event_loop() -> None:
     claims = IdClaimRegistry()
     claim, _ = claims.claim(as_words(bytearray(BODIES[0])), np.zeros((1, 2), np.uint16))
     claim.release(None, np.array([0]))

@@ -62,7 +62,7 @@ async def test_concurrent_calls_share_log_records_and_keep_their_callers_and_out
             assert f"order {number}" in history
 
 
-async def test_connections_without_tls_share_a_log_record_that_names_each_of_them(tmp_path: Path) -> None:
+async def test_plaintext_connections_share_a_log_record_that_keeps_each_callers_address(tmp_path: Path) -> None:
     config = msgspec.structs.replace(one_group(tmp_path), routers=(RouterConfig(grpc=free_address()),))
     address, options = config.routers[0].grpc, (("grpc.use_local_subchannel_pool", 1),)
     async with running_node(config) as node, routing(config), AsyncExitStack() as stack:

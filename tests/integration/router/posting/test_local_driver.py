@@ -24,7 +24,7 @@ PADDING_POSTED = [Outcome.POSTED] * FEW_ROWS_MAX
 
 
 @pytest.mark.quick_cases(1)
-async def test_a_payer_in_doubt_keeps_its_order_and_delays_no_other_call(
+async def test_payer_awaiting_a_cross_group_decision_keeps_transfer_order_and_delays_no_other_call(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     requests, may_decide = list[tuple[int, Caller]](), asyncio.Event()

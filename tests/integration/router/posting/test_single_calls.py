@@ -93,7 +93,9 @@ async def caller(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
 
 
 @pytest.mark.long
-async def test_posts_and_reservations_finish_on_the_short_path(caller: ShortCaller) -> None:
+async def test_single_cross_group_transfers_and_reservations_complete_on_the_router_fast_path(
+    caller: ShortCaller,
+) -> None:
     cluster, amounts = caller.cluster, count(1)
     transfers = [cluster.pay(caller.payer, caller.payee, next(amounts)) for _ in range(7)]
     transfers.append(cluster.pay(caller.payer, caller.payee, 100, kind=Kind.RESERVE))
@@ -108,7 +110,9 @@ async def test_posts_and_reservations_finish_on_the_short_path(caller: ShortCall
 
 
 @pytest.mark.long
-async def test_the_id_of_a_post_in_progress_conflicts_with_a_later_claim_for_other_groups(caller: ShortCaller) -> None:
+async def test_id_of_an_in_flight_fast_path_transfer_conflicts_with_its_reuse_on_other_groups(
+    caller: ShortCaller,
+) -> None:
     claims, transfer = caller.cluster.router._posting.state.claims, caller.cluster.pay(caller.payer, caller.payee)
     _, response = await caller.start(transfer)
     other_transfer = transfers_to_rows([transfer], Texts())[0]
@@ -121,7 +125,7 @@ async def test_the_id_of_a_post_in_progress_conflicts_with_a_later_claim_for_oth
 
 
 @pytest.mark.long
-async def test_an_id_that_recently_went_to_other_groups_takes_the_general_path(caller: ShortCaller) -> None:
+async def test_transfer_id_recently_sent_to_other_groups_bypasses_the_router_fast_path(caller: ShortCaller) -> None:
     transfer, earlier_groups = caller.cluster.pay(caller.payer, caller.payee), np.array([[2, 3]], np.uint16)
     caller.cluster.router._posting.state.recent.check_and_record(
         transfers_to_rows([transfer], Texts())[0], earlier_groups
@@ -132,7 +136,7 @@ async def test_an_id_that_recently_went_to_other_groups_takes_the_general_path(c
 
 
 @pytest.mark.long
-async def test_a_post_without_an_outcome_is_handed_over_by_the_timer(
+async def test_fast_path_transfer_falls_back_to_the_slow_path_after_a_timeout(
     caller: ShortCaller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(single_calls, "HANDOVER_S", 0.0)
@@ -141,7 +145,7 @@ async def test_a_post_without_an_outcome_is_handed_over_by_the_timer(
 
 
 @pytest.mark.long
-async def test_refusals_and_retries_are_reported_as_on_the_general_path(caller: ShortCaller) -> None:
+async def test_router_fast_path_reports_refusals_and_retries_like_the_slow_path(caller: ShortCaller) -> None:
     for debit, credit, outcome in (
         (caller.missing_payer, caller.payee, Outcome.DEBIT_ACCOUNT_UNKNOWN),
         (caller.payer, caller.missing_payee, Outcome.CREDIT_ACCOUNT_UNKNOWN),
@@ -157,7 +161,9 @@ async def test_refusals_and_retries_are_reported_as_on_the_general_path(caller: 
     assert caller.offer(caller.cluster.pay(caller.payer, caller.missing_payer)) is None
 
 
-async def test_a_slow_lost_or_cancelled_step_moves_the_money_once(caller: ShortCaller) -> None:
+async def test_fast_path_transfer_moves_money_once_if_a_group_request_is_slow_lost_or_cancelled(
+    caller: ShortCaller,
+) -> None:
     cluster = caller.cluster
     call, response = await caller.start(cluster.pay(caller.payer, caller.payee, 1))
     cast(SingleCall, call).hand_over()  # The timer fires while the RESERVE step is pending.
@@ -175,7 +181,7 @@ async def test_a_slow_lost_or_cancelled_step_moves_the_money_once(caller: ShortC
     assert (await cluster.balance(caller.payer), await cluster.balance(caller.payee)) == (-111, 111)
 
 
-async def test_a_fault_says_that_a_step_which_the_general_path_did_not_use_may_be_logged(
+async def test_failure_after_fast_path_fallback_reports_an_unknown_outcome_if_a_request_was_sent(
     caller: ShortCaller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def reject(*_: object) -> None:

@@ -66,7 +66,9 @@ async def streaming_client(cluster, name="admin", transport="binary"):
 
 @pytest.mark.parametrize("transport", ["binary", "grpc"])
 @pytest.mark.parametrize("name", ["admin", "shop"])
-async def test_concurrent_reads_share_confirmations_and_get_their_own_results(cluster, monkeypatch, name, transport):
+async def test_concurrent_reads_share_leadership_checks_and_get_their_own_results(
+    cluster, monkeypatch, name, transport
+):
     confirmations, barrier = [], ConsistentReader.barrier
     async with streaming_client(cluster, name, transport) as client:
         monkeypatch.setattr(ConsistentReader, "barrier", lambda reader: confirmations.append(1) or barrier(reader))
@@ -89,7 +91,7 @@ async def test_a_revoked_role_applies_to_the_next_read_of_an_open_stream(cluster
             await client.balance(DOLLARS)
 
 
-async def test_a_read_that_waits_for_a_commit_hurries_it_and_delays_no_other_read(cluster, monkeypatch):
+async def test_read_blocked_on_a_cross_group_commit_expedites_it_and_delays_no_other_read(cluster, monkeypatch):
     held_commits, hurries = [], []
     monkeypatch.setattr(BackgroundCommits, "schedule", lambda _, group, item, rows: held_commits.append((group, item)))
     monkeypatch.setattr(transaction_waiters, "FIRST_RECOVERY_AGE_NS", 10**12)
@@ -107,7 +109,9 @@ async def test_a_read_that_waits_for_a_commit_hurries_it_and_delays_no_other_rea
         assert [balance.posted for balance in await both_sides] == [before[0] - 5, before[1] + 5]
 
 
-async def test_reads_survive_the_loss_of_both_connections(cluster, monkeypatch):
+async def test_streamed_reads_survive_losing_the_client_to_router_and_router_to_leader_connections(
+    cluster, monkeypatch
+):
     send = ReadSender._send
 
     async def disconnect_and_send(sender, method, reads):

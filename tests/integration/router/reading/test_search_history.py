@@ -159,7 +159,9 @@ async def test_history_lists_retries_with_caller_and_time(cluster: Running) -> N
 
 
 @pytest.mark.long
-async def test_a_commit_of_a_leg_is_not_listed_as_a_retry_of_its_chain(cluster: Running) -> None:
+async def test_history_does_not_list_the_capture_of_a_linked_reservation_as_a_retry_of_its_chain(
+    cluster: Running,
+) -> None:
     """The router first assumes that the leg is unlinked, and a group corrects it by returning the stored chain."""
     (alice, shop), (bob,) = cluster.accounts(0, 2), cluster.accounts(1, 1)
     holds = [

@@ -144,7 +144,7 @@ async def test_split_is_refused_for_closed_already_split_and_merged_accounts(tmp
 
 
 @pytest.mark.long
-async def test_split_account_can_be_closed_after_a_forced_transfer_overdrew_a_bucket(tmp_path: Path) -> None:
+async def test_split_account_can_be_closed_after_a_forced_transfer_overdrew_one_of_its_groups(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster:
         (account, bank), (customer,) = cluster.accounts(0, 2), cluster.accounts(1)
         await cluster.node.make_accounts(bank, customer)
@@ -178,7 +178,7 @@ async def told_in_time(call: Callable[[float], Awaitable[object]], words: str) -
     return raised.value.details() or ""
 
 
-async def test_merge_waits_for_open_reservations_up_to_its_deadline(tmp_path: Path) -> None:
+async def test_merging_a_split_account_waits_for_open_reservations_until_the_deadline(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster:
         (account,), (customer,) = cluster.accounts(0), cluster.accounts(1)
         await cluster.node.make_accounts(customer)
@@ -199,7 +199,7 @@ async def test_merge_waits_for_open_reservations_up_to_its_deadline(tmp_path: Pa
 
 
 @pytest.mark.long
-async def test_transfer_to_an_internal_bucket_id_is_refused(tmp_path: Path) -> None:
+async def test_transfer_to_the_internal_sub_account_id_of_a_split_account_is_refused(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster:
         (account,), (customer,) = cluster.accounts(0), cluster.accounts(1)
         await cluster.node.make_accounts(account, customer)

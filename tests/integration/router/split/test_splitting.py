@@ -53,7 +53,7 @@ async def funded(cluster: Running, home: int = 0) -> tuple[bytes, list[bytes]]:
     return account, customers
 
 
-async def test_released_funds_are_counted_once_in_the_buckets_available_amounts(tmp_path: Path) -> None:
+async def test_released_funds_are_counted_once_in_the_per_group_balances_of_a_split_account(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster:
         account, customers = await funded(cluster)
         await cluster.split(account)
@@ -74,7 +74,7 @@ POSTS_A_ROUND = (60, 180)
 
 
 @pytest.mark.long
-async def test_under_a_steady_load_one_move_funds_a_bucket_for_many_payments(tmp_path: Path) -> None:
+async def test_one_rebalancing_transfer_funds_many_payments_from_a_split_account(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
     async with running(config) as cluster:
         account, customers = await funded(cluster)
@@ -148,7 +148,7 @@ async def pay_fees(cluster: Running, counts: dict[bytes, int], customers: list[b
 
 
 @pytest.mark.long
-async def test_reconcile_explains_an_in_flight_bucket_move_at_every_step(tmp_path: Path) -> None:
+async def test_reconciliation_explains_in_flight_rebalancing_of_a_split_account_at_every_step(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path, courier_grace_ms=NEVER_MS)) as cluster:
         account, _ = await funded(cluster)
         await cluster.split(account)
@@ -175,7 +175,7 @@ async def test_reconcile_explains_an_in_flight_bucket_move_at_every_step(tmp_pat
 
 
 @pytest.mark.long
-async def test_reading_all_buckets_with_a_stale_placement_is_rejected(tmp_path: Path) -> None:
+async def test_reading_a_split_account_with_a_stale_group_map_is_rejected(tmp_path: Path) -> None:
     """By an old one the bucket of a new group would be left out, and a payment that it has the money for refused."""
     async with running(two_groups(tmp_path)) as cluster:
         account, _ = await funded(cluster)
@@ -193,7 +193,7 @@ async def test_reading_all_buckets_with_a_stale_placement_is_rejected(tmp_path: 
 
 
 @pytest.mark.long
-async def test_router_finishes_a_split_interrupted_after_the_home_bucket(tmp_path: Path) -> None:
+async def test_router_finishes_an_account_split_that_reached_only_the_home_group(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster:
         account, customers = await funded(cluster, home=1)
         deadline_s = time.monotonic() + CALL_S
@@ -211,7 +211,7 @@ async def test_router_finishes_a_split_interrupted_after_the_home_bucket(tmp_pat
 
 
 @pytest.mark.long
-async def test_missing_bucket_is_created_even_while_another_group_is_unavailable(
+async def test_interrupted_account_split_proceeds_on_one_group_while_another_is_unavailable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with running(two_groups(tmp_path)) as cluster:
@@ -227,7 +227,7 @@ async def test_missing_bucket_is_created_even_while_another_group_is_unavailable
         assert found.presence is AccountPresence.BUCKET
 
 
-async def test_unfinishable_split_does_not_block_other_splits(
+async def test_stuck_account_split_does_not_block_splitting_other_accounts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with running(two_groups(tmp_path)) as cluster:
@@ -254,7 +254,9 @@ async def test_unfinishable_split_does_not_block_other_splits(
 
 @pytest.mark.long
 @pytest.mark.parametrize("ahead", [0, 1])
-async def test_home_bucket_has_the_earliest_creation_time_despite_clock_skew(tmp_path: Path, ahead: int) -> None:
+async def test_account_split_is_timestamped_first_on_the_home_group_despite_clock_skew(
+    tmp_path: Path, ahead: int
+) -> None:
     """Or a backup could restore a moment at which money is in a bucket that nobody looks for."""
     config = two_groups(tmp_path)
     clocks = {ahead: lambda: time.time_ns() + 5 * 10**9, 1 - ahead: time.time_ns}

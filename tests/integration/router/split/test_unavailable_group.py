@@ -27,7 +27,7 @@ def three_groups(folder: Path) -> ClusterConfig:
     return msgspec.structs.replace(config, groups=(*config.groups, GroupConfig(group=2, replicas=(replica,))))
 
 
-async def test_split_account_spends_reachable_buckets_while_one_group_is_down(tmp_path: Path) -> None:
+async def test_split_account_spends_funds_on_reachable_groups_while_one_group_is_down(tmp_path: Path) -> None:
     config = three_groups(tmp_path)
     async with AsyncExitStack() as stack:
         for group in (0, 1):

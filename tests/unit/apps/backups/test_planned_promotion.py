@@ -65,7 +65,7 @@ def primary(tmp_path):
         yield machine
 
 
-def test_replicas_end_equal_and_know_each_other_although_the_archive_grows(primary, tmp_path):
+def test_standby_replicas_promoted_separately_end_identical_although_the_archive_grows(primary, tmp_path):
     with open_archive(tmp_path / "archive", CLUSTER, PART_BYTES) as writer:
         writer.commit({0: [TailRecord(index, 1, record) for index, record in enumerate(RECORDS[30:35], 31)]})
     assert not promote(tmp_path / "a", "--new-plan")
@@ -80,7 +80,9 @@ def test_replicas_end_equal_and_know_each_other_although_the_archive_grows(prima
 
 
 @pytest.mark.parametrize("step", ["catch_up", "create_logs"])
-def test_an_interrupted_machine_starts_no_node_and_continues_to_the_same_state(primary, tmp_path, monkeypatch, step):
+def test_interrupted_standby_promotion_starts_no_node_and_resumes_to_the_same_state(
+    primary, tmp_path, monkeypatch, step
+):
     assert not promote(tmp_path / "a", "--new-plan")
     with monkeypatch.context() as patch:
         patch.setattr(planned_promotion.restore, step, Mock(side_effect=KeyboardInterrupt))
@@ -93,14 +95,14 @@ def test_an_interrupted_machine_starts_no_node_and_continues_to_the_same_state(p
     assert read_state(tmp_path / "a", 0, "a") == read_state(tmp_path / "b", 0, "b")
 
 
-def test_repeating_a_plan_keeps_the_log_of_a_promoted_replica(primary, tmp_path):
+def test_repeating_a_standby_promotion_keeps_the_log_of_an_already_promoted_replica(primary, tmp_path):
     assert not promote(tmp_path / "a", "--new-plan")
     (later_file := tmp_path / "a/group-0/a/log/written later").touch()
     assert not promote(tmp_path / "a")
     assert later_file.exists()
 
 
-def test_a_missing_or_damaged_plan_and_an_outdated_archive_change_nothing(primary, tmp_path):
+def test_standby_promotion_changes_nothing_with_a_bad_plan_file_or_an_outdated_archive(primary, tmp_path):
     assert "pass --new-plan FILE here" in str(run("promote", "--folder", tmp_path / "b", "--yes"))
     assert not promote(tmp_path / "a", "--new-plan")
     shutil.rmtree(tmp_path / "archive")
@@ -111,7 +113,7 @@ def test_a_missing_or_damaged_plan_and_an_outdated_archive_change_nothing(primar
     assert read_state(tmp_path / "b", 0, "b").head.log_index == 20
 
 
-def test_a_replica_that_followed_the_archive_beyond_the_plan_is_refused(primary, tmp_path):
+def test_standby_promotion_refuses_a_replica_that_is_past_the_planned_promotion_point(primary, tmp_path):
     assert not promote(tmp_path / "a", "--new-plan")
     apply_all(primary, RECORDS[30:])
     back_up(tmp_path / "archive", {0: primary})
@@ -119,7 +121,7 @@ def test_a_replica_that_followed_the_archive_beyond_the_plan_is_refused(primary,
     assert "after the end of the plan" in str(promote(tmp_path / "ahead"))
 
 
-def test_groups_on_separate_machines_get_each_others_newest_settings(tmp_path):
+def test_standby_groups_promoted_on_separate_machines_get_the_newest_cluster_settings(tmp_path):
     with world(tmp_path / "primary", seed=5, records=20) as groups:
         machines = dict(enumerate(groups.machines))
         back_up(tmp_path / "archive", machines)

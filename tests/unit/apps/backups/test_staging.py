@@ -43,7 +43,7 @@ def crash_images(tmp_path: Path) -> list[Path]:
     return images
 
 
-def test_a_run_that_was_killed_before_its_commit_can_be_repeated(crash_images: list[Path]) -> None:
+def test_restore_killed_before_its_final_rename_can_be_repeated(crash_images: list[Path]) -> None:
     for image in crash_images[:-1]:
         assert not (image / "cluster.yml").exists()
         build(image, "second")
@@ -51,13 +51,15 @@ def test_a_run_that_was_killed_before_its_commit_can_be_repeated(crash_images: l
         assert names_in(image / "group-0") == names_in(image / "group-1") == ["second"]
 
 
-def test_a_run_that_was_killed_after_its_commit_is_not_overwritten(crash_images: list[Path]) -> None:
+def test_restore_killed_after_its_final_rename_is_not_overwritten_by_a_rerun(crash_images: list[Path]) -> None:
     with pytest.raises(EngineStopped, match="not empty"):
         build(crash_images[-1], "second")
     assert names_in(crash_images[-1] / "group-0") == names_in(crash_images[-1] / "group-1") == ["first"]
 
 
-def test_leftovers_are_kept_if_a_cluster_has_used_the_folder_since(crash_images: list[Path]) -> None:
+def test_restore_keeps_leftovers_of_a_killed_restore_if_a_cluster_has_since_used_the_folder(
+    crash_images: list[Path],
+) -> None:
     image = crash_images[-2]
     (image / "cluster.yml").write_text("written by `up`")
     with pytest.raises(EngineStopped, match="not empty"):
@@ -66,7 +68,9 @@ def test_leftovers_are_kept_if_a_cluster_has_used_the_folder_since(crash_images:
 
 
 @pytest.mark.parametrize("target_exists", [False, True])
-def test_a_failed_commit_leaves_the_target_as_it_was(tmp_path: Path, target_exists: bool) -> None:
+def test_restore_whose_final_rename_fails_leaves_the_target_folder_unchanged(
+    tmp_path: Path, target_exists: bool
+) -> None:
     target = tmp_path / "target"
     if target_exists:
         target.mkdir()
@@ -83,7 +87,7 @@ def test_a_failed_commit_leaves_the_target_as_it_was(tmp_path: Path, target_exis
     assert list(tmp_path.rglob("*")) == ([target] if target_exists else [])
 
 
-def test_a_second_run_is_refused_and_does_not_disturb_the_first(tmp_path: Path) -> None:
+def test_second_concurrent_restore_into_a_folder_is_refused_without_disturbing_the_first(tmp_path: Path) -> None:
     target = tmp_path / "target"
     with staged_cluster(target, tmp_path / "archive") as folder:
         (folder / "cluster.yml").write_text("first")

@@ -23,12 +23,12 @@ def moves(decomposed: DecomposedTransaction) -> list[tuple[str, str, int]]:
     return [(one.debit.name, one.credit.name, one.amount) for one in decomposed.movements]
 
 
-def test_two_postings_are_one_transfer_from_credit_to_debit() -> None:
+def test_beancount_transaction_with_two_postings_becomes_one_transfer() -> None:
     done = decompose(transaction(("Cash", "-12.5", "USD"), ("Food", "12.50", "USD")), SCALES)
     assert moves(done) == [("Food:USD", "Cash:USD", 1250)]
 
 
-def test_debits_are_matched_with_credits_in_order() -> None:
+def test_beancount_import_pairs_debit_and_credit_postings_into_transfers_in_file_order() -> None:
     done = decompose(
         transaction(("Salary", "-10", "USD"), ("Bonus", "-5", "USD"), ("Tax", "4", "USD"), ("Cash", "11", "USD")),
         SCALES,
@@ -40,7 +40,7 @@ def test_debits_are_matched_with_credits_in_order() -> None:
     ]
 
 
-def test_an_exchange_passes_through_the_trading_accounts() -> None:
+def test_beancount_commodity_exchange_is_posted_through_trading_accounts() -> None:
     done = decompose(
         transaction(("Cash", "-872.12", "USD"), ("Gold", "19", "GLD"), ("Commission", "8.95", "USD")), SCALES
     )
@@ -56,12 +56,12 @@ def test_small_imbalance_in_one_commodity_goes_to_the_rounding_account() -> None
     assert moves(done) == [("Food:USD", "Cash:USD", 999), ("Rounding:USD", "Cash:USD", 1)]
 
 
-def test_zero_postings_are_counted_and_skipped() -> None:
+def test_beancount_import_counts_and_skips_zero_amount_postings() -> None:
     done = decompose(transaction(("Cash", "0.00", "USD"), ("Dividend", "0", "USD")), SCALES)
     assert done == DecomposedTransaction((), 2)
 
 
-def test_an_account_on_both_sides_is_netted() -> None:
+def test_beancount_import_nets_an_account_debited_and_credited_in_one_transaction() -> None:
     done = decompose(transaction(("Gold", "-6", "GLD"), ("Gold", "7", "GLD"), ("Found", "-1", "GLD")), SCALES)
     assert moves(done) == [("Gold:GLD", "Found:GLD", 1000)]
     assert not decompose(transaction(("Gold", "-6", "GLD"), ("Gold", "6", "GLD")), SCALES).movements
@@ -73,7 +73,9 @@ POSTINGS = st.lists(st.tuples(ACCOUNTS, st.integers(-99, 99).map(str), st.sample
 
 @pytest.mark.long
 @given(POSTINGS)
-def test_transfers_net_to_the_postings_and_include_no_self_transfer(postings: list[tuple[str, str, str]]) -> None:
+def test_imported_transfers_net_to_the_beancount_postings_and_include_no_self_transfer(
+    postings: list[tuple[str, str, str]],
+) -> None:
     wanted: dict[AccountKey, int] = defaultdict(int)
     for account, number, commodity in postings:
         wanted[AccountKey(account, commodity)] += int(number) * 10 ** SCALES[commodity]

@@ -25,12 +25,12 @@ def ids(*transactions: Transaction) -> list[bytes]:
     return [leg.id for chain in plan(*transactions).chains for leg in chain]
 
 
-def test_ids_do_not_depend_on_the_position_in_the_file() -> None:
+def test_imported_transfer_ids_do_not_depend_on_the_position_in_the_beancount_file() -> None:
     assert ids(coffee(line=7), coffee(day=2)) == ids(coffee(), coffee(day=2, line=99))
     assert set(ids(coffee(day=2), coffee())) == set(ids(coffee(), coffee(day=2)))
 
 
-def test_ids_do_not_depend_on_how_a_number_is_written() -> None:
+def test_imported_transfer_ids_do_not_depend_on_trailing_zeros_in_amounts() -> None:
     assert ids(coffee(number="3.5")) == ids(coffee(number="3.50"))
 
 
@@ -50,7 +50,7 @@ def test_derived_transaction_id_matches_its_pinned_value() -> None:
     assert ids(coffee())[0].hex() == "17ad8edd1f09f3bce154ac109e241104"
 
 
-def test_legs_share_the_reference_and_link_to_the_next() -> None:
+def test_transfers_of_one_imported_transaction_are_linked_and_share_a_reference() -> None:
     legs = (Posting("A", Decimal(1), "USD"), Posting("B", Decimal(2), "USD"), Posting("C", Decimal(-3), "USD"))
     (chain,) = plan(Transaction(date=date(2020, 1, 1), payee="", narration="", postings=legs)).chains
     assert [leg.linked for leg in chain] == [True, False]
@@ -58,7 +58,7 @@ def test_legs_share_the_reference_and_link_to_the_next() -> None:
     assert len({leg.id for leg in chain}) == 2
 
 
-def test_the_business_date_is_midnight_utc() -> None:
+def test_imported_transaction_gets_midnight_utc_of_its_date_as_the_value_date() -> None:
     assert plan(coffee()).chains[0][0].effective_at_ns == 1_577_836_800 * 10**9
 
 
@@ -94,19 +94,19 @@ def test_currency_gets_its_default_scale_if_the_file_has_only_integers(code: str
     assert compute_required_scales(source) == {code: scale}
 
 
-def test_different_book_names_yield_different_account_and_transfer_ids() -> None:
+def test_different_import_namespaces_yield_different_account_and_transfer_ids() -> None:
     ours, theirs = (make_plan(BeancountFile((coffee(),)), {"USD": 2}, book) for book in ("", "theirs"))
     assert ours.chains[0][0].id != theirs.chains[0][0].id
     assert {one.id for one in ours.accounts}.isdisjoint(one.id for one in theirs.accounts)
 
 
-def test_transaction_with_a_used_up_id_takes_the_id_of_the_next_occurrence() -> None:
+def test_reimported_transaction_whose_id_is_consumed_gets_the_next_id_in_its_sequence() -> None:
     (first,), (second,) = plan(coffee(), coffee()).chains
     (again,) = make_plan(BeancountFile((coffee(),)), {"USD": 2}, spent={first.reference}).chains[0]
     assert again == second
 
 
-def test_transactions_that_move_nothing_are_counted() -> None:
+def test_beancount_import_counts_but_does_not_post_zero_amount_transactions() -> None:
     planned = plan(coffee(), coffee(number="0.00"))
     assert (planned.transactions, planned.empty_transactions, planned.zero_postings) == (2, 1, 2)
     assert len(planned.chains) == 1

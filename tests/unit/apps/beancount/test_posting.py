@@ -84,7 +84,7 @@ async def test_lost_response_is_retried_and_counted_as_unknown() -> None:
     assert engine.attempts == [1, 2]
 
 
-async def test_unlogged_fault_is_retried_and_not_counted_as_unknown() -> None:
+async def test_import_retries_a_request_rejected_before_logging_and_counts_no_unknown_outcome() -> None:
     detail = AnyMessage()
     detail.Pack(ErrorInfo(reason="OVERLOADED", domain="postingengine", metadata={"logged": "no"}))
     engine = FakeEngine(Status(code=UNAVAILABLE, message="not now", details=[detail]))
@@ -92,7 +92,7 @@ async def test_unlogged_fault_is_retried_and_not_counted_as_unknown() -> None:
         assert numbers(await poster.post([chain(1, 2)])) == (2, 0, 0, 0)
 
 
-async def test_posting_all_a_second_time_replays_every_transfer() -> None:
+async def test_repeated_import_gets_an_idempotent_replay_for_every_transfer() -> None:
     engine = FakeEngine()
     chains = [chain(number, 3) for number in range(1, 50)]
     async with served(engine, batch_transfers=10) as poster:
@@ -101,7 +101,7 @@ async def test_posting_all_a_second_time_replays_every_transfer() -> None:
         assert numbers(await poster.post(chains)) == (0, 147, 0, 0)
 
 
-async def test_a_refusal_is_counted_with_its_outcome() -> None:
+async def test_import_summary_counts_a_refused_transfer_and_records_its_reason() -> None:
     async with served(FakeEngine()) as poster:
         tally = await poster.post([chain(0xFF), chain(1)])
     assert numbers(tally) == (1, 0, 1, 0)

@@ -30,7 +30,9 @@ def write(folder: Path, name: str, text: str) -> Path:
 
 
 @pytest.mark.long
-def test_a_plug_in_on_the_python_path_runs_and_may_print(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_beancount_import_runs_a_plugin_from_the_python_path_even_if_it_prints(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     write(tmp_path, "my_doubling_plugin.py", PLUGIN)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
     source = read_source(write(tmp_path, "my.beancount", 'plugin "my_doubling_plugin"\n' + LEDGER))

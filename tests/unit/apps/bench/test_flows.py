@@ -71,12 +71,12 @@ async def run_overdue_flows(flows, mix, count):
     return await Callers(flows).run(Turn(parse_mix(mix), 4, due_s, math.inf, Schedule(count, due_s, due_s + 1)))
 
 
-def test_a_named_mix_can_be_part_of_another_mix():
+def test_benchmark_workload_mix_can_include_another_named_mix():
     shares = parse_mix("app=3, balance").shares
     assert (shares["balance"], shares["fee"], sum(shares.values())) == pytest.approx((0.55, 0.1125, 1))
 
 
-async def test_flows_run_in_proportion_to_their_weights():
+async def test_benchmark_runs_payment_flows_in_proportion_to_their_weights():
     ledger = MemoryLedger()
     ledger.preload(WALLET)
     tally = await run_overdue_flows(Flows(ledger, WALLET, 1, 1), "lookup=3,post", 1000)
@@ -84,7 +84,7 @@ async def test_flows_run_in_proportion_to_their_weights():
     assert tally.completed["lookup"] == pytest.approx(750, abs=40)
 
 
-async def test_the_latency_of_an_overdue_flow_counts_from_its_due_time():
+async def test_benchmark_measures_a_late_flows_latency_from_its_scheduled_start():
     tally = await run_overdue_flows(Flows(MemoryLedger(), WALLET, 1, 1), "post", 5)
     assert min(tally.latencies_us["post"]) >= 60e6
 
@@ -100,13 +100,13 @@ async def test_a_write_without_a_response_is_retried_and_counted_once():
     assert (flows.changes.posted, len(ledger.amounts), flows.unresolved_writes) == (ledger.posted, 7, [])
 
 
-async def test_a_balance_without_the_preceding_payment_is_a_wrong_response():
+async def test_benchmark_flags_a_balance_read_that_omits_an_acknowledged_payment():
     tally = await run_overdue_flows(Flows(MemoryLedger(), WALLET, 1, 1), "fresh-balance", 2)
     assert tally.wrong_responses == {"fresh-balance: a balance omits an acknowledged payment": 2}
 
 
 @pytest.mark.parametrize("total", ["posted", "reserved"])
-def test_the_check_finds_one_wrong_minor_unit(total):
+def test_benchmark_balance_check_detects_an_error_of_one_minor_unit(total):
     ledger = MemoryLedger()
     session = Session(ledger, WALLET, timeout_s=0)
     assert session.check().status == "passed"
@@ -114,7 +114,7 @@ def test_the_check_finds_one_wrong_minor_unit(total):
     assert session.check() == MoneyCheck("failed", "1 of 412 balances differ from the acknowledged writes.")
 
 
-def test_the_report_shows_each_flow_and_warns_of_failures_and_a_missed_rate():
+def test_benchmark_report_lists_each_flow_and_warns_of_failures_and_a_missed_target_rate():
     tally = Tally(Counter(post=10), failures=Counter({"post: timed out": 1}))
     tally.latencies_us["post"].update({1000: 10, 2000: 1})
     measurement = summarize_tally(tally, parse_mix("post,card"), 100, 2.0, 0.01, 0.001)

@@ -29,7 +29,7 @@ def stall_for_two_seconds(now_s: float) -> float:
 
 @pytest.mark.long
 @pytest.mark.parametrize("arrivals", ["even", "poisson"])
-def test_a_sustained_rate_is_reported_without_warnings(arrivals: str) -> None:
+def test_load_generator_reports_no_warnings_if_the_target_rate_is_sustained(arrivals: str) -> None:
     summary = run(build_plan(rate=200.0, batch=2, arrivals=arrivals), SimulatedLedger(), processes=2)
     (stream,) = summary.streams
     assert stream.posted == 2200
@@ -39,7 +39,7 @@ def test_a_sustained_rate_is_reported_without_warnings(arrivals: str) -> None:
 
 
 @pytest.mark.long
-def test_a_stall_counts_for_every_call_that_was_due_during_it() -> None:
+def test_load_generator_latency_avoids_coordinated_omission_during_a_server_stall() -> None:
     summary = run(build_plan(concurrency=1), SimulatedLedger(stall_for_two_seconds))
     (stream,) = summary.streams
     assert stream.phases[0].calls == 1000
@@ -56,7 +56,7 @@ def test_a_slow_warm_up_is_left_out_of_the_latency() -> None:
     assert (phase.calls, phase.latency_ms["max"]) == (1000, 1.0)
 
 
-def test_calls_that_were_never_sent_count_with_the_time_that_they_waited() -> None:
+def test_load_generator_counts_the_queueing_time_of_unsent_calls_as_latency() -> None:
     summary = run(build_plan(concurrency=1), SimulatedLedger(lambda _: 0.1))
     (stream,) = summary.streams
     assert stream.posted + stream.unsent == 1100
@@ -68,7 +68,7 @@ def test_calls_that_were_never_sent_count_with_the_time_that_they_waited() -> No
     assert "100% of the sent calls had to wait" in summary.warnings[2]
 
 
-def test_a_generator_that_pauses_is_blamed_and_the_cluster_is_not() -> None:
+def test_benchmark_attributes_a_load_generator_pause_to_the_generator_not_the_cluster() -> None:
     def pause_the_generator(now_s: float) -> float:
         if 5 <= now_s < 5.005:
             asyncio.get_running_loop().virtual_s += 0.5
@@ -80,7 +80,7 @@ def test_a_generator_that_pauses_is_blamed_and_the_cluster_is_not() -> None:
     assert "the generator could not keep up" in warning
 
 
-def test_full_speed_keeps_the_concurrency_in_flight() -> None:
+def test_unthrottled_load_generator_keeps_the_configured_number_of_calls_in_flight() -> None:
     summary = run(build_plan(rate=None, batch=2, concurrency=4), SimulatedLedger(lambda _: 0.125))
     assert summary.streams[0].phases[0].transfers_per_s == 2 * 4 / 0.125
     assert summary.check.status == "passed"
@@ -118,7 +118,9 @@ class FlakyLedger(SimulatedLedger):
 @pytest.mark.parametrize(
     ("failure", "failed", "booked"), [("rejected", 100, 1000), ("response lost", 100, 1100), ("item lost", 50, 1100)]
 )
-def test_failures_are_counted_and_the_money_still_adds_up(failure: str, failed: int, booked: int) -> None:
+def test_load_generator_counts_failed_calls_and_its_balance_check_still_passes(
+    failure: str, failed: int, booked: int
+) -> None:
     ledger = FlakyLedger(failure)
     summary = run(build_plan(batch=2), ledger)
     (stream,) = summary.streams
@@ -128,14 +130,14 @@ def test_failures_are_counted_and_the_money_still_adds_up(failure: str, failed: 
     assert f"{failed} transfers failed" in summary.warnings[0]
 
 
-def test_too_many_unknown_outcomes_stop_the_load_and_stay_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_load_generator_stops_after_too_many_unknown_outcomes_and_reports_them(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(load, "UNKNOWN_TRANSFERS_MAX", 49)
     (process,) = simulate_generator(build_plan(), FlakyLedger("response lost", float("inf"))).processes
     assert (process.unknown, process.end_s) == (50, pytest.approx(2.491))
 
 
 @pytest.mark.parametrize("rate", [100.0, None])
-def test_a_stopped_load_reports_the_time_that_it_ran(rate: float | None) -> None:
+def test_benchmark_stopped_early_reports_throughput_over_its_actual_duration(rate: float | None) -> None:
     summary = run(build_plan(rate, concurrency=1), SimulatedLedger(lambda _: 0.0099), stop_after_s=3.005)
     (stream,) = summary.streams
     assert (summary.measured_s, stream.unsent, summary.check.status) == (2.005, 0, "passed")
@@ -143,7 +145,7 @@ def test_a_stopped_load_reports_the_time_that_it_ran(rate: float | None) -> None
     assert summary.find_problem() == (ExitCode.INCOMPLETE, "the load was stopped early")
 
 
-def test_a_payroll_is_reported_by_phase() -> None:
+def test_payroll_benchmark_reports_results_before_during_and_after_the_payroll() -> None:
     phases = build_payroll_phases(9.0)
     streams = (Stream("live", 1, 50.0, 8, -1.0, 9.0), Stream("wages", 20, 200.0, 8, 3.0, 6.0, 1.0, "debit"))
     plan = build_plan(duration_s=9.0, phases=phases, streams=streams)

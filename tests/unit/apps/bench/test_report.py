@@ -29,7 +29,7 @@ class Elements(HTMLParser):
         self.text += data
 
 
-def test_the_page_loads_nothing_and_shows_markup_from_a_result_file_as_text() -> None:
+def test_benchmark_html_report_is_self_contained_and_escapes_markup() -> None:
     streams, phases = (Stream(MARKUP, 1, 20.0, 1, -1.0, 10.0),), (Phase(MARKUP, 0, 5), Phase("b", 5, 10))
     plan = build_plan(run=MARKUP, workload=MARKUP, streams=streams, phases=phases)
     generator = simulate_generator(plan, SimulatedLedger(lambda _: 0.1))
@@ -44,7 +44,7 @@ def test_the_page_loads_nothing_and_shows_markup_from_a_result_file_as_text() ->
 
 
 @pytest.mark.long
-def test_the_timeline_shows_a_stall_where_it_happened() -> None:
+def test_benchmark_timeline_shows_a_stall_in_the_second_that_it_occurred() -> None:
     plan, ledger = build_plan(concurrency=200), SimulatedLedger(lambda now_s: 6.5 - now_s if 5 <= now_s < 6 else 0.001)
     result = RunResult(plan, [simulate_generator(plan, ledger)])
     throughput, latency, _ = build_load_report(result, summarize(result)).charts

@@ -10,7 +10,7 @@ def measure(groups: int, replicas: int, batch: int, leaders_us: float, idle_s: f
     return Measurement(groups, replicas, batch, 1_000_000, 1 - 1 / groups, 1000.0, use)
 
 
-def test_each_shape_is_compared_with_one_group_of_the_same_replicas_and_batch() -> None:
+def test_scale_out_report_compares_each_topology_with_a_matching_single_group_baseline() -> None:
     rounds = [measure(4, 1, 100, leaders_us) for leaders_us in (7, 39, 6)]
     others = [measure(1, 1, 100, 3), measure(1, 3, 100, 1), measure(2, 3, 100, 7), measure(4, 1, 8190, 1)]
     rows = project_scale_out([*rounds, *others])
@@ -24,16 +24,16 @@ def test_each_shape_is_compared_with_one_group_of_the_same_replicas_and_batch() 
     assert rows[2].total_us_range == (7, 40)
 
 
-def test_missing_baselines_are_added() -> None:
+def test_scale_out_benchmark_adds_missing_single_group_baselines() -> None:
     assert list(map(str, add_baselines([Shape(2, 3), Shape(4, 1), Shape(1, 1)]))) == ["1x1", "4x1", "1x3", "2x3"]
 
 
-def test_a_leader_change_and_a_light_load_are_reported() -> None:
+def test_scale_out_benchmark_warns_about_leader_changes_and_an_underloaded_cluster() -> None:
     assert not find_measurement_warnings(measure(1, 3, 100, 3))
     assert len(find_measurement_warnings(measure(1, 3, 100, 3, idle_s=9, changes=2))) == 2
 
 
-def test_every_form_of_the_report_calls_the_result_a_projection() -> None:
+def test_every_scale_out_report_format_labels_the_result_as_a_projection() -> None:
     report = build_scale_out_report([measure(1, 1, 9, 3), measure(2, 1, 9, 4)], MoneyCheck("passed", ""), [], {}, {})
     for text in (render_html(report), report.notes[0], report.document["summary"]["note"]):
         assert "a projection from CPU cost, not a measurement" in text

@@ -8,14 +8,14 @@ from apps.bench.schedule import Schedule
 from tests.support.apps.bench_simulation import build_plan
 
 
-def test_the_processes_of_all_generators_take_turns_and_together_send_at_the_rate() -> None:
+def test_load_generator_processes_interleave_their_calls_to_reach_the_target_rate() -> None:
     plan = build_plan(rate=300.0, batch=3, generators=2)
     shares = [Share(generator, process, 3) for generator in (1, 2) for process in range(3)]
     times_s = sorted(time_s for share in shares for time_s in share.build_schedule(plan, plan.streams[0]).even_times())
     assert times_s == pytest.approx([-1 + call / 100 for call in range(1100)])
 
 
-def test_rounding_adds_no_call_at_the_end() -> None:
+def test_float_rounding_adds_no_extra_call_to_the_end_of_a_load_schedule() -> None:
     assert Schedule(10.0, -0.1, 0.2).count_calls() == 3
 
 

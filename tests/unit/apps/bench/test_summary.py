@@ -18,7 +18,7 @@ def test_merged_histograms_equal_one_histogram_of_all_latencies() -> None:
 
 
 @pytest.mark.long
-def test_the_percentiles_of_two_generators_are_those_of_all_calls() -> None:
+def test_merged_latency_percentiles_cover_the_calls_of_both_load_generators() -> None:
     plan, ledger = build_plan(generators=2, accounts=21), SimulatedLedger()
     fast = simulate_generator(plan, ledger, 1)
     ledger.delay_s = lambda now_s: 0.002 if now_s < 8 else 0.1
@@ -28,7 +28,7 @@ def test_the_percentiles_of_two_generators_are_those_of_all_calls() -> None:
     assert summary.check.message == "The money adds up: all 23 balances match the posted transfers."
 
 
-def test_one_generator_of_two_leaves_the_shared_accounts_unchecked() -> None:
+def test_benchmark_balance_check_is_partial_if_one_load_generators_result_is_missing() -> None:
     plan = build_plan(generators=2)
     summary = summarize(RunResult(plan, [simulate_generator(plan, SimulatedLedger(), 2)]))
     assert (summary.check.status, summary.missing_generators, summary.warnings) == ("partial", [1], [])
@@ -40,7 +40,9 @@ def test_one_generator_of_two_leaves_the_shared_accounts_unchecked() -> None:
 @pytest.mark.parametrize(
     ("account", "message"), [(FIRST_CUSTOMER, "1 of 20 customer"), (HOT, "The hot account"), (BANK, "The bank account")]
 )
-def test_one_minor_unit_too_many_or_too_few_fails_the_check(account: int, message: str, amount: int) -> None:
+def test_benchmark_balance_check_fails_if_a_balance_is_off_by_one_minor_unit(
+    account: int, message: str, amount: int
+) -> None:
     plan, ledger = build_plan(rate=10.0, generators=2), SimulatedLedger()
 
     def corrupt(accounts: RunAccounts) -> None:
@@ -52,13 +54,13 @@ def test_one_minor_unit_too_many_or_too_few_fails_the_check(account: int, messag
     assert summary.find_problem()[0] is ExitCode.CHECK_FAILED
 
 
-def test_money_that_stays_reserved_fails_the_check() -> None:
+def test_benchmark_balance_check_fails_if_funds_remain_reserved() -> None:
     plan, ledger = build_plan(rate=10.0), SimulatedLedger()
     result = simulate_generator(plan, ledger, before_check=lambda run: ledger.reserved.update([run.ids[-1].tobytes()]))
     assert check_money(RunResult(plan, [result])).status == "failed"
 
 
-def test_a_check_that_was_impossible_does_not_pass() -> None:
+def test_benchmark_is_reported_incomplete_if_unknown_outcomes_prevent_its_balance_check() -> None:
     plan = build_plan(rate=10.0)
     result = simulate_generator(plan, SimulatedLedger())
     result.check = BalanceCheck(20, problem="the outcome of 3 transfers is still unknown")

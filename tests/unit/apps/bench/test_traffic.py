@@ -27,7 +27,9 @@ def list_ids(call: Call) -> list[bytes]:
     return np.frombuffer(call.packed, RECORD_DTYPE)["id"].tolist()
 
 
-def test_a_seed_repeats_the_transfers_and_another_run_gives_them_new_ids(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_same_benchmark_seed_generates_the_same_transfers_with_new_ids_on_each_run(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr("time.time_ns", lambda: 10**18)
     first, repeated = first_call(build_stream()), first_call(build_stream(), id_salt=7)
     assert (first.pairs.tolist(), first.amounts.tolist()) == (repeated.pairs.tolist(), repeated.amounts.tolist())
@@ -36,38 +38,38 @@ def test_a_seed_repeats_the_transfers_and_another_run_gives_them_new_ids(monkeyp
 
 
 @pytest.mark.parametrize("is_split", [False, True])
-def test_the_transfers_of_a_split_hot_account_do_not_count_as_crossing(is_split: bool) -> None:
+def test_benchmark_does_not_count_transfers_of_a_split_hot_account_as_cross_group(is_split: bool) -> None:
     call = first_call(build_stream(hot_share=0.5, is_hot_split=is_split))
     is_hot = (call.pairs == HOT).any(axis=1)
     assert call.crosses[is_hot].any() != is_split
     assert call.crosses[~is_hot].any()
 
 
-def test_ids_ascend_across_calls_and_blocks() -> None:
+def test_load_generator_transfer_ids_are_unique_and_ascending_across_calls() -> None:
     calls = generate_calls(build_stream(100), ACCOUNTS, np.random.default_rng(1), 5)
     ids = [id for call in itertools.islice(calls, 30) for id in list_ids(call)]
     assert (len(ids), ids) == (3000, sorted(set(ids)))
 
 
-def test_uniform_transfers_use_every_customer_and_no_shared_account() -> None:
+def test_uniform_workload_uses_every_customer_account_and_no_bank_or_hot_account() -> None:
     pairs = first_call(build_stream()).pairs
     assert set(pairs[:, 0]) == set(pairs[:, 1]) == set(range(FIRST_CUSTOMER, len(ACCOUNTS.ids)))
     assert (pairs[:, 0] != pairs[:, 1]).all()
 
 
 @pytest.mark.parametrize(("side", "column"), [("debit", 0), ("credit", 1)])
-def test_the_hot_account_takes_its_share_on_one_side_only(side: str, column: int) -> None:
+def test_hot_account_workload_uses_the_configured_fraction_and_debit_or_credit_side(side: str, column: int) -> None:
     is_hot = first_call(build_stream(hot_share=0.25, hot_side=side)).pairs == HOT
     assert is_hot[:, column].mean() == pytest.approx(0.25, abs=0.03)
     assert not is_hot[:, 1 - column].any()
 
 
 @pytest.mark.parametrize("share", [0.0, 0.2, 1.0])
-def test_the_cross_share_sets_how_many_transfers_cross_groups(share: float) -> None:
+def test_load_generator_produces_the_configured_fraction_of_cross_group_transfers(share: float) -> None:
     assert first_call(build_stream(cross_share=share)).crosses.mean() == pytest.approx(share, rel=0.1)
 
 
 @pytest.mark.parametrize(("groups", "share"), [(1, 0.5), (20, 0.5), (20, 0.0)])
-def test_a_cross_share_that_the_placement_cannot_give_is_refused(groups: int, share: float) -> None:
+def test_benchmark_rejects_a_cross_group_fraction_that_its_accounts_cannot_produce(groups: int, share: float) -> None:
     with pytest.raises(EngineStopped, match="raise --accounts"):
         require_placement(build_stream(cross_share=share), build_accounts(build_plan(), groups=groups))

@@ -16,14 +16,14 @@ def seen(at_s: float, posted: int, unknown: int) -> ClusterSnapshot:
     return ClusterSnapshot(at_s, DescribeClusterResponse(), (), (router,))
 
 
-def test_history_counts_both_outcomes_and_transfers_without_a_response() -> None:
+def test_monitoring_history_counts_transfer_outcomes_and_unanswered_transfers() -> None:
     history = MetricsHistory()
     for look in (seen(1, 100, 0), seen(2, 190, 11), seen(3, 199, 12)):
         history.add(look)
     assert history.outcome_counts == [("posted", 99), ("unanswered: fate_unknown", 12)]
 
 
-def test_outcome_window_grows_with_the_polled_time_up_to_its_maximum() -> None:
+def test_monitoring_window_for_outcome_counts_grows_with_uptime_up_to_its_maximum() -> None:
     history = MetricsHistory()
     spans = []
     for at_s in (10, 12, 60, 200, 400, 600):

@@ -41,7 +41,7 @@ def test_each_new_cluster_gets_a_distinct_id_and_hash_seed(tmp_path: Path) -> No
     assert one.hash_seed != two.hash_seed
 
 
-def test_an_existing_file_is_used_and_never_overwritten(tmp_path: Path) -> None:
+def test_existing_cluster_config_file_is_loaded_and_never_overwritten(tmp_path: Path) -> None:
     written = write_new_cluster(tmp_path, DEFAULT_LEDGERS, ClusterShape(1, 1))
     assert load_or_create_config(tmp_path, DEFAULT_LEDGERS, ClusterShape(1, 3)) == written
     with pytest.raises(EngineStopped, match="exists") as refused:

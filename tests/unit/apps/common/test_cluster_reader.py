@@ -35,7 +35,7 @@ def reader(on_the_way: dict[int, list[int]] | None = None) -> ClusterReader:
     return ClusterReader(ask, 1.0)
 
 
-def test_open_reservations_are_listed_oldest_first_with_every_group_part() -> None:
+def test_open_reservations_of_all_groups_are_merged_oldest_first_keeping_both_sides() -> None:
     for limit, shown in ((1, [(1, 0)]), (3, [(1, 0), (2, 1), (3, 0), (3, 1)])):
         found = reader().list_open(limit, [0, 1])
         assert ([(one.id[0], one.group) for one in found.reservations], found.more_follow) == (shown, True)

@@ -21,7 +21,7 @@ REST = "the rest of the output is correct"
         ([1, 2, 3], [OLD], f"the data of groups 2, 3 is missing from this output; {LACKS}; {REST}"),
     ],
 )
-def test_incomplete_response_error_does_not_call_stale_data_correct(
+def test_partial_result_error_does_not_describe_stale_group_data_as_correct(
     missing: list[int], read_at: list[ReadPoint], said: str
 ) -> None:
     with pytest.raises(EngineStopped) as stopped:

@@ -55,7 +55,7 @@ def test_adding_a_ledger_on_a_standby_prints_only_the_standby_error() -> None:
     assert (stopped.code, str(stopped)) == (ExitCode.REFUSED, STANDBY_FAULT.message)
 
 
-def test_split_bucket_count_excludes_a_group_still_being_added(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_account_split_does_not_count_a_group_that_is_still_being_added(monkeypatch: pytest.MonkeyPatch) -> None:
     asked, request = list[int](), messages.SplitAccountRequest
     monkeypatch.setattr(hot, "SplitAccountRequest", lambda **fields: asked.append(fields["buckets"]) or request())
     some = [messages.SlotRange(last=1)]

@@ -24,7 +24,7 @@ def make_totals(*accounts: tuple[str, int, int], ledger_code: str = "EUR") -> To
     return Totals(10**18, {ledger_code: Total.add_up(Ledger(1, ledger_code, 2), members)}, members)
 
 
-def test_a_branch_covers_the_names_below_it_but_not_an_account_with_its_name() -> None:
+def test_account_tree_subtotal_covers_child_accounts_but_not_the_account_with_its_own_name() -> None:
     totals = make_totals(("A:b", 0, 1), ("A:b:x", 0, 20), ("A:b:y:z", 0, -300), ("A:bc:x", 0, 4000), ("A::x", 0, 5))
     (report,) = build_reports(totals, "level", CHART, "A:")
     lines = [(line.label.name, line.total.debit_balance, line.total.credit_balance) for line in report.lines]
@@ -32,7 +32,7 @@ def test_a_branch_covers_the_names_below_it_but_not_an_account_with_its_name() -
     assert report.summary.balance == 3726
 
 
-def test_a_balance_is_positive_on_its_normal_side_and_mixed_codes_take_the_side_of_their_sum() -> None:
+def test_totals_report_shows_balances_on_their_normal_side_and_mixed_types_on_the_net_side() -> None:
     totals = make_totals(("Assets:Bank", 100, -900), ("Assets:Doubtful", 190, 50), ("Overdrawn", 100, 7), ("", 1, -3))
     (report,) = build_reports(totals, "level", CHART)
     lines = [(line.label.name, line.balance, line.side) for line in report.lines]
@@ -40,7 +40,7 @@ def test_a_balance_is_positive_on_its_normal_side_and_mixed_codes_take_the_side_
 
 
 @pytest.mark.parametrize("text", TEXTS)
-def test_names_stay_text_in_a_spreadsheet(text: str) -> None:
+def test_totals_csv_escapes_names_against_spreadsheet_formula_injection(text: str) -> None:
     totals, chart = make_totals((text, 1, 5), ledger_code=text), ChartOfAccounts({1: ChartEntry(text)})
     for grouping in ("code", "level", "account"):
         export = render_totals_csv(build_reports(totals, grouping, chart), grouping, 0, totals.at, "booked")
@@ -54,7 +54,7 @@ def test_csv_amounts_are_exact_numbers() -> None:
     assert row["balance"] == f"-{10**28}.01"
 
 
-def test_the_chart_is_optional_only_if_no_file_was_named(tmp_path: Path) -> None:
+def test_missing_chart_of_accounts_is_an_error_only_if_its_file_was_given_explicitly(tmp_path: Path) -> None:
     assert load_chart(None, tmp_path).look_up(100) == ChartEntry("", "credit")
     with pytest.raises(EngineStopped, match="cannot read"):
         load_chart(tmp_path / "other.toml", tmp_path)
@@ -72,7 +72,9 @@ def test_the_chart_is_optional_only_if_no_file_was_named(tmp_path: Path) -> None
         (b"\xff", "decode"),
     ],
 )
-def test_an_invalid_chart_is_rejected_with_the_cause(content: bytes, problem: str, tmp_path: Path) -> None:
+def test_invalid_chart_of_accounts_file_is_rejected_with_the_reason(
+    content: bytes, problem: str, tmp_path: Path
+) -> None:
     (tmp_path / "chart.toml").write_bytes(content + b"\n")
     with pytest.raises(EngineStopped, match=problem) as error:
         load_chart(None, tmp_path)

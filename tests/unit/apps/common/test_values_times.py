@@ -9,5 +9,5 @@ from apps.common.values import parse_time
     ("clock", "nanoseconds"),
     [("12:00:00.123456789Z", 123_456_789), ("13:00:00,0000001+01:00", 100), ("12:00:00.5", 500_000_000)],
 )
-def test_every_decimal_place_counts(clock, nanoseconds):
+def test_cli_timestamp_parser_keeps_fractional_seconds_down_to_nanoseconds(clock, nanoseconds):
     assert parse_time(f"2026-01-31T{clock}") - parse_time("2026-01-31T12:00:00") == nanoseconds

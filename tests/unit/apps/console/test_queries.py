@@ -47,7 +47,7 @@ class Statement:
 
 @pytest.mark.parametrize("apart_ns", [0, 1000, NS_PER_S // 100, HOUR_NS])
 @pytest.mark.parametrize("ago_ns", [1, 40 * 24 * HOUR_NS])
-def test_latest_entries_end_with_the_newest_at_any_posting_rate(apart_ns: int, ago_ns: int) -> None:
+def test_console_recent_entries_query_includes_the_newest_entry_at_any_posting_rate(apart_ns: int, ago_ns: int) -> None:
     count = 2001
     times = [NOW_NS - ago_ns - number * apart_ns for number in reversed(range(count))]
     lines, is_whole = read_latest_entries(Statement(times), b"a", NOW_NS, None)
@@ -66,12 +66,12 @@ def test_short_statement_is_returned_in_full_and_marked_complete() -> None:
 
 
 @pytest.mark.parametrize("answers", range(3))
-def test_no_entries_are_returned_if_the_newest_cannot_be_determined(answers: int) -> None:
+def test_console_shows_no_recent_entries_if_it_cannot_page_to_the_newest_one(answers: int) -> None:
     crowded = Statement([NOW_NS - 1] * 3000, answers)
     assert read_latest_entries(crowded, b"a", NOW_NS, None) == ([], False)
 
 
-def test_name_search_drops_non_matching_accounts_from_an_older_group() -> None:
+def test_name_search_filters_out_non_matching_accounts_from_a_group_on_an_older_release() -> None:
     def ask(rpc: str, request: Any) -> Any:
         if rpc != "ListAccounts" or not request.name:
             return SimpleNamespace(accounts=[], transfers=[])

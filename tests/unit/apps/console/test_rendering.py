@@ -15,5 +15,5 @@ MIDNIGHT_NS = 1_767_225_600 * 10**9
         (5_120_400_000, "2026-01-01 00:00:05.120"),
     ],
 )
-def test_a_time_has_milliseconds_unless_it_is_midnight(offset_ns: int, text: str) -> None:
+def test_console_formats_timestamps_with_milliseconds_except_at_midnight(offset_ns: int, text: str) -> None:
     assert FILTERS["time"](MIDNIGHT_NS + offset_ns) == text  # type: ignore[operator]

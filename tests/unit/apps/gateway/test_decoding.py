@@ -9,7 +9,7 @@ from apps.gateway.openapi import build_document
 from apps.gateway.problems import ProblemError
 
 
-def test_every_query_parameter_rejects_an_empty_value_as_the_document_says() -> None:
+def test_every_query_parameter_rejects_an_empty_value_as_the_openapi_schema_says() -> None:
     paths = build_document(OPERATIONS, needs_tokens=False)["paths"]
     parameters = [
         (operation.input_type, parameter["name"], parameter["schema"])

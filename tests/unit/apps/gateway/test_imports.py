@@ -29,7 +29,7 @@ def test_the_gateway_uses_only_public_names_of_the_client() -> None:
     assert not {path: names for path, names in uses.items() if names}
 
 
-def test_each_kind_of_private_use_is_detected() -> None:
+def test_gateway_import_lint_detects_each_way_of_using_private_client_names() -> None:
     for source in (
         "import postingengine.wire",
         "from postingengine import wire",

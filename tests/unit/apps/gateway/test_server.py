@@ -79,7 +79,7 @@ async def gateway(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[RunningGatew
         yield running
 
 
-async def test_a_page_of_another_site_cannot_post(gateway: RunningGateway) -> None:
+async def test_gateway_rejects_cross_site_browser_posts(gateway: RunningGateway) -> None:
     rejected = (
         ({"Content_Type": "text/plain"}, 415),
         ({"Content_Type": "application/x-www-form-urlencoded"}, 415),
@@ -164,7 +164,9 @@ async def test_a_request_that_offers_http2_keeps_its_body_and_posts_once(gateway
     assert (status, len(gateway.client.posted_ids)) == (201, 1)
 
 
-async def test_the_status_says_whether_money_may_have_moved(gateway: RunningGateway) -> None:
+async def test_gateway_error_status_distinguishes_unknown_outcomes_from_definite_failures(
+    gateway: RunningGateway,
+) -> None:
     expected = (
         (build_fault("DEADLINE_EXCEEDED", outcome_unknown=True), 504, True),
         (build_fault("UNAVAILABLE", outcome_unknown=True), 503, True),

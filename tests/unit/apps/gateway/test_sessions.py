@@ -43,7 +43,7 @@ async def pool() -> AsyncIterator[Pool]:
     assert not await pool.open_tokens()
 
 
-async def test_requests_share_a_client_only_if_their_tokens_are_equal(pool: Pool) -> None:
+async def test_gateway_requests_share_a_backend_client_only_if_their_bearer_tokens_are_equal(pool: Pool) -> None:
     first, other, second = await asyncio.gather(*map(pool.use, "aba"))
     assert first is second is not other
     assert await pool.open_tokens() == ["a", "b"]
@@ -66,7 +66,7 @@ async def test_a_session_in_use_is_never_closed(pool: Pool, monkeypatch: pytest.
     assert await pool.open_tokens() == ["a"]
 
 
-async def test_invalid_tokens_evict_no_caller_and_are_not_kept(pool: Pool) -> None:
+async def test_invalid_tokens_are_not_cached_and_evict_no_valid_gateway_session(pool: Pool) -> None:
     await asyncio.gather(*map(pool.use, "ab"))
     for number in range(5):
         with pytest.raises(NotAllowed):
@@ -96,13 +96,15 @@ async def test_a_token_that_the_engine_has_since_rejected_is_not_served_from_the
         await pool.use("a")
 
 
-async def test_a_ledger_that_was_added_later_is_found(pool: Pool) -> None:
+async def test_gateway_session_resolves_a_ledger_added_after_the_session_started(pool: Pool) -> None:
     session = await pool.use("a")
     pool.clients[0].known_ledgers[2] = Ledger(2, "USD", 2)
     assert (await session.ledger_by_code("USD")).ledger == 2
 
 
-async def test_expired_ledger_codes_are_read_again_before_use(pool: Pool, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_gateway_refreshes_its_expired_ledger_code_cache_before_use(
+    pool: Pool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(sessions, "CODES_AGE_S_MAX", -1)
     session = await pool.use("a")
     pool.clients[0].known_ledgers[1] = Ledger(1, "OLD", 2)

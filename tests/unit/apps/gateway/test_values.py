@@ -15,7 +15,7 @@ from postingengine import Ledger, id_of_name, whole_units
 @example("name:alice")
 @example("alice\n")
 @example("e\u0301")
-def test_a_name_has_the_same_id_as_in_the_client(name: str) -> None:
+def test_gateway_derives_the_same_id_from_a_name_as_the_python_client(name: str) -> None:
     try:
         expected = id_of_name(name)
     except ValueError:
@@ -45,7 +45,7 @@ def test_an_amount_with_too_many_digits_is_told_the_limit(text: str) -> None:
 
 
 @given(st.integers(values.TIME_NS_MIN, values.TIME_NS_MAX))
-def test_a_time_keeps_its_nanoseconds(time_ns: int) -> None:
+def test_gateway_timestamp_round_trips_with_nanosecond_precision(time_ns: int) -> None:
     assert values.parse_time(values.format_time(time_ns), "at") == time_ns
 
 

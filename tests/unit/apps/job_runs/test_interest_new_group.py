@@ -55,7 +55,9 @@ def asked(monkeypatch: pytest.MonkeyPatch, cluster: Adding) -> bytes:
     return b"".join(one.accounts for one in interest._sum_all_groups(cluster, SumEntriesRequest()))  # type: ignore[arg-type]
 
 
-def test_group_added_during_the_run_is_read_without_double_counting(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_interest_job_reads_a_group_added_while_it_runs_without_double_counting(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     assert asked(monkeypatch, Adding()) == b"0next 0 1next 1 "
 
 

@@ -126,7 +126,7 @@ def test_unparsable_content_rejects_the_entire_payroll_file(text: str, why: str)
         read(text)
 
 
-def test_duplicate_lines_are_accepted_with_the_repeated_option() -> None:
+def test_payroll_file_may_contain_duplicate_lines_only_if_explicitly_allowed() -> None:
     text = "account,amount,reference\nname:a,5,S\nname:a,5,S\n"
     assert read_payroll(text, EURO, parse_id, repeated=True).amounts == [500, 500]
     assert read("account,amount,reference\nname:a,5,S\nname:a,5,T\nname:a,6,S\n").amounts == [500, 500, 600]
@@ -161,7 +161,7 @@ def test_decimal_comma_is_not_misread_as_a_thousands_separator(amount: str) -> N
         read(f"account;amount\nname:a;{amount}\n", decimal=".")
 
 
-def test_line_keeps_its_texts_and_falls_back_to_the_default_description() -> None:
+def test_payroll_line_keeps_its_reference_and_description_or_uses_the_default_description() -> None:
     found = read("account,amount,reference,description\nname:a,5,R1,\nname:b,5,,Bonus\n", told="December")
     assert [one.tobytes() for one in found.references] == [
         with_texts("R1", "December")[0],
@@ -176,7 +176,7 @@ def test_spreadsheet_escaped_description_is_unescaped_on_read(text: str) -> None
     assert found.describe_line(0)["description"] == text.strip()
 
 
-def test_resubmitted_line_is_identified_by_its_refused_transfer_id() -> None:
+def test_resubmitted_payroll_line_is_identified_by_its_refused_transfer_id() -> None:
     job, payer = Job("payroll", date(2026, 12, 25), 1), id_of_name("employer")
     found = read("account,amount,transfer\nname:a,5,77\nname:b,6.5,78\n")
     rows = found.build_rows(job, payer, 0)

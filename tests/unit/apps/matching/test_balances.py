@@ -109,7 +109,7 @@ def test_paypal_payment_hold_is_not_reported_as_a_balance_gap(session: MatchingS
         [(2, 5, 70), (3, 1, 20), (4, 2, 90), (5, 3, 10)],  # of something else
     ],
 )
-def test_other_kinds_of_balance_column_report_no_gap(
+def test_bank_csv_balance_column_that_is_not_a_running_balance_reports_no_gap(
     session: MatchingSession, tmp_path: Path, rows: list[Rows]
 ) -> None:
     assert take(session, tmp_path, table(*rows)) == []
@@ -149,7 +149,7 @@ def run(session: MatchingSession, client: ListedClient, monkeypatch: pytest.Monk
     return ran
 
 
-def test_each_matching_command_reports_balance_gaps(
+def test_each_reconciliation_command_reports_balance_gaps_between_bank_files(
     session: MatchingSession, tmp_path: Path, run, capsys: pytest.CaptureFixture[str]
 ) -> None:
     take(session, tmp_path, bai2((2, 97, 97), (20, 10, 607)))

@@ -37,7 +37,9 @@ def payroll_in(path: Path) -> Payroll:
 
 @pytest.mark.parametrize(("file_name", "encoding"), [("a.txt", "cp1252"), ("a.csv", "utf-8-sig"), ("a.xml", "utf-16")])
 @pytest.mark.parametrize(("name", "text"), UNSUPPORTED, ids=[name for name, _ in UNSUPPORTED])
-def test_match_and_payroll_name_the_format(tmp_path: Path, name: str, text: str, file_name: str, encoding: str) -> None:
+def test_reconciliation_and_payroll_errors_name_an_unsupported_file_format(
+    tmp_path: Path, name: str, text: str, file_name: str, encoding: str
+) -> None:
     path = tmp_path / file_name
     path.write_text(text, encoding)
     with pytest.raises(MatchingError, match=f"the file is {re.escape(name)}, "):
@@ -54,7 +56,9 @@ def test_match_and_payroll_name_the_format(tmp_path: Path, name: str, text: str,
         ("BAI2", "01,A,B,260105,0800,1,,,2/\n02,B,A,1,260105,,EUR,2/\n"),
     ],
 )
-def test_only_payroll_refuses_the_formats_of_statements(tmp_path: Path, name: str, text: str) -> None:
+def test_bank_statement_formats_are_rejected_by_payroll_but_recognized_by_reconciliation(
+    tmp_path: Path, name: str, text: str
+) -> None:
     path = tmp_path / "file"
     path.write_text(text)
     with pytest.raises(MatchingError, match=f"the file is {name}, a format"):
@@ -64,14 +68,14 @@ def test_only_payroll_refuses_the_formats_of_statements(tmp_path: Path, name: st
     assert "does not read" not in str(incomplete.value)
 
 
-def test_a_readable_file_that_resembles_another_format_is_read(tmp_path: Path) -> None:
+def test_valid_payroll_csv_is_accepted_even_if_its_title_resembles_another_format(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("!Type:Salaries\naccount,amount\n7,1.00\n")
     assert payroll_in(tmp_path / "file").amounts == [100]
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", ["OFX", "NACHA", "QIF"])
-def test_the_beancount_import_names_the_format(tmp_path: Path, name: str) -> None:
+def test_beancount_import_error_names_an_unsupported_file_format(tmp_path: Path, name: str) -> None:
     (tmp_path / "file").write_text(dict(UNSUPPORTED)[name])
     with pytest.raises(EngineStopped, match=f"the file is {name}, a format"):
         read_source(tmp_path / "file")

@@ -62,7 +62,7 @@ def test_bracketed_bank_text_is_not_parsed_as_a_batch_number() -> None:
     assert states(bank, entry(2, 100, "INV-2027-17")) == ([M], [M])
 
 
-def test_short_reference_followed_by_any_slash_code_matches() -> None:
+def test_bank_reference_with_a_slash_code_suffix_matches_the_short_ledger_reference() -> None:
     assert states(lines((2, 100, "A-7/XYZ/more")), entry(2, 100, "A-7")) == ([M], [M])
 
 
@@ -114,14 +114,16 @@ def test_payment_resent_after_a_return_is_not_a_duplicate() -> None:
 
 
 @pytest.mark.parametrize(("text", "amount"), [("", -20), ("DEP 20270401 3", 800)])
-def test_mismatched_line_gets_no_suggestion_by_own_reference_or_worse_amount(text: str, amount: int) -> None:
+def test_bank_line_with_an_amount_mismatch_gets_no_spurious_combined_match_suggestion(text: str, amount: int) -> None:
     ours = EntryTable([entry(2, 300, "INV-20270401"), entry(2, amount, "DEP-20270401-3")])
     (item,) = match_lines(lines((2, 285, "INV-20270401"), text=text), ours).linked_items
     assert (item.state, item.combination) == (DIFFERS, ())
 
 
 @pytest.mark.parametrize(("later", "difference"), [(5000, -15), (-1000, -15), (-10, -5)])
-def test_later_entry_with_the_same_reference_never_increases_the_difference(later: int, difference: int) -> None:
+def test_later_ledger_entry_with_the_same_reference_never_widens_a_reconciliation_difference(
+    later: int, difference: int
+) -> None:
     (item,) = match_lines(
         lines((2, 985, "KD-1")), EntryTable([entry(2, 1000, "KD-1"), entry(9, later, "KD-1")])
     ).items()
@@ -205,7 +207,7 @@ def test_payout_booked_as_one_sum_matches_its_entire_batch(tmp_path_factory: pyt
     assert Counter(found.lines) == {M: 1, G: len(bank) - 1}
 
 
-def test_unbooked_batch_is_reported_missing_although_it_nets_to_zero(
+def test_unbooked_settlement_batch_is_reported_missing_although_it_nets_to_zero(
     tmp_path_factory: pytest.TempPathFactory,
 ) -> None:
     bank = settlement(tmp_path_factory)
@@ -257,7 +259,7 @@ def suggested(found: MatchResult) -> dict[tuple[MatchState, str], tuple[int, ...
     return {name: one.suggested for name, one in named.items()}
 
 
-def test_identical_lines_each_get_a_different_first_suggestion() -> None:
+def test_identical_bank_lines_each_get_a_different_ledger_entry_as_top_match_suggestion() -> None:
     bank = lines(*[(2, 3333, "")] * 5)
     found = match_lines(bank, EntryTable([entry(2, 3333) for _ in bank]))
     firsts = {name: one[0] for name, one in suggested(found).items()}
@@ -266,7 +268,7 @@ def test_identical_lines_each_get_a_different_first_suggestion() -> None:
     assert all(len(set(one)) == len(one) == 3 for one in suggested(found).values())
 
 
-def test_suggestions_prefer_the_nearest_date_and_share_a_sole_candidate() -> None:
+def test_match_suggestions_prefer_the_nearest_date_and_offer_a_sole_entry_to_every_bank_line() -> None:
     found = suggested(match_lines(lines((2, 70, ""), (9, 70, "")), EntryTable([entry(9, 70), entry(1, 70)])))
     assert (found[MAYBE, "L0"][0], found[MAYBE, "L1"][0]) == (1, 0)
     assert suggested(match_lines(lines((2, 70, ""), (2, 70, "")), EntryTable([entry(2, 70)]))) == {
@@ -276,7 +278,7 @@ def test_suggestions_prefer_the_nearest_date_and_share_a_sole_candidate() -> Non
     }
 
 
-def test_line_whose_accepted_entry_is_taken_is_offered_an_unmatched_entry() -> None:
+def test_bank_line_whose_manual_match_is_already_used_is_offered_another_ledger_entry() -> None:
     bank, ours = lines((2, 3333, ""), (2, 3333, "")), EntryTable([entry(2, 3333), entry(2, 3333)])
     both = [(bank[1].id, ours.id(0)), (bank[0].id, ours.id(0))]
     found = match_lines(bank, ours, accepted=both)
@@ -291,19 +293,19 @@ def test_manual_match_takes_precedence_over_date_order() -> None:
     assert (found.lines, found.settled_lines_by_entry) == ([M, M], {0: (1,), 1: (0,)})
 
 
-def test_entry_manually_matched_to_a_repaired_line_is_a_duplicate() -> None:
+def test_entry_manually_matched_to_a_bank_line_that_has_a_correcting_entry_is_a_duplicate() -> None:
     bank = lines((2, 3333, ""), (2, 1, "A"))
     ours = EntryTable([entry(2, 3333), entry(28, 3333, bank[0].id)])
     found = match_lines(bank, ours, accepted=[(bank[0].id, ours.id(0))])
     assert (found.lines[0], found.entries) == (M, [D, M])
 
 
-def test_duplicate_entry_is_suggested_for_a_line_without_a_reference() -> None:
+def test_duplicate_ledger_entry_is_suggested_as_a_match_for_a_bank_line_without_a_reference() -> None:
     found = match_lines(lines((2, 100, "A"), (2, 100, "")), EntryTable([entry(2, 100, "A"), entry(2, 100, "A")]))
     assert suggested(found) == {(D, "E1"): (1,), (MAYBE, "L1"): (1,)}
 
 
-def test_entry_that_closes_an_amount_difference_is_suggested() -> None:
+def test_reconciliation_suggests_the_ledger_entry_that_explains_an_amount_difference() -> None:
     bank, ours = lines((2, 100, "A")), EntryTable([entry(2, 60, "A"), entry(3, 40), entry(3, 100)])
     found = match_lines(bank, ours)
     assert suggested(found) == {(DIFFERS, "L0"): (1,), (MAYBE, "E1"): (0,)}
@@ -323,7 +325,7 @@ def test_lump_sum_payout_entry_without_a_reference_is_offered_the_bank_line(
 
 
 @pytest.mark.long
-def test_line_is_not_reported_missing_if_open_entries_could_explain_it() -> None:
+def test_bank_line_is_not_reported_as_unbooked_if_unmatched_entries_could_explain_it() -> None:
     """Else a repair would book money that is there."""
     both = [(2, 3000, "INV-1006"), (2, 5000, "INV-1007")]
     many = [(1 + one % 8, 100000 + 14 * one**3, "") for one in range(40)]
@@ -380,11 +382,11 @@ def test_line_is_not_reported_missing_if_open_entries_could_explain_it() -> None
             assert after.lines[line.lines[0]] in (M, G, DIFFERS), name
 
 
-def test_offsetting_lines_are_not_suggested_as_parts_of_an_explained_entry() -> None:
+def test_offsetting_bank_lines_are_not_suggested_for_an_entry_that_another_line_explains() -> None:
     assert states(lines((2, -97, ""), (2, 700, ""), (2, -700, "")), entry(2, -97))[0] == [MAYBE, HERE, HERE]
 
 
-def test_coincidental_sums_of_lines_are_not_suggested_for_an_entry() -> None:
+def test_bank_lines_that_coincidentally_sum_to_a_ledger_entry_are_not_suggested_as_its_match() -> None:
     batch = [entry(2, -50_00), entry(2, -71_00)]
     found = match_lines(lines((2, -20_00, ""), (2, -30_00, ""), (2, -121_00, "")), EntryTable(batch))
     assert [(one.state, one.combination) for one in found.linked_items] == [(MAYBE, ()), (MAYBE, ()), (MAYBE, (1, 0))]
@@ -393,13 +395,13 @@ def test_coincidental_sums_of_lines_are_not_suggested_for_an_entry() -> None:
     assert [(one.state, one.combination) for one in found.linked_items[:3]] == [(MAYBE, ())] * 3
 
 
-def test_entry_covered_by_the_opening_balance_is_not_suggested_for_a_line() -> None:
+def test_ledger_entry_covered_by_the_opening_balance_is_not_suggested_for_a_bank_line() -> None:
     told = ParsedStatement("S", "", -450, -900, [ParsedLine(date(2027, 1, 30), -450, (), "fee")], date(2027, 1, 28))
     assert states(find_new_lines(BANK, [told], [], EURO), entry(1, -450))[0] == [MatchState.EARLIER, HERE]
 
 
 @pytest.mark.parametrize("seed", seeds(3, 40))
-def test_line_equal_to_a_sum_of_open_entries_is_never_reported_missing(seed: int) -> None:
+def test_bank_line_equal_to_a_sum_of_unmatched_entries_is_never_reported_as_unbooked(seed: int) -> None:
     chance = random.Random(seed)
     signs = chance.choice([(1,), (1, 1, -1)])
     told = [(chance.randint(1, 31), chance.choice(signs) * chance.randint(1, 10**9), "") for _ in range(20 + seed % 40)]
@@ -415,7 +417,7 @@ def _of_parts(told: list[tuple[int, int, str]], chance: random.Random) -> list[M
     return [found[place] for place in chosen]
 
 
-def test_line_among_many_entries_is_missing_only_if_no_sum_can_equal_it() -> None:
+def test_bank_line_is_reported_as_unbooked_only_if_no_sum_of_unmatched_entries_can_equal_it() -> None:
     chance = random.Random(1)
     ours = EntryTable(entry(2, 5 * chance.randint(2000, 100_000)) for _ in range(60))
     for amount, among in ((-450, 0), (995, 0), (900_001, 0), (10**9, 0), (900_000, 60)):

@@ -75,7 +75,7 @@ def test_statement_numbers_are_parsed_from_camt_and_mt940(tmp_path: Path) -> Non
     assert collect_statement_numbers(read(tmp_path, CAMT)) == set()
 
 
-def test_number_jump_far_above_the_elapsed_days_is_a_new_series_not_a_gap() -> None:
+def test_large_jump_in_bank_statement_numbers_is_treated_as_a_new_series_not_a_gap() -> None:
     assert find_statement_gaps(counted(1, 2, 12, 13)) == []
     assert (
         len(find_statement_gaps(counted(1, 2, 12, 13, days=10)))

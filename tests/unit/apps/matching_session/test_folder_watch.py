@@ -90,7 +90,9 @@ def test_metrics_endpoint_reports_open_items_by_age() -> None:
         metrics(address)
 
 
-def test_item_is_reported_once_when_opened_and_once_when_settled(capsys: pytest.CaptureFixture[str]) -> None:
+def test_reconciliation_exception_is_reported_once_when_found_and_once_when_resolved(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     bank, reporter = lines((2, 100, "A"), (3, 70, "B")), ChangeReporter(0, as_json=False)
 
     def told(*ours: Entry) -> list[str]:
@@ -104,7 +106,9 @@ def test_item_is_reported_once_when_opened_and_once_when_settled(capsys: pytest.
     assert told(entry(2, 100, "A"), entry(3, 70, "B")) == ["settled"]
 
 
-def test_item_is_reported_again_after_its_suggested_entry_is_taken(capsys: pytest.CaptureFixture[str]) -> None:
+def test_reconciliation_exception_is_reported_again_after_its_suggested_match_is_used(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     bank, reporter = lines((2, 100, ""), (2, 100, "")), ChangeReporter(10_000, as_json=True)
     ours = EntryTable([entry(2, 100), entry(2, 100)])
     names = [id_text(ours.id(place)) for place in range(2)]

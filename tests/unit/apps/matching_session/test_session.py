@@ -105,7 +105,9 @@ def test_same_day_statements_with_a_recurring_balance_are_all_imported(
         assert [one.amount for one in session.lines] == [10000, -500, 500, -500, 500, 100]
 
 
-def test_withdrawing_one_of_two_identical_statements_keeps_the_other(session: MatchingSession, tmp_path: Path) -> None:
+def test_undoing_the_import_of_one_of_two_identical_bank_statements_keeps_the_other(
+    session: MatchingSession, tmp_path: Path
+) -> None:
     def told(number: int) -> Path:
         text = camt(entry("-5.00") + entry("5.00"), closing="100.00")
         return saved(
@@ -122,7 +124,7 @@ def test_withdrawing_one_of_two_identical_statements_keeps_the_other(session: Ma
     assert session.statement_ledger.load_lines() == []
 
 
-def test_identical_unnumbered_statements_both_import_only_from_one_file(
+def test_identical_unnumbered_bank_statements_count_as_two_only_if_they_are_in_one_file(
     session: MatchingSession, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     told = camt(entry("-5.00") + entry("5.00"), closing="100.00")
@@ -292,7 +294,7 @@ def test_bank_csv_is_rejected_if_another_file_has_the_same_day_and_amounts(
     ("amount", "reference", "is_it"),
     [(1250, "", True), (1300, "invoice-17", True), (1300, "", False), (1260, "", True)],
 )
-def test_repair_is_refused_if_an_open_reservation_may_explain_the_line(
+def test_correcting_entry_is_refused_if_an_open_reservation_may_explain_the_bank_line(
     session: MatchingSession, client: ListedClient, tmp_path: Path, amount: int, reference: str, *, is_it: bool
 ) -> None:
     assert session.import_files([saved(tmp_path, "a.xml", CAMT)]) == {}
@@ -311,7 +313,7 @@ def test_repair_is_refused_if_an_open_reservation_may_explain_the_line(
     assert session.repair(found, item, OTHER, anyway=is_it, checked=True).amount == 1250
 
 
-def test_repeating_a_repair_posts_only_one_transfer(
+def test_repeating_a_reconciliation_correction_posts_only_one_transfer(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     pay(client, 1250, "INVOICE-17")
@@ -326,7 +328,7 @@ def test_repeating_a_repair_posts_only_one_transfer(
     assert states(session) == {MatchState.MATCHED: 2}
 
 
-def test_differences_are_booked_up_to_the_tolerance(
+def test_reconciliation_writes_off_amount_differences_only_up_to_the_tolerance(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     pay(client, 798, "F-2")
@@ -338,7 +340,7 @@ def test_differences_are_booked_up_to_the_tolerance(
 
 
 @pytest.mark.parametrize("is_turned", [True, False])
-def test_tolerance_booking_skips_opposite_signs_and_reversed_repairs(
+def test_tolerance_write_off_skips_opposite_sign_matches_and_reversed_corrections(
     session: MatchingSession, client: ListedClient, tmp_path: Path, *, is_turned: bool
 ) -> None:
     pay(client, 798, "F-2")
@@ -352,7 +354,7 @@ def test_tolerance_booking_skips_opposite_signs_and_reversed_repairs(
     assert states(session) == {MatchState.AMOUNT_DIFFERS: 1}
 
 
-def test_bank_charge_on_a_line_matched_by_reference_is_repaired_without_override(
+def test_bank_charge_on_a_payment_matched_by_reference_can_be_booked_without_an_override(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     pay(client, 33856, "INV-303")
@@ -370,7 +372,7 @@ def test_payout_summary_does_not_count_balance_transfers_as_payments(session: Ma
         assert (parts["payment"], parts["other"], parts["rest"]) == (4000, 110000, 0)
 
 
-def test_undoing_a_withdrawn_line_repair_needs_a_file_covering_its_day(
+def test_undoing_the_correction_for_a_removed_bank_line_needs_a_bank_file_covering_its_day(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     told = saved(tmp_path, "own.toml", '[columns]\ndate = "Day"\nnet = "Sum"\ntext = "Text"\naccount = "Konto"')
@@ -415,7 +417,7 @@ def twice(session: MatchingSession, client: ListedClient, folder: Path) -> tuple
     return [one.id for one in session.lines[1:]], ours
 
 
-def test_accept_rejects_an_entry_already_matched_to_another_line(
+def test_manual_match_rejects_a_ledger_entry_already_matched_to_another_bank_line(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     (first, second), (one, other) = twice(session, client, tmp_path)
@@ -448,7 +450,7 @@ def test_rematching_a_line_frees_its_previous_entry(
     assert list(session.reconcile().decision.items()) == []
 
 
-def test_repair_is_refused_while_an_unmatched_entry_has_the_same_amount(
+def test_correcting_entry_for_a_bank_line_is_refused_if_an_unmatched_entry_has_its_amount(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     (first, second), (one, other) = twice(session, client, tmp_path)
@@ -469,7 +471,7 @@ def test_repair_is_refused_while_an_unmatched_entry_has_the_same_amount(
     assert len(client.posted) == posted + 2, "one says so, and one takes back what was said before"
 
 
-def test_anyway_flag_repairs_a_line_despite_an_equal_unmatched_entry(
+def test_override_flag_books_a_bank_line_despite_an_unmatched_entry_of_the_same_amount(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     (first, _), _ = twice(session, client, tmp_path)
@@ -480,7 +482,7 @@ def test_anyway_flag_repairs_a_line_despite_an_equal_unmatched_entry(
     assert states(session) == {MatchState.MATCHED: 1, MatchState.AMBIGUOUS: 1}
 
 
-def test_checked_flag_overrides_a_possible_match_but_not_a_likely_one(
+def test_operator_confirmation_books_a_bank_line_with_a_possible_match_but_not_a_likely_one(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     for number in range(40):
@@ -510,7 +512,7 @@ def test_difference_is_not_booked_if_an_unmatched_entry_explains_it(
     assert states(session) == {MatchState.GROUPED: 1}
 
 
-def test_line_equal_to_a_sum_of_entries_is_not_repaired_from_either_side(
+def test_no_correcting_entry_is_allowed_if_a_bank_line_equals_a_sum_of_unmatched_entries(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     first, rest = pay(client, 300, "cash"), pay(client, 500, "card")
@@ -529,7 +531,7 @@ def test_line_equal_to_a_sum_of_entries_is_not_repaired_from_either_side(
     assert list(after.reconcile().decision.items()) == []
 
 
-def test_payout_parts_are_not_repaired_while_a_lump_sum_entry_is_unmatched(
+def test_payout_components_cannot_be_booked_while_a_lump_sum_ledger_entry_is_unmatched(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     ours = pay(client, 113105, "all of it")
@@ -580,7 +582,7 @@ def test_new_manual_match_replaces_the_previous_one(
     assert session.statement_ledger.load_accepted_pairs() == [(line, second)]
 
 
-def test_reversed_repair_can_be_posted_again_to_any_account(
+def test_reversed_reconciliation_correction_can_be_posted_again_to_any_account(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     pay(client, 1250, "INVOICE-17")
@@ -594,7 +596,7 @@ def test_reversed_repair_can_be_posted_again_to_any_account(
         assert states(session) == {MatchState.MATCHED: 1, MatchState.MISSING_HERE: 1}
 
 
-def test_reversing_a_repair_reopens_its_line_after_the_file_is_reimported(
+def test_reversing_a_correcting_entry_unmatches_its_bank_line_even_after_a_reimport(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     path = saved(tmp_path, "a.xml", camt(entry("8.00", payment("F-1"))))
@@ -609,7 +611,7 @@ def test_reversing_a_repair_reopens_its_line_after_the_file_is_reimported(
     assert states(session) == {MatchState.MISSING_HERE: 1}
 
 
-def test_reversing_the_repair_of_an_entry_reopens_the_entry(
+def test_reversing_a_reconciliation_correction_makes_its_ledger_entry_unmatched_again(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     ours = pay(client, 1250, "our own")
@@ -626,7 +628,7 @@ def test_reversing_the_repair_of_an_entry_reopens_the_entry(
         client.post_transfer(repair.reverse())
 
 
-def test_concurrent_repair_to_a_different_account_is_refused(
+def test_concurrent_reconciliation_correction_to_a_different_account_is_refused(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     pay(client, 1250, "INVOICE-17")
@@ -663,7 +665,7 @@ def test_reversing_imported_lines_undoes_a_wrong_import(
 
 
 @pytest.mark.parametrize("content", [CAMT, ADYEN])
-def test_withdrawn_file_can_be_imported_again(
+def test_bank_file_can_be_imported_again_after_its_import_is_undone(
     session: MatchingSession, client: ListedClient, tmp_path: Path, content: str
 ) -> None:
     path = saved(tmp_path, "a.txt", content)
@@ -676,7 +678,7 @@ def test_withdrawn_file_can_be_imported_again(
         assert [one.amount for one in session.statement_ledger.load_lines()] == [one.amount for one in first]
 
 
-def test_line_decisions_survive_withdrawing_and_reimporting_the_file(
+def test_manual_matches_and_corrections_survive_undoing_and_repeating_a_bank_file_import(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     ours, others = pay(client, 700, "F-1"), pay(client, 300, "another name")
@@ -736,7 +738,7 @@ def later(client: ListedClient, monkeypatch: pytest.MonkeyPatch) -> None:
         ("F-1", "F-2", [(MatchState.MISSING_HERE, 11000), (MatchState.MISSING_THERE, -10000)]),
     ],
 )
-def test_repair_carries_over_to_the_corrected_statement_line(
+def test_correcting_entry_carries_over_to_the_banks_amended_statement_line(
     session: MatchingSession, tmp_path: Path, before: str, after: str, repairs: list[tuple[MatchState, int]]
 ) -> None:
     wrong, right = one_line(tmp_path, 100, before), one_line(tmp_path, 110, after)
@@ -753,7 +755,7 @@ def test_repair_carries_over_to_the_corrected_statement_line(
 
 
 @pytest.mark.usefixtures("later")
-def test_payment_posted_after_its_line_was_repaired_is_a_duplicate(
+def test_payment_posted_after_reconciliation_booked_its_bank_line_is_flagged_as_a_duplicate(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     session.import_files([one_line(tmp_path, 100, "F-1")])
@@ -763,7 +765,7 @@ def test_payment_posted_after_its_line_was_repaired_is_a_duplicate(
 
 
 @pytest.mark.usefixtures("later")
-def test_later_payment_is_not_backed_out_as_a_duplicate_of_a_repair(
+def test_payment_after_the_last_statement_is_not_reversed_as_a_duplicate_of_a_correction(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     session.import_files([one_line(tmp_path, 100, "F-1")])
@@ -774,7 +776,7 @@ def test_later_payment_is_not_backed_out_as_a_duplicate_of_a_repair(
 
 
 @pytest.mark.usefixtures("later")
-def test_repair_becomes_an_open_item_if_the_bank_later_reports_the_payment(
+def test_correcting_entry_becomes_unmatched_if_the_bank_later_reports_the_payment(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     pay(client, 500, "F-5")
@@ -961,7 +963,9 @@ def test_stripe_payout_already_imported_from_another_file_is_rejected(session: M
     assert f"{PAYOUT} was imported from another file" in str(session.import_files([saved(tmp_path, "b.csv", rows)]))
 
 
-def test_refused_repair_can_be_retried(session: MatchingSession, tmp_path: Path) -> None:
+def test_reconciliation_correction_refused_by_the_ledger_can_be_retried(
+    session: MatchingSession, tmp_path: Path
+) -> None:
     session.import_files([one_line(tmp_path, 100, "F-1")])
     found = session.reconcile()
     (item,) = found.decision.items()
@@ -972,7 +976,7 @@ def test_refused_repair_can_be_retried(session: MatchingSession, tmp_path: Path)
     assert session.reconcile().entries.amounts == [10000]
 
 
-def test_repair_is_refused_for_a_duplicate_or_partly_reserved_line(
+def test_correcting_entry_is_refused_for_a_duplicate_or_partly_reserved_bank_line(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     pay(client, 800, "F-1")
@@ -1043,7 +1047,7 @@ def test_csv_rows_for_days_covered_by_statements_are_rejected(session: MatchingS
     assert ("may report this payment twice" in twice, new) == (True, "")
 
 
-def test_repair_is_refused_if_a_csv_and_a_statement_may_report_it_twice(
+def test_correcting_entry_is_refused_if_a_csv_and_a_statement_may_list_the_same_payment(
     session: MatchingSession, tmp_path: Path
 ) -> None:
     assert not take_rows(session, tmp_path, "2027-01-02,100.00,,both\n2027-01-02,3.00,,open")
@@ -1054,7 +1058,7 @@ def test_repair_is_refused_if_a_csv_and_a_statement_may_report_it_twice(
 
 
 @pytest.mark.parametrize(("amount", "text"), [(600, ""), (617, "Teilzahlung"), (617, ""), (50, "")])
-def test_line_that_may_be_part_of_an_open_entry_is_not_repaired(
+def test_bank_line_that_may_be_part_of_an_unmatched_entry_gets_no_correcting_entry(
     session: MatchingSession, client: ListedClient, tmp_path: Path, amount: int, text: str
 ) -> None:
     pay(client, 1000_00, "INV-70001")
@@ -1073,7 +1077,7 @@ def test_line_that_may_be_part_of_an_open_entry_is_not_repaired(
         (463, "ACME INC", "with charges"),
     ],
 )
-def test_line_that_resembles_an_open_entry_is_not_repaired(
+def test_bank_line_that_resembles_an_unmatched_ledger_entry_gets_no_correcting_entry(
     session: MatchingSession, client: ListedClient, tmp_path: Path, amount: int, text: str, why: str
 ) -> None:
     pay(client, 500_00, "10115")
@@ -1111,7 +1115,7 @@ def test_gap_in_settlement_batch_numbers_is_reported(session: MatchingSession, t
     assert any("are missing, and may include it" in one.message for one in session._collect_objections(found, item, ()))
 
 
-def test_repair_refuses_a_partial_batch_net_of_charges_but_allows_a_fee(
+def test_reconciliation_books_a_bank_fee_but_not_a_line_that_may_be_a_net_batch_settlement(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     for amount in (1000_00, 2100_00, 3300_00, 4700_00, 5900_00):
@@ -1122,7 +1126,7 @@ def test_repair_refuses_a_partial_batch_net_of_charges_but_allows_a_fee(
 
 
 @pytest.mark.parametrize("seed", seeds(6, 200))
-def test_repair_is_refused_however_the_bank_splits_or_merges_booked_entries(
+def test_correcting_entries_are_refused_however_the_bank_splits_or_merges_booked_payments(
     session: MatchingSession, client: ListedClient, tmp_path: Path, seed: int
 ) -> None:
     """Only some of the parts are told so far, less what banks kept."""
@@ -1136,7 +1140,7 @@ def test_repair_is_refused_however_the_bank_splits_or_merges_booked_entries(
     assert all(refusals(session))
 
 
-def test_small_lines_that_may_be_parts_of_one_entry_are_not_repaired(
+def test_small_bank_lines_that_may_be_parts_of_one_ledger_entry_get_no_correcting_entries(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     pay(client, 5000_01, "sales of the day")
@@ -1144,7 +1148,7 @@ def test_small_lines_that_may_be_parts_of_one_entry_are_not_repaired(
     assert all(refusals(session))
 
 
-def test_entry_that_may_be_part_of_an_open_line_is_not_repaired(
+def test_ledger_entry_that_may_be_part_of_an_unmatched_bank_line_is_not_backed_out(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     ours = pay(client, 300_00, "sale")
@@ -1157,7 +1161,7 @@ def test_entry_that_may_be_part_of_an_open_line_is_not_repaired(
 
 
 @pytest.mark.parametrize("days", [0, 1])
-def test_repeated_payment_is_not_repaired_if_a_later_statement_may_list_it(
+def test_repeated_payment_is_not_backed_out_if_a_later_bank_statement_may_list_it(
     session: MatchingSession, client: ListedClient, tmp_path: Path, days: int
 ) -> None:
     pay(client, 100_00, "F-1")
@@ -1171,7 +1175,7 @@ def test_repeated_payment_is_not_repaired_if_a_later_statement_may_list_it(
     ("number", "day", "why"),
     [(3, 20, "lines from 2027-01-01 to 2027-01-20 are missing"), (2, 5, "a later one may include it"), (2, 6, "")],
 )
-def test_entry_is_not_repaired_if_a_statement_gap_or_weekend_may_explain_it(
+def test_unmatched_entry_is_not_backed_out_if_a_statement_gap_or_weekend_may_explain_it(
     session: MatchingSession, client: ListedClient, tmp_path: Path, number: int, day: int, why: str
 ) -> None:
     pay(client, 49_00, "F-1")  # on a Saturday
@@ -1181,7 +1185,7 @@ def test_entry_is_not_repaired_if_a_statement_gap_or_weekend_may_explain_it(
 
 
 @pytest.mark.parametrize(("amount", "is_part"), [(61, True), (91, False)])
-def test_repair_waits_for_the_remainder_of_a_referenced_partial_payment(
+def test_reconciliation_does_not_write_off_a_partial_payment_whose_remainder_may_follow(
     session: MatchingSession, client: ListedClient, tmp_path: Path, amount: int, is_part: bool
 ) -> None:
     pay(client, 100_00, "F-1")
@@ -1189,7 +1193,7 @@ def test_repair_waits_for_the_remainder_of_a_referenced_partial_payment(
     assert ("a later one may include it" in refusals(session)[0]) == is_part
 
 
-def test_line_is_not_repaired_if_an_entry_before_the_opening_may_explain_it(
+def test_bank_line_is_not_booked_if_an_entry_before_the_opening_balance_may_explain_it(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     pay(client, 1000_00, "sale")
@@ -1210,7 +1214,7 @@ def test_line_is_not_repaired_if_an_entry_before_the_opening_may_explain_it(
         (-90, "with charges", False),
     ],
 )
-def test_bank_originated_line_can_be_repaired_while_payments_are_in_transit(
+def test_reconciliation_can_book_a_bank_initiated_line_while_payments_are_in_transit(
     session: MatchingSession, client: ListedClient, tmp_path: Path, amount: int, text: str, is_posted: bool
 ) -> None:
     pay(client, 310_07, "sale")
@@ -1245,7 +1249,7 @@ def test_bank_code_marks_fees_and_legacy_lines_without_it_are_deduplicated(
     assert other.lines == []
 
 
-def test_money_in_side_can_change_unless_fewer_lines_would_match(
+def test_ledger_side_for_incoming_bank_funds_can_change_unless_fewer_lines_would_match(
     session: MatchingSession, client: ListedClient, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def anew() -> MatchingSession:
@@ -1279,7 +1283,7 @@ def test_line_with_another_invoice_number_is_not_treated_as_a_partial_payment(
     assert refusals(session) == [""]
 
 
-def test_first_import_is_rejected_if_the_money_in_side_looks_inverted(
+def test_first_bank_import_is_rejected_if_debit_and_credit_sides_look_inverted(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     pay(client, 100_00, "F-1")
@@ -1289,7 +1293,7 @@ def test_first_import_is_rejected_if_the_money_in_side_looks_inverted(
 
 
 @pytest.mark.parametrize("reference", ["F-1", ""])
-def test_line_with_an_opposite_sign_is_not_repaired_until_some_line_matches(
+def test_opposite_sign_bank_line_is_not_booked_until_a_match_confirms_the_sign_convention(
     session: MatchingSession, client: ListedClient, tmp_path: Path, reference: str
 ) -> None:
     pay(client, 70_00, "F-1")
@@ -1300,7 +1304,7 @@ def test_line_with_an_opposite_sign_is_not_repaired_until_some_line_matches(
     assert refusals(session) == [""]
 
 
-def test_suggested_accept_command_balances_or_states_the_difference(
+def test_suggested_manual_match_command_either_balances_or_states_the_remaining_difference(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     ours = [pay(client, amount, "sale") for amount in (30_00, 50_00)]
@@ -1316,7 +1320,9 @@ def test_suggested_accept_command_balances_or_states_the_difference(
     assert "says so, which leaves a difference of -1.00" in refusals(session)[0]
 
 
-def test_dated_repair_is_backdated_to_its_statement_line(session: MatchingSession, tmp_path: Path) -> None:
+def test_correcting_entry_can_be_backdated_to_the_date_of_its_bank_line(
+    session: MatchingSession, tmp_path: Path
+) -> None:
     session.import_files([one_line(tmp_path, 100, "F-1")])
     found = session.reconcile()
     repair = session.repair(found, found.decision.linked_items[0], OTHER, dated=True)
@@ -1330,7 +1336,7 @@ MIXED = camt(
 )
 
 
-def test_lines_are_booked_in_the_order_of_their_file(
+def test_bank_statement_lines_are_stored_in_file_order(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     session.import_files([saved(tmp_path, "a.xml", MIXED)])
@@ -1344,7 +1350,7 @@ def test_lines_are_booked_in_the_order_of_their_file(
 
 
 @pytest.mark.parametrize("is_taken_again", [False, True])
-def test_file_booked_in_another_order_by_an_earlier_version_can_be_withdrawn(
+def test_bank_import_stored_in_another_order_by_an_earlier_version_can_be_undone(
     session: MatchingSession,
     client: ListedClient,
     tmp_path: Path,
@@ -1371,7 +1377,7 @@ def test_file_booked_in_another_order_by_an_earlier_version_can_be_withdrawn(
     assert session.statement_ledger.load_files() == {}
 
 
-def test_partial_withdrawal_by_an_earlier_version_can_be_completed(
+def test_bank_import_partly_undone_by_an_earlier_version_can_be_undone_completely(
     session: MatchingSession, client: ListedClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = saved(tmp_path, "a.xml", MIXED)
@@ -1385,7 +1391,7 @@ def test_partial_withdrawal_by_an_earlier_version_can_be_completed(
     assert session.statement_ledger.load_lines() == []
 
 
-def test_later_files_must_be_withdrawn_before_earlier_ones(session: MatchingSession, tmp_path: Path) -> None:
+def test_later_bank_file_imports_must_be_undone_before_earlier_ones(session: MatchingSession, tmp_path: Path) -> None:
     first = saved(tmp_path, "a.xml", camt(entry("8.00", payment("F-8")), opening="100.00", closing="108.00"))
     later = saved(tmp_path, "b.xml", next_day("1.00", "F-9", "108.00", "109.00"))
     session.import_files([first, later])
@@ -1403,7 +1409,7 @@ def test_later_files_must_be_withdrawn_before_earlier_ones(session: MatchingSess
     assert session.lines == []
 
 
-def test_manual_transfers_on_statement_accounts_are_not_loaded_as_lines(
+def test_manual_transfers_on_reconciliation_accounts_are_not_mistaken_for_bank_lines(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     session.import_files([saved(tmp_path, "a.xml", camt(entry("8.00", payment("F-1"))))])
@@ -1427,7 +1433,9 @@ def of_a_day(number: int, opening: int, *amounts: int, day: int = 4) -> str:
     return f":20:S\n:25:NL1\n:28C:{number}/1\n:60F:{balance(opening)}\n{fee}{told}:62F:{closing}\n-\n"
 
 
-def test_withdrawal_keeps_an_identical_line_of_another_statement(session: MatchingSession, tmp_path: Path) -> None:
+def test_undoing_a_bank_import_keeps_an_identical_line_of_another_statement(
+    session: MatchingSession, tmp_path: Path
+) -> None:
     morning = saved(tmp_path, "m.sta", of_a_day(1, 10000, 500))
     evening = saved(tmp_path, "e.sta", of_a_day(2, 9490, 700))
     for _ in range(2):
@@ -1445,7 +1453,7 @@ def test_withdrawal_keeps_an_identical_line_of_another_statement(session: Matchi
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("again", [False, True], ids=["by one command", "by several"])
-def test_withdrawing_a_full_day_file_keeps_lines_of_an_overlapping_file(
+def test_undoing_the_import_of_a_full_day_bank_file_keeps_lines_of_an_overlapping_file(
     session: MatchingSession, tmp_path: Path, again: bool
 ) -> None:
     def now() -> MatchingSession:
@@ -1483,7 +1491,7 @@ class Ended(Exception):
     """Instead of a signal."""
 
 
-def test_folder_watcher_sees_imports_and_withdrawals_by_other_sessions(
+def test_bank_folder_watcher_sees_imports_made_or_undone_by_other_sessions(
     session: MatchingSession, client: ListedClient, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     elsewhere, folder = tmp_path / "elsewhere", tmp_path / "folder"

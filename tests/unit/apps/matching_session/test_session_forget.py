@@ -57,7 +57,7 @@ class Kept:
 
 
 @pytest.mark.parametrize("seed", seeds(20, 200))
-def test_withdrawing_a_file_leaves_the_state_as_if_it_was_never_imported(seed: int) -> None:
+def test_undoing_a_bank_file_import_leaves_the_state_as_if_it_was_never_imported(seed: int) -> None:
     chance = random.Random(seed)
     files, kept, taken = statements(chance), Kept(), 0
     for _ in range(40):
@@ -85,7 +85,7 @@ def test_withdrawing_a_file_leaves_the_state_as_if_it_was_never_imported(seed: i
 
 @pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("seed", seeds(20, 200))
-def test_withdrawing_overlapping_files_keeps_the_lines_of_remaining_files(seed: int) -> None:
+def test_undoing_imports_of_overlapping_bank_files_keeps_the_lines_of_the_remaining_files(seed: int) -> None:
     chance = random.Random(seed)
     days, kept, files = statements(chance), Kept(), dict[bytes, frozenset[bytes]]()
     taken = set[tuple[int, int]]()
@@ -120,7 +120,7 @@ def test_withdrawing_overlapping_files_keeps_the_lines_of_remaining_files(seed: 
         assert kept.told() == only.told()
 
 
-def test_withdrawing_a_file_that_was_never_imported_fails() -> None:
+def test_undoing_the_import_of_a_bank_file_that_was_never_imported_fails() -> None:
     kept, chance = Kept(), random.Random(1)
     first, second, *_ = statements(chance)
     kept.take(first)

@@ -44,7 +44,7 @@ def unused() -> str:
         ("host=db password = 'hun ter2'", "host=db password =***"),
     ],
 )
-def test_an_address_keeps_its_host_and_loses_its_secrets(address: str, redacted: str) -> None:
+def test_url_redaction_keeps_the_host_and_removes_credentials(address: str, redacted: str) -> None:
     assert redact_address(address) == redacted
     assert redact_address(redacted) == redacted
 

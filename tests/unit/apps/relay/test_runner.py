@@ -7,7 +7,7 @@ from postingengine.events import EventBatch
 from postingengine.v1.event_pb2 import SubscribeResponse
 
 
-def test_an_event_with_an_earlier_booking_time_does_not_overtake_its_group() -> None:
+def test_event_relay_keeps_per_group_journal_order_even_if_booking_times_decrease() -> None:
     response = SubscribeResponse(positions=struct.pack("<2Q", 0, 1))
     response.booked.add(event=1, time=40)
     merger = EventMerger()

@@ -72,7 +72,7 @@ def test_adding_a_group_without_the_ca_key_prints_the_certs_command(
     assert f"with `posting-engine certs --folder {tmp_path}`" in capsys.readouterr().out
 
 
-def test_shares_of_a_third_and_a_half_make_three_equal_groups(tmp_path: Path) -> None:
+def test_resharding_off_a_third_and_then_a_half_of_the_hash_slots_gives_three_equal_groups(tmp_path: Path) -> None:
     write_new_cluster(tmp_path, DEFAULT_LEDGERS, ClusterShape(1, 1))
     add_group(path := tmp_path / FILE_NAME, splits=0, replicas=1, share=parse_share("1/3"))
     add_group(path, splits=0, replicas=1)
@@ -84,12 +84,12 @@ def test_shares_of_a_third_and_a_half_make_three_equal_groups(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize(("share", "slots", "moved"), [(0.25, 8, 2), ("0.001", 8, 1), (".999", 8, 7), (None, 1, 0)])
-def test_a_share_leaves_neither_group_without_slots(share, slots, moved) -> None:
+def test_resharding_fraction_is_rounded_so_that_both_groups_keep_at_least_one_hash_slot(share, slots, moved) -> None:
     assert select_share(np.arange(4096) < slots, parse_share(share)).sum() == moved
 
 
 @pytest.mark.parametrize("share", ["0", "1", "0.0", "3/2", "1/0", "-1/3", ".nan", "1e-999999999", "a third"])
-def test_an_invalid_share_is_rejected_as_a_flag_and_in_the_file(tmp_path: Path, share: str) -> None:
+def test_invalid_resharding_fraction_is_rejected_as_a_flag_and_in_the_config_file(tmp_path: Path, share: str) -> None:
     write_new_cluster(tmp_path, DEFAULT_LEDGERS, ClusterShape(1, 1))
     result = CliRunner().invoke(add, ["--folder", str(tmp_path), "--share", share])
     assert result.exit_code == ExitCode.USAGE and "such as 1/3" in result.output

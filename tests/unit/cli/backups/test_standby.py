@@ -212,7 +212,7 @@ def test_standby_without_its_first_replica_is_promoted_from_another(
 
 
 @pytest.mark.long
-def test_promotion_keeps_tail_records_despite_a_concurrent_backup(
+def test_standby_promotion_keeps_archived_unapplied_log_records_despite_a_concurrent_backup(
     machine: StateMachine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The group is led again: its journal has now what the archive had beside it."""

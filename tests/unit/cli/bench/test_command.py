@@ -62,7 +62,7 @@ def invoke(*arguments: object) -> Result:
         ("scale-out --batch 100,", "'' is not a number of transfers"),
     ],
 )
-def test_bad_options_are_refused_before_anything_starts(
+def test_bench_command_rejects_invalid_options_before_starting_anything(
     arguments: str, message: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -72,7 +72,7 @@ def test_bad_options_are_refused_before_anything_starts(
     assert message in error.format_message()
 
 
-def test_the_announced_number_of_transfers_is_the_number_that_is_posted() -> None:
+def test_benchmark_confirmation_prompt_states_the_number_of_transfers_actually_posted() -> None:
     plan, ledger = build_plan(rate=70.0, batch=4, generators=2), SimulatedLedger()
     simulate_generator(plan, ledger, 1, processes=3)
     simulate_generator(plan, ledger, 2, processes=3)
@@ -82,7 +82,7 @@ def test_the_announced_number_of_transfers_is_the_number_that_is_posted() -> Non
     assert lines[-1].startswith(f"{len(ledger.outcomes)} transfers between these accounts in 11 s")
 
 
-def test_the_announcement_names_each_stream_of_a_payroll() -> None:
+def test_payroll_benchmark_confirmation_prompt_lists_both_live_and_payroll_traffic() -> None:
     plan = build_plan(rate=70.0)
     streams = replace(plan.streams[0], name="live"), replace(plan.streams[0], name="wages", rate=None)
     *_, live, wages = describe_permanent_changes(replace(plan, streams=streams), has_ledger=True)
@@ -100,14 +100,16 @@ def result_files(tmp_path: Path) -> list[Path]:
     return paths
 
 
-def test_merge_adds_the_generators_and_its_output_can_be_read_again(result_files: list[Path], tmp_path: Path) -> None:
+def test_bench_merge_sums_load_generator_results_and_accepts_its_own_output(
+    result_files: list[Path], tmp_path: Path
+) -> None:
     merged = invoke("merge", *reversed(result_files), "--json", "--output", tmp_path / "all.json")
     summary = json.loads(merged.stdout)["summary"]
     assert (merged.exception, summary["streams"][0]["posted"], summary["check"]["status"]) == (None, 220, "passed")
     assert invoke("merge", tmp_path / "all.json", "--json").stdout == merged.stdout
 
 
-def test_merge_reports_a_missing_generator(result_files: list[Path]) -> None:
+def test_bench_merge_reports_a_missing_load_generator_result(result_files: list[Path]) -> None:
     merged = invoke("merge", result_files[0])
     assert "generators in this report: 1 of 2" in merged.stdout
     assert (merged.exception.code, str(merged.exception)[-10:]) == (ExitCode.INCOMPLETE, "missing: 2")
@@ -131,7 +133,7 @@ def first_stream(document: dict[str, Any]) -> dict[str, Any]:
         (lambda document: first_stream(document).update(send_lag="AAAA"), "histogram is damaged"),
     ],
 )
-def test_merge_refuses_files_that_do_not_belong_together(
+def test_bench_merge_rejects_result_files_that_are_not_from_the_same_benchmark(
     change: Callable[[dict[str, Any]], object], message: str, result_files: list[Path]
 ) -> None:
     document = json.loads(result_files[1].read_text())
@@ -143,7 +145,7 @@ def test_merge_refuses_files_that_do_not_belong_together(
 
 
 @pytest.mark.long
-def test_a_generator_does_not_load_the_compiler() -> None:
+def test_bench_command_does_not_import_numba() -> None:
     script = "import sys, cli.bench.command; sys.exit('numba' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", script], check=False, timeout=120).returncode == 0
 

@@ -51,7 +51,7 @@ def test_history_without_violations_prints_passed_and_exits_zero(tmp_path: Path)
     assert done.output.splitlines()[-1] == "PASSED"
 
 
-def test_created_money_prints_broken_and_exits_check_failed(tmp_path: Path) -> None:
+def test_chaos_checker_exits_with_failure_if_the_history_shows_money_being_created(tmp_path: Path) -> None:
     done = judged(history(tmp_path / "run.jsonl", amount=6))
     assert isinstance(done.exception, EngineStopped)
     assert done.exception.code is ExitCode.CHECK_FAILED
@@ -59,7 +59,7 @@ def test_created_money_prints_broken_and_exits_check_failed(tmp_path: Path) -> N
     assert done.output.splitlines()[-1] == "BROKEN"
 
 
-def test_call_without_a_response_prints_unknown_and_exits_incomplete(tmp_path: Path) -> None:
+def test_chaos_verdict_is_unknown_if_a_call_never_got_a_response(tmp_path: Path) -> None:
     done = judged(history(tmp_path / "run.jsonl", is_answered=False))
     assert isinstance(done.exception, EngineStopped)
     assert done.exception.code is ExitCode.INCOMPLETE
@@ -126,7 +126,7 @@ def test_history_path_in_a_missing_folder_is_a_usage_error(tmp_path: Path) -> No
     assert done.exception.code is ExitCode.USAGE
 
 
-def test_waits_count_from_the_first_attempt_and_are_attributed_to_manual_faults(tmp_path: Path) -> None:
+def test_chaos_report_measures_latency_from_the_first_attempt_and_links_it_to_manual_faults(tmp_path: Path) -> None:
     path, second_ns = tmp_path / "run.jsonl", 10**9
     with HistoryWriter(path) as writer:
         writer.write_header("r", {name: RunAccount(name * 32) for name in "ab"}, began_at="", ledger=7)
@@ -148,7 +148,7 @@ def test_waits_count_from_the_first_attempt_and_are_attributed_to_manual_faults(
     assert (told["faults"][0]["under_way"], told["faults"][0]["longest_wait_s"]) == (1, 10.0)
 
 
-def test_break_option_requires_a_locally_running_cluster(tmp_path: Path) -> None:
+def test_chaos_fault_injection_option_requires_a_locally_running_cluster(tmp_path: Path) -> None:
     done = CliRunner().invoke(posting_engine, ["chaos", "--break", "--folder", str(tmp_path)])
     assert isinstance(done.exception, EngineStopped)
     assert done.exception.code is ExitCode.USAGE
@@ -185,7 +185,7 @@ def test_ctrl_c_before_the_load_exits_incomplete_with_a_short_message(
     assert (done.exception.code, str(done.exception)) == (ExitCode.INCOMPLETE, "stopped: no load had begun")
 
 
-def test_the_median_of_two_waits_is_their_mean(tmp_path: Path) -> None:
+def test_chaos_report_computes_the_median_of_two_latencies_as_their_mean(tmp_path: Path) -> None:
     path, second_ns = tmp_path / "run.jsonl", 10**9
     with HistoryWriter(path) as writer:
         writer.write_header("r", {name: RunAccount(name * 32) for name in "ab"}, began_at="", ledger=7)
@@ -207,7 +207,7 @@ def promise_statuses(path: Path) -> dict[str, str]:
     return statuses
 
 
-def test_the_report_lists_every_promise_and_claims_none_without_evidence(tmp_path: Path) -> None:
+def test_chaos_report_lists_every_guarantee_and_marks_none_as_upheld_without_evidence(tmp_path: Path) -> None:
     path = history(tmp_path / "run.jsonl")
     statuses, lines = promise_statuses(path), [" ".join(line.split()) for line in judged(path).output.splitlines()]
     assert {name for name, status in statuses.items() if status != "kept"} == {"SUMS", "HOLD", "READ", "PAST", "TOLD"}
@@ -216,11 +216,11 @@ def test_the_report_lists_every_promise_and_claims_none_without_evidence(tmp_pat
         assert f"{statuses[promise.name]} {promise}" in lines
 
 
-def test_a_broken_promise_is_listed_as_broken(tmp_path: Path) -> None:
+def test_chaos_report_lists_a_violated_guarantee_as_broken(tmp_path: Path) -> None:
     assert promise_statuses(history(tmp_path / "run.jsonl", amount=6))["MONEY"] == "broken"
 
 
-def test_no_promise_is_listed_as_kept_if_the_history_is_damaged(tmp_path: Path) -> None:
+def test_chaos_report_marks_no_guarantee_as_upheld_if_the_history_file_is_corrupt(tmp_path: Path) -> None:
     path = history(tmp_path / "run.jsonl")
     with path.open("a") as file:
         file.write('{"n":9,"at"\n')
@@ -229,7 +229,7 @@ def test_no_promise_is_listed_as_kept_if_the_history_is_damaged(tmp_path: Path) 
     assert "kept" not in statuses.values()
 
 
-def test_faults_and_refusals_are_explained_in_the_text_and_on_the_page(tmp_path: Path) -> None:
+def test_chaos_text_and_html_reports_explain_injected_faults_and_refusal_codes(tmp_path: Path) -> None:
     path = history(tmp_path / "run.jsonl")
     with HistoryWriter.reopen(path)[0] as writer:
         chain = writer.write_request(50, POST, "chains", legs=[LEG._replace(id=digit * 32) for digit in "23"])
@@ -244,12 +244,12 @@ def test_faults_and_refusals_are_explained_in_the_text_and_on_the_page(tmp_path:
     assert json.loads((tmp_path / "run.json").read_text())["refusals"] == {"INSUFFICIENT_FUNDS": 1}
 
 
-def test_the_path_of_the_page_is_printed_before_the_verdict(tmp_path: Path) -> None:
+def test_chaos_prints_the_html_report_path_before_the_verdict(tmp_path: Path) -> None:
     lines = judged(history(tmp_path / "run.jsonl")).stdout.splitlines()
     assert lines[-2:] == [f"report with a timeline: {tmp_path / 'run.html'}", "PASSED"]
 
 
-def test_no_path_is_printed_if_the_page_cannot_be_written(tmp_path: Path) -> None:
+def test_chaos_prints_no_report_path_if_the_html_report_cannot_be_written(tmp_path: Path) -> None:
     (tmp_path / "run.html").mkdir()
     result = judged(history(tmp_path / "run.jsonl"))
     assert "the report could not be written" in result.stderr
@@ -264,7 +264,7 @@ def test_no_path_is_printed_if_the_page_cannot_be_written(tmp_path: Path) -> Non
         (["restart all", "kill"], ""),
     ],
 )
-def test_a_run_without_a_failure_gets_no_bare_pass(tmp_path, kinds, caveat):
+def test_chaos_pass_verdict_carries_a_caveat_if_no_fault_was_injected(tmp_path, kinds, caveat):
     path = history(tmp_path / "run.jsonl")
     header, *lines = (line for line in map(json.loads, path.read_text().splitlines()) if "note" not in line)
     lines = [header | {"faults": ["kill", "restart all"]}, *lines, *({"note": kind, "kind": kind} for kind in kinds)]

@@ -10,7 +10,9 @@ from engine.config import ColdHistoryConfig
 from tests.support.clusters.running_node import cluster
 
 
-def test_a_bucket_needs_credentials(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_s3_cold_storage_config_fails_the_reload_check_without_credentials(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     running_config = cluster(tmp_path)
     config = replace(running_config, cold_history=ColdHistoryConfig("s3://history", endpoint="http://127.0.0.1:1"))
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", "key")
@@ -21,7 +23,7 @@ def test_a_bucket_needs_credentials(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     assert not list(find_cold_history_problems(running_config, config))
 
 
-def test_the_section_can_be_added_but_not_removed(tmp_path: Path) -> None:
+def test_cold_storage_config_can_be_added_on_reload_but_not_removed(tmp_path: Path) -> None:
     without_section = cluster(tmp_path)
     with_section = replace(without_section, cold_history=ColdHistoryConfig(str(tmp_path)))
     assert not list(find_cold_history_problems(without_section, with_section))

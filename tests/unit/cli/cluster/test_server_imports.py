@@ -8,7 +8,7 @@ import pytest
 from cli.cluster.server_imports import import_without_collections
 
 
-def test_the_collector_is_paused_during_the_imports_and_skips_their_objects_afterward(monkeypatch):
+def test_garbage_collector_is_paused_during_server_imports_and_freezes_their_objects(monkeypatch):
     monkeypatch.setattr(gc, "freeze", Mock())
     with import_without_collections():
         assert not gc.isenabled()
@@ -17,7 +17,7 @@ def test_the_collector_is_paused_during_the_imports_and_skips_their_objects_afte
     gc.freeze.assert_called_once()
 
 
-def test_the_collector_runs_again_after_a_failed_import():
+def test_garbage_collector_is_re_enabled_after_a_failed_module_import():
     with pytest.raises(ImportError), import_without_collections():
         raise ImportError
     assert gc.isenabled()

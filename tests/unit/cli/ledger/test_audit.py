@@ -81,7 +81,9 @@ def test_unenforced_overdrafts_are_listed_without_failing_the_audit() -> None:
     ],
     ids=["empty", "balance", "reservation", "earlier release"],
 )
-def test_a_closed_split_account_must_be_empty(other_bucket: AuditedBucket | None, expected_code: ExitCode) -> None:
+def test_audit_fails_if_a_closed_split_account_still_holds_money(
+    other_bucket: AuditedBucket | None, expected_code: ExitCode
+) -> None:
     response = AuditResponse()
     for number, bucket in enumerate((AuditedBucket(account=b"a" * 16, closed=True, balance=int128(-30)), other_bucket)):
         group = response.groups.add(read_at={"group": number}, balanced=True, lists_buckets=bucket is not None)

@@ -13,7 +13,9 @@ SECOND = 10**9
 
 
 @pytest.mark.parametrize(("age_s", "timeout_s", "is_over"), [(2, 1, True), (1, 2, False), (9, 0, False)])
-def test_a_hold_past_its_time_is_marked(age_s: int, timeout_s: int, is_over: bool) -> None:
+def test_open_reservations_listing_flags_a_reservation_that_is_past_its_expiry(
+    age_s: int, timeout_s: int, is_over: bool
+) -> None:
     made = 1_700_000_000 * SECOND
     held = OpenReservation(
         id=b"h" * 16,

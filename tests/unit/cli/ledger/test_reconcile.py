@@ -101,7 +101,7 @@ def test_pair_with_an_unavailable_group_is_not_compared() -> None:
     assert unexplained(audits, missing=(2,)) == [-1, None], "the others are"
 
 
-def test_unknown_decision_makes_only_nonzero_differences_indeterminate() -> None:
+def test_unknown_commit_decision_makes_only_nonzero_reconciliation_differences_inconclusive() -> None:
     chain = opened(1, (0, 1, 30), (1, 2, 5), state=NOT_KNOWN)
     assert unexplained([audit(0, g1=30), audit(1, g0=0)], chain, missing=(2,)) == [None, None]
     assert unexplained([audit(0, g1=0), audit(1, g0=0)], chain, missing=(2,)) == [0, None]
@@ -116,7 +116,7 @@ def test_transit_balances_are_compared_correctly_after_wraparound() -> None:
     assert unexplained(audits, opened(0, (0, 1, 1))) == [0]
 
 
-def test_bucket_moves_are_distinguished_from_client_transfers() -> None:
+def test_reconciliation_distinguishes_internal_account_rebalancing_from_client_transfers() -> None:
     share = share_id(1, 7)
     legs = [OpenLeg(debit_account=share, credit_account=other) for other in (share, b"b" * 16, b"\xff" * 16)]
     assert [is_bucket_move(OpenChain(legs=[leg])) for leg in legs] == [True, False, False]

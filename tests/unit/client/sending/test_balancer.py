@@ -73,7 +73,7 @@ async def test_concurrent_calls_reach_every_router_but_no_node_and_no_other_clus
 
 
 @pytest.mark.long
-async def test_without_spreading_only_the_first_router_is_used() -> None:
+async def test_client_with_load_balancing_disabled_uses_only_the_first_router() -> None:
     async with (
         router(identity()) as (first, first_fake),
         router(identity()) as (second, second_fake),
@@ -83,7 +83,7 @@ async def test_without_spreading_only_the_first_router_is_used() -> None:
     assert not second_fake.batches
 
 
-async def test_a_client_with_one_call_at_a_time_moves_to_the_router_that_it_picks(
+async def test_sequential_client_switches_to_the_router_that_its_load_balancer_selects(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with (

@@ -26,7 +26,7 @@ def id_of(transfer: Transfer) -> bytes:
     return transfer.id
 
 
-async def test_a_list_and_its_packed_bytes_are_the_same_batch() -> None:
+async def test_batch_sent_as_a_list_or_as_packed_bytes_produces_the_same_request() -> None:
     fake, batch = FakePosting(), transfers(5)
     packed = b"".join(pack_transfer(one, 5) for one in batch)
     async with serving(fake) as address, AsyncClient(address) as client:

@@ -261,7 +261,7 @@ async def test_client_tracks_the_highest_log_index_for_read_your_writes() -> Non
         assert client.seen_log_indexes == {0: 3}
 
 
-def test_retry_batch_carries_only_the_texts_and_spans_of_its_own_rows() -> None:
+def test_retry_batch_carries_only_the_descriptions_and_trace_spans_of_the_retried_transfers() -> None:
     """Else the requests of a client would grow for as long as a group is away."""
     spans = [SpanContext(1, number, is_remote=False) for number in range(1, 11)]
     records = [pack(Kind.POST, new_id(), A, B, 5, 1, description=f"payment {number}") for number in range(20)]
@@ -313,7 +313,7 @@ def start_posts(client: AsyncClient, count: int, timeout_s: float = 600) -> "lis
 
 
 @pytest.mark.usefixtures("endless_gathering")
-async def test_with_one_group_posts_wait_for_the_call_in_flight_but_not_for_its_callers():
+async def test_single_group_client_sends_queued_posts_as_soon_as_the_in_flight_batch_returns():
     class OneGroup(TwoGroups):
         _answer = FakePosting._answer
 
@@ -331,7 +331,7 @@ async def test_with_one_group_posts_wait_for_the_call_in_flight_but_not_for_its_
 
 
 @pytest.mark.usefixtures("endless_gathering")
-async def test_with_several_groups_posts_wait_for_the_call_in_flight_and_for_its_callers() -> None:
+async def test_multi_group_client_holds_queued_posts_until_the_previous_batchs_callers_post_again() -> None:
     fake = TwoGroups()
     async with serving(fake) as address, AsyncClient(address) as client, asyncio.timeout(30):
         await client.post(A, B, 5, ledger=1)
@@ -353,7 +353,7 @@ async def test_with_several_groups_posts_wait_for_the_call_in_flight_and_for_its
 
 
 @pytest.mark.usefixtures("endless_gathering")
-async def test_a_single_caller_never_waits_for_other_posts() -> None:
+async def test_client_batching_never_delays_a_single_sequential_caller() -> None:
     fake = TwoGroups()
     fake.releases = asyncio.Semaphore(100)
     async with serving(fake) as address, AsyncClient(address, timeout_s=600) as client, asyncio.timeout(30):
@@ -368,7 +368,7 @@ async def test_a_single_caller_never_waits_for_other_posts() -> None:
     [(5, 2, 600, gathering.CALL_WAIT_S_MAX), (2, 2, 600, 100), (5, 256, 600, 100), (5, 2, 50, 100)],
     ids=["after the longest wait", "few posts", "large batch", "near deadline"],
 )
-async def test_posts_overtake_a_stalled_call(
+async def test_client_sends_queued_posts_without_waiting_for_a_stalled_in_flight_batch(
     monkeypatch: pytest.MonkeyPatch, stalled: int, later: int, timeout_s: float, wait_s: float
 ) -> None:
     for name in ("CALL_WAIT_S_MIN", "CALL_WAIT_S_MAX"):

@@ -204,7 +204,7 @@ def test_post_uses_the_batching_path_while_other_posts_are_in_flight(served: Ser
         assert all(post.result(WAIT_S_MAX).posted for post in posts)
 
 
-def test_grpc_only_addresses_and_proxies_disable_the_direct_path(
+def test_sync_client_fast_path_is_disabled_by_grpc_style_addresses_and_proxies(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with Client(f"ipv4:{served.address}") as client:
@@ -215,7 +215,7 @@ def test_grpc_only_addresses_and_proxies_disable_the_direct_path(
     assert not direct.parse_direct_targets(["127.0.0.1:1"])
 
 
-def test_grpc_credentials_disable_the_direct_path() -> None:
+def test_sync_client_fast_path_is_disabled_by_grpc_channel_credentials() -> None:
     with Client("127.0.0.1:1", credentials=grpc.ssl_channel_credentials()) as client:
         assert not client._direct.try_acquire()
 

@@ -247,7 +247,7 @@ def _varint(number: int) -> bytes:
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("way", ["stream", "leader"])
-async def test_a_single_post_needs_no_task_and_concurrent_posts_still_share_a_batch(
+async def test_client_sends_a_single_post_without_an_asyncio_task_and_batches_concurrent_posts(
     there: There, way: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("postingengine.sending.stream.LEADER_RESPONSE_S_MAX", WAIT_S_MAX)
@@ -264,7 +264,7 @@ async def test_a_single_post_needs_no_task_and_concurrent_posts_still_share_a_ba
         assert len(there.fake.attempts) == requests + 3
 
 
-async def test_a_single_post_on_the_short_path_ends_at_its_deadline(there: There) -> None:
+async def test_client_fast_path_post_times_out_at_its_deadline_with_an_unknown_outcome(there: There) -> None:
     async with AsyncClient(there.served.address) as client:
         await post_until_used(client, "leader")
         there.fake.gate = asyncio.Event().wait

@@ -72,7 +72,7 @@ def at_once() -> float:
     return time.monotonic() + 0.02
 
 
-def test_a_call_begins_with_settings_and_plain_headers(ends: tuple[StreamCall, Server]) -> None:
+def test_http2_client_opens_with_a_settings_frame_and_uncompressed_headers(ends: tuple[StreamCall, Server]) -> None:
     settings, headers = ends[1].begin()
     assert settings == (SETTINGS, 0, 0, struct.pack(">HIHI", 1, 0, 2, 0))
     assert headers[:3] == (HEADERS, END_HEADERS, 1)
@@ -153,7 +153,7 @@ def test_a_message_larger_than_the_window_is_sent_in_parts(ends: tuple[StreamCal
     assert received == message(body)
 
 
-def test_a_timeout_within_a_message_ends_the_call(ends: tuple[StreamCall, Server]) -> None:
+def test_http2_call_ends_if_a_send_times_out_in_the_middle_of_a_message(ends: tuple[StreamCall, Server]) -> None:
     call, server = ends
     shrink_window(call, server, 8)
     with pytest.raises(CallEnded, match="complete request"):

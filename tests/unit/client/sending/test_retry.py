@@ -147,7 +147,7 @@ async def test_outcome_is_not_unknown_if_no_attempt_was_admitted() -> None:
     assert caught.value.attempts == len(fake.batches) == 3
 
 
-async def test_one_attempt_that_may_be_logged_makes_the_outcome_unknown() -> None:
+async def test_client_reports_an_unknown_outcome_if_any_attempt_may_have_reached_the_log() -> None:
     fake = FakePosting()
     fake.call_faults = deque([UNKNOWN_FATE, TOO_LATE])
     async with serving(fake) as address, AsyncClient(address, timeout_s=4) as client:
@@ -287,7 +287,7 @@ async def test_a_read_whose_items_time_out_gets_a_longer_attempt(monkeypatch):
         ErrorStatus(grpc.StatusCode.UNAVAILABLE, "group 0 did not answer in time", "GROUP_UNREACHABLE"),
     ],
 )
-async def test_a_short_last_attempt_of_a_read_does_not_hide_an_item_error(monkeypatch, last_status):
+async def test_timeout_of_the_last_read_retry_does_not_mask_an_earlier_per_item_error(monkeypatch, last_status):
     group_down = faults.unavailable(Reason.GROUP_UNREACHABLE, "group 1 is down")._replace(retry_after_ms=0)
     response = GetTransfersResponse(transfers=[TransferAnswer(fault=faults.fault_to_status(group_down))])
     call = AsyncMock(side_effect=[response.SerializeToString(), AttemptFailed(last_status)])
@@ -299,7 +299,9 @@ async def test_a_short_last_attempt_of_a_read_does_not_hide_an_item_error(monkey
 
 
 @pytest.mark.parametrize(("last_attempt_s", "message"), [(0.02, "handshake failed"), (1.0, "no answer came")])
-async def test_a_short_last_attempt_of_a_read_does_not_hide_a_connection_error(monkeypatch, last_attempt_s, message):
+async def test_timeout_of_the_last_read_retry_does_not_mask_an_earlier_connection_error(
+    monkeypatch, last_attempt_s, message
+):
     refusal = ErrorStatus(grpc.StatusCode.UNAVAILABLE, "handshake failed")
     timeout = ErrorStatus(grpc.StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded")
     attempt = AsyncMock(side_effect=[AttemptFailed(refusal), AttemptFailed(timeout)])
@@ -395,7 +397,7 @@ async def test_unknown_outcome_fault_lists_the_ids_to_retry_including_generated_
     assert told[2].ids[0] == own
 
 
-async def test_not_admitted_fault_lists_no_ids_to_retry() -> None:
+async def test_admission_control_rejection_lists_no_ids_with_an_unknown_outcome() -> None:
     fake = FakePosting()
     fake.call_faults = deque([TOO_LATE])
     async with serving(fake) as address, AsyncClient(address, timeout_s=4) as client:
@@ -471,7 +473,7 @@ async def test_non_numeric_timeout_is_rejected_before_sending(timeout_s: Any) ->
     assert (fake.batches, fake.ledger_calls) == ([], 0)
 
 
-async def test_a_failed_chain_is_located_once_and_not_once_per_leg(monkeypatch):
+async def test_batch_retry_finds_the_bounds_of_a_failed_chain_once_instead_of_once_per_leg(monkeypatch):
     group_down, legs = ErrorStatus(grpc.StatusCode.UNAVAILABLE, "group 1 is down", "GROUP_UNREACHABLE", "no"), range(50)
     send = AsyncMock(return_value=AttemptResults(bytes(24 * len(legs)), dict.fromkeys(legs, group_down), ()))
     items = MagicMock(ids=[new_id().bytes for _ in legs], send=send, chain_of=MagicMock(return_value=legs))

@@ -45,7 +45,7 @@ def test_the_client_chooses_the_group_that_a_router_would_choose(version: int) -
             assert routes.group_of(pack(Kind.POST, ACCOUNT, *accounts, 1, 1)) == expected
 
 
-def test_unusual_transfers_need_a_router() -> None:
+def test_client_never_bypasses_the_router_for_reversals_chains_sweeps_or_internal_accounts() -> None:
     routes, internal = routes_for(cluster_settings()), b"\xff" * 8 + bytes(8)
     assert routes.group_of(pack(Kind.COMMIT, ACCOUNT, ACCOUNT, ACCOUNT, 1, 1, flags=Flag.KEEP_REST)) is not None
     assert routes.group_of(pack(Kind.REVERSE, ACCOUNT, ACCOUNT, ACCOUNT, 1, 1)) is None
@@ -61,12 +61,12 @@ def test_routes_that_are_incomplete_or_from_a_later_release_are_ignored(header: 
     assert Routes.parse(header) is None
 
 
-def test_no_routes_are_offered_without_addresses_or_with_one_group() -> None:
+def test_router_advertises_no_group_routes_without_replica_addresses_or_with_one_group() -> None:
     assert build_routes_metadata(cluster_settings(), {0: [], 2: []}) == ()
     assert build_routes_metadata(cluster_settings(slots=(SlotRange(0, 0, 4095),)), ADDRESSES) == ()
 
 
-def test_the_memory_of_recent_ids_is_bounded() -> None:
+def test_client_cache_of_recently_posted_transfer_ids_is_bounded() -> None:
     recent = RecentPosts()
     ids = [number.to_bytes(16) for number in range(3 * REMEMBERED_IDS_MIN)]
     assert all(recent.try_direct(transfer_id, 0, 0.0) for transfer_id in ids)
@@ -74,7 +74,7 @@ def test_the_memory_of_recent_ids_is_bounded() -> None:
     assert recent.try_direct(ids[0], 1, 0.0)
 
 
-def test_after_a_failure_the_search_waits_and_gets_new_routes() -> None:
+def test_client_leader_discovery_backs_off_and_refreshes_routes_after_a_failure() -> None:
     old_routes, new_routes = (routes_for(cluster_settings(placement_epoch=epoch)) for epoch in (1, 2))
     answers = [(old_routes, "old 0"), (old_routes, None), (new_routes, "new 2")]
     refreshes, closed = list[bool](), list[str]()
@@ -104,7 +104,9 @@ def test_after_a_failure_the_search_waits_and_gets_new_routes() -> None:
         ("", "a:1", None),
     ],
 )
-def test_the_headers_of_one_group_give_one_route_if_they_are_complete(port_header, leaders_header, addresses):
+def test_client_derives_a_leader_route_from_single_group_headers_only_if_they_are_complete(
+    port_header, leaders_header, addresses
+):
     headers = {PORT_KEY: port_header, LEADERS_KEY: leaders_header}
     routes = Routes.from_headers(lambda key: headers.get(key, ""))
     assert (routes and routes.addresses) == addresses

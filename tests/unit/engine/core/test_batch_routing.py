@@ -20,7 +20,7 @@ def draw_posts() -> Words:
 
 
 @pytest.mark.parametrize("version", [LEGACY_HASH_VERSION, LEGACY_HASH_VERSION + 1])
-def test_plain_posts_are_located_like_any_other_transfers(version: int) -> None:
+def test_fast_group_lookup_for_simple_transfers_matches_the_general_lookup(version: int) -> None:
     rows = draw_posts()
     rows.flags.writeable = False
     homes = locate_plain_posts(rows, GROUP_OF_SLOT, SEED, version)
@@ -28,7 +28,7 @@ def test_plain_posts_are_located_like_any_other_transfers(version: int) -> None:
 
 
 @pytest.mark.parametrize("version", [LEGACY_HASH_VERSION, LEGACY_HASH_VERSION + 1])
-def test_a_pair_of_accounts_is_located_like_those_of_a_batch(version: int) -> None:
+def test_group_lookup_for_one_account_pair_matches_the_batch_lookup(version: int) -> None:
     rows, locator = draw_posts(), AccountPairLocator()
     expected = locate_accounts(rows, GROUP_OF_SLOT, SEED, version).tolist()
     rows[0, DEBIT] = rows[1, CREDIT] = (1 << 64) - 1  # These two accounts are system-owned.
@@ -46,7 +46,7 @@ def test_a_pair_of_accounts_is_located_like_those_of_a_batch(version: int) -> No
         (CREDIT, (1 << 64) - 1),
     ],
 )
-def test_one_other_transfer_disqualifies_the_batch(word: int, value: int) -> None:
+def test_fast_group_lookup_declines_a_batch_that_has_any_non_simple_transfer(word: int, value: int) -> None:
     rows = draw_posts()
     rows[-1, word] = int(value)
     assert locate_plain_posts(rows, GROUP_OF_SLOT, SEED, LEGACY_HASH_VERSION) is None
@@ -54,7 +54,9 @@ def test_one_other_transfer_disqualifies_the_batch(word: int, value: int) -> Non
 
 @pytest.mark.parametrize("count", [0, 1, 2, 300])
 @pytest.mark.parametrize("groups", [[3], [0, 1], [1, 4, GROUPS_MAX - 1]])
-def test_the_partition_keeps_the_order_within_each_group(count: int, groups: list[int]) -> None:
+def test_partitioning_a_batch_by_group_keeps_the_transfer_order_within_each_group(
+    count: int, groups: list[int]
+) -> None:
     sides = np.random.default_rng(count).choice(groups, (count, 2)).astype(np.uint16)
     local, cross_group, touched = partition_unlinked(sides)
     expected = {group: np.flatnonzero((sides == group).all(axis=1)).tolist() for group in groups}
@@ -65,7 +67,7 @@ def test_the_partition_keeps_the_order_within_each_group(count: int, groups: lis
     assert touched == set(sides.reshape(-1).tolist())
 
 
-def test_any_other_kind_or_flag_makes_a_batch_more_than_unflagged_posts() -> None:
+def test_simple_transfer_batch_check_fails_on_any_other_transfer_kind_or_flag_bit() -> None:
     for row in range(3):
         for bit in range(32):
             rows = np.zeros((3, 16), np.uint64)

@@ -10,6 +10,6 @@ from engine.core.formats.records import Kind
 @pytest.mark.parametrize("dtype", [np.uint8, np.uint16, np.int64, np.uint64])
 @pytest.mark.parametrize("codes", [(), (0,), (Kind.POST, Kind.REVERSE), (255, 3, 65_535)])
 @pytest.mark.parametrize("count", [0, 65_536])
-def test_the_mask_equals_that_of_numpy(dtype, codes, count):
+def test_set_membership_helper_matches_numpy_isin(dtype, codes, count):
     values = np.arange(count).astype(dtype)
     assert np.array_equal(is_one_of(values, codes), np.isin(values, codes))

@@ -52,12 +52,12 @@ def test_a_leg_conflicts_with_the_same_transfer_alone_or_in_another_chain() -> N
     ]
 
 
-def test_a_claim_does_not_depend_on_the_rest_of_its_batch() -> None:
+def test_transfer_id_uniqueness_fingerprint_does_not_depend_on_the_rest_of_its_batch() -> None:
     unrelated = PAYMENT._replace(id=b"u" * 16)
     assert (claims_of(unrelated, link(FEE), PAYMENT, unrelated)[1:3] == claims_of(link(FEE), PAYMENT)).all()
 
 
-def test_the_stored_format_of_a_claim_never_changes() -> None:
+def test_transfer_id_uniqueness_record_matches_its_golden_bytes() -> None:
     assert claims_of(PAYMENT).tobytes()[16:].hex() == (
         "24ae89d65d2aad8750722b770b400dabecbfc06ebcacf77587ac993f993f993f993f993f993f0000"
     )

@@ -9,7 +9,7 @@ from engine.core.id_span import find_id_span
 IDS = (1, 256, 1 << 63, 1 << 64, (1 << 64) + 1, 1 << 127)
 
 
-def test_the_span_follows_the_bytewise_order_of_ids():
+def test_minimum_and_maximum_id_of_a_batch_are_computed_in_bytewise_order():
     for ids in product(IDS, repeat=3):
         rows = np.frombuffer(b"".join(number.to_bytes(16) + bytes(112) for number in ids), np.uint64).reshape(-1, 16)
         is_ascending = all(earlier < later for earlier, later in pairwise(ids))

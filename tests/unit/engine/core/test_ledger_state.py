@@ -197,7 +197,7 @@ def test_replaying_a_release_of_a_closed_reservation_stops_the_engine() -> None:
 
 
 @pytest.mark.parametrize("kind", [0, 7, 63, 67, Kind.EXPIRE, Kind.SETTINGS, 255])
-def test_a_record_of_unknown_kinds_stops_the_engine_before_anything_changes(kind: int) -> None:
+def test_log_record_with_an_unknown_operation_kind_stops_the_engine_before_any_state_change(kind: int) -> None:
     group = Group()
     names = group.accounts(5)
     before = group.ledger_state.account_rows().tobytes(), group.ledger_state.scalars()

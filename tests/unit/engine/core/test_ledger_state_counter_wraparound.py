@@ -16,7 +16,7 @@ def test_counter_difference_is_correct_after_any_number_of_wraparounds(credits: 
 
 
 @given(AMOUNTS, st.integers(0, 7), st.integers(0, 7))
-def test_totals_that_differ_only_by_wraparounds_unwrap_to_equal_values(
+def test_debit_and_credit_totals_that_differ_only_by_counter_wraparound_compare_equal(
     total: int, debits_lack: int, credits_lack: int
 ) -> None:
     debits, credits = unwrap_totals(
@@ -26,7 +26,7 @@ def test_totals_that_differ_only_by_wraparounds_unwrap_to_equal_values(
 
 
 @given(AMOUNTS, st.integers(-(1 << 126), 1 << 126))
-def test_unwrap_leaves_really_different_totals_unchanged(debits: int, difference: int) -> None:
+def test_wraparound_correction_does_not_hide_a_real_debit_and_credit_imbalance(debits: int, difference: int) -> None:
     credits = max(0, debits + difference)
     assert unwrap_totals(debits, credits) == (debits, credits)
 

@@ -18,5 +18,7 @@ from engine.core.name_pattern import NamePattern
         ("a.b (c)*d", ["a.b (c)*d", "*(c)*"], ["axb*", ".*"]),
     ],
 )
-def test_a_pattern_ignores_case_and_accents(name: str, matching: list[str], not_matching: list[str]) -> None:
+def test_account_name_search_pattern_ignores_case_and_accents(
+    name: str, matching: list[str], not_matching: list[str]
+) -> None:
     assert [text for text in matching + not_matching if NamePattern(text).matches(name)] == matching

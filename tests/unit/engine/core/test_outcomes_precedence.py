@@ -188,7 +188,7 @@ def different_from(field: str, event: Event) -> Event:
     return event
 
 
-def test_the_golden_table_pins_the_order_of_conflicts() -> None:
+def test_precedence_of_id_conflict_outcomes_matches_the_golden_file() -> None:
     golden = (GOLDEN / "core_conflicts.txt").read_text().split()
     assert [outcome.name for _, outcome in CONFLICT_FIELDS] == golden
 

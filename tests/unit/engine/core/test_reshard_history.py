@@ -50,7 +50,7 @@ def test_new_group_log_index_excludes_copied_records() -> None:
     assert to_own_log_index((1 << 40) + 7, 1, copies=True) == 7
 
 
-def test_inherited_rows_belong_to_the_source_group_during_a_cutover() -> None:
+def test_journal_rows_copied_during_resharding_are_attributed_to_the_source_group() -> None:
     """A thread that lists them for statements would leave out what they moved between groups."""
     before = Settings(cluster_id="", hash_seed=0, ledgers=(), slots=(SlotRange(0, 0, SLOTS - 1),))
     ledger_state = LedgerState(1)

@@ -8,7 +8,7 @@ from engine.core.row_copies import gather_transfers, scatter_results
 
 
 @pytest.mark.parametrize("count", [0, 1, 30])
-def test_rows_are_copied_as_numpy_copies_them(count):
+def test_compiled_gather_and_scatter_match_numpy_indexing(count):
     rng = np.random.default_rng(count)
     indexes, transfers = rng.permutation(50)[:count], rng.integers(0, 1 << 64, (50, 16), np.uint64)
     gathered = np.zeros((count, 16), np.uint64)
@@ -23,7 +23,7 @@ def test_rows_are_copied_as_numpy_copies_them(count):
 
 
 @pytest.mark.parametrize("indexes", [[0, 5], [-1, 0], [0], [0, 1, 2]])
-def test_indexes_that_do_not_fit_are_refused(indexes):
+def test_compiled_gather_and_scatter_raise_index_error_for_invalid_indexes(indexes):
     with pytest.raises(IndexError):
         gather_transfers(np.zeros((5, 16), np.uint64), np.array(indexes), np.zeros((2, 16), np.uint64))
     with pytest.raises(IndexError):

@@ -154,6 +154,6 @@ def test_validation_accepts_read_only_and_empty_batches() -> None:
     assert told(*[POST] * 3) == [Fault.NONE] * 3
 
 
-def test_fault_numbers_are_pinned() -> None:
+def test_validation_error_codes_keep_their_numeric_values() -> None:
     assert [fault.value for fault in Fault] == list(range(37))
     assert (Fault.KIND_UNKNOWN, Fault.AMOUNT_ZERO, Fault.CHAIN_INVALID, Fault.LEDGER_ZERO) == (1, 12, 33, 34)

@@ -40,6 +40,6 @@ def test_a_thread_reuses_the_buffer_that_another_thread_has_freed():
     assert second < first / 4
 
 
-def test_a_setting_in_the_environment_takes_precedence():
+def test_malloc_arena_max_environment_variable_overrides_the_servers_allocator_tuning():
     first, second = count_page_faults(MALLOC_ARENA_MAX="8")
     assert second > first / 4

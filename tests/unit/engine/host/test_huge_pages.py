@@ -14,7 +14,7 @@ from engine.host import huge_pages
 from engine.host.huge_pages import HUGE_PAGE_BYTES, SWITCH_VARIABLE, find_dense_ranges, move_heap_to_huge_pages
 
 
-def test_only_ranges_that_are_mostly_in_use_are_moved():
+def test_only_mostly_resident_memory_ranges_are_selected_for_huge_pages():
     with mmap.mmap(-1, 4 * HUGE_PAGE_BYTES, mmap.MAP_PRIVATE) as memory:
         memory.madvise(mmap.MADV_NOHUGEPAGE)
         base = ctypes.addressof(ctypes.c_char.from_buffer(memory))
@@ -34,7 +34,9 @@ def test_only_ranges_that_are_mostly_in_use_are_moved():
         ("", None, 0),
     ],
 )
-def test_the_operator_can_prevent_the_move(monkeypatch, tmp_path, switch, system_setting, moves):
+def test_operator_settings_can_disable_moving_the_heap_to_huge_pages(
+    monkeypatch, tmp_path, switch, system_setting, moves
+):
     setting_file, libc = tmp_path / "enabled", Mock()
     if system_setting:
         setting_file.write_text(system_setting)
@@ -60,7 +62,7 @@ print(open("/proc/self/smaps").read())
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("switch", ["", "off"])
-def test_later_buffers_lie_in_a_marked_range_whose_remainder_takes_no_memory(switch):
+def test_new_heap_allocations_are_huge_page_eligible_and_unused_reserve_takes_no_memory(switch):
     if not huge_pages.SYSTEM_SETTING_FILE.exists() or "[never]" in huge_pages.SYSTEM_SETTING_FILE.read_text():
         pytest.skip("transparent huge pages are disabled")
     environment = os.environ | {SWITCH_VARIABLE: switch}

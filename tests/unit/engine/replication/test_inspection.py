@@ -52,7 +52,9 @@ def test_corrupt_record_is_reported_by_segment_without_modifying_the_log(log: Pa
 
 
 @pytest.mark.parametrize("applied_index", [RECORDS + 1, RECORDS + 1000])
-def test_a_log_that_ends_before_its_store_is_missing_records(log: Path, applied_index: int) -> None:
+def test_log_inspection_reports_missing_data_if_the_log_ends_before_the_applied_index(
+    log: Path, applied_index: int
+) -> None:
     with pytest.raises(EngineStopped, match=f"the log ends at {RECORDS}") as stopped:
         inspect_log(log, applied_index)
     assert stopped.value.code == ExitCode.DATA_MISSING

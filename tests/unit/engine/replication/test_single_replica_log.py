@@ -130,7 +130,7 @@ async def test_disk_failure_during_replay_aborts_startup(tmp_path: Path) -> None
         await replica.start()
 
 
-async def test_the_age_of_the_state_is_unknown_until_the_log_is_replayed(tmp_path: Path) -> None:
+async def test_replica_staleness_is_unknown_until_its_log_is_replayed(tmp_path: Path) -> None:
     replica, ages_s = Replica(tmp_path / "log"), []
 
     async def replay(*_: object) -> None:
@@ -180,7 +180,7 @@ async def test_records_proposed_together_are_applied_in_proposal_order(replica: 
     assert [record[0] for _, _, record in replica.applied] == list(range(8))
 
 
-async def test_more_records_than_the_bound_are_refused_as_full(replica: Replica) -> None:
+async def test_log_refuses_proposals_beyond_its_in_flight_record_limit(replica: Replica) -> None:
     answers = [replica.propose(b"rec") for _ in range(LIMITS.in_flight_records_max)]
     with pytest.raises(NotProposed, match="8 records are waiting") as refused:
         replica.propose(b"rec")
@@ -189,7 +189,7 @@ async def test_more_records_than_the_bound_are_refused_as_full(replica: Replica)
     await soon(replica.propose(b"rec"))
 
 
-async def test_more_bytes_than_the_bound_are_refused_as_full(replica: Replica) -> None:
+async def test_log_refuses_proposals_beyond_its_in_flight_byte_limit(replica: Replica) -> None:
     answers = [replica.propose(bytes(2000)), replica.propose(bytes(2000))]
     with pytest.raises(NotProposed, match="4000 bytes are waiting") as refused:
         replica.propose(bytes(2000))
@@ -220,7 +220,7 @@ async def test_barrier_on_an_idle_log_completes_promptly_but_asynchronously(repl
     assert await soon(barrier) == 1
 
 
-async def test_more_barriers_than_the_bound_are_refused_as_full(replica: Replica) -> None:
+async def test_log_refuses_read_barriers_beyond_its_pending_limit(replica: Replica) -> None:
     replica.propose(b"one")
     barriers = [replica.barrier() for _ in range(LIMITS.barriers_max)]
     with pytest.raises(NotProposed) as refused:
@@ -394,7 +394,7 @@ async def test_idle_log_writes_a_marker_so_tail_corruption_is_detected(
     await replica.log.stop()
 
 
-async def test_a_log_in_use_is_refused(replica: Replica, tmp_path: Path) -> None:
+async def test_opening_a_log_folder_that_is_already_in_use_fails(replica: Replica, tmp_path: Path) -> None:
     with pytest.raises(EngineStopped) as stopped:
         await Replica(tmp_path / "log").start()
     assert stopped.value.code is ExitCode.FOLDER_IN_USE

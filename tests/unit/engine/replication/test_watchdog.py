@@ -25,7 +25,7 @@ def test_an_idle_or_constantly_busy_disk_is_not_stalled(caplog):
     assert not caplog.messages
 
 
-def test_a_stall_is_logged_once_when_it_starts_and_once_when_it_ends(caplog):
+def test_disk_stall_is_logged_once_when_it_starts_and_once_when_it_ends(caplog):
     assert poll(["sync"] * 13 + [None]) == (0, [])
     start, end = caplog.messages
     assert "has not finished a sync of the log for 1 s" in start
@@ -37,7 +37,7 @@ def test_a_hung_disk_ends_the_process_at_the_limit():
     assert poll(["sync"] * POLLS_UNTIL_EXIT) == (STALL_S_MAX, [ExitCode.SYNC_FAILED])
 
 
-async def test_a_sync_that_blocks_the_event_loop_is_noticed(monkeypatch):
+async def test_disk_watchdog_detects_an_fsync_that_blocks_the_event_loop(monkeypatch):
     monkeypatch.setattr(watchdog, "POLL_INTERVAL_S", 0.01)
     monkeypatch.setattr(watchdog, "STALL_S_MIN", 0.02)
     worker, deadline_s = ThreadWorker(asyncio.get_running_loop()), time.monotonic() + 20

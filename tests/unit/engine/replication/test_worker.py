@@ -130,7 +130,7 @@ def trusted(clock: Clock) -> DiskSpeedTracker:
     return made
 
 
-def test_job_can_run_inline_if_the_disk_is_fast_and_idle(pace: Clock) -> None:
+def test_log_write_may_run_on_the_event_loop_if_the_disk_is_fast_and_idle(pace: Clock) -> None:
     made = trusted(pace)
     assert made.can_run_inline()
     made.run(pace.job)
@@ -144,7 +144,9 @@ def test_job_can_run_inline_if_the_disk_is_fast_and_idle(pace: Clock) -> None:
     [(0.05, FAST_JOBS_AFTER_SLOW_JOB), (0.003, FAST_JOBS_AFTER_MEDIUM_JOB)],
     ids=["slow", "not brief"],
 )
-def test_slow_job_disables_inline_execution_for_the_next_jobs(pace: Clock, job_s: float, brief_jobs: int) -> None:
+def test_slow_log_write_moves_the_following_writes_off_the_event_loop(
+    pace: Clock, job_s: float, brief_jobs: int
+) -> None:
     made = trusted(pace)
     pace.job_s = job_s
     made.run(pace.job)
@@ -170,7 +172,9 @@ def test_slow_job_disables_inline_execution_for_the_next_jobs(pace: Clock, job_s
         ("slow fast fast", False),
     ],
 )
-async def test_short_path_survives_occasional_medium_jobs_but_not_a_slow_disk(pace, monkeypatch, jobs, is_ready):
+async def test_inline_log_writes_stay_enabled_after_occasional_delays_but_not_on_a_slow_disk(
+    pace, monkeypatch, jobs, is_ready
+):
     monkeypatch.setattr("engine.short_path.ignores_disk_speed", False)
     worker = ThreadWorker(asyncio.get_running_loop())
     worker.stop()
@@ -181,7 +185,9 @@ async def test_short_path_survives_occasional_medium_jobs_but_not_a_slow_disk(pa
     assert worker.is_ready_for_inline_job() == is_ready
 
 
-async def test_brief_job_runs_inline_only_if_no_other_job_is_pending(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_small_log_write_runs_on_the_event_loop_only_if_no_other_disk_job_is_pending(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(DiskSpeedTracker, "can_run_inline", lambda self: True)
     worker, own, threads = ThreadWorker(asyncio.get_running_loop()), threading.get_ident(), list[int]()
     over = list[EngineStopped | None]()
@@ -204,7 +210,7 @@ def test_immediate_worker_finishes_a_job_before_submit_returns() -> None:
     assert over == [None]
 
 
-def test_immediate_worker_defers_callbacks_until_run_soon() -> None:
+def test_synchronous_log_worker_defers_scheduled_callbacks_until_they_are_drained() -> None:
     worker, called = ImmediateWorker(), list[int]()
     worker.call_soon(lambda: called.append(1))
     assert called == []

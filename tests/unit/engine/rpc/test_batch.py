@@ -13,7 +13,7 @@ from postingengine.v1.posting_service_pb2 import PostTransfersRequest
     ("last_kind", "in_place", "is_copied"),
     [(Kind.POST, True, False), (Kind.POST, False, True), (Kind.CREATE_ACCOUNT, True, True)],
 )
-def test_only_plain_posts_are_read_in_place(last_kind, in_place, is_copied):
+def test_request_parsing_is_zero_copy_only_for_batches_of_simple_transfers(last_kind, in_place, is_copied):
     rows = np.random.default_rng(1).integers(1, 100, (3, RECORD_WORDS), np.uint64)
     rows[:, LAST_WORD] = np.array([Kind.POST, Kind.POST, last_kind], np.uint64) << KIND_SHIFT
     request = PostTransfersRequest(packed=rows.tobytes()).SerializeToString()

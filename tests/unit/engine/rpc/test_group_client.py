@@ -168,7 +168,9 @@ async def test_group_blocked_by_another_group_is_not_suspected_as_unresponsive()
         (faults.invalid(Reason.BATCH_EMPTY, "no transfers"), Logged.NO),
     ],
 )
-async def test_later_fault_does_not_hide_that_an_earlier_attempt_may_be_logged(second: Fault, logged: Logged) -> None:
+async def test_later_error_does_not_hide_that_an_earlier_attempt_may_have_been_committed(
+    second: Fault, logged: Logged
+) -> None:
     told = [faults.outcome_unknown("it is on its way"), second]
 
     async def tell(_: bytes, context: "grpc.aio.ServicerContext[bytes, bytes]") -> bytes:
@@ -209,7 +211,7 @@ async def test_a_request_that_expired_before_it_was_sent_does_not_blame_the_grou
 
 
 @pytest.mark.long
-async def test_connection_refused_is_reported_as_unreachable_and_not_logged() -> None:
+async def test_connection_refused_is_reported_as_group_unreachable_and_definitely_not_applied() -> None:
     client = GroupClient(0, [free_address()])
     with pytest.raises(CallFailed) as failed:
         await client.call(METHOD, b"", soon(1.0))

@@ -124,7 +124,7 @@ async def test_a_router_that_is_cut_off_fails_quickly_until_it_reaches_a_leader(
 
 @pytest.mark.parametrize("case", ["slow leader", "election", "only router"])
 @in_virtual_time
-async def test_a_request_keeps_waiting_if_no_other_router_could_do_better(case):
+async def test_router_keeps_waiting_for_the_leader_if_failing_over_to_another_router_would_not_help(case):
     group = Group(0.001 if case == "slow leader" else DROPPED, 0.001, 0.001, has_other_routers=case != "only router")
     group.elected, group.post_s = "" if case == "election" else "a", 4.0
     post = asyncio.create_task(group.post())

@@ -219,7 +219,7 @@ async def test_cancelled_call_is_removed_from_the_leader_watch(
         await until(lambda: client._watch._check_timer is None)
 
 
-def test_leader_claim_is_extracted_for_the_requested_group_and_replica() -> None:
+def test_replicas_view_of_leader_and_term_is_extracted_from_its_status_response() -> None:
     member = Member()
     member.address, member.term, member.leader = "x:2", 7, "a"
     member.addresses = {"a": "x:1", "b": "x:2"}

@@ -12,7 +12,7 @@ OTHER_FIELDS = PostTransfersRequest(attempt=3).SerializeToString()
 
 @pytest.mark.parametrize("count", [0, 1, 128, 129, 8189])
 @pytest.mark.parametrize("step", [1, 2])
-def test_the_generated_class_and_the_view_both_read_a_prepended_field(count: int, step: int) -> None:
+def test_zero_copy_prepended_field_is_readable_by_protobuf_and_by_the_zero_copy_parser(count: int, step: int) -> None:
     rows = np.arange(count * step * 16, dtype=np.uint64).reshape(-1, 16)[::step]
     parts = prepend_field(PACKED, rows, OTHER_FIELDS)
     message = join_parts(parts)
@@ -21,7 +21,7 @@ def test_the_generated_class_and_the_view_both_read_a_prepended_field(count: int
     assert split_leading_field(PACKED, message) == (memoryview(rows.tobytes()), memoryview(OTHER_FIELDS))
 
 
-def test_a_large_field_is_copied_in_neither_direction() -> None:
+def test_large_protobuf_field_is_encoded_and_decoded_without_copying() -> None:
     rows = np.zeros((1000, 16), np.uint64)
     parts = prepend_field(PACKED, rows, OTHER_FIELDS)
     assert isinstance(parts, tuple) and np.shares_memory(np.asarray(parts[1]), rows)
@@ -31,5 +31,5 @@ def test_a_large_field_is_copied_in_neither_direction() -> None:
 
 
 @pytest.mark.parametrize("message", [b"", OTHER_FIELDS, b"\x12", b"\x12\x80", b"\x12\x02a", b"\x12" + b"\xff" * 9])
-def test_a_message_without_a_complete_leading_field_is_left_to_the_generated_class(message: bytes) -> None:
+def test_zero_copy_parser_falls_back_to_protobuf_if_the_leading_field_is_missing_or_truncated(message: bytes) -> None:
     assert split_leading_field(PACKED, message) == (None, memoryview(message))

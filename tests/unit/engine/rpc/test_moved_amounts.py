@@ -9,7 +9,7 @@ from engine.rpc.moved_amounts import AMOUNT_WORDS, has_open_amount, mask_open_am
 
 @pytest.mark.parametrize("post_count", [1, 20])
 @pytest.mark.parametrize("last_kind", [Kind.POST, Kind.COMMIT])
-def test_the_amount_of_a_huge_post_is_not_open_in_a_batch_of_any_size(post_count, last_kind):
+def test_huge_fixed_amount_transfer_needs_no_moved_amount_lookup_in_a_batch_of_any_size(post_count, last_kind):
     rows = np.zeros((post_count + 1, RECORD_WORDS), np.uint64)
     rows[:, LAST_WORD] = np.array([Kind.POST] * post_count + [last_kind], np.uint64) << KIND_SHIFT
     rows[:, AMOUNT_WORDS] = 2**64 - 1

@@ -29,7 +29,7 @@ def parse(folder, leader_priority, election_timeout_ms):
     return parse_config(msgspec.yaml.encode(document), folder=folder)
 
 
-def test_the_log_gets_the_priority_and_timeouts_that_scale_with_the_election_timeout(tmp_path):
+def test_raft_gets_the_configured_leader_priority_and_timeouts_scaled_to_the_election_timeout(tmp_path):
     config = parse(tmp_path, 7, 700)
     identity = ReplicaIdentity(config, 0, config.groups[0].replicas[0])
     settings = make_log(identity, Mock(path=tmp_path), Mock(), pytest.fail, Disk(), Mock())._settings
@@ -42,6 +42,8 @@ def test_the_log_gets_the_priority_and_timeouts_that_scale_with_the_election_tim
     ("leader_priority", "election_timeout_ms", "problem"),
     [(-1, 150, "0 to 1000"), (1001, 150, "0 to 1000"), (0, 149, "at least 150"), (0, 5001, "at most 5000")],
 )
-def test_a_value_out_of_range_is_refused_with_its_bound(tmp_path, leader_priority, election_timeout_ms, problem):
+def test_out_of_range_leader_priority_or_election_timeout_is_rejected_with_its_limit(
+    tmp_path, leader_priority, election_timeout_ms, problem
+):
     with pytest.raises(EngineStopped, match=problem):
         parse(tmp_path, leader_priority, election_timeout_ms)

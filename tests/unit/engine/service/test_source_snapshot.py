@@ -97,7 +97,7 @@ async def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
         machine.close()
 
 
-async def test_a_transfer_survives_a_lost_piece_and_a_restart_of_the_source(site: Site) -> None:
+async def test_resharding_snapshot_transfer_survives_a_lost_chunk_and_a_source_restart(site: Site) -> None:
     site.faults = {2: "UNAVAILABLE", 4: "restart"}
     await site.copier.copy()
     assert [(info.head, lineage) for info, lineage in site.installed] == [(site.machine.head, (0, 1))]
@@ -113,7 +113,7 @@ async def test_a_damaged_snapshot_is_fetched_again(site: Site) -> None:
     assert site.installed
 
 
-async def test_an_earlier_release_leaves_the_copy_to_the_journal(site: Site) -> None:
+async def test_resharding_falls_back_to_journal_copy_if_the_source_is_too_old_to_serve_snapshots(site: Site) -> None:
     site.faults = {0: "UNIMPLEMENTED"}
     await site.copier.copy()
     assert not site.installed
@@ -134,6 +134,8 @@ async def test_only_a_snapshot_from_before_the_cutover_is_served(site: Site, mon
     assert "cutover" in (await site.read_when_written()).refusal
 
 
-async def test_a_full_source_disk_leaves_the_copy_to_the_journal(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_source_group_with_a_full_disk_refuses_to_create_a_resharding_snapshot(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(snapshots, "disk_bytes_free", lambda _: 0)
     assert "MB on the disk" in (await site.read_when_written()).refusal

@@ -8,7 +8,7 @@ from engine.service.store_access import StoreAccess
 ENDS_S = 20.0
 
 
-def test_store_access_is_closed_initially_and_after_each_close() -> None:
+def test_store_denies_readers_before_it_is_opened_and_after_each_close() -> None:
     access = StoreAccess()
     for _ in range(2):
         with access.reading() as is_open:

@@ -109,7 +109,7 @@ def test_newest_account_name_survives_save_snapshot_and_restore(tmp_path: Path) 
 
 @pytest.mark.long
 @pytest.mark.parametrize("keys_per_page", [3, 1 << 16])
-def test_skipping_names_finds_the_same_accounts_as_checking_every_name(
+def test_account_name_skip_scan_finds_the_same_accounts_as_a_full_scan(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, keys_per_page: int
 ) -> None:
     monkeypatch.setattr(account_metadata, "NAME_KEYS_PER_PAGE_MAX", keys_per_page)
@@ -177,7 +177,7 @@ def test_log_encoding_of_account_metadata_is_pinned() -> None:
 
 @pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("keys_max", [1, 3, 1000])
-def test_a_search_sorts_by_the_names_as_of_any_log_index(
+def test_account_search_sorts_by_the_names_in_effect_at_the_requested_log_index(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, keys_max: int
 ) -> None:
     monkeypatch.setattr("engine.storage.account_metadata.NAME_KEYS_PER_PAGE_MAX", keys_max)

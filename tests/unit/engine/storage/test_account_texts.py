@@ -115,7 +115,7 @@ def test_metadata_survives_a_kill_a_snapshot_a_restore_and_a_replay(tmp_path: Pa
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("prefix", [b"t", b"p"], ids=["texts", "index"])
-def test_verify_finds_a_missing_entry(tmp_path: Path, prefix: bytes) -> None:
+def test_verify_detects_a_deleted_account_metadata_or_description_record(tmp_path: Path, prefix: bytes) -> None:
     with opened(tmp_path, ROOMY) as machine:
         apply_history(machine)
         machine.close()

@@ -38,7 +38,7 @@ class Checked:
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(4))
-def test_every_change_by_a_record_is_marked_dirty(tmp_path: Path, seed: int) -> None:
+def test_every_state_change_by_a_log_record_is_marked_dirty_for_the_next_checkpoint(tmp_path: Path, seed: int) -> None:
     with opened(tmp_path, ROOMY) as machine:
         check = Checked(lambda: machine.ledger_state)
         for record in make_records(seed, 200, rows_max=3):
@@ -48,7 +48,9 @@ def test_every_change_by_a_record_is_marked_dirty(tmp_path: Path, seed: int) -> 
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(4))
-def test_every_change_by_a_cross_group_step_is_marked_dirty(tmp_path: Path, seed: int) -> None:
+def test_every_state_change_by_a_cross_group_transaction_is_marked_dirty_for_checkpointing(
+    tmp_path: Path, seed: int
+) -> None:
     with world(tmp_path, seed, 0, splits=True) as made:
         checks = [Checked(lambda machine=machine: machine.ledger_state) for machine in made.machines]  # type: ignore[misc]
         for _ in range(100):

@@ -34,7 +34,7 @@ def test_resident_pages_over_the_limit_are_released_and_stay_readable(tmp_path: 
 
 @pytest.mark.long
 @pytest.mark.parametrize("bound", [1, 1 << 40])
-def test_save_releases_resident_pages_over_the_limit(tmp_path: Path, bound: int) -> None:
+def test_store_flush_releases_memory_mapped_pages_beyond_the_resident_memory_limit(tmp_path: Path, bound: int) -> None:
     history = History(9)
     with opened(tmp_path, ROOMY._replace(resident_bytes_max=bound)) as machine:
         apply_all(machine, history.first_records())

@@ -43,7 +43,9 @@ def lived(machine: StateMachine) -> dict[int, dict[bytes, set[str]]]:
 
 
 @pytest.mark.long
-def test_caller_name_is_reported_only_if_it_is_unambiguous(machine: StateMachine) -> None:
+def test_event_reports_its_caller_only_if_the_journal_identifies_the_caller_unambiguously(
+    machine: StateMachine,
+) -> None:
     asked, known, unknown = lived(machine), 0, 0
     for block in machine.store.journal.blocks_from(0):
         names, by = read_row_callers(block)
@@ -158,7 +160,7 @@ def test_time_filter_excludes_events_booked_earlier(machine: StateMachine) -> No
         assert found.positions[0] == at
 
 
-def test_unsaved_events_are_readable_and_identical_after_the_save(machine: StateMachine) -> None:
+def test_events_are_readable_before_the_journal_is_flushed_and_identical_afterwards(machine: StateMachine) -> None:
     history, reader = History(5), EventReader(0, JournalEventFilter(with_refusals=True))
     records = [*history.first_records(), *(history.record() for _ in range(20))]
     place, told, journal = JournalEventCursor(0), b"", machine.store.journal
@@ -199,7 +201,7 @@ def test_blocks_evicted_from_memory_during_a_read_are_still_returned(tmp_path: P
 
 
 @pytest.mark.long
-def test_a_response_names_only_the_callers_of_its_own_events(machine, monkeypatch):
+def test_event_page_lists_only_the_callers_of_the_events_that_it_contains(machine, monkeypatch):
     lived(machine)
     monkeypatch.setattr(events, "EVENTS_MAX", 1)
     reader, cursor, names = EventReader(0, JournalEventFilter(with_refusals=True)), JournalEventCursor(0), set()

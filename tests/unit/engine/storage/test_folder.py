@@ -15,7 +15,7 @@ from tests.support.paths import ROOT
 OURS = FolderIdentity("0" * 32, 0, "g0r0")
 
 
-def test_a_new_folder_is_claimed_and_opens_again(tmp_path: Path) -> None:
+def test_new_data_folder_records_its_replica_identity_and_can_be_reopened(tmp_path: Path) -> None:
     open_folder(tmp_path / "data", OURS).close()
     assert read_identity(tmp_path / "data") == OURS
     with open_folder(tmp_path / "data", OURS) as folder:
@@ -59,14 +59,14 @@ def test_folder_lock_is_released_when_its_process_is_killed(tmp_path: Path) -> N
     open_folder(tmp_path, OURS).close()
 
 
-def test_a_damaged_identity_is_refused(tmp_path: Path) -> None:
+def test_data_folder_with_a_corrupt_identity_file_is_refused(tmp_path: Path) -> None:
     (tmp_path / "identity").write_bytes(b'{"cluster_id":')
     with pytest.raises(EngineStopped) as stopped:
         open_folder(tmp_path, OURS)
     assert stopped.value.code == ExitCode.DATA_DAMAGED
 
 
-def test_a_store_without_an_identity_is_refused(tmp_path: Path) -> None:
+def test_data_folder_with_a_store_but_no_identity_file_is_refused(tmp_path: Path) -> None:
     (tmp_path / "store").mkdir()
     with pytest.raises(EngineStopped) as stopped:
         open_folder(tmp_path, OURS)

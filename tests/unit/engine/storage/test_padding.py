@@ -57,7 +57,7 @@ def count_file_pages(store: Store) -> int:
 
 
 @pytest.mark.long
-def test_gaps_stop_accumulating_and_their_padding_takes_no_new_space(store: Store) -> None:
+def test_filler_records_keep_the_lmdb_free_list_short_without_extra_file_growth(store: Store) -> None:
     save_blocks(store, range(200), pads=False)
     unpadded_file_pages = count_file_pages(store)
     assert read_free_pages(store) > 4 * FREE_PAGES_MAX
@@ -66,12 +66,12 @@ def test_gaps_stop_accumulating_and_their_padding_takes_no_new_space(store: Stor
     assert count_file_pages(store) <= 2 * unpadded_file_pages
 
 
-def test_a_store_with_few_free_pages_is_not_padded(store: Store) -> None:
+def test_lmdb_store_with_a_short_free_list_gets_no_filler_records(store: Store) -> None:
     save_blocks(store, range(20), replaces_part=False)
     assert not list_padding_keys(store)
 
 
-def test_free_space_that_blocks_can_use_is_not_padded(store: Store) -> None:
+def test_lmdb_free_space_large_enough_for_journal_blocks_is_not_consumed_by_filler_records(store: Store) -> None:
     with write_transaction(store.environment, store.folder) as transaction:
         transaction.put(b"dropped", bytes(50 * BLOCK_PAGES * store.environment.stat()["psize"]), db=store.state)
     save_blocks(store, range(1), replaces_part=False)
@@ -84,7 +84,7 @@ def test_free_space_that_blocks_can_use_is_not_padded(store: Store) -> None:
     assert list_padding_keys(store) == padding_keys
 
 
-def test_padding_is_a_small_share_of_the_file_while_a_reader_holds_the_free_pages(store: Store) -> None:
+def test_lmdb_free_list_filler_stays_a_small_share_of_the_file_while_a_reader_pins_pages(store: Store) -> None:
     assert not list_padding_keys(store)
     with store.environment.begin():
         save_blocks(store, range(30))
@@ -92,7 +92,9 @@ def test_padding_is_a_small_share_of_the_file_while_a_reader_holds_the_free_page
 
 
 @pytest.mark.long
-def test_saves_write_padding_and_a_drop_deletes_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lmdb_free_list_filler_is_written_on_flush_and_deleted_with_archived_history(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(padding, "FREE_PAGES_MAX", 0)
     monkeypatch.setattr(padding, "GROWTH_PER_PADDED_PAGE", 1)
     objects = MemoryObjects()

@@ -15,7 +15,7 @@ def noted(folder: Path, position: int) -> list[int]:
     return found
 
 
-def test_retries_are_found_by_position_and_a_reapplied_record_counts_once(tmp_path: Path) -> None:
+def test_retry_audit_log_finds_retries_by_journal_position_and_ignores_reapplied_records(tmp_path: Path) -> None:
     assert noted(tmp_path, 7) == []
     for log_index, positions in ((3, [7, 8]), (4, [7]), (4, [7]), (0, [7]), (0, [7])):
         RetryLog(tmp_path).append(np.array(positions, np.uint64), log_index)

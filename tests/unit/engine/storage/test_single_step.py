@@ -16,7 +16,7 @@ from tests.support.storage.step_histories import opened_group, plain_answer
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(1, 8))
-def test_both_paths_give_the_same_responses_and_journal(
+def test_fast_and_batch_apply_of_a_cross_group_message_give_the_same_responses_and_journal(
     tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     finish, took_effect = SingleStepBatch.finish, Counter[bool]()

@@ -61,7 +61,9 @@ def apply_as_a_node(machine: StateMachine, record: bytes, kinds: Counter[int]) -
 @pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(2, 30))
 @pytest.mark.parametrize("make_records", [make_single_records, make_retried_records])
-def test_both_paths_give_the_same_results_journal_and_reported_rows(tmp_path: Path, seed: int, make_records) -> None:
+def test_fast_and_batch_apply_of_a_single_transfer_give_the_same_results_and_journal(
+    tmp_path: Path, seed: int, make_records
+) -> None:
     records, kinds = make_records(seed), Counter[int]()
     short_rows, general_rows = list[Words](), list[Words]()
     with opened(tmp_path / "short", TINY) as short, opened(tmp_path / "general", TINY) as general:
@@ -83,7 +85,7 @@ def test_both_paths_give_the_same_results_journal_and_reported_rows(tmp_path: Pa
 
 
 @pytest.mark.long
-def test_a_preloaded_transfer_is_loaded_again_after_another_record_took_its_id(tmp_path: Path) -> None:
+def test_prefetched_duplicate_check_is_redone_if_another_log_record_uses_the_transfer_id(tmp_path: Path) -> None:
     records = make_single_records(1)
     with opened(tmp_path) as machine:
         apply_all(machine, records[:2])
@@ -119,7 +121,7 @@ def test_a_single_transfer_is_encoded_like_a_batch_of_one(identity: str) -> None
 
 
 @pytest.mark.parametrize("identity", ["", "12345678", "zürich"])
-def test_a_single_step_is_encoded_like_a_batch_of_one(identity: str) -> None:
+def test_single_two_phase_commit_message_is_logged_in_the_same_bytes_as_a_batch_of_one(identity: str) -> None:
     row, payload, duplicates = bytes(range(128)), bytes(range(56)), bytes(range(len(NO_DUPLICATES)))
     record = encode_single_step(row, payload, (identity, 70_000, GENESIS_NS - 5), GENESIS_NS, BUCKET_RULES, duplicates)
     assert record == encode_log_record(

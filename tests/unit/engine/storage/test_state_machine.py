@@ -55,7 +55,7 @@ def test_a_record_delivered_again_changes_nothing(machine: StateMachine) -> None
     assert machine.head == before
 
 
-def test_applied_records_become_durable_only_on_save(machine: StateMachine) -> None:
+def test_applied_log_records_reach_the_on_disk_store_only_when_it_is_flushed(machine: StateMachine) -> None:
     apply_all(machine, make_records(1, 5))
     assert (machine.applied_index, machine.synced_log_index) == (7, 0)
     assert machine._store.head().log_index == 0
@@ -88,7 +88,7 @@ def test_restart_after_a_clean_stop_replays_no_blocks(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_a_checkpoint_is_spread_over_several_saves(tmp_path: Path) -> None:
+def test_large_checkpoint_is_written_incrementally_over_several_store_flushes(tmp_path: Path) -> None:
     with opened(tmp_path, ROOMY) as machine:
         apply_all(machine, make_records(4, 0, accounts=30_000))
         machine._checkpoints.begin(machine.ledger_state)
@@ -128,7 +128,7 @@ def nobody() -> None:
     """Nobody waits for a save."""
 
 
-def test_records_applied_during_a_background_save_go_into_the_next_save(tmp_path: Path) -> None:
+def test_records_applied_during_a_background_flush_are_written_by_the_next_flush(tmp_path: Path) -> None:
     written = threading.Event()
     with opened(tmp_path, ROOMY) as machine:
         apply_all(machine, make_records(1, 5))
@@ -144,7 +144,7 @@ def test_records_applied_during_a_background_save_go_into_the_next_save(tmp_path
 
 
 @pytest.mark.long
-def test_background_save_failure_stops_the_engine_and_blocks_later_saves(tmp_path: Path) -> None:
+def test_background_flush_failure_stops_the_engine_and_blocks_later_flushes(tmp_path: Path) -> None:
     history, written = History(9), threading.Event()
     with opened(tmp_path, ROOMY._replace(map_bytes_max=1 << 20)) as machine:
         apply_all(machine, history.first_records())
@@ -160,7 +160,7 @@ def test_background_save_failure_stops_the_engine_and_blocks_later_saves(tmp_pat
         assert (stopped.value.code, machine.synced_log_index) == (ExitCode.APPLY_FAILED, 0)
 
 
-def test_exceeding_the_unsaved_bytes_limit_triggers_a_save(
+def test_exceeding_the_unflushed_bytes_limit_triggers_a_store_flush(
     machine: StateMachine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("engine.storage.state_machine.UNSAVED_BYTES_MAX", 10_000)
@@ -168,7 +168,7 @@ def test_exceeding_the_unsaved_bytes_limit_triggers_a_save(
     assert machine.synced_log_index > 0
 
 
-def test_unsaved_rows_stay_readable_beyond_the_cache_size(tmp_path: Path) -> None:
+def test_unflushed_journal_rows_stay_readable_even_if_they_exceed_the_cache_size(tmp_path: Path) -> None:
     with opened(tmp_path, ROOMY._replace(recent_rows=8)) as machine:
         apply_all(machine, make_records(2, 30, rows_max=60))
         rows = np.arange(machine.head.next_position, dtype=np.uint64)
@@ -355,14 +355,14 @@ def seven(machine: StateMachine) -> StateMachine:
     return machine
 
 
-def test_loader_finds_applied_but_unsaved_rows(seven: StateMachine) -> None:
+def test_original_transfer_lookup_finds_a_transfer_that_is_applied_but_not_yet_flushed(seven: StateMachine) -> None:
     known = load(seven, {"id": number_id(8), "kind": Kind.COMMIT, "followed": number_id(7)})
     assert (known.id_row.tolist(), known.original_row.tolist()) == ([-1], [0])
     assert known.positions.tolist() == [seven.head.next_position - 1]
     assert known.ended.tolist() == [0]
 
 
-def test_row_referenced_by_several_transfers_is_loaded_once(seven: StateMachine) -> None:
+def test_original_transfer_referenced_by_several_reversals_in_a_batch_is_loaded_once(seven: StateMachine) -> None:
     follow = {"kind": Kind.REVERSE, "followed": number_id(7)}
     known = load(seven, *({"id": number_id(number), **follow} for number in (7, 8, 9)))
     assert known.id_row.tolist() == [0, -1, -1]
@@ -370,7 +370,7 @@ def test_row_referenced_by_several_transfers_is_loaded_once(seven: StateMachine)
     assert len(known.rows) == 1
 
 
-def test_loader_finds_an_account_by_its_creation_row(seven: StateMachine) -> None:
+def test_repeated_account_creation_loads_the_journal_row_that_created_the_account(seven: StateMachine) -> None:
     account = History(1).accounts[3]
     known = load(seven, {"id": account, "kind": Kind.CREATE_ACCOUNT})
     assert known.id_row.tolist() == [0]
@@ -413,7 +413,9 @@ def test_id_index_merges_run_only_on_the_merge_thread(tmp_path: Path, monkeypatc
 
 
 @pytest.mark.long
-def test_a_start_reads_a_bounded_share_of_the_ids(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_startup_reads_only_a_bounded_part_of_the_idempotency_index(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with opened(tmp_path) as machine:
         for record in make_records(4, 60):
             apply_all(machine, [record])

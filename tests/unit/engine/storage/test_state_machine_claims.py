@@ -34,7 +34,9 @@ def check_claims(machine: StateMachine, model: Model, payload: bytes) -> None:
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("seed", [1, 2])
-def test_the_first_claim_of_an_id_holds_it_after_crashes_and_in_a_copy(tmp_path: Path, seed: int) -> None:
+def test_first_registration_of_a_transfer_id_still_wins_after_crashes_and_in_a_journal_copy(
+    tmp_path: Path, seed: int
+) -> None:
     rng, model, other_records = np.random.default_rng(seed), Model(0), iter(make_records(seed, 60))
     for _ in range(6):
         with opened(tmp_path / "source") as machine:

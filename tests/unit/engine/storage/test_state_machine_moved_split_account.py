@@ -68,7 +68,7 @@ def test_abandoned_transaction_on_a_moved_and_split_account_is_recovered(lived: 
     assert not other.ledger_state.open_reservation_count
 
 
-def test_open_transaction_keeps_its_plan_when_loaded_from_a_checkpoint(lived: SplitWorld) -> None:
+def test_in_flight_transaction_keeps_its_group_routing_when_loaded_from_a_checkpoint(lived: SplitWorld) -> None:
     chain, other = _chain(lived, Kind.POST), lived.machines[OTHER]
     lived._send(OTHER, [StepCommand(Step.RESERVE, OTHER, chain)])
     lived.log(OTHER, change_record(AnnounceLedger(3, "GBP", 2), lived._tick()))

@@ -51,7 +51,7 @@ def test_observer_keeps_receiving_rows_after_a_snapshot_install(tmp_path: Path) 
         assert watcher.positions() == machine.ledger_state.next_position - before > 0
 
 
-def test_observers_receive_transfers_together_and_other_rows_at_once(tmp_path: Path) -> None:
+def test_journal_observers_get_transfers_in_batches_and_other_rows_immediately(tmp_path: Path) -> None:
     with opened(tmp_path) as machine:
         watcher, journal, delayed_count = Watcher(machine), machine.store.journal, 0
         lags = []

@@ -93,7 +93,7 @@ def payments(tmp_path: Path) -> Iterator[Payments]:
 
 
 @pytest.mark.long
-def test_a_retry_is_skipped_by_runs_and_gets_the_stored_outcome_from_ordinary_steps(payments: Payments) -> None:
+def test_batched_prepare_skips_a_retried_transfer_and_the_per_transfer_path_replays_it(payments: Payments) -> None:
     payment = payments.payment(10)
     other = payments.payment(11, payment.transaction_id)
     settlement = payments.reserve_and_decide(payment)
@@ -108,7 +108,9 @@ def test_a_retry_is_skipped_by_runs_and_gets_the_stored_outcome_from_ordinary_st
 
 
 @pytest.mark.long
-def test_transfers_that_are_indexed_by_range_pass_verify_and_stay_committed_after_a_restart(payments: Payments) -> None:
+def test_transfers_committed_as_a_range_pass_verification_and_stay_committed_after_a_restart(
+    payments: Payments,
+) -> None:
     transfers = [payments.payment(1) for _ in range(20)]
     payments.log_runs(0, payments.reserve_and_decide(*transfers)._replace(length=19))
     payments.machines[0].loader.ids.flush()
@@ -121,7 +123,7 @@ def test_transfers_that_are_indexed_by_range_pass_verify_and_stay_committed_afte
         assert states == [State.COMMITTED] * 19 + [State.RESERVED]
 
 
-def test_conflicting_transfers_share_the_search_for_the_commits_of_the_stored_ones(payments: Payments) -> None:
+def test_batch_of_id_conflicts_shares_index_searches_for_the_stored_transfers_commit_states(payments: Payments) -> None:
     transfers = [payments.payment(1) for _ in range(20)]
     payments.log_runs(0, payments.reserve_and_decide(*transfers)._replace(length=19))
     conflicts = [StepCommand(Step.RESERVE, 0, payments.payment(2, stored.transaction_id)) for stored in transfers]
@@ -133,7 +135,7 @@ def test_conflicting_transfers_share_the_search_for_the_commits_of_the_stored_on
     assert search.call_count <= 2
 
 
-def test_a_settlement_and_a_recovery_worker_commit_each_transfer_once(payments: Payments) -> None:
+def test_transfer_commits_once_if_both_a_batched_commit_and_crash_recovery_commit_it(payments: Payments) -> None:
     first, second, third = map(payments.payment, (5, 6, 7))
     settlement, ledger_state = payments.reserve_and_decide(first, second, third), payments.machines[0].ledger_state
     listed = payments.machines[0].open_queries.list_open_transactions(-1, 10)
@@ -146,7 +148,7 @@ def test_a_settlement_and_a_recovery_worker_commit_each_transfer_once(payments: 
     assert (ledger_state.next_position - end, ledger_state.open_transaction_count) == (3, 0)
 
 
-def test_a_settlement_ignores_a_refused_row_that_has_the_id_of_an_open_transaction(payments: Payments) -> None:
+def test_batched_commit_ignores_a_refused_transfer_with_the_same_id_as_a_prepared_one(payments: Payments) -> None:
     payment, ledger_state = payments.payment(5), payments.machines[0].ledger_state
     settlement = payments.reserve_and_decide(payment)
     chain = laid_out(payments.payment(1).rows, payment.rows, sides=((0, 1), (0, 1)))
@@ -158,7 +160,9 @@ def test_a_settlement_ignores_a_refused_row_that_has_the_id_of_an_open_transacti
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("is_valid", [False, True], ids=["another group's run", "an earlier record version"])
-def test_a_record_that_no_leader_would_log_stops_the_replica(payments: Payments, is_valid: bool) -> None:
+def test_invalid_or_wrongly_versioned_cross_group_batch_in_the_log_stops_the_replica(
+    payments: Payments, is_valid: bool
+) -> None:
     request = build_request(Run(Step.RESERVE, 0 if is_valid else 2, 1, [payments.payment(1).rows]))
     rows, payload = request.rows.tobytes(), encode_payload(request)
     old_record = encode_log_record(
@@ -193,7 +197,7 @@ TAMPERINGS: Final = {
 
 @pytest.mark.long
 @pytest.mark.parametrize(("group", "blocks_from_end", "change"), TAMPERINGS.values(), ids=TAMPERINGS)
-def test_verify_finds_a_changed_block_although_runs_store_no_digest(
+def test_verify_detects_tampering_with_batched_cross_group_transfers_that_store_no_digest(
     payments: Payments, group: int, blocks_from_end: int, change: Callable[[bytearray], None]
 ) -> None:
     settlement = payments.reserve_and_decide(payments.payment(5), payments.payment(6))
@@ -207,7 +211,9 @@ def test_verify_finds_a_changed_block_although_runs_store_no_digest(
 
 
 @pytest.mark.long
-def test_a_store_that_is_rebuilt_from_an_archive_can_settle_its_open_runs(payments: Payments, tmp_path: Path) -> None:
+def test_store_restored_from_backup_can_commit_its_prepared_transfer_batches(
+    payments: Payments, tmp_path: Path
+) -> None:
     payments.log_runs(0, payments.reserve_and_decide(*map(payments.payment, (1, 2, 3))))
     record = encode_run_record(build_request(payments.reserve_and_decide(payments.payment(5))), payments.tick())
     manifest = back_up(tmp_path / "archive", dict(enumerate(payments.machines)))
@@ -231,14 +237,14 @@ def test_a_store_that_is_rebuilt_from_an_archive_can_settle_its_open_runs(paymen
         (Settlement(5, 600, 700, 3), 702),
     ],
 )
-def test_an_archived_log_record_reports_the_time_that_it_needs_from_other_groups(
+def test_backed_up_log_record_reports_the_latest_other_group_timestamp_it_depends_on(
     part: Run | Settlement, remote_ns: int
 ) -> None:
     assert read_record_times(TailRecord(1, 1, encode_run_record(build_request(part), 650))) == (650, remote_ns)
 
 
 @pytest.mark.parametrize("is_decision_archived", [False, True])
-def test_a_settlement_in_a_tail_is_restored_only_with_its_decisions(
+def test_batched_commit_is_restored_only_if_the_coordinators_decisions_are_in_the_backup(
     payments: Payments, tmp_path: Path, is_decision_archived: bool
 ) -> None:
     archive, machines = tmp_path / "archive", dict(enumerate(payments.machines))

@@ -40,7 +40,7 @@ def behind(*changes: SettingsChange, settings: Settings = SETTINGS) -> Settings:
     return settings
 
 
-def test_new_ledger_is_announced_before_it_is_opened() -> None:
+def test_new_ledger_is_first_registered_as_pending_and_activated_in_a_second_step() -> None:
     announced, opened_ = behind(POUNDS), behind(*BOTH)
     assert announced.ledgers == opened_.ledgers == (*SETTINGS.ledgers, Ledger(3, "GBP", 2))
     assert (announced.announced, opened_.announced) == ((3,), ())
@@ -90,7 +90,9 @@ def apply_with_changes(machine: StateMachine) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("checkpoint", [False, True], ids=["from the journal", "from a checkpoint"])
-def test_changes_survive_restarts_and_the_folder_is_verified(tmp_path: Path, checkpoint: bool) -> None:
+def test_settings_changes_survive_a_restart_and_the_data_folder_passes_verification(
+    tmp_path: Path, checkpoint: bool
+) -> None:
     with opened(tmp_path / "data", TINY) as machine:
         apply_with_changes(machine)
         machine.save()

@@ -94,7 +94,7 @@ def test_commit_step_with_different_transfer_fields_is_ignored(machine: StateMac
     assert states_after(machine, record, [PAID]) == [(State.RESERVED, False)]
 
 
-def test_commit_step_with_different_groups_is_ignored(machine: StateMachine) -> None:
+def test_commit_message_that_names_different_groups_than_the_prepare_is_ignored(machine: StateMachine) -> None:
     state_after(machine, RESERVE)
     record = build_steps([COMMIT])
     record.sides[:] = ((0, 2),)
@@ -110,7 +110,7 @@ def test_duplicate_commit_step_in_one_record_is_applied_once(machine: StateMachi
 @pytest.mark.parametrize(
     ("last", "reversal"), [(Step.COMMIT, State.RESERVED), (Step.RELEASE, State.REFUSED)], ids=["commit", "release"]
 )
-def test_a_reversal_sees_how_its_original_ended_in_the_very_same_record(
+def test_reversal_sees_the_commit_or_abort_of_its_original_earlier_in_the_same_log_record(
     machine: StateMachine, last: Step, reversal: State
 ) -> None:
     state_after(machine, RESERVE)

@@ -63,7 +63,7 @@ def counted(machine: StateMachine) -> object:
     )
 
 
-def test_velocity_limit_row_encoding_is_pinned_and_can_be_stripped() -> None:
+def test_velocity_limit_encoding_matches_its_golden_bytes_and_is_removable_from_the_record() -> None:
     limits = [500, 0, NO_LIMIT, None, 17 * 10**37, 99_999_999_999_999]
     plain = Event(number_id(1), Kind.CREATE_ACCOUNT, ledger=1)
     words = as_words(pack(command := with_limits(plain, limits)))

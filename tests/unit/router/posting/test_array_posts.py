@@ -76,7 +76,7 @@ def fail_once(cluster: FourGroups, step: Step, fault: Fault) -> None:
     cluster.network.intercept = intercept
 
 
-def test_plain_posts_need_no_ordinary_step_and_report_the_coordinators_rows() -> None:
+def test_simple_cross_group_transfers_use_only_bulk_requests_and_return_coordinator_results() -> None:
     async def work() -> None:
         cluster = FourGroups()
         posted = await post(cluster, THREE_POSTS)
@@ -95,7 +95,9 @@ def test_plain_posts_need_no_ordinary_step_and_report_the_coordinators_rows() ->
 
 @pytest.mark.parametrize("skipping_group", [0, 1])
 @pytest.mark.parametrize("skipped_id", "abc")
-def test_a_skipped_transfer_is_posted_once_by_ordinary_steps(skipping_group: int, skipped_id: str) -> None:
+def test_transfer_skipped_by_a_bulk_request_posts_once_via_per_transfer_two_phase_commit(
+    skipping_group: int, skipped_id: str
+) -> None:
     async def work() -> None:
         cluster = FourGroups()
         cluster.network.runs.forced_skips.add((skipping_group, skipped_id))
@@ -121,7 +123,7 @@ def test_refusals_at_either_group_are_reported_and_leave_nothing_reserved() -> N
     run(work())
 
 
-def test_other_kinds_of_transfers_in_the_same_call_use_ordinary_steps() -> None:
+def test_reservation_in_a_bulk_cross_group_batch_uses_per_transfer_two_phase_commit() -> None:
     async def work() -> None:
         cluster, hold = FourGroups(), row("hold", debit=ACCOUNTS[0], credit=ACCOUNTS[1], kind=Kind.RESERVE)
         assert list_results(await post(cluster, [hold, *THREE_POSTS])) == [NEW] * 4
@@ -147,7 +149,9 @@ def test_a_retry_is_replayed_and_a_reused_id_is_a_conflict(attempt: int) -> None
 
 
 @pytest.mark.parametrize("old_groups", [{0}, {1}, {0, 1}])
-def test_a_group_gets_ordinary_steps_until_it_is_upgraded(old_groups: set[int]) -> None:
+def test_router_uses_per_transfer_two_phase_commit_until_a_group_supports_the_bulk_protocol(
+    old_groups: set[int],
+) -> None:
     async def work() -> None:
         cluster = FourGroups()
         network = cluster.network
@@ -174,7 +178,7 @@ def test_a_group_gets_ordinary_steps_until_it_is_upgraded(old_groups: set[int]) 
         (Step.DECIDE, outcome_unknown("no response"), Logged.UNKNOWN, REPLAYED),
     ],
 )
-def test_a_failed_run_never_claims_that_nothing_was_logged_if_money_may_move(
+def test_failed_cross_group_batch_reports_an_unknown_outcome_if_money_may_still_move(
     step: Step, fault: Fault, reported: Logged, retry_result: tuple[int, int]
 ) -> None:
     async def work() -> None:
@@ -193,7 +197,7 @@ def test_a_failed_run_never_claims_that_nothing_was_logged_if_money_may_move(
 @pytest.mark.parametrize(
     "fault", [overloaded("no room", reason=Reason.DISK_NEARLY_FULL), refused(Reason.CALL_UNKNOWN, "an old follower")]
 )
-def test_a_run_that_is_refused_for_a_full_disk_or_an_old_follower_is_repeated_as_ordinary_steps(fault: Fault) -> None:
+def test_bulk_prepare_refused_for_a_full_disk_or_outdated_follower_is_retried_per_transfer(fault: Fault) -> None:
     async def work() -> None:
         cluster = FourGroups()
         fail_once(cluster, Step.RESERVE, fault)
@@ -204,7 +208,7 @@ def test_a_run_that_is_refused_for_a_full_disk_or_an_old_follower_is_repeated_as
     run(work())
 
 
-def test_a_run_under_an_outdated_placement_is_routed_again() -> None:
+def test_cross_group_batch_rejected_for_a_stale_group_map_is_marked_for_rerouting() -> None:
     async def work() -> None:
         cluster = FourGroups()
         fail_once(cluster, Step.RESERVE, stale_placement("accounts have moved"))
@@ -215,7 +219,7 @@ def test_a_run_under_an_outdated_placement_is_routed_again() -> None:
     run(work())
 
 
-def test_a_failed_settlement_is_left_to_the_recovery_worker() -> None:
+def test_prepared_transfers_are_finished_by_recovery_if_their_batched_commit_message_fails() -> None:
     async def work() -> None:
         cluster = FourGroups()
         fail_once(cluster, Step.COMMIT, overloaded("busy", reason=Reason.NOT_READY))
@@ -227,7 +231,7 @@ def test_a_failed_settlement_is_left_to_the_recovery_worker() -> None:
     run(work())
 
 
-def test_a_lost_response_to_a_run_does_not_post_twice() -> None:
+def test_lost_response_to_a_cross_group_batch_does_not_post_twice() -> None:
     async def work() -> None:
         cluster = FourGroups()
         cluster.network.weather = Weather(answer_lost=0.6, twice=1.0)
@@ -237,7 +241,7 @@ def test_a_lost_response_to_a_run_does_not_post_twice() -> None:
     run(work())
 
 
-def test_a_slow_coordinator_does_not_delay_the_settlement_of_its_neighbors() -> None:
+def test_slow_coordinator_does_not_delay_commits_of_the_batchs_transfers_to_other_groups() -> None:
     async def work() -> None:
         cluster = FourGroups()
         cluster.network.down.add(2)
@@ -280,7 +284,7 @@ def test_two_routers_that_post_the_same_ids_report_each_as_new_once() -> None:
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("seed", seeds(3, 60))
-def test_balances_match_the_outcomes_despite_skips_old_groups_and_recovery_workers(seed: int) -> None:
+def test_bulk_cross_group_balances_match_outcomes_despite_faults_mixed_versions_and_recovery(seed: int) -> None:
     async def work() -> None:
         cluster, rng = FourGroups(STORM, seed), random.Random(seed)
         payments, network = draw_payments(rng, 60), cluster.network

@@ -131,7 +131,7 @@ def test_calls_share_one_request_per_group_and_keep_their_order() -> None:
     ],
     ids=["few", "chain"],
 )
-def test_a_call_for_one_idle_group_sends_its_own_request(rows: list[bytes]) -> None:
+def test_router_forwards_a_call_without_coalescing_if_its_only_group_is_idle(rows: list[bytes]) -> None:
     async def work() -> None:
         router = Router()
         assert outcomes(await router.post(rows)) == [Outcome.POSTED] * len(rows)
@@ -186,7 +186,7 @@ def test_a_rejected_merged_request_is_sent_again_per_call() -> None:
 
 
 @pytest.mark.parametrize("loss", ["none", "request", "item"])
-def test_a_transfer_that_a_merged_request_may_have_logged_is_never_reported_as_not_logged(loss: str) -> None:
+def test_router_reports_an_unknown_outcome_if_a_coalesced_request_may_have_been_applied(loss: str) -> None:
     async def work() -> None:
         router, unknown = Router(), outcome_unknown("no response")
         router.in_doubt, router.alone_fault = {"a3"}, overloaded("the queue is full")
@@ -256,7 +256,7 @@ def test_bulk_calls_share_requests_of_a_bounded_size_and_never_with_small_calls(
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("seed", seeds(3, 30, first=1))
-def test_every_call_hears_the_permanent_outcomes_despite_losses_and_cancellations(seed: int) -> None:
+def test_coalesced_calls_get_final_outcomes_despite_message_loss_and_cancellations(seed: int) -> None:
     async def work() -> None:
         router, rng = Router(STORM, seed), random.Random(seed)
         limited = [name for names in ACCOUNTS for name in names[:2]]

@@ -118,7 +118,9 @@ def test_single_group_results_are_returned_before_cross_group_results() -> None:
 
 
 @pytest.mark.parametrize(("delay_s", "partial_responses"), [(0.0, 0), (0.07, 1)])
-def test_many_callers_get_a_partial_response_only_if_a_group_is_distant(delay_s: float, partial_responses: int) -> None:
+def test_batch_shared_by_many_callers_gets_early_partial_results_only_with_high_group_latency(
+    delay_s: float, partial_responses: int
+) -> None:
     async def work() -> None:
         shared, responses = Shared(), []
         shared.network.delays_s = {0: delay_s, 1: delay_s}
@@ -130,7 +132,7 @@ def test_many_callers_get_a_partial_response_only_if_a_group_is_distant(delay_s:
     run(work())
 
 
-def test_a_failing_step_delays_no_other_transfer_between_the_same_groups() -> None:
+def test_failing_cross_group_transfer_delays_no_other_transfer_between_the_same_groups() -> None:
     async def work() -> None:
         shared, fault = Shared(), cold_history_unavailable("the bucket is unreachable")
         shared.network.intercept = lambda group, part: fault if group and b"stuck" in part.rows else None
@@ -217,7 +219,7 @@ def test_reusing_an_in_flight_id_with_different_fields_is_a_conflict() -> None:
     run(work())
 
 
-def test_unclaimed_background_results_expire() -> None:
+def test_router_discards_results_of_background_transfers_that_no_retry_collects() -> None:
     async def work() -> None:
         shared = Shared()
         shared.network.down.add(1)
@@ -228,7 +230,9 @@ def test_unclaimed_background_results_expire() -> None:
     run(work())
 
 
-def test_batch_blocks_if_the_background_row_limit_is_reached(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_batch_waits_for_a_down_group_if_the_routers_background_transfer_limit_is_reached(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     async def work() -> None:
         shared = Shared()
         shared.network.down.add(1)
@@ -258,7 +262,7 @@ def test_id_reuse_check_on_a_down_group_does_not_delay_other_transfers() -> None
     run(work())
 
 
-def test_not_logged_background_fault_becomes_unknown_for_a_later_retry() -> None:
+def test_definite_failure_of_a_background_transfer_is_reported_as_unknown_to_a_later_retry() -> None:
     """It may have been posted since, through another router."""
 
     async def work() -> None:

@@ -44,14 +44,14 @@ def retry_relay(posted_count, attempt):
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("attempt", [1, 2])
-def test_decided_posts_are_replayed_together(attempt):
+def test_retry_of_a_posted_batch_of_dependent_transfers_needs_few_requests_per_group(attempt):
     # Each group gets at most the tentative pass, the lookup, and one request per phase.
     assert len(retry_relay(len(RELAY), attempt).requests) <= 2 * 4
 
 
 @pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("posted_count", [0, 10, 22])
-def test_the_undecided_posts_of_a_retry_keep_their_order_and_use_runs(posted_count, monkeypatch):
+def test_retry_of_a_partly_posted_batch_sends_the_remainder_in_order_as_bulk_requests(posted_count, monkeypatch):
     monkeypatch.setattr("router.posting.dispatch.RUN_ROWS_MIN", 2)
     sent_rows = b"".join(request.rows.tobytes() for _, request in retry_relay(posted_count, 2).run_requests)
     assert all(hop[:16] in sent_rows for hop in RELAY[posted_count:])

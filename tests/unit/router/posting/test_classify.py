@@ -33,7 +33,7 @@ def sides(*pairs: tuple[int, int]) -> np.ndarray:  # type: ignore[type-arg]
     return np.array(pairs, np.uint16).reshape(-1, 2)
 
 
-def test_rows_are_divided_by_ordered_pair_of_groups_and_keep_their_order() -> None:
+def test_transfers_are_partitioned_by_debit_and_credit_group_and_keep_their_order() -> None:
     pairs = split_by_group_pair(np.arange(1, 6), sides((0, 1), (2, 0), (0, 1), (1, 0), (2, 0), (0, 1)))
     assert [rows.tolist() for rows in pairs] == [[2, 5], [3], [1, 4]]
 
@@ -53,17 +53,21 @@ def test_a_chain_whose_legs_lie_in_one_group_is_local() -> None:
 
 
 @pytest.mark.parametrize("legs", [((0, 0), (1, 1)), ((0, 1), (0, 1)), ((0, 0), (0, 1))])
-def test_cross_group_chain_is_classified_as_individually_driven(legs: tuple[tuple[int, int], ...]) -> None:
+def test_router_runs_a_cross_group_chain_as_its_own_transaction_instead_of_batching_it(
+    legs: tuple[tuple[int, int], ...],
+) -> None:
     found = classify_batch(batch(False, True, False, False), sides((0, 0), *legs, (1, 1)))
     assert rows_of(found) == {"local": {0: [0], 1: [3]}, "batched": [], "individual": [[1, 2]]}
 
 
-def test_empty_batch_has_an_empty_classification() -> None:
+def test_router_classifies_an_empty_batch_as_having_no_local_or_cross_group_transfers() -> None:
     assert rows_of(classify_batch(batch(), sides())) == {"local": {}, "batched": [], "individual": []}
 
 
 @pytest.mark.parametrize(("follows_lost", "logged"), [(True, Logged.UNKNOWN), (False, Logged.NO)])
-def test_underfunded_row_is_not_reported_as_unlogged_after_a_lost_attempt(follows_lost: bool, logged: Logged) -> None:
+def test_transfer_awaiting_rebalancing_fails_with_an_unknown_outcome_after_a_lost_attempt(
+    follows_lost: bool, logged: Logged
+) -> None:
     answers, rows, short = BatchResults(1), np.arange(1), empty_results(1)
     short["flags"] = ResultFlag.SHORT
     answers.store_local(0, rows, LocalPostResponse(short, [], 0, follows_lost))

@@ -135,7 +135,7 @@ def test_reversal_responds_only_after_the_money_is_returned() -> None:
     run(work())
 
 
-def test_dependent_transfer_uses_the_plan_of_its_original() -> None:
+def test_capture_is_routed_to_the_same_groups_and_coordinator_as_its_reservation() -> None:
     """The hold's chain was decided by the other group; by today's map its COMMIT would be a local one."""
     net = world()
     chain = linked(row("c1", debit=A1, credit=A2, kind=Kind.RESERVE), row("c2", debit=A3, credit=B1))
@@ -165,7 +165,7 @@ def test_commit_of_an_unknown_reservation_is_refused_as_original_missing() -> No
     ]
 
 
-def test_a_chain_whose_amounts_two_groups_need_is_a_fault_of_the_whole_chain() -> None:
+def test_chain_of_sweeps_whose_amounts_depend_on_each_other_across_groups_is_rejected_whole() -> None:
     async def work() -> None:
         net = world()
         sweeps = enumerate(((A1, B1), (B1, A1), (A1, B3)))

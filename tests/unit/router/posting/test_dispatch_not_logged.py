@@ -101,7 +101,7 @@ def test_in_doubt_transfer_is_rerouted_after_its_accounts_move(rows: bytes) -> N
 
 
 @pytest.mark.parametrize("rows", [SINGLE, CHAIN])
-def test_bucket_funding_failure_after_a_prepare_reports_an_unknown_outcome(rows: bytes) -> None:
+def test_account_rebalancing_failure_after_a_prepare_reports_an_unknown_outcome(rows: bytes) -> None:
     """The recovery workers go on with it, and may find the money."""
 
     async def work() -> None:
@@ -114,7 +114,7 @@ def test_bucket_funding_failure_after_a_prepare_reports_an_unknown_outcome(rows:
     run(work())
 
 
-def test_bucket_funding_failure_after_a_lost_prepare_reports_an_unknown_outcome() -> None:
+def test_account_rebalancing_failure_after_a_lost_prepare_reports_an_unknown_outcome() -> None:
     async def work() -> None:
         cluster = Cluster(3)
         first, second, last = (names_in(at, 3, 1, "account")[0] for at in range(3))
@@ -126,7 +126,7 @@ def test_bucket_funding_failure_after_a_lost_prepare_reports_an_unknown_outcome(
     run(work())
 
 
-def test_bucket_funding_failure_before_any_prepare_reports_not_logged() -> None:
+def test_account_rebalancing_failure_before_any_prepare_reports_a_definite_failure() -> None:
     async def work() -> None:
         cluster = Cluster()
         cluster.ways[0].says = lambda *_: unsettled(SHORT)
@@ -150,7 +150,7 @@ def test_overload_after_an_earlier_prepare_reports_an_unknown_outcome() -> None:
     run(work())
 
 
-def test_recorded_transfer_is_never_reported_as_not_logged_after_rerouting() -> None:
+def test_rerouted_transfer_that_a_group_already_recorded_fails_with_an_unknown_outcome() -> None:
     rows, again = np.array([1, 2]), BatchResults(2)
     answers = BatchResults(3)
     answers.recorded.add(2)
@@ -176,7 +176,7 @@ def test_rerouted_transfer_does_not_take_the_outcome_of_another_with_its_id() ->
 
 
 @pytest.mark.parametrize("rows", [SINGLE, CHAIN])
-def test_a_step_that_stays_in_doubt_is_retried_with_growing_pauses(rows: bytes) -> None:
+def test_prepare_blocked_by_an_undecided_transaction_is_retried_with_backoff(rows: bytes) -> None:
     async def work() -> None:
         cluster = Cluster()
         cluster.ways[0].says = lambda *_: unsettled(IN_DOUBT)

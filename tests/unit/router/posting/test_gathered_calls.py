@@ -88,13 +88,13 @@ def position_of(response: bytes) -> int:
     return int.from_bytes(message.packed_results[:8], "little") or message.results[0].position
 
 
-async def test_a_few_calls_are_posted_separately() -> None:
+async def test_router_does_not_coalesce_calls_below_the_concurrency_threshold() -> None:
     harness = Harness()
     await asyncio.gather(*(harness.start(amount) for amount in range(1, SEPARATE_CALLS_MAX + 1)))
     assert [posted.amounts for posted in harness.posted] == [[1], [2], [3]]
 
 
-async def test_many_calls_share_a_batch_and_each_gets_its_own_result_in_its_own_form() -> None:
+async def test_router_coalesces_concurrent_calls_and_answers_each_in_its_own_request_encoding() -> None:
     harness = Harness().make_busy()
     responses = await asyncio.gather(
         harness.start(1), harness.start(2, is_packed=True), harness.start(3, description="rent")
@@ -105,7 +105,7 @@ async def test_many_calls_share_a_batch_and_each_gets_its_own_result_in_its_own_
     assert posted.amounts == [1, 2, 3] and posted.batch.is_shared and len(posted.batch.texts) == 1
 
 
-async def test_other_identities_timeouts_and_unusual_transfers_stay_out_of_the_batch() -> None:
+async def test_router_does_not_coalesce_calls_with_other_callers_timeouts_or_special_transfers() -> None:
     harness = Harness().make_busy().make_busy("bank")
     started_s = time.monotonic()
     await asyncio.gather(
@@ -120,7 +120,7 @@ async def test_other_identities_timeouts_and_unusual_transfers_stay_out_of_the_b
     assert not any(batches[(amount,)].batch.is_shared for amount in (5, 6, 7))
 
 
-async def test_a_small_batch_does_not_end_the_gathering_of_a_busy_caller(monkeypatch):
+async def test_router_keeps_coalescing_a_busy_callers_requests_after_one_small_batch(monkeypatch):
     monkeypatch.setattr(gathered_calls, "RETURN_S_MAX", 3600)
     harness = Harness().make_busy()
     for amounts in (range(1, 9), [9], [10, 11]):
@@ -130,7 +130,7 @@ async def test_a_small_batch_does_not_end_the_gathering_of_a_busy_caller(monkeyp
     assert [len(posted.amounts) for posted in harness.posted] == [8, 1, 2]
 
 
-async def test_calls_are_posted_separately_again_after_the_recent_batches_are_forgotten(monkeypatch):
+async def test_router_stops_coalescing_a_callers_requests_after_its_traffic_drops(monkeypatch):
     monkeypatch.setattr(gathered_calls, "RETURN_S_MAX", 0)
     harness = Harness().make_busy()
     await asyncio.gather(*map(harness.start, range(1, 9)))
@@ -193,7 +193,7 @@ async def test_a_stuck_batch_does_not_hold_back_the_next_batch(monkeypatch, has_
     assert list(map(position_of, await asyncio.gather(*calls))) == [1, 2, 3]
 
 
-async def test_a_batch_has_a_bounded_size(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_router_limits_the_number_of_calls_coalesced_into_one_batch(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gathered_calls, "BATCH_CALLS_MAX", 2)
     harness = Harness().make_busy()
     await asyncio.gather(*map(harness.start, range(1, 6)))
@@ -226,7 +226,7 @@ async def test_a_slow_transfer_does_not_delay_the_others_and_is_posted_again_by_
 
 
 @pytest.mark.parametrize("first_fault", [NOT_LOGGED, outcome_unknown("the leader changed")])
-async def test_an_error_says_whether_the_batch_may_have_logged_the_transfer(first_fault: Fault) -> None:
+async def test_failed_coalesced_call_reports_whether_its_transfer_may_have_been_applied(first_fault: Fault) -> None:
     harness = Harness().make_busy()
     harness.faults[2] = [first_fault, NOT_LOGGED]
     posted, failed = await asyncio.gather(harness.start(1), harness.start(2), return_exceptions=True)
@@ -234,7 +234,7 @@ async def test_an_error_says_whether_the_batch_may_have_logged_the_transfer(firs
     assert failed.fault.logged is first_fault.logged
 
 
-async def test_a_batch_knows_its_caller_without_the_context_of_a_call_that_has_ended() -> None:
+async def test_coalesced_batch_keeps_the_caller_identity_after_the_originating_rpc_has_ended() -> None:
     harness, batch_contexts = Harness(), list[Any]()
     context = mock.Mock(invocation_metadata=tuple, peer=lambda: "shop")
 

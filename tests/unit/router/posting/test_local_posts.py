@@ -103,20 +103,20 @@ OPEN = outcome_unknown("it is on its way")
 NOT_LED = unavailable(Reason.NOT_LEADER, "ask the leader")
 
 
-async def test_possibly_logged_items_stay_unknown_after_a_later_not_logged_fault() -> None:
+async def test_transfer_with_an_unknown_outcome_stays_unknown_after_a_retry_definitely_fails() -> None:
     late = deadline_passed("nobody logged it")
     found = await closed_after([told((0, OPEN), (2, NOT_LED)), told((0, late), (1, late), (2, late))])
     assert found == {0: Logged.UNKNOWN, 1: Logged.UNKNOWN, 2: Logged.NO}
 
 
-async def test_not_logged_item_fault_does_not_override_an_earlier_lost_attempt() -> None:
+async def test_definite_per_transfer_failure_does_not_override_an_earlier_lost_response() -> None:
     late = deadline_passed("nobody logged it")
     assert await closed_after([OPEN, told((0, late))]) == {0: Logged.UNKNOWN}
     assert await closed_after([NOT_LED, told((0, late))]) == {0: Logged.NO}
     assert await closed_after([OPEN, told((0, NOT_LED)), told((0, late))]) == {0: Logged.UNKNOWN}
 
 
-async def test_not_logged_item_becomes_unknown_if_a_retry_gets_no_response() -> None:
+async def test_definitely_failed_transfer_becomes_outcome_unknown_if_its_retry_gets_no_response() -> None:
     assert await closed_after([told((0, NOT_LED), (1, OPEN)), None], within_s=1.0) == {
         0: Logged.UNKNOWN,
         1: Logged.UNKNOWN,

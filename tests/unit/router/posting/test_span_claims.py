@@ -18,7 +18,7 @@ def claim_ids(registry, ids, group):
 
 
 @pytest.mark.parametrize("reused_id", [1, 500, SPAN_CLAIM_ROWS_MIN])
-def test_only_the_overlapped_span_moves_to_the_table(reused_id):
+def test_in_flight_id_range_lock_is_expanded_to_per_id_locks_only_if_another_id_overlaps_it(reused_id):
     registry = IdClaimRegistry()
     for first_id in (10_001, 1):
         claim_ids(registry, range(first_id, first_id + SPAN_CLAIM_ROWS_MIN), group=0)
@@ -51,7 +51,7 @@ def run_history(seed):
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("seed", range(10))
-async def test_spans_and_the_table_report_the_same_conflicts(monkeypatch, seed):
+async def test_range_and_per_id_locks_on_in_flight_transfer_ids_report_the_same_conflicts(monkeypatch, seed):
     expected_conflicts, span_count = run_history(seed)
     assert any(expected_conflicts) and span_count == 0
     monkeypatch.setattr(claims, "SPAN_CLAIM_ROWS_MIN", 2)

@@ -32,7 +32,7 @@ TOUCHES_SLOW_GROUP = [SLOW_GROUP in pair for pair in PAIRS]
 
 
 @pytest.mark.parametrize("is_shared", [False, True])
-def test_a_batch_needs_one_request_per_group_and_step(is_shared: bool) -> None:
+def test_cross_group_batch_needs_one_request_per_group_and_commit_protocol_phase(is_shared: bool) -> None:
     async def work() -> None:
         cluster = FourGroups()
         batch = cluster.dispatcher(between_all_pairs("a") + between_all_pairs("b"))
@@ -69,7 +69,7 @@ def test_other_transfers_are_committed_while_a_group_is_down() -> None:
     run(work())
 
 
-def test_a_shared_batch_reports_the_transfers_that_avoid_a_slow_group() -> None:
+def test_multi_caller_batch_returns_results_of_transfers_that_do_not_touch_the_slow_group() -> None:
     async def work() -> None:
         cluster, rows = FourGroups(), between_all_pairs("a") + between_all_pairs("b")
         cluster.state.unfinished = BackgroundWork(cluster.network.down.__contains__)
@@ -97,7 +97,9 @@ def test_nothing_is_reserved_for_a_group_that_the_router_does_not_know() -> None
     run(work())
 
 
-def test_runs_are_divided_if_one_coordinator_would_receive_too_many(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cross_group_batch_is_split_if_one_coordinators_request_would_exceed_the_size_limit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     async def work() -> None:
         cluster = FourGroups()
         posted = await cluster.dispatcher([transfer(f"t{number}", number % 3, 3) for number in range(12)]).run()
@@ -109,7 +111,7 @@ def test_runs_are_divided_if_one_coordinator_would_receive_too_many(monkeypatch:
     run(work())
 
 
-def test_a_decision_carries_the_time_of_its_own_participant() -> None:
+def test_commit_decision_request_carries_the_prepare_time_of_its_own_participant_group() -> None:
     """A participant whose clock is far ahead must not change the times in other participants' DECIDE steps."""
 
     async def work() -> None:
@@ -164,7 +166,7 @@ def test_decided_transfers_are_committed_although_their_call_is_cancelled() -> N
     run(work())
 
 
-def test_an_array_waits_only_once_for_a_group_that_does_not_respond() -> None:
+def test_bulk_batch_waits_only_once_for_an_unresponsive_group_before_other_groups_proceed() -> None:
     """The clock is virtual: the healthy pair needs two responses, and one more interval is spent on the slow group."""
 
     async def work() -> None:

@@ -73,7 +73,7 @@ async def test_transfer_lookup_tolerates_a_group_added_during_the_read() -> None
     assert list(found.transfers) == [missing()]
 
 
-async def test_a_large_lookup_lets_other_work_run_while_it_merges_the_records(monkeypatch):
+async def test_large_transfer_lookup_yields_to_the_event_loop_while_merging_group_responses(monkeypatch):
     merged_without_yield, counts = [], []
     records = [said(0, outcome=1, amount=amount) for amount in range(300)]
 
@@ -132,7 +132,7 @@ async def test_future_balance_of_a_split_account_uses_one_time_for_all_groups() 
     assert groups.times == {1001}, "each group's own now would be another one"
 
 
-async def test_split_account_value_date_balance_is_consistent_across_buckets() -> None:
+async def test_value_date_balance_of_a_split_account_is_consistent_across_its_groups() -> None:
     groups, home = Paying(), cast(Any, SimpleNamespace(home_group=lambda _: 0))
     asked = GetBalanceAtRequest(account=bytes([1] * 16), basis=Basis.BASIS_VALUE, time=1 << 62)
     found = await SplitAccountReader(home, lambda: [0, 1]).balance_at(asked, groups.ask)
@@ -146,7 +146,7 @@ async def test_split_account_statement_opens_with_a_consistent_balance() -> None
     assert (line.running_balance, groups.times) == (Int128(low=5), {799})
 
 
-async def test_split_account_current_balance_is_consistent_across_buckets() -> None:
+async def test_current_balance_of_a_split_account_is_consistent_across_its_groups() -> None:
     groups, home = Paying(), cast(Any, SimpleNamespace(home_group=lambda _: 0))
 
     async def ask(_: str, group: int, *rest: object) -> GetAccountsResponse:

@@ -54,7 +54,7 @@ class StartedBatch:
         return CONTINUED
 
 
-async def test_settled_reads_finish_in_their_batch_while_an_undecided_read_continues_alone():
+async def test_batched_lookups_of_decided_transfers_do_not_wait_for_an_undecided_one():
     batch = StartedBatch(1, 3)
     batch.respond(1, 1, build_record(1, 1), NOT_FOUND, NOT_FOUND)
     batch.respond(0, 1, build_record(0, 1), NOT_FOUND, build_record(0, 0))
@@ -87,7 +87,7 @@ async def test_a_read_starts_again_if_accounts_have_moved():
     assert (batch.first_results, batch.calls[1][0].is_pending) == ([None], False)
 
 
-def test_a_settled_result_equals_the_result_of_a_full_merge():
+def test_fast_path_lookup_of_a_decided_transfer_equals_the_full_merge_of_group_responses():
     def list_results(group):
         outcomes = 0, Outcome.POSTED, Outcome.SECURED, Outcome.CHAIN_FAILED, Outcome.INSUFFICIENT_FUNDS
         return [NOT_FOUND] + [

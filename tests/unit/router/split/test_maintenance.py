@@ -37,7 +37,7 @@ async def split_by(policy: HotAccountsPolicy, advised: Sequence[bytes], accounts
     return split
 
 
-async def test_only_the_automatic_policy_splits_accounts_up_to_accounts_max() -> None:
+async def test_hot_accounts_are_split_only_under_the_automatic_policy_and_up_to_the_limit() -> None:
     hot = [bytes([number]) * 16 for number in (1, 2, 3)]
     assert await split_by(HotAccountsPolicy.ADVISE, hot) == []
     assert await split_by(HotAccountsPolicy.AUTOMATIC, hot) == hot

@@ -59,7 +59,9 @@ async def settled(net: FakeNetwork, *routers: GroupNetwork) -> None:
 
 
 @pytest.mark.parametrize(("order", "old", "new"), MAPS)
-def test_retry_is_replayed_even_if_the_routers_have_different_split_maps(order: list[str], old: int, new: int) -> None:
+def test_retry_is_deduplicated_even_if_routers_disagree_on_which_accounts_are_split(
+    order: list[str], old: int, new: int
+) -> None:
     async def work() -> None:
         net = world()
         net.split = order[: max(old, new)]
@@ -78,7 +80,9 @@ def test_retry_is_replayed_even_if_the_routers_have_different_split_maps(order: 
 
 
 @pytest.mark.parametrize(("order", "old", "new"), MAPS)
-def test_concurrent_posts_of_one_id_with_different_split_maps_post_once(order: list[str], old: int, new: int) -> None:
+def test_concurrent_posts_of_one_id_post_once_if_routers_disagree_on_split_accounts(
+    order: list[str], old: int, new: int
+) -> None:
     async def work(seed: int) -> None:
         net = world(STORM, seed)
         net.split = order[: max(old, new)]
@@ -115,7 +119,7 @@ def test_reservation_commits_in_its_original_groups_after_a_split(order: list[st
     run(work())
 
 
-def test_commit_is_unknown_not_refused_while_the_split_map_is_unavailable() -> None:
+def test_capture_has_an_unknown_outcome_while_the_list_of_split_accounts_is_unavailable() -> None:
     """By the old map another group than the one that has the hold is asked first."""
 
     async def away(*_: object) -> Any:
@@ -152,7 +156,9 @@ def test_reversal_runs_in_the_original_groups_after_a_split(order: list[str], ol
 
 
 @pytest.mark.parametrize(("order", "old", "new"), MAPS)
-def test_multi_leg_chain_retried_with_another_split_map_posts_once(order: list[str], old: int, new: int) -> None:
+def test_chain_retried_via_a_router_with_another_view_of_split_accounts_posts_once(
+    order: list[str], old: int, new: int
+) -> None:
     async def work() -> None:
         net = world()
         net.split = order[: max(old, new)]

@@ -22,7 +22,7 @@ def build_metrics(calls: int, split_accounts: int, durations_s: dict[str, list[f
     ]
 
 
-def test_the_sum_equals_the_metrics_of_one_process_that_did_all_the_work() -> None:
+def test_summed_router_worker_metrics_equal_those_of_one_process_doing_all_the_work() -> None:
     workers = [*build_metrics(1, 4, {"Post": [0.5]}), *build_metrics(2, 5, {"Post": [2.0], "Get": [0.25]})]
     single = build_metrics(3, 5, {"Post": [0.5, 2.0], "Get": [0.25]})
     assert render_metrics(sum_metrics(workers), with_process=False) == render_metrics(single, with_process=False)

@@ -42,18 +42,18 @@ def admit_for_ten_seconds(busy_workers: int) -> int:
     return admitted
 
 
-def test_a_caller_gets_the_same_rate_through_one_worker_as_through_all() -> None:
+def test_caller_rate_limit_is_the_same_through_one_router_worker_as_through_all() -> None:
     for busy_workers in (1, 4):
         assert 10 * RATE <= admit_for_ten_seconds(busy_workers) <= 11.2 * RATE
 
 
-def test_a_restarted_worker_does_not_charge_a_caller_for_earlier_transfers() -> None:
+def test_restarted_router_worker_does_not_count_old_transfers_against_a_callers_rate_limit() -> None:
     shared = SharedState(2)
     assert post(SharedCallerLimits(LIMITS, Worker(0, shared), lambda: 0.0), "shop", 50 * RATE)
     assert post(SharedCallerLimits(LIMITS, Worker(1, shared), lambda: 100.0), "shop", 1)
 
 
-def test_callers_with_the_same_slot_are_counted_apart_until_the_table_has_no_room() -> None:
+def test_rate_limit_table_counts_callers_with_colliding_hashes_separately_up_to_a_probe_limit() -> None:
     counts, keys = TransferCounts(), [1 + 2 * CALLER_SLOTS * index for index in range(PROBES_MAX + 1)]
     for transfers, key in enumerate(keys, 1):
         counts.add(key, transfers)

@@ -155,7 +155,9 @@ async def test_sampler_ratio_starts_traces_for_requests_without_trace_context(
 
 
 @pytest.mark.long
-async def test_the_endpoint_for_traces_alone_turns_tracing_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_traces_specific_otlp_endpoint_variable_is_enough_to_enable_tracing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("OTEL_TRACES_SAMPLER", "always_on")
     with receiving(monkeypatch) as receiver:
         monkeypatch.setenv("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", os.environ["OTEL_EXPORTER_OTLP_ENDPOINT"])
@@ -181,7 +183,7 @@ async def test_the_endpoint_for_traces_alone_turns_tracing_on(tmp_path: Path, mo
         ("xray", "", (False, True, False)),
     ],
 )
-def test_the_standard_samplers_select_requests(
+def test_standard_opentelemetry_samplers_decide_which_requests_are_traced(
     monkeypatch: pytest.MonkeyPatch, sampler: str, argument: str, expected: tuple[bool, bool, bool]
 ) -> None:
     """`expected` is for a request without a trace, one with a sampled trace, and one with an unsampled trace."""
@@ -211,7 +213,9 @@ def test_the_ratio_sampler_keeps_the_same_traces_in_every_process(monkeypatch: p
 
 
 @pytest.mark.parametrize(("name", "value"), [("OTEL_SDK_DISABLED", "true"), ("OTEL_TRACES_EXPORTER", "none")])
-def test_the_standard_switches_turn_tracing_off(monkeypatch: pytest.MonkeyPatch, name: str, value: str) -> None:
+def test_standard_opentelemetry_environment_variables_disable_tracing(
+    monkeypatch: pytest.MonkeyPatch, name: str, value: str
+) -> None:
     monkeypatch.setenv(name, value)
     with receiving(monkeypatch):
         assert tracing.set_up_tracing("router/0") is None

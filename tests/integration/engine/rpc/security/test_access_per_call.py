@@ -283,7 +283,7 @@ async def test_forced_transfer_requires_the_force_role(cluster: Running) -> None
 
 
 @pytest.mark.asyncio(loop_scope="module")
-async def test_who_may_post_but_not_read_gets_the_outcome_without_balances(cluster: Running) -> None:
+async def test_caller_with_post_but_no_read_permission_gets_the_outcome_without_balances(cluster: Running) -> None:
     name = spiffe_uri(cluster.config.cluster_id, client_name(here(Role.POST)))
     request = posting.PostTransfersRequest(transfers=[transfer(102, ALICE, BOB, 3)], with_balances=True)
 

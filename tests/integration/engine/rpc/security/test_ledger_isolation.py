@@ -239,7 +239,7 @@ async def check_denials_are_alike(server):
     assert code == grpc.StatusCode.PERMISSION_DENIED
 
 
-def test_every_public_read_is_generated():
+def test_ledger_isolation_test_generates_requests_for_every_public_read_rpc():
     services = [service for file in (posting, admin) for service in file.DESCRIPTOR.services_by_name.values()]
     public_rpcs = {method.name for service in services for method in service.methods}
     assert set(map(get_rpc_name, generate_reads(random.Random(0), [EUR]))) == public_rpcs - WRITES
@@ -248,7 +248,9 @@ def test_every_public_read_is_generated():
 @pytest.mark.long
 @pytest.mark.asyncio
 @pytest.mark.parametrize(("seed", "has_tiny_work_limits"), [(1, False), (2, True)])
-async def test_a_hidden_ledger_changes_no_response(tmp_path, monkeypatch, seed, has_tiny_work_limits):
+async def test_data_in_a_ledger_the_caller_may_not_read_never_changes_its_responses(
+    tmp_path, monkeypatch, seed, has_tiny_work_limits
+):
     if has_tiny_work_limits:  # Pages then end early, as they do in a large ledger.
         monkeypatch.setattr("engine.storage.account_metadata.NAME_KEYS_PER_PAGE_MAX", 2)
         monkeypatch.setattr("engine.storage.account_texts.INDEX_SEEKS_PER_PAGE_MAX", 4)

@@ -65,7 +65,7 @@ async def failed(calling: Any) -> Fault:
 
 
 @pytest.mark.long
-async def test_buckets_are_created_in_home_and_other_groups_and_accept_transfers(tmp_path: Path) -> None:
+async def test_sub_accounts_of_a_split_account_are_created_on_each_group_and_accept_transfers(tmp_path: Path) -> None:
     async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
         split, here = accounts_of(groups.config, HOME, 2)[1], groups.credit
         limited = AccountFlagMessage.ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CREDITS
@@ -89,7 +89,7 @@ async def test_buckets_are_created_in_home_and_other_groups_and_accept_transfers
         assert (home["flags"], home["version"], home["ledger"]) == (LIMITED | AccountFlag.BUCKET, 1, 1)
 
 
-async def test_bucket_read_distinguishes_unsplit_absent_and_internal_accounts(tmp_path: Path) -> None:
+async def test_split_account_lookup_distinguishes_unsplit_absent_and_internal_accounts(tmp_path: Path) -> None:
     async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
         found, _ = await read(groups, HOME, groups.debit, groups.credit, b"nobody's account", share_id(0, 1))
         expected = [AccountPresence.ACCOUNT, AccountPresence.ABSENT, AccountPresence.ABSENT, AccountPresence.INTERNAL]
@@ -97,7 +97,9 @@ async def test_bucket_read_distinguishes_unsplit_absent_and_internal_accounts(tm
         assert found[1]["id"].tobytes() == groups.credit
 
 
-async def test_bucket_directory_is_paginated_in_epoch_order(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_list_of_split_accounts_is_paginated_in_split_epoch_order(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(buckets, "BUCKETS_PAGE_MAX", 3)
     monkeypatch.setattr(buckets, "ACCOUNTS_PER_SCAN", 2)
     async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
@@ -117,7 +119,7 @@ async def test_bucket_directory_is_paginated_in_epoch_order(tmp_path: Path, monk
 
 
 @pytest.mark.long
-async def test_chain_is_not_logged_if_any_legs_bucket_is_missing(tmp_path: Path) -> None:
+async def test_chain_is_not_logged_if_a_leg_uses_a_split_account_not_yet_set_up_on_the_group(tmp_path: Path) -> None:
     async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
         far, here = groups.debit, groups.credit
         other = accounts_of(groups.config, AWAY, 2)[1]
@@ -132,7 +134,7 @@ async def test_chain_is_not_logged_if_any_legs_bucket_is_missing(tmp_path: Path)
         assert [one.outcome for one in response.results] == [Outcome.ACCOUNT_IN_ANOTHER_GROUP], "sent by its hash"
 
 
-async def test_malformed_bucket_requests_are_rejected_without_being_logged(tmp_path: Path) -> None:
+async def test_malformed_account_split_requests_are_rejected_without_a_log_write(tmp_path: Path) -> None:
     async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
         event = Event(id=b"n" * 16, kind=Kind.BUCKET, debit=groups.debit, ledger=1, timeout_or_version=1)
         wrong = [
@@ -153,7 +155,7 @@ async def test_malformed_bucket_requests_are_rejected_without_being_logged(tmp_p
 
 
 @pytest.mark.long
-async def test_refused_bucket_creation_is_not_stored_and_can_succeed_later(tmp_path: Path) -> None:
+async def test_refused_split_of_an_unknown_account_succeeds_after_the_account_is_created(tmp_path: Path) -> None:
     async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
         nobody = accounts_of(groups.config, HOME, 2)[1]
         refused = [row_of(nobody), row_of(share_id(0, 3)), row_of(groups.debit, ledger=99), row_of(groups.debit, 0)]

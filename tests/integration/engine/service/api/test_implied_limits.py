@@ -12,7 +12,9 @@ SHOP, OLD, NEW, LOAN = map(identity, range(101, 105))
 FIELDS = {"overdraft_limit": uint128(50), "description": "wallet"}
 
 
-async def test_only_new_accounts_get_the_debit_limit_and_the_audit_lists_the_others(tmp_path, monkeypatch):
+async def test_overdraft_limit_is_enforced_by_default_only_on_new_accounts_and_audit_lists_the_rest(
+    tmp_path, monkeypatch
+):
     async with running_node(cluster(tmp_path)) as node:
         await node.make_accounts(SHOP)
         await node.make_accounts(LOAN, flags=[AccountFlag.ACCOUNT_FLAG_CREDITS_MUST_NOT_EXCEED_DEBITS], **FIELDS)
@@ -37,7 +39,7 @@ async def test_only_new_accounts_get_the_debit_limit_and_the_audit_lists_the_oth
         assert (ledger.unenforced_overdrafts, list(ledger.unenforced_overdraft_accounts)) == (1, [OLD])
 
 
-async def test_an_update_whose_overdraft_limits_nothing_is_accepted_with_a_warning(tmp_path, caplog):
+async def test_setting_an_overdraft_limit_on_an_unlimited_account_succeeds_with_a_warning(tmp_path, caplog):
     async with running_node(cluster(tmp_path)) as node:
         await node.make_accounts(SHOP)
         await node.make_accounts(NEW, **FIELDS)

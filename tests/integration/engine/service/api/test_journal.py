@@ -19,7 +19,7 @@ CALL_S = 30.0
 
 
 @pytest.mark.long
-async def test_journal_is_readable_from_any_byte_offset_up_to_a_marked_time(tmp_path: Path) -> None:
+async def test_backup_can_read_the_journal_from_any_byte_offset_up_to_its_sync_point(tmp_path: Path) -> None:
     async with running_node(cluster(tmp_path)) as node:
         await node.make_accounts(identity(1), identity(2))
         for number in range(10, 30):

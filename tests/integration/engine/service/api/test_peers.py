@@ -50,7 +50,7 @@ async def test_reserve_decide_and_commit_rpcs_complete_cross_group_transfers(tmp
 
 
 @pytest.mark.long
-async def test_repeated_step_returns_its_stored_state_without_a_new_log_record(tmp_path: Path) -> None:
+async def test_repeated_two_phase_commit_step_returns_its_stored_state_without_a_new_log_record(tmp_path: Path) -> None:
     async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
         known, new = groups.chain(1), groups.chain(2)
         await groups.reserve(known)
@@ -73,7 +73,7 @@ async def test_repeated_step_returns_its_stored_state_without_a_new_log_record(t
         assert await groups.states(new) == [State.RESERVED, State.NONE]
 
 
-async def test_step_for_a_wrong_cluster_or_plan_is_rejected_without_being_logged(tmp_path: Path) -> None:
+async def test_prepare_with_a_wrong_cluster_id_or_transaction_plan_is_rejected_before_logging(tmp_path: Path) -> None:
     async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
         chain = groups.chain(1)
         order = StepCommand(Step.RESERVE, 0, chain)
@@ -109,7 +109,9 @@ def newer_placement(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.long
 @pytest.mark.usefixtures("newer_placement")
-async def test_step_with_a_stale_epoch_is_rejected_but_current_or_any_is_accepted(tmp_path: Path) -> None:
+async def test_prepare_is_rejected_with_a_stale_group_map_epoch_but_not_a_current_or_wildcard_one(
+    tmp_path: Path,
+) -> None:
     async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
         chain = groups.chain(1)
         fault = await failed(groups.send(0, StepCommand(Step.RESERVE, 0, chain), epoch=6))

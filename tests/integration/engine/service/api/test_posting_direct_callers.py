@@ -83,7 +83,7 @@ async def test_single_posts_go_directly_to_the_leader_of_a_one_group_cluster(
 
 
 @pytest.mark.long
-async def test_a_leader_of_some_accounts_disconnects_a_client_without_its_group_and_placement(tmp_path: Path) -> None:
+async def test_group_leader_disconnects_a_direct_client_that_lacks_the_current_group_map(tmp_path: Path) -> None:
     config = with_port(two_groups(tmp_path))
     async with running(config), asyncio.timeout(WAIT_S_MAX):
         for number in (CLIENT_GREETING_GROUP, leader_greeting_number(1, 1), leader_greeting_number(0, 2)):

@@ -92,7 +92,7 @@ async def leader(tmp_path, monkeypatch):
         yield leader
 
 
-async def test_parts_share_one_record_per_kind_and_one_sync_and_keep_their_callers(leader):
+async def test_multiplexed_requests_share_log_records_and_one_fsync_but_keep_their_caller_names(leader):
     open_post, *new_posts = (leader.build_crossing() for _ in range(4))
     await leader.groups.reserve(open_post)
     texts = encode_texts([(reference_of("order 1"), encode_reference_text("order 1"))])
@@ -112,7 +112,7 @@ async def test_parts_share_one_record_per_kind_and_one_sync_and_keep_their_calle
     assert len({durable_index for _, durable_index in leader.records}) == 1
 
 
-async def test_an_invalid_or_paused_part_does_not_affect_the_other_parts(leader):
+async def test_invalid_or_paused_sub_request_does_not_affect_the_rest_of_a_multiplexed_request(leader):
     chain, pause = linked(leader.build_local(), leader.build_local()), leader.replica.cross_group_pause
     invalid_parts = [
         (Reason.PLAN_DIFFERS, steps_part(Step.DECIDE, leader.build_crossing())),
@@ -137,7 +137,7 @@ async def test_an_invalid_or_paused_part_does_not_affect_the_other_parts(leader)
         await leader.send((chain[:128], transfers_part(chain)[1]))
 
 
-async def test_a_request_is_repeated_as_a_whole_after_the_log_refuses_it(leader, monkeypatch):
+async def test_multiplexed_request_is_retried_in_full_after_its_log_append_is_refused(leader, monkeypatch):
     propose = leader.replica.log.propose
 
     def refuse_once(*_, **__):
@@ -167,7 +167,7 @@ async def test_only_exact_retries_are_answered_without_a_log_record(leader, monk
         assert leader.records and Outcome.POSTED not in read_results(response)["outcome"]
 
 
-async def test_lookups_describe_originals_and_home_accounts(leader):
+async def test_group_lookup_returns_details_of_referenced_transfers_and_flags_of_its_accounts(leader):
     groups, local, (prepared, released) = leader.groups, leader.build_local(), (leader.build_crossing() for _ in "ab")
     refused = groups.chain(99, credit=accounts_of(groups.config, 0, 3)[2]).rows
     await leader.send(steps_part(Step.RESERVE, prepared, released), transfers_part(local, refused))
@@ -184,7 +184,7 @@ async def test_lookups_describe_originals_and_home_accounts(leader):
     assert np.frombuffer(flags.answers, "<u4").tolist() == [0, LIMITED, UNKNOWN_FLAGS]
 
 
-async def test_oversized_answers_fail_only_their_own_part(leader, monkeypatch):
+async def test_oversized_response_fails_only_its_own_sub_request_of_a_multiplexed_request(leader, monkeypatch):
     monkeypatch.setattr("engine.service.api.step_requests.ANSWERS_BYTES_MAX", 100)
     oversized, posted = await leader.send(
         build_part(peer.PART_KIND_ORIGINALS, payload=bytes(48)), transfers_part(leader.build_local())

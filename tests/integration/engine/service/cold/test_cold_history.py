@@ -111,7 +111,9 @@ async def post_old_transfer(node: Node) -> None:
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("behavior", ["fails", "stalls", "lies", "forgets"])
-async def test_only_requests_for_cold_transfers_fail(site: ColdSite, tmp_path: Path, behavior: Behavior) -> None:
+async def test_cold_storage_outage_fails_only_requests_for_archived_transfers(
+    site: ColdSite, tmp_path: Path, behavior: Behavior
+) -> None:
     async with site.node_with_old_transfer(tmp_path, behavior, read_timeout_ms=500) as node:
         for request in (
             lambda: node.post(OLD),
@@ -142,7 +144,9 @@ async def test_only_requests_for_cold_transfers_fail(site: ColdSite, tmp_path: P
 
 
 @pytest.mark.long
-async def test_a_replica_adds_the_id_checks_that_an_earlier_build_left_out(site: ColdSite, tmp_path: Path) -> None:
+async def test_replica_backfills_id_checksums_for_history_archived_by_an_earlier_build(
+    site: ColdSite, tmp_path: Path
+) -> None:
     async with site.node_with_old_transfer(tmp_path, "works"):
         machine = site.replicas[0].machine
         site.objects.behavior = "fails"
@@ -156,7 +160,9 @@ async def test_a_replica_adds_the_id_checks_that_an_earlier_build_left_out(site:
 
 
 @pytest.mark.long
-async def test_payments_pass_a_retry_and_a_lookup_that_wait_for_cold_storage(site: ColdSite, tmp_path: Path) -> None:
+async def test_new_payments_are_not_blocked_by_requests_waiting_for_cold_storage(
+    site: ColdSite, tmp_path: Path
+) -> None:
     async with site.node_with_old_transfer(tmp_path, "stalls", read_timeout_ms=60_000) as node:
         reads = site.objects.reads
         waiting = asyncio.gather(node.post(OLD), node.posting.GetTransfers(GetTransfersRequest(ids=[OLD.id])))
@@ -169,7 +175,9 @@ async def test_payments_pass_a_retry_and_a_lookup_that_wait_for_cold_storage(sit
 
 
 @pytest.mark.long
-async def test_a_release_waits_for_a_request_that_was_checked_before_the_move(site: ColdSite, tmp_path: Path) -> None:
+async def test_local_copy_of_archived_history_is_kept_until_an_in_flight_retry_is_logged(
+    site: ColdSite, tmp_path: Path
+) -> None:
     site.objects.behavior = "stalls"
     async with running_node(with_cold(cluster(tmp_path))) as node:
         await post_old_transfer(node)
@@ -187,7 +195,7 @@ async def test_a_release_waits_for_a_request_that_was_checked_before_the_move(si
 
 
 @pytest.mark.long
-async def test_a_drop_whose_save_stalls_is_reported_and_completes_later(
+async def test_stalled_deletion_of_archived_local_history_raises_an_alert_and_completes_later(
     site: ColdSite, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     disk_responds, write = threading.Event(), SaveBatch.write
@@ -212,7 +220,9 @@ async def test_a_drop_whose_save_stalls_is_reported_and_completes_later(
         assert (await node.post(OLD))[0].replayed
 
 
-async def test_broken_storage_is_reported_before_any_history_is_due(site: ColdSite, tmp_path: Path) -> None:
+async def test_broken_cold_storage_is_reported_before_any_history_is_old_enough_to_archive(
+    site: ColdSite, tmp_path: Path
+) -> None:
     site.objects.behavior = "fails"
     async with running_node(with_cold(cluster(tmp_path), hot_days=35)):
         storage = site.replicas[0].machine.store.cold_storage
@@ -224,7 +234,7 @@ async def test_broken_storage_is_reported_before_any_history_is_due(site: ColdSi
 
 
 @pytest.mark.long
-async def test_nothing_moves_while_a_backup_of_an_earlier_release_runs(
+async def test_no_history_moves_to_cold_storage_while_an_older_backup_tool_is_running(
     site: ColdSite, tmp_path: Path, monkeypatch
 ) -> None:
     async with running_node(with_cold(cluster(tmp_path))) as node:
@@ -240,7 +250,9 @@ async def test_nothing_moves_while_a_backup_of_an_earlier_release_runs(
 
 
 @pytest.mark.long
-async def test_nothing_moves_while_a_replica_runs_an_earlier_release(site: ColdSite, tmp_path: Path) -> None:
+async def test_no_history_moves_to_cold_storage_while_a_replica_runs_an_older_release(
+    site: ColdSite, tmp_path: Path
+) -> None:
     async with running_node(with_cold(cluster(tmp_path))) as node:
         log, storage = site.replicas[0].log, site.replicas[0].machine.store.cold_storage
         read_status, old_peer = log.status, ReplicaStatus("b", Role.FOLLOWER, 0, 0)
@@ -253,7 +265,9 @@ async def test_nothing_moves_while_a_replica_runs_an_earlier_release(site: ColdS
 
 
 @pytest.mark.long
-async def test_nothing_moves_to_a_location_without_the_earlier_history(site: ColdSite, tmp_path: Path) -> None:
+async def test_archiving_pauses_if_cold_storage_is_missing_previously_archived_history(
+    site: ColdSite, tmp_path: Path
+) -> None:
     async with running_node(with_cold(cluster(tmp_path))) as node:
         await post_old_transfer(node)
         await site.until_dropped()
@@ -281,7 +295,9 @@ async def undropped_history(site, tmp_path, monkeypatch):
 @pytest.mark.usefixtures("undropped_history")
 @pytest.mark.parametrize("has_section", [False, True])
 @pytest.mark.parametrize("compression_level", [chunks.COMPRESSION_LEVEL, -50])
-async def test_a_leader_thaws_from_its_own_journal(site, tmp_path, monkeypatch, has_section, compression_level):
+async def test_leader_rehydrates_archived_history_from_its_local_journal_copy(
+    site, tmp_path, monkeypatch, has_section, compression_level
+):
     monkeypatch.setattr(chunks, "COMPRESSION_LEVEL", compression_level)
     async with running_node(with_cold(cluster(tmp_path)) if has_section else cluster(tmp_path)) as node:
         assert (await node.post(OLD))[0].replayed
@@ -294,7 +310,9 @@ async def test_a_leader_thaws_from_its_own_journal(site, tmp_path, monkeypatch, 
 
 
 @pytest.mark.usefixtures("undropped_history")
-async def test_a_leader_without_the_section_releases_thawed_chunks_at_their_limit(site, tmp_path, monkeypatch):
+async def test_leader_without_cold_storage_config_evicts_rehydrated_history_at_the_size_limit(
+    site, tmp_path, monkeypatch
+):
     monkeypatch.setattr(thawing, "THAWED_BYTES_MAX", 1)
     async with running_node(cluster(tmp_path)) as node, AsyncClient(node.address) as client:
         await site.replicas[0].batcher.log_cold_change(ThawPiece(bytes(32), 0, b"another chunk"))
@@ -303,7 +321,7 @@ async def test_a_leader_without_the_section_releases_thawed_chunks_at_their_limi
 
 @pytest.mark.long
 @pytest.mark.usefixtures("undropped_history")
-async def test_a_leader_without_the_section_logs_no_request_whose_chunk_it_cannot_thaw(tmp_path, monkeypatch):
+async def test_leader_without_cold_storage_config_rejects_a_request_it_cannot_load_history_for(tmp_path, monkeypatch):
     monkeypatch.setattr(chunks, "COMPRESSION_LEVEL", -50)
     monkeypatch.setattr(moves, "PIECE_BYTES", 16)
     async with running_node(cluster(tmp_path)) as node:
@@ -315,7 +333,9 @@ async def test_a_leader_without_the_section_logs_no_request_whose_chunk_it_canno
 
 
 @pytest.mark.long
-async def test_young_history_moves_only_beyond_the_row_limit(site: ColdSite, tmp_path: Path) -> None:
+async def test_recent_history_moves_to_cold_storage_only_beyond_the_local_row_limit(
+    site: ColdSite, tmp_path: Path
+) -> None:
     async with running_node(with_cold(cluster(tmp_path), hot_days=1, hot_rows_max=2)) as node:
         await post_old_transfer(node)
         catalog = site.replicas[0].machine.store.cold
@@ -324,7 +344,9 @@ async def test_young_history_moves_only_beyond_the_row_limit(site: ColdSite, tmp
 
 
 @pytest.mark.long
-async def test_two_groups_respond_the_same_after_their_history_has_moved(site: ColdSite, tmp_path: Path) -> None:
+async def test_two_group_cluster_gives_the_same_responses_after_history_moves_to_cold_storage(
+    site: ColdSite, tmp_path: Path
+) -> None:
     async def read_all(client: AsyncClient) -> list[Any]:
         return [
             [*await client.transfers([payment.id for payment in payments])],
@@ -359,7 +381,7 @@ async def test_two_groups_respond_the_same_after_their_history_has_moved(site: C
         assert await site_cluster.balance(payer) == -101
 
 
-async def test_damage_is_reported_without_a_request_until_it_is_repaired(
+async def test_background_scrub_reports_cold_storage_corruption_until_it_is_repaired(
     site: ColdSite, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(mover, "SCRUB_INTERVAL_S", 0.02)
@@ -377,7 +399,9 @@ async def test_damage_is_reported_without_a_request_until_it_is_repaired(
         await until(lambda: storage is not None and not (storage.problems or storage.damaged_chunks), "the alerts end")
 
 
-async def test_read_models_move_after_a_read_back_and_are_rebuilt_after_damage(site: ColdSite, tmp_path: Path) -> None:
+async def test_read_models_move_to_cold_storage_after_verification_and_are_rebuilt_if_corrupted(
+    site: ColdSite, tmp_path: Path
+) -> None:
     def list_view_objects() -> list[str]:
         return [name for name in site.objects.objects if "/views/" in name]
 
@@ -405,7 +429,7 @@ async def test_read_models_move_after_a_read_back_and_are_rebuilt_after_damage(s
 
 
 @pytest.mark.long
-async def test_only_single_posts_with_new_ids_take_the_short_path(site: ColdSite, tmp_path: Path) -> None:
+async def test_only_plain_transfers_with_new_ids_skip_the_cold_storage_lookup(site: ColdSite, tmp_path: Path) -> None:
     def may_need_thaw(number: int, kind: Kind = Kind.POST) -> bool:
         row = np.zeros(1, RECORD_DTYPE)
         row["id"], row["kind"], row["followed"] = identity(number), kind, OLD.id if kind != Kind.POST else bytes(16)
@@ -428,7 +452,9 @@ async def test_only_single_posts_with_new_ids_take_the_short_path(site: ColdSite
         assert may_need_thaw(10) and may_need_thaw(21) and may_need_thaw(12, Kind.REVERSE)
 
 
-async def test_a_cold_overdue_reservation_does_not_delay_a_hot_one(site: ColdSite, tmp_path: Path) -> None:
+async def test_overdue_reservation_in_unreachable_cold_storage_does_not_delay_other_expiries(
+    site: ColdSite, tmp_path: Path
+) -> None:
     config, reserve, offset_ns = two_groups(tmp_path), TransferKind.TRANSFER_KIND_RESERVE, [0]
 
     def count_open() -> int:
@@ -458,7 +484,9 @@ async def test_a_cold_overdue_reservation_does_not_delay_a_hot_one(site: ColdSit
         await until(lambda: not count_open(), "the cold reservation expires")
 
 
-async def test_an_unreadable_transfer_is_not_reported_as_unknown(site: ColdSite, tmp_path: Path) -> None:
+async def test_transfer_in_unreachable_cold_storage_is_reported_as_unavailable_not_missing(
+    site: ColdSite, tmp_path: Path
+) -> None:
     config = two_groups(tmp_path)
     async with running(with_cold(config)) as site_cluster:
         payer, payee = site_cluster.accounts(1, 2)
@@ -477,7 +505,7 @@ async def test_an_unreadable_transfer_is_not_reported_as_unknown(site: ColdSite,
 
 
 @pytest.mark.long
-async def test_balances_of_several_groups_need_no_cold_row(site: ColdSite, tmp_path: Path) -> None:
+async def test_cross_group_balance_read_does_not_need_cold_storage(site: ColdSite, tmp_path: Path) -> None:
     config = with_cold(two_groups(tmp_path))
     async with running(config) as site_cluster:
         payer, near, far, other = accounts = [*site_cluster.accounts(0, 2), *site_cluster.accounts(1, 2)]

@@ -85,7 +85,7 @@ async def some_days(
 
 
 @pytest.mark.long
-async def test_sums_match_the_entries_and_are_unchanged_by_later_transfers(tmp_path: Path) -> None:
+async def test_time_weighted_balance_sums_match_the_entries_and_ignore_later_transfers(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
     async with running(config) as cluster:
         accounts, others = [*cluster.accounts(0, 4)[:3], *cluster.accounts(1, 3)], [cluster.accounts(0, 4)[3]]

@@ -111,7 +111,9 @@ async def test_refusal_known_to_the_coordinator_is_checked_once_and_not_resent(
         assert {asked[one.transaction_id] for one in known} == {1}
 
 
-async def test_refusal_is_not_forwarded_if_only_the_coordinator_has_the_original(tmp_path: Path) -> None:
+async def test_participant_refusal_is_not_forwarded_if_only_the_coordinator_has_the_referenced_id(
+    tmp_path: Path,
+) -> None:
     async with running(tmp_path, courier_grace_ms=1) as groups:
         await be_poor(groups)
         payer, payee = accounts_of(groups.config, 1, 2)
@@ -126,7 +128,7 @@ async def test_refusal_is_not_forwarded_if_only_the_coordinator_has_the_original
         assert await groups.are(follower, State.REFUSED, State.NONE)
 
 
-def test_full_refusal_buffer_keeps_the_newest_and_ignores_stale_removals() -> None:
+def test_full_buffer_of_undelivered_refusals_keeps_the_newest_and_ignores_stale_removals() -> None:
     kept, rows = unreported_refusals.UnreportedRefusals(), np.zeros((unreported_refusals.REFUSALS_MAX, 16), np.uint64)
     rows[:, TIMESTAMP], rows[:, LAST_WORD] = 1, Step.RESERVE << 61 | Outcome.INSUFFICIENT_FUNDS << 32
     kept.record_rows(rows, 0)

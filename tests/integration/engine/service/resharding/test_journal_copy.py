@@ -150,7 +150,7 @@ def test_copier_keeps_valid_blocks_that_precede_a_damaged_block() -> None:
 
 
 @pytest.mark.parametrize(("arriving", "share"), [(0, 0.1), (40, 0.1), (120, 0.4), (800, 1.0)])
-def test_copier_raises_its_duty_cycle_enough_to_catch_up(arriving: int, share: float) -> None:
+def test_resharding_journal_copy_reduces_its_throttling_enough_to_catch_up(arriving: int, share: float) -> None:
     """It copies 1,000 records a second, and so many come."""
     replica: Any = None
     copy, copied, saved, taken = JournalCopier(replica, replica, replica), 0, 20_000, 0.0
@@ -162,7 +162,7 @@ def test_copier_raises_its_duty_cycle_enough_to_catch_up(arriving: int, share: f
 
 
 @pytest.mark.parametrize(("rows", "share"), [(1, 0.1), (8000, 1.0)])
-async def test_small_incoming_records_do_not_raise_the_duty_cycle_of_a_bulk_copy(
+async def test_small_new_records_do_not_reduce_the_throttling_of_a_resharding_journal_copy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rows: int, share: float
 ) -> None:
     """While three records of 8,000 rows are copied, twenty of so many come."""

@@ -54,7 +54,9 @@ def splitting(tmp_path: Path, splits: int | None) -> ClusterConfig:
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("began_as_copy", [True, False])
-async def test_node_refuses_a_splits_setting_that_contradicts_its_data(tmp_path: Path, began_as_copy: bool) -> None:
+async def test_node_refuses_to_start_if_its_configured_resharding_source_contradicts_its_data(
+    tmp_path: Path, began_as_copy: bool
+) -> None:
     config = splitting(tmp_path, None if began_as_copy else 0)
     place = ReplicaIdentity(config, 1, config.groups[1].replicas[0])
     with open_folder(Path(place.replica.folder), FolderIdentity(config.cluster_id, 1, "a")) as folder:

@@ -24,7 +24,7 @@ REUSED = 77
 
 
 @pytest.mark.long
-async def test_an_id_from_before_a_restart_is_found_without_looking_up_other_ids(
+async def test_reuse_of_a_transfer_id_from_before_a_restart_is_found_without_looking_up_other_ids(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     looked_up, find_ids = list[bytes](), RpcGroupLookup.find_ids
@@ -48,7 +48,7 @@ async def test_an_id_from_before_a_restart_is_found_without_looking_up_other_ids
     assert set(looked_up) == {identity(REUSED)}
 
 
-async def test_a_follower_copies_and_saves_the_store_of_its_leader(
+async def test_follower_copies_and_persists_its_leaders_transfer_id_fingerprints(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(announcer, "ANNOUNCE_INTERVAL_S", 0.05)
@@ -81,7 +81,7 @@ async def test_a_follower_copies_and_saves_the_store_of_its_leader(
             )
 
 
-async def test_a_disk_error_fails_the_announcement_but_not_the_replica(tmp_path: Path) -> None:
+async def test_disk_error_while_storing_id_fingerprints_fails_the_request_but_not_the_replica(tmp_path: Path) -> None:
     async def fetch(_: ReadFingerprintsRequest) -> ReadFingerprintsResponse:
         raise AssertionError("a leader copies nothing")
 

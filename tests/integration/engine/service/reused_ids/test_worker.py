@@ -278,7 +278,7 @@ async def test_id_counts_as_reused_only_if_both_transfers_posted_and_still_stand
     assert numbers(findings) == [1, 6]
 
 
-async def test_scan_skips_an_unavailable_group_and_later_resumes_from_its_cursor() -> None:
+async def test_duplicate_id_scan_skips_an_unavailable_group_and_later_resumes_from_its_cursor() -> None:
     told, findings = Told([stored(number, 0) for number in range(5)], [], [stored(4, 2)]), ReusedIdFindings()
     told.silent = {1}
     await compare_all(working(told, findings))
@@ -294,7 +294,7 @@ async def test_scan_skips_an_unavailable_group_and_later_resumes_from_its_cursor
     assert [ids for group, ids in told.asked if group == 2] == []
 
 
-async def test_new_leader_resumes_the_scan_from_the_previous_leaders_cursor() -> None:
+async def test_new_leader_resumes_the_duplicate_id_scan_from_the_previous_leaders_cursor() -> None:
     told, led = Told([stored(number, 0) for number in range(4)], [stored(1, 1), stored(5, 1)]), ReusedIdFindings()
     await compare_all(working(told, led))
     told.leader, follows = led.report, ReusedIdFindings()
@@ -333,7 +333,7 @@ async def test_reused_id_scan_continues_when_the_disk_is_full(monkeypatch: pytes
     assert numbers(findings) == [1]
 
 
-def test_hanging_group_does_not_delay_the_scan_of_other_groups() -> None:
+def test_hung_group_does_not_delay_the_duplicate_id_scan_of_other_groups() -> None:
     async def story() -> None:
         told, findings = Told([stored(number, 0) for number in range(9)], [], [stored(8, 2)]), ReusedIdFindings()
         find_ids, tries = told.find_ids, list[int]()

@@ -121,7 +121,7 @@ def test_subscription_starts_during_a_group_outage_and_resumes_there_later() -> 
     assert resolve_placeholder(there[0], said) == there[0]
 
 
-def test_subscription_is_deleted_from_the_first_group_last() -> None:
+def test_deleting_a_subscription_removes_its_cursor_from_group_zero_after_all_other_groups() -> None:
     """Whoever follows learns it there, and then keeps all places anew: none of these may be forgotten after that."""
     asked = list[int]()
 

@@ -94,7 +94,7 @@ async def test_events_include_the_identity_of_the_caller(node: Node) -> None:
 
 
 @pytest.mark.long
-async def test_default_subscription_gets_only_new_events_and_idle_progress_marks(node: Node) -> None:
+async def test_default_subscription_gets_only_new_events_and_heartbeats_while_idle(node: Node) -> None:
     told = Told(node)
     begun = await told.one()
     assert (begun.packed, begun.next[0].position) == (b"", 4)
@@ -138,7 +138,7 @@ async def test_replica_without_leader_contact_refuses_new_subscriptions(
     assert not told.answers, "who was told something would come back at once, again and again"
 
 
-async def test_progress_mark_is_sent_immediately_at_the_end_of_history(
+async def test_event_stream_sends_a_heartbeat_as_soon_as_the_subscriber_has_caught_up(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(publisher, "PROGRESS_MARK_INTERVAL_S", 3600.0)

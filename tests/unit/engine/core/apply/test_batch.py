@@ -95,7 +95,7 @@ def test_partial_commit_releases_the_remaining_amount() -> None:
     assert story.tell(follow(story, Kind.COMMIT, hold, 1)) == [Outcome.RESERVATION_ALREADY_COMMITTED]
 
 
-def test_keep_rest_allows_commits_until_nothing_is_left() -> None:
+def test_multi_capture_flag_allows_partial_captures_until_the_reservation_is_exhausted() -> None:
     story = Story()
     hold, alice, _ = reserved(story, 40)
     keep = [follow(story, Kind.COMMIT, hold, amount, Flag.KEEP_REST) for amount in (10, 31, 30, 1)]
@@ -130,7 +130,7 @@ def test_frozen_account_allows_release_but_refuses_commit() -> None:
     assert story.tell(follow(story, Kind.RELEASE, hold)) == [POSTED]
 
 
-def test_reservation_expires_at_its_deadline_before_transfers_of_that_record() -> None:
+def test_reservation_expires_at_its_deadline_before_transfers_in_the_same_log_record_apply() -> None:
     story = Story()
     hold, alice, _ = reserved(story, 40, timeout_or_version=2)
     deadline = story.model.history[hold.id].timestamp + 2 * SECOND

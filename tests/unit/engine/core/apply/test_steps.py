@@ -31,7 +31,7 @@ def test_outgoing_transfer_reserves_then_commits_through_the_transit_account() -
     assert story.transit() == (0, 7, 0, 0)
 
 
-def test_incoming_transfer_posts_with_a_single_decide_step() -> None:
+def test_incoming_cross_group_transfer_posts_on_the_coordinator_without_a_prepare_phase() -> None:
     story = FarStory()
     chain = story.incoming(7)
     assert story.states(StepCommand(Step.DECIDE, OURS, chain, (7,))) == [State.POSTED]
@@ -49,7 +49,7 @@ def test_underfunded_prepare_is_refused_and_cannot_be_committed() -> None:
     assert story.balances(ALICE) == (0, 10, 0, 0)
 
 
-def test_tombstone_blocks_a_late_decide_step() -> None:
+def test_abort_tombstone_blocks_a_late_commit_decision() -> None:
     story = FarStory()
     chain = story.incoming(7)
     abort = StepCommand(Step.ABORT, OURS, chain, reason=Outcome.CHAIN_ABORTED)
@@ -59,7 +59,7 @@ def test_tombstone_blocks_a_late_decide_step() -> None:
     assert story.balances(BOB) == (0, 0, 0, 0)
 
 
-def test_repeated_and_late_steps_change_nothing() -> None:
+def test_duplicate_and_late_two_phase_commit_messages_change_no_balance() -> None:
     story = FarStory()
     chain = story.out(7)
     reserve, commit = StepCommand(Step.RESERVE, OURS, chain), StepCommand(Step.COMMIT, OURS, chain, (7,))
@@ -95,7 +95,7 @@ def test_prepare_and_release_in_one_record_leave_nothing_reserved() -> None:
     assert story.transit() == (0, 0, 0, 0)
 
 
-def test_step_with_a_different_plan_is_ignored() -> None:
+def test_two_phase_commit_message_with_a_mismatched_transaction_plan_is_ignored() -> None:
     story = FarStory()
     chain = story.out(7)
     other = build_transaction(chain.rows, TransactionPlan(chain.plan.sides, 3))
@@ -143,7 +143,7 @@ def test_only_the_coordinator_expires_a_cross_group_reservation() -> None:
     assert story.balances(ALICE) == (0, 10, 8, 0)
 
 
-def test_dependent_transfer_with_the_wrong_plan_returns_the_original_position() -> None:
+def test_misrouted_transfer_on_a_reservation_returns_the_reservations_journal_position() -> None:
     story = FarStory()
     hold = story.out(8, Kind.RESERVE)
     story.run(StepCommand(Step.RESERVE, OURS, hold), StepCommand(Step.HOLD, OURS, hold, (8,)))
@@ -203,7 +203,7 @@ def applied_alone() -> tuple[LedgerState, StepBatchResult]:
     return ledger_state, applied
 
 
-def test_replay_of_a_corrupt_step_block_stops_the_engine() -> None:
+def test_replaying_a_corrupt_cross_group_journal_block_stops_the_engine() -> None:
     _, applied = applied_alone()
     fresh = LedgerState(OURS)
     apply_settings(fresh, settings(), SECOND)
@@ -214,6 +214,6 @@ def test_replay_of_a_corrupt_step_block_stops_the_engine() -> None:
             replay_steps(fresh, rows, extra, BEGIN)
 
 
-def test_journal_rows_record_the_step_that_stored_them() -> None:
+def test_journal_row_records_the_two_phase_commit_step_that_wrote_it() -> None:
     _, applied = applied_alone()
     assert (as_words(applied.rows.tobytes())[:, 15] >> np.uint64(61)).tolist() == [Step.RESERVE]

@@ -89,7 +89,7 @@ def hear(story: Story, order: StepCommand) -> TransactionState:
         (FULL, FULL, AMOUNT_ALL, BOTH, FULL),
     ],
 )
-def test_a_balancing_transfer_moves_the_smaller_amount(
+def test_balancing_transfer_moves_the_lesser_of_the_requested_and_available_amounts(
     place: type[Within | Between], payer: int, card: int, amount: int, flags: int, moved: int
 ) -> None:
     assert place(payer, card).moved(amount, flags) == (POSTED, moved)

@@ -54,7 +54,7 @@ class Full(FarStory):
         return transit.balance
 
 
-def test_transit_counters_wrap_around_under_two_way_traffic() -> None:
+def test_inter_group_clearing_account_counters_wrap_around_under_two_way_traffic() -> None:
     story = Full()
     for amount in (MOST, MOST, 5, MOST, 7):
         story.send(amount)
@@ -65,7 +65,7 @@ def test_transit_counters_wrap_around_under_two_way_traffic() -> None:
     assert story.check() == 5
 
 
-def test_transit_counters_wrap_around_under_one_way_traffic() -> None:
+def test_inter_group_clearing_account_counters_wrap_around_under_one_way_traffic() -> None:
     story = Full()
     for _ in range(5):
         story.send(MOST)
@@ -75,7 +75,7 @@ def test_transit_counters_wrap_around_under_one_way_traffic() -> None:
     assert story.check() == to_signed(5 * MOST - 3)
 
 
-def test_client_accounts_are_still_refused_on_overflow() -> None:
+def test_cross_group_transfer_that_overflows_a_customer_account_is_refused() -> None:
     story = Full()
     payer = story.fresh()
     paid = story.chain(story.event(Kind.POST, payer, STRANGER, MOST), sides=((OURS, FAR),))
@@ -105,7 +105,7 @@ def test_prepared_amounts_of_any_size_reconcile_with_the_transit_account(amounts
     assert story.check(words[2]) == to_signed(sum(amounts))
 
 
-def test_rules_version_1_still_refuses_transit_account_overflow() -> None:
+def test_log_records_of_format_1_still_refuse_an_inter_group_clearing_account_overflow() -> None:
     story = Full()
     story.send(MOST)
     chain = story.leaving(1)
@@ -116,7 +116,7 @@ def test_rules_version_1_still_refuses_transit_account_overflow() -> None:
     assert (answer.logged.state, answer.logged.reason) == (State.REFUSED, Outcome.CREDIT_ACCOUNT_OVERFLOW)
 
 
-def test_bucket_can_be_funded_and_drained_repeatedly_without_overflow() -> None:
+def test_split_account_can_be_rebalanced_back_and_forth_without_counter_overflow() -> None:
     story = Buckets(0)
     account = story.new_account()
     story.create(account)

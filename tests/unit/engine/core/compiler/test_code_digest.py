@@ -41,11 +41,11 @@ BUILDERS = {
 
 
 @pytest.mark.parametrize("kind", BUILDERS)
-def test_the_digest_depends_on_the_value_of_an_import(kind):
+def test_jit_cache_key_changes_with_the_value_of_an_imported_constant(kind):
     first, same, changed = (compute_code_digest(build_function(BUILDERS[kind](number))) for number in (1, 1, 2))
     assert first == same != changed
 
 
-def test_the_digest_depends_on_the_field_order_of_an_argument():
+def test_jit_cache_key_changes_with_the_field_order_of_a_named_tuple_argument():
     signatures = [(types.NamedTuple([U64_TYPE] * 2, namedtuple("Pair", fields)),) for fields in ("a b", "b a")]
     assert len({compute_code_digest(read_imported, signature) for signature in signatures}) == 2

@@ -7,6 +7,6 @@ from engine.core.compiler.direct_calls import skip_type_checks
 from engine.storage.ids.entries import convert_to_committed_keys
 
 
-def test_an_array_of_the_wrong_layout_is_rejected():
+def test_jit_function_rejects_a_non_contiguous_array_in_the_test_process():
     with pytest.raises(TypeError, match="No matching definition"):
         skip_type_checks(convert_to_committed_keys)(np.zeros(8, np.uint64)[::2])

@@ -32,7 +32,7 @@ def divide(numbers: Any, other: Any) -> Any:
     return 0
 
 
-def test_code_that_computes_with_floats_is_rejected_every_time(tmp_path: Path) -> None:
+def test_jit_compiler_rejects_floating_point_code_on_every_attempt(tmp_path: Path) -> None:
     for _ in range(2):
         with pytest.raises(TypeError, match="computes with floats"):
             make_entry_decorator(tmp_path)((U64_TYPE, I64_NUMBER))(divide)
@@ -64,7 +64,7 @@ def test_compiled_helpers_mutate_arrays_passed_by_address(tmp_path: Path) -> Non
         compiled(Pair(np.ones(2, np.uint8), pair.rows))
 
 
-def test_everything_is_compiled_for_one_signature_when_the_kernel_is_imported() -> None:
+def test_jit_entry_points_are_compiled_at_import_and_never_recompiled() -> None:
     warm_up()
     for function in ENTRIES:
         dispatcher: Any = function
@@ -135,7 +135,7 @@ def test_a_cached_entry_point_runs_without_the_bitcode_of_its_functions(tmp_path
 
 
 @needs_custom_pipeline
-def test_compiled_code_cannot_call_an_entry_point(tmp_path):
+def test_jit_compiler_rejects_a_call_from_compiled_code_to_a_python_facing_entry_point(tmp_path):
     compile_entry = make_entry_decorator(tmp_path)((U64_TYPE, I64_NUMBER))
     callee = compile_entry(add)
     with pytest.raises(TypeError, match="calls the entry point add: move the shared code into a @helper"):

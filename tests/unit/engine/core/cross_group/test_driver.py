@@ -48,7 +48,7 @@ def test_a_chain_that_spends_in_one_group_prepares_all_participants_at_once() ->
     assert steps(chain, {}) == [(Step.RESERVE, A), (Step.RESERVE, C)]
 
 
-def test_a_chain_in_one_group_is_decided_at_once() -> None:
+def test_linked_transfers_within_one_group_are_decided_without_a_prepare_phase() -> None:
     assert next_steps(LOCAL, {}) == (StepCommand(Step.DECIDE, B, LOCAL),)
 
 
@@ -71,7 +71,7 @@ def test_decided_amount_is_committed_in_the_prepared_group() -> None:
     assert next_steps(PLAIN, states) == (StepCommand(Step.COMMIT, A, PLAIN, (20,)),)
 
 
-def test_decided_reservation_sends_a_hold_step_to_the_participant() -> None:
+def test_participant_is_told_to_keep_funds_reserved_after_the_coordinator_accepts_a_hold() -> None:
     assert steps(HOLD, {A: logged(State.RESERVED, HOLD), B: logged(State.HELD, HOLD)}) == [(Step.HOLD, A)]
 
 
@@ -95,7 +95,7 @@ def test_router_queries_the_coordinator_if_a_participant_already_committed() -> 
     assert steps(PLAIN, {A: logged(State.COMMITTED)}) == [(Step.ASK, B)]
 
 
-def test_an_abandoned_plan_is_aborted_in_case_the_coordinator_has_lost_its_refusal() -> None:
+def test_transaction_rolled_back_by_a_participant_is_also_aborted_on_the_coordinator() -> None:
     abort = StepCommand(Step.ABORT, B, WIDE, reason=Outcome.CHAIN_ABORTED)
     assert next_steps(WIDE, {A: logged(State.RELEASED, WIDE), C: logged(State.RESERVED, WIDE)}) == (abort,)
     tombstone = TransactionState(WIDE, State.TOMBSTONE, reason=Outcome.INSUFFICIENT_FUNDS, leg=1)
@@ -105,7 +105,7 @@ def test_an_abandoned_plan_is_aborted_in_case_the_coordinator_has_lost_its_refus
 # ---- deadlines ----
 
 
-def test_only_a_prepared_group_recovery_worker_aborts_an_overdue_chain() -> None:
+def test_only_recovery_on_a_prepared_group_aborts_a_timed_out_cross_group_transaction() -> None:
     states = {A: logged(State.RESERVED, WIDE)}
     assert steps(WIDE, states, DriverContext(A, is_overdue=True)) == [(Step.ABORT, B)]
     assert steps(WIDE, states, DriverContext(A)) == [(Step.RESERVE, C)]
@@ -114,7 +114,7 @@ def test_only_a_prepared_group_recovery_worker_aborts_an_overdue_chain() -> None
     assert steps(WIDE, {A: logged(State.RESERVED, WIDE)}, DriverContext(C, is_overdue=True)) == [(Step.RESERVE, C)]
 
 
-def test_a_recovery_worker_aborts_with_the_refusal_that_a_group_has_proven() -> None:
+def test_recovery_aborts_an_underfunded_transaction_with_the_proven_refusal_reason_and_leg() -> None:
     context = DriverContext(A, is_underfunded=True, abort_reason=AbortReason(Outcome.CREDIT_LIMIT_EXCEEDED, 1))
     (command,) = next_steps(WIDE, {A: logged(State.RESERVED, WIDE)}, context)
     assert (command.step, command.reason, command.leg) == (Step.ABORT, Outcome.CREDIT_LIMIT_EXCEEDED, 1)
@@ -141,12 +141,12 @@ OTHER_PLAN = laid_out(row(), sides=((C, B),))
 OTHER_BODY = laid_out(row(amount=31), sides=((A, B),))
 
 
-def test_driver_follows_the_logged_plan_instead_of_its_own() -> None:
+def test_retry_commits_on_the_groups_the_coordinator_logged_instead_of_its_own_routing() -> None:
     orders = next_steps(OTHER_PLAN, {B: logged(State.POSTED)})
     assert [(order.step, order.group, order.transaction) for order in orders] == [(Step.COMMIT, A, PLAIN)]
 
 
-def test_prepare_under_a_plan_the_coordinator_did_not_log_is_released() -> None:
+def test_prepare_made_under_a_routing_that_the_coordinator_did_not_log_is_rolled_back() -> None:
     states = {B: logged(State.POSTED), C: logged(State.RESERVED, OTHER_PLAN), A: logged(State.COMMITTED)}
     orders = next_steps(OTHER_PLAN, states)
     assert [(order.step, order.group, order.transaction) for order in orders] == [(Step.RELEASE, C, OTHER_PLAN)]
@@ -212,7 +212,7 @@ def test_reservation_is_reported_only_after_every_group_holds_it() -> None:
     assert reportable_decision(HOLD, {A: held, B: held}) == held
 
 
-def test_outcome_of_the_same_transfer_under_another_plan_is_reported() -> None:
+def test_retry_routed_to_other_groups_reports_the_outcome_of_the_original_attempt() -> None:
     told = reportable_decision(OTHER_PLAN, {A: logged(State.COMMITTED), B: logged(State.POSTED)})
     assert told is not None
     assert leg_outcomes(OTHER_PLAN, told) == (Outcome.POSTED,)
@@ -225,7 +225,7 @@ def test_id_conflict_is_reported_only_from_the_coordinator_record() -> None:
     assert leg_outcomes(OTHER_BODY, told) == (Outcome.ID_REUSED_WITH_DIFFERENT_AMOUNT,)
 
 
-def test_own_logged_refusal_is_reported_if_the_conflicting_chain_lost_the_id() -> None:
+def test_transfer_reports_its_own_stored_refusal_if_a_rival_chain_failed_on_the_id_conflict() -> None:
     single = laid_out(row("t.1", kind=Kind.RELEASE, followed="t"), sides=((A, B),))
     chain = laid_out(row("t"), row("t.1", kind=Kind.RELEASE, followed="t"), sides=((A, B), (A, B)))
     conflict = refused(chain, State.TOMBSTONE, Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN, leg=1)
@@ -261,7 +261,7 @@ TURNED = laid_out(row(), sides=((A, B),), decider=A)
 """The body of `PLAIN`, which A decides."""
 
 
-def test_deadlocked_plans_of_one_transfer_report_the_logged_refusal() -> None:
+def test_two_conflicting_routings_of_one_transfer_both_report_the_stored_refusal() -> None:
     states = {A: logged(State.RELEASED), B: refused(TURNED, reason=Outcome.FOLLOWED_MISSING)}
     for own in (PLAIN, TURNED):
         told = reportable_decision(own, states)
@@ -275,7 +275,7 @@ def test_lowest_group_refusal_is_reported_if_several_are_logged() -> None:
     assert [reportable_decision(own, states) for own in (PLAIN, TURNED)] == [states[A]] * 2
 
 
-def test_deadlocked_plans_without_a_refusal_are_released_and_aborted() -> None:
+def test_two_deadlocked_routings_of_one_transfer_are_rolled_back_and_reported_as_aborted() -> None:
     states = {A: logged(State.RESERVED), B: logged(State.RESERVED, TURNED)}
     assert steps(PLAIN, states) == [(Step.RELEASE, A), (Step.RELEASE, B)]
     for own in (PLAIN, TURNED):
@@ -284,7 +284,7 @@ def test_deadlocked_plans_without_a_refusal_are_released_and_aborted() -> None:
         assert leg_outcomes(own, told) == (Outcome.CHAIN_ABORTED,)
 
 
-def test_posted_plan_wins_over_an_original_missing_refusal_of_another_plan() -> None:
+def test_posted_attempt_wins_over_a_not_found_refusal_of_a_differently_routed_attempt() -> None:
     missed = refused(TURNED, State.TOMBSTONE, Outcome.FOLLOWED_MISSING)
     states = {A: missed, B: logged(State.POSTED, LOCAL)}
     assert [reportable_decision(own, states) for own in (TURNED, LOCAL)] == [states[B]] * 2
@@ -295,7 +295,7 @@ def test_no_outcome_is_reported_while_a_coordinator_can_still_decide() -> None:
     assert reportable_decision(TURNED, {B: refused(TURNED)}) is None
 
 
-def test_plan_blocked_by_a_refused_plan_is_refused_for_the_same_reason() -> None:
+def test_rerouted_retry_blocked_by_a_refused_attempt_is_refused_for_the_same_reason() -> None:
     """What it follows was found late, and names a third group as its coordinator."""
     own = laid_out(row(), sides=((A, B),), decider=C)
     states = {A: refused(PLAIN, reason=Outcome.FOLLOWED_MISSING), B: logged(State.RESERVED, own)}
@@ -324,7 +324,7 @@ def test_decided_chain_is_committed_after_resharding_changes_its_plan() -> None:
     assert next_steps(WIDE, states) == (StepCommand(Step.RELEASE, C, WIDE),)
 
 
-def test_plan_remapped_by_only_one_group_is_not_reported_as_aborted() -> None:
+def test_transaction_is_not_reported_aborted_while_only_one_group_has_applied_a_resharding() -> None:
     own, reread = (laid_out(row("t"), row("t.1"), sides=((B, home), (A, B))) for home in (A, MOVED))
     assert reportable_decision(own, {A: logged(State.COMMITTED, reread), B: logged(State.POSTED, own)}) is None
     both = dict.fromkeys((A, MOVED), logged(State.COMMITTED, reread)) | {B: logged(State.POSTED, reread)}

@@ -75,20 +75,20 @@ def test_chain_without_dependent_transfers_prepares_all_groups_in_parallel() -> 
     assert one.first_participants == one.participants
 
 
-def test_credited_groups_cover_post_credit_sides_and_reversal_debit_sides() -> None:
+def test_groups_receiving_funds_are_the_credit_side_of_posts_and_debit_side_of_reversals() -> None:
     legs = (row("a"), row("b", kind=Kind.RESERVE), row("c", kind=Kind.REVERSE, followed="x"))
     one = laid_out(*legs, sides=((A, B), (A, C), (3, 4)), decider=5)
     assert one.credited_groups == {B, 3}
     assert one.reservation_legs == (1,)
 
 
-def test_chain_whose_originals_have_different_coordinators_is_a_fault() -> None:
+def test_basic_planner_rejects_linked_captures_of_reservations_with_different_coordinators() -> None:
     rows = linked(row("a", kind=Kind.COMMIT, followed="h"), row("b", kind=Kind.COMMIT, followed="i"))
     originals = {0: OriginalPlacement(LegGroups(A, B), B), 1: OriginalPlacement(LegGroups(A, C), C)}
     assert plan_transaction(rows, [LegGroups(A, B), LegGroups(A, C)], originals) is PlanFault.CHAIN_OF_SEVERAL_DECIDERS
 
 
-def test_too_many_legs_are_a_fault() -> None:
+def test_cross_group_planner_rejects_a_chain_with_too_many_legs() -> None:
     rows = linked(*[row(f"t{leg}") for leg in range(3)]) * (CHAIN_LEGS_MAX // 3 + 1)
     sides = [LegGroups(A, B)] * (len(rows) // 128)
     assert plan_transaction(rows, sides) is PlanFault.CHAIN_TOO_LONG
@@ -103,18 +103,18 @@ def test_group_limit_per_transaction_includes_the_coordinator() -> None:
     assert over(TRANSACTION_GROUPS_MAX + 1) is PlanFault.CHAIN_OVER_TOO_MANY_GROUPS
 
 
-def test_account_in_an_unknown_group_is_a_fault() -> None:
+def test_cross_group_planner_rejects_an_account_on_an_unknown_group() -> None:
     assert plan_transaction(row(), [LegGroups(A, GROUPS_MAX)]) is PlanFault.GROUP_UNKNOWN
 
 
-def test_an_ordinary_chain_across_groups_cannot_take_all_that_is_left() -> None:
+def test_basic_planner_rejects_a_capture_of_the_full_remainder_inside_a_cross_group_chain() -> None:
     leg = row("b", kind=Kind.COMMIT, amount=AMOUNT_ALL, followed="h")
     assert plan_transaction(linked(row("a"), leg), [LegGroups(A, B), LegGroups(A, B)]) is PlanFault.BALANCING_IN_CHAIN
     assert isinstance(plan_transaction(linked(row("a"), leg), [LegGroups(B, B), LegGroups(B, B)]), PlannedTransaction)
     assert isinstance(plan_transaction(leg, [LegGroups(A, B)]), PlannedTransaction)
 
 
-def test_digest_depends_only_on_the_transfer_fields_and_the_plan() -> None:
+def test_transaction_digest_depends_only_on_the_transfer_fields_and_group_routing() -> None:
     one = build_transaction(row(), TransactionPlan((LegGroups(A, B),), B))
     assert build_transaction(row(), TransactionPlan((LegGroups(A, B),), B), first=A).digest == one.digest
     others = [
@@ -172,7 +172,7 @@ def test_chain_starts_are_found_from_the_linked_flags() -> None:
     assert chain_starts(np.empty((0, 16), np.uint64)).tolist() == []
 
 
-def test_stored_rows_convert_back_to_the_requested_rows() -> None:
+def test_stored_journal_rows_convert_back_to_the_transfers_as_originally_requested() -> None:
     asked = linked(row("a", code=3, timeout_s=9, kind=Kind.RESERVE), row("b", effective_at=5))
     stored = as_words(asked).copy()
     stored[:, 13] = 1_700_000_000_000_000_000
@@ -231,7 +231,7 @@ def test_identical_leg_in_another_chain_is_a_different_chain_conflict() -> None:
     assert conflict_outcomes(whole, alone) == (Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN, Outcome.CHAIN_FAILED)
 
 
-def test_chain_with_the_original_is_distinguished_from_one_that_reuses_an_id() -> None:
+def test_chain_holding_the_referenced_transfer_is_distinguished_from_one_that_reuses_an_id() -> None:
     original = laid_out(row("r1", kind=Kind.RESERVE), row("r2"), sides=((0, 1), (0, 1)))
     follower = laid_out(row("f1"), row("f2", followed="r1", kind=Kind.COMMIT), sides=((0, 0), (0, 0)))
     taken = laid_out(row("f2"), row("r1"), sides=((0, 1), (0, 1)))

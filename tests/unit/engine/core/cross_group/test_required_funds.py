@@ -32,7 +32,9 @@ CASES = {
 
 
 @pytest.mark.parametrize(("events", "amount"), CASES.values(), ids=CASES)
-def test_the_required_amount_counts_earlier_legs_or_is_unknown(events: list[Event], amount: int | None) -> None:
+def test_funds_required_by_a_leg_account_for_earlier_legs_or_are_reported_as_unknown(
+    events: list[Event], amount: int | None
+) -> None:
     expected = None if amount is None else RequiredAmount(POOL, amount)
     assert find_required_amount(events, is_credit_side=False) == expected
     mirrored_events = [event._replace(debit=event.credit, credit=event.debit) for event in events]

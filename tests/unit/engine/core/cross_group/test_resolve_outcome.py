@@ -117,7 +117,7 @@ def test_second_posted_transfer_with_the_same_id_is_reported() -> None:
     assert not resolve_outcome([two[0], GroupRecord(1, 0, Outcome.POSTED, transfer_fields=b"5")]).other_posted
 
 
-def test_inherited_journal_record_does_not_count_as_still_reserved() -> None:
+def test_reservation_record_copied_in_resharding_does_not_count_as_still_reserved() -> None:
     """A group took it over with a journal, and has none of the accounts."""
     expired = GroupRecord(1, 1, Outcome.POSTED, State.EXPIRED, homes=(0, 1))
     assert resolve_outcome([expired, GroupRecord(2, 1, Outcome.POSTED, State.HELD)]).still_reserved_index is None

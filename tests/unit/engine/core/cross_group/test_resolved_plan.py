@@ -40,7 +40,7 @@ def plan_chain(reserved: int = 10) -> PlannedTransaction:
     return planned
 
 
-def test_each_leg_gets_what_the_earlier_legs_leave() -> None:
+def test_planner_gives_each_linked_capture_or_reversal_the_amount_left_by_earlier_legs() -> None:
     assert plan_chain().plan.resolved == ((0, 1, 3, 0), (1, 1, 5, 2), (2, 2, 1 << 70, 0))
 
 
@@ -48,7 +48,7 @@ def test_the_group_that_will_refuse_a_leg_coordinates_the_chain() -> None:
     assert (plan_chain(reserved=8).coordinator, plan_chain(reserved=7).coordinator) == (2, 1)
 
 
-def test_the_coordinator_of_an_original_takes_part_without_owning_an_account() -> None:
+def test_coordinator_of_a_referenced_transfer_joins_the_transaction_without_owning_an_account() -> None:
     transaction = plan_chain()
     assert (transaction.participants, transaction.credited_groups) == ((0, 1), {0, 1})
     assert legs_carried(StepCommand(Step.COMMIT, 1, transaction)) == [0, 1]
@@ -56,14 +56,14 @@ def test_the_coordinator_of_an_original_takes_part_without_owning_an_account() -
         validate_steps(build_steps([StepCommand(step, 1, transaction)]), 1)
 
 
-def test_the_encoding_and_the_digest_cover_the_amounts() -> None:
+def test_transaction_encoding_and_digest_include_the_precomputed_leg_amounts() -> None:
     transaction = plan_chain()
     decoded = decode_transaction(encode_transaction(transaction))
     assert (decoded.rows, decoded.plan) == (transaction.rows, transaction.plan)
     assert transaction.digest != plan_chain(reserved=11).digest
 
 
-def test_a_group_that_ignores_the_resolved_legs_rejects_the_query() -> None:
+def test_older_group_that_ignores_precomputed_leg_amounts_rejects_the_status_query() -> None:
     """Earlier releases do not read `original_coordinator`, and routers rely on their rejection."""
     record = build_steps([StepCommand(Step.ASK, 0, plan_chain())])
     record.amounts["original_coordinator"] = 0
@@ -72,14 +72,14 @@ def test_a_group_that_ignores_the_resolved_legs_rejects_the_query() -> None:
     assert raised.value.fault.reason == Reason.PLAN_DIFFERS
 
 
-def test_a_plan_that_resolves_only_some_legs_is_rejected() -> None:
+def test_prepare_is_rejected_if_only_some_dependent_legs_have_precomputed_amounts() -> None:
     complete = plan_chain()
     partial = build_transaction(complete.rows, complete.plan._replace(resolved=(ResolvedLeg(0, 1, 3, 0),)))
     with pytest.raises(CallFailed, match="unresolved"):
         validate_steps(build_steps([StepCommand(Step.RESERVE, 0, partial)]), 0)
 
 
-def test_a_chain_that_reverses_all_is_not_prepared_without_a_resolved_plan() -> None:
+def test_chain_with_a_full_reversal_cannot_be_prepared_without_precomputed_amounts() -> None:
     resolved = plan_chain()
     unresolved = build_transaction(resolved.rows, resolved.plan._replace(resolved=()))
     with pytest.raises(CallFailed, match="must state the amount"):

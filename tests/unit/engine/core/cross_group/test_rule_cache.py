@@ -41,7 +41,7 @@ def draw_state(rng, own, group):
     )
 
 
-def test_cached_choices_equal_those_of_the_rules():
+def test_cached_two_phase_commit_decisions_equal_the_uncached_ones():
     rng, cache = random.Random(1), RuleCache()
     for _ in range(SAMPLES):
         own = draw_transaction(rng)

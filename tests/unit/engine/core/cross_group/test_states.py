@@ -40,7 +40,7 @@ def logged(state: State, chain: PlannedTransaction = POST) -> TransactionState |
 
 
 @pytest.mark.parametrize(("state", "step"), list(product(State, Step)), ids=lambda each: each.name)
-def test_step_outside_the_transition_table_is_ignored(state: State, step: Step) -> None:
+def test_two_phase_commit_ignores_a_message_with_no_transition_from_the_current_state(state: State, step: Step) -> None:
     order = StepCommand(step, A, HOLD, (30,), (0,))
     assert is_accepted(logged(state, HOLD), order) == ((state, step) in NEXT_STATE)
 
@@ -69,7 +69,7 @@ def test_every_reservation_end_state_has_a_refusal_outcome() -> None:
 
 
 @pytest.mark.parametrize("step", [Step.COMMIT, Step.RELEASE, Step.HOLD])
-def test_a_step_of_another_plan_is_ignored(step: Step) -> None:
+def test_prepared_transaction_ignores_a_message_with_a_different_group_routing(step: Step) -> None:
     other = laid_out(row(kind=Kind.RESERVE), sides=((A, 2),))
     assert not is_accepted(logged(State.RESERVED, HOLD), StepCommand(step, A, other, (30,)))
 
@@ -93,7 +93,7 @@ def test_tombstone_records_the_reason_and_leg_of_the_abort() -> None:
     assert (tombstone.state, tombstone.reason, tombstone.leg) == (State.TOMBSTONE, Outcome.CHAIN_ABORTED, 1)
 
 
-def test_a_decided_chain_with_reservations_is_held() -> None:
+def test_accepted_cross_group_chain_keeps_each_of_its_reservations_open() -> None:
     decided = next_state(None, StepCommand(Step.DECIDE, B, MIXED), LegValidation(amounts=(1, 2, 3)))
     assert decided.state is State.HELD
     assert decided.reservations == (ReservationState(State.HELD, 2), ReservationState(State.HELD, 3))
@@ -108,7 +108,7 @@ def test_group_tracks_reservations_only_for_its_own_legs() -> None:
     assert get_reservation(held, 1) == ReservationState(State.HELD, 2)
 
 
-def test_second_expire_step_is_ignored() -> None:
+def test_duplicate_expiry_message_for_a_cross_group_reservation_is_ignored() -> None:
     held = TransactionState(HOLD, State.HELD, (30,), reservations=(ReservationState(State.HELD, 30),))
     order = StepCommand(Step.EXPIRE, B, HOLD, given_back=(30,))
     expired = next_state(held, order, LegValidation())
@@ -116,7 +116,7 @@ def test_second_expire_step_is_ignored() -> None:
     assert not is_accepted(expired, order)
 
 
-def test_keep_rest_reservation_stays_open_until_fully_committed() -> None:
+def test_multi_capture_reservation_stays_open_until_fully_captured() -> None:
     held = TransactionState(HOLD, State.HELD, (30,), reservations=(ReservationState(State.HELD, 30),))
     part = reduce_reservation(held, 0, Step.COMMIT, moved=10, keeps_rest=True)
     assert part.reservations == (ReservationState(State.HELD, 20),)

@@ -89,7 +89,7 @@ def same(one: StepRecord | StepResponses, other: StepRecord | StepResponses) -> 
     return parts[: len(one)] == parts[len(one) :]
 
 
-def test_step_timestamp_is_derived_from_the_logged_group_states() -> None:
+def test_two_phase_commit_message_timestamp_is_derived_from_the_groups_logged_timestamps() -> None:
     words = {
         A: TransactionState(HOLDS, State.RESERVED, timestamp_ns=40),
         B: TransactionState(HOLDS, State.RESERVED, timestamp_ns=50),
@@ -108,7 +108,7 @@ def test_step_timestamp_is_derived_from_the_logged_group_states() -> None:
     assert step_time_ns(StepCommand(Step.HOLD, B, HOLDS), {}, 77) == 0
 
 
-def test_step_format_sizes_are_pinned() -> None:
+def test_two_phase_commit_wire_structs_keep_their_byte_sizes() -> None:
     assert [dtype.itemsize for dtype in (STEP, STEP_AMOUNT, STEP_RESPONSE, STEP_RESERVATION)] == [64, 40, 48, 40]
 
 
@@ -119,18 +119,18 @@ def test_step_format_sizes_are_pinned() -> None:
         ("step_answers_1.hex", encode_step_responses(build_step_responses(WORDS))),
     ],
 )
-def test_the_bytes_of_version_1_are_pinned(name: str, data: bytes) -> None:
+def test_two_phase_commit_wire_format_v1_matches_its_golden_bytes(name: str, data: bytes) -> None:
     assert data.hex(" ", 8).split() == (GOLDEN / name).read_text().split()
 
 
-def test_the_bytes_of_version_2_are_pinned() -> None:
+def test_two_phase_commit_wire_format_v2_matches_its_golden_bytes() -> None:
     record = runs_of_batched_steps()
     payload = encode_steps(record)
     assert payload.hex(" ", 8).split() == (GOLDEN / "steps_2.hex").read_text().split()
     assert len(payload) == 16 + 3 * 24 + 5 * 16 + 40
 
 
-def test_the_bytes_of_version_3_are_pinned() -> None:
+def test_two_phase_commit_wire_format_v3_matches_its_golden_bytes() -> None:
     record = decided_one_after_another()
     payload = encode_steps(record)
     assert payload.hex(" ", 8).split() == (GOLDEN / "steps_3.hex").read_text().split()
@@ -138,14 +138,14 @@ def test_the_bytes_of_version_3_are_pinned() -> None:
     assert same(decode_steps(record.rows, payload), record)
 
 
-def test_version_2_payload_ignores_the_timestamp_increment() -> None:
+def test_two_phase_commit_format_v2_decoder_ignores_the_timestamp_increment_field() -> None:
     record = decided_one_after_another()
     payload = bytearray(encode_steps(record))
     payload[0] = 2
     assert decode_steps(record.rows, bytes(payload)).steps["time"].tolist() == [50, 50, 50, 50, 60, 70, 70, 0]
 
 
-def test_batched_steps_decode_identically_from_compact_and_plain_payloads() -> None:
+def test_two_phase_commit_batch_decodes_identically_from_compact_and_plain_encodings() -> None:
     record = runs_of_batched_steps()
     payload = encode_steps(record)
     assert same(decode_steps(record.rows.tobytes(), payload), record)
@@ -156,7 +156,7 @@ def test_batched_steps_decode_identically_from_compact_and_plain_payloads() -> N
     assert encode_steps(loose._replace(compact=True)) == payload
 
 
-def test_steps_that_are_not_all_batched_stay_in_version_1() -> None:
+def test_two_phase_commit_batch_that_cannot_be_compacted_is_encoded_in_format_v1() -> None:
     for record in (build_steps(ORDERS, TIMES), join_steps([])):
         assert encode_steps(record._replace(compact=True)) == encode_steps(record)
     renamed = runs_of_batched_steps()
@@ -164,14 +164,14 @@ def test_steps_that_are_not_all_batched_stay_in_version_1() -> None:
     assert encode_steps(renamed) == encode_steps(renamed._replace(compact=False))
 
 
-def test_steps_round_trip_through_their_encoding() -> None:
+def test_two_phase_commit_messages_round_trip_through_their_encoding() -> None:
     record = build_steps(ORDERS, TIMES)
     assert same(decode_steps(record.rows.tobytes(), encode_steps(record)), record)
     assert same(decode_steps(record.rows, encode_steps(record)), record)
     assert same(decode_steps(b"", encode_steps(join_steps([]))), join_steps([]))
 
 
-def test_steps_carry_the_rows_and_amounts_that_their_group_needs() -> None:
+def test_two_phase_commit_messages_carry_the_transfers_and_amounts_their_group_needs() -> None:
     record = build_steps(ORDERS, TIMES)
     assert record.steps["rows"].tolist() == [1, 1, 1, 2, 1, 3, 1, 2, 3]
     assert record.steps["legs"].tolist() == [1, 1, 1, 3, 1, 3, 3, 3, 3]
@@ -181,7 +181,7 @@ def test_steps_carry_the_rows_and_amounts_that_their_group_needs() -> None:
     assert record.amounts.tolist() == [(2, 0, 20, 0, 0, 0), (5, 0, 6, 0, 3, 0), (9, 0, 30, 0, 0, 1 << 6)]
 
 
-def test_batch_built_steps_equal_steps_built_from_single_commands() -> None:
+def test_two_phase_commit_messages_built_in_bulk_equal_those_built_one_by_one() -> None:
     chains = [laid_out(row(f"t{number}", amount=number + 1), sides=((A, B),)) for number in range(4)]
     rows, sides = as_words(b"".join(chain.rows for chain in chains)), np.array([(A, B)] * 4, np.uint16)
     orders = [StepCommand(Step.COMMIT, A, chain, (2,), (number,)) for number, chain in enumerate(chains)]
@@ -196,7 +196,7 @@ def test_batch_built_steps_equal_steps_built_from_single_commands() -> None:
     assert same(made, build_steps(orders))
 
 
-def test_step_records_can_be_joined_and_filtered() -> None:
+def test_batches_of_two_phase_commit_messages_can_be_concatenated_and_filtered() -> None:
     parts = [build_steps([order], [time_ns]) for order, time_ns in zip(ORDERS, TIMES, strict=True)]
     assert same(join_steps(parts), build_steps(ORDERS, TIMES))
     wanted = np.array([number % 2 == 0 for number in range(len(ORDERS))])
@@ -221,12 +221,14 @@ def spoiled(field: str, value: int) -> StepRecord:
         (build_steps(ORDERS)._replace(amounts=np.array([(1, 0, 0, 0, 0, 0)] * 2, STEP_AMOUNT)), "out of order"),
     ],
 )
-def test_decoding_rejects_steps_inconsistent_with_their_rows(record: StepRecord, why: str) -> None:
+def test_decoder_rejects_two_phase_commit_messages_inconsistent_with_their_transfers(
+    record: StepRecord, why: str
+) -> None:
     with pytest.raises(StepsDecodeError, match=why):
         decode_steps(record.rows, encode_steps(record))
 
 
-def test_decoding_rejects_corrupt_step_payloads() -> None:
+def test_decoder_rejects_corrupt_two_phase_commit_requests() -> None:
     record = build_steps(ORDERS)
     payload = encode_steps(record)
     for rows, data in ((record.rows, payload[:-1]), (record.rows[1:], payload), (record.rows, b"\x03" + payload[1:])):
@@ -238,7 +240,7 @@ def test_decoding_rejects_corrupt_step_payloads() -> None:
         decode_steps(record.rows, b"")
 
 
-def test_decoding_rejects_corrupt_version_2_payloads() -> None:
+def test_decoder_rejects_corrupt_two_phase_commit_requests_in_format_v2() -> None:
     record = runs_of_batched_steps()
     payload = encode_steps(record)
     longer = payload[:16] + (5).to_bytes(4, "little") + payload[20:]
@@ -258,7 +260,7 @@ def asked() -> list[PlannedTransaction]:
     return [PLAIN, PLAIN, HOLDS, COMMIT, PLAIN]
 
 
-def test_step_responses_round_trip_to_transaction_states() -> None:
+def test_two_phase_commit_responses_round_trip_to_transaction_states() -> None:
     answers = decode_step_responses(encode_step_responses(build_step_responses(WORDS)))
     found = read_states(answers, asked(), C)
     for number, (one, logged) in enumerate(zip(WORDS, found, strict=True)):
@@ -275,7 +277,7 @@ def test_step_responses_round_trip_to_transaction_states() -> None:
     assert answers.entries["flags"].tolist() == [0, ON_RECORD, ON_RECORD, 0, ON_RECORD | OTHER_TRANSACTION]
 
 
-def test_unchanged_reservations_are_inferred_without_a_response_entry() -> None:
+def test_state_of_untouched_reservations_is_inferred_if_the_group_response_omits_it() -> None:
     for group, far in ((A, ReservationState(State.NONE, 0)), (C, ReservationState(State.HELD, 30))):
         (logged,) = read_states(
             build_step_responses([ReportedState(TransactionState(HOLDS, State.HELD, (9, 4, 30)))]), [HOLDS], group
@@ -284,7 +286,7 @@ def test_unchanged_reservations_are_inferred_without_a_response_entry() -> None:
         assert logged.reservations == (ReservationState(State.HELD, 9), far)
 
 
-def test_step_responses_can_be_split_per_caller_and_rejoined() -> None:
+def test_batched_two_phase_commit_responses_can_be_split_per_caller_and_rejoined() -> None:
     answers = build_step_responses(WORDS)
     parts = split_step_responses(answers, [2, 0, 1, 2])
     assert [len(part.entries) for part in parts] == [2, 0, 1, 2]
@@ -297,7 +299,7 @@ def test_step_responses_can_be_split_per_caller_and_rejoined() -> None:
     assert read_states(parts[3], asked()[3:], C)[0] == read_states(answers, asked(), C)[3]
 
 
-def test_decoding_rejects_corrupt_step_responses() -> None:
+def test_decoder_rejects_corrupt_two_phase_commit_responses() -> None:
     data = encode_step_responses(build_step_responses(WORDS))
     for damaged in (
         data[:-1],
@@ -311,7 +313,7 @@ def test_decoding_rejects_corrupt_step_responses() -> None:
             decode_step_responses(damaged)
 
 
-def test_sparse_amounts_list_only_rows_that_differ_from_the_request() -> None:
+def test_sparse_amount_encoding_lists_only_transfers_that_differ_from_the_requested_amount() -> None:
     asked_for = split_into_words([1, 2, 3])
     assert sparse_amounts(asked_for, asked_for)["row"].tolist() == []
     assert sparse_amounts(asked_for, split_into_words([1, 2 << 64, 3]), split_into_words([0, 0, 5]))[
@@ -319,7 +321,7 @@ def test_sparse_amounts_list_only_rows_that_differ_from_the_request() -> None:
     ].tolist() == [1, 2]
 
 
-def test_response_about_a_different_transaction_carries_that_digest() -> None:
+def test_group_response_about_a_conflicting_transaction_carries_that_transactions_digest() -> None:
     other = build_transaction(PLAIN.rows, TransactionPlan((LegGroups(B, B),), B))
     answers = build_step_responses([ReportedState(TransactionState(other, State.POSTED, (30,)), digest=PLAIN.digest)])
     (logged,) = read_states(answers, [PLAIN], B)

@@ -21,30 +21,30 @@ def changed(payload: bytes, at: int, byte: int) -> bytes:
     return payload[:at] + bytes((byte,)) + payload[at + 1 :]
 
 
-def test_summary_lists_the_step_kinds_and_reuses_a_canonical_payload() -> None:
+def test_canonical_two_phase_commit_batch_is_summarized_and_journaled_without_reencoding() -> None:
     payload = encode_steps(as_asked())
     assert summarize_steps(as_asked(), payload) == (frozenset({Step.RESERVE, Step.COMMIT}), payload)
 
 
-def test_payload_with_amounts_must_be_reencoded() -> None:
+def test_two_phase_commit_batch_with_explicit_amounts_is_reencoded_for_the_journal() -> None:
     record = runs_of_batched_steps()
     assert summarize_steps(record, encode_steps(record)) == (frozenset({Step.RESERVE, Step.COMMIT}), b"")
 
 
-def test_version_1_payload_must_be_reencoded() -> None:
+def test_two_phase_commit_batch_in_format_v1_is_reencoded_for_the_journal() -> None:
     record = as_asked()._replace(compact=False)
     assert summarize_steps(record, encode_steps(record)) == (frozenset({Step.RESERVE, Step.COMMIT}), b"")
 
 
 @pytest.mark.parametrize("at", [2, PAYLOAD_HEADER.size + 5, PAYLOAD_HEADER.size + RUN_BYTES + 14])
-def test_payload_with_nonzero_unused_bytes_must_be_reencoded(at: int) -> None:
+def test_two_phase_commit_batch_with_nonzero_unused_bytes_is_reencoded_for_the_journal(at: int) -> None:
     payload = changed(encode_steps(as_asked()), at, 1)
     record = decode_steps(as_asked().rows, payload)
     assert summarize_steps(record, payload).payload == b""
     assert encode_steps(record) == encode_steps(as_asked())
 
 
-def test_payload_with_a_needlessly_split_run_must_be_reencoded() -> None:
+def test_two_phase_commit_batch_with_non_minimal_run_length_encoding_is_reencoded() -> None:
     whole = encode_steps(as_asked())
     runs = np.frombuffer(whole, "<u8", 9, PAYLOAD_HEADER.size).reshape(3, 3)
     first = runs[:1].copy()
@@ -58,7 +58,7 @@ def test_payload_with_a_needlessly_split_run_must_be_reencoded() -> None:
     assert summarize_steps(record, payload).payload == b""
 
 
-def test_payload_with_incrementing_times_is_reused_and_yields_decision_times() -> None:
+def test_commit_batch_with_consecutive_timestamps_is_journaled_as_is_and_yields_commit_times() -> None:
     record = decided_one_after_another()
     payload = encode_steps(record)
     assert summarize_steps(record, payload) == (frozenset({Step.COMMIT, Step.RELEASE}), payload)
@@ -72,7 +72,9 @@ def test_payload_with_incrementing_times_is_reused_and_yields_decision_times() -
 
 
 @pytest.mark.parametrize(("run", "first", "times"), [(0, 1, 51), (0, 3, 53), (2, 1, 70)])
-def test_payload_with_a_split_run_of_incrementing_times_must_be_reencoded(run: int, first: int, times: int) -> None:
+def test_commit_batch_with_non_minimal_encoding_of_consecutive_timestamps_is_reencoded(
+    run: int, first: int, times: int
+) -> None:
     record = decided_one_after_another()
     whole = encode_steps(record)
     runs = np.frombuffer(whole, "<u8", 12, PAYLOAD_HEADER.size).reshape(4, 3)
@@ -91,13 +93,13 @@ def test_payload_with_a_split_run_of_incrementing_times_must_be_reencoded(run: i
     assert encode_steps(decode_steps(record.rows, payload)) == whole
 
 
-def test_leg_groups_are_read_from_either_payload_version() -> None:
+def test_debit_and_credit_groups_are_read_from_compact_and_plain_two_phase_commit_batches() -> None:
     for record in (as_asked(), runs_of_batched_steps(), as_asked()._replace(compact=False)):
         sides = sides_of_payload(record.rows, encode_steps(record))
         assert sides.tolist() == record.sides.tolist()
         assert sides.flags.carray
 
 
-def test_run_lengths_inconsistent_with_the_rows_raise_a_decode_error() -> None:
+def test_run_length_encoded_batch_that_disagrees_with_its_transfer_count_fails_to_decode() -> None:
     with pytest.raises(StepsDecodeError):
         sides_of_payload(as_asked().rows[:4], encode_steps(as_asked()))

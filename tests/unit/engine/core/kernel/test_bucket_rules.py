@@ -28,7 +28,9 @@ def start_story(rules: int, flags: int = LIMITED) -> Buckets:
 @pytest.mark.parametrize(
     ("rules", "second_flags"), [(LIMIT_EXEMPT_RULES, ResultFlag.NONE), (BUCKET_RULES, ResultFlag.IN_DOUBT)]
 )
-def test_only_dependent_transfers_wait_behind_an_underfunded_bucket(rules: int, second_flags: int) -> None:
+def test_only_dependent_transfers_wait_behind_one_that_needs_funds_from_another_group(
+    rules: int, second_flags: int
+) -> None:
     story = start_story(rules)
     story.bring(ALICE, 5)
     events = [
@@ -56,7 +58,9 @@ def prepare_full_reversal(story: Buckets, flags: int) -> PlannedTransaction:
 @pytest.mark.parametrize(
     ("flags", "reason"), [(LIMITED, Outcome.INSUFFICIENT_FUNDS), (CAPPED, Outcome.CREDIT_LIMIT_EXCEEDED)]
 )
-def test_a_bucket_prepares_a_full_reversal_only_if_it_covers_the_remaining_amount(flags: int, reason: Outcome) -> None:
+def test_split_account_prepares_a_full_reversal_only_if_local_funds_cover_the_remainder(
+    flags: int, reason: Outcome
+) -> None:
     story = start_story(BUCKET_RULES, flags)
     reversal = prepare_full_reversal(story, flags)
     unmeasured, too_large, covered = story.run(
@@ -69,14 +73,14 @@ def test_a_bucket_prepares_a_full_reversal_only_if_it_covers_the_remaining_amoun
     story.twins.restore()
 
 
-def test_an_older_record_prepares_a_part_of_a_full_reversal() -> None:
+def test_older_log_format_still_prepares_a_partial_amount_for_an_underfunded_full_reversal() -> None:
     story = start_story(LIMIT_EXEMPT_RULES)
     (response,) = story.run(StepCommand(Step.RESERVE, OURS, prepare_full_reversal(story, LIMITED))).responses
     assert response.logged is not None and response.logged.amounts == (6,)
 
 
 @pytest.mark.parametrize("kind", [Kind.POST, Kind.COMMIT])
-def test_a_bucket_stores_no_refusal_for_a_step_that_an_outdated_map_routed(kind: Kind) -> None:
+def test_group_stores_no_refusal_for_a_transfer_misrouted_because_of_a_missed_account_split(kind: Kind) -> None:
     story = start_story(BUCKET_RULES)
     fields = {"followed": MISSING_ID} if kind is Kind.COMMIT else {"ledger": 99}
     step = StepCommand(Step.RESERVE, OURS, story.out(1, kind, **fields))
@@ -87,7 +91,7 @@ def test_a_bucket_stores_no_refusal_for_a_step_that_an_outdated_map_routed(kind:
     assert story.states(step) == [State.REFUSED]
 
 
-def test_a_bucket_still_prepares_and_refuses_steps_that_any_map_may_route_to_it() -> None:
+def test_split_account_still_prepares_or_refuses_transfers_whose_routing_cannot_be_stale() -> None:
     story = start_story(BUCKET_RULES)
     story.bring(ALICE, 10)
     reservation = story.out(5, Kind.RESERVE)
@@ -102,6 +106,6 @@ def test_a_bucket_still_prepares_and_refuses_steps_that_any_map_may_route_to_it(
 
 @pytest.mark.long
 @pytest.mark.parametrize("first_seed", [0, 20])
-def test_random_histories_are_the_same_in_model_and_kernel(first_seed: int) -> None:
+def test_kernel_matches_the_model_on_random_histories_with_split_accounts(first_seed: int) -> None:
     histories = [run_step_history(Random(seed), 16, rules=BUCKET_RULES) for seed in range(first_seed, first_seed + 20)]
     assert any(account.is_head for twins in histories for account in twins.model.accounts.values())

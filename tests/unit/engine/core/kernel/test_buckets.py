@@ -52,7 +52,7 @@ def test_internal_account_ids_encode_their_type_and_group() -> None:
     assert not is_internal_id(SHOP)
 
 
-def test_bucket_record_has_the_account_flags_and_a_version_specific_id() -> None:
+def test_account_split_record_carries_the_account_flags_and_a_version_specific_id() -> None:
     (event,) = unpack(
         build_bucket_row(SHOP, ledger=4, code=5, flags=LIMITED | AccountFlag.BUCKET | AccountFlag.FROZEN, version=6)
     )
@@ -61,7 +61,7 @@ def test_bucket_record_has_the_account_flags_and_a_version_specific_id() -> None
     assert event.id == bucket_request_id(SHOP, 6) != bucket_request_id(SHOP, 7)
 
 
-def test_bucket_head_and_share_accounts_reference_each_other() -> None:
+def test_split_account_and_its_internal_rebalancing_account_reference_each_other() -> None:
     story = Buckets()
     for account in (ALICE, SHOP):
         head, share = story.model.accounts[account], story.share(account)
@@ -71,7 +71,7 @@ def test_bucket_head_and_share_accounts_reference_each_other() -> None:
         assert head.partner == share_id(OURS, list(story.model.accounts).index(head.partner))
 
 
-def test_recreating_a_bucket_replays_unless_a_newer_version_updates_its_flags() -> None:
+def test_repeated_account_split_is_idempotent_unless_a_newer_version_updates_the_flags() -> None:
     story = Buckets()
     assert story.split(SHOP, LIMITED) == (Outcome.BUCKET_MADE, ResultFlag.REPLAYED)
     assert story.split(SHOP, LIMITED | AccountFlag.FROZEN, 3) == (Outcome.BUCKET_MADE, ResultFlag.NONE)
@@ -81,14 +81,14 @@ def test_recreating_a_bucket_replays_unless_a_newer_version_updates_its_flags() 
     assert not story.model.accounts[ALICE].flags & AccountFlag.FROZEN, "at home it is UPDATE_ACCOUNT that says so"
 
 
-def test_client_transfer_cannot_use_up_the_id_of_a_bucket_record() -> None:
+def test_client_transfer_cannot_block_an_account_split_by_using_its_request_id() -> None:
     story = Buckets()
     taken = story.event(Kind.POST, BOB, CAROL, 1, id=bucket_request_id(ELSEWHERE[1], 1))
     assert story.tell(taken) == [Outcome.POSTED]
     assert story.split(ELSEWHERE[1]) == (Outcome.BUCKET_MADE, ResultFlag.NONE)
 
 
-def test_transfers_post_to_a_bucket_outside_the_home_group() -> None:
+def test_transfers_post_to_a_split_account_on_a_group_other_than_its_home() -> None:
     story = Buckets()
     assert story.post(BOB, ELSEWHERE[1], 5) == Outcome.ACCOUNT_IN_ANOTHER_GROUP
     assert story.post(BOB, SHOP, 5) == Outcome.POSTED
@@ -103,7 +103,7 @@ def test_split_account_is_created_and_updated_only_in_its_home_group() -> None:
     assert story.update(ALICE, flags=AccountFlag.FROZEN) == Outcome.ACCOUNT_UPDATED
 
 
-def test_new_bucket_is_usable_by_later_transfers_in_the_same_record() -> None:
+def test_newly_split_account_is_usable_by_later_transfers_in_the_same_log_record() -> None:
     story = Buckets()
     (event,) = unpack(build_bucket_row(ELSEWHERE[1], ledger=1, code=0, flags=0, version=1))
     post = story.event(Kind.POST, BOB, ELSEWHERE[1], 1)
@@ -113,7 +113,9 @@ def test_new_bucket_is_usable_by_later_transfers_in_the_same_record() -> None:
 @pytest.mark.parametrize(
     ("flags", "reason"), [(LIMITED, Outcome.INSUFFICIENT_FUNDS), (CAPPED, Outcome.CREDIT_LIMIT_EXCEEDED)]
 )
-def test_transfer_on_an_underfunded_bucket_stores_nothing_and_can_be_retried(flags: int, reason: Outcome) -> None:
+def test_transfer_exceeding_a_split_accounts_local_funds_stores_nothing_and_is_retryable(
+    flags: int, reason: Outcome
+) -> None:
     story = Buckets(flags)
     sides = (SHOP, BOB) if flags == LIMITED else (BOB, SHOP)
     event, before = story.event(Kind.POST, *sides, 5), story.model.next_position
@@ -123,7 +125,7 @@ def test_transfer_on_an_underfunded_bucket_stores_nothing_and_can_be_retried(fla
     assert story.tell(event) == [Outcome.POSTED], "its id was free"
 
 
-def test_chain_on_an_underfunded_bucket_is_fully_rolled_back() -> None:
+def test_chain_exceeding_a_split_accounts_local_funds_is_fully_rolled_back() -> None:
     story = Buckets()
     story.give(BOB, 9)
     first = story.event(Kind.RESERVE, BOB, CAROL, 4, timeout_or_version=1)
@@ -138,7 +140,7 @@ def test_chain_on_an_underfunded_bucket_is_fully_rolled_back() -> None:
 
 
 @pytest.mark.long
-def test_deadline_heap_rebuild_drops_entries_left_by_underfunded_chains() -> None:
+def test_expiry_heap_rebuild_drops_entries_left_by_rolled_back_reservations() -> None:
     """They stood at its position, in its row: the heap has an entry of each, and would be full before it is made
     anew."""
     story, times, many = Buckets(), 4, 2_000
@@ -158,7 +160,7 @@ def test_deadline_heap_rebuild_drops_entries_left_by_underfunded_chains() -> Non
     assert int(ledger_state.tables.counters[DEADLINE_COUNT]) == times
 
 
-def test_id_of_an_underfunded_transfer_is_reusable_in_the_same_record() -> None:
+def test_id_of_a_transfer_deferred_for_lack_of_local_funds_is_reusable_in_the_same_batch() -> None:
     story = Buckets()
     event, other = story.event(Kind.POST, SHOP, BOB, 5), story.event(Kind.POST, BOB, SHOP, 5)
     results = story.twins.apply([event, event, other, event], story.now).results
@@ -166,7 +168,7 @@ def test_id_of_an_underfunded_transfer_is_reusable_in_the_same_record() -> None:
     assert [result.outcome for result in results] == [0, 0, Outcome.POSTED, Outcome.POSTED]
 
 
-def test_refusal_unrelated_to_funds_is_final_despite_an_underfunded_bucket() -> None:
+def test_refusal_unrelated_to_funds_is_final_even_if_the_split_account_lacks_local_funds() -> None:
     story = Buckets()
     assert story.tell(*linked(story.event(Kind.POST, BOB, ELSEWHERE[1], 1), story.event(Kind.POST, SHOP, BOB, 5))) == [
         Outcome.ACCOUNT_IN_ANOTHER_GROUP,
@@ -175,7 +177,7 @@ def test_refusal_unrelated_to_funds_is_final_despite_an_underfunded_bucket() -> 
     assert story.post(SHOP, BOB, 5, flags=Flag.FORCE) == Outcome.POSTED
 
 
-def test_home_bucket_can_spend_the_overdraft_limit() -> None:
+def test_split_account_can_spend_its_overdraft_limit_on_its_home_group() -> None:
     story = Buckets()
     assert story.update(ALICE, amount=10) == Outcome.ACCOUNT_UPDATED
     assert story.post(ALICE, BOB, 10) == Outcome.POSTED
@@ -185,7 +187,7 @@ def test_home_bucket_can_spend_the_overdraft_limit() -> None:
     assert story.update(ALICE, amount=9) == Outcome.ACCOUNT_UPDATED
 
 
-def test_balancing_transfer_on_a_bucket_moves_in_full_or_reports_underfunded() -> None:
+def test_balancing_transfer_on_a_split_account_moves_in_full_or_reports_a_local_shortfall() -> None:
     story = Buckets()
     story.give(SHOP, 7)
     assert story.post(SHOP, BOB, 6, flags=Flag.BALANCING_DEBIT) == Outcome.POSTED
@@ -198,7 +200,7 @@ def test_balancing_transfer_on_a_bucket_moves_in_full_or_reports_underfunded() -
     assert story.balances(SHOP) == (7, 7, 0, 0)
 
 
-def test_bucket_head_and_share_accounts_spend_from_the_same_funds() -> None:
+def test_payments_and_rebalancing_of_a_split_account_draw_on_the_same_local_funds() -> None:
     story = Buckets()
     story.bring(SHOP, 10)
     assert story.post(SHOP, BOB, 8) == Outcome.POSTED
@@ -209,7 +211,7 @@ def test_bucket_head_and_share_accounts_spend_from_the_same_funds() -> None:
     assert story.balances(SHOP) == (8, 0, 0, 0)
 
 
-def test_bucket_funds_stay_exact_after_huge_two_way_turnover() -> None:
+def test_local_funds_of_a_split_account_stay_exact_after_huge_two_way_turnover() -> None:
     story = Buckets()
     story.bring(SHOP, HUGE)
     assert story.post(SHOP, BOB, HUGE) == Outcome.POSTED
@@ -219,7 +221,7 @@ def test_bucket_funds_stay_exact_after_huge_two_way_turnover() -> None:
     assert story.short(story.event(Kind.POST, SHOP, BOB, 1)) == (0, Outcome.INSUFFICIENT_FUNDS)
 
 
-def test_share_accounts_accept_only_moves_between_buckets() -> None:
+def test_internal_rebalancing_accounts_reject_ordinary_transfers() -> None:
     story = Buckets()
     story.bring(SHOP, 10)
     own = story.model.accounts[SHOP].partner
@@ -255,7 +257,7 @@ def test_underfunded_prepare_stores_nothing_and_reports_the_leg() -> None:
     assert story.states(StepCommand(Step.RESERVE, OURS, out)) == [State.RESERVED]
 
 
-def test_returned_total_counts_released_but_not_committed_amounts() -> None:
+def test_split_accounts_released_funds_counter_includes_releases_but_not_captures() -> None:
     story = Buckets()
     story.give(SHOP, 100)
 
@@ -285,7 +287,7 @@ def test_returned_total_counts_released_but_not_committed_amounts() -> None:
     assert story.share(SHOP).returned_total == 17, "a chain that failed gave nothing back"
 
 
-def test_returned_total_counts_prepared_amounts_that_were_not_posted() -> None:
+def test_split_accounts_released_funds_counter_includes_prepared_amounts_never_posted() -> None:
     story = Buckets()
     story.give(ALICE, 100)
 
@@ -302,7 +304,7 @@ def test_returned_total_counts_prepared_amounts_that_were_not_posted() -> None:
     assert story.share(ALICE).returned_total == 16
 
 
-def test_split_account_can_be_closed_only_after_its_bucket_is_empty() -> None:
+def test_split_account_can_be_closed_only_after_its_local_sub_balance_is_zero() -> None:
     story = Buckets()
     story.bring(ALICE, 5)
     assert story.update(ALICE, flags=AccountFlag.CLOSED) == Outcome.ACCOUNT_NOT_EMPTY
@@ -362,14 +364,18 @@ def is_found() -> bool:
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", FAULTS)
-def test_random_histories_detect_injected_bugs_in_bucket_funds(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_random_histories_detect_injected_bugs_in_split_account_balances(
+    name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     where, fault = FAULTS[name]
     monkeypatch.setattr(where, name, fault)
     assert is_found()
 
 
 @pytest.mark.parametrize("name", ["add_returned_amount", "_refund_unused_amounts"])
-def test_monotonicity_check_detects_uncounted_returned_amounts(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_counter_monotonicity_check_detects_an_injected_bug_that_miscounts_released_funds(
+    name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(Twins, "_compare_rows", lambda *_: None)  # or the kernel would tell first
     given_back_twice()
     monkeypatch.setattr(*FAULTS[name][:1], name, FAULTS[name][1])
@@ -391,7 +397,7 @@ def given_back_twice() -> None:
     given.check(story.model)
 
 
-def test_bucket_record_and_state_formats_are_pinned() -> None:
+def test_account_split_record_and_state_formats_match_their_golden_bytes() -> None:
     """A BUCKET record and what ReadBuckets tells of a bucket, as their first version had them."""
     record, state = (GOLDEN / "bucket_1.hex").read_text().split()
     account, flags = bytes(range(16)), LIMITED | AccountFlag.CLOSED
@@ -408,7 +414,7 @@ def test_bucket_record_and_state_formats_are_pinned() -> None:
 @pytest.mark.parametrize(
     ("rules", "keeps", "flags"), [(MEASURED_STEP_RULES, 6, 0), (MEASURED_STEP_RULES, 7, SHORT), (FORMAT_VERSION, 7, 0)]
 )
-def test_balancing_step_leaves_funds_to_cover_the_debts_of_other_buckets(
+def test_balancing_transfer_leaves_funds_to_cover_the_accounts_overdrafts_on_other_groups(
     step: Step, rules: int, keeps: int, flags: int
 ) -> None:
     story = Buckets()

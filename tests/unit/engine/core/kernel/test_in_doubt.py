@@ -120,7 +120,7 @@ def test_in_doubt_chain_can_be_retried_with_the_same_ids() -> None:
     assert story.tell(*legs) == [Outcome.POSTED, Outcome.POSTED]
 
 
-def test_rules_version_1_refuses_instead_of_reporting_in_doubt() -> None:
+def test_log_records_of_format_1_refuse_a_transfer_instead_of_deferring_it_as_in_doubt() -> None:
     """What an older engine logged and answered has the same outcome on this one."""
     story = Doubts()
     story.reserve(story.out(10))
@@ -219,7 +219,7 @@ def test_partly_deferred_batch_has_the_same_outcomes_as_a_fully_deferred_one(see
 
 
 @pytest.mark.parametrize(("rules", "outcome"), [(BUCKET_RULES, Outcome.INSUFFICIENT_FUNDS), (TENTATIVE_RULES, 0)])
-def test_only_a_tentative_range_stores_no_refusal(rules: int, outcome: int) -> None:
+def test_refusal_is_left_unstored_only_for_transfers_submitted_as_tentative(rules: int, outcome: int) -> None:
     story = Doubts()
     story.twins.rules = rules
     events, ranges = [story.event(Kind.POST, ALICE, BOB, 11) for _ in range(3)], [range(1), range(1, 2)]
@@ -229,7 +229,7 @@ def test_only_a_tentative_range_stores_no_refusal(rules: int, outcome: int) -> N
 
 @pytest.mark.quick_cases(35)
 @pytest.mark.parametrize("seed", range(40))
-def test_a_tentative_call_and_its_resent_transfers_have_the_outcomes_of_one_call(seed: int) -> None:
+def test_tentative_batch_plus_resent_failures_gives_the_same_outcomes_as_one_normal_batch(seed: int) -> None:
     def play(*, is_tentative: bool) -> tuple[list[int], list[tuple[int, ...]]]:
         story, random = Doubts(), Random(seed)
         story.twins.rules = TENTATIVE_RULES

@@ -45,7 +45,7 @@ def apply(story: Buckets, mark: AccountMark | None, *events: Event) -> list[int]
     return [Outcome(result.outcome) if result.outcome else ResultFlag(result.flags) for result in results]
 
 
-def test_a_marked_payment_is_refused_only_if_the_whole_account_has_too_little() -> None:
+def test_payment_with_a_cross_group_balance_snapshot_is_refused_only_if_the_total_is_too_low() -> None:
     story = start_story()
     story.bring(ALICE, 4)
     mark = mark_account(story.model, ALICE, AccountCounters(credits_posted=10), is_exact=False)
@@ -57,7 +57,7 @@ def test_a_marked_payment_is_refused_only_if_the_whole_account_has_too_little() 
     )
 
 
-def test_money_that_was_spent_after_the_reading_proves_no_refusal() -> None:
+def test_funds_spent_after_a_cross_group_balance_snapshot_do_not_justify_a_refusal() -> None:
     story = start_story()
     story.bring(ALICE, 10)
     mark = mark_account(story.model, ALICE, AccountCounters(credits_posted=10))
@@ -67,14 +67,14 @@ def test_money_that_was_spent_after_the_reading_proves_no_refusal() -> None:
     assert apply(story, mark, story.event(Kind.POST, ALICE, BOB, 11))[0] is Outcome.INSUFFICIENT_FUNDS
 
 
-def test_a_bucket_does_not_spend_what_another_bucket_owes() -> None:
+def test_split_account_cannot_spend_local_funds_needed_for_an_overdraft_on_another_group() -> None:
     story = start_story()
     assert apply(story, None, story.event(Kind.POST, BOB, ALICE, 10))[0] is Outcome.POSTED
     mark = mark_account(story.model, ALICE, AccountCounters(debits_posted=7))
     assert apply(story, mark, story.event(Kind.POST, ALICE, BOB, 4))[0] is Outcome.INSUFFICIENT_FUNDS
 
 
-def test_a_marked_payment_is_in_doubt_while_a_prepared_amount_could_cover_it() -> None:
+def test_split_account_payment_is_in_doubt_while_an_undecided_prepare_could_free_its_funds() -> None:
     story = start_story()
     story.bring(ALICE, 10)
     assert story.states(StepCommand(Step.RESERVE, OURS, story.out(10))) == [State.RESERVED]
@@ -83,7 +83,7 @@ def test_a_marked_payment_is_in_doubt_while_a_prepared_amount_could_cover_it() -
     assert apply(story, mark, story.event(Kind.POST, ALICE, BOB, 11))[0] is Outcome.INSUFFICIENT_FUNDS
 
 
-def test_a_side_without_a_limit_is_balanced_only_by_an_exact_mark() -> None:
+def test_sweep_of_an_unlimited_split_account_needs_an_exact_cross_group_balance_snapshot() -> None:
     story = start_story(AccountFlag.NONE)
     assert apply(story, None, story.event(Kind.POST, BOB, ALICE, 30))[0] is Outcome.POSTED
     sweep, debt = story.event(Kind.POST, ALICE, BOB, 25, flags=Flag.BALANCING_DEBIT), AccountCounters(debits_posted=20)
@@ -93,7 +93,7 @@ def test_a_side_without_a_limit_is_balanced_only_by_an_exact_mark() -> None:
     assert story.model.history[sweep.id].moved == 10
 
 
-def test_an_older_record_balances_by_the_local_bucket() -> None:
+def test_older_log_format_sweeps_a_split_account_using_only_its_local_balance() -> None:
     story = start_story(AccountFlag.NONE)
     story.twins.rules = BUCKET_RULES
     sweep = story.event(Kind.POST, ALICE, BOB, 25, flags=Flag.BALANCING_DEBIT)
@@ -109,7 +109,9 @@ def test_an_older_record_balances_by_the_local_bucket() -> None:
         (AccountCounters(credits_reserved=1), Outcome.ACCOUNT_NOT_EMPTY),
     ],
 )
-def test_a_closing_is_validated_against_all_buckets(elsewhere: AccountCounters, outcome: Outcome) -> None:
+def test_closing_a_split_account_is_validated_against_its_balances_on_all_groups(
+    elsewhere: AccountCounters, outcome: Outcome
+) -> None:
     story = start_story()
     closing = Event(
         id=b"c" * 16, kind=Kind.UPDATE_ACCOUNT, debit=ALICE, ledger=1, timeout_or_version=1, flags=AccountFlag.CLOSED
@@ -147,5 +149,5 @@ def run_marked_history(random: Random) -> int:
 
 @pytest.mark.long
 @pytest.mark.parametrize("seeds", [range(20), pytest.param(range(20, 200), marks=pytest.mark.long)])
-def test_random_histories_with_marks_are_the_same_in_model_and_kernel(seeds: range) -> None:
+def test_kernel_matches_the_model_on_random_histories_with_cross_group_balance_snapshots(seeds: range) -> None:
     assert sum(run_marked_history(Random(seed)) for seed in seeds)

@@ -116,7 +116,9 @@ def test_coordinator_refuses_a_chain_that_expects_to_release_too_much() -> None:
 
 @pytest.mark.parametrize(("rules", "secured"), [(FORMAT_VERSION, 7), (MEASURED_STEP_RULES, 3)])
 @pytest.mark.parametrize("flag", [Flag.BALANCING_DEBIT, Flag.BALANCING_CREDIT])
-def test_balancing_prepare_is_capped_at_the_measured_amount_from_rules_5(flag: Flag, rules: int, secured: int) -> None:
+def test_balancing_transfer_prepares_at_most_the_measured_balance_since_log_format_5(
+    flag: Flag, rules: int, secured: int
+) -> None:
     story = FarStory()
     if flag is Flag.BALANCING_DEBIT:
         event, side = story.event(Kind.POST, ALICE, STRANGER, 7, flags=flag), (OURS, FAR)

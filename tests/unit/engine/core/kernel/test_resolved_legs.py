@@ -33,7 +33,9 @@ def is_in_doubt(story: FarStory, event: Event) -> bool:
 
 
 @pytest.mark.parametrize(("decision", "balances"), [(Step.COMMIT, (4, 10, 0, 0)), (Step.RELEASE, (0, 10, 0, 0))])
-def test_a_locked_reservation_outlasts_its_deadline_and_a_restart(decision: Step, balances: tuple[int, ...]) -> None:
+def test_reservation_locked_by_a_prepared_transaction_survives_its_expiry_time_and_a_restart(
+    decision: Step, balances: tuple[int, ...]
+) -> None:
     story = FarStory()
     reservation = story.event(Kind.RESERVE, ALICE, BOB, 7, timeout_or_version=5)
     story.tell(reservation)
@@ -51,7 +53,9 @@ def test_a_locked_reservation_outlasts_its_deadline_and_a_restart(decision: Step
 @pytest.mark.parametrize(
     ("decision", "outcome"), [(Step.COMMIT, Outcome.AMOUNT_EXCEEDS_ORIGINAL), (Step.RELEASE, Outcome.POSTED)]
 )
-def test_another_reversal_waits_for_the_decision(decision: Step, outcome: Outcome) -> None:
+def test_second_reversal_waits_until_a_prepared_reversal_of_the_same_payment_is_decided(
+    decision: Step, outcome: Outcome
+) -> None:
     story = FarStory()
     payment = story.event(Kind.POST, ALICE, BOB, 7)
     story.tell(payment)
@@ -66,7 +70,9 @@ def test_another_reversal_waits_for_the_decision(decision: Step, outcome: Outcom
 
 @pytest.mark.parametrize(("requested", "amount", "returned"), [(AMOUNT_ALL, 7, 0), (AMOUNT_ALL, 4, 0), (4, 4, 3)])
 @pytest.mark.parametrize("rules", [RESOLVED_PLAN_RULES, REPLANNING_RULES])
-def test_a_plan_with_outdated_amounts_is_not_prepared(requested: int, amount: int, returned: int, rules: int) -> None:
+def test_chain_planned_with_a_stale_remaining_reservation_amount_is_not_prepared(
+    requested: int, amount: int, returned: int, rules: int
+) -> None:
     story = FarStory()
     story.twins.rules = rules
     reservation = story.event(Kind.RESERVE, ALICE, BOB, 7)
@@ -82,7 +88,9 @@ def test_a_plan_with_outdated_amounts_is_not_prepared(requested: int, amount: in
 
 @pytest.mark.long
 @pytest.mark.parametrize(("first_seed", "rules"), [(0, RESOLVED_PLAN_RULES), (20, REPLANNING_RULES)])
-def test_random_histories_are_the_same_in_model_and_kernel(first_seed: int, rules: int) -> None:
+def test_kernel_matches_the_model_on_random_chains_that_lock_their_referenced_transfers(
+    first_seed: int, rules: int
+) -> None:
     states = Counter[State]()
     for seed in range(first_seed, first_seed + 20):
         model = run_step_history(Random(seed), 16, ResolvedHistory, rules).model

@@ -41,7 +41,9 @@ def leg(number: int, flags: int, kind: Kind = Kind.POST, amount: int = 9, ledger
         (leg(1, FIRST) + leg(2, NEXT, ledger=2), Fault.REMAINDER_WITHOUT_PAYMENT),
     ],
 )
-def test_a_remainder_leg_must_continue_a_payment(rows: bytes, fault: Fault) -> None:
+def test_pay_the_remainder_flag_is_valid_only_on_a_leg_that_continues_a_linked_payment(
+    rows: bytes, fault: Fault
+) -> None:
     assert faults_of(as_words(rows))[-1] == fault
 
 
@@ -60,7 +62,9 @@ def send(story: Story, step: Step, chain: PlannedTransaction, *amounts: tuple[in
 
 
 @pytest.mark.parametrize(("decided", "state", "balances"), [(4, State.COMMITTED, (4, 0, 0, 0)), (6, 0, (0, 0, 5, 0))])
-def test_a_participant_posts_any_amount_up_to_its_bound(decided: int, state: int, balances: tuple[int, ...]) -> None:
+def test_participant_commits_any_decided_amount_up_to_the_maximum_that_it_prepared(
+    decided: int, state: int, balances: tuple[int, ...]
+) -> None:
     story, far_source = start_story(), b"f" * 16
     rows = pack(story.event(Kind.POST, far_source, STRANGER, 9, flags=FIRST))
     rows += pack(story.event(Kind.POST, ALICE, STRANGER, 9, flags=NEXT))
@@ -75,7 +79,9 @@ def test_a_participant_posts_any_amount_up_to_its_bound(decided: int, state: int
 @pytest.mark.parametrize(
     ("rules", "spends_return"), [(REPLANNING_RULES, False), (VARIABLE_LEG_RULES, False), (VARIABLE_LEG_RULES, True)]
 )
-def test_a_participant_expects_a_return_only_if_a_later_leg_can_use_it(rules: int, spends_return: bool) -> None:
+def test_participant_relies_on_a_released_amount_only_if_a_later_leg_can_spend_it(
+    rules: int, spends_return: bool
+) -> None:
     story, side = start_story(rules), LegGroups(OURS, FAR)
     reservation = story.event(Kind.RESERVE, ALICE, STRANGER, 5)
     hold = build_transaction(pack(reservation), TransactionPlan((side,), FAR))
@@ -158,7 +164,7 @@ def count_cases(seeds: range) -> Counter[str]:
 
 @pytest.mark.long
 @pytest.mark.parametrize("seeds", [range(20), pytest.param(range(20, 80), marks=pytest.mark.long)], ids=str)
-def test_random_histories_are_the_same_in_model_and_kernel(seeds: range) -> None:
+def test_kernel_matches_the_model_on_random_chains_with_variable_amount_legs(seeds: range) -> None:
     cases = count_cases(seeds)
     expected_cases = ("POSTED", "HELD", "REFUSED", "TOMBSTONE", "RELEASED", "COMMITTED with a bound", "local remainder")
     assert [case for case in expected_cases if not cases[case]] == []

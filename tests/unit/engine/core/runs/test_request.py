@@ -42,13 +42,13 @@ def read_golden(name: str) -> bytes:
     return bytes.fromhex((GOLDEN / name).read_text())
 
 
-def test_the_bytes_of_steps_4_are_pinned() -> None:
+def test_cross_group_batch_wire_format_v4_matches_its_golden_bytes() -> None:
     assert encode_payload(REQUEST) == read_golden("steps_4.hex")
     decoded = decode_runs(REQUEST.rows, read_golden("steps_4.hex"))
     assert (list_runs(decoded), list_settlements(decoded)) == ([RESERVE, DECIDE], list(SETTLEMENTS))
 
 
-def test_the_bytes_of_log_record_8_are_pinned() -> None:
+def test_cross_group_batch_log_record_format_v8_matches_its_golden_bytes() -> None:
     callers = (Caller(0, 3, "cards", 990, 1), Caller(3, 3, "payroll", 995, 2))
     assert encode_run_record(REQUEST, 1_000, callers) == read_golden("log_record_8.hex")
     record = decode_log_record(read_golden("log_record_8.hex"))
@@ -56,17 +56,17 @@ def test_the_bytes_of_log_record_8_are_pinned() -> None:
     assert (record.rows.tobytes(), record.extra) == (REQUEST.rows.tobytes(), read_golden("steps_4.hex"))
 
 
-def test_only_version_4_is_a_payload_of_runs() -> None:
+def test_only_wire_format_v4_is_recognized_as_a_bulk_cross_group_request() -> None:
     assert is_run_payload(read_golden("steps_4.hex"))
     assert not any(map(is_run_payload, (b"", b"\x04", b"\x04\x01", read_golden("steps_3.hex"))))
 
 
-def test_a_misaligned_payload_is_decoded() -> None:
+def test_cross_group_batch_is_decoded_from_an_unaligned_buffer() -> None:
     decoded = decode_runs(REQUEST.rows, memoryview(b"---" + encode_payload(REQUEST))[3:])
     assert require_valid_runs(decoded, 0) == 3
 
 
-def test_a_payload_of_any_other_length_or_row_count_is_rejected() -> None:
+def test_cross_group_batch_with_a_wrong_length_or_transfer_count_is_rejected() -> None:
     payload = encode_payload(REQUEST)
     for wrong_payload in (*(payload[:length] for length in range(len(payload))), payload + b"\0"):
         with pytest.raises(StepsDecodeError):
@@ -75,12 +75,12 @@ def test_a_payload_of_any_other_length_or_row_count_is_rejected() -> None:
         decode_runs(REQUEST.rows[:2], payload)
 
 
-def test_a_payload_with_settlements_is_not_mistaken_for_a_journal_block() -> None:
+def test_journal_decoder_rejects_a_cross_group_request_that_contains_range_commits() -> None:
     with pytest.raises(StepsDecodeError):
         decode_steps(REQUEST.rows, encode_payload(REQUEST))
 
 
-def test_a_request_describes_its_steps_groups_and_size() -> None:
+def test_cross_group_batch_reports_its_protocol_phases_groups_and_encoded_size() -> None:
     assert REQUEST.step_kinds == {Step.RESERVE, Step.DECIDE, Step.COMMIT}
     assert build_request(DECIDE).step_kinds == {Step.DECIDE}
     assert REQUEST.sides.tolist() == [[0, 1], [0, 1], [2, 0]]
@@ -88,19 +88,19 @@ def test_a_request_describes_its_steps_groups_and_size() -> None:
     assert build_request(*SETTLEMENTS).sides.shape == (0, 2)
 
 
-def test_remote_times_are_the_latest_prepare_and_decision_times_but_not_deadlines() -> None:
+def test_cross_group_batch_exposes_prepare_and_commit_times_but_not_deadlines_for_clock_sync() -> None:
     assert REQUEST.read_remote_times().tolist() == [700, 801, 650]
     assert build_request(RESERVE).read_remote_times().tolist() == []
 
 
-def test_joined_requests_keep_their_order() -> None:
+def test_merging_cross_group_batch_requests_preserves_their_order() -> None:
     parts = (SETTLEMENTS[0], RESERVE, SETTLEMENTS[1], DECIDE)
     joined = join_requests([build_request(part) for part in parts])
     assert (list_runs(joined), list_settlements(joined)) == ([RESERVE, DECIDE], list(SETTLEMENTS))
     assert list_runs(join_requests([build_request(part) for part in SETTLEMENTS])) == []
 
 
-def test_a_request_stands_for_one_ordinary_step_per_transfer() -> None:
+def test_cross_group_batch_expands_to_one_two_phase_commit_message_per_transfer() -> None:
     steps = describe_as_steps(REQUEST).steps
     assert steps[["step", "decider", "time"]].tolist() == [
         (Step.RESERVE, 1, 9_000),
@@ -113,7 +113,7 @@ def test_a_request_stands_for_one_ordinary_step_per_transfer() -> None:
 
 
 @pytest.mark.parametrize("flags", [Flag.FORCE, Flag.LATE, Flag.LIMIT_EXEMPT])
-def test_flags_that_keep_the_amount_fixed_are_plain(flags: Flag) -> None:
+def test_cross_group_batch_accepts_transfer_flags_that_keep_the_amount_fixed(flags: Flag) -> None:
     assert require_valid_runs(build_request(RESERVE._replace(rows=[row(flags=flags)])), 0) == 0
 
 
@@ -136,12 +136,12 @@ def test_flags_that_keep_the_amount_fixed_are_plain(flags: Flag) -> None:
         ),
     ],
 )
-def test_a_run_that_is_not_plain_posts_for_this_group_is_rejected(run: Run) -> None:
+def test_cross_group_batch_is_rejected_unless_it_holds_only_simple_transfers_for_this_group(run: Run) -> None:
     with pytest.raises(StepsDecodeError, match="not plain posts that group 0"):
         require_valid_runs(build_request(DECIDE, run), 0)
 
 
-def test_no_bit_of_a_runs_count_step_or_coordinator_can_change_unnoticed() -> None:
+def test_any_bit_flip_in_a_cross_group_batchs_count_phase_or_coordinator_is_rejected() -> None:
     for word in (0, 1):
         for bit in range(64):
             request = build_request(RESERVE)
@@ -164,17 +164,19 @@ def test_no_bit_of_a_runs_count_step_or_coordinator_can_change_unnoticed() -> No
         lambda valid: [valid._replace(length=SETTLED_ROWS_MAX), valid],
     ],
 )
-def test_an_invalid_settlement_is_rejected(change: Callable[[Settlement], list[Settlement]]) -> None:
+def test_invalid_commit_message_for_a_range_of_prepared_transfers_is_rejected(
+    change: Callable[[Settlement], list[Settlement]],
+) -> None:
     with pytest.raises(StepsDecodeError, match="settlements must name"):
         require_valid_runs(build_request(*change(SETTLEMENTS[0])), 0)
 
 
-def test_the_largest_settlement_is_valid() -> None:
+def test_commit_message_for_the_largest_allowed_range_of_prepared_transfers_is_accepted() -> None:
     request = build_request(SETTLEMENTS[0]._replace(length=SETTLED_ROWS_MAX))
     assert require_valid_runs(request, 0) == SETTLED_ROWS_MAX
 
 
-def test_a_block_counts_as_reserve_runs_only_if_it_has_no_other_row() -> None:
+def test_journal_block_counts_as_a_prepare_batch_only_if_it_holds_nothing_but_prepares() -> None:
     assert are_reserve_runs(encode_payload(build_request(RESERVE, RESERVE._replace(credit_group=2))), 4)
     assert not are_reserve_runs(encode_payload(build_request(RESERVE, DECIDE)), 3)
     assert not are_reserve_runs(encode_payload(build_request(RESERVE, RESERVE._replace(step=Step.COMMIT))), 4)

@@ -28,7 +28,7 @@ def record(posts: PlainPosts, phase: Phase, rows: list[int], position: int, time
     return [index for index in rows if posts.phases[index] != Phase.ORDINARY]
 
 
-def test_only_plain_posts_between_two_groups_start_in_runs() -> None:
+def test_only_simple_transfers_between_two_groups_use_the_batched_two_phase_commit_path() -> None:
     plain_rows = [row(), row(flags=Flag.FORCE | Flag.LATE | Flag.LIMIT_EXEMPT)]
     other_rows = [
         *(row(kind=kind) for kind in (Kind.RESERVE, Kind.COMMIT, Kind.RELEASE, Kind.REVERSE)),
@@ -39,7 +39,7 @@ def test_only_plain_posts_between_two_groups_start_in_runs() -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_transfers_are_divided_by_phase_and_group_and_keep_their_order_within_a_pair(seed: int) -> None:
+def test_router_batches_transfers_by_commit_phase_and_group_keeping_order_per_group_pair(seed: int) -> None:
     random = Random(seed)
     sides = [(debit, credit) for debit, credit in (random.sample((0, 1, 2, 6), 2) for _ in range(80))]
     posts, phases = build_posts(sides), [random.choice(list(Phase)) for _ in sides]
@@ -57,7 +57,7 @@ def test_transfers_are_divided_by_phase_and_group_and_keep_their_order_within_a_
     assert [((phase, group), rows.tolist()) for phase, group, rows in requests] == list(expected.items())
 
 
-def test_a_reserve_request_has_one_run_per_coordinator_with_the_deadline() -> None:
+def test_prepare_request_has_one_batch_per_coordinator_and_carries_the_deadline() -> None:
     posts = build_posts([(0, 2), (0, 1), (0, 2)])
     (request,) = posts.divide(np.arange(3))
     runs = posts.build_request(request.phase, request.rows)
@@ -68,7 +68,7 @@ def test_a_reserve_request_has_one_run_per_coordinator_with_the_deadline() -> No
     ]
 
 
-def test_a_decide_run_carries_the_latest_prepare_time_of_its_own_participant() -> None:
+def test_batched_decision_request_carries_the_latest_prepare_time_of_each_participant() -> None:
     posts = build_posts([(1, 0), (2, 0), (1, 0)])
     record(posts, Phase.RESERVE, [2], 10, 400)
     record(posts, Phase.RESERVE, [0], 11, 500)
@@ -80,7 +80,7 @@ def test_a_decide_run_carries_the_latest_prepare_time_of_its_own_participant() -
     ]
 
 
-def test_skipped_transfers_leave_the_runs_and_are_never_settled() -> None:
+def test_transfers_skipped_by_a_group_are_left_out_of_later_batched_commit_phases() -> None:
     posts = build_posts([(0, 1)] * 6)
     assert record(posts, Phase.RESERVE, [0, 1, 2, 3, 4, 5], 500, 1_000, 1) == [0, 2, 3, 4, 5]
     assert record(posts, Phase.DECIDE, [0, 2, 3, 4, 5], 80, 2_000, 2) == [0, 2, 4, 5]
@@ -103,7 +103,9 @@ def test_skipped_transfers_leave_the_runs_and_are_never_settled() -> None:
         (Settlement(11, 101, 201, coordinator=2), False),
     ],
 )
-def test_transfers_share_a_settlement_only_if_every_field_continues(second: Settlement, is_joined: bool) -> None:
+def test_commits_merge_into_a_range_only_with_one_coordinator_and_adjacent_positions_and_times(
+    second: Settlement, is_joined: bool
+) -> None:
     first = Settlement(10, 100, 200)
     posts = build_posts([(0, 1), (0, second.coordinator)])
     for index, settlement in enumerate((first, second)):

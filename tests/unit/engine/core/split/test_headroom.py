@@ -14,7 +14,7 @@ CREDITS_LIMITED = int(AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS)
 FLAGS = [0, DEBITS_LIMITED, CREDITS_LIMITED, VELOCITY_FLAGS[0], DEBITS_LIMITED | VELOCITY_FLAGS[1]]
 
 
-def test_each_side_has_the_headroom_that_its_limit_allows():
+def test_spendable_debit_and_credit_amounts_follow_the_accounts_limit_flags_and_overdraft():
     states, overdraft = np.zeros(len(FLAGS), BUCKET_STATE), 2**64 + 1
     states["flags"], states["overdraft_low"], states["overdraft_high"] = FLAGS, 1, 1
 
@@ -28,7 +28,7 @@ def test_each_side_has_the_headroom_that_its_limit_allows():
     assert compute_local_headroom(states[:0]) == []
 
 
-def test_many_accounts_get_exactly_the_headroom_that_each_gets_alone():
+def test_vectorized_spendable_amounts_equal_those_computed_per_account():
     rng = np.random.default_rng(1)
     states = np.frombuffer(bytearray(rng.bytes(200 * BUCKET_STATE.itemsize)), BUCKET_STATE)
     states["flags"], states["presence"] = rng.choice(FLAGS, len(states)), 1

@@ -45,7 +45,9 @@ class DyingDisk(Disk):
 
 
 @pytest.mark.parametrize("deaths", [(), (0,), (1,), (2,), (1, 0, 1, 0)])
-async def test_converted_log_keeps_all_records_and_has_a_single_voter(tmp_path: Path, deaths: tuple[int, ...]) -> None:
+async def test_single_node_log_converted_to_raft_keeps_all_records_and_has_one_voter(
+    tmp_path: Path, deaths: tuple[int, ...]
+) -> None:
     folder = tmp_path / "log"
     log = SegmentedLog.open(folder, OWNER, segment_bytes=SEGMENT_BYTES)
     log.save_vote(4, "a")
@@ -79,7 +81,7 @@ def test_unopened_log_reports_no_state_and_rejects_barriers(tmp_path: Path) -> N
         log.barrier(print)
 
 
-def test_conversion_does_nothing_on_a_new_folder(tmp_path: Path) -> None:
+def test_conversion_to_a_raft_log_does_nothing_in_an_empty_data_folder(tmp_path: Path) -> None:
     convert_to_raft_log(PLACEMENT, tmp_path / "log", Disk())
     assert not (tmp_path / "log" / LOG_FOLDER).exists()
     assert not has_peers(tmp_path / "log")

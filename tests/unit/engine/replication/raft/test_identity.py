@@ -62,7 +62,7 @@ SUCCESSOR = {"incarnation": b"n" * 16, "replaces": True, "made_at_ns": 2}
         (NEW, False, VoteRequest(5, 10, 4)),
     ],
 )
-def test_an_operators_replacement_is_accepted_and_the_old_folder_refused(make_bench, boot, is_led, said):
+def test_peers_accept_an_operator_replaced_replica_and_then_refuse_its_old_data_folder(make_bench, boot, is_led, said):
     bench = make_bench()
     assert bench.transport.handshake.validate_hello(hello("b", boot=boot, **SUCCESSOR)) is None
     if is_led:
@@ -76,7 +76,7 @@ def test_an_operators_replacement_is_accepted_and_the_old_folder_refused(make_be
     assert judge(hello("b", incarnation=b"o" * 16, replaces=True, made_at_ns=1)).wiped
 
 
-def test_old_folder_is_accepted_until_a_leader_has_seen_its_replacement(make_bench):
+def test_replicas_old_data_folder_is_accepted_until_a_leader_has_seen_its_replacement(make_bench):
     """That may be the only way back to a majority."""
     bench = make_bench()
     judge = bench.transport.handshake.validate_hello
@@ -95,7 +95,7 @@ def test_old_folder_is_accepted_until_a_leader_has_seen_its_replacement(make_ben
     assert judge(hello("b", blank=False)) is None
 
 
-def test_a_wiped_replica_stops_when_its_peers_know_another_folder(make_bench):
+def test_wiped_replica_stops_if_its_peers_remember_its_previous_data_folder(make_bench):
     bench = make_bench()
     own = bench.transport.handshake.hello().incarnation
     bench.transport.handshake.refused("b", HelloRefusal("a different data folder", own, True))
@@ -164,7 +164,7 @@ def test_a_folder_of_another_replica_or_cluster_is_refused(make_bench):
     assert stopped.value.code is ExitCode.CLUSTER_MISMATCH
 
 
-def test_a_damaged_identity_is_refused(make_bench):
+def test_replica_refuses_to_start_with_a_corrupt_identity_file(make_bench):
     bench = make_bench()
     bench.power_cut()
     bench.disk.content(FOLDER / IDENTITY_FILE)[9] ^= 1
@@ -186,7 +186,7 @@ def test_a_folder_that_lost_its_identity_or_its_segments_is_refused(make_bench):
         assert stopped.value.code is ExitCode.DATA_MISSING
 
 
-def test_a_store_without_its_log_is_refused(make_bench):
+def test_replica_refuses_to_start_if_it_has_applied_state_but_no_raft_log(make_bench):
     bench = make_bench()
     bench.power_cut()
     bench.disk.wipe()
@@ -212,7 +212,7 @@ def earlier(bench) -> list[str]:
 
 
 @pytest.mark.parametrize("boots", [(NEW, OLD), (OLD, NEW)])
-def test_disconnected_peer_release_is_remembered_across_a_restart(make_bench, boots):
+def test_software_version_of_a_disconnected_peer_is_remembered_across_a_restart(make_bench, boots):
     bench = make_bench()
     for boot in boots:
         bench.transport.handshake.validate_hello(hello("b", boot=boot))

@@ -29,7 +29,7 @@ def test_in_order_append_is_acknowledged_after_it_is_durable(follower):
     assert follower.list_sent(Ack, "b")[-1] == Ack(1, 4, reset=False, success=True, learner=False)
 
 
-def test_single_records_are_delivered_in_runs_and_the_remainder_on_a_tick(follower):
+def test_follower_applies_individually_appended_records_in_batches_and_the_rest_on_a_timer(follower):
     run_records = applying.FOLLOWER_RUN_RECORDS
     for log_index in range(1, run_records + 3):
         follower.append(1, (log_index, 1), [(1, RECORD)], commit=log_index)
@@ -39,7 +39,7 @@ def test_single_records_are_delivered_in_runs_and_the_remainder_on_a_tick(follow
     assert len(follower.applied) == run_records + 2
 
 
-def test_a_heartbeat_delivers_the_collected_single_records(follower):
+def test_heartbeat_makes_a_follower_apply_its_buffered_committed_records(follower):
     follower.append(1, (1, 1), [(1, RECORD)], commit=1)
     follower.append(1, (2, 1), [], commit=2)
     follower.run(1e-6)

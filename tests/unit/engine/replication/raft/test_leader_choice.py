@@ -78,13 +78,13 @@ def test_a_leader_with_slow_syncs_hands_over_and_waits_longer_the_next_time(grou
 
 
 @pytest.mark.parametrize("sync_s", [(0.03, 0.003, 0.003), (0.3, 0.2, 0.2), (0.2, 0.003, 0.2)])
-def test_a_leader_stays_if_a_handover_would_gain_little(group, sync_s):
+def test_leader_stays_if_handing_over_to_a_faster_disk_would_barely_speed_up_commits(group, sync_s):
     group.start()
     group.set_sync_s(**dict(zip("abc", sync_s, strict=True)))
     assert (group.run(6), group.leader_count) == ("a", 1)
 
 
-def test_a_leader_whose_syncs_are_slow_while_it_is_starved_of_cpu_stays(group):
+def test_leader_does_not_hand_over_for_slow_fsyncs_while_it_is_starved_of_cpu(group):
     group.start()
     scheduler = group.replicas["a"].log._scheduler
     schedule_tick = scheduler._schedule_tick
@@ -106,14 +106,14 @@ def test_a_follower_with_a_stalled_disk_is_reported_and_gets_no_leadership(group
     group.hand_over("a", "b")
 
 
-def test_the_highest_priority_leads_after_its_probation(group):
+def test_highest_priority_replica_becomes_leader_after_a_period_of_good_health(group):
     group.start(b=1, c=2)
     assert group.run(PROBATION_S - 2) == "a"
     assert group.run(2) == "c"
     assert (group.run(2 * PROBATION_S), group.leader_count) == ("c", 2)
 
 
-def test_the_probation_doubles_after_each_relapse_whichever_replica_leads(group):
+def test_preferred_replicas_wait_to_regain_leadership_doubles_each_time_it_loses_it(group):
     group.start(a=1)
     for successor, probation_s in (("b", PROBATION_S), ("c", 2 * PROBATION_S)):
         group.hand_over("a", successor)
@@ -122,7 +122,7 @@ def test_the_probation_doubles_after_each_relapse_whichever_replica_leads(group)
 
 
 @pytest.mark.parametrize("problem", ["slow disk", "wrong clock", "backlog"])
-def test_a_preferred_replica_starts_its_probation_only_after_its_problem_ends(group, problem):
+def test_preferred_replicas_wait_for_leadership_starts_only_after_it_is_healthy_again(group, problem):
     group.start(c=1)
     log = group.replicas["c"].log
     {

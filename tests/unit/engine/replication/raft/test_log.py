@@ -142,7 +142,7 @@ def test_deferred_append_is_sent_early_if_the_faster_follower_is_unusually_slow(
     assert (rested.log.status().last_index in appended(rested, "c")) is asks_other
 
 
-def test_deferral_timers_of_earlier_committed_records_are_cancelled(rested):
+def test_timers_for_delayed_replication_are_cancelled_for_earlier_committed_records(rested):
     looks = []
     for _ in range(3):
         log_index, _ = rested.log.propose(b"lone", lambda _: None)
@@ -167,7 +167,7 @@ def count_disk_calls(bench):
     return lambda: (disk.pwrite.call_count, disk.sync.call_count)
 
 
-def test_the_records_of_one_iteration_share_a_write_a_sync_and_an_append(rested):
+def test_records_proposed_in_one_event_loop_pass_share_one_write_fsync_and_append_rpc(rested):
     outcomes, disk_calls = [], count_disk_calls(rested)
     rested.transport.sent.clear()
     for _ in range(4):
@@ -204,7 +204,7 @@ def test_record_at_the_small_size_limit_goes_to_the_faster_follower_first(rested
     assert (appended(rested, "b"), appended(rested, "c")) == ([1, 2], [1])
 
 
-def test_deferred_records_are_sent_after_they_exceed_the_byte_limit(rested):
+def test_records_held_back_from_the_slower_follower_are_sent_once_they_exceed_a_byte_limit(rested):
     records = DEFERRED_BYTES_MAX // SMALL_RECORD_BYTES_MAX
     for number in range(records + 1):
         assert appended(rested, "c") == [1], f"after {number} records"
@@ -228,7 +228,7 @@ def test_commit_is_announced_immediately_only_for_large_records(rested):
     assert committed(b"small") == [2, 2]
 
 
-def test_learner_is_never_the_preferred_follower(rested):
+def test_leader_never_relies_on_a_learner_as_its_fastest_follower_for_commits(rested):
     rested.acknowledge("b", 1, learner=True)
     rested.log.propose(b"record", lambda _: None)
     rested.run(0.001)
@@ -751,7 +751,7 @@ def test_snapshot_install_interrupted_by_a_crash_finishes_on_restart(make_bench)
     bench.boot(applied_index=50)
 
 
-def test_a_crash_before_the_store_was_replaced_leaves_the_log_as_it_was(make_bench):
+def test_crash_early_in_a_snapshot_install_leaves_the_raft_log_unchanged(make_bench):
     bench = make_bench()
     bench.append(1, (0, 0), [(1, b"one"), (1, b"two")], commit=1)
     bench.run()

@@ -39,7 +39,7 @@ def fill(bench: Bench, count: int, term: int = 1) -> None:
     bench.run()
 
 
-def test_raft_row_01_late_append_does_not_truncate_matching_records(bench):
+def test_raft_library_bug_01_late_append_does_not_truncate_matching_records(bench):
     fill(bench, 5)
     bench.append(1, (1, 1), [(1, RECORD + bytes([1]))], commit=2)
     bench.run()
@@ -49,21 +49,21 @@ def test_raft_row_01_late_append_does_not_truncate_matching_records(bench):
     assert bench.list_sent(Ack)[-1].next_index == 6
 
 
-def test_raft_row_01_late_append_does_not_truncate_uncommitted_records(bench):
+def test_raft_library_bug_01_late_append_does_not_truncate_uncommitted_records(bench):
     bench.append(1, (0, 0), [(1, RECORD + bytes([number])) for number in range(5)], commit=0)
     bench.append(1, (1, 1), [(1, RECORD + bytes([1]))], commit=0)
     bench.run()
     assert bench.log.status().last_index == 5
 
 
-def test_raft_row_01_committed_records_are_never_replaced(bench):
+def test_raft_library_bug_01_committed_records_are_never_replaced(bench):
     fill(bench, 5)
     bench.append(2, (3, 1), [(2, b"another")], commit=4)
     assert bench.stopped[0].code is ExitCode.DATA_DAMAGED
     assert bench.log._wal.last_index == 5
 
 
-def test_raft_row_02_pipelined_appends_past_the_end_are_rejected_once_with_a_hint(bench):
+def test_raft_library_bug_02_pipelined_appends_past_the_end_are_rejected_once_with_a_hint(bench):
     bench.append(1, (0, 0), [(1, b"one"), (1, b"two")], commit=1)
     bench.append(2, (2, 1), [(2, b"three"), (2, b"four"), (2, b"five")], commit=1)
     bench.run()
@@ -75,7 +75,7 @@ def test_raft_row_02_pipelined_appends_past_the_end_are_rejected_once_with_a_hin
     assert all(not ack.success for ack in bench.list_sent(Ack))
 
 
-def test_raft_row_03_unverified_messages_do_not_advance_the_commit_index(bench):
+def test_raft_library_bug_03_unverified_messages_do_not_advance_the_commit_index(bench):
     bench.append(1, (0, 0), [(1, b"one"), (1, b"two")], commit=0)
     bench.run()
     bench.append(2, (9, 2), [(2, b"x")], commit=9)
@@ -86,7 +86,7 @@ def test_raft_row_03_unverified_messages_do_not_advance_the_commit_index(bench):
     assert bench.applied == []
 
 
-def test_raft_row_04_ack_from_an_earlier_term_is_ignored(bench):
+def test_raft_library_bug_04_ack_from_an_earlier_term_is_ignored(bench):
     term = bench.elect()
     bench.run()
     follower = bench.log._sender.followers["b"]
@@ -101,7 +101,7 @@ def test_raft_row_04_ack_from_an_earlier_term_is_ignored(bench):
     assert bench.log._sender.followers["c"].match_index == 1
 
 
-def test_raft_row_05_ack_is_sent_only_after_the_record_is_durable(bench):
+def test_raft_library_bug_05_ack_is_sent_only_after_the_record_is_durable(bench):
     bench.worker.delay_s = 0.2
     bench.append(1, (0, 0), [(1, b"one")], commit=0)
     bench.run(0.001)
@@ -113,7 +113,7 @@ def test_raft_row_05_ack_is_sent_only_after_the_record_is_durable(bench):
     assert bench.log.status().last_index == 1
 
 
-def test_raft_row_05_heartbeats_are_acked_while_records_wait_for_fsync(bench):
+def test_raft_library_bug_05_heartbeats_are_acked_while_records_wait_for_fsync(bench):
     bench.append(1, (0, 0), [(1, b"one")], commit=0)
     bench.run(0.5)
     bench.worker.delay_s = 1e3
@@ -126,7 +126,7 @@ def test_raft_row_05_heartbeats_are_acked_while_records_wait_for_fsync(bench):
     assert [ack.next_index for ack in bench.list_sent(Ack)] == [2]
 
 
-def test_raft_row_05_vote_is_durable_before_it_is_sent(bench):
+def test_raft_library_bug_05_vote_is_durable_before_it_is_sent(bench):
     bench.worker.delay_s = 1e3  # whatever is not waited for does not happen
     bench.receive("b", VoteRequest(4, 0, 0))
     assert bench.list_sent(Vote, "b")[0].term == 4
@@ -136,7 +136,7 @@ def test_raft_row_05_vote_is_durable_before_it_is_sent(bench):
     assert bench.list_sent(Vote) == []
 
 
-def test_raft_row_06_a_leader_does_not_count_its_own_copy_before_it_is_durable(make_bench):
+def test_raft_library_bug_06_a_leader_does_not_count_its_own_copy_before_it_is_durable(make_bench):
     bench = make_bench(members=("a", "b", "c"))
     bench.elect()
     bench.run()
@@ -154,7 +154,7 @@ def test_raft_row_06_a_leader_does_not_count_its_own_copy_before_it_is_durable(m
     assert bench.applied == []  # not handed over before it is durable here, too
 
 
-def test_raft_row_07_a_flipped_byte_in_mid_log_is_damage_not_a_torn_tail(bench):
+def test_raft_library_bug_07_a_flipped_byte_in_mid_log_is_damage_not_a_torn_tail(bench):
     for number in range(20):
         bench.append(1, (number, min(number, 1)), [(1, RECORD * 20)], commit=number)
         bench.run()
@@ -168,7 +168,7 @@ def test_raft_row_07_a_flipped_byte_in_mid_log_is_damage_not_a_torn_tail(bench):
 
 @pytest.mark.quick_cases(7)
 @pytest.mark.parametrize("operations", range(12))  # the last ones after all is over
-def test_raft_row_08_trimming_drops_whole_segments_and_never_the_tail(make_bench, operations):
+def test_raft_library_bug_08_trimming_drops_whole_segments_and_never_the_tail(make_bench, operations):
     bench = make_bench(settings=RaftSettings(retained_bytes_min=2000), segment_bytes=16 << 10)
     for number in range(100):
         bench.append(1, (number, min(number, 1)), [(1, bytes(500))], commit=number)
@@ -185,7 +185,7 @@ def test_raft_row_08_trimming_drops_whole_segments_and_never_the_tail(make_bench
     assert bench.log._wal.entry_at(100).record == bytes(500)
 
 
-def test_raft_row_09_log_inconsistent_with_its_store_is_rejected_unmodified(make_bench):
+def test_raft_library_bug_09_log_inconsistent_with_its_store_is_rejected_unmodified(make_bench):
     bench = make_bench(settings=RaftSettings(retained_bytes_min=0), segment_bytes=16 << 10)
     fill(bench, 50)
     bench.log.truncate_below(40)
@@ -203,7 +203,7 @@ def test_raft_row_09_log_inconsistent_with_its_store_is_rejected_unmodified(make
     assert bench.log.status().last_index == 50
 
 
-def test_raft_row_10_a_snapshot_that_does_not_fit_its_digest_is_not_installed(bench, caplog):
+def test_raft_library_bug_10_a_snapshot_that_does_not_fit_its_digest_is_not_installed(bench, caplog):
     data = b"not what was promised"
     piece = SnapshotPiece(1, 50, 1, len(data), bytes(32), 0, crc32c(data))
     with caplog.at_level(logging.WARNING):
@@ -215,14 +215,14 @@ def test_raft_row_10_a_snapshot_that_does_not_fit_its_digest_is_not_installed(be
     assert not [ack for ack in bench.list_sent(SnapshotAck) if ack.installed]
 
 
-def test_raft_row_10_an_install_that_fails_ends_the_process_with_its_code(bench):
+def test_raft_library_bug_10_an_install_that_fails_ends_the_process_with_its_code(bench):
     data = b"no store at all"
     bench.receive("b", SnapshotPiece(1, 50, 1, len(data), blake3(data).digest(), 0, crc32c(data)), data)
     bench.run(0.5)
     assert bench.stopped[0].code is ExitCode.DATA_DAMAGED
 
 
-def test_raft_row_10_a_disk_that_fails_within_an_install_ends_the_process(bench):
+def test_raft_library_bug_10_a_disk_that_fails_within_an_install_ends_the_process(bench):
     async def install(*_):
         raise OSError("read-only file system")
 
@@ -233,7 +233,7 @@ def test_raft_row_10_a_disk_that_fails_within_an_install_ends_the_process(bench)
     assert "read-only file system" in str(bench.stopped[0])
 
 
-def test_raft_row_11_the_library_never_compacts_and_a_restart_goes_on_from_the_store(bench):
+def test_raft_library_bug_11_the_library_never_compacts_and_a_restart_goes_on_from_the_store(bench):
     fill(bench, 30)
     dumps = []
     bench.log._core._SyncObj__serializer.serialize = lambda *dump: dumps.append(dump)
@@ -249,7 +249,7 @@ def test_raft_row_11_the_library_never_compacts_and_a_restart_goes_on_from_the_s
     assert [index for index, _, _ in bench.applied] == list(range(21, 31))
 
 
-def test_raft_row_12_a_record_that_cannot_be_applied_ends_the_process_at_once(bench):
+def test_raft_library_bug_12_a_record_that_cannot_be_applied_ends_the_process_at_once(bench):
     bench.apply_raises = KeyError("no such account")
     fill(bench, 3)
     bench.apply_raises = None
@@ -259,7 +259,7 @@ def test_raft_row_12_a_record_that_cannot_be_applied_ends_the_process_at_once(be
     assert bench.log._core.applied_index == 0
 
 
-def test_raft_row_13_in_flight_bytes_per_follower_are_bounded(make_bench):
+def test_raft_library_bug_13_in_flight_bytes_per_follower_are_bounded(make_bench):
     settings = RaftSettings(window_bytes_max=4000)
     bench = make_bench(settings=settings)
     bench.elect()
@@ -274,7 +274,7 @@ def test_raft_row_13_in_flight_bytes_per_follower_are_bounded(make_bench):
     assert sent < more <= sent + 3000
 
 
-def test_raft_row_14_maximum_size_record_is_sent_in_one_append(make_bench):
+def test_raft_library_bug_14_maximum_size_record_is_sent_in_one_append(make_bench):
     bench = make_bench(segment_bytes=3 << 20)
     bench.elect()
     largest = random.Random(1).randbytes(LOG_RECORD_BYTES_MAX)
@@ -284,7 +284,7 @@ def test_raft_row_14_maximum_size_record_is_sent_in_one_append(make_bench):
     assert [b"".join(payload) for payload in payloads if sum(map(len, payload)) > 1000] == [largest]
 
 
-def test_raft_row_15_membership_is_static(bench):
+def test_raft_library_bug_15_membership_is_static(bench):
     with pytest.raises(Exception, match="dynamicMembershipChange is disabled"):
         bench.log._core.addNodeToCluster("d")
     refusal = bench.transport.handshake.validate_hello(hello("d"))
@@ -292,7 +292,7 @@ def test_raft_row_15_membership_is_static(bench):
     assert set(bench.log._core.nodes) == {"b", "c"}
 
 
-def test_raft_row_16_a_full_queue_refuses_before_anything_is_in_the_log(make_bench):
+def test_raft_library_bug_16_a_full_queue_refuses_before_anything_is_in_the_log(make_bench):
     bench = make_bench(settings=RaftSettings(proposals_max=10))
     bench.elect()
     answers = []
@@ -313,7 +313,7 @@ async def transports(*names: str) -> dict[str, AsyncioTransport]:
     return {name: AsyncioTransport(name, addresses) for name in names}
 
 
-async def test_raft_row_17_pickle_on_the_peer_port_is_rejected_with_one_log_line(caplog):
+async def test_raft_library_bug_17_pickle_on_the_peer_port_is_rejected_with_one_log_line(caplog):
     made = await transports("a", "b")
     nobody = Side("a")
     await made["a"].start(nobody, nobody)
@@ -333,7 +333,7 @@ async def test_raft_row_17_pickle_on_the_peer_port_is_rejected_with_one_log_line
     assert nobody.messages == []
 
 
-async def test_raft_row_18_bad_connections_do_not_keep_good_ones_out():
+async def test_raft_library_bug_18_bad_connections_do_not_keep_good_ones_out():
     made = await transports("a", "b")
     nobody, other = Side("a"), Side("b")
     await made["a"].start(nobody, nobody)
@@ -351,7 +351,7 @@ async def test_raft_row_18_bad_connections_do_not_keep_good_ones_out():
     assert [*nobody.messages, *nobody.refusals, *other.messages, *other.refusals] == []
 
 
-def test_raft_row_19_records_leave_memory_and_the_log_is_trimmed_by_bytes(make_bench):
+def test_raft_library_bug_19_records_leave_memory_and_the_log_is_trimmed_by_bytes(make_bench):
     settings = RaftSettings(cached_bytes_max=8000, retained_bytes_min=20_000)
     bench = make_bench(settings=settings, segment_bytes=16 << 10)
     for number in range(200):

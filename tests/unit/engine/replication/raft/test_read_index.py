@@ -122,7 +122,7 @@ def test_followers_of_the_first_release_confirm_reads_too(leader):
     assert answers == [1]
 
 
-def test_a_read_does_not_wait_for_the_slow_round_of_an_earlier_read(leader):
+def test_read_index_confirmation_does_not_wait_for_an_earlier_reads_slow_quorum_round(leader):
     first, second = ask(leader), ask(leader)
     leader.run(ROUND_INTERVAL_S)
     third = ask(leader)
@@ -135,7 +135,7 @@ def test_a_read_does_not_wait_for_the_slow_round_of_an_earlier_read(leader):
     assert third == [1]
 
 
-def test_rounds_are_bounded_and_all_end_when_leadership_is_lost(leader):
+def test_pending_read_index_rounds_are_bounded_and_all_fail_when_leadership_is_lost(leader):
     reads = []
     for _ in range(ROUNDS_MAX + 5):
         reads.append(ask(leader))
@@ -145,7 +145,7 @@ def test_rounds_are_bounded_and_all_end_when_leadership_is_lost(leader):
     assert reads == [[None]] * (ROUNDS_MAX + 5)
 
 
-def test_the_only_voter_confirms_a_read_without_a_tick(make_bench):
+def test_single_voter_confirms_a_linearizable_read_immediately(make_bench):
     bench = make_bench(members=("a",))
     bench.run(1.0)
     assert ask(bench) == [1]

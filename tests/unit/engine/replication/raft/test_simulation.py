@@ -55,12 +55,12 @@ def test_raft_invariants_hold_during_membership_changes(last):
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(2, 50, first=1))
-def test_a_single_record_survives_a_blackout_at_its_acknowledgement(seed):
+def test_acknowledged_record_survives_a_power_failure_of_all_replicas_right_after_its_ack(seed):
     assert sum("blackout" in event for event in run_seed(seed, focus=BLACKOUTS).events) > 0
 
 
 @pytest.mark.parametrize("seed", seeds(2, 20, first=1))
-def test_distant_replicas_with_priorities_keep_every_invariant(seed, monkeypatch):
+def test_raft_invariants_hold_with_cross_region_latency_and_leader_priorities(seed, monkeypatch):
     monkeypatch.setattr("engine.replication.raft.leader_priority.PROBATION_S", 0.0)
     assert len(run_seed(seed, focus=REGIONS).acknowledged) > 0
 

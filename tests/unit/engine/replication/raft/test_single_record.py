@@ -32,7 +32,7 @@ def propose(leader, callback=lambda _: None):
 
 
 @pytest.mark.parametrize("switch", [short_path.ALWAYS, short_path.NEVER], ids=["short", "general"])
-def test_the_callback_runs_without_a_tick_on_every_path(leader, switch):
+def test_raft_commit_callback_fires_immediately_on_both_the_fast_and_slow_path(leader, switch):
     outcomes = []
     log_index, term = propose(leader, outcomes.append)
     with short_path.using(switch):
@@ -43,7 +43,7 @@ def test_the_callback_runs_without_a_tick_on_every_path(leader, switch):
 
 
 @pytest.mark.parametrize("difference", ["term", "next_index", "success", "learner"])
-def test_a_similar_acknowledgement_commits_nothing(leader, difference):
+def test_raft_fast_path_does_not_commit_on_an_ack_with_a_wrong_term_index_or_status(leader, difference):
     log_index, term = propose(leader)
     fields = {"term": term, "next_index": log_index + 1, "reset": False, "success": True, "learner": False}
     fields[difference] = {"term": term - 1, "next_index": log_index, "success": False, "learner": True}[difference]
@@ -51,7 +51,7 @@ def test_a_similar_acknowledgement_commits_nothing(leader, difference):
     assert leader.log.status().commit_index == log_index - 1
 
 
-def test_a_leader_that_stepped_down_ignores_the_acknowledgement(leader):
+def test_leader_that_stepped_down_does_not_commit_on_a_late_follower_ack(leader):
     log_index, term = propose(leader)
     leader.receive("c", StaleTerm(term + 1))
     leader.acknowledge("b", log_index, term=term)
@@ -74,7 +74,7 @@ def test_one_follower_cannot_commit_a_record_that_the_leader_has_not_synced(lead
 
 
 @pytest.mark.parametrize("members", ["abcd", "abcde"])
-def test_a_larger_group_needs_two_acknowledgements(members):
+def test_raft_group_of_more_than_three_needs_two_follower_acks_to_commit(members):
     bench = Bench(members=tuple(members))
     bench.elect("bc")
     bench.run(0.01)

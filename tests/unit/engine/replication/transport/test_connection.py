@@ -32,7 +32,7 @@ def list_received(owner):
 
 
 @pytest.mark.quick_cases(1)
-async def test_messages_arrive_unchanged_wherever_the_reads_end():
+async def test_peer_messages_are_reassembled_intact_across_any_socket_read_boundaries():
     messages = [ACK, OTHER, ACK]
     data = b"".join(map(encode_frame, messages))
     for first_end in (1, len(FRAME) - 1, len(FRAME), len(FRAME) + 1):
@@ -42,7 +42,7 @@ async def test_messages_arrive_unchanged_wherever_the_reads_end():
             assert list_received(owner) == [(message, b"") for message in messages]
 
 
-async def test_a_payload_that_looks_like_a_message_stays_a_payload():
+async def test_peer_payload_that_looks_like_a_frame_is_not_parsed_as_a_separate_message():
     connection, owner, _ = connect()
     append = Append(3, 0, 0, 0, [3], [len(FRAME)], [0])
     feed(connection, encode_frame(append, [FRAME]), FRAME)
@@ -63,7 +63,7 @@ async def test_a_closing_connection_drops_messages():
     owner.received.assert_not_called()
 
 
-async def test_each_part_of_a_large_frame_is_reported_before_the_frame_is_complete():
+async def test_peer_connection_reports_progress_while_a_large_frame_is_still_arriving():
     connection, owner, _ = connect()
     append, part = Append(3, 0, 0, 0, [3], [90_000], [0]), bytes(30_000)
     feed(connection, FRAME, encode_frame(append, [part] * 3) + part, part)

@@ -53,7 +53,7 @@ def test_short_read_continues_until_the_length_or_end_of_file(file: int, monkeyp
     assert Disk().pread(file, 100, 0) == b"abcdefghi"
 
 
-def test_allocated_bytes_are_zero(file: int) -> None:
+def test_preallocated_file_space_reads_as_zeros(file: int) -> None:
     Disk().allocate(file, 8192)
     assert Disk().pread(file, 8192, 0) == bytes(8192)
 

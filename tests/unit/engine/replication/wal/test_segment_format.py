@@ -69,14 +69,14 @@ def golden_bytes() -> bytes:
     return bytes.fromhex("".join(line.split("#")[0] for line in GOLDEN.read_text().splitlines()))
 
 
-def test_version_1_is_written_as_the_golden_file_has_it() -> None:
+def test_wal_segment_format_v1_is_written_byte_for_byte_like_the_golden_file() -> None:
     disk = MemoryDisk(salt=SALT)
     write_every_kind(disk)
     written = bytes(disk.content(FOLDER / "segment-0000000001"))
     assert written.rstrip(b"\0") == golden_bytes().rstrip(b"\0")
 
 
-def test_the_golden_file_of_version_1_is_read() -> None:
+def test_wal_reads_a_golden_segment_file_in_format_v1() -> None:
     content = golden_bytes().ljust(SEGMENT_BYTES, b"\0")
     disk = MemoryDisk(Image({FOLDER / "segment-0000000001": content}))
     log = SegmentedLog.open(FOLDER, OWNER, disk=disk, segment_bytes=SEGMENT_BYTES)
@@ -86,7 +86,7 @@ def test_the_golden_file_of_version_1_is_read() -> None:
     assert log.recovered.dropped.records == 0
 
 
-def test_checksums_are_crc32c_and_a_record_header_starts_from_its_seed() -> None:
+def test_wal_checksums_are_crc32c_and_record_headers_use_a_per_segment_seed() -> None:
     data = golden_bytes()
     assert crc32c_by_the_book(b"123456789") == 0xE3069283
     assert int.from_bytes(data[124:128], "little") == crc32c_by_the_book(data[:124])
@@ -97,7 +97,7 @@ def test_checksums_are_crc32c_and_a_record_header_starts_from_its_seed() -> None
     assert header.payload_crc == crc32c_by_the_book(data[176 : 176 + header.length])
 
 
-def test_golden_file_contains_every_record_kind() -> None:
+def test_golden_wal_segment_contains_every_record_kind() -> None:
     kinds = {header.kind for _, header in scan_record_headers(golden_bytes(), 0, SALT + 1)}
     assert kinds == set(RecordKind)
 
@@ -153,7 +153,7 @@ def test_truncated_record_fails_to_decode() -> None:
     assert all(decode_record(record[:size], 0, 9) is None for size in range(len(record)))
 
 
-def test_scan_finds_only_8_byte_aligned_headers_among_garbage() -> None:
+def test_wal_recovery_scan_finds_only_8_byte_aligned_record_headers_among_garbage() -> None:
     header = encode_record_header(9, HEADER)
     data = b"\xf1REC" + bytes(4) + header + b"\xf1RE" + bytes(5) + header + bytes(1) + header
     assert [offset for offset, _ in scan_record_headers(data, 0, 9)] == [8, 64]

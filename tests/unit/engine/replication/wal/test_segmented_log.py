@@ -104,7 +104,7 @@ def test_freshly_opened_log_has_no_unsynced_writes() -> None:
     assert log.appended_serial == log.durable_serial
 
 
-def test_durable_serial_reaches_the_appended_serial_after_the_sync() -> None:
+def test_wal_durable_sequence_number_catches_up_with_appends_after_each_fsync() -> None:
     worker = StepWorker()
     log = open_log(MemoryDisk(), worker)
     append_records(log, 1)
@@ -201,7 +201,7 @@ def test_truncation_lowers_the_durable_index() -> None:
     assert log.durable_index == 3
 
 
-def test_discard_sets_the_base_index_and_keeps_its_term() -> None:
+def test_log_compaction_keeps_the_index_and_term_of_the_last_discarded_record() -> None:
     disk = MemoryDisk()
     log = open_log(disk)
     append_records(log, 2, term=1)
@@ -223,7 +223,7 @@ def test_log_accepts_appends_after_all_records_are_discarded() -> None:
     assert records_of(log) == [record_of(4)]
 
 
-def test_discard_ignores_older_indexes_and_rejects_indexes_past_the_end() -> None:
+def test_log_compaction_ignores_already_discarded_indexes_and_rejects_those_past_the_end() -> None:
     log = open_log(MemoryDisk())
     append_records(log, 3)
     log.discard_through(2)
@@ -287,7 +287,7 @@ def test_segment_is_removed_only_after_the_discard_record_is_durable() -> None:
     assert 1 not in segment_numbers(disk)
 
 
-def test_frees_segments_predicts_whether_a_discard_removes_a_segment() -> None:
+def test_wal_predicts_whether_compacting_to_an_index_frees_a_segment_file() -> None:
     log = open_log(MemoryDisk())
     append_records(log, 60)
     log.start_sync()

@@ -29,7 +29,7 @@ def append_and_sync(log, *, at_once):
 
 
 @pytest.mark.parametrize("at_once", [False, True])
-def test_few_syncs_write_to_unused_space(at_once):
+def test_wal_pre_zeroes_space_in_chunks_so_most_small_fsyncs_touch_no_new_blocks(at_once):
     disk = MemoryDisk()
     log, content = open_log(disk), disk.content(segment_path(1))
     content[ZEROED_BYTES:] = b"?" * (SEGMENT_BYTES - ZEROED_BYTES)
@@ -40,7 +40,7 @@ def test_few_syncs_write_to_unused_space(at_once):
     assert len(written_ends) <= 4
 
 
-def test_zeros_overwrite_no_record_and_extend_no_segment():
+def test_wal_pre_zeroing_never_overwrites_a_record_or_grows_a_segment_file():
     rng, disk = random.Random(1), MemoryDisk()
     for count in range(0, 120, 3):
         log = open_log(disk)

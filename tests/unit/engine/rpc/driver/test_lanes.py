@@ -53,7 +53,7 @@ def list_steps(cluster, group):
 
 
 @in_virtual_time
-async def test_transactions_of_all_kinds_and_callers_share_a_part(cluster):
+async def test_router_coalesces_transactions_of_different_kinds_and_callers_into_one_group_request(cluster):
     chain = linked(transfer("sale", 0, 1), transfer("fee", 0, 1))
     hold = row("hold", debit=ACCOUNTS[0], credit=ACCOUNTS[1], kind=Kind.RESERVE)
     calls = post(cluster, transfer("post", 0, 1), "a"), post(cluster, chain, "b"), post(cluster, hold, "c")
@@ -63,7 +63,7 @@ async def test_transactions_of_all_kinds_and_callers_share_a_part(cluster):
 
 
 @in_virtual_time
-async def test_busy_callers_need_two_requests_per_group_and_cycle(cluster):
+async def test_concurrent_cross_group_transfers_are_coalesced_into_two_requests_per_group_per_round(cluster):
     async def call_repeatedly(caller):
         debit, credit = caller % 4, (caller + 1 + caller // 4) % 4
         for cycle in range(5):
@@ -75,7 +75,7 @@ async def test_busy_callers_need_two_requests_per_group_and_cycle(cluster):
 
 
 @in_virtual_time
-async def test_callers_do_not_wait_for_each_others_round_trips(cluster):
+async def test_router_pipelines_requests_to_distant_groups_so_callers_do_not_wait_for_each_other(cluster):
     cluster.network.delays_s, rng, calls = dict.fromkeys(GROUPS, 0.07), random.Random(1), []
     for number in range(60):
         await asyncio.sleep(rng.expovariate(80))
@@ -106,7 +106,7 @@ async def test_a_slow_group_delays_other_groups_only_once(cluster):
 
 
 @in_virtual_time
-async def test_open_transactions_go_first_and_late_new_work_reserves_nothing(cluster, monkeypatch):
+async def test_router_prioritizes_prepared_transactions_and_drops_expired_new_ones_unprepared(cluster, monkeypatch):
     monkeypatch.setattr(lanes, "NEW_LOAD_IN_FLIGHT_MAX", 1)
     cluster.network.delays_s, first = {0: 1}, post(cluster, transfer("first", 0, 1))
     await asyncio.sleep(0.1)
@@ -120,7 +120,7 @@ async def test_open_transactions_go_first_and_late_new_work_reserves_nothing(clu
 
 
 @in_virtual_time
-async def test_nothing_is_prepared_for_a_coordinator_whose_lane_is_full(cluster, monkeypatch):
+async def test_router_prepares_nothing_if_its_send_queue_for_the_coordinator_is_full(cluster, monkeypatch):
     monkeypatch.setattr(lanes, "WAITING_LOAD_MAX", 1)
     _, rejected = await asyncio.gather(post(cluster, transfer("a", 1, 2)), post(cluster, transfer("b", 0, 1)))
     assert (rejected.faults[0].reason, rejected.faults[0].logged) == (Reason.OVERLOADED, Logged.NO)
@@ -136,7 +136,7 @@ async def test_nothing_is_prepared_for_a_coordinator_whose_lane_is_full(cluster,
     ],
 )
 @in_virtual_time
-async def test_a_rejected_step_fails_alone(cluster, group, fault):
+async def test_rejected_transaction_does_not_fail_the_others_coalesced_into_its_group_request(cluster, group, fault):
     cluster.network.intercept = lambda target, part: fault if target == group and b"bad" in part.rows else None
     calls = await asyncio.gather(*(post(cluster, transfer(name, 0, 1)) for name in ("a", "b", "bad", "c", "d")))
     assert list(map(is_posted, calls)) == [True, True, False, True, True]
@@ -144,7 +144,7 @@ async def test_a_rejected_step_fails_alone(cluster, group, fault):
 
 
 @in_virtual_time
-async def test_a_step_that_an_earlier_request_may_have_logged_is_not_reported_as_not_logged(cluster):
+async def test_outcome_stays_unknown_if_a_retry_is_rejected_after_an_ambiguous_first_attempt(cluster):
     cluster.network.intercept = lambda _, part: outcome_unknown("deposed") if part.is_combined else overloaded("busy")
     calls = await asyncio.gather(*(post(cluster, transfer(name, 0, 1)) for name in "ab"))
     assert [results.faults[0].logged for results in calls] == [Logged.UNKNOWN] * 2
@@ -159,7 +159,7 @@ async def test_an_open_transaction_is_retried_with_a_higher_attempt_number(clust
 
 @pytest.mark.parametrize("reason", ["the part must wait", "earlier release"])
 @in_virtual_time
-async def test_a_declined_part_is_sent_as_one_plain_request_per_caller(cluster, reason):
+async def test_router_falls_back_to_one_request_per_caller_if_a_group_declines_a_coalesced_request(cluster, reason):
     cluster.network.not_upgraded.update(GROUPS if reason == "earlier release" else ())
     cluster.network.intercept = lambda _, part: PartResponse(must_wait=True) if part.is_combined else None
     assert is_posted(
@@ -169,7 +169,7 @@ async def test_a_declined_part_is_sent_as_one_plain_request_per_caller(cluster, 
 
 
 @in_virtual_time
-async def test_an_unreadable_response_leaves_the_outcome_unknown_and_the_lane_usable(cluster):
+async def test_corrupt_group_response_gives_an_unknown_outcome_and_later_transfers_still_post(cluster):
     responses = [None, None, b"damaged"]
     cluster.network.intercept = lambda *_: responses.pop()
     assert (await post(cluster, transfer("a", 0, 1))).faults[0].logged is Logged.UNKNOWN
@@ -177,7 +177,7 @@ async def test_an_unreadable_response_leaves_the_outcome_unknown_and_the_lane_us
 
 
 @in_virtual_time
-async def test_final_steps_join_the_next_request_of_several_steps(cluster):
+async def test_background_commit_messages_piggyback_on_the_next_batched_request_to_the_group(cluster):
     for name in "ab":
         await post(cluster, transfer(name, 0, 1))
     await asyncio.gather(*(post(cluster, transfer(name, 0, 1)) for name in "cd"))
@@ -186,7 +186,9 @@ async def test_final_steps_join_the_next_request_of_several_steps(cluster):
 
 @pytest.mark.parametrize(("posts_per_delay", "delays"), [(1, 1), (4, background.DELAYS_MAX)])
 @in_virtual_time
-async def test_only_a_stream_of_posts_delays_its_final_steps_repeatedly(cluster, posts_per_delay, delays):
+async def test_background_commit_messages_are_postponed_repeatedly_only_under_continuous_traffic(
+    cluster, posts_per_delay, delays
+):
     number = 0
     while cluster.balances()[0] == FUNDS:
         await post(cluster, transfer(f"t{(number := number + 1)}", 0, 1))
@@ -196,7 +198,7 @@ async def test_only_a_stream_of_posts_delays_its_final_steps_repeatedly(cluster,
 
 @pytest.mark.parametrize("reader", ["the caller", "a waiting read"])
 @in_virtual_time
-async def test_final_steps_are_not_delayed_if_balances_are_wanted(cluster, reader):
+async def test_background_commit_messages_are_sent_at_once_if_a_caller_needs_the_balances(cluster, reader):
     dispatcher = cluster.dispatcher([transfer("a", 0, 1)])
     dispatcher.origin.hurries_final_steps = reader == "the caller"
     await dispatcher.run()

@@ -53,7 +53,7 @@ async def count_most_calls_in_one_pass():
 
 
 @pytest.mark.long
-async def test_busy_server_accepts_several_posts_in_one_pass():
+async def test_grpc_server_accepts_several_posts_in_one_event_loop_iteration():
     assert await count_most_calls_in_one_pass() > 1
 
 

@@ -143,7 +143,7 @@ async def test_health_check_reports_serving_only_between_ready_and_shutdown() ->
     assert said == [statuses.NOT_SERVING, statuses.SERVING, statuses.NOT_SERVING, statuses.NOT_SERVING]
 
 
-async def test_a_failed_call_is_observed_before_its_caller_receives_the_error() -> None:
+async def test_failed_rpc_is_reported_to_monitoring_before_the_error_is_sent_to_the_caller() -> None:
     events, fault = [], faults.overloaded("too many calls")
 
     async def fail(*_):

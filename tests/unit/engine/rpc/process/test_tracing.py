@@ -43,7 +43,7 @@ def test_a_failed_http_export_does_not_log_the_secrets(
     ("password", "logged"),
     [("hunter2", "anna:hunter2@{}"), ("hunter2/x", "anna:hunter2"), ("hunter2 x", "anna:hunter2%20x@{}")],
 )
-def test_parts_of_the_address_are_redacted_in_messages_and_tracebacks(
+def test_trace_collector_credentials_are_redacted_in_log_messages_and_tracebacks(
     password: str, logged: str, collector: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setenv(tracing.ENDPOINT, f"http://anna:{password}@{collector}")

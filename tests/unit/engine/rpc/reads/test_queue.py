@@ -88,7 +88,7 @@ async def test_lost_leadership_fails_the_batch_without_repeating_it():
 
 
 @in_virtual_time
-async def test_slow_reads_free_their_places_and_the_excess_is_rejected_as_overload():
+async def test_slow_reads_release_their_concurrency_slots_and_excess_reads_are_rejected_as_overload():
     queue = ReadQueue(EchoHandler(delay_s=10), QueueLimits(2, 2))
     results = await asyncio.gather(*(call(queue, b"a") for _ in range(20)))
     served_count = results.count(b"a")
@@ -98,7 +98,7 @@ async def test_slow_reads_free_their_places_and_the_excess_is_rejected_as_overlo
 
 
 @in_virtual_time
-async def test_cancelling_a_read_that_left_its_batch_stops_its_work():
+async def test_cancelling_a_read_that_runs_separately_from_its_batch_stops_its_work():
     finished = []
 
     async def work(request, _context):

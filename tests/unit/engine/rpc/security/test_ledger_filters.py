@@ -46,17 +46,17 @@ def make_scope(response, policy):
 
 
 @pytest.mark.parametrize(("mixed", "filtered"), MIXED_AND_FILTERED)
-def test_other_ledgers_are_removed_from_a_response(mixed, filtered):
+def test_response_filter_removes_data_of_ledgers_that_the_caller_may_not_read(mixed, filtered):
     assert mixed.FromString(make_scope(mixed, Policy.ENFORCED).check_response(mixed.SerializeToString())) == filtered
 
 
 @pytest.mark.parametrize("mixed", [mixed for mixed, _ in MIXED_AND_FILTERED])
-def test_the_trial_policy_changes_no_message(mixed):
+def test_authorization_in_dry_run_mode_leaves_requests_and_responses_unfiltered(mixed):
     scope, response = make_scope(mixed, Policy.TRIAL), mixed.SerializeToString()
     assert (scope.check_request(b""), scope.check_response(response)) == (b"", response)
 
 
-def test_a_chain_with_a_hidden_leg_is_denied():
+def test_chain_lookup_is_denied_if_any_leg_is_in_a_ledger_the_caller_may_not_read():
     chain = GetChainResponse(legs=[VISIBLE, HIDDEN])
     with pytest.raises(CallFailed, match="lacks the role read in the ledger of the requested data"):
         make_scope(chain, Policy.ENFORCED).check_response(chain.SerializeToString())

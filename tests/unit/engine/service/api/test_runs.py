@@ -92,7 +92,9 @@ BAD_REQUESTS = {
 
 
 @pytest.mark.parametrize(("rows", "payload", "reason"), BAD_REQUESTS.values(), ids=BAD_REQUESTS)
-async def test_a_malformed_or_oversized_request_is_rejected(rows: bytes, payload: bytes, reason: str) -> None:
+async def test_replica_rejects_a_malformed_or_oversized_cross_group_batch(
+    rows: bytes, payload: bytes, reason: str
+) -> None:
     assert (await FakeReplica().reject(rows, payload)).reason == reason
 
 
@@ -106,14 +108,14 @@ async def test_an_invalid_transfer_is_reported_by_its_index(invalid_row: bytes) 
     assert fault.item == 2 and not means_runs_unsupported(fault)
 
 
-async def test_rows_are_read_from_any_offset_of_a_message() -> None:
+async def test_replica_reads_a_cross_group_batch_from_an_unaligned_message_offset() -> None:
     replica = FakeReplica()
     await replica.handle(memoryview(b"---" + ROWS)[3:], PAYLOAD)
     assert [(logged.record.rows.tobytes(), logged.settled_count) for logged in replica.submissions] == [(ROWS, 4)]
 
 
 @pytest.mark.parametrize("part", [RESERVE, SETTLEMENT])
-async def test_nothing_is_logged_until_every_replica_can_apply_runs(part: Run | Settlement) -> None:
+async def test_batched_cross_group_format_is_refused_until_every_replica_supports_it(part: Run | Settlement) -> None:
     fault = await FakeReplica(LEVEL_7, 0).reject(*encode(part))
     assert means_runs_unsupported(fault) and "peer1" in fault.message
     upgraded = FakeReplica(LEVEL_7, LEVEL_7)
@@ -121,13 +123,13 @@ async def test_nothing_is_logged_until_every_replica_can_apply_runs(part: Run | 
     assert len(upgraded.submissions) == 1
 
 
-async def test_nothing_is_logged_while_a_backup_of_an_earlier_release_follows_the_journal() -> None:
+async def test_batched_cross_group_format_is_refused_while_an_older_backup_tool_reads_the_journal() -> None:
     replica = FakeReplica()
     replica.gate.note_backup(0)
     assert means_runs_unsupported(await replica.reject(*encode(RESERVE)))
 
 
-async def test_a_follower_redirects_instead_of_judging_the_upgrade() -> None:
+async def test_follower_returns_not_leader_before_checking_replica_support_for_a_new_format() -> None:
     assert (await FakeReplica(0, is_leader=False).reject(ROWS, PAYLOAD)).reason == Reason.NOT_LEADER
 
 
@@ -173,7 +175,9 @@ async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
 
 
 @pytest.mark.long
-async def test_a_cutover_waits_for_open_runs_and_holds_back_new_ones(cluster: RunningGroups) -> None:
+async def test_resharding_cutover_drains_prepared_transfer_batches_and_holds_back_new_ones(
+    cluster: RunningGroups,
+) -> None:
     pause, (open_post, new_post) = cluster.replica.cross_group_pause, map(cluster.groups.chain, (1, 2))
     pause.restart_overdue_timer(driver_timeout_s=100)
     reserved = await cluster.reserve(open_post)
@@ -189,7 +193,7 @@ async def test_a_cutover_waits_for_open_runs_and_holds_back_new_ones(cluster: Ru
 
 
 @pytest.mark.long
-async def test_a_run_under_an_outdated_placement_is_not_logged(
+async def test_cross_group_batch_sent_with_a_stale_group_map_is_rejected_without_a_log_write(
     cluster: RunningGroups, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Replica, "placement_epoch", EPOCH + 1)
@@ -200,7 +204,9 @@ async def test_a_run_under_an_outdated_placement_is_not_logged(
     assert await cluster.groups.states(cluster.groups.chain(1)) == [State.NONE, State.NONE]
 
 
-async def test_deadlock_detection_names_a_runs_transfer_by_its_real_digest(cluster: RunningGroups) -> None:
+async def test_deadlock_detection_computes_the_correct_digest_of_a_transfer_prepared_in_a_batch(
+    cluster: RunningGroups,
+) -> None:
     groups = cluster.groups
     groups.debit = accounts_of(groups.config, 0, 2)[1]
     flags = [AccountFlag.ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CREDITS]

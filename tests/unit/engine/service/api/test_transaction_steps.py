@@ -137,13 +137,13 @@ def reserve(number: int, amount: int = 30) -> StepCommand:
 
 
 @pytest.mark.long
-async def test_first_attempt_is_logged_without_a_lookup() -> None:
+async def test_first_prepare_attempt_is_written_to_the_log_without_a_duplicate_lookup() -> None:
     record = Record(TransactionState(chain(1), State.RESERVED, (30,)))
     _, log_index = await record.send(reserve(1), reserve(2), looks_first=False)
     assert (names(record.logged), record.looked, log_index) == (["t1", "t2"], [], 9)
 
 
-async def test_recorded_steps_are_not_logged_again_and_responses_keep_their_order() -> None:
+async def test_retried_prepares_are_not_logged_again_and_responses_keep_the_request_order() -> None:
     record = Record(*(TransactionState(chain(number), State.RELEASED, (30,)) for number in (2, 3, 5)))
     states, log_index = await record.send(*(reserve(number) for number in range(1, 7)), looks_first=True)
     assert names(record.logged) == ["t1", "t4", "t6"]
@@ -182,7 +182,7 @@ async def test_multi_leg_lookups_are_split_into_bounded_jobs(monkeypatch: pytest
     assert sum(jobs) == len(pairs) and max(jobs) <= MULTI_LEG_PER_JOB_MAX
 
 
-async def test_batch_of_already_recorded_steps_writes_no_log_record() -> None:
+async def test_batch_of_duplicate_two_phase_commit_messages_writes_no_log_record() -> None:
     record = Record(TransactionState(chain(1), State.COMMITTED, (30,)))
     states, log_index = await record.send(reserve(1), StepCommand(Step.COMMIT, 0, chain(1), (30,)), looks_first=True)
     assert [logged.state for logged in states if logged] == [State.COMMITTED] * 2
@@ -202,7 +202,9 @@ async def test_batch_of_already_recorded_steps_writes_no_log_record() -> None:
         (State.REFUSED, Step.RELEASE, False),
     ],
 )
-async def test_step_is_logged_only_if_the_recorded_state_accepts_it(state: State, kind: Step, is_logged: bool) -> None:
+async def test_two_phase_commit_retry_is_logged_only_if_valid_for_the_stored_transaction_state(
+    state: State, kind: Step, is_logged: bool
+) -> None:
     holds = (ReservationState(State.HELD, 30),) if state is State.HELD else ()
     amounts = () if state is State.REFUSED else (30,)
     own = laid_out(row("t1", kind=Kind.RESERVE), sides=((0, 1),)) if holds else chain(1)
@@ -220,7 +222,7 @@ async def test_conflicting_recorded_transaction_is_returned_without_logging() ->
     assert states[0].transaction.digest == chain(1).digest
 
 
-async def test_query_step_is_never_logged() -> None:
+async def test_transaction_status_query_is_never_written_to_the_log() -> None:
     record = Record(TransactionState(chain(2), State.RESERVED, (30,)))
     asks = [StepCommand(Step.ASK, 0, chain(number)) for number in (1, 2)]
     states, log_index = await record.send(*asks, looks_first=False)
@@ -238,13 +240,13 @@ async def test_query_to_a_new_leader_includes_records_not_yet_applied() -> None:
     assert [logged and logged.state for logged in states] == [State.RESERVED]
 
 
-async def test_follower_rejects_steps_with_not_leader() -> None:
+async def test_follower_rejects_two_phase_commit_requests_with_not_leader() -> None:
     with pytest.raises(CallFailed) as failed:
         await Record(leads=False).send(StepCommand(Step.ASK, 0, chain(1)), looks_first=True)
     assert failed.value.fault.reason == Reason.NOT_LEADER
 
 
-def test_in_doubt_step_is_logged_again_only_if_a_retry_may_succeed() -> None:
+def test_prepare_blocked_by_an_undecided_transaction_is_relogged_only_if_a_retry_may_succeed() -> None:
     async def work() -> None:
         record = Doubtful()
 

@@ -54,11 +54,13 @@ GOOD = [
 
 
 @pytest.mark.parametrize(("kind", "group", "chain"), GOOD)
-def test_steps_built_by_the_driver_pass_validation(kind: Step, group: int, chain: PlannedTransaction) -> None:
+def test_well_formed_two_phase_commit_messages_pass_group_validation(
+    kind: Step, group: int, chain: PlannedTransaction
+) -> None:
     validate_steps(step(kind, group, chain), group)
 
 
-def test_joined_steps_of_several_transactions_pass_validation() -> None:
+def test_batched_two_phase_commit_messages_of_several_transactions_pass_validation() -> None:
     validate_steps(join_steps([step(Step.RESERVE, 0), step(Step.RESERVE, 0, LONG), step(Step.COMMIT, 0)]), 0)
 
 
@@ -74,12 +76,12 @@ def test_joined_steps_of_several_transactions_pass_validation() -> None:
         (Step.ASK, 0, 2),
     ],
 )
-def test_step_sent_to_the_wrong_group_is_rejected(kind: Step, meant_for: int, sent_to: int) -> None:
+def test_two_phase_commit_message_sent_to_the_wrong_group_is_rejected(kind: Step, meant_for: int, sent_to: int) -> None:
     assert fault(step(kind, meant_for), sent_to).reason == "PLAN_DIFFERS"
 
 
 @pytest.mark.parametrize("chain", [PLAIN, LONG])
-def test_wrong_digest_is_rejected_with_the_step_index(chain: PlannedTransaction) -> None:
+def test_prepare_with_a_wrong_transaction_digest_is_rejected_with_its_batch_index(chain: PlannedTransaction) -> None:
     record = join_steps([step(Step.RESERVE, 0), step(Step.RESERVE, 0, chain)])
     steps = record.steps.copy()
     steps["digest"][1] = np.void(bytes(16))
@@ -94,7 +96,7 @@ def test_transfer_fields_that_do_not_match_the_digest_are_rejected() -> None:
     assert fault(record._replace(rows=rows), 1).reason == "PLAN_DIFFERS"
 
 
-def test_invalid_transfer_in_a_step_is_rejected_with_its_own_reason() -> None:
+def test_invalid_transfer_in_a_prepare_request_is_rejected_with_its_validation_error() -> None:
     chain = laid_out(row("t1", amount=0), sides=((0, 1),))
     found = fault(join_steps([step(Step.RESERVE, 0), step(Step.RESERVE, 0, chain)]), 0)
     assert (found.reason, found.item) == ("AMOUNT_ZERO", 1)
@@ -120,7 +122,7 @@ def changed(field: str, value: int) -> Callable[[StepRecord], StepRecord]:
         (Step.RESERVE, 0, changed("legs", 2)),
     ],
 )
-def test_malformed_step_is_rejected_as_unreadable(
+def test_malformed_two_phase_commit_message_is_rejected_as_unreadable(
     kind: Step, group: int, change: Callable[[StepRecord], StepRecord]
 ) -> None:
     assert fault(change(step(kind, group)), group).reason == "STEPS_UNREADABLE"
@@ -161,7 +163,7 @@ def test_chain_too_long_for_its_commit_record_is_rejected_at_prepare() -> None:
     assert fault(step(Step.RESERVE, 0, long), 0).reason == "CHAIN_TOO_LONG"
 
 
-def test_dependent_leg_in_other_groups_than_its_original_is_rejected() -> None:
+def test_linked_capture_routed_to_other_groups_than_its_reservation_is_rejected() -> None:
     hold = row("t", kind=Kind.RESERVE)
     legs = (hold, row("t.1", kind=Kind.COMMIT, followed="t"))
     fitting, other = laid_out(*legs, sides=((0, 1), (0, 1))), laid_out(*legs, sides=((0, 1), (1, 1)))

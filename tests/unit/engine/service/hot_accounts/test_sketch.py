@@ -81,7 +81,7 @@ def test_sketch_estimates_hot_account_debits_and_credits_in_large_records() -> N
     assert first.debits == second.credits == 0
 
 
-def test_sketch_is_deterministic() -> None:
+def test_hot_account_sketch_gives_the_same_top_accounts_for_the_same_input() -> None:
     rng = np.random.default_rng(3)
     batches = [rows_of(list(map(tuple, rng.zipf(1.3, (1000, 2)).clip(1, 1 << 40).tolist()))) for _ in range(20)]
     assert noted(*batches).top(50) == noted(*batches).top(50)
@@ -104,12 +104,12 @@ def test_sketch_counts_only_local_accounts_and_tracks_cross_group_transfers() ->
     ("step", "counted"),
     [(Step.NONE, 1), (Step.RESERVE, 1), (Step.DECIDE, 1), (Step.COMMIT, 0), (Step.HOLD, 0), (Step.RELEASE, 0)],
 )
-def test_cross_group_transfer_is_counted_only_at_its_first_stored_step(step: Step, counted: int) -> None:
+def test_hot_account_statistics_count_a_cross_group_transfer_only_in_its_first_phase(step: Step, counted: int) -> None:
     assert noted(rows_of([(1, 2)], step=step)).transfers == counted
 
 
 @pytest.mark.parametrize("kind", [Kind.CREATE_ACCOUNT, Kind.UPDATE_ACCOUNT, Kind.EXPIRE, Kind.SETTINGS])
-def test_non_transfer_rows_are_not_counted(kind: Kind) -> None:
+def test_hot_account_statistics_ignore_journal_rows_that_are_not_transfers(kind: Kind) -> None:
     assert noted(rows_of([(1, 2)], kind)).transfers == 0
 
 

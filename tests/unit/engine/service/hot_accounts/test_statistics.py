@@ -53,7 +53,7 @@ def test_persistently_hot_account_gets_split_advice_with_a_reason() -> None:
     )
 
 
-def test_split_advice_for_a_limited_account_warns_about_bucket_funding() -> None:
+def test_advice_to_group_an_account_with_a_balance_limit_warns_about_rebalancing() -> None:
     (advice,) = said(window(counted(1, 4000)), flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS)
     assert advice.reason.endswith(
         "each bucket will hold a part of its money, and an underfunded bucket draws on the others"
@@ -84,7 +84,9 @@ def test_split_advice_for_a_limited_account_warns_about_bucket_funding() -> None
         (window(counted(1, 4000)), 9, 1, "the cluster has one group, in which a hot account costs nothing extra"),
     ],
 )
-def test_advice_not_to_split_includes_the_reason(seen: ActivityWindow, windows: int, groups: int, reason: str) -> None:
+def test_advice_not_to_group_a_hot_account_includes_the_reason(
+    seen: ActivityWindow, windows: int, groups: int, reason: str
+) -> None:
     (advice,) = said(seen, windows, groups=groups)
     assert not advice.split
     assert advice.reason == f"leave it: {reason}"
@@ -99,7 +101,7 @@ def test_already_split_and_system_accounts_are_not_advised_to_split() -> None:
     assert advice.reason.startswith("leave it: it is a system account")
 
 
-def test_split_advice_is_limited_to_the_hottest_accounts_max_accounts() -> None:
+def test_splitting_advice_covers_only_the_configured_number_of_hottest_accounts() -> None:
     found = said(window(counted(1, 4000), counted(2, 3000), counted(3, 2000)))
     assert [one.split for one in found] == [True, True, False]
     assert found[2].reason == "leave it: 2 hotter accounts of this group already reach the limit of accounts_max 2"
@@ -145,7 +147,7 @@ class Leader:
         return [one.debits for one in self.heat.report(10).window.accounts if one.debits]
 
 
-def test_report_uses_the_last_full_window_or_the_partial_first_one() -> None:
+def test_hot_account_report_uses_the_last_complete_time_window_or_the_partial_first_one() -> None:
     leader = Leader(HotAccountsConfig(window_s=10))
     leader.apply((1, 2))
     leader.later(5)
@@ -178,7 +180,7 @@ def test_hot_account_counts_reset_on_loss_of_leadership() -> None:
     assert leader.debits() == [1]
 
 
-def test_nothing_is_counted_where_the_policy_is_off() -> None:
+def test_hot_account_tracking_counts_nothing_if_it_is_disabled() -> None:
     leader = Leader(HotAccountsConfig(policy=HotAccountsPolicy.OFF))
     leader.apply((1, 2))
     assert leader.debits() == []

@@ -116,7 +116,7 @@ def build_expected(event, records, index):
 
 @pytest.mark.long
 @given(st.lists(EVENTS, min_size=1, max_size=8), st.integers(0, 1000))
-def test_each_message_equals_the_message_that_protobuf_builds(events, seed):
+def test_compiled_transfer_encoder_produces_the_same_messages_as_protobuf(events, seed):
     records = build_records(as_words(bytearray(b"".join(map(pack, events)))), seed)
     messages = encode_records(records, 2 * len(events) + 1, GROUP, TEXTS)
     assert messages[::2] == [b""] * (len(events) + 1)
@@ -125,7 +125,7 @@ def test_each_message_equals_the_message_that_protobuf_builds(events, seed):
     ]
 
 
-def test_the_largest_transfer_fits_its_share_of_the_buffer():
+def test_largest_possible_transfer_encodes_within_the_per_transfer_buffer_limit():
     rows = np.full((1, 16), WORDS[-1], np.uint64)
     rows[:, 15] = 0xFFFF_0001_FF02_FFFF  # A RESERVE with every flag.
     records = build_records(rows)
@@ -137,7 +137,7 @@ def test_the_largest_transfer_fits_its_share_of_the_buffer():
     assert len(message) < TRANSFER_BYTES_MAX
 
 
-def test_unknown_ids_and_account_updates_get_no_message():
+def test_transfer_lookup_encoder_emits_nothing_for_unknown_ids_and_account_updates():
     rows = np.full((1, 16), Kind.UPDATE_ACCOUNT << 16, np.uint64)
     assert encode_records(build_records(rows), 2, GROUP, {}) == [b"", b""]
     assert encode_records(build_records(rows[:0]), 1, GROUP, {}) == [b""]

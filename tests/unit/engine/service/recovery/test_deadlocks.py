@@ -57,7 +57,7 @@ class Groups:
     [([], [], Z), ([X, Y, Z], [], Z), ([Y, Z], [], X), ([X], [X], X), ([], [X, Y], Y)],
     ids=["chains", "single transfers", "a chain first", "a refusal before a chain", "two refusals"],
 )
-def test_the_victim_has_the_highest_rank_and_then_the_greatest_digest(
+def test_deadlock_victim_is_chosen_by_priority_and_then_by_the_greatest_transaction_digest(
     singles: list[bytes], refused: list[bytes], victim: bytes
 ) -> None:
     groups = Groups()
@@ -66,7 +66,7 @@ def test_the_victim_has_the_highest_rank_and_then_the_greatest_digest(
     assert groups.detectors[victim].find_refusal(victim) == (REFUSAL if refused else None)
 
 
-def test_a_refusal_that_is_proven_before_the_confirmation_changes_the_victim() -> None:
+def test_transaction_proven_to_fail_before_a_deadlock_is_confirmed_becomes_the_victim() -> None:
     groups, waits = Groups(), {X: [Y], Y: [X]}
     groups.retry(waits, 3)
     groups.retry(waits, 1, refused=[X])
@@ -74,7 +74,7 @@ def test_a_refusal_that_is_proven_before_the_confirmation_changes_the_victim() -
     assert groups.list_victims() == [X]
 
 
-def test_a_group_of_an_earlier_release_finds_the_cycle_by_its_plain_digest() -> None:
+def test_deadlock_probe_falls_back_to_the_digest_only_form_that_older_releases_understand() -> None:
     groups = Groups()
     groups.detectors[Y].record_blocker(Y, BlockerReport(X, 0, REFUSAL), is_chain=True)
     assert groups.detectors[Y].find_greatest_blocker([Y]) == BlockerReport(X, 1)
@@ -86,7 +86,7 @@ def test_transactions_that_wait_without_a_cycle_have_no_victim() -> None:
     assert not groups.list_victims()
 
 
-def test_a_cycle_must_last() -> None:
+def test_deadlock_victim_is_chosen_only_while_the_wait_cycle_persists_across_retries() -> None:
     groups = Groups()
     groups.retry({X: [Y], Y: [X]}, 3)
     assert not groups.list_victims()
@@ -96,7 +96,7 @@ def test_a_cycle_must_last() -> None:
     assert not groups.list_victims()
 
 
-def test_a_finished_blocker_hides_a_cycle_only_for_a_limited_number_of_hops() -> None:
+def test_stale_probe_of_a_finished_transaction_delays_deadlock_detection_by_bounded_hops() -> None:
     groups = Groups()
     groups.detectors[Y].record_blocker(Y, BlockerReport(Z, 0), is_chain=True)
     groups.retry({X: [Y], Y: [X]}, 7)
@@ -105,7 +105,7 @@ def test_a_finished_blocker_hides_a_cycle_only_for_a_limited_number_of_hops() ->
     assert groups.list_victims() == [Y]
 
 
-def test_the_number_of_remembered_reports_is_bounded() -> None:
+def test_deadlock_detector_keeps_a_bounded_number_of_wait_for_reports() -> None:
     groups, report = Groups(), BlockerReport(Z, 0, REFUSAL)
     detector = groups.detectors[Y]
     for number in range(BLOCKER_REPORTS_MAX):
@@ -119,7 +119,9 @@ def test_the_number_of_remembered_reports_is_bounded() -> None:
 
 @pytest.mark.parametrize("position", [0, 2**64 - 1])
 @pytest.mark.parametrize("refusal", [None, REFUSAL])
-def test_a_response_carries_a_refusal_only_if_it_is_proven(position: int, refusal: AbortReason | None) -> None:
+def test_deadlock_probe_in_a_group_response_carries_a_refusal_only_if_it_is_proven(
+    position: int, refusal: AbortReason | None
+) -> None:
     def read_report() -> BlockerReport | None:
         (reply,) = read_replies(encode_step_responses(responses), [laid_out(row(), sides=((0, 1),))], 0)
         return read_blocker_report(reply)

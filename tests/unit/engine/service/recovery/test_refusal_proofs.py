@@ -58,7 +58,9 @@ async def is_refusal_proven(cluster: SplitCluster, amount: int, marks: bytes = b
     ],
     ids=["an undecided credit", "a decided credit", "an undecided debit", "more than the balance"],
 )
-def test_only_decided_transactions_count(request_line: str, held_step: Step, amount: int, expected: bool) -> None:
+def test_insufficient_funds_proof_counts_only_decided_cross_group_transactions(
+    request_line: str, held_step: Step, amount: int, expected: bool
+) -> None:
     async def scenario(cluster: SplitCluster) -> list[bool]:
         results = []
 
@@ -73,7 +75,7 @@ def test_only_decided_transactions_count(request_line: str, held_step: Step, amo
 
 
 @pytest.mark.long
-def test_there_is_no_proof_while_a_coordinator_is_unavailable() -> None:
+def test_insufficient_funds_cannot_be_proven_while_a_pending_credits_coordinator_is_down() -> None:
     async def scenario(cluster: SplitCluster) -> bool:
         coordinator = cluster.simulated.nodes[1]
         coordinator.crash()
@@ -87,7 +89,7 @@ def test_there_is_no_proof_while_a_coordinator_is_unavailable() -> None:
 
 
 @pytest.mark.long
-def test_there_is_no_proof_while_a_reservation_is_overdue() -> None:
+def test_insufficient_funds_cannot_be_proven_while_an_expired_reservation_awaits_release() -> None:
     async def scenario(cluster: SplitCluster) -> bool:
         assert await cluster.send("reserve pool far 3 id=held timeout=1") == "POSTED"
         cluster.simulated.nodes[1].crash()
@@ -99,7 +101,7 @@ def test_there_is_no_proof_while_a_reservation_is_overdue() -> None:
     assert not run_scenario(HOMES, HISTORY, scenario)
 
 
-def test_a_split_account_needs_a_mark_that_shows_too_little() -> None:
+def test_insufficient_funds_proof_for_a_split_account_needs_a_snapshot_of_all_its_groups() -> None:
     async def scenario(cluster: SplitCluster) -> list[bool]:
         assert await cluster.send_with_retries("post far pool 2 id=elsewhere") == "POSTED"
         buckets = [report.bucket for report in (await cluster.read_buckets("pool")).values()]

@@ -226,7 +226,7 @@ def test_partly_prepared_chain_is_aborted_after_its_deadline() -> None:
     virtually(story())
 
 
-def test_recovery_does_not_mistake_the_original_record_for_the_dependent_chain(
+def test_recovery_does_not_mistake_a_referenced_transfers_state_for_its_own_transactions(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async def story() -> None:
@@ -289,7 +289,7 @@ def test_unavailable_group_blocks_recovery_of_only_its_own_transactions(monkeypa
     virtually(story())
 
 
-def test_group_that_rejects_prepares_still_receives_steps_that_free_money() -> None:
+def test_group_that_rejects_prepares_still_receives_recovery_messages_that_free_funds() -> None:
     async def work() -> None:
         delivered, refused, requests = list[int](), list[int](), list[int]()
 
@@ -312,7 +312,7 @@ def test_group_that_rejects_prepares_still_receives_steps_that_free_money() -> N
     virtually(work())
 
 
-def test_group_is_retried_even_if_its_oldest_chains_are_blocked_on_another() -> None:
+def test_recovery_retries_a_group_even_if_its_oldest_transactions_wait_for_another_group() -> None:
     """Of what silent groups decide, a scan may come to a few only."""
 
     async def story() -> None:
@@ -364,7 +364,7 @@ def test_overdue_reservation_ends_only_after_its_coordinator_expires_it() -> Non
     virtually(story())
 
 
-def test_hold_step_carries_the_coordinator_decision_timestamp() -> None:
+def test_recovery_confirms_a_reservation_with_the_coordinators_decision_timestamp() -> None:
     async def story() -> None:
         cluster = Cluster()
         times: list[int] = []
@@ -402,7 +402,7 @@ def test_malformed_step_response_leaves_the_transaction_open() -> None:
     virtually(story())
 
 
-def test_chain_on_an_underfunded_bucket_is_retried_with_a_delay() -> None:
+def test_recovery_retries_after_a_delay_if_a_split_account_lacks_local_funds() -> None:
     async def story() -> None:
         cluster = Cluster()
         chain = cluster.plain("t1")
@@ -422,7 +422,7 @@ def test_chain_on_an_underfunded_bucket_is_retried_with_a_delay() -> None:
 
 
 @pytest.mark.parametrize("deadline_s", [0, 40])
-def test_chain_on_a_bucket_that_stays_underfunded_is_aborted_after_its_deadline(deadline_s: int) -> None:
+def test_recovery_aborts_after_the_deadline_if_a_split_account_still_lacks_local_funds(deadline_s: int) -> None:
     async def story() -> None:
         cluster = Cluster()
         cluster.deadline_ns = deadline_s * 10**9
@@ -447,7 +447,7 @@ def test_chain_on_a_bucket_that_stays_underfunded_is_aborted_after_its_deadline(
     virtually(story())
 
 
-def test_step_timeout_doubles_after_each_timeout() -> None:
+def test_recovery_request_timeout_doubles_after_each_timeout() -> None:
     """Else one that takes longer for every answer would never be heard, and what it decided never be obeyed."""
 
     async def story() -> None:
@@ -551,7 +551,7 @@ def test_commits_to_a_slow_group_do_not_starve_prepares() -> None:
 
 
 @pytest.mark.parametrize("fault", [stale_placement("moved"), invalid(Reason.STEPS_UNREADABLE, "too new")])
-def test_permanently_rejected_step_does_not_fail_the_rest_of_its_batch(fault: Fault) -> None:
+def test_permanently_rejected_recovery_message_does_not_fail_the_rest_of_its_batch(fault: Fault) -> None:
     async def work() -> None:
         delivered, refused, requests = list[int](), list[int](), list[int]()
         orders = [StepCommand(Step.RESERVE, 1, laid_out(row(f"t{at}"), sides=((1, 0),))) for at in range(64)]

@@ -31,24 +31,24 @@ def look(grace: GracePeriod, at_s: float, *reserved_s: float) -> float:
     return grace.grace_ns / SECOND
 
 
-def test_grace_period_stays_at_its_base_value_when_idle() -> None:
+def test_transaction_recovery_delay_stays_at_its_base_value_when_idle() -> None:
     grace = GracePeriod(GRACE)
     assert [look(grace, at, 0.0) for at in (0.1, 1.0, 3.0)] == [2.0, 2.0, 2.0]
 
 
-def test_grace_period_grows_to_twice_the_slowest_transaction_duration() -> None:
+def test_transaction_recovery_delay_grows_to_twice_the_slowest_transactions_duration() -> None:
     grace = GracePeriod(GRACE)
     look(grace, 1.4, 0.0, 0.5)
     assert look(grace, 1.5, 0.5) == 3.0
 
 
-def test_recovered_transaction_does_not_extend_the_grace_period() -> None:
+def test_transaction_finished_by_recovery_does_not_extend_the_adaptive_recovery_delay() -> None:
     grace = GracePeriod(GRACE)
     look(grace, 2.5, 0.0)
     assert look(grace, 2.6) == 2.0
 
 
-def test_grace_period_is_capped() -> None:
+def test_adaptive_delay_before_transaction_recovery_is_capped() -> None:
     grace = GracePeriod(GRACE)
     reserved = [one / 4 for one in range(40)]
     ended = [one + (1.8 if one < 3 else 3.4) for one in reserved]
@@ -59,7 +59,7 @@ def test_grace_period_is_capped() -> None:
     assert max(found) == GRACE_MULTIPLIER_MAX * 2.0
 
 
-def test_extended_grace_period_resets_after_the_slow_sample_expires() -> None:
+def test_transaction_recovery_delay_resets_after_the_slow_latency_sample_expires() -> None:
     grace = GracePeriod(GRACE)
     look(grace, 1.9, 0.0)
     assert look(grace, 2.0) == 4.0
@@ -74,7 +74,7 @@ def looks(grace: GracePeriod, first_s: float, last_s: float, *reserved_s: float)
     ]
 
 
-def test_grace_period_drops_to_its_base_if_no_transaction_finishes() -> None:
+def test_transaction_recovery_delay_drops_to_its_base_if_no_transaction_finishes() -> None:
     grace = GracePeriod(GRACE)
     look(grace, 1.9, 0.0)
     assert look(grace, 2.0, 1.9) == 4.0
@@ -99,7 +99,7 @@ def test_maximum_grace_period_allows_recovery_within_five_seconds() -> None:
     assert GRACE_MULTIPLIER_MAX * LimitsConfig().courier_grace_ms / 1000 + 0.5 < 5.0
 
 
-def test_gap_between_scans_does_not_extend_the_grace_period() -> None:
+def test_long_gap_between_recovery_scans_does_not_extend_the_adaptive_recovery_delay() -> None:
     grace = GracePeriod(GRACE)
     look(grace, 1.0, 0.9)  # ended a moment later, and nothing was open for a minute; or another replica led
     assert look(grace, 60.0, 59.9) == 2.0

@@ -40,7 +40,9 @@ def run(
 
 @pytest.mark.long
 @pytest.mark.parametrize("groups", [2, 4, 8])
-def test_each_id_is_read_once_sent_once_and_looked_up_nowhere(tmp_path: Path, groups: int) -> None:
+def test_duplicate_id_detection_reads_and_sends_each_unique_id_once_without_lookups(
+    tmp_path: Path, groups: int
+) -> None:
     async def story(cluster: AnnouncingCluster) -> None:
         for block in range(100):
             cluster.groups[0].journal.post(range(1 + 100 * block, 101 + 100 * block))
@@ -54,7 +56,7 @@ def test_each_id_is_read_once_sent_once_and_looked_up_nowhere(tmp_path: Path, gr
 
 
 @pytest.mark.long
-def test_a_fast_growing_journal_is_announced_before_the_interval_has_passed(
+def test_id_fingerprints_are_sent_for_duplicate_detection_early_if_the_journal_grows_fast(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(announcer, "EARLY_ANNOUNCE_ROWS", 300)
@@ -70,7 +72,9 @@ def test_a_fast_growing_journal_is_announced_before_the_interval_has_passed(
 
 @pytest.mark.long
 @pytest.mark.parametrize(("lag_rows_max", "catches_up"), [(2000, True), (500, False)])
-def test_only_a_large_backlog_is_throttled(tmp_path, monkeypatch, lag_rows_max, catches_up):
+def test_duplicate_id_detection_is_throttled_only_if_its_backlog_is_large(
+    tmp_path, monkeypatch, lag_rows_max, catches_up
+):
     monkeypatch.setattr(announcer, "UNTHROTTLED_LAG_ROWS_MAX", lag_rows_max)
     monkeypatch.setattr(posted_ids, "ANNOUNCED_ROWS_MAX", 100)
 
@@ -92,7 +96,7 @@ def test_only_a_large_backlog_is_throttled(tmp_path, monkeypatch, lag_rows_max, 
 
 
 @pytest.mark.long
-def test_the_number_of_requests_does_not_depend_on_the_number_of_records(tmp_path: Path) -> None:
+def test_duplicate_id_detection_request_count_does_not_grow_with_the_number_of_log_records(tmp_path: Path) -> None:
     async def story(cluster: AnnouncingCluster) -> None:
         await asyncio.sleep(60)
         assert cluster.traffic.pop("announcements") <= 3 * 3 * 6, "only heartbeats"
@@ -106,7 +110,7 @@ def test_the_number_of_requests_does_not_depend_on_the_number_of_records(tmp_pat
 
 @pytest.mark.long
 @pytest.mark.parametrize("checker", range(3))
-def test_only_the_reused_id_is_looked_up(tmp_path: Path, checker: int) -> None:
+def test_duplicate_id_detection_looks_up_only_the_id_that_two_groups_used(tmp_path: Path, checker: int) -> None:
     async def story(cluster: AnnouncingCluster) -> None:
         reused = cluster.pick_id(checker)
         cluster.groups[0].journal.post([*range(1000, 1100), reused])
@@ -120,7 +124,7 @@ def test_only_the_reused_id_is_looked_up(tmp_path: Path, checker: int) -> None:
     run(story, tmp_path)
 
 
-def test_a_reused_id_is_found_while_its_checking_group_is_down(tmp_path: Path) -> None:
+def test_reused_transfer_id_is_detected_while_the_group_that_tracks_it_is_down(tmp_path: Path) -> None:
     async def story(cluster: AnnouncingCluster) -> None:
         cluster.groups[2].is_down = True
         for group in cluster.groups[:2]:
@@ -132,7 +136,7 @@ def test_a_reused_id_is_found_while_its_checking_group_is_down(tmp_path: Path) -
 
 
 @pytest.mark.long
-def test_ids_are_looked_up_directly_until_every_group_is_upgraded(tmp_path: Path) -> None:
+def test_duplicate_id_detection_uses_direct_lookups_until_every_group_is_upgraded(tmp_path: Path) -> None:
     async def story(cluster: AnnouncingCluster) -> None:
         old_group, reused = cluster.groups[2], cluster.pick_id(0)
         old_group.is_old_release = True
@@ -151,7 +155,7 @@ def test_ids_are_looked_up_directly_until_every_group_is_upgraded(tmp_path: Path
     run(story, tmp_path)
 
 
-def test_a_new_leader_of_a_checking_group_needs_only_the_ids_that_it_did_not_copy(tmp_path: Path) -> None:
+def test_new_leader_is_resent_only_the_id_fingerprints_that_it_had_not_replicated(tmp_path: Path) -> None:
     async def story(cluster: AnnouncingCluster) -> None:
         reused = cluster.pick_id(2)
         cluster.groups[0].journal.post(range(1000, 2000))
@@ -169,7 +173,7 @@ def test_a_new_leader_of_a_checking_group_needs_only_the_ids_that_it_did_not_cop
 
 
 @pytest.mark.long
-def test_a_suspect_that_a_crashed_leader_received_while_refilling_a_store_is_found_again(tmp_path: Path) -> None:
+def test_duplicate_id_is_detected_despite_a_leader_crash_during_a_fingerprint_store_rebuild(tmp_path: Path) -> None:
     async def story(cluster: AnnouncingCluster) -> None:
         first, second, checker = cluster.groups
         reused = cluster.pick_id(2)
@@ -192,7 +196,7 @@ def test_a_suspect_that_a_crashed_leader_received_while_refilling_a_store_is_fou
 
 
 @pytest.mark.long
-def test_an_added_group_receives_the_old_ids_of_its_slots(tmp_path: Path) -> None:
+def test_new_group_receives_earlier_ids_of_its_hash_range_for_duplicate_detection(tmp_path: Path) -> None:
     async def story(cluster: AnnouncingCluster) -> None:
         cluster.groups[1].journal.post(range(1, 1000))
         await asyncio.sleep(PROMPT_S)
@@ -206,7 +210,7 @@ def test_an_added_group_receives_the_old_ids_of_its_slots(tmp_path: Path) -> Non
 
 
 @pytest.mark.long
-def test_more_suspects_than_the_list_holds_are_all_counted(tmp_path: Path) -> None:
+def test_duplicate_ids_are_all_counted_even_if_the_candidate_list_overflows(tmp_path: Path) -> None:
     async def story(cluster: AnnouncingCluster) -> None:
         for group in cluster.groups:
             group.journal.post(range(1, 5001))
@@ -219,7 +223,9 @@ def test_more_suspects_than_the_list_holds_are_all_counted(tmp_path: Path) -> No
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(2, 8))
-def test_every_reused_id_is_found_whatever_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+def test_every_reused_transfer_id_is_detected_despite_random_failures(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
     monkeypatch.setattr(findings, "SUSPECTED_IDS_MAX", 3)
     monkeypatch.setattr(posted_ids, "ANNOUNCED_ROWS_MAX", 40)
     monkeypatch.setattr(posted_ids, "LOOKUP_IDS_MAX", 40)

@@ -6,7 +6,7 @@ TOO_MANY_IDS = bytes(16 * (SUSPECTED_IDS_MAX + 1))
 START, MIDDLE, END = (ComparisonCursor(position, position) for position in (10, 20, 30))
 
 
-def test_an_id_that_is_listed_during_a_lookup_stays_listed() -> None:
+def test_suspected_duplicate_id_added_during_a_lookup_stays_queued_after_that_lookup() -> None:
     findings = ReusedIdFindings()
     findings.add_suspects(1, b"a" * 16, START, END)
     looked_up = findings.get_suspects(1)
@@ -15,7 +15,7 @@ def test_an_id_that_is_listed_during_a_lookup_stays_listed() -> None:
     assert findings.get_suspects(1) == b"b" * 16
 
 
-def test_a_range_that_is_suspected_again_during_its_lookup_is_looked_up_again() -> None:
+def test_journal_range_flagged_again_during_its_duplicate_id_check_is_checked_again() -> None:
     findings = ReusedIdFindings()
     findings.advance(1, END)
     findings.add_suspects(1, TOO_MANY_IDS, START, END)

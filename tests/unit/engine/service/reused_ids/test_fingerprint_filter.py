@@ -9,7 +9,7 @@ import pytest
 from engine.service.reused_ids.fingerprint_filter import FingerprintFilter
 
 
-def test_the_filter_grows_in_files_and_misses_no_key(tmp_path: Path) -> None:
+def test_bloom_filter_grows_into_file_backed_segments_without_false_negatives(tmp_path: Path) -> None:
     keys = np.random.default_rng(4).integers(1, 1 << 64, 60_000, dtype=np.uint64)
     fingerprints = FingerprintFilter(tmp_path, memory_keys_max=1 << 12)
     assert sum(len(fingerprints.find_and_insert(batch)) for batch in np.split(keys, 60)) < 60
@@ -20,7 +20,7 @@ def test_the_filter_grows_in_files_and_misses_no_key(tmp_path: Path) -> None:
     assert not list(tmp_path.iterdir())
 
 
-def test_a_key_that_is_repeated_within_a_batch_is_reported(tmp_path: Path) -> None:
+def test_bloom_filter_reports_a_key_that_is_repeated_within_one_batch(tmp_path: Path) -> None:
     keys = np.array([5 << 40, 9 << 50, 5 << 40], np.uint64)
     assert FingerprintFilter(tmp_path).find_and_insert(keys).tolist() == [2]
 
@@ -31,7 +31,7 @@ def draw_keys(count):
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("shift", [0, 12], ids=["all partitions", "one partition"])
-def test_repeated_keys_are_reported_while_they_move_from_the_buffer_to_the_file(tmp_path, shift):
+def test_bloom_filter_reports_repeated_keys_while_flushing_its_buffer_to_the_file(tmp_path, shift):
     keys = np.random.default_rng(6).choice(draw_keys(5000) >> np.uint64(shift), 12_000)
     fingerprints = FingerprintFilter(tmp_path, expected_keys=1 << 20, memory_keys_max=1 << 12)
     reported = [start + fingerprints.find_and_insert(keys[start : start + 4000]) for start in (0, 4000, 8000)]
@@ -41,7 +41,7 @@ def test_repeated_keys_are_reported_while_they_move_from_the_buffer_to_the_file(
 
 
 @pytest.mark.long
-def test_new_keys_change_few_pages_of_a_file_at_a_time(tmp_path):
+def test_file_backed_bloom_filter_dirties_few_pages_per_batch_of_inserts(tmp_path):
     fingerprints = FingerprintFilter(tmp_path, expected_keys=1 << 19, memory_keys_max=1 << 18)
     pages, changed_shares = fingerprints._segments[-1].reshape(-1, 512), []
     for keys in np.split(draw_keys(160_000), 40):
@@ -52,7 +52,9 @@ def test_new_keys_change_few_pages_of_a_file_at_a_time(tmp_path):
 
 
 @pytest.mark.parametrize(("interval_s", "expected_syncs"), [(10.0, 3), (0.01, 0)])
-def test_changed_pages_are_written_at_once_except_under_bulk_load(tmp_path, monkeypatch, interval_s, expected_syncs):
+def test_bloom_filter_syncs_dirty_pages_immediately_except_under_bulk_load(
+    tmp_path, monkeypatch, interval_s, expected_syncs
+):
     synced_files, times_s = [], iter(np.arange(4) * interval_s)
     monkeypatch.setattr(os, "fsync", lambda descriptor: synced_files.append(os.fstat(descriptor)))
     fingerprints = FingerprintFilter(tmp_path, 1 << 19, 1 << 18, lambda: next(times_s))

@@ -48,7 +48,7 @@ def repeated(response: AnnounceIdsResponse) -> list[int]:
     return list(np.frombuffer(response.repeated_indexes, "<u4"))
 
 
-def test_a_restart_keeps_exactly_the_saved_fingerprints(tmp_path: Path) -> None:
+def test_id_fingerprint_store_keeps_exactly_the_persisted_fingerprints_after_a_restart(tmp_path: Path) -> None:
     store = open_store(tmp_path)
     announce(store, [1, 2])
     store.save()
@@ -58,13 +58,13 @@ def test_a_restart_keeps_exactly_the_saved_fingerprints(tmp_path: Path) -> None:
     assert repeated(announce(store, [4, 3, 2, 1], sender=1)) == [2, 3]
 
 
-def test_a_range_that_leaves_a_gap_is_not_added(tmp_path: Path) -> None:
+def test_id_fingerprint_store_rejects_a_batch_that_skips_journal_positions(tmp_path: Path) -> None:
     store = open_store(tmp_path)
     assert not announce(store, [1], gap=1).accepted
     assert (received(store), repeated(announce(store, [1]))) == (0, [])
 
 
-def test_the_fingerprint_zero_is_recognized(tmp_path: Path) -> None:
+def test_id_fingerprint_store_detects_a_repeat_of_the_all_zero_fingerprint(tmp_path: Path) -> None:
     store = open_store(tmp_path)
     request = AnnounceIdsRequest(
         generation=store.add(AnnounceIdsRequest()).received[-1].generation, fingerprints=bytes(8)
@@ -74,7 +74,9 @@ def test_the_fingerprint_zero_is_recognized(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("name", [FINGERPRINTS_FILE, MANIFEST_FILE])
 @pytest.mark.parametrize("damage", ["missing", "truncated", "altered"])
-def test_a_damaged_store_asks_for_all_ids_again(tmp_path: Path, name: str, damage: str) -> None:
+def test_corrupt_id_fingerprint_store_resets_so_that_groups_resend_all_ids(
+    tmp_path: Path, name: str, damage: str
+) -> None:
     store, path = open_store(tmp_path), tmp_path / name
     announce(store, range(100))
     store.save()
@@ -85,7 +87,7 @@ def test_a_damaged_store_asks_for_all_ids_again(tmp_path: Path, name: str, damag
     assert received(open_store(tmp_path)) == 0
 
 
-def test_a_former_leader_replaces_the_fingerprints_that_nobody_copied(
+def test_former_leader_replaces_its_unreplicated_id_fingerprints_with_the_new_leaders(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(fingerprint_store, "FINGERPRINTS_PER_READ_MAX", 3)
@@ -100,7 +102,7 @@ def test_a_former_leader_replaces_the_fingerprints_that_nobody_copied(
     assert repeated(announce(first, range(30), sender=1)) == [*range(10), *range(20, 30)]
 
 
-def test_a_part_of_a_copy_is_ignored_after_the_follower_became_leader(tmp_path: Path) -> None:
+def test_late_id_fingerprint_replication_response_is_ignored_after_becoming_leader(tmp_path: Path) -> None:
     leader, follower = open_store(tmp_path / "a"), open_store(tmp_path / "b")
     announce(leader, [1, 2, 3])
     response = leader.read(request := follower.build_copy_request())
@@ -109,7 +111,7 @@ def test_a_part_of_a_copy_is_ignored_after_the_follower_became_leader(tmp_path: 
     assert (received(follower), repeated(announce(follower, [1, 4], sender=1))) == (1, [1])
 
 
-def test_a_group_is_current_from_the_end_of_its_journal_until_it_stops_announcing(tmp_path: Path) -> None:
+def test_group_counts_as_caught_up_for_duplicate_id_checks_until_it_stops_sending_ids(tmp_path: Path) -> None:
     now_s = 0.0
     store = FingerprintStore(tmp_path, lambda: now_s)
     assert announce(store, [1], is_last=False).current_senders == []

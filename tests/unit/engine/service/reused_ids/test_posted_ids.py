@@ -19,7 +19,7 @@ SETTINGS = Settings(cluster_id="", hash_seed=5, ledgers=(), slots=(SlotRange(3, 
 @pytest.mark.parametrize("cached_rows", [0, 200, 1000])
 @pytest.mark.parametrize("since", [0, 103])
 @pytest.mark.parametrize(("rows_max", "blocks_max"), [(1, 100), (150, 100), (1000, 2), (1000, 100)])
-def test_batches_cover_every_row_once(
+def test_id_fingerprint_batches_cover_every_journal_row_exactly_once(
     monkeypatch: pytest.MonkeyPatch, cached_rows: int, since: int, rows_max: int, blocks_max: int
 ) -> None:
     monkeypatch.setattr(posted_ids, "ANNOUNCED_ROWS_MAX", rows_max)
@@ -44,7 +44,7 @@ def test_batches_cover_every_row_once(
     assert sorted(positions) == list(range(since, row_count))
 
 
-def test_the_journal_keeps_unannounced_blocks_cached_beyond_its_capacity() -> None:
+def test_journal_cache_retains_blocks_beyond_capacity_until_the_duplicate_id_scan_reads_them() -> None:
     journal = MemoryJournal(cached_rows=1000)
     journal.post([0])
     read_fingerprints(cast(Store, journal), SETTINGS, [ComparisonCursor()], 0)

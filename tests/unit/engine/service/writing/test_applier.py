@@ -226,7 +226,7 @@ async def test_leader_applies_a_small_record_inline_and_responds_asynchronously(
         await bench.told_all(1)
 
 
-async def test_inline_result_is_delivered_before_the_record_is_packed():
+async def test_leader_responds_before_it_writes_the_applied_record_into_a_journal_block():
     async with running() as bench:
         bench.put(SMALL)
         await bench.told_all(1)
@@ -234,7 +234,7 @@ async def test_inline_result_is_delivered_before_the_record_is_packed():
         assert await bench.applier.run(lambda: bench.machine.applied_index) == 1
 
 
-async def test_inline_record_is_packed_before_the_next_record_is_applied():
+async def test_record_applied_on_the_event_loop_is_journaled_before_the_next_record_is_applied():
     async with running() as bench:
         bench.put(SMALL, SMALL)
         assert bench.machine.applied_index == 1
@@ -244,7 +244,7 @@ async def test_inline_record_is_packed_before_the_next_record_is_applied():
         assert bench.here[:3] == [True, True, False]
 
 
-async def test_preloading_the_next_record_packs_the_previous_one(monkeypatch: pytest.MonkeyPatch):
+async def test_prefetching_for_the_next_log_record_first_journals_the_previous_one(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(inline_applier, "PACK_DELAY_S_MAX", 3600.0)
     async with running() as bench:
         bench.put(SMALL)
@@ -254,7 +254,7 @@ async def test_preloading_the_next_record_packs_the_previous_one(monkeypatch: py
         assert bench.machine.applied_index == 1
 
 
-async def test_inline_record_is_packed_even_if_no_further_record_arrives():
+async def test_record_applied_on_the_event_loop_is_journaled_even_if_no_further_record_arrives():
     async with running() as bench:
         bench.put(SMALL)
         await bench.told_all(1)
@@ -263,7 +263,7 @@ async def test_inline_record_is_packed_even_if_no_further_record_arrives():
                 await asyncio.sleep(0)
 
 
-async def test_state_machine_read_waits_until_the_last_record_is_packed():
+async def test_state_machine_read_waits_until_the_last_applied_record_is_journaled():
     async with running() as bench:
         for log_index in range(1, 100):
             bench.put(SMALL)
@@ -273,7 +273,7 @@ async def test_state_machine_read_waits_until_the_last_record_is_packed():
             )
 
 
-async def test_packing_failure_after_the_response_stops_the_process():
+async def test_failure_to_journal_an_already_acknowledged_record_stops_the_process():
     async with running() as bench:
         bench.put(b"cannot be packed")
         await bench.told_all(1)
@@ -310,7 +310,9 @@ async def test_small_records_after_a_large_one_queue_on_the_apply_thread():
 
 
 @pytest.mark.parametrize(("record_s", "delivery_sizes"), [(0.001, [6]), (0.03, [2, 2, 2]), (0.1, [1] * 6)])
-async def test_a_leader_reports_progress_between_slow_records(monkeypatch, record_s, delivery_sizes):
+async def test_leader_delivers_results_between_slow_log_records_instead_of_after_the_whole_backlog(
+    monkeypatch, record_s, delivery_sizes
+):
     bench, sizes = Bench(100), []
     clock = SimpleNamespace(monotonic=lambda: bench.machine.applied_index * record_s, perf_counter=time.perf_counter)
     monkeypatch.setattr(applier_module, "time", clock)
@@ -374,7 +376,7 @@ async def test_slow_record_without_disk_reads_keeps_inline_apply_enabled(monkeyp
         assert bench.here == [True] * 3
 
 
-async def test_inline_records_are_saved_after_the_record_threshold():
+async def test_records_applied_on_the_event_loop_trigger_a_checkpoint_at_the_count_threshold():
     async with running(group_records_max=4) as bench:
         bench.put(*[SMALL] * 4)
         async with asyncio.timeout(WAIT_S_MAX):
@@ -382,7 +384,7 @@ async def test_inline_records_are_saved_after_the_record_threshold():
                 await asyncio.sleep(0.001)
 
 
-async def test_applying_and_responding_continue_during_a_slow_save(monkeypatch: pytest.MonkeyPatch):
+async def test_replica_keeps_applying_and_responding_during_a_slow_checkpoint(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(applier_module, "SAVE_DELAY_S_MAX", 0.0)
     async with running() as bench:
         bench.machine.saves_slowly = True
@@ -412,14 +414,14 @@ async def test_inline_apply_failure_stops_the_process():
         assert bench.told == []
 
 
-async def test_short_read_runs_inline_and_sees_applied_records():
+async def test_cheap_state_read_runs_on_the_event_loop_and_sees_applied_records():
     async with running() as bench:
         bench.put(SMALL)
         assert await bench.applier.run(lambda: (bench.machine.applied_index, _is_here()), is_short=True) == (1, True)
         assert not await bench.applier.run(_is_here)
 
 
-async def test_short_read_queues_after_pending_apply_thread_work():
+async def test_cheap_state_read_queues_behind_pending_work_of_the_apply_thread():
     bench = Bench(group_records_max=100)
     bench.applier.set_leading(True)
     bench.put(LARGE)
@@ -431,7 +433,7 @@ async def test_short_read_queues_after_pending_apply_thread_work():
     await bench.applier.stop()
 
 
-async def test_consecutive_short_reads_yield_to_other_tasks():
+async def test_consecutive_reads_on_the_event_loop_yield_to_other_tasks():
     async with running() as bench:
         turns = list[int]()
 
@@ -443,7 +445,7 @@ async def test_consecutive_short_reads_yield_to_other_tasks():
         assert turns == [1, 2, 1, 2, 1, 2]
 
 
-async def test_a_short_read_that_finds_damage_ends_the_process():
+async def test_state_read_on_the_event_loop_that_finds_corruption_stops_the_process():
     async with running() as bench:
 
         def look() -> None:
@@ -515,7 +517,7 @@ async def test_follower_with_subscribers_applies_records_promptly(monkeypatch: p
                 await asyncio.sleep(0.001)
 
 
-async def test_follower_saves_promptly_after_save_soon_is_requested(monkeypatch: pytest.MonkeyPatch):
+async def test_follower_checkpoints_promptly_after_an_early_checkpoint_is_requested(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(follower_backlog, "DELAY_S_MAX", 3600.0)
     monkeypatch.setattr(applier_module, "SAVE_DELAY_S_MAX", 3600.0)
     async with running(leads=False) as bench:
@@ -541,7 +543,7 @@ async def test_a_follower_discards_the_results_of_posts_only_if_no_caller_waits(
         assert [results for _, results in counted] == [None, "done", None, None]
 
 
-async def test_posts_do_not_overtake_a_delayed_record_and_are_not_overtaken():
+async def test_follower_applies_buffered_single_transfers_and_other_records_in_log_order():
     async with running(leads=False) as bench:
         applied_indexes = []
         bench.applier.on_apply.append(lambda *_: applied_indexes.append(bench.machine.applied_index))
@@ -561,7 +563,7 @@ BURST_TRIGGERS = {
 
 
 @pytest.mark.parametrize("trigger", BURST_TRIGGERS)
-async def test_a_follower_collects_single_posts_until_they_are_needed(monkeypatch, trigger):
+async def test_follower_defers_applying_single_transfer_records_until_their_state_is_needed(monkeypatch, trigger):
     monkeypatch.setattr(follower_backlog, "DELAY_S_MAX", 3600.0)
     async with running(leads=False) as bench:
         bench.put(POST)
@@ -573,7 +575,7 @@ async def test_a_follower_collects_single_posts_until_they_are_needed(monkeypatc
         assert bench.machine.applied_index >= 1
 
 
-async def test_a_follower_applies_each_incomplete_burst_after_its_delay():
+async def test_follower_applies_a_partial_batch_of_buffered_records_after_a_timeout():
     async with running(leads=False) as bench, asyncio.timeout(WAIT_S_MAX):
         for log_index in (1, 2):
             bench.put(POST)
@@ -583,7 +585,9 @@ async def test_a_follower_applies_each_incomplete_burst_after_its_delay():
 
 
 @pytest.mark.parametrize(("size_bytes", "burst_records"), [(100, BURST_RECORDS_MAX), (BURST_BYTES // 2, 2)])
-async def test_a_follower_applies_one_burst_per_iteration_of_the_loop(monkeypatch, size_bytes, burst_records):
+async def test_follower_applies_one_batch_of_buffered_records_per_event_loop_iteration(
+    monkeypatch, size_bytes, burst_records
+):
     monkeypatch.setattr(follower_backlog, "DELAY_S_MAX", 3600.0)
     count = 3 * BURST_RECORDS_MAX + 1
     async with running(leads=False) as bench, asyncio.timeout(WAIT_S_MAX):
@@ -595,7 +599,7 @@ async def test_a_follower_applies_one_burst_per_iteration_of_the_loop(monkeypatc
         assert seen_indexes == {*range(0, count, burst_records), count}
 
 
-async def test_a_follower_reports_the_state_hash_after_every_record_of_a_burst():
+async def test_follower_reports_the_state_hash_after_every_record_of_an_applied_batch():
     async with running(leads=False) as bench:
         hashed_indexes = []
         bench.applier._log.note_state_hash = lambda log_index, _: hashed_indexes.append(log_index)
@@ -604,7 +608,7 @@ async def test_a_follower_reports_the_state_hash_after_every_record_of_a_burst()
         assert hashed_indexes == [1, 2, 3, 4]
 
 
-async def test_a_failure_within_a_burst_stops_the_replica_before_the_next_record():
+async def test_apply_failure_within_a_batch_stops_the_follower_before_the_next_record():
     async with running(leads=False) as bench, asyncio.timeout(WAIT_S_MAX):
         bench.put(POST, SINGLE + b"bad", POST)
         await bench.changed.wait()
@@ -620,14 +624,14 @@ async def test_a_failure_within_a_burst_stops_the_replica_before_the_next_record
         (1, applier_module.SAVE_BYTES_MIN, applier_module.SAVE_EVERY_S),
     ],
 )
-async def test_the_delay_of_a_save_depends_on_the_unsaved_records(count, size_bytes, delay_s):
+async def test_checkpoint_delay_depends_on_the_count_and_size_of_unpersisted_records(count, size_bytes, delay_s):
     idle_applier = applier(Machine())
     for _ in range(count):
         idle_applier._count(size_bytes, None, 0.0)
     assert idle_applier._save_at_s == idle_applier._unsaved_since_s + delay_s
 
 
-async def test_a_reader_brings_forward_the_save_of_records_that_are_already_applied(monkeypatch):
+async def test_waiting_reader_triggers_an_early_checkpoint_of_already_applied_records(monkeypatch):
     monkeypatch.setattr(applier_module, "SAVE_DELAY_S_MAX", 3600.0)
     async with running() as bench, asyncio.timeout(WAIT_S_MAX):
         bench.put(POST)

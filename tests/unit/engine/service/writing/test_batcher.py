@@ -131,7 +131,7 @@ async def test_a_large_batch_becomes_records_of_the_target_size_in_order() -> No
     assert submission.log_index == 2
 
 
-async def test_a_full_batch_becomes_two_records() -> None:
+async def test_maximum_size_transfer_batch_is_split_into_two_log_records() -> None:
     bench = Bench()
     task = bench.post(rows(8190))
     await bench.settle()
@@ -139,7 +139,7 @@ async def test_a_full_batch_becomes_two_records() -> None:
     await answered(bench, task)
 
 
-async def test_bulk_backlog_quadruples_the_record_size_unless_live_posts_are_waiting() -> None:
+async def test_bulk_backlog_quadruples_the_log_record_size_unless_interactive_posts_are_waiting() -> None:
     bench = Bench(log_record_bytes_target=10 * 128, log_records_in_flight_max=1, live_batch_transfers_max=4)
     tasks = [bench.post(rows(120))]
     await bench.settle()
@@ -156,7 +156,9 @@ async def test_bulk_backlog_quadruples_the_record_size_unless_live_posts_are_wai
 
 
 @pytest.mark.parametrize(("live_rows", "expected_size"), [(0, 60), (3, 10)])
-async def test_merged_bulk_calls_share_one_record_unless_live_traffic_waits(live_rows: int, expected_size: int) -> None:
+async def test_merged_bulk_calls_share_one_log_record_unless_interactive_traffic_is_waiting(
+    live_rows: int, expected_size: int
+) -> None:
     bench = Bench(log_record_bytes_target=10 * 128, log_records_in_flight_max=1, live_batch_transfers_max=4)
     tasks = [bench.post(rows(20))]
     await bench.settle()
@@ -169,7 +171,7 @@ async def test_merged_bulk_calls_share_one_record_unless_live_traffic_waits(live
     await answered(bench, *tasks)
 
 
-async def test_larger_bulk_records_do_not_increase_the_rows_ahead_of_a_live_post() -> None:
+async def test_larger_bulk_log_records_do_not_put_more_transfers_ahead_of_an_interactive_post() -> None:
     bench = Bench(log_record_bytes_target=10 * 128, log_records_in_flight_max=6, live_batch_transfers_max=4)
     tasks = [bench.post(rows(200))]
     await bench.settle()
@@ -327,7 +329,7 @@ async def test_queued_submission_fails_at_its_deadline_and_is_never_logged() -> 
     await running
 
 
-async def test_submission_expired_by_an_early_timer_is_not_dequeued() -> None:
+async def test_request_expired_by_an_early_timer_is_never_put_into_a_log_record() -> None:
     bench = Bench()
     queue, deadline_s = TransferQueue(bench.batcher.context, lambda: False), bench.loop.time() + 60
     early = Submission(rows(2), ME, bench.loop.create_future(), first_seen_ns=0, arrived_s=0, deadline_s=deadline_s)
@@ -400,7 +402,7 @@ async def test_results_are_matched_by_index_and_term_even_before_the_commit_call
     assert bench.batcher.in_flight == 0
 
 
-async def test_lost_record_makes_only_its_own_rows_unknown() -> None:
+async def test_lost_log_proposal_gives_an_unknown_outcome_only_to_the_transfers_in_it() -> None:
     bench = Bench(log_record_bytes_target=2 * 128)
     task = bench.post(rows(4))
     await bench.settle()
@@ -491,7 +493,7 @@ async def test_result_delivery_error_stops_the_process(monkeypatch: pytest.Monke
     assert [stopped.code for stopped in expected_failures()] == [ExitCode.FAILED]
 
 
-async def test_only_a_tentative_call_is_marked_as_tentative_in_its_record() -> None:
+async def test_log_record_flags_only_callers_that_asked_for_their_refusals_not_to_be_stored() -> None:
     bench = Bench()
     tasks = [bench.post(rows(2), ME), bench.post(rows(1, first=3), Caller("router", 1, is_tentative=True))]
     await bench.settle()
@@ -515,7 +517,7 @@ async def test_ordered_batch_gets_one_unsplit_record_of_its_own() -> None:
         task.cancel()
 
 
-async def test_refused_rows_are_counted_and_an_old_live_queue_still_admits_bulk():
+async def test_overload_rejections_are_counted_and_a_slow_interactive_queue_still_admits_bulk():
     bench = Bench(admission_queue_bytes_max=10 * 128, queue_age_ms_max=10_000, live_batch_transfers_max=4)
     admitted = []
     for count in (1, 4):
@@ -535,7 +537,9 @@ async def test_refused_rows_are_counted_and_an_old_live_queue_still_admits_bulk(
     [(0.07, 1, [1, 2, 1]), (0.001, 1, [1]), (0.07, 1000, [1])],
     ids=["distant replicas", "busy CPU", "bulk traffic"],
 )
-def test_small_records_overlap_only_if_every_small_record_commits_slowly(last_commit_s, last_rows, record_sizes):
+def test_leader_pipelines_small_log_records_only_if_their_commits_are_consistently_slow(
+    last_commit_s, last_rows, record_sizes
+):
     async def run():
         bench = Bench()
         for commit_s, count in [(0.07, 1)] * SLOW_COMMITS_MIN + [(last_commit_s, last_rows)]:

@@ -111,7 +111,7 @@ class SlowlyAnsweredPost(SingleSubmission):
         let_pass(TOOK_S)
 
 
-async def test_the_time_for_writing_responses_does_not_use_up_the_wait():
+async def test_time_spent_sending_responses_does_not_count_against_the_batching_delay():
     bench = Bench()
     answered_count = 2
     for _ in range(ROUNDS):

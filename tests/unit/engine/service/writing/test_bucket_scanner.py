@@ -7,7 +7,7 @@ from tests.support.core.buckets import Buckets
 from tests.support.core.steps import FarStory
 
 
-def test_the_first_bucket_is_noticed_after_the_record_that_creates_it():
+def test_replica_detects_its_first_split_account_right_after_applying_the_split():
     machine = SimpleNamespace(ledger_state=FarStory().twins.ledger_state, on_rows=[])
     scanner = BucketScanner(machine)
     assert not scanner.has_buckets
@@ -16,5 +16,5 @@ def test_the_first_bucket_is_noticed_after_the_record_that_creates_it():
     assert scanner.has_buckets
 
 
-def test_stored_buckets_are_noticed_at_startup():
+def test_replica_detects_existing_split_accounts_at_startup():
     assert BucketScanner(SimpleNamespace(ledger_state=Buckets().twins.ledger_state, on_rows=[])).has_buckets

@@ -9,7 +9,7 @@ from engine.service.writing.map_budget import MapBudget
 MIB = 1 << 20
 
 
-def test_a_write_is_counted_until_it_is_saved_and_measured() -> None:
+def test_write_counts_against_the_lmdb_size_budget_until_it_is_persisted_and_measured() -> None:
     budget = MapBudget(8 * MIB)
     budget.begin(3 * MIB)
     budget.finish(3 * MIB)
@@ -22,7 +22,7 @@ def test_a_write_is_counted_until_it_is_saved_and_measured() -> None:
     budget.require_room(MIB)
 
 
-def test_a_nearly_full_map_refuses_large_writes_first_and_then_reports_a_shortage() -> None:
+def test_nearly_full_lmdb_map_refuses_large_writes_first_and_then_reports_the_store_as_full() -> None:
     budget = MapBudget(8 * MIB)
     budget.record_measurement(6 * MIB, saved_index=0, applied_index=0)
     with pytest.raises(CallFailed, match="store_map_bytes_max"):

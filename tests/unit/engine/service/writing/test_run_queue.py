@@ -68,7 +68,7 @@ async def read_fault(task: "asyncio.Task[RunSubmission]") -> Fault:
     return failure.value.fault
 
 
-async def test_requests_share_a_record_and_each_gets_its_own_positions_and_skips() -> None:
+async def test_cross_group_batches_share_a_log_record_and_each_gets_its_own_results() -> None:
     bench = Bench()
     tasks = [bench.submit(reserve("a", "b", "c")), bench.submit(SETTLEMENT), bench.submit(decide("d", "e"))]
     record = await bench.apply_next(1, 3)
@@ -90,7 +90,7 @@ async def test_an_applied_request_is_freed_without_the_garbage_collector() -> No
     assert "RunSubmission" not in garbage_types
 
 
-async def test_the_caller_table_lists_settled_transfers_after_all_rows() -> None:
+async def test_log_record_lists_callers_of_range_commits_after_callers_of_full_transfers() -> None:
     bench = Bench()
     bench.submit(decide("a"), SETTLEMENT, caller=Caller("cards", 2))
     bench.submit(reserve("b", "c"), caller=Caller("payroll", 1))
@@ -112,20 +112,22 @@ async def test_the_caller_table_lists_settled_transfers_after_all_rows() -> None
         (reserve("a")._replace(time_ns=NOW_NS + 500), 0),
     ],
 )
-async def test_a_record_is_not_stamped_before_the_other_groups_rows(part: Run | Settlement, ahead_ns: int) -> None:
+async def test_log_record_timestamp_is_not_earlier_than_the_other_groups_prepare_or_commit_time(
+    part: Run | Settlement, ahead_ns: int
+) -> None:
     bench = Bench()
     bench.submit(part)
     assert (await bench.apply_next()).timestamp_ns == NOW_NS + ahead_ns
 
 
-async def test_a_record_settles_no_more_transfers_than_a_replica_accepts() -> None:
+async def test_one_log_record_commits_no_more_prepared_transfers_than_the_replica_limit() -> None:
     bench = Bench(log_record_bytes_target=1 << 20)
     tasks = [bench.submit(SETTLEMENT._replace(length=length)) for length in (SETTLED_ROWS_MAX - 1, 1, 1)]
     counts = [read_request(await bench.apply_next()).settled_count for _ in range(2)]
     assert counts == [SETTLED_ROWS_MAX, 1] and all(task.done() for task in tasks)
 
 
-async def test_the_largest_request_fits_in_a_record_and_is_not_split() -> None:
+async def test_largest_cross_group_batch_fits_in_one_log_record_and_is_not_split() -> None:
     bench, caller = Bench(log_record_bytes_target=1 << 20), Caller("x" * IDENTITY_BYTES_MAX, 1)
     row_count = min(BATCH_TRANSFERS_MAX, (REQUEST_BYTES_MAX - 24 - 32) // RECORD_BYTES)
     settlements = [SETTLEMENT._replace(length=1)] * ((REQUEST_BYTES_MAX - 24 - row_count * RECORD_BYTES) // 32)
@@ -156,7 +158,7 @@ async def test_a_lost_record_leaves_the_outcome_unknown_and_frees_the_queue() ->
     assert not bench.batcher.runs.are_in_flight
 
 
-async def test_the_queue_is_bounded_by_the_journal_rows_that_it_can_produce() -> None:
+async def test_cross_group_queue_limit_counts_the_journal_rows_that_queued_requests_will_write() -> None:
     bench = Bench()
     limit_rows = CONTINUATION_BYTES_FACTOR * LimitsConfig().step_queue_bytes_max // RECORD_BYTES
     for _ in range(limit_rows // 1024):
@@ -168,7 +170,7 @@ async def test_the_queue_is_bounded_by_the_journal_rows_that_it_can_produce() ->
     assert bench.batcher.runs.waiting_bytes == 0
 
 
-async def test_a_queue_that_has_waited_too_long_admits_only_open_transactions() -> None:
+async def test_overloaded_queue_rejects_new_prepares_but_admits_already_prepared_transactions() -> None:
     bench = Bench(queue_age_ms_max=500)
     for name in ("in flight", "queued"):
         bench.submit(reserve(name), caller=STARTING_ROUTER)

@@ -92,7 +92,7 @@ async def refused(task: "asyncio.Task[StepSubmission]") -> Fault:
     return failed.value.fault
 
 
-async def test_concurrent_step_callers_share_a_record_and_get_their_own_responses() -> None:
+async def test_concurrent_two_phase_commit_requests_share_a_log_record_and_get_their_own_responses() -> None:
     bench = Bench()
     first, second = bench.step(steps(Step.RESERVE, 1, 2)), bench.step(steps(Step.COMMIT, 3, amounts=(4,)))
     await bench.settle()
@@ -106,7 +106,7 @@ async def test_concurrent_step_callers_share_a_record_and_get_their_own_response
     assert (await second).log_index == 1
 
 
-async def test_large_step_batch_is_split_into_records_with_one_combined_response() -> None:
+async def test_large_prepare_batch_is_split_into_several_log_records_with_one_combined_response() -> None:
     bench = Bench(log_record_bytes_target=60 * RECORD_BYTES)
     task = bench.step(steps(Step.RESERVE, *range(1, 751)))
     await bench.settle()
@@ -130,7 +130,7 @@ def batched(count: int, first: int = 1) -> StepRecord:
     )
 
 
-async def test_compact_step_batches_share_a_record_of_twice_the_usual_rows() -> None:
+async def test_compactly_encoded_prepare_batches_share_a_log_record_of_twice_the_usual_transfers() -> None:
     bench = Bench(log_record_bytes_target=60 * RECORD_BYTES)
     bench.step(batched(290))
     bench.step(batched(290, 291))
@@ -139,7 +139,7 @@ async def test_compact_step_batches_share_a_record_of_twice_the_usual_rows() -> 
     assert [len(record.rows) for record in bench.log.records()] == [580]
 
 
-async def test_record_mixing_compact_and_plain_steps_keeps_the_normal_size_limit() -> None:
+async def test_log_record_mixing_compact_and_plain_prepares_keeps_the_normal_size_limit() -> None:
     bench = Bench(log_record_bytes_target=60 * RECORD_BYTES)
     bench.step(batched(100))
     bench.step(steps(Step.RESERVE, *range(201, 451)))
@@ -148,7 +148,7 @@ async def test_record_mixing_compact_and_plain_steps_keeps_the_normal_size_limit
     assert 290 < len(mixed.rows) < 300
 
 
-async def test_step_records_never_exceed_the_log_record_size_limit() -> None:
+async def test_batched_two_phase_commit_messages_never_exceed_the_log_record_size_limit() -> None:
     bench = Bench()
     for first in range(1, 5 * 2100, 2100):
         record = batched(2100, first)
@@ -158,7 +158,7 @@ async def test_step_records_never_exceed_the_log_record_size_limit() -> None:
     assert 8000 * (RECORD_BYTES + 16) < max(lengths) <= SHARED_RECORD_BYTES_MAX
 
 
-async def test_steps_have_priority_over_older_queued_transfers() -> None:
+async def test_two_phase_commit_messages_are_logged_before_older_queued_local_transfers() -> None:
     bench = Bench(log_records_in_flight_max=1, log_record_bytes_target=4 * 128)
     posts = [bench.post(4), bench.post(4), bench.post(4)]
     await bench.settle()
@@ -174,7 +174,7 @@ async def test_steps_have_priority_over_older_queued_transfers() -> None:
     await asyncio.gather(*posts)
 
 
-async def test_steps_do_not_wait_for_transfers_in_flight() -> None:
+async def test_prepare_is_proposed_without_waiting_for_in_flight_local_transfers() -> None:
     bench = Bench()
     bench.post(1)
     await bench.settle()
@@ -183,7 +183,7 @@ async def test_steps_do_not_wait_for_transfers_in_flight() -> None:
     assert bench.kinds() == [RecordKind.EVENTS, RecordKind.STEPS]
 
 
-async def test_small_steps_are_batched_while_a_step_record_is_in_flight() -> None:
+async def test_small_prepares_are_batched_while_an_earlier_prepare_record_is_in_flight() -> None:
     bench = Bench()
     for number in range(1, 5):
         bench.step(steps(Step.RESERVE, number))
@@ -210,14 +210,14 @@ async def test_a_full_queue_refuses_before_anything_is_logged_and_has_room_again
     assert positions(await third) == [5, 6, 7]
 
 
-async def test_a_chain_larger_than_the_target_is_one_record() -> None:
+async def test_chain_larger_than_the_target_record_size_is_still_logged_as_one_record() -> None:
     bench = Bench(log_record_bytes_target=512)
     bench.step(steps(Step.RESERVE, 1, 2, legs=20))
     await bench.settle()
     assert bench.logged() == [[1], [2]]
 
 
-async def test_steps_past_their_deadline_are_not_logged() -> None:
+async def test_two_phase_commit_messages_that_expire_in_the_queue_are_not_logged() -> None:
     bench = Bench(log_records_in_flight_max=1)
     bench.step(steps(Step.RESERVE, 1))
     await bench.settle()
@@ -229,7 +229,7 @@ async def test_steps_past_their_deadline_are_not_logged() -> None:
     assert bench.logged() == []
 
 
-async def test_lost_record_makes_the_outcome_of_the_entire_step_call_unknown() -> None:
+async def test_one_lost_log_proposal_makes_the_outcome_of_the_whole_prepare_batch_unknown() -> None:
     bench = Bench(log_record_bytes_target=RECORD_BYTES)
     task = bench.step(steps(Step.RESERVE, 1, 2, 4, 5, 6, 7))
     await bench.settle()
@@ -241,7 +241,7 @@ async def test_lost_record_makes_the_outcome_of_the_entire_step_call_unknown() -
     assert bench.logged() == [[3]]
 
 
-async def test_queued_steps_fail_as_not_logged_when_leadership_is_lost() -> None:
+async def test_queued_prepares_fail_as_definitely_not_applied_when_leadership_is_lost() -> None:
     bench = Bench(log_records_in_flight_max=1)
     bench.step(steps(Step.RESERVE, 1))
     await bench.settle()
@@ -265,7 +265,7 @@ async def test_nearly_full_disk_rejects_prepares_but_accepts_commits() -> None:
     assert (await refused(bench.step(steps(Step.COMMIT, 3, amounts=(5,))))).reason == Reason.STOPPING
 
 
-async def test_draining_waits_for_steps_too() -> None:
+async def test_draining_the_write_queue_waits_for_in_flight_prepares() -> None:
     bench = Bench()
     task = bench.step(steps(Step.RESERVE, 1))
     await bench.settle()
@@ -275,7 +275,7 @@ async def test_draining_waits_for_steps_too() -> None:
     assert await bench.batcher.wait_until_drained(0.01)
 
 
-def test_a_slice_of_steps_has_its_own_rows_sides_and_amounts() -> None:
+def test_slice_of_a_two_phase_commit_batch_keeps_only_its_own_transfers_groups_and_amounts() -> None:
     whole = build_steps([StepCommand(Step.DECIDE, 1, chain(number, 2), (number, 5)) for number in range(1, 6)])
     part = slice_steps(whole, 1, 4)
     assert numbers_of(part) == [2, 3, 4]
@@ -285,7 +285,7 @@ def test_a_slice_of_steps_has_its_own_rows_sides_and_amounts() -> None:
     assert len(part.rows) == len(part.sides) == 6
 
 
-async def test_the_longest_chain_is_logged_with_all_amounts_and_a_mark_for_every_split_account():
+async def test_longest_chain_fits_one_log_record_with_all_amounts_and_split_balance_snapshots():
     bench = Bench(step_queue_bytes_max=SHARED_RECORD_BYTES_MAX)
     record = steps(Step.DECIDE, 1, amounts=(4,) * CHAIN_LEGS_MAX, legs=CHAIN_LEGS_MAX)
     submission = StepSubmission(record, LONG, bench.loop.time() + 60, bench.loop)
@@ -312,7 +312,7 @@ async def test_an_oversized_record_fails_only_its_own_request():
         assert failure.value.fault.reason == Reason.BATCH_TOO_LARGE
 
 
-async def test_an_overloaded_queue_refuses_prepares_and_logs_final_steps_first():
+async def test_overloaded_queue_refuses_prepares_and_logs_transaction_completions_first():
     bench, admitted = Bench(log_records_in_flight_max=1, step_queue_bytes_max=1000), []
     for record in (steps(Step.RESERVE, 1), steps(Step.RESERVE, 2, 3, 4, 5, 6), steps(Step.COMMIT, 7, 8)):
         admitted.append(bench.step(record))
@@ -324,7 +324,7 @@ async def test_an_overloaded_queue_refuses_prepares_and_logs_final_steps_first()
     await asyncio.gather(*admitted)
 
 
-async def test_callers_keep_their_rows_if_a_request_spans_several_records():
+async def test_transfers_stay_attributed_to_their_callers_if_a_request_spans_several_log_records():
     bench, caller = Bench(log_record_bytes_target=RECORD_BYTES), Caller("", 1, row_identities=tuple("aabbbbbbcccc"))
     submission = StepSubmission(steps(Step.RESERVE, *range(1, 7), legs=2), caller, bench.loop.time() + 60, bench.loop)
     request = bench.loop.create_task(bench.batcher.step(submission))

@@ -50,7 +50,7 @@ class Bench(BatcherBench):
         ]
 
 
-async def test_texts_of_concurrent_callers_share_one_record_before_their_rows() -> None:
+async def test_descriptions_of_concurrent_callers_share_one_log_record_before_their_transfers() -> None:
     bench = Bench()
     bench.post(1, texts("a", "b"))
     bench.post(2, texts("b", "c"))
@@ -58,7 +58,7 @@ async def test_texts_of_concurrent_callers_share_one_record_before_their_rows() 
     assert bench.logged() == [{"a", "b", "c"}, 1]
 
 
-async def test_logged_text_is_not_logged_again_unless_it_may_have_been_lost() -> None:
+async def test_transfer_description_is_logged_only_once_unless_it_may_have_been_lost() -> None:
     bench = Bench()
     bench.post(1, texts("a"))
     await bench.settle()
@@ -69,7 +69,7 @@ async def test_logged_text_is_not_logged_again_unless_it_may_have_been_lost() ->
     assert bench.batcher._texts.has_pending
 
 
-async def test_rows_are_not_logged_if_their_texts_are_rejected() -> None:
+async def test_transfers_are_not_logged_if_the_log_rejects_their_descriptions() -> None:
     bench = Bench()
     bench.log.refuse = NotProposed("it leads no more")
     bench.post(1, texts("a"))
@@ -81,7 +81,7 @@ async def test_rows_are_not_logged_if_their_texts_are_rejected() -> None:
     assert [one.fault.message for one in (await bench.tasks[0]).missing] == ["it leads no more"]
 
 
-async def test_texts_still_precede_their_rows_after_the_log_was_briefly_full() -> None:
+async def test_descriptions_are_still_logged_before_their_transfers_after_the_log_was_briefly_full() -> None:
     bench = Bench()
     bench.post(1, {})
     await bench.settle()
@@ -97,7 +97,9 @@ async def test_texts_still_precede_their_rows_after_the_log_was_briefly_full() -
     assert bench.logged() == [{"a"}, 2]
 
 
-async def test_texts_are_split_into_records_and_rejected_if_the_queue_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_transfer_descriptions_are_split_across_log_records_and_rejected_if_the_queue_is_full(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     bench = Bench()
     monkeypatch.setattr(text_queue, "RECORD_BYTES_TARGET", 40)
     monkeypatch.setattr(text_queue, "WAITING_BYTES_MAX", 100)
@@ -108,7 +110,7 @@ async def test_texts_are_split_into_records_and_rejected_if_the_queue_is_full(mo
         bench.batcher._texts.put(texts(*map(str, range(9))))
 
 
-async def test_texts_of_cancelled_posts_do_not_keep_the_queue_full(
+async def test_descriptions_of_cancelled_posts_do_not_keep_the_write_queue_full(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     bench = Bench(log_records_in_flight_max=1)
@@ -128,7 +130,7 @@ async def test_texts_of_cancelled_posts_do_not_keep_the_queue_full(
     assert not bench.tasks[2].done()
 
 
-async def test_unknown_outcome_of_a_text_write_reports_the_transfers_as_not_logged() -> None:
+async def test_unknown_outcome_of_storing_descriptions_reports_their_transfers_as_not_applied() -> None:
     silent = Mock(call=AsyncMock(side_effect=CallFailed(outcome_unknown("no answer"))))
     with pytest.raises(CallFailed) as failed:
         await GroupTexts("cluster", lambda _: silent).store(1, texts("a"), 0.0)

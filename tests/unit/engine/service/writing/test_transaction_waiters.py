@@ -87,7 +87,9 @@ def _ledger_state() -> LedgerState:
     return ledger_state
 
 
-def test_open_transactions_are_found_by_account_row(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_in_flight_cross_group_transactions_are_found_by_the_accounts_they_touch(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     ledger_state = _ledger_state()
     ids = {ledger_state.tables.accounts[row, :2].tobytes(): row for row in range(10)}
     monkeypatch.setattr(

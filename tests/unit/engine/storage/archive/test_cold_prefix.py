@@ -89,7 +89,7 @@ def test_a_backup_reads_no_cold_object_and_restores_every_point_in_time(tmp_path
 
 
 @pytest.mark.parametrize("log_index", [0, 15, 40])
-def test_a_standby_continues_from_any_block(
+def test_standby_resumes_from_any_block_of_a_backup_that_references_cold_storage(
     tmp_path: Path, machine: StateMachine, monkeypatch: pytest.MonkeyPatch, log_index: int
 ) -> None:
     monkeypatch.setattr(reader, "READ_BATCH_BYTES", 5000)
@@ -104,7 +104,9 @@ def test_a_standby_continues_from_any_block(
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("damage", ["flipped", "deleted", "list"])
-def test_damage_is_named(tmp_path: Path, machine: StateMachine, damage: str) -> None:
+def test_backup_verification_names_the_corrupt_cold_storage_object_or_object_list(
+    tmp_path: Path, machine: StateMachine, damage: str
+) -> None:
     back_up_hot(tmp_path / "hot", {0: machine})
     path = tmp_path / "hot/group-0" / PREFIX_FILE if damage == "list" else max((tmp_path / "cold").rglob("*.zst"))
     if damage == "deleted":
@@ -118,7 +120,9 @@ def test_damage_is_named(tmp_path: Path, machine: StateMachine, damage: str) -> 
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("text", ["", "location: [", "location: s3://bucket/without-an-endpoint"])
-def test_an_invalid_location_is_refused(tmp_path: Path, machine: StateMachine, text: str) -> None:
+def test_backup_with_an_invalid_cold_storage_location_fails_with_a_config_error(
+    tmp_path: Path, machine: StateMachine, text: str
+) -> None:
     back_up_hot(tmp_path / "hot", {0: machine})
     (tmp_path / "hot" / COLD_LOCATION_FILE).write_text(text)
     with pytest.raises(EngineStopped, match=COLD_LOCATION_FILE) as failure:
@@ -127,7 +131,9 @@ def test_an_invalid_location_is_refused(tmp_path: Path, machine: StateMachine, t
 
 
 @pytest.mark.long
-def test_objects_that_do_not_lead_to_the_held_blocks_are_refused(tmp_path: Path, machine: StateMachine) -> None:
+def test_backup_is_rejected_if_its_cold_storage_objects_do_not_chain_to_its_own_blocks(
+    tmp_path: Path, machine: StateMachine
+) -> None:
     (group,) = back_up_hot(tmp_path / "hot", {0: machine}).groups
     prefix = cold_prefix.read_prefix(tmp_path / "hot", group)
     shorter = cold_prefix.write_prefix(tmp_path / "hot", 0, msgspec.structs.replace(prefix, objects=prefix.objects[:2]))
@@ -137,7 +143,7 @@ def test_objects_that_do_not_lead_to_the_held_blocks_are_refused(tmp_path: Path,
         list(read_blocks(tmp_path / "hot", msgspec.structs.replace(group, cold=cold)))
 
 
-def test_a_time_at_which_a_cold_block_was_ahead_of_another_group_is_refused(
+def test_restore_refuses_a_time_in_cold_history_that_clock_skew_made_inconsistent(
     tmp_path: Path, machine: StateMachine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     manifest = back_up_hot(tmp_path / "hot", {0: machine})
@@ -151,14 +157,18 @@ def test_a_time_at_which_a_cold_block_was_ahead_of_another_group_is_refused(
         compute_restore_limits(tmp_path / "hot", manifest, {}, time_ns)
 
 
-def test_a_group_that_was_added_after_the_prefix_shares_it(tmp_path: Path, machine: StateMachine) -> None:
+def test_backup_of_a_new_group_shares_the_cold_storage_history_of_its_source_group(
+    tmp_path: Path, machine: StateMachine
+) -> None:
     apply_all(machine, [CUTOVER])
     source, added = back_up_hot(tmp_path / "hot", {0: machine}).groups
     assert (added.cold, added.path, added.hash) == (source.cold, (0, 1), source.hash)
     assert list_blocks(tmp_path / "hot", 1) == list_blocks(tmp_path / "hot", 0)
 
 
-def test_a_cold_cutover_makes_its_group_a_required_part_of_the_archive(tmp_path: Path, machine: StateMachine) -> None:
+def test_backup_must_include_a_group_whose_resharding_cutover_is_already_in_cold_storage(
+    tmp_path: Path, machine: StateMachine
+) -> None:
     apply_all(machine, [CUTOVER])
     cutover_ns = machine.ledger_state.last_timestamp_ns
     apply_all(machine, RECORDS[42:])

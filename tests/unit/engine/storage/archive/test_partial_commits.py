@@ -29,7 +29,7 @@ PREPARE, EXPIRY = StepCommand(Step.RESERVE, 0, COMMIT), StepCommand(Step.EXPIRE,
     ],
     ids=["overtaken", "another reservation", "in order"],
 )
-def test_an_expiry_needs_its_coordinator_while_a_partial_commit_is_open(
+def test_restore_drops_a_reservation_expiry_only_if_it_overtook_an_undecided_partial_capture(
     tmp_path: Path, commands: list[StepCommand], expected_end_ns: int, lost_after_ns: int
 ) -> None:
     tail = []

@@ -193,7 +193,7 @@ GROUPS_APART = (ArchivedGroup(0, ahead=((10, 20), (30, 35))), ArchivedGroup(1, a
 
 
 @pytest.mark.parametrize(("asked", "whole"), [(5, 5), (10, 9), (19, 9), (20, 20), (31, 29), (39, 29), (50, 50)])
-def test_time_inside_a_clock_skew_interval_moves_back_to_before_it(asked: int, whole: int) -> None:
+def test_restore_time_inside_a_clock_skew_window_moves_back_to_the_last_consistent_time(asked: int, whole: int) -> None:
     assert ArchiveManifest(CLUSTER, GROUPS_APART).last_consistent_time(asked) == whole
 
 

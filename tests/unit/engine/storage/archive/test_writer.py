@@ -328,7 +328,9 @@ def test_restore_into_the_archive_folder_is_refused(archive: Path, place: str) -
     assert sorted(archive.rglob("*")) == before
 
 
-def test_a_backup_starts_on_a_new_disk(machine: StateMachine, tmp_path: Path) -> None:
+def test_backup_accepts_a_target_folder_that_contains_only_lost_and_found(
+    machine: StateMachine, tmp_path: Path
+) -> None:
     (tmp_path / "disk" / "lost+found").mkdir(parents=True)
     back_up(tmp_path / "disk", {0: machine})
     assert read_manifest(tmp_path / "disk").groups[0].log_index == machine.head.log_index
@@ -444,7 +446,7 @@ def test_archived_log_tail_is_kept_after_its_source_replica_is_lost(tmp_path: Pa
     assert verify(tmp_path / "all" / "group-0" / "b").head.log_index == len(records) + 1
 
 
-def test_a_damaged_tail_is_found_offline_and_replaced_by_the_next_backup(archive: Path) -> None:
+def test_corrupt_log_tail_in_a_backup_is_detected_by_verify_and_replaced_by_the_next_backup(archive: Path) -> None:
     path = archive / "group-0" / "tail"
     path.write_bytes(bytes(40))
     refused(CliRunner().invoke(posting_engine, ["verify", str(archive), "--no-outcomes"]), ExitCode.DATA_DAMAGED)

@@ -43,7 +43,9 @@ def objects(tmp_path: Path) -> MemoryObjects:
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("behavior", PROBLEMS)
-def test_blocks_stay_until_the_leader_and_the_replica_have_read_them_back(tmp_path: Path, behavior: Behavior) -> None:
+def test_local_journal_blocks_are_kept_until_leader_and_replica_verify_the_cold_storage_copy(
+    tmp_path: Path, behavior: Behavior
+) -> None:
     objects = MemoryObjects()
     with opened(tmp_path, TINY._replace(cold_storage=objects.connect())) as machine:
         apply_all(machine, make_records(1, 30))
@@ -69,7 +71,7 @@ def test_blocks_stay_until_the_leader_and_the_replica_have_read_them_back(tmp_pa
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("behavior", PROBLEMS)
-def test_verify_names_the_object_that_it_cannot_read(
+def test_verify_names_the_cold_storage_object_that_it_cannot_read(
     tmp_path: Path, objects: MemoryObjects, behavior: Behavior
 ) -> None:
     objects.behavior = behavior
@@ -79,7 +81,7 @@ def test_verify_names_the_object_that_it_cannot_read(
 
 
 @pytest.mark.usefixtures("objects")
-def test_a_store_with_dropped_history_is_refused_without_cold_storage(tmp_path: Path) -> None:
+def test_store_whose_history_was_archived_refuses_to_open_without_cold_storage_config(tmp_path: Path) -> None:
     with pytest.raises(EngineStopped, match="has no `cold_history` section"), opened(tmp_path):
         pass
     with pytest.raises(EngineStopped, match="--config"):
@@ -102,7 +104,7 @@ def test_the_id_index_and_the_checkpoint_are_rebuilt_from_cold_history(tmp_path:
     assert verify(tmp_path, cold_storage=limits.cold_storage).head == machine.head
 
 
-def test_blocks_stay_until_a_start_no_longer_reads_them(tmp_path: Path) -> None:
+def test_journal_blocks_are_kept_locally_until_startup_recovery_no_longer_needs_them(tmp_path: Path) -> None:
     with opened(tmp_path, ROOMY) as machine:
         apply_all(machine, make_records(1, 5))
         machine.save()
@@ -122,7 +124,9 @@ def test_shrink_frees_space_and_keeps_the_store_valid(tmp_path: Path, objects: M
 
 
 @pytest.mark.long
-def test_the_cache_keeps_the_newest_chunks_within_its_bound(tmp_path: Path, objects: MemoryObjects) -> None:
+def test_cold_storage_read_cache_keeps_the_newest_chunks_within_its_size_limit(
+    tmp_path: Path, objects: MemoryObjects
+) -> None:
     storage = objects.connect(cache_bytes_max=3000)
     with opened(tmp_path, TINY._replace(cold_storage=storage)) as machine:
         catalog = machine.store.cold
@@ -135,7 +139,7 @@ def test_the_cache_keeps_the_newest_chunks_within_its_bound(tmp_path: Path, obje
     assert storage.get_cached(chunks[0]) is None
 
 
-def test_a_large_chunk_is_thawed_by_all_of_its_pieces_until_its_release(tmp_path: Path) -> None:
+def test_large_cold_storage_chunk_is_rehydrated_from_several_log_records_until_evicted(tmp_path: Path) -> None:
     data = np.random.default_rng(1).bytes(2 * PIECE_BYTES + 1)
     chunk = Chunk("large", 0, len(data), bytes(32), Boundary(), Boundary(1, 1), 0)
     with opened(tmp_path) as machine:
@@ -152,7 +156,7 @@ def test_a_large_chunk_is_thawed_by_all_of_its_pieces_until_its_release(tmp_path
         assert machine.store.cold.read_thawed(chunk) is None
 
 
-def test_a_damaged_block_is_not_packed(tmp_path: Path) -> None:
+def test_corrupt_journal_block_is_not_packed_into_a_cold_storage_object(tmp_path: Path) -> None:
     with opened(tmp_path) as machine:
         apply_all(machine, make_records(1, 5))
         machine.save()
@@ -162,7 +166,7 @@ def test_a_damaged_block_is_not_packed(tmp_path: Path) -> None:
         pack_object(map(memoryview, blocks), Boundary(), 1000, "test")
 
 
-def test_a_missing_object_is_damage_but_a_missing_folder_is_an_outage(tmp_path: Path) -> None:
+def test_missing_cold_storage_object_counts_as_corruption_but_a_missing_folder_as_an_outage(tmp_path: Path) -> None:
     for folder, problem_count in ((tmp_path, 1), (tmp_path / "unmounted", 0)):
         storage = ColdStorage(ColdHistoryConfig(str(folder)))
         with pytest.raises(ColdStorageFailed):
@@ -170,13 +174,13 @@ def test_a_missing_object_is_damage_but_a_missing_folder_is_an_outage(tmp_path: 
         assert len(storage.list_problems()) == problem_count
 
 
-def test_a_missing_folder_is_not_created(tmp_path: Path) -> None:
+def test_cold_storage_write_fails_instead_of_creating_a_missing_root_folder(tmp_path: Path) -> None:
     with pytest.raises(ColdStorageFailed, match="create or mount it"):
         ColdStorage(ColdHistoryConfig(str(tmp_path / "unmounted"))).write_verified("group/object", b"data")
     assert not any(tmp_path.iterdir())
 
 
-def test_a_bucket_needs_credentials_from_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_s3_cold_storage_requires_aws_credentials_in_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("AWS_ACCESS_KEY_ID", raising=False)
     with pytest.raises(EngineStopped, match="set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"):
         ColdStorage(ColdHistoryConfig("s3://history", endpoint="http://127.0.0.1:1"))
@@ -195,7 +199,7 @@ def test_a_bucket_needs_credentials_from_the_environment(monkeypatch: pytest.Mon
     ],
     ids=str,
 )
-def test_an_invalid_setting_is_named(tmp_path: Path, settings: dict[str, Any]) -> None:
+def test_cold_storage_config_error_names_the_invalid_setting(tmp_path: Path, settings: dict[str, Any]) -> None:
     config = msgspec.to_builtins(cluster(tmp_path)) | {"cold_history": {"location": "cold"} | settings}
     with pytest.raises(EngineStopped, match=f"cold_history: {next(iter(settings))} "):
         parse_config(msgspec.yaml.encode(config), folder=tmp_path)

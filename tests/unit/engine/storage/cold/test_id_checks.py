@@ -13,7 +13,7 @@ from engine.storage.store import Store
 GAPS = 400
 
 
-def test_id_checks_fill_gaps_of_one_page_instead_of_extending_the_file(tmp_path: Path) -> None:
+def test_checksums_of_archived_ids_reuse_single_free_lmdb_pages_instead_of_growing_the_file(tmp_path: Path) -> None:
     with Store(tmp_path) as store:
         with write_transaction(store.environment, store.folder) as transaction:
             for number in range(2 * GAPS):

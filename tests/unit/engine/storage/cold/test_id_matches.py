@@ -114,7 +114,7 @@ def build_chain(*transfers: bytes) -> PlannedTransaction:
     return laid_out(*legs, sides=((0, 1),) * len(legs))
 
 
-def test_a_new_id_with_the_fingerprint_of_a_cold_id_is_posted_once(follower: Follower) -> None:
+def test_new_id_whose_hash_collides_with_an_archived_id_posts_once_without_cold_storage(follower: Follower) -> None:
     follower.move_all()
     follower.begin_outage()
     twin = follower.collide_with(OLD)
@@ -125,7 +125,9 @@ def test_a_new_id_with_the_fingerprint_of_a_cold_id_is_posted_once(follower: Fol
     assert follower.objects.reads == 0
 
 
-def test_a_reversal_and_a_leg_pass_the_fingerprint_of_a_cold_id(follower: Follower) -> None:
+def test_reversal_and_prepare_need_no_cold_storage_if_an_id_hash_collides_with_an_archived_id(
+    follower: Follower,
+) -> None:
     follower.move_all()
     follower.begin_outage()
     twin = follower.collide_with(OLD)
@@ -135,14 +137,14 @@ def test_a_reversal_and_a_leg_pass_the_fingerprint_of_a_cold_id(follower: Follow
     assert follower.objects.reads == 0
 
 
-def test_a_cold_id_that_the_leader_did_not_thaw_is_never_taken_for_new(follower: Follower) -> None:
+def test_archived_transfer_id_is_never_treated_as_new_during_a_cold_storage_outage(follower: Follower) -> None:
     follower.move_all()
     follower.begin_outage()
     with pytest.raises(ColdStorageFailed):
         follower.post(OLD)
 
 
-def test_a_collision_needs_no_fetch_while_its_row_is_being_dropped(follower: Follower) -> None:
+def test_id_hash_collision_needs_no_cold_storage_read_while_the_local_row_is_being_deleted(follower: Follower) -> None:
     machine, catalog = follower.machine, follower.catalog
     follower.post(row("last", debit=ALICE, credit=BOB))
     for change in write_object(machine):
@@ -157,7 +159,7 @@ def test_a_collision_needs_no_fetch_while_its_row_is_being_dropped(follower: Fol
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("reuses", [1, 3])
-def test_further_entries_of_a_reused_id_need_no_fetch(
+def test_extra_index_entries_of_a_reused_transfer_id_need_no_cold_storage_read(
     follower: Follower, monkeypatch: pytest.MonkeyPatch, reuses: int
 ) -> None:
     chain = build_chain(row("paid"), row("fee"))
@@ -177,7 +179,7 @@ def test_further_entries_of_a_reused_id_need_no_fetch(
     assert follower.objects.reads == 0
 
 
-def test_the_end_of_a_chain_whose_first_leg_is_remote_is_never_skipped(follower: Follower) -> None:
+def test_retried_prepare_finds_the_archived_commit_of_a_chain_starting_on_another_group(follower: Follower) -> None:
     legs = row("far", debit=REMOTE, credit=OTHER_REMOTE), row("near", debit=ALICE, credit=REMOTE)
     chain = laid_out(*legs, sides=((1, 1), (0, 1)))
     assert follower.step(Step.RESERVE, chain) is State.RESERVED
@@ -186,7 +188,7 @@ def test_the_end_of_a_chain_whose_first_leg_is_remote_is_never_skipped(follower:
     assert follower.step(Step.RESERVE, chain) is State.COMMITTED
 
 
-def test_missing_id_checks_hide_no_id_and_can_be_added(follower: Follower) -> None:
+def test_archived_ids_without_checksums_are_still_found_and_the_checksums_can_be_backfilled(follower: Follower) -> None:
     machine, catalog = follower.machine, follower.catalog
     follower.move_all()
     follower.move_all()
@@ -200,7 +202,9 @@ def test_missing_id_checks_hide_no_id_and_can_be_added(follower: Follower) -> No
     assert follower.post(follower.collide_with(OLD)) == (Outcome.POSTED, False)
 
 
-def test_verify_finds_a_wrong_id_check(follower: Follower, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_verify_detects_a_wrong_checksum_of_an_archived_transfer_id(
+    follower: Follower, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(moves, "compute_chunk_checks", lambda chunk: ~id_checks.compute_chunk_checks(chunk))
     follower.move_all()
     shutil.copytree(tmp_path / "data", tmp_path / "copy")
@@ -208,7 +212,7 @@ def test_verify_finds_a_wrong_id_check(follower: Follower, tmp_path: Path, monke
         verify(tmp_path / "copy", cold_storage=follower.objects.connect())
 
 
-def test_the_stored_form_of_id_checks_is_permanent() -> None:
+def test_checksums_of_archived_transfer_ids_match_their_golden_bytes() -> None:
     values = id_checks.compute_id_checks(np.array([[1, 2], [2**64 - 1, 0]], np.uint64))
     assert id_checks.IdChecks(258, values).encode().hex() == "0000000000000102af4f665b6e11f375"
     assert id_checks.compute_end_checks(np.array([[1, 2]], np.uint64)).tobytes().hex() == "50b099a4"

@@ -86,7 +86,9 @@ def bucket(monkeypatch: pytest.MonkeyPatch) -> Iterator[LockedBucket]:
         server.shutdown()
 
 
-def test_the_environment_does_not_redirect_objects(bucket: LockedBucket, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_aws_endpoint_environment_variables_do_not_override_the_configured_s3_endpoint(
+    bucket: LockedBucket, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for variable in ("AWS_ENDPOINT", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"):
         monkeypatch.setenv(variable, f"{bucket.url}/elsewhere")
     monkeypatch.setenv("AWS_VIRTUAL_HOSTED_STYLE_REQUEST", "true")
@@ -115,7 +117,7 @@ def test_a_malformed_credential_is_named_but_not_shown(
     assert "hidden" not in str(failure.value)
 
 
-def test_an_invalid_option_in_the_environment_is_reported(
+def test_invalid_aws_environment_variable_is_reported_by_the_s3_client(
     bucket: LockedBucket, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("AWS_SERVER_SIDE_ENCRYPTION", "strong")
@@ -125,7 +127,9 @@ def test_an_invalid_option_in_the_environment_is_reported(
 
 @pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("content", [None, b"", b"1234", b"123456", b"12345679"], ids=str)
-def test_a_lost_truncated_or_changed_object_is_damage(bucket: LockedBucket, content: bytes | None) -> None:
+def test_missing_truncated_or_altered_s3_object_is_reported_as_corruption(
+    bucket: LockedBucket, content: bytes | None
+) -> None:
     storage = bucket.fill()
     del bucket.objects[CHUNK_PATH]
     if content is not None:
@@ -136,7 +140,7 @@ def test_a_lost_truncated_or_changed_object_is_damage(bucket: LockedBucket, cont
 
 
 @pytest.mark.parametrize("error", [(403, "AccessDenied"), (403, "InvalidAccessKeyId"), (404, "NoSuchBucket")], ids=str)
-def test_an_unreadable_bucket_is_an_outage(bucket: LockedBucket, error: tuple[int, str]) -> None:
+def test_s3_read_error_is_treated_as_an_outage_not_as_corruption(bucket: LockedBucket, error: tuple[int, str]) -> None:
     storage, bucket.read_error = bucket.fill(), error
     with pytest.raises(ColdStorageFailed, match=error[1]):
         storage.read_back([CHUNK])

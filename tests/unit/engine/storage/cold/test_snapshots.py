@@ -55,7 +55,9 @@ def source(tmp_path: Path, objects: MemoryObjects) -> Iterator[StateMachine]:
 
 @pytest.mark.long
 @pytest.mark.usefixtures("source")
-def test_a_replica_gets_the_read_models_with_the_store(tmp_path: Path, objects: MemoryObjects) -> None:
+def test_snapshot_includes_read_models_so_a_new_replica_starts_without_cold_storage(
+    tmp_path: Path, objects: MemoryObjects
+) -> None:
     objects.behavior = "fails"
     with open_folder(tmp_path / "new", IDENTITY) as folder:
         info = install_snapshot(tmp_path / "snapshot", folder, IDENTITY)
@@ -69,7 +71,9 @@ def test_a_replica_gets_the_read_models_with_the_store(tmp_path: Path, objects: 
 
 
 @pytest.mark.usefixtures("source")
-def test_a_new_group_starts_from_its_source_without_thawed_chunks(tmp_path: Path, objects: MemoryObjects) -> None:
+def test_new_group_starts_from_the_source_snapshot_without_its_cached_cold_storage_chunks(
+    tmp_path: Path, objects: MemoryObjects
+) -> None:
     objects.behavior = "fails"
     with open_folder(tmp_path / "new", NEW_GROUP) as folder:
         with pytest.raises(EngineStopped) as failure:
@@ -83,7 +87,7 @@ def test_a_new_group_starts_from_its_source_without_thawed_chunks(tmp_path: Path
         machine.close()
 
 
-def test_unreadable_read_models_are_left_out(tmp_path: Path, source: StateMachine) -> None:
+def test_snapshot_omits_corrupt_read_models_and_still_installs(tmp_path: Path, source: StateMachine) -> None:
     def fail_halfway(descriptor: int) -> None:
         os.write(descriptor, b"half")
         raise lmdb.CorruptedError("a page is damaged")

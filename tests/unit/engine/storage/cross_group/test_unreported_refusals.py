@@ -8,7 +8,7 @@ from engine.core.outcomes import Outcome
 from engine.storage.cross_group.unreported_refusals import POSITION_WORD, UnreportedRefusals
 
 
-def test_a_refused_prepare_is_found_before_the_local_transfer_of_a_later_record():
+def test_refused_prepare_is_tracked_even_if_a_single_group_transfer_follows_it_in_the_journal():
     rows, refusals = np.zeros((2, RECORD_WORDS), np.uint64), UnreportedRefusals()
     rows[:, TIMESTAMP] = 5, 6
     rows[:, LAST_WORD] = Step.RESERVE << 61 | Outcome.INSUFFICIENT_FUNDS << 32, Outcome.POSTED << 32

@@ -14,7 +14,7 @@ def probe(current, previous, keys, *, should_insert):
     return hits.tolist()
 
 
-def test_a_key_sets_its_bit_in_each_word_of_its_block():
+def test_bloom_filter_insert_sets_one_bit_in_each_word_of_the_keys_block():
     keys = np.random.default_rng(1).integers(1, 1 << 64, 100, np.uint64)
     segment, expected = np.zeros((2, 7, WORDS_PER_BLOCK), np.uint64)
     with np.errstate(over="ignore"):
@@ -26,14 +26,14 @@ def test_a_key_sets_its_bit_in_each_word_of_its_block():
 
 
 @pytest.mark.parametrize("word", range(WORDS_PER_BLOCK))
-def test_one_missing_bit_rules_a_key_out_until_it_is_inserted(word):
+def test_bloom_filter_reports_a_key_absent_if_any_one_of_its_bits_is_unset(word):
     segment = np.full((1, WORDS_PER_BLOCK), (1 << 64) - 1, np.uint64)
     segment[0, word] = 0
     assert probe(segment, segment, KEY.repeat(2), should_insert=False) == [0, 0]
     assert probe(segment, segment, KEY.repeat(2), should_insert=True) == [0, 1]
 
 
-def test_a_key_of_the_previous_segment_is_found_and_inserted_into_the_current_one():
+def test_bloom_filter_finds_a_key_of_the_previous_generation_and_adds_it_to_the_current_one():
     current, previous = np.zeros((2, 1, WORDS_PER_BLOCK), np.uint64)
     insert_keys(previous, KEY)
     assert probe(current, previous, KEY, should_insert=True) == [1]

@@ -47,7 +47,7 @@ def test_every_added_id_is_found_at_its_position_through_merges_and_restarts(ids
     assert ids.known.covered_position > ids.end - 2 * TINY.newest_entries
 
 
-def test_merge_of_a_corrupt_index_run_stops_with_index_damaged(tmp_path: Path) -> None:
+def test_compaction_of_a_corrupt_id_index_segment_stops_the_replica(tmp_path: Path) -> None:
     ids = Ids(tmp_path, TINY._replace(newest_entries=8192, part_bytes=1 << 18))
     for run in range(9):
         names = np.arange(run * 8192 + 1, (run + 1) * 8192, dtype=np.uint64)
@@ -61,13 +61,13 @@ def test_merge_of_a_corrupt_index_run_stops_with_index_damaged(tmp_path: Path) -
     ids.close()
 
 
-def test_ids_never_added_are_not_found(ids: Ids) -> None:
+def test_idempotency_index_does_not_find_ids_that_were_never_added(ids: Ids) -> None:
     ids.add(rows_of(np.arange(1, 3000, dtype=np.uint64)))
     ids.settle()
     assert not any(ids.positions(rows_of(np.arange(5000, 9000, dtype=np.uint64))[:, :2].copy()))
 
 
-def test_written_but_unregistered_index_runs_are_deleted(ids: Ids) -> None:
+def test_id_index_segments_missing_from_the_manifest_are_deleted(ids: Ids) -> None:
     ids.add(rows_of(np.arange(1, 200, dtype=np.uint64)))
     ids.add(rows_of(np.arange(200, 300, dtype=np.uint64)))
     ids.save()
@@ -111,7 +111,7 @@ def test_reversed_totals_are_summed_across_all_index_levels(ids: Ids) -> None:
     assert max(run.level for run in ids.known.stored_runs.runs[EntryFamily.FOLLOWED]) >= 1
 
 
-def test_sums_of_reversals_carry_into_the_high_word(ids: Ids) -> None:
+def test_total_reversed_amount_carries_correctly_beyond_64_bits(ids: Ids) -> None:
     for name in range(1, 4):
         rows = rows_of(np.array([name], np.uint64), Kind.REVERSE, np.array([77], np.uint64))
         rows[0, 6] = (1 << 64) - 1
@@ -164,7 +164,7 @@ def test_lmdb_large_value_address_is_stable_across_other_writes(tmp_path: Path) 
             assert np.frombuffer(transaction.get(b"m", b""), np.uint8).ctypes.data == address
 
 
-def test_the_filter_keeps_the_keys_of_two_segments_and_has_few_false_positives() -> None:
+def test_recent_id_bloom_filter_keeps_two_generations_and_has_few_false_positives() -> None:
     batches = np.random.default_rng(4).integers(1, 1 << 64, (4, 4096), dtype=np.uint64)
     recent_ids = RecentIdFilter(4096)
     for index, keys in enumerate(batches):
@@ -191,7 +191,7 @@ def test_ids_registered_at_lookup_are_indexed_at_their_stored_positions(ids: Ids
     assert found.entries[:, 1].tolist() == list(range(shift, 8))
 
 
-def test_step_id_is_indexed_at_both_rows_even_if_its_second_lookup_is_skipped(ids: Ids) -> None:
+def test_cross_group_transfer_id_is_indexed_at_both_journal_rows_without_a_second_lookup(ids: Ids) -> None:
     names = np.arange(1, 9, dtype=np.uint64)
     ids.known.add(rows_of(names), 0, lookup=ids.known.find_and_register(rows_of(names)))
     met = ids.known.find_and_register(rows_of(names), np.ones(8, np.bool_))
@@ -213,7 +213,7 @@ def test_memtable_grows_for_an_oversized_block_and_is_reusable_after_a_drain() -
     assert newest.drain().tolist() == sorted(entries[:3].tolist())
 
 
-def test_next_filter_segment_is_prefaulted_before_rotation() -> None:
+def test_next_bloom_filter_segment_is_paged_in_before_rotation() -> None:
     room = 1 << 16
     recent_ids, keys = RecentIdFilter(room), np.random.default_rng(1).integers(1, 1 << 63, 512, np.uint64)
     recent_ids.insert(keys)
@@ -229,7 +229,7 @@ def is_certainly_new(ids: Ids, row: np.ndarray) -> bool:
 
 @pytest.mark.long
 @pytest.mark.parametrize("shape", ["timestamps", "integers", "random"])
-def test_every_id_is_found_while_it_leaves_the_filter(ids: Ids, shape: str) -> None:
+def test_idempotency_index_finds_every_id_while_ids_age_out_of_the_bloom_filter(ids: Ids, shape: str) -> None:
     rng, rows = np.random.default_rng(5), ordered_rows(1, 2500)
     if shape == "integers":
         rows[:, 0], rows[:, 1] = 0, rows[:, 6].byteswap()
@@ -248,7 +248,7 @@ def test_every_id_is_found_while_it_leaves_the_filter(ids: Ids, shape: str) -> N
     assert not any(is_certainly_new(ids, row) for row in rows)
 
 
-def test_ids_added_one_at_a_time_are_found_after_they_leave_the_filter(ids: Ids) -> None:
+def test_ids_added_one_at_a_time_are_still_found_after_aging_out_of_the_bloom_filter(ids: Ids) -> None:
     rows, keys = ordered_rows(1, 900), np.zeros(1, np.uint64)
     for position in range(len(rows)):
         ids.known.is_certainly_new(rows[position : position + 1], keys)
@@ -257,7 +257,7 @@ def test_ids_added_one_at_a_time_are_found_after_they_leave_the_filter(ids: Ids)
     assert not any(is_certainly_new(ids, row) for row in rows)
 
 
-def test_old_claims_and_totals_are_found_without_a_transfer_under_their_id(ids: Ids) -> None:
+def test_index_finds_old_id_uniqueness_records_and_reversal_totals_without_a_local_transfer(ids: Ids) -> None:
     claims, reversals = ordered_rows(1, 20)[:, :7].copy(), rows_of(np.arange(10, 30, dtype=np.uint64), Kind.REVERSE)
     reversals[:, 8:10] = original_ids = ordered_rows(5000, 20)[:, :2].copy()
     assert ids.known.add_claims(claims).is_first.all()
@@ -278,7 +278,7 @@ def fill_old_runs(ids: Ids, rows: np.ndarray) -> None:
     ids.restart()
 
 
-def test_the_recent_end_of_an_old_transaction_is_found(ids: Ids) -> None:
+def test_id_index_returns_both_the_old_prepare_and_the_recent_completion_of_a_transaction(ids: Ids) -> None:
     rows = ordered_rows(1, 100)
     fill_old_runs(ids, rows)
     ids.known.add(rows[:0], 100, LaterSteps(rows[:1, :2].copy(), np.array([100], np.uint64)))
@@ -286,7 +286,7 @@ def test_the_recent_end_of_an_old_transaction_is_found(ids: Ids) -> None:
     assert ids.positions(rows[:1, :2].copy()) == [{0, 100}]
 
 
-def test_new_ordered_ids_read_no_old_ids_although_random_ids_are_among_them(ids: Ids) -> None:
+def test_lookup_of_new_time_ordered_ids_skips_old_index_data_even_if_it_contains_random_ids(ids: Ids) -> None:
     rows = ordered_rows(1, 2000)
     rows[::10, :2] = np.random.default_rng(2).integers(0, 1 << 64, (200, 2), np.uint64)
     fill_old_runs(ids, rows)
@@ -303,7 +303,9 @@ def test_new_ordered_ids_read_no_old_ids_although_random_ids_are_among_them(ids:
 
 @pytest.mark.long
 @pytest.mark.parametrize("family", [EntryFamily.IDS, EntryFamily.RANGES])
-def test_damage_to_any_byte_of_a_bucket_or_entry_stops_the_lookup(ids: Ids, family: EntryFamily) -> None:
+def test_id_index_lookup_detects_corruption_in_any_byte_of_a_hash_bucket_or_entry(
+    ids: Ids, family: EntryFamily
+) -> None:
     rows = ordered_rows(1, 16, step_ms=20_000)
     fill_old_runs(ids, rows)
     (run,) = ids.known.stored_runs.runs[family]
@@ -319,7 +321,7 @@ def test_damage_to_any_byte_of_a_bucket_or_entry_stops_the_lookup(ids: Ids, fami
 
 
 @pytest.mark.parametrize("replacement", ["zeros", "another part", "too short"])
-def test_a_replaced_part_stops_the_lookup(ids: Ids, replacement: str) -> None:
+def test_id_index_lookup_detects_an_overwritten_index_block_and_stops(ids: Ids, replacement: str) -> None:
     rows = ordered_rows(1, 60)
     fill_old_runs(ids, rows)
     (run,) = ids.known.stored_runs.runs[EntryFamily.IDS]
@@ -333,7 +335,7 @@ def test_a_replaced_part_stops_the_lookup(ids: Ids, replacement: str) -> None:
         ids.store.check_parts()
 
 
-def test_a_merge_frees_its_sources_as_it_goes_and_continues_after_each_restart(tmp_path, monkeypatch):
+def test_id_index_compaction_frees_its_inputs_incrementally_and_resumes_after_each_restart(tmp_path, monkeypatch):
     monkeypatch.setattr("engine.storage.ids.stored_runs.PARTS_PER_SAVE", 4)  # Scaled down like the runs of `TINY`.
     ids, rows = Ids(tmp_path, TINY._replace(unmerged_runs_max=0)), ordered_rows(1, 512)
     database, expected = ids.environment.open_db(DATABASE), [{position} for position in range(512)]
@@ -352,7 +354,7 @@ def test_a_merge_frees_its_sources_as_it_goes_and_continues_after_each_restart(t
     ids.close()
 
 
-def test_merges_leave_no_unlisted_part_behind(ids: Ids) -> None:
+def test_id_index_compaction_leaves_no_orphaned_blocks(ids: Ids) -> None:
     for batch in np.split(ordered_rows(1, 1200), 20):
         ids.add(batch)
         ids.settle()

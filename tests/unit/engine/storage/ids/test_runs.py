@@ -21,7 +21,9 @@ def search(entries: Words, keys: np.ndarray, capacity: int) -> tuple[int, np.nda
 @pytest.mark.quick_cases(9)
 @pytest.mark.parametrize("spread", [200, 1 << 20, 1 << 64])
 @pytest.mark.parametrize("size", [1, 2, 9, 300, 5000])
-def test_a_search_finds_every_key_and_no_neighbor(monkeypatch: pytest.MonkeyPatch, spread: int, size: int) -> None:
+def test_id_index_segment_search_finds_every_stored_key_and_no_adjacent_key(
+    monkeypatch: pytest.MonkeyPatch, spread: int, size: int
+) -> None:
     monkeypatch.setattr(runs, "CACHED_ADDRESSES_MAX", 4)
     rng = np.random.default_rng(1)
     keys = np.sort(rng.integers(1, spread, size, dtype=np.uint64))
@@ -33,18 +35,18 @@ def test_a_search_finds_every_key_and_no_neighbor(monkeypatch: pytest.MonkeyPatc
     assert (wanted_keys[key_indexes] == matches[:, 0]).all()
 
 
-def test_keys_on_both_sides_of_a_part_boundary_are_found() -> None:
+def test_id_index_finds_keys_on_both_sides_of_a_block_boundary() -> None:
     boundaries = [first_key_of_part(part, 7) for part in range(8)]
     keys = np.array([key for edge in boundaries for key in range(edge - 32, edge + 32) if 0 < key < 1 << 64], np.uint64)
     assert search(np.stack((keys, keys), axis=1), keys, len(keys))[0] == len(keys)
 
 
-def test_a_search_without_room_reports_how_much_it_needs() -> None:
+def test_id_index_search_with_a_too_small_result_buffer_returns_the_required_size() -> None:
     entries = np.array([[5, position] for position in range(9)], np.uint64)
     assert search(entries, np.array([5], np.uint64), 2)[0] == 9
 
 
-def test_a_run_of_a_trillion_ids_needs_little_memory_and_under_19_bytes_per_id() -> None:
+def test_index_segment_for_a_trillion_ids_needs_little_memory_and_under_19_bytes_per_id() -> None:
     run = plan_run(EntryFamily.IDS, 1, 10**12, 0, PART_BYTES)
     last_part, count = run.parts - 1, 10**12 // run.parts
     first_key = first_key_of_part(last_part, run.parts)

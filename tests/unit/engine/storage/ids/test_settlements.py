@@ -32,7 +32,7 @@ def find_positions(ids, origins):
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
-def test_each_commit_is_found_once_through_merges_and_restarts(tmp_path, seed):
+def test_id_index_finds_each_range_encoded_commit_once_across_compactions_and_restarts(tmp_path, seed):
     rng, expected, open_ranges = np.random.default_rng(seed), {}, []
     with closing(Ids(tmp_path)) as ids:
         for _ in range(40):
@@ -51,7 +51,7 @@ def test_each_commit_is_found_once_through_merges_and_restarts(tmp_path, seed):
         assert any(run.level for run in ids.known.stored_runs.runs[EntryFamily.SETTLED])
 
 
-def test_a_settled_range_takes_one_entry_per_span(tmp_path):
+def test_id_index_stores_consecutive_commits_as_range_entries_instead_of_one_per_transfer(tmp_path):
     with closing(Ids(tmp_path)) as ids:
         add_block(ids, 900)
         add_block(ids, 0, [(100, 100)])
@@ -64,7 +64,7 @@ def test_a_settled_range_takes_one_entry_per_span(tmp_path):
         assert find_positions(ids, [99, 150, 200]) == {99: [99], 150: [150, 950], 200: [200]}
 
 
-def test_rows_keep_their_own_entries_if_the_distance_does_not_fit():
+def test_commits_are_indexed_individually_if_too_far_from_their_prepares_for_a_range_entry():
     keys, entries = np.ones(50, np.uint64), np.empty((50, 2), np.uint64)
     assert build_settled_entries(np.array([[0, 50]], np.uint64), np.uint64(1 << 48), keys, entries) == 0
     assert keys.all()

@@ -34,7 +34,7 @@ def list_levels(ids):
 
 
 @pytest.mark.long
-def test_a_large_merge_waits_during_a_bulk_load_until_its_level_lags(ids):
+def test_large_id_index_compaction_pauses_during_bulk_load_until_its_backlog_hits_a_limit(ids):
     load_in_bulk(ids, MERGE_LAG_RUNS)
     assert list_levels(ids) == [1] * MERGE_LAG_RUNS
     load_in_bulk(ids, 1)
@@ -44,14 +44,14 @@ def test_a_large_merge_waits_during_a_bulk_load_until_its_level_lags(ids):
 
 @pytest.mark.long
 @pytest.mark.parametrize(("journal_bytes", "parts"), [(1000, 2 * PARTS_PER_SAVE), (0, PARTS_PER_SAVE_MAX)])
-def test_a_large_merge_continues_under_light_load_and_fastest_without_load(ids, journal_bytes, parts):
+def test_large_id_index_compaction_progresses_under_light_load_and_fastest_when_idle(ids, journal_bytes, parts):
     load_in_bulk(ids, RUNS_PER_MERGE)  # The ids and their ranges now each have a full level.
     ids.save(journal_bytes)
     runs = [run for family_runs in ids.known.stored_runs.runs.values() for run in family_runs]
     assert sum(run.written_parts for run in runs if run.level == 2) == parts
 
 
-def test_the_state_machine_reports_the_size_of_each_save(tmp_path):
+def test_state_machine_reports_each_flush_size_to_the_id_index_for_compaction_pacing(tmp_path):
     with opened(tmp_path, ROOMY) as machine:
         apply_all(machine, make_records(seed=1, records=3))
         runs = machine._ids.stored_runs

@@ -69,14 +69,14 @@ def test_requested_amounts_default_to_the_moved_amounts_unless_stored() -> None:
     assert block.requested_amounts().tolist() == [[7, 7], [22, 23], [38, 39]]
 
 
-def test_every_section_begins_at_a_multiple_of_eight() -> None:
+def test_journal_block_sections_are_8_byte_aligned() -> None:
     header = decode_block(encoded(3, 3)[0]).header
     assert [
         at % 8 for at in (header.rows_offset, header.requested_offset, header.amounts_offset, header.extra_offset)
     ] == [0] * 4
 
 
-def test_any_flipped_byte_is_found() -> None:
+def test_any_flipped_byte_in_a_journal_block_is_detected() -> None:
     data, _ = encoded(1, 1)
     for at in range(len(data)):
         damaged = bytearray(data)
@@ -87,7 +87,7 @@ def test_any_flipped_byte_is_found() -> None:
 
 @pytest.mark.parametrize("extra", [b"", b"steps of it", b"more than there is room for"])
 @pytest.mark.parametrize("stored", [16, 15, 3])
-def test_block_encoded_in_place_equals_the_copied_encoding(stored: int, extra: bytes) -> None:
+def test_journal_block_encoded_in_place_equals_the_one_encoded_by_copying(stored: int, extra: bytes) -> None:
     room = allocate_block_buffer(len(PREAMBLE), 16, 11)
     room.rows[:] = applied(16).rows
     blocks = [
@@ -108,7 +108,7 @@ def test_block_encoded_in_place_equals_the_copied_encoding(stored: int, extra: b
     assert isinstance(blocks[1][0], memoryview) == (stored > 3 and fits)  # or it would keep a room for a few rows
 
 
-def test_rows_not_at_the_buffer_start_fall_back_to_a_copied_encoding() -> None:
+def test_journal_block_encoder_copies_rows_that_are_not_at_the_start_of_its_buffer() -> None:
     room = allocate_block_buffer(len(PREAMBLE), 16)
     room.rows[:] = applied(16).rows
     made = applied(16, 0)._replace(rows=room.rows[1:])

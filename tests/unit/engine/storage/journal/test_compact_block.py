@@ -201,7 +201,9 @@ HISTORIES = pytest.mark.parametrize(("seed", "rows_max"), [(1, 4), (2, 40), (3, 
 
 @pytest.mark.long
 @HISTORIES
-def test_rows_and_their_details_equal_those_of_full_blocks(save: Save, seed: int, rows_max: int) -> None:
+def test_rows_read_from_deduplicated_journal_blocks_equal_those_from_full_blocks(
+    save: Save, seed: int, rows_max: int
+) -> None:
     history = build_random_history(seed, rows_max)
     compact, full, count = save(history.blocks), save(without_ranges(history.blocks)), len(history.rows)
     for block in history.blocks:
@@ -223,7 +225,9 @@ def test_rows_and_their_details_equal_those_of_full_blocks(save: Save, seed: int
 
 @pytest.mark.quick_cases(2)
 @HISTORIES
-def test_blocks_equal_those_that_were_appended(save: Save, seed: int, rows_max: int) -> None:
+def test_deduplicated_journal_blocks_read_back_identical_to_the_appended_blocks(
+    save: Save, seed: int, rows_max: int
+) -> None:
     history = build_random_history(seed, rows_max)
     compact, full, end = save(history.blocks), save(without_ranges(history.blocks)), len(history.rows)
 
@@ -260,7 +264,7 @@ def test_blocks_equal_those_that_were_appended(save: Save, seed: int, rows_max: 
         assert compact.journal.applied_position_after_time(time_ns) == position + 1
 
 
-def test_a_position_after_a_compact_block_has_no_row(save: Save) -> None:
+def test_reading_past_the_end_of_a_deduplicated_last_journal_block_fails(save: Save) -> None:
     history = History(6)
     history.add(reserved=5)
     history.add(settled=[(0, 5)])
@@ -270,7 +274,7 @@ def test_a_position_after_a_compact_block_has_no_row(save: Save) -> None:
         journal.rows_at(as_positions([9, 10]))
 
 
-def test_a_leg_of_a_chain_gets_the_details_of_its_whole_step(save: Save) -> None:
+def test_linked_transfer_has_the_same_transaction_details_in_deduplicated_and_full_blocks(save: Save) -> None:
     history = History(7)
     history.add(reserved=50)
     history.add(reserved=4, settled=[(0, 50)], has_chain=True)
@@ -281,7 +285,7 @@ def test_a_leg_of_a_chain_gets_the_details_of_its_whole_step(save: Save) -> None
         assert read_step_details(compact.journal, as_positions([position])) == expected
 
 
-def test_source_rows_are_taken_from_the_cache_of_recent_blocks(save: Save) -> None:
+def test_journal_deduplicates_commit_rows_against_prepare_rows_in_the_block_cache(save: Save) -> None:
     history = History(8)
     source, block = history.add(reserved=50), history.add(settled=[(0, 50)])
     saved = save([source])
@@ -294,7 +298,7 @@ def test_source_rows_are_taken_from_the_cache_of_recent_blocks(save: Save) -> No
 
 
 @pytest.mark.parametrize("word", range(16))
-def test_a_block_is_stored_in_full_if_a_row_differs_from_its_source(
+def test_journal_block_is_not_deduplicated_if_a_commit_row_differs_from_its_prepare_row(
     save: Save, caplog: pytest.LogCaptureFixture, word: int
 ) -> None:
     def change_word(rows: Words) -> None:
@@ -319,14 +323,16 @@ def test_a_block_is_stored_in_full_if_a_row_differs_from_its_source(
         [(0, 0)],
     ],
 )
-def test_a_block_is_stored_in_full_if_its_ranges_are_wrong(save: Save, ranges: Ranges) -> None:
+def test_journal_block_is_not_deduplicated_if_its_references_to_prepare_rows_are_wrong(
+    save: Save, ranges: Ranges
+) -> None:
     history = History(10)
     source = history.add(reserved=30)
     block = structs.replace(history.add(settled=[(0, 10)]), settled_ranges=np.array(ranges, np.uint64))
     assert save([source, block]).value(block) == block.data
 
 
-def test_a_block_is_stored_in_full_if_its_source_rows_are_omitted_rows(save: Save) -> None:
+def test_journal_block_is_not_deduplicated_against_rows_that_are_themselves_deduplicated(save: Save) -> None:
     history = History(11)
     history.add(reserved=10)
     history.add(settled=[(0, 10)])
@@ -335,7 +341,7 @@ def test_a_block_is_stored_in_full_if_its_source_rows_are_omitted_rows(save: Sav
 
 
 @pytest.mark.parametrize("blocks_between", [1, 2])
-def test_a_block_is_compact_only_if_a_drop_would_keep_its_source_rows(
+def test_journal_block_is_deduplicated_only_if_archiving_would_keep_the_rows_it_references(
     save: Save, monkeypatch: pytest.MonkeyPatch, blocks_between: int
 ) -> None:
     monkeypatch.setattr(saved_blocks, "SOURCE_SEARCH_BLOCKS", 2)
@@ -351,7 +357,7 @@ def test_a_block_is_compact_only_if_a_drop_would_keep_its_source_rows(
     assert is_compact(memoryview(saved.value(block))) == keeps_source == (blocks_between == 1)
 
 
-def test_a_block_is_stored_in_full_if_it_has_requested_amounts(save: Save) -> None:
+def test_journal_block_is_not_deduplicated_if_requested_and_moved_amounts_differ(save: Save) -> None:
     history = History(12)
     history.add(reserved=10)
     block = history.add(local=2, settled=[(0, 10)], requested=[1])
@@ -359,7 +365,7 @@ def test_a_block_is_stored_in_full_if_it_has_requested_amounts(save: Save) -> No
 
 
 @pytest.mark.parametrize(("count", "expects_compact"), [(32, False), (33, True)])
-def test_a_block_is_compacted_only_if_that_saves_a_page(
+def test_journal_block_is_deduplicated_only_if_that_saves_a_disk_page(
     save: Save, monkeypatch: pytest.MonkeyPatch, count: int, expects_compact: bool
 ) -> None:
     monkeypatch.setattr(compact_block, "SAVED_BYTES_MIN", SAVED_BYTES_MIN)
@@ -369,7 +375,7 @@ def test_a_block_is_compacted_only_if_that_saves_a_page(
     assert is_compact(save(history.blocks).value(block)) == expects_compact
 
 
-def test_tests_that_tamper_with_a_journal_see_full_blocks(save: Save) -> None:
+def test_journal_tampering_test_helper_expands_deduplicated_blocks(save: Save) -> None:
     history = build_random_history(2, 40)
     saved = save(history.blocks)
     saved.environment.close()
@@ -377,7 +383,7 @@ def test_tests_that_tamper_with_a_journal_see_full_blocks(save: Save) -> None:
         assert [value for _, value in cursor] == [block.data for block in history.blocks]
 
 
-def test_an_earlier_release_finds_an_unknown_version(save: Save) -> None:
+def test_deduplicated_journal_block_looks_like_an_unknown_format_version_to_older_releases(save: Save) -> None:
     """An earlier release decodes the header before it uses a block, unless the first page passes its checksum."""
     history = History(13)
     history.add(reserved=10)
@@ -399,7 +405,7 @@ def row_offset(block: PackedBlock, index: int) -> int:
     return decode_header(block.data).rows_offset + 128 * index
 
 
-def test_a_read_of_one_row_uses_only_the_pages_that_it_needs(save: Save) -> None:
+def test_reading_one_journal_row_is_unaffected_by_corruption_in_unrelated_pages(save: Save) -> None:
     history, source, block = build_pair(1000)
     saved, full = save(history.blocks), save(without_ranges(history.blocks))
     saved.flip_bit(source, row_offset(source, 1500))
@@ -413,7 +419,7 @@ def test_a_read_of_one_row_uses_only_the_pages_that_it_needs(save: Save) -> None
         saved.journal.rows_at(as_positions([2500]))
 
 
-def test_headers_and_times_are_read_without_the_source_rows(save: Save) -> None:
+def test_deduplicated_journal_block_yields_header_and_timestamps_without_its_referenced_rows(save: Save) -> None:
     history, source, block = build_pair(3)
     saved = save(history.blocks)
     saved.flip_bit(source, row_offset(source, 0) + 127, 6)  # This turns the row's step into COMMIT.
@@ -450,7 +456,9 @@ def assert_all_reads_fail(saved: SavedJournal, history: History, position: int) 
 
 @pytest.mark.parametrize(("reserved", "source_is_compact"), [(10, False), (10, True), (1000, False), (1000, True)])
 @pytest.mark.parametrize("word", [0, 6, 15])
-def test_a_damaged_source_row_is_detected(save: Save, reserved: int, source_is_compact: bool, word: int) -> None:
+def test_corrupt_prepare_row_is_detected_when_reading_the_commit_row_that_references_it(
+    save: Save, reserved: int, source_is_compact: bool, word: int
+) -> None:
     history = History(15)
     history.add(reserved=5)
     source = history.add(reserved=reserved, settled=[(0, 5)] * source_is_compact)
@@ -463,14 +471,14 @@ def test_a_damaged_source_row_is_detected(save: Save, reserved: int, source_is_c
 
 
 @pytest.mark.parametrize("stored_count", [3, 1000])
-def test_a_damaged_stored_row_is_detected(save: Save, stored_count: int) -> None:
+def test_corrupt_inline_row_of_a_deduplicated_journal_block_is_detected(save: Save, stored_count: int) -> None:
     history, _, block = build_pair(stored_count)
     saved = save(history.blocks)
     saved.flip_bit(block, row_offset(block, stored_count // 2))
     assert_all_reads_fail(saved, history, block.first_position + stored_count // 2)
 
 
-def test_a_damaged_extra_section_is_detected_when_a_step_is_read(save: Save) -> None:
+def test_corrupt_cross_group_metadata_in_a_journal_block_is_detected_on_read(save: Save) -> None:
     history, _, block = build_pair(1000)
     saved = save(history.blocks)
     saved.flip_bit(block, -1)
@@ -479,7 +487,9 @@ def test_a_damaged_extra_section_is_detected_when_a_step_is_read(save: Save) -> 
 
 
 @pytest.mark.parametrize("length", [None, 20, 200, 100_000])
-def test_a_missing_or_truncated_source_block_is_detected(save: Save, length: int | None) -> None:
+def test_deduplicated_journal_read_fails_if_the_referenced_block_is_missing_or_truncated(
+    save: Save, length: int | None
+) -> None:
     history, source, _ = build_pair(3)
     saved = save(history.blocks)
     saved.replace(source, None if length is None else bytes(source.data[:length]))
@@ -488,7 +498,7 @@ def test_a_missing_or_truncated_source_block_is_detected(save: Save, length: int
 
 @pytest.mark.long
 @pytest.mark.parametrize("stored_count", [0, 600])
-def test_a_flipped_bit_in_a_compact_value_is_detected_or_has_no_effect(save: Save, stored_count: int) -> None:
+def test_flipped_bit_in_a_deduplicated_journal_block_is_detected_or_harmless(save: Save, stored_count: int) -> None:
     history = History(16)
     history.add(reserved=20)
     block = history.add(local=stored_count, settled=[(12, 8), (0, 12)])
@@ -505,7 +515,7 @@ def test_a_flipped_bit_in_a_compact_value_is_detected_or_has_no_effect(save: Sav
 
 
 @pytest.mark.parametrize("omitted_count", [0, 1999, 2001, 100_000, 0xFFFF_FFFF])
-def test_a_wrong_row_count_is_detected(save: Save, omitted_count: int) -> None:
+def test_wrong_row_count_in_a_deduplicated_journal_block_is_detected(save: Save, omitted_count: int) -> None:
     history, _, block = build_pair(3)
     saved = save(history.blocks)
     value = bytearray(saved.value(block))
@@ -515,7 +525,7 @@ def test_a_wrong_row_count_is_detected(save: Save, omitted_count: int) -> None:
 
 
 @pytest.mark.parametrize("stored_count", [3, 1000])
-def test_a_truncated_compact_value_is_detected(save: Save, stored_count: int) -> None:
+def test_truncated_deduplicated_journal_block_is_detected(save: Save, stored_count: int) -> None:
     history, _, block = build_pair(stored_count)
     saved = save(history.blocks)
     value = saved.value(block)
@@ -526,7 +536,9 @@ def test_a_truncated_compact_value_is_detected(save: Save, stored_count: int) ->
 
 @pytest.mark.parametrize("stored_count", [3, 1000])
 @pytest.mark.parametrize("checksums", [None, bytes(8), bytes(8 * 100)])
-def test_the_hash_decides_if_page_checksums_are_damaged(save: Save, stored_count: int, checksums: bytes | None) -> None:
+def test_journal_read_falls_back_to_the_block_hash_if_page_checksums_are_corrupt(
+    save: Save, stored_count: int, checksums: bytes | None
+) -> None:
     history, _, block = build_pair(stored_count)
     saved, positions = save(history.blocks), as_positions([2001, len(history.rows) - 1])
     saved.replace(block, checksums, PAGE_CHECKSUMS_DATABASE)

@@ -88,7 +88,7 @@ def positions_of(count: int, below: int, seed: int) -> list[int]:
     return [int(one) for one in np.random.default_rng(seed).integers(0, below, count)]
 
 
-def test_rows_are_returned_in_request_order_with_amounts_and_chain_ends(sample: Sample) -> None:
+def test_journal_lookup_returns_rows_in_request_order_with_amounts_and_chain_boundaries(sample: Sample) -> None:
     for seed in range(20):
         positions = positions_of(30, len(sample.expected), seed)
         sample.check(positions, sample.journal.stored_rows_at(np.array(positions, np.uint64)))
@@ -104,7 +104,7 @@ def test_sparse_row_lookups_in_large_blocks_return_the_right_rows(sample: Sample
         sample.check(positions, sample.journal.stored_rows_at(np.array(positions, np.uint64)))
 
 
-def test_no_positions_give_no_rows(sample: Sample) -> None:
+def test_journal_lookup_with_an_empty_position_list_returns_no_rows(sample: Sample) -> None:
     assert sample.journal.rows_at(np.empty(0, np.uint64)).shape == (0, 16)
 
 
@@ -115,7 +115,7 @@ def test_position_past_the_journal_end_raises_data_damaged(sample: Sample) -> No
 
 
 @pytest.mark.parametrize("rows", [0, 8, 16, 32, 200])
-def test_rows_are_the_same_from_memory_and_from_the_journal(tmp_path: Path, rows: int) -> None:
+def test_journal_rows_are_identical_whether_read_from_the_cache_or_from_disk(tmp_path: Path, rows: int) -> None:
     with open_environment(tmp_path, map_bytes_max=1 << 24) as environment:
         sample = Sample(environment, tmp_path, rows)
         positions = positions_of(200, len(sample.expected), 1)
@@ -130,7 +130,7 @@ def test_block_cache_keeps_only_the_newest_blocks_within_its_capacity(tmp_path: 
         assert (kept.start, kept.preceding_log_index) == (49, 10)
 
 
-def test_unsaved_blocks_are_never_evicted_or_reported_as_saved(tmp_path: Path) -> None:
+def test_journal_cache_never_evicts_unflushed_blocks_or_reports_them_as_flushed(tmp_path: Path) -> None:
     with open_environment(tmp_path, map_bytes_max=1 << 24) as environment:
         whole = Sample(environment, tmp_path, 1000).journal.recent.cached.blocks
         recent = RecentBlocks(0, 0, 1)
@@ -147,7 +147,7 @@ def test_unsaved_blocks_are_never_evicted_or_reported_as_saved(tmp_path: Path) -
 
 
 @pytest.mark.parametrize("rows", [8, 200])
-def test_blocks_after_returns_the_same_blocks_for_any_cache_size(tmp_path: Path, rows: int) -> None:
+def test_journal_scan_returns_the_same_blocks_for_any_cache_size(tmp_path: Path, rows: int) -> None:
     with open_environment(tmp_path, map_bytes_max=1 << 24) as environment:
         sample = Sample(environment, tmp_path, rows)
         position = 0
@@ -171,7 +171,7 @@ def test_lookup_by_position_returns_the_containing_block(sample: Sample) -> None
     assert sample.journal.block_at(len(sample.expected)) is None
 
 
-def test_blocks_after_returns_all_later_blocks_including_empty_ones(sample: Sample) -> None:
+def test_journal_scan_returns_all_later_blocks_including_empty_ones(sample: Sample) -> None:
     position = 0
     for number, (log_index, rows) in enumerate(zip(LOG_INDICES, BLOCK_ROWS, strict=True)):
         position += rows
@@ -179,7 +179,7 @@ def test_blocks_after_returns_all_later_blocks_including_empty_ones(sample: Samp
         assert found == list(LOG_INDICES[number + 1 :])
 
 
-def test_blocks_from_a_position_begin_with_the_block_that_holds_it(sample: Sample) -> None:
+def test_journal_scan_from_a_position_starts_with_the_block_that_contains_it(sample: Sample) -> None:
     for position in range(len(sample.expected)):
         headers = [block.header for block in sample.journal.blocks_from(position)]
         assert headers[0].first_position <= position < headers[0].end_position

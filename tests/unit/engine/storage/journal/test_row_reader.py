@@ -70,7 +70,7 @@ def read(data, row_indexes):
 
 @PAYLOAD_VERSIONS
 @pytest.mark.parametrize("record_version", [1, 2])
-def test_rows_and_details_equal_those_of_the_decoded_block(payload_version, record_version):
+def test_compiled_journal_row_reader_matches_the_full_block_decoder(payload_version, record_version):
     data = build_block(payload_version, 150, record_version=record_version)
     block = decode_block(data)
     record, (output, _) = decode_block_steps(block), read(data, range(len(block.rows)))
@@ -101,7 +101,7 @@ def test_rows_and_details_equal_those_of_the_decoded_block(payload_version, reco
 
 @PAYLOAD_VERSIONS
 @pytest.mark.parametrize("index", [0, 29, 30, 4000, 8000])
-def test_a_row_depends_only_on_the_few_pages_that_the_reader_reports(payload_version, index):
+def test_journal_row_reader_uses_only_the_pages_it_reports_for_checksum_verification(payload_version, index):
     data = build_block(payload_version, 8001)
     expected, pages = read(data, [index])
     is_reported = np.isin((np.arange(len(data)) + PAGE_HEADER_BYTES) // PAGE_BYTES, pages)
@@ -112,7 +112,7 @@ def test_a_row_depends_only_on_the_few_pages_that_the_reader_reports(payload_ver
 
 @pytest.mark.quick_cases(1)
 @PAYLOAD_VERSIONS
-def test_the_reader_never_uses_bytes_outside_a_damaged_block(payload_version):
+def test_journal_row_reader_never_reads_out_of_bounds_on_a_corrupt_block(payload_version):
     data, rng = build_block(payload_version), np.random.default_rng(1)
     extra_offset, malformed_count = decode_block(data).header.extra_offset, 0
     for offset in [*range(9, 64), *range(extra_offset, extra_offset + 80)] * 2:
@@ -127,7 +127,7 @@ def test_the_reader_never_uses_bytes_outside_a_damaged_block(payload_version):
     assert [read(data[:length], [0])[0] for length in (0, 7, 127, len(data) - 8)] == [None] * 4
 
 
-def test_a_block_of_medium_size_is_verified_by_page_or_without_checksums_by_hash(tmp_path):
+def test_medium_journal_block_is_verified_by_page_checksums_or_by_hash_if_they_are_missing(tmp_path):
     data, key = build_block(4, 300), KEY.pack(FIRST_POSITION, 1)
     block, positions = decode_block(data), np.array([FIRST_POSITION, FIRST_POSITION + 150], np.uint64)
     with open_environment(tmp_path, map_bytes_max=1 << 24) as environment:

@@ -27,13 +27,13 @@ def test_blocks_stay_cached_until_the_slowest_reader_has_read_them():
     assert [block.log_index for block in recent.saved_blocks_after(3)] == [4, 5, 6, 7]
 
 
-def test_a_reader_that_stopped_holds_blocks_only_up_to_twice_the_capacity():
+def test_stalled_reader_pins_journal_blocks_only_up_to_twice_the_cache_capacity():
     recent = RecentBlocks(0, 0, THREE_BLOCKS)
     recent.note_progress("stopped", 0)
     assert [save_block(recent) for _ in range(9)] == [1, 2, 3, 4, 5, 6, 6, 3, 3]
 
 
-def test_the_read_models_report_their_progress_to_the_cache(tmp_path):
+def test_read_model_indexer_reports_its_progress_to_the_journal_block_cache(tmp_path):
     *records, last_record = make_records(seed=1, records=3)
     with (
         patch.object(RecentBlocks, "note_progress") as note_progress,
@@ -46,5 +46,5 @@ def test_the_read_models_report_their_progress_to_the_cache(tmp_path):
     note_progress.assert_any_call("read models", len(records))
 
 
-def test_the_garbage_collector_does_not_track_blocks():
+def test_cached_journal_blocks_are_not_tracked_by_the_python_garbage_collector():
     assert not gc.is_tracked(PackedBlock(0, 1, memoryview(b"block")))

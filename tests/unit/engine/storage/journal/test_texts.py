@@ -75,7 +75,7 @@ def said_in(folder: Path) -> dict[bytes, ResolvedReference]:
         return machine.store.texts.read_texts(SAID)
 
 
-def test_texts_are_readable_after_apply_save_and_a_crash(tmp_path: Path) -> None:
+def test_transfer_descriptions_are_readable_before_and_after_a_flush_and_after_a_crash(tmp_path: Path) -> None:
     with opened(tmp_path, ROOMY) as machine:
         apply_all(machine, [settings_record(), texts_record(TEXTS)])
         assert machine.store.texts.read_texts([*SAID, KEY, number_id(1)]) == SAID
@@ -84,7 +84,7 @@ def test_texts_are_readable_after_apply_save_and_a_crash(tmp_path: Path) -> None
     assert said_in(tmp_path) == SAID
 
 
-def test_texts_survive_restore_snapshot_and_journal_copy(tmp_path: Path) -> None:
+def test_transfer_descriptions_survive_restore_snapshot_and_journal_copy(tmp_path: Path) -> None:
     with opened(tmp_path / "old", ROOMY) as machine:
         apply_all(machine, [*make_records(5, 20), texts_record(TEXTS)])
         machine.save()
@@ -100,7 +100,7 @@ def test_texts_survive_restore_snapshot_and_journal_copy(tmp_path: Path) -> None
 
 
 @pytest.mark.long
-def test_verify_detects_an_altered_text(tmp_path: Path) -> None:
+def test_verify_detects_an_altered_transfer_description_or_reference(tmp_path: Path) -> None:
     with_texts(tmp_path)
     verify(tmp_path)
     with lmdb.open(str(tmp_path / "store"), max_dbs=DATABASES_MAX) as environment:
@@ -130,7 +130,7 @@ def test_unknown_text_type_stops_the_engine_with_upgrade_advice(tmp_path: Path) 
     assert stopped.value.code == ExitCode.DATA_DAMAGED
 
 
-def test_log_encoding_of_texts_is_pinned() -> None:
+def test_log_encoding_of_descriptions_and_references_matches_its_golden_bytes() -> None:
     key = bytes(range(16))
     texts = [
         (described(NO_ID, "rent"), encode_description(NO_ID, "rent")),
@@ -146,13 +146,13 @@ def test_log_encoding_of_texts_is_pinned() -> None:
 
 
 @pytest.mark.parametrize("cut", [1, 17, 19, 30])
-def test_truncated_texts_payload_is_rejected(cut: int) -> None:
+def test_truncated_log_record_of_transfer_descriptions_is_rejected(cut: int) -> None:
     payload = texts_record(TEXTS[1:2])[64:]
     with pytest.raises(ValueError, match="texts of a log record"):
         decode_texts(payload[:cut])
 
 
-def test_may_have_text_is_true_only_for_text_derived_references() -> None:
+def test_hashed_text_references_are_distinguishable_from_raw_16_byte_references() -> None:
     assert all(may_have_text(name) for name in SAID)
     assert not any(may_have_text(name) for name in (NO_ID, KEY, b"ORDER-0000012345", bytes([255] * 16)))
 

@@ -47,7 +47,9 @@ def require_same(machine: StateMachine) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("splits", [False, True])
-def test_audit_totals_match_row_sums_with_cross_group_reservations_and_buckets(tmp_path: Path, *, splits: bool) -> None:
+def test_audit_totals_match_account_sums_with_cross_group_reservations_and_split_accounts(
+    tmp_path: Path, *, splits: bool
+) -> None:
     with world(tmp_path, 3, 60, splits=splits) as made:
         for machine in made.machines:
             require_same(machine)

@@ -8,7 +8,7 @@ from engine.storage.sums.day_reservations import complete_ending_events
 WANTED_CODE, OTHER_CODE = 7, 8
 
 
-def test_limits_stay_with_their_account_when_the_code_filter_drops_an_earlier_expiry():
+def test_account_event_keeps_its_velocity_limits_if_a_filter_drops_an_earlier_expiry_event():
     rows = np.zeros(3, RECORD_DTYPE)
     rows["kind"] = [Kind.EXPIRE, Kind.CREATE_ACCOUNT, Kind.CREATE_ACCOUNT]
     rows["code"] = [0, WANTED_CODE, WANTED_CODE]

@@ -124,7 +124,7 @@ def test_verify_detects_a_wrong_transaction_digest(copy: Path, step: Step) -> No
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("step", [Step.RESERVE, Step.DECIDE])
-def test_verify_detects_a_wrong_digest_in_batched_steps(copy: Path, step: Step) -> None:
+def test_verify_detects_a_wrong_transaction_digest_in_batched_two_phase_commit_records(copy: Path, step: Step) -> None:
     def other_digest(data: bytearray, at: int, block: Block) -> None:
         data[at] ^= 1
 

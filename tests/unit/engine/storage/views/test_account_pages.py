@@ -30,13 +30,13 @@ def machine(request, tmp_path_factory):
 
 @pytest.mark.quick_cases(3)
 @pytest.mark.parametrize("run_rows", [60, 10_000], ids=["runs", "tail"])
-def test_batches_equal_single_reads(machine, tmp_path, run_rows):
+def test_batched_statement_pages_and_historical_balances_equal_per_account_reads(machine, tmp_path, run_rows):
     with views_of(machine, tmp_path, run_rows) as views:
         check_account_rows(covering(views, machine), machine, Random(1))
         check_past_totals(views, machine)
 
 
-def test_points_in_the_tail_are_computed_in_a_short_job(machine, tmp_path, monkeypatch):
+def test_historical_balance_fast_path_serves_recent_times_within_its_work_limit(machine, tmp_path, monkeypatch):
     with views_of(machine, tmp_path, 10_000) as views:
         assert check_past_totals(covering(views, machine), machine, is_short=True).mean() > 0.9
         monkeypatch.setattr(views_module, "UNDONE_ENTRIES_MAX", 1)
@@ -44,7 +44,9 @@ def test_points_in_the_tail_are_computed_in_a_short_job(machine, tmp_path, monke
 
 
 @pytest.mark.parametrize(("limit", "run_rows"), [("WALKED_LINKS_MAX", 10_000), ("CACHED_RUNS_MAX", 60)])
-def test_an_expensive_query_gets_no_page(machine, tmp_path, monkeypatch, limit, run_rows):
+def test_batched_statement_read_leaves_out_accounts_that_exceed_its_work_limit(
+    machine, tmp_path, monkeypatch, limit, run_rows
+):
     monkeypatch.setattr(account_pages, limit, 1)
     ids = list_caller_accounts(machine)
     bounds = np.array([(0, 0, TIME_MAX, 0)] * len(ids), np.uint64)

@@ -97,7 +97,7 @@ def list_booking_times(sample: Sample, account: bytes) -> list[int]:
     return times
 
 
-def test_only_the_busy_account_of_a_caller_has_a_stored_list(sample: Sample) -> None:
+def test_statement_index_stores_a_time_sorted_entry_list_only_for_busy_customer_accounts(sample: Sample) -> None:
     views = sample.with_ranges
     busy_row, _, transit_row = map(views._find_account_row, sample.accounts)
     assert len(views._runs) >= 3
@@ -111,7 +111,9 @@ def test_only_the_busy_account_of_a_caller_has_a_stored_list(sample: Sample) -> 
 
 @pytest.mark.long
 @pytest.mark.parametrize("basis", StatementBasis)
-def test_past_balances_are_the_same(sample: Sample, basis: StatementBasis) -> None:
+def test_historical_balances_are_the_same_with_and_without_range_encoded_booking_times(
+    sample: Sample, basis: StatementBasis
+) -> None:
     for account in sample.accounts:
         for time_ns in list_booking_times(sample, account)[::23]:
             expected = sample.without_ranges.balance_at(account, basis, time_ns)
@@ -120,7 +122,9 @@ def test_past_balances_are_the_same(sample: Sample, basis: StatementBasis) -> No
 
 @pytest.mark.quick_cases(3)
 @pytest.mark.parametrize("basis", StatementBasis)
-def test_statement_pages_are_the_same(sample: Sample, basis: StatementBasis) -> None:
+def test_statement_pages_are_the_same_with_and_without_range_encoded_booking_times(
+    sample: Sample, basis: StatementBasis
+) -> None:
     def read_statement(views: Views, account: bytes, from_ns: int, to_ns: int) -> list[tuple[int, list[int]]]:
         lines, cursor = list[tuple[int, list[int]]](), None
         while page := views.list_entries(account, basis, from_ns, to_ns, 97, cursor):
@@ -135,7 +139,7 @@ def test_statement_pages_are_the_same(sample: Sample, basis: StatementBasis) -> 
         assert read_statement(sample.with_ranges, *query) == read_statement(sample.without_ranges, *query) != []
 
 
-def test_statements_name_the_right_rows_after_blocks_that_only_reserve(sample: Sample) -> None:
+def test_statement_entries_stay_correct_after_journal_blocks_that_contain_only_prepares(sample: Sample) -> None:
     for account in sample.accounts[:2]:
         page = sample.with_ranges.list_entries(account, StatementBasis.BOOKED, 0, TIME_MAX, 8190)
         assert page is not None
@@ -145,13 +149,15 @@ def test_statements_name_the_right_rows_after_blocks_that_only_reserve(sample: S
         assert page.posted[-1, ::2].tolist() == [posted["debits_posted_low"][0], posted["credits_posted_low"][0]]
 
 
-def test_verification_rebuilds_the_same_runs(sample: Sample, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_verify_rebuilds_identical_statement_index_segments_with_range_encoded_booking_times(
+    sample: Sample, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(run, "find_booking_ranges", find_booking_ranges)
     views, machine = sample.with_ranges, sample.machine
     assert check_views(views._store, machine.store, machine.ledger_state) >= 3 * RUN_ROWS
 
 
-def test_searches_by_account_are_the_same(sample: Sample) -> None:
+def test_account_searches_are_the_same_with_and_without_range_encoded_booking_times(sample: Sample) -> None:
     for account in sample.accounts[:2]:
         times = list_booking_times(sample, account)
         query = TransferSearchQuery(account=account, from_ns=times[20], to_ns=times[-90])
@@ -159,7 +165,7 @@ def test_searches_by_account_are_the_same(sample: Sample) -> None:
         assert found.positions.tolist() == expected.positions.tolist() != []
 
 
-def test_ranges_restore_every_booking_time_across_rows_that_posted_nothing() -> None:
+def test_range_encoded_booking_times_decode_correctly_across_rows_that_moved_no_money() -> None:
     offsets = np.delete(np.arange(200, dtype=np.uint32), slice(40, 70))
     booked_ns = np.where(offsets < 100, 5000, 3900).astype(np.uint64) + offsets
     ranges = find_booking_ranges(offsets, booked_ns)
@@ -167,14 +173,16 @@ def test_ranges_restore_every_booking_time_across_rows_that_posted_nothing() -> 
     assert ranges.look_up(offsets).tolist() == booked_ns.tolist()
 
 
-def test_short_ranges_are_not_used() -> None:
+def test_booking_times_are_not_range_encoded_if_the_ranges_would_be_too_short() -> None:
     offsets = np.arange(1000, dtype=np.uint32)
     booked_ns = offsets + (offsets // (TRANSFERS_PER_RANGE_MIN - 1)).astype(np.uint64)
     assert find_booking_ranges(offsets, booked_ns) is None
 
 
 @pytest.mark.long
-def test_batches_equal_single_reads_of_late_and_tied_entries(sample: Sample, tmp_path: Path) -> None:
+def test_batched_statement_reads_equal_single_reads_for_late_and_equal_timestamp_entries(
+    sample: Sample, tmp_path: Path
+) -> None:
     with views_of(sample.machine, tmp_path, 100_000) as only_tail:
         for views in (sample.with_ranges, sample.without_ranges, covering(only_tail, sample.machine)):
             check_account_rows(views, sample.machine, Random(5))

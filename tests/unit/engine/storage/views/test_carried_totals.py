@@ -37,7 +37,9 @@ def post_history(machine: StateMachine) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("cold_end", [1500, 3800])
-def test_balances_are_exact_and_hot_times_read_no_cold_row(tmp_path: Path, cold_end: int) -> None:
+def test_historical_balances_are_exact_after_archiving_and_recent_ones_need_no_cold_storage(
+    tmp_path: Path, cold_end: int
+) -> None:
     objects = MemoryObjects()
     with opened(tmp_path, TINY._replace(cold_storage=objects.connect(cache_bytes_max=1 << 20))) as machine:
         post_history(machine)
@@ -60,7 +62,7 @@ def test_balances_are_exact_and_hot_times_read_no_cold_row(tmp_path: Path, cold_
 
 
 @pytest.mark.long
-def test_balances_with_entries_that_other_groups_decided_stay_the_same(tmp_path: Path) -> None:
+def test_historical_balances_with_cross_group_entries_are_unchanged_by_archiving(tmp_path: Path) -> None:
     with (
         world(tmp_path, 1, 150, sends_runs=True) as history,
         opened_group(tmp_path / "cold", 0, TINY._replace(cold_storage=MemoryObjects().connect())) as machine,
@@ -81,7 +83,7 @@ def test_balances_with_entries_that_other_groups_decided_stay_the_same(tmp_path:
 
 
 @pytest.mark.quick_cases(1)
-def test_verify_finds_wrong_totals(tmp_path: Path) -> None:
+def test_verify_detects_wrong_carried_forward_account_totals_in_the_read_models(tmp_path: Path) -> None:
     with opened(tmp_path, TINY._replace(cold_storage=MemoryObjects().connect())) as machine:
         post_history(machine)
         with views_of(machine, tmp_path / "views", 600) as views:

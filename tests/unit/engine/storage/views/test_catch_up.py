@@ -49,7 +49,7 @@ def check_statements(history, machine, views):
         assert page.positions.tolist() == [line.position for line in lines_of(machine, account, StatementBasis.BOOKED)]
 
 
-def test_unsaved_blocks_appear_in_statements_and_time_ranges(history, machine, views):
+def test_unflushed_transfers_appear_in_statements_and_time_range_searches(history, machine, views):
     post_and_catch_up(history, machine, views)
     assert machine.synced_log_index < machine.applied_index
     check_statements(history, machine, views)
@@ -59,7 +59,7 @@ def test_unsaved_blocks_appear_in_statements_and_time_ranges(history, machine, v
     assert page.rows[:, 13].tolist() == times[2:-2]
 
 
-def test_a_run_waits_for_the_save_while_queries_extend_the_tail(history, machine, views):
+def test_statement_index_is_persisted_only_after_the_journal_flush_but_serves_reads_before(history, machine, views):
     post_and_catch_up(history, machine, views)
     run_end = machine.ledger_state.next_position
     assert not views._make_run()
@@ -77,7 +77,7 @@ def test_a_run_waits_for_the_save_while_queries_extend_the_tail(history, machine
 
 
 @pytest.mark.long
-def test_queries_and_the_thread_index_each_block_once(history, machine, tmp_path):
+def test_each_journal_block_is_indexed_once_if_queries_race_the_background_indexer(history, machine, tmp_path):
     with views_of(machine, tmp_path / "views", run_rows=50) as views:
         for _ in range(40):
             machine.apply(machine.applied_index + 1, 1, history.record())
@@ -87,14 +87,14 @@ def test_queries_and_the_thread_index_each_block_once(history, machine, tmp_path
         check_statements(history, machine, covering(views, machine))
 
 
-def test_a_short_catch_up_declines_a_backlog(history, machine, views, monkeypatch):
+def test_read_model_catch_up_with_a_small_work_budget_declines_a_large_backlog(history, machine, views, monkeypatch):
     monkeypatch.setattr(views_module, "SHORT_CATCH_UP_BYTES", 100)
     assert not views.catch_up(machine.applied_index, is_short=True)
     assert views.catch_up(machine.applied_index)
     assert views.catch_up(machine.applied_index, is_short=True)
 
 
-def test_entries_after_the_known_totals_are_not_subtracted(history, machine, views):
+def test_historical_balance_does_not_subtract_entries_newer_than_its_balance_snapshot(history, machine, views):
     post_and_catch_up(history, machine, views)
     ledger_state, ids = machine.ledger_state, list_caller_accounts(machine)
     rows = ledger_state.find_accounts(ids)

@@ -82,7 +82,9 @@ def read_account(views: Views, account: bytes, times_ns: list[int]) -> list[Any]
 
 
 @pytest.mark.long
-def test_cold_runs_give_the_same_results_and_free_their_space(tmp_path: Path, objects: MemoryObjects) -> None:
+def test_statement_index_moved_to_cold_storage_gives_the_same_results_and_frees_disk_space(
+    tmp_path: Path, objects: MemoryObjects
+) -> None:
     times_ns = [0, *range(GENESIS_NS + 1090, HOT_NS, 5000)]
     with open_history(tmp_path, objects) as (machine, views):
         expected = [read_account(views, account, times_ns) for account in ACCOUNTS]
@@ -97,7 +99,7 @@ def test_cold_runs_give_the_same_results_and_free_their_space(tmp_path: Path, ob
     assert verify(tmp_path, outcomes=False, cold_storage=objects.connect()).views_position
 
 
-def test_only_queries_of_old_entries_need_the_objects(tmp_path: Path, objects: MemoryObjects) -> None:
+def test_only_statement_queries_for_archived_entries_need_cold_storage(tmp_path: Path, objects: MemoryObjects) -> None:
     with open_history(tmp_path, objects) as (machine, views):
         expected = read_account(views, ACCOUNTS[2], [HOT_NS]), read_account(views, NEWCOMER, [0])
         move_view_runs(machine, views)
@@ -108,7 +110,9 @@ def test_only_queries_of_old_entries_need_the_objects(tmp_path: Path, objects: M
 
 
 @pytest.mark.quick_cases(1)
-def test_a_damaged_object_is_named_and_rebuilt_from_the_journal(tmp_path: Path, objects: MemoryObjects) -> None:
+def test_corrupt_statement_index_in_cold_storage_is_reported_and_rebuilt_from_the_journal(
+    tmp_path: Path, objects: MemoryObjects
+) -> None:
     with open_history(tmp_path, objects) as (machine, views):
         move_view_runs(machine, views)
         chunk = views.find_cold_chunks(1000)[0]
@@ -122,7 +126,9 @@ def test_a_damaged_object_is_named_and_rebuilt_from_the_journal(tmp_path: Path, 
 
 
 @pytest.mark.long
-def test_verify_finds_an_object_with_the_entries_of_another_run(tmp_path: Path, objects: MemoryObjects) -> None:
+def test_verify_detects_a_cold_storage_object_that_holds_the_wrong_statement_index_segment(
+    tmp_path: Path, objects: MemoryObjects
+) -> None:
     with open_history(tmp_path, objects) as (machine, views):
         move_view_runs(machine, views)
         with views._store.open_reader() as reader:
@@ -132,7 +138,9 @@ def test_verify_finds_an_object_with_the_entries_of_another_run(tmp_path: Path, 
 
 
 @pytest.mark.long
-def test_a_run_that_was_replaced_during_its_upload_is_kept(tmp_path: Path, objects: MemoryObjects) -> None:
+def test_statement_index_segment_rebuilt_during_its_cold_storage_upload_stays_on_local_disk(
+    tmp_path: Path, objects: MemoryObjects
+) -> None:
     with open_history(tmp_path, objects) as (machine, views):
         packed = views.pack_droppable_run("views")
         assert packed is not None
@@ -143,7 +151,7 @@ def test_a_run_that_was_replaced_during_its_upload_is_kept(tmp_path: Path, objec
 
 @pytest.mark.long
 @pytest.mark.parametrize("sends_runs", [False, True])
-def test_entries_that_other_groups_decided_stay_the_same(
+def test_cross_group_statement_entries_are_unchanged_after_the_index_moves_to_cold_storage(
     tmp_path: Path, objects: MemoryObjects, monkeypatch: pytest.MonkeyPatch, sends_runs: bool
 ) -> None:
     monkeypatch.setattr(cold_runs, "SLICE_ENTRIES", 5)

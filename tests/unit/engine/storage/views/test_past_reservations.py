@@ -41,7 +41,7 @@ def test_historical_reserved_amounts_match_the_ledger_state_at_that_time(tmp_pat
 
 
 @pytest.mark.long
-def test_reserved_at_matches_each_group_with_cross_group_reservations(tmp_path: Path) -> None:
+def test_historical_reserved_amounts_are_correct_on_each_group_with_cross_group_reservations(tmp_path: Path) -> None:
     with ExitStack() as stack:
         machines = [stack.enter_context(opened_group(tmp_path / f"w{at}", at, ROOMY)) for at in range(GROUPS)]
         lived = World(machines, 9, splits=False)
@@ -56,7 +56,9 @@ def test_reserved_at_matches_each_group_with_cross_group_reservations(tmp_path: 
         assert np.count_nonzero(found) > 5
 
 
-def test_reserved_at_returns_none_above_the_search_row_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_historical_reserved_amount_is_unknown_if_its_scan_exceeds_the_row_limit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     history = History(23, accounts=5)
     with opened(tmp_path, ROOMY) as machine, views_of(machine, tmp_path / "views") as views:
         apply_all(machine, [*history.first_records(), *(history.record() for _ in range(20))])

@@ -8,7 +8,7 @@ from engine.storage.views.tail import allocate_movements
 
 
 @pytest.mark.parametrize("highest_account", [0, 1, (1 << 14) - 1, 1 << 14, (1 << 22) - 1, 1 << 22, (1 << 32) - 1])
-def test_entries_are_grouped_by_account_for_any_number_of_sorting_passes(highest_account):
+def test_statement_index_groups_entries_by_account_for_any_number_of_radix_sort_passes(highest_account):
     random, movements = np.random.default_rng(1), allocate_movements(500)
     accounts = [0, highest_account, *random.integers(0, highest_account + 1, 20).tolist()]
     for column in movements:

@@ -82,7 +82,9 @@ def machine(tmp_path: Path, history: History, monkeypatch: pytest.MonkeyPatch) -
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_paged_list_equals_a_plain_list(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_paged_catalog_of_statement_index_segments_behaves_like_a_plain_list(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(run_list, "MANIFEST_RUNS_MAX", 4)
     monkeypatch.setattr(run_list, "PAGE_ITEMS", 2 + seed)
     rng, manifest, pages = random.Random(seed), ViewsManifest(), dict[RunPageInfo, RunPage]()
@@ -109,7 +111,7 @@ def check_selection(runs: RunList, expected: list[ViewRunInfo], first: str, last
 
 
 @pytest.mark.long
-def test_the_manifest_and_the_cache_stay_small(tmp_path: Path) -> None:
+def test_read_model_manifest_and_page_cache_stay_bounded_with_20000_index_segments(tmp_path: Path) -> None:
     runs = generate_runs(20_000, random.Random(1))
     assert page_out(ViewsManifest(runs[:1024])) == (ViewsManifest(runs[:1024]), {})
     with closing(ViewStore(tmp_path, map_bytes_max=1 << 26)) as store:
@@ -119,7 +121,9 @@ def test_the_manifest_and_the_cache_stay_small(tmp_path: Path) -> None:
         assert store.read_page.cache_info().currsize == run_store.CACHED_PAGES_MAX
 
 
-def test_runs_of_old_releases_are_paged_unchanged_after_they_are_indexed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_index_segments_from_older_releases_move_into_catalog_pages_only_after_reindexing(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     use_tiny_pages(monkeypatch)
     runs = generate_runs(9, random.Random(1))
     runs = tuple(replace(run, first_booked_ns=NOT_RECORDED, last_booked_ns=NOT_RECORDED) for run in runs)
@@ -131,7 +135,7 @@ def test_runs_of_old_releases_are_paged_unchanged_after_they_are_indexed(monkeyp
 
 
 @pytest.mark.long
-def test_routine_work_reads_no_page(
+def test_routine_read_model_operations_load_no_catalog_page_of_old_index_segments(
     machine: StateMachine, history: History, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(run_store, "CACHED_PAGES_MAX", 0)
@@ -163,7 +167,9 @@ class EarlierManifest(msgspec.Struct):
 
 
 @pytest.mark.long
-def test_earlier_releases_see_the_manifest_of_another_journal(machine: StateMachine, tmp_path: Path) -> None:
+def test_paged_read_model_manifest_fails_the_journal_hash_check_of_older_releases(
+    machine: StateMachine, tmp_path: Path
+) -> None:
     with database(tmp_path, b"state", "views") as cursor:
         assert cursor.set_key(MANIFEST_KEY)
         manifest = unseal(bytes(cursor.value()), EarlierManifest, tmp_path)
@@ -172,7 +178,7 @@ def test_earlier_releases_see_the_manifest_of_another_journal(machine: StateMach
 
 
 @pytest.mark.long
-def test_pages_with_an_outdated_search_index_are_dropped(
+def test_paged_read_models_with_an_outdated_search_index_version_are_discarded(
     machine: StateMachine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(run_list, "SEARCH_INDEX_VERSION", SEARCH_INDEX_VERSION + 1)
@@ -181,7 +187,9 @@ def test_pages_with_an_outdated_search_index_are_dropped(
 
 
 @pytest.mark.long
-def test_verify_finds_wrong_bounds_of_a_page(machine: StateMachine, tmp_path: Path) -> None:
+def test_verify_detects_wrong_recorded_bounds_of_a_read_model_catalog_page(
+    machine: StateMachine, tmp_path: Path
+) -> None:
     with closing(ViewStore(tmp_path / "views", map_bytes_max=1 << 26)) as store:
         manifest = store.read_manifest()
         assert check_views(store, machine.store, machine.ledger_state) == manifest.end_position
@@ -191,7 +199,7 @@ def test_verify_finds_wrong_bounds_of_a_page(machine: StateMachine, tmp_path: Pa
             check_views(store, machine.store, machine.ledger_state)
 
 
-def test_a_damaged_page_fails_the_query_and_rebuilds_the_views(
+def test_corrupt_read_model_catalog_page_fails_the_query_and_triggers_a_rebuild(
     machine: StateMachine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("engine.storage.views.views.RETRY_S_MIN", 0.001)

@@ -42,7 +42,9 @@ def index(blocks: Iterable[BlockRows], ledger_state: LedgerState) -> list[bytes]
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(1, 2))
-def test_joined_blocks_of_single_steps_are_indexed_like_separate_blocks(tmp_path: Path, seed: int) -> None:
+def test_merging_small_cross_group_journal_blocks_does_not_change_the_statement_index(
+    tmp_path: Path, seed: int
+) -> None:
     log = record_general_path(tmp_path / "history", seed, PastDecisionHistory)
     with opened_group(tmp_path / "store", OURS, TINY) as machine:
         for log_index, (record, _, _) in enumerate(log, 1):
@@ -58,7 +60,7 @@ def test_joined_blocks_of_single_steps_are_indexed_like_separate_blocks(tmp_path
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(("record_count", "rows_per_record", "should_pause"), [(200, 1, True), (1, 200, False)])
-def test_indexing_pauses_after_joined_blocks_but_not_after_a_batch(
+def test_read_model_indexer_yields_after_merged_small_blocks_but_not_after_a_bulk_block(
     tmp_path, record_count, rows_per_record, should_pause
 ):
     history = History(1)

@@ -200,7 +200,7 @@ def record_bytes(rows: Any, history: History) -> bytes:
 @pytest.mark.long
 @pytest.mark.parametrize("newest_first", [False, True])
 @pytest.mark.parametrize("looked", [1, 6, 40])
-def test_short_pages_concatenate_without_gaps(
+def test_transfer_search_pages_cut_short_by_the_scan_limit_concatenate_without_gaps(
     sample: Sample, monkeypatch: pytest.MonkeyPatch, newest_first: bool, looked: int
 ) -> None:
     wanted = [TransferSearchQuery(account, codes=frozenset({2}), with_refusals=True) for account in sample.accounts[:4]]

@@ -61,7 +61,7 @@ def times_to_ask(lines: list[Line]) -> list[int]:
     return [0, 1, *chosen, *(time_ns + 1 for time_ns in chosen), *(time_ns - 1 for time_ns in chosen), TIME_MAX - 1]
 
 
-def test_fixture_has_stored_runs_a_tail_and_backdated_entries(sample: Sample) -> None:
+def test_statement_fixture_has_on_disk_in_memory_and_backdated_index_entries(sample: Sample) -> None:
     assert len(sample.views._runs) >= 5
     assert len(sample.views._tail.snapshot_movements().offsets) > 0
     lines = lines_of(sample.machine, sample.history.accounts[1], StatementBasis.VALUE)
@@ -122,7 +122,7 @@ def lines_on(page: StatementPage, basis: StatementBasis) -> list[tuple[Line, Sid
 
 
 @pytest.mark.long
-def test_many_lines_of_one_date_page_without_gaps(tmp_path: Path) -> None:
+def test_statement_pagination_has_no_gaps_if_many_entries_share_a_value_date(tmp_path: Path) -> None:
     history = History(2, accounts=6)
     with opened(tmp_path, ROOMY) as machine, views_of(machine, tmp_path / "views") as views:
         apply_all(machine, history.first_records())
@@ -242,7 +242,7 @@ def test_waiting_reader_interrupts_the_indexer_throttling_pause(
         assert views._runs
 
 
-def test_partially_written_index_run_is_ignored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_partially_written_statement_index_segment_is_ignored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(run_store, "OWN_TRANSACTION_BYTES_MIN", 0)
     info = ViewRunInfo(0, 10, 1, 2, 3)
     before = {RunSection.ENTRIES: np.arange(5, dtype=np.uint32), RunSection.SUMS: np.arange(8, dtype=np.uint64)}
@@ -286,7 +286,7 @@ def test_statement_cursor_of_the_wrong_length_is_rejected(data: bytes) -> None:
 
 
 @pytest.mark.parametrize("accounts", [1, 2000, 5_000_000])
-def test_run_entries_are_sorted_by_account_then_position_with_running_sums(accounts: int) -> None:
+def test_statement_index_sorts_entries_by_account_then_journal_position_with_running_sums(accounts: int) -> None:
     rng = np.random.default_rng(accounts)
     debited, credited = rng.integers(0, accounts, (2, 3000)).astype(np.uint32)
     amounts = rng.integers(0, 1 << 63, (3000, 2), dtype=np.uint64)
@@ -324,7 +324,7 @@ def test_entries_are_sorted_by_time_within_each_account(late_by: int) -> None:
 
 
 @pytest.mark.parametrize("late_by", [1, 40], ids=["in time", "late"])
-def test_index_entries_are_sorted_by_term_then_time(late_by: int) -> None:
+def test_search_index_entries_are_sorted_by_search_key_then_time(late_by: int) -> None:
     rng = np.random.default_rng(late_by)
     rows = np.sort(rng.integers(0, 700, 2000)).astype(np.uint64)  # some mention nothing, some several names
     booked = np.arange(700, dtype=np.uint64) * np.uint64(3) + rng.integers(0, late_by, 700).astype(
@@ -337,7 +337,7 @@ def test_index_entries_are_sorted_by_term_then_time(late_by: int) -> None:
     assert [(word >> 32, time_ns, (word & 0xFFFFFFFF) >> 1) for word, time_ns in told] == expected
 
 
-def test_only_adjacent_small_blocks_are_combined_up_to_a_row_limit() -> None:
+def test_indexer_merges_only_adjacent_small_journal_blocks_up_to_a_row_limit() -> None:
     blocks, position = list[Block](), 7
     for index, (count, extra) in enumerate([(1, b""), (0, b""), (2, b""), (1, b""), (1, b"x"), (1, b""), (64, b"")]):
         rows = np.arange(position, position + count, dtype=np.uint64).repeat(16).reshape(-1, 16)

@@ -77,7 +77,9 @@ def test_reserved_total_equals_open_reservations_plus_prepared_amounts(lived: Wo
 
 
 @pytest.mark.parametrize("group", range(GROUPS))
-def test_trial_balance_account_count_excludes_transit_and_share_accounts(lived: World, group: int) -> None:
+def test_trial_balance_account_count_excludes_internal_clearing_and_rebalancing_accounts(
+    lived: World, group: int
+) -> None:
     ledger_state = lived.machines[group].ledger_state
     transits = transit_balances(ledger_state)
     flags = (ledger_state.account_rows()[:, 14] >> np.uint64(16)) & np.uint64(AccountFlag.TRANSIT)
@@ -128,7 +130,7 @@ def test_at_every_past_moment_the_accounts_of_all_groups_add_up_to_zero(tmp_path
 
 
 @pytest.mark.quick_cases(1)
-def test_queried_transaction_states_match_the_earlier_step_responses(lived: World) -> None:
+def test_transaction_status_queries_match_the_earlier_two_phase_commit_responses(lived: World) -> None:
     for group, machine in enumerate(lived.machines):
         ask_and_compare(lived, group, machine)
 
@@ -143,7 +145,7 @@ def ask_and_compare(lived: World, group: int, machine: StateMachine) -> None:
 
 
 @pytest.mark.long
-def test_moves_between_buckets_net_to_zero_for_a_split_account(
+def test_rebalancing_transfers_between_groups_of_one_account_net_to_zero(
     tmp_path_factory: pytest.TempPathFactory,
 ) -> None:
     with world(tmp_path_factory.mktemp("split"), seed=7, records=150, splits=True) as lived:
@@ -163,7 +165,7 @@ def share_of(ledger_state: LedgerState, share: bytes) -> tuple[int, int]:
 
 
 @pytest.mark.quick_cases(1)
-def test_combined_blocks_each_count_toward_the_indexing_step_limit(
+def test_merged_journal_blocks_each_count_toward_the_indexers_per_iteration_limit(
     lived: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("engine.storage.views.views.BLOCKS_PER_STEP", 1)
