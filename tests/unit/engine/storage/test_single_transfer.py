@@ -75,9 +75,9 @@ def test_fast_and_batch_apply_of_a_single_transfer_give_the_same_results_and_jou
             assert apply_as_a_node(short, record, kinds) == expected_results
             assert short.head == general.head
             if number % 50 == 0:
-        general.report_rows()
                 short.save()
         short.report_rows()
+        general.report_rows()
         assert np.array_equal(np.concatenate(short_rows), np.concatenate(general_rows))
         assert np.array_equal(short.ledger_state.account_rows(), general.ledger_state.account_rows())
         short.close()
