@@ -47,6 +47,8 @@ class SlowGroupReader:
         self._simulated = simulated = cluster.simulated
         self.round_trips = 0
         """The length of the longest sequence of calls in which each call was sent after the previous response."""
+        self._read_number = 0
+        """Keeps a call that outlives its read from counting toward the next read."""
         deliver, endpoint = simulated.wire.call, simulated.wire.endpoints[OTHER_ROUTER]
         find_handler = endpoint.handler
 
@@ -55,14 +57,14 @@ class SlowGroupReader:
             return find_handler(method)
 
         async def counted_call(caller: str, address: str, *arguments: Any) -> bytes:
-            depth = self.round_trips + 1
+            depth, read_number = self.round_trips + 1, self._read_number
             is_counted = _IS_SERVING.get() and address == simulated.nodes[slow_group].address
             try:
                 response = await deliver(caller, address, *arguments)
             except grpc.aio.AioRpcError:
-                self.round_trips = max(self.round_trips, depth * is_counted)
+                self.round_trips = max(self.round_trips, depth * (is_counted and read_number == self._read_number))
                 raise
-            self.round_trips = max(self.round_trips, depth * is_counted)
+            self.round_trips = max(self.round_trips, depth * (is_counted and read_number == self._read_number))
             return response
 
         endpoint.handler, simulated.wire.call = marked_handler, counted_call  # type: ignore[method-assign, assignment]
@@ -70,7 +72,7 @@ class SlowGroupReader:
 
     async def read(self, *names: str, with_buckets: bool = False) -> list[AccountAnswer]:
         """Read accounts, none of which may have a fault, and count the round trips from zero."""
-        self.round_trips = 0
+        self.round_trips, self._read_number = 0, self._read_number + 1
         request = GetAccountsRequest(ids=map(id_of, names), with_buckets=with_buckets)
         response = await self._simulated.call("GetAccounts", request, GetAccountsResponse, CALL_S, OTHER_ROUTER)
         assert [account.fault.message for account in response.accounts] == [""] * len(names)
