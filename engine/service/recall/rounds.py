@@ -212,7 +212,8 @@ class Rounds:
         """Advance this group's time past a reading, or return the accounts whose updates must wait for the clocks.
 
         Otherwise a bucket with a fast clock pays out at second 5, the home closes the account at second 3, and a
-        restore to second 4 locks that money in (`test_no_restore_point_contains_an_account_closure_without_its_last_payment`).
+        restore to second 4 locks that money in
+        (`test_no_restore_point_contains_an_account_closure_without_its_last_payment`).
         """
         accounts = {account for account, need in needs.items() if need.has_update}
         read_ns = max((response.as_of for response in reading.responses.values()), default=0)
