@@ -167,7 +167,7 @@ class ClusterDirectory:
     def client(self, group: int) -> GroupClient:
         """Return a group's client. Raises `CallFailed` if this router's cluster.yml does not list the group."""
         if group not in self.clients:
-            message = f"the router's cluster.yml names no group {group}; bring the file up to date, and reload it"
+            message = f"the router's cluster.yml is missing group {group}; bring the file up to date, and reload it"
             raise CallFailed(faults.unavailable(Reason.GROUP_UNKNOWN, message))
         return self.clients[group]
 
