@@ -255,8 +255,9 @@ def encode_block(
         extra,
     )
     hasher = blake3(header_prefix)
-    for piece in filter(None, pieces):  # Joining the pieces first would copy the rows twice.
-        hasher.update(piece)
+    for piece in pieces:  # Joining the pieces first would copy the rows twice.
+        if piece:
+            hasher.update(piece)
     digest = hasher.digest()
     return b"".join((header_prefix, digest, *pieces)), digest
 
