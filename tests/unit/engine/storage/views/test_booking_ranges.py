@@ -21,6 +21,7 @@ from engine.storage.views.query_types import TIME_MAX, StatementBasis
 from engine.storage.views.run import RunSection
 from engine.storage.views.transfer_search import SearchPageRequest, TransferSearchQuery
 from engine.storage.views.views import Views
+from tests.support.clients.fake_server import until
 from tests.support.core.histories import HERE, name, settings
 from tests.support.core.run_histories import RunHistory
 from tests.support.core.run_requests import Run, Settlement, build_request, encode_run_record
@@ -85,6 +86,8 @@ def sample(tmp_path_factory: pytest.TempPathFactory, paging: None) -> Iterator[S
         transit_account = next(row[:2].tobytes() for row in machine.ledger_state.account_rows() if row[0] == 2**64 - 1)
         post_between_groups(machine, random, twins.model.last_timestamp)
         with_ranges = covering(stack.enter_context(views_of(machine, folder / "ranges", RUN_ROWS)), machine)
+        # The indexing thread must store its last run before the patch below can affect that run.
+        until(lambda: with_ranges.covered.position - with_ranges._manifest.end_position < RUN_ROWS // 2)
         patch.setattr(run, "find_booking_ranges", lambda *_: None)
         without_ranges = covering(stack.enter_context(views_of(machine, folder / "lists", RUN_ROWS)), machine)
         yield Sample(with_ranges, without_ranges, [BUSY_ACCOUNT, QUIET_ACCOUNT, transit_account], machine)
