@@ -1,4 +1,4 @@
-"""Tells from a group's recent response times whether its requests wait for processors, or for a network or a disk.
+"""Estimates from a group's recent response times whether its requests wait for processors, a network or a disk.
 
 Distance delays every request by about the same time, however small the request is. A busy processor delays requests
 unevenly, or in proportion to their size. Overlapping requests helps only in the first case, and costs CPU in both.
