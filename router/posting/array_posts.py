@@ -192,8 +192,8 @@ class ArrayPoster:
     def _hand_back(self, call: ArrayCall, indexes: RowIndexes, offset: int) -> None:
         for share in split_by_key(indexes, self._fault_numbers[indexes]):
             rows, prepared_ns = call.rows[share - offset], self._posts.prepared_ns[share]
-            is_deferred = self._was_tried[share] & (self._fault_numbers[share] == 0)
-            call.results.defer_local(rows[is_deferred])
+            call.results.defer_validated(rows[self._was_tried[share] & (self._fault_numbers[share] == 0)])
+            is_deferred = call.results.is_deferred[rows]
             call.results.store_outcomes(rows, empty_results(len(rows)))
             call.results.recorded.update(rows[self._may_be_logged[share] | (prepared_ns != 0)].tolist())
             if fault_number := self._fault_numbers[share[0]]:

@@ -93,14 +93,18 @@ class BatchResults:
         for row in rows.tolist() if self.faults else ():
             self.faults.pop(row, None)
 
-    def defer_local(self, rows: RowIndexes) -> None:
-        """Defer tentative local transfers that their lane left undecided, and note those that were redirected.
+    def defer_validated(self, rows: RowIndexes) -> RowIndexes:
+        """Defer the undecided tentative transfers that their group has validated, and return the other `rows`.
 
         A second tentative attempt would arrive after the batch's cross-group credits, and could take the money that
-        earlier transfers are waiting for.
+        earlier transfers are waiting for. The returned transfers still need that attempt, because only their group can
+        report that it redirects them. Otherwise they would share a request with the transfers that they fund, and the
+        group would refuse those (`tests/interleavings/regressions/large-batch-meets-an-old-route.txt`).
         """
-        self.redirected += rows[(self.results["flags"][rows] & ResultFlag.DECIDED_ELSEWHERE) != 0].tolist()
-        self.defer(rows)
+        flags = self.results["flags"][rows]
+        self.redirected += rows[(flags & ResultFlag.DECIDED_ELSEWHERE) != 0].tolist()
+        self.defer(rows[flags != 0])
+        return rows[flags == 0]
 
     def merge_retry(self, rows: RowIndexes, retry: "BatchResults") -> None:
         """Merge the results of transfers that were posted again under a newer placement, and reset the `stale` list."""

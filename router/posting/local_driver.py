@@ -64,8 +64,7 @@ class LocalDriver:
             if has_company and lane.sender.accepts_combined and context.origin.can_combine:
                 rows = await self._post_in_lane(group, rows)
                 if self.is_tentative:
-                    self.results.defer_local(rows)
-                    return
+                    rows = self.results.defer_validated(rows)
                 self.results.store_outcomes(rows, empty_results(len(rows)))
         except CallFailed as error:
             self.results.fail(rows, error.fault)
@@ -110,12 +109,10 @@ class LocalDriver:
             if self.is_tentative:
                 elsewhere_rows = pending_rows[undecided_rows.elsewhere]
                 self.results.redirected += elsewhere_rows.tolist()
-                self.results.defer(
-                    np.concatenate([elsewhere_rows, undecided_rows.blocked, undecided_rows.missing_bucket])
-                )
-                break
-            self.results.fail(undecided_rows.blocked, RECALL_UNAVAILABLE)
-            await redirect(_select_chains(context.transfers, pending_rows, undecided_rows.elsewhere))
+                self.results.defer(np.concatenate([elsewhere_rows, undecided_rows.blocked]))
+            else:
+                self.results.fail(undecided_rows.blocked, RECALL_UNAVAILABLE)
+                await redirect(_select_chains(context.transfers, pending_rows, undecided_rows.elsewhere))
             pending_rows = undecided_rows.missing_bucket
             if not len(pending_rows) or not await self._create_missing_buckets(group, pending_rows):
                 break

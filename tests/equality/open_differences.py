@@ -25,6 +25,8 @@ class Open(NamedTuple):
     """Whether the difference occurs only on a leg that names different accounts than its original transfer."""
     is_split: bool = False
     """Whether the difference occurs only on a leg that names a split account."""
+    needs_race: bool = False
+    """Whether the difference needs one request to overtake another. Its script has one caller, and must pass."""
 
 
 OPEN = (
@@ -38,6 +40,7 @@ OPEN = (
         "what-was-refused-is-followed-with-other-accounts",
         (r"post: FOLLOWED_MISSING \| FOLLOWED_(CREDIT|DEBIT)_ACCOUNT_DIFFERS",),
         is_astray=True,
+        needs_race=True,  # The reversal must reach the payer's group before the RELEASE of the refused original.
     ),
     Open("a-refusal-is-listed-where-it-follows"),
     Open("each-bucket-overflows-by-itself", (r"post: (CREDIT|DEBIT)_ACCOUNT_OVERFLOW \| POSTED",), is_split=True),

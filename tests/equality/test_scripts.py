@@ -6,7 +6,7 @@ from tests.equality.acts import read_lines
 from tests.equality.open_differences import OPEN
 from tests.equality.scripts import FOLDER, script, wrong_answers
 
-STILL_OPEN = {one.script for one in OPEN}
+STILL_OPEN = {difference.script for difference in OPEN if not difference.needs_race}
 SCRIPTS = [
     pytest.param(path.stem, marks=[pytest.mark.xfail(strict=True)] if path.stem in STILL_OPEN else [])
     for path in sorted(FOLDER.glob("*.txt"))
