@@ -238,11 +238,13 @@ class StepQueue(RequestQueue[StepSubmission, _StepRun]):
         while room_bytes > 0 and len(parts) < LOG_RECORD_CALLERS_MAX and (submission := self._peek_next()):
             if is_batched and not submission.is_batched:
                 is_batched, room_bytes = False, room_bytes - self._batched_target + self._bytes_target
-            queued_bytes = submission.queued_bytes
-            is_full = queued_bytes > room_bytes and submission.next_bytes > room_bytes
+            queued_bytes, step_room_bytes = submission.queued_bytes, room_bytes
+            if submission.caller.row_identities:  # The entries of many callers can exceed the margin of a full record.
+                step_room_bytes -= _count_caller_bytes(_list_caller_ranges(submission, 0, submission.count))
+            is_full = queued_bytes > step_room_bytes and submission.next_bytes > step_room_bytes
             if parts and (is_full or submission.marks != parts[0].submission.marks):
                 break
-            first, last = submission.take(room_bytes)
+            first, last = submission.take(step_room_bytes)
             parts.append(_StepRun(submission, first, last, _list_caller_ranges(submission, first, last)))
             self.waiting_bytes -= queued_bytes - submission.queued_bytes
             room_bytes -= queued_bytes - submission.queued_bytes + _count_caller_bytes(parts[-1].caller_ranges)

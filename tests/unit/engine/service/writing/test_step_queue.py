@@ -158,6 +158,15 @@ async def test_batched_two_phase_commit_messages_never_exceed_the_log_record_siz
     assert 8000 * (RECORD_BYTES + 16) < max(lengths) <= SHARED_RECORD_BYTES_MAX
 
 
+async def test_request_with_many_long_caller_identities_does_not_overfill_a_log_record() -> None:
+    identities = tuple(f"{number:0{IDENTITY_BYTES_MAX}}" for number in range(1000))
+    bench, many_callers = Bench(), Caller("", 1, row_identities=identities)
+    for record, caller in ((batched(7300, 1), LONG), (batched(1000, 8001), many_callers)):
+        bench.loop.create_task(bench.batcher.step(StepSubmission(record, caller, bench.loop.time() + 60, bench.loop)))
+    await bench.settle()
+    assert 7300 * RECORD_BYTES < max(len(record) for _, record, _ in bench.log.proposed) <= SHARED_RECORD_BYTES_MAX
+
+
 async def test_two_phase_commit_messages_are_logged_before_older_queued_local_transfers() -> None:
     bench = Bench(log_records_in_flight_max=1, log_record_bytes_target=4 * 128)
     posts = [bench.post(4), bench.post(4), bench.post(4)]
