@@ -63,8 +63,9 @@ groups' lanes:
 - Between groups (`transactions`): each transfer or chain gets a plan (`planning`) and a driver. `single_calls` starts
   that driver without building a batch.
 
-Many plain posts travel on both paths as arrays (`array_posts`, `array_queue`), and `stored_outcomes` reports many
-replays or id conflicts as arrays. Both leave every unusual transfer to the modules above.
+Many plain posts travel on both paths as arrays (`array_posts`, `array_queue`). So do many reservations and dependent
+transfers between two groups (`array_steps`), and many replays or id conflicts (`stored_outcomes`). The arrays leave
+every unusual transfer to the modules above.
 
 **Other modules.** `claims` detects one id being used for different transfers in unrelated groups, if this router sends
 both. `background_work` keeps track of work that outlives its request. `batch_results` collects the outcomes, and

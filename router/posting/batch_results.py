@@ -104,7 +104,8 @@ class BatchResults:
         flags = self.results["flags"][rows]
         self.redirected += rows[(flags & ResultFlag.DECIDED_ELSEWHERE) != 0].tolist()
         self.defer(rows[flags != 0])
-        return rows[flags == 0]
+        unvalidated_rows: RowIndexes = rows[flags == 0]
+        return unvalidated_rows
 
     def merge_retry(self, rows: RowIndexes, retry: "BatchResults") -> None:
         """Merge the results of transfers that were posted again under a newer placement, and reset the `stale` list."""

@@ -28,6 +28,7 @@ from engine.rpc.faults import CallFailed, Reason, unavailable
 from engine.rpc.steps import StepRequestOptions
 from engine.rpc.texts import NO_TEXTS, Texts, has_metadata
 from router.posting.array_posts import ArrayCall
+from router.posting.array_steps import mask_array_steps, post_arrays
 from router.posting.background_work import (
     BackgroundRow,
     PostingWork,
@@ -64,6 +65,8 @@ FEW_ROWS_MAX: Final = 8
 """Up to this many plain posts are cheaper as separate transactions than as an array."""
 RUN_ROWS_MIN: Final = 256
 """From this many cross-group plain posts on, runs are worth their own log records, and a round for each refusal."""
+STEP_ARRAY_ROWS_MIN: Final = 32
+"""From this many reservations or dependent transfers between two groups on, an array is cheaper than their drivers."""
 CLEAN_BATCHES_MIN: Final = 4
 """A shared batch with fewer plain posts uses runs only after this many batches in which runs would skip nothing."""
 CONFLICT_POLL_S_MIN: Final = 0.005
@@ -363,7 +366,7 @@ class BatchDispatcher:
     # ---- The posting paths ----
 
     def _plan_work(self, classified_batch: ClassifiedBatch) -> list[PostingWork]:
-        """Return the coroutines that post a batch: one per set of groups, and one for an array of plain posts."""
+        """Return the coroutines that post a batch: one per set of groups, and one per kind of array."""
         local_rows, unlinked_rows, chains = classified_batch
         work = [PostingWork(rows, {group}, self._post_local(group, rows)) for group, rows in local_rows.items()]
         if self._prefers_runs(len(unlinked_rows)):
@@ -371,6 +374,14 @@ class BatchDispatcher:
             if self._prefers_runs(len(rows := unlinked_rows[is_plain])):
                 work.append(PostingWork(rows, set(_find_groups(self.sides[rows])), self._post_array(rows)))
                 unlinked_rows = unlinked_rows[~is_plain]
+        context = self._context
+        if len(unlinked_rows) >= STEP_ARRAY_ROWS_MIN and not (context.expects_replays or context.needs_metadata_check):
+            for rows in split_by_group_pair(
+                unlinked_rows[mask_array_steps(self._transfers)[unlinked_rows]], self.sides
+            ):
+                if len(rows) >= STEP_ARRAY_ROWS_MIN:
+                    work.append(PostingWork(rows, set(self.sides[rows[0]].tolist()), self._post_step_arrays(rows)))
+                    unlinked_rows = np.setdiff1d(unlinked_rows, rows, assume_unique=True)
         chains = sorted(_list_ranges(unlinked_rows) + chains, key=attrgetter("start"))
         for groups, ranges in split_by_groups(chains, self.sides).items():
             work.append(PostingWork(_join_ranges(ranges), groups, self._post_transactions(ranges)))
@@ -397,6 +408,11 @@ class BatchDispatcher:
         if self._context.expects_replays:
             chains = await self._exclude_finished(chains)
         await TransactionPoster(self._context, self._results, self._state).post(chains)
+
+    async def _post_step_arrays(self, rows: RowIndexes) -> None:
+        if unfinished := await post_arrays(self._context, self._results, rows):
+            chains = _list_ranges(np.array(sorted(unfinished)))
+            await TransactionPoster(self._context, self._results, self._state).post(chains, None, unfinished)
 
     async def _exclude_finished(self, chains: Sequence[range]) -> list[range]:
         rows = np.array([legs.start for legs in chains if len(legs) == 1], np.int64)

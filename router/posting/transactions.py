@@ -37,6 +37,7 @@ from engine.rpc.driver.transaction import (
     TransactionDriver,
 )
 from engine.rpc.faults import CallFailed, Fault, outcome_unknown
+from router.posting.array_steps import EarlierResponses, resume_driver
 from router.posting.batch_results import BatchResults
 from router.posting.classify import list_accounts
 from router.posting.network import BatchContext
@@ -84,14 +85,20 @@ class TransactionPoster:
         self._doubted: list[tuple[_Transaction, TransactionDriver]] = []
         self._running_count, self._is_starting = 0, False
         self._prepared_ns: Mapping[int, int] = {}
+        self._earlier_responses = EarlierResponses()
 
-    async def post(self, chains: Iterable[range], prepared_ns: Mapping[int, int] | None = None) -> None:
+    async def post(
+        self,
+        chains: Iterable[range],
+        prepared_ns: Mapping[int, int] | None = None,
+        earlier_responses: EarlierResponses | None = None,
+    ) -> None:
         """Give each transaction an outcome, a fault or a stale mark.
 
         `prepared_ns` has the time of the RESERVE of each plain post that a run has prepared, by row.
         """
         transfers, sides, ids = self._context.transfers, self._context.sides.tobytes(), set[bytes]()
-        self._prepared_ns = prepared_ns or {}
+        self._prepared_ns, self._earlier_responses = prepared_ns or {}, earlier_responses or {}
         for rows in chains:
             packed = transfers[rows.start : rows.stop].tobytes()
             transaction = _Transaction(rows, packed, unpack_sides(sides[4 * rows.start : 4 * rows.stop]))
@@ -144,6 +151,8 @@ class TransactionPoster:
         if time_ns := self._prepared_ns.get(transaction.rows.start):
             prepared = TransactionState(own, State.RESERVED, own.requested_amounts, timestamp_ns=time_ns)
             driver.states[own.participants[0]], driver.replayed = prepared, False
+        elif self._earlier_responses:
+            resume_driver(driver, self._earlier_responses[transaction.rows.start])
         driver.start(on_end)
 
     def _on_end(self, transaction: _Transaction, driver: TransactionDriver, ending: Ending) -> None:

@@ -63,8 +63,8 @@ def single_post_logged_late() -> AbstractContextManager[Any]:
 
 
 def small_runs() -> AbstractContextManager[Any]:
-    """Make a router use runs for batches as small as those of `chaos`. This alone is not a bug."""
-    return mock.patch.object(dispatch, "RUN_ROWS_MIN", 1)
+    """Make a router use arrays for batches as small as those of `chaos`. This alone is not a bug."""
+    return mock.patch.multiple(dispatch, RUN_ROWS_MIN=1, STEP_ARRAY_ROWS_MIN=2)
 
 
 @contextmanager

@@ -176,6 +176,21 @@ class QueriesItem(AwaitedItem[StepResponses]):
         return split_step_responses(responses, counts)
 
 
+class StepsItem(QueriesItem):
+    """An array with one step for each of many single transfers."""
+
+    def __init__(self, origin: Origin, record: StepRecord, *, is_open: bool) -> None:
+        super().__init__(origin, record, is_open=is_open)
+        self.is_retried = is_open
+        if origin.texts and Step(record.steps["step"].item(0)) in STEPS_WITH_ALL_LEGS:
+            self.attach_texts(select_referenced_texts(record.rows, origin.texts))
+
+    @property
+    def step_kinds(self) -> Collection[int]:
+        """The steps in the array."""
+        return set(self._record.steps["step"].tolist())
+
+
 class RunsItem(AwaitedItem[RunResults]):
     """Runs of plain posts, or their settlements (`engine.core.runs`)."""
 

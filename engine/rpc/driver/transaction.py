@@ -93,6 +93,8 @@ class TransactionDriver:
     """Whether the first group to report a state had logged the transaction before. None until a group reports one."""
     is_begun = False
     """Whether a group has logged the transaction although no state was reported to this driver."""
+    has_lost_response = False
+    """Whether a group may have logged a step whose response was lost."""
     is_alone = False
     """Whether no other transfer is in progress, so that steps need not wait for others to share their request."""
     doubts_route = False
@@ -111,7 +113,7 @@ class TransactionDriver:
     _asked_groups: tuple[int, ...] = ()
     _stuck_since_s: float | None = None
     _sent_s, _pending_steps = 0.0, 0
-    _has_lost_response = _has_news = _has_made_way = _is_reported = False
+    _has_news = _has_made_way = _is_reported = False
 
     def __init__(self, own: PlannedTransaction, lanes: Lanes, origin: Origin) -> None:
         """Create a driver without sending anything."""
@@ -122,7 +124,7 @@ class TransactionDriver:
     @property
     def may_be_on_record(self) -> bool:
         """Whether any group has logged, or may have logged, a step of this transaction."""
-        return bool(self.is_begun or self.states or self._has_lost_response or self._fences or self._pending_steps)
+        return bool(self.is_begun or self.states or self.has_lost_response or self._fences or self._pending_steps)
 
     def start(self, on_end: OnEnd) -> None:
         """Send steps until the decision may be reported, and then call `on_end`, possibly before returning.
@@ -303,11 +305,15 @@ class TransactionDriver:
 
     # ---- Responses ----
 
-    def _on_reply(self, item: StepItem, reply: StepReply | Fault) -> None:
+    def handle_response(self, command: StepCommand, reply: StepReply | Fault, log_index: int) -> None:
+        """Store the state or the error that the response to a step reports, without sending the next steps."""
         if not isinstance(reply, StepReply):
-            self._on_fault(item.command, reply)
-        elif not (reply.reason or reply.flags > ON_RECORD) or self._examine(item.command, reply):
-            self.record_reply(item.command.group, reply, item.log_index)
+            self._on_fault(command, reply)
+        elif not (reply.reason or reply.flags > ON_RECORD) or self._examine(command, reply):
+            self.record_reply(command.group, reply, log_index)
+
+    def _on_reply(self, item: StepItem, reply: StepReply | Fault) -> None:
+        self.handle_response(item.command, reply, item.log_index)
         self._pending_steps -= 1
         if self._pending_steps:
             return
@@ -333,7 +339,7 @@ class TransactionDriver:
         elif reply.flags & IN_DOUBT and reply.reason == Outcome.CHAIN_ABORTED and not self.context.must_withdraw:
             self.context, self._has_news = self.context._replace(must_withdraw=True), True
         elif reply.flags & IN_DOUBT and not reply.reason:  # A recall may log the step later.
-            self._has_lost_response = True
+            self.has_lost_response = True
         if error is not None:
             self._errors += (error,)
         return error is None
@@ -351,7 +357,7 @@ class TransactionDriver:
             abort = StepCommand(_ABORT, coordinator, self.own, reason=reason, leg=self.mismatched_leg)
             self._send(self.lanes[coordinator], abort)
         else:
-            self._has_lost_response |= fault.logged is Logged.UNKNOWN
+            self.has_lost_response |= fault.logged is Logged.UNKNOWN
             self._errors += (CallFailed(fault),)
 
     def _take_error(self) -> Exception:

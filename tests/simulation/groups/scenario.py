@@ -177,7 +177,8 @@ def _product(world: World) -> Iterator[None]:
         patches.enter_context(mock.patch("engine.rpc.group_client.GroupClient", Client))
         patches.enter_context(mock.patch("engine.service.replica_core.Applier", Applier))
         patches.enter_context(mock.patch("engine.failpoints.os", Killing))
-        # The simulated batches are small, and would otherwise rarely travel as runs.
+        # The simulated batches are small, and would otherwise rarely travel as arrays.
+        patches.enter_context(mock.patch("router.posting.dispatch.STEP_ARRAY_ROWS_MIN", 2))
         patches.enter_context(mock.patch("router.posting.dispatch.RUN_ROWS_MIN", 2))
         for server in (Node, RouterNode):
             patches.enter_context(mock.patch.object(server, "serves_short_calls", True))
