@@ -125,6 +125,11 @@ class LogStatus(NamedTuple):
     sync_stall_s: float = 0.0
     """The age of the log's running write or sync if that is at least a second, and otherwise 0."""
 
+    @property
+    def peer_levels(self) -> dict[str, int]:
+        """The format level that each other replica has reported."""
+        return {peer.replica: peer.format_level for peer in self.peers if peer.replica != self.replica}
+
 
 class ClockReading(NamedTuple):
     """The readings of a replica's clocks at one instant, in nanoseconds UTC."""
@@ -240,6 +245,9 @@ class ReplicatedLog(Protocol):
         Call this repeatedly until the change is complete. Raises `NotProposed` if this replica is not the leader, and
         `MembershipChangeRefused` if the change is unsafe.
         """
+
+    def read_peer_levels(self) -> dict[str, int]:
+        """Return `LogStatus.peer_levels` without building the status, because most write requests need it."""
 
     def status(self) -> LogStatus:
         """Return the log state that `describe` and the metrics report."""

@@ -113,6 +113,10 @@ class NewGroupLog:
         records = self._log.records_after(self._to_inner_index(log_index), bytes_max)
         return [record._replace(log_index=record.log_index + self._index_offset) for record in records]
 
+    def read_peer_levels(self) -> dict[str, int]:
+        """Return the format level that each other replica has reported."""
+        return self._log.read_peer_levels()
+
     def status(self) -> LogStatus:
         """Return the wrapped log's status, with the new group's index offset added to every log index."""
         inner_status = self._log.status()

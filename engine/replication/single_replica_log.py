@@ -179,6 +179,10 @@ class SingleReplicaLog:
             f"{reason}: add the other replicas to the file, and restart replica {self._identity.replica}"
         )
 
+    def read_peer_levels(self) -> dict[str, int]:
+        """Return the format level that each other replica has reported."""
+        return self.status().peer_levels
+
     def status(self) -> LogStatus:
         """Return the log's status. All indexes are zero before `start` and after `stop`."""
         replica, log = self._identity.replica, self._log

@@ -88,6 +88,10 @@ class ArchiveLog:
         """Raise `MembershipChangeRefused`, because a standby has no voters."""
         raise MembershipChangeRefused(STANDBY_FAULT.message)
 
+    def read_peer_levels(self) -> dict[str, int]:
+        """Return the format level that each other replica has reported."""
+        return self.status().peer_levels
+
     def status(self) -> LogStatus:
         """Return a follower's status with an empty leader name, so that callers do not wait for an election."""
         index = self.log_index

@@ -62,11 +62,10 @@ class UpgradeGate:
                 "run `posting-engine upgrade --finalize`, and retry with the same ids"
             )
             return refused(Reason.CALL_UNKNOWN, message)
-        status = self._log.status()
-        for peer in status.peers:
-            if peer.replica != status.replica and peer.format_level < level:
+        for peer, peer_level in self._log.read_peer_levels().items():
+            if peer_level < level:
                 message = (
-                    f"replica {peer.replica} of group {self._group} is not known to support {feature}: "
+                    f"replica {peer} of group {self._group} is not known to support {feature}: "
                     "start it, or finish `posting-engine upgrade`, and retry"
                 )
                 return refused(Reason.CALL_UNKNOWN, message)

@@ -178,6 +178,9 @@ class ReplicaLog:
         self.shared.hand_over(self)
         return ""
 
+    def read_peer_levels(self) -> dict[str, int]:
+        return self.status().peer_levels
+
     def status(self) -> LogStatus:
         leader = self.shared.leader
         named = self.name if self.role is Role.LEADER else leader.name if leader is not None else None

@@ -74,5 +74,8 @@ class ScriptedLog:
         """Return zero, because this log always leads."""
         return 0.0
 
+    def read_peer_levels(self) -> dict[str, int]:
+        return self.status().peer_levels
+
     def status(self) -> LogStatus:
         return LogStatus("a", Role.LEADER, "a", TERM, 1, *[self.last_index] * 4, 0, ())

@@ -47,7 +47,7 @@ class FakeReplica:
             for number, level in enumerate(peer_levels)
         )
         status = ScriptedLog().status()._replace(peers=(ReplicaStatus("a", Role.LEADER, 0, 0.0), *peers))
-        self.gate = UpgradeGate(0, SimpleNamespace(status=lambda: status), time.monotonic)
+        self.gate = UpgradeGate(0, SimpleNamespace(read_peer_levels=lambda: status.peer_levels), time.monotonic)
 
     async def wait_for_accounts(self, deadline_s: float) -> None:
         """Return at once, because the group already owns its accounts."""
