@@ -18,7 +18,7 @@ from chaos.generator.transfers import EXPIRY_PERIOD_S, AccountEstimate, AccountS
 from chaos.history import BALANCES, OWN, STALE, LegResult, RecordedLeg, RunAccount
 from chaos.judge.facts import moves_money, resolve_legs
 from chaos.workload.freezes import Freezer
-from chaos.workload.recorder import CallRecorder, format_metadata, is_unsupported
+from chaos.workload.recorder import CallRecorder, Send, format_metadata, is_unsupported
 from postingengine import AMOUNT_ALL, Fault, Flag, Kind, id_of_name, new_id
 
 FEATURES: Final = frozenset(
@@ -61,6 +61,8 @@ SHORT_TIMEOUT_FRACTION: Final = 0.2
 READ_AFTER_WRITE_FRACTION: Final = 0.3
 """The fraction of payments that are followed immediately by a balance read."""
 RESERVATION_EXPIRY_S_MAX: Final = 4
+BULK_TRANSFERS: Final = 32
+"""The size of a bulk call, from which routers send both posts and reservations as arrays."""
 RECENT_PAYMENTS_MAX: Final = 2000
 """The number of recent payments remembered for retries and historical reads."""
 HISTORICAL_READ_AGE_S_MIN: Final = 1.0
@@ -152,9 +154,13 @@ class Scenarios:
             self.read_historical_balances: 6,
             self.retry_answered_payment: 8,
             self.reuse_an_id: 4,
+            self.post_in_bulk: 0.4,
+            self.reserve_in_bulk: 0.2,
             Freezer(recorder, FROZEN_ACCOUNTS, rng).freeze_briefly: 1,
         }
         """The relative frequency of each scenario."""
+        self._first_scenarios: list[Scenario] = [self.reserve_in_bulk, self.post_in_bulk]
+        """The rare scenarios with which every run starts, so that even a short run has them."""
 
     async def fund(self) -> None:
         """Post the opening balances of the wallets and the payroll account."""
@@ -166,7 +172,7 @@ class Scenarios:
     async def run_random_scenario(self) -> None:
         """Run one scenario, chosen at random by weight."""
         (scenario,) = self._rng.choices(list(self.scenarios), list(self.scenarios.values()))
-        await scenario()
+        await (self._first_scenarios.pop() if self._first_scenarios else scenario)()
 
     # Scenarios.
 
@@ -214,6 +220,29 @@ class Scenarios:
         """Pay wages to a wallet from the shared payroll account."""
         await self._post("payroll", [new_post(PAYROLL, self._rng.choice(self._wallets), self._pick_price())])
 
+    async def post_in_bulk(self) -> None:
+        """Post wages and purchases in one call. Every second purchase is far too expensive, and is refused."""
+        rng, wage_count = self._rng, BULK_TRANSFERS // 4
+        legs = [new_post(PAYROLL, wallet, self._pick_price()) for wallet in rng.sample(self._wallets, wage_count)]
+        for index, wallet in enumerate(rng.sample(self._wallets, BULK_TRANSFERS - wage_count)):
+            legs.append(new_post(wallet, rng.choice(self._shops), self._pick_price() + index % 2 * PAYROLL_FUNDS))
+        await self._post_bulk(legs)
+
+    async def reserve_in_bulk(self) -> None:
+        """Reserve many payments to one shop in one call, and then commit a part of each in another."""
+        shop = self._rng.choice(self._shops)
+        payments = [new_post(BANK, shop, 1 + self._pick_price()) for _ in range(BULK_TRANSFERS)]
+        self.reservation_ids += [leg.id for leg in payments]
+        await self._post_bulk([leg._replace(kind="RESERVE", expires_s=RESERVATION_EXPIRY_S_MAX) for leg in payments])
+        await self._post_bulk(
+            [leg._replace(id=new_id().hex, kind="COMMIT", of=leg.id, amount=leg.amount // 2) for leg in payments]
+        )
+
+    async def _post_bulk(self, legs: Sequence[RecordedLeg]) -> None:
+        server, timeout_s = self._pick_server(), self._pick_timeout()
+        sends = zip(legs, self._recorder.prepare_batch(legs, server, timeout_s), strict=True)
+        await asyncio.gather(*(self._post("bulk", [leg], timeout_s, server=server, send=send) for leg, send in sends))
+
     async def read_balances(self) -> None:
         """Read a few balances at a randomly chosen consistency level."""
         names = self._rng.sample(self._names, self._rng.randint(1, 5))
@@ -260,6 +289,7 @@ class Scenarios:
         *,
         server: int | None = None,
         was_unknown: bool = False,
+        send: Send | None = None,
     ) -> list[LegResult] | Fault:
         """Post a payment's transfers atomically, and queue them for a retry if their outcome is unknown.
 
@@ -268,7 +298,7 @@ class Scenarios:
         timeout_s = self._pick_timeout() if timeout_s is None else timeout_s
         server = self._pick_server() if server is None else server
         try:
-            results = await self._recorder.post(by, legs, server, timeout_s)
+            results = await self._recorder.post(by, legs, server, timeout_s, send)
         except asyncio.CancelledError:
             self.unanswered.append((by, legs))
             raise

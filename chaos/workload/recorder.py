@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing
+from functools import partial
 from itertools import cycle
 from typing import Any, Final, TypeVar
 
@@ -45,6 +46,8 @@ from postingengine.events import Place
 from postingengine.faults import fault_of
 
 ReadResult = TypeVar("ReadResult")
+Send = Callable[[], Awaitable[list[Result]]]
+"""Sends one payment, and returns its results or raises its `Fault`."""
 
 NS_PER_S: Final = 10**9
 PAGE_LINES: Final = 4000
@@ -96,13 +99,16 @@ class CallRecorder:
         self._writer.write_load_end(self.now_ns())
 
     async def post(
-        self, by: str, legs: Sequence[RecordedLeg], client_number: int, timeout_s: float
+        self, by: str, legs: Sequence[RecordedLeg], client_number: int, timeout_s: float, send: Send | None = None
     ) -> list[LegResult] | Fault:
-        """Post a transfer or chain through client `client_number`, and return its results or its `Fault`."""
+        """Post a transfer or chain through client `client_number`, and return its results or its `Fault`.
+
+        `send` replaces the call for a transfer that belongs to a batch (see `prepare_batch`).
+        """
         transfers = [self._build_transfer(leg) for leg in legs]
         call_number = self._writer.write_request(self.now_ns(), POST, by, client_number, legs=legs)
         try:
-            results = await self.servers[client_number].post_chain(transfers, timeout_s=timeout_s)
+            results = await (send or partial(self.servers[client_number].post_chain, transfers, timeout_s=timeout_s))()
             amounts = await _read_moved_amounts(self.servers[client_number], results, timeout_s)
         except Fault as fault:
             self._fail(call_number, fault, unsupported=is_unsupported(legs, fault))
@@ -114,6 +120,25 @@ class CallRecorder:
         self._writer.write_response(call_number, self.now_ns(), leg_results)
         self.track_positions(leg_results)
         return leg_results
+
+    def prepare_batch(self, legs: Sequence[RecordedLeg], client_number: int, timeout_s: float) -> list[Send]:
+        """Return a `send` for each transfer of one batch. The batch leaves after all of them have been called."""
+        waiting_count, sent = len(legs), self._loop.create_future()
+
+        async def send(index: int) -> list[Result]:
+            nonlocal waiting_count
+            waiting_count -= 1
+            if not waiting_count:  # Every request is now in the history.
+                transfers = list(map(self._build_transfer, legs))
+                try:
+                    sent.set_result(await self.servers[client_number].post_batch(transfers, timeout_s=timeout_s))
+                except Fault as fault:
+                    sent.set_result([fault] * len(legs))
+            if isinstance(result := (await sent)[index], Fault):
+                raise result
+            return [result]
+
+        return [partial(send, index) for index in range(len(legs))]
 
     async def update_account(
         self, name: str, update: RecordedUpdate, client_number: int, timeout_s: float

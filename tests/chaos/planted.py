@@ -3,8 +3,8 @@
 import asyncio
 import copy
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from typing import Any, Final
 from unittest import mock
 
@@ -19,7 +19,6 @@ from engine.rpc.texts import Texts
 from engine.service.replica import Replica
 from engine.service.writing.batcher import Batcher
 from engine.service.writing.run_queue import RunSubmission
-from router.posting import dispatch
 from tests.simulation.faults import short_write_unsynced
 from tests.simulation.groups.faults import skipped_transfer_decided
 
@@ -62,23 +61,11 @@ def single_post_logged_late() -> AbstractContextManager[Any]:
     return mock.patch.object(Batcher, "post_single", post)
 
 
-def small_runs() -> AbstractContextManager[Any]:
-    """Make a router use arrays for batches as small as those of `chaos`. This alone is not a bug."""
-    return mock.patch.multiple(dispatch, RUN_ROWS_MIN=1, STEP_ARRAY_ROWS_MIN=2)
-
-
-@contextmanager
-def skipped_transfer_decided_in_small_runs() -> Iterator[None]:
-    with small_runs(), skipped_transfer_decided():
-        yield
-
-
 BUGS: Final[dict[str, Callable[[], AbstractContextManager[Any]]]] = {
     "decide-run-logged-late": decide_run_logged_late,
     "short-write-unsynced": short_write_unsynced,
     "single-post-logged-late": single_post_logged_late,
-    "skipped-transfer-decided": skipped_transfer_decided_in_small_runs,
-    "small-runs": small_runs,
+    "skipped-transfer-decided": skipped_transfer_decided,
 }
 
 if __name__ == "__main__":

@@ -47,7 +47,6 @@ def run_chaos(cluster: MixedCluster, history: Path, *victims: str) -> int:
 def test_chaos_validation_passes_when_cross_group_batches_are_interrupted(
     cluster: MixedCluster, tmp_path: Path
 ) -> None:
-    restart_routers_with(cluster, "small-runs")
     assert run_chaos(cluster, tmp_path / "history.jsonl", "router", "1a") == ExitCode.OK, cluster.outputs()
     counts = count_run_transfers(cluster, tmp_path / "archive")
     print(f"transfers in runs: {dict(counts)}")

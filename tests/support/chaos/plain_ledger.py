@@ -162,6 +162,10 @@ class PlainLedger:
         async with self.answering(timeout_s, ids):
             return self.post(tuple(transfers))
 
+    async def post_batch(self, transfers: Sequence[Transfer], *, timeout_s: float) -> list[Result]:
+        async with self.answering(timeout_s, [transfer.id for transfer in transfers]):
+            return [result for transfer in transfers for result in self.post((transfer,))]
+
     async def accounts(
         self, ids: Iterable[bytes], *, consistency: Consistency, timeout_s: float | None = None
     ) -> list[Any]:
