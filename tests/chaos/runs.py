@@ -14,6 +14,8 @@ from engine.storage.archive.reader import read_blocks
 from engine.storage.journal.block import decode_block
 from engine.storage.journal.step_rows import decode_block_steps
 from postingengine.v1.admin_service_pb2 import ReadJournalRequest, ReadJournalResponse
+from postingengine.v1.transfer_pb2 import Transfer
+from router.posting.dispatch import STEP_ARRAY_ROWS_MIN
 from tests.support.processes.backed_up_cluster import back_up
 from tests.support.processes.calls import PATIENT_CALL_S
 from tests.support.processes.cluster import Cluster
@@ -42,6 +44,23 @@ class BatchCaller(MixedCaller):
         if self.random.random() >= self.plain_share:
             return super()._new_ask()
         return Ask([self._transfer(*self.random.sample(self.banks, 2), self.random.randint(1, 100))])
+
+
+class ReservationCaller(MixedCaller):
+    """Sends batches that routers post as arrays of steps: reservations between two accounts, and then their ends."""
+
+    _batch: Sequence[Transfer] = ()
+
+    def _new_ask(self) -> Ask:
+        if not self._batch:
+            reservations, self._holds[-STEP_ARRAY_ROWS_MIN:] = self._holds[-STEP_ARRAY_ROWS_MIN:], []
+            self._batch = list(map(self._end_of, reservations))
+            debit, credit = self.random.sample(self.banks, 2)
+            while len(self._batch) < STEP_ARRAY_ROWS_MIN:
+                self._batch.append(reservation := self._hold())
+                reservation.debit_account, reservation.credit_account = debit, credit
+        transfer, *self._batch = self._batch
+        return Ask([transfer])
 
 
 def read_run_records(cluster: Cluster, group: int) -> Iterator[tuple[int, bytes]]:

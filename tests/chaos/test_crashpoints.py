@@ -16,8 +16,9 @@ from typing import Final
 
 import pytest
 
+from router.posting.dispatch import STEP_ARRAY_ROWS_MIN
 from tests.chaos.mixed_cluster import MixedCluster
-from tests.chaos.runs import BATCH_TRANSFERS, BatchCaller, count_run_transfers
+from tests.chaos.runs import BATCH_TRANSFERS, BatchCaller, ReservationCaller, count_run_transfers
 from tests.chaos.waits import ENDED_S_MAX, at_rest, until_fallen
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.mixed_caller import MixedCaller
@@ -57,6 +58,7 @@ RUN_POINTS: Final = (
     *(point for point in ALL if point.startswith("router")),
 )
 """The failpoints that runs and settlements pass. A settlement counts as a COMMIT step."""
+STEP_ARRAY_POINTS: Final = (*RUN_POINTS, "node-before-hold-logged", "node-after-hold-logged")
 
 
 def chosen() -> tuple[str, ...]:
@@ -92,6 +94,15 @@ async def test_cross_group_batches_stay_consistent_after_a_crash_at_each_failpoi
     assert counts["reserved"] > counts["settled"], "no crash left a transfer of a run to be finished by ordinary steps"
     assert cluster.stop(*cluster.routers, *cluster.nodes) == [0] * (2 + GROUPS * REPLICAS), cluster.outputs()
     assert cluster.verify(cluster.nodes) == []
+
+
+async def test_bulk_reservations_and_their_commits_stay_atomic_after_a_crash(cluster: Cluster) -> None:
+    caller = ReservationCaller([cluster.address_of(name) for name in cluster.routers], seed=SEED)
+    await caller.open_accounts()
+    points = STEP_ARRAY_POINTS if os.environ.get("CRASHPOINTS") == "all" else ("node-before-hold-logged",)
+    for number, point in enumerate(points):
+        await crash_at(cluster, caller, point, number, STEP_ARRAY_ROWS_MIN)
+    assert caller.books.were_unknown > 0, "no call was ever unanswered: the kills hit idle processes"
 
 
 async def test_crash_test_detects_a_commit_decision_acknowledged_before_it_is_logged(cluster: MixedCluster) -> None:
