@@ -37,7 +37,7 @@ def _parse_reference(input_text: str) -> Reference:
             return Reference(parse_id(input_text))
     text = _validate_text(input_text.removeprefix(TEXT_PREFIX), "the reference", REFERENCE_BYTES_MAX)
     if not text:
-        raise ValueError("the reference is empty")
+        raise ValueError("the reference is empty: give a text or an id, or leave the option out")
     if text == input_text != text.strip():
         raise ValueError(f"{text!r} has leading or trailing spaces: remove them, or add the prefix text: to keep them")
     return Reference(reference_text=text)

@@ -481,7 +481,7 @@ class SecurityConfig(_Section, frozen=True):
     def __post_init__(self) -> None:
         """Refuse an empty issuer, which is usually a template variable that was never filled in."""
         if self.token_issuer is not None and not self.token_issuer.strip():
-            raise ValueError("token_issuer must not be empty")
+            raise ValueError("token_issuer must not be empty: name the issuer of the tokens, or remove the key")
 
 
 class ColdHistoryConfig(_Section, frozen=True):
@@ -599,7 +599,9 @@ def load_config(path: Path) -> ClusterConfig:
     except OSError as error:
         raise _config_error(f"{path} cannot be read ({error.strerror}); check the path of cluster.yml") from error
     if len(data) > CONFIG_BYTES_MAX:
-        raise _config_error(f"{path} has {len(data)} bytes, more than {CONFIG_BYTES_MAX}; is it the right file?")
+        raise _config_error(
+            f"{path} has {len(data)} bytes, more than {CONFIG_BYTES_MAX}: check the path of cluster.yml"
+        )
     return parse_config(data, folder=resolve_config_folder(path), name=str(path))
 
 

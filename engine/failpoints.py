@@ -77,7 +77,7 @@ def arm(environment: MutableMapping[str, str] = os.environ) -> None:
         valid_names = ", ".join(Failpoint)
         raise EngineStopped(
             ExitCode.CONFIG_INVALID,
-            f"{FAILPOINT_VARIABLE}={setting} is not name[:count] with a count from 1 and a name of {valid_names}",
+            f"{FAILPOINT_VARIABLE}={setting} is not NAME or NAME:COUNT: use a count from 1, and one of {valid_names}",
         )
     _ArmedFailpoint.name, _ArmedFailpoint.passes = Failpoint(name), int(count or "1") - 1
 

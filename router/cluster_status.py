@@ -120,7 +120,12 @@ class ClusterStatusReader:
                 return merge_descriptions(statuses)
             all_refused = timeout_s > REPLICA_TIMEOUT_S > now_s() - started_s
             if all_refused or until_s - now_s() <= timeout_s:
-                raise CallFailed(faults.unavailable(Reason.GROUP_UNREACHABLE, "no replica of any group can be reached"))
+                raise CallFailed(
+                    faults.unavailable(
+                        Reason.GROUP_UNREACHABLE,
+                        "no replica of any group can be reached: start the nodes, or check cluster.yml",
+                    )
+                )
             timeout_s *= 2
 
     async def list_open(self, request: messages.ListOpenRequest, caller: CallerContext) -> messages.ListOpenResponse:

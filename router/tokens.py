@@ -121,7 +121,11 @@ class TokenVerifier:
             )
             raise CallFailed(_invalid_token_fault(f"the token {reason}")) from error
         if not claims["sub"]:
-            raise CallFailed(_invalid_token_fault("the token does not name a caller: its `sub` is empty"))
+            raise CallFailed(
+                _invalid_token_fault(
+                    "the token does not name a caller: its `sub` is empty, so request a token with a subject"
+                )
+            )
         return TokenClaims(str(claims["sub"]), float(claims["exp"]) + CLOCK_SKEW_S)
 
     def _decode_claims(self, token: str) -> dict[str, Any]:

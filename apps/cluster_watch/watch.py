@@ -198,7 +198,7 @@ async def _scrape_address(address: str, tls: ssl.SSLContext | None) -> ScrapedMe
     finally:
         request.abort()
     if head.split(b" ", 2)[1:2] != [b"200"]:
-        raise ValueError(f"{address} serves no metrics")
+        raise ValueError(f"{address} serves no metrics: check its `metrics` address in cluster.yml")
     return ScrapedMetrics(time.monotonic(), body.decode())
 
 

@@ -220,7 +220,7 @@ def build_interest_credits(server: Server, product: InterestProduct, until: date
     try:
         interest_due = compute_due(_load_account_sums(server, product, until))
     except OverflowError:
-        raise MatchingError("the interest of an account is more than a transfer can move") from None
+        raise MatchingError("the interest of an account is more than a transfer can move: check --percent") from None
     (accrued_,) = as_ids([product.accrued])
     owes = interest_due.owes[:, None]
     debits, credits_ = np.where(owes, interest_due.accounts, accrued_), np.where(owes, accrued_, interest_due.accounts)

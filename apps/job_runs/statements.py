@@ -205,5 +205,5 @@ async def _read_account_pages(
     states = await client.accounts(selection.accounts)
     for id, account in zip(selection.accounts, states, strict=True):
         if account is None:
-            raise EngineStopped(ExitCode.USAGE, f"there is no account {id_text(id)}")
+            raise EngineStopped(ExitCode.USAGE, f"there is no account {id_text(id)}: correct --account")
     yield [state for state in states if state]

@@ -169,7 +169,7 @@ def read_payroll(
     lines = CompressedList(_read_lines(text, header, titles))
     total = lines.pop() if lines and _is_total(lines) else None
     if not lines:
-        raise MatchingError("the file has no lines below its header")
+        raise MatchingError("the file has no lines below its header: add one line per payment")
     if not total and [*filter(None, titles)][-1] == "amount" and get_last_character(text).isdigit():
         _require_complete_file(lines)
     accounts = as_ids(_parse_id_cell(line, "account", parse_id) for line in lines)
@@ -453,7 +453,7 @@ def _parse_amount(line: PayrollLine, parser: AmountParser) -> int:
     except ValueError as error:
         raise MatchingError(f"line {line.number}, amount: {error}") from error
     if units <= 0:
-        raise MatchingError(f"line {line.number}: the amount {text} is not above zero")
+        raise MatchingError(f"line {line.number}: the amount {text} is not above zero: correct or remove the line")
     return units
 
 

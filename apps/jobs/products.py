@@ -122,7 +122,7 @@ def resolve_new_terms(
         if request.percent is None or request.expense is None or request.accrued is None:
             raise MatchingError("these accounts have no interest terms yet: pass --percent, --from and --to")
         if request.since is not None and request.since > day:
-            raise MatchingError(f"--since {request.since} is after --day {day}")
+            raise MatchingError(f"--since {request.since} is after --day {day}: choose an earlier --since")
         accounts = request.expense.hex(), request.accrued.hex()
         return TermsNote(request.since or day, request.percent, request.basis or BASIS_DEFAULT, *accounts)
     first_terms = product.terms_notes[0]
@@ -137,7 +137,9 @@ def resolve_new_terms(
         )
     current = next((note for note in reversed(product.terms_notes) if note.since <= day), None)
     if current is None:
-        raise MatchingError(f"these accounts earn interest since {first_terms.since}, and not yet on {day}")
+        raise MatchingError(
+            f"these accounts earn interest since {first_terms.since}, and not yet on {day}: choose a later --day"
+        )
     percent = current.percent if request.percent is None else request.percent
     basis = request.basis or current.basis
     if (percent, basis) == (current.percent, current.basis):

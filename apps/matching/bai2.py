@@ -134,12 +134,16 @@ def read_bai2(text: FileText, account_currency: AccountCurrency) -> Iterator[Par
             counts[ACCOUNT_TRAILER] = record.records
         elif record.code == DETAIL:
             if account is None:
-                raise MatchingError(f"{location}: a transaction record comes before its account record")
+                raise MatchingError(
+                    f"{location}: a transaction record comes before its account record: download the file again"
+                )
             account.lines.extend([_parse_detail(fields, groups[-1].day, account, account_currency, location)])
         elif record.code in TRAILER_NAMES:
             if record.code == ACCOUNT_TRAILER:
                 if account is None:
-                    raise MatchingError(f"{location}: an account trailer without an account record")
+                    raise MatchingError(
+                        f"{location}: an account trailer without an account record: download the file again"
+                    )
                 totals[ACCOUNT_TRAILER] = sum(account.amounts)
                 if not groups[-1].interim:
                     yield account.to_statement(groups[-1].day)
@@ -338,13 +342,15 @@ def _require_total(record: _Record, total: int, records: int, location: str) -> 
     control_total, *count_fields = record.fields
     if control_total.strip() and _parse_units(control_total, location) != total:
         raise MatchingError(
-            f"{location}: the {section} adds up to {total}, but its control total says {int(control_total)}"
+            f"{location}: the {section} adds up to {total}, but its control total says {int(control_total)}: "
+            "download the file again"
         )
     counts = [field.strip() for field in count_fields if field.strip()]  # There may be an extra comma.
     is_counted = len(counts) > (record.code != ACCOUNT_TRAILER)  # Otherwise it only counts accounts or groups.
     if is_counted and _COUNT.fullmatch(counts[-1]) and int(counts[-1]) != records:
         raise MatchingError(
-            f"{location}: the {section} has {records} records, but its control total counts {int(counts[-1])}"
+            f"{location}: the {section} has {records} records, but its control total counts {int(counts[-1])}: "
+            "download the file again"
         )
 
 

@@ -136,7 +136,7 @@ def read_camt(data: InputFile, account_currency: AccountCurrency) -> Iterator[Pa
     except ParseError as error:
         raise _build_parse_error(error.position[0], error.code) from error
     if not statement_count:
-        raise MatchingError("the file has no statement")
+        raise MatchingError("the file has no statement: export an end-of-day statement from the bank")
 
 
 def _read_blocks(data: InputFile) -> Iterator[bytes]:
@@ -188,7 +188,7 @@ def _transcode_to_utf8(data: InputFile) -> InputFile:
     try:
         return _strip_declaration(DecodedText(data, encoding))
     except (LookupError, UnicodeError) as error:
-        raise MatchingError(f"the file is not in its declared encoding, {encoding}") from error
+        raise MatchingError(f"the file is not in its declared encoding, {encoding}: download the file again") from error
 
 
 def _strip_declaration(text: Iterable[str]) -> InputFile:

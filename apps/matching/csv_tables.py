@@ -82,7 +82,10 @@ def require_heading_currency(text: FileText, header: HeaderRow, currency: str) -
         HEADING_CURRENCY.findall("\n".join(islice(split_into_lines(text), header.number)))
     )
     if named_currencies and currency.upper() not in named_currencies:
-        raise MatchingError(f"the file's heading says {min(named_currencies)}, but the accounts are in {currency}")
+        raise MatchingError(
+            f"the file's heading says {min(named_currencies)}, but the accounts are in {currency}: "
+            "check the file and the account"
+        )
 
 
 def read_data_rows(

@@ -120,7 +120,7 @@ def decode_file(data: InputFile, encoding: str | None = None) -> DecodedText:
     try:
         text = DecodedText(data, chosen_encoding)
     except LookupError as error:
-        raise MatchingError(f"there is no encoding {chosen_encoding}") from error
+        raise MatchingError(f"there is no encoding {chosen_encoding}: pass a name such as --encoding cp1252") from error
     except UnicodeError as error:
         if bom_encoding or encoding:
             raise MatchingError(

@@ -120,7 +120,7 @@ def read_mt940(text: FileText, account_currency: AccountCurrency) -> Iterator[Pa
     """
     width = detect_wrap_width(_scan_fields(_read_fields(text), frames))
     if not frames:
-        raise MatchingError("the file has no statement")
+        raise MatchingError("the file has no statement: export an end-of-day statement from the bank")
     starts = [frame[0].line_number for frame in frames]
     for frame_number, fields in groupby(_read_fields(text), lambda field: bisect_right(starts, field.line_number)):
         yield _parse_statement(frames[frame_number - 1], _group_bookings(fields), account_currency, width)
@@ -239,7 +239,9 @@ def _parse_balance(field: _Field, account_currency: AccountCurrency, default_cur
     location = f"line {field.line_number}"
     match, _ = field.match_pattern(_BALANCE)
     if not match or not (match[3] or default_currency):
-        raise MatchingError(f"{location}: {field.first_line!r} is not a balance")
+        raise MatchingError(
+            f"{location}: {field.first_line!r} is not a balance: expected C or D, a date, a currency and an amount"
+        )
     require_currency(match[3] or default_currency, account_currency, location)
     day = None if match[2] in ("", PLACEHOLDER_DATE) else _parse_value_day(match[2], location)
     return (1 if match[1] == "C" else -1) * _parse_units(match[4], account_currency, location), day
@@ -256,7 +258,9 @@ def _parse_booking(
     location = f"line {field.line_number}"
     match, extra_lines = field.match_pattern(_BOOKING)
     if not match:
-        raise MatchingError(f"{location}: {field.first_line!r} is not a booking")
+        raise MatchingError(
+            f"{location}: {field.first_line!r} is not a booking: expected a date, C or D, an amount and a type"
+        )
     if len(match["funds"] or "") > 1:
         require_currency(match["funds"], account_currency, location)
     amount = _parse_units(match["amount"], account_currency, location)

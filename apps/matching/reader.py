@@ -104,10 +104,13 @@ def _parse_xml(data: InputFile, account_currency: AccountCurrency, encoding: str
 def _select_account(statements: Sequence[ParsedStatement], number: str | None) -> list[ParsedStatement]:
     """Return the statements of the selected account. Statements in other currencies belong to other accounts."""
     if not statements:
-        raise MatchingError("the file has no statement")
+        raise MatchingError("the file has no statement: export an end-of-day statement from the bank")
     numbers = sorted({statement.account_number for statement in statements})
     if number is not None and number not in numbers:
-        raise MatchingError(f"the file is for the account {', '.join(numbers) or 'of no number'}, not {number}")
+        raise MatchingError(
+            f"the file is for the account {', '.join(numbers) or 'of no number'}, not {number}: "
+            "correct --number, or use another file"
+        )
     chosen_statements = [statement for statement in statements if number in (None, statement.account_number)]
     in_currency = [statement for statement in chosen_statements if statement.currency_mismatch is None]
     if not in_currency and chosen_statements[0].currency_mismatch is not None:

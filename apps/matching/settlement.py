@@ -173,7 +173,9 @@ def read_mapping(path: Path) -> ColumnMapping:
         )
     missing_keys = REQUIRED_FIELDS - set(columns) or (set() if {"net", "credit", "gross"} & set(columns) else {"net"})
     if missing_keys:
-        raise MatchingError(f"the mapping {path} does not name the column of {min(missing_keys)!r}")
+        raise MatchingError(
+            f"the mapping {path} does not name the column of {min(missing_keys)!r}: add that key under [columns]"
+        )
     kinds = _get_table(document, "kinds", path)
     if not set(kinds) <= set(KINDS):
         raise MatchingError(
@@ -181,7 +183,7 @@ def read_mapping(path: Path) -> ColumnMapping:
         )
     single_fields = {name: _to_strings(title) for name, title in columns.items() if name in SINGLE_COLUMN_FIELDS}
     if not all(single_fields.values()):
-        raise MatchingError(f"the mapping {path} has a column without a title")
+        raise MatchingError(f"the mapping {path} has a column without a title: fill in every key under [columns]")
     is_of_one_account = single_fields.get("account") == ("",) and bool(single_fields.pop("account"))
     currency = (
         single_fields.pop("currency")[0] if CURRENCIES.intersection(single_fields.get("currency", ())[:1]) else ""

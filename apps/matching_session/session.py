@@ -431,12 +431,16 @@ class MatchingSession:
         ledger = self.statement_ledger.load_ledger_number()
         line = next((index for index, stored_line in enumerate(reconciliation.lines) if stored_line.id == id), None)
         if ledger is None or line is None:
-            raise EngineStopped(ExitCode.USAGE, f"{id_text(id)} is not a line of this account's statements")
+            raise EngineStopped(
+                ExitCode.USAGE, f"{id_text(id)} is not a line of this account's statements: check the id and --account"
+            )
         entries = list[int]()
         for transfer in transfers:
             index = reconciliation.entries.find_by_id(transfer)
             if index is None:
-                raise EngineStopped(ExitCode.USAGE, f"{id_text(transfer)} is not an entry of this account")
+                raise EngineStopped(
+                    ExitCode.USAGE, f"{id_text(transfer)} is not an entry of this account: check the id and --account"
+                )
             entries.append(index)
         if (
             conflict := find_entry_conflict(reconciliation.decision, reconciliation.entries, line, entries)

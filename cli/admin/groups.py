@@ -300,7 +300,8 @@ def _choose_source_group(config: ClusterConfig, cluster: ClusterReader, requeste
         raise build_incomplete_error("no group was added", cluster.undescribed_groups)
     if cluster.description.cluster_id != config.cluster_id:
         raise EngineStopped(
-            ExitCode.CLUSTER_MISMATCH, "the server belongs to another cluster than the folder's cluster.yml"
+            ExitCode.CLUSTER_MISMATCH,
+            "the server belongs to another cluster than the folder's cluster.yml: correct --server or --folder",
         )
     if not config.routers:
         message = "a cluster with several groups needs a router: add a router to cluster.yml, and connect callers to it"

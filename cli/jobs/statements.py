@@ -75,4 +75,8 @@ def command(
         if results.failed:
             print_table(["account", "reason"], list(results.failed.items())[:UNSERVED_SHOWN_MAX])
     if results.failed:
-        raise EngineStopped(ExitCode.REFUSED, f"the statements of {len(results.failed)} accounts could not be written")
+        raise EngineStopped(
+            ExitCode.REFUSED,
+            f"the statements of {len(results.failed)} accounts could not be written: "
+            "fix the reasons listed above, and run this again",
+        )

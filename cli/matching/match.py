@@ -314,7 +314,9 @@ def repair(
         reconciliation = session.reconcile()
         lines, entries = reconciliation.lines, reconciliation.entries
         if not has_line_or_entry(lines, entries, item):
-            raise EngineStopped(ExitCode.USAGE, f"{id_text(item)} is not a line or an entry of this account")
+            raise EngineStopped(
+                ExitCode.USAGE, f"{id_text(item)} is not a line or an entry of this account: check the id and --account"
+            )
         open_item = find_open_item(reconciliation.decision, lines, entries, item)
         if open_item is None:
             print_line(f"{id_text(item)}: nothing is open, and nothing was posted")

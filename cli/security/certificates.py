@@ -282,7 +282,10 @@ def _load_private_key(path: Path) -> ec.EllipticCurvePrivateKey:
     try:
         key = load_pem_private_key(path.read_bytes(), None)
     except (ValueError, TypeError) as error:
-        raise EngineStopped(ExitCode.CONFIG_INVALID, f"{path} is not an unencrypted private key") from error
+        raise EngineStopped(
+            ExitCode.CONFIG_INVALID,
+            f"{path} is not an unencrypted private key: replace it with a PEM key without a password",
+        ) from error
     if not isinstance(key, ec.EllipticCurvePrivateKey):
         raise EngineStopped(
             ExitCode.CONFIG_INVALID, f"{path} is not an elliptic-curve key: create the request yourself"
@@ -485,6 +488,7 @@ def _revoke(folder: Path, cluster_id: str, files: Sequence[Path]) -> Path:
         ) from error
     except ValueError as error:
         raise EngineStopped(
-            ExitCode.USAGE, f"the revocation list {path}, or a certificate to revoke, is damaged"
+            ExitCode.USAGE,
+            f"the revocation list {path}, or a certificate to revoke, is damaged: restore it from a copy",
         ) from error
     return path

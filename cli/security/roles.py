@@ -182,7 +182,9 @@ def _build_grants(
 ) -> list[RoleGrant]:
     """Build the role grants that the command's arguments describe. Raises `EngineStopped` for invalid arguments."""
     if not name.strip():
-        raise EngineStopped(ExitCode.USAGE, f"name a caller, or write `{SELF_NAME}` for yourself")
+        raise EngineStopped(
+            ExitCode.USAGE, f"the caller's name is empty: name a caller, or write `{SELF_NAME}` for yourself"
+        )
     description = cluster.description
     caller = (
         ""

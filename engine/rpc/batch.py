@@ -131,7 +131,7 @@ def _view_packed(packed: bytes | memoryview) -> Words:
     size = len(packed)
     records = size // RECORD_BYTES
     if size % RECORD_BYTES:
-        message = f"packed has {size} bytes, which is not a multiple of {RECORD_BYTES}"
+        message = f"packed has {size} bytes, which is not a multiple of {RECORD_BYTES}, the size of one record"
         raise CallFailed(invalid(Reason.BATCH_LENGTH_ODD, message, field="packed"))
     require_count(records, "packed")
     return np.frombuffer(packed, _WORD).reshape(records, RECORD_WORDS)
@@ -146,9 +146,9 @@ def _make_writable(rows: Words) -> Words:
 def require_count(items: int, field: str) -> None:
     """Raise `CallFailed` unless a request has from 1 to `BATCH_TRANSFERS_MAX` items."""
     if items == 0:
-        raise CallFailed(invalid(Reason.BATCH_EMPTY, f"{field} is empty; send at least one", field=field))
+        raise CallFailed(invalid(Reason.BATCH_EMPTY, f"{field} is empty; send at least one item", field=field))
     if items > BATCH_TRANSFERS_MAX:
-        message = f"{field} has {items} items, more than {BATCH_TRANSFERS_MAX}; split it"
+        message = f"{field} has {items} items, more than {BATCH_TRANSFERS_MAX}; split it into several requests"
         raise CallFailed(invalid(Reason.BATCH_TOO_LARGE, message, field=field))
 
 

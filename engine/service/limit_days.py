@@ -97,4 +97,6 @@ async def _log_change(replica: Replica, change: DayEnds | LimitZone, identity: s
         async with asyncio.timeout_at(deadline_s):
             await replica.batcher.log_change(encode_change(change), identity)
     except TimeoutError:
-        raise CallFailed(outcome_unknown("no response before the deadline; retry")) from None
+        raise CallFailed(
+            outcome_unknown("the days of the velocity limits were not logged before the deadline; retry")
+        ) from None

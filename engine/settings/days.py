@@ -310,7 +310,9 @@ class DayChanges(SettingsCoordinator):
         if not calendar.is_business_day(day):
             next_business_day = format_day_ordinal(business_day_from(calendar, day))
             raise CallFailed(
-                _day_not_next_fault(f"{text} is not a business day: its bookings belong to {next_business_day}")
+                _day_not_next_fault(
+                    f"{text} is not a business day: its bookings belong to {next_business_day}, so close that day"
+                )
             )
         if days.closed and day < days.closed[-1].day:
             raise CallFailed(

@@ -229,7 +229,9 @@ def _resolve_ledger(request: AddLedgerRequest, ledgers_by_group: dict[int, Group
     _require_unused_code(request.code, ledgers)
     numbers = {existing_ledger.ledger for existing_ledger in ledgers}
     if len(numbers) >= LEDGERS_MAX:
-        message = f"the cluster has {LEDGERS_MAX} ledgers, which is the maximum"
+        message = (
+            f"the cluster has {LEDGERS_MAX} ledgers, which is the maximum: use an existing ledger, or another cluster"
+        )
         raise CallFailed(refused(Reason.LEDGER_DIFFERS, message))
     ledger_number = request.ledger or max(numbers, default=0) + 1
     if ledger_number > LEDGER_NUMBER_MAX:
@@ -274,7 +276,10 @@ def _require_unused_code(code: str, ledgers: Sequence[Ledger]) -> None:
     for existing_ledger in ledgers:
         if code.casefold() == existing_ledger.code.casefold():
             raise CallFailed(
-                refused(Reason.LEDGER_DIFFERS, f"{_describe_ledger(existing_ledger)}: {code} would be confused with it")
+                refused(
+                    Reason.LEDGER_DIFFERS,
+                    f"{_describe_ledger(existing_ledger)}: {code} would be confused with it, so choose another code",
+                )
             )
 
 

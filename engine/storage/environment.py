@@ -174,7 +174,7 @@ def _translate_lmdb_error(error: lmdb.Error, folder: Path) -> EngineStopped:
 
 
 def _build_disk_full_error(folder: Path) -> EngineStopped:
-    return EngineStopped(ExitCode.DISK_FULL, f"no space is left for {folder}: free some and start again")
+    return EngineStopped(ExitCode.DISK_FULL, f"no space is left for {folder}: free disk space and start again")
 
 
 def open_optional_database(environment: lmdb.Environment, name: bytes) -> "_Database | None":

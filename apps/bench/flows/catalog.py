@@ -195,7 +195,7 @@ class Flows:
 
     async def _post_with_balances(self, leg: Leg) -> None:
         if (balance := await self._ledger.post_with_balances(leg)) is None:
-            raise WrongResponse("a funded payment was refused")
+            raise WrongResponse("a funded payment was refused: check that nothing else uses these accounts")
         self.changes.move(leg.debit, leg.credit, leg.amount)
         _expect(0 < balance <= CASH_DEPOSIT - leg.amount, "a receipt has an impossible balance")
 
@@ -215,7 +215,7 @@ class Flows:
 
     async def _post_from(self, first_source: UUID, leg: Leg) -> None:
         if (first_part := await self._ledger.post_from(first_source, leg)) is None:
-            raise WrongResponse("a funded payment from two accounts was refused")
+            raise WrongResponse("a funded payment from two accounts was refused: check that nothing else uses them")
         self.changes.move(first_source, leg.credit, first_part)
         self.changes.move(leg.debit, leg.credit, leg.amount - first_part)
 

@@ -115,7 +115,13 @@ class CallerAuthenticator:
 
     def _authenticate_token(self, context: Context) -> CallerIdentity:
         if self._tokens is None:
-            raise CallFailed(_REVOKED._replace(reason=Reason.TOKEN_INVALID, message="a client certificate is required"))
+            raise CallFailed(
+                _REVOKED._replace(
+                    reason=Reason.TOKEN_INVALID,
+                    message="a client certificate is required: connect with one, "
+                    "or send the token to a router's token port",
+                )
+            )
         header = dict(context.invocation_metadata() or ()).get(AUTHORIZATION, "")
         try:
             claims = self._tokens.verify(header if isinstance(header, str) else "")

@@ -402,7 +402,9 @@ def read_revoked(path: Path, authority: bytes) -> frozenset[int]:
         raise ValueError(f"{path} is not a certificate revocation list ({error})") from error
     if not any(_has_signed(ca, crl) for ca in trusted_authorities):
         is_older = all(crl.last_update_utc < ca.not_valid_before_utc for ca in trusted_authorities)
-        raise (OutdatedCrlError if is_older else ValueError)(f"{path} is not signed by a trusted CA")
+        raise (OutdatedCrlError if is_older else ValueError)(
+            f"{path} is not signed by a trusted CA: use the revocation list of this cluster's CA"
+        )
     if crl.next_update_utc is not None and crl.next_update_utc < datetime.now(UTC):
         LOG.warning(
             "%s should have been renewed by %s: fetch the CA's latest revocation list", path, crl.next_update_utc

@@ -136,7 +136,7 @@ def require_epoch(epoch: int, replica: Replica) -> None:
     """
     own_epoch = replica.settings().placement_epoch
     if epoch < own_epoch:
-        message = f"placement epoch {epoch} is old, {own_epoch} holds; refresh the placement, then send again"
+        message = f"placement epoch {epoch} is old, and the current one is {own_epoch}; refresh the placement and retry"
         raise CallFailed(stale_placement(message))
 
 

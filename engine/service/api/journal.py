@@ -60,7 +60,9 @@ class JournalServicer:
                 await replica.batcher.advance_time(replica.now_ns())
                 return MarkTimeResponse(log_index=await replica.applier.run(lambda: replica.machine.applied_index))
         except TimeoutError:
-            raise CallFailed(outcome_unknown("no response before the deadline; retry")) from None
+            raise CallFailed(
+                outcome_unknown("the group did not log the backup's time before the deadline; retry")
+            ) from None
 
     async def ReadJournal(self, data: bytes, context: Context) -> bytes:  # noqa: N802
         """Return the next page of the journal, or of the log if the request asks for log records."""

@@ -59,7 +59,9 @@ async def change_ledgers(
             async with asyncio.timeout_at(deadline_s):
                 await replica.batcher.log_change(request.change, _format_identity(request.changed_by, address))
         except TimeoutError:
-            raise CallFailed(outcome_unknown("no response before the deadline; retry")) from None
+            raise CallFailed(
+                outcome_unknown("the change of settings was not confirmed before the deadline; retry")
+            ) from None
         settings = await replica.read(Consistency(stale=Consistency.Stale()), deadline_s, replica.settings)
     if has_limits := bool(replica.machine.ledger_state.velocity_row_count):
         await ensure_day_ends_logged(replica, _format_identity(request.changed_by, address), deadline_s)

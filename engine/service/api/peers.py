@@ -177,4 +177,4 @@ class PeerServicer:
 
 
 def _wrong_destination_fault(message: str) -> Fault:
-    return Fault(FAILED_PRECONDITION, Reason.CLUSTER_DIFFERS, f"{message}; compare the cluster.yml of both")
+    return Fault(FAILED_PRECONDITION, Reason.CLUSTER_DIFFERS, f"{message}; compare the cluster.yml of both processes")

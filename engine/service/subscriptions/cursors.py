@@ -217,7 +217,11 @@ def _find_request_fault(request: KeepPlaceRequest, group: int) -> Fault | None:
     if request.action not in _ACTIONS:
         return invalid(Reason.VALUE_OUT_OF_RANGE, f"subscription action {request.action} is unknown", field="action")
     if len(request.instance) != ID_BYTES:
-        return invalid(Reason.ID_LENGTH_INVALID, f"instance must be a unique id of {ID_BYTES} bytes", field="instance")
+        return invalid(
+            Reason.ID_LENGTH_INVALID,
+            f"instance must be a unique id of {ID_BYTES} bytes; got {len(request.instance)} bytes",
+            field="instance",
+        )
     if len(request.places) > 1 or any(cursor.group != group for cursor in request.places):
         return invalid(
             Reason.GROUP_UNKNOWN,

@@ -417,7 +417,11 @@ def _find_filter_fault(request: SubscribeRequest) -> Fault | None:
             )
             return invalid(Reason.VALUE_OUT_OF_RANGE, message, field=name)
     if any(len(account) != ID_BYTES for account in request.accounts):
-        return invalid(Reason.ID_LENGTH_INVALID, f"an account id must be {ID_BYTES} bytes", field="accounts")
+        return invalid(
+            Reason.ID_LENGTH_INVALID,
+            f"an account id must be {ID_BYTES} bytes: correct the event filter",
+            field="accounts",
+        )
     if any(int(kind) not in EVENT_KINDS for kind in request.kinds):
         return invalid(
             Reason.VALUE_OUT_OF_RANGE,

@@ -70,7 +70,7 @@ def _verify_block(key: tuple[int, int], data: memoryview, previous_head: Journal
         raise build_damaged_error(f"{subject} is damaged, {error}") from error
     if key != (header.first_position, header.log_index):
         raise build_damaged_error(
-            f"{subject} says that it is at {header.first_position} (log index {header.log_index})"
+            f"{subject} has a header for position {header.first_position} (log index {header.log_index})"
         )
     if header.first_position != previous_head.next_position:
         raise build_damaged_error(f"{subject} follows position {previous_head.next_position}: rows are missing")
