@@ -58,6 +58,12 @@ MIXES: Final = (UNIFORM, "zipf", "hot-credit", "hot-debit-limited")
 WORKLOADS: Final = (*MIXES, "payroll", "drain")
 DRAIN_ACCOUNTS: Final = 200
 LIVE_SAMPLES_MIN: Final = 10_000
+RETIRED_OPTIONS: Final = {
+    "--payroll-s": "the payroll lasts for --phase-s",
+    "--cards-share": "all live payments are plain posts",
+    "--capture-s": "all live payments are plain posts",
+}
+"""Options of earlier releases that are still accepted, each with the reason why it has no effect."""
 _workloads = subset_type("workload", WORKLOADS)
 
 
@@ -207,7 +213,7 @@ def _parse_options() -> argparse.Namespace:
         "--zipf-exponent", type=parse_non_negative, default=1.1, help="Zipf exponent; larger values are more skewed"
     )
     payroll = parser.add_argument_group("payroll")
-    payroll.add_argument("--employees", type=at_least(2), default=60_000, help="employees per payroll")
+    payroll.add_argument("--employees", type=at_least(1), default=60_000, help="employees per payroll")
     payroll.add_argument("--live-rate", type=parse_positive, default=450.0, help="live payments per second")
     payroll.add_argument("--payroll-rate", type=parse_positive, default=20_000.0, help="wage payments per second")
     payroll.add_argument(
@@ -220,7 +226,13 @@ def _parse_options() -> argparse.Namespace:
         help="buckets of the drained split account; 1 skips that run",
     )
     parser.add_argument("--drain-money", type=at_least(1), default=2000, help="minor units that 64 callers spend")
-    return parser.parse_args()
+    for flag in RETIRED_OPTIONS:
+        parser.add_argument(flag, dest=flag, type=parse_non_negative, default=argparse.SUPPRESS, help=argparse.SUPPRESS)
+    options = parser.parse_args()
+    for flag, reason in RETIRED_OPTIONS.items():
+        if vars(options).pop(flag, None) is not None:
+            print_progress(f"{flag} has no effect, because {reason}")
+    return options
 
 
 if __name__ == "__main__":

@@ -24,7 +24,7 @@ def run_payroll(options: argparse.Namespace, folder: Path) -> Summary:
         "groups": options.groups,
         "replicas": options.replicas,
         "seed": options.seed,
-        "accounts": options.employees,
+        "accounts": max(2, options.employees),  # The employees also make the live payments to each other.
         "rate": options.live_rate,
         "arrivals": "poisson",
         "cross-share": max(0.0, options.cross_share) if options.groups > 1 else 0.0,
