@@ -5,6 +5,7 @@ import contextlib
 import os
 import signal
 import subprocess
+import sys
 import tempfile
 import time
 from collections.abc import Mapping, Sequence
@@ -16,7 +17,9 @@ from engine.short_path import SHORT_PATH_VARIABLE
 
 STARTED_S_MAX: Final = 180.0
 _OUTPUT: Final = tempfile.TemporaryDirectory(prefix="posting-engine-forks-")
-_SERVER: Final = ForkServer(Path(_OUTPUT.name) / "fork-server.txt")
+_COMMAND_PREFIX: Final = (sys.executable, "-m", "tests.support.processes.fork_server")
+"""This module receives the command line of the product's fork server, and takes its place."""
+_SERVER: Final = ForkServer(Path(_OUTPUT.name) / "fork-server.txt", _COMMAND_PREFIX)
 atexit.register(_SERVER.close)
 
 
