@@ -10,7 +10,12 @@ import os
 import pytest
 from hypothesis import HealthCheck, settings
 
-pytest_plugins = ["tests.support.durations", "tests.support.fixtures", "tests.support.selection"]
+pytest_plugins = [
+    "tests.support.durations",
+    "tests.support.fixtures",
+    "tests.support.ordering",
+    "tests.support.selection",
+]
 
 SLOW = [HealthCheck.too_slow]
 

@@ -27,7 +27,7 @@ FIRST = "tests/test_a.py::test_first"
 SECOND = "tests/test_b.py::test_second[a - b]"
 TWO_FAILURES = f"FAILED {FIRST} - assert [1] == [2]\nERROR {SECOND} - OSError\n1 failed, 90 passed, 1 error in 3.21s"
 LONG_TESTS_PASS = ("10 passed, 1 skipped, 4 deselected in 65.00s (0:01:05)", 0)
-LONG_CALLS = ["test-long", "test-long", "test-search"]
+LONG_CALLS = ["test-long", "test-search"]
 
 
 class Report(NamedTuple):
@@ -42,7 +42,7 @@ def run_ci(folder: Path, *responses: tuple[str, int], extra_seeds: tuple[str, in
     for name, script in (("make", FAKE_MAKE), ("git", FAKE_GIT)):
         (folder / name).write_text(script)
         (folder / name).chmod(0o755)
-    for number, (output, status) in enumerate([("", 0), *responses, ("", 0), extra_seeds, ("", 0)], start=1):
+    for number, (output, status) in enumerate([("", 0), *responses, extra_seeds, ("", 0)], start=1):
         (folder / f"output-{number}").write_text(output + "\n")
         (folder / f"status-{number}").write_text(str(status))
     environment = os.environ | {"PATH": f"{folder}{os.pathsep}{os.environ['PATH']}", "PREVIOUS_RELEASE": ""}
@@ -109,9 +109,9 @@ def test_ci_fails_if_tests_were_never_started_even_if_the_retry_passes(tmp_path:
     assert report[:2] == (1, "95 passed, 1 flaky, 7 unreached, 1 error")
 
 
-def test_ci_reports_unreached_tests_of_the_slowest_folders_without_failing(tmp_path: Path) -> None:
-    report = run_ci(tmp_path, ("90 passed in 3.21s", 0), LONG_TESTS_PASS, ("5 passed, 7 unreached in 9.00s", 2))
-    assert report[:2] == (0, "105 passed, 7 unreached, 1 skipped")
+def test_ci_fails_if_a_long_test_is_unreached_and_no_test_fails(tmp_path: Path) -> None:
+    report = run_ci(tmp_path, ("90 passed in 3.21s", 0), ("5 passed, 7 unreached in 9.00s", 2))
+    assert report[:2] == (1, "95 passed, 7 unreached, 1 error")
 
 
 def test_ci_summary_omits_random_seeds_that_were_not_tried(tmp_path: Path) -> None:
@@ -125,7 +125,7 @@ def test_ci_skips_extra_random_seeds_shortly_before_its_deadline(
 ) -> None:
     monkeypatch.setenv("DEADLINE_SECONDS", "500")
     report = run_ci(tmp_path, ("90 passed in 3.21s", 0), LONG_TESTS_PASS)
-    assert report == (0, "100 passed, 1 skipped", [], ["test", "test-long", "test-long"])
+    assert report == (0, "100 passed, 1 skipped", [], ["test", "test-long"])
 
 
 def test_ci_fails_if_the_extra_random_seed_tests_hang(tmp_path: Path) -> None:

@@ -4,15 +4,19 @@ import os
 import re
 import subprocess
 import sys
+from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from tests.support.durations import read_cpu_s
+from tests.support.ordering import order_tests
 from tests.support.paths import ROOT
 
 SAMPLE_TESTS = """
 import pytest
 
-@pytest.mark.quick_cases(2)
+@pytest.mark.quick_cases(2, long=2)
 @pytest.mark.parametrize("seed", [*range(8), pytest.param(8, marks=pytest.mark.long)])
 def test_random(seed): pass
 """
@@ -21,7 +25,7 @@ def test_random(seed): pass
 @pytest.fixture
 def run_pytest(tmp_path):
     """Return a function that runs the sample tests, checks the exit code and the last line, and returns the output."""
-    (tmp_path / "pytest.ini").write_text("[pytest]\nmarkers =\n long\n quick_cases\n")
+    (tmp_path / "pytest.ini").write_text("[pytest]\nmarkers =\n extra_seed\n long\n quick_cases\n")
     (tmp_path / "test_sample.py").write_text(SAMPLE_TESTS)
     plugins = "xdist.plugin,tests.support.selection,tests.support.durations"
     environment = os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_PLUGINS": plugins, "PYTEST_ADDOPTS": ""}
@@ -40,6 +44,7 @@ def run_pytest(tmp_path):
 
 def test_pytest_plugin_marks_parametrized_cases_beyond_the_quick_quota_as_long(run_pytest):
     run_pytest("-m", "long", summary="7 passed, 2 deselected")
+    run_pytest("-m", "extra_seed", summary="4 passed, 5 deselected")
 
 
 def test_a_test_that_misses_the_deadline_fails_the_run(run_pytest):
@@ -71,3 +76,21 @@ def test_pytest_plugin_records_all_durations_and_flags_slow_tests_only_in_the_qu
     _, *rows = (line.split("\t") for line in (tmp_path / "durations.tsv").read_text().splitlines())
     assert sorted(row[2] for row in rows) == [f"test_sample.py::test_random[{seed}]" for seed in range(9)]
     assert output.count("EXPENSIVE") == 2
+
+
+def test_parallel_run_starts_the_longest_tests_first_and_spreads_the_waiting_ones():
+    modules = ["chaos/a", "chaos/a", "chaos/b", "chaos/test_previous_release", "docs/c", "install/d", "x/e", "x/f"]
+    paths = [f"tests/{module}.py" for module in (*modules, "y/g", "z/h")]
+    items = [SimpleNamespace(nodeid=f"{path}::test", path=Path(path)) for path in paths]
+    assert [item.path.stem for item in order_tests(items)] == ["d", "test_previous_release", *"aaefbgch"]
+
+
+@pytest.mark.skipif(not Path("/proc/thread-self/children").exists(), reason="this system does not list children")
+def test_recorded_cpu_time_includes_a_server_that_is_still_running():
+    program = "import time\nwhile time.process_time() < 0.2: pass\nprint(flush=True); input()"
+    before_s = read_cpu_s()
+    with subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as server:
+        server.stdout.readline()
+        used_s = read_cpu_s() - before_s
+        server.communicate(b"\n")
+    assert used_s > 0.15

@@ -1,17 +1,21 @@
-"""A pytest plugin that records what each test costs, and names the quick tests that have become expensive.
+"""A pytest plugin that records what each test costs, and prints the costliest modules and expensive quick tests.
 
-CPU time counts the test process and the children that it waited for, so it omits servers that a fork server started.
-A shared fixture counts toward the first test that uses it. No duration fails a run, because machines differ in speed.
+CPU time counts the test process and its descendants. Outside Linux, a descendant counts only after its parent has
+waited for it. A shared fixture counts toward the first test that uses it. No duration fails a run, because machines
+differ in speed.
 """
 
 import os
 import time
 from collections import Counter
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
 QUICK_TEST_CPU_S_MAX = 3.0
+COSTLY_MODULES_SHOWN = 30
+TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 
 
 def pytest_addoption(parser):
@@ -25,7 +29,18 @@ def pytest_configure(config):
 
 def read_cpu_s():
     times = os.times()
-    return time.process_time() + times.children_user + times.children_system
+    return time.process_time() + times.children_user + times.children_system + read_descendants_cpu_s(os.getpid())
+
+
+def read_descendants_cpu_s(pid):
+    """Return the CPU time of a process's running descendants, including the children that they have waited for."""
+    cpu_s = 0.0
+    with suppress(OSError):  # A process or thread may end at any moment.
+        for thread in Path(f"/proc/{pid}/task").iterdir():
+            for child in (thread / "children").read_text().split():
+                fields = Path(f"/proc/{child}/stat").read_text().rpartition(")")[2].split()
+                cpu_s += sum(map(int, fields[11:15])) / TICKS_PER_S + read_descendants_cpu_s(child)
+    return cpu_s
 
 
 class DurationRecorder:
@@ -42,12 +57,13 @@ class DurationRecorder:
     @pytest.hookimpl(wrapper=True)
     def pytest_runtest_makereport(self):
         report = yield
-        cpu_s = read_cpu_s()
-        report.cpu_s, self._previous_cpu_s = cpu_s - self._previous_cpu_s, cpu_s
+        if report.when == "teardown":
+            cpu_s = max(read_cpu_s(), self._previous_cpu_s)
+            report.cpu_s, self._previous_cpu_s = cpu_s - self._previous_cpu_s, cpu_s
         return report
 
     def pytest_runtest_logreport(self, report):
-        self._cpu_s[report.nodeid] += getattr(report, "cpu_s", 0.0)  # The report of a crashed worker has no CPU time.
+        self._cpu_s[report.nodeid] += getattr(report, "cpu_s", 0.0)
         self._wall_s[report.nodeid] += report.duration
         if "long" in report.keywords:
             self._long_tests.add(report.nodeid)
@@ -61,4 +77,14 @@ class DurationRecorder:
             if cpu_s > QUICK_TEST_CPU_S_MAX and test not in self._long_tests:
                 terminalreporter.write_line(f"EXPENSIVE quick test, {cpu_s:.1f} s of CPU: {test}")
         self._path.write_text("".join(lines))
+        cpu_s_by_module, wall_s_by_module = _sum_by_module(self._cpu_s), _sum_by_module(self._wall_s)
+        for module, cpu_s in cpu_s_by_module.most_common(COSTLY_MODULES_SHOWN):
+            terminalreporter.write_line(f"{cpu_s:6.0f} s of CPU in {wall_s_by_module[module]:4.0f} s: {module}")
         terminalreporter.write_line(f"The tests used {self._cpu_s.total():.0f} s of CPU. {self._path} lists each test.")
+
+
+def _sum_by_module(seconds_by_test):
+    sums = Counter()
+    for test, seconds in seconds_by_test.items():
+        sums[test.partition("::")[0]] += seconds
+    return sums

@@ -1,6 +1,7 @@
 """A pytest plugin that divides the cases of a test between the quick and the long run, and limits a run's time.
 
 - `@pytest.mark.quick_cases(N)` keeps N cases of a parametrized test quick, and marks the other cases `long`.
+  With `long=M`, only M of those are ordinary long tests, and the rest are extra seeds. Use that only for random tests.
 - `--deadline` is for tests that must all run. A test that has not started by then is "unreached", and fails the run.
 - `--search` is for extra seeds. It runs a sample for the given time, and prints the seeds that it tried.
 
@@ -36,6 +37,8 @@ def pytest_collection_modifyitems(config, items):
             candidates.sort(key=lambda case: zlib.crc32(case.name.partition("[")[2].encode()))
             for case in candidates[marker.args[0] :]:
                 case.add_marker("long")
+            for case in candidates[marker.args[0] + marker.kwargs.get("long", len(candidates)) :]:
+                case.add_marker("extra_seed")
     yield
     if (search_s := config.getoption("search")) is not None:
         Random(config.getoption("search_order")).shuffle(items)
