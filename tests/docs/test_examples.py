@@ -27,6 +27,7 @@ from tests.support.manual.examples import (
     run_examples,
 )
 from tests.support.paths import ROOT
+from tests.support.seeds import seeds
 from tests.support.servers.postgres_server import postgres_server
 
 CLIENT_GUIDE: Final = ROOT / "docs/clients.md"
@@ -39,8 +40,8 @@ OTHER_PAGES: Final = [
     CLIENT_GUIDE,
     *(page for page in sorted(ROOT.glob("docs/concepts/*.md")) if read_examples(page)),
 ]
-PLACEMENTS: Final = 24
-"""How many other assignments of accounts to groups each Python recipe is tried with."""
+PLACEMENTS: Final = 8
+"""How many other assignments of accounts to groups each Python recipe is tried with, per seed."""
 
 
 @pytest.fixture
@@ -104,14 +105,15 @@ def test_cookbook_example_prints_the_documented_output_and_a_rerun_moves_no_mone
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("seed", seeds(1, 3))
 def test_python_cookbook_examples_print_the_same_output_for_any_group_placement(
-    cluster: ExampleCluster, monkeypatch: pytest.MonkeyPatch
+    cluster: ExampleCluster, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
     recipes = [read_examples(page) for page in RECIPES]
     recipes = [examples for examples in recipes if all(example.language == "python" for example in examples)]
     assert recipes
     cluster.start()
-    for salt, examples in enumerate(recipes * PLACEMENTS):
+    for salt, examples in enumerate(recipes * PLACEMENTS, seed * len(recipes) * PLACEMENTS):
         monkeypatch.setattr(postingengine, "id_of_name", partial(salted_id, salt))
         differences = run_examples(examples, cluster, {})
         assert not differences, f"salt {salt}: " + "\n".join(differences)

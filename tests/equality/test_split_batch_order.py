@@ -44,7 +44,7 @@ def post_batch(batch: str, funds: int, *, is_split: bool) -> tuple[str, int]:
     return run_scenario(HOMES | {"pool": 2 if is_split else 0}, history, scenario)
 
 
-@pytest.mark.long
+@pytest.mark.quick_cases(0, long=3)
 @pytest.mark.parametrize("seed", range(8))
 def test_a_batch_that_empties_a_split_account_keeps_its_order(seed: int) -> None:
     batch = draw_batch(Random(seed), 40)

@@ -10,6 +10,7 @@ from tests.equality.acts import read_lines
 from tests.equality.cluster import OTHER_ROUTER, ROUTER, Layout
 from tests.equality.play import LATE, play
 from tests.support.router.split_cluster import SplitCluster, run_scenario
+from tests.support.seeds import seeds
 from tests.support.service.upgrade_gates import close_gates
 
 SOURCES = ("promo", "gift", "cash")
@@ -57,7 +58,7 @@ def draw_history(random: Random) -> tuple[str, Layout]:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 10))])
+@pytest.mark.parametrize("seed", seeds(3, 10))
 def test_payments_from_several_sources_are_the_same_on_one_group_and_on_three(seed: int) -> None:
     text, layout = draw_history(Random(seed))
     lines, one_group = read_lines(text), Layout(1, tuple((name, 0) for name, _ in layout.homes))

@@ -4,6 +4,7 @@ import pytest
 
 from tests.interleavings.checker import sweep
 from tests.interleavings.scenario import parse_script
+from tests.support.seeds import pairwise_cases
 
 ACCOUNTS = """
 account pool home=0 limit=debits
@@ -21,9 +22,10 @@ BATCHES = {
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("split", ["", "split pool\nsplit loan\n"], ids=["plain", "split"])
-@pytest.mark.parametrize("action", ["delay", "kill", "lose-request"])
-@pytest.mark.parametrize("name", BATCHES)
+@pytest.mark.parametrize(
+    ("name", "action", "split"),
+    pairwise_cases(BATCHES, ["delay", "kill", "lose-request"], {"plain": "", "split": "split pool\nsplit loan\n"}),
+)
 def test_no_transfer_overtakes_an_earlier_one_that_competes_with_it(name: str, action: str, split: str) -> None:
     for verdict in sweep(parse_script(ACCOUNTS + split + BATCHES[name].format(action=action)), seed=1, allowed=()):
         assert verdict.violation is None, verdict.history.format()

@@ -4,6 +4,7 @@ import pytest
 
 from tests.interleavings.checker import sweep
 from tests.interleavings.scenario import parse_script
+from tests.support.seeds import pairwise_cases
 
 ACCOUNTS = """
 groups 3
@@ -49,9 +50,10 @@ SCRIPTS = {
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("split", ["", "split ann\nsplit bob"], ids=["plain", "split"])
-@pytest.mark.parametrize("action", ["stop", "kill", "restart"])
-@pytest.mark.parametrize("name", SCRIPTS)
+@pytest.mark.parametrize(
+    ("name", "action", "split"),
+    pairwise_cases(SCRIPTS, ["stop", "kill", "restart"], {"plain": "", "split": "split ann\nsplit bob"}),
+)
 def test_interrupted_cross_group_chains_of_dependent_transfers_respond_like_a_single_group(
     name: str, action: str, split: str
 ) -> None:

@@ -11,7 +11,7 @@ from engine.core.validation import Fault
 from tests.support.core.adjustment_histories import Adjusting, AdjustingWithLimits
 from tests.support.core.cutover_histories import run_cut_history
 from tests.support.core.step_histories import run_step_history
-from tests.support.seeds import few_of, play, require_all, seeds
+from tests.support.seeds import at_length, extra_seed_ranges, play, require_all, seeds
 
 SEEDS = (25, 38, 45, 50, 112)
 """These seeds together reach every situation below."""
@@ -49,7 +49,12 @@ def test_kernel_matches_the_reference_model_on_every_reservation_adjustment_outc
 
 @pytest.mark.long
 def test_kernel_matches_the_reference_model_on_many_reservation_adjustment_histories() -> None:
-    assert few_of(SITUATIONS, play(range(200), run_history))
+    at_length(SITUATIONS, run_history, SEEDS)
+
+
+@pytest.mark.parametrize("numbers", extra_seed_ranges())
+def test_model_and_kernel_agree_on_extra_seeds(numbers: range) -> None:
+    assert any(play(numbers, run_history).values())
 
 
 @pytest.mark.quick_cases(1)

@@ -19,7 +19,7 @@ FAULTS: Final[dict[str, Callable[..., Any]]] = {
 }
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.quick_cases(1, long=3)
 @pytest.mark.parametrize("seed", seeds(20, 400))
 def test_kernel_matches_the_model_and_conserves_money_across_cutovers(seed: int) -> None:
     run_cut_history(Random(seed), RECORDS)

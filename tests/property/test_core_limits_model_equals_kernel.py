@@ -21,7 +21,7 @@ from tests.support.core.histories import HERE, OF_LIMITS, SECOND, settings
 from tests.support.core.model_and_kernel import Twins
 from tests.support.core.step_histories import HistoryOfLives, check_balanced
 from tests.support.core.velocity_limit_histories import Limited
-from tests.support.seeds import play, require_all, seeds
+from tests.support.seeds import AT_LENGTH, extra_seed_ranges, play, require_all, seeds
 
 SEEDS = (3, 5, 16, 19, 30, 191, 684)
 """These seeds together reach `EVERYTHING`."""
@@ -101,8 +101,9 @@ def test_kernel_matches_the_model_on_every_velocity_limit_refusal() -> None:
 
 
 @pytest.mark.long
-def test_kernel_matches_the_model_on_many_velocity_limit_histories() -> None:
-    play(range(100), history)
+@pytest.mark.parametrize("numbers", [pytest.param(AT_LENGTH, id="first"), *extra_seed_ranges()])
+def test_kernel_matches_the_model_on_many_velocity_limit_histories(numbers: range) -> None:
+    assert any(play(numbers, history).values())
 
 
 @pytest.mark.parametrize(

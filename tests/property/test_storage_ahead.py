@@ -40,7 +40,7 @@ def apply_with_care(machine: StateMachine, records: list[bytes], rng: np.random.
     return results
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.quick_cases(1, long=3)
 @pytest.mark.parametrize("seed", seeds(15, 200))
 def test_preloading_records_changes_no_response_or_stored_state(seed: int) -> None:
     records = make_records(seed, RECORDS)

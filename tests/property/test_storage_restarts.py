@@ -48,7 +48,7 @@ def with_changes(records: list[bytes], rng: np.random.Generator) -> list[bytes]:
     return mixed
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.quick_cases(1, long=3)
 @pytest.mark.parametrize("seed", seeds(12, 200))
 def test_restarts_merges_and_checkpoints_change_no_response(seed: int) -> None:
     records = with_changes(make_records(seed, RECORDS), np.random.default_rng(seed))

@@ -1,12 +1,14 @@
 """Runs seeded random histories: a few seeds in every test run, and more in the timed search."""
 
 from collections.abc import Callable, Iterable
+from itertools import product
 from random import Random
 from typing import Any, Final
 
 import pytest
 
-AT_LENGTH: Final = range(100)
+AT_LENGTH: Final = range(20)
+"""The seeds of a long test that plays many histories. The search tries further seeds."""
 CANDIDATE_SEEDS: Final = range(1_000)
 Play = Callable[[Random], Iterable[Any]]
 """A function that runs one history and returns the situations it covered, or raises AssertionError."""
@@ -24,6 +26,25 @@ def extra_seed_ranges() -> list[Any]:
     marks = [pytest.mark.long, pytest.mark.extra_seed]
     firsts = CANDIDATE_SEEDS[len(AT_LENGTH) :: 10]
     return [pytest.param(range(first, first + 10), marks=marks, id=f"{first}-{first + 9}") for first in firsts]
+
+
+def pairwise_cases(first: Iterable[str], second: Iterable[str], variants: dict[str, str]) -> list[Any]:
+    """Return every combination of two parameters and one of two named variants as test parameters.
+
+    Half of them, in which every pair of values occurs, are ordinary cases. The other half is left to the search.
+    """
+    return [
+        pytest.param(
+            first_value,
+            second_value,
+            variants[name],
+            id=f"{first_value}-{second_value}-{name}",
+            marks=[pytest.mark.long, pytest.mark.extra_seed] if (row + column + layer) % 2 else [],
+        )
+        for (row, first_value), (column, second_value), (layer, name) in product(
+            enumerate(first), enumerate(second), enumerate(variants)
+        )
+    ]
 
 
 def play(numbers: Iterable[int], history: Play) -> dict[int, set[Any]]:

@@ -115,7 +115,7 @@ def test_bank_csv_balance_column_that_is_not_a_running_balance_reports_no_gap(
     assert take(session, tmp_path, table(*rows)) == []
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.quick_cases(1, long=3)
 @pytest.mark.parametrize("seed", range(12))
 def test_overlapping_files_imported_in_any_order_leave_no_balance_gap(
     session: MatchingSession, tmp_path: Path, seed: int

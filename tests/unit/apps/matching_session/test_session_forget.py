@@ -83,7 +83,7 @@ def test_undoing_a_bank_file_import_leaves_the_state_as_if_it_was_never_imported
         assert kept.told() == only.told()
 
 
-@pytest.mark.quick_cases(2)
+@pytest.mark.quick_cases(2, long=3)
 @pytest.mark.parametrize("seed", seeds(20, 200))
 def test_undoing_imports_of_overlapping_bank_files_keeps_the_lines_of_the_remaining_files(seed: int) -> None:
     chance = random.Random(seed)

@@ -58,7 +58,7 @@ def lives(machine: StateMachine, seed: int) -> list[list[tuple[int, ...]]]:
     return apply_all(machine, records)
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.quick_cases(1, long=2)
 @pytest.mark.parametrize("seed", range(6))
 def test_open_reservation_fast_path_matches_the_journal_lookup_results(
     tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch

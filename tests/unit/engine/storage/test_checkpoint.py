@@ -36,7 +36,7 @@ class Checked:
         assert np.array_equal(joined(rows.reservations), ledger_state.open_reservations())
 
 
-@pytest.mark.long
+@pytest.mark.quick_cases(0, long=2)
 @pytest.mark.parametrize("seed", range(4))
 def test_every_state_change_by_a_log_record_is_marked_dirty_for_the_next_checkpoint(tmp_path: Path, seed: int) -> None:
     with opened(tmp_path, ROOMY) as machine:
@@ -46,7 +46,7 @@ def test_every_state_change_by_a_log_record_is_marked_dirty_for_the_next_checkpo
             check()
 
 
-@pytest.mark.long
+@pytest.mark.quick_cases(0, long=2)
 @pytest.mark.parametrize("seed", range(4))
 def test_every_state_change_by_a_cross_group_transaction_is_marked_dirty_for_checkpointing(
     tmp_path: Path, seed: int

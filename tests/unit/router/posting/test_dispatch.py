@@ -280,7 +280,7 @@ def check_rest(net: FakeNetwork, groups: int) -> None:
             assert not ours.debits_reserved and not ours.credits_reserved
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.quick_cases(1, long=3)
 @pytest.mark.parametrize("seed", seeds(5, 60, first=1))
 @pytest.mark.parametrize("groups", [2, 3])
 def test_every_id_has_one_outcome_under_network_faults(groups: int, seed: int) -> None:

@@ -49,7 +49,7 @@ def run_history(seed):
     return conflicts, span_count
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.quick_cases(1, long=3)
 @pytest.mark.parametrize("seed", range(10))
 async def test_range_and_per_id_locks_on_in_flight_transfer_ids_report_the_same_conflicts(monkeypatch, seed):
     expected_conflicts, span_count = run_history(seed)

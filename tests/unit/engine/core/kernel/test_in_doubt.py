@@ -195,7 +195,7 @@ def random_call(story: Doubts, random: Random, accounts: list[bytes]) -> list[Ev
     return events
 
 
-@pytest.mark.quick_cases(15)
+@pytest.mark.quick_cases(15, long=5)
 @pytest.mark.parametrize("seed", range(40))
 def test_partly_deferred_batch_has_the_same_outcomes_as_a_fully_deferred_one(seed: int) -> None:
     def play(*, waits: bool) -> tuple[list[int], list[tuple[int, ...]]]:

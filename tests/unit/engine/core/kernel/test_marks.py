@@ -148,6 +148,6 @@ def run_marked_history(random: Random) -> int:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seeds", [range(20), pytest.param(range(20, 200), marks=pytest.mark.long)])
+@pytest.mark.parametrize("seeds", [range(20), pytest.param(range(20, 200), marks=pytest.mark.extra_seed)])
 def test_kernel_matches_the_model_on_random_histories_with_cross_group_balance_snapshots(seeds: range) -> None:
     assert sum(run_marked_history(Random(seed)) for seed in seeds)

@@ -163,7 +163,7 @@ def count_cases(seeds: range) -> Counter[str]:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seeds", [range(20), pytest.param(range(20, 80), marks=pytest.mark.long)], ids=str)
+@pytest.mark.parametrize("seeds", [range(20), pytest.param(range(20, 80), marks=pytest.mark.extra_seed)], ids=str)
 def test_kernel_matches_the_model_on_random_chains_with_variable_amount_legs(seeds: range) -> None:
     cases = count_cases(seeds)
     expected_cases = ("POSTED", "HELD", "REFUSED", "TOMBSTONE", "RELEASED", "COMMITTED with a bound", "local remainder")
