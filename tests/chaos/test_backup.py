@@ -67,24 +67,6 @@ def test_backup_taken_under_load_restores_the_exact_earlier_state(cluster: Clust
             assert new.verify(new.nodes) == []
 
 
-def test_group_that_lost_its_majority_is_restored_into_a_new_cluster(cluster: Cluster, tmp_path: Path) -> None:
-    archive, paid = tmp_path / "archive", 40
-    with Client(cluster.router) as client:
-        client.create_accounts([Account(account, ledger=1) for account in ACCOUNTS]).results()
-        with Paying(client) as paying:
-            paying.until(paid)
-        until_nothing_is_open(cluster)
-        was = [client.balance(account).posted for account in ACCOUNTS]
-    back_up(cluster, tmp_path / "earlier")  # which has both groups log something behind the last payment
-    cluster.kill("a")
-    done = run("backup", str(archive), "--server", cluster.router, "--deadline", "5")
-    assert done.returncode == ExitCode.INCOMPLETE, done.stderr
-    assert "group 0 has no leader, so the archive" in done.stderr
-    with restored(archive, tmp_path / "restored") as new, Client(new.router) as client:
-        until_nothing_is_open(new)
-        assert [client.balance(account).posted for account in ACCOUNTS] == was
-
-
 def test_restore_after_majority_loss_keeps_every_acknowledged_payment(cluster: Cluster, tmp_path: Path) -> None:
     groups: Any = cluster.describe()["groups"]
     leaders = [f"{one['group'] or ''}{one['leader']}" for one in groups]

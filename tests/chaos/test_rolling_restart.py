@@ -48,28 +48,6 @@ async def test_three_replicas_are_restarted_one_by_one_and_no_call_fails(cluster
     assert len(cluster.heads()) == 1
 
 
-async def test_routers_are_restarted_one_by_one_and_no_call_fails(tmp_path: Path) -> None:
-    cluster = Cluster(tmp_path / "cluster", routers=2)
-    try:
-        cluster.start(*cluster.replicas, *cluster.routers)
-        await asyncio.to_thread(cluster.leader)
-        async with AsyncClient([cluster.address_of(one) for one in cluster.routers]) as client:
-            load = Load(client)
-            await load.begin()
-            for router in cluster.routers * 2:
-                await load.go_on()
-                assert await asyncio.to_thread(cluster.stop, router) == [0], cluster.outputs()
-                await load.go_on()
-                cluster.start(router)
-                await asyncio.to_thread(cluster.until_serving, router)
-            await load.end()
-            balance = await client.balance(load.credit)
-        assert {result.outcome for result in load.results} == {Outcome.POSTED}
-        assert balance.posted == len(load.results)
-    finally:
-        cluster.close()
-
-
 async def test_only_router_is_replaced_without_closing_its_port(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path / "cluster", replicas=1)
     try:

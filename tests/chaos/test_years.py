@@ -1,6 +1,6 @@
 """Tests that a cluster keeps its guarantees through a random sequence of events that stands for years of operation.
 
-Set `PROBE_LATENCY_MULTIPLIER` to choose the length of the sequence and `SEED` to choose its events.
+Set `ROUNDS` to choose the length of the sequence and `SEED` to choose its events.
 """
 
 import os

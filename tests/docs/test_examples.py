@@ -63,6 +63,14 @@ def read_totals(cluster: ExampleCluster) -> dict[bytes, tuple[int, ...]]:
         return {account.id: account.balance[:4] for account in client.find_accounts()}
 
 
+def start_for(cluster: ExampleCluster, examples: list[Example]) -> None:
+    """Start the cluster with `posting-engine up`, unless the examples use only the Python client."""
+    if all(example.language == "python" for example in examples):
+        cluster.start_without_supervisor()
+    else:
+        cluster.start()
+
+
 def salted_id(salt: int, name: str) -> UUID:
     return NameId(id_of_name(f"{salt}/{name}").bytes, name)
 
@@ -76,7 +84,7 @@ def test_documentation_examples_print_the_documented_output(page: Path, cluster:
         if shutil.which("curl") is None:
             pytest.skip("curl is not installed: `make debian` installs it")
         cluster.serves_http = True
-    cluster.start()
+    start_for(cluster, examples)
     differences = run_examples(examples, cluster, {})
     assert not differences, "\n".join(differences)
 
@@ -89,7 +97,7 @@ def test_cookbook_example_prints_the_documented_output_and_a_rerun_moves_no_mone
     examples = read_examples(page)
     assert any(example.output for example in examples)
     if examples[0].language != "clock":
-        cluster.start()
+        start_for(cluster, examples)
     with ExitStack() as stack:
         environment = {}
         if "$DATABASE_URL" in page.read_text():
@@ -112,7 +120,7 @@ def test_python_cookbook_examples_print_the_same_output_for_any_group_placement(
     recipes = [read_examples(page) for page in RECIPES]
     recipes = [examples for examples in recipes if all(example.language == "python" for example in examples)]
     assert recipes
-    cluster.start()
+    cluster.start_without_supervisor()
     for salt, examples in enumerate(recipes * PLACEMENTS, seed * len(recipes) * PLACEMENTS):
         monkeypatch.setattr(postingengine, "id_of_name", partial(salted_id, salt))
         differences = run_examples(examples, cluster, {})
@@ -122,7 +130,7 @@ def test_python_cookbook_examples_print_the_same_output_for_any_group_placement(
 @pytest.mark.long
 def test_typescript_example_prints_what_it_shows(cluster: ExampleCluster, tmp_path: Path) -> None:
     package = build_client(tmp_path)
-    cluster.start()
+    cluster.start_without_supervisor()
     (example,) = (example for example in read_examples(CLIENT_GUIDE) if example.language == "ts")
     (package / "example.mjs").write_text(example.code.replace(PRINTED_ADDRESS, cluster.address))
     output = run(package, "node", "example.mjs")

@@ -27,7 +27,7 @@ def run_pytest(tmp_path):
     """Return a function that runs the sample tests, checks the exit code and the last line, and returns the output."""
     (tmp_path / "pytest.ini").write_text("[pytest]\nmarkers =\n extra_seed\n long\n quick_cases\n")
     (tmp_path / "test_sample.py").write_text(SAMPLE_TESTS)
-    plugins = "xdist.plugin,tests.support.selection,tests.support.durations"
+    plugins = "xdist.plugin,tests.support.ordering,tests.support.selection,tests.support.durations"
     environment = os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_PLUGINS": plugins, "PYTEST_ADDOPTS": ""}
 
     def run(*options, summary, exit_code=0):

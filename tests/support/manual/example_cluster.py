@@ -15,6 +15,7 @@ import pytest
 from chaos.fault_injection.bad_machine import FaultyMachine, MachineFaults, compile_fault_library
 from postingengine.testing import executable
 from tests.support.ports import free_port
+from tests.support.processes.cluster import Cluster, run
 
 COMMAND_S_MAX: Final = 300.0
 HASH_SEED: Final = 20261130
@@ -35,8 +36,9 @@ class ExampleCluster:
         self.http_port = free_port()
         """Chosen before the router's port, because `init` gives the ports above that one to the replicas."""
         self._process: subprocess.Popen[bytes] | None = None
-        command = [executable(), "init", "--groups", "2", "--replicas", "1", "--port", str(free_port())]
-        subprocess.run(command, cwd=working_directory, capture_output=True, timeout=COMMAND_S_MAX, check=True)
+        self._forked_cluster: Cluster | None = None
+        shape = ("--groups", "2", "--replicas", "1", "--port", str(free_port()))
+        run("init", "--folder", str(working_directory / "data"), *shape).check_returncode()
         config = working_directory / "data" / "cluster.yml"
         text, replaced = re.subn(r"(?m)^hash_seed: \d+", f"hash_seed: {HASH_SEED}", config.read_text())
         assert replaced == 1
@@ -63,8 +65,17 @@ class ExampleCluster:
             time.sleep(0.05)
         self.address = json.loads(ready_file.read_text())["router"]
 
+    def start_without_supervisor(self) -> None:
+        """Fork the cluster's processes, which is several times cheaper than `up` and enough for Python examples."""
+        self._forked_cluster = cluster = Cluster.of(self.working_directory / "data")
+        cluster.start(*cluster.nodes, *cluster.routers)
+        cluster.until_level()
+        self.address = cluster.router
+
     def stop(self) -> None:
         """Stop the cluster if it is running."""
+        if self._forked_cluster is not None:
+            self._forked_cluster.close()
         process, self._process = self._process, None
         if process is not None:
             process.terminate()

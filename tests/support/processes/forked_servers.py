@@ -9,8 +9,10 @@ import sys
 import tempfile
 import time
 from collections.abc import Mapping, Sequence
+from functools import cache
 from pathlib import Path
 from typing import Final
+from unittest import mock
 
 from cli.cluster.fork_server.client import ForkRequest, ForkServer
 from engine.short_path import SHORT_PATH_VARIABLE
@@ -21,6 +23,14 @@ _COMMAND_PREFIX: Final = (sys.executable, "-m", "tests.support.processes.fork_se
 """This module receives the command line of the product's fork server, and takes its place."""
 _SERVER: Final = ForkServer(Path(_OUTPUT.name) / "fork-server.txt", _COMMAND_PREFIX)
 atexit.register(_SERVER.close)
+_INITIAL_ENVIRONMENT: Final = dict(os.environ)
+
+
+@cache
+def _start_server() -> None:
+    """Start the fork server without the current test's variables, which all later forks would otherwise inherit."""
+    with mock.patch.dict(os.environ, _INITIAL_ENVIRONMENT, clear=True):
+        _SERVER._ensure_started()
 
 
 class Forked:
@@ -33,6 +43,7 @@ class Forked:
         paths = [str(one.absolute()) for one in (output, errors or output)]
         # The fork server keeps the environment with which it started, but test modules choose their own paths.
         variables = {SHORT_PATH_VARIABLE: os.environ.get(SHORT_PATH_VARIABLE, ""), **environment}
+        _start_server()
         self._channel = _SERVER.request_fork(ForkRequest(list(arguments), *paths, variables))
         self._lines = b""
         self.returncode: int | None = None

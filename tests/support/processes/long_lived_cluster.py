@@ -42,7 +42,7 @@ class Wrong(Exception):
 
 
 def require(condition: bool, sentence: str) -> None:
-    """Raise `ClockProblem` with the given message unless the condition holds."""
+    """Raise `Wrong` with the given message unless the condition holds."""
     if not condition:
         raise Wrong(sentence)
 
