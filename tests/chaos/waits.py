@@ -7,10 +7,12 @@ from pathlib import Path
 from typing import Final
 
 from chaos.history import POST, read_history
-from tests.support.processes.cluster import LOOK_S, START_S_MAX, Cluster
+from tests.support.processes.cluster import START_S_MAX, Cluster
 from tests.support.processes.mixed_caller import HOLD_S_MAX, MixedCaller
 
 SETTLE_S: Final = 90
+HISTORY_POLL_S: Final = 0.25
+"""The pause between two readings of a history. Each reading parses the whole file, and competes with the run for CPU."""
 ENDED_S_MAX: Final = float(os.environ.get("CRASHPOINTS_ENDED_S", "180"))
 """Within this time after healing every chain must have ended; `make crashpoints` asks for 5."""
 FALL_S_MAX: Final = 120.0
@@ -24,7 +26,7 @@ def until_answered(history: Path, posts: int) -> int:
     deadline = time.monotonic() + START_S_MAX
     while (found := answered(history)) < posts:
         assert time.monotonic() < deadline, f"{found} posts were answered"
-        time.sleep(LOOK_S)
+        time.sleep(HISTORY_POLL_S)
     return found
 
 

@@ -7,10 +7,13 @@ every page that it shares with the server. The tests that run `posting-engine up
 
 import atexit
 import os
+import runpy
 import sys
 from contextlib import suppress
 
 PRELOADED_COMMANDS = ("accounts", "describe", "init", "post", "verify")
+MAIN_MODULE_VARIABLE = "FORK_MAIN_MODULE"
+"""Names a module that a fork runs instead of `posting-engine`."""
 
 
 def run_fork_server() -> None:
@@ -19,13 +22,13 @@ def run_fork_server() -> None:
     atexit.register(exit_at_once, exit_codes)  # Handlers run in reverse order, so this one precedes the imports.
 
     from cli.cluster.fork_server.server import serve  # noqa: PLC0415
-    from cli.main import COMMANDS, main  # noqa: PLC0415
+    from cli.main import COMMANDS  # noqa: PLC0415
 
     for command in PRELOADED_COMMANDS:
         __import__(COMMANDS[command][0])
     if serve(parent=int(sys.argv[-1])):
         try:
-            main()
+            runpy.run_module(os.environ.get(MAIN_MODULE_VARIABLE, "cli"), run_name="__main__")
         except SystemExit as request:
             if isinstance(request.code, int):
                 exit_codes.append(request.code)
