@@ -12,7 +12,7 @@ from tests.support.processes.mixed_caller import HOLD_S_MAX, MixedCaller
 
 SETTLE_S: Final = 90
 HISTORY_POLL_S: Final = 0.25
-"""The pause between two readings of a history. Each reading parses the whole file, and competes with the run for CPU."""
+"""The pause between two readings of a history. Each reading parses the whole file, which slows down the run."""
 ENDED_S_MAX: Final = float(os.environ.get("CRASHPOINTS_ENDED_S", "180"))
 """Within this time after healing every chain must have ended; `make crashpoints` asks for 5."""
 FALL_S_MAX: Final = 120.0
