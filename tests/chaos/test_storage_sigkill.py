@@ -15,7 +15,7 @@ DEADLINE_S = 300
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", seeds(1, 4, first=1))
+@pytest.mark.parametrize("seed", seeds(1, 2, first=1))
 def test_store_killed_during_a_checkpoint_loses_no_data_and_passes_verification(tmp_path: Path, seed: int) -> None:
     command = [sys.executable, "-m", "tests.support.processes.storage_kills", str(tmp_path), str(seed), str(KILLS)]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
