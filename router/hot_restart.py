@@ -50,6 +50,8 @@ class Predecessor:
 
     def __init__(self, process: int) -> None:
         """Open a handle to the process. Raises `EngineStopped` (USAGE) if it is running but is not a router."""
+        message = "--after needs Linux: stop the old router first, and then start the new router without --after"
+        require(hasattr(os, "pidfd_open"), ExitCode.USAGE, message)
         self._folder, self._pidfd = _PROCESSES / str(process), -1
         with contextlib.suppress(ProcessLookupError, FileNotFoundError):
             self._pidfd = os.pidfd_open(process)

@@ -18,6 +18,7 @@ from apps.common.child_process import exit_with_parent
 from apps.common.extras import import_extra
 from apps.statements.monthly_statement import MonthlyStatement
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.host.files import link_unnamed_file, open_unnamed_file
 from engine.storage.files import sync_descriptor, write_and_rename
 
 ERROR_BYTES_MAX: Final = 1 << 12
@@ -124,20 +125,17 @@ def write_atomically(path: Path, content: bytes) -> None:
     The data has no file name until it is complete, so a crash leaves no partial file behind.
     """
     temporary_path = path.with_suffix(f"{path.suffix}.{os.getpid()}")
-    try:
-        file = os.open(path.parent, os.O_TMPFILE | os.O_WRONLY, 0o666)
-    except OSError:  # The file system does not support O_TMPFILE, as with NFS.
+    if (file := open_unnamed_file(path.parent)) is None:
         write_and_rename(path, content, temporary_path)
         return
     try:
         with open(file, "wb", closefd=False) as stream:
             stream.write(content)
         sync_descriptor(file, path)
-        descriptor_path, any_folder = f"/proc/self/fd/{file}", file
         try:
-            os.link(descriptor_path, path, src_dir_fd=any_folder)  # Follows the /proc symlink.
+            link_unnamed_file(file, path)
         except FileExistsError:
-            os.link(descriptor_path, temporary_path, src_dir_fd=any_folder)
+            link_unnamed_file(file, temporary_path)
             temporary_path.replace(path)
     finally:
         os.close(file)

@@ -99,11 +99,7 @@ class GatewaySupervisor(Supervisor):
         command = [sys.executable, "-m", "cli", "gateway", "--server", ",".join(routers)]
         command += ["--listen", self._gateway_address, "--parent", str(os.getpid())]
         if ca is None:
-            command = [
-                "env",
-                "--unset=POSTING_ENGINE_CA",
-                *command,
-            ]  # That variable would be meant for another cluster.
+            command = ["env", "-u", "POSTING_ENGINE_CA", *command]  # That variable would be meant for another cluster.
         else:
             # The console's certificate names the loopback addresses. The gateway shows it only to its own callers.
             cert, key = certificate_paths(ca.parent, CONSOLE)

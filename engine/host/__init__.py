@@ -1,1 +1,1 @@
-"""Code that depends on the operating system: memory, threads and scheduling."""
+"""Code that depends on the operating system: files, memory, processes, threads and the clock."""

@@ -6,6 +6,7 @@ and run under `SCHED_BATCH` (see sched(7)), so they do not preempt threads that 
 
 import contextlib
 import os
+import resource
 import threading
 import time
 from collections.abc import Callable
@@ -88,6 +89,12 @@ def list_native_thread_ids() -> set[int]:
     """Return the operating system's ids of this process's threads, or an empty set if `/proc` is missing."""
     names = os.listdir(_PROC_TASKS) if _PROC_TASKS.is_dir() else ()  # noqa: PTH208 - a `Path` per thread is slow
     return set(map(int, names))
+
+
+def count_disk_reads() -> int:
+    """Return how many times the calling thread has waited for a disk read. Outside Linux, all threads are counted."""
+    usage = resource.getrusage(getattr(resource, "RUSAGE_THREAD", resource.RUSAGE_SELF))
+    return usage.ru_majflt + usage.ru_inblock
 
 
 def _set_scheduler(native_id: int, gives_way: bool) -> None:

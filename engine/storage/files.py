@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Final
 
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.host.files import sync_file
 
 LOST_AND_FOUND: Final = "lost+found"
 """The folder that `mkfs` creates at the root of a new ext4 file system."""
@@ -41,12 +42,12 @@ def sync_folder(folder: Path) -> None:
 
 
 def sync_descriptor(descriptor: int, path: Path) -> None:
-    """Call fsync once, and raise `EngineStopped` if it fails.
+    """Sync a file once, and raise `EngineStopped` if that fails.
 
     There is no retry, because the operating system may have dropped the unwritten pages.
     """
     try:
-        os.fsync(descriptor)
+        sync_file(descriptor)
     except OSError as error:
         raise EngineStopped(
             ExitCode.SYNC_FAILED, f"{path} could not be synced ({error.strerror}): check the disk, then start again"

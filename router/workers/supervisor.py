@@ -7,7 +7,6 @@ new version has been installed meanwhile.
 
 import asyncio
 import contextlib
-import ctypes
 import logging
 import multiprocessing
 import os
@@ -27,6 +26,7 @@ from setproctitle import getproctitle, setproctitle
 from engine.config import ClusterConfig, SecurityConfig, load_config, metrics_address, split_address
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.failpoints import FAILPOINT_VARIABLE
+from engine.host.parent_exit import signal_on_parent_exit
 from engine.rpc.process.logs import add_log_fields
 from engine.rpc.process.new_groups import RELOAD_SIGNAL, only_adds_groups
 from engine.rpc.process.process import freeze_live_objects, run_process
@@ -54,7 +54,6 @@ STABLE_UPTIME_S: Final = 30.0
 _STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
 _FORWARDED_SIGNALS: Final = (RELOAD_SIGNAL, SHARE_PORTS_SIGNAL)
 _SIGNALS: Final = (*_STOP_SIGNALS, *_FORWARDED_SIGNALS, signal.SIGCHLD)
-_PR_SET_PDEATHSIG: Final = 1
 
 ChildMain = Callable[[RouterSetup], Coroutine[object, object, None]]
 
@@ -248,9 +247,7 @@ class WorkerSupervisor:
 
     def _run_child(self, child: _Child, supervisor_pid: int) -> None:
         # Killing the supervisor must have the same effect as killing a router of one process.
-        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
-        if os.getppid() != supervisor_pid:
-            os._exit(ExitCode.FAILED)
+        signal_on_parent_exit(supervisor_pid, signal.SIGKILL)
         signal.set_wakeup_fd(-1)
         for number in _SIGNALS:
             signal.signal(number, signal.SIG_IGN if number in (*_FORWARDED_SIGNALS, signal.SIGINT) else signal.SIG_DFL)

@@ -17,6 +17,7 @@ import msgspec
 
 from cli.cluster.children import SERVER_ENVIRONMENT, ProcessLauncher
 from engine.exit_codes import ExitCode, require
+from engine.host.local_messages import open_socket_pair, send_message
 from engine.rpc.process.logs import rename_if_full
 
 # The request format. An older supervisor may send it to a newer fork server, so its fields must not change.
@@ -87,10 +88,10 @@ class ForkServer:
         processes.
         """
         try:
-            socket.send_fds(self._ensure_started(), [message], [remote_end.fileno()])
+            send_message(self._ensure_started(), message, remote_end.fileno())
         except (ConnectionError, TimeoutError):
             self.close()
-            socket.send_fds(self._ensure_started(), [message], [remote_end.fileno()])
+            send_message(self._ensure_started(), message, remote_end.fileno())
 
     def close(self) -> None:
         """Stop the fork server. Any of its processes that are still running receive SIGTERM."""
@@ -103,7 +104,7 @@ class ForkServer:
     def _ensure_started(self) -> socket.socket:
         if self._control is None:
             rename_if_full(self._output)
-            self._control, remote_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+            self._control, remote_end = open_socket_pair()
             self._control.settimeout(SEND_TIMEOUT_S)
             with remote_end, self._output.open("ab") as output:
                 self._process = subprocess.Popen(

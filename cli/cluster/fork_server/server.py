@@ -20,6 +20,8 @@ from apps.common.child_process import exit_with_parent
 from cli.cluster.fork_server.client import REQUEST_BYTES_MAX, ForkRequest
 from cli.cluster.server_imports import import_without_collections
 from engine.exit_codes import ExitCode, require
+from engine.host.local_messages import receive_message
+from engine.host.parent_exit import signal_on_parent_exit
 from engine.rpc.process import logs as log_file
 
 THREADS_FOLDER: Final = Path("/proc/self/task")
@@ -30,7 +32,7 @@ def serve(parent: int) -> bool:
 
     In a forked child, return True with the request's arguments in `sys.argv`.
     """
-    exit_with_parent(parent)
+    signal_on_parent_exit(parent, signal.SIGTERM, may_start_thread=False)  # The control socket closes too.
     setproctitle("posting-engine fork-server")
     _preload_modules()
     server = _ForkLoop(socket.socket(fileno=0))
@@ -89,12 +91,12 @@ class _ForkLoop:
 
         Return True in the child, False if the supervisor is gone, and None to keep serving.
         """
-        message, sockets, _, _ = socket.recv_fds(self._control, REQUEST_BYTES_MAX, 1)
+        message, descriptor = receive_message(self._control, REQUEST_BYTES_MAX)
         if not message:
             return False
-        if not sockets:  # No file descriptor was free, so the requester sees its socket close.
+        if descriptor is None:  # No file descriptor was free, so the requester sees its socket close.
             return None
-        request, channel = msgspec.json.decode(message, type=ForkRequest), socket.socket(fileno=sockets[0])
+        request, channel = msgspec.json.decode(message, type=ForkRequest), socket.socket(fileno=descriptor)
         try:
             pid = os.fork()
         # For example, out of memory. Keep serving, because exiting would end every child.

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.host.files import preallocate, sync_data, sync_file
 
 BytesLike = bytes | bytearray | memoryview
 
@@ -75,7 +76,7 @@ class Disk:
     def allocate(self, descriptor: int, length: int) -> None:
         """Preallocate the first `length` bytes, so that later writes need no new space and do not change the size."""
         try:
-            os.posix_fallocate(descriptor, 0, length)
+            preallocate(descriptor, length)
         except OSError as error:
             raise _build_fatal_error(error, f"cannot reserve {length} bytes for the log") from error
 
@@ -111,7 +112,7 @@ class Disk:
     def sync(self, descriptor: int) -> None:
         """Make the file's contents and size durable. Raises SYNC_FAILED on any error."""
         try:
-            os.fdatasync(descriptor)
+            sync_data(descriptor)
         except OSError as error:
             raise _build_sync_error(error) from error
 
@@ -120,7 +121,7 @@ class Disk:
         try:
             descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
             try:
-                os.fsync(descriptor)
+                sync_file(descriptor)
             finally:
                 os.close(descriptor)
         except OSError as error:

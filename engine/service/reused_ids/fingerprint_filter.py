@@ -21,6 +21,7 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.formats.records import Words
+from engine.host.files import preallocate
 from engine.storage.ids.filter import KEYS_PER_BLOCK, WORDS_PER_BLOCK, allocate_segment, insert_keys, probe_segments
 from engine.storage.ids.key_buffer import PARTITIONS, KeyBuffer, Keys
 
@@ -103,9 +104,7 @@ class FingerprintFilter:
     def _map_segment(self, capacity: int) -> Words:
         size = -(-capacity // KEYS_PER_BLOCK) * WORDS_PER_BLOCK * 8
         with tempfile.TemporaryFile(dir=self._folder) as file:
-            file.truncate(size)
-            if hasattr(os, "posix_fallocate"):  # On a full disk, a write to a sparse mapped file raises SIGBUS.
-                os.posix_fallocate(file.fileno(), 0, size)
+            preallocate(file.fileno(), size)  # On a full disk, a write to a sparse mapped file raises SIGBUS.
             memory = mmap.mmap(file.fileno(), size)
             self._descriptor = os.dup(file.fileno())
         weakref.finalize(self, os.close, self._descriptor)

@@ -19,6 +19,7 @@ from engine.core.formats.log_record import read_record_kind
 from engine.core.reshard_history import list_group_lineage
 from engine.core.settings import SlotCutover
 from engine.exit_codes import EngineStopped, ExitCode, require
+from engine.host.files import set_direct_io
 from engine.storage.archive.cold_prefix import ColdPrefix, read_prefix, write_prefix
 from engine.storage.archive.manifest import (
     MANIFEST_FILE,
@@ -70,7 +71,7 @@ class DirectAppendFile:
         self._buffer_offset = size - self._buffered_bytes
         """The file offset at which the buffer starts."""
         os.preadv(self._descriptor, [self._buffer[: self._buffered_bytes]], self._buffer_offset)
-        self._set_direct_io(os.O_DIRECT)
+        set_direct_io(self._descriptor, is_direct=True)
 
     def write(self, data: memoryview) -> None:
         """Append bytes through the buffer. Raises `OSError`."""
@@ -106,20 +107,11 @@ class DirectAppendFile:
                     self._descriptor, self._buffer[written_bytes:size], self._buffer_offset + written_bytes
                 )
             except OSError as error:
-                if error.errno != errno.EINVAL or not self._set_direct_io(0):
+                if error.errno != errno.EINVAL or not set_direct_io(self._descriptor, is_direct=False):
                     raise
             # A short write means a full disk or a size limit. The next write reports which.
             if written_bytes % SECTOR_BYTES:
-                self._set_direct_io(0)
-
-    def _set_direct_io(self, direct: int) -> bool:
-        """Turn direct I/O on (`os.O_DIRECT`) or off (0), and return whether the setting changed."""
-        previous_flags = fcntl.fcntl(self._descriptor, fcntl.F_GETFL)
-        try:
-            fcntl.fcntl(self._descriptor, fcntl.F_SETFL, previous_flags & ~os.O_DIRECT | direct)
-        except OSError:  # The file system does not support direct I/O.
-            return False
-        return previous_flags & os.O_DIRECT != direct
+                set_direct_io(self._descriptor, is_direct=False)
 
 
 BLOCK_FILE_BYTES: Final = 256 << 20

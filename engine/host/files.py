@@ -1,0 +1,77 @@
+"""File operations that Linux provides directly, with fallbacks for macOS.
+
+Each function looks up the system call when it runs, so that tests can intercept or hide that call.
+"""
+
+import fcntl
+import os
+from pathlib import Path
+from typing import Final
+
+_PROC_DESCRIPTORS: Final = Path("/proc/self/fd")
+_DEV_DESCRIPTORS: Final = Path("/dev/fd")
+
+
+def sync_file(descriptor: int) -> None:
+    """Make the contents and metadata of a file or folder survive a power failure. Raises `OSError`.
+
+    On macOS, `fsync` leaves the data in the disk's cache, and only `F_FULLFSYNC` flushes that cache. If a file system
+    refuses `F_FULLFSYNC`, the error is raised, because a weaker sync could lose acknowledged writes.
+    """
+    if (full_sync := getattr(fcntl, "F_FULLFSYNC", None)) is not None:
+        fcntl.fcntl(descriptor, full_sync)
+    else:
+        os.fsync(descriptor)
+
+
+def sync_data(descriptor: int) -> None:
+    """Make a file's contents and size survive a power failure, but not always its times. Raises `OSError`."""
+    if hasattr(os, "fdatasync") and not hasattr(fcntl, "F_FULLFSYNC"):
+        os.fdatasync(descriptor)
+    else:
+        sync_file(descriptor)
+
+
+def preallocate(descriptor: int, length: int) -> None:
+    """Extend a file with zeros to at least `length` bytes. Raises `OSError`.
+
+    Linux also reserves the disk space. On other systems, a full disk is reported only by a later write.
+    """
+    if hasattr(os, "posix_fallocate"):
+        os.posix_fallocate(descriptor, 0, length)
+    elif os.fstat(descriptor).st_size < length:
+        os.ftruncate(descriptor, length)
+
+
+def set_direct_io(descriptor: int, *, is_direct: bool) -> bool:
+    """Make a file's reads and writes bypass the page cache, or use it again. Return whether the setting changed."""
+    direct_flag = getattr(os, "O_DIRECT", 0)
+    previous_flags = fcntl.fcntl(descriptor, fcntl.F_GETFL)
+    flags = previous_flags | direct_flag if is_direct else previous_flags & ~direct_flag
+    try:
+        fcntl.fcntl(descriptor, fcntl.F_SETFL, flags)
+    except OSError:  # The file system does not support direct I/O.
+        return False
+    return flags != previous_flags
+
+
+def open_unnamed_file(folder: Path) -> int | None:
+    """Open a new file without a name for writing. Return None if the system or the file system has no such files."""
+    if not hasattr(os, "O_TMPFILE") or not _PROC_DESCRIPTORS.is_dir():
+        return None
+    try:
+        return os.open(folder, os.O_TMPFILE | os.O_WRONLY, 0o666)
+    except OSError:  # For example, NFS does not support O_TMPFILE.
+        return None
+
+
+def link_unnamed_file(descriptor: int, path: Path) -> None:
+    """Give a name to a file from `open_unnamed_file`. Raises `FileExistsError` if the name is taken."""
+    # With any `src_dir_fd`, Python calls linkat(2), which follows the symbolic link in /proc.
+    os.link(_PROC_DESCRIPTORS / str(descriptor), path, src_dir_fd=descriptor)
+
+
+def find_highest_descriptor() -> int:
+    """Return this process's highest open file descriptor. The limit on descriptors can be a billion."""
+    folder = _PROC_DESCRIPTORS if _PROC_DESCRIPTORS.is_dir() else _DEV_DESCRIPTORS
+    return max(int(path.name) for path in folder.iterdir())
