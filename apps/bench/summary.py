@@ -5,10 +5,9 @@ from collections.abc import Iterator, Sequence
 from itertools import compress
 from typing import Final, Literal
 
-from hdrh.histogram import HdrHistogram
 from msgspec import Struct
 
-from apps.bench.histograms import merge_histograms, percentiles_ms
+from apps.bench.histograms import Histogram, merge_histograms, percentiles_ms
 from apps.bench.plan import Phase, Plan, Stream
 from apps.bench.results import ProcessResult, RunResult, StreamResult
 from engine.exit_codes import ExitCode
@@ -108,7 +107,7 @@ def summarize(result: RunResult) -> Summary:
     return Summary(round(measured_s, 3), stopped_early, missing, streams, check_money(result), warnings)
 
 
-def summarize_latency(histogram: HdrHistogram) -> dict[str, float]:
+def summarize_latency(histogram: Histogram) -> dict[str, float]:
     """Return the milliseconds at each of `PERCENTILES`, or nothing if the histogram is empty."""
     if not histogram.get_total_count():
         return {}

@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 import numpy as np
-from hdrh.histogram import HdrHistogram
 
 from apps.bench.batches import account_ids, expected_balances
+from apps.bench.histograms import Histogram
 from apps.bench.usage import ProcessTreeUsage
 from bench.peers.calling import run_blocking_callers
 from bench.peers.mixes import PeerWorkload
@@ -50,7 +50,7 @@ class RampStep(NamedTuple):
 
     target_per_s: float
     per_s: float
-    latencies: HdrHistogram
+    latencies: Histogram
     """Latencies, measured from each call's scheduled start."""
 
     @property
@@ -66,7 +66,7 @@ class MeasurementResult(NamedTuple):
     """
 
     per_s: float
-    latencies: HdrHistogram
+    latencies: Histogram
     cpu_us: Mapping[str, float]
     """CPU microseconds per transfer for each process, including the callers."""
     memory_mb: Mapping[str, float]

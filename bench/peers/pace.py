@@ -4,7 +4,7 @@ import time
 from collections.abc import Iterable, Iterator
 from typing import Generic, NamedTuple, TypeVar
 
-from hdrh.histogram import HdrHistogram
+from apps.bench.histograms import Histogram
 
 Work = TypeVar("Work")
 
@@ -54,7 +54,7 @@ class LoadResult(NamedTuple):
     completed.
     """
     seconds: float
-    latencies: HdrHistogram
+    latencies: Histogram
     """Call latencies in microseconds."""
     cpu_s: float
     """CPU time used by the callers."""

@@ -101,8 +101,8 @@ async def test_paced_latency_is_measured_from_the_scheduled_send_time() -> None:
 async def test_closed_loop_load_records_one_latency_per_call_despite_a_stall() -> None:
     sent = await sent_at(Pace(60))
     assert sent.steps == (300,)
-    assert sent.latencies.get_max_value() >= STALL_S * 1e6 * 0.99
-    assert sum(one.count_at_value_iterated_to for one in sent.latencies.get_recorded_iterator()) == 300
+    assert sent.latencies.get_value_at_percentile(100) >= STALL_S * 1e6 * 0.99
+    assert sent.latencies.get_total_count() == 300
 
 
 def test_pacer_schedules_no_call_after_the_end_of_the_run() -> None:
