@@ -33,7 +33,8 @@ def posting_engine(request: pytest.FixtureRequest) -> "Iterator[Engine]":
     """A running engine that all tests of a session share. Get a client with `posting_engine.client()`.
 
     The ledger keeps what earlier tests posted, so create accounts and payments with `new_id()`. A test that needs an
-    empty ledger should use `clean_posting_engine`.
+    empty ledger should use `clean_posting_engine`. `gateway_url` is the address of its HTTP API, and `advance_time`
+    moves its clock forward for the rest of the session.
     """
     with _running(request) as engine:
         yield engine
@@ -62,7 +63,7 @@ def _running(request: pytest.FixtureRequest) -> "Iterator[Engine]":
     # Imported late, because every pytest run loads this module and few runs need gRPC.
     from postingengine.testing import Engine  # noqa: PLC0415
 
-    engine = Engine(groups=_choose_groups(request))
+    engine = Engine(groups=_choose_groups(request), test_clock=True)
     capture = request.config.pluginmanager.getplugin("capturemanager")
     # The first start on a machine may compile for minutes, so show its progress.
     with capture.global_and_fixture_disabled() if capture else nullcontext():

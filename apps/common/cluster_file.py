@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 from engine.config import DEFAULT_SHARE, ClusterConfig, format_ledger_entry, load_config, parse_config
 from engine.core.settings import Ledger
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.host.clock_offset import TEST_CLUSTER_PREFIX
 from engine.storage.files import sync_descriptor, sync_folder, sync_parent
 
 FILE_NAME: Final = "cluster.yml"
@@ -87,6 +88,8 @@ class ClusterShape(NamedTuple):
     """Number of worker processes per router."""
     http_port: int | None = None
     """Port of the HTTP gateway, which no router or replica may get."""
+    has_test_clock: bool = False
+    """Whether tests may advance the cluster's clock."""
 
 
 class ExistingCluster(NamedTuple):
@@ -102,8 +105,9 @@ def new_cluster_text(
     ledgers: Sequence[Ledger], shape: ClusterShape, existing_cluster: ExistingCluster | None = None
 ) -> str:
     """Return the text of a cluster.yml that uses free ports on this machine."""
+    id_prefix = TEST_CLUSTER_PREFIX if shape.has_test_clock else ""
     existing_cluster = existing_cluster or ExistingCluster(
-        secrets.token_hex(16), secrets.randbits(64), tuple(range(shape.groups))
+        id_prefix + secrets.token_hex(16)[len(id_prefix) :], secrets.randbits(64), tuple(range(shape.groups))
     )
     count = len(REPLICA_PORT_KEYS) * shape.groups * shape.replicas + 3 * shape.routers
     taken_ports = [port for port in (shape.port, shape.http_port) if port is not None]

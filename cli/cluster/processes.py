@@ -10,6 +10,7 @@ from cli.cluster.server_imports import import_without_collections
 from cli.options import process_config_option
 from engine.config import ROUTER_PROCESSES_MAX, SecurityConfig, load_config
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.host.clock_offset import follow_test_clock
 from engine.rpc.process.logs import set_up_logs, start_stderr_filter
 from engine.rpc.process.new_groups import RELOAD_SIGNAL
 
@@ -32,6 +33,7 @@ def node(config_path: Path, group: int, replica: str) -> None:
         from engine.service.node import run_node
         from router.direct_post_metrics import DirectPostMetrics
 
+    follow_test_clock(config.cluster_id, config_path.parent)
     set_up_logs({"cluster": config.cluster_id, "group": group, "replica": replica})
     if isinstance(config.security, SecurityConfig):
         start_stderr_filter()
@@ -79,6 +81,7 @@ def router(config_path: Path, number: int, after: int | None, processes: int | N
         from router.server import run_router
         from router.workers.supervisor import WorkerSupervisor
 
+    follow_test_clock(config.cluster_id, config_path.parent)
     set_up_logs({"cluster": config.cluster_id, "router": number})
     if isinstance(config.security, SecurityConfig):
         start_stderr_filter()

@@ -69,6 +69,7 @@ from cli.security.certs import secure_cluster
 from engine.config import ROUTER_PROCESSES_MAX, ClusterConfig, SecurityConfig, load_config
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.formatting import escape_for_terminal
+from engine.host.clock_offset import create_offset_file, has_test_clock
 from engine.rpc.process.logs import format_utc_time
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest
 
@@ -119,6 +120,12 @@ router_processes_option = click.option(
     help="JSON file that assigns processes to other environments (`cli.cluster.fork_server.client`).",
 )
 @click.option(
+    "--test-clock",
+    is_flag=True,
+    help="Create a cluster for tests, whose clock the pytest fixtures can advance. An existing cluster that was "
+    "created without this flag is refused.",
+)
+@click.option(
     "--reload",
     "reloads",
     is_flag=True,
@@ -138,6 +145,7 @@ def up(
     http_port: int | None,
     ready_file: Path | None,
     hosts_file: Path | None,
+    test_clock: bool,
     reloads: bool,
 ) -> None:
     """Run a whole cluster on this machine.
@@ -158,8 +166,10 @@ def up(
     early_reloads = list[int]()
     # Otherwise an early reload would kill this process.
     signal.signal(RELOAD, lambda signal_number, _: early_reloads.append(signal_number))
-    shape = ClusterShape(groups, replicas, routers, port, router_processes, http_port)
+    shape = ClusterShape(groups, replicas, routers, port, router_processes, http_port, test_clock)
     path, config = _load_or_create_config(folder, config_path, shape, ledgers)
+    if test_clock:
+        _prepare_test_clock(path, config)
     logs = folder / LOGS_FOLDER
 
     hosts = {}
@@ -196,6 +206,14 @@ def up(
         if not asyncio.run(run_supervisor(supervisor, publish, on_ready)):
             raise EngineStopped(ExitCode.FAILED, f"some processes did not stop cleanly: see {logs}")
     _print_safely("Stopped clean.")
+
+
+def _prepare_test_clock(config_path: Path, config: ClusterConfig) -> None:
+    """Create the file with the clock's offset. Raises `EngineStopped` if the cluster was not created for tests."""
+    if not has_test_clock(config.cluster_id):
+        problem = f"the cluster of {config_path} was created without --test-clock, so its clock can never be advanced"
+        raise EngineStopped(ExitCode.REFUSED, f"{problem}: omit --test-clock, or pass an empty --folder")
+    create_offset_file(config_path.parent)
 
 
 def _require_not_half_promoted(folder: Path, config: ClusterConfig) -> None:

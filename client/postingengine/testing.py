@@ -9,18 +9,26 @@ fixture `posting_engine` provides one engine for the whole session.
 """
 
 import json
+import mmap
+import os
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
 import time
 from collections.abc import Sequence
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Final, TypedDict
 
+import grpc
+
 from postingengine.aio import TIMEOUT_S, AsyncClient
 from postingengine.sync import Client
+from postingengine.v1.admin_service_pb2 import ListOpenRequest
+from postingengine.v1.admin_service_pb2_grpc import AdminServiceStub
 
 COMMAND: Final = "posting-engine"
 LEDGERS: Final = ("EUR:2", "USD:2")
@@ -33,6 +41,11 @@ It exceeds the time that `posting-engine up` allows its routers and nodes to dra
 """
 LOOK_S: Final = 0.02
 LOG_TAIL_CHARACTERS: Final = 2000
+CLOCK_OFFSET_FILE: Final = "test-clock"
+"""The file in the cluster's folder that holds the clock's offset in nanoseconds, as a native 64-bit integer."""
+LATEST_TIME: Final = datetime(2200, 1, 1, tzinfo=UTC)
+EXPIRY_S_MAX: Final = 60.0
+"""Longest time that `advance_time` waits for the engine to release expired reservations."""
 
 
 class EngineNotStarted(RuntimeError):
@@ -57,13 +70,23 @@ class Engine:
     - `replicas`: the number of replicas per group.
     - `groups`: the number of groups.
     - `secure`: require TLS, with generated certificates.
+    - `test_clock`: allow `advance_time`.
     """
 
     def __init__(
-        self, *, ledgers: Sequence[str] = LEDGERS, replicas: int = 1, groups: int = 1, secure: bool = False
+        self,
+        *,
+        ledgers: Sequence[str] = LEDGERS,
+        replicas: int = 1,
+        groups: int = 1,
+        secure: bool = False,
+        test_clock: bool = False,
     ) -> None:
         self._ledgers, self._replicas, self._groups = tuple(ledgers), replicas, groups
-        self._secure = secure
+        self._secure, self._has_test_clock = secure, test_clock
+        self._clock_offset = timedelta()
+        self._gateway: subprocess.Popen[bytes] | None = None
+        self._gateway_url = ""
         self.certificates: Certificates = {}
         """The `ca`, `cert` and `key` arguments for clients of a secure engine. Set by `start`."""
         self._clients: list[Client] = []
@@ -96,9 +119,10 @@ class Engine:
         """Close the clients from `client()`, stop the engine and delete its folder. Idempotent."""
         while self._clients:
             self._clients.pop().close()
-        process, self._process = self._process, None
-        if process is not None:
+        processes, self._gateway, self._process = (self._gateway, self._process), None, None
+        for process in filter(None, processes):
             _stop(process)
+        self._clock_offset = timedelta()
         folder, self._folder = self._folder, None
         if folder is not None:
             folder.cleanup()
@@ -134,11 +158,96 @@ class Engine:
             )
         return codes.index(code) + 1
 
+    @property
+    def gateway_url(self) -> str:
+        """The URL of an HTTP gateway for this engine, such as `http://127.0.0.1:40123`. Its first use starts it.
+
+        Raises `EngineNotStarted` if the gateway fails to start. A secure engine has no gateway, because it accepts no
+        tokens.
+        """
+        if self._gateway is None:
+            self._launch_gateway()
+        return self._gateway_url
+
+    def now(self) -> datetime:
+        """Return the engine's current time in UTC, which includes every call of `advance_time`."""
+        return datetime.now(UTC) + self._clock_offset
+
+    def advance_time(self, duration: timedelta) -> None:
+        """Move the engine's clock forward, and wait until the reservations that expire in that time are released.
+
+        The clock keeps running afterwards, and cannot be set back. Raises ValueError for a negative duration, and
+        RuntimeError if the engine has no test clock.
+        """
+        if not self._has_test_clock:
+            raise RuntimeError("this engine's clock cannot be advanced: create it with Engine(test_clock=True)")
+        if not isinstance(duration, timedelta):
+            raise TypeError(f"the duration must be a timedelta, such as timedelta(hours=1); got {duration!r}")
+        if not timedelta() <= duration <= LATEST_TIME - self.now():
+            raise ValueError(f"time can only move forward, and not beyond {LATEST_TIME:%Y-%m-%d}; got {duration!r}")
+        offset = self._clock_offset + duration
+        # One store through a mapping, so that no server reads half of the new offset.
+        with (
+            (self.folder / CLOCK_OFFSET_FILE).open("r+b") as file,
+            mmap.mmap(file.fileno(), 0) as memory,
+            memoryview(memory).cast("Q") as offset_ns,
+        ):
+            offset_ns[0] = offset // timedelta(microseconds=1) * 1000
+            self._clock_offset, now_ns = offset, time.time_ns() + offset_ns[0]
+        self._wait_for_expiries(now_ns)
+
+    def _wait_for_expiries(self, now_ns: int) -> None:
+        deadline_s = time.monotonic() + EXPIRY_S_MAX
+        with self._open_channel() as channel:
+            while _has_overdue_reservation(AdminServiceStub(channel), now_ns):
+                if time.monotonic() > deadline_s:
+                    raise TimeoutError(f"the clock was advanced, but a reservation is open {EXPIRY_S_MAX:.0f} s later")
+                time.sleep(LOOK_S)
+
+    def _open_channel(self) -> grpc.Channel:
+        options = [("grpc.enable_http_proxy", 0)]
+        if not self._secure:
+            return grpc.insecure_channel(self.address, options)
+        ca, key, cert = self.certificates["ca"], self.certificates["key"], self.certificates["cert"]
+        credentials = grpc.ssl_channel_credentials(ca.read_bytes(), key.read_bytes(), cert.read_bytes())
+        return grpc.secure_channel(self.address, credentials, options)
+
+    def _launch_gateway(self) -> None:
+        log = self.folder.parent / "gateway.txt"
+        with socket.create_server(("127.0.0.1", 0)) as free_port:
+            address = f"127.0.0.1:{free_port.getsockname()[1]}"
+        # These variables would point the gateway at another cluster.
+        environment = {
+            name: value
+            for name, value in os.environ.items()
+            if name not in ("POSTING_ENGINE_SERVER", "POSTING_ENGINE_CA")
+        }
+        with log.open("wb") as output:
+            gateway = subprocess.Popen(
+                [executable(), "gateway", "--folder", str(self.folder), "--listen", address],
+                env=environment,
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+            )
+        try:
+            deadline_s = time.monotonic() + START_S_MAX
+            while f"http://{address}" not in log.read_text():
+                if gateway.poll() is not None or time.monotonic() > deadline_s:
+                    raise EngineNotStarted(f"the gateway did not start: {log.read_text()[-LOG_TAIL_CHARACTERS:]}")
+                time.sleep(LOOK_S)
+        except BaseException:
+            _stop(gateway)
+            raise
+        self._gateway, self._gateway_url = gateway, f"http://{address}"
+
     def _launch(self, folder: Path) -> None:
         ready_file, log = folder / "ready.json", folder / "log.txt"
         options = [option for ledger in self._ledgers for option in ("--ledger", ledger)]
         path_options = ["--folder", str(folder / "cluster"), "--ready-file", str(ready_file)]
         size = ["--groups", str(self._groups), "--replicas", str(self._replicas)]
+        if self._has_test_clock:
+            options.append("--test-clock")
         if self._secure:
             options.append("--secure")
             certificate_folder = folder / "cluster" / "certificates"
@@ -180,6 +289,17 @@ def executable() -> str:
     if path is None:
         raise EngineNotStarted(f"there is no {COMMAND} on the PATH: install the package posting-engine")
     return path
+
+
+def _has_overdue_reservation(admin: AdminServiceStub, now_ns: int) -> bool:
+    request = ListOpenRequest()
+    while True:
+        page = admin.ListOpen(request, timeout=EXPIRY_S_MAX)
+        if any(0 < reservation.deadline <= now_ns for reservation in page.reservations):
+            return True
+        if not page.next_page_token:
+            return False
+        request.page_token = page.next_page_token
 
 
 def _stop(process: "subprocess.Popen[bytes]") -> None:

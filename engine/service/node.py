@@ -11,6 +11,7 @@ from typing import Final, Protocol
 from engine.config import ClusterConfig, group_config, metrics_address, replica_config, settings_differences
 from engine.core.roles import Roles
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.host.clock_offset import has_test_clock
 from engine.host.threads import deprioritize_process
 from engine.peer.v1 import peer_service_pb2
 from engine.replication.interface import LogStatus, Role
@@ -77,6 +78,7 @@ from engine.service.reused_ids.announcer import IdAnnouncer
 from engine.service.reused_ids.checker import IdChecker
 from engine.service.reused_ids.fingerprint_store import FingerprintStore
 from engine.service.reused_ids.worker import ReusedIdDetector, RpcGroupLookup
+from engine.service.single_machine_clock import SingleMachineClock
 from engine.service.snapshots import StoreSnapshots
 from engine.service.standby import ArchiveFollower, ArchiveLog
 from engine.service.store_size import StoreSizeWatch, choose_map_bytes
@@ -462,6 +464,8 @@ def _make_clock(replica_identity: ReplicaIdentity, clock_ns: Callable[[], int] |
     replicas = len(group_config(replica_identity.config, replica_identity.group).replicas)
     if clock_ns is not None:
         return GroupClock(clock_ns, replicas=replicas)
+    if has_test_clock(replica_identity.config.cluster_id):
+        return SingleMachineClock()
     return GroupClock(steady_ns=since_boot_ns, replicas=replicas)
 
 
