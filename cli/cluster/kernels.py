@@ -5,6 +5,7 @@ Compilation is a separate step so that it shows progress, runs only once and doe
 
 import compileall
 import fcntl
+import gc
 import importlib
 import multiprocessing
 import os
@@ -35,30 +36,16 @@ from engine.exit_codes import ExitCode, require
 
 _PACKAGES: Final = ("engine", "router", "cli", "apps", "chaos", "postingengine")
 _MODULES_BY_WORKER: Final = (
-    (
-        "engine.core.kernel.steps",
-        "engine.core.kernel.step_replay",
-        "engine.core.batch_dependencies",
-        "engine.core.batch_routing",
-        "engine.core.cross_group.digests",
-        "engine.service.hot_accounts.sketch",
-        "engine.storage.ids.parts",
-        "engine.storage.journal.row_reader",
-        "engine.storage.views.entry_loops",
-        "engine.storage.batch_loader",
-        "engine.storage.views.tail",
-    ),
-    (
-        "engine.core.kernel.apply",
-        "engine.core.kernel.check_request",
-        "engine.core.kernel.replay",
-        "engine.core.runs.kernel",
-    ),
+    ("engine.core.kernel.steps", "engine.core.kernel.step_replay", "engine.core.runs.kernel"),
+    ("engine.core.kernel.apply", "engine.core.kernel.check_request", "engine.core.kernel.replay"),
+    (),
 )
-"""The modules that dominate compile time, divided between two worker processes.
+"""The modules that each worker process compiles first. The modules of one worker share most of their helpers.
 
-More workers would not be faster, because each one recompiles the functions that its modules share with the others.
+More workers would not be faster, because each one recompiles the helpers that its modules share with the others.
 """
+_WORKER_GC_THRESHOLD: Final = 200_000
+"""Allocations between a worker's garbage collections. The compiler creates millions of objects that stay alive."""
 PROGRESS_INTERVAL_S: Final = 10.0
 _CACHED_FUNCTION_PATTERN: Final = re.compile(r"^@_?(?:entry|cached_jit)\(", re.MULTILINE)
 """Matches the decorator of a function whose machine code is cached, in order to count such functions."""
@@ -118,23 +105,19 @@ def _hold_compile_lock(announce: Announce) -> Iterator[None]:
 
 
 def _compile_all(announce: Announce) -> None:
-    start_s, total = (
-        time.monotonic(),
-        sum(len(_CACHED_FUNCTION_PATTERN.findall(path.read_text())) for path in ENGINE_FOLDER.rglob("*.py")),
-    )
+    start_s, total = time.monotonic(), sum(_count_compiled_functions().values())
     cached_before = _list_cached_functions()  # The cache may hold the functions of earlier versions.
     workers = min(count_usable_cpus(), len(_MODULES_BY_WORKER))
     announce(
         "Compiling the engine's kernels, once for this installation: no machine code for this Python, Numba and "
         "processor came with it. It takes a minute or two, more where processors are slow or busy."
     )
-    module_lists = [sum(_MODULES_BY_WORKER[worker_index::workers], ()) for worker_index in range(workers)]
     # The workers are daemons, so stopping or killing this process does not wait for them.
     running_workers = [
         multiprocessing.get_context("spawn").Process(
             target=_run_compile_worker, args=(os.getpid(), modules), daemon=True
         )
-        for modules in module_lists
+        for modules in _divide_modules(workers)
     ]
     for worker in running_workers:
         worker.start()
@@ -143,9 +126,34 @@ def _compile_all(announce: Announce) -> None:
         running_workers = [worker for worker in running_workers if worker.sentinel not in ended_sentinels]
         compiled = len(_list_cached_functions() - cached_before)
         announce(f"{min(compiled, total)} of {total} functions compiled after {time.monotonic() - start_s:.0f} s")
-    _import_engine()  # Compiles the modules that no worker had.
+    _import_engine()  # Reports the error if a worker has failed.
     announce(f"{total} of {total} functions compiled after {time.monotonic() - start_s:.0f} s")
     (find_cache_root() / compute_marker_name()).touch()
+
+
+def _divide_modules(workers: int) -> list[list[str]]:
+    """Return the modules that each worker imports, in order.
+
+    After its own modules, each worker goes through all others. Neighboring workers start from opposite ends and find
+    each other's results in the cache, so they finish together whatever their own modules cost.
+    """
+    own_modules = [sum(_MODULES_BY_WORKER[worker_index::workers], ()) for worker_index in range(workers)]
+    other_modules = [module for module in _count_compiled_functions() if module not in sum(own_modules, ())]
+    return [
+        [*modules, *(other_modules if worker_index % 2 else reversed(other_modules))]
+        for worker_index, modules in enumerate(own_modules)
+    ]
+
+
+def _count_compiled_functions() -> dict[str, int]:
+    """Return the number of cached functions in each module that has any, in the order of the modules' names."""
+    counts = {
+        ".".join(path.relative_to(ENGINE_FOLDER.parent).with_suffix("").parts): len(
+            _CACHED_FUNCTION_PATTERN.findall(path.read_text())
+        )
+        for path in sorted(ENGINE_FOLDER.rglob("*.py"))
+    }
+    return {module: count for module, count in counts.items() if count}
 
 
 def _list_cached_functions() -> set[tuple[Path, int]]:
@@ -192,6 +200,7 @@ def _run_compile_worker(parent: int, modules: Iterable[str]) -> None:
     """
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # The parent handles Ctrl-C.
     exit_with_parent(parent)
+    gc.set_threshold(_WORKER_GC_THRESHOLD)
     _import_modules(modules)
 
 

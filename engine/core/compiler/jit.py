@@ -23,6 +23,7 @@ from numba.extending import NativeValue, lower_getattr_generic, models, register
 
 from engine.core.compiler.code_digest import compute_code_digest, compute_file_digest
 from engine.core.compiler.machine_code import detect_cpu_level, find_cache_root
+from engine.core.compiler.typing_cache import install_typing_cache
 
 # By default, Numba optimizes each helper and generates machine code for it, although only entry points are called.
 #
@@ -32,6 +33,9 @@ from engine.core.compiler.machine_code import detect_cpu_level, find_cache_root
 IS_SUPPORTED_NUMBA: Final = numba.__version__.startswith("0.68.")
 _WRAPPER: Final = "_ZN7cpython"
 """The prefix of the symbol through which Python calls a compiled function."""
+
+if IS_SUPPORTED_NUMBA:
+    install_typing_cache()
 
 
 class _NoEnvironment:
@@ -299,4 +303,5 @@ def helper(function: Function) -> Function:
 
 def outlined(function: Function) -> Function:
     """Mark a kernel helper on a rare path. It is not forced inline, so that the hot loop stays small."""
-    return cast(Function, numba.njit(**_HELPER_OPTIONS)(function))
+    # Without the explicit False, a function inherits `forceinline` from the helper that happens to call it first.
+    return cast(Function, numba.njit(forceinline=False, **_HELPER_OPTIONS)(function))

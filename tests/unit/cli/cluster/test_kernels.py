@@ -5,6 +5,7 @@ import re
 import signal
 import subprocess
 import sys
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -20,6 +21,7 @@ def nothing_compiled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterato
     monkeypatch.setenv("NUMBA_CACHE_DIR", str(tmp_path / "cache"))
     machine_code.find_cache_root.cache_clear()
     monkeypatch.setattr(kernels, "_MODULES_BY_WORKER", (("engine.core.bounds",), ("engine.core.outcomes",)))
+    monkeypatch.setattr(kernels, "_count_compiled_functions", lambda: {"engine.core.bounds": 100})
     monkeypatch.setattr(kernels.pkgutil, "walk_packages", lambda *_: [])
     yield tmp_path / "cache"
     machine_code.find_cache_root.cache_clear()  # later tests start processes, and tell them the place
@@ -50,6 +52,13 @@ def test_the_progress_does_not_count_functions_that_an_earlier_version_compiled(
 
     kernels.compile_once(compile_one_function)
     assert messages[-2].startswith("1 of ")
+
+
+@pytest.mark.parametrize("workers", [1, 2, 3])
+def test_each_large_kernel_has_one_worker_and_every_module_has_at_least_one(workers: int) -> None:
+    modules = Counter(module for own_modules in kernels._divide_modules(workers) for module in own_modules)
+    assert set(modules) == set(kernels._count_compiled_functions())
+    assert modules["engine.core.kernel.apply"] == modules["engine.core.kernel.steps"] == 1
 
 
 def test_unwritable_cache_folder_is_reported_before_compiling(nothing_compiled: Path) -> None:

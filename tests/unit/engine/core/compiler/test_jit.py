@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from engine.core.apply.batch import warm_up
-from engine.core.compiler.jit import IS_SUPPORTED_NUMBA, TupleByAddress, make_entry_decorator, outlined
+from engine.core.compiler.jit import IS_SUPPORTED_NUMBA, TupleByAddress, helper, make_entry_decorator, outlined
 from engine.core.kernel.apply import apply_batch, scan_batch
 from engine.core.kernel.arrays import I64_NUMBER, U64_TYPE, WORDS_TYPE
 from engine.core.kernel.check_request import find_faults
@@ -62,6 +62,26 @@ def test_compiled_helpers_mutate_arrays_passed_by_address(tmp_path: Path) -> Non
         assert pair.sums.tolist() == [1 + last, 2 + 2 * last]
     with pytest.raises(TypeError, match="No matching definition"):
         compiled(Pair(np.ones(2, np.uint8), pair.rows))
+
+
+@outlined
+def _rare_path(number: Any) -> Any:
+    return number + 1
+
+
+@helper
+def _hot_path(number: Any) -> Any:
+    return _rare_path(number)
+
+
+def call_hot_path(number: Any) -> Any:
+    return _hot_path(number)
+
+
+def test_outlined_function_is_not_forced_inline_by_the_helper_that_calls_it(tmp_path: Path) -> None:
+    assert make_entry_decorator(tmp_path)((I64_NUMBER,))(call_hot_path)(1) == 2
+    functions: list[Any] = [_hot_path, _rare_path]
+    assert [function.overloads[(I64_NUMBER,)].fndesc.inline for function in functions] == [True, False]
 
 
 def test_jit_entry_points_are_compiled_at_import_and_never_recompiled() -> None:
