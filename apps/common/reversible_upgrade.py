@@ -6,16 +6,23 @@ from typing import Final
 from apps.common.connection import Server
 from engine.core.format_pin import PIN_PREFIX, find_pinned_level, is_pin
 from engine.exit_codes import EngineStopped, ExitCode, require
+from engine.rpc.process.process import REVERSIBLE_MARK
 from postingengine.v1.admin_service_pb2 import (
     DescribeClusterRequest,
     DescribeClusterResponse,
     GroupDescription,
     ReadDaysRequest,
+    ReplicaDescription,
 )
 from postingengine.v1.event_pb2 import GroupPosition, KeepPlaceRequest, SubscriptionAction
 
 UNREPORTED_LEVEL: Final = 7
 """The format level of 59b1e38d, whose replicas do not include their level in a cluster's description."""
+
+
+def read_version(replica: ReplicaDescription) -> str:
+    """Return the version that a replica runs, without the mark that it adds during a reversible upgrade."""
+    return replica.version.removeprefix(REVERSIBLE_MARK)
 
 
 def find_cluster_pin(description: DescribeClusterResponse) -> int | None:
@@ -82,7 +89,7 @@ def list_finalizable_pins(server: Server, version: str) -> set[str]:
     description = _describe_all_groups(server)
     names = {cursor.subscription for group in description.groups for cursor in group.subscriptions if is_pin(cursor)}
     versions = {
-        f"replica {replica.replica or replica.address} of group {group.group}": replica.version
+        f"replica {replica.replica or replica.address} of group {group.group}": read_version(replica)
         for group in description.groups
         for replica in group.replicas
         if replica.version or replica.HasField("fault")  # A node does not know the versions of its peers.

@@ -22,6 +22,7 @@ from apps.common.reversible_upgrade import (
     describe_pin,
     list_finalizable_pins,
     pin_formats,
+    read_version,
 )
 from apps.common.target import ClusterTarget
 from cli.admin.describe import get_voters
@@ -222,7 +223,7 @@ def check_upgrade(description: DescribeClusterResponse, version: str) -> Upgrade
         if (pinned_level := find_pinned_level(group.subscriptions)) is not None and pinned_level <= FORMAT_LEVEL:
             continue  # A newer release may be rolled back to this one.
         for replica in group.replicas:
-            if replica.format_level > FORMAT_LEVEL or _parse_version(replica.version) > _parse_version(version):
+            if replica.format_level > FORMAT_LEVEL or _parse_version(read_version(replica)) > _parse_version(version):
                 problem = f"replica {replica.replica} of group {group.group} runs version {replica.version}"
                 checks.refused.append(
                     f"{problem}, but the installed version {version} may be unable to read that replica's data"
@@ -242,7 +243,7 @@ def find_unrestarted_replicas(description: DescribeClusterResponse, elapsed_s: f
 
 def require_version(replica: ReplicaDescription, group: int, installed: str) -> None:
     """Raise `EngineStopped` if a restarted replica runs a different version than this command."""
-    if replica.version not in {"", installed}:
+    if read_version(replica) not in {"", installed}:
         problem = f"replica {replica.replica} of group {group} was restarted with version {replica.version}"
         raise _build_version_error(problem, installed)
 
@@ -376,7 +377,9 @@ def _run_restart_command(command: list[str]) -> None:
     try:
         process = subprocess.run(command, check=False)
     except OSError as error:
-        raise EngineStopped(ExitCode.USAGE, f"{command[0]} cannot be run: {error.strerror}") from error
+        raise EngineStopped(
+            ExitCode.USAGE, f"the restart command {command[0]} cannot be run ({error.strerror}): correct --restart"
+        ) from error
     if process.returncode:
         problem = f"`{shlex.join(command)}` exited with status {process.returncode}"
         raise EngineStopped(ExitCode.REFUSED, f"{problem}: the remaining processes were not restarted")

@@ -1,6 +1,7 @@
 """Tests the format pin of `upgrade --reversible`. `tests/chaos/test_previous_release.py` tests a real rollback."""
 
 import json
+import re
 from types import SimpleNamespace
 
 import pytest
@@ -30,6 +31,11 @@ async def test_reversible_upgrade_blocks_new_features_across_restarts_until_fina
             group["pinned_format_level"] for group in json.loads(await cluster.command("describe", "--json"))["groups"]
         ]
 
+    async def read_release_numbers():
+        """Return the replicas' version numbers as the `upgrade` of 59b1e38d reads them."""
+        versions = re.findall(r'"version": "([^"]+)"', await cluster.command("describe", "--json"))
+        return {tuple(int(part) for part in version.split("+")[0].split(".") if part.isdigit()) for version in versions}
+
     config = two_groups(tmp_path)
     async with running(config) as cluster:
         existing, *new_accounts = cluster.accounts(0, 2) + cluster.accounts(1)
@@ -43,6 +49,7 @@ async def test_reversible_upgrade_blocks_new_features_across_restarts_until_fina
         await cluster.command("upgrade", "--reversible", "--no-restart")
         await cluster.command("upgrade", "--finalize", "--check")
         assert await read_pins() == [LEVEL_7, LEVEL_7]
+        assert max(await read_release_numbers()) <= (0, 1, 0), "otherwise 59b1e38d refuses to roll back"
         assert "a reversible upgrade is open" in await cluster.command("describe")
         retry, *refusals = await cluster.node.make_accounts(existing, *new_accounts, **IMPLIED_LIMIT)
         assert retry.replayed and all("upgrade --finalize" in result.fault.message for result in refusals)
@@ -52,6 +59,7 @@ async def test_reversible_upgrade_blocks_new_features_across_restarts_until_fina
             )
 
         assert "The upgrade is final" in await cluster.command("upgrade", "--finalize")
+        assert min(await read_release_numbers()) >= (0, 1, 0)
         assert "nothing to finalize" in await cluster.command("upgrade", "--finalize")
         results = await cluster.node.make_accounts(*new_accounts, **IMPLIED_LIMIT)
         assert {(result.outcome, result.replayed) for result in results} == {(Outcome.ACCOUNT_CREATED, False)}
