@@ -771,7 +771,8 @@ class Supervisor:
         if is_essential and not awaits_disk_space and all(other_child.gave_up is not None for other_child in peers):
             self._failure = EngineStopped(
                 child.gave_up,
-                f"all processes of the same kind are down; the last was {child.name}, which {exit_text}{detail}",
+                f"the cluster stops, because all of its nodes or all of its routers are down; "
+                f"the last was {child.name}, which {exit_text}{detail}",
             )
             self._stop_requested.set()
 

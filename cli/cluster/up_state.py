@@ -37,7 +37,11 @@ def hold_supervisor_lock(logs: Path, address: str | None) -> Iterator[None]:
         logs.mkdir(parents=True, exist_ok=True)
         file = (logs / LOCK_FILE).open("a+")
     except OSError as error:
-        raise EngineStopped(ExitCode.FAILED, f"{logs} cannot be written: {error.strerror}") from error
+        raise EngineStopped(
+            ExitCode.FAILED,
+            f"the log folder {logs} cannot be written ({error.strerror}): check its permissions, or pass another "
+            "--folder",
+        ) from error
     with file:
         # Some file systems have no locks. The store also protects each data folder.
         with contextlib.suppress(OSError):
@@ -203,8 +207,8 @@ def wait_until_reloaded(
         if time.monotonic() > deadline_s:
             raise EngineStopped(
                 ExitCode.UNREACHABLE,
-                f"timed out while `posting-engine up` (process {process}) is still restarting the cluster: see its "
-                "output",
+                f"stopped waiting, but `posting-engine up` (process {process}) is still restarting the cluster: "
+                "see its output",
             )
         time.sleep(POLL_INTERVAL_S)
     if state.fault:
