@@ -27,6 +27,12 @@ HEALTH: Final = "health"
 @click.option("--port", type=click.IntRange(1, 65535), help="Port to serve on, in place of the port in --listen.")
 @click.option("--host", "hosts", multiple=True, help="Additional host name that browsers may use. May be repeated.")
 @click.option("--only", type=click.Choice([HEALTH]), help="Show only cluster health, without accounts or amounts.")
+@click.option(
+    "--plain",
+    is_flag=True,
+    help="Listen on an address other than loopback although the cluster is not secure. Anyone who reaches that address "
+    "can then read every account, so use it only in a container that publishes the port on loopback.",
+)
 @chart_option
 @partial(server_options, waits=False)
 def console(
@@ -35,6 +41,7 @@ def console(
     port: int | None,
     hosts: tuple[str, ...],
     only: str | None,
+    plain: bool,
     chart_path: Path | None,
 ) -> None:
     """Serve a read-only web view of the cluster.
@@ -58,7 +65,7 @@ def console(
 
     chart = load_chart(chart_path, target.folder)
     secure = console_server.secure_config(target)
-    if secure is None and not is_loopback(host):
+    if secure is None and not plain and not is_loopback(host):
         message = (
             "the cluster is not secure, so visitors cannot be authenticated and the console listens only on loopback"
         )

@@ -194,3 +194,20 @@ def test_replace_job_mounts_the_same_volume_as_its_replica() -> None:
     assert claim == f"{node['spec']['volumeClaimTemplates'][0]['metadata']['name']}-{asked['replica']}"
     applied = {path.name for path in (DEPLOY / "kubernetes").glob("*.yaml")}
     assert "replace.yaml" not in applied, "who applies the folder would replace a replica that is only about to begin"
+
+
+def test_compose_services_use_real_options_and_publish_their_ports_only_on_loopback() -> None:
+    services = yaml.safe_load((DEPLOY / "compose/compose.yaml").read_text())["services"]
+    config = parse_config((DEPLOY / "compose/cluster.yml").read_bytes(), folder=Path("/var/lib/posting-engine"))
+    addresses = [router.grpc for router in config.routers]
+    for service in services.values():
+        name, *arguments = service["command"]
+        command = posting_engine.get_command(click.Context(posting_engine), name)
+        assert command is not None
+        options = command.make_context(name, arguments).params
+        if "listen" in options:
+            assert options["plain"]
+            addresses.append(options["listen"])
+    assert {split_address(address)[0] for address in addresses} == {"0.0.0.0"}
+    ports = [split_address(address)[1] for address in addresses]
+    assert services["cluster"]["ports"] == [f"127.0.0.1:{port}:{port}" for port in ports]
