@@ -1,4 +1,4 @@
-# Development commands. They need GNU make, a POSIX shell, and Python 3.11 to 3.13 with pip. Everything else is
+# Development commands. They need GNU make, a POSIX shell, and Python 3.11 to 3.14 with pip. Everything else is
 # installed into .venv, pinned with hashes. `make help` lists the targets.
 
 SHELL := /bin/sh
@@ -6,12 +6,12 @@ VENV := .venv
 BIN := $(VENV)/bin
 BUILD := .build
 OPTIONAL := beancount relay console pdf peers tracing site
-PACKAGES := engine router cli apps chaos bench docs/generator client/postingengine client/postingengine_pytest.py
+PACKAGES := engine router cli apps chaos bench docs/generator client/postingengine client/postingengine_pytest.py deploy/release.py
 
 # Use the first supported interpreter that has pip; ensurepip is not needed. The distribution's interpreter is preferred,
 # because it is built with profile-guided optimization.
-PYTHON ?= $(shell for name in /usr/bin/python3 python3 python3.13 python3.12 python3.11; do \
-	$$name -c 'import sys, pip, venv; sys.exit(not (3, 11) <= sys.version_info < (3, 14))' 2>/dev/null \
+PYTHON ?= $(shell for name in /usr/bin/python3 python3 python3.14 python3.13 python3.12 python3.11; do \
+	$$name -c 'import sys, pip, venv; sys.exit(not (3, 11) <= sys.version_info < (3, 15))' 2>/dev/null \
 	&& { echo $$name; break; }; done)
 PIP = $(PYTHON) -m pip --python $(BIN)/python --disable-pip-version-check --quiet
 INSTALL = $(PIP) install --require-hashes
@@ -20,7 +20,7 @@ APT = timeout 600 apt-get --quiet --yes -o DPkg::Lock::Timeout=300
 export HYPOTHESIS_PROFILE ?= dev
 # Let Python cache bytecode, because the tests start hundreds of processes.
 unexport PYTHONDONTWRITEBYTECODE
-PROCESSES ?= $(shell nproc)
+PROCESSES ?= $(shell nproc 2>/dev/null || getconf _NPROCESSORS_ONLN)
 SEEDS ?= 500
 SEED ?= 1
 SEARCH_SECONDS ?= 120
@@ -30,9 +30,13 @@ IMAGES ?= 200
 BENCH_GROUPS ?= 2
 BENCH_REPLICAS ?= 1
 BENCH_OPTIONS ?=
+RELEASE_FOLDER ?= dist
 BUILDER ?= podman
 BASE ?= python:$(shell $(PYTHON) -c 'import sys; print("%d.%d" % sys.version_info[:2])')-slim
 IMAGE ?= posting-engine:$(shell sed -n 's/^version = "\(.*\)"/\1/p' pyproject.toml)
+
+# Gives the option $1 the value of the variable $2, unless that value comes from the environment, where it has other uses.
+option = $(if $(filter command line,$(origin $2)),$1 $($2))
 
 # Run one benchmark at a time, because two would distort each other's results.
 ALONE = lock=$${TMPDIR:-/tmp}/posting-engine-bench.lock; flock --nonblock $$lock true \
@@ -43,7 +47,7 @@ MAKEFLAGS += --jobs=2
 
 .DELETE_ON_ERROR:
 .PHONY: help setup setup-runtime debian s3-server requirements proto reference docs baseline check format test \
-	test-quick test-unit test-failed test-long test-search demo image up \
+	test-quick test-unit test-failed test-long test-search demo image release up \
 	bench-smoke bench-secure bench-contention bench-peers bench-sizes chaos chaos-controls crashpoints simulate clean $(OPTIONAL)
 
 help: ## list the targets
@@ -62,13 +66,14 @@ tracing: ## install the dependencies of tracing
 $(OPTIONAL): %: $(BUILD)/%.stamp
 
 $(BIN)/python:
-	@test -n "$(PYTHON)" || { echo "No Python 3.11, 3.12 or 3.13 with pip is on the PATH: install one, or name it with PYTHON=."; exit 1; }
+	@test -n "$(PYTHON)" || { echo "No Python 3.11 to 3.14 with pip is on the PATH: install one, or name it with PYTHON=."; exit 1; }
 	$(PYTHON) -m venv --without-pip $(VENV)
 
+# Python compiles the modules that the engine imports at their first use, which is faster than compiling all of them.
 $(BUILD)/runtime.stamp: requirements/build.txt requirements/runtime.txt pyproject.toml client/pyproject.toml | $(BIN)/python
 	@mkdir -p $(BUILD)
-	$(INSTALL) -r requirements/build.txt
-	$(INSTALL) --no-build-isolation --use-pep517 -r requirements/runtime.txt
+	$(INSTALL) --no-compile -r requirements/build.txt
+	$(INSTALL) --no-compile --no-build-isolation --use-pep517 -r requirements/runtime.txt
 	$(PIP) install --no-deps --no-build-isolation --editable .
 	@touch $@
 
@@ -181,8 +186,12 @@ image-wheels: $(BUILD)/runtime.stamp
 	$(BUILD_WHEELS) --require-hashes $(IMAGE_REQUIREMENTS:%=-r requirements/%.txt)
 	$(BUILD_WHEELS) .
 
-up: setup-runtime ## run a cluster on this machine, in ./data: HTTP=port adds an HTTP gateway
-	$(BIN)/posting-engine up --folder data $(if $(HTTP),--http $(HTTP))
+release: setup-runtime ## build all packages into dist: GO_MODULE=path MAVEN_GROUP=group OFFLINE=1 ONLY=server|python|npm|go|java
+	$(BIN)/python deploy/release.py --output $(RELEASE_FOLDER) $(GO_MODULE:%=--go-module %) $(MAVEN_GROUP:%=--maven-group %) \
+		$(if $(OFFLINE),--offline) $(ONLY)
+
+up: setup-runtime ## install, and run a cluster in ./data: GROUPS=number PORT=router's port HTTP=gateway's port
+	$(BIN)/posting-engine up --folder data $(call option,--groups,GROUPS) $(call option,--port,PORT) $(if $(HTTP),--http $(HTTP))
 
 bench-smoke: setup-runtime ## run a short benchmark and print one line of JSON
 	$(ALONE) $(BIN)/python -m bench.smoke $(BENCH_OPTIONS)

@@ -60,6 +60,7 @@ nav:
       - operating/benchmark.md
       - operating/retention.md
       - operating/cold-history.md
+      - operating/install.md
       - operating/deploy.md
       - operating/regions.md
       - security.md

@@ -2,11 +2,15 @@
 
 The compiled kernels are used only if Python, Numba and the processor type match the build. Otherwise the first start
 compiles them. `HATCH_BUILD_NO_HOOKS` must not be set. Set `POSTING_ENGINE_NOT_COMPILED=1` to omit the kernels.
+
+`make release` sets `POSTING_ENGINE_PLATFORM_WHEEL=1`, which names the wheel after this Python and platform, so that a
+package index can offer each installer the kernels that it can use.
 """
 
 import os
 import subprocess
 import sys
+import sysconfig
 import tempfile
 from pathlib import Path
 from typing import Any, Final
@@ -37,6 +41,8 @@ class WheelBuildHook(BuildHookInterface[Any]):
         }
         if not os.environ.get("POSTING_ENGINE_NOT_COMPILED"):
             build_data["force_include"][self._compile_kernels()] = f"{PACKAGE}/engine/machine_code"
+            if _is_platform_wheel():
+                build_data["tag"] = _build_platform_tag()
 
     def finalize(self, version: str, build_data: dict[str, Any], artifact_path: str) -> None:
         """Delete the temporary folder of compiled kernels after the wheel is built."""
@@ -48,7 +54,8 @@ class WheelBuildHook(BuildHookInterface[Any]):
     def _compile_kernels(self) -> str:
         """Compile the kernels into a temporary folder and return its path.
 
-        A failure only prints a warning, because the wheel works without compiled kernels.
+        A failure only prints a warning, because the wheel works without compiled kernels. It fails the build of a
+        platform wheel, which exists only to ship them.
         """
         self._folder = tempfile.TemporaryDirectory()
         environment = {
@@ -58,8 +65,20 @@ class WheelBuildHook(BuildHookInterface[Any]):
         process = subprocess.run(
             [sys.executable, "-P", "-c", COPY_KERNELS_SCRIPT, self._folder.name], env=environment, check=False
         )
+        if process.returncode and _is_platform_wheel():
+            raise RuntimeError("the kernels could not be compiled: see the error above")
         if process.returncode:
             self.app.display_warning(
                 "The kernels could not be compiled, so the server will compile them on its first start."
             )
         return self._folder.name
+
+
+def _is_platform_wheel() -> bool:
+    return bool(os.environ.get("POSTING_ENGINE_PLATFORM_WHEEL"))
+
+
+def _build_platform_tag() -> str:
+    """Return the wheel tag of this Python and platform. The kernels link to no system library, so any glibc works."""
+    platform = sysconfig.get_platform().replace("-", "_").replace(".", "_").replace("linux", "manylinux_2_17")
+    return f"cp{sys.version_info.major}{sys.version_info.minor}-none-{platform}"

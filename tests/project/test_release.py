@@ -1,0 +1,69 @@
+"""Tests the parts of `make release` that need no compiler. `tests/install` installs the release's wheel."""
+
+import hashlib
+import json
+import re
+import shutil
+import tomllib
+from pathlib import Path
+from zipfile import ZipFile
+
+import pytest
+from click.testing import CliRunner
+
+from deploy import release
+from deploy.release import VERSION
+from tests.support.paths import ROOT
+
+GO_MODULE = "git.example/payments/ledger"
+
+
+def test_every_package_and_manifest_has_the_version_of_the_server() -> None:
+    versions = {
+        tomllib.loads((ROOT / "client/pyproject.toml").read_text())["project"]["version"],
+        json.loads((ROOT / "client/typescript/package.json").read_text())["version"],
+        json.loads((ROOT / "client/typescript/package-lock.json").read_text())["version"],
+        re.findall(r"<version>(.+)</version>", (ROOT / "client/java/pom.xml").read_text())[0],
+    }
+    for manifest in (ROOT / "deploy/kubernetes").rglob("*.yaml"):
+        versions.update(re.findall(r"image: posting-engine:(\S+)", manifest.read_text()))
+    assert versions == {VERSION}
+    assert f"| {VERSION} |" in (ROOT / "UPGRADING.md").read_text()
+
+
+def test_go_module_imports_itself_by_the_chosen_path_and_has_a_checksum(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def copy_go_client(folder: Path) -> Path:
+        shutil.copytree(ROOT / "client/go", folder / "client/go")
+        return folder
+
+    monkeypatch.setattr(release, "copy_source", copy_go_client)
+    result = CliRunner().invoke(release.main, ["go", "--offline", "--go-module", GO_MODULE, "--output", str(tmp_path)])
+    assert result.exit_code == 0, result.output
+    assert "has no go.sum" in result.output
+    (package,) = tmp_path.glob("*.zip")
+    checksum = hashlib.sha256(package.read_bytes()).hexdigest()
+    assert (tmp_path / "SHA256SUMS").read_text() == f"{checksum}  {package.name}\n"
+    with ZipFile(package) as archive:
+        assert archive.read(f"{GO_MODULE}@v{VERSION}/go.mod").startswith(f"module {GO_MODULE}\n".encode())
+        sources = "".join(archive.read(name).decode() for name in archive.namelist() if name.endswith(".go"))
+    imports = set(re.findall(r'^(?:\t|import )(?:\w+ )?"(\S+)"$', sources, re.MULTILINE))
+    assert {GO_MODULE, f"{GO_MODULE}/v1", f"{GO_MODULE}/internal/blake2b"} <= imports
+    assert not [path for path in imports if path.startswith("postingengine")]
+    assert 'Domain == "postingengine"' in sources
+
+
+@pytest.mark.parametrize(
+    ("options", "problem"),
+    [
+        (["--go-module", "ledger/client"], "host name with a dot"),
+        (["--maven-group", "a</groupId>"], "separated by dots"),
+        ([], "is not empty"),
+    ],
+)
+def test_bad_options_are_rejected_before_anything_is_built(options: list[str], problem: str, tmp_path: Path) -> None:
+    (tmp_path / "old.whl").touch()
+    result = CliRunner().invoke(release.main, ["--output", str(tmp_path), *options])
+    assert result.exit_code == 2
+    assert problem in result.output
