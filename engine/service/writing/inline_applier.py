@@ -7,12 +7,12 @@ trip.
 """
 
 import asyncio
-import resource
 import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple, TypeVar
 
+from engine.host.threads import count_disk_reads
 from engine.service.writing.applied_state import AppliedStateMachine, CommittedRecord, IndexedHashes, RecordFields
 from engine.service.writing.submission import RecordResults, Results, SingleResult
 
@@ -236,5 +236,4 @@ class InlineApplier:
 
 def disk_reads() -> int:
     """Return how many times the calling thread has waited for a disk read."""
-    usage = resource.getrusage(resource.RUSAGE_THREAD)
-    return usage.ru_majflt + usage.ru_inblock
+    return count_disk_reads()
