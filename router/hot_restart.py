@@ -21,6 +21,7 @@ from typing import Final
 
 from engine.config import RouterConfig, metrics_address, split_address
 from engine.exit_codes import ExitCode, require
+from engine.host.files import list_open_descriptors
 from engine.rpc.security.tls_listener import bind_sockets
 
 SHARE_PORTS_SIGNAL: Final = signal.SIGUSR2
@@ -122,10 +123,10 @@ def list_addresses(section: RouterConfig) -> list[str]:
 def find_listening_sockets() -> list[int]:
     """Return the descriptors of this process's listening TCP sockets.
 
-    They come from /proc, because gRPC hides its own.
+    All open descriptors are examined, because gRPC hides its own.
     """
     descriptors = []
-    for descriptor in [int(entry.name) for entry in (_PROCESSES / "self" / "fd").iterdir()]:
+    for descriptor in list_open_descriptors():
         with contextlib.suppress(OSError), _borrow_socket(descriptor) as sock:
             is_port = sock.family in {socket.AF_INET, socket.AF_INET6}
             if is_port and sock.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):

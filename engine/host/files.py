@@ -71,7 +71,7 @@ def link_unnamed_file(descriptor: int, path: Path) -> None:
     os.link(_PROC_DESCRIPTORS / str(descriptor), path, src_dir_fd=descriptor)
 
 
-def find_highest_descriptor() -> int:
-    """Return this process's highest open file descriptor. The limit on descriptors can be a billion."""
+def list_open_descriptors() -> list[int]:
+    """Return this process's open file descriptors, without trying each number up to a limit that can be a billion."""
     folder = _PROC_DESCRIPTORS if _PROC_DESCRIPTORS.is_dir() else _DEV_DESCRIPTORS
-    return max(int(path.name) for path in folder.iterdir())
+    return [int(path.name) for path in folder.iterdir()]

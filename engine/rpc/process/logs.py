@@ -17,7 +17,7 @@ import msgspec
 from setproctitle import getproctitle, setproctitle
 
 from engine.formatting import escape_json_for_terminal
-from engine.host.files import find_highest_descriptor
+from engine.host.files import list_open_descriptors
 from postingengine.certificates import why_by_grpc
 
 # Rotation of the log files of processes started by `up`. A full file is renamed and a new file is opened.
@@ -288,7 +288,7 @@ def _run_filter_process(read_end: int) -> NoReturn:
         for signal_number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
             signal.signal(signal_number, signal.SIG_IGN)  # The server's last output follows these signals.
         os.dup2(read_end, STDIN)
-        os.closerange(FIRST_NONSTANDARD_DESCRIPTOR, find_highest_descriptor() + 1)
+        os.closerange(FIRST_NONSTANDARD_DESCRIPTOR, max(list_open_descriptors()) + 1)
         setproctitle(f"{getproctitle()} (log)")
         _filter_stdin()
         status = 0
