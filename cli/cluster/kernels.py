@@ -110,7 +110,7 @@ def _compile_all(announce: Announce) -> None:
     workers = min(count_usable_cpus(), len(_MODULES_BY_WORKER))
     announce(
         "Compiling the engine's kernels, once for this installation: no machine code for this Python, Numba and "
-        "processor came with it. It takes a minute or two, more where processors are slow or busy."
+        "processor came with it. It takes about three minutes, more where processors are slow or busy."
     )
     # The workers are daemons, so stopping or killing this process does not wait for them.
     running_workers = [
