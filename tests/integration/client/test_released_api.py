@@ -5,6 +5,7 @@ import copy
 import dataclasses
 import json
 import pickle
+import sys
 import time
 from typing import Any
 
@@ -60,6 +61,7 @@ PICKLED = (
 @each_release
 def test_client_api_stays_compatible_with_the_first_release(seen_then: Any) -> None:
     today = seen_of_client(postingengine, testing)
+    today |= {name: "UnionType" for name, seen in today.items() if seen == "Union"}  # Python 3.14 renamed that type.
     assert [name for name, seen in seen_then["client"].items() if not serves(seen, today.get(name), name)] == []
 
 
@@ -129,7 +131,7 @@ def test_extra_stored_transfer_attributes_survive_copy_and_pickle() -> None:
     assert stored._replace(leg=1, remaining=5).remaining == 5
     assert "remaining=1000" in repr(stored)
     assert StoredTransfer._make(OF_OLD).remaining == 0
-    with pytest.raises(ValueError, match="strange"):
+    with pytest.raises(TypeError if sys.version_info >= (3, 13) else ValueError, match="strange"):
         stored._replace(strange=1)
     balance = PostedBalance(1, 2, 1, ReadPoint(0, 1, 2), scale=2)
     assert str(balance._replace(posted=5).whole(5)) == "0.05"
