@@ -3,6 +3,7 @@ from postingengine.v1 import statement_pb2 as _statement_pb2
 from postingengine.v1 import transfer_pb2 as _transfer_pb2
 from postingengine.v1 import types_pb2 as _types_pb2
 from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from collections.abc import Iterable as _Iterable, Mapping as _Mapping
@@ -10,8 +11,23 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
+class AccountStatus(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    ACCOUNT_STATUS_UNSPECIFIED: _ClassVar[AccountStatus]
+    ACCOUNT_STATUS_ACTIVE: _ClassVar[AccountStatus]
+    ACCOUNT_STATUS_FROZEN: _ClassVar[AccountStatus]
+    ACCOUNT_STATUS_CLOSED: _ClassVar[AccountStatus]
+    ACCOUNT_STATUS_DEBITS_BLOCKED: _ClassVar[AccountStatus]
+    ACCOUNT_STATUS_CREDITS_BLOCKED: _ClassVar[AccountStatus]
+ACCOUNT_STATUS_UNSPECIFIED: AccountStatus
+ACCOUNT_STATUS_ACTIVE: AccountStatus
+ACCOUNT_STATUS_FROZEN: AccountStatus
+ACCOUNT_STATUS_CLOSED: AccountStatus
+ACCOUNT_STATUS_DEBITS_BLOCKED: AccountStatus
+ACCOUNT_STATUS_CREDITS_BLOCKED: AccountStatus
+
 class ListTransfersRequest(_message.Message):
-    __slots__ = ("account", "reference", "ledger", "side", "kinds", "codes", "from_time", "to_time", "amount_min", "amount_max", "with_refusals", "open_holds", "newest_first", "page_size", "page_token", "consistency", "reference_text", "return_partial_success", "in_place_of", "metadata", "visible_ledgers")
+    __slots__ = ("account", "reference", "ledger", "side", "kinds", "codes", "from_time", "to_time", "amount_min", "amount_max", "with_refusals", "open_holds", "newest_first", "page_size", "page_token", "consistency", "reference_text", "return_partial_success", "in_place_of", "metadata", "visible_ledgers", "only_refusals")
     class MetadataEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -40,6 +56,7 @@ class ListTransfersRequest(_message.Message):
     IN_PLACE_OF_FIELD_NUMBER: _ClassVar[int]
     METADATA_FIELD_NUMBER: _ClassVar[int]
     VISIBLE_LEDGERS_FIELD_NUMBER: _ClassVar[int]
+    ONLY_REFUSALS_FIELD_NUMBER: _ClassVar[int]
     account: bytes
     reference: bytes
     ledger: int
@@ -61,26 +78,29 @@ class ListTransfersRequest(_message.Message):
     in_place_of: _containers.RepeatedScalarFieldContainer[int]
     metadata: _containers.ScalarMap[str, str]
     visible_ledgers: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, account: _Optional[bytes] = ..., reference: _Optional[bytes] = ..., ledger: _Optional[int] = ..., side: _Optional[_Union[_statement_pb2.EntrySide, str]] = ..., kinds: _Optional[_Iterable[_Union[_transfer_pb2.TransferKind, str]]] = ..., codes: _Optional[_Iterable[int]] = ..., from_time: _Optional[int] = ..., to_time: _Optional[int] = ..., amount_min: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., amount_max: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., with_refusals: _Optional[bool] = ..., open_holds: _Optional[bool] = ..., newest_first: _Optional[bool] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ..., consistency: _Optional[_Union[_types_pb2.Consistency, _Mapping]] = ..., reference_text: _Optional[str] = ..., return_partial_success: _Optional[bool] = ..., in_place_of: _Optional[_Iterable[int]] = ..., metadata: _Optional[_Mapping[str, str]] = ..., visible_ledgers: _Optional[_Iterable[int]] = ...) -> None: ...
+    only_refusals: bool
+    def __init__(self, account: _Optional[bytes] = ..., reference: _Optional[bytes] = ..., ledger: _Optional[int] = ..., side: _Optional[_Union[_statement_pb2.EntrySide, str]] = ..., kinds: _Optional[_Iterable[_Union[_transfer_pb2.TransferKind, str]]] = ..., codes: _Optional[_Iterable[int]] = ..., from_time: _Optional[int] = ..., to_time: _Optional[int] = ..., amount_min: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., amount_max: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., with_refusals: _Optional[bool] = ..., open_holds: _Optional[bool] = ..., newest_first: _Optional[bool] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ..., consistency: _Optional[_Union[_types_pb2.Consistency, _Mapping]] = ..., reference_text: _Optional[str] = ..., return_partial_success: _Optional[bool] = ..., in_place_of: _Optional[_Iterable[int]] = ..., metadata: _Optional[_Mapping[str, str]] = ..., visible_ledgers: _Optional[_Iterable[int]] = ..., only_refusals: _Optional[bool] = ...) -> None: ...
 
 class ListTransfersResponse(_message.Message):
-    __slots__ = ("transfers", "next_page_token", "read_at", "missing", "undecided", "is_split")
+    __slots__ = ("transfers", "next_page_token", "read_at", "missing", "undecided", "is_split", "has_only_refusals")
     TRANSFERS_FIELD_NUMBER: _ClassVar[int]
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     READ_AT_FIELD_NUMBER: _ClassVar[int]
     MISSING_FIELD_NUMBER: _ClassVar[int]
     UNDECIDED_FIELD_NUMBER: _ClassVar[int]
     IS_SPLIT_FIELD_NUMBER: _ClassVar[int]
+    HAS_ONLY_REFUSALS_FIELD_NUMBER: _ClassVar[int]
     transfers: _containers.RepeatedCompositeFieldContainer[_transfer_pb2.StoredTransfer]
     next_page_token: str
     read_at: _containers.RepeatedCompositeFieldContainer[_types_pb2.ReadPoint]
     missing: _containers.RepeatedScalarFieldContainer[int]
     undecided: _containers.RepeatedScalarFieldContainer[int]
     is_split: bool
-    def __init__(self, transfers: _Optional[_Iterable[_Union[_transfer_pb2.StoredTransfer, _Mapping]]] = ..., next_page_token: _Optional[str] = ..., read_at: _Optional[_Iterable[_Union[_types_pb2.ReadPoint, _Mapping]]] = ..., missing: _Optional[_Iterable[int]] = ..., undecided: _Optional[_Iterable[int]] = ..., is_split: _Optional[bool] = ...) -> None: ...
+    has_only_refusals: bool
+    def __init__(self, transfers: _Optional[_Iterable[_Union[_transfer_pb2.StoredTransfer, _Mapping]]] = ..., next_page_token: _Optional[str] = ..., read_at: _Optional[_Iterable[_Union[_types_pb2.ReadPoint, _Mapping]]] = ..., missing: _Optional[_Iterable[int]] = ..., undecided: _Optional[_Iterable[int]] = ..., is_split: _Optional[bool] = ..., has_only_refusals: _Optional[bool] = ...) -> None: ...
 
 class ListAccountsRequest(_message.Message):
-    __slots__ = ("ledger", "codes", "reference", "page_size", "page_token", "consistency", "reference_text", "return_partial_success", "name", "with_kept", "metadata", "visible_ledgers")
+    __slots__ = ("ledger", "codes", "reference", "page_size", "page_token", "consistency", "reference_text", "return_partial_success", "name", "with_kept", "metadata", "visible_ledgers", "statuses", "overdrawn", "balance_min", "balance_max")
     class MetadataEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -100,6 +120,10 @@ class ListAccountsRequest(_message.Message):
     WITH_KEPT_FIELD_NUMBER: _ClassVar[int]
     METADATA_FIELD_NUMBER: _ClassVar[int]
     VISIBLE_LEDGERS_FIELD_NUMBER: _ClassVar[int]
+    STATUSES_FIELD_NUMBER: _ClassVar[int]
+    OVERDRAWN_FIELD_NUMBER: _ClassVar[int]
+    BALANCE_MIN_FIELD_NUMBER: _ClassVar[int]
+    BALANCE_MAX_FIELD_NUMBER: _ClassVar[int]
     ledger: int
     codes: _containers.RepeatedScalarFieldContainer[int]
     reference: bytes
@@ -112,14 +136,20 @@ class ListAccountsRequest(_message.Message):
     with_kept: bool
     metadata: _containers.ScalarMap[str, str]
     visible_ledgers: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, ledger: _Optional[int] = ..., codes: _Optional[_Iterable[int]] = ..., reference: _Optional[bytes] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ..., consistency: _Optional[_Union[_types_pb2.Consistency, _Mapping]] = ..., reference_text: _Optional[str] = ..., return_partial_success: _Optional[bool] = ..., name: _Optional[str] = ..., with_kept: _Optional[bool] = ..., metadata: _Optional[_Mapping[str, str]] = ..., visible_ledgers: _Optional[_Iterable[int]] = ...) -> None: ...
+    statuses: _containers.RepeatedScalarFieldContainer[AccountStatus]
+    overdrawn: bool
+    balance_min: _types_pb2.Int128
+    balance_max: _types_pb2.Int128
+    def __init__(self, ledger: _Optional[int] = ..., codes: _Optional[_Iterable[int]] = ..., reference: _Optional[bytes] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ..., consistency: _Optional[_Union[_types_pb2.Consistency, _Mapping]] = ..., reference_text: _Optional[str] = ..., return_partial_success: _Optional[bool] = ..., name: _Optional[str] = ..., with_kept: _Optional[bool] = ..., metadata: _Optional[_Mapping[str, str]] = ..., visible_ledgers: _Optional[_Iterable[int]] = ..., statuses: _Optional[_Iterable[_Union[AccountStatus, str]]] = ..., overdrawn: _Optional[bool] = ..., balance_min: _Optional[_Union[_types_pb2.Int128, _Mapping]] = ..., balance_max: _Optional[_Union[_types_pb2.Int128, _Mapping]] = ...) -> None: ...
 
 class ListAccountsResponse(_message.Message):
-    __slots__ = ("accounts", "next_page_token", "missing")
+    __slots__ = ("accounts", "next_page_token", "missing", "is_filtered_by_state")
     ACCOUNTS_FIELD_NUMBER: _ClassVar[int]
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     MISSING_FIELD_NUMBER: _ClassVar[int]
+    IS_FILTERED_BY_STATE_FIELD_NUMBER: _ClassVar[int]
     accounts: _containers.RepeatedCompositeFieldContainer[_account_pb2.AccountAnswer]
     next_page_token: str
     missing: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, accounts: _Optional[_Iterable[_Union[_account_pb2.AccountAnswer, _Mapping]]] = ..., next_page_token: _Optional[str] = ..., missing: _Optional[_Iterable[int]] = ...) -> None: ...
+    is_filtered_by_state: bool
+    def __init__(self, accounts: _Optional[_Iterable[_Union[_account_pb2.AccountAnswer, _Mapping]]] = ..., next_page_token: _Optional[str] = ..., missing: _Optional[_Iterable[int]] = ..., is_filtered_by_state: _Optional[bool] = ...) -> None: ...

@@ -1,3 +1,4 @@
+from postingengine.v1 import account_pb2 as _account_pb2
 from postingengine.v1 import event_pb2 as _event_pb2
 from postingengine.v1 import outcome_pb2 as _outcome_pb2
 from postingengine.v1 import transfer_pb2 as _transfer_pb2
@@ -95,3 +96,47 @@ class GetTransferHistoryResponse(_message.Message):
     read_at: _containers.RepeatedCompositeFieldContainer[_types_pb2.ReadPoint]
     missing: _containers.RepeatedScalarFieldContainer[int]
     def __init__(self, transfer: _Optional[_Union[_transfer_pb2.StoredTransfer, _Mapping]] = ..., events: _Optional[_Iterable[_Union[TransferEvent, _Mapping]]] = ..., waits_for: _Optional[_Iterable[int]] = ..., read_at: _Optional[_Iterable[_Union[_types_pb2.ReadPoint, _Mapping]]] = ..., missing: _Optional[_Iterable[int]] = ...) -> None: ...
+
+class ListAccountChangesRequest(_message.Message):
+    __slots__ = ("account", "newest_first", "page_size", "page_token", "consistency")
+    ACCOUNT_FIELD_NUMBER: _ClassVar[int]
+    NEWEST_FIRST_FIELD_NUMBER: _ClassVar[int]
+    PAGE_SIZE_FIELD_NUMBER: _ClassVar[int]
+    PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    CONSISTENCY_FIELD_NUMBER: _ClassVar[int]
+    account: bytes
+    newest_first: bool
+    page_size: int
+    page_token: str
+    consistency: _types_pb2.Consistency
+    def __init__(self, account: _Optional[bytes] = ..., newest_first: _Optional[bool] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ..., consistency: _Optional[_Union[_types_pb2.Consistency, _Mapping]] = ...) -> None: ...
+
+class AccountChange(_message.Message):
+    __slots__ = ("version", "timestamp", "asked_by", "created", "update", "changed_fields", "group", "position")
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    TIMESTAMP_FIELD_NUMBER: _ClassVar[int]
+    ASKED_BY_FIELD_NUMBER: _ClassVar[int]
+    CREATED_FIELD_NUMBER: _ClassVar[int]
+    UPDATE_FIELD_NUMBER: _ClassVar[int]
+    CHANGED_FIELDS_FIELD_NUMBER: _ClassVar[int]
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    POSITION_FIELD_NUMBER: _ClassVar[int]
+    version: int
+    timestamp: int
+    asked_by: str
+    created: _account_pb2.Account
+    update: _account_pb2.AccountUpdate
+    changed_fields: _containers.RepeatedScalarFieldContainer[str]
+    group: int
+    position: int
+    def __init__(self, version: _Optional[int] = ..., timestamp: _Optional[int] = ..., asked_by: _Optional[str] = ..., created: _Optional[_Union[_account_pb2.Account, _Mapping]] = ..., update: _Optional[_Union[_account_pb2.AccountUpdate, _Mapping]] = ..., changed_fields: _Optional[_Iterable[str]] = ..., group: _Optional[int] = ..., position: _Optional[int] = ...) -> None: ...
+
+class ListAccountChangesResponse(_message.Message):
+    __slots__ = ("changes", "next_page_token", "read_at")
+    CHANGES_FIELD_NUMBER: _ClassVar[int]
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    READ_AT_FIELD_NUMBER: _ClassVar[int]
+    changes: _containers.RepeatedCompositeFieldContainer[AccountChange]
+    next_page_token: str
+    read_at: _types_pb2.ReadPoint
+    def __init__(self, changes: _Optional[_Iterable[_Union[AccountChange, _Mapping]]] = ..., next_page_token: _Optional[str] = ..., read_at: _Optional[_Union[_types_pb2.ReadPoint, _Mapping]] = ...) -> None: ...

@@ -163,7 +163,7 @@ class GetChainResponse(_message.Message):
     def __init__(self, legs: _Optional[_Iterable[_Union[_transfer_pb2.StoredTransfer, _Mapping]]] = ..., read_at: _Optional[_Iterable[_Union[_types_pb2.ReadPoint, _Mapping]]] = ...) -> None: ...
 
 class ListEntriesRequest(_message.Message):
-    __slots__ = ("account", "basis", "from_time", "to_time", "page_size", "page_token", "consistency", "packed")
+    __slots__ = ("account", "basis", "from_time", "to_time", "page_size", "page_token", "consistency", "packed", "newest_first")
     ACCOUNT_FIELD_NUMBER: _ClassVar[int]
     BASIS_FIELD_NUMBER: _ClassVar[int]
     FROM_TIME_FIELD_NUMBER: _ClassVar[int]
@@ -172,6 +172,7 @@ class ListEntriesRequest(_message.Message):
     PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     CONSISTENCY_FIELD_NUMBER: _ClassVar[int]
     PACKED_FIELD_NUMBER: _ClassVar[int]
+    NEWEST_FIRST_FIELD_NUMBER: _ClassVar[int]
     account: bytes
     basis: _types_pb2.Basis
     from_time: int
@@ -180,23 +181,26 @@ class ListEntriesRequest(_message.Message):
     page_token: str
     consistency: _types_pb2.Consistency
     packed: bool
-    def __init__(self, account: _Optional[bytes] = ..., basis: _Optional[_Union[_types_pb2.Basis, str]] = ..., from_time: _Optional[int] = ..., to_time: _Optional[int] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ..., consistency: _Optional[_Union[_types_pb2.Consistency, _Mapping]] = ..., packed: _Optional[bool] = ...) -> None: ...
+    newest_first: bool
+    def __init__(self, account: _Optional[bytes] = ..., basis: _Optional[_Union[_types_pb2.Basis, str]] = ..., from_time: _Optional[int] = ..., to_time: _Optional[int] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ..., consistency: _Optional[_Union[_types_pb2.Consistency, _Mapping]] = ..., packed: _Optional[bool] = ..., newest_first: _Optional[bool] = ...) -> None: ...
 
 class ListEntriesResponse(_message.Message):
-    __slots__ = ("entries", "next_page_token", "read_at", "packed", "texts", "is_split")
+    __slots__ = ("entries", "next_page_token", "read_at", "packed", "texts", "is_split", "is_newest_first")
     ENTRIES_FIELD_NUMBER: _ClassVar[int]
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     READ_AT_FIELD_NUMBER: _ClassVar[int]
     PACKED_FIELD_NUMBER: _ClassVar[int]
     TEXTS_FIELD_NUMBER: _ClassVar[int]
     IS_SPLIT_FIELD_NUMBER: _ClassVar[int]
+    IS_NEWEST_FIRST_FIELD_NUMBER: _ClassVar[int]
     entries: _containers.RepeatedCompositeFieldContainer[_statement_pb2.Entry]
     next_page_token: str
     read_at: _types_pb2.ReadPoint
     packed: bytes
     texts: _containers.RepeatedCompositeFieldContainer[_transfer_pb2.PackedText]
     is_split: bool
-    def __init__(self, entries: _Optional[_Iterable[_Union[_statement_pb2.Entry, _Mapping]]] = ..., next_page_token: _Optional[str] = ..., read_at: _Optional[_Union[_types_pb2.ReadPoint, _Mapping]] = ..., packed: _Optional[bytes] = ..., texts: _Optional[_Iterable[_Union[_transfer_pb2.PackedText, _Mapping]]] = ..., is_split: _Optional[bool] = ...) -> None: ...
+    is_newest_first: bool
+    def __init__(self, entries: _Optional[_Iterable[_Union[_statement_pb2.Entry, _Mapping]]] = ..., next_page_token: _Optional[str] = ..., read_at: _Optional[_Union[_types_pb2.ReadPoint, _Mapping]] = ..., packed: _Optional[bytes] = ..., texts: _Optional[_Iterable[_Union[_transfer_pb2.PackedText, _Mapping]]] = ..., is_split: _Optional[bool] = ..., is_newest_first: _Optional[bool] = ...) -> None: ...
 
 class GetBalanceAtRequest(_message.Message):
     __slots__ = ("account", "basis", "time", "consistency", "with_reserved", "after_transfer")

@@ -119,6 +119,11 @@ class PostingServiceStub:
                 request_serializer=postingengine_dot_v1_dot_finding__pb2.ListAccountsRequest.SerializeToString,
                 response_deserializer=postingengine_dot_v1_dot_finding__pb2.ListAccountsResponse.FromString,
                 _registered_method=True)
+        self.ListAccountChanges = channel.unary_unary(
+                '/postingengine.v1.PostingService/ListAccountChanges',
+                request_serializer=postingengine_dot_v1_dot_history__pb2.ListAccountChangesRequest.SerializeToString,
+                response_deserializer=postingengine_dot_v1_dot_history__pb2.ListAccountChangesResponse.FromString,
+                _registered_method=True)
         self.ListLedgers = channel.unary_unary(
                 '/postingengine.v1.PostingService/ListLedgers',
                 request_serializer=postingengine_dot_v1_dot_posting__service__pb2.ListLedgersRequest.SerializeToString,
@@ -242,7 +247,8 @@ class PostingServiceServicer:
 
     def GetTotals(self, request, context):
         """Adds up the posted balances of many accounts per ledger, at one point in time. Each transfer counts on both sides or
-        on neither. Totals for a past time cost one read per account, so allow a long deadline for a large selection.
+        on neither. Each group adds up its own accounts. A past time costs more the more transfers were booked after it, so
+        allow a long deadline for a large ledger.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -256,7 +262,15 @@ class PostingServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ListAccounts(self, request, context):
-        """Finds accounts by ledger, code, reference, name or metadata.
+        """Finds accounts by ledger, code, reference, name, metadata, status or balance.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListAccountChanges(self, request, context):
+        """Reads a page of an account's history: its creation and its updates, each with the caller and the time. Fails with
+        NOT_FOUND if there is no such account. ListTransfers with `only_refusals` lists its declined payments.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -368,6 +382,11 @@ def add_PostingServiceServicer_to_server(servicer, server):
                     servicer.ListAccounts,
                     request_deserializer=postingengine_dot_v1_dot_finding__pb2.ListAccountsRequest.FromString,
                     response_serializer=postingengine_dot_v1_dot_finding__pb2.ListAccountsResponse.SerializeToString,
+            ),
+            'ListAccountChanges': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListAccountChanges,
+                    request_deserializer=postingengine_dot_v1_dot_history__pb2.ListAccountChangesRequest.FromString,
+                    response_serializer=postingengine_dot_v1_dot_history__pb2.ListAccountChangesResponse.SerializeToString,
             ),
             'ListLedgers': grpc.unary_unary_rpc_method_handler(
                     servicer.ListLedgers,
@@ -779,6 +798,33 @@ class PostingService:
             '/postingengine.v1.PostingService/ListAccounts',
             postingengine_dot_v1_dot_finding__pb2.ListAccountsRequest.SerializeToString,
             postingengine_dot_v1_dot_finding__pb2.ListAccountsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListAccountChanges(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/postingengine.v1.PostingService/ListAccountChanges',
+            postingengine_dot_v1_dot_history__pb2.ListAccountChangesRequest.SerializeToString,
+            postingengine_dot_v1_dot_history__pb2.ListAccountChangesResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -26,6 +26,7 @@ class PostingServiceStub:
     GetTotals: grpc.UnaryUnaryMultiCallable[messages.GetTotalsRequest, messages.GetTotalsResponse]
     ListTransfers: grpc.UnaryUnaryMultiCallable[messages.ListTransfersRequest, messages.ListTransfersResponse]
     ListAccounts: grpc.UnaryUnaryMultiCallable[messages.ListAccountsRequest, messages.ListAccountsResponse]
+    ListAccountChanges: grpc.UnaryUnaryMultiCallable[messages.ListAccountChangesRequest, messages.ListAccountChangesResponse]
     ListLedgers: grpc.UnaryUnaryMultiCallable[messages.ListLedgersRequest, messages.ListLedgersResponse]
     MakeIds: grpc.UnaryUnaryMultiCallable[messages.MakeIdsRequest, messages.MakeIdsResponse]
     Subscribe: grpc.UnaryStreamMultiCallable[messages.SubscribeRequest, messages.SubscribeResponse]
@@ -47,6 +48,7 @@ class PostingServiceAsyncStub:
     GetTotals: grpc.aio.UnaryUnaryMultiCallable[messages.GetTotalsRequest, messages.GetTotalsResponse]
     ListTransfers: grpc.aio.UnaryUnaryMultiCallable[messages.ListTransfersRequest, messages.ListTransfersResponse]
     ListAccounts: grpc.aio.UnaryUnaryMultiCallable[messages.ListAccountsRequest, messages.ListAccountsResponse]
+    ListAccountChanges: grpc.aio.UnaryUnaryMultiCallable[messages.ListAccountChangesRequest, messages.ListAccountChangesResponse]
     ListLedgers: grpc.aio.UnaryUnaryMultiCallable[messages.ListLedgersRequest, messages.ListLedgersResponse]
     MakeIds: grpc.aio.UnaryUnaryMultiCallable[messages.MakeIdsRequest, messages.MakeIdsResponse]
     Subscribe: grpc.aio.UnaryStreamMultiCallable[messages.SubscribeRequest, messages.SubscribeResponse]
@@ -95,6 +97,9 @@ class PostingServiceServicer:
     def ListAccounts(
         self, request: messages.ListAccountsRequest, context: grpc.aio.ServicerContext[messages.ListAccountsRequest, messages.ListAccountsResponse]
     ) -> Awaitable[messages.ListAccountsResponse]: ...
+    def ListAccountChanges(
+        self, request: messages.ListAccountChangesRequest, context: grpc.aio.ServicerContext[messages.ListAccountChangesRequest, messages.ListAccountChangesResponse]
+    ) -> Awaitable[messages.ListAccountChangesResponse]: ...
     def ListLedgers(
         self, request: messages.ListLedgersRequest, context: grpc.aio.ServicerContext[messages.ListLedgersRequest, messages.ListLedgersResponse]
     ) -> Awaitable[messages.ListLedgersResponse]: ...

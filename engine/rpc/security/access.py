@@ -42,7 +42,7 @@ from postingengine.v1.finding_pb2 import (
     ListTransfersRequest,
     ListTransfersResponse,
 )
-from postingengine.v1.history_pb2 import GetTransferHistoryResponse
+from postingengine.v1.history_pb2 import GetTransferHistoryResponse, ListAccountChangesRequest
 from postingengine.v1.totals_pb2 import GetTotalsRequest, GetTotalsResponse
 
 LOG: Final = logging.getLogger(__name__)
@@ -497,6 +497,9 @@ ROLE_REQUIREMENTS: Final[dict[str, RoleRequirement]] = {
     ),
     _POSTING + "ListAccounts": _make_search_requirement(
         ListAccountsRequest, _make_filter(ListAccountsResponse, ledger_filters.filter_account_page)
+    ),
+    _POSTING + "ListAccountChanges": RoleRequirement(
+        (Role.READ,), build_account_lookup=_make_account_lookup(ListAccountChangesRequest)
     ),
     _POSTING + "ListLedgers": RoleRequirement(_ANY_ROLE),
     _POSTING + "MakeIds": RoleRequirement(_ANY_ROLE),

@@ -35,6 +35,8 @@ def filter_totals(totals: GetTotalsResponse, ledgers: Collection[int]) -> None:
     """Keep the totals and accounts of `ledgers`."""
     _retain(totals.ledgers, lambda total: total.ledger.ledger in ledgers)
     _retain(totals.accounts, lambda account: account.ledger in ledgers)
+    for lines in (totals.codes, totals.levels):
+        _retain(lines, lambda line: line.total.ledger.ledger in ledgers)
 
 
 def filter_duplicates(response: GetTransfersResponse, ledgers: Collection[int]) -> None:
