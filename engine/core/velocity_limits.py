@@ -29,6 +29,10 @@ the low bits of one word each, and the sixth is spread over the top 11 bits of t
 are 0 for "unchanged", 31 for "no limit", or the number of trailing decimal zeros plus one. The next 47 bits hold the
 significant digits. The top bits of the six limits together hold the number of the time zone, lowest bit first. Earlier
 engines left them zero, because 14 digits fit in 47 bits.
+
+A command that also sets controls gives them its fifth word (`engine.core.account_controls`). Each limit then takes 42
+bits, of which 36 hold the digits. The first four limits use the low bits of one word each, and the other two are spread
+over the next 21 bits of two words each.
 """
 
 from collections.abc import Sequence
@@ -58,8 +62,12 @@ from engine.core.limit_zones import ZONE_NUMBERS
 NO_LIMIT: Final = AMOUNT_ALL
 DIGITS_MAX: Final = 14
 """The maximum number of digits in a velocity limit's amount, not counting trailing zeros."""
+SHORT_DIGITS_MAX: Final = 10
+"""The value of `DIGITS_MAX` in a command that also sets controls."""
 SETS_LIMITS_FLAG: Final = 128
-"""The flag that marks an account command as carrying velocity limits. It is never stored on the account."""
+"""The flag that marks an account command as carrying velocity limits or controls. It is not stored on the account."""
+SETS_CONTROLS_BIT: Final = 1 << 63
+"""The bit of `effective_at` that marks an account command as carrying controls."""
 VELOCITY_FLAGS: Final = (256, 512)
 """The internal account flags that show that an account's debits, or its credits, are tracked for velocity limits."""
 ZONE_SHIFT: Final = 10
@@ -77,11 +85,16 @@ PERIOD_END: Final = 3
 UNDECIDED_USAGE: Final = 14
 
 LIMIT_WORDS: Final = (CREDIT, CREDIT + 1, FOLLOWED, FOLLOWED + 1, EFFECTIVE_AT)
+LIMIT_COUNT: Final = 6
 LIMIT_BITS: Final = 53
 ZONE_BIT: Final = LIMIT_BITS - 1
 SPILL_BITS: Final = 11
 ZEROS_BITS: Final = 5
 NO_LIMIT_CODE: Final = 31
+SHORT_LIMIT_BITS: Final = 42
+SHORT_ZONE_BIT: Final = SHORT_LIMIT_BITS - 1
+SHORT_SPILL_BITS: Final = SHORT_LIMIT_BITS // 2
+SHORT_WORD_COUNT: Final = len(LIMIT_WORDS) - 1
 
 
 class PeriodUsage(NamedTuple):
@@ -152,9 +165,34 @@ def find_exempt_rows(rows: Words) -> npt.NDArray[np.bool_]:
     return is_exempt
 
 
-def is_encodable_limit(amount: int) -> bool:
-    """Return whether an amount can be encoded as a velocity limit in an account command."""
-    return amount == NO_LIMIT or (amount < COUNTER_MODULUS // 2 and len(str(amount).rstrip("0")) <= DIGITS_MAX)
+def is_encodable_limit(amount: int, digits_max: int = DIGITS_MAX) -> bool:
+    """Return whether an amount can be encoded as a velocity limit or a maximum balance in an account command."""
+    return amount == NO_LIMIT or (amount < COUNTER_MODULUS // 2 and len(str(amount).rstrip("0")) <= digits_max)
+
+
+def sets_controls(command: Event) -> bool:
+    """Return whether an account command carries controls (`engine.core.account_controls`)."""
+    return bool(command.flags & SETS_LIMITS_FLAG and command.effective_at & SETS_CONTROLS_BIT)
+
+
+def with_control_word(command: Event, word: int) -> Event:
+    """Return a copy of an account command without velocity limits, whose fifth spare word holds controls."""
+    return command._replace(effective_at=word | SETS_CONTROLS_BIT, flags=command.flags | SETS_LIMITS_FLAG)
+
+
+class _Layout(NamedTuple):
+    """The way in which an account command's spare words hold six limits."""
+
+    word_count: int
+    limit_bits: int
+    spill_bits: int
+    """The number of bits that each word holds of the limits that have no word of their own."""
+
+
+def _choose_layout(command: Event) -> _Layout:
+    if sets_controls(command):
+        return _Layout(SHORT_WORD_COUNT, SHORT_LIMIT_BITS, SHORT_SPILL_BITS)
+    return _Layout(len(LIMIT_WORDS), LIMIT_BITS, SPILL_BITS)
 
 
 def with_limits(command: Event, limits: Sequence[int | None], zone: int = 0) -> Event:
@@ -163,41 +201,51 @@ def with_limits(command: Event, limits: Sequence[int | None], zone: int = 0) -> 
     `limits` holds the limits per payment, day and month for debits, and then for credits. A limit of None and a zone of
     0 leave the current values unchanged.
     """
-    *first_fields, last_field = fields = [
-        _encode_limit(limit) | (zone >> bit & 1) << ZONE_BIT for bit, limit in enumerate(limits)
-    ]
+    word_count, limit_bits, spill_bits = _choose_layout(command)
+    fields = [encode_limit(limit) | (zone >> bit & 1) << limit_bits - 1 for bit, limit in enumerate(limits)]
     if not any(fields):
         return command
-    spill_mask = (1 << SPILL_BITS) - 1
+    spilled = sum(field << limit_bits * index for index, field in enumerate(fields[word_count:]))
     words = [
-        field | (last_field >> SPILL_BITS * word_index & spill_mask) << LIMIT_BITS
-        for word_index, field in enumerate(first_fields)
+        field | (spilled >> spill_bits * word_index & (1 << spill_bits) - 1) << limit_bits
+        for word_index, field in enumerate(fields[:word_count])
     ]
     credit, original_id_field = (_read_amount(words, word_index).to_bytes(16, "little") for word_index in (0, 2))
+    effective_at = command.effective_at if sets_controls(command) else words[-1]
     flags = command.flags | SETS_LIMITS_FLAG
-    return command._replace(credit=credit, followed=original_id_field, effective_at=words[-1], flags=flags)
+    return command._replace(credit=credit, followed=original_id_field, effective_at=effective_at, flags=flags)
 
 
-def _encode_limit(limit: int | None) -> int:
+def encode_limit(limit: int | None) -> int:
+    """Return the compact form of a limit in an account command, which is 0 for None."""
     if limit is None or limit == NO_LIMIT:
         return 0 if limit is None else NO_LIMIT_CODE
     zeros = min(len(str(limit)) - len(str(limit).rstrip("0")), NO_LIMIT_CODE - 2)
     return limit // 10**zeros << ZEROS_BITS | zeros + 1  # type: ignore[no-any-return]
 
 
-def _extract_limit_fields(command: Event) -> list[int]:
+def decode_limit(bits: int) -> int | None:
+    """Return the limit that `encode_limit` encoded."""
+    digits, zeros = divmod(bits, 1 << ZEROS_BITS)
+    return None if not zeros else NO_LIMIT if zeros == NO_LIMIT_CODE else digits * 10 ** (zeros - 1) % COUNTER_MODULUS
+
+
+def _extract_limit_fields(command: Event) -> list[tuple[int, int]]:
+    """Return the bit of the time zone number and the compact form of each of an account command's six limits."""
+    word_count, limit_bits, spill_bits = _choose_layout(command)
     packed_limits = int.from_bytes(command.credit + command.followed, "little") | command.effective_at << 256
     words = [
         packed_limits >> 64 * word_index & LOW_64_BITS if command.flags & SETS_LIMITS_FLAG else 0
-        for word_index in range(len(LIMIT_WORDS))
+        for word_index in range(word_count)
     ]
-    last_field = sum(word >> LIMIT_BITS << SPILL_BITS * word_index for word_index, word in enumerate(words))
-    return [word & (1 << LIMIT_BITS) - 1 for word in (*words, last_field)]
+    spilled = sum(word >> limit_bits << spill_bits * word_index for word_index, word in enumerate(words))
+    fields = [*words, *(spilled >> limit_bits * index for index in range(LIMIT_COUNT - word_count))]
+    return [divmod(field & (1 << limit_bits) - 1, 1 << limit_bits - 1) for field in fields]
 
 
 def decode_zone_number(command: Event) -> int:
     """Return the time zone number that `with_limits` encoded in an account command."""
-    return sum(field >> ZONE_BIT << bit for bit, field in enumerate(_extract_limit_fields(command)))
+    return sum(zone_bit << index for index, (zone_bit, _) in enumerate(_extract_limit_fields(command)))
 
 
 def decode_limits(command: Event) -> list[int | None]:
@@ -205,22 +253,18 @@ def decode_limits(command: Event) -> list[int | None]:
 
     None means unchanged.
     """
-    fields = [divmod(field & (1 << ZONE_BIT) - 1, 1 << ZEROS_BITS) for field in _extract_limit_fields(command)]
-    return [
-        None if not zeros else NO_LIMIT if zeros == NO_LIMIT_CODE else digits * 10 ** (zeros - 1) % COUNTER_MODULUS
-        for digits, zeros in fields
-    ]
+    return [decode_limit(bits) for _, bits in _extract_limit_fields(command)]
 
 
 def find_limit_commands(rows: Words) -> npt.NDArray[np.int64]:
-    """Return the indices of the rows, shape (n, 16), that are account commands with velocity limits."""
+    """Return the indices of the rows, shape (n, 16), that are account commands with velocity limits or controls."""
     last_words = rows[:, LAST_WORD]
     flagged_indices = np.flatnonzero(extract_flags(last_words) >= SETS_LIMITS_FLAG)
     return flagged_indices[extract_kinds(last_words[flagged_indices]) >= Kind.CREATE_ACCOUNT]
 
 
 def without_limits(rows: Words) -> Words:
-    """Return journal rows, shape (n, 16), with the velocity limits in account commands zeroed.
+    """Return journal rows, shape (n, 16), with the velocity limits and controls in account commands zeroed.
 
     The limits reuse id and date fields, so readers would otherwise mistake them for ids or a date.
     """

@@ -76,7 +76,7 @@ class Outcome(IntEnum):
     INSUFFICIENT_FUNDS = 70
     """The debit account's available balance, including its overdraft limit, is less than the amount."""
     CREDIT_LIMIT_EXCEEDED = 71
-    """The credit account's credits would exceed its debits plus its overdraft limit."""
+    """The credit account would exceed its maximum balance, or its limit on credits including its overdraft limit."""
     DEBIT_PAYMENT_MAX_EXCEEDED = 72
     """The amount exceeds the debit account's limit for one outgoing payment."""
     DEBIT_DAY_MAX_EXCEEDED = 73
@@ -89,6 +89,10 @@ class Outcome(IntEnum):
     """The amount exceeds what remains of the credit account's daily limit for incoming payments."""
     CREDIT_MONTH_MAX_EXCEEDED = 77
     """The amount exceeds what remains of the credit account's monthly limit for incoming payments."""
+    DEBITS_BLOCKED = 78
+    """The account that would be debited has a block on debits, which only commits and transfers with FORCE pass."""
+    CREDITS_BLOCKED = 79
+    """The account that would be credited has a block on credits, which only commits and transfers with FORCE pass."""
     FOLLOWED_MISSING = 100
     """The original reservation or transfer, named by `followed`, does not exist or was refused."""
     FOLLOWED_OF_WRONG_KIND = 101
@@ -130,9 +134,11 @@ class Outcome(IntEnum):
     ACCOUNT_IS_INTERNAL = 156
     """The engine's internal accounts cannot be split."""
     ACCOUNT_IS_SPLIT = 157
-    """A split account cannot have velocity limits, because no single group sees all of its payments."""
+    """A split account cannot get velocity limits, a block, a maximum balance or a new balance limit."""
     ACCOUNT_HAS_LIMITS = 158
-    """An account with velocity limits cannot be split: remove the limits first."""
+    """An account with velocity limits, a block or a maximum balance cannot be split: remove them first."""
+    ACCOUNT_LIMITS_CONFLICT = 159
+    """An account with a limit on credits cannot also have a limit on debits or a maximum balance."""
 
     @classmethod
     def _missing_(cls, value: object) -> "Outcome | None":
